@@ -37,7 +37,8 @@ refuse() {
 }
 
 require_no_jobs() {
-    if has_processes job-parent; then
+    # The process that forks the parents of jobs exits a second after the last one.
+    if ! wait_for_exit job-parent 3; then
         refuse "jobs that have their home here are running" "wait for them or cancel them; \`homing jobs\` lists them"
     fi
 }

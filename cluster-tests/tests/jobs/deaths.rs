@@ -56,6 +56,48 @@ pub(crate) fn jobs_survive_the_death_of_their_agent(backend: Backend) {
     bystander.finish(&session);
 }
 
+/// The agent is killed whenever some more tasks have run, so that it dies at arbitrary steps of their lives.
+pub(crate) fn short_tasks_run_once_across_agent_deaths(backend: Backend) {
+    let session = UserSession::new(backend, 1);
+    let (deaths, tasks_per_death) = (repetitions(6, 25), 25);
+    let count = (deaths + 1) * tasks_per_death;
+    // A task runs only when the test has allowed it, so that tasks remain for every death.
+    let script = "until [ -e allowed.$((HOMING_TASK / 25)) ]; do sleep 0.01; done
+        echo $HOMING_TASK >>starts
+        [ $((HOMING_TASK % 10)) != 0 ] || echo output of $HOMING_TASK
+        exit $((HOMING_TASK % 3))";
+    session.write("task", script);
+    let job = session.submit(&format!("--array 0-{} -- sh task", count - 1));
+    for round in 0..=deaths {
+        session.write(&format!("allowed.{round}"), "");
+        wait_for("more tasks to run", || {
+            session.read_file("starts").lines().count() > round * tasks_per_death
+        });
+        if round < deaths {
+            kill(session.node().agent_pid().unwrap());
+            wait_for("the agent to exit", || session.node().agent_pid().is_none());
+            session.node().start_agent().unwrap();
+        }
+    }
+    assert_eq!(session.wait(&job), 1, "{}", session.logs());
+    let mut starts: Vec<usize> =
+        session.read_file("starts").lines().map(|line| line.parse().unwrap()).collect();
+    starts.sort_unstable();
+    assert_eq!(starts, (0..count).collect::<Vec<_>>(), "each task should start exactly once");
+    let listed: serde_json::Value =
+        serde_json::from_str(&session.homing_ok(&format!("jobs {job} --json"))).unwrap();
+    for (index, row) in listed["jobs"].as_array().unwrap().iter().enumerate() {
+        assert_eq!(row["code"], index % 3, "{row}");
+    }
+    for index in (0..count).step_by(5) {
+        let expected = if index % 10 == 0 { format!("output of {index}") } else { String::new() };
+        assert_eq!(session.homing_ok(&format!("logs {job}_{index}")), expected);
+    }
+    // A record stays if its agent died between reporting the result and removing it.
+    let records = session.run_as(User::Root, "find /var/lib/homing/jobs -name launch").text();
+    assert!(records.lines().count() < count / 2, "only tasks with output should keep a record: {records}");
+}
+
 pub(crate) fn killing_a_jobs_parent_process_kills_its_program(backend: Backend) {
     let session = UserSession::new(backend, 1);
     let bystander = session.start_bystander();
@@ -228,13 +270,11 @@ fn parents_of(session: &UserSession, job: &str) -> Vec<u32> {
     let entries = fs::read_dir("/proc").unwrap().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let is_parent_of_job = |pid: &u32| {
-        let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let log = fs::read_link(format!("/proc/{pid}/fd/2")).unwrap_or_default();
         let is_at_node =
             fs::read_link(format!("/proc/{pid}/ns/pid")).is_ok_and(|namespace| namespace == node_namespace);
-        let record = line.rsplit('/').next().unwrap_or_default();
-        is_at_node
-            && line.split('\0').nth(1) == Some("job-parent")
-            && record.split(['_', '.']).next() == Some(job)
+        let record = log.iter().nth_back(1).unwrap_or_default().to_string_lossy();
+        is_at_node && log.ends_with("parent.log") && record.split('_').next() == Some(job)
     };
     pids.filter(is_parent_of_job).collect()
 }

@@ -79,6 +79,8 @@ fn main() -> ExitCode {
         ),
     ];
     let tests = tests.into_iter().fold(Tests::new(), |all, (name, run)| on_backends(all, &[], name, run));
+    let name = "short_tasks_run_once_across_agent_deaths";
+    let tests = on_backends(tests, &[], name, deaths::short_tasks_run_once_across_agent_deaths);
     let name = "processes_and_jobs_are_controlled_from_any_node";
     let tests = on_backends(tests, &[], name, any_node::processes_and_jobs_are_controlled_from_any_node);
     let name = "scripts_run_with_their_directives";

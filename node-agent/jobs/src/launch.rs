@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use cluster::queue::{AttemptEnd, ExecEnvironment, Job, JobOwner, OsBytes, ProgramSpec, TaskId};
 use machine::exit::{ExitCode, Failure};
+use machine::procfs;
 use serde::{Deserialize, Serialize};
+use transport::wire::added;
 
 /// Everything that a home node needs to start one attempt of one task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +29,10 @@ pub struct Launch {
     pub agent: PathBuf,
     /// The wardens' runtime directory, through which they tell the job's parent that a migrated process was lost.
     pub wardens: PathBuf,
+    /// The boot in which the record was created. It is not synced to disk, so in a later boot it does not prove that
+    /// the program was never started. Releases up to 162d9ef omit this, and sync their records.
+    #[serde(default, with = "added")]
+    pub boot_id: Option<String>,
 }
 
 impl Launch {
@@ -61,13 +67,14 @@ impl Launch {
             task,
             attempt,
             submitted_unix_ms: job.at_unix_ms,
-            // The name would make the record unreadable to older releases, and the parent does not need it.
+            // The parent does not need the name.
             owner: JobOwner { name: None, ..job.owner.clone() },
             command,
             setting,
             time_limit_ms: spec.time_limit_ms,
             agent: agent.to_owned(),
             wardens: wardens.to_owned(),
+            boot_id: Some(procfs::boot_id()),
         }
     }
 }

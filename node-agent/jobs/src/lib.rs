@@ -13,6 +13,7 @@ use cluster::{ClusterHandle, Command as ClusterCommand, ProposeError};
 
 pub mod capacity;
 pub mod devices;
+pub mod end_report;
 pub mod launch;
 pub mod limits;
 pub mod output;

@@ -1,23 +1,25 @@
-//! The parent process of one attempt of a job: the hidden subcommand `job-parent`.
+//! The parent process of one attempt of a job, which the node's [starter] forks.
 //!
 //! It starts the program, stores its output, kills its process tree at the time limit, forwards signals and records the
 //! exit status. None of this needs an agent: a restarted agent reads the [record](super::record).
 
 use std::fs::File;
+use std::future::pending;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cluster::queue::TaskId;
+use cluster::queue::{AttemptEnd, TaskId};
 use futures::future::join_all;
 use machine::cgroup;
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
 use machine::losses::LossReportFile;
 use machine::procfs;
+use machine::sys::fds;
 use rustix::fs::Mode;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
@@ -26,16 +28,20 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
+use crate::launch::Launch;
 use crate::output::OutputWriter;
 use crate::record::{FinalStatus, RecordLock, TaskRecord};
 use crate::usage::HomeUsage;
-use spawn::{RunningProgram, start_program};
+use spawn::{RunningProgram, WaitingChild};
+use starter::{DONE_MESSAGE, RUNNING_MESSAGE};
 use supervise::Supervisor;
 
 mod spawn;
+pub mod starter;
 mod supervise;
 
-/// Runs the parent process of the attempt whose record is in `dir`, until the attempt ends.
+/// Runs the parent process of the attempt whose record is in `dir`, until the attempt ends. Agents up to
+/// 162d9ef execute this directly, also when the binary has been upgraded under them.
 ///
 /// `notify` prompts the agent at the given socket to check the task after each change; an agent that is down
 /// checks by itself when it starts.
@@ -47,73 +53,107 @@ pub fn main(dir: &Path, notify: impl AsyncFn(&Path, TaskId)) -> Result<(), Failu
     let failed = |error: io::Error| {
         Failure::new(ExitCode::Failed, format!("cannot supervise the job in {}", dir.display()), error)
     };
-    rustix::process::umask(Mode::from_raw_mode(0o077));
     let record = TaskRecord::from_dir(dir.to_owned());
-    let Some(lock) = record.lock().map_err(failed)? else { return Ok(()) };
-    if record.read_started_process().map_err(failed)?.is_some() || record.status().map_err(failed)?.is_some()
-    {
+    let _cgroup_guard = cgroup::leave_agent_cgroup(&record.read_launch().map_err(failed)?.wardens);
+    run(&record, None, &notify).map_err(failed)
+}
+
+/// Prepares an attempt, starts it when `agent` permits, and supervises it. Without `agent`, it starts at once.
+fn run(record: &TaskRecord, agent: Option<OwnedFd>, notify: &impl AsyncFn(&Path, TaskId)) -> io::Result<()> {
+    rustix::process::umask(Mode::from_raw_mode(0o077));
+    let launch = record.read_launch()?;
+    let parent = procfs::process(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
+    let losses = LossReportFile::create(&launch.wardens, &parent)?;
+    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
+    let child = WaitingChild::fork(&launch, &parent)?;
+    let notify_agent = async |message: &[u8]| {
+        let is_sent = agent.as_ref().is_some_and(|agent| fds::send(agent.as_fd(), message, None).is_ok());
+        if !is_sent {
+            let _ = timeout(NOTIFY_AGENT_TIMEOUT, notify(&launch.agent, launch.task)).await;
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    if !agent.as_ref().is_none_or(starter::wait_for_permit) {
         return Ok(());
     }
-    let _cgroup_guard = cgroup::leave_agent_cgroup(&record.read_launch().map_err(failed)?.wardens);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
-    runtime.block_on(run_attempt(&record, &lock, notify)).map_err(failed)
+    match lock_if_never_started(record)? {
+        Some(lock) => runtime.block_on(run_attempt(record, &lock, &launch, child, losses, notify_agent)),
+        None => {
+            runtime.block_on(async { notify_agent(DONE_MESSAGE).await });
+            Ok(())
+        }
+    }
+}
+
+/// Takes the record's lock, unless another process holds it, or the attempt has been started or has ended.
+fn lock_if_never_started(record: &TaskRecord) -> io::Result<Option<RecordLock>> {
+    let Some(lock) = record.lock()? else { return Ok(None) };
+    Ok((record.read_started_process()?.is_none() && record.status()?.is_none()).then_some(lock))
 }
 
 async fn run_attempt(
     record: &TaskRecord,
     lock: &RecordLock,
-    notify: impl AsyncFn(&Path, TaskId),
+    launch: &Launch,
+    child: WaitingChild,
+    losses: LossReportFile,
+    notify_agent: impl AsyncFn(&[u8]),
 ) -> io::Result<()> {
-    let launch = record.read_launch()?;
-    let notify_agent = async || {
-        let _ = timeout(NOTIFY_AGENT_TIMEOUT, notify(&launch.agent, launch.task)).await;
-    };
     let signals = forwarded_signals()?;
     // Access the record through a descriptor: once it is removed, a job of another cluster may reuse its name.
     let dir = File::open(record.dir())?;
     let pinned_record = TaskRecord::from_dir(format!("/proc/self/fd/{}", dir.as_raw_fd()).into());
-    let parent = procfs::process(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
-    let losses = LossReportFile::create(&launch.wardens, &parent)?;
-    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     let exits = signal(SignalKind::child())?;
     let started_unix_ms = unix_ms();
-    let program = start_program(record, lock, &launch, &parent).await?;
-    let RunningProgram { started, outputs, deadline } = match program {
+    let RunningProgram { started, outputs, deadline } = match child.exec(record, lock, launch).await {
         Ok(program) => program,
         Err(end) => {
-            write_status_with_retry(&pinned_record, lock, &FinalStatus::from_end(end)).await;
-            notify_agent().await;
+            let status = FinalStatus { leaves_nothing: true, ..FinalStatus::from_end(end) };
+            write_status_with_retry(&pinned_record, lock, &status).await;
+            notify_agent(DONE_MESSAGE).await;
             return Ok(());
         }
     };
     let mut supervisor = Supervisor::new(started, pinned_record.clone(), exits);
-    notify_agent().await;
     let dropped = Arc::new(AtomicU64::new(0));
     let copies = outputs.map(|(output, stream)| {
         let writer = OutputWriter::new(pinned_record.dir(), stream);
         tokio::spawn(copy_output(output, writer, Arc::clone(&dropped)))
     });
     let mut copies = join_all(copies);
-    let end = supervisor.wait_for_program(deadline, losses, signals).await;
+    let report_start = async {
+        sleep(START_REPORT_DELAY).await;
+        notify_agent(RUNNING_MESSAGE).await;
+        pending::<AttemptEnd>().await
+    };
+    let end = tokio::select! {
+        end = supervisor.wait_for_program(deadline, losses, signals) => end,
+        never = report_start => never,
+    };
     let usage = Some(HomeUsage::of_reaped_children(started_unix_ms));
     // The program's output is already in the pipes, but leftover processes may keep them open for a long time.
-    let is_drained = timeout(OUTPUT_DRAIN_TIMEOUT, &mut copies).await.is_ok();
+    let drained = timeout(OUTPUT_DRAIN_TIMEOUT, &mut copies).await.ok();
     let (dropped_bytes, has_leftovers) = (dropped.load(Ordering::Relaxed), supervisor.has_processes());
-    let status = FinalStatus { end, dropped_bytes, has_leftovers, usage };
+    let leaves_nothing = !has_leftovers && matches!(drained.as_deref(), Some([Ok(0), Ok(0)]));
+    let status = FinalStatus { end, dropped_bytes, has_leftovers, leaves_nothing, usage };
     write_status_with_retry(&pinned_record, lock, &status).await;
-    notify_agent().await;
+    notify_agent(DONE_MESSAGE).await;
     supervisor.wait_for_descendants().await;
-    if !is_drained {
+    if drained.is_none() {
         copies.await;
     }
     Ok(())
 }
 
-async fn copy_output(mut output: Receiver, mut writer: OutputWriter, dropped: Arc<AtomicU64>) {
-    let mut buffer = vec![0; OUTPUT_BUFFER_BYTES];
-    while let Ok(length @ 1..) = output.read(&mut buffer).await {
-        dropped.fetch_add(writer.write(&buffer[..length]), Ordering::Relaxed);
+/// Stores one stream of the program until its end. Returns its length.
+async fn copy_output(mut output: Receiver, mut writer: OutputWriter, dropped: Arc<AtomicU64>) -> usize {
+    let (mut buffer, mut total) = (Vec::<u8>::with_capacity(OUTPUT_BUFFER_BYTES), 0);
+    while let Ok(length @ 1..) = output.read_buf(&mut buffer).await {
+        dropped.fetch_add(writer.write(&buffer), Ordering::Relaxed);
+        buffer.clear();
+        total += length;
     }
+    total
 }
 
 /// Returns a channel of the received signals that must be forwarded to the program.
@@ -143,11 +183,11 @@ async fn write_status_with_retry(record: &TaskRecord, lock: &RecordLock, status:
     }
 }
 
-/// The hidden subcommand that runs a job's parent: the process that starts and supervises one attempt.
+/// The hidden subcommand of the starter and of the parents of jobs, each of which starts and supervises one attempt.
 pub const PARENT_SUBCOMMAND: &str = "job-parent";
 
-/// The hidden subcommand that executes a job's program.
-pub const PROGRAM_SUBCOMMAND: &str = "job-program";
+/// How long a program runs before the agent is notified. A shorter one is never managed, and costs no commit of its PID.
+const START_REPORT_DELAY: Duration = Duration::from_millis(20);
 
 /// Time allowed for draining the output pipes after the program has exited.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use std::{fs, io, mem};
 
 use cluster::queue::Queue;
@@ -82,7 +82,15 @@ impl DiskQuota {
         let mut users: HashMap<u32, UserDiskUsage> = HashMap::new();
         let cache = mem::take(&mut self.finished_sizes);
         for (task, record) in TaskRecord::list(&self.records_dir) {
-            let (Some(job), Some(attempt)) = (queue.job(task.job), record.attempt()) else { continue };
+            let Some(job) = queue.job(task.job) else { continue };
+            if record.is_empty_marker() {
+                let modified = SystemTime::UNIX_EPOCH + Duration::from_millis(job.at_unix_ms);
+                let usage = users.entry(job.owner.uid).or_default();
+                usage.bytes += EMPTY_MARKER_BYTES;
+                usage.finished_records.push((record, RecordSize { bytes: EMPTY_MARKER_BYTES, modified }));
+                continue;
+            }
+            let Some(attempt) = record.attempt() else { continue };
             // Keep the record until the queue has committed the result, which exists nowhere else before that.
             let is_over = job.task_result(task.index).is_some()
                 || job.stored_task(task.index).is_some_and(|task| attempt < task.attempt);
@@ -165,6 +173,9 @@ pub const USER_QUOTA_BYTES_MIN: u64 = 100 << 20;
 /// Upper bound on a user's disk quota for job records and output.
 /// It holds the records of the largest array, if its tasks write little.
 pub const USER_QUOTA_BYTES_MAX: u64 = 4 << 30;
+
+/// The charge for the empty file that replaces a record. It takes no block, but must not exhaust the disk's inodes.
+const EMPTY_MARKER_BYTES: u64 = 4096;
 
 /// How often the task records are measured: once each time that disk usage grows by a user's quota divided by this.
 const DISK_SCANS_PER_QUOTA_GROWTH: u64 = 16;

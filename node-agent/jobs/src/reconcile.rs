@@ -1,24 +1,23 @@
 //! Reconciles one attempt of a task at its home: inspects its record and performs the [next action](crate::step).
 
-use std::fs::File;
 use std::io;
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::queue::{AttemptEnd, AttemptUsage, Command, Job, Task, TaskId};
 use cluster::{ClusterHandle, ProposeError, Refused, StorageFormat};
+use futures::future::join;
 use machine::accounts::{NoAnswer, fetch_allowed_groups};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
 use rustix::io::Errno;
-use tokio::process::{Child, Command as Process};
-use tokio::time::sleep;
+use tokio::sync::oneshot;
 use transport::NodeId;
 
+use crate::end_report::{self, EndReport};
 use crate::launch::{Launch, failure_to_attempt_end};
-use crate::parent::PARENT_SUBCOMMAND;
+use crate::parent::starter::{JobParent, ParentStarter};
 use crate::record::{FinalStatus, RecordState, StartedProcess, TaskRecord};
 use crate::step::{AttemptAction, DesiredState, next_action};
 use crate::{owner, propose, tree};
@@ -39,8 +38,8 @@ pub struct AttemptReconciler {
     pub record: TaskRecord,
     /// This node's ID.
     pub node: NodeId,
-    /// Path of the `homing` binary.
-    pub homing_binary: PathBuf,
+    /// Provides the process that supervises the attempt.
+    pub starter: ParentStarter,
     /// Path of the agent's socket.
     pub agent_socket: PathBuf,
     /// The wardens' runtime directory, through which they tell the job's parent that a migrated process was lost.
@@ -81,45 +80,53 @@ pub enum ReconcileError {
     UserLookup(#[from] NoAnswer),
 }
 
-/// The process that supervises an attempt, as a child of the agent. It can outlive the agent, which must reap it if it
-/// exits first.
-#[derive(Debug)]
-pub struct JobParent(Child);
-
-impl JobParent {
-    /// Waits for the parent to exit, after which the task must be reconciled again.
-    pub async fn wait(mut self) {
-        if !self.0.wait().await.is_ok_and(|status| status.success()) {
-            // Back off, because the next parent may fail too, for example when memory is short.
-            sleep(PARENT_RESTART_DELAY).await;
-        }
-    }
-}
-
 impl AttemptReconciler {
     /// Claims, starts or stops the attempt, or reports its result, as the job queue requires.
     ///
-    /// If it spawned the job's parent process, it also returns that, and the caller must wait for it.
-    pub async fn run(self) -> (ReconcileResult, Option<JobParent>) {
+    /// `earlier_ends` are proposed together with the claim, and must be empty if there is none to make. The attempt's own
+    /// result goes to `end_reports`, whose receiver must have it proposed. If the job's parent process was started, this
+    /// also returns that, and the caller must wait for it.
+    pub async fn run(
+        self,
+        earlier_ends: Vec<EndReport>,
+        end_reports: oneshot::Sender<EndReport>,
+    ) -> (ReconcileResult, Option<JobParent>) {
         let (mut parent, mut program_with_orphans) = (None, None);
-        let (running_program, error) = match self.reconcile(&mut parent, &mut program_with_orphans).await {
+        let outcome = self.reconcile(earlier_ends, end_reports, &mut parent, &mut program_with_orphans).await;
+        let (running_program, error) = match outcome {
             Ok(program) => (program, None),
             Err(error) => (None, Some(error)),
         };
         (ReconcileResult { running_program, program_with_orphans, error }, parent)
     }
 
-    /// Performs actions until the attempt needs none. Returns the program if it is running. Sets `parent` if it spawned
+    /// Performs actions until the attempt needs none. Returns the program if it is running. Sets `parent` if it started
     /// one, and `leftovers` if descendants of an exited program keep running.
     async fn reconcile(
         &self,
+        earlier_ends: Vec<EndReport>,
+        end_reports: oneshot::Sender<EndReport>,
         parent: &mut Option<JobParent>,
         leftovers: &mut Option<StartedProcess>,
     ) -> Result<Option<StartedProcess>, ReconcileError> {
         let desired = match self.desired_state {
             Some(desired) => desired,
-            None if self.claim_task().await? => DesiredState::Running { is_pid_reported: false },
-            None => return Ok(None),
+            None => {
+                let prepared = self.prepare_attempt().await;
+                let is_ready = prepared.is_ok();
+                let claim = async { if is_ready { self.claim_task().await } else { Ok(false) } };
+                let ((), is_claimed) =
+                    join(end_report::propose_all(&self.cluster, earlier_ends), claim).await;
+                match (prepared?, is_claimed?) {
+                    (_, false) => return Ok(None),
+                    (Some(prepared), true) => {
+                        prepared.start();
+                        *parent = Some(prepared);
+                        return Ok(None);
+                    }
+                    (None, true) => DesiredState::Running { is_pid_reported: false },
+                }
+            }
         };
         let (task, attempt, node) = (self.task, self.attempt, self.node);
         loop {
@@ -134,8 +141,9 @@ impl AttemptReconciler {
                     drop(state);
                     let Some(end) = self.reason_to_refuse().await? else {
                         // A resource shortage is temporary, so the task waits here and does not fail.
-                        let started =
-                            self.start_parent().map_err(|error| classify_error("start it", &error))?;
+                        let started = self.starter.prepare(&self.record).await;
+                        let started = started.map_err(|error| classify_error("start it", &error))?;
+                        started.start();
                         *parent = Some(started);
                         return Ok(None);
                     };
@@ -153,7 +161,7 @@ impl AttemptReconciler {
                 (AttemptAction::RecordEnd(end), _) => self.record_end(state, end).await?,
                 (AttemptAction::ReportEnd(end), _) => {
                     *leftovers = self.stop_unwanted_descendants(&state, desired).await?;
-                    self.propose_update(self.end_report(&state, end)).await?;
+                    self.report_end(self.end_report(&state, end), &state, end_reports).await?;
                     // A cancellation may have been committed just before, while the task still counted as running.
                     if let Some(started) = leftovers.take_if(|_| self.is_cancelled()) {
                         stop_attempt(&self.record, &started).await;
@@ -218,17 +226,50 @@ impl AttemptReconciler {
         task.is_some_and(|task| task.cancel.is_some())
     }
 
-    /// Creates the record and claims the task from the queue. Returns false if the queue refuses, for example because
-    /// another node has it.
+    /// Claims the task from the queue. Returns false if the queue refuses, for example because another node has it.
     async fn claim_task(&self) -> Result<bool, ReconcileError> {
         let (task, attempt, node) = (self.task, self.attempt, self.node);
+        self.propose_update(Command::Claim { task, attempt, node, at_unix_ms: unix_ms() }).await
+    }
+
+    /// Creates the record. If this node may start the task, it also requests the job's parent, which gets ready while
+    /// the claim is committed.
+    async fn prepare_attempt(&self) -> Result<Option<JobParent>, ReconcileError> {
+        let (task, attempt) = (self.task, self.attempt);
         let mut launch =
             Launch::for_attempt(&self.job, task.index, attempt, &self.agent_socket, &self.wardens_dir);
         if self.is_remote_submission {
             launch.owner.groups = fetch_allowed_groups(launch.owner.uid, &launch.owner.groups).await?;
         }
         self.access_record("prepare it", move |record| record.create(&launch)).await?;
-        self.propose_update(Command::Claim { task, attempt, node, at_unix_ms: unix_ms() }).await
+        // A parent reads the environment at once, but devices are added to it only after the claim.
+        if self.job.spec.needs_devices() || !matches!(self.reason_to_refuse().await, Ok(None)) {
+            return Ok(None);
+        }
+        // After a failure, the start is tried again once the task is claimed.
+        Ok(self.starter.prepare(&self.record).await.ok())
+    }
+
+    /// Has the result proposed and waits for its commit. Then removes the record if that holds nothing else.
+    async fn report_end(
+        &self,
+        command: Command,
+        state: &RecordState,
+        end_reports: oneshot::Sender<EndReport>,
+    ) -> Result<(), ReconcileError> {
+        let (reply, outcome) = oneshot::channel();
+        // If this fails, `reply` is dropped, which is handled below.
+        let _ = end_reports.send(EndReport { task: self.task, command, reply });
+        let dropped = |_| ReconcileError::NotCommitted("the agent is shutting down".into());
+        let is_accepted = self.is_accepted(outcome.await.map_err(dropped)?)?;
+        if is_accepted
+            && matches!(state, RecordState::Ended(FinalStatus { leaves_nothing: true, .. }))
+            && let Err(error) =
+                self.access_record("remove its record", TaskRecord::replace_with_empty_marker).await
+        {
+            tracing::warn!("job {}: {error}", self.task);
+        }
+        Ok(())
     }
 
     /// Returns the failure to record if this node must never start the task.
@@ -240,19 +281,14 @@ impl AttemptReconciler {
         Ok(failure.as_ref().map(failure_to_attempt_end))
     }
 
-    /// Spawns the job's parent process, which starts the program and then notifies the agent.
-    fn start_parent(&self) -> io::Result<JobParent> {
-        let log = File::create(self.record.dir().join(PARENT_LOG_FILE))?;
-        let mut command = Process::new(&self.homing_binary);
-        command.arg(PARENT_SUBCOMMAND).arg(self.record.dir()).current_dir("/");
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        Ok(JobParent(command.spawn()?))
-    }
-
     /// Kills any remaining processes and records the result, for an attempt that no parent process supervises.
     async fn record_end(&self, state: RecordState, end: AttemptEnd) -> Result<(), ReconcileError> {
-        // If a parent holds the lock, it records the result itself.
-        let RecordState::NoParent(started, lock) = state else { return Ok(()) };
+        let (started, lock) = match state {
+            RecordState::NoParent(started, lock) => (started, lock),
+            RecordState::Interrupted(lock) => (None, lock),
+            // If a parent holds the lock, it records the result itself.
+            RecordState::Absent | RecordState::Ended(_) | RecordState::ParentAlive(_) => return Ok(()),
+        };
         if let Some(started) = &started {
             tree::kill_after(started, Duration::ZERO).await;
         }
@@ -273,7 +309,12 @@ impl AttemptReconciler {
 
     /// Proposes a command to the queue. Returns false if the queue refuses it.
     async fn propose_update(&self, command: Command) -> Result<bool, ReconcileError> {
-        match propose(&self.cluster, command).await {
+        self.is_accepted(propose(&self.cluster, command).await)
+    }
+
+    /// Returns whether the queue has accepted a proposal, or an error if that is unknown.
+    fn is_accepted(&self, outcome: Result<(), ProposeError>) -> Result<bool, ReconcileError> {
+        match outcome {
             Ok(()) => Ok(true),
             Err(ProposeError::Refused(Refused::Queue(refused))) => {
                 tracing::debug!("job {}: {refused}", self.task);
@@ -304,9 +345,3 @@ fn is_disk_failure(error: &io::Error) -> bool {
     matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
         || error.raw_os_error() == Some(Errno::IO.raw_os_error())
 }
-
-/// Name of the parent's log file in the record directory.
-const PARENT_LOG_FILE: &str = "parent.log";
-
-/// Delay before a task is reconciled again after the job's parent process has failed.
-const PARENT_RESTART_DELAY: Duration = Duration::from_secs(1);

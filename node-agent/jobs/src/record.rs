@@ -5,7 +5,7 @@
 //!
 //! | file | written by | contents |
 //! |---|---|---|
-//! | `launch` | the agent, before it [claims the task](super::step) | what to start, in the oldest [storage format](stored) that can express it |
+//! | `launch` | the agent, before it [claims the task](super::step) | what to start, and the boot in which the record was created |
 //! | `lock` | | only its holder may start the program or declare that it will never start |
 //! | `program` | the parent, before the program's first instruction | the program's PID |
 //! | `unwanted` | the agent, before it kills the program | a request to kill all processes; empty, or the result to record |
@@ -14,6 +14,12 @@
 //! | `stdout.first`, `stderr.first` | the agent, for the [quota](super::quota) | offset of the first valid output |
 //!
 //! Space for `program` and `status` is reserved before anything is started, so that a full disk cannot lose either.
+//!
+//! Nothing is synced to disk, which would take longer than a short task runs. The death of a process loses no write. A
+//! power cut may lose or truncate any file, so an attempt without a status counts as lost in a later boot.
+//!
+//! Once the queue has the result of an attempt that left neither output nor processes, an empty file
+//! `TASK.ATTEMPT.empty` replaces its record.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -21,6 +27,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use cluster::queue::{AttemptEnd, OsBytes, TaskId};
+use machine::procfs;
 use rustix::fs::FlockOperation;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -50,6 +57,9 @@ pub struct FinalStatus {
     /// Whether descendants of the program were still running when it ended.
     #[serde(default)]
     pub has_leftovers: bool,
+    /// Whether the attempt has left neither output nor processes, so that the record holds only this status.
+    #[serde(default)]
+    pub leaves_nothing: bool,
     /// What the job's parent has measured. Releases up to 162d9ef omit it.
     #[serde(default)]
     pub usage: Option<HomeUsage>,
@@ -58,7 +68,7 @@ pub struct FinalStatus {
 impl FinalStatus {
     /// Returns the status of an attempt that dropped no output and left no process.
     pub(crate) fn from_end(end: AttemptEnd) -> FinalStatus {
-        FinalStatus { end, dropped_bytes: 0, has_leftovers: false, usage: None }
+        FinalStatus { end, dropped_bytes: 0, has_leftovers: false, leaves_nothing: false, usage: None }
     }
 }
 
@@ -74,6 +84,8 @@ pub enum RecordState {
     /// No parent process supervises the attempt, and none can start while this lock is held. Includes the program's
     /// identity if one was started.
     NoParent(Option<StartedProcess>, RecordLock),
+    /// The record is from an earlier boot, and may have lost the fact that the program was started.
+    Interrupted(RecordLock),
 }
 
 impl RecordState {
@@ -86,7 +98,7 @@ impl RecordState {
             RecordState::ParentAlive(None) => RecordPhase::Starting,
             RecordState::ParentAlive(Some(_)) => RecordPhase::Running,
             RecordState::NoParent(None, _) => RecordPhase::NotStarted,
-            RecordState::NoParent(Some(_), _) => RecordPhase::ParentDied,
+            RecordState::NoParent(Some(_), _) | RecordState::Interrupted(_) => RecordPhase::ParentDied,
         }
     }
 }
@@ -118,7 +130,28 @@ impl TaskRecord {
         self.dir.extension()?.to_str()?.parse().ok()
     }
 
-    /// Lists the task records in the node's `jobs` directory, each with its task.
+    /// Returns whether this is the empty file that has replaced a record.
+    pub(crate) fn is_empty_marker(&self) -> bool {
+        self.dir.extension().is_some_and(|extension| extension == EMPTY_MARKER_EXTENSION)
+    }
+
+    /// Returns whether the record was removed because the attempt had no output.
+    #[must_use]
+    pub fn was_empty(&self) -> bool {
+        self.dir.with_added_extension(EMPTY_MARKER_EXTENSION).exists()
+    }
+
+    /// Replaces the record of an attempt that [leaves nothing](FinalStatus::leaves_nothing) with an empty file. The
+    /// queue must have committed the result.
+    ///
+    /// # Errors
+    /// Fails if the files cannot be renamed or removed.
+    pub(crate) fn replace_with_empty_marker(&self) -> io::Result<()> {
+        fs::rename(self.dir.join(LOCK_FILE), self.dir.with_added_extension(EMPTY_MARKER_EXTENSION))?;
+        remove_dir_if_exists(&self.dir)
+    }
+
+    /// Lists the task records in the node's `jobs` directory and the empty files that replace them, each with its task.
     #[must_use]
     pub fn list(jobs: &Path) -> Vec<(TaskId, TaskRecord)> {
         let entries = fs::read_dir(jobs).into_iter().flatten().flatten();
@@ -131,34 +164,35 @@ impl TaskRecord {
     }
 
     /// Creates the record atomically, unless it exists. A record from another cluster's job with the same number is
-    /// replaced.
+    /// replaced. So is one from an earlier boot: the caller must know that the attempt was not claimed in that boot.
     ///
     /// # Errors
     /// Fails if the record cannot be written.
     pub(crate) fn create(&self, launch: &Launch) -> io::Result<()> {
         match self.read_launch() {
-            Ok(existing) if existing.submitted_unix_ms == launch.submitted_unix_ms => return Ok(()),
-            // After an I/O error the record may exist and its program may be running, so do not replace it.
-            Err(error) if error.raw_os_error().is_some() && error.kind() != io::ErrorKind::NotFound => {
-                return Err(error);
+            Ok(existing)
+                if existing.submitted_unix_ms == launch.submitted_unix_ms && is_reliable(&existing) =>
+            {
+                return Ok(());
             }
+            // After an I/O error the record may exist and its program may be running, so do not replace it.
+            Err(error) if is_read_failure(&error) => return Err(error),
             _ => {}
         }
         let new = self.dir.with_extension(format!("{}.new", launch.attempt));
         remove_dir_if_exists(&new)?;
         let build = || {
             DirBuilder::new().mode(0o700).create(&new)?;
-            let bytes =
-                stored::encode(launch, StorageFormat::for_fields_of(launch)).map_err(io::Error::other)?;
+            let bytes = stored::encode(launch, StorageFormat::V2).map_err(io::Error::other)?;
             write_new_file(&new.join(LAUNCH_FILE), &bytes)?;
             write_new_file(&new.join(LOCK_FILE), &[])?;
             for name in [STARTED_PROCESS_FILE, STATUS_FILE] {
                 write_new_file(&new.join(name).with_extension(TEMP_EXTENSION), &[b' '; PREALLOCATED_BYTES])?;
             }
-            sync_dir(&new)?;
-            self.remove()?;
-            fs::rename(&new, &self.dir)?;
-            sync_dir(self.dir.parent().unwrap_or(Path::new("/")))
+            if self.dir.try_exists()? {
+                self.remove()?;
+            }
+            fs::rename(&new, &self.dir)
         };
         build().inspect_err(|_| {
             // Any remains are removed by the next try, or when the job is purged.
@@ -171,6 +205,9 @@ impl TaskRecord {
     /// # Errors
     /// Fails if the files cannot be removed.
     pub fn remove(&self) -> io::Result<()> {
+        if self.is_empty_marker() {
+            return fs::remove_file(&self.dir);
+        }
         // Rename first, so that no reader mistakes partly removed output for the complete output.
         let old = self.dir.with_added_extension("old");
         remove_dir_if_exists(&old)?;
@@ -194,9 +231,16 @@ impl TaskRecord {
             return Ok(RecordState::ParentAlive(self.read_started_process()?));
         };
         // The parent may have exited since the first check.
-        match self.status()? {
-            Some(status) => Ok(RecordState::Ended(status)),
-            None => Ok(RecordState::NoParent(self.read_started_process()?, lock)),
+        if let Some(status) = self.status()? {
+            return Ok(RecordState::Ended(status));
+        }
+        if let Some(started) = self.read_started_process()? {
+            return Ok(RecordState::NoParent(Some(started), lock));
+        }
+        match self.read_launch() {
+            Ok(launch) if is_reliable(&launch) => Ok(RecordState::NoParent(None, lock)),
+            Err(error) if is_read_failure(&error) => Err(error),
+            _ => Ok(RecordState::Interrupted(lock)),
         }
     }
 
@@ -205,7 +249,14 @@ impl TaskRecord {
     /// # Errors
     /// Fails if the lock file cannot be opened or locked.
     pub(crate) fn lock(&self) -> io::Result<Option<RecordLock>> {
-        let file = File::open(self.dir.join(LOCK_FILE))?;
+        let path = self.dir.join(LOCK_FILE);
+        let file = match File::open(&path) {
+            // A power cut may have lost the file.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                File::options().create(true).append(true).open(&path)?
+            }
+            file => file?,
+        };
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Some(RecordLock(file))),
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
@@ -241,7 +292,7 @@ impl TaskRecord {
     /// Reads the identity of the started process, if there is one.
     ///
     /// # Errors
-    /// Fails if the file is unreadable or corrupt.
+    /// Fails if the file is unreadable.
     pub fn read_started_process(&self) -> io::Result<Option<StartedProcess>> {
         self.read_json(STARTED_PROCESS_FILE)
     }
@@ -249,7 +300,7 @@ impl TaskRecord {
     /// Reads the final status, if the attempt has ended.
     ///
     /// # Errors
-    /// Fails if the file is unreadable or corrupt.
+    /// Fails if the file is unreadable.
     pub fn status(&self) -> io::Result<Option<FinalStatus>> {
         self.read_json(STATUS_FILE)
     }
@@ -260,6 +311,15 @@ impl TaskRecord {
     /// Fails if the file cannot be written.
     pub(crate) fn write_started(&self, _lock: &RecordLock, started: &StartedProcess) -> io::Result<()> {
         self.write_json(STARTED_PROCESS_FILE, started)
+    }
+
+    /// Makes the record of the started process survive a power cut.
+    ///
+    /// # Errors
+    /// Fails if the disk cannot be written.
+    pub(crate) fn sync_started(&self) -> io::Result<()> {
+        File::open(self.dir.join(STARTED_PROCESS_FILE))?.sync_all()?;
+        File::open(&self.dir)?.sync_all()
     }
 
     /// Records the final status.
@@ -296,36 +356,40 @@ impl TaskRecord {
         self.dir.join(STOP_REQUEST_FILE).exists()
     }
 
+    /// Reads a file. One that a power cut has left incomplete counts as absent.
     fn read_json<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
         match fs::read(self.dir.join(name)) {
-            Ok(text) => serde_json::from_slice(&text).map(Some).map_err(Into::into),
+            Ok(text) => Ok(serde_json::from_slice(&text).ok()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     /// Writes `value` into the preallocated temporary file and renames that to `name`, so that the file is either
-    /// complete or absent, even after a crash.
+    /// complete or absent, even if this process dies.
     fn write_json<T: Serialize>(&self, name: &str, value: &T) -> io::Result<()> {
         let mut text = serde_json::to_vec(value)?;
         text.resize(text.len().max(PREALLOCATED_BYTES), b' ');
         let new = self.dir.join(name).with_extension(TEMP_EXTENSION);
         let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&new)?;
         file.write_all(&text)?;
-        file.sync_all()?;
-        fs::rename(&new, self.dir.join(name))?;
-        sync_dir(&self.dir)
+        fs::rename(&new, self.dir.join(name))
     }
 }
 
 fn write_new_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
+    file.write_all(bytes)
 }
 
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
+/// Returns whether the record with this `launch` file is certain to show a start of its program.
+fn is_reliable(launch: &Launch) -> bool {
+    launch.boot_id.as_ref().is_none_or(|boot_id| *boot_id == procfs::boot_id())
+}
+
+/// Returns whether an error leaves the content of a file unknown, unlike a file that is missing or corrupt.
+fn is_read_failure(error: &io::Error) -> bool {
+    error.raw_os_error().is_some() && error.kind() != io::ErrorKind::NotFound
 }
 
 fn remove_dir_if_exists(dir: &Path) -> io::Result<()> {
@@ -346,6 +410,8 @@ const STATUS_FILE: &str = "status";
 const STOP_REQUEST_FILE: &str = "unwanted";
 
 const TEMP_EXTENSION: &str = "new";
+
+const EMPTY_MARKER_EXTENSION: &str = "empty";
 
 /// Disk space allocated in advance for a record's `program` and `status` files, more than a status with the longest
 /// reason needs.

@@ -12,7 +12,7 @@ use machine::procfs::Process;
 use machine::sys::Errno;
 use rustix::process::Signal;
 
-use crate::parent::PROGRAM_SUBCOMMAND;
+use crate::parent::PARENT_SUBCOMMAND;
 use crate::record::StartedProcess;
 use crate::tree;
 
@@ -77,12 +77,13 @@ fn may_signal(sender_uid: u32, process: &Process) -> bool {
     [real, saved].contains(&sender_uid) || is_about_to_exec(pid) || is_in_user_namespace_of(sender_uid, pid)
 }
 
-/// Returns whether a process is about to switch to the job's owner and execute the job's program.
+/// Returns whether a process is about to switch to the job's owner and execute the job's program. It is a
+/// fork of the job's parent.
 fn is_about_to_exec(pid: u32) -> bool {
     let file = |pid: &str| fs::metadata(format!("/proc/{pid}/exe")).map(|file| (file.dev(), file.ino())).ok();
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let verb = line.split(|byte| *byte == 0).nth(1);
-    verb == Some(PROGRAM_SUBCOMMAND.as_bytes())
+    verb == Some(PARENT_SUBCOMMAND.as_bytes())
         && file("self").is_some_and(|own| file(&pid.to_string()) == Some(own))
 }
 

@@ -2,7 +2,8 @@
 //! cluster.
 //!
 //! The queue's state may be outdated, but the record on disk is not: only this home writes it, and it records
-//! everything before it reports or does it.
+//! everything before it reports or does it. A power cut is the exception, so an attempt that was claimed in an earlier
+//! boot is never started.
 //!
 //! 1. The record exists before the home claims the task from the queue. So a missing record for a claimed task means a
 //!    lost disk, never that nothing was started.
@@ -35,7 +36,7 @@ pub enum RecordPhase {
     Starting,
     /// The job's parent and the program are alive.
     Running,
-    /// The job's parent started the program and has died.
+    /// The job's parent has died after it started the program, or may have started it before a reboot.
     ParentDied,
     /// The attempt has ended.
     Ended(AttemptEnd),

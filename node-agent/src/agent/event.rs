@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use cluster::queue::TaskId;
 use cluster::swim::Datagram;
+use jobs::end_report::EndReport;
 use protocol::api::{ForwardedRequest, Request, Response};
 use protocol::control::WardenStatus;
 use protocol::peer::{Hello, PeerRequest, PeerResponse};
@@ -82,6 +83,8 @@ pub(super) enum Event {
     /// A background task has compared one of this node's tasks with the job queue, and has started, stopped or reported
     /// it as needed.
     TaskReconciled { task: TaskId, attempt: u32, result: ReconcileResult },
+    /// The result of one of this node's tasks is ready to be proposed.
+    TaskEnding(Box<EndReport>),
     /// A task of this node has started or ended.
     TaskChanged { task: TaskId },
     /// The agent must shut down.

@@ -203,6 +203,9 @@ impl Agent {
                 self.log_notices(notice);
             }
             Event::TaskReconciled { task, attempt, result } => self.on_task_reconciled(task, attempt, result),
+            Event::TaskEnding(report) => {
+                self.with_jobs(|jobs, context| jobs.on_task_ending(context, *report))
+            }
             Event::TaskChanged { task } => {
                 self.with_jobs(|jobs, context| jobs.on_task_changed(context, task))
             }

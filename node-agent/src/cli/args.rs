@@ -17,7 +17,7 @@ use super::warden_args::WardenSubcommand;
 use crate::dev::daemon::DEV_DAEMON_VERB;
 use crate::dev::spec::NODE_INIT_VERB;
 use crate::self_test::SELF_TEST_VERB;
-use jobs::parent::{PARENT_SUBCOMMAND, PROGRAM_SUBCOMMAND};
+use jobs::parent::PARENT_SUBCOMMAND;
 
 mod cluster;
 mod nodes;
@@ -272,14 +272,11 @@ pub enum Verb {
     /// Supervise one attempt of a job; started by an agent
     #[command(hide = true, name = PARENT_SUBCOMMAND)]
     JobParent {
-        /// Path of the attempt's record
-        record: PathBuf,
-    },
-    /// Execute the program of a job; started by the job parent
-    #[command(hide = true, name = PROGRAM_SUBCOMMAND)]
-    JobProgram {
-        /// Path of the attempt's record
-        record: PathBuf,
+        /// Path of the attempt's record; with --starter, the directory of the wardens
+        dir: PathBuf,
+        /// Fork a parent for each attempt that the agent sends
+        #[arg(long)]
+        starter: bool,
     },
     /// Supervise the nodes of `homing dev`; started by that command
     #[command(hide = true, name = DEV_DAEMON_VERB)]

@@ -115,11 +115,16 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Cancel(args) => run_verb(common, jobs::cancel_jobs(common, args)),
         Verb::Rerun(args) => return run_verb(common, jobs::rerun_job(common, args)),
         Verb::Queue(verb) => run_verb(common, jobs::queue::run_queue_verb(common, verb)),
-        Verb::JobParent { record } => {
+        Verb::JobParent { dir, starter } => {
             start_logging(false, true);
             priority::reset();
             rustix::process::setsid().or_fail("cannot create a new session (setsid)")?;
-            ::jobs::parent::main(&record, run::notify_task_changed)
+            if starter {
+                ::jobs::parent::starter::serve(&dir, run::notify_task_changed)
+                    .or_fail("cannot start the parents of jobs")
+            } else {
+                ::jobs::parent::main(&dir, run::notify_task_changed)
+            }
         }
         Verb::Doctor(args) => doctor::run_doctor(common, args.json),
         Verb::Flows(args) => run_verb(common, flows::list_flows(common, args.json)),
@@ -144,7 +149,6 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Trial => self_test::main(),
         // These verbs report errors to their parent process themselves, because standard error belongs to the parent.
         Verb::NodeInit { spec } => return Ok(init::main(&spec) as u8),
-        Verb::JobProgram { record } => return Ok(::jobs::program::main(&record) as u8),
         Verb::DevDaemon { nodes, balance } => {
             return Ok(block_on(daemon::run(&dev::dev_paths(common), nodes, balance))? as u8);
         }

@@ -139,6 +139,16 @@ pub fn ignore_sigchld() -> Result<(), Errno> {
     if previous == libc::SIG_ERR { Err(Errno::last()) } else { Ok(()) }
 }
 
+/// Restores the default action of SIGCHLD, which a child inherits as ignored even across `exec`.
+///
+/// # Errors
+/// The errno of signal(2).
+pub fn restore_sigchld() -> Result<(), Errno> {
+    // SAFETY: SIG_DFL is a valid disposition for SIGCHLD.
+    let previous = unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
+    if previous == libc::SIG_ERR { Err(Errno::last()) } else { Ok(()) }
+}
+
 /// Kills every other process in the PID namespace and waits a limited time until all are gone; the caller must be
 /// its PID 1. The kernel kills any that the caller may not signal when the caller exits.
 pub fn kill_pid_namespace() {

@@ -3,17 +3,16 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::fchown;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use cluster::queue::{AttemptEnd, JobOwner};
 use machine::exit::{ExitCode, Failure};
+use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
-use machine::sys::{fds, readiness};
+use machine::sys::{fds, namespaces, readiness, signal};
 use tokio::net::unix::pipe::Receiver;
 use tokio::time::{Instant, timeout_at};
 
-use super::PROGRAM_SUBCOMMAND;
 use crate::launch::{Launch, failure_to_attempt_end};
 use crate::output::Stream;
 use crate::program;
@@ -27,67 +26,79 @@ pub(super) struct RunningProgram {
     pub(super) deadline: Option<Instant>,
 }
 
-/// Spawns the process that executes the program, and records its identity before the program's first instruction.
-///
-/// # Errors
-/// Fails if the process cannot be created. Nothing has started then, and the agent retries.
-pub(super) async fn start_program(
-    record: &TaskRecord,
-    lock: &RecordLock,
-    launch: &Launch,
-    parent: &Process,
-) -> io::Result<Result<RunningProgram, AttemptEnd>> {
-    let (parent_socket, child_socket) = fds::socket_pair()?;
-    let mut command = Command::new("/proc/self/exe");
-    command.arg(PROGRAM_SUBCOMMAND).arg(record.dir()).env_clear().current_dir("/");
-    command.stdin(Stdio::from(child_socket)).stdout(Stdio::null());
-    let mut child = command.spawn()?;
-    // Close the parent's copy of the child's end of the socket.
-    drop(command);
-    let result = let_child_exec(record, lock, launch, (parent, child.id()), parent_socket).await;
-    if result.is_err() {
-        // The child normally exits by itself, but not if it never got the start message or hit its time limit.
-        let _ = child.kill().and_then(|()| child.wait());
-    }
-    Ok(result)
+/// The child that will execute a job's program, while it waits for the permit.
+pub(super) struct WaitingChild {
+    guard: ChildGuard,
+    started: StartedProcess,
+    socket: OwnedFd,
+    /// The read ends of the pipes for standard output and standard error.
+    pipes: [OwnedFd; 2],
 }
 
-/// Records the child's identity, sends it the output pipes and the start message, and waits until it has executed the
-/// program.
-async fn let_child_exec(
-    record: &TaskRecord,
-    lock: &RecordLock,
-    launch: &Launch,
-    (parent, pid): (&Process, u32),
-    socket: OwnedFd,
-) -> Result<RunningProgram, AttemptEnd> {
-    let process = procfs::process(pid).ok_or(io::Error::from(io::ErrorKind::NotFound));
-    let process = process.map_err(not_started_because("the program's process has disappeared"))?;
-    let (subreaper, owner) = (Some((parent.pid, parent.start_ticks)), Some(launch.owner.uid));
-    let started = StartedProcess { subreaper, owner, ..StartedProcess::from_process(&process) };
-    let pipe = || {
-        pipe_owned_by(&launch.owner).map_err(not_started_because("cannot create a pipe for the job's output"))
-    };
-    let ((out, out_end), (err, err_end)) = (pipe()?, pipe()?);
-    record.write_started(lock, &started).map_err(not_started_because("cannot record the started process"))?;
-    let send = |message, fd| fds::send(socket.as_fd(), message, fd).map_err(io::Error::from);
-    send(program::STDOUT_FD_MESSAGE, Some(out_end.as_fd()))
-        .and_then(|()| send(program::STDERR_FD_MESSAGE, Some(err_end.as_fd())))
-        .and_then(|()| send(program::EXEC_PERMIT_MESSAGE, None))
-        .map_err(not_started_because("cannot send the start message to the program's process"))?;
-    drop((out_end, err_end));
-    // The time limit already applies, because the program may never start: its input can be a FIFO that no process
-    // opens.
-    let deadline =
-        launch.time_limit_ms.and_then(|limit| Instant::now().checked_add(Duration::from_millis(limit)));
-    let reply = recv_exec_failure(socket);
-    let reply = match deadline {
-        Some(deadline) => timeout_at(deadline, reply).await.map_err(|_| AttemptEnd::TimeLimit)?,
-        None => reply.await,
-    };
-    match reply.map_err(not_started_because("cannot read the start result from the program's process"))? {
-        None => Ok(RunningProgram { started, outputs: [(out, Stream::Out), (err, Stream::Err)], deadline }),
-        Some(end) => Err(end),
+/// Kills and reaps a child on drop. The child would not exit by itself while it waits to open its input.
+struct ChildGuard(Option<LocalPid>);
+
+impl Drop for ChildGuard {
+    fn drop(&mut self) {
+        if let Some(pid) = self.0
+            && signal::kill(pid, libc::SIGKILL).is_ok()
+        {
+            let _ = namespaces::wait_child(pid);
+        }
+    }
+}
+
+impl WaitingChild {
+    /// Forks the child. The caller must have neither threads nor signal handlers.
+    ///
+    /// # Errors
+    /// Fails if the process cannot be created. Nothing has started then, and the agent retries.
+    pub(super) fn fork(launch: &Launch, parent: &Process) -> io::Result<WaitingChild> {
+        let (socket, child_socket) = fds::socket_pair()?;
+        let ((out, out_end), (err, err_end)) = (pipe_owned_by(&launch.owner)?, pipe_owned_by(&launch.owner)?);
+        let child = move || program::exec_when_permitted(launch, &child_socket, [out_end, err_end]) as i32;
+        let pid = namespaces::fork_child(child).map_err(io::Error::other)?;
+        let guard = ChildGuard(Some(pid));
+        let process = procfs::process(pid).ok_or(io::ErrorKind::NotFound)?;
+        let (subreaper, owner) = (Some((parent.pid, parent.start_ticks)), Some(launch.owner.uid));
+        let started = StartedProcess { subreaper, owner, ..StartedProcess::from_process(&process) };
+        Ok(WaitingChild { guard, started, socket, pipes: [out, err] })
+    }
+
+    /// Records the child's identity, sends it the permit, and waits until it has executed the program.
+    pub(super) async fn exec(
+        self,
+        record: &TaskRecord,
+        lock: &RecordLock,
+        launch: &Launch,
+    ) -> Result<RunningProgram, AttemptEnd> {
+        let WaitingChild { mut guard, started, socket, pipes: [out, err] } = self;
+        let register = |pipe: OwnedFd| {
+            Receiver::from_owned_fd(pipe).map_err(not_started_because("cannot read the job's output"))
+        };
+        let outputs = [(register(out)?, Stream::Out), (register(err)?, Stream::Err)];
+        record
+            .write_started(lock, &started)
+            .and_then(|()| if launch.boot_id.is_none() { record.sync_started() } else { Ok(()) })
+            .map_err(not_started_because("cannot record the started process"))?;
+        fds::send(socket.as_fd(), program::EXEC_PERMIT_MESSAGE, None)
+            .map_err(io::Error::from)
+            .map_err(not_started_because("cannot send the start message to the program's process"))?;
+        // The time limit already applies, because the program may never start: its input can be a FIFO that no process
+        // opens.
+        let deadline =
+            launch.time_limit_ms.and_then(|limit| Instant::now().checked_add(Duration::from_millis(limit)));
+        let reply = recv_exec_failure(socket);
+        let reply = match deadline {
+            Some(deadline) => timeout_at(deadline, reply).await.map_err(|_| AttemptEnd::TimeLimit)?,
+            None => reply.await,
+        };
+        let what = "cannot read the start result from the program's process";
+        if let Some(end) = reply.map_err(not_started_because(what))? {
+            return Err(end);
+        }
+        guard.0.take();
+        Ok(RunningProgram { started, outputs, deadline })
     }
 }
 
@@ -106,10 +117,10 @@ async fn recv_exec_failure(socket: OwnedFd) -> io::Result<Option<AttemptEnd>> {
 }
 
 /// Creates a pipe that belongs to `owner`, because opening `/dev/stdout` checks the permissions of the pipe.
-fn pipe_owned_by(owner: &JobOwner) -> io::Result<(Receiver, OwnedFd)> {
+fn pipe_owned_by(owner: &JobOwner) -> io::Result<(OwnedFd, OwnedFd)> {
     let (reader, writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
     fchown(&writer, Some(owner.uid), Some(owner.gid))?;
-    Ok((Receiver::from_owned_fd(reader)?, writer))
+    Ok((reader, writer))
 }
 
 const FAILURE_REPORT_BYTES_MAX: usize = 16 << 10;

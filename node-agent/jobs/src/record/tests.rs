@@ -15,6 +15,7 @@ fn launch() -> Launch {
         time_limit_ms: None,
         agent: "/run/none.sock".into(),
         wardens: "/run/none".into(),
+        boot_id: Some(procfs::boot_id()),
     }
 }
 
@@ -56,6 +57,60 @@ fn a_record_is_replaced_only_for_another_cluster() {
     assert_eq!(record.status().unwrap(), Some(status));
     record.create(&Launch { submitted_unix_ms: 8, ..launch() }).unwrap();
     assert_eq!(record.status().unwrap(), None);
+}
+
+#[test]
+fn no_remains_of_a_power_cut_let_the_program_start_again() {
+    let files = [LAUNCH_FILE, LOCK_FILE, STARTED_PROCESS_FILE, STATUS_FILE];
+    // Each file is intact, truncated or lost.
+    for fates in 0..3_u32.pow(4) {
+        let dir = tempfile::tempdir().unwrap();
+        let record = TaskRecord::for_attempt(dir.path(), TASK, 1);
+        record.create(&Launch { boot_id: Some("earlier".into()), ..launch() }).unwrap();
+        let own = StartedProcess::from_process(&procfs::process(std::process::id()).unwrap());
+        let lock = record.lock().unwrap().unwrap();
+        record.write_started(&lock, &own).unwrap();
+        record.write_status(&lock, &FinalStatus::from_end(AttemptEnd::Exit(3))).unwrap();
+        drop(lock);
+        let fate = |position| fates / 3_u32.pow(position) % 3;
+        for (position, name) in (0..).zip(files) {
+            match fate(position) {
+                0 => {}
+                1 => fs::write(record.dir().join(name), b"").unwrap(),
+                _ => fs::remove_file(record.dir().join(name)).unwrap(),
+            }
+        }
+        let expected =
+            if fate(3) == 0 { RecordPhase::Ended(AttemptEnd::Exit(3)) } else { RecordPhase::ParentDied };
+        assert_eq!(record.inspect().unwrap().phase(), expected, "{fates}");
+    }
+}
+
+#[test]
+fn an_unclaimed_attempt_and_one_of_a_release_can_start_after_a_reboot() {
+    let dir = tempfile::tempdir().unwrap();
+    let [unclaimed, released] = [1, 2].map(|attempt| TaskRecord::for_attempt(dir.path(), TASK, attempt));
+    unclaimed.create(&Launch { boot_id: Some("earlier".into()), ..launch() }).unwrap();
+    unclaimed.create(&launch()).unwrap();
+    released.create(&Launch { attempt: 2, boot_id: None, ..launch() }).unwrap();
+    for record in [unclaimed, released] {
+        assert_eq!(record.inspect().unwrap().phase(), RecordPhase::NotStarted);
+    }
+}
+
+#[test]
+fn an_empty_file_replaces_a_record_without_output() {
+    let dir = tempfile::tempdir().unwrap();
+    let record = TaskRecord::for_attempt(dir.path(), TASK, 1);
+    record.create(&launch()).unwrap();
+    assert!(!record.was_empty());
+    record.replace_with_empty_marker().unwrap();
+    assert!(record.was_empty() && !record.dir().exists());
+    let listed = TaskRecord::list(dir.path());
+    let [(TASK, marker)] = &listed[..] else { panic!("expected only the empty file: {listed:?}") };
+    assert_eq!(marker.dir().metadata().unwrap().len(), 0);
+    marker.remove().unwrap();
+    assert!(!record.was_empty());
 }
 
 #[test]

@@ -21,8 +21,8 @@ impl Jobs {
             return;
         }
         for (id, local) in self.local_tasks.iter_mut().filter(|(_, local)| local.is_busy_or_failed()) {
-            // The previous attempt may still be finishing; reconcile the next one afterwards.
-            local.needs_reconciling |= state.queue.job(id.job).is_some_and(|job| {
+            // Its claim may be refused, or the previous attempt may still be finishing, so plan again afterwards.
+            local.delays_claim |= state.queue.job(id.job).is_some_and(|job| {
                 job.stored_task(id.index).is_none_or(|task| task.state == TaskState::Waiting)
                     && job.task_result(id.index).is_none()
             });

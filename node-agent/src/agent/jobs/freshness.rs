@@ -2,6 +2,7 @@
 //!
 //! An agent that was killed just after acknowledging a job may restart with an older state. Until it has seen a new
 //! proposal of its own committed, it delays requests about jobs instead of replying that the job does not exist.
+//! It claims no task either: that task may have run here before a power cut that lost its record.
 
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ pub(super) fn watch_freshness(handle: ClusterHandle, me: Member) -> watch::Recei
         while !sender.is_closed() {
             if let Ok(request) = handle.new_proposal_id().await
                 && handle.propose_and_wait_applied(request, barrier.clone()).await.is_ok()
+                && handle.state().borrow().outcome(&request).is_some()
             {
                 sender.send_replace(ReplicaFreshness::UpToDate);
                 return;

@@ -8,19 +8,21 @@
 //! |---|---|---|
 //! | writing the record | a waiting task | claims it, or leaves it to other nodes |
 //! | proposing to claim the task | a waiting task, or its own | does the same; both proposals have the same outcome |
-//! | the queue has assigned it the task | its own task, not started | starts the parent process |
+//! | the queue has assigned it the task | its own task, not started | starts a parent process |
 //! | starting the parent process | the parent's lock, or its program | waits for it; a second one would exit at once |
 //! | the program has started or exited | the parent's status file | reports that to the queue |
 //!
-//! An unreachable home keeps running its tasks, and reports when it is reachable again. After a reboot, tasks that had
-//! started are lost, and the others are started.
+//! An unreachable home keeps running its tasks, and reports when it is reachable again. After a reboot, the tasks that
+//! it had claimed and that have no recorded result are lost.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use cluster::queue::{Job, TaskId};
+use cluster::queue::{Command, Job, TaskId};
 use cluster::{ClusterHandle, State as ClusterState};
+use jobs::end_report::{self, EndReport};
+use jobs::parent::starter::ParentStarter;
 use jobs::pending_submissions::PendingSubmissions;
 use jobs::quota::DiskQuota;
 use jobs::reconcile::{AttemptReconciler, ReconcileError};
@@ -28,7 +30,7 @@ use jobs::record::{StartedProcess, TaskRecord};
 use jobs::step::{AttemptAction, DesiredState, next_action};
 use machine::{cgroup, losses};
 use protocol::peer::NodeLoadSample;
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
 use super::peers::{self, Peers};
 use super::programs::ProcessRegistry;
@@ -74,6 +76,9 @@ pub(super) struct Jobs {
     replica_freshness: watch::Receiver<ReplicaFreshness>,
     /// The tasks that this node runs or is about to claim.
     local_tasks: BTreeMap<TaskId, LocalTask>,
+    starter: ParentStarter,
+    /// Results that wait to be proposed with a claim. It is empty between events.
+    unsent_ends: Vec<EndReport>,
     uptime_s: u64,
     pending_submissions: PendingSubmissions,
     pub(super) usage: JobUsage,
@@ -102,6 +107,10 @@ struct LocalTask {
     is_reconciling: bool,
     /// Whether the task's record or its entry in the queue has changed since they were last compared.
     needs_reconciling: bool,
+    /// Whether the scheduler has passed over this waiting task because it was being reconciled.
+    delays_claim: bool,
+    /// The command that reports the attempt's result, while it is being committed.
+    pending_end: Option<Command>,
     program: Option<StartedProcess>,
     /// Error of the last try to bring this task in line with the job queue. It is retried later.
     reconcile_error: Option<ReconcileError>,
@@ -142,6 +151,8 @@ impl Jobs {
             events,
             replica_freshness: freshness::watch_freshness(handle.clone(), me.clone()),
             local_tasks: BTreeMap::new(),
+            starter: ParentStarter::new(options.homing_exe.clone(), options.dirs.wardens_dir()),
+            unsent_ends: Vec::new(),
             uptime_s: 0,
             pending_submissions: PendingSubmissions::default(),
             usage: JobUsage::default(),
@@ -166,7 +177,36 @@ impl Jobs {
         for (id, (job, task)) in assigned {
             self.reconcile_task(job, id, task.attempt, Some(DesiredState::from_task(task)));
         }
-        self.claim_tasks(context, &cluster_state);
+        if self.is_cluster_state_current() {
+            let expected = self.state_after_pending_ends(Arc::clone(&cluster_state));
+            self.claim_tasks(context, &expected);
+        }
+    }
+
+    /// Returns the state as it will be once the results that this node is reporting are committed.
+    fn state_after_pending_ends(&self, mut state: Arc<ClusterState>) -> Arc<ClusterState> {
+        for (id, local) in &self.local_tasks {
+            let Some(command) = &local.pending_end else { continue };
+            let task = state.queue.job(id.job).and_then(|job| job.stored_task(id.index));
+            if task.is_some_and(|task| task.state.node().is_some()) {
+                // A report that the queue refuses frees nothing.
+                let _ = Arc::make_mut(&mut state).queue.apply(command.clone());
+            }
+        }
+        state
+    }
+
+    /// Proposes the result of an attempt, together with the claim of a task that takes its place if there is one.
+    pub(super) fn on_task_ending(&mut self, context: &Context<'_>, report: EndReport) {
+        if let Some(local) = self.local_tasks.get_mut(&report.task) {
+            local.pending_end = Some(report.command.clone());
+        }
+        self.unsent_ends.push(report);
+        self.reconcile(context);
+        if !self.unsent_ends.is_empty() {
+            let (raft, reports) = (self.raft.clone(), std::mem::take(&mut self.unsent_ends));
+            tokio::spawn(async move { end_report::propose_all(&raft, reports).await });
+        }
     }
 
     /// Does the job manager's once-a-second work. A different share of the unchanged tasks is rechecked each time,
@@ -238,19 +278,28 @@ impl Jobs {
             desired_state: desired,
             record: TaskRecord::for_attempt(&self.records_dir, task, attempt),
             node: self.me.id,
-            homing_binary: self.options.homing_exe.clone(),
+            starter: self.starter.clone(),
             agent_socket: self.options.agent_socket.clone(),
             wardens_dir: self.options.dirs.wardens_dir(),
             cluster: self.raft.clone(),
             sampled_usage: self.meters.usage(task, attempt),
             is_remote_submission: job.origin != self.me.id && !self.options.allow_root,
         };
+        let earlier_ends = if desired.is_none() { std::mem::take(&mut self.unsent_ends) } else { Vec::new() };
         let events = self.events.clone();
         tokio::spawn(async move {
-            let (result, parent) = reconciler.run().await;
+            let (end_sender, end_receiver) = oneshot::channel();
+            let forward_end = async {
+                if let Ok(report) = end_receiver.await {
+                    Event::TaskEnding(Box::new(report)).send_to(&events).await;
+                }
+            };
+            let ((result, parent), ()) = tokio::join!(reconciler.run(earlier_ends, end_sender), forward_end);
             Event::TaskReconciled { task, attempt, result }.send_to(&events).await;
-            if let Some(parent) = parent {
-                parent.wait().await;
+            let Some(parent) = parent else { return };
+            let mut has_more = true;
+            while has_more {
+                has_more = parent.wait_for_change().await;
                 Event::TaskChanged { task }.send_to(&events).await;
             }
         });
@@ -265,8 +314,8 @@ impl Jobs {
         result: ReconcileResult,
     ) -> Option<StartedProcess> {
         let local = self.local_tasks.get_mut(&task)?;
-        let was_dirty = local.needs_reconciling;
-        local.is_reconciling = false;
+        let was_dirty = std::mem::take(&mut local.delays_claim) || local.needs_reconciling;
+        (local.is_reconciling, local.pending_end) = (false, None);
         // Log an error only when it changes, because it is retried every second.
         if let Some(error) = result.error.as_ref().filter(|new| local.reconcile_error.as_ref() != Some(new)) {
             tracing::warn!("job {task}: {error}");

@@ -236,7 +236,7 @@ fn read_output(record: &TaskRecord, position: OutputPosition) -> Result<(OutputC
     let chunk =
         output::read(record.dir(), position.stream, position.offset).map_err(TaskError::UnreadableOutput)?;
     // Check this last: a record that was deleted during the read looks like the end of the output.
-    if chunk.bytes.is_empty() && !record.dir().exists() {
+    if chunk.bytes.is_empty() && !record.dir().exists() && !record.was_empty() {
         return Err(TaskError::OutputGone);
     }
     Ok((chunk, dropped_bytes))
