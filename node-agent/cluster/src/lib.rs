@@ -27,6 +27,7 @@ pub mod raft_types;
 pub mod request;
 mod send;
 mod serve;
+mod shared_map;
 pub mod state;
 pub mod storage;
 pub mod swim;

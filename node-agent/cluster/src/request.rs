@@ -1,7 +1,8 @@
 //! Idempotent proposals: each has a unique ID and is applied once, however often it is retried.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
+use imbl::OrdMap;
 use rustix::rand::{GetRandomFlags, getrandom};
 use serde::{Deserialize, Serialize};
 use transport::wire::{WireError, stored};
@@ -63,7 +64,8 @@ impl ProposalId {
 /// Results of the proposals in the last [`DEDUP_WINDOW_ENTRIES`] entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RecentOutcomes {
-    outcomes: BTreeMap<ProposalId, Outcome>,
+    #[serde(with = "crate::shared_map")]
+    outcomes: OrdMap<ProposalId, Outcome>,
     /// Proposal IDs with the index at which each was applied, oldest first.
     ids_in_log_order: VecDeque<(u64, ProposalId)>,
 }

@@ -1,10 +1,11 @@
 //! Jobs and their tasks, as stored in the replicated state.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use derive_more::Display;
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 use transport::text::Text;
@@ -63,7 +64,8 @@ pub struct Job {
     pub finished_at_unix_ms: Option<u64>,
     /// The tasks that were ever claimed or were cancelled individually, by index. All others are waiting for their
     /// first attempt.
-    pub(super) tasks: BTreeMap<u32, Task>,
+    #[serde(with = "crate::shared_map")]
+    pub(super) tasks: OrdMap<u32, Task>,
     /// Index of the first task that was never started, if any. Later tasks may have been cancelled individually.
     pub(super) next_unstarted: Option<u32>,
     /// The result and end time shared by all tasks that were cancelled together before their first attempt.

@@ -1,8 +1,9 @@
 //! The lifecycle of a job: submission, completion and eviction from the queue.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use transport::wire;
 
 use super::command::{Refused, Reply, Submission};
@@ -35,7 +36,7 @@ impl Queue {
             held: false,
             waits_for,
             finished_at_unix_ms: None,
-            tasks: BTreeMap::new(),
+            tasks: OrdMap::new(),
             next_unstarted,
             unstarted_end: None,
             retry_queue: BTreeSet::new(),

@@ -22,13 +22,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 use transport::wire::added;
 
 use crate::StorageFormat;
 
-mod arc_map;
 mod array;
 mod command;
 mod device;
@@ -67,8 +67,8 @@ pub use usage::{AttemptUsage, RecordedAttempt, UsageRecord};
 pub struct Queue {
     /// Jobs by number. They are shared between copies of the queue, because each change makes a copy and most jobs stay
     /// unchanged.
-    #[serde(with = "arc_map")]
-    jobs: BTreeMap<u64, Arc<Job>>,
+    #[serde(with = "crate::shared_map::of_arcs")]
+    jobs: OrdMap<u64, Arc<Job>>,
     /// Number of the most recently submitted job.
     last_job_id: u64,
     /// Numbers of the unfinished jobs.

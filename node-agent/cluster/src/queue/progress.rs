@@ -128,9 +128,12 @@ impl Queue {
         }
         let reason = format!("by {}", if uid == job.owner.uid { "its owner" } else { "root" });
         let Some(job) = self.job_mut(id) else { return Err(Refused::NoSuchJob { job: id }) };
-        let active = job.tasks.iter_mut().filter(|(_, task)| task.state.node().is_some());
-        for (_, task) in active.filter(|(at, _)| index.is_none_or(|index| index == **at)) {
-            task.cancel.get_or_insert_with(|| reason.clone());
+        let active = job.stored_tasks().filter(|(_, task)| task.state.node().is_some()).map(|(at, _)| at);
+        let selected: Vec<u32> = active.filter(|at| index.is_none_or(|index| index == *at)).collect();
+        for at in selected {
+            if let Some(task) = job.tasks.get_mut(&at) {
+                task.cancel.get_or_insert_with(|| reason.clone());
+            }
         }
         match index {
             None => self.cancel_waiting_tasks(id, &reason, at_unix_ms),

@@ -47,7 +47,8 @@ impl MemoryLog {
             self.cached_snapshot = None;
         }
         if let Some(first) = batch.new_entries.first() {
-            self.entries.retain(|entry| entry.index < first.index);
+            let kept = self.entries.partition_point(|entry| entry.index < first.index);
+            self.entries.truncate(kept);
             self.entries.extend(batch.new_entries.iter().map(entry_to_raft));
         }
         if let Some(hard) = &batch.hard_state {

@@ -51,7 +51,7 @@ use super::state::State;
 use convert::{conf_from_raft, entry_from_raft, hard_state_from_raft, message_to_raft, snapshot_from_raft};
 use log::MemoryLog;
 use logger::logger;
-use snapshot::validate_log;
+use snapshot::{compaction_after, validate_log};
 
 mod convert;
 mod log;
@@ -74,8 +74,8 @@ pub struct RaftCore {
     state: State,
     /// Voter configuration as of the last applied entry.
     conf: VoterConfig,
-    /// Index of the on-disk snapshot, or of a later snapshot that was skipped because it was too large.
-    snapshot_index: u64,
+    /// The applied index at which the log is next replaced with a snapshot.
+    next_compaction: u64,
     ticks: u64,
     /// Tick of the last message from each peer that has sent one since this server started.
     last_message_tick: BTreeMap<u64, u64>,
@@ -118,7 +118,7 @@ impl RaftCore {
             node,
             state,
             conf,
-            snapshot_index,
+            next_compaction: compaction_after(snapshot_index, saved.snapshot.as_ref()),
             ticks: 0,
             last_message_tick: BTreeMap::new(),
             later_servers: Vec::new(),

@@ -11,7 +11,7 @@ impl RaftCore {
     pub(super) fn install_snapshot(&mut self, snapshot: Snapshot) -> Result<WriteBatch, FatalError> {
         self.state = decode_state(snapshot.index, &snapshot.state)?;
         self.conf = snapshot.conf.clone();
-        self.snapshot_index = snapshot.index;
+        self.next_compaction = compaction_after(snapshot.index, Some(&snapshot));
         let compact_through = Some((snapshot.index, snapshot.term));
         Ok(WriteBatch { clear_log: true, compact_through, snapshot: Some(snapshot), ..WriteBatch::default() })
     }
@@ -20,13 +20,13 @@ impl RaftCore {
     /// that was down briefly needs no snapshot.
     pub(super) fn compact_log(&mut self, disk: &mut dyn LogWriter) -> Result<(), FatalError> {
         let applied = self.state.applied();
-        if applied < self.snapshot_index + COMPACT_AFTER_ENTRIES {
+        if applied < self.next_compaction {
             return Ok(());
         }
         let Some(snapshot) = self.create_snapshot()? else {
             // Let the log grow. Failing here would stop all commits, including those that delete jobs and shrink the
             // state.
-            self.snapshot_index = applied;
+            self.next_compaction = compaction_after(applied, None);
             return Ok(());
         };
         let log = self.node.store();
@@ -35,7 +35,7 @@ impl RaftCore {
         let hard_state = Some(log.hard_state.clone());
         let snapshot = Some(snapshot);
         let batch = WriteBatch { snapshot, compact_through, hard_state, ..WriteBatch::default() };
-        self.snapshot_index = applied;
+        self.next_compaction = compaction_after(applied, batch.snapshot.as_ref());
         self.persist_batch(&batch, disk)
     }
 
@@ -52,6 +52,13 @@ impl RaftCore {
         let term = self.node.store().term_at(index).ok_or_else(missing)?;
         Ok(Some(Snapshot { index, term, conf: self.conf.clone(), state }))
     }
+}
+
+/// Returns the index at which the log is compacted next, after `snapshot` was taken at `index`. The interval grows with
+/// the snapshot, so that the cost for each entry does not.
+pub(super) fn compaction_after(index: u64, snapshot: Option<&Snapshot>) -> u64 {
+    let entries = snapshot.map_or(0, |snapshot| snapshot.state.len() as u64) / SNAPSHOT_BYTES_PER_ENTRY;
+    index.saturating_add(entries.clamp(COMPACT_AFTER_ENTRIES_MIN, COMPACT_AFTER_ENTRIES_MAX))
 }
 
 /// Returns the initial disk contents of a cluster's first server, with `state` as the replicated state.
@@ -110,8 +117,14 @@ pub(super) fn validate_log(saved: &StoredLog) -> Result<(), FatalError> {
     Ok(())
 }
 
-/// Number of entries applied since the last snapshot that triggers compaction.
-const COMPACT_AFTER_ENTRIES: u64 = 1024;
+/// Minimum number of entries that are applied between two compactions.
+const COMPACT_AFTER_ENTRIES_MIN: u64 = 1024;
+
+/// Maximum number of entries between two compactions. The server does not respond while it deletes them.
+const COMPACT_AFTER_ENTRIES_MAX: u64 = 16_384;
+
+/// Between those limits, the bytes of snapshots that are written for each entry.
+const SNAPSHOT_BYTES_PER_ENTRY: u64 = 1024;
 
 /// Number of recent entries that compaction keeps.
 const ENTRIES_KEPT_BY_COMPACTION: u64 = 256;

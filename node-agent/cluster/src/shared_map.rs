@@ -1,0 +1,48 @@
+//! Serde adapters for the large maps of the replicated state. Each commit publishes a copy of the state, so these are
+//! [`OrdMap`]s, whose copies share their unchanged parts.
+//!
+//! They are decoded through a [`BTreeMap`], because an `OrdMap` would allocate whatever length the input claims.
+
+use std::collections::BTreeMap;
+
+use imbl::OrdMap;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+pub(crate) fn serialize<K: Ord + Serialize, V: Serialize, S: Serializer>(
+    map: &OrdMap<K, V>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(map.iter())
+}
+
+pub(crate) fn deserialize<'de, K, V, D>(deserializer: D) -> Result<OrdMap<K, V>, D::Error>
+where
+    K: Ord + Clone + Deserialize<'de>,
+    V: Clone + Deserialize<'de>,
+    D: Deserializer<'de>,
+{
+    Ok(BTreeMap::<K, V>::deserialize(deserializer)?.into_iter().collect())
+}
+
+/// Encodes a map of `Arc`s like a map of plain values.
+pub(crate) mod of_arcs {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use imbl::OrdMap;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub(crate) fn serialize<V: Serialize, S: Serializer>(
+        map: &OrdMap<u64, Arc<V>>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(map.iter().map(|(key, value)| (key, &**value)))
+    }
+
+    pub(crate) fn deserialize<'de, V: Deserialize<'de>, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<OrdMap<u64, Arc<V>>, D::Error> {
+        let map = BTreeMap::<u64, V>::deserialize(deserializer)?;
+        Ok(map.into_iter().map(|(key, value)| (key, Arc::new(value))).collect())
+    }
+}
