@@ -7,7 +7,7 @@
 //!
 //! Two groups run only when they or their sections are named. `scale` needs 16 GiB of memory: `scale-memory`,
 //! `scale-idle`, `scale-tasks`. `workers` needs Docker and a quarter of an hour: `workers-xargs`, `workers-spread`,
-//! `workers-make`, `workers-forks`.
+//! `workers-make`, `workers-forks`, `workers-tasks`.
 #![allow(clippy::cast_precision_loss, reason = "all values are far below 2^52")]
 
 mod bulk;
@@ -133,7 +133,7 @@ fn load_averages() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 23] = [
+const SECTIONS: [(&str, Measure); 24] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("spawn", spawn::section),
@@ -146,7 +146,7 @@ const SECTIONS: [(&str, Measure); 23] = [
     ("programs", programs::section),
     ("failures", failures::section),
     ("jobs", jobs::section),
-    ("tasks", tasks::section),
+    ("tasks", tasks::in_memory),
     ("ports", ports::section),
     ("ways", ways::section),
     ("versions", versions::section),
@@ -157,4 +157,5 @@ const SECTIONS: [(&str, Measure); 23] = [
     ("workers-spread", workers::spread),
     ("workers-make", workers::make),
     ("workers-forks", workers::forks),
+    ("workers-tasks", tasks::on_disk),
 ];

@@ -12,12 +12,22 @@ use crate::fixture::{Bench, Result, host_path};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
+/// Measures a node whose files are in memory, so that syncing the Raft log costs nothing.
+pub(crate) fn in_memory(bench: &Bench) -> Result<Section> {
+    Ok(Section { name: "Short tasks, state on tmpfs", rows: compare(bench, Backend::Namespaces)? })
+}
+
+/// Measures a container, whose files are on the machine's disk.
+pub(crate) fn on_disk(bench: &Bench) -> Result<Section> {
+    Ok(Section { name: "Short tasks, state on disk", rows: compare(bench, Backend::Containers)? })
+}
+
 /// Alternates an array with GNU parallel. Both run one task for each core at a time.
-pub(crate) fn section(bench: &Bench) -> Result<Section> {
+fn compare(bench: &Bench, backend: Backend) -> Result<Vec<Row>> {
     let count = bench.pick(1000, 10_000);
     let (mut arrays, mut parallel) = (Vec::new(), Sample::default());
     for _ in 0..bench.pick(1, 3) {
-        let lab = single_node()?;
+        let lab = single_node(backend)?;
         arrays.push(run_array(lab.node(1), count)?);
         let (elapsed, _) = run_script(lab.node(1), &format!("seq {count} | parallel true"))?;
         parallel.push(f64::from(count) / elapsed.as_secs_f64());
@@ -26,14 +36,14 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let rate = Row::new(format!("{count} tasks of `true` on one node"), Unit::PerSecond, rates);
     let mut rows = vec![rate.against("GNU parallel", &parallel).goal(Goal::AtLeast(2.0))];
     rows.extend(cost_rows(&arrays));
-    Ok(Section { name: "Short tasks", rows })
+    Ok(rows)
 }
 
 /// Runs the largest array between two that have a tenth of its tasks.
 pub(crate) fn scale(bench: &Bench) -> Result<Section> {
     let count = bench.pick(10_000, 100_000);
     let run = |count: u32| -> Result<ArrayRun> {
-        let lab = single_node()?;
+        let lab = single_node(Backend::Namespaces)?;
         run_array(lab.node(1), count)
     };
     let (before, large, after) = (run(count / 10)?, run(count)?, run(count / 10)?);
@@ -42,7 +52,7 @@ pub(crate) fn scale(bench: &Bench) -> Result<Section> {
     let whole = Row::new(format!("{count} tasks of `true` on one node"), Unit::Millis, millis(large.elapsed));
     let mut rows = vec![whole.against("a tenth", &tenth).goal(Goal::AtMost(11.0))];
     rows.extend(cost_rows(&[large]));
-    Ok(Section { name: "Growth with the number of tasks", rows })
+    Ok(Section { name: "Growth with the number of tasks, state on tmpfs", rows })
 }
 
 /// The measurements of one array.
@@ -68,8 +78,8 @@ fn cost_rows(arrays: &[ArrayRun]) -> [Row; 3] {
     ]
 }
 
-fn single_node() -> Result<Lab> {
-    let lab = Lab::new(Backend::Namespaces, 1)?;
+fn single_node(backend: Backend) -> Result<Lab> {
+    let lab = Lab::new(backend, 1)?;
     lab.start_cluster()?;
     Ok(lab)
 }
