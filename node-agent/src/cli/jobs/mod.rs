@@ -226,6 +226,8 @@ impl<'a> RetryingClient<'a> {
         on_found(&row);
         let mut last_reply = Instant::now();
         while row.code.is_none() {
+            // A user's connections are limited, and a workflow manager runs one waiting command for each job.
+            self.client.take_if(|_| pause == JOB_POLL_INTERVAL_MAX);
             sleep(pause).await;
             pause = (pause * 2).min(JOB_POLL_INTERVAL_MAX);
             // Poll by ID, since the name may have been reused by another job.

@@ -52,6 +52,10 @@ pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<Vec<Str
     }
     warnings.extend(header.warnings(args.sbatch).iter().map(|text| format!("{}: {text}", name.display())));
     if text.is_none() {
+        if args.sbatch {
+            let why = "is not a script in the working directory";
+            warnings.push(format!("no #SBATCH lines were read, because {} {why}", name.display()));
+        }
         return Ok(warnings);
     }
     args.command[0] = if args.workdir != workdir {

@@ -75,7 +75,7 @@ async fn queue_job(common: &CommonArgs, job: Box<NewJob>, is_json: bool, waits: 
     let response = agent.request(&JobRequest::Submit { submission_id, job }).await?;
     let JobResponse::Submitted { job } = response else { return Err(super::unexpected_reply(&response)) };
     print_report(is_json, &serde_json::json!({ "v": 1, "id": job.to_string() }), format!("{job}\n"))?;
-    // A user's connections are limited, and a workflow manager may run many of these commands at once.
+    // Waiting opens a connection of its own.
     drop(agent);
     if waits { super::wait_for_jobs(common, vec![job.to_string()], is_json).await } else { Ok(0) }
 }

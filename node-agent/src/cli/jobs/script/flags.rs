@@ -67,6 +67,8 @@ pub(super) fn fill_unset(args: &mut SubmitArgs, defaults: SubmitArgs) {
         cpus,
         mem,
         mem_limit,
+        gpus,
+        mut resource,
         home,
         node,
         not_node,
@@ -93,6 +95,7 @@ pub(super) fn fill_unset(args: &mut SubmitArgs, defaults: SubmitArgs) {
     args.cpus = args.cpus.or(cpus);
     args.mem = args.mem.or(mem);
     args.mem_limit = args.mem_limit.or(mem_limit);
+    args.gpus = args.gpus.or(gpus);
     args.home = args.home.take().or(home);
     args.time_limit = args.time_limit.or(time_limit);
     args.retries = args.retries.or(retries);
@@ -113,7 +116,9 @@ pub(super) fn fill_unset(args: &mut SubmitArgs, defaults: SubmitArgs) {
             *list = default;
         }
     }
-    // The last definition of a variable counts.
+    // The last request for a resource and the last definition of a variable count.
+    resource.append(&mut args.resource);
+    args.resource = resource;
     env.append(&mut args.env);
     args.env = env;
 }

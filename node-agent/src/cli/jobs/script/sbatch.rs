@@ -69,6 +69,18 @@ impl Options {
                 bytes => args.mem = Some(format!("{bytes}B").parse()?),
             },
             "--mem-per-cpu" => self.mem_per_cpu_bytes = Some(syntax::parse_memory(text()?)?),
+            "-G" | "--gpus" | "--gpus-per-node" => {
+                let (model, count) = text()?.rsplit_once(':').unwrap_or(("", text()?));
+                args.gpus = Some(count.parse().map_err(|_| OptionError::Count(count.to_owned()))?);
+                self.ignored.extend((!model.is_empty()).then(|| format!("the model in {name}")));
+            }
+            "--gres" => {
+                for request in text()?.split(',') {
+                    let (resource, has_model, count) = syntax::parse_resource(request);
+                    args.resource.push(values::parse_resource_request(&format!("{resource}={count}"))?);
+                    self.ignored.extend(has_model.then(|| format!("the model in {name}")));
+                }
+            }
             "-t" | "--time" => args.time_limit = syntax::parse_time(text()?)?,
             "-i" | "--input" => self.input = Some(text()?.to_owned()),
             "-o" | "--output" => self.output = Some(text()?.to_owned()),

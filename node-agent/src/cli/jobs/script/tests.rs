@@ -60,6 +60,14 @@ fn an_invalid_line_is_named() {
 }
 
 #[test]
+fn gpus_are_requested_without_their_model() {
+    let (args, warnings) = submit("job.sh", "#SBATCH --gres=gpu:a100:2,fpga\n", with_sbatch()).unwrap();
+    assert_eq!(args.resource, [("gpu".to_owned(), 2), ("fpga".to_owned(), 1)]);
+    assert!(warnings.contains("the model in --gres"), "{warnings}");
+    assert_eq!(submit("job.sh", "#SBATCH -G 3\n", with_sbatch()).unwrap().0.gpus, Some(3));
+}
+
+#[test]
 fn sbatch_lines_apply_only_on_request() {
     let text = "#!/bin/sh\n#SBATCH -J fit -n2 -c 3 --mem-per-cpu=100 -t 5\n#SBATCH --array=1,2,5 -p short\n\
                 #SBATCH --exclusive --dependency afterok:7:8,afterany:9\n";

@@ -79,6 +79,13 @@ pub(super) fn parse_time(text: &str) -> Result<Option<Duration>, OptionError> {
     Ok((seconds > 0).then(|| Duration::from_secs(seconds)))
 }
 
+/// Splits `NAME[:MODEL][:COUNT]` into the name, whether there is a model, and the count.
+pub(super) fn parse_resource(text: &str) -> (&str, bool, &str) {
+    let counted = text.rsplit_once(':').filter(|(_, count)| count.bytes().all(|byte| byte.is_ascii_digit()));
+    let (device, count) = counted.unwrap_or((text, "1"));
+    device.split_once(':').map_or((device, false, count), |(name, _)| (name, true, count))
+}
+
 pub(super) fn parse_nodes(text: &str) -> Result<Vec<String>, OptionError> {
     let nodes = text.split(',').map(values::parse_valid_node).collect::<Result<Vec<_>, _>>();
     nodes.map_err(|_| OptionError::Nodes(text.to_owned()))
