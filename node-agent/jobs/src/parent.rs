@@ -79,7 +79,7 @@ fn run(record: &TaskRecord, agent: Option<OwnedFd>, notify: &impl AsyncFn(&Path,
     match lock_if_never_started(record)? {
         Some(lock) => runtime.block_on(run_attempt(record, &lock, &launch, child, losses, notify_agent)),
         None => {
-            runtime.block_on(async { notify_agent(DONE_MESSAGE).await });
+            runtime.block_on(notify_agent(DONE_MESSAGE));
             Ok(())
         }
     }

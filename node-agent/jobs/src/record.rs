@@ -148,7 +148,10 @@ impl TaskRecord {
     /// Fails if the files cannot be renamed or removed.
     pub(crate) fn replace_with_empty_marker(&self) -> io::Result<()> {
         fs::rename(self.dir.join(LOCK_FILE), self.dir.with_added_extension(EMPTY_MARKER_EXTENSION))?;
-        remove_dir_if_exists(&self.dir)
+        // A second parent that comes late must not find the directory without `program` and `status`.
+        let old = self.dir.with_added_extension(REMOVED_EXTENSION);
+        fs::rename(&self.dir, &old)?;
+        remove_dir_if_exists(&old)
     }
 
     /// Lists the task records in the node's `jobs` directory and the empty files that replace them, each with its task.
@@ -209,7 +212,7 @@ impl TaskRecord {
             return fs::remove_file(&self.dir);
         }
         // Rename first, so that no reader mistakes partly removed output for the complete output.
-        let old = self.dir.with_added_extension("old");
+        let old = self.dir.with_added_extension(REMOVED_EXTENSION);
         remove_dir_if_exists(&old)?;
         // If that fails, as on a full disk, the record is removed in place.
         remove_dir_if_exists(if fs::rename(&self.dir, &old).is_ok() { &old } else { &self.dir })
@@ -410,6 +413,8 @@ const STATUS_FILE: &str = "status";
 const STOP_REQUEST_FILE: &str = "unwanted";
 
 const TEMP_EXTENSION: &str = "new";
+
+const REMOVED_EXTENSION: &str = "old";
 
 const EMPTY_MARKER_EXTENSION: &str = "empty";
 
