@@ -1,15 +1,18 @@
 //! Process hardening for agents and wardens, which handle keys and the memory of programs.
 
+use std::sync::OnceLock;
+
 use machine::sys::{Errno, confine, spawn};
 use rustix::process::Resource;
 
 /// Closes all descriptors above standard error, so that nothing that this process starts inherits them. It must be
-/// called before the process opens any descriptor.
+/// called before the process opens any descriptor. Further calls only repeat the result.
 ///
 /// # Errors
 /// The `errno` of the failed system call.
 pub(crate) fn close_inherited_fds() -> Result<(), Errno> {
-    spawn::close_fds_except(&[0, 1, 2])
+    static RESULT: OnceLock<Result<(), Errno>> = OnceLock::new();
+    *RESULT.get_or_init(|| spawn::close_fds_except(&[0, 1, 2]))
 }
 
 /// Makes the agent non-dumpable, so that only root can read its memory and no core file is written. Nothing else is

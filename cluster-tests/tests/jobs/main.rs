@@ -10,6 +10,7 @@ use cluster_tests::harness::{BACKEND_VARIABLE, Tests};
 use cluster_tests::lab::Backend;
 use cluster_tests::support::{is_full, on_backends};
 
+mod admin;
 mod any_node;
 mod deaths;
 mod files;
@@ -83,6 +84,10 @@ fn main() -> ExitCode {
     let tests = on_backends(tests, &[], name, deaths::short_tasks_run_once_across_agent_deaths);
     let name = "processes_and_jobs_are_controlled_from_any_node";
     let tests = on_backends(tests, &[], name, any_node::processes_and_jobs_are_controlled_from_any_node);
+    let name = "a_job_never_runs_as_another_user_with_the_same_uid";
+    let tests = on_backends(tests, &[], name, admin::a_job_never_runs_as_another_user_with_the_same_uid);
+    let name = "drain_waits_until_the_machine_can_be_rebooted";
+    let tests = on_backends(tests, &[], name, admin::drain_waits_until_the_machine_can_be_rebooted);
     let name = "scripts_run_with_their_directives";
     let tests = on_backends(tests, &[], name, scripts::scripts_run_with_their_directives);
     let name = "failed_tasks_are_found_and_run_again";

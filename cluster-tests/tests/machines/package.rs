@@ -58,7 +58,7 @@ pub(crate) fn install_upgrade_and_purge(_: Backend) {
     check_rounds(&user(alpha, &format!("homing logs {job}")));
     wait_for("the job's parent to exit", || root(alpha, "pgrep -f 'job-paren[t]' || true").is_empty());
     on_all(&lab, |machine| {
-        root(machine, "mkdir -p /etc/homing; touch /etc/homing/homing.toml; dpkg --purge homing");
+        root(machine, "mkdir -p /etc/homing; touch /etc/homing/agent.toml; dpkg --purge homing");
         assert_eq!(root(machine, &format!("{LEFTOVERS}; getent group homing || true")), "");
     });
 }

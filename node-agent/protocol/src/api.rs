@@ -17,12 +17,14 @@ use crate::legacy;
 use crate::view::{LoggedEvent, View};
 use jobs::{JobRequest, JobResponse};
 
+mod admin;
 pub mod client;
 mod forward;
 pub mod jobs;
 pub mod queue;
 mod report;
 
+pub use admin::{AgentSettings, NodeWork, Setting, SettingSource, UserMismatch};
 pub use forward::{ForwardedRequest, PrivateDetails};
 pub use report::{
     CaReport, Connection, ConnectivityReport, Gain, MigrationPlan, NodeEligibility, RaftReport, Reachability,
@@ -195,6 +197,15 @@ pub enum Request {
         /// True to promote, false to demote.
         server: bool,
     },
+    /// Requests the flags that the agent runs with. Reply: `Settings`.
+    Settings,
+    /// Compares the names of this node's users with those on the other nodes. Reply: `UserMismatches`.
+    UserMismatches,
+    /// Asks whether a node is drained, and which tasks have their home there. Reply: `NodeWork`.
+    NodeWork {
+        /// Name of the node.
+        node: String,
+    },
 }
 
 impl Request {
@@ -339,4 +350,10 @@ pub enum Response {
     },
     /// Reply to the `PrivateDetails` request. It omits the homes that do not reply in time.
     PrivateDetails(Vec<PrivateDetails>),
+    /// Reply to the `Settings` request.
+    Settings(AgentSettings),
+    /// Reply to the `UserMismatches` request. It omits the nodes that do not reply in time.
+    UserMismatches(Vec<UserMismatch>),
+    /// Reply to the `NodeWork` request.
+    NodeWork(NodeWork),
 }

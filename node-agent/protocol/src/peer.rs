@@ -8,6 +8,7 @@ use machine::procfs;
 use policy::balance::NodeNumber;
 use ports::names::PortList;
 use serde::{Deserialize, Serialize};
+use transport::text::Text;
 use transport::wire::added;
 use transport::{Capabilities, KeyHash, NodeId, ProcessId};
 
@@ -109,6 +110,12 @@ pub enum PeerRequest {
     Forwarded(Box<ForwardedRequest>),
     /// Requests the CA key, which only a Raft server gets. Reply: `CaKey`. Sent only at storage format 2 or later.
     CaKey,
+    /// Requests the receiver's names for these users. Reply: `UserNames`. Sent only to nodes that advertise this
+    /// capability.
+    UserNames {
+        /// The user IDs.
+        uids: Vec<u32>,
+    },
 }
 
 /// The response to a [`PeerRequest`].
@@ -144,6 +151,8 @@ pub enum PeerResponse {
     LeftoversKilled(Result<bool, PeerError>),
     /// Reply to the `CaKey` request; `None` if the node does not have the key, or the requester may not have it.
     CaKey(Option<SecretPem>),
+    /// Reply to `UserNames`: the user IDs that have a name, with that name.
+    UserNames(Vec<(u32, Text)>),
 }
 
 /// A private key in PEM format, which debug output omits.

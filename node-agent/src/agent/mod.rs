@@ -62,6 +62,7 @@ mod requests;
 mod saved;
 mod start;
 mod supervisor;
+mod users;
 mod warden_tasks;
 mod why;
 

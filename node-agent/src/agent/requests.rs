@@ -102,7 +102,13 @@ impl Agent {
                 return reply_later(reply, async move { consensus::drain(&handle, &node, drains).await });
             }
             Request::Reclaim => {
-                caller.require_root("cannot reclaim this machine")?;
+                if !self.node.owner_uids.contains(&caller.uid) {
+                    let advice =
+                        "use sudo, or ask root to make you this machine's owner: homing agent --owner USER";
+                    caller
+                        .require_root("cannot reclaim this machine")
+                        .map_err(|failure| failure.with_advice(advice))?;
+                }
                 self.with_balancer(Balancer::reclaim_for_owner);
                 Response::Ack
             }
@@ -132,6 +138,14 @@ impl Agent {
                 let probes = self.peers.probe_warden_ports(&self.programs.supervisor, advertised, others);
                 return reply_later(reply, probes.map(Ok));
             }
+            Request::Settings => Response::Settings(self.node.settings.clone()),
+            Request::UserMismatches => {
+                return reply_later(
+                    reply,
+                    self.find_user_mismatches(caller.uid).map(Response::UserMismatches).map(Ok),
+                );
+            }
+            Request::NodeWork { node } => consensus::node_work(self.consensus.participant.handle(), &node)?,
             Request::RaftStatus => {
                 let participant = self.consensus.participant.clone();
                 return reply_later(reply, async move { consensus::raft_status(&participant).await });

@@ -13,6 +13,7 @@ use machine::config::{NodeDirs, NodeFile, UdpPortRange, read_json, write_json};
 use machine::procfs;
 use migration::arrive::cgroups::{Delegation, GUESTS_UNIT};
 use ports::users::TrustRule;
+use protocol::api::AgentSettings;
 use protocol::peer::NodeBoot;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
@@ -70,6 +71,8 @@ pub struct AgentOptions {
     pub protocol_versions: Versions,
     /// Path of the `homing` binary, which is used to start wardens.
     pub homing_exe: PathBuf,
+    /// The flags from which these options come, for `homing config show`.
+    pub settings: AgentSettings,
     /// The GPUs and other devices that this node offers to jobs.
     pub devices: cluster::queue::Devices,
 }
@@ -195,6 +198,8 @@ pub(super) fn build_agent(
         started_at: Instant::now(),
         node: LocalNode {
             cluster_name: node.cluster.clone(),
+            settings: options.settings.clone(),
+            owner_uids: options.balancing.owner_uids.clone(),
             machine,
             machine_identity,
             addresses: AddressState::new(node.clone()),

@@ -68,6 +68,7 @@ fn alpha() -> TestAgent {
     let ca = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
     let identity = ca.issue("alpha", SystemTime::now()).unwrap();
     let options = AgentOptions {
+        settings: protocol::api::AgentSettings::default(),
         withheld_resources: WithheldResources::default(),
         protocol_versions: Versions::for_agents(),
         balancing: BalancingOptions {

@@ -24,7 +24,7 @@ mod nodes;
 mod programs;
 
 pub use cluster::{CaVerb, InitArgs, JoinArgs, NodeVerb, RaftVerb, TokenRole, TokenVerb};
-pub use nodes::{AgentArgs, DevArgs};
+pub use nodes::{AgentArgs, ConfigVerb, DevArgs};
 pub use programs::{MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
 
 /// Migrates running programs between machines, keeping their PIDs, files and connections
@@ -106,6 +106,9 @@ pub enum Verb {
     },
     /// Run this node's agent until SIGTERM or SIGINT
     Agent(AgentArgs),
+    /// Show the agent's settings
+    #[command(subcommand)]
+    Config(ConfigVerb),
     /// Start a program that can migrate; it keeps the terminal, PID and exit code
     Run(RunArgs),
     /// List managed processes
@@ -126,6 +129,9 @@ pub enum Verb {
         /// Name of the node
         #[arg(value_parser = values::parse_node)]
         node: String,
+        /// Also wait until no job or program has its home there, so that the machine can be rebooted
+        #[arg(long, conflicts_with = "no_wait")]
+        wait: bool,
         /// Do not wait until the node has no guest processes
         #[arg(long)]
         no_wait: bool,

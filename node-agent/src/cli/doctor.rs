@@ -5,13 +5,16 @@ use std::time::Duration;
 use itertools::Itertools;
 use machine::config::{AGENT_PORT, WARDEN_UDP_PORTS};
 use machine::exit::{ExitCode, Failure};
-use protocol::api::{ConnectivityReport, Request, Response};
+use protocol::api::{ConnectivityReport, Request, Response, UserMismatch};
 use tokio::time::timeout;
 
 use super::args::CommonArgs;
 use super::table::{self, Align, Column, Narrowing};
 use super::{block_on, connect, print, print_json, print_status, read_node_file, use_colour};
-use crate::doctor::{Check, CheckStatus, NodeSetup, connectivity_checks, run_checks};
+use crate::doctor::{
+    Check, CheckStatus, NodeSetup, check_user_names, connectivity_checks, run_checks,
+    without_privileged_checks,
+};
 use crate::self_test;
 
 pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure> {
@@ -22,6 +25,9 @@ pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure>
         installation.ports = ports;
     }
     let mut checks = run_checks(&installation);
+    if !rustix::process::geteuid().is_root() {
+        checks = without_privileged_checks(checks);
+    }
     checks.extend(std::env::current_exe().map(|exe| self_test::doctor_checks(&exe)).unwrap_or_default());
     checks.extend(connectivity.iter().flat_map(connectivity_checks));
     if installation.is_agent_running
@@ -29,6 +35,7 @@ pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure>
     {
         checks.extend(crate::doctor::servers_check(&view.nodes));
     }
+    checks.extend(fetch_user_mismatches(common)?.as_deref().map(check_user_names));
     if json {
         print_json(&serde_json::json!({ "v": 1, "checks": checks }))?;
     } else {
@@ -56,6 +63,16 @@ fn fetch_connectivity(common: &CommonArgs) -> Result<Option<ConnectivityReport>,
         let mut client = connect(common).await.ok()?;
         let response = timeout(CONNECTIVITY_TIMEOUT, client.request(&Request::Connectivity, |_, _| {})).await;
         if let Ok(Ok(Response::Connectivity(report))) = response { Some(report) } else { None }
+    })
+}
+
+/// Asks the agent to compare user names with the other nodes. Returns `None` if it does not reply.
+fn fetch_user_mismatches(common: &CommonArgs) -> Result<Option<Vec<UserMismatch>>, Failure> {
+    block_on(async {
+        let mut client = connect(common).await.ok()?;
+        let response =
+            timeout(CONNECTIVITY_TIMEOUT, client.request(&Request::UserMismatches, |_, _| {})).await;
+        if let Ok(Ok(Response::UserMismatches(mismatches))) = response { Some(mismatches) } else { None }
     })
 }
 

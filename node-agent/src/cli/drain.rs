@@ -24,16 +24,32 @@ pub(super) async fn drain_node(
     no_wait: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let effect = "it accepts no new guest processes, and the current ones are leaving";
-    let request = Request::Drain { node: name.to_owned(), drains: true };
-    request_and_print(common, &request, &format!("{name} is draining: {effect}")).await?;
+    start_drain(common, name).await?;
     if no_wait {
         return if json { print_json(&drain_json(&fetch_view(common).await?, name)) } else { Ok(()) };
     }
     let shown = RefCell::new(None);
     let view = progress::show_during(common, &shown, wait_until_empty(common, name, &shown)).await?;
     drained_message(&view, name).lines().for_each(|line| print_status(common, line));
+    if view.processes.iter().any(|process| process.home == name) {
+        print_status(common, &format!("to wait for them before a reboot: homing drain {name} --wait"));
+    }
     if json { print_json(&drain_json(&view, name)) } else { Ok(()) }
+}
+
+/// Drains a node, and waits until it can be rebooted.
+pub(super) async fn drain_for_reboot(common: &CommonArgs, name: &str, json: bool) -> Result<(), Failure> {
+    start_drain(common, name).await?;
+    let (view, loses_quorum) = super::reboot::wait_until_rebootable(common, name).await?;
+    let mut report = drain_json(&view, name);
+    report["loses_quorum"] = loses_quorum.into();
+    if json { print_json(&report) } else { Ok(()) }
+}
+
+async fn start_drain(common: &CommonArgs, name: &str) -> Result<(), Failure> {
+    let effect = "it accepts no new guest processes, and the current ones are leaving";
+    let request = Request::Drain { node: name.to_owned(), drains: true };
+    request_and_print(common, &request, &format!("{name} is draining: {effect}")).await
 }
 
 /// Waits until a draining node has no guest processes, and keeps `shown` up to date. Returns the last view.
@@ -71,7 +87,29 @@ async fn wait_until_empty(
 
 pub(super) async fn undrain_node(common: &CommonArgs, node: &str) -> Result<(), Failure> {
     let request = Request::Drain { node: node.to_owned(), drains: false };
-    request_and_print(common, &request, &format!("{node} accepts guest processes again")).await
+    request_and_print(common, &request, &format!("{node} is no longer drained")).await?;
+    let started = Instant::now();
+    // A report shows another reason for being closed only once the node has learned of the undrain.
+    while let Ok(view) = fetch_view(common).await {
+        let Some(found) = view.nodes.iter().find(|one| one.name == node && one.state == NodeState::Ok) else {
+            break;
+        };
+        let state = match found.closed {
+            Some(ClosedReason::Drained) if started.elapsed() > max_report_age(&view) => break,
+            Some(ClosedReason::Drained) => {
+                tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+                continue;
+            }
+            Some(ClosedReason::Reclaimed) => {
+                "is still reclaimed, until its owner has been inactive for a minute"
+            }
+            Some(ClosedReason::Blocked) => "is still blocked, until `homing unblock` is run there",
+            None => "accepts guest processes again",
+        };
+        print_status(common, &format!("{node} {state}"));
+        break;
+    }
+    Ok(())
 }
 
 pub(super) async fn evict_guests(common: &CommonArgs) -> Result<(), Failure> {
@@ -161,7 +199,7 @@ fn is_away_or_moving(view: &View, process: &Process) -> bool {
 
 /// Counts the guest processes that are on `node` or migrating to it, according to their homes or the node
 /// itself. Processes whose home is lost are not counted, since they end with it.
-fn count_guests(view: &View, node: &str) -> usize {
+pub(super) fn count_guests(view: &View, node: &str) -> usize {
     let is_lost = |name: &str| view.nodes.iter().any(|one| one.name == name && one.state == NodeState::Lost);
     let reported_by_node =
         view.nodes.iter().find(|one| one.name == node).map_or(0, |one| one.guests as usize);
@@ -190,11 +228,11 @@ fn drain_json(view: &View, node: &str) -> serde_json::Value {
     json!({ "v": 1, "node": node, "guests": count_guests(view, node), "processes": own })
 }
 
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns how old a node's status report in the view can be, given that each node sends it to 24 others per second. A
 /// restarted agent has also found its wardens within this time.
-fn max_report_age(view: &View) -> Duration {
+pub(super) fn max_report_age(view: &View) -> Duration {
     Duration::from_secs(3 + view.nodes.len() as u64 / 24)
 }
 

@@ -22,7 +22,7 @@ use crate::dev::{daemon, init};
 use crate::failure::OrFail;
 use crate::mover::place::WithheldResources;
 use crate::{hardening, self_test, service};
-use args::{AgentArgs, CaVerb, CliArgs, CommonArgs, RaftVerb, Verb};
+use args::{CaVerb, CliArgs, CommonArgs, ConfigVerb, RaftVerb, Verb};
 use output::{print, print_json, print_report, print_status, print_table, start_logging, use_colour};
 use table::format_duration;
 use warden_args::WardenSubcommand;
@@ -30,6 +30,7 @@ use warden_args::WardenSubcommand;
 pub mod args;
 mod ca;
 mod cluster;
+mod config;
 mod dev;
 mod doctor;
 mod drain;
@@ -44,6 +45,7 @@ pub mod port;
 pub mod process_name;
 mod process_tree;
 mod progress;
+mod reboot;
 mod remote;
 mod run;
 mod show;
@@ -62,6 +64,10 @@ pub mod warden_args;
 /// is what `--version` prints.
 pub fn main(args: impl IntoIterator<Item = OsString>, version: &'static str) -> process::ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
+    if args.get(1).is_some_and(|verb| verb == "agent") {
+        // Parsing may look up users, after which NSS modules hold descriptors. `run_agent` reports a failure.
+        let _ = hardening::close_inherited_fds();
+    }
     let status = match WardenSubcommand::parse_alone(&args) {
         Some(side) => run_warden(side).map(|()| ExitCode::Done as u8),
         None => match CliArgs::try_parse_from(&args) {
@@ -83,7 +89,8 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Join(args) => run_verb(common, cluster::join_cluster(common, args)),
         Verb::Leave { force } => run_verb(common, cluster::leave_cluster(common, force)),
         Verb::Agent(_) if systemd::is_agent_running(common) => systemd::report_running_agent(common),
-        Verb::Agent(args) => run_agent(common, args),
+        Verb::Agent(_) => run_agent(common),
+        Verb::Config(ConfigVerb::Show(args)) => run_verb(common, config::show_config(common, args.json)),
         Verb::Run(args) => {
             let registered = run_verb(common, run::register_run(common, &args));
             registered.map_err(|failure| Failure { code: ExitCode::NotStarted, ..failure })?;
@@ -94,7 +101,10 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Move(args) => run_verb(common, movement::migrate(common, &args)),
         Verb::Pin(args) => run_verb(common, movement::set_pinned(common, &args.process, true)),
         Verb::Unpin(args) => run_verb(common, movement::set_pinned(common, &args.process, false)),
-        Verb::Drain { node, no_wait, json } => {
+        Verb::Drain { node, wait: true, json, .. } => {
+            run_verb(common, drain::drain_for_reboot(common, &node, json))
+        }
+        Verb::Drain { node, no_wait, json, .. } => {
             run_verb(common, drain::drain_node(common, &node, no_wait, json))
         }
         Verb::Undrain { node } => run_verb(common, drain::undrain_node(common, &node)),
@@ -156,8 +166,9 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
     result.map(|()| ExitCode::Done as u8)
 }
 
-fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
+fn run_agent(common: &CommonArgs) -> Result<(), Failure> {
     hardening::close_inherited_fds().or_fail("the agent cannot close inherited descriptors")?;
+    let (args, settings) = config::resolve(common, std::env::args_os())?;
     start_logging(common.verbose, common.quiet);
     priority::raise();
     hardening::harden_agent().or_fail("the agent cannot protect its memory by becoming non-dumpable")?;
@@ -192,6 +203,7 @@ fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
         },
         protocol_versions: args.speak_version.map_or_else(Versions::for_agents, Versions::simulating_newest),
         homing_exe,
+        settings,
     };
     block_on(agent::serve(options))?.map_err(|error| {
         let next = match &error {

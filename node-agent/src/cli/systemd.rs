@@ -46,8 +46,8 @@ pub(super) fn is_agent_running(common: &CommonArgs) -> bool {
 pub(super) fn report_running_agent(common: &CommonArgs) -> Result<(), Failure> {
     let running = format!("the agent is already running as {UNIT}");
     if has_agent_flags(env::args_os()) {
-        let next =
-            "set them for the service, or run the agent manually after: systemctl disable --now homing";
+        let next = "set them in /etc/homing/agent.toml and restart the service, or run the agent manually after: \
+             systemctl disable --now homing";
         return Err(Failure::new(ExitCode::Failed, "cannot apply these flags", running).with_advice(next));
     }
     print_status(common, &format!("{running}; follow its log with: journalctl -fu homing"));
@@ -67,7 +67,7 @@ fn is_for_the_service(common: &CommonArgs) -> bool {
     has_default_paths(common) && is_systemd_booted()
 }
 
-fn has_default_paths(common: &CommonArgs) -> bool {
+pub(super) fn has_default_paths(common: &CommonArgs) -> bool {
     common.state_dir == Path::new(STATE_DIR)
         && common.run_dir == Path::new(RUN_DIR)
         && common.agent_socket() == common.dirs().agent_socket()

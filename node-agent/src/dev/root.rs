@@ -50,7 +50,13 @@ pub fn populate_root(root: &Path) -> Result<(), RootFsError> {
             create_symlink(&target, &root.join(name))?;
         }
     }
-    copy_tree(Path::new("/etc"), &root.join("etc"))
+    copy_tree(Path::new("/etc"), &root.join("etc"))?;
+    // The settings of this machine's agent are not meant for another node.
+    let path = root.join("etc/homing");
+    match fs::remove_dir_all(&path) {
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(RootFsError::Write { path, source }),
+        _ => Ok(()),
+    }
 }
 
 /// A failure to build the root file system of a dev node.

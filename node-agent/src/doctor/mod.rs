@@ -12,9 +12,11 @@ mod hardware;
 mod kernel;
 mod network;
 mod servers;
+mod users;
 
 pub use network::connectivity_checks;
 pub use servers::servers_check;
+pub use users::{check_user_names, without_privileged_checks};
 
 /// The result of one check of `homing doctor`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

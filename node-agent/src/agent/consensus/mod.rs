@@ -16,7 +16,7 @@ mod propose;
 mod role;
 
 pub(super) use leave::LeaveCheck;
-pub(super) use propose::{commit_membership, drain, leave, raft_status, revoke};
+pub(super) use propose::{commit_membership, drain, leave, node_work, raft_status, revoke};
 pub(super) use role::{RoleChange, follow_role, was_server};
 
 /// Sends the agent an event whenever the replicated state changes.

@@ -6,7 +6,7 @@ use cluster::drain::{self, Drain};
 use cluster::membership::{self, Role, raft_id};
 use cluster::{ClusterHandle, Command, Participant, ProposalId, ProposeError, Refused};
 use machine::exit::{ExitCode, Failure};
-use protocol::api::{RaftReport, Response};
+use protocol::api::{NodeWork, RaftReport, Response};
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 
@@ -66,6 +66,19 @@ pub(in crate::agent) async fn drain(
     handle.propose(Command::Drain(command)).await.map_err(|error| proposal_failure(&summary, &error))?;
     Ok(Response::Ack)
 }
+
+/// Returns whether a node is drained, and the tasks whose home it is.
+pub(in crate::agent) fn node_work(handle: &ClusterHandle, name: &str) -> Result<Response, Failure> {
+    let node = node_id_by_name(handle, name, &format!("cannot determine whether {name} is idle"))?;
+    let state = handle.state().borrow().clone();
+    let running = || state.queue.running_tasks().filter(|(_, _, task)| task.state.node() == Some(node));
+    let tasks = running().take(LISTED_TASKS_MAX).map(|(id, job, _)| job.task_label(id.index)).collect();
+    let (is_drained, task_count) = (state.drains.get(node).is_some(), running().count());
+    Ok(Response::NodeWork(NodeWork { is_drained, task_count, tasks }))
+}
+
+/// Maximum number of tasks that a [`NodeWork`] names.
+const LISTED_TASKS_MAX: usize = 20;
 
 fn node_id_by_name(handle: &ClusterHandle, name: &str, summary: &str) -> Result<NodeId, Failure> {
     let state = handle.state().borrow().clone();

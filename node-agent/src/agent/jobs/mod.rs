@@ -47,6 +47,7 @@ mod memory_credit;
 mod memory_limit;
 mod meters;
 mod output;
+mod owner_name;
 mod requests;
 mod rerun;
 mod route;

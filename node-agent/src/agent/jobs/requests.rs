@@ -67,7 +67,10 @@ impl Jobs {
             JobRequest::Submit { submission_id, job } => {
                 let submission = self.prepare_submission(context, caller, *job)?;
                 let pending = self.pending_submissions.clone();
-                respond_later(reply, intake::submit(handle, pending, submission_id, submission));
+                let checked = self.check_owner_name(context, submission);
+                respond_later(reply, async move {
+                    intake::submit(handle, pending, submission_id, checked.await?).await
+                });
             }
             JobRequest::List { job, all } => {
                 respond(&reply, JobRowBuilder::new(self, context, caller).rows(job.as_deref(), all))

@@ -1,6 +1,7 @@
 //! This node's identity and addresses.
 
 use machine::config::NodeDirs;
+use protocol::api::AgentSettings;
 use protocol::peer::NodeBoot;
 
 use crate::agent::identity::MachineIdentity;
@@ -18,6 +19,10 @@ pub(super) struct LocalNode {
     /// This node's ID, name and address, as other members know them.
     pub(super) me: Member,
     pub(super) dirs: NodeDirs,
+    /// The flags that the agent runs with.
+    pub(super) settings: AgentSettings,
+    /// The users who may reclaim this machine.
+    pub(super) owner_uids: Vec<u32>,
     /// Boot and network namespace in which the agent runs.
     pub(super) machine: NodeBoot,
     /// Description of this machine that is sent to peers for clone detection.

@@ -21,6 +21,7 @@ use crate::agent::log::EventSubject;
 use crate::agent::ports::PORTS_CAPABILITY;
 use crate::agent::report::bounds::bounded_report_request;
 use crate::agent::report::send::CAPABILITY_REPEATED_ROWS;
+use crate::agent::users::CAPABILITY_USER_NAMES;
 use crate::agent::{Agent, Event};
 use crate::members::Member;
 use crate::mover::limits::NodeLimits;
@@ -85,6 +86,7 @@ impl Agent {
             .with(STORAGE_FORMAT_KEY, &StorageFormat::NEWEST.number())
             .with(ECHO_CAPABILITY, &true)
             .with(PORTS_CAPABILITY, &true)
+            .with(CAPABILITY_USER_NAMES, &true)
             .with(CAPABILITY_OPEN_ENDS, &true)
             .with(CAPABILITY_OFFLOADED_ENDS, &true)
             .with(CAPABILITY_PROCESS_TREES, &true)

@@ -17,6 +17,7 @@ use transport::NodeId;
 use crate::agent::Agent;
 use crate::agent::jobs::OutputPosition;
 use crate::agent::report::bounds::truncate_report;
+use crate::agent::users::answer_user_names;
 use crate::agent::warden_tasks::{peer_warden_ip, start_guest_warden};
 use crate::mover::Refusal;
 use crate::mover::place::{HostingCapacity, check_admission};
@@ -63,6 +64,7 @@ impl Agent {
             PeerRequest::OffloadedEnds => {
                 return reply_later(reply, self.offloaded_ends().map(PeerResponse::OffloadedEnds));
             }
+            PeerRequest::UserNames { uids } => return reply_later(reply, answer_user_names(uids)),
             PeerRequest::WardenGone { process, key } => {
                 self.on_peer_warden_gone(id, process, key);
                 PeerResponse::Ack

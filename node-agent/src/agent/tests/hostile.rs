@@ -65,6 +65,7 @@ impl Fixture {
         drop(free);
         let socket = dirs.agent_socket();
         let options = AgentOptions {
+            settings: protocol::api::AgentSettings::default(),
             withheld_resources: WithheldResources::default(),
             protocol_versions: Versions::default(),
             balancing: BalancingOptions::default(),

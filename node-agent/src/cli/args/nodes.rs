@@ -1,17 +1,26 @@
 //! Arguments of the verbs that run nodes.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use machine::config::{self, UdpPortRange};
 use ports::users::TrustRule;
 
+use super::JsonFlag;
 use crate::cli::values::{self, MemorySize};
 
 /// Arguments of `homing agent`.
 #[derive(Clone, Debug, Args)]
 pub struct AgentArgs {
+    /// TOML file whose keys are these flags [default: /etc/homing/agent.toml, if it exists and the directories and the
+    /// socket have their default paths]
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Read no configuration file
+    #[arg(long, conflicts_with = "config")]
+    pub no_config: bool,
     /// UDP address to listen on and advertise; saved for later starts [default: the saved address from `init` or
     /// `join`]
     #[arg(long, value_name = "IP:PORT", value_parser = values::parse_listen_address)]
@@ -53,7 +62,7 @@ pub struct AgentArgs {
     #[arg(long, value_name = "S", value_parser = values::parse_cpu_count_or_speed)]
     pub speed: Option<f64>,
     /// Owner of this machine, by user name or UID. Guest processes are evicted as soon as this user types on it or
-    /// their programs use the CPU. Can be given several times
+    /// their programs use the CPU, and they may run `homing reclaim`. Can be given several times
     #[arg(long, value_name = "USER", value_parser = values::parse_user)]
     pub owner: Vec<u32>,
     /// Devices that jobs can request, as a count or a list of IDs: gpu=2, 'gpu=[0,3]' or matlab=5. Can be given several
@@ -63,6 +72,13 @@ pub struct AgentArgs {
     /// Act like a build whose newest protocol version is N, to test upgrades
     #[arg(long, hide = true, value_name = "N")]
     pub speak_version: Option<u16>,
+}
+
+/// Subcommands of `homing config`.
+#[derive(Debug, Subcommand)]
+pub enum ConfigVerb {
+    /// Show each of the agent's settings, and whether it comes from a flag, the configuration file or a default
+    Show(JsonFlag),
 }
 
 /// Arguments of `homing dev`.

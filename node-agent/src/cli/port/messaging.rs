@@ -104,7 +104,10 @@ fn expand_port_name(common: &CommonArgs, port: &str) -> Vec<String> {
 /// Connects to a port, retrying briefly: its creation, restart or change of mode may not have propagated to this node
 /// yet.
 fn connect_port(common: &CommonArgs, name: &str) -> Result<Port, Failure> {
-    let path = ports_root(common).join(name);
+    // A name without a home is one of the caller's own ports.
+    let is_own = !name.contains('/') && !ports_root(common).join(name).exists();
+    let directory = is_own.then(|| own_ports_dir(common).ok()).flatten().unwrap_or_default();
+    let path = ports_root(common).join(directory).join(name);
     let retry_timeout = common.timeout.unwrap_or(PORT_PROPAGATION_TIMEOUT).min(PORT_PROPAGATION_TIMEOUT);
     retry(retry_timeout, || Port::to(&path))
         .map_err(|error| port_failure(format!("cannot reach {name}"), &error))

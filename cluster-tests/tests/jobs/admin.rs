@@ -1,0 +1,75 @@
+//! What an administrator relies on: user IDs that differ between nodes, and rebooting a node.
+
+use cluster_tests::lab::{Backend, LabNode, User, homing, kill};
+use cluster_tests::support::{WAIT_TIMEOUT, wait_for};
+
+use crate::session::{UserSession, start_at};
+
+/// Runs `homing` at a node, and returns its exit code and all that it has printed.
+fn homing_at(node: &LabNode, user: User, line: &str) -> (i32, String) {
+    let line = format!("{} {line}", homing().unwrap().display());
+    let finished = start_at(node, user, &line).finish(WAIT_TIMEOUT).unwrap();
+    (finished.code, finished.text() + &String::from_utf8_lossy(&finished.stderr))
+}
+
+pub(crate) fn a_job_never_runs_as_another_user_with_the_same_uid(backend: Backend) {
+    let session = UserSession::new(backend, 3);
+    let other = session.lab.node(2);
+    let passwd = String::from_utf8(other.read_file("/etc/passwd").unwrap()).unwrap();
+    other.write_file("/etc/passwd", passwd.replace("\nworker:", "\neve:").as_bytes()).unwrap();
+    let mismatch = format!("uid {} is worker here, but eve at n2", User::Worker.id());
+    wait_for("doctor to report the mismatch", || session.homing("doctor").text().contains(&mismatch));
+    let report = session.homing("doctor").text();
+    assert!(report.contains("sudo homing doctor") && !report.contains("is not writable"), "{report}");
+
+    assert!(session.homing_fails(4, "submit --home n2 -- id -un").contains(&mismatch));
+    let elsewhere = session.submit("--home any --not-node n1 --array 0-3 -- sh -c 'id -un; hostname'");
+    assert_eq!(session.wait(&elsewhere), 0);
+    for task in 0..4 {
+        assert_eq!(session.homing_ok(&format!("logs {elsewhere}_{task}")), "worker\nn3");
+    }
+    let colleague = session.for_user(User::Colleague);
+    assert_eq!(colleague.wait(&colleague.submit("--home n2 -- true")), 0);
+
+    // A home that cannot be asked at submission compares the names itself.
+    kill(other.agent_pid().unwrap());
+    wait_for("the agent to exit", || other.agent_pid().is_none());
+    let unchecked = session.submit("--home n2 -- id -un");
+    other.start_agent().unwrap();
+    assert_eq!(session.wait(&unchecked), 125);
+    let job = session.job_json(&unchecked);
+    assert!(job["note"].as_str().unwrap().contains("is eve there, but worker"), "{job}");
+}
+
+pub(crate) fn drain_waits_until_the_machine_can_be_rebooted(backend: Backend) {
+    let session = UserSession::new(backend, 2);
+    let (node, root) = (session.node(), session.for_user(User::Root));
+    let job = session.start_bystander();
+    let program = session.start_homing("run -- sleep 4501");
+    wait_for("the program to be managed", || session.homing_ok("ps").contains("sleep 4501"));
+
+    assert!(homing_at(node, User::Root, "drain n1").1.contains("end with it"));
+    let waiting = |text: &str| {
+        let (code, printed) = homing_at(node, User::Root, "drain n1 --wait --timeout 5s");
+        assert!(code == 7 && printed.contains(text), "{code}: {printed}");
+    };
+    waiting("1 task to end");
+    job.finish(&session);
+    waiting(&format!("n1/{} of worker", program.pid()));
+
+    let drain = root.start_homing("drain n1 --wait --json");
+    node.run(&["kill", &program.pid().to_string()]).unwrap();
+    program.finish(WAIT_TIMEOUT).unwrap();
+    let drained = drain.finish(WAIT_TIMEOUT).unwrap();
+    let messages = String::from_utf8_lossy(&drained.stderr);
+    assert!(drained.code == 0 && messages.contains("n1 can be rebooted"), "{messages}");
+    let report: serde_json::Value = serde_json::from_str(&drained.text()).unwrap();
+    assert_eq!(
+        (&report["processes"], &report["loses_quorum"]),
+        (&serde_json::json!([]), &serde_json::json!(true))
+    );
+
+    assert_eq!(homing_at(node, User::Worker, "reclaim").0, 4);
+    root.homing_ok("reclaim");
+    assert!(homing_at(node, User::Root, "undrain n1").1.contains("is still reclaimed"));
+}

@@ -1,0 +1,169 @@
+//! Combines the agent's flags with its configuration file, and implements `homing config show`.
+//!
+//! The file's keys are the flags of [`AgentArgs`]. Its entries become arguments, so a new flag needs no code here.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Args, Command, CommandFactory, FromArgMatches};
+use machine::exit::{ExitCode, Failure};
+use protocol::api::client::unexpected_reply;
+use protocol::api::{AgentSettings, Request, Response, Setting, SettingSource};
+use serde_json::json;
+
+use super::args::{AgentArgs, CliArgs, CommonArgs};
+use super::output::warn;
+use super::table::{self, Align, Column};
+use super::{connect, print, print_json, print_status, systemd, use_colour};
+use file::Entry;
+
+mod file;
+mod permissions;
+
+/// Returns the arguments of the agent that `command_line` starts, completed from its configuration file, and where each
+/// of them comes from.
+pub(super) fn resolve(
+    common: &CommonArgs,
+    command_line: impl IntoIterator<Item = OsString>,
+) -> Result<(AgentArgs, AgentSettings), Failure> {
+    let mut words: Vec<OsString> = command_line.into_iter().take_while(|word| word != "--").collect();
+    let (args, given) = parse_agent(&words)?;
+    let path = choose_file(common, &args);
+    let mut entries = path.as_deref().map(file::read).transpose()?.unwrap_or_default();
+    entries.retain(|entry| source_of(&given, &entry.id) == SettingSource::Default);
+    words.extend(entries.iter().flat_map(|entry| &entry.arguments).map(OsString::from));
+    let (args, matches) = parse_agent(&words)?;
+    let command = agent_command();
+    let settings = configurable_flags(&command).map(|(name, flag)| describe(name, flag, &matches, &entries));
+    Ok((args, AgentSettings { file: path, settings: settings.collect() }))
+}
+
+/// Returns the file to read. The machine's file belongs to the machine's node, and not to one with other directories,
+/// such as a node of `homing dev`.
+fn choose_file(common: &CommonArgs, args: &AgentArgs) -> Option<PathBuf> {
+    let is_present = || Path::new(DEFAULT_FILE).symlink_metadata().is_ok();
+    let uses_default = !args.no_config && systemd::has_default_paths(common) && is_present();
+    args.config.clone().or_else(|| uses_default.then(|| DEFAULT_FILE.into()))
+}
+
+fn parse_agent(words: &[OsString]) -> Result<(AgentArgs, ArgMatches), Failure> {
+    let invalid = |error: clap::Error| {
+        Failure::new(
+            ExitCode::Usage,
+            "the agent's flags and its configuration file are invalid",
+            summarize(&error),
+        )
+    };
+    let mut matches = CliArgs::command().try_get_matches_from(words).map_err(invalid)?;
+    let (_, matches) = matches.remove_subcommand().expect("clap requires a verb");
+    Ok((AgentArgs::from_arg_matches(&matches).map_err(invalid)?, matches))
+}
+
+/// Returns the first paragraph of clap's message as one line, without the usage.
+fn summarize(error: &clap::Error) -> String {
+    let text = error.render().to_string();
+    let paragraph = text.trim_start_matches("error: ").lines().take_while(|line| !line.is_empty());
+    paragraph.map(str::trim).collect::<Vec<_>>().join(" ")
+}
+
+fn agent_command() -> Command {
+    AgentArgs::augment_args(Command::new("agent"))
+}
+
+/// Returns the flags that the file may set, with their names.
+fn configurable_flags(command: &Command) -> impl Iterator<Item = (&str, &Arg)> {
+    let flags = command.get_arguments().filter(|flag| !flag.is_hide_set());
+    flags
+        .filter_map(|flag| Some((flag.get_long()?, flag)))
+        .filter(|(name, _)| !["config", "no-config"].contains(name))
+}
+
+fn source_of(matches: &ArgMatches, id: &str) -> SettingSource {
+    match matches.value_source(id) {
+        Some(ValueSource::CommandLine) => SettingSource::Flag,
+        Some(ValueSource::EnvVariable) => SettingSource::Variable,
+        _ => SettingSource::Default,
+    }
+}
+
+fn describe(name: &str, flag: &Arg, matches: &ArgMatches, entries: &[Entry]) -> Setting {
+    let id = flag.get_id().as_str();
+    let values = matches.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy().into_owned());
+    let line = entries.iter().find(|entry| entry.id == id).map(|entry| entry.line);
+    let source = if line.is_some() { SettingSource::File } else { source_of(matches, id) };
+    Setting { name: name.to_owned(), values: values.collect(), source, line }
+}
+
+/// Prints the settings of the running agent, or else those that an agent without flags would get.
+pub(super) async fn show_config(common: &CommonArgs, json: bool) -> Result<(), Failure> {
+    let running = match connect(common).await {
+        Ok(mut client) => match client.request(&Request::Settings, |_, _| {}).await? {
+            Response::Settings(settings) => Some(settings),
+            other => return Err(unexpected_reply(&other)),
+        },
+        Err(Failure { code: ExitCode::NoAgent, .. }) => None,
+        Err(failure) => return Err(failure),
+    };
+    let mut next_start: Vec<OsString> = vec!["homing".into(), "agent".into()];
+    if let Some(file) = running.as_ref().and_then(|running| running.file.as_ref()) {
+        next_start.extend(["--config".into(), OsString::from(file)]);
+    }
+    let saved = resolve(common, next_start).map(|(_, settings)| settings);
+    let Some(running) = running else { return print_settings(common, &saved?, false, json) };
+    print_settings(common, &running, true, json)?;
+    match saved {
+        Ok(saved) if differs_from_file(&running, &saved) => {
+            print_status(
+                common,
+                "the configuration file differs from these settings; restart the agent to apply it",
+            );
+        }
+        Ok(_) => {}
+        Err(failure) => warn(common, &failure),
+    }
+    Ok(())
+}
+
+/// Returns whether the file now gives other values to the settings that no flag or variable overrides.
+fn differs_from_file(running: &AgentSettings, saved: &AgentSettings) -> bool {
+    let is_overridden =
+        |setting: &Setting| matches!(setting.source, SettingSource::Flag | SettingSource::Variable);
+    running.settings.iter().filter(|old| !is_overridden(old)).any(|old| {
+        saved
+            .settings
+            .iter()
+            .any(|new| new.name == old.name && !is_overridden(new) && new.values != old.values)
+    })
+}
+
+fn print_settings(
+    common: &CommonArgs,
+    shown: &AgentSettings,
+    is_running: bool,
+    json: bool,
+) -> Result<(), Failure> {
+    let file = shown.file.as_ref().map(|file| file.display().to_string());
+    if json {
+        return print_json(
+            &json!({ "v": 1, "running": is_running, "file": file, "settings": shown.settings }),
+        );
+    }
+    let rows = shown.settings.iter().map(|setting| {
+        let value = table::cell(Some(setting.values.join(",")).filter(|value| !value.is_empty()));
+        let place = file.as_ref().zip(setting.line).map(|(file, line)| format!("{file}:{line}"));
+        vec![setting.name.clone(), value, place.unwrap_or_else(|| setting.source.to_string())]
+    });
+    print(&table::render(COLUMNS, rows, use_colour(common.color)))?;
+    if !is_running {
+        print_status(common, "no agent is running; one that is started without flags gets these settings");
+    }
+    Ok(())
+}
+
+const DEFAULT_FILE: &str = "/etc/homing/agent.toml";
+
+const COLUMNS: &[Column] = &[("SETTING", Align::Left), ("VALUE", Align::Left), ("FROM", Align::Left)];
+
+#[cfg(test)]
+mod tests;
