@@ -1,4 +1,4 @@
-//! What an administrator relies on: user IDs that differ between nodes, and rebooting a node.
+//! Tests of user IDs that differ between nodes, and of rebooting a node.
 
 use cluster_tests::lab::{Backend, LabNode, User, homing, kill};
 use cluster_tests::support::{WAIT_TIMEOUT, wait_for};

@@ -55,7 +55,7 @@ pub struct UserMismatch {
     pub name_there: Text,
 }
 
-/// What the replicated state records about a node that is to be rebooted.
+/// The drain state and the tasks of a node, according to the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeWork {
     /// Whether the node is drained.

@@ -10,7 +10,7 @@ const ANA: u32 = 1000;
 
 fn submit(queue: &mut Queue, retries: u32) {
     let spec = JobSpec { retries, ..JobSpec::new(vec![b"true".to_vec()], b"/".to_vec(), Home::Any) };
-    let owner = JobOwner { uid: ANA, gid: ANA, groups: vec![] };
+    let owner = JobOwner { uid: ANA, gid: ANA, groups: vec![], name: None };
     queue
         .apply(Command::Submit(Box::new(Submission { owner, origin: HOME, spec, at_unix_ms: 100 })))
         .unwrap();

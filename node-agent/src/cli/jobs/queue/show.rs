@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster::queue::{CapKind, QueueOrder, UNLIMITED};
-use machine::accounts::user_name;
+use machine::accounts::look_up_user_name;
 use machine::exit::Failure;
 use protocol::api::jobs::{JobRequest, JobResponse};
 use protocol::api::queue::{DeviceRow, QueueReport, UserRow};
@@ -57,7 +57,7 @@ fn settings_text(report: &QueueReport) -> String {
 fn user_cells(report: &QueueReport, uid: u32, user: &UserRow) -> Vec<String> {
     let (load, core_ms) = (user.share.load, user.share.usage_core_ms);
     vec![
-        user_name(uid),
+        look_up_user_name(uid),
         user.running.to_string(),
         user.waiting.to_string(),
         load.cpus.to_string(),
@@ -72,7 +72,7 @@ fn report_json(report: &QueueReport) -> serde_json::Value {
     let caps = |[cpus, gpus, memory_bytes]: Caps| json!({ "cpus": cpus, "gpus": gpus, "memory_bytes": memory_bytes });
     let user = |(uid, user): (&u32, &UserRow)| {
         json!({
-            "user": user_name(*uid),
+            "user": look_up_user_name(*uid),
             "uid": uid,
             "running": user.running,
             "waiting": user.waiting,
