@@ -250,7 +250,7 @@ impl AttemptReconciler {
         Ok(self.starter.prepare(&self.record).await.ok())
     }
 
-    /// Has the result proposed and waits for its commit. Then removes the record if that holds nothing else.
+    /// Passes the result to the agent and waits for its commit. Then removes the record if that holds nothing else.
     async fn report_end(
         &self,
         command: Command,
