@@ -21,6 +21,7 @@ mod scheduling;
 mod scripts;
 mod servers;
 mod session;
+mod sharing;
 mod streams;
 
 fn main() -> ExitCode {
@@ -96,6 +97,10 @@ fn main() -> ExitCode {
         let (name, run) = ("snakemake_runs_a_workflow", scripts::snakemake_runs_a_workflow);
         tests = tests.on_if_installed(&["snakemake"], Backend::Namespaces, name, run);
     }
+    let name = "a_second_user_is_next_and_caps_apply";
+    let tests = on_backends(tests, &[], name, sharing::a_second_user_is_next_and_caps_apply);
+    let name = "each_task_has_its_own_gpus_across_agent_restarts";
+    let tests = on_backends(tests, &[], name, sharing::each_task_has_its_own_gpus_across_agent_restarts);
     // This test runs in containers by default, and on namespaces only in a full run or if `HOMING_LAB` selects them.
     let name = "five_raft_servers_stay_consistent_under_faults";
     let tests = tests.on_if_installed(
