@@ -61,13 +61,13 @@ pub struct Start<'a> {
 /// Why the next task of a job does not start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delay {
-    /// It does not fit. [`capacity::find_home`] gives the reason.
+    /// The task does not fit. [`capacity::find_home`] gives the reason.
     NoCapacity,
-    /// It would exceed its user's cap of this kind and value.
+    /// The task would exceed its user's cap of this kind and value.
     Cap(CapKind, u64),
-    /// It would delay the job with this number, which is first in line.
+    /// The task would delay the job with this number, which is first in line.
     ReservedFor(u64),
-    /// It reserves no core, and its user runs enough such tasks while the job with this number waits for cores.
+    /// The task reserves no core, and its user runs enough such tasks while the job with this number waits for cores.
     CorelessBehind(u64),
 }
 
@@ -171,6 +171,8 @@ impl<'a> Pass<'_, 'a> {
             && candidate.coreless_tasks >= CORELESS_TASKS_WHILE_OTHERS_WAIT
             && queue.order() == QueueOrder::FairShare
             && let Some(first) = self.waits_for_cores.filter(|first| first.owner.uid != uid)
+            // Otherwise a job that never fits would limit the other users for ever.
+            && !self.nodes.iter().any(has_free_core)
         {
             return Err(Delay::CorelessBehind(first.id));
         }
@@ -184,6 +186,10 @@ impl<'a> Pass<'_, 'a> {
     }
 }
 
+fn has_free_core(node: &NodeCapacity) -> bool {
+    node.is_reachable && !node.is_drained && !node.resources.refuses_guests && node.cores_free > 0
+}
+
 /// Subtracts tasks from idle nodes. The packing depends on their order, so it is the same however they were collected.
 fn subtract_tasks(mut nodes: Vec<NodeCapacity>, mut tasks: Vec<ActiveTask<'_>>) -> Vec<NodeCapacity> {
     tasks.sort_by_key(|task| task.id);
@@ -192,5 +198,5 @@ fn subtract_tasks(mut nodes: Vec<NodeCapacity>, mut tasks: Vec<ActiveTask<'_>>) 
     nodes
 }
 
-/// Number of tasks with `--cpus 0` that a user may run while a user who is ahead in line waits for cores.
+/// Number of tasks with `--cpus 0` that a user may run while the cluster is full and a user who is ahead in line waits.
 const CORELESS_TASKS_WHILE_OTHERS_WAIT: usize = 4;

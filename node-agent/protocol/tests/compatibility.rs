@@ -63,7 +63,8 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<api::Target>("Home Node");
     assert_variants::<api::Reachability>("Open WardenPortsBlocked Unreachable Unknown");
     assert_variants::<api::jobs::JobRequest>(
-        "SubmissionId Submit List Find Output Kill Hold Resume Cancel TaskChanged Select Describe QueueStatus ConfigureQueue",
+        "SubmissionId Submit List Find Output Kill Hold Resume Cancel TaskChanged Select Describe \
+         QueueStatus ConfigureQueue",
     );
     assert_variants::<api::jobs::JobResponse>(
         "SubmissionId Submitted Rows Row Output Done Description Queue",

@@ -35,7 +35,7 @@ pub enum QueueOrder {
     Priority,
 }
 
-/// What a cap limits, summed over the running tasks of one user.
+/// The quantity that a cap limits, summed over the running tasks of one user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CapKind {
     /// Reserved cores, at least one for each task.
@@ -63,7 +63,7 @@ pub enum SettingChange {
     Cap {
         /// The user, or `None` for the default.
         uid: Option<u32>,
-        /// What is limited.
+        /// The quantity to limit.
         kind: CapKind,
         /// The cap, which may be [`UNLIMITED`]. `None` removes it.
         value: Option<u64>,

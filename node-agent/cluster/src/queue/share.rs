@@ -19,7 +19,7 @@ pub(super) struct PastUsage {
     at_unix_ms: u64,
 }
 
-/// What a user runs now and has used recently.
+/// A user's current load and recent usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserShare {
     /// The sum of the running tasks.

@@ -14,7 +14,7 @@ pub(super) struct Candidate<'a> {
     pub(super) job: &'a Arc<Job>,
     pub(super) task: TaskId,
     pub(super) attempt: u32,
-    /// What the job's owner runs already.
+    /// The current load of the job's owner.
     pub(super) load: UserLoad,
     /// Number of the owner's running tasks that reserve no core.
     pub(super) coreless_tasks: usize,

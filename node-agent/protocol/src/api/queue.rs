@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cluster::queue::{QueueOrder, QueueSettings, UserShare};
 use serde::{Deserialize, Serialize};
 
-/// What `homing queue show` prints.
+/// The report for `homing queue show`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueReport {
     /// The settings, including all caps.
@@ -21,7 +21,7 @@ pub struct QueueReport {
 /// One user's part of the queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserRow {
-    /// What the user runs now and has used recently.
+    /// The user's current load and recent usage.
     pub share: UserShare,
     /// Number of running tasks.
     pub running: u64,

@@ -17,7 +17,7 @@ pub(super) struct WaitingNotes {
     homes: BTreeMap<u64, NodeId>,
     /// The number and owner of the first job that waits for capacity.
     first: Option<(u64, u32)>,
-    /// What each user runs, with the user who has the most cores first.
+    /// The load of each user, with the user who has the most cores first.
     loads: Vec<(u32, UserLoad)>,
 }
 
