@@ -130,6 +130,7 @@ fn report() -> Report {
         node: None,
         text: "moved".into(),
         kind: model::EventKind::CameHome { cause: RecallCause::Fork(77) },
+        user: Some("ana".into()),
     };
     let in_progress = model::MoveInProgress {
         process: process_ref,

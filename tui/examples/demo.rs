@@ -182,6 +182,7 @@ impl Cluster {
                 at_unix_ms: view.taken_at_unix_ms,
                 level: EventLevel::Info,
                 kind: Default::default(),
+                user: None,
                 process: Some(moved.process),
                 node: None,
                 text: format!(

@@ -10,6 +10,7 @@ mod descendants;
 mod families;
 mod observe;
 mod programs;
+mod recorded_usage;
 mod shell;
 mod spread;
 mod termination;
@@ -25,7 +26,7 @@ use cluster_tests::support::is_full;
 type Test = (&'static str, fn());
 
 fn main() -> ExitCode {
-    let short: [Test; 9] = [
+    let short: [Test; 10] = [
         ("descendants_of_a_run_are_managed", descendants::descendants_of_a_run_are_managed),
         (
             "kill_move_and_cancel_reach_all_processes_of_a_job",
@@ -46,6 +47,10 @@ fn main() -> ExitCode {
         (
             "cpu_time_and_memory_of_a_job_are_summed_across_nodes",
             accounting::cpu_time_and_memory_of_a_job_are_summed_across_nodes,
+        ),
+        (
+            "usage_and_events_are_recorded_across_nodes_and_agent_restarts",
+            recorded_usage::usage_and_events_are_recorded_across_nodes_and_agent_restarts,
         ),
         (
             "the_queue_admits_no_more_tasks_than_can_run",

@@ -23,6 +23,7 @@ mod forward;
 pub mod jobs;
 pub mod queue;
 mod report;
+pub mod usage;
 
 pub use admin::{AgentSettings, NodeWork, Setting, SettingSource, UserMismatch};
 pub use forward::{ForwardedRequest, PrivateDetails};
@@ -206,6 +207,10 @@ pub enum Request {
         /// Name of the node.
         node: String,
     },
+    /// Requests the sums of the attempts that have ended in a period. Reply: `UsageReport`.
+    UsageReport(usage::UsageQuery),
+    /// Requests the cluster's metrics. Reply: `Metrics`.
+    Metrics,
 }
 
 impl Request {
@@ -356,4 +361,8 @@ pub enum Response {
     UserMismatches(Vec<UserMismatch>),
     /// Reply to the `NodeWork` request.
     NodeWork(NodeWork),
+    /// Reply to the `UsageReport` request.
+    UsageReport(Vec<usage::UsageRow>),
+    /// Reply to the `Metrics` request: the lines of Prometheus's text format.
+    Metrics(Vec<String>),
 }

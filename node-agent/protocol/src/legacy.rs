@@ -89,6 +89,7 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
         Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => StorageFormat::V2,
         Request::Job(JobRequest::Select(_) | JobRequest::Describe { .. }) => StorageFormat::V2,
         Request::Job(JobRequest::QueueStatus | JobRequest::ConfigureQueue { .. }) => StorageFormat::V2,
+        Request::UsageReport(_) | Request::Metrics => StorageFormat::V2,
         Request::Job(JobRequest::Submit { job, .. }) => {
             StorageFormat::for_fields_of(request).max(job.spec.required_format())
         }
@@ -109,6 +110,7 @@ pub(crate) fn unsupported_option(request: &Request) -> &'static str {
         Request::Job(JobRequest::Describe { .. }) => "homing rerun",
         Request::TokenCreate { .. } => "--uses",
         Request::SetRole { .. } => "promotion and demotion",
+        Request::UsageReport(_) | Request::Metrics => "reports and metrics",
         _ => "an option of this command",
     }
 }

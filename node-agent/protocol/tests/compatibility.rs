@@ -92,7 +92,7 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<peer::EndId>("Pipe Unix Tcp");
     assert_variants::<view::EventKind>(
         "Other MigrationStarted Migrated MigrationFailed CameHome ProcessLost WardenDied NodeJoined \
-         NodeConnected NodeDisconnected NodeUnreachable NodeRestarted NodeRemoved",
+         NodeConnected NodeDisconnected NodeUnreachable NodeRestarted NodeRemoved JobStarted JobEnded",
     );
     assert_variants::<machine::exit::ExitCode>(
         "Done Failed Usage NotFound NotAllowed NoAgent Refused UnderWay Version NotStarted NotExecutable \
@@ -161,8 +161,8 @@ fn an_event_of_an_unknown_kind_keeps_its_text() {
     let known = event("n1 restarted", EventKind::NodeRestarted);
     let mut bytes = extensible::encode(&known).unwrap();
     assert_eq!(extensible::decode::<LoggedEvent>(&bytes).unwrap(), known);
-    // The name of the kind comes last.
-    *bytes.last_mut().unwrap() = b'X';
+    let name = bytes.windows(4).position(|window| window == b"Node").unwrap();
+    bytes[name] = b'X';
     assert_eq!(extensible::decode::<LoggedEvent>(&bytes).unwrap(), event("n1 restarted", EventKind::Other));
 }
 
@@ -226,7 +226,15 @@ fn earlier_releases_acknowledge_confinement_with_registered() {
 }
 
 fn event(text: &str, kind: EventKind) -> LoggedEvent {
-    LoggedEvent { at_unix_ms: 5, level: EventLevel::Info, process: None, node: None, text: text.into(), kind }
+    LoggedEvent {
+        at_unix_ms: 5,
+        level: EventLevel::Info,
+        process: None,
+        node: None,
+        text: text.into(),
+        kind,
+        user: None,
+    }
 }
 
 fn view() -> View {

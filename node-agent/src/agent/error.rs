@@ -54,6 +54,14 @@ pub enum AgentError {
         /// The error from binding the endpoint.
         source: EndpointError,
     },
+    /// The TCP port for metrics cannot be opened.
+    #[error("cannot serve metrics on TCP {addr}")]
+    MetricsListen {
+        /// The IP address and TCP port.
+        addr: SocketAddr,
+        /// The error from binding the socket.
+        source: io::Error,
+    },
     /// Signal handlers cannot be installed.
     #[error("cannot install signal handlers")]
     SignalHandlers(#[source] io::Error),

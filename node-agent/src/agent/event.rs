@@ -87,6 +87,8 @@ pub(super) enum Event {
     TaskEnding(Box<EndReport>),
     /// A task of this node has started or ended.
     TaskChanged { task: TaskId },
+    /// An HTTP client has asked for the metrics.
+    MetricsRequested { reply: oneshot::Sender<super::metrics::MetricsInput> },
     /// The agent must shut down.
     Shutdown,
 }

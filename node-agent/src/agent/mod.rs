@@ -49,6 +49,7 @@ pub(crate) mod identity;
 mod jobs;
 mod local;
 mod log;
+mod metrics;
 mod moves;
 mod node;
 mod overview;
@@ -62,6 +63,7 @@ mod requests;
 mod saved;
 mod start;
 mod supervisor;
+mod usage_report;
 mod users;
 mod warden_tasks;
 mod why;
@@ -210,6 +212,10 @@ impl Agent {
             Event::TaskChanged { task } => {
                 self.with_jobs(|jobs, context| jobs.on_task_changed(context, task))
             }
+            Event::MetricsRequested { reply } => {
+                // Sending fails only if the client's time is over.
+                let _ = reply.send(self.metrics_input());
+            }
             Event::Shutdown | Event::ClonedDiskConfirmed(_) => {}
         }
     }
@@ -251,6 +257,8 @@ impl Agent {
         self.with_jobs(Jobs::on_second);
         self.update_job_usage();
         self.send_reports();
+        self.log.record_job_ends(&self.consensus.state());
+        self.log.save();
     }
 
     /// Performs the steps of a CA rotation that have been committed.
@@ -299,7 +307,11 @@ impl Agent {
         self.log_event(level, EventSubject::process(&self.node.me.name, pid).with_kind(kind), text);
     }
 
-    fn log_event(&mut self, level: EventLevel, subject: EventSubject, text: impl Into<Text>) {
+    fn log_event(&mut self, level: EventLevel, mut subject: EventSubject, text: impl Into<Text>) {
+        let own_process = subject.process.as_ref().filter(|process| process.home == self.node.me.name);
+        if let Some(managed) = own_process.and_then(|process| self.programs.managed.get(process.pid)) {
+            subject.user = Some(user_name(managed.uid));
+        }
         self.log.record(unix_ms(), level, subject, text);
     }
 }

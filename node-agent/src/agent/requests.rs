@@ -63,7 +63,18 @@ impl Agent {
                 self.programs.confine(&process, profile)?;
                 Response::Ack
             }
+            Request::UsageReport(query) => {
+                return reply_later(
+                    reply,
+                    super::usage_report::build_report(self.state_for_report()?, query),
+                );
+            }
+            Request::Metrics => {
+                let input = self.metrics_input();
+                return reply_later(reply, async move { input.render().await.map(Response::Metrics) });
+            }
             Request::Events { after } => {
+                self.log.record_job_ends(&self.consensus.state());
                 let (events, next) = self.log.events_after(after);
                 Response::Events { events, next }
             }

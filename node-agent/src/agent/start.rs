@@ -16,6 +16,7 @@ use ports::users::TrustRule;
 use protocol::api::AgentSettings;
 use protocol::peer::NodeBoot;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{RwLock, mpsc};
 use transport::endpoint::{AgentEndpoint, Peer};
@@ -75,6 +76,8 @@ pub struct AgentOptions {
     pub settings: AgentSettings,
     /// The GPUs and other devices that this node offers to jobs.
     pub devices: cluster::queue::Devices,
+    /// TCP address at which the metrics are served over HTTP, if any.
+    pub metrics_addr: Option<SocketAddr>,
 }
 
 /// Serves this node until SIGTERM or SIGINT.
@@ -97,6 +100,11 @@ pub async fn serve(options: AgentOptions) -> Result<(), AgentError> {
     let endpoint = Arc::new(endpoint);
 
     let (events, queue) = mpsc::channel(QUEUED_EVENTS_MAX);
+    if let Some(addr) = options.metrics_addr {
+        let listener =
+            TcpListener::bind(addr).await.map_err(|source| AgentError::MetricsListen { addr, source })?;
+        tokio::spawn(super::metrics::http::serve(listener, events.clone()));
+    }
     let log = consensus::was_server(&options.dirs, &node)?.then(|| options.dirs.raft_log_file());
     let participant = Participant::start(identity.id(), log.as_deref());
     tokio::spawn(consensus::follow_role(participant.clone(), identity.id(), options.dirs.clone()));
@@ -138,6 +146,10 @@ pub async fn serve(options: AgentOptions) -> Result<(), AgentError> {
     }
     let result = agent.run(queue, &endpoint).await;
     agent.jobs.flush_meters().await;
+    // A node that has left its cluster keeps no state.
+    if options.dirs.node_file().exists() {
+        agent.log.flush().await;
+    }
     // A failure is harmless: the next agent also removes a stale socket.
     let _ = std::fs::remove_file(&options.agent_socket);
     endpoint.close().await;
@@ -193,7 +205,7 @@ pub(super) fn build_agent(
         jobs,
         forwarding_quotas: ForwardingQuotas::default(),
         ports: None,
-        log: EventLog::default(),
+        log: EventLog::open(dirs.events_file(), me.id),
         reporter: NodeStatusReporter::new(started_unix_ms).map_err(AgentError::ReadLoad)?,
         started_at: Instant::now(),
         node: LocalNode {

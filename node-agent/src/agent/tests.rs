@@ -69,6 +69,7 @@ fn alpha() -> TestAgent {
     let identity = ca.issue("alpha", SystemTime::now()).unwrap();
     let options = AgentOptions {
         settings: protocol::api::AgentSettings::default(),
+        metrics_addr: None,
         withheld_resources: WithheldResources::default(),
         protocol_versions: Versions::for_agents(),
         balancing: BalancingOptions {

@@ -26,6 +26,7 @@ mod programs;
 pub use cluster::{CaVerb, InitArgs, JoinArgs, NodeVerb, RaftVerb, TokenRole, TokenVerb};
 pub use nodes::{AgentArgs, ConfigVerb, DevArgs};
 pub use programs::{MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
+pub use report::{ReportArgs, ReportKey};
 
 /// Migrates running programs between machines, keeping their PIDs, files and connections
 #[derive(Debug, Parser)]
@@ -222,6 +223,10 @@ pub enum Verb {
         #[arg(long)]
         json: bool,
     },
+    /// Sum the CPU time, waiting time and attempts of jobs by user and node
+    Report(ReportArgs),
+    /// Print the cluster's metrics in Prometheus's text format
+    Metrics,
     /// Run a test workload that uses CPU, memory and file I/O, to try out migration
     Testload(TestloadArgs),
     /// Use ports (Unix sockets with the same path on every node): share, serve, call, queue
@@ -312,5 +317,6 @@ pub struct JsonFlag {
 
 #[cfg(test)]
 mod json_tests;
+mod report;
 #[cfg(test)]
 mod tests;

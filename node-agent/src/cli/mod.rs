@@ -34,6 +34,7 @@ mod config;
 mod dev;
 mod doctor;
 mod drain;
+mod events;
 mod flows;
 mod help;
 pub mod jobs;
@@ -47,6 +48,7 @@ mod process_tree;
 mod progress;
 mod reboot;
 mod remote;
+mod report;
 mod run;
 mod show;
 mod systemd;
@@ -140,7 +142,9 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Flows(args) => run_verb(common, flows::list_flows(common, args.json)),
         Verb::Top => top::run_top(common),
         Verb::Dev(args) => dev::run_dev_cluster(common, &args),
-        Verb::Events { follow, json } => show::print_events(common, follow, json),
+        Verb::Events { follow, json } => events::print_events(common, follow, json),
+        Verb::Report(args) => run_verb(common, report::print_usage_report(common, args)),
+        Verb::Metrics => run_verb(common, report::print_metrics(common)),
         Verb::Testload(args) => testload::run_testload(&args),
         Verb::Token(verb) => run_verb(common, cluster::run_token_verb(common, verb)),
         Verb::Node(verb) => run_verb(common, cluster::run_node_verb(common, verb)),
@@ -204,12 +208,14 @@ fn run_agent(common: &CommonArgs) -> Result<(), Failure> {
         protocol_versions: args.speak_version.map_or_else(Versions::for_agents, Versions::simulating_newest),
         homing_exe,
         settings,
+        metrics_addr: args.metrics_listen,
     };
     block_on(agent::serve(options))?.map_err(|error| {
         let next = match &error {
             AgentError::NotInCluster { .. } => "create a cluster with `homing init`, or join one with `homing join`",
             AgentError::AlreadyRunning { .. } => "use the running agent, or stop it first",
             AgentError::ClonedDisk { .. } => agent::CLONE_FIX_HINT,
+            AgentError::MetricsListen { .. } => "choose another address with --metrics-listen",
             AgentError::UdpListen { .. } => {
                 "check what is using the UDP port: homing doctor. If this machine's address has changed: homing agent --listen IP"
             }

@@ -1,4 +1,4 @@
-//! The verbs `ps`, `nodes` and `events`.
+//! The verbs `ps` and `nodes`.
 
 use std::time::Duration;
 
@@ -20,8 +20,7 @@ use super::table::{
     self, Align, Column, Narrowing, format_bytes, format_count, format_duration, format_time_of_day,
 };
 use super::{
-    WATCH_INTERVAL, connect, fetch_view, print, print_json, print_table, request_agent, run_or_repeat_verb,
-    use_colour,
+    WATCH_INTERVAL, connect, fetch_view, print, print_json, print_table, run_or_repeat_verb, use_colour,
 };
 
 pub(super) fn list_processes(common: &CommonArgs, args: &PsArgs) -> Result<(), Failure> {
@@ -54,21 +53,6 @@ fn name_order(name: &str) -> (Vec<Vec<u8>>, String) {
         std::iter::repeat_n(b'0', zeros).chain(part.iter().copied()).collect()
     });
     (padded.collect(), name.to_owned())
-}
-
-pub(super) fn print_events(common: &CommonArgs, follow: bool, json: bool) -> Result<(), Failure> {
-    let mut after = 0;
-    run_or_repeat_verb(common, follow.then_some(EVENT_POLL_INTERVAL), async || {
-        let response = request_agent(common, &Request::Events { after }).await?;
-        let Response::Events { events, next } = response else { return Err(unexpected_reply(&response)) };
-        after = next;
-        // Fall back to UTC if the local offset cannot be determined.
-        let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
-        for event in &events {
-            if json { print_json(event)? } else { print(&event_line(event, offset))? }
-        }
-        Ok(())
-    })
 }
 
 /// Fetches the agent's view of the cluster. With `all`, it includes the processes that homing does not manage.
@@ -193,9 +177,6 @@ const NAME_DIGITS_MAX: usize = 64;
 
 /// Maximum indentation depth in the process tree.
 const TREE_DEPTH_MAX: usize = 8;
-
-/// Poll interval of `homing events -f`.
-const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[cfg(test)]
 mod tests {

@@ -103,6 +103,13 @@ pub(super) fn format_time_of_day(time: OffsetDateTime, offset: UtcOffset) -> Str
     format!("{hour:02}:{minute:02}:{second:02}")
 }
 
+/// Formats milliseconds since 1970-01-01 UTC as a date and time in the time zone with this UTC offset.
+pub(super) fn format_date_and_time(unix_ms: u64, offset: UtcOffset) -> String {
+    let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(unix_ms) * 1_000_000).ok();
+    let time = time.and_then(|time| time.checked_to_offset(offset));
+    cell(time.map(|time| format!("{} {}", time.date(), format_time_of_day(time, offset))))
+}
+
 /// Formats the time from now until `unix_s`, which is in seconds since 1970-01-01 UTC.
 pub(super) fn format_time_until(unix_s: u64) -> String {
     format_duration(Duration::from_secs(unix_s.saturating_sub(machine::clock::unix_ms() / 1000)))

@@ -5,6 +5,7 @@ mod cluster;
 mod consensus;
 mod format;
 mod membership;
+mod metrics;
 mod servers;
 mod support;
 mod users;

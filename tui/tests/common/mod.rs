@@ -216,5 +216,6 @@ fn event(age_ms: u64, level: EventLevel, pid: Option<u32>, node: Option<&str>, t
         node: node.map(Into::into),
         text: text.into(),
         kind: Default::default(),
+        user: None,
     }
 }

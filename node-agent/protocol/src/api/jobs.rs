@@ -236,6 +236,12 @@ pub struct JobRow {
     /// Memory that the job's processes use, summed over all nodes.
     #[serde(default, with = "added")]
     pub memory_used_bytes: Option<u64>,
+    /// The recorded usage, once an attempt has ended.
+    #[serde(default, with = "added")]
+    pub usage: Option<Box<super::usage::RecordedUsage>>,
+    /// Why the job or task has ended, as a keyword such as `exit` or `time_limit`.
+    #[serde(default, with = "added")]
+    pub end_cause: Option<String>,
 }
 
 /// Maximum number of rows per response, so that it fits in one frame.

@@ -1,6 +1,7 @@
 //! View types for logged events and migrations in progress.
 
 use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 use transport::text::Text;
 use transport::wire::added;
 
@@ -23,10 +24,14 @@ pub struct LoggedEvent {
     /// The kind of event and its data, for programs to read.
     #[serde(default, with = "added::or_default", skip_serializing_if = "added::not_in_json")]
     pub kind: EventKind,
+    /// The owner of the job or process that the event concerns, if known.
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub user: Option<String>,
 }
 
 /// What happened to the process or node of a [`LoggedEvent`], in machine-readable form.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum EventKind {
     /// An event that only its text describes, or whose kind is newer than the reader.
     #[default]
@@ -79,6 +84,22 @@ pub enum EventKind {
     NodeRestarted,
     /// The node was removed from the cluster.
     NodeRemoved,
+    /// A job, or the first task of an array, has started.
+    JobStarted {
+        /// Job number.
+        job: u64,
+    },
+    /// The last task of a job has ended.
+    JobEnded {
+        /// Job number.
+        job: u64,
+        /// The exit status; for an array, that of its first failed task.
+        code: u8,
+        /// Number of tasks.
+        tasks: u32,
+        /// Number of tasks that have ended without status 0.
+        failed: u32,
+    },
 }
 
 /// Describes an automatic migration home, for the event log and `homing ps`. The wording must not change, because

@@ -1,11 +1,13 @@
 //! Connects the job manager to the rest of the agent.
 
 use cluster::queue::TaskId;
+use machine::accounts::user_name;
 use protocol::peer::NodeLoadSample;
 use protocol::view::{EventKind, EventLevel};
 
 use super::{Context, Jobs, ReconcileResult};
 use crate::agent::Agent;
+use crate::agent::log::EventSubject;
 use crate::agent::programs::runs::Attempt;
 
 impl Agent {
@@ -37,9 +39,15 @@ impl Agent {
         let Some(started) = leftovers.or(newly_started) else { return };
         let Some(job) = self.jobs.cluster_state().queue.job(task.job).cloned() else { return };
         let (is_new, label) = (self.programs.attempt_of(started.pid).is_none(), job.task_label(task.index));
-        if is_new && !is_over {
-            let text = format!("job {label} runs as {}", started.pid);
-            self.log_process_event(EventLevel::Info, EventKind::Other, started.pid, text);
+        // An array has one such event, so that its tasks do not fill the log.
+        let is_first = job.spec.array.as_ref().is_none_or(|array| array.first() == task.index);
+        if is_new && !is_over && is_first {
+            let (home, pid) = (&self.node.me.name, started.pid);
+            let mut subject =
+                EventSubject::process(home, pid).with_kind(EventKind::JobStarted { job: job.id });
+            subject.user = Some(user_name(job.owner.uid));
+            let text = format!("job {label} runs as {home}/{pid}");
+            self.log_event(EventLevel::Info, subject, text);
         }
         let attempt = Attempt { task, number, label, subreaper: started.subreaper, is_over };
         self.programs.start_job_run(&started, job.owner.uid, attempt);

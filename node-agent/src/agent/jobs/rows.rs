@@ -6,10 +6,11 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use cluster::State as ClusterState;
-use cluster::queue::{AttemptEnd, Job, ProgramSpec, Task, TaskId, TaskState};
+use cluster::queue::{AttemptEnd, Job, ProgramSpec, Task, TaskId, TaskState, UsageRecord};
 use machine::accounts::user_name;
 use machine::units::format_mib;
 use protocol::api::jobs::{JOB_ROWS_MAX, JobResponse, JobRow};
+use protocol::api::usage::RecordedUsage;
 use protocol::peer::TaskUsage;
 use transport::NodeId;
 
@@ -18,6 +19,7 @@ use super::waiting::WaitingNotes;
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
 use crate::agent::permissions::Action;
+use crate::agent::usage_report::node_name;
 use crate::view;
 use jobs::capacity::NodeCapacity;
 
@@ -110,6 +112,10 @@ impl<'a> JobRowBuilder<'a> {
             Some(TaskState::Ended { at_unix_ms, .. }) => (None, None, Some(*at_unix_ms)),
             _ => (None, None, job.finished_at_unix_ms.filter(|_| task_index.is_none())),
         };
+        let recorded = job.recorded_usage(task_index);
+        // A task that waits for a retry has not started its current attempt.
+        let recorded_start = recorded.filter(|_| task_index.is_none() || end.is_some());
+        let started_unix_ms = started_unix_ms.or(recorded_start.map(|record| record.started_unix_ms));
         let usage: Vec<_> = self.usage.range(task_range(job, task_index)).map(|(_, usage)| *usage).collect();
         let sum = |part: fn(&TaskUsage) -> Option<u64>| {
             usage.iter().filter_map(|usage| part(usage)).reduce(u64::saturating_add)
@@ -152,7 +158,25 @@ impl<'a> JobRowBuilder<'a> {
             processes: usage.iter().fold(0, |sum, usage| usage.processes.saturating_add(sum)),
             cpu_time_ms: sum(|usage| Some(usage.cpu_ms)),
             memory_used_bytes: sum(|usage| usage.memory_bytes),
+            usage: recorded.map(|record| Box::new(self.describe_usage(record))),
+            end_cause: end.map(|end| end.cause().to_owned()),
             nodes,
+        }
+    }
+
+    fn describe_usage(&self, record: &UsageRecord) -> RecordedUsage {
+        let mut by_node = record.cpu_ms_by_node.clone();
+        by_node.sort_by_key(|(_, ms)| std::cmp::Reverse(*ms));
+        let busiest = by_node.into_iter().take(NODES_PER_ROW_MAX);
+        RecordedUsage {
+            started_unix_ms: record.started_unix_ms,
+            ended_unix_ms: record.ended_unix_ms,
+            wait_ms: record.wait_ms,
+            run_ms: record.run_ms,
+            cpu_ms: record.cpu_ms,
+            cpu_ms_by_node: busiest.map(|(node, ms)| (node_name(&self.cluster_state, node), ms)).collect(),
+            peak_memory_bytes: record.peak_memory_bytes,
+            migrations: record.migrations,
         }
     }
 

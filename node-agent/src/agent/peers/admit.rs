@@ -144,7 +144,7 @@ impl Agent {
         self.consensus.participant.connections().set(id, connection.clone());
         self.notify_node_address(&name, connection.remote_address().ip());
         self.send_hello(id, connection);
-        let text = format!("{name} is connected");
+        let text = format!("{name} is connected to {}", self.node.me.name);
         self.log_node_event(EventLevel::Info, EventKind::NodeConnected, &name, text);
     }
 

@@ -81,7 +81,8 @@ pub(in crate::agent) fn truncate_event(mut event: LoggedEvent) -> LoggedEvent {
         name
     };
     let process = event.process.map(|ProcessRef { home, pid }| ProcessRef { home: truncate_name(home), pid });
-    LoggedEvent { process, node: event.node.map(truncate_name), text: Text::from(event.text).into(), ..event }
+    let (node, user) = (event.node.map(truncate_name), event.user.map(truncate_name));
+    LoggedEvent { process, node, user, text: Text::from(event.text).into(), ..event }
 }
 
 /// Maximum length of a name in a report. All node names and most user names are shorter.
@@ -182,6 +183,7 @@ mod tests {
                 node,
                 text: long(),
                 kind,
+                user: Some(long()),
             };
             (number, event)
         };

@@ -66,6 +66,7 @@ impl Fixture {
         let socket = dirs.agent_socket();
         let options = AgentOptions {
             settings: protocol::api::AgentSettings::default(),
+            metrics_addr: None,
             withheld_resources: WithheldResources::default(),
             protocol_versions: Versions::default(),
             balancing: BalancingOptions::default(),
@@ -226,6 +227,7 @@ async fn oversized_texts_do_not_break_connections() {
                 node: None,
                 text,
                 kind: Default::default(),
+                user: None,
             },
         )
     };

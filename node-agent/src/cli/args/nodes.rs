@@ -69,6 +69,9 @@ pub struct AgentArgs {
     /// times [default: the detected GPUs]
     #[arg(long, value_name = "NAME=COUNT|[IDS]", value_parser = values::parse_resource_offer)]
     pub resource: Vec<(String, Vec<String>)>,
+    /// Serve the metrics over HTTP at this TCP address, without authentication [default: off]
+    #[arg(long, value_name = "IP:PORT")]
+    pub metrics_listen: Option<SocketAddr>,
     /// Act like a build whose newest protocol version is N, to test upgrades
     #[arg(long, hide = true, value_name = "N")]
     pub speak_version: Option<u16>,

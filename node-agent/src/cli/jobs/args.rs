@@ -121,6 +121,9 @@ pub struct JobsArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
+    /// Show the recorded times, CPU time by node, peak memory and migrations; includes finished jobs
+    #[arg(long)]
+    pub usage: bool,
     /// Refresh the list every second
     #[arg(short, long)]
     pub watch: bool,

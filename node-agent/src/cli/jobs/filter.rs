@@ -53,10 +53,11 @@ impl FilterArgs {
 /// Returns the request for `homing jobs`. Without a filter it is one that agents of every release understand.
 pub(super) fn list_request(args: &JobsArgs) -> JobRequest {
     if args.filter.is_empty() {
-        return JobRequest::List { job: args.job.clone(), all: args.all };
+        return JobRequest::List { job: args.job.clone(), all: args.all || args.usage };
     }
     let FilterArgs { state, since, before, .. } = &args.filter;
-    let only_active = !args.all && args.job.is_none() && state.is_empty() && since.or(*before).is_none();
+    let only_active =
+        !(args.all || args.usage) && args.job.is_none() && state.is_empty() && since.or(*before).is_none();
     JobRequest::Select(JobFilter { job: args.job.clone(), only_active, ..args.filter.to_filter() })
 }
 

@@ -31,6 +31,7 @@ mod render;
 mod script;
 mod submit;
 mod targets;
+mod usage;
 
 pub(super) use logs::print_job_output;
 pub(super) use submit::{rerun_job, submit_job};
@@ -44,12 +45,13 @@ pub(super) fn list_jobs(common: &CommonArgs, args: &JobsArgs) -> Result<(), Fail
         if args.json {
             print_json(&serde_json::json!({ "v": 1, "jobs": rows, "more": more }))?;
         } else {
-            print_table(common, args.watch, &render_jobs(&rows, use_colour(common.color)))?;
+            let render = if args.usage { usage::render_usage } else { render_jobs };
+            print_table(common, args.watch, &render(&rows, use_colour(common.color)))?;
             if more > 0 {
                 print_status(common, &format!("and {more} more, not shown"));
             }
         }
-        if args.job.is_none() && !args.all && args.filter.is_empty() {
+        if args.job.is_none() && !args.all && !args.usage && args.filter.is_empty() {
             failures::mention_recent(common, &mut client).await;
         }
         Ok(())

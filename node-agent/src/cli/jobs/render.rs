@@ -20,7 +20,11 @@ fn job_row(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
     let (finished, running) = (row.done + row.failed, row.running);
     let total = row.waiting + running + finished;
     let tasks = row.array.as_ref().map(|_| format!("{finished} of {total} finished, {running} running"));
-    let since = row.ended_unix_ms.or(row.started_unix_ms).unwrap_or(row.submitted_unix_ms);
+    let since = row.started_unix_ms.or(row.ended_unix_ms).unwrap_or(row.submitted_unix_ms);
+    let duration_ms = row.ended_unix_ms.unwrap_or(now_unix_ms).saturating_sub(since);
+    let never_started = row.ended_unix_ms.is_some() && row.started_unix_ms.is_none();
+    let recorded = row.usage.as_deref().filter(|_| row.ended_unix_ms.is_some());
+    let cpu_ms = recorded.map(|usage| usage.cpu_ms).or(row.cpu_time_ms);
     let notes = [tasks.unwrap_or_default(), row.note.clone()];
     vec![
         id,
@@ -32,9 +36,12 @@ fn job_row(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
         row.state.clone(),
         table::cell(row.code),
         row.priority.to_string(),
-        format_duration(Duration::from_millis(now_unix_ms.saturating_sub(since))),
-        row.cpu_time_ms.map_or("-".into(), |cpu_ms| format_duration(Duration::from_millis(cpu_ms))),
-        row.memory_used_bytes.map_or("-".into(), format_bytes),
+        table::cell((!never_started).then(|| format_duration(Duration::from_millis(duration_ms)))),
+        cpu_ms.map_or("-".into(), |cpu_ms| format_duration(Duration::from_millis(cpu_ms))),
+        recorded
+            .map(|usage| usage.peak_memory_bytes)
+            .or(row.memory_used_bytes)
+            .map_or("-".into(), format_bytes),
         notes.iter().filter(|note| !note.is_empty()).join("; "),
     ]
 }

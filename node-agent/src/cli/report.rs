@@ -1,0 +1,156 @@
+//! The verbs `report` and `metrics`.
+
+use std::time::Duration;
+
+use cluster::queue::{Totals, hour_start};
+use itertools::Itertools;
+use machine::exit::{ExitCode, Failure};
+use protocol::api::client::unexpected_reply;
+use protocol::api::usage::{UsageQuery, UsageRow};
+use protocol::api::{Request, Response};
+use serde::Serialize;
+use tui::escape;
+
+use super::args::{CommonArgs, ReportArgs, ReportKey};
+use super::table::{self, Align, Column, Narrowing, format_bytes, format_duration};
+use super::{print, print_json, request_agent, use_colour};
+
+pub(super) async fn print_usage_report(common: &CommonArgs, args: ReportArgs) -> Result<(), Failure> {
+    let (since, until) = (args.since.map(hour_start), args.until.map(hour_start));
+    if since.zip(until).is_some_and(|(since, until)| since >= until) {
+        let why = "--until must be in a later hour than --since, because both are rounded down to the hour";
+        return Err(Failure::new(ExitCode::Usage, "the period is empty", why));
+    }
+    let query = UsageQuery {
+        since_unix_ms: since.unwrap_or(0),
+        until_unix_ms: until.unwrap_or(u64::MAX),
+        uid: args.user,
+        node: args.node,
+        by_user: args.by.contains(&ReportKey::User),
+        by_node: args.by.contains(&ReportKey::Node),
+    };
+    let response = request_agent(common, &Request::UsageReport(query)).await?;
+    let Response::UsageReport(rows) = response else { return Err(unexpected_reply(&response)) };
+    let mut total = Totals::default();
+    rows.iter().for_each(|row| total.merge(&row.totals));
+    if args.json {
+        let rows: Vec<_> = rows.iter().map(RowJson::new).collect();
+        return print_json(&serde_json::json!({
+            "v": 1, "since_unix_ms": since, "until_unix_ms": until, "rows": rows, "total": total,
+        }));
+    }
+    if args.csv {
+        return print(&to_csv(&rows));
+    }
+    let lines = rows.iter().map(RowJson::new).map(|row| table_row(row.user, row.node, row.totals));
+    let lines = lines.chain((rows.len() > 1).then(|| table_row(Some("(total)"), None, &total)));
+    print(&table::render(COLUMNS, lines, use_colour(common.color)).with_narrowing(NARROWING))
+}
+
+pub(super) async fn print_metrics(common: &CommonArgs) -> Result<(), Failure> {
+    let response = request_agent(common, &Request::Metrics).await?;
+    let Response::Metrics(lines) = response else { return Err(unexpected_reply(&response)) };
+    print(&(lines.join("\n") + "\n"))
+}
+
+/// A row of the report, as `--json` prints it.
+#[derive(Serialize)]
+struct RowJson<'a> {
+    user: Option<&'a str>,
+    uid: Option<u32>,
+    node: Option<&'a str>,
+    #[serde(flatten)]
+    totals: &'a Totals,
+}
+
+impl<'a> RowJson<'a> {
+    fn new(row: &'a UsageRow) -> RowJson<'a> {
+        let (uid, user) = row.user.as_ref().map(|(uid, name)| (*uid, name.as_str())).unzip();
+        RowJson { user, uid, node: row.node.as_deref(), totals: &row.totals }
+    }
+}
+
+fn table_row(user: Option<&str>, node: Option<&str>, totals: &Totals) -> Vec<String> {
+    let time = |ms: u64| table::cell((ms > 0).then(|| format_duration(Duration::from_millis(ms))));
+    vec![
+        table::cell(user),
+        table::cell(node),
+        totals.attempts.to_string(),
+        totals.failed.to_string(),
+        time(totals.wait_ms),
+        time(totals.run_ms),
+        time(totals.cpu_ms),
+        table::cell((totals.peak_memory_bytes > 0).then(|| format_bytes(totals.peak_memory_bytes))),
+        totals.migrations.to_string(),
+    ]
+}
+
+fn to_csv(rows: &[UsageRow]) -> String {
+    let lines = rows.iter().map(RowJson::new).map(|RowJson { user, uid, node, totals }| {
+        let Totals { attempts, failed, wait_ms, run_ms, cpu_ms, peak_memory_bytes, migrations } = *totals;
+        let numbers = [attempts, failed, wait_ms, run_ms, cpu_ms, peak_memory_bytes, migrations];
+        let [user, node] = [user, node].map(|text| text.map(csv_text).unwrap_or_default());
+        let uid = uid.map(|uid| uid.to_string()).unwrap_or_default();
+        format!("{user},{uid},{node},{}\n", numbers.iter().join(","))
+    });
+    std::iter::once(CSV_HEADER.to_owned()).chain(lines).collect()
+}
+
+/// Formats a text as a CSV cell that no spreadsheet takes for a formula.
+///
+/// An apostrophe goes before anything but a letter, digit or underscore at the start. The same is done after a
+/// semicolon or comma, because a spreadsheet that expects another separator ignores the quotes and starts a cell there.
+fn csv_text(text: &str) -> String {
+    let (mut cell, mut may_start_cell) = (String::new(), true);
+    for character in escape::line(text).chars() {
+        if may_start_cell && !character.is_alphanumeric() && character != '_' {
+            cell.push('\'');
+        }
+        cell.push(character);
+        may_start_cell = matches!(character, ';' | ',');
+    }
+    if cell.contains([',', ';', '"']) { format!("\"{}\"", cell.replace('"', "\"\"")) } else { cell }
+}
+
+const CSV_HEADER: &str = "user,uid,node,attempts,failed,wait_ms,run_ms,cpu_ms,peak_memory_bytes,migrations\n";
+
+const COLUMNS: &[Column] = &[
+    ("USER", Align::Left),
+    ("NODE", Align::Left),
+    ("ATTEMPTS", Align::Right),
+    ("FAILED", Align::Right),
+    ("WAIT", Align::Right),
+    ("RUN", Align::Right),
+    ("CPU", Align::Right),
+    ("PEAK", Align::Right),
+    ("MOVES", Align::Right),
+];
+
+const NARROWING: &[Narrowing] = &[Narrowing::Hide("MOVES"), Narrowing::Hide("PEAK"), Narrowing::Hide("WAIT")];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_csv_cell_can_become_a_formula() {
+        for (text, cell) in [
+            ("ana-maria", "ana-maria"),
+            ("=1+1", "'=1+1"),
+            ("+1", "'+1"),
+            ("-1", "'-1"),
+            ("@SUM(A1)", "'@SUM(A1)"),
+            (" =1", "' =1"),
+            ("\t=1", "'?=1"),
+            ("\u{ff1d}1", "'\u{ff1d}1"),
+            ("a\n=1", "a?=1"),
+            ("a;=1", "\"a;'=1\""),
+            ("a\",=1", "\"a\"\",'=1\""),
+        ] {
+            assert_eq!(csv_text(text), cell);
+        }
+        let totals = Totals { attempts: 2, cpu_ms: 7, ..Totals::default() };
+        let row = UsageRow { user: Some((1000, "=x".into())), node: None, totals };
+        assert_eq!(to_csv(&[row]), format!("{CSV_HEADER}'=x,1000,,2,0,0,0,7,0,0\n"));
+    }
+}
