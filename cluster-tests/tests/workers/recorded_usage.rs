@@ -15,6 +15,9 @@ pub(crate) fn usage_and_events_are_recorded_across_nodes_and_agent_restarts() {
     shell.pid("home");
     shell.migrate(shell.pid("late"), "n2");
     shell.migrate(shell.pid("early"), "n3");
+    wait_until(&lab, "the memory of all workers to be sampled", || {
+        job(&lab, &id)["memory_used_bytes"].as_u64() >= Some(WORKERS_MEMORY_BYTES)
+    });
     shell.write("go", "");
     // One worker has then left n3 for good, and the others are halfway.
     wait_until(&lab, "the first part of the work to be reported", || {
@@ -34,7 +37,7 @@ pub(crate) fn usage_and_events_are_recorded_across_nodes_and_agent_restarts() {
     let usage = &row["usage"];
     assert!(number(&usage["cpu_ms"]) <= native_ms * 105 / 100, "{native_ms} ms natively: {row}");
     assert_eq!((&usage["migrations"], &row["end_cause"]), (&json!(2), &json!("exit")), "{row}");
-    assert!(number(&usage["peak_memory_bytes"]) >= 3 * (32 << 20), "{row}");
+    assert!(number(&usage["peak_memory_bytes"]) >= WORKERS_MEMORY_BYTES, "{row}");
     let (started, ended) = (number(&row["started_unix_ms"]), number(&row["ended_unix_ms"]));
     assert_eq!(number(&row["submitted_unix_ms"]) + number(&usage["wait_ms"]), started, "{row}");
     assert_eq!(started + number(&usage["run_ms"]), ended, "{row}");
@@ -102,6 +105,8 @@ fn prepare<'a>(lab: &'a Lab, directory: &str) -> Shell<'a> {
 fn number(value: &Value) -> u64 {
     value.as_u64().unwrap()
 }
+
+const WORKERS_MEMORY_BYTES: u64 = 3 * (32 << 20);
 
 /// Uses two seconds of its own CPU clock, which does not depend on the machine's load, and 32 MiB.
 const WORKER: &str = r"

@@ -2,6 +2,7 @@
 
 use cluster::queue::TaskId;
 use machine::accounts::user_name;
+use machine::procfs;
 use protocol::peer::NodeLoadSample;
 use protocol::view::{EventKind, EventLevel};
 
@@ -41,7 +42,10 @@ impl Agent {
         let (is_new, label) = (self.programs.attempt_of(started.pid).is_none(), job.task_label(task.index));
         // An array has one such event, so that its tasks do not fill the log.
         let is_first = job.spec.array.as_ref().is_none_or(|array| array.first() == task.index);
-        if is_new && !is_over && is_first {
+        // A restarted agent finds the running tasks again, whose start is in the log already.
+        let is_from_earlier_agent =
+            || procfs::process_age(started.start_ticks).is_some_and(|age| age > self.started_at.elapsed());
+        if is_new && !is_over && is_first && !is_from_earlier_agent() {
             let (home, pid) = (&self.node.me.name, started.pid);
             let mut subject =
                 EventSubject::process(home, pid).with_kind(EventKind::JobStarted { job: job.id });
