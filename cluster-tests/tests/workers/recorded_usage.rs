@@ -1,4 +1,4 @@
-//! What remains of a job after it has ended: its recorded usage, its part in reports, and its events.
+//! The recorded usage of ended jobs, its sums in reports, and their events.
 
 use cluster_tests::lab::Lab;
 use cluster_tests::support::restart_agents;

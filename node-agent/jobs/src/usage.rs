@@ -1,4 +1,4 @@
-//! What the job's parent measures of an attempt. It needs no agent, and the kernel keeps the figures at no cost.
+//! Measures an attempt in the job's parent. That needs no agent, and the kernel keeps the figures at no cost.
 
 use cluster::queue::AttemptUsage;
 use machine::clock::unix_ms;

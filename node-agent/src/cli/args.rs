@@ -22,6 +22,7 @@ use jobs::parent::PARENT_SUBCOMMAND;
 mod cluster;
 mod nodes;
 mod programs;
+mod report;
 
 pub use cluster::{CaVerb, InitArgs, JoinArgs, NodeVerb, RaftVerb, TokenRole, TokenVerb};
 pub use nodes::{AgentArgs, ConfigVerb, DevArgs};
@@ -317,6 +318,5 @@ pub struct JsonFlag {
 
 #[cfg(test)]
 mod json_tests;
-mod report;
 #[cfg(test)]
 mod tests;

@@ -35,7 +35,7 @@ fn dated_line(event: &LoggedEvent, offset: UtcOffset) -> String {
     escape::line(&format!("{time}  {user:8}  {}", event.text)) + "\n"
 }
 
-/// What `homing events --json` prints for an event.
+/// An event as `homing events --json` prints it.
 #[derive(Serialize)]
 struct EventJson<'a> {
     #[serde(flatten)]

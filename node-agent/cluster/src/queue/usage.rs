@@ -11,7 +11,7 @@ use super::{AttemptEnd, Job, Queue, Refused, TaskId, TaskState};
 use crate::StorageFormat;
 use crate::membership::{NODES_MAX, node_number};
 
-/// What a home has measured of an attempt. The default means that nothing was measured.
+/// The usage of an attempt, as its home has measured it. The default means that nothing was measured.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptUsage {
     /// Time at which the program was started. Without it, the time of the claim is used.
@@ -54,7 +54,7 @@ pub struct RecordedAttempt {
     pub attempt: u32,
     /// The attempt's home.
     pub home: NodeNumber,
-    /// What it used.
+    /// The times and resources of the attempt.
     pub usage: UsageRecord,
 }
 

@@ -12,7 +12,7 @@ pub(super) struct EventRing {
     count_by_source: BTreeMap<Source, usize>,
 }
 
-/// Who has caused an event.
+/// The origin of an event.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Source {
     Cluster,

@@ -17,7 +17,7 @@ use super::usage_report::usage_rows;
 
 pub(super) mod http;
 
-/// What the event loop contributes to the metrics. The rest is computed outside it.
+/// The event loop's part of the metrics. The rest is computed outside it.
 #[derive(Debug)]
 pub(super) struct MetricsInput {
     state: Arc<State>,

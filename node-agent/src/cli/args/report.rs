@@ -34,7 +34,7 @@ pub struct ReportArgs {
     pub csv: bool,
 }
 
-/// What the rows of a report are grouped by.
+/// A key by which the rows of a report are grouped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ReportKey {
     /// The job's owner
