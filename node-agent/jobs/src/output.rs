@@ -107,6 +107,20 @@ impl OutputWriter {
     }
 }
 
+/// Makes the contents of the output files in `dir` survive a power cut.
+pub(crate) fn sync(dir: &Path) -> io::Result<()> {
+    for stream in Stream::ALL {
+        for number in segment_numbers(dir, stream) {
+            match File::open(stream.file_path(dir, number)) {
+                // The quota has just removed the file.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                file => file?.sync_data()?,
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Returns whether the disk is down to the reserve that the node itself needs, for example for the Raft log.
 fn is_disk_nearly_full(file: &File) -> io::Result<bool> {
     let disk = rustix::fs::fstatvfs(file)?;

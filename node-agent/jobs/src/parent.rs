@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cluster::queue::{AttemptEnd, TaskId};
 use futures::future::join_all;
@@ -29,7 +29,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use crate::launch::Launch;
-use crate::output::OutputWriter;
+use crate::output::{self, OutputWriter};
 use crate::record::{FinalStatus, RecordLock, TaskRecord};
 use crate::usage::HomeUsage;
 use spawn::{RunningProgram, WaitingChild};
@@ -104,7 +104,7 @@ async fn run_attempt(
     let dir = File::open(record.dir())?;
     let pinned_record = TaskRecord::from_dir(format!("/proc/self/fd/{}", dir.as_raw_fd()).into());
     let exits = signal(SignalKind::child())?;
-    let started_unix_ms = unix_ms();
+    let (started_unix_ms, started_at) = (unix_ms(), Instant::now());
     let RunningProgram { started, outputs, deadline } = match child.exec(record, lock, launch).await {
         Ok(program) => program,
         Err(end) => {
@@ -130,13 +130,18 @@ async fn run_attempt(
         end = supervisor.wait_for_program(deadline, losses, signals) => end,
         never = report_start => never,
     };
+    let is_long = started_at.elapsed() >= SYNCED_RUN_TIME_MIN;
     let usage = Some(HomeUsage::of_reaped_children(started_unix_ms));
     // The program's output is already in the pipes, but leftover processes may keep them open for a long time.
     let drained = timeout(OUTPUT_DRAIN_TIMEOUT, &mut copies).await.ok();
     let (dropped_bytes, has_leftovers) = (dropped.load(Ordering::Relaxed), supervisor.has_processes());
     let leaves_nothing = !has_leftovers && matches!(drained.as_deref(), Some([Ok(0), Ok(0)]));
     let status = FinalStatus { end, dropped_bytes, has_leftovers, leaves_nothing, usage };
-    write_status_with_retry(&pinned_record, lock, &status).await;
+    if is_long {
+        write_status_durably(&pinned_record, lock, &status).await;
+    } else {
+        write_status_with_retry(&pinned_record, lock, &status).await;
+    }
     notify_agent(DONE_MESSAGE).await;
     supervisor.wait_for_descendants().await;
     if drained.is_none() {
@@ -169,6 +174,16 @@ fn forwarded_signals() -> io::Result<mpsc::Receiver<Signal>> {
     Ok(receiver)
 }
 
+/// Writes the final status so that it survives a power cut. The output is synced first, because the agent may report the
+/// status as soon as it exists.
+async fn write_status_durably(record: &TaskRecord, lock: &RecordLock, status: &FinalStatus) {
+    let synced_output = output::sync(record.dir());
+    write_status_with_retry(record, lock, status).await;
+    if let Err(error) = synced_output.and(record.sync_status()) {
+        tracing::warn!("cannot sync the job's output and status to disk: {error}");
+    }
+}
+
 /// Writes the attempt's final status to its task record, retrying indefinitely, because only this process knows it.
 async fn write_status_with_retry(record: &TaskRecord, lock: &RecordLock, status: &FinalStatus) {
     let mut pause = STATUS_WRITE_RETRY_MIN;
@@ -188,6 +203,9 @@ pub const PARENT_SUBCOMMAND: &str = "job-parent";
 
 /// How long a program runs before the agent is notified. A shorter one is never managed, and costs no commit of its PID.
 const START_REPORT_DELAY: Duration = Duration::from_millis(20);
+
+/// Run time from which an attempt's output and status are synced to disk before its end is reported.
+const SYNCED_RUN_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// Time allowed for draining the output pipes after the program has exited.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);

@@ -15,8 +15,9 @@
 //!
 //! Space for `program` and `status` is reserved before anything is started, so that a full disk cannot lose either.
 //!
-//! Nothing is synced to disk, which would take longer than a short task runs. The death of a process loses no write. A
-//! power cut may lose or truncate any file, so an attempt without a status counts as lost in a later boot.
+//! A sync takes longer than a short task runs, so only the output and the status of a long attempt are synced, when it
+//! ends. The death of a process loses no write. A power cut may lose or truncate any other file, so an attempt without a
+//! status counts as lost in a later boot.
 //!
 //! Once the queue has the result of an attempt that left neither output nor processes, an empty file
 //! `TASK.ATTEMPT.empty` replaces its record.
@@ -321,8 +322,20 @@ impl TaskRecord {
     /// # Errors
     /// Fails if the disk cannot be written.
     pub(crate) fn sync_started(&self) -> io::Result<()> {
-        File::open(self.dir.join(STARTED_PROCESS_FILE))?.sync_all()?;
-        File::open(&self.dir)?.sync_all()
+        self.sync_file(STARTED_PROCESS_FILE)
+    }
+
+    /// Makes the final status survive a power cut.
+    ///
+    /// # Errors
+    /// Fails if the disk cannot be written.
+    pub(crate) fn sync_status(&self) -> io::Result<()> {
+        self.sync_file(STATUS_FILE)
+    }
+
+    /// Syncs a file, and the directory entries that lead to it.
+    fn sync_file(&self, name: &str) -> io::Result<()> {
+        [name, ".", ".."].into_iter().try_for_each(|name| File::open(self.dir.join(name))?.sync_all())
     }
 
     /// Records the final status.
