@@ -64,10 +64,9 @@ impl Agent {
                 Response::Ack
             }
             Request::UsageReport(query) => {
-                return reply_later(
-                    reply,
-                    super::usage_report::build_report(self.state_for_report()?, query),
-                );
+                let state = self.jobs.settled_cluster_state();
+                let report = async move { super::usage_report::build_report(state.await, query).await };
+                return reply_later(reply, report);
             }
             Request::Metrics => {
                 let input = self.metrics_input();

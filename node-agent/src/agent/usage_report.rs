@@ -14,31 +14,28 @@ use protocol::api::Response;
 use protocol::api::usage::{USAGE_ROWS_MAX, UsageQuery, UsageRow};
 use tokio::task::spawn_blocking;
 
-use super::Agent;
-use super::consensus::OUTDATED_NODES_HINT;
 use crate::failure::OrFail;
 
 /// Sums by user ID and node name. `None` stands for all users or all nodes.
 type Sums = BTreeMap<(Option<u32>, Option<String>), Totals>;
 
-impl Agent {
-    /// Returns the replicated state, unless a report from it would wrongly be empty.
-    pub(super) fn state_for_report(&self) -> Result<Arc<State>, Failure> {
-        let state = self.consensus.state();
-        if state.applied() == 0 {
-            let why = "this agent has not received the cluster's state from a Raft server yet";
-            let failure = Failure::new(ExitCode::NoAgent, REPORT_FAILED, why);
-            return Err(failure.with_advice("retry once Raft has a quorum: homing raft status"));
-        }
-        if state.format() < StorageFormat::V2 && state.queue.was_job_id_issued(1) {
-            let why = "usage is recorded from the first job after all nodes have been upgraded";
-            return Err(Failure::new(ExitCode::Version, REPORT_FAILED, why).with_advice(OUTDATED_NODES_HINT));
-        }
-        Ok(state)
+/// Fails if a report from this state would wrongly be empty.
+fn check_has_ledger(state: &State) -> Result<(), Failure> {
+    if state.applied() == 0 {
+        let why = "this agent has not received the cluster's state from a Raft server yet";
+        let failure = Failure::new(ExitCode::NoAgent, REPORT_FAILED, why);
+        return Err(failure.with_advice("retry once Raft has a quorum: homing raft status"));
     }
+    if state.format() < StorageFormat::V2 && state.queue.was_job_id_issued(1) {
+        let why = "the cluster is at storage format 1, which records no usage";
+        let advice = "upgrade homing on all nodes; recording starts when the next job is submitted";
+        return Err(Failure::new(ExitCode::Version, REPORT_FAILED, why).with_advice(advice));
+    }
+    Ok(())
 }
 
 pub(super) async fn build_report(state: Arc<State>, query: UsageQuery) -> Result<Response, Failure> {
+    check_has_ledger(&state)?;
     let rows = usage_rows(state, query).await?;
     if rows.len() > USAGE_ROWS_MAX {
         let why = format!("it has {} rows, and at most {USAGE_ROWS_MAX} are possible", rows.len());

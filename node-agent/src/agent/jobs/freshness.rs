@@ -4,12 +4,14 @@
 //! proposal of its own committed, it delays requests about jobs instead of replying that the job does not exist.
 //! It claims no task either: that task may have run here before a power cut that lost its record.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::ClusterHandle;
+use cluster::{ClusterHandle, State};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::Jobs;
 use crate::agent::consensus::set_address_command;
 use crate::members::Member;
 
@@ -22,6 +24,18 @@ pub(super) enum ReplicaFreshness {
     NoQuorum,
     /// This node's copy of the replicated state includes everything committed before the agent started.
     UpToDate,
+}
+
+impl Jobs {
+    /// Returns the replicated state once it is up to date, or once it is known that there is no quorum.
+    pub(in crate::agent) fn settled_cluster_state(&self) -> impl Future<Output = Arc<State>> + Send + use<> {
+        let (mut freshness, raft) = (self.replica_freshness.clone(), self.raft.clone());
+        async move {
+            // This fails only if the agent is shutting down.
+            let _ = freshness.wait_for(|state| *state != ReplicaFreshness::MaybeStale).await;
+            raft.state().borrow().clone()
+        }
+    }
 }
 
 pub(super) fn watch_freshness(handle: ClusterHandle, me: Member) -> watch::Receiver<ReplicaFreshness> {

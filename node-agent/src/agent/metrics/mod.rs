@@ -21,6 +21,8 @@ pub(super) mod http;
 #[derive(Debug)]
 pub(super) struct MetricsInput {
     state: Arc<State>,
+    /// Whether `state` includes everything that was committed before the agent started.
+    is_state_current: bool,
     /// Each node's name, and its load if it responds.
     nodes: Vec<(String, Option<NodeLoadSample>)>,
 }
@@ -33,7 +35,9 @@ impl Agent {
                 self.peers.report(member.id).filter(|_| self.peers.state_of(member.id) == NodeState::Ok);
             (member.name.clone(), report.map(|report| report.sample))
         });
-        MetricsInput { state: self.consensus.state(), nodes: std::iter::once(own).chain(others).collect() }
+        let is_state_current = self.jobs.is_cluster_state_current();
+        let nodes = std::iter::once(own).chain(others).collect();
+        MetricsInput { state: self.consensus.state(), is_state_current, nodes }
     }
 }
 
@@ -42,8 +46,8 @@ impl MetricsInput {
     pub(super) async fn render(self) -> Result<Vec<String>, Failure> {
         let mut page = Page::default();
         self.add_nodes(&mut page);
-        // Without the state, counters would seem to have been reset.
-        if self.state.applied() > 0 {
+        // In an older state the counters are lower, which Prometheus would take for a reset.
+        if self.is_state_current {
             self.add_queue(&mut page).await;
             self.add_usage(&mut page).await?;
         }
