@@ -29,6 +29,14 @@ impl Source {
             (None, None) => Source::Cluster,
         }
     }
+
+    /// Compares without copying the user's name, because a full ring is searched for each new event.
+    fn has_caused(&self, event: &LoggedEvent) -> bool {
+        match self {
+            Source::User(user) => event.user.as_ref() == Some(user),
+            _ => event.user.is_none() && *self == Source::of(event),
+        }
+    }
 }
 
 impl EventRing {
@@ -44,7 +52,10 @@ impl EventRing {
             return;
         }
         let most = self.count_by_source.values().max();
-        let has_most = |(_, event): &(u64, LoggedEvent)| self.count_by_source.get(&Source::of(event)) == most;
+        let largest = self.count_by_source.iter().filter(|(_, count)| Some(*count) == most);
+        let largest: Vec<&Source> = largest.map(|(source, _)| source).collect();
+        let has_most =
+            |(_, event): &(u64, LoggedEvent)| largest.iter().any(|source| source.has_caused(event));
         let oldest = self.events.iter().position(has_most).unwrap_or(0);
         if let Some((_, dropped)) = self.events.remove(oldest) {
             self.count_by_source.entry(Source::of(&dropped)).and_modify(|count| *count -= 1);
