@@ -65,14 +65,20 @@ pub(crate) fn expiring_certificates_are_renewed(backend: Backend) {
     };
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n2");
-    for days in [250, 500] {
+    for days in [250_i64, 500] {
         jump(days);
+        // The event log survives restarts, so it also has the renewals of the previous round.
+        let round_unix_ms = machine::clock::unix_ms() + ((days - 1) * DAY_S * 1000).unsigned_abs();
         // The certificates of the previous round are now due for renewal.
         restart_agents(&lab, 1..=3, &[], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]);
         for node in lab.nodes() {
             let renewed = format!("{} has a new certificate, valid for 360 days", node.name());
             wait_for("the certificate to be renewed", || {
-                node.homing(&["events"]).unwrap().text().contains(&renewed)
+                let events = node.homing(&["events", "--json"]).unwrap().text();
+                events.lines().filter(|line| line.contains(&renewed)).any(|line| {
+                    let event: serde_json::Value = serde_json::from_str(line).unwrap();
+                    event["at_unix_ms"].as_u64() > Some(round_unix_ms)
+                })
             });
         }
         ledger.wait_for_progress();
