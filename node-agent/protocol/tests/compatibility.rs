@@ -53,12 +53,12 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<api::Request>(
         "View Register Move Why Events TokenCreate TokenList TokenRevoke NodeRevoke RaftStatus Leave Pin Job \
          Confine Drain Reclaim BestNodes Block CaStatus RotateCa Connectivity Connections OffloadedEnds \
-         AtNode Signal PrivateDetails SetRole",
+         AtNode Signal PrivateDetails SetRole Settings UserMismatches NodeWork UsageReport Metrics",
     );
     assert_variants::<api::Response>(
         "View Registered Progress Moved AlreadyThere Plan Started Why Events Token Tokens Revoked RaftStatus \
          Pinned Failed Job Ack BestNodes CaStatus Connectivity Connections OffloadedEnds Signalled \
-         PrivateDetails",
+         PrivateDetails Settings UserMismatches NodeWork UsageReport Metrics",
     );
     assert_variants::<api::Target>("Home Node");
     assert_variants::<api::Reachability>("Open WardenPortsBlocked Unreachable Unknown");
@@ -79,11 +79,11 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<control::RecallCause>("Need Fork");
     assert_variants::<peer::PeerRequest>(
         "Hello Report Check Place WardenGone Certify ProposeMove Capacity Output Signal Capabilities Echo \
-         Ports OpenEnds OffloadedEnds KillLeftovers Forwarded CaKey",
+         Ports OpenEnds OffloadedEnds KillLeftovers Forwarded CaKey UserNames",
     );
     assert_variants::<peer::PeerResponse>(
         "Hello Ack Accepted Refused Certified Decided Capacity Output Signalled Capabilities Echo OpenEnds \
-         OffloadedEnds LeftoversKilled CaKey",
+         OffloadedEnds LeftoversKilled CaKey UserNames",
     );
     assert_variants::<peer::Refusal>(
         "NotHome Root CpuFlags CpuState CpuStateSize Memory Families Threads Unreachable Version Warden \
