@@ -1,5 +1,7 @@
 //! Filters jobs and tasks. Rows are built only for those that fit in the reply.
 
+use std::collections::HashSet;
+
 use cluster::queue::Job;
 use protocol::api::jobs::{JOB_ROWS_MAX, JobFilter, JobResponse};
 
@@ -30,7 +32,11 @@ impl JobRowBuilder<'_> {
                 }
             }
         }
-        selected.retain(|(job, index)| self.is_match(filter, job, *index));
+        // A client can send any number of states, so they are not searched for each task.
+        let states: HashSet<&str> = filter.states.iter().map(String::as_str).collect();
+        selected.retain(|(job, index)| {
+            self.is_match(filter, job) && (states.is_empty() || states.contains(state_of(job, *index)))
+        });
         let more = selected.len().saturating_sub(rows_max);
         let skipped = if named.is_none() && filter.start.is_none() { more } else { 0 };
         let shown = selected.iter().skip(skipped).take(rows_max);
@@ -38,15 +44,14 @@ impl JobRowBuilder<'_> {
         Ok(JobResponse::Rows { rows, more: u32::try_from(more).unwrap_or(u32::MAX) })
     }
 
-    fn is_match(&self, filter: &JobFilter, job: &Job, index: Option<u32>) -> bool {
+    /// Checks the conditions that are the same for all tasks of a job.
+    fn is_match(&self, filter: &JobFilter, job: &Job) -> bool {
         let is_active = || !job.is_finished() || self.usage.range(task_range(job, None)).next().is_some();
-        let has_state = |state: &str| filter.states.iter().any(|wanted| wanted == state);
         filter.uid.is_none_or(|uid| uid == job.owner.uid)
             && filter.submitted_since_unix_ms.is_none_or(|since| job.at_unix_ms >= since)
             && filter.submitted_before_unix_ms.is_none_or(|before| job.at_unix_ms <= before)
             && filter.finished_since_unix_ms.is_none_or(|since| job.finished_at_unix_ms >= Some(since))
             && (!filter.only_active || is_active())
-            && (filter.states.is_empty() || has_state(state_of(job, index)))
     }
 }
 
