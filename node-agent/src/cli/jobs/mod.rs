@@ -51,7 +51,7 @@ pub(super) fn list_jobs(common: &CommonArgs, args: &JobsArgs) -> Result<(), Fail
                 print_status(common, &format!("and {more} more, not shown"));
             }
         }
-        if args.job.is_none() && !args.all && !args.usage && args.filter.is_empty() {
+        if args.job.is_none() && !args.all && !args.usage && !args.json && args.filter.is_empty() {
             failures::mention_recent(common, &mut client).await;
         }
         Ok(())
