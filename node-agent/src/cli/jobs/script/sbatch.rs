@@ -24,15 +24,26 @@ pub(super) fn apply(
 ) -> Result<Vec<String>, DirectiveError> {
     let mut options = Options::default();
     options.args.env_all = true;
+    let mut append_directive = None;
     for directive in directives {
         let words = directive.words()?.into_iter().map(String::from_utf8).collect::<Result<Vec<_>, _>>();
         let words = words.map_err(|_| directive.error("the line is not valid UTF-8"))?;
         for (name, value) in syntax::split_options(words).map_err(|error| directive.error(error))? {
+            if name == "--open-mode" {
+                append_directive = (value.as_deref() == Some("append")).then_some(directive);
+            }
             let is_applied = options.set(&name, value.as_deref());
             if !is_applied.map_err(|error| directive.error(format!("{name}: {error}")))? {
                 options.ignored.push(name);
             }
         }
+    }
+    if let Some(directive) = append_directive
+        && options.may_overwrite_output(args)
+    {
+        return Err(
+            directive.error("--open-mode=append: homing would overwrite the file; put %j in its name")
+        );
     }
     Ok(options.finish(args, script, current_dir))
 }
@@ -102,6 +113,16 @@ impl Options {
             _ => return Ok(false),
         }
         Ok(true)
+    }
+
+    /// Returns whether an output file may exist already, because its name lacks the job's number.
+    fn may_overwrite_output(&self, args: &SubmitArgs) -> bool {
+        let is_new =
+            |name: &str| name == "/dev/null" || ["%j", "%J", "%A"].iter().any(|id| name.contains(id));
+        let names = [(&args.stdout, &self.output), (&args.stderr, &self.error)];
+        names
+            .into_iter()
+            .any(|(flag, name)| flag.is_none() && name.as_deref().is_some_and(|name| !is_new(name)))
     }
 
     fn finish(mut self, args: &mut SubmitArgs, script: &Path, current_dir: &Path) -> Vec<String> {

@@ -53,6 +53,7 @@ fn an_invalid_line_is_named() {
         ("#SBATCH -c 0", "above 0"),
         ("#SBATCH --output", "missing"),
         ("#SBATCH -d singleton", "afterok"),
+        ("#SBATCH --open-mode=append -o all.log", "overwrite"),
     ] {
         let failure = submit("job.sh", &format!("#!/bin/sh\n{line}\n"), with_sbatch()).unwrap_err();
         assert!(failure.why[0].starts_with("line 2: ") && failure.why[0].contains(expected), "{failure}");
