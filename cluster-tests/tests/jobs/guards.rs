@@ -93,6 +93,7 @@ pub(crate) fn user_text_is_escaped_in_terminal_output(backend: Backend) {
     assert_eq!(session.run_as(session.user, &format!("ln -s /usr/bin/perl '{name}'")).code, 0);
     let job = session.submit(&format!("-- './{name}' -e '$| = 1; print qq(a\\e]0;title\\az\\n); sleep'"));
     wait_for("the job's output", || session.homing(&format!("logs {job}")).text() == "a\x1b]0;title\x07z");
+    session.wait_for_state(&job, "running");
     let pid = session.job_json(&job)["pid"].clone();
     session.homing_ok(&format!("move {pid} n2"));
     for (reader, line) in [

@@ -57,6 +57,7 @@ impl UserSession {
         wait_for("the bystander job to start", || {
             session.homing(&format!("logs {job}")).text() == session.user.name()
         });
+        session.wait_for_state(&job, "running");
         Bystander(job)
     }
 
