@@ -185,7 +185,7 @@ fn run_agent(common: &CommonArgs) -> Result<(), Failure> {
     }
     let homing_exe = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/proc/self/exe"));
     let options = agent::AgentOptions {
-        devices: node_devices(&args.resource, args.part)?,
+        devices: node_devices(&args.resource, args.balancing.part)?,
         dirs: common.dirs(),
         agent_socket: common.agent_socket(),
         listen_addr: args.listen,
@@ -199,11 +199,11 @@ fn run_agent(common: &CommonArgs) -> Result<(), Failure> {
             memory_limit_bytes: args.guest_memory.map(|memory| memory.bytes_with_warning(common)),
         },
         balancing: agent::BalancingOptions {
-            enabled: !args.no_balance,
-            cores: args.cpus,
-            cpu_speed: args.speed,
-            shares_machine: args.part,
-            owner_uids: args.owner,
+            enabled: !args.balancing.no_balance,
+            cores: args.balancing.cpus,
+            cpu_speed: args.balancing.speed,
+            shares_machine: args.balancing.part,
+            owner_uids: args.balancing.owner,
         },
         protocol_versions: args.speak_version.map_or_else(Versions::for_agents, Versions::simulating_newest),
         homing_exe,

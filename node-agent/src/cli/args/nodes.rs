@@ -49,6 +49,24 @@ pub struct AgentArgs {
     /// Total memory that guest processes may use on this node, such as 512M or 2G [default: all free memory]
     #[arg(long, value_name = "SIZE")]
     pub guest_memory: Option<MemorySize>,
+    /// Settings of load balancing.
+    #[command(flatten)]
+    pub balancing: BalancingArgs,
+    /// Devices that jobs can request, as a count or a list of IDs: gpu=2, 'gpu=[0,3]' or matlab=5. Can be given several
+    /// times [default: the detected GPUs]
+    #[arg(long, value_name = "NAME=COUNT|[IDS]", value_parser = values::parse_resource_offer)]
+    pub resource: Vec<(String, Vec<String>)>,
+    /// Serve the metrics over HTTP at this TCP address, without authentication [default: off]
+    #[arg(long, value_name = "IP:PORT")]
+    pub metrics_listen: Option<SocketAddr>,
+    /// Act like a build whose newest protocol version is N, to test upgrades
+    #[arg(long, hide = true, value_name = "N")]
+    pub speak_version: Option<u16>,
+}
+
+/// The arguments of `homing agent` that control load balancing.
+#[derive(Clone, Debug, Args)]
+pub struct BalancingArgs {
     /// Disable load balancing to and from this node; processes migrate only when moved manually
     #[arg(long)]
     pub no_balance: bool,
@@ -65,16 +83,6 @@ pub struct AgentArgs {
     /// their programs use the CPU, and they may run `homing reclaim`. Can be given several times
     #[arg(long, value_name = "USER", value_parser = values::parse_user)]
     pub owner: Vec<u32>,
-    /// Devices that jobs can request, as a count or a list of IDs: gpu=2, 'gpu=[0,3]' or matlab=5. Can be given several
-    /// times [default: the detected GPUs]
-    #[arg(long, value_name = "NAME=COUNT|[IDS]", value_parser = values::parse_resource_offer)]
-    pub resource: Vec<(String, Vec<String>)>,
-    /// Serve the metrics over HTTP at this TCP address, without authentication [default: off]
-    #[arg(long, value_name = "IP:PORT")]
-    pub metrics_listen: Option<SocketAddr>,
-    /// Act like a build whose newest protocol version is N, to test upgrades
-    #[arg(long, hide = true, value_name = "N")]
-    pub speak_version: Option<u16>,
 }
 
 /// Subcommands of `homing config`.

@@ -30,8 +30,8 @@ const SAFE: [u32; 2] = [0o755, 0o644];
 fn a_flag_overrides_the_file_and_the_file_overrides_the_default() {
     let text = "\u{feff}lease = 30\r\nno_balance = true\r\nowner = [\"root\", 2001]\r\ncpus = 0.5\r\nallow-root = false\r\n";
     let (args, shown) = resolve_file(text, "--lease 40", SAFE).unwrap();
-    assert_eq!((args.lease, args.no_balance, args.allow_root), (40, true, false));
-    assert_eq!((args.owner, args.cpus), (vec![0, 2001], Some(0.5)));
+    assert_eq!((args.lease, args.balancing.no_balance, args.allow_root), (40, true, false));
+    assert_eq!((args.balancing.owner, args.balancing.cpus), (vec![0, 2001], Some(0.5)));
     let setting = |name: &str| {
         let setting = shown.settings.iter().find(|setting| setting.name == name).unwrap();
         (setting.values.join(","), setting.source, setting.line)
@@ -39,7 +39,7 @@ fn a_flag_overrides_the_file_and_the_file_overrides_the_default() {
     assert_eq!(setting("lease"), ("40".into(), SettingSource::Flag, None));
     assert_eq!(setting("owner"), ("root,2001".into(), SettingSource::File, Some(3)));
     assert_eq!(setting("port-users"), ("people".into(), SettingSource::Default, None));
-    assert_eq!(resolve_file(text, "--owner 7", SAFE).unwrap().0.owner, [7]);
+    assert_eq!(resolve_file(text, "--owner 7", SAFE).unwrap().0.balancing.owner, [7]);
 }
 
 #[test]
