@@ -3,35 +3,55 @@
 //! The running tasks are removed in the order in which they are expected to end, until that job fits. A later task may
 //! start if it ends by then, or if the job would still fit beside it. A job gets no reservation if it has to wait for a
 //! task that is not expected to end soon, so one that can never start keeps nothing idle.
+//!
+//! A task without a time limit may end at any moment or not for a long time. The job gets a reservation for each of
+//! these two [forecasts](Forecast) in which it fits, and a later task must respect both.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use cluster::queue::Job;
+use cluster::queue::{Job, TaskId};
 
 use super::{ActiveTask, Snapshot, subtract_tasks};
 use crate::capacity;
 use crate::tree::SIGTERM_GRACE_PERIOD;
 
-/// The reservation of one scheduling pass. It is computed only when a later task could start.
+/// The reservations of one scheduling pass. They are computed only when a later task could start.
 #[derive(Default)]
 pub(super) struct Backfill<'a> {
     /// Jobs that do not fit and have not been considered for the reservation, in the order of the queue.
     blocked: VecDeque<&'a Job>,
     blocked_count_by_uid: BTreeMap<u32, usize>,
-    reservation: Option<Reservation<'a>>,
+    /// The reservations of the first job that has any.
+    reservations: Vec<Reservation<'a>>,
     /// Number of tasks that were refused after a simulation.
     refusals: usize,
 }
 
-#[derive(Clone, Copy)]
 struct Reservation<'a> {
     job: &'a Job,
-    /// The time by which the job is expected to fit.
-    at_unix_ms: u64,
-    /// The time by which a task must end to use the reserved resources.
-    free_until_unix_ms: u64,
+    forecast: Forecast,
+    /// The last end for which the job has to wait.
+    at: End,
     /// Number of active tasks when the reservation was made. The tasks after those have been backfilled.
     task_count: usize,
+}
+
+/// An assumption about the running tasks that have no time limit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Forecast {
+    /// They end before any task reaches its time limit.
+    UnlimitedEndFirst,
+    /// They keep running.
+    UnlimitedContinue,
+}
+
+/// When a task is expected to end. Earlier ends compare as less.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum End {
+    /// The task has no time limit. Such tasks are assumed to end one by one, the oldest first.
+    AnyMoment { since_unix_ms: u64, task: TaskId },
+    /// The task's time limit has ended it by this time.
+    Deadline { unix_ms: u64 },
 }
 
 impl<'a> Backfill<'a> {
@@ -51,77 +71,101 @@ impl<'a> Backfill<'a> {
         active: &[ActiveTask<'a>],
         task: ActiveTask<'a>,
     ) -> Option<u64> {
-        while self.reservation.is_none() {
-            self.reservation = reserve(snapshot, active, self.blocked.pop_front()?);
-        }
-        let Reservation { job, at_unix_ms, free_until_unix_ms, task_count } = self.reservation?;
-        let outlasts = |task: &ActiveTask<'a>| deadline(task).is_none_or(|end| end > free_until_unix_ms);
-        if !outlasts(&task) {
+        let spec = &task.job.spec;
+        if spec.cpus == 0 && spec.memory_bytes == 0 && !spec.needs_devices() {
             return None;
         }
-        if self.refusals < REFUSALS_PER_PASS_MAX {
-            let (earlier, backfilled) = active.split_at(task_count);
-            let remaining = backfilled.iter().copied().filter(outlasts).chain([task]).collect();
-            if fits_at(snapshot, earlier, job, at_unix_ms, remaining) {
-                return None;
+        while self.reservations.is_empty() {
+            let job = self.blocked.pop_front()?;
+            let forecasts = [Forecast::UnlimitedEndFirst, Forecast::UnlimitedContinue].into_iter();
+            self.reservations
+                .extend(forecasts.filter_map(|forecast| reserve(snapshot, active, job, forecast)));
+        }
+        let may_simulate = self.refusals < REFUSALS_PER_PASS_MAX;
+        let mut outlasted = self.reservations.iter().filter(|reservation| reservation.is_outlasted_by(&task));
+        let violated = outlasted
+            .find(|reservation| !may_simulate || !reservation.fits_beside(snapshot, active, task))?;
+        self.refusals += 1;
+        Some(violated.job.id)
+    }
+}
+
+impl<'a> Reservation<'a> {
+    /// Returns whether a task that has been backfilled may still run when the job is expected to fit.
+    fn is_outlasted_by(&self, task: &ActiveTask<'_>) -> bool {
+        deadline(task).is_none_or(|unix_ms| self.at < End::Deadline { unix_ms })
+    }
+
+    /// Returns whether the job still fits if `task` is backfilled too.
+    fn fits_beside(&self, snapshot: &Snapshot<'a>, active: &[ActiveTask<'a>], task: ActiveTask<'a>) -> bool {
+        let (earlier, backfilled) = active.split_at(self.task_count);
+        let remaining = backfilled.iter().copied().filter(|other| self.is_outlasted_by(other));
+        self.fits(snapshot, earlier, remaining.chain([task]).collect())
+    }
+
+    /// Returns whether a task of the job fits once the `earlier` tasks that it waits for are gone, and `remaining` run
+    /// as well.
+    fn fits(
+        &self,
+        snapshot: &Snapshot<'a>,
+        earlier: &[ActiveTask<'a>],
+        mut remaining: Vec<ActiveTask<'a>>,
+    ) -> bool {
+        let mut nodes = snapshot.idle_nodes.clone();
+        for task in earlier {
+            if expected_end(snapshot, task, self.job, self.forecast).is_none_or(|end| end > self.at) {
+                remaining.push(*task);
+            } else if let Some(home) = nodes.iter_mut().find(|node| node.id == task.home) {
+                let used = &mut home.resources.memory_used_bytes;
+                *used = used.saturating_sub(task.job.spec.memory_bytes);
             }
         }
-        self.refusals += 1;
-        Some(job.id)
+        capacity::find_home(&self.job.spec, &subtract_tasks(nodes, remaining)).is_ok()
     }
 }
 
-/// Finds the earliest time at which `job` is expected to fit.
-fn reserve<'a>(snapshot: &Snapshot<'a>, active: &[ActiveTask<'a>], job: &'a Job) -> Option<Reservation<'a>> {
-    let mut ends: Vec<u64> = active.iter().filter_map(|task| expected_end(snapshot, task, job)).collect();
-    ends.sort_unstable();
-    ends.dedup();
-    let fits = |time: &u64| fits_at(snapshot, active, job, *time, Vec::new());
-    ends.last().copied().filter(fits)?;
-    // Greedy packing is not strictly monotonic, so the nearest times are tried one by one.
-    let (near, far) = ends.split_at(ends.len().min(EXACT_END_TIMES_MAX));
-    let in_far = || far.get(far.partition_point(|time| !fits(time))).copied();
-    let at_unix_ms = near.iter().copied().find(fits).or_else(in_far)?;
-    let is_guess = active.iter().any(|task| {
-        deadline(task).is_none() && expected_end(snapshot, task, job).is_some_and(|end| end <= at_unix_ms)
-    });
-    let soon = snapshot.now_unix_ms.saturating_add(SHORT_TASK_MS);
-    let free_until_unix_ms = if is_guess { soon } else { at_unix_ms };
-    Some(Reservation { job, at_unix_ms, free_until_unix_ms, task_count: active.len() })
-}
-
-/// Returns whether a task of `job` fits once the tasks that are expected to end by `unix_ms` are gone, and `remaining`
-/// run as well.
-fn fits_at<'a>(
+/// Finds the earliest end after which `job` is expected to fit.
+fn reserve<'a>(
     snapshot: &Snapshot<'a>,
     active: &[ActiveTask<'a>],
-    job: &Job,
-    unix_ms: u64,
-    mut remaining: Vec<ActiveTask<'a>>,
-) -> bool {
-    let mut nodes = snapshot.idle_nodes.clone();
-    for task in active {
-        if expected_end(snapshot, task, job).is_none_or(|end| end > unix_ms) {
-            remaining.push(*task);
-        } else if let Some(home) = nodes.iter_mut().find(|node| node.id == task.home) {
-            let used = &mut home.resources.memory_used_bytes;
-            *used = used.saturating_sub(task.job.spec.memory_bytes);
-        }
+    job: &'a Job,
+    forecast: Forecast,
+) -> Option<Reservation<'a>> {
+    let mut ends: Vec<End> =
+        active.iter().filter_map(|task| expected_end(snapshot, task, job, forecast)).collect();
+    ends.sort_unstable();
+    ends.dedup();
+    // The two forecasts differ only in the tasks without a time limit.
+    if forecast == Forecast::UnlimitedEndFirst && !matches!(ends.first(), Some(End::AnyMoment { .. })) {
+        return None;
     }
-    capacity::find_home(&job.spec, &subtract_tasks(nodes, remaining)).is_ok()
+    let reservation_at = |at: End| Reservation { job, forecast, at, task_count: active.len() };
+    let fits = |end: &End| reservation_at(*end).fits(snapshot, active, Vec::new());
+    ends.last().copied().filter(fits)?;
+    // Greedy packing is not strictly monotonic, so the nearest ends are tried one by one.
+    let (near, far) = ends.split_at(ends.len().min(EXACT_END_TIMES_MAX));
+    let in_far = || far.get(far.partition_point(|end| !fits(end))).copied();
+    let at = near.iter().copied().find(fits).or_else(in_far)?;
+    Some(reservation_at(at))
 }
 
 /// Returns when a task is expected to end, or `None` if resources should not be kept idle for `waiting` until then.
-fn expected_end(snapshot: &Snapshot<'_>, task: &ActiveTask<'_>, waiting: &Job) -> Option<u64> {
+fn expected_end(
+    snapshot: &Snapshot<'_>,
+    task: &ActiveTask<'_>,
+    waiting: &Job,
+    forecast: Forecast,
+) -> Option<End> {
     let (now, horizon_ms) = (snapshot.now_unix_ms, snapshot.queue.settings().reservation_ms);
-    if let Some(deadline) = deadline(task) {
-        return (deadline <= now.saturating_add(horizon_ms)).then_some(deadline);
+    if let Some(unix_ms) = deadline(task) {
+        return (unix_ms <= now.saturating_add(horizon_ms)).then_some(End::Deadline { unix_ms });
     }
     // A user could otherwise keep a node idle behind a task of their own, which may also be waiting for a later job.
     let is_own = task.job.owner.uid == waiting.owner.uid;
-    let patience_ms = if is_own { horizon_ms.min(SHORT_TASK_MS) } else { horizon_ms };
+    let patience_ms = if is_own { horizon_ms.min(OWN_TASK_RESERVATION_MS) } else { horizon_ms };
     let is_young = now.saturating_sub(task.since_unix_ms) < patience_ms;
-    is_young.then(|| task.since_unix_ms.saturating_add(horizon_ms))
+    let end = End::AnyMoment { since_unix_ms: task.since_unix_ms, task: task.id };
+    (is_young && forecast == Forecast::UnlimitedEndFirst).then_some(end)
 }
 
 /// Returns the time by which a task's time limit has ended it, if it has one.
@@ -130,9 +174,8 @@ fn deadline(task: &ActiveTask<'_>) -> Option<u64> {
     Some(task.since_unix_ms.saturating_add(task.job.spec.time_limit_ms?).saturating_add(grace_ms))
 }
 
-/// How long a task may use reserved resources while it is unknown when the first job in line can start. It is also how
-/// long a job keeps its reservation behind a task of the same user that has no time limit.
-const SHORT_TASK_MS: u64 = 600_000;
+/// How long a job keeps its reservation behind a task of the same user that has no time limit.
+const OWN_TASK_RESERVATION_MS: u64 = 600_000;
 
 /// Number of one user's blocked jobs that are considered for the reservation, each at the cost of a simulation.
 const BLOCKED_JOBS_PER_USER_MAX: usize = 4;

@@ -210,6 +210,31 @@ fn a_short_job_uses_cores_that_are_reserved_for_later() {
 }
 
 #[test]
+fn no_job_uses_reserved_cores_while_the_task_in_the_way_may_end_at_any_moment() {
+    let mut cluster = Simulation::new(&[4]);
+    cluster.submit(ANA, 5, tasks(1, 2));
+    cluster.submit(ANA, 60, limited(60, 1));
+    cluster.schedule();
+    let wide = cluster.submit(BO, 1, tasks(1, 3));
+    let later = [limited(9, 1), tasks(1, 1)].map(|spec| cluster.submit(ANA, 9, spec));
+    let delays = cluster.schedule();
+    assert_eq!(later.map(|job| delays[&job]), [Delay::ReservedFor(wide); 2]);
+    assert_eq!(cluster.start_minute(wide), 5);
+}
+
+#[test]
+fn a_known_start_is_kept_although_another_node_may_become_free_sooner() {
+    let mut cluster = Simulation::new(&[2, 2]);
+    cluster.submit(ANA, 5, limited(5, 1));
+    cluster.submit(ANA, 99, tasks(1, 1));
+    cluster.schedule();
+    let wide = cluster.submit(BO, 1, tasks(1, 2));
+    let long = cluster.submit(ANA, 99, tasks(1, 1));
+    assert_eq!(cluster.schedule()[&long], Delay::ReservedFor(wide));
+    assert_eq!(cluster.start_minute(wide), 5);
+}
+
+#[test]
 fn a_job_that_cannot_start_keeps_no_core_idle_for_ever() {
     // The owner of the endless task, and the minute at which the job behind it loses its reservation.
     for (blocker, lapse) in [(ANA, 10), (0, 240)] {
