@@ -284,8 +284,7 @@ impl TaskRecord {
         let mut launch = self.read_launch()?;
         launch.setting.env.retain(|(key, _)| variables.iter().all(|(new, _)| new != key));
         launch.setting.env.extend(variables);
-        let bytes =
-            stored::encode(&launch, StorageFormat::for_fields_of(&launch)).map_err(io::Error::other)?;
+        let bytes = stored::encode(&launch, StorageFormat::V2).map_err(io::Error::other)?;
         let new = self.dir.join(LAUNCH_FILE).with_extension(TEMP_EXTENSION);
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
         file.write_all(&bytes)?;
