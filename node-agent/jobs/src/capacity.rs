@@ -113,20 +113,6 @@ pub fn default_home(spec: &JobSpec, origin: &NodeCapacity) -> Home {
     }
 }
 
-/// Chooses the home of a task and reserves the capacity that it needs.
-///
-/// A task starts at its home and migrates from there, so its cores must be free on one of the nodes that it may use,
-/// and its memory at its home. Processes that homing did not start are not charged: they share the cores fairly, and
-/// migration spreads the load.
-///
-/// # Errors
-/// Returns the reason why the task has to wait.
-pub fn reserve_for_task(spec: &JobSpec, nodes: &mut [NodeCapacity]) -> Result<NodeId, WaitReason> {
-    let home = find_home(spec, nodes)?;
-    cores::subtract_task(home, spec, nodes);
-    Ok(home)
-}
-
 /// Reserves the capacity of a task at the home that [`find_home`] has chosen.
 pub(crate) fn reserve_at_home(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCapacity]) {
     cores::subtract_task(home, spec, nodes);
@@ -139,6 +125,10 @@ pub fn waits_for_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> bool {
 }
 
 /// Chooses the home of a task without reserving capacity.
+///
+/// A task starts at its home and migrates from there, so its cores must be free on one of the nodes that it may use,
+/// and its memory at its home. Processes that homing did not start are not charged: they share the cores fairly, and
+/// migration spreads the load.
 ///
 /// # Errors
 /// Returns the reason why the task has to wait.

@@ -16,6 +16,12 @@ fn home_at(name: &str) -> Home {
     Home::Node(name.into())
 }
 
+fn reserve_for_task(spec: &JobSpec, nodes: &mut [NodeCapacity]) -> Result<NodeId, WaitReason> {
+    let home = find_home(spec, nodes)?;
+    reserve_at_home(home, spec, nodes);
+    Ok(home)
+}
+
 #[test]
 fn tasks_start_at_their_home_as_long_as_the_cluster_has_cores() {
     let mut nodes = [capacity(1, 2, 100), capacity(2, 2, 100)];
