@@ -1,5 +1,6 @@
 //! Errors of forwarding a request to another node.
 
+use machine::accounts::NoAnswer;
 use machine::exit::{ExitCode, Failure};
 use tokio::time::error::Elapsed;
 use transport::frame::FrameError;
@@ -23,6 +24,10 @@ pub(super) enum ForwardError {
     Unreachable(Refusal),
     #[error("uid {uid} is {sender_user} at {sender}, but {receiver_user} there")]
     UserMismatch { uid: u32, sender: String, sender_user: String, receiver_user: String },
+    #[error("this node cannot look up your user")]
+    SenderLookup(#[source] NoAnswer),
+    #[error("it cannot look up your user")]
+    ReceiverLookup(#[source] NoAnswer),
     #[error("too many forwarded requests of {0} are in progress there")]
     TooManyRequests(String),
     #[error("the connection was lost before the reply")]
@@ -58,6 +63,10 @@ impl ForwardError {
             }
             ForwardError::UserMismatch { .. } => {
                 (ExitCode::NotAllowed, "give each user the same UID on all machines".into())
+            }
+            ForwardError::SenderLookup(_) => (ExitCode::Failed, "try again when `id` works here".into()),
+            ForwardError::ReceiverLookup(_) => {
+                (ExitCode::Failed, format!("try again when `id` works at {node}"))
             }
             ForwardError::TooManyRequests(_) => {
                 (ExitCode::Refused, "run fewer homing commands at the same time".into())

@@ -10,7 +10,7 @@
 use std::fs;
 use std::time::Duration;
 
-use machine::accounts::user_name;
+use machine::accounts::{known_user_name, user_name};
 use machine::exit::Failure;
 use protocol::api::jobs::JobRequest;
 use protocol::api::{ForwardedRequest, Request, Response};
@@ -89,7 +89,8 @@ impl Agent {
     }
 
     /// Checks that a caller is an ordinary process of this node. The receiver sees only a user ID, so it would give a
-    /// sandboxed or confined caller all the rights of that user.
+    /// sandboxed or confined caller all the rights of that user. The receiver also compares the user's name, which must
+    /// therefore be known.
     fn check_may_forward(&self, caller: Caller) -> Result<(), ForwardError> {
         let pid = caller.pid.ok_or(ForwardError::UnknownCaller)?;
         for (file, kind) in [("pid", "PID"), ("user", "user"), ("net", "network")] {
@@ -100,7 +101,7 @@ impl Agent {
             }
         }
         match confined::policy_of(&self.programs.supervisor.sockets_dir, pid) {
-            Ok(None) => Ok(()),
+            Ok(None) => known_user_name(caller.uid).map(drop).map_err(ForwardError::SenderLookup),
             Ok(Some(_)) => Err(ForwardError::Confined),
             Err(_) => Err(ForwardError::UnknownCaller),
         }

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use cluster::membership::node_number;
-use machine::accounts::{known_user_name, user_name};
-use machine::exit::{ExitCode, Failure};
+use machine::accounts::known_user_name;
 use machine::shares::{QuotaClaim, Quotas};
 use protocol::api::{ForwardedRequest, Response};
 use protocol::exchange::{self, Encoding};
@@ -73,14 +72,15 @@ impl Agent {
         let Ok(node_claim) = self.forwarding_quotas.by_node.claim(node_number(from).0, 1) else {
             return Err(ForwardError::TooManyRequests(sender));
         };
-        let receiver_user = user_name(uid);
-        // A user ID that has no name here belongs to no other user.
-        if receiver_user != forwarded.user && receiver_user != uid.to_string() {
+        // A user ID that has no name here belongs to no other user, but one whose lookup has failed may.
+        let name = known_user_name(uid).map_err(ForwardError::ReceiverLookup)?;
+        if let Some(receiver_user) = name.clone().filter(|name| *name != forwarded.user) {
             let sender_user = forwarded.user.clone();
             return Err(ForwardError::UserMismatch { uid, sender, sender_user, receiver_user });
         }
         let user_claim = self.forwarding_quotas.by_user.claim(uid, 1);
-        Ok([node_claim, user_claim.map_err(|_| ForwardError::TooManyRequests(receiver_user))?])
+        let user = name.unwrap_or_else(|| uid.to_string());
+        Ok([node_claim, user_claim.map_err(|_| ForwardError::TooManyRequests(user))?])
     }
 }
 
@@ -93,13 +93,6 @@ pub(in crate::agent) async fn serve_stream(
     events: &mpsc::Sender<Event>,
 ) {
     load_caller(request.uid).await;
-    // Without the name, the user ID could belong to another user here.
-    if let Err(error) = known_user_name(request.uid) {
-        let failure = Failure::new(ExitCode::Failed, "the receiving node cannot look up your user", error);
-        // The peer may have stopped reading.
-        let _ = timeout(WRITE_TIMEOUT, exchange::send(stream, &Response::Failed(failure), encoding)).await;
-        return;
-    }
     let (reply, started) = oneshot::channel();
     Event::RequestForwarded { id, request, reply }.send_to(events).await;
     let Ok(mut pending) = started.await else { return };

@@ -3,6 +3,7 @@
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command};
 
+use machine::accounts::{load_user, look_up_user_name};
 use protocol::api::ForwardedRequest;
 use protocol::api::jobs::JobRequest;
 
@@ -41,7 +42,8 @@ impl Drop for Sleeper {
 
 impl TestAgent {
     fn start_forwarded(&mut self, from: NodeId, uid: u32, request: Request) -> PendingResponses {
-        self.agent.on_forwarded_request(from, ForwardedRequest { uid, user: user_name(uid), request })
+        let user = look_up_user_name(uid);
+        self.agent.on_forwarded_request(from, ForwardedRequest { uid, user, request })
     }
 
     async fn forwarded(&mut self, uid: u32, request: Request) -> Response {
@@ -119,10 +121,21 @@ async fn other_requests_are_neither_accepted_from_a_node_nor_wrapped() {
 async fn a_uid_that_has_another_name_here_is_refused() {
     let mut alpha = alpha();
     for (uid, is_refused) in [(0, true), (OWNER, false)] {
+        load_user(uid, "homing").await;
         let request = ForwardedRequest { uid, user: "eve".into(), request: Request::PrivateDetails };
         let response = alpha.agent.on_forwarded_request(BRAVO, request).responses.try_recv().unwrap();
         assert_eq!(has_code(&response, ExitCode::NotAllowed), is_refused, "{response:?}");
+        assert_eq!(matches!(response, Response::PrivateDetails(_)), !is_refused, "{response:?}");
     }
+}
+
+#[tokio::test]
+async fn a_uid_whose_lookup_is_pending_is_refused() {
+    let mut alpha = alpha();
+    // No other test looks up this user ID.
+    let request = ForwardedRequest { uid: 4_200_077, user: "eve".into(), request: Request::PrivateDetails };
+    let response = alpha.agent.on_forwarded_request(BRAVO, request).responses.try_recv().unwrap();
+    assert!(has_code(&response, ExitCode::Failed), "{response:?}");
 }
 
 #[tokio::test]
