@@ -86,6 +86,7 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
         // The cluster of an agent that ignores `may_become_server` wants no further servers.
         Request::TokenCreate { further_uses: 0, .. } => StorageFormat::V1,
         Request::SetRole { .. } => StorageFormat::V2,
+        Request::Settings | Request::UserMismatches | Request::NodeWork { .. } => StorageFormat::V2,
         Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => StorageFormat::V2,
         Request::Job(JobRequest::Select(_) | JobRequest::Describe { .. }) => StorageFormat::V2,
         Request::Job(JobRequest::QueueStatus | JobRequest::ConfigureQueue { .. }) => StorageFormat::V2,
@@ -110,6 +111,8 @@ pub(crate) fn unsupported_option(request: &Request) -> &'static str {
         Request::Job(JobRequest::Describe { .. }) => "homing rerun",
         Request::TokenCreate { .. } => "--uses",
         Request::SetRole { .. } => "promotion and demotion",
+        Request::Settings => "homing config show",
+        Request::NodeWork { .. } => "drain --wait",
         Request::UsageReport(_) | Request::Metrics => "reports and metrics",
         _ => "an option of this command",
     }
