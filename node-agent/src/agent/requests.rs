@@ -155,7 +155,9 @@ impl Agent {
                     self.find_user_mismatches(caller.uid).map(Response::UserMismatches).map(Ok),
                 );
             }
-            Request::NodeWork { node } => consensus::node_work(self.consensus.participant.handle(), &node)?,
+            Request::NodeWork { node } => {
+                consensus::node_work(self.consensus.participant.handle(), &self.peers, &node)?
+            }
             Request::RaftStatus => {
                 let participant = self.consensus.participant.clone();
                 return reply_later(reply, async move { consensus::raft_status(&participant).await });

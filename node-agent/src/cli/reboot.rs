@@ -80,11 +80,12 @@ fn remaining_work(view: &View, work: &NodeWork, node: &str) -> Vec<String> {
     }
     let own = view.processes.iter().filter(|process| process.home == node);
     let own = own.map(|process| format!("{node}/{} of {}", process.pid, process.user)).collect_vec();
-    if !own.is_empty() {
+    let count = own.len().max(work.reported_processes);
+    if count > 0 {
         remaining.push(format!(
             "{} to exit: {}",
-            format_count(own.len() as u64, "process", "es"),
-            abbreviate(&own, own.len())
+            format_count(count as u64, "process", "es"),
+            abbreviate(&own, count)
         ));
     }
     remaining
@@ -92,7 +93,7 @@ fn remaining_work(view: &View, work: &NodeWork, node: &str) -> Vec<String> {
 
 /// Lists the first of `count` items.
 fn abbreviate(items: &[String], count: usize) -> String {
-    let more = (count > LISTED_ITEMS_MAX).then_some("...");
+    let more = (count > items.len().min(LISTED_ITEMS_MAX)).then_some("...");
     items.iter().take(LISTED_ITEMS_MAX).map(String::as_str).chain(more).join(", ")
 }
 
@@ -141,8 +142,10 @@ mod tests {
         let mut view = view(&[("a", NodeState::Ok), ("b", NodeState::Ok), ("c", NodeState::Lost)]);
         assert!(remaining_work(&view, &NodeWork::default(), "b").is_empty());
         assert_eq!(remaining_work(&view, &NodeWork::default(), "c"), ["the agent of c to respond"]);
+        let unlisted = NodeWork { reported_processes: 2, ..NodeWork::default() };
+        assert_eq!(remaining_work(&view, &unlisted, "b"), ["2 processes to exit: ..."]);
         view.processes = vec![process(1, "a", "b"), process(2, "b", "a")];
-        let work = NodeWork { is_drained: true, task_count: 1, tasks: vec!["7_1".into()] };
+        let work = NodeWork { is_drained: true, task_count: 1, tasks: vec!["7_1".into()], reported_processes: 1 };
         let expected = ["1 guest process to leave", "1 task to end: 7_1", "1 process to exit: b/2 of ana"];
         assert_eq!(remaining_work(&view, &work, "b"), expected);
     }

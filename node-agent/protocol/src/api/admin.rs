@@ -64,4 +64,6 @@ pub struct NodeWork {
     pub task_count: usize,
     /// The first of those tasks, such as `71_3`.
     pub tasks: Vec<String>,
+    /// Number of processes in the last status report of another node. The view of a busy cluster may omit all of them.
+    pub reported_processes: usize,
 }

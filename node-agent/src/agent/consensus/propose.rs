@@ -10,6 +10,7 @@ use protocol::api::{NodeWork, RaftReport, Response};
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 
+use crate::agent::peers::Peers;
 use crate::members::Member;
 use machine::clock::unix_ms;
 
@@ -68,13 +69,18 @@ pub(in crate::agent) async fn drain(
 }
 
 /// Returns whether a node is drained, and the tasks whose home it is.
-pub(in crate::agent) fn node_work(handle: &ClusterHandle, name: &str) -> Result<Response, Failure> {
+pub(in crate::agent) fn node_work(
+    handle: &ClusterHandle,
+    peers: &Peers,
+    name: &str,
+) -> Result<Response, Failure> {
     let node = node_id_by_name(handle, name, &format!("cannot determine whether {name} is idle"))?;
     let state = handle.state().borrow().clone();
     let running = || state.queue.running_tasks().filter(|(_, _, task)| task.state.node() == Some(node));
     let tasks = running().take(LISTED_TASKS_MAX).map(|(id, job, _)| job.task_label(id.index)).collect();
     let (is_drained, task_count) = (state.drains.get(node).is_some(), running().count());
-    Ok(Response::NodeWork(NodeWork { is_drained, task_count, tasks }))
+    let reported_processes = peers.report(node).map_or(0, |report| report.processes.len());
+    Ok(Response::NodeWork(NodeWork { is_drained, task_count, tasks, reported_processes }))
 }
 
 /// Maximum number of tasks that a [`NodeWork`] names.
