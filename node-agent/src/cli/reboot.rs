@@ -145,7 +145,8 @@ mod tests {
         let unlisted = NodeWork { reported_processes: 2, ..NodeWork::default() };
         assert_eq!(remaining_work(&view, &unlisted, "b"), ["2 processes to exit: ..."]);
         view.processes = vec![process(1, "a", "b"), process(2, "b", "a")];
-        let work = NodeWork { is_drained: true, task_count: 1, tasks: vec!["7_1".into()], reported_processes: 1 };
+        let work =
+            NodeWork { is_drained: true, task_count: 1, tasks: vec!["7_1".into()], reported_processes: 1 };
         let expected = ["1 guest process to leave", "1 task to end: 7_1", "1 process to exit: b/2 of ana"];
         assert_eq!(remaining_work(&view, &work, "b"), expected);
     }
