@@ -57,7 +57,7 @@ fn new_job() -> NewJob {
         },
         ..JobSpec::new(vec![b"sim".to_vec()], b"/tmp".to_vec(), Home::Node("alpha".into()))
     };
-    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![44] };
+    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![44], name: None };
     NewJob {
         owner,
         spec,
@@ -130,6 +130,7 @@ fn report() -> Report {
         node: None,
         text: "moved".into(),
         kind: model::EventKind::CameHome { cause: RecallCause::Fork(77) },
+        user: Some("ana".into()),
     };
     let in_progress = model::MoveInProgress {
         process: process_ref,
@@ -353,7 +354,12 @@ fn messages_of_users_and_answers_to_them() {
                 stream: Stream::Err,
                 offset: 9,
             }),
-            Request::TokenCreate { ttl: Duration::from_secs(60), server: true },
+            Request::TokenCreate {
+                ttl: Duration::from_secs(60),
+                server: true,
+                further_uses: 0,
+                may_become_server: false,
+            },
             Request::TokenRevoke { id: "0a0b0c0d".into() },
             Request::RotateCa,
         ];

@@ -60,7 +60,7 @@ impl Cluster {
             restart: if ctx.random.with_permille(500) { Restart::Always } else { Restart::Never },
             ..JobSpec::new(vec![b"x".to_vec()], b"/".to_vec(), Home::Any)
         };
-        let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![] };
+        let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![], name: None };
         let submission = Submission { owner, origin: node_id(0), spec, at_unix_ms: ctx.now / 1000 };
         let request = self.propose(queue::Command::Submit(Box::new(submission)));
         self.submitted.push(request);
@@ -156,9 +156,14 @@ impl Cluster {
             AttemptAction::Wait => return None,
             AttemptAction::ReportStart => queue::Command::Started { task, attempt: number, node, pid: 7 },
             AttemptAction::ReportEnd(_) if ctx.has_bug(Bug::EndsAreNotReported) => return None,
-            AttemptAction::ReportEnd(end) => {
-                queue::Command::Ended { task, attempt: number, node, end, at_unix_ms }
-            }
+            AttemptAction::ReportEnd(end) => queue::Command::Ended {
+                task,
+                attempt: number,
+                node,
+                end,
+                at_unix_ms,
+                usage: Default::default(),
+            },
         };
         let request = self.propose(command);
         self.node_tasks[home].pending.insert(attempt, request);

@@ -10,6 +10,7 @@ use cluster_tests::harness::{BACKEND_VARIABLE, Tests};
 use cluster_tests::lab::Backend;
 use cluster_tests::support::{is_full, on_backends};
 
+mod admin;
 mod any_node;
 mod deaths;
 mod files;
@@ -17,8 +18,10 @@ mod guards;
 mod kill;
 mod plain;
 mod scheduling;
+mod scripts;
 mod servers;
 mod session;
+mod sharing;
 mod streams;
 
 fn main() -> ExitCode {
@@ -78,8 +81,26 @@ fn main() -> ExitCode {
         ),
     ];
     let tests = tests.into_iter().fold(Tests::new(), |all, (name, run)| on_backends(all, &[], name, run));
+    let name = "short_tasks_run_once_across_agent_deaths";
+    let tests = on_backends(tests, &[], name, deaths::short_tasks_run_once_across_agent_deaths);
     let name = "processes_and_jobs_are_controlled_from_any_node";
     let tests = on_backends(tests, &[], name, any_node::processes_and_jobs_are_controlled_from_any_node);
+    let name = "a_job_never_runs_as_another_user_with_the_same_uid";
+    let tests = on_backends(tests, &[], name, admin::a_job_never_runs_as_another_user_with_the_same_uid);
+    let name = "drain_waits_until_the_machine_can_be_rebooted";
+    let tests = on_backends(tests, &[], name, admin::drain_waits_until_the_machine_can_be_rebooted);
+    let name = "scripts_run_with_their_directives";
+    let tests = on_backends(tests, &[], name, scripts::scripts_run_with_their_directives);
+    let name = "failed_tasks_are_found_and_run_again";
+    let mut tests = on_backends(tests, &[], name, scripts::failed_tasks_are_found_and_run_again);
+    if is_full() {
+        let (name, run) = ("snakemake_runs_a_workflow", scripts::snakemake_runs_a_workflow);
+        tests = tests.on_if_installed(&["snakemake"], Backend::Namespaces, name, run);
+    }
+    let name = "a_second_user_is_next_and_caps_apply";
+    let tests = on_backends(tests, &[], name, sharing::a_second_user_is_next_and_caps_apply);
+    let name = "each_task_has_its_own_gpus_across_agent_restarts";
+    let tests = on_backends(tests, &[], name, sharing::each_task_has_its_own_gpus_across_agent_restarts);
     // This test runs in containers by default, and on namespaces only in a full run or if `HOMING_LAB` selects them.
     let name = "five_raft_servers_stay_consistent_under_faults";
     let tests = tests.on_if_installed(

@@ -16,7 +16,7 @@ const NODES: [NodeId; 2] = [NodeId([1; 32]), NodeId([2; 32])];
 
 /// Returns typical commands of a small cluster, in an order in which each has an effect.
 fn commands() -> Vec<Command> {
-    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![] };
+    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![], name: None };
     let spec = JobSpec::new(vec![b"sim".to_vec()], b"/".to_vec(), Home::Any);
     let spec = JobSpec { array: "0-9%2".parse().ok(), ..spec };
     let submission = Submission { owner, origin: NODES[0], spec, at_unix_ms: 1 };
@@ -25,7 +25,14 @@ fn commands() -> Vec<Command> {
         queue::Command::Submit(Box::new(submission)),
         queue::Command::Claim { task, attempt: 0, node, at_unix_ms: 2 },
         queue::Command::Started { task, attempt: 0, node, pid: 77 },
-        queue::Command::Ended { task, attempt: 0, node, end: AttemptEnd::Exit(0), at_unix_ms: 3 },
+        queue::Command::Ended {
+            task,
+            attempt: 0,
+            node,
+            end: AttemptEnd::Exit(0),
+            at_unix_ms: 3,
+            usage: Default::default(),
+        },
         queue::Command::Cancel { job: 1, index: None, by: 1000, at_unix_ms: 4 },
     ];
     let membership = [

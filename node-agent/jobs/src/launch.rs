@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use cluster::queue::{AttemptEnd, ExecEnvironment, Job, JobOwner, OsBytes, ProgramSpec, TaskId};
 use machine::exit::{ExitCode, Failure};
+use machine::procfs;
 use serde::{Deserialize, Serialize};
+use transport::wire::added;
 
 /// Everything that a home node needs to start one attempt of one task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +29,10 @@ pub struct Launch {
     pub agent: PathBuf,
     /// The wardens' runtime directory, through which they tell the job's parent that a migrated process was lost.
     pub wardens: PathBuf,
+    /// The boot in which the record was created. It is not synced to disk, so in a later boot it does not prove that
+    /// the program was never started. Releases up to 162d9ef omit this, and sync their records.
+    #[serde(default, with = "added")]
+    pub boot_id: Option<String>,
 }
 
 impl Launch {
@@ -51,6 +57,9 @@ impl Launch {
         if spec.array.is_some() {
             env.push((TASK_INDEX_ENV.into(), index.to_string().into()));
         }
+        if std::mem::take(&mut setting.has_slurm_variables) {
+            setting.env.extend(slurm_variables(job, index, attempt));
+        }
         for path in [&mut setting.stdin, &mut setting.stdout, &mut setting.stderr].into_iter().flatten() {
             *path = expand_placeholders(path, task);
         }
@@ -58,14 +67,28 @@ impl Launch {
             task,
             attempt,
             submitted_unix_ms: job.at_unix_ms,
-            owner: job.owner.clone(),
+            // The parent does not need the name.
+            owner: JobOwner { name: None, ..job.owner.clone() },
             command,
             setting,
             time_limit_ms: spec.time_limit_ms,
             agent: agent.to_owned(),
             wardens: wardens.to_owned(),
+            boot_id: Some(procfs::boot_id()),
         }
     }
+}
+
+/// Returns those of Slurm's variables that are not known at submission.
+fn slurm_variables(job: &Job, index: u32, attempt: u32) -> Vec<(OsBytes, OsBytes)> {
+    // Scripts name scratch directories after SLURM_JOB_ID, so it must differ between the tasks of an array.
+    let mut variables =
+        vec![("SLURM_JOB_ID", job.task_label(index)), ("SLURM_RESTART_COUNT", attempt.to_string())];
+    if job.spec.array.is_some() {
+        variables.push(("SLURM_ARRAY_JOB_ID", job.id.to_string()));
+        variables.push(("SLURM_ARRAY_TASK_ID", index.to_string()));
+    }
+    variables.into_iter().map(|(name, value)| (name.into(), value.into_bytes())).collect()
 }
 
 /// Converts the failure to start a job's program into the attempt's result, as the job queue stores it.

@@ -12,19 +12,24 @@ use cluster::queue::Command;
 use cluster::{ClusterHandle, Command as ClusterCommand, ProposeError};
 
 pub mod capacity;
+pub mod devices;
+pub mod end_report;
 pub mod launch;
 pub mod limits;
 pub mod output;
+mod owner;
 pub mod parent;
 pub mod pending_submissions;
 pub mod program;
 pub mod quota;
 pub mod reconcile;
 pub mod record;
+pub mod schedule;
 pub mod signal;
 pub mod start;
 pub mod step;
 pub mod tree;
+pub mod usage;
 
 /// Proposes a queue command and waits until this node has applied it.
 ///

@@ -17,11 +17,15 @@ use crate::legacy;
 use crate::view::{LoggedEvent, View};
 use jobs::{JobRequest, JobResponse};
 
+mod admin;
 pub mod client;
 mod forward;
 pub mod jobs;
+pub mod queue;
 mod report;
+pub mod usage;
 
+pub use admin::{AgentSettings, NodeWork, Setting, SettingSource, UserMismatch};
 pub use forward::{ForwardedRequest, PrivateDetails};
 pub use report::{
     CaReport, Connection, ConnectivityReport, Gain, MigrationPlan, NodeEligibility, RaftReport, Reachability,
@@ -105,6 +109,12 @@ pub enum Request {
         ttl: Duration,
         /// Whether the joining node becomes a Raft server.
         server: bool,
+        /// Number of nodes that may join after the first.
+        #[serde(default, with = "added")]
+        further_uses: u16,
+        /// Whether a joining node becomes a Raft server while the cluster has fewer than it wants.
+        #[serde(default, with = "added")]
+        may_become_server: bool,
     },
     /// Lists the valid join tokens. Reply: `Tokens`.
     TokenList,
@@ -181,6 +191,26 @@ pub enum Request {
     /// Requests the details that the caller may read of the processes of other homes than the caller's node. Reply:
     /// `PrivateDetails`.
     PrivateDetails,
+    /// Makes a node a Raft server or a plain node. Reply: `Ack`.
+    SetRole {
+        /// Name of the node.
+        name: String,
+        /// True to promote, false to demote.
+        server: bool,
+    },
+    /// Requests the flags that the agent runs with. Reply: `Settings`.
+    Settings,
+    /// Compares the names of this node's users with those on the other nodes. Reply: `UserMismatches`.
+    UserMismatches,
+    /// Asks whether a node is drained, and which tasks have their home there. Reply: `NodeWork`.
+    NodeWork {
+        /// Name of the node.
+        node: String,
+    },
+    /// Requests the sums of the attempts that have ended in a period. Reply: `UsageReport`.
+    UsageReport(usage::UsageQuery),
+    /// Requests the cluster's metrics. Reply: `Metrics`.
+    Metrics,
 }
 
 impl Request {
@@ -325,4 +355,14 @@ pub enum Response {
     },
     /// Reply to the `PrivateDetails` request. It omits the homes that do not reply in time.
     PrivateDetails(Vec<PrivateDetails>),
+    /// Reply to the `Settings` request.
+    Settings(AgentSettings),
+    /// Reply to the `UserMismatches` request. It omits the nodes that do not reply in time.
+    UserMismatches(Vec<UserMismatch>),
+    /// Reply to the `NodeWork` request.
+    NodeWork(NodeWork),
+    /// Reply to the `UsageReport` request.
+    UsageReport(Vec<usage::UsageRow>),
+    /// Reply to the `Metrics` request: the lines of Prometheus's text format.
+    Metrics(Vec<String>),
 }

@@ -83,7 +83,14 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
     match request {
         // An agent that ignores `alone` manages no descendants anyway.
         Request::Register { .. } => StorageFormat::V1,
+        // The cluster of an agent that ignores `may_become_server` wants no further servers.
+        Request::TokenCreate { further_uses: 0, .. } => StorageFormat::V1,
+        Request::SetRole { .. } => StorageFormat::V2,
+        Request::Settings | Request::UserMismatches | Request::NodeWork { .. } => StorageFormat::V2,
         Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => StorageFormat::V2,
+        Request::Job(JobRequest::Select(_) | JobRequest::Describe { .. }) => StorageFormat::V2,
+        Request::Job(JobRequest::QueueStatus | JobRequest::ConfigureQueue { .. }) => StorageFormat::V2,
+        Request::UsageReport(_) | Request::Metrics => StorageFormat::V2,
         Request::Job(JobRequest::Submit { job, .. }) => {
             StorageFormat::for_fields_of(request).max(job.spec.required_format())
         }
@@ -95,9 +102,18 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
 pub(crate) fn unsupported_option(request: &Request) -> &'static str {
     match request {
         Request::Job(JobRequest::Submit { job, .. }) if job.memory_limit_bytes.is_some() => "--mem-limit",
+        Request::Job(JobRequest::Submit { job, .. }) if job.spec.needs_devices() => "--gpus and --resource",
+        Request::Job(JobRequest::QueueStatus | JobRequest::ConfigureQueue { .. }) => "homing queue",
         Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => {
             "requests to other nodes"
         }
+        Request::Job(JobRequest::Select(_)) => "selecting jobs or tasks",
+        Request::Job(JobRequest::Describe { .. }) => "homing rerun",
+        Request::TokenCreate { .. } => "--uses",
+        Request::SetRole { .. } => "promotion and demotion",
+        Request::Settings => "homing config show",
+        Request::NodeWork { .. } => "drain --wait",
+        Request::UsageReport(_) | Request::Metrics => "reports and metrics",
         _ => "an option of this command",
     }
 }

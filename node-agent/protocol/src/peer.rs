@@ -8,6 +8,7 @@ use machine::procfs;
 use policy::balance::NodeNumber;
 use ports::names::PortList;
 use serde::{Deserialize, Serialize};
+use transport::text::Text;
 use transport::wire::added;
 use transport::{Capabilities, KeyHash, NodeId, ProcessId};
 
@@ -107,6 +108,14 @@ pub enum PeerRequest {
     /// A request of one of the sender's users. The replies are not a `PeerResponse`, but the
     /// [responses](crate::api::Response) that a local client would get. Sent only in the current encoding.
     Forwarded(Box<ForwardedRequest>),
+    /// Requests the CA key, which only a Raft server gets. Reply: `CaKey`. Sent only at storage format 2 or later.
+    CaKey,
+    /// Requests the receiver's names for these users. Reply: `UserNames`. Sent only to nodes that advertise this
+    /// capability.
+    UserNames {
+        /// The user IDs.
+        uids: Vec<u32>,
+    },
 }
 
 /// The response to a [`PeerRequest`].
@@ -140,6 +149,20 @@ pub enum PeerResponse {
     OffloadedEnds(Vec<u64>),
     /// Reply to `KillLeftovers`: whether there were any leftover processes, or an error.
     LeftoversKilled(Result<bool, PeerError>),
+    /// Reply to the `CaKey` request; `None` if the node does not have the key, or the requester may not have it.
+    CaKey(Option<SecretPem>),
+    /// Reply to `UserNames`: the user IDs that have a name, with that name.
+    UserNames(Vec<(u32, Text)>),
+}
+
+/// A private key in PEM format, which debug output omits.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretPem(pub String);
+
+impl std::fmt::Debug for SecretPem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SecretPem(..)")
+    }
 }
 
 /// The message with which an agent introduces itself.

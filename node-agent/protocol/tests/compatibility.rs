@@ -53,19 +53,22 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<api::Request>(
         "View Register Move Why Events TokenCreate TokenList TokenRevoke NodeRevoke RaftStatus Leave Pin Job \
          Confine Drain Reclaim BestNodes Block CaStatus RotateCa Connectivity Connections OffloadedEnds \
-         AtNode Signal PrivateDetails",
+         AtNode Signal PrivateDetails SetRole Settings UserMismatches NodeWork UsageReport Metrics",
     );
     assert_variants::<api::Response>(
         "View Registered Progress Moved AlreadyThere Plan Started Why Events Token Tokens Revoked RaftStatus \
          Pinned Failed Job Ack BestNodes CaStatus Connectivity Connections OffloadedEnds Signalled \
-         PrivateDetails",
+         PrivateDetails Settings UserMismatches NodeWork UsageReport Metrics",
     );
     assert_variants::<api::Target>("Home Node");
     assert_variants::<api::Reachability>("Open WardenPortsBlocked Unreachable Unknown");
     assert_variants::<api::jobs::JobRequest>(
-        "SubmissionId Submit List Find Output Kill Hold Resume Cancel TaskChanged",
+        "SubmissionId Submit List Find Output Kill Hold Resume Cancel TaskChanged Select Describe \
+         QueueStatus ConfigureQueue",
     );
-    assert_variants::<api::jobs::JobResponse>("SubmissionId Submitted Rows Row Output Done");
+    assert_variants::<api::jobs::JobResponse>(
+        "SubmissionId Submitted Rows Row Output Done Description Queue",
+    );
     assert_variants::<control::ToWarden>(
         "Prepare Move Recall Status PeerGone NodeGone NodeAt Partners Split Requirements Watch",
     );
@@ -76,11 +79,11 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<control::RecallCause>("Need Fork");
     assert_variants::<peer::PeerRequest>(
         "Hello Report Check Place WardenGone Certify ProposeMove Capacity Output Signal Capabilities Echo \
-         Ports OpenEnds OffloadedEnds KillLeftovers Forwarded",
+         Ports OpenEnds OffloadedEnds KillLeftovers Forwarded CaKey UserNames",
     );
     assert_variants::<peer::PeerResponse>(
         "Hello Ack Accepted Refused Certified Decided Capacity Output Signalled Capabilities Echo OpenEnds \
-         OffloadedEnds LeftoversKilled",
+         OffloadedEnds LeftoversKilled CaKey UserNames",
     );
     assert_variants::<peer::Refusal>(
         "NotHome Root CpuFlags CpuState CpuStateSize Memory Families Threads Unreachable Version Warden \
@@ -89,7 +92,7 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<peer::EndId>("Pipe Unix Tcp");
     assert_variants::<view::EventKind>(
         "Other MigrationStarted Migrated MigrationFailed CameHome ProcessLost WardenDied NodeJoined \
-         NodeConnected NodeDisconnected NodeUnreachable NodeRestarted NodeRemoved",
+         NodeConnected NodeDisconnected NodeUnreachable NodeRestarted NodeRemoved JobStarted JobEnded",
     );
     assert_variants::<machine::exit::ExitCode>(
         "Done Failed Usage NotFound NotAllowed NoAgent Refused UnderWay Version NotStarted NotExecutable \
@@ -158,8 +161,8 @@ fn an_event_of_an_unknown_kind_keeps_its_text() {
     let known = event("n1 restarted", EventKind::NodeRestarted);
     let mut bytes = extensible::encode(&known).unwrap();
     assert_eq!(extensible::decode::<LoggedEvent>(&bytes).unwrap(), known);
-    // The name of the kind comes last.
-    *bytes.last_mut().unwrap() = b'X';
+    let name = bytes.windows(4).position(|window| window == b"Node").unwrap();
+    bytes[name] = b'X';
     assert_eq!(extensible::decode::<LoggedEvent>(&bytes).unwrap(), event("n1 restarted", EventKind::Other));
 }
 
@@ -223,7 +226,15 @@ fn earlier_releases_acknowledge_confinement_with_registered() {
 }
 
 fn event(text: &str, kind: EventKind) -> LoggedEvent {
-    LoggedEvent { at_unix_ms: 5, level: EventLevel::Info, process: None, node: None, text: text.into(), kind }
+    LoggedEvent {
+        at_unix_ms: 5,
+        level: EventLevel::Info,
+        process: None,
+        node: None,
+        text: text.into(),
+        kind,
+        user: None,
+    }
 }
 
 fn view() -> View {

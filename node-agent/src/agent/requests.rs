@@ -8,7 +8,8 @@ use protocol::api::{Request, Response};
 
 use super::access::Caller;
 use super::balance::Balancer;
-use super::consensus::{self, LeaveCheck};
+use super::consensus::{self, LeaveCheck, RoleChange};
+use super::credentials::admission::TokenTerms;
 use super::moves::send_response;
 use super::why;
 use super::{Agent, Event, ReplySender};
@@ -62,14 +63,25 @@ impl Agent {
                 self.programs.confine(&process, profile)?;
                 Response::Ack
             }
+            Request::UsageReport(query) => {
+                let state = self.jobs.settled_cluster_state();
+                let report = async move { super::usage_report::build_report(state.await, query).await };
+                return reply_later(reply, report);
+            }
+            Request::Metrics => {
+                let input = self.metrics_input();
+                return reply_later(reply, async move { input.render().await.map(Response::Metrics) });
+            }
             Request::Events { after } => {
+                self.log.record_job_ends(&self.consensus.state());
                 let (events, next) = self.log.events_after(after);
                 Response::Events { events, next }
             }
-            Request::TokenCreate { ttl, server } => {
+            Request::TokenCreate { ttl, server, further_uses, may_become_server } => {
                 caller.require_root("cannot create a token")?;
                 let admitter = self.credentials.join_authority.clone();
-                return reply_later(reply, async move { admitter.create_token(ttl, server).await });
+                let terms = TokenTerms { server, further_uses, may_become_server };
+                return reply_later(reply, async move { admitter.create_token(ttl, terms).await });
             }
             Request::TokenList => {
                 caller.require_root("cannot list tokens")?;
@@ -92,6 +104,7 @@ impl Agent {
                 let participant = self.consensus.participant.clone();
                 return reply_later(reply, async move { consensus::revoke(&participant, &name, id).await });
             }
+            Request::SetRole { name, server } => return self.set_role(caller, &name, server, reply),
             Request::Leave => return self.leave_cluster(caller, reply),
             Request::Drain { node, drains } => {
                 caller.require_root("cannot drain or undrain a node")?;
@@ -99,7 +112,13 @@ impl Agent {
                 return reply_later(reply, async move { consensus::drain(&handle, &node, drains).await });
             }
             Request::Reclaim => {
-                caller.require_root("cannot reclaim this machine")?;
+                if !self.node.owner_uids.contains(&caller.uid) {
+                    let advice =
+                        "use sudo, or ask root to make you this machine's owner: homing agent --owner USER";
+                    caller
+                        .require_root("cannot reclaim this machine")
+                        .map_err(|failure| failure.with_advice(advice))?;
+                }
                 self.with_balancer(Balancer::reclaim_for_owner);
                 Response::Ack
             }
@@ -129,6 +148,16 @@ impl Agent {
                 let probes = self.peers.probe_warden_ports(&self.programs.supervisor, advertised, others);
                 return reply_later(reply, probes.map(Ok));
             }
+            Request::Settings => Response::Settings(self.node.settings.clone()),
+            Request::UserMismatches => {
+                return reply_later(
+                    reply,
+                    self.find_user_mismatches(caller.uid).map(Response::UserMismatches).map(Ok),
+                );
+            }
+            Request::NodeWork { node } => {
+                consensus::node_work(self.consensus.participant.handle(), &self.peers, &node)?
+            }
             Request::RaftStatus => {
                 let participant = self.consensus.participant.clone();
                 return reply_later(reply, async move { consensus::raft_status(&participant).await });
@@ -136,6 +165,17 @@ impl Agent {
         };
         send_response(&reply, response);
         Ok(())
+    }
+
+    /// Promotes or demotes a node.
+    fn set_role(&self, caller: Caller, name: &str, server: bool, reply: ReplySender) -> Result<(), Failure> {
+        caller.require_root("cannot promote or demote a node")?;
+        let (me, participant) = (self.node.me.id, self.consensus.participant.clone());
+        let is_reachable = |id| id == me || self.peers.connection(id).is_ok();
+        match RoleChange::check(&self.consensus.state(), name, server, is_reachable)? {
+            Some(change) => reply_later(reply, change.commit(participant, me)),
+            None => reply_later(reply, async { Ok(Response::Ack) }),
+        }
     }
 
     /// Removes this node from the cluster, deletes its state and stops the agent.

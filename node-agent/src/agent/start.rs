@@ -13,8 +13,10 @@ use machine::config::{NodeDirs, NodeFile, UdpPortRange, read_json, write_json};
 use machine::procfs;
 use migration::arrive::cgroups::{Delegation, GUESTS_UNIT};
 use ports::users::TrustRule;
+use protocol::api::AgentSettings;
 use protocol::peer::NodeBoot;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{RwLock, mpsc};
 use transport::endpoint::{AgentEndpoint, Peer};
@@ -70,6 +72,12 @@ pub struct AgentOptions {
     pub protocol_versions: Versions,
     /// Path of the `homing` binary, which is used to start wardens.
     pub homing_exe: PathBuf,
+    /// The flags from which these options come, for `homing config show`.
+    pub settings: AgentSettings,
+    /// The GPUs and other devices that this node offers to jobs.
+    pub devices: cluster::queue::Devices,
+    /// TCP address at which the metrics are served over HTTP, if any.
+    pub metrics_addr: Option<SocketAddr>,
 }
 
 /// Serves this node until SIGTERM or SIGINT.
@@ -92,8 +100,14 @@ pub async fn serve(options: AgentOptions) -> Result<(), AgentError> {
     let endpoint = Arc::new(endpoint);
 
     let (events, queue) = mpsc::channel(QUEUED_EVENTS_MAX);
-    let participant =
-        Participant::start(identity.id(), node.server.then(|| options.dirs.raft_log_file()).as_deref());
+    if let Some(addr) = options.metrics_addr {
+        let listener =
+            TcpListener::bind(addr).await.map_err(|source| AgentError::MetricsListen { addr, source })?;
+        tokio::spawn(super::metrics::http::serve(listener, events.clone()));
+    }
+    let log = consensus::was_server(&options.dirs, &node)?.then(|| options.dirs.raft_log_file());
+    let participant = Participant::start(identity.id(), log.as_deref());
+    tokio::spawn(consensus::follow_role(participant.clone(), identity.id(), options.dirs.clone()));
     let mut agent =
         build_agent(&options, (&node, endpoint.local_addr().ip()), &identity, participant, events.clone())?;
     if node != saved_node {
@@ -131,6 +145,11 @@ pub async fn serve(options: AgentOptions) -> Result<(), AgentError> {
         tracing::warn!(%error, "cannot notify the service manager that the agent is ready");
     }
     let result = agent.run(queue, &endpoint).await;
+    agent.jobs.flush_meters().await;
+    // A node that has left its cluster keeps no state.
+    if options.dirs.node_file().exists() {
+        agent.log.flush().await;
+    }
     // A failure is harmless: the next agent also removes a stale socket.
     let _ = std::fs::remove_file(&options.agent_socket);
     endpoint.close().await;
@@ -186,11 +205,13 @@ pub(super) fn build_agent(
         jobs,
         forwarding_quotas: ForwardingQuotas::default(),
         ports: None,
-        log: EventLog::default(),
+        log: EventLog::open(dirs.events_file(), me.id),
         reporter: NodeStatusReporter::new(started_unix_ms).map_err(AgentError::ReadLoad)?,
         started_at: Instant::now(),
         node: LocalNode {
             cluster_name: node.cluster.clone(),
+            settings: options.settings.clone(),
+            owner_uids: options.balancing.owner_uids.clone(),
             machine,
             machine_identity,
             addresses: AddressState::new(node.clone()),

@@ -68,6 +68,8 @@ fn alpha() -> TestAgent {
     let ca = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
     let identity = ca.issue("alpha", SystemTime::now()).unwrap();
     let options = AgentOptions {
+        settings: protocol::api::AgentSettings::default(),
+        metrics_addr: None,
         withheld_resources: WithheldResources::default(),
         protocol_versions: Versions::for_agents(),
         balancing: BalancingOptions {
@@ -86,6 +88,7 @@ fn alpha() -> TestAgent {
         lease_s: machine::config::DEFAULT_LEASE_S,
         trusted_port_users: Vec::new(),
         homing_exe: "/bin/false".into(),
+        devices: cluster::queue::Devices::new(),
     };
     let node = node_at(listen);
     let (events, queue) = mpsc::channel(QUEUED_EVENTS_MAX);

@@ -10,22 +10,24 @@ use machine::config::{self, NodeDirs};
 use ports::relay::RELAY_SUBCOMMAND;
 use ports::worker::WORKER_SUBCOMMAND;
 
-use super::jobs::args::{JobListArgs, JobsArgs, KillArgs, LogsArgs, SubmitArgs};
+use super::jobs::args::{CancelArgs, JobListArgs, JobsArgs, KillArgs, LogsArgs, RerunArgs, SubmitArgs};
 use super::port::args::PortVerb;
 use super::values::{self, MemorySize};
 use super::warden_args::WardenSubcommand;
 use crate::dev::daemon::DEV_DAEMON_VERB;
 use crate::dev::spec::NODE_INIT_VERB;
 use crate::self_test::SELF_TEST_VERB;
-use jobs::parent::{PARENT_SUBCOMMAND, PROGRAM_SUBCOMMAND};
+use jobs::parent::PARENT_SUBCOMMAND;
 
 mod cluster;
 mod nodes;
 mod programs;
+mod report;
 
 pub use cluster::{CaVerb, InitArgs, JoinArgs, NodeVerb, RaftVerb, TokenRole, TokenVerb};
-pub use nodes::{AgentArgs, DevArgs};
+pub use nodes::{AgentArgs, ConfigVerb, DevArgs};
 pub use programs::{MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
+pub use report::{ReportArgs, ReportKey};
 
 /// Migrates running programs between machines, keeping their PIDs, files and connections
 #[derive(Debug, Parser)]
@@ -106,6 +108,9 @@ pub enum Verb {
     },
     /// Run this node's agent until SIGTERM or SIGINT
     Agent(AgentArgs),
+    /// Show the agent's settings
+    #[command(subcommand)]
+    Config(ConfigVerb),
     /// Start a program that can migrate; it keeps the terminal, PID and exit code
     Run(RunArgs),
     /// List managed processes
@@ -126,6 +131,9 @@ pub enum Verb {
         /// Name of the node
         #[arg(value_parser = values::parse_node)]
         node: String,
+        /// Also wait until no job or program has its home there, so that the machine can be rebooted
+        #[arg(long, conflicts_with = "no_wait")]
+        wait: bool,
         /// Do not wait until the node has no guest processes
         #[arg(long)]
         no_wait: bool,
@@ -165,7 +173,7 @@ pub enum Verb {
     },
     /// Show where a process can migrate, the expected gain, and any obstacles
     Why(WhyArgs),
-    /// Queue a program, an array of tasks or a file of commands, and print the job number
+    /// Queue a program, a script, an array of tasks or a file of commands, and print the job number
     Submit(Box<SubmitArgs>),
     /// List submitted jobs, and why they are waiting
     Jobs(JobsArgs),
@@ -193,7 +201,12 @@ pub enum Verb {
     /// Let a held job's tasks start again
     Resume(JobListArgs),
     /// Cancel jobs: waiting tasks never start, and running ones are terminated
-    Cancel(JobListArgs),
+    Cancel(CancelArgs),
+    /// Submit a finished job again, or only its failed tasks, and print the new job number
+    Rerun(RerunArgs),
+    /// Show or change how the queue shares the cluster between users
+    #[command(subcommand)]
+    Queue(super::jobs::queue::QueueVerb),
     /// Check that this machine meets the requirements, and suggest fixes
     Doctor(JsonFlag),
     /// Show a live dashboard of nodes, processes and traffic
@@ -211,6 +224,10 @@ pub enum Verb {
         #[arg(long)]
         json: bool,
     },
+    /// Sum the CPU time, waiting time and attempts of jobs by user and node
+    Report(ReportArgs),
+    /// Print the cluster's metrics in Prometheus's text format
+    Metrics,
     /// Run a test workload that uses CPU, memory and file I/O, to try out migration
     Testload(TestloadArgs),
     /// Use ports (Unix sockets with the same path on every node): share, serve, call, queue
@@ -219,7 +236,7 @@ pub enum Verb {
     /// Create, list or revoke join tokens
     #[command(subcommand)]
     Token(TokenVerb),
-    /// Remove a node from the cluster
+    /// Remove a node from the cluster, or change whether it is a Raft server
     #[command(subcommand)]
     Node(NodeVerb),
     /// Show or rotate the cluster's certificate authority (CA)
@@ -267,14 +284,11 @@ pub enum Verb {
     /// Supervise one attempt of a job; started by an agent
     #[command(hide = true, name = PARENT_SUBCOMMAND)]
     JobParent {
-        /// Path of the attempt's record
-        record: PathBuf,
-    },
-    /// Execute the program of a job; started by the job parent
-    #[command(hide = true, name = PROGRAM_SUBCOMMAND)]
-    JobProgram {
-        /// Path of the attempt's record
-        record: PathBuf,
+        /// Path of the attempt's record; with --starter, the directory of the wardens
+        dir: PathBuf,
+        /// Fork a parent for each attempt that the agent sends
+        #[arg(long)]
+        starter: bool,
     },
     /// Supervise the nodes of `homing dev`; started by that command
     #[command(hide = true, name = DEV_DAEMON_VERB)]

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process;
 use std::time::Duration;
 
+use ::cluster::queue::{Devices, GPU_RESOURCE, check_devices};
 use clap::Parser;
 use machine::config::{NodeFile, read_json};
 use machine::exit::{ExitCode, Failure};
@@ -21,7 +22,7 @@ use crate::dev::{daemon, init};
 use crate::failure::OrFail;
 use crate::mover::place::WithheldResources;
 use crate::{hardening, self_test, service};
-use args::{AgentArgs, CaVerb, CliArgs, CommonArgs, RaftVerb, Verb};
+use args::{CaVerb, CliArgs, CommonArgs, ConfigVerb, RaftVerb, Verb};
 use output::{print, print_json, print_report, print_status, print_table, start_logging, use_colour};
 use table::format_duration;
 use warden_args::WardenSubcommand;
@@ -29,9 +30,11 @@ use warden_args::WardenSubcommand;
 pub mod args;
 mod ca;
 mod cluster;
+mod config;
 mod dev;
 mod doctor;
 mod drain;
+mod events;
 mod flows;
 mod help;
 pub mod jobs;
@@ -43,7 +46,9 @@ pub mod port;
 pub mod process_name;
 mod process_tree;
 mod progress;
+mod reboot;
 mod remote;
+mod report;
 mod run;
 mod show;
 mod systemd;
@@ -61,6 +66,10 @@ pub mod warden_args;
 /// is what `--version` prints.
 pub fn main(args: impl IntoIterator<Item = OsString>, version: &'static str) -> process::ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
+    if args.get(1).is_some_and(|verb| verb == "agent") {
+        // Parsing may look up users, after which NSS modules hold descriptors. `run_agent` reports a failure.
+        let _ = hardening::close_inherited_fds();
+    }
     let status = match WardenSubcommand::parse_alone(&args) {
         Some(side) => run_warden(side).map(|()| ExitCode::Done as u8),
         None => match CliArgs::try_parse_from(&args) {
@@ -82,7 +91,8 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Join(args) => run_verb(common, cluster::join_cluster(common, args)),
         Verb::Leave { force } => run_verb(common, cluster::leave_cluster(common, force)),
         Verb::Agent(_) if systemd::is_agent_running(common) => systemd::report_running_agent(common),
-        Verb::Agent(args) => run_agent(common, args),
+        Verb::Agent(_) => run_agent(common),
+        Verb::Config(ConfigVerb::Show(args)) => run_verb(common, config::show_config(common, args.json)),
         Verb::Run(args) => {
             let registered = run_verb(common, run::register_run(common, &args));
             registered.map_err(|failure| Failure { code: ExitCode::NotStarted, ..failure })?;
@@ -93,7 +103,10 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Move(args) => run_verb(common, movement::migrate(common, &args)),
         Verb::Pin(args) => run_verb(common, movement::set_pinned(common, &args.process, true)),
         Verb::Unpin(args) => run_verb(common, movement::set_pinned(common, &args.process, false)),
-        Verb::Drain { node, no_wait, json } => {
+        Verb::Drain { node, wait: true, json, .. } => {
+            run_verb(common, drain::drain_for_reboot(common, &node, json))
+        }
+        Verb::Drain { node, no_wait, json, .. } => {
             run_verb(common, drain::drain_node(common, &node, no_wait, json))
         }
         Verb::Undrain { node } => run_verb(common, drain::undrain_node(common, &node)),
@@ -103,7 +116,7 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Bring { home, json } => run_verb(common, drain::bring_all_home(common, home.as_deref(), json)),
         Verb::Best { mem, json } => run_verb(common, drain::print_best_node(common, mem, json)),
         Verb::Why(args) => run_verb(common, movement::explain_placement(common, &args)),
-        Verb::Submit(args) => run_verb(common, jobs::submit_job(common, *args)),
+        Verb::Submit(args) => return run_verb(common, jobs::submit_job(common, *args)),
         Verb::Jobs(args) => jobs::list_jobs(common, &args),
         Verb::Logs(args) => run_verb(common, jobs::print_job_output(common, args)),
         Verb::Attach { job } => return run_verb(common, jobs::attach_to_job(common, &job)),
@@ -112,17 +125,26 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Hold(args) => run_verb(common, jobs::hold_jobs(common, args)),
         Verb::Resume(args) => run_verb(common, jobs::resume_jobs(common, args)),
         Verb::Cancel(args) => run_verb(common, jobs::cancel_jobs(common, args)),
-        Verb::JobParent { record } => {
+        Verb::Rerun(args) => return run_verb(common, jobs::rerun_job(common, args)),
+        Verb::Queue(verb) => run_verb(common, jobs::queue::run_queue_verb(common, verb)),
+        Verb::JobParent { dir, starter } => {
             start_logging(false, true);
             priority::reset();
             rustix::process::setsid().or_fail("cannot create a new session (setsid)")?;
-            ::jobs::parent::main(&record, run::notify_task_changed)
+            if starter {
+                ::jobs::parent::starter::serve(&dir, run::notify_task_changed)
+                    .or_fail("cannot start the parents of jobs")
+            } else {
+                ::jobs::parent::main(&dir, run::notify_task_changed)
+            }
         }
         Verb::Doctor(args) => doctor::run_doctor(common, args.json),
         Verb::Flows(args) => run_verb(common, flows::list_flows(common, args.json)),
         Verb::Top => top::run_top(common),
         Verb::Dev(args) => dev::run_dev_cluster(common, &args),
-        Verb::Events { follow, json } => show::print_events(common, follow, json),
+        Verb::Events { follow, json } => events::print_events(common, follow, json),
+        Verb::Report(args) => run_verb(common, report::print_usage_report(common, args)),
+        Verb::Metrics => run_verb(common, report::print_metrics(common)),
         Verb::Testload(args) => testload::run_testload(&args),
         Verb::Token(verb) => run_verb(common, cluster::run_token_verb(common, verb)),
         Verb::Node(verb) => run_verb(common, cluster::run_node_verb(common, verb)),
@@ -141,7 +163,6 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Trial => self_test::main(),
         // These verbs report errors to their parent process themselves, because standard error belongs to the parent.
         Verb::NodeInit { spec } => return Ok(init::main(&spec) as u8),
-        Verb::JobProgram { record } => return Ok(::jobs::program::main(&record) as u8),
         Verb::DevDaemon { nodes, balance } => {
             return Ok(block_on(daemon::run(&dev::dev_paths(common), nodes, balance))? as u8);
         }
@@ -149,8 +170,9 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
     result.map(|()| ExitCode::Done as u8)
 }
 
-fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
+fn run_agent(common: &CommonArgs) -> Result<(), Failure> {
     hardening::close_inherited_fds().or_fail("the agent cannot close inherited descriptors")?;
+    let (args, settings) = config::resolve(common, std::env::args_os())?;
     start_logging(common.verbose, common.quiet);
     priority::raise();
     hardening::harden_agent().or_fail("the agent cannot protect its memory by becoming non-dumpable")?;
@@ -163,6 +185,7 @@ fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
     }
     let homing_exe = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/proc/self/exe"));
     let options = agent::AgentOptions {
+        devices: node_devices(&args.resource, args.balancing.part)?,
         dirs: common.dirs(),
         agent_socket: common.agent_socket(),
         listen_addr: args.listen,
@@ -176,20 +199,23 @@ fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
             memory_limit_bytes: args.guest_memory.map(|memory| memory.bytes_with_warning(common)),
         },
         balancing: agent::BalancingOptions {
-            enabled: !args.no_balance,
-            cores: args.cpus,
-            cpu_speed: args.speed,
-            shares_machine: args.part,
-            owner_uids: args.owner,
+            enabled: !args.balancing.no_balance,
+            cores: args.balancing.cpus,
+            cpu_speed: args.balancing.speed,
+            shares_machine: args.balancing.part,
+            owner_uids: args.balancing.owner,
         },
         protocol_versions: args.speak_version.map_or_else(Versions::for_agents, Versions::simulating_newest),
         homing_exe,
+        settings,
+        metrics_addr: args.metrics_listen,
     };
     block_on(agent::serve(options))?.map_err(|error| {
         let next = match &error {
             AgentError::NotInCluster { .. } => "create a cluster with `homing init`, or join one with `homing join`",
             AgentError::AlreadyRunning { .. } => "use the running agent, or stop it first",
             AgentError::ClonedDisk { .. } => agent::CLONE_FIX_HINT,
+            AgentError::MetricsListen { .. } => "choose another address with --metrics-listen",
             AgentError::UdpListen { .. } => {
                 "check what is using the UDP port: homing doctor. If this machine's address has changed: homing agent --listen IP"
             }
@@ -197,6 +223,21 @@ fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
         };
         Failure::from_error(ExitCode::Failed, "the agent cannot run", &error).with_advice(next)
     })
+}
+
+/// Returns the devices that this node offers: the `declared` ones, and the detected GPUs unless GPUs are declared or
+/// several nodes share the machine.
+fn node_devices(declared: &[(String, Vec<String>)], shares_machine: bool) -> Result<Devices, Failure> {
+    let mut devices: Devices = declared.iter().cloned().collect();
+    if !shares_machine {
+        devices.entry(GPU_RESOURCE.into()).or_insert_with(|| ::jobs::devices::detect_gpus(Path::new("/")));
+    }
+    devices.retain(|_, ids| !ids.is_empty());
+    check_devices(&devices).map_err(|why| {
+        Failure::new(ExitCode::Usage, "the agent cannot offer its devices", why)
+            .with_advice("declare them with --resource")
+    })?;
+    Ok(devices)
 }
 
 /// Runs this process as a warden, in a separate session and cgroup so that it survives whatever terminates its agent.

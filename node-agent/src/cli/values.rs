@@ -4,13 +4,16 @@ use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use machine::accounts::user_id;
+use cluster::queue::{DEVICES_MAX, SpecError};
+use machine::accounts::look_up_user_id;
 use machine::config::{self, NodeNameError};
 use migration::cpu::MicroarchLevel;
 
 mod amounts;
+mod resources;
 
 pub(super) use amounts::{MemorySize, parse_byte_size, parse_duration};
+pub(super) use resources::{parse_resource_offer, parse_resource_request};
 
 /// Why a value on the command line or in a job file is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,6 +31,8 @@ pub enum ValueError {
         "`{0}` is not a valid time; use a form such as 500ms, 30s, 10m, 1h30m or 1:30:00, up to one year"
     )]
     Duration(String),
+    #[error("`{0}` could mean seconds, or minutes as in Slurm; write {0}s or {0}m")]
+    DurationWithoutUnit(String),
     #[error("`{0}` is not a valid size; use a form such as 512M, 2G or 1.5 GiB")]
     Size(String),
     #[error("`{0}` is not a user on this machine")]
@@ -44,6 +49,18 @@ pub enum ValueError {
     FileMode,
     #[error("a string must not contain a NUL byte")]
     NulByte,
+    #[error(
+        "`{0}` is not a valid request; use NAME=COUNT, such as fpga=1, with a count of at most {DEVICES_MAX}"
+    )]
+    ResourceRequest(String),
+    #[error(
+        "`{0}` is not a valid resource; use a count of at most {DEVICES_MAX} or IDs: gpu=2 or 'gpu=[0,3]'"
+    )]
+    ResourceOffer(String),
+    #[error(transparent)]
+    Resource(#[from] SpecError),
+    #[error("`{0}` is not a valid cap; use an amount, `none` or `default`")]
+    Cap(String),
 }
 
 /// Parses an address at which other nodes can reach this machine. The UDP port defaults to the agent's.
@@ -87,9 +104,9 @@ pub(super) fn normalize_job_name(text: &str) -> String {
     text.replace('_', "-")
 }
 
-/// Parses the name or UID of a local user.
+/// Parses the name or UID of a user.
 pub(super) fn parse_user(text: &str) -> Result<u32, ValueError> {
-    text.parse().ok().or_else(|| user_id(text)).ok_or_else(|| ValueError::User(text.to_owned()))
+    text.parse().ok().or_else(|| look_up_user_id(text)).ok_or_else(|| ValueError::User(text.to_owned()))
 }
 
 /// Valid range for a CPU count or a CPU speed.

@@ -164,6 +164,7 @@ fn node(name: &str, state: NodeState, cpu: f32, mem: u64, guests: u32, away: u32
         away,
         rtt_ms: rtt,
         last_seen_unix_ms: Some(NOW_MS),
+        server: None,
         load_history: (0..if responds { 90 } else { 20 })
             .map(|s| cpu * (0.5 + (s % 13) as f32 / 24.0))
             .collect(),
@@ -215,5 +216,6 @@ fn event(age_ms: u64, level: EventLevel, pid: Option<u32>, node: Option<&str>, t
         node: node.map(Into::into),
         text: text.into(),
         kind: Default::default(),
+        user: None,
     }
 }

@@ -1,14 +1,18 @@
 //! Jobs and their tasks, as stored in the replicated state.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use derive_more::Display;
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
+use transport::text::Text;
+use transport::wire::added;
 
 use super::spec::JobSpec;
+use super::usage::{RecordedAttempt, UsageRecord};
 
 mod end;
 
@@ -23,6 +27,9 @@ pub struct JobOwner {
     pub gid: u32,
     /// Supplementary group IDs.
     pub groups: Vec<u32>,
+    /// The user's name at the submitting node, or the user ID as text if it has none there. `None` at format 1.
+    #[serde(default, with = "transport::wire::added")]
+    pub name: Option<Text>,
 }
 
 /// Identifies a task of a job. It is displayed as `71_3`; [`Job::task_label`] omits the index for a job that is not an
@@ -57,7 +64,8 @@ pub struct Job {
     pub finished_at_unix_ms: Option<u64>,
     /// The tasks that were ever claimed or were cancelled individually, by index. All others are waiting for their
     /// first attempt.
-    pub(super) tasks: BTreeMap<u32, Task>,
+    #[serde(with = "crate::shared_map")]
+    pub(super) tasks: OrdMap<u32, Task>,
     /// Index of the first task that was never started, if any. Later tasks may have been cancelled individually.
     pub(super) next_unstarted: Option<u32>,
     /// The result and end time shared by all tasks that were cancelled together before their first attempt.
@@ -72,6 +80,9 @@ pub struct Job {
     pub(super) failed_count: u32,
     /// Encoded size of the job description.
     pub(super) spec_bytes: usize,
+    /// For an array, the usage of all its attempts that have ended.
+    #[serde(default, with = "added")]
+    pub(super) array_usage: Option<Box<UsageRecord>>,
 }
 
 /// The state of one task of a job.
@@ -89,6 +100,9 @@ pub struct Task {
     pub last_end: Option<AttemptEnd>,
     /// The node at which the previous attempt ran.
     pub node_before: Option<NodeId>,
+    /// The usage of the last attempt that has ended.
+    #[serde(default, with = "added")]
+    pub recorded: Option<Box<RecordedAttempt>>,
 }
 
 /// The lifecycle state of a task.
@@ -133,7 +147,7 @@ impl Job {
     /// Returns whether the job has a task with this index.
     #[must_use]
     pub fn has_task(&self, index: u32) -> bool {
-        self.spec.array.map_or(index == 0, |array| array.contains(index))
+        self.spec.array.as_ref().map_or(index == 0, |array| array.contains(index))
     }
 
     /// Returns the user-facing name of a task: `71`, or `71_3` in an array.
@@ -208,14 +222,15 @@ impl Job {
     /// Returns how many tasks may start now under the array's concurrency limit.
     #[must_use]
     pub fn startable_task_count(&self) -> u32 {
-        let max_concurrent = self.spec.array.and_then(|array| array.max_concurrent()).unwrap_or(u32::MAX);
+        let max_concurrent =
+            self.spec.array.as_ref().and_then(|array| array.max_concurrent()).unwrap_or(u32::MAX);
         max_concurrent.saturating_sub(self.active_count).min(self.waiting_count())
     }
 
     /// Iterates over the waiting tasks in start order, with the number of their next attempt.
     pub fn waiting_tasks(&self) -> impl Iterator<Item = (TaskId, u32)> {
         let retry_queue = self.retry_queue.iter().copied();
-        let next_index = |index: &u32| self.spec.array.and_then(|array| array.next(*index));
+        let next_index = |index: &u32| self.spec.array.as_ref().and_then(|array| array.next(*index));
         let fresh = std::iter::successors(self.next_unstarted, next_index)
             .filter(|index| !self.tasks.contains_key(index));
         retry_queue.chain(fresh).map(|index| {

@@ -1,8 +1,9 @@
 //! The lifecycle of a job: submission, completion and eviction from the queue.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use transport::wire;
 
 use super::command::{Refused, Reply, Submission};
@@ -25,7 +26,7 @@ impl Queue {
         for after in &waits_for {
             self.dependents.entry(*after).or_default().insert(id);
         }
-        let next_unstarted = Some(spec.array.map_or(0, |array| array.first()));
+        let next_unstarted = Some(spec.array.as_ref().map_or(0, |array| array.first()));
         let job = Job {
             id,
             owner,
@@ -35,7 +36,7 @@ impl Queue {
             held: false,
             waits_for,
             finished_at_unix_ms: None,
-            tasks: BTreeMap::new(),
+            tasks: OrdMap::new(),
             next_unstarted,
             unstarted_end: None,
             retry_queue: BTreeSet::new(),
@@ -43,6 +44,7 @@ impl Queue {
             ended_count: 0,
             failed_count: 0,
             spec_bytes,
+            array_usage: None,
         };
         let user = self.users.entry(job.owner.uid).or_default();
         user.unfinished_count += 1;

@@ -22,24 +22,29 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 use transport::wire::added;
 
 use crate::StorageFormat;
 
-mod arc_map;
 mod array;
 mod command;
 mod device;
 mod job;
+mod ledger;
 mod lifetime;
 mod progress;
 mod reserve;
+mod resources;
+mod settings;
+mod share;
 mod spec;
 mod spec_error;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 pub use array::{ARRAY_TASKS_MAX, ArrayError, TaskArray};
 pub use command::{Command, Refused, Reply, Submission};
@@ -47,18 +52,23 @@ pub use device::SHAREABLE_OUTPUT_PATHS;
 pub use job::{
     AttemptEnd, CANCELLED_EXIT_CODE, Job, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskState,
 };
+pub use ledger::{Ledger, Totals, hour_start};
 pub use reserve::{QueueUsage, leaves_reserved_capacity};
+pub use resources::{DEVICES_MAX, Devices, GPU_RESOURCE, check_devices, check_resource_name};
+pub use settings::{CapKind, QueueOrder, QueueSettings, SettingChange, UNLIMITED, UserLoad};
+pub use share::UserShare;
 pub use spec::check_name;
 pub use spec::{Dependency, ExecEnvironment, Home, JobSpec, OsBytes, ProgramSpec, ResourceLimit, Restart};
 pub use spec_error::SpecError;
+pub use usage::{AttemptUsage, RecordedAttempt, UsageRecord};
 
 /// All jobs that are stored in the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Queue {
     /// Jobs by number. They are shared between copies of the queue, because each change makes a copy and most jobs stay
     /// unchanged.
-    #[serde(with = "arc_map")]
-    jobs: BTreeMap<u64, Arc<Job>>,
+    #[serde(with = "crate::shared_map::of_arcs")]
+    jobs: OrdMap<u64, Arc<Job>>,
     /// Number of the most recently submitted job.
     last_job_id: u64,
     /// Numbers of the unfinished jobs.
@@ -72,6 +82,18 @@ pub struct Queue {
     /// The storage format in force.
     #[serde(default, with = "added")]
     format: StorageFormat,
+    /// The order, the caps and the other settings.
+    #[serde(default, with = "added")]
+    settings: QueueSettings,
+    /// The usage of each user's ended tasks, by user ID.
+    #[serde(default, with = "added")]
+    past_usage: BTreeMap<u32, share::PastUsage>,
+    /// The devices of the nodes, and the tasks that hold them.
+    #[serde(default, with = "added")]
+    devices: resources::DeviceTable,
+    /// The usage of all attempts that have ended.
+    #[serde(default, with = "added")]
+    ledger: Ledger,
 }
 
 /// Accounting of one user's jobs in the queue.
@@ -101,15 +123,26 @@ impl Queue {
                 self.claim_task(task, attempt, node, at_unix_ms)?
             }
             Command::Started { task, attempt, node, pid } => self.set_pid(task, attempt, node, pid)?,
-            Command::Ended { task, attempt, node, end, at_unix_ms } => {
+            Command::Ended { task, attempt, node, end, at_unix_ms, usage } => {
                 let job = self.job_of_task_mut(task)?;
                 let will_retry = job.will_retry(job.running_attempt(task, attempt, node)?, &end);
                 let end = end.with_truncated_reason(job.task_count());
+                self.record_usage(task, &end, usage, at_unix_ms);
                 self.end_attempt(task, end, will_retry, at_unix_ms);
+            }
+            Command::GuestCpu { task, attempt, node, cpu_ms } => {
+                self.complete_guest_cpu(task, attempt, node, &cpu_ms)?
             }
             Command::Hold { job, by } => self.set_held(job, by, true)?,
             Command::Resume { job, by } => self.set_held(job, by, false)?,
             Command::Cancel { job, index, by, at_unix_ms } => self.cancel(job, index, by, at_unix_ms)?,
+            Command::Configure(changes) => {
+                changes.into_iter().for_each(|change| self.settings.change(change));
+            }
+            Command::DeclareDevices { node, devices } => {
+                check_devices(&devices).map_err(|why| Refused::InvalidSpec(why.to_string()))?;
+                self.devices.declare(node, devices);
+            }
         }
         Ok(Reply::Done)
     }
@@ -182,10 +215,14 @@ impl Queue {
     pub fn may_propose(&self, node: NodeId, name: &str, command: &Command) -> bool {
         match command {
             Command::Submit(submission) => submission.origin == node,
+            Command::Configure(_) => false,
+            Command::DeclareDevices { node: owner, .. } => *owner == node,
             Command::Claim { task, node: home, .. } => {
                 *home == node && self.job(task.job).is_none_or(|job| job.spec.allows_home(name))
             }
-            Command::Started { node: home, .. } | Command::Ended { node: home, .. } => *home == node,
+            Command::Started { node: home, .. }
+            | Command::Ended { node: home, .. }
+            | Command::GuestCpu { node: home, .. } => *home == node,
             Command::Hold { job, .. } | Command::Resume { job, .. } | Command::Cancel { job, .. } => {
                 let runs_there =
                     |(id, _, task): (TaskId, _, &Task)| id.job == *job && task.state.node() == Some(node);

@@ -10,7 +10,7 @@ const NODES: [NodeId; 3] = [NodeId([1; 32]), NodeId([2; 32]), NodeId([3; 32])];
 const ANA: u32 = 1000;
 
 fn submission(spec: JobSpec) -> Submission {
-    let owner = JobOwner { uid: ANA, gid: ANA, groups: vec![] };
+    let owner = JobOwner { uid: ANA, gid: ANA, groups: vec![], name: None };
     Submission { owner, origin: NODES[0], spec, at_unix_ms: 1 }
 }
 
@@ -36,7 +36,14 @@ fn take(queue: &mut Queue, job: u64, index: u32, attempt: u32) -> Result<Reply, 
 
 fn end(queue: &mut Queue, job: u64, index: u32, attempt: u32, end: AttemptEnd) -> Result<Reply, Refused> {
     let task = TaskId { job, index };
-    queue.apply(Command::Ended { task, attempt, node: NODES[0], end, at_unix_ms: 3 })
+    queue.apply(Command::Ended {
+        task,
+        attempt,
+        node: NODES[0],
+        end,
+        at_unix_ms: 3,
+        usage: Default::default(),
+    })
 }
 
 fn cancel(queue: &mut Queue, job: u64, index: Option<u32>) -> Result<Reply, Refused> {
@@ -52,8 +59,14 @@ fn a_job_runs_once_and_its_status_stays() {
     let task = TaskId { job, index: 0 };
     let elsewhere = Command::Claim { task, attempt: 0, node: NODES[1], at_unix_ms: 2 };
     assert!(matches!(queue.apply(elsewhere), Err(Refused::Stale { .. })));
-    let not_home =
-        Command::Ended { task, attempt: 0, node: NODES[1], end: AttemptEnd::Exit(0), at_unix_ms: 2 };
+    let not_home = Command::Ended {
+        task,
+        attempt: 0,
+        node: NODES[1],
+        end: AttemptEnd::Exit(0),
+        at_unix_ms: 2,
+        usage: Default::default(),
+    };
     assert!(matches!(queue.apply(not_home), Err(Refused::Stale { .. })));
     end(&mut queue, job, 0, 0, AttemptEnd::Exit(3)).unwrap();
     assert!(matches!(end(&mut queue, job, 0, 0, AttemptEnd::Exit(0)), Err(Refused::Stale { .. })));
@@ -402,7 +415,7 @@ fn commands() -> impl Strategy<Value = Command> {
         4 => (task.clone(), 0_u32..4, node.clone())
             .prop_map(|(task, attempt, node)| Command::Started { task, attempt, node, pid: 5 }),
         8 => (task.clone(), 0_u32..4, node.clone(), end)
-            .prop_map(|(task, attempt, node, end)| Command::Ended { task, attempt, node, end, at_unix_ms: 4 }),
+            .prop_map(|(task, attempt, node, end)| Command::Ended { task, attempt, node, end, at_unix_ms: 4, usage: Default::default() }),
         1 => (1_u64..8, uid.clone()).prop_map(|(job, by)| Command::Hold { job, by }),
         1 => (1_u64..8, uid.clone()).prop_map(|(job, by)| Command::Resume { job, by }),
         1 => (task, any::<bool>(), uid).prop_map(|(task, whole, by)| {
@@ -415,8 +428,8 @@ fn commands() -> impl Strategy<Value = Command> {
 fn states(queue: &Queue) -> BTreeMap<TaskId, (u32, TaskState)> {
     let mut states = BTreeMap::new();
     for job in queue.jobs() {
-        let first = job.spec.array.map_or(0, |array| array.first());
-        let next = |index: &u32| job.spec.array.and_then(|array| array.next(*index));
+        let first = job.spec.array.as_ref().map_or(0, |array| array.first());
+        let next = |index: &u32| job.spec.array.as_ref().and_then(|array| array.next(*index));
         for index in std::iter::successors(Some(first), next) {
             let state = match (job.stored_task(index), job.task_result(index)) {
                 (Some(task), _) => (task.attempt, task.state.clone()),
@@ -459,7 +472,13 @@ fn check(queue: &Queue) {
             job.failed_count(),
             count_states(|state| state.result().is_some_and(|end| !end.is_success()))
         );
-        assert!(job.spec.array.and_then(|array| array.max_concurrent()).is_none_or(|limit| active <= limit));
+        assert!(
+            job.spec
+                .array
+                .as_ref()
+                .and_then(|array| array.max_concurrent())
+                .is_none_or(|limit| active <= limit)
+        );
         let waiting: BTreeSet<u32> = job.waiting_tasks().map(|(task, _)| task.index).collect();
         let expected =
             states.iter().filter(|(id, (_, state))| id.job == job.id && *state == TaskState::Waiting);

@@ -6,10 +6,11 @@ use cluster::drain::{self, Drain};
 use cluster::membership::{self, Role, raft_id};
 use cluster::{ClusterHandle, Command, Participant, ProposalId, ProposeError, Refused};
 use machine::exit::{ExitCode, Failure};
-use protocol::api::{RaftReport, Response};
+use protocol::api::{NodeWork, RaftReport, Response};
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 
+use crate::agent::peers::Peers;
 use crate::members::Member;
 use machine::clock::unix_ms;
 
@@ -66,6 +67,24 @@ pub(in crate::agent) async fn drain(
     handle.propose(Command::Drain(command)).await.map_err(|error| proposal_failure(&summary, &error))?;
     Ok(Response::Ack)
 }
+
+/// Returns whether a node is drained, and the tasks whose home it is.
+pub(in crate::agent) fn node_work(
+    handle: &ClusterHandle,
+    peers: &Peers,
+    name: &str,
+) -> Result<Response, Failure> {
+    let node = node_id_by_name(handle, name, &format!("cannot determine whether {name} is idle"))?;
+    let state = handle.state().borrow().clone();
+    let running = || state.queue.running_tasks().filter(|(_, _, task)| task.state.node() == Some(node));
+    let tasks = running().take(LISTED_TASKS_MAX).map(|(id, job, _)| job.task_label(id.index)).collect();
+    let (is_drained, task_count) = (state.drains.get(node).is_some(), running().count());
+    let reported_processes = peers.report(node).map_or(0, |report| report.processes.len());
+    Ok(Response::NodeWork(NodeWork { is_drained, task_count, tasks, reported_processes }))
+}
+
+/// Maximum number of tasks that a [`NodeWork`] names.
+const LISTED_TASKS_MAX: usize = 20;
 
 fn node_id_by_name(handle: &ClusterHandle, name: &str, summary: &str) -> Result<NodeId, Failure> {
     let state = handle.state().borrow().clone();
@@ -162,7 +181,7 @@ fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
 
 /// Timeout for each step of removing a Raft server: for another one to catch up with the log, and for the set of voters
 /// to change.
-const RAFT_HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const RAFT_HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Time allowed for a committed entry to reach another Raft server before its replication progress is checked.
 const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(100);

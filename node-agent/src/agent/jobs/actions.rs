@@ -1,11 +1,14 @@
 //! Connects the job manager to the rest of the agent.
 
 use cluster::queue::TaskId;
+use machine::accounts::user_name;
+use machine::procfs;
 use protocol::peer::NodeLoadSample;
 use protocol::view::{EventKind, EventLevel};
 
 use super::{Context, Jobs, ReconcileResult};
 use crate::agent::Agent;
+use crate::agent::log::EventSubject;
 use crate::agent::programs::runs::Attempt;
 
 impl Agent {
@@ -37,9 +40,18 @@ impl Agent {
         let Some(started) = leftovers.or(newly_started) else { return };
         let Some(job) = self.jobs.cluster_state().queue.job(task.job).cloned() else { return };
         let (is_new, label) = (self.programs.attempt_of(started.pid).is_none(), job.task_label(task.index));
-        if is_new && !is_over {
-            let text = format!("job {label} runs as {}", started.pid);
-            self.log_process_event(EventLevel::Info, EventKind::Other, started.pid, text);
+        // An array has one such event, so that its tasks do not fill the log.
+        let is_first = job.spec.array.as_ref().is_none_or(|array| array.first() == task.index);
+        // A restarted agent finds the running tasks again, whose start is in the log already.
+        let is_from_earlier_agent =
+            || procfs::process_age(started.start_ticks).is_some_and(|age| age > self.started_at.elapsed());
+        if is_new && !is_over && is_first && !is_from_earlier_agent() {
+            let (home, pid) = (&self.node.me.name, started.pid);
+            let mut subject =
+                EventSubject::process(home, pid).with_kind(EventKind::JobStarted { job: job.id });
+            subject.user = Some(user_name(job.owner.uid));
+            let text = format!("job {label} runs as {home}/{pid}");
+            self.log_event(EventLevel::Info, subject, text);
         }
         let attempt = Attempt { task, number, label, subreaper: started.subreaper, is_over };
         self.programs.start_job_run(&started, job.owner.uid, attempt);
@@ -49,6 +61,7 @@ impl Agent {
     pub(in crate::agent) fn update_job_usage(&mut self) {
         let (state, balancing_enabled) = (self.jobs.cluster_state(), self.balancer.is_enabled());
         self.jobs.usage.update(&self.programs, &self.peers, &state, balancing_enabled);
+        self.jobs.update_meters(&self.programs, &state);
         for (pid, text) in self.jobs.enforce_memory_limits(&self.programs, &state) {
             self.log_process_event(EventLevel::Warning, EventKind::Other, pid, text);
         }

@@ -2,13 +2,16 @@
 //!
 //! An agent that was killed just after acknowledging a job may restart with an older state. Until it has seen a new
 //! proposal of its own committed, it delays requests about jobs instead of replying that the job does not exist.
+//! It claims no task either: that task may have run here before a power cut that lost its record.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::ClusterHandle;
+use cluster::{ClusterHandle, State};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::Jobs;
 use crate::agent::consensus::set_address_command;
 use crate::members::Member;
 
@@ -23,6 +26,18 @@ pub(super) enum ReplicaFreshness {
     UpToDate,
 }
 
+impl Jobs {
+    /// Returns the replicated state once it is up to date, or once it is known that there is no quorum.
+    pub(in crate::agent) fn settled_cluster_state(&self) -> impl Future<Output = Arc<State>> + Send + use<> {
+        let (mut freshness, raft) = (self.replica_freshness.clone(), self.raft.clone());
+        async move {
+            // This fails only if the agent is shutting down.
+            let _ = freshness.wait_for(|state| *state != ReplicaFreshness::MaybeStale).await;
+            raft.state().borrow().clone()
+        }
+    }
+}
+
 pub(super) fn watch_freshness(handle: ClusterHandle, me: Member) -> watch::Receiver<ReplicaFreshness> {
     let (sender, receiver) = watch::channel(ReplicaFreshness::MaybeStale);
     tokio::spawn(async move {
@@ -31,6 +46,7 @@ pub(super) fn watch_freshness(handle: ClusterHandle, me: Member) -> watch::Recei
         while !sender.is_closed() {
             if let Ok(request) = handle.new_proposal_id().await
                 && handle.propose_and_wait_applied(request, barrier.clone()).await.is_ok()
+                && handle.state().borrow().outcome(&request).is_some()
             {
                 sender.send_replace(ReplicaFreshness::UpToDate);
                 return;

@@ -11,7 +11,7 @@ use protocol::api::{Request, Response};
 use super::freshness::ReplicaFreshness;
 use super::output::{AttemptToRead, OutputPosition};
 use super::rows::JobRowBuilder;
-use super::{Context, Jobs, intake};
+use super::{Context, Jobs, intake, settings};
 use crate::agent::access::Caller;
 use crate::agent::moves::send_response;
 use crate::agent::permissions::Action;
@@ -67,10 +67,22 @@ impl Jobs {
             JobRequest::Submit { submission_id, job } => {
                 let submission = self.prepare_submission(context, caller, *job)?;
                 let pending = self.pending_submissions.clone();
-                respond_later(reply, intake::submit(handle, pending, submission_id, submission));
+                let checked = self.check_owner_name(context, submission);
+                respond_later(reply, async move {
+                    intake::submit(handle, pending, submission_id, checked.await?).await
+                });
             }
             JobRequest::List { job, all } => {
                 respond(&reply, JobRowBuilder::new(self, context, caller).rows(job.as_deref(), all))
+            }
+            JobRequest::Select(filter) => {
+                respond(&reply, JobRowBuilder::new(self, context, caller).select(&filter));
+            }
+            JobRequest::Describe { job, only_failed } => {
+                let (job, index) = self.find_job(caller, &job)?;
+                super::rerun::check_owner(&job, caller.uid, self.me.id)?;
+                let new_job = super::rerun::describe(&job, index, only_failed)?;
+                respond(&reply, Ok(JobResponse::Description(Box::new(new_job))));
             }
             JobRequest::Find { job } => {
                 let (job, index) = self.find_job(caller, &job)?;
@@ -101,6 +113,14 @@ impl Jobs {
             JobRequest::Cancel { job } => {
                 let (job, index) = self.find_accessible_job(caller, &job)?;
                 respond_later(reply, self.cancel(context, caller.uid, job, index));
+            }
+            JobRequest::QueueStatus => {
+                let report = settings::queue_report(&self.cluster_state());
+                respond(&reply, Ok(JobResponse::Queue(Box::new(report))));
+            }
+            JobRequest::ConfigureQueue { changes } => {
+                caller.require_root(settings::CANNOT_CONFIGURE)?;
+                respond_later(reply, settings::configure(handle, changes));
             }
             JobRequest::TaskChanged { task } => {
                 if caller.uid == 0 {
@@ -161,7 +181,7 @@ impl Jobs {
     /// Resolves `text` to a single task of a job that the caller may access.
     fn find_single_task(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, TaskId), Failure> {
         let (job, index) = self.find_accessible_job(caller, text)?;
-        if let (Some(array), None) = (job.spec.array, index) {
+        if let (Some(array), None) = (&job.spec.array, index) {
             let reason = format!("it is a job array with the indices {array}");
             let hint = format!("name one task, such as {}", job.task_label(array.first()));
             let summary = format!("cannot determine which task of {text} is meant");

@@ -1,23 +1,29 @@
 //! Builds the rows that `homing jobs` displays.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use cluster::State as ClusterState;
-use cluster::queue::{AttemptEnd, Job, ProgramSpec, Task, TaskId, TaskState};
+use cluster::queue::{AttemptEnd, Job, ProgramSpec, Task, TaskId, TaskState, UsageRecord};
 use machine::accounts::user_name;
 use machine::units::format_mib;
 use protocol::api::jobs::{JOB_ROWS_MAX, JobResponse, JobRow};
+use protocol::api::usage::RecordedUsage;
 use protocol::peer::TaskUsage;
 use transport::NodeId;
 
 use super::requests::JobResult;
+use super::waiting::WaitingNotes;
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
 use crate::agent::permissions::Action;
+use crate::agent::usage_report::node_name;
 use crate::view;
-use jobs::capacity::{self, NodeCapacity};
+use jobs::capacity::NodeCapacity;
+
+mod select;
 
 /// Builds job rows for one caller, from one snapshot of the queue, the nodes and the reported usage.
 pub(super) struct JobRowBuilder<'a> {
@@ -26,6 +32,8 @@ pub(super) struct JobRowBuilder<'a> {
     caller: Caller,
     cluster_state: Arc<ClusterState>,
     capacities: Vec<NodeCapacity>,
+    /// Computed for the first row that needs it, because it takes a scheduling pass.
+    waiting_notes: OnceCell<WaitingNotes>,
     /// The reported resource usage of each task. A report is included only if it comes from the task's home, is for its
     /// latest attempt, and agrees with the job queue on whether that attempt has ended.
     usage: BTreeMap<TaskId, &'a TaskUsage>,
@@ -51,7 +59,15 @@ impl<'a> JobRowBuilder<'a> {
             (committed == (Some(home), usage.attempt, usage.is_over)).then_some((usage.task, usage))
         });
         let usage = current.collect();
-        JobRowBuilder { jobs, context, caller, cluster_state, capacities, usage }
+        JobRowBuilder {
+            jobs,
+            context,
+            caller,
+            cluster_state,
+            capacities,
+            waiting_notes: OnceCell::new(),
+            usage,
+        }
     }
 
     /// Returns a row for each job or, if `job` is given, for each of its tasks.
@@ -68,10 +84,10 @@ impl<'a> JobRowBuilder<'a> {
             }
             Some(text) => {
                 let (job, index) = self.jobs.find_job(self.caller, text)?;
-                match (index, job.spec.array) {
+                match (index, &job.spec.array) {
                     (None, Some(array)) => {
-                        let indices = std::iter::successors(Some(array.first()), |index| array.next(*index));
-                        let rows = indices.take(JOB_ROWS_MAX).map(|index| self.row(&job, Some(index)));
+                        let rows =
+                            array.indices().take(JOB_ROWS_MAX).map(|index| self.row(&job, Some(index)));
                         (rows.collect(), job.task_count() as usize)
                     }
                     _ => (vec![self.row(&job, index)], 1),
@@ -96,6 +112,10 @@ impl<'a> JobRowBuilder<'a> {
             Some(TaskState::Ended { at_unix_ms, .. }) => (None, None, Some(*at_unix_ms)),
             _ => (None, None, job.finished_at_unix_ms.filter(|_| task_index.is_none())),
         };
+        let recorded = job.recorded_usage(task_index);
+        // A task that waits for a retry has not started its current attempt.
+        let recorded_start = recorded.filter(|_| task_index.is_none() || end.is_some());
+        let started_unix_ms = started_unix_ms.or(recorded_start.map(|record| record.started_unix_ms));
         let usage: Vec<_> = self.usage.range(task_range(job, task_index)).map(|(_, usage)| *usage).collect();
         let sum = |part: fn(&TaskUsage) -> Option<u64>| {
             usage.iter().filter_map(|usage| part(usage)).reduce(u64::saturating_add)
@@ -120,7 +140,7 @@ impl<'a> JobRowBuilder<'a> {
             home: home.map(|home| peers.name_of(home)),
             at: home.zip(pid).map(location),
             pid,
-            array: job.spec.array.filter(|_| index.is_none()).map(|array| array.to_string()),
+            array: job.spec.array.as_ref().filter(|_| index.is_none()).map(|array| array.to_string()),
             waiting: job.waiting_count(),
             running: job.running_count(),
             done: job.ended_count() - job.failed_count(),
@@ -138,7 +158,25 @@ impl<'a> JobRowBuilder<'a> {
             processes: usage.iter().fold(0, |sum, usage| usage.processes.saturating_add(sum)),
             cpu_time_ms: sum(|usage| Some(usage.cpu_ms)),
             memory_used_bytes: sum(|usage| usage.memory_bytes),
+            usage: recorded.map(|record| Box::new(self.describe_usage(record))),
+            end_cause: end.map(|end| end.cause().to_owned()),
             nodes,
+        }
+    }
+
+    fn describe_usage(&self, record: &UsageRecord) -> RecordedUsage {
+        let mut by_node = record.cpu_ms_by_node.clone();
+        by_node.sort_by_key(|(_, ms)| std::cmp::Reverse(*ms));
+        let busiest = by_node.into_iter().take(NODES_PER_ROW_MAX);
+        RecordedUsage {
+            started_unix_ms: record.started_unix_ms,
+            ended_unix_ms: record.ended_unix_ms,
+            wait_ms: record.wait_ms,
+            run_ms: record.run_ms,
+            cpu_ms: record.cpu_ms,
+            cpu_ms_by_node: busiest.map(|(node, ms)| (node_name(&self.cluster_state, node), ms)).collect(),
+            peak_memory_bytes: record.peak_memory_bytes,
+            migrations: record.migrations,
         }
     }
 
@@ -194,13 +232,8 @@ impl<'a> JobRowBuilder<'a> {
         if job.startable_task_count() == 0 {
             return format!("limited to {} tasks at a time", job.running_count());
         }
-        let first = self.jobs.first_waiting_job.and_then(|head| head.id_if_blocking(job));
-        match (capacity::find_home(&job.spec, &self.capacities), first) {
-            (Err(reason), _) => reason.to_string(),
-            (Ok(_), Some(first)) => format!("the next free cores are reserved for job {first}"),
-            (Ok(home), _) if home == self.jobs.me.id => "about to start".into(),
-            (Ok(home), _) => format!("about to start on {}", self.context.peers.name_of(home)),
-        }
+        let explain = || WaitingNotes::new(&self.jobs.snapshot(self.context, &self.cluster_state));
+        self.waiting_notes.get_or_init(explain).note(job, &self.capacities, self.jobs.me.id)
     }
 
     /// Returns the node on which a process runs, according to its home's last report.

@@ -65,6 +65,8 @@ impl Fixture {
         drop(free);
         let socket = dirs.agent_socket();
         let options = AgentOptions {
+            settings: protocol::api::AgentSettings::default(),
+            metrics_addr: None,
             withheld_resources: WithheldResources::default(),
             protocol_versions: Versions::default(),
             balancing: BalancingOptions::default(),
@@ -77,6 +79,7 @@ impl Fixture {
             lease_s: machine::config::DEFAULT_LEASE_S,
             trusted_port_users: Vec::new(),
             homing_exe: "/bin/false".into(),
+            devices: cluster::queue::Devices::new(),
         };
         let serving = tokio::spawn(serve(options));
         let any_port: SocketAddr = ([127, 0, 0, 1], 0).into();
@@ -224,6 +227,7 @@ async fn oversized_texts_do_not_break_connections() {
                 node: None,
                 text,
                 kind: Default::default(),
+                user: None,
             },
         )
     };

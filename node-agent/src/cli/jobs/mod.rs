@@ -15,33 +15,44 @@ use super::output::warn;
 use super::{
     OrFail, WATCH_INTERVAL, connect, print_json, print_status, print_table, run_or_repeat_verb, use_colour,
 };
-use args::{JobListArgs, JobsArgs, KillArgs};
+use args::{CancelArgs, JobListArgs, JobsArgs, KillArgs};
 use render::render_jobs;
 
 pub mod args;
 mod batch;
+mod failures;
 mod file;
+pub mod filter;
 mod logs;
 mod outputs;
+mod preflight;
+pub mod queue;
 mod render;
+mod script;
 mod submit;
 mod targets;
+mod usage;
 
 pub(super) use logs::print_job_output;
-pub(super) use submit::submit_job;
+pub(super) use submit::{rerun_job, submit_job};
 use targets::{VerbReversibility, apply_to_jobs, describe_job};
 
 pub(super) fn list_jobs(common: &CommonArgs, args: &JobsArgs) -> Result<(), Failure> {
     run_or_repeat_verb(common, args.watch.then_some(WATCH_INTERVAL), async || {
-        let request = JobRequest::List { job: args.job.clone(), all: args.all };
-        let response = send_job_request(&mut connect(common).await?, request).await?;
+        let mut client = connect(common).await?;
+        let response = send_job_request(&mut client, filter::list_request(args)).await?;
         let JobResponse::Rows { rows, more } = response else { return Err(unexpected_reply(&response)) };
         if args.json {
-            return print_json(&serde_json::json!({ "v": 1, "jobs": rows, "more": more }));
+            print_json(&serde_json::json!({ "v": 1, "jobs": rows, "more": more }))?;
+        } else {
+            let render = if args.usage { usage::render_usage } else { render_jobs };
+            print_table(common, args.watch, &render(&rows, use_colour(common.color)))?;
+            if more > 0 {
+                print_status(common, &format!("and {more} more, not shown"));
+            }
         }
-        print_table(common, args.watch, &render_jobs(&rows, use_colour(common.color)))?;
-        if more > 0 {
-            print_status(common, &format!("and {more} more, not shown"));
+        if args.job.is_none() && !args.all && !args.usage && !args.json && args.filter.is_empty() {
+            failures::mention_recent(common, &mut client).await;
         }
         Ok(())
     })
@@ -75,7 +86,10 @@ pub(super) async fn resume_jobs(common: &CommonArgs, args: JobListArgs) -> Resul
     apply_to_jobs(common, args.jobs, VerbReversibility::Reversible, |job| JobRequest::Resume { job }).await
 }
 
-pub(super) async fn cancel_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {
+pub(super) async fn cancel_jobs(common: &CommonArgs, args: CancelArgs) -> Result<(), Failure> {
+    if args.jobs.is_empty() {
+        return filter::cancel_matching(common, &args.filter).await;
+    }
     apply_to_jobs(common, args.jobs, VerbReversibility::Irreversible, |job| JobRequest::Cancel { job }).await
 }
 
@@ -120,8 +134,11 @@ pub(super) async fn wait_for_jobs(common: &CommonArgs, jobs: Vec<String>, json: 
         }
         let code = match finished {
             Ok(JobRow { code: None | Some(0), .. }) => 0,
-            Ok(JobRow { code: Some(code), id, state, note, .. }) => {
+            Ok(JobRow { code: Some(code), id, state, note, array, .. }) => {
                 print_status(common, &format!("{id} {state}: {note}"));
+                if array.is_some() {
+                    failures::name_failed_tasks(common, &mut agent, &id).await;
+                }
                 code
             }
             // An unknown job does not stop the wait for the others.
@@ -211,6 +228,8 @@ impl<'a> RetryingClient<'a> {
         on_found(&row);
         let mut last_reply = Instant::now();
         while row.code.is_none() {
+            // A user's connections are limited, and a workflow manager runs one waiting command for each job.
+            self.client.take_if(|_| pause == JOB_POLL_INTERVAL_MAX);
             sleep(pause).await;
             pause = (pause * 2).min(JOB_POLL_INTERVAL_MAX);
             // Poll by ID, since the name may have been reused by another job.

@@ -1,27 +1,63 @@
-//! `homing submit`: builds a job from flags, a job file or a batch file.
+//! `homing submit`: builds a job from flags, a script, a job file or a batch file. `homing rerun`
+//! submits the description of an earlier job.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use cluster::queue::{ExecEnvironment, Home, JobOwner, JobSpec, OsBytes, ProgramSpec};
+use cluster::queue::{ExecEnvironment, GPU_RESOURCE, Home, JobOwner, JobSpec, OsBytes, ProgramSpec};
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
 use rustix::fs::Mode;
 
-use super::args::SubmitArgs;
+use super::args::{RerunArgs, SubmitArgs};
 use super::file::{self, CommandLine, JobFile};
-use super::{RetryingClient, batch, outputs};
+use super::{RetryingClient, batch, outputs, preflight, script};
 use crate::cli::args::CommonArgs;
 use crate::cli::{OrFail, print_report, print_status, values};
 
 /// Environment variables, as names and values.
 type EnvVars = Vec<(OsBytes, OsBytes)>;
 
-pub(in crate::cli) async fn submit_job(common: &CommonArgs, args: SubmitArgs) -> Result<(), Failure> {
-    let is_json = args.json;
-    let job = Box::new(build_job(common, args)?);
+pub(in crate::cli) async fn submit_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<u8, Failure> {
+    let (is_json, waits, is_named_by_flag) = (args.json, args.wait, args.name.is_some());
+    args.time_limit = args.time_limit.or(args.time);
+    let mut job = Box::new(build_job(common, args)?);
+    preflight::warnings(&job.spec).iter().for_each(|warning| print_status(common, warning));
+    if common.timeout.is_some() && job.spec.time_limit_ms.is_none() {
+        let warning = "--timeout limits only how long this command waits; to limit the job, use --time-limit";
+        print_status(common, warning);
+    }
+    if job.spec.setting.has_slurm_variables && !is_named_by_flag {
+        drop_name_if_taken(common, &mut job.spec).await?;
+    }
+    queue_job(common, job, is_json, waits).await
+}
+
+/// Submits an earlier job again. It is an ordinary submission, so it gets the caller's current groups and limits.
+pub(in crate::cli) async fn rerun_job(common: &CommonArgs, args: RerunArgs) -> Result<u8, Failure> {
+    let request = JobRequest::Describe { job: args.job, only_failed: args.failed };
+    let response = RetryingClient::new(common).await?.request(&request).await?;
+    let JobResponse::Description(job) = response else { return Err(super::unexpected_reply(&response)) };
+    queue_job(common, job, args.json, args.wait).await
+}
+
+/// Removes a job's name if an unfinished job has it. Slurm's names need not be unique, so its users submit one script
+/// many times.
+async fn drop_name_if_taken(common: &CommonArgs, spec: &mut JobSpec) -> Result<(), Failure> {
+    let Some(name) = spec.name.clone() else { return Ok(()) };
+    let found = RetryingClient::new(common).await?.find_job(&name).await;
+    if let Some(other) = found.ok().filter(|other| other.code.is_none()) {
+        print_status(common, &format!("the job gets no name, because job {} is named {name}", other.id));
+        spec.name = None;
+    }
+    Ok(())
+}
+
+/// Submits a job and prints its number. Returns 0, or with `waits` the job's exit status.
+async fn queue_job(common: &CommonArgs, job: Box<NewJob>, is_json: bool, waits: bool) -> Result<u8, Failure> {
     // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
     let encoded =
         transport::wire::check_round_trip(&*job).and_then(|()| transport::wire::extensible::encode(&job));
@@ -38,11 +74,17 @@ pub(in crate::cli) async fn submit_job(common: &CommonArgs, args: SubmitArgs) ->
     // job is queued only once.
     let response = agent.request(&JobRequest::Submit { submission_id, job }).await?;
     let JobResponse::Submitted { job } = response else { return Err(super::unexpected_reply(&response)) };
-    print_report(is_json, &serde_json::json!({ "v": 1, "id": job.to_string() }), format!("{job}\n"))
+    print_report(is_json, &serde_json::json!({ "v": 1, "id": job.to_string() }), format!("{job}\n"))?;
+    // Waiting opens a connection of its own.
+    drop(agent);
+    if waits { super::wait_for_jobs(common, vec![job.to_string()], is_json).await } else { Ok(0) }
 }
 
 fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failure> {
     let current_dir = std::env::current_dir().or_fail("cannot determine the working directory")?;
+    if args.sbatch && (args.batch.is_some() || file::is_job_file(&args.command)?) {
+        return Err(Failure::new(ExitCode::Usage, "cannot submit", "--sbatch applies only to a script"));
+    }
     let (program, file_env) = match &args.batch {
         Some(path) => {
             let (lines, array) = batch::read(path, args.at_most)?;
@@ -53,13 +95,16 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
             let file = file::read(Path::new(&args.command[0]))?;
             merge_job_file(&mut args, file)
         }
-        None => (ProgramSpec::Command(args.command.drain(..).map(OsString::into_vec).collect()), Vec::new()),
+        None => {
+            script::apply(&mut args, &current_dir)?.iter().for_each(|warning| print_status(common, warning));
+            (ProgramSpec::Command(args.command.drain(..).map(OsString::into_vec).collect()), Vec::new())
+        }
     };
     let home =
         args.home.as_deref().filter(|name| *name != "any").map_or(Home::Any, |name| Home::Node(name.into()));
     let dir = args.workdir.map_or_else(|| current_dir.clone(), |dir| current_dir.join(dir));
     let files = outputs::resolve_output_paths(&dir, [args.stdout, args.stderr])?;
-    if let Some(array) = args.array {
+    if let Some(array) = &args.array {
         outputs::check_no_output_clash(&dir, array, &files)?;
     }
     let [stdout, stderr] = files;
@@ -80,6 +125,7 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
         priority: args.priority.unwrap_or(defaults.priority),
         cpus: args.cpus.unwrap_or(defaults.cpus),
         memory_bytes: args.mem.map_or(defaults.memory_bytes, |memory| memory.bytes_with_warning(common)),
+        resources: requested_resources(args.gpus, args.resource),
         nodes: args.node,
         not_nodes: args.not_node,
         time_limit_ms: args.time_limit.map(|limit| u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)),
@@ -91,15 +137,24 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
             stderr: path(stderr),
             env: job_environment(args.env_all, file_env, &args.env)?,
             umask: own_umask(),
+            has_slurm_variables: args.sbatch,
             ..defaults.setting
         },
         ..defaults
     };
     // The agent replaces the owner with the credentials that the kernel reports for this process.
-    let owner = JobOwner { uid: 0, gid: 0, groups: Vec::new() };
+    let owner = JobOwner { uid: 0, gid: 0, groups: Vec::new(), name: None };
     let memory_limit_bytes = args.mem_limit.map(|limit| limit.bytes_with_warning(common));
     let (uses_default_home, after, after_any) = (args.home.is_none(), args.after, args.after_any);
     Ok(NewJob { owner, spec, uses_default_home, memory_limit_bytes, after, after_any })
+}
+
+/// Combines `--gpus` and `--resource`. The last request for a resource applies, and a count of 0 withdraws it.
+fn requested_resources(gpus: Option<u32>, others: Vec<(String, u32)>) -> BTreeMap<String, u32> {
+    let mut resources = BTreeMap::new();
+    resources.extend(others.into_iter().chain(gpus.map(|count| (GPU_RESOURCE.to_owned(), count))));
+    resources.retain(|_, count| *count > 0);
+    resources
 }
 
 /// Fills in the settings that no flag has set from a job file. Returns its program and environment variables.
@@ -109,9 +164,13 @@ fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, EnvVars
         CommandLine::Line(line) => vec![b"/bin/sh".to_vec(), b"-c".to_vec(), line.into_bytes()],
     };
     args.name = args.name.take().or(file.name.map(|name| name.0));
-    args.array = args.array.or(file.array.map(|array| array.0));
+    args.array = args.array.take().or(file.array.map(|array| array.0));
     args.priority = args.priority.or(file.priority.and_then(|priority| u8::try_from(priority.0).ok()));
     args.cpus = args.cpus.or(file.cpus);
+    // The last request for a resource applies, so those of the flags go after those of the file.
+    let in_file = file.resource.into_iter().map(|request| request.0);
+    let in_file = in_file.chain(file.gpus.map(|count| (GPU_RESOURCE.to_owned(), count)));
+    args.resource = in_file.chain(std::mem::take(&mut args.resource)).collect();
     args.mem = args.mem.or(file.mem.map(|mem| mem.0));
     args.mem_limit = args.mem_limit.or(file.mem_limit.map(|limit| limit.0));
     args.home = args.home.take().or(file.home.map(|home| home.0));
@@ -169,4 +228,5 @@ fn own_umask() -> u32 {
 }
 
 /// Variables that a job inherits from the submitter by default, besides `LC_*`.
-const INHERITED_VARIABLES: [&str; 8] = ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE", "TZ"];
+const INHERITED_VARIABLES: [&str; 10] =
+    ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE", "TZ", "VIRTUAL_ENV", "CONDA_PREFIX"];
