@@ -29,7 +29,7 @@ pub enum Violation {
     #[error("server {id} applied {applied:?} but reported {reported:?}")]
     WrongEntries { id: u64, applied: RangeInclusive<u64>, reported: Vec<CommittedEntry> },
     #[error("server {id} has a conflicting entry {index}: {proposal:?} instead of {previous:?}")]
-    ConflictingEntry { id: u64, index: u64, proposal: Option<Proposal>, previous: Option<Proposal> },
+    ConflictingEntry { id: u64, index: u64, proposal: Option<Box<Proposal>>, previous: Option<Box<Proposal>> },
     #[error("{request:?} had the outcome {outcome:?} at server {id}, but {previous:?} earlier")]
     ConflictingOutcome { id: u64, request: ProposalId, outcome: Outcome, previous: Outcome },
 }
@@ -84,7 +84,8 @@ impl RaftSafetyChecker {
         let CommittedEntry { index, proposal, outcome } = entry;
         let previous = self.proposal_by_index.entry(*index).or_insert_with(|| proposal.clone());
         if previous != proposal {
-            let (index, proposal, previous) = (*index, proposal.clone(), previous.clone());
+            let (index, proposal, previous) =
+                (*index, proposal.clone().map(Box::new), previous.clone().map(Box::new));
             return Err(Violation::ConflictingEntry { id, index, proposal, previous }.into());
         }
         let Some((request, outcome)) = outcome else { return Ok(()) };

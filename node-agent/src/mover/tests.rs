@@ -52,6 +52,7 @@ fn describe(action: &Action) -> String {
         Action::SendToWarden(ToWarden::Move { node, .. }) => format!("move {node}"),
         Action::SendToWarden(ToWarden::Recall) => "recall".into(),
         Action::SendToWarden(ToWarden::Status) => "status".into(),
+        Action::SendToWarden(ToWarden::Watch) => "watch".into(),
         Action::SendToWarden(ToWarden::Split(_)) => "split".into(),
         Action::SendToWarden(ToWarden::Partners) => "partners".into(),
         Action::SendToWarden(ToWarden::Requirements { .. }) => "requirements".into(),
