@@ -61,7 +61,7 @@ pub struct FinalStatus {
     /// Whether the attempt has left neither output nor processes, so that the record holds only this status.
     #[serde(default)]
     pub leaves_nothing: bool,
-    /// What the job's parent has measured. Releases up to 162d9ef omit it.
+    /// The resource usage that the job's parent has measured. Releases up to 162d9ef omit it.
     #[serde(default)]
     pub usage: Option<HomeUsage>,
 }

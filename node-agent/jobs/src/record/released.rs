@@ -20,7 +20,7 @@ struct Server {
     id: NodeId,
     raft: RaftCore,
     storage: LogStorage,
-    /// What the log contained when it was opened.
+    /// The contents of the Raft log when it was opened.
     saved: StoredLog,
 }
 

@@ -33,7 +33,7 @@ pub(in crate::agent) struct JoinAuthority {
     cluster_handle: ClusterHandle,
 }
 
-/// What a new join token allows; see [`protocol::api::Request::TokenCreate`].
+/// The settings of a new join token; see [`protocol::api::Request::TokenCreate`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::agent) struct TokenTerms {
     pub(in crate::agent) server: bool,

@@ -28,7 +28,7 @@ impl JobRoute {
     const HERE: JobRoute = JobRoute { nodes: Vec::new(), may_act_here: true };
 }
 
-/// What a request acts on.
+/// The target of a job request.
 #[derive(Debug)]
 enum Subject {
     /// The processes or the stored output at these homes.

@@ -24,7 +24,7 @@ enum Watch {
     Unsupported,
 }
 
-/// What the agent must ask a warden in this second.
+/// The request that the agent must send to a warden in this second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::agent) enum Query {
     Status,

@@ -23,7 +23,7 @@ struct Slot {
     index: usize,
     align: Align,
     width: usize,
-    /// What happens to a cell that is wider. With `None`, it pushes the rest of its line to the right.
+    /// How a wider cell is shortened. With `None`, it pushes the rest of its line to the right.
     narrowing: Option<Narrowing>,
 }
 

@@ -2,7 +2,7 @@
 
 use super::DirectiveError;
 
-/// What the start of a script says about its job.
+/// The job options in the header of a script.
 #[derive(Debug, Default)]
 pub(super) struct Header {
     /// The program of the `#!` line and its argument, if there is one.

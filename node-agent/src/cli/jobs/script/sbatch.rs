@@ -59,7 +59,7 @@ struct Options {
     input: Option<String>,
     output: Option<String>,
     error: Option<String>,
-    /// What has no equivalent in homing.
+    /// The Slurm options that have no equivalent in homing.
     ignored: Vec<String>,
 }
 

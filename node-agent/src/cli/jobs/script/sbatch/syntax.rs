@@ -106,7 +106,7 @@ pub(super) fn parse_dependencies(text: &str) -> Result<(Vec<String>, Vec<String>
     Ok((after, after_any))
 }
 
-/// What Slurm's placeholders in file names depend on.
+/// The values for Slurm's placeholders in file names.
 pub(super) struct FileNames<'a> {
     pub(super) job_name: &'a str,
     pub(super) is_array: bool,
