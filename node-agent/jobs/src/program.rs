@@ -14,7 +14,7 @@ use cluster::queue::{AttemptEnd, JobOwner};
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use machine::procfs;
-use machine::sys::{confine, fds, spawn};
+use machine::sys::{confine, fds, signal, spawn};
 use rustix::fs::Mode;
 use transport::wire;
 
@@ -98,6 +98,8 @@ fn wait_for_permit(parent: &OwnedFd) -> bool {
 }
 
 fn exec_program(launch: &Launch) -> Failure {
+    // An agent that was started in the background or by `nohup` ignores some signals.
+    signal::restore_default_actions();
     let mut argv = launch.command.iter().map(|arg| OsStr::from_bytes(arg));
     let Some(program) = argv.next() else {
         return Failure::new(ExitCode::NotStarted, "cannot run", "no program was given");
