@@ -4,6 +4,12 @@ set -eu
 
 case $1 in
     remove)
+        # Each directory of ports is a tmpfs.
+        for directory in /run/homing/port/*; do
+            if [ ! -L "$directory" ] && mountpoint -q "$directory"; then
+                umount --recursive --lazy "$directory"
+            fi
+        done
         rm -rf --one-file-system /run/homing /run/homing-guests
         ;;
     purge)
