@@ -23,7 +23,7 @@ pub(crate) fn usage_and_events_are_recorded_across_nodes_and_agent_restarts() {
     wait_until(&lab, "the first part of the work to be reported", || {
         job(&lab, &id)["cpu_time_ms"].as_u64() >= Some(3900)
     });
-    restart_agents(&lab, 1..=2, NO_BALANCING, &[]);
+    restart_agents(&lab, 1..=2, &[], &[]);
     shell.write("continue", "");
     assert_eq!(shell.wait(&id), 0, "{}", report(&lab));
 
@@ -45,7 +45,7 @@ pub(crate) fn usage_and_events_are_recorded_across_nodes_and_agent_restarts() {
 
     let array = shell.submit("--array 0-9 -- false");
     assert_eq!(shell.wait(&array), 1);
-    restart_agents(&lab, 1..=1, NO_BALANCING, &[]);
+    restart_agents(&lab, 1..=1, &[], &[]);
     the_report_counts_each_attempt_once(&shell, [&id, &array]);
     each_job_has_one_end_event(&shell, &id);
 }
