@@ -40,7 +40,21 @@ stage() {
     gzip -9n "$root"/share/man/man1/*.1
     install -D -m 644 -t "$root/share/doc/homing" "$source/README.md"
     install -D -m 644 -t "$root/share/doc/homing/docs" "$source"/docs/*.md
-    cat "$source/LICENSE-MIT" "$source/LICENSE-APACHE" | write "$root/share/doc/homing/copyright"
+    cat "$source/LICENSE-MIT" "$source/LICENSE-APACHE" - <<END | write "$root/share/doc/homing/copyright"
+
+The homing binary includes these libraries, unmodified, under the Mozilla Public
+License 2.0 (https://mozilla.org/MPL/2.0/). Their source code is available at:
+
+$(mpl_sources)
+END
+}
+
+# Prints where to get the source of the libraries that are available only under the MPL.
+mpl_sources() {
+    sed -nE '/^name = "(foca|imbl|imbl-sized-chunks)"$/ {
+        N
+        s|name = "(.*)"\nversion = "(.*)"|  https://crates.io/crates/\1/\2|p
+    }' "$source/Cargo.lock"
 }
 
 # Writes standard input to the file $1.
