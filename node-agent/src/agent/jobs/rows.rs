@@ -13,6 +13,7 @@ use protocol::api::jobs::{JOB_ROWS_MAX, JobResponse, JobRow};
 use protocol::api::usage::RecordedUsage;
 use protocol::peer::TaskUsage;
 use transport::NodeId;
+use transport::wire::{MESSAGE_BYTES_MAX, extensible};
 
 use super::requests::JobResult;
 use super::waiting::WaitingNotes;
@@ -94,8 +95,7 @@ impl<'a> JobRowBuilder<'a> {
                 }
             }
         };
-        let more = u32::try_from(count - rows.len()).unwrap_or(u32::MAX);
-        Ok(JobResponse::Rows { rows, more })
+        Ok(bounded_reply(rows, count, job.is_none()))
     }
 
     /// Returns the row of a job or, if `index` is given, of one of its tasks.
@@ -247,6 +247,24 @@ impl<'a> JobRowBuilder<'a> {
     }
 }
 
+/// Returns a reply with the first, or else the last, of `rows` that fit in a message. `count` rows were selected.
+fn bounded_reply(mut rows: Vec<JobRow>, count: usize, keeps_last: bool) -> JobResponse {
+    let mut bytes = 0;
+    let fits = |row: &&JobRow| {
+        bytes += extensible::encode(*row).map_or(MESSAGE_BYTES_MAX, |encoded| encoded.len());
+        bytes <= ROWS_BYTES_MAX
+    };
+    if keeps_last {
+        let dropped = rows.len() - rows.iter().rev().take_while(fits).count();
+        rows.drain(..dropped);
+    } else {
+        let kept = rows.iter().take_while(fits).count();
+        rows.truncate(kept);
+    }
+    let more = u32::try_from(count - rows.len()).unwrap_or(u32::MAX);
+    JobResponse::Rows { rows, more }
+}
+
 /// Returns the ID that users see for a whole job or, if `index` is given, for one of its tasks.
 pub(super) fn job_or_task_label(job: &Job, index: Option<u32>) -> String {
     index.map_or_else(|| job.id.to_string(), |index| job.task_label(index))
@@ -299,7 +317,11 @@ fn command_text(job: &Job, task_index: Option<u32>, in_full: bool) -> String {
     view::truncate_command(first.rsplit('/').next().unwrap_or(first))
 }
 
-/// Maximum number of nodes named in a row of `homing jobs`, so that a reply with all rows fits in one message.
+/// Maximum encoded size of the rows of a reply. The rest of the message is left for the numbers and lengths in
+/// [`JOB_ROWS_MAX`] rows, which count against its limit at their in-memory size.
+const ROWS_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
+
+/// Maximum number of nodes named in a row of `homing jobs`, to keep rows small.
 const NODES_PER_ROW_MAX: usize = 8;
 
 /// Maximum number of other jobs named in the note that explains why a job is waiting.

@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 
 use cluster::queue::Job;
-use protocol::api::jobs::{JOB_ROWS_MAX, JobFilter, JobResponse};
+use protocol::api::jobs::{JOB_ROWS_MAX, JobFilter};
 
-use super::{JobOrTask, JobResult, JobRowBuilder, state_label, task_range};
+use super::{JobOrTask, JobResult, JobRowBuilder, bounded_reply, state_label, task_range};
 
 impl JobRowBuilder<'_> {
     /// Returns the rows of the jobs, or of the tasks of one job, that match `filter`.
@@ -37,11 +37,11 @@ impl JobRowBuilder<'_> {
         selected.retain(|(job, index)| {
             self.is_match(filter, job) && (states.is_empty() || states.contains(state_of(job, *index)))
         });
-        let more = selected.len().saturating_sub(rows_max);
-        let skipped = if named.is_none() && filter.start.is_none() { more } else { 0 };
+        let keeps_last = named.is_none() && filter.start.is_none();
+        let skipped = if keeps_last { selected.len().saturating_sub(rows_max) } else { 0 };
         let shown = selected.iter().skip(skipped).take(rows_max);
         let rows = shown.map(|(job, index)| self.row(job, *index)).collect();
-        Ok(JobResponse::Rows { rows, more: u32::try_from(more).unwrap_or(u32::MAX) })
+        Ok(bounded_reply(rows, selected.len(), keeps_last))
     }
 
     /// Checks the conditions that are the same for all tasks of a job.
