@@ -17,6 +17,7 @@ use transport::identity::{CertificateAuthority, JoinToken, TokenStore};
 use transport::join::{JoinError, JoinOutcome, JoinRefusal};
 
 use super::args::{CommonArgs, InitArgs, JoinArgs, NodeVerb, TokenRole, TokenVerb};
+use super::show::request_view;
 use super::table::{self, Align, Column, format_duration, format_time_until};
 use super::{
     connect, doctor, print, print_json, print_report, print_status, read_node_file, request_agent, systemd,
@@ -182,10 +183,15 @@ pub(super) async fn run_node_verb(common: &CommonArgs, verb: NodeVerb) -> Result
         NodeVerb::Promote { name } => (name, true),
         NodeVerb::Demote { name } => (name, false),
     };
-    let status = match server {
-        true => format!("{name} is a Raft server; `homing raft status` shows when it votes"),
-        false => format!("{name} is not a Raft server; if you no longer trust it, run: homing ca rotate"),
+    let view = request_view(&mut connect(common).await?, false).await?;
+    let is_unchanged = view.nodes.iter().any(|node| node.name == name && node.server == Some(server));
+    let (role, advice) = match (server, is_unchanged) {
+        (true, false) => ("is now", "`homing raft status` shows when it votes"),
+        (true, true) => ("is already", "nothing has changed"),
+        (false, false) => ("is no longer", "if you no longer trust it, run: homing ca rotate"),
+        (false, true) => ("was not", "its role has not changed"),
     };
+    let status = format!("{name} {role} a Raft server; {advice}");
     match request_agent(common, &Request::SetRole { name, server }).await? {
         Response::Ack => {
             print_status(common, &status);

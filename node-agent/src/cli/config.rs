@@ -13,7 +13,6 @@ use protocol::api::{AgentSettings, Request, Response, Setting, SettingSource};
 use serde_json::json;
 
 use super::args::{AgentArgs, CliArgs, CommonArgs};
-use super::output::warn;
 use super::table::{self, Align, Column};
 use super::{connect, print, print_json, print_status, systemd, use_colour};
 use file::Entry;
@@ -112,15 +111,11 @@ pub(super) async fn show_config(common: &CommonArgs, json: bool) -> Result<(), F
     let saved = resolve(common, next_start).map(|(_, settings)| settings);
     let Some(running) = running else { return print_settings(common, &saved?, false, json) };
     print_settings(common, &running, true, json)?;
-    match saved {
-        Ok(saved) if differs_from_file(&running, &saved) => {
-            print_status(
-                common,
-                "the configuration file differs from these settings; restart the agent to apply it",
-            );
-        }
-        Ok(_) => {}
-        Err(failure) => warn(common, &failure),
+    if differs_from_file(&running, &saved?) {
+        print_status(
+            common,
+            "the configuration file differs from these settings; restart the agent to apply it",
+        );
     }
     Ok(())
 }

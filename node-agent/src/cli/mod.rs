@@ -31,6 +31,7 @@ pub mod args;
 mod ca;
 mod cluster;
 mod config;
+mod default_memory;
 mod dev;
 mod doctor;
 mod drain;
@@ -126,7 +127,7 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Resume(args) => run_verb(common, jobs::resume_jobs(common, args)),
         Verb::Cancel(args) => run_verb(common, jobs::cancel_jobs(common, args)),
         Verb::Rerun(args) => return run_verb(common, jobs::rerun_job(common, args)),
-        Verb::Queue(verb) => run_verb(common, jobs::queue::run_queue_verb(common, verb)),
+        Verb::Queue(verb) => run_verb(common, default_memory::run_checked_queue_verb(common, verb)),
         Verb::JobParent { dir, starter } => {
             start_logging(false, true);
             priority::reset();

@@ -13,7 +13,7 @@ use tui::escape;
 
 use super::args::{CommonArgs, ReportArgs, ReportKey};
 use super::table::{self, Align, Column, Narrowing, format_bytes, format_duration};
-use super::{print, print_json, request_agent, use_colour};
+use super::{print, print_json, print_status, request_agent, use_colour};
 
 pub(super) async fn print_usage_report(common: &CommonArgs, args: ReportArgs) -> Result<(), Failure> {
     let (since, until) = (args.since.map(hour_start), args.until.map(hour_start));
@@ -25,12 +25,17 @@ pub(super) async fn print_usage_report(common: &CommonArgs, args: ReportArgs) ->
         since_unix_ms: since.unwrap_or(0),
         until_unix_ms: until.unwrap_or(u64::MAX),
         uid: args.user,
-        node: args.node,
+        node: args.node.clone(),
         by_user: args.by.contains(&ReportKey::User),
         by_node: args.by.contains(&ReportKey::Node),
     };
     let response = request_agent(common, &Request::UsageReport(query)).await?;
     let Response::UsageReport(rows) = response else { return Err(unexpected_reply(&response)) };
+    if rows.is_empty()
+        && let Some(name) = &args.node
+    {
+        mention_unknown_node(common, name).await;
+    }
     let mut total = Totals::default();
     rows.iter().for_each(|row| total.merge(&row.totals));
     if args.json {
@@ -45,6 +50,16 @@ pub(super) async fn print_usage_report(common: &CommonArgs, args: ReportArgs) ->
     let lines = rows.iter().map(RowJson::new).map(|row| table_row(row.user, row.node, row.totals));
     let lines = lines.chain((rows.len() > 1).then(|| table_row(Some("(total)"), None, &total)));
     print(&table::render(COLUMNS, lines, use_colour(common.color)).with_narrowing(NARROWING))
+}
+
+/// Explains an empty report if `name` is not a member. That is no error, because it may have been one.
+async fn mention_unknown_node(common: &CommonArgs, name: &str) {
+    if let Ok(Response::View(view)) = request_agent(common, &Request::View { all: false }).await
+        && view.nodes.iter().all(|node| node.name != name)
+    {
+        let problem = format!("{name} is not a node of the cluster, and no recorded usage matches");
+        print_status(common, &format!("{problem}; see homing report --by node"));
+    }
 }
 
 pub(super) async fn print_metrics(common: &CommonArgs) -> Result<(), Failure> {

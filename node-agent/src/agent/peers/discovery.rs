@@ -50,8 +50,10 @@ impl Agent {
                 "{name} reports that {me} was removed from the cluster; to join again, first \
                  run: homing leave --force"
             ),
-            "" => format!("{name} is no longer connected; wardens on both nodes keep running"),
-            reason => format!("{name} is no longer connected ({reason}); wardens on both nodes keep running"),
+            "" => format!("{name} is no longer connected to {me}; wardens on both nodes keep running"),
+            reason => format!(
+                "{name} is no longer connected to {me} ({reason}); wardens on both nodes keep running"
+            ),
         };
         self.log_node_event(EventLevel::Warning, EventKind::NodeDisconnected, &name, text);
     }
