@@ -27,6 +27,7 @@ mod report;
 pub use cluster::{CaVerb, InitArgs, JoinArgs, NodeVerb, RaftVerb, TokenRole, TokenVerb};
 pub use nodes::{AgentArgs, ConfigVerb, DevArgs};
 pub use programs::{MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
+pub(super) use report::parse_point_in_time;
 pub use report::{ReportArgs, ReportKey};
 
 /// Migrates running programs between machines, keeping their PIDs, files and connections

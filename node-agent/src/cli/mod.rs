@@ -73,7 +73,9 @@ pub fn main(args: impl IntoIterator<Item = OsString>, version: &'static str) -> 
     }
     let status = match WardenSubcommand::parse_alone(&args) {
         Some(side) => run_warden(side).map(|()| ExitCode::Done as u8),
-        None => match CliArgs::try_parse_from(&args) {
+        None => match CliArgs::try_parse_from(&args)
+            .or_else(|error| jobs::args::KillArgs::parse_with_signal_name(&args).ok_or(error))
+        {
             Ok(CliArgs { common, verb }) => dispatch_verb(&common, verb),
             Err(error) => {
                 let documented = help::documented_command(version).try_get_matches_from(&args).err();

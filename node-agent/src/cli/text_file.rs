@@ -110,6 +110,11 @@ impl fmt::Display for Position {
     }
 }
 
+/// Returns whether the contents of a file are UTF-16.
+pub(super) fn is_utf16(saved: &[u8]) -> bool {
+    utf16_byte_order(saved).is_some()
+}
+
 /// Converts two bytes into a UTF-16 code unit.
 type ByteOrder = fn([u8; 2]) -> u16;
 
@@ -155,7 +160,7 @@ fn normalize_lines(text: &[u8]) -> Vec<u8> {
     normalized
 }
 
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+pub(super) const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 #[cfg(test)]
 mod tests {

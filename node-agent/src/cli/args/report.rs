@@ -48,10 +48,10 @@ pub enum ReportKey {
 #[error(
     "use a time ago such as 12h or 30d, up to one year, or a time in UTC such as 2026-03-01 or 2026-03-01T14:00"
 )]
-struct InvalidPointInTime;
+pub(in crate::cli) struct InvalidPointInTime;
 
 /// Parses a time ago or a date in UTC, and returns milliseconds since the Unix epoch.
-fn parse_point_in_time(text: &str) -> Result<u64, InvalidPointInTime> {
+pub(in crate::cli) fn parse_point_in_time(text: &str) -> Result<u64, InvalidPointInTime> {
     let complete = |suffix: &&str| humantime::parse_rfc3339_weak(&format!("{text}{suffix}")).ok();
     let date = ["", ":00", "T00:00:00"].iter().find_map(complete);
     let millis = |time: std::time::Duration| u64::try_from(time.as_millis()).ok();

@@ -79,6 +79,7 @@ fn valid_command_lines_parse_and_invalid_ones_fail() {
         "homing cancel --all",
         "homing cancel --user root --state waiting,held --before 2h",
         "homing jobs --user 0 --state failed --since 1d",
+        "homing jobs --since 2026-12-01 --before 2026-12-02T14:00",
         "homing logs --tail 5 71",
         "homing rerun 71 --failed --wait",
         "homing submit --wait --sbatch --time 10m --array 1,2,5-9 job.sh",

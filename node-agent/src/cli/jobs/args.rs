@@ -4,10 +4,11 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{ArgGroup, Args};
+use clap::{ArgGroup, Args, Parser};
 use cluster::queue::{PRIORITY_MAX, RETRIES_MAX, Restart, TaskArray};
 
 use super::filter::FilterArgs;
+use crate::cli::args::{CliArgs, Verb};
 use crate::cli::values::{self, MemorySize, ValueError};
 
 /// Arguments of `homing submit`.
@@ -187,7 +188,7 @@ pub struct RerunArgs {
 /// Arguments of `homing kill`.
 #[derive(Clone, Debug, Args)]
 pub struct KillArgs {
-    /// Signal to send, by name or number; the form `-9` also works
+    /// Signal to send, by name or number; the forms `-9` and `-KILL` also work
     #[arg(short, long, value_name = "SIGNAL", default_value = "TERM", value_parser = parse_signal)]
     pub signal: i32,
     /// Treat the arguments as processes, as `homing ps` names them; HOME/PID is always a process
@@ -199,6 +200,17 @@ pub struct KillArgs {
 }
 
 impl KillArgs {
+    /// Parses a command line such as `homing kill -TERM 8`, whose signal clap takes for a group of short flags. Returns
+    /// `None` for any other command line.
+    pub(in crate::cli) fn parse_with_signal_name(words: &[OsString]) -> Option<CliArgs> {
+        let (at, signal) = words.iter().enumerate().find_map(|(at, word)| {
+            parse_signal(word.to_str()?.strip_prefix('-')?).ok().map(|signal| (at, signal))
+        })?;
+        let mut words = words.to_vec();
+        words[at] = format!("-{signal}").into();
+        CliArgs::try_parse_from(words).ok().filter(|cli| matches!(cli.verb, Verb::Kill(_)))
+    }
+
     /// Handles the kill(1) syntax: a first argument such as `-9` selects the signal.
     ///
     /// # Errors
@@ -265,8 +277,6 @@ const SIGNALS: [(&str, i32); 20] = [
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
 
     #[derive(Parser)]
@@ -290,6 +300,21 @@ mod tests {
         }
         for bad in ["kill -9", "kill -99 131", "kill 131 -9", "kill -x 131"] {
             assert!(parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_leading_signal_may_be_a_name() {
+        let parse = |line: &str| {
+            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let Verb::Kill(args) = KillArgs::parse_with_signal_name(&words)?.verb else { return None };
+            args.with_leading_signal().ok().map(|args| args.signal)
+        };
+        for (name, signal) in [("TERM", 15), ("KILL", 9), ("SIGSTOP", 19), ("hup", 1)] {
+            assert_eq!(parse(&format!("homing kill -{name} 8")), Some(signal), "{name}");
+        }
+        for bad in ["homing kill -NOPE 8", "homing kill 8 -TERM", "homing cancel -TERM 8"] {
+            assert_eq!(parse(bad), None, "{bad}");
         }
     }
 

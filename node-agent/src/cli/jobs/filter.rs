@@ -10,7 +10,7 @@ use protocol::api::jobs::{JobFilter, JobRequest, JobResponse, JobRow};
 use super::args::JobsArgs;
 use super::targets::print_and_replace_failure;
 use super::{RetryingClient, describe_job, unexpected_reply};
-use crate::cli::args::CommonArgs;
+use crate::cli::args::{CommonArgs, parse_point_in_time};
 use crate::cli::{print_status, values};
 
 /// The flags that select jobs.
@@ -22,12 +22,12 @@ pub struct FilterArgs {
     /// Only the jobs in these states
     #[arg(long, value_name = "STATE", value_delimiter = ',', value_parser = STATES)]
     pub state: Vec<String>,
-    /// Only the jobs that were submitted within this time, such as 30m or 2d
-    #[arg(long, value_name = "TIME", value_parser = values::parse_duration)]
-    pub since: Option<Duration>,
-    /// Only the jobs that were submitted at least this long ago
-    #[arg(long, value_name = "TIME", value_parser = values::parse_duration)]
-    pub before: Option<Duration>,
+    /// Only the jobs that were submitted since this time: a time ago such as 2d, or a time in UTC such as 2026-03-01
+    #[arg(long, value_name = "WHEN", value_parser = parse_point_in_time)]
+    pub since: Option<u64>,
+    /// Only the jobs that were submitted before this time, in the same forms
+    #[arg(long, value_name = "WHEN", value_parser = parse_point_in_time)]
+    pub before: Option<u64>,
 }
 
 impl FilterArgs {
@@ -43,8 +43,8 @@ impl FilterArgs {
         JobFilter {
             uid: self.user,
             states,
-            submitted_since_unix_ms: self.since.map(unix_ms_ago),
-            submitted_before_unix_ms: self.before.map(unix_ms_ago),
+            submitted_since_unix_ms: self.since,
+            submitted_before_unix_ms: self.before,
             ..JobFilter::default()
         }
     }

@@ -16,13 +16,14 @@ pub(super) fn warnings(spec: &JobSpec) -> Vec<String> {
     if !dir.is_dir() {
         return vec![warn(format!("there is no directory {}", dir.display()))];
     }
-    let mut problems = Vec::new();
+    let (mut warnings, mut problems) = (Vec::new(), Vec::new());
     if let ProgramSpec::Command(words) = &spec.program
         && let Some(program) = words.first()
     {
         let search_path = setting.env.iter().find(|(name, _)| name == b"PATH");
         let search_path = search_path.map(|(_, value)| OsStr::from_bytes(value));
-        problems.extend(program_problem(as_path(program), search_path, dir));
+        let problem = program_problem(as_path(program), search_path, dir);
+        warnings.extend(problem.map(|(problem, advice)| format!("{}{advice}", warn(problem))));
     }
     // A name with a placeholder is not known yet.
     let is_missing = |path: &&Path| !path.as_os_str().as_bytes().contains(&b'%') && !dir.join(path).exists();
@@ -33,19 +34,30 @@ pub(super) fn warnings(spec: &JobSpec) -> Vec<String> {
         problems.extend(parent.map(|path| format!("there is no directory {}", path.display())));
     }
     problems.dedup();
-    problems.into_iter().map(warn).collect()
+    warnings.extend(problems.into_iter().map(warn));
+    warnings
 }
 
-fn program_problem(program: &Path, search_path: Option<&OsStr>, dir: &Path) -> Option<String> {
+/// Returns why the program cannot be run, and advice to append.
+fn program_problem(
+    program: &Path,
+    search_path: Option<&OsStr>,
+    dir: &Path,
+) -> Option<(String, &'static str)> {
     let (name, file) = (program.display(), dir.join(program));
     if !has_slash(program) {
-        let is_missing = find_in_path(program, search_path, dir).is_none();
-        return is_missing.then(|| format!("there is no program {name} in PATH"));
+        if find_in_path(program, search_path, dir).is_some() {
+            return None;
+        }
+        if !file.is_file() || is_executable(&file) {
+            return Some((format!("there is no program {name} in PATH"), ""));
+        }
     }
     if !file.exists() {
-        return Some(format!("there is no program {name}"));
+        return Some((format!("there is no program {name}"), ""));
     }
-    (!is_executable(&file)).then(|| format!("{name} is not executable"))
+    let advice = "; put its interpreter, such as python3, before its name, or give it a `#!` line and run `chmod +x` on it";
+    (!is_executable(&file)).then(|| (format!("{name} is not executable"), advice))
 }
 
 /// Returns the program that execvp(3) finds for `name`, in a process whose working directory is `dir`.
@@ -87,6 +99,7 @@ mod tests {
             (spec("no-such", "/"), "no program no-such in PATH"),
             (spec("./no-such", "/"), "no program ./no-such"),
             (spec("etc/passwd", "/"), "etc/passwd is not executable"),
+            (spec("group", "/etc"), "group is not executable on this machine; put its interpreter"),
             (spec("sh", "/no-such"), "no directory /no-such"),
             (redirected, "no directory no-such"),
         ] {

@@ -13,8 +13,10 @@ use super::preflight::{find_in_path, has_slash, is_executable};
 use crate::cli::text_file::invalid_file;
 use header::Header;
 
+mod encoding;
 mod flags;
 mod header;
+mod hints;
 mod sbatch;
 #[cfg(test)]
 mod tests;
@@ -46,6 +48,12 @@ pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<Vec<Str
     }
     let header = text.as_deref().map(Header::parse).unwrap_or_default();
     let invalid = |error: DirectiveError| invalid_file(name, &error);
+    if let Some(text) = &text {
+        let warning = encoding::check(text, &header.interpreter, is_executable(&file)).map_err(invalid)?;
+        warnings.extend(warning.map(|warning| format!("{}: {warning}", name.display())));
+        warnings.extend(hints::for_misplaced_wait(args, name));
+    }
+    warnings.extend(hints::for_interpreted_script(args, &dir));
     flags::apply(args, &header.homing).map_err(invalid)?;
     if args.sbatch {
         warnings.extend(sbatch::apply(args, &header.sbatch, name, current_dir).map_err(invalid)?);
@@ -79,7 +87,9 @@ pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<Vec<Str
 
 /// Returns whether a file is meant to be run. A data file is not handed to the shell.
 fn is_script(file: &Path, text: &[u8]) -> bool {
-    text.starts_with(b"#!") || is_executable(file) || file.extension().is_some_and(|ending| ending == "sh")
+    encoding::shows_interpreter_line(text)
+        || is_executable(file)
+        || file.extension().is_some_and(|ending| ending == "sh")
 }
 
 /// Reads the start of a regular file. Opening a FIFO could block, and reading it would consume its data.

@@ -6,7 +6,9 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use cluster::queue::{ExecEnvironment, GPU_RESOURCE, Home, JobOwner, JobSpec, OsBytes, ProgramSpec};
+use cluster::queue::{
+    ExecEnvironment, GPU_RESOURCE, Home, JobOwner, JobSpec, OsBytes, ProgramSpec, TaskArray,
+};
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
@@ -100,6 +102,9 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
             (ProgramSpec::Command(args.command.drain(..).map(OsString::into_vec).collect()), Vec::new())
         }
     };
+    if let Some(warning) = args.array.as_ref().and_then(single_index_warning) {
+        print_status(common, &warning);
+    }
     let home =
         args.home.as_deref().filter(|name| *name != "any").map_or(Home::Any, |name| Home::Node(name.into()));
     let dir = args.workdir.map_or_else(|| current_dir.clone(), |dir| current_dir.join(dir));
@@ -147,6 +152,14 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
     let memory_limit_bytes = args.mem_limit.map(|limit| limit.bytes_with_warning(common));
     let (uses_default_home, after, after_any) = (args.home.is_none(), args.after, args.after_any);
     Ok(NewJob { owner, spec, uses_default_home, memory_limit_bytes, after, after_any })
+}
+
+/// Warns of an array such as `5`, whose author probably wanted five tasks.
+fn single_index_warning(array: &TaskArray) -> Option<String> {
+    let index = array.first();
+    (array.task_count() == 1 && index > 1).then(|| {
+        format!("--array {index} is an index, not a count, and runs one task; for {index} tasks, use --array 1-{index}")
+    })
 }
 
 /// Combines `--gpus` and `--resource`. The last request for a resource applies, and a count of 0 withdraws it.
@@ -230,3 +243,15 @@ fn own_umask() -> u32 {
 /// Variables that a job inherits from the submitter by default, besides `LC_*`.
 const INHERITED_VARIABLES: [&str; 10] =
     ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE", "TZ", "VIRTUAL_ENV", "CONDA_PREFIX"];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_index_that_looks_like_a_count_gives_a_warning() {
+        let warning = |text: &str| single_index_warning(&text.parse().unwrap());
+        assert!(warning("5").unwrap().ends_with("--array 1-5"));
+        assert_eq!(["0", "1", "2-5", "3,5"].map(warning), [None, None, None, None]);
+    }
+}

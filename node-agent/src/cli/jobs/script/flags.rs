@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::{Args, Command, FromArgMatches};
+use cluster::queue::GPU_RESOURCE;
 
 use super::DirectiveError;
 use super::header::Directive;
@@ -95,7 +96,9 @@ pub(super) fn fill_unset(args: &mut SubmitArgs, defaults: SubmitArgs) {
     args.cpus = args.cpus.or(cpus);
     args.mem = args.mem.or(mem);
     args.mem_limit = args.mem_limit.or(mem_limit);
-    args.gpus = args.gpus.or(gpus);
+    // `--gpus` and `--resource gpu=N` are one setting.
+    let has_gpu_resource = args.resource.iter().any(|(name, _)| name == GPU_RESOURCE);
+    args.gpus = args.gpus.or(gpus.filter(|_| !has_gpu_resource));
     args.home = args.home.take().or(home);
     args.time_limit = args.time_limit.or(time_limit);
     args.retries = args.retries.or(retries);

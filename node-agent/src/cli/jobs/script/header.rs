@@ -11,7 +11,6 @@ pub(super) struct Header {
     pub(super) sbatch: Vec<Directive>,
     /// The numbers of the first `#HOMING` and the first `#SBATCH` line that follow a command.
     late_lines: [Option<usize>; 2],
-    has_crlf: bool,
     calls_srun: bool,
 }
 
@@ -33,7 +32,6 @@ impl Header {
         let mut has_command = false;
         for (line, whole) in (1..).zip(text.split(|byte| *byte == b'\n')) {
             if line == 1 {
-                header.has_crlf = whole.ends_with(b"\r");
                 header.interpreter = whole.strip_prefix(b"#!").map(split_interpreter).unwrap_or_default();
             }
             let text = whole.trim_ascii();
@@ -67,9 +65,6 @@ impl Header {
         }
         if applies_sbatch && self.calls_srun {
             warnings.push("it calls srun, which homing does not have; call the program directly".to_owned());
-        }
-        if self.has_crlf {
-            warnings.push("its lines end with CRLF, which a shell cannot run; save it with LF".to_owned());
         }
         warnings
     }

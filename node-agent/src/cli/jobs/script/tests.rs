@@ -85,3 +85,58 @@ fn sbatch_lines_apply_only_on_request() {
         assert!(args.env.contains(&OsString::from(variable)), "{variable}");
     }
 }
+
+#[test]
+fn a_script_that_its_encoding_breaks_is_refused() {
+    for (name, text, line, cause) in [
+        ("job", "\u{feff}#!/bin/bash\n#HOMING --cpus 2\n", 1, "byte-order mark"),
+        ("job", "#\0!\0/\0x\0\n\0", 1, "UTF-16"),
+        ("job.sh", "#HOMING --cpus 2\recho\r", 1, "with CR,"),
+        ("job", "#!/usr/bin/env bash\r\n#HOMING --cpus 2\r\nmkdir out\r\n", 3, "CRLF"),
+        ("job.sh", "# a\nmkdir out\r\n", 2, "CRLF"),
+    ] {
+        let failure = submit(name, text, SubmitArgs::default()).unwrap_err();
+        let why = &failure.why[0];
+        assert!(why.starts_with(&format!("line {line}: ")) && why.contains(cause), "{failure}");
+    }
+}
+
+#[test]
+fn crlf_is_accepted_where_it_works() {
+    let python = "#!/usr/bin/env python3\r\n#HOMING --cpus 2\r\nprint()\r\n";
+    let (args, warnings) = submit("p.py", python, SubmitArgs::default()).unwrap();
+    assert_eq!((args.cpus, warnings.as_str()), (Some(2), ""));
+    let (_, warnings) = submit("job.sh", "cat <<E\na\r\nE\n", SubmitArgs::default()).unwrap();
+    assert!(warnings.contains("line 2"), "{warnings}");
+
+    let check_executable =
+        |text: &str| encoding::check(text.as_bytes(), &Header::parse(text.as_bytes()).interpreter, true);
+    assert_eq!(check_executable(python).unwrap_err().line, 1);
+    assert!(check_executable("#!/usr/bin/perl -w\r\nprint;\r\n").unwrap().is_some());
+}
+
+#[test]
+fn directives_and_flags_without_effect_give_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("y.sh"), "#HOMING --cpus 2\n").unwrap();
+    let warnings = |line: &str| {
+        let command = line.split(' ').map(OsString::from).collect();
+        apply(&mut SubmitArgs { command, ..SubmitArgs::default() }, dir.path()).unwrap().join("\n")
+    };
+    for line in ["bash y.sh", "python3.12 -u y.sh"] {
+        assert!(warnings(line).contains("#HOMING lines are ignored"), "{line}");
+    }
+    for line in ["y.sh --wait", "bash y.sh --wait"] {
+        assert!(warnings(line).contains("--wait is passed to y.sh"), "{line}");
+    }
+    assert_eq!(["cat y.sh", "y.sh --waiting"].map(warnings), ["", ""]);
+}
+
+#[test]
+fn a_gpu_resource_on_the_command_line_overrides_gpus_in_the_header() {
+    for text in ["#HOMING --gpus 2\n", "#SBATCH -G 2\n"] {
+        let flags = SubmitArgs { resource: vec![("gpu".to_owned(), 1)], ..with_sbatch() };
+        let (args, _) = submit("job.sh", text, flags).unwrap();
+        assert_eq!((args.gpus, args.resource), (None, vec![("gpu".to_owned(), 1)]));
+    }
+}
