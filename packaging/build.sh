@@ -40,21 +40,15 @@ stage() {
     gzip -9n "$root"/share/man/man1/*.1
     install -D -m 644 -t "$root/share/doc/homing" "$source/README.md"
     install -D -m 644 -t "$root/share/doc/homing/docs" "$source"/docs/*.md
+    install -D -m 644 -t "$root/share/doc/homing/docs/images" "$source"/docs/images/*.svg
     cat "$source/LICENSE-MIT" "$source/LICENSE-APACHE" - <<END | write "$root/share/doc/homing/copyright"
 
-The homing binary includes these libraries, unmodified, under the Mozilla Public
-License 2.0 (https://mozilla.org/MPL/2.0/). Their source code is available at:
-
-$(mpl_sources)
+The homing binary includes the libraries that third-party-licenses lists, some
+of them under the Mozilla Public License 2.0. That file has their licences and
+the addresses of their source code. The binary also has Rust's standard library,
+Copyright (c) The Rust Project Developers, under the two licences above.
 END
-}
-
-# Prints where to get the source of the libraries that are available only under the MPL.
-mpl_sources() {
-    sed -nE '/^name = "(foca|imbl|imbl-sized-chunks)"$/ {
-        N
-        s|name = "(.*)"\nversion = "(.*)"|  https://crates.io/crates/\1/\2|p
-    }' "$source/Cargo.lock"
+    write "$root/share/doc/homing/third-party-licenses" <"$work/notices"
 }
 
 # Writes standard input to the file $1.
@@ -111,6 +105,7 @@ done
 for program in strip dpkg-deb dpkg-shlibdeps; do
     command -v "$program" >/dev/null || fail "$program is missing; install it with: apt-get install dpkg-dev"
 done
+command -v "${CARGO:-cargo}" >/dev/null || fail "cargo is missing; it is needed to find the licences of the libraries"
 
 if [[ -z $binary ]]; then
     cargo build --release --locked --manifest-path "$source/Cargo.toml" --target-dir "$target"
@@ -125,6 +120,7 @@ trap 'rm -rf "$work"' EXIT
 strip -o "$work/homing" "$binary"
 read -r name version _ < <("$work/homing" --version) || true
 [[ $name == homing && $version =~ ^[0-9][0-9a-z.+-]*$ ]] || fail "$binary is not a homing binary"
+"$source/packaging/notices.sh" >"$work/notices"
 
 build_deb
 build_tarball

@@ -3,13 +3,15 @@
  * usage: calls FILE
  * Prints "ready". Each input line is "KIND COUNT"; each reply is "TOTAL_NS P50_NS P99_NS". Kinds: getppid; lseek and fstat
  * of FILE; stat of its path; read64, which reads 64 KiB of FILE and wraps around at its end; pipe, which sends one byte
- * through a pipe; write4 and write64, which write 4 and 64 KiB to FILE.new; fork, which waits for a child that exits at
- * once; exec, whose child executes /bin/true.
+ * through a pipe; write4 and write64, which write 4 and 64 KiB to FILE.new; read4m and write4m, which transfer the first
+ * 4 MiB of these files; fork, which waits for a child that exits at once; exec, whose child executes /bin/true; access,
+ * which is no system call but an atomic addition in shared memory.
  */
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
@@ -17,6 +19,8 @@
 #include <unistd.h>
 
 enum { READ_BYTES = 64 * 1024, WRITE_BYTES = 4096, WRITES_PER_PASS = 32, COUNT_MAX = 1000000 };
+
+enum { LARGE_BYTES = 4 << 20 };
 
 static char buffer[READ_BYTES];
 static int file, copy, ends[2];
@@ -84,6 +88,28 @@ static void write64_once(void)
         exit(1);
 }
 
+/* The buffer is allocated on first use, so that it does not slow down forks. */
+static char *large_buffer(void)
+{
+    static char *bytes;
+
+    if (!bytes && !(bytes = calloc(LARGE_BYTES, 1)))
+        exit(1);
+    return bytes;
+}
+
+static void read4m_once(void)
+{
+    if (pread(file, large_buffer(), LARGE_BYTES, 0) != LARGE_BYTES)
+        exit(1);
+}
+
+static void write4m_once(void)
+{
+    if (pwrite(copy, large_buffer(), LARGE_BYTES, 0) != LARGE_BYTES)
+        exit(1);
+}
+
 static void wait_for(pid_t child)
 {
     int status;
@@ -112,6 +138,18 @@ static void exec_once(void)
     wait_for(child);
 }
 
+/* The memory is mapped on first use, so that the other kinds measure a process without shared memory. */
+static void access_once(void)
+{
+    static long *counter;
+
+    if (!counter)
+        counter = mmap(NULL, sizeof *counter, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    if (counter == MAP_FAILED)
+        exit(1);
+    __atomic_add_fetch(counter, 1, __ATOMIC_SEQ_CST);
+}
+
 static const struct {
     const char *name;
     void (*once)(void);
@@ -124,8 +162,11 @@ static const struct {
     { "pipe", pipe_once },
     { "write4", write4_once },
     { "write64", write64_once },
+    { "read4m", read4m_once },
+    { "write4m", write4m_once },
     { "fork", fork_once },
     { "exec", exec_once },
+    { "access", access_once },
 };
 
 static long long now(void)

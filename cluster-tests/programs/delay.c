@@ -1,7 +1,7 @@
 /* A delay line between two network namespaces, for kernels without netem.
  *
- * usage: delay MICROSECONDS PID PID
- * Creates the TUN device delay0 in the network namespace of each process, prints "ready", and passes every packet from one
+ * usage: delay MICROSECONDS DEVICE PID PID
+ * Creates the TUN device DEVICE in the network namespace of each process, prints "ready", and passes every packet from one
  * device to the other after the given time. Segmentation offload stays on, so a batch of packets passes as one. Exits when
  * its standard input is closed; the devices and their routes disappear with it.
  */
@@ -44,13 +44,14 @@ static long long now(void)
     return at.tv_sec * 1000000000ll + at.tv_nsec;
 }
 
-static int create_device(const char *pid)
+static int create_device(const char *name, const char *pid)
 {
-    struct ifreq request = { .ifr_name = "delay0", .ifr_flags = IFF_TUN | IFF_NO_PI | IFF_VNET_HDR };
+    struct ifreq request = { .ifr_flags = IFF_TUN | IFF_NO_PI | IFF_VNET_HDR };
     unsigned long offloads = TUN_F_CSUM | TUN_F_TSO4 | TUN_F_TSO6;
     char path[64];
     int device;
 
+    snprintf(request.ifr_name, sizeof request.ifr_name, "%s", name);
     snprintf(path, sizeof path, "/proc/%s/ns/net", pid);
     if (setns(open(path, O_RDONLY), CLONE_NEWNET) != 0)
         err(1, "%s", path);
@@ -98,11 +99,13 @@ static void send_first(void)
 
 int main(int argc, char **argv)
 {
-    if (argc != 4)
+    if (argc != 5)
         return 2;
     long long delay_ns = atoll(argv[1]) * 1000;
     struct pollfd fds[] = {
-        { create_device(argv[2]), POLLIN, 0 }, { create_device(argv[3]), POLLIN, 0 }, { STDIN_FILENO, POLLIN, 0 }
+        { create_device(argv[2], argv[3]), POLLIN, 0 },
+        { create_device(argv[2], argv[4]), POLLIN, 0 },
+        { STDIN_FILENO, POLLIN, 0 }
     };
 
     /* A wire does not wait for a core. Without the permission for this, the delay only varies more. */

@@ -3,6 +3,7 @@
 use std::env;
 use std::os::unix::fs::MetadataExt;
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::LazyLock;
 
 use libtest_mimic::{Arguments, Trial};
 
@@ -61,18 +62,20 @@ impl Tests {
         name: &str,
         run: impl FnOnce(Backend) + Send + 'static,
     ) -> Tests {
-        if env::var(BACKEND_VARIABLE).is_ok_and(|only| only != backend.name()) {
+        let name = format!("{}::{name}", backend.name());
+        if env::var(BACKEND_VARIABLE).is_ok_and(|only| only != backend.name()) || is_another_test_named(&name)
+        {
             return self;
         }
         let is_runnable =
             is_backend_available(backend) && programs.iter().all(|program| is_installed(program));
-        self.add(format!("{}::{name}", backend.name()), is_runnable, move || run(backend))
+        self.add(name, is_runnable, move || run(backend))
     }
 
     /// Runs the tests selected on the command line; `main` should return the result.
     #[must_use]
     pub fn run(self) -> ExitCode {
-        libtest_mimic::run(&Arguments::from_args(), self.trials).exit_code()
+        libtest_mimic::run(&ARGUMENTS, self.trials).exit_code()
     }
 
     fn add(mut self, name: String, is_runnable: bool, run: impl FnOnce() + Send + 'static) -> Tests {
@@ -85,12 +88,18 @@ impl Tests {
     }
 }
 
+/// Returns whether the command line names exactly one test, and not this one. nextest starts a process for each test,
+/// which should not check the prerequisites of all others.
+fn is_another_test_named(name: &str) -> bool {
+    ARGUMENTS.exact && ARGUMENTS.filter.as_ref().is_some_and(|named| named != name)
+}
+
 fn is_backend_available(backend: Backend) -> bool {
     let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
     is_root
         && match backend {
             Backend::Namespaces => true,
-            Backend::Containers => has_container_engine(),
+            Backend::Containers => *HAS_CONTAINER_ENGINE,
             Backend::Machines(_) => EMULATION_PROGRAMS.iter().all(|program| is_installed(program)),
         }
 }
@@ -105,6 +114,9 @@ fn has_container_engine() -> bool {
     let info = Command::new("docker").arg("info").stdout(Stdio::null()).stderr(Stdio::null()).status();
     info.is_ok_and(|status| status.success())
 }
+
+static ARGUMENTS: LazyLock<Arguments> = LazyLock::new(Arguments::from_args);
+static HAS_CONTAINER_ENGINE: LazyLock<bool> = LazyLock::new(has_container_engine);
 
 /// Programs needed to build and run emulated machines.
 const EMULATION_PROGRAMS: [&str; 5] = ["busybox", "cpio", "ip", "qemu-system-x86_64", "xz"];

@@ -6,12 +6,11 @@
 #![forbid(unsafe_code)]
 
 pub mod check;
-pub mod farm;
 pub mod harness;
 pub mod history;
 pub mod lab;
 pub mod migrator;
 pub mod programs;
-pub mod simulator;
+pub mod screen;
 pub mod support;
 pub mod upgrade;

@@ -26,8 +26,17 @@ impl Cluster {
     ///
     /// Panics if `homing move` hangs.
     pub fn migrate(&self, pid: u32, to: &str, tally: &mut Tally) -> bool {
+        self.run_move(&["move", &pid.to_string(), to], tally)
+    }
+
+    /// Like [`Cluster::migrate`], but the process leaves without those that share memory with it.
+    pub fn migrate_alone(&self, pid: u32, to: &str, tally: &mut Tally) -> bool {
+        self.run_move(&["move", "--alone", &pid.to_string(), to], tally)
+    }
+
+    fn run_move(&self, args: &[&str], tally: &mut Tally) -> bool {
         let home = self.lab.node(1);
-        let moved = home.homing(&["move", &pid.to_string(), to]);
+        let moved = home.homing(args);
         let moved = moved.unwrap_or_else(|error| panic!("{error}\n{}", self.diagnosis()));
         if moved.code == 0 {
             tally.migrations += 1;

@@ -1,6 +1,7 @@
 //! The self-checking test programs: `programs/*.c` and `programs/*.go`, which are compiled on demand, and
 //! `src/bin/*.rs`.
 
+mod cache;
 mod directories;
 mod lines;
 
@@ -11,6 +12,7 @@ use std::process::{Command, ExitStatus};
 use thiserror::Error;
 
 use crate::lab::{self, LabError};
+pub use cache::compile_once;
 pub use directories::{address_space, generated, transparency};
 pub use lines::LinesProgram;
 
@@ -117,13 +119,13 @@ impl GuestProgram {
         let name = self.name();
         let (program, sources) =
             (directory.join(name), Path::new(env!("CARGO_MANIFEST_DIR")).join("programs").join(name));
-        let (compiler, mut command) = match self {
+        let (compiler, extension) = match self {
             GuestProgram::Memhash | GuestProgram::Ledger => return Ok(lab::programs_dir()?.join(name)),
-            GuestProgram::Goroutines => ("go", go(&program, &sources.with_extension("go"), directory)),
-            GuestProgram::Counter => ("gcc", gcc("-static", &program, &sources.with_extension("c"))),
-            _ => ("gcc", gcc("-pie", &program, &sources.with_extension("c"))),
+            GuestProgram::Goroutines => (go(directory), "go"),
+            GuestProgram::Counter => (gcc("-static"), "c"),
+            _ => (gcc("-pie"), "c"),
         };
-        run_compiler(compiler, name, &mut command).map(|()| program)
+        compile_once(compiler, &[sources.with_extension(extension)], &program).map(|()| program)
     }
 }
 
@@ -225,22 +227,47 @@ impl HostileProgram {
     }
 }
 
+/// A program whose processes synchronise through shared memory. Its source has the usage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SharingProgram {
+    /// A pool of workers with a process-shared mutex and condition variables.
+    Pool,
+    /// Increments one counter under a lock. Arguments: the kind of lock, the number of increments.
+    Increments,
+    /// Ends a child that holds robust mutexes. Argument: how it ends.
+    Owners,
+    /// Uses shared memory in one of several ways. Argument: the case.
+    Accesses,
+    /// A child uses futexes that it shares with its parent. Argument: the case.
+    Futexes,
+}
+
+impl SharingProgram {
+    /// Returns the program's file name.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            SharingProgram::Pool => "pool",
+            SharingProgram::Increments => "increments",
+            SharingProgram::Owners => "owners",
+            SharingProgram::Accesses => "accesses",
+            SharingProgram::Futexes => "futexes",
+        }
+    }
+
+    /// Compiles the program into `directory` and returns its path.
+    ///
+    /// # Errors
+    /// Returns a [`ProgramError`] if compilation fails.
+    pub fn build(self, directory: &Path) -> Result<PathBuf, ProgramError> {
+        compile(self.name(), directory)
+    }
+}
+
 fn compile(name: &'static str, directory: &Path) -> Result<PathBuf, ProgramError> {
     let program = directory.join(name);
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("programs").join(name).with_extension("c");
-    run_compiler("gcc", name, &mut gcc("-pie", &program, &source)).map(|()| program)
-}
-
-/// Runs a compiler command for the program `name` and checks that it succeeds.
-fn run_compiler(
-    compiler: &'static str,
-    name: &'static str,
-    command: &mut Command,
-) -> Result<(), ProgramError> {
-    match command.status().map_err(|source| ProgramError::Compiler { compiler, source })? {
-        status if status.success() => Ok(()),
-        status => Err(ProgramError::Compile { name, status }),
-    }
+    compile_once(gcc("-pie"), &[source], &program).map(|()| program)
 }
 
 /// An error while building or locating a test program.
@@ -248,23 +275,25 @@ fn run_compiler(
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum ProgramError {
     #[error("cannot run {compiler}; install the packages gcc, libc6-dev and golang-go")]
-    Compiler { compiler: &'static str, source: io::Error },
-    #[error("compiling {name} failed: {status}")]
-    Compile { name: &'static str, status: ExitStatus },
+    Compiler { compiler: String, source: io::Error },
+    #[error("compiling {program} failed: {status}")]
+    Compile { program: PathBuf, status: ExitStatus },
+    #[error("cannot read the sources of {program}, or store it")]
+    Files { program: PathBuf, source: io::Error },
     #[error("test program {name} failed: {reason}")]
     Run { name: &'static str, reason: String },
     #[error("cannot find the programs that cargo has built")]
     ProgramsDir(#[from] LabError),
 }
 
-fn gcc(linking: &str, program: &Path, source: &Path) -> Command {
+fn gcc(linking: &str) -> Command {
     let mut command = Command::new("gcc");
-    command.args(["-O2", "-Wall", "-Wextra", "-Werror", "-pthread", linking, "-o"]).arg(program).arg(source);
+    command.args(["-O2", "-Wall", "-Wextra", "-Werror", "-pthread", linking]);
     command
 }
 
-fn go(program: &Path, source: &Path, cache: &Path) -> Command {
+fn go(cache: &Path) -> Command {
     let mut command = Command::new("go");
-    command.env("GOCACHE", cache.join("go-cache")).args(["build", "-o"]).arg(program).arg(source);
+    command.env("GOCACHE", cache.join("go-cache")).arg("build");
     command
 }

@@ -98,10 +98,13 @@ pub fn cluster(backend: Backend, count: u8) -> Lab {
 /// Migrates process `pid` of `n1`. On failure, prints the nodes' logs and panics with the error from `homing`.
 #[track_caller]
 pub fn migrate(lab: &Lab, pid: u32, to: &str) {
-    if let Err(reason) = try_to_migrate(lab, pid, to) {
-        lab.nodes().iter().for_each(|node| println!("{}", node.logs()));
-        panic!("{reason}");
-    }
+    expect_migrated(lab, try_to_migrate(lab, pid, to));
+}
+
+/// Like [`migrate`], but the process leaves without those that share memory with it, and that memory stays at home.
+#[track_caller]
+pub fn migrate_alone(lab: &Lab, pid: u32, to: &str) {
+    expect_migrated(lab, try_to_migrate_alone(lab, pid, to));
 }
 
 /// Migrates process `pid` of `n1`.
@@ -109,10 +112,30 @@ pub fn migrate(lab: &Lab, pid: u32, to: &str) {
 /// # Errors
 /// Returns the exit code and error output of `homing move` if it fails.
 pub fn try_to_migrate(lab: &Lab, pid: u32, to: &str) -> Result<(), String> {
-    let moved = lab.node(1).homing(&["move", &pid.to_string(), to]).unwrap();
+    run_move(lab, &[], pid, to)
+}
+
+/// Migrates process `pid` of `n1` without the processes that share memory with it.
+///
+/// # Errors
+/// Returns the exit code and error output of `homing move --alone` if it fails.
+pub fn try_to_migrate_alone(lab: &Lab, pid: u32, to: &str) -> Result<(), String> {
+    run_move(lab, &["--alone"], pid, to)
+}
+
+fn run_move(lab: &Lab, flags: &[&str], pid: u32, to: &str) -> Result<(), String> {
+    let moved = lab.node(1).homing(&[&["move"], flags, &[&pid.to_string(), to]].concat()).unwrap();
     match moved.code {
         0 => Ok(()),
         code => Err(format!("move to {to}: code {code}, {}", String::from_utf8_lossy(&moved.stderr))),
+    }
+}
+
+#[track_caller]
+fn expect_migrated(lab: &Lab, result: Result<(), String>) {
+    if let Err(reason) = result {
+        lab.nodes().iter().for_each(|node| println!("{}", node.logs()));
+        panic!("{reason}");
     }
 }
 
@@ -156,10 +179,17 @@ pub fn home_return_reasons(lab: &Lab) -> Vec<String> {
 /// Polls a condition, and panics on timeout with a message that names `what`.
 #[track_caller]
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out after {WAIT_TIMEOUT:?} waiting for: {what}");
-        thread::sleep(POLL_INTERVAL);
+    let started = Instant::now();
+    loop {
+        let check_started = Instant::now();
+        if condition() {
+            return;
+        }
+        let waited = started.elapsed();
+        assert!(waited < WAIT_TIMEOUT, "timed out after {WAIT_TIMEOUT:?} waiting for: {what}");
+        // A condition that starts processes would take a whole CPU from the nodes during a long wait.
+        let pause = (3 * check_started.elapsed()).min(waited / 8);
+        thread::sleep(pause.clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
     }
 }
 
@@ -167,6 +197,8 @@ pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
+
 /// Environment variable that sets the random seed, to reproduce a run.
 const SEED_VARIABLE: &str = "HOMING_SEED";
 

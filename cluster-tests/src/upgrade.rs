@@ -46,5 +46,7 @@ pub fn assert_refused_for_version(home: &LabNode, pid: u32, to: &str) {
     println!("{message}");
     assert!(moved.code == 8 && message.contains("version"), "exit code {}: {message}", moved.code);
     let why = home.homing(&["why", &pid, to]).unwrap().text();
-    assert!(why.contains("can: no") && why.contains("version"), "{why}");
+    // `home` may run an earlier release, which has the second wording.
+    let is_refused = why.contains("cannot move there") || why.contains("can: no");
+    assert!(is_refused && why.contains("version"), "{why}");
 }

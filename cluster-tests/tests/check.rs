@@ -8,11 +8,17 @@ use cluster_tests::check::{CheckError, Destination, Expectations, Scenario, chec
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Backend, Lab, LabError, Program, Stay, User, Work};
 use cluster_tests::programs::GuestProgram;
+use cluster_tests::support::is_full;
 use tempfile::TempDir;
 
 fn main() -> ExitCode {
-    Tests::new()
-        .on_each_backend("guest_programs_pass_without_migration", guest_programs_pass_without_migration)
+    let mut tests = Tests::new();
+    // The `journeys` and `faults` tests also run each of these programs without migration, for comparison.
+    if is_full() {
+        let name = "guest_programs_pass_without_migration";
+        tests = tests.on_each_backend(name, guest_programs_pass_without_migration);
+    }
+    tests
         .on_namespaces("detects_different_output", detects_different_output)
         .on_namespaces("detects_a_wrong_exit_code", detects_a_wrong_exit_code)
         .on_namespaces("detects_a_failed_migration", detects_a_failed_migration)

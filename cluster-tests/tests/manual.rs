@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cluster::PEERS_MAX;
 use cluster::queue::{ARRAY_TASKS_MAX, BYTES_MAX, BYTES_PER_UID_MAX, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX};
@@ -14,7 +14,7 @@ use node_agent::mover::place::{FAMILY_THREADS_MAX, GUEST_FAMILIES_MAX};
 
 const README: &str = include_str!("../../README.md");
 const SYSCALLS_PAGE: &str = include_str!("../../docs/what-moves.md");
-const LIMITS_PAGES: [&str; 2] = [include_str!("../../docs/cluster.md"), include_str!("../../docs/jobs.md")];
+const LIMITS_PAGE: &str = include_str!("../../docs/limits.md");
 
 /// Returns a Markdown table with the number and names of the calls in each class.
 fn coverage_table() -> String {
@@ -76,10 +76,7 @@ fn the_documented_limits_match_the_code() {
         ),
         format!("| UDP ports: agent, wardens and relay | {AGENT_PORT}, {WARDEN_UDP_PORTS} |"),
     ] {
-        assert!(
-            LIMITS_PAGES.iter().any(|page| page.contains(&row)),
-            "neither docs/cluster.md nor docs/jobs.md contains: {row}"
-        );
+        assert!(LIMITS_PAGE.contains(&row), "docs/limits.md does not contain: {row}");
     }
 }
 
@@ -93,14 +90,45 @@ fn the_readme_contains_the_trust_warning() {
 
 #[test]
 fn every_relative_link_resolves() {
-    let workspace_root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let pages = fs::read_dir(workspace_root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    for page in pages.chain([workspace_root.join("README.md")]) {
+    let mut broken = Vec::new();
+    for page in pages().chain([workspace_root().join("README.md")]) {
         let text = fs::read_to_string(&page).unwrap();
-        let links = text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
-        for link in links.filter(|link| !link.is_empty() && !link.contains("://")) {
-            let target = page.parent().unwrap().join(link);
-            assert!(target.exists(), "broken link in {}: {link}", page.display());
+        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains("://")) {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
+            let has_anchor = || fs::read_to_string(&target).is_ok_and(|text| has_heading(&text, anchor));
+            if !target.exists() || (!anchor.is_empty() && !has_anchor()) {
+                broken.push(format!("{}: {link}", page.display()));
+            }
         }
     }
+    assert!(broken.is_empty(), "broken links: {broken:#?}");
+}
+
+#[test]
+fn the_index_lists_every_page() {
+    let index = fs::read_to_string(workspace_root().join("docs/README.md")).unwrap();
+    for page in pages().filter(|page| !page.ends_with("README.md")) {
+        let link = format!("]({})", page.file_name().unwrap().display());
+        assert!(index.contains(&link), "add {} to docs/README.md", page.display());
+    }
+}
+
+/// Returns whether a page has a heading for which GitHub makes this anchor.
+fn has_heading(page: &str, anchor: &str) -> bool {
+    let prose = page.split("```").step_by(2).flat_map(str::lines);
+    prose.filter(|line| line.starts_with('#')).any(|heading| {
+        let words = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        words.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).eq(anchor.chars())
+    })
+}
+
+fn pages() -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(workspace_root().join("docs")).expect("the manual exists");
+    entries.flatten().map(|entry| entry.path()).filter(|path| path.is_file())
+}
+
+fn workspace_root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }

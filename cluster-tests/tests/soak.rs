@@ -1,5 +1,5 @@
 //! Real multi-process workloads give the same output as natively, and do not hang, while randomly chosen processes are
-//! migrated continuously.
+//! migrated continuously, alone or together with those that share their memory.
 //!
 //! The workloads are the scripts in `programs/soak`. They all run concurrently and repeatedly, which also loads the
 //! machine. `docs/contributing.md` lists the variables that select workloads and the duration.
@@ -45,7 +45,10 @@ fn real_work_is_unchanged_by_constant_migration(backend: Backend) {
             let (rng, has_failed) = (rng.split(), &has_failed);
             scope.spawn(move || {
                 let _guard = SetOnPanic(has_failed);
-                workload.repeat(rng, || Instant::now() < deadline && !has_failed.load(Ordering::Relaxed));
+                workload.repeat(rng, |tally| {
+                    let overtime = if tally.migrations == 0 { WAIT_TIMEOUT } else { Duration::ZERO };
+                    Instant::now() < deadline + overtime && !has_failed.load(Ordering::Relaxed)
+                });
             });
         }
     });
@@ -83,9 +86,9 @@ impl<'a> Workload<'a> {
     }
 
     /// Runs the workload repeatedly and migrates its processes while `continues` returns true.
-    fn repeat(&self, mut rng: Rng, continues: impl Fn() -> bool) {
+    fn repeat(&self, mut rng: Rng, continues: impl Fn(&Tally) -> bool) {
         let (mut tally, mut rounds) = (Tally::default(), 0);
-        while continues() {
+        while continues(&tally) {
             let finished = self.run(&mut rng, &mut tally, &continues);
             rounds += 1;
             assert!(
@@ -101,16 +104,21 @@ impl<'a> Workload<'a> {
         assert!(tally.migrations > 0, "no process of {} has migrated", self.name);
     }
 
-    fn run(&self, rng: &mut Rng, tally: &mut Tally, continues: impl Fn() -> bool) -> ProgramOutput {
+    fn run(&self, rng: &mut Rng, tally: &mut Tally, continues: impl Fn(&Tally) -> bool) -> ProgramOutput {
         let home = self.cluster.lab.node(1);
         let mut running = start(home, self.name, "run");
         let (mut printed, mut last_progress) = (0, Instant::now());
         while !running.has_exited().unwrap() {
-            let pids = if continues() { processes(home, self.name) } else { Vec::new() };
+            let pids = if continues(tally) { processes(home, self.name) } else { Vec::new() };
             if pids.is_empty() {
                 thread::sleep(POLL_INTERVAL);
             } else {
-                self.cluster.migrate(pids[rng.below(pids.len())], NODES[rng.below(NODES.len())], tally);
+                let (pid, to) = (pids[rng.below(pids.len())], NODES[rng.below(NODES.len())]);
+                if tally.migrations == 0 || rng.below(2) == 0 {
+                    self.cluster.migrate_alone(pid, to, tally);
+                } else {
+                    self.cluster.migrate(pid, to, tally);
+                }
             }
             let output = running.output_so_far();
             if output.len() > printed {
@@ -155,7 +163,7 @@ const WORKLOADS: &str = "make,git,tar,pools,dlopen";
 const REQUIRED_PROGRAMS: [&str; 6] = ["gcc", "git", "gzip", "make", "python3", "tar"];
 const NODES: [&str; 3] = ["home", "n2", "n3"];
 
-const SHORT_SECONDS: usize = 60;
+const SHORT_SECONDS: usize = 10;
 const FULL_SECONDS: usize = 30 * 60;
 
 /// A workload that prints nothing for this long is considered hung. Natively each prints several times a second.

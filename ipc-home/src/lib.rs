@@ -8,5 +8,7 @@ pub mod deputy;
 pub mod guest;
 pub mod proc_files;
 pub mod protocol;
+mod register_layout;
 pub mod store;
 pub mod syscall;
+pub mod traffic;

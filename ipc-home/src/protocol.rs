@@ -11,8 +11,14 @@
 //! ```
 //! A thread has at most one call outstanding, numbered by `seq`. If a number is repeated, home resends the last reply.
 
+mod remote_access;
+
+pub use migration::leave::robust_lists::RobustListHead;
+pub use remote_access::{AccessOutcome, RemoteAccess};
+
 use std::collections::BTreeMap;
 
+use file_cache::{DescriptorChange, Snapshot};
 use machine::pid::HomePid;
 use migration::travel::image::SignalAction;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
@@ -103,6 +109,37 @@ pub enum FromBody {
         /// End address of the range (exclusive).
         end: u64,
     },
+    /// Announces the piece of a large read that follows the next call, so that home can send its data early.
+    NextRead(NextRead),
+    /// Executes instructions on shared memory that stays at home.
+    RemoteAccess {
+        /// Per-thread sequence number of the call.
+        seq: u64,
+        /// The instructions and registers.
+        access: Box<RemoteAccess>,
+    },
+    /// Sets the head of the thread's robust futex list, so that home's kernel releases its locks in home-shared memory
+    /// if it dies. There is no reply.
+    RobustList(RobustListHead),
+    /// Repeats a change that the guest has made to a descriptor with a snapshot. There is no reply.
+    DescriptorChange(DescriptorChange),
+    /// Asks for [`ToBody::ChangesReceived`].
+    ConfirmChanges,
+    /// Reports that the guest has answered this many more of the family's calls from promises.
+    CachedCalls(u64),
+    /// The next message reports a kill by the guest's OOM killer.
+    OutOfMemory,
+}
+
+/// The piece of a large read that a thread will request if its current piece is read in full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NextRead {
+    /// The descriptor that is read.
+    pub fd: u64,
+    /// The piece's position in the file, or `None` for the file's own offset.
+    pub offset: Option<u64>,
+    /// Size of the piece in bytes.
+    pub bytes: u64,
 }
 
 impl FromBody {
@@ -115,10 +152,17 @@ impl FromBody {
             | FromBody::MapFile { seq, .. }
             | FromBody::Unmap { seq, .. }
             | FromBody::CloneTask { seq, .. }
+            | FromBody::RemoteAccess { seq, .. }
             | FromBody::Exec { seq, .. } => Some(*seq),
             FromBody::AttachThread { .. }
             | FromBody::SignalAck(_)
             | FromBody::ProcMaps(_)
+            | FromBody::NextRead(_)
+            | FromBody::RobustList(_)
+            | FromBody::DescriptorChange(_)
+            | FromBody::ConfirmChanges
+            | FromBody::CachedCalls(_)
+            | FromBody::OutOfMemory
             | FromBody::SignalMask(_)
             | FromBody::SignalAction(..)
             | FromBody::ThreadExit(_)
@@ -128,6 +172,12 @@ impl FromBody {
             | FromBody::InterruptCall { .. } => None,
         }
     }
+}
+
+/// Returns whether a [`ToBody::FileSnapshot`] can precede the reply to this call. Others that open a file, such as
+/// `pidfd_getfd`, can share an open file description.
+pub(crate) fn is_plain_open(nr: u32) -> bool {
+    matches!(i64::from(nr), libc::SYS_open | libc::SYS_openat)
 }
 
 /// Whether a call is new or is being reissued after a migration.
@@ -169,6 +219,8 @@ pub enum ToBody {
     ComeHome {
         /// Sequence number of the call.
         seq: u64,
+        /// Whether the call maps shared memory that would stay at home if it were smaller.
+        is_mapping_too_large: bool,
     },
     /// This direct channel is falling back, because of an event that the next message may reveal to the program. Home
     /// sends this notice ahead of it, because its fallback command uses another stream and may arrive later.
@@ -176,6 +228,22 @@ pub enum ToBody {
     /// The next message gives the process a new descriptor for this channel's pipe. The process must not use it until
     /// the channel has fallen back.
     Reopened(ChannelId),
+    /// The result of a [`FromBody::RemoteAccess`].
+    AccessResult {
+        /// Sequence number of the call.
+        seq: u64,
+        /// Whether the instructions were executed, and with which result.
+        outcome: AccessOutcome,
+    },
+    /// The shadow thread has exited, and home's kernel has marked its robust locks. It is sent only if the last
+    /// [`FromBody::RobustList`] was in use.
+    LocksReleased,
+    /// The guest must apply the [update](file_cache::Update) with this number before it answers another call.
+    PromiseWithdrawn(u64),
+    /// A snapshot of the file that the next reply opens. The frame's tail holds its first bytes.
+    FileSnapshot(Snapshot),
+    /// Home has queued all earlier [`FromBody::DescriptorChange`]s. It applies them wherever the thread runs next.
+    ChangesReceived,
 }
 
 /// The type of a file descriptor, to the extent that the guest needs to know it.
@@ -190,6 +258,8 @@ pub enum FileClass {
     Other,
     /// A `/proc` counter file of the family member with this PID.
     ProcUsage(HomePid, ProcUsageFile),
+    /// Shared memory that stays at home, in the reply to [`FromBody::MapFile`].
+    HomeShared,
 }
 
 /// Describes a mapping that home created, if the family's processes can share its memory. It is sent as the tail of the

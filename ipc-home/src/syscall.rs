@@ -16,4 +16,6 @@ pub mod filter;
 pub mod marshal;
 
 pub use classify::classify;
-pub use syscalls::{at_home, commands, describe, home_only, name, row, table, timeouts, vocabulary};
+pub use syscalls::{
+    at_home, commands, describe, futex, home_only, local_memory, name, row, table, timeouts, vocabulary,
+};

@@ -47,11 +47,11 @@ impl CpuFeatures {
         CpuFeatures { flags, xsave_bytes: xsave_area_bytes(), xfeatures }
     }
 
-    /// Removes the features that this kernel does not list in `/proc/cpuinfo`.
+    /// Removes the features that this kernel does not list in `/proc/cpuinfo`. Removes none if the file cannot be read.
     #[must_use]
     pub fn only_listed_in_cpuinfo(mut self) -> CpuFeatures {
         let listed = features::cpuinfo_flags();
-        self.flags.retain(|flag| listed.contains(flag));
+        self.flags.retain(|flag| listed.is_empty() || listed.contains(flag));
         self
     }
 

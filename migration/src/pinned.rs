@@ -80,6 +80,14 @@ impl PinnedFile {
         File::options().read(true).write(writable).open(self.proc_fd_path())
     }
 
+    /// Opens the file for reading without waiting for the holder of a file lease.
+    ///
+    /// # Errors
+    /// Fails if open(2) fails; `WouldBlock` if the file has a write lease.
+    pub fn open_nonblocking(&self) -> io::Result<File> {
+        File::options().read(true).custom_flags(libc::O_NONBLOCK).open(self.proc_fd_path())
+    }
+
     fn proc_fd_path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }

@@ -120,7 +120,7 @@ fn build_body(
     let stub = Stub::build(family, waiter, pid, layout, reserved_region, None)?;
     if let Some(image) = image {
         // The body is killed together with its family.
-        Body::from_stub(stub, image, filter, family, waiter)?;
+        Body::from_stub(stub, image, (filter, None), family, waiter)?;
     }
     Ok(())
 }

@@ -392,8 +392,8 @@ fn round_trip(shell: &Child) {
         area.dirtied_pages(),
     );
     let memory = stub.memory.try_clone().expect("cannot duplicate the descriptor");
-    let body =
-        Body::from_stub(stub, &image, &REFUSE_ALL, &family, &waiter).expect("cannot complete the body");
+    let body = Body::from_stub(stub, &image, (&REFUSE_ALL, None), &family, &waiter)
+        .expect("cannot complete the body");
     fill_home_pages(pid, &image, &memory, body.process.uffd_events.uffd());
     let running: Vec<_> = body
         .threads
@@ -425,7 +425,8 @@ fn round_trip(shell: &Child) {
     let outer = body.process.outer_pid;
     let mut frozen = FrozenProcess { pid: outer, threads, blocked_calls: Waits::default() };
     let (special, shared) = (image.layout.special_vmas.clone(), family.shared().clone());
-    let side = InspectedAt::Guest { reserved: reserved_region.range(), special, shared };
+    let side =
+        InspectedAt::Guest { reserved: reserved_region.range(), special, shared, home_shared: Vec::new() };
     let (layout, _) = layout::read(outer, &side).expect("cannot read the layout");
     let home_tids = &[(outer, image.pid)].into();
     let access = InjectionMethod::SyscallThenTrap {

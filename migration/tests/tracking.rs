@@ -13,6 +13,7 @@ use migration::leave::freeze::FrozenProcess;
 use migration::leave::write_tracking;
 use migration::process::call_site::RecoveryArea;
 use migration::process::tracee::Waiter;
+use migration::travel::home_shared::SharedMemoryPlan;
 use migration::travel::image::{Backing, Vma};
 use migration::travel::layout::{self, InspectedAt};
 use migration::travel::pages::DirtyCriterion;
@@ -43,7 +44,8 @@ fn with_untrackable_mapping() {
     let pid = LocalPid::new(python.id());
     let mut tracking = track(pid, DirtyCriterion::CopyOnWrite, SharedWriteHistory::default());
     let mut scan = || {
-        let (layout, _) = layout::read(pid, &InspectedAt::HomeWriteTracked).expect("cannot read the layout");
+        let (layout, _) = layout::read(pid, &InspectedAt::HomeWriteTracked(SharedMemoryPlan::default()))
+            .expect("cannot read the layout");
         let changes = tracking.scan(&layout, ScanPhase::Running).expect("cannot scan for dirty pages");
         tracking.mark_sent(&changes.send);
         changes.bytes()
@@ -59,7 +61,8 @@ fn with_stale_layout() {
     let mut python = spawn_with_shared_read_only_mapping();
     let (pid, history) = (LocalPid::new(python.id()), SharedWriteHistory::default());
     let mut tracking = track(pid, DirtyCriterion::WrittenSinceFetch, history.clone());
-    let (mut layout, _) = layout::read(pid, &InspectedAt::HomeWriteTracked).expect("cannot read the layout");
+    let (mut layout, _) = layout::read(pid, &InspectedAt::HomeWriteTracked(SharedMemoryPlan::default()))
+        .expect("cannot read the layout");
     let is_heap = |vma: &Vma| vma.backing == Backing::Anonymous && vma.end - vma.start >= HEAP_BYTES;
     let index = layout.vmas.iter().position(is_heap).expect("no heap");
     let heap = layout.vmas[index].clone();
@@ -71,7 +74,8 @@ fn with_stale_layout() {
     history.begin_file_replacement(heap.start..heap.end);
     history.end_file_replacement(heap.start..heap.end);
     tracking.scan(&layout, ScanPhase::Running).expect("cannot scan for dirty pages");
-    let (layout, _) = layout::read(pid, &InspectedAt::HomeWriteTracked).expect("cannot read the layout");
+    let (layout, _) = layout::read(pid, &InspectedAt::HomeWriteTracked(SharedMemoryPlan::default()))
+        .expect("cannot read the layout");
     python.kill().and_then(|()| python.wait()).expect("cannot kill and reap python");
     assert!(layout.vmas.contains(&heap), "the heap was split, so mremap would fail");
 }
@@ -97,7 +101,8 @@ fn merge_and_scan(last_phase: ScanPhase) {
     let pid = LocalPid::new(python.id());
     let mut tracking = track(pid, DirtyCriterion::CopyOnWrite, SharedWriteHistory::default());
     let mut scan = |phase| {
-        let (layout, _) = layout::read(pid, &InspectedAt::HomeWriteTracked).expect("cannot read the layout");
+        let (layout, _) = layout::read(pid, &InspectedAt::HomeWriteTracked(SharedMemoryPlan::default()))
+            .expect("cannot read the layout");
         let changes = tracking.scan(&layout, phase).expect("cannot scan for dirty pages");
         tracking.mark_sent(&changes.send);
         changes

@@ -17,8 +17,8 @@ use protocol::api::{
 use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 use protocol::control::{CameHomeRecord, RecallCause};
 use protocol::control::{
-    FromWarden, GuestWardenEndpoint, MoveReport, Offer, ProcessStatus, ResourceNeeds, ToWarden, WardenRole,
-    WardenStatus,
+    FromWarden, GuestWardenEndpoint, HomeSharedUsage, MoveReport, Offer, ProcessStatus, ResourceNeeds,
+    Sharing, ToWarden, WardenRole, WardenStatus,
 };
 use protocol::exchange::Message as _;
 use protocol::peer::{
@@ -113,6 +113,9 @@ fn report() -> Report {
             pinned: false,
         }),
         confinement: None,
+        call_wait_percent: None,
+        is_in_contact: false,
+        cached_calls: 0,
     };
     let process_ref = ProcessRef { home: "alpha".into(), pid: 77 };
     let (from, to) = (String::from("alpha"), String::from("bravo"));
@@ -140,6 +143,7 @@ fn report() -> Report {
         bytes_sent: 7,
         bytes_total: Some(9),
         started_unix_ms: 4,
+        reason: Some("alpha is drained".into()),
     };
     Report {
         incarnation: 1,
@@ -151,6 +155,7 @@ fn report() -> Report {
             mem_total_bytes: 2,
             closed: Some(model::ClosedReason::Drained),
             disk_fails: true,
+            is_balancing_off: true,
         },
         processes: vec![row],
         bodies: vec![BodySample {
@@ -224,8 +229,9 @@ fn build_view(report: &Report) {
         load_history: Vec::new(),
         report: Some(report),
     };
-    let built = view::build_view("lab", 1, &[known], Vec::new());
-    assert!(built.processes.len() <= view::VIEW_PROCESSES_MAX);
+    let nodes = [known];
+    let built = view::view_without_processes("lab", 1, &nodes, Vec::new());
+    assert!(view::merged_processes(&nodes, |_| true).len() <= view::VIEW_PROCESSES_MAX);
     let _ = view::sum_flows(built.flows);
     assert!(built.moves.iter().all(|one| one.percent_sent().is_none_or(|percent| percent < 100)));
 }
@@ -341,7 +347,8 @@ fn messages_of_users_and_answers_to_them() {
             Request::View { all: true },
             Request::Register { alone: false },
             Request::Confine(ipc_home::confinement::Profile::Files),
-            Request::Move(movement),
+            Request::Move(movement.clone()),
+            Request::MoveAlone(movement),
             Request::Why { pid: 7, node: Some("bravo".into()) },
             Request::Events { after: 1 },
             Request::Job(JobRequest::Submit {
@@ -373,6 +380,19 @@ fn messages_of_users_and_answers_to_them() {
             nodes: Vec::new(),
             confined: Some("compute".into()),
             refused_calls: vec![("shmget".into(), 2)],
+            memory_bytes: Some(4096),
+            forwarded_calls: 7,
+            cached_calls: 9,
+            shared_memory: Some(protocol::api::SharedMemoryReport {
+                state: protocol::api::SharedMemoryState::Away,
+                cooldown_s: None,
+                move_processes: None,
+                pages: Some(6),
+                pages_max: 64,
+                accesses_per_s: Some(40.0),
+                trip_percent: Some(1.0),
+                sharers_trip_percent: 9.0,
+            }),
         };
         let responses = [
             Response::View(Box::default()),
@@ -435,10 +455,15 @@ fn messages_between_agent_and_warden() {
             call_bytes: 99,
             effects: 0,
             refused_calls: vec![("shmget".into(), 1)],
+            is_in_contact: Some(true),
+            home_shared: vec![HomeSharedUsage { pid: 77, memory: 9, accesses: 20, bytes: 80 }],
+            remote_access_percent: 3,
+            cached_calls: 0,
         };
         let requests = [
             ToWarden::Prepare,
-            ToWarden::Move { node: "bravo".into(), accept: accept() },
+            ToWarden::Move { node: "bravo".into(), accept: accept(), sharing: Sharing::Alone },
+            ToWarden::PrepareAlone,
             ToWarden::PeerGone { key: KeyHash([1; 32]) },
             ToWarden::NodeGone { node: "bravo".into() },
             ToWarden::NodeAt { node: "bravo".into(), ip: [10, 0, 0, 2].into() },
@@ -461,7 +486,7 @@ fn messages_between_agent_and_warden() {
             extensible_inputs(
                 6,
                 "homecoming",
-                &[CameHomeRecord { command: "sim".into(), cause: RecallCause::Fork(77) }],
+                &[CameHomeRecord { command: "sim".into(), cause: RecallCause::Fork(77), uid: Some(1000) }],
             ),
         ]
         .concat()

@@ -11,6 +11,7 @@ mod fuzz;
 mod hardening;
 pub mod members;
 pub mod mover;
+mod rate_meter;
 pub mod self_test;
 pub mod service;
 pub mod view;

@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use protocol::api::Response;
 use protocol::exchange::Message;
 use protocol::peer::{BodySample, Report};
-use protocol::view::{Flow, LoggedEvent, Node, NodeState, Process, ProcessState, VIEW_VERSION, View};
+use protocol::view::{Flow, LoggedEvent, Node, NodeState, Process, ProcessState, View};
 use transport::NodeId;
 
-/// An agent's information about one node, the input to [`build_view`].
+/// An agent's information about one node, from which views are built.
 #[derive(Clone, Debug)]
 pub struct NodeSnapshot<'a> {
     /// Node ID.
@@ -27,48 +27,64 @@ pub struct NodeSnapshot<'a> {
     pub report: Option<&'a Report>,
 }
 
-/// Merges the nodes' reports into the cluster view that `ps`, `nodes` and the dashboard show. A process's location
-/// comes from its home, its resource usage from its guest.
+/// Merges the nodes' reports into a view of the cluster that has no processes yet. The first node is the one that builds
+/// the view.
 #[must_use]
-pub fn build_view(
+pub fn view_without_processes(
     cluster: &str,
     now_unix_ms: u64,
     nodes: &[NodeSnapshot<'_>],
     events: Vec<LoggedEvent>,
 ) -> View {
-    let names: HashMap<NodeId, &str> = nodes.iter().map(|node| (node.id, node.name)).collect();
-    let reports = || nodes.iter().filter_map(|node| Some((node, node.report?)));
-    let bodies: BodySamples<'_> = reports()
-        .flat_map(|(_, report)| &report.bodies)
+    let reports = || nodes.iter().filter_map(|node| node.report);
+    View {
+        cluster: cluster.to_owned(),
+        node: nodes.first().map(|node| node.name).unwrap_or_default().to_owned(),
+        taken_at_unix_ms: now_unix_ms,
+        nodes: nodes.iter().map(node_row).collect(),
+        flows: reports().flat_map(|report| &report.flows).take(VIEW_FLOWS_MAX).cloned().collect(),
+        events,
+        moves: reports().flat_map(|report| &report.moves).take(VIEW_MOVES_MAX).cloned().collect(),
+        ..View::default()
+    }
+}
+
+/// Returns the processes of the selected homes, at most [`VIEW_PROCESSES_MAX`]. A process's location comes from its
+/// home, its resource usage from its guest.
+#[must_use]
+pub fn merged_processes(nodes: &[NodeSnapshot<'_>], is_selected: impl Fn(NodeId) -> bool) -> Vec<Process> {
+    let homes = || nodes.iter().filter(|node| is_selected(node.id));
+    let names: HashMap<NodeId, &str> = homes().map(|node| (node.id, node.name)).collect();
+    let bodies: BodySamples<'_> = nodes
+        .iter()
+        .filter_map(|node| node.report)
+        .flat_map(|report| &report.bodies)
         .filter_map(|body| Some(((*names.get(&body.family.home)?, body.pid), body)))
         .collect();
+    let states: HashMap<&str, NodeState> = nodes.iter().map(|node| (node.name, node.state)).collect();
     // The first node is the one that builds the view. A node that only it cannot reach counts as lost for its own
     // processes, but not for those of other homes.
     let local_node = nodes.first().map(|node| node.name);
-    let is_lost = |process: &Process| {
-        nodes.iter().filter(|node| node.name == process.at).any(|node| match node.state {
-            NodeState::Lost => true,
-            NodeState::Unreached => local_node == Some(&process.home),
-            NodeState::Ok | NodeState::Suspect => false,
-        })
+    let is_lost = |process: &Process| match states.get(process.at.as_str()) {
+        Some(NodeState::Lost) => true,
+        Some(NodeState::Unreached) => local_node == Some(process.home.as_str()),
+        Some(NodeState::Ok | NodeState::Suspect) | None => false,
     };
-    let processes = reports()
+    // Wardens do not need agents, so a family can outlive its guest's agent. The last report of a silent home says
+    // nothing about the present.
+    let is_in_contact = |process: &Process| {
+        process.is_in_contact
+            && matches!(states.get(process.home.as_str()), Some(NodeState::Ok | NodeState::Suspect))
+    };
+    homes()
+        .filter_map(|node| Some((node, node.report?)))
         // Trust a node's report only for processes whose home is that node.
-        .flat_map(|(node, report)| report.processes.iter().filter(|process| process.home == node.name))
-        .map(|process| merge_body_sample(process.clone(), &bodies, is_lost(process)))
+        .flat_map(|(node, report)| report.processes.iter().filter(move |process| process.home == node.name))
+        .map(|process| {
+            merge_body_sample(process.clone(), &bodies, is_lost(process) && !is_in_contact(process))
+        })
         .take(VIEW_PROCESSES_MAX)
-        .collect();
-    View {
-        v: VIEW_VERSION,
-        cluster: cluster.to_owned(),
-        node: local_node.unwrap_or_default().to_owned(),
-        taken_at_unix_ms: now_unix_ms,
-        nodes: nodes.iter().map(node_row).collect(),
-        processes,
-        flows: reports().flat_map(|(_, report)| report.flows.clone()).take(VIEW_FLOWS_MAX).collect(),
-        events,
-        moves: reports().flat_map(|(_, report)| report.moves.clone()).take(VIEW_MOVES_MAX).collect(),
-    }
+        .collect()
 }
 
 /// Sums flows of the same kind between the same two nodes.
@@ -88,10 +104,16 @@ pub fn sum_flows(flows: impl IntoIterator<Item = Flow>) -> Vec<Flow> {
     sums
 }
 
-/// Drops processes from the end of the view, and then the oldest load samples, until it fits into one message.
+/// Drops processes from the end of the view in a response, and then the oldest load samples, until it fits into one
+/// message.
 #[must_use]
-pub fn shrink_to_fit_message(mut view: View) -> View {
-    while !Response::View(Box::new(view.clone())).fits_size_limit() {
+pub fn shrink_to_fit_message(mut response: Response) -> Response {
+    while !response.fits_size_limit() {
+        let view: &mut View = match &mut response {
+            Response::View(view) => view,
+            Response::ViewPage(page) => &mut page.view,
+            _ => break,
+        };
         if !view.processes.is_empty() {
             view.processes.truncate(view.processes.len() * 3 / 4);
         } else if view.nodes.iter().any(|node| !node.load_history.is_empty()) {
@@ -102,7 +124,7 @@ pub fn shrink_to_fit_message(mut view: View) -> View {
             break;
         }
     }
-    view
+    response
 }
 
 /// Truncates a command line to `COMMAND_CHARS_MAX` characters, so that it fits in a table or a frame.
@@ -114,8 +136,8 @@ pub fn truncate_command(command: &str) -> String {
 /// The guests' measurements of bodies, by the name of the home and the PID there.
 type BodySamples<'a> = HashMap<(&'a str, u32), &'a BodySample>;
 
-/// Completes the entry of a process that is away with what its guest has measured. `is_lost` says that the guest is
-/// unreachable.
+/// Completes the entry of a process that is away with what its guest has measured. `is_lost` says that nothing
+/// arrives from the guest.
 fn merge_body_sample(mut process: Process, bodies: &BodySamples<'_>, is_lost: bool) -> Process {
     if process.at == process.home {
         return process;
@@ -150,10 +172,12 @@ fn node_row(node: &NodeSnapshot<'_>) -> Node {
         last_seen_unix_ms: node.last_seen_unix_ms,
         load_history: node.load_history.clone(),
         server: None,
+        requested_cpus: None,
+        is_balancing_off: node.report.is_some_and(|report| report.sample.is_balancing_off),
     }
 }
 
-/// Maximum number of processes in the cluster view that `ps` and the dashboard show.
+/// Maximum number of processes in a status report, in the view that `ps` shows, and on one page of the dashboard's.
 pub const VIEW_PROCESSES_MAX: usize = 1500;
 
 /// Maximum number of flows between nodes in the cluster view that the dashboard shows.
@@ -192,6 +216,9 @@ mod tests {
             moves: 1,
             lineage: None,
             confinement: None,
+            call_wait_percent: None,
+            is_in_contact: false,
+            cached_calls: 0,
         }
     }
 
@@ -229,6 +256,13 @@ mod tests {
         }
     }
 
+    fn build_view(nodes: &[NodeSnapshot<'_>]) -> View {
+        View {
+            processes: merged_processes(nodes, |_| true),
+            ..view_without_processes("lab", 5, nodes, vec![])
+        }
+    }
+
     fn body() -> BodySample {
         let family = ProcessId { home: NodeId([1; 32]), pid: 7, start_ticks: 1 };
         BodySample { family, pid: 7, cpu_percent: 99.0, rss_bytes: 4096, threads: 5 }
@@ -241,12 +275,23 @@ mod tests {
             snapshot(1, "alpha", NodeState::Ok, Some(&alpha)),
             snapshot(2, "bravo", NodeState::Ok, Some(&bravo)),
         ];
-        let view = build_view("lab", 5, &nodes, vec![]);
+        let view = build_view(&nodes);
         let [shown] = view.processes.as_slice() else { panic!("{view:?}") };
         assert_eq!((shown.cpu_percent, shown.rss_bytes, shown.threads), (Some(99.0), Some(4096), 5));
         assert_eq!((view.nodes[0].away, view.nodes[0].guests), (1, 0));
         assert_eq!((view.nodes[1].away, view.nodes[1].guests), (0, 1));
         assert_eq!(view.node, "alpha");
+    }
+
+    #[test]
+    fn the_view_names_the_nodes_without_load_balancing() {
+        let (alpha, mut bravo) = (report(vec![], vec![]), report(vec![], vec![]));
+        bravo.sample.is_balancing_off = true;
+        let view = build_view(&[
+            snapshot(1, "alpha", NodeState::Ok, Some(&alpha)),
+            snapshot(2, "bravo", NodeState::Ok, Some(&bravo)),
+        ]);
+        assert_eq!(["alpha", "bravo"].map(|name| view.is_balancing_off_on(name)), [false, true]);
     }
 
     #[test]
@@ -257,9 +302,26 @@ mod tests {
             snapshot(1, "alpha", NodeState::Ok, Some(&alpha)),
             snapshot(2, "bravo", NodeState::Lost, Some(&bravo)),
         ];
-        let view = build_view("lab", 5, &nodes, vec![]);
+        let view = build_view(&nodes);
         assert_eq!(view.processes[0].state, ProcessState::Frozen);
         assert_eq!((view.nodes[1].cpu_percent, view.nodes[1].rtt_ms), (None, None));
+    }
+
+    #[test]
+    fn a_family_in_contact_is_not_frozen_by_the_loss_of_an_agent() {
+        let in_contact = Process { is_in_contact: true, ..process("bravo") };
+        let silent = Process { pid: 8, calls_per_s: 36.0, ..process("bravo") };
+        let alpha = report(vec![in_contact, silent], vec![]);
+        let states = |home_state| -> Vec<_> {
+            let view = build_view(&[
+                snapshot(3, "charlie", NodeState::Ok, None),
+                snapshot(1, "alpha", home_state, Some(&alpha)),
+                snapshot(2, "bravo", NodeState::Lost, None),
+            ]);
+            view.processes.iter().map(|process| process.state).collect()
+        };
+        assert_eq!(states(NodeState::Ok), [ProcessState::Away, ProcessState::Frozen]);
+        assert_eq!(states(NodeState::Lost), [ProcessState::Frozen; 2]);
     }
 
     #[test]
@@ -267,7 +329,7 @@ mod tests {
         let alpha = report(vec![process("bravo")], vec![]);
         let alpha = |state| snapshot(1, "alpha", state, Some(&alpha));
         let bravo = snapshot(2, "bravo", NodeState::Unreached, None);
-        let seen_by = |nodes: &[NodeSnapshot<'_>]| build_view("lab", 5, nodes, vec![]).processes[0].state;
+        let seen_by = |nodes: &[NodeSnapshot<'_>]| build_view(nodes).processes[0].state;
         assert_eq!(seen_by(&[alpha(NodeState::Ok), bravo.clone()]), ProcessState::Frozen);
         let charlie = snapshot(3, "charlie", NodeState::Ok, None);
         assert_eq!(seen_by(&[charlie, alpha(NodeState::Ok), bravo]), ProcessState::Away);
@@ -283,9 +345,10 @@ mod tests {
                 NodeSnapshot { load_history, ..snapshot(id, "alpha", NodeState::Ok, Some(&full_report)) }
             })
             .collect();
-        let view = shrink_to_fit_message(build_view("lab", 5, &nodes, vec![]));
+        let response = shrink_to_fit_message(Response::View(Box::new(build_view(&nodes))));
+        let Response::View(view) = response else { panic!("{response:?}") };
         assert!(view.processes.len() > VIEW_PROCESSES_MAX / 4);
-        wire::check_round_trip(&view).unwrap();
+        wire::check_round_trip(&*view).unwrap();
     }
 
     #[test]
@@ -295,7 +358,7 @@ mod tests {
             snapshot(1, "alpha", NodeState::Ok, Some(&alpha)),
             snapshot(2, "bravo", NodeState::Ok, Some(&bravo)),
         ];
-        assert_eq!(build_view("lab", 5, &nodes, vec![]).processes, []);
+        assert_eq!(build_view(&nodes).processes, []);
     }
 
     #[test]

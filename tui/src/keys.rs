@@ -1,85 +1,154 @@
-//! The key table: one row per action. The keys, the help page and the hint line all derive from it.
+//! The key table: one row per action. The keys, the help page and the line of hints all derive from it.
 
-use crate::app::{CursorStep, Pane};
 use crate::event::Key;
+use crate::scroll::Step;
+use crate::tables::Tab;
 
 /// The action of a key while no dialog is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    MoveSelection(CursorStep),
-    PageUp,
-    PageDown,
-    NextPane,
-    PreviousPane,
-    Focus(Pane),
-    LeaveZoomOrClearFilter,
+    /// Goes this many tables forward.
+    NextPane(isize),
+    /// Goes this many views forward.
+    NextTab(isize),
+    ShowTab(Tab),
+    Open,
+    Back,
     ShowDetails,
-    MoveProcess,
-    BringProcessHome,
-    ExplainMigration,
-    SignalProcess,
+    ShowLog,
+    ShowFlows,
+    NextFailure,
+    DismissFailures,
+    Change(Change),
+    Move,
+    Why,
+    Signal,
+    ToggleTree,
+    ToggleWarnings,
+    ToggleMine,
+    NextMatrixFigure,
     EditFilter,
     NextSortColumn,
     ReverseSort,
     TogglePause,
-    RefreshFaster,
-    RefreshSlower,
+    /// Chooses the refresh rate this many steps higher.
+    ChangeRate(isize),
     NextTheme,
     ShowHelp,
     Quit,
 }
 
-/// Binds keys to an action of the dashboard.
+impl Action {
+    /// Returns whether the action depends on which row is selected.
+    pub(crate) fn needs_row(self) -> bool {
+        matches!(
+            self,
+            Action::Open
+                | Action::ShowDetails
+                | Action::ShowLog
+                | Action::ShowFlows
+                | Action::NextFailure
+                | Action::Change(_)
+                | Action::Move
+                | Action::Why
+                | Action::Signal
+        )
+    }
+}
+
+/// An action that needs nothing but the selected row and a confirmation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Change {
+    Home,
+    JoinPeer,
+    Pin,
+    Drain,
+    Block,
+    Cancel,
+    Hold,
+    Rerun,
+}
+
+/// Binds a key to an action.
 #[derive(Debug)]
 pub(crate) struct KeyBinding {
-    /// The keys that trigger the action.
-    pub(crate) keys: &'static [Key],
-    /// The action to run.
+    pub(crate) key: Key,
     pub(crate) action: Action,
-    /// Description on the help page.
+    /// Description on the help page; empty if [`NAVIGATION_HELP`] covers the key.
     pub(crate) help: &'static str,
-    /// One-word label for the line of key hints, or empty if the binding appears only on the help page.
-    pub(crate) hint_label: &'static str,
 }
 
-/// Returns the action bound to a key, if any.
-pub(crate) fn action_for_key(key: Key) -> Option<Action> {
-    KEY_BINDINGS.iter().find(|binding| binding.keys.contains(&key)).map(|binding| binding.action)
-}
-
-/// All key bindings, in the order of the help page.
-pub(crate) const KEY_BINDINGS: &[KeyBinding] = &[
-    bind(&[Key::Up, Key::Char('k')], Action::MoveSelection(CursorStep::Rows(-1)), "one row up", ""),
-    bind(&[Key::Down, Key::Char('j')], Action::MoveSelection(CursorStep::Rows(1)), "one row down", ""),
-    bind(&[Key::PageUp], Action::PageUp, "one page up", ""),
-    bind(&[Key::PageDown], Action::PageDown, "one page down", ""),
-    bind(&[Key::Home, Key::Char('g')], Action::MoveSelection(CursorStep::First), "first row", ""),
-    bind(&[Key::End, Key::Char('G')], Action::MoveSelection(CursorStep::Last), "last row", ""),
-    bind(&[Key::Tab], Action::NextPane, "next pane", "pane"),
-    bind(&[Key::BackTab], Action::PreviousPane, "previous pane", ""),
-    bind(&[Key::Char('1')], Action::Focus(Pane::Nodes), "focus nodes; press again to zoom", ""),
-    bind(&[Key::Char('2')], Action::Focus(Pane::Processes), "focus processes; press again to zoom", ""),
-    bind(&[Key::Char('3')], Action::Focus(Pane::Flows), "focus flows; press again to zoom", ""),
-    bind(&[Key::Char('4')], Action::Focus(Pane::Events), "focus events; press again to zoom", ""),
-    bind(&[Key::Esc], Action::LeaveZoomOrClearFilter, "leave zoom, or else clear the filter", ""),
-    bind(&[Key::Enter], Action::ShowDetails, "details of the node or process", ""),
-    bind(&[Key::Char('m')], Action::MoveProcess, "move the process to another node", "move"),
-    bind(&[Key::Char('h')], Action::BringProcessHome, "bring the process home", "home"),
-    bind(&[Key::Char('w')], Action::ExplainMigration, "explain where the process can move", "why"),
-    bind(&[Key::Char('x')], Action::SignalProcess, "send the process a signal (asks first)", "signal"),
-    bind(&[Key::Char('/')], Action::EditFilter, "filter: user=ana at=n2 state=away, or a word", "filter"),
-    bind(&[Key::Char('s')], Action::NextSortColumn, "sort by the next column", "sort"),
-    bind(&[Key::Char('r')], Action::ReverseSort, "reverse the sort order", ""),
-    bind(&[Key::Char(' ')], Action::TogglePause, "pause or resume the display", "pause"),
-    bind(&[Key::Char('+')], Action::RefreshFaster, "refresh more often", ""),
-    bind(&[Key::Char('-')], Action::RefreshSlower, "refresh less often", ""),
-    bind(&[Key::Char('t')], Action::NextTheme, "next theme", ""),
-    bind(&[Key::Char('?')], Action::ShowHelp, "show this help", "help"),
-    bind(&[Key::Char('q'), Key::Interrupt], Action::Quit, "quit", "quit"),
+/// The keys that move around, for the help page.
+pub(crate) const NAVIGATION_HELP: [(&str, &str); 3] = [
+    ("1-5", "switch the view; also Left and Right, or a click on its name"),
+    ("Up Down", "select a row; also k j, PgUp PgDn, Home End, g G, a click, the wheel"),
+    ("+ -", "refresh more or less often"),
 ];
 
-const fn bind(keys: &'static [Key], action: Action, help: &'static str, hint: &'static str) -> KeyBinding {
-    KeyBinding { keys, action, help, hint_label: hint }
+/// All key bindings, in the order of the hints. A key has the first action that applies to the selected row.
+pub(crate) const KEY_BINDINGS: &[KeyBinding] = &[
+    bind(Key::Enter, Action::Open, "open the row; also a second click"),
+    bind(Key::Esc, Action::Back, "go back, or else clear the filter"),
+    letter('n', Action::NextFailure, "go to the next failed job or task"),
+    letter('a', Action::DismissFailures, "dismiss the alarm about your failed jobs"),
+    letter('c', Action::Change(Change::Cancel), "cancel the job or task"),
+    letter('H', Action::Change(Change::Hold), "hold or resume the job"),
+    letter('R', Action::Change(Change::Rerun), "run the failed tasks again"),
+    letter('d', Action::Change(Change::Drain), "drain or undrain the node"),
+    letter('b', Action::Change(Change::Block), "block or unblock guest processes on this node"),
+    letter('m', Action::Move, "move the process or the whole task to another node"),
+    letter('T', Action::Change(Change::JoinPeer), "move the row's first program next to its peer"),
+    letter('b', Action::NextMatrixFigure, "show another figure in the matrix"),
+    bind(Key::Tab, Action::NextPane(1), "go to the next table; Shift-Tab goes back"),
+    letter('l', Action::ShowLog, "show the log on the whole screen"),
+    letter('h', Action::Change(Change::Home), "bring the process or the whole task home"),
+    letter('w', Action::Why, "explain where the process can move"),
+    letter('w', Action::ToggleWarnings, "show only warnings and errors, or everything"),
+    letter('/', Action::EditFilter, "filter by a word, or as in user=ana at=n2,n3"),
+    letter('u', Action::ToggleMine, "show only your own rows, or everyone's"),
+    letter('s', Action::NextSortColumn, "sort by the next column; also a click on its title"),
+    letter('r', Action::ReverseSort, "reverse the order"),
+    letter('p', Action::Change(Change::Pin), "pin or unpin the process or the whole task"),
+    letter('x', Action::Signal, "send the process a signal"),
+    letter('f', Action::ShowFlows, "show the flows of the process"),
+    letter('t', Action::ToggleTree, "show a tree, or a flat list with the busiest first"),
+    letter('i', Action::ShowDetails, "show all details of the row"),
+    letter(' ', Action::TogglePause, "pause or resume the display"),
+    letter('C', Action::NextTheme, "next colours: default, dark, light, mono"),
+    letter('?', Action::ShowHelp, "show this help"),
+    letter('q', Action::Quit, "quit"),
+    bind(Key::Interrupt, Action::Quit, ""),
+    bind(Key::BackTab, Action::NextPane(-1), ""),
+    bind(Key::Right, Action::NextTab(1), ""),
+    bind(Key::Left, Action::NextTab(-1), ""),
+    letter('1', Action::ShowTab(Tab::Cluster), ""),
+    letter('2', Action::ShowTab(Tab::Jobs), ""),
+    letter('3', Action::ShowTab(Tab::Processes), ""),
+    letter('4', Action::ShowTab(Tab::Flows), ""),
+    letter('5', Action::ShowTab(Tab::Events), ""),
+    letter('+', Action::ChangeRate(1), ""),
+    letter('-', Action::ChangeRate(-1), ""),
+];
+
+/// Returns the movement of a key, which is the same in tables, menus and texts.
+pub(crate) fn step_for_key(key: Key) -> Option<Step> {
+    match key {
+        Key::Up | Key::Char('k') => Some(Step::Rows(-1)),
+        Key::Down | Key::Char('j') => Some(Step::Rows(1)),
+        Key::PageUp => Some(Step::Pages(-1)),
+        Key::PageDown => Some(Step::Pages(1)),
+        Key::Home | Key::Char('g') => Some(Step::First),
+        Key::End | Key::Char('G') => Some(Step::Last),
+        _ => None,
+    }
+}
+
+const fn bind(key: Key, action: Action, help: &'static str) -> KeyBinding {
+    KeyBinding { key, action, help }
+}
+
+const fn letter(letter: char, action: Action, help: &'static str) -> KeyBinding {
+    bind(Key::Char(letter), action, help)
 }
 
 #[cfg(test)]
@@ -87,10 +156,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_key_is_bound_twice() {
-        let all: Vec<Key> = KEY_BINDINGS.iter().flat_map(|binding| binding.keys).copied().collect();
-        for (index, key) in all.iter().enumerate() {
-            assert!(!all[..index].contains(key), "{key} is bound twice");
-        }
+    fn only_keys_of_different_views_are_bound_twice() {
+        let keys: Vec<Key> = KEY_BINDINGS.iter().map(|binding| binding.key).collect();
+        let repeated = keys.iter().enumerate().filter(|(index, key)| keys[..*index].contains(key));
+        assert_eq!(repeated.map(|(_, key)| *key).collect::<Vec<_>>(), [Key::Char('b'), Key::Char('w')]);
+        assert!(keys.iter().all(|key| step_for_key(*key).is_none()));
     }
 }

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use crate::app::{App, update};
 use crate::draw::draw_dashboard;
-use crate::event::{Event, Request, RequestOutcome};
+use crate::event::{Event, RequestOutcome, Subscription};
 use crate::pace::FramePacer;
+use crate::request::Request;
 use crate::screen::Screen;
 use crate::terminal::{Terminal, TerminalError};
 
@@ -19,11 +20,12 @@ const AGENT_CLOSED_MESSAGE: &str = "agent connection closed; restart the dashboa
 /// Maximum number of key presses handled between two redraws. The limit for all events together is twice this.
 const KEYS_PER_REDRAW_MAX: usize = 256;
 
-/// Interval between periodic redraws, which clear expired notices.
-const IDLE_REDRAW_INTERVAL: Duration = Duration::from_secs(1);
+/// How long after a change of the subscription new data is drawn at once, because the user is waiting for it.
+const PROMPT_DATA_FOR: Duration = Duration::from_secs(1);
 
-/// Runs the dashboard until the user quits or `events` delivers [`Event::Stop`]. Every request except [`Request::Quit`]
+/// Runs the dashboard until the user quits or `events` delivers [`Event::Exit`]. Every request except [`Request::Quit`]
 /// is passed to `on_request`, which must not block; the result comes back as [`Event::RequestDone`].
+/// `on_subscription` is called at the start and whenever the screen needs other data, and must not block either.
 ///
 /// If the sender of `events` is dropped, the dashboard keeps running and reports the agent as unreachable.
 ///
@@ -35,24 +37,23 @@ pub fn run(
     mut app: App,
     events: &Receiver<Event>,
     mut on_request: impl FnMut(Request),
+    mut on_subscription: impl FnMut(Subscription),
 ) -> Result<(), TerminalError> {
     let start = Instant::now();
     let mut screen = Screen::new(std::io::stdout());
     let mut pace = FramePacer::default();
     let mut source_closed = false;
-    let mut next_tick = Duration::ZERO;
-    let (columns, rows) = terminal.size()?;
-    update(&mut app, Event::Resize { columns, rows });
+    let mut subscription = app.subscription();
+    let mut subscribed_at = Duration::ZERO;
+    on_subscription(subscription.clone());
     pace.on_input(start.elapsed());
     loop {
         let now = start.elapsed();
-        if now >= next_tick {
-            next_tick = now + IDLE_REDRAW_INTERVAL;
-            pace.on_data_change(now, app.refresh_rate_hz());
-        }
         if pace.time_until_frame(now) == Some(Duration::ZERO) {
             let (columns, rows) = terminal.size()?;
-            screen.show(columns, rows, |buffer| draw_dashboard(&app, buffer)).map_err(TerminalError::Draw)?;
+            screen
+                .show(columns, rows, |buffer| draw_dashboard(&mut app, buffer))
+                .map_err(TerminalError::Draw)?;
             pace.on_drawn(now);
         }
         let mut batch = Vec::new();
@@ -74,10 +75,26 @@ pub fn run(
             }
         }
         let now = start.elapsed();
+        let had_notice = app.notice.is_some();
         update(&mut app, Event::Tick(now));
+        if had_notice && app.notice.is_none() {
+            pace.on_input(now);
+        }
+        if batch.is_empty() {
+            continue;
+        }
         for event in batch {
             match event {
-                Event::View(_) => pace.on_data_change(now, app.refresh_rate_hz()),
+                Event::View(_)
+                | Event::Jobs(_)
+                | Event::Tasks { .. }
+                | Event::Log(_)
+                | Event::Flows(_)
+                | Event::Usage(_)
+                    if now > subscribed_at + PROMPT_DATA_FOR =>
+                {
+                    pace.on_data_change(now, app.refresh_rate_hz());
+                }
                 Event::Resize { .. } => pace.on_resize(now),
                 _ => pace.on_input(now),
             }
@@ -91,6 +108,11 @@ pub fn run(
                 }
                 Some(request) => on_request(request),
             }
+        }
+        let needed = app.subscription();
+        if needed != subscription {
+            (subscription, subscribed_at) = (needed.clone(), now);
+            on_subscription(needed);
         }
     }
 }

@@ -42,10 +42,11 @@ impl<W: Write> Screen<W> {
         if previous.is_none() {
             backend.clear_region(ClearType::All)?;
         }
-        let before = previous.as_ref().map_or_else(|| Buffer::empty(area), Clone::clone);
+        let is_known = previous.is_some();
+        let before = previous.unwrap_or_else(|| Buffer::empty(area));
         let changes = before.diff(&next_frame);
-        if previous.is_some() && changes.is_empty() {
-            self.last_frame = previous;
+        if is_known && changes.is_empty() {
+            self.last_frame = Some(before);
             return Ok(0);
         }
         backend.draw(changes.into_iter())?;

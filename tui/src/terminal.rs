@@ -6,13 +6,22 @@ use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use ratatui::crossterm::cursor::{Hide, Show};
+use ratatui::crossterm::style::Print;
 use ratatui::crossterm::terminal::{
     EndSynchronizedUpdate, EnterAlternateScreen, LeaveAlternateScreen, disable_raw_mode, enable_raw_mode,
     size,
 };
 use ratatui::crossterm::{event, execute};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
 
-use crate::event::{Event, Key};
+use crate::event::{Event, Key, MouseAction};
+
+/// Turns on reports of buttons and the wheel. Crossterm's own command also asks for every motion of the pointer, which
+/// would wake the dashboard for nothing.
+const ENABLE_MOUSE: &str = "\x1b[?1000h\x1b[?1006h";
+
+const DISABLE_MOUSE: &str = "\x1b[?1006l\x1b[?1000l";
 
 /// Maximum bytes of panic messages buffered while the dashboard is on screen; later messages are dropped.
 const DEFERRED_PANICS_BYTES_MAX: usize = 64 << 10;
@@ -25,7 +34,10 @@ static DEFERRED_PANICS: Mutex<String> = Mutex::new(String::new());
 
 /// Guard that keeps this process's terminal in raw mode on the alternate screen. Restores it on drop and on a panic.
 #[derive(Debug)]
-pub struct Terminal(());
+pub struct Terminal {
+    /// Whether keys come from standard input; otherwise crossterm opens `/dev/tty`.
+    reads_stdin: bool,
+}
 
 /// An error while using the terminal.
 #[derive(Debug, thiserror::Error)]
@@ -65,9 +77,10 @@ impl Terminal {
         restore_on_panic();
         *lock(&TERMINAL_OWNER) = Some(thread::current().id());
         // From here on, dropping the guard undoes any partial setup.
-        let terminal = Terminal(());
+        let terminal = Terminal { reads_stdin: io::stdin().is_terminal() };
         let term = std::env::var("TERM").unwrap_or_default();
-        let entered = enable_raw_mode().and_then(|()| execute!(io::stdout(), EnterAlternateScreen, Hide));
+        let entered = enable_raw_mode()
+            .and_then(|()| execute!(io::stdout(), EnterAlternateScreen, Hide, Print(ENABLE_MOUSE)));
         entered.map_err(|source| TerminalError::EnterRawMode { term, source })?;
         Ok(terminal)
     }
@@ -77,16 +90,39 @@ impl Terminal {
         size().map_err(TerminalError::Draw)
     }
 
-    /// Waits up to `timeout` for the next key or resize.
+    /// Waits up to `timeout` for the next key, click or resize.
     pub(crate) fn next_event(&self, timeout: Duration) -> Result<Option<Event>, TerminalError> {
-        if !event::poll(timeout).map_err(TerminalError::Read)? {
+        if !self.wait_for_event(timeout).map_err(TerminalError::Read)? {
             return Ok(None);
         }
         Ok(match event::read().map_err(TerminalError::Read)? {
             event::Event::Resize(columns, rows) => Some(Event::Resize { columns, rows }),
             event::Event::Key(key) if !key.is_release() => translate_key(key).map(Event::Key),
+            event::Event::Mouse(mouse) => translate_mouse(mouse),
             _ => None,
         })
+    }
+
+    /// Returns whether an event is ready. Crossterm reads a terminal that has hung up in an endless loop, so the
+    /// waiting is done here, where a hangup is an error.
+    fn wait_for_event(&self, timeout: Duration) -> io::Result<bool> {
+        if !self.reads_stdin || wait_for_stdin(Duration::ZERO)? {
+            return event::poll(timeout);
+        }
+        // A resize, or a key that crossterm has already read, does not make standard input readable.
+        Ok(event::poll(Duration::ZERO)? || (wait_for_stdin(timeout)? && event::poll(timeout)?))
+    }
+}
+
+/// Returns whether standard input becomes readable within `timeout`. Fails if it has hung up.
+fn wait_for_stdin(timeout: Duration) -> io::Result<bool> {
+    let (stdin, timeout) = (io::stdin(), Timespec::try_from(timeout).map_err(io::Error::other)?);
+    let mut input = [PollFd::new(&stdin, PollFlags::IN)];
+    match poll(&mut input, Some(&timeout)) {
+        Ok(0) | Err(Errno::INTR) => Ok(false),
+        Ok(_) if input[0].revents() == PollFlags::IN => Ok(true),
+        Ok(_) => Err(io::ErrorKind::UnexpectedEof.into()),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -100,7 +136,8 @@ impl Drop for Terminal {
 fn restore_terminal() {
     if lock(&TERMINAL_OWNER).take().is_some() {
         // The terminal may be gone, in which case there is nowhere to report an error.
-        let _ = execute!(io::stdout(), EndSynchronizedUpdate, Show, LeaveAlternateScreen);
+        let _ =
+            execute!(io::stdout(), EndSynchronizedUpdate, Print(DISABLE_MOUSE), Show, LeaveAlternateScreen);
         let _ = disable_raw_mode();
         let _ = io::stderr().write_all(std::mem::take(&mut *lock(&DEFERRED_PANICS)).as_bytes());
     }
@@ -131,6 +168,16 @@ fn lock<T>(mutex: &'static Mutex<T>) -> MutexGuard<'static, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+fn translate_mouse(mouse: event::MouseEvent) -> Option<Event> {
+    let action = match mouse.kind {
+        event::MouseEventKind::Down(event::MouseButton::Left) => MouseAction::Click,
+        event::MouseEventKind::ScrollUp => MouseAction::ScrollUp,
+        event::MouseEventKind::ScrollDown => MouseAction::ScrollDown,
+        _ => return None,
+    };
+    Some(Event::Mouse { action, column: mouse.column, row: mouse.row })
+}
+
 fn translate_key(key: event::KeyEvent) -> Option<Key> {
     use event::{KeyCode, KeyModifiers};
     let has_control_or_alt = key.modifiers.intersects(KeyModifiers::CONTROL | KeyModifiers::ALT);
@@ -140,6 +187,8 @@ fn translate_key(key: event::KeyEvent) -> Option<Key> {
         KeyCode::Char(character) => Key::Char(character),
         KeyCode::Up => Key::Up,
         KeyCode::Down => Key::Down,
+        KeyCode::Left => Key::Left,
+        KeyCode::Right => Key::Right,
         KeyCode::PageUp => Key::PageUp,
         KeyCode::PageDown => Key::PageDown,
         KeyCode::Home => Key::Home,

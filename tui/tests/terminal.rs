@@ -22,6 +22,8 @@ const BEGIN_FRAME: &str = "\x1b[?2026h";
 const END_FRAME: &str = "\x1b[?2026l";
 const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?1049l";
 const SHOW_CURSOR: &str = "\x1b[?25h";
+const ENABLE_MOUSE: &str = "\x1b[?1000h\x1b[?1006h";
+const DISABLE_MOUSE: &str = "\x1b[?1006l\x1b[?1000l";
 
 /// A program running on its own pseudoterminal; killed when dropped.
 struct Session {
@@ -45,6 +47,7 @@ impl Session {
         let child = Command::new(demo_path())
             .args(mode.split_whitespace())
             .env("TERM", "xterm-256color")
+            .env("LC_ALL", "C.UTF-8")
             .env_remove("NO_COLOR")
             .env_remove("RUST_BACKTRACE")
             .stdin(terminal.try_clone().unwrap())
@@ -140,14 +143,17 @@ fn quitting_restores_the_terminal() {
         let (status, output) = session.wait_for_exit();
         assert!(status.success(), "{status}");
         assert_eq!(format!("{:?}", session.modes()), session.modes_before);
-        assert!(output.ends_with(&format!("{END_FRAME}{SHOW_CURSOR}{LEAVE_ALTERNATE_SCREEN}")), "{output:?}");
+        assert!(
+            output.ends_with(&format!("{END_FRAME}{DISABLE_MOUSE}{SHOW_CURSOR}{LEAVE_ALTERNATE_SCREEN}")),
+            "{output:?}"
+        );
     }
 }
 
 #[test]
 fn a_panic_restores_the_terminal_before_printing_its_message() {
     let mut session = Session::start("panics");
-    session.expect("python3");
+    session.expect("mdrun");
     session.press("w");
     let (status, output) = session.wait_for_exit();
     assert!(!status.success(), "{status}");
@@ -160,9 +166,10 @@ fn a_panic_restores_the_terminal_before_printing_its_message() {
 #[test]
 fn every_frame_is_one_synchronized_update_and_nothing_is_written_when_nothing_changes() {
     let mut session = Session::start("still");
-    session.expect("python3");
+    // The flows are the last part of the first screen to arrive.
+    session.expect("41M/s");
     session.press("?");
-    session.expect("Keys");
+    session.expect("Help");
     session.press("\x1b");
     session.expect(END_FRAME);
     // At least two views arrive in this time, each identical to the previous one.
@@ -176,7 +183,12 @@ fn every_frame_is_one_synchronized_update_and_nothing_is_written_when_nothing_ch
         rest = frame.split_once(END_FRAME).expect("every frame must be terminated").1;
     }
     outside.push_str(rest);
-    assert_eq!(outside, format!("\x1b[?1049h\x1b[?25l{END_FRAME}{SHOW_CURSOR}{LEAVE_ALTERNATE_SCREEN}"));
+    assert_eq!(
+        outside,
+        format!(
+            "\x1b[?1049h\x1b[?25l{ENABLE_MOUSE}{END_FRAME}{DISABLE_MOUSE}{SHOW_CURSOR}{LEAVE_ALTERNATE_SCREEN}"
+        )
+    );
 }
 
 #[test]
@@ -187,7 +199,7 @@ fn the_dashboard_follows_resizes_to_any_size() {
         session.resize(1 + step * 37 % 170, 1 + step * 23 % 60);
     }
     session.resize(160, 50);
-    session.expect("Moves in progress");
+    session.expect("Busy");
     session.resize(1, 1);
     session.resize(80, 24);
     session.expect("Events");
@@ -196,11 +208,30 @@ fn the_dashboard_follows_resizes_to_any_size() {
 }
 
 #[test]
+fn a_click_reaches_the_dashboard() {
+    let mut session = Session::start("still");
+    session.expect("mdrun");
+    // The left button, on `q quit` in the last line.
+    session.press("\x1b[<0;76;24M");
+    assert!(session.wait_for_exit().0.success());
+}
+
+#[test]
 fn a_closed_event_source_is_reported_and_the_dashboard_continues() {
     let mut session = Session::start("ends 1");
-    session.expect("agent not reachable");
-    session.press("h");
-    session.expect("home to n1: agent connection closed");
-    session.press("q");
+    session.expect("restart");
+    session.press("w");
+    session.expect("restart");
+    // The first key closes the error message.
+    session.press("qq");
     assert!(session.wait_for_exit().0.success());
+}
+
+#[test]
+fn the_dashboard_exits_when_its_terminal_hangs_up() {
+    let mut session = Session::start("still");
+    session.expect("41M/s");
+    // This is not the program's controlling terminal, so the kernel sends no SIGHUP.
+    session.keyboard = File::open("/dev/null").unwrap();
+    assert!(!session.wait_for_exit().0.success());
 }

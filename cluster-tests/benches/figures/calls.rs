@@ -12,7 +12,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let (mut native, mut away, mut returned) = (start(bench)?, start_away(bench)?, start_away(bench)?);
     bench.migrate(&returned, "home")?;
     let mut rows = Vec::new();
-    for kind in [GETPPID, LSEEK, FSTAT, STAT, READ, WRITE] {
+    for kind in [GETPPID, LSEEK, FSTAT, STAT, READ, WRITE, LARGE_READ, LARGE_WRITE] {
         rows.extend(against_tls(bench, &mut away, kind, bench.pick(kind.count / 5, kind.count))?);
     }
     for kind in [GETPPID, READ, WRITE] {
@@ -146,10 +146,15 @@ pub(crate) const READ: CallKind =
     CallKind { reply_bytes: 64 << 10, ..CallKind::new("read64", "read of 64 KiB from a file", 1_000) };
 pub(crate) const WRITE: CallKind =
     CallKind { request_bytes: 64 << 10, ..CallKind::new("write64", "write of 64 KiB to a file", 1_000) };
+pub(crate) const LARGE_READ: CallKind =
+    CallKind { reply_bytes: 4 << 20, ..CallKind::new("read4m", "read of 4 MiB from a file", 25) };
+pub(crate) const LARGE_WRITE: CallKind =
+    CallKind { request_bytes: 4 << 20, ..CallKind::new("write4m", "write of 4 MiB to a file", 25) };
 pub(crate) const PIPE: CallKind = CallKind::new("pipe", "1-byte pipe write and read (two calls)", 1_000);
 const SMALL_WRITE: CallKind = CallKind::new("write4", "write of 4 KiB to a file", 1_000);
 pub(crate) const FORK: CallKind = CallKind::new("fork", "fork and wait", 30);
 pub(crate) const EXEC: CallKind = CallKind::new("exec", "fork, exec of /bin/true and wait", 30);
+pub(crate) const ACCESS: CallKind = CallKind::new("access", "atomic addition in shared memory", 1_000);
 
 /// Roughly the size of a forwarded call without buffers.
 pub(crate) const MESSAGE_BYTES: usize = 64;

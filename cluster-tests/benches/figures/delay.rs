@@ -3,9 +3,10 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
+use cluster_tests::lab::LabNode;
 use cluster_tests::programs::BenchProgram;
 
-use crate::calls::{self, GETPPID, LSEEK, MESSAGE_BYTES, READ, WRITE};
+use crate::calls::{self, GETPPID, LARGE_READ, LARGE_WRITE, LSEEK, MESSAGE_BYTES, READ, WRITE};
 use crate::fixture::{Bench, Result, host_path, path};
 use crate::link::Qdisc;
 use crate::sample::Sample;
@@ -16,9 +17,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let mut rows = Vec::new();
     for nominal_us in [200.0, 1000.0] {
         let direct_us = round_trip_us(bench)?;
-        // Timers fire late, so a first attempt measures how much to subtract.
-        let excess_us = with_delay(bench, nominal_us, |_| round_trip_us(bench))? - direct_us - nominal_us;
-        rows.extend(with_delay(bench, (nominal_us - excess_us).max(0.0), |method| {
+        rows.extend(with_delay(bench, &bench.lab.nodes()[..2], calibrate(bench, nominal_us)?, |method| {
             let added = Sample::from_iter([round_trip_us(bench)? - direct_us]);
             let what = format!("{nominal_us} us added to the round trip by {method}: measured");
             let mut group = vec![Row::new(what, Unit::Micros, added)];
@@ -34,13 +33,22 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
 fn measure(bench: &Bench) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     let mut away = calls::start_away(bench)?;
-    for kind in [GETPPID, LSEEK, READ, WRITE] {
-        let [median, _] = calls::against_tls(bench, &mut away, kind, bench.pick(40, 100))?;
+    for kind in [GETPPID, LSEEK, READ, WRITE, LARGE_READ, LARGE_WRITE] {
+        let count = bench.pick(40, 100).min(kind.count / 3);
+        let [median, _] = calls::against_tls(bench, &mut away, kind, count)?;
         rows.push(median);
     }
     rows.push(spawn::fork_and_exec(bench)?);
     rows.extend(bulk::against_tls(bench, bench.pick(64, 1024), bench.pick(1, 3))?);
     Ok(rows)
+}
+
+/// Returns the delay to request so that a round trip takes `nominal_us` longer. It is less, because timers fire late.
+pub(crate) fn calibrate(bench: &Bench, nominal_us: f64) -> Result<f64> {
+    let direct_us = round_trip_us(bench)?;
+    let delayed_us = with_delay(bench, &bench.lab.nodes()[..2], nominal_us, |_| round_trip_us(bench))?;
+    let excess_us = delayed_us - direct_us - nominal_us;
+    Ok((nominal_us - excess_us).max(0.0))
 }
 
 /// Returns the lowest of five medians, because other work on the machine only makes a round trip longer.
@@ -50,36 +58,44 @@ fn round_trip_us(bench: &Bench) -> Result<f64> {
     })
 }
 
-/// Runs `work` while round trips between `n1` and `n2` take `added_us` longer, and passes it the name of the method.
-fn with_delay<T>(bench: &Bench, added_us: f64, work: impl FnOnce(&str) -> Result<T>) -> Result<T> {
+/// Runs `work` while round trips between the first of `nodes` and the others take `added_us` longer, and passes it the
+/// name of the method.
+pub(crate) fn with_delay<T>(
+    bench: &Bench,
+    nodes: &[LabNode],
+    added_us: f64,
+    work: impl FnOnce(&str) -> Result<T>,
+) -> Result<T> {
+    let (home, guests) = nodes.split_first().ok_or("no nodes to delay")?;
     let one_way_us = format!("{:.0}", added_us / 2.0);
     let delay = format!("{one_way_us}us");
     let netem = ["netem", "delay", &delay, "limit", QUEUE_PACKETS];
-    if let Ok(_at_home) = Qdisc::add(bench.lab.node(1), &netem) {
-        let _at_guest = Qdisc::add(bench.lab.node(2), &netem)?;
+    if let Ok(_at_home) = Qdisc::add(home, &netem) {
+        let _at_guests = guests.iter().map(|guest| Qdisc::add(guest, &netem)).collect::<Result<Vec<_>>>()?;
         return work("netem");
     }
-    let _line = DelayLine::start(bench, &one_way_us)?;
+    let lines = guests.iter().map(|guest| DelayLine::start(bench, home, guest, &one_way_us));
+    let _lines = lines.collect::<Result<Vec<_>>>()?;
     work("TUN")
 }
 
-/// A process that carries the packets between `n1` and `n2`. Its devices and their routes disappear when it is dropped.
+/// A process that carries the packets between two nodes. Its devices and their routes disappear when it is dropped.
 struct DelayLine(Child);
 
 impl DelayLine {
-    fn start(bench: &Bench, one_way_us: &str) -> Result<DelayLine> {
-        let (home, guest) = (bench.lab.node(1), bench.lab.node(2));
-        let mut command = Command::new(host_path(home, &path(BenchProgram::Delay)));
-        command.arg(one_way_us).args([home, guest].map(|node| node.init_pid().to_string()));
+    fn start(bench: &Bench, home: &LabNode, guest: &LabNode, one_way_us: &str) -> Result<DelayLine> {
+        let device = format!("delay-{}", guest.name());
+        let mut command = Command::new(host_path(bench.lab.node(1), &path(BenchProgram::Delay)));
+        command.args([one_way_us, &device]).args([home, guest].map(|node| node.init_pid().to_string()));
         let mut line = DelayLine(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
         let output = line.0.stdout.take().ok_or("the delay line's stdout is not a pipe")?;
         BufReader::new(output).lines().next().ok_or("the delay line did not start")??;
         for node in [home, guest] {
-            node.run(&["ip", "link", "set", "delay0", "txqueuelen", QUEUE_PACKETS, "up"])?;
+            node.run(&["ip", "link", "set", &device, "txqueuelen", QUEUE_PACKETS, "up"])?;
         }
         for (node, other) in [(home, guest), (guest, home)] {
             let (from, to) = (node.address().to_string(), other.address().to_string());
-            node.run(&["ip", "route", "add", &to, "dev", "delay0", "src", &from])?;
+            node.run(&["ip", "route", "add", &to, "dev", &device, "src", &from])?;
         }
         Ok(line)
     }

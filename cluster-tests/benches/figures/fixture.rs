@@ -61,9 +61,13 @@ impl Bench {
         self.run(&Program::new(homing).args(&["run", "--", &path(program)]).args(args))
     }
 
-    /// Starts any program on the home node and waits until it prints `ready`.
+    /// Starts any program as root on the home node and waits until it prints `ready`.
     pub(crate) fn run(&self, program: &Program) -> Result<MeasuredProgram> {
-        let mut running = self.lab.node(1).exec(&program.clone().user(User::Root))?;
+        self.run_as(User::Root, program)
+    }
+
+    pub(crate) fn run_as(&self, user: User, program: &Program) -> Result<MeasuredProgram> {
+        let mut running = self.lab.node(1).exec(&program.clone().user(user))?;
         let mut measured = MeasuredProgram { stdin: running.stdin(), running, lines: 0 };
         match measured.next_line()?.as_str() {
             "ready" => Ok(measured),

@@ -2,21 +2,24 @@
 //!
 //! As root, `cargo bench -p cluster-tests` measures everything in about half an hour, and `-- --quick` a subset in about
 //! two minutes. `-- --json` prints the results as one JSON object. Other arguments select sections: `computing`, `calls`,
-//! `spawn`, `freezes`, `families`, `bulk`, `criu`, `link`, `delay`, `programs`, `failures`, `jobs`, `tasks`, `ports`,
-//! `ways` (direct channels), `versions`. If a section fails, the others still run, and the exit code is 1.
+//! `spawn`, `freezes`, `families`, `bulk`, `criu`, `link`, `delay`, `files`, `programs`, `failures`, `jobs`, `tasks`,
+//! `ports`, `ways` (direct channels), `dashboard`, `versions`. If a section fails, the others still run, and the exit code
+//! is 1.
 //!
 //! Two groups run only when they or their sections are named. `scale` needs 16 GiB of memory: `scale-memory`,
 //! `scale-idle`, `scale-tasks`. `workers` needs Docker and a quarter of an hour: `workers-xargs`, `workers-spread`,
-//! `workers-make`, `workers-forks`, `workers-tasks`.
+//! `workers-make`, `workers-forks`, `workers-tasks`. So does `pools`, which needs Docker and four minutes.
 #![allow(clippy::cast_precision_loss, reason = "all values are far below 2^52")]
 
 mod bulk;
 mod calls;
 mod computing;
 mod criu;
+mod dashboard;
 mod delay;
 mod failures;
 mod families;
+mod files;
 mod fixture;
 mod freezes;
 mod jobs;
@@ -73,7 +76,8 @@ fn measure(args: &[String]) -> Result<()> {
         println!("{}\n\n{}", report.about.join("\n"), table::header());
     }
     for (name, section) in SECTIONS {
-        let is_default = named.is_empty() && !selects("workers", name) && !selects("scale", name);
+        let is_default =
+            named.is_empty() && !["workers", "scale", "pools"].iter().any(|word| selects(word, name));
         if is_default || named.iter().any(|word| selects(word, name)) {
             let section_started = Instant::now();
             let outcome = panic::catch_unwind(AssertUnwindSafe(|| section(&bench)));
@@ -133,7 +137,7 @@ fn load_averages() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 24] = [
+const SECTIONS: [(&str, Measure); 27] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("spawn", spawn::section),
@@ -143,12 +147,14 @@ const SECTIONS: [(&str, Measure); 24] = [
     ("criu", criu::section),
     ("link", link::section),
     ("delay", delay::section),
+    ("files", files::section),
     ("programs", programs::section),
     ("failures", failures::section),
     ("jobs", jobs::section),
     ("tasks", tasks::in_memory),
     ("ports", ports::section),
     ("ways", ways::section),
+    ("dashboard", dashboard::section),
     ("versions", versions::section),
     ("scale-memory", scale::memory),
     ("scale-idle", scale::idle),
@@ -158,4 +164,5 @@ const SECTIONS: [(&str, Measure); 24] = [
     ("workers-make", workers::make),
     ("workers-forks", workers::forks),
     ("workers-tasks", tasks::on_disk),
+    ("pools", workers::pools::section),
 ];

@@ -8,7 +8,7 @@ use cluster_tests::lab::{self, Program};
 use cluster_tests::programs::BenchProgram;
 use tempfile::TempPath;
 
-use crate::calls::{self, EXEC, GETPPID, PIPE, READ, WRITE};
+use crate::calls::{self, EXEC, GETPPID, LARGE_READ, LARGE_WRITE, PIPE, READ, WRITE};
 use crate::fixture::{Bench, MeasuredProgram, Result, prefault_memory};
 use crate::freezes::LEGS;
 use crate::sample::Sample;
@@ -66,7 +66,7 @@ impl Figures {
 
 fn forwarded_calls(bench: &Bench, figures: &mut Figures) -> Result<()> {
     let mut program = calls::start_away(bench)?;
-    for kind in [GETPPID, READ, WRITE, PIPE, EXEC] {
+    for kind in [GETPPID, READ, WRITE, LARGE_READ, LARGE_WRITE, PIPE, EXEC] {
         figures.add(kind.label, Unit::Micros, calls::time_calls(&mut program, kind, kind.count / 2)?.p50_us);
     }
     Ok(())

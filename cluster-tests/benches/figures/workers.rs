@@ -13,6 +13,7 @@ use crate::table::{Goal, Row, Section, Unit};
 use containers::{Containers, NODES, StartMode};
 
 mod containers;
+pub(crate) mod pools;
 
 /// Measures the run time of one `xargs`, compared with the ideal of all cores being busy from start to end.
 pub(crate) fn xargs(bench: &Bench) -> Result<Section> {

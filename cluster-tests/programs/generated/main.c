@@ -1,6 +1,6 @@
 /* Runs programs that are generated from seeds, one process after another, and records the result of each of their calls.
  *
- * usage: generated FIRST COUNT DIRECTORY [SELDOM]
+ * usage: generated FIRST COUNT DIRECTORY [SELDOM [resident]]
  *
  * Prints "ready", waits for a line of input, and runs the programs FIRST to FIRST + COUNT - 1, all in DIRECTORY. The file
  * "record" there gets a line "SEED.ACTOR.LINE ..." for each call. A seed gives the same record wherever it runs, except for
@@ -8,6 +8,9 @@
  *
  * If the input line is "away" or "moving", each program starts away from home: until then this process prints "home" and
  * waits.
+ *
+ * With "resident", a child shares a page with this process and all programs from before "ready", and works in their pools.
+ * It stays at home, with the page, when this process migrates alone.
  */
 #define _GNU_SOURCE
 #include "play.h"
@@ -27,11 +30,13 @@
 #include <unistd.h>
 
 /* A program that takes longer than PATIENCE_MS counts as hung. */
-enum { PATIENCE_MS = 20000, STEPS = 60, LEADER = ACTORS_MAX - 1, STEPS_PER_SCENE = 12 };
+enum { PATIENCE_MS = 20000, STEPS = 60, LEADER = ACTORS_MAX - 1, STEPS_PER_SCENE = 12, PROGRAMS_PER_POOL = 3 };
 
 static void play(void)
 {
     become(0);
+    if (seed % PROGRAMS_PER_POOL == 0)
+        play_pool();
     open_world();
     for (int step = 0; step < STEPS; step++) {
         if (chance(STEPS_PER_SCENE) == 0) {
@@ -150,6 +155,8 @@ int main(int argc, char **argv)
     record = open("record", O_WRONLY | O_CREAT | O_TRUNC | O_APPEND, 0600);
     if (record < 0 || dup3(record, RECORD, O_CLOEXEC) < 0 || close(record) != 0)
         return 3;
+    if (argc > 5)
+        start_resident_worker();
     puts("ready");
     fflush(stdout);
     if (!fgets(travel, sizeof travel, stdin))
@@ -162,6 +169,7 @@ int main(int argc, char **argv)
             leave_home();
         lead();
     }
+    end_resident_worker();
     printf("%ld programs\n", count);
     return 0;
 }

@@ -25,6 +25,10 @@ void end_thread(struct thread *thread);
 /* Installs the initial signal handlers of every program. */
 void handle_signals(void);
 
+/* Runs a pool of workers. If there is a resident worker, the pool uses its shared page and includes it. */
+void play_pool(void);
+void start_resident_worker(void), end_resident_worker(void);
+
 void children(void), programs(void), stops(void), orphans(void);
 void deliveries(void), mixed_deliveries(void), interruptions(void), restarts(void), faults(void), taken_signals(void);
 void transfers(void), messages(void), passed_descriptors(void);

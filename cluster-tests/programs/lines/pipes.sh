@@ -3,7 +3,8 @@
 set -eu -o pipefail
 lines=$1 enough=$2 last=$SECONDS
 for ((line = 1; line <= lines; line++)); do
-    printf '%d %s\n' "$line" "$(seq "$line" | sort -rn | tr 1-5 a-e | md5sum | cut -c 1-12)"
+    printf '%d %s\n' "$line" "$(seq "$line" | sort -rn | tr 1-5 a-e | md5sum | cut -c 1-12 ||
+        echo "wrong: the stages exited with ${PIPESTATUS[*]}")"
     ((SECONDS >= last - 2)) || { echo "wrong: the clock went from $last s to $SECONDS s"; exit 1; }
     last=$SECONDS
     [ ! -e "$enough" ] || break

@@ -192,6 +192,36 @@ CASE(large_file_transfers_under_a_timer)
     SHOW(short_counts);
 }
 
+/* Each piece has other bytes, and some transfers end while the next piece is already on its way. */
+CASE(large_transfers_keep_bytes_and_offsets)
+{
+    enum { BYTES = 2 * MIB + 100, LIMIT = MIB + 5 };
+    char *out = memory(BYTES, MAP_PRIVATE), *in = memory(2 * BYTES, MAP_PRIVATE), path[32];
+    int writer = open("/tmp", O_TMPFILE | O_RDWR, 0600), reader;
+    struct rlimit limit;
+
+    snprintf(path, sizeof path, "/proc/self/fd/%d", writer);
+    NEED((reader = open(path, O_RDONLY)) >= 0 && getrlimit(RLIMIT_FSIZE, &limit) == 0);
+    NEED(signal(SIGXFSZ, SIG_IGN) != SIG_ERR);
+    for (int i = 0; i < BYTES; i++)
+        out[i] = (char)(i % 251);
+    station();
+    NEED(setrlimit(RLIMIT_FSIZE, &(struct rlimit){LIMIT, limit.rlim_max}) == 0);
+    SHOW(outcome(write(writer, out + 1, BYTES - 1)));
+    NEED(setrlimit(RLIMIT_FSIZE, &limit) == 0);
+    SHOW(lseek(writer, 0, SEEK_CUR));
+    SHOW(outcome(pread(reader, in, BYTES, 0)));
+    SHOW(memcmp(in, out + 1, LIMIT) == 0);
+
+    SHOW(outcome(pwrite(writer, out, BYTES, 0)));
+    SHOW(outcome(read(reader, in, MIB + 3)));
+    SHOW(lseek(reader, 0, SEEK_CUR));
+    SHOW(outcome(read(reader, in + MIB + 3, BYTES)));
+    SHOW(memcmp(in, out, BYTES) == 0);
+    SHOW(outcome(preadv(reader, (struct iovec[]){{in, 7}, {in + 7, BYTES}}, 2, 9)));
+    SHOW(memcmp(in, out + 9, BYTES - 9) == 0);
+}
+
 /* A vfork child cannot come home to make this write. */
 CASE(large_append_before_an_exec)
 {

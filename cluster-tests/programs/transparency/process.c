@@ -1,6 +1,7 @@
 /* What the kernel keeps about a process and its threads: limits, scheduling, names, signals, time. */
 #include "case.h"
 
+#include <poll.h>
 #include <sched.h>
 #include <sys/prctl.h>
 #include <sys/times.h>
@@ -181,7 +182,10 @@ CASE(masks_that_change_at_a_move)
 CASE(long_sleep)
 {
     station();
-    NEED(nanosleep(&(struct timespec){.tv_sec = 4}, NULL) == 0);
+    /* One move can take longer than one sleep, so the test decides which sleep is the last. */
+    do
+        NEED(nanosleep(&(struct timespec){.tv_sec = 4}, NULL) == 0);
+    while (poll(&(struct pollfd){.fd = 0, .events = POLLIN}, 1, 0) == 0);
 }
 
 /* The migration catches threads inside the calls. */

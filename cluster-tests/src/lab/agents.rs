@@ -137,8 +137,10 @@ impl LabNode {
         let start = format!("setsid \"$0\" agent \"$@\" </dev/null >>{AGENT_LOG} 2>&1 &");
         let start = Program::new("sh").args(&["-c", &start, &self.homing_path()?.to_string_lossy()]);
         let mut start = start.args(flags).user(User::Root);
-        if let Ok(filter) = env::var(LOG_FILTER) {
-            start = start.env(LOG_FILTER, &filter);
+        for name in INHERITED_VARIABLES {
+            if let Ok(value) = env::var(name) {
+                start = start.env(name, &value);
+            }
         }
         start = env.iter().fold(start, |start, (key, value)| start.env(key, value));
         self.exec(&start)?.finish(START_TIMEOUT)?;
@@ -261,8 +263,8 @@ fn concat_args<'a>(words: &[&'a str], more: &'a [String]) -> Vec<&'a str> {
 /// Path of the agent's log on every node.
 pub const AGENT_LOG: &str = "/var/log/homing.log";
 
-/// Environment variable that sets the log level of agents and wardens.
-const LOG_FILTER: &str = "HOMING_LOG";
+/// The variables that agents and wardens get from the test's environment: the log level and the mode of the file cache.
+const INHERITED_VARIABLES: [&str; 2] = ["HOMING_LOG", "HOMING_FILE_CACHE"];
 
 /// Directory of a node's warden sockets and logs.
 pub(super) const WARDENS_DIR: &str = "/run/homing/wardens";

@@ -81,6 +81,8 @@ impl Container {
         let mut command = Command::new("docker");
         command.args(["run", "--rm", "-i", "--network", "none", "--name", &self.name]);
         command.args(["--hostname", &self.host_name]);
+        // The default of 64 MB is too small for the arrays that joblib shares.
+        command.args(["--shm-size", "1g"]);
         for capability in ["SYS_PTRACE", "SYS_ADMIN", "NET_ADMIN", "SYS_NICE"] {
             command.args(["--cap-add", capability]);
         }

@@ -16,6 +16,8 @@ use super::{Lab, LabError, containers, process};
 pub struct HostResources {
     pid_namespaces: BTreeSet<PathBuf>,
     interface: String,
+    /// The next lab reuses the interface's name at once, but the kernel does not reuse its index.
+    interface_index: Option<u32>,
     engine_names: Vec<String>,
     directory: PathBuf,
 }
@@ -34,6 +36,7 @@ impl HostResources {
         Ok(HostResources {
             pid_namespaces: lab.nodes.iter().map(namespace).collect::<Result<_, _>>()?,
             interface: lab.uplink.interface().to_owned(),
+            interface_index: interface_index(lab.uplink.interface()),
             engine_names: names.map(str::to_owned).collect(),
             directory: lab.directory.path().to_owned(),
         })
@@ -47,9 +50,8 @@ impl HostResources {
         };
         let processes =
             process::all_processes().into_iter().filter(in_lab).map(|pid| format!("process {pid}"));
-        let links = fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
-        let links = links.filter(|link| link.file_name() == *self.interface);
-        let links = links.map(|link| format!("interface {}", link.file_name().display()));
+        let links = interface_index(&self.interface).filter(|index| Some(*index) == self.interface_index);
+        let links = links.map(|_| format!("interface {}", self.interface));
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         let directory = self.directory.to_string_lossy();
         let mounts =
@@ -78,4 +80,9 @@ impl HostResources {
             thread::sleep(Duration::from_millis(20));
         }
     }
+}
+
+/// Returns the index of the host's network interface with this name, if there is one.
+fn interface_index(name: &str) -> Option<u32> {
+    fs::read_to_string(format!("/sys/class/net/{name}/ifindex")).ok()?.trim().parse().ok()
 }

@@ -42,7 +42,7 @@ use machines::Machine;
 pub use node::{CLOCK_STEP_S, LabNode, NAME_PORT};
 pub use process::{Ticks, Usage, is_suspended, kill, resume, suspend, usage};
 pub use stay::{HOME_RESIDENT_KIB_MAX, Stay, Work};
-pub use terminal::Terminal;
+pub use terminal::{Terminal, open_pty};
 pub use unit::{KillMode, Unit};
 
 /// A set of nodes `n1`, `n2`... on one network. The host is on the same network but outside the cluster.

@@ -34,6 +34,8 @@ impl Terminal {
     pub(super) fn open(node: &LabNode, user: User) -> Result<Terminal, LabError> {
         let failed = |source| LabError::Run { program: "a terminal".into(), source };
         let (keyboard, slave) = open_pty().map_err(failed)?;
+        // As after a login, the terminal belongs to its user.
+        std::os::unix::fs::fchown(&slave, Some(user.id()), None).map_err(failed)?;
         // The shell becomes the leader of the terminal's session.
         let shell = ["--ctty", "bash", "--norc", "--noprofile", "--noediting", "-i"];
         let shell = Program::new("setsid").args(&shell).user(user).env("PS1", PROMPT).env("TERM", "dumb");
@@ -166,7 +168,11 @@ impl Read for Output {
     }
 }
 
-fn open_pty() -> io::Result<(File, OwnedFd)> {
+/// Opens a pseudoterminal, and returns its master and its slave.
+///
+/// # Errors
+/// Fails if the kernel provides none.
+pub fn open_pty() -> io::Result<(File, OwnedFd)> {
     let keyboard = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
     grantpt(&keyboard)?;
     unlockpt(&keyboard)?;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{ProgramError, gcc, run_compiler};
+use super::{ProgramError, compile_once, gcc};
 
 /// Compiles into `directory` the program that runs system call sequences generated from seeds. Its `main.c` has the
 /// usage.
@@ -28,7 +28,6 @@ pub fn address_space(directory: &Path) -> Result<PathBuf, ProgramError> {
 /// # Errors
 /// Returns a [`ProgramError`] if compilation fails.
 pub fn transparency(directory: &Path) -> Result<PathBuf, ProgramError> {
-    // Skip optimisation, because every test compiles this program again.
     build("transparency", "-O0", directory)
 }
 
@@ -43,7 +42,7 @@ fn build(name: &'static str, optimisation: &str, directory: &Path) -> Result<Pat
         .filter(|path| path.extension().is_some_and(|ext| ext == "c"));
     let mut files: Vec<_> = files.collect();
     files.sort();
-    let (first, rest) =
-        files.split_first().ok_or(ProgramError::Run { name, reason: "no C source files".into() })?;
-    run_compiler("gcc", name, gcc("-pie", &program, first).arg(optimisation).args(rest)).map(|()| program)
+    let mut compiler = gcc("-pie");
+    compiler.arg(optimisation);
+    compile_once(compiler, &files, &program).map(|()| program)
 }

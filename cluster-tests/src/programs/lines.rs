@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{ProgramError, gcc, go, run_compiler};
+use super::{ProgramError, compile_once, gcc, go};
 
 /// A line-writing program. Its source says what else it does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,16 +21,19 @@ pub enum LinesProgram {
     Routines,
     /// A static C program that spends its time in the vDSO.
     Vdso,
+    /// A static C program that shares a mutex and semaphores with its child.
+    Locks,
 }
 
 impl LinesProgram {
     /// All line-writing programs.
-    pub const ALL: [LinesProgram; 5] = [
+    pub const ALL: [LinesProgram; 6] = [
         LinesProgram::Clock,
         LinesProgram::Threads,
         LinesProgram::Pipes,
         LinesProgram::Routines,
         LinesProgram::Vdso,
+        LinesProgram::Locks,
     ];
 
     /// Returns the name of the source file.
@@ -42,6 +45,7 @@ impl LinesProgram {
             LinesProgram::Pipes => "pipes.sh",
             LinesProgram::Routines => "routines.go",
             LinesProgram::Vdso => "vdso.c",
+            LinesProgram::Locks => "locks.c",
         }
     }
 
@@ -52,7 +56,7 @@ impl LinesProgram {
             LinesProgram::Clock => Some("/usr/bin/perl"),
             LinesProgram::Threads => Some("/usr/bin/python3"),
             LinesProgram::Pipes => Some("/usr/bin/bash"),
-            LinesProgram::Routines | LinesProgram::Vdso => None,
+            LinesProgram::Routines | LinesProgram::Vdso | LinesProgram::Locks => None,
         }
     }
 
@@ -64,8 +68,8 @@ impl LinesProgram {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("programs/lines").join(self.file());
         let program = directory.join(self.file()).with_extension("");
         match self {
-            LinesProgram::Routines => run_compiler("go", self.file(), &mut go(&program, &source, directory))?,
-            LinesProgram::Vdso => run_compiler("gcc", self.file(), &mut gcc("-static", &program, &source))?,
+            LinesProgram::Routines => compile_once(go(directory), &[source], &program)?,
+            LinesProgram::Vdso | LinesProgram::Locks => compile_once(gcc("-static"), &[source], &program)?,
             _ => return Ok(source),
         }
         Ok(program)

@@ -19,7 +19,7 @@ pub(crate) fn fork_clone_and_exec_work_during_migration(backend: Backend) {
     for (program, short, full) in [
         (GuestProgram::Forks, "80", "3000"),
         (GuestProgram::Execs, "30", "1500"),
-        (GuestProgram::Churn, "2", "60"),
+        (GuestProgram::Churn, "4", "60"),
     ] {
         let length = if repetitions(0, 1) == 1 { full } else { short };
         check_under_migration(&lab, program, length, repetitions(2, 100));

@@ -30,9 +30,10 @@ pub(crate) fn an_oom_kill_at_the_guest_hits_only_the_offender(backend: Backend) 
         println!("the program exited with {} after {:.1?}", finished.code, started.elapsed());
         assert_eq!(finished.code, KILLED, "{}", lab.node(1).logs());
         if backend == Backend::Namespaces {
-            let reason = format!("{pid}: out of memory on n2");
+            let is_report =
+                |line: &str| line.contains(&format!(" {pid} ")) && line.contains(": out of memory on n2");
             wait_for("the OOM kill in the event log", || {
-                lab.node(1).homing(&["events"]).unwrap().text().contains(&reason)
+                lab.node(1).homing(&["events"]).unwrap().text().lines().any(is_report)
             });
         }
         other.wait_for_progress();

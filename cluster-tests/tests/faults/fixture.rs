@@ -10,6 +10,7 @@ use cluster_tests::lab::{
     Backend, Lab, Program, RunningProgram, User, control_groups, is_cgroup_empty, programs_dir,
 };
 use cluster_tests::support::{self, WAIT_TIMEOUT, location_and_state, migrate, no_process_is_away, wait_for};
+use inner_loops::text::count_lines;
 
 /// Starts a cluster of `count` nodes that is checked for leaks when the test ends.
 pub(crate) fn cluster(backend: Backend, count: u8) -> LeakCheckedLab {
@@ -110,7 +111,7 @@ impl<'a> Ledger<'a> {
 
     /// Returns the number of records written so far.
     pub(crate) fn written(&self) -> usize {
-        self.running.output_so_far().iter().filter(|&&byte| byte == b'\n').count()
+        count_lines(&self.running.output_so_far())
     }
 
     /// Returns whether the program has exited.

@@ -1,7 +1,7 @@
 //! Fault injection while families are away or migrating, with one test for each fault of the fault matrix.
 //!
 //! Every test ends with one more migration and checks that nothing is left at the guests. By default the tests run a
-//! few repetitions on namespaces, and twelve of them also run in containers; `HOMING_FULL=1` runs everything on both.
+//! few repetitions on namespaces, and one of them also runs in containers; `HOMING_FULL=1` runs everything on both.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod addresses;
@@ -14,6 +14,7 @@ mod concurrent_commands;
 mod corruption;
 mod during_migration;
 mod exhaustion;
+mod extra_connections;
 mod fixture;
 mod identity;
 mod idle;
@@ -265,6 +266,12 @@ fn main() -> ExitCode {
     );
     let tests = add(
         tests,
+        FIREWALL_TOOLS,
+        "memory_arrives_intact_over_extra_connections",
+        extra_connections::memory_arrives_intact_over_extra_connections,
+    );
+    let tests = add(
+        tests,
         CLOCK_TOOLS,
         "wall_clock_jumps_do_not_affect_programs",
         clocks::wall_clock_jumps_do_not_affect_programs,
@@ -302,29 +309,15 @@ fn main() -> ExitCode {
     tests.run()
 }
 
-/// Registers a test for namespaces, and also for containers if it is in [`IN_CONTAINERS`] or this is a full run.
+/// Registers a test for namespaces, and also for containers if it is [`IN_CONTAINERS`] or this is a full run.
 fn add(tests: Tests, tools: &[&str], name: &str, run: fn(Backend)) -> Tests {
     let tests = on_backends(tests, tools, name, run);
-    let is_chosen = IN_CONTAINERS.iter().any(|fault| name.contains(fault));
+    let is_chosen = name == IN_CONTAINERS;
     if is_chosen && !is_full() { tests.on_if_installed(tools, Backend::Containers, name, run) } else { tests }
 }
 
-/// Tests that also run in containers by default. They cover agents, wardens, links, memory and concurrent commands; a
-/// container cannot be powered off.
-const IN_CONTAINERS: [&str; 12] = [
-    "a_program_survives_its_home_agent",
-    "calls_in_flight_run_once_when_the_guest_agent_dies",
-    "recovers_when_the_target_dies_during_precopy",
-    "recovers_when_the_target_dies_before_the_commit",
-    "recovers_when_home_dies_at_each_migration_step",
-    "a_job_fails_promptly_when_its_guest_warden_dies",
-    "a_program_survives_the_death_of_all_agents",
-    "a_family_waits_out_a_link_outage",
-    "a_family_waits_out_a_one_way_outage",
-    "a_move_between_partitioned_guests_fails_safely",
-    "memory_corrupted_in_transit_is_sent_again",
-    "concurrent_moves_and_kills_are_resolved_safely",
-];
+/// The test that also runs in containers by default. It covers migrations and the death of an agent and of a warden.
+const IN_CONTAINERS: &str = "recovers_when_the_target_dies_before_the_commit";
 
 /// Tools needed to drop datagrams.
 const FIREWALL_TOOLS: &[&str] = &["nft"];

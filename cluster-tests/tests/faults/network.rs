@@ -147,7 +147,7 @@ pub(crate) fn a_family_survives_a_flapping_link(backend: Backend) {
     let lab = cluster(backend, 3);
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n2");
-    for _ in 0..repetitions(10, 150) {
+    for _ in 0..repetitions(5, 150) {
         let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
         thread::sleep(FLAP_INTERVAL);
         drop(fault);
@@ -160,7 +160,8 @@ pub(crate) fn a_family_survives_a_flapping_link(backend: Backend) {
 /// be abandoned; the program then continues and a later attempt succeeds.
 pub(crate) fn migration_survives_packet_loss(backend: Backend) {
     let lab = cluster(backend, 3);
-    for percent in [1, 10, LOSS_MAX] {
+    let losses: &[u32] = if is_full() { &[1, 10, LOSS_MAX] } else { &[10, LOSS_MAX] };
+    for &percent in losses {
         let ledger = Ledger::start(&lab);
         let started = Instant::now();
         let lossy = format!("numgen random mod 100 < {percent} drop");

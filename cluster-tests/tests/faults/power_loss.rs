@@ -57,7 +57,8 @@ fn lose_guests(backend: Backend, reboots: [bool; 2], start: fn(&Lab) -> (Running
         let mut reason = None;
         wait_for("the loss in the event log", || {
             let events = lab.node(1).homing(&["events"]).unwrap().text();
-            let is_about_job = |line: &&str| line.contains(&format!("{pid}: lost with n2 after "));
+            let is_about_job =
+                |line: &&str| line.contains(&format!(" {pid} ")) && line.contains(": lost with n2 after ");
             reason = events.lines().find(is_about_job).map(str::to_owned);
             reason.is_some()
         });

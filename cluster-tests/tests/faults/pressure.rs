@@ -7,6 +7,7 @@ use cluster_tests::lab::{Backend, Group, Lab, Limit, Program, RunningProgram, Us
 use cluster_tests::support::{
     WAIT_TIMEOUT, location_and_state, migrate, repetitions, try_to_migrate, wait_for,
 };
+use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use super::fixture::{Ledger, cluster};
@@ -76,8 +77,10 @@ pub(crate) fn an_agent_at_its_resource_limits_refuses_new_programs(backend: Back
         prlimit(pid, Resource::As, Rlimit { current: Some(1), maximum: None }).unwrap();
         thread::sleep(OBSERVATION_TIME);
         ledger.wait_for_progress();
-        prlimit(pid, Resource::As, Rlimit { current: None, maximum: None }).unwrap();
-        if lab.node(2).agent_pid().is_none() {
+        let lifted = prlimit(pid, Resource::As, Rlimit { current: None, maximum: None });
+        assert!(matches!(lifted, Ok(_) | Err(Errno::SRCH)), "{lifted:?}");
+        if lab.node(2).homing(&["nodes"]).unwrap().code != 0 {
+            wait_for("the agent to exit", || lab.node(2).agent_pid().is_none());
             println!("the agent exited when it ran out of memory");
             lab.node(2).start_agent().unwrap();
         }
@@ -92,6 +95,7 @@ pub(crate) fn an_agent_at_its_resource_limits_refuses_new_programs(backend: Back
 fn assert_move_refused(lab: &Lab, spinner: &RunningProgram, ledger: &Ledger<'_>, resource: &str) {
     let refused = try_to_migrate(lab, spinner.pid(), "n2").unwrap_err();
     println!("out of {resource}: {}", refused.trim());
+    assert!(!refused.contains("CPU lacks") && !refused.contains("MiB free"), "a wrong reason: {refused}");
     let (at, state) = location_and_state(lab, spinner.pid()).unwrap();
     assert_eq!((at.as_str(), state.as_str()), ("n1", "home"));
     ledger.wait_for_progress();

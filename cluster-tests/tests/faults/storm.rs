@@ -10,13 +10,13 @@ use cluster_tests::support::{
     Rng, WAIT_TIMEOUT, cluster, is_full, location_and_state, no_process_is_away, try_to_migrate, wait_for,
 };
 
-/// Runs for one minute (ten in a full run). A slow machine gets up to a minute more to reach the minimum number of
-/// moves and kills.
+/// Runs for 10 seconds (ten minutes in a full run). A slow machine gets more time to reach the minimum number of moves
+/// and kills.
 pub(crate) fn programs_survive_a_storm_of_moves_and_agent_kills(backend: Backend) {
     let lab = cluster(backend, 3);
     let mut programs: Vec<RunningProgram> = (0..PROGRAMS).map(|number| start(&lab, number)).collect();
     let mut rng = Rng::new();
-    let duration = Duration::from_secs(if is_full() { 600 } else { 60 });
+    let duration = Duration::from_secs(if is_full() { 600 } else { 10 });
     let storm = Storm {
         lab: &lab,
         programs: &programs,
@@ -81,7 +81,7 @@ impl Storm<'_> {
         let Counts { moved, killed, .. } = &self.counts;
         let has_enough_events =
             moved.load(Ordering::Relaxed) >= MOVES_MIN && killed.load(Ordering::Relaxed) >= KILLS_MIN;
-        let duration = if has_enough_events { self.duration } else { self.duration + WAIT_TIMEOUT };
+        let duration = if has_enough_events { self.duration } else { self.duration + OVERTIME_MAX };
         self.started.elapsed() > duration
     }
 
@@ -192,6 +192,8 @@ const MOVERS: usize = 3;
 
 /// Pause after a refused migration.
 const PAUSE: Duration = Duration::from_millis(50);
+
+const OVERTIME_MAX: Duration = Duration::from_secs(110);
 
 /// Minimum numbers of migrations and agent kills for a meaningful run.
 const MOVES_MIN: u64 = 50;

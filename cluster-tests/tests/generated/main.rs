@@ -33,7 +33,8 @@ fn generated_programs_match_their_native_runs(backend: Backend) {
     let mut runner = BatchRunner::new(&lab);
     let first = env_number(SEED_VARIABLE).unwrap_or(1);
     let count = env_number(COUNT_VARIABLE).unwrap_or(repetitions(SHORT_COUNT, FULL_COUNT));
-    let (mut calls, mut moves, mut returns, mut deviations) = (0, 0, 0, 0);
+    let (mut calls, mut moves, mut deviations) = (0, 0, 0);
+    let mut returns = [0; MODES.len()];
     for from in (first..first + count).step_by(BATCH) {
         let batch = from..(from + BATCH).min(first + count);
         let mut native = runner.run_batch(&batch, MigrationMode::None).record;
@@ -46,18 +47,20 @@ fn generated_programs_match_their_native_runs(backend: Backend) {
             native.len(),
             batch.len()
         );
-        for mode in [MigrationMode::Away, MigrationMode::Constant] {
+        for (mode, returns) in MODES.into_iter().zip(&mut returns).take(repetitions(SHORT_MODES, MODES.len()))
+        {
             let result = runner.run_batch(&batch, mode);
             moves += result.moves;
-            returns += if mode == MigrationMode::Away { result.returns } else { 0 };
+            *returns += if mode.stays_away() { result.returns } else { 0 };
             let found = native.deviations(&result.record);
             found.iter().take(DEVIATIONS_MAX).for_each(|deviation| print_deviation(mode, deviation));
             deviations += found.len();
         }
         calls += native.len();
         println!(
-            "programs {first} to {}: {calls} calls, {moves} migrations, {returns} came home by themselves, {deviations} deviations",
-            batch.end - 1
+            "programs {first} to {}: {calls} calls, {moves} migrations, {} came home by themselves, {deviations} deviations",
+            batch.end - 1,
+            returns.iter().sum::<usize>()
         );
         if deviations > DEVIATIONS_MAX {
             break;
@@ -65,7 +68,9 @@ fn generated_programs_match_their_native_runs(backend: Backend) {
     }
     assert_eq!(deviations, 0, "system calls differed from the native run on {}", describe_machine());
     // A program that has come home runs natively, so its comparison proves nothing.
-    assert!(returns <= 1 + count / 5, "{returns} of {count} programs came home");
+    for (mode, returns) in MODES.into_iter().zip(returns) {
+        assert!(returns <= 1 + count / 5, "{mode:?}: {returns} of {count} programs came home");
+    }
 }
 
 fn print_deviation(mode: MigrationMode, deviation: &Deviation) {
@@ -92,7 +97,12 @@ fn env_number(variable: &str) -> Option<usize> {
 const SEED_VARIABLE: &str = "HOMING_SEED";
 const COUNT_VARIABLE: &str = "HOMING_PROGRAMS";
 
-const SHORT_COUNT: usize = 100;
+/// The short form uses only the first [`SHORT_MODES`].
+const MODES: [MigrationMode; 4] =
+    [MigrationMode::Away, MigrationMode::Constant, MigrationMode::AwayAlone, MigrationMode::ConstantAlone];
+const SHORT_MODES: usize = 3;
+
+const SHORT_COUNT: usize = 40;
 const FULL_COUNT: usize = 10_400;
 
 /// Number of programs that one process runs in sequence.

@@ -8,7 +8,9 @@ use std::time::Duration;
 use cluster_tests::check::CallLog;
 use cluster_tests::lab::{Lab, Program, RunningProgram, Stay, User, Work};
 use cluster_tests::programs::generated;
-use cluster_tests::support::{Rng, WAIT_TIMEOUT, migrate, repetitions, try_to_migrate, wait_for};
+use cluster_tests::support::{
+    Rng, WAIT_TIMEOUT, migrate, migrate_alone, repetitions, try_to_migrate, try_to_migrate_alone, wait_for,
+};
 use tempfile::TempDir;
 
 use super::rare::RARE_OPERATIONS;
@@ -22,6 +24,21 @@ pub(crate) enum MigrationMode {
     Away,
     /// Migrated from node to node, with short stays.
     Constant,
+    /// Like `Away`, but they share a page with a process that stays at home.
+    AwayAlone,
+    /// Like `Constant`, but they share a page with a process that stays at home.
+    ConstantAlone,
+}
+
+impl MigrationMode {
+    /// Returns whether the programs stay at one guest unless they come home by themselves.
+    pub(crate) fn stays_away(self) -> bool {
+        matches!(self, MigrationMode::Away | MigrationMode::AwayAlone)
+    }
+
+    fn is_alone(self) -> bool {
+        matches!(self, MigrationMode::AwayAlone | MigrationMode::ConstantAlone)
+    }
 }
 
 /// The result of running one batch.
@@ -53,33 +70,35 @@ impl BatchRunner<'_> {
         home.run(&["rm", "-rf", WORK_DIR]).unwrap();
         home.run(&["install", "-d", "-o", &id, "-g", &id, WORK_DIR]).unwrap();
         let args = [&seeds.start.to_string(), &seeds.len().to_string(), WORK_DIR, &RARE_OPERATIONS.join(",")];
-        let mut running = home.exec(&Program::new(PROGRAM).args(&args)).unwrap();
+        let resident: &[&str] = if mode.is_alone() { &["resident"] } else { &[] };
+        let mut running = home.exec(&Program::new(PROGRAM).args(&args).args(resident)).unwrap();
         running.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
         let mut moves = 0;
         if mode != MigrationMode::None {
             let whole = running.main_process();
-            migrate(self.lab, whole.pid, "n2");
+            let leave = if mode.is_alone() { migrate_alone } else { migrate };
+            leave(self.lab, whole.pid, "n2");
             Stay::verify(whole.outer_pid, self.lab.node(2), Work::Waits, WAIT_TIMEOUT).unwrap();
             moves += 1;
         }
         let (mode_name, route): (_, &[_]) = match mode {
             MigrationMode::None => ("home", &[]),
-            MigrationMode::Away => ("away", &["n2"]),
-            MigrationMode::Constant => ("moving", &["n3", "home", "n2"]),
+            MigrationMode::Away | MigrationMode::AwayAlone => ("away", &["n2"]),
+            MigrationMode::Constant | MigrationMode::ConstantAlone => ("moving", &["n3", "home", "n2"]),
         };
         writeln!(running.stdin().unwrap(), "{mode_name}").unwrap();
         for to in route.iter().cycle() {
-            if mode == MigrationMode::Away {
+            if mode.stays_away() {
                 wait_for("the process to come home or exit", || {
                     count_returns(&running.output_so_far()) >= moves && home.clear_home_stays()
                         || running.main_process().has_exited()
                 });
             }
-            if !self.migrate_unless_exited(&mut running, to) {
+            if !self.migrate_unless_exited(&mut running, to, mode) {
                 break;
             }
             moves += 1;
-            if mode == MigrationMode::Constant && *to != "home" {
+            if !mode.stays_away() && *to != "home" {
                 // Sleep for a random time, so that migrations hit programs at any point and not only at their start.
                 thread::sleep(STAYS_MAX[repetitions(0, 1)].mul_f64(self.rng.fraction()));
             }
@@ -96,10 +115,11 @@ impl BatchRunner<'_> {
     }
 
     /// Migrates the process, and returns false if it has exited. Retries while a child is stopped, as some briefly are.
-    fn migrate_unless_exited(&self, running: &mut RunningProgram, to: &str) -> bool {
+    fn migrate_unless_exited(&self, running: &mut RunningProgram, to: &str, mode: MigrationMode) -> bool {
+        let try_to_move = if mode.is_alone() { try_to_migrate_alone } else { try_to_migrate };
         let mut has_ended = false;
         wait_for("a successful migration", || {
-            let moved = try_to_migrate(self.lab, running.pid(), to);
+            let moved = try_to_move(self.lab, running.pid(), to);
             has_ended = running.has_exited().unwrap() || running.main_process().has_exited();
             match &moved {
                 Err(reason) if reason.contains("came home by itself") => {

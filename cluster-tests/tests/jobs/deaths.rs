@@ -111,6 +111,8 @@ pub(crate) fn killing_a_jobs_parent_process_kills_its_program(backend: Backend) 
         session.job_json(&job)
     );
     assert_eq!(session.count_processes("sleep 4242"), 0, "the job's program should be killed");
+    let logs = session.homing(&format!("logs {job}"));
+    assert!(String::from_utf8_lossy(&logs.stderr).contains("output may be missing"));
 
     let job = session.submit("--restart always -- sleep 4242");
     for attempt in 0..3 {

@@ -99,6 +99,8 @@ fn main() -> ExitCode {
     }
     let name = "a_second_user_is_next_and_caps_apply";
     let tests = on_backends(tests, &[], name, sharing::a_second_user_is_next_and_caps_apply);
+    let name = "prefetched_tasks_wait_again_when_tasks_become_long";
+    let tests = on_backends(tests, &[], name, sharing::prefetched_tasks_wait_again_when_tasks_become_long);
     let name = "each_task_has_its_own_gpus_across_agent_restarts";
     let tests = on_backends(tests, &[], name, sharing::each_task_has_its_own_gpus_across_agent_restarts);
     // This test runs in containers by default, and on namespaces only in a full run or if `HOMING_LAB` selects them.

@@ -90,9 +90,8 @@ fn check_output(session: &UserSession) {
     assert_eq!(session.read_file(&format!("out.{redirected}")), "out\nerr\n");
     let stat = session.run_as(session.user, &format!("stat -c %U:%a out.{redirected}")).text();
     assert_eq!(stat, format!("{}:644", session.user.name()));
-    assert!(
-        String::from_utf8_lossy(&session.homing(&format!("logs {redirected}")).stderr).contains("goes to")
-    );
+    let notes = String::from_utf8_lossy(&session.homing(&format!("logs {redirected}")).stderr).into_owned();
+    assert!(notes.contains("goes to") && notes.contains(&format!("out.{redirected}")), "{notes}");
 }
 
 pub(crate) fn a_job_migrates_like_any_process(backend: Backend) {

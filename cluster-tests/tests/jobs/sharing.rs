@@ -6,6 +6,33 @@ use serde_json::Value;
 
 use crate::session::UserSession;
 
+/// The node prefetches tasks while they are short. Once they block, those must neither start nor stay claimed.
+pub(crate) fn prefetched_tasks_wait_again_when_tasks_become_long(backend: Backend) {
+    let session = UserSession::new(backend, 1);
+    restart_agents(&session.lab, 1..=1, &["--part", "--cpus", "2"], &[]);
+    wait_for("the node to offer two cores", || json(&session, "nodes")["nodes"][0]["cpus"] == 2);
+    let script = "echo $HOMING_TASK.$HOMING_ATTEMPT >>starts
+        [ $HOMING_TASK -lt 40 ] || until [ -e go ]; do sleep 0.01; done";
+    session.write("task", script);
+    let job = session.submit("--array 0-59 -- sh task");
+    let starts = || session.read_file("starts").lines().map(str::to_owned).collect::<Vec<_>>();
+    // Only the metrics count the tasks that are still claimed.
+    let two_claims = format!("homing_tasks_running{{user=\"{}\"}} 2", session.user.name());
+    wait_for("two tasks to block and the others to wait", || {
+        starts().len() >= 42 && session.homing_ok("metrics").lines().any(|line| line == two_claims)
+    });
+    assert_eq!(json(&session, "queue show")["users"][0]["running"], 2);
+    assert_eq!(counts(&session, &job), (2, 18));
+    assert_eq!(starts().len(), 42, "no task should start without a free core");
+    session.write("go", "");
+    assert_eq!(session.wait(&job), 0, "{}", session.logs());
+    let (mut started, mut expected) =
+        (starts(), (0..60).map(|index| format!("{index}.0")).collect::<Vec<_>>());
+    started.sort();
+    expected.sort();
+    assert_eq!(started, expected, "each task should start once, as its first attempt");
+}
+
 pub(crate) fn a_second_user_is_next_and_caps_apply(backend: Backend) {
     let first = UserSession::new(backend, 1);
     restart_agents(&first.lab, 1..=1, &["--part", "--cpus", "2"], &[]);

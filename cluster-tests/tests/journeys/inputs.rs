@@ -1,16 +1,8 @@
 //! Deterministic input data for the programs, unlike any file at a guest.
 
-/// Generates at least `bytes` bytes of lines with words and numbers.
-pub(crate) fn text(bytes: usize) -> Vec<u8> {
-    let mut text = Vec::with_capacity(bytes + 100);
-    let mut state = SEED;
-    while text.len() < bytes {
-        state = next_random(state);
-        let (word, number) = (WORDS[(state >> 60) as usize], (state >> 32) & 0xffff);
-        text.extend_from_slice(format!("{word} {number} {:x}\n", state & 0xff).as_bytes());
-    }
-    text
-}
+use inner_loops::text::{SEED, next_random};
+
+pub(crate) use inner_loops::text::generate as text;
 
 /// Generates a C program with this many functions, which keeps an optimising compiler busy for a while.
 pub(crate) fn c_source(functions: usize) -> Vec<u8> {
@@ -30,13 +22,3 @@ pub(crate) fn c_source(functions: usize) -> Vec<u8> {
     source.push_str("int main(void) { return 0; }\n");
     source.into_bytes()
 }
-
-fn next_random(state: u64) -> u64 {
-    state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407)
-}
-
-const SEED: u64 = 20_260_101;
-const WORDS: [&str; 16] = [
-    "body", "shadow", "deputy", "guest", "home", "epoch", "round", "commit", "recall", "warden", "port",
-    "right", "mailbox", "link", "group", "flow",
-];

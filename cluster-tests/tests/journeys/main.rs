@@ -1,7 +1,7 @@
 //! Unmodified programs migrate home -> n2 -> n3 -> home repeatedly while they work, with no visible effect.
 //!
-//! By default each program makes a few moves on namespaces, as either root or an ordinary user. Every third program
-//! also runs in containers, as the other user; `HOMING_LAB=containers` runs all of them there. `HOMING_FULL=1` migrates
+//! By default each program makes a few moves on namespaces, as either root or an ordinary user. Two programs
+//! also run in containers, as the other user; `HOMING_LAB=containers` runs all of them there. `HOMING_FULL=1` migrates
 //! each program for as long as it runs, at least twenty times, on both backends and as both users; use nextest's `full`
 //! profile for its longer timeouts.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
@@ -130,9 +130,10 @@ fn error_chain(error: &dyn std::error::Error) -> String {
 
 const BACKENDS: [Backend; 2] = [Backend::Namespaces, Backend::Containers];
 
-/// By default only every third program runs in containers: they take three times as long as namespaces to create and
-/// remove, and differ in little else.
-const CONTAINER_STRIDE: usize = 3;
+/// By default only the first program and the first server run in containers, which take three times as long as
+/// namespaces to create and remove, and differ in little else.
+const CONTAINER_STRIDE: usize =
+    self_checking::WORKLOADS.len() + system::WORKLOADS.len() + pipelines::WORKLOADS.len();
 
 /// Minimum native run time of a program in a full run.
 const FULL_NATIVE_TIME_MIN: Duration = Duration::from_secs(20);

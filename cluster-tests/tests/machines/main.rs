@@ -8,6 +8,7 @@ mod node;
 mod package;
 mod round_trip;
 mod systemd;
+mod tutorial;
 
 use std::process::ExitCode;
 
@@ -19,7 +20,9 @@ use cluster_tests::support::is_full;
 
 fn main() -> ExitCode {
     let new = Backend::Machines(Machine::with_kernel(Kernel::ALL[1]));
-    let tests = Kernel::ALL.into_iter().fold(Tests::new(), |tests, kernel| {
+    // The tests of pairs check their home in the same way, so a short run boots no machine for that alone.
+    let kernels = Kernel::ALL.into_iter().filter(|_| is_full());
+    let tests = kernels.fold(Tests::new(), |tests, kernel| {
         let name = format!("linux_{}_works_as_a_node", kernel.version().replace('.', "_"));
         tests.on(
             Backend::Machines(Machine::with_kernel(kernel)),
@@ -28,10 +31,8 @@ fn main() -> ExitCode {
         )
     });
     let pairs = if is_full() { all_pairs() } else { two_pairs() };
-    // To save time, a short run gives each pair of machines half of the programs.
     let all: &'static [LinesProgram] = &LinesProgram::ALL;
-    let (first, others) = all.split_at(all.len() / 2);
-    let program_sets = if is_full() { [all; 2] } else { [first, others] };
+    let program_sets = if is_full() { [all; 2] } else { SHORT_PROGRAMS };
     let pairs = pairs.into_iter().zip(program_sets.into_iter().cycle());
     let tests = pairs.fold(tests, |tests, ([home, guest], programs)| {
         let name = format!("programs_migrate_from_{}_to_{}", backend_name(home), backend_name(guest));
@@ -62,6 +63,12 @@ fn main() -> ExitCode {
     let upgrade = move |backend| systemd::upgrade(backend, released.as_ref());
     tests.on(with_systemd, "guests_of_another_version_outlive_an_upgrade_under_systemd", upgrade).run()
 }
+
+/// The programs for each of [`two_pairs`]. Python is the slowest to emulate, and the Go program has threads too.
+const SHORT_PROGRAMS: [&[LinesProgram]; 2] = [
+    &[LinesProgram::Clock],
+    &[LinesProgram::Pipes, LinesProgram::Routines, LinesProgram::Vdso, LinesProgram::Locks],
+];
 
 /// Environment variable with the path of another `homing` version, typically the previous release.
 const ANOTHER_VERSION_VARIABLE: &str = "HOMING_ANOTHER_VERSION";

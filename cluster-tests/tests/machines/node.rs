@@ -2,15 +2,23 @@
 
 use std::time::Duration;
 
-use cluster_tests::lab::machines::Kernel;
+use cluster_tests::lab::machines::{Kernel, Machine};
 use cluster_tests::lab::{Backend, Lab, LabNode, NAME_PORT, Program, User, homing};
 use cluster_tests::support::WAIT_TIMEOUT;
 
-/// The machine runs the requested kernel, has its own files, and runs programs with the requested user and environment.
+/// Checks a machine that is the only node of its lab, and runs the demo on Debian 12's default kernel.
 pub(crate) fn an_emulated_machine_works_as_a_node(backend: Backend) {
     let Backend::Machines(machine) = backend else { panic!("{backend:?} is not an emulated machine") };
     let lab = Lab::new(backend, 1).unwrap();
-    let node = lab.node(1);
+    check_first_node(lab.node(1), machine);
+    if machine.kernel == Kernel::Linux61 {
+        check_demo(lab.node(1));
+    }
+    assert_leaves_nothing_behind(lab);
+}
+
+/// The machine runs the requested kernel, has its own files, and runs programs with the requested user and environment.
+pub(crate) fn check_first_node(node: &LabNode, machine: Machine) {
     let release = node.run(&["uname", "-nr"]).unwrap().text();
     assert!(release.starts_with(&format!("n1 {}.", machine.kernel.version())), "{release}");
     node.write_file("/tmp/only-here", b"data of n1").unwrap();
@@ -35,10 +43,6 @@ pub(crate) fn an_emulated_machine_works_as_a_node(backend: Backend) {
     cat.feed(vec![b'x'; 1 << 20], Duration::ZERO);
     assert_eq!(cat.finish(WAIT_TIMEOUT).unwrap().output.len(), 1 << 20);
 
-    if machine.kernel == Kernel::Linux61 {
-        check_demo(node);
-    }
-
     // Dropping a program's handle kills the program.
     let sleeper = node.exec(&Program::new("sleep").args(&["1000"])).unwrap();
     let proc_path = format!("/proc/{}", sleeper.pid());
@@ -46,6 +50,9 @@ pub(crate) fn an_emulated_machine_works_as_a_node(backend: Backend) {
     cluster_tests::support::wait_for("the dropped program to exit", || {
         node.run(&["test", "-e", &proc_path]).is_err()
     });
+}
+
+pub(crate) fn assert_leaves_nothing_behind(lab: Lab) {
     let traces = lab.host_resources().unwrap();
     drop(lab);
     assert_eq!(traces.remaining_after(WAIT_TIMEOUT), [""; 0]);

@@ -1,4 +1,5 @@
-//! The life of the Debian package on three machines with systemd: installation, upgrade, removal and purge.
+//! The life of the Debian package on three machines with systemd: the tutorial, which installs it, then upgrade,
+//! removal and purge.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -13,6 +14,8 @@ use cluster_tests::lab::{Backend, homing};
 use cluster_tests::support::wait_for;
 use serde_json::Value;
 
+use super::tutorial;
+
 pub(crate) fn install_upgrade_and_purge(_: Backend) {
     let lab = SystemdLab::start(&["alpha", "bravo", "charlie"], CPU_QUOTA, &DEPENDENCIES).unwrap();
     let _logs = LogsOnPanic(&lab);
@@ -20,15 +23,11 @@ pub(crate) fn install_upgrade_and_purge(_: Backend) {
     prepare_files(&lab.shared_dir());
     on_all(&lab, |machine| {
         wait_for("systemd to boot", || machine.has_booted());
-        root(machine, &format!("useradd --non-unique --uid 2345 --user-group {USER}"));
-        root(machine, &install_command(1));
+        root(machine, &format!("id {USER} || useradd --non-unique --uid 2345 --user-group {USER}"));
+        root(machine, &format!("ln -s {SHARED_DIR}/1/homing_*.deb ."));
     });
+    tutorial::play(&BTreeMap::from([("alpha", alpha), ("bravo", bravo), ("charlie", charlie)]));
     check_contents(alpha);
-
-    // After the installation, each machine needs one command.
-    let join = root(alpha, "homing init --uses 2");
-    root(bravo, &join);
-    root(charlie, &join);
     wait_for("three Raft servers to vote", || {
         let report: Value = serde_json::from_str(&root(alpha, "homing raft status --json")).unwrap();
         report["raft"]["status"]["conf"]["voters"].as_array().is_some_and(|voters| voters.len() == 3)
@@ -78,10 +77,6 @@ fn prepare_files(shared: &Path) {
     fs::set_permissions(program, Permissions::from_mode(0o644)).unwrap();
 }
 
-fn install_command(revision: u32) -> String {
-    format!("dpkg --install {SHARED_DIR}/{revision}/homing_*.deb")
-}
-
 fn check_contents(machine: &SystemdContainer) {
     let version = root(machine, "homing --version");
     assert!(version.starts_with(&format!("homing {} (", env!("CARGO_PKG_VERSION"))), "{version}");
@@ -95,10 +90,20 @@ fn check_contents(machine: &SystemdContainer) {
         "/share/man/man1/homing-submit.1.gz",
         "/_homing",
         "/homing.fish",
+        "/share/doc/homing/copyright",
+        "/share/doc/homing/third-party-licenses",
+        "/share/doc/homing/docs/images/home-and-guest.svg",
     ] {
         for listing in [&in_tarball, &installed] {
             assert!(listing.lines().any(|line| line.ends_with(file)), "{file} is not in:\n{listing}");
         }
+    }
+    let notices =
+        root(machine, &format!("tar -xOf {SHARED_DIR}/1/homing-*.tar --wildcards '*/third-party-licenses'"));
+    for text in
+        ["crates.io/crates/foca/", "Mozilla Public License", "Tokio Contributors", "/LICENSE-BoringSSL"]
+    {
+        assert!(notices.contains(text), "the notices lack {text}");
     }
 }
 
@@ -109,7 +114,7 @@ fn upgrade(machine: &SystemdContainer) {
             .map(|unit| root(machine, &format!("systemctl show --value --property MainPID {unit}")))
     };
     let [old_agent, old_guests] = main_pids();
-    root(machine, &install_command(2));
+    root(machine, &format!("dpkg --install {SHARED_DIR}/2/homing_*.deb"));
     let [agent, guests] = main_pids();
     assert!(agent != old_agent && agent != "0", "the agent was {old_agent} and is {agent}");
     assert_eq!(guests, old_guests);
@@ -226,7 +231,8 @@ const DEPENDENCIES: [&str; 4] = ["libc6", "libgcc-s1", "passwd", "procps"];
 /// Cores of each container, which its agent detects. Three such containers leave part of a two-core machine to the test.
 const CPU_QUOTA: &str = "0.6";
 
-const USER: &str = "package-user";
+/// The user of the tutorial.
+const USER: &str = "ana";
 const WORKERS: usize = 6;
 const TOTAL_PER_ROUND: u64 = 500_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);

@@ -8,13 +8,20 @@ use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User};
 use cluster_tests::programs::LinesProgram;
 use cluster_tests::support::{repetitions, wait_for};
 use cluster_tests::upgrade::{Installation, assert_refused_for_version};
+use inner_loops::text::count_lines;
 use tempfile::TempDir;
+
+use crate::node::{assert_leaves_nothing_behind, check_first_node};
 
 /// Migrates each program from `home` to `guest`, then to a node with the host's kernel, and back home.
 pub(crate) fn migrate_between(home: Backend, guest: Backend, programs: &[LinesProgram]) {
     let lab = Lab::mixed(&[home, guest, Backend::Namespaces]).unwrap();
+    if let Backend::Machines(machine) = home {
+        check_first_node(lab.node(1), machine);
+    }
     lab.start_cluster().unwrap();
     run_round_trips(&lab, programs);
+    assert_leaves_nothing_behind(lab);
 }
 
 /// In a cluster in which first the home, then one guest runs another version of homing, a migration between the versions
@@ -71,9 +78,9 @@ impl MigratedProgram<'_> {
         let installed_path = format!("/tmp/{}", program.file());
         home.install(&file, &installed_path).unwrap();
         home.run(&["rm", "-f", STOP_FILE]).unwrap();
-        // The machines have different CPUs.
-        let run =
-            Program::new(home.homing_path().unwrap()).args(&["run", "--cpu-baseline", "x86-64-v2", "--"]);
+        // The machines have different CPUs, which are too slow for a warden to share them equally with the program.
+        let run = Program::new(home.homing_path().unwrap());
+        let run = run.args(&["run", "--cpu-baseline", "x86-64-v2", "--", "nice", "-n", "15"]);
         let run = program.interpreter().into_iter().fold(run, |run, interpreter| run.args(&[interpreter]));
         let run = run.args(&[&installed_path, LINES_MAX, STOP_FILE]).user(User::Worker);
         let migrated = MigratedProgram { lab, program, file, running: home.exec(&run).unwrap() };
@@ -83,8 +90,20 @@ impl MigratedProgram<'_> {
 
     #[track_caller]
     fn migrate_to(&self, to: &str) {
-        let pid = self.running.pid();
-        let moved = self.lab.node(1).homing(&["move", &pid.to_string(), to]).unwrap();
+        let (pid, lines_before) = (self.running.pid(), self.lines_so_far());
+        let is_alone = self.program == LinesProgram::Locks && to != "home";
+        let verb: &[&str] = if is_alone { &["move", "--alone"] } else { &["move"] };
+        let request = || self.lab.node(1).homing(&[verb, &[&pid.to_string(), to]].concat()).unwrap();
+        let mut moved = request();
+        for _ in 1..MOVE_REQUESTS_MAX {
+            let error = String::from_utf8_lossy(&moved.stderr).into_owned();
+            if !WARDEN_START_TIMEOUTS.iter().any(|text| error.contains(text)) {
+                break;
+            }
+            println!("requesting the move again: {error}");
+            moved = request();
+        }
+        println!("the move to {to} began after line {lines_before}, ended after {}", self.lines_so_far());
         let stderr = String::from_utf8_lossy(&moved.stderr).into_owned();
         if moved.code != 0 {
             self.fail(&format!("failed to migrate to {to}: exit code {}, {stderr}", moved.code));
@@ -95,14 +114,21 @@ impl MigratedProgram<'_> {
         });
         println!("{} is at {to}: {}", self.program.file(), moved.text());
         self.wait_for_progress(to);
+        if is_alone {
+            let is_away = self.lab.nodes()[1..].iter().any(|node| has_body(node, pid));
+            assert!(is_away, "the locks should work away from home");
+        }
+    }
+
+    fn lines_so_far(&self) -> usize {
+        count_lines(&self.running.output_so_far())
     }
 
     /// Waits until the program has written more lines.
     fn wait_for_progress(&self, location: &str) {
-        let lines = |output: &[u8]| output.iter().filter(|&&byte| byte == b'\n').count();
-        let target_count = lines(&self.running.output_so_far()) + LINES_PER_STAY;
-        if self.running.wait_for_output(TIMEOUT, |output| lines(output) >= target_count).is_err() {
-            let written = lines(&self.running.output_so_far());
+        let target_count = self.lines_so_far() + LINES_PER_STAY;
+        if self.running.wait_for_output(TIMEOUT, |output| count_lines(output) >= target_count).is_err() {
+            let written = self.lines_so_far();
             self.fail(&format!("stalled ({location}): wrote {written} lines, expected {target_count}"));
         }
     }
@@ -112,22 +138,31 @@ impl MigratedProgram<'_> {
         self.lab.node(1).write_file(STOP_FILE, b"").unwrap();
         let finished = self.running.finish(TIMEOUT).unwrap();
         let errors = String::from_utf8_lossy(&finished.stderr);
-        assert_eq!(finished.code, 0, "{}: {errors}", self.program.file());
+        if finished.code != 0 {
+            print_logs(self.lab);
+            panic!("{} exited with code {}; its stderr: {errors}", self.program.file(), finished.code);
+        }
         // Do not count the final `end` line.
-        let lines = finished.output.iter().filter(|&&byte| byte == b'\n').count().saturating_sub(1);
+        let lines = count_lines(&finished.output).saturating_sub(1);
         let native = self.program.native_output(&self.file, lines).unwrap();
         if let Some(difference) = Difference::between(&native, &finished.output) {
-            panic!("the output of {} differs from the native run: {difference}", self.program.file());
+            print_logs(self.lab);
+            let file = self.program.file();
+            panic!("the output of {file} differs from the native run: {difference}; its stderr: {errors}");
         }
         lines
     }
 
     fn fail(&self, problem: &str) -> ! {
-        self.lab.nodes().iter().for_each(|node| println!("{}", node.logs()));
+        print_logs(self.lab);
         let output = self.running.output_so_far();
         let last = String::from_utf8_lossy(&output[output.len().saturating_sub(200)..]).into_owned();
         panic!("{} {problem}; its last output: {last}", self.program.file());
     }
+}
+
+fn print_logs(lab: &Lab) {
+    lab.nodes().iter().for_each(|node| println!("{}", node.logs()));
 }
 
 /// Returns whether a process in a nested PID namespace of the node has this PID there.
@@ -136,6 +171,13 @@ fn has_body(node: &LabNode, pid: u32) -> bool {
     let search = format!("grep -qsE '{pattern}' /proc/[0-9]*/status");
     node.run(&["sh", "-c", &search]).is_ok()
 }
+
+/// The errors for a warden that has not started in time, which an emulated CPU on a slow host can cause. They precede
+/// any change to the program, and a user would repeat the request.
+const WARDEN_START_TIMEOUTS: [&str; 3] =
+    ["did not reply within 5 s", "did not answer within 5 s", "the warden did not reply in time"];
+
+const MOVE_REQUESTS_MAX: usize = 4;
 
 /// File whose creation stops the program.
 const STOP_FILE: &str = "/tmp/enough";

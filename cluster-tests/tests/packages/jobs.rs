@@ -86,7 +86,9 @@ public class A {
     pool.shutdown(); } }
 END
 javac A.java"#,
-        ..Job::new("java", &["java", "javac"], "java A $N")
+        // The default heap grows with the machine's memory, and all of it changes between two collections. A move of
+        // half a gigabyte is rightly refused on a busy machine.
+        ..Job::new("java", &["java", "javac"], "java -Xmx64m A $N")
     },
     Job::new(
         "php",

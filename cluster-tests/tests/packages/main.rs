@@ -167,6 +167,6 @@ const SHORT_MOVES: usize = 3;
 const FULL_MOVES: usize = 20;
 /// Maximum pause between two moves.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
-/// Jobs of the short run: those whose packages other tests need anyway.
-const SHORT_RUN_JOBS: [&str; 5] = ["java", "make", "python", "redis", "tmux"];
+/// Jobs of the short run. Other tests need their packages anyway.
+const SHORT_RUN_JOBS: [&str; 4] = ["java", "make", "python", "tmux"];
 const JOB_TIMEOUTS: [Duration; 2] = [Duration::from_secs(150), Duration::from_secs(500)];

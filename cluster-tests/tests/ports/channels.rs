@@ -261,6 +261,12 @@ pub(crate) fn a_direct_channel_between_homes_is_reset_when_a_relay_dies() {
         await_output(&client, "PONG");
         move_to(lab.node(2), &client, "n3");
         await_flow(&lab, "n1/worker/cache, direct 1 no");
+        wait_for("the rate of the direct channel", || {
+            let listed: serde_json::Value =
+                serde_json::from_str(&output(lab.node(2), "homing flows --json")).unwrap();
+            let mut flows = listed["flows"].as_array().unwrap().iter();
+            flows.any(|flow| flow["is_direct"] == true && flow["bytes_per_s"].as_f64() > Some(0.0))
+        });
         kill(lab.node(victim).relay_pid().unwrap());
         let (code, text) = finish(client);
         assert!(code != 0 && text.contains("ConnectionResetError"), "{code}: {text}");

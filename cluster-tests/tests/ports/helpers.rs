@@ -6,6 +6,7 @@ use std::process::Command;
 use std::{fs, thread};
 
 use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User};
+use cluster_tests::programs::compile_once;
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, repetitions, wait_for};
 
 thread_local!(static USER: Cell<User> = const { Cell::new(User::Worker) });
@@ -53,15 +54,9 @@ pub(crate) fn with_clients(lab: Lab) -> Lab {
 pub(crate) fn compile_numbers(lab: &Lab) {
     let directory = tempfile::tempdir().unwrap();
     let (program, mut gcc) = (directory.path().join("numbers"), Command::new("gcc"));
-    gcc.args([
-        "-Wall",
-        "-Werror",
-        "-Iclients/c",
-        "clients/c/port.c",
-        "cluster-tests/programs/ports/numbers.c",
-        "-o",
-    ]);
-    assert!(gcc.arg(&program).current_dir(source_path("")).status().unwrap().success());
+    gcc.args(["-Wall", "-Werror", "-I"]).arg(source_path("clients/c"));
+    let sources = ["clients/c/port.c", "cluster-tests/programs/ports/numbers.c"].map(source_path);
+    compile_once(gcc, &sources, &program).unwrap();
     lab.nodes().iter().for_each(|node| node.install(&program, "/tmp/numbers").unwrap());
 }
 

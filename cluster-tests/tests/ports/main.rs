@@ -11,6 +11,7 @@ mod backlog;
 mod cases;
 mod channels;
 mod clients;
+mod dashboard;
 mod faults;
 mod flows;
 mod helpers;
@@ -125,6 +126,10 @@ fn main() -> ExitCode {
         )
         .on_namespaces("flows_of_every_kind_are_shown", flows::flows_of_every_kind_are_shown)
         .on_namespaces(
+            "the_dashboard_shows_and_controls_a_cluster_at_three_sizes",
+            dashboard::shows_and_controls_a_cluster_at_three_sizes,
+        )
+        .on_namespaces(
             "unsupported_messages_reset_the_connection_and_are_logged",
             faults::unsupported_messages_reset_the_connection_and_are_logged,
         )
@@ -146,6 +151,10 @@ fn main() -> ExitCode {
         .on_namespaces("curl_gets_a_full_reply_or_an_error", || {
             clients::assert_full_reply_or_error(&clients::CURL)
         });
+    let tests = match std::env::var_os("HOMING_WRITE_DOCS") {
+        Some(_) => tests.on_namespaces("write_readme_picture", dashboard::write_readme_picture),
+        None => tests,
+    };
     let release = std::env::var_os("HOMING_ANOTHER_VERSION");
     let tests = match release.clone() {
         Some(release) => tests.on_namespaces("an_upgrade_from_another_version_loses_nothing", move || {

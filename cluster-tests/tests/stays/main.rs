@@ -4,6 +4,7 @@
 mod after_return;
 mod baseline;
 mod confined;
+mod file_cache;
 mod home_view;
 mod hostile;
 mod many_threads;
@@ -37,6 +38,21 @@ fn main() -> ExitCode {
         .on_each_backend(
             "a_hostile_program_sees_nothing_of_its_guest",
             hostile::a_hostile_program_sees_nothing_of_its_guest,
+        )
+        .on(
+            Backend::Namespaces,
+            "random_file_calls_give_native_results_through_migrations",
+            file_cache::random_file_calls_give_native_results_through_migrations,
+        )
+        .on(
+            Backend::Namespaces,
+            "an_announced_change_is_never_missed",
+            file_cache::an_announced_change_is_never_missed,
+        )
+        .on(
+            Backend::Namespaces,
+            "the_file_cache_can_be_turned_off",
+            file_cache::the_file_cache_can_be_turned_off,
         )
         .on(Backend::Namespaces, "no_system_call_harms_the_guest", hostile::no_system_call_harms_the_guest)
         .on(

@@ -1,15 +1,15 @@
 //! A program that is away cannot write a file at home that its user may only read, whatever its guest does.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 
 use cluster_tests::lab::{Backend, Lab, Program};
 use cluster_tests::support::{
-    WAIT_TIMEOUT, cluster, home_return_reasons, migrate, no_process_is_away, wait_for,
+    WAIT_TIMEOUT, cluster, home_return_reasons, migrate, no_process_is_away, try_to_migrate, wait_for,
 };
 
-/// `mprotect` fails away from home as it does natively.
+/// `mprotect` fails as it does natively. As for any mapped file, the program comes home for it.
 pub(crate) fn read_only_memory_cannot_be_made_writable(backend: Backend) {
     let lab = cluster(backend, 2);
     for mapped in ["home", "away"] {
@@ -18,7 +18,7 @@ pub(crate) fn read_only_memory_cannot_be_made_writable(backend: Backend) {
         assert_eq!(content(&lab), ORIGINAL, "mapped {mapped}");
         assert!(output.ends_with("errno 13\noriginal"), "mapped {mapped}: {output}");
     }
-    assert_eq!(home_return_reasons(&lab), Vec::<String>::new());
+    assert_eq!(home_return_reasons(&lab), ["mprotect of a shared file mapping"; 2]);
 }
 
 /// Root at the guest modifies the guest's copy. Home accepts the change neither when the family comes home nor when it
@@ -28,7 +28,7 @@ pub(crate) fn home_ignores_a_guests_changes_to_read_only_memory(backend: Backend
     for (mapped, returns) in [("home", true), ("home", false), ("away", true), ("away", false)] {
         create_as_root(&lab);
         let output = run_mapper(&lab, (FILE, mapped, "read"), |pid| {
-            tamper_with_guest_copy(&lab);
+            tamper_with_guest_copy(&lab, pid);
             if returns {
                 migrate(&lab, pid, "home");
             }
@@ -48,8 +48,15 @@ pub(crate) fn a_regular_file_under_dev_shm_is_not_treated_as_shared_memory(backe
     );
     lab.node(1).run(&["sh", "-c", &script]).unwrap();
     for mapped in ["home", "away"] {
-        run_mapper(&lab, (path, mapped, "read"), |_| assert_eq!(guest_copy(&lab), None, "mapped {mapped}"));
+        run_mapper(&lab, (path, mapped, "read"), |_| ());
     }
+    lab.node(1).run(&["chmod", "666", path]).unwrap();
+    let mut writer = lab.node(1).exec(&Program::new("python3").args(&["-c", WRITER, path])).unwrap();
+    writer.wait_for_output(WAIT_TIMEOUT, |output| output == b"mapped\n").unwrap();
+    let refusal = try_to_migrate(&lab, writer.pid(), "n2").unwrap_err();
+    assert!(refusal.contains("writable memory shared with a file"), "{refusal}");
+    writeln!(writer.stdin().unwrap()).unwrap();
+    assert_eq!(writer.finish(WAIT_TIMEOUT).unwrap().code, 0);
     lab.node(1).run(&["sh", "-c", "umount --lazy /dev/shm/mounted && rmdir /dev/shm/mounted"]).unwrap();
 }
 
@@ -79,21 +86,25 @@ fn content(lab: &Lab) -> String {
     lab.node(1).run(&["cat", FILE]).unwrap().text()
 }
 
-/// Returns the path and offset of the guest's copy of the body's shared memory.
-fn guest_copy(lab: &Lab) -> Option<(String, u64)> {
+/// Overwrites the guest's copy of the page that the deputy `pid` has mapped from [`FILE`].
+fn tamper_with_guest_copy(lab: &Lab, pid: u32) {
+    let maps = String::from_utf8(lab.node(1).read_file(&format!("/proc/{pid}/maps")).unwrap()).unwrap();
+    let (start, _) = maps.lines().find(|line| line.ends_with(FILE)).unwrap().split_once('-').unwrap();
     let body = lab.node(2).bodies().unwrap()[0];
-    let maps = fs::read_to_string(format!("/proc/{body}/maps")).unwrap();
-    let fields: Vec<&str> = maps.lines().find(|line| line.contains("homing-shared"))?.split(' ').collect();
-    Some((format!("/proc/{body}/map_files/{}", fields[0]), u64::from_str_radix(fields[2], 16).unwrap()))
-}
-
-fn tamper_with_guest_copy(lab: &Lab) {
-    let (path, offset) = guest_copy(lab).unwrap();
-    File::options().write(true).open(path).unwrap().write_all_at(b"tampered", offset).unwrap();
+    let memory = File::options().write(true).open(format!("/proc/{body}/mem")).unwrap();
+    memory.write_all_at(b"tampered", u64::from_str_radix(start, 16).unwrap()).unwrap();
 }
 
 const FILE: &str = "/dev/shm/of-root";
 const ORIGINAL: &str = "original";
+
+/// A script that maps the file in its argument for writing.
+const WRITER: &str = r#"
+import mmap, os, sys
+memory = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)
+print("mapped", flush=True)
+sys.stdin.readline()
+"#;
 
 /// A script that maps a file. Arguments: the file, where to map it (`home` or `away`), and whether to try `mprotect`.
 const MAPPER: &str = r#"

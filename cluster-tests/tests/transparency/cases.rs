@@ -27,6 +27,7 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("large_write_through_a_hop", Moves),
     ("large_append_before_an_exec", Moves),
     ("large_file_transfers_under_a_timer", Moves),
+    ("large_transfers_keep_bytes_and_offsets", Moves),
     ("append_below_256_kib", Moves),
     ("append_of_256_kib", ComesHome("write")),
     ("large_datagram_sent", ComesHome("a write of more than 256 KiB that must stay whole")),
@@ -95,7 +96,7 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("named_memory_after_a_kill", Moves),
     ("shared_memory_is_given_back", Moves),
     ("removed_segment", Moves),
-    ("segment_that_others_can_attach", Refused("other processes can attach")),
+    ("segment_that_others_can_attach", Refused("with IPC_RMID or `ipcrm -m ")),
     ("child_with_the_same_memory", ComesHome("clone with CLONE_VM")),
     // process.c
     ("first_thread_ends", ComesHome("the end of its first thread")),
@@ -110,6 +111,8 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("processor_time_never_steps_back", Moves),
     ("time_of_children", Moves),
     ("permitted_registers", Moves),
+    // exec.c
+    ("state_after_an_exec", Moves),
     // signals.c
     ("pending_signals", Moves),
     ("order_of_signals_for_the_process", Moves),

@@ -61,6 +61,10 @@ fn main() -> ExitCode {
             "a_crash_terminates_the_program_even_if_it_cannot_come_home",
             settings::a_crash_terminates_the_program_even_if_it_cannot_come_home,
         )
+        .on_namespaces(
+            "the_linker_save_area_fits_any_cpu_after_each_move",
+            settings::the_linker_save_area_fits_any_cpu_after_each_move,
+        )
         .on_namespaces("a_signal_before_the_first_call_dumps_the_body", settings::core_before_first_call)
         .on_namespaces("a_signal_ends_a_call_that_is_queued_at_home", crossings::queued_call)
         .on_namespaces("a_signal_ends_a_call_that_waits_for_a_page", crossings::unsent_call)

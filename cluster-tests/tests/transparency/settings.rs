@@ -43,6 +43,13 @@ pub(crate) fn nscd_caches_are_not_mapped_while_away() {
     assert_eq!(run_case(&lab, "look_into_name_caches", |pid, to| migrate(&lab, pid, to)), (0, expected));
 }
 
+/// Lazy binding would otherwise overwrite the stack of a program that started on a CPU with fewer registers.
+pub(crate) fn the_linker_save_area_fits_any_cpu_after_each_move() {
+    let lab = lab();
+    let expected = ["station\nfits any CPU: 1"; 3].join("\n");
+    assert_eq!(run_case(&lab, "linker_save_area", |pid, to| migrate(&lab, pid, to)), (0, expected));
+}
+
 pub(crate) fn a_mapped_file_too_large_for_the_guest_brings_a_program_home() {
     let lab = lab();
     restart_agents(&lab, 2..=2, &["--guest-memory", "16M"], &[]);
@@ -162,15 +169,16 @@ pub(crate) fn a_sleep_is_not_restarted_by_failed_moves_home() {
     let mut running = lab.node(1).exec(&Program::new(PROGRAM).args(&["long_sleep"])).unwrap();
     running.wait_for_output(WAIT_TIMEOUT, |output| !output.is_empty()).unwrap();
     migrate(&lab, running.pid(), "n2");
-    writeln!(running.stdin().unwrap()).unwrap();
-    let mut failures = 0;
+    let mut input = running.stdin().unwrap();
+    writeln!(input).unwrap();
+    let pid = running.pid();
+    let move_home = || try_to_migrate(&lab, pid, "home");
+    wait_for("a move home to fail", || move_home().is_err_and(|message| message.contains("corrupted")));
+    drop(input);
     wait_for("the sleep to finish", || {
-        failures += usize::from(
-            try_to_migrate(&lab, running.pid(), "home").is_err_and(|message| message.contains("corrupted")),
-        );
+        drop(move_home());
         running.has_exited().unwrap()
     });
-    assert!(failures > 0, "no move home failed");
     assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().code, 0);
 }
 

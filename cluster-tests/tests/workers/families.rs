@@ -7,7 +7,7 @@ use crate::observe::{
 };
 use crate::shell::{ONE_CORE, Shell, cluster};
 
-pub(crate) fn a_pool_migrates_together_and_a_pinned_run_stays() {
+pub(crate) fn a_pool_with_much_shared_memory_migrates_together_and_a_pinned_run_stays() {
     let lab = cluster(3, ONE_CORE);
     a_pool_is_evaluated_as_a_whole(&lab);
     pin_applies_to_the_whole_run(&lab);
@@ -21,8 +21,8 @@ pub(crate) fn workers_spawned_at_a_guest_spread_unless_moved_manually() {
     a_family_that_overloads_its_guest_splits(&lab);
 }
 
-/// One worker would gain from having its own core. The pool as a whole gains nothing on another single core until home
-/// has other work.
+/// The workers share too much memory to leave alone. One would gain from having its own core, but the pool as a whole
+/// gains nothing on another single core until home has other work.
 fn a_pool_is_evaluated_as_a_whole(lab: &Lab) {
     let shell = Shell::new(lab, "pool");
     shell.write("pool.py", POOL);
@@ -33,6 +33,7 @@ fn a_pool_is_evaluated_as_a_whole(lab: &Lab) {
         assert!(!events.contains(": moved "), "{events}");
         workers.iter().all(|&pid| home_ticks(lab, pid) >= EVALUATED_TICKS)
     });
+    assert_eq!(shell.why(workers[0])["shared_memory"]["state"], "together");
 
     let load = BackgroundLoad::start(lab, "pool-crowd");
     wait_until(lab, "the whole pool to migrate to one guest", || {
@@ -161,7 +162,7 @@ impl<'a> BackgroundLoad<'a> {
 
 /// CPU time in ticks after which the balancer has considered a process several times; it starts considering at half a
 /// second.
-const EVALUATED_TICKS: u64 = 150;
+pub(crate) const EVALUATED_TICKS: u64 = 150;
 
 const BACKGROUND_LOAD_SCRIPT: &str = "
 echo $$ >crowd.pid
@@ -191,7 +192,9 @@ for my $output (@outputs) { print <$output>; close $output or die "a worker fail
 "#;
 
 const POOL: &str = r"
-import multiprocessing, os, pathlib
+import mmap, multiprocessing, os, pathlib
+
+memory = mmap.mmap(-1, 65 * 4096)
 
 def work(seed):
     pathlib.Path(f'{seed}.pid').write_text(f'{os.getpid()}\n')
@@ -204,6 +207,6 @@ def work(seed):
     return seed, results
 
 if __name__ == '__main__':
-    with multiprocessing.Pool(3) as pool:
+    with multiprocessing.get_context('fork').Pool(3) as pool:
         print(*pool.map(work, [1, 2, 3], chunksize=1), sep='\n')
 ";

@@ -4,16 +4,24 @@
 //! Tests whose names contain `by_load::` depend on how the CPUs are shared, so nextest runs them alone.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
+mod accesses;
 mod accounting;
 mod admission;
+mod alone;
 mod descendants;
 mod families;
+mod futexes;
+mod increments;
+mod lost_sharers;
 mod observe;
+mod owners;
+mod pools;
 mod programs;
 mod recorded_usage;
 mod shell;
 mod spread;
 mod termination;
+mod trips;
 mod workloads;
 
 use std::process::ExitCode;
@@ -57,8 +65,8 @@ fn main() -> ExitCode {
             admission::the_queue_admits_no_more_tasks_than_can_run,
         ),
         (
-            "by_load::a_pool_migrates_together_and_a_pinned_run_stays",
-            families::a_pool_migrates_together_and_a_pinned_run_stays,
+            "by_load::a_pool_with_much_shared_memory_migrates_together_and_a_pinned_run_stays",
+            families::a_pool_with_much_shared_memory_migrates_together_and_a_pinned_run_stays,
         ),
         (
             "by_load::workers_spawned_at_a_guest_spread_unless_moved_manually",
@@ -71,6 +79,45 @@ fn main() -> ExitCode {
         "by_load::a_script_xargs_and_an_array_use_all_nodes",
         spread::a_script_xargs_and_an_array_use_all_nodes,
     );
+    tests = tests
+        .on_namespaces(
+            "by_load::workers_with_short_tasks_stay_at_home",
+            trips::workers_with_short_tasks_stay_at_home,
+        )
+        .on_namespaces(
+            "by_load::a_loop_over_a_shared_array_comes_back_unless_moved_manually",
+            trips::a_loop_over_a_shared_array_comes_back_unless_moved_manually,
+        );
+    tests = alone::ALL.into_iter().fold(tests, |tests, (name, run)| tests.on_namespaces(name, run));
+    let losses: [Test; 3] = [
+        ("a_pool_ends_when_a_guest_is_lost", lost_sharers::a_pool_ends_when_a_guest_is_lost),
+        ("a_pool_ends_when_a_warden_is_killed", lost_sharers::a_pool_ends_when_a_warden_is_killed),
+        ("a_killed_worker_is_not_a_loss", lost_sharers::a_killed_worker_is_not_a_loss),
+    ];
+    tests = losses.into_iter().fold(tests, |tests, (name, run)| tests.on_namespaces(name, run));
+    for pool in pools::ALL {
+        let name = format!("by_load::{}_uses_all_nodes", pool.name);
+        let run = move |backend| pools::uses_all_nodes(backend, &pool);
+        tests = tests.on_if_installed(pool.needs, Backend::Namespaces, &name, run);
+        if is_full() {
+            tests = tests.on_if_installed(pool.needs, Backend::Containers, &name, run);
+        }
+    }
+    tests = tests.on_if_installed(
+        &["gcc"],
+        Backend::Namespaces,
+        "dead_owners_and_truncation_are_reported_as_natively",
+        |_| owners::dead_owners_and_truncation_are_reported_as_natively(),
+    );
+    for (name, run) in accesses::TESTS.into_iter().chain(futexes::TESTS) {
+        tests = tests.on_if_installed(&["gcc"], Backend::Namespaces, name, move |_| run());
+    }
+    for lock in increments::LOCKS {
+        let name = format!("increments_are_exact_with_{lock}");
+        tests = tests.on_if_installed(&["gcc", "nft"], Backend::Namespaces, &name, move |_| {
+            increments::sum_is_exact(lock)
+        });
+    }
     if is_full() {
         for workload in workloads::HEAVY {
             let name = format!("by_load::{}_uses_all_nodes", workload.name);

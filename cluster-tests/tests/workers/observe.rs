@@ -46,9 +46,14 @@ pub(crate) fn homing_output(lab: &Lab, args: &[&str]) -> String {
     String::from_utf8(lab.node(1).homing(args).unwrap().output).unwrap()
 }
 
+/// Returns the entries of all managed processes in `ps --json`.
+pub(crate) fn processes(lab: &Lab) -> Vec<Value> {
+    list(lab, &["ps", "--json"], "processes")
+}
+
 /// Returns the entry of a managed process in `ps --json`.
 pub(crate) fn process(lab: &Lab, pid: u32) -> Option<Value> {
-    list(lab, &["ps", "--json"], "processes").into_iter().find(|process| process["pid"] == pid)
+    processes(lab).into_iter().find(|process| process["pid"] == pid)
 }
 
 /// Returns the parent, job and migration blocker of a managed process.

@@ -3,6 +3,8 @@
 //! That directory exists at home only, so a worker that is away sees the file only if its calls are forwarded.
 
 use cluster_tests::lab::{LabNode, homing};
+use cluster_tests::programs::SharingProgram;
+use tempfile::TempDir;
 
 /// Installs the programs and a link to `homing` in [`DIRECTORY`].
 pub(crate) fn install(node: &LabNode) {
@@ -13,6 +15,13 @@ pub(crate) fn install(node: &LabNode) {
         node.write_file(&path, text.as_bytes()).unwrap();
         node.run(&["chmod", "755", &path]).unwrap();
     }
+}
+
+/// Compiles a program and installs it in [`DIRECTORY`].
+pub(crate) fn install_compiled(node: &LabNode, program: SharingProgram) {
+    let directory = TempDir::new().unwrap();
+    node.install(&program.build(directory.path()).unwrap(), &format!("{DIRECTORY}/{}", program.name()))
+        .unwrap();
 }
 
 /// Directory of the programs, which comes first in the `PATH` of every test command.

@@ -75,7 +75,7 @@ fn assert_native(shell: &Shell<'_>, workload: &Workload, output: &str) {
 }
 
 /// Starts four nodes with CPU quotas, which each agent detects by itself.
-fn four_nodes(backend: Backend) -> Lab {
+pub(crate) fn four_nodes(backend: Backend) -> Lab {
     let lab = Lab::new(backend, 4).unwrap();
     for node in lab.nodes() {
         tighten(node.init_pid(), Limit::Cpu(QUOTA_THOUSANDTHS)).unwrap();

@@ -1,11 +1,12 @@
 //! The protocol of the relay's control socket. The relay outlives agent upgrades, so these messages must never gain
-//! fields.
+//! fields. Later additions are new requests, or travel in the tail of a frame, which older readers ignore.
 
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
+use ipc_home::traffic::Reading;
 use machine::sockets;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
@@ -13,6 +14,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use transport::NodeId;
 use transport::frame::{Reader, Writer};
 use transport::text::Text;
+use transport::wire::extensible;
 
 use crate::names::{HOME_SYMLINK_NAME, Port, PortList, RelayContact};
 use crate::users::{PeerProcess, TrustRule, User};
@@ -27,6 +29,9 @@ pub(crate) enum ControlRequest {
     /// Asks which remote process is the client behind the relay's socket with this inode. The reply is an
     /// `Option<PeerProcess>`.
     IdentifyClient(u32),
+    /// Asks, for the agent, how much the relay has sent. The reply is a `Vec<(String, Reading)>` with the peer's name
+    /// and the totals of each link. An older relay closes the connection.
+    SentTraffic,
 }
 
 /// An update of the cluster state, which the agent sends to its relay.
@@ -83,6 +88,18 @@ pub struct PortUsage {
     /// Messages from and to other nodes in the last second. Local messages are missing, because the kernel does not
     /// count them.
     pub messages_per_s: u64,
+    /// The level of the queue, if the port is one. It is sent in the frame's tail.
+    #[serde(skip)]
+    pub queue: Option<QueueLevel>,
+}
+
+/// How full a queue of `homing port queue` is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueLevel {
+    /// Number of stored messages.
+    pub depth: u32,
+    /// Maximum number of stored messages, if there is one.
+    pub capacity: Option<u32>,
 }
 
 /// One connection to a port.
@@ -105,6 +122,7 @@ impl PortRow {
         if uid == 0 || uid == self.port.uid || usage.server.as_ref().is_some_and(is_own) {
             return self;
         }
+        usage.queue = None;
         usage.server.take_if(|_| !usage.clients.iter().any(|client| is_own(&client.process)));
         for client in usage.clients.iter_mut().filter(|client| !is_own(&client.process)) {
             let process =
@@ -116,6 +134,16 @@ impl PortRow {
 }
 
 impl PortUsage {
+    /// Returns the tail of the frame that carries this usage.
+    pub(crate) fn encode_tail(&self) -> Vec<u8> {
+        self.queue.and_then(|level| extensible::encode(&level).ok()).unwrap_or_default()
+    }
+
+    /// Adds what the tail of its frame contains. An older relay sends an empty one.
+    pub(crate) fn with_tail(self, tail: &[u8]) -> PortUsage {
+        PortUsage { queue: extensible::decode(tail).ok(), ..self }
+    }
+
     /// Returns the connections whose clients the requesting user may see.
     pub fn visible_clients(self) -> impl Iterator<Item = PortClient> {
         self.clients.into_iter().filter(|client| client.inode != 0)
@@ -129,10 +157,20 @@ impl PortUsage {
 pub async fn list(root: &Path) -> io::Result<Vec<PortRow>> {
     let mut rows = Vec::new();
     let Some((mut reader, _)) = send_request(root, &ControlRequest::List).await? else { return Ok(rows) };
-    while let Some((row, _)) = reader.recv().await.map_err(io::Error::other)? {
-        rows.push(row);
+    while let Some((row, tail)) = reader.recv::<PortRow>().await.map_err(io::Error::other)? {
+        rows.push(PortRow { usage: row.usage.map(|usage| usage.with_tail(&tail)), ..row });
     }
     Ok(rows)
+}
+
+/// Returns what this node's relay has sent on each link, with the name of the peer. The list is empty if no relay runs,
+/// if it is too old to count, or if the caller is not the agent's user.
+pub async fn sent_traffic(root: &Path) -> Vec<(String, Reading)> {
+    let Ok(Some((mut reader, _))) = send_request(root, &ControlRequest::SentTraffic).await else {
+        return Vec::new();
+    };
+    let reply = reader.recv::<Vec<(String, Reading)>>().await;
+    reply.ok().flatten().map(|(links, _)| links).unwrap_or_default()
 }
 
 /// Identifies the client process of a connection that a local server has accepted.
@@ -174,4 +212,34 @@ pub(crate) async fn send_request(
 #[must_use]
 pub fn socket_path(root: &Path) -> PathBuf {
     root.join(".relay")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn usage(queue: Option<QueueLevel>) -> PortUsage {
+        PortUsage { server: None, clients: Vec::new(), messages_per_s: 0, queue }
+    }
+
+    const LEVEL: Option<QueueLevel> = Some(QueueLevel { depth: 3, capacity: Some(8) });
+
+    #[test]
+    fn the_queue_level_travels_only_in_the_tail() {
+        let mut header = Vec::new();
+        transport::wire::encode(&usage(LEVEL), &mut header).unwrap();
+        assert_eq!(header, [0, 0, 0], "the three released fields");
+        for queue in [LEVEL, None] {
+            assert_eq!(usage(None).with_tail(&usage(queue).encode_tail()).queue, queue);
+        }
+    }
+
+    #[test]
+    fn only_root_and_the_owner_see_the_queue_level() {
+        let name = "ana/frames".to_owned().try_into().unwrap();
+        let port = Port { name, kind: None, inode: 1, uid: 1000, gid: 1000, mode: 0o666, has_backlog: false };
+        let row = PortRow { home: "n1".into(), port, usage: Some(usage(LEVEL)) };
+        let seen = [0, 1000, 1001].map(|uid| row.clone().visible_to(uid).usage.unwrap().queue);
+        assert_eq!(seen, [LEVEL, LEVEL, None]);
+    }
 }

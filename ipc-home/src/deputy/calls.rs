@@ -12,7 +12,7 @@ use migration::process::deadline::CallExpiry;
 use super::in_warden::Answer;
 use super::state::{Effect, Effects};
 use super::work::Work;
-use crate::protocol::{FileClass, ToBody};
+use crate::protocol::{AccessOutcome, FileClass, NextRead, ToBody};
 
 /// The queued work of one shadow thread, and its reply to the last forwarded system call.
 #[derive(Debug)]
@@ -27,6 +27,10 @@ pub(super) struct ThreadCalls {
     /// When the timeout of the system call that the last migration interrupted expires. Cleared when the next call
     /// starts.
     pub(super) deadline: Option<CallExpiry>,
+    /// The piece of a large read that the guest has announced to follow the call that it sends next.
+    pub(super) announced_read: Option<NextRead>,
+    /// The piece of a large read that follows the call that arrived last.
+    pub(super) next_read: Option<NextRead>,
 }
 
 impl ThreadCalls {
@@ -37,12 +41,16 @@ impl ThreadCalls {
             replies: ReplyCache::default(),
             signal_raced_call_seq: None,
             deadline: None,
+            announced_read: None,
+            next_read: None,
         }
     }
 
     /// Registers the arrival of a call and returns whether it must be executed. A call that was already answered gets
     /// the same reply again.
     pub(super) fn register_call(&mut self, effects: &mut Effects, seq: u64, is_in_progress: bool) -> bool {
+        // An announcement must not outlive its call, or the warden could read a file that the program does not ask for.
+        self.next_read = self.announced_read.take();
         let tid = self.tid;
         match self.replies.on_call(seq, is_in_progress) {
             CallStatus::New => return true,
@@ -55,8 +63,8 @@ impl ThreadCalls {
         false
     }
 
-    /// Appends work to the thread's queue. Updates of signal masks and actions are coalesced and the queue is bounded,
-    /// because a program can change them faster than home applies them, and the guest is not trusted.
+    /// Appends work to the thread's queue. Updates of signal masks, actions and offsets are coalesced and the queue is
+    /// bounded, because a program can change them faster than home applies them, and the guest is not trusted.
     pub(super) fn enqueue(&mut self, work: Work) {
         let after_last_call = self.queue.iter().rposition(Work::is_call).map_or(0, |at| at + 1);
         let replaced = (after_last_call..self.queue.len()).find(|at| self.queue[*at].is_replaced_by(&work));
@@ -74,11 +82,11 @@ impl ThreadCalls {
     /// `munmap` and `clone`.
     pub(super) fn queued_call_seqs(&self) -> Vec<u64> {
         let calls = self.queue.iter().filter(|work| !matches!(work, Work::Unmap { .. } | Work::Clone { .. }));
-        calls.filter_map(Work::as_call).map(|call| call.seq).collect()
+        calls.filter_map(Work::seq).collect()
     }
 
     pub(super) fn is_queued(&self, seq: u64) -> bool {
-        self.queue.iter().filter_map(Work::as_call).any(|call| call.seq == seq)
+        self.queue.iter().any(|work| work.seq() == Some(seq))
     }
 
     /// Records that the last queued call, if any, was sent before the body received a forwarded signal.
@@ -88,8 +96,23 @@ impl ThreadCalls {
 
     /// Removes a call from the queue and replies that it must be restarted.
     pub(super) fn cancel(&mut self, effects: &mut Effects, seq: u64) {
-        self.queue.retain(|work| work.as_call().is_none_or(|call| call.seq != seq));
-        self.reply_restart(effects, seq);
+        let is_access = self.queued_access_seqs().any(|queued| queued == seq);
+        self.queue.retain(|work| work.seq() != Some(seq));
+        if is_access {
+            self.reply_access(effects, seq, AccessOutcome::Retry);
+        } else {
+            self.reply_restart(effects, seq);
+        }
+    }
+
+    /// Cancels the queued remote accesses.
+    pub(super) fn cancel_accesses(&mut self, effects: &mut Effects) {
+        let queued: Vec<u64> = self.queued_access_seqs().collect();
+        queued.into_iter().for_each(|seq| self.cancel(effects, seq));
+    }
+
+    fn queued_access_seqs(&self) -> impl Iterator<Item = u64> {
+        self.queue.iter().filter(|work| matches!(work, Work::RemoteAccess { .. })).filter_map(Work::seq)
     }
 
     /// Sends the cached reply to a call again. Returns false if there is none.
@@ -110,6 +133,11 @@ impl ThreadCalls {
         self.reply(effects, seq, ToBody::CallResult { seq, result, file }, outputs.into());
     }
 
+    /// Replies with the outcome of a remote access.
+    pub(super) fn reply_access(&mut self, effects: &mut Effects, seq: u64, outcome: AccessOutcome) {
+        self.reply(effects, seq, ToBody::AccessResult { seq, outcome }, Bytes::new());
+    }
+
     /// Replies that a call fails with this positive errno.
     pub(super) fn reply_error(&mut self, effects: &mut Effects, seq: u64, errno: i32) {
         self.reply_result(effects, seq, -i64::from(errno));
@@ -125,7 +153,7 @@ impl ThreadCalls {
     /// Replies that the call must be made by the program itself at home. The thread waits until the family has come
     /// home.
     pub(super) fn reply_come_home(&mut self, effects: &mut Effects, seq: u64) {
-        self.reply(effects, seq, ToBody::ComeHome { seq }, Bytes::new());
+        self.reply(effects, seq, ToBody::ComeHome { seq, is_mapping_too_large: false }, Bytes::new());
     }
 
     /// Sends the reply to a call, and caches it in case the body resends the call.
@@ -136,7 +164,7 @@ impl ThreadCalls {
 }
 
 /// Maximum length of a shadow thread's work queue. It has space for one call, all updates of the signal mask and signal
-/// actions before and after it, and some exits.
+/// actions before and after it, the changes to descriptors, and some exits.
 const QUEUED_WORK_MAX: usize = 256;
 
 #[cfg(test)]
@@ -146,6 +174,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_announced_read_applies_to_one_call() {
+        let (mut calls, mut effects) = (ThreadCalls::new(LocalPid::new(7)), Effects::default());
+        let next = Some(NextRead { fd: 3, offset: None, bytes: 1 });
+        calls.announced_read = next;
+        assert!(calls.register_call(&mut effects, 1, false));
+        assert_eq!(calls.next_read, next);
+        calls.reply_restart(&mut effects, 1);
+        assert!(calls.register_call(&mut effects, 2, false));
+        assert_eq!(calls.next_read, None);
+    }
+
+    #[test]
     fn the_work_queue_is_bounded() {
         let action = |handler| SignalAction { handler, ..SignalAction::default() };
         let mut calls = ThreadCalls::new(LocalPid::new(7));
@@ -153,14 +193,15 @@ mod tests {
             calls.enqueue(Work::SignalMask(round));
             calls.enqueue(Work::SignalAction(10, action(round)));
             calls.enqueue(Work::SignalAction(12, action(round)));
+            calls.enqueue(Work::DescriptorChange(file_cache::DescriptorChange::Seek(3, round)));
         }
-        assert_eq!(calls.queue.len(), 3);
+        assert_eq!(calls.queue.len(), 4);
         assert!(matches!(calls.queue[0], Work::SignalMask(9_999)));
         assert!(matches!(&calls.queue[2], Work::SignalAction(12, last) if last.handler == 9_999));
         calls.enqueue(Work::MapFile { seq: 1, args: [0; 6] });
         // An update queued before a call is not replaced by one queued after it.
         calls.enqueue(Work::SignalMask(1));
-        assert_eq!(calls.queue.len(), 5);
+        assert_eq!(calls.queue.len(), 6);
         (0..10_000).for_each(|seq| calls.enqueue(Work::MapFile { seq, args: [0; 6] }));
         assert_eq!(calls.queue.len(), QUEUED_WORK_MAX);
     }

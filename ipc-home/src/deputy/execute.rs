@@ -18,10 +18,10 @@ use super::restart::restart_code_for_signal;
 use super::state::{Effect, Process, Thread};
 use super::work::{CLONE_NR, Call, MMAP_NR, QueuedCall, Work};
 use super::{Deputy, TraceResult, in_warden};
-use crate::protocol::{CallAttempt, FileClass, ToBody};
+use crate::protocol::{CallAttempt, FileClass, ToBody, is_plain_open};
 use crate::syscall::at_home::has_side_effects;
 use crate::syscall::commands::ioctl_name;
-use crate::syscall::marshal::{RelocatedCall, Request, SLOT_BYTES, relocate};
+use crate::syscall::marshal::{BadCallRequest, PAYLOAD_BYTES, RelocatedCall, Request};
 
 /// A way to execute the calls of one thread at home, one at a time. No method waits for a call to end: its result is
 /// reported later, to [`Deputy::finish_call`].
@@ -29,7 +29,7 @@ pub(super) trait CallExecutor {
     /// The reason why the thread cannot execute a call. That call gets no reply.
     type Error;
 
-    /// Returns the address of the memory, [`SLOT_BYTES`] long, that will hold the buffers of the next call.
+    /// Returns the address of the memory, [`SLOT_BYTES`](crate::syscall::marshal::SLOT_BYTES) long, that will hold the buffers of the next call.
     fn prepare_buffer(&mut self) -> Result<RemoteAddr, Self::Error>;
 
     /// Starts a call. Returns the number of the system call that runs, which differs for `restart_syscall`.
@@ -118,6 +118,9 @@ impl Deputy {
                 let args = [deputy_clone_flags(flags) | u64::from(exit_signal), 0, 0, 0, 0, 0];
                 self.run_in_shadow(thread, args, Call::without_buffers(seq, CLONE_NR, flags))?;
             }
+            Work::RemoteAccess { seq, access } => self.start_access(thread, seq, *access)?,
+            Work::RobustList => self.mirror_robust_list(thread)?,
+            Work::DescriptorChange(change) => self.apply_descriptor_change(thread, change)?,
             Work::Exit { nr, status } => shadow.exit(nr, status)?,
             Work::ProcessKilled(signal) => self.kill_with_signal(thread, signal)?,
         }
@@ -135,8 +138,13 @@ impl Deputy {
     ) -> Result<(), E::Error> {
         let base = executor.prepare_buffer()?;
         let nr = request.nr;
-        let mut placed = match relocate(request, inputs, base, SLOT_BYTES) {
+        let mut placed = match self.relocate_call_or_futex(pid, (request, inputs), base) {
             Ok(placed) => placed,
+            // Another thread may have unmapped the word since the guest checked it.
+            Err(BadCallRequest::FutexNotHomeShared) if self.can_come_home(pid) => {
+                calls.reply_come_home(&mut self.effects, seq);
+                return Ok(());
+            }
             Err(refusal) => {
                 tracing::warn!(tid = %calls.tid, %refusal, "rejected a malformed call from the guest");
                 calls.reply_error(&mut self.effects, seq, libc::EIO);
@@ -161,7 +169,9 @@ impl Deputy {
         {
             if !executor.has_pending_signal() {
                 self.on_call_started(calls, nr.into());
+                let result = answer.result;
                 calls.reply_answer(&mut self.effects, seq, answer);
+                self.preview_next_read(pid, calls, result);
                 return Ok(());
             }
             if !is_repeatable {
@@ -215,7 +225,10 @@ impl Deputy {
         if has_mapped {
             self.effects.push_back(Effect::FileMapped { pid });
         }
-        self.effects.extend(opened_descriptor(pid, call.nr, result).map(|new| Effect::FileOpened(tid, new)));
+        if let Some(opened) = opened_descriptor(pid, call.nr, result) {
+            self.effects.push_back(Effect::FileOpened(tid, opened));
+            self.effects.extend(is_plain_open(call.nr).then_some(Effect::SnapshotPossible(tid, opened.fd)));
+        }
         let read = |offset, part: &mut [u8]| executor.read_output(&call, offset, part);
         let collected =
             call.placed.as_ref().map_or(Ok(Vec::new()), |placed| placed.collect_outputs(result, read));
@@ -227,6 +240,14 @@ impl Deputy {
         };
         let (file, tail) = match mapped {
             MappingKind::Shared(mapping) => (FileClass::Other, mapping.encode()),
+            MappingKind::HomeShared => {
+                self.record_home_shared(pid, result.cast_unsigned());
+                (FileClass::HomeShared, Vec::new())
+            }
+            MappingKind::TooLargeToStayHome => {
+                let message = ToBody::ComeHome { seq, is_mapping_too_large: true };
+                return calls.reply(&mut self.effects, seq, message, Vec::new().into());
+            }
             MappingKind::UnusableOnGuest => return calls.reply_come_home(&mut self.effects, seq),
             MappingKind::File if call.nr == MMAP_NR => {
                 (FileClass::Other, self.describe_new_mapping(pid, &call, result))
@@ -237,6 +258,22 @@ impl Deputy {
             }
         };
         calls.reply(&mut self.effects, seq, ToBody::CallResult { seq, result, file }, tail.into());
+        self.preview_next_read(pid, calls, result);
+    }
+
+    /// Sends the data of the announced piece of a large read, if the call that has just returned `result` was a full
+    /// piece. This has no effect on the file's offset, and the announced piece still executes when it is requested.
+    fn preview_next_read(&mut self, pid: LocalPid, calls: &mut ThreadCalls, result: i64) {
+        // The announcement has not passed the checks of confinement.
+        if let Some(next) = calls.next_read.take()
+            && result == i64::from(PAYLOAD_BYTES)
+            && calls.tid == pid
+            && !self.is_confined()
+            && let Some(process) = self.processes.get_mut(&pid)
+            && let Some(outputs) = process.in_warden.preview_read(pid, next)
+        {
+            self.effects.push_back(Effect::SendPreview { tid: pid, tail: outputs.into() });
+        }
     }
 }
 

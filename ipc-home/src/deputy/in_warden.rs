@@ -13,7 +13,8 @@ use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::LazyLock;
@@ -24,8 +25,8 @@ use machine::sys::stat::{self, CachedStat};
 use machine::sys::{kernel, pidfd};
 use rustix::fs::{OFlags, fcntl_getfl};
 
-use crate::protocol::FileClass;
-use crate::syscall::marshal::RelocatedCall;
+use crate::protocol::{FileClass, NextRead};
+use crate::syscall::marshal::{PAYLOAD_BYTES, RelocatedCall};
 
 /// The outcome of a call that the warden has executed.
 #[derive(Debug, PartialEq, Eq)]
@@ -113,6 +114,27 @@ impl WardenExecutor {
         }
     }
 
+    /// Returns the outputs that a read of the main thread would have now, without moving the file's offset. Returns
+    /// `None` if the warden cannot tell, and at the end of the file.
+    pub(super) fn preview_read(&mut self, pid: LocalPid, next: NextRead) -> Option<Vec<u8>> {
+        let count = usize::try_from(next.bytes.min(PAYLOAD_BYTES.into())).ok()?;
+        let (mut file, file_system) = self.open_file(pid, next.fd)?;
+        let start = next.offset.or_else(|| is_read_only(&file).then(|| file.stream_position().ok())?)?;
+        let checked = file.metadata().ok()?.len().saturating_sub(start).min(match file_system {
+            LocalFileSystem::Memory => count as u64,
+            LocalFileSystem::Disk => PREVIEW_CACHED_BYTES,
+        });
+        if checked == 0 || !reads_from_cache(&file, start..start + checked) {
+            return None;
+        }
+        Some(read_into_answer(count, |buffer| file.read_at(buffer, start))?.outputs)
+    }
+
+    /// Duplicates a descriptor of a regular file on a local file system.
+    pub(super) fn duplicate(&mut self, pid: LocalPid, fd: i32) -> Option<File> {
+        Some(self.open_file(pid, u64::try_from(fd).ok()?)?.0)
+    }
+
     fn info(&self, pid: LocalPid) -> Option<pidfd::ProcessInfo> {
         pidfd::info(self.process(pid)?.pidfd.as_fd()).ok()
     }
@@ -136,19 +158,13 @@ impl WardenExecutor {
             // A read can start readahead, which would be charged to the warden, unless the rest of the file is cached.
             LocalFileSystem::Disk => Some(rest).filter(|rest| *rest <= DISK_FILE_REST_BYTES_MAX)?,
         };
-        if checked > 0 && !stat::is_cached(file.as_fd(), start..start + checked) {
+        if !reads_from_cache(&file, start..start + checked) {
             return None;
         }
-        let mut outputs = vec![0; LENGTH_BYTES + count];
-        let buffer = &mut outputs[LENGTH_BYTES..];
-        let read = match offset {
+        read_into_answer(count, |buffer| match offset {
             Some(offset) => file.read_at(buffer, offset),
             None => file.read(buffer),
-        };
-        let length = u32::try_from(read.ok()?).ok()?;
-        outputs[..LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
-        outputs.truncate(LENGTH_BYTES + length as usize);
-        Some(Answer { result: length.into(), file: FileClass::Regular, outputs })
+        })
     }
 
     /// Duplicates a descriptor of the process, if it refers to a regular file on a local file system.
@@ -194,6 +210,21 @@ impl WardenExecutor {
     }
 }
 
+/// Returns the outcome of a read of up to `count` bytes from a regular file, which `read` performs.
+fn read_into_answer(count: usize, read: impl FnOnce(&mut [u8]) -> io::Result<usize>) -> Option<Answer> {
+    let mut outputs = vec![0; LENGTH_BYTES + count];
+    let length = u32::try_from(read(&mut outputs[LENGTH_BYTES..]).ok()?).ok()?;
+    outputs[..LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
+    outputs.truncate(LENGTH_BYTES + length as usize);
+    Some(Answer { result: length.into(), file: FileClass::Regular, outputs })
+}
+
+/// Returns whether reading a range of a file needs no I/O. `O_DIRECT` bypasses the page cache.
+fn reads_from_cache(file: &File, range: Range<u64>) -> bool {
+    fcntl_getfl(file).is_ok_and(|flags| !flags.contains(OFlags::DIRECT))
+        && (range.is_empty() || stat::is_cached(file.as_fd(), range))
+}
+
 /// Returns whether a file is not open for writing. Otherwise a blocked writer may hold the lock on its offset.
 fn is_read_only(file: &File) -> bool {
     fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::ACCMODE == OFlags::RDONLY)
@@ -217,6 +248,10 @@ const LABEL_BYTES_MAX: usize = 256;
 
 /// Maximum number of bytes between a read and the end of a file on disk, which must all be checked.
 const DISK_FILE_REST_BYTES_MAX: u64 = 2 << 20;
+
+/// Number of bytes from the start of a preview that must be cached in a file on disk. It exceeds the usual readahead
+/// windows, so that the preview starts no I/O.
+const PREVIEW_CACHED_BYTES: u64 = 8 << 20;
 
 /// Size of the length that precedes each output of a call.
 const LENGTH_BYTES: usize = size_of::<u32>();
@@ -242,7 +277,7 @@ mod tests {
         written.write_all(b"abcdef").unwrap();
         written.as_file().set_len(1 << 20).unwrap();
         let mut file = File::open(written.path()).unwrap();
-        let (pipe, mut pipe_input) = std::io::pipe().unwrap();
+        let (pipe, mut pipe_input) = io::pipe().unwrap();
         pipe_input.write_all(b"x").unwrap();
         let status = File::open("/proc/self/status").unwrap();
         for refused in [number(&pipe), number(&status), number(written.as_file()), 1 << 20] {
@@ -258,5 +293,22 @@ mod tests {
         assert_eq!(read(Some(1)), is_supported.then(|| b"\x04\0\0\0bcde".to_vec()));
         assert_eq!(read(Some(1 << 20)), is_supported.then(|| vec![0; 4]));
         assert_eq!(file.stream_position().unwrap(), if is_supported { 4 } else { 0 });
+
+        let mut preview = |fd, offset| executor.preview_read(pid, NextRead { fd, offset, bytes: 2 });
+        assert_eq!(preview(number(&file), None), is_supported.then(|| b"\x02\0\0\0ef".to_vec()));
+        assert_eq!(preview(number(&file), Some(1)), is_supported.then(|| b"\x02\0\0\0bc".to_vec()));
+        for (fd, offset) in [(number(&pipe), 0), (number(&file), 1 << 19), (number(&file), u64::MAX)] {
+            assert_eq!(preview(fd, Some(offset)), None);
+        }
+        assert_eq!(file.stream_position().unwrap(), if is_supported { 4 } else { 0 });
+
+        // tmpfs accepts this flag since Linux 6.6.
+        if rustix::fs::fcntl_setfl(&file, OFlags::DIRECT).is_ok() {
+            assert_eq!(executor.read(pid, number(&file), 4, Some(0)), None);
+            assert_eq!(
+                executor.preview_read(pid, NextRead { fd: number(&file), offset: None, bytes: 2 }),
+                None
+            );
+        }
     }
 }

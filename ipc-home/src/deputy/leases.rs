@@ -7,7 +7,7 @@
 mod leased;
 mod polled;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::AsFd;
@@ -23,7 +23,7 @@ use migration::travel::shared;
 
 use super::descriptors::is_open_for_writing;
 use super::name_caches::NssCache;
-use leased::LeasedFiles;
+use leased::{LeasedFiles, Protection};
 use polled::PolledFiles;
 
 /// The device and inode numbers that identify a file.
@@ -59,15 +59,20 @@ impl FileLeases {
                 PinnedFile::from_mapping(pid, map.start..map.end).and_then(|inode| open_to_lease(&inode));
             file.is_ok_and(|file| file.is_some_and(has_writers))
         };
-        Ok(shared_file_mappings(pid)?.find(is_written).map(|map| map.name))
+        Ok(shared_file_mappings(pid, &BTreeSet::new())?.find(is_written).map(|map| map.name))
     }
 
-    /// Starts monitoring every file that the process has mapped shared.
+    /// Starts monitoring every file that the process has mapped shared. Of its shared memory, that includes only the
+    /// objects with the IDs in `read_only_files`.
     ///
     /// # Errors
     /// The outer error means that the process has exited. The inner error names a file that is open for writing.
-    pub fn monitor_mappings(&mut self, pid: LocalPid) -> io::Result<Result<(), OpenForWriting>> {
-        let written = shared_file_mappings(pid)?
+    pub fn monitor_mappings(
+        &mut self,
+        pid: LocalPid,
+        read_only_files: &BTreeSet<u64>,
+    ) -> io::Result<Result<(), OpenForWriting>> {
+        let written = shared_file_mappings(pid, read_only_files)?
             .find(|map| !self.try_monitor_file(pid, PinnedFile::from_mapping(pid, map.start..map.end)));
         Ok(written.map_or(Ok(()), |map| Err(OpenForWriting { path: map.name })))
     }
@@ -140,8 +145,13 @@ impl FileLeases {
             return Ok(());
         }
         let user = real_uid(pid)?;
+        let protection = if is_never_written(&inode, &metadata) {
+            Protection::LeaseOnly
+        } else {
+            Protection::LeaseAndGuard
+        };
         let is_written = match open_to_lease(&inode)? {
-            Some(file) if may_lease(user, &metadata) => match self.leased.add(user, id, file) {
+            Some(file) if may_lease(user, &metadata) => match self.leased.add(user, id, file, protection) {
                 Ok(()) => return Ok(()),
                 Err(errno) => errno == Errno(libc::EAGAIN),
             },
@@ -166,10 +176,25 @@ pub(super) fn file_id(file: &Metadata) -> FileId {
     (file.dev(), file.ino())
 }
 
+/// Returns whether a file is the system's cache of character sets. glibc maps it into nearly every program that sets a
+/// locale, and iconvconfig(8) replaces it by renaming a new file.
+fn is_never_written(inode: &PinnedFile, metadata: &Metadata) -> bool {
+    inode.name().is_ok_and(|name| is_roots_gconv_cache(&name, metadata.uid(), metadata.mode()))
+}
+
+fn is_roots_gconv_cache(name: &str, owner: u32, mode: u32) -> bool {
+    name.ends_with("/gconv/gconv-modules.cache") && owner == 0 && mode & (libc::S_IWGRP | libc::S_IWOTH) == 0
+}
+
 /// Returns the shared file mappings of a process that must stay coherent with their files.
-fn shared_file_mappings(pid: LocalPid) -> io::Result<impl Iterator<Item = MapLine>> {
+fn shared_file_mappings(
+    pid: LocalPid,
+    read_only_files: &BTreeSet<u64>,
+) -> io::Result<impl Iterator<Item = MapLine>> {
     let is_exempt = |name: &str| is_jvm_perf_data(name) || NssCache::from_path(name).is_some();
-    let is_file = move |map: &MapLine| map.inode != 0 && shared::id_of_mapping(pid, map).is_none();
+    let is_file = move |map: &MapLine| {
+        map.inode != 0 && shared::id_of_mapping(pid, map).is_none_or(|id| read_only_files.contains(&id))
+    };
     Ok(procfs::maps(pid)?.into_iter().filter(move |map| map.shared && is_file(map) && !is_exempt(&map.name)))
 }
 
@@ -185,16 +210,26 @@ fn open_to_lease(inode: &PinnedFile) -> io::Result<Option<File>> {
     }
 }
 
-/// Returns whether a file is open for writing. The kernel reveals that only by refusing a lease, so one is taken and
-/// released at once.
+/// Returns whether a file is known to be open for writing.
 fn has_writers(file: File) -> bool {
-    let taken = lease::take_read_lease(file.as_fd());
-    lease::release(file.as_fd());
-    taken == Err(Errno(libc::EAGAIN))
+    lease::has_writers(file.as_fd()) == Ok(true)
 }
 
 /// Sends SIGIO to the warden, as the kernel does when it breaks a file lease.
 fn send_sigio_to_warden() {
     // A process can always signal itself.
     let _ = signal::kill(std::process::id(), libc::SIGIO);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_roots_gconv_cache_counts_as_never_written() {
+        let cache = "/usr/lib/x86_64-linux-gnu/gconv/gconv-modules.cache";
+        assert!(is_roots_gconv_cache(cache, 0, 0o644));
+        assert!(!is_roots_gconv_cache(cache, 1000, 0o644) && !is_roots_gconv_cache(cache, 0, 0o664));
+        assert!(!is_roots_gconv_cache("/usr/share/data.cache", 0, 0o644));
+    }
 }

@@ -14,6 +14,7 @@ use transport::wire;
 
 use super::content_keys::ContentKeys;
 use super::name_caches::NssCache;
+use super::shared::MappingFamily;
 use super::state::Thread;
 use super::work::{Call, MMAP_NR};
 use super::{Deputy, FileLeases, SharedMemory, TraceResult, descriptors};
@@ -27,6 +28,10 @@ pub(super) enum MappingKind {
     File,
     /// Shared memory of the family, which is kept on the guest.
     Shared(SharedMapping),
+    /// Shared memory that stays at home, where the deputy accesses it for the body.
+    HomeShared,
+    /// Shared memory that would stay at home if it were smaller. The family must come home.
+    TooLargeToStayHome,
     /// Shared memory that processes outside the family also use, or that has too much content to send. The family must
     /// come home.
     UnusableOnGuest,
@@ -120,7 +125,9 @@ impl Deputy {
             MmapPlan::Refuse => thread.calls.reply_error(&mut self.effects, seq, libc::ENODEV),
             MmapPlan::MapInDeputy => {
                 let [address, length, _, flags, fd, offset] = args;
-                self.free_if_overlapping(thread, &(address..address.saturating_add(length)))?;
+                let range = address..address.saturating_add(length);
+                self.free_if_overlapping(thread, &range)?;
+                self.forget_mappings(thread.pid, &range);
                 let mut call = Call::without_buffers(seq, MMAP_NR, fd);
                 call.creates_shared_mapping = flags & MAP_SHARED != 0;
                 call.private_file_part =
@@ -158,10 +165,17 @@ impl Deputy {
 
     /// Classifies the mapping that the deputy has made at this address for its body.
     pub(super) fn classify_mapping(&mut self, pid: LocalPid, address: i64) -> MappingKind {
-        let family: Vec<LocalPid> = self.pids().collect();
-        let is_confined = self.is_confined();
+        let family = MappingFamily {
+            pids: self.pids().collect(),
+            home_shared_ids: self
+                .processes
+                .values()
+                .flat_map(|process| process.home_shared.mapped_objects())
+                .collect(),
+            is_confined: self.is_confined(),
+        };
         let MappedObjects { shared, leases, .. } = &mut self.mapped_objects;
-        let mapped = shared.classify_mapping(pid, address.cast_unsigned(), &family, leases, is_confined);
+        let mapped = shared.classify_mapping(pid, address.cast_unsigned(), &family, leases);
         mapped.unwrap_or_else(|error| {
             tracing::warn!(%pid, %error, "cannot use this shared memory on a guest; the family must come home");
             MappingKind::UnusableOnGuest

@@ -8,13 +8,16 @@
 //!
 //! No method blocks. Each does what is possible now and queues its outputs for [`Deputy::next_effect`].
 
+mod cached_files;
 mod calls;
 mod confined;
 mod content_keys;
 mod descriptors;
 mod execute;
 pub mod files;
+mod futex;
 mod guard;
+mod home_shared;
 mod in_warden;
 mod leases;
 mod mapped;
@@ -23,6 +26,7 @@ mod name_caches;
 mod passed_fds;
 mod ptrace;
 mod reconcile;
+mod remote_access;
 mod restart;
 mod shared;
 mod signals;
@@ -31,6 +35,7 @@ mod state;
 mod unmapped;
 mod work;
 
+pub use home_shared::RemoteAccessCount;
 pub use leases::{FileLeases, OpenForWriting};
 pub use ptrace::PARKED_TO_IDLE_DELAY;
 pub use shared::{ProtectError, SharedMemory};
@@ -51,8 +56,9 @@ use migration::process::tracee::{TraceError, Waiter};
 use migration::travel::image::ProcessImage;
 
 use crate::confinement::Confinement;
-use crate::protocol::FromBody;
+use crate::protocol::{AccessOutcome, FromBody, ToBody};
 use execute::CallExecutor;
+use home_shared::HomeSharedRanges;
 use mapped::MappedObjects;
 use ptrace::{DeputyMemory, Shadow, Tracer};
 use state::{Effects, Process, Thread};
@@ -122,16 +128,19 @@ impl Deputy {
     ) -> io::Result<()> {
         let pid = image.pid.to_local_at_home();
         let actions = image.actions.iter().copied().collect();
-        let memory = DeputyMemory::open(pid, u32::try_from(shadows.len()).unwrap_or(u32::MAX), unused)?;
-        self.processes.insert(pid, Process::new(memory, actions, false));
+        let mut memory = DeputyMemory::open(pid, u32::try_from(shadows.len()).unwrap_or(u32::MAX), unused)?;
+        let home_shared = HomeSharedRanges::from_layout(pid, &image.layout)?;
         for (slot, ShadowThread { tid, task }) in (0..).zip(shadows) {
             let thread_image = image.threads.iter().find(|thread| thread.tid == tid.to_home_pid_at_home());
             let mask = thread_image.map_or(0, |thread_image| thread_image.signal_mask);
             let shadow = Shadow::from_frozen(self.tracer.clone(), task, slot, mask);
             let mut thread = Thread::new(pid, shadow);
             thread.calls.deadline = thread_image.and_then(|thread_image| thread_image.deadline);
+            let head_address = thread_image.map_or(0, |thread_image| thread_image.robust_list.0);
+            thread.robust_list = memory.adopt_robust_list(&thread.shadow, head_address);
             self.threads.insert(tid, thread);
         }
+        self.processes.insert(pid, Process::new(memory, home_shared, actions, false));
         Ok(())
     }
 
@@ -238,9 +247,18 @@ impl Deputy {
             }
         }
         let work = match body_message {
-            FromBody::AttachThread { .. } => return,
+            FromBody::AttachThread { .. } | FromBody::CachedCalls(_) | FromBody::OutOfMemory => return,
+            FromBody::ConfirmChanges => {
+                let confirmation =
+                    Effect::SendToBody { tid, message: ToBody::ChangesReceived, tail: Bytes::new() };
+                return self.effects.push_back(confirmation);
+            }
             FromBody::ProcMaps(pid) => {
                 thread.body_maps_text = Some((pid.to_local_at_home(), tail));
+                return;
+            }
+            FromBody::NextRead(next) => {
+                thread.calls.announced_read = Some(next);
                 return;
             }
             FromBody::SignalAck(number) => return thread.acknowledge_signals(number),
@@ -248,6 +266,16 @@ impl Deputy {
                 return thread.calls.reply_restart(&mut self.effects, seq);
             }
             FromBody::Call { seq, request, attempt } => Work::Call { seq, request, inputs: tail, attempt },
+            FromBody::RemoteAccess { seq, .. } if self.is_recalled || thread.signals.is_job_stopped => {
+                return thread.calls.reply_access(&mut self.effects, seq, AccessOutcome::Retry);
+            }
+            FromBody::RemoteAccess { seq, access } => Work::RemoteAccess { seq, access },
+            FromBody::RobustList(_) | FromBody::DescriptorChange(_) if self.confinement.is_some() => return,
+            FromBody::DescriptorChange(change) => Work::DescriptorChange(change),
+            FromBody::RobustList(head) => {
+                thread.robust_list.head = head;
+                Work::RobustList
+            }
             FromBody::InterruptCall { seq } if !thread.has_call(seq) => return,
             FromBody::FinishPendingCall { seq } | FromBody::InterruptCall { seq } => {
                 return thread.abort_call(&mut self.effects, seq);

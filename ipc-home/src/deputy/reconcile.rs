@@ -28,6 +28,7 @@ impl Deputy {
             }
             self.threads.insert(tid, thread);
         }
+        self.relocate_robust_lists();
         let tids: Vec<LocalPid> = self.threads.keys().copied().collect();
         tids.into_iter().for_each(|tid| self.start_next_work(tid));
     }

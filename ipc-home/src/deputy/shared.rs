@@ -4,12 +4,17 @@
 //! Some objects are also files. A call of the family on such a file brings it home, and any other process that opens
 //! one by name is blocked until the family is back, within the limits that [`openers`] sets.
 //!
+//! None of this applies to read-only files or to shared memory that stays at home, which are not recorded here
+//! ([`late`]).
+//!
 //! The warden is root and does not trust the guest. It opens memory for writing only if the kernel lets a process of
 //! the family write it through a mapping; otherwise it keeps the content at home and discards the copy that comes back.
 
+mod late;
 mod lifetime;
 mod openers;
 
+pub(super) use late::MappingFamily;
 pub use openers::ProtectError;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -25,9 +30,7 @@ use migration::travel::image::{Backing, Layout, Vma};
 use migration::travel::pages::PAGE;
 use migration::travel::shared;
 
-use super::leases::{FileId, FileLeases, file_id};
-use super::mapped::{MappingKind, read_nonzero_pages};
-use crate::protocol::SharedMapping;
+use super::leases::{FileId, file_id};
 use openers::OpenBlocker;
 
 /// All shared memory objects of a family, by ID.
@@ -40,6 +43,8 @@ pub struct SharedMemory {
     freeing_thread: Option<JoinHandle<()>>,
     /// The value of [`SharedMemory::accounted_bytes`] after the last garbage collection of unused objects.
     bytes_after_gc: u64,
+    /// Whether the family has left alone, so that memory which it shares with other processes stays at home.
+    pub is_family_alone: bool,
 }
 
 /// One shared memory object of the family, as the home warden has opened it.
@@ -111,45 +116,6 @@ impl SharedMemory {
         let memory = MemoryObject { file, is_writable, bytes, is_file, blocks_opens: false, initial_content };
         self.objects.insert(id, memory);
         Ok(())
-    }
-
-    /// Determines whether a mapping that a deputy has made for its body is shared memory. The initial content of shared
-    /// memory is sent with every mapping, and the guest applies it only once.
-    pub(super) fn classify_mapping(
-        &mut self,
-        pid: LocalPid,
-        address: u64,
-        family: &[LocalPid],
-        leases: &mut FileLeases,
-        is_confined: bool,
-    ) -> io::Result<MappingKind> {
-        let map = procfs::maps(pid)?.into_iter().find(|map| map.start == address);
-        let Some(map) = map else { return Ok(MappingKind::File) };
-        let Some(memory) = shared::id_of_mapping(pid, &map) else { return Ok(MappingKind::File) };
-        let may_write = procfs::may_write_file_via(pid, &map)?;
-        let is_known = self.objects.contains_key(&memory);
-        self.open_object(memory, pid, &map, may_write)?;
-        if let Err(reason) = self.protect_object(memory, pid, leases, is_confined) {
-            if !is_known {
-                self.objects.remove(&memory);
-            }
-            return Err(io::Error::other(reason));
-        }
-        let Some(object) = self.objects.get_mut(&memory) else { return Ok(MappingKind::UnusableOnGuest) };
-        if !is_known && object.is_file {
-            let content = read_nonzero_pages(&object.file, object.bytes)?;
-            let Some(content) = content.filter(|_| !sharers::is_used_by_others(memory, family)) else {
-                // An object that no process can write is treated as a file, whose pages are fetched on demand.
-                let is_read_only = !may_write && leases.contains(file_id(&object.file.metadata()?));
-                self.objects.remove(&memory);
-                return Ok(if is_read_only { MappingKind::File } else { MappingKind::UnusableOnGuest });
-            };
-            object.initial_content = content;
-        }
-        let (object_bytes, content) = (object.bytes, object.initial_content.clone());
-        let mapping =
-            SharedMapping { object_id: memory, offset: map.offset, may_write, object_bytes, content };
-        Ok(MappingKind::Shared(mapping))
     }
 
     /// Returns the device and inode numbers of the objects that can also be open as files.

@@ -9,8 +9,9 @@ use migration::travel::image::SignalAction;
 
 use super::calls::ThreadCalls;
 use super::execute::CallExecutor;
+use super::home_shared::HomeSharedRanges;
 use super::in_warden::WardenExecutor;
-use super::ptrace::{DeputyMemory, Shadow};
+use super::ptrace::{DeputyMemory, RobustList, Shadow};
 use super::signals::ForwardedSignals;
 use crate::channels::protocol::ProcessFd;
 use crate::protocol::ToBody;
@@ -22,6 +23,7 @@ pub(super) type SignalActions = BTreeMap<i32, SignalAction>;
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) memory: DeputyMemory,
+    pub(super) home_shared: HomeSharedRanges,
     pub(super) actions: SignalActions,
     /// The body is a `vfork` child that has not called exec yet, so it cannot come home.
     pub(super) is_vfork_child: bool,
@@ -29,8 +31,13 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub(super) fn new(memory: DeputyMemory, actions: SignalActions, is_vfork_child: bool) -> Process {
-        Process { memory, actions, is_vfork_child, in_warden: WardenExecutor::default() }
+    pub(super) fn new(
+        memory: DeputyMemory,
+        home_shared: HomeSharedRanges,
+        actions: SignalActions,
+        is_vfork_child: bool,
+    ) -> Process {
+        Process { memory, home_shared, actions, is_vfork_child, in_warden: WardenExecutor::default() }
     }
 }
 
@@ -41,6 +48,7 @@ pub(super) struct Thread {
     pub(super) calls: ThreadCalls,
     pub(super) signals: ForwardedSignals,
     pub(super) shadow: Shadow,
+    pub(super) robust_list: RobustList,
     /// The PID of a body and its `/proc/PID/maps` text, which the guest sends ahead of a call that may open that file.
     pub(super) body_maps_text: Option<(LocalPid, Bytes)>,
 }
@@ -48,7 +56,7 @@ pub(super) struct Thread {
 impl Thread {
     pub(super) fn new(pid: LocalPid, shadow: Shadow) -> Thread {
         let (calls, signals) = (ThreadCalls::new(shadow.tid), ForwardedSignals::new(shadow.tid));
-        Thread { pid, calls, signals, shadow, body_maps_text: None }
+        Thread { pid, calls, signals, shadow, robust_list: RobustList::default(), body_maps_text: None }
     }
 
     /// Returns whether the call with this sequence number is executing or queued.
@@ -58,6 +66,7 @@ impl Thread {
 
     fn is_executing(&self, seq: u64) -> bool {
         self.shadow.current_call().is_some_and(|call| call.seq == seq)
+            || self.shadow.current_access() == Some(seq)
     }
 
     /// Aborts a call that was in progress during a migration, because a signal handler is about to run on the guest.
@@ -106,6 +115,13 @@ pub enum Effect {
         /// Raw payload that follows the message in the frame.
         tail: Bytes,
     },
+    /// Send the tail that the next reply to the body thread will probably have.
+    SendPreview {
+        /// The body thread that receives the preview.
+        tid: LocalPid,
+        /// The expected payload.
+        tail: Bytes,
+    },
     /// A process has mapped a file.
     FileMapped {
         /// The process that has called `mmap`.
@@ -118,6 +134,8 @@ pub enum Effect {
     },
     /// This thread has opened a file. The reply to its call follows.
     FileOpened(LocalPid, ProcessFd),
+    /// This thread has opened a descriptor that may get a snapshot. The reply to its call follows.
+    SnapshotPossible(LocalPid, i32),
     /// A thread has a new program image; nothing of it has run yet.
     Exec {
         /// The PID of the process, which is now also the TID of its only thread.

@@ -29,6 +29,7 @@ impl Deputy {
         if let Some(process) = self.processes.get_mut(&thread.pid) {
             process.memory.forget_restart_buffer_pages(&range);
         }
+        self.forget_mappings(thread.pid, &range);
         let mut call = Call::without_buffers(seq, MUNMAP_NR, range.start);
         call.removes_shared_mapping =
             !self.mapped_objects.leases.is_empty() && has_shared_mapping(thread.pid, &range);

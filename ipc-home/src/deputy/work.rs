@@ -4,11 +4,12 @@ use std::ops::Range;
 use std::time::Instant;
 
 use bytes::Bytes;
+use file_cache::DescriptorChange;
 use migration::process::deadline::CallExpiry;
 use migration::travel::image::SignalAction;
 
 use super::in_warden::Answer;
-use crate::protocol::CallAttempt;
+use crate::protocol::{CallAttempt, RemoteAccess};
 use crate::syscall::marshal::{RelocatedCall, Request, RestartBuffer};
 
 /// A system call in progress.
@@ -75,7 +76,7 @@ pub(super) struct QueuedCall {
 }
 
 /// A work item for a shadow thread. `inputs` are the marshalled input buffers of a call. The `nr` of an exit is that of
-/// `exit` or `exit_group`.
+/// `exit` or `exit_group`. `RobustList` applies the latest head that the thread has received.
 #[derive(Debug)]
 pub(super) enum Work {
     Call { seq: u64, request: Request, inputs: Bytes, attempt: CallAttempt },
@@ -83,6 +84,9 @@ pub(super) enum Work {
     Unmap { seq: u64, range: Range<u64> },
     Clone { seq: u64, flags: u64, exit_signal: u32 },
     Exec { seq: u64, request: Request, inputs: Bytes },
+    RemoteAccess { seq: u64, access: Box<RemoteAccess> },
+    RobustList,
+    DescriptorChange(DescriptorChange),
     SignalMask(u64),
     SignalAction(i32, SignalAction),
     Exit { nr: i64, status: i32 },
@@ -97,13 +101,16 @@ impl Work {
             Work::MapFile { .. } => "mmap",
             Work::Unmap { .. } => "munmap",
             Work::Clone { .. } => "clone",
+            Work::RemoteAccess { .. } => "remote access",
+            Work::RobustList => "robust list update",
+            Work::DescriptorChange(_) => "descriptor change",
             Work::SignalMask(_) => "signal mask update",
             Work::SignalAction(..) => "signal action update",
             Work::Exit { .. } | Work::ProcessKilled(_) => "exit",
         }
     }
 
-    /// Returns the system call that this work item executes, or `None` if the body expects no reply to it.
+    /// Returns the system call that this work item executes, or `None` if it is not a system call that needs a reply.
     pub(super) fn as_call(&self) -> Option<QueuedCall> {
         let (seq, nr, first_arg, attempt) = match self {
             Work::Call { seq, request, attempt, .. } => (seq, request.nr, request.args[0], *attempt),
@@ -119,16 +126,28 @@ impl Work {
     /// Returns whether `later` supersedes this item, provided that no call is queued between them.
     pub(super) fn is_replaced_by(&self, later: &Work) -> bool {
         match (self, later) {
-            (Work::SignalMask(_), Work::SignalMask(_)) => true,
+            (Work::SignalMask(_), Work::SignalMask(_)) | (Work::RobustList, Work::RobustList) => true,
             (Work::SignalAction(signal, _), Work::SignalAction(other, _)) => signal == other,
+            (
+                Work::DescriptorChange(DescriptorChange::Seek(fd, _)),
+                Work::DescriptorChange(DescriptorChange::Seek(other, _)),
+            ) => fd == other,
             _ => false,
         }
     }
 
-    /// Returns whether this work item is a system call that needs a reply. Such items are rejected while the family
-    /// comes home; the others mirror changes that the body has already made.
+    /// Returns the sequence number of a system call or remote access.
+    pub(super) fn seq(&self) -> Option<u64> {
+        match self {
+            Work::RemoteAccess { seq, .. } => Some(*seq),
+            _ => self.as_call().map(|call| call.seq),
+        }
+    }
+
+    /// Returns whether this work item needs a reply. Such items are rejected while the family comes home; the
+    /// others mirror changes that the body has already made.
     pub(super) fn is_call(&self) -> bool {
-        self.as_call().is_some()
+        self.seq().is_some()
     }
 }
 

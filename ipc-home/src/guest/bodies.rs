@@ -16,6 +16,7 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Waiter};
 
 use super::come_home::FamilyPermissions;
+use super::handlers::DescriptorCounters;
 use super::memory::BodyMemory;
 use super::outbox::Outbox;
 use super::process::BodyProcess;
@@ -39,6 +40,7 @@ pub(super) struct Bodies {
     pub(super) waiter: Rc<Waiter>,
     pub(super) permissions: FamilyPermissions,
     pub(super) outbox: Outbox,
+    pub(super) descriptor_counters: DescriptorCounters,
 }
 
 impl Bodies {

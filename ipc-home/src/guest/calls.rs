@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use machine::pid::HomePid;
-use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, Registers};
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR};
 use machine::sys::seccomp::{Notification, NotificationReply};
 use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::travel::image::RemainingTimeout;
@@ -13,16 +13,20 @@ use super::Guest;
 use super::arguments::{signal_mask_argument, with_remaining_timeout};
 use super::bodies::Bodies;
 use super::come_home::{come_home_for_call, come_home_for_trap, reason_to_come_home};
+use super::handlers::futex::alias;
 use super::handlers::{Verdict, answer_vdso_clock_call};
+use super::home_shared::is_home_shared_page;
+use super::home_shared_calls::{self, HomeSharedUse, classify_for_thread, come_home_for_argument};
 use super::masks::{has_pending_signal, has_unblocked_signal};
 use super::memory::request_page;
 use super::open_calls::request_call_outcome;
+use super::previews::{announce_next_read, preview_next_write};
 use super::replies::{Reply, is_call_interrupted};
 use super::state::{CallWait, NextState, PendingCall, StopWait, ThreadLost, ThreadState};
 use super::thread::Thread;
 use super::trap::Trap;
 use crate::protocol::{CallAttempt, FileClass, FromBody};
-use crate::syscall::classify::{classify, is_allowed_by_seccomp};
+use crate::syscall::classify::is_allowed_by_seccomp;
 use crate::syscall::marshal::{GatheredCall, gather, gather_classified};
 use crate::syscall::vocabulary::{Route, Special};
 use crate::syscall::{name, timeouts};
@@ -35,6 +39,9 @@ impl Guest {
             return;
         };
         let Notification { id, nr, args, .. } = notification;
+        let aliased_nr = alias::real_nr(nr.into());
+        let nr = aliased_nr.unwrap_or(nr);
+        let class = classify_for_thread(&self.bodies, tid, nr, &args);
         let Some(thread) = self.bodies.threads.get_mut(&tid) else { return };
         if matches!(thread.state, ThreadState::LeavingVdso(..)) && i64::from(nr) == libc::SYS_clock_gettime {
             return answer_vdso_clock_call(&self.bodies, tid, notification);
@@ -45,7 +52,9 @@ impl Guest {
         };
         thread.signals.mask_in_call = None;
         thread.interrupted_at_home = false;
+        // The guest's kernel cannot execute an alias, which matters if the futex has been unmapped since its stop.
         let must_restart = self.freeze.is_active
+            || aliased_nr.is_some() && class == Route::Local
             || std::mem::take(&mut thread.signals.was_signalled) && has_unblocked_signal(thread.outer_tid);
         let mut call = PendingCall {
             pid: thread.pid,
@@ -53,7 +62,7 @@ impl Guest {
             notification_id: id,
             nr,
             args,
-            class: classify(nr, &args),
+            class,
             wait_state: CallWait::Dispatching,
             started_at: Instant::now(),
             file: None,
@@ -84,6 +93,9 @@ impl Guest {
         if self.crashes.by_pid.contains_key(&call.pid) {
             return call.keep_waiting(task, CallWait::ComingHome);
         }
+        if HomeSharedUse::of_call(&self.bodies, call.tid, call.nr, &call.args) == HomeSharedUse::NeedsHome {
+            return come_home_for_argument(&mut self.bodies, task, call);
+        }
         let verdict = match call.class {
             Route::Refuse(errno) => Verdict::Return(-i64::from(errno)),
             Route::ComesHome(errno) => Verdict::ComeHome(name(call.nr), errno),
@@ -111,6 +123,9 @@ impl Guest {
             Verdict::Return(result) => bodies.return_from_call(task, &call, result),
             Verdict::RunLocally => bodies.respond_to_call(task, &call, NotificationReply::Continue),
             Verdict::StayBlocked => Ok(ThreadState::Waiting(task, call)),
+            Verdict::FetchPage(page) if is_home_shared_page(bodies, call.pid, page) => {
+                come_home_for_argument(bodies, task, call)
+            }
             Verdict::FetchPage(page) => {
                 request_page(bodies, call.pid, page);
                 call.keep_waiting(task, CallWait::AwaitingPage(page))
@@ -138,6 +153,9 @@ impl Guest {
         let gathered = gather_classified(call.class, call.nr, &args, call.transferred, &view);
         let missing = view.missing_page();
         let mask = signal_mask_argument(call.nr, &call.args, &view);
+        if view.has_touched_home_shared() {
+            return come_home_for_argument(bodies, task, call);
+        }
         if mask.is_some_and(|mask| has_pending_signal(bodies, tid, mask)) {
             if let (true, Ok(GatheredCall { scatter, split, .. })) = (call.is_outcome_unknown, gathered) {
                 // Home may already have a result for the call, which takes precedence over the signal.
@@ -148,7 +166,7 @@ impl Guest {
             bodies.thread_mut(tid)?.signals.mask_for_delivery = mask;
             return bodies.return_from_call(task, &call, ERESTARTNOHAND);
         }
-        let GatheredCall { request, input: image, scatter, split, deviation } = match gathered {
+        let GatheredCall { request, input: mut image, scatter, split, deviation } = match gathered {
             Ok(plan) => plan,
             Err(_) if let Some(page) = missing => {
                 return self.apply_verdict(task, call, Verdict::FetchPage(page));
@@ -191,7 +209,10 @@ impl Guest {
             _ if call.is_restarted => CallAttempt::Retry,
             _ => CallAttempt::First,
         };
+        self.handlers.convert_futex_timeout(&call, &mut image);
+        announce_next_read(bodies, &call, split);
         bodies.send_call(tid, request, image.into(), attempt);
+        preview_next_write(bodies, &call, split);
         Ok(ThreadState::Waiting(task, PendingCall { wait_state: kind, is_outcome_unknown: false, ..call }))
     }
 
@@ -213,6 +234,7 @@ impl Guest {
         let view = self.bodies.memory_of(tid).ok_or(ThreadLost)?;
         let nr = u32::try_from(trap.registers.orig_rax).unwrap_or(u32::MAX);
         match (gather(nr, &trap.registers.arguments(), &view), view.missing_page()) {
+            _ if view.has_touched_home_shared() => home_shared_calls::come_home(&mut self.bodies, trap),
             (Ok(GatheredCall { request, input, .. }), _) => {
                 let seq = self.bodies.next_seq(tid)?;
                 self.send_lifecycle_message(tid, FromBody::Exec { seq, request }, input.into());
@@ -241,15 +263,20 @@ fn must_yield_to_signal(bodies: &Bodies, call: &PendingCall) -> bool {
 }
 
 /// Forces a restart of a call that a signal interrupted before its notification was read, regardless of
-/// `SA_RESTART`. Nothing was executed, and calls that never block must not fail with EINTR.
+/// `SA_RESTART`. Nothing was executed, and calls that never block must not fail with EINTR. A futex call also gets
+/// its real number back.
 pub(super) fn restart_unread_call(bodies: &Bodies, tid: HomePid, task: &Stopped) -> Result<(), TraceError> {
     let registers = task.registers()?;
+    let mut adjusted = alias::without_alias(bodies, tid, registers);
     if is_call_interrupted(&registers)
         && bodies.threads.get(&tid).is_some_and(|thread| !thread.interrupted_at_home)
         && u32::try_from(registers.orig_rax)
             .is_ok_and(|nr| !is_allowed_by_seccomp(nr, &registers.arguments()))
     {
-        task.set_registers(&Registers { rax: ERESTARTNOINTR.cast_unsigned(), ..registers })?;
+        adjusted.rax = ERESTARTNOINTR.cast_unsigned();
+    }
+    if (adjusted.rax, adjusted.orig_rax) != (registers.rax, registers.orig_rax) {
+        task.set_registers(&adjusted)?;
     }
     Ok(())
 }

@@ -1,5 +1,7 @@
 //! Decodes the arguments of `clone`, `clone3`, `fork` and `vfork`.
 
+use std::ops::Range;
+
 use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::Registers;
 
@@ -47,6 +49,21 @@ pub(super) fn decode_clone(
 fn stack_base_and_size(top: u64) -> (u64, u64) {
     let size = if top == 0 { 0 } else { (top - 1).clamp(1, NOMINAL_STACK_BYTES) };
     (top - size, size)
+}
+
+/// Returns the memory that the kernel uses for a new thread or process: its IDs, its TLS and its stack.
+pub(super) fn accessed_ranges(clone: &PendingClone) -> impl Iterator<Item = Range<u64>> {
+    let if_set = |flags: i32, address: u64| {
+        (clone.flags & u64::from(flags.unsigned_abs()) != 0).then_some((address, 4))
+    };
+    let objects = [
+        if_set(libc::CLONE_PARENT_SETTID, clone.parent_tid),
+        if_set(libc::CLONE_CHILD_SETTID | libc::CLONE_CHILD_CLEARTID, clone.child_tid),
+        if_set(libc::CLONE_SETTLS, clone.tls),
+        clone.pidfd.map(|address| (address.get(), 4)),
+        Some((clone.stack, clone.stack_size)),
+    ];
+    objects.into_iter().flatten().map(|(address, bytes)| address..address.saturating_add(bytes))
 }
 
 pub(super) fn is_thread(flags: u64) -> bool {

@@ -4,6 +4,7 @@
 
 use machine::pid::HomePid;
 use machine::sys::ptrace::ERESTARTNOINTR;
+use migration::leave::sharers::HOME_SHARED_PAGES_MAX;
 use migration::process::remote::Injector;
 use migration::process::tracee::{Running, Stopped};
 
@@ -24,15 +25,20 @@ pub struct FamilyPermissions {
     pub allows_coming_home: bool,
     /// Home lets a program access the memory of other processes of its user.
     pub allows_process_vm: bool,
+    /// Whether the guest may answer file system calls from home's promises.
+    pub file_cache: file_cache::Mode,
 }
 
 /// Why a system call needs the program to be at home, as `homing why` shows it, and the errno with which the call fails
 /// if the program may not come home.
 pub(super) type ComeHomeReason = (&'static str, i32);
 
+const LARGE_MAPPING_REASON: &str = "mmap of more than 64 pages of shared memory that others use";
+const _: () = assert!(HOME_SHARED_PAGES_MAX == 64, "LARGE_MAPPING_REASON names this limit");
+
 impl Guest {
     /// Handles home's reply that only the program itself can make this call.
-    pub(super) fn on_come_home_reply(&mut self, tid: HomePid, seq: u64) {
+    pub(super) fn on_come_home_reply(&mut self, tid: HomePid, seq: u64, is_mapping_too_large: bool) {
         let bodies = &mut self.bodies;
         let Some(thread) = bodies.threads.get_mut(&tid).filter(|thread| thread.seq == seq) else { return };
         let next = match thread.take_state() {
@@ -48,7 +54,12 @@ impl Guest {
                 come_home_for_call(bodies, task, call, (reason, libc::EIO))
             }
             ThreadState::Trapped(task, StopWait::MmapReply(map)) => {
-                come_home_for_mmap(bodies, tid, task, map, ("mmap of a shared writable file", libc::ENODEV))
+                let reason = if is_mapping_too_large {
+                    LARGE_MAPPING_REASON
+                } else {
+                    "mmap of a shared writable file"
+                };
+                come_home_for_mmap(bodies, tid, task, map, (reason, libc::ENODEV))
             }
             // Home recalls the family by itself in this case, so no request is needed.
             ThreadState::Trapped(task, StopWait::Clone(pending_clone)) if pending_clone.tid == NO_CHILD => {

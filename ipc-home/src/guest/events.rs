@@ -9,16 +9,18 @@ use migration::process::tracee::Stopped;
 use super::calls::restart_unread_call;
 use super::come_home::{come_home_for_trap, hold_until_home, try_come_home};
 use super::handlers::FamilyEvent;
+use super::handlers::futex::alias::resume_with_alias;
+use super::home_shared_calls::{self, HomeSharedUse};
 use super::ignored_sigtrap::correct_old_sigtrap_action;
 use super::mapping::{on_mmap, run_local_mmap};
 use super::outbox::Effect;
 use super::read_only::on_mprotect;
 use super::signals::{on_interrupt_stop, on_signal_handler_entry, on_sigreturn};
 use super::spawn::on_first_stop;
-use super::state::{NextState, ThreadState};
+use super::state::{NextState, StopWait, ThreadState};
 use super::trap::{Trap, resume};
 use super::unmapping::on_munmap;
-use super::{Guest, low_i32};
+use super::{Guest, low_i32, robust_list};
 use crate::protocol::FromBody;
 use crate::syscall::row;
 use crate::syscall::vocabulary::{Route, Special};
@@ -34,7 +36,19 @@ impl Guest {
             return;
         };
         let Some(thread) = self.bodies.threads.get_mut(&tid) else { return };
-        let next = match thread.take_state() {
+        let state = thread.take_state();
+        let fault = self.take_fault_at_stop(tid);
+        let next = match state {
+            ThreadState::Running(task) if let (Some(fault), Event::Stop(libc::SIGTRAP)) = (fault, event) => {
+                self.start_access(tid, task.stopped(), fault, None)
+            }
+            // Stepping overrides job control, but the requested stop is then reported as a group-stop.
+            ThreadState::LeavingVdso(task, mut stepping)
+                if let (Some(fault), Event::Stop(number)) = (fault, event) =>
+            {
+                stepping.record_stop(number);
+                self.start_access(tid, task.stopped(), fault, Some(*stepping))
+            }
             ThreadState::Running(task) => self.on_stop_while_running(tid, task.stopped(), event),
             ThreadState::LeavingVdso(task, stepping) => {
                 self.on_step_event(tid, task.stopped(), event, *stepping)
@@ -75,11 +89,14 @@ impl Guest {
         }
     }
 
-    /// Handles a seccomp stop before a call that changes processes or mappings.
+    /// Handles a seccomp stop before a call that changes processes or mappings, or may use home-shared memory.
     fn on_seccomp_stop(&mut self, trap: Trap) -> NextState {
         let (bodies, tid, exit_status) = (&mut self.bodies, trap.tid, low_i32(trap.registers.rdi));
-        if self.crashes.has_crashed(bodies, tid) {
-            return hold_until_home(trap);
+        match HomeSharedUse::of_registers(bodies, tid, &trap.registers) {
+            HomeSharedUse::Futex => return resume_with_alias(trap),
+            _ if self.crashes.has_crashed(bodies, tid) => return hold_until_home(trap),
+            HomeSharedUse::NeedsHome => return home_shared_calls::come_home(bodies, trap),
+            HomeSharedUse::Unused => {}
         }
         let row = u32::try_from(trap.registers.orig_rax).ok().and_then(row);
         let special = match row.map(|row| (row.name, row.runs_at)) {
@@ -102,8 +119,12 @@ impl Guest {
                 if is_leader_of_others && try_come_home(bodies, tid, "the end of its first thread") {
                     return hold_until_home(trap);
                 }
+                let must_wait = match robust_list::prepare_exit(bodies, tid) {
+                    Err((reason, _)) if try_come_home(bodies, tid, reason) => return hold_until_home(trap),
+                    prepared => prepared == Ok(true),
+                };
                 self.send_lifecycle_message(tid, FromBody::ThreadExit(exit_status), Bytes::new());
-                trap.resume()
+                if must_wait { trap.wait_for(StopWait::LocksReleased) } else { trap.resume() }
             }
             Special::ExitGroup => {
                 if let Some(pid) = bodies.pid_of(tid) {
@@ -146,6 +167,7 @@ impl Guest {
 
     fn remove_thread(&mut self, tid: HomePid) {
         self.bodies.threads.remove(&tid);
+        self.home_shared_faults.take(tid);
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::ThreadExited);
         self.bodies.outbox.push(Effect::ThreadExited { tid });
     }

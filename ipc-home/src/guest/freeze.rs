@@ -15,7 +15,7 @@ use super::Guest;
 use super::accounts::add_earlier_cpu_time;
 use super::bodies::wait_until_asleep;
 use super::ignored_sigtrap::add_ignored_sigtrap;
-use super::open_calls::reenter_interrupted_call;
+use super::open_calls::{forwarded_open_call, reenter_interrupted_call};
 use super::replies::Reply;
 use super::state::{CallWait, InFlightCall, InterruptedCall, NextState, PendingCall, StopWait, ThreadState};
 use super::thread::Thread;
@@ -49,6 +49,8 @@ impl Guest {
                 || thread.signals.mask_for_delivery.or(thread.signals.saved_mask).is_some()
                 || match &thread.state {
                     ThreadState::Trapped(_, StopWait::ComingHome) => false,
+                    // The freeze itself waits for the result, so that a stream of accesses cannot delay it.
+                    ThreadState::Trapped(_, StopWait::AccessResult(_)) => false,
                     ThreadState::Trapped(..)
                     | ThreadState::InMmap(..)
                     | ThreadState::EnteringSigHandler(..)
@@ -88,6 +90,7 @@ impl Guest {
     pub fn freeze(&mut self, to_home: bool) -> Result<(), TraceError> {
         self.freeze.is_active = true;
         self.freeze.is_going_home = to_home;
+        self.give_back_descriptors();
         for thread in self.bodies.threads.values_mut() {
             match thread.take_state() {
                 ThreadState::Running(task) => {
@@ -147,6 +150,10 @@ impl Guest {
         }
         if event == Event::Seccomp {
             task = Trap::new(tid, task)?.rewind_to_syscall()?;
+            // A futex call that home may be executing must show in the registers, which needs another kind of stop.
+            if forwarded_open_call(&self.bodies, tid, &task).is_some() {
+                return Ok(ThreadState::Running(task.resume_to_stop()?));
+            }
         } else {
             // Not at a seccomp stop, where the kernel would execute the call that the registers specify.
             reenter_interrupted_call(&self.bodies, tid, &task)?;
@@ -238,6 +245,7 @@ impl Guest {
             if was_captured {
                 // Home may have adopted the mask in the image, which can be that of a signal handler.
                 (thread.signals.home_mask, thread.signals.blocked_at_home) = (None, 0);
+                thread.robust_list_at_home = None;
             }
             thread.early_reply = None;
             if thread.in_flight_call.take().is_some() {

@@ -26,7 +26,8 @@ use super::state::{NextState, PendingMmap, StopWait, ThreadLost, ThreadState};
 use super::stored_pages::record_content;
 use super::trap::Trap;
 use super::unmapping::{on_home_mappings_replaced, on_local_munmap_exit, ranges_mapped_at_home};
-use crate::protocol::{FromBody, SharedMapping};
+use super::{home_shared, home_shared_filter};
+use crate::protocol::{FileClass, FromBody, SharedMapping};
 
 impl Guest {
     /// Returns the IDs of the shared memory objects that any process has mapped, or `None` while that is uncertain.
@@ -148,6 +149,9 @@ pub(super) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMmap, re
     let map = PendingMmap { length: map.length.checked_next_multiple_of(PAGE).unwrap_or(map.length), ..map };
     let is_refused = (-4095..0).contains(&reply.result);
     let is_shared = trap.registers.r10 & MAP_SHARED != 0;
+    if reply.file == FileClass::HomeShared && !is_refused {
+        return map_home_shared_memory(bodies, trap, map);
+    }
     if !is_refused {
         // Only the tail for a private mapping describes the content of a file.
         let tail: &[u8] = if is_shared { &[] } else { reply.tail };
@@ -199,12 +203,33 @@ fn set_up_file_mapping(
     // A migration may just have read this range of the body, which leaves zero pages that would hide the file's
     // content. Once the range is registered, no more can appear.
     if !bodies.process_of(tid).is_some_and(|process| process.is_unpopulated(&range)) {
-        let args = [addr, length, MADV_DONTNEED, 0, 0, 0];
+        let args = [addr, length, MADV_DONTNEED_LOCKED, 0, 0, 0];
         (trap, _) = inject(bodies, trap, |_, remote| {
             remote.call_checked("discarding the pages of a new file mapping", libc::SYS_madvise, args)
         })?;
     }
     Ok((trap, is_registered))
+}
+
+/// Creates the body's empty mapping for shared memory that stays at home, which home has just mapped.
+fn map_home_shared_memory(bodies: &mut Bodies, trap: Trap, map: PendingMmap) -> NextState {
+    let (tid, range) = (trap.tid, map.addr..map.addr + map.length);
+    if !bodies.process_of(tid).ok_or(ThreadLost)?.write_history.forbid_blocking_reads(range.clone()) {
+        let requirement = ("mmap of shared memory during a migration", libc::ENOMEM);
+        return come_home_for_mmap(bodies, tid, trap.task, map, requirement);
+    }
+    let (trap, is_guarded) = inject(bodies, trap, |bodies, remote| {
+        Ok(home_shared_filter::install(bodies, tid, remote, range.clone()))
+    })?;
+    if !is_guarded {
+        let requirement = ("too many new mappings of shared memory", libc::ENOMEM);
+        return come_home_for_mmap(bodies, tid, trap.task, map, requirement);
+    }
+    let (trap, is_registered) = set_up_file_mapping(bodies, trap, map)?;
+    let mappings = &mut bodies.process_of_mut(tid).ok_or(ThreadLost)?.home_mappings;
+    mappings.remove_range(&range);
+    mappings.home_shared.insert(range);
+    return_from_mmap(trap, map, is_registered)
 }
 
 fn return_from_mmap(trap: Trap, map: PendingMmap, is_registered: bool) -> NextState {
@@ -248,6 +273,7 @@ fn map_shared_memory(bodies: &mut Bodies, trap: Trap, map: PendingMmap, shared: 
     let mut remote = Injector::with_trap_code(&bodies.waiter, task, bodies.reserved_region.code_address())?;
     shared_memory.map(&mut remote, &vma)?;
     let trap = Trap { tid, task: remote.restore()?, registers };
+    home_shared::remove_range(bodies, tid, &(start..end));
     if let Some(process) = bodies.process_of_mut(tid) {
         process.home_mappings.shared_ranges.push(start..end);
         process.home_mappings.read_only.remove_range(start..end);
@@ -272,6 +298,7 @@ pub(super) fn is_mapped_at_home(bodies: &mut Bodies, tid: HomePid, start: u64, l
 /// Registers a range with the userfaultfd, so that its missing pages are fetched from home.
 fn register_with_uffd(bodies: &mut Bodies, tid: HomePid, addr: u64, length: u64) -> bool {
     let Some(pid) = bodies.pid_of(tid) else { return false };
+    home_shared::remove_range(bodies, tid, &(addr..addr + length));
     let Some(process) = bodies.processes.get_mut(&pid) else { return false };
     process.home_mappings.file_ranges.push(addr..addr + length);
     process.home_mappings.page_fetches.mark_outdated(addr..addr + length);
@@ -304,7 +331,7 @@ fn unsupported_mapping(flags: u64) -> Option<ComeHomeReason> {
     }
 }
 
-const MADV_DONTNEED: u64 = libc::MADV_DONTNEED as u64;
+const MADV_DONTNEED_LOCKED: u64 = libc::MADV_DONTNEED_LOCKED as u64;
 const PROT_WRITE: u64 = libc::PROT_WRITE as u64;
 const MAP_SHARED: u64 = libc::MAP_SHARED as u64;
 const MAP_PRIVATE: u64 = libc::MAP_PRIVATE as u64;

@@ -39,6 +39,18 @@ impl<'a> BodyMemory<'a> {
         self.missing_page.get()
     }
 
+    /// Returns whether the missing page is in shared memory that stays at home, so that it can never be fetched.
+    pub(super) fn has_touched_home_shared(&self) -> bool {
+        self.missing_page().is_some_and(|page| self.process.home_mappings.home_shared.contains(&page.get()))
+    }
+
+    /// Fails, as for a missing page, if the range has shared memory that stays at home. An access would block for ever.
+    fn check_not_home_shared(&self, start: u64, end: u64) -> Result<(), MemFault> {
+        let Some(address) = self.process.first_home_shared(&(start..end)) else { return Ok(()) };
+        self.missing_page.set(Some(RemoteAddr::new(address & !(PAGE - 1))));
+        Err(MemFault { addr: RemoteAddr::new(start) })
+    }
+
     /// Writes to the body's memory as the kernel would for the program, which fails for read-only file pages.
     pub(super) fn store(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), MemFault> {
         let (start, len) = (addr.get(), data.len() as u64);
@@ -97,6 +109,7 @@ impl<'a> BodyMemory<'a> {
 impl Memory for BodyMemory<'_> {
     fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), MemFault> {
         let (start, end) = (addr.get(), addr.checked_add(buf.len() as u64).ok_or(MemFault { addr })?.get());
+        self.check_not_home_shared(start, end)?;
         // This fails for write-only memory, although the program's own call could read it, so fall through on an error.
         if !self.is_file_backed(start, end) && procvm::read(self.process.outer_pid, addr, buf).is_ok() {
             return Ok(());
@@ -112,6 +125,7 @@ impl Memory for BodyMemory<'_> {
     fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, MemFault> {
         let start = addr.get();
         let Some(end) = start.checked_add(len) else { return Ok(0) };
+        self.check_not_home_shared(start, end)?;
         let end = self.writable_end(start, end).min(end);
         let end =
             protection::first_guard_page(self.pagemap, start..end).map_or(end, |guard| guard.max(start));
@@ -131,6 +145,7 @@ impl Memory for BodyMemory<'_> {
 
     fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), MemFault> {
         let (start, end) = (addr.get(), addr.checked_add(data.len() as u64).ok_or(MemFault { addr })?.get());
+        self.check_not_home_shared(start, end)?;
         if !self.is_file_backed(start, end) {
             return procvm::write(self.process.outer_pid, addr, data).map_err(|_| MemFault { addr });
         }
@@ -157,7 +172,11 @@ impl Guest {
     pub fn handle_uffd_events(&mut self, pid: HomePid) {
         while let Some(process) = self.bodies.processes.get_mut(&pid) {
             match process.uffd_events.next() {
-                Ok(Some(uffd::Event::MissingPage(addr))) => self.on_page_fault(pid, RemoteAddr::new(addr)),
+                Ok(Some(uffd::Event::MissingPage { address, tid })) => {
+                    if !self.on_home_shared_fault(HomePid::new(tid), address) {
+                        self.on_page_fault(pid, RemoteAddr::new(address));
+                    }
+                }
                 Ok(Some(uffd::Event::Fork(raw))) => process.child_uffd = Some(uffd::own_fork_event_fd(raw)),
                 // These events reach this point only with asynchronous write tracking, which never generates them.
                 Ok(Some(uffd::Event::WriteFault(_))) => {}
@@ -199,6 +218,11 @@ impl Guest {
         while next < pages {
             let Some(process) = self.bodies.processes.get(&pid) else { break };
             let (addr, count) = (start + next as u64 * PAGE, run_max.min(pages - next));
+            // A home-shared mapping may have merged with the file mapping beside it, and must never get a page.
+            if process.touches_home_shared(&(addr..addr + count as u64 * PAGE)) {
+                (next, run_max) = (next + usize::from(count == 1), (count / 2).max(1));
+                continue;
+            }
             let run = &data[next * PAGE_BYTES..(next + count) * PAGE_BYTES];
             // One copy never leaves a mapping and stops at a present page, so checking its first page is enough.
             let copied = process.write_history.install_pages(addr, || {

@@ -25,6 +25,9 @@ mod exec;
 mod fetches;
 mod freeze;
 mod handlers;
+mod home_shared;
+mod home_shared_calls;
+mod home_shared_filter;
 mod ignored_sigtrap;
 mod mapping;
 mod masks;
@@ -32,10 +35,13 @@ mod memory;
 mod open_calls;
 mod outbox;
 mod pressure;
+mod previews;
 mod process;
 mod protection;
 mod read_only;
+mod remote_access;
 mod replies;
+mod robust_list;
 mod signals;
 mod spawn;
 mod state;
@@ -43,14 +49,17 @@ mod stepping;
 mod stored_pages;
 mod thread;
 mod trap;
+mod trip_time;
 mod unmapping;
 mod used_pages;
 
 pub use come_home::FamilyPermissions;
 pub use freeze::PiecewiseIoState;
+pub use home_shared_filter::HomeSharedFilters;
 pub use outbox::Effect;
 pub use process::BodyProcess;
 pub use read_only::ReadOnlyMappings;
+pub use trip_time::TripSummary;
 
 use std::collections::{BTreeMap, HashMap};
 use std::os::fd::AsFd;
@@ -76,6 +85,7 @@ use self::ignored_sigtrap::ignored_sigtrap_action;
 use self::outbox::Outbox;
 use self::pressure::MemoryPressure;
 use self::process::{HomeMappings, MemoryFiles};
+use self::remote_access::HomeSharedFaults;
 use self::replies::Reply;
 use self::signals::QueuedSignals;
 use self::spawn::CloneTracker;
@@ -83,6 +93,7 @@ use self::state::{InterruptedCall, NextState, ThreadState};
 use self::stored_pages::StoredPages;
 use self::thread::Thread;
 use self::trap::resume;
+use self::trip_time::TripTimer;
 use crate::protocol::{FromBody, ToBody};
 
 /// The guest warden's state for all bodies of one family on this node. It dispatches their events to its fields, each
@@ -96,7 +107,9 @@ pub struct Guest {
     crashes: Crashes,
     clones: CloneTracker,
     cpu_accounts: CpuAccounts,
+    trip_timer: TripTimer,
     pressure: MemoryPressure,
+    home_shared_faults: HomeSharedFaults,
     stored_pages: Option<StoredPages>,
 }
 
@@ -118,6 +131,7 @@ impl Guest {
                 waiter,
                 permissions,
                 outbox: Outbox::default(),
+                descriptor_counters: handlers::DescriptorCounters::default(),
             },
             handlers: Handlers::new(key),
             freeze: Freeze::default(),
@@ -125,7 +139,9 @@ impl Guest {
             crashes: Crashes::default(),
             clones: CloneTracker::default(),
             cpu_accounts: CpuAccounts::default(),
+            trip_timer: TripTimer::default(),
             pressure: MemoryPressure::default(),
+            home_shared_faults: HomeSharedFaults::default(),
             stored_pages: None,
         }
     }
@@ -139,9 +155,13 @@ impl Guest {
     /// Adds a process that a migration has restored on this guest. It stays stopped until [`Guest::resume_all`].
     pub fn add_restored_body(&mut self, body: Body, image: &ProcessImage) {
         let pid = body.process.pid;
-        let mut mappings =
-            HomeMappings { read_only: ReadOnlyMappings::from_image(image), ..HomeMappings::default() };
+        let mut mappings = HomeMappings {
+            read_only: ReadOnlyMappings::from_image(image),
+            home_shared_filters: HomeSharedFilters::from_image(image),
+            ..HomeMappings::default()
+        };
         mappings.set_ranges(&image.layout.vmas);
+        mappings.home_shared = home_shared::ranges_in(&image.layout.vmas);
         let mut account = self.cpu_accounts.open_account(image);
         let cpu_times: HashMap<_, _> = account.threads.drain(..).collect();
         let process = BodyProcess {
@@ -262,29 +282,54 @@ impl Guest {
         self.bodies.processes.values().any(|process| process.is_exiting)
     }
 
-    /// Returns whether this task is the leader of a process whose exit is expected.
+    /// Returns whether a process exists and is not exiting.
     #[must_use]
-    pub fn is_exit_expected(&self, outer_tid: LocalPid) -> bool {
-        self.bodies.processes.values().any(|process| process.outer_pid == outer_tid && process.is_exiting)
+    pub fn is_running(&self, pid: HomePid) -> bool {
+        self.bodies.processes.get(&pid).is_some_and(|process| !process.is_exiting)
+    }
+
+    /// Returns the PID of the process that this task leads, unless its exit is expected.
+    #[must_use]
+    pub fn running_process(&self, outer_tid: LocalPid) -> Option<HomePid> {
+        let is_running = |process: &BodyProcess| process.outer_pid == outer_tid && !process.is_exiting;
+        self.bodies.processes.iter().find_map(|(pid, process)| is_running(process).then_some(*pid))
+    }
+
+    /// Tells home that the OOM killer has killed a process. It uses the stream on which the exit will be reported,
+    /// because the home warden may exit as soon as it knows of that.
+    pub fn report_out_of_memory(&mut self, pid: HomePid) {
+        self.bodies.outbox.send(pid, FromBody::OutOfMemory);
     }
 
     /// Handles a message from a shadow thread.
     pub fn on_home_message(&mut self, tid: HomePid, home_message: ToBody, tail: &Bytes) {
         let Some(thread) = self.bodies.threads.get(&tid) else { return };
         let outer_pid = self.bodies.processes.get(&thread.pid).map(|process| process.outer_pid);
-        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::MessageFromHome(&home_message));
+        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::MessageFromHome(&home_message, tail));
         match home_message {
             ToBody::CallResult { seq, result, file } => self.on_reply(tid, seq, Reply { result, file, tail }),
-            ToBody::ComeHome { seq } => self.on_come_home_reply(tid, seq),
+            ToBody::AccessResult { seq, outcome } => self.on_access_result(tid, seq, &outcome),
+            ToBody::LocksReleased => robust_list::on_locks_released(&mut self.bodies, tid),
+            ToBody::ComeHome { seq, is_mapping_too_large } => {
+                self.on_come_home_reply(tid, seq, is_mapping_too_large)
+            }
             ToBody::Signal { number, info } => self.on_signal(tid, number, &info),
             // These concern only handlers.
-            ToBody::FallBack(_) | ToBody::Reopened(_) => {}
-            ToBody::Stop => _ = outer_pid.map(|outer_pid| signal::kill(outer_pid, libc::SIGSTOP)),
+            ToBody::FallBack(_)
+            | ToBody::Reopened(_)
+            | ToBody::PromiseWithdrawn(_)
+            | ToBody::FileSnapshot(_)
+            | ToBody::ChangesReceived => {}
+            ToBody::Stop => {
+                // The signal wakes a thread whose call may be answered here a moment later.
+                self.bodies.threads.entry(tid).and_modify(|thread| thread.signals.was_woken_in_call = true);
+                _ = outer_pid.map(|outer_pid| signal::kill(outer_pid, libc::SIGSTOP));
+            }
             ToBody::Continue => _ = outer_pid.map(|outer_pid| signal::kill(outer_pid, libc::SIGCONT)),
         }
     }
 
-    /// Sends a message that creates, replaces or ends a thread or process. The handlers see it first.
+    /// Sends a message that creates, replaces or ends a thread or process, or a remote access. The handlers see it first.
     fn send_lifecycle_message(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::LifecycleMessage(&message));
         self.bodies.outbox.send_with_tail(tid, message, tail);

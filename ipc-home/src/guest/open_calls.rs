@@ -10,13 +10,14 @@ use migration::process::tracee::{Stopped, TraceError};
 
 use super::Guest;
 use super::bodies::Bodies;
+use super::home_shared_calls::classify_for_thread;
 use super::masks::is_signal_ignored;
 use super::memory::request_page;
 use super::state::{InFlightCall, InterruptedCall, NextState, StopWait, ThreadState};
 use super::trap::{SYSCALL_INSN_BYTES, resume};
 use crate::protocol::FromBody;
-use crate::syscall::classify::{classify, is_forwardable};
-use crate::syscall::marshal::{GatheredCall, Memory, gather_piece};
+use crate::syscall::classify::is_forwardable;
+use crate::syscall::marshal::{GatheredCall, Memory, gather_classified};
 
 /// What a thread must wait for to learn the outcome of a call that a migration interrupted.
 enum OutcomeWait {
@@ -68,8 +69,9 @@ impl Guest {
 /// read, in which case it was never sent.
 fn resolve_call(bodies: &mut Bodies, tid: HomePid, call: InterruptedCall) -> Option<OutcomeWait> {
     let view = bodies.memory_of(tid)?;
-    let gathered = gather_piece(call.nr, &call.args, call.transferred, &view);
-    let missing = view.missing_page();
+    let class = classify_for_thread(bodies, tid, call.nr, &call.args);
+    let gathered = gather_classified(class, call.nr, &call.args, call.transferred, &view);
+    let missing = view.missing_page().filter(|_| !view.has_touched_home_shared());
     let thread = bodies.threads.get_mut(&tid)?;
     let Ok(GatheredCall { scatter, split, .. }) = gathered else {
         let pid = thread.pid;
@@ -94,8 +96,7 @@ pub(super) fn reenter_interrupted_call(
     tid: HomePid,
     task: &Stopped,
 ) -> Result<(), TraceError> {
-    let open_call = interrupted_call_of(bodies, tid, task);
-    if let Some(call) = open_call.filter(|call| is_forwardable(classify(call.nr, &call.args))) {
+    if let Some(call) = forwarded_open_call(bodies, tid, task) {
         let registers = task.registers()?;
         if registers.orig_rax == NO_CALL {
             let (rax, rip) = (ERESTARTNOINTR.cast_unsigned(), registers.rip + SYSCALL_INSN_BYTES);
@@ -103,6 +104,12 @@ pub(super) fn reenter_interrupted_call(
         }
     }
     Ok(())
+}
+
+/// Returns the interrupted call that the thread will reissue, unless it runs at the guest.
+pub(super) fn forwarded_open_call(bodies: &Bodies, tid: HomePid, task: &Stopped) -> Option<InterruptedCall> {
+    let open_call = interrupted_call_of(bodies, tid, task);
+    open_call.filter(|call| is_forwardable(classify_for_thread(bodies, tid, call.nr, &call.args)))
 }
 
 /// Returns the call that the thread will reissue, if it was in progress at home when a migration stopped the
@@ -121,7 +128,7 @@ fn interrupted_call_of(bodies: &Bodies, tid: HomePid, task: &Stopped) -> Option<
 
 /// Returns whether `rip` points to a `syscall` instruction. The registers alone are ambiguous, because earlier
 /// instructions can have the same values.
-fn is_at_syscall(bodies: &Bodies, tid: HomePid, rip: u64) -> bool {
+pub(super) fn is_at_syscall(bodies: &Bodies, tid: HomePid, rip: u64) -> bool {
     let mut code = [0; 2];
     // If the page has not been fetched yet, the thread cannot have executed anything since it was rewound.
     let view = bodies.memory_of(tid);

@@ -12,6 +12,7 @@ use migration::travel::uffd_events::UffdEvents;
 
 use crate::channels::protocol::ProcessFd;
 use crate::protocol::FromBody;
+use crate::traffic::Counter;
 
 /// A message for home, or a request to the guest warden.
 #[derive(Debug)]
@@ -30,6 +31,13 @@ pub enum Effect {
         /// The message for home.
         message: FromBody,
         /// Raw payload that follows the message in the frame.
+        tail: Bytes,
+    },
+    /// Send the tail that the thread's next message with a tail will probably have.
+    SendPreview {
+        /// The sending body thread.
+        tid: HomePid,
+        /// The expected payload.
         tail: Bytes,
     },
     /// Start reading seccomp notifications from this listener.
@@ -64,6 +72,8 @@ pub enum Effect {
         /// The call, or the use of a call, that requires the program to be at home.
         reason: String,
     },
+    /// Ask home for promises about a path.
+    LookUpFile(file_cache::Lookup),
     /// A thread has exited here. Close its stream after its last messages.
     ThreadExited {
         /// The thread that has exited.
@@ -97,6 +107,8 @@ pub(super) struct Outbox {
     pub(super) forwarded_calls: u64,
     /// The payload bytes of the forwarded calls and their replies.
     pub(super) forwarded_bytes: u64,
+    /// The part of `forwarded_bytes` that was sent to home.
+    pub(super) sent_payload: Counter,
     /// The number of calls that failed because the program could not come home, by reason.
     pub(super) refused_calls: BTreeMap<&'static str, u64>,
     /// A request to come home has been sent since the family last started running.
@@ -116,6 +128,7 @@ impl Outbox {
     /// Queues a message for the thread's shadow thread, with a raw payload that follows it in the frame.
     pub(super) fn send_with_tail(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
         self.forwarded_bytes += tail.len() as u64;
+        self.sent_payload.add(tail.len() as u64);
         self.push(Effect::Send { tid, message, tail });
     }
 
@@ -140,8 +153,10 @@ impl Outbox {
     pub(super) fn pop(&mut self) -> Option<Effect> {
         loop {
             let effect = self.effects.pop_front()?;
-            let (Effect::OpenStream { tid, .. } | Effect::Send { tid, .. } | Effect::ThreadExited { tid }) =
-                effect
+            let (Effect::OpenStream { tid, .. }
+            | Effect::Send { tid, .. }
+            | Effect::SendPreview { tid, .. }
+            | Effect::ThreadExited { tid }) = effect
             else {
                 return Some(effect);
             };

@@ -19,9 +19,12 @@ use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
 use migration::travel::usage::PastUsage;
 use migration::vdso::Vdso;
+use rangemap::RangeSet;
 
 use super::contents::MappedContents;
 use super::fetches::PendingPageFetches;
+use super::home_shared;
+use super::home_shared_filter::HomeSharedFilters;
 use super::read_only::ReadOnlyMappings;
 
 /// The guest's state for one process of the family.
@@ -58,6 +61,34 @@ pub struct BodyProcess {
 }
 
 impl BodyProcess {
+    /// Returns the ranges of the shared memory that stays at home, in order. Adjacent mappings form one range.
+    #[must_use]
+    pub fn home_shared_ranges(&self) -> Vec<Range<u64>> {
+        self.home_mappings.home_shared.iter().cloned().collect()
+    }
+
+    /// Returns whether the process has any shared memory that stays at home.
+    pub(super) fn has_home_shared(&self) -> bool {
+        !self.home_mappings.home_shared.is_empty()
+    }
+
+    /// Returns whether any byte of the range is in shared memory that stays at home.
+    pub(super) fn touches_home_shared(&self, range: &Range<u64>) -> bool {
+        !range.is_empty() && self.home_mappings.home_shared.overlaps(range)
+    }
+
+    /// Returns whether the range is not empty and lies wholly in shared memory that stays at home.
+    pub(super) fn is_home_shared(&self, range: &Range<u64>) -> bool {
+        let containing = self.home_mappings.home_shared.get(&range.start);
+        !range.is_empty() && containing.is_some_and(|containing| range.end <= containing.end)
+    }
+
+    /// Returns the first address in the range that is in shared memory that stays at home.
+    pub(super) fn first_home_shared(&self, range: &Range<u64>) -> Option<u64> {
+        let first = self.home_mappings.home_shared.overlapping(range).next();
+        first.filter(|_| !range.is_empty()).map(|first| first.start.max(range.start))
+    }
+
     /// Returns the process's `/proc/PID/maps`, which is opened on first use, for `PROCMAP_QUERY`.
     pub(super) fn maps(&self) -> Option<&File> {
         self.files.maps.get_or_init(|| File::open(format!("/proc/{}/maps", self.outer_pid)).ok()).as_ref()
@@ -98,6 +129,7 @@ impl BodyProcess {
             reserved: reserved_region.range(),
             special: self.special_vmas.clone(),
             shared: self.shared.clone(),
+            home_shared: self.home_shared_ranges(),
         }
     }
 }
@@ -125,6 +157,12 @@ pub(super) struct HomeMappings {
     pub(super) file_ranges: Vec<Range<u64>>,
     /// Ranges of shared memory. Some may have been unmapped since.
     pub(super) shared_ranges: Vec<Range<u64>>,
+    /// Ranges of shared memory that stays at home. They never get a page, and are never stale.
+    pub(super) home_shared: RangeSet<u64>,
+    /// Ranges that were removed from `home_shared` during the forks in progress, whose children may still have them.
+    pub(super) home_shared_removed_in_fork: RangeSet<u64>,
+    /// The seccomp filters that keep the guest's kernel away from `home_shared`.
+    pub(super) home_shared_filters: HomeSharedFilters,
     /// File mappings that must not become writable.
     pub(super) read_only: ReadOnlyMappings,
     /// Page requests that are pending at home.
@@ -144,14 +182,17 @@ impl HomeMappings {
 
     /// Returns the ranges of all file mappings and shared memory that the deputy has too.
     pub(super) fn all_ranges(&self) -> impl Iterator<Item = &Range<u64>> {
-        self.file_ranges.iter().chain(&self.shared_ranges)
+        self.file_ranges.iter().chain(&self.shared_ranges).chain(self.home_shared.iter())
     }
 
-    /// Returns the mappings that a child inherits.
-    pub(super) fn for_child(&self) -> HomeMappings {
+    /// Returns the mappings that a child inherits, which has this PID.
+    pub(super) fn for_child(&self, child: LocalPid) -> HomeMappings {
         HomeMappings {
             file_ranges: self.file_ranges.clone(),
             shared_ranges: self.shared_ranges.clone(),
+            home_shared: home_shared::inherited_ranges(self, child),
+            home_shared_removed_in_fork: RangeSet::new(),
+            home_shared_filters: self.home_shared_filters.clone(),
             read_only: self.read_only.clone(),
             page_fetches: PendingPageFetches::default(),
             contents: self.contents.for_child(),

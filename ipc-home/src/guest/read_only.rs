@@ -4,6 +4,7 @@
 //! but userfaultfd does not serve such mappings. So the filter traces `mprotect(PROT_WRITE)` near them, and home's
 //! kernel answers the call.
 
+use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
@@ -16,6 +17,7 @@ use rangemap::RangeSet;
 
 use super::bodies::Bodies;
 use super::come_home::come_home_for_trap;
+use super::low_i32;
 use super::mapping::is_mapped_at_home;
 use super::state::{NextState, ThreadLost};
 use super::trap::Trap;
@@ -79,12 +81,7 @@ pub(super) fn record_file_mapping(
     }
     let traced = if known.added_filter_count < SECCOMP_FILTERS_MAX { range } else { 0..u64::MAX };
     let code = read_only_filter(std::slice::from_ref(&traced));
-    // `struct sock_fprog`, followed by its instructions.
-    let mut program = [code.len() as u64, scratch + 16].map(u64::to_le_bytes).concat();
-    program.extend(code.into_iter().flat_map(Instruction::to_bytes));
-    let args = [seccomp::SET_MODE_FILTER, seccomp::TSYNC_FLAGS.into(), scratch, 0, 0, 0];
-    let is_added = process.files.memory.write_all_at(&program, scratch).is_ok()
-        && matches!(remote.call(libc::SYS_seccomp, args), Ok(Ok(_)));
+    let is_added = add_filter(&process.files.memory, remote, scratch, &code);
     known.added_filter_count += u32::from(is_added);
     // A child that the kernel has already created lacks this filter, and has yet to inherit the range sets.
     if is_added && !is_forking {
@@ -93,9 +90,28 @@ pub(super) fn record_file_mapping(
     is_added
 }
 
+/// Adds a seccomp filter to all threads of a body, by way of its scratch memory. Returns false if that fails.
+pub(super) fn add_filter(
+    memory: &File,
+    remote: &mut Injector<'_>,
+    scratch: u64,
+    code: &[Instruction],
+) -> bool {
+    // `struct sock_fprog`, followed by its instructions.
+    let mut program = [code.len() as u64, scratch + 16].map(u64::to_le_bytes).concat();
+    program.extend(code.iter().copied().flat_map(Instruction::to_bytes));
+    let args = [seccomp::SET_MODE_FILTER, seccomp::TSYNC_FLAGS.into(), scratch, 0, 0, 0];
+    memory.write_all_at(&program, scratch).is_ok()
+        && matches!(remote.call(libc::SYS_seccomp, args), Ok(Ok(_)))
+}
+
 /// Handles a thread that is stopped on entry to an `mprotect(PROT_WRITE)` near a read-only mapping.
 pub(super) fn on_mprotect(bodies: &mut Bodies, trap: Trap) -> NextState {
     let (tid, start, length) = (trap.tid, trap.registers.rdi, trap.registers.rsi);
+    // The filter for home-shared memory traces other protections too.
+    if low_i32(trap.registers.rdx) & libc::PROT_WRITE == 0 {
+        return trap.resume();
+    }
     let process = bodies.process_of(tid).ok_or(ThreadLost)?;
     // The kernel refuses an invalid range before it looks at any mapping.
     let end = start.checked_add(length).filter(|_| start.is_multiple_of(PAGE)).unwrap_or(start);

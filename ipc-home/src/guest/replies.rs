@@ -7,6 +7,7 @@ use migration::process::tracee::{Running, Stopped};
 use migration::travel::image::RemainingTimeout;
 
 use super::handlers::FamilyEvent;
+use super::handlers::futex::result_of_recalled_wait;
 use super::mapping::on_map_reply;
 use super::masks::request_pending_signals;
 use super::state::{
@@ -16,7 +17,8 @@ use super::state::{
 use super::trap::{Trap, resume};
 use super::unmapping::unmap_at_home;
 use super::{Guest, low_u32};
-use crate::protocol::FileClass;
+use crate::protocol::{AccessOutcome, FileClass};
+use crate::syscall::futex::FUTEX_NR;
 use crate::syscall::marshal::{AfterPiece, ChunkedIo, OutputDestinations};
 use crate::syscall::timeouts;
 
@@ -170,6 +172,7 @@ impl Guest {
         let result = match result {
             // The remaining sleep time is kept in the shadow thread's restart block, which is usable only at home.
             RESTART_BLOCK if !self.freeze.is_going_home => ERESTARTNOHAND,
+            RESTART_BLOCK if nr == FUTEX_NR => result_of_recalled_wait(nr, &args),
             RESTART_BLOCK if !timeouts::has_restart_block_at_home(before.orig_rax) => ERESTARTNOINTR,
             other => other,
         };
@@ -187,6 +190,10 @@ impl Guest {
         let has_taken_effect = match &awaited {
             StopWait::FailedClone | StopWait::SigReturn | StopWait::CoreLimit(_) | StopWait::Unmap(_) => true,
             StopWait::Clone(pending_clone) => pending_clone.tid != NO_CHILD,
+            // The thread is not at a system call, so it must not be rewound.
+            StopWait::AccessResult(_) => true,
+            // The shadow thread is exiting.
+            StopWait::LocksReleased => true,
             _ => false,
         };
         if is_restart(result) && !has_taken_effect {
@@ -200,7 +207,14 @@ impl Guest {
                 self.enter_signal_handler(tid, trap.task, signal)
             }
             StopWait::CoreLimit(signal) => self.on_core_limit_reply(trap, signal, reply),
-            StopWait::ComingHome => trap.wait_for(awaited),
+            StopWait::ComingHome | StopWait::LocksReleased => trap.wait_for(awaited),
+            // Home replies like this to a request that it has not started.
+            StopWait::AccessResult(pending) if is_restart(result) => {
+                self.finish_access(tid, trap.task, *pending, &AccessOutcome::Retry)
+            }
+            StopWait::AccessResult(pending) => {
+                self.finish_access(tid, trap.task, *pending, &AccessOutcome::NeedsHome)
+            }
             StopWait::SigReturn if is_restart(result) => {
                 request_pending_signals(bodies, tid);
                 trap.wait_for(awaited)

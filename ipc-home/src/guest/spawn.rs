@@ -19,6 +19,7 @@ use super::bodies::Bodies;
 use super::clone::{CLONE_PARENT, CLONE_VFORK, CLONE_VM, decode_clone, is_thread};
 use super::come_home::come_home_for_trap;
 use super::handlers::FamilyEvent;
+use super::home_shared_calls::{self, clone_uses_home_shared};
 use super::outbox::Effect;
 use super::process::{BodyProcess, MemoryFiles};
 use super::replies::is_restart;
@@ -99,6 +100,9 @@ impl Guest {
             }
             Err(errno) => return trap.skip_call(-i64::from(errno)),
         };
+        if bodies.process_of(tid).is_some_and(|process| clone_uses_home_shared(process, &clone)) {
+            return home_shared_calls::come_home(bodies, trap);
+        }
         // The two processes would have to share an address space at home too, which deputies cannot do.
         let shares_memory = clone.flags & (CLONE_VM | CLONE_VFORK) == CLONE_VM && !is_thread(clone.flags);
         if bodies.permissions.allows_coming_home && shares_memory {
@@ -163,6 +167,11 @@ impl Guest {
             self.handlers.observe(&mut self.bodies, tid, FamilyEvent::Forked { child: child_pid });
             self.add_child_process(pid, child_pid, outer_tid, clone.flags);
         }
+        if !self.bodies.is_forking(tid)
+            && let Some(process) = self.bodies.processes.get_mut(&pid)
+        {
+            process.home_mappings.home_shared_removed_in_fork.clear();
+        }
         let mut child = Thread::new(child_pid, outer_tid, ThreadState::New(Running::attached(outer_tid)));
         child.saved_clone_args = Some((rdi, rsi));
         self.bodies.threads.insert(clone.tid, child);
@@ -195,7 +204,7 @@ impl Guest {
             outer_pid,
             pidfd: Rc::new(pidfd),
             files: MemoryFiles::new(memory),
-            home_mappings: process.home_mappings.for_child(),
+            home_mappings: process.home_mappings.for_child(outer_pid),
             uffd_events: Arc::clone(&uffd_events),
             vdso: process.vdso.clone(),
             special_vmas: process.special_vmas.clone(),

@@ -11,6 +11,7 @@ use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, RESTART_BLOCK, Regist
 use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::travel::image::RemainingTimeout;
 
+use super::remote_access::PendingAccess;
 use super::replies::is_restart;
 use super::stepping::VdsoStepping;
 use crate::protocol::FileClass;
@@ -40,6 +41,24 @@ pub(super) enum ThreadState {
     Frozen(Stopped),
     /// Dead or dying. Its exit is reported separately.
     Lost,
+}
+
+impl ThreadState {
+    /// Returns the thread's task if it can run: it is neither in a ptrace stop nor blocked in a seccomp notification.
+    pub(super) fn running_task(&self) -> Option<&Running> {
+        match self {
+            ThreadState::Running(task)
+            | ThreadState::InMmap(task, _)
+            | ThreadState::InGetrusage(task)
+            | ThreadState::EnteringSigHandler(task, _)
+            | ThreadState::LeavingVdso(task, _)
+            | ThreadState::New(task) => Some(task),
+            ThreadState::Waiting(..)
+            | ThreadState::Trapped(..)
+            | ThreadState::Frozen(_)
+            | ThreadState::Lost => None,
+        }
+    }
 }
 
 /// The error of an operation on a thread that has died. The thread's exit is reported separately.
@@ -188,7 +207,11 @@ pub(super) enum StopWait {
     OutputPage(i32, RemoteAddr),
     /// Waits for home to report `RLIMIT_CORE`, and then delivers this fatal signal.
     CoreLimit(i32),
-    /// Waits for the family to migrate home. The thread is rewound to before its system call.
+    /// Waits for home to execute instructions on shared memory.
+    AccessResult(Box<PendingAccess>),
+    /// Waits for home to release the thread's robust locks, and then exits.
+    LocksReleased,
+    /// Waits for the family to migrate home. The thread stands before its system call or instruction.
     ComingHome,
 }
 

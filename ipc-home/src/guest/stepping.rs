@@ -11,6 +11,7 @@ use migration::process::tracee::{Running, Stopped, TraceError};
 
 use super::Guest;
 use super::bodies::Bodies;
+use super::home_shared_calls::must_stay_in_vdso;
 use super::state::{NextState, ThreadState};
 
 /// The state of a thread that is being stepped out of the vDSO.
@@ -43,7 +44,10 @@ impl Guest {
             Event::Stop(_) => self.freeze.is_active,
             _ => false,
         };
-        if !may_need_stepping || !is_in_vdso(&self.bodies, tid, &task) {
+        if !may_need_stepping
+            || !is_in_vdso(&self.bodies, tid, &task)
+            || must_stay_in_vdso(&self.bodies, tid, &task, false)
+        {
             return self.on_stop(tid, task, event);
         }
         let signal = if let Event::Signal(_) = event { Some(task.signal_info()?) } else { None };
@@ -92,6 +96,19 @@ impl Guest {
         }
     }
 
+    /// Leaves a thread that is in an interrupt stop inside an unpatched vDSO. No signal can be delivered from that stop,
+    /// so a deferred one is queued again.
+    pub(super) fn abandon_stepping(
+        &mut self,
+        tid: HomePid,
+        task: Stopped,
+        mut stepping: VdsoStepping,
+    ) -> NextState {
+        stepping.deferred_stop = Event::Stop(libc::SIGTRAP);
+        let signal = stepping.stop_signal.take();
+        self.finish_stepping(tid, task, stepping, signal)
+    }
+
     /// Stops stepping a thread out of the vDSO and handles its original stop. A deferred signal is queued again.
     fn finish_stepping(
         &mut self,
@@ -126,7 +143,7 @@ impl Guest {
 }
 
 /// Returns whether a thread is inside the vDSO, which it must leave before it is frozen or enters a handler.
-fn is_in_vdso(bodies: &Bodies, tid: HomePid, task: &Stopped) -> bool {
+pub(super) fn is_in_vdso(bodies: &Bodies, tid: HomePid, task: &Stopped) -> bool {
     let Some(process) = bodies.process_of(tid) else { return false };
     task.registers().is_ok_and(|registers| process.vdso.contains_thread(&registers))
 }
@@ -150,6 +167,11 @@ fn resume_stepping(
 }
 
 impl VdsoStepping {
+    /// Records a `PTRACE_EVENT_STOP` of the stepped thread, which is a group-stop unless its signal is SIGTRAP.
+    pub(super) fn record_stop(&mut self, number: i32) {
+        self.was_job_stopped |= number != libc::SIGTRAP;
+    }
+
     /// Records an event of the stepped thread, and decides whether to step it further.
     fn next_action(&mut self, bodies: &Bodies, tid: HomePid, task: &Stopped, event: Event) -> StepAction {
         match event {
@@ -160,10 +182,14 @@ impl VdsoStepping {
                 self.deferred_stop = event;
                 return StepAction::Finish(self.stop_signal.take());
             }
+            Event::Seccomp if must_stay_in_vdso(bodies, tid, task, true) => {
+                self.deferred_stop = event;
+                return StepAction::Finish(self.stop_signal.take());
+            }
             // The step may already be done, with its trap queued. The trap is then reported next, and nothing more is
             // executed.
             Event::Stop(number) => {
-                self.was_job_stopped |= number != libc::SIGTRAP;
+                self.record_stop(number);
                 return StepAction::Step(0);
             }
             _ => return StepAction::Step(0),

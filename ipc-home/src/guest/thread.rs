@@ -8,7 +8,7 @@ use migration::travel::usage::CpuUsage;
 
 use super::masks::has_unblocked_signal;
 use super::state::{InFlightCall, InterruptedCall, PendingClone, ThreadState};
-use crate::protocol::FileClass;
+use crate::protocol::{FileClass, RobustListHead};
 
 /// A thread of a body.
 #[derive(Debug)]
@@ -39,6 +39,8 @@ pub(super) struct Thread {
     /// The program's `rdi` and `rsi`, which the local clone has overwritten, to restore at the first stop of a new
     /// task.
     pub(super) saved_clone_args: Option<(u64, u64)>,
+    /// The head of the robust list that was last sent to home.
+    pub(super) robust_list_at_home: Option<RobustListHead>,
 }
 
 /// The signal state of a thread that the guest's kernel does not hold.
@@ -87,6 +89,7 @@ impl Thread {
             early_reply: None,
             interrupted_call: None,
             saved_clone_args: None,
+            robust_list_at_home: None,
         }
     }
 

@@ -16,6 +16,7 @@ use migration::travel::pages::PAGE;
 use rangemap::RangeSet;
 
 use super::bodies::Bodies;
+use super::home_shared;
 use super::mapping::run_local_mmap;
 use super::state::{NextState, StopWait, ThreadState};
 use super::trap::{Trap, resume};
@@ -83,6 +84,7 @@ pub(super) fn on_home_mappings_replaced(
     task: Stopped,
     parts: Vec<Range<u64>>,
 ) -> NextState {
+    parts.iter().for_each(|part| home_shared::remove_range(bodies, tid, part));
     // A child that the kernel may already have created has these mappings, and has yet to inherit the lists.
     let is_forking = bodies.is_forking(tid);
     if let Some(process) = bodies.process_of_mut(tid) {

@@ -1,7 +1,8 @@
 //! Decides how a system call is handled, based on its number and arguments.
 
+use super::futex::{FutexOperation, TIMESPEC_BYTES};
 use super::table::row;
-use super::vocabulary::{Arg, Route, Special};
+use super::vocabulary::{Arg, Len, Route, Special};
 use super::{commands, home_only};
 
 /// Returns where a system call runs, given these arguments.
@@ -78,6 +79,9 @@ pub fn argument_kinds(nr: u32, args: &[u64; 6]) -> Option<[Arg; 6]> {
     out[..row.args.len()].copy_from_slice(row.args);
     if let Some(commands) = commands::command_table_of(row) {
         out[commands.command_arg_index + 1] = commands.route_and_operand(args).1;
+    }
+    if let Some(timeout_arg) = FutexOperation::decode(nr, args).and_then(|operation| operation.timeout_arg) {
+        out[timeout_arg] = Arg::In(Len::Bytes(TIMESPEC_BYTES));
     }
     Some(out)
 }

@@ -22,6 +22,7 @@ use super::table::{NR_END, row};
 use super::vocabulary::Route;
 
 mod bpf;
+mod home_shared;
 mod read_only;
 
 pub use bpf::Instruction;
@@ -29,6 +30,7 @@ use bpf::{
     JUMP_PAST_SEARCH, and_mask, load, patch_exit_jumps, range_search, return_value, skip_if_below,
     skip_if_equal, skip_unless_equal,
 };
+pub use home_shared::home_shared_filter;
 pub use read_only::read_only_filter;
 
 /// Builds the seccomp filter for a body.

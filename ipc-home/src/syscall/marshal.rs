@@ -19,6 +19,7 @@
 
 mod buffer;
 mod contained;
+mod futex;
 mod gather;
 mod home;
 mod inaccessible;
@@ -36,9 +37,11 @@ mod value;
 pub(crate) mod vector;
 
 pub use contained::BoundsCheckedCall;
+pub(crate) use futex::{convert_to_time_left, relocate_futex};
 pub(crate) use gather::gather_classified;
 pub use gather::{Deviation, GatherError, GatheredCall, gather, gather_piece};
 pub use home::{BadCallRequest, RelocatedCall, relocate};
+pub(crate) use memory::read_string;
 pub use memory::{MemFault, Memory};
 pub use request::{Fixup, OutputBuf, OutputCondition, OutputLength, PointerSite, Request, RestartBuffer};
 pub use scatter::{BadReply, OutputDestinations};

@@ -23,7 +23,7 @@ pub(super) struct AgentRequest {
 impl AgentRequest {
     /// Returns whether the request only asks about the family, and so does not count as its activity.
     pub(super) fn is_query(&self) -> bool {
-        matches!(self.request, ToWarden::Status | ToWarden::Partners | ToWarden::Watch)
+        matches!(self.request, ToWarden::Status | ToWarden::Partners | ToWarden::Watch | ToWarden::Traffic)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Options and addresses of a warden's QUIC endpoints.
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use handoff::heartbeat::{idle_probe_interval, rest_max};
@@ -36,6 +37,13 @@ pub(super) fn call_connection_options(lease: Duration) -> Options {
     }
 }
 
+/// Returns the UDP ports for endpoints that count towards no user's quota: the last fifth of a large range.
+#[must_use]
+pub(super) fn ports_without_quota(all: &RangeInclusive<u16>) -> RangeInclusive<u16> {
+    let first = all.clone().nth_back((all.len() / 5).max(PORTS_WITHOUT_QUOTA_MIN) - 1);
+    first.unwrap_or(*all.start())..=*all.end()
+}
+
 /// Rebinds the endpoint if this node's address has changed. Returns whether it did.
 pub(super) fn rebind_if_ip_changed(endpoint: &WardenEndpoint) -> bool {
     let moved = endpoint.handle_address_change();
@@ -56,3 +64,6 @@ pub(super) fn reachable_address(connection: &Connection, mut bound: SocketAddr) 
     }
     bound
 }
+
+/// Minimum number of UDP ports for direct channels and extra connections, however small the wardens' range is.
+const PORTS_WITHOUT_QUOTA_MIN: usize = 64;

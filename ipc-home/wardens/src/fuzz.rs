@@ -132,7 +132,7 @@ fn fuzz_migration_messages() {
             ToHome::ProgramFailed { id: 3, reason: "no".into() },
             ToHome::Refused(vec![("shmget".into(), 3)]),
             ToHome::Failed { request: HandoffRequest::Accept(epoch, digest), reason: "no".into() },
-            ToHome::OutOfMemory,
+            ToHome::Trips(ipc_home::guest::TripSummary::default()),
         ];
         let pages = PageRun { start: 0x5555_0000_0000, pages: 16 };
         let placed = BarrierAck {

@@ -1,7 +1,8 @@
 //! The warden: the process that manages one family at one node.
 //!
 //! A warden handles system calls, control messages and ptrace on one thread, so that a forwarded call needs no
-//! cross-thread wake-up. A second thread transfers pages. A warden outlives the agent that started it.
+//! cross-thread wake-up. A second thread transfers pages, with temporary helper threads for large transfers. A warden
+//! outlives the agent that started it.
 //!
 //! # Cost of a forwarded system call
 //!
@@ -18,6 +19,7 @@ mod backlog;
 mod bulk;
 mod clocks;
 mod control_socket;
+pub mod cooldown;
 mod endpoints;
 mod failpoints;
 mod files;
@@ -27,15 +29,20 @@ mod fuzz;
 mod guest;
 mod home;
 mod link;
+mod loss_notice;
+mod loss_record;
 mod memory;
 mod messages;
 mod parts;
+mod previews;
 mod privileges;
 mod readiness;
 mod settings;
+pub mod sharer_loss;
 mod streams;
 mod timer;
 
+pub use loss_record::LossRecord;
 pub use settings::{WardenKind, WardenSettings};
 
 /// Why a warden exited abnormally.
@@ -44,7 +51,7 @@ pub enum RunError {
     /// The environment specifies a fault to inject, and the specification is invalid.
     #[error(
         "invalid {variable}={0}: expected `SIDE.STEP:kill [N]`, `SIDE.STEP:stop [N]`, \
-         `pages:damage N`, `clocks:ahead N` or `kernel:old`",
+         `pages:damage N`, `pages:connections N`, `clocks:ahead N` or `kernel:old`",
         variable = failpoints::FAULT_ENV_VAR
     )]
     InvalidFault(String),

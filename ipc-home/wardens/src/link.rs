@@ -69,6 +69,11 @@ impl LinkMonitor {
         }
     }
 
+    /// Returns whether the peer answers its probes.
+    pub(super) fn is_in_contact(&self) -> bool {
+        self.link.heartbeat.get().health(Instant::now()) < LinkHealth::Suspect
+    }
+
     /// Returns the peer's silence, as it counts against the lease.
     pub(super) fn silence_duration(&self) -> Duration {
         self.link.heartbeat.get().silence(Instant::now())

@@ -41,7 +41,7 @@ use std::time::Duration;
 
 use handoff::{HandoffRequest, StateDigest};
 use ipc_home::channels::protocol::{ChannelCommand, ChannelId, ChannelReport, ProcessFd};
-use ipc_home::guest::FamilyPermissions;
+use ipc_home::guest::{FamilyPermissions, TripSummary};
 use ipc_home::store::MappedContent;
 use machine::pid::HomePid;
 use migration::process::reserved_region::ReservedRegion;
@@ -191,6 +191,9 @@ pub(super) enum ToGuest {
         /// PID of the process.
         pid: HomePid,
     },
+    /// Changes to what home promises about files.
+    #[strum(serialize = "file updates")]
+    FileUpdates(Vec<file_cache::Update>),
 }
 
 /// A control message from a guest warden to the home warden.
@@ -272,9 +275,6 @@ pub(super) enum ToHome {
     /// Probes a home that has been silent for a while. A reply proves that home is reachable, and makes both sides
     /// retransmit lost packets long before QUIC's own timers would.
     Ping,
-    /// The guest's OOM killer has killed a process of the family.
-    #[strum(serialize = "out of memory")]
-    OutOfMemory,
     /// Requests a recall, because a thread is blocked at a call that only the program itself can make at home. Sent
     /// only to homes that accept recalls.
     #[strum(serialize = "come home")]
@@ -298,6 +298,11 @@ pub(super) enum ToHome {
     /// The current migration step is still transferring memory, so home should not time it out. The counters
     /// are only shown to the user.
     Progress(ProgressSnapshot),
+    /// The time that the family has spent on remote accesses, sent about once a second while it makes any.
+    Trips(TripSummary),
+    /// Asks for promises about a path.
+    #[strum(serialize = "look up file")]
+    LookUpFile(file_cache::Lookup),
 }
 
 /// A chunk of shared memory. The bytes between the requested offset and `start` are zero.

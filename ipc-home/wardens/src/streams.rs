@@ -174,8 +174,11 @@ mod tests {
         buffered
     }
 
-    async fn flood(connection: Connection, frames: u32) {
-        let (mut sender, _receiver) = connection.open(StreamKind::Calls).await.unwrap();
+    async fn flood(
+        connection: Connection,
+        (mut sender, _receiver): (FrameSender, FrameReceiver),
+        frames: u32,
+    ) {
         for number in 0..frames {
             if sender.send_bytes(&number, Bytes::from_static(&[7; FRAME_BYTES])).await.is_err() {
                 return;
@@ -190,7 +193,8 @@ mod tests {
         let scenario = async {
             let (_endpoints, peer_conn, local_conn) = connected_pair().await;
             let buffered = buffer_all_frames(local_conn.clone(), Backlog::for_connection(&local_conn));
-            tokio::task::spawn_local(flood(peer_conn, FRAMES));
+            let stream = peer_conn.open(StreamKind::Calls).await.unwrap();
+            tokio::task::spawn_local(flood(peer_conn, stream, FRAMES));
             let mut next = 0;
             while next < FRAMES {
                 let waiting = buffered.borrow().len();
@@ -219,8 +223,13 @@ mod tests {
             backlog.set_limit_for_threads(1);
             let buffered = buffer_all_frames(local_conn.clone(), backlog);
             // Each stream stays within the limit for one thread.
+            let mut streams = Vec::new();
+            // All are opened first, because a stream's type could time out behind the data of the others.
             for _ in 0..200 {
-                tokio::task::spawn_local(flood(peer_conn.clone(), 3));
+                streams.push(peer_conn.open(StreamKind::Calls).await.unwrap());
+            }
+            for stream in streams {
+                tokio::task::spawn_local(flood(peer_conn.clone(), stream, 3));
             }
             let end = peer_conn.closed().await.to_string();
             assert!(end.contains("too much data in flight for this process family"), "{end}");

@@ -5,27 +5,37 @@
 //! cores, and when it turns out to have delayed the event. `sched_yield` cannot replace these checks, because the
 //! scheduler may ignore it many times in a row.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
-use std::sync::LazyLock;
-use std::thread::available_parallelism;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::UnboundedReceiver;
+
+use idle_core::IdleCoreCheck;
+pub use idle_core::idle_cores;
+
+mod idle_core;
 
 /// Tracks the recent wait times of a warden or relay to decide whether it should spin.
 #[derive(Debug)]
 pub struct AdaptiveSpin {
     /// Moving average of recent waits, each capped at [`WAIT_SAMPLE_MAX`].
     mean_wait: Duration,
-    /// Whether a core was idle at the last check, and when the next check is due.
-    idle_core: Option<(bool, Instant)>,
+    idle_core: IdleCoreCheck,
     /// How long spinning is suspended the next time that it delays an event.
     backoff: Duration,
     /// Number of waits since the last suspension that ended while spinning.
     successful_spins: u32,
-    /// Whether the event comes from a thread that the waiter has just woken, and that may be queued on its core.
-    yields: bool,
+    source: EventSource,
+}
+
+/// Where the events of a waiter come from. A local thread that the waiter has just woken is often queued on the
+/// waiter's own core, and runs only if the waiter yields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum EventSource {
+    Network,
+    /// A local thread, which may compute for any time before its next event.
+    LocalThread,
+    /// The network or a local thread. An event from the network can arrive while the waiter has yielded its core.
+    Either,
 }
 
 impl Default for AdaptiveSpin {
@@ -33,10 +43,10 @@ impl Default for AdaptiveSpin {
     fn default() -> AdaptiveSpin {
         AdaptiveSpin {
             mean_wait: WAIT_SAMPLE_MAX,
-            idle_core: None,
+            idle_core: IdleCoreCheck::default(),
             backoff: BACKOFF_MIN,
             successful_spins: 0,
-            yields: false,
+            source: EventSource::Network,
         }
     }
 }
@@ -44,7 +54,13 @@ impl Default for AdaptiveSpin {
 impl AdaptiveSpin {
     /// Creates a waiter for events from a local thread, to which it yields its core while it spins.
     pub fn for_local_thread() -> AdaptiveSpin {
-        AdaptiveSpin { yields: true, ..AdaptiveSpin::default() }
+        AdaptiveSpin { source: EventSource::LocalThread, ..AdaptiveSpin::default() }
+    }
+
+    /// Creates a waiter for messages from both the network and local programs. It yields its core while it spins, and
+    /// suspends spinning if another thread keeps the core.
+    pub fn for_relay() -> AdaptiveSpin {
+        AdaptiveSpin { source: EventSource::Either, ..AdaptiveSpin::default() }
     }
 
     /// Waits for the next event. Returns `None` when all senders are dropped.
@@ -53,11 +69,17 @@ impl AdaptiveSpin {
             return Some(event);
         }
         let started = Instant::now();
-        let spins = self.mean_wait <= SPIN_MEAN_WAIT_MAX && self.has_idle_core(started);
+        let mut spins = self.mean_wait <= SPIN_MEAN_WAIT_MAX && self.idle_core.is_idle(started);
         while spins && started.elapsed() < SPIN_TIME_MAX {
-            if self.yields {
+            if self.source != EventSource::Network {
+                let yielded_at = Instant::now();
                 std::thread::yield_now();
+                if self.source == EventSource::Either && yielded_at.elapsed() > CONTENDED_YIELD_MIN {
+                    self.suspend();
+                    spins = false;
+                }
             }
+            spins = spins && self.idle_core.is_idle(Instant::now());
             // Let the event loop poll its descriptors. An event ends the wait before they are polled again.
             tokio::select! {
                 biased;
@@ -73,18 +95,15 @@ impl AdaptiveSpin {
         let wait = started.elapsed();
         // An event soon after the end of the spinning probably comes from a thread that was waiting for this core.
         if spins && wait < SPIN_TIME_MAX * 3 / 2 {
-            self.idle_core = Some((false, started + wait + self.back_off()));
+            self.suspend();
         }
         self.record_wait(wait);
         event
     }
 
-    fn has_idle_core(&mut self, now: Instant) -> bool {
-        if self.idle_core.is_none_or(|(_, due)| due <= now) {
-            let is_idle = read_runnable_threads().is_some_and(|threads| threads <= *CORES);
-            self.idle_core = Some((is_idle, now + IDLE_CHECK_INTERVAL));
-        }
-        self.idle_core.is_some_and(|(is_idle, _)| is_idle)
+    fn suspend(&mut self) {
+        let until = Instant::now() + self.back_off();
+        self.idle_core.assume_busy_until(until);
     }
 
     fn record_success(&mut self) {
@@ -106,22 +125,6 @@ impl AdaptiveSpin {
     }
 }
 
-/// Reads the number of runnable threads. The file stays open, because opening it costs more than reading it.
-fn read_runnable_threads() -> Option<usize> {
-    static LOADAVG: LazyLock<Option<File>> = LazyLock::new(|| File::open("/proc/loadavg").ok());
-    let mut text = [0; 128];
-    let length = LOADAVG.as_ref()?.read_at(&mut text, 0).ok()?;
-    runnable_threads(str::from_utf8(&text[..length]).ok()?)
-}
-
-/// Returns the number of runnable threads on the machine, including the caller, from the text of `/proc/loadavg`.
-fn runnable_threads(loadavg: &str) -> Option<usize> {
-    loadavg.split_whitespace().nth(3)?.split_once('/')?.0.parse().ok()
-}
-
-/// The number of cores that this process may use, within its affinity and its cgroup's quota.
-static CORES: LazyLock<usize> = LazyLock::new(|| available_parallelism().map_or(1, usize::from));
-
 /// Mean wait above which there is no spinning, because the CPU time then matters more than the wake-up latency.
 const SPIN_MEAN_WAIT_MAX: Duration = Duration::from_micros(350);
 
@@ -131,8 +134,9 @@ const SPIN_TIME_MAX: Duration = Duration::from_micros(500);
 /// Cap on one sample in the moving average of event wait times, so that a long pause counts only as this much.
 const WAIT_SAMPLE_MAX: Duration = Duration::from_millis(1);
 
-/// Interval between checks for an idle core, while events are frequent enough for spinning.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(4);
+/// A yield that takes longer than this means that other work needs the core. A program that only answers a message
+/// returns it sooner.
+const CONTENDED_YIELD_MIN: Duration = Duration::from_micros(200);
 
 /// Initial suspension of spinning after it has delayed an event. It doubles each time that recurs.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
@@ -165,13 +169,6 @@ mod tests {
         assert_eq!(spinner.backoff, BACKOFF_MAX);
         spinner.record_success();
         assert_eq!(spinner.back_off(), BACKOFF_MIN);
-    }
-
-    #[test]
-    fn runnable_threads_are_read_from_loadavg() {
-        assert_eq!(runnable_threads("0.52 0.58 0.59 3/467 12345\n"), Some(3));
-        assert_eq!(runnable_threads(""), None);
-        assert!(read_runnable_threads().is_some() && read_runnable_threads().is_some());
     }
 
     #[test]

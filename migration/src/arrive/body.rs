@@ -77,14 +77,14 @@ pub struct RestoredProcess {
 
 impl Body {
     /// Builds a body from a stub process. Pages may still be written concurrently, but must be in place before any
-    /// thread is resumed.
+    /// thread is resumed. Only the first of the two seccomp filters can notify.
     ///
     /// # Errors
     /// Fails, and kills the process, if any restore step fails.
     pub fn from_stub(
         stub: Stub,
         image: &ProcessImage,
-        filter: &[BpfInstruction],
+        (filter, extra_filter): (&[BpfInstruction], Option<&[BpfInstruction]>),
         init: &FamilyInitProcess,
         waiter: &Waiter,
     ) -> Result<Body, BuildError> {
@@ -95,6 +95,9 @@ impl Body {
         let unchanged = listed.fold(init.default_signals(), |set, signal| set & !bit(signal));
         restorer.restore_process(image, Some(&image.command), unchanged)?;
         let listener = restorer.install_seccomp(filter, &pidfd)?;
+        if let Some(filter) = extra_filter {
+            restorer.add_filter(filter, seccomp::TSYNC_FLAGS.into())?;
+        }
         init.hold_fds_open(uffd.as_fd(), listener.as_fd()).map_err(BuildError::FdOperation)?;
         // This is only a scheduler hint, which older kernels do not support.
         let _ = seccomp::enable_sync_wakeup(listener.as_fd());
@@ -164,16 +167,21 @@ impl ProcessRestorer<'_> {
         filter: &[BpfInstruction],
         pidfd: &impl AsFd,
     ) -> Result<OwnedFd, BuildError> {
-        let scratch = self.reserved_region.scratch_address();
-        let code: Vec<u8> = filter.iter().flat_map(|step| step.to_bytes()).collect();
-        self.write_scratch_words(&[filter.len() as u64, scratch + BPF_SCRATCH_OFFSET])?;
-        self.write_scratch(BPF_SCRATCH_OFFSET, &code)?;
-        let args = [seccomp::SET_MODE_FILTER, seccomp::NEW_LISTENER_FLAGS, scratch];
-        let remote_fd = self.remote.call_checked("installing the seccomp filter", libc::SYS_seccomp, args)?;
+        let remote_fd = self.add_filter(filter, seccomp::NEW_LISTENER_FLAGS)?;
         let mut batch = SyscallBatch::default();
         let listener = take_fd(&mut batch, pidfd, remote_fd)?;
         batch.run(&mut self.remote)?;
         Ok(listener)
+    }
+
+    /// Installs a seccomp filter and returns the result of seccomp(2).
+    fn add_filter(&mut self, filter: &[BpfInstruction], flags: u64) -> Result<u64, BuildError> {
+        let scratch = self.reserved_region.scratch_address();
+        let code: Vec<u8> = filter.iter().flat_map(|step| step.to_bytes()).collect();
+        self.write_scratch_words(&[filter.len() as u64, scratch + BPF_SCRATCH_OFFSET])?;
+        self.write_scratch(BPF_SCRATCH_OFFSET, &code)?;
+        let args = [seccomp::SET_MODE_FILTER, flags, scratch];
+        Ok(self.remote.call_checked("installing the seccomp filter", libc::SYS_seccomp, args)?)
     }
 
     fn spawn_thread(&mut self, tid: HomePid) -> Result<(), BuildError> {

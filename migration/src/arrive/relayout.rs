@@ -12,6 +12,8 @@ enum MappingKind {
     HomeFile,
     /// Shared memory: the object's number, and the address that its offset 0 would have.
     Shared { memory: u64, base: u64, writes: bool },
+    /// The empty mapping that stands in for shared memory that stays at home.
+    HomeShared,
 }
 
 impl From<&Vma> for MappingKind {
@@ -19,6 +21,7 @@ impl From<&Vma> for MappingKind {
         match vma.backing {
             Backing::Anonymous | Backing::Stack => MappingKind::Private,
             Backing::HomeFile => MappingKind::HomeFile,
+            Backing::HomeShared => MappingKind::HomeShared,
             Backing::Shared { memory, offset, writes } => {
                 MappingKind::Shared { memory, base: vma.start.wrapping_sub(offset), writes }
             }

@@ -216,13 +216,15 @@ impl Stub {
 fn map_vma(batch: &mut SyscallBatch, vma: &Vma, shared: &SharedMemory) {
     match vma.backing {
         Backing::Shared { .. } => shared.add_mapping(batch, vma, false),
-        Backing::Anonymous | Backing::Stack | Backing::HomeFile => map_anonymous(batch, vma),
+        Backing::Anonymous | Backing::Stack | Backing::HomeFile | Backing::HomeShared => {
+            map_anonymous(batch, vma)
+        }
     }
 }
 
-/// Registers those of `vmas` whose missing pages are fetched from home with the userfaultfd.
+/// Registers those of `vmas` whose content is at home with the userfaultfd.
 fn register_file_mappings(uffd: &OwnedFd, vmas: &[Vma]) -> Result<(), BuildError> {
-    for vma in vmas.iter().filter(|vma| vma.backing == Backing::HomeFile) {
+    for vma in vmas.iter().filter(|vma| matches!(vma.backing, Backing::HomeFile | Backing::HomeShared)) {
         uffd::register(uffd.as_fd(), vma.start, vma.len(), uffd::RegisterMode::MissingAndWrites)
             .map_err(BuildError::FdOperation)?;
     }

@@ -12,7 +12,7 @@ use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use machine::remote_addr::RemoteAddr;
 use machine::sys::procvm;
-use machine::sys::ptrace::BASE_PTRACE_OPTIONS;
+use machine::sys::ptrace::{self, BASE_PTRACE_OPTIONS};
 
 use crate::arrive::body::finish_thread_restore;
 use crate::arrive::mappings::{discard_pages, install_guard_pages, remove_guard_pages};
@@ -23,6 +23,7 @@ use crate::arrive::stub::BuildError;
 use crate::back::signals;
 use crate::back::staging::StagingMap;
 use crate::leave::deputize::ShadowThread;
+use crate::leave::robust_lists;
 use crate::process::batch::SyscallBatch;
 use crate::process::call_site::SYSCALL_OPCODE;
 use crate::process::memory::open_memory;
@@ -67,7 +68,8 @@ pub fn apply_layout(
     Ok(remote.into_thread()?)
 }
 
-/// Converts the layout to its form at home, where shared memory counts as a file mapping that the deputy has kept.
+/// Converts the layout to its form at home, where shared memory counts as a file mapping that the deputy has kept,
+/// whether or not its content has been away.
 fn mappings_at_home(layout: &Layout) -> Vec<Vma> {
     let at_home = |vma: &Vma| Vma {
         backing: if vma.is_shared() { Backing::HomeFile } else { vma.backing },
@@ -128,6 +130,9 @@ pub fn restore_and_detach(
         }
         let thread = &mut image.threads[*indices.get(&tid).ok_or(TraceError::Died(tid))?];
         signals::dequeue_newer_signals(&mut restorer, thread)?;
+        if thread.robust_list.0 == 0 && ptrace::robust_list(tid).is_ok_and(|(head, _)| head != 0) {
+            robust_lists::register(&mut restorer.remote, 0)?;
+        }
         restorer.restore_thread(image.pid, thread)?;
         let (task, _) = finish_thread_restore(restorer, thread)?;
         restored.push(task);

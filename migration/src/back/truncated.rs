@@ -1,7 +1,8 @@
 //! Private pages of a file that was truncated while the program was away.
 //!
 //! The kernel discards such pages, but at a guest they are anonymous memory and survive. At home they cannot be
-//! written, so they are discarded on the return, which would otherwise fail for as long as the mapping exists.
+//! written, so they are discarded on the return, which would otherwise fail for as long as the mapping exists. The same
+//! goes for the pages of a read-only shared mapping, which only a guest that tampers with its copy sends.
 
 use std::fs::File;
 use std::io;
@@ -11,9 +12,11 @@ use machine::procfs;
 use rangemap::RangeSet;
 
 use crate::pinned::PinnedFile;
+use crate::travel::layout;
 use crate::travel::pages::{self, PAGE, PAGE_BYTES, PageRun};
 
-/// Writes a batch of pages into a deputy, except for those that lie beyond the end of their file.
+/// Writes a batch of pages into a deputy, except for those that lie beyond the end of their file or in a
+/// read-only shared mapping.
 ///
 /// # Errors
 /// See [`pages::write`].
@@ -27,7 +30,8 @@ pub fn write_pages_within_files(
         Err(error) if error.raw_os_error() == Some(libc::EFAULT) => error,
         outcome => return outcome,
     };
-    let removed = ranges_beyond_eof(pid, runs).unwrap_or_default();
+    let mut removed = ranges_beyond_eof(pid, runs).unwrap_or_default();
+    removed.extend(layout::read_only_ranges(pid));
     if removed.is_empty() || data.len() != runs.iter().map(PageRun::bytes).sum::<usize>() {
         return Err(error);
     }

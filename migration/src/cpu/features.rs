@@ -6,6 +6,8 @@
 use std::arch::x86_64::{__cpuid, __cpuid_count};
 use std::fs;
 
+use machine::sys::xcr0;
+
 use super::registers::{AMX, APX, AVX, AVX_512};
 
 /// The feature bits in one output register of one `cpuid` leaf.
@@ -162,14 +164,13 @@ const EXTENDED_1_EDX: &[Feature] = &[(27, "rdtscp", 0), (30, "3dnowext", 0), (31
 
 const EXTENDED_8_EBX: &[Feature] = &[(0, "clzero", 0), (4, "rdpru", 0)];
 
-/// A feature that `/proc/cpuinfo` must confirm, because its instructions fault if it is disabled in the kernel.
+/// A feature that the kernel must confirm, because its instructions fault if it is disabled in the kernel.
 const FSGSBASE: &str = "fsgsbase";
 
 /// Returns the sorted names of the features that programs can use here, given the state components that the kernel has
 /// enabled.
 pub(super) fn usable_features(enabled: u64) -> Vec<String> {
-    let listed = cpuinfo_flags();
-    let is_usable = |name: &str| name != FSGSBASE || listed.iter().any(|flag| flag == name);
+    let is_usable = |name: &str| name != FSGSBASE || xcr0::is_fsgsbase_enabled();
     let mut names = Vec::new();
     for entry in &FEATURE_TABLE {
         let bits = entry.read();
@@ -205,7 +206,7 @@ pub fn summarize_features(flags: &[String]) -> String {
     }
 }
 
-/// Returns the `flags` of `/proc/cpuinfo`.
+/// Returns the `flags` of `/proc/cpuinfo`, or none if the file cannot be read.
 pub(super) fn cpuinfo_flags() -> Vec<String> {
     let text = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("flags")).unwrap_or_default();

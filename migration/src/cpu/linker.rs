@@ -2,7 +2,7 @@
 //!
 //! When a program first calls a library function, glibc's dynamic linker saves all registers on the stack. It computes
 //! the size once, for the CPU on which the program started. A CPU with more registers would overwrite the program's
-//! stack.
+//! stack. A program can start at a guest too, so the size is checked whenever a process arrives.
 
 use std::fs::File;
 use std::io;
@@ -13,15 +13,35 @@ use machine::procfs::{self, MapLine};
 
 use crate::process::memory::{open_memory, read_words};
 
-/// Makes a program's dynamic linker reserve enough stack to save the registers of any CPU during lazy binding. Does
-/// nothing if the program has no such linker or the linker is not initialised yet.
+/// Makes the dynamic linker of a process at home reserve enough stack to save the registers of any CPU during lazy
+/// binding. Does nothing if the program has no such linker or the linker is not initialised yet.
 ///
 /// # Errors
 /// Fails if the program's memory cannot be read or written.
 pub fn enlarge_xsave_area(pid: LocalPid) -> io::Result<()> {
-    let memory = open_memory(pid)?;
-    let Some(size_address) = find_xsave_size_address(&memory, &procfs::maps(pid)?)? else { return Ok(()) };
-    let size = read_xsave_size(&memory, size_address)?;
+    let Some(size_address) = xsave_size_address(pid)? else { return Ok(()) };
+    enlarge_xsave_area_at(&open_memory(pid)?, size_address)
+}
+
+/// Returns the address of the size of the save area, if the program has such a linker. `pid` is a process at home or a
+/// deputy: a body has neither the names of its mappings nor all of the linker's code.
+///
+/// # Errors
+/// Fails if the program's memory cannot be read.
+pub fn xsave_size_address(pid: LocalPid) -> io::Result<Option<u64>> {
+    find_xsave_size_address(&open_memory(pid)?, &procfs::maps(pid)?)
+}
+
+/// Like [`enlarge_xsave_area`], for any process's `memory` and the result of [`xsave_size_address`].
+///
+/// # Errors
+/// Fails if the program's memory cannot be read or written.
+pub fn enlarge_xsave_area_at(memory: &File, size_address: u64) -> io::Result<()> {
+    let size = match read_xsave_size(memory, size_address) {
+        // A guest lacks the page only if the linker has not written to it yet.
+        Err(error) if error.raw_os_error() == Some(libc::EIO) => return Ok(()),
+        size => size?,
+    };
     if (1..XSAVE_AREA_BYTES).contains(&size) {
         memory.write_all_at(&XSAVE_AREA_BYTES.to_le_bytes(), size_address)?;
     }

@@ -271,7 +271,7 @@ fn capture_thread(
 }
 
 /// Aborts an interrupted restartable sequence, as the kernel does on preemption.
-pub(crate) fn abort_rseq_section(registers: &mut Registers, rseq: RseqArea, memory: &File) {
+pub fn abort_rseq_section(registers: &mut Registers, rseq: RseqArea, memory: &File) {
     if rseq.pointer != 0
         && let Ok([section]) = read_words(memory, rseq.pointer + 8)
         && section != 0

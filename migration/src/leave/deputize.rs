@@ -3,15 +3,18 @@
 //! The deputy keeps its PID, files and file mappings, and its private memory is freed. It can then no longer run by
 //! itself, so it is killed if its warden dies.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
 
 use machine::pid::LocalPid;
+use machine::sys::Errno;
 use machine::sys::ptrace::{BASE_PTRACE_OPTIONS, EXIT_KILL};
 use machine::sys::signal;
 
 use crate::arrive::restorer::ProcessRestorer;
 use crate::arrive::stub::{BuildError, map_reserved_region};
 use crate::leave::freeze::FrozenProcess;
+use crate::leave::robust_lists::ListsInUse;
 use crate::leave::unused::DeferredUnmaps;
 use crate::process::batch::SyscallBatch;
 use crate::process::call_site::RecoveryArea;
@@ -51,6 +54,7 @@ pub fn turn_into_deputy(
     let mut shadows = Vec::new();
     let mut uncaught = Vec::new();
     let mut unused = DeferredUnmaps::for_layout(&image.layout, reserved_region);
+    let lists = ListsInUse::read(pid, image)?;
     // Memory may be released only once no thread has an rseq area in it.
     let releases_at_once = matches!(image.threads.as_slice(), [only] if only.rseq.pointer == 0);
     for (index, thread) in frozen.threads.into_iter().enumerate() {
@@ -74,13 +78,17 @@ pub fn turn_into_deputy(
         let remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
         let mut restorer = ProcessRestorer { remote, memory, reserved_region };
         let captured = images.get(&tid).ok_or(TraceError::Died(tid))?;
+        let slot = u32::try_from(index).unwrap_or(u32::MAX);
+        if !lists.keep_registered(&mut restorer, captured.tid, slot)? && captured.robust_list.0 != 0 {
+            batch.push_required("clearing the robust futex list", libc::SYS_set_robust_list, [0, 24]);
+        }
         restorer.unregister_thread_areas(&mut batch, captured)?;
-        add_slot_mapping(&mut batch, reserved_region, u32::try_from(index).unwrap_or(u32::MAX));
+        add_slot_mapping(&mut batch, reserved_region, slot);
         if index == 0 {
             restorer.reset_handlers(&mut batch, image)?;
         }
         if releases_at_once {
-            release_memory(&mut restorer.remote, batch, image, area, &mut unused)?;
+            release_memory(&mut restorer.remote, batch, (image, &lists.kept_pages), area, &mut unused)?;
         } else {
             batch.run(&mut restorer.remote)?;
         }
@@ -92,7 +100,7 @@ pub fn turn_into_deputy(
         let ShadowThread { tid, task } = shadows.remove(0);
         let mask = task.signal_mask()?;
         let mut remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
-        release_memory(&mut remote, SyscallBatch::default(), image, area, &mut unused)?;
+        release_memory(&mut remote, SyscallBatch::default(), (image, &lists.kept_pages), area, &mut unused)?;
         let task = remote.into_thread()?;
         task.set_signal_mask(mask)?;
         shadows.insert(0, ShadowThread { tid, task });
@@ -115,6 +123,24 @@ pub fn map_slot(remote: &mut Injector<'_>, region: ReservedRegion, index: u32) -
     batch.run(remote)
 }
 
+/// Maps the page of the shadow thread that has this slot, and returns its address, or `None` if the kernel refuses. The
+/// page is never writable, which also suits a program with `PR_SET_MDWE`. Write to it through `/proc/PID/mem`.
+///
+/// # Errors
+/// Fails if the thread dies.
+pub fn map_thread_page(
+    remote: &mut Injector<'_>,
+    region: ReservedRegion,
+    slot: u32,
+) -> Result<Option<u64>, TraceError> {
+    let Some(page) = region.thread_page(slot) else { return Ok(None) };
+    let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
+    let protection = (libc::PROT_READ | libc::PROT_EXEC) as u64;
+    let mapped = remote.call(libc::SYS_mmap, [page, PAGE, protection, flags, u64::MAX, 0])?;
+    // A page left by an earlier thread with this slot can be reused.
+    Ok(matches!(mapped, Ok(_) | Err(Errno(libc::EEXIST))).then_some(page))
+}
+
 fn add_slot_mapping(batch: &mut SyscallBatch, region: ReservedRegion, index: u32) {
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE | libc::MAP_NORESERVE;
     let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
@@ -124,11 +150,11 @@ fn add_slot_mapping(batch: &mut SyscallBatch, region: ReservedRegion, index: u32
 }
 
 /// Releases private memory and the private copies of file pages. File mappings stay, and so do the pages with the
-/// command line, for `ps`. The calls that are already in `batch` are executed too.
+/// command line, for `ps`, and `kept_pages`. The calls that are already in `batch` are executed too.
 fn release_memory(
     remote: &mut Injector<'_>,
     mut batch: SyscallBatch,
-    image: &ProcessImage,
+    (image, kept_pages): (&ProcessImage, &BTreeSet<u64>),
     area: Option<&RecoveryArea>,
     unused: &mut DeferredUnmaps,
 ) -> Result<(), TraceError> {
@@ -137,10 +163,11 @@ fn release_memory(
         if vma.is_file_backed() {
             // A locked mapping refuses the advice and keeps its copies, which only costs memory.
             batch.push_optional(libc::SYS_madvise, [vma.start, vma.len(), libc::MADV_DONTNEED as u64]);
-        } else if image.mm_fields.arg_start == 0 || !(vma.start..vma.end).contains(&arguments) {
-            unused.defer_unmap(remote, &mut batch, vma.start..vma.end)?;
-        } else if vma.start < arguments {
-            unused.defer_unmap(remote, &mut batch, vma.start..arguments)?;
+            continue;
+        }
+        let has_arguments = image.mm_fields.arg_start != 0 && (vma.start..vma.end).contains(&arguments);
+        for part in parts_without(vma.start..if has_arguments { arguments } else { vma.end }, kept_pages) {
+            unused.defer_unmap(remote, &mut batch, part)?;
         }
     }
     for page in area.into_iter().flat_map(RecoveryArea::dirtied_pages) {
@@ -149,6 +176,13 @@ fn release_memory(
         batch.push_optional(libc::SYS_madvise, [page, PAGE, libc::MADV_DONTNEED as u64]);
     }
     batch.run(remote)
+}
+
+/// Returns the parts of `range` that remain without these pages.
+fn parts_without(range: Range<u64>, pages: &BTreeSet<u64>) -> impl Iterator<Item = Range<u64>> {
+    let pages = pages.range(range.clone()).copied();
+    let starts = [range.start].into_iter().chain(pages.clone().map(|page| page + PAGE));
+    starts.zip(pages.chain([range.end])).map(|(start, end)| start..end).filter(|part| !part.is_empty())
 }
 
 /// Returns the signal action to install in the deputy in place of the program's. Home's kernel needs to know only which
@@ -176,9 +210,6 @@ impl ProcessRestorer<'_> {
         if rseq.pointer != 0 {
             let args = [rseq.pointer, u64::from(rseq.size), RSEQ_UNREGISTER, u64::from(rseq.signature)];
             batch.push_required("unregistering rseq", libc::SYS_rseq, args);
-        }
-        if thread.robust_list.0 != 0 {
-            batch.push_required("clearing the robust futex list", libc::SYS_set_robust_list, [0, 24]);
         }
         if thread.clear_child_tid != 0 {
             batch.push_required("resetting clear_child_tid", libc::SYS_set_tid_address, [0]);

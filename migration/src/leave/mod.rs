@@ -7,6 +7,7 @@ pub mod freeze;
 
 mod clone_vm;
 pub mod obstacles;
+pub mod robust_lists;
 pub(crate) mod segments;
 pub mod sharers;
 pub mod timers;

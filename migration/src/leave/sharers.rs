@@ -1,7 +1,9 @@
-//! Finds the processes that share writable memory, which must all migrate together.
+//! Finds the processes that share writable memory. They all migrate together, unless that memory stays at home.
+
+mod mappings;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -10,7 +12,9 @@ use machine::pid::{KernelPid, LocalPid};
 use machine::procfs::{self, MapLine};
 use rustix::fs::{SealFlags, fcntl_get_seals};
 
-use super::segments;
+use self::mappings::{SharedMappings, comparable_mappings, is_traced_by_other};
+use crate::travel::home_shared::SharedMemoryPlan;
+use crate::travel::pages::PAGE;
 use crate::travel::shared;
 
 /// A group of processes that share memory and so migrate together.
@@ -18,6 +22,8 @@ use crate::travel::shared;
 pub struct MemorySharers {
     /// PIDs of the group, starting with the process whose move was requested.
     pub pids: Vec<LocalPid>,
+    /// Whether the only member leaves without its shared memory, so that other processes do not matter.
+    is_alone: bool,
     mappings: SharedMappings,
     /// Shared memory objects that other processes could obtain, because they have a name or are open somewhere.
     openable_shm_ids: BTreeSet<u64>,
@@ -34,11 +40,34 @@ impl MemorySharers {
     /// Fails if the process has exited and its mappings cannot be read.
     pub fn for_process(pid: LocalPid) -> io::Result<MemorySharers> {
         let mut sharers = MemorySharers { pids: vec![pid], ..MemorySharers::default() };
-        sharers.search_processes(SharedMappings::for_process(pid)?)?;
+        sharers.search_processes(SharedMappings::for_process(pid)?.separate_read_only_files(pid))?;
         Ok(sharers)
     }
 
-    /// Returns whether the group has any shared memory, even if only one process maps it.
+    /// Returns the group of a process that leaves alone. No other process is inspected, now or later.
+    ///
+    /// # Errors
+    /// Fails if the process has exited and its mappings cannot be read.
+    pub fn alone(pid: LocalPid) -> io::Result<MemorySharers> {
+        let mut sharers = MemorySharers { pids: vec![pid], is_alone: true, ..MemorySharers::default() };
+        sharers.search_processes(SharedMappings::for_process(pid)?.separate_read_only_files(pid))?;
+        Ok(sharers)
+    }
+
+    /// Returns whether the process leaves alone.
+    #[must_use]
+    pub fn is_alone(&self) -> bool {
+        self.is_alone
+    }
+
+    /// Returns the plan for the group's shared memory, as of the last search.
+    #[must_use]
+    pub fn plan(&self) -> SharedMemoryPlan {
+        let read_only_files = self.mappings.read_only_files.keys().copied().collect();
+        SharedMemoryPlan { is_alone: self.is_alone, read_only_files }
+    }
+
+    /// Returns whether any shared memory migrates with the group, even if only one process maps it.
     #[must_use]
     pub fn shares_memory(&self) -> bool {
         !self.mappings.mapped_shared.is_empty()
@@ -52,14 +81,21 @@ impl MemorySharers {
     pub fn add_new_members(&mut self) -> io::Result<bool> {
         // The members have run since the last search, and may have created shared memory and children.
         let mut current = SharedMappings::default();
-        for mappings in self.pids.iter().flat_map(|pid| SharedMappings::for_process(*pid)) {
-            current.merge(mappings);
+        for pid in &self.pids {
+            if let Ok(mappings) = SharedMappings::for_process(*pid) {
+                current.merge(mappings.separate_read_only_files(*pid));
+            }
         }
         self.search_processes(current)
     }
 
     /// Adds all processes that map any of the group's memory, and returns whether there were any.
     fn search_processes(&mut self, current: SharedMappings) -> io::Result<bool> {
+        if self.is_alone {
+            self.mappings = SharedMappings::default();
+            self.mappings.read_only_files = current.read_only_files;
+            return Ok(false);
+        }
         // Memory that cannot be opened spreads only by fork, so a process that lacked it at the last search still lacks
         // it.
         let may_have_spread = !self.openable_shm_ids.is_empty() || !current.is_subset_of(&self.mappings);
@@ -68,12 +104,16 @@ impl MemorySharers {
         if self.shares_memory() {
             self.searched_pids = all_pids()?;
         }
+        // Descriptors come before mappings, for the reason given in `is_used_by_others`.
+        if may_have_spread {
+            self.find_openable_shm();
+        }
         let is_new = |pid: &LocalPid| {
             (may_have_spread || !previously_searched.contains(pid)) && !self.pids.contains(pid)
         };
         self.add_sharers(self.searched_pids.iter().copied().filter(is_new).collect());
         let has_grown = self.pids.len() > member_count;
-        if may_have_spread || has_grown {
+        if has_grown {
             self.find_openable_shm();
         }
         Ok(has_grown)
@@ -86,7 +126,7 @@ impl MemorySharers {
         while let Some(next) =
             others.iter().find_map(|(pid, other)| other.shares_with(&self.mappings).then_some(*pid))
         {
-            self.mappings.merge(others.remove(&next).unwrap_or_default());
+            self.mappings.merge(others.remove(&next).unwrap_or_default().separate_read_only_files(next));
             self.pids.push(next);
         }
     }
@@ -105,7 +145,7 @@ impl MemorySharers {
         self.openable_shm_ids = openable.iter().copied().filter(has_name).collect();
         // Skip this process: the warden opens the objects for the migration.
         let others = self.searched_pids.iter().filter(|pid| **pid != LocalPid::own());
-        let open: Vec<LocalPid> = others.copied().filter(|pid| has_any_shm_open(*pid, openable)).collect();
+        let open: Vec<LocalPid> = others.copied().filter(|pid| uses_as_file(*pid, openable)).collect();
         if !open.is_empty() {
             self.openable_shm_ids.extend(openable);
         }
@@ -135,22 +175,63 @@ impl MemorySharers {
         reasons
     }
 
-    /// Returns the number of bytes allocated to the shared memory.
+    /// Returns the number of bytes allocated to the shared memory that migrates with the group.
     #[must_use]
     pub fn shared_bytes(&self) -> u64 {
-        let sizes = self.mappings.mapped_shared.values().filter_map(|memory| fs::metadata(memory).ok());
-        sizes.map(|file| file.blocks() * STAT_BLOCK_BYTES).sum()
+        allocated_bytes(&self.mappings.mapped_shared)
+    }
+
+    /// Returns the number of bytes allocated to the read-only files in `/dev/shm` that the group has mapped.
+    #[must_use]
+    pub fn read_only_file_bytes(&self) -> u64 {
+        allocated_bytes(&self.mappings.read_only_files)
     }
 }
 
-/// Returns the identifiers of the shared memory that a process has mapped. Processes with one in common migrate
-/// together.
+fn allocated_bytes(objects: &BTreeMap<u64, PathBuf>) -> u64 {
+    let files = objects.values().filter_map(|path| fs::metadata(path).ok());
+    files.map(|file| file.blocks() * STAT_BLOCK_BYTES).sum()
+}
+
+/// The most pages of writable shared memory with which load balancing lets a process leave alone, and the largest
+/// object that stays at home when a process maps it at a guest.
+pub const HOME_SHARED_PAGES_MAX: u64 = 64;
+
+/// The shared memory of one process that any process can write. Read-only files in `/dev/shm` are not included.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WritableSharedMemory {
+    /// IDs of the objects, sorted, up to a limit. Processes with one in common are sharers.
+    pub object_ids: Vec<u64>,
+    /// Total size of the mappings in pages.
+    pub pages: u64,
+}
+
+/// Returns the writable shared memory of a process, without looking at any other process.
+///
+/// # Errors
+/// Fails if its mappings cannot be read.
+pub fn writable_shared_memory(pid: impl KernelPid) -> io::Result<WritableSharedMemory> {
+    let (pid, maps) = comparable_mappings(pid.local())?;
+    let (mut ids, mut pages) = (BTreeSet::new(), 0);
+    // Opening the memory of a deputy could bring its family home, so assume that it has no writer.
+    let is_read_only = |map: &MapLine| {
+        shared::may_be_read_only_file(map) && (is_traced_by_other(pid) || shared::is_read_only_file(pid, map))
+    };
+    for map in maps {
+        if let Some(id) = shared::id_of_mapping(pid, &map).filter(|_| !is_read_only(&map)) {
+            ids.insert(id);
+            pages += (map.end - map.start) / PAGE;
+        }
+    }
+    Ok(WritableSharedMemory { object_ids: ids.into_iter().take(LISTED_OBJECTS_MAX).collect(), pages })
+}
+
+/// Returns the identifiers of the writable shared memory that a process has mapped.
 ///
 /// # Errors
 /// If its mappings cannot be read.
 pub fn shared_memory_ids(pid: impl KernelPid) -> io::Result<Vec<u64>> {
-    let pid = pid.local();
-    Ok(SharedMappings::for_process(pid)?.mapped_shared.into_keys().collect())
+    Ok(writable_shared_memory(pid)?.object_ids)
 }
 
 /// Returns whether a process has exited, or is exiting and has already released its memory.
@@ -170,58 +251,8 @@ pub fn is_used_by_others(memory: u64, members: &[LocalPid]) -> bool {
         SharedMappings::for_process(pid)
             .is_ok_and(|it| it.mapped_shared.contains_key(&memory) || it.private_map_ids.contains(&memory))
     };
-    others.any(|pid| has_mapped(pid) || has_any_shm_open(pid, &BTreeSet::from([memory])))
-}
-
-/// The shareable memory objects that one or more processes have mapped.
-#[derive(Debug, Default)]
-struct SharedMappings {
-    /// Objects mapped shared, by ID, each with a path through which it can be opened.
-    mapped_shared: BTreeMap<u64, PathBuf>,
-    /// Those of the shared objects that a process can have open as a file.
-    openable_shm_ids: BTreeSet<u64>,
-    /// Objects mapped privately, so that other processes do not see the writes.
-    private_map_ids: BTreeSet<u64>,
-}
-
-impl SharedMappings {
-    fn for_process(pid: LocalPid) -> io::Result<SharedMappings> {
-        let mut mappings = SharedMappings::default();
-        let is_comparable =
-            |map: &MapLine| map.sysv_segment_id().is_none() || segments::is_in_our_ipc_namespace(pid);
-        for map in procfs::maps(pid)?.into_iter().filter(is_comparable) {
-            if let Some(memory) = shared::id_of_mapping(pid, &map) {
-                let path = format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end);
-                mappings.mapped_shared.insert(memory, path.into());
-                if shared::is_openable_as_file(&map) {
-                    mappings.openable_shm_ids.insert(memory);
-                }
-            } else if let Some(memory) = shared::id_of_mapping(pid, &MapLine { shared: true, ..map }) {
-                mappings.private_map_ids.insert(memory);
-            }
-        }
-        Ok(mappings)
-    }
-
-    /// Returns whether either set of mappings includes a memory object that the other maps with `MAP_SHARED`.
-    fn shares_with(&self, other: &SharedMappings) -> bool {
-        let sees = |one: &SharedMappings, other: &SharedMappings| {
-            let mut all = one.mapped_shared.keys().chain(&one.private_map_ids);
-            all.any(|memory| other.mapped_shared.contains_key(memory))
-        };
-        sees(self, other) || sees(other, self)
-    }
-
-    fn is_subset_of(&self, other: &SharedMappings) -> bool {
-        self.mapped_shared.keys().all(|memory| other.mapped_shared.contains_key(memory))
-            && self.private_map_ids.is_subset(&other.private_map_ids)
-    }
-
-    fn merge(&mut self, mut other: SharedMappings) {
-        self.mapped_shared.append(&mut other.mapped_shared);
-        self.openable_shm_ids.append(&mut other.openable_shm_ids);
-        self.private_map_ids.append(&mut other.private_map_ids);
-    }
+    // `sem_open` maps a file and then closes it. In the other order, both could happen between the two checks.
+    others.any(|pid| uses_as_file(pid, &BTreeSet::from([memory])) || has_mapped(pid))
 }
 
 /// Returns whether a process has one of these shared objects open as a file.
@@ -230,20 +261,43 @@ pub fn has_any_shm_open(pid: LocalPid, memories: &BTreeSet<u64>) -> bool {
     open_memory_ids(pid).any(|number| memories.contains(&number))
 }
 
+/// Like [`has_any_shm_open`], but ignores root's `O_PATH` descriptors. Agents and wardens hold those briefly whenever
+/// they inspect a mapping.
+fn uses_as_file(pid: LocalPid, memories: &BTreeSet<u64>) -> bool {
+    // The mode of a descriptor's link shows what it was opened for.
+    let is_use = |link: Metadata| link.uid() != 0 || link.mode() & (libc::S_IRUSR | libc::S_IWUSR) != 0;
+    open_memory(pid).any(|(id, link)| memories.contains(&id) && link.symlink_metadata().is_ok_and(is_use))
+}
+
 /// Returns the IDs of the shared memory objects that a process has open as files.
 pub fn open_memory_ids(pid: LocalPid) -> impl Iterator<Item = u64> {
-    let entries = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    open_memory(pid).map(|(id, _)| id)
+}
+
+/// Returns the object ID and the link in `/proc/PID/fd` of each descriptor for shared memory.
+fn open_memory(pid: LocalPid) -> impl Iterator<Item = (u64, PathBuf)> {
+    let list = |tid: LocalPid| {
+        let mut entries = fs::read_dir(format!("/proc/{tid}/fd")).ok()?.flatten().peekable();
+        entries.peek().is_some().then_some(entries)
+    };
+    // A main thread that has exited before the others shows no descriptors.
+    let of_other_thread = || procfs::threads(pid).ok()?.into_iter().filter(|tid| *tid != pid).find_map(list);
+    let entries = list(pid).or_else(of_other_thread).into_iter().flatten();
     let is_memory = |link: &PathBuf| {
         fs::read_link(link).is_ok_and(|target| shared::is_shared_memory_path(&target.to_string_lossy()))
     };
     let links = entries.map(|entry| entry.path()).filter(is_memory);
-    links.filter_map(|link| shared::id_of_file(&fs::metadata(link).ok()?))
+    links.filter_map(|link| Some((shared::id_of_file(&fs::metadata(&link).ok()?)?, link)))
 }
 
 pub(super) fn all_pids() -> io::Result<BTreeSet<LocalPid>> {
     let names = fs::read_dir("/proc")?.flatten().map(|entry| entry.file_name());
     Ok(names.filter_map(|name| name.to_str()?.parse().ok()).collect())
 }
+
+/// Maximum number of objects in a [`WritableSharedMemory`], which an agent compares on its event loop. It exceeds
+/// [`HOME_SHARED_PAGES_MAX`], so the list is complete for a process that may leave alone.
+const LISTED_OBJECTS_MAX: usize = 128;
 
 /// Unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;

@@ -1,11 +1,12 @@
 //! The reserved region: an address range that homing uses in every process of a family, the same on every node.
 //!
 //! ```text
-//! base            +0x1000           +0x10000         + n * SLOT_BYTES
-//! code (r-x)      scratch (rw-)     slot 0 (rw-)     slot n ...
+//! base            +0x1000           +0x10000         + n * SLOT_BYTES     after the last slot
+//! code (r-x)      scratch (rw-)     slot 0 (rw-)     slot n ...           thread pages (r-x)
 //! ```
 //! A body has the code page and the scratch area, followed by the guest kernel's vDSO if needed. A deputy has the code
-//! page and one slot per shadow thread for the buffers of its calls.
+//! page and one slot per shadow thread for the buffers of its calls. A thread that accesses shared memory that stays at
+//! home also has a *thread page*, with a copy of its robust list head and the code of its latest access.
 
 use std::ops::Range;
 
@@ -62,6 +63,11 @@ impl ReservedRegion {
         RemoteAddr::new(self.base + SLOTS_OFFSET + u64::from(index) * SLOT_BYTES)
     }
 
+    /// Returns the address of the page of the shadow thread that has this slot, if there is such a slot.
+    pub(crate) fn thread_page(self, slot: u32) -> Option<u64> {
+        (slot < SLOTS_MAX).then(|| self.base + THREAD_PAGES_OFFSET + u64::from(slot) * PAGE)
+    }
+
     /// Returns where a body keeps the guest's own vDSO if it differs from home's. This reuses the slots, which a body
     /// does not need.
     pub(crate) fn guest_vdso_address(self) -> u64 {
@@ -91,5 +97,9 @@ pub const SLOT_BYTES: u64 = 384 * 1024;
 /// Maximum number of threads of one process that can be in forwarded calls at the same time.
 pub const SLOTS_MAX: u32 = 4096;
 
+/// Offset in bytes of the code in a thread page, which starts with the robust list head.
+pub const THREAD_CODE_OFFSET: u64 = 64;
+
 const SLOTS_OFFSET: u64 = 0x10000;
-const REGION_BYTES: u64 = SLOTS_OFFSET + SLOTS_MAX as u64 * SLOT_BYTES;
+const THREAD_PAGES_OFFSET: u64 = SLOTS_OFFSET + SLOTS_MAX as u64 * SLOT_BYTES;
+const REGION_BYTES: u64 = THREAD_PAGES_OFFSET + SLOTS_MAX as u64 * PAGE;

@@ -164,6 +164,23 @@ impl Stopped {
         set.map_err(trace_error("setting vector registers", self.0))
     }
 
+    /// Reads the x87 and SSE registers in FXSAVE format.
+    ///
+    /// # Errors
+    /// Fails if the task has died.
+    pub fn fxstate(&self) -> Result<[u8; 512], TraceError> {
+        let area = ptrace::fxstate(self.0).and_then(|area| area.try_into().map_err(|_| Errno(libc::EINVAL)));
+        area.map_err(trace_error("reading SSE registers", self.0))
+    }
+
+    /// Writes the x87 and SSE registers from FXSAVE format.
+    ///
+    /// # Errors
+    /// Fails if the task has died or `mxcsr` has a reserved bit.
+    pub fn set_fxstate(&self, area: &[u8]) -> Result<(), TraceError> {
+        ptrace::set_fxstate(self.0, area).map_err(trace_error("setting SSE registers", self.0))
+    }
+
     /// Reads the signal mask.
     ///
     /// # Errors

@@ -61,6 +61,8 @@ pub struct BodyRestrictions {
     pub limits: Option<Limits>,
     /// The process's shared mappings that are not writable.
     pub read_only_ranges: Vec<Range<u64>>,
+    /// Address of the size of the [dynamic linker's save area](crate::cpu::linker), which must fit the guest's CPU.
+    pub xsave_size_address: Option<u64>,
 }
 
 impl ProcessImage {
@@ -159,14 +161,15 @@ impl Vma {
         self.end == self.start
     }
 
-    /// Returns whether this is shared memory, which is transferred separately, once for all processes.
+    /// Returns whether this is shared memory, whose pages are never sent as part of a process. They are transferred
+    /// once for all processes, or stay at home.
     pub(crate) fn is_shared(&self) -> bool {
-        matches!(self.backing, Backing::Shared { .. })
+        matches!(self.backing, Backing::Shared { .. } | Backing::HomeShared)
     }
 
     /// Returns whether a file or shared memory backs this mapping. A deputy keeps such mappings.
     pub(crate) fn is_file_backed(&self) -> bool {
-        self.backing == Backing::HomeFile || self.is_shared()
+        matches!(self.backing, Backing::HomeFile | Backing::Shared { .. } | Backing::HomeShared)
     }
 
     /// Returns the part of this mapping from `start` to `end`.
@@ -200,6 +203,8 @@ pub enum Backing {
         /// Whether the mapping is writable or can be made writable.
         writes: bool,
     },
+    /// Shared memory that stays at home, where the deputy executes each access. At a guest it never has a page.
+    HomeShared,
 }
 
 /// `madvise` states that are visible in the `VmFlags` of smaps.

@@ -11,6 +11,7 @@ use crate::addresses::{FIRST_RESERVED_REGION, RESERVED_REGION_STRIDE};
 use crate::arrive::sharing::{self, SharedMemory};
 use crate::leave::{obstacles, segments};
 use crate::process::scratch;
+use crate::travel::home_shared::{SharedMemoryPlan, split_mapping};
 use crate::travel::image::{Advice, Backing, Layout, MadviseHints, SpecialVma, Vma};
 use crate::travel::shared;
 
@@ -18,17 +19,30 @@ use crate::travel::shared;
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{mapping}: {reason}")]
 pub struct MappingObstacle {
-    /// The mapping, as `/proc/PID/maps` names it.
+    /// The mapping, usually as `/proc/PID/maps` names it.
     pub mapping: String,
     /// The reason why the mapping cannot migrate.
-    pub reason: &'static str,
+    pub reason: String,
 }
 
 impl MappingObstacle {
     fn new(map: &MapLine, reason: &'static str) -> MappingObstacle {
         let range = format!("{:x}-{:x}", map.start, map.end);
         let mapping = if map.name.is_empty() { range } else { format!("{range} {}", map.name) };
-        MappingObstacle { mapping, reason }
+        MappingObstacle { mapping, reason: reason.into() }
+    }
+
+    /// Names a System V segment by its ID, because `/proc/PID/maps` calls every segment "deleted".
+    fn for_segment(pid: LocalPid, id: u64) -> MappingObstacle {
+        let reason = if segments::is_in_our_ipc_namespace(pid) {
+            format!(
+                "other processes can attach it; the process can move once the segment is marked for removal, with \
+                 IPC_RMID or `ipcrm -m {id}`"
+            )
+        } else {
+            "it belongs to another IPC namespace".to_owned()
+        };
+        MappingObstacle { mapping: format!("System V shared memory segment {id}"), reason }
     }
 }
 
@@ -36,10 +50,10 @@ impl MappingObstacle {
 /// with a userfaultfd.
 #[derive(Clone, Debug)]
 pub enum InspectedAt {
-    /// An unmodified process at home.
+    /// An unmodified process at home. All its shared memory is [`Backing::Shared`].
     Home,
-    /// A process at home whose writes homing is tracking.
-    HomeWriteTracked,
+    /// A process that is leaving home with this plan, and whose writes homing may be tracking.
+    HomeWriteTracked(SharedMemoryPlan),
     /// A body on a guest. The mappings that homing has added are omitted.
     Guest {
         /// The address range of the body's reserved region.
@@ -48,6 +62,8 @@ pub enum InspectedAt {
         special: Vec<SpecialVma>,
         /// Memory that the body shares with other processes of its family.
         shared: SharedMemory,
+        /// The sorted ranges of the shared memory that stays at home.
+        home_shared: Vec<Range<u64>>,
     },
 }
 
@@ -62,7 +78,9 @@ pub fn read(pid: impl KernelPid, site: &InspectedAt) -> io::Result<(Layout, Vec<
     let mut obstacles = Vec::new();
     for (map, flags) in procfs::maps_with_flags(pid)? {
         let belongs_to_homing = match site {
-            InspectedAt::Home | InspectedAt::HomeWriteTracked => scratch::is_leftover_scratch(&map, &memory),
+            InspectedAt::Home | InspectedAt::HomeWriteTracked(_) => {
+                scratch::is_leftover_scratch(&map, &memory)
+            }
             InspectedAt::Guest { reserved, special, .. } => {
                 reserved.contains(&map.start)
                     || special.iter().any(|vma| (vma.start..vma.end).contains(&map.start))
@@ -75,24 +93,32 @@ pub fn read(pid: impl KernelPid, site: &InspectedAt) -> io::Result<(Layout, Vec<
             layout.special_vmas.push(SpecialVma { name: map.name, start: map.start, end: map.end });
             continue;
         }
-        if map.sysv_segment_id().is_some() && !segments::may_migrate_shm(pid, &map, &memory) {
-            obstacles.push(MappingObstacle::new(&map, ATTACHABLE_SEGMENT_REASON));
+        if let Some(id) = map.sysv_segment_id()
+            && !segments::may_migrate_shm(pid, &map, &memory)
+        {
+            obstacles.push(MappingObstacle::for_segment(pid, id));
         }
         let vma = classify_mapping(pid, &map, &flags, site, &mut obstacles);
-        layout.vmas.push(vma);
+        match site {
+            InspectedAt::Guest { home_shared, .. } => split_mapping(vma, home_shared, &mut layout.vmas),
+            InspectedAt::Home | InspectedAt::HomeWriteTracked(_) => layout.vmas.push(vma),
+        }
+    }
+    if let InspectedAt::HomeWriteTracked(plan) = site {
+        plan.apply(&mut layout);
     }
     if obstacles.iter().any(|obstacle| obstacle.reason == OWN_USERFAULTFD_REASON)
         && !obstacles::has_userfaultfd(pid)
     {
         obstacles.retain(|obstacle| obstacle.reason != OWN_USERFAULTFD_REASON);
         let mapping = "its memory".to_owned();
-        obstacles.push(MappingObstacle { mapping, reason: FOREIGN_USERFAULTFD_REASON });
+        obstacles.push(MappingObstacle { mapping, reason: FOREIGN_USERFAULTFD_REASON.into() });
     }
     if let InspectedAt::Guest { special, .. } = site {
         layout.special_vmas.clone_from(special);
     } else if layout.vmas.len() > MAPPINGS_MAX {
         let mapping = format!("{} mappings", layout.vmas.len());
-        obstacles.push(MappingObstacle { mapping, reason: "at most 30,000 mappings can be moved" });
+        obstacles.push(MappingObstacle { mapping, reason: "at most 30,000 mappings can be moved".into() });
     }
     Ok((layout, obstacles))
 }
@@ -108,7 +134,7 @@ fn classify_mapping(
     let mut add_obstacle = |reason| obstacles.push(MappingObstacle::new(map, reason));
     let at_guest = matches!(site, InspectedAt::Guest { .. });
     let memory = match site {
-        InspectedAt::Home | InspectedAt::HomeWriteTracked => {
+        InspectedAt::Home | InspectedAt::HomeWriteTracked(_) => {
             shared::id_of_mapping(pid, map).map(|memory| (memory, map.offset))
         }
         InspectedAt::Guest { shared, .. } if map.name == sharing::SHM_PROC_MAPS_NAME => {
@@ -189,7 +215,6 @@ pub(crate) fn free_range_excluding(layout: &Layout, taken: &Range<u64>, bytes: u
     })
 }
 
-const ATTACHABLE_SEGMENT_REASON: &str = "System V shared memory (shmget) that other processes can attach; it can move once it is removed (IPC_RMID)";
 const OWN_USERFAULTFD_REASON: &str = "watched by the program's own userfaultfd";
 const FOREIGN_USERFAULTFD_REASON: &str =
     "watched by another process's userfaultfd, as during another move; try again after that";
@@ -219,6 +244,15 @@ mod tests {
         let vma = classify_mapping(LocalPid::new(0), &map, &flags, &InspectedAt::Home, &mut obstacles);
         assert!(matches!(vma.backing, Backing::HomeFile | Backing::Shared { .. }));
         obstacles
+    }
+
+    #[test]
+    fn a_segment_is_named_by_its_id_with_the_command_that_removes_it() {
+        let text = MappingObstacle::for_segment(LocalPid::own(), 17).to_string();
+        assert!(
+            text.starts_with("System V shared memory segment 17: ") && text.ends_with("`ipcrm -m 17`"),
+            "{text}"
+        );
     }
 
     #[test]

@@ -4,6 +4,7 @@ pub mod clean;
 pub mod compression;
 pub mod digest;
 mod holes;
+pub mod home_shared;
 pub mod image;
 pub mod layout;
 pub mod pages;

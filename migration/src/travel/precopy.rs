@@ -28,7 +28,7 @@ pub enum Action {
 }
 
 /// The pre-copy state of one migration.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Precopy {
     rounds: u32,
     /// Smallest number of dirty bytes that any scan has found.
@@ -36,7 +36,8 @@ pub struct Precopy {
     /// Number of consecutive scans that barely improved on the minimum. One is tolerated, because garbage collectors
     /// dirty memory in bursts.
     scans_without_progress: u32,
-    bytes_per_second: Option<u64>,
+    /// The size in bytes and the duration of each delivered round.
+    delivered: Vec<(u64, Duration)>,
     /// Dirty bytes found by the last scan.
     dirty_bytes: u64,
     /// Duration of the first round, and the bytes dirtied during it.
@@ -50,12 +51,24 @@ impl Precopy {
         self.rounds
     }
 
-    /// Estimates the time to send the dirty bytes of the last scan at the rate of the last round. Returns zero if no
-    /// round was sent.
+    /// Estimates the time to send the dirty bytes of the last scan. Returns zero if no round was sent.
     #[must_use]
     pub fn remaining_time(&self) -> Duration {
-        let Some(rate) = self.bytes_per_second else { return Duration::ZERO };
-        Duration::from_millis(self.dirty_bytes.saturating_mul(1000) / rate.max(1))
+        self.time_to_send(self.dirty_bytes).unwrap_or_default()
+    }
+
+    /// Estimates the time to send `bytes` from the latest rounds that together were at least as large. The duration of
+    /// a small round is mostly latency, so it says little about a burst of writes that follows it.
+    fn time_to_send(&self, bytes: u64) -> Option<Duration> {
+        let (mut sample_bytes, mut sample_time) = (0_u64, Duration::ZERO);
+        for (round_bytes, round_time) in self.delivered.iter().rev() {
+            sample_bytes = sample_bytes.saturating_add(*round_bytes);
+            sample_time += *round_time;
+            if sample_bytes >= bytes {
+                break;
+            }
+        }
+        scale(sample_time, bytes, sample_bytes)
     }
 
     /// Returns the bytes dirtied per second during the first round, which sends all memory. A page written repeatedly
@@ -65,6 +78,13 @@ impl Precopy {
         let Some((duration, changed)) = self.first_round_time_and_dirty else { return 0 };
         let rate = u128::from(changed) * 1_000_000 / duration.as_micros().max(1);
         u64::try_from(rate).unwrap_or(u64::MAX)
+    }
+
+    /// Lowers the rate of the last round to what the pages sent after the freeze can reach, in bytes per second.
+    pub fn limit_rate(&mut self, rate_max: u64) {
+        if let Some((bytes, time)) = self.delivered.last_mut() {
+            *time = scale(Duration::from_secs(1), *bytes, rate_max).unwrap_or_default().max(*time);
+        }
     }
 
     /// Handles an event and returns the next step.
@@ -87,8 +107,7 @@ impl Precopy {
                 }
             }
             Event::RoundDelivered(bytes, time) => {
-                let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX).max(1);
-                self.bytes_per_second = Some(bytes.saturating_mul(1_000_000) / micros);
+                self.delivered.push((bytes, time));
                 self.first_round_time_and_dirty.get_or_insert((time, 0));
                 Action::ScanDirty
             }
@@ -96,9 +115,7 @@ impl Precopy {
     }
 
     fn should_send_round(&self, bytes: u64) -> bool {
-        let quick = self
-            .bytes_per_second
-            .is_some_and(|rate| u128::from(bytes) * 1000 <= u128::from(rate) * DOWNTIME_TARGET.as_millis());
+        let quick = self.time_to_send(bytes).is_some_and(|time| time <= DOWNTIME_TARGET);
         bytes > ROUND_BYTES_MIN
             && !quick
             && self.scans_without_progress < STALLED_SCANS_MAX
@@ -106,10 +123,16 @@ impl Precopy {
     }
 }
 
+/// Returns `time * numerator / denominator`, or `None` if the denominator is zero.
+fn scale(time: Duration, numerator: u64, denominator: u64) -> Option<Duration> {
+    let micros = time.as_micros().saturating_mul(numerator.into()).checked_div(denominator.into())?;
+    Some(Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX)))
+}
+
 /// Below this many dirty bytes, sending them while frozen causes no noticeable downtime.
 pub const ROUND_BYTES_MIN: u64 = 256 * 1024;
 
-/// Target time for sending the remaining pages while frozen, at the rate of the previous round.
+/// Target time for sending the remaining pages while frozen.
 const DOWNTIME_TARGET: Duration = Duration::from_millis(4);
 
 /// Number of scans without progress after which a program that dirties memory as fast as the link carries it is frozen.
@@ -175,6 +198,29 @@ mod tests {
         precopy.step(Event::RoundDelivered(5 * MIB, Duration::from_millis(1)));
         precopy.step(Event::DirtyBytesFound(4 * MIB));
         assert_eq!(precopy.dirty_rate(), 5 * MIB / 8);
+    }
+
+    #[test]
+    fn a_round_that_was_faster_than_the_freeze_can_be_does_not_bring_it_forward() {
+        let mut precopy = Precopy::default();
+        precopy.step(Event::DirtyBytesFound(1000 * MIB));
+        precopy.step(Event::RoundDelivered(1000 * MIB, Duration::from_secs(1)));
+        let mut unlimited = precopy.clone();
+        assert_eq!(unlimited.step(Event::DirtyBytesFound(3 * MIB)), Action::Freeze);
+        precopy.limit_rate(250 * MIB);
+        assert_eq!(precopy.step(Event::DirtyBytesFound(3 * MIB)), Action::SendRound);
+        assert_eq!((precopy.remaining_time(), precopy.dirty_rate()), (Duration::from_millis(12), 3 * MIB));
+    }
+
+    #[test]
+    fn a_burst_of_writes_is_not_judged_by_a_small_slow_round() {
+        let mut precopy = Precopy::default();
+        for (bytes, millis) in [(99 * MIB, 800), (MIB, 200)] {
+            precopy.step(Event::DirtyBytesFound(bytes));
+            precopy.step(Event::RoundDelivered(bytes, Duration::from_millis(millis)));
+        }
+        precopy.step(Event::DirtyBytesFound(50 * MIB));
+        assert_eq!(precopy.remaining_time(), Duration::from_millis(500));
     }
 
     #[test]

@@ -7,10 +7,12 @@
 use std::fs::{File, Metadata};
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
+use machine::sys::lease;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, major, minor, seek};
 use rustix::io::Errno;
 
@@ -25,6 +27,48 @@ pub fn id_of_mapping(pid: LocalPid, map: &MapLine) -> Option<u64> {
     let is_in_memory =
         || PinnedFile::from_mapping(pid, map.start..map.end).map_or(true, |file| file.is_on_tmpfs());
     shm_id_by_name(map).filter(|_| is_in_memory())
+}
+
+/// Returns whether a shared mapping is of a file in `/dev/shm` that no process has open or mapped for writing. Such a
+/// file migrates like any other mapped file. Only call this for a process that runs at home: opening the memory of a
+/// deputy brings its family home.
+#[must_use]
+pub fn is_read_only_file(pid: LocalPid, map: &MapLine) -> bool {
+    let memory = shm_id_by_name(map).filter(|_| may_be_read_only_file(map));
+    // The file's owner can hold a write lease on it, for which an agent must not wait.
+    let file = memory.and_then(|memory| pin(pid, map.start..map.end, memory).ok()?.open_nonblocking().ok());
+    file.is_some_and(|file| lease::has_writers(file.as_fd()) == Ok(false))
+}
+
+/// Returns whether a mapping is a read-only one of a file in `/dev/shm`, for which a file lease reveals all writers. It
+/// does not for a memfd, whose first descriptor the kernel does not count.
+#[must_use]
+pub fn may_be_read_only_file(map: &MapLine) -> bool {
+    map.name.starts_with(POSIX_SHM_PREFIX) && map.protection & libc::PROT_WRITE.unsigned_abs() == 0
+}
+
+/// Returns the mappings of a process at home, and the thread through which they can be inspected. A main thread that
+/// has exited before the others shows none.
+///
+/// # Errors
+/// Fails if the mappings cannot be read.
+pub fn maps_of_live_thread(pid: LocalPid) -> io::Result<(LocalPid, Vec<MapLine>)> {
+    let maps = procfs::maps(pid)?;
+    if !maps.is_empty() {
+        return Ok((pid, maps));
+    }
+    let mut others = procfs::threads(pid).unwrap_or_default().into_iter().filter(|tid| *tid != pid);
+    let with_maps = |tid| Some((tid, procfs::maps(tid).ok().filter(|maps| !maps.is_empty())?));
+    Ok(others.find_map(with_maps).unwrap_or((pid, maps)))
+}
+
+/// Returns the ranges at which a process at home has shared memory mapped.
+///
+/// # Errors
+/// Fails if its mappings cannot be read.
+pub fn mapped_ranges(pid: LocalPid) -> io::Result<Vec<Range<u64>>> {
+    let maps = procfs::maps(pid)?.into_iter().filter(|map| id_of_mapping(pid, map).is_some());
+    Ok(maps.map(|map| map.start..map.end).collect())
 }
 
 /// Returns whether a descriptor of a process at home refers to shared memory.
@@ -72,13 +116,17 @@ pub fn is_shared_memory_path(name: &str) -> bool {
 /// # Errors
 /// Fails if a system call fails, or if the process has unmapped the object or mapped something else there.
 pub fn open(pid: LocalPid, mapping: Range<u64>, memory: u64, writes: bool) -> io::Result<File> {
+    pin(pid, mapping, memory)?.open(writes)
+}
+
+fn pin(pid: LocalPid, mapping: Range<u64>, memory: u64) -> io::Result<PinnedFile> {
     let file = PinnedFile::from_mapping(pid, mapping)?;
     let metadata = file.metadata()?;
     let inode = procfs::listed_inode(metadata.ino(), &file.name()?);
     if !file.is_on_tmpfs() || shm_id(major(metadata.dev()), minor(metadata.dev()), inode) != Some(memory) {
         return Err(io::Error::other("a shared memory mapping was replaced by another mapping"));
     }
-    file.open(writes)
+    Ok(file)
 }
 
 /// Returns the ranges within `part` that contain data. The rest are holes, which read as zero and use no memory.

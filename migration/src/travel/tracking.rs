@@ -318,7 +318,7 @@ impl DirtyTracker {
                     }
                 }
             }
-            (Backing::Shared { .. }, _) => {}
+            (Backing::Shared { .. } | Backing::HomeShared, _) => {}
             (Backing::Anonymous | Backing::Stack, _) => {
                 for region in scan(Query { return_mask: guard_category(), ..populated_except(ZERO) })? {
                     match region.categories {
@@ -353,7 +353,7 @@ impl DirtyTracker {
         let excluded = match (vma.backing, self.dirty_criterion) {
             (Backing::HomeFile, DirtyCriterion::CopyOnWrite) => FILE,
             (Backing::HomeFile, DirtyCriterion::WrittenSinceFetch) => 0,
-            (Backing::Anonymous | Backing::Stack | Backing::Shared { .. }, _) => ZERO,
+            (Backing::Anonymous | Backing::Stack | Backing::Shared { .. } | Backing::HomeShared, _) => ZERO,
         };
         without_guard_pages(Query { all_of: PAGE_IS_WRITTEN | excluded, ..populated_except(excluded) })
     }

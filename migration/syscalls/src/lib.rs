@@ -3,7 +3,9 @@
 pub mod at_home;
 pub mod commands;
 mod describe;
+pub mod futex;
 pub mod home_only;
+pub mod local_memory;
 pub mod table;
 pub mod timeouts;
 pub mod vocabulary;

@@ -32,6 +32,7 @@ fn commands() -> Vec<Command> {
             end: AttemptEnd::Exit(0),
             at_unix_ms: 3,
             usage: Default::default(),
+            claimed_unix_ms: None,
         },
         queue::Command::Cancel { job: 1, index: None, by: 1000, at_unix_ms: 4 },
     ];

@@ -1,8 +1,6 @@
 //! Idempotent proposals: each has a unique ID and is applied once, however often it is retried.
 
-use std::collections::VecDeque;
-
-use imbl::OrdMap;
+use imbl::{OrdMap, Vector};
 use rustix::rand::{GetRandomFlags, getrandom};
 use serde::{Deserialize, Serialize};
 use transport::wire::{WireError, stored};
@@ -67,7 +65,8 @@ pub(super) struct RecentOutcomes {
     #[serde(with = "crate::shared_map")]
     outcomes: OrdMap<ProposalId, Outcome>,
     /// Proposal IDs with the index at which each was applied, oldest first.
-    ids_in_log_order: VecDeque<(u64, ProposalId)>,
+    #[serde(with = "crate::shared_map::sequence")]
+    ids_in_log_order: Vector<(u64, ProposalId)>,
 }
 
 impl RecentOutcomes {
@@ -78,9 +77,10 @@ impl RecentOutcomes {
 
     /// Records the outcome of the proposal in log entry `index`, and drops those that have left the window.
     pub(super) fn insert(&mut self, index: u64, request: ProposalId, outcome: Outcome) {
-        while let Some((_, old)) =
-            self.ids_in_log_order.pop_front_if(|(applied, _)| *applied + DEDUP_WINDOW_ENTRIES < index)
+        while let Some(&(applied, old)) = self.ids_in_log_order.front()
+            && applied + DEDUP_WINDOW_ENTRIES < index
         {
+            self.ids_in_log_order.pop_front();
             self.outcomes.remove(&old);
         }
         self.ids_in_log_order.push_back((index, request));

@@ -46,3 +46,22 @@ pub(crate) mod of_arcs {
         Ok(map.into_iter().map(|(key, value)| (key, Arc::new(value))).collect())
     }
 }
+
+/// Encodes a sequence whose copies share their unchanged parts like a `Vec`.
+pub(crate) mod sequence {
+    use imbl::Vector;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub(crate) fn serialize<T: Clone + Serialize, S: Serializer>(
+        items: &Vector<T>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        items.iter().collect::<Vec<&T>>().serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, T: Clone + Deserialize<'de>, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Vector<T>, D::Error> {
+        Ok(Vec::<T>::deserialize(deserializer)?.into_iter().collect())
+    }
+}

@@ -33,6 +33,9 @@ pub struct Launch {
     /// the program was never started. Releases up to 162d9ef omit this, and sync their records.
     #[serde(default, with = "added")]
     pub boot_id: Option<String>,
+    /// Whether the task is [prefetched](crate::prefetch), so that only a permit with the record's lock can start it.
+    #[serde(default, with = "added")]
+    pub is_prefetched: bool,
 }
 
 impl Launch {
@@ -75,6 +78,7 @@ impl Launch {
             agent: agent.to_owned(),
             wardens: wardens.to_owned(),
             boot_id: Some(procfs::boot_id()),
+            is_prefetched: false,
         }
     }
 }

@@ -20,6 +20,7 @@ pub mod output;
 mod owner;
 pub mod parent;
 pub mod pending_submissions;
+pub mod prefetch;
 pub mod program;
 pub mod quota;
 pub mod reconcile;

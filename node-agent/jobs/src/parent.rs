@@ -1,12 +1,16 @@
-//! The parent process of one attempt of a job, which the node's [starter] forks.
+//! The parent process of an attempt of a job, which the node's [starter] forks.
 //!
 //! It starts the program, stores its output, kills its process tree at the time limit, forwards signals and records the
 //! exit status. None of this needs an agent: a restarted agent reads the [record](super::record).
+//!
+//! Forking a parent costs more than a short task, so the agent may reuse it for another attempt of the same job. The
+//! parent offers that only after it has recorded the status, reaped every descendant and released the record's lock.
+//! Credentials, limits, environment and the run's mark are set in the child, so nothing carries over.
 
 use std::fs::File;
 use std::future::pending;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,13 +22,13 @@ use machine::cgroup;
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
 use machine::losses::LossReportFile;
-use machine::procfs;
-use machine::sys::fds;
+use machine::procfs::{self, Process};
 use rustix::fs::Mode;
 use rustix::process::Signal;
+use rustix::stdio::dup2_stderr;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -32,10 +36,12 @@ use crate::launch::Launch;
 use crate::output::{self, OutputWriter};
 use crate::record::{FinalStatus, RecordLock, TaskRecord};
 use crate::usage::HomeUsage;
+use link::{DONE_MESSAGE, IDLE_MESSAGE, Link, RUNNING_MESSAGE};
 use spawn::{RunningProgram, WaitingChild};
-use starter::{DONE_MESSAGE, RUNNING_MESSAGE};
 use supervise::Supervisor;
 
+mod link;
+mod pool;
 mod spawn;
 pub mod starter;
 mod supervise;
@@ -55,33 +61,98 @@ pub fn main(dir: &Path, notify: impl AsyncFn(&Path, TaskId)) -> Result<(), Failu
     };
     let record = TaskRecord::from_dir(dir.to_owned());
     let _cgroup_guard = cgroup::leave_agent_cgroup(&record.read_launch().map_err(failed)?.wardens);
-    run(&record, None, &notify).map_err(failed)
+    run(record, None, &notify).map_err(failed)
 }
 
-/// Prepares an attempt, starts it when `agent` permits, and supervises it. Without `agent`, it starts at once.
-fn run(record: &TaskRecord, agent: Option<OwnedFd>, notify: &impl AsyncFn(&Path, TaskId)) -> io::Result<()> {
+/// Supervises the attempt in `record`, and then any others that `agent` sends. Without `agent`, it starts at once.
+fn run(
+    mut record: TaskRecord,
+    agent: Option<OwnedFd>,
+    notify: &impl AsyncFn(&Path, TaskId),
+) -> io::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o077));
-    let launch = record.read_launch()?;
-    let parent = procfs::process(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
-    let losses = LossReportFile::create(&launch.wardens, &parent)?;
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
-    let child = WaitingChild::fork(&launch, &parent)?;
-    let notify_agent = async |message: &[u8]| {
-        let is_sent = agent.as_ref().is_some_and(|agent| fds::send(agent.as_fd(), message, None).is_ok());
-        if !is_sent {
-            let _ = timeout(NOTIFY_AGENT_TIMEOUT, notify(&launch.agent, launch.task)).await;
-        }
-    };
+    let process = procfs::process(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    if !agent.as_ref().is_none_or(starter::wait_for_permit) {
-        return Ok(());
-    }
-    match lock_if_never_started(record)? {
-        Some(lock) => runtime.block_on(run_attempt(record, &lock, &launch, child, losses, notify_agent)),
-        None => {
-            runtime.block_on(notify_agent(DONE_MESSAGE));
-            Ok(())
+    runtime.block_on(async {
+        let agent = agent.map(Link::new).transpose()?;
+        let mut parent = Parent { process, agent, signals: forwarded_signals()? };
+        while let Some(next) = parent.serve(&record, notify).await? {
+            record = next;
         }
+        Ok::<(), io::Error>(())
+    })
+}
+
+/// The state that a parent keeps from one attempt to the next.
+struct Parent {
+    /// This process, as of the end of its last attempt.
+    process: Process,
+    agent: Option<Link>,
+    signals: mpsc::Receiver<Signal>,
+}
+
+/// An attempt whose program is ready to start.
+struct PreparedAttempt {
+    child: WaitingChild,
+    losses: LossReportFile,
+    /// Receives SIGCHLD.
+    exits: unix::Signal,
+}
+
+impl Parent {
+    /// Prepares an attempt, starts it when the agent permits, and supervises it. Returns the next one, if any.
+    async fn serve(
+        &mut self,
+        record: &TaskRecord,
+        notify: &impl AsyncFn(&Path, TaskId),
+    ) -> io::Result<Option<TaskRecord>> {
+        let Parent { process, agent, signals } = self;
+        let agent = agent.as_ref();
+        if agent.is_some() {
+            dup2_stderr(File::options().create(true).append(true).open(record.dir().join(LOG_FILE))?)?;
+        }
+        let launch = record.read_launch()?;
+        let losses = LossReportFile::create(&launch.wardens, process)?;
+        // The handler must exist before the child, because the starter ignores SIGCHLD.
+        let exits = signal(SignalKind::child())?;
+        let prepared = PreparedAttempt { child: WaitingChild::fork(&launch, process)?, losses, exits };
+        let notify_agent = async |message: &[u8]| {
+            let is_sent = agent.is_some_and(|agent| agent.send(message, None).is_ok());
+            if !is_sent {
+                let _ = timeout(NOTIFY_AGENT_TIMEOUT, notify(&launch.agent, launch.task)).await;
+            }
+        };
+        let mut lock = None;
+        if let Some(agent) = agent {
+            let Some(permit) = unless_signalled(signals, agent.receive_permit()).await else {
+                return Ok(None);
+            };
+            lock = permit.lock;
+        }
+        if lock.is_none() && !launch.is_prefetched {
+            lock = lock_if_never_started(record)?;
+        }
+        let Some(lock) = lock else {
+            notify_agent(DONE_MESSAGE).await;
+            return Ok(None);
+        };
+        let idle = run_attempt(record, lock, &launch, prepared, signals, notify_agent).await?;
+        let (Some(idle), Some(agent)) = (idle, agent) else { return Ok(None) };
+        *process = idle;
+        Ok(unless_signalled(signals, agent.receive_record()).await)
+    }
+}
+
+/// Waits for a message, but gives up at a signal: there is no program to forward it to, and it is not for the next one.
+async fn unless_signalled<T>(
+    signals: &mut mpsc::Receiver<Signal>,
+    message: impl Future<Output = Option<T>>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        _ = signals.recv() => None,
+        message = message => message,
     }
 }
 
@@ -91,27 +162,26 @@ fn lock_if_never_started(record: &TaskRecord) -> io::Result<Option<RecordLock>> 
     Ok((record.read_started_process()?.is_none() && record.status()?.is_none()).then_some(lock))
 }
 
+/// Runs the attempt until its last process has exited. Returns this process if it has offered to be reused.
 async fn run_attempt(
     record: &TaskRecord,
-    lock: &RecordLock,
+    lock: RecordLock,
     launch: &Launch,
-    child: WaitingChild,
-    losses: LossReportFile,
+    PreparedAttempt { child, losses, exits }: PreparedAttempt,
+    signals: &mut mpsc::Receiver<Signal>,
     notify_agent: impl AsyncFn(&[u8]),
-) -> io::Result<()> {
-    let signals = forwarded_signals()?;
+) -> io::Result<Option<Process>> {
     // Access the record through a descriptor: once it is removed, a job of another cluster may reuse its name.
     let dir = File::open(record.dir())?;
     let pinned_record = TaskRecord::from_dir(format!("/proc/self/fd/{}", dir.as_raw_fd()).into());
-    let exits = signal(SignalKind::child())?;
     let (started_unix_ms, started_at) = (unix_ms(), Instant::now());
-    let RunningProgram { started, outputs, deadline } = match child.exec(record, lock, launch).await {
+    let RunningProgram { started, outputs, deadline } = match child.exec(record, &lock, launch).await {
         Ok(program) => program,
         Err(end) => {
             let status = FinalStatus { leaves_nothing: true, ..FinalStatus::from_end(end) };
-            write_status_with_retry(&pinned_record, lock, &status).await;
+            write_status_with_retry(&pinned_record, &lock, &status).await;
             notify_agent(DONE_MESSAGE).await;
-            return Ok(());
+            return Ok(None);
         }
     };
     let mut supervisor = Supervisor::new(started, pinned_record.clone(), exits);
@@ -131,23 +201,31 @@ async fn run_attempt(
         never = report_start => never,
     };
     let is_long = started_at.elapsed() >= SYNCED_RUN_TIME_MIN;
-    let usage = Some(HomeUsage::of_reaped_children(started_unix_ms));
+    let usage = Some(HomeUsage::ending_now(started_unix_ms, supervisor.usage()));
     // The program's output is already in the pipes, but leftover processes may keep them open for a long time.
     let drained = timeout(OUTPUT_DRAIN_TIMEOUT, &mut copies).await.ok();
     let (dropped_bytes, has_leftovers) = (dropped.load(Ordering::Relaxed), supervisor.has_processes());
     let leaves_nothing = !has_leftovers && matches!(drained.as_deref(), Some([Ok(0), Ok(0)]));
+    let is_reusable = !is_long && !has_leftovers && drained.is_some() && supervisor.has_reaped_all();
     let status = FinalStatus { end, dropped_bytes, has_leftovers, leaves_nothing, usage };
     if is_long {
-        write_status_durably(&pinned_record, lock, &status).await;
+        write_status_durably(&pinned_record, &lock, &status).await;
     } else {
-        write_status_with_retry(&pinned_record, lock, &status).await;
+        write_status_with_retry(&pinned_record, &lock, &status).await;
+    }
+    // Signalling the tree starts a thread, and a process with threads cannot fork.
+    if is_reusable && let Some(own) = procfs::process(std::process::id()).filter(|own| own.thread_count == 1)
+    {
+        drop(lock);
+        notify_agent(IDLE_MESSAGE).await;
+        return Ok(Some(own));
     }
     notify_agent(DONE_MESSAGE).await;
     supervisor.wait_for_descendants().await;
     if drained.is_none() {
         copies.await;
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Stores one stream of the program until its end. Returns its length.
@@ -198,8 +276,11 @@ async fn write_status_with_retry(record: &TaskRecord, lock: &RecordLock, status:
     }
 }
 
-/// The hidden subcommand of the starter and of the parents of jobs, each of which starts and supervises one attempt.
+/// The hidden subcommand of the starter and of the parents of jobs.
 pub const PARENT_SUBCOMMAND: &str = "job-parent";
+
+/// Name of the parent's log file in the record directory.
+const LOG_FILE: &str = "parent.log";
 
 /// How long a program runs before the agent is notified. A shorter one is never managed, and costs no commit of its PID.
 const START_REPORT_DELAY: Duration = Duration::from_millis(20);

@@ -30,6 +30,8 @@ pub(super) const EXEC_PERMIT_MESSAGE: &[u8] = b"go";
 /// Executes the program, with the pipes `out` and `err` for its output. Returns only if that fails, after reporting the
 /// failure to the parent. It closes all other descriptors, so the process must then exit without dropping their owners.
 pub(crate) fn exec_when_permitted(launch: &Launch, parent: &OwnedFd, [out, err]: [OwnedFd; 2]) -> ExitCode {
+    // The parent has handlers, and an agent that was started in the background or by `nohup` ignores some signals.
+    signal::restore_default_actions();
     let kept = [0, 1, 2, parent.as_raw_fd(), out.as_raw_fd(), err.as_raw_fd()];
     if spawn::close_fds_except(&kept).is_err() {
         // The parent's end of the socket may still be open here, so a wait might never end.
@@ -67,9 +69,10 @@ fn prepare_process(launch: &Launch) -> Result<(), Failure> {
         limits::set_limit(limit)
             .map_err(setup_failure(format!("cannot set resource limit {}", limit.resource)))?;
     }
-    if let Some(own) = procfs::process(std::process::id()) {
+    let pid = std::process::id();
+    if let Some((_, start_ticks)) = procfs::parent_and_start(pid) {
         // Without the mark, descendants are still found below the job's parent.
-        let _ = RunMark::new(own.pid, own.start_ticks).mark_this_process();
+        let _ = RunMark::new(pid, start_ticks).mark_this_process();
     }
     Ok(())
 }
@@ -98,8 +101,6 @@ fn wait_for_permit(parent: &OwnedFd) -> bool {
 }
 
 fn exec_program(launch: &Launch) -> Failure {
-    // An agent that was started in the background or by `nohup` ignores some signals.
-    signal::restore_default_actions();
     let mut argv = launch.command.iter().map(|arg| OsStr::from_bytes(arg));
     let Some(program) = argv.next() else {
         return Failure::new(ExitCode::NotStarted, "cannot run", "no program was given");

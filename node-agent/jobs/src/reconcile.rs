@@ -7,20 +7,23 @@ use std::time::Duration;
 
 use cluster::queue::{AttemptEnd, AttemptUsage, Command, Job, Task, TaskId};
 use cluster::{ClusterHandle, ProposeError, Refused, StorageFormat};
-use futures::future::join;
-use machine::accounts::{NoAnswer, fetch_allowed_groups};
+use machine::accounts::NoAnswer;
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 use transport::NodeId;
 
-use crate::end_report::{self, EndReport};
-use crate::launch::{Launch, failure_to_attempt_end};
+use crate::end_report::EndReport;
+use crate::launch::failure_to_attempt_end;
 use crate::parent::starter::{JobParent, ParentStarter};
 use crate::record::{FinalStatus, RecordState, StartedProcess, TaskRecord};
 use crate::step::{AttemptAction, DesiredState, next_action};
 use crate::{owner, propose, tree};
+
+mod claim;
+
+pub use claim::ClaimRequest;
 
 /// Brings one attempt of a task into the state that the job queue wants: claims, starts or stops it, or reports its
 /// result.
@@ -61,6 +64,8 @@ pub struct ReconcileResult {
     pub program_with_orphans: Option<StartedProcess>,
     /// Why starting, stopping or reporting the attempt failed. It will be retried.
     pub error: Option<ReconcileError>,
+    /// Whether the task was to be prefetched, and has not been started.
+    pub is_prefetch_unused: bool,
 }
 
 /// A temporary failure to reconcile an attempt.
@@ -83,54 +88,50 @@ pub enum ReconcileError {
 impl AttemptReconciler {
     /// Claims, starts or stops the attempt, or reports its result, as the job queue requires.
     ///
-    /// `earlier_ends` are proposed together with the claim, and must be empty if there is none to make. The attempt's own
-    /// result goes to `end_reports`, whose receiver must have it proposed. If the job's parent process was started, this
-    /// also returns that, and the caller must wait for it.
+    /// `claim` is used only if this node has yet to claim the task. The attempt's result goes to `end_reports`, whose
+    /// receiver must have it proposed. If the job's parent process was started, this also returns that, and the caller
+    /// must wait for it.
     pub async fn run(
         self,
-        earlier_ends: Vec<EndReport>,
+        claim: ClaimRequest,
         end_reports: oneshot::Sender<EndReport>,
     ) -> (ReconcileResult, Option<JobParent>) {
-        let (mut parent, mut program_with_orphans) = (None, None);
-        let outcome = self.reconcile(earlier_ends, end_reports, &mut parent, &mut program_with_orphans).await;
+        let (mut parent, mut program_with_orphans, is_prefetch) = (None, None, claim.turn.is_some());
+        let outcome = self.reconcile(claim, end_reports, &mut parent, &mut program_with_orphans).await;
         let (running_program, error) = match outcome {
             Ok(program) => (program, None),
             Err(error) => (None, Some(error)),
         };
-        (ReconcileResult { running_program, program_with_orphans, error }, parent)
+        let is_prefetch_unused = is_prefetch && parent.is_none();
+        (ReconcileResult { running_program, program_with_orphans, error, is_prefetch_unused }, parent)
     }
 
     /// Performs actions until the attempt needs none. Returns the program if it is running. Sets `parent` if it started
     /// one, and `leftovers` if descendants of an exited program keep running.
     async fn reconcile(
         &self,
-        earlier_ends: Vec<EndReport>,
+        claim: ClaimRequest,
         end_reports: oneshot::Sender<EndReport>,
         parent: &mut Option<JobParent>,
         leftovers: &mut Option<StartedProcess>,
     ) -> Result<Option<StartedProcess>, ReconcileError> {
-        let desired = match self.desired_state {
-            Some(desired) => desired,
-            None => {
-                let prepared = self.prepare_attempt().await;
-                let is_ready = prepared.is_ok();
-                let claim = async { if is_ready { self.claim_task().await } else { Ok(false) } };
-                let ((), is_claimed) =
-                    join(end_report::propose_all(&self.cluster, earlier_ends), claim).await;
-                match (prepared?, is_claimed?) {
-                    (_, false) => return Ok(None),
-                    (Some(prepared), true) => {
-                        prepared.start();
-                        *parent = Some(prepared);
-                        return Ok(None);
-                    }
-                    (None, true) => DesiredState::Running { is_pid_reported: false },
+        let desired = match (self.desired_state, claim.turn) {
+            (Some(desired), _) => desired,
+            (None, Some(turn)) => {
+                *parent = self.prefetch(claim.earlier_ends, turn).await?;
+                return Ok(None);
+            }
+            (None, None) => {
+                let is_claimed = self.claim_and_start(claim.earlier_ends, parent).await?;
+                if !is_claimed || parent.is_some() {
+                    return Ok(None);
                 }
+                DesiredState::Running { is_pid_reported: false }
             }
         };
         let (task, attempt, node) = (self.task, self.attempt, self.node);
         loop {
-            let state = self.access_record("read its record", TaskRecord::inspect).await?;
+            let state = self.inspect_record().await?;
             let program = match &state {
                 RecordState::ParentAlive(started) => started.clone(),
                 _ => None,
@@ -141,14 +142,18 @@ impl AttemptReconciler {
                     drop(state);
                     let Some(end) = self.reason_to_refuse().await? else {
                         // A resource shortage is temporary, so the task waits here and does not fail.
-                        let started = self.starter.prepare(&self.record).await;
+                        let started = self.starter.prepare(task.job, &self.record).await;
                         let started = started.map_err(|error| classify_error("start it", &error))?;
-                        started.start();
+                        started.start(None);
                         *parent = Some(started);
                         return Ok(None);
                     };
                     let state = self.access_record("read its record", TaskRecord::inspect).await?;
                     self.record_end(state, end).await?;
+                }
+                (AttemptAction::Unclaim, _) => {
+                    self.unclaim_task().await?;
+                    return Ok(None);
                 }
                 (AttemptAction::ReportStart, Some(started)) => {
                     self.propose_update(Command::Started { task, attempt, node, pid: started.pid }).await?;
@@ -175,6 +180,16 @@ impl AttemptReconciler {
         }
     }
 
+    /// Determines the state of the attempt. The parent of a program that is returned as running is never reused.
+    async fn inspect_record(&self) -> Result<RecordState, ReconcileError> {
+        let state = self.access_record("read its record", TaskRecord::inspect).await?;
+        if !matches!(state, RecordState::ParentAlive(Some(_))) {
+            return Ok(state);
+        }
+        self.starter.retire_parents();
+        self.access_record("read its record", TaskRecord::inspect).await
+    }
+
     /// Terminates the processes that outlive the program if the task is cancelled, will be retried, or holds devices
     /// that the next task gets. Returns the program if they may keep running.
     async fn stop_unwanted_descendants(
@@ -194,16 +209,22 @@ impl AttemptReconciler {
         Ok(Some(started))
     }
 
-    /// Returns the command that reports the end of the attempt, with its usage if the cluster can store that.
+    /// Returns the command that reports the end of the attempt, with its usage and claim if the cluster can store them.
     fn end_report(&self, state: &RecordState, end: AttemptEnd) -> Command {
         let at_home = if let RecordState::Ended(status) = state { status.usage } else { None };
+        let is_format_1 = self.cluster.format() < StorageFormat::V2;
         let usage = match at_home {
-            _ if self.cluster.format() < StorageFormat::V2 => AttemptUsage::default(),
+            _ if is_format_1 => AttemptUsage::default(),
             Some(at_home) => at_home.added_to(self.sampled_usage.clone()),
             None => self.sampled_usage.clone(),
         };
         let at_unix_ms = at_home.map_or_else(unix_ms, |at_home| at_home.ended_unix_ms);
-        Command::Ended { task: self.task, attempt: self.attempt, node: self.node, end, at_unix_ms, usage }
+        // `self.job` predates the inspection of the record, so it cannot show a later claim than the result belongs to.
+        // It shows none if this reconciler has made the claim, which is then an ordinary one and is never given back.
+        let stored = self.job.stored_task(self.task.index).filter(|_| !is_format_1);
+        let claimed_unix_ms = stored.and_then(|task| task.state.claimed_unix_ms());
+        let (task, attempt, node) = (self.task, self.attempt, self.node);
+        Command::Ended { task, attempt, node, end, at_unix_ms, usage, claimed_unix_ms }
     }
 
     /// Adds the devices that the queue has assigned to the task to its environment. The caller holds the record's lock.
@@ -224,30 +245,6 @@ impl AttemptReconciler {
         let state = self.cluster.state().borrow().clone();
         let task = state.queue.job(self.task.job).and_then(|job| job.stored_task(self.task.index));
         task.is_some_and(|task| task.cancel.is_some())
-    }
-
-    /// Claims the task from the queue. Returns false if the queue refuses, for example because another node has it.
-    async fn claim_task(&self) -> Result<bool, ReconcileError> {
-        let (task, attempt, node) = (self.task, self.attempt, self.node);
-        self.propose_update(Command::Claim { task, attempt, node, at_unix_ms: unix_ms() }).await
-    }
-
-    /// Creates the record. If this node may start the task, it also requests the job's parent, which gets ready while
-    /// the claim is committed.
-    async fn prepare_attempt(&self) -> Result<Option<JobParent>, ReconcileError> {
-        let (task, attempt) = (self.task, self.attempt);
-        let mut launch =
-            Launch::for_attempt(&self.job, task.index, attempt, &self.agent_socket, &self.wardens_dir);
-        if self.is_remote_submission {
-            launch.owner.groups = fetch_allowed_groups(launch.owner.uid, &launch.owner.groups).await?;
-        }
-        self.access_record("prepare it", move |record| record.create(&launch)).await?;
-        // A parent reads the environment at once, but devices are added to it only after the claim.
-        if self.job.spec.needs_devices() || !matches!(self.reason_to_refuse().await, Ok(None)) {
-            return Ok(None);
-        }
-        // After a failure, the start is tried again once the task is claimed.
-        Ok(self.starter.prepare(&self.record).await.ok())
     }
 
     /// Passes the result to the agent and waits for its commit. Then removes the record if that holds nothing else.
@@ -285,7 +282,7 @@ impl AttemptReconciler {
     async fn record_end(&self, state: RecordState, end: AttemptEnd) -> Result<(), ReconcileError> {
         let (started, lock) = match state {
             RecordState::NoParent(started, lock) => (started, lock),
-            RecordState::Interrupted(lock) => (None, lock),
+            RecordState::Interrupted(lock) | RecordState::Prefetched(lock) => (None, lock),
             // If a parent holds the lock, it records the result itself.
             RecordState::Absent | RecordState::Ended(_) | RecordState::ParentAlive(_) => return Ok(()),
         };

@@ -24,6 +24,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -85,6 +86,8 @@ pub enum RecordState {
     /// No parent process supervises the attempt, and none can start while this lock is held. Includes the program's
     /// identity if one was started.
     NoParent(Option<StartedProcess>, RecordLock),
+    /// The attempt was prefetched and has not been started. Only the holder of this lock can have it started.
+    Prefetched(RecordLock),
     /// The record is from an earlier boot, and may have lost the fact that the program was started.
     Interrupted(RecordLock),
 }
@@ -99,6 +102,7 @@ impl RecordState {
             RecordState::ParentAlive(None) => RecordPhase::Starting,
             RecordState::ParentAlive(Some(_)) => RecordPhase::Running,
             RecordState::NoParent(None, _) => RecordPhase::NotStarted,
+            RecordState::Prefetched(_) => RecordPhase::Prefetched,
             RecordState::NoParent(Some(_), _) | RecordState::Interrupted(_) => RecordPhase::ParentDied,
         }
     }
@@ -106,7 +110,19 @@ impl RecordState {
 
 /// The lock of a task record. Only its holder may start the program or declare that it will never start.
 #[derive(Debug)]
-pub struct RecordLock(#[expect(dead_code, reason = "the file is held only for its lock")] File);
+pub struct RecordLock(File);
+
+impl RecordLock {
+    /// Returns the locked file. If it is sent to another process, the lock stays held all the way.
+    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+
+    /// Takes over a lock that another process has sent.
+    pub(crate) fn from_passed_fd(fd: OwnedFd) -> RecordLock {
+        RecordLock(fd.into())
+    }
+}
 
 impl TaskRecord {
     /// Returns the record of an attempt, which may not exist on disk.
@@ -169,6 +185,7 @@ impl TaskRecord {
 
     /// Creates the record atomically, unless it exists. A record from another cluster's job with the same number is
     /// replaced. So is one from an earlier boot: the caller must know that the attempt was not claimed in that boot.
+    /// An ordinary record also replaces one that was prefetched and never started.
     ///
     /// # Errors
     /// Fails if the record cannot be written.
@@ -177,7 +194,12 @@ impl TaskRecord {
             Ok(existing)
                 if existing.submitted_unix_ms == launch.submitted_unix_ms && is_reliable(&existing) =>
             {
-                return Ok(());
+                let is_given_back = existing.is_prefetched
+                    && !launch.is_prefetched
+                    && matches!(self.inspect()?, RecordState::Prefetched(_));
+                if !is_given_back {
+                    return Ok(());
+                }
             }
             // After an I/O error the record may exist and its program may be running, so do not replace it.
             Err(error) if is_read_failure(&error) => return Err(error),
@@ -242,6 +264,7 @@ impl TaskRecord {
             return Ok(RecordState::NoParent(Some(started), lock));
         }
         match self.read_launch() {
+            Ok(launch) if is_reliable(&launch) && launch.is_prefetched => Ok(RecordState::Prefetched(lock)),
             Ok(launch) if is_reliable(&launch) => Ok(RecordState::NoParent(None, lock)),
             Err(error) if is_read_failure(&error) => Err(error),
             _ => Ok(RecordState::Interrupted(lock)),

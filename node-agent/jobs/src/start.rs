@@ -8,9 +8,14 @@ use std::process::Command;
 use machine::exit::{ExitCode, Failure};
 use migration::cpu::{MicroarchLevel, TUNABLES};
 
-/// Executes the program, restricted to the CPU features of `level` if one is given. Returns only if that fails.
+/// Executes the program, restricted to the CPU features of `level` and with an added environment `variable`, if these are
+/// given. Returns only if that fails.
 #[must_use]
-pub fn exec_program(command: &[OsString], level: Option<MicroarchLevel>) -> Failure {
+pub fn exec_program(
+    command: &[OsString],
+    level: Option<MicroarchLevel>,
+    variable: Option<(&str, &str)>,
+) -> Failure {
     let Some((program, arguments)) = command.split_first() else {
         return Failure::new(ExitCode::NotStarted, "cannot run", "no program was given");
     };
@@ -23,7 +28,7 @@ pub fn exec_program(command: &[OsString], level: Option<MicroarchLevel>) -> Fail
         tunables.push(level.glibc_tunables());
         command.env(TUNABLES, tunables);
     }
-    exec_failure(program, &command.args(arguments).exec())
+    exec_failure(program, &command.args(arguments).envs(variable).exec())
 }
 
 /// Converts an `exec` error into a user-facing failure.

@@ -10,6 +10,8 @@
 //! 2. A process that starts the program or writes its result holds the record's lock and has checked that neither has
 //!    happened. So the program starts once, however many agents try, and never after the attempt has ended.
 //! 3. A result is recorded before it is reported. So the same result is reported again until the queue has it.
+//! 4. A [prefetched](crate::prefetch) task is started only by passing on a lock that the agent has held since before
+//!    the claim. So if its lock is free and it has not started, it never will under this claim, and can be given back.
 
 use cluster::queue::{AttemptEnd, Task, TaskState};
 
@@ -32,6 +34,8 @@ pub enum RecordPhase {
     Missing,
     /// The task record exists, but the program has not been started.
     NotStarted,
+    /// The task was prefetched, and has not been started by the agent that claimed it.
+    Prefetched,
     /// The job's parent is alive and is starting the program.
     Starting,
     /// The job's parent and the program are alive.
@@ -47,6 +51,8 @@ pub enum RecordPhase {
 pub enum AttemptAction {
     /// Start the job's parent process, which starts the program.
     Start,
+    /// Give the task back to the job queue.
+    Unclaim,
     /// Report the program's PID to the job queue.
     ReportStart,
     /// Terminate the program. Its parent will record the result.
@@ -84,11 +90,12 @@ pub fn next_action(desired: DesiredState, phase: RecordPhase) -> AttemptAction {
         (_, RecordPhase::ParentDied) => AttemptAction::RecordEnd(lost(
             "the exit status is unknown: its home node was restarted, or the job's parent process was killed",
         )),
-        (DesiredState::Cancelled, RecordPhase::NotStarted) => {
+        (DesiredState::Cancelled, RecordPhase::NotStarted | RecordPhase::Prefetched) => {
             AttemptAction::RecordEnd(AttemptEnd::Cancelled { reason: "before it was started".into() })
         }
         (DesiredState::Cancelled, RecordPhase::Running) => AttemptAction::Stop,
         (DesiredState::Running { .. }, RecordPhase::NotStarted) => AttemptAction::Start,
+        (DesiredState::Running { .. }, RecordPhase::Prefetched) => AttemptAction::Unclaim,
         (DesiredState::Running { is_pid_reported: false }, RecordPhase::Running) => {
             AttemptAction::ReportStart
         }

@@ -2,8 +2,7 @@
 
 use cluster::queue::AttemptUsage;
 use machine::clock::unix_ms;
-use nix::sys::resource::{UsageWho, getrusage};
-use nix::sys::time::TimeValLike;
+use machine::sys::wait::ReapedChild;
 use serde::{Deserialize, Serialize};
 
 /// The times of an attempt, and the resources that it used at its home.
@@ -19,17 +18,29 @@ pub struct HomeUsage {
     pub peak_memory_bytes: u64,
 }
 
+/// The resources that the reaped processes of one attempt have used.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ReapedUsage {
+    cpu_us: u64,
+    peak_rss_kib: u64,
+}
+
+impl ReapedUsage {
+    /// Counts another process.
+    pub(crate) fn include(&mut self, child: &ReapedChild) {
+        self.cpu_us = self.cpu_us.saturating_add(child.cpu_us);
+        self.peak_rss_kib = self.peak_rss_kib.max(child.peak_rss_kib);
+    }
+}
+
 impl HomeUsage {
-    /// Measures an attempt that has just ended, whose processes are all the children that this process has reaped.
-    pub(crate) fn of_reaped_children(started_unix_ms: u64) -> HomeUsage {
-        let (cpu_us, peak_kib) = getrusage(UsageWho::RUSAGE_CHILDREN).map_or((0, 0), |usage| {
-            ((usage.user_time() + usage.system_time()).num_microseconds(), usage.max_rss())
-        });
+    /// Returns the usage of an attempt that has just ended.
+    pub(crate) fn ending_now(started_unix_ms: u64, reaped: ReapedUsage) -> HomeUsage {
         HomeUsage {
             started_unix_ms,
             ended_unix_ms: unix_ms(),
-            cpu_ms: (cpu_us.unsigned_abs() + 500) / 1000,
-            peak_memory_bytes: peak_kib.unsigned_abs().saturating_mul(1024),
+            cpu_ms: reaped.cpu_us.saturating_add(500) / 1000,
+            peak_memory_bytes: reaped.peak_rss_kib.saturating_mul(1024),
         }
     }
 

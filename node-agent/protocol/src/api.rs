@@ -14,6 +14,7 @@ use transport::wire::added;
 use crate::control::MoveReport;
 use crate::exchange::Encoding;
 use crate::legacy;
+use crate::rates::ClusterRates;
 use crate::view::{LoggedEvent, View};
 use jobs::{JobRequest, JobResponse};
 
@@ -21,6 +22,7 @@ mod admin;
 pub mod client;
 mod forward;
 pub mod jobs;
+pub mod pages;
 pub mod queue;
 mod report;
 pub mod usage;
@@ -29,7 +31,7 @@ pub use admin::{AgentSettings, NodeWork, Setting, SettingSource, UserMismatch};
 pub use forward::{ForwardedRequest, PrivateDetails};
 pub use report::{
     CaReport, Connection, ConnectivityReport, Gain, MigrationPlan, NodeEligibility, RaftReport, Reachability,
-    RefusalReason, RotationReport, TokenInfo, WhyReport,
+    RefusalReason, RotationReport, SharedMemoryReport, SharedMemoryState, TokenInfo, WhyReport,
 };
 
 /// Version of the protocol between the command line and its agent. New fields and requests need no new version.
@@ -211,6 +213,12 @@ pub enum Request {
     UsageReport(usage::UsageQuery),
     /// Requests the cluster's metrics. Reply: `Metrics`.
     Metrics,
+    /// Requests a page of the view. Reply: `ViewPage`.
+    ViewPage(pages::ViewQuery),
+    /// Requests the transfer rates of pipes and connections, and between nodes. Reply: `Rates`.
+    Rates,
+    /// Like `Move`, but the process leaves home without those that share its memory, and that memory stays at home.
+    MoveAlone(MoveRequest),
 }
 
 impl Request {
@@ -328,6 +336,9 @@ pub enum Response {
     Pinned {
         /// The node where the process is.
         at: String,
+        /// Whether the request also applies to other processes, because they are in the same run.
+        #[serde(default, with = "transport::wire::added")]
+        has_others_in_run: bool,
     },
     /// Reply to any request that failed.
     Failed(Failure),
@@ -365,4 +376,8 @@ pub enum Response {
     UsageReport(Vec<usage::UsageRow>),
     /// Reply to the `Metrics` request: the lines of Prometheus's text format.
     Metrics(Vec<String>),
+    /// Reply to the `ViewPage` request.
+    ViewPage(Box<pages::ViewPage>),
+    /// Reply to the `Rates` request. It omits the nodes that do not reply in time.
+    Rates(ClusterRates),
 }

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
+use ipc_home::traffic::FamilyTraffic;
 use migration::cpu::CpuFeatures;
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
@@ -68,6 +69,10 @@ pub enum ToWarden {
         node: String,
         /// Address and key of that node's guest warden.
         accept: GuestWardenEndpoint,
+        /// How a process at home leaves. Older wardens ignore this, so the move must follow [`ToWarden::prepare`] with
+        /// the same value.
+        #[serde(default, with = "added")]
+        sharing: Sharing,
     },
     /// Asks a home warden to bring the family home. The reply is `Moved` or `Failed`.
     Recall,
@@ -98,7 +103,8 @@ pub enum ToWarden {
     /// migrate separately. The home warden replies `Status` immediately, even during a move.
     ///
     /// In a family that splits, a process that calls `exec` stays at home unless it is the only one, and the family
-    /// comes home before a process forks its third worker (see [`RecallCause::Fork`]). The setting is off in a new
+    /// comes home before a process forks its third worker (see [`RecallCause::Fork`]), and when its remote
+    /// accesses take too much of its time. The setting is off in a new
     /// warden and lasts as long as the warden does. Older wardens close the connection, and their families never split.
     Split(bool),
     /// Asks a home warden, after `Prepare`, what the family requires of a guest's kernel. The reply is `Requirements`.
@@ -111,6 +117,40 @@ pub enum ToWarden {
     /// replies are `Status` immediately, and `Active` once the status may have changed. Computation without forwarded
     /// calls is not reported. Older wardens close the connection.
     Watch,
+    /// Asks a guest warden for its traffic counters. The reply is `Traffic`. Older wardens close the connection.
+    Traffic,
+    /// Like `Prepare`, for a `Move` with [`Sharing::Alone`]. Older wardens close the connection.
+    PrepareAlone,
+    /// Notifies a home warden that its family shares memory with a lost one, and must exit too. The sender holds the
+    /// user's lock for losses, and the family exits when that is released. The reply is `Held`, or `Status` if the request
+    /// must be repeated. Older wardens close the connection.
+    SharerLost {
+        /// Why the family is terminated.
+        reason: Text,
+    },
+}
+
+impl ToWarden {
+    /// Returns the request that prepares a `Move` with this `sharing`.
+    #[must_use]
+    pub fn prepare(sharing: Sharing) -> ToWarden {
+        match sharing {
+            Sharing::Together => ToWarden::Prepare,
+            Sharing::Alone => ToWarden::PrepareAlone,
+        }
+    }
+}
+
+/// How a process that shares memory leaves home. It holds until the family is home again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Sharing {
+    /// All its sharers migrate with it, and so does their shared memory. If one of them is away alone, it leaves alone
+    /// too. A family that is already away moves as it is.
+    #[default]
+    Together,
+    /// Only this process migrates, and its shared memory stays at home. This is refused for a family that is away
+    /// and has taken several processes along.
+    Alone,
 }
 
 /// A family's requirements on the guest's kernel, in addition to its [`ResourceNeeds`].
@@ -150,6 +190,9 @@ pub struct CameHomeRecord {
     pub command: String,
     /// Why the program had to come home.
     pub cause: RecallCause,
+    /// The program's real user ID, which the agent cannot look up once the program has exited.
+    #[serde(default)]
+    pub uid: Option<u32>,
 }
 
 impl CameHomeRecord {
@@ -165,6 +208,9 @@ impl CameHomeRecord {
         extensible::decode(bytes).ok().or_else(|| legacy::parse_came_home_file(bytes))
     }
 }
+
+/// The start of the reason for refusing a move because another move includes the same process.
+pub const ALREADY_MIGRATING_REASON: &str = "busy: another move is already migrating process";
 
 /// A warden's reply to an agent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -201,6 +247,10 @@ pub enum FromWarden {
     Requirements(KernelRequirements),
     /// Last reply to `Watch`.
     Active,
+    /// Reply to `Traffic`.
+    Traffic(FamilyTraffic),
+    /// Reply to `SharerLost`: the family is given up, and none of its calls is executed any more.
+    Held,
 }
 
 /// Statistics of one completed migration.
@@ -222,6 +272,12 @@ pub struct MoveReport {
     pub pause_us: u64,
     /// Total duration in microseconds, from the request to completion.
     pub total_us: u64,
+    /// Number of processes that migrated, if known.
+    #[serde(default, with = "added")]
+    pub processes: Option<u32>,
+    /// Whether the family left home without its sharers, so that their shared memory stayed there.
+    #[serde(default, with = "added")]
+    pub is_alone: bool,
 }
 
 /// The state of a warden and its family, from which the agent builds `homing ps`.
@@ -254,6 +310,33 @@ pub struct WardenStatus {
     pub effects: u64,
     /// Name and count of each call that was refused with ENOSYS, as shown by `homing why`.
     pub refused_calls: Vec<(String, u64)>,
+    /// Whether the guest warden answers the home warden's probes. `None` while the family is at home, from a guest
+    /// warden, and from an older warden.
+    #[serde(default, with = "added")]
+    pub is_in_contact: Option<bool>,
+    /// One entry for each process and each shared memory object that stays at home for it. Only home wardens report
+    /// these.
+    #[serde(default, with = "added")]
+    pub home_shared: Vec<HomeSharedUsage>,
+    /// Percentage of the last second that the family spent on remote accesses. Only home wardens report it.
+    #[serde(default, with = "added")]
+    pub remote_access_percent: u8,
+    /// Calls that guests have answered from the file cache since the family left home. Only home wardens report it.
+    #[serde(default, with = "added")]
+    pub cached_calls: u64,
+}
+
+/// The remote accesses of one process to one shared memory object that stays at home. The counts only grow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HomeSharedUsage {
+    /// PID of the process at home.
+    pub pid: u32,
+    /// ID of the object, which is the same for all its sharers.
+    pub memory: u64,
+    /// Number of remote accesses, including futex calls.
+    pub accesses: u64,
+    /// Bytes of shared memory that these accesses read or wrote.
+    pub bytes: u64,
 }
 
 /// One process of a family.

@@ -85,12 +85,12 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
         Request::Register { .. } => StorageFormat::V1,
         // The cluster of an agent that ignores `may_become_server` wants no further servers.
         Request::TokenCreate { further_uses: 0, .. } => StorageFormat::V1,
-        Request::SetRole { .. } => StorageFormat::V2,
+        Request::SetRole { .. } | Request::Rates | Request::MoveAlone(_) => StorageFormat::V2,
         Request::Settings | Request::UserMismatches | Request::NodeWork { .. } => StorageFormat::V2,
         Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => StorageFormat::V2,
         Request::Job(JobRequest::Select(_) | JobRequest::Describe { .. }) => StorageFormat::V2,
         Request::Job(JobRequest::QueueStatus | JobRequest::ConfigureQueue { .. }) => StorageFormat::V2,
-        Request::UsageReport(_) | Request::Metrics => StorageFormat::V2,
+        Request::UsageReport(_) | Request::Metrics | Request::ViewPage(_) => StorageFormat::V2,
         Request::Job(JobRequest::Submit { job, .. }) => {
             StorageFormat::for_fields_of(request).max(job.spec.required_format())
         }
@@ -109,6 +109,7 @@ pub(crate) fn unsupported_option(request: &Request) -> &'static str {
         }
         Request::Job(JobRequest::Select(_)) => "selecting jobs or tasks",
         Request::Job(JobRequest::Describe { .. }) => "homing rerun",
+        Request::MoveAlone(_) => "move --alone",
         Request::TokenCreate { .. } => "--uses",
         Request::SetRole { .. } => "promotion and demotion",
         Request::Settings => "homing config show",
@@ -129,7 +130,7 @@ fn infer_event_kind(event: &mut LoggedEvent) {
 /// Parses the file that a legacy warden writes after an automatic migration home: the command, then the reason.
 pub(crate) fn parse_came_home_file(bytes: &[u8]) -> Option<CameHomeRecord> {
     let (command, reason) = str::from_utf8(bytes).ok()?.split_once('\n')?;
-    Some(CameHomeRecord { command: command.into(), cause: RecallCause::Need(reason.into()) })
+    Some(CameHomeRecord { command: command.into(), cause: RecallCause::Need(reason.into()), uid: None })
 }
 
 /// The variant index of [`Response::View`], which is the first byte of its encoding.

@@ -12,4 +12,5 @@ pub mod control;
 pub mod exchange;
 mod legacy;
 pub mod peer;
+pub mod rates;
 pub mod view;

@@ -15,6 +15,7 @@ use transport::{Capabilities, KeyHash, NodeId, ProcessId};
 use crate::api::ForwardedRequest;
 use crate::balance::{CapacityReply, CapacityRequest, RebalanceRequest};
 use crate::control::{GuestWardenEndpoint, Offer};
+use crate::rates::NodeRates;
 use crate::view::{ClosedReason, Flow, LoggedEvent, MoveInProgress, Process};
 
 mod accounting;
@@ -116,6 +117,9 @@ pub enum PeerRequest {
         /// The user IDs.
         uids: Vec<u32>,
     },
+    /// Requests the transfer rates that the receiver measures. Reply: `Rates`. Sent only to nodes that advertise this
+    /// capability.
+    Rates,
 }
 
 /// The response to a [`PeerRequest`].
@@ -153,6 +157,8 @@ pub enum PeerResponse {
     CaKey(Option<SecretPem>),
     /// Reply to `UserNames`: the user IDs that have a name, with that name.
     UserNames(Vec<(u32, Text)>),
+    /// Reply to the `Rates` request.
+    Rates(Box<NodeRates>),
 }
 
 /// A private key in PEM format, which debug output omits.
@@ -265,6 +271,9 @@ pub struct NodeLoadSample {
     pub closed: Option<ClosedReason>,
     /// Whether writing a task record to the node's disk has failed recently.
     pub disk_fails: bool,
+    /// Whether load balancing is turned off on the node. An older agent does not report it.
+    #[serde(default, with = "added")]
+    pub is_balancing_off: bool,
 }
 
 /// The resources that a body uses on its guest.

@@ -10,9 +10,13 @@ use transport::wire::added;
 mod activity;
 mod conversation;
 mod json;
+mod summary;
+mod traffic;
 
 pub use activity::{EventKind, EventLevel, LoggedEvent, MoveInProgress, came_home_text};
-pub use conversation::{Conversation, ConversationEnd};
+pub use conversation::{Conversation, ConversationEnd, ConversationPath};
+pub use summary::{CoreUsage, QueueSummary, RECENT_JOBS_MS, ServerCount, TaskCounts, Viewer};
+pub use traffic::{FlowSnapshot, NodeTraffic, PortStatus, QueueDepth};
 
 /// Format version of a [`View`]. It changes only if an existing reader would misinterpret the view.
 pub const VIEW_VERSION: u32 = 1;
@@ -41,6 +45,20 @@ pub struct View {
     pub events: Vec<LoggedEvent>,
     /// Migrations in progress.
     pub moves: Vec<MoveInProgress>,
+    /// The user for whom the view was built; `None` from an older agent.
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub viewer: Option<Viewer>,
+    /// The state of the job queue. Only the views of the dashboard have it, and not those from an older agent.
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub queue: Option<QueueSummary>,
+}
+
+impl View {
+    /// Returns whether load balancing is known to be turned off on the node with this name.
+    #[must_use]
+    pub fn is_balancing_off_on(&self, name: &str) -> bool {
+        self.nodes.iter().any(|node| node.is_balancing_off && node.name == name)
+    }
 }
 
 impl Default for View {
@@ -55,12 +73,14 @@ impl Default for View {
             flows: Vec::new(),
             events: Vec::new(),
             moves: Vec::new(),
+            viewer: None,
+            queue: None,
         }
     }
 }
 
 /// One machine of the cluster.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Node {
     /// Node name, unique in the cluster.
     pub name: String,
@@ -89,6 +109,12 @@ pub struct Node {
     /// Whether the node is a Raft server; `None` if unknown.
     #[serde(default, with = "added")]
     pub server: Option<bool>,
+    /// Cores requested by the running tasks whose home is this node. It is set together with [`View::queue`].
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub requested_cpus: Option<u32>,
+    /// Whether the node has reported that its load balancing is turned off.
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub is_balancing_off: bool,
 }
 
 impl Node {
@@ -116,11 +142,12 @@ pub enum ClosedReason {
 }
 
 /// Reachability of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum NodeState {
     /// The node responds.
+    #[default]
     Ok,
     /// The node has missed some replies, but is not yet declared lost.
     Suspect,
@@ -178,6 +205,16 @@ pub struct Process {
     /// How the process is confined while it is away. Only its home knows this.
     #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
     pub confinement: Option<Confinement>,
+    /// Estimated share of its time that a process away waits for forwarded calls, 0 to 100: their rate times the
+    /// round-trip time between guest and home. `None` if it makes no calls or its home does not report this.
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub call_wait_percent: Option<f32>,
+    /// Whether the process is away and its home warden is known to be in contact with its guest warden.
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub is_in_contact: bool,
+    /// Number of the family's system calls that guests have answered from the file cache since it left.
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub cached_calls: u64,
 }
 
 /// The parent and job of a process, and what prevents its migration.

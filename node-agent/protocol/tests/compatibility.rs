@@ -53,13 +53,18 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<api::Request>(
         "View Register Move Why Events TokenCreate TokenList TokenRevoke NodeRevoke RaftStatus Leave Pin Job \
          Confine Drain Reclaim BestNodes Block CaStatus RotateCa Connectivity Connections OffloadedEnds \
-         AtNode Signal PrivateDetails SetRole Settings UserMismatches NodeWork UsageReport Metrics",
+         AtNode Signal PrivateDetails SetRole Settings UserMismatches NodeWork UsageReport Metrics ViewPage Rates \
+         MoveAlone",
     );
     assert_variants::<api::Response>(
         "View Registered Progress Moved AlreadyThere Plan Started Why Events Token Tokens Revoked RaftStatus \
          Pinned Failed Job Ack BestNodes CaStatus Connectivity Connections OffloadedEnds Signalled \
-         PrivateDetails Settings UserMismatches NodeWork UsageReport Metrics",
+         PrivateDetails Settings UserMismatches NodeWork UsageReport Metrics ViewPage Rates",
     );
+    assert_variants::<api::SharedMemoryState>(
+        "together alone short_tasks busy_memory sharer_away away returned unevaluated",
+    );
+    assert_variants::<control::Sharing>("Together Alone");
     assert_variants::<api::Target>("Home Node");
     assert_variants::<api::Reachability>("Open WardenPortsBlocked Unreachable Unknown");
     assert_variants::<api::jobs::JobRequest>(
@@ -70,20 +75,21 @@ fn variants_keep_their_names_and_order() {
         "SubmissionId Submitted Rows Row Output Done Description Queue",
     );
     assert_variants::<control::ToWarden>(
-        "Prepare Move Recall Status PeerGone NodeGone NodeAt Partners Split Requirements Watch",
+        "Prepare Move Recall Status PeerGone NodeGone NodeAt Partners Split Requirements Watch Traffic \
+         PrepareAlone",
     );
     assert_variants::<control::FromWarden>(
-        "Offer Refused Progress Moved Failed Status Partners Requirements Active",
+        "Offer Refused Progress Moved Failed Status Partners Requirements Active Traffic",
     );
     assert_variants::<control::WardenRole>("Home Guest");
     assert_variants::<control::RecallCause>("Need Fork");
     assert_variants::<peer::PeerRequest>(
         "Hello Report Check Place WardenGone Certify ProposeMove Capacity Output Signal Capabilities Echo \
-         Ports OpenEnds OffloadedEnds KillLeftovers Forwarded CaKey UserNames",
+         Ports OpenEnds OffloadedEnds KillLeftovers Forwarded CaKey UserNames Rates",
     );
     assert_variants::<peer::PeerResponse>(
         "Hello Ack Accepted Refused Certified Decided Capacity Output Signalled Capabilities Echo OpenEnds \
-         OffloadedEnds LeftoversKilled CaKey UserNames",
+         OffloadedEnds LeftoversKilled CaKey UserNames Rates",
     );
     assert_variants::<peer::Refusal>(
         "NotHome Root CpuFlags CpuState CpuStateSize Memory Families Threads Unreachable Version Warden \
@@ -117,6 +123,7 @@ fn a_status_can_gain_a_field() {
         mem_total_bytes: u64,
         closed: Option<ClosedReason>,
         disk_fails: bool,
+        is_balancing_off: bool,
         #[serde(default, with = "added")]
         gpus: Vec<(String, u64)>,
     }
@@ -210,8 +217,10 @@ fn json_lists_confinement_and_lineage_beside_the_processes_and_omits_the_kind_of
 
 #[test]
 fn a_return_home_is_read_from_wardens_of_any_version() {
-    let homecoming = |cause| CameHomeRecord { command: "sim".into(), cause };
-    let fork = homecoming(RecallCause::Fork(4711));
+    let homecoming = |cause| CameHomeRecord { command: "sim".into(), cause, uid: None };
+    let without_uid = transport::wire::extensible::encode(&("sim", RecallCause::Fork(4711))).unwrap();
+    assert_eq!(CameHomeRecord::decode(&without_uid), Some(homecoming(RecallCause::Fork(4711))));
+    let fork = CameHomeRecord { uid: Some(1000), ..homecoming(RecallCause::Fork(4711)) };
     assert_eq!(CameHomeRecord::decode(&fork.encode()), Some(fork));
     assert_eq!(CameHomeRecord::decode(b"sim\nshmget"), Some(homecoming(RecallCause::Need("shmget".into()))));
 }
@@ -256,6 +265,9 @@ fn view() -> View {
         moves: 1,
         lineage: Some(ProcessDetails { pinned: true, ..ProcessDetails::default() }),
         confinement: Some(Confinement { profile: "compute".into(), refused_calls: 2 }),
+        call_wait_percent: None,
+        is_in_contact: false,
+        cached_calls: 0,
     };
     let kind = EventKind::CameHome { cause: RecallCause::Need("shmget".into()) };
     View {

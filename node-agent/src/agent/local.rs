@@ -4,6 +4,7 @@ use std::fs;
 use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::queue::JobOwner;
@@ -24,8 +25,10 @@ use super::access::{Caller, load_caller};
 use super::{AgentError, Event};
 
 mod client_process;
+mod pacer;
 
 use client_process::ClientProcess;
+use pacer::ListingPacer;
 
 /// Binds the agent's Unix socket and makes it accessible to every user. Permissions are checked per request.
 ///
@@ -53,7 +56,7 @@ pub(super) async fn bind(socket: &Path) -> Result<UnixListener, AgentError> {
 
 /// Accepts and serves clients until the agent exits.
 pub(super) async fn serve(listener: UnixListener, events: mpsc::Sender<Event>) {
-    let client_limits = ClientQuotas::default();
+    let (client_limits, pacer) = (ClientQuotas::default(), Arc::new(ListingPacer::default()));
     loop {
         let Ok((stream, credentials)) = ClientStream::accept(&listener).await else {
             // Most likely out of file descriptors, which resolves when a client disconnects.
@@ -63,9 +66,9 @@ pub(super) async fn serve(listener: UnixListener, events: mpsc::Sender<Event>) {
         let Ok(owner) = client_credentials(&stream, &credentials) else { continue };
         let client = ClientProcess::from_stream(&stream, credentials.pid());
         if let Some(claim) = client_limits.claim(owner.uid) {
-            let events = events.clone();
+            let (events, pacer) = (events.clone(), Arc::clone(&pacer));
             tokio::spawn(async move {
-                serve_client(stream, client, owner, events).await;
+                serve_client(stream, client, owner, events, &pacer).await;
                 drop(claim);
             });
         }
@@ -78,6 +81,7 @@ async fn serve_client(
     client: ClientProcess,
     owner: JobOwner,
     events: mpsc::Sender<Event>,
+    pacer: &ListingPacer,
 ) {
     let (mut reader, mut writer) = (Reader::new(&stream), Writer::new(&stream));
     let Ok(Ok(Some((greeting, _)))) = timeout(GREETING_TIMEOUT, reader.recv::<Greeting>()).await else {
@@ -99,6 +103,7 @@ async fn serve_client(
         };
         let convert = request.legacy_reply_converter(encoding);
         let caller = Caller { uid: owner.uid, pid: client.pid(), via: None };
+        let mut turn = pacer.wait_for_turn(&request).await;
         let is_sent = match refusal {
             Some(failure) => reply.send(Response::Failed(failure)).await.is_ok(),
             None => events.send(Event::ClientRequest { caller, request, reply }).await.is_ok(),
@@ -107,6 +112,8 @@ async fn serve_client(
             return;
         }
         while let Some(response) = responses.recv().await.map(convert) {
+            // End the turn before writing, or a client that does not read would delay the others.
+            drop(turn.take());
             let sent = timeout(WRITE_TIMEOUT, exchange::send(&mut writer, &response, encoding)).await;
             if !matches!(sent, Ok(Ok(()))) {
                 return;

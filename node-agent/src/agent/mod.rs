@@ -13,7 +13,7 @@ use machine::clock::unix_ms;
 use machine::exit::Failure;
 use machine::procfs::Process;
 use policy::balance::NodeNumber;
-use protocol::view::{EventKind, EventLevel};
+use protocol::view::{EventKind, EventLevel, ProcessRef};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use transport::endpoint::AgentEndpoint;
@@ -25,13 +25,14 @@ use balance::Balancer;
 use consensus::Consensus;
 use credentials::Credentials;
 use event::{Event, ReplySender};
+use flows::FlowSampler;
 use forward::ForwardingQuotas;
 use jobs::Jobs;
 use log::{EventLog, EventSubject, Notice};
 use moves::ActiveMoves;
 use node::LocalNode;
 use node::cloned::probe_original;
-use peers::{Peers, push_load_sample};
+use peers::Peers;
 use programs::ProcessRegistry;
 use report::NodeStatusReporter;
 
@@ -93,6 +94,7 @@ pub struct Agent {
     balancer: Balancer,
     jobs: Jobs,
     forwarding_quotas: ForwardingQuotas,
+    flow_sampler: FlowSampler,
     /// The state for publishing this node's ports; `None` if the directory for ports could not be created.
     ports: Option<ports::Ports>,
     log: EventLog,
@@ -121,7 +123,10 @@ impl Agent {
                 () = sleep_until(deadline.into()) => Event::DeadlinePassed,
             };
             match event {
-                Event::Shutdown => return Ok(()),
+                Event::Shutdown => {
+                    self.jobs.give_back_prefetched_tasks(&mut queue).await;
+                    return Ok(());
+                }
                 Event::ClonedDiskConfirmed(addr) => {
                     return Err(AgentError::ClonedDisk { name: self.node.me.name.clone(), addr });
                 }
@@ -209,9 +214,7 @@ impl Agent {
             Event::TaskEnding(report) => {
                 self.with_jobs(|jobs, context| jobs.on_task_ending(context, *report))
             }
-            Event::TaskChanged { task } => {
-                self.with_jobs(|jobs, context| jobs.on_task_changed(context, task))
-            }
+            Event::TaskChanged { task } => self.jobs.on_task_changed(task),
             Event::MetricsRequested { reply } => {
                 // Sending fails only if the client's time is over.
                 let _ = reply.send(self.metrics_input());
@@ -252,7 +255,9 @@ impl Agent {
         let mut report =
             self.reporter.build_report(&mut self.programs, &self.moves, closed, disk_fails, events);
         self.balancer.apply_capacity_limits(&mut report.sample);
-        push_load_sample(&mut self.reporter.load_history, report.sample.cpu_percent);
+        report.sample.is_balancing_off = !self.balancer.is_enabled();
+        report::estimate_call_waits(&mut report.processes, &self.peers);
+        self.reporter.load_history.push(report.sample.cpu_percent);
         self.reporter.report = report;
         self.with_jobs(Jobs::on_second);
         self.update_job_usage();
@@ -304,15 +309,38 @@ impl Agent {
 
     /// Logs an event about a process whose home is this node.
     fn log_process_event(&mut self, level: EventLevel, kind: EventKind, pid: u32, text: String) {
-        self.log_event(level, EventSubject::process(&self.node.me.name, pid).with_kind(kind), text);
+        self.log_user_process_event(level, kind, pid, None, text);
+    }
+
+    /// Like [`Agent::log_process_event`], for a process of user `uid` that may have exited.
+    fn log_user_process_event(
+        &mut self,
+        level: EventLevel,
+        kind: EventKind,
+        pid: u32,
+        uid: Option<u32>,
+        text: String,
+    ) {
+        let mut subject = EventSubject::process(&self.node.me.name, pid).with_kind(kind);
+        subject.user = uid.map(user_name);
+        self.log_event(level, subject, text);
     }
 
     fn log_event(&mut self, level: EventLevel, mut subject: EventSubject, text: impl Into<Text>) {
-        let own_process = subject.process.as_ref().filter(|process| process.home == self.node.me.name);
-        if let Some(managed) = own_process.and_then(|process| self.programs.managed.get(process.pid)) {
-            subject.user = Some(user_name(managed.uid));
-        }
+        subject.user = subject.user.or_else(|| self.user_of(subject.process.as_ref()?));
         self.log.record(unix_ms(), level, subject, text);
+    }
+
+    /// Returns the user of a process that is managed here, or that is in the last report of its home.
+    fn user_of(&self, ProcessRef { home, pid }: &ProcessRef) -> Option<String> {
+        let rows = if *home != self.node.me.name {
+            &self.peers.report(self.peers.id_of(home).ok()?)?.processes
+        } else if let Some(managed) = self.programs.managed.get(*pid) {
+            return Some(user_name(managed.uid));
+        } else {
+            &self.reporter.report.processes
+        };
+        rows.iter().find(|row| row.pid == *pid).map(|row| row.user.clone())
     }
 }
 

@@ -2,28 +2,48 @@
 
 use std::collections::BTreeMap;
 
-use machine::accounts::user_name;
+use machine::accounts::{is_in_group, user_name};
 use machine::clock::unix_ms;
 use machine::procfs;
-use protocol::view::{NodeState, Process, ProcessDetails, ProcessState, View};
+use protocol::api::Response;
+use protocol::peer::Report;
+use protocol::view::{NodeState, Process, ProcessDetails, ProcessState, View, Viewer};
 
 use super::Agent;
 use super::access::Caller;
-use super::permissions::Action;
+use super::permissions::{Action, HOMING_GROUP};
 use crate::view::{self, NodeSnapshot, VIEW_PROCESSES_MAX};
 
+mod page;
+
 impl Agent {
-    pub(super) fn build_view(&mut self, caller: Caller, all: bool) -> View {
+    pub(super) fn view_response(&mut self, caller: Caller, all: bool) -> Response {
+        let report = self.updated_own_report();
+        let nodes = self.node_snapshots(&report);
+        let mut view = self.view_without_processes(&nodes, caller);
+        view.processes = view::merged_processes(&nodes, |_| true);
+        self.add_own_details(&mut view, caller);
+        if all {
+            self.add_unmanaged_processes(&mut view, caller);
+        }
+        view::shrink_to_fit_message(Response::View(Box::new(view)))
+    }
+
+    fn updated_own_report(&mut self) -> Report {
         let closed = self.with_balancer(|balancer, context| balancer.closed_reason(context));
-        let report = self.reporter.updated_report(&mut self.programs, &self.moves, closed);
+        self.reporter.updated_report(&mut self.programs, &self.moves, closed)
+    }
+
+    /// Returns what is known about this node, whose report is `own_report`, and then about each other member.
+    fn node_snapshots<'a>(&'a self, own_report: &'a Report) -> Vec<NodeSnapshot<'a>> {
         let own = NodeSnapshot {
             id: self.node.me.id,
             name: &self.node.me.name,
             state: NodeState::Ok,
             rtt_ms: None,
             last_seen_unix_ms: Some(unix_ms()),
-            load_history: self.reporter.load_history.clone(),
-            report: Some(&report),
+            load_history: self.reporter.load_history.samples.clone(),
+            report: Some(own_report),
         };
         let others = self.peers.members.iter().map(|member| {
             let peer = self.peers.get(member.id);
@@ -33,17 +53,30 @@ impl Agent {
                 state: self.peers.state_of(member.id),
                 rtt_ms: peer.and_then(|peer| peer.rtt_ms()),
                 last_seen_unix_ms: peer.and_then(|peer| peer.last_report_unix_ms),
-                load_history: peer.map(|peer| peer.load_history.clone()).unwrap_or_default(),
+                load_history: peer.map(|peer| peer.load_history.samples.clone()).unwrap_or_default(),
                 report: self.peers.report(member.id),
             }
         });
-        let nodes: Vec<NodeSnapshot<'_>> = std::iter::once(own).chain(others).collect();
-        let mut view =
-            view::build_view(&self.node.cluster_name, unix_ms(), &nodes, self.log.latest(EVENTS_SHOWN_MAX));
+        std::iter::once(own).chain(others).collect()
+    }
+
+    fn view_without_processes(&self, nodes: &[NodeSnapshot<'_>], caller: Caller) -> View {
+        let events = self.log.latest(EVENTS_SHOWN_MAX);
+        let mut view = view::view_without_processes(&self.node.cluster_name, unix_ms(), nodes, events);
         let state = self.consensus.state();
         for node in &mut view.nodes {
             node.server = state.membership.by_name(&node.name).map(|(id, _)| state.membership.is_server(id));
         }
+        view.viewer = Some(Viewer {
+            uid: caller.uid,
+            user: user_name(caller.uid),
+            is_in_homing_group: caller.uid != 0 && is_in_group(caller.uid, HOMING_GROUP),
+        });
+        view
+    }
+
+    /// Adds what only this node knows about its processes, as far as the caller may read it.
+    fn add_own_details(&self, view: &mut View, caller: Caller) {
         view.processes.retain_mut(|process| {
             let managed =
                 self.programs.managed.get(process.pid).filter(|_| process.home == self.node.me.name);
@@ -53,12 +86,8 @@ impl Agent {
             }
             caller.is_allowed(Action::List, managed.uid)
         });
-        self.programs.add_confinement_to_view(&mut view);
-        self.add_lineage(&mut view, caller);
-        if all {
-            self.add_unmanaged_processes(&mut view, caller);
-        }
-        view::shrink_to_fit_message(view)
+        self.programs.add_confinement_to_view(view);
+        self.add_lineage(view, caller);
     }
 
     /// Returns the parent, job, migration obstacle and pin of a process of this node.
@@ -94,7 +123,10 @@ impl Agent {
     fn add_unmanaged_processes(&self, view: &mut View, caller: Caller) {
         let own_namespace = procfs::network_namespace(0).ok();
         let mut allowed = BTreeMap::new();
-        let free_rows = VIEW_PROCESSES_MAX.saturating_sub(view.processes.len());
+        // These rows displace those of other homes, which a client can fetch in pages.
+        let own_rows = view.processes.iter().take_while(|process| process.home == view.node).count();
+        let other_homes = view.processes.split_off(own_rows);
+        let free_rows = VIEW_PROCESSES_MAX.saturating_sub(own_rows);
         let others = procfs::processes().into_iter().filter(|process| {
             let is_managed = self.programs.managed.get(process.pid).is_some()
                 || self.programs.families.by_home_pid(process.pid).is_some();
@@ -117,6 +149,8 @@ impl Agent {
             rss_bytes: Some(process.rss_bytes),
             ..Process::default()
         }));
+        view.processes.extend(other_homes);
+        view.processes.truncate(VIEW_PROCESSES_MAX);
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures::FutureExt;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::{Request, Response};
+use protocol::control::Sharing;
 
 use super::access::Caller;
 use super::balance::Balancer;
@@ -17,7 +18,12 @@ use super::{Agent, Event, ReplySender};
 impl Agent {
     pub(super) fn handle_local_request(&mut self, caller: Caller, request: Request, reply: ReplySender) {
         // The request may name a process that started after the last scan.
-        if let Request::View { .. } | Request::Move(_) | Request::Why { .. } | Request::Pin { .. } = request {
+        if let Request::View { .. }
+        | Request::Move(_)
+        | Request::MoveAlone(_)
+        | Request::Why { .. }
+        | Request::Pin { .. } = request
+        {
             self.programs.manage_new_descendants();
         }
         if let Err(failure) = self.try_handle_local_request(caller, request, reply.clone()) {
@@ -35,7 +41,11 @@ impl Agent {
     ) -> Result<(), Failure> {
         let response = match request {
             Request::Move(request) => {
-                self.handle_move_request(caller, &request, reply);
+                self.handle_move_request(caller, &request, Sharing::Together, reply);
+                return Ok(());
+            }
+            Request::MoveAlone(request) => {
+                self.handle_move_request(caller, &request, Sharing::Alone, reply);
                 return Ok(());
             }
             Request::Job(request) => return self.route_job_request(caller, request, reply),
@@ -51,12 +61,25 @@ impl Agent {
                 let process = self.find_process(pid, caller)?;
                 let target = node.map(|name| self.peers.id_of(&name)).transpose()?;
                 let first = self.programs.first_process_of(&process);
-                let gains = self.with_balancer(|balancer, context| balancer.estimate_gains(context, &first));
-                let query = why::PlacementQuery::new(&self.programs, &self.peers, &process, target, gains);
+                let (gains, shared_memory) = self.with_balancer(|balancer, context| {
+                    (
+                        balancer.estimate_gains(context, &first),
+                        balancer.explain_shared_memory(context, pid, &first),
+                    )
+                });
+                let query = why::PlacementQuery::new(
+                    &self.programs,
+                    &self.peers,
+                    &process,
+                    target,
+                    gains,
+                    shared_memory,
+                );
                 let supervisor = Arc::clone(&self.programs.supervisor);
                 return reply_later(reply, async move { Ok(why::explain(&supervisor, query).await) });
             }
-            Request::View { all } => Response::View(Box::new(self.build_view(caller, all))),
+            Request::View { all } => self.view_response(caller, all),
+            Request::ViewPage(query) => self.view_page_response(caller, &query),
             Request::Register { alone } => self.register_run(caller, alone)?,
             Request::Confine(profile) => {
                 let process = self.find_process(caller.pid.unwrap_or_default(), caller)?;
@@ -140,6 +163,7 @@ impl Agent {
             Request::Connections => {
                 return reply_later(reply, self.connections().map(Response::Connections).map(Ok));
             }
+            Request::Rates => return reply_later(reply, self.cluster_rates().map(Response::Rates).map(Ok)),
             Request::OffloadedEnds => {
                 return reply_later(reply, self.all_offloaded_ends().map(Response::OffloadedEnds).map(Ok));
             }
@@ -247,7 +271,8 @@ impl Agent {
         }
         self.programs.pin_run(&first, pinned);
         self.send_may_migrate_apart_to_all();
-        Ok(Response::Pinned { at: self.programs.current_node(pid) })
+        let has_others_in_run = self.programs.has_others_in_run(&first, pid);
+        Ok(Response::Pinned { at: self.programs.current_node(pid), has_others_in_run })
     }
 }
 

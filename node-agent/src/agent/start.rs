@@ -27,6 +27,7 @@ use super::balance::{Balancer, BalancingOptions};
 use super::consensus::{self, Consensus};
 use super::credentials::Credentials;
 use super::credentials::admission::{self, JoinAuthority};
+use super::flows::FlowSampler;
 use super::forward::ForwardingQuotas;
 use super::identity::MachineIdentity;
 use super::jobs::Jobs;
@@ -60,6 +61,8 @@ pub struct AgentOptions {
     pub udp_ports: UdpPortRange,
     /// Whether processes of uid 0 may migrate from and to this node.
     pub allow_root: bool,
+    /// Whether guests may answer file system calls, for families from this node and on it.
+    pub has_file_cache: bool,
     /// The users on whose behalf other nodes may connect to this node's ports.
     pub trusted_port_users: Vec<TrustRule>,
     /// Lease duration for this node's processes that are away, in seconds.
@@ -178,6 +181,7 @@ pub(super) fn build_agent(
         node_name: node.name.clone(),
         node_id: me.id,
         allow_root: options.allow_root,
+        has_file_cache: options.has_file_cache,
         lease_s: options.lease_s,
         withheld_resources: options.withheld_resources.clone(),
         family_memory_limit: options.withheld_resources.family_memory_limit(procfs::memory_bytes()),
@@ -204,6 +208,7 @@ pub(super) fn build_agent(
         moves: ActiveMoves::default(),
         jobs,
         forwarding_quotas: ForwardingQuotas::default(),
+        flow_sampler: FlowSampler::default(),
         ports: None,
         log: EventLog::open(dirs.events_file(), me.id),
         reporter: NodeStatusReporter::new(started_unix_ms).map_err(AgentError::ReadLoad)?,

@@ -34,7 +34,7 @@ mod warden_files;
 
 pub(super) use client::{
     WardenConnection, WardenError, fetch_direct_channel_nodes, fetch_requirements, fetch_status,
-    is_listening, notify, start_watching,
+    fetch_traffic, is_listening, notify, start_watching,
 };
 pub(super) use listing::DirListing;
 pub(super) use udp_ports::{NoUdpPorts, UdpPortQuota};
@@ -61,6 +61,7 @@ pub(super) struct WardenSupervisor {
     pub(super) node_id: NodeId,
     /// Whether processes of UID 0 may migrate.
     pub(super) allow_root: bool,
+    pub(super) has_file_cache: bool,
     /// Lease duration for this home's families while they are away, in seconds.
     pub(super) lease_s: u32,
     /// Resources that this node withholds from guest processes.
@@ -251,6 +252,9 @@ impl WardenSupervisor {
         command.args(["--family-memory", &self.family_memory_limit.to_string()]);
         if self.allow_root {
             command.arg("--allow-root");
+        }
+        if !self.has_file_cache {
+            command.env(file_cache::MODE_VARIABLE, file_cache::MODE_OFF);
         }
         command.current_dir("/").stderr(log);
         Ok(command)

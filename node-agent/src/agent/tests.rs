@@ -31,6 +31,7 @@ use crate::mover::place::WithheldResources;
 mod balance;
 mod forward;
 mod hostile;
+mod pages;
 mod permissions;
 
 const ROOT: Caller = Caller { uid: 0, pid: None, via: None };
@@ -85,6 +86,7 @@ fn alpha() -> TestAgent {
         dirs,
         udp_ports: "7750-7760".parse().unwrap(),
         allow_root: true,
+        has_file_cache: true,
         lease_s: machine::config::DEFAULT_LEASE_S,
         trusted_port_users: Vec::new(),
         homing_exe: "/bin/false".into(),
@@ -122,7 +124,7 @@ impl TestAgent {
                 tokio::spawn(async move {
                     while let Ok(Some((message, _))) = reader.recv::<ToWarden>().await {
                         let index = match message {
-                            ToWarden::Prepare => 0,
+                            ToWarden::Prepare | ToWarden::PrepareAlone => 0,
                             ToWarden::Recall => 1,
                             ToWarden::Status => 2,
                             ToWarden::Move { .. }
@@ -132,6 +134,8 @@ impl TestAgent {
                             | ToWarden::Split(_)
                             | ToWarden::Requirements { .. }
                             | ToWarden::Watch
+                            | ToWarden::Traffic
+                            | ToWarden::SharerLost { .. }
                             | ToWarden::Partners => return,
                         };
                         let Some(reply) = &replies[index] else { return };
@@ -170,6 +174,10 @@ impl TestAgent {
             call_bytes: 0,
             effects: 0,
             refused_calls: vec![],
+            is_in_contact: None,
+            home_shared: Vec::new(),
+            remote_access_percent: 0,
+            cached_calls: 0,
         }
     }
 
@@ -280,6 +288,31 @@ async fn migration_home_is_recorded() {
     assert_eq!((from.as_str(), report.at.as_str()), ("bravo", "alpha"));
     let managed = alpha.agent.programs.managed.get(alpha.process.pid).unwrap();
     assert_eq!((managed.moves, managed.last_pause_us), (1, Some(9000)));
+}
+
+#[tokio::test]
+async fn a_move_that_a_sharers_move_includes_is_not_logged_as_failed() {
+    let mut alpha = alpha();
+    let process = alpha.agent.programs.first_process_of(&alpha.process);
+    let busy = format!("{} 7", protocol::control::ALREADY_MIGRATING_REASON);
+    for (reason, is_logged) in [(busy.as_str(), false), ("device memory", true)] {
+        alpha.agent.on_move_failed(process, &Failure::new(ExitCode::Refused, "cannot move", reason), None);
+        let events = alpha.agent.log.latest(usize::MAX);
+        assert_eq!(events.iter().any(|event| event.text.contains("was not migrated")), is_logged, "{reason}");
+    }
+}
+
+#[tokio::test]
+async fn the_return_of_a_process_that_has_exited_names_its_user() {
+    use protocol::control::{CameHomeRecord, RecallCause};
+
+    let mut alpha = alpha();
+    let record = CameHomeRecord { command: "sim".into(), cause: RecallCause::Fork(7), uid: Some(0) };
+    let socket = alpha.agent.programs.supervisor.home_socket(5_000_000, 1);
+    std::fs::write(socket.with_extension(machine::config::CAME_HOME_EXTENSION), record.encode()).unwrap();
+    alpha.agent.record_homecomings();
+    let event = alpha.agent.log.latest(1).remove(0);
+    assert!(event.text.starts_with("5000000 sim: came home") && event.user.is_some(), "{event:?}");
 }
 
 #[tokio::test]

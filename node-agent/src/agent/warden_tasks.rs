@@ -46,7 +46,13 @@ pub(super) async fn drive_home_warden(
             match received {
                 Ok(None) => continue,
                 Ok(Some(message)) => notify_mover(mover::Event::WardenMessage(message)).await,
-                Err(_) if may_be_exiting && matches!(first_command, None | Some(ToWarden::Prepare)) => {
+                Err(_)
+                    if may_be_exiting
+                        && matches!(
+                            first_command,
+                            None | Some(ToWarden::Prepare | ToWarden::PrepareAlone)
+                        ) =>
+                {
                     connection = supervisor.connect_home_warden(pid, start_ticks, deadline).await?;
                     if let Some(prepare) = &first_command {
                         connection.send(prepare).await?;
@@ -112,6 +118,10 @@ fn initial_status(
         call_bytes: 0,
         effects: 0,
         refused_calls: Vec::new(),
+        is_in_contact: None,
+        home_shared: Vec::new(),
+        remote_access_percent: 0,
+        cached_calls: 0,
     }
 }
 

@@ -3,14 +3,19 @@
 use futures::future::join_all;
 use machine::exit::{ExitCode, Failure, error_chain};
 use machine::procfs::{self, Process};
-use protocol::api::{Gain, NodeEligibility, Reachability, RefusalReason, Response, WhyReport};
-use protocol::control::{FromWarden, KernelRequirements, Offer, ToWarden};
+use migration::leave::sharers::{self, HOME_SHARED_PAGES_MAX};
+use protocol::api::{
+    Gain, NodeEligibility, Reachability, RefusalReason, Response, SharedMemoryReport, SharedMemoryState,
+    WhyReport,
+};
+use protocol::control::{FromWarden, KernelRequirements, Offer, Sharing, ToWarden};
 use protocol::peer::PeerRequest;
 use tokio::join;
 use tokio::time::{Instant, timeout_at};
 use transport::endpoint::Connection;
 use transport::text::Text;
 use transport::{NodeId, ProcessId};
+use wardens::cooldown;
 
 use super::access;
 use super::moves::limits;
@@ -50,6 +55,7 @@ impl PlacementQuery {
         process: &Process,
         wanted: Option<NodeId>,
         gains: Vec<(String, Gain)>,
+        shared_memory: Option<SharedMemoryReport>,
     ) -> PlacementQuery {
         let (supervisor, pid) = (&programs.supervisor, process.pid);
         let (home, at) = (supervisor.node_name.clone(), programs.current_node(pid));
@@ -80,6 +86,10 @@ impl PlacementQuery {
             nodes: Vec::new(),
             confined: programs.confinement_of(pid).map(|policy| policy.to_string()),
             refused_calls: family.map(|family| family.status.refused_calls.clone()).unwrap_or_default(),
+            memory_bytes: None,
+            shared_memory,
+            forwarded_calls: family.map_or(0, |family| family.status.calls),
+            cached_calls: family.map_or(0, |family| family.status.cached_calls),
             at,
         };
         if report.at != report.home && wanted.is_none_or(|id| id == supervisor.node_id) {
@@ -103,17 +113,34 @@ impl PlacementQuery {
 pub(super) async fn explain(supervisor: &WardenSupervisor, query: PlacementQuery) -> Response {
     let PlacementQuery { mut report, first_process: first, body_bytes, nodes, gain_by_node: gains } = query;
     let all_limits: Vec<NodeLimits> = nodes.iter().map(|node| node.limits).collect();
-    let (mut offer, requirements) = match fetch_offer(supervisor, first, &all_limits).await {
-        Ok(Ok(prepared)) => prepared,
-        Ok(Err(reasons)) => {
-            report
-                .holds
-                .extend(reasons.into_iter().map(|text| RefusalReason { text: text.into(), fix: None }));
-            return Response::Why(report);
-        }
+    let is_alone = report.shared_memory.is_some_and(|memory| {
+        use SharedMemoryState::{Alone, BusyMemory, Returned, ShortTasks};
+        matches!(memory.state, Alone | ShortTasks | BusyMemory | Returned)
+    });
+    let inspection = match inspect(supervisor, first, is_alone, &all_limits).await {
+        Ok(inspection) => inspection,
         Err(error) => return inspection_failure(&report, &error_chain(&error)),
     };
+    if let Some(processes) = inspection.move_processes.filter(|_| report.at == report.home) {
+        if report.shared_memory.is_none() && processes > 1 {
+            report.shared_memory = Some(unevaluated_shared_memory(report.pid).await);
+        }
+        report.shared_memory.iter_mut().for_each(|memory| memory.move_processes = Some(processes));
+    }
+    let (mut offer, requirements) = match inspection.offer {
+        Ok(prepared) => prepared,
+        Err(reasons) => {
+            report.holds.extend(
+                reasons
+                    .into_iter()
+                    .map(String::from)
+                    .map(|text| RefusalReason { fix: cooldown::advice_for(&text).map(str::to_owned), text }),
+            );
+            return Response::Why(report);
+        }
+    };
     offer.needs.memory_bytes = offer.needs.memory_bytes.max(body_bytes);
+    report.memory_bytes = Some(offer.needs.memory_bytes);
     let verdicts = nodes.into_iter().map(async |node| {
         let reasons = match &node.connection {
             Err(refusal) => vec![refusal.reason()],
@@ -146,30 +173,69 @@ async fn fetch_refusals(connection: &Connection, offer: &Offer) -> Vec<Refusal> 
 /// Maximum number of reasons that `homing why` shows for one node's refusal of a family.
 const REFUSALS_PER_NODE_MAX: usize = 16;
 
-/// Asks the home warden for an offer and for the family's requirements on `nodes`. The inner error lists the reasons
-/// why the family cannot leave.
-async fn fetch_offer(
+/// Describes the shared memory of a process that has sharers, but that the balancer has not inspected.
+async fn unevaluated_shared_memory(pid: u32) -> SharedMemoryReport {
+    let memory = tokio::task::spawn_blocking(move || sharers::writable_shared_memory(pid).ok()).await;
+    SharedMemoryReport {
+        state: SharedMemoryState::Unevaluated,
+        pages: memory.ok().flatten().map(|memory| memory.pages),
+        pages_max: HOME_SHARED_PAGES_MAX,
+        accesses_per_s: None,
+        trip_percent: None,
+        sharers_trip_percent: 0.0,
+        cooldown_s: None,
+        move_processes: None,
+    }
+}
+
+/// The result of the home warden's inspection of a family.
+struct Inspection {
+    /// The offer and the family's requirements, or the reasons why it cannot leave.
+    offer: Result<(Offer, KernelRequirements), Vec<Text>>,
+    /// Number of processes that a move without `--alone` would take, if it is possible.
+    move_processes: Option<u32>,
+}
+
+/// Asks the home warden for an offer, for a migration alone if `is_alone`, and for the family's requirements on `nodes`.
+async fn inspect(
     supervisor: &WardenSupervisor,
     ProcessId { pid, start_ticks, .. }: ProcessId,
+    is_alone: bool,
     nodes: &[NodeLimits],
-) -> Result<Result<(Offer, KernelRequirements), Vec<Text>>, WardenError> {
+) -> Result<Inspection, WardenError> {
     let mut deadline = Instant::now() + INSPECTION_TIMEOUT;
-    let request = async {
-        let mut connection = supervisor.connect_home_warden(pid, start_ticks, deadline).await?;
-        connection.send(&ToWarden::Prepare).await.map(|()| connection)
-    };
-    let mut connection = timeout_at(deadline, request).await.map_err(|_| WardenError::Timeout)??;
+    let connecting = supervisor.connect_home_warden(pid, start_ticks, deadline);
+    let mut connection = timeout_at(deadline, connecting).await.map_err(|_| WardenError::Timeout)??;
+    let (mut sharing, mut move_processes) = (Sharing::Together, None);
     let offer = loop {
-        match timeout_at(deadline, connection.recv()).await.map_err(|_| WardenError::Timeout)?? {
-            FromWarden::Progress { .. } => deadline = Instant::now() + INSPECTION_TIMEOUT,
-            FromWarden::Offer(offer) => break offer,
-            FromWarden::Refused(reasons) => return Ok(Err(reasons)),
-            FromWarden::Failed { reason, .. } => return Err(WardenError::Exited(reason.into())),
-            _ => return Err(WardenError::UnexpectedReply),
+        let request = ToWarden::prepare(sharing);
+        timeout_at(deadline, connection.send(&request)).await.map_err(|_| WardenError::Timeout)??;
+        let offer = loop {
+            let reply = timeout_at(deadline, connection.recv()).await.map_err(|_| WardenError::Timeout)??;
+            deadline = Instant::now() + INSPECTION_TIMEOUT;
+            match reply {
+                FromWarden::Progress { .. } => {}
+                FromWarden::Offer(offer) => break Ok(offer),
+                FromWarden::Refused(reasons) => break Err(reasons),
+                FromWarden::Failed { reason, .. } => return Err(WardenError::Exited(reason.into())),
+                _ => return Err(WardenError::UnexpectedReply),
+            }
+        };
+        if sharing == Sharing::Together {
+            move_processes = offer.as_ref().ok().map(|offer| offer.needs.processes);
         }
+        if !is_alone || sharing == Sharing::Alone {
+            break offer;
+        }
+        sharing = Sharing::Alone;
     };
     // The warden keeps running as long as `connection` is open.
-    Ok(Ok((offer, limits::fetch_requirements(&supervisor.home_socket(pid, start_ticks), nodes).await)))
+    let socket = supervisor.home_socket(pid, start_ticks);
+    let offer = match offer {
+        Ok(offer) => Ok((offer, limits::fetch_requirements(&socket, nodes).await)),
+        Err(reasons) => Err(reasons),
+    };
+    Ok(Inspection { offer, move_processes })
 }
 
 fn inspection_failure(report: &WhyReport, reason: &str) -> Response {

@@ -212,7 +212,7 @@ pub enum Verb {
     Doctor(JsonFlag),
     /// Show a live dashboard of nodes, processes and traffic
     Top,
-    /// List pipes and connections between programs, and whether they cross nodes
+    /// Show the traffic between programs, on ports and between nodes
     Flows(JsonFlag),
     /// Start a trial cluster on this one machine
     Dev(DevArgs),

@@ -5,15 +5,22 @@ use std::time::Duration;
 use machine::exit::Failure;
 use protocol::api::client::unexpected_reply;
 use protocol::api::{CaReport, Request, Response, RotationReport};
-use serde_json::json;
+use serde::Serialize;
 
 use super::args::CommonArgs;
 use super::table::format_time_until;
-use super::{print, print_json, print_status, request_agent, request_and_print};
+use super::{print, print_status, print_versioned, request_agent, request_and_print};
+
+/// Printed by `homing ca show` and `homing ca rotate`.
+#[derive(Serialize)]
+struct CaJson {
+    /// The certificate authority.
+    ca: CaReport,
+}
 
 pub(super) async fn show_ca(common: &CommonArgs, json: bool) -> Result<(), Failure> {
     let report = fetch_ca_report(common).await?;
-    if json { print_json(&json!({ "v": 1, "ca": report })) } else { print(&format_ca_report(&report)) }
+    if json { print_versioned(&CaJson { ca: report }) } else { print(&format_ca_report(&report)) }
 }
 
 pub(super) async fn rotate_ca(common: &CommonArgs, no_wait: bool, json: bool) -> Result<(), Failure> {

@@ -10,8 +10,8 @@ use machine::address::{AddressError, NodeAddresses};
 use machine::config::{NodeFile, default_node_name, write_json};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::unexpected_reply;
-use protocol::api::{RaftReport, Request, Response};
-use serde_json::json;
+use protocol::api::{RaftReport, Request, Response, TokenInfo};
+use serde::Serialize;
 use transport::endpoint::{CertificateProblem, EndpointError};
 use transport::identity::{CertificateAuthority, JoinToken, TokenStore};
 use transport::join::{JoinError, JoinOutcome, JoinRefusal};
@@ -20,8 +20,8 @@ use super::args::{CommonArgs, InitArgs, JoinArgs, NodeVerb, TokenRole, TokenVerb
 use super::show::request_view;
 use super::table::{self, Align, Column, format_duration, format_time_until};
 use super::{
-    connect, doctor, print, print_json, print_report, print_status, read_node_file, request_agent, systemd,
-    token, use_colour,
+    connect, doctor, print, print_report, print_status, print_versioned, read_node_file, request_agent,
+    systemd, token, use_colour,
 };
 use crate::agent::JoinInfo;
 use crate::doctor::run_checks;
@@ -67,6 +67,9 @@ pub(super) fn init_cluster(common: &CommonArgs, args: InitArgs) -> Result<(), Fa
             &format!("the first {count} machines that join become Raft servers, with the CA key"),
         );
     }
+    if args.uses == 1 {
+        print_status(common, "each further machine needs a token of its own: homing token create");
+    }
     let terms = describe_token(args.uses, args.ttl);
     print_status(common, &format!("to add a machine, run this on it ({terms}):"));
     print_join_command(&advertised.to_string(), &token.to_string(), args.json).and(started)
@@ -77,10 +80,31 @@ fn describe_token(uses: u16, ttl: Duration) -> String {
     format!("{uses}, valid for {}", format_duration(ttl))
 }
 
+/// Printed by `homing init` and `homing token create`.
+#[derive(Serialize)]
+struct JoinCommandJson<'a> {
+    /// The address at which to join.
+    address: &'a str,
+    /// The join token.
+    token: &'a str,
+    /// The command that joins with both.
+    command: &'a str,
+}
+
 fn print_join_command(address: &str, token: &str, json: bool) -> Result<(), Failure> {
     let command = format!("homing join {address} {token}");
-    let report = json!({ "v": 1, "address": address, "token": token, "command": command });
-    print_report(json, &report, command + "\n")
+    print_report(json, &JoinCommandJson { address, token, command: &command }, format!("{command}\n"))
+}
+
+/// Printed by `homing join`.
+#[derive(Serialize)]
+struct JoinedJson {
+    /// The cluster's name.
+    cluster: String,
+    /// This node's name.
+    node: String,
+    /// The address that this node advertises.
+    address: SocketAddr,
 }
 
 pub(super) async fn join_cluster(common: &CommonArgs, args: JoinArgs) -> Result<(), Failure> {
@@ -105,7 +129,8 @@ pub(super) async fn join_cluster(common: &CommonArgs, args: JoinArgs) -> Result<
     let mut members = Members::default();
     // The node that replied lists itself first.
     let host = join_info.members.first().map(|member| member.id);
-    let nodes = 1 + join_info.members.into_iter().filter(|member| members.upsert(member.clone())).count();
+    let others = join_info.members.into_iter().filter(|member| members.upsert(member.clone())).count();
+    let nodes = join_info.node_count.unwrap_or(others + 1);
     host.into_iter().for_each(|id| members.add_alternative_addr(id, addr));
     members.save(&dirs.members_file()).or_fail(&what)?;
     if join_info.is_raft_server {
@@ -120,7 +145,7 @@ pub(super) async fn join_cluster(common: &CommonArgs, args: JoinArgs) -> Result<
     }
     addresses.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
     if args.json {
-        print_json(&json!({ "v": 1, "cluster": node.cluster, "node": node.name, "address": advertised }))?;
+        print_versioned(&JoinedJson { cluster: node.cluster, node: node.name, address: advertised })?;
     }
     systemd::start_agent(common, args.no_service)
 }
@@ -146,6 +171,13 @@ pub(super) async fn leave_cluster(common: &CommonArgs, force: bool) -> Result<()
     Ok(())
 }
 
+/// Printed by `homing token list`.
+#[derive(Serialize)]
+struct TokensJson<'a> {
+    /// The valid join tokens.
+    tokens: &'a [TokenInfo],
+}
+
 pub(super) async fn run_token_verb(common: &CommonArgs, verb: TokenVerb) -> Result<(), Failure> {
     match verb {
         TokenVerb::Create { ttl, uses, role, json } => {
@@ -160,7 +192,7 @@ pub(super) async fn run_token_verb(common: &CommonArgs, verb: TokenVerb) -> Resu
             let response = request_agent(common, &Request::TokenList).await?;
             let Response::Tokens(tokens) = response else { return Err(unexpected_reply(&response)) };
             if args.json {
-                return print_json(&json!({ "v": 1, "tokens": tokens }));
+                return print_versioned(&TokensJson { tokens: &tokens });
             }
             let rows = tokens.into_iter().map(|token| {
                 vec![
@@ -208,9 +240,16 @@ async fn request_revocation(common: &CommonArgs, request: &Request) -> Result<()
     }
 }
 
+/// Printed by `homing raft status`.
+#[derive(Serialize)]
+struct RaftJson<'a> {
+    /// The status of Raft.
+    raft: &'a RaftReport,
+}
+
 pub(super) async fn show_raft_status(common: &CommonArgs, json: bool) -> Result<(), Failure> {
     match request_agent(common, &Request::RaftStatus).await? {
-        Response::RaftStatus(report) if json => print_json(&json!({ "v": 1, "raft": report })),
+        Response::RaftStatus(report) if json => print_versioned(&RaftJson { raft: &report }),
         Response::RaftStatus(report) => print(&raft_table(&report, use_colour(common.color))),
         other => Err(unexpected_reply(&other)),
     }

@@ -10,11 +10,11 @@ use clap::{Arg, ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::unexpected_reply;
 use protocol::api::{AgentSettings, Request, Response, Setting, SettingSource};
-use serde_json::json;
+use serde::Serialize;
 
 use super::args::{AgentArgs, CliArgs, CommonArgs};
 use super::table::{self, Align, Column};
-use super::{connect, print, print_json, print_status, systemd, use_colour};
+use super::{connect, print, print_status, print_versioned, systemd, use_colour};
 use file::Entry;
 
 mod file;
@@ -132,6 +132,17 @@ fn differs_from_file(running: &AgentSettings, saved: &AgentSettings) -> bool {
     })
 }
 
+/// Printed by `homing config show`.
+#[derive(Serialize)]
+struct ConfigJson<'a> {
+    /// Whether these are the settings of a running agent.
+    running: bool,
+    /// The configuration file, if one was read.
+    file: Option<String>,
+    /// One entry for each flag of `homing agent`.
+    settings: &'a [Setting],
+}
+
 fn print_settings(
     common: &CommonArgs,
     shown: &AgentSettings,
@@ -140,9 +151,7 @@ fn print_settings(
 ) -> Result<(), Failure> {
     let file = shown.file.as_ref().map(|file| file.display().to_string());
     if json {
-        return print_json(
-            &json!({ "v": 1, "running": is_running, "file": file, "settings": shown.settings }),
-        );
+        return print_versioned(&ConfigJson { running: is_running, file, settings: &shown.settings });
     }
     let rows = shown.settings.iter().map(|setting| {
         let value = table::cell(Some(setting.values.join(",")).filter(|value| !value.is_empty()));

@@ -6,16 +6,24 @@ use itertools::Itertools;
 use machine::config::{AGENT_PORT, WARDEN_UDP_PORTS};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::{ConnectivityReport, Request, Response, UserMismatch};
+use serde::Serialize;
 use tokio::time::timeout;
 
 use super::args::CommonArgs;
 use super::table::{self, Align, Column, Narrowing};
-use super::{block_on, connect, print, print_json, print_status, read_node_file, use_colour};
+use super::{block_on, connect, print, print_status, print_versioned, read_node_file, use_colour};
 use crate::doctor::{
     Check, CheckStatus, NodeSetup, check_user_names, connectivity_checks, run_checks,
     without_privileged_checks,
 };
 use crate::self_test;
+
+/// Printed by `homing doctor`.
+#[derive(Serialize)]
+struct DoctorJson<'a> {
+    /// The result of each check.
+    checks: &'a [Check],
+}
 
 pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure> {
     let mut installation = find_installation(common)?;
@@ -37,7 +45,7 @@ pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure>
     }
     checks.extend(fetch_user_mismatches(common)?.as_deref().map(check_user_names));
     if json {
-        print_json(&serde_json::json!({ "v": 1, "checks": checks }))?;
+        print_versioned(&DoctorJson { checks: &checks })?;
     } else {
         let rows = checks.iter().flat_map(|check| {
             let result = vec![check.name.into(), check.state.to_string(), check.detail.clone()];

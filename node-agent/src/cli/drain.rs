@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::{MoveRequest, Request, Response, Target};
+use protocol::control::Sharing;
 use protocol::view::{ClosedReason, NodeState, Process, ProcessState, View};
-use serde_json::json;
+use serde::Serialize;
 
 use super::args::CommonArgs;
 use super::process_name::ProcessName;
@@ -15,7 +16,8 @@ use super::progress::{self, DrainProgress, Progress};
 use super::remote::connect_to_home;
 use super::values::MemorySize;
 use super::{
-    fetch_view, move_json, print_json, print_report, print_status, request_agent, request_and_print, show,
+    fetch_view, move_json, print_report, print_status, print_versioned, request_ack, request_agent,
+    request_and_print, show,
 };
 
 pub(super) async fn drain_node(
@@ -26,7 +28,7 @@ pub(super) async fn drain_node(
 ) -> Result<(), Failure> {
     start_drain(common, name).await?;
     if no_wait {
-        return if json { print_json(&drain_json(&fetch_view(common).await?, name)) } else { Ok(()) };
+        return if json { print_versioned(&drain_json(&fetch_view(common).await?, name)) } else { Ok(()) };
     }
     let shown = RefCell::new(None);
     let view = progress::show_during(common, &shown, wait_until_empty(common, name, &shown)).await?;
@@ -34,22 +36,27 @@ pub(super) async fn drain_node(
     if view.processes.iter().any(|process| process.home == name) {
         print_status(common, &format!("to wait for them before a reboot: homing drain {name} --wait"));
     }
-    if json { print_json(&drain_json(&view, name)) } else { Ok(()) }
+    if json { print_versioned(&drain_json(&view, name)) } else { Ok(()) }
 }
 
 /// Drains a node, and waits until it can be rebooted.
 pub(super) async fn drain_for_reboot(common: &CommonArgs, name: &str, json: bool) -> Result<(), Failure> {
     start_drain(common, name).await?;
     let (view, loses_quorum) = super::reboot::wait_until_rebootable(common, name).await?;
-    let mut report = drain_json(&view, name);
-    report["loses_quorum"] = loses_quorum.into();
-    if json { print_json(&report) } else { Ok(()) }
+    let report = DrainJson { loses_quorum: Some(loses_quorum), ..drain_json(&view, name) };
+    if json { print_versioned(&report) } else { Ok(()) }
 }
 
 async fn start_drain(common: &CommonArgs, name: &str) -> Result<(), Failure> {
+    print_status(common, &request_drain(common, name, true).await?);
+    Ok(())
+}
+
+/// Drains or undrains a node, and returns the message for the user.
+pub(super) async fn request_drain(common: &CommonArgs, node: &str, drains: bool) -> Result<String, Failure> {
+    request_ack(common, &Request::Drain { node: node.to_owned(), drains }).await?;
     let effect = "it accepts no new guest processes, and the current ones are leaving";
-    let request = Request::Drain { node: name.to_owned(), drains: true };
-    request_and_print(common, &request, &format!("{name} is draining: {effect}")).await
+    Ok(if drains { format!("{node} is draining: {effect}") } else { format!("{node} is no longer drained") })
 }
 
 /// Waits until a draining node has no guest processes, and keeps `shown` up to date. Returns the last view.
@@ -86,8 +93,7 @@ async fn wait_until_empty(
 }
 
 pub(super) async fn undrain_node(common: &CommonArgs, node: &str) -> Result<(), Failure> {
-    let request = Request::Drain { node: node.to_owned(), drains: false };
-    request_and_print(common, &request, &format!("{node} is no longer drained")).await?;
+    print_status(common, &request_drain(common, node, false).await?);
     let started = Instant::now();
     // A report shows another reason for being closed only once the node has learned of the undrain.
     while let Ok(view) = fetch_view(common).await {
@@ -118,9 +124,16 @@ pub(super) async fn evict_guests(common: &CommonArgs) -> Result<(), Failure> {
 }
 
 pub(super) async fn set_guests_blocked(common: &CommonArgs, blocks: bool) -> Result<(), Failure> {
+    print_status(common, &request_block(common, blocks).await?);
+    Ok(())
+}
+
+/// Blocks or unblocks this node, and returns the message for the user.
+pub(super) async fn request_block(common: &CommonArgs, blocks: bool) -> Result<String, Failure> {
+    request_ack(common, &Request::Block { blocks }).await?;
     let accepts =
         if blocks { "no new guest processes; the current ones stay" } else { "guest processes again" };
-    request_and_print(common, &Request::Block { blocks }, &format!("this node accepts {accepts}")).await
+    Ok(format!("this node accepts {accepts}"))
 }
 
 pub(super) async fn print_best_node(
@@ -136,7 +149,7 @@ pub(super) async fn print_best_node(
         let failure = Failure::new(ExitCode::Refused, "cannot recommend a node", why);
         return Err(failure.with_advice("homing nodes"));
     };
-    print_report(json, &json!({ "v": 1, "node": node, "nodes": nodes }), format!("{node}\n"))
+    print_report(json, &BestJson { node, nodes: &nodes }, format!("{node}\n"))
 }
 
 /// Migrates the processes of `home`, or of this node, home one at a time. Reports the first failure only after trying
@@ -165,10 +178,10 @@ async fn bring_home(
 ) -> Result<(), Failure> {
     let pid = process.pid;
     let request = || MoveRequest { pid, to: Target::Home, dry_run: false, wait: true };
-    let mut response = progress::request_move(common, client, request()).await;
+    let mut response = progress::request_move(common, client, request(), Sharing::Together).await;
     if response.as_ref().is_err_and(|failure| failure.code == ExitCode::Refused) {
         wait_while_moving(client, pid).await?;
-        response = progress::request_move(common, client, request()).await;
+        response = progress::request_move(common, client, request(), Sharing::Together).await;
     }
     match response {
         Ok(response) if json => move_json::print_move(pid, &response)?,
@@ -223,9 +236,32 @@ fn drained_message(view: &View, node: &str) -> String {
 }
 
 /// Returns what is left on a draining node: the number of guest processes, and the processes whose home it is.
-fn drain_json(view: &View, node: &str) -> serde_json::Value {
+fn drain_json<'a>(view: &'a View, node: &'a str) -> DrainJson<'a> {
     let own: Vec<&Process> = view.processes.iter().filter(|process| process.home == node).collect();
-    json!({ "v": 1, "node": node, "guests": count_guests(view, node), "processes": own })
+    DrainJson { node, guests: count_guests(view, node), processes: own, loses_quorum: None }
+}
+
+/// Printed by `homing drain`.
+#[derive(Serialize)]
+struct DrainJson<'a> {
+    /// The drained node.
+    node: &'a str,
+    /// Number of guest processes that are left.
+    guests: usize,
+    /// The processes whose home it is.
+    processes: Vec<&'a Process>,
+    /// With `--wait`: whether the Raft servers have no quorum without this node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    loses_quorum: Option<bool>,
+}
+
+/// Printed by `homing best`.
+#[derive(Serialize)]
+struct BestJson<'a> {
+    /// The best node.
+    node: &'a str,
+    /// All suitable nodes, best first.
+    nodes: &'a [String],
 }
 
 pub(super) const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -259,6 +295,9 @@ mod tests {
             moves: 1,
             lineage: None,
             confinement: None,
+            call_wait_percent: None,
+            is_in_contact: false,
+            cached_calls: 0,
             effects: 0,
         };
         let processes = vec![process(1, "alpha", "bravo"), process(2, "bravo", "alpha")];

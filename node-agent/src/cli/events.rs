@@ -35,12 +35,14 @@ fn dated_line(event: &LoggedEvent, offset: UtcOffset) -> String {
     escape::line(&format!("{time}  {user:8}  {}", event.text)) + "\n"
 }
 
-/// An event as `homing events --json` prints it.
+/// Printed by `homing events`.
 #[derive(Serialize)]
 struct EventJson<'a> {
     #[serde(flatten)]
     event: &'a LoggedEvent,
+    /// The kind of event, such as `job_ended`.
     r#type: &'static str,
+    /// The owner of the job or process that the event concerns, if known.
     user: Option<&'a str>,
     /// The fields of the event's kind, or null if it has none.
     data: Value,

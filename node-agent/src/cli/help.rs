@@ -13,7 +13,7 @@ use super::output::print_bytes;
 use crate::failure::OrFail;
 
 /// The headings of `homing --help` with their verbs. Each visible verb must be in one group.
-const GROUPS: &[(&str, &[&str])] = &[
+pub(super) const GROUPS: &[(&str, &[&str])] = &[
     (
         "Jobs",
         &["submit", "jobs", "logs", "attach", "wait", "cancel", "kill", "hold", "resume", "rerun", "queue"],

@@ -23,7 +23,9 @@ use crate::failure::OrFail;
 use crate::mover::place::WithheldResources;
 use crate::{hardening, self_test, service};
 use args::{CaVerb, CliArgs, CommonArgs, ConfigVerb, RaftVerb, Verb};
-use output::{print, print_json, print_report, print_status, print_table, start_logging, use_colour};
+use output::{
+    print, print_json, print_report, print_status, print_table, print_versioned, start_logging, use_colour,
+};
 use table::format_duration;
 use warden_args::WardenSubcommand;
 
@@ -31,7 +33,6 @@ pub mod args;
 mod ca;
 mod cluster;
 mod config;
-mod default_memory;
 mod dev;
 mod doctor;
 mod drain;
@@ -48,6 +49,8 @@ pub mod process_name;
 mod process_tree;
 mod progress;
 mod reboot;
+#[cfg(test)]
+mod reference;
 mod remote;
 mod report;
 mod run;
@@ -61,7 +64,9 @@ mod token;
 mod top;
 mod usage;
 mod values;
+mod view_pages;
 pub mod warden_args;
+mod why_shared;
 
 /// Runs `homing` with these arguments, starting with the program name, and returns the exit code. `version`
 /// is what `--version` prints.
@@ -99,7 +104,8 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Run(args) => {
             let registered = run_verb(common, run::register_run(common, &args));
             registered.map_err(|failure| Failure { code: ExitCode::NotStarted, ..failure })?;
-            Err(::jobs::start::exec_program(&args.command, args.cpu_baseline))
+            let variable = args.no_file_cache.then_some((file_cache::MODE_VARIABLE, file_cache::MODE_OFF));
+            Err(::jobs::start::exec_program(&args.command, args.cpu_baseline, variable))
         }
         Verb::Ps(args) => show::list_processes(common, &args),
         Verb::Nodes(args) => run_verb(common, show::list_nodes(common, args.json)),
@@ -129,7 +135,7 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Resume(args) => run_verb(common, jobs::resume_jobs(common, args)),
         Verb::Cancel(args) => run_verb(common, jobs::cancel_jobs(common, args)),
         Verb::Rerun(args) => return run_verb(common, jobs::rerun_job(common, args)),
-        Verb::Queue(verb) => run_verb(common, default_memory::run_checked_queue_verb(common, verb)),
+        Verb::Queue(verb) => run_verb(common, jobs::queue::run_queue_verb(common, verb)),
         Verb::JobParent { dir, starter } => {
             start_logging(false, true);
             priority::reset();
@@ -195,6 +201,7 @@ fn run_agent(common: &CommonArgs) -> Result<(), Failure> {
         advertised_addr: args.announce,
         udp_ports: args.ports,
         allow_root: args.allow_root,
+        has_file_cache: !args.no_file_cache,
         trusted_port_users: args.port_users,
         lease_s: args.lease,
         withheld_resources: WithheldResources {
@@ -308,17 +315,24 @@ async fn request_agent(common: &CommonArgs, request: &Request) -> Result<Respons
     connect(common).await?.request(request, |_, _| {}).await
 }
 
-/// Sends a request whose only valid reply is `Ack`, and then prints `message` for the user.
+/// Sends a request whose only valid reply is `Ack`.
+async fn request_ack(common: &CommonArgs, request: &Request) -> Result<(), Failure> {
+    match request_agent(common, request).await? {
+        Response::Ack => Ok(()),
+        other => Err(unexpected_reply(&other)),
+    }
+}
+
+/// Like [`request_ack`], and then prints `message` for the user.
 async fn request_and_print(common: &CommonArgs, request: &Request, message: &str) -> Result<(), Failure> {
-    let response = request_agent(common, request).await?;
-    let Response::Ack = response else { return Err(unexpected_reply(&response)) };
+    request_ack(common, request).await?;
     print_status(common, message);
     Ok(())
 }
 
 /// Fetches the nodes and managed processes of the cluster, on a new connection.
 async fn fetch_view(common: &CommonArgs) -> Result<View, Failure> {
-    show::request_view(&mut connect(common).await?, false).await
+    view_pages::request_complete_view(&mut connect(common).await?, false).await
 }
 
 /// Reads the node's configuration file. Returns `None` if this machine is not a node.

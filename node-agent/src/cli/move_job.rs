@@ -18,11 +18,23 @@ use super::{connect, jobs, show, values};
 
 /// Migrates as many of the job's processes as possible, and returns the first failure.
 pub(super) async fn migrate_job(common: &CommonArgs, args: &MoveArgs) -> Result<(), Failure> {
+    let migrate = async |common: &CommonArgs, client: &mut Client, process: &ProcessName| {
+        migrate_one(common, client, process, args).await
+    };
+    migrate_job_with(common, args, migrate).await
+}
+
+/// Like [`migrate_job`], but calls `migrate` for each process, with a client that sends its requests to the home.
+pub(super) async fn migrate_job_with(
+    common: &CommonArgs,
+    args: &MoveArgs,
+    mut migrate: impl AsyncFnMut(&CommonArgs, &mut Client, &ProcessName) -> Result<(), Failure>,
+) -> Result<(), Failure> {
     let Ok(job) = values::parse_job(&args.what);
     let tasks_by_home = jobs::running_tasks_by_home(common, &mut connect(common).await?, &job).await?;
     let mut result = Ok(());
     for (home, tasks) in &tasks_by_home {
-        match migrate_tasks(common, home.as_deref(), tasks, args).await {
+        match migrate_tasks(common, home.as_deref(), tasks, args, &mut migrate).await {
             Err(failure) if result.is_err() => warn(common, &failure),
             moved => result = result.and(moved),
         }
@@ -36,6 +48,7 @@ async fn migrate_tasks(
     home: Option<&str>,
     tasks: &[(String, u32)],
     args: &MoveArgs,
+    migrate: &mut impl AsyncFnMut(&CommonArgs, &mut Client, &ProcessName) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     // The views come from the home too: its status reports are too old to show a migration that has just ended.
     let mut client = connect_to_home(common, home).await?;
@@ -49,7 +62,7 @@ async fn migrate_tasks(
             let is_there = is_at_target(&mut client, pid, args).await? && pass > 1;
             let common = CommonArgs { quiet: common.quiet || is_there, ..common.clone() };
             let process = ProcessName { home: home.map(str::to_owned), pid };
-            let moved = migrate_one(&common, &mut client, &process, args).await;
+            let moved = migrate(&common, &mut client, &process).await;
             if moved.is_err() && !is_there && (pass == 1 || !has_ended(&mut client, pid).await) {
                 result = result.and(moved);
             }

@@ -5,14 +5,15 @@ use std::time::Duration;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::{Gain, MigrationPlan, MoveRequest, RefusalReason, Request, Response, Target, WhyReport};
-use protocol::control::MoveReport;
+use protocol::control::{MoveReport, Sharing};
 use tui::escape;
 
 use super::args::{CommonArgs, MoveArgs, WhyArgs};
 use super::process_name::ProcessName;
 use super::remote::{connect_to_home, request_home};
+use super::show::request_view;
 use super::table::{format_bytes, format_count, format_duration};
-use super::{OrFail, move_job, print, print_json, print_status, progress};
+use super::{connect, move_job, print, print_status, print_versioned, progress, why_shared};
 
 pub(super) async fn migrate(common: &CommonArgs, args: &MoveArgs) -> Result<(), Failure> {
     if args.job {
@@ -34,17 +35,36 @@ pub(super) async fn migrate_one(
 ) -> Result<(), Failure> {
     let to = Target::parse(&args.to);
     let request = MoveRequest { pid: process.pid, to, dry_run: args.dry_run, wait: !args.no_wait };
-    match progress::request_move(common, client, request).await? {
+    let sharing = if args.alone { Sharing::Alone } else { Sharing::Together };
+    let response = progress::request_move(common, client, request, sharing).await?;
+    if let Response::Moved {
+        report: MoveReport { processes: Some(count @ 2..), is_alone: false, .. }, ..
+    } = &response
+        && args.alone
+    {
+        let note =
+            format!("--alone had no effect: a family can only split at home, so all {count} processes moved");
+        print_status(common, &note);
+    }
+    match response {
         response if args.json => super::move_json::print_move(process.pid, &response)?,
-        Response::Moved { from, report } => print(&format_move_report(process, &from, &report))?,
-        Response::AlreadyThere { at } => print_status(common, &format!("{process} is at {at} already")),
-        Response::Plan(plan) => print(&format_plan(process, &plan))?,
-        Response::Started { from, to } => {
-            print_status(common, &format!("{process} is moving {from} -> {to}"))
+        response @ (Response::Moved { .. } | Response::Plan(_)) => {
+            print(&describe_move(process, &response)?)?
         }
-        other => return Err(unexpected_reply(&other)),
+        response => print_status(common, &describe_move(process, &response)?),
     }
     Ok(())
+}
+
+/// Describes the final response to a request to migrate. The text for standard output ends with a newline.
+pub(super) fn describe_move(process: &ProcessName, response: &Response) -> Result<String, Failure> {
+    match response {
+        Response::Moved { from, report } => Ok(format_move_report(process, from, report)),
+        Response::AlreadyThere { at } => Ok(format!("{process} is at {at} already")),
+        Response::Plan(plan) => Ok(format_plan(process, plan)),
+        Response::Started { from, to } => Ok(format!("{process} is moving {from} -> {to}")),
+        other => Err(unexpected_reply(other)),
+    }
 }
 
 pub(super) async fn set_pinned(
@@ -52,30 +72,65 @@ pub(super) async fn set_pinned(
     process: &ProcessName,
     pinned: bool,
 ) -> Result<(), Failure> {
-    let response = request_home(common, process, &Request::Pin { pid: process.pid, pinned }).await?;
-    let Response::Pinned { at } = response else { return Err(unexpected_reply(&response)) };
-    match pinned {
-        true => print_status(common, &format!("{process} stays at {at}")),
-        false => print_status(common, &format!("{process} is at {at} and is load-balanced again")),
-    }
+    print_status(common, &change_pin(common, process, pinned).await?);
     Ok(())
 }
 
+/// Pins or unpins a process, and returns the message for the user.
+pub(super) async fn change_pin(
+    common: &CommonArgs,
+    process: &ProcessName,
+    pinned: bool,
+) -> Result<String, Failure> {
+    let response = request_home(common, process, &Request::Pin { pid: process.pid, pinned }).await?;
+    let Response::Pinned { at, has_others_in_run } = response else {
+        return Err(unexpected_reply(&response));
+    };
+    Ok(format_pin(process, &at, pinned, has_others_in_run))
+}
+
+fn format_pin(process: &ProcessName, at: &str, pinned: bool, has_others_in_run: bool) -> String {
+    let (own, run) = match pinned {
+        true => (format!("{process} stays at {at}"), ", and the rest of its run stays where it is"),
+        false => (
+            format!("{process} is at {at} and is load-balanced again"),
+            "; so is the rest of its run, except processes that were moved manually",
+        ),
+    };
+    if has_others_in_run { own + run } else { own }
+}
+
 pub(super) async fn explain_placement(common: &CommonArgs, args: &WhyArgs) -> Result<(), Failure> {
-    let request = Request::Why { pid: args.process.pid, node: args.node.clone() };
-    match request_home(common, &args.process, &request).await? {
-        Response::Why(report) if args.json => {
-            let mut json = serde_json::to_value(report).or_fail("cannot print JSON")?;
-            json["v"] = 1.into();
-            print_json(&json)
-        }
-        Response::Why(report) => print(&format_why_report(&report)),
+    let report = fetch_why_report(common, &args.process, args.node.clone()).await?;
+    if args.json { print_versioned(&report) } else { print(&describe_why_report(common, &report).await) }
+}
+
+/// Returns the text of `homing why`.
+pub(super) async fn describe_why_report(common: &CommonArgs, report: &WhyReport) -> String {
+    format_why_report(report, node_without_balancing(common, report).await)
+}
+
+/// Returns the process's home, or else its guest, if load balancing is known to be off there.
+async fn node_without_balancing<'a>(common: &CommonArgs, report: &'a WhyReport) -> Option<&'a str> {
+    let view = request_view(&mut connect(common).await.ok()?, false).await.ok()?;
+    [report.home.as_str(), report.at.as_str()].into_iter().find(|node| view.is_balancing_off_on(node))
+}
+
+/// Asks the home of a process whether it can migrate to `node`, or to each node.
+pub(super) async fn fetch_why_report(
+    common: &CommonArgs,
+    process: &ProcessName,
+    node: Option<String>,
+) -> Result<WhyReport, Failure> {
+    match request_home(common, process, &Request::Why { pid: process.pid, node }).await? {
+        Response::Why(report) => Ok(report),
         other => Err(unexpected_reply(&other)),
     }
 }
 
-/// Formats the result of `homing why` for people to read.
-pub(super) fn format_why_report(report: &WhyReport) -> String {
+/// Formats the result of `homing why` for people to read. `unbalanced_node` is the process's home or guest, if load
+/// balancing is known to be off there.
+fn format_why_report(report: &WhyReport, unbalanced_node: Option<&str>) -> String {
     let WhyReport { pid, command, home, at, .. } = report;
     let location = if at == home { format!("is at home, {home}") } else { format!("of {home} is at {at}") };
     let mut text = format!("{pid} {} {location}\n", escape::line(command));
@@ -87,19 +142,27 @@ pub(super) fn format_why_report(report: &WhyReport) -> String {
             "  stays: it is pinned, or was moved by hand; fix: homing unpin {home}/{pid}\n"
         ));
     }
+    if let Some(memory) = &report.shared_memory {
+        text.push_str(&why_shared::describe(memory, report.pinned, unbalanced_node.is_none()));
+    }
+    if let Some(node) = unbalanced_node {
+        text.push_str(&format!("  load balancing is off on {node}; `homing move` does not need it\n"));
+    }
     let width = report.nodes.iter().map(|node| node.node.len()).max().unwrap_or(0);
     for node in &report.nodes {
         let is_home = &node.node == home;
-        let can = if node.reasons.is_empty() && (is_home || report.holds.is_empty()) { "yes" } else { "no" };
-        let home_label = if is_home { "  (home)" } else { "" };
-        let gain = node.gain.map_or(String::new(), |Gain { saves_s, needed_s }| {
-            let direction = if saves_s < 0.0 { "lose" } else { "save" };
-            format!("  migrating would {direction} {:.1} s; the load balancer requires a saving of {needed_s:.1} s", saves_s.abs())
-        });
-        text.push_str(&format!("  {:width$}  can: {can}{home_label}{gain}\n", node.node));
+        let is_possible = node.reasons.is_empty() && (is_home || report.holds.is_empty());
+        let verdict = if is_possible { "can move there" } else { "cannot move there" };
+        let home_label = if is_home { " (home)" } else { "" };
+        let gain = node.gain.map_or(String::new(), |gain| format_gain(gain, unbalanced_node.is_none()));
+        text.push_str(&format!("  {:width$}  {verdict}{home_label}{gain}\n", node.node));
         for reason in &node.reasons {
             text.push_str(&format!("  {:width$}    {}\n", "", reason_line(reason)));
         }
+    }
+    if report.cached_calls > 0 {
+        let (cached, forwarded) = (format_count(report.cached_calls, "call", "s"), report.forwarded_calls);
+        text.push_str(&format!("  file cache: {cached} answered at the guest, {forwarded} forwarded home\n"));
     }
     if let Some(confinement) = &report.confined {
         text.push_str(&format!("  confined away from home to {}\n", escape::line(confinement)));
@@ -108,6 +171,18 @@ pub(super) fn format_why_report(report: &WhyReport) -> String {
         text.push_str(&format!("  refused away from home: {call}, {}\n", format_count(*count, "time", "s")));
     }
     text
+}
+
+fn format_gain(Gain { saves_s, needed_s }: Gain, shows_threshold: bool) -> String {
+    let effect = match saves_s {
+        saved if saved.abs() < 0.05 => "make no difference".to_owned(),
+        saved if saved < 0.0 => format!("cost {:.1} s", -saved),
+        saved => format!("save {saved:.1} s"),
+    };
+    match shows_threshold {
+        true => format!("; that would {effect} (load balancing needs a saving of {needed_s:.1} s)"),
+        false => format!("; that would {effect}"),
+    }
 }
 
 fn reason_line(reason: &RefusalReason) -> String {
@@ -120,7 +195,18 @@ fn format_move_report(process: &ProcessName, from: &str, report: &MoveReport) ->
     let sent = format_bytes(report.bytes_sent);
     let [total, pause] =
         [report.total_us, report.pause_us].map(|us| format_duration(Duration::from_micros(us)));
-    format!("moved {process} {from} -> {at}  epoch {epoch}  sent {sent} in {total}  pause {pause}\n")
+    let family = describe_family(report).map(|family| format!("  {family}")).unwrap_or_default();
+    format!("moved {process} {from} -> {at}  epoch {epoch}  sent {sent} in {total}  pause {pause}{family}\n")
+}
+
+/// Describes which processes have migrated, unless it was a single one without sharers.
+pub(super) fn describe_family(report: &MoveReport) -> Option<String> {
+    match (report.processes?, report.is_alone) {
+        (0 | 1, false) => None,
+        (0 | 1, true) => Some("alone".to_owned()),
+        (count, false) => Some(format!("{count} processes together")),
+        (count, true) => Some(format!("{count} processes, without their sharers")),
+    }
 }
 
 fn format_plan(process: &ProcessName, plan: &MigrationPlan) -> String {
@@ -153,6 +239,27 @@ mod tests {
         };
         let line = format_move_report(&ProcessName { home: None, pid: 71 }, "alpha", &report);
         assert_eq!(line, "moved 71 alpha -> bravo  epoch 1  sent 212 MiB in 1.9 s  pause 12 ms\n");
+        for (count, is_alone, end) in [
+            (1, false, "12 ms\n"),
+            (1, true, "12 ms  alone\n"),
+            (4, false, "12 ms  4 processes together\n"),
+            (2, true, "12 ms  2 processes, without their sharers\n"),
+        ] {
+            let report = MoveReport { processes: Some(count), is_alone, ..report.clone() };
+            let line = format_move_report(&ProcessName { home: None, pid: 71 }, "alpha", &report);
+            assert!(line.ends_with(end), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_pin_names_the_run_only_if_it_has_other_processes() {
+        let text =
+            |pinned, has_others| format_pin(&ProcessName { home: None, pid: 71 }, "n1", pinned, has_others);
+        assert_eq!(text(true, false), "71 stays at n1");
+        assert_eq!(text(false, false), "71 is at n1 and is load-balanced again");
+        assert!(
+            text(true, true).contains("rest of its run") && text(false, true).contains("rest of its run")
+        );
     }
 
     #[test]
@@ -176,16 +283,23 @@ mod tests {
             ],
             confined: Some("compute: what it has open".into()),
             refused_calls: vec![("io_uring_setup".into(), 2)],
+            memory_bytes: None,
+            shared_memory: None,
+            forwarded_calls: 0,
+            cached_calls: 0,
         };
         assert_eq!(
-            format_why_report(&report),
+            format_why_report(&report, None),
             "71 sim is at home, alpha\n\x20 stays: it is pinned, or was moved by hand; fix: homing \
-             unpin alpha/71\n\x20 bravo    can: yes  migrating would lose 1.2 s; the load balancer requires \
-             a saving of 0.6 s\n\x20 charlie  can: no\n\x20            too little memory; fix: free \
-             some\n\x20 confined away from home to compute: what it has open\n\x20 refused away from \
-             home: io_uring_setup, 2 times\n"
+             unpin alpha/71\n\x20 bravo    can move there; that would cost 1.2 s (load balancing \
+             needs a saving of 0.6 s)\n\x20 charlie  cannot move there\n\x20            too little memory; \
+             fix: free some\n\x20 confined away from home to compute: what it has open\n\x20 refused away \
+             from home: io_uring_setup, 2 times\n"
         );
+        let unbalanced = format_why_report(&report, Some("alpha"));
+        assert!(unbalanced.contains("load balancing is off on alpha"), "{unbalanced}");
+        assert!(unbalanced.contains("can move there; that would cost 1.2 s\n"), "{unbalanced}");
         report.holds = vec![reason("a shared map", "none")];
-        assert!(format_why_report(&report).contains("bravo    can: no"));
+        assert!(format_why_report(&report, None).contains("bravo    cannot move there"));
     }
 }

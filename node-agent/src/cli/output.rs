@@ -2,9 +2,9 @@
 //! forget it.
 
 use std::fmt;
-use std::io::{IsTerminal, Write};
+use std::io::{ErrorKind, IsTerminal, Write};
 
-use machine::exit::Failure;
+use machine::exit::{ExitCode, Failure};
 use rustix::termios::tcgetwinsize;
 use tracing_subscriber::Layer;
 use tracing_subscriber::field::RecordFields;
@@ -39,7 +39,18 @@ pub(super) fn print(text: &impl Printable) -> Result<(), Failure> {
 /// message or a name that the caller has chosen.
 pub(super) fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
     let written = std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush());
-    written.or_fail("cannot write to standard output")
+    check_written(written, "cannot write to standard output")
+}
+
+/// Converts the result of writing a verb's output. If the reader has closed the pipe, as `head` does, the failure has no
+/// text, and ends the verb silently.
+pub(super) fn check_written(written: std::io::Result<()>, what: &str) -> Result<(), Failure> {
+    match written {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => {
+            Err(Failure { code: ExitCode::Failed, what: String::new(), why: Vec::new(), next: None })
+        }
+        written => written.or_fail(what),
+    }
 }
 
 /// Prints a table. With `--watch`, it replaces the previous one on the screen.
@@ -56,9 +67,19 @@ pub(super) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
     print_bytes((escape::sanitize_json(&text) + "\n").as_bytes())
 }
 
+/// Prints a verb's result as JSON. Its type needs a doc comment that starts with "Printed by" and names the verbs, from
+/// which `docs/json.md` is generated.
+pub(super) fn print_versioned(result: &impl serde::Serialize) -> Result<(), Failure> {
+    let mut object = serde_json::to_value(result).or_fail("cannot print JSON")?;
+    object["v"] = JSON_VERSION.into();
+    print_json(&object)
+}
+
+const JSON_VERSION: u32 = 1;
+
 /// Prints a verb's result: `json` if `--json` is given, and otherwise `text`.
-pub(super) fn print_report(is_json: bool, json: &serde_json::Value, text: String) -> Result<(), Failure> {
-    if is_json { print_json(json) } else { print(&text) }
+pub(super) fn print_report(is_json: bool, json: &impl serde::Serialize, text: String) -> Result<(), Failure> {
+    if is_json { print_versioned(json) } else { print(&text) }
 }
 
 /// Returns the number of columns of the terminal, or `None` if standard output is not a terminal.
@@ -85,8 +106,11 @@ pub(super) fn warn(common: &CommonArgs, failure: &Failure) {
     }
 }
 
-/// Prints a failure to standard error.
+/// Prints a failure to standard error, unless it has no text.
 pub(super) fn print_failure(failure: &Failure) {
+    if failure.what.is_empty() && failure.why.is_empty() {
+        return;
+    }
     let escaped = Failure {
         code: failure.code,
         what: escape::line(&failure.what),
@@ -139,5 +163,18 @@ impl<'writer> FormatFields<'writer> for EscapingLogFormatter {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
         writer.write_str(&escape::line(&text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_closed_pipe_fails_without_a_message() {
+        let failure = |kind: ErrorKind| check_written(Err(kind.into()), "cannot write").unwrap_err();
+        let closed = failure(ErrorKind::BrokenPipe);
+        assert_eq!((closed.code, closed.to_string()), (ExitCode::Failed, String::new()));
+        assert!(failure(ErrorKind::StorageFull).to_string().starts_with("cannot write: "));
     }
 }

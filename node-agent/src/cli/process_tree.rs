@@ -58,6 +58,9 @@ mod tests {
                 moves: 0,
                 lineage: Some(ProcessDetails { parent, ..ProcessDetails::default() }),
                 confinement: None,
+                call_wait_percent: None,
+                is_in_contact: false,
+                cached_calls: 0,
             };
             view.processes.push(process);
         }

@@ -4,13 +4,13 @@ use std::collections::HashMap;
 
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::{Client, unexpected_reply};
-use protocol::api::{Request, Response};
-use protocol::view::View;
+use protocol::api::{PrivateDetails, Request, Response};
+use protocol::view::{Process, View};
 
 use super::args::CommonArgs;
 use super::connect;
 use super::process_name::ProcessName;
-use super::show::request_view;
+use super::view_pages::request_complete_view;
 
 /// Connects to this node's agent, for requests that `home` handles. `None` means this node.
 pub(super) async fn connect_to_home(common: &CommonArgs, home: Option<&str>) -> Result<Client, Failure> {
@@ -38,9 +38,10 @@ pub(super) async fn signal_remote_process(
     }
 }
 
-/// Like [`request_view`], but adds the arguments and obstacles of other homes' processes where the user may read them.
+/// Like [`request_complete_view`], but adds the arguments and obstacles of other homes' processes where the user may
+/// read them.
 pub(super) async fn request_detailed_view(client: &mut Client, all: bool) -> Result<View, Failure> {
-    let mut view = request_view(client, all).await?;
+    let mut view = request_complete_view(client, all).await?;
     if view.processes.iter().all(|process| process.home == view.node) {
         return Ok(view);
     }
@@ -51,13 +52,19 @@ pub(super) async fn request_detailed_view(client: &mut Client, all: bool) -> Res
         Err(failure) if failure.code == ExitCode::Version => return Ok(view),
         Err(failure) => return Err(failure),
     };
-    let mut details: HashMap<_, _> = details.into_iter().map(|one| (one.process.clone(), one)).collect();
+    let details: HashMap<_, _> = details.into_iter().map(|one| (one.process.clone(), one)).collect();
     for process in &mut view.processes {
-        let Some(details) = details.remove(&process.id()) else { continue };
-        process.command = details.command;
-        if let Some(lineage) = &mut process.lineage {
-            lineage.obstacle = details.obstacle;
+        if let Some(details) = details.get(&process.id()) {
+            apply_private_details(process, details);
         }
     }
     Ok(view)
+}
+
+/// Replaces what a status report says about a process by what its home has revealed to the user.
+pub(super) fn apply_private_details(process: &mut Process, details: &PrivateDetails) {
+    process.command.clone_from(&details.command);
+    if let Some(lineage) = &mut process.lineage {
+        lineage.obstacle.clone_from(&details.obstacle);
+    }
 }

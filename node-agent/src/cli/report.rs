@@ -13,7 +13,7 @@ use tui::escape;
 
 use super::args::{CommonArgs, ReportArgs, ReportKey};
 use super::table::{self, Align, Column, Narrowing, format_bytes, format_duration};
-use super::{print, print_json, print_status, request_agent, use_colour};
+use super::{print, print_status, print_versioned, request_agent, use_colour};
 
 pub(super) async fn print_usage_report(common: &CommonArgs, args: ReportArgs) -> Result<(), Failure> {
     let (since, until) = (args.since.map(hour_start), args.until.map(hour_start));
@@ -39,15 +39,13 @@ pub(super) async fn print_usage_report(common: &CommonArgs, args: ReportArgs) ->
     let mut total = Totals::default();
     rows.iter().for_each(|row| total.merge(&row.totals));
     if args.json {
-        let rows: Vec<_> = rows.iter().map(RowJson::new).collect();
-        return print_json(&serde_json::json!({
-            "v": 1, "since_unix_ms": since, "until_unix_ms": until, "rows": rows, "total": total,
-        }));
+        let rows: Vec<_> = rows.iter().map(UsageRowJson::new).collect();
+        return print_versioned(&ReportJson { since_unix_ms: since, until_unix_ms: until, rows, total });
     }
     if args.csv {
         return print(&to_csv(&rows));
     }
-    let lines = rows.iter().map(RowJson::new).map(|row| table_row(row.user, row.node, row.totals));
+    let lines = rows.iter().map(UsageRowJson::new).map(|row| table_row(row.user, row.node, row.totals));
     let lines = lines.chain((rows.len() > 1).then(|| table_row(Some("(total)"), None, &total)));
     print(&table::render(COLUMNS, lines, use_colour(common.color)).with_narrowing(NARROWING))
 }
@@ -68,20 +66,36 @@ pub(super) async fn print_metrics(common: &CommonArgs) -> Result<(), Failure> {
     print(&(lines.join("\n") + "\n"))
 }
 
+/// Printed by `homing report`.
+#[derive(Serialize)]
+struct ReportJson<'a> {
+    /// Start of the period, if one was given.
+    since_unix_ms: Option<u64>,
+    /// End of the period, if one was given.
+    until_unix_ms: Option<u64>,
+    /// The rows, with the columns of `--csv`.
+    rows: Vec<UsageRowJson<'a>>,
+    /// The sum of all rows.
+    total: Totals,
+}
+
 /// A row of the report, as `--json` prints it.
 #[derive(Serialize)]
-struct RowJson<'a> {
+struct UsageRowJson<'a> {
+    /// User name, if the report is by user.
     user: Option<&'a str>,
+    /// User ID, if the report is by user.
     uid: Option<u32>,
+    /// Node name, if the report is by node.
     node: Option<&'a str>,
     #[serde(flatten)]
     totals: &'a Totals,
 }
 
-impl<'a> RowJson<'a> {
-    fn new(row: &'a UsageRow) -> RowJson<'a> {
+impl<'a> UsageRowJson<'a> {
+    fn new(row: &'a UsageRow) -> UsageRowJson<'a> {
         let (uid, user) = row.user.as_ref().map(|(uid, name)| (*uid, name.as_str())).unzip();
-        RowJson { user, uid, node: row.node.as_deref(), totals: &row.totals }
+        UsageRowJson { user, uid, node: row.node.as_deref(), totals: &row.totals }
     }
 }
 
@@ -101,7 +115,7 @@ fn table_row(user: Option<&str>, node: Option<&str>, totals: &Totals) -> Vec<Str
 }
 
 fn to_csv(rows: &[UsageRow]) -> String {
-    let lines = rows.iter().map(RowJson::new).map(|RowJson { user, uid, node, totals }| {
+    let lines = rows.iter().map(UsageRowJson::new).map(|UsageRowJson { user, uid, node, totals }| {
         let Totals { attempts, failed, wait_ms, run_ms, cpu_ms, peak_memory_bytes, migrations } = *totals;
         let numbers = [attempts, failed, wait_ms, run_ms, cpu_ms, peak_memory_bytes, migrations];
         let [user, node] = [user, node].map(|text| text.map(csv_text).unwrap_or_default());

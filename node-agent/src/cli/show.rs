@@ -55,7 +55,8 @@ fn name_order(name: &str) -> (Vec<Vec<u8>>, String) {
     (padded.collect(), name.to_owned())
 }
 
-/// Fetches the agent's view of the cluster. With `all`, it includes the processes that homing does not manage.
+/// Fetches the agent's view of the cluster, which may omit processes of other homes if there are many. With `all`, it
+/// includes the processes that homing does not manage.
 pub(super) async fn request_view(client: &mut Client, all: bool) -> Result<View, Failure> {
     match client.request(&Request::View { all }, |_, _| {}).await? {
         Response::View(view) => Ok(*view),

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use machine::clock::thread_cpu_time;
 use machine::exit::{ExitCode, Failure};
 use rustix::thread::set_name;
+use serde::Serialize;
 
 use super::args::TestloadArgs;
 use super::table::{format_bytes, format_duration};
@@ -57,15 +58,14 @@ pub(super) fn run_testload(args: &TestloadArgs) -> Result<(), Failure> {
         memory.check_next_pages()?;
     }
     (0..memory.page_count()).try_for_each(|page| memory.check_page(page))?;
-    let report = serde_json::json!({
-        "v": 1,
-        "work_s": computed.as_secs_f64(),
-        "elapsed_s": started.elapsed().as_secs_f64(),
-        "changed_bytes": changed,
-        "read_bytes": read,
-        "written_bytes": written,
-        "verified_bytes": args.mem,
-    });
+    let report = TestloadJson {
+        work_s: computed.as_secs_f64(),
+        elapsed_s: started.elapsed().as_secs_f64(),
+        changed_bytes: changed,
+        read_bytes: read,
+        written_bytes: written,
+        verified_bytes: args.mem,
+    };
     let text = format!(
         "work of {} in {}; changed {} of memory, read {}, wrote {}; all {} of memory verified\n",
         format_duration(computed),
@@ -76,6 +76,23 @@ pub(super) fn run_testload(args: &TestloadArgs) -> Result<(), Failure> {
         format_bytes(args.mem),
     );
     print_report(args.json, &report, text)
+}
+
+/// Printed by `homing testload`.
+#[derive(Serialize)]
+struct TestloadJson {
+    /// The work done, as CPU time on the first machine.
+    work_s: f64,
+    /// Wall-clock time.
+    elapsed_s: f64,
+    /// Memory that was modified.
+    changed_bytes: u64,
+    /// Data read from the scratch file.
+    read_bytes: u64,
+    /// Data written to the scratch file.
+    written_bytes: u64,
+    /// Memory that was verified at the end.
+    verified_bytes: u64,
 }
 
 /// Test memory in which every word encodes its page number and how often that page was changed.

@@ -13,7 +13,7 @@ use super::{Check, read_trimmed};
 pub(super) fn checks(dirs: &NodeDirs) -> Vec<Check> {
     vec![
         check_cpu_features(),
-        check_memory(procfs::available_memory_bytes()),
+        check_memory(procfs::available_memory_bytes().unwrap_or(0)),
         check_clock_source(&read_trimmed("/sys/devices/system/clocksource/clocksource0/current_clocksource")),
         check_cgroups(&Delegation::current(), &controllers()),
         check_dir_writable("run directory", &dirs.run_dir),

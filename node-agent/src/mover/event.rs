@@ -2,7 +2,7 @@
 
 use machine::exit::Failure;
 use protocol::api::MigrationPlan;
-use protocol::control::{FromWarden, GuestWardenEndpoint, MoveReport, Offer, ToWarden};
+use protocol::control::{FromWarden, GuestWardenEndpoint, MoveReport, Offer, Sharing, ToWarden};
 
 use super::place::Refusal;
 
@@ -17,6 +17,8 @@ pub struct MoveCommand {
     pub from: String,
     /// The destination node; equal to `home` for a recall.
     pub to: String,
+    /// Whether the process leaves home with those that share its memory.
+    pub sharing: Sharing,
     /// Whether to only check that the migration would work.
     pub dry_run: bool,
 }

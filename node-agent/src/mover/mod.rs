@@ -83,7 +83,7 @@ impl Mover {
 
     /// Handles an event and returns the actions to perform. This is the only place where a migration's state changes.
     pub fn step(&mut self, now: Duration, event: Event) -> Vec<Action> {
-        let MoveCommand { pid, home, to, .. } = &self.command;
+        let MoveCommand { pid, home, to, sharing, .. } = &self.command;
         match (&self.state, event) {
             (State::Finished, _) => Vec::new(),
             (_, Event::Tick) if now >= self.deadline => self.on_deadline(),
@@ -107,10 +107,10 @@ impl Mover {
             (State::ConnectingHomeWarden, Event::HomeWardenConnected) if to == home => self.start_recall(now),
             (State::ConnectingHomeWarden, Event::HomeWardenConnected) => {
                 self.state = State::InspectingProcess;
-                vec![Action::SendToWarden(ToWarden::Prepare)]
+                vec![Action::SendToWarden(ToWarden::prepare(*sharing))]
             }
             (State::AwaitingAdmission { .. }, Event::GuestWardenStarted(accept)) => {
-                self.start_moving(now, ToWarden::Move { node: to.clone(), accept })
+                self.start_moving(now, ToWarden::Move { node: to.clone(), accept, sharing: *sharing })
             }
             (State::AwaitingAdmission { plan }, Event::AdmissionReplied(refusals)) => {
                 self.on_target_reply(plan.clone(), &refusals)

@@ -4,12 +4,21 @@ use migration::cpu::CpuFeatures;
 use protocol::control::{GuestWardenEndpoint, MoveReport, ResourceNeeds};
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 
+use protocol::control::Sharing;
+
 use super::*;
 
 const T0: Duration = Duration::from_secs(100);
 
 fn recall_command(to: &str, dry_run: bool) -> MoveCommand {
-    MoveCommand { pid: 71, home: "alpha".into(), from: "alpha".into(), to: to.into(), dry_run }
+    MoveCommand {
+        pid: 71,
+        home: "alpha".into(),
+        from: "alpha".into(),
+        to: to.into(),
+        sharing: Sharing::Together,
+        dry_run,
+    }
 }
 
 fn offer() -> Offer {
@@ -49,14 +58,21 @@ fn describe(action: &Action) -> String {
     match action {
         Action::ConnectHomeWarden => "find".into(),
         Action::SendToWarden(ToWarden::Prepare) => "prepare".into(),
+        Action::SendToWarden(ToWarden::PrepareAlone) => "prepare alone".into(),
+        Action::SendToWarden(ToWarden::Move { node, sharing: Sharing::Alone, .. }) => {
+            format!("move {node} alone")
+        }
         Action::SendToWarden(ToWarden::Move { node, .. }) => format!("move {node}"),
         Action::SendToWarden(ToWarden::Recall) => "recall".into(),
         Action::SendToWarden(ToWarden::Status) => "status".into(),
         Action::SendToWarden(ToWarden::Watch) => "watch".into(),
         Action::SendToWarden(ToWarden::Split(_)) => "split".into(),
         Action::SendToWarden(ToWarden::Partners) => "partners".into(),
+        Action::SendToWarden(ToWarden::Traffic) => "traffic".into(),
         Action::SendToWarden(ToWarden::Requirements { .. }) => "requirements".into(),
-        Action::SendToWarden(ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. }) => "gone".into(),
+        Action::SendToWarden(
+            ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. } | ToWarden::SharerLost { .. },
+        ) => "gone".into(),
         Action::SendToWarden(ToWarden::NodeAt { .. }) => "at".into(),
         Action::StartGuestWarden { node, .. } => format!("place {node}"),
         Action::CheckAdmission { node, .. } => format!("check {node}"),
@@ -85,6 +101,15 @@ fn move_prepares_both_sides_and_then_starts_the_transfer() {
         ],
     );
     assert_eq!(actions, ["find", "prepare", "place bravo", "move bravo", "round 1 9/12", "moved bravo"]);
+}
+
+#[test]
+fn both_requests_to_the_warden_say_that_a_process_moves_alone() {
+    let command = MoveCommand { sharing: Sharing::Alone, ..recall_command("bravo", false) };
+    let offer = from_warden(FromWarden::Offer(offer()));
+    let actions =
+        drive(command, vec![Event::HomeWardenConnected, offer, Event::GuestWardenStarted(accept())]);
+    assert_eq!(actions, ["find", "prepare alone", "place bravo", "move bravo alone"]);
 }
 
 #[test]

@@ -1,189 +1,166 @@
-//! Modal dialogs: an open dialog receives all keys. A dialog that confirms a destructive action ignores keys typed
-//! before the user could read it, and defaults to "no".
+//! Modal dialogs: an open dialog receives all keys. A confirmation ignores keys typed before the user could read it.
 
 use std::time::Duration;
 
 use protocol::view::ProcessRef;
-use strum::VariantArray;
 
-use crate::event::{Key, Request, Signal};
+use super::App;
+use crate::event::Key;
+use crate::keys::step_for_key;
+use crate::request::Request;
+use crate::scroll::Scroll;
+use crate::table::filter::Filter;
+use crate::text::Text;
 
-/// How long a new confirmation dialog ignores keys, because the user typed them before seeing it.
-pub(crate) const CONFIRM_IGNORES_KEYS_FOR: Duration = Duration::from_millis(300);
+/// How long a new confirmation ignores keys, because the user typed them before seeing it.
+const CONFIRM_IGNORES_KEYS_FOR: Duration = Duration::from_millis(300);
 
 /// Maximum length of a filter, in characters.
 const FILTER_CHARACTERS_MAX: usize = 200;
 
-/// Number of rows that PageUp and PageDown scroll a text dialog by.
-const SCROLL_PAGE_ROWS: usize = 10;
+/// Number of rows that PageUp and PageDown move in a menu.
+const MENU_PAGE_ROWS: usize = 10;
 
 /// The open dialog and its state.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Debug)]
 pub(crate) enum Dialog {
-    /// List of key bindings.
-    Help { scroll: usize },
-    /// Full details of the selected row.
-    Details { scroll: usize },
-    /// Menu of target nodes for a migration.
-    PickNode { process: ProcessRef, nodes: Vec<String>, selected: usize },
-    /// Menu of signals to send.
-    PickSignal { process: ProcessRef, selected: usize },
-    /// Yes/no confirmation of a request; the default is no.
-    Confirm { request: Request, yes: bool, opened: Duration },
-    /// Input field for the process filter.
-    Filter { text: String },
-    /// The agent's explanation of where the process can migrate; `reply` is `None` until it arrives.
-    ExplainMigration { process: ProcessRef, reply: Option<String>, scroll: usize },
+    /// The keys and columns of the current view.
+    Help {
+        scroll: Scroll,
+    },
+    /// The reply to a request, or a placeholder until it arrives.
+    Reply {
+        request: Request,
+        text: String,
+        scroll: Scroll,
+    },
+    Menu(Menu),
+    /// Replaces a dialog whose process is gone, and takes the keys that were meant for it.
+    Withdrawn {
+        text: String,
+    },
+    /// Shows what a request will do. `yes` is the choice that Enter takes.
+    Confirm {
+        request: Request,
+        question: String,
+        effect: String,
+        yes: bool,
+        opened: Duration,
+    },
+    /// The filter of the focused table, which applies while it is typed. Esc restores `previous`.
+    Filter {
+        text: String,
+        previous: Filter,
+        error: Option<String>,
+    },
 }
 
-/// Result of passing a key to a dialog.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum DialogOutcome {
-    /// The dialog stays open, or is replaced by this one.
-    StaysOpen(Dialog),
-    /// The dialog closed without effect.
-    Closed,
-    /// The dialog closed and produced this request.
-    Submit(Request),
-    /// The dialog closed and set the process filter to this text.
-    SetFilter(String),
+/// A choice between requests.
+#[derive(Debug, Default)]
+pub(crate) struct Menu {
+    pub(crate) title: String,
+    pub(crate) intro: String,
+    /// The hint for Enter.
+    pub(crate) verb: &'static str,
+    pub(crate) items: Vec<MenuItem>,
+    pub(crate) selected: usize,
+    /// The process whose ranking of nodes will fill the menu.
+    pub(crate) awaits: Option<ProcessRef>,
+    /// The job or task that moves as a whole, instead of only that process.
+    pub(crate) job: Option<String>,
 }
 
-impl Dialog {
-    /// Handles a key that was pressed in this dialog; `now` is the time since the dashboard started.
-    pub(crate) fn handle_key(mut self, key: Key, now: Duration) -> DialogOutcome {
-        match (&mut self, key) {
-            (_, Key::Esc | Key::Interrupt) => return DialogOutcome::Closed,
-            (
-                Dialog::Help { scroll }
-                | Dialog::Details { scroll }
-                | Dialog::ExplainMigration { scroll, .. },
-                _,
-            ) => match key {
-                Key::Up | Key::Char('k') => *scroll = scroll.saturating_sub(1),
-                Key::Down | Key::Char('j') => *scroll = scroll.saturating_add(1),
-                Key::PageUp => *scroll = scroll.saturating_sub(SCROLL_PAGE_ROWS),
-                Key::PageDown | Key::Char(' ') => *scroll = scroll.saturating_add(SCROLL_PAGE_ROWS),
-                Key::Home | Key::Char('g') => *scroll = 0,
-                Key::Enter | Key::Char('q' | '?' | 'w') => return DialogOutcome::Closed,
-                _ => {}
-            },
-            (Dialog::PickNode { .. } | Dialog::PickSignal { .. }, Key::Char('q')) => {
-                return DialogOutcome::Closed;
-            }
-            (Dialog::PickNode { process, nodes, selected }, Key::Enter) => {
-                let Some(node) = nodes.get(*selected).cloned() else { return DialogOutcome::Closed };
-                return DialogOutcome::Submit(Request::Move { process: process.clone(), node });
-            }
-            (Dialog::PickNode { nodes, selected, .. }, _) => move_in_menu(key, selected, nodes.len()),
-            (Dialog::PickSignal { process, selected }, Key::Enter) => {
-                let Some(&signal) = Signal::VARIANTS.get(*selected) else { return DialogOutcome::Closed };
-                let request = Request::Signal { process: process.clone(), signal };
-                self = Dialog::Confirm { request, yes: false, opened: now };
-            }
-            (Dialog::PickSignal { selected, .. }, _) => move_in_menu(key, selected, Signal::VARIANTS.len()),
-            (Dialog::Confirm { opened, .. }, _) if now.saturating_sub(*opened) < CONFIRM_IGNORES_KEYS_FOR => {
-            }
-            (Dialog::Confirm { request, yes, .. }, _) => match key {
-                Key::Char('y') => return DialogOutcome::Submit(request.clone()),
-                Key::Enter if *yes => return DialogOutcome::Submit(request.clone()),
-                Key::Enter | Key::Char('n' | 'q') => return DialogOutcome::Closed,
-                Key::Tab | Key::BackTab | Key::Up | Key::Down => *yes = !*yes,
-                _ => {}
-            },
-            (Dialog::Filter { text }, _) => match key {
-                Key::Enter => return DialogOutcome::SetFilter(text.clone()),
-                Key::Backspace => _ = text.pop(),
-                Key::Char(character) if text.chars().count() < FILTER_CHARACTERS_MAX => text.push(character),
-                _ => {}
-            },
-        }
-        DialogOutcome::StaysOpen(self)
-    }
+#[derive(Debug)]
+pub(crate) struct MenuItem {
+    pub(crate) label: Text,
+    /// The request, or why the item cannot be chosen.
+    pub(crate) request: Result<Request, String>,
 }
 
 /// Returns the letter that selects the menu row with this index, or `None` if the letters have run out.
 pub(crate) fn menu_letter(index: usize) -> Option<char> {
-    ('a'..='z').filter(|letter| !matches!(letter, 'j' | 'k' | 'q')).nth(index)
+    ('a'..='z').filter(|&letter| letter != 'q' && step_for_key(Key::Char(letter)).is_none()).nth(index)
 }
 
-/// Updates the selected row of a menu after a key: arrow keys move the selection, letters jump to a row.
-fn move_in_menu(key: Key, selected: &mut usize, rows: usize) {
-    let last = rows.saturating_sub(1);
-    *selected = match key {
-        Key::Up | Key::Char('k') | Key::BackTab => selected.saturating_sub(1),
-        Key::Down | Key::Char('j') | Key::Tab => (*selected + 1).min(last),
-        Key::Home | Key::PageUp => 0,
-        Key::End | Key::PageDown => last,
-        Key::Char(typed) => (0..rows).find(|&row| menu_letter(row) == Some(typed)).unwrap_or(*selected),
-        _ => *selected,
-    };
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn process() -> ProcessRef {
-        ProcessRef { home: "n1".into(), pid: 7 }
+impl App {
+    /// Handles a key in a dialog that has been taken out of the state, and puts it back unless it closes.
+    pub(super) fn handle_dialog_key(&mut self, mut dialog: Dialog, key: Key) -> Option<Request> {
+        match (&mut dialog, key) {
+            (Dialog::Filter { previous, .. }, Key::Esc | Key::Interrupt) => {
+                self.focused_table().change().filter = std::mem::take(previous);
+                return None;
+            }
+            (Dialog::Filter { error: None, .. }, Key::Enter) => return None,
+            (Dialog::Filter { text, error, .. }, _) => *error = self.edit_filter(text, key),
+            (_, Key::Esc | Key::Interrupt | Key::Char('q')) => return None,
+            (Dialog::Help { .. } | Dialog::Reply { .. }, Key::Enter | Key::Char('?' | 'w')) => return None,
+            (Dialog::Help { scroll } | Dialog::Reply { scroll, .. }, _) => {
+                if let Some(step) = step_for_key(if key == Key::Char(' ') { Key::PageDown } else { key }) {
+                    scroll.step(step);
+                }
+            }
+            (Dialog::Withdrawn { .. }, Key::Enter) => return None,
+            (Dialog::Withdrawn { .. }, _) => {}
+            (Dialog::Menu(menu), Key::Enter) => {
+                match menu.items.get(menu.selected).map(|item| item.request.clone()) {
+                    Some(Ok(request @ Request::Signal { .. })) => {
+                        self.ask_to_confirm(request);
+                        return None;
+                    }
+                    Some(Ok(request)) => return self.submit(request),
+                    Some(Err(_)) | None => {}
+                }
+            }
+            (Dialog::Menu(menu), _) => menu.select_by_key(key),
+            (Dialog::Confirm { opened, .. }, _) if self.since_start < *opened + CONFIRM_IGNORES_KEYS_FOR => {}
+            (Dialog::Confirm { request, yes, .. }, _) => match key {
+                Key::Char('y') => return self.submit(request.clone()),
+                Key::Enter if *yes => return self.submit(request.clone()),
+                Key::Enter | Key::Char('n') => return None,
+                Key::Tab | Key::BackTab | Key::Left | Key::Right => *yes = !*yes,
+                _ => {}
+            },
+        }
+        self.dialog = Some(dialog);
+        None
     }
 
-    fn kill() -> Request {
-        Request::Signal { process: process(), signal: Signal::Kill }
-    }
-
-    #[test]
-    fn a_confirmation_defaults_to_no_and_ignores_type_ahead() {
-        let late = CONFIRM_IGNORES_KEYS_FOR;
-        let early = CONFIRM_IGNORES_KEYS_FOR - Duration::from_millis(1);
-        let open = |yes| Dialog::Confirm { request: kill(), yes, opened: Duration::ZERO };
-        for (key, yes, now, expected) in [
-            (Key::Enter, false, late, DialogOutcome::Closed),
-            (Key::Enter, true, late, DialogOutcome::Submit(kill())),
-            (Key::Char('y'), false, late, DialogOutcome::Submit(kill())),
-            (Key::Char('n'), true, late, DialogOutcome::Closed),
-            (Key::Esc, true, late, DialogOutcome::Closed),
-            (Key::Tab, false, late, DialogOutcome::StaysOpen(open(true))),
-            (Key::Char('y'), false, early, DialogOutcome::StaysOpen(open(false))),
-            (Key::Enter, true, early, DialogOutcome::StaysOpen(open(true))),
-            (Key::Esc, true, early, DialogOutcome::Closed),
-        ] {
-            assert_eq!(open(yes).handle_key(key, now), expected, "{key} at {now:?}, yes {yes}");
+    /// Applies a key to the text of a filter and the result to the table. Returns the error if it is invalid.
+    fn edit_filter(&mut self, text: &mut String, key: Key) -> Option<String> {
+        match key {
+            Key::Backspace => _ = text.pop(),
+            Key::Char(character) if text.chars().count() < FILTER_CHARACTERS_MAX => text.push(character),
+            _ => {}
+        }
+        let table = self.focused_table();
+        match Filter::parse(text, table.spec.columns) {
+            Ok(filter) => {
+                table.change().filter = filter;
+                None
+            }
+            Err(error) => Some(error.to_string()),
         }
     }
 
-    #[test]
-    fn letters_pick_a_node_and_enter_moves() {
-        let dialog =
-            Dialog::PickNode { process: process(), nodes: vec!["n2".into(), "n3".into()], selected: 0 };
-        let DialogOutcome::StaysOpen(dialog) = dialog.handle_key(Key::Char('b'), Duration::ZERO) else {
-            panic!("a letter must select a row without closing the dialog")
-        };
-        let expected = Request::Move { process: process(), node: "n3".into() };
-        assert_eq!(dialog.handle_key(Key::Enter, Duration::ZERO), DialogOutcome::Submit(expected));
-    }
-
-    #[test]
-    fn a_signal_needs_confirmation() {
-        let dialog = Dialog::PickSignal { process: process(), selected: 0 };
-        let outcome = dialog.handle_key(Key::Enter, Duration::from_secs(5));
-        let request = Request::Signal { process: process(), signal: Signal::Term };
-        let expected = Dialog::Confirm { request, yes: false, opened: Duration::from_secs(5) };
-        assert_eq!(outcome, DialogOutcome::StaysOpen(expected));
-    }
-
-    #[test]
-    fn filter_input_is_limited_in_length() {
-        let mut dialog = Dialog::Filter { text: String::new() };
-        for _ in 0..FILTER_CHARACTERS_MAX + 5 {
-            let DialogOutcome::StaysOpen(next) = dialog.handle_key(Key::Char('ä'), Duration::ZERO) else {
-                panic!("typing must keep the dialog open")
-            };
-            dialog = next;
+    fn submit(&mut self, request: Request) -> Option<Request> {
+        if self.agent_error.is_some() && request.process().is_some() {
+            self.show_error(format!(
+                "cannot {request}: without the agent, it is unknown whose PID that is now"
+            ));
+            return None;
         }
-        let DialogOutcome::SetFilter(text) = dialog.handle_key(Key::Enter, Duration::ZERO) else {
-            panic!("Enter must apply the filter")
+        self.show_notice(format!("requested: {request}"));
+        Some(request)
+    }
+}
+
+impl Menu {
+    fn select_by_key(&mut self, key: Key) {
+        self.selected = match step_for_key(key) {
+            Some(step) => step.apply(self.selected, self.items.len().saturating_sub(1), MENU_PAGE_ROWS),
+            None => (0..self.items.len())
+                .find(|&row| menu_letter(row).map(Key::Char) == Some(key))
+                .unwrap_or(self.selected),
         };
-        assert_eq!(text.chars().count(), FILTER_CHARACTERS_MAX);
     }
 }

@@ -1,139 +1,185 @@
-//! Draws the dialogs on top of everything else.
+//! Draws the open dialog over the view, and its keys in place of the hints.
 
-use itertools::Itertools;
-use protocol::view::ProcessRef;
-use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
-use ratatui::widgets::{Clear, Widget};
-use strum::VariantArray;
 
+use super::canvas::{Canvas, take_bottom, take_left, take_right, take_top};
+use super::frame::draw_keys;
+use super::help::help_lines;
+use super::panels::draw_scrolled;
+use super::table::draw_scrollbar;
 use crate::app::App;
-use crate::app::dialog::{Dialog, menu_letter};
-use crate::draw::layout::{split_bottom, split_left};
-use crate::draw::text::{clamp_to_u16, display_width, format_bytes, or_dash, put_lines, put_text, wrap};
-use crate::draw::{PaneFrame, details, nodes, table::first_visible_row};
-use crate::event::{Request, Signal};
-use crate::keys::{KEY_BINDINGS, KeyBinding};
-use crate::theme::{PLAIN, SELECTED_STYLE};
+use crate::app::dialog::{Dialog, Menu, menu_letter};
+use crate::app::mouse::Hit;
+use crate::app::navigate::Page;
+use crate::event::Key;
+use crate::request::Request;
+use crate::scroll::Scroll;
+use crate::table::filter::field_names;
+use crate::text::{Text, wrap};
+use crate::theme::Tone;
 
-/// Maximum width of a text dialog, for readability.
-const TEXT_DIALOG_WIDTH_MAX: u16 = 100;
+/// Maximum width of a dialog, including its border.
+const DIALOG_WIDTH_MAX: usize = 96;
 
-/// Draws the dialog in the middle of the screen.
-pub(super) fn draw_dialog(buffer: &mut Buffer, app: &App, dialog: &Dialog) {
+/// Width of the border and the margin, on both sides together.
+const BORDER_WIDTH: usize = 4;
+
+/// Lines below a menu for the command line or the refusal of the selected item.
+const MENU_FOOTER_LINES: usize = 3;
+
+pub(super) fn draw_dialog(canvas: &mut Canvas<'_>, body: Rect, hints: Rect, app: &App, dialog: &Dialog) {
+    canvas.hits.clear();
+    let width = dialog_width(body).saturating_sub(BORDER_WIDTH);
     match dialog {
-        Dialog::Help { scroll } => draw_text_dialog(buffer, app, "Keys", &help_lines(), *scroll),
-        Dialog::Details { scroll } => {
-            let (title, lines) = details::describe_selection(app);
-            draw_text_dialog(buffer, app, &title, &lines, *scroll);
+        Dialog::Help { scroll } => {
+            let title = match app.page {
+                Some(Page::Log { .. }) => "Help: Log".to_owned(),
+                _ => format!("Help: {}", app.focus.tab()),
+            };
+            let lines = help_lines(app, width.saturating_sub(2));
+            draw_text(canvas, body, hints, &title, &lines, scroll);
         }
-        Dialog::ExplainMigration { process, reply, scroll } => {
-            let line = reply.as_deref().unwrap_or("querying the nodes...");
-            let title = format!("Why {}", process_title(app, process));
-            draw_text_dialog(buffer, app, &title, &[line.to_owned()], *scroll);
+        Dialog::Reply { request, text, scroll } => {
+            let lines = paragraph(text.trim_end(), width.saturating_sub(2), Tone::Plain);
+            draw_text(canvas, body, hints, &request.to_string(), &lines, scroll);
         }
-        Dialog::PickNode { process, nodes, selected } => {
-            let rows: Vec<String> = nodes.iter().map(|node| node_menu_row(app, process, node)).collect();
-            draw_menu(buffer, app, &format!("Move {} to", process_title(app, process)), &rows, *selected);
+        Dialog::Withdrawn { text } => {
+            let lines = paragraph(text, width, Tone::Warning);
+            let inner = draw_box(canvas, body, "Cancelled", lines.len());
+            canvas.put_lines(inner, &lines);
+            draw_keys(canvas, hints, [(Key::Esc, "close")]);
         }
-        Dialog::PickSignal { process, selected } => {
-            let row = |signal: &Signal| format!("{signal:<5}{:>2}  {}", signal.number(), signal.effect());
-            let rows: Vec<String> = Signal::VARIANTS.iter().map(row).collect();
-            draw_menu(buffer, app, &format!("Signal for {}", process_title(app, process)), &rows, *selected);
+        Dialog::Menu(menu) => {
+            draw_menu(canvas, body, menu, width);
+            draw_keys(
+                canvas,
+                hints,
+                [(Key::Enter, menu.verb), (Key::Up, "previous"), (Key::Down, "next"), (Key::Esc, "cancel")],
+            );
         }
-        Dialog::Confirm { request, yes, .. } => draw_confirmation(buffer, app, request, *yes),
-        Dialog::Filter { text: typed } => draw_filter_input(buffer, app, typed),
-    }
-}
-
-fn draw_text_dialog(buffer: &mut Buffer, app: &App, title: &str, paragraphs: &[String], scroll: usize) {
-    let width = buffer.area.width.saturating_sub(6).clamp(1, TEXT_DIALOG_WIDTH_MAX);
-    let lines = paragraphs.iter().flat_map(|paragraph| wrap(paragraph, usize::from(width))).collect_vec();
-    let longest = lines.iter().map(|line| display_width(line)).max().unwrap_or(0);
-    let fits = lines.len() + 2 <= usize::from(buffer.area.height);
-    let note = if fits { "Esc closes" } else { "Up and Down scroll, Esc closes" };
-    let inner = draw_popup(buffer, app, title, note, longest, lines.len());
-    let first = scroll.min(lines.len().saturating_sub(usize::from(inner.height)));
-    put_lines(buffer, inner, &lines[first..], PLAIN);
-}
-
-fn draw_menu(buffer: &mut Buffer, app: &App, title: &str, rows: &[String], selected: usize) {
-    let longest = rows.iter().map(|row| display_width(row)).max().unwrap_or(0) + 4;
-    let inner = draw_popup(buffer, app, title, "Enter chooses, Esc cancels", longest, rows.len());
-    let first = first_visible_row(rows.len(), usize::from(inner.height), selected);
-    for ((line_area, row), index) in inner.rows().zip(&rows[first..]).zip(first..) {
-        let sign = if index == selected { '>' } else { ' ' };
-        let letter = menu_letter(index).unwrap_or(' ');
-        put_text(buffer, line_area, &format!("{sign}{letter} {row}"), PLAIN);
-        if index == selected {
-            buffer.set_style(line_area, SELECTED_STYLE);
+        Dialog::Confirm { request, question, effect, yes, .. } => {
+            let mut lines = paragraph(question, width, Tone::Strong);
+            lines.extend(paragraph(effect, width, Tone::Plain));
+            lines.extend([Text::default(), command_line(request)]);
+            draw_confirmation(canvas, body, hints, &lines, *yes);
+        }
+        Dialog::Filter { text, error, .. } => {
+            let fields = field_names(app.table(app.focus).spec.columns);
+            let advice = match error {
+                Some(error) => Text::new(format!(" ! {error}"), Tone::Bad),
+                None => Text::new(format!(" a word, or FIELD=VALUE with {fields}"), Tone::Dim),
+            };
+            draw_filter(canvas, body, hints, text, &advice);
         }
     }
 }
 
-fn draw_confirmation(buffer: &mut Buffer, app: &App, request: &Request, yes: bool) {
-    let question = match request {
-        Request::Signal { process, signal } => {
-            format!("Send {signal} to {}? Effect: {}.", process_title(app, process), signal.effect())
-        }
-        other => format!("Really {other}?"),
+fn draw_text(canvas: &mut Canvas<'_>, body: Rect, hints: Rect, title: &str, lines: &[Text], scroll: &Scroll) {
+    let inner = draw_box(canvas, body, title, lines.len());
+    draw_scrolled(canvas, inner, lines, scroll);
+    draw_keys(canvas, hints, [(Key::Esc, "close"), (Key::PageDown, "more"), (Key::PageUp, "back")]);
+}
+
+fn draw_confirmation(canvas: &mut Canvas<'_>, body: Rect, hints: Rect, lines: &[Text], yes: bool) {
+    let mut inner = draw_box(canvas, body, "Confirm", lines.len() + 2);
+    let mut buttons = take_bottom(&mut inner, 1);
+    canvas.put_lines(inner, lines);
+    for (key, label, is_chosen) in [('y', "Yes", yes), ('n', "No", !yes)] {
+        let text = if is_chosen {
+            Text::new(format!("[ {label} ]"), Tone::Heading)
+        } else {
+            Text::plain(format!("  {label}  "))
+        };
+        buttons = canvas.put_button(buttons, &text, Hit::Key(Key::Char(key)));
+    }
+    let chosen = if yes { "yes" } else { "no" };
+    draw_keys(
+        canvas,
+        hints,
+        [(Key::Char('y'), "yes"), (Key::Char('n'), "no"), (Key::Enter, chosen), (Key::Esc, "cancel")],
+    );
+}
+
+fn draw_filter(canvas: &mut Canvas<'_>, mut body: Rect, hints: Rect, text: &str, advice: &Text) {
+    let line = take_bottom(&mut body, 1);
+    canvas.clear(line);
+    canvas.put(line, advice);
+    // Show the end of a filter that is longer than the line.
+    let hidden = (text.chars().count() + " /_ ".len()).saturating_sub(usize::from(hints.width));
+    let typed: String = text.chars().skip(hidden).collect();
+    let rest =
+        canvas.put(hints, &Text::new(" /", Tone::Heading).and(typed, Tone::Plain).and("_ ", Tone::Accent));
+    draw_keys(canvas, rest, [(Key::Enter, "keep"), (Key::Esc, "cancel")]);
+}
+
+fn draw_menu(canvas: &mut Canvas<'_>, body: Rect, menu: &Menu, width: usize) {
+    let intro = if menu.intro.is_empty() {
+        Vec::new()
+    } else {
+        paragraph(&format!("{}\n", menu.intro), width, Tone::Plain)
     };
-    let width = usize::from(buffer.area.width.saturating_sub(6)).clamp(1, 70);
-    let lines = wrap(&question, width);
-    let longest = lines.iter().map(|line| display_width(line)).max().unwrap_or(0).max(20);
-    let inner = draw_popup(buffer, app, "Confirm", "Esc cancels", longest, lines.len() + 2);
-    put_lines(buffer, inner, &lines, PLAIN);
-    let (_, mut buttons) = split_bottom(inner, 1);
-    for (label, chosen) in [(" n No ", !yes), (" y Yes ", yes)] {
-        let (sign, style) = if chosen { ('>', SELECTED_STYLE) } else { (' ', PLAIN) };
-        (_, buttons) = split_left(put_text(buffer, buttons, &format!("{sign}{label}"), style), 2);
-    }
-}
-
-fn draw_filter_input(buffer: &mut Buffer, app: &App, typed: &str) {
-    let note = "user= at= home= state= pid= command= or a word";
-    let inner = draw_popup(buffer, app, "Filter", note, 60, 1);
-    // If the text is too long, keep its end visible, because that is where the user types.
-    let mut shown = typed;
-    while display_width(shown) + 1 > usize::from(inner.width) && !shown.is_empty() {
-        shown = shown.split_at(shown.chars().next().map_or(0, char::len_utf8)).1;
-    }
-    let rest = put_text(buffer, inner, shown, PLAIN);
-    put_text(buffer, rest, "_", app.theme.heading());
-}
-
-/// Draws an empty centred box for `width` columns and `rows` rows, clipped to the screen, and returns its interior.
-fn draw_popup(buffer: &mut Buffer, app: &App, title: &str, note: &str, width: usize, rows: usize) -> Rect {
-    let min_width = display_width(title).max(display_width(note) + 2) + 6;
-    let width = clamp_to_u16(width.saturating_add(4).max(min_width)).min(buffer.area.width);
-    let height = clamp_to_u16(rows.saturating_add(2)).min(buffer.area.height);
-    let x = buffer.area.x + (buffer.area.width - width) / 2;
-    let y = buffer.area.y + (buffer.area.height - height) / 2;
-    let area = Rect { x, y, width, height };
-    Clear.render(area, buffer);
-    let inner = PaneFrame { title, footer: note, focused: true, bordered: true }.draw(buffer, area, app);
-    Rect { x: inner.x + 1, width: inner.width.saturating_sub(2), ..inner }.intersection(buffer.area)
-}
-
-fn help_lines() -> Vec<String> {
-    let line = |binding: &KeyBinding| format!("{:<10} {}", binding.keys.iter().join(" "), binding.help);
-    KEY_BINDINGS.iter().map(line).collect()
-}
-
-fn process_title(app: &App, id: &ProcessRef) -> String {
-    let mut processes = app.view.iter().flat_map(|view| &view.processes);
-    processes.find(|process| process.id() == *id).map_or(id.pid.to_string(), details::process_title)
-}
-
-/// Formats a row of the node menu: the node's state, load and free memory, and whether it is the process's home.
-fn node_menu_row(app: &App, process: &ProcessRef, node: &str) -> String {
-    let home = if process.home == node { "  (home)" } else { "" };
-    let (Some(view), Some(found)) = (&app.view, app.nodes().iter().find(|found| found.name == node)) else {
-        return format!("{node}{home}");
+    let mut inner =
+        draw_box(canvas, body, &menu.title, intro.len() + menu.items.len().max(1) + MENU_FOOTER_LINES);
+    let spare = usize::from(inner.height).saturating_sub(1);
+    let mut footer = take_bottom(&mut inner, MENU_FOOTER_LINES.min(spare));
+    let intro_lines = intro.len().min(usize::from(inner.height).saturating_sub(menu.items.len().clamp(1, 3)));
+    canvas.put_lines(take_top(&mut inner, intro_lines), &intro);
+    let Some(selected) = menu.items.get(menu.selected) else {
+        let placeholder =
+            if menu.awaits.is_some() { "querying the nodes…" } else { "there is no other node" };
+        canvas.put(inner, &Text::new(placeholder, Tone::Dim));
+        return;
     };
-    let cpu = found.cpu_percent.map_or("  -".to_owned(), |percent| format!("{percent:>3.0}%"));
-    let memory = found.mem_used_bytes.zip(found.mem_total_bytes);
-    let free = or_dash(memory.map(|(used, total)| format_bytes(total.saturating_sub(used))));
-    let state = nodes::state_text(found, view);
-    format!("{node:<12} {state:<9} cpu {cpu}  free {free:>4}{home}")
+    let top = (menu.selected + 1).saturating_sub(usize::from(inner.height));
+    draw_scrollbar(canvas, take_right(&mut inner, 1), top, menu.items.len());
+    for (line, (index, item)) in inner.rows().zip(menu.items.iter().enumerate().skip(top)) {
+        let marker = if index == menu.selected { '>' } else { ' ' };
+        let prefix = Text::new(format!("{marker} {} ", menu_letter(index).unwrap_or(' ')), Tone::Heading);
+        canvas.put(line, &prefix.then(item.label.clone()));
+        canvas.hits.push((line, Hit::MenuItem(index)));
+        if index == menu.selected {
+            canvas.highlight(line);
+        }
+    }
+    take_top(&mut footer, 1);
+    match &selected.request {
+        Ok(request) => canvas.put_lines(footer, &[command_line(request)]),
+        Err(refusal) => canvas.put_lines(footer, &paragraph(refusal, width, Tone::Warning)),
+    }
+}
+
+fn command_line(request: &Request) -> Text {
+    Text::new("same as  ", Tone::Dim).and(request.command_line().unwrap_or_default(), Tone::Accent)
+}
+
+fn paragraph(text: &str, width: usize, tone: Tone) -> Vec<Text> {
+    wrap(text, width).iter().map(|line| Text::new(line, tone)).collect()
+}
+
+fn dialog_width(body: Rect) -> usize {
+    usize::from(body.width).min(DIALOG_WIDTH_MAX)
+}
+
+/// Draws an empty box with room for `lines` in the middle of `body`, and returns its inside.
+fn draw_box(canvas: &mut Canvas<'_>, body: Rect, title: &str, lines: usize) -> Rect {
+    let width = dialog_width(body);
+    let mut rest = body;
+    take_top(&mut rest, usize::from(body.height).saturating_sub(lines + 2) / 2);
+    take_left(&mut rest, (usize::from(body.width) - width) / 2);
+    let mut area = take_left(&mut take_top(&mut rest, lines + 2), width);
+    canvas.clear(area);
+    let mut top = take_top(&mut area, 1);
+    canvas.put(take_left(&mut top, 1), &Text::new("╭", Tone::Dim));
+    canvas.put(take_right(&mut top, 1), &Text::new("╮", Tone::Dim));
+    canvas.put_heading(&mut top, Text::new(title, Tone::Heading), "");
+    let bottom = format!("╰{}╯", "─".repeat(width.saturating_sub(2)));
+    canvas.put(take_bottom(&mut area, 1), &Text::new(bottom, Tone::Dim));
+    let side = Text::new("│", Tone::Dim);
+    for row in area.rows() {
+        canvas.put(row, &side);
+        canvas.put_right(row, &side);
+    }
+    take_left(&mut area, BORDER_WIDTH / 2);
+    take_right(&mut area, BORDER_WIDTH / 2);
+    area
 }

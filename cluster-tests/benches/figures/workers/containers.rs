@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster_tests::lab::{Backend, Lab, Limit, Program, RunningProgram, User, homing, tighten};
+use cluster_tests::lab::{Backend, Lab, LabNode, Limit, Program, RunningProgram, User, homing, tighten};
 use serde_json::Value;
 
 use crate::fixture::{Result, WAIT_TIMEOUT};
@@ -31,35 +31,32 @@ impl Containers {
         Ok(Containers { lab })
     }
 
-    /// Writes a file in the directory where commands run.
+    pub(super) fn nodes(&self) -> &[LabNode] {
+        self.lab.nodes()
+    }
+
+    /// Writes a file in the directory where commands run, on every node.
     pub(super) fn write(&self, name: &str, text: &str) -> Result<()> {
-        Ok(self.lab.node(1).write_file(&format!("{}/{name}", User::Worker.home()), text.as_bytes())?)
+        let path = format!("{}/{name}", User::Worker.home());
+        Ok(self.nodes().iter().try_for_each(|node| node.write_file(&path, text.as_bytes()))?)
     }
 
     /// Starts a command, and returns it with its start time in milliseconds since 1970.
     ///
     /// Times are taken inside the container, because `docker exec` takes long and its time varies.
     pub(super) fn start(&self, start: StartMode, command: &str) -> Result<(RunningProgram, f64)> {
-        let prefix = match start {
-            StartMode::Native => String::new(),
-            StartMode::Managed => format!("{} run --", homing()?.display()),
-        };
-        let script = format!("cd && echo $EPOCHREALTIME && {prefix} {command} >&2 && echo $EPOCHREALTIME");
-        let running = self.lab.node(1).exec(&Program::new("bash").args(&["-c", &script]))?;
-        running.wait_for_output(WAIT_TIMEOUT, |output| output.contains(&b'\n'))?;
-        let started_unix_ms = unix_ms(String::from_utf8(running.output())?.lines().next())?;
-        Ok((running, started_unix_ms))
+        start_on(self.lab.node(1), start, command)
     }
 
     /// Runs a command that must succeed, and returns the milliseconds that it took.
     pub(super) fn time_ms(&self, start: StartMode, command: &str) -> Result<f64> {
-        let (running, started_unix_ms) = self.start(start, command)?;
-        let finished = running.finish(RUN_TIMEOUT)?;
-        if finished.code != 0 {
-            let stderr = String::from_utf8_lossy(&finished.stderr);
-            return Err(format!("{command} exited with {}: {stderr}", finished.code).into());
-        }
-        Ok(unix_ms(finished.text().lines().nth(1))? - started_unix_ms)
+        finish_ms(self.start(start, command)?, command)
+    }
+
+    /// Runs a command natively on all nodes at once, and returns the milliseconds that it took on each.
+    pub(super) fn time_on_all_ms(&self, command: &str) -> Result<Vec<f64>> {
+        let started = self.nodes().iter().map(|node| start_on(node, StartMode::Native, command));
+        started.collect::<Result<Vec<_>>>()?.into_iter().map(|one| finish_ms(one, command)).collect()
     }
 
     /// Returns the first node's event log. The query runs outside the CPU quota.
@@ -73,6 +70,27 @@ impl Containers {
     pub(super) fn agent_pid(&self) -> Result<u32> {
         Ok(self.lab.node(1).agent_pid().ok_or("the first node has no agent")?)
     }
+}
+
+fn start_on(node: &LabNode, start: StartMode, command: &str) -> Result<(RunningProgram, f64)> {
+    let prefix = match start {
+        StartMode::Native => String::new(),
+        StartMode::Managed => format!("{} run --", homing()?.display()),
+    };
+    let script = format!("cd && echo $EPOCHREALTIME && {prefix} {command} >&2 && echo $EPOCHREALTIME");
+    let running = node.exec(&Program::new("bash").args(&["-c", &script]))?;
+    running.wait_for_output(WAIT_TIMEOUT, |output| output.contains(&b'\n'))?;
+    let started_unix_ms = unix_ms(String::from_utf8(running.output())?.lines().next())?;
+    Ok((running, started_unix_ms))
+}
+
+fn finish_ms((running, started_unix_ms): (RunningProgram, f64), command: &str) -> Result<f64> {
+    let finished = running.finish(RUN_TIMEOUT)?;
+    if finished.code != 0 {
+        let stderr = String::from_utf8_lossy(&finished.stderr);
+        return Err(format!("{command} exited with {}: {stderr}", finished.code).into());
+    }
+    Ok(unix_ms(finished.text().lines().nth(1))? - started_unix_ms)
 }
 
 fn unix_ms(line: Option<&str>) -> Result<f64> {

@@ -79,6 +79,12 @@ impl RunningProgram {
         self.output.contents()
     }
 
+    /// Returns the program's standard error so far, as text.
+    #[must_use]
+    pub fn stderr_so_far(&self) -> String {
+        String::from_utf8_lossy(&self.stderr.contents()).into_owned()
+    }
+
     /// Waits until the program's output so far satisfies `condition`.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use node_agent::dev::node::spec_to_json;
 use node_agent::dev::root;
 use node_agent::dev::spec::NodeSpec;
 
-use super::super::LabError;
+use super::super::{LabError, homing};
 use super::kernel::{MODULES, modules_list};
 
 /// Writes the file `initrd` into `directory`, for an already fetched kernel and the node that `spec` describes.
@@ -37,13 +37,16 @@ pub(super) fn pack(kernel: &Path, spec: &NodeSpec, directory: &Path) -> Result<P
         Ok(())
     };
     write().map_err(LabError::Directory)?;
+    let script = r#"strip -o boot/homing "$0" && find . | cpio --quiet --create --format=newc >../initrd"#;
     let mut archive = Command::new("sh");
-    archive.args(["-c", "find . | cpio --quiet --create --format=newc >../initrd"]).current_dir(&files);
+    archive.args(["-c", script]).arg(homing()?).current_dir(&files);
     let status = archive.status().map_err(|source| LabError::Run { program: "cpio".into(), source })?;
     let initrd = directory.join("initrd");
     match status.success() {
         true => fs::remove_dir_all(&files).map(|()| initrd).map_err(LabError::Directory),
-        false => Err(LabError::Machine { node: spec.name.clone(), reason: format!("cpio: {status}") }),
+        false => {
+            Err(LabError::Machine { node: spec.name.clone(), reason: format!("strip or cpio: {status}") })
+        }
     }
 }
 

@@ -107,7 +107,7 @@ impl EmulatedMachine {
         // The newer kernel restricts `/proc/PID/mem` as Linux 7.1 does by default.
         let force_override = if machine.kernel == Kernel::Linux61 { "always" } else { "ptrace" };
         let kernel_line = format!(
-            "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable proc_mem.force_override={force_override} vdso={} UNITS={} NAME={} HOMING={} PROGRAMS={} SHARED={}",
+            "console=ttyS0 quiet panic=-1 mitigations=off noautogroup tsc=reliable proc_mem.force_override={force_override} vdso={} UNITS={} NAME={} HOMING={} PROGRAMS={} SHARED={}",
             u8::from(machine.has_vdso),
             if machine.has_systemd { UNITS } else { "" },
             spec.name,

@@ -39,6 +39,8 @@ for directory in /usr "$PROGRAMS"; do
     $b mount --bind "/boot/disk$directory" "$directory"
     $b mount -o remount,bind,ro "$directory"
 done
+# Paging the binary in from the disk would make the first start of each kind of process take seconds.
+$b mount --bind /boot/homing "$HOMING"
 $b mount --bind "/boot/disk$SHARED/run/lab" /run/lab
 $b umount /boot/disk
 $b hostname "$NAME"

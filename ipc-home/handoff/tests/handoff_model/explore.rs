@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
 
 /// A transition system that the checker can explore.
-pub(crate) trait Model: Clone + Hash {
+pub(crate) trait Model: Clone + Eq + Hash {
     /// A single transition.
     type Step: Copy + Debug;
 
@@ -65,6 +65,10 @@ pub(crate) fn explore<M: Model>(start: &M, scope: SearchScope) -> SearchResult {
                     };
                 }
             };
+            // Delivering a packet again usually changes nothing, and comparing is cheaper than hashing.
+            if next == state {
+                continue;
+            }
             let (next_number, is_new) = search.register(&next, Some(number));
             if scope.liveness {
                 search.predecessors[next_number as usize].push(number);

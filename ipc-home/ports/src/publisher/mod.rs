@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -79,6 +79,12 @@ impl PortPublisher {
         directory::create_node_dir(&root, node)?;
         let own_list = watch::Sender::new(PortList { version: (unix_ms(), 0), ..PortList::default() });
         Ok(PortPublisher { root, own_list, cluster: watch::Sender::default(), prober: Arc::default() })
+    }
+
+    /// Returns the ports root, which has a directory for each node.
+    #[must_use]
+    pub fn root(&self) -> &Path {
+        &self.root
     }
 
     /// Scans for ports and supervises the relay, forever. Sends this node's port list to `port_lists` for the other

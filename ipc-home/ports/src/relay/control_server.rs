@@ -68,9 +68,14 @@ async fn handle_request(relay: &Rc<Relay>, caller: UCred, stream: &ClientStream)
         }
         Some(ControlRequest::List) => {
             for row in list_ports(relay, uid).await {
-                writer.send(&row.visible_to(uid), &[]).await?;
+                let row = row.visible_to(uid);
+                let tail = row.usage.as_ref().map(PortUsage::encode_tail).unwrap_or_default();
+                writer.send(&row, &tail).await?;
             }
             Ok(())
+        }
+        Some(ControlRequest::SentTraffic) if uid == rustix::process::geteuid().as_raw() => {
+            writer.send(&relay.nodes.sent_traffic(), &[]).await
         }
         _ => Ok(()),
     }
@@ -109,8 +114,10 @@ async fn query_usage(relay: &Rc<Relay>, uid: u32, node: NodeId) -> HashMap<PortN
     }
     let mut all = HashMap::new();
     if let Ok((_, mut replies)) = relay.open_stream(node, uid, StreamHeader::Usage).await {
-        while let Ok(Some(((name, usage), _))) = replies.frame_receiver.recv().await {
-            all.insert(name, usage);
+        while let Ok(Some(((name, usage), tail))) =
+            replies.frame_receiver.recv::<(PortName, PortUsage)>().await
+        {
+            all.insert(name, usage.with_tail(&tail));
         }
     }
     all

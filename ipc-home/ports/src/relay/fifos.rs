@@ -210,7 +210,7 @@ async fn copy_fifo_to_stream(end: &LocalFd, (sending, receiving): &mut Stream) -
             _ = next_chunk(receiving) => return Err(io::Error::other(ABORTED_MESSAGE)),
         };
         let ReadOutcome::Message(bytes, _) = read else { return Ok(()) };
-        sending.frames.send_bytes(&Frame::Message(Vec::new()), bytes).await.map_err(io::Error::other)?;
+        sending.send_message(Vec::new(), bytes).await?;
     }
 }
 

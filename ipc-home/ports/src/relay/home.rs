@@ -9,8 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::procfs;
-use machine::sockets::{self, FdTarget};
+use machine::sockets;
 use machine::sys::untrusted::UntrustedFd;
 use rustix::net::SocketAddrUnix;
 use tokio::task::spawn_blocking;
@@ -25,8 +24,8 @@ use super::{Relay, fifos, poll_until_some};
 use crate::control::{PortClient, PortUsage};
 use crate::local_fd::{IpcKind, LocalFd};
 use crate::names::{Port, PortName};
+use crate::servers::queue::gauge;
 use crate::unix;
-use crate::users::{PeerProcess, User};
 use crate::worker::WorkerRequest;
 
 pub(super) async fn handle_stream(relay: Rc<Relay>, header: StreamHeader, mut stream: Stream) {
@@ -59,7 +58,7 @@ pub(super) async fn handle_stream(relay: Rc<Relay>, header: StreamHeader, mut st
         }
         StreamHeader::Usage => {
             for port in collect_usage(&relay).await {
-                if stream.0.frames.send(&port, &[]).await.is_err() {
+                if stream.0.frames.send(&port, &port.1.encode_tail()).await.is_err() {
                     return;
                 }
             }
@@ -106,10 +105,11 @@ pub(super) async fn await_published_port(
     port.ok_or_else(|| io::Error::other("the socket or FIFO is not among the ports that its home publishes"))
 }
 
-/// Collects the usage of all local ports. This reads the descriptors of every process, so it runs only on request and
+/// Collects the usage of all local ports. This may read the descriptors of every process, so it runs only on request and
 /// never concurrently.
 pub(super) async fn collect_usage(relay: &Relay) -> HashMap<PortName, PortUsage> {
     let mut prober = Arc::clone(&relay.port_prober).lock_owned().await;
+    let mut holders = Arc::clone(&relay.socket_holders).lock_owned().await;
     let node = relay.settings.node_name.clone();
     let rate = |name: &PortName| relay.shared.port_traffic(format!("{node}/{name}")).messages_per_s.get();
     let names = relay.nodes.port_names(relay.settings.node_id);
@@ -117,43 +117,29 @@ pub(super) async fn collect_usage(relay: &Relay) -> HashMap<PortName, PortUsage>
     let (node_dir, remote_clients) = (relay.settings.node_dir(), relay.shared.remote_clients());
     let collect = move || {
         let found = prober.probe_names(&node_dir, names, SYMLINK_RESOLVE_TIMEOUT);
-        let (sockets, holders) = (sockets::unix_sockets(), socket_holders(&node));
-        let holder = |inode: u32| holders.get(&inode.into()).cloned();
-        let client = |inode: u32| {
-            let local = || Some(PortClient { process: holder(inode)?, inode: inode.into(), bytes: None });
-            remote_clients.get(&inode.into()).cloned().or_else(local)
-        };
+        let sockets = sockets::unix_sockets();
+        holders.begin_query();
         let port_usage = |(messages_per_s, name): (u64, PortName)| {
             let file = &found.get(&name)?.metadata;
             let file = sockets::SocketFileId::new(file.dev(), file.ino());
             let port_sockets: Vec<_> = sockets.iter().filter(|socket| socket.file == Some(file)).collect();
             let listener = port_sockets.iter().max_by_key(|socket| socket.backlog);
-            let server = listener.and_then(|socket| holder(socket.inode));
+            let server = listener.and_then(|socket| holders.find(&node, socket.inode.into()));
             let mut inodes: Vec<_> = port_sockets.iter().map(|socket| Some(socket.inode)).collect();
             inodes.sort_unstable();
             let clients = sockets.iter().filter(|socket| inodes.binary_search(&socket.peer_inode).is_ok());
-            let clients = clients.filter_map(|socket| client(socket.inode)).collect();
-            Some((name, PortUsage { server, clients, messages_per_s }))
+            let clients = clients.filter_map(|socket| {
+                let inode = u64::from(socket.inode);
+                let local = || Some(PortClient { process: holders.find(&node, inode)?, inode, bytes: None });
+                remote_clients.get(&inode).cloned().or_else(local)
+            });
+            let clients = clients.collect();
+            let queue = server.as_ref().and_then(|server| gauge::read_level(server.pid));
+            Some((name, PortUsage { server, clients, messages_per_s, queue }))
         };
         rates.into_iter().filter_map(port_usage).collect()
     };
     spawn_blocking(collect).await.unwrap_or_default()
-}
-
-/// Maps each socket inode to the oldest process that holds the socket.
-fn socket_holders(node: &str) -> HashMap<u64, PeerProcess> {
-    let (mut holders, mut processes) = (HashMap::new(), procfs::processes());
-    processes.sort_by_key(|process| process.start_ticks);
-    for process in processes {
-        let user = User::new(process.uids[1], process.gids[1]);
-        let holder = PeerProcess { node: node.into(), pid: process.pid, program: process.comm.into(), user };
-        for (_, open) in sockets::fd_targets(process.pid) {
-            if let FdTarget::Socket(inode) = open {
-                holders.entry(inode).or_insert_with(|| holder.clone());
-            }
-        }
-    }
-    holders
 }
 
 const SYMLINK_RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);

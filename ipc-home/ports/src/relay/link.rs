@@ -6,6 +6,8 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use ipc_home::traffic::Counter;
 use machine::accounts::user_name;
 use machine::shares::{QuotaClaim, QuotaExceeded, Quotas};
 use rangemap::RangeInclusiveSet;
@@ -16,7 +18,7 @@ use transport::channel::StreamKind;
 use transport::endpoint::Connection;
 use transport::frame::{FrameReceiver, FrameSender};
 
-use super::protocol::StreamHeader;
+use super::protocol::{Frame, PassedFd, StreamHeader};
 use crate::control::Member;
 
 /// The QUIC connection to the relay of one node.
@@ -26,6 +28,8 @@ pub(super) struct Link {
     pub(super) peer: Member,
     next_stream_number: Cell<u64>,
     pub(super) allows_direct_channels: Cell<bool>,
+    /// The programs' data that this relay has sent.
+    pub(super) sent: RefCell<Counter>,
     /// Per-user quotas on the streams that this relay opens on the link.
     pub(super) stream_quota: Quotas,
     /// Streams of passed descriptors that arrived before the message that passes them, keyed by the number of the
@@ -61,6 +65,7 @@ impl Link {
             peer: node,
             next_stream_number: Cell::new(u64::from(was_dialled) << 63),
             allows_direct_channels: Cell::new(false),
+            sent: RefCell::default(),
             stream_quota: Quotas::new(LINK_STREAMS_MAX, LINK_STREAMS_MAX),
             pending_fd_streams: RefCell::default(),
             stream_arrived: Notify::new(),
@@ -132,6 +137,12 @@ impl Link {
 }
 
 impl SendHalf {
+    /// Sends a program's data with the descriptors that it passes, and counts it.
+    pub(super) async fn send_message(&mut self, fds: Vec<(u64, PassedFd)>, bytes: Bytes) -> io::Result<()> {
+        self.link.sent.borrow_mut().add(bytes.len() as u64);
+        self.frames.send_bytes(&Frame::Message(fds), bytes).await.map_err(io::Error::other)
+    }
+
     /// Opens a stream for a passed descriptor, and returns it with the number by which the next message refers to it.
     /// It waits while the user's stream quota is used up, which throttles a sender whose receiver is behind.
     pub(super) async fn open_fd_stream(&self, uid: u32) -> io::Result<(u64, Stream)> {

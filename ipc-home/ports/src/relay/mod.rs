@@ -53,6 +53,7 @@ mod fifos;
 mod forwarder;
 #[cfg(test)]
 mod fuzz;
+mod holders;
 mod home;
 mod import;
 mod layout;
@@ -113,6 +114,7 @@ struct Relay {
     reroute_offers: RefCell<HashMap<protocol::RerouteToken, oneshot::Sender<link::Stream>>>,
     /// Lock that serializes the scans of all processes' descriptors. It also guards the cache of resolved symlinks.
     port_prober: Arc<Mutex<PortProber>>,
+    socket_holders: Arc<Mutex<holders::SocketHolders>>,
     /// Signalled when this machine has left its cluster and has a new node ID, which stops the relay.
     node_id_changed: Notify,
     /// Recently sent notices with their times, used to suppress duplicates.
@@ -158,7 +160,7 @@ async fn serve(settings: RelaySettings) -> io::Result<()> {
     let (notices, notice_receiver) = mpsc::channel(QUEUED_WARNINGS_MAX);
     let (spinner, mut messages) = mpsc::unbounded_channel();
     spawn_local(async move {
-        let mut spinner = AdaptiveSpin::default();
+        let mut spinner = AdaptiveSpin::for_relay();
         while spinner.next_event(&mut messages).await.is_some() {}
     });
     let relay = Rc::new(Relay {
@@ -172,6 +174,7 @@ async fn serve(settings: RelaySettings) -> io::Result<()> {
         passed_fds: RefCell::default(),
         reroute_offers: RefCell::default(),
         port_prober: Arc::default(),
+        socket_holders: Arc::default(),
         node_id_changed: Notify::new(),
         recent_warnings: RefCell::default(),
         busy_poll_trigger: spinner,

@@ -92,7 +92,7 @@ const STATUS_PORTS: [(&str, StatusReportFn); 4] = [
     ("process", process_report),
     (
         "memory",
-        || json!({ "total_bytes": procfs::memory_bytes(), "free_bytes": procfs::available_memory_bytes() }),
+        || json!({ "total_bytes": procfs::memory_bytes(), "free_bytes": procfs::available_memory_bytes().ok() }),
     ),
     ("device", device_report),
 ];

@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use ipc_home::traffic::Reading;
 use machine::shares::QuotaClaim;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::spawn_local;
@@ -62,6 +63,13 @@ impl Nodes {
         let nodes = self.by_id.borrow();
         let ports = nodes.get(&node_id).into_iter().flat_map(|node| &node.port_list.ports);
         ports.map(|port| port.name.clone()).collect()
+    }
+
+    /// Returns the peer's name and the data sent so far for each link.
+    pub(super) fn sent_traffic(&self) -> Vec<(String, Reading)> {
+        let nodes = self.by_id.borrow();
+        let links = nodes.values().flat_map(|node| &node.links);
+        links.map(|link| (link.peer.name.clone(), link.sent.borrow().read())).collect()
     }
 
     /// Drops closed links and detects lost nodes; called once a second. Returns false if no node has a port.

@@ -126,7 +126,7 @@ async fn write_loop(
                     start(RelayConnection::new(fd_stream));
                     fds.push((number, passed_fd));
                 }
-                stream.frames.send_bytes(&Frame::Message(fds), bytes).await.map_err(io::Error::other)?;
+                stream.send_message(fds, bytes).await?;
             }
             // The peer does not support direct channels, so drop the frame; the offer is never answered.
             QueuedItem::Control(Frame::DirectChannel(_)) if !stream.link.allows_direct_channels.get() => {}

@@ -12,6 +12,7 @@ use super::protocol::{
     ChannelCommand, ChannelId, ChannelReport, EndConfig, EpollWatch, LinkMessage, OtherEnd, ProcessFd,
 };
 use super::queue::{Capacity, encode_packet};
+use crate::traffic::{Counter, Reading};
 
 mod links;
 
@@ -46,6 +47,8 @@ pub struct Channels {
     actions: VecDeque<ChannelAction>,
     /// Whether a system call that is blocked on a channel may have become ready.
     readiness_changed: bool,
+    /// The bytes written to channels, by the node of the reader.
+    written: BTreeMap<String, Counter>,
 }
 
 impl Channels {
@@ -62,6 +65,7 @@ impl Channels {
             home_clock: HomeVectorClock::default(),
             actions: VecDeque::new(),
             readiness_changed: false,
+            written: BTreeMap::new(),
         }
     }
 
@@ -104,6 +108,9 @@ impl Channels {
             let declined = ChannelReport::FallbackContent { content: None, calls: 0 };
             return self.actions.push_back(ChannelAction::Report(id, declined));
         }
+        if self.written.len() < COUNTED_NODES_MAX {
+            self.written.entry(partner.node.to_string()).or_default();
+        }
         let key = partner.key;
         let link = self.links.entry(key).or_insert_with(|| WardenLink::new(self.last_ping_number));
         let link_state = if key == self.own_warden_key { LinkState::Connected } else { link.state };
@@ -135,6 +142,9 @@ impl Channels {
     /// Writes bytes to a channel. The caller has checked that the queue accepts them.
     pub(crate) fn write(&mut self, id: ChannelId, bytes: Vec<u8>) {
         let Some(channel) = self.channels.get_mut(&id) else { return };
+        if let Some(counter) = self.written.get_mut::<str>(&channel.other_end.node) {
+            counter.add(bytes.len() as u64);
+        }
         let bytes =
             if let Capacity::Packets(_) = channel.end.outbound { encode_packet(&bytes) } else { bytes };
         channel.record_write(&bytes);
@@ -216,7 +226,15 @@ impl Channels {
         outward.map(|channel| (channel.other_end.node.to_string(), std::mem::take(&mut channel.round_trips)))
     }
 
+    /// Returns the totals of the writes to channels, by the node of the reader.
+    pub(crate) fn written_by_node(&self) -> Vec<(String, Reading)> {
+        self.written.iter().map(|(node, counter)| (node.clone(), counter.read())).collect()
+    }
+
     /// Maximum number of channels per family. Each uses up to 2 MiB in the guest warden and five descriptors in the
     /// home warden.
     pub const CHANNELS_MAX: usize = 128;
 }
+
+/// Maximum number of nodes for which a family's writes to channels are counted.
+const COUNTED_NODES_MAX: usize = 256;

@@ -24,8 +24,8 @@ use crate::deputy::lock;
 #[derive(Debug, Default)]
 pub(super) struct LeasedFiles {
     table: LeaseTable,
-    /// Blocks writers' opens of the leased files with fanotify; `None` while no file is leased, or if the kernel grants
-    /// no fanotify group.
+    /// Blocks writers' opens of the leased files with fanotify; `None` while no file needs that, or if the kernel
+    /// grants no fanotify group.
     open_guard: Option<FileOpenGuard>,
 }
 
@@ -33,9 +33,20 @@ pub(super) struct LeasedFiles {
 /// thread needs it to respond.
 type LeaseTable = Arc<Mutex<HashMap<FileId, Lease>>>;
 
+/// How the writers of a leased file are held back. Either way, none writes while the lease lasts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Protection {
+    /// Writers with `O_NONBLOCK` wait too. In return, every `open` of the file on this machine waits for the guard's
+    /// thread, because fanotify cannot select writers.
+    LeaseAndGuard,
+    /// Readers are not delayed, and writers with `O_NONBLOCK` get EAGAIN.
+    LeaseOnly,
+}
+
 #[derive(Debug)]
 struct Lease {
     file: Arc<File>,
+    protection: Protection,
     /// The lease was released because a writer had waited until its deadline.
     has_timed_out: bool,
 }
@@ -45,29 +56,41 @@ impl LeasedFiles {
     ///
     /// # Errors
     /// Fails in the same cases as [`lease::take_read_lease`].
-    pub(super) fn add(&mut self, user: u32, id: FileId, file: File) -> Result<(), Errno> {
+    pub(super) fn add(
+        &mut self,
+        user: u32,
+        id: FileId,
+        file: File,
+        protection: Protection,
+    ) -> Result<(), Errno> {
+        if protection == Protection::LeaseAndGuard {
+            self.guard_opens(user, &file);
+        }
+        let mut table = lock(&self.table);
+        if let Err(errno) = lease::take_read_lease(file.as_fd()) {
+            self.open_guard.iter().for_each(|guard| guard.unwatch(&file));
+            self.open_guard.take_if(|_| !needs_guard(&table));
+            return Err(errno);
+        }
+        table.insert(id, Lease { file: Arc::new(file), protection, has_timed_out: false });
+        Ok(())
+    }
+
+    fn guard_opens(&mut self, user: u32, file: &File) {
         if self.open_guard.is_none() {
             match FileOpenGuard::start(user, BlockWritersRule(self.table.clone())) {
                 Ok(guard) => self.open_guard = Some(guard),
-                Err(error) if self.is_empty() => {
+                Err(error) if !needs_guard(&lock(&self.table)) => {
                     tracing::warn!(%error, "cannot watch leased files with fanotify")
                 }
                 Err(_) => {}
             }
         }
-        if self.open_guard.as_ref().is_none_or(|guard| guard.watch(&file).is_err()) {
+        if self.open_guard.as_ref().is_none_or(|guard| guard.watch(file).is_err()) {
             tracing::debug!(
                 "cannot watch a leased file with fanotify; opening it for writing with O_NONBLOCK will fail"
             );
         }
-        let mut table = lock(&self.table);
-        if let Err(errno) = lease::take_read_lease(file.as_fd()) {
-            self.open_guard.iter().for_each(|guard| guard.unwatch(&file));
-            self.open_guard.take_if(|_| table.is_empty());
-            return Err(errno);
-        }
-        table.insert(id, Lease { file: Arc::new(file), has_timed_out: false });
-        Ok(())
     }
 
     /// Returns the warden's descriptor of a leased file. Opening the file again could be blocked by another family's
@@ -92,7 +115,7 @@ impl LeasedFiles {
                 opened_file_id(request).is_some_and(|id| released.contains_key(&id))
             });
         }
-        if self.is_empty() {
+        if !needs_guard(&lock(&self.table)) {
             self.open_guard = None;
         }
     }
@@ -144,6 +167,10 @@ impl BlockOpenRule for BlockWritersRule {
     }
 }
 
+fn needs_guard(leases: &HashMap<FileId, Lease>) -> bool {
+    leases.values().any(|lease| lease.protection == Protection::LeaseAndGuard)
+}
+
 fn is_traced_by_root(pid: LocalPid) -> bool {
     let Ok(tracer) = procfs::status_value(&pid.to_string(), "TracerPid") else { return false };
     tracer.parse::<LocalPid>().is_ok_and(|tracer| real_uid(tracer).is_ok_and(|user| user == 0))
@@ -155,21 +182,55 @@ fn opened_file_id(request: &BlockedOpen) -> Option<FileId> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::fd::AsRawFd;
+    use std::os::unix::fs::PermissionsExt;
+
+    use migration::pinned::PinnedFile;
+
     use super::*;
+    use crate::deputy::FileLeases;
 
     #[test]
     fn the_guard_lasts_only_as_long_as_a_lease() {
         let (mut leased, user) = (LeasedFiles::default(), rustix::process::geteuid().as_raw());
         let (writer, path) = tempfile::NamedTempFile::new().unwrap().into_parts();
         let id = file_id(&writer.metadata().unwrap());
-        assert_eq!(leased.add(user, id, File::open(&path).unwrap()), Err(Errno(libc::EAGAIN)));
+        let open = || File::open(&path).unwrap();
+        assert_eq!(leased.add(user, id, open(), Protection::LeaseAndGuard), Err(Errno(libc::EAGAIN)));
         assert!(leased.open_guard.is_none());
 
         drop(writer);
-        leased.add(user, id, File::open(&path).unwrap()).unwrap();
+        leased.add(user, id, open(), Protection::LeaseAndGuard).unwrap();
         leased.retain(|_| true);
         assert_eq!(leased.open_guard.is_some(), machine::sys::fanotify::create_group().is_ok());
         leased.retain(|_| false);
         assert!(leased.open_guard.is_none());
+    }
+
+    #[test]
+    fn the_gconv_cache_is_leased_without_delaying_its_readers() {
+        if machine::sys::fanotify::create_group().is_err() {
+            return println!("skipped: this test needs root in the initial user namespace");
+        }
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("gconv")).unwrap();
+        let monitor = |leases: &mut FileLeases, name: &str| {
+            let (path, pid) = (directory.path().join(name), LocalPid::own());
+            fs::write(&path, "x").unwrap();
+            fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
+            let file = File::open(&path).unwrap();
+            let inode = PinnedFile::from_descriptor(pid, file.as_raw_fd().unsigned_abs().into());
+            assert!(leases.try_monitor_file(pid, inode));
+            file_id(&file.metadata().unwrap())
+        };
+        let mut leases = FileLeases::default();
+        let cache = monitor(&mut leases, "gconv/gconv-modules.cache");
+        assert!(leases.leased.open_guard.is_none());
+        monitor(&mut leases, "gconv/other");
+        assert!(leases.leased.open_guard.is_some());
+        leases.leased.retain(|id| id == cache);
+        assert!(leases.leased.open_guard.is_none());
+        assert!(lease::is_intact(leases.leased_file(cache).unwrap().as_fd()));
     }
 }

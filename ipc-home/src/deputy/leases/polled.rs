@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use migration::pinned::PinnedFile;
 
-use super::{FileId, file_id, send_sigio_to_warden};
+use super::{FileId, file_id, is_never_written, send_sigio_to_warden};
 use crate::deputy::lock;
 
 const FILE_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -49,7 +49,7 @@ impl PolledFiles {
     /// # Errors
     /// EAGAIN if the thread cannot be started.
     pub(super) fn add(&mut self, inode: PinnedFile, metadata: &Metadata) -> io::Result<()> {
-        if inode.name().is_ok_and(|name| is_never_written(&name, metadata.uid(), metadata.mode())) {
+        if is_never_written(&inode, metadata) {
             self.constant.insert(file_id(metadata), inode);
             return Ok(());
         }
@@ -84,12 +84,6 @@ impl PolledFiles {
     }
 }
 
-/// Returns whether a file is the system's cache of character sets. glibc maps it into nearly every program that sets a
-/// locale, and iconvconfig(8) replaces it by renaming a new file.
-fn is_never_written(name: &str, owner: u32, mode: u32) -> bool {
-    name.ends_with("/gconv/gconv-modules.cache") && owner == 0 && mode & (libc::S_IWGRP | libc::S_IWOTH) == 0
-}
-
 fn start_polling_thread() -> io::Result<Arc<PollTable>> {
     let table = Arc::default();
     let polled = Arc::downgrade(&table);
@@ -112,17 +106,4 @@ fn poll_until_dropped(table: &Weak<PollTable>) {
 
 fn content_version(file: &Metadata) -> ContentVersion {
     (file.len(), file.mtime(), file.mtime_nsec())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_roots_gconv_cache_is_exempt_from_polling() {
-        let cache = "/usr/lib/x86_64-linux-gnu/gconv/gconv-modules.cache";
-        assert!(is_never_written(cache, 0, 0o644));
-        assert!(!is_never_written(cache, 1000, 0o644) && !is_never_written(cache, 0, 0o664));
-        assert!(!is_never_written("/usr/share/data.cache", 0, 0o644));
-    }
 }

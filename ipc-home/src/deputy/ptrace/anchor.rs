@@ -13,6 +13,7 @@ use migration::travel::pages::{PAGE, PAGE_BYTES};
 
 use super::{DeputyMemory, Tracer};
 use crate::deputy::TraceResult;
+use crate::deputy::home_shared::HomeSharedRanges;
 use crate::syscall::marshal::{RelocatedCall, RestartBuffer};
 
 impl DeputyMemory {
@@ -50,6 +51,13 @@ impl DeputyMemory {
         placed.args[usize::from(anchor.arg)] = anchor.addr.get();
         Ok((task, Some(anchor)))
     }
+}
+
+/// Returns whether a call's anchor would overwrite shared memory that other processes are using.
+pub(super) fn is_anchor_home_shared(placed: &RelocatedCall, home_shared: &HomeSharedRanges) -> bool {
+    placed.restart_buffer.is_some_and(|RestartBuffer { addr, len, .. }| {
+        home_shared.overlaps(&(addr.get()..addr.get().saturating_add(len.into())))
+    })
 }
 
 /// Maps the given pages in the deputy. Pages that are already mapped are used as they are.

@@ -24,7 +24,8 @@ impl Deputy {
             let Some(process) = self.processes.get(&parent.pid) else { return };
             let Ok(memory) = process.memory.after_fork(tid, parent.shadow.slot) else { return };
             let (actions, is_vfork_child) = (process.actions.clone(), flags & CLONE_VFORK != 0);
-            self.processes.insert(tid, Process::new(memory, actions, is_vfork_child));
+            let home_shared = process.home_shared.after_fork(tid);
+            self.processes.insert(tid, Process::new(memory, home_shared, actions, is_vfork_child));
         } else if let Some(process) = self.processes.get_mut(&pid) {
             // The slots can run out if several threads were being created when the last one was taken. The child's
             // first call then has no buffer, and the family is terminated instead of continuing incorrectly.

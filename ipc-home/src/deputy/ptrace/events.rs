@@ -30,6 +30,9 @@ impl Deputy {
         thread.shadow.state = match thread.shadow.take_state() {
             ShadowState::Idle(task) => self.on_stop(&mut thread, task.stopped(), None, event),
             ShadowState::InCall(task, call) => self.on_stop(&mut thread, task.stopped(), Some(call), event),
+            ShadowState::InAccess(task, access) => {
+                self.on_access_stop(&mut thread, task.stopped(), access, event).unwrap_or(ShadowState::Lost)
+            }
             ShadowState::Parked(_) => self.on_unexpected_stop(&mut thread, PriorState::Parked, event),
             ShadowState::Exiting => self.on_unexpected_stop(&mut thread, PriorState::Exiting, event),
             ShadowState::Lost => self.on_unexpected_stop(&mut thread, PriorState::Unresponsive, event),

@@ -1,5 +1,6 @@
 //! Terminates deputies with the same status as their bodies, so that their parents see the right wait status.
 
+use bytes::Bytes;
 use machine::pid::LocalPid;
 use machine::sys::ptrace::ResumeMode;
 use machine::sys::signal;
@@ -11,6 +12,7 @@ use migration::travel::image::SignalAction;
 use super::{Shadow, ShadowState};
 use crate::deputy::state::{Effect, Thread};
 use crate::deputy::{Deputy, TraceResult};
+use crate::protocol::ToBody;
 
 impl Shadow {
     /// Makes a parked thread exit with the same call and status as the body's thread or process.
@@ -38,6 +40,10 @@ impl Deputy {
             if let Some(process) = self.processes.get_mut(&thread.pid) {
                 process.memory.slots.release(thread.shadow.slot);
             }
+            if !is_process && !thread.robust_list.head.is_unused() {
+                let (message, tail) = (ToBody::LocksReleased, Bytes::new());
+                self.effects.push_back(Effect::SendToBody { tid, message, tail });
+            }
             self.effects.push_back(Effect::ThreadExited { tid });
         }
         if is_process {
@@ -48,7 +54,7 @@ impl Deputy {
     /// Makes every process of the family exit with `status`. Used when the bodies are lost without reporting an exit.
     pub fn exit_all(&mut self, status: i32) {
         // A thread that fails to stop is killed when the warden exits.
-        let _ = self.recall();
+        let _ = self.stop_all_threads();
         for pid in self.processes.keys() {
             if let Some(thread) = self.threads.get_mut(pid) {
                 // A thread that is not parked or has died is left as lost.

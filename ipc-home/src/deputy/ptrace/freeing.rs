@@ -153,6 +153,7 @@ impl Deputy {
     pub fn mark_memory_unmapped(&mut self, pid: LocalPid) {
         if let Some(process) = self.processes.get_mut(&pid) {
             process.memory.freeing = MemoryFreeProgress::new(DeferredUnmaps::default());
+            process.memory.list_head_pages.clear();
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Executes calls in shadow threads, which the warden controls with ptrace.
 //!
-//! A shadow thread runs only homing's code in the reserved region: a `syscall` instruction followed by `int3`. Without
-//! a call it is either *parked*, in a ptrace stop from which a call starts at once, or *idle*, asleep in pause(2).
+//! A shadow thread runs only homing's code in the reserved region: a `syscall` instruction or the translation of a
+//! [remote access](access), followed by `int3`. Without work it is either *parked*, in a ptrace stop from which a call
+//! starts at once, or *idle*, asleep in pause(2).
 //!
 //! ```text
 //! Parked ── work ──▶ Calling ── int3 after the call ──▶ Parked
@@ -14,6 +15,8 @@
 //! Each thread has a *slot*, its part of the reserved region for the buffers of its calls. An [*anchor*](anchor) is a
 //! buffer that is placed at the program's own address instead.
 
+mod access;
+mod access_registers;
 mod anchor;
 mod clones;
 mod deadlines;
@@ -24,6 +27,7 @@ mod halt;
 mod idle;
 mod maps_file;
 mod recall;
+mod robust_list;
 mod shadow;
 mod signals;
 mod slots;
@@ -31,9 +35,10 @@ mod transitions;
 
 pub(super) use clones::{CLONE_THREAD, deputy_clone_flags};
 pub use idle::PARKED_TO_IDLE_DELAY;
+pub(super) use robust_list::RobustList;
 pub(super) use shadow::Shadow;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::rc::Rc;
@@ -112,6 +117,8 @@ pub(crate) struct DeputyMemory {
     /// Pages that the deputy has mapped for call buffers that must be at the program's own addresses, so that the
     /// kernel can restart the call.
     restart_buffer_pages: BTreeSet<u64>,
+    /// The pages at the program's own addresses that are wanted for robust list heads, and whether each may be written.
+    list_head_pages: BTreeMap<u64, bool>,
     /// Memory that has migrated with the body and is still to be freed here.
     freeing: MemoryFreeProgress,
 }
@@ -123,6 +130,7 @@ impl DeputyMemory {
             proc_mem: OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?,
             slots: SlotAllocator::with_allocated(threads),
             restart_buffer_pages: BTreeSet::new(),
+            list_head_pages: BTreeMap::new(),
             freeing: MemoryFreeProgress::new(unused),
         })
     }

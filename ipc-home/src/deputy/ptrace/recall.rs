@@ -23,6 +23,13 @@ impl Deputy {
     /// # Errors
     /// Fails if a thread does not stop.
     pub fn recall(&mut self) -> Result<(), TraceError> {
+        self.stop_all_threads()?;
+        self.relocate_robust_lists();
+        Ok(())
+    }
+
+    /// Parks every thread and ends its call. A remote access that has started is completed.
+    pub(super) fn stop_all_threads(&mut self) -> TraceResult {
         self.is_recalled = true;
         let tids: Vec<LocalPid> = self.threads.keys().copied().collect();
         let mut failure = None;
@@ -59,8 +66,10 @@ impl Deputy {
 
     /// Stops a shadow thread for a recall, ends its call, and replies to its queued calls that they must be restarted.
     fn recall_thread(&mut self, thread: &mut Thread) -> TraceResult {
+        thread.calls.cancel_accesses(&mut self.effects);
         let (tid, queued) = (thread.shadow.tid, thread.calls.queued_call_seqs());
         tracing::debug!(%tid, ?queued, state = thread.shadow.state_name(), "recalling a shadow thread");
+        self.wait_for_access(thread)?;
         if !thread.shadow.is_parked() {
             let Some((task, call, event)) = thread.shadow.stop_if_running()? else { return Ok(()) };
             if event == Event::Exec {
@@ -99,7 +108,7 @@ impl Deputy {
 
     /// If the thread stopped for delivery of a signal, holds the signal for the program at home, whether or not it has
     /// a handler.
-    fn hold_signal_if_any(&mut self, task: &Stopped, event: Event) {
+    pub(super) fn hold_signal_if_any(&mut self, task: &Stopped, event: Event) {
         if matches!(event, Event::Signal(_))
             && let Ok(info) = task.signal_info()
         {

@@ -8,10 +8,13 @@ use machine::sys::ptrace::{Registers, ResumeMode, SignalQueue, pending_signals};
 use machine::sys::signal::in_set;
 use machine::sys::wait::Event;
 use machine::sys::{Errno, procvm};
-use migration::leave::deputize::map_slot;
+use migration::leave::deputize::{map_slot, map_thread_page};
+use migration::process::remote::Injector;
 use migration::process::tracee::{Running, Stopped, TraceError};
 
 use super::Tracer;
+use super::access::Access;
+use super::anchor::is_anchor_home_shared;
 use crate::deputy::TraceResult;
 use crate::deputy::execute::{AuthorizedCall, CallExecutor};
 use crate::deputy::state::Process;
@@ -28,6 +31,8 @@ pub(super) enum ShadowState {
     Idle(Running),
     /// Executing a call.
     InCall(Running, Call),
+    /// Executing a remote access.
+    InAccess(Running, Box<Access>),
     /// Executing exit(2). If a ptrace stop that was requested earlier arrives, the thread must be resumed.
     Exiting,
     /// Dead, dying or unresponsive. Its next event is reported separately.
@@ -43,6 +48,10 @@ pub(crate) struct Shadow {
     /// Index of the thread's call buffer in the reserved region. The buffer is mapped on first use.
     pub(super) slot: u32,
     pub(super) is_slot_mapped: bool,
+    /// Address of the thread's page in the reserved region, once it is mapped.
+    thread_page: Option<u64>,
+    /// The translation that the thread's page holds.
+    pub(super) loaded_code: Vec<u8>,
     /// The body thread's signal mask.
     pub(crate) signal_mask: u64,
     /// Cached registers that no call changes, such as the segment registers. Reading them only once saves a
@@ -68,6 +77,8 @@ impl Shadow {
             state,
             slot,
             is_slot_mapped: true,
+            thread_page: None,
+            loaded_code: Vec::new(),
             signal_mask: mask,
             cached_registers: None,
             has_restart_block: false,
@@ -90,6 +101,7 @@ impl Shadow {
             ShadowState::Parked(_) => "parked",
             ShadowState::Idle(_) => "idle",
             ShadowState::InCall(_, call) => crate::syscall::name(call.nr),
+            ShadowState::InAccess(..) => "remote access",
             ShadowState::Exiting => "exiting",
             ShadowState::Lost => "lost",
         }
@@ -101,6 +113,14 @@ impl Shadow {
 
     pub(crate) fn is_exiting(&self) -> bool {
         matches!(self.state, ShadowState::Exiting)
+    }
+
+    /// Returns the sequence number of the remote access that has started and not yet ended.
+    pub(crate) fn current_access(&self) -> Option<u64> {
+        match &self.state {
+            ShadowState::InAccess(_, access) => Some(access.seq),
+            _ => None,
+        }
     }
 
     /// Moves the state out for a transition, and leaves [`ShadowState::Lost`] until the caller stores the next one.
@@ -159,13 +179,52 @@ impl Shadow {
 
     fn resume_into_call(&mut self, task: Stopped, nr: i64, args: [u64; 6], call: Call) -> TraceResult {
         self.has_restart_block = false;
-        let base = match &self.cached_registers {
-            Some(base) => base,
-            None => &*self.cached_registers.insert(task.registers()?),
-        };
-        task.set_registers(&self.tracer.syscall_registers(base, nr, args))?;
+        let base = self.base_registers(&task)?;
+        task.set_registers(&self.tracer.syscall_registers(&base, nr, args))?;
         self.state = ShadowState::InCall(task.resume(ResumeMode::Cont, 0)?, call);
         Ok(())
+    }
+
+    /// Returns values for the registers that no work changes.
+    pub(super) fn base_registers(&mut self, task: &Stopped) -> TraceResult<Registers> {
+        match self.cached_registers {
+            Some(base) => Ok(base),
+            None => Ok(*self.cached_registers.insert(task.registers()?)),
+        }
+    }
+
+    /// Injects calls that do not block into a parked thread, which is parked again afterwards.
+    pub(super) fn inject<T>(
+        &mut self,
+        work: impl FnOnce(&mut Injector<'_>) -> TraceResult<T>,
+    ) -> TraceResult<T> {
+        let task = self.take_parked()?;
+        let mask = task.signal_mask()?;
+        let mut remote = self.tracer.syscall_injector(task)?;
+        let result = work(&mut remote)?;
+        let task = remote.into_thread()?;
+        task.set_signal_mask(mask)?;
+        self.state = ShadowState::Parked(task);
+        Ok(result)
+    }
+
+    /// Injects one call whose result does not matter.
+    pub(crate) fn inject_call(&mut self, nr: i64, args: [u64; 2], is_job_stopped: bool) -> TraceResult {
+        self.inject(|injector| injector.call(nr, args).map(drop))?;
+        if is_job_stopped {
+            // The call has ended the group-stop, so make the kernel report it again. This fails only if the thread is dead.
+            let _ = machine::sys::ptrace::interrupt(self.tid);
+        }
+        Ok(())
+    }
+
+    /// Returns the address of a parked thread's page, which is mapped on first use, or `None` if that fails.
+    pub(super) fn thread_page(&mut self) -> TraceResult<Option<u64>> {
+        if self.thread_page.is_none() {
+            let (region, slot) = (self.tracer.reserved_region, self.slot);
+            self.thread_page = self.inject(|remote| map_thread_page(remote, region, slot))?;
+        }
+        Ok(self.thread_page)
     }
 
     fn slot_address(&self) -> RemoteAddr {
@@ -178,13 +237,9 @@ impl CallExecutor for Shadow {
 
     fn prepare_buffer(&mut self) -> TraceResult<RemoteAddr> {
         if !self.is_slot_mapped {
-            let task = self.take_parked()?;
-            let mask = task.signal_mask()?;
-            let mut remote = self.tracer.syscall_injector(task)?;
-            map_slot(&mut remote, self.tracer.reserved_region, self.slot)?;
-            let task = remote.into_thread()?;
-            task.set_signal_mask(mask)?;
-            (self.is_slot_mapped, self.state) = (true, ShadowState::Parked(task));
+            let (region, slot) = (self.tracer.reserved_region, self.slot);
+            self.inject(|remote| map_slot(remote, region, slot))?;
+            self.is_slot_mapped = true;
         }
         Ok(self.slot_address())
     }
@@ -195,8 +250,10 @@ impl CallExecutor for Shadow {
         procvm::write(self.tid, self.slot_address(), &placed.input)
             .map_err(|_| TraceError::Died(self.tid))?;
         let (task, anchor) = match process {
-            Some(process) => process.memory.place_restart_buffer(&self.tracer, task, &mut placed)?,
-            None => (task, None),
+            Some(process) if !is_anchor_home_shared(&placed, &process.home_shared) => {
+                process.memory.place_restart_buffer(&self.tracer, task, &mut placed)?
+            }
+            _ => (task, None),
         };
         let args = placed.args;
         let uses_restart_block = attempt == CallAttempt::RestartBlock

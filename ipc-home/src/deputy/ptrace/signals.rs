@@ -77,16 +77,26 @@ impl Deputy {
         let process = self.processes.get_mut(&thread.pid).filter(|_| is_catchable(signal));
         let Some(process) = process else { return Ok(()) };
         let former = process.actions.insert(signal, action).unwrap_or_default();
-        let mirrored = deputy_sigaction(signal, action);
-        if deputy_sigaction(signal, former) == mirrored {
+        if deputy_sigaction(signal, former) == deputy_sigaction(signal, action) {
             return Ok(());
         }
+        self.set_deputy_sigaction(thread, signal, action)
+    }
+
+    /// Makes a parked thread install the deputy's counterpart of one of the program's signal actions.
+    pub(super) fn set_deputy_sigaction(
+        &self,
+        thread: &mut Thread,
+        signal: i32,
+        action: SignalAction,
+    ) -> TraceResult {
+        let Some(process) = self.processes.get(&thread.pid) else { return Ok(()) };
         let task = thread.shadow.take_parked()?;
         let memory = process.memory.proc_mem.try_clone().map_err(|_| TraceError::Died(task.tid()))?;
         let mask = task.signal_mask()?;
         let remote = self.tracer.syscall_injector(task)?;
         let mut restorer = ProcessRestorer { remote, memory, reserved_region: self.tracer.reserved_region };
-        if restorer.set_sigaction(signal, mirrored).is_err() {
+        if restorer.set_sigaction(signal, deputy_sigaction(signal, action)).is_err() {
             tracing::debug!(signal, "cannot mirror a signal action to the deputy");
         }
         let task = restorer.remote.into_thread()?;
@@ -117,6 +127,8 @@ impl Deputy {
             let siblings = self.threads.values_mut().filter(|other| other.pid == thread.pid);
             siblings.filter(|other| other.shadow.is_parked()).for_each(|other| other.shadow.make_idle());
         }
+        // A migration of the stopped process would wait for them.
+        thread.calls.cancel_accesses(&mut self.effects);
     }
 }
 

@@ -4,13 +4,18 @@
 
 mod clocks;
 mod direct;
+mod files;
+pub(super) mod futex;
+mod home_shared_payloads;
 mod limits;
 mod proc_files;
 mod process_vm;
 mod remap;
 mod signal_calls;
+mod traffic;
 
 pub(super) use clocks::answer_vdso_clock_call;
+pub(super) use traffic::DescriptorCounters;
 
 use bytes::Bytes;
 use machine::pid::HomePid;
@@ -52,12 +57,16 @@ macro_rules! register {
 }
 
 register! {
+    home_shared_payloads: home_shared_payloads::HomeSharedPayloads,
     clocks: clocks::CpuClockHandler,
     signal_calls: signal_calls::SignalCallHandler,
+    futex: futex::FutexHandler,
     limits: limits::MemoryLimits,
     process_vm: process_vm::ProcessVmHandler,
     remap: remap::MremapHandler,
     proc_files: proc_files::ProcFilesHandler,
+    files: files::FileCacheHandler,
+    traffic: traffic::TrafficObserver,
 }
 
 impl Handlers {
@@ -129,7 +138,7 @@ pub(super) enum Verdict {
     /// The thread stays blocked in its system call until the handler completes it. The handler has set the call's
     /// `kind` to `HeldByHandler`.
     StayBlocked,
-    /// This page is fetched from home, and the call is then offered again.
+    /// This page is fetched from home, and the call is then offered again. A home-shared page brings the family home.
     FetchPage(RemoteAddr),
     /// The family comes home for this reason. If it may not, the call fails with this errno.
     ComeHome(&'static str, i32),
@@ -142,15 +151,15 @@ pub(super) enum Verdict {
 /// An event of a thread that handlers can observe.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FamilyEvent<'a> {
-    /// This message has arrived from home and has not been checked or handled yet.
-    MessageFromHome(&'a ToBody),
+    /// This message, with this tail, has arrived from home and has not been checked or handled yet.
+    MessageFromHome(&'a ToBody, &'a [u8]),
     /// The reply to the thread's current call is about to be handled.
     ReplyArrived,
     /// A new signal from home has been queued.
     SignalArrived,
     /// A forwarded call has completed, and its outputs are in the program's memory.
     CallCompleted { nr: u32, args: &'a [u64; 6], result: i64 },
-    /// This message, which creates, replaces or ends a thread or process, is about to be sent home.
+    /// This message is about to be sent home. It creates, replaces or ends a thread or process, or is a remote access.
     LifecycleMessage(&'a FromBody),
     /// The thread has created a process with this PID.
     Forked { child: HomePid },

@@ -31,31 +31,37 @@ pub(super) fn mprotect_rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
     let mut code = vec![skip_if_equal(MPROTECT_NR, 1), JUMP_PAST_SEARCH];
     code.extend([load(arg_low_half_offset(2)), and_mask(PROT_WRITE)]);
     code.extend([skip_unless_equal(0, 1), JUMP_PAST_SEARCH]);
-    code.extend(load_arg_in_64k_blocks(0));
-    code.push(store_scratch(FIRST_BLOCK_BPF_WORD));
-    code.extend(load_arg_in_64k_blocks(1));
-    code.extend([COPY_A_TO_X, load_scratch(FIRST_BLOCK_BPF_WORD), ADD_X, store_scratch(LAST_BLOCK_BPF_WORD)]);
     let everywhere = 0..u64::MAX;
     let ranges = if ranges.len() > READ_ONLY_RANGES_MAX { std::slice::from_ref(&everywhere) } else { ranges };
-    for Range { start, end } in ranges {
-        // Address and length were both rounded down, so the call may reach one unit beyond their sum.
-        let below = index_of_64k_block(*start).saturating_sub(1);
-        let above = index_of_64k_block(end.saturating_sub(1)) + 1;
-        code.extend([load_scratch(FIRST_BLOCK_BPF_WORD), skip_unless_below(above, 3)]);
-        code.extend([load_scratch(LAST_BLOCK_BPF_WORD), skip_if_below(below, 1), TRACE_MPROTECT]);
-    }
+    code.extend(trace_if_near(ranges, TRACE_MPROTECT));
     let mut code = patch_exit_jumps(code);
     code.push(load(SECCOMP_NR_OFFSET));
     code
 }
 
+/// Builds the BPF code that executes `trace` if the first two arguments are an address and a length near `ranges`.
+pub(super) fn trace_if_near(ranges: &[Range<u64>], trace: Instruction) -> Vec<Instruction> {
+    let mut code = load_arg_in_64k_blocks(0, trace).to_vec();
+    code.push(store_scratch(FIRST_BLOCK_BPF_WORD));
+    code.extend(load_arg_in_64k_blocks(1, trace));
+    code.extend([COPY_A_TO_X, load_scratch(FIRST_BLOCK_BPF_WORD), ADD_X, store_scratch(LAST_BLOCK_BPF_WORD)]);
+    for Range { start, end } in ranges {
+        // Address and length were both rounded down, so the call may reach one unit beyond their sum.
+        let below = index_of_64k_block(*start).saturating_sub(1);
+        let above = index_of_64k_block(end.saturating_sub(1)) + 1;
+        code.extend([load_scratch(FIRST_BLOCK_BPF_WORD), skip_unless_below(above, 3)]);
+        code.extend([load_scratch(LAST_BLOCK_BPF_WORD), skip_if_below(below, 1), trace]);
+    }
+    code
+}
+
 /// Returns BPF code that loads an address or length argument divided by 64 KiB. A value beyond 47 bits does not fit,
 /// and is left to the warden.
-fn load_arg_in_64k_blocks(arg: usize) -> [Instruction; 8] {
+fn load_arg_in_64k_blocks(arg: usize, trace: Instruction) -> [Instruction; 8] {
     [
         load(arg_low_half_offset(arg) + 4),
         skip_if_below(USER_SPACE_BLOCKS >> (32 - BLOCK_64K_SHIFT), 1),
-        TRACE_MPROTECT,
+        trace,
         shift_left(32 - BLOCK_64K_SHIFT),
         COPY_A_TO_X,
         load(arg_low_half_offset(arg)),

@@ -6,6 +6,8 @@ use crate::syscall::classify::classify;
 use crate::syscall::table::calls;
 use crate::syscall::vocabulary::{Special, SyscallSpec};
 
+mod home_shared;
+
 struct Call {
     nr: u32,
     arch: u32,

@@ -16,7 +16,7 @@ pub struct RelocatedCall {
     pub args: [u64; 6],
     /// Bytes to write at the start of the argument buffer.
     pub input: Vec<u8>,
-    outputs: Vec<OutputBuf>,
+    pub(super) outputs: Vec<OutputBuf>,
     /// The part of the argument buffer that must be copied to its original address in the program, for restarts of the
     /// call.
     pub restart_buffer: Option<RestartBuffer>,
@@ -57,6 +57,12 @@ pub enum BadCallRequest {
     /// than it.
     #[error("output {0} of the forwarded call extends outside its argument buffer")]
     OutputOutsideSlot(usize),
+    /// A futex operation has another buffer than its timeout, or a timeout outside the argument buffer.
+    #[error("the buffers of the forwarded futex call do not match its operation")]
+    BadFutexBuffers,
+    /// A word of a futex operation is not in a home-shared mapping of the process.
+    #[error("the forwarded futex call names memory that is not shared memory at home")]
+    FutexNotHomeShared,
 }
 
 /// Validates a request and relocates its pointers for an argument buffer of `slot_len` bytes at `slot_base` in the

@@ -82,8 +82,29 @@ impl SlotLayout {
         self.check_space(bytes.len())?;
         let offset = narrow_len(self.input.len())?;
         self.input.extend_from_slice(bytes);
-        self.input.resize(self.input.len().next_multiple_of(ARG_ALIGN_BYTES as usize), 0);
+        self.pad_input();
         Ok(offset)
+    }
+
+    /// Appends up to `len` input bytes without copying them: `fill` writes them in place and returns their number.
+    /// Returns their offset and that number.
+    pub(super) fn fill_input(
+        &mut self,
+        len: usize,
+        fill: impl FnOnce(&mut [u8]) -> Result<usize, GatherError>,
+    ) -> Result<(u32, usize), GatherError> {
+        let start = self.input.len();
+        self.input.reserve(len + ARG_ALIGN_BYTES as usize);
+        self.input.resize(start + len, 0);
+        let filled = fill(&mut self.input[start..]);
+        self.input.truncate(start + *filled.as_ref().unwrap_or(&0));
+        self.pad_input();
+        self.check_space(0).inspect_err(|_| self.input.truncate(start))?;
+        Ok((narrow_len(start)?, filled?))
+    }
+
+    fn pad_input(&mut self) {
+        self.input.resize(self.input.len().next_multiple_of(ARG_ALIGN_BYTES as usize), 0);
     }
 
     /// Overwrites bytes that were appended earlier.

@@ -106,7 +106,7 @@ pub(super) fn read_pointer(memory: &impl Memory, addr: RemoteAddr) -> Result<Rem
 /// Reads a string without its NUL. Returns `None` if there is no NUL within `max` bytes.
 ///
 /// A read crosses a page boundary only if the string does, so a string at the end of a mapping can be read in full.
-pub(super) fn read_string(
+pub(crate) fn read_string(
     memory: &impl Memory,
     addr: RemoteAddr,
     max: usize,

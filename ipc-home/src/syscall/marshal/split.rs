@@ -3,6 +3,7 @@
 //! A short count would be legal for most of these calls, but programs rely on complete transfers: on a blocking file,
 //! `write` returns early only after a signal or an error.
 
+use super::PAYLOAD_BYTES;
 use crate::protocol::FileClass;
 use crate::syscall::at_home::{IoChunking, call_properties};
 
@@ -42,6 +43,13 @@ pub enum AfterPiece {
 }
 
 impl ChunkedIo {
+    /// Returns the start and the size in bytes of the piece that follows if this one is transferred in full.
+    #[must_use]
+    pub fn next_piece(&self) -> Option<(u64, u64)> {
+        let start = self.done_bytes + self.piece_bytes;
+        (start < self.total_bytes).then(|| (start, (self.total_bytes - start).min(PAYLOAD_BYTES.into())))
+    }
+
     /// Returns whether a large read or write is finished or continues, given the raw result of its current piece.
     ///
     /// A read continues only if the next piece cannot block, because a native read would have returned the available

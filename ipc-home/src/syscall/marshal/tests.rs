@@ -6,6 +6,7 @@ use super::*;
 
 mod buffers;
 mod contained;
+mod futex;
 mod fuzz;
 mod hostile;
 mod inaccessible;

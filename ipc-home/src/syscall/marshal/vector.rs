@@ -75,17 +75,20 @@ impl<M: Memory> ArgGatherer<'_, M> {
         if len > super::SLOT_BYTES as usize {
             return Err(GatherError::TooLarge);
         }
-        let mut bytes = vec![0; len];
-        let mut done = 0;
-        for segment in segments {
-            let count: usize = narrow_len(segment.len)?;
-            let usable = read_accessible(self.memory, segment.addr, &mut bytes[done..done + count])?;
-            done += usable;
-            if usable < count {
-                break;
+        let memory = self.memory;
+        let (offset, done) = self.layout.fill_input(len, |bytes| {
+            let mut done = 0;
+            for segment in segments {
+                let count: usize = narrow_len(segment.len)?;
+                let usable = read_accessible(memory, segment.addr, &mut bytes[done..done + count])?;
+                done += usable;
+                if usable < count {
+                    break;
+                }
             }
-        }
-        Ok((SlotPosition::Input(self.layout.append_input(&bytes[..done])?), done as u64))
+            Ok(done)
+        })?;
+        Ok((SlotPosition::Input(offset), done as u64))
     }
 
     /// Returns how many bytes of the segments are writable, up to the first that is not.

@@ -4,6 +4,7 @@
 //! (creating mappings and overriding page protection) are delegated to the warden's main thread.
 
 mod error;
+mod extra;
 mod frames;
 mod inflow;
 mod outflow;
@@ -20,6 +21,7 @@ mod waiting;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
@@ -29,7 +31,6 @@ use std::time::Duration;
 use machine::pid::HomePid;
 use migration::arrive::filler::MemoryFiller;
 use migration::back::staging::StagedRange;
-use migration::process::reserved_region::ReservedRegion;
 use migration::travel::digest;
 use migration::travel::image::Layout;
 use migration::travel::pages::PageRun;
@@ -40,6 +41,8 @@ use transport::endpoint::{Options, TrafficProfile, WardenEndpoint};
 use transport::identity::WardenKey;
 
 pub(super) use error::{MappingError, TransferError};
+pub(super) use extra::EXTRA_CONNECTIONS_MAX;
+use extra::ExtraThreads;
 use inflow::{MemoryReceiver, accept_connections};
 use outflow::{ReplySender, SendJob, SendTask};
 pub(super) use progress::{ProgressSnapshot, TransferProgress};
@@ -72,8 +75,8 @@ pub(super) struct PageSink {
     /// If the pages cannot be written at their own addresses, the ranges of `memory` that hold them instead: temporary
     /// mappings in a deputy, or a part of the shared memory file at a guest.
     pub staging: Option<Vec<StagedRange>>,
-    /// The reserved region of the process, which the sender must not write.
-    pub reserved_region: Option<ReservedRegion>,
+    /// The ranges that the sender must not write: the reserved region, and shared memory that has stayed at home.
+    pub forbidden: Vec<Range<u64>>,
     /// A faster way to write the first round of pages. It is dropped before the mappings change again.
     pub filler: Option<MemoryFiller>,
 }
@@ -81,14 +84,15 @@ pub(super) struct PageSink {
 impl PageSink {
     /// Returns whether the sender may write these pages.
     fn accepts(&self, runs: &[PageRun]) -> bool {
-        self.reserved_region
-            .is_none_or(|region| !runs.iter().any(|run| region.overlaps(run.start..run.end())))
+        let is_written =
+            |range: &Range<u64>| runs.iter().any(|run| run.start < range.end && range.start < run.end());
+        !self.forbidden.iter().any(is_written)
     }
 
     /// Returns the sink for a shared memory object of `bytes` at `offset` in a file. It rejects pages beyond the object.
     pub(super) fn for_object(memory: File, bytes: u64, offset: u64) -> PageSink {
         let object = StagedRange { start: 0, end: bytes, staged_at: offset };
-        PageSink { memory, uffd: None, staging: Some(vec![object]), reserved_region: None, filler: None }
+        PageSink { memory, uffd: None, staging: Some(vec![object]), forbidden: Vec::new(), filler: None }
     }
 }
 
@@ -127,12 +131,13 @@ impl PagesThreadHandle {
             let Ok(runtime) = runtime else { return };
             LocalSet::new().block_on(&runtime, async move {
                 let options = Options { profile: TrafficProfile::Bulk, ..call_connection_options(lease) };
+                let extra_threads = ExtraThreads::new(Arc::clone(&key), ip, &ports);
                 let endpoint = match WardenEndpoint::bind(&key, ip, ports, options) {
                     Ok(endpoint) => Rc::new(endpoint),
                     Err(error) => return drop(addr_sender.send(Err(io::Error::other(error.to_string())))),
                 };
                 let _ = addr_sender.send(Ok(endpoint.local_addr()));
-                let inflow = Rc::new(MemoryReceiver::new(request_sender, progress, tracer));
+                let inflow = Rc::new(MemoryReceiver::new(request_sender, progress, tracer, extra_threads));
                 spawn_local(accept_connections(Rc::clone(&endpoint), Rc::clone(&inflow)));
                 let mut thread = PagesThread { send_task: None, receiver: inflow, endpoint };
                 while let Some(command) = inbox.recv().await {

@@ -8,7 +8,7 @@ use machine::procfs::{self, MapLine};
 use migration::travel::image::Layout;
 use migration::travel::layout;
 use migration::travel::pages::{self, PageRun};
-use migration::travel::tracking::{DirtyTracker, PageChanges, ScanPhase};
+use migration::travel::tracking::{DirtyTracker, PageChanges, ScanPhase, SharedWriteHistory};
 
 use super::protected::Tracer;
 use super::{Source, TransferError};
@@ -36,6 +36,7 @@ pub(super) struct TrackedProcess {
     pub(super) local_pid: LocalPid,
     memory: File,
     pub(super) tracking: DirtyTracker,
+    write_history: SharedWriteHistory,
     pub(super) layout: Option<Layout>,
     /// At home, the last layout that was read, and the process's mappings just before that.
     last_read: Option<(Vec<MapLine>, Layout)>,
@@ -53,12 +54,18 @@ impl TrackedProcess {
             File::open(&path).map_err(|source| TransferError::OpenMemory { pid, path, source })
         };
         let pagemap = open("pagemap")?;
-        let tracking =
-            DirtyTracker::new(pagemap, dirty_criterion, uffd_events, write_history, source.excluded_pages);
+        let tracking = DirtyTracker::new(
+            pagemap,
+            dirty_criterion,
+            uffd_events,
+            write_history.clone(),
+            source.excluded_pages,
+        );
         Ok(TrackedProcess {
             local_pid: host_pid,
             memory: open("mem")?,
             tracking,
+            write_history,
             layout: None,
             last_read: None,
             reader_uid,
@@ -100,7 +107,7 @@ impl TrackedProcess {
 
 impl PageSource for TrackedProcess {
     fn read(&self, runs: &[PageRun]) -> io::Result<Vec<u8>> {
-        pages::read(self.local_pid, &self.memory, runs)
+        self.write_history.read_pages(self.local_pid, &self.memory, runs)
     }
 
     /// Returns whether the user may still read the process's memory. It may have executed a more privileged program in

@@ -24,7 +24,7 @@ use super::home_link::HomeLink;
 use super::identity::WardenContext;
 use super::{Event, EventSender};
 use crate::backlog::Backlog;
-use crate::endpoints::call_connection_options;
+use crate::endpoints::{call_connection_options, ports_without_quota};
 use crate::messages::ToHome;
 use crate::readiness::{InputState, poll_input};
 use crate::streams::{Frame, Outbox, spawn_reader};
@@ -82,6 +82,7 @@ impl PeerGuestLinks {
             ChannelEvent::Received(key, connection_number, frame) => {
                 let Some(Link::Established { number, .. }) = self.links.get(&key) else { return };
                 let Some(guest) = guest.filter(|_| *number == connection_number) else { return };
+                guest.on_outside_input();
                 match frame {
                     Some((messages, tail, _charge)) => guest.channels().on_frame(key, &messages, &tail),
                     None => guest.channels().on_disconnected(key),
@@ -144,10 +145,8 @@ impl PeerGuestLinks {
                 packet_size,
                 ..call_connection_options(IDLE_TIMEOUT)
             };
-            // These UDP ports count towards no user's quota, so they are limited to the last fifth of a large range.
-            let (all, last) = (&settings.udp_ports, *settings.udp_ports.end());
-            let first = all.clone().nth_back((all.len() / 5).max(UDP_PORTS_MIN) - 1).unwrap_or(*all.start());
-            let bound = WardenEndpoint::bind(key, settings.ip, first..=last, options);
+            let bound =
+                WardenEndpoint::bind(key, settings.ip, ports_without_quota(&settings.udp_ports), options);
             let log =
                 |error: &EndpointError| tracing::debug!(%error, "cannot bind a UDP port for direct channels");
             let (endpoint, mut accepting) = (Rc::new(bound.inspect_err(log).ok()?), JoinSet::new());
@@ -255,6 +254,3 @@ const CALL_BURST_TIME_MAX: Duration = Duration::from_micros(400);
 
 /// Idle timeout of a connection to another guest warden. Its direct channels fall back long before it expires.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Minimum number of UDP ports that direct channels may use, however small the wardens' UDP port range is.
-const UDP_PORTS_MIN: usize = 64;

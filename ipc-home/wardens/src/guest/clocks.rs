@@ -72,6 +72,11 @@ impl OffsetEstimate {
         })
     }
 
+    /// Returns how far the family's `CLOCK_MONOTONIC` is ahead of this node's, in nanoseconds.
+    pub(super) fn monotonic_lead_ns(&self) -> Option<i64> {
+        Some(self.fastest_sample?.home_ahead_by.monotonic_ns)
+    }
+
     /// Returns the offsets for a new time namespace, relative to the machine's clocks. They include this process's own
     /// namespace offsets.
     pub(super) fn time_namespace_offsets(&self) -> Option<ClockOffsets> {

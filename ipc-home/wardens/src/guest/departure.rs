@@ -199,7 +199,7 @@ impl Family {
             return Ok(false);
         }
         let threads_state = ThreadsState {
-            is_frozen: guest.is_frozen(),
+            is_frozen: guest.is_frozen() && guest.has_home_all_descriptor_changes(),
             is_freezing: guest.is_freezing(),
             is_in_unmovable_call: guest.must_delay_freeze(),
             // During an `execve` the process has neither its old body nor its new one.
@@ -214,7 +214,10 @@ impl Family {
         match freezing::next_freeze_step(threads_state, to_home, waited) {
             FreezeStep::Wait => Ok(false),
             FreezeStep::Done => Ok(true),
-            FreezeStep::TimedOut => Err(StepError::FreezeTimeout),
+            FreezeStep::TimedOut => {
+                tracing::warn!(thread_states = ?guest.thread_states(), "the freeze has timed out");
+                Err(StepError::FreezeTimeout)
+            }
             FreezeStep::Freeze => {
                 *since = Instant::now();
                 self.body_supervisor.freeze(to_home)?;

@@ -4,13 +4,14 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ipc_home::guest::{Guest, ReadOnlyMappings};
+use ipc_home::guest::{Guest, HomeSharedFilters, ReadOnlyMappings};
 use machine::pid::HomePid;
 use migration::arrive::blank::BlankProcess;
 use migration::arrive::body::Body;
 use migration::arrive::filler::MemoryFiller;
 use migration::arrive::init::FamilyInitProcess;
 use migration::arrive::stub::{BuildError, Stub};
+use migration::cpu::linker;
 use migration::leave::capture::{InjectionMethod, capture};
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
@@ -117,7 +118,7 @@ impl Family {
             memory: stub.memory.try_clone()?,
             uffd: Some(stub.uffd.try_clone()?),
             staging: None,
-            reserved_region: Some(self.reserved_region),
+            forbidden: vec![self.reserved_region.range()],
             filler,
         })
     }
@@ -147,8 +148,13 @@ impl Family {
     /// Turns a stub process whose memory is complete into a body.
     fn complete_body(&mut self, stub: Stub, image: &ProcessImage) -> Result<(), StepError> {
         self.body_supervisor.set_limits(image.pid, stub.outer_pid, image.restrictions.limits);
+        if let Some(size_address) = image.restrictions.xsave_size_address {
+            linker::enlarge_xsave_area_at(&stub.memory, size_address).map_err(StepError::Io)?;
+        }
         let filter = ReadOnlyMappings::from_image(image).seccomp_filter();
-        let body = Body::from_stub(stub, image, &filter, &self.init, &self.waiter)?;
+        let extra_filter = HomeSharedFilters::from_image(image).seccomp_filter();
+        let body =
+            Body::from_stub(stub, image, (&filter, extra_filter.as_deref()), &self.init, &self.waiter)?;
         self.body_supervisor.add_restored_body(body, image);
         Ok(())
     }

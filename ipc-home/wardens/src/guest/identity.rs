@@ -36,6 +36,10 @@ impl WardenContext {
             call_bytes: 0,
             effects: 0,
             refused_calls: Vec::new(),
+            is_in_contact: None,
+            home_shared: Vec::new(),
+            remote_access_percent: 0,
+            cached_calls: 0,
         };
         if let Some(guest) = guest {
             (status.calls, status.call_bytes) = guest.calls_and_bytes();

@@ -198,6 +198,7 @@ impl GuestWarden {
                 guest.on_home_message(tid, message, &tail);
             }
             (Event::PagesFetched((PageFetchReply { pid, start, contents }, data, _charge)), Some(guest)) => {
+                guest.on_outside_input();
                 guest.on_pages_fetched(pid, start, &data, &contents);
             }
             (
@@ -243,21 +244,24 @@ impl GuestWarden {
         while let Some(effect) = guest.next_effect() {
             self.call_streams.perform_body_io(effect, epoch, &self.home);
         }
+        if let Some(trips) = guest.take_trip_summary() {
+            self.home.send(ToHome::Trips(trips));
+        }
     }
 
     fn poll_wait_statuses(&mut self) {
         loop {
             match self.waiter.poll_any() {
                 Ok(Some((host_pid, event))) => {
+                    let Some(guest) = self.stage.supervisor() else { continue };
                     // The warden itself kills a body for every `execve`.
                     if event == wait::Event::Killed(libc::SIGKILL)
-                        && !self.stage.supervisor().is_some_and(|guest| guest.is_exit_expected(host_pid))
+                        && let Some(pid) = guest.running_process(host_pid)
+                        && self.reported_counts.take_oom_kills(&self.family_setup.cgroups)
                     {
-                        self.reported_counts.send_oom_kills(&self.family_setup.cgroups, &self.home);
+                        guest.report_out_of_memory(pid);
                     }
-                    if let Some(guest) = self.stage.supervisor() {
-                        guest.on_wait_event(host_pid, event);
-                    }
+                    guest.on_wait_event(host_pid, event);
                 }
                 Ok(None) => return,
                 Err(error) => return tracing::error!(%error, "waitpid failed for the family's processes"),
@@ -305,6 +309,9 @@ impl GuestWarden {
             | ToWarden::NodeGone { .. } => {
                 let (epoch, is_moving) = (self.epoch(), self.state_machine.is_migrating());
                 FromWarden::Status(self.context.status(epoch, is_moving, self.stage.supervisor()))
+            }
+            ToWarden::Traffic => {
+                FromWarden::Traffic(self.stage.supervisor().map(|guest| guest.traffic()).unwrap_or_default())
             }
             ToWarden::Partners => {
                 FromWarden::Partners(self.peer_guest_links.round_trips_per_s(self.stage.supervisor()))

@@ -59,7 +59,8 @@ impl FamilySetup {
 
     pub(super) fn on_hello(&mut self, permissions: FamilyPermissions, vdso: vdso::Image) {
         self.home_vdso = Some(vdso).filter(vdso::Image::is_usable);
-        self.permissions = permissions;
+        let file_cache = permissions.file_cache.min(file_cache::Mode::of_own_environment());
+        self.permissions = FamilyPermissions { file_cache, ..permissions };
     }
 
     /// Asks home for its clock readings, and keeps `request` pending until the reply arrives.
@@ -122,6 +123,7 @@ impl FamilySetup {
         bulk.allow_peer(offer.home_key);
         home.start_monitor(lease, self.events.clone());
         let mut guest = Guest::new(reserved_region, Rc::clone(&self.waiter), self.permissions, key.hash());
+        guest.set_monotonic_lead(clocks.monotonic_lead_ns().ok_or(StepError::NoHomeClocks)?);
         guest.limit_memory(memory_limit.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)));
         // The agent has checked that the offer comes from the node that it names as home.
         match settings.control_socket.parent().map(PageStore::open) {

@@ -33,13 +33,10 @@ impl CountsSentHome {
         None
     }
 
-    /// Reports new OOM kills, so that home learns the cause before it learns of the exit.
-    pub(super) fn send_oom_kills(&mut self, cgroups: &FamilyCgroups, home: &HomeLink) {
+    /// Returns whether there are OOM kills that have not been reported, and counts them as reported.
+    pub(super) fn take_oom_kills(&mut self, cgroups: &FamilyCgroups) -> bool {
         let kills = cgroups.oom_kills();
-        if kills > self.oom_kills {
-            home.send(ToHome::OutOfMemory);
-        }
-        self.oom_kills = kills;
+        kills > std::mem::replace(&mut self.oom_kills, kills)
     }
 }
 

@@ -35,7 +35,13 @@ impl GuestWarden {
             }
             ToGuest::DirectChannel(channel, command) => {
                 if let Some(guest) = self.stage.supervisor() {
+                    guest.on_outside_input();
                     guest.channels().on_command(channel, command);
+                }
+            }
+            ToGuest::FileUpdates(updates) => {
+                if let Some(guest) = self.stage.supervisor() {
+                    guest.on_file_updates(updates);
                 }
             }
             ToGuest::Release(numbers) => {
@@ -61,7 +67,13 @@ impl GuestWarden {
                     self.home.send(program_reply(id, Err(error)));
                 }
             }
-            ToGuest::KillBody { pid } => self.arrivals.kill_body(&mut self.stage, pid),
+            ToGuest::KillBody { pid } => {
+                // Other processes can learn of the kill through shared memory.
+                if let Some(guest) = self.stage.supervisor().filter(|guest| guest.is_running(pid)) {
+                    guest.on_outside_input();
+                }
+                self.arrivals.kill_body(&mut self.stage, pid);
+            }
             // Home may send this even though it receives nothing from here, so only its acknowledgements prove that the
             // link works.
             ToGuest::Pong => self.home.monitor.iter().for_each(|monitor| monitor.check_now()),

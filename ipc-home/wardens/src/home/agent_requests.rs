@@ -9,7 +9,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::HomeWarden;
 use super::error::MoveError;
 use crate::bulk::TransferStats;
-use crate::control::{FromWarden, GuestWardenEndpoint, ToWarden};
+use crate::control::{FromWarden, GuestWardenEndpoint, Sharing, ToWarden};
 use crate::control_socket::{ActivityWatcher, AgentConnection, AgentRequest};
 use crate::describe;
 
@@ -43,7 +43,11 @@ impl HomeWarden {
     /// Handles an agent's request. Long-running requests are queued, or refused during a migration.
     pub(super) fn on_agent_request(&mut self, agent_request: AgentRequest) {
         let reply = match &agent_request.request {
-            ToWarden::Prepare | ToWarden::Requirements { .. } | ToWarden::Move { .. } | ToWarden::Recall => {
+            ToWarden::Prepare
+            | ToWarden::PrepareAlone
+            | ToWarden::Requirements { .. }
+            | ToWarden::Move { .. }
+            | ToWarden::Recall => {
                 if self.current_move.is_none() {
                     return self.agents.queued_requests.push_back(agent_request);
                 }
@@ -53,6 +57,7 @@ impl HomeWarden {
                 self.agents.activity_watcher.replace(agent_request.replies.clone());
                 FromWarden::Status(self.status())
             }
+            ToWarden::SharerLost { reason } => self.on_sharer_lost(reason),
             request => self.apply_agent_update(request),
         };
         // Ignore the error if the agent has disconnected.
@@ -69,11 +74,16 @@ impl HomeWarden {
             ToWarden::Status
             | ToWarden::Watch
             | ToWarden::Partners
+            | ToWarden::Traffic
+            | ToWarden::SharerLost { .. }
             | ToWarden::Prepare
+            | ToWarden::PrepareAlone
             | ToWarden::Requirements { .. }
             | ToWarden::Move { .. }
             | ToWarden::Recall => {}
         }
+        // No event follows the unmapping of shared memory.
+        self.family.update_sharer_record();
         FromWarden::Status(self.status())
     }
 
@@ -91,15 +101,17 @@ impl HomeWarden {
             ToWarden::Recall if self.family.deputy.as_ref().is_some_and(Deputy::is_confined) => {
                 FromWarden::Refused(vec![describe(MoveError::ConfinedCannotReturn).into()])
             }
-            ToWarden::Prepare | ToWarden::Recall if let Some(reason) = self.probe_current_guest().await => {
+            ToWarden::Prepare | ToWarden::PrepareAlone | ToWarden::Recall
+                if let Some(reason) = self.probe_current_guest().await =>
+            {
                 FromWarden::Refused(vec![reason.into()])
             }
-            ToWarden::Recall => self.serve_move(None, &replies).await,
-            ToWarden::Move { node, accept } => self.serve_move(Some((&node, accept)), &replies).await,
-            ToWarden::Prepare => {
-                let _reporter = self.transfers.report_progress(&replies);
-                self.family.make_offer(self.handoff_state.placement().issued_epoch_max().next()).await
+            ToWarden::Recall => self.serve_move(None, Sharing::Together, &replies).await,
+            ToWarden::Move { node, accept, sharing } => {
+                self.serve_move(Some((&node, accept)), sharing, &replies).await
             }
+            ToWarden::Prepare => self.serve_prepare(Sharing::Together, &replies).await,
+            ToWarden::PrepareAlone => self.serve_prepare(Sharing::Alone, &replies).await,
             ToWarden::Requirements { with_rseq } => {
                 FromWarden::Requirements(self.family.kernel_requirements(with_rseq))
             }
@@ -109,14 +121,23 @@ impl HomeWarden {
         let _ = replies.send(reply);
     }
 
+    /// Inspects the family for a migration, and reports the progress to the agent meanwhile.
+    async fn serve_prepare(&mut self, sharing: Sharing, replies: &UnboundedSender<FromWarden>) -> FromWarden {
+        let _reporter = self.transfers.report_progress(replies);
+        self.family.make_offer(self.handoff_state.placement().issued_epoch_max().next(), sharing).await
+    }
+
     /// Migrates the family to a guest, or home if `to` is `None`, and reports the progress to the agent meanwhile.
     async fn serve_move(
         &mut self,
         to: Option<(&str, GuestWardenEndpoint)>,
+        sharing: Sharing,
         replies: &UnboundedSender<FromWarden>,
     ) -> FromWarden {
         let _reporter = self.transfers.report_progress(replies);
-        self.migrate_family(to).await.map_or_else(|error| self.failure_reply(error), FromWarden::Moved)
+        self.migrate_family(to, sharing)
+            .await
+            .map_or_else(|error| self.failure_reply(error), FromWarden::Moved)
     }
 }
 

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use machine::config::CAME_HOME_EXTENSION;
 use machine::pid::LocalPid;
-use machine::procfs;
 use tokio::time::{Instant, sleep_until};
 use transport::Epoch;
 
+use super::HomeWarden;
 use super::events::Event;
 use super::family::Family;
 use super::identity::WardenContext;
-use super::{HomeWarden, cooldown};
-use crate::control::{CameHomeRecord, RecallCause};
+use crate::control::{CameHomeRecord, RecallCause, Sharing};
+use crate::cooldown::{self, ActiveCooldown, TripCost};
 use crate::describe;
 use crate::files::write_atomically;
 
@@ -22,6 +22,8 @@ use crate::files::write_atomically;
 pub(super) struct AutoRecall {
     /// Why the family must come home, if a recall is pending. A thread may be blocked until it has.
     pending_cause: Option<RecallCause>,
+    /// The last cause that was only the cost of remote accesses, with that cost.
+    costly_trips: Option<(RecallCause, TripCost)>,
     /// The epoch that began with the last automatic recall.
     last_recall_epoch: Option<Epoch>,
     /// Whether an automatic recall is in progress.
@@ -44,7 +46,7 @@ impl AutoRecall {
     /// Returns whether the migration home that began this epoch was automatic rather than requested by an agent.
     pub(super) fn was_return_automatic(&self, context: &WardenContext, epoch: Epoch) -> bool {
         self.last_recall_epoch == Some(epoch)
-            || cooldown::describe_remaining(context.wardens_dir(), context.pid).is_some()
+            || ActiveCooldown::of_process(context.wardens_dir(), context.pid).is_some()
     }
 
     /// Requests a recall, unless the family is confined. After a failed recall the guest repeats its request at once,
@@ -52,6 +54,14 @@ impl AutoRecall {
     pub(super) fn request(&mut self, cause: RecallCause, family: &Family) {
         if family.may_come_home() {
             self.record_cause(cause, Instant::now());
+        }
+    }
+
+    /// Requests a recall for the cost of remote accesses, unless one is pending for another cause.
+    pub(super) fn request_for_trips(&mut self, cause: RecallCause, cost: TripCost, family: &Family) {
+        if !self.is_pending() {
+            self.costly_trips = Some((cause.clone(), cost));
+            self.request(cause, family);
         }
     }
 
@@ -81,9 +91,11 @@ impl HomeWarden {
             RecallCause::Need(what) => (what.to_string(), self.context.pid),
             RecallCause::Fork(parent) => (cause.to_string(), LocalPid::new(*parent)),
         };
+        let trips = self.auto_recall.costly_trips.as_ref();
+        let trip_cost = trips.filter(|(for_trips, _)| *for_trips == cause).map(|(_, cost)| *cost);
         if self.handoff_state.is_away() {
             self.auto_recall.is_in_progress = true;
-            let returned = self.migrate_family(None).await;
+            let returned = self.migrate_family(None, Sharing::Together).await;
             self.auto_recall.is_in_progress = false;
             if let Err(reason) = returned {
                 let reason = describe(reason);
@@ -98,11 +110,14 @@ impl HomeWarden {
         }
         let last_recall_epoch = Some(self.handoff_state.placement().epoch());
         self.auto_recall = AutoRecall { last_recall_epoch, ..AutoRecall::default() };
-        let command = procfs::command(self.context.pid).unwrap_or_default();
+        let (uid, command) =
+            self.context.last_known_first_process().map(|first| (first.uids[0], first.comm)).unzip();
+        let record = CameHomeRecord { command: command.unwrap_or_default(), cause, uid };
         let report = self.context.settings.control_socket.with_extension(CAME_HOME_EXTENSION);
-        let written = write_atomically(&report, CameHomeRecord { command, cause }.encode())
-            .and_then(|()| cooldown::start(self.context.wardens_dir(), cooldown_pid, &what));
-        if let Err(error) = written {
+        // The balancer must find the cooldown as soon as the agent has read the report.
+        let started = cooldown::start(self.context.wardens_dir(), cooldown_pid, &what, trip_cost);
+        let written = write_atomically(&report, record.encode());
+        if let Err(error) = started.and(written) {
             tracing::warn!(%error, "cannot record why the program came home");
         }
     }

@@ -15,7 +15,8 @@ use super::family::Family;
 use super::guests::{Guest, Guests};
 use super::ownership::HandoffState;
 use crate::messages::ToGuest;
-use crate::streams::{Frame, Outbox};
+use crate::previews::CallOutbox;
+use crate::streams::Frame;
 
 /// Identifies the call stream of a body thread.
 #[derive(Clone, Copy, Debug)]
@@ -44,6 +45,8 @@ pub(super) struct CallStreams {
     pub(super) exited_pids: Vec<LocalPid>,
     /// Total size of the buffers of all forwarded system calls and their replies.
     pub(super) forwarded_bytes: u64,
+    /// Number of calls that guests have answered from promises since the family left home.
+    pub(super) cached_calls: u64,
 }
 
 /// The conditions of the family that decide how a forwarded system call is handled.
@@ -68,6 +71,7 @@ impl CallStreams {
 
     /// Clears all state once the family runs natively at home again.
     pub(super) fn clear(&mut self) {
+        self.cached_calls = 0;
         self.exited_pids.clear();
         self.first_valid_stream.clear();
         self.clear_deferred();
@@ -126,7 +130,7 @@ impl CallStreams {
     pub(super) fn attach_stream(
         &mut self,
         stream: StreamId,
-        outbox: Outbox<ToBody>,
+        outbox: CallOutbox<ToBody>,
         guests: &mut Guests,
         ownership: &HandoffState,
         family: &mut Family,
@@ -136,6 +140,7 @@ impl CallStreams {
         }
         let Some(guest) = guests.get_mut(stream.guest) else { return };
         guest.call_streams.insert(stream.tid, outbox);
+        guest.file_promises.forget_thread(stream.tid);
         if ownership.placement().call_reply_target() == Some(Location::Guest(stream.guest)) {
             self.resend_to_thread(guest, stream.tid, family);
         }
@@ -168,10 +173,12 @@ impl CallStreams {
             None if matches!(
                 message,
                 ToBody::CallResult { .. }
+                    | ToBody::AccessResult { .. }
                     | ToBody::ComeHome { .. }
                     | ToBody::Signal { .. }
                     | ToBody::FallBack(_)
                     | ToBody::Reopened(_)
+                    | ToBody::ChangesReceived
             ) => {}
             // Only the latest `Stop` or `Continue` matters.
             None => drop(self.deferred_to_body.insert(tid, message)),

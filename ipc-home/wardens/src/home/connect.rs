@@ -21,6 +21,7 @@ use super::call_streams::StreamId;
 use super::error::MoveError;
 use super::event_loop::EventSender;
 use super::events::Event;
+use super::file_promises::FilePromises;
 use super::guests::{Guest, Guests};
 use super::replies::STEP_TIMEOUT;
 use crate::backlog::{Backlog, StreamBacklog};
@@ -29,6 +30,7 @@ use crate::link::LinkMonitor;
 use crate::memory::{PageFetchReply, PageFetchRequest};
 use crate::messages::{ToGuest, ToHome};
 use crate::parts::Reassembler;
+use crate::previews::{CallOutbox, spawn_call_reader};
 use crate::streams::{Outbox, spawn_reader};
 
 impl HomeWarden {
@@ -52,6 +54,7 @@ impl HomeWarden {
         let terms = FamilyPermissions {
             allows_coming_home: self.family.may_come_home(),
             allows_process_vm: is_ptrace_unrestricted(),
+            file_cache: self.family.file_cache_mode(),
         };
         let last_sequence = Rc::clone(&self.calls.last_stream_number);
         self.guests.add_connected(incarnation, (node, accept.key), connected, terms, last_sequence);
@@ -117,6 +120,7 @@ impl Guests {
             backlog,
             transfer_address: None,
             call_streams: HashMap::new(),
+            file_promises: FilePromises::new(terms.file_cache, self.events.clone()),
         };
         let (version, vdso) = (env!("CARGO_PKG_VERSION").into(), migration::vdso::Image::local().clone());
         guest.send(ToGuest::Hello { version, terms, vdso });
@@ -167,18 +171,18 @@ fn serve_calls(
     backlog: Arc<StreamBacklog>,
     events: EventSender,
 ) {
-    let mut outbox = Some(Outbox::new(sender, Arc::clone(&backlog)));
+    let mut outbox = Some(CallOutbox::new(Outbox::new(sender, Arc::clone(&backlog))));
     let mut stream_id: Option<StreamId> = None;
-    spawn_reader::<FromBody>(receiver, backlog, move |frame| match frame {
-        Some((FromBody::AttachThread { tid, epoch, .. }, ..)) => {
+    spawn_call_reader::<FromBody>(receiver, backlog, move |frame| match frame {
+        (FromBody::AttachThread { tid, epoch, .. }, ..) => {
             if let Some(outbox) = outbox.take() {
                 let id = *stream_id.insert(StreamId { guest, tid: tid.to_local_at_home(), epoch, sequence });
                 drop(events.send(Event::StreamOpened(id, outbox)));
             }
         }
-        Some(frame) if let Some(id) = stream_id => drop(events.send(Event::FromBody(id, frame))),
+        frame if let Some(id) = stream_id => drop(events.send(Event::FromBody(id, frame))),
         // Ignore messages on a stream that has not identified its thread.
-        Some(_) | None => {}
+        _ => {}
     });
 }
 

@@ -4,33 +4,36 @@ use std::sync::Arc;
 
 use ipc_home::confinement::ConfinementPolicy;
 use machine::pid::LocalPid;
-use migration::cpu::linker;
 use migration::leave::capture::{InjectionMethod, capture};
 use migration::leave::deputize::turn_into_deputy;
 use migration::leave::freeze::FrozenProcess;
-use migration::leave::sharers::MemorySharers;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::kill_tracee;
-use migration::travel::image::{FamilyImage, Layout, ProcessImage};
+use migration::travel::home_shared;
+use migration::travel::image::{Backing, FamilyImage, Layout, ProcessImage};
 use migration::travel::layout::{self, InspectedAt};
 use migration::travel::pages::DirtyCriterion;
 use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
 use tokio::sync::oneshot;
 
-use super::claims::{self, MigrationLocks};
+use super::claims::{AloneMark, MigrationLocks};
 use super::error::MoveError;
 use super::family::{Family, thaw};
 use super::transfers::Transfers;
 use crate::bulk::{FinalRoundSummary, Source, TransferError};
+use crate::control::Sharing;
 use crate::describe;
 
 /// The state of a migration whose source is home.
 #[derive(Default)]
 pub(super) struct Departure {
+    /// How the agent wants the process to leave.
+    sharing: Sharing,
     processes: Vec<DepartingProcess>,
     migration_locks: MigrationLocks,
+    alone_mark: Option<AloneMark>,
     /// The restrictions that will apply to the program's calls at home, if it is confined.
     confinement: Option<ConfinementPolicy>,
 }
@@ -45,11 +48,21 @@ struct DepartingProcess {
 }
 
 impl Departure {
+    pub(super) fn new(sharing: Sharing) -> Departure {
+        Departure { sharing, ..Departure::default() }
+    }
+
     /// Locks the processes against migration by another warden, and chooses the address range that homing reserves in
     /// every process of the family.
     pub(super) fn lock_and_reserve_region(&mut self, family: &mut Family) -> Result<(), MoveError> {
-        family.memory_sharers = MemorySharers::for_process(family.context.pid)?;
-        self.migration_locks = claims::lock_all(&family.memory_sharers.pids)?;
+        let pid = family.context.pid;
+        family.alone_mark = None;
+        family.memory_sharers = family.find_departing(self.sharing)?;
+        if family.memory_sharers.is_alone() {
+            self.alone_mark = Some(AloneMark::for_process(pid)?);
+            family.alone_mark = Some(AloneMark::for_tracees(pid)?);
+        }
+        self.migration_locks.lock(&family.memory_sharers.pids)?;
         let mut occupied = Layout::default();
         for pid in &family.memory_sharers.pids {
             let layout = read_movable_layout(*pid, &InspectedAt::Home);
@@ -67,7 +80,7 @@ impl Departure {
 
     /// Starts tracking the writes of the running processes, and returns them as sources for pre-copy.
     pub(super) async fn start_write_tracking(&mut self, family: &Family) -> Result<Vec<Source>, MoveError> {
-        let mut sources = Vec::new();
+        let (site, mut sources) = (InspectedAt::HomeWriteTracked(family.memory_sharers.plan()), Vec::new());
         for pid in family.memory_sharers.pids.clone() {
             // Yield, because this thread also serves the connections.
             tokio::task::yield_now().await;
@@ -76,7 +89,7 @@ impl Departure {
                 continue;
             }
             let (tracker, area) = tracked?.map_or((None, None), |(reports, area)| (reports, Some(area)));
-            let source = memory_source(pid, area.as_ref(), tracker);
+            let source = memory_source(pid, &site, area.as_ref(), tracker);
             sources.push(Source { reader_uid: family.reader_uid(), ..source });
             self.processes.push(DepartingProcess { pid, recovery_area: area, frozen: None, image: None });
         }
@@ -93,6 +106,8 @@ impl Departure {
     fn freeze_all(&mut self, family: &mut Family) -> Result<(), MoveError> {
         let processes = &mut self.processes;
         loop {
+            // A process that has joined the group since the start may be leaving alone.
+            self.migration_locks.lock(&family.memory_sharers.pids)?;
             for pid in &family.memory_sharers.pids {
                 let index = processes.iter().position(|process| process.pid == *pid);
                 if index.is_some_and(|index| processes[index].frozen.is_some()) {
@@ -126,18 +141,15 @@ impl Departure {
     ) -> Result<oneshot::Receiver<Result<FinalRoundSummary, TransferError>>, MoveError> {
         family.lease_mapped_files()?;
         let reserved = family.reserved_region.ok_or(MoveError::NoReservedRegion)?;
-        for process in &self.processes {
-            linker::enlarge_xsave_area(process.pid)?;
-        }
         transfers.ensure_thread()?.begin_final_round(transfer);
-        let mut memory = Vec::new();
+        let (site, mut memory) = (InspectedAt::HomeWriteTracked(family.memory_sharers.plan()), Vec::new());
         for DepartingProcess { pid, recovery_area: area, .. } in &self.processes {
-            let layout = read_movable_layout(*pid, &InspectedAt::HomeWriteTracked)?;
+            let layout = read_movable_layout(*pid, &site)?;
             if layout.vmas.iter().any(|vma| reserved.overlaps(vma.start..vma.end)) {
                 return Err(MoveError::ReservedRegionOccupied);
             }
             family.shared_memory().open_mapped_objects(*pid, &layout)?;
-            memory.push((memory_source(*pid, area.as_ref(), None), layout));
+            memory.push((memory_source(*pid, &site, area.as_ref(), None), layout));
         }
         family.block_shm_opens()?;
         let layouts: Vec<Layout> = memory.iter().map(|(_, layout)| layout.clone()).collect();
@@ -150,9 +162,13 @@ impl Departure {
             let (frozen, area) = stopped.ok_or(MoveError::NotFrozen)?;
             let image = capture(frozen, layout, InjectionMethod::Recoverable(area), &family.waiter)?;
             family.check_cpu_level(&image)?;
+            home_shared::check_image(&image)?;
             process.image = Some(image);
         }
         self.confinement = family.context.confinement()?;
+        if self.confinement.is_some() && family.memory_sharers.is_alone() {
+            return Err(MoveError::ConfinedCannotLeaveAlone);
+        }
         Ok(final_pass)
     }
 
@@ -176,6 +192,12 @@ impl Departure {
     /// bodies' calls. If that fails, they are killed.
     pub(super) fn become_deputies(&mut self, family: &mut Family) -> Result<(), MoveError> {
         let pids: Vec<LocalPid> = self.processes.iter().map(|process| process.pid).collect();
+        // A deputy dies with this warden, so the record must exist first.
+        let mut vmas =
+            self.processes.iter().flat_map(|process| &process.image).flat_map(|image| &image.layout.vmas);
+        if vmas.any(|vma| vma.backing == Backing::HomeShared) {
+            family.record_sharers(&pids);
+        }
         self.try_become_deputies(family).inspect_err(|reason| {
             let reason = describe(reason);
             tracing::error!(reason, "cannot turn the process at home into a deputy; terminating its family");
@@ -221,11 +243,16 @@ pub(super) fn read_movable_layout(pid: LocalPid, side: &InspectedAt) -> Result<L
 }
 
 /// Describes a process at home for the thread that sends its memory.
-fn memory_source(pid: LocalPid, area: Option<&RecoveryArea>, uffd_events: Option<UffdEvents>) -> Source {
+fn memory_source(
+    pid: LocalPid,
+    site: &InspectedAt,
+    area: Option<&RecoveryArea>,
+    uffd_events: Option<UffdEvents>,
+) -> Source {
     Source {
         pid: pid.to_home_pid_at_home(),
         local_pid: pid,
-        site: InspectedAt::HomeWriteTracked,
+        site: site.clone(),
         dirty_criterion: DirtyCriterion::CopyOnWrite,
         uffd_events: uffd_events.map(Arc::new),
         write_history: SharedWriteHistory::default(),

@@ -12,6 +12,7 @@ use migration::cpu::{MicroarchLevel, UnsupportedRegisters};
 use migration::leave::capture::CaptureError;
 use migration::leave::freeze::FreezeError;
 use migration::process::tracee::TraceError;
+use migration::travel::home_shared::NeededAtGuest;
 use migration::travel::layout::MappingObstacle;
 use migration::travel::program::ProgramReadError;
 use transport::endpoint::EndpointError;
@@ -70,6 +71,13 @@ pub(super) enum MoveError {
     UnmovableMapping(MappingObstacle),
     #[error("it shares memory with process {pid} ({name}), which cannot leave")]
     SharerCannotLeave { pid: LocalPid, name: String, source: Box<MoveError> },
+    #[error(
+        "it is confined, and so cannot use shared memory that stays at home; move it together with its sharers, once \
+         all of them are at home"
+    )]
+    ConfinedCannotLeaveAlone,
+    #[error(transparent)]
+    NeededAtGuest(#[from] NeededAtGuest),
     #[error("the process has exited")]
     ProcessExited,
     #[error("process {0} has ended, and its PID was reused")]

@@ -13,6 +13,7 @@ use machine::pid::LocalPid;
 use super::HomeWarden;
 use super::call_streams::{CallHandlingFlags, StreamId};
 use super::channels::ChannelEvent;
+use super::guests::Guest;
 use crate::backlog::BacklogReservation;
 use crate::bulk::MappingSetupRequest;
 use crate::clocks::Clocks;
@@ -21,13 +22,14 @@ use crate::control_socket::{AgentConnection, AgentRequest};
 use crate::failpoints;
 use crate::memory::{PageFetchReply, PageFetchRequest};
 use crate::messages::{ToGuest, ToHome};
+use crate::previews::CallOutbox;
 use crate::streams::{Frame, Outbox};
 
 pub(super) enum Event {
     /// A traced thread has a wait status to collect.
     WaitStatusReady,
     /// A body thread has opened its call stream.
-    StreamOpened(StreamId, Outbox<ToBody>),
+    StreamOpened(StreamId, CallOutbox<ToBody>),
     FromBody(StreamId, Frame<FromBody>),
     /// A guest requests pages of a mapped file. The reply already counts towards that guest's backlog limit.
     FetchFilePages(PageFetchRequest, Rc<Outbox<PageFetchReply>>, BacklogReservation),
@@ -46,6 +48,8 @@ pub(super) enum Event {
     /// Time to retry a recall with this cause, after the last attempt failed.
     RetryRecall(RecallCause),
     DirectChannel(ChannelEvent),
+    /// There are updates of the promises about files.
+    FilePromisesChanged,
 }
 
 impl Event {
@@ -74,9 +78,21 @@ impl HomeWarden {
             }
             Event::FromBody(stream, frame) => {
                 self.calls.forwarded_bytes += frame.1.len() as u64;
+                match frame.0 {
+                    FromBody::CachedCalls(count) => {
+                        self.calls.cached_calls = self.calls.cached_calls.saturating_add(count)
+                    }
+                    FromBody::OutOfMemory if self.current_incarnation() == Some(stream.guest) => {
+                        self.report_out_of_memory()
+                    }
+                    _ => {}
+                }
                 self.on_call(stream, frame);
             }
             Event::FetchFilePages(request, replies, _charge) => self.on_page_fetch(request, &replies),
+            Event::FilePromisesChanged => {
+                self.guests.connected.values_mut().for_each(Guest::send_file_updates)
+            }
             Event::FromGuest(guest, Some((message, _charge))) => self.on_guest_message(guest, message),
             Event::FromGuest(incarnation, None) => {
                 self.offloads.on_guest_gone(incarnation, &self.guests);
@@ -85,7 +101,13 @@ impl HomeWarden {
             Event::DirectChannel(event) => {
                 self.offloads.on_event(event, self.guest_for_offloads(), &self.guests, &self.execs)
             }
-            Event::LinkState(guest, health) => self.guests.on_link_state(guest, health, &self.transfers),
+            Event::LinkState(guest, health) => {
+                // Any state but a routine probe means that contact is lost or regained, which changes the status.
+                if health != LinkHealth::NeedsProbe {
+                    self.agents.activity_watcher.notify();
+                }
+                self.guests.on_link_state(guest, health, &self.transfers)
+            }
             Event::MappingRequest(request) => {
                 let is_coming_home = self.handoff_state.is_coming_home();
                 self.staging.set_up_mappings(request, is_coming_home, &mut self.family, &self.execs);
@@ -139,9 +161,16 @@ impl HomeWarden {
             ToHome::ComeHome { what } if is_current => {
                 self.auto_recall.request(RecallCause::Need(what), &self.family)
             }
-            ToHome::OutOfMemory if is_current => self.report_out_of_memory(),
             ToHome::Released(objects) if is_current => self.family.shared_memory().close_objects(&objects),
-            ToHome::ComeHome { .. } | ToHome::OutOfMemory | ToHome::Released(_) => {}
+            ToHome::Trips(trips) if is_current => self.on_trip_summary(trips),
+            ToHome::ComeHome { .. } | ToHome::Released(_) | ToHome::Trips(_) => {}
+            ToHome::LookUpFile(lookup) => {
+                if let (Some(guest), Some(deputy)) = (self.guests.get_mut(incarnation), &self.family.deputy)
+                    && is_current
+                {
+                    guest.file_promises.look_up(lookup, deputy);
+                }
+            }
             ToHome::Refused(counts) => self.guests.refused_calls.update(incarnation, counts),
             ToHome::RequestChannel(descriptor) => {
                 let pid = LocalPid::new(descriptor.pid);
@@ -189,11 +218,20 @@ impl HomeWarden {
                 Effect::SendToBody { tid, message, tail } => {
                     self.calls.forwarded_bytes += tail.len() as u64;
                     self.inbox.has_replied = true;
+                    if let Some(target) = self.guests.call_reply_target_mut(&self.handoff_state) {
+                        target.announce_withdrawals(tid, &message);
+                    }
                     let target = self.guests.call_reply_target(&self.handoff_state);
                     for channel in self.offloads.poll_fallbacks(&self.guests) {
                         self.calls.send_to_thread(target, tid, ToBody::FallBack(channel), Bytes::new());
                     }
                     self.calls.send_to_thread(target, tid, message, tail);
+                }
+                Effect::SendPreview { tid, tail } => {
+                    let target = self.guests.call_reply_target(&self.handoff_state);
+                    if let Some(outbox) = target.and_then(|guest| guest.call_streams.get(&tid)) {
+                        outbox.send_preview(tail);
+                    }
                 }
                 Effect::Exec { pid, task } => {
                     self.calls.close_stream(pid, &mut self.guests);
@@ -203,6 +241,12 @@ impl HomeWarden {
                     self.execs.add(pid, task);
                     self.family.release_file_leases();
                 }
+                Effect::SnapshotPossible(tid, fd) => {
+                    let target = self.guests.call_reply_target_mut(&self.handoff_state);
+                    if let (Some(target), Some(deputy)) = (target, &mut self.family.deputy) {
+                        target.send_snapshot(tid, fd, deputy);
+                    }
+                }
                 Effect::FileOpened(tid, descriptor) => {
                     let target = self.guests.call_reply_target(&self.handoff_state);
                     for channel in self.offloads.fall_back_for_descriptor(descriptor, &self.guests) {
@@ -210,6 +254,7 @@ impl HomeWarden {
                     }
                 }
                 Effect::FileMapped { pid } => {
+                    self.family.update_sharer_record();
                     self.family.watch_shm_opens();
                     if self.current_move.is_none() && self.family.shared_memory().needs_garbage_collection() {
                         self.family.release_unopenable_shm(self.guests.holding_family(&self.handoff_state));
@@ -238,16 +283,21 @@ impl HomeWarden {
         }
         self.staging.remove_process(pid);
         self.family.release_file_leases();
+        self.family.update_sharer_record();
         self.calls.exited_pids.push(pid);
         self.calls.kill_exited_bodies(self.guests.where_family_runs(&self.handoff_state));
     }
 
     fn on_call(&mut self, stream: StreamId, frame: Frame<FromBody>) {
+        let is_member = self.family.deputy.as_ref().is_some_and(|deputy| deputy.has_thread(stream.tid));
         let conditions = CallHandlingFlags {
             // After a failed recall a fork no longer waits for one, since it also works at the guest.
             recalls_on_fork: self.family.detaches_new_processes && !self.auto_recall.has_failed(),
             expects_new_threads: self.execs.contains(stream.tid) || self.current_move.is_some(),
         };
+        if let Some(guest) = self.guests.get_mut(stream.guest).filter(|_| is_member) {
+            guest.file_promises.on_body_message(stream.tid, &frame.0);
+        }
         self.calls.on_call(stream, frame, conditions, &mut self.handoff_state, &mut self.family);
     }
 

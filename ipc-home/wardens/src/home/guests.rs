@@ -17,6 +17,7 @@ use transport::{Epoch, KeyHash};
 use super::error::MoveError;
 use super::event_loop::EventSender;
 use super::events::Event;
+use super::file_promises::FilePromises;
 use super::ownership::HandoffState;
 use super::refused::RefusedCalls;
 use super::replies::{ReplyQueue, STEP_TIMEOUT};
@@ -25,6 +26,7 @@ use crate::clocks::Clocks;
 use crate::link::LinkMonitor;
 use crate::messages::ToGuest;
 use crate::parts;
+use crate::previews::CallOutbox;
 use crate::streams::Outbox;
 
 /// A guest warden that home is connected to.
@@ -46,7 +48,8 @@ pub(super) struct Guest {
     /// Address at which the guest warden receives memory, once it is listening.
     pub(super) transfer_address: Option<SocketAddr>,
     /// Call streams to the body threads, by thread ID.
-    pub(super) call_streams: HashMap<LocalPid, Outbox<ToBody>>,
+    pub(super) call_streams: HashMap<LocalPid, CallOutbox<ToBody>>,
+    pub(super) file_promises: FilePromises,
 }
 
 impl Guest {
@@ -144,6 +147,10 @@ impl Guests {
         self.at_location(ownership.placement().call_reply_target())
     }
 
+    pub(super) fn call_reply_target_mut(&mut self, ownership: &HandoffState) -> Option<&mut Guest> {
+        self.get_mut(self.call_reply_target(ownership)?.incarnation)
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &Guest> {
         self.connected.values()
     }
@@ -159,7 +166,10 @@ impl Guests {
 
     /// Closes the streams to a thread that has exited or called `execve`.
     pub(super) fn close_call_stream(&mut self, tid: LocalPid) {
-        self.connected.values_mut().for_each(|guest| drop(guest.call_streams.remove(&tid)));
+        for guest in self.connected.values_mut() {
+            guest.call_streams.remove(&tid);
+            guest.file_promises.forget_thread(tid);
+        }
     }
 
     /// Dismisses a guest warden, telling it to discard any bodies of this epoch or an earlier one.

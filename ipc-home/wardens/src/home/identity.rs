@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipc_home::confinement::ConfinementPolicy;
 use machine::pid::LocalPid;
-use machine::procfs;
+use machine::procfs::{self, Process};
 use migration::leave::sharers;
 use transport::ProcessId;
 use transport::identity::WardenKey;
@@ -14,12 +14,14 @@ use transport::identity::WardenKey;
 use super::error::MoveError;
 use crate::files::write_atomically;
 use crate::settings::WardenSettings;
-use crate::{confined, describe};
+use crate::{LossRecord, confined, describe};
 
 pub(super) struct WardenContext {
     /// PID of the family's first process.
     pub(super) pid: LocalPid,
     pub(super) first_process: ProcessId,
+    /// The first process when this warden started.
+    pub(super) first_at_start: Option<Process>,
     pub(super) settings: WardenSettings,
     pub(super) key: Arc<WardenKey>,
 }
@@ -69,10 +71,18 @@ impl WardenContext {
         pid != self.pid && sharers::is_exiting(pid)
     }
 
+    /// Returns the first process as it is now, or as it was at the start if it is gone.
+    pub(super) fn last_known_first_process(&self) -> Option<Process> {
+        let current =
+            procfs::process(self.pid).filter(|now| now.start_ticks == self.first_process.start_ticks);
+        current.or_else(|| self.first_at_start.clone())
+    }
+
     /// Writes a report for the agent next to the control socket. `kind` is the extension of the file.
     pub(super) fn write_report_file(&self, kind: &str, text: &str) {
         let notice_path = self.settings.control_socket.with_extension(kind);
-        if let Err(error) = write_atomically(&notice_path, text) {
+        let record = LossRecord::new(self.last_known_first_process().as_ref(), text);
+        if let Err(error) = write_atomically(&notice_path, record.encode()) {
             let path = notice_path.display();
             tracing::warn!(%path, %error, "cannot write the report on why this family was terminated");
         }

@@ -1,16 +1,22 @@
 //! Terminates a family whose body has been lost, and reports the loss.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use ipc_home::deputy::Deputy;
 use machine::config::{LOSS_REPORTED_EXTENSION, LOST_EXTENSION};
 use machine::exit::JOB_LOST_STATUS;
-use machine::{losses, procfs};
+use machine::losses;
+use machine::procfs::{self, Process};
 use transport::endpoint::Closed;
+use transport::text::Text;
 
 use super::HomeWarden;
 use super::error::HomeError;
 use super::guests::Guest;
+use crate::control::FromWarden;
+use crate::loss_notice;
+use crate::sharer_loss::{LossLock, describe_exit, terminate_sharers};
 
 /// How a family's body was lost.
 #[derive(Debug, thiserror::Error)]
@@ -27,6 +33,18 @@ pub(crate) enum LossCause {
     GuestExited { node: String, calls: u64 },
     #[error("{GUEST_EXITED_MESSAGE}")]
     GuestDismissed,
+    #[error("{0}")]
+    SharerLost(Text),
+}
+
+impl LossCause {
+    /// Describes what has happened to a process of the family, to follow its PID and name.
+    fn describe_outcome(&self) -> String {
+        match self {
+            LossCause::SharerLost(reason) => describe_exit(reason),
+            _ => format!("{self}; the process has ended with status {JOB_LOST_STATUS}"),
+        }
+    }
 }
 
 const GUEST_EXITED_MESSAGE: &str = "the guest warden has exited, which killed the migrated process";
@@ -36,6 +54,7 @@ impl HomeWarden {
     pub(super) async fn terminate_family(&mut self) -> HomeError {
         let loss = self.diagnose_loss();
         self.record_loss(&loss);
+        self.terminate_sharers(&loss).await;
         let Some(deputy) = &mut self.family.deputy else { return HomeError::FamilyLost(loss) };
         deputy.exit_all(JOB_LOST_STATUS);
         let deadline = tokio::time::Instant::now() + DEPUTY_EXIT_TIMEOUT;
@@ -48,20 +67,69 @@ impl HomeWarden {
         }
     }
 
+    /// Terminates the processes that share memory with the family, or waits while the sender of
+    /// [`SharerLost`](crate::control::ToWarden::SharerLost) does so. Only the warden that terminates the others prints the
+    /// loss, so that a pool gets one line.
+    async fn terminate_sharers(&mut self, loss: &LossCause) {
+        let Some(group) = self.family.current_sharers() else {
+            self.print_loss(loss);
+            return;
+        };
+        let context = Rc::clone(&self.context);
+        let _lock = self.run_until(LossLock::wait(context.wardens_dir(), group.uid), |_| None).await;
+        if self.lost_sharer.is_none() {
+            let is_printed = self.print_loss(loss);
+            // The event loop must not run meanwhile, because it would collect the wait statuses of the sharers.
+            terminate_sharers(context.wardens_dir(), group, &loss.to_string(), is_printed).await;
+        }
+        self.family.record_sharers(&[]);
+    }
+
+    /// Prints the family's own loss on its terminal, and returns whether it did.
+    fn print_loss(&self, loss: &LossCause) -> bool {
+        self.lost_sharer.is_none() && loss_notice::print_once(&self.live_deputies(), &loss.describe_outcome())
+    }
+
+    /// Returns the deputy processes that have not exited, oldest first.
+    fn live_deputies(&self) -> Vec<Process> {
+        let all = self.family.deputy.iter().flat_map(Deputy::pids).filter_map(procfs::process);
+        let mut live: Vec<_> = all.filter(|process| !process.zombie).collect();
+        live.sort_by_key(|process| (process.start_ticks, process.pid));
+        live
+    }
+
+    /// Gives up the family because it shares memory with a lost one. A migration in progress is rolled back or fails; if
+    /// that leaves the family at home, the sender terminates it there.
+    pub(super) fn on_sharer_lost(&mut self, reason: &Text) -> FromWarden {
+        self.lost_sharer = Some(reason.clone());
+        let is_given_up = self.handoff_state.placement().is_lost() && self.current_move.is_none();
+        if let Some(deputy) = self.family.deputy.as_mut().filter(|_| is_given_up) {
+            // A thread that fails to stop is killed when the warden exits.
+            let _ = deputy.recall();
+            return FromWarden::Held;
+        }
+        self.guests.iter().for_each(|guest| self.guests.declare_gone(guest.incarnation));
+        FromWarden::Status(self.status())
+    }
+
     /// Writes to disk why the family was lost, for the process that waits for the program and for the agent, which may
     /// only start later.
     fn record_loss(&self, loss: &LossCause) {
         // Without deputies, it was the program at home that exited, so there is no loss to report.
-        let Some(deputy) = &self.family.deputy else { return };
+        if self.family.deputy.is_none() {
+            return;
+        }
         let is_known = self.current_incarnation().is_some_and(|id| Some(id) == self.guests.reported_dead);
         let kind = if is_known { LOSS_REPORTED_EXTENSION } else { LOST_EXTENSION };
-        let text = format!("{loss}; the process has ended with status {JOB_LOST_STATUS}");
+        let text = loss.describe_outcome();
         self.context.write_report_file(kind, &text);
-        let lost = deputy.pids().filter_map(procfs::process);
-        let lost: Vec<_> = lost.filter(|process| !process.zombie).collect();
+        let lost = self.live_deputies();
         // Processes that share memory can belong to several jobs.
         for process in lost.iter().filter(|process| lost.iter().all(|other| other.pid != process.parent)) {
-            let text = format!("{text} (process {})", process.pid);
+            let text = match loss {
+                LossCause::SharerLost(_) => format!("process {} {text}", process.pid),
+                _ => format!("{text} (process {})", process.pid),
+            };
             losses::report_to_ancestors(self.context.wardens_dir(), process, &text);
         }
     }
@@ -77,6 +145,9 @@ impl HomeWarden {
     }
 
     fn diagnose_loss(&self) -> LossCause {
+        if let Some(reason) = &self.lost_sharer {
+            return LossCause::SharerLost(reason.clone());
+        }
         let Some(guest) = self.current_guest() else { return LossCause::GuestDismissed };
         let (node, calls) =
             (guest.node.clone(), self.family.deputy.as_ref().map_or(0, Deputy::executed_calls));

@@ -19,12 +19,12 @@ mod call_streams;
 mod channels;
 mod claims;
 mod connect;
-mod cooldown;
 mod departure;
 mod error;
 mod event_loop;
 mod events;
 mod family;
+mod file_promises;
 mod footprint;
 mod guests;
 mod identity;
@@ -43,6 +43,7 @@ mod staging;
 mod status;
 mod steps;
 mod transfers;
+mod trips;
 
 use std::future::pending;
 use std::io::Write;
@@ -60,6 +61,7 @@ use migration::process::tracee::Waiter;
 use transport::ProcessId;
 use transport::endpoint::WardenEndpoint;
 use transport::identity::WardenKey;
+use transport::text::Text;
 
 use self::agent_requests::Agents;
 use self::auto_recall::AutoRecall;
@@ -77,6 +79,7 @@ use self::relocate::Migration;
 use self::schedule::NextAction;
 use self::staging::StagingMappings;
 use self::transfers::Transfers;
+use self::trips::LatestTrips;
 use crate::control_socket::listen;
 use crate::endpoints::monitored_connection_options;
 use crate::readiness::{DrainState, watch_readable};
@@ -94,8 +97,11 @@ struct HomeWarden {
     calls: CallStreams,
     execs: PendingExecs,
     auto_recall: AutoRecall,
+    latest_trips: LatestTrips,
     agents: Agents,
     offloads: OffloadedEnds,
+    /// Why the family must exit, if it shares memory with another that was lost.
+    lost_sharer: Option<Text>,
 }
 
 /// Runs the home warden until the family has exited, or is back at home with no agent connected.
@@ -125,7 +131,14 @@ pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), 
     // This spares the agent the wait for its next attempt to connect, so a failure is harmless.
     let _ = std::io::stdout().write_all(b"\n");
     let process = ProcessId { home: settings.node_id, pid: pid.get(), start_ticks };
-    let context = Rc::new(WardenContext { pid, first_process: process, settings: settings.clone(), key });
+    let first_at_start = procfs::process(pid);
+    let context = Rc::new(WardenContext {
+        pid,
+        first_process: process,
+        first_at_start,
+        settings: settings.clone(),
+        key,
+    });
     let mut warden = HomeWarden {
         inbox,
         handoff_state: HandoffState::load(&settings.control_socket),
@@ -137,7 +150,9 @@ pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), 
         calls: CallStreams::default(),
         execs: PendingExecs::default(),
         auto_recall: AutoRecall::default(),
+        latest_trips: LatestTrips::default(),
         agents: Agents::default(),
+        lost_sharer: None,
         offloads: OffloadedEnds::new(Rc::clone(&context), events),
         context,
     };

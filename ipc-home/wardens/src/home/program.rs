@@ -198,6 +198,7 @@ impl HomeWarden {
         if let Some(deputy) = &mut self.family.deputy {
             deputy.remove_process(pid);
         }
+        self.family.update_sharer_record();
         let mut thread = wait_for_interrupt_stop(&self.family.waiter, task.resume_to_stop()?)?;
         if ignores_trap {
             thread.task = signals::ignore_sigtrap(thread.task, &self.family.waiter)?;

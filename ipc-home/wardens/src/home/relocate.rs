@@ -16,7 +16,7 @@ use super::HomeWarden;
 use super::departure::Departure;
 use super::error::MoveError;
 use crate::bulk::TransferStats;
-use crate::control::{GuestWardenEndpoint, MoveReport};
+use crate::control::{GuestWardenEndpoint, MoveReport, Sharing};
 use crate::{describe, failpoints};
 
 /// The data of a migration in progress. Which step comes next is kept in the placement.
@@ -48,14 +48,22 @@ pub(super) struct Migration {
 }
 
 impl HomeWarden {
-    /// Migrates the family to a guest or home, handling other events in the meantime.
+    /// Migrates the family to a guest or home, handling other events in the meantime. `sharing` applies only to a
+    /// process that leaves home.
     pub(super) async fn migrate_family(
         &mut self,
         to: Option<(&str, GuestWardenEndpoint)>,
+        sharing: Sharing,
     ) -> Result<MoveReport, MoveError> {
         let _priority_boost = PriorityBoost::start();
         let (started, transfer) = (Instant::now(), self.transfers.next_id());
-        self.current_move = Some(Migration { is_to_home: to.is_none(), transfer, ..Migration::default() });
+        self.current_move = Some(Migration {
+            is_to_home: to.is_none(),
+            transfer,
+            departure: Departure::new(sharing),
+            ..Migration::default()
+        });
+        let before = self.family_while_away();
         let moved = self.connect_and_migrate(to).await;
         // Any other guest warden that was not dismissed has died.
         self.guests.retain_only(self.current_incarnation());
@@ -71,7 +79,17 @@ impl HomeWarden {
         let Migration { frozen_at, resumed_at, transfer_stats: sent, .. } =
             done.ok_or(MoveError::NoMigration)?;
         let pause = resumed_at.unwrap_or(started) - frozen_at.unwrap_or(started);
-        Ok(self.move_report(to.map(|(node, _)| node), started, pause, sent))
+        let report = self.move_report(to.map(|(node, _)| node), started, pause, sent);
+        Ok(match self.family_while_away().or(before) {
+            Some((processes, is_alone)) => MoveReport { processes: Some(processes), is_alone, ..report },
+            None => report,
+        })
+    }
+
+    /// Returns the number of processes of a family that is away, and whether it left alone.
+    fn family_while_away(&self) -> Option<(u32, bool)> {
+        let deputy = self.family.deputy.as_ref().filter(|_| self.handoff_state.is_away())?;
+        Some((u32::try_from(deputy.pids().count()).unwrap_or(u32::MAX), self.family.is_alone()))
     }
 
     async fn connect_and_migrate(

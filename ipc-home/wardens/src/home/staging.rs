@@ -15,6 +15,7 @@ use migration::back::staging::StagingMap;
 use migration::leave::write_tracking::open_user_mode_uffd;
 use migration::process::remote::Injector;
 use migration::process::tracee::TraceError;
+use migration::travel::shared;
 
 use super::error::MoveError;
 use super::family::Family;
@@ -100,13 +101,11 @@ impl StagingMappings {
             return_home::apply_layout(pid, task, (layout, empty_pages), reserved_region, staging, waiter)
         })?;
         let staged = (!is_frozen).then(|| staging.ranges());
-        Ok(PageSink {
-            memory: memory?,
-            uffd: None,
-            staging: staged,
-            reserved_region: Some(reserved_region),
-            filler,
-        })
+        let mut forbidden = vec![reserved_region.range()];
+        if *is_frozen && family.is_alone() {
+            forbidden.extend(shared::mapped_ranges(pid)?);
+        }
+        Ok(PageSink { memory: memory?, uffd: None, staging: staged, forbidden, filler })
     }
 
     /// Drops the record of the temporary mappings of a process that has exited or called `execve`.

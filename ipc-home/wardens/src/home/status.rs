@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use ipc_home::deputy::Deputy;
+use ipc_home::deputy::{Deputy, RemoteAccessCount};
 use machine::pid::LocalPid;
 use machine::procfs;
 
 use super::HomeWarden;
 use super::error::MoveError;
 use crate::bulk::TransferStats;
-use crate::control::{FromWarden, MoveReport, ProcessStatus, WardenRole, WardenStatus};
+use crate::control::{FromWarden, HomeSharedUsage, MoveReport, ProcessStatus, WardenRole, WardenStatus};
 use crate::describe;
 
 impl HomeWarden {
@@ -37,6 +37,16 @@ impl HomeWarden {
             call_bytes: self.calls.forwarded_bytes,
             effects: self.family.effectful_calls_since_move(),
             refused_calls: self.refused_calls(),
+            remote_access_percent: self.latest_trips.percent(),
+            cached_calls: self.calls.cached_calls,
+            is_in_contact: self.current_guest().map(|guest| guest.link.is_in_contact()),
+            home_shared: self
+                .family
+                .deputy
+                .iter()
+                .flat_map(Deputy::remote_access_counts)
+                .map(home_shared_usage)
+                .collect(),
         }
     }
 
@@ -66,8 +76,15 @@ impl HomeWarden {
             dirty_rate: sent.dirty_rate,
             pause_us: micros(pause),
             total_us: micros(started.elapsed()),
+            ..MoveReport::default()
         }
     }
+}
+
+fn home_shared_usage(
+    RemoteAccessCount { pid, memory, accesses, bytes }: RemoteAccessCount,
+) -> HomeSharedUsage {
+    HomeSharedUsage { pid: pid.get(), memory, accesses, bytes }
 }
 
 fn process_status(pid: LocalPid) -> ProcessStatus {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use handoff::{HandoffReply, HandoffRequest, Incarnation, StateDigest};
 use ipc_home::deputy::Deputy;
+use migration::cpu::linker;
 use migration::process::limits::Limits;
 use migration::travel::image::{BodyRestrictions, FamilyImage};
 use migration::travel::layout;
@@ -226,6 +227,7 @@ impl HomeWarden {
         let restrictions = pids.map(|pid| BodyRestrictions {
             limits: pid.and_then(|pid| Limits::read(pid).ok()),
             read_only_ranges: pid.map(layout::read_only_ranges).unwrap_or_default(),
+            xsave_size_address: pid.and_then(|pid| linker::xsave_size_address(pid).ok().flatten()),
         });
         let restrictions = restrictions.collect();
         let accept = ToGuest::Accept { epoch, digest, family, restrictions, transfer };

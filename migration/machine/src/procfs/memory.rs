@@ -3,22 +3,26 @@
 //! File-backed pages are excluded: the kernel can drop them, and all readers of the file share them. Measuring walks
 //! page tables under the process's address-space lock, so it may block.
 
+use std::io;
+
 use super::{read_small_file, read_text, status_bytes};
 
 /// Returns the total memory of this machine, in bytes.
 #[must_use]
 pub fn memory_bytes() -> u64 {
-    meminfo_bytes("MemTotal")
+    meminfo_bytes("MemTotal").unwrap_or(0)
 }
 
 /// Returns the memory that is available without swapping, in bytes.
-#[must_use]
-pub fn available_memory_bytes() -> u64 {
+///
+/// # Errors
+/// Fails if `/proc/meminfo` cannot be read.
+pub fn available_memory_bytes() -> io::Result<u64> {
     meminfo_bytes("MemAvailable")
 }
 
-fn meminfo_bytes(key: &str) -> u64 {
-    status_bytes(&read_text("/proc/meminfo").unwrap_or_default(), key).unwrap_or(0)
+fn meminfo_bytes(key: &str) -> io::Result<u64> {
+    Ok(status_bytes(&read_text("/proc/meminfo")?, key).unwrap_or(0))
 }
 
 /// Anonymous and shared memory of a process at home, in bytes.

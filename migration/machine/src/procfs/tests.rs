@@ -54,7 +54,7 @@ fn the_own_process_is_found_and_an_invalid_pid_is_not() {
 
 #[test]
 fn machine_information_is_read() {
-    assert!(available_memory_bytes() > 0 && !boot_id().is_empty());
+    assert!(available_memory_bytes().unwrap() > 0 && !boot_id().is_empty());
     assert_eq!(user_name(0), "root");
     assert_eq!(user_name(3_999_999_999), "3999999999");
 }

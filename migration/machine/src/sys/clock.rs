@@ -29,7 +29,11 @@ pub fn cpu_time_ns(pid: impl KernelPid) -> Result<i64, Errno> {
     read_clock_ns(!pid.local().raw() << 3 | 2)
 }
 
-fn read_clock_ns(clock: libc::clockid_t) -> Result<i64, Errno> {
+/// Returns the time of any clock in nanoseconds.
+///
+/// # Errors
+/// The errno of clock_gettime(2).
+pub fn read_clock_ns(clock: libc::clockid_t) -> Result<i64, Errno> {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the kernel writes one timespec to the local.
     check(unsafe { libc::clock_gettime(clock, &raw mut now) })?;

@@ -139,16 +139,6 @@ pub fn ignore_sigchld() -> Result<(), Errno> {
     if previous == libc::SIG_ERR { Err(Errno::last()) } else { Ok(()) }
 }
 
-/// Restores the default action of SIGCHLD, which a child inherits as ignored even across `exec`.
-///
-/// # Errors
-/// The errno of signal(2).
-pub fn restore_sigchld() -> Result<(), Errno> {
-    // SAFETY: SIG_DFL is a valid disposition for SIGCHLD.
-    let previous = unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
-    if previous == libc::SIG_ERR { Err(Errno::last()) } else { Ok(()) }
-}
-
 /// Restores the default action of every signal, because `exec` would keep those that are ignored.
 pub fn restore_default_actions() {
     for number in 1..=libc::SIGRTMAX() {

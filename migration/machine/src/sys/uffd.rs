@@ -29,8 +29,13 @@ pub enum RegisterMode {
 /// An event read from a userfaultfd.
 #[derive(Debug)]
 pub enum Event {
-    /// A task is blocked on the missing page at this address.
-    MissingPage(u64),
+    /// A task is blocked on a missing page.
+    MissingPage {
+        /// Address of the page.
+        address: u64,
+        /// The task's thread ID in its own PID namespace, not in the reader's.
+        tid: u32,
+    },
     /// A task is blocked on a write to the write-protected page at this address.
     WriteFault(u64),
     /// The process has forked. This descriptor is the child's userfaultfd.
@@ -67,9 +72,9 @@ pub fn map_unpopulated(bytes: usize) -> &'static mut [u8] {
 /// # Errors
 /// Returns the errno of the ioctl: EINVAL if the kernel lacks a feature.
 pub fn enable_features(fd: BorrowedFd<'_>, purpose: UffdUse) -> Result<(), Errno> {
-    let forks = if purpose == UffdUse::ServePages { FEATURE_FORK } else { 0 };
+    let serving = if purpose == UffdUse::ServePages { FEATURE_FORK | FEATURE_THREAD_ID } else { 0 };
     let tracking = if kernel::has_async_write_tracking() { FEATURE_WP_ASYNC } else { 0 };
-    request_features(fd, FEATURE_WP | forks | tracking)
+    request_features(fd, FEATURE_WP | serving | tracking)
 }
 
 pub(super) fn request_features(fd: BorrowedFd<'_>, features: u64) -> Result<(), Errno> {
@@ -165,7 +170,10 @@ pub fn next_event(fd: BorrowedFd<'_>) -> Result<Option<Event>, Errno> {
     let [kind, ..] = message[0].to_ne_bytes();
     Ok(Some(match kind {
         EVENT_PAGEFAULT if message[1] & PAGEFAULT_FLAG_WP != 0 => Event::WriteFault(message[2]),
-        EVENT_PAGEFAULT => Event::MissingPage(message[2]),
+        EVENT_PAGEFAULT => Event::MissingPage {
+            address: message[2],
+            tid: u32::try_from(message[3] & 0xffff_ffff).unwrap_or(0),
+        },
         EVENT_FORK => Event::Fork(RawFd::try_from(message[1] & 0xffff_ffff).unwrap_or(-1)),
         other => Event::Other(other),
     }))
@@ -198,6 +206,8 @@ pub const USER_MODE_ONLY: i32 = 1;
 const FEATURE_WP: u64 = 1;
 /// The userfaultfd feature that reports each fork: `UFFD_FEATURE_EVENT_FORK`.
 const FEATURE_FORK: u64 = 1 << 1;
+/// The userfaultfd feature that names the faulting thread: `UFFD_FEATURE_THREAD_ID`.
+const FEATURE_THREAD_ID: u64 = 1 << 8;
 /// The features that track writes without blocking the writer: `UFFD_FEATURE_WP_UNPOPULATED | UFFD_FEATURE_WP_ASYNC`.
 pub(super) const FEATURE_WP_ASYNC: u64 = 1 << 13 | 1 << 15;
 

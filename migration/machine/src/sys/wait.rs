@@ -66,6 +66,39 @@ impl Event {
     }
 }
 
+/// A child that has been reaped, with the resources that it and its own reaped descendants have used.
+#[derive(Clone, Copy, Debug)]
+pub struct ReapedChild {
+    /// The child's PID.
+    pub pid: LocalPid,
+    /// How the child has ended.
+    pub event: Event,
+    /// User and system time.
+    pub cpu_us: u64,
+    /// The peak resident size of the largest process.
+    pub peak_rss_kib: u64,
+}
+
+/// Reaps one child that has exited, without blocking. Returns `None` if all children are still running.
+///
+/// # Errors
+/// Returns the errno of `wait4`: ECHILD if there are no children.
+pub fn reap_with_usage() -> Result<Option<ReapedChild>, Errno> {
+    let mut status = 0;
+    // SAFETY: the structure consists of integers.
+    let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
+    // SAFETY: the kernel writes to the two locals.
+    let pid = check(unsafe { libc::wait4(-1, &raw mut status, libc::WNOHANG, &raw mut usage) })?;
+    let pid = u32::try_from(pid).map_err(|_| Errno(libc::EIO))?;
+    let micros = |time: libc::timeval| time.tv_sec.unsigned_abs() * 1_000_000 + time.tv_usec.unsigned_abs();
+    Ok((pid != 0).then(|| ReapedChild {
+        pid: LocalPid::new(pid),
+        event: Event::decode(status),
+        cpu_us: micros(usage.ru_utime) + micros(usage.ru_stime),
+        peak_rss_kib: usage.ru_maxrss.unsigned_abs(),
+    }))
+}
+
 /// Returns the next pending event of any tracee or child, without blocking.
 ///
 /// # Errors

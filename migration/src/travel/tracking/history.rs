@@ -1,14 +1,17 @@
 //! The record of writes to a body's file mappings, and of changes to those mappings between two scans.
 
 use std::fs::File;
+use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use machine::pid::LocalPid;
 use machine::sys::Errno;
 use machine::sys::pagemap::{self, PAGE_IS_WRITTEN, PRESENT, Query};
 use rangemap::RangeSet;
 
 use super::{excluding_category, gaps_in};
+use crate::travel::pages::{self, PageRun};
 
 /// Remembers which pages of a body's file mappings were ever written. Scans clear the kernel's written bits, but such
 /// pages still differ from the file at home.
@@ -23,6 +26,10 @@ pub(super) struct WriteHistory {
     /// Ranges in which anonymous memory has replaced file mappings since memory was last registered with the
     /// userfaultfd for write tracking.
     pub(super) replaced_file_ranges: RangeSet<u64>,
+    /// Ranges that have become home-shared. `process_vm_readv` would wait for their pages for ever.
+    never_served: RangeSet<u64>,
+    /// The addresses that a migration is reading with `process_vm_readv`.
+    being_read: Option<Range<u64>>,
 }
 
 /// A write history shared between the code that maps files for a body and the code that scans its pages.
@@ -76,6 +83,37 @@ impl SharedWriteHistory {
             written.remapped_ranges.insert(start..start + bytes as u64);
         }
         Ok(bytes)
+    }
+
+    /// Announces a home-shared mapping in `range`, where a scan may just have found other pages. Returns false if it
+    /// must not be created now, because those pages are being read.
+    #[must_use]
+    pub fn forbid_blocking_reads(&self, range: Range<u64>) -> bool {
+        let mut history = self.lock();
+        let is_read =
+            history.being_read.as_ref().is_some_and(|read| read.start < range.end && range.start < read.end);
+        if !is_read && !range.is_empty() {
+            history.never_served.insert(range);
+        }
+        !is_read
+    }
+
+    /// Reads pages of a running process like [`pages::read`], but never waits for a home-shared page.
+    ///
+    /// # Errors
+    /// Fails if the process has exited or a page is no longer mapped.
+    pub fn read_pages(&self, pid: LocalPid, memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8>> {
+        let ranges = || runs.iter().map(|run| run.start..run.start + run.bytes() as u64);
+        let mut history = self.lock();
+        if ranges().any(|range| history.never_served.overlaps(&range)) {
+            drop(history);
+            return pages::read_through_proc(memory, runs);
+        }
+        history.being_read = ranges().reduce(|all, next| all.start.min(next.start)..all.end.max(next.end));
+        drop(history);
+        let data = pages::read(pid, memory, runs);
+        self.lock().being_read = None;
+        data
     }
 
     /// Returns the pages in a file mapping of a body that are present and were never written since they were fetched.

@@ -1,10 +1,9 @@
-//! Task arrays in Slurm's syntax, such as `0-99%8` or `1,2,5-9`.
-
-use std::fmt;
-use std::str::FromStr;
+//! The indices of a task array.
 
 use serde::{Deserialize, Serialize};
 use transport::wire::added;
+
+mod syntax;
 
 /// The indices of a task array, from `first` to `last` by `step` or as a list, with an optional concurrency limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +20,7 @@ pub struct TaskArray {
     listed_count: u32,
 }
 
-/// Why an [`TaskArray`] is invalid.
+/// Why a [`TaskArray`] is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum ArrayError {
@@ -89,6 +88,30 @@ impl TaskArray {
     /// Iterates over the indices in ascending order.
     pub fn indices(&self) -> impl Iterator<Item = u32> {
         std::iter::successors(Some(self.first), move |index| self.next(*index))
+    }
+
+    /// Iterates in ascending order over the indices that are at least `start`.
+    pub fn indices_from(&self, start: u32) -> impl Iterator<Item = u32> {
+        std::iter::successors(self.first_from(start), move |index| self.next(*index))
+    }
+
+    /// Returns the number of indices that are at least `start`.
+    #[must_use]
+    pub fn count_from(&self, start: u32) -> u32 {
+        if self.is_list() {
+            let runs = self.runs.iter().filter(|(_, last)| *last >= start);
+            return runs.map(|&(first, last)| last - first.max(start) + 1).sum();
+        }
+        self.first_from(start).map_or(0, |first| (self.last - first) / self.step + 1)
+    }
+
+    /// Returns the lowest index that is at least `start`.
+    fn first_from(&self, start: u32) -> Option<u32> {
+        if self.is_list() {
+            return self.first_listed_from(start);
+        }
+        let steps = start.saturating_sub(self.first).div_ceil(self.step);
+        steps.checked_mul(self.step)?.checked_add(self.first).filter(|index| *index <= self.last)
     }
 
     /// Returns an upper bound for the indices.
@@ -174,43 +197,6 @@ impl TaskArray {
     }
 }
 
-impl FromStr for TaskArray {
-    type Err = ArrayError;
-
-    fn from_str(text: &str) -> Result<TaskArray, ArrayError> {
-        let malformed = || ArrayError::Malformed(text.to_owned());
-        let number = |digits: &str| parse_number(digits).ok_or_else(malformed);
-        let (items, max_concurrent) = match text.split_once('%') {
-            Some((items, max_concurrent)) => (items, Some(number(max_concurrent)?)),
-            None => (text, None),
-        };
-        let parse_range = |item: &str| {
-            let (range, step) = item.split_once(':').unwrap_or((item, "1"));
-            let (first, last, step) = match (range.split_once('-'), number(step)?) {
-                (Some((first, last)), step) => (number(first)?, number(last)?, step),
-                (None, 1) => (number(range)?, number(range)?, 1),
-                (None, _) => return Err(malformed()),
-            };
-            TaskArray::range(first, last, step, max_concurrent)
-        };
-        if !items.contains(',') {
-            return parse_range(items);
-        }
-        let mut indices = Vec::new();
-        for item in items.split(',') {
-            indices.extend(parse_range(item)?.indices());
-            if indices.len() > ARRAY_TASKS_MAX as usize {
-                return Err(ArrayError::TooManyTasks);
-            }
-        }
-        indices.sort_unstable();
-        match indices.windows(2).find(|pair| pair[0] == pair[1]) {
-            Some(pair) => Err(ArrayError::Duplicate(pair[0])),
-            None => TaskArray::from_indices(&indices, max_concurrent),
-        }
-    }
-}
-
 /// Returns the first index, the last index and the step of a list of task indices, if they ascend by a constant step.
 fn indices_as_range(indices: &[u32]) -> Option<(u32, u32, u32)> {
     let (first, last) = (*indices.first()?, *indices.last()?);
@@ -219,100 +205,26 @@ fn indices_as_range(indices: &[u32]) -> Option<(u32, u32, u32)> {
     (is_evenly_spaced && step > 0).then_some((first, last, step))
 }
 
-/// The middle of a long list is shown as `...`.
-impl fmt::Display for TaskArray {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let show = |&(first, last): &(u32, u32)| {
-            if first == last { first.to_string() } else { format!("{first}-{last}") }
-        };
-        let mut items: Vec<String> = self.runs.iter().take(RUNS_SHOWN_MAX).map(show).collect();
-        if self.runs.len() > RUNS_SHOWN_MAX {
-            items.pop();
-            items.push("...".into());
-            items.extend(self.runs.last().map(show));
-        }
-        if items.is_empty() {
-            items.push(format!("{}-{}", self.first, self.last));
-        }
-        f.write_str(&items.join(","))?;
-        if self.step != 1 {
-            write!(f, ":{}", self.step)?;
-        }
-        self.max_concurrent.iter().try_for_each(|count| write!(f, "%{count}"))
-    }
-}
-
-fn parse_number(digits: &str) -> Option<u32> {
-    let is_numeric = !digits.is_empty() && digits.bytes().all(|digit| digit.is_ascii_digit());
-    is_numeric.then(|| digits.parse().ok()).flatten()
-}
-
 /// Maximum number of tasks in one array.
 pub const ARRAY_TASKS_MAX: u32 = 100_000;
 
 /// Maximum number of runs in a list, so that it fits in the description of a job.
 const RUNS_MAX: usize = 20_000;
 
-const RUNS_SHOWN_MAX: usize = 6;
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn arrays_use_slurm_syntax() {
-        for (text, count) in [("0-99%8", 100), ("0-99", 100), ("5-5", 1), ("0-90:10", 10), ("1-10:4%2", 3)] {
+    fn the_indices_can_start_anywhere() {
+        for text in ["3-9", "2-12:4", "1,2,5-9", "7-4294967295:2147483648"] {
             let array: TaskArray = text.parse().unwrap();
-            assert_eq!((array.task_count(), array.to_string().as_str()), (count, text));
-            let indices = std::iter::successors(Some(array.first()), |index| array.next(*index));
-            let indices: Vec<u32> = indices.collect();
-            assert_eq!(indices.len(), count as usize);
-            assert!(indices.iter().all(|index| array.contains(*index)), "{text}: {indices:?}");
+            for start in (0..14).chain([u32::MAX]) {
+                let expected: Vec<u32> = array.indices().filter(|index| *index >= start).collect();
+                assert_eq!(array.indices_from(start).collect::<Vec<_>>(), expected, "{text} from {start}");
+                assert_eq!(array.count_from(start) as usize, expected.len(), "{text} from {start}");
+            }
         }
-        let bad = [
-            "",
-            "9-0",
-            "0-",
-            "-1-4",
-            "0-9%0",
-            "0-9:0",
-            "0-100000",
-            "1-5,3",
-            "0-99999,200000",
-            "1,1",
-            "1,",
-            ",1",
-            "1,2:3",
-            "5:2",
-            "0-9%",
-            "0-4294967296",
-            "+0-9",
-        ];
-        for bad in bad {
-            assert!(bad.parse::<TaskArray>().is_err(), "{bad}");
-        }
-        for (text, range) in [("5", "5-5"), ("1,2,3", "1-3"), ("0,10,20%2", "0-20:10%2"), ("4,9", "4-9:5")] {
-            assert_eq!(text.parse::<TaskArray>().unwrap().to_string(), range);
-        }
-        assert_eq!("0-99999".parse::<TaskArray>().unwrap().task_count(), ARRAY_TASKS_MAX);
-    }
-
-    #[test]
-    fn lists_combine_indices_ranges_and_steps() {
-        for (text, shown, indices) in [
-            ("1,2,5", "1-2,5", &[1, 2, 5][..]),
-            ("9,0-4:2,8%2", "0,2,4,8-9%2", &[0, 2, 4, 8, 9]),
-            ("3,2,1", "1-3", &[1, 2, 3]),
-            ("0,1,4294967295", "0-1,4294967295", &[0, 1, u32::MAX]),
-            ("0-12:2,20", "0,2,4,6,8,...,20", &[0, 2, 4, 6, 8, 10, 12, 20]),
-        ] {
-            let array: TaskArray = text.parse().unwrap();
-            assert_eq!(array.to_string(), shown);
-            assert_eq!(array.indices().collect::<Vec<_>>(), indices);
-            assert_eq!(array.task_count() as usize, indices.len());
-            assert!((0..30).all(|index| array.contains(index) == indices.contains(&index)), "{text}");
-        }
-        assert_eq!("0-60000:2,60003".parse::<TaskArray>(), Err(ArrayError::TooManyRuns));
     }
 
     #[test]

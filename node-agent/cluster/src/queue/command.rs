@@ -54,6 +54,10 @@ pub enum Command {
         /// The resources that the attempt has used. It must be the default at storage format 1.
         #[serde(default, with = "added")]
         usage: AttemptUsage,
+        /// Time of the claim, so that a delayed command cannot end a later claim. It is `None` at storage format 1, and
+        /// may be for a claim that cannot be given back.
+        #[serde(default, with = "added")]
+        claimed_unix_ms: Option<u64>,
     },
     /// Holds a job, so that no more of its tasks start.
     Hold {
@@ -99,6 +103,18 @@ pub enum Command {
         node: NodeId,
         /// The attempt's whole CPU time at each guest.
         cpu_ms: Vec<(NodeNumber, u64)>,
+    },
+    /// The home gives back a task that it has not started and will never start under this claim. The task waits again,
+    /// with the same attempt number.
+    Unclaim {
+        /// The claimed task.
+        task: TaskId,
+        /// Attempt number.
+        attempt: u32,
+        /// The task's home node.
+        node: NodeId,
+        /// Time of the claim, so that a delayed command cannot undo a later claim.
+        claimed_unix_ms: u64,
     },
 }
 

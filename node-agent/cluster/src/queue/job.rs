@@ -15,6 +15,7 @@ use super::spec::JobSpec;
 use super::usage::{RecordedAttempt, UsageRecord};
 
 mod end;
+mod tasks;
 
 pub use end::{AttemptEnd, CANCELLED_EXIT_CODE, TIME_LIMIT_EXIT_CODE};
 
@@ -70,7 +71,7 @@ pub struct Job {
     pub(super) next_unstarted: Option<u32>,
     /// The result and end time shared by all tasks that were cancelled together before their first attempt.
     pub(super) unstarted_end: Option<(AttemptEnd, u64)>,
-    /// Indices of the tasks that wait for a retry.
+    /// Indices of the tasks that wait for a retry, or whose claim was undone.
     pub(super) retry_queue: BTreeSet<u32>,
     /// Number of running tasks.
     pub(super) active_count: u32,
@@ -159,26 +160,6 @@ impl Job {
         }
     }
 
-    /// Returns the result of a task, if it has ended.
-    #[must_use]
-    pub fn task_result(&self, index: u32) -> Option<&AttemptEnd> {
-        match self.tasks.get(&index) {
-            Some(task) => task.state.result(),
-            None => self.unstarted_end.as_ref().map(|(end, _)| end),
-        }
-    }
-
-    /// Returns the task with this index, unless it was never claimed or cancelled individually and so is not stored.
-    #[must_use]
-    pub fn stored_task(&self, index: u32) -> Option<&Task> {
-        self.tasks.get(&index)
-    }
-
-    /// Iterates in index order over the tasks that were ever claimed or were cancelled individually.
-    pub fn stored_tasks(&self) -> impl Iterator<Item = (u32, &Task)> {
-        self.tasks.iter().map(|(index, task)| (*index, task))
-    }
-
     /// Returns the number of running tasks.
     #[must_use]
     pub fn running_count(&self) -> u32 {
@@ -226,26 +207,6 @@ impl Job {
             self.spec.array.as_ref().and_then(|array| array.max_concurrent()).unwrap_or(u32::MAX);
         max_concurrent.saturating_sub(self.active_count).min(self.waiting_count())
     }
-
-    /// Iterates over the waiting tasks in start order, with the number of their next attempt.
-    pub fn waiting_tasks(&self) -> impl Iterator<Item = (TaskId, u32)> {
-        let retry_queue = self.retry_queue.iter().copied();
-        let next_index = |index: &u32| self.spec.array.as_ref().and_then(|array| array.next(*index));
-        let fresh = std::iter::successors(self.next_unstarted, next_index)
-            .filter(|index| !self.tasks.contains_key(index));
-        retry_queue.chain(fresh).map(|index| {
-            let attempt = self.tasks.get(&index).map_or(0, |task| task.attempt);
-            (TaskId { job: self.id, index }, attempt)
-        })
-    }
-
-    /// Returns the result of a finished job: that of its first failed task, or else status 0.
-    #[must_use]
-    pub fn result(&self) -> Option<&AttemptEnd> {
-        let unstarted_end = || self.unstarted_end.iter().map(|(end, _)| end);
-        let ends = || self.tasks.values().filter_map(|task| task.state.result()).chain(unstarted_end());
-        self.is_finished().then(|| ends().find(|end| !end.is_success()).or_else(|| ends().next())).flatten()
-    }
 }
 
 impl TaskState {
@@ -254,6 +215,15 @@ impl TaskState {
     pub fn node(&self) -> Option<NodeId> {
         match self {
             TaskState::Running { node, .. } => Some(*node),
+            TaskState::Waiting | TaskState::Ended { .. } => None,
+        }
+    }
+
+    /// Returns the time at which a running task was claimed. It tells the claims of one attempt apart.
+    #[must_use]
+    pub fn claimed_unix_ms(&self) -> Option<u64> {
+        match self {
+            TaskState::Running { at_unix_ms, .. } => Some(*at_unix_ms),
             TaskState::Waiting | TaskState::Ended { .. } => None,
         }
     }

@@ -13,11 +13,15 @@
 //!  |_____________ Cancel _______________|
 //! ```
 //!
-//! A node claims a task for itself and becomes its home; tasks are never assigned. Each claim has an attempt number
-//! that is never reused, and only that home can report the end of the attempt. So a task runs on one node at a time,
-//! and its next attempt starts only after the last has ended. A home that has permanently left the cluster cannot
-//! report: its tasks are lost, and are not restarted regardless of the restart policy, because they may still be
-//! running there.
+//! A node claims a task for itself and becomes its home; tasks are never assigned. Each claim has an attempt number,
+//! and only that home can report the end of the attempt. So a task runs on one node at a time, and its next attempt
+//! starts only after the last has ended. The number is reused only after [`Command::Unclaim`], by which the home gives
+//! back a task that it has not started. A home that has permanently left the cluster cannot report: its tasks are lost,
+//! and are not restarted regardless of the restart policy, because they may still be running there.
+//!
+//! A proposal that has timed out may be committed at any later time. So `Unclaim` and [`Command::Ended`] name their
+//! claim: a home that has lost power may have proposed both for the same one. [`Command::Started`] and
+//! [`Command::GuestCpu`] need not, because they follow a start, and a claim that led to a start is never given back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -122,13 +126,22 @@ impl Queue {
             Command::Claim { task, attempt, node, at_unix_ms } => {
                 self.claim_task(task, attempt, node, at_unix_ms)?
             }
+            Command::Unclaim { task, attempt, node, claimed_unix_ms } => {
+                self.unclaim_task(task, attempt, node, claimed_unix_ms)?
+            }
             Command::Started { task, attempt, node, pid } => self.set_pid(task, attempt, node, pid)?,
-            Command::Ended { task, attempt, node, end, at_unix_ms, usage } => {
+            Command::Ended { task, attempt, node, end, at_unix_ms, usage, claimed_unix_ms } => {
                 let job = self.job_of_task_mut(task)?;
-                let will_retry = job.will_retry(job.running_attempt(task, attempt, node)?, &end);
+                let running = job.running_claim(task, attempt, node, claimed_unix_ms)?;
+                let will_retry = job.will_retry(running, &end);
+                let unstarted_reason = running.reason_if_cancelled_unstarted(&end);
                 let end = end.with_truncated_reason(job.task_count());
-                self.record_usage(task, &end, usage, at_unix_ms);
-                self.end_attempt(task, end, will_retry, at_unix_ms);
+                if let Some(reason) = unstarted_reason.filter(|_| self.format >= StorageFormat::V2) {
+                    self.cancel_unstarted_claim(task, reason, at_unix_ms);
+                } else {
+                    self.record_usage(task, &end, usage, at_unix_ms);
+                    self.end_attempt(task, end, will_retry, at_unix_ms);
+                }
             }
             Command::GuestCpu { task, attempt, node, cpu_ms } => {
                 self.complete_guest_cpu(task, attempt, node, &cpu_ms)?
@@ -221,6 +234,7 @@ impl Queue {
                 *home == node && self.job(task.job).is_none_or(|job| job.spec.allows_home(name))
             }
             Command::Started { node: home, .. }
+            | Command::Unclaim { node: home, .. }
             | Command::Ended { node: home, .. }
             | Command::GuestCpu { node: home, .. } => *home == node,
             Command::Hold { job, .. } | Command::Resume { job, .. } | Command::Cancel { job, .. } => {

@@ -39,6 +39,28 @@ impl Queue {
         Ok(())
     }
 
+    /// Undoes a claim. A cancelled task is refused, because its home must report its end.
+    pub(super) fn unclaim_task(
+        &mut self,
+        id: TaskId,
+        attempt: u32,
+        node: NodeId,
+        claimed_unix_ms: u64,
+    ) -> Result<(), Refused> {
+        let job = self.job_of_task_mut(id)?;
+        let task = job.running_attempt(id, attempt, node)?;
+        let claim = TaskState::Running { node, pid: None, at_unix_ms: claimed_unix_ms };
+        if task.state != claim || task.cancel.is_some() {
+            return Err(stale_error(job, id, attempt));
+        }
+        job.tasks.entry(id.index).or_default().state = TaskState::Waiting;
+        job.retry_queue.insert(id.index);
+        job.active_count -= 1;
+        self.devices.release(id);
+        self.running.remove(&id);
+        Ok(())
+    }
+
     /// Chooses the devices of a task that `node` claims. Refuses the claim if the node has too few, or if the task
     /// would exceed a cap.
     fn devices_for_claim(&self, id: TaskId, attempt: u32, node: NodeId) -> Result<Devices, Refused> {
@@ -110,6 +132,18 @@ impl Queue {
         self.finish_job_if_done(id.job, at_unix_ms);
     }
 
+    /// Ends a claimed task that was cancelled before its start like a waiting one: without a home, usage or charge.
+    pub(super) fn cancel_unstarted_claim(&mut self, id: TaskId, reason: String, at_unix_ms: u64) {
+        let Some(job) = self.job_mut(id.job) else { return };
+        let Some(task) = job.tasks.get_mut(&id.index) else { return };
+        task.state = TaskState::Waiting;
+        job.active_count -= 1;
+        job.end_task(id.index, AttemptEnd::Cancelled { reason }, at_unix_ms);
+        self.devices.release(id);
+        self.running.remove(&id);
+        self.finish_job_if_done(id.job, at_unix_ms);
+    }
+
     /// Cancels job `id`, or only its task `index`. Waiting tasks end now; running ones are marked for their homes to
     /// stop.
     pub(super) fn cancel(
@@ -158,11 +192,38 @@ impl Queue {
     }
 }
 
+impl Task {
+    /// Returns why the task was cancelled, if its home's report `end` means that the program was never started. For a
+    /// program that it has stopped, a home reports the exit status or signal.
+    pub(super) fn reason_if_cancelled_unstarted(&self, end: &AttemptEnd) -> Option<String> {
+        let is_unstarted = matches!(
+            (&self.state, end),
+            (TaskState::Running { pid: None, .. }, AttemptEnd::Cancelled { .. })
+        );
+        self.cancel.clone().filter(|_| is_unstarted)
+    }
+}
+
 impl Job {
     /// Returns a task of this job if it is running this attempt at home `node`. Otherwise that node's report is stale.
     pub(super) fn running_attempt(&self, id: TaskId, attempt: u32, node: NodeId) -> Result<&Task, Refused> {
         let is_running_there = |task: &&Task| task.attempt == attempt && task.state.node() == Some(node);
         self.tasks.get(&id.index).filter(is_running_there).ok_or_else(|| stale_error(self, id, attempt))
+    }
+
+    /// Like [`Job::running_attempt`], but a report that names a claim is also stale under any other claim.
+    pub(super) fn running_claim(
+        &self,
+        id: TaskId,
+        attempt: u32,
+        node: NodeId,
+        claimed_unix_ms: Option<u64>,
+    ) -> Result<&Task, Refused> {
+        let task = self.running_attempt(id, attempt, node)?;
+        if claimed_unix_ms.is_some() && claimed_unix_ms != task.state.claimed_unix_ms() {
+            return Err(stale_error(self, id, attempt));
+        }
+        Ok(task)
     }
 
     /// Records the final result of a waiting or running task.

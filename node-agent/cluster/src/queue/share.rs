@@ -57,10 +57,14 @@ impl Queue {
     /// Charges the owner of a running task for the attempt that is ending.
     pub(super) fn charge_attempt(&mut self, id: TaskId, end_unix_ms: u64) {
         let Some(job) = self.jobs.get(&id.job).filter(|_| self.format >= StorageFormat::V2) else { return };
-        let state = job.stored_task(id.index).map(|task| &task.state);
-        let Some(TaskState::Running { at_unix_ms, .. }) = state else { return };
+        let Some(task) = job.stored_task(id.index) else { return };
+        let TaskState::Running { at_unix_ms, .. } = task.state else { return };
+        // A prefetched task holds no core between its claim and its start.
+        let recorded = task.recorded.as_ref().filter(|recorded| recorded.attempt == task.attempt);
+        let since_unix_ms =
+            recorded.map_or(at_unix_ms, |recorded| recorded.usage.started_unix_ms.max(at_unix_ms));
         let half_life_ms = self.settings.half_life_ms;
-        let used = task_usage(&job.spec, end_unix_ms.saturating_sub(*at_unix_ms), half_life_ms);
+        let used = task_usage(&job.spec, end_unix_ms.saturating_sub(since_unix_ms), half_life_ms);
         let past = self.past_usage.entry(job.owner.uid).or_default();
         past.core_ms = past.core_ms_at(end_unix_ms, half_life_ms).saturating_add(used);
         past.at_unix_ms = past.at_unix_ms.max(end_unix_ms);

@@ -43,6 +43,7 @@ fn end(queue: &mut Queue, job: u64, index: u32, attempt: u32, end: AttemptEnd) -
         end,
         at_unix_ms: 3,
         usage: Default::default(),
+        claimed_unix_ms: None,
     })
 }
 
@@ -66,12 +67,69 @@ fn a_job_runs_once_and_its_status_stays() {
         end: AttemptEnd::Exit(0),
         at_unix_ms: 2,
         usage: Default::default(),
+        claimed_unix_ms: None,
     };
     assert!(matches!(queue.apply(not_home), Err(Refused::Stale { .. })));
     end(&mut queue, job, 0, 0, AttemptEnd::Exit(3)).unwrap();
     assert!(matches!(end(&mut queue, job, 0, 0, AttemptEnd::Exit(0)), Err(Refused::Stale { .. })));
     assert_eq!(queue.job(job).unwrap().result(), Some(&AttemptEnd::Exit(3)));
     assert!(matches!(take(&mut queue, job, 0, 0), Err(Refused::Stale { .. })));
+}
+
+#[test]
+fn only_the_current_claim_of_an_unstarted_task_can_be_undone() {
+    let mut queue = Queue::default();
+    let job = submit(&mut queue, spec()).unwrap();
+    let task = TaskId { job, index: 0 };
+    let unclaim = |node, claimed_unix_ms| Command::Unclaim { task, attempt: 0, node, claimed_unix_ms };
+    take(&mut queue, job, 0, 0).unwrap();
+    assert!(queue.apply(unclaim(NODES[1], 2)).is_err(), "the claim of another node");
+    assert!(queue.apply(unclaim(NODES[0], 1)).is_err(), "an earlier claim");
+    queue.apply(unclaim(NODES[0], 2)).unwrap();
+    assert_eq!(queue.job(job).unwrap().waiting_tasks().collect::<Vec<_>>(), [(task, 0)]);
+    take(&mut queue, job, 0, 0).unwrap();
+    cancel(&mut queue, job, None).unwrap();
+    assert!(queue.apply(unclaim(NODES[0], 2)).is_err(), "a cancelled task must not wait again");
+}
+
+#[test]
+fn a_claim_that_is_cancelled_before_its_start_leaves_no_usage() {
+    for (format, has_home) in [(StorageFormat::V1, true), (StorageFormat::V2, false)] {
+        let mut queue = Queue::default();
+        queue.raise_format(format);
+        let job = submit(&mut queue, JobSpec { array: TaskArray::with_count(3, None), ..spec() }).unwrap();
+        take(&mut queue, job, 0, 0).unwrap();
+        cancel(&mut queue, job, None).unwrap();
+        end(&mut queue, job, 0, 0, AttemptEnd::Cancelled { reason: "before it was started".into() }).unwrap();
+        check(&queue);
+        let job = queue.job(job).unwrap();
+        assert!(job.is_finished());
+        assert_eq!(job.task_result(0), job.task_result(1));
+        assert_eq!(job.stored_task(0).unwrap().state.last_home().is_some(), has_home);
+        assert_eq!((job.recorded_usage(Some(0)), job.recorded_usage(None)), (None, None));
+        assert_eq!(queue.ledger(), Queue::default().ledger());
+        assert!(queue.shares(5).is_empty());
+    }
+}
+
+#[test]
+fn a_delayed_end_does_not_end_a_later_claim() {
+    let mut queue = Queue::default();
+    let job = submit(&mut queue, JobSpec { restart: Restart::Always, ..spec() }).unwrap();
+    let (task, attempt, node) = (TaskId { job, index: 0 }, 0, NODES[0]);
+    let ended = |end, claimed_unix_ms| {
+        let usage = AttemptUsage::default();
+        Command::Ended { task, attempt, node, end, at_unix_ms: 9, usage, claimed_unix_ms }
+    };
+    queue.apply(Command::Claim { task, attempt, node, at_unix_ms: 2 }).unwrap();
+    let delayed = ended(AttemptEnd::Lost { reason: "its home was restarted".into() }, Some(2));
+    queue.apply(Command::Unclaim { task, attempt, node, claimed_unix_ms: 2 }).unwrap();
+    queue.apply(Command::Claim { task, attempt, node, at_unix_ms: 5 }).unwrap();
+    let before = queue.clone();
+    assert!(matches!(queue.apply(delayed), Err(Refused::Stale { .. })));
+    assert_eq!(queue, before);
+    queue.apply(ended(AttemptEnd::Exit(0), Some(5))).unwrap();
+    assert_eq!(queue.job(job).unwrap().result(), Some(&AttemptEnd::Exit(0)));
 }
 
 #[test]
@@ -413,9 +471,11 @@ fn commands() -> impl Strategy<Value = Command> {
         8 => (task.clone(), 0_u32..4, node.clone())
             .prop_map(|(task, attempt, node)| Command::Claim { task, attempt, node, at_unix_ms: 2 }),
         4 => (task.clone(), 0_u32..4, node.clone())
+            .prop_map(|(task, attempt, node)| Command::Unclaim { task, attempt, node, claimed_unix_ms: 2 }),
+        4 => (task.clone(), 0_u32..4, node.clone())
             .prop_map(|(task, attempt, node)| Command::Started { task, attempt, node, pid: 5 }),
         8 => (task.clone(), 0_u32..4, node.clone(), end)
-            .prop_map(|(task, attempt, node, end)| Command::Ended { task, attempt, node, end, at_unix_ms: 4, usage: Default::default() }),
+            .prop_map(|(task, attempt, node, end)| Command::Ended { task, attempt, node, end, at_unix_ms: 4, usage: Default::default(), claimed_unix_ms: None }),
         1 => (1_u64..8, uid.clone()).prop_map(|(job, by)| Command::Hold { job, by }),
         1 => (1_u64..8, uid.clone()).prop_map(|(job, by)| Command::Resume { job, by }),
         1 => (task, any::<bool>(), uid).prop_map(|(task, whole, by)| {
@@ -443,7 +503,7 @@ fn states(queue: &Queue) -> BTreeMap<TaskId, (u32, TaskState)> {
 }
 
 /// Returns whether a transition is in the state diagram, with the right attempt numbers.
-fn is_legal(before: &(u32, TaskState), now: &(u32, TaskState)) -> bool {
+fn is_legal(before: &(u32, TaskState), now: &(u32, TaskState), is_unclaim: bool) -> bool {
     let ((old, from), (new, to)) = (before, now);
     match (from, to) {
         (TaskState::Waiting, TaskState::Running { .. } | TaskState::Ended { node: None, .. }) => old == new,
@@ -453,6 +513,7 @@ fn is_legal(before: &(u32, TaskState), now: &(u32, TaskState)) -> bool {
         (TaskState::Running { node, .. }, TaskState::Ended { node: home, .. }) => {
             old == new && Some(*node) == *home
         }
+        (TaskState::Running { pid, .. }, TaskState::Waiting) if is_unclaim => old == new && pid.is_none(),
         (TaskState::Running { .. }, TaskState::Waiting) => old + 1 == *new,
         _ => false,
     }
@@ -515,12 +576,13 @@ proptest! {
         let mut acknowledged = BTreeSet::new();
         for command in history {
             let before = queue.clone();
+            let is_unclaim = matches!(command, Command::Unclaim { .. });
             let result = queue.apply(command.clone());
             prop_assert_eq!(&result, &replica.apply(command), "the queue must be deterministic");
             let (old, new) = (states(&before), states(&queue));
             for (id, state) in &new {
                 let was = old.get(id);
-                prop_assert!(was.is_none_or(|was| was == state || is_legal(was, state)), "{:?} -> {:?}", was, state);
+                prop_assert!(was.is_none_or(|was| was == state || is_legal(was, state, is_unclaim)), "{:?} -> {:?}", was, state);
             }
             prop_assert!(old.keys().all(|id| new.contains_key(id)), "no task vanishes");
             match &result {

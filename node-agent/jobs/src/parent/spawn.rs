@@ -49,7 +49,7 @@ impl Drop for ChildGuard {
 }
 
 impl WaitingChild {
-    /// Forks the child. The caller must have neither threads nor signal handlers.
+    /// Forks the child. The caller must have no other threads.
     ///
     /// # Errors
     /// Fails if the process cannot be created. Nothing has started then, and the agent retries.
@@ -61,7 +61,12 @@ impl WaitingChild {
         let guard = ChildGuard(Some(pid));
         let process = procfs::process(pid).ok_or(io::ErrorKind::NotFound)?;
         let (subreaper, owner) = (Some((parent.pid, parent.start_ticks)), Some(launch.owner.uid));
-        let started = StartedProcess { subreaper, owner, ..StartedProcess::from_process(&process) };
+        let started = StartedProcess {
+            subreaper,
+            owner,
+            earlier_reaped_ticks: parent.children_cpu_ticks,
+            ..StartedProcess::from_process(&process)
+        };
         Ok(WaitingChild { guard, started, socket, pipes: [out, err] })
     }
 

@@ -1,12 +1,10 @@
 //! The starter: a process that forks the parents of a node's jobs, because executing `homing` takes longer than a short
 //! task runs, and the agent cannot fork with its threads.
 //!
-//! The agent sends it the path of a record and one end of a socket. The new parent prepares the attempt, waits on that
-//! socket for the permit to start the program, and reports on it while that agent lives. The binary may be upgraded
-//! under a running agent, so these messages never change.
+//! The agent sends it the path of a record and one end of a socket, which links the new parent to the agent. The binary
+//! may be upgraded under a running agent, so this message never changes.
 
 use std::ffi::OsStr;
-use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -22,7 +20,7 @@ use machine::sys::{Errno, fds, namespaces, readiness, signal};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{Shutdown, shutdown};
 use rustix::process::{WaitOptions, setpgid, wait};
-use rustix::stdio::{dup2_stderr, dup2_stdin};
+use rustix::stdio::dup2_stdin;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::process::Command;
@@ -30,7 +28,9 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use super::PARENT_SUBCOMMAND;
-use crate::record::TaskRecord;
+use super::link::{IDLE_MESSAGE, Link, MESSAGE_BYTES_MAX, PERMIT_MESSAGE, RUNNING_MESSAGE};
+use super::pool::{ParentPool, ReuseKey};
+use crate::record::{RecordLock, TaskRecord};
 
 /// The agent's handle of the starter, which it spawns when needed. Clones share the same process.
 #[derive(Clone, Debug)]
@@ -38,24 +38,44 @@ pub struct ParentStarter {
     homing_binary: PathBuf,
     wardens_dir: PathBuf,
     requests: Arc<Mutex<Option<AsyncFd<OwnedFd>>>>,
+    pool: ParentPool,
 }
 
 /// The agent's connection to the parent of an attempt. If it is dropped before the start, the parent starts nothing.
 #[derive(Debug)]
-pub struct JobParent(AsyncFd<OwnedFd>);
+pub struct JobParent {
+    link: Link,
+    pool: ParentPool,
+    key: ReuseKey,
+}
 
 impl ParentStarter {
     /// Creates the handle, without spawning anything yet.
     #[must_use]
     pub fn new(homing_binary: PathBuf, wardens_dir: PathBuf) -> ParentStarter {
-        ParentStarter { homing_binary, wardens_dir, requests: Arc::default() }
+        ParentStarter { homing_binary, wardens_dir, requests: Arc::default(), pool: ParentPool::default() }
     }
 
-    /// Requests a parent for the attempt in `record`. It does not start the program before [`JobParent::start`].
+    /// Prevents the reuse of the existing parents. Call this before checking that a program is running in order to act
+    /// on its processes, which are found below its parent.
+    pub fn retire_parents(&self) {
+        self.pool.retire_all();
+    }
+
+    /// Requests a parent for the attempt of `job` in `record`. It does not start the program before [`JobParent::start`].
     ///
     /// # Errors
     /// Fails if the starter cannot be spawned. If it cannot fork, the parent appears to have died.
-    pub(crate) async fn prepare(&self, record: &TaskRecord) -> io::Result<JobParent> {
+    pub(crate) async fn prepare(&self, job: u64, record: &TaskRecord) -> io::Result<JobParent> {
+        let (key, idle) = self.pool.take(job);
+        let link = match idle.filter(|idle| idle.send(record.dir().as_os_str().as_bytes(), None).is_ok()) {
+            Some(link) => link,
+            None => self.fork_parent(record).await?,
+        };
+        Ok(JobParent { link, pool: self.pool.clone(), key })
+    }
+
+    async fn fork_parent(&self, record: &TaskRecord) -> io::Result<Link> {
         let (own_end, parent_end) = fds::socket_pair()?;
         let mut requests = self.requests.lock().await;
         let is_sent = match requests.as_ref() {
@@ -66,8 +86,7 @@ impl ParentStarter {
             let socket = requests.insert(self.spawn()?);
             send_request(socket, record, &parent_end).await?;
         }
-        rustix::io::ioctl_fionbio(&own_end, true)?;
-        Ok(JobParent(readiness::register_readable(own_end)?))
+        Link::new(own_end)
     }
 
     fn spawn(&self) -> io::Result<AsyncFd<OwnedFd>> {
@@ -88,22 +107,24 @@ async fn send_request(socket: &AsyncFd<OwnedFd>, record: &TaskRecord, end: &Owne
 }
 
 impl JobParent {
-    /// Permits the parent to start the program, unless the record shows that it has been started before.
-    pub(crate) fn start(&self) {
+    /// Permits the parent to start the program. It gets `lock`, or else takes the record's lock itself and checks that
+    /// the program has not been started before.
+    pub(crate) fn start(&self, lock: Option<RecordLock>) {
         // If the parent has died, `wait_for_change` notices that.
-        let _ = fds::send(self.0.get_ref().as_fd(), PERMIT_MESSAGE, None);
+        let _ = self.link.send(PERMIT_MESSAGE, lock.as_ref().map(RecordLock::fd));
     }
 
-    /// Waits until the task must be reconciled again. Returns whether the parent has more to report.
-    pub async fn wait_for_change(&self) -> bool {
-        let mut message = [0; MESSAGE_BYTES_MAX];
-        let receive = |socket: &OwnedFd| fds::receive(socket.as_fd(), &mut message).map_err(io::Error::from);
-        let length = self.0.async_io(Interest::READABLE, receive).await.map_or(0, |(length, _)| length);
-        if length == 0 {
+    /// Waits until the task must be reconciled again. Returns the parent if it has more to report.
+    pub async fn wait_for_change(self) -> Option<JobParent> {
+        let received = self.link.receive().await;
+        match received {
+            Some((message, _)) if message == RUNNING_MESSAGE => return Some(self),
+            Some((message, _)) if message == IDLE_MESSAGE => self.pool.put(self.key, self.link),
+            Some(_) => {}
             // The parent has died. Back off, because the next one may fail too, for example when memory is short.
-            sleep(PARENT_RESTART_DELAY).await;
+            None => sleep(PARENT_RESTART_DELAY).await,
         }
-        &message[..length] == RUNNING_MESSAGE
+        None
     }
 }
 
@@ -117,7 +138,7 @@ pub fn serve(wardens_dir: &Path, notify: impl AsyncFn(&Path, TaskId)) -> io::Res
     let requests = io::stdin();
     set_socket_timeout(&requests, Timeout::Recv, Some(IDLE_TIMEOUT))?;
     signal::ignore_sigchld()?;
-    let mut path = [0; PATH_BYTES_MAX];
+    let mut path = [0; MESSAGE_BYTES_MAX];
     loop {
         match fds::receive(requests.as_fd(), &mut path) {
             Ok((0, _)) => return Ok(()),
@@ -148,34 +169,10 @@ fn run_as_parent(
 ) -> io::Result<()> {
     // Replace the socket of the requests with `/dev/null`, so that the agent notices when the starter dies.
     dup2_stdin(io::stdout())?;
-    dup2_stderr(File::options().create(true).append(true).open(record.dir().join(PARENT_LOG_FILE))?)?;
-    signal::restore_sigchld()?;
     // The functions that signal a job's process groups recognise the parent's own by its PID.
     setpgid(None, None)?;
-    super::run(record, Some(agent), notify)
+    super::run(record.clone(), Some(agent), notify)
 }
-
-/// Waits for the agent's permit. Returns false if the agent has died or has not got the task.
-pub(super) fn wait_for_permit(agent: &OwnedFd) -> bool {
-    let mut message = [0; MESSAGE_BYTES_MAX];
-    fds::receive(agent.as_fd(), &mut message).is_ok_and(|(length, _)| &message[..length] == PERMIT_MESSAGE)
-}
-
-/// Message from the agent: the program may start.
-const PERMIT_MESSAGE: &[u8] = b"go";
-
-/// Message from a job's parent: the program is running.
-pub(super) const RUNNING_MESSAGE: &[u8] = b"running";
-
-/// Last message from a job's parent: it has recorded the result, or has found that it must not start the program.
-pub(super) const DONE_MESSAGE: &[u8] = b"done";
-
-const MESSAGE_BYTES_MAX: usize = 16;
-
-const PATH_BYTES_MAX: usize = 4096;
-
-/// Name of the parent's log file in the record directory.
-const PARENT_LOG_FILE: &str = "parent.log";
 
 /// Time without a request after which the starter exits if it has no children.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -4,15 +4,17 @@ use std::time::Duration;
 
 use cluster::queue::AttemptEnd;
 use machine::losses::LossReportFile;
-use rustix::io::Errno;
-use rustix::process::{Signal, WaitOptions, WaitStatus, wait};
+use machine::sys::Errno;
+use machine::sys::wait::{Event, reap_with_usage};
+use rustix::process::Signal;
 use tokio::signal::unix;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::record::{StartedProcess, TaskRecord};
 use crate::tree::{self, SIGTERM_GRACE_PERIOD};
+use crate::usage::ReapedUsage;
 
 /// Watches a job's program and all its descendants, from the job's parent process.
 pub(super) struct Supervisor {
@@ -21,6 +23,7 @@ pub(super) struct Supervisor {
     program_end: oneshot::Receiver<AttemptEnd>,
     /// The reaper task, which finishes when the parent has no children left.
     reaper: JoinHandle<()>,
+    usage: watch::Receiver<ReapedUsage>,
 }
 
 /// The reason why the whole process tree must be terminated.
@@ -35,8 +38,9 @@ impl Supervisor {
     /// Creates the supervisor and starts reaping the children of the job's parent. `exits` receives SIGCHLD.
     pub(super) fn new(started: StartedProcess, record: TaskRecord, exits: unix::Signal) -> Supervisor {
         let (sender, program_end) = oneshot::channel();
-        let reaper = tokio::spawn(reap_children(started.pid, sender, exits));
-        Supervisor { program: started, record, program_end, reaper }
+        let (usage_sender, usage) = watch::channel(ReapedUsage::default());
+        let reaper = tokio::spawn(reap_children(started.pid, sender, usage_sender, exits));
+        Supervisor { program: started, record, program_end, reaper, usage }
     }
 
     /// Waits for the attempt to end and returns its result. Unless the program exited by itself, its whole tree is gone
@@ -45,7 +49,7 @@ impl Supervisor {
         &mut self,
         deadline: Option<Instant>,
         losses: LossReportFile,
-        mut signals: mpsc::Receiver<Signal>,
+        signals: &mut mpsc::Receiver<Signal>,
     ) -> AttemptEnd {
         let mut exit = None;
         let stop = loop {
@@ -83,9 +87,19 @@ impl Supervisor {
         })
     }
 
+    /// Returns the usage of the processes that have been reaped so far.
+    pub(super) fn usage(&self) -> ReapedUsage {
+        *self.usage.borrow()
+    }
+
+    /// Returns whether the kernel has confirmed that the job's parent has no children, and therefore no descendants.
+    pub(super) fn has_reaped_all(&self) -> bool {
+        self.reaper.is_finished()
+    }
+
     /// Returns whether any descendant still exists.
     pub(super) fn has_processes(&self) -> bool {
-        !self.reaper.is_finished() && tree::has_processes(&self.program)
+        !self.has_reaped_all() && tree::has_processes(&self.program)
     }
 
     /// Waits for the processes that outlive the program, and kills them if the job is cancelled.
@@ -107,14 +121,20 @@ impl Supervisor {
     }
 }
 
-async fn reap_children(program: u32, program_end: oneshot::Sender<AttemptEnd>, mut exits: unix::Signal) {
+async fn reap_children(
+    program: u32,
+    program_end: oneshot::Sender<AttemptEnd>,
+    usage: watch::Sender<ReapedUsage>,
+    mut exits: unix::Signal,
+) {
     let mut program_end = Some(program_end);
     loop {
-        match wait(WaitOptions::NOHANG) {
-            Ok(Some((pid, status))) => {
-                if let Some(sender) = program_end.take_if(|_| pid.as_raw_pid().unsigned_abs() == program) {
-                    // The receiver lives as long as the parent.
-                    let _ = sender.send(wait_status_to_attempt_end(status));
+        match reap_with_usage() {
+            Ok(Some(child)) => {
+                usage.send_modify(|usage| usage.include(&child));
+                if let Some(sender) = program_end.take_if(|_| child.pid.get() == program) {
+                    // The receiver lives as long as the supervisor.
+                    let _ = sender.send(wait_event_to_attempt_end(child.event));
                 }
                 // Yield, so that a job that constantly creates orphans cannot starve the parent's other work.
                 tokio::task::coop::consume_budget().await;
@@ -122,19 +142,17 @@ async fn reap_children(program: u32, program_end: oneshot::Sender<AttemptEnd>, m
             Ok(None) => {
                 exits.recv().await;
             }
-            Err(Errno::INTR) => {}
+            Err(Errno(libc::EINTR)) => {}
             Err(_) => return,
         }
     }
 }
 
-fn wait_status_to_attempt_end(status: WaitStatus) -> AttemptEnd {
-    match (status.exit_status(), status.terminating_signal()) {
-        (Some(code), _) => AttemptEnd::Exit(u8::try_from(code & 0xff).unwrap_or(u8::MAX)),
-        (None, Some(signal)) => AttemptEnd::Signal(signal),
-        (None, None) => {
-            AttemptEnd::Lost { reason: format!("the program ended with the unknown wait status {status:?}") }
-        }
+fn wait_event_to_attempt_end(event: Event) -> AttemptEnd {
+    match event {
+        Event::Exited(code) => AttemptEnd::Exit(u8::try_from(code & 0xff).unwrap_or(u8::MAX)),
+        Event::Killed(signal) => AttemptEnd::Signal(signal),
+        _ => AttemptEnd::Lost { reason: format!("the program ended with the unknown wait status {event:?}") },
     }
 }
 

@@ -19,13 +19,23 @@ pub struct StartedProcess {
     /// User ID of the job's owner. Releases up to 162d9ef omit it.
     #[serde(default)]
     pub owner: Option<u32>,
+    /// CPU time of the earlier attempts that the job's parent has supervised, in clock ticks.
+    #[serde(default)]
+    pub earlier_reaped_ticks: u64,
 }
 
 impl StartedProcess {
     /// Captures the identity of a process.
     pub(crate) fn from_process(process: &procfs::Process) -> StartedProcess {
         let procfs::Process { pid, start_ticks, .. } = *process;
-        StartedProcess { pid, start_ticks, boot_id: procfs::boot_id(), subreaper: None, owner: None }
+        StartedProcess {
+            pid,
+            start_ticks,
+            boot_id: procfs::boot_id(),
+            subreaper: None,
+            owner: None,
+            earlier_reaped_ticks: 0,
+        }
     }
 
     /// Returns the process if it is still alive.

@@ -16,6 +16,7 @@ fn launch() -> Launch {
         agent: "/run/none.sock".into(),
         wardens: "/run/none".into(),
         boot_id: Some(procfs::boot_id()),
+        is_prefetched: false,
     }
 }
 
@@ -96,6 +97,38 @@ fn an_unclaimed_attempt_and_one_of_a_release_can_start_after_a_reboot() {
     for record in [unclaimed, released] {
         assert_eq!(record.inspect().unwrap().phase(), RecordPhase::NotStarted);
     }
+}
+
+#[test]
+fn a_prefetched_record_is_replaced_only_if_it_can_never_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let [unused, started, interrupted] =
+        [1, 2, 3].map(|attempt| TaskRecord::for_attempt(dir.path(), TASK, attempt));
+    let prefetched = Launch { is_prefetched: true, ..launch() };
+    unused.create(&prefetched).unwrap();
+    unused.create(&launch()).unwrap();
+    unused.create(&prefetched).unwrap();
+    assert_eq!(unused.read_launch().unwrap(), launch(), "a parent may have a permit for an ordinary record");
+
+    started.create(&prefetched).unwrap();
+    let RecordState::Prefetched(lock) = started.inspect().unwrap() else { panic!("expected the lock") };
+    let (agent, parent) = machine::sys::fds::socket_pair().unwrap();
+    machine::sys::fds::send(agent.as_fd(), b"go", Some(lock.fd())).unwrap();
+    drop((lock, agent));
+    started.create(&launch()).unwrap();
+    assert_eq!(
+        started.inspect().unwrap().phase(),
+        RecordPhase::Starting,
+        "a permit in flight holds the lock"
+    );
+    let (_, passed) = machine::sys::fds::receive(parent.as_fd(), &mut [0; 2]).unwrap();
+    let own = StartedProcess::from_process(&procfs::process(std::process::id()).unwrap());
+    started.write_started(&RecordLock::from_passed_fd(passed.unwrap()), &own).unwrap();
+    started.create(&launch()).unwrap();
+    assert_eq!(started.read_started_process().unwrap(), Some(own));
+
+    interrupted.create(&Launch { boot_id: Some("earlier".into()), ..prefetched }).unwrap();
+    assert_eq!(interrupted.inspect().unwrap().phase(), RecordPhase::ParentDied);
 }
 
 #[test]

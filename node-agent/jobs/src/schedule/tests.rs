@@ -13,6 +13,7 @@ use proptest::test_runner::RngSeed;
 
 use super::*;
 use crate::capacity::NodeResources;
+use crate::prefetch::ShortTaskStreak;
 
 const ANA: u32 = 1000;
 const BO: u32 = 1001;
@@ -67,8 +68,7 @@ impl Simulation {
         Command::Claim { task, attempt: 0, node, at_unix_ms: self.now() }
     }
 
-    /// Starts the tasks of one pass. Returns why the other jobs wait.
-    fn schedule(&mut self) -> BTreeMap<u64, Delay> {
+    fn plan(&self) -> Plan<'_> {
         let mut idle_nodes = self.nodes.clone();
         for node in &mut idle_nodes {
             node.devices = self.queue.device_counts(node.id);
@@ -81,7 +81,12 @@ impl Simulation {
             skipped: BTreeSet::new(),
             now_unix_ms: self.now(),
         };
-        let Plan { starts, delays } = snapshot.plan(usize::MAX);
+        snapshot.plan(usize::MAX)
+    }
+
+    /// Starts the tasks of one pass. Returns why the other jobs wait.
+    fn schedule(&mut self) -> BTreeMap<u64, Delay> {
+        let Plan { starts, delays } = self.plan();
         let claims: Vec<Command> =
             starts.into_iter().map(|start| self.claim(start.task, start.home)).collect();
         for claim in claims {
@@ -98,7 +103,15 @@ impl Simulation {
             let TaskState::Running { node, at_unix_ms, .. } = stored.state else { return None };
             let (end, usage) = (AttemptEnd::Exit(0), AttemptUsage::default());
             let is_due = at_unix_ms + self.run_minutes[&task.job] * MINUTE_MS <= now;
-            is_due.then_some(Command::Ended { task, attempt: 0, node, end, at_unix_ms: now, usage })
+            is_due.then_some(Command::Ended {
+                task,
+                attempt: 0,
+                node,
+                end,
+                at_unix_ms: now,
+                usage,
+                claimed_unix_ms: None,
+            })
         });
         let ends: Vec<Command> = ends.collect();
         for end in ends {
@@ -309,5 +322,30 @@ proptest! {
         }
         let with_backfill = cluster.start_minute(first);
         prop_assert!(with_backfill <= alone, "it starts in minute {with_backfill} instead of {alone}");
+    }
+}
+
+#[test]
+fn tasks_are_prefetched_only_for_an_unlimited_array_of_short_tasks_that_waits_alone() {
+    let (here, short) = (|| Home::Node("n1".into()), [true; 8].as_slice());
+    for (array, home, ends, has_rival, is_prefetched) in [
+        ("0-99", here(), short, false, true),
+        ("0-99", here(), &short[1..], false, false),
+        ("0-99", here(), [short, [false].as_slice()].concat().as_slice(), false, false),
+        ("0-99", here(), short, true, false),
+        ("0-99%50", here(), short, false, false),
+        ("0-99", Home::Any, short, false, false),
+    ] {
+        let mut simulation = Simulation::new(&[2]);
+        let single = JobSpec { cpus: 1, ..JobSpec::new(vec![b"true".to_vec()], b"/".to_vec(), home) };
+        let job =
+            simulation.submit(ANA, 1, JobSpec { array: Some(array.parse().unwrap()), ..single.clone() });
+        if has_rival {
+            simulation.submit(BO, 1, single);
+        }
+        let mut streak = ShortTaskStreak::default();
+        ends.iter().for_each(|is_short| streak.on_task_ended(job, *is_short));
+        let chosen = streak.job_to_prefetch(&simulation.queue, &simulation.plan(), simulation.nodes[0].id);
+        assert_eq!(chosen.map(|job| job.id), is_prefetched.then_some(job), "{array} {ends:?} {has_rival}");
     }
 }

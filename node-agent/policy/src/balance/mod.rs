@@ -2,7 +2,7 @@
 //!
 //! Nothing here reads a clock, a socket or a random device. The caller supplies the time as a
 //! [`Duration`](std::time::Duration) on its monotonic clock, the loads of nodes and processes, and the random number
-//! generator. Agents and the simulator in `cluster-tests` run the same code.
+//! generator. Agents and the simulator in `farm` run the same code.
 //!
 //! ```text
 //! a program starts:  placement::rank     ──▶ ask the best target ──▶ it reserves capacity, or the search continues
@@ -31,6 +31,8 @@
 //!   - One program gains what several lose.
 //! - The latency of forwarded calls and of messages to [peers](affinity) counts.
 //!   - A syscall-heavy program migrates to an idle node and spends its time there waiting.
+//! - Accesses to [shared memory that stays at home](home_shared) count as calls, and are estimated before a process leaves.
+//!   - A worker with short tasks holds its pool's locks across round trips, which slows down every other worker.
 //! - The nodes of home and of peers are always considered, along with a sample of the others.
 //!   - The best nodes for such a program are rarely in the sample.
 //! - A program stays for [a minimum time](Tunables::min_stay), and does not return for
@@ -41,7 +43,7 @@
 //!
 //! # Invariants
 //!
-//! The tests are in `invariants`. Those that need a running cluster use the simulator in `cluster-tests`.
+//! The tests are in `invariants`. Those that need a running cluster use the simulator in `farm`.
 //!
 //! - A process does not return within a minute to a node that it left, except for a reason stronger than CPU load.
 //! - A process migrates for load at most once per minimum residency.
@@ -62,6 +64,7 @@ pub mod affinity;
 pub mod brake;
 pub mod decision;
 pub mod evict;
+pub mod home_shared;
 pub mod load;
 pub mod memory_relief;
 pub mod migration;

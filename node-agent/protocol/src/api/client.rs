@@ -76,7 +76,12 @@ impl Client {
         }
         let Ok(received) = timeout(GREETING_TIMEOUT, client.reader.recv::<Greeting>()).await else {
             let why = format!("the agent did not reply within {} s", GREETING_TIMEOUT.as_secs());
-            return Err(connection_failure(socket, why));
+            // The kernel accepts connections for an agent that exists but does not run. A second agent could not start.
+            let pid =
+                agent_pid.filter(|pid| *pid > 0).map_or_else(|| "PID".to_owned(), |pid| pid.to_string());
+            return Err(connection_failure(socket, why).with_advice(format!(
+                "the agent exists, but is stopped or hung: continue it (`kill -CONT {pid}`) or restart it"
+            )));
         };
         let greeting = match received {
             Ok(None) | Err(FrameError::Read(_)) => return Ok(None),

@@ -38,6 +38,7 @@ impl Request {
         match self {
             Request::View { all, .. } => !all,
             Request::Move(_)
+            | Request::MoveAlone(_)
             | Request::Why { .. }
             | Request::Pin { .. }
             | Request::Signal { .. }

@@ -142,7 +142,8 @@ pub enum JobResponse {
     Rows {
         /// The rows, oldest first.
         rows: Vec<JobRow>,
-        /// Number of further jobs or tasks that were omitted to keep the reply within [`JOB_ROWS_MAX`].
+        /// Number of matching jobs or tasks that were omitted because of [`JobFilter::rows_max`], [`JOB_ROWS_MAX`] or the
+        /// size of a message.
         more: u32,
     },
     /// One job or task.
@@ -175,7 +176,7 @@ pub struct TaskOutput {
 }
 
 /// A job or one of its tasks, as shown in tables and by `--json`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobRow {
     /// Job or task ID, such as `71` or `71_3`.
     pub id: String,
@@ -244,5 +245,5 @@ pub struct JobRow {
     pub end_cause: Option<String>,
 }
 
-/// Maximum number of rows per response, so that it fits in one frame.
+/// Maximum number of rows per response. Long rows can fill a message sooner.
 pub const JOB_ROWS_MAX: usize = 700;

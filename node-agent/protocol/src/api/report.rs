@@ -70,7 +70,7 @@ pub struct MigrationPlan {
     pub threads: Option<u32>,
 }
 
-/// The report of `homing why`: to which nodes a process can migrate, and what keeps it from the others.
+/// Printed by `homing why`: to which nodes a process can migrate, and what keeps it from the others.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WhyReport {
     /// The pid at home.
@@ -91,6 +91,63 @@ pub struct WhyReport {
     pub confined: Option<String>,
     /// System calls that the body made and that homing refuses away from home, each with its count.
     pub refused_calls: Vec<(String, u64)>,
+    /// Resident memory of the family, which a migration would send; `None` if it cannot migrate or its home is older.
+    #[serde(default, with = "transport::wire::added")]
+    pub memory_bytes: Option<u64>,
+    /// How writable memory that the process shares with others affects its migration; `None` if it does not.
+    #[serde(default, with = "transport::wire::added")]
+    pub shared_memory: Option<SharedMemoryReport>,
+    /// Number of the family's system calls that home has executed since it left.
+    #[serde(default, with = "transport::wire::added")]
+    pub forwarded_calls: u64,
+    /// Number of the family's system calls that guests have answered from the file cache since it left.
+    #[serde(default, with = "transport::wire::added")]
+    pub cached_calls: u64,
+}
+
+/// The writable memory that a process shares with others, and the cost of leaving it at home.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct SharedMemoryReport {
+    /// How load balancing treats the process. At home it migrates `together` with its sharers, may leave `alone`, or
+    /// stays for the named reason. It is `away` if it has left that memory at home, `returned` if it has come
+    /// back for the cost of its trips, and `unevaluated` if it is new or not managed.
+    pub state: SharedMemoryState,
+    /// Size of that memory in pages, if known. For sharers that migrate together, the most that one of them maps.
+    pub pages: Option<u64>,
+    /// The most pages with which load balancing lets a process leave alone.
+    pub pages_max: u64,
+    /// Remote accesses per second: measured if the state is `away` or `returned`, and otherwise estimated.
+    pub accesses_per_s: Option<f64>,
+    /// Percentage of its time that the process spends, or would spend, on the trips for these accesses.
+    pub trip_percent: Option<f64>,
+    /// Percentage of each second that the trips of all sharers take, for the busiest part of that memory.
+    pub sharers_trip_percent: f64,
+    /// Seconds for which load balancing still keeps it at home, if the state is `returned`.
+    pub cooldown_s: Option<u64>,
+    /// Number of processes that `homing move` would take from home without `--alone`, if that move is possible.
+    pub move_processes: Option<u32>,
+}
+
+/// How load balancing treats a process that shares writable memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SharedMemoryState {
+    /// The process migrates together with its sharers.
+    Together,
+    /// The process may leave alone.
+    Alone,
+    /// The process stays at home, because it would spend too much of its time on trips.
+    ShortTasks,
+    /// The process stays at home, because the trips of its sharers already take too much time.
+    BusyMemory,
+    /// The process stays at home, because it could only migrate together with its sharers, one of which is away alone.
+    SharerAway,
+    /// The process is away, and its shared memory has stayed at home.
+    Away,
+    /// The process stays at home for a while, because it came home by itself for the cost of its trips.
+    Returned,
+    /// Load balancing has not inspected it, because it is new or not managed.
+    Unevaluated,
 }
 
 /// Whether a node would accept a process.

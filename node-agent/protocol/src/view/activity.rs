@@ -138,6 +138,9 @@ pub struct MoveInProgress {
     pub bytes_total: Option<u64>,
     /// Start time, in milliseconds since 1970-01-01 UTC.
     pub started_unix_ms: u64,
+    /// The load balancer's reason; `None` if a user requested the migration, or if its home does not report reasons.
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub reason: Option<String>,
 }
 
 impl MoveInProgress {

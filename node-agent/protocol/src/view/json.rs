@@ -4,16 +4,20 @@ use serde::Serialize;
 
 use super::{Confinement, Process, ProcessDetails, ProcessRef, View};
 
+/// Printed by `homing ps` and `homing nodes`.
 #[derive(Serialize)]
 struct ViewJson<'a> {
     #[serde(flatten)]
     view: &'a View,
+    /// The confinement of each process that has one.
     confined: Vec<ProcessEntry<'a, Confinement>>,
+    /// The parent and job of each process, where they are known.
     lineage: Vec<ProcessEntry<'a, ProcessDetails>>,
 }
 
 #[derive(Serialize)]
 struct ProcessEntry<'a, T> {
+    /// The process that the entry describes.
     process: ProcessRef,
     #[serde(flatten)]
     fields: &'a T,

@@ -9,6 +9,7 @@ fn moving(sent: u64, total: Option<u64>) -> MoveInProgress {
         bytes_sent: sent,
         bytes_total: total,
         started_unix_ms: 0,
+        reason: None,
     }
 }
 
@@ -24,6 +25,24 @@ fn a_move_is_never_shown_as_complete() {
     ] {
         assert_eq!(moving(sent, total).percent_sent(), expected, "{sent} of {total:?}");
     }
+}
+
+#[test]
+fn busy_cores_are_split_by_home_and_by_user() {
+    let process = |user: &str, home: &str, cpu_percent| Process {
+        user: user.into(),
+        home: home.into(),
+        at: "n2".into(),
+        cpu_percent: Some(cpu_percent),
+        ..Process::default()
+    };
+    let node = |name: &str| Node { name: name.into(), cpus: 8, cpu_percent: Some(50.0), ..Node::default() };
+    let processes =
+        vec![process("ana", "n2", 50.0), process("bob", "n1", 200.0), process("ana", "n1", 100.0)];
+    let view = View { nodes: vec![node("n1"), node("n2")], processes, ..View::default() };
+    let by_user = vec![("bob".into(), 2.0), ("ana".into(), 1.5)];
+    let expected = CoreUsage { own: 0.5, guest: 3.0, other: 0.5, by_user };
+    assert_eq!(view.core_usage(), [CoreUsage { other: 4.0, ..CoreUsage::default() }, expected]);
 }
 
 #[test]

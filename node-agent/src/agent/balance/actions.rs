@@ -2,7 +2,7 @@
 
 use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
-use policy::balance::NodeNumber;
+use policy::balance::{Cause, NodeNumber};
 use protocol::api::{MoveRequest, Target};
 use protocol::control::MoveReport;
 use protocol::peer::{PeerRequest, PeerResponse};
@@ -62,6 +62,7 @@ impl Agent {
             }
             Action::StartMigration { negotiation, decision } => {
                 let reason = decision.describe(|number| self.peers.name_of_number(number));
+                let reason = with_cause_first(decision.cause, reason);
                 let started = self.start_balancing_move(negotiation.process(), decision.target.node, reason);
                 let to = started.then_some(decision.target.node);
                 self.balancer.finish_negotiation(*negotiation, to, self.started_at.elapsed());
@@ -96,7 +97,8 @@ impl Agent {
         let target = Target::Node(self.peers.name_of_number(to));
         let Some(pid) = self.programs.representative_pid(&process) else { return false };
         let request = MoveRequest { pid, to: target, dry_run: false, wait: false };
-        match self.check_move(Caller { uid: 0, pid: None, via: None }, &request) {
+        let sharing = self.with_balancer(|balancer, context| balancer.sharing_of(context, &process));
+        match self.check_move(Caller { uid: 0, pid: None, via: None }, &request, sharing) {
             Ok(Some((program, order))) => {
                 if to == node_number(self.node.me.id) {
                     self.balancer.on_transfer_started(process, self.started_at.elapsed());
@@ -136,8 +138,9 @@ impl Agent {
         failure: &Failure,
         refused_by: Option<NodeNumber>,
     ) {
-        let is_unmovable =
-            refused_by.is_none() && matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed);
+        let is_unmovable = refused_by.is_none()
+            && matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed)
+            && !super::outcome::is_superseded(failure);
         if let Some(reading) = self.programs.managed.last_reading(process.pid).filter(|_| is_unmovable) {
             let reason = failure.why.first().cloned().unwrap_or_default();
             self.programs.inspector.record_migration_refusal(reading.process.clone(), reason);
@@ -145,5 +148,24 @@ impl Agent {
         self.with_balancer(|balancer, context| {
             balancer.on_move_failed(process, failure, refused_by, context.now)
         });
+    }
+}
+
+/// Puts the cause of a forced migration before the load figures of its description, which would read as the cause.
+fn with_cause_first(cause: Cause, description: String) -> String {
+    match description.split_once("; ") {
+        Some((figures, why)) if !cause.is_load_balancing() => format!("{why}; {figures}"),
+        _ => description,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drain_is_named_before_the_loads() {
+        let reason = |cause| with_cause_first(cause, "loads; cause".into());
+        assert_eq!([Cause::Drain, Cause::Benefit].map(reason), ["cause; loads", "loads; cause"]);
     }
 }

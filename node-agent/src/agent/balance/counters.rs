@@ -44,9 +44,16 @@ impl SchedStats {
     }
 }
 
+/// Cumulative counts of the system calls that `/proc/PID/io` lists.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct IoCalls {
+    reads: u64,
+    writes: u64,
+}
+
 pub(super) struct FamilyCounters {
     pub(super) threads: BTreeMap<u32, SchedStats>,
-    pub(super) io_calls: u64,
+    pub(super) io_calls: IoCalls,
     pub(super) mem_mib: f64,
 }
 
@@ -58,6 +65,8 @@ pub(super) struct FamilyActivity {
     pub(super) demand: f64,
     /// Estimated system calls per second that would be forwarded home if the family were away.
     pub(super) calls_per_s: f64,
+    /// Number of write calls.
+    pub(super) writes: f64,
 }
 
 impl FamilyCounters {
@@ -66,10 +75,11 @@ impl FamilyCounters {
     pub(super) fn activity_since(
         &self,
         before: impl Fn(u32, SchedStats) -> SchedStats,
-        calls: u64,
+        calls: IoCalls,
         elapsed_s: f64,
     ) -> FamilyActivity {
         let (mut ran_s, mut demand, mut timeslices) = (0.0, 0.0, 0);
+        let (mut has_computing_thread, mut helper_wakeups) = (false, 0.0);
         for (thread, stats) in &self.threads {
             let is_whole_process = thread & WHOLE_PROCESS_KEY_FLAG != 0;
             let since = stats.delta_since(before(*thread, *stats));
@@ -79,18 +89,28 @@ impl FamilyCounters {
             ran_s += if is_whole_process { ran_since_s } else { ran_since_s.min(elapsed_s) };
             demand += if is_whole_process { ran_since_s / elapsed_s } else { since.demand(elapsed_s) };
             timeslices += since.timeslices;
+            if since.demand(elapsed_s) >= COMPUTING_DEMAND_MIN {
+                has_computing_thread = true;
+            } else {
+                helper_wakeups += to_f64(since.timeslices).min(HELPER_WAKEUPS_PER_S_MAX * elapsed_s);
+            }
         }
+        let local_wakeups = if has_computing_thread { helper_wakeups } else { 0.0 };
         // A thread that gives up its core before its time slice ends is blocking, usually in a call that is counted as
         // neither a read nor a write.
-        let blocking_calls = (to_f64(timeslices) - ran_s * CPU_BOUND_TIMESLICES_PER_S).max(0.0);
-        let calls_per_s = (to_f64(self.io_calls.saturating_sub(calls)) + blocking_calls) / elapsed_s;
-        FamilyActivity { cpu_s: ran_s, demand, calls_per_s }
+        let blocking_calls =
+            (to_f64(timeslices) - local_wakeups - ran_s * CPU_BOUND_TIMESLICES_PER_S).max(0.0);
+        let reads = to_f64(self.io_calls.reads.saturating_sub(calls.reads));
+        let writes = to_f64(self.io_calls.writes.saturating_sub(calls.writes));
+        let calls_per_s = (reads + writes + blocking_calls) / elapsed_s;
+        FamilyActivity { cpu_s: ran_s, demand, calls_per_s, writes }
     }
 }
 
 /// Reads the counters of a family. `last` holds its threads' statistics from the previous measurement.
 pub(super) fn read_counters(family: &FamilyToMeasure, last: &BTreeMap<u32, SchedStats>) -> FamilyCounters {
-    let mut counters = FamilyCounters { threads: BTreeMap::new(), io_calls: 0, mem_mib: 0.0 };
+    let mut counters =
+        FamilyCounters { threads: BTreeMap::new(), io_calls: IoCalls::default(), mem_mib: 0.0 };
     for pid in &family.pids {
         let mut tids =
             if has_one_thread(*pid) { vec![*pid] } else { procfs::threads(*pid).unwrap_or_default() };
@@ -110,7 +130,9 @@ pub(super) fn read_counters(family: &FamilyToMeasure, last: &BTreeMap<u32, Sched
         }
         counters.mem_mib += resident_mib(*pid).unwrap_or(0.0);
         if family.calls_per_s.is_none() {
-            counters.io_calls += read_io_call_count(*pid).unwrap_or(0);
+            let IoCalls { reads, writes } = read_io_calls(*pid).unwrap_or_default();
+            counters.io_calls.reads += reads;
+            counters.io_calls.writes += writes;
         }
     }
     counters
@@ -142,11 +164,11 @@ fn resident_mib(pid: u32) -> Option<f64> {
     Some(f64::from(pages) / PAGES_PER_MIB)
 }
 
-fn read_io_call_count(pid: u32) -> Option<u64> {
+fn read_io_calls(pid: u32) -> Option<IoCalls> {
     let text = read_small_file(&format!("/proc/{pid}/io"))?;
     let number =
         |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
-    Some(number("syscr:")? + number("syscw:")?)
+    Some(IoCalls { reads: number("syscr:")?, writes: number("syscw:")? })
 }
 
 pub(super) fn ns_to_seconds(nanoseconds: u64) -> f64 {
@@ -160,6 +182,13 @@ fn to_f64(count: u64) -> f64 {
 
 /// Time slices per CPU-second that a CPU-bound thread gets on an overloaded machine.
 const CPU_BOUND_TIMESLICES_PER_S: f64 = 1000.0;
+
+/// Demand, in cores, from which a thread counts as computing.
+const COMPUTING_DEMAND_MIN: f64 = 0.5;
+
+/// Wakeups per second of each thread beside a computing one that are assumed to be timed waits for a lock, which are not
+/// forwarded. A Python thread that waits for the interpreter lock wakes every 5 ms.
+const HELPER_WAKEUPS_PER_S_MAX: f64 = 200.0;
 
 /// A runnable thread counts as CPU-bound if it slept at most this often between two measurements.
 const CPU_BOUND_SLEEPS_MAX: u64 = 3;
@@ -195,6 +224,26 @@ mod tests {
             "a thread that mostly sleeps must demand a tenth of a core"
         );
         assert_eq!((times(0, 0), times(0, 1_000_000_000)), (0.0, 1.0));
+    }
+
+    #[test]
+    fn waits_for_a_computing_thread_are_no_calls() {
+        let thread = |run_ms: u64, wait_ms: u64, timeslices| SchedStats {
+            run_ns: run_ms * 1_000_000,
+            wait_ns: wait_ms * 1_000_000,
+            timeslices,
+            sleeps: timeslices,
+            is_runnable: false,
+        };
+        let calls_per_s = |threads: &[SchedStats]| {
+            let threads = (1..).zip(threads.iter().copied()).collect();
+            let counters = FamilyCounters { threads, io_calls: IoCalls::default(), mem_mib: 0.0 };
+            counters.activity_since(|_, _| SchedStats::default(), IoCalls::default(), 1.0).calls_per_s.round()
+        };
+        let (computing, helper) = (thread(140, 830, 140), thread(10, 300, 190));
+        assert_eq!(calls_per_s(&[computing, helper, helper]), 0.0);
+        assert_eq!(calls_per_s(&[helper, helper]), 360.0);
+        assert_eq!(calls_per_s(&[computing, thread(10, 300, 5210)]), 5000.0);
     }
 
     #[test]

@@ -29,6 +29,11 @@ impl RttEstimates {
         self.mean_rtt_s =
             self.rtts_from_here_s.iter().map(|(_, rtt_s)| rtt_s).sum::<f64>() / f64::from(count);
     }
+
+    /// Returns the round-trip time to the nearest other node, in seconds.
+    pub(super) fn nearest_rtt_s(&self) -> f64 {
+        self.rtts_from_here_s.iter().map(|(_, rtt_s)| *rtt_s).reduce(f64::min).unwrap_or(0.0)
+    }
 }
 
 impl NodeRtt for RttEstimates {

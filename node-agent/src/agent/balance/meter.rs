@@ -10,8 +10,9 @@ use std::time::Duration;
 use transport::ProcessId;
 
 use super::counters::{
-    FamilyActivity, FamilyCounters, SchedStats, WHOLE_PROCESS_KEY_FLAG, ns_to_seconds, read_counters,
+    FamilyActivity, FamilyCounters, IoCalls, SchedStats, WHOLE_PROCESS_KEY_FLAG, ns_to_seconds, read_counters,
 };
+use super::recent_calls::{CallRates, RecentCalls};
 
 /// Measured resource usage of one family.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -27,6 +28,8 @@ pub(super) struct Measurement {
     cores_used: f64,
     /// Calls that are forwarded home, or would be, per second.
     calls_per_s: f64,
+    /// The latest call rates, without smoothing. `None` until the family has computed here for a moment.
+    pub(super) recent: Option<CallRates>,
 }
 
 impl Measurement {
@@ -76,11 +79,12 @@ struct FamilySample {
     /// When the family was first measured here.
     first_sampled_at: Duration,
     threads: BTreeMap<u32, SchedStats>,
-    io_calls: u64,
+    io_calls: IoCalls,
     /// Whether an earlier measurement exists, from this node or the previous one, with which the next can be averaged.
     has_baseline: bool,
     /// CPU demand of the family, in cores, as reported by the node from which it migrated here.
     previous_node_demand: f64,
+    recent_calls: RecentCalls,
     measurement: Measurement,
 }
 
@@ -121,17 +125,19 @@ impl FamilySample {
         let counters = read_counters(family, &BTreeMap::new());
         let lifetime_s = family.process_age.map_or(0.0, |lifetime| lifetime.as_secs_f64());
         let since_start = (lifetime_s >= MEASURABLE_AGE_MIN_S)
-            .then(|| counters.activity_since(|_, _| SchedStats::default(), 0, lifetime_s));
+            .then(|| counters.activity_since(|_, _| SchedStats::default(), IoCalls::default(), lifetime_s));
         // A guest process that arrives without reported usage was moved by a user, so it is probably not about to exit.
         let age_s = if family.calls_per_s.is_some() { MANUAL_MOVE_ASSUMED_CPU_S } else { 0.0 };
         let reported = family.previous_node_usage.unwrap_or_else(|| Measurement::from_report(0.0, age_s));
+        let mut recent_calls = RecentCalls::default();
         let measurement = match since_start {
             // Until the next sample, assume that the family continues as it has behaved since it started.
-            Some(FamilyActivity { cpu_s: ran_s, demand, calls_per_s }) => Measurement {
+            Some(FamilyActivity { cpu_s: ran_s, demand, calls_per_s, writes }) => Measurement {
                 demand,
                 cpu_demanded_s: demand * lifetime_s.min(SMOOTHING_TIME_S),
                 cores_used: ran_s / lifetime_s,
                 calls_per_s,
+                recent: recent_calls.add(calls_per_s * lifetime_s, writes, ran_s),
                 ..reported
             },
             None => reported,
@@ -147,6 +153,7 @@ impl FamilySample {
             io_calls,
             has_baseline: family.previous_node_usage.is_some(),
             previous_node_demand: reported.demand,
+            recent_calls,
             measurement,
         }
     }
@@ -171,7 +178,7 @@ impl FamilySample {
             let baseline = if thread & WHOLE_PROCESS_KEY_FLAG != 0 { times } else { SchedStats::default() };
             self.threads.get(&thread).copied().unwrap_or(baseline)
         };
-        let FamilyActivity { cpu_s: ran_s, mut demand, calls_per_s } =
+        let FamilyActivity { cpu_s: ran_s, mut demand, calls_per_s, writes } =
             counters.activity_since(before, self.io_calls, elapsed_s);
         let FamilyCounters { threads, io_calls, mem_mib } = counters;
         let calls_per_s = family.calls_per_s.unwrap_or(calls_per_s);
@@ -199,6 +206,7 @@ impl FamilySample {
             mem_mib,
             cores_used: smooth(old.cores_used, ran_s / elapsed_s),
             calls_per_s: smooth(old.calls_per_s, calls_per_s),
+            recent: self.recent_calls.add(calls_per_s * elapsed_s, writes, ran_s),
         };
         (self.sampled_at, self.threads, self.io_calls, self.has_baseline) = (now, threads, io_calls, true);
     }

@@ -17,6 +17,7 @@ use machine::config::NodeDirs;
 use policy::balance::brake::MigrationDamper;
 use policy::balance::decision::MigrationDecision;
 use policy::balance::evict::Eviction;
+use policy::balance::home_shared::MemoryLoads;
 use policy::balance::migration_history::MigrationHistory;
 use policy::balance::reservations::Reservations;
 use policy::balance::sent_load::RecentlySentLoad;
@@ -30,10 +31,12 @@ pub(super) use context::Context;
 use distance::RttEstimates;
 use gate::AdmissionGate;
 use history::ProfileStore;
+use home_shared::ExpectedAccesses;
 use machine::clock::unix_ms;
 use meter::{Measurement, Meter};
 use negotiation::TargetNegotiation;
 use own_load::OwnLoad;
+use sharers::Sharers;
 
 mod actions;
 mod admission;
@@ -47,6 +50,7 @@ mod explain;
 mod flag;
 mod gate;
 mod history;
+mod home_shared;
 mod meter;
 mod negotiation;
 mod new_programs;
@@ -55,7 +59,9 @@ mod own_load;
 mod owner_activity;
 mod payback;
 mod pressure;
+mod recent_calls;
 mod reconcile;
+mod sharers;
 mod source;
 mod split;
 mod target;
@@ -114,6 +120,8 @@ pub(super) enum Action {
 /// Load-balancing state of a node: known loads, reservations and pending requests.
 #[derive(Debug)]
 pub(super) struct Balancer {
+    /// This node.
+    home: NodeId,
     tunables: Tunables,
     random: Random,
     gossip: Gossip,
@@ -126,8 +134,9 @@ pub(super) struct Balancer {
     /// Time of the balancer's next check for migrations or its next gossip round, whichever is earlier.
     next_wakeup: Duration,
     tracked_families: BTreeMap<ProcessId, TrackedFamily>,
-    /// Groups of local processes that share memory, keyed by the oldest one, which represents the group.
-    memory_sharing_groups: BTreeMap<u32, Vec<u32>>,
+    sharers: Sharers,
+    /// The trips for each shared memory object that stays here, including those of processes that are about to leave.
+    memory_loads: MemoryLoads,
     /// Families for which this node has requested a migration to another node, with the time of the request.
     leaving_since: BTreeMap<ProcessId, Duration>,
     sent_load: RecentlySentLoad,
@@ -171,8 +180,12 @@ struct TrackedFamily {
     command: String,
     /// CPU-seconds that the family has used at home.
     cpu_s_at_home: f64,
-    /// Whether the process shared memory with other processes when it was last at home.
+    /// Whether the process had to migrate together with its sharers when it was last at home.
     shares_memory: bool,
+    /// Pages of writable shared memory that the process mapped when it was last at home.
+    shared_pages: Option<u64>,
+    /// The remote accesses that were expected when the process last asked to leave alone.
+    expected_accesses: Option<ExpectedAccesses>,
     /// Earliest time at which the family may again be brought home so that its processes can migrate separately.
     next_separation_at: Duration,
 }
@@ -194,6 +207,7 @@ impl Balancer {
         // If the clock was set back since the last start, peers keep the old entry until it expires after 30 s.
         let incarnation = u32::try_from(unix_ms() / 1000).unwrap_or(u32::MAX);
         Balancer {
+            home: me,
             tunables: Tunables::default(),
             random: Random::new(seed),
             gossip: Gossip::new(gossip::GossipSettings::default(), node_number(me), incarnation, seed),
@@ -204,7 +218,8 @@ impl Balancer {
             fast_poll_until: Duration::ZERO,
             next_wakeup: Duration::ZERO,
             tracked_families: BTreeMap::new(),
-            memory_sharing_groups: BTreeMap::new(),
+            sharers: Sharers::default(),
+            memory_loads: MemoryLoads::default(),
             leaving_since: BTreeMap::new(),
             sent_load: RecentlySentLoad::default(),
             migration_damper: MigrationDamper::default(),

@@ -199,7 +199,7 @@ impl Balancer {
         cause: Cause,
     ) -> bool {
         let is_away = context.is_away(process);
-        let mut sharers = self.memory_sharing_groups.get(&process.pid).into_iter().flatten();
+        let mut sharers = self.sharers.groups.get(&process.pid).into_iter().flatten();
         let is_pinned = context.programs.is_pinned(process)
             || sharers.any(|pid| context.programs.is_process_pinned(*pid));
         // A process that has exited is no longer managed, but its family may still be running away from home.
@@ -207,7 +207,13 @@ impl Balancer {
             && (!is_pinned || !cause.is_load_balancing() && is_away)
             && !self.negotiations.contains_key(process)
             && !context.is_moving(process)
+            && !is_cooling_down(context, process, cause)
     }
+}
+
+/// Returns whether load balancing must leave a process at home because it has recently come home by itself.
+fn is_cooling_down(context: &Context<'_>, process: &ProcessId, cause: Cause) -> bool {
+    cause.is_load_balancing() && !context.is_away(process) && context.programs.cooldown(process).is_some()
 }
 
 /// Returns false if a family's wardens and a node are known to have different versions. Each argument is whether that

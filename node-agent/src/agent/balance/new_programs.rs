@@ -35,7 +35,9 @@ impl Balancer {
         // receives rounded figures, so home must use the same ones, or the two would disagree about home's cost.
         let home = LoadEntry::from_load(&local_load.plus_load(-usage.demand, -usage.mem_mib));
         let rounded_load = home.load().ok()?;
-        let usage = match self.program_key_of(&usage.process) {
+        // The calls of a pool's worker depend on its tasks, so earlier runs do not predict them.
+        let usage = match self.program_key_of(&usage.process).filter(|_| !self.is_lone_sharer(&usage.process))
+        {
             Some(program) => self.profiles.predict_usage(program, usage),
             None => usage,
         };

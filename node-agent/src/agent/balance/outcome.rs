@@ -6,7 +6,7 @@ use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
 use policy::balance::NodeNumber;
 use policy::balance::migration_history::MigrationHistory;
-use protocol::control::MoveReport;
+use protocol::control::{ALREADY_MIGRATING_REASON, MoveReport};
 use transport::ProcessId;
 
 use super::{Balancer, Context, to_mib};
@@ -57,6 +57,9 @@ impl Balancer {
     ) {
         let tunables = self.tunables;
         self.cancel_departure(process, now);
+        if is_superseded(failure) {
+            return;
+        }
         let tracked = self.tracked_family(process);
         let is_unmovable =
             matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed | ExitCode::Version);
@@ -88,6 +91,12 @@ impl Balancer {
             self.tunables.bandwidth_mib_s = smooth(self.tunables.bandwidth_mib_s, throughput_mib_s);
         }
     }
+}
+
+/// Returns whether a move failed only because another move includes the process, such as that of a sharer. The other
+/// move logs the outcome, and the process is tried again if it is still here.
+pub(super) fn is_superseded(failure: &Failure) -> bool {
+    failure.why.iter().any(|reason| reason.contains(ALREADY_MIGRATING_REASON))
 }
 
 /// Weight of the latest migration in the moving averages of freeze time and throughput.

@@ -6,7 +6,8 @@ use protocol::balance::FamilyUsage;
 use super::{Balancer, Context};
 
 impl Balancer {
-    /// Returns whether migrating a family is worth the CPU time that it costs its home. Always true for a guest family.
+    /// Returns whether migrating a family is worth the CPU time that it costs its home, and the trips to its shared
+    /// memory. Always true for a guest family.
     pub(super) fn is_worth_migrating(&self, context: &Context<'_>, usage: &FamilyUsage) -> bool {
         if usage.process.home != context.me.id {
             return true;
@@ -25,6 +26,7 @@ impl Balancer {
             calls_per_cpu_s: usage.calls_per_cpu_s,
         };
         payback::repays_migration_cost(&candidate, &earlier_s, &self.tunables)
+            && self.shared_memory_allows_leaving(context, &usage.process)
     }
 }
 

@@ -60,7 +60,7 @@ impl Balancer {
         let (me, managed, homing) =
             (context.me.id, &context.programs.managed, &context.programs.supervisor.homing_exe);
         let present = self.family_usages();
-        let Balancer { tracked_families, meter, profiles, memory_sharing_groups, .. } = self;
+        let Balancer { tracked_families, meter, profiles, sharers, .. } = self;
         for usage in present.into_iter().filter(|usage| usage.process.home == me) {
             let Some(tracked) = tracked_families.get_mut(&usage.process) else { continue };
             let command = managed.last_reading(usage.process.pid).map_or("", |reading| &reading.process.comm);
@@ -68,7 +68,8 @@ impl Balancer {
                 (tracked.program_key, tracked.command) =
                     (history::program_key(usage.process.pid, homing), command.to_owned());
             }
-            tracked.shares_memory = memory_sharing_groups.contains_key(&usage.process.pid);
+            tracked.shares_memory = sharers.groups.contains_key(&usage.process.pid);
+            tracked.shared_pages = sharers.memory_by_pid.get(&usage.process.pid).map(|memory| memory.pages);
             // When a family comes home, the meter restarts from the age that the guest reported.
             if context.programs.away_usage.cpu_time(&usage.process).is_zero() {
                 tracked.cpu_s_at_home =

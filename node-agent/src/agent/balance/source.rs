@@ -43,6 +43,7 @@ impl Balancer {
         let process = request.usage.process;
         self.leaving_since.insert(process, context.now);
         if process.home == context.me.id {
+            self.reserve_trips(process);
             return self.start_negotiation(context, context.me.id, request, None);
         }
         self.pending_actions.push(Action::RequestRebalance(Box::new(request)));
@@ -165,7 +166,8 @@ impl Balancer {
                 age_s: (measurement.cpu_age_s * speed).max(age_from_waiting(measurement)),
                 mem_mib: measurement.mem_mib,
                 dirty_mib_s: tracked_families.get(process).map_or(0.0, |tracked| tracked.dirty_mib_s),
-                calls_per_cpu_s: measurement.calls_per_cpu_s(),
+                calls_per_cpu_s: measurement.calls_per_cpu_s()
+                    + self.expected_accesses_per_cpu_s(process, measurement),
                 peers: self.direct_channel_peers.get(process).cloned().unwrap_or_default(),
             })
             .collect()

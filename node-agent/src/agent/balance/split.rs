@@ -25,7 +25,7 @@ impl Balancer {
     fn reason_to_recall(&self, context: &Context<'_>, status: &WardenStatus) -> Option<String> {
         let (now, process, tunables) = (context.now, status.process, &self.tunables);
         let may_leave = self.tracked_families.get(&process).is_none_or(|tracked| {
-            // Processes that share memory would leave together again.
+            // Processes that share much memory would leave together again.
             !tracked.shares_memory
                 && now >= tracked.next_separation_at
                 && tracked.migration_history.may_leave(Cause::Benefit, now, tunables)

@@ -22,7 +22,11 @@ impl Balancer {
             let tick =
                 if now < self.fast_poll_until { FAST_POLL_INTERVAL } else { self.tunables.balance_interval };
             self.next_poll = now + tick.mul_f64(jitter);
-            if self.own_load.is_measurement_due(now) || context.programs.proc_scanner.has_new_processes() {
+            let have_groups_changed = self.update_sharers(context);
+            if have_groups_changed
+                || self.own_load.is_measurement_due(now)
+                || context.programs.proc_scanner.has_new_processes()
+            {
                 self.measure(context);
             }
         }
@@ -64,8 +68,6 @@ impl Balancer {
 
     fn measure(&mut self, context: &Context<'_>) {
         let now = context.now;
-        let groups = context.programs.inspector.memory_sharing_groups();
-        self.memory_sharing_groups = groups.into_iter().map(|group| (group[0], group)).collect();
         let families = self.families_to_measure(context);
         let connections = context.peers.connections();
         self.rtt_estimates
@@ -89,12 +91,12 @@ impl Balancer {
         self.profiles.save_if_due(now);
     }
 
-    /// Returns the families that run here: managed local processes, each with those that share its memory, and guest
+    /// Returns the families that run here: managed local processes, each with the sharers that migrate with it, and guest
     /// families.
     fn families_to_measure(&self, context: &Context<'_>) -> Vec<FamilyToMeasure> {
         let reported = |process: &ProcessId| self.arrivals.get(process).map(|arrival| arrival.reported_usage);
         let non_leading_sharers: HashSet<u32> =
-            self.memory_sharing_groups.values().flat_map(|group| &group[1..]).copied().collect();
+            self.sharers.groups.values().flat_map(|group| &group[1..]).copied().collect();
         let at_home =
             context.programs.pids_at_home().into_iter().filter(|pid| !non_leading_sharers.contains(pid));
         let local_families = at_home.filter_map(|pid| {
@@ -103,7 +105,7 @@ impl Balancer {
             let reported = reported(&process);
             // The age of a process that has come home says nothing about how long it has run here.
             let lifetime = procfs::process_age(start_ticks).filter(|_| reported.is_none());
-            let pids = self.memory_sharing_groups.get(&pid).cloned().unwrap_or_else(|| vec![pid]);
+            let pids = self.sharers.groups.get(&pid).cloned().unwrap_or_else(|| vec![pid]);
             let readings = || pids.iter().map(|pid| context.programs.managed.last_reading(*pid));
             let is_idle = readings().all(|reading| reading.is_some_and(|reading| !reading.has_changed()));
             let idle_until = readings().map(|reading| reading?.last_idle_at).min().flatten();

@@ -10,9 +10,11 @@ use tokio::task::JoinHandle;
 use super::Event;
 use super::log::Notice;
 use crate::members::Member;
+use quorum::QuorumProbe;
 
 mod leave;
 mod propose;
+mod quorum;
 mod role;
 
 pub(super) use leave::LeaveCheck;
@@ -34,11 +36,17 @@ pub(super) struct Consensus {
     raft_failure: Option<String>,
     /// Task that is currently publishing this node's address to the cluster.
     publish_address_task: Option<JoinHandle<()>>,
+    quorum_probe: QuorumProbe,
 }
 
 impl Consensus {
     pub(super) fn new(participant: Participant) -> Consensus {
-        Consensus { participant, raft_failure: None, publish_address_task: None }
+        Consensus {
+            participant,
+            raft_failure: None,
+            publish_address_task: None,
+            quorum_probe: QuorumProbe::default(),
+        }
     }
 
     /// Returns this node's copy of the replicated state.
@@ -56,6 +64,13 @@ impl Consensus {
             self.publish_address_task =
                 Some(tokio::spawn(publish_address(handle, me.clone(), events.clone())));
         }
+    }
+
+    /// Returns false if this node's last attempt to commit a harmless command has failed, and repeats that attempt every
+    /// few seconds while it is called.
+    pub(super) fn probe_quorum(&mut self, me: &Member) -> bool {
+        let (handle, command) = (self.participant.handle().clone(), set_address_command(me));
+        self.quorum_probe.poll(async move { handle.propose(command).await.is_ok() })
     }
 
     /// Returns a message for the event log if this Raft server, named `name`, has dropped out of consensus or rejoined

@@ -251,7 +251,8 @@ impl JoinAuthority {
         let others = committed_members(&self.state().membership).into_iter();
         let members =
             std::iter::once(self.me.clone()).chain(others.filter(|node| node.id != self.me.id)).collect();
-        JoinInfo { cluster_name: self.cluster_name.clone(), members, is_raft_server: server }
+        let node_count = Some(self.state().membership.nodes().len());
+        JoinInfo { cluster_name: self.cluster_name.clone(), members, is_raft_server: server, node_count }
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::members::Member;
 
 /// Cluster information for a joining node, sent as the text lines of a [grant](transport::join::JoinGrant).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JoinInfo {
     /// The cluster's name.
     pub cluster_name: String,
@@ -11,6 +11,9 @@ pub struct JoinInfo {
     pub members: Vec<Member>,
     /// Whether the new node becomes a Raft server.
     pub is_raft_server: bool,
+    /// Number of nodes in the cluster, including the new one and others that have no address yet. Releases 8a4a5a0 and
+    /// 162d9ef do not send it.
+    pub node_count: Option<usize>,
 }
 
 impl JoinInfo {
@@ -20,16 +23,18 @@ impl JoinInfo {
         let member = |Member { id, name, addr }: &Member| format!("member {} {name} {addr}", id.to_hex());
         let cluster = format!("cluster {}", self.cluster_name);
         let role = self.is_raft_server.then(|| "role server".to_owned());
-        std::iter::once(cluster).chain(role).chain(self.members.iter().map(member)).collect()
+        let nodes = self.node_count.map(|count| format!("nodes {count}"));
+        std::iter::once(cluster).chain(role).chain(nodes).chain(self.members.iter().map(member)).collect()
     }
 
     /// Parses the text lines in the reply to a join request, ignoring those of an unknown kind.
     #[must_use]
     pub fn parse(lines: &[String]) -> JoinInfo {
-        let mut info = JoinInfo { cluster_name: String::new(), members: Vec::new(), is_raft_server: false };
+        let mut info = JoinInfo::default();
         for line in lines {
             match line.split(' ').collect::<Vec<_>>().as_slice() {
                 ["role", "server"] => info.is_raft_server = true,
+                ["nodes", count] => info.node_count = count.parse().ok(),
                 ["cluster", name] => info.cluster_name = (*name).to_owned(),
                 ["member", id, name, addr] => {
                     if let (Ok(id), Ok(addr)) = (id.parse(), addr.parse()) {

@@ -42,7 +42,7 @@ impl Agent {
             let replies = stream::iter(fetches).buffer_unordered(CONCURRENT_FETCHES_MAX);
             let mut replies = pin!(replies.take_until(sleep(FETCH_TIMEOUT)));
             let mut details = Vec::new();
-            while details.len() < VIEW_PROCESSES_MAX {
+            while details.len() < DETAILS_MAX {
                 let Some(fetched) = replies.next().await else { break };
                 details.extend(fetched);
             }
@@ -104,6 +104,9 @@ fn bounded_response(mut details: Vec<PrivateDetails>) -> Response {
         details.truncate(details.len() * 3 / 4);
     }
 }
+
+/// Number of processes at which no further homes' replies are added.
+const DETAILS_MAX: usize = 8000;
 
 /// Maximum number of homes that are asked at the same time for one caller.
 const CONCURRENT_FETCHES_MAX: usize = 32;

@@ -53,7 +53,8 @@ impl Agent {
             let text = format!("job {label} runs as {home}/{pid}");
             self.log_event(EventLevel::Info, subject, text);
         }
-        let attempt = Attempt { task, number, label, subreaper: started.subreaper, is_over };
+        let (subreaper, earlier_reaped_ticks) = (started.subreaper, started.earlier_reaped_ticks);
+        let attempt = Attempt { task, number, label, subreaper, earlier_reaped_ticks, is_over };
         self.programs.start_job_run(&started, job.owner.uid, attempt);
     }
 

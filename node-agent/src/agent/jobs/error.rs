@@ -21,7 +21,7 @@ pub(in crate::agent) enum TaskError {
     UnknownSignal(i32),
     #[error("cannot read the task's record: {0}")]
     UnreadableRecord(#[source] io::Error),
-    #[error("the task is not running")]
+    #[error("{}", PeerError::TaskNotRunning)]
     NotRunning,
     #[error(transparent)]
     Signal(#[from] SignalError),

@@ -3,18 +3,20 @@
 //! errs in favour of the job.
 
 use machine::procfs::{self, ProcessMemory};
+use protocol::control::Sharing;
 
 use crate::agent::{Agent, Event};
 
 impl Agent {
     /// Measures the copy-on-write memory that a job's process, and those that migrate with it, share with others before
     /// they leave home. The copies that the migration makes then do not count against the job's memory limit.
-    pub(in crate::agent) fn exempt_cow_memory_from_limit(&self, pid: u32) {
+    pub(in crate::agent) fn exempt_cow_memory_from_limit(&self, pid: u32, sharing: Sharing) {
         if self.programs.attempt_of(pid).is_none() {
             return;
         }
         let group =
             self.programs.inspector.memory_sharing_groups().into_iter().find(|group| group.contains(&pid));
+        let group = group.filter(|_| sharing == Sharing::Together);
         self.measure_exempt_memory(group.unwrap_or_else(|| vec![pid]), |pid| {
             // Shared memory segments are not copied, so they earn no credit.
             let shmem_bytes = procfs::process(pid)?.shmem_bytes;

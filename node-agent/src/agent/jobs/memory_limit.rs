@@ -64,7 +64,7 @@ impl Jobs {
             if used_bytes <= limited.limit_bytes || !marks.contains(&mark) {
                 runs_over_limit.remove(&mark);
             } else if !runs_over_limit.insert(mark) {
-                let end = out_of_memory(used_bytes, limited.limit_bytes);
+                let end = AttemptEnd::out_of_memory(used_bytes, limited.limit_bytes);
                 let label = state.queue.job(limited.task.job).map(|job| job.task_label(limited.task.index));
                 killed.push((limited.started.pid, format!("job {}: {end}", label.unwrap_or_default())));
                 let record = TaskRecord::for_attempt(&self.records_dir, limited.task, limited.attempt);
@@ -100,22 +100,6 @@ fn measure_attempt_memory((away, limited): (AwayUsage, MemoryLimitedAttempt)) ->
     (limited, total_bytes)
 }
 
-/// Returns the result of an attempt over its limit. Whole MiB would misstate a limit such as `100K`, which gets KiB.
-fn out_of_memory(used_bytes: u64, limit_bytes: u64) -> AttemptEnd {
-    match AttemptEnd::out_of_memory(used_bytes, limit_bytes) {
-        AttemptEnd::NotStarted { code, .. }
-            if !limit_bytes.is_multiple_of(1 << 20) && limit_bytes < 1 << 30 =>
-        {
-            let (used, limit) = (used_bytes.div_ceil(1024), limit_bytes / 1024);
-            AttemptEnd::NotStarted {
-                code,
-                reason: format!("out of memory: {used} KiB used, limit {limit} KiB"),
-            }
-        }
-        end => end,
-    }
-}
-
 async fn kill_over_limit(record: TaskRecord, started: StartedProcess, end: AttemptEnd) {
     let written = tokio::task::spawn_blocking(move || record.request_stop_with_result(&end)).await;
     if let Ok(Err(error)) = written {
@@ -126,16 +110,3 @@ async fn kill_over_limit(record: TaskRecord, started: StartedProcess, end: Attem
 
 /// Limits the memory measurements of one user's tasks to 1/N of a core's time.
 const CPU_BUDGET_DIVISOR: u32 = 10;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_small_limit_is_stated_in_kib() {
-        let end = out_of_memory(300 << 10, 100 << 10);
-        assert_eq!(end.to_string(), "out of memory: 300 KiB used, limit 100 KiB");
-        assert_eq!(end.cause(), "out_of_memory");
-        assert_eq!(out_of_memory(3 << 20, 2 << 20).to_string(), "out of memory: 3 MiB used, limit 2 MiB");
-    }
-}

@@ -9,6 +9,7 @@
 //! | writing the record | a waiting task | claims it, or leaves it to other nodes |
 //! | proposing to claim the task | a waiting task, or its own | does the same; both proposals have the same outcome |
 //! | the queue has assigned it the task | its own task, not started | starts a parent process |
+//! | [prefetching](jobs::prefetch) the task | its own task, which can no longer start | gives it back |
 //! | starting the parent process | the parent's lock, or its program | waits for it; a second one would exit at once |
 //! | the program has started or exited | the parent's status file | reports that to the queue |
 //!
@@ -24,8 +25,9 @@ use cluster::{ClusterHandle, State as ClusterState};
 use jobs::end_report::{self, EndReport};
 use jobs::parent::starter::ParentStarter;
 use jobs::pending_submissions::PendingSubmissions;
+use jobs::prefetch::ShortTaskStreak;
 use jobs::quota::DiskQuota;
-use jobs::reconcile::{AttemptReconciler, ReconcileError};
+use jobs::reconcile::{AttemptReconciler, ClaimRequest, ReconcileError};
 use jobs::record::{StartedProcess, TaskRecord};
 use jobs::step::{AttemptAction, DesiredState, next_action};
 use machine::{cgroup, losses};
@@ -80,6 +82,7 @@ pub(super) struct Jobs {
     starter: ParentStarter,
     /// Results that wait to be proposed with a claim. It is empty between events.
     unsent_ends: Vec<EndReport>,
+    short_tasks: ShortTaskStreak,
     uptime_s: u64,
     pending_submissions: PendingSubmissions,
     pub(super) usage: JobUsage,
@@ -112,12 +115,19 @@ struct LocalTask {
     delays_claim: bool,
     /// The command that reports the attempt's result, while it is being committed.
     pending_end: Option<Command>,
+    /// Starts a prefetched task. If it is dropped instead, the task is given back.
+    turn: Option<oneshot::Sender<()>>,
     program: Option<StartedProcess>,
     /// Error of the last try to bring this task in line with the job queue. It is retried later.
     reconcile_error: Option<ReconcileError>,
 }
 
 impl LocalTask {
+    /// Returns whether the task is prefetched, or about to be, and waits for its turn.
+    fn is_prefetched(&self) -> bool {
+        self.turn.as_ref().is_some_and(|turn| !turn.is_closed())
+    }
+
     /// Returns whether bringing this task in line with the job queue is in progress, or has failed and will be retried.
     fn is_busy_or_failed(&self) -> bool {
         self.is_reconciling || self.reconcile_error.is_some()
@@ -154,6 +164,7 @@ impl Jobs {
             local_tasks: BTreeMap::new(),
             starter: ParentStarter::new(options.homing_exe.clone(), options.dirs.wardens_dir()),
             unsent_ends: Vec::new(),
+            short_tasks: ShortTaskStreak::default(),
             uptime_s: 0,
             pending_submissions: PendingSubmissions::default(),
             usage: JobUsage::default(),
@@ -170,37 +181,30 @@ impl Jobs {
     /// Starts, stops or reports this node's tasks so that they match the job queue, and claims more tasks if there is
     /// capacity.
     pub(super) fn reconcile(&mut self, context: &Context<'_>) {
+        let cluster_state = self.reconcile_own_tasks();
+        if self.is_cluster_state_current() {
+            self.claim_tasks(context, cluster_state);
+        }
+    }
+
+    /// Starts, stops or reports this node's tasks so that they match the replicated state, which it returns.
+    fn reconcile_own_tasks(&mut self) -> Arc<ClusterState> {
         let cluster_state = self.cluster_state();
         let assigned =
             cluster_state.queue.running_tasks().filter(|(_, _, task)| task.state.node() == Some(self.me.id));
         let assigned: BTreeMap<TaskId, _> = assigned.map(|(id, job, task)| (id, (job, task))).collect();
         self.local_tasks.retain(|id, local| assigned.contains_key(id) || local.is_busy_or_failed());
         for (id, (job, task)) in assigned {
-            self.reconcile_task(job, id, task.attempt, Some(DesiredState::from_task(task)));
+            self.reconcile_task(job, id, task.attempt, Some(DesiredState::from_task(task)), None);
         }
-        if self.is_cluster_state_current() {
-            let expected = self.state_after_pending_ends(Arc::clone(&cluster_state));
-            self.claim_tasks(context, &expected);
-        }
-    }
-
-    /// Returns the state as it will be once the results that this node is reporting are committed.
-    fn state_after_pending_ends(&self, mut state: Arc<ClusterState>) -> Arc<ClusterState> {
-        for (id, local) in &self.local_tasks {
-            let Some(command) = &local.pending_end else { continue };
-            let task = state.queue.job(id.job).and_then(|job| job.stored_task(id.index));
-            if task.is_some_and(|task| task.state.node().is_some()) {
-                // A report that the queue refuses frees nothing.
-                let _ = Arc::make_mut(&mut state).queue.apply(command.clone());
-            }
-        }
-        state
+        cluster_state
     }
 
     /// Proposes the result of an attempt, together with the claim of a task that takes its place if there is one.
     pub(super) fn on_task_ending(&mut self, context: &Context<'_>, report: EndReport) {
         if let Some(local) = self.local_tasks.get_mut(&report.task) {
             local.pending_end = Some(report.command.clone());
+            self.short_tasks.on_task_ended(report.task.job, local.program.is_none());
         }
         self.unsent_ends.push(report);
         self.reconcile(context);
@@ -260,12 +264,22 @@ impl Jobs {
     }
 
     /// Starts bringing a task in line with its `desired` state in the job queue, unless nothing has changed or that is
-    /// already in progress. If `desired` is `None`, this node has yet to claim the task.
-    fn reconcile_task(&mut self, job: &Arc<Job>, task: TaskId, attempt: u32, desired: Option<DesiredState>) {
+    /// already in progress. If `desired` is `None`, this node has yet to claim the task, and with `turn` prefetches it.
+    fn reconcile_task(
+        &mut self,
+        job: &Arc<Job>,
+        task: TaskId,
+        attempt: u32,
+        desired: Option<DesiredState>,
+        turn: Option<oneshot::Receiver<()>>,
+    ) {
         let local = self.local_tasks.entry(task).or_default();
         let current = Some((attempt, desired.unwrap_or(DesiredState::Running { is_pid_reported: false })));
         if local.is_reconciling {
             local.needs_reconciling |= local.last_reconciled != current;
+            if desired == Some(DesiredState::Cancelled) {
+                local.turn = None;
+            }
             return;
         }
         if !local.needs_reconciling && local.last_reconciled == current {
@@ -287,7 +301,7 @@ impl Jobs {
             is_remote_submission: job.origin != self.me.id && !self.options.allow_root,
         };
         let earlier_ends = if desired.is_none() { std::mem::take(&mut self.unsent_ends) } else { Vec::new() };
-        let events = self.events.clone();
+        let (claim, events) = (ClaimRequest { earlier_ends, turn }, self.events.clone());
         tokio::spawn(async move {
             let (end_sender, end_receiver) = oneshot::channel();
             let forward_end = async {
@@ -295,12 +309,10 @@ impl Jobs {
                     Event::TaskEnding(Box::new(report)).send_to(&events).await;
                 }
             };
-            let ((result, parent), ()) = tokio::join!(reconciler.run(earlier_ends, end_sender), forward_end);
+            let ((result, mut parent), ()) = tokio::join!(reconciler.run(claim, end_sender), forward_end);
             Event::TaskReconciled { task, attempt, result }.send_to(&events).await;
-            let Some(parent) = parent else { return };
-            let mut has_more = true;
-            while has_more {
-                has_more = parent.wait_for_change().await;
+            while let Some(reporting) = parent {
+                parent = reporting.wait_for_change().await;
                 Event::TaskChanged { task }.send_to(&events).await;
             }
         });
@@ -315,8 +327,14 @@ impl Jobs {
         result: ReconcileResult,
     ) -> Option<StartedProcess> {
         let local = self.local_tasks.get_mut(&task)?;
-        let was_dirty = std::mem::take(&mut local.delays_claim) || local.needs_reconciling;
-        (local.is_reconciling, local.pending_end) = (false, None);
+        let was_dirty =
+            std::mem::take(&mut local.delays_claim) || local.needs_reconciling || result.is_prefetch_unused;
+        (local.is_reconciling, local.pending_end, local.turn) = (false, None, None);
+        if result.is_prefetch_unused {
+            self.short_tasks = ShortTaskStreak::default();
+            // If the task is still claimed, or a delayed claim arrives, it must be given back.
+            local.last_reconciled = None;
+        }
         // Log an error only when it changes, because it is retried every second.
         if let Some(error) = result.error.as_ref().filter(|new| local.reconcile_error.as_ref() != Some(new)) {
             tracing::warn!("job {task}: {error}");
@@ -331,10 +349,10 @@ impl Jobs {
     }
 
     /// Handles the notification that the process that supervises a task has started the task's program or has exited.
-    pub(super) fn on_task_changed(&mut self, context: &Context<'_>, task: TaskId) {
+    pub(super) fn on_task_changed(&mut self, task: TaskId) {
         if let Some(local) = self.local_tasks.get_mut(&task) {
             local.needs_reconciling = true;
-            self.reconcile(context);
+            self.reconcile_own_tasks();
         }
     }
 

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use cluster::queue::{Job, TaskId, TaskState};
+use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobResponse, TaskOutput};
 use protocol::peer::{PeerError, PeerRequest, PeerResponse};
@@ -17,6 +18,7 @@ use super::requests::JobResult;
 use super::rows::job_or_task_label;
 use super::{Context, Jobs, TaskRecord, peers};
 use crate::mover::Refusal;
+use jobs::launch::expand_placeholders;
 use jobs::output::{self, OutputChunk, Stream};
 use jobs::signal;
 
@@ -73,9 +75,10 @@ impl Jobs {
         let summary = format!("cannot read the output of {}", job.task_label(task.index));
         let [stdout, stderr] = job.spec.output_paths();
         let file = match stream {
-            Stream::Out => stdout.clone(),
-            Stream::Err => stderr.clone(),
+            Stream::Out => stdout,
+            Stream::Err => stderr,
         };
+        let file = file.map(|pattern| expand_placeholders(&pattern, task));
         let record = TaskRecord::for_attempt(&self.records_dir, task, attempt);
         let remote = home.filter(|home| *home != self.me.id);
         let remote = remote.map(|home| (context.peers.connection(home), context.peers.name_of(home)));
@@ -94,7 +97,8 @@ impl Jobs {
                 (error @ TaskError::OutputGone, _) => {
                     let hint = "to keep all output of a job, submit it with --stdout FILE and --stderr FILE";
                     let summary = format!("{summary}, attempt {attempt}");
-                    Failure::new(ExitCode::NotFound, summary, error).with_advice(hint)
+                    let reason = format!("{error}, or was lost when its home was restored from a backup");
+                    Failure::new(ExitCode::NotFound, summary, reason).with_advice(hint)
                 }
                 (error, None) => Failure::new(ExitCode::Failed, summary, error),
                 (error, Some((_, name))) => {
@@ -158,10 +162,12 @@ impl Jobs {
             };
             return Err(Failure::new(ExitCode::Refused, summary, reason).with_advice(hint));
         }
+        let whole_array = (job.spec.array.is_some() && index.is_none()).then_some(job.id);
         Ok(async move {
-            let mut failures = Vec::new();
+            let mut results = Vec::new();
             for signalled in local {
-                failures.extend(signalled.await.err().map(|error| error.to_string()));
+                let result = signalled.await;
+                results.push((None, result));
             }
             for (connection, name, request) in remote {
                 let result = match peers::send_if_connected(connection, &request).await {
@@ -169,12 +175,9 @@ impl Jobs {
                     Ok(_) => Err(TaskError::UnexpectedReply),
                     Err(refusal) => Err(refusal.into()),
                 };
-                failures.extend(result.err().map(|reason| format!("{name}: {reason}")));
+                results.push((Some(name), result));
             }
-            if failures.is_empty() {
-                return Ok(JobResponse::Done);
-            }
-            Err(Failure { why: failures, ..Failure::new(ExitCode::Failed, summary, "") })
+            signal_outcome(summary, whole_array, &results)
         })
     }
 
@@ -188,6 +191,9 @@ impl Jobs {
     ) -> impl Future<Output = Result<(), TaskError>> + use<> {
         let (allowed, record) =
             (self.check_owner(task, uid), TaskRecord::for_attempt(&self.records_dir, task, attempt));
+        if allowed.is_ok() {
+            self.starter.retire_parents();
+        }
         let send = move || {
             allowed?;
             let signal = Signal::from_named_raw(signal).ok_or(TaskError::UnknownSignal(signal))?;
@@ -217,6 +223,40 @@ impl Jobs {
     }
 }
 
+/// The name of a task's home if that is another node, and the result of signalling the task.
+type SignalResult = (Option<String>, Result<(), TaskError>);
+
+/// Returns the reply to a request for a signal. `whole_array` is the job's number if the user has named an array.
+fn signal_outcome(summary: String, whole_array: Option<u64>, results: &[SignalResult]) -> JobResult {
+    let is_between_tasks = results.iter().all(|(_, result)| result.as_ref().is_err_and(is_not_running));
+    if let Some(job) = whole_array.filter(|_| is_between_tasks) {
+        let failure =
+            Failure::new(ExitCode::Refused, summary, "none of its tasks is running at this instant");
+        return Err(failure.with_advice(format!("to stop the whole job: homing cancel {job}")));
+    }
+    let failures = signal_failures(results);
+    if failures.is_empty() {
+        return Ok(JobResponse::Done);
+    }
+    Err(Failure { why: failures, ..Failure::new(ExitCode::Failed, summary, "") })
+}
+
+fn is_not_running(error: &TaskError) -> bool {
+    matches!(error, TaskError::NotRunning | TaskError::FromPeer(PeerError::TaskNotRunning))
+}
+
+/// Returns why signalling a job has failed.
+/// Like a waiting task, one that is prefetched, starting or has just ended is skipped if another has received the signal.
+fn signal_failures(results: &[SignalResult]) -> Vec<String> {
+    let is_delivered = results.iter().any(|(_, result)| result.is_ok());
+    let failures = results.iter().filter_map(|(home, result)| match (result.as_ref().err()?, home) {
+        (error, _) if is_delivered && is_not_running(error) => None,
+        (error, Some(home)) => Some(format!("{home}: {error}")),
+        (error, None) => Some(error.to_string()),
+    });
+    failures.unique().collect()
+}
+
 /// Sends an `Output` request to a task's home. Returns a chunk of the task's output and the number of output bytes that
 /// the home could not store.
 async fn read_remote_output(
@@ -240,4 +280,35 @@ fn read_output(record: &TaskRecord, position: OutputPosition) -> Result<(OutputC
         return Err(TaskError::OutputGone);
     }
     Ok((chunk, dropped_bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_signal_to_an_array_between_tasks_is_refused_with_advice() {
+        let mut results = vec![(None, Err(TaskError::NotRunning))];
+        let refusal = signal_outcome(String::new(), Some(7), &results).unwrap_err();
+        assert_eq!(refusal.code, ExitCode::Refused);
+        assert!(refusal.next.unwrap().ends_with("homing cancel 7"));
+        assert_eq!(signal_outcome(String::new(), None, &results).unwrap_err().code, ExitCode::Failed);
+        results.push((Some("n2".to_owned()), Err(TaskError::NotConnected)));
+        assert_eq!(signal_outcome(String::new(), Some(7), &results).unwrap_err().code, ExitCode::Failed);
+    }
+
+    #[test]
+    fn tasks_that_are_not_running_fail_a_signal_only_if_no_task_has_received_it() {
+        let from_peer = TaskError::FromPeer(TaskError::NotRunning.to_string().into());
+        let mut results = vec![
+            (None, Err(TaskError::NotRunning)),
+            (None, Err(TaskError::NotRunning)),
+            (Some("n2".to_owned()), Err(from_peer)),
+        ];
+        assert_eq!(signal_failures(&results), ["the task is not running", "n2: the task is not running"]);
+        results.push((None, Ok(())));
+        assert!(signal_failures(&results).is_empty());
+        results.push((Some("n3".to_owned()), Err(TaskError::NotConnected)));
+        assert_eq!(signal_failures(&results), ["n3: the node is not connected"]);
+    }
 }

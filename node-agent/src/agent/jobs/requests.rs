@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use cluster::ClusterHandle;
-use cluster::queue::{Command, Job, TaskId};
+use cluster::queue::{Command, Job, Queue, TaskId};
 use machine::exit::{ExitCode, Failure};
-use protocol::api::jobs::{JobRequest, JobResponse};
+use protocol::api::jobs::{JobFilter, JobRequest, JobResponse};
 use protocol::api::{Request, Response};
 
 use super::freshness::ReplicaFreshness;
@@ -73,7 +73,8 @@ impl Jobs {
                 });
             }
             JobRequest::List { job, all } => {
-                respond(&reply, JobRowBuilder::new(self, context, caller).rows(job.as_deref(), all))
+                let filter = JobFilter { only_active: !all && job.is_none(), job, ..JobFilter::default() };
+                respond(&reply, JobRowBuilder::new(self, context, caller).select(&filter));
             }
             JobRequest::Select(filter) => {
                 respond(&reply, JobRowBuilder::new(self, context, caller).select(&filter));
@@ -84,11 +85,7 @@ impl Jobs {
                 let new_job = super::rerun::describe(&job, index, only_failed)?;
                 respond(&reply, Ok(JobResponse::Description(Box::new(new_job))));
             }
-            JobRequest::Find { job } => {
-                let (job, index) = self.find_job(caller, &job)?;
-                let row = JobRowBuilder::new(self, context, caller).row(&job, index);
-                respond(&reply, Ok(JobResponse::Row(Box::new(row))));
-            }
+            JobRequest::Find { job } => respond(&reply, JobRowBuilder::new(self, context, caller).find(&job)),
             JobRequest::Output { job, attempt, stream, offset } => {
                 let (job, task) = self.find_single_task(caller, &job)?;
                 let attempt = AttemptToRead::select(&job, task, attempt);
@@ -115,7 +112,7 @@ impl Jobs {
                 respond_later(reply, self.cancel(context, caller.uid, job, index));
             }
             JobRequest::QueueStatus => {
-                let report = settings::queue_report(&self.cluster_state());
+                let report = settings::queue_report(&self.state_for_counting());
                 respond(&reply, Ok(JobResponse::Queue(Box::new(report))));
             }
             JobRequest::ConfigureQueue { changes } => {
@@ -124,7 +121,7 @@ impl Jobs {
             }
             JobRequest::TaskChanged { task } => {
                 if caller.uid == 0 {
-                    self.on_task_changed(context, task);
+                    self.on_task_changed(task);
                 }
                 respond(&reply, Ok(JobResponse::Done));
             }
@@ -132,30 +129,9 @@ impl Jobs {
         Ok(())
     }
 
-    /// Resolves a job ID, task ID or name to the job and, for a task, its index. Names refer to the caller's own jobs.
+    /// Calls [`find_job_in`] with the current queue.
     pub(super) fn find_job(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, Option<u32>), Failure> {
-        let cluster_state = self.cluster_state();
-        let missing = |reason: &str| {
-            let failure = Failure::new(ExitCode::NotFound, format!("cannot find job {text}"), reason);
-            failure.with_advice("list the jobs: homing jobs --all")
-        };
-        let (number, index) = match text.parse::<TaskId>() {
-            Ok(TaskId { job, index }) => (Some(job), Some(index)),
-            Err(()) => (text.parse().ok(), None),
-        };
-        let queue = &cluster_state.queue;
-        let (job, reason_if_missing) = match number {
-            Some(id) if queue.was_job_id_issued(id) => {
-                (queue.job(id), "it ended long ago, and its record has been removed")
-            }
-            Some(id) => (queue.job(id), "no job has this number"),
-            None => (queue.job_by_name(text, caller.uid), "none of your jobs has this name"),
-        };
-        let job = job.ok_or_else(|| missing(reason_if_missing))?;
-        if let Some(index) = index.filter(|index| job.spec.array.is_none() || !job.has_task(*index)) {
-            return Err(missing(&format!("job {} has no task {index}", job.id)));
-        }
-        Ok((Arc::clone(job), index))
+        find_job_in(&self.cluster_state().queue, caller, text)
     }
 
     /// Like `find_job`, but fails unless the caller may access the job.
@@ -201,6 +177,34 @@ impl Jobs {
         }
         Ok(job.id)
     }
+}
+
+/// Resolves a job ID, task ID or name to the job and, for a task, its index. Names refer to the caller's own jobs.
+pub(super) fn find_job_in(
+    queue: &Queue,
+    caller: Caller,
+    text: &str,
+) -> Result<(Arc<Job>, Option<u32>), Failure> {
+    let missing = |reason: &str| {
+        let failure = Failure::new(ExitCode::NotFound, format!("cannot find job {text}"), reason);
+        failure.with_advice("list the jobs: homing jobs --all")
+    };
+    let (number, index) = match text.parse::<TaskId>() {
+        Ok(TaskId { job, index }) => (Some(job), Some(index)),
+        Err(()) => (text.parse().ok(), None),
+    };
+    let (job, reason_if_missing) = match number {
+        Some(id) if queue.was_job_id_issued(id) => {
+            (queue.job(id), "it ended long ago, and its record has been removed")
+        }
+        Some(id) => (queue.job(id), "no job has this number"),
+        None => (queue.job_by_name(text, caller.uid), "none of your jobs has this name"),
+    };
+    let job = job.ok_or_else(|| missing(reason_if_missing))?;
+    if let Some(index) = index.filter(|index| job.spec.array.is_none() || !job.has_task(*index)) {
+        return Err(missing(&format!("job {} has no task {index}", job.id)));
+    }
+    Ok((Arc::clone(job), index))
 }
 
 /// The reply to a user's request about jobs.

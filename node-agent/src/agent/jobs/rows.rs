@@ -9,22 +9,23 @@ use cluster::State as ClusterState;
 use cluster::queue::{AttemptEnd, Job, ProgramSpec, Task, TaskId, TaskState, UsageRecord};
 use machine::accounts::user_name;
 use machine::units::format_mib;
-use protocol::api::jobs::{JOB_ROWS_MAX, JobResponse, JobRow};
+use protocol::api::jobs::{JobResponse, JobRow};
 use protocol::api::usage::RecordedUsage;
 use protocol::peer::TaskUsage;
+use protocol::view::NodeState;
 use transport::NodeId;
-use transport::wire::{MESSAGE_BYTES_MAX, extensible};
 
-use super::requests::JobResult;
+use super::requests::{JobResult, find_job_in};
 use super::waiting::WaitingNotes;
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
 use crate::agent::permissions::Action;
 use crate::agent::usage_report::node_name;
 use crate::view;
-use jobs::capacity::NodeCapacity;
 
+mod reply;
 mod select;
+mod tasks;
 
 /// Builds job rows for one caller, from one snapshot of the queue, the nodes and the reported usage.
 pub(super) struct JobRowBuilder<'a> {
@@ -32,7 +33,8 @@ pub(super) struct JobRowBuilder<'a> {
     context: &'a Context<'a>,
     caller: Caller,
     cluster_state: Arc<ClusterState>,
-    capacities: Vec<NodeCapacity>,
+    /// The state from which the tasks of a whole array are counted.
+    counted_state: OnceCell<Arc<ClusterState>>,
     /// Computed for the first row that needs it, because it takes a scheduling pass.
     waiting_notes: OnceCell<WaitingNotes>,
     /// The reported resource usage of each task. A report is included only if it comes from the task's home, is for its
@@ -50,63 +52,47 @@ struct JobOrTask<'a> {
     attempt_end: Option<&'a AttemptEnd>,
 }
 
+impl<'a> JobOrTask<'a> {
+    /// Describes a job or, if `index` is given, one of its tasks. A job that is no array is described by its task.
+    fn new(job: &'a Job, index: Option<u32>) -> JobOrTask<'a> {
+        match index.or_else(|| job.spec.array.is_none().then_some(0)) {
+            Some(index) => JobOrTask::for_task(job, index, job.stored_task(index)),
+            None => JobOrTask { job, task_index: None, task: None, attempt_end: job.result() },
+        }
+    }
+
+    /// Describes a task that has been looked up. `task` is `None` if it is not stored.
+    fn for_task(job: &'a Job, index: u32, task: Option<&'a Task>) -> JobOrTask<'a> {
+        let attempt_end = task.map_or(job.unstarted_result(), |task| task.state.result());
+        JobOrTask { job, task_index: Some(index), task, attempt_end }
+    }
+}
+
 impl<'a> JobRowBuilder<'a> {
     pub(super) fn new(jobs: &'a Jobs, context: &'a Context<'a>, caller: Caller) -> JobRowBuilder<'a> {
-        let cluster_state = jobs.cluster_state();
-        let capacities = jobs.node_capacities(context, &cluster_state);
+        let cluster_state = jobs.state_for_display();
         let current = jobs.all_usage(context).filter_map(|(home, usage)| {
             let task = cluster_state.queue.job(usage.task.job)?.stored_task(usage.task.index)?;
             let committed = (task.state.last_home(), task.attempt, task.state.result().is_some());
             (committed == (Some(home), usage.attempt, usage.is_over)).then_some((usage.task, usage))
         });
         let usage = current.collect();
-        JobRowBuilder {
-            jobs,
-            context,
-            caller,
-            cluster_state,
-            capacities,
-            waiting_notes: OnceCell::new(),
-            usage,
-        }
+        let (counted_state, waiting_notes) = (OnceCell::new(), OnceCell::new());
+        JobRowBuilder { jobs, context, caller, cluster_state, counted_state, waiting_notes, usage }
     }
 
-    /// Returns a row for each job or, if `job` is given, for each of its tasks.
-    pub(super) fn rows(&self, job: Option<&str>, all: bool) -> JobResult {
-        let (rows, count) = match job {
-            None => {
-                let has_processes = |job: &Job| self.usage.range(task_range(job, None)).next().is_some();
-                let jobs = self.cluster_state.queue.jobs();
-                let shown: Vec<_> =
-                    jobs.filter(|job| all || !job.is_finished() || has_processes(job)).collect();
-                // If there are too many jobs, show the newest.
-                let newest = shown.iter().skip(shown.len().saturating_sub(JOB_ROWS_MAX));
-                (newest.map(|job| self.row(job, None)).collect::<Vec<_>>(), shown.len())
-            }
-            Some(text) => {
-                let (job, index) = self.jobs.find_job(self.caller, text)?;
-                match (index, &job.spec.array) {
-                    (None, Some(array)) => {
-                        let rows =
-                            array.indices().take(JOB_ROWS_MAX).map(|index| self.row(&job, Some(index)));
-                        (rows.collect(), job.task_count() as usize)
-                    }
-                    _ => (vec![self.row(&job, index)], 1),
-                }
-            }
-        };
-        Ok(bounded_reply(rows, count, job.is_none()))
+    /// Returns the row of the job or task that the user has named.
+    pub(super) fn find(&self, text: &str) -> JobResult {
+        let (job, index) = find_job_in(&self.cluster_state.queue, self.caller, text)?;
+        Ok(JobResponse::Row(Box::new(self.row(&job, index))))
     }
 
     /// Returns the row of a job or, if `index` is given, of one of its tasks.
-    pub(super) fn row(&self, job: &Job, index: Option<u32>) -> JobRow {
+    fn row(&self, job: &Job, index: Option<u32>) -> JobRow {
         let peers = self.context.peers;
-        // A single task is shown with its own state, an array with its counts.
-        let task_index = index.or_else(|| job.spec.array.is_none().then_some(0));
-        let task = task_index.and_then(|index| job.stored_task(index));
-        let end = task_index.map_or_else(|| job.result(), |index| job.task_result(index));
+        let subject = JobOrTask::new(job, index);
+        let JobOrTask { task_index, task, attempt_end: end, .. } = subject;
         let home = task.and_then(|task| task.state.last_home());
-        let subject = JobOrTask { job, task_index, task, attempt_end: end };
         let (pid, started_unix_ms, ended_unix_ms) = match task.map(|task| &task.state) {
             Some(TaskState::Running { pid, at_unix_ms, .. }) => (*pid, Some(*at_unix_ms), None),
             Some(TaskState::Ended { at_unix_ms, .. }) => (None, None, Some(*at_unix_ms)),
@@ -131,6 +117,7 @@ impl<'a> JobRowBuilder<'a> {
         let notes = note.into_iter().chain(obstacle).chain(usage_notes(job, &usage));
         let busiest = nodes.first().filter(|_| usage.first().is_some_and(|usage| usage.processes > 1));
         let location = |(home, pid)| busiest.cloned().unwrap_or_else(|| self.node_of_process(home, pid));
+        let counted = if task_index.is_none() && end.is_none() { self.job_for_counting(job) } else { job };
         JobRow {
             id: job_or_task_label(job, index),
             name: job.spec.name.clone(),
@@ -141,10 +128,10 @@ impl<'a> JobRowBuilder<'a> {
             at: home.zip(pid).map(location),
             pid,
             array: job.spec.array.as_ref().filter(|_| index.is_none()).map(|array| array.to_string()),
-            waiting: job.waiting_count(),
-            running: job.running_count(),
-            done: job.ended_count() - job.failed_count(),
-            failed: job.failed_count(),
+            waiting: counted.waiting_count(),
+            running: counted.running_count(),
+            done: counted.ended_count() - counted.failed_count(),
+            failed: counted.failed_count(),
             priority: job.spec.priority,
             cpus: job.spec.cpus,
             memory_bytes: job.spec.memory_bytes,
@@ -164,6 +151,12 @@ impl<'a> JobRowBuilder<'a> {
         }
     }
 
+    /// Returns `job` with the results that this node is reporting.
+    fn job_for_counting<'b>(&'b self, job: &'b Job) -> &'b Job {
+        let state = self.counted_state.get_or_init(|| self.jobs.state_for_counting());
+        state.queue.job(job.id).map_or(job, Arc::as_ref)
+    }
+
     fn describe_usage(&self, record: &UsageRecord) -> RecordedUsage {
         let mut by_node = record.cpu_ms_by_node.clone();
         by_node.sort_by_key(|(_, ms)| std::cmp::Reverse(*ms));
@@ -180,20 +173,24 @@ impl<'a> JobRowBuilder<'a> {
         }
     }
 
-    /// Returns why a job's tasks cannot migrate from their home, if a home has reported a reason.
+    /// Returns why a job's tasks do not leave their home by themselves, if a home has reported a reason.
     fn migration_obstacle(&self, job: &Job) -> Option<String> {
         let peers = self.context.peers;
         let reported = peers.members.iter().filter_map(|member| peers.reported_usage(member.id));
         let mut reported = reported.flat_map(|accounting| &accounting.immobile);
         let find_reported = || reported.find(|(id, _)| *id == job.id).map(|(_, reason)| reason);
         let reason = self.jobs.usage.unmovable_jobs.get(&job.id).or_else(find_reported)?;
-        Some(format!("cannot migrate: {}", view::truncate_command(reason)))
+        Some(format!("not moved automatically: {}", view::truncate_command(reason)))
     }
 
     /// Returns the note that explains why a job or task is waiting, or how it ended.
     fn status_note(&self, JobOrTask { job, task_index, task, attempt_end: end }: JobOrTask<'_>) -> String {
         if let Some(end) = end {
-            return if end.is_success() { String::new() } else { end.to_string() };
+            if end.is_success() {
+                return String::new();
+            }
+            let failures = task_index.is_none().then(|| tasks::describe_failures(job)).flatten();
+            return failures.unwrap_or_else(|| end.to_string());
         }
         // A local startup error no longer applies once another node has claimed the task.
         let is_here = |id: &TaskId| {
@@ -204,7 +201,9 @@ impl<'a> JobRowBuilder<'a> {
             self.jobs.local_tasks.range(task_range(job, task_index)).filter(|(id, _)| is_here(id));
         let obstacle = local.find_map(|(_, local)| local.reconcile_error.as_ref()).map(ToString::to_string);
         if let Some(home) = task.and_then(|task| task.state.node()) {
-            let unreachable = self.capacities.iter().find(|node| node.id == home && !node.is_reachable);
+            let peers = self.context.peers;
+            let unreachable =
+                peers.members.iter().find(|node| node.id == home && peers.state_of(home) != NodeState::Ok);
             let unreachable = unreachable.map(|node| format!("its home {} does not answer", node.name));
             let cancelling =
                 task.filter(|task| task.cancel.is_some()).map(|_| "it is being cancelled".to_owned());
@@ -233,7 +232,7 @@ impl<'a> JobRowBuilder<'a> {
             return format!("limited to {} tasks at a time", job.running_count());
         }
         let explain = || WaitingNotes::new(&self.jobs.snapshot(self.context, &self.cluster_state));
-        self.waiting_notes.get_or_init(explain).note(job, &self.capacities, self.jobs.me.id)
+        self.waiting_notes.get_or_init(explain).note(job)
     }
 
     /// Returns the node on which a process runs, according to its home's last report.
@@ -245,24 +244,6 @@ impl<'a> JobRowBuilder<'a> {
         let process = processes.find(|process| process.pid == pid);
         process.map_or_else(|| self.context.peers.name_of(home), |process| process.at.clone())
     }
-}
-
-/// Returns a reply with the first, or else the last, of `rows` that fit in a message. `count` rows were selected.
-fn bounded_reply(mut rows: Vec<JobRow>, count: usize, keeps_last: bool) -> JobResponse {
-    let mut bytes = 0;
-    let fits = |row: &&JobRow| {
-        bytes += extensible::encode(*row).map_or(MESSAGE_BYTES_MAX, |encoded| encoded.len());
-        bytes <= ROWS_BYTES_MAX
-    };
-    if keeps_last {
-        let dropped = rows.len() - rows.iter().rev().take_while(fits).count();
-        rows.drain(..dropped);
-    } else {
-        let kept = rows.iter().take_while(fits).count();
-        rows.truncate(kept);
-    }
-    let more = u32::try_from(count - rows.len()).unwrap_or(u32::MAX);
-    JobResponse::Rows { rows, more }
 }
 
 /// Returns the ID that users see for a whole job or, if `index` is given, for one of its tasks.
@@ -301,14 +282,21 @@ fn state_label(JobOrTask { job, task_index, task, attempt_end: end }: JobOrTask<
 }
 
 fn command_text(job: &Job, task_index: Option<u32>, in_full: bool) -> String {
-    let text = |word: &Vec<u8>| String::from_utf8_lossy(word).into_owned();
-    let words = match &job.spec.program {
-        ProgramSpec::Command(words) => words.iter().map(text).collect::<Vec<_>>(),
+    let words: &[Vec<u8>] = match &job.spec.program {
+        ProgramSpec::Command(words) => words,
         ProgramSpec::Lines(lines) => {
-            let index = task_index.and_then(|index| usize::try_from(index).ok()).unwrap_or(0);
-            lines.get(index).map(text).into_iter().collect()
+            let index = task_index.unwrap_or(0) as usize;
+            lines.get(index..=index).unwrap_or_default()
         }
     };
+    // A command can be far longer than a row shows, and an array repeats it in every row.
+    let mut bytes_left = COMMAND_BYTES_READ_MAX;
+    let words = words.iter().map_while(|word| {
+        let length = word.len().min(bytes_left);
+        bytes_left = bytes_left.checked_sub(1)?.saturating_sub(length);
+        Some(String::from_utf8_lossy(&word[..length]))
+    });
+    let words: Vec<_> = words.collect();
     if in_full {
         return view::truncate_command(&words.join(" "));
     }
@@ -317,9 +305,8 @@ fn command_text(job: &Job, task_index: Option<u32>, in_full: bool) -> String {
     view::truncate_command(first.rsplit('/').next().unwrap_or(first))
 }
 
-/// Maximum encoded size of the rows of a reply. The rest of the message is left for the numbers and lengths in
-/// [`JOB_ROWS_MAX`] rows, which count against its limit at their in-memory size.
-const ROWS_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
+/// Maximum number of bytes of a command that are read for a row. It is the length of the longest path.
+const COMMAND_BYTES_READ_MAX: usize = 4096;
 
 /// Maximum number of nodes named in a row of `homing jobs`, to keep rows small.
 const NODES_PER_ROW_MAX: usize = 8;

@@ -98,7 +98,7 @@ impl JobUsage {
             let parent = procfs::process(pid).filter(|parent| parent.start_ticks == start_ticks);
             *ticks = parent.map_or(*ticks, |parent| parent.children_cpu_ticks);
         }
-        *ticks
+        ticks.saturating_sub(attempt.earlier_reaped_ticks)
     }
 }
 
@@ -173,8 +173,7 @@ fn assess_mobility(programs: &ProcessRegistry, pids: &[u32], balancing_enabled: 
     let mut reason = None;
     for ProcReading { process, .. } in readings.filter(|reading| reading.busy_polls >= CPU_BOUND_POLLS_MIN) {
         let pinned = || programs.is_process_pinned(process.pid).then(|| "it is pinned".to_owned());
-        let balancing_off =
-            || (!balancing_enabled).then(|| "automatic load balancing is off on that node".to_owned());
+        let balancing_off = || (!balancing_enabled).then(|| "load balancing is off on its home".to_owned());
         match programs.migration_obstacle(process.pid).or_else(pinned).or_else(balancing_off) {
             Some(obstacle) => reason = Some(format!("{}: {obstacle}", process.comm)),
             None => {

@@ -1,5 +1,6 @@
 //! Explains whom or what a job waits for.
 
+use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -19,6 +20,10 @@ pub(super) struct WaitingNotes {
     first: Option<(u64, u32)>,
     /// The load of each user, with the user who has the most cores first.
     loads: Vec<(u32, UserLoad)>,
+    nodes: Vec<NodeCapacity>,
+    me: NodeId,
+    /// The notes so far, by job. All waiting tasks of an array have the same one.
+    notes: RefCell<BTreeMap<u64, String>>,
 }
 
 impl WaitingNotes {
@@ -35,12 +40,19 @@ impl WaitingNotes {
             homes: plan.starts.iter().map(|start| (start.task.job, start.home)).collect(),
             first: first.map(|job| (job.id, job.owner.uid)),
             loads,
+            nodes,
+            me: snapshot.me,
+            notes: RefCell::default(),
         }
     }
 
-    /// Returns the note for a job that is allowed to start a task. `me` is this node.
-    pub(super) fn note(&self, job: &Job, nodes: &[NodeCapacity], me: NodeId) -> String {
-        match (self.delays.get(&job.id), capacity::find_home(&job.spec, nodes)) {
+    /// Returns the note for a job that is allowed to start a task.
+    pub(super) fn note(&self, job: &Job) -> String {
+        self.notes.borrow_mut().entry(job.id).or_insert_with(|| self.explain(job)).clone()
+    }
+
+    fn explain(&self, job: &Job) -> String {
+        match (self.delays.get(&job.id), capacity::find_home(&job.spec, &self.nodes)) {
             (Some(Delay::Cap(kind, cap)), _) => {
                 format!("it would exceed its user's cap of {}", describe_cap(*kind, *cap))
             }
@@ -56,8 +68,8 @@ impl WaitingNotes {
                 "other jobs start first".into()
             }
             _ => {
-                let home = self.homes.get(&job.id).filter(|home| **home != me);
-                match nodes.iter().find(|node| Some(&node.id) == home) {
+                let home = self.homes.get(&job.id).filter(|home| **home != self.me);
+                match self.nodes.iter().find(|node| Some(&node.id) == home) {
                     Some(node) => format!("about to start on {}", node.name),
                     None => "about to start".into(),
                 }

@@ -3,6 +3,7 @@
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::Process;
 use protocol::api::{MoveRequest, RefusalReason, Target};
+use protocol::control::Sharing;
 
 use super::ActiveMoves;
 use crate::agent::access;
@@ -21,6 +22,7 @@ impl ActiveMoves {
         &self,
         process: &Process,
         request: &MoveRequest,
+        sharing: Sharing,
         programs: &ProcessRegistry,
         peers: &Peers,
         may_run_on: impl Fn(&str) -> bool,
@@ -52,6 +54,18 @@ impl ActiveMoves {
         if from == to {
             return Ok(None);
         }
+        if let Some(status) = family.map(|family| &family.status).filter(|_| from != home && to != home)
+            && sharing == Sharing::Alone
+            && status.processes.len() > 1
+            && status.home_shared.is_empty()
+        {
+            let reason =
+                format!("it is at {from} in a family of several processes, which can only split at home");
+            let failure = Failure::new(ExitCode::Refused, summary(), reason);
+            return Err(
+                failure.with_advice(format!("bring the family home first: homing move {home}/{pid} home"))
+            );
+        }
         if let Some(RefusalReason { text, fix }) =
             supervisor.self_test.get().outgoing.filter(|_| from == home)
         {
@@ -67,6 +81,6 @@ impl ActiveMoves {
         if to == home {
             programs.check_may_return_home(process)?;
         }
-        Ok(Some(MoveCommand { pid, home, from, to, dry_run: request.dry_run }))
+        Ok(Some(MoveCommand { pid, home, from, to, sharing, dry_run: request.dry_run }))
     }
 }

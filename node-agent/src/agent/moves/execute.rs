@@ -6,7 +6,7 @@ use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
 use protocol::api::{MoveRequest, Response};
-use protocol::control::{FromWarden, MoveReport, Offer};
+use protocol::control::{FromWarden, MoveReport, Offer, Sharing};
 use protocol::peer::{PeerRequest, PeerResponse};
 use protocol::view::{EventKind, EventLevel};
 use tokio::sync::mpsc;
@@ -27,10 +27,11 @@ impl Agent {
         &mut self,
         caller: Caller,
         request: &MoveRequest,
+        sharing: Sharing,
         reply: ReplySender,
     ) {
         self.record_homecomings();
-        match self.check_move(caller, request) {
+        match self.check_move(caller, request, sharing) {
             Ok(Some((process, order))) => self.start_move(&process, order, request.wait, Some(reply), None),
             Ok(None) => {
                 // Like any manual move, this pins the process where the user wants it.
@@ -51,11 +52,13 @@ impl Agent {
         &self,
         caller: Caller,
         request: &MoveRequest,
+        sharing: Sharing,
     ) -> Result<Option<(Process, MoveCommand)>, Failure> {
         let process = self.find_process(request.pid, caller)?;
         let cluster_state = self.consensus.state();
         let may_run_on = |node: &str| self.programs.job_allows_node(&cluster_state, process.pid, node);
-        let order = self.moves.check_request(&process, request, &self.programs, &self.peers, may_run_on)?;
+        let order =
+            self.moves.check_request(&process, request, sharing, &self.programs, &self.peers, may_run_on)?;
         Ok(order.map(|order| (process, order)))
     }
 
@@ -108,7 +111,7 @@ impl Agent {
                 self.programs.managed.manage(process);
             }
             if order.from == order.home {
-                self.exempt_cow_memory_from_limit(process.pid);
+                self.exempt_cow_memory_from_limit(process.pid, order.sharing);
             }
             if let Some(reply) = &reply {
                 let (from, to) = (order.from.clone(), order.to.clone());
@@ -159,6 +162,7 @@ impl Agent {
                     self.send_offer_to_target(move_id, &node, offer, PeerRequest::Check)
                 }
                 Action::ReportProgress { round, bytes_sent, bytes_total } => {
+                    self.moves.traffic.record(&active.progress, bytes_sent);
                     active.report_progress(round, bytes_sent, bytes_total)
                 }
                 Action::Finish(outcome) => self.finish_move(move_id, outcome),
@@ -199,11 +203,14 @@ impl Agent {
     }
 
     fn finish_move(&mut self, move_id: u64, outcome: MoveOutcome) {
-        let Some(ActiveMove { mover, origin, .. }) = self.moves.active.remove(&move_id) else { return };
+        let Some(ActiveMove { mover, origin, progress, .. }) = self.moves.active.remove(&move_id) else {
+            return;
+        };
         let order = mover.command();
         let process = origin.first_process;
         let response = match outcome {
             MoveOutcome::Moved(report) => {
+                self.moves.traffic.record(&progress, report.bytes_resident);
                 let members = self.programs.families.member_pids(origin.first_process.pid);
                 self.programs.record_migration(order.pid, origin.first_process, &origin.command, &report);
                 self.jobs.meter_migration(&self.programs, order.pid, Some(process));
@@ -219,7 +226,7 @@ impl Agent {
                     pause_us: report.pause_us,
                     reason: origin.reason.as_deref().map(Into::into),
                 };
-                self.log_process_event(EventLevel::Info, kind, order.pid, text);
+                self.log_user_process_event(EventLevel::Info, kind, order.pid, Some(origin.uid), text);
                 Response::Moved { from: order.from.clone(), report }
             }
             MoveOutcome::DryRunPassed(plan) => Response::Plan(plan),
@@ -237,7 +244,7 @@ impl Agent {
                 } else if !order.dry_run {
                     let text = format!("{} {}: {}", order.pid, origin.command, format_failure_line(&failure));
                     let kind = EventKind::MigrationFailed { from: order.from.clone(), to: order.to.clone() };
-                    self.log_process_event(EventLevel::Warning, kind, order.pid, text);
+                    self.log_user_process_event(EventLevel::Warning, kind, order.pid, Some(origin.uid), text);
                 }
                 Response::Failed(failure)
             }

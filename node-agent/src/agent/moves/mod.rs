@@ -18,12 +18,14 @@ use machine::clock::unix_ms;
 mod check;
 mod execute;
 pub(super) mod limits;
+pub(super) mod traffic;
 
 /// All moves in progress, keyed by an ID that is never reused.
 #[derive(Debug, Default)]
 pub(super) struct ActiveMoves {
     active: BTreeMap<u64, ActiveMove>,
     last_move_id: u64,
+    pub(super) traffic: traffic::MigrationTraffic,
 }
 
 #[derive(Debug)]
@@ -85,6 +87,7 @@ impl ActiveMoves {
             bytes_sent: 0,
             bytes_total: None,
             started_unix_ms: unix_ms(),
+            reason: origin.reason.clone(),
         };
         let (mover, actions) = Mover::start(command, now);
         self.active.insert(self.last_move_id, ActiveMove { mover, origin, to_warden: None, progress });
@@ -142,8 +145,14 @@ mod tests {
     #[test]
     fn move_is_tracked_from_its_start_until_its_deadline() {
         let mut moves = ActiveMoves::default();
-        let command =
-            MoveCommand { pid: 8, home: "a".into(), from: "a".into(), to: "b".into(), dry_run: false };
+        let command = MoveCommand {
+            pid: 8,
+            home: "a".into(),
+            from: "a".into(),
+            to: "b".into(),
+            sharing: protocol::control::Sharing::Together,
+            dry_run: false,
+        };
         let first = ProcessId { home: transport::NodeId([1; 32]), pid: 7, start_ticks: 1 };
         let origin = MoveDetails {
             command: "sim".into(),

@@ -14,7 +14,7 @@ use super::probe::ECHO_CAPABILITY;
 use super::{DialError, NODE_REMOVED_REASON, Peer, capabilities, send_request};
 use crate::agent::accounting::CAPABILITY_PROCESS_TREES;
 use crate::agent::consensus::committed_members;
-use crate::agent::flows::{CAPABILITY_OFFLOADED_ENDS, CAPABILITY_OPEN_ENDS};
+use crate::agent::flows::{CAPABILITY_OFFLOADED_ENDS, CAPABILITY_OPEN_ENDS, CAPABILITY_RATES};
 use crate::agent::identity::MachineIdentity;
 use crate::agent::jobs::Jobs;
 use crate::agent::log::EventSubject;
@@ -91,6 +91,7 @@ impl Agent {
             .with(CAPABILITY_USER_NAMES, &true)
             .with(CAPABILITY_OPEN_ENDS, &true)
             .with(CAPABILITY_OFFLOADED_ENDS, &true)
+            .with(CAPABILITY_RATES, &true)
             .with(CAPABILITY_PROCESS_TREES, &true)
             .with(CAPABILITY_REPEATED_ROWS, &true)
     }

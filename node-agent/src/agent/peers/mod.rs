@@ -32,8 +32,8 @@ mod rpc;
 pub(super) use dialling::{DUPLICATE_CLOSE_REASON, DialError};
 use dialling::{close_duplicate, close_if_silent, dial_first_reachable};
 use newcomers::UnverifiedPeer;
+pub(super) use peer::Peer;
 use peer::{ActiveConnection, RedialTimer};
-pub(super) use peer::{Peer, push_load_sample};
 pub(super) use rpc::{offer_refusals, send_if_connected, send_request, serve};
 
 /// The other members of the cluster and the state of the connections to them.

@@ -9,6 +9,7 @@ use transport::Capabilities;
 use transport::endpoint::Connection;
 
 use super::dialling::DialError;
+use crate::agent::report::history::LoadHistory;
 
 /// This node's state for one other node.
 #[derive(Debug, Default)]
@@ -35,7 +36,7 @@ pub(in crate::agent) struct Peer {
     pub(in crate::agent) last_probed_addrs: Option<(SocketAddr, IpAddr)>,
     /// Whether the peer holds the key of the cluster's CA.
     pub(in crate::agent) has_ca_key: bool,
-    pub(in crate::agent) load_history: Vec<f32>,
+    pub(in crate::agent) load_history: LoadHistory,
 }
 
 #[derive(Debug)]
@@ -74,7 +75,7 @@ impl Peer {
         }
         self.last_report_at = Some(Instant::now());
         self.last_report_unix_ms = Some(unix_ms);
-        push_load_sample(&mut self.load_history, report.sample.cpu_percent);
+        self.load_history.push(report.sample.cpu_percent);
         self.report = Some(report);
     }
 
@@ -94,14 +95,6 @@ impl Peer {
     pub(in crate::agent) fn rtt_ms(&self) -> Option<f32> {
         self.connection.as_ref().map(|link| link.connection.rtt().as_secs_f32() * 1000.0)
     }
-}
-
-/// Appends a load sample to `history`, dropping the oldest one if it is full.
-pub(in crate::agent) fn push_load_sample(history: &mut Vec<f32>, cpu_percent: f32) {
-    if history.len() >= protocol::view::LOAD_HISTORY_MAX {
-        history.remove(0);
-    }
-    history.push(cpu_percent);
 }
 
 /// Delay before the first redial.

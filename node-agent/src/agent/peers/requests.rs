@@ -61,6 +61,9 @@ impl Agent {
                 PeerResponse::Ack
             }
             PeerRequest::OpenEnds => return reply_later(reply, self.open_ends().map(PeerResponse::OpenEnds)),
+            PeerRequest::Rates => {
+                return reply_later(reply, self.node_rates().map(Box::new).map(PeerResponse::Rates));
+            }
             PeerRequest::OffloadedEnds => {
                 return reply_later(reply, self.offloaded_ends().map(PeerResponse::OffloadedEnds));
             }
@@ -136,10 +139,16 @@ impl Agent {
         if let Err(error) = self.programs.supervisor.udp_port_quota.claim(offer.needs.uid) {
             return vec![Refusal::Warden { reason: error.to_string().into() }];
         }
+        let available_bytes = match procfs::available_memory_bytes() {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                let reason = format!("the agent cannot read /proc/meminfo: {error}");
+                return vec![Refusal::Warden { reason: reason.into() }];
+            }
+        };
         let node_capacity = HostingCapacity {
             cpu_features: migration::cpu::CpuFeatures::detect(),
-            memory_free_bytes: procfs::available_memory_bytes()
-                .min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)),
+            memory_free_bytes: available_bytes.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)),
             hosted_families: self.programs.families.hosted().count(),
             allow_root: self.programs.supervisor.allow_root,
         };

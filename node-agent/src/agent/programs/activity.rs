@@ -67,6 +67,11 @@ impl Activity {
         self.is_idle
     }
 
+    /// Returns the time of the family's last change, if it is idle.
+    pub(in crate::agent) fn idle_since(&self) -> Option<Instant> {
+        self.is_idle.then_some(self.changed_at)
+    }
+
     /// Returns whether the family is idle, and has not changed since `time`.
     pub(super) fn is_idle_since(&self, time: Instant) -> bool {
         self.is_idle && self.changed_at < time

@@ -1,6 +1,6 @@
 //! The families that have a warden on this node, as last reported by those wardens.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -25,6 +25,11 @@ pub(in crate::agent) struct Family {
     pub(in crate::agent) calls_per_s: f32,
     /// Payload bytes of forwarded calls per second.
     pub(in crate::agent) call_bytes_per_s: f32,
+    /// At home: the remote accesses per second to each shared memory object. `None` until two samples have been taken
+    /// while the family was away.
+    pub(in crate::agent) remote_access_rates: Option<Vec<(u64, f32)>>,
+    /// The remote accesses to each object up to `sampled_at`, if the family was away then.
+    remote_access_totals: Option<BTreeMap<u64, u64>>,
     /// At a guest: the nodes at the other ends of the family's direct channels, each with its round trips per second.
     pub(in crate::agent) direct_channel_rates: Vec<(String, f64)>,
     pub(in crate::agent) activity: Activity,
@@ -47,6 +52,19 @@ impl Family {
             && (self.status.moving || self.status.at != self.status.home_name)
     }
 
+    fn sample_remote_accesses(&mut self, status: &WardenStatus, elapsed_s: f32) {
+        let mut totals = BTreeMap::new();
+        for usage in &status.home_shared {
+            let total: &mut u64 = totals.entry(usage.memory).or_default();
+            *total = total.saturating_add(usage.accesses);
+        }
+        self.remote_access_rates = self.remote_access_totals.take().map(|before| {
+            let rate = |id, total| rate_per_second(before.get(&id).copied().unwrap_or(0), total, elapsed_s);
+            totals.iter().map(|(id, total)| (*id, rate(*id, *total))).collect()
+        });
+        self.remote_access_totals = (status.at != status.home_name).then_some(totals);
+    }
+
     /// Returns whether the family has a process with this PID at home.
     fn contains(&self, pid: u32) -> bool {
         self.pids().any(|member| member == pid)
@@ -62,6 +80,8 @@ impl Families {
                 status,
                 calls_per_s: 0.0,
                 call_bytes_per_s: 0.0,
+                remote_access_rates: None,
+                remote_access_totals: None,
                 direct_channel_rates: Vec::new(),
                 activity: Activity::new(now),
                 bodies: Bodies::default(),
@@ -82,6 +102,7 @@ impl Families {
         if elapsed >= CALL_RATE_INTERVAL_MIN_S {
             family.calls_per_s = rate_per_second(family.status.calls, status.calls, elapsed);
             family.call_bytes_per_s = rate_per_second(family.status.call_bytes, status.call_bytes, elapsed);
+            family.sample_remote_accesses(&status, elapsed);
             family.sampled_at = now;
             family.status = status;
         } else {
@@ -244,7 +265,12 @@ impl Families {
 
     /// Iterates over the families that this node hosts for other homes.
     pub(in crate::agent) fn hosted(&self) -> impl Iterator<Item = &Family> {
-        self.0.values().filter(|family| family.status.role == WardenRole::Guest)
+        self.hosted_with_sockets().map(|(_, family)| family)
+    }
+
+    /// Like [`Families::hosted`], with the path of each warden's socket.
+    pub(in crate::agent) fn hosted_with_sockets(&self) -> impl Iterator<Item = (&PathBuf, &Family)> {
+        self.0.iter().filter(|(_, family)| family.status.role == WardenRole::Guest)
     }
 }
 

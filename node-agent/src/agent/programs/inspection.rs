@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use machine::procfs::{self, Process, ProcessMemory};
-use migration::leave::{obstacles, sharers};
+use migration::leave::obstacles;
+use migration::leave::sharers::{self, HOME_SHARED_PAGES_MAX, WritableSharedMemory};
 use migration::travel::layout::{self, InspectedAt};
+use migration::travel::pages::PAGE;
 use transport::text::Text;
 
 use crate::agent::background::BackgroundMeasurement;
@@ -21,6 +23,8 @@ pub(in crate::agent) struct ProcessInspector {
     refusals: HashMap<u32, MigrationRefusal>,
     /// Processes that may have started or stopped sharing memory since their last inspection.
     pids_with_stale_memory_sharing: HashSet<u32>,
+    /// The parent of each process that was at home at the last tick.
+    parents: HashMap<u32, u32>,
 }
 
 #[derive(Debug)]
@@ -29,7 +33,7 @@ struct ProcessInspection {
     process: Process,
     inspected_at: Instant,
     obstacle: Option<String>,
-    shared_memory_ids: Vec<u64>,
+    shared_memory: WritableSharedMemory,
     memory: ProcessMemory,
     is_outdated: bool,
 }
@@ -62,12 +66,18 @@ impl ProcessInspector {
 
         // A forked child has not touched the shared pages yet, but its parent has.
         let has_shmem = |pid: u32| at_home.get(&pid).is_some_and(|process| process.shmem_bytes > 0);
+        // Nor has a process that has just come home, until its current task ends.
+        let has_returned = |process: &Process| {
+            let is_new = !self.parents.contains_key(&process.pid);
+            is_new && is_old_enough(process) || self.pids_with_stale_memory_sharing.contains(&process.pid)
+        };
         let is_sharing_unknown = |process: &Process| match self.inspections.get(&process.pid) {
-            None => has_shmem(process.pid) || has_shmem(process.parent),
-            Some(inspection) => has_shmem(process.pid) != (inspection.process.shmem_bytes > 0),
+            None => has_shmem(process.pid) || has_shmem(process.parent) || has_returned(process),
+            Some(inspection) => shmem_class(process) != shmem_class(&inspection.process),
         };
         let unknown = at_home.values().filter(|process| is_sharing_unknown(process));
         self.pids_with_stale_memory_sharing = unknown.map(|process| process.pid).collect();
+        self.parents = at_home.values().map(|process| (process.pid, process.parent)).collect();
 
         let mut due: HashMap<u32, Vec<&Process>> = HashMap::new();
         for process in at_home.values().filter(|process| self.needs_inspection(process)) {
@@ -114,9 +124,11 @@ impl ProcessInspector {
         inspected.or_else(|| Some(self.refusals.get(&pid)?.reason.clone()))
     }
 
-    /// Returns whether it is known which processes share memory with this one, and would therefore migrate with it.
+    /// Returns whether it is known which processes share memory with this one, and how much. That includes its parent,
+    /// which may have just created a pool.
     pub(in crate::agent) fn is_memory_sharing_known(&self, pid: u32) -> bool {
-        !self.pids_with_stale_memory_sharing.contains(&pid)
+        let is_known = |pid: &u32| !self.pids_with_stale_memory_sharing.contains(pid);
+        is_known(&pid) && self.parents.get(&pid).is_none_or(is_known)
     }
 
     /// Returns by how much [`Process::non_file_bytes`] exceeds a process's proportional set size (PSS), once it has
@@ -126,15 +138,22 @@ impl ProcessInspector {
         Some(process.non_file_bytes().saturating_sub(memory.proportional_bytes))
     }
 
+    /// Iterates over the inspected processes that map writable shared memory.
+    pub(in crate::agent) fn shared_memories(&self) -> impl Iterator<Item = (u32, &WritableSharedMemory)> {
+        let all = self.inspections.iter().map(|(pid, inspection)| (*pid, &inspection.shared_memory));
+        all.filter(|(_, memory)| !memory.object_ids.is_empty())
+    }
+
     /// Returns the groups of two or more processes that share memory, each with its oldest process first.
     pub(in crate::agent) fn memory_sharing_groups(&self) -> Vec<Vec<u32>> {
-        let sharing = self.inspections.values().filter(|inspection| !inspection.shared_memory_ids.is_empty());
+        let sharing =
+            self.inspections.values().filter(|inspection| !inspection.shared_memory.object_ids.is_empty());
         let by_age: BTreeMap<_, _> =
             sharing.map(|entry| ((entry.process.start_ticks, entry.process.pid), entry)).collect();
         // Processes of different users never migrate together.
         let keyed = by_age.into_values().map(|inspection| {
             let Process { pid, uids, .. } = &inspection.process;
-            (*pid, inspection.shared_memory_ids.iter().map(|id| (uids[0], *id)).collect())
+            (*pid, inspection.shared_memory.object_ids.iter().map(|id| (uids[0], *id)).collect())
         });
         connected_components(&keyed.collect::<Vec<_>>())
     }
@@ -142,7 +161,7 @@ impl ProcessInspector {
     fn needs_inspection(&self, process: &Process) -> bool {
         match self.inspections.get(&process.pid) {
             _ if self.pids_with_stale_memory_sharing.contains(&process.pid) => true,
-            None => procfs::process_age(process.start_ticks).is_some_and(|age| age >= FIRST_INSPECTION_AGE),
+            None => is_old_enough(process),
             Some(inspection) if inspection.is_outdated || inspection.process.tracer != process.tracer => true,
             Some(inspection) => {
                 inspection.inspected_at.elapsed() >= REINSPECTION_INTERVAL
@@ -150,6 +169,15 @@ impl ProcessInspector {
             }
         }
     }
+}
+
+fn is_old_enough(process: &Process) -> bool {
+    procfs::process_age(process.start_ticks).is_some_and(|age| age >= FIRST_INSPECTION_AGE)
+}
+
+/// Returns whether a process has touched any shared memory, and whether more than may stay at home.
+fn shmem_class(process: &Process) -> (bool, bool) {
+    (process.shmem_bytes > 0, process.shmem_bytes > HOME_SHARED_PAGES_MAX * PAGE)
 }
 
 fn inspect(process: Process) -> ProcessInspection {
@@ -163,7 +191,7 @@ fn inspect(process: Process) -> ProcessInspection {
         process,
         inspected_at: Instant::now(),
         obstacle: obstacle.map(|obstacle| Text::from(obstacle).into()),
-        shared_memory_ids: sharers::shared_memory_ids(pid).unwrap_or_default(),
+        shared_memory: sharers::writable_shared_memory(pid).unwrap_or_default(),
         memory: ProcessMemory::measure(pid).unwrap_or_default(),
         is_outdated: false,
     }
@@ -217,6 +245,19 @@ const URGENT_CPU_BUDGET_DIVISOR: u32 = 20;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn sharing_is_unknown_for_a_process_that_has_returned_and_for_its_children() {
+        let own = Process { shmem_bytes: 0, ..procfs::process(std::process::id()).unwrap() };
+        let returned = Process { pid: 7, start_ticks: 0, ..own.clone() };
+        let child = Process { parent: 7, ..own };
+        let mut inspector = ProcessInspector::default();
+        inspector.inspections.insert(child.pid, inspect(child.clone()));
+        inspector.tick(&HashMap::from([(child.pid, &child)]));
+        assert!(inspector.is_memory_sharing_known(child.pid));
+        inspector.tick(&HashMap::from([(child.pid, &child), (7, &returned)]));
+        assert!(!inspector.is_memory_sharing_known(7) && !inspector.is_memory_sharing_known(child.pid));
+    }
 
     #[test]
     fn a_tracer_that_has_detached_is_no_obstacle() {

@@ -12,6 +12,7 @@ use machine::procfs::Process;
 use ports::users::is_human_uid;
 use protocol::control::{MoveReport, ProcessStatus, WardenRole, WardenStatus};
 use transport::{KeyHash, ProcessId};
+use wardens::cooldown::ActiveCooldown;
 
 use crate::agent::access::{self, Caller};
 use crate::agent::peers::Peers;
@@ -103,6 +104,11 @@ impl ProcessRegistry {
             self.managed.last_reading(pid).is_some_and(|reading| wardens.contains(&reading.process.tracer))
         };
         self.managed.pids().into_iter().filter(|pid| !members.contains(pid) && !is_deputy(*pid)).collect()
+    }
+
+    /// Returns the cooldown of a process of this node that has recently come home by itself.
+    pub(super) fn cooldown(&self, process: &ProcessId) -> Option<ActiveCooldown> {
+        ActiveCooldown::read(&self.supervisor.sockets_dir, process.pid, process.start_ticks)
     }
 
     /// Returns why a managed process cannot leave its home, if that is known.
@@ -207,6 +213,10 @@ impl ProcessRegistry {
             call_bytes: 0,
             effects: 0,
             refused_calls: Vec::new(),
+            is_in_contact: None,
+            home_shared: Vec::new(),
+            remote_access_percent: 0,
+            cached_calls: 0,
         };
         self.families.record_migration(&self.supervisor.home_socket(first.pid, first.start_ticks), status);
         self.managed.record_migration(pid, report.pause_us);

@@ -49,13 +49,23 @@ impl ProcessRegistry {
         }
     }
 
+    /// Returns whether the run of a family, with the runs inside it, has any managed process besides `pid`.
+    pub(in crate::agent) fn has_others_in_run(&self, first: &ProcessId, pid: u32) -> bool {
+        let Some(run) = self.run_of_family(first) else { return false };
+        let others = self.managed.iter().filter(|(other, _)| *other != pid);
+        let mut their_runs = others.filter_map(|(_, managed)| managed.run);
+        their_runs.any(|inner| self.runs.enclosing_runs(inner).any(|(mark, _)| mark == run))
+    }
+
     /// Returns whether a family's processes may separate, so that each is load-balanced on its own.
     pub(in crate::agent) fn may_members_migrate_apart(&self, first: &ProcessId) -> bool {
-        let Some(mark) = self.run_of_family(first) else { return false };
+        self.run_of_family(first).is_some_and(|mark| self.may_run_spread(mark)) && !self.is_pinned(first)
+    }
+
+    /// Returns whether the processes of a run may migrate separately, unless they are pinned.
+    pub(in crate::agent) fn may_run_spread(&self, mark: RunMark) -> bool {
         // A confined process never comes home, and splitting goes through home.
-        self.runs.get(mark).is_some_and(|run| !run.is_alone)
-            && self.runs.confinement_policy(mark).is_none()
-            && !self.is_pinned(first)
+        self.runs.get(mark).is_some_and(|run| !run.is_alone) && self.runs.confinement_policy(mark).is_none()
     }
 
     fn run_of_family(&self, first: &ProcessId) -> Option<RunMark> {

@@ -51,6 +51,9 @@ pub(in crate::agent) struct Attempt {
     pub(in crate::agent) label: String,
     /// PID and start time of the process that supervises the attempt and adopts its orphans.
     pub(in crate::agent) subreaper: Option<(u32, u64)>,
+    /// CPU time of the earlier attempts that this process has supervised, in clock ticks.
+    #[serde(default)]
+    pub(in crate::agent) earlier_reaped_ticks: u64,
     /// Whether the task's program has exited, so that the run consists only of the processes that it has left running.
     pub(in crate::agent) is_over: bool,
 }

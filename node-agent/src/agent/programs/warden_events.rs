@@ -16,6 +16,7 @@ use protocol::peer::PeerRequest;
 use protocol::view::{EventKind, EventLevel, came_home_text};
 use tokio::sync::mpsc;
 use transport::{KeyHash, NodeId, ProcessId};
+use wardens::{LossRecord, sharer_loss};
 
 use super::activity::Query;
 use crate::agent::log::EventSubject;
@@ -82,11 +83,19 @@ impl Agent {
 
     /// Requests the status of every warden that has not reported one yet, or whose last one `is_due` accepts.
     fn poll_new_wardens_and(&mut self, is_due: impl Fn(&WardenStatus) -> bool) {
-        for (pid, reason) in self.programs.supervisor.take_lost_families() {
-            let text = format!("{pid}: {reason}");
-            self.log_process_event(EventLevel::Error, EventKind::ProcessLost, pid, text);
+        for (pid, LossRecord { reason, owner }) in self.programs.supervisor.take_lost_families() {
+            let (uid, command) = owner.unzip();
+            let name = command.map_or_else(|| pid.to_string(), |command| format!("{pid} {command}"));
+            self.log_user_process_event(
+                EventLevel::Error,
+                EventKind::ProcessLost,
+                pid,
+                uid,
+                format!("{name}: {reason}"),
+            );
         }
 
+        self.terminate_sharers_of_dead_wardens();
         self.record_homecomings();
         let sockets = self.programs.supervisor.files_with_extension("sock");
         for socket in self.programs.families.retain_sockets(&sockets) {
@@ -99,16 +108,28 @@ impl Agent {
         }
     }
 
+    /// Terminates the processes that shared memory with the family of a home warden that was killed, even if that
+    /// happened while no agent was running.
+    fn terminate_sharers_of_dead_wardens(&self) {
+        let is_dead = |record: &&PathBuf| {
+            let socket = record.with_extension("sock");
+            self.programs.families.status(&socket).is_none() && !supervisor::is_listening(&socket)
+        };
+        let records = self.programs.supervisor.files_with_extension(sharer_loss::RECORD_EXTENSION);
+        let orphaned = records.iter().filter(is_dead).cloned();
+        sharer_loss::terminate_recorded_sharers(&self.programs.supervisor.sockets_dir, orphaned);
+    }
+
     /// Records the families that came home without a request from this agent, overriding the last status of their
     /// wardens.
     pub(in crate::agent) fn record_homecomings(&mut self) {
-        for (pid, CameHomeRecord { command, cause }) in self.programs.supervisor.take_homecomings() {
+        for (pid, CameHomeRecord { command, cause, uid }) in self.programs.supervisor.take_homecomings() {
             let (members, from) = (self.programs.families.member_pids(pid), self.programs.current_node(pid));
             self.programs.families.record_homecoming(pid);
             self.jobs.meter_migration(&self.programs, pid, None);
             self.discount_forked_memory(&members, &from);
             let text = format!("{pid} {command}: {}", came_home_text(&cause));
-            self.log_process_event(EventLevel::Info, EventKind::CameHome { cause }, pid, text);
+            self.log_user_process_event(EventLevel::Info, EventKind::CameHome { cause }, pid, uid, text);
         }
     }
 
@@ -175,6 +196,7 @@ impl Agent {
         if !socket.exists() || supervisor::is_listening(socket) {
             return;
         }
+        self.terminate_sharers_of_dead_wardens();
         let lease_expired = fs::remove_file(socket.with_extension(HOME_UNREACHABLE_EXTENSION)).is_ok();
         self.programs.supervisor.remove_dead_warden_files(socket);
         let WardenStatus { role, process, key, home_name, at, .. } = status;

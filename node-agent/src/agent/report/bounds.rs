@@ -53,7 +53,8 @@ pub(in crate::agent) fn truncate_report(mut report: Report) -> Report {
     for Flow { from, to, .. } in &mut report.flows {
         [from, to].into_iter().for_each(|name| truncate(name, REPORT_NAME_BYTES_MAX));
     }
-    for MoveInProgress { process, from, to, .. } in &mut report.moves {
+    for MoveInProgress { process, from, to, reason, .. } in &mut report.moves {
+        reason.iter_mut().for_each(|reason| truncate(reason, MOVE_REASON_BYTES_MAX));
         [&mut process.home, from, to].into_iter().for_each(|name| truncate(name, REPORT_NAME_BYTES_MAX));
     }
     if let Some(UsageReport { tasks, immobile, guest_usage }) = &mut report.accounting {
@@ -96,6 +97,9 @@ const REPORTED_FLOWS_MAX: usize = 256;
 
 /// Maximum number of migrations in progress in a report.
 const REPORTED_MOVES_MAX: usize = 256;
+
+/// Maximum length of the reason for a migration in progress.
+const MOVE_REASON_BYTES_MAX: usize = 256;
 
 const REPORTED_TASKS_MAX: usize = 2000;
 
@@ -152,6 +156,9 @@ mod tests {
                 pinned: true,
             }),
             confinement: None,
+            call_wait_percent: Some(1.0),
+            is_in_contact: true,
+            cached_calls: u64::MAX,
         };
         let family = ProcessId { home: NodeId([255; 32]), pid: u32::MAX, start_ticks: u64::MAX };
         let body =
@@ -166,6 +173,7 @@ mod tests {
             bytes_sent: u64::MAX,
             bytes_total: Some(u64::MAX),
             started_unix_ms: u64::MAX,
+            reason: Some(long()),
         };
         let event = |number: u64| {
             let (process, node) = (Some(first()), Some(long()));

@@ -5,18 +5,22 @@ use std::time::Instant;
 
 use machine::accounts::user_name;
 use machine::procfs;
+use machine::sys::clock;
 use protocol::peer::{BodySample, NodeLoadSample, Report};
 use protocol::view::{ClosedReason, Flow, FlowKind, LoggedEvent, Process, ProcessState};
 
 use super::moves::ActiveMoves;
+use super::peers::Peers;
 use super::permissions::{Action, CallerRole};
 use super::programs::ProcessRegistry;
 use super::programs::families::Family;
 use crate::view;
+use history::LoadHistory;
 use sample::LoadSampler;
 use send::SentRows;
 
 pub(super) mod bounds;
+pub(super) mod history;
 mod sample;
 pub(super) mod send;
 
@@ -26,7 +30,7 @@ pub(super) struct NodeStatusReporter {
     pub(super) sampler: LoadSampler,
     /// The most recent status report of this node.
     pub(super) report: Report,
-    pub(super) load_history: Vec<f32>,
+    pub(super) load_history: LoadHistory,
     sent_rows: SentRows,
 }
 
@@ -40,7 +44,7 @@ impl NodeStatusReporter {
         Ok(NodeStatusReporter {
             sampler: LoadSampler::new()?,
             report,
-            load_history: Vec::new(),
+            load_history: LoadHistory::default(),
             sent_rows: SentRows::default(),
         })
     }
@@ -73,8 +77,8 @@ impl NodeStatusReporter {
         }
     }
 
-    /// Returns the last report, updated with new processes, locations and migrations, so that a query right after a
-    /// migration shows its result.
+    /// Returns the last report, updated with new and exited processes, locations and migrations, so that a query right
+    /// after a change shows its result.
     pub(super) fn updated_report(
         &mut self,
         programs: &mut ProcessRegistry,
@@ -85,13 +89,19 @@ impl NodeStatusReporter {
         report.sample.closed = closed;
         report.moves = moves.progress();
         for process in &mut report.processes {
-            ProcessLocation { node_name: process.at, state: process.state, epoch: process.epoch } =
-                locate_process(programs, moves, process.pid);
+            ProcessLocation {
+                node_name: process.at,
+                state: process.state,
+                epoch: process.epoch,
+                is_in_contact: process.is_in_contact,
+            } = locate_process(programs, moves, process.pid);
         }
         let (now, old) =
             (Instant::now(), report.processes.iter().map(|process| process.pid).collect::<HashSet<_>>());
         let new = pids_to_report(programs).into_iter().filter(|pid| !old.contains(pid));
         report.processes.extend(new.filter_map(|pid| self.home_process_row(programs, moves, pid, now)));
+        // Reading a CPU clock is the cheapest check that a process exists, and needs no permission.
+        report.processes.retain(|process| clock::cpu_time_ns(process.pid).is_ok());
         report.processes.truncate(view::VIEW_PROCESSES_MAX);
         report
     }
@@ -107,7 +117,8 @@ impl NodeStatusReporter {
         let reading = programs.managed.last_reading(pid);
         let reading = reading.map(|last| (last.process.clone(), last.read_at, last.has_changed()));
         let (process, read_at, has_changed) = reading.or_else(|| Some((procfs::process(pid)?, now, true)))?;
-        let ProcessLocation { node_name: at, state, epoch } = locate_process(programs, moves, pid);
+        let ProcessLocation { node_name: at, state, epoch, is_in_contact } =
+            locate_process(programs, moves, pid);
         let family = programs.families.by_home_pid(pid).filter(|family| family.status.process.pid == pid);
         let calls = family.map(|family| (family.calls_per_s, family.call_bytes_per_s));
         let is_at_home = at == programs.supervisor.node_name;
@@ -130,12 +141,15 @@ impl NodeStatusReporter {
             calls_per_s: calls.map_or(0.0, |(calls, _)| calls),
             call_bytes_per_s: calls.map_or(0.0, |(_, bytes)| bytes),
             effects: family.map_or(0, |family| family.status.effects),
+            cached_calls: family.map_or(0, |family| family.status.cached_calls),
             epoch,
             last_pause_us: managed.and_then(|managed| managed.last_pause_us),
             moves: managed.map_or(0, |managed| managed.moves),
             at,
             lineage: None,
             confinement: None,
+            call_wait_percent: None,
+            is_in_contact,
         })
     }
 
@@ -149,6 +163,15 @@ impl NodeStatusReporter {
             }
         }
         samples
+    }
+}
+
+/// Estimates the share of its time that each process of this home waits for its forwarded calls.
+pub(super) fn estimate_call_waits(processes: &mut [Process], peers: &Peers) {
+    for process in processes.iter_mut().filter(|process| process.calls_per_s > 0.0) {
+        let guest = peers.members.by_name(&process.at).and_then(|member| peers.get(member.id));
+        let wait_ms_per_s = guest.and_then(|guest| guest.rtt_ms()).map(|rtt_ms| rtt_ms * process.calls_per_s);
+        process.call_wait_percent = wait_ms_per_s.map(|ms| (ms / 10.0).min(100.0));
     }
 }
 
@@ -183,7 +206,13 @@ fn locate_process(programs: &ProcessRegistry, moves: &ActiveMoves, pid: u32) -> 
         (false, true) => ProcessState::Home,
         (false, false) => ProcessState::Away,
     };
-    ProcessLocation { node_name: at, state, epoch: family.map_or(0, |family| family.status.epoch.0) }
+    let is_in_contact = family.is_some_and(|family| family.status.is_in_contact == Some(true));
+    ProcessLocation {
+        node_name: at,
+        state,
+        epoch: family.map_or(0, |family| family.status.epoch.0),
+        is_in_contact,
+    }
 }
 
 fn forwarded_call_flow(programs: &ProcessRegistry, family: &Family) -> Flow {
@@ -202,4 +231,5 @@ struct ProcessLocation {
     state: ProcessState,
     /// The family's epoch, or 0 if the process is at home.
     epoch: u64,
+    is_in_contact: bool,
 }

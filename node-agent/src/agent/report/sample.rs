@@ -50,6 +50,7 @@ impl LoadSampler {
             mem_total_bytes: total,
             closed: None,
             disk_fails: false,
+            is_balancing_off: false,
         }
     }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use ipc_home::traffic::FamilyTraffic;
 use protocol::control::{FromWarden, KernelRequirements, ToWarden, WardenStatus};
 use protocol::exchange;
 use thiserror::Error;
@@ -88,6 +89,17 @@ pub(in crate::agent) async fn fetch_direct_channel_nodes(socket: &Path) -> Vec<(
     match send_request(socket, &ToWarden::Partners).await {
         Ok(FromWarden::Partners(partners)) => partners,
         _ => Vec::new(),
+    }
+}
+
+/// Requests a guest warden's traffic counters.
+///
+/// # Errors
+/// The same errors as [`start_watching`].
+pub(in crate::agent) async fn fetch_traffic(socket: &Path) -> Result<FamilyTraffic, WardenError> {
+    match send_request(socket, &ToWarden::Traffic).await? {
+        FromWarden::Traffic(traffic) => Ok(traffic),
+        _ => Err(WardenError::UnexpectedReply),
     }
 }
 

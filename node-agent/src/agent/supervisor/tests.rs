@@ -26,6 +26,7 @@ fn supervisor_with_script(dir: &Path, script: &str) -> WardenSupervisor {
         node_name: "alpha".into(),
         node_id: NodeId([1; 32]),
         allow_root: false,
+        has_file_cache: true,
         lease_s: 120,
         withheld_resources: WithheldResources::default(),
         family_memory_limit: 1 << 30,
@@ -147,6 +148,9 @@ fn loss_is_reported_once() {
     let supervisor = supervisor_with_script(dir.path(), "");
     fs::write(dir.path().join("home-25-777.lost"), "no sign of life").unwrap();
     fs::write(dir.path().join("home-26-778.sock"), "").unwrap();
-    assert_eq!(supervisor.take_lost_families(), [(25, "no sign of life".to_owned())]);
+    assert_eq!(
+        supervisor.take_lost_families(),
+        [(25, wardens::LossRecord { reason: "no sign of life".into(), owner: None })]
+    );
     assert_eq!(supervisor.take_lost_families(), []);
 }

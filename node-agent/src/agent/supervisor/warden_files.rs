@@ -7,23 +7,24 @@ use machine::config::{CAME_HOME_EXTENSION, CPU_TIME_EXTENSION, LOSS_REPORTED_EXT
 use machine::procfs;
 use protocol::control::{CameHomeRecord, GuestCpuTime};
 use transport::wire;
+use wardens::LossRecord;
 
 use super::WardenSupervisor;
 
 impl WardenSupervisor {
-    /// Returns the families that were lost since the last call, as the PID of the first process and the reason. Each
+    /// Returns the families that were lost since the last call, as the PID of the first process and the report. Each
     /// loss is returned once, even if no agent was running when it happened.
     #[must_use]
-    pub(in crate::agent) fn take_lost_families(&self) -> Vec<(u32, String)> {
+    pub(in crate::agent) fn take_lost_families(&self) -> Vec<(u32, LossRecord)> {
         let take = |path: &PathBuf| {
             let (pid, start_ticks) = parse_file_name(path)?;
             // Keep the file while the process exists: a process that waits for it reads the reason first.
             if procfs::process(pid).is_some_and(|process| process.start_ticks == start_ticks) {
                 return None;
             }
-            let reason = fs::read_to_string(path).ok()?;
+            let record = LossRecord::decode(&fs::read_to_string(path).ok()?);
             fs::remove_file(path).ok()?;
-            Some((pid, reason))
+            Some((pid, record))
         };
         self.files_with_extension(LOSS_REPORTED_EXTENSION).iter().filter_map(take).for_each(drop);
         self.files_with_extension(LOST_EXTENSION).iter().filter_map(take).collect()

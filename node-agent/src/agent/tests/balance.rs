@@ -150,6 +150,8 @@ async fn manually_moved_process_is_pinned_until_unpinned() {
     alpha.agent.on_move_completed(process, "bravo", &MoveReport::default(), true);
     assert!(!may_balance(&mut alpha.agent, &process));
     let mut responses = alpha.send_request(Request::Pin { pid: process.pid, pinned: false });
-    assert!(matches!(alpha.next_response(&mut responses).await, Response::Pinned { at } if at == "alpha"));
+    assert!(
+        matches!(alpha.next_response(&mut responses).await, Response::Pinned { at, .. } if at == "alpha")
+    );
     assert!(may_balance(&mut alpha.agent, &process));
 }

@@ -76,6 +76,7 @@ impl Fixture {
             dirs,
             udp_ports: "7750-7760".parse().unwrap(),
             allow_root: false,
+            has_file_cache: true,
             lease_s: machine::config::DEFAULT_LEASE_S,
             trusted_port_users: Vec::new(),
             homing_exe: "/bin/false".into(),

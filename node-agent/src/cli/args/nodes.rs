@@ -35,6 +35,9 @@ pub struct AgentArgs {
     /// Let processes of uid 0 migrate from and to this node
     #[arg(long)]
     pub allow_root: bool,
+    /// Forward every file system call of this node's migrated processes, and of its guest processes
+    #[arg(long)]
+    pub no_file_cache: bool,
     /// Users on whose behalf other nodes, or only NODE, may connect to this node's ports: a user, a UID range
     /// FIRST-LAST, or `people` for everyone except root and system users
     #[arg(long, value_name = "[NODE:]USERS", value_delimiter = ',', default_value = "people")]

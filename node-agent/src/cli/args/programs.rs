@@ -24,6 +24,9 @@ pub struct RunArgs {
     /// (OpenSSL, numpy, Go, Java) needs its own setting, or it may die of SIGILL there
     #[arg(long, value_name = "LEVEL", value_parser = values::parse_cpu_level)]
     pub cpu_baseline: Option<MicroarchLevel>,
+    /// Forward every file system call home while the program runs elsewhere, instead of answering it there where possible
+    #[arg(long)]
+    pub no_file_cache: bool,
     /// Manage this one process only, not the processes that it starts
     #[arg(long)]
     pub alone: bool,
@@ -55,6 +58,9 @@ pub struct MoveArgs {
     /// Name of the destination node, or `home`
     #[arg(value_name = "NODE|home", value_parser = values::parse_node)]
     pub to: String,
+    /// Leave home without the processes that share its memory; that memory stays at home
+    #[arg(long)]
+    pub alone: bool,
     /// Only show what would be done
     #[arg(long)]
     pub dry_run: bool,

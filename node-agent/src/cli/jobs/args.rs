@@ -87,6 +87,9 @@ pub struct SubmitArgs {
     /// Pass the whole current environment, not only basic variables such as PATH and HOME
     #[arg(long)]
     pub env_all: bool,
+    /// Forward every file system call home while the program runs elsewhere, instead of answering it there where possible
+    #[arg(long)]
+    pub no_file_cache: bool,
     /// Run each line of this file with the shell, as one task of an array
     #[arg(long, value_name = "FILE", conflicts_with = "array")]
     pub batch: Option<PathBuf>,

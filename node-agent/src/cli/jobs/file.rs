@@ -53,6 +53,8 @@ pub(super) struct JobFile {
     pub(super) env: BTreeMap<VariableName, NulFreeString>,
     #[serde(default)]
     pub(super) env_all: bool,
+    #[serde(default)]
+    pub(super) no_file_cache: bool,
 }
 
 /// An error in a job file, with its position.

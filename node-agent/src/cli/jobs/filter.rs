@@ -115,15 +115,20 @@ impl Pages {
         let Some(filter) = self.next.take() else { return Ok(None) };
         let response = agent.request(&JobRequest::Select(filter.clone())).await?;
         let JobResponse::Rows { rows, more } = response else { return Err(unexpected_reply(&response)) };
-        // An ID ends with the job's number or the task's index.
-        let last = rows.last().and_then(|row| row.id.rsplit('_').next()?.parse::<u64>().ok());
-        self.next = last.filter(|_| more > 0).map(|last| JobFilter { start: Some(last + 1), ..filter });
+        self.next = next_page(filter, &rows, more);
         Ok(Some(rows))
     }
 }
 
+/// Returns the filter for the rows that follow a reply to `filter`, or `None` if no `more` rows match.
+pub(in crate::cli) fn next_page(filter: JobFilter, rows: &[JobRow], more: u32) -> Option<JobFilter> {
+    // An ID ends with the job's number or the task's index.
+    let last = rows.last().and_then(|row| row.id.rsplit('_').next()?.parse::<u64>().ok());
+    last.filter(|_| more > 0).map(|last| JobFilter { start: Some(last + 1), ..filter })
+}
+
 /// Returns the time that lies `age` in the past.
-pub(super) fn unix_ms_ago(age: Duration) -> u64 {
+pub(in crate::cli) fn unix_ms_ago(age: Duration) -> u64 {
     unix_ms().saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
 }
 

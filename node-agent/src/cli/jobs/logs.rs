@@ -13,9 +13,8 @@ use tui::escape;
 use super::args::LogsArgs;
 use super::filter::Pages;
 use super::{RetryingClient, describe_job, unexpected_reply};
-use crate::cli::OrFail;
 use crate::cli::args::CommonArgs;
-use crate::cli::output::{print_status, warn};
+use crate::cli::output::{check_written, print_status, warn};
 use jobs::output::{OutputChunk, Stream};
 
 mod tail;
@@ -67,7 +66,13 @@ async fn show_task(
         }
     }
     let first = if args.last || args.tail.is_some() { last } else { 0 };
-    show_attempts(common, agent, row, first..=last, offsets, args.follow).await
+    show_attempts(common, agent, row, first..=last, offsets, args.follow).await?;
+    let latest = if args.follow && row.code.is_none() { agent.find_job(&row.id).await.ok() } else { None };
+    let JobRow { id, state, note, .. } = latest.as_ref().unwrap_or(row);
+    if state == "lost" {
+        print_status(common, &format!("job {id} was lost, so output may be missing: {note}"));
+    }
+    Ok(())
 }
 
 /// Shows what a task writes from now on.
@@ -225,7 +230,7 @@ impl<'a> OutputReader<'a> {
             Stream::Out => std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush()),
             Stream::Err => std::io::stderr().write_all(bytes),
         };
-        written.or_fail("cannot write the output")
+        check_written(written, "cannot write the output")
     }
 
     fn stream_name(&self) -> &'static str {

@@ -7,13 +7,15 @@ use machine::exit::{ExitCode, Failure};
 use protocol::api::client::Client;
 use protocol::api::jobs::{JobRequest, JobResponse, JobRow};
 use protocol::api::{Request, Response};
+use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use super::args::CommonArgs;
 use super::output::warn;
 use super::{
-    OrFail, WATCH_INTERVAL, connect, print_json, print_status, print_table, run_or_repeat_verb, use_colour,
+    OrFail, WATCH_INTERVAL, connect, print_status, print_table, print_versioned, run_or_repeat_verb,
+    use_colour,
 };
 use args::{CancelArgs, JobListArgs, JobsArgs, KillArgs};
 use render::render_jobs;
@@ -34,8 +36,18 @@ mod targets;
 mod usage;
 
 pub(super) use logs::print_job_output;
-pub(super) use submit::{rerun_job, submit_job};
+pub(super) use submit::{rerun_failed, rerun_job, submit_job};
+pub(super) use targets::signal_process;
 use targets::{VerbReversibility, apply_to_jobs, describe_job};
+
+/// Printed by `homing jobs`.
+#[derive(Serialize)]
+struct JobsJson<'a> {
+    /// The jobs or tasks, oldest first.
+    jobs: &'a [JobRow],
+    /// Number of further ones that were omitted.
+    more: u32,
+}
 
 pub(super) fn list_jobs(common: &CommonArgs, args: &JobsArgs) -> Result<(), Failure> {
     run_or_repeat_verb(common, args.watch.then_some(WATCH_INTERVAL), async || {
@@ -43,7 +55,7 @@ pub(super) fn list_jobs(common: &CommonArgs, args: &JobsArgs) -> Result<(), Fail
         let response = send_job_request(&mut client, filter::list_request(args)).await?;
         let JobResponse::Rows { rows, more } = response else { return Err(unexpected_reply(&response)) };
         if args.json {
-            print_json(&serde_json::json!({ "v": 1, "jobs": rows, "more": more }))?;
+            print_versioned(&JobsJson { jobs: &rows, more })?;
         } else {
             let render = if args.usage { usage::render_usage } else { render_jobs };
             print_table(common, args.watch, &render(&rows, use_colour(common.color)))?;
@@ -123,6 +135,13 @@ pub(super) async fn running_tasks_by_home(
     Ok(tasks)
 }
 
+/// Printed by `homing wait`.
+#[derive(Serialize)]
+struct WaitJson<'a> {
+    /// The finished job or task.
+    job: &'a JobRow,
+}
+
 /// Waits for jobs to finish. Returns the exit status of the first one that failed, or 0.
 pub(super) async fn wait_for_jobs(common: &CommonArgs, jobs: Vec<String>, json: bool) -> Result<u8, Failure> {
     let mut agent = RetryingClient::new(common).await?;
@@ -130,12 +149,12 @@ pub(super) async fn wait_for_jobs(common: &CommonArgs, jobs: Vec<String>, json: 
     for job in jobs {
         let finished = agent.wait_for_job(&job, |row| print_status(common, &describe_job(row))).await;
         if json && let Ok(row) = &finished {
-            print_json(&serde_json::json!({ "v": 1, "job": row }))?;
+            print_versioned(&WaitJson { job: row })?;
         }
         let code = match finished {
             Ok(JobRow { code: None | Some(0), .. }) => 0,
             Ok(JobRow { code: Some(code), id, state, note, array, .. }) => {
-                print_status(common, &format!("{id} {state}: {note}"));
+                print_status(common, &format!("job {id} {state}: {note}"));
                 if array.is_some() {
                     failures::name_failed_tasks(common, &mut agent, &id).await;
                 }
@@ -251,14 +270,17 @@ pub(crate) fn fuzz_job_file(text: &str) -> Result<(), ()> {
     file::parse(text).map(drop).map_err(drop)
 }
 
-async fn send_job_request(client: &mut Client, request: JobRequest) -> Result<JobResponse, Failure> {
+pub(super) async fn send_job_request(
+    client: &mut Client,
+    request: JobRequest,
+) -> Result<JobResponse, Failure> {
     match client.request(&Request::Job(request), |_, _| {}).await? {
         Response::Job(response) => Ok(response),
         other => Err(protocol::api::client::unexpected_reply(&other)),
     }
 }
 
-fn unexpected_reply(response: &JobResponse) -> Failure {
+pub(super) fn unexpected_reply(response: &JobResponse) -> Failure {
     protocol::api::client::unexpected_reply(&Response::Job(response.clone()))
 }
 

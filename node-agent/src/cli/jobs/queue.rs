@@ -13,6 +13,7 @@ use crate::cli::args::{CommonArgs, JsonFlag};
 use crate::cli::connect;
 use crate::cli::values::{self, MemorySize, ValueError};
 
+mod default_memory;
 mod show;
 
 /// The subcommands of `homing queue`.
@@ -87,10 +88,11 @@ pub(in crate::cli) async fn run_queue_verb(common: &CommonArgs, verb: QueueVerb)
             caps.filter_map(|(kind, cap)| Some(SettingChange::Cap { uid, kind, value: cap?.0 })).collect()
         }
     };
-    match send_job_request(&mut connect(common).await?, JobRequest::ConfigureQueue { changes }).await? {
-        JobResponse::Done => Ok(()),
-        other => Err(unexpected_reply(&other)),
-    }
+    let response =
+        send_job_request(&mut connect(common).await?, JobRequest::ConfigureQueue { changes }).await?;
+    let JobResponse::Done = response else { return Err(unexpected_reply(&response)) };
+    default_memory::warn_if_too_large(common).await;
+    Ok(())
 }
 
 fn setting_changes(common: &CommonArgs, args: &SetArgs) -> Vec<SettingChange> {

@@ -13,6 +13,7 @@ use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
 use rustix::fs::Mode;
+use serde::Serialize;
 
 use super::args::{RerunArgs, SubmitArgs};
 use super::file::{self, CommandLine, JobFile};
@@ -40,10 +41,24 @@ pub(in crate::cli) async fn submit_job(common: &CommonArgs, mut args: SubmitArgs
 
 /// Submits an earlier job again. It is an ordinary submission, so it gets the caller's current groups and limits.
 pub(in crate::cli) async fn rerun_job(common: &CommonArgs, args: RerunArgs) -> Result<u8, Failure> {
-    let request = JobRequest::Describe { job: args.job, only_failed: args.failed };
-    let response = RetryingClient::new(common).await?.request(&request).await?;
-    let JobResponse::Description(job) = response else { return Err(super::unexpected_reply(&response)) };
+    let job = fetch_description(common, args.job, args.failed).await?;
     queue_job(common, job, args.json, args.wait).await
+}
+
+/// Submits the tasks of a job that did not succeed again, and returns the new job's number.
+pub(in crate::cli) async fn rerun_failed(common: &CommonArgs, job: &str) -> Result<u64, Failure> {
+    send_submission(common, fetch_description(common, job.to_owned(), true).await?).await
+}
+
+async fn fetch_description(
+    common: &CommonArgs,
+    job: String,
+    only_failed: bool,
+) -> Result<Box<NewJob>, Failure> {
+    match RetryingClient::new(common).await?.request(&JobRequest::Describe { job, only_failed }).await? {
+        JobResponse::Description(job) => Ok(job),
+        other => Err(super::unexpected_reply(&other)),
+    }
 }
 
 /// Removes a job's name if an unfinished job has it. Slurm's names need not be unique, so its users submit one script
@@ -58,8 +73,22 @@ async fn drop_name_if_taken(common: &CommonArgs, spec: &mut JobSpec) -> Result<(
     Ok(())
 }
 
+/// Printed by `homing submit` and `homing rerun`.
+#[derive(Serialize)]
+struct SubmittedJson {
+    /// The job number.
+    id: String,
+}
+
 /// Submits a job and prints its number. Returns 0, or with `waits` the job's exit status.
 async fn queue_job(common: &CommonArgs, job: Box<NewJob>, is_json: bool, waits: bool) -> Result<u8, Failure> {
+    let job = send_submission(common, job).await?;
+    print_report(is_json, &SubmittedJson { id: job.to_string() }, format!("{job}\n"))?;
+    if waits { super::wait_for_jobs(common, vec![job.to_string()], is_json).await } else { Ok(0) }
+}
+
+/// Submits a job exactly once, and returns its number.
+async fn send_submission(common: &CommonArgs, job: Box<NewJob>) -> Result<u64, Failure> {
     // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
     let encoded =
         transport::wire::check_round_trip(&*job).and_then(|()| transport::wire::extensible::encode(&job));
@@ -76,10 +105,7 @@ async fn queue_job(common: &CommonArgs, job: Box<NewJob>, is_json: bool, waits: 
     // job is queued only once.
     let response = agent.request(&JobRequest::Submit { submission_id, job }).await?;
     let JobResponse::Submitted { job } = response else { return Err(super::unexpected_reply(&response)) };
-    print_report(is_json, &serde_json::json!({ "v": 1, "id": job.to_string() }), format!("{job}\n"))?;
-    // Waiting opens a connection of its own.
-    drop(agent);
-    if waits { super::wait_for_jobs(common, vec![job.to_string()], is_json).await } else { Ok(0) }
+    Ok(job)
 }
 
 fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failure> {
@@ -87,7 +113,7 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
     if args.sbatch && (args.batch.is_some() || file::is_job_file(&args.command)?) {
         return Err(Failure::new(ExitCode::Usage, "cannot submit", "--sbatch applies only to a script"));
     }
-    let (program, file_env) = match &args.batch {
+    let (program, mut file_env) = match &args.batch {
         Some(path) => {
             let (lines, array) = batch::read(path, args.at_most)?;
             args.array = Some(array);
@@ -102,6 +128,9 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
             (ProgramSpec::Command(args.command.drain(..).map(OsString::into_vec).collect()), Vec::new())
         }
     };
+    if args.no_file_cache {
+        file_env.push((file_cache::MODE_VARIABLE.into(), file_cache::MODE_OFF.into()));
+    }
     if let Some(warning) = args.array.as_ref().and_then(single_index_warning) {
         print_status(common, &warning);
     }
@@ -195,6 +224,7 @@ fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, EnvVars
     args.stdout = args.stdout.take().or(file.stdout.map(|path| path.into_inner().0.into()));
     args.stderr = args.stderr.take().or(file.stderr.map(|path| path.into_inner().0.into()));
     args.env_all |= file.env_all;
+    args.no_file_cache |= file.no_file_cache;
     let fill_if_empty = |flags: &mut Vec<String>, names: Vec<String>| {
         if flags.is_empty() {
             *flags = names;

@@ -116,24 +116,12 @@ pub(super) async fn kill_processes(
     drop(client);
     let mut result = Ok(());
     for name in names {
-        let what = |pid: u32| format!("cannot send a signal to process {pid} of {node}");
         let killed = match name.parse::<ProcessName>() {
             Err(error) => {
                 let what = format!("cannot send a signal to process {name}");
                 Err(Failure::new(ExitCode::Usage, what, error).with_advice("homing ps"))
             }
-            Ok(process) if process.home.as_ref().is_some_and(|home| *home != node) => {
-                let command = signal_remote_process(common, &process, signal).await;
-                command.map(|command| format!("process {process}, {command}"))
-            }
-            Ok(process) if shares_pid_namespace => {
-                signal_local_process(process.pid, signal, &what(process.pid))
-            }
-            Ok(process) => {
-                let why = "its PID is different here, because the node runs in a separate PID namespace";
-                let failure = Failure::new(ExitCode::NotFound, what(process.pid), why);
-                Err(failure.with_advice("run the command on that node"))
-            }
+            Ok(process) => signal_process(common, &node, shares_pid_namespace, &process, signal).await,
         };
         match killed {
             Ok(description) => print_status(common, &description),
@@ -141,6 +129,26 @@ pub(super) async fn kill_processes(
         }
     }
     result
+}
+
+/// Sends a signal to a process of any home, and returns a description of that process. `node` is the agent's node.
+pub(in crate::cli) async fn signal_process(
+    common: &CommonArgs,
+    node: &str,
+    shares_pid_namespace: bool,
+    process: &ProcessName,
+    signal: i32,
+) -> Result<String, Failure> {
+    if process.home.as_deref().is_some_and(|home| home != node) {
+        let command = signal_remote_process(common, process, signal).await?;
+        return Ok(format!("process {process}, {command}"));
+    }
+    let what = format!("cannot send a signal to process {} of {node}", process.pid);
+    if !shares_pid_namespace {
+        let why = "its PID is different here, because the node runs in a separate PID namespace";
+        return Err(Failure::new(ExitCode::NotFound, what, why).with_advice("run the command on that node"));
+    }
+    signal_local_process(process.pid, signal, &what)
 }
 
 /// Sends a signal to a local process and returns a description of that process.

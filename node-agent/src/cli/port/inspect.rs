@@ -9,35 +9,59 @@ use ports::names::NODE_INFO_DIR;
 use ports::users::PeerProcess;
 use protocol::view::Process;
 use serde::Serialize;
-use serde_json::json;
 
 use super::{port_failure, ports_root};
 use crate::cli::args::CommonArgs;
 use crate::cli::table::{self, Align, Column, Narrowing, cell};
-use crate::cli::{fetch_view, print, print_json, use_colour};
+use crate::cli::{fetch_view, print, print_versioned, use_colour};
 
-/// One port in the output of `homing port ls`.
+/// Printed by `homing port ls`.
+#[derive(Serialize)]
+struct PortsJson {
+    /// The ports, by name.
+    ports: Vec<PortEntry>,
+}
+
+/// Printed by `homing port who`.
+#[derive(Serialize)]
+struct ClientsJson {
+    /// The port's clients, or the peer of standard input.
+    clients: Vec<PeerEntry>,
+}
+
+/// One port.
 #[derive(Serialize)]
 struct PortEntry {
+    /// The full name, `HOME/NAME`.
     name: String,
     /// The socket type, or `None` if no process serves the port.
     kind: Option<&'static str>,
+    /// The owner's user name.
     owner: String,
+    /// The permissions, in octal.
     mode: String,
+    /// The port's home node.
     home: String,
+    /// The process that serves it, if the caller may see that.
     server: Option<PeerEntry>,
+    /// Number of clients, if known.
     connections: Option<usize>,
+    /// Messages per second that are relayed between nodes, if known.
     messages_per_s: Option<u64>,
 }
 
-/// A port's server or client, as `homing port ls` and `who` print it.
+/// A port's server or client.
 #[derive(Serialize)]
 struct PeerEntry {
+    /// The home node.
     home: String,
+    /// PID at home.
     pid: u32,
+    /// User name.
     user: String,
     /// The node where the process currently runs.
     at: String,
+    /// The program's name.
     command: String,
 }
 
@@ -59,7 +83,7 @@ pub(super) async fn list_ports(common: &CommonArgs, is_json: bool) -> Result<(),
     let mut entries: Vec<PortEntry> = rows.map(entry).collect();
     entries.sort_by(|one, other| one.name.cmp(&other.name));
     if is_json {
-        return print_json(&json!({ "v": 1, "ports": entries }));
+        return print_versioned(&PortsJson { ports: entries });
     }
     let row = |PortEntry { name, kind, owner, mode, server, connections, messages_per_s, .. }| {
         let (at, server) =
@@ -84,7 +108,7 @@ pub(super) async fn run_who(common: &CommonArgs, port: Option<&str>, is_json: bo
     let clients: Vec<PeerEntry> =
         clients.into_iter().map(|client| describe_peer(client, &processes)).collect();
     if is_json {
-        return print_json(&json!({ "v": 1, "clients": clients }));
+        return print_versioned(&ClientsJson { clients });
     }
     let row = |PeerEntry { home, pid, user, at, command }| vec![home, pid.to_string(), user, at, command];
     let table = table::render(CLIENT_COLUMNS, clients.into_iter().map(row), use_colour(common.color));

@@ -9,6 +9,7 @@ use machine::{cgroup, priority};
 use ports::relay::RelaySettings;
 use ports::servers::{self, queue::QueueLimits};
 use protocol::api::Request;
+use serde::Serialize;
 
 use super::args::CommonArgs;
 use super::{OrFail, block_on, print_report, request_agent, run_verb, start_logging};
@@ -21,13 +22,20 @@ mod inspect;
 mod messaging;
 mod publish;
 
+/// Printed by `homing port dir`.
+#[derive(Serialize)]
+struct DirJson<'a> {
+    /// The directory of the caller's ports.
+    dir: &'a str,
+}
+
 pub(super) fn run_port_verb(common: &CommonArgs, verb: PortVerb) -> Result<(), Failure> {
     match verb {
         PortVerb::Ls(args) => run_verb(common, inspect::list_ports(common, args.json)),
         PortVerb::Who { port, json } => run_verb(common, inspect::run_who(common, port.as_deref(), json)),
         PortVerb::Dir(args) => {
             let dir = ports_root(common).join(own_ports_dir(common)?).display().to_string();
-            print_report(args.json, &serde_json::json!({ "v": 1, "dir": dir }), format!("{dir}\n"))
+            print_report(args.json, &DirJson { dir: &dir }, format!("{dir}\n"))
         }
         PortVerb::Share { server, name, options } => {
             UserPort::new(common, &name)?.publish_server(common, &server, &options)

@@ -18,7 +18,7 @@ use ports::publisher::check_limits;
 use ports::servers::tcp;
 use rustix::fs::Mode;
 use rustix::process::{geteuid, setsid, umask};
-use serde_json::json;
+use serde::Serialize;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -28,7 +28,23 @@ use super::{own_ports_dir, port_failure, ports_root};
 use crate::cli::args::CommonArgs;
 use crate::cli::dev::stop_on_signals;
 use crate::cli::output::print_bytes;
-use crate::cli::{block_on, print_json, print_report, start_logging};
+use crate::cli::{block_on, print_report, print_versioned, start_logging};
+
+/// Printed by `homing port open`.
+#[derive(Serialize)]
+struct OpenedJson {
+    /// The TCP address on which it listens.
+    address: SocketAddr,
+}
+
+/// Printed by `homing port share`, `homing port serve` and `homing port queue`.
+#[derive(Serialize)]
+struct PublishedJson<'a> {
+    /// The port's full name, `HOME/NAME`.
+    name: &'a str,
+    /// The path of its socket on every node.
+    path: &'a str,
+}
 
 /// Runs `homing port open`: listens on a TCP address and proxies its connections to a port.
 pub(super) fn forward_tcp(
@@ -47,7 +63,7 @@ pub(super) fn forward_tcp(
         let failed = |error| Failure::new(ExitCode::Failed, format!("cannot listen on {address}"), error);
         let listener = TcpListener::bind(address).await.map_err(failed)?;
         let bound = listener.local_addr().map_err(failed)?;
-        print_report(json, &json!({ "v": 1, "address": bound }), format!("{bound}\n"))?;
+        print_report(json, &OpenedJson { address: bound }, format!("{bound}\n"))?;
         tcp::proxy_tcp_to_port(listener, path).await;
         Ok(())
     })?
@@ -192,7 +208,7 @@ impl UserPort {
 
     fn print_name(&self, options: &ServeOptions) -> Result<(), Failure> {
         if options.json {
-            return print_json(&json!({ "v": 1, "name": self.name, "path": self.path.to_string_lossy() }));
+            return print_versioned(&PublishedJson { name: &self.name, path: &self.path.to_string_lossy() });
         }
         print_bytes(format!("{}\n", self.name).as_bytes())
     }

@@ -56,6 +56,7 @@ mod tests {
             bytes_sent,
             bytes_total: Some(100),
             started_unix_ms: 5,
+            reason: None,
         };
         let guest =
             Process { home: "alpha".into(), at: "bravo".into(), rss_bytes: Some(100), ..Process::default() };

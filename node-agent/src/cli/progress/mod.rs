@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use machine::exit::Failure;
 use protocol::api::client::Client;
 use protocol::api::{MoveRequest, Request, Response};
+use protocol::control::Sharing;
 use tokio::time::sleep;
 
 use super::args::CommonArgs;
@@ -35,12 +36,17 @@ pub(super) async fn request_move(
     common: &CommonArgs,
     client: &mut Client,
     request: MoveRequest,
+    sharing: Sharing,
 ) -> Result<Response, Failure> {
     let (pid, awaits_migration) = (request.pid, request.wait && !request.dry_run);
     let progress = |bytes_sent, bytes_total| {
         awaits_migration.then(|| Progress { label: format!("moving {pid}"), bytes_sent, bytes_total })
     };
-    let (shown, request) = (RefCell::new(progress(0, None)), Request::Move(request));
+    let shown = RefCell::new(progress(0, None));
+    let request = match sharing {
+        Sharing::Together => Request::Move(request),
+        Sharing::Alone => Request::MoveAlone(request),
+    };
     let response = client.request(&request, |sent, total| *shown.borrow_mut() = progress(sent, total));
     show_during(common, &shown, response).await
 }

@@ -1,4 +1,4 @@
-//! `homing port queue`: a message queue server. `docs/ports.md` describes its protocol.
+//! `homing port queue`: a message queue server. `docs/port-clients.md` describes its protocol.
 //!
 //! Sockets limit data in flight by bytes, and the limit differs across nodes. Here a sender has one message in flight
 //! until it gets a reply, so the bound is exact wherever the sender runs.
@@ -9,13 +9,15 @@ use std::os::fd::AsFd;
 use std::path::Path;
 
 use homing_port::{BODY_BYTES_MAX, Listener, Message, Port};
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{ioctl_fionbio, retry_on_intr};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use gauge::DepthGauge;
 use state::{ClientId, Queue, QueueReply, QueuedMessage};
 
 pub mod client;
+pub(crate) mod gauge;
 mod state;
 
 /// Capacity limits of a queue.
@@ -46,12 +48,14 @@ pub fn serve(root: &Path, listener: &Listener, limits: QueueLimits) -> io::Resul
     let descriptors = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: descriptors.maximum, ..descriptors })?;
     let mut server = QueueServer { queue: Queue::new(limits), clients: BTreeMap::new() };
+    let mut gauge = DepthGauge::new(limits.messages_max)?;
     // When descriptors run out, stop accepting until an existing client becomes ready.
     let mut listener_events = PollFlags::IN;
     for next in 0.. {
         let clients = server.clients.values().map(|client| PollFd::new(&client.port, PollFlags::IN));
         let mut poll_fds: Vec<_> = clients.chain([PollFd::new(&listener.0, listener_events)]).collect();
-        retry_on_intr(|| poll(&mut poll_fds, None))?;
+        let timeout = gauge.update(server.queue.depth())?.and_then(|wait| Timespec::try_from(wait).ok());
+        retry_on_intr(|| poll(&mut poll_fds, timeout.as_ref()))?;
         let numbers = server.clients.keys().copied().chain([next]);
         let ready = numbers.zip(poll_fds).filter(|(_, poll_fd)| !poll_fd.revents().is_empty());
         let ready: Vec<ClientId> = ready.map(|(client, _)| client).collect();

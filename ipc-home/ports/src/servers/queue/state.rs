@@ -78,6 +78,11 @@ impl<T> Queue<T> {
         self.dispatch();
     }
 
+    /// Returns the number of messages that count against the queue's message limit.
+    pub(super) fn depth(&self) -> u64 {
+        self.used_capacity
+    }
+
     pub(super) fn unacked_message(&self, client: ClientId) -> Option<&QueuedMessage<T>> {
         self.unacked.get(&client).map(|entry| &entry.message)
     }

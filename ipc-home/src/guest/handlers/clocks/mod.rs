@@ -10,6 +10,7 @@ use machine::sys::seccomp::{self, Notification, NotificationReply};
 
 use super::{Handler, Verdict};
 use crate::guest::bodies::Bodies;
+use crate::guest::home_shared_calls::{EFAULT_RESULT, HomeSharedUse};
 use crate::guest::low_i32;
 use crate::guest::memory::BodyMemory;
 use crate::guest::state::PendingCall;
@@ -69,7 +70,11 @@ fn read_cpu_clock(bodies: &Bodies, tid: HomePid, args: &[u64; 6]) -> Verdict {
 pub(in crate::guest) fn answer_vdso_clock_call(bodies: &Bodies, tid: HomePid, call: Notification) {
     let Some(process) = bodies.process_of(tid) else { return };
     let is_written = write_cpu_time(bodies, tid, &call.args, &BodyMemory::new(process));
-    let response = if is_written { NotificationReply::Return(0) } else { NotificationReply::Continue };
+    let response = match HomeSharedUse::of_call(bodies, tid, call.nr, &call.args) {
+        _ if is_written => NotificationReply::Return(0),
+        HomeSharedUse::Unused => NotificationReply::Continue,
+        HomeSharedUse::Futex | HomeSharedUse::NeedsHome => NotificationReply::Return(EFAULT_RESULT),
+    };
     // ENOENT means that the caller was killed. Its exit is reported separately.
     let _ = seccomp::reply(process.listener.as_fd(), call.id, response);
 }

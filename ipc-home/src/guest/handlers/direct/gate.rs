@@ -23,11 +23,13 @@ pub(super) struct MessageHoldConditions {
 
 impl DirectChannelHandler {
     /// Holds back the thread's messages to home if `message` copies or closes descriptors, until the direct channels
-    /// among them have fallen back.
+    /// among them have fallen back. Other processes can see its effect, so it also waits for the bytes written so far.
     pub(super) fn hold_if_fds_change(&mut self, bodies: &mut Bodies, tid: HomePid, message: &FromBody) {
         match message {
             FromBody::CloneTask { flags, .. } if is_thread(*flags) => {}
-            FromBody::ThreadExit(_) => self.hold_until_fallback(bodies, tid, Vec::new(), true),
+            FromBody::ThreadExit(_) | FromBody::RemoteAccess { .. } => {
+                self.hold_until_fallback(bodies, tid, Vec::new(), true)
+            }
             FromBody::CloneTask { .. }
             | FromBody::Exec { .. }
             | FromBody::ProcessExit(_)

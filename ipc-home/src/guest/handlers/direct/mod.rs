@@ -150,6 +150,7 @@ impl Handler for DirectChannelHandler {
             Outcome::AwaitsWarden => None,
             Outcome::MissingPage(page) => return Some(Verdict::FetchPage(page)),
             Outcome::Done(result) => {
+                bodies.descriptor_counters.record_call(pid, call.nr, &call.args, result);
                 self.last_listener = bodies.processes.get(&pid).map(|process| Rc::clone(&process.listener));
                 return Some(Verdict::Return(result));
             }
@@ -184,11 +185,15 @@ impl Handler for DirectChannelHandler {
 
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         match event {
-            FamilyEvent::MessageFromHome(ToBody::FallBack(channel)) => self.channels.fall_back(*channel),
-            FamilyEvent::MessageFromHome(ToBody::Reopened(channel)) if let Some(pid) = bodies.pid_of(tid) => {
+            FamilyEvent::MessageFromHome(ToBody::FallBack(channel), _) => self.channels.fall_back(*channel),
+            FamilyEvent::MessageFromHome(ToBody::Reopened(channel), _)
+                if let Some(pid) = bodies.pid_of(tid) =>
+            {
                 self.hold_process_messages(bodies, pid, *channel);
             }
-            FamilyEvent::MessageFromHome(ToBody::ComeHome { .. }) => _ = self.interrupted_tids.remove(&tid),
+            FamilyEvent::MessageFromHome(ToBody::ComeHome { .. }, _) => {
+                _ = self.interrupted_tids.remove(&tid)
+            }
             // The reply to a query counts only if it reports events.
             FamilyEvent::ReplyArrived if waits_for_channel(bodies, tid) => {}
             FamilyEvent::ReplyArrived | FamilyEvent::SignalArrived => self.channels.count_home_message(),

@@ -4,13 +4,16 @@
 use std::cell::Cell;
 
 use fuzzing::{Outcome, choice, choice_input, codec, target};
+use instructions::CpuState;
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 use serde::Serialize;
 use transport::wire::{self, MESSAGE_BYTES_MAX, WireError};
 
 use super::*;
-use crate::protocol::{CallAttempt, FileClass, FromBody, ToBody};
+use crate::protocol::{
+    AccessOutcome, CallAttempt, FileClass, FromBody, RemoteAccess, RobustListHead, ToBody,
+};
 
 /// Fake program memory, filled with the rest of the fuzz input.
 pub(super) struct FuzzMemory {
@@ -214,6 +217,8 @@ fn fuzz_thread_messages() {
     let valid = || {
         let plan = gather(7, &[BASE + 256, 2, 100, 0, 0, 0], &fuzz_memory(&memory())).unwrap();
         let action = migration::travel::image::SignalAction { handler: 0x5555, ..Default::default() };
+        let state = CpuState { general: [1; 16], flags: 2, vector: None };
+        let access = Box::new(RemoteAccess { code: vec![0x8b, 0x07], state: state.clone() });
         let from = [
             FromBody::AttachThread { pid: HomePid::new(7), tid: HomePid::new(8), epoch: transport::Epoch(3) },
             FromBody::Call { seq: 1, request: plan.request.clone(), attempt: CallAttempt::Retry },
@@ -224,11 +229,17 @@ fn fuzz_thread_messages() {
             FromBody::SignalAction(10, action),
             FromBody::ProcessExit(-1),
             FromBody::FinishPendingCall { seq: 5 },
+            FromBody::RemoteAccess { seq: 6, access },
+            FromBody::RobustList(RobustListHead { address: 8, first: 16, futex_offset: -32, pending: 0 }),
         ];
         let to = [
             ToBody::CallResult { seq: 1, result: -516, file: FileClass::StreamSocket },
             ToBody::Signal { number: 1, info: vec![1; 128] },
             ToBody::Stop,
+            ToBody::AccessResult {
+                seq: 6,
+                outcome: AccessOutcome::Executed { rip_offset: 2, state: state.into() },
+            },
         ];
         let from = from
             .iter()

@@ -1,7 +1,7 @@
 //! Handles mapped files that other processes may write. At a guest the mapped pages are copies, so the program comes
 //! home when such a file is about to change or has changed. [`FileLeases`] decides which writers block until then.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::io;
 
 use ipc_home::deputy::files::PageSource;
@@ -72,9 +72,10 @@ impl Family {
 
     /// Takes file leases on the program's mapped files, whose pages are about to be copied.
     pub(in crate::home) fn lease_mapped_files(&mut self) -> Result<(), MoveError> {
+        let read_only_files = self.memory_sharers.plan().read_only_files;
         for pid in self.memory_sharers.pids.clone() {
             // Skip a process that has exited.
-            self.file_leases().monitor_mappings(pid).unwrap_or(Ok(()))?;
+            self.file_leases().monitor_mappings(pid, &read_only_files).unwrap_or(Ok(()))?;
         }
         Ok(())
     }
@@ -86,7 +87,8 @@ impl Family {
         stays_at_home: bool,
         recall: &mut AutoRecall,
     ) {
-        if let Ok(Err(_)) = self.file_leases().monitor_mappings(pid) {
+        // The deputy has already leased a read-only file in `/dev/shm`.
+        if let Ok(Err(_)) = self.file_leases().monitor_mappings(pid, &BTreeSet::new()) {
             self.on_mapped_file_write(stays_at_home, recall);
         }
     }

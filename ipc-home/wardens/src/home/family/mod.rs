@@ -6,18 +6,20 @@ mod offer;
 mod privileges;
 mod probes;
 mod shared_opens;
+mod sharer_record;
 
 use std::collections::HashSet;
 use std::io;
 use std::os::fd::AsFd;
 use std::rc::Rc;
 
+use file_cache::Mode;
 use ipc_home::deputy::{Deputy, FileLeases, SharedMemory};
 use machine::pid::LocalPid;
 use machine::sys::pidfd;
 use migration::arrive::stub::BuildError;
 use migration::back::{return_home, timeouts};
-use migration::cpu::MicroarchLevel;
+use migration::cpu::{MicroarchLevel, linker};
 use migration::leave::sharers::MemorySharers;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{TraceError, Waiter, kill_tracee};
@@ -25,10 +27,13 @@ use migration::travel::image::{FamilyImage, ProcessImage};
 
 use self::freezing::spawn_deadline_helper;
 use self::shared_opens::ShmOpenWatcher;
+use self::sharer_record::SharerRecord;
+use super::claims::{self, AloneMark};
 use super::error::MoveError;
 use super::event_loop::EventSender;
 use super::identity::WardenContext;
 use super::status::describe_exit;
+use crate::control::Sharing;
 use crate::describe;
 
 pub(super) use self::freezing::thaw;
@@ -44,13 +49,18 @@ pub(super) struct Family {
     pub(super) reserved_region: Option<ReservedRegion>,
     /// The processes that share memory with the family's first process, and therefore leave home with it.
     pub(super) memory_sharers: MemorySharers,
+    /// Held from the start of a departure alone until the family is home again.
+    pub(super) alone_mark: Option<AloneMark>,
     /// File leases on the program's mapped files, until the deputies take them over.
     file_leases: FileLeases,
     /// The family's shared memory, until the deputies take it over.
     shared: SharedMemory,
     shm_open_watcher: Option<ShmOpenWatcher>,
+    sharer_record: SharerRecord,
     /// The CPU feature level that the migrated program is limited to, if it was started with one.
     cpu_level: Option<MicroarchLevel>,
+    /// The mode of the file cache as of the last departure, because a deputy has no environment.
+    file_cache: Mode,
     /// Size of the largest rseq(2) area among the family's threads when it left home.
     pub(super) rseq_bytes: u32,
     /// Number of calls with lasting side effects that were executed before the last migration.
@@ -69,10 +79,13 @@ impl Family {
             deputy: None,
             reserved_region: None,
             memory_sharers: MemorySharers::default(),
+            alone_mark: None,
             file_leases: FileLeases::default(),
             shared: SharedMemory::default(),
             shm_open_watcher: None,
+            sharer_record: SharerRecord::default(),
             cpu_level: None,
+            file_cache: Mode::Off,
             rseq_bytes: 0,
             effectful_calls_at_move: 0,
             detaches_new_processes: false,
@@ -94,6 +107,23 @@ impl Family {
         }
     }
 
+    /// Finds the processes that would leave home now. Memory that stays at home for one process does so for all, so a
+    /// process leaves alone if one of its sharers has done so.
+    pub(super) fn find_departing(&self, sharing: Sharing) -> io::Result<MemorySharers> {
+        if sharing == Sharing::Together {
+            let sharers = MemorySharers::for_process(self.context.pid)?;
+            if !sharers.pids.iter().skip(1).any(|pid| claims::is_alone(*pid)) {
+                return Ok(sharers);
+            }
+        }
+        MemorySharers::alone(self.context.pid)
+    }
+
+    /// Returns whether the family is leaving or has left home alone.
+    pub(super) fn is_alone(&self) -> bool {
+        self.alone_mark.is_some()
+    }
+
     /// Returns the number of calls with lasting side effects since the last migration.
     pub(super) fn effectful_calls_since_move(&self) -> u64 {
         self.deputy.as_ref().map_or(0, Deputy::side_effect_calls).saturating_sub(self.effectful_calls_at_move)
@@ -106,6 +136,15 @@ impl Family {
             Some(deputy) => !deputy.is_confined(),
             None => matches!(self.context.confinement(), Ok(None)),
         }
+    }
+
+    /// Returns whether a guest may answer the family's file system calls. Home must see all calls of a confined family.
+    pub(super) fn file_cache_mode(&mut self) -> Mode {
+        if self.deputy.is_none() {
+            let modes = self.pids().into_iter().map(Mode::of_process);
+            self.file_cache = modes.fold(Mode::of_own_environment(), Mode::min);
+        }
+        if self.may_come_home() { self.file_cache } else { Mode::Off }
     }
 
     /// Collects all pending wait statuses of the family and passes them to the deputy.
@@ -134,13 +173,15 @@ impl Family {
     /// Returns the state for the family's deputies, with no processes yet. It takes over the shared memory and the file
     /// leases.
     pub(super) fn new_deputy(&mut self, reserved_region: ReservedRegion) -> Deputy {
-        let (shared, leases) = (std::mem::take(&mut self.shared), std::mem::take(&mut self.file_leases));
+        let (mut shared, leases) = (std::mem::take(&mut self.shared), std::mem::take(&mut self.file_leases));
+        shared.is_family_alone = self.is_alone();
         Deputy::new(reserved_region, Rc::clone(&self.waiter), shared, leases)
     }
 
     /// Discards the state of an aborted migration away from home.
     pub(super) fn abort_departure(&mut self) {
         self.reserved_region = None;
+        self.alone_mark = None;
         self.file_leases = FileLeases::default();
         (self.shared, self.shm_open_watcher) = Default::default();
     }
@@ -171,6 +212,10 @@ impl Family {
         deputy.move_signals_to_image(&mut image);
         // After a failure the process may be detached or reaped, so that its PID no longer identifies it.
         let handle = pidfd::open(pid);
+        if let Err(error) = linker::enlarge_xsave_area(pid) {
+            // The process has probably been killed, which the next step handles.
+            tracing::info!(%pid, %error, "cannot enlarge the dynamic linker's register save area");
+        }
         match return_home::restore_and_detach(image, threads, reserved_region, &self.waiter) {
             Ok(()) => {}
             // The process was killed just now.
@@ -190,7 +235,9 @@ impl Family {
     /// Drops the deputies once the family runs natively at home.
     pub(super) fn finish_homecoming(&mut self) {
         self.deputy = None;
+        self.record_sharers(&[]);
         self.reserved_region = None;
+        self.alone_mark = None;
         self.shm_open_watcher = None;
     }
 }

@@ -8,6 +8,7 @@ use machine::procfs;
 use migration::cpu::CpuFeatures;
 use migration::leave::obstacles;
 use migration::leave::sharers::MemorySharers;
+use migration::travel::home_shared;
 use migration::travel::layout::{self, InspectedAt};
 use rustix::process::{Pid, getpriority_process};
 use transport::Epoch;
@@ -16,11 +17,12 @@ use transport::text::truncate_reasons;
 use super::mapped_files::mapped_file_obstacle;
 use super::shared_opens::confined_shm_obstacle;
 use super::{Family, common_cpu_level};
-use crate::control::{FromWarden, Offer, ResourceNeeds};
-use crate::describe;
+use crate::control::{FromWarden, Offer, ResourceNeeds, Sharing};
+use crate::home::claims;
+use crate::home::error::MoveError;
 use crate::home::footprint::Footprint;
 use crate::home::status::explain_failure;
-use crate::home::{claims, cooldown};
+use crate::{cooldown, describe};
 
 /// Why the family cannot be offered to another node for migration.
 #[derive(Debug, thiserror::Error)]
@@ -42,12 +44,12 @@ impl OfferError {
 impl Family {
     /// Builds the offer that describes the family to a prospective guest. `epoch` is the epoch that the migration would
     /// begin.
-    pub(in crate::home) async fn make_offer(&mut self, epoch: Epoch) -> FromWarden {
+    pub(in crate::home) async fn make_offer(&mut self, epoch: Epoch, sharing: Sharing) -> FromWarden {
         let deadline = Instant::now() + VFORK_TIMEOUT;
-        let mut needs = self.inspect_resource_needs().await;
+        let mut needs = self.inspect_resource_needs(sharing).await;
         while needs.as_ref().is_err_and(OfferError::is_transient) && Instant::now() < deadline {
             tokio::time::sleep(VFORK_POLL_INTERVAL).await;
-            needs = self.inspect_resource_needs().await;
+            needs = self.inspect_resource_needs(sharing).await;
         }
         self.program_uid = needs.as_ref().ok().map(|needs| needs.uid).or(self.program_uid);
         match needs {
@@ -73,7 +75,7 @@ impl Family {
     }
 
     /// Returns the family's resource needs, or the reasons why it cannot migrate. No process is stopped for this.
-    async fn inspect_resource_needs(&mut self) -> Result<ResourceNeeds, OfferError> {
+    async fn inspect_resource_needs(&mut self, sharing: Sharing) -> Result<ResourceNeeds, OfferError> {
         let pid = self.representative_pid();
         let uid = procfs::real_uid(pid)?;
         let mut needs = ResourceNeeds {
@@ -89,7 +91,7 @@ impl Family {
             needs.processes = u32::try_from(deputy.pids().count()).unwrap_or(u32::MAX);
             return Ok(needs);
         }
-        let sharers = MemorySharers::for_process(pid)?;
+        let sharers = self.find_departing(sharing)?;
         claims::check_unlocked(&sharers.pids)?;
         let mut reasons = self.process_obstacles(pid).await?;
         reasons.extend(cooldown::describe_remaining(self.context.wardens_dir(), self.context.pid));
@@ -109,12 +111,17 @@ impl Family {
                 procfs::threads(other).map_or(0, |threads| u32::try_from(threads.len()).unwrap_or(0));
             needs.memory_bytes += Footprint::read(other).unwrap_or_default().total_bytes;
         }
-        if sharers.shares_memory() {
-            reasons.extend(sharers.obstacles());
-            // Each process's footprint includes the shared pages that it touched, so count those only once.
+        reasons.extend(sharers.obstacles());
+        if sharers.is_alone() {
+            reasons.extend(self.obstacle_to_leaving_alone(&sharers)?);
+        }
+        if sharers.shares_memory() || sharers.is_alone() {
+            // Each process's footprint includes the shared pages that it touched. Those that migrate count once, and
+            // those that stay at home not at all.
             let counted: u64 =
                 sharers.pids.iter().map(|pid| Footprint::read(*pid).unwrap_or_default().shared_bytes).sum();
-            needs.memory_bytes = needs.memory_bytes.saturating_sub(counted) + sharers.shared_bytes();
+            let at_guest = sharers.shared_bytes() + sharers.read_only_file_bytes().min(counted);
+            needs.memory_bytes = needs.memory_bytes.saturating_sub(counted) + at_guest;
         }
         if !reasons.is_empty() {
             // The tracer or userfaultfd that was found may belong to a migration that has started in the meantime.
@@ -122,6 +129,15 @@ impl Family {
         }
         self.memory_sharers = sharers;
         if reasons.is_empty() { Ok(needs) } else { Err(OfferError::Obstacles(reasons)) }
+    }
+
+    /// Returns why the first process cannot leave its shared memory at home. Its threads are checked when it is frozen.
+    fn obstacle_to_leaving_alone(&self, sharers: &MemorySharers) -> io::Result<Option<String>> {
+        if self.context.confinement()?.is_some() {
+            return Ok(Some(MoveError::ConfinedCannotLeaveAlone.to_string()));
+        }
+        let (layout, _) = layout::read(self.context.pid, &InspectedAt::HomeWriteTracked(sharers.plan()))?;
+        Ok(home_shared::check_layout(&layout).err().map(|error| error.to_string()))
     }
 
     /// Returns the reasons why one process cannot leave home.

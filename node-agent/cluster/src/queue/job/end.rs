@@ -43,8 +43,13 @@ impl AttemptEnd {
     /// and a reason and counts as a failure in every release.
     #[must_use]
     pub fn out_of_memory(used_bytes: u64, limit_bytes: u64) -> AttemptEnd {
-        let reason =
-            format!("out of memory: {} used, limit {}", format_mib(used_bytes), format_mib(limit_bytes));
+        // Whole MiB would misstate a limit such as `100K`.
+        let (used, limit) = if limit_bytes < 1 << 30 && !limit_bytes.is_multiple_of(1 << 20) {
+            (format!("{} KiB", used_bytes.div_ceil(1024)), format!("{} KiB", limit_bytes / 1024))
+        } else {
+            (format_mib(used_bytes), format_mib(limit_bytes))
+        };
+        let reason = format!("out of memory: {used} used, limit {limit}");
         AttemptEnd::NotStarted { code: OOM_EXIT_CODE, reason }
     }
 
@@ -125,3 +130,19 @@ pub const CANCELLED_EXIT_CODE: u8 = 143;
 
 /// The status that a shell reports for a program killed by SIGKILL.
 const OOM_EXIT_CODE: u8 = 137;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_limit_is_stated_in_kib() {
+        let end = AttemptEnd::out_of_memory(300 << 10, 100 << 10);
+        assert_eq!(end.to_string(), "out of memory: 300 KiB used, limit 100 KiB");
+        assert_eq!(end.cause(), "out_of_memory");
+        assert_eq!(
+            AttemptEnd::out_of_memory(3 << 20, 2 << 20).to_string(),
+            "out of memory: 3 MiB used, limit 2 MiB"
+        );
+    }
+}

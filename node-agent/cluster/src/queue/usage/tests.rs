@@ -28,7 +28,15 @@ fn run(queue: &mut Queue, attempt: u32, start: u64, status: u8, guests: &[(NodeN
     queue.apply(Command::Claim { task: TASK, attempt, node: HOME, at_unix_ms: start }).unwrap();
     let usage = AttemptUsage { home_cpu_ms: 10, guest_cpu_ms: guests.to_vec(), ..AttemptUsage::default() };
     let end = AttemptEnd::Exit(status);
-    let ended = Command::Ended { task: TASK, attempt, node: HOME, end, at_unix_ms: start + 50, usage };
+    let ended = Command::Ended {
+        task: TASK,
+        attempt,
+        node: HOME,
+        end,
+        at_unix_ms: start + 50,
+        usage,
+        claimed_unix_ms: None,
+    };
     queue.apply(ended.clone()).unwrap();
     ended
 }

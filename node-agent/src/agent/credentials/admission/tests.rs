@@ -43,7 +43,9 @@ async fn joiner_receives_the_members_and_its_role() {
     assert_eq!(welcome.members.len(), 1);
     assert_eq!(welcome.members[0].name, "alpha");
     let grant = admitter.handle_join(&join_request(&admitter, "charlie", true).await).await.unwrap();
-    assert!(JoinInfo::parse(&grant.peers).is_raft_server);
+    let welcome = JoinInfo::parse(&grant.peers);
+    assert!(welcome.is_raft_server);
+    assert_eq!((welcome.members.len(), welcome.node_count), (1, Some(3)), "bravo has no address yet");
     assert_eq!(admitter.state().membership.servers().count(), 2);
 }
 

@@ -1,47 +1,52 @@
 //! Filters jobs and tasks. Rows are built only for those that fit in the reply.
 
-use std::collections::HashSet;
-
 use cluster::queue::Job;
-use protocol::api::jobs::{JOB_ROWS_MAX, JobFilter};
+use protocol::api::jobs::{JOB_ROWS_MAX, JobFilter, JobResponse};
 
-use super::{JobOrTask, JobResult, JobRowBuilder, bounded_reply, state_label, task_range};
+use super::reply::{rows_reply, rows_that_fit};
+use super::tasks::{AcceptedStates, select_tasks};
+use super::{JobOrTask, JobResult, JobRowBuilder, find_job_in, task_range};
 
 impl JobRowBuilder<'_> {
     /// Returns the rows of the jobs, or of the tasks of one job, that match `filter`.
     pub(in crate::agent::jobs) fn select(&self, filter: &JobFilter) -> JobResult {
         let rows_max = filter.rows_max.unwrap_or(JOB_ROWS_MAX).min(JOB_ROWS_MAX);
-        let start = filter.start.unwrap_or(0);
-        let named = filter.job.as_deref().map(|text| self.jobs.find_job(self.caller, text)).transpose()?;
-        let mut selected: Vec<(&Job, Option<u32>)> = Vec::new();
-        match &named {
-            None => {
-                for job in self.cluster_state.queue.jobs().filter(|job| job.id >= start) {
-                    let job: &Job = job;
-                    selected.push((job, None));
-                }
-            }
-            Some((job, index)) => {
-                let job: &Job = job;
-                match (index, &job.spec.array) {
-                    (None, Some(array)) => {
-                        let indices = array.indices().filter(|index| u64::from(*index) >= start);
-                        selected.extend(indices.map(|index| (job, Some(index))));
-                    }
-                    _ => selected.push((job, *index)),
-                }
-            }
+        let states = AcceptedStates::new(&filter.states);
+        let Some(text) = &filter.job else { return Ok(self.select_jobs(filter, &states, rows_max)) };
+        let queue = &self.cluster_state.queue;
+        let (job, index) = find_job_in(queue, self.caller, text)?;
+        if !self.is_match(filter, &job) {
+            return Ok(rows_reply(Vec::new(), 0));
         }
-        // A client can send any number of states, so they are not searched for each task.
-        let states: HashSet<&str> = filter.states.iter().map(String::as_str).collect();
-        selected.retain(|(job, index)| {
-            self.is_match(filter, job) && (states.is_empty() || states.contains(state_of(job, *index)))
-        });
-        let keeps_last = named.is_none() && filter.start.is_none();
-        let skipped = if keeps_last { selected.len().saturating_sub(rows_max) } else { 0 };
-        let shown = selected.iter().skip(skipped).take(rows_max);
-        let rows = shown.map(|(job, index)| self.row(job, *index)).collect();
-        Ok(bounded_reply(rows, selected.len(), keeps_last))
+        let (indices, count): (Vec<Option<u32>>, usize) = match (index, &job.spec.array) {
+            (None, Some(array)) => {
+                let Ok(start) = u32::try_from(filter.start.unwrap_or(0)) else {
+                    return Ok(rows_reply(Vec::new(), 0));
+                };
+                let (indices, count) = select_tasks(queue, &job, array, &states, start, rows_max);
+                (indices.into_iter().map(Some).collect(), count)
+            }
+            _ if states.accepts(JobOrTask::new(&job, index)) => (vec![index], 1),
+            _ => (Vec::new(), 0),
+        };
+        let rows = indices.into_iter().take(rows_max).map(|index| self.row(&job, index));
+        Ok(rows_reply(rows_that_fit(rows), count))
+    }
+
+    fn select_jobs(&self, filter: &JobFilter, states: &AcceptedStates<'_>, rows_max: usize) -> JobResponse {
+        let jobs = self.cluster_state.queue.jobs().filter(|job| job.id >= filter.start.unwrap_or(0));
+        let jobs = jobs.filter(|job| self.is_match(filter, job));
+        let mut selected: Vec<_> =
+            jobs.filter(|job| states.accepts_all() || states.accepts(JobOrTask::new(job, None))).collect();
+        let keeps_newest = filter.start.is_none();
+        if keeps_newest {
+            selected.reverse();
+        }
+        let mut rows = rows_that_fit(selected.iter().take(rows_max).map(|job| self.row(job, None)));
+        if keeps_newest {
+            rows.reverse();
+        }
+        rows_reply(rows, selected.len())
     }
 
     /// Checks the conditions that are the same for all tasks of a job.
@@ -53,12 +58,4 @@ impl JobRowBuilder<'_> {
             && filter.finished_since_unix_ms.is_none_or(|since| job.finished_at_unix_ms >= Some(since))
             && (!filter.only_active || is_active())
     }
-}
-
-/// Returns the state that the row of a job or task would show.
-fn state_of(job: &Job, index: Option<u32>) -> &'static str {
-    let task_index = index.or_else(|| job.spec.array.is_none().then_some(0));
-    let task = task_index.and_then(|index| job.stored_task(index));
-    let attempt_end = task_index.map_or_else(|| job.result(), |index| job.task_result(index));
-    state_label(JobOrTask { job, task_index, task, attempt_end })
 }

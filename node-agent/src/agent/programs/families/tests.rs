@@ -19,6 +19,10 @@ fn status(role: WardenRole, calls: u64) -> WardenStatus {
         call_bytes: 10 * calls,
         effects: 0,
         refused_calls: vec![],
+        is_in_contact: None,
+        home_shared: Vec::new(),
+        remote_access_percent: 0,
+        cached_calls: 0,
     }
 }
 
@@ -88,4 +92,19 @@ fn rate_after_an_idle_period_covers_only_the_last_second() {
     families.update(socket, status(WardenRole::Home, 150), at(1001));
     assert_eq!(families.by_home_pid(7).unwrap().calls_per_s, 50.0);
     assert_eq!(families.poll(at(1002)), [(socket.to_owned(), Query::Status)]);
+}
+
+#[test]
+fn remote_accesses_are_summed_for_each_object_once_the_family_is_away() {
+    let (mut families, start) = (Families::default(), Instant::now());
+    let mut rates_after = |seconds, accesses| {
+        let usage = |pid| protocol::control::HomeSharedUsage { pid, memory: 5, accesses, bytes: 0 };
+        let status = WardenStatus { home_shared: vec![usage(7), usage(8)], ..status(WardenRole::Home, 0) };
+        families.update(Path::new("/r/home-7-1.sock"), status, start + Duration::from_secs(seconds));
+        families.by_home_pid(7).unwrap().remote_access_rates.clone()
+    };
+    assert_eq!(
+        [rates_after(0, 0), rates_after(1, 10), rates_after(3, 40)],
+        [None, None, Some(vec![(5, 30.0)])]
+    );
 }

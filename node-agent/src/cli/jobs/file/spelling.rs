@@ -47,7 +47,7 @@ fn normalize_value<'t>(text: &'t str, key: &str, value: &mut Value<'t>) -> Resul
             }
         }
         "array" => join_indices(text, value)?,
-        "cpus" | "gpus" | "priority" | "retries" | "env-all" => unquote(text, value),
+        "cpus" | "gpus" | "priority" | "retries" | "env-all" | "no-file-cache" => unquote(text, value),
         "after" | "after-any" | "node" | "not-node" | "resource" => make_list(value),
         "workdir" | "stdin" | "stdout" | "stderr" => expand_tilde(text, value)?,
         _ => {}
@@ -137,6 +137,7 @@ mod tests {
         assert_eq!((file.mem.map(|mem| mem.0), file.cpus), ("2097152".parse().ok(), Some(2)));
         assert_eq!(file.array.map(|array| array.0), "1-5:2".parse().ok());
         assert!(file.env_all && !parse_keys("").env_all);
+        assert!(parse_keys("no_file_cache = true").no_file_cache && !file.no_file_cache);
     }
 
     #[test]

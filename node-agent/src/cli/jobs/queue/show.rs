@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use cluster::queue::{CapKind, QueueOrder, UNLIMITED};
+use cluster::queue::{CapKind, QueueOrder, UNLIMITED, UserLoad};
 use machine::accounts::look_up_user_name;
 use machine::exit::Failure;
 use protocol::api::jobs::{JobRequest, JobResponse};
 use protocol::api::queue::{DeviceRow, QueueReport, UserRow};
-use serde_json::json;
+use serde::Serialize;
 
 use crate::cli::args::CommonArgs;
 use crate::cli::jobs::{send_job_request, unexpected_reply};
 use crate::cli::table::Align::{Left, Right};
 use crate::cli::table::{self, Column, format_bytes};
-use crate::cli::{connect, print, print_json, use_colour};
+use crate::cli::{connect, print, print_versioned, use_colour};
 
 pub(super) async fn show_queue(common: &CommonArgs, is_json: bool) -> Result<(), Failure> {
     let response = send_job_request(&mut connect(common).await?, JobRequest::QueueStatus).await?;
     let JobResponse::Queue(report) = response else { return Err(unexpected_reply(&response)) };
     if is_json {
-        return print_json(&report_json(&report));
+        return print_versioned(&report_json(&report));
     }
     let is_bold = use_colour(common.color);
     print(&settings_text(&report))?;
@@ -68,31 +68,78 @@ fn user_cells(report: &QueueReport, uid: u32, user: &UserRow) -> Vec<String> {
     ]
 }
 
-fn report_json(report: &QueueReport) -> serde_json::Value {
-    let caps = |[cpus, gpus, memory_bytes]: Caps| json!({ "cpus": cpus, "gpus": gpus, "memory_bytes": memory_bytes });
-    let user = |(uid, user): (&u32, &UserRow)| {
-        json!({
-            "user": look_up_user_name(*uid),
-            "uid": uid,
-            "running": user.running,
-            "waiting": user.waiting,
-            "reserved": user.share.load,
-            "usage_core_ms": user.share.usage_core_ms,
-            "caps": caps(user_caps(report, *uid)),
-        })
+/// Printed by `homing queue show`.
+#[derive(Serialize)]
+struct QueueJson<'a> {
+    /// The order in force: `fair-share` or `priority`.
+    order: &'static str,
+    /// Time in which past usage halves.
+    half_life_ms: u64,
+    /// How far ahead cores are reserved for the first job in line.
+    reservation_ms: u64,
+    /// Whether a new job's `--mem` is also its memory limit.
+    mem_is_limit: bool,
+    /// The `--mem` of a job that gives none.
+    default_memory_bytes: u64,
+    /// The caps of users who have none of their own.
+    default_caps: CapsJson,
+    /// The users that have jobs, recent usage or caps of their own.
+    users: Vec<QueueUserJson>,
+    /// The resources of all nodes.
+    devices: &'a [DeviceRow],
+}
+
+/// One user's part of the queue.
+#[derive(Serialize)]
+struct QueueUserJson {
+    /// User name.
+    user: String,
+    /// User ID.
+    uid: u32,
+    /// Number of running tasks.
+    running: u64,
+    /// Number of waiting tasks.
+    waiting: u64,
+    /// The sum of the running tasks.
+    reserved: UserLoad,
+    /// Decayed usage, by which fair share ranks users.
+    usage_core_ms: u64,
+    /// The caps that apply to the user.
+    caps: CapsJson,
+}
+
+/// Limits on one user's running tasks together; `None` means no limit.
+#[derive(Serialize)]
+struct CapsJson {
+    /// Cores.
+    cpus: Option<u64>,
+    /// GPUs.
+    gpus: Option<u64>,
+    /// Reserved memory.
+    memory_bytes: Option<u64>,
+}
+
+fn report_json(report: &QueueReport) -> QueueJson<'_> {
+    let caps = |[cpus, gpus, memory_bytes]: Caps| CapsJson { cpus, gpus, memory_bytes };
+    let user = |(uid, user): (&u32, &UserRow)| QueueUserJson {
+        user: look_up_user_name(*uid),
+        uid: *uid,
+        running: user.running,
+        waiting: user.waiting,
+        reserved: user.share.load,
+        usage_core_ms: user.share.usage_core_ms,
+        caps: caps(user_caps(report, *uid)),
     };
-    let users: Vec<serde_json::Value> = report.users.iter().map(user).collect();
-    json!({
-        "v": 1,
-        "order": order_name(report.order),
-        "half_life_ms": report.settings.half_life_ms,
-        "reservation_ms": report.settings.reservation_ms,
-        "mem_is_limit": report.settings.is_memory_a_limit,
-        "default_memory_bytes": report.settings.default_memory_bytes,
-        "default_caps": caps(default_caps(report)),
-        "users": users,
-        "devices": report.devices,
-    })
+    QueueJson {
+        order: order_name(report.order),
+        half_life_ms: report.settings.half_life_ms,
+        reservation_ms: report.settings.reservation_ms,
+        mem_is_limit: report.settings.is_memory_a_limit,
+        default_memory_bytes: report.settings.default_memory_bytes,
+        default_caps: caps(default_caps(report)),
+        users: report.users.iter().map(user).collect(),
+        devices: &report.devices,
+    }
 }
 
 /// The caps on cores, GPUs and memory.

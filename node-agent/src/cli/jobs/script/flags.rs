@@ -82,6 +82,7 @@ pub(super) fn fill_unset(args: &mut SubmitArgs, defaults: SubmitArgs) {
         stderr,
         mut env,
         env_all,
+        no_file_cache,
         sbatch,
         time: _,
         batch: _,
@@ -108,6 +109,7 @@ pub(super) fn fill_unset(args: &mut SubmitArgs, defaults: SubmitArgs) {
     args.stdout = args.stdout.take().or(stdout);
     args.stderr = args.stderr.take().or(stderr);
     args.env_all |= env_all;
+    args.no_file_cache |= no_file_cache;
     args.sbatch |= sbatch;
     for (list, default) in [
         (&mut args.after, after),

@@ -1,0 +1,243 @@
+"""File system calls for the tests of the file cache.
+
+`random SEED [BATCHES]` prints a digest of the results of each batch of random calls, until its input ends.
+`announce ROUNDS` checks that a change is visible as soon as another process has announced it.
+`poll` looks for missing files until its input ends.
+"""
+
+import fcntl
+import hashlib
+import itertools
+import os
+import random
+import select
+import signal
+import socket
+import sys
+import tempfile
+import threading
+
+NAMES = ["a", "b", "c", "d/a", "d/b", "link/a", "d/../a", "missing/a"]
+SIZES = [0, 1, 100, 4096, 5000, 128 << 10, (128 << 10) + 1]
+
+
+def has_input_ended():
+    return bool(select.select([0], [], [], 0)[0])
+
+
+class RandomCalls:
+    def __init__(self, seed):
+        self.random = random.Random(seed)
+        self.fds = []
+        os.makedirs("d/d")
+        os.symlink("d", "link")
+        self.top = os.getcwd()
+
+    def name(self):
+        return self.random.choice(NAMES)
+
+    def fd(self):
+        return self.random.choice(self.fds or [99])
+
+    def open(self):
+        if len(self.fds) > 10:
+            self.close()
+        self.fds.append(os.open(self.name(), os.O_RDONLY))
+        return self.fds[-1]
+
+    def close(self):
+        fd = self.fd()
+        os.close(fd)
+        self.fds.remove(fd)
+
+    def read(self):
+        return os.read(self.fd(), self.random.choice([1, 7, 4096, 200_000]))
+
+    def pread(self):
+        return os.pread(self.fd(), 50, self.random.choice(SIZES))
+
+    def seek(self):
+        return os.lseek(self.fd(), self.random.randint(-20, 20), self.random.randrange(3))
+
+    def fstat(self):
+        status = os.fstat(self.fd())
+        return status.st_size, status.st_mode, status.st_nlink
+
+    def stat(self):
+        status = os.stat(self.name())
+        return status.st_size, status.st_mode
+
+    def resolve(self):
+        return os.path.relpath(os.path.realpath(self.name()), self.top), os.access(self.name(), os.R_OK)
+
+    def write(self):
+        name, size = self.name(), self.random.choice(SIZES)
+        with open(name, self.random.choice(["wb", "ab"])) as file:
+            file.write(self.random.randbytes(size))
+        # A file whose access time is due is not promised.
+        os.utime(name, (4e9, 0))
+
+    def rename(self):
+        os.rename(self.name(), self.name())
+
+    def unlink(self):
+        os.unlink(self.name())
+
+    def chmod(self):
+        os.chmod(self.name(), self.random.choice([0, 0o644, 0o755]))
+
+    def chdir(self):
+        os.chdir(self.random.choice([self.top, self.top, self.top + "/d"]))
+
+    def dup(self):
+        self.fds.append(os.dup(self.fd()))
+        return self.fds[-1]
+
+    def dup2(self):
+        return os.dup2(self.fd(), self.fd())
+
+    def listed_offset(self):
+        with open(f"/proc/self/fdinfo/{self.fd()}") as info:
+            return info.readline()
+
+    def listed_fds(self):
+        return sorted(os.listdir("/proc/self/fd"))
+
+    def read_in_child(self):
+        fd = self.fd()
+        os.fstat(fd)
+        if not (child := os.fork()):
+            os._exit(len(os.read(fd, 3)))
+        return os.waitpid(child, 0)[1]
+
+    def read_in_thread(self):
+        fd, results = self.fd(), []
+        os.fstat(fd)
+        thread = threading.Thread(target=lambda: results.append(os.read(fd, 3)))
+        thread.start()
+        thread.join()
+        # `join` returns before the thread has exited.
+        while len(os.listdir("/proc/self/task")) > 1:
+            pass
+        return results
+
+    def batch(self):
+        frequent = [self.open, self.read, self.read, self.pread, self.seek, self.fstat, self.stat, self.resolve, self.close]
+        rare = [self.write, self.write, self.write, self.rename, self.unlink, self.chmod, self.chdir, self.dup, self.dup2]
+        rare += [self.listed_offset, self.listed_fds, self.read_in_child, self.read_in_thread]
+        digest = hashlib.sha256()
+        for call in self.random.choices(frequent * 12 + rare, k=100):
+            try:
+                result = call()
+            except OSError as error:
+                result = error.errno
+            digest.update(repr((call.__name__, result)).encode())
+        return digest.hexdigest()[:16]
+
+
+def make_random_calls(seed, batches=None):
+    calls = RandomCalls(seed)
+    for _ in range(batches) if batches else itertools.takewhile(lambda _: not has_input_ended(), itertools.count()):
+        print(calls.batch(), flush=True)
+
+
+def set_counters(value):
+    os.symlink(str(value), "new")
+    os.rename("new", "link")
+    with open("content", "w") as file:
+        file.write(" " * (value % 1000) + str(value))
+    os.utime("content", (4e9, 0))
+
+
+def read_counters():
+    """Returns the counter as three kinds of promise show it, and an open file from which it can be read again."""
+    fd = os.open("content", os.O_RDONLY)
+    return read_open_counters(fd), fd
+
+
+def read_open_counters(fd):
+    return int(os.readlink("link")), os.stat("content").st_size, os.pread(fd, 2000, 0)
+
+
+def expected_counters(value):
+    content = (" " * (value % 1000) + str(value)).encode()
+    return value, len(content), content
+
+
+def serve_changes(requests, pipe, connection, reader):
+    """Sets the counters on request, and announces that in the requested way."""
+    with open("lock", "w") as lock:
+        for line in requests:
+            way, value = line.split()
+            if way == "lock":
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                os.write(pipe, b".")
+            set_counters(int(value))
+            if way == "pipe":
+                os.write(pipe, b".")
+            elif way == "socket":
+                connection.send(b".")
+            elif way == "signal":
+                os.kill(reader, signal.SIGUSR1)
+            else:
+                fcntl.flock(lock, fcntl.LOCK_UN)
+
+
+def check_announcements(rounds):
+    (requests_in, requests), (pipe, pipe_out), (connection, peer) = os.pipe(), os.pipe(), socket.socketpair()
+    signals = []
+    signal.signal(signal.SIGUSR1, lambda *_: signals.append(1))
+    set_counters(0)
+    if not (writer := os.fork()):
+        os.close(requests)
+        serve_changes(os.fdopen(requests_in), pipe_out, peer, os.getppid())
+        os._exit(0)
+    for fd in [requests_in, pipe_out, peer.detach()]:
+        os.close(fd)
+    lock = os.open("lock", os.O_RDONLY | os.O_CREAT)
+    print(writer, flush=True)
+    sys.stdin.readline()
+    ways = ["pipe", "socket", "signal", "lock", "exit"]
+    for value in range(1, rounds * len(ways) + 1):
+        way = ways[(value - 1) // rounds]
+        for _ in range(4):
+            os.close(read_counters()[1])
+        _, fd = read_counters()
+        if way != "exit":
+            os.write(requests, f"{way} {value}\n".encode())
+        elif child := os.fork():
+            os.waitpid(child, 0)
+        else:
+            set_counters(value)
+            os._exit(0)
+        if way in ("pipe", "lock"):
+            os.read(pipe, 1)
+        if way == "socket":
+            connection.recv(1)
+        if way == "lock":
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        while way == "signal" and not signals:
+            pass
+        signals.clear()
+        counters = read_open_counters(fd)
+        assert counters == expected_counters(value), f"{counters} after {value} was announced by {way}"
+        os.close(fd)
+        if way == "lock":
+            fcntl.flock(lock, fcntl.LOCK_UN)
+    print("no stale answer", flush=True)
+    sys.stdin.readline()
+    os.close(requests)
+    os.waitpid(writer, 0)
+
+
+def poll():
+    print("ready", flush=True)
+    while not has_input_ended():
+        for _ in range(50):
+            os.path.exists("missing")
+
+
+with tempfile.TemporaryDirectory() as directory:
+    os.chdir(directory)
+    main = {"random": make_random_calls, "announce": check_announcements, "poll": poll}[sys.argv[1]]
+    main(*map(int, sys.argv[2:]))

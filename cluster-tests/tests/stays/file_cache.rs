@@ -1,0 +1,104 @@
+//! A guest answers file system calls from home's promises, and programs cannot tell.
+
+use std::io::Write;
+
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
+use cluster_tests::support::{Rng, WAIT_TIMEOUT, cluster, migrate, repetitions, restart_agents, wait_for};
+
+const PROGRAM: [&str; 3] = ["python3", "-c", include_str!("../../programs/file_calls.py")];
+
+/// Starts `file_calls.py` through the command `launcher`, and waits for its first line.
+fn start(lab: &Lab, launcher: &[&str], args: &[&str]) -> RunningProgram {
+    let command = [launcher, &PROGRAM, args].concat();
+    let running = lab.node(1).exec(&Program::new(command[0]).args(&command[1..]).user(User::Worker)).unwrap();
+    let has_started = running.wait_for_output(WAIT_TIMEOUT, |output| output.contains(&b'\n'));
+    assert!(has_started.is_ok(), "{}", running.stderr_so_far());
+    running
+}
+
+/// Returns the numbers of cached and forwarded calls from `homing why`.
+fn call_counts(lab: &Lab, running: &RunningProgram) -> (u64, u64) {
+    let why = lab.node(1).homing(&["why", "--json", &running.pid().to_string()]).unwrap();
+    assert_eq!(why.code, 0, "{}{}", running.stderr_so_far(), lab.node(2).logs());
+    let report: serde_json::Value = serde_json::from_slice(&why.output).unwrap();
+    (report["cached_calls"].as_u64().unwrap(), report["forwarded_calls"].as_u64().unwrap())
+}
+
+fn finish(lab: &Lab, mut running: RunningProgram) -> String {
+    drop(running.stdin());
+    let finished = running.finish(WAIT_TIMEOUT).unwrap();
+    let logs = || lab.nodes().iter().map(|node| node.logs()).collect::<String>();
+    assert_eq!(finished.code, 0, "{}{}", String::from_utf8_lossy(&finished.stderr), logs());
+    finished.text()
+}
+
+/// Results, descriptor numbers and offsets equal those of a native run, wherever a migration or a stop falls.
+pub(crate) fn random_file_calls_give_native_results_through_migrations(backend: Backend) {
+    let (lab, seed) = (cluster(backend, 3), Rng::new().below(1 << 30).to_string());
+    let running = start(&lab, &[], &["random", &seed]);
+    let signal = |name| lab.node(1).run(&["kill", name, &running.pid().to_string()]).unwrap();
+    for (index, to) in ["n2", "n3", "home"].into_iter().cycle().take(repetitions(24, 600)).enumerate() {
+        // A process that is stopped at home cannot leave.
+        let is_stopped = index % 4 == 1 && to != "n2";
+        is_stopped.then(|| signal("-STOP"));
+        migrate(&lab, running.pid(), to);
+        is_stopped.then(|| signal("-CONT"));
+        let printed = running.output_so_far().len();
+        let progress = running.wait_for_output(WAIT_TIMEOUT, |output| output.len() > printed + 50);
+        assert!(progress.is_ok(), "{}{}", running.stderr_so_far(), lab.node(2).logs());
+        if index == 0 {
+            wait_for("answers from the cache", || call_counts(&lab, &running).0 > 100);
+        }
+    }
+    let migrated = finish(&lab, running);
+    let native = finish(&lab, start(&lab, &[], &["random", &seed, &migrated.lines().count().to_string()]));
+    let difference = migrated.lines().zip(native.lines()).position(|(migrated, native)| migrated != native);
+    assert_eq!(difference, None, "the first batch that differs");
+}
+
+/// The writer is at home first, and then on another guest, so that its pipes and socket become direct channels.
+pub(crate) fn an_announced_change_is_never_missed(backend: Backend) {
+    let lab = cluster(backend, 3);
+    for writer_node in [None, Some("n3")] {
+        let rounds = repetitions(60, 20_000);
+        let mut running = start(&lab, &[], &["announce", &rounds.to_string()]);
+        let writer = String::from_utf8(running.output_so_far()).unwrap().trim().parse().unwrap();
+        writer_node.inspect(|node| migrate(&lab, writer, node));
+        migrate(&lab, running.pid(), "n2");
+        let mut stdin = running.stdin().unwrap();
+        writeln!(stdin).unwrap();
+        let limit = WAIT_TIMEOUT * u32::try_from(repetitions(1, 25)).unwrap();
+        let checked = running.wait_for_output(limit, |output| output.ends_with(b"no stale answer\n"));
+        assert!(checked.is_ok(), "{}{}", running.stderr_so_far(), lab.node(2).logs());
+        wait_for("answers from the cache", || call_counts(&lab, &running).0 > rounds as u64);
+        drop(stdin);
+        finish(&lab, running);
+    }
+}
+
+pub(crate) fn the_file_cache_can_be_turned_off(backend: Backend) {
+    let lab = cluster(backend, 3);
+    restart_agents(&lab, 3..=3, &["--no-file-cache"], &[]);
+    let homing = lab.node(1).homing_path().unwrap().display().to_string();
+    let is_cached = |launcher: &[&str], to| {
+        let running = start(&lab, launcher, &["poll"]);
+        migrate(&lab, running.pid(), to);
+        let mut counts = (0, 0);
+        wait_for("many calls", || {
+            counts = call_counts(&lab, &running);
+            counts.0 + counts.1 > 2000
+        });
+        finish(&lab, running);
+        counts.0 > 0
+    };
+    assert!(is_cached(&[&homing, "run", "--"], "n2"));
+    assert!(!is_cached(&[&homing, "run", "--no-file-cache", "--"], "n2"));
+    assert!(!is_cached(&[], "n3"));
+    restart_agents(&lab, 1..=1, &["--no-file-cache"], &[]);
+    assert!(!is_cached(&[], "n2"));
+
+    let submit = ["submit", "--no-file-cache", "--home", "n1", "--", "printenv", "HOMING_FILE_CACHE"];
+    let job = lab.node(1).homing(&submit).unwrap().text();
+    assert_eq!(lab.node(1).homing(&["wait", &job]).unwrap().code, 0);
+    assert_eq!(lab.node(1).homing(&["logs", &job]).unwrap().text(), "off");
+}

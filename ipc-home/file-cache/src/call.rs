@@ -1,0 +1,180 @@
+//! Decodes the system calls that promises can answer. A call with unusual arguments counts as any other call, so that
+//! home's kernel reports the error.
+
+use libc::{AT_EACCESS, AT_EMPTY_PATH, AT_FDCWD, AT_NO_AUTOMOUNT, AT_SYMLINK_NOFOLLOW};
+
+use crate::protocol::PATH_BYTES_MAX;
+
+/// A system call, as far as the cache needs to know it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Call(pub(crate) Kind);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// A question about a path that is absolute or relative to the working directory.
+    Path {
+        path: Vec<u8>,
+        follows: bool,
+        question: PathQuestion,
+    },
+    Descriptor(i32, Operation),
+    GetCwd {
+        buffer: u64,
+        size: u64,
+    },
+    GetUid,
+    GetGid,
+    /// A call that neither moves, shares nor closes any descriptor but this one.
+    Harmless(Option<i32>),
+    /// A call that can affect any descriptor.
+    Other,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PathQuestion {
+    Stat {
+        buffer: u64,
+    },
+    Access {
+        mode: i32,
+    },
+    ReadLink {
+        buffer: u64,
+        size: usize,
+    },
+    /// A call such as `open`, which can be answered only if its path does not resolve.
+    FailsIfMissing,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Stat {
+        buffer: u64,
+    },
+    Read {
+        buffer: u64,
+        count: u64,
+        offset: Option<u64>,
+    },
+    Seek {
+        offset: i64,
+        whence: i32,
+    },
+    /// The `ioctl` of isatty(3).
+    GetTerminalSettings,
+    Close,
+}
+
+/// The outcome of a call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Answer {
+    /// The return value, or a negative errno.
+    pub result: i64,
+    /// The address of the call's output buffer.
+    pub address: u64,
+    /// The bytes that the call writes there.
+    pub output: Vec<u8>,
+}
+
+impl Answer {
+    pub(crate) fn result(result: i64) -> Answer {
+        Answer { result, address: 0, output: Vec::new() }
+    }
+
+    pub(crate) fn error(errno: i32) -> Answer {
+        Answer::result(-i64::from(errno))
+    }
+
+    pub(crate) fn stat(address: u64, stat: &[u8]) -> Answer {
+        Answer { result: 0, address, output: stat.to_vec() }
+    }
+
+    /// Returns the answer of a call whose result is the length of its output.
+    pub(crate) fn bytes(address: u64, output: &[u8]) -> Answer {
+        Answer { result: (output.len() as u64).cast_signed(), address, output: output.to_vec() }
+    }
+}
+
+impl Call {
+    /// Decodes a call. `read_string` returns the string at an address, if it is readable and shorter than the limit.
+    pub fn decode(nr: u32, args: &[u64; 6], read_string: impl Fn(u64, usize) -> Option<Vec<u8>>) -> Call {
+        let [first, second, third, fourth, fifth, _] = *args;
+        let fd = int(first);
+        let path = |dirfd, address, follows, question| match read_string(address, PATH_BYTES_MAX) {
+            Some(path) if path.starts_with(b"/") || dirfd == AT_FDCWD => {
+                Kind::Path { path, follows, question }
+            }
+            _ => Kind::Harmless(None),
+        };
+        let path_with_flags = |flags: u64, allowed: i32, question| match int(flags) {
+            flags if flags & !(allowed | AT_SYMLINK_NOFOLLOW) != 0 => Kind::Harmless(None),
+            flags => path(fd, second, flags & AT_SYMLINK_NOFOLLOW == 0, question),
+        };
+        let open = |dirfd, address, flags| match int(flags) {
+            flags if flags & (libc::O_CREAT | O_TMPFILE_BIT) != 0 => Kind::Harmless(None),
+            flags => path(dirfd, address, flags & libc::O_NOFOLLOW == 0, PathQuestion::FailsIfMissing),
+        };
+        let read_link = |dirfd, address, buffer, size| match usize::try_from(int(size)) {
+            Ok(size @ 1..) => path(dirfd, address, false, PathQuestion::ReadLink { buffer, size }),
+            _ => Kind::Harmless(None),
+        };
+        let access = |mode| PathQuestion::Access { mode: int(mode) };
+        let is_mode = |mode| int(mode) & !(libc::R_OK | libc::W_OK | libc::X_OK) == 0;
+        let is_buffer = third <= READ_BYTES_MAX && second.saturating_add(third) <= USER_ADDRESS_END;
+        let read = |offset| Kind::Descriptor(fd, Operation::Read { buffer: second, count: third, offset });
+        Call(match i64::from(nr) {
+            libc::SYS_stat => path(AT_FDCWD, first, true, PathQuestion::Stat { buffer: second }),
+            libc::SYS_lstat => path(AT_FDCWD, first, false, PathQuestion::Stat { buffer: second }),
+            libc::SYS_newfstatat if int(fourth) == AT_EMPTY_PATH && read_string(second, 1).is_some() => {
+                Kind::Descriptor(fd, Operation::Stat { buffer: third })
+            }
+            libc::SYS_newfstatat => {
+                path_with_flags(fourth, AT_NO_AUTOMOUNT, PathQuestion::Stat { buffer: third })
+            }
+            libc::SYS_statx if int(fourth) >= 0 && fifth != 0 => {
+                path_with_flags(third, AT_NO_AUTOMOUNT, PathQuestion::FailsIfMissing)
+            }
+            libc::SYS_access if is_mode(second) => path(AT_FDCWD, first, true, access(second)),
+            libc::SYS_faccessat if is_mode(third) => path(fd, second, true, access(third)),
+            libc::SYS_faccessat2 if is_mode(third) => path_with_flags(fourth, AT_EACCESS, access(third)),
+            libc::SYS_readlink => read_link(AT_FDCWD, first, second, third),
+            libc::SYS_readlinkat => read_link(fd, second, third, fourth),
+            libc::SYS_open => open(AT_FDCWD, first, second),
+            libc::SYS_openat => open(fd, second, third),
+            libc::SYS_getcwd => Kind::GetCwd { buffer: first, size: second },
+            libc::SYS_getuid | libc::SYS_geteuid => Kind::GetUid,
+            libc::SYS_getgid | libc::SYS_getegid => Kind::GetGid,
+            libc::SYS_fstat => Kind::Descriptor(fd, Operation::Stat { buffer: second }),
+            libc::SYS_read if is_buffer => read(None),
+            libc::SYS_pread64 if is_buffer && fourth <= READ_BYTES_MAX => read(Some(fourth)),
+            libc::SYS_lseek => {
+                Kind::Descriptor(fd, Operation::Seek { offset: second.cast_signed(), whence: int(third) })
+            }
+            libc::SYS_ioctl if matches!(second, libc::TCGETS | libc::TCGETS2) => {
+                Kind::Descriptor(fd, Operation::GetTerminalSettings)
+            }
+            libc::SYS_close => Kind::Descriptor(fd, Operation::Close),
+            libc::SYS_write | libc::SYS_writev | libc::SYS_pwrite64 | libc::SYS_getdents64 => {
+                Kind::Harmless(Some(fd))
+            }
+            libc::SYS_fadvise64 | libc::SYS_prlimit64 | libc::SYS_sysinfo | libc::SYS_uname => {
+                Kind::Harmless(None)
+            }
+            _ => Kind::Other,
+        })
+    }
+}
+
+/// Returns the C `int` in the low half of an argument.
+fn int(argument: u64) -> i32 {
+    u32::try_from(argument & 0xffff_ffff).unwrap_or_default().cast_signed()
+}
+
+/// The bit that `O_TMPFILE` adds to `O_DIRECTORY`.
+const O_TMPFILE_BIT: i32 = libc::O_TMPFILE & !libc::O_DIRECTORY;
+
+/// Largest count or offset of a read that is answered. Much larger ones are errors even at the end of a file.
+const READ_BYTES_MAX: u64 = 1 << 30;
+
+/// The end of user space with four-level page tables.
+const USER_ADDRESS_END: u64 = (1 << 47) - 4096;

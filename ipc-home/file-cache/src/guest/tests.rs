@@ -1,0 +1,160 @@
+use std::time::Duration;
+
+use super::*;
+use crate::protocol::{Context, DirectoryId, Entry};
+
+const TID: HomePid = HomePid::new(7);
+const ROOT: DirectoryId = DirectoryId(0);
+const FD: u64 = 3;
+
+/// A cache that knows the empty root directory and the thread, whose last call was sent at the returned time.
+fn warm_cache() -> (Cache, Instant) {
+    let (mut cache, now) = (Cache::default(), Instant::now());
+    cache.apply(Update::AddDirectory { id: ROOT, parent: None, listing: Some(Vec::new()) });
+    cache.apply(Update::SetThread(TID, Some(Context { cwd: Some(ROOT), uid: 5, gid: 6 })));
+    round_trip(&mut cache, now);
+    (cache, now)
+}
+
+fn round_trip(cache: &mut Cache, now: Instant) {
+    cache.on_call_sent(TID, now);
+    cache.on_reply(TID);
+}
+
+fn call(nr: i64, [first, second, third]: [u64; 3], path: &str) -> Call {
+    Call::decode(nr.try_into().unwrap(), &[first, second, third, 0, 0, 0], |_, _| Some(path.into()))
+}
+
+fn exists(cache: &Cache, path: &str, now: Instant) -> Option<bool> {
+    cache.answer(TID, &call(libc::SYS_access, [0; 3], path), now).map(|answer| answer.result == 0)
+}
+
+fn open_file(cache: &mut Cache, taken_after: u64, content: &[u8], size: u64) {
+    cache.add_snapshot(TID, Snapshot { fd: 3, taken_after, stat: Vec::new(), size }, content.to_vec());
+}
+
+/// Serves a call as the guest warden does.
+fn serve(cache: &mut Cache, nr: i64, args: [u64; 3], now: Instant) -> Option<Answer> {
+    let call = call(nr, args, "/");
+    let answer = cache.answer(TID, &call, now);
+    match &answer {
+        Some(answer) => cache.on_answered(TID, &call, answer),
+        None => cache.on_unanswered(TID, &call, now),
+    }
+    answer
+}
+
+fn read(cache: &mut Cache, count: u64, now: Instant) -> Option<Vec<u8>> {
+    serve(cache, libc::SYS_read, [FD, 4096, count], now).map(|answer| answer.output)
+}
+
+fn changes(cache: &mut Cache) -> Vec<DescriptorChange> {
+    let change = |output| if let Output::Change(_, change) = output { Some(change) } else { None };
+    std::iter::from_fn(|| cache.next_output()).filter_map(change).collect()
+}
+
+#[test]
+fn answers_end_soon_after_the_last_call_was_sent() {
+    let (mut cache, start) = warm_cache();
+    let late = start + CONTACT_VALIDITY;
+    assert_eq!(exists(&cache, "a", late - Duration::from_micros(1)), Some(false));
+    assert_eq!(exists(&cache, "a", late), None);
+    cache.on_call_sent(TID, late);
+    assert_eq!(exists(&cache, "a", late), None, "home has not replied");
+    cache.on_reply(TID);
+    assert_eq!(exists(&cache, "a", late), Some(false));
+}
+
+#[test]
+fn nothing_is_answered_while_a_withdrawal_is_delayed() {
+    let (mut cache, now) = warm_cache();
+    cache.announce_withdrawal(3);
+    assert_eq!([exists(&cache, "a", now), exists(&cache, "b", now)], [None, None]);
+    cache.apply(Update::SetEntry(ROOT, b"a".to_vec(), Entry::Unknown));
+    assert_eq!([exists(&cache, "a", now), exists(&cache, "b", now)], [None, Some(false)]);
+}
+
+#[test]
+fn a_promise_is_used_only_after_a_later_call() {
+    let (mut cache, now) = warm_cache();
+    cache.on_call_sent(TID, now);
+    cache.apply(Update::SetEntry(ROOT, b"a".to_vec(), Entry::File(None)));
+    cache.on_reply(TID);
+    assert_eq!(exists(&cache, "a", now), None);
+    round_trip(&mut cache, now);
+    assert_eq!(exists(&cache, "a", now), Some(true));
+}
+
+#[test]
+fn outside_input_also_outdates_a_call_in_flight() {
+    let (mut cache, now) = warm_cache();
+    cache.on_call_sent(TID, now);
+    cache.on_outside_input();
+    cache.on_reply(TID);
+    assert_eq!(exists(&cache, "a", now), None);
+}
+
+#[test]
+fn a_family_with_few_calls_asks_for_no_promises() {
+    let (mut cache, start) = (Cache::default(), Instant::now());
+    let mut lookups = |interval: Duration| {
+        let calls = (0..64).map(|index| start + interval * index);
+        calls.for_each(|now| cache.on_unanswered(TID, &call(libc::SYS_stat, [0; 3], "/"), now));
+        std::iter::from_fn(|| cache.next_output()).count()
+    };
+    assert_eq!(lookups(Duration::from_millis(40)), 0);
+    assert_eq!(lookups(Duration::ZERO), 2);
+}
+
+#[test]
+fn home_gets_the_offset_before_any_forwarded_call_and_then_the_close() {
+    let (mut cache, now) = warm_cache();
+    open_file(&mut cache, 2, b"abcdef", 6);
+    assert_eq!(read(&mut cache, 4, now).unwrap(), b"abcd");
+    assert_eq!(serve(&mut cache, libc::SYS_write, [1, 0, 0], now), None);
+    assert_eq!(changes(&mut cache), [], "a direct channel may serve the call");
+    round_trip(&mut cache, now);
+    assert_eq!(changes(&mut cache), [DescriptorChange::Seek(3, 4)]);
+    assert_eq!([read(&mut cache, 4, now), read(&mut cache, 4, now)].map(Option::unwrap), [&b"ef"[..], b""]);
+    assert!(serve(&mut cache, libc::SYS_close, [FD, 0, 0], now).is_some());
+    assert_eq!(changes(&mut cache), [DescriptorChange::Close(3)]);
+    assert_eq!(read(&mut cache, 4, now), None);
+}
+
+#[test]
+fn a_call_that_could_share_or_move_a_descriptor_gives_it_back() {
+    for (nr, args) in
+        [(libc::SYS_dup, [FD, 0, 0]), (libc::SYS_sendmsg, [9, 0, 0]), (libc::SYS_read, [FD, 4096, 9])]
+    {
+        let (mut cache, now) = warm_cache();
+        open_file(&mut cache, 2, b"abcdef", 100);
+        assert_eq!(read(&mut cache, 2, now).unwrap(), b"ab");
+        assert_eq!(serve(&mut cache, nr, args, now), None);
+        assert_eq!(changes(&mut cache), [DescriptorChange::Seek(3, 2)]);
+        assert_eq!(read(&mut cache, 1, now), None);
+        assert_eq!(serve(&mut cache, libc::SYS_close, [FD, 0, 0], now), None);
+    }
+}
+
+#[test]
+fn a_withdrawal_that_overtakes_its_snapshot_still_applies() {
+    for withdrawal in [Update::ForgetSnapshot(TID, 3), Update::Reset] {
+        let (mut cache, now) = warm_cache();
+        cache.apply(withdrawal);
+        open_file(&mut cache, 2, b"old", 3);
+        assert_eq!(read(&mut cache, 3, now), None);
+        open_file(&mut cache, 3, b"new", 3);
+        assert_eq!(read(&mut cache, 3, now).unwrap(), b"new");
+    }
+}
+
+#[test]
+fn a_home_that_promises_too_much_is_ignored() {
+    let (mut cache, now) = warm_cache();
+    for index in 0..10_000 {
+        cache.apply(Update::SetEntry(ROOT, format!("{index}").into(), Entry::Symlink(vec![b'x'; 4000])));
+    }
+    cache.apply(Update::AddDirectory { id: ROOT, parent: None, listing: Some(Vec::new()) });
+    round_trip(&mut cache, now);
+    assert!(!cache.is_enabled() && !cache.tree.has_root());
+}

@@ -1,0 +1,58 @@
+//! Everything besides the working directory that decides how the kernel resolves a thread's paths.
+
+use std::path::PathBuf;
+use std::{fs, io};
+
+use machine::pid::LocalPid;
+use machine::procfs;
+use machine::sys::kcmp;
+use machine::user_files::Credentials;
+use rustix::fs::CWD;
+
+use super::inspect::Inode;
+
+/// The IDs, root and mounts of a thread that has no privileges.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Identity {
+    pub(super) credentials: Credentials,
+    pub(super) root: Inode,
+    mount_namespace: PathBuf,
+}
+
+impl Identity {
+    /// Reads the identity of a thread.
+    ///
+    /// # Errors
+    /// Fails if the thread has exited, or if a thread of the warden with the same IDs could get other results.
+    pub(super) fn of_thread(tid: LocalPid) -> io::Result<Identity> {
+        let status = procfs::read_text(format!("/proc/{tid}/status"))?;
+        let value = |key| procfs::parse_status(&status, key).unwrap_or_default();
+        let numbers = |key| -> Vec<u32> { value(key).split_whitespace().flat_map(str::parse).collect() };
+        let only_id = |key| numbers(key).first().copied().filter(|id| numbers(key) == [*id; 4]);
+        let has_capabilities = u64::from_str_radix(value("CapPrm"), 16) != Ok(0);
+        let (Some(uid @ 1..), Some(gid), false) = (only_id("Uid"), only_id("Gid"), has_capabilities) else {
+            return Err(io::Error::other("the program has privileges"));
+        };
+        let user_namespace = |task| fs::read_link(format!("/proc/{task}/ns/user")).ok();
+        let security_label = |task| fs::read(format!("/proc/{task}/attr/current")).ok();
+        let own = LocalPid::own();
+        if user_namespace(tid) != user_namespace(own) || security_label(tid) != security_label(own) {
+            return Err(io::Error::other("the program has its own user namespace or security label"));
+        }
+        // A Landlock domain is invisible, but an ordinary user must set this flag to enter one.
+        if value("NoNewPrivs") != "0" && rustix::thread::no_new_privs() != Ok(true) {
+            return Err(io::Error::other("the program may have restricted itself"));
+        }
+        let parents = numbers("PPid").into_iter().map(LocalPid::new);
+        if parents.chain(procfs::children(tid)).any(|relative| kcmp::share_files_or_cwd(tid, relative)) {
+            return Err(io::Error::other(
+                "another process can change the program's descriptors or directory",
+            ));
+        }
+        Ok(Identity {
+            credentials: Credentials { uid, gid, groups: numbers("Groups") },
+            root: Inode::at(CWD, &format!("/proc/{tid}/root"))?,
+            mount_namespace: fs::read_link(format!("/proc/{tid}/ns/mnt"))?,
+        })
+    }
+}

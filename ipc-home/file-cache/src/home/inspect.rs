@@ -1,0 +1,118 @@
+//! Reads what is to be promised about files and directories. The caller watches them first.
+
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use machine::sys::{lease, stat};
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, StatxAttributes, StatxFlags};
+use rustix::io::Errno;
+
+use super::mounts::{Mount, Mounts};
+use crate::protocol::{Entry, Name, OVERHEAD_BYTES};
+
+/// An inode on a particular mount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Inode {
+    pub(super) mount_id: u64,
+    number: u64,
+    pub(super) file_type: FileType,
+    pub(super) is_mount_root: bool,
+}
+
+impl Inode {
+    /// Identifies the file at a path, or `directory` itself if the path is empty. It waits for no file server.
+    pub(super) fn at(directory: impl AsFd, path: &str) -> Result<Inode, Errno> {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
+        let wanted = StatxFlags::MNT_ID | StatxFlags::TYPE | StatxFlags::INO;
+        let status = rustix::fs::statx(directory, path, flags, wanted)?;
+        Ok(Inode {
+            mount_id: status.stx_mnt_id,
+            number: status.stx_ino,
+            file_type: FileType::from_raw_mode(status.stx_mode.into()),
+            is_mount_root: status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT),
+        })
+    }
+}
+
+/// Opens a directory for a listing that leaves its access time alone. Fails unless the calling thread may search and read
+/// it, and its names are plain bytes.
+pub(super) fn open_for_listing(directory: BorrowedFd<'_>) -> Result<OwnedFd, Errno> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME | OFlags::CLOEXEC;
+    let opened = rustix::fs::openat(directory, c".", flags, Mode::empty())?;
+    // tmpfs has no such flags before Linux 6.0.
+    let inode_flags = rustix::fs::ioctl_getflags(&opened).map_or(0, |flags| flags.bits());
+    if inode_flags & (FS_CASEFOLD_FL | FS_ENCRYPT_FL) != 0 {
+        return Err(Errno::NOTSUP);
+    }
+    Ok(opened)
+}
+
+/// Returns all entries of a directory, or `None` if there are too many.
+pub(super) fn list(directory: OwnedFd, mounts: &Mounts) -> Option<Vec<(Name, Entry)>> {
+    let (mut listing, mut bytes) = (Vec::new(), 0);
+    for entry in Dir::new(directory).ok()? {
+        let entry = entry.ok()?;
+        let name = entry.file_name().to_bytes();
+        let known = match entry.file_type() {
+            _ if matches!(name, b"." | b"..") => continue,
+            FileType::RegularFile if !mounts.may_be_mount_point(name) => Entry::File(None),
+            _ => Entry::Unknown,
+        };
+        bytes += OVERHEAD_BYTES + name.len();
+        if bytes > LISTING_BYTES_MAX {
+            return None;
+        }
+        listing.push((name.to_vec(), known));
+    }
+    Some(listing)
+}
+
+/// Returns whether `fs.protected_symlinks` can forbid following the links in a directory.
+pub(super) fn may_protect_symlinks(directory: BorrowedFd<'_>) -> bool {
+    let shared = Mode::SVTX | Mode::WOTH;
+    rustix::fs::fstat(directory).map_or(true, |status| Mode::from_raw_mode(status.st_mode).contains(shared))
+}
+
+/// The attributes of a regular file that nothing can change without an event.
+pub(super) struct StableFile {
+    /// A `struct stat`.
+    pub(super) stat: Vec<u8>,
+    pub(super) size: u64,
+}
+
+/// The reason why a file's attributes can change without an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Unstable {
+    /// The file is open for writing, or that cannot be excluded.
+    MayHaveWriter,
+    /// The next read will update the access time.
+    AccessTimeDue,
+}
+
+/// Reads the attributes of a watched regular file that is open for reading.
+pub(super) fn stable_attributes(file: BorrowedFd<'_>, mount: Mount) -> Result<StableFile, Unstable> {
+    if lease::has_writers(file) != Ok(false) {
+        return Err(Unstable::MayHaveWriter);
+    }
+    let (Ok(status), Ok(bytes)) = (rustix::fs::fstat(file), stat::fstat_bytes(file)) else {
+        return Err(Unstable::MayHaveWriter);
+    };
+    let accessed = (status.st_atime, status.st_atime_nsec);
+    let changed = (status.st_mtime, status.st_mtime_nsec).max((status.st_ctime, status.st_ctime_nsec));
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed();
+    let is_old = now.saturating_sub(status.st_atime) >= RELATIME_AGE.as_secs().cast_signed();
+    if mount.updates_atime && (accessed <= changed || is_old) {
+        return Err(Unstable::AccessTimeDue);
+    }
+    Ok(StableFile { stat: bytes.to_vec(), size: status.st_size.cast_unsigned() })
+}
+
+/// From `linux/fs.h`.
+const FS_ENCRYPT_FL: u32 = 0x800;
+const FS_CASEFOLD_FL: u32 = 0x4000_0000;
+
+/// The age from which `relatime` updates an access time.
+const RELATIME_AGE: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Maximum size of a listing, which is about 5,000 entries. Larger directories are promised name by name.
+const LISTING_BYTES_MAX: usize = 512 << 10;

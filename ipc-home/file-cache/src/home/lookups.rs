@@ -1,0 +1,310 @@
+//! The thread that looks up paths with the program's permissions, and promises what it finds.
+//!
+//! Each step watches an inode, looks at it, and promises the result unless an event was read in between. An event that
+//! is still unread withdraws the promise before a thread may use it.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use machine::pid::{HomePid, LocalPid};
+use machine::sys::stat;
+use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+
+use super::identity::Identity;
+use super::inspect::{self, Inode, Unstable};
+use super::mounts::{Mount, Mounts};
+use super::session::SharedSession;
+use super::watches::{Interest, Subject, WatchId};
+use crate::protocol::{Attributes, Context, DirectoryId, Entry, Lookup, Name, Update};
+use crate::tree::{Found, Gap};
+
+pub(super) struct LookupThread {
+    identity: Identity,
+    root: OwnedFd,
+    session: SharedSession,
+    mounts: Arc<Mounts>,
+    /// The watch of every directory that this session has added. The number of entries gives the next ID.
+    directories: HashMap<DirectoryId, WatchId>,
+}
+
+/// The state of the tree with respect to one path.
+enum Progress {
+    /// The path resolves to this directory, whose attributes may be promised.
+    AtDirectory { id: DirectoryId, has_attributes: bool },
+    /// The path resolves to this file, whose attributes are not promised.
+    AtFile(DirectoryId, Name),
+    /// Nothing more can be promised.
+    Finished,
+}
+
+/// A name in a promised directory, opened after the directory's changes were counted.
+struct OpenedEntry {
+    directory: OwnedFd,
+    file: Result<OwnedFd, Errno>,
+    guard: Guard,
+}
+
+/// A watch, and the number of its changes before a look.
+#[derive(Clone, Copy)]
+struct Guard {
+    watch: WatchId,
+    interest: Interest,
+    changes: u64,
+}
+
+impl LookupThread {
+    pub(super) fn new(tid: LocalPid, identity: Identity, session: SharedSession) -> io::Result<LookupThread> {
+        let root = rustix::fs::open(format!("/proc/{tid}/root"), DIRECTORY_PATH, Mode::empty())?;
+        if Inode::at(&root, "")? != identity.root {
+            return Err(io::Error::other("the program's root has changed"));
+        }
+        let mounts = Arc::clone(&session.lock().mounts);
+        Ok(LookupThread { identity, root, session, mounts, directories: HashMap::new() })
+    }
+
+    /// Serves lookups until their sender is dropped. Calls `wake` when the session has updates.
+    pub(super) fn spawn(
+        mut self,
+        lookups: Receiver<Lookup>,
+        wake: Arc<dyn Fn() + Send + Sync>,
+    ) -> io::Result<()> {
+        let serve = move || {
+            let served = self.identity.credentials.clone().run_as(|| self.serve(&lookups, &*wake));
+            if let Err(error) = &served {
+                tracing::debug!(%error, "the family's paths cannot be promised");
+            }
+            self.session.lock().end(if served.is_ok() { Update::Reset } else { Update::Refuse });
+            wake();
+            lookups.iter().for_each(drop);
+        };
+        thread::Builder::new().name("file lookups".into()).spawn(serve).map(drop)
+    }
+
+    fn serve(&mut self, lookups: &Receiver<Lookup>, wake: &dyn Fn()) -> io::Result<()> {
+        // None of these affects a lookup. They permit file leases, `O_NOATIME` and the links in `/proc/PID`.
+        let mut sets = capabilities(None)?;
+        sets.effective = CapabilitySet::LEASE | CapabilitySet::FOWNER | CapabilitySet::SYS_PTRACE;
+        set_capabilities(None, sets)?;
+        self.mounts.get(self.identity.root.mount_id).ok_or(Errno::NOTSUP)?;
+        inspect::open_for_listing(self.root.as_fd())?;
+        while !self.session.lock().has_ended()
+            && let Ok(lookup) = lookups.recv_timeout(IDLE_TIMEOUT)
+        {
+            self.look_up(&lookup);
+            if self.session.lock().pending_updates() > 0 {
+                wake();
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the promises for one lookup. `None` means that something changed meanwhile; the guest will ask again.
+    fn look_up(&mut self, lookup: &Lookup) -> Option<()> {
+        if !self.session.lock().tree.has_root() {
+            self.add_directory(self.root.try_clone().ok()?.as_fd(), None).ok()??;
+        }
+        let cwd = self.context_of(lookup.tid)?.cwd;
+        match self.walk(cwd, &lookup.path, lookup.follows)? {
+            Progress::AtDirectory { id, has_attributes: false } if lookup.wants_directory_attributes => {
+                self.promise_directory_attributes(id)
+            }
+            Progress::AtFile(id, name) if lookup.wants_file_attributes => {
+                self.promise_file_attributes(id, name)
+            }
+            _ => Some(()),
+        }
+    }
+
+    /// Returns a thread's context, after promising it if necessary.
+    fn context_of(&mut self, tid: HomePid) -> Option<Context> {
+        let generation = {
+            let session = self.session.lock();
+            match session.tree.context(tid, u64::MAX) {
+                Ok(context) if context.cwd.is_none_or(|cwd| session.tree.has_directory(cwd)) => {
+                    return Some(context);
+                }
+                Err(Gap::Unusable) => return None,
+                _ => session.context_generation,
+            }
+        };
+        let local_tid = tid.to_local_at_home();
+        let context = match Identity::of_thread(local_tid) {
+            Ok(identity) if identity == self.identity => {
+                let (uid, gid) = (identity.credentials.uid, identity.credentials.gid);
+                Some(Context { cwd: self.find_cwd(local_tid)?, uid, gid })
+            }
+            // A promise about a thread that has exited would never be withdrawn.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            _ => None,
+        };
+        let mut session = self.session.lock();
+        (session.context_generation == generation)
+            .then(|| session.promise(Update::SetThread(tid, context)))?;
+        context
+    }
+
+    /// Returns a thread's working directory, or `Some(None)` if it has no path that can be promised.
+    fn find_cwd(&mut self, tid: LocalPid) -> Option<Option<DirectoryId>> {
+        let link = format!("/proc/{tid}/cwd");
+        let path = fs::read_link(&link).ok()?.into_os_string().into_vec();
+        let Progress::AtDirectory { id, .. } = self.walk(None, &path, true)? else { return Some(None) };
+        let is_same = Inode::at(self.open_directory(id)?, "").ok()? == Inode::at(CWD, &link).ok()?;
+        Some(is_same.then_some(id))
+    }
+
+    /// Promises the entries on a path.
+    fn walk(&mut self, cwd: Option<DirectoryId>, path: &[u8], follows: bool) -> Option<Progress> {
+        for _ in 0..STEPS_PER_LOOKUP_MAX {
+            let (id, name) = match self.session.lock().tree.resolve(cwd, path, follows, u64::MAX) {
+                Err(Gap::Entry(id, name)) => (id, name.to_vec()),
+                Err(Gap::Context) => return None,
+                Ok(Found::Directory(id, attributes)) => {
+                    return Some(Progress::AtDirectory { id, has_attributes: attributes.is_some() });
+                }
+                Ok(Found::File(id, name, None)) => return Some(Progress::AtFile(id, name.to_vec())),
+                _ => return Some(Progress::Finished),
+            };
+            self.promise_entry(id, name)?;
+        }
+        None
+    }
+
+    fn promise_entry(&mut self, id: DirectoryId, name: Name) -> Option<()> {
+        let OpenedEntry { directory, file, guard } = self.open_entry(id, &name)?;
+        let entry = match file {
+            Err(Errno::NOENT) => Entry::Missing,
+            Err(_) => Entry::Opaque,
+            Ok(file) => match self.identify(file.as_fd()).map(|(inode, _)| inode.file_type) {
+                Some(FileType::Directory) => match self.add_directory(file.as_fd(), Some((id, &name, guard)))
+                {
+                    Ok(added) => return added,
+                    Err(_) => Entry::Opaque,
+                },
+                Some(FileType::Symlink) if inspect::may_protect_symlinks(directory.as_fd()) => Entry::Opaque,
+                Some(FileType::Symlink) => rustix::fs::readlinkat(&file, c"", Vec::new())
+                    .map_or(Entry::Opaque, |target| Entry::Symlink(target.into_bytes())),
+                Some(_) => Entry::File(None),
+                None => Entry::Opaque,
+            },
+        };
+        self.promise(&[guard], Update::SetEntry(id, name, entry), None)
+    }
+
+    /// Promises a directory with its listing. Fails if that is impossible, and returns `None` if it changed meanwhile.
+    fn add_directory(
+        &mut self,
+        directory: BorrowedFd<'_>,
+        parent: Option<(DirectoryId, &Name, Guard)>,
+    ) -> Result<Option<()>, Errno> {
+        let guard = self.watch(directory, Interest::Entries).ok_or(Errno::ACCESS)?;
+        let listing = inspect::list(inspect::open_for_listing(directory)?, &self.mounts);
+        let id = DirectoryId(self.directories.len() as u64);
+        let guards = [guard, parent.map_or(guard, |(_, _, guard)| guard)];
+        let parent = parent.map(|(parent, name, _)| (parent, name.clone()));
+        let subject = Some((guard.watch, Subject::Directory(id)));
+        let added = self.promise(&guards, Update::AddDirectory { id, parent, listing }, subject);
+        Ok(added.map(|()| _ = self.directories.insert(id, guard.watch)))
+    }
+
+    fn promise_directory_attributes(&self, id: DirectoryId) -> Option<()> {
+        let directory = self.open_directory(id)?;
+        let (inode, mount) = self.identify(directory.as_fd())?;
+        (mount.has_stable_files && !(inode.is_mount_root && mount.is_subtree)).then_some(())?;
+        let guard = self.watch(directory.as_fd(), Interest::DirectoryAttributes)?;
+        (self.directories.get(&id) == Some(&guard.watch)).then_some(())?;
+        let attributes =
+            Attributes { stat: stat::fstat_bytes(directory.as_fd()).ok()?.to_vec(), is_executable: true };
+        self.promise(&[guard], Update::SetAttributes(id, Some(Box::new(attributes))), None)
+    }
+
+    fn promise_file_attributes(&self, id: DirectoryId, name: Name) -> Option<()> {
+        let OpenedEntry { file, guard: parent_guard, .. } = self.open_entry(id, &name)?;
+        let file = file.ok()?;
+        let (inode, mount) = self.identify(file.as_fd()).filter(|(_, mount)| mount.has_stable_files)?;
+        // Opening the same inode again cannot reach a device or FIFO that has taken its name.
+        let link = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let is_regular = inode.file_type == FileType::RegularFile;
+        let give_up =
+            || self.promise(&[parent_guard], Update::SetEntry(id, name.clone(), Entry::Opaque), None);
+        let Some(Ok(opened)) = is_regular.then(|| rustix::fs::open(&link, flags, Mode::empty())) else {
+            return give_up();
+        };
+        let guard = self.watch(opened.as_fd(), Interest::File)?;
+        let stat = match inspect::stable_attributes(opened.as_fd(), mount) {
+            Ok(stable) => stable.stat,
+            Err(Unstable::AccessTimeDue) => return None,
+            Err(Unstable::MayHaveWriter) => return give_up(),
+        };
+        let is_executable = match rustix::fs::accessat(CWD, &link, Access::EXEC_OK, AtFlags::EACCESS) {
+            Ok(()) => true,
+            Err(Errno::ACCESS) => false,
+            Err(_) => return give_up(),
+        };
+        let subject = Some((guard.watch, Subject::File(id, name.clone())));
+        let entry = Entry::File(Some(Box::new(Attributes { stat, is_executable })));
+        self.promise(&[parent_guard, guard], Update::SetEntry(id, name, entry), subject)
+    }
+
+    fn open_entry(&self, id: DirectoryId, name: &[u8]) -> Option<OpenedEntry> {
+        let watch = *self.directories.get(&id)?;
+        let changes = self.session.lock().watches.counts(watch)?.of(Interest::Entries);
+        let directory = self.open_directory(id)?;
+        let file = rustix::fs::openat(
+            &directory,
+            name,
+            OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+            Mode::empty(),
+        );
+        Some(OpenedEntry { directory, file, guard: Guard { watch, interest: Interest::Entries, changes } })
+    }
+
+    /// Opens the path of a promised directory. If that now leads elsewhere, an event withdraws the directory.
+    fn open_directory(&self, id: DirectoryId) -> Option<OwnedFd> {
+        let path = self.session.lock().tree.path_of(id)?;
+        let relative = [b".", &path[..]].concat();
+        rustix::fs::openat2(&self.root, relative, DIRECTORY_PATH, Mode::empty(), ResolveFlags::NO_SYMLINKS)
+            .ok()
+    }
+
+    /// Returns a file's inode and mount, if promises are possible there.
+    fn identify(&self, file: BorrowedFd<'_>) -> Option<(Inode, Mount)> {
+        let inode = Inode::at(file, "").ok()?;
+        Some((inode, self.mounts.get(inode.mount_id)?))
+    }
+
+    fn watch(&self, file: BorrowedFd<'_>, interest: Interest) -> Option<Guard> {
+        let mut session = self.session.lock();
+        let watch = session.watch(file, interest)?;
+        Some(Guard { watch, interest, changes: session.watches.counts(watch)?.of(interest) })
+    }
+
+    /// Makes a promise, unless one of the guarded inodes has changed.
+    fn promise(&self, guards: &[Guard], update: Update, subject: Option<(WatchId, Subject)>) -> Option<()> {
+        let mut session = self.session.lock();
+        session.read_events();
+        for guard in guards {
+            (session.watches.counts(guard.watch)?.of(guard.interest) == guard.changes).then_some(())?;
+        }
+        if let Some((watch, subject)) = subject {
+            session.watches.attach(watch, subject);
+        }
+        session.promise(update);
+        Some(())
+    }
+}
+
+const DIRECTORY_PATH: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+
+/// A session ends after this time without a lookup, which frees its watches.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of entries that one lookup promises.
+const STEPS_PER_LOOKUP_MAX: usize = 64;

@@ -1,0 +1,200 @@
+//! Home's side: makes promises, and withdraws them when their subject changes.
+//!
+//! Promises exist only during a *session*, which has an inotify instance and a thread. That thread looks up paths with
+//! the program's permissions, so the warden's event loop never waits for a directory to be read.
+
+mod identity;
+mod inspect;
+mod lookups;
+mod mounts;
+mod session;
+mod snapshots;
+mod watches;
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{self, SyncSender};
+
+use machine::pid::{HomePid, LocalPid};
+
+use self::identity::Identity;
+use self::lookups::LookupThread;
+use self::session::{Session, SharedSession};
+use crate::protocol::{Lookup, PATH_BYTES_MAX, Snapshot, Update};
+
+/// The promises that home has made to one guest warden. It needs the privileges of root.
+///
+/// [`Promiser::take_updates`] must be called before each message to a thread of the family.
+#[derive(derive_more::Debug)]
+pub struct Promiser {
+    /// The order of the pair leaves the last reference to the lookup thread, because closing an inotify instance takes
+    /// milliseconds.
+    session: Option<(SharedSession, SyncSender<Lookup>)>,
+    is_refused: bool,
+    updates: Vec<Update>,
+    /// Number of the last update, and of the last one that withdrew a promise.
+    last_update: u64,
+    last_withdrawal: u64,
+    /// The threads that are in a call that can change a context.
+    changing_threads: HashSet<HomePid>,
+    #[debug(skip)]
+    wake: Arc<dyn Fn() + Send + Sync>,
+}
+
+impl Promiser {
+    /// Creates a promiser without promises. Another thread calls `wake` when there are updates to take.
+    pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Promiser {
+        Promiser {
+            session: None,
+            is_refused: false,
+            updates: Vec::new(),
+            last_update: 0,
+            last_withdrawal: 0,
+            changing_threads: HashSet::new(),
+            wake: Arc::new(wake),
+        }
+    }
+
+    /// Starts a lookup for a thread, which the caller must know to belong to the family. Excess lookups are dropped.
+    pub fn look_up(&mut self, lookup: Lookup) {
+        if self.is_refused || lookup.path.len() >= PATH_BYTES_MAX {
+            return;
+        }
+        if self.session.is_none()
+            && let Err(error) = self.start_session(lookup.tid.to_local_at_home())
+        {
+            tracing::debug!(%error, "the family's file calls cannot be answered at its guest");
+            self.refuse();
+        }
+        if let Some((_, lookups)) = &self.session {
+            let _ = lookups.try_send(lookup);
+        }
+    }
+
+    /// Withdraws all promises for good.
+    fn refuse(&mut self) {
+        let updates = self.take_updates();
+        (self.session, self.is_refused, self.updates) = (None, true, updates);
+        self.push([Update::Refuse], true);
+    }
+
+    fn start_session(&mut self, tid: LocalPid) -> io::Result<()> {
+        let identity = Identity::of_thread(tid)?;
+        let session = SharedSession::new(Session::open(tid, identity.credentials.uid)?);
+        let (sender, lookups) = mpsc::sync_channel(QUEUED_LOOKUPS_MAX);
+        LookupThread::new(tid, identity, session.clone())?.spawn(lookups, Arc::clone(&self.wake))?;
+        self.session = Some((session, sender));
+        Ok(())
+    }
+
+    /// Returns whether a snapshot of a file that this thread has opened could be promised.
+    #[must_use]
+    pub fn serves_thread(&self, tid: HomePid) -> bool {
+        self.session.as_ref().is_some_and(|(session, _)| session.lock().tree.context(tid, u64::MAX).is_ok())
+    }
+
+    /// Promises the attributes and first bytes of `file`, a duplicate of the new read-only descriptor `fd` of the only
+    /// thread of a process. It waits for no I/O.
+    pub fn take_snapshot(&mut self, tid: HomePid, fd: i32, file: &File) -> Option<(Snapshot, Vec<u8>)> {
+        snapshots::take(&mut self.session.as_ref()?.0.lock(), (tid, fd), file, self.last_update)
+    }
+
+    /// Stops watching the file of a descriptor that the guest has closed.
+    pub fn on_descriptor_closed(&mut self, tid: HomePid, fd: i32) {
+        if let Some((session, _)) = &self.session {
+            session.lock().release_snapshot((tid, fd));
+        }
+    }
+
+    /// Withdraws all contexts if a thread is about to make a call that can change one.
+    pub fn on_call(&mut self, tid: HomePid, nr: u32) {
+        if changes_context(nr) {
+            self.changing_threads.insert(tid);
+            self.forget_threads();
+        }
+    }
+
+    /// Ends all promises if a thread is about to create a process that shares its working directory or descriptors.
+    pub fn on_clone(&mut self, flags: u64) {
+        let has = |wanted: i32| flags & u64::from(wanted.unsigned_abs()) != 0;
+        if has(libc::CLONE_FS | libc::CLONE_FILES) && !has(libc::CLONE_THREAD) && !self.is_refused {
+            self.refuse();
+        }
+    }
+
+    /// Withdraws the contexts that were promised while the thread's call, which has now ended, was changing them.
+    pub fn on_call_ended(&mut self, tid: HomePid) {
+        if self.changing_threads.remove(&tid) {
+            self.forget_threads();
+        }
+    }
+
+    fn forget_threads(&mut self) {
+        if let Some((session, _)) = &self.session {
+            session.lock().forget_threads();
+        }
+    }
+
+    /// Withdraws the context of a thread that has exited or executed a new program.
+    pub fn on_thread_gone(&mut self, tid: HomePid) {
+        self.on_call_ended(tid);
+        if let Some((session, _)) = &self.session {
+            session.lock().forget_thread(tid);
+        }
+    }
+
+    /// Reads the pending events, and returns the updates that must be sent to the guest.
+    pub fn take_updates(&mut self) -> Vec<Update> {
+        if let Some((session, _)) = &self.session {
+            let mut session = session.lock();
+            let ((updates, has_withdrawal), has_ended) = (session.take_updates(), session.has_ended());
+            self.is_refused = session.is_refused();
+            drop(session);
+            self.session.take_if(|_| has_ended);
+            self.push(updates, has_withdrawal);
+        }
+        std::mem::take(&mut self.updates)
+    }
+
+    /// Returns the number of the last update that the guest must apply before it answers any call.
+    #[must_use]
+    pub fn last_withdrawal(&self) -> u64 {
+        self.last_withdrawal
+    }
+
+    fn push(&mut self, updates: impl IntoIterator<Item = Update>, has_withdrawal: bool) {
+        for update in updates {
+            self.updates.push(update);
+            self.last_update += 1;
+        }
+        if has_withdrawal {
+            self.last_withdrawal = self.last_update;
+        }
+    }
+}
+
+/// Returns whether a call can change the IDs, root or working directory of a thread.
+fn changes_context(nr: u32) -> bool {
+    matches!(
+        i64::from(nr),
+        libc::SYS_chdir
+            | libc::SYS_fchdir
+            | libc::SYS_chroot
+            | libc::SYS_pivot_root
+            | libc::SYS_setuid
+            | libc::SYS_setgid
+            | libc::SYS_setreuid
+            | libc::SYS_setregid
+            | libc::SYS_setresuid
+            | libc::SYS_setresgid
+            | libc::SYS_setfsuid
+            | libc::SYS_setfsgid
+            | libc::SYS_setgroups
+            | libc::SYS_capset
+    )
+}
+
+/// Maximum number of lookups that wait for the lookup thread.
+const QUEUED_LOOKUPS_MAX: usize = 256;

@@ -1,0 +1,179 @@
+//! The state that the warden's event loop shares with the lookup thread: what is promised, and what is watched for it.
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use machine::pid::{HomePid, LocalPid};
+
+use super::mounts::Mounts;
+use super::watches::{Change, Interest, Subject, WatchId, Watches};
+use crate::protocol::{DirectoryId, Entry, PROMISED_BYTES_MAX, Update};
+use crate::tree::Tree;
+
+/// A session whose lock is never held during I/O.
+#[derive(Clone, Debug)]
+pub(super) struct SharedSession(Arc<Mutex<Session>>);
+
+#[derive(Debug)]
+pub(super) struct Session {
+    pub(super) tree: Tree,
+    pub(super) mounts: Arc<Mounts>,
+    pub(super) watches: Watches,
+    snapshots: HashMap<(HomePid, i32), WatchId>,
+    /// Counts the withdrawals of contexts, so that a context that was read before one is not promised after it.
+    pub(super) context_generation: u64,
+    outbox: Vec<Update>,
+    has_withdrawal: bool,
+    sent_bytes: usize,
+    /// The update that has ended the session.
+    end: Option<Update>,
+}
+
+impl SharedSession {
+    pub(super) fn new(session: Session) -> SharedSession {
+        SharedSession(Arc::new(Mutex::new(session)))
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Session> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Session {
+    /// Starts a session in the mount namespace of a thread of this user.
+    pub(super) fn open(tid: LocalPid, uid: u32) -> io::Result<Session> {
+        // Changes of the mounts must be noticed from before they are read.
+        let watches = Watches::open(tid, uid)?;
+        Ok(Session {
+            tree: Tree::default(),
+            mounts: Arc::new(Mounts::read(tid)?),
+            watches,
+            snapshots: HashMap::new(),
+            context_generation: 0,
+            outbox: Vec::new(),
+            has_withdrawal: false,
+            sent_bytes: 0,
+            end: None,
+        })
+    }
+
+    /// Ends the session with [`Update::Reset`] or [`Update::Refuse`].
+    pub(super) fn end(&mut self, last: Update) {
+        if !self.has_ended() {
+            self.tree = Tree::default();
+            self.outbox.push(last.clone());
+            (self.end, self.has_withdrawal) = (Some(last), true);
+        }
+    }
+
+    pub(super) fn is_refused(&self) -> bool {
+        self.end == Some(Update::Refuse)
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.end.is_some()
+    }
+
+    pub(super) fn pending_updates(&self) -> u64 {
+        self.outbox.len() as u64
+    }
+
+    /// Returns the new updates, and whether one is a withdrawal.
+    pub(super) fn take_updates(&mut self) -> (Vec<Update>, bool) {
+        self.read_events();
+        (std::mem::take(&mut self.outbox), std::mem::take(&mut self.has_withdrawal))
+    }
+
+    pub(super) fn promise(&mut self, update: Update) {
+        self.sent_bytes += update.size_bytes();
+        if self.sent_bytes > PROMISED_BYTES_MAX {
+            self.end(Update::Reset);
+        }
+        if !self.has_ended() {
+            self.tree.apply(update.clone(), 0);
+            self.outbox.push(update);
+        }
+    }
+
+    fn withdraw(&mut self, update: Update) {
+        self.has_withdrawal = true;
+        self.promise(update);
+    }
+
+    /// Starts to watch a file or directory. Earlier events, such as that of opening it, do not count as its changes.
+    pub(super) fn watch(&mut self, file: BorrowedFd<'_>, interest: Interest) -> Option<WatchId> {
+        self.read_events();
+        if self.watches.is_full() {
+            self.end(Update::Reset);
+        }
+        self.watches.add(file, interest).ok().filter(|_| !self.has_ended())
+    }
+
+    /// Withdraws the promises that the pending events affect.
+    pub(super) fn read_events(&mut self) {
+        let Some(changes) = self.watches.read_changes() else { return self.end(Update::Reset) };
+        for (subject, change) in changes {
+            match (subject, change) {
+                (Subject::Directory(id), Change::Everything) => self.forget_directory(id),
+                (Subject::Directory(id), Change::Attributes) => self.forget_attributes(id),
+                (Subject::Directory(id), Change::Entry(name)) => {
+                    self.forget_attributes(id);
+                    if *self.tree.entry(id, &name) != Entry::Unknown {
+                        self.withdraw(Update::SetEntry(id, name, Entry::Unknown));
+                    }
+                }
+                (Subject::File(id, name), _) => {
+                    if matches!(self.tree.entry(id, &name), Entry::File(Some(_))) {
+                        self.withdraw(Update::SetEntry(id, name, Entry::File(None)));
+                    }
+                }
+                (Subject::Snapshot(tid, fd), _) => {
+                    self.snapshots.remove(&(tid, fd));
+                    self.withdraw(Update::ForgetSnapshot(tid, fd));
+                }
+            }
+        }
+    }
+
+    fn forget_directory(&mut self, id: DirectoryId) {
+        if let Some((parent, name)) = self.tree.parent(id).cloned() {
+            self.withdraw(Update::SetEntry(parent, name, Entry::Unknown));
+        } else if self.tree.is_root(id) {
+            self.end(Update::Reset);
+        }
+    }
+
+    fn forget_attributes(&mut self, id: DirectoryId) {
+        if self.tree.has_attributes(id) {
+            self.withdraw(Update::SetAttributes(id, None));
+        }
+    }
+
+    pub(super) fn forget_threads(&mut self) {
+        self.context_generation += 1;
+        self.withdraw(Update::ForgetThreads);
+    }
+
+    pub(super) fn forget_thread(&mut self, tid: HomePid) {
+        self.context_generation += 1;
+        if self.tree.has_thread(tid) {
+            self.withdraw(Update::ForgetThread(tid));
+        }
+        let descriptors: Vec<_> = self.snapshots.keys().filter(|(owner, _)| *owner == tid).copied().collect();
+        descriptors.into_iter().for_each(|descriptor| self.release_snapshot(descriptor));
+    }
+
+    pub(super) fn add_snapshot(&mut self, (tid, fd): (HomePid, i32), watch: WatchId) {
+        self.watches.attach(watch, Subject::Snapshot(tid, fd));
+        self.snapshots.insert((tid, fd), watch);
+    }
+
+    /// Stops watching for a snapshot that the guest no longer uses.
+    pub(super) fn release_snapshot(&mut self, (tid, fd): (HomePid, i32)) {
+        if let Some(watch) = self.snapshots.remove(&(tid, fd)) {
+            self.watches.detach(watch, &Subject::Snapshot(tid, fd));
+        }
+    }
+}

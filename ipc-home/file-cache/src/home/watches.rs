@@ -1,0 +1,199 @@
+//! Turns inotify(7) events and changes of the mount table into changes of the promised subjects.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+
+use machine::pid::{HomePid, LocalPid};
+use machine::user_files::Credentials;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use rustix::io::Errno;
+
+use crate::protocol::{DirectoryId, Name};
+
+/// An inotify watch descriptor. All paths of an inode share one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct WatchId(i32);
+
+/// A promise that depends on a watched inode.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Subject {
+    Directory(DirectoryId),
+    /// The attributes of this file.
+    File(DirectoryId, Name),
+    Snapshot(HomePid, i32),
+}
+
+/// The changes that a watch must notice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Interest {
+    Entries,
+    /// This is requested separately, because it also causes an event for each read and write of a file in the directory.
+    DirectoryAttributes,
+    /// Any `open` counts as a change, because the file may then be written through a mapping, which causes no event.
+    File,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    Everything,
+    Attributes,
+    /// This entry of a directory has changed, and with it the directory's attributes.
+    Entry(Name),
+}
+
+/// The number of changes of an inode so far. A promise is made only if they are the same before and after the look.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct ChangeCounts {
+    entries: u64,
+    all: u64,
+}
+
+impl ChangeCounts {
+    pub(super) fn of(self, interest: Interest) -> u64 {
+        if interest == Interest::Entries { self.entries } else { self.all }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Watches {
+    inotify: OwnedFd,
+    mount_table: File,
+    watches: HashMap<WatchId, Watch>,
+    /// Total number of subjects. Those below a withdrawn directory stay until their watch is removed.
+    subject_count: usize,
+}
+
+#[derive(Debug)]
+struct Watch {
+    is_directory: bool,
+    subjects: Vec<Subject>,
+    counts: ChangeCounts,
+}
+
+impl Watches {
+    /// Creates an inotify instance for this user, and starts to watch the mounts of one of their threads.
+    pub(super) fn open(tid: LocalPid, uid: u32) -> io::Result<Watches> {
+        // The kernel limits instances and watches by the creator's effective ID. This one gives each user a quota for
+        // promises that is separate from those of the user's programs, of root and of other users.
+        let owner = QUOTA_UID_BASE | uid & QUOTA_UID_MASK;
+        let inotify = Credentials { uid: owner, gid: owner, groups: Vec::new() }
+            .run_as(|| Ok(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?))?;
+        let mount_table = File::open(format!("/proc/{tid}/mountinfo"))?;
+        Ok(Watches { inotify, mount_table, watches: HashMap::new(), subject_count: 0 })
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.watches.len().max(self.subject_count) >= WATCHES_MAX
+    }
+
+    /// Watches an inode, which the calling thread must be allowed to read.
+    pub(super) fn add(&mut self, file: BorrowedFd<'_>, interest: Interest) -> Result<WatchId, Errno> {
+        let own_changes = WatchFlags::ATTRIB | WatchFlags::DELETE_SELF | WatchFlags::MOVE_SELF;
+        let events = match interest {
+            Interest::Entries => WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE,
+            Interest::DirectoryAttributes => WatchFlags::MODIFY | WatchFlags::ACCESS,
+            Interest::File => WatchFlags::MODIFY | WatchFlags::OPEN,
+        };
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let id =
+            WatchId(inotify::add_watch(&self.inotify, path, own_changes | events | WatchFlags::MASK_ADD)?);
+        let is_directory = interest != Interest::File;
+        self.watches.entry(id).or_insert(Watch {
+            is_directory,
+            subjects: Vec::new(),
+            counts: ChangeCounts::default(),
+        });
+        Ok(id)
+    }
+
+    /// Returns the changes that a watch has seen, or `None` if it has been removed.
+    pub(super) fn counts(&self, id: WatchId) -> Option<ChangeCounts> {
+        self.watches.get(&id).map(|watch| watch.counts)
+    }
+
+    pub(super) fn attach(&mut self, id: WatchId, subject: Subject) {
+        if let Some(watch) = self.watches.get_mut(&id).filter(|watch| !watch.subjects.contains(&subject)) {
+            watch.subjects.push(subject);
+            self.subject_count += 1;
+        }
+    }
+
+    /// Removes a subject from a watch, and the watch if nothing else depends on it.
+    pub(super) fn detach(&mut self, id: WatchId, subject: &Subject) {
+        let Some(watch) = self.watches.get_mut(&id) else { return };
+        self.subject_count -= watch.subjects.extract_if(.., |other| other == subject).count();
+        if watch.subjects.is_empty() {
+            self.remove(id);
+        }
+    }
+
+    fn remove(&mut self, id: WatchId) {
+        self.subject_count -= self.watches.remove(&id).map_or(0, |watch| watch.subjects.len());
+        // The kernel has already removed the watch of a deleted file.
+        let _ = inotify::remove_watch(&self.inotify, id.0);
+    }
+
+    /// Reads all pending events. Returns `None` if anything may have changed.
+    pub(super) fn read_changes(&mut self) -> Option<Vec<(Subject, Change)>> {
+        let mut polled =
+            [PollFd::new(&self.inotify, PollFlags::IN), PollFd::new(&self.mount_table, PollFlags::PRI)];
+        poll(&mut polled, Some(&Timespec::default())).ok()?;
+        let [has_events, has_mount_change] = polled.map(|fd| !fd.revents().is_empty());
+        let mut changes = Vec::new();
+        for (id, flags, name) in if has_events { self.read_events()? } else { Vec::new() } {
+            let Some(watch) = self.watches.get_mut(&id) else { continue };
+            let change = match name {
+                _ if !watch.is_directory => Change::Everything,
+                Some(name) => Change::Entry(name),
+                None if flags.intersects(ReadFlags::MODIFY | ReadFlags::ACCESS) => Change::Attributes,
+                None => Change::Everything,
+            };
+            watch.counts.all += 1;
+            watch.counts.entries += u64::from(change != Change::Attributes);
+            changes.extend(watch.subjects.iter().map(|subject| (subject.clone(), change.clone())));
+            if change == Change::Everything {
+                self.remove(id);
+            }
+            if changes.len() > EVENTS_PER_READ_MAX {
+                return None;
+            }
+        }
+        (!has_mount_change).then_some(changes)
+    }
+
+    /// Returns the events about watched inodes and their entries, or `None` if some were lost or they do not end.
+    fn read_events(&self) -> Option<Vec<(WatchId, ReadFlags, Option<Name>)>> {
+        let entry_changes =
+            ReadFlags::CREATE | ReadFlags::DELETE | ReadFlags::MOVED_FROM | ReadFlags::MOVED_TO;
+        let mut buffer = [MaybeUninit::uninit(); EVENT_BUFFER_BYTES];
+        let (mut reader, mut events) = (inotify::Reader::new(&self.inotify, &mut buffer), Vec::new());
+        for _ in 0..EVENTS_PER_READ_MAX {
+            let event = match reader.next() {
+                Ok(event) if !event.events().contains(ReadFlags::QUEUE_OVERFLOW) => event,
+                Err(Errno::AGAIN) => return Some(events),
+                _ => return None,
+            };
+            if event.file_name().is_none() || event.events().intersects(entry_changes) {
+                let name = event.file_name().map(|name| name.to_bytes().to_vec());
+                events.push((WatchId(event.wd()), event.events(), name));
+            }
+        }
+        None
+    }
+}
+
+/// A range of user IDs that systemd and the distributions leave unused.
+const QUOTA_UID_BASE: u32 = 0xe000_0000;
+const QUOTA_UID_MASK: u32 = 0x0fff_ffff;
+
+/// Maximum number of watches, and of subjects, in a session. Each watch pins an inode in the kernel's memory.
+const WATCHES_MAX: usize = 8192;
+
+/// Maximum number of events that are handled before one message.
+const EVENTS_PER_READ_MAX: usize = 16_384;
+
+const EVENT_BUFFER_BYTES: usize = 8192;

@@ -1,0 +1,153 @@
+//! The messages between home and a guest.
+
+use machine::pid::HomePid;
+use serde::{Deserialize, Serialize};
+
+/// A change to what home promises. Updates travel on one ordered stream, and both sides number them from 1.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Update {
+    /// Withdraws all promises.
+    Reset,
+    /// Withdraws all promises, and home will make no more.
+    Refuse,
+    /// Adds a directory that the program may search and read.
+    AddDirectory {
+        /// The new directory.
+        id: DirectoryId,
+        /// Its parent and its name there, or `None` for the root.
+        parent: Option<(DirectoryId, Name)>,
+        /// All its entries, unless there are too many.
+        listing: Option<Vec<(Name, Entry)>>,
+    },
+    /// Replaces an entry. If that was a directory, everything below it is withdrawn.
+    SetEntry(DirectoryId, Name, Entry),
+    /// Promises or withdraws the attributes of a directory.
+    SetAttributes(DirectoryId, Option<Box<Attributes>>),
+    /// Promises a thread's context. `None` means that no call of the thread may be answered.
+    SetThread(HomePid, Option<Context>),
+    /// Withdraws the context of a thread.
+    ForgetThread(HomePid),
+    /// Withdraws the contexts of all threads.
+    ForgetThreads,
+    /// Withdraws the [`Snapshot`] of this descriptor of this process.
+    ForgetSnapshot(HomePid, i32),
+}
+
+/// A directory at one path. The same inode has another ID at each path, and IDs are not reused until a reset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct DirectoryId(pub(crate) u64);
+
+/// A name in a directory.
+pub(crate) type Name = Vec<u8>;
+
+/// The state of a name in a directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Entry {
+    /// Home has not looked at the name since it last changed.
+    Unknown,
+    /// Home cannot make promises about it, as for a mount of NFS.
+    Opaque,
+    /// The name does not exist.
+    Missing,
+    /// Anything but a directory or a symbolic link. Only a regular file can have attributes.
+    File(Option<Box<Attributes>>),
+    /// A symbolic link with this target.
+    Symlink(Vec<u8>),
+    /// A directory that [`Update::AddDirectory`] has added.
+    Directory(DirectoryId),
+}
+
+/// The attributes of a file or directory that the program may read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attributes {
+    /// A `struct stat`.
+    pub(crate) stat: Vec<u8>,
+    /// Whether `access` with `X_OK` succeeds.
+    pub(crate) is_executable: bool,
+}
+
+/// The state of a thread on which its calls depend. It has the same root and permissions as all others with a context.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Context {
+    /// The working directory, if home can make promises about it.
+    pub(crate) cwd: Option<DirectoryId>,
+    /// The real and effective user ID.
+    pub(crate) uid: u32,
+    /// The real and effective group ID.
+    pub(crate) gid: u32,
+}
+
+/// A promise about a regular file that a process has just opened for reading. Its first bytes are sent along.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    pub(crate) fd: i32,
+    /// Number of the last update before the snapshot was taken.
+    pub(crate) taken_after: u64,
+    /// A `struct stat`.
+    pub(crate) stat: Vec<u8>,
+    pub(crate) size: u64,
+}
+
+impl Snapshot {
+    /// Returns the descriptor that the process has opened.
+    #[must_use]
+    pub fn fd(&self) -> i32 {
+        self.fd
+    }
+}
+
+/// A guest's request for the promises that would have answered a call.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lookup {
+    /// The calling thread.
+    pub tid: HomePid,
+    pub(crate) path: Vec<u8>,
+    /// Whether a symbolic link at the end of the path is followed.
+    pub(crate) follows: bool,
+    pub(crate) wants_directory_attributes: bool,
+    pub(crate) wants_file_attributes: bool,
+}
+
+/// A change that the guest has made to a descriptor with a snapshot. Home applies it before the thread's next call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DescriptorChange {
+    /// The descriptor now has this file offset.
+    Seek(i32, u64),
+    /// The descriptor was closed.
+    Close(i32),
+}
+
+impl Update {
+    /// Estimates the memory that the update takes, on the wire and once it is applied.
+    #[must_use]
+    pub fn size_bytes(&self) -> usize {
+        let entry_bytes = |name: &Name, entry: &Entry| match entry {
+            Entry::Symlink(target) => OVERHEAD_BYTES + name.len() + target.len(),
+            Entry::File(Some(attributes)) => OVERHEAD_BYTES + name.len() + attributes.stat.len(),
+            _ => OVERHEAD_BYTES + name.len(),
+        };
+        OVERHEAD_BYTES
+            + match self {
+                Update::AddDirectory { parent, listing, .. } => {
+                    let entries = listing.iter().flatten().map(|(name, entry)| entry_bytes(name, entry));
+                    parent.as_ref().map_or(0, |(_, name)| name.len()) + entries.sum::<usize>()
+                }
+                Update::SetEntry(_, name, entry) => entry_bytes(name, entry),
+                Update::SetAttributes(_, Some(attributes)) => attributes.stat.len(),
+                _ => 0,
+            }
+    }
+}
+
+/// Estimated memory of an entry or update, apart from its strings.
+pub(crate) const OVERHEAD_BYTES: usize = 80;
+
+/// Maximum total size of the updates between two resets.
+pub(crate) const PROMISED_BYTES_MAX: usize = 16 << 20;
+
+/// Maximum number of a file's bytes in a snapshot.
+pub(crate) const SNAPSHOT_BYTES_MAX: usize = 128 << 10;
+
+/// The kernel's limits for a path with its final NUL, and for one of its components.
+pub(crate) const PATH_BYTES_MAX: usize = 4096;
+pub(crate) const NAME_BYTES_MAX: usize = 255;

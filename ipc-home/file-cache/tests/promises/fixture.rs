@@ -1,0 +1,208 @@
+//! A process of an ordinary user, with a promiser and a cache that are connected without a network.
+
+use std::fs::{self, File};
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::chown;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+use std::{env, thread};
+
+use file_cache::{Answer, Cache, Call, Output, Promiser};
+use machine::pid::HomePid;
+use machine::sys::stat::fstat_bytes;
+use machine::user_files::Credentials;
+use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+
+pub(crate) const USER: u32 = 64_321;
+
+/// A call with a path.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Question {
+    Stat,
+    Lstat,
+    ReadLink,
+    Access(Access),
+    Open,
+}
+
+/// A call's result and output.
+pub(crate) type Outcome = (i64, Vec<u8>);
+
+pub(crate) struct Fixture {
+    /// The process's working directory, which belongs to its user.
+    pub(crate) dir: PathBuf,
+    process: Child,
+    promiser: Promiser,
+    cache: Cache,
+    /// The guest's clock stands still, so that a slow machine gets the same answers.
+    now: Instant,
+}
+
+/// Runs the calling test in a new mount namespace, with one directory on the disk and one on tmpfs.
+pub(crate) fn on_each_file_system(test: impl Fn(&Path)) {
+    let Some(base) = env::var_os(BASE_VARIABLE).map(PathBuf::from) else {
+        let base = tempfile::tempdir_in("/var/tmp").unwrap();
+        chown(base.path(), Some(USER), Some(USER)).unwrap();
+        let mut command = Command::new("unshare");
+        command.arg("--mount").arg(env::current_exe().unwrap()).env(BASE_VARIABLE, base.path());
+        let status = command.args(["--exact", "--nocapture", thread::current().name().unwrap()]).status();
+        return assert!(status.unwrap().success());
+    };
+    let (disk, memory) = (base.join("disk"), base.join("memory"));
+    [&disk, &memory].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
+    mount_tmpfs(&memory);
+    if rustix::fs::statfs(&disk).unwrap().f_type == libc::EXT4_SUPER_MAGIC {
+        test(&disk);
+    }
+    test(&memory);
+    unmount(&memory, UnmountFlags::DETACH).unwrap();
+}
+
+fn mount_tmpfs(path: &Path) {
+    mount("tmpfs", path, "tmpfs", MountFlags::RELATIME, c"mode=755").unwrap();
+}
+
+impl Fixture {
+    /// Starts the process in a new directory.
+    pub(crate) fn new(dir: PathBuf) -> Fixture {
+        Fixture::of_user(dir, USER)
+    }
+
+    pub(crate) fn of_user(dir: PathBuf, uid: u32) -> Fixture {
+        fs::create_dir_all(&dir).unwrap();
+        chown(&dir, Some(uid), Some(uid)).unwrap();
+        let process =
+            Command::new("cat").uid(uid).gid(uid).current_dir(&dir).stdin(Stdio::piped()).spawn().unwrap();
+        Fixture { dir, process, promiser: Promiser::new(|| ()), cache: Cache::default(), now: Instant::now() }
+    }
+
+    fn tid(&self) -> HomePid {
+        HomePid::new(self.process.id())
+    }
+
+    /// Does what the wardens do for a forwarded call.
+    pub(crate) fn round_trip(&mut self) {
+        while let Some(output) = self.cache.next_output() {
+            if let Output::Lookup(lookup) = output {
+                self.promiser.look_up(lookup);
+            }
+        }
+        self.cache.on_call_sent(self.tid(), self.now);
+        self.promiser.take_updates().into_iter().for_each(|update| self.cache.apply(update));
+        self.cache.announce_withdrawal(self.promiser.last_withdrawal());
+        self.cache.on_reply(self.tid());
+    }
+
+    /// Returns the cache's answer to a call that follows a forwarded one.
+    pub(crate) fn cached(&mut self, question: Question, path: &str) -> Option<Outcome> {
+        let (nr, args) = match question {
+            Question::Stat => (libc::SYS_stat, [0; 3]),
+            Question::Lstat => (libc::SYS_lstat, [0; 3]),
+            Question::ReadLink => (libc::SYS_readlink, [0, 0, 4096]),
+            Question::Access(mode) => (libc::SYS_access, [0, mode.bits().into(), 0]),
+            Question::Open => (libc::SYS_open, [0; 3]),
+        };
+        self.serve(nr, args, path)
+    }
+
+    fn serve(&mut self, nr: i64, [first, second, third]: [u64; 3], path: &str) -> Option<Outcome> {
+        self.round_trip();
+        let call =
+            Call::decode(nr.try_into().unwrap(), &[first, second, third, 0, 0, 0], |_, _| Some(path.into()));
+        let answer = self.cache.answer(self.tid(), &call, self.now);
+        if answer.is_none() {
+            self.cache.on_unanswered(self.tid(), &call, self.now);
+        }
+        answer.map(|Answer { result, output, .. }| (result, output))
+    }
+
+    /// Repeats a call until the cache answers it.
+    pub(crate) fn wait_until_cached(&mut self, question: Question, path: &str) -> Outcome {
+        wait_for(&format!("an answer to {question:?} of {path}"), || self.cached(question, path))
+    }
+
+    /// Repeats a call until home has refused the family.
+    pub(crate) fn wait_until_refused(&mut self) {
+        wait_for("the refusal", || {
+            (self.cached(Question::Stat, "/").is_none() && !self.cache.is_enabled()).then_some(())
+        });
+    }
+
+    /// Returns the kernel's answer to a call of the process.
+    pub(crate) fn native(&self, question: Question, path: &str) -> Outcome {
+        let cwd =
+            rustix::fs::open(format!("/proc/{}/cwd", self.tid().get()), OFlags::PATH, Mode::empty()).unwrap();
+        let stat = |flags| {
+            let file = rustix::fs::openat(&cwd, path, OFlags::PATH | flags, Mode::empty())?;
+            Ok((0, fstat_bytes(file.as_fd()).unwrap().to_vec()))
+        };
+        let call = || match question {
+            Question::Stat => stat(OFlags::empty()),
+            Question::Lstat => stat(OFlags::NOFOLLOW),
+            Question::ReadLink => rustix::fs::readlinkat(&cwd, path, Vec::new())
+                .map(|target| (target.count_bytes().try_into().unwrap(), target.into_bytes())),
+            Question::Access(mode) => {
+                rustix::fs::accessat(&cwd, path, mode, AtFlags::EACCESS).map(|()| (0, Vec::new()))
+            }
+            Question::Open => {
+                rustix::fs::openat(&cwd, path, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())
+                    .map(|file| (file.as_raw_fd().into(), Vec::new()))
+            }
+        };
+        let outcome = Credentials { uid: USER, gid: USER, groups: Vec::new() }.run_as(|| Ok(call())).unwrap();
+        outcome.unwrap_or_else(|errno: rustix::io::Errno| (-i64::from(errno.raw_os_error()), Vec::new()))
+    }
+
+    /// Opens a file as descriptor 3 of the process. Returns whether home has promised a snapshot.
+    pub(crate) fn open(&mut self, path: &str) -> bool {
+        let file = File::open(self.dir.join(path)).unwrap();
+        let Some((snapshot, content)) = self.promiser.take_snapshot(self.tid(), 3, &file) else {
+            return false;
+        };
+        self.round_trip();
+        self.cache.add_snapshot(self.tid(), snapshot, content);
+        true
+    }
+
+    /// Returns the content of descriptor 3, if the cache has it.
+    pub(crate) fn read(&mut self) -> Option<Vec<u8>> {
+        self.serve(libc::SYS_pread64, [3, 4096, 1 << 20], "").map(|(_, content)| content)
+    }
+
+    /// Creates a file whose access time no read will update.
+    pub(crate) fn write(&self, path: &str, content: &[u8]) {
+        fs::write(self.dir.join(path), content).unwrap();
+        settle_access_time(&self.dir.join(path));
+    }
+}
+
+impl Drop for Fixture {
+    fn drop(&mut self) {
+        self.process.kill().unwrap();
+        self.process.wait().unwrap();
+    }
+}
+
+/// Sets an access time in the future, which `relatime` leaves alone.
+pub(crate) fn settle_access_time(path: &Path) {
+    let later = rustix::fs::Timespec { tv_sec: 4_000_000_000, tv_nsec: 0 };
+    let unchanged = rustix::fs::Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT };
+    let times = rustix::fs::Timestamps { last_access: later, last_modification: unchanged };
+    rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW).unwrap();
+}
+
+pub(crate) fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        if let Some(found) = poll() {
+            return found;
+        }
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        thread::sleep(Duration::from_micros(100));
+    }
+}
+
+const BASE_VARIABLE: &str = "HOMING_TEST_DIRECTORY";

@@ -1,0 +1,111 @@
+//! Connects the [promises](file_cache) that home makes to one guest warden with the family's calls and messages.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use file_cache::{DescriptorChange, Lookup, Mode, Promiser, Update};
+use ipc_home::deputy::Deputy;
+use ipc_home::protocol::{FromBody, ToBody};
+use machine::pid::LocalPid;
+use tokio::sync::mpsc;
+
+use super::event_loop::EventSender;
+use super::events::Event;
+use super::guests::Guest;
+use crate::messages::ToGuest;
+
+/// The promises to one guest warden. They are kept up to date for as long as it could run the family.
+pub(super) struct FilePromises {
+    mode: Mode,
+    promiser: Promiser,
+    /// Number of the last withdrawal that was announced on each thread's stream.
+    announced: HashMap<LocalPid, u64>,
+}
+
+impl FilePromises {
+    pub(super) fn new(mode: Mode, events: EventSender) -> FilePromises {
+        let (sender, mut changes) = mpsc::channel(1);
+        // Events cannot be sent from another thread. The task ends with the promiser.
+        tokio::task::spawn_local(async move {
+            while changes.recv().await.is_some() {
+                drop(events.send(Event::FilePromisesChanged));
+            }
+        });
+        let promiser = Promiser::new(move || _ = sender.try_send(()));
+        FilePromises { mode, promiser, announced: HashMap::new() }
+    }
+
+    /// Starts a lookup, unless the family gets no promises.
+    pub(super) fn look_up(&mut self, lookup: Lookup, deputy: &Deputy) {
+        if self.mode != Mode::Off && !deputy.is_confined() && deputy.has_thread(lookup.tid.to_local_at_home())
+        {
+            self.promiser.look_up(lookup);
+        }
+    }
+
+    /// Observes a message from a body thread before the deputy gets it.
+    pub(super) fn on_body_message(&mut self, tid: LocalPid, message: &FromBody) {
+        let tid = tid.to_home_pid_at_home();
+        match message {
+            FromBody::Call { request, .. } => self.promiser.on_call(tid, request.nr),
+            FromBody::CloneTask { flags, .. } => self.promiser.on_clone(*flags),
+            FromBody::DescriptorChange(DescriptorChange::Close(fd)) => {
+                self.promiser.on_descriptor_closed(tid, *fd)
+            }
+            _ => {}
+        }
+    }
+
+    /// Forgets a thread that has exited, or whose ID now belongs to a new thread or program.
+    pub(super) fn forget_thread(&mut self, tid: LocalPid) {
+        self.promiser.on_thread_gone(tid.to_home_pid_at_home());
+        self.announced.remove(&tid);
+    }
+}
+
+impl Guest {
+    /// Withdraws the promises whose subjects have changed, and sends all updates.
+    pub(super) fn send_file_updates(&mut self) {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut updates = self.file_promises.promiser.take_updates().into_iter().peekable();
+        while let Some(update) = updates.next() {
+            bytes += update.size_bytes();
+            batch.push(update);
+            if updates.peek().is_none_or(|next: &Update| bytes + next.size_bytes() > BATCH_BYTES_MAX) {
+                self.send(ToGuest::FileUpdates(std::mem::take(&mut batch)));
+                bytes = 0;
+            }
+        }
+    }
+
+    /// Keeps a thread from using outdated promises after `message`, which must be sent next.
+    pub(super) fn announce_withdrawals(&mut self, tid: LocalPid, message: &ToBody) {
+        if matches!(message, ToBody::CallResult { .. }) {
+            self.file_promises.promiser.on_call_ended(tid.to_home_pid_at_home());
+        }
+        self.send_file_updates();
+        let number = self.file_promises.promiser.last_withdrawal();
+        if let Some(stream) = self.call_streams.get(&tid).filter(|_| number > 0)
+            && self.file_promises.announced.insert(tid, number) != Some(number)
+        {
+            stream.send(ToBody::PromiseWithdrawn(number), Bytes::new());
+        }
+    }
+
+    /// Sends a snapshot of the file that a thread has just opened, ahead of the reply to its call.
+    pub(super) fn send_snapshot(&mut self, tid: LocalPid, fd: i32, deputy: &mut Deputy) {
+        let (promiser, thread) = (&mut self.file_promises.promiser, tid.to_home_pid_at_home());
+        if promiser.serves_thread(thread)
+            && let Some(stream) = self.call_streams.get(&tid)
+            && let Some(file) = deputy.file_for_snapshot(tid, fd)
+            && let Some((snapshot, content)) = promiser.take_snapshot(thread, fd, &file)
+            // The content could show something that happened after such a signal was sent.
+            && !deputy.has_pending_signal(tid)
+        {
+            stream.send(ToBody::FileSnapshot(snapshot), content.into());
+        }
+    }
+}
+
+/// Size of the updates in one message, unless a single one is larger.
+const BATCH_BYTES_MAX: usize = 256 << 10;
