@@ -33,9 +33,14 @@ while read -r name version licence; do
     [[ -n $directory ]] || fail "cannot find the source of $name $version; run: cargo fetch"
     directories+=("$directory")
     echo "$name ${version#v}: $licence; https://crates.io/crates/$name/${version#v}"
-    if ! compgen -G "$directory/LICEN[CS]E*" >/dev/null; then
-        [[ $licence == *Apache-2.0* && $licence != *AND* ]] || fail "$name has no licence file for $licence"
+    if compgen -G "$directory/LICEN[CS]E*" >/dev/null; then
+        continue
+    elif [[ $licence == *Apache-2.0* && $licence != *AND* ]]; then
         echo "    It has no licence file. The Apache License 2.0 is in the file copyright."
+    elif [[ $licence == MIT ]] && grep -m 1 -oP '^// \KCopyright .*' "$directory/src/lib.rs" | sed 's/^/    /'; then
+        echo "    It has no licence file. The MIT permission notice below applies to it too."
+    else
+        fail "$name has no licence file for $licence"
     fi
 done <<<"$crates"
 
