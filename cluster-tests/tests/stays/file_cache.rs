@@ -17,9 +17,9 @@ fn start(lab: &Lab, launcher: &[&str], args: &[&str]) -> RunningProgram {
 }
 
 /// Returns the numbers of cached and forwarded calls from `homing why`.
-fn call_counts(lab: &Lab, running: &RunningProgram) -> (u64, u64) {
-    let why = lab.node(1).homing(&["why", "--json", &running.pid().to_string()]).unwrap();
-    assert_eq!(why.code, 0, "{}{}", running.stderr_so_far(), lab.node(2).logs());
+fn call_counts(lab: &Lab, pid: u32) -> (u64, u64) {
+    let why = lab.node(1).homing(&["why", "--json", &pid.to_string()]).unwrap();
+    assert_eq!(why.code, 0, "{}{}", String::from_utf8_lossy(&why.stderr), lab.node(2).logs());
     let report: serde_json::Value = serde_json::from_slice(&why.output).unwrap();
     (report["cached_calls"].as_u64().unwrap(), report["forwarded_calls"].as_u64().unwrap())
 }
@@ -35,19 +35,21 @@ fn finish(lab: &Lab, mut running: RunningProgram) -> String {
 /// Results, descriptor numbers and offsets equal those of a native run, wherever a migration or a stop falls.
 pub(crate) fn random_file_calls_give_native_results_through_migrations(backend: Backend) {
     let (lab, seed) = (cluster(backend, 3), Rng::new().below(1 << 30).to_string());
-    let running = start(&lab, &[], &["random", &seed]);
-    let signal = |name| lab.node(1).run(&["kill", name, &running.pid().to_string()]).unwrap();
+    // nsenter stops when its child does, and is not continued with it, so a shell stands between them.
+    let running = start(&lab, &["sh", "-c", r#""$@"; exit"#, "sh"], &["random", &seed]);
+    let pid = running.child("python3", WAIT_TIMEOUT).unwrap().pid;
+    let signal = |name| lab.node(1).run(&["kill", name, &pid.to_string()]).unwrap();
     for (index, to) in ["n2", "n3", "home"].into_iter().cycle().take(repetitions(24, 600)).enumerate() {
         // A process that is stopped at home cannot leave.
         let is_stopped = index % 4 == 1 && to != "n2";
         is_stopped.then(|| signal("-STOP"));
-        migrate(&lab, running.pid(), to);
+        migrate(&lab, pid, to);
         is_stopped.then(|| signal("-CONT"));
         let printed = running.output_so_far().len();
         let progress = running.wait_for_output(WAIT_TIMEOUT, |output| output.len() > printed + 50);
         assert!(progress.is_ok(), "{}{}", running.stderr_so_far(), lab.node(2).logs());
         if index == 0 {
-            wait_for("answers from the cache", || call_counts(&lab, &running).0 > 100);
+            wait_for("answers from the cache", || call_counts(&lab, pid).0 > 100);
         }
     }
     let migrated = finish(&lab, running);
@@ -70,7 +72,7 @@ pub(crate) fn an_announced_change_is_never_missed(backend: Backend) {
         let limit = WAIT_TIMEOUT * u32::try_from(repetitions(1, 25)).unwrap();
         let checked = running.wait_for_output(limit, |output| output.ends_with(b"no stale answer\n"));
         assert!(checked.is_ok(), "{}{}", running.stderr_so_far(), lab.node(2).logs());
-        wait_for("answers from the cache", || call_counts(&lab, &running).0 > rounds as u64);
+        wait_for("answers from the cache", || call_counts(&lab, running.pid()).0 > rounds as u64);
         drop(stdin);
         finish(&lab, running);
     }
@@ -85,7 +87,7 @@ pub(crate) fn the_file_cache_can_be_turned_off(backend: Backend) {
         migrate(&lab, running.pid(), to);
         let mut counts = (0, 0);
         wait_for("many calls", || {
-            counts = call_counts(&lab, &running);
+            counts = call_counts(&lab, running.pid());
             counts.0 + counts.1 > 2000
         });
         finish(&lab, running);
