@@ -81,7 +81,7 @@ fn routine_name(event: &LoggedEvent) -> Option<&'static str> {
         EventKind::JobStarted { .. } | EventKind::JobEnded { failed: 0, .. } => {
             Some("starts and successful ends of jobs")
         }
-        EventKind::NodeConnected | EventKind::NodeJoined => Some("nodes joined or connected"),
+        EventKind::NodeConnected | EventKind::NodeJoined => Some("joins and connections of nodes"),
         _ => None,
     }
 }

@@ -77,15 +77,17 @@ impl WaitingNotes {
         }
     }
 
-    /// Names the other users who hold the most of what a job waits for, and another user's job that is ahead of it.
+    /// Names the users who hold the most of what a job waits for, unless its owner holds it all, and another user's job that
+    /// is ahead of it.
     fn competitors(&self, job: &Job, reason: &WaitReason) -> String {
         let kind = match reason {
             WaitReason::TooFewFreeCores { .. } | WaitReason::TooFewCoresOnOneNode { .. } => CapKind::Cpus,
             WaitReason::HomeLacksDevices { .. } | WaitReason::NoNodeWithDevices(_) => CapKind::Gpus,
             _ => return String::new(),
         };
-        let others = self.loads.iter().filter(|(uid, load)| *uid != job.owner.uid && load.amount(kind) > 0);
-        let holders = others.take(USERS_PER_NOTE_MAX).map(|(uid, load)| {
+        let holders = self.loads.iter().filter(|(_, load)| load.amount(kind) > 0);
+        let is_shared = holders.clone().any(|(uid, _)| *uid != job.owner.uid);
+        let holders = holders.filter(|_| is_shared).take(USERS_PER_NOTE_MAX).map(|(uid, load)| {
             format!("; {} has {}", user_name(*uid), describe_cap(kind, load.amount(kind)))
         });
         let first = self.first.filter(|(_, uid)| kind == CapKind::Cpus && *uid != job.owner.uid);
