@@ -14,6 +14,7 @@ mod recall;
 mod refused;
 mod secrets;
 mod shared;
+mod stopped;
 mod stored_pages;
 
 use std::process::ExitCode;
@@ -162,6 +163,11 @@ fn main() -> ExitCode {
             Backend::Namespaces,
             "a_library_is_fetched_once_until_it_changes",
             stored_pages::a_library_is_fetched_once_until_it_changes,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_process_that_is_stopped_while_unblocking_signals_migrates",
+            stopped::a_process_that_is_stopped_while_unblocking_signals_migrates,
         )
         .run()
 }

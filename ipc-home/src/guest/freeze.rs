@@ -51,13 +51,19 @@ impl Guest {
                     ThreadState::Trapped(_, StopWait::ComingHome) => false,
                     // The freeze itself waits for the result, so that a stream of accesses cannot delay it.
                     ThreadState::Trapped(_, StopWait::AccessResult(_)) => false,
+                    // Home reports no pending signals while it is stopped, so the freeze restarts these calls.
+                    ThreadState::Trapped(_, StopWait::SigReturn) => !thread.signals.is_stopped_at_home,
                     ThreadState::Trapped(..)
                     | ThreadState::InMmap(..)
                     | ThreadState::EnteringSigHandler(..)
                     | ThreadState::New(_) => true,
-                    ThreadState::Waiting(_, call) => {
-                        !matches!(call.wait_state, CallWait::Forwarded { .. } | CallWait::ComingHome)
-                    }
+                    ThreadState::Waiting(_, call) => match &call.wait_state {
+                        CallWait::Forwarded { .. } | CallWait::ComingHome => false,
+                        CallWait::HeldByHandler(state) if state.only_awaits_signals() => {
+                            !thread.signals.is_stopped_at_home
+                        }
+                        _ => true,
+                    },
                     _ => false,
                 }
         })
@@ -91,7 +97,7 @@ impl Guest {
         self.freeze.is_active = true;
         self.freeze.is_going_home = to_home;
         self.give_back_descriptors();
-        for thread in self.bodies.threads.values_mut() {
+        for (tid, thread) in &mut self.bodies.threads {
             match thread.take_state() {
                 ThreadState::Running(task) => {
                     interrupt(&task)?;
@@ -121,6 +127,12 @@ impl Guest {
                     thread.state = ThreadState::Running(task);
                 }
                 ThreadState::Trapped(task, StopWait::ComingHome) => thread.state = ThreadState::Frozen(task),
+                ThreadState::Trapped(task, StopWait::SigReturn) => {
+                    // Makes the repeated call ask home for pending signals again.
+                    thread.signals.home_mask = None;
+                    let rewound = Trap::new(*tid, task).and_then(Trap::rewind_to_syscall);
+                    thread.state = rewound.map_or(ThreadState::Lost, ThreadState::Frozen);
+                }
                 other => thread.state = other,
             }
         }

@@ -68,7 +68,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use machine::pid::{HomePid, LocalPid};
-use machine::sys::{pidfd, signal};
+use machine::sys::pidfd;
 use migration::arrive::body::Body;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Stopped, Waiter};
@@ -303,8 +303,9 @@ impl Guest {
 
     /// Handles a message from a shadow thread.
     pub fn on_home_message(&mut self, tid: HomePid, home_message: ToBody, tail: &Bytes) {
-        let Some(thread) = self.bodies.threads.get(&tid) else { return };
-        let outer_pid = self.bodies.processes.get(&thread.pid).map(|process| process.outer_pid);
+        if !self.bodies.threads.contains_key(&tid) {
+            return;
+        }
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::MessageFromHome(&home_message, tail));
         match home_message {
             ToBody::CallResult { seq, result, file } => self.on_reply(tid, seq, Reply { result, file, tail }),
@@ -320,12 +321,8 @@ impl Guest {
             | ToBody::PromiseWithdrawn(_)
             | ToBody::FileSnapshot(_)
             | ToBody::ChangesReceived => {}
-            ToBody::Stop => {
-                // The signal wakes a thread whose call may be answered here a moment later.
-                self.bodies.threads.entry(tid).and_modify(|thread| thread.signals.was_woken_in_call = true);
-                _ = outer_pid.map(|outer_pid| signal::kill(outer_pid, libc::SIGSTOP));
-            }
-            ToBody::Continue => _ = outer_pid.map(|outer_pid| signal::kill(outer_pid, libc::SIGCONT)),
+            ToBody::Stop => signals::mirror_job_control(&mut self.bodies, tid, true),
+            ToBody::Continue => signals::mirror_job_control(&mut self.bodies, tid, false),
         }
     }
 

@@ -182,6 +182,18 @@ pub(super) fn on_signal_handler_entry(task: Stopped, mask: u64) -> NextState {
     resume(task, 0)
 }
 
+/// Stops or continues a body as job control has done with its deputy.
+pub(super) fn mirror_job_control(bodies: &mut Bodies, tid: HomePid, is_stopped: bool) {
+    let Some(thread) = bodies.threads.get_mut(&tid) else { return };
+    thread.signals.is_stopped_at_home = is_stopped;
+    // The signal wakes a thread whose call may be answered here a moment later.
+    thread.signals.was_woken_in_call |= is_stopped;
+    if let Some(process) = bodies.processes.get(&thread.pid) {
+        // If the process has died, its exit is reported separately.
+        let _ = signal::kill(process.outer_pid, if is_stopped { libc::SIGSTOP } else { libc::SIGCONT });
+    }
+}
+
 /// Handles `rt_sigreturn`, by mirroring the mask that the kernel will restore from the signal frame.
 pub(super) fn on_sigreturn(bodies: &mut Bodies, trap: Trap) -> NextState {
     let view = bodies.memory_of(trap.tid).ok_or(ThreadLost)?;

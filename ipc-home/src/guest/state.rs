@@ -118,7 +118,13 @@ impl PendingCall {
 }
 
 /// A handler's state for one waiting call. It is dropped with the call, and its type identifies the handler.
-pub(super) trait HandlerCallState: Any + Debug {}
+pub(super) trait HandlerCallState: Any + Debug {
+    /// Returns whether the call has had no effect yet and only waits for home's pending signals, so that it can be
+    /// restarted.
+    fn only_awaits_signals(&self) -> bool {
+        false
+    }
+}
 
 /// A call that a migration has interrupted, with its progress.
 #[derive(Clone, Copy, Debug)]

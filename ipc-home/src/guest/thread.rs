@@ -55,6 +55,8 @@ pub(super) struct ThreadSignals {
     pub(super) saved_mask: Option<u64>,
     /// A signal has woken the thread in the call that it is blocked in.
     pub(super) was_woken_in_call: bool,
+    /// Job control has stopped the shadow thread, which executes no call until it is continued.
+    pub(super) is_stopped_at_home: bool,
     /// A signal was queued while the thread appeared to be running, although it may already have entered its next
     /// system call.
     pub(super) was_signalled: bool,

@@ -26,7 +26,11 @@ pub(in crate::guest) struct SignalCallHandler;
 #[derive(Debug)]
 struct AwaitingSignals;
 
-impl HandlerCallState for AwaitingSignals {}
+impl HandlerCallState for AwaitingSignals {
+    fn only_awaits_signals(&self) -> bool {
+        true
+    }
+}
 
 impl Handler for SignalCallHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
