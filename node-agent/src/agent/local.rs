@@ -103,7 +103,7 @@ async fn serve_client(
         };
         let convert = request.legacy_reply_converter(encoding);
         let caller = Caller { uid: owner.uid, pid: client.pid(), via: None };
-        let mut turn = pacer.wait_for_turn(&request).await;
+        let turn = pacer.wait_for_turn(owner.uid, &request).await;
         let is_sent = match refusal {
             Some(failure) => reply.send(Response::Failed(failure)).await.is_ok(),
             None => events.send(Event::ClientRequest { caller, request, reply }).await.is_ok(),
@@ -111,9 +111,12 @@ async fn serve_client(
         if !is_sent {
             return;
         }
-        while let Some(response) = responses.recv().await.map(convert) {
-            // End the turn before writing, or a client that does not read would delay the others.
-            drop(turn.take());
+        // The turn ends before the write, or a client that does not read would delay the others.
+        let mut next = match turn {
+            Some(turn) => turn.end_with(responses.recv()).await,
+            None => responses.recv().await,
+        };
+        while let Some(response) = next.map(convert) {
             let sent = timeout(WRITE_TIMEOUT, exchange::send(&mut writer, &response, encoding)).await;
             if !matches!(sent, Ok(Ok(()))) {
                 return;
@@ -121,6 +124,7 @@ async fn serve_client(
             if !matches!(response, Response::Progress { .. }) {
                 break;
             }
+            next = responses.recv().await;
         }
     }
 }
