@@ -135,7 +135,12 @@ impl FdTarget {
 
 /// Returns the socket, pipe and epoll descriptors of a process, with their numbers.
 pub fn fd_targets(pid: impl KernelPid) -> impl Iterator<Item = (i32, FdTarget)> {
-    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().filter_map(|entry| {
+    inspect_fds(pid).flatten()
+}
+
+/// Like [`fd_targets`], but yields `None` for each other descriptor, so that the caller can limit the work.
+pub fn inspect_fds(pid: impl KernelPid) -> impl Iterator<Item = Option<(i32, FdTarget)>> {
+    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|entry| {
         Some((entry.file_name().to_str()?.parse().ok()?, FdTarget::from_proc_link(&entry.path())?))
     })
 }

@@ -34,6 +34,7 @@ pub(super) fn scan(mut pids: BTreeSet<u32>, guests: &HashMap<u32, String>, home_
     let mut away: Vec<(u32, AwayProcess)> = Vec::new();
     let mut ends_by_user: BTreeMap<u32, Vec<OpenEnd>> = BTreeMap::new();
     let (mut double_ends, mut double_ends_by_user) = (Vec::new(), BTreeMap::<u32, usize>::new());
+    let mut budgets: BTreeMap<u32, usize> = BTreeMap::new();
     // Sort by start time, so that parents come before their children.
     processes.sort_by_key(|process| (process.start_ticks, process.pid));
     for process in processes {
@@ -42,15 +43,16 @@ pub(super) fn scan(mut pids: BTreeSet<u32>, guests: &HashMap<u32, String>, home_
         }
         pids.insert(process.pid);
         let user_ends = ends_by_user.entry(process.uids[0]).or_default();
-        if user_ends.len() >= OPEN_ENDS_MAX {
+        let budget = budgets.entry(process.uids[0]).or_insert(INSPECTED_FDS_PER_USER_MAX);
+        if user_ends.len() >= OPEN_ENDS_MAX || *budget == 0 {
             continue;
         }
-        let open =
-            sockets::fd_targets(process.pid).take(OPEN_ENDS_MAX).filter_map(|(fd, target)| match target {
-                FdTarget::Epoll => None,
-                FdTarget::Pipe(inode, writes) => Some((fd, EndId::Pipe { inode, writes }, inode, None)),
-                FdTarget::Socket(inode) => sockets.get(&inode).map(|(end, bytes)| (fd, *end, inode, *bytes)),
-            });
+        let targets = fd_targets_within(process.pid, budget);
+        let open = targets.take(OPEN_ENDS_MAX).filter_map(|(fd, target)| match target {
+            FdTarget::Epoll => None,
+            FdTarget::Pipe(inode, writes) => Some((fd, EndId::Pipe { inode, writes }, inode, None)),
+            FdTarget::Socket(inode) => sockets.get(&inode).map(|(end, bytes)| (fd, *end, inode, *bytes)),
+        });
         let open: Vec<_> = open.collect();
         let away_entries = away_entries_by_user.entry(process.uids[0]).or_default();
         if let Some(at) = guests.get(&process.pid).filter(|_| *away_entries + open.len() < OPEN_ENDS_MAX) {
@@ -94,6 +96,11 @@ pub(super) fn scan(mut pids: BTreeSet<u32>, guests: &HashMap<u32, String>, home_
     scan
 }
 
+/// Returns the pipes and sockets among the first `budget` descriptors of a process, and subtracts the number inspected.
+fn fd_targets_within(pid: u32, budget: &mut usize) -> impl Iterator<Item = (i32, FdTarget)> {
+    sockets::inspect_fds(pid).take(*budget).inspect(move |_| *budget -= 1).flatten()
+}
+
 /// Takes up to `limit` items from the lists in turn, so that one user's many descriptors do not hide another's.
 fn take_in_turns<T>(lists: impl IntoIterator<Item = Vec<T>>, limit: usize) -> Vec<T> {
     let mut ranked: Vec<(usize, T)> =
@@ -114,9 +121,22 @@ fn connected_sockets() -> HashMap<u64, (EndId, Option<u64>)> {
     unix.chain(tcp).collect()
 }
 
+/// Number of descriptors of any kind that a scan inspects for one user. All users wait for the same scan.
+const INSPECTED_FDS_PER_USER_MAX: usize = 50_000;
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn descriptors_that_are_not_listed_use_up_the_budget() {
+        let files: Vec<_> = (0..20).map(|_| std::fs::File::open("/dev/null").unwrap()).collect();
+        let (_pipe, pid) = (std::io::pipe().unwrap(), std::process::id());
+        let (mut small, mut large) = (files.len(), INSPECTED_FDS_PER_USER_MAX);
+        assert!(fd_targets_within(pid, &mut small).count() < fd_targets_within(pid, &mut large).count());
+        assert_eq!(small, 0);
+        assert!(large < INSPECTED_FDS_PER_USER_MAX - files.len());
+    }
 
     #[test]
     fn a_long_list_does_not_displace_a_short_one() {
