@@ -186,7 +186,7 @@ impl AttemptReconciler {
         if !matches!(state, RecordState::ParentAlive(Some(_))) {
             return Ok(state);
         }
-        self.starter.retire_parents();
+        self.starter.retire_parents(self.task.job);
         self.access_record("read its record", TaskRecord::inspect).await
     }
 

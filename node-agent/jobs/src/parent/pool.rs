@@ -2,10 +2,11 @@
 //!
 //! The processes of an attempt are found below its parent. A parent must therefore never be reused once the agent knows
 //! the identity of its program, or a late signal could hit the next task. Before the agent checks that a program is
-//! running, it [retires](ParentPool::retire_all) all existing parents. If the program then turns out to be running, its
+//! running, it [retires](ParentPool::retire) the existing parents of its job. If the program then turns out to be running, its
 //! parent was not idle before, and never enters the pool.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -18,34 +19,33 @@ pub(super) struct ParentPool(Arc<Mutex<PoolState>>);
 
 #[derive(Debug, Default)]
 struct PoolState {
-    /// Number of times that the parents have been retired.
-    generation: u64,
+    /// The key of each job's parents that have not been retired.
+    keys: HashMap<u64, Weak<u64>>,
     /// Each parent with the time at which it became idle.
     idle: Vec<(ReuseKey, Instant, Link)>,
     has_expiry_task: bool,
 }
 
-/// The properties that must be equal for a parent to be reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ReuseKey {
-    /// The parent's memory holds the environment of its job, and its children are copies of it.
-    job: u64,
-    generation: u64,
-}
+/// Identifies the parents that one job has got since they were last retired, and holds the job's number. No other job
+/// may use them, because a parent's memory holds its job's environment, and its children are copies of it.
+#[derive(Clone, Debug)]
+pub(super) struct ReuseKey(Arc<u64>);
 
 impl ParentPool {
     /// Returns the key for a parent of `job`, and an idle parent if there is one.
     pub(super) fn take(&self, job: u64) -> (ReuseKey, Option<Link>) {
         let mut state = self.lock();
-        let key = ReuseKey { job, generation: state.generation };
-        let position = state.idle.iter().rposition(|(other, ..)| *other == key);
+        state.keys.retain(|_, key| key.strong_count() > 0);
+        let key = ReuseKey(state.keys.get(&job).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(job)));
+        state.keys.insert(job, Arc::downgrade(&key.0));
+        let position = state.idle.iter().rposition(|(other, ..)| *other.0 == job);
         (key, position.map(|position| state.idle.remove(position).2))
     }
 
     /// Keeps an idle parent for a moment. A parent exits when its link is dropped.
     pub(super) fn put(&self, key: ReuseKey, parent: Link) {
         let mut state = self.lock();
-        if key.generation != state.generation {
+        if !state.keys.get(&key.0).is_some_and(|current| current.ptr_eq(&Arc::downgrade(&key.0))) {
             return;
         }
         state.idle.push((key, Instant::now(), parent));
@@ -54,11 +54,11 @@ impl ParentPool {
         }
     }
 
-    /// Prevents the reuse of every parent that exists now.
-    pub(super) fn retire_all(&self) {
+    /// Prevents the reuse of every parent that `job` has now.
+    pub(super) fn retire(&self, job: u64) {
         let mut state = self.lock();
-        state.generation += 1;
-        state.idle.clear();
+        state.keys.remove(&job);
+        state.idle.retain(|(key, ..)| *key.0 != job);
     }
 
     async fn expire_until_empty(self) {
@@ -99,13 +99,17 @@ mod tests {
     async fn a_parent_is_reused_only_for_its_job_and_unless_it_was_retired() {
         let pool = ParentPool::default();
         let (key, _) = pool.take(7);
-        pool.put(key, link_pair().0);
-        assert!(pool.take(8).1.is_none());
+        pool.put(key.clone(), link_pair().0);
+        let (other_key, other_parent) = pool.take(8);
+        assert!(other_parent.is_none());
+        pool.put(other_key, link_pair().0);
         let busy = pool.take(7).1.unwrap();
-        pool.put(key, link_pair().0);
-        pool.retire_all();
+        pool.put(key.clone(), link_pair().0);
+        pool.retire(7);
+        let _new_key = pool.take(7).0;
         pool.put(key, busy);
         assert!(pool.take(7).1.is_none());
+        assert!(pool.take(8).1.is_some(), "another job's parent was retired");
     }
 
     #[tokio::test]

@@ -56,10 +56,10 @@ impl ParentStarter {
         ParentStarter { homing_binary, wardens_dir, requests: Arc::default(), pool: ParentPool::default() }
     }
 
-    /// Prevents the reuse of the existing parents. Call this before checking that a program is running in order to act
+    /// Prevents the reuse of a job's existing parents. Call this before checking that a program is running in order to act
     /// on its processes, which are found below its parent.
-    pub fn retire_parents(&self) {
-        self.pool.retire_all();
+    pub fn retire_parents(&self, job: u64) {
+        self.pool.retire(job);
     }
 
     /// Requests a parent for the attempt of `job` in `record`. It does not start the program before [`JobParent::start`].

@@ -192,7 +192,7 @@ impl Jobs {
         let (allowed, record) =
             (self.check_owner(task, uid), TaskRecord::for_attempt(&self.records_dir, task, attempt));
         if allowed.is_ok() {
-            self.starter.retire_parents();
+            self.starter.retire_parents(task.job);
         }
         let send = move || {
             allowed?;
