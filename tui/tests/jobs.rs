@@ -21,6 +21,11 @@ fn a_task_is_ranked_by_its_busiest_process_and_unpinned_as_a_whole() {
     assert_eq!(dashboard.press("b⏎"), Some(Request::MoveJob { job: "88_31".into(), node: "bravo".into() }));
     let processes = vec![shell.id(), worker.id()];
     assert_eq!(dashboard.press("py"), Some(Request::UnpinJob { job: "88_31".into(), processes }));
+
+    dashboard.press("p");
+    dashboard.change_view(|view| view.processes.last_mut().unwrap().user = "bob".into());
+    let processes = vec![shell.id()];
+    assert_eq!(dashboard.press("y"), Some(Request::UnpinJob { job: "88_31".into(), processes }));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! A request names a process by its PID, which the kernel reuses. So it is sent only while the views keep confirming
 //! that the process is the one that the user chose.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use protocol::view::{ProcessRef, View};
@@ -11,6 +12,7 @@ use super::App;
 use super::dialog::Dialog;
 use crate::data::flows::Flows;
 use crate::data::log::Log;
+use crate::request::Request;
 use crate::tables::Pane;
 
 /// Age at which flows that are no longer subscribed to are dropped.
@@ -21,6 +23,14 @@ impl App {
     pub(super) fn replace_view(&mut self, view: View) {
         let target = self.dialog.as_ref().and_then(Dialog::process).cloned();
         let owner = target.as_ref().and_then(|target| self.owner_of(target));
+        if let Some(Dialog::Confirm { request: Request::UnpinJob { processes, .. }, .. }) = &mut self.dialog {
+            // Workers come and go, which is no reason to withdraw the question about their job.
+            let listed: HashSet<_> =
+                view.processes.iter().map(|new| (&new.home, new.pid, &new.user)).collect();
+            processes.retain(|process| {
+                self.data.find(process).is_some_and(|old| listed.contains(&(&old.home, old.pid, &old.user)))
+            });
+        }
         self.data.set_view(view);
         if let Some(target) = target
             && (owner.is_none() || self.owner_of(&target) != owner)
