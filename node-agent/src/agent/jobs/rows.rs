@@ -111,7 +111,7 @@ impl<'a> JobRowBuilder<'a> {
         let nodes = nodes.filter(|node| seen.insert(**node)).take(NODES_PER_ROW_MAX);
         let nodes: Vec<String> = nodes.map(|node| peers.name_of_number(*node)).collect();
         let may_read = self.caller.is_allowed(Action::ReadCommandLine, job.owner.uid);
-        let note = Some(self.status_note(subject)).filter(|note| !note.is_empty());
+        let note = Some(self.status_note(subject, may_read)).filter(|note| !note.is_empty());
         // The reason can contain the owner's file names.
         let obstacle = self.migration_obstacle(job).filter(|_| may_read && end.is_none());
         let notes = note.into_iter().chain(obstacle).chain(usage_notes(job, &usage));
@@ -184,13 +184,15 @@ impl<'a> JobRowBuilder<'a> {
     }
 
     /// Returns the note that explains why a job or task is waiting, or how it ended.
-    fn status_note(&self, JobOrTask { job, task_index, task, attempt_end: end }: JobOrTask<'_>) -> String {
+    fn status_note(&self, subject: JobOrTask<'_>, may_read_command: bool) -> String {
+        let JobOrTask { job, task_index, task, attempt_end: end } = subject;
         if let Some(end) = end {
             if end.is_success() {
                 return String::new();
             }
-            let failures = task_index.is_none().then(|| tasks::describe_failures(job)).flatten();
-            return failures.unwrap_or_else(|| end.to_string());
+            let failures =
+                task_index.is_none().then(|| tasks::describe_failures(job, may_read_command)).flatten();
+            return failures.unwrap_or_else(|| end.describe(may_read_command));
         }
         // A local startup error no longer applies once another node has claimed the task.
         let is_here = |id: &TaskId| {
@@ -211,8 +213,9 @@ impl<'a> JobRowBuilder<'a> {
             return notes.join("; ");
         }
         let previous_attempt = task.and_then(|task| task.last_end.as_ref());
-        let previous_attempt =
-            previous_attempt.map(|end| format!("; the last attempt: {end}")).unwrap_or_default();
+        let previous_attempt = previous_attempt
+            .map(|end| format!("; the last attempt: {}", end.describe(may_read_command)))
+            .unwrap_or_default();
         obstacle.unwrap_or_else(|| self.waiting_reason(job)) + &previous_attempt
     }
 

@@ -109,6 +109,20 @@ impl AttemptEnd {
 }
 
 /// This text is stored in the replicated state when a failed job cancels its dependents, so it must not change.
+impl AttemptEnd {
+    /// Describes the result. Why a program could not be started names its files, so that is left out unless
+    /// `may_read_command` is set.
+    #[must_use]
+    pub fn describe(&self, may_read_command: bool) -> String {
+        match self {
+            AttemptEnd::NotStarted { code, .. } if *code != OOM_EXIT_CODE && !may_read_command => {
+                "could not be started".to_owned()
+            }
+            _ => self.to_string(),
+        }
+    }
+}
+
 impl fmt::Display for AttemptEnd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -134,6 +148,14 @@ const OOM_EXIT_CODE: u8 = 137;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_those_who_may_read_the_command_see_why_it_did_not_start() {
+        let end = AttemptEnd::NotStarted { code: 127, reason: "cannot run /home/ana/offer".into() };
+        assert_eq!(end.describe(true), "could not be started: cannot run /home/ana/offer");
+        assert_eq!(end.describe(false), "could not be started");
+        assert!(AttemptEnd::out_of_memory(2 << 20, 1 << 20).describe(false).starts_with("out of memory"));
+    }
 
     #[test]
     fn a_small_limit_is_stated_in_kib() {

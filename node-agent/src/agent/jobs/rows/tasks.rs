@@ -73,7 +73,7 @@ pub(super) fn select_tasks(
 }
 
 /// Counts the failed and the cancelled tasks of an array, and names the first failure. Returns `None` if none has failed.
-pub(super) fn describe_failures(job: &Job) -> Option<String> {
+pub(super) fn describe_failures(job: &Job, may_read_command: bool) -> Option<String> {
     let results = job.stored_tasks().filter_map(|(index, task)| Some((index, task.state.result()?)));
     let mut failures =
         results.filter(|(_, end)| !end.is_success() && !matches!(end, AttemptEnd::Cancelled { .. }));
@@ -84,6 +84,7 @@ pub(super) fn describe_failures(job: &Job) -> Option<String> {
         count => format!(", {count} cancelled"),
     };
     let tasks = if failed == 1 { "task" } else { "tasks" };
+    let end = end.describe(may_read_command);
     Some(format!("{failed} {tasks} failed{cancelled}; {}: {end}", job.task_label(index)))
 }
 
@@ -152,7 +153,7 @@ mod tests {
         }
         // Task 6 is still being cancelled.
         let expected = "2 tasks failed, 6 cancelled; 1_2: its guest failed";
-        assert_eq!(describe_failures(queue.job(1).unwrap()).as_deref(), Some(expected));
+        assert_eq!(describe_failures(queue.job(1).unwrap(), false).as_deref(), Some(expected));
     }
 
     fn check_all_filters(queue: &Queue) {
