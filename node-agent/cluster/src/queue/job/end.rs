@@ -70,6 +70,20 @@ impl AttemptEnd {
         *self == AttemptEnd::Exit(0)
     }
 
+    /// Describes the result. Why a program could not be started names its files, so that is left out unless
+    /// `may_read_command` is set.
+    #[must_use]
+    pub fn describe(&self, may_read_command: bool) -> String {
+        let text = self.to_string();
+        // The reason why a job was cancelled quotes the result of its dependency in parentheses.
+        match text.split_once("could not be started: ").filter(|_| !may_read_command) {
+            Some((before, _)) => {
+                format!("{before}could not be started{}", ")".repeat(before.matches('(').count()))
+            }
+            None => text,
+        }
+    }
+
     /// Returns the one-word name of the result.
     #[must_use]
     pub fn name(&self) -> &'static str {
@@ -109,20 +123,6 @@ impl AttemptEnd {
 }
 
 /// This text is stored in the replicated state when a failed job cancels its dependents, so it must not change.
-impl AttemptEnd {
-    /// Describes the result. Why a program could not be started names its files, so that is left out unless
-    /// `may_read_command` is set.
-    #[must_use]
-    pub fn describe(&self, may_read_command: bool) -> String {
-        match self {
-            AttemptEnd::NotStarted { code, .. } if *code != OOM_EXIT_CODE && !may_read_command => {
-                "could not be started".to_owned()
-            }
-            _ => self.to_string(),
-        }
-    }
-}
-
 impl fmt::Display for AttemptEnd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -154,6 +154,8 @@ mod tests {
         let end = AttemptEnd::NotStarted { code: 127, reason: "cannot run /home/ana/offer".into() };
         assert_eq!(end.describe(true), "could not be started: cannot run /home/ana/offer");
         assert_eq!(end.describe(false), "could not be started");
+        let dependent = AttemptEnd::Cancelled { reason: format!("job 1 has failed ({end})") };
+        assert_eq!(dependent.describe(false), "job 1 has failed (could not be started)");
         assert!(AttemptEnd::out_of_memory(2 << 20, 1 << 20).describe(false).starts_with("out of memory"));
     }
 
