@@ -18,7 +18,7 @@ pub use remote_access::{AccessOutcome, RemoteAccess};
 
 use std::collections::BTreeMap;
 
-use file_cache::{DescriptorChange, Snapshot};
+use file_cache::{Chunk, DescriptorChange, Snapshot, WriteBatch};
 use machine::pid::HomePid;
 use migration::travel::image::SignalAction;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
@@ -129,6 +129,12 @@ pub enum FromBody {
     CachedCalls(u64),
     /// The next message reports a kill by the guest's OOM killer.
     OutOfMemory,
+    /// Writes the frame's tail to a descriptor with a grant, and asks for [`ToBody::WriteConfirmed`].
+    Write(WriteBatch),
+    /// Asks for a [`ToBody::FileChunk`].
+    ReadAhead(Chunk),
+    /// Asks for a [`ToBody::FileSnapshot`] of the descriptor that the next call reads.
+    RequestSnapshot(i32),
 }
 
 /// The piece of a large read that a thread will request if its current piece is read in full.
@@ -163,6 +169,9 @@ impl FromBody {
             | FromBody::ConfirmChanges
             | FromBody::CachedCalls(_)
             | FromBody::OutOfMemory
+            | FromBody::Write(_)
+            | FromBody::ReadAhead(_)
+            | FromBody::RequestSnapshot(_)
             | FromBody::SignalMask(_)
             | FromBody::SignalAction(..)
             | FromBody::ThreadExit(_)
@@ -174,10 +183,16 @@ impl FromBody {
     }
 }
 
-/// Returns whether a [`ToBody::FileSnapshot`] can precede the reply to this call. Others that open a file, such as
+/// Returns whether a [`ToBody::FileSnapshot`] can precede the reply to this call unasked. Others that open a file, such as
 /// `pidfd_getfd`, can share an open file description.
 pub(crate) fn is_plain_open(nr: u32) -> bool {
     matches!(i64::from(nr), libc::SYS_open | libc::SYS_openat)
+}
+
+/// Returns whether a [`FromBody::RequestSnapshot`] can precede this call.
+#[must_use]
+pub fn is_plain_read(nr: u32) -> bool {
+    matches!(i64::from(nr), libc::SYS_read | libc::SYS_pread64)
 }
 
 /// Whether a call is new or is being reissued after a migration.
@@ -240,10 +255,19 @@ pub enum ToBody {
     LocksReleased,
     /// The guest must apply the [update](file_cache::Update) with this number before it answers another call.
     PromiseWithdrawn(u64),
-    /// A snapshot of the file that the next reply opens. The frame's tail holds its first bytes.
+    /// A snapshot of the file that the next reply has opened or read. The frame's tail holds its first bytes.
     FileSnapshot(Snapshot),
     /// Home has queued all earlier [`FromBody::DescriptorChange`]s. It applies them wherever the thread runs next.
     ChangesReceived,
+    /// Home has executed a [`FromBody::Write`].
+    WriteConfirmed {
+        /// Number of the batch.
+        number: u64,
+        /// Whether the guest may accept more writes to that descriptor.
+        is_granted: bool,
+    },
+    /// The frame's tail holds this chunk, or nothing if home cannot read it without waiting.
+    FileChunk(Chunk),
 }
 
 /// The type of a file descriptor, to the extent that the guest needs to know it.

@@ -5,11 +5,13 @@ use std::io::Write;
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
 use cluster_tests::support::{Rng, WAIT_TIMEOUT, cluster, migrate, repetitions, restart_agents, wait_for};
 
-const PROGRAM: [&str; 3] = ["python3", "-c", include_str!("../../programs/file_calls.py")];
-
-/// Starts `file_calls.py` through the command `launcher`, and waits for its first line.
 fn start(lab: &Lab, launcher: &[&str], args: &[&str]) -> RunningProgram {
-    let command = [launcher, &PROGRAM, args].concat();
+    start_script(lab, launcher, include_str!("../../programs/file_calls.py"), args)
+}
+
+/// Starts a Python script through the command `launcher`, and waits for its first line.
+pub(crate) fn start_script(lab: &Lab, launcher: &[&str], script: &str, args: &[&str]) -> RunningProgram {
+    let command = [launcher, &["python3", "-c", script], args].concat();
     let running = lab.node(1).exec(&Program::new(command[0]).args(&command[1..]).user(User::Worker)).unwrap();
     let has_started = running.wait_for_output(WAIT_TIMEOUT, |output| output.contains(&b'\n'));
     assert!(has_started.is_ok(), "{}", running.stderr_so_far());
@@ -17,14 +19,14 @@ fn start(lab: &Lab, launcher: &[&str], args: &[&str]) -> RunningProgram {
 }
 
 /// Returns the numbers of cached and forwarded calls from `homing why`.
-fn call_counts(lab: &Lab, pid: u32) -> (u64, u64) {
+pub(crate) fn call_counts(lab: &Lab, pid: u32) -> (u64, u64) {
     let why = lab.node(1).homing(&["why", "--json", &pid.to_string()]).unwrap();
     assert_eq!(why.code, 0, "{}{}", String::from_utf8_lossy(&why.stderr), lab.node(2).logs());
     let report: serde_json::Value = serde_json::from_slice(&why.output).unwrap();
     (report["cached_calls"].as_u64().unwrap(), report["forwarded_calls"].as_u64().unwrap())
 }
 
-fn finish(lab: &Lab, mut running: RunningProgram) -> String {
+pub(crate) fn finish(lab: &Lab, mut running: RunningProgram) -> String {
     drop(running.stdin());
     let finished = running.finish(WAIT_TIMEOUT).unwrap();
     let logs = || lab.nodes().iter().map(|node| node.logs()).collect::<String>();

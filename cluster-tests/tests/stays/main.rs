@@ -5,6 +5,7 @@ mod after_return;
 mod baseline;
 mod confined;
 mod file_cache;
+mod file_streams;
 mod home_view;
 mod hostile;
 mod many_threads;
@@ -54,6 +55,27 @@ fn main() -> ExitCode {
             Backend::Namespaces,
             "the_file_cache_can_be_turned_off",
             file_cache::the_file_cache_can_be_turned_off,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_copy_is_exact_through_migrations_and_stops",
+            file_streams::a_copy_is_exact_through_migrations_and_stops,
+        )
+        .on(Backend::Namespaces, "a_shared_offset_stays_at_home", file_streams::a_shared_offset_stays_at_home)
+        .on(
+            Backend::Namespaces,
+            "an_announced_write_is_never_missed",
+            file_streams::an_announced_write_is_never_missed,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_writer_that_ends_loses_no_line",
+            file_streams::a_writer_that_ends_loses_no_line,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_write_that_fails_late_ends_the_program",
+            file_streams::a_write_that_fails_late_ends_the_program,
         )
         .on(Backend::Namespaces, "no_system_call_harms_the_guest", hostile::no_system_call_harms_the_guest)
         .on(

@@ -157,9 +157,16 @@ impl Call {
             libc::SYS_write | libc::SYS_writev | libc::SYS_pwrite64 | libc::SYS_getdents64 => {
                 Kind::Harmless(Some(fd))
             }
-            libc::SYS_fadvise64 | libc::SYS_prlimit64 | libc::SYS_sysinfo | libc::SYS_uname => {
+            libc::SYS_fcntl if matches!(int(second), libc::F_GETFD | libc::F_SETFD | libc::F_GETFL) => {
                 Kind::Harmless(None)
             }
+            libc::SYS_fadvise64
+            | libc::SYS_prlimit64
+            | libc::SYS_sysinfo
+            | libc::SYS_uname
+            | libc::SYS_poll
+            | libc::SYS_pselect6
+            | libc::SYS_clock_nanosleep => Kind::Harmless(None),
             _ => Kind::Other,
         })
     }

@@ -1,8 +1,9 @@
 //! Lets a guest answer file system calls from what home has *promised*.
 //!
 //! Home promises the entries of directories, the attributes of files, the working directory and IDs of a thread, and the
-//! first bytes of a file that a process has just opened. It watches all of them with inotify(7) and *withdraws* a promise
-//! when its subject changes. [`Promiser`] is home's side. [`Cache`] is the guest's, and does no I/O.
+//! content of a file that a process has open for reading. It watches all of them with inotify(7) and *withdraws* a promise
+//! when its subject changes. [`Promiser`] is home's side. [`Cache`] is the guest's, and does no I/O. Nor does
+//! [`WriteLogs`], which completes writes ahead of home.
 //!
 //! # Why a program never sees older data than it could know of
 //!
@@ -25,7 +26,9 @@ mod protocol;
 mod tree;
 
 pub use call::{Answer, Call};
-pub use guest::{CONTACT_VALIDITY, Cache, Output};
+pub use guest::{CONTACT_VALIDITY, Cache, Output, WriteLogs};
 pub use home::Promiser;
 pub use mode::{MODE_OFF, MODE_VARIABLE, Mode};
-pub use protocol::{DescriptorChange, Lookup, Snapshot, Update};
+pub use protocol::{
+    BATCH_BYTES_MAX, CHUNK_BYTES, Chunk, DescriptorChange, Lookup, Snapshot, Update, WriteBatch,
+};

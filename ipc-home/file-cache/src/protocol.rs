@@ -77,7 +77,7 @@ pub struct Context {
     pub(crate) gid: u32,
 }
 
-/// A promise about a regular file that a process has just opened for reading. Its first bytes are sent along.
+/// A promise about a regular file that only one descriptor of one thread reads at this offset. Its first bytes are sent along.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
     pub(crate) fd: i32,
@@ -86,10 +86,11 @@ pub struct Snapshot {
     /// A `struct stat`.
     pub(crate) stat: Vec<u8>,
     pub(crate) size: u64,
+    pub(crate) offset: u64,
 }
 
 impl Snapshot {
-    /// Returns the descriptor that the process has opened.
+    /// Returns the descriptor of the file.
     #[must_use]
     pub fn fd(&self) -> i32 {
         self.fd
@@ -115,6 +116,24 @@ pub enum DescriptorChange {
     Seek(i32, u64),
     /// The descriptor was closed.
     Close(i32),
+}
+
+/// Identifies [`CHUNK_BYTES`] of a file that has a [`Snapshot`], or all that are left. They are valid as long as it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Chunk {
+    /// The descriptor of the file.
+    pub fd: i32,
+    /// The position of the first byte.
+    pub offset: u64,
+}
+
+/// Bytes that the guest has accepted for a descriptor with a grant, which are sent along. A batch without bytes asks for a grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteBatch {
+    /// The number by which home confirms the batch.
+    pub number: u64,
+    /// The descriptor to write to.
+    pub fd: i32,
 }
 
 impl Update {
@@ -147,6 +166,12 @@ pub(crate) const PROMISED_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum number of a file's bytes in a snapshot.
 pub(crate) const SNAPSHOT_BYTES_MAX: usize = 128 << 10;
+
+/// Size of a [`Chunk`].
+pub const CHUNK_BYTES: u64 = 128 << 10;
+
+/// Maximum size of a [`WriteBatch`].
+pub const BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// The kernel's limits for a path with its final NUL, and for one of its components.
 pub(crate) const PATH_BYTES_MAX: usize = 4096;

@@ -31,6 +31,8 @@ pub(super) struct ThreadCalls {
     pub(super) announced_read: Option<NextRead>,
     /// The piece of a large read that follows the call that arrived last.
     pub(super) next_read: Option<NextRead>,
+    /// Whether all work from the guest is dropped, because a write that the program relies on has failed.
+    is_discarding: bool,
 }
 
 impl ThreadCalls {
@@ -43,6 +45,7 @@ impl ThreadCalls {
             deadline: None,
             announced_read: None,
             next_read: None,
+            is_discarding: false,
         }
     }
 
@@ -66,7 +69,12 @@ impl ThreadCalls {
     /// Appends work to the thread's queue. Updates of signal masks, actions and offsets are coalesced and the queue is
     /// bounded, because a program can change them faster than home applies them, and the guest is not trusted.
     pub(super) fn enqueue(&mut self, work: Work) {
-        let after_last_call = self.queue.iter().rposition(Work::is_call).map_or(0, |at| at + 1);
+        if self.is_discarding {
+            return;
+        }
+        // An unblocked signal can kill the process, so a new mask must not overtake a write either.
+        let last_call = self.queue.iter().rposition(|work| work.is_call() || work.is_write());
+        let after_last_call = last_call.map_or(0, |at| at + 1);
         let replaced = (after_last_call..self.queue.len()).find(|at| self.queue[*at].is_replaced_by(&work));
         match replaced {
             Some(at) => self.queue[at] = work,
@@ -76,6 +84,12 @@ impl ThreadCalls {
                 "a shadow thread's work queue is full; dropping the work item"
             ),
         }
+    }
+
+    /// Drops the queued work, and all that the guest sends from now on.
+    pub(super) fn discard_all_work(&mut self) {
+        self.queue.clear();
+        self.is_discarding = true;
     }
 
     /// Returns the sequence numbers of the queued calls that need a reply if the family is recalled: all except
@@ -164,7 +178,7 @@ impl ThreadCalls {
 }
 
 /// Maximum length of a shadow thread's work queue. It has space for one call, all updates of the signal mask and signal
-/// actions before and after it, the changes to descriptors, and some exits.
+/// actions before and after it, the changes to descriptors, the batches of writes, and some exits.
 const QUEUED_WORK_MAX: usize = 256;
 
 #[cfg(test)]

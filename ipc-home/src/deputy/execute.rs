@@ -121,6 +121,7 @@ impl Deputy {
             Work::RemoteAccess { seq, access } => self.start_access(thread, seq, *access)?,
             Work::RobustList => self.mirror_robust_list(thread)?,
             Work::DescriptorChange(change) => self.apply_descriptor_change(thread, change)?,
+            Work::Write(batch, data) => self.start_batch(thread, batch, &data)?,
             Work::Exit { nr, status } => shadow.exit(nr, status)?,
             Work::ProcessKilled(signal) => self.kill_with_signal(thread, signal)?,
         }
@@ -196,7 +197,7 @@ impl Deputy {
         Ok(())
     }
 
-    fn on_call_started(&mut self, calls: &mut ThreadCalls, nr: i64) {
+    pub(super) fn on_call_started(&mut self, calls: &mut ThreadCalls, nr: i64) {
         self.executed_calls += 1;
         self.side_effect_calls += u64::from(has_side_effects(nr));
         calls.deadline = None;

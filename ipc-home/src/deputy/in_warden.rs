@@ -254,7 +254,7 @@ const DISK_FILE_REST_BYTES_MAX: u64 = 2 << 20;
 const PREVIEW_CACHED_BYTES: u64 = 8 << 20;
 
 /// Size of the length that precedes each output of a call.
-const LENGTH_BYTES: usize = size_of::<u32>();
+pub(super) const LENGTH_BYTES: usize = size_of::<u32>();
 
 /// Maximum number of mounts whose kind is remembered for one process.
 const KNOWN_MOUNTS_MAX: usize = 64;

@@ -95,6 +95,13 @@ impl MappedObjects {
         }
     }
 
+    /// Returns whether a descriptor accesses shared memory whose content is on the guest. If `checks_files` is set, also
+    /// whether it writes to a file of which the guest has copies.
+    pub(super) fn is_mapped_on_guest(&self, pid: LocalPid, fd: u64, checks_files: bool) -> bool {
+        self.shared.has_openable_objects() && self.shared.is_object_fd(pid, fd)
+            || checks_files && self.leases.must_check_own_writes && self.leases.fd_writes_mapped_file(pid, fd)
+    }
+
     /// Returns whether a call would access shared memory whose content is on the guest, or change a file of which the
     /// guest has copies.
     pub(super) fn call_touches_mapping(
@@ -107,10 +114,7 @@ impl MappedObjects {
     ) -> bool {
         let checks_memory = self.shared.has_openable_objects();
         let checks_files = self.leases.must_check_own_writes && can_come_home;
-        let conflicts = |fd| {
-            checks_memory && self.shared.is_object_fd(pid, fd)
-                || checks_files && self.leases.fd_writes_mapped_file(pid, fd)
-        };
+        let conflicts = |fd| self.is_mapped_on_guest(pid, fd, checks_files);
         (checks_memory || checks_files)
             && descriptors::fds_with_content_access(nr, placed, slot).into_iter().any(conflicts)
     }

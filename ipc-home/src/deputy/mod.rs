@@ -34,6 +34,7 @@ mod split;
 mod state;
 mod unmapped;
 mod work;
+mod write_behind;
 
 pub use home_shared::RemoteAccessCount;
 pub use leases::{FileLeases, OpenForWriting};
@@ -247,7 +248,11 @@ impl Deputy {
             }
         }
         let work = match body_message {
-            FromBody::AttachThread { .. } | FromBody::CachedCalls(_) | FromBody::OutOfMemory => return,
+            FromBody::AttachThread { .. }
+            | FromBody::CachedCalls(_)
+            | FromBody::OutOfMemory
+            | FromBody::RequestSnapshot(_) => return,
+            FromBody::ReadAhead(chunk) => return self.send_chunk(tid, chunk),
             FromBody::ConfirmChanges => {
                 let confirmation =
                     Effect::SendToBody { tid, message: ToBody::ChangesReceived, tail: Bytes::new() };
@@ -272,6 +277,7 @@ impl Deputy {
             FromBody::RemoteAccess { seq, access } => Work::RemoteAccess { seq, access },
             FromBody::RobustList(_) | FromBody::DescriptorChange(_) if self.confinement.is_some() => return,
             FromBody::DescriptorChange(change) => Work::DescriptorChange(change),
+            FromBody::Write(batch) => Work::Write(batch, tail),
             FromBody::RobustList(head) => {
                 thread.robust_list.head = head;
                 Work::RobustList

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use machine::pid::LocalPid;
+use machine::sys::Errno;
 use migration::process::tracee::Stopped;
 use migration::travel::image::SignalAction;
 
@@ -136,6 +137,16 @@ pub enum Effect {
     FileOpened(LocalPid, ProcessFd),
     /// This thread has opened a descriptor that may get a snapshot. The reply to its call follows.
     SnapshotPossible(LocalPid, i32),
+    /// A write has failed that the guest has already completed. The process waits for
+    /// [`Deputy::exit_after_failed_write`](super::Deputy::exit_after_failed_write).
+    WriteFailed {
+        /// The process that has written.
+        pid: LocalPid,
+        /// Its descriptor.
+        fd: i32,
+        /// The error of the write.
+        errno: Errno,
+    },
     /// A thread has a new program image; nothing of it has run yet.
     Exec {
         /// The PID of the process, which is now also the TID of its only thread.

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Instant;
 
 use bytes::Bytes;
-use file_cache::DescriptorChange;
+use file_cache::{DescriptorChange, WriteBatch};
 use migration::process::deadline::CallExpiry;
 use migration::travel::image::SignalAction;
 
@@ -87,6 +87,7 @@ pub(super) enum Work {
     RemoteAccess { seq: u64, access: Box<RemoteAccess> },
     RobustList,
     DescriptorChange(DescriptorChange),
+    Write(WriteBatch, Bytes),
     SignalMask(u64),
     SignalAction(i32, SignalAction),
     Exit { nr: i64, status: i32 },
@@ -104,6 +105,7 @@ impl Work {
             Work::RemoteAccess { .. } => "remote access",
             Work::RobustList => "robust list update",
             Work::DescriptorChange(_) => "descriptor change",
+            Work::Write(..) => "batch of writes",
             Work::SignalMask(_) => "signal mask update",
             Work::SignalAction(..) => "signal action update",
             Work::Exit { .. } | Work::ProcessKilled(_) => "exit",
@@ -142,6 +144,10 @@ impl Work {
             Work::RemoteAccess { seq, .. } => Some(*seq),
             _ => self.as_call().map(|call| call.seq),
         }
+    }
+
+    pub(super) fn is_write(&self) -> bool {
+        matches!(self, Work::Write(..))
     }
 
     /// Returns whether this work item needs a reply. Such items are rejected while the family comes home; the

@@ -320,6 +320,8 @@ impl Guest {
             | ToBody::Reopened(_)
             | ToBody::PromiseWithdrawn(_)
             | ToBody::FileSnapshot(_)
+            | ToBody::FileChunk(_)
+            | ToBody::WriteConfirmed { .. }
             | ToBody::ChangesReceived => {}
             ToBody::Stop => signals::mirror_job_control(&mut self.bodies, tid, true),
             ToBody::Continue => signals::mirror_job_control(&mut self.bodies, tid, false),

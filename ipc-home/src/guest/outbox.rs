@@ -5,8 +5,10 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
+use file_cache::WriteLogs;
 use machine::pid::HomePid;
 use migration::travel::uffd_events::UffdEvents;
 
@@ -103,8 +105,12 @@ pub(super) struct Outbox {
     pub(super) missing_pages: VecDeque<MissingPage>,
     /// The effects of threads whose messages are held back, by TID.
     held: BTreeMap<HomePid, Vec<Effect>>,
+    /// The writes that the guest has completed ahead of home. They precede each later message of their thread.
+    pub(super) writes: WriteLogs,
     /// The number of calls forwarded home.
     pub(super) forwarded_calls: u64,
+    /// The number of calls that were answered here and have not been reported to home.
+    unreported_cached_calls: u64,
     /// The payload bytes of the forwarded calls and their replies.
     pub(super) forwarded_bytes: u64,
     /// The part of `forwarded_bytes` that was sent to home.
@@ -117,7 +123,48 @@ pub(super) struct Outbox {
 
 impl Outbox {
     pub(super) fn push(&mut self, effect: Effect) {
+        match &effect {
+            Effect::Send { tid, message, .. } => {
+                self.writes.flush(*tid, Instant::now());
+                self.end_grants_before(*tid, message);
+            }
+            Effect::ThreadExited { tid } => {
+                self.writes.flush(*tid, Instant::now());
+                self.writes.remove_thread(*tid);
+            }
+            _ => {}
+        }
+        self.queue_write_batches();
         self.effects.push_back(effect);
+    }
+
+    /// Ends the grants whose conditions a message could change.
+    fn end_grants_before(&mut self, tid: HomePid, message: &FromBody) {
+        match message {
+            FromBody::Call { request, .. }
+                if matches!(request.nr.into(), libc::SYS_write | libc::SYS_read) => {}
+            FromBody::DescriptorChange(_)
+            | FromBody::ReadAhead(_)
+            | FromBody::RequestSnapshot(_)
+            | FromBody::CachedCalls(_) => {}
+            // The file may be one that another process has a grant for.
+            FromBody::MapFile { args, .. } if args[3] & libc::MAP_SHARED as u64 != 0 => {
+                self.writes.end_all_grants()
+            }
+            _ => self.writes.end_grants(tid),
+        }
+    }
+
+    fn queue_write_batches(&mut self) {
+        while let Some((tid, batch, data)) = self.writes.next_batch() {
+            self.count_payload(data.len());
+            self.effects.push_back(Effect::Send { tid, message: FromBody::Write(batch), tail: data.into() });
+        }
+    }
+
+    fn count_payload(&mut self, bytes: usize) {
+        self.forwarded_bytes += bytes as u64;
+        self.sent_payload.add(bytes as u64);
     }
 
     /// Queues a message for the thread's shadow thread.
@@ -127,9 +174,23 @@ impl Outbox {
 
     /// Queues a message for the thread's shadow thread, with a raw payload that follows it in the frame.
     pub(super) fn send_with_tail(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
-        self.forwarded_bytes += tail.len() as u64;
-        self.sent_payload.add(tail.len() as u64);
+        self.count_payload(tail.len());
         self.push(Effect::Send { tid, message, tail });
+    }
+
+    /// Counts a call that was answered here.
+    pub(super) fn count_cached_call(&mut self, tid: HomePid) {
+        self.unreported_cached_calls += 1;
+        if self.unreported_cached_calls == UNREPORTED_CALLS_MAX {
+            self.report_cached_calls(tid);
+        }
+    }
+
+    pub(super) fn report_cached_calls(&mut self, tid: HomePid) {
+        if self.unreported_cached_calls > 0 {
+            let count = std::mem::take(&mut self.unreported_cached_calls);
+            self.send(tid, FromBody::CachedCalls(count));
+        }
     }
 
     /// Sends the request to come home, unless one was already sent. Only the first reason is reported.
@@ -151,6 +212,7 @@ impl Outbox {
 
     /// Returns the next effect that is not held back.
     pub(super) fn pop(&mut self) -> Option<Effect> {
+        self.queue_write_batches();
         loop {
             let effect = self.effects.pop_front()?;
             let (Effect::OpenStream { tid, .. }
@@ -165,3 +227,6 @@ impl Outbox {
         }
     }
 }
+
+/// Number of calls answered here after which they are reported even without a forwarded call.
+const UNREPORTED_CALLS_MAX: u64 = 1024;

@@ -100,6 +100,11 @@ pub(super) struct PendingCall {
 }
 
 impl PendingCall {
+    /// Returns false for a call that a migration has interrupted. Home may have executed that, and must get it again.
+    pub(super) fn is_new(&self) -> bool {
+        !self.is_restarted && !self.is_outcome_unknown && self.transferred == 0
+    }
+
     /// Keeps the call's thread blocked in its notification until the event that `kind` names.
     pub(super) fn keep_waiting(self, task: Running, kind: CallWait) -> NextState {
         Ok(ThreadState::Waiting(task, PendingCall { wait_state: kind, ..self }))

@@ -28,7 +28,8 @@ pub use stat::{
     parse_stat_field, process_age, stat, stat_field, stat_numbers,
 };
 pub use status::{
-    parse_status, peak_rss_kib, real_uid, state_letter, status_bytes, status_value, voluntary_switches,
+    parse_status, peak_rss_kib, real_uid, soft_limit, state_letter, status_bytes, status_value,
+    voluntary_switches,
 };
 pub use stopped::StoppedProcess;
 

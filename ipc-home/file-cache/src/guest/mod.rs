@@ -1,8 +1,11 @@
 //! The guest's side: answers calls from promises, without I/O or clocks.
 
 mod contacts;
+mod forwarded_reads;
 mod lookups;
 mod open_files;
+mod window;
+mod writes;
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -11,10 +14,14 @@ use machine::pid::HomePid;
 
 pub use self::contacts::CONTACT_VALIDITY;
 use self::contacts::Contacts;
+use self::forwarded_reads::ForwardedReads;
 use self::lookups::LookupFilter;
 use self::open_files::OpenFiles;
+pub use self::writes::WriteLogs;
 use crate::call::{Answer, Call, Kind, Operation, PathQuestion};
-use crate::protocol::{Attributes, DescriptorChange, Lookup, PROMISED_BYTES_MAX, Snapshot, Update};
+use crate::protocol::{
+    Attributes, CHUNK_BYTES, Chunk, DescriptorChange, Lookup, PROMISED_BYTES_MAX, Snapshot, Update,
+};
 use crate::tree::{Found, Gap, Tree};
 
 /// The promises that a guest holds for one family.
@@ -22,7 +29,8 @@ use crate::tree::{Found, Gap, Tree};
 /// # Calling order for a system call
 ///
 /// 1. [`Cache::answer`] has no effect. If its output can be written, [`Cache::on_answered`] applies the call.
-/// 2. Otherwise [`Cache::on_unanswered`] precedes [`Cache::on_call_sent`] and [`Cache::on_reply`].
+/// 2. Otherwise [`Cache::on_unanswered`] precedes [`Cache::on_call_sent`], [`Cache::on_reply`] and
+///    [`Cache::on_completed`].
 /// 3. What [`Cache::next_output`] returns must be sent ahead of the thread's next message.
 #[derive(Debug, Default)]
 pub struct Cache {
@@ -36,6 +44,7 @@ pub struct Cache {
     is_refused: bool,
     contacts: Contacts,
     files: OpenFiles,
+    forwarded_reads: ForwardedReads,
     lookups: LookupFilter,
     outputs: VecDeque<Output>,
 }
@@ -47,6 +56,10 @@ pub enum Output {
     Lookup(Lookup),
     /// A change for the call stream of this thread.
     Change(HomePid, DescriptorChange),
+    /// A request for content, for the call stream of this thread.
+    ReadAhead(HomePid, Chunk),
+    /// A request for a snapshot of this descriptor as of the end of the thread's next call, which reads it.
+    RequestSnapshot(HomePid, i32),
 }
 
 impl Cache {
@@ -102,9 +115,31 @@ impl Cache {
         self.contacts.on_reply(tid);
     }
 
-    /// Starts to serve a descriptor that the only thread of a process has just opened.
-    pub fn add_snapshot(&mut self, tid: HomePid, snapshot: Snapshot, content: Vec<u8>) {
-        self.files.add(tid, snapshot, content);
+    /// Applies a call that only home has answered.
+    pub fn on_completed(&mut self, tid: HomePid, call: &Call, result: i64) {
+        match call.0 {
+            Kind::Descriptor(fd, read @ Operation::Read { .. }) if self.files.contains(tid, fd) => {
+                if result < 0 {
+                    return self.files.give_back(tid, |other| other == fd, &mut self.outputs);
+                }
+                self.files.apply(tid, fd, read, result, &mut self.outputs);
+                self.files.mark_offset_sent(tid, fd);
+            }
+            Kind::Descriptor(fd, Operation::Read { .. }) if result > 0 => self.forwarded_reads.count(tid, fd),
+            Kind::Descriptor(fd, Operation::Close) => self.forwarded_reads.forget(tid, fd),
+            _ => {}
+        }
+    }
+
+    /// Starts to serve a descriptor of the only thread of a process. `is_new` says that the thread has just opened it.
+    pub fn add_snapshot(&mut self, tid: HomePid, snapshot: Snapshot, content: Vec<u8>, is_new: bool) {
+        self.forwarded_reads.forget(tid, snapshot.fd);
+        self.files.add(tid, snapshot, content, is_new);
+    }
+
+    /// Adds the content that home has sent for an [`Output::ReadAhead`].
+    pub fn add_chunk(&mut self, tid: HomePid, chunk: Chunk, content: Vec<u8>) {
+        self.files.add_chunk(tid, chunk, content);
     }
 
     /// Returns the outcome of a call, if the promises decide it.
@@ -144,6 +179,14 @@ impl Cache {
         let (files, outputs) = (&mut self.files, &mut self.outputs);
         match call.0 {
             Kind::Other => files.give_back(tid, |_| true, outputs),
+            // The read's result tells the new offset.
+            Kind::Descriptor(fd, Operation::Read { .. }) if files.await_read(tid, fd) => {}
+            // A larger read could be sent in pieces, and the offset after the first one would be useless.
+            Kind::Descriptor(fd, Operation::Read { count: ..=CHUNK_BYTES, .. })
+                if !files.contains(tid, fd) && self.forwarded_reads.is_request_due(tid, fd) =>
+            {
+                outputs.push_back(Output::RequestSnapshot(tid, fd));
+            }
             Kind::Descriptor(used, _) | Kind::Harmless(Some(used)) => {
                 files.give_back(tid, |fd| fd == used, outputs);
             }
@@ -206,6 +249,7 @@ impl Cache {
     pub fn on_thread_exit(&mut self, tid: HomePid) {
         self.contacts.remove(tid);
         self.files.remove_thread(tid);
+        self.forwarded_reads.remove_thread(tid);
     }
 
     /// Returns the next message for home.

@@ -30,7 +30,12 @@ fn exists(cache: &Cache, path: &str, now: Instant) -> Option<bool> {
 }
 
 fn open_file(cache: &mut Cache, taken_after: u64, content: &[u8], size: u64) {
-    cache.add_snapshot(TID, Snapshot { fd: 3, taken_after, stat: Vec::new(), size }, content.to_vec());
+    cache.add_snapshot(
+        TID,
+        Snapshot { fd: 3, taken_after, stat: Vec::new(), size, offset: 0 },
+        content.to_vec(),
+        true,
+    );
 }
 
 /// Serves a call as the guest warden does.
@@ -124,7 +129,7 @@ fn home_gets_the_offset_before_any_forwarded_call_and_then_the_close() {
 #[test]
 fn a_call_that_could_share_or_move_a_descriptor_gives_it_back() {
     for (nr, args) in
-        [(libc::SYS_dup, [FD, 0, 0]), (libc::SYS_sendmsg, [9, 0, 0]), (libc::SYS_read, [FD, 4096, 9])]
+        [(libc::SYS_dup, [FD, 0, 0]), (libc::SYS_sendmsg, [9, 0, 0]), (libc::SYS_readv, [FD, 4096, 9])]
     {
         let (mut cache, now) = warm_cache();
         open_file(&mut cache, 2, b"abcdef", 100);
@@ -157,4 +162,46 @@ fn a_home_that_promises_too_much_is_ignored() {
     cache.apply(Update::AddDirectory { id: ROOT, parent: None, listing: Some(Vec::new()) });
     round_trip(&mut cache, now);
     assert!(!cache.is_enabled() && !cache.tree.has_root());
+}
+
+/// Forwards a read that returns `result`, and returns what the cache sends home for it.
+fn forward_read(cache: &mut Cache, count: u64, result: i64, now: Instant) -> Vec<Output> {
+    assert_eq!(read(cache, count, now), None);
+    round_trip(cache, now);
+    cache.on_completed(TID, &call(libc::SYS_read, [FD, 4096, count], ""), result);
+    std::iter::from_fn(|| cache.next_output()).collect()
+}
+
+#[test]
+fn a_forwarded_read_moves_the_offset_and_starts_the_read_ahead() {
+    let (mut cache, now) = warm_cache();
+    open_file(&mut cache, 2, b"ab", 20_003);
+    let chunk = Chunk { fd: 3, offset: 20_000 };
+    assert_eq!(forward_read(&mut cache, 20_000, 20_000, now), [Output::ReadAhead(TID, chunk)]);
+    cache.add_chunk(TID, chunk, b"xyz".to_vec());
+    assert_eq!(read(&mut cache, 2, now).unwrap(), b"xy");
+    cache.apply(Update::ForgetSnapshot(TID, 3));
+    assert_eq!(forward_read(&mut cache, 2, 1, now), [Output::Change(TID, DescriptorChange::Seek(3, 20_002))]);
+}
+
+#[test]
+fn a_descriptor_that_is_read_often_gets_a_snapshot_but_is_closed_at_home() {
+    let (mut cache, now) = warm_cache();
+    let is_requested = |_: &u32| forward_read(&mut cache, 1, 1, now) == [Output::RequestSnapshot(TID, 3)];
+    assert_eq!((0..100).filter(is_requested).collect::<Vec<_>>(), [16, 32, 64]);
+    let snapshot = Snapshot { fd: 3, taken_after: 2, stat: Vec::new(), size: 6, offset: 4 };
+    cache.add_snapshot(TID, snapshot, b"abcdef".to_vec(), false);
+    assert_eq!(read(&mut cache, 9, now).unwrap(), b"ef");
+    assert_eq!(serve(&mut cache, libc::SYS_close, [FD, 0, 0], now), None);
+}
+
+#[test]
+fn a_forwarded_read_without_a_result_gives_the_descriptor_back() {
+    let (mut cache, now) = warm_cache();
+    open_file(&mut cache, 2, b"ab", 100);
+    assert_eq!(read(&mut cache, 50, now), None);
+    round_trip(&mut cache, now);
+    assert_eq!(read(&mut cache, 1, now), None);
+    cache.on_completed(TID, &call(libc::SYS_read, [FD, 4096, 1], ""), 1);
+    assert_eq!((read(&mut cache, 1, now), changes(&mut cache)), (None, Vec::new()));
 }

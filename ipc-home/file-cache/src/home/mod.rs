@@ -95,8 +95,20 @@ impl Promiser {
         self.session.as_ref().is_some_and(|(session, _)| session.lock().tree.context(tid, u64::MAX).is_ok())
     }
 
-    /// Promises the attributes and first bytes of `file`, a duplicate of the new read-only descriptor `fd` of the only
-    /// thread of a process. It waits for no I/O.
+    /// Starts the lookup after which [`Promiser::serves_thread`] can be true.
+    pub fn start_serving(&mut self, tid: HomePid) {
+        let path = b"/".to_vec();
+        self.look_up(Lookup {
+            tid,
+            path,
+            follows: true,
+            wants_directory_attributes: false,
+            wants_file_attributes: false,
+        });
+    }
+
+    /// Promises the attributes and first bytes of `file`, a duplicate of the read-only descriptor `fd` of the only
+    /// thread of a process. No other descriptor may share its offset. It waits for no I/O.
     pub fn take_snapshot(&mut self, tid: HomePid, fd: i32, file: &File) -> Option<(Snapshot, Vec<u8>)> {
         snapshots::take(&mut self.session.as_ref()?.0.lock(), (tid, fd), file, self.last_update)
     }

@@ -1,6 +1,7 @@
-//! Takes the snapshot of a file that a process has just opened.
+//! Takes the snapshot of a file that a process has open for reading.
 
 use std::fs::File;
+use std::io::Seek;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
@@ -17,7 +18,7 @@ use crate::protocol::{SNAPSHOT_BYTES_MAX, Snapshot};
 pub(super) fn take(
     session: &mut Session,
     descriptor: (HomePid, i32),
-    file: &File,
+    mut file: &File,
     last_taken_update: u64,
 ) -> Option<(Snapshot, Vec<u8>)> {
     session.release_snapshot(descriptor);
@@ -27,7 +28,8 @@ pub(super) fn take(
     session.add_snapshot(descriptor, watch);
     let taken = stable_attributes(file.as_fd(), mount).ok().and_then(|StableFile { stat, size }| {
         let taken_after = last_taken_update + session.pending_updates();
-        Some((Snapshot { fd: descriptor.1, taken_after, stat, size }, first_bytes(file, size)?))
+        let offset = file.stream_position().ok()?;
+        Some((Snapshot { fd: descriptor.1, taken_after, stat, size, offset }, first_bytes(file, size)?))
     });
     if taken.is_none() {
         session.release_snapshot(descriptor);

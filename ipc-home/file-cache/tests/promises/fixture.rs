@@ -163,7 +163,7 @@ impl Fixture {
             return false;
         };
         self.round_trip();
-        self.cache.add_snapshot(self.tid(), snapshot, content);
+        self.cache.add_snapshot(self.tid(), snapshot, content, true);
         true
     }
 

@@ -91,20 +91,26 @@ impl Shadow {
 }
 
 impl Deputy {
-    /// Waits until a thread has ended its access, if it is in one.
+    /// Waits until a thread has ended its access or its batch of writes, if it is in one.
     ///
     /// # Errors
-    /// Fails if the thread dies, or if it does not stop in time. In that case it stays in its access.
-    pub(super) fn wait_for_access(&mut self, thread: &mut Thread) -> TraceResult {
-        while let ShadowState::InAccess(task, _) = &thread.shadow.state {
+    /// Fails if the thread dies, or if it does not stop in time. In that case it keeps its state.
+    pub(super) fn wait_for_uninterruptible_work(&mut self, thread: &mut Thread) -> TraceResult {
+        while let ShadowState::InAccess(task, _) | ShadowState::InWrite(task, _) = &thread.shadow.state {
             let event = self.tracer.waiter.wait_event(task);
             if matches!(event, Err(TraceError::Died(_))) {
                 thread.shadow.state = ShadowState::Lost;
             }
             let event = event?;
-            if let ShadowState::InAccess(task, access) = thread.shadow.take_state() {
-                thread.shadow.state = self.on_access_stop(thread, task.stopped(), access, event)?;
-            }
+            thread.shadow.state = match thread.shadow.take_state() {
+                ShadowState::InAccess(task, access) => {
+                    self.on_access_stop(thread, task.stopped(), access, event)?
+                }
+                ShadowState::InWrite(task, write) => {
+                    self.on_write_stop(thread, task.stopped(), write, event)?
+                }
+                other => other,
+            };
         }
         Ok(())
     }
@@ -159,7 +165,7 @@ impl Deputy {
     }
 
     /// Forwards or holds a signal that is meant for the program. Returns the signal that the kernel must deliver, or 0.
-    fn pass_on_signal(&mut self, thread: &mut Thread, task: &Stopped, info: &SigInfo) -> i32 {
+    pub(super) fn pass_on_signal(&mut self, thread: &mut Thread, task: &Stopped, info: &SigInfo) -> i32 {
         let signal = info.signo();
         if signal == libc::SIGTRAP && info.code() == libc::SI_KERNEL {
             return 0;
@@ -188,7 +194,7 @@ impl Deputy {
         }
         let rip_offset = access.translation.exit_rip_offset(registers.rsp).ok_or_else(|| derailed(thread))?;
         self.answer_access(thread, &task, access, access.executed(&task, registers, rip_offset)?)?;
-        Ok(park_after_access(thread, task))
+        Ok(park_after_uninterruptible_work(thread, task))
     }
 
     fn on_access_fault(
@@ -210,7 +216,7 @@ impl Deputy {
             self.set_deputy_sigaction(thread, signal, action)?;
         }
         let task = thread.shadow.take_parked()?;
-        Ok(park_after_access(thread, task))
+        Ok(park_after_uninterruptible_work(thread, task))
     }
 
     /// Sends the result of an access, and restores the thread's signal mask.
@@ -226,7 +232,8 @@ impl Deputy {
     }
 }
 
-fn park_after_access(thread: &mut Thread, task: Stopped) -> ShadowState {
+/// Parks a thread whose work does not wait for the end of a job control stop.
+pub(super) fn park_after_uninterruptible_work(thread: &mut Thread, task: Stopped) -> ShadowState {
     if thread.signals.is_job_stopped {
         // The thread has left the group-stop, so make the kernel report it again. This fails only if it has died.
         let _ = ptrace::interrupt(task.tid());

@@ -6,6 +6,7 @@ use machine::sys::wait::Event;
 use migration::process::tracee::{Running, Stopped};
 
 use super::ShadowState;
+use super::access::park_after_uninterruptible_work;
 use super::idle::resume_idle;
 use super::signals::SignalDelivery;
 use super::transitions::{PriorState, StopAction, StopReason, action_for_stop};
@@ -13,7 +14,7 @@ use crate::deputy::Deputy;
 use crate::deputy::descriptors::file_class;
 use crate::deputy::restart::restart_code_for_signal;
 use crate::deputy::state::{Effect, Thread};
-use crate::deputy::work::Call;
+use crate::deputy::work::{Call, Work};
 
 impl Deputy {
     /// Handles a wait event of a task that the warden traces.
@@ -32,6 +33,9 @@ impl Deputy {
             ShadowState::InCall(task, call) => self.on_stop(&mut thread, task.stopped(), Some(call), event),
             ShadowState::InAccess(task, access) => {
                 self.on_access_stop(&mut thread, task.stopped(), access, event).unwrap_or(ShadowState::Lost)
+            }
+            ShadowState::InWrite(task, write) => {
+                self.on_write_stop(&mut thread, task.stopped(), write, event).unwrap_or(ShadowState::Lost)
             }
             ShadowState::Parked(_) => self.on_unexpected_stop(&mut thread, PriorState::Parked, event),
             ShadowState::Exiting => self.on_unexpected_stop(&mut thread, PriorState::Exiting, event),
@@ -136,6 +140,11 @@ impl Deputy {
         }
         match (next, call) {
             (StopAction::HandleExec, _) => self.on_exec(thread, task),
+            // The program made these writes before it stopped, and a migration waits for them.
+            (StopAction::StayInGroupStop, None) if thread.calls.queue.iter().any(Work::is_write) => {
+                self.on_job_control_stop(thread);
+                park_after_uninterruptible_work(thread, task)
+            }
             (StopAction::StayInGroupStop, call) => self.enter_group_stop(thread, task, call),
             (StopAction::CompleteCall, Some(call)) => self.complete_call(thread, task, call, final_registers),
             (_, Some(call)) => self.resume_call(thread, task, call, (event, signal)),

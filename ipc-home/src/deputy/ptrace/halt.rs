@@ -92,7 +92,7 @@ impl Deputy {
     /// Tries to stop a thread, and returns it with the call that it is in. If it stops for another reason, that event
     /// is handled normally and `None` is returned.
     fn stop_thread(&mut self, thread: &mut Thread) -> TraceResult<Option<(Stopped, Option<Call>)>> {
-        self.wait_for_access(thread)?;
+        self.wait_for_uninterruptible_work(thread)?;
         if thread.shadow.is_parked() {
             return Ok(Some((thread.shadow.take_parked()?, None)));
         }
@@ -128,7 +128,7 @@ fn stop_cost(state: &ShadowState) -> Option<u8> {
     match state {
         ShadowState::Parked(_) => Some(0),
         ShadowState::Idle(_) | ShadowState::InAccess(..) => Some(1),
-        ShadowState::InCall(..) => Some(2),
+        ShadowState::InCall(..) | ShadowState::InWrite(..) => Some(2),
         ShadowState::Exiting | ShadowState::Lost => None,
     }
 }

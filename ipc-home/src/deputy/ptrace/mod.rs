@@ -32,6 +32,7 @@ mod shadow;
 mod signals;
 mod slots;
 mod transitions;
+mod writes;
 
 pub(super) use clones::{CLONE_THREAD, deputy_clone_flags};
 pub use idle::PARKED_TO_IDLE_DELAY;

@@ -28,7 +28,7 @@ impl Deputy {
         Ok(())
     }
 
-    /// Parks every thread and ends its call. A remote access that has started is completed.
+    /// Parks every thread and ends its call. A remote access that has started is completed, and so are all writes.
     pub(super) fn stop_all_threads(&mut self) -> TraceResult {
         self.is_recalled = true;
         let tids: Vec<LocalPid> = self.threads.keys().copied().collect();
@@ -41,6 +41,11 @@ impl Deputy {
                 Err(error) => failure = Some(error),
             }
             self.reinsert_thread(thread);
+            // Batches remain only if the guest was lost. An exit that is queued behind them must not report success
+            // without them.
+            if let Err(error @ TraceError::TimedOut(..)) = self.finish_queued_batches(tid) {
+                failure = Some(error);
+            }
         }
         failure.map_or(Ok(()), Err)
     }
@@ -69,7 +74,7 @@ impl Deputy {
         thread.calls.cancel_accesses(&mut self.effects);
         let (tid, queued) = (thread.shadow.tid, thread.calls.queued_call_seqs());
         tracing::debug!(%tid, ?queued, state = thread.shadow.state_name(), "recalling a shadow thread");
-        self.wait_for_access(thread)?;
+        self.wait_for_uninterruptible_work(thread)?;
         if !thread.shadow.is_parked() {
             let Some((task, call, event)) = thread.shadow.stop_if_running()? else { return Ok(()) };
             if event == Event::Exec {

@@ -15,6 +15,7 @@ use migration::process::tracee::{Running, Stopped, TraceError};
 use super::Tracer;
 use super::access::Access;
 use super::anchor::is_anchor_home_shared;
+use super::writes::PendingWrite;
 use crate::deputy::TraceResult;
 use crate::deputy::execute::{AuthorizedCall, CallExecutor};
 use crate::deputy::state::Process;
@@ -33,6 +34,8 @@ pub(super) enum ShadowState {
     InCall(Running, Call),
     /// Executing a remote access.
     InAccess(Running, Box<Access>),
+    /// Writing a batch that the guest has accepted.
+    InWrite(Running, PendingWrite),
     /// Executing exit(2). If a ptrace stop that was requested earlier arrives, the thread must be resumed.
     Exiting,
     /// Dead, dying or unresponsive. Its next event is reported separately.
@@ -102,6 +105,7 @@ impl Shadow {
             ShadowState::Idle(_) => "idle",
             ShadowState::InCall(_, call) => crate::syscall::name(call.nr),
             ShadowState::InAccess(..) => "remote access",
+            ShadowState::InWrite(..) => "batch of writes",
             ShadowState::Exiting => "exiting",
             ShadowState::Lost => "lost",
         }

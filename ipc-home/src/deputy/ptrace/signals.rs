@@ -134,10 +134,6 @@ impl Deputy {
 
 /// Returns whether the default action of a signal would dump core for this process.
 fn would_dump_core(pid: LocalPid, signal: i32) -> bool {
-    let soft_limit = || {
-        let limits = procfs::read_text(format!("/proc/{pid}/limits")).ok()?;
-        let line = limits.lines().find_map(|line| line.strip_prefix("Max core file size"))?;
-        line.split_whitespace().next().map(str::to_owned)
-    };
-    in_set(CORE_DUMP_SIGNALS, signal) && soft_limit().is_some_and(|limit| limit != "0")
+    in_set(CORE_DUMP_SIGNALS, signal)
+        && procfs::soft_limit(pid, "Max core file size").is_some_and(|limit| limit != "0")
 }

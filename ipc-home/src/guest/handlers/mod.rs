@@ -13,6 +13,7 @@ mod process_vm;
 mod remap;
 mod signal_calls;
 mod traffic;
+mod write_behind;
 
 pub(super) use clocks::answer_vdso_clock_call;
 pub(super) use traffic::DescriptorCounters;
@@ -65,6 +66,7 @@ register! {
     process_vm: process_vm::ProcessVmHandler,
     remap: remap::MremapHandler,
     proc_files: proc_files::ProcFilesHandler,
+    write_behind: write_behind::WriteBehindHandler,
     files: files::FileCacheHandler,
     traffic: traffic::TrafficObserver,
 }

@@ -179,6 +179,8 @@ impl CallStreams {
                     | ToBody::FallBack(_)
                     | ToBody::Reopened(_)
                     | ToBody::ChangesReceived
+                    | ToBody::FileChunk(_)
+                    | ToBody::WriteConfirmed { .. }
             ) => {}
             // Only the latest `Stop` or `Continue` matters.
             None => drop(self.deferred_to_body.insert(tid, message)),

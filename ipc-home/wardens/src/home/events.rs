@@ -219,6 +219,9 @@ impl HomeWarden {
                     self.calls.forwarded_bytes += tail.len() as u64;
                     self.inbox.has_replied = true;
                     if let Some(target) = self.guests.call_reply_target_mut(&self.handoff_state) {
+                        if let Some(deputy) = &mut self.family.deputy {
+                            target.send_requested_snapshot(tid, &message, deputy);
+                        }
                         target.announce_withdrawals(tid, &message);
                     }
                     let target = self.guests.call_reply_target(&self.handoff_state);
@@ -264,6 +267,7 @@ impl HomeWarden {
                 Effect::RecallForFork { pid } => {
                     self.auto_recall.request(RecallCause::Fork(pid.get()), &self.family)
                 }
+                Effect::WriteFailed { pid, fd, errno } => self.on_write_failed(pid, fd, errno),
                 Effect::ThreadExited { tid } => self.calls.on_thread_exit(tid, &mut self.guests),
                 Effect::ProcessExited { pid } => self.on_process_exit(pid),
                 Effect::OtherTraceeExited { tid } if self.execs.contains(tid) => {

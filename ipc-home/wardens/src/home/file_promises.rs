@@ -1,17 +1,21 @@
 //! Connects the [promises](file_cache) that home makes to one guest warden with the family's calls and messages.
 
 use std::collections::HashMap;
+use std::os::fd::AsFd;
 
 use bytes::Bytes;
 use file_cache::{DescriptorChange, Lookup, Mode, Promiser, Update};
+use ipc_home::channels::protocol::ProcessFd;
 use ipc_home::deputy::Deputy;
-use ipc_home::protocol::{FromBody, ToBody};
+use ipc_home::protocol::{FromBody, ToBody, is_plain_read};
 use machine::pid::LocalPid;
+use machine::sys::lease;
 use tokio::sync::mpsc;
 
 use super::event_loop::EventSender;
 use super::events::Event;
 use super::guests::Guest;
+use super::sole_holder::{HolderSearch, has_lock};
 use crate::messages::ToGuest;
 
 /// The promises to one guest warden. They are kept up to date for as long as it could run the family.
@@ -20,6 +24,16 @@ pub(super) struct FilePromises {
     promiser: Promiser,
     /// Number of the last withdrawal that was announced on each thread's stream.
     announced: HashMap<LocalPid, u64>,
+    snapshot_requests: HashMap<LocalPid, SnapshotRequest>,
+    holder_search: HolderSearch,
+}
+
+/// A descriptor that is to get a snapshot at the end of a read.
+#[derive(Clone, Copy)]
+struct SnapshotRequest {
+    fd: i32,
+    /// Sequence number of the read, once it has arrived.
+    seq: Option<u64>,
 }
 
 impl FilePromises {
@@ -32,7 +46,13 @@ impl FilePromises {
             }
         });
         let promiser = Promiser::new(move || _ = sender.try_send(()));
-        FilePromises { mode, promiser, announced: HashMap::new() }
+        FilePromises {
+            mode,
+            promiser,
+            announced: HashMap::new(),
+            snapshot_requests: HashMap::new(),
+            holder_search: HolderSearch::default(),
+        }
     }
 
     /// Starts a lookup, unless the family gets no promises.
@@ -45,6 +65,19 @@ impl FilePromises {
 
     /// Observes a message from a body thread before the deputy gets it.
     pub(super) fn on_body_message(&mut self, tid: LocalPid, message: &FromBody) {
+        match *message {
+            FromBody::RequestSnapshot(fd) => {
+                _ = self.snapshot_requests.insert(tid, SnapshotRequest { fd, seq: None })
+            }
+            FromBody::Call { seq, ref request, .. }
+                if let Some(SnapshotRequest { fd, seq: None }) = self.snapshot_requests.remove(&tid)
+                    && is_plain_read(request.nr)
+                    && u64::try_from(fd) == Ok(request.args[0]) =>
+            {
+                self.snapshot_requests.insert(tid, SnapshotRequest { fd, seq: Some(seq) });
+            }
+            _ => {}
+        }
         let tid = tid.to_home_pid_at_home();
         match message {
             FromBody::Call { request, .. } => self.promiser.on_call(tid, request.nr),
@@ -60,6 +93,7 @@ impl FilePromises {
     pub(super) fn forget_thread(&mut self, tid: LocalPid) {
         self.promiser.on_thread_gone(tid.to_home_pid_at_home());
         self.announced.remove(&tid);
+        self.snapshot_requests.remove(&tid);
     }
 }
 
@@ -92,7 +126,34 @@ impl Guest {
         }
     }
 
-    /// Sends a snapshot of the file that a thread has just opened, ahead of the reply to its call.
+    /// Sends the snapshot that the guest has asked for, if `message` is the reply to that read and is sent next.
+    pub(super) fn send_requested_snapshot(&mut self, tid: LocalPid, message: &ToBody, deputy: &mut Deputy) {
+        let (promises, thread) = (&mut self.file_promises, tid.to_home_pid_at_home());
+        let ToBody::CallResult { seq, result, .. } = *message else { return };
+        let Some(request) =
+            promises.snapshot_requests.get(&tid).copied().filter(|request| request.seq == Some(seq))
+        else {
+            return;
+        };
+        promises.snapshot_requests.remove(&tid);
+        let is_wanted = result > 0 && promises.mode != Mode::Off && !deputy.is_confined();
+        let descriptor = ProcessFd { pid: tid.get(), fd: request.fd };
+        let Some(file) = is_wanted.then(|| deputy.file_for_snapshot(tid, request.fd)).flatten() else {
+            return;
+        };
+        // The search is expensive, and useless for a file with a writer.
+        if has_lock(descriptor) || lease::has_writers(file.as_fd()) != Ok(false) {
+            return;
+        }
+        if !promises.promiser.serves_thread(thread) {
+            // The guest will ask again.
+            promises.promiser.start_serving(thread);
+        } else if promises.holder_search.is_sole_holder(descriptor) {
+            self.send_snapshot(tid, request.fd, deputy);
+        }
+    }
+
+    /// Sends a snapshot of a file whose offset no other descriptor shares, ahead of the reply to the thread's call.
     pub(super) fn send_snapshot(&mut self, tid: LocalPid, fd: i32, deputy: &mut Deputy) {
         let (promiser, thread) = (&mut self.file_promises.promiser, tid.to_home_pid_at_home());
         if promiser.serves_thread(thread)

@@ -7,7 +7,9 @@ use ipc_home::deputy::Deputy;
 use machine::config::{LOSS_REPORTED_EXTENSION, LOST_EXTENSION};
 use machine::exit::JOB_LOST_STATUS;
 use machine::losses;
+use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
+use machine::sys::Errno;
 use transport::endpoint::Closed;
 use transport::text::Text;
 
@@ -131,6 +133,28 @@ impl HomeWarden {
                 _ => format!("{text} (process {})", process.pid),
             };
             losses::report_to_ancestors(self.context.wardens_dir(), process, &text);
+        }
+    }
+
+    /// Ends a process whose guest has completed a write that then failed here, and reports that like a loss.
+    pub(super) fn on_write_failed(&mut self, pid: LocalPid, fd: i32, errno: Errno) {
+        let text = format!(
+            "its write to descriptor {fd} failed after the call had returned: {}; the process has ended with status \
+             {JOB_LOST_STATUS}",
+            std::io::Error::from_raw_os_error(errno.0)
+        );
+        tracing::warn!(%pid, "{text}");
+        self.context.write_report_file(LOST_EXTENSION, &text);
+        if let Some(process) = procfs::process(pid) {
+            loss_notice::print_once([&process], &text);
+            losses::report_to_ancestors(
+                self.context.wardens_dir(),
+                &process,
+                &format!("{text} (process {pid})"),
+            );
+        }
+        if let Some(deputy) = &mut self.family.deputy {
+            deputy.exit_after_failed_write(pid, JOB_LOST_STATUS);
         }
     }
 

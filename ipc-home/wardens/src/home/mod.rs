@@ -39,6 +39,7 @@ mod relocate;
 mod replies;
 mod schedule;
 mod shared;
+mod sole_holder;
 mod staging;
 mod status;
 mod steps;

@@ -74,6 +74,28 @@ pub fn is_cached(fd: BorrowedFd<'_>, Range { start, end }: Range<u64>) -> bool {
     result.is_ok() && counts[0] == end.div_ceil(PAGE_BYTES) - start / PAGE_BYTES
 }
 
+/// Returns whether a file's file system has user, group or project quotas, or that cannot be excluded.
+#[must_use]
+pub fn may_have_quotas(fd: BorrowedFd<'_>) -> bool {
+    (0..QUOTA_TYPES).any(|kind| {
+        let mut format = 0u32;
+        // SAFETY: Q_GETFMT writes one 32-bit word to the local.
+        let result = check(unsafe {
+            libc::syscall(
+                libc::SYS_quotactl_fd,
+                fd.as_raw_fd(),
+                libc::QCMD(libc::Q_GETFMT, kind),
+                0,
+                &raw mut format,
+            )
+        });
+        // The quota is off, or the kernel or file system does not support it.
+        !matches!(result, Err(Errno(libc::ESRCH | libc::ENOSYS | libc::EINVAL)))
+    })
+}
+
+const QUOTA_TYPES: i32 = 3;
+
 const PAGE_BYTES: u64 = 4096;
 
 /// From `linux/stat.h`, `linux/mount.h` and `asm/unistd_64.h` of Linux 6.8.

@@ -104,6 +104,13 @@ impl DirectChannelHandler {
         if progress.is_epoll_wait_at_home() {
             return Outcome::AwaitsWarden;
         }
+        // Bytes on a channel and writes to files must not overtake each other.
+        if !self.channels.is_empty() {
+            bodies.outbox.writes.end_grants(call.tid);
+            if !bodies.outbox.writes.is_confirmed(call.tid) {
+                return Outcome::AwaitsWarden;
+            }
+        }
         let Some(process) = bodies.processes.get(&call.pid) else { return Outcome::AwaitsWarden };
         let (view, channels) = (BodyMemory::new(process), &mut self.channels);
         let outcome = match ChannelUse::classify(channels, call.pid, (call.nr, &call.args), &view) {
@@ -196,7 +203,11 @@ impl Handler for DirectChannelHandler {
             }
             // The reply to a query counts only if it reports events.
             FamilyEvent::ReplyArrived if waits_for_channel(bodies, tid) => {}
-            FamilyEvent::ReplyArrived | FamilyEvent::SignalArrived => self.channels.count_home_message(),
+            FamilyEvent::ReplyArrived
+            | FamilyEvent::SignalArrived
+            | FamilyEvent::MessageFromHome(ToBody::WriteConfirmed { .. }, _) => {
+                self.channels.count_home_message()
+            }
             FamilyEvent::LifecycleMessage(message) => self.hold_if_fds_change(bodies, tid, message),
             FamilyEvent::ThreadExited => _ = self.poll_caches.remove(&tid),
             _ => {}

@@ -1,4 +1,4 @@
-//! Answers calls on names, attributes and small files from home's [promises](file_cache).
+//! Answers calls on names, attributes and the content of files from home's [promises](file_cache).
 
 mod check;
 
@@ -13,20 +13,26 @@ use self::check::Checker;
 use super::{FamilyEvent, Handler, Verdict};
 use crate::guest::bodies::Bodies;
 use crate::guest::state::PendingCall;
-use crate::guest::{Effect, Guest};
-use crate::protocol::{FromBody, ToBody, is_plain_open};
+use crate::guest::{Effect, Guest, low_i32};
+use crate::protocol::{FromBody, ToBody, is_plain_open, is_plain_read};
 use crate::syscall::marshal::read_string;
 
 #[derive(Debug, Default)]
 pub(super) struct FileCacheHandler {
     cache: Cache,
     checker: Checker,
-    /// The snapshots that have arrived ahead of the reply to a thread's `open`.
-    new_snapshots: HashMap<HomePid, (Snapshot, Vec<u8>)>,
+    /// The snapshots that have arrived ahead of the reply to a thread's `open` or `read`.
+    new_snapshots: HashMap<HomePid, NewSnapshot>,
     /// The threads whose changes to descriptors home may not have received yet.
     unconfirmed: HashMap<HomePid, Confirmation>,
-    /// Number of answers that have not been reported to home.
-    unreported_answers: u64,
+}
+
+#[derive(Debug)]
+struct NewSnapshot {
+    snapshot: Snapshot,
+    content: Vec<u8>,
+    /// Sequence number of the reply that has followed it. That can be a repeated reply to a call that is long over.
+    seq: Option<u64>,
 }
 
 /// The message that will show that home has received a thread's changes.
@@ -49,10 +55,8 @@ impl Handler for FileCacheHandler {
         let call = Call::decode(pending.nr, &pending.args, |address, limit| {
             read_string(&memory, RemoteAddr::new(address), limit).ok()?
         });
-        // Home may have executed a call that a migration has interrupted, and must get it again.
-        let is_new = !pending.is_restarted && !pending.is_outcome_unknown && pending.transferred == 0;
         let store = |answer: &Answer| memory.store(RemoteAddr::new(answer.address), &answer.output).is_ok();
-        let verdict = match self.cache.answer(tid, &call, now).filter(|_| is_new) {
+        let verdict = match self.cache.answer(tid, &call, now).filter(|_| pending.is_new()) {
             // A close cannot be checked, and this way check mode also exercises the changes that follow the program.
             Some(answer) if mode == Mode::Check && i64::from(pending.nr) != libc::SYS_close => {
                 self.checker.expect(tid, call, answer, &self.cache);
@@ -60,7 +64,7 @@ impl Handler for FileCacheHandler {
             }
             Some(answer) if store(&answer) => {
                 self.cache.on_answered(tid, &call, &answer);
-                self.unreported_answers += 1;
+                bodies.outbox.count_cached_call(tid);
                 Some(Verdict::Return(answer.result))
             }
             _ => {
@@ -78,9 +82,7 @@ impl Handler for FileCacheHandler {
             self.cache.on_call_sent(call.tid, Instant::now());
             self.send_outputs(bodies);
         }
-        if self.unreported_answers > 0 {
-            bodies.outbox.send(call.tid, FromBody::CachedCalls(std::mem::take(&mut self.unreported_answers)));
-        }
+        bodies.outbox.report_cached_calls(call.tid);
         None
     }
 
@@ -90,7 +92,16 @@ impl Handler for FileCacheHandler {
                 self.cache.announce_withdrawal(*number);
             }
             FamilyEvent::MessageFromHome(ToBody::FileSnapshot(snapshot), content) => {
-                self.new_snapshots.insert(tid, (snapshot.clone(), content.to_vec()));
+                self.new_snapshots.insert(
+                    tid,
+                    NewSnapshot { snapshot: snapshot.clone(), content: content.to_vec(), seq: None },
+                );
+            }
+            FamilyEvent::MessageFromHome(ToBody::CallResult { seq, .. }, _) => {
+                self.new_snapshots.entry(tid).and_modify(|new| _ = new.seq.get_or_insert(*seq));
+            }
+            FamilyEvent::MessageFromHome(ToBody::FileChunk(chunk), content) => {
+                self.cache.add_chunk(tid, *chunk, content.to_vec());
             }
             FamilyEvent::MessageFromHome(ToBody::ChangesReceived, _) => {
                 match self.unconfirmed.get_mut(&tid) {
@@ -100,7 +111,9 @@ impl Handler for FileCacheHandler {
                 }
             }
             FamilyEvent::ReplyArrived => self.cache.on_reply(tid),
-            FamilyEvent::CallCompleted { nr, result, .. } => self.on_call_completed(bodies, tid, nr, result),
+            FamilyEvent::CallCompleted { nr, args, result } if bodies.permissions.file_cache != Mode::Off => {
+                self.on_call_completed(bodies, tid, (nr, args), result);
+            }
             FamilyEvent::LifecycleMessage(_) => {
                 self.cache.give_back_descriptors(tid);
                 self.send_outputs(bodies);
@@ -117,25 +130,40 @@ impl Handler for FileCacheHandler {
 }
 
 impl FileCacheHandler {
-    fn on_call_completed(&mut self, bodies: &mut Bodies, tid: HomePid, nr: u32, result: i64) {
+    fn on_call_completed(
+        &mut self,
+        bodies: &mut Bodies,
+        tid: HomePid,
+        (nr, args): (u32, &[u64; 6]),
+        result: i64,
+    ) {
         if self.unconfirmed.get(&tid) == Some(&Confirmation::NextReply) {
             self.unconfirmed.remove(&tid);
         }
-        if let Some((snapshot, content)) = self.new_snapshots.remove(&tid)
-            && is_plain_open(nr)
-            && i64::from(snapshot.fd()) == result
+        if bodies.permissions.file_cache == Mode::Check
+            && self.checker.compare(bodies, tid, result, &mut self.cache)
         {
-            self.cache.add_snapshot(tid, snapshot, content);
+            bodies.outbox.count_cached_call(tid);
+        } else {
+            self.cache.on_completed(tid, &Call::decode(nr, args, |_, _| None), result);
         }
-        if bodies.permissions.file_cache == Mode::Check {
-            self.unreported_answers += u64::from(self.checker.compare(bodies, tid, result, &mut self.cache));
+        if let Some(NewSnapshot { snapshot, content, seq }) = self.new_snapshots.remove(&tid)
+            && seq == bodies.threads.get(&tid).map(|thread| thread.seq)
+        {
+            let is_new = is_plain_open(nr) && i64::from(snapshot.fd()) == result;
+            if is_new || is_plain_read(nr) && low_i32(args[0]) == snapshot.fd() {
+                self.cache.add_snapshot(tid, snapshot, content, is_new);
+            }
         }
+        self.send_outputs(bodies);
     }
 
     fn send_outputs(&mut self, bodies: &mut Bodies) {
         while let Some(output) = self.cache.next_output() {
             match output {
                 Output::Lookup(lookup) => bodies.outbox.push(Effect::LookUpFile(lookup)),
+                Output::ReadAhead(tid, chunk) => bodies.outbox.send(tid, FromBody::ReadAhead(chunk)),
+                Output::RequestSnapshot(tid, fd) => bodies.outbox.send(tid, FromBody::RequestSnapshot(fd)),
                 Output::Change(tid, change) => {
                     bodies.outbox.send(tid, FromBody::DescriptorChange(change));
                     // A confirmation that is already under way does not cover this change.
@@ -162,10 +190,10 @@ impl Guest {
         self.handlers.files.cache.on_outside_input();
     }
 
-    /// Returns whether home has every change that the guest has made to a descriptor. The family must not leave earlier.
+    /// Returns whether home has every change that the guest has made to a descriptor or file. The family must not leave earlier.
     #[must_use]
     pub fn has_home_all_descriptor_changes(&self) -> bool {
-        self.handlers.files.unconfirmed.is_empty()
+        self.handlers.files.unconfirmed.is_empty() && self.bodies.outbox.writes.are_all_confirmed()
     }
 
     /// Gives all descriptors back to home, and asks it to confirm the changes. No call is answered during a freeze.

@@ -27,6 +27,7 @@ use self::object::HeldPipeOrSocket;
 use self::offers::ScanResult;
 use self::outsiders::OutsideWriterWait;
 use self::requests::ChannelRequests;
+pub(super) use self::scan::has_queued_fds;
 use self::scan::{OffloadCandidate, fd_target};
 use super::HomeWarden;
 use super::error::MoveError;

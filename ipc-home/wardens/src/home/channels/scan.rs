@@ -197,7 +197,7 @@ pub(super) fn duplicate_fd(ProcessFd { pid, fd }: ProcessFd) -> Option<OwnedFd> 
 }
 
 /// Returns whether passed descriptors (SCM_RIGHTS) are queued in this socket.
-pub(super) fn has_queued_fds(socket: ProcessFd) -> bool {
+pub(in crate::home) fn has_queued_fds(socket: ProcessFd) -> bool {
     read_fdinfo(socket)
         .is_some_and(|info| procfs::parse_status(&info, "scm_fds").is_some_and(|count| count != "0"))
 }
