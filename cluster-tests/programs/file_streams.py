@@ -3,6 +3,7 @@
 Each mode prints a line when it is ready, and starts when it reads one.
 
 `copy SEED` copies a file in random steps and checks the copy, again and again until its input ends.
+`scan` reads a file that it has opened beforehand, again and again until its input ends.
 `share` reads a file through one open file description in two processes.
 `announce ROUNDS` checks that a write is visible as soon as the writer has announced it.
 `end HOW PATH` writes lines and then dies, or writes until a signal or an error ends it.
@@ -79,6 +80,16 @@ def copy(seed):
         copy_once(rng, source, content)
         print("copied", flush=True)
     signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+def scan():
+    content = random.randbytes(300_000)
+    create("source", content)
+    source = os.open("source", os.O_RDONLY)
+    wait_for_start()
+    while not select.select([0], [], [], 0)[0]:
+        os.lseek(source, 0, os.SEEK_SET)
+        assert b"".join(iter(lambda: os.read(source, 100), b"")) == content
 
 
 def share():
@@ -220,4 +231,4 @@ if sys.argv[1] == "end":
     end(*sys.argv[2:])
 with tempfile.TemporaryDirectory() as directory:
     os.chdir(directory)
-    {"copy": copy, "share": share, "announce": announce}[sys.argv[1]](*map(int, sys.argv[2:]))
+    {"copy": copy, "scan": scan, "share": share, "announce": announce}[sys.argv[1]](*map(int, sys.argv[2:]))

@@ -54,6 +54,16 @@ pub(crate) fn a_copy_is_exact_through_migrations_and_stops(backend: Backend) {
     finish(&lab, running);
 }
 
+pub(crate) fn a_file_from_before_the_migration_is_read_ahead(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let mut running = start_script(&lab, &[], SCRIPT, &["scan"]);
+    migrate(&lab, running.pid(), "n2");
+    let stdin = proceed(&mut running);
+    wait_for_answers(&lab, running.pid(), 3000);
+    drop(stdin);
+    finish(&lab, running);
+}
+
 pub(crate) fn a_shared_offset_stays_at_home(backend: Backend) {
     let lab = cluster(backend, 2);
     let mut running = start_script(&lab, &[], SCRIPT, &["share"]);

@@ -77,6 +77,11 @@ fn main() -> ExitCode {
             "a_write_that_fails_late_ends_the_program",
             file_streams::a_write_that_fails_late_ends_the_program,
         )
+        .on(
+            Backend::Namespaces,
+            "a_file_from_before_the_migration_is_read_ahead",
+            file_streams::a_file_from_before_the_migration_is_read_ahead,
+        )
         .on(Backend::Namespaces, "no_system_call_harms_the_guest", hostile::no_system_call_harms_the_guest)
         .on(
             Backend::Namespaces,

@@ -176,9 +176,9 @@ fn forward_read(cache: &mut Cache, count: u64, result: i64, now: Instant) -> Vec
 fn a_forwarded_read_moves_the_offset_and_starts_the_read_ahead() {
     let (mut cache, now) = warm_cache();
     open_file(&mut cache, 2, b"ab", 20_003);
-    let chunk = Chunk { fd: 3, offset: 20_000 };
+    let chunk = Chunk { fd: 3, offset: 0 };
     assert_eq!(forward_read(&mut cache, 20_000, 20_000, now), [Output::ReadAhead(TID, chunk)]);
-    cache.add_chunk(TID, chunk, b"xyz".to_vec());
+    cache.add_chunk(TID, chunk, [&[0; 20_000][..], b"xyz"].concat());
     assert_eq!(read(&mut cache, 2, now).unwrap(), b"xy");
     cache.apply(Update::ForgetSnapshot(TID, 3));
     assert_eq!(forward_read(&mut cache, 2, 1, now), [Output::Change(TID, DescriptorChange::Seek(3, 20_002))]);

@@ -15,6 +15,7 @@ pub(super) struct Window {
     requested_end: u64,
     /// The part of the file that the latest sequential reads have covered.
     run: Range<u64>,
+    reads_in_run: u32,
     /// The offset before which nothing is requested, because home lacked a chunk.
     paused_until: u64,
 }
@@ -28,6 +29,7 @@ impl Window {
             chunks: [first_bytes].into(),
             requested_end: end,
             run: 0..0,
+            reads_in_run: 0,
             paused_until: 0,
         }
     }
@@ -57,14 +59,20 @@ impl Window {
     pub(super) fn on_read(&mut self, read: Range<u64>) {
         // A larger read is never held as a whole, and has its pieces pipelined instead.
         let is_large = read.end - read.start > READ_BYTES_MAX;
-        let start = if read.start == self.run.end { self.run.start } else { read.start };
-        self.run = if is_large { read.end..read.end } else { start..read.end };
+        // A shell reads a block for each line, and then seeks back to the end of that line.
+        let continues = (self.run.start.max(self.run.end.saturating_sub(OVERLAP_BYTES_MAX))..=self.run.end)
+            .contains(&read.start);
+        (self.run, self.reads_in_run) = match () {
+            () if is_large => (read.end..read.end, 0),
+            () if continues => (self.run.start..read.end, self.reads_in_run.saturating_add(1)),
+            () => (read.clone(), 1),
+        };
         if !self.is_sequential() || self.held == (0..self.file_size) {
             return;
         }
         if !(self.held.start..=self.requested_end).contains(&read.end) {
             self.chunks.clear();
-            (self.held, self.requested_end) = (read.end..read.end, read.end);
+            (self.held, self.requested_end) = (read.start..read.start, read.start);
         }
         while let Some(passed) =
             self.chunks.pop_front_if(|chunk| self.held.start + chunk.len() as u64 <= read.start)
@@ -74,7 +82,7 @@ impl Window {
     }
 
     fn is_sequential(&self) -> bool {
-        self.run.end - self.run.start >= RUN_BYTES_MIN
+        self.run.end - self.run.start >= RUN_BYTES_MIN || self.reads_in_run >= RUN_READS_MIN
     }
 
     /// Returns the offset of a chunk that should be requested now. The distance grows with the length of the run.
@@ -108,8 +116,12 @@ impl Window {
     }
 }
 
-/// Length of a run of sequential reads from which the file is read ahead.
+/// The file is read ahead once a run of sequential reads has reached either of these.
 const RUN_BYTES_MIN: u64 = 16 << 10;
+const RUN_READS_MIN: u32 = 8;
+
+/// Number of bytes that a read may repeat without ending a run.
+const OVERLAP_BYTES_MAX: u64 = 8 << 10;
 
 /// Largest read that counts towards a run.
 const READ_BYTES_MAX: u64 = 256 << 10;
@@ -136,18 +148,21 @@ mod tests {
     }
 
     #[test]
-    fn a_sequential_reader_misses_only_at_the_start() {
-        let (size, step) = (5_000_001, 32 << 10);
-        let (mut window, mut misses) = (Window::new(size, content(0..4096)), 0);
-        for start in (0..size).step_by(step) {
-            let read = start..(start + step as u64).min(size);
-            misses += usize::from(window.get(read.clone()).is_none());
-            window.on_read(read);
-            for offset in take_requests(&mut window) {
-                window.add(offset, content(offset..(offset + CHUNK_BYTES).min(size)));
+    fn a_sequential_reader_rarely_misses() {
+        for (size, step, count, misses_max) in
+            [(5_000_001, 32 << 10, 32 << 10, 1), (300_000, 4, 4, 3), (300_000, 70, 4096, 7)]
+        {
+            let (mut window, mut misses) = (Window::new(size, content(0..4096)), 0);
+            for start in (0..size).step_by(step) {
+                let read = start..(start + count).min(size);
+                misses += usize::from(window.get(read.clone()).is_none());
+                window.on_read(read);
+                for offset in take_requests(&mut window) {
+                    window.add(offset, content(offset..(offset + CHUNK_BYTES).min(size)));
+                }
             }
+            assert!(misses <= misses_max, "{misses} misses in steps of {step}");
         }
-        assert_eq!(misses, 1);
     }
 
     #[test]

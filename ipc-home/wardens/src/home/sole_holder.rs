@@ -1,6 +1,7 @@
 //! Finds out whether a descriptor is the only one for its open file description, so that a guest may keep its offset.
 
 use std::fs;
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
@@ -63,10 +64,13 @@ fn numbers<T: FromStr>(directory: String) -> impl Iterator<Item = T> {
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
+/// A process that the warden may not inspect, such as an `init` with more capabilities, is taken to share nothing.
 fn may_share(descriptor: ProcessFd, other: ProcessFd) -> bool {
-    let target = || FdTarget::from_proc_link(format!("/proc/{}/fd/{}", other.pid, other.fd).as_ref());
-    other != descriptor && kcmp::may_be_same_file((descriptor.pid, descriptor.fd), (other.pid, other.fd))
-        || matches!(target(), Some(FdTarget::Socket(_))) && has_queued_fds(other)
+    let link = PathBuf::from(format!("/proc/{}/fd/{}", other.pid, other.fd));
+    other != descriptor
+        && kcmp::may_be_same_file((descriptor.pid, descriptor.fd), (other.pid, other.fd))
+        && fs::read_link(&link).is_ok()
+        || matches!(FdTarget::from_proc_link(&link), Some(FdTarget::Socket(_))) && has_queued_fds(other)
 }
 
 const SEARCH_TIME_MAX: Duration = Duration::from_millis(100);
