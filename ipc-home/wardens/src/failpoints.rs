@@ -56,7 +56,8 @@ pub(super) fn trigger_if_set(side: &str, step: &str) {
     }
 }
 
-/// Flips one bit in a batch of pages if that batch is due to be corrupted.
+/// Flips one bit in a batch of pages if that batch is due to be corrupted. The batch must not be compressed yet, because
+/// a flip in the offset of an LZ4 match often yields the same pages.
 pub(super) fn corrupt_batch(batch: &mut [u8]) {
     if let Some(InjectedFault::CorruptEveryNthBatch(every)) = ENABLED_FAULT.get() {
         let number = BATCHES_SENT.fetch_add(1, Ordering::Relaxed) + 1;

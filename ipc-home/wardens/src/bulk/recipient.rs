@@ -276,7 +276,7 @@ impl MemorySender {
                 read = process.read_protected(&self.tracer, &runs).await;
             }
             let Some(page_source) = self.page_source(pid) else { return Ok(sent) };
-            let data = match read {
+            let mut data = match read {
                 Ok(data) => data,
                 // The program has unmapped some of these pages. The next scan will detect that.
                 Err(_) if !is_frozen => continue,
@@ -293,8 +293,8 @@ impl MemorySender {
             if !is_resend {
                 self.running_digest.add_batch(digest);
             }
-            let (mut tail, unpacked_bytes) = self.compressor.compress(data, self.page_stream.is_backlogged());
-            failpoints::corrupt_batch(&mut tail);
+            failpoints::corrupt_batch(&mut data);
+            let (tail, unpacked_bytes) = self.compressor.compress(data, self.page_stream.is_backlogged());
             let (wire_bytes, tail) = (tail.len() as u64, Bytes::from(tail));
             sent.wire_bytes += wire_bytes;
             let extra_connection = match &mut attempt {
