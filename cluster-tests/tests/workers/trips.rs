@@ -39,7 +39,8 @@ pub(crate) fn a_loop_over_a_shared_array_comes_back_unless_moved_manually() {
     let run = shell.start("homing run -- python3 loop.py");
     let [pinned, free @ ..] = ["1", "2", "3", "4"].map(|name| shell.pid(name));
     migrate_alone(&lab, pinned, "n2");
-    shell.write("go", "");
+    // The trips of the pinned worker would keep the others at home, so it starts later.
+    ["2.go", "3.go", "4.go"].into_iter().for_each(|name| shell.write(name, ""));
 
     let returned = wait_until_some(&lab, "a worker to come home by itself", || {
         let events = homing_output(&lab, &["events"]);
@@ -56,6 +57,7 @@ pub(crate) fn a_loop_over_a_shared_array_comes_back_unless_moved_manually() {
     migrate_alone(&lab, returned, "n3");
     assert!(shell.run(&format!("homing unpin {returned} 2>&1")).contains("the rest of its run"));
 
+    shell.write("1.go", "");
     wait_until(&lab, "the cost of the pinned worker's trips", || {
         shell.why(pinned)["shared_memory"]["trip_percent"].as_f64().is_some_and(|percent| percent >= 50.0)
     });
@@ -101,7 +103,7 @@ memory = mmap.mmap(-1, 4096)
 def work(number):
     memory[number] = 1
     pathlib.Path(f'{number}.pid').write_text(f'{os.getpid()}\n')
-    while not os.path.exists('go'):
+    while not os.path.exists(f'{number}.go'):
         time.sleep(0.05)
     own, passes = range(100 * number, 100 * number + 100), 0
     while not os.path.exists('stop'):
