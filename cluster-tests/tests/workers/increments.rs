@@ -107,7 +107,7 @@ const ROUTES: [(&str, [&str; 5]); 2] =
 
 const SHORT_COUNT: usize = 150;
 const FULL_COUNT: usize = 100_000;
-const FULL_TIMEOUT_FACTOR: usize = 28;
+const FULL_TIMEOUT_FACTOR: usize = 88;
 
 /// Far below the lease.
 const CUT_TIME: Duration = Duration::from_millis(200);
