@@ -104,9 +104,9 @@ impl Deputy {
             call.record_deadline(thread.pid);
             thread.calls.deadline = call.deadline.filter(|_| !call.is_past_deadline);
             self.hold_signal_if_any(&task, event);
-            if make_restartable_at_home(&task, &call).is_err() {
-                return ShadowState::Lost;
-            }
+            let Ok(result) = make_restartable_at_home(&task, &call) else { return ShadowState::Lost };
+            // If the recall is cancelled, the guest reissues the call to be continued from that block.
+            thread.shadow.has_restart_block = result == RESTART_BLOCK && !restart_block_points_to_slot(&call);
         }
         self.complete_call(thread, task, call, None)
     }
@@ -122,22 +122,24 @@ impl Deputy {
     }
 }
 
-/// Adjusts the result of an interrupted call so that the program can restart it itself at home.
-fn make_restartable_at_home(task: &Stopped, call: &Call) -> TraceResult {
+/// Adjusts the result of an interrupted call so that the program can restart it itself at home, and returns it.
+fn make_restartable_at_home(task: &Stopped, call: &Call) -> TraceResult<i64> {
     let registers = task.registers()?;
-    let points_to_slot = |placed: &RelocatedCall| {
-        call.restart_buffer.is_none() && restart_block_has_pointer(call.nr.into(), &placed.args)
-    };
     let restart_code = match registers.rax.cast_signed() {
         // Only the recall interrupted the call. If a signal is delivered after all, it still fails with EINTR.
         EINTR_RESULT if may_fail_with_eintr_on_stop(u64::from(call.nr)) => ERESTARTNOHAND,
-        // The restart block points to a call buffer that is about to be unmapped.
-        RESTART_BLOCK
-            if restart_needs_memory(call.nr.into()) && call.placed.as_ref().is_some_and(points_to_slot) =>
-        {
+        // The call buffer is about to be unmapped.
+        RESTART_BLOCK if restart_needs_memory(call.nr.into()) && restart_block_points_to_slot(call) => {
             ERESTARTNOHAND
         }
-        _ => return Ok(()),
+        result => return Ok(result),
     };
-    task.set_registers(&Registers { rax: restart_code.cast_unsigned(), ..registers })
+    task.set_registers(&Registers { rax: restart_code.cast_unsigned(), ..registers })?;
+    Ok(restart_code)
+}
+
+/// Returns whether the restart block of an interrupted call points into the call buffer instead of the program's memory.
+fn restart_block_points_to_slot(call: &Call) -> bool {
+    let has_pointer = |placed: &RelocatedCall| restart_block_has_pointer(call.nr.into(), &placed.args);
+    call.restart_buffer.is_none() && call.placed.as_ref().is_some_and(has_pointer)
 }

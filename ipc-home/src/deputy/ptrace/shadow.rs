@@ -60,9 +60,9 @@ pub(crate) struct Shadow {
     /// Cached registers that no call changes, such as the segment registers. Reading them only once saves a
     /// ptrace call for each forwarded call.
     cached_registers: Option<Registers>,
-    /// Whether the kernel's `restart_block` for the call that the migration interrupted is still valid, because the
-    /// thread has made no call since.
-    has_restart_block: bool,
+    /// Whether the kernel's `restart_block` for the call that a migration or recall interrupted is still valid, because
+    /// the thread has made no call since.
+    pub(super) has_restart_block: bool,
     /// The body was killed by a signal, and the deputy is being killed by the same one.
     pub(super) is_dying: bool,
     /// The idle thread has been interrupted because it has work.
