@@ -75,7 +75,9 @@ impl Deputy {
         let no_core = [libc::PR_SET_DUMPABLE as u64, 0, 0, 0, 0, 0];
         let _ = restorer.remote.call(libc::SYS_prctl, no_core)?;
         let task = restorer.remote.into_thread()?;
-        task.set_signal_mask(0)?;
+        // Another signal may be pending, and must not kill the process first.
+        thread.shadow.signal_mask = !signal::bit(number);
+        task.set_signal_mask(thread.shadow.signal_mask)?;
         self.tracer.prepare_syscall(&task, libc::SYS_pause, [0; 6])?;
         let running = task.resume(ResumeMode::Cont, 0)?;
         // Forget the handler, so that the signal-delivery-stop is treated as a default action and home's kernel kills
