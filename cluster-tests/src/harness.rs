@@ -2,6 +2,7 @@
 
 use std::env;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::LazyLock;
 
@@ -53,7 +54,8 @@ impl Tests {
         self.on_if_installed(&[], backend, name, run)
     }
 
-    /// Like [`Tests::on`], but the test is ignored unless `programs` are installed on this machine.
+    /// Like [`Tests::on`], but the test is ignored unless `programs` are installed on this machine. `python:NAME`
+    /// stands for a module of Debian's Python.
     #[must_use]
     pub fn on_if_installed(
         self,
@@ -105,6 +107,9 @@ fn is_backend_available(backend: Backend) -> bool {
 }
 
 fn is_installed(program: &str) -> bool {
+    if let Some(module) = program.strip_prefix("python:") {
+        return Path::new("/usr/lib/python3/dist-packages").join(module).is_dir();
+    }
     let path = env::var_os("PATH").unwrap_or_default();
     let directories = env::split_paths(&path).chain(["/usr/sbin".into()]);
     directories.into_iter().any(|directory| directory.join(program).is_file())

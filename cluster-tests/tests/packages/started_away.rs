@@ -12,7 +12,7 @@ use super::{Job, VARIABLES, job_timeout, prepare};
 pub(crate) const ALL: &[Job] = &[
     Job::new(
         "started_away_numpy_scipy_pandas",
-        &["python3", "f2py3"],
+        &["python:pandas", "python:scipy"],
         r#"python3 -c '
 import numpy, pandas, scipy.linalg
 a = numpy.arange(90000.0).reshape(300, 300) % 7 + numpy.eye(300)
@@ -25,7 +25,7 @@ if __name__ == "__main__":
     with dask.distributed.Client(n_workers=2, threads_per_worker=1, dashboard_address=None):
         print(dask.array.ones((500, 500), chunks=100).sum().compute())
 END"#,
-        ..Job::new("started_away_dask", &["python3", "dask"], "python3 sum.py")
+        ..Job::new("started_away_dask", &["python:distributed", "python:numpy"], "python3 sum.py")
     },
     Job {
         prepare: r#"cat > rows.py <<'END'
@@ -36,7 +36,7 @@ array = numpy.arange(1000000.0).reshape(10, -1)
 for folder in "/dev/shm", "/tmp/job":
     print(joblib.Parallel(2, temp_folder=folder)(joblib.delayed(row)(array, index) for index in range(10)))
 END"#,
-        ..Job::new("started_away_joblib_with_an_array", &["python3", "f2py3"], "python3 rows.py")
+        ..Job::new("started_away_joblib_with_an_array", &["python:joblib", "python:numpy"], "python3 rows.py")
     },
     Job {
         prepare: BUILD_MPI_RING,
@@ -58,7 +58,7 @@ END
 javac A.java"#,
         ..Job::new(
             "started_away_lists_of_interfaces",
-            &["java", "javac", "ip", "ifconfig", "python3"],
+            &["java", "javac", "ip", "ifconfig", "python:psutil"],
             r"
 set -e -o pipefail
 java A; ip -brief address; ifconfig -a | grep -v packets

@@ -41,9 +41,11 @@ pub(crate) const ALL: [Pool; 10] = [
     Pool::new("a_process_pool_executor", "python3 pools.py executor"),
     Pool::new("a_program_with_values_queues_an_event_and_a_barrier", "python3 pools.py primitives"),
     Pool { needs: &["gcc"], ..Pool::new("a_c_program_with_condition_variables", "pool") },
-    // joblib has no program of its own; it is installed together with numpy.
-    Pool { needs: &["f2py3"], ..Pool::new("joblib_with_an_array", "python3 pools.py joblib") },
-    Pool { needs: &["dask"], ..Pool::new("a_local_dask_cluster", "python3 pools.py dask") },
+    Pool {
+        needs: &["python:joblib", "python:numpy"],
+        ..Pool::new("joblib_with_an_array", "python3 pools.py joblib")
+    },
+    Pool { needs: &["python:distributed"], ..Pool::new("a_local_dask_cluster", "python3 pools.py dask") },
 ];
 
 pub(crate) fn uses_all_nodes(backend: Backend, pool: &Pool) {

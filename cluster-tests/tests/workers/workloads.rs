@@ -47,7 +47,7 @@ pub(crate) const HEAVY: [Workload; 5] = [
     },
     Workload {
         name: "pytest_xdist",
-        needs: &["pytest-3"],
+        needs: &["pytest-3", "python:xdist"],
         files: &[("test_rounds.py", PYTEST), ("script", PYTEST_SCRIPT)],
         command: "bash script",
         lines: 8,
