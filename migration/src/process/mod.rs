@@ -4,6 +4,7 @@
 pub(crate) mod batch;
 pub mod call_site;
 pub mod deadline;
+pub mod descriptors;
 pub(crate) mod kill_guard;
 pub mod limits;
 pub(crate) mod memory;

@@ -24,12 +24,33 @@ pub fn socket_pair() -> Result<(OwnedFd, OwnedFd), Errno> {
 /// # Errors
 /// The errno of sendmsg(2).
 pub fn send(socket: BorrowedFd<'_>, data: &[u8], fd: Option<BorrowedFd<'_>>) -> Result<(), Errno> {
+    send_with_flags(socket, data, fd, SendFlags::empty())
+}
+
+/// Like [`send`], for a socket whose mode another process controls.
+///
+/// # Errors
+/// The errno of sendmsg(2).
+pub fn send_without_waiting(
+    socket: BorrowedFd<'_>,
+    data: &[u8],
+    fd: Option<BorrowedFd<'_>>,
+) -> Result<(), Errno> {
+    send_with_flags(socket, data, fd, SendFlags::DONTWAIT)
+}
+
+fn send_with_flags(
+    socket: BorrowedFd<'_>,
+    data: &[u8],
+    fd: Option<BorrowedFd<'_>>,
+    flags: SendFlags,
+) -> Result<(), Errno> {
     let mut space = [MaybeUninit::uninit(); CMSG_BUFFER_BYTES];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if fd.is_some() && !control.push(SendAncillaryMessage::ScmRights(fd.as_slice())) {
         return Err(Errno(libc::ENOBUFS));
     }
-    net::sendmsg(socket, &[IoSlice::new(data)], &mut control, SendFlags::NOSIGNAL)?;
+    net::sendmsg(socket, &[IoSlice::new(data)], &mut control, flags | SendFlags::NOSIGNAL)?;
     Ok(())
 }
 
