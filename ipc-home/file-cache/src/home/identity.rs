@@ -40,7 +40,7 @@ impl Identity {
             return Err(io::Error::other("the program has its own user namespace or security label"));
         }
         // A Landlock domain is invisible, but an ordinary user must set this flag to enter one.
-        if value("NoNewPrivs") != "0" && rustix::thread::no_new_privs() != Ok(true) {
+        if value("NoNewPrivs") != "0" {
             return Err(io::Error::other("the program may have restricted itself"));
         }
         let parents = numbers("PPid").into_iter().map(LocalPid::new);
