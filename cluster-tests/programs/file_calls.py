@@ -2,17 +2,20 @@
 
 `random SEED [BATCHES]` prints a digest of the results of each batch of random calls, until its input ends.
 `announce ROUNDS` checks that a change is visible as soon as another process has announced it.
+`reopen` opens files repeatedly, changes them while they are open, and checks what its descriptors refer to.
 `poll` looks for missing files until its input ends.
 """
 
 import fcntl
 import hashlib
 import itertools
+import mmap
 import os
 import random
 import select
 import signal
 import socket
+import subprocess
 import sys
 import tempfile
 import threading
@@ -44,6 +47,28 @@ class RandomCalls:
             self.close()
         self.fds.append(os.open(self.name(), os.O_RDONLY))
         return self.fds[-1]
+
+    def read_whole(self):
+        with open(self.name(), "rb") as file:
+            return file.fileno(), file.read()
+
+    def list_directory(self):
+        return sorted(os.listdir(self.random.choice([".", "d", "d/d", "link"])))
+
+    def read_in_directory(self):
+        directory = os.open("d", os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            fd = os.open(self.random.choice(["a", "b", "../a"]), os.O_RDONLY, dir_fd=directory)
+            content = os.read(fd, 10)
+            os.close(fd)
+            return fd, content
+        finally:
+            os.close(directory)
+
+    def flags(self):
+        fd = self.fd()
+        fcntl.fcntl(fd, fcntl.F_SETFD, self.random.randrange(2) & fcntl.fcntl(fd, fcntl.F_GETFD))
+        return fcntl.fcntl(fd, fcntl.F_GETFD), fcntl.fcntl(fd, fcntl.F_GETFL)
 
     def close(self):
         fd = self.fd()
@@ -123,6 +148,7 @@ class RandomCalls:
 
     def batch(self):
         frequent = [self.open, self.read, self.read, self.pread, self.seek, self.fstat, self.stat, self.resolve, self.close]
+        frequent += [self.read_whole, self.list_directory, self.read_in_directory, self.flags]
         rare = [self.write, self.write, self.write, self.rename, self.unlink, self.chmod, self.chdir, self.dup, self.dup2]
         rare += [self.listed_offset, self.listed_fds, self.read_in_child, self.read_in_thread]
         digest = hashlib.sha256()
@@ -156,6 +182,8 @@ def read_counters():
 
 
 def read_open_counters(fd):
+    with open("content", "rb") as again:
+        assert again.read() == os.pread(fd, 2000, 0)
     return int(os.readlink("link")), os.stat("content").st_size, os.pread(fd, 2000, 0)
 
 
@@ -230,6 +258,47 @@ def check_announcements(rounds):
     os.waitpid(writer, 0)
 
 
+def open_known_file(content):
+    """Returns a descriptor of a new file that has been opened so often that the guest opens it itself."""
+    with open("file", "wb") as file:
+        file.write(content)
+    os.utime("file", (4e9, 0))
+    for _ in range(100):
+        os.close(os.open("file", os.O_RDONLY))
+        os.getppid()
+    gap, fd = os.open("file", os.O_RDONLY), os.open("file", os.O_RDONLY)
+    os.close(gap)
+    assert os.read(fd, 2) == content[:2]
+    return fd
+
+
+def read_after_exec(fd):
+    fcntl.fcntl(fd, fcntl.F_SETFD, 0)
+    return subprocess.run(["bash", "-c", f"cat <&{fd}"], close_fds=False, stdout=subprocess.PIPE).stdout
+
+
+def read_from_mapping(fd):
+    with mmap.mmap(fd, 0, mmap.MAP_PRIVATE, mmap.PROT_READ) as memory:
+        return memory[2:]
+
+
+def check_reopened():
+    print("ready", flush=True)
+    changes = [lambda: None, lambda: os.chmod("file", 0), lambda: os.rename("file", "old"), lambda: os.unlink("file")]
+    reads = [lambda fd: os.read(fd, 100), read_after_exec, read_from_mapping]
+    for index, (change, read) in enumerate(itertools.cycle(itertools.product(changes, reads))):
+        if has_input_ended():
+            return
+        content = b"content %d" % index
+        fd = open_known_file(content)
+        change()
+        assert read(fd) == content[2:], index
+        os.close(fd)
+        if os.path.exists("file"):
+            os.unlink("file")
+        print(index, flush=True)
+
+
 def poll():
     print("ready", flush=True)
     while not has_input_ended():
@@ -239,5 +308,5 @@ def poll():
 
 with tempfile.TemporaryDirectory() as directory:
     os.chdir(directory)
-    main = {"random": make_random_calls, "announce": check_announcements, "poll": poll}[sys.argv[1]]
+    main = {"random": make_random_calls, "announce": check_announcements, "reopen": check_reopened, "poll": poll}[sys.argv[1]]
     main(*map(int, sys.argv[2:]))

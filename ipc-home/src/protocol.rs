@@ -18,7 +18,7 @@ pub use remote_access::{AccessOutcome, RemoteAccess};
 
 use std::collections::BTreeMap;
 
-use file_cache::{Chunk, DescriptorChange, Snapshot, WriteBatch};
+use file_cache::{Chunk, DescriptorChange, DescriptorTable, LocalOpen, Snapshot, WriteBatch};
 use machine::pid::HomePid;
 use migration::travel::image::SignalAction;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
@@ -135,6 +135,10 @@ pub enum FromBody {
     ReadAhead(Chunk),
     /// Asks for a [`ToBody::FileSnapshot`] of the descriptor that the next call reads.
     RequestSnapshot(i32),
+    /// Creates a descriptor that the guest has given out. There is no reply.
+    LocalOpen(LocalOpen),
+    /// Asks for a [`ToBody::DescriptorTable`] ahead of the next reply.
+    RequestDescriptorTable,
 }
 
 /// The piece of a large read that a thread will request if its current piece is read in full.
@@ -172,6 +176,8 @@ impl FromBody {
             | FromBody::Write(_)
             | FromBody::ReadAhead(_)
             | FromBody::RequestSnapshot(_)
+            | FromBody::LocalOpen(_)
+            | FromBody::RequestDescriptorTable
             | FromBody::SignalMask(_)
             | FromBody::SignalAction(..)
             | FromBody::ThreadExit(_)
@@ -257,7 +263,7 @@ pub enum ToBody {
     PromiseWithdrawn(u64),
     /// A snapshot of the file that the next reply has opened or read. The frame's tail holds its first bytes.
     FileSnapshot(Snapshot),
-    /// Home has queued all earlier [`FromBody::DescriptorChange`]s. It applies them wherever the thread runs next.
+    /// Home has queued all earlier changes to descriptors. It applies them wherever the thread runs next.
     ChangesReceived,
     /// Home has executed a [`FromBody::Write`].
     WriteConfirmed {
@@ -268,6 +274,13 @@ pub enum ToBody {
     },
     /// The frame's tail holds this chunk, or nothing if home cannot read it without waiting.
     FileChunk(Chunk),
+    /// The process's descriptors at the end of a call, whose reply follows.
+    DescriptorTable {
+        /// Sequence number of the call.
+        seq: u64,
+        /// The descriptors.
+        table: DescriptorTable,
+    },
 }
 
 /// The type of a file descriptor, to the extent that the guest needs to know it.

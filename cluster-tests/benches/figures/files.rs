@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use cluster_tests::lab::{Program, User};
+use cluster_tests::support::WAIT_TIMEOUT;
 
 use crate::delay;
 use crate::fixture::{Bench, MeasuredProgram, Result};
@@ -11,17 +12,28 @@ use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
 /// The name, command and goal of each workload.
-const WORKLOADS: [(&str, &str, f64); 5] = [
+const WORKLOADS: [(&str, &str, f64); 8] = [
     (
         "Python's start with four imports",
         "/usr/bin/python3 -c 'import argparse, json, logging, subprocess'",
         1.5,
     ),
+    ("import numpy", "OPENBLAS_NUM_THREADS=1 /usr/bin/python3 -c 'import numpy'", 1.5),
+    ("pytest with 200 tests", "/usr/bin/python3 -m pytest -q tests", 1.3),
     ("make -j2 of 17 C files", "make -s -B -j2 CFLAGS=-O1 $(for c in *.c; do echo ${c%c}o; done)", 1.3),
     ("md5sum of 200 MB", "md5sum large", 1.5),
     ("a computation that logs 5,000 lines", LOGGER, 1.5),
     ("grep -r of the kernel's headers", "grep -rc homing /usr/include/linux || true", 8.0),
+    ("git status of a copy of them", "git -C headers -c core.preloadIndex=false status --short", 8.0),
 ];
+
+/// Creates the files of the workloads. Git must see them age, or it would compare their content each time.
+const SET_UP: &str = r#"cd "$0"; head -c 200000000 /dev/urandom >large
+    mkdir tests; for file in $(seq 10); do for test in $(seq 20); do
+        echo "def test_$test(): assert sum(range(${test}000)) == ${test}000 * (${test}000 - 1) // 2"
+    done >tests/test_$file.py; done
+    cp -rp /usr/include/linux headers; cd headers; git init -q; git add .
+    git -c user.name=bench -c user.email=bench@localhost commit -qm headers"#;
 
 const LOGGER: &str = r#"perl -e '$| = 1; for (1..5000) { $sum += sqrt for 1..400; print "$sum\n" }' >log"#;
 
@@ -57,20 +69,26 @@ fn measure(
     bench: &Bench,
     timers: &mut [MeasuredProgram; 3],
     (what, command, goal): (&str, &str, f64),
-) -> Result<[Row; 2]> {
-    let mut samples = [(); 3].map(|()| Sample::default());
-    // The first round warms the caches.
-    for round in 0..=bench.pick(1, 3) {
-        for (timer, sample) in timers.iter_mut().zip(&mut samples) {
-            let micros = *timer.query(command)?.first().ok_or("no time was printed")?;
-            if round > 0 {
-                sample.push(micros / 1000.0);
-            }
-        }
+) -> Result<[Row; 3]> {
+    let time = |timer: &mut MeasuredProgram, sample: &mut Sample| -> Result<()> {
+        sample.push(*timer.query(command)?.first().ok_or("no time was printed")? / 1000.0);
+        Ok(())
+    };
+    let [mut cold, mut cached, mut uncached, mut native, mut unused] = [(); 5].map(|()| Sample::default());
+    let [with_cache, without_cache, at_home] = timers;
+    // This fills home's page cache, and lets Python write its bytecode.
+    time(at_home, &mut unused)?;
+    time(with_cache, &mut cold)?;
+    (0..WARM_UP_ROUNDS).try_for_each(|_| time(with_cache, &mut unused))?;
+    for _ in 0..bench.pick(1, 5) {
+        time(with_cache, &mut cached)?;
+        time(at_home, &mut native)?;
     }
-    let [cached, uncached, native] = samples;
+    // Other rounds in between would let the cache's session end.
+    (0..bench.pick(1, 3)).try_for_each(|_| time(without_cache, &mut uncached))?;
     Ok([
         Row::new(what, Unit::Millis, cached).against("native", &native).goal(Goal::AtMost(goal)),
+        Row::new("  the first time", Unit::Millis, cold).against("native", &native),
         Row::new("  without the file cache", Unit::Millis, uncached).against("native", &native),
     ])
 }
@@ -78,12 +96,20 @@ fn measure(
 /// Creates the working directory, with the sources of the differential fuzzer's program.
 fn create_files(bench: &Bench) -> Result<()> {
     let home = bench.lab.node(1);
-    home.run(&["sh", "-ec", "mkdir -pm 777 $0; head -c 200000000 /dev/urandom >$0/large", DIR])?;
+    home.run(&["mkdir", "-pm", "777", DIR])?;
+    let set_up = Program::new("sh").args(&["-ec", SET_UP, DIR]).user(User::Worker);
+    let finished = home.exec(&set_up)?.finish(WAIT_TIMEOUT)?;
+    if finished.code != 0 {
+        return Err(String::from_utf8_lossy(&finished.stderr).into());
+    }
     for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("programs/generated"))? {
         let entry = entry?;
         home.write_file(&format!("{DIR}/{}", entry.file_name().display()), &fs::read(entry.path())?)?;
     }
     Ok(())
 }
+
+/// Home promises a file only once it has been used repeatedly.
+const WARM_UP_ROUNDS: usize = 2;
 
 const DIR: &str = "/tmp/files";

@@ -80,6 +80,25 @@ pub(crate) fn an_announced_change_is_never_missed(backend: Backend) {
     }
 }
 
+/// The script checks that each descriptor refers to the file that it has opened, at the right offset.
+pub(crate) fn a_descriptor_from_the_guest_survives_changes_of_its_file(backend: Backend) {
+    let lab = cluster(backend, 2);
+    for mode in ["on", "check"] {
+        let running = start(&lab, &["env", &format!("HOMING_FILE_CACHE={mode}")], &["reopen"]);
+        migrate(&lab, running.pid(), "n2");
+        let lines = |output: &[u8]| output.split(|byte| *byte == b'\n').count();
+        let goal = lines(&running.output_so_far()) + repetitions(13, 1000);
+        let progress = running
+            .wait_for_output(WAIT_TIMEOUT * u32::try_from(repetitions(1, 25)).unwrap(), |output| {
+                lines(output) > goal
+            });
+        assert!(progress.is_ok(), "{}{}", running.stderr_so_far(), lab.node(2).logs());
+        // Nothing else in the script is answered that often.
+        wait_for("answers from the cache", || call_counts(&lab, running.pid()).0 > 1500);
+        finish(&lab, running);
+    }
+}
+
 pub(crate) fn the_file_cache_can_be_turned_off(backend: Backend) {
     let lab = cluster(backend, 3);
     restart_agents(&lab, 3..=3, &["--no-file-cache"], &[]);
@@ -98,6 +117,8 @@ pub(crate) fn the_file_cache_can_be_turned_off(backend: Backend) {
     assert!(is_cached(&[&homing, "run", "--"], "n2"));
     assert!(!is_cached(&[&homing, "run", "--no-file-cache", "--"], "n2"));
     assert!(!is_cached(&[], "n3"));
+    // Such a program may be in a Landlock domain.
+    assert!(!is_cached(&["setpriv", "--no-new-privs"], "n2"));
     restart_agents(&lab, 1..=1, &["--no-file-cache"], &[]);
     assert!(!is_cached(&[], "n2"));
 

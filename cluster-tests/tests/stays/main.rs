@@ -53,6 +53,11 @@ fn main() -> ExitCode {
         )
         .on(
             Backend::Namespaces,
+            "a_descriptor_from_the_guest_survives_changes_of_its_file",
+            file_cache::a_descriptor_from_the_guest_survives_changes_of_its_file,
+        )
+        .on(
+            Backend::Namespaces,
             "the_file_cache_can_be_turned_off",
             file_cache::the_file_cache_can_be_turned_off,
         )

@@ -3,20 +3,39 @@
 
 use libc::{AT_EACCESS, AT_EMPTY_PATH, AT_FDCWD, AT_NO_AUTOMOUNT, AT_SYMLINK_NOFOLLOW};
 
-use crate::protocol::PATH_BYTES_MAX;
+use crate::protocol::{LOCAL_OPEN_FLAGS, PATH_BYTES_MAX};
 
 /// A system call, as far as the cache needs to know it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Call(pub(crate) Kind);
+pub struct Call {
+    pub(crate) kind: Kind,
+    pub(crate) table_effect: TableEffect,
+}
+
+/// The change that a successful call makes to the descriptor table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TableEffect {
+    None,
+    /// The result is a new descriptor.
+    Opens,
+    /// The result is a duplicate of this descriptor.
+    Duplicates(i32),
+    Closes(i32),
+    Unknown,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PathCall {
+    /// The descriptor of the directory at which a relative path begins, or `None` for the working directory.
+    pub(crate) start: Option<i32>,
+    pub(crate) path: Vec<u8>,
+    pub(crate) follows: bool,
+    pub(crate) question: PathQuestion,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A question about a path that is absolute or relative to the working directory.
-    Path {
-        path: Vec<u8>,
-        follows: bool,
-        question: PathQuestion,
-    },
+    Path(PathCall),
     Descriptor(i32, Operation),
     GetCwd {
         buffer: u64,
@@ -42,7 +61,11 @@ pub(crate) enum PathQuestion {
         buffer: u64,
         size: usize,
     },
-    /// A call such as `open`, which can be answered only if its path does not resolve.
+    /// An `open` for reading.
+    Open {
+        flags: i32,
+    },
+    /// A call such as `statx`, which can be answered only if its path does not resolve.
     FailsIfMissing,
 }
 
@@ -62,6 +85,14 @@ pub(crate) enum Operation {
     },
     /// The `ioctl` of isatty(3).
     GetTerminalSettings,
+    /// getdents64(2).
+    List {
+        buffer: u64,
+        count: u64,
+    },
+    GetStatusFlags,
+    GetCloseOnExec,
+    SetCloseOnExec(bool),
     Close,
 }
 
@@ -101,10 +132,11 @@ impl Call {
         let [first, second, third, fourth, fifth, _] = *args;
         let fd = int(first);
         let path = |dirfd, address, follows, question| match read_string(address, PATH_BYTES_MAX) {
-            Some(path) if path.starts_with(b"/") || dirfd == AT_FDCWD => {
-                Kind::Path { path, follows, question }
+            Some(path) => {
+                let start = (dirfd != AT_FDCWD && !path.starts_with(b"/")).then_some(dirfd);
+                Kind::Path(PathCall { start, path, follows, question })
             }
-            _ => Kind::Harmless(None),
+            None => Kind::Harmless(None),
         };
         let path_with_flags = |flags: u64, allowed: i32, question| match int(flags) {
             flags if flags & !(allowed | AT_SYMLINK_NOFOLLOW) != 0 => Kind::Harmless(None),
@@ -112,6 +144,9 @@ impl Call {
         };
         let open = |dirfd, address, flags| match int(flags) {
             flags if flags & (libc::O_CREAT | O_TMPFILE_BIT) != 0 => Kind::Harmless(None),
+            flags if flags & !LOCAL_OPEN_FLAGS == 0 => {
+                path(dirfd, address, flags & libc::O_NOFOLLOW == 0, PathQuestion::Open { flags })
+            }
             flags => path(dirfd, address, flags & libc::O_NOFOLLOW == 0, PathQuestion::FailsIfMissing),
         };
         let read_link = |dirfd, address, buffer, size| match usize::try_from(int(size)) {
@@ -122,7 +157,7 @@ impl Call {
         let is_mode = |mode| int(mode) & !(libc::R_OK | libc::W_OK | libc::X_OK) == 0;
         let is_buffer = third <= READ_BYTES_MAX && second.saturating_add(third) <= USER_ADDRESS_END;
         let read = |offset| Kind::Descriptor(fd, Operation::Read { buffer: second, count: third, offset });
-        Call(match i64::from(nr) {
+        let kind = match i64::from(nr) {
             libc::SYS_stat => path(AT_FDCWD, first, true, PathQuestion::Stat { buffer: second }),
             libc::SYS_lstat => path(AT_FDCWD, first, false, PathQuestion::Stat { buffer: second }),
             libc::SYS_newfstatat if int(fourth) == AT_EMPTY_PATH && read_string(second, 1).is_some() => {
@@ -154,22 +189,65 @@ impl Call {
                 Kind::Descriptor(fd, Operation::GetTerminalSettings)
             }
             libc::SYS_close => Kind::Descriptor(fd, Operation::Close),
-            libc::SYS_write | libc::SYS_writev | libc::SYS_pwrite64 | libc::SYS_getdents64 => {
+            libc::SYS_getdents64 if is_buffer => {
+                Kind::Descriptor(fd, Operation::List { buffer: second, count: third })
+            }
+            libc::SYS_fcntl => decode_fcntl(fd, int(second), int(third)),
+            libc::SYS_write | libc::SYS_writev | libc::SYS_pwrite64 | libc::SYS_dup => {
                 Kind::Harmless(Some(fd))
             }
-            libc::SYS_fcntl if matches!(int(second), libc::F_GETFD | libc::F_SETFD | libc::F_GETFL) => {
-                Kind::Harmless(None)
-            }
-            libc::SYS_fadvise64
+            nr if leaves_descriptors_alone(nr) => Kind::Harmless(None),
+            _ => Kind::Other,
+        };
+        let table_effect = match i64::from(nr) {
+            libc::SYS_open | libc::SYS_openat => TableEffect::Opens,
+            libc::SYS_dup => TableEffect::Duplicates(fd),
+            libc::SYS_fcntl if is_duplication(int(second)) => TableEffect::Duplicates(fd),
+            libc::SYS_close => TableEffect::Closes(fd),
+            // A new limit can take away free numbers.
+            libc::SYS_prlimit64 if third != 0 => TableEffect::Unknown,
+            _ if kind == Kind::Other => TableEffect::Unknown,
+            _ => TableEffect::None,
+        };
+        Call { kind, table_effect }
+    }
+}
+
+fn decode_fcntl(fd: i32, command: i32, argument: i32) -> Kind {
+    match command {
+        libc::F_GETFL => Kind::Descriptor(fd, Operation::GetStatusFlags),
+        libc::F_GETFD => Kind::Descriptor(fd, Operation::GetCloseOnExec),
+        libc::F_SETFD => Kind::Descriptor(fd, Operation::SetCloseOnExec(argument & libc::FD_CLOEXEC != 0)),
+        _ if is_duplication(command) => Kind::Harmless(Some(fd)),
+        _ => Kind::Other,
+    }
+}
+
+fn is_duplication(command: i32) -> bool {
+    matches!(command, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC)
+}
+
+/// Returns whether a frequent call is known to create, close, share and move no descriptor.
+fn leaves_descriptors_alone(nr: i64) -> bool {
+    matches!(
+        nr,
+        libc::SYS_chmod
+            | libc::SYS_clock_nanosleep
+            | libc::SYS_fadvise64
+            | libc::SYS_fstatfs
+            | libc::SYS_getppid
+            | libc::SYS_mkdir
+            | libc::SYS_poll
             | libc::SYS_prlimit64
+            | libc::SYS_pselect6
+            | libc::SYS_rename
+            | libc::SYS_statfs
+            | libc::SYS_statx
             | libc::SYS_sysinfo
             | libc::SYS_uname
-            | libc::SYS_poll
-            | libc::SYS_pselect6
-            | libc::SYS_clock_nanosleep => Kind::Harmless(None),
-            _ => Kind::Other,
-        })
-    }
+            | libc::SYS_unlink
+            | libc::SYS_unlinkat
+    )
 }
 
 /// Returns the C `int` in the low half of an argument.

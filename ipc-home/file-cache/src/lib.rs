@@ -1,14 +1,15 @@
 //! Lets a guest answer file system calls from what home has *promised*.
 //!
 //! Home promises the entries of directories, the attributes of files, the working directory and IDs of a thread, and the
-//! content of a file that a process has open for reading. It watches all of them with inotify(7) and *withdraws* a promise
+//! content of small files and of those that a process has open for reading. It watches all of them with inotify(7) and *withdraws* a promise
 //! when its subject changes. [`Promiser`] is home's side. [`Cache`] is the guest's, and does no I/O. Nor does
 //! [`WriteLogs`], which completes writes ahead of home.
 //!
 //! # Why a program never sees older data than it could know of
 //!
 //! 1. Home watches a file before it looks at it. It promises nothing about a file that is open for writing, because
-//!    writes through a mapping cause no event.
+//!    writes through a mapping cause no event. When a process opens a file, home withdraws the promise. For a *held* file, which
+//!    home keeps open, it probes for a writer instead, and then reads the events again in case the writer has gone already.
 //! 2. Before every message to a thread, home reads the pending events. The message is preceded by the number of the last
 //!    withdrawal, and the guest answers nothing until it has applied that [`Update`].
 //! 3. After any other input, such as data on a direct channel, each thread must complete a forwarded call first.
@@ -27,8 +28,9 @@ mod tree;
 
 pub use call::{Answer, Call};
 pub use guest::{CONTACT_VALIDITY, Cache, Output, WriteLogs};
-pub use home::Promiser;
+pub use home::{HeldDescriptor, Promiser};
 pub use mode::{MODE_OFF, MODE_VARIABLE, Mode};
 pub use protocol::{
-    BATCH_BYTES_MAX, CHUNK_BYTES, Chunk, DescriptorChange, Lookup, Snapshot, Update, WriteBatch,
+    BATCH_BYTES_MAX, CHUNK_BYTES, Chunk, DescriptorChange, DescriptorTable, FileId, LocalOpen, Lookup,
+    Snapshot, Update, WriteBatch,
 };

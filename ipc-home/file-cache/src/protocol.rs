@@ -14,6 +14,8 @@ pub enum Update {
     AddDirectory {
         /// The new directory.
         id: DirectoryId,
+        /// Its identity, unless its file system cannot tell that reliably.
+        inode: Option<InodeId>,
         /// Its parent and its name there, or `None` for the root.
         parent: Option<(DirectoryId, Name)>,
         /// All its entries, unless there are too many.
@@ -36,6 +38,13 @@ pub enum Update {
 /// A directory at one path. The same inode has another ID at each path, and IDs are not reused until a reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DirectoryId(pub(crate) u64);
+
+/// An inode on a particular mount. No other one gets this identity while it is open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct InodeId {
+    pub(crate) mount_id: u64,
+    pub(crate) number: u64,
+}
 
 /// A name in a directory.
 pub(crate) type Name = Vec<u8>;
@@ -64,6 +73,46 @@ pub struct Attributes {
     pub(crate) stat: Vec<u8>,
     /// Whether `access` with `X_OK` succeeds.
     pub(crate) is_executable: bool,
+    pub(crate) held: Option<HeldFile>,
+}
+
+/// A file or directory that home holds open until the guest releases it, so that the guest can answer `open`.
+#[derive(Clone, derive_more::Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HeldFile {
+    pub(crate) id: FileId,
+    /// All bytes of a file, or the output of getdents64(2) for all entries of a directory.
+    #[serde(with = "transport::wire::bytes")]
+    #[debug(skip)]
+    pub(crate) content: Vec<u8>,
+    /// The offset after the last entry of a directory.
+    pub(crate) listing_end: Option<u64>,
+}
+
+/// Identifies a held file. IDs are never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct FileId(pub(crate) u64);
+
+/// A descriptor of a held file that the guest has given out. Home creates it before the thread's next call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalOpen {
+    /// The number of the descriptor.
+    pub fd: i32,
+    /// The file that was opened.
+    pub file: FileId,
+    /// The flags of open(2), with `O_CLOEXEC` as the program has last set it.
+    pub flags: i32,
+    pub(crate) offset: u64,
+}
+
+/// The first 64 descriptors of a process with one thread, at the end of a call.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescriptorTable {
+    /// Bit n is set if descriptor n is open.
+    pub(crate) used: u64,
+    /// The descriptors of directories.
+    pub(crate) directories: Vec<(i32, InodeId)>,
+    /// Whether the guest may give out the free numbers.
+    pub(crate) allows_local_opens: bool,
 }
 
 /// The state of a thread on which its calls depend. It has the same root and permissions as all others with a context.
@@ -105,8 +154,32 @@ pub struct Lookup {
     pub(crate) path: Vec<u8>,
     /// Whether a symbolic link at the end of the path is followed.
     pub(crate) follows: bool,
-    pub(crate) wants_directory_attributes: bool,
-    pub(crate) wants_file_attributes: bool,
+    pub(crate) wanted: Wanted,
+}
+
+/// The promise that a [`Lookup`] requests about the end of its path, besides the names that lead there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Wanted {
+    Names,
+    /// This much about the end of the path, if that is a directory.
+    Directory(Detail),
+    /// This much about a directory or regular file.
+    File(Detail),
+    /// This much about a regular file, and about the others in its directory.
+    FileAndSiblings(Detail),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) enum Detail {
+    Attributes,
+    /// Attributes with a [`HeldFile`].
+    Content,
+}
+
+impl Detail {
+    pub(crate) fn is_in(self, attributes: Option<&Attributes>) -> bool {
+        attributes.is_some_and(|attributes| self == Detail::Attributes || attributes.held.is_some())
+    }
 }
 
 /// A change that the guest has made to a descriptor with a snapshot. Home applies it before the thread's next call.
@@ -140,6 +213,29 @@ impl Update {
     /// Estimates the memory that the update takes, on the wire and once it is applied.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
+        self.metadata_bytes() + self.held_file().map_or(0, |held| held.content.len())
+    }
+
+    pub(crate) fn held_file(&self) -> Option<&HeldFile> {
+        match self {
+            Update::SetEntry(_, _, Entry::File(attributes)) | Update::SetAttributes(_, attributes) => {
+                attributes.as_ref()?.held.as_ref()
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) fn held_file_mut(&mut self) -> Option<&mut HeldFile> {
+        match self {
+            Update::SetEntry(_, _, Entry::File(attributes)) | Update::SetAttributes(_, attributes) => {
+                attributes.as_mut()?.held.as_mut()
+            }
+            _ => None,
+        }
+    }
+
+    /// Like [`Update::size_bytes`], without the content of a held file.
+    pub(crate) fn metadata_bytes(&self) -> usize {
         let entry_bytes = |name: &Name, entry: &Entry| match entry {
             Entry::Symlink(target) => OVERHEAD_BYTES + name.len() + target.len(),
             Entry::File(Some(attributes)) => OVERHEAD_BYTES + name.len() + attributes.stat.len(),
@@ -161,10 +257,23 @@ impl Update {
 /// Estimated memory of an entry or update, apart from its strings.
 pub(crate) const OVERHEAD_BYTES: usize = 80;
 
-/// Maximum total size of the updates between two resets.
+/// Maximum total size of the updates between two resets, apart from the content of held files.
 pub(crate) const PROMISED_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum number of a file's bytes in a snapshot.
+/// Maximum total size of the held files.
+pub(crate) const HELD_BYTES_MAX: usize = 32 << 20;
+
+/// Number of descriptors in a [`DescriptorTable`].
+pub(crate) const TRACKED_DESCRIPTORS: u32 = u64::BITS;
+
+/// The flags with which a held file can be opened, besides `O_RDONLY`.
+pub(crate) const LOCAL_OPEN_FLAGS: i32 =
+    libc::O_CLOEXEC | libc::O_DIRECTORY | libc::O_NOCTTY | libc::O_NOFOLLOW | libc::O_NONBLOCK | O_LARGEFILE;
+
+/// The kernel's value, which it adds to every `open`. The C library defines it as 0.
+pub(crate) const O_LARGEFILE: i32 = 0o100_000;
+
+/// Maximum number of a file's bytes in a snapshot, and maximum size of a held file.
 pub(crate) const SNAPSHOT_BYTES_MAX: usize = 128 << 10;
 
 /// Size of a [`Chunk`].

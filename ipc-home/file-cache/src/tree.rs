@@ -5,19 +5,27 @@ use std::collections::HashMap;
 
 use machine::pid::HomePid;
 
-use crate::protocol::{Attributes, Context, DirectoryId, Entry, NAME_BYTES_MAX, Name, Update};
+use crate::protocol::{
+    Attributes, Context, DirectoryId, Entry, FileId, HeldFile, InodeId, NAME_BYTES_MAX, Name, Update,
+};
 
 /// Directories by path, and the contexts of threads.
 #[derive(Debug, Default)]
 pub(crate) struct Tree {
     root: Option<DirectoryId>,
     directories: HashMap<DirectoryId, Directory>,
+    /// One of the directories with each identity.
+    by_inode: HashMap<InodeId, DirectoryId>,
     threads: HashMap<HomePid, Promised<Option<Context>>>,
+    /// The size of each held file in the tree.
+    held: HashMap<FileId, usize>,
+    held_bytes: usize,
 }
 
 #[derive(Debug)]
 struct Directory {
     parent: Option<(DirectoryId, Name)>,
+    inode: Option<InodeId>,
     /// Number of the update that added the directory.
     since: u64,
     /// Whether a name that is not in `entries` is missing.
@@ -76,6 +84,28 @@ impl Tree {
         self.directories.get(&id).is_some_and(|directory| directory.attributes.is_some())
     }
 
+    pub(crate) fn directory_with(&self, inode: InodeId) -> Option<DirectoryId> {
+        self.by_inode.get(&inode).copied()
+    }
+
+    pub(crate) fn inode_of(&self, id: DirectoryId) -> Option<InodeId> {
+        self.directories.get(&id)?.inode
+    }
+
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.held_bytes
+    }
+
+    pub(crate) fn entry_count(&self, id: DirectoryId) -> usize {
+        self.directories.get(&id).map_or(0, |directory| directory.entries.len())
+    }
+
+    /// Returns the names in a directory that may be regular files.
+    pub(crate) fn file_names(&self, id: DirectoryId) -> impl Iterator<Item = &Name> {
+        let entries = self.directories.get(&id).into_iter().flat_map(|directory| &directory.entries);
+        entries.filter(|(_, entry)| matches!(entry.value, Entry::File(_))).map(|(name, _)| name)
+    }
+
     pub(crate) fn has_thread(&self, tid: HomePid) -> bool {
         self.threads.contains_key(&tid)
     }
@@ -96,60 +126,91 @@ impl Tree {
         Some([b"/", &names.join(&b'/')[..]].concat())
     }
 
-    /// Applies the update with this number. An update that refers to a withdrawn directory has no effect.
-    pub(crate) fn apply(&mut self, update: Update, since: u64) {
+    /// Applies the update with this number, and returns the held files that it has withdrawn or could not add. An update
+    /// that refers to a withdrawn directory has no effect.
+    pub(crate) fn apply(&mut self, update: Update, since: u64) -> Vec<FileId> {
+        if let Some(HeldFile { id, content, .. }) = update.held_file() {
+            self.held_bytes += content.len();
+            self.held_bytes -= self.held.insert(*id, content.len()).unwrap_or(0);
+        }
+        let mut removed = Vec::new();
         match update {
-            Update::Reset | Update::Refuse => *self = Tree::default(),
-            Update::AddDirectory { id, parent, listing } => self.add_directory(id, parent, listing, since),
+            Update::Reset | Update::Refuse => return std::mem::take(self).held.into_keys().collect(),
+            Update::AddDirectory { id, inode, parent, listing } => {
+                let is_listed = listing.is_some();
+                let entries = listing.into_iter().flatten().map(|(name, entry)| {
+                    let value = if entry == Entry::File(None) { entry } else { Entry::Unknown };
+                    (name, Promised { value, since })
+                });
+                let entries = entries.collect();
+                let directory = Directory { parent, inode, since, is_listed, entries, attributes: None };
+                removed.extend(self.add_directory(id, directory));
+            }
             // Such an entry could form a cycle.
             Update::SetEntry(_, _, Entry::Directory(_)) => {}
-            Update::SetEntry(id, name, entry) => self.set_entry(id, name, Promised { value: entry, since }),
+            Update::SetEntry(id, name, value) => {
+                removed.extend(self.set_entry(id, name, Promised { value, since }))
+            }
             Update::SetAttributes(id, attributes) => {
+                let mut attributes = attributes.map(|value| Promised { value, since });
                 if let Some(directory) = self.directories.get_mut(&id) {
-                    directory.attributes = attributes.map(|value| Promised { value, since });
+                    std::mem::swap(&mut directory.attributes, &mut attributes);
                 }
+                removed.push(Entry::File(attributes.map(|attributes| attributes.value)));
             }
             Update::SetThread(tid, value) => _ = self.threads.insert(tid, Promised { value, since }),
             Update::ForgetThread(tid) => _ = self.threads.remove(&tid),
             Update::ForgetThreads => self.threads.clear(),
             Update::ForgetSnapshot(..) => {}
         }
+        self.drop_entries(removed)
     }
 
-    fn add_directory(
-        &mut self,
-        id: DirectoryId,
-        parent: Option<(DirectoryId, Name)>,
-        listing: Option<Vec<(Name, Entry)>>,
-        since: u64,
-    ) {
-        match &parent {
-            _ if self.has_directory(id) => return,
-            None if self.root.is_none() => self.root = Some(id),
+    /// Adds a directory, and returns the entry that it replaces.
+    fn add_directory(&mut self, id: DirectoryId, directory: Directory) -> Option<Entry> {
+        let replaced = match &directory.parent {
+            _ if self.has_directory(id) => return None,
+            None if self.root.is_none() => {
+                self.root = Some(id);
+                None
+            }
             Some((parent, name)) if self.has_directory(*parent) => {
-                self.set_entry(*parent, name.clone(), Promised { value: Entry::Directory(id), since });
+                let entry = Promised { value: Entry::Directory(id), since: directory.since };
+                self.set_entry(*parent, name.clone(), entry)
             }
-            _ => return,
-        }
-        let is_listed = listing.is_some();
-        let entries = listing.into_iter().flatten().map(|(name, entry)| {
-            let value = if matches!(entry, Entry::Directory(_)) { Entry::Unknown } else { entry };
-            (name, Promised { value, since })
-        });
-        let directory = Directory { parent, since, is_listed, entries: entries.collect(), attributes: None };
+            _ => return None,
+        };
+        self.by_inode.extend(directory.inode.map(|inode| (inode, id)));
         self.directories.insert(id, directory);
+        replaced
     }
 
-    fn set_entry(&mut self, id: DirectoryId, name: Name, entry: Promised<Entry>) {
-        let Some(directory) = self.directories.get_mut(&id) else { return };
-        let mut removed: Vec<_> = directory.entries.insert(name, entry).into_iter().collect();
+    /// Returns the entry that was replaced, or the new one if its directory is unknown.
+    fn set_entry(&mut self, id: DirectoryId, name: Name, entry: Promised<Entry>) -> Option<Entry> {
+        let Some(directory) = self.directories.get_mut(&id) else { return Some(entry.value) };
+        Some(directory.entries.insert(name, entry)?.value)
+    }
+
+    /// Forgets everything below entries that have been removed, and returns the held files among it.
+    fn drop_entries(&mut self, mut removed: Vec<Entry>) -> Vec<FileId> {
+        let mut files = Vec::new();
         while let Some(entry) = removed.pop() {
-            if let Entry::Directory(child) = entry.value
-                && let Some(child) = self.directories.remove(&child)
-            {
-                removed.extend(child.entries.into_values());
+            match entry {
+                Entry::File(Some(attributes)) => files.extend(attributes.held.map(|held| held.id)),
+                Entry::Directory(id) if let Some(directory) = self.directories.remove(&id) => {
+                    if let Some(inode) =
+                        directory.inode.filter(|inode| self.directory_with(*inode) == Some(id))
+                    {
+                        self.by_inode.remove(&inode);
+                    }
+                    removed.push(Entry::File(directory.attributes.map(|attributes| attributes.value)));
+                    removed.extend(directory.entries.into_values().map(|entry| entry.value));
+                }
+                _ => {}
             }
         }
+        self.held_bytes -= files.iter().filter_map(|id| self.held.remove(id)).sum::<usize>();
+        files
     }
 
     /// Returns a thread's context, if it was promised by update `visible` or earlier.
@@ -158,16 +219,16 @@ impl Tree {
         context.value.filter(|_| context.since <= visible).ok_or(Gap::Unusable)
     }
 
-    /// Resolves a path of a thread with this working directory as the kernel would, using the updates up to `visible`.
+    /// Resolves a path as the kernel would, using the updates up to `visible`. A relative path begins at `start`.
     pub(crate) fn resolve<'a>(
         &'a self,
-        cwd: Option<DirectoryId>,
+        start: Option<DirectoryId>,
         path: &'a [u8],
         follows: bool,
         visible: u64,
     ) -> Result<Found<'a>, Gap<'a>> {
         let mut pending = Vec::new();
-        let mut id = self.start_path(cwd, path, &mut pending)?;
+        let mut id = self.start_path(start, path, &mut pending)?;
         let mut links = 0;
         loop {
             let directory = self.directories.get(&id).ok_or(Gap::Context)?;

@@ -31,7 +31,7 @@ pub(super) struct ThreadCalls {
     pub(super) announced_read: Option<NextRead>,
     /// The piece of a large read that follows the call that arrived last.
     pub(super) next_read: Option<NextRead>,
-    /// Whether all work from the guest is dropped, because a write that the program relies on has failed.
+    /// Whether all work from the guest is dropped, because a write or `open` that the program relies on has failed.
     is_discarding: bool,
 }
 
@@ -72,10 +72,8 @@ impl ThreadCalls {
         if self.is_discarding {
             return;
         }
-        // An unblocked signal can kill the process, so a new mask must not overtake a write either.
-        let last_call = self.queue.iter().rposition(|work| work.is_call() || work.is_write());
-        let after_last_call = last_call.map_or(0, |at| at + 1);
-        let replaced = (after_last_call..self.queue.len()).find(|at| self.queue[*at].is_replaced_by(&work));
+        let after_barrier = self.queue.iter().rposition(Work::is_barrier).map_or(0, |at| at + 1);
+        let replaced = (after_barrier..self.queue.len()).find(|at| self.queue[*at].is_replaced_by(&work));
         match replaced {
             Some(at) => self.queue[at] = work,
             None if self.queue.len() < QUEUED_WORK_MAX => self.queue.push_back(work),

@@ -121,6 +121,7 @@ impl Deputy {
             Work::RemoteAccess { seq, access } => self.start_access(thread, seq, *access)?,
             Work::RobustList => self.mirror_robust_list(thread)?,
             Work::DescriptorChange(change) => self.apply_descriptor_change(thread, change)?,
+            Work::LocalOpen(open, file) => self.apply_local_open(thread, open, &file)?,
             Work::Write(batch, data) => self.start_batch(thread, batch, &data)?,
             Work::Exit { nr, status } => shadow.exit(nr, status)?,
             Work::ProcessKilled(signal) => self.kill_with_signal(thread, signal)?,

@@ -251,7 +251,11 @@ impl Deputy {
             FromBody::AttachThread { .. }
             | FromBody::CachedCalls(_)
             | FromBody::OutOfMemory
-            | FromBody::RequestSnapshot(_) => return,
+            | FromBody::RequestSnapshot(_)
+            | FromBody::RequestDescriptorTable => return,
+            FromBody::LocalOpen(_) => {
+                return tracing::warn!(%tid, "the guest has opened a file that is not held");
+            }
             FromBody::ReadAhead(chunk) => return self.send_chunk(tid, chunk),
             FromBody::ConfirmChanges => {
                 let confirmation =

@@ -137,14 +137,14 @@ pub enum Effect {
     FileOpened(LocalPid, ProcessFd),
     /// This thread has opened a descriptor that may get a snapshot. The reply to its call follows.
     SnapshotPossible(LocalPid, i32),
-    /// A write has failed that the guest has already completed. The process waits for
-    /// [`Deputy::exit_after_failed_write`](super::Deputy::exit_after_failed_write).
-    WriteFailed {
-        /// The process that has written.
+    /// A call has failed that the guest has already completed. The process waits for
+    /// [`Deputy::exit_after_late_failure`](super::Deputy::exit_after_late_failure).
+    LateFailure {
+        /// The process that has made the call.
         pid: LocalPid,
-        /// Its descriptor.
-        fd: i32,
-        /// The error of the write.
+        /// The call, such as "write to descriptor 3".
+        call: String,
+        /// Its error.
         errno: Errno,
     },
     /// A thread has a new program image; nothing of it has run yet.

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Instant;
 
 use bytes::Bytes;
-use file_cache::{DescriptorChange, WriteBatch};
+use file_cache::{DescriptorChange, HeldDescriptor, LocalOpen, WriteBatch};
 use migration::process::deadline::CallExpiry;
 use migration::travel::image::SignalAction;
 
@@ -87,6 +87,7 @@ pub(super) enum Work {
     RemoteAccess { seq: u64, access: Box<RemoteAccess> },
     RobustList,
     DescriptorChange(DescriptorChange),
+    LocalOpen(LocalOpen, HeldDescriptor),
     Write(WriteBatch, Bytes),
     SignalMask(u64),
     SignalAction(i32, SignalAction),
@@ -105,6 +106,7 @@ impl Work {
             Work::RemoteAccess { .. } => "remote access",
             Work::RobustList => "robust list update",
             Work::DescriptorChange(_) => "descriptor change",
+            Work::LocalOpen(..) => "new descriptor",
             Work::Write(..) => "batch of writes",
             Work::SignalMask(_) => "signal mask update",
             Work::SignalAction(..) => "signal action update",
@@ -125,7 +127,7 @@ impl Work {
         Some(QueuedCall { seq: *seq, nr, first_arg, attempt })
     }
 
-    /// Returns whether `later` supersedes this item, provided that no call is queued between them.
+    /// Returns whether `later` supersedes this item, provided that no barrier is queued between them.
     pub(super) fn is_replaced_by(&self, later: &Work) -> bool {
         match (self, later) {
             (Work::SignalMask(_), Work::SignalMask(_)) | (Work::RobustList, Work::RobustList) => true,
@@ -148,6 +150,12 @@ impl Work {
 
     pub(super) fn is_write(&self) -> bool {
         matches!(self, Work::Write(..))
+    }
+
+    /// Returns whether a later update must not replace one that precedes this item. An unblocked signal can kill the
+    /// process before a write, and an offset may belong to an earlier descriptor with the same number.
+    pub(super) fn is_barrier(&self) -> bool {
+        self.is_call() || matches!(self, Work::Write(..) | Work::LocalOpen(..))
     }
 
     /// Returns whether this work item needs a reply. Such items are rejected while the family comes home; the

@@ -13,7 +13,6 @@ use rustix::fs::{IFlags, OFlags, fcntl_getfl, fstatfs, ioctl_getflags};
 
 use super::descriptors::fdinfo_field;
 use super::state::{Effect, Thread};
-use super::work::Work;
 use super::{Deputy, TraceResult};
 use crate::protocol::ToBody;
 
@@ -26,6 +25,7 @@ impl Deputy {
         } else if data.is_empty() {
             let file = self.file_for_grant(thread.pid, batch.fd);
             let is_granted = file.is_some_and(|file| is_ordinary(&file, thread.pid, batch.fd))
+                && thread.calls.tid == thread.pid
                 && self.has_private_descriptors(thread.pid);
             self.confirm_batch(thread, batch, is_granted);
         } else {
@@ -35,26 +35,14 @@ impl Deputy {
         Ok(())
     }
 
-    /// Handles the end of a batch. After a failure the thread executes nothing more, since its program has gone on as if
-    /// the write had succeeded.
+    /// Handles the end of a batch.
     pub(super) fn finish_batch(&mut self, thread: &mut Thread, batch: WriteBatch, result: Result<(), Errno>) {
         match result {
             Ok(()) => {
                 let is_granted = self.file_for_grant(thread.pid, batch.fd).is_some();
                 self.confirm_batch(thread, batch, is_granted);
             }
-            Err(errno) => {
-                thread.calls.discard_all_work();
-                self.effects.push_back(Effect::WriteFailed { pid: thread.pid, fd: batch.fd, errno });
-            }
-        }
-    }
-
-    /// Makes a process exit after [`Effect::WriteFailed`].
-    pub fn exit_after_failed_write(&mut self, pid: LocalPid, status: i32) {
-        if let Some(thread) = self.threads.get_mut(&pid) {
-            thread.calls.queue.push_back(Work::Exit { nr: libc::SYS_exit_group, status });
-            self.wake_thread(pid);
+            Err(errno) => self.fail_late(thread, format!("write to descriptor {}", batch.fd), errno),
         }
     }
 
@@ -80,10 +68,9 @@ impl Deputy {
         is_safe.then_some(file)
     }
 
-    /// Returns whether no other task can replace a process's descriptors. The caller has taken one of its threads out of
-    /// the table.
-    fn has_private_descriptors(&self, pid: LocalPid) -> bool {
-        self.threads_of(pid).next().is_none()
+    /// Returns whether no task but a process's main thread can replace its descriptors.
+    pub(super) fn has_private_descriptors(&self, pid: LocalPid) -> bool {
+        self.threads_of(pid).all(|thread| thread.calls.tid == pid)
             && !self.pids().any(|other| other != pid && kcmp::share_files_or_cwd(pid, other))
     }
 }

@@ -106,7 +106,12 @@ impl Guest {
             _ => return trap.resume(),
         };
         match special {
-            Special::Mmap => on_mmap(bodies, trap),
+            Special::Mmap => {
+                if trap.registers.r10 & libc::MAP_ANONYMOUS as u64 == 0 {
+                    self.handlers.observe(bodies, tid, FamilyEvent::MappingFile);
+                }
+                on_mmap(bodies, trap)
+            }
             Special::Munmap => on_munmap(bodies, trap),
             Special::Clone(flags) => self.start_clone(trap, flags),
             Special::Exec => self.forward_exec(trap),

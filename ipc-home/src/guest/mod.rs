@@ -63,6 +63,7 @@ pub use trip_time::TripSummary;
 
 use std::collections::{BTreeMap, HashMap};
 use std::os::fd::AsFd;
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -144,6 +145,12 @@ impl Guest {
             home_shared_faults: HomeSharedFaults::default(),
             stored_pages: None,
         }
+    }
+
+    /// Takes the seccomp listener of the thread whose call the file cache has just answered. Its next call will arrive there.
+    pub fn take_answered_listener(&mut self) -> Option<Rc<OwnedFd>> {
+        let tid = self.bodies.outbox.last_cached_caller.take()?;
+        Some(Rc::clone(&self.bodies.process_of(tid)?.listener))
     }
 
     /// Returns the next message for home or request to the warden. Order is preserved for each thread.
@@ -321,6 +328,7 @@ impl Guest {
             | ToBody::PromiseWithdrawn(_)
             | ToBody::FileSnapshot(_)
             | ToBody::FileChunk(_)
+            | ToBody::DescriptorTable { .. }
             | ToBody::WriteConfirmed { .. }
             | ToBody::ChangesReceived => {}
             ToBody::Stop => signals::mirror_job_control(&mut self.bodies, tid, true),

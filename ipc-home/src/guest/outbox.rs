@@ -76,6 +76,8 @@ pub enum Effect {
     },
     /// Ask home for promises about a path.
     LookUpFile(file_cache::Lookup),
+    /// Let home close files that it holds for this guest.
+    ReleaseFiles(Vec<file_cache::FileId>),
     /// A thread has exited here. Close its stream after its last messages.
     ThreadExited {
         /// The thread that has exited.
@@ -111,6 +113,8 @@ pub(super) struct Outbox {
     pub(super) forwarded_calls: u64,
     /// The number of calls that were answered here and have not been reported to home.
     unreported_cached_calls: u64,
+    /// The thread that has made the last of them.
+    pub(super) last_cached_caller: Option<HomePid>,
     /// The payload bytes of the forwarded calls and their replies.
     pub(super) forwarded_bytes: u64,
     /// The part of `forwarded_bytes` that was sent to home.
@@ -146,6 +150,8 @@ impl Outbox {
             FromBody::DescriptorChange(_)
             | FromBody::ReadAhead(_)
             | FromBody::RequestSnapshot(_)
+            | FromBody::LocalOpen(_)
+            | FromBody::RequestDescriptorTable
             | FromBody::CachedCalls(_) => {}
             // The file may be one that another process has a grant for.
             FromBody::MapFile { args, .. } if args[3] & libc::MAP_SHARED as u64 != 0 => {
@@ -181,6 +187,7 @@ impl Outbox {
     /// Counts a call that was answered here.
     pub(super) fn count_cached_call(&mut self, tid: HomePid) {
         self.unreported_cached_calls += 1;
+        self.last_cached_caller = Some(tid);
         if self.unreported_cached_calls == UNREPORTED_CALLS_MAX {
             self.report_cached_calls(tid);
         }

@@ -43,6 +43,7 @@ pub use gather::{Deviation, GatherError, GatheredCall, gather, gather_piece};
 pub use home::{BadCallRequest, RelocatedCall, relocate};
 pub(crate) use memory::read_string;
 pub use memory::{MemFault, Memory};
+pub(crate) use padding::RecordKind;
 pub use request::{Fixup, OutputBuf, OutputCondition, OutputLength, PointerSite, Request, RestartBuffer};
 pub use scatter::{BadReply, OutputDestinations};
 pub use split::{AfterPiece, ChunkedIo, PiecewiseKind};

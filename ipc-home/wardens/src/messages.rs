@@ -303,6 +303,9 @@ pub(super) enum ToHome {
     /// Asks for promises about a path.
     #[strum(serialize = "look up file")]
     LookUpFile(file_cache::Lookup),
+    /// Lets home close files that it holds for this guest.
+    #[strum(serialize = "release files")]
+    ReleaseFiles(Vec<file_cache::FileId>),
 }
 
 /// A chunk of shared memory. The bytes between the requested offset and `start` are zero.

@@ -60,12 +60,17 @@ impl<T: Serialize + 'static> Outbox<T> {
     /// Sends or queues a frame. Queued frames pause reading from the same stream, so a peer that does not read replies
     /// gets no more.
     pub(super) fn send(&self, message: T, tail: Bytes) {
+        self.send_large(message, 0, tail);
+    }
+
+    /// Like [`Outbox::send`], for a message that itself takes `message_bytes`.
+    pub(super) fn send_large(&self, message: T, message_bytes: usize, tail: Bytes) {
         let mut queue = self.queue.borrow_mut();
         // A lost peer is detected when the connection closes.
         if queue.has_failed {
             return;
         }
-        let charge = self.backlog.charge_outgoing(tail.len());
+        let charge = self.backlog.charge_outgoing(message_bytes + tail.len());
         queue.frames.push_back((message, tail, charge));
         let Some(sender) = queue.idle_sender.take() else { return };
         drop(queue);

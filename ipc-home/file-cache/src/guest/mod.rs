@@ -1,9 +1,12 @@
 //! The guest's side: answers calls from promises, without I/O or clocks.
 
 mod contacts;
+mod descriptor_tables;
 mod forwarded_reads;
 mod lookups;
 mod open_files;
+mod paths;
+mod releases;
 mod window;
 mod writes;
 
@@ -14,15 +17,18 @@ use machine::pid::HomePid;
 
 pub use self::contacts::CONTACT_VALIDITY;
 use self::contacts::Contacts;
+use self::descriptor_tables::DescriptorTables;
 use self::forwarded_reads::ForwardedReads;
 use self::lookups::LookupFilter;
 use self::open_files::OpenFiles;
+use self::releases::Releases;
 pub use self::writes::WriteLogs;
-use crate::call::{Answer, Call, Kind, Operation, PathQuestion};
+use crate::call::{Answer, Call, Kind, Operation, PathCall, PathQuestion};
 use crate::protocol::{
-    Attributes, CHUNK_BYTES, Chunk, DescriptorChange, Lookup, PROMISED_BYTES_MAX, Snapshot, Update,
+    CHUNK_BYTES, Chunk, DescriptorChange, DescriptorTable, FileId, HELD_BYTES_MAX, LocalOpen, Lookup,
+    PROMISED_BYTES_MAX, Snapshot, Update,
 };
-use crate::tree::{Found, Gap, Tree};
+use crate::tree::Tree;
 
 /// The promises that a guest holds for one family.
 ///
@@ -31,7 +37,8 @@ use crate::tree::{Found, Gap, Tree};
 /// 1. [`Cache::answer`] has no effect. If its output can be written, [`Cache::on_answered`] applies the call.
 /// 2. Otherwise [`Cache::on_unanswered`] precedes [`Cache::on_call_sent`], [`Cache::on_reply`] and
 ///    [`Cache::on_completed`].
-/// 3. What [`Cache::next_output`] returns must be sent ahead of the thread's next message.
+/// 3. What [`Cache::next_output`] returns must be sent ahead of the thread's next message. Once home has received a
+///    thread's outputs, [`Cache::on_changes_confirmed`] must be called.
 #[derive(Debug, Default)]
 pub struct Cache {
     tree: Tree,
@@ -44,6 +51,8 @@ pub struct Cache {
     is_refused: bool,
     contacts: Contacts,
     files: OpenFiles,
+    tables: DescriptorTables,
+    releases: Releases,
     forwarded_reads: ForwardedReads,
     lookups: LookupFilter,
     outputs: VecDeque<Output>,
@@ -60,6 +69,12 @@ pub enum Output {
     ReadAhead(HomePid, Chunk),
     /// A request for a snapshot of this descriptor as of the end of the thread's next call, which reads it.
     RequestSnapshot(HomePid, i32),
+    /// A request for the descriptor table as of the end of the thread's next call.
+    RequestDescriptorTable(HomePid),
+    /// A new descriptor, for the call stream of this thread.
+    Open(HomePid, LocalOpen),
+    /// Home may close these held files.
+    Release(Vec<FileId>),
 }
 
 impl Cache {
@@ -72,20 +87,29 @@ impl Cache {
     /// Applies the next update from home.
     pub fn apply(&mut self, mut update: Update) {
         self.applied += 1;
-        self.received_bytes += update.size_bytes();
-        // Home resets at half this size.
-        if self.is_refused || self.received_bytes > 2 * PROMISED_BYTES_MAX {
+        self.received_bytes += update.metadata_bytes();
+        // Home stops at half these sizes.
+        if self.is_refused
+            || self.received_bytes > 2 * PROMISED_BYTES_MAX
+            || self.tree.held_bytes() > 2 * HELD_BYTES_MAX
+        {
+            self.releases.on_withdrawn(update.held_file().map(|held| held.id));
             update = Update::Refuse;
         }
         match update {
             Update::Reset | Update::Refuse => {
                 (self.received_bytes, self.is_refused) = (0, update == Update::Refuse);
                 self.files.withdraw_all(self.applied);
+                self.lookups.clear();
             }
             Update::ForgetSnapshot(pid, fd) => self.files.withdraw(pid, fd, self.applied),
             _ => {}
         }
-        self.tree.apply(update, self.applied);
+        let withdrawn = self.tree.apply(update, self.applied);
+        if !withdrawn.is_empty() {
+            self.files.withdraw_held(&withdrawn);
+            self.releases.on_withdrawn(withdrawn);
+        }
     }
 
     /// Suspends all answers until the update with this number has been applied.
@@ -105,7 +129,9 @@ impl Cache {
     }
 
     /// Prepares for a call that a thread is about to send home.
-    pub fn on_call_sent(&mut self, tid: HomePid, now: Instant) {
+    pub fn on_call_sent(&mut self, tid: HomePid, call: &Call, now: Instant) {
+        self.tables.begin(tid, call.table_effect);
+        self.send_opens(tid);
         self.files.send_offsets(tid, &mut self.outputs);
         self.contacts.on_call_sent(tid, now, self.applied);
     }
@@ -117,7 +143,8 @@ impl Cache {
 
     /// Applies a call that only home has answered.
     pub fn on_completed(&mut self, tid: HomePid, call: &Call, result: i64) {
-        match call.0 {
+        self.tables.complete(tid, call.table_effect, result);
+        match call.kind {
             Kind::Descriptor(fd, read @ Operation::Read { .. }) if self.files.contains(tid, fd) => {
                 if result < 0 {
                     return self.files.give_back(tid, |other| other == fd, &mut self.outputs);
@@ -137,6 +164,11 @@ impl Cache {
         self.files.add(tid, snapshot, content, is_new);
     }
 
+    /// Adds the table that home has sent for an [`Output::RequestDescriptorTable`], once the thread's call has completed.
+    pub fn add_descriptor_table(&mut self, tid: HomePid, table: DescriptorTable) {
+        self.tables.insert(tid, table);
+    }
+
     /// Adds the content that home has sent for an [`Output::ReadAhead`].
     pub fn add_chunk(&mut self, tid: HomePid, chunk: Chunk, content: Vec<u8>) {
         self.files.add_chunk(tid, chunk, content);
@@ -145,16 +177,14 @@ impl Cache {
     /// Returns the outcome of a call, if the promises decide it.
     #[must_use]
     pub fn answer(&self, tid: HomePid, call: &Call, now: Instant) -> Option<Answer> {
-        if let Kind::Descriptor(fd, Operation::Close) = call.0 {
+        if let Kind::Descriptor(fd, Operation::Close) = call.kind {
             return self.files.answer(tid, fd, Operation::Close);
         }
         self.settled_withdrawal()?;
         let visible = self.contacts.visible_update(tid, now)?;
         let context = || self.tree.context(tid, visible).ok();
-        match &call.0 {
-            Kind::Path { path, follows, question } => {
-                answer_question(*question, &self.tree.resolve(context()?.cwd, path, *follows, visible).ok()?)
-            }
+        match &call.kind {
+            Kind::Path(call) => self.answer_path(tid, call, visible),
             Kind::Descriptor(fd, operation) => self.files.answer(tid, *fd, *operation),
             Kind::GetCwd { buffer, size } => {
                 let mut path = self.tree.path_of(context()?.cwd?)?;
@@ -169,15 +199,29 @@ impl Cache {
 
     /// Applies a call whose answer the program has received.
     pub fn on_answered(&mut self, tid: HomePid, call: &Call, answer: &Answer) {
-        if let Kind::Descriptor(fd, operation) = call.0 {
-            self.files.apply(tid, fd, operation, answer.result, &mut self.outputs);
+        match (&call.kind, i32::try_from(answer.result)) {
+            (&Kind::Descriptor(fd, operation), _) => {
+                self.files.apply(tid, fd, operation, answer.result, &mut self.outputs);
+                if operation == Operation::Close {
+                    self.tables.on_local_close(tid, fd);
+                }
+            }
+            (Kind::Path(call @ PathCall { question: PathQuestion::Open { flags }, .. }), Ok(fd @ 0..)) => {
+                self.open_locally(tid, call, (fd, *flags));
+            }
+            _ => {}
         }
     }
 
     /// Prepares for a call that the cache has not answered, and asks for the promises that it lacked.
     pub fn on_unanswered(&mut self, tid: HomePid, call: &Call, now: Instant) {
+        self.send_opens(tid);
         let (files, outputs) = (&mut self.files, &mut self.outputs);
-        match call.0 {
+        match call.kind {
+            Kind::Descriptor(
+                _,
+                Operation::GetStatusFlags | Operation::GetCloseOnExec | Operation::SetCloseOnExec(_),
+            ) => {}
             Kind::Other => files.give_back(tid, |_| true, outputs),
             // The read's result tells the new offset.
             Kind::Descriptor(fd, Operation::Read { .. }) if files.await_read(tid, fd) => {}
@@ -192,92 +236,62 @@ impl Cache {
             }
             _ => {}
         }
-        if let Kind::Path { path, follows, question } = &call.0
-            && !self.is_refused
-            && (self.tree.has_root() || self.lookups.is_busy(now))
-            && let Some(lookup) = self.lookup_for(tid, path, *follows, *question)
-        {
-            self.outputs.push_back(Output::Lookup(lookup));
+        if let Kind::Path(call) = &call.kind {
+            self.on_path_miss(tid, call, now);
         }
+        self.tables.begin(tid, call.table_effect);
     }
 
     /// Applies a call that both the cache and home have answered. Home needs no change for it.
     pub fn on_answered_by_both(&mut self, tid: HomePid, call: &Call, answer: &Answer) {
-        self.on_answered(tid, call, answer);
-        if let Kind::Descriptor(fd, _) = call.0 {
+        if let Kind::Descriptor(fd, operation) = call.kind {
+            self.files.apply(tid, fd, operation, answer.result, &mut self.outputs);
             self.files.mark_offset_sent(tid, fd);
+        }
+        self.tables.complete(tid, call.table_effect, answer.result);
+    }
+
+    /// Sends home the descriptors that the guest has opened for a thread, before home executes something that may use them.
+    pub fn send_opens(&mut self, tid: HomePid) {
+        for open in self.files.take_unsent(tid) {
+            self.releases.on_open_sent(tid, open.file);
+            self.outputs.push_back(Output::Open(tid, open));
         }
     }
 
-    fn lookup_for(
-        &mut self,
-        tid: HomePid,
-        path: &[u8],
-        follows: bool,
-        question: PathQuestion,
-    ) -> Option<Lookup> {
-        let wants_attributes = match question {
-            PathQuestion::Stat { .. } => true,
-            PathQuestion::Access { mode } => mode != libc::F_OK && mode & libc::W_OK == 0,
-            PathQuestion::ReadLink { .. } | PathQuestion::FailsIfMissing => false,
-        };
-        let context = self.tree.context(tid, u64::MAX);
-        let wants_file_attributes = match context
-            .and_then(|context| self.tree.resolve(context.cwd, path, follows, u64::MAX))
-        {
-            Err(Gap::Context | Gap::Entry(..)) => false,
-            Ok(Found::Directory(_, None)) if wants_attributes => false,
-            Ok(Found::File(id, name, None)) if wants_attributes && self.lookups.is_repeated(id, name) => true,
-            _ => return None,
-        };
-        let path = path.to_vec();
-        Some(Lookup {
-            tid,
-            path,
-            follows,
-            wants_directory_attributes: wants_attributes,
-            wants_file_attributes,
-        })
+    /// Records that home has received all of a thread's outputs.
+    pub fn on_changes_confirmed(&mut self, tid: HomePid) {
+        self.releases.on_confirmed(tid);
     }
 
-    /// Leaves all descriptors of a thread to home, before it creates a task, executes a program or exits.
+    /// Leaves all descriptors of a thread to home, before it creates a task, executes a program or migrates.
     pub fn give_back_descriptors(&mut self, tid: HomePid) {
+        self.send_opens(tid);
         self.files.give_back(tid, |_| true, &mut self.outputs);
+        self.tables.remove(tid);
+    }
+
+    /// Like [`Cache::give_back_descriptors`], for a thread that exits. Home need not create descriptors for that.
+    pub fn give_back_before_exit(&mut self, tid: HomePid) {
+        self.files.drop_unsent(tid);
+        self.give_back_descriptors(tid);
     }
 
     /// Drops the state of a thread that has exited.
     pub fn on_thread_exit(&mut self, tid: HomePid) {
         self.contacts.remove(tid);
         self.files.remove_thread(tid);
+        self.tables.remove(tid);
+        self.releases.on_confirmed(tid);
         self.forwarded_reads.remove_thread(tid);
     }
 
     /// Returns the next message for home.
     pub fn next_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front()
-    }
-}
-
-fn answer_question(question: PathQuestion, found: &Found<'_>) -> Option<Answer> {
-    let attributes: Option<&Attributes> = match *found {
-        Found::Error(errno) => return Some(Answer::error(errno)),
-        Found::Directory(_, attributes) | Found::File(_, _, attributes) => attributes,
-        Found::Symlink(_) => None,
-    };
-    match (question, found) {
-        (PathQuestion::FailsIfMissing, _) => None,
-        (PathQuestion::Stat { buffer }, _) => Some(Answer::stat(buffer, &attributes?.stat)),
-        (PathQuestion::ReadLink { buffer, size }, Found::Symlink(target)) => {
-            Some(Answer::bytes(buffer, &target[..size.min(target.len())]))
-        }
-        (PathQuestion::ReadLink { .. }, _) => Some(Answer::error(libc::EINVAL)),
-        (PathQuestion::Access { mode: libc::F_OK }, _) => Some(Answer::result(0)),
-        // A file system can become read-only, and a file immutable, without an event.
-        (PathQuestion::Access { mode }, _) if mode & libc::W_OK != 0 => None,
-        (PathQuestion::Access { mode }, _) if attributes?.is_executable || mode & libc::X_OK == 0 => {
-            Some(Answer::result(0))
-        }
-        (PathQuestion::Access { .. }, _) => Some(Answer::error(libc::EACCES)),
+        self.outputs.pop_front().or_else(|| {
+            let released = self.releases.take(|file| self.files.has_unsent(file));
+            (!released.is_empty()).then_some(Output::Release(released))
+        })
     }
 }
 

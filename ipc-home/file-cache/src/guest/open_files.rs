@@ -3,6 +3,9 @@
 //! Each belongs to a process with one thread, and shares its open file description with no other descriptor. Only that
 //! thread's calls can therefore observe the offset, and home receives it before each of them. A call that could move,
 //! share or replace the descriptor *gives it back* to home.
+//!
+//! A descriptor that the guest has opened itself exists only here until the thread leaves a call to home. If it is closed
+//! before that, home never learns of it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -12,7 +15,9 @@ use machine::pid::HomePid;
 use super::Output;
 use super::window::Window;
 use crate::call::{Answer, Operation};
-use crate::protocol::{Chunk, DescriptorChange, SNAPSHOT_BYTES_MAX, Snapshot};
+use crate::protocol::{
+    Attributes, Chunk, DescriptorChange, FileId, LocalOpen, O_LARGEFILE, SNAPSHOT_BYTES_MAX, Snapshot,
+};
 
 #[derive(Debug, Default)]
 pub(super) struct OpenFiles {
@@ -31,6 +36,17 @@ struct OpenFile {
     is_new: bool,
     /// A read was left to home and its result has not arrived, so the offset is unknown.
     awaits_result: bool,
+    local: Option<LocalDescriptor>,
+}
+
+/// The state of a descriptor that the guest has opened.
+#[derive(Clone, Copy, Debug)]
+struct LocalDescriptor {
+    file: FileId,
+    /// The flags of open(2), until the descriptor is sent home.
+    unsent_flags: Option<i32>,
+    /// The offset after the last entry of a directory. Its window holds all entries.
+    listing_end: Option<u64>,
 }
 
 impl OpenFiles {
@@ -48,19 +64,68 @@ impl OpenFiles {
         file.is_some_and(|file| !std::mem::replace(&mut file.awaits_result, true))
     }
 
+    pub(super) fn has_room(&self, tid: HomePid) -> bool {
+        self.files.len() < FILES_PER_FAMILY_MAX
+            && self.files.range((tid, 0)..=(tid, i32::MAX)).count() < FILES_PER_PROCESS_MAX
+    }
+
     pub(super) fn add(&mut self, tid: HomePid, snapshot: Snapshot, content: Vec<u8>, is_new: bool) {
-        let has_room = self.files.len() < FILES_PER_FAMILY_MAX
-            && self.files.range((tid, 0)..=(tid, i32::MAX)).count() < FILES_PER_PROCESS_MAX;
         let is_valid = snapshot.fd >= 0 && snapshot.size.max(snapshot.offset) <= FILE_BYTES_MAX;
-        if has_room && is_valid && content.len() <= SNAPSHOT_BYTES_MAX {
+        if self.has_room(tid) && is_valid && content.len() <= SNAPSHOT_BYTES_MAX {
             let (key, offset, window) =
                 ((tid, snapshot.fd), snapshot.offset, Window::new(snapshot.size, content));
             let promised = (snapshot.taken_after >= self.last_withdrawal).then_some((snapshot, window));
-            self.files.insert(
-                key,
-                OpenFile { offset, offset_at_home: offset, promised, is_new, awaits_result: false },
-            );
+            self.files.insert(key, OpenFile::new(offset, promised, is_new));
         }
+    }
+
+    /// Adds a descriptor of a held file. `last_update` is the number of the last update that was applied.
+    pub(super) fn add_local(
+        &mut self,
+        tid: HomePid,
+        (fd, flags): (i32, i32),
+        attributes: &Attributes,
+        last_update: u64,
+    ) {
+        let Some(held) = &attributes.held else { return };
+        let size = held.content.len() as u64;
+        let snapshot =
+            Snapshot { fd, taken_after: last_update, stat: attributes.stat.clone(), size, offset: 0 };
+        let promised = Some((snapshot, Window::new(size, held.content.clone())));
+        let local =
+            LocalDescriptor { file: held.id, unsent_flags: Some(flags), listing_end: held.listing_end };
+        self.files.insert((tid, fd), OpenFile { local: Some(local), ..OpenFile::new(0, promised, true) });
+    }
+
+    /// Returns whether a held file has a descriptor that home does not know.
+    pub(super) fn has_unsent(&self, id: FileId) -> bool {
+        self.files
+            .values()
+            .filter_map(|file| file.local)
+            .any(|local| local.file == id && local.unsent_flags.is_some())
+    }
+
+    /// Returns the descriptors of a thread that home does not know, and takes them as sent.
+    pub(super) fn take_unsent(&mut self, tid: HomePid) -> impl Iterator<Item = LocalOpen> {
+        self.files.range_mut((tid, 0)..=(tid, i32::MAX)).filter_map(|(&(_, fd), file)| {
+            let local = file.local.as_mut()?;
+            let flags = local.unsent_flags.take()?;
+            file.offset_at_home = file.offset;
+            Some(LocalOpen { fd, file: local.file, flags, offset: file.offset })
+        })
+    }
+
+    /// Forgets the descriptors of a thread that home does not know.
+    pub(super) fn drop_unsent(&mut self, tid: HomePid) {
+        self.files
+            .extract_if((tid, 0)..=(tid, i32::MAX), |_, file| file.unsent_flags().is_some())
+            .for_each(drop);
+    }
+
+    pub(super) fn withdraw_held(&mut self, withdrawn: &[FileId]) {
+        let is_affected =
+            |file: &&mut OpenFile| file.local.is_some_and(|local| withdrawn.contains(&local.file));
+        self.files.values_mut().filter(is_affected).for_each(|file| file.promised = None);
     }
 
     pub(super) fn add_chunk(&mut self, tid: HomePid, Chunk { fd, offset }: Chunk, content: Vec<u8>) {
@@ -87,8 +152,28 @@ impl OpenFiles {
 
     pub(super) fn answer(&self, tid: HomePid, fd: i32, operation: Operation) -> Option<Answer> {
         let file = self.files.get(&(tid, fd)).filter(|file| !file.awaits_result)?;
-        let promised = file.promised.as_ref();
+        let (promised, listing_end) = (file.promised.as_ref(), file.listing_end());
         match operation {
+            Operation::GetStatusFlags => {
+                let flags = file.unsent_flags()? & !(libc::O_CLOEXEC | libc::O_NOCTTY) | O_LARGEFILE;
+                // Home cannot open a regular file again with this flag.
+                (listing_end.is_some() || flags & libc::O_NOFOLLOW == 0).then(|| Answer::result(flags.into()))
+            }
+            Operation::GetCloseOnExec => {
+                Some(Answer::result((file.unsent_flags()? & libc::O_CLOEXEC != 0).into()))
+            }
+            Operation::SetCloseOnExec(_) => file.unsent_flags().map(|_| Answer::result(0)),
+            Operation::List { buffer, count } => {
+                let ((snapshot, window), end) = (promised?, listing_end?);
+                match file.offset {
+                    offset if offset == end => Some(Answer::result(0)),
+                    0 if snapshot.size <= count => {
+                        Some(Answer::bytes(buffer, &window.get(0..snapshot.size)?))
+                    }
+                    _ => None,
+                }
+            }
+            Operation::Read { .. } | Operation::Seek { .. } if listing_end.is_some() => None,
             Operation::Close => file.is_new.then(|| Answer::result(0)),
             Operation::GetTerminalSettings => Some(Answer::error(libc::ENOTTY)),
             Operation::Stat { buffer } => Some(Answer::stat(buffer, &promised?.0.stat)),
@@ -135,11 +220,21 @@ impl OpenFiles {
                 self.read_ahead(tid, fd, start..end, outputs);
             }
             Operation::Seek { .. } => file.offset = result.cast_unsigned(),
-            Operation::Close => {
-                self.files.remove(&(tid, fd));
-                outputs.push_back(Output::Change(tid, DescriptorChange::Close(fd)));
+            Operation::List { .. } => file.offset = file.listing_end().unwrap_or(file.offset),
+            Operation::SetCloseOnExec(is_set) => {
+                if let Some(LocalDescriptor { unsent_flags: Some(flags), .. }) = &mut file.local {
+                    *flags = *flags & !libc::O_CLOEXEC | if is_set { libc::O_CLOEXEC } else { 0 };
+                }
             }
-            Operation::Stat { .. } | Operation::GetTerminalSettings => {}
+            Operation::Close => {
+                let is_at_home = file.unsent_flags().is_none();
+                outputs.extend(is_at_home.then_some(Output::Change(tid, DescriptorChange::Close(fd))));
+                self.files.remove(&(tid, fd));
+            }
+            Operation::Stat { .. }
+            | Operation::GetTerminalSettings
+            | Operation::GetStatusFlags
+            | Operation::GetCloseOnExec => {}
         }
     }
 
@@ -170,13 +265,13 @@ impl OpenFiles {
         }
     }
 
-    /// Sends home the offsets of a thread's descriptors that have moved.
+    /// Sends home the offsets of a thread's descriptors that have moved. Home must know all of them.
     pub(super) fn send_offsets(&mut self, tid: HomePid, outputs: &mut VecDeque<Output>) {
         let files = self.files.range_mut((tid, 0)..=(tid, i32::MAX));
         outputs.extend(files.filter_map(|(key, file)| file.take_seek(*key)));
     }
 
-    /// Gives back those descriptors of a thread that `is_affected` selects.
+    /// Gives back those descriptors of a thread that `is_affected` selects. Home must know all of them.
     pub(super) fn give_back(
         &mut self,
         tid: HomePid,
@@ -193,6 +288,18 @@ impl OpenFiles {
 }
 
 impl OpenFile {
+    fn new(offset: u64, promised: Option<(Snapshot, Window)>, is_new: bool) -> OpenFile {
+        OpenFile { offset, offset_at_home: offset, promised, is_new, awaits_result: false, local: None }
+    }
+
+    fn unsent_flags(&self) -> Option<i32> {
+        self.local?.unsent_flags
+    }
+
+    fn listing_end(&self) -> Option<u64> {
+        self.local?.listing_end
+    }
+
     /// Returns the change that brings home's offset up to date, if it needs one.
     fn take_seek(&mut self, (tid, fd): (HomePid, i32)) -> Option<Output> {
         let has_moved = std::mem::replace(&mut self.offset_at_home, self.offset) != self.offset;

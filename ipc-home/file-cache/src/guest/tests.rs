@@ -1,3 +1,5 @@
+mod local_opens;
+
 use std::time::Duration;
 
 use super::*;
@@ -10,19 +12,23 @@ const FD: u64 = 3;
 /// A cache that knows the empty root directory and the thread, whose last call was sent at the returned time.
 fn warm_cache() -> (Cache, Instant) {
     let (mut cache, now) = (Cache::default(), Instant::now());
-    cache.apply(Update::AddDirectory { id: ROOT, parent: None, listing: Some(Vec::new()) });
+    cache.apply(Update::AddDirectory { id: ROOT, inode: None, parent: None, listing: Some(Vec::new()) });
     cache.apply(Update::SetThread(TID, Some(Context { cwd: Some(ROOT), uid: 5, gid: 6 })));
     round_trip(&mut cache, now);
     (cache, now)
 }
 
 fn round_trip(cache: &mut Cache, now: Instant) {
-    cache.on_call_sent(TID, now);
+    cache.on_call_sent(TID, &harmless_call(), now);
     cache.on_reply(TID);
 }
 
 fn call(nr: i64, [first, second, third]: [u64; 3], path: &str) -> Call {
     Call::decode(nr.try_into().unwrap(), &[first, second, third, 0, 0, 0], |_, _| Some(path.into()))
+}
+
+fn harmless_call() -> Call {
+    call(libc::SYS_uname, [0; 3], "")
 }
 
 fn exists(cache: &Cache, path: &str, now: Instant) -> Option<bool> {
@@ -64,7 +70,7 @@ fn answers_end_soon_after_the_last_call_was_sent() {
     let late = start + CONTACT_VALIDITY;
     assert_eq!(exists(&cache, "a", late - Duration::from_micros(1)), Some(false));
     assert_eq!(exists(&cache, "a", late), None);
-    cache.on_call_sent(TID, late);
+    cache.on_call_sent(TID, &harmless_call(), late);
     assert_eq!(exists(&cache, "a", late), None, "home has not replied");
     cache.on_reply(TID);
     assert_eq!(exists(&cache, "a", late), Some(false));
@@ -82,7 +88,7 @@ fn nothing_is_answered_while_a_withdrawal_is_delayed() {
 #[test]
 fn a_promise_is_used_only_after_a_later_call() {
     let (mut cache, now) = warm_cache();
-    cache.on_call_sent(TID, now);
+    cache.on_call_sent(TID, &harmless_call(), now);
     cache.apply(Update::SetEntry(ROOT, b"a".to_vec(), Entry::File(None)));
     cache.on_reply(TID);
     assert_eq!(exists(&cache, "a", now), None);
@@ -93,7 +99,7 @@ fn a_promise_is_used_only_after_a_later_call() {
 #[test]
 fn outside_input_also_outdates_a_call_in_flight() {
     let (mut cache, now) = warm_cache();
-    cache.on_call_sent(TID, now);
+    cache.on_call_sent(TID, &harmless_call(), now);
     cache.on_outside_input();
     cache.on_reply(TID);
     assert_eq!(exists(&cache, "a", now), None);
@@ -159,7 +165,7 @@ fn a_home_that_promises_too_much_is_ignored() {
     for index in 0..10_000 {
         cache.apply(Update::SetEntry(ROOT, format!("{index}").into(), Entry::Symlink(vec![b'x'; 4000])));
     }
-    cache.apply(Update::AddDirectory { id: ROOT, parent: None, listing: Some(Vec::new()) });
+    cache.apply(Update::AddDirectory { id: ROOT, inode: None, parent: None, listing: Some(Vec::new()) });
     round_trip(&mut cache, now);
     assert!(!cache.is_enabled() && !cache.tree.has_root());
 }

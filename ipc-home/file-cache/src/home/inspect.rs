@@ -1,14 +1,16 @@
 //! Reads what is to be promised about files and directories. The caller watches them first.
 
+use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use machine::sys::{lease, stat};
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, StatxAttributes, StatxFlags};
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawDir, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
 
+use super::SESSION_AGE_MAX;
 use super::mounts::{Mount, Mounts};
-use crate::protocol::{Entry, Name, OVERHEAD_BYTES};
+use crate::protocol::{Entry, InodeId, Name, OVERHEAD_BYTES};
 
 /// An inode on a particular mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +33,10 @@ impl Inode {
             file_type: FileType::from_raw_mode(status.stx_mode.into()),
             is_mount_root: status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT),
         })
+    }
+
+    pub(super) fn id(self) -> InodeId {
+        InodeId { mount_id: self.mount_id, number: self.number }
     }
 }
 
@@ -73,39 +79,58 @@ pub(super) fn may_protect_symlinks(directory: BorrowedFd<'_>) -> bool {
     rustix::fs::fstat(directory).map_or(true, |status| Mode::from_raw_mode(status.st_mode).contains(shared))
 }
 
-/// The attributes of a regular file that nothing can change without an event.
-pub(super) struct StableFile {
+/// Returns the output of getdents64(2) for a whole directory and the offset after it, or `None` if that is too large.
+pub(super) fn read_dirents(directory: BorrowedFd<'_>) -> Option<(Vec<u8>, u64)> {
+    let mut buffer = vec![MaybeUninit::uninit(); DIRENTS_BYTES_MAX];
+    let (mut entries, mut records, mut end) = (RawDir::new(directory, &mut buffer), Vec::new(), None);
+    while let Some(entry) = entries.next() {
+        let entry = entry.ok()?;
+        let (name, start) = (entry.file_name().to_bytes_with_nul(), records.len());
+        let length = (DIRENT_NAME_OFFSET + name.len()).next_multiple_of(size_of::<u64>());
+        let file_type =
+            if entry.file_type() == FileType::Unknown { 0 } else { entry.file_type().as_raw_mode() >> 12 };
+        records.extend(entry.ino().to_le_bytes());
+        records.extend(end.insert(entry.next_entry_cookie()).to_le_bytes());
+        records.extend(u16::try_from(length).ok()?.to_le_bytes());
+        records.push(u8::try_from(file_type).ok()?);
+        records.extend(name);
+        records.resize(start + length, 0);
+        (records.len() <= DIRENTS_BYTES_MAX).then_some(())?;
+    }
+    Some((records, end.filter(|end| *end != 0)?))
+}
+
+/// The attributes of a file or directory.
+pub(super) struct Status {
     /// A `struct stat`.
     pub(super) stat: Vec<u8>,
     pub(super) size: u64,
+    /// Whether a read during this session can update the access time.
+    pub(super) is_access_time_due: bool,
 }
 
-/// The reason why a file's attributes can change without an event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Unstable {
-    /// The file is open for writing, or that cannot be excluded.
-    MayHaveWriter,
-    /// The next read will update the access time.
-    AccessTimeDue,
-}
-
-/// Reads the attributes of a watched regular file that is open for reading.
-pub(super) fn stable_attributes(file: BorrowedFd<'_>, mount: Mount) -> Result<StableFile, Unstable> {
-    if lease::has_writers(file) != Ok(false) {
-        return Err(Unstable::MayHaveWriter);
-    }
-    let (Ok(status), Ok(bytes)) = (rustix::fs::fstat(file), stat::fstat_bytes(file)) else {
-        return Err(Unstable::MayHaveWriter);
-    };
+pub(super) fn status(file: BorrowedFd<'_>, mount: Mount) -> Option<Status> {
+    let (status, bytes) = (rustix::fs::fstat(file).ok()?, stat::fstat_bytes(file).ok()?);
     let accessed = (status.st_atime, status.st_atime_nsec);
     let changed = (status.st_mtime, status.st_mtime_nsec).max((status.st_ctime, status.st_ctime_nsec));
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed();
-    let is_old = now.saturating_sub(status.st_atime) >= RELATIME_AGE.as_secs().cast_signed();
-    if mount.updates_atime && (accessed <= changed || is_old) {
-        return Err(Unstable::AccessTimeDue);
-    }
-    Ok(StableFile { stat: bytes.to_vec(), size: status.st_size.cast_unsigned() })
+    let session_end = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + SESSION_AGE_MAX;
+    let age = session_end.as_secs().cast_signed().saturating_sub(status.st_atime);
+    let is_old = age >= RELATIME_AGE.as_secs().cast_signed();
+    let is_access_time_due = mount.updates_atime && (accessed <= changed || is_old);
+    Some(Status { stat: bytes.to_vec(), size: status.st_size.cast_unsigned(), is_access_time_due })
 }
+
+/// Reads the attributes of a watched regular file that is open for reading. Returns `None` if it may be open for writing,
+/// because a write through a mapping causes no event.
+pub(super) fn status_without_writers(file: BorrowedFd<'_>, mount: Mount) -> Option<Status> {
+    (lease::has_writers(file) == Ok(false)).then(|| status(file, mount))?
+}
+
+/// Offset of the name in a `struct linux_dirent64`.
+const DIRENT_NAME_OFFSET: usize = 19;
+
+/// Maximum size of the entries of a held directory. It is the size of the C library's buffer.
+const DIRENTS_BYTES_MAX: usize = 32 << 10;
 
 /// From `linux/fs.h`.
 const FS_ENCRYPT_FL: u32 = 0x800;

@@ -3,26 +3,29 @@
 //! Each step watches an inode, looks at it, and promises the result unless an event was read in between. An event that
 //! is still unread withdraws the promise before a thread may use it.
 
-use std::collections::HashMap;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+mod attributes;
+
+use std::collections::{HashMap, VecDeque};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
-use std::time::Duration;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use machine::pid::{HomePid, LocalPid};
-use machine::sys::stat;
-use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags};
+use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
+use super::SESSION_AGE_MAX;
+use super::held_files::HeldFiles;
 use super::identity::Identity;
-use super::inspect::{self, Inode, Unstable};
+use super::inspect::{self, Inode};
 use super::mounts::{Mount, Mounts};
 use super::session::SharedSession;
-use super::watches::{Interest, Subject, WatchId};
-use crate::protocol::{Attributes, Context, DirectoryId, Entry, Lookup, Name, Update};
+use super::watches::{Interest, Subject, WatchId, Watches};
+use crate::protocol::{Context, Detail, DirectoryId, Entry, Lookup, Name, Update, Wanted};
 use crate::tree::{Found, Gap};
 
 pub(super) struct LookupThread {
@@ -32,13 +35,15 @@ pub(super) struct LookupThread {
     mounts: Arc<Mounts>,
     /// The watch of every directory that this session has added. The number of entries gives the next ID.
     directories: HashMap<DirectoryId, WatchId>,
+    held_files: HeldFiles,
+    /// The files that are promised unasked while no lookup waits.
+    siblings: VecDeque<(DirectoryId, Name, Detail)>,
+    started_at: Instant,
 }
 
 /// The state of the tree with respect to one path.
 enum Progress {
-    /// The path resolves to this directory, whose attributes may be promised.
-    AtDirectory { id: DirectoryId, has_attributes: bool },
-    /// The path resolves to this file, whose attributes are not promised.
+    AtDirectory(DirectoryId),
     AtFile(DirectoryId, Name),
     /// Nothing more can be promised.
     Finished,
@@ -59,14 +64,26 @@ struct Guard {
     changes: u64,
 }
 
+impl Guard {
+    fn is_unchanged(self, watches: &Watches) -> bool {
+        watches.counts(self.watch).is_some_and(|counts| counts.of(self.interest) == self.changes)
+    }
+}
+
 impl LookupThread {
-    pub(super) fn new(tid: LocalPid, identity: Identity, session: SharedSession) -> io::Result<LookupThread> {
+    pub(super) fn new(
+        tid: LocalPid,
+        identity: Identity,
+        session: SharedSession,
+        held_files: HeldFiles,
+    ) -> io::Result<LookupThread> {
         let root = rustix::fs::open(format!("/proc/{tid}/root"), DIRECTORY_PATH, Mode::empty())?;
         if Inode::at(&root, "")? != identity.root {
             return Err(io::Error::other("the program's root has changed"));
         }
         let mounts = Arc::clone(&session.lock().mounts);
-        Ok(LookupThread { identity, root, session, mounts, directories: HashMap::new() })
+        let (directories, siblings, started_at) = (HashMap::new(), VecDeque::new(), Instant::now());
+        Ok(LookupThread { identity, root, session, mounts, directories, held_files, siblings, started_at })
     }
 
     /// Serves lookups until their sender is dropped. Calls `wake` when the session has updates.
@@ -94,10 +111,17 @@ impl LookupThread {
         set_capabilities(None, sets)?;
         self.mounts.get(self.identity.root.mount_id).ok_or(Errno::NOTSUP)?;
         inspect::open_for_listing(self.root.as_fd())?;
-        while !self.session.lock().has_ended()
-            && let Ok(lookup) = lookups.recv_timeout(IDLE_TIMEOUT)
-        {
-            self.look_up(&lookup);
+        while !self.session.lock().has_ended() && self.started_at.elapsed() + IDLE_TIMEOUT < SESSION_AGE_MAX {
+            let timeout = if self.siblings.is_empty() { IDLE_TIMEOUT } else { Duration::ZERO };
+            match lookups.recv_timeout(timeout) {
+                Ok(lookup) => self.look_up(&lookup),
+                Err(RecvTimeoutError::Timeout)
+                    if let Some((id, name, detail)) = self.siblings.pop_front() =>
+                {
+                    self.promise_file(id, name, detail)
+                }
+                Err(_) => break,
+            };
             if self.session.lock().pending_updates() > 0 {
                 wake();
             }
@@ -111,12 +135,18 @@ impl LookupThread {
             self.add_directory(self.root.try_clone().ok()?.as_fd(), None).ok()??;
         }
         let cwd = self.context_of(lookup.tid)?.cwd;
-        match self.walk(cwd, &lookup.path, lookup.follows)? {
-            Progress::AtDirectory { id, has_attributes: false } if lookup.wants_directory_attributes => {
-                self.promise_directory_attributes(id)
+        match (self.walk(cwd, &lookup.path, lookup.follows)?, lookup.wanted) {
+            (Progress::AtDirectory(id), Wanted::Directory(detail) | Wanted::File(detail)) => {
+                self.promise_directory(id, detail)
             }
-            Progress::AtFile(id, name) if lookup.wants_file_attributes => {
-                self.promise_file_attributes(id, name)
+            (Progress::AtFile(id, name), Wanted::File(detail)) => self.promise_file(id, name, detail),
+            (Progress::AtFile(id, _), Wanted::FileAndSiblings(detail)) => {
+                let mut names: Vec<Name> = self.session.lock().tree.file_names(id).cloned().collect();
+                names.sort();
+                // A program that starts on another directory has probably finished the previous one.
+                names.into_iter().rev().for_each(|name| self.siblings.push_front((id, name, detail)));
+                self.siblings.truncate(SIBLINGS_MAX);
+                Some(())
             }
             _ => Some(()),
         }
@@ -154,7 +184,7 @@ impl LookupThread {
     fn find_cwd(&mut self, tid: LocalPid) -> Option<Option<DirectoryId>> {
         let link = format!("/proc/{tid}/cwd");
         let path = fs::read_link(&link).ok()?.into_os_string().into_vec();
-        let Progress::AtDirectory { id, .. } = self.walk(None, &path, true)? else { return Some(None) };
+        let Progress::AtDirectory(id) = self.walk(None, &path, true)? else { return Some(None) };
         let is_same = Inode::at(self.open_directory(id)?, "").ok()? == Inode::at(CWD, &link).ok()?;
         Some(is_same.then_some(id))
     }
@@ -165,10 +195,8 @@ impl LookupThread {
             let (id, name) = match self.session.lock().tree.resolve(cwd, path, follows, u64::MAX) {
                 Err(Gap::Entry(id, name)) => (id, name.to_vec()),
                 Err(Gap::Context) => return None,
-                Ok(Found::Directory(id, attributes)) => {
-                    return Some(Progress::AtDirectory { id, has_attributes: attributes.is_some() });
-                }
-                Ok(Found::File(id, name, None)) => return Some(Progress::AtFile(id, name.to_vec())),
+                Ok(Found::Directory(id, _)) => return Some(Progress::AtDirectory(id)),
+                Ok(Found::File(id, name, _)) => return Some(Progress::AtFile(id, name.to_vec())),
                 _ => return Some(Progress::Finished),
             };
             self.promise_entry(id, name)?;
@@ -209,48 +237,10 @@ impl LookupThread {
         let guards = [guard, parent.map_or(guard, |(_, _, guard)| guard)];
         let parent = parent.map(|(parent, name, _)| (parent, name.clone()));
         let subject = Some((guard.watch, Subject::Directory(id)));
-        let added = self.promise(&guards, Update::AddDirectory { id, parent, listing }, subject);
+        let inode = self.identify(directory).filter(|(_, mount)| mount.has_stable_files);
+        let inode = inode.map(|(inode, _)| inode.id());
+        let added = self.promise(&guards, Update::AddDirectory { id, inode, parent, listing }, subject);
         Ok(added.map(|()| _ = self.directories.insert(id, guard.watch)))
-    }
-
-    fn promise_directory_attributes(&self, id: DirectoryId) -> Option<()> {
-        let directory = self.open_directory(id)?;
-        let (inode, mount) = self.identify(directory.as_fd())?;
-        (mount.has_stable_files && !(inode.is_mount_root && mount.is_subtree)).then_some(())?;
-        let guard = self.watch(directory.as_fd(), Interest::DirectoryAttributes)?;
-        (self.directories.get(&id) == Some(&guard.watch)).then_some(())?;
-        let attributes =
-            Attributes { stat: stat::fstat_bytes(directory.as_fd()).ok()?.to_vec(), is_executable: true };
-        self.promise(&[guard], Update::SetAttributes(id, Some(Box::new(attributes))), None)
-    }
-
-    fn promise_file_attributes(&self, id: DirectoryId, name: Name) -> Option<()> {
-        let OpenedEntry { file, guard: parent_guard, .. } = self.open_entry(id, &name)?;
-        let file = file.ok()?;
-        let (inode, mount) = self.identify(file.as_fd()).filter(|(_, mount)| mount.has_stable_files)?;
-        // Opening the same inode again cannot reach a device or FIFO that has taken its name.
-        let link = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let is_regular = inode.file_type == FileType::RegularFile;
-        let give_up =
-            || self.promise(&[parent_guard], Update::SetEntry(id, name.clone(), Entry::Opaque), None);
-        let Some(Ok(opened)) = is_regular.then(|| rustix::fs::open(&link, flags, Mode::empty())) else {
-            return give_up();
-        };
-        let guard = self.watch(opened.as_fd(), Interest::File)?;
-        let stat = match inspect::stable_attributes(opened.as_fd(), mount) {
-            Ok(stable) => stable.stat,
-            Err(Unstable::AccessTimeDue) => return None,
-            Err(Unstable::MayHaveWriter) => return give_up(),
-        };
-        let is_executable = match rustix::fs::accessat(CWD, &link, Access::EXEC_OK, AtFlags::EACCESS) {
-            Ok(()) => true,
-            Err(Errno::ACCESS) => false,
-            Err(_) => return give_up(),
-        };
-        let subject = Some((guard.watch, Subject::File(id, name.clone())));
-        let entry = Entry::File(Some(Box::new(Attributes { stat, is_executable })));
-        self.promise(&[parent_guard, guard], Update::SetEntry(id, name, entry), subject)
     }
 
     fn open_entry(&self, id: DirectoryId, name: &[u8]) -> Option<OpenedEntry> {
@@ -286,18 +276,16 @@ impl LookupThread {
         Some(Guard { watch, interest, changes: session.watches.counts(watch)?.of(interest) })
     }
 
-    /// Makes a promise, unless one of the guarded inodes has changed.
+    /// Makes a promise, unless one of the guarded inodes has changed or the session has ended.
     fn promise(&self, guards: &[Guard], update: Update, subject: Option<(WatchId, Subject)>) -> Option<()> {
         let mut session = self.session.lock();
         session.read_events();
-        for guard in guards {
-            (session.watches.counts(guard.watch)?.of(guard.interest) == guard.changes).then_some(())?;
-        }
+        guards.iter().all(|guard| guard.is_unchanged(&session.watches)).then_some(())?;
         if let Some((watch, subject)) = subject {
             session.watches.attach(watch, subject);
         }
         session.promise(update);
-        Some(())
+        (!session.has_ended()).then_some(())
     }
 }
 
@@ -305,6 +293,9 @@ const DIRECTORY_PATH: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlag
 
 /// A session ends after this time without a lookup, which frees its watches.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of files that wait to be promised unasked.
+const SIBLINGS_MAX: usize = 2048;
 
 /// Maximum number of entries that one lookup promises.
 const STEPS_PER_LOOKUP_MAX: usize = 64;

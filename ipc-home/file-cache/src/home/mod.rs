@@ -3,6 +3,8 @@
 //! Promises exist only during a *session*, which has an inotify instance and a thread. That thread looks up paths with
 //! the program's permissions, so the warden's event loop never waits for a directory to be read.
 
+mod descriptor_table;
+mod held_files;
 mod identity;
 mod inspect;
 mod lookups;
@@ -16,13 +18,16 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{self, SyncSender};
+use std::time::Duration;
 
 use machine::pid::{HomePid, LocalPid};
 
+pub use self::held_files::HeldDescriptor;
+use self::held_files::HeldFiles;
 use self::identity::Identity;
 use self::lookups::LookupThread;
 use self::session::{Session, SharedSession};
-use crate::protocol::{Lookup, PATH_BYTES_MAX, Snapshot, Update};
+use crate::protocol::{DescriptorTable, FileId, Lookup, PATH_BYTES_MAX, Snapshot, Update, Wanted};
 
 /// The promises that home has made to one guest warden. It needs the privileges of root.
 ///
@@ -32,6 +37,7 @@ pub struct Promiser {
     /// The order of the pair leaves the last reference to the lookup thread, because closing an inotify instance takes
     /// milliseconds.
     session: Option<(SharedSession, SyncSender<Lookup>)>,
+    held_files: HeldFiles,
     is_refused: bool,
     updates: Vec<Update>,
     /// Number of the last update, and of the last one that withdrew a promise.
@@ -48,6 +54,7 @@ impl Promiser {
     pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Promiser {
         Promiser {
             session: None,
+            held_files: HeldFiles::default(),
             is_refused: false,
             updates: Vec::new(),
             last_update: 0,
@@ -84,7 +91,8 @@ impl Promiser {
         let identity = Identity::of_thread(tid)?;
         let session = SharedSession::new(Session::open(tid, identity.credentials.uid)?);
         let (sender, lookups) = mpsc::sync_channel(QUEUED_LOOKUPS_MAX);
-        LookupThread::new(tid, identity, session.clone())?.spawn(lookups, Arc::clone(&self.wake))?;
+        LookupThread::new(tid, identity, session.clone(), self.held_files.clone())?
+            .spawn(lookups, Arc::clone(&self.wake))?;
         self.session = Some((session, sender));
         Ok(())
     }
@@ -97,14 +105,33 @@ impl Promiser {
 
     /// Starts the lookup after which [`Promiser::serves_thread`] can be true.
     pub fn start_serving(&mut self, tid: HomePid) {
-        let path = b"/".to_vec();
-        self.look_up(Lookup {
-            tid,
-            path,
-            follows: true,
-            wants_directory_attributes: false,
-            wants_file_attributes: false,
-        });
+        self.look_up(Lookup { tid, path: b"/".to_vec(), follows: true, wanted: Wanted::Names });
+    }
+
+    /// Reads the descriptor table of a process whose only thread is stopped, and starts lookups of its directories. No
+    /// other process may share the table.
+    pub fn read_descriptor_table(&mut self, tid: HomePid) -> Option<DescriptorTable> {
+        let pid = tid.to_local_at_home();
+        let table = self.serves_thread(tid).then(|| descriptor_table::read(pid))??;
+        for (fd, inode) in &table.directories {
+            if self.session.as_ref()?.0.lock().tree.directory_with(*inode).is_none()
+                && let Some(path) = descriptor_table::path_of(pid, *fd)
+            {
+                self.look_up(Lookup { tid, path, follows: true, wanted: Wanted::Names });
+            }
+        }
+        Some(table)
+    }
+
+    /// Returns a file that was promised and that the guest has not released.
+    #[must_use]
+    pub fn held_file(&self, id: FileId) -> Option<HeldDescriptor> {
+        self.held_files.get(id)
+    }
+
+    /// Closes a held file that the guest no longer needs.
+    pub fn release_file(&mut self, id: FileId) {
+        self.held_files.remove(id);
     }
 
     /// Promises the attributes and first bytes of `file`, a duplicate of the read-only descriptor `fd` of the only
@@ -210,3 +237,6 @@ fn changes_context(nr: u32) -> bool {
 
 /// Maximum number of lookups that wait for the lookup thread.
 const QUEUED_LOOKUPS_MAX: usize = 256;
+
+/// Maximum age of a session. Its held files keep their file systems from being unmounted.
+const SESSION_AGE_MAX: Duration = Duration::from_secs(600);

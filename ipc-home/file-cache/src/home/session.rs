@@ -83,16 +83,30 @@ impl Session {
     /// Returns the new updates, and whether one is a withdrawal.
     pub(super) fn take_updates(&mut self) -> (Vec<Update>, bool) {
         self.read_events();
+        self.probe_held_files();
         (std::mem::take(&mut self.outbox), std::mem::take(&mut self.has_withdrawal))
     }
 
+    /// Withdraws the held files that the uses read so far may have changed. A use that only the read in here finds is newer
+    /// than the call of this method, and waits for the next one.
+    pub(super) fn probe_held_files(&mut self) {
+        if self.watches.needs_probe() {
+            let changes = self.watches.probe();
+            self.apply_changes(changes);
+            self.read_events();
+        }
+    }
+
+    /// Sends an update, unless the session has ended.
     pub(super) fn promise(&mut self, update: Update) {
-        self.sent_bytes += update.size_bytes();
+        self.sent_bytes += update.metadata_bytes();
         if self.sent_bytes > PROMISED_BYTES_MAX {
             self.end(Update::Reset);
         }
         if !self.has_ended() {
-            self.tree.apply(update.clone(), 0);
+            let mut copy = update.clone();
+            copy.held_file_mut().into_iter().for_each(|held| held.content = Vec::new());
+            self.tree.apply(copy, 0);
             self.outbox.push(update);
         }
     }
@@ -113,7 +127,13 @@ impl Session {
 
     /// Withdraws the promises that the pending events affect.
     pub(super) fn read_events(&mut self) {
-        let Some(changes) = self.watches.read_changes() else { return self.end(Update::Reset) };
+        match self.watches.read_changes() {
+            Some(changes) => self.apply_changes(changes),
+            None => self.end(Update::Reset),
+        }
+    }
+
+    fn apply_changes(&mut self, changes: Vec<(Subject, Change)>) {
         for (subject, change) in changes {
             match (subject, change) {
                 (Subject::Directory(id), Change::Everything) => self.forget_directory(id),

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use machine::pid::HomePid;
 use machine::sys::stat;
 
-use super::inspect::{Inode, StableFile, stable_attributes};
+use super::inspect::{Inode, Status, status_without_writers};
 use super::session::Session;
 use super::watches::Interest;
 use crate::protocol::{SNAPSHOT_BYTES_MAX, Snapshot};
@@ -26,7 +26,8 @@ pub(super) fn take(
         session.mounts.get(Inode::at(file, "").ok()?.mount_id).filter(|mount| mount.has_stable_files)?;
     let watch = session.watch(file.as_fd(), Interest::File)?;
     session.add_snapshot(descriptor, watch);
-    let taken = stable_attributes(file.as_fd(), mount).ok().and_then(|StableFile { stat, size }| {
+    let status = status_without_writers(file.as_fd(), mount).filter(|status| !status.is_access_time_due);
+    let taken = status.and_then(|Status { stat, size, .. }| {
         let taken_after = last_taken_update + session.pending_updates();
         let offset = file.stream_position().ok()?;
         Some((Snapshot { fd: descriptor.1, taken_after, stat, size, offset }, first_bytes(file, size)?))
@@ -38,7 +39,7 @@ pub(super) fn take(
 }
 
 /// Returns all of a small file. Of a large one, or one that is usually mapped instead of read, it returns the first page.
-fn first_bytes(file: &File, size: u64) -> Option<Vec<u8>> {
+pub(super) fn first_bytes(file: &File, size: u64) -> Option<Vec<u8>> {
     let size = usize::try_from(size).ok()?;
     let mut content = Vec::new();
     let extend_to = |end: usize, content: &mut Vec<u8>| {

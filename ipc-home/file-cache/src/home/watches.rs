@@ -1,12 +1,14 @@
 //! Turns inotify(7) events and changes of the mount table into changes of the promised subjects.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::sync::{Arc, Weak};
 
 use machine::pid::{HomePid, LocalPid};
+use machine::sys::{lease, stat};
 use machine::user_files::Credentials;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
@@ -33,8 +35,11 @@ pub(super) enum Interest {
     Entries,
     /// This is requested separately, because it also causes an event for each read and write of a file in the directory.
     DirectoryAttributes,
-    /// Any `open` counts as a change, because the file may then be written through a mapping, which causes no event.
+    /// An `open` counts as a change, because the file may then be written through a mapping, which causes no event. A held
+    /// file has a [`Probe`] instead.
     File,
+    /// Like `File`, but a read counts as a change too.
+    FileWithAccessTimeDue,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,6 +70,8 @@ pub(super) struct Watches {
     watches: HashMap<WatchId, Watch>,
     /// Total number of subjects. Those below a withdrawn directory stay until their watch is removed.
     subject_count: usize,
+    /// The held files that were used since they were last probed.
+    used: HashSet<WatchId>,
 }
 
 #[derive(Debug)]
@@ -72,6 +79,34 @@ struct Watch {
     is_directory: bool,
     subjects: Vec<Subject>,
     counts: ChangeCounts,
+    probe: Option<Probe>,
+}
+
+/// Tells whether another process's use of a held file was harmless. An `open` of a regular file is if it left no writer,
+/// and an access to a directory is if it left the access time alone.
+#[derive(Debug)]
+struct Probe {
+    file: Weak<File>,
+    /// The promised `struct stat` of a directory.
+    directory_stat: Option<Vec<u8>>,
+}
+
+impl Probe {
+    fn handles(&self, event: ReadFlags) -> bool {
+        event
+            == if self.directory_stat.is_some() {
+                ReadFlags::ACCESS | ReadFlags::ISDIR
+            } else {
+                ReadFlags::OPEN
+            }
+    }
+
+    fn is_harmless(&self) -> bool {
+        self.file.upgrade().is_some_and(|file| match &self.directory_stat {
+            Some(promised) => stat::fstat_bytes(file.as_fd()).is_ok_and(|stat| stat[..] == promised[..]),
+            None => lease::has_writers(file.as_fd()) == Ok(false),
+        })
+    }
 }
 
 impl Watches {
@@ -83,7 +118,7 @@ impl Watches {
         let inotify = Credentials { uid: owner, gid: owner, groups: Vec::new() }
             .run_as(|| Ok(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?))?;
         let mount_table = File::open(format!("/proc/{tid}/mountinfo"))?;
-        Ok(Watches { inotify, mount_table, watches: HashMap::new(), subject_count: 0 })
+        Ok(Watches { inotify, mount_table, watches: HashMap::new(), subject_count: 0, used: HashSet::new() })
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -93,21 +128,64 @@ impl Watches {
     /// Watches an inode, which the calling thread must be allowed to read.
     pub(super) fn add(&mut self, file: BorrowedFd<'_>, interest: Interest) -> Result<WatchId, Errno> {
         let own_changes = WatchFlags::ATTRIB | WatchFlags::DELETE_SELF | WatchFlags::MOVE_SELF;
+        let file_changes = WatchFlags::MODIFY | WatchFlags::OPEN | WatchFlags::CLOSE_WRITE;
         let events = match interest {
             Interest::Entries => WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE,
             Interest::DirectoryAttributes => WatchFlags::MODIFY | WatchFlags::ACCESS,
-            Interest::File => WatchFlags::MODIFY | WatchFlags::OPEN,
+            Interest::File => file_changes,
+            Interest::FileWithAccessTimeDue => file_changes | WatchFlags::ACCESS,
         };
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         let id =
             WatchId(inotify::add_watch(&self.inotify, path, own_changes | events | WatchFlags::MASK_ADD)?);
-        let is_directory = interest != Interest::File;
+        let is_directory = matches!(interest, Interest::Entries | Interest::DirectoryAttributes);
         self.watches.entry(id).or_insert(Watch {
             is_directory,
             subjects: Vec::new(),
             counts: ChangeCounts::default(),
+            probe: None,
         });
         Ok(id)
+    }
+
+    /// Adds a [`Probe`] for a file that is about to be held.
+    pub(super) fn add_probe(&mut self, id: WatchId, file: &Arc<File>, directory_stat: Option<Vec<u8>>) {
+        let probe = Probe { file: Arc::downgrade(file), directory_stat };
+        self.watches.entry(id).and_modify(|watch| watch.probe = Some(probe));
+    }
+
+    pub(super) fn needs_probe(&self) -> bool {
+        !self.used.is_empty()
+    }
+
+    /// Probes the held files that were used. A writer that has gone by now has caused an event, so the events must be read
+    /// again afterwards.
+    pub(super) fn probe(&mut self) -> Vec<(Subject, Change)> {
+        let mut changes = Vec::new();
+        for id in std::mem::take(&mut self.used) {
+            if let Some(watch) = self.watches.get(&id)
+                && !watch.probe.as_ref().is_some_and(Probe::is_harmless)
+            {
+                self.record(
+                    id,
+                    if watch.is_directory { Change::Attributes } else { Change::Everything },
+                    &mut changes,
+                );
+            }
+        }
+        changes
+    }
+
+    /// Counts a change of a watched inode, and adds it to `changes` for each subject.
+    fn record(&mut self, id: WatchId, change: Change, changes: &mut Vec<(Subject, Change)>) {
+        let Some(watch) = self.watches.get_mut(&id) else { return };
+        watch.probe = None;
+        watch.counts.all += 1;
+        watch.counts.entries += u64::from(change != Change::Attributes);
+        changes.extend(watch.subjects.iter().map(|subject| (subject.clone(), change.clone())));
+        if change == Change::Everything {
+            self.remove(id);
+        }
     }
 
     /// Returns the changes that a watch has seen, or `None` if it has been removed.
@@ -145,19 +223,18 @@ impl Watches {
         let [has_events, has_mount_change] = polled.map(|fd| !fd.revents().is_empty());
         let mut changes = Vec::new();
         for (id, flags, name) in if has_events { self.read_events()? } else { Vec::new() } {
-            let Some(watch) = self.watches.get_mut(&id) else { continue };
+            let Some(watch) = self.watches.get(&id) else { continue };
             let change = match name {
+                None if watch.probe.as_ref().is_some_and(|probe| probe.handles(flags)) => {
+                    self.used.insert(id);
+                    continue;
+                }
                 _ if !watch.is_directory => Change::Everything,
                 Some(name) => Change::Entry(name),
                 None if flags.intersects(ReadFlags::MODIFY | ReadFlags::ACCESS) => Change::Attributes,
                 None => Change::Everything,
             };
-            watch.counts.all += 1;
-            watch.counts.entries += u64::from(change != Change::Attributes);
-            changes.extend(watch.subjects.iter().map(|subject| (subject.clone(), change.clone())));
-            if change == Change::Everything {
-                self.remove(id);
-            }
+            self.record(id, change, &mut changes);
             if changes.len() > EVENTS_PER_READ_MAX {
                 return None;
             }

@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 
 use rustix::fs::Access;
 
-use crate::fixture::Question::{self, Lstat, Open, ReadLink, Stat};
-use crate::fixture::{Fixture, on_each_file_system};
+use crate::fixture::Question::{self, Content, Lstat, Open, ReadLink, Stat};
+use crate::fixture::{Fixture, on_each_file_system, settle_access_time};
 
 const EXISTS: Question = Question::Access(Access::EXISTS);
 
@@ -45,18 +45,30 @@ const CHANGES: &[(Question, &str, &str)] = &[
     (Question::Access(Access::READ_OK), "other", "chmod 600 other"),
     (ReadLink, "link", "ln -sfn other link"),
     (ReadLink, "other", "ln -sf dir other"),
+    (Content, "dir/file", "echo changed >../hard-link"),
+    (Content, "dir/file", "chmod 600 dir/file"),
+    (Content, "link/file", "mv dir moved"),
+    (Content, "dir", "touch dir/new"),
+    (Content, "dir", "mv dir/file dir/renamed"),
+    (Content, "dir", "chmod 711 dir"),
     (Open, "dir/new", "mv other dir/new"),
     (Open, "new/file", "ln -s dir new"),
 ];
 
-fn populated(base: &Path, name: &str) -> Fixture {
+/// Returns the commands that change `dir/file` itself.
+pub(crate) fn changes_of_a_file() -> impl Iterator<Item = &'static str> {
+    CHANGES.iter().map(|(_, _, command)| *command).take_while(|command| !command.starts_with("mv dir"))
+}
+
+pub(crate) fn populated(base: &Path, name: &str) -> Fixture {
     let fixture = Fixture::new(base.join(name).join("top/cwd"));
     run(&fixture, "mkdir dir && touch dir/file && ln dir/file ../hard-link && ln -s dir link");
     ["dir/file", "other"].into_iter().for_each(|path| fixture.write(path, b"content"));
+    settle_access_time(&fixture.dir.join("dir"));
     fixture
 }
 
-fn run(fixture: &Fixture, command: &str) {
+pub(crate) fn run(fixture: &Fixture, command: &str) {
     let status = Command::new("sh").args(["-ec", command]).current_dir(&fixture.dir).status().unwrap();
     assert!(status.success(), "{command}");
 }
@@ -80,8 +92,7 @@ fn every_change_withdraws_its_promise() {
 #[test]
 fn every_change_withdraws_a_snapshot() {
     on_each_file_system(|base| {
-        let changes = CHANGES.iter().take_while(|(_, _, command)| !command.starts_with("mv dir"));
-        for (index, (_, _, command)) in changes.enumerate() {
+        for (index, command) in changes_of_a_file().enumerate() {
             let mut fixture = populated(base, &index.to_string());
             fixture.wait_until_cached(Open, "missing");
             assert!(fixture.open("dir/file"));

@@ -1,6 +1,8 @@
 //! A process of an ordinary user, with a promiser and a cache that are connected without a network.
 
+use std::collections::HashMap;
 use std::fs::{self, File};
+use std::io::Read;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt;
@@ -13,7 +15,7 @@ use file_cache::{Answer, Cache, Call, Output, Promiser};
 use machine::pid::HomePid;
 use machine::sys::stat::fstat_bytes;
 use machine::user_files::Credentials;
-use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags};
+use rustix::fs::{Access, AtFlags, CWD, Dir, FileType, Mode, OFlags};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 pub(crate) const USER: u32 = 64_321;
@@ -25,7 +27,10 @@ pub(crate) enum Question {
     Lstat,
     ReadLink,
     Access(Access),
+    /// An `open` that can be answered only if it fails.
     Open,
+    /// Opens, reads or lists, and closes. The output of a directory describes its entries.
+    Content,
 }
 
 /// A call's result and output.
@@ -37,6 +42,8 @@ pub(crate) struct Fixture {
     process: Child,
     promiser: Promiser,
     cache: Cache,
+    /// The descriptors that the guest has given out and sent home.
+    pub(crate) at_home: HashMap<i32, File>,
     /// The guest's clock stands still, so that a slow machine gets the same answers.
     now: Instant,
 }
@@ -76,7 +83,8 @@ impl Fixture {
         chown(&dir, Some(uid), Some(uid)).unwrap();
         let process =
             Command::new("cat").uid(uid).gid(uid).current_dir(&dir).stdin(Stdio::piped()).spawn().unwrap();
-        Fixture { dir, process, promiser: Promiser::new(|| ()), cache: Cache::default(), now: Instant::now() }
+        let (promiser, cache) = (Promiser::new(|| ()), Cache::default());
+        Fixture { dir, process, promiser, cache, at_home: HashMap::new(), now: Instant::now() }
     }
 
     fn tid(&self) -> HomePid {
@@ -85,36 +93,74 @@ impl Fixture {
 
     /// Does what the wardens do for a forwarded call.
     pub(crate) fn round_trip(&mut self) {
+        let (tid, call) = (self.tid(), decode(libc::SYS_uname, [0; 3], ""));
+        self.cache.on_call_sent(tid, &call, self.now);
         while let Some(output) = self.cache.next_output() {
-            if let Output::Lookup(lookup) = output {
-                self.promiser.look_up(lookup);
+            match output {
+                Output::Lookup(lookup) => self.promiser.look_up(lookup),
+                Output::Open(_, open) => {
+                    let file = self.promiser.held_file(open.file).unwrap().open_again(open).unwrap();
+                    self.at_home.insert(open.fd, file);
+                }
+                Output::Release(files) => files.into_iter().for_each(|file| self.promiser.release_file(file)),
+                Output::RequestDescriptorTable(_)
+                    if let Some(table) = self.promiser.read_descriptor_table(tid) =>
+                {
+                    self.cache.add_descriptor_table(tid, table);
+                }
+                _ => {}
             }
         }
-        self.cache.on_call_sent(self.tid(), self.now);
+        self.cache.on_changes_confirmed(tid);
         self.promiser.take_updates().into_iter().for_each(|update| self.cache.apply(update));
         self.cache.announce_withdrawal(self.promiser.last_withdrawal());
         self.cache.on_reply(self.tid());
     }
 
-    /// Returns the cache's answer to a call that follows a forwarded one.
+    /// Like [`Fixture::serve`], for a question.
     pub(crate) fn cached(&mut self, question: Question, path: &str) -> Option<Outcome> {
         let (nr, args) = match question {
             Question::Stat => (libc::SYS_stat, [0; 3]),
             Question::Lstat => (libc::SYS_lstat, [0; 3]),
             Question::ReadLink => (libc::SYS_readlink, [0, 0, 4096]),
             Question::Access(mode) => (libc::SYS_access, [0, mode.bits().into(), 0]),
-            Question::Open => (libc::SYS_open, [0; 3]),
+            Question::Open => (libc::SYS_open, [0, libc::O_SYNC as u64, 0]),
+            Question::Content => return self.cached_content(path),
         };
         self.serve(nr, args, path)
     }
 
-    fn serve(&mut self, nr: i64, [first, second, third]: [u64; 3], path: &str) -> Option<Outcome> {
+    fn cached_content(&mut self, path: &str) -> Option<Outcome> {
+        let (result, _) = self.serve(libc::SYS_open, [0; 3], path)?;
+        let Ok(fd) = u64::try_from(result) else { return Some((result, Vec::new())) };
+        let stat = self.answer(libc::SYS_fstat, [fd, 0, 0], "").unwrap().1;
+        let mode = u32::from_le_bytes(*stat[MODE_OFFSET..].first_chunk().unwrap());
+        let content = if FileType::from_raw_mode(mode) == FileType::Directory {
+            describe_records(&self.answer(libc::SYS_getdents64, [fd, 4096, 1 << 15], "").unwrap().1)
+        } else {
+            self.answer(libc::SYS_read, [fd, 4096, 1 << 20], "").unwrap().1
+        };
+        self.answer(libc::SYS_close, [fd, 0, 0], "").unwrap();
+        Some((0, content))
+    }
+
+    /// Returns the cache's answer to a call that follows a forwarded one.
+    pub(crate) fn serve(&mut self, nr: i64, args: [u64; 3], path: &str) -> Option<Outcome> {
         self.round_trip();
-        let call =
-            Call::decode(nr.try_into().unwrap(), &[first, second, third, 0, 0, 0], |_, _| Some(path.into()));
-        let answer = self.cache.answer(self.tid(), &call, self.now);
-        if answer.is_none() {
-            self.cache.on_unanswered(self.tid(), &call, self.now);
+        self.answer(nr, args, path)
+    }
+
+    /// Returns the cache's answer to a call. An `open` without one counts as failed at home.
+    pub(crate) fn answer(&mut self, nr: i64, args: [u64; 3], path: &str) -> Option<Outcome> {
+        let (tid, call) = (self.tid(), decode(nr, args, path));
+        let answer = self.cache.answer(tid, &call, self.now);
+        if let Some(answer) = &answer {
+            self.cache.on_answered(tid, &call, answer);
+        } else {
+            self.cache.on_unanswered(tid, &call, self.now);
+            if nr == libc::SYS_open {
+                self.cache.on_completed(tid, &call, -i64::from(libc::ENFILE));
+            }
         }
         answer.map(|Answer { result, output, .. }| (result, output))
     }
@@ -146,6 +192,10 @@ impl Fixture {
                 .map(|target| (target.count_bytes().try_into().unwrap(), target.into_bytes())),
             Question::Access(mode) => {
                 rustix::fs::accessat(&cwd, path, mode, AtFlags::EACCESS).map(|()| (0, Vec::new()))
+            }
+            Question::Content => {
+                let mut file = File::from(rustix::fs::openat(&cwd, path, OFlags::RDONLY, Mode::empty())?);
+                Ok((0, read_content(&mut file)))
             }
             Question::Open => {
                 rustix::fs::openat(&cwd, path, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())
@@ -186,6 +236,37 @@ impl Drop for Fixture {
     }
 }
 
+fn decode(nr: i64, [first, second, third]: [u64; 3], path: &str) -> Call {
+    Call::decode(nr.try_into().unwrap(), &[first, second, third, 0, 0, 0], |_, _| Some(path.into()))
+}
+
+/// Reads the rest of a file, or describes the remaining entries of a directory.
+pub(crate) fn read_content(file: &mut File) -> Vec<u8> {
+    let mut content = Vec::new();
+    if !file.metadata().unwrap().is_dir() {
+        file.read_to_end(&mut content).unwrap();
+        return content;
+    }
+    for entry in Dir::new(file.try_clone().unwrap()).unwrap().map(Result::unwrap) {
+        let file_type = u8::try_from(entry.file_type().as_raw_mode() >> 12).unwrap();
+        content.extend([entry.ino().to_le_bytes(), entry.offset().to_le_bytes()].concat());
+        content.extend([&[file_type], entry.file_name().to_bytes_with_nul()].concat());
+    }
+    content
+}
+
+/// Describes the output of getdents64(2) as [`read_content`] does: without lengths and padding.
+fn describe_records(mut records: &[u8]) -> Vec<u8> {
+    let mut content = Vec::new();
+    while let Some((header, _)) = records.split_first_chunk::<19>() {
+        let (record, rest) = records.split_at(u16::from_le_bytes([header[16], header[17]]).into());
+        let name = record[19..].split_inclusive(|byte| *byte == 0).next().unwrap();
+        content.extend([&header[..16], &header[18..], name].concat());
+        records = rest;
+    }
+    content
+}
+
 /// Sets an access time in the future, which `relatime` leaves alone.
 pub(crate) fn settle_access_time(path: &Path) {
     let later = rustix::fs::Timespec { tv_sec: 4_000_000_000, tv_nsec: 0 };
@@ -204,5 +285,8 @@ pub(crate) fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T 
         thread::sleep(Duration::from_micros(100));
     }
 }
+
+/// Offset of `st_mode` in a `struct stat`.
+const MODE_OFFSET: usize = 24;
 
 const BASE_VARIABLE: &str = "HOMING_TEST_DIRECTORY";

@@ -3,5 +3,6 @@
 
 mod changes;
 mod fixture;
+mod held_files;
 mod races;
 mod random;

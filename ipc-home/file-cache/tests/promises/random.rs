@@ -10,7 +10,9 @@ use rustix::fs::Access;
 
 use crate::fixture::{Fixture, Question, on_each_file_system, settle_access_time};
 
-const QUESTIONS: [Question; 7] = [
+const QUESTIONS: [Question; 9] = [
+    Question::Content,
+    Question::Content,
     Question::Stat,
     Question::Lstat,
     Question::ReadLink,
@@ -34,7 +36,7 @@ fn path(random: &mut impl Rng, components: &[&str]) -> String {
 fn change(random: &mut impl Rng, fixture: &Fixture) -> io::Result<()> {
     let [first, second] = [(); 2].map(|()| fixture.dir.join(path(random, &["a", "b", "c"])));
     match random.next_u32() % 9 {
-        0 | 1 => fs::create_dir(first),
+        0 | 1 => fs::create_dir(&first).map(|()| settle_access_time(&first)),
         2 => fs::write(&first, path(random, &["long"])).map(|()| settle_access_time(&first)),
         3 => symlink(path(random, &["a", "b", ".", ""]), first),
         4 => fs::rename(first, second),
@@ -50,7 +52,7 @@ fn change(random: &mut impl Rng, fixture: &Fixture) -> io::Result<()> {
 #[test]
 fn every_answer_equals_the_kernels() {
     on_each_file_system(|base| {
-        let mut answers = 0;
+        let (mut answers, mut opens) = (0, 0);
         for seed in 0..10 {
             let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
             // The parent directories are this test's own, so `..` meets no concurrent changes.
@@ -63,6 +65,7 @@ fn every_answer_equals_the_kernels() {
                     let (question, path) =
                         (pick(&mut random, &QUESTIONS), pick(&mut random, &[&relative, &absolute]));
                     if let Some(cached) = fixture.cached(question, path) {
+                        opens += usize::from(matches!(question, Question::Content) && cached.0 == 0);
                         assert_eq!(
                             cached,
                             fixture.native(question, path),
@@ -74,6 +77,6 @@ fn every_answer_equals_the_kernels() {
                 fixture.wait_until_cached(Question::Open, "missing");
             }
         }
-        assert!(answers > 5000, "only {answers} answers");
+        assert!(answers > 5000 && opens > 50, "only {answers} answers and {opens} opens");
     });
 }

@@ -113,7 +113,7 @@ impl Tracer {
 #[derive(Debug)]
 pub(crate) struct DeputyMemory {
     /// The deputy's open `/proc/PID/mem`, through which the warden accesses its memory.
-    proc_mem: File,
+    pub(super) proc_mem: File,
     slots: SlotAllocator,
     /// Pages that the deputy has mapped for call buffers that must be at the program's own addresses, so that the
     /// kernel can restart the call.

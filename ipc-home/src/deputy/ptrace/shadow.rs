@@ -212,14 +212,18 @@ impl Shadow {
         Ok(result)
     }
 
-    /// Injects one call whose result does not matter.
-    pub(crate) fn inject_call(&mut self, nr: i64, args: [u64; 2], is_job_stopped: bool) -> TraceResult {
-        self.inject(|injector| injector.call(nr, args).map(drop))?;
+    /// Like [`Shadow::inject`], for a thread that may be stopped by job control.
+    pub(crate) fn inject_keeping_stop<T>(
+        &mut self,
+        is_job_stopped: bool,
+        work: impl FnOnce(&mut Injector<'_>) -> TraceResult<T>,
+    ) -> TraceResult<T> {
+        let result = self.inject(work)?;
         if is_job_stopped {
             // The call has ended the group-stop, so make the kernel report it again. This fails only if the thread is dead.
             let _ = machine::sys::ptrace::interrupt(self.tid);
         }
-        Ok(())
+        Ok(result)
     }
 
     /// Returns the address of a parked thread's page, which is mapped on first use, or `None` if that fails.

@@ -163,6 +163,8 @@ pub(super) enum FamilyEvent<'a> {
     CallCompleted { nr: u32, args: &'a [u64; 6], result: i64 },
     /// This message is about to be sent home. It creates, replaces or ends a thread or process, or is a remote access.
     LifecycleMessage(&'a FromBody),
+    /// The thread is about to ask home to map a file.
+    MappingFile,
     /// The thread has created a process with this PID.
     Forked { child: HomePid },
     /// The thread has exited and has been removed from [`Bodies`].

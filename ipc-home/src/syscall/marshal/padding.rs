@@ -3,9 +3,13 @@
 
 use std::ops::Range;
 
+use machine::remote_addr::RemoteAddr;
+
+use super::Memory;
+
 /// The type of the records in an output buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RecordKind {
+pub(crate) enum RecordKind {
     /// `struct linux_dirent`, with the type in its last byte.
     Dirent,
     /// `struct linux_dirent64`.
@@ -15,8 +19,27 @@ pub(super) enum RecordKind {
 }
 
 impl RecordKind {
+    /// Returns a copy of `data` in which the padding holds the bytes that the program has at `address`, or `None` if there
+    /// is no padding or that memory cannot be read.
+    pub(crate) fn preserve_padding(
+        self,
+        data: &[u8],
+        address: RemoteAddr,
+        memory: &impl Memory,
+    ) -> Option<Vec<u8>> {
+        let gaps = self.padding_ranges(data);
+        let (first, last) = (gaps.first()?.start, gaps.last()?.end);
+        let mut existing = vec![0; last - first];
+        memory.read(address.checked_add(first as u64)?, &mut existing).ok()?;
+        let mut filled = data.to_vec();
+        for gap in gaps {
+            filled[gap.clone()].copy_from_slice(&existing[gap.start - first..gap.end - first]);
+        }
+        Some(filled)
+    }
+
     /// Returns the ranges of padding between the records in `data`, which the kernel did not write.
-    pub(super) fn padding_ranges(self, data: &[u8]) -> Vec<Range<usize>> {
+    fn padding_ranges(self, data: &[u8]) -> Vec<Range<usize>> {
         let mut gaps = Vec::new();
         let mut start = 0;
         while let Some((used, end, next)) = self.parse_record(&data[start..]) {

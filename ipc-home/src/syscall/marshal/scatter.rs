@@ -27,18 +27,8 @@ pub(super) struct OutputDestination {
 }
 
 impl OutputDestination {
-    /// Returns a copy of the output `data` in which the padding between records holds the program's existing bytes,
-    /// because the kernel would not write there.
     fn preserve_padding(&self, data: &[u8], memory: &impl Memory) -> Option<Vec<u8>> {
-        let gaps = self.record_kind?.padding_ranges(data);
-        let (first, last) = (gaps.first()?.start, gaps.last()?.end);
-        let mut existing = vec![0; last - first];
-        memory.read(self.segments.first()?.addr.checked_add(first as u64)?, &mut existing).ok()?;
-        let mut filled = data.to_vec();
-        for gap in gaps {
-            filled[gap.clone()].copy_from_slice(&existing[gap.start - first..gap.end - first]);
-        }
-        Some(filled)
+        self.record_kind?.preserve_padding(data, self.segments.first()?.addr, memory)
     }
 }
 

@@ -58,7 +58,7 @@ impl CallStreams {
         }
     }
 
-    /// Returns whether a call or a request for pages was sent home since this was last called.
+    /// Returns whether a call or a message about pages or files was sent home since this was last called.
     pub(super) fn take_has_sent(&mut self) -> bool {
         std::mem::take(&mut self.has_sent)
     }
@@ -66,7 +66,10 @@ impl CallStreams {
     /// Performs one I/O action that the bodies need, such as forwarding a call to home. `epoch` is the family's current
     /// epoch.
     pub(super) fn perform_body_io(&mut self, effect: Effect, epoch: Epoch, home: &HomeLink) {
-        self.has_sent |= matches!(effect, Effect::Send { .. } | Effect::FetchPages { .. });
+        self.has_sent |= matches!(
+            effect,
+            Effect::Send { .. } | Effect::FetchPages { .. } | Effect::LookUpFile(_) | Effect::ReleaseFiles(_)
+        );
         match effect {
             Effect::OpenStream { pid, tid } => self.open_call_stream(pid, tid, epoch),
             Effect::Send { tid, message, tail } => {
@@ -95,6 +98,7 @@ impl CallStreams {
             }
             Effect::ComeHome { reason } => home.send(ToHome::ComeHome { what: reason.into() }),
             Effect::LookUpFile(lookup) => home.send(ToHome::LookUpFile(lookup)),
+            Effect::ReleaseFiles(files) => home.send(ToHome::ReleaseFiles(files)),
             Effect::RequestChannel(descriptor) => home.send(ToHome::RequestChannel(descriptor)),
             // The stream ends after its queued messages have been sent.
             Effect::ThreadExited { tid } => {

@@ -23,6 +23,7 @@ mod error;
 mod family;
 mod home_link;
 mod identity;
+mod next_call;
 mod preparation;
 mod progress;
 mod reports;
@@ -57,6 +58,7 @@ use self::error::{GuestError, StepError};
 use self::family::FamilyStage;
 use self::home_link::HomeLink;
 use self::identity::WardenContext;
+use self::next_call::NextCallWait;
 use self::preparation::FamilySetup;
 use self::reports::CountsSentHome;
 use crate::backlog::BacklogReservation;
@@ -146,6 +148,7 @@ impl GuestWarden {
         // Spinning helps or hinders depending on whether the warden waits for home or for a body on its own core.
         let (mut spin_for_home, mut spin_for_body) =
             (AdaptiveSpin::default(), AdaptiveSpin::for_local_thread());
+        let mut next_call = NextCallWait::new();
         loop {
             // Poll, because a pending step may be blocked by something that produces no event.
             let must_poll = self.departure.pending_step().is_some()
@@ -155,9 +158,16 @@ impl GuestWarden {
                 _ if must_poll => Some(FREEZE_RETRY_INTERVAL),
                 guest => guest.and_then(|guest| self.reported_counts.send_refused_calls(guest, &self.home)),
             };
+            let has_sent = self.call_streams.take_has_sent();
+            let answered = self.stage.supervisor().and_then(|guest| guest.take_answered_listener());
             let event = match wait_max {
                 _ if self.waiter.may_have_missed_events() => Some(Event::Sigchld),
-                None if self.call_streams.take_has_sent() => spin_for_home.next_event(&mut inbox).await,
+                None if let Some(listener) = answered.filter(|_| self.home.backlog.has_space())
+                    && let Some(event) = next_call.next_event(&listener, &mut inbox, has_sent).await =>
+                {
+                    Some(event)
+                }
+                None if has_sent => spin_for_home.next_event(&mut inbox).await,
                 None => spin_for_body.next_event(&mut inbox).await,
                 Some(limit) => timeout(limit, inbox.recv()).await.unwrap_or(Some(Event::Sigchld)),
             };

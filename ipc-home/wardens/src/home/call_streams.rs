@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use file_cache::HeldDescriptor;
 use handoff::placement::CallVerdict;
 use handoff::{Incarnation, Location};
 use ipc_home::protocol::{FromBody, ToBody};
@@ -91,11 +92,11 @@ impl CallStreams {
         !is_stale
     }
 
-    /// Handles a call or notification from a body thread.
+    /// Handles a call or notification from a body thread, with the held file that it names.
     pub(super) fn on_call(
         &mut self,
         stream: StreamId,
-        frame: Frame<FromBody>,
+        (frame, held_file): (Frame<FromBody>, Option<HeldDescriptor>),
         conditions: CallHandlingFlags,
         ownership: &mut HandoffState,
         family: &mut Family,
@@ -112,7 +113,10 @@ impl CallStreams {
                 // The frame counts towards the backlog until the deputy has finished with it.
                 let (message, tail, charge) = frame;
                 deputy.set_recall_on_worker_fork(conditions.recalls_on_fork);
-                deputy.on_body_message(tid, message, charge.attach_to(tail));
+                match (message, held_file) {
+                    (FromBody::LocalOpen(open), Some(file)) => deputy.on_local_open(tid, open, file),
+                    (message, _) => deputy.on_body_message(tid, message, charge.attach_to(tail)),
+                }
             }
             // Drop the final messages of a thread that has exited.
             (CallVerdict::Execute, Some(_)) if !conditions.expects_new_threads => {}

@@ -171,6 +171,11 @@ impl HomeWarden {
                     guest.file_promises.look_up(lookup, deputy);
                 }
             }
+            ToHome::ReleaseFiles(files) => {
+                if let Some(guest) = self.guests.get_mut(incarnation) {
+                    guest.file_promises.release(files);
+                }
+            }
             ToHome::Refused(counts) => self.guests.refused_calls.update(incarnation, counts),
             ToHome::RequestChannel(descriptor) => {
                 let pid = LocalPid::new(descriptor.pid);
@@ -221,6 +226,7 @@ impl HomeWarden {
                     if let Some(target) = self.guests.call_reply_target_mut(&self.handoff_state) {
                         if let Some(deputy) = &mut self.family.deputy {
                             target.send_requested_snapshot(tid, &message, deputy);
+                            target.send_requested_table(tid, &message, deputy);
                         }
                         target.announce_withdrawals(tid, &message);
                     }
@@ -267,7 +273,7 @@ impl HomeWarden {
                 Effect::RecallForFork { pid } => {
                     self.auto_recall.request(RecallCause::Fork(pid.get()), &self.family)
                 }
-                Effect::WriteFailed { pid, fd, errno } => self.on_write_failed(pid, fd, errno),
+                Effect::LateFailure { pid, call, errno } => self.on_late_failure(pid, &call, errno),
                 Effect::ThreadExited { tid } => self.calls.on_thread_exit(tid, &mut self.guests),
                 Effect::ProcessExited { pid } => self.on_process_exit(pid),
                 Effect::OtherTraceeExited { tid } if self.execs.contains(tid) => {
@@ -299,10 +305,9 @@ impl HomeWarden {
             recalls_on_fork: self.family.detaches_new_processes && !self.auto_recall.has_failed(),
             expects_new_threads: self.execs.contains(stream.tid) || self.current_move.is_some(),
         };
-        if let Some(guest) = self.guests.get_mut(stream.guest).filter(|_| is_member) {
-            guest.file_promises.on_body_message(stream.tid, &frame.0);
-        }
-        self.calls.on_call(stream, frame, conditions, &mut self.handoff_state, &mut self.family);
+        let guest = self.guests.get_mut(stream.guest).filter(|_| is_member);
+        let held_file = guest.and_then(|guest| guest.file_promises.on_body_message(stream.tid, &frame.0));
+        self.calls.on_call(stream, (frame, held_file), conditions, &mut self.handoff_state, &mut self.family);
     }
 
     /// Handles the messages from body threads that were held back until home accepted their body as the valid one.

@@ -1,10 +1,10 @@
 //! Connects the [promises](file_cache) that home makes to one guest warden with the family's calls and messages.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::os::fd::AsFd;
 
 use bytes::Bytes;
-use file_cache::{DescriptorChange, Lookup, Mode, Promiser, Update};
+use file_cache::{DescriptorChange, FileId, HeldDescriptor, Lookup, Mode, Promiser, Update};
 use ipc_home::channels::protocol::ProcessFd;
 use ipc_home::deputy::Deputy;
 use ipc_home::protocol::{FromBody, ToBody, is_plain_read};
@@ -25,6 +25,8 @@ pub(super) struct FilePromises {
     /// Number of the last withdrawal that was announced on each thread's stream.
     announced: HashMap<LocalPid, u64>,
     snapshot_requests: HashMap<LocalPid, SnapshotRequest>,
+    /// The threads that have asked for their descriptor table.
+    table_requests: HashSet<LocalPid>,
     holder_search: HolderSearch,
 }
 
@@ -51,6 +53,7 @@ impl FilePromises {
             promiser,
             announced: HashMap::new(),
             snapshot_requests: HashMap::new(),
+            table_requests: HashSet::new(),
             holder_search: HolderSearch::default(),
         }
     }
@@ -63,9 +66,15 @@ impl FilePromises {
         }
     }
 
-    /// Observes a message from a body thread before the deputy gets it.
-    pub(super) fn on_body_message(&mut self, tid: LocalPid, message: &FromBody) {
+    pub(super) fn release(&mut self, files: Vec<FileId>) {
+        files.into_iter().for_each(|file| self.promiser.release_file(file));
+    }
+
+    /// Observes a message from a body thread before the deputy gets it. Returns the held file that it names.
+    pub(super) fn on_body_message(&mut self, tid: LocalPid, message: &FromBody) -> Option<HeldDescriptor> {
         match *message {
+            FromBody::LocalOpen(open) => return self.promiser.held_file(open.file),
+            FromBody::RequestDescriptorTable => _ = self.table_requests.insert(tid),
             FromBody::RequestSnapshot(fd) => {
                 _ = self.snapshot_requests.insert(tid, SnapshotRequest { fd, seq: None })
             }
@@ -87,6 +96,7 @@ impl FilePromises {
             }
             _ => {}
         }
+        None
     }
 
     /// Forgets a thread that has exited, or whose ID now belongs to a new thread or program.
@@ -94,6 +104,7 @@ impl FilePromises {
         self.promiser.on_thread_gone(tid.to_home_pid_at_home());
         self.announced.remove(&tid);
         self.snapshot_requests.remove(&tid);
+        self.table_requests.remove(&tid);
     }
 }
 
@@ -106,7 +117,11 @@ impl Guest {
             bytes += update.size_bytes();
             batch.push(update);
             if updates.peek().is_none_or(|next: &Update| bytes + next.size_bytes() > BATCH_BYTES_MAX) {
-                self.send(ToGuest::FileUpdates(std::mem::take(&mut batch)));
+                self.control_outbox.send_large(
+                    ToGuest::FileUpdates(std::mem::take(&mut batch)),
+                    bytes,
+                    Bytes::new(),
+                );
                 bytes = 0;
             }
         }
@@ -150,6 +165,18 @@ impl Guest {
             promises.promiser.start_serving(thread);
         } else if promises.holder_search.is_sole_holder(descriptor) {
             self.send_snapshot(tid, request.fd, deputy);
+        }
+    }
+
+    /// Sends the descriptor table that the guest has asked for, if `message` is the reply to a call and is sent next.
+    pub(super) fn send_requested_table(&mut self, tid: LocalPid, message: &ToBody, deputy: &Deputy) {
+        if let ToBody::CallResult { seq, .. } = *message
+            && self.file_promises.table_requests.remove(&tid)
+            && deputy.has_settled_descriptors(tid)
+            && let Some(stream) = self.call_streams.get(&tid)
+            && let Some(table) = self.file_promises.promiser.read_descriptor_table(tid.to_home_pid_at_home())
+        {
+            stream.send(ToBody::DescriptorTable { seq, table }, Bytes::new());
         }
     }
 

@@ -136,10 +136,10 @@ impl HomeWarden {
         }
     }
 
-    /// Ends a process whose guest has completed a write that then failed here, and reports that like a loss.
-    pub(super) fn on_write_failed(&mut self, pid: LocalPid, fd: i32, errno: Errno) {
+    /// Ends a process whose guest has completed a call that then failed here, and reports that like a loss.
+    pub(super) fn on_late_failure(&mut self, pid: LocalPid, call: &str, errno: Errno) {
         let text = format!(
-            "its write to descriptor {fd} failed after the call had returned: {}; the process has ended with status \
+            "its {call} failed after the call had returned: {}; the process has ended with status \
              {JOB_LOST_STATUS}",
             std::io::Error::from_raw_os_error(errno.0)
         );
@@ -154,7 +154,7 @@ impl HomeWarden {
             );
         }
         if let Some(deputy) = &mut self.family.deputy {
-            deputy.exit_after_failed_write(pid, JOB_LOST_STATUS);
+            deputy.exit_after_late_failure(pid, JOB_LOST_STATUS);
         }
     }
 

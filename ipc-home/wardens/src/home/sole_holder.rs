@@ -41,10 +41,11 @@ pub(super) fn has_lock(ProcessFd { pid, fd }: ProcessFd) -> bool {
         .map_or(true, |info| procfs::parse_status(&info, "lock").is_some())
 }
 
-/// Returns the descriptors of all processes except this warden, which holds a duplicate.
+/// Returns the descriptors of all processes except wardens. This one holds a duplicate, and others may hold
+/// thousands of files.
 fn all_descriptors() -> impl Iterator<Item = ProcessFd> {
     let descriptors = |pid: u32| numbers(format!("/proc/{pid}/fd")).map(move |fd| ProcessFd { pid, fd });
-    let pids = numbers("/proc".into()).filter(|pid| *pid != std::process::id());
+    let pids = numbers("/proc".into()).filter(|pid| *pid != std::process::id() && !is_warden(*pid));
     // A leader that has exited shows none of its threads' descriptors.
     let holder = move |pid| {
         descriptors(pid)
@@ -53,6 +54,17 @@ fn all_descriptors() -> impl Iterator<Item = ProcessFd> {
             .or_else(|| numbers(format!("/proc/{pid}/task")).find(|tid| *tid != pid))
     };
     pids.filter_map(holder).flat_map(descriptors)
+}
+
+/// Returns whether a process runs the same program and subcommand as this one.
+fn is_warden(pid: u32) -> bool {
+    let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
+    let subcommand = |pid: u32| {
+        let line = procfs::read_bytes(format!("/proc/{pid}/cmdline")).ok()?;
+        Some(line.split(|byte| *byte == 0).nth(1)?.to_vec())
+    };
+    let own = std::process::id();
+    program(pid) == program(own) && subcommand(pid) == subcommand(own)
 }
 
 /// Returns the names in a directory that are numbers.

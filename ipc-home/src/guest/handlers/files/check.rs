@@ -13,6 +13,7 @@ use machine::sys::pidfd;
 
 use crate::guest::bodies::Bodies;
 use crate::guest::replies::is_interruption;
+use crate::protocol::is_plain_open;
 use crate::syscall::marshal::Memory;
 
 #[derive(Debug, Default)]
@@ -21,6 +22,7 @@ pub(super) struct Checker {
     expected: HashMap<HomePid, Expectation>,
     /// The last call of each thread, with home's result, if that differed.
     differences: HashMap<HomePid, (Expectation, i64)>,
+    has_checked_last_open: bool,
 }
 
 #[derive(Debug)]
@@ -31,6 +33,16 @@ struct Expectation {
 }
 
 impl Checker {
+    /// Returns whether to forward and compare a call. A close cannot be checked. It and every second successful `open` are
+    /// answered at the guest, so that later calls also check the descriptors that home creates and closes afterwards.
+    pub(super) fn selects(&mut self, nr: u32, answer: &Answer) -> bool {
+        if is_plain_open(nr) && answer.result >= 0 {
+            self.has_checked_last_open = !self.has_checked_last_open;
+            return self.has_checked_last_open;
+        }
+        i64::from(nr) != libc::SYS_close
+    }
+
     pub(super) fn expect(&mut self, tid: HomePid, call: Call, answer: Answer, cache: &Cache) {
         self.expected.insert(tid, Expectation { call, answer, withdrawal: cache.settled_withdrawal() });
     }

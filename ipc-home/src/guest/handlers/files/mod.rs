@@ -5,17 +5,18 @@ mod check;
 use std::collections::HashMap;
 use std::time::Instant;
 
-use file_cache::{Answer, Cache, Call, Mode, Output, Snapshot, Update};
+use file_cache::{Answer, Cache, Call, DescriptorTable, Mode, Output, Snapshot, Update};
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 
 use self::check::Checker;
 use super::{FamilyEvent, Handler, Verdict};
 use crate::guest::bodies::Bodies;
+use crate::guest::replies::is_interruption;
 use crate::guest::state::PendingCall;
 use crate::guest::{Effect, Guest, low_i32};
 use crate::protocol::{FromBody, ToBody, is_plain_open, is_plain_read};
-use crate::syscall::marshal::read_string;
+use crate::syscall::marshal::{RecordKind, read_string};
 
 #[derive(Debug, Default)]
 pub(super) struct FileCacheHandler {
@@ -23,6 +24,8 @@ pub(super) struct FileCacheHandler {
     checker: Checker,
     /// The snapshots that have arrived ahead of the reply to a thread's `open` or `read`.
     new_snapshots: HashMap<HomePid, NewSnapshot>,
+    /// The descriptor tables that have arrived ahead of the reply with this sequence number.
+    new_tables: HashMap<HomePid, (u64, DescriptorTable)>,
     /// The threads whose changes to descriptors home may not have received yet.
     unconfirmed: HashMap<HomePid, Confirmation>,
 }
@@ -51,14 +54,22 @@ impl Handler for FileCacheHandler {
             return None;
         }
         let (tid, now) = (pending.tid, Instant::now());
+        self.new_tables.remove(&tid);
         let memory = bodies.memory_of(tid)?;
         let call = Call::decode(pending.nr, &pending.args, |address, limit| {
             read_string(&memory, RemoteAddr::new(address), limit).ok()?
         });
         let store = |answer: &Answer| memory.store(RemoteAddr::new(answer.address), &answer.output).is_ok();
-        let verdict = match self.cache.answer(tid, &call, now).filter(|_| pending.is_new()) {
-            // A close cannot be checked, and this way check mode also exercises the changes that follow the program.
-            Some(answer) if mode == Mode::Check && i64::from(pending.nr) != libc::SYS_close => {
+        let mut answer = self.cache.answer(tid, &call, now).filter(|_| pending.is_new());
+        if i64::from(pending.nr) == libc::SYS_getdents64
+            && let Some(Answer { address, output, .. }) = &mut answer
+            && let Some(filled) =
+                RecordKind::Dirent64.preserve_padding(output, RemoteAddr::new(*address), &memory)
+        {
+            *output = filled;
+        }
+        let verdict = match answer {
+            Some(answer) if mode == Mode::Check && self.checker.selects(pending.nr, &answer) => {
                 self.checker.expect(tid, call, answer, &self.cache);
                 None
             }
@@ -79,7 +90,11 @@ impl Handler for FileCacheHandler {
 
     fn before_forward(&mut self, bodies: &mut Bodies, call: &PendingCall, _: &[u8]) -> Option<Verdict> {
         if bodies.permissions.file_cache != Mode::Off {
-            self.cache.on_call_sent(call.tid, Instant::now());
+            self.cache.on_call_sent(
+                call.tid,
+                &Call::decode(call.nr, &call.args, |_, _| None),
+                Instant::now(),
+            );
             self.send_outputs(bodies);
         }
         bodies.outbox.report_cached_calls(call.tid);
@@ -103,9 +118,12 @@ impl Handler for FileCacheHandler {
             FamilyEvent::MessageFromHome(ToBody::FileChunk(chunk), content) => {
                 self.cache.add_chunk(tid, *chunk, content.to_vec());
             }
+            FamilyEvent::MessageFromHome(ToBody::DescriptorTable { seq, table }, _) => {
+                self.new_tables.insert(tid, (*seq, table.clone()));
+            }
             FamilyEvent::MessageFromHome(ToBody::ChangesReceived, _) => {
                 match self.unconfirmed.get_mut(&tid) {
-                    Some(Confirmation::Requested(1)) => _ = self.unconfirmed.remove(&tid),
+                    Some(Confirmation::Requested(1)) => self.on_confirmed(bodies, tid),
                     Some(Confirmation::Requested(count)) => *count -= 1,
                     _ => {}
                 }
@@ -113,6 +131,16 @@ impl Handler for FileCacheHandler {
             FamilyEvent::ReplyArrived => self.cache.on_reply(tid),
             FamilyEvent::CallCompleted { nr, args, result } if bodies.permissions.file_cache != Mode::Off => {
                 self.on_call_completed(bodies, tid, (nr, args), result);
+            }
+            FamilyEvent::MappingFile => {
+                self.cache.send_opens(tid);
+                self.send_outputs(bodies);
+            }
+            FamilyEvent::LifecycleMessage(
+                FromBody::ThreadExit(_) | FromBody::ProcessExit(_) | FromBody::ProcessKilled(_),
+            ) => {
+                self.cache.give_back_before_exit(tid);
+                self.send_outputs(bodies);
             }
             FamilyEvent::LifecycleMessage(_) => {
                 self.cache.give_back_descriptors(tid);
@@ -122,7 +150,8 @@ impl Handler for FileCacheHandler {
                 self.cache.on_thread_exit(tid);
                 self.checker.cancel(tid);
                 self.new_snapshots.remove(&tid);
-                self.unconfirmed.remove(&tid);
+                self.new_tables.remove(&tid);
+                self.on_confirmed(bodies, tid);
             }
             _ => {}
         }
@@ -137,8 +166,9 @@ impl FileCacheHandler {
         (nr, args): (u32, &[u64; 6]),
         result: i64,
     ) {
-        if self.unconfirmed.get(&tid) == Some(&Confirmation::NextReply) {
-            self.unconfirmed.remove(&tid);
+        // The guest itself interrupts some calls before it has sent them.
+        if self.unconfirmed.get(&tid) == Some(&Confirmation::NextReply) && !is_interruption(result) {
+            self.on_confirmed(bodies, tid);
         }
         if bodies.permissions.file_cache == Mode::Check
             && self.checker.compare(bodies, tid, result, &mut self.cache)
@@ -147,8 +177,15 @@ impl FileCacheHandler {
         } else {
             self.cache.on_completed(tid, &Call::decode(nr, args, |_, _| None), result);
         }
+        let completed_seq = bodies.threads.get(&tid).map(|thread| thread.seq);
+        if let Some((seq, table)) = self.new_tables.remove(&tid)
+            && Some(seq) == completed_seq
+            && !is_interruption(result)
+        {
+            self.cache.add_descriptor_table(tid, table);
+        }
         if let Some(NewSnapshot { snapshot, content, seq }) = self.new_snapshots.remove(&tid)
-            && seq == bodies.threads.get(&tid).map(|thread| thread.seq)
+            && seq == completed_seq
         {
             let is_new = is_plain_open(nr) && i64::from(snapshot.fd()) == result;
             if is_new || is_plain_read(nr) && low_i32(args[0]) == snapshot.fd() {
@@ -164,18 +201,32 @@ impl FileCacheHandler {
                 Output::Lookup(lookup) => bodies.outbox.push(Effect::LookUpFile(lookup)),
                 Output::ReadAhead(tid, chunk) => bodies.outbox.send(tid, FromBody::ReadAhead(chunk)),
                 Output::RequestSnapshot(tid, fd) => bodies.outbox.send(tid, FromBody::RequestSnapshot(fd)),
+                Output::RequestDescriptorTable(tid) => {
+                    bodies.outbox.send(tid, FromBody::RequestDescriptorTable)
+                }
+                Output::Release(files) => bodies.outbox.push(Effect::ReleaseFiles(files)),
+                Output::Open(tid, open) => self.send_change(bodies, tid, FromBody::LocalOpen(open)),
                 Output::Change(tid, change) => {
-                    bodies.outbox.send(tid, FromBody::DescriptorChange(change));
-                    // A confirmation that is already under way does not cover this change.
-                    if let Confirmation::Requested(count) =
-                        self.unconfirmed.entry(tid).or_insert(Confirmation::NextReply)
-                    {
-                        *count += 1;
-                        bodies.outbox.send(tid, FromBody::ConfirmChanges);
-                    }
+                    self.send_change(bodies, tid, FromBody::DescriptorChange(change))
                 }
             }
         }
+    }
+
+    fn send_change(&mut self, bodies: &mut Bodies, tid: HomePid, change: FromBody) {
+        bodies.outbox.send(tid, change);
+        // A confirmation that is already under way does not cover this change.
+        if let Confirmation::Requested(count) = self.unconfirmed.entry(tid).or_insert(Confirmation::NextReply)
+        {
+            *count += 1;
+            bodies.outbox.send(tid, FromBody::ConfirmChanges);
+        }
+    }
+
+    fn on_confirmed(&mut self, bodies: &mut Bodies, tid: HomePid) {
+        self.unconfirmed.remove(&tid);
+        self.cache.on_changes_confirmed(tid);
+        self.send_outputs(bodies);
     }
 }
 
@@ -183,6 +234,7 @@ impl Guest {
     /// Applies changes to what home promises.
     pub fn on_file_updates(&mut self, updates: Vec<Update>) {
         updates.into_iter().for_each(|update| self.handlers.files.cache.apply(update));
+        self.handlers.files.send_outputs(&mut self.bodies);
     }
 
     /// Records input that has not arrived on a call stream, and that can tell a program that a file has changed.

@@ -1,0 +1,52 @@
+//! Reads the descriptor table of a process whose only thread is stopped.
+
+use std::fs;
+use std::os::unix::ffi::OsStringExt;
+
+use machine::pid::LocalPid;
+use machine::procfs;
+use rustix::fs::{CWD, FileType};
+
+use super::inspect::Inode;
+use crate::protocol::{DescriptorTable, TRACKED_DESCRIPTORS};
+
+/// Returns the table, or an empty one that allows nothing if the process has many descriptors. It waits for no file server.
+pub(super) fn read(pid: LocalPid) -> Option<DescriptorTable> {
+    let entries = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.take(TRACKED_DESCRIPTORS as usize + 1);
+    let numbers: Vec<u32> =
+        entries.map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect::<Option<_>>()?;
+    if numbers.len() > TRACKED_DESCRIPTORS as usize {
+        return Some(DescriptorTable::default());
+    }
+    let mut table =
+        DescriptorTable { allows_local_opens: can_receive_descriptors(pid), ..Default::default() };
+    for fd in numbers {
+        let bit = 1u64.checked_shl(fd).unwrap_or(0);
+        table.used |= bit;
+        match Inode::at(CWD, &format!("/proc/{pid}/fd/{fd}")) {
+            Ok(inode) if inode.file_type == FileType::Directory && bit != 0 => {
+                table.directories.push((fd.cast_signed(), inode.id()));
+            }
+            Ok(inode) if inode.file_type != FileType::RegularFile => {}
+            _ => table.allows_local_opens &= !may_have_posix_lock(pid, fd),
+        }
+    }
+    Some(table)
+}
+
+pub(super) fn path_of(pid: LocalPid, fd: i32) -> Option<Vec<u8>> {
+    Some(fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?.into_os_string().into_vec())
+}
+
+/// Returns whether a process can be made to receive a descriptor over a new socket pair, whichever tracked ones it opens.
+fn can_receive_descriptors(pid: LocalPid) -> bool {
+    let filters = |task: &str| procfs::status_value(task, "Seccomp_filters").ok();
+    let limit = procfs::soft_limit(pid, "Max open files").and_then(|limit| limit.parse::<u32>().ok());
+    limit.is_some_and(|limit| limit >= 4 * TRACKED_DESCRIPTORS)
+        && filters(&pid.to_string()) == filters("self")
+}
+
+/// Closing any descriptor of a file releases such a lock, so home would have to see that.
+fn may_have_posix_lock(pid: LocalPid, fd: u32) -> bool {
+    procfs::read_text(format!("/proc/{pid}/fdinfo/{fd}")).map_or(true, |info| info.contains(" POSIX "))
+}

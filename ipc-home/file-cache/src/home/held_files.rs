@@ -1,0 +1,88 @@
+//! The files that home holds open for a guest. They outlive their session until the guest releases them, because a
+//! descriptor that the guest has given out must refer to the same file even after it was replaced or made unreadable.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
+use std::os::fd::AsRawFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use rustix::fs::{Mode, OFlags};
+use rustix::process::{Resource, getrlimit};
+
+use crate::protocol::{FileId, HELD_BYTES_MAX, LOCAL_OPEN_FLAGS, LocalOpen};
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct HeldFiles(Arc<Mutex<Table>>);
+
+#[derive(Debug, Default)]
+struct Table {
+    /// Each file with the size of its content.
+    files: HashMap<FileId, (HeldDescriptor, usize)>,
+    /// The released files for which a thread still has to get a descriptor.
+    queued: Vec<Weak<File>>,
+    bytes: usize,
+    last_id: u64,
+}
+
+/// A read-only descriptor of a held file, which was opened with the program's permissions.
+#[derive(Clone, Debug)]
+pub struct HeldDescriptor(Arc<File>);
+
+impl HeldFiles {
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn has_room(&self, bytes: usize) -> bool {
+        // The warden needs descriptors for its other work.
+        let files_max =
+            getrlimit(Resource::Nofile).current.map_or(FILES_MAX, |limit| FILES_MAX.min(limit / 4));
+        let mut table = self.lock();
+        table.queued.retain(|file| file.strong_count() > 0);
+        table.bytes + bytes <= HELD_BYTES_MAX && ((table.files.len() + table.queued.len()) as u64) < files_max
+    }
+
+    pub(super) fn insert(&self, file: Arc<File>, bytes: usize) -> FileId {
+        let mut table = self.lock();
+        table.last_id += 1;
+        table.bytes += bytes;
+        let id = FileId(table.last_id);
+        table.files.insert(id, (HeldDescriptor(file), bytes));
+        id
+    }
+
+    pub(super) fn get(&self, id: FileId) -> Option<HeldDescriptor> {
+        self.lock().files.get(&id).map(|(file, _)| file.clone())
+    }
+
+    pub(super) fn remove(&self, id: FileId) {
+        let mut table = self.lock();
+        let Some((HeldDescriptor(file), bytes)) = table.files.remove(&id) else { return };
+        table.bytes -= bytes;
+        table.queued.extend((Arc::strong_count(&file) > 1).then(|| Arc::downgrade(&file)));
+    }
+}
+
+impl HeldDescriptor {
+    /// Creates the open file description for a descriptor that the guest has given out. It is always read-only.
+    ///
+    /// # Errors
+    /// Fails if the warden is out of descriptors or memory, or if the guest has sent impossible flags or an impossible offset.
+    pub fn open_again(&self, open: LocalOpen) -> io::Result<File> {
+        let flags =
+            OFlags::from_bits_retain((open.flags & LOCAL_OPEN_FLAGS).cast_unsigned()) | OFlags::CLOEXEC;
+        let mut file = File::from(if self.0.metadata()?.is_dir() {
+            rustix::fs::openat(&*self.0, c".", flags, Mode::empty())?
+        } else {
+            let link = format!("/proc/self/fd/{}", self.0.as_raw_fd());
+            rustix::fs::open(link, flags - OFlags::NOFOLLOW, Mode::empty())?
+        });
+        if open.offset != 0 {
+            file.seek(SeekFrom::Start(open.offset))?;
+        }
+        Ok(file)
+    }
+}
+
+const FILES_MAX: u64 = 4096;

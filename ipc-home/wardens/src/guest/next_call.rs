@@ -1,0 +1,78 @@
+//! Waits for the next call of a body that has just got an answer from the file cache, outside the runtime's epoll(7).
+//!
+//! The kernel wakes a thread that polls a seccomp listener on the caller's CPU, which makes a trap as cheap as a context
+//! switch. That request is lost on its way through epoll, and waking another CPU costs several times as much.
+
+use std::fs;
+use std::os::fd::{AsFd, OwnedFd, RawFd};
+use std::time::{Duration, Instant};
+
+use machine::pid::LocalPid;
+use machine::sys::{pidfd, seccomp};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::Event;
+
+pub(super) struct NextCallWait {
+    /// The runtime's epoll instance, which is readable when any other event is due.
+    runtime_events: Option<OwnedFd>,
+    /// When the runtime's other tasks last ran.
+    yielded_at: Instant,
+}
+
+impl NextCallWait {
+    /// This must precede the start of any other runtime in the process.
+    pub(super) fn new() -> NextCallWait {
+        NextCallWait { runtime_events: duplicate_epoll(), yielded_at: Instant::now() }
+    }
+
+    /// Returns the next event, or `None` if the caller must wait for it in the runtime. `has_sent` says that other tasks
+    /// have messages to send.
+    pub(super) async fn next_event(
+        &mut self,
+        listener: &OwnedFd,
+        inbox: &mut UnboundedReceiver<Event>,
+        has_sent: bool,
+    ) -> Option<Event> {
+        let runtime_events = self.runtime_events.as_ref()?;
+        let mut must_yield = has_sent || self.yielded_at.elapsed() > YIELD_INTERVAL;
+        for _ in 0..POLLS_MAX {
+            if must_yield {
+                tokio::task::yield_now().await;
+                self.yielded_at = Instant::now();
+            }
+            if let Ok(event) = inbox.try_recv() {
+                return Some(event);
+            }
+            let mut polled =
+                [PollFd::new(listener, PollFlags::IN), PollFd::new(runtime_events, PollFlags::IN)];
+            poll(&mut polled, Some(&WAIT_MAX)).ok().filter(|ready| *ready > 0)?;
+            match polled[0].revents() {
+                PollFlags::IN => return seccomp::receive(listener.as_fd()).ok()?.map(Event::TrappedCall),
+                other if other.is_empty() => must_yield = true,
+                _ => return None,
+            }
+        }
+        None
+    }
+}
+
+/// Duplicates the descriptor of this process's epoll instance, to which tokio gives no access.
+fn duplicate_epoll() -> Option<OwnedFd> {
+    let mut entries = fs::read_dir("/proc/self/fd").ok()?.flatten();
+    let is_epoll = |entry: &fs::DirEntry| fs::read_link(entry.path()).is_ok_and(|link| link == *EPOLL_LINK);
+    let number: RawFd = entries.find(is_epoll)?.file_name().to_str()?.parse().ok()?;
+    pidfd::get_fd(pidfd::open(LocalPid::own()).ok()?.as_fd(), number).ok()
+}
+
+const EPOLL_LINK: &str = "anon_inode:[eventpoll]";
+
+/// Maximum time of one poll. It delays the runtime's timers, whose resolution is the same.
+const WAIT_MAX: Timespec = Timespec { tv_sec: 0, tv_nsec: 1_000_000 };
+
+/// Maximum time for which a series of calls keeps other tasks from running.
+const YIELD_INTERVAL: Duration = Duration::from_micros(200);
+
+/// Number of times that other tasks may interrupt the wait without causing an event.
+const POLLS_MAX: u32 = 4;
