@@ -3,15 +3,18 @@
 `random SEED [BATCHES]` prints a digest of the results of each batch of random calls, until its input ends.
 `announce ROUNDS` checks that a change is visible as soon as another process has announced it.
 `reopen` opens files repeatedly, changes them while they are open, and checks what its descriptors refer to.
+`limit` opens a file after another process has lowered its soft limit on descriptors.
 `poll` looks for missing files until its input ends.
 """
 
+import errno
 import fcntl
 import hashlib
 import itertools
 import mmap
 import os
 import random
+import resource
 import select
 import signal
 import socket
@@ -274,7 +277,7 @@ def open_known_file(content):
 
 def read_after_exec(fd):
     fcntl.fcntl(fd, fcntl.F_SETFD, 0)
-    return subprocess.run(["bash", "-c", f"cat <&{fd}"], close_fds=False, stdout=subprocess.PIPE).stdout
+    return subprocess.check_output(["bash", "-c", f"cat <&{fd}"], close_fds=False)
 
 
 def read_from_mapping(fd):
@@ -299,6 +302,23 @@ def check_reopened():
         print(index, flush=True)
 
 
+def open_beyond_limit():
+    print("ready", flush=True)
+    sys.stdin.readline()
+    os.close(open_known_file(b"content"))
+    print("known", flush=True)
+    os.read(0, 1)
+    try:
+        fd = os.open("file", os.O_RDONLY)
+        os.getppid()
+        assert os.read(fd, 9) == b"content"
+    except OSError as error:
+        assert error.errno == errno.EMFILE
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    assert soft == 3
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
 def poll():
     print("ready", flush=True)
     while not has_input_ended():
@@ -308,5 +328,6 @@ def poll():
 
 with tempfile.TemporaryDirectory() as directory:
     os.chdir(directory)
-    main = {"random": make_random_calls, "announce": check_announcements, "reopen": check_reopened, "poll": poll}[sys.argv[1]]
-    main(*map(int, sys.argv[2:]))
+    mains = {"random": make_random_calls, "announce": check_announcements, "poll": poll}
+    mains |= {"reopen": check_reopened, "limit": open_beyond_limit}
+    mains[sys.argv[1]](*map(int, sys.argv[2:]))

@@ -99,6 +99,20 @@ pub(crate) fn a_descriptor_from_the_guest_survives_changes_of_its_file(backend: 
     }
 }
 
+pub(crate) fn a_lowered_descriptor_limit_does_not_end_the_program(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let mut running = start(&lab, &[], &["limit"]);
+    migrate(&lab, running.pid(), "n2");
+    let mut stdin = running.stdin().unwrap();
+    writeln!(stdin).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"known\n")).unwrap();
+    let pid = running.pid().to_string();
+    let limit = Program::new("prlimit").args(&["--nofile=3:", "--pid", &pid]).user(User::Worker);
+    finish(&lab, lab.node(1).exec(&limit).unwrap());
+    drop(stdin);
+    finish(&lab, running);
+}
+
 pub(crate) fn the_file_cache_can_be_turned_off(backend: Backend) {
     let lab = cluster(backend, 3);
     restart_agents(&lab, 3..=3, &["--no-file-cache"], &[]);

@@ -58,6 +58,11 @@ fn main() -> ExitCode {
         )
         .on(
             Backend::Namespaces,
+            "a_lowered_descriptor_limit_does_not_end_the_program",
+            file_cache::a_lowered_descriptor_limit_does_not_end_the_program,
+        )
+        .on(
+            Backend::Namespaces,
             "the_file_cache_can_be_turned_off",
             file_cache::the_file_cache_can_be_turned_off,
         )

@@ -23,6 +23,34 @@ pub fn install_descriptor(
     remote: &mut Injector<'_>,
     pid: LocalPid,
     scratch: (&File, u64),
+    descriptor: (BorrowedFd<'_>, bool),
+    number: u64,
+) -> Result<Result<(), Errno>, TraceError> {
+    let outcome = install_within_limit(remote, pid, scratch, descriptor, number)?;
+    let (memory, at) = scratch;
+    let prlimit = |remote: &mut Injector<'_>, new, old| {
+        remote
+            .call(libc::SYS_prlimit64, [0, libc::RLIMIT_NOFILE.into(), new, old])
+            .map(|result| result.is_ok())
+    };
+    // Another process may have lowered the soft limit since the number was given out.
+    let (old, raised) = (at + OLD_LIMIT_OFFSET, at + RAISED_LIMIT_OFFSET);
+    let is_raised = matches!(outcome, Err(Errno(libc::EMFILE | libc::EINVAL)))
+        && prlimit(remote, 0, old)?
+        && read_words(memory, old).and_then(|[_, hard]| write_words(memory, raised, &[hard, hard])).is_ok()
+        && prlimit(remote, raised, 0)?;
+    if !is_raised {
+        return Ok(outcome);
+    }
+    let outcome = install_within_limit(remote, pid, scratch, descriptor, number)?;
+    prlimit(remote, old, 0)?;
+    Ok(outcome)
+}
+
+fn install_within_limit(
+    remote: &mut Injector<'_>,
+    pid: LocalPid,
+    scratch: (&File, u64),
     (file, closes_on_exec): (BorrowedFd<'_>, bool),
     number: u64,
 ) -> Result<Result<(), Errno>, TraceError> {
@@ -103,3 +131,7 @@ const CMSG_OFFSET: u64 = 80;
 /// `CMSG_SPACE` for one descriptor, and the size of the `cmsghdr` that precedes it.
 const CMSG_BYTES: u64 = 24;
 const CMSG_HEADER_BYTES: u64 = 16;
+
+// Offsets of two `struct rlimit` in the scratch memory.
+const OLD_LIMIT_OFFSET: u64 = 128;
+const RAISED_LIMIT_OFFSET: u64 = 144;
