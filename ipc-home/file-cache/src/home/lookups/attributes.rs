@@ -51,7 +51,8 @@ impl LookupThread {
         // Opening a file withdraws its snapshots, so first check what can be checked without that.
         let expected = inspect::status(file.as_fd(), mount)?;
         let is_due = expected.is_access_time_due;
-        if detail == Detail::Content && (is_due || expected.size > SNAPSHOT_BYTES_MAX as u64) {
+        let size = usize::try_from(expected.size).ok()?;
+        if detail == Detail::Content && (is_due || size > SNAPSHOT_BYTES_MAX || !self.has_room(size)) {
             return None;
         }
         // Opening the same inode again cannot reach a device or FIFO that has taken its name.
@@ -103,14 +104,22 @@ impl LookupThread {
             .then(|| session.watches.add_probe(guard.watch, file, directory_stat))
     }
 
-    fn hold(&self, file: Arc<File>, content: Vec<u8>, listing_end: Option<u64>) -> Option<HeldFile> {
-        if !self.held_files.has_room(content.len()) {
-            if self.started_at.elapsed() > FULL_SESSION_AGE_MIN {
-                self.session.lock().end(Update::Reset);
-            }
-            return None;
+    /// Returns whether another file of this size can be held. If not, the session starts afresh, since the program may have
+    /// moved on to other files.
+    fn has_room(&self, bytes: usize) -> bool {
+        let has_room = self.held_files.has_room(bytes);
+        if !has_room && self.started_at.elapsed() > FULL_SESSION_AGE_MIN {
+            self.session.lock().end(Update::Reset);
         }
-        Some(HeldFile { id: self.held_files.insert(file, content.len()), content, listing_end })
+        has_room
+    }
+
+    fn hold(&self, file: Arc<File>, content: Vec<u8>, listing_end: Option<u64>) -> Option<HeldFile> {
+        self.has_room(content.len()).then(|| HeldFile {
+            id: self.held_files.insert(file, content.len()),
+            content,
+            listing_end,
+        })
     }
 
     /// Like [`LookupThread::promise`], but closes a held file of which the guest will not learn.
@@ -129,6 +138,6 @@ impl LookupThread {
     }
 }
 
-/// A session that can hold no more files starts afresh, but not earlier than this. A program whose files exceed the limit
-/// would otherwise never get to use any.
-const FULL_SESSION_AGE_MIN: Duration = Duration::from_secs(10);
+/// Minimum age of a session that starts afresh for lack of room. A younger one may still be waiting for the guest to
+/// release the files of the previous one.
+const FULL_SESSION_AGE_MIN: Duration = Duration::from_secs(1);
