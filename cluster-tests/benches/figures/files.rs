@@ -12,26 +12,28 @@ use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
 /// The name, command and goal of each workload.
-const WORKLOADS: [(&str, &str, f64); 8] = [
+const WORKLOADS: [(&str, &str, f64); 9] = [
     (
         "Python's start with four imports",
         "/usr/bin/python3 -c 'import argparse, json, logging, subprocess'",
         1.5,
     ),
-    ("import numpy", "OPENBLAS_NUM_THREADS=1 /usr/bin/python3 -c 'import numpy'", 1.5),
+    ("import numpy", "/usr/bin/python3 -c 'import numpy'", 1.5),
     ("pytest with 200 tests", "/usr/bin/python3 -m pytest -q tests", 1.3),
     ("make -j2 of 17 C files", "make -s -B -j2 CFLAGS=-O1 $(for c in *.c; do echo ${c%c}o; done)", 1.3),
     ("md5sum of 200 MB", "md5sum large", 1.5),
     ("a computation that logs 5,000 lines", LOGGER, 1.5),
     ("grep -r of the kernel's headers", "grep -rc homing /usr/include/linux || true", 8.0),
-    ("git status of a copy of them", "git -C headers -c core.preloadIndex=false status --short", 8.0),
+    ("grep -r of ten copies of them", "grep -rc homing copies || true", 8.0),
+    ("git status of one copy", "git -C headers status --short", 8.0),
 ];
 
-/// Creates the files of the workloads. Git must see them age, or it would compare their content each time.
+/// Creates the files of the workloads. Git's copy keeps its old times, because Git reads every file that is as new as its index.
 const SET_UP: &str = r#"cd "$0"; head -c 200000000 /dev/urandom >large
     mkdir tests; for file in $(seq 10); do for test in $(seq 20); do
         echo "def test_$test(): assert sum(range(${test}000)) == ${test}000 * (${test}000 - 1) // 2"
     done >tests/test_$file.py; done
+    mkdir copies; for copy in $(seq 10); do cp -r /usr/include/linux copies/$copy; done
     cp -rp /usr/include/linux headers; cd headers; git init -q; git add .
     git -c user.name=bench -c user.email=bench@localhost commit -qm headers"#;
 
