@@ -35,7 +35,8 @@ def repeat(one_round):
     while not os.path.exists("stop"):
         again = one_round()
         assert again == results, f"two rounds differ: {results} and {again}"
-    print(*results, sep="\n")
+    # A pool's thread may fork a worker at any time, which would inherit buffered output and print it again.
+    os.write(1, "".join(f"{result}\n" for result in results).encode())
 
 
 def pool(method, **options):
