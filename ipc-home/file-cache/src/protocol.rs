@@ -115,6 +115,11 @@ pub struct DescriptorTable {
     pub(crate) allows_local_opens: bool,
 }
 
+/// Returns the bit of a descriptor in a [`DescriptorTable`], or 0 if it is not tracked.
+pub(crate) fn descriptor_bit(fd: i32) -> u64 {
+    1u64.checked_shl(fd.cast_unsigned()).unwrap_or(0)
+}
+
 /// The state of a thread on which its calls depend. It has the same root and permissions as all others with a context.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Context {

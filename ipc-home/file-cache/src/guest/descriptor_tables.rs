@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use machine::pid::HomePid;
 
 use crate::call::TableEffect;
-use crate::protocol::{DescriptorTable, InodeId, TRACKED_DESCRIPTORS};
+use crate::protocol::{DescriptorTable, InodeId, TRACKED_DESCRIPTORS, descriptor_bit};
 
 #[derive(Debug, Default)]
 pub(super) struct DescriptorTables(HashMap<HomePid, Table>);
@@ -49,7 +49,7 @@ impl DescriptorTables {
 
     /// Returns whether a new report could tell more about the table, or about this descriptor in it.
     pub(super) fn is_report_useful(&self, tid: HomePid, fd: Option<i32>) -> bool {
-        self.settled(tid).is_none_or(|table| table.uninspected & fd.map_or(0, bit) != 0)
+        self.settled(tid).is_none_or(|table| table.uninspected & fd.map_or(0, descriptor_bit) != 0)
     }
 
     /// Records that a call is left to home. This may be repeated for the same call.
@@ -71,11 +71,12 @@ impl DescriptorTables {
             (TableEffect::None, _) | (TableEffect::Opens | TableEffect::Duplicates(_), ..0) => {}
             (TableEffect::Opens, fd) => {
                 table.add(fd, None);
-                table.uninspected |= bit(fd);
+                table.uninspected |= descriptor_bit(fd);
             }
             (TableEffect::Duplicates(original), fd) => {
                 table.add(fd, table.directory(original));
-                table.uninspected |= if table.uninspected & bit(original) == 0 { 0 } else { bit(fd) };
+                table.uninspected |=
+                    if table.uninspected & descriptor_bit(original) == 0 { 0 } else { descriptor_bit(fd) };
             }
             (TableEffect::Closes(fd), 0) => table.free(fd),
             (TableEffect::Closes(_) | TableEffect::Unknown, _) => self.remove(tid),
@@ -100,20 +101,15 @@ impl Table {
 
     fn add(&mut self, fd: i32, directory: Option<InodeId>) {
         self.free(fd);
-        self.known.used |= bit(fd);
-        self.known.directories.extend(directory.filter(|_| bit(fd) != 0).map(|inode| (fd, inode)));
+        self.known.used |= descriptor_bit(fd);
+        self.known.directories.extend(directory.filter(|_| descriptor_bit(fd) != 0).map(|inode| (fd, inode)));
         // Home needs spare numbers to create a descriptor, and untracked ones could use them up.
-        self.known.allows_local_opens &= bit(fd) != 0;
+        self.known.allows_local_opens &= descriptor_bit(fd) != 0;
     }
 
     fn free(&mut self, fd: i32) {
-        self.known.used &= !bit(fd);
-        self.uninspected &= !bit(fd);
+        self.known.used &= !descriptor_bit(fd);
+        self.uninspected &= !descriptor_bit(fd);
         self.known.directories.retain(|(other, _)| *other != fd);
     }
-}
-
-/// Returns the bit of a descriptor, or 0 if it is not tracked.
-fn bit(fd: i32) -> u64 {
-    1u64.checked_shl(fd.cast_unsigned()).unwrap_or(0)
 }

@@ -21,12 +21,9 @@ impl Cache {
         Ok(call.start.map_or(cwd, |fd| self.tree.directory_with(self.tables.directory(tid, fd)?)))
     }
 
-    fn resolve<'a>(&'a self, tid: HomePid, call: &'a PathCall, visible: u64) -> Result<Found<'a>, Gap<'a>> {
-        self.tree.resolve(self.start_of(tid, call, visible)?, &call.path, call.follows, visible)
-    }
-
     pub(super) fn answer_path(&self, tid: HomePid, call: &PathCall, visible: u64) -> Option<Answer> {
-        let found = self.resolve(tid, call, visible).ok()?;
+        let start = self.start_of(tid, call, visible).ok()?;
+        let found = self.tree.resolve(start, &call.path, call.follows, visible).ok()?;
         let attributes = attributes_of(&found);
         match (call.question, found) {
             (_, Found::Error(errno)) => Some(Answer::error(errno)),
@@ -72,17 +69,11 @@ impl Cache {
         if self.is_refused || !(self.tree.has_root() || self.lookups.is_busy(now)) {
             return;
         }
-        let found = self.resolve(tid, call, u64::MAX).ok();
-        let is_held = Detail::Content.is_in(found.as_ref().and_then(attributes_of));
-        let needs_table =
-            call.start.is_some() || is_held && matches!(call.question, PathQuestion::Open { .. });
-        if needs_table && self.tables.is_report_useful(tid, call.start) {
-            self.outputs.push_back(Output::RequestDescriptorTable(tid));
-        }
         let lookup = self.lookup_for(tid, call);
         self.outputs.extend(lookup.map(Output::Lookup));
     }
 
+    /// Returns the lookup for a missed call, and requests the descriptor table if the call lacked that.
     fn lookup_for(&mut self, tid: HomePid, call: &PathCall) -> Option<Lookup> {
         let detail = match call.question {
             PathQuestion::Open { .. } => Some(Detail::Content),
@@ -95,6 +86,11 @@ impl Cache {
         let start = self.start_of(tid, call, u64::MAX);
         let directory = start.as_ref().ok().copied().flatten();
         let found = start.and_then(|start| self.tree.resolve(start, &call.path, call.follows, u64::MAX));
+        let is_held = Detail::Content.is_in(found.as_ref().ok().and_then(attributes_of));
+        let needs_table = call.start.is_some() || is_held && detail == Some(Detail::Content);
+        if needs_table && self.tables.is_report_useful(tid, call.start) {
+            self.outputs.push_back(Output::RequestDescriptorTable(tid));
+        }
         let wanted = match (found, detail) {
             (Err(Gap::Context | Gap::Entry(..)), _) => detail.map_or(Wanted::Names, Wanted::Directory),
             (Ok(Found::Directory(id, attributes)), Some(detail)) if !detail.is_in(attributes) => {

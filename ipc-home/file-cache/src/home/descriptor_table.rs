@@ -8,12 +8,12 @@ use machine::procfs;
 use rustix::fs::{CWD, FileType};
 
 use super::inspect::Inode;
-use crate::protocol::{DescriptorTable, TRACKED_DESCRIPTORS};
+use crate::protocol::{DescriptorTable, TRACKED_DESCRIPTORS, descriptor_bit};
 
 /// Returns the table, or an empty one that allows nothing if the process has many descriptors. It waits for no file server.
 pub(super) fn read(pid: LocalPid) -> Option<DescriptorTable> {
     let entries = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.take(TRACKED_DESCRIPTORS as usize + 1);
-    let numbers: Vec<u32> =
+    let numbers: Vec<i32> =
         entries.map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect::<Option<_>>()?;
     if numbers.len() > TRACKED_DESCRIPTORS as usize {
         return Some(DescriptorTable::default());
@@ -21,11 +21,11 @@ pub(super) fn read(pid: LocalPid) -> Option<DescriptorTable> {
     let mut table =
         DescriptorTable { allows_local_opens: can_receive_descriptors(pid), ..Default::default() };
     for fd in numbers {
-        let bit = 1u64.checked_shl(fd).unwrap_or(0);
+        let bit = descriptor_bit(fd);
         table.used |= bit;
         match Inode::at(CWD, &format!("/proc/{pid}/fd/{fd}")) {
             Ok(inode) if inode.file_type == FileType::Directory && bit != 0 => {
-                table.directories.push((fd.cast_signed(), inode.id()));
+                table.directories.push((fd, inode.id()));
             }
             Ok(inode) if inode.file_type != FileType::RegularFile => {}
             _ => table.allows_local_opens &= !may_have_posix_lock(pid, fd),
@@ -47,6 +47,6 @@ fn can_receive_descriptors(pid: LocalPid) -> bool {
 }
 
 /// Closing any descriptor of a file releases such a lock, so home would have to see that.
-fn may_have_posix_lock(pid: LocalPid, fd: u32) -> bool {
+fn may_have_posix_lock(pid: LocalPid, fd: i32) -> bool {
     procfs::read_text(format!("/proc/{pid}/fdinfo/{fd}")).map_or(true, |info| info.contains(" POSIX "))
 }

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::{env, io};
 
@@ -16,6 +17,11 @@ use crate::fixture::{Fixture, on_each_file_system, read_content, wait_for};
 fn open(fixture: &mut Fixture, path: &str, flags: i32) -> u64 {
     fixture.wait_until_cached(Content, path);
     fixture.answer(libc::SYS_open, [0, flags.cast_unsigned().into(), 0], path).unwrap().0.try_into().unwrap()
+}
+
+/// Returns the paths of this process's descriptors, which include the held files.
+fn open_paths() -> impl Iterator<Item = PathBuf> {
+    fs::read_dir("/proc/self/fd").unwrap().flatten().flat_map(|entry| fs::read_link(entry.path()))
 }
 
 fn at_home(fixture: &mut Fixture, fd: u64) -> File {
@@ -78,13 +84,8 @@ fn a_descriptor_has_the_kernels_flags_and_offset() {
 fn a_withdrawn_file_is_closed() {
     on_each_file_system(|base| {
         let mut fixture = populated(base, "closed");
-        let held_files = |fixture: &Fixture| {
-            let links = fs::read_dir("/proc/self/fd")
-                .unwrap()
-                .flatten()
-                .flat_map(|entry| fs::read_link(entry.path()));
-            links.filter(|link| link.starts_with(fixture.dir.join("dir"))).count()
-        };
+        let held_files =
+            |fixture: &Fixture| open_paths().filter(|link| link.starts_with(fixture.dir.join("dir"))).count();
         ["dir", "dir/file"].into_iter().for_each(|path| drop(fixture.wait_until_cached(Content, path)));
         assert!(held_files(&fixture) >= 2);
         run(&fixture, "rm -r dir");
@@ -120,11 +121,7 @@ fn the_files_of_a_scanned_directory_are_promised_unasked_if_the_user_may_read_th
         // The files are promised in the order of their names.
         wait_for("the last file", || {
             fixture.round_trip();
-            fs::read_dir("/proc/self/fd")
-                .unwrap()
-                .flatten()
-                .flat_map(|entry| fs::read_link(entry.path()))
-                .find(|link| link.ends_with("cwd/dir/file"))
+            open_paths().find(|link| link.ends_with("cwd/dir/file"))
         });
         fixture.wait_until_cached(Content, "dir/00");
         assert_eq!(fixture.cached(Content, "dir/19"), Some((0, b"scanned".to_vec())));

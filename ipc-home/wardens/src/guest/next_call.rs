@@ -1,7 +1,7 @@
 //! Waits for the next call of a body that has just got an answer from the file cache, outside the runtime's epoll(7).
 //!
-//! The kernel wakes a thread that polls a seccomp listener on the caller's CPU, which makes a trap as cheap as a context
-//! switch. That request is lost on its way through epoll, and waking another CPU costs several times as much.
+//! The kernel wakes a thread that polls a seccomp listener on the caller's CPU, which is cheaper than waking
+//! another CPU. That request is lost on its way through epoll.
 
 use std::fs;
 use std::os::fd::{AsFd, OwnedFd, RawFd};

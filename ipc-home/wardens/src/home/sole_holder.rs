@@ -45,7 +45,10 @@ pub(super) fn has_lock(ProcessFd { pid, fd }: ProcessFd) -> bool {
 /// thousands of files.
 fn all_descriptors() -> impl Iterator<Item = ProcessFd> {
     let descriptors = |pid: u32| numbers(format!("/proc/{pid}/fd")).map(move |fd| ProcessFd { pid, fd });
-    let pids = numbers("/proc".into()).filter(|pid| *pid != std::process::id() && !is_warden(*pid));
+    let own = std::process::id();
+    let (own_program, own_subcommand) = (program_of(own), subcommand_of(own));
+    let is_warden = move |pid| program_of(pid) == own_program && subcommand_of(pid) == own_subcommand;
+    let pids = numbers("/proc".into()).filter(move |pid| *pid != own && !is_warden(*pid));
     // A leader that has exited shows none of its threads' descriptors.
     let holder = move |pid| {
         descriptors(pid)
@@ -56,15 +59,13 @@ fn all_descriptors() -> impl Iterator<Item = ProcessFd> {
     pids.filter_map(holder).flat_map(descriptors)
 }
 
-/// Returns whether a process runs the same program and subcommand as this one.
-fn is_warden(pid: u32) -> bool {
-    let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
-    let subcommand = |pid: u32| {
-        let line = procfs::read_bytes(format!("/proc/{pid}/cmdline")).ok()?;
-        Some(line.split(|byte| *byte == 0).nth(1)?.to_vec())
-    };
-    let own = std::process::id();
-    program(pid) == program(own) && subcommand(pid) == subcommand(own)
+fn program_of(pid: u32) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{pid}/exe")).ok()
+}
+
+fn subcommand_of(pid: u32) -> Option<Vec<u8>> {
+    let line = procfs::read_bytes(format!("/proc/{pid}/cmdline")).ok()?;
+    Some(line.split(|byte| *byte == 0).nth(1)?.to_vec())
 }
 
 /// Returns the names in a directory that are numbers.
