@@ -6,6 +6,9 @@
 //!
 //! The silence begins at most one [`rest_max`] after an acknowledged probe. Home waits that much longer for a silent
 //! guest, because it cannot know whether the guest was resting when the link failed.
+//!
+//! A warden that wakes alone runs with cold caches, which costs several times as much as its work. A guest therefore
+//! ends each rest a little early, so that its probe coincides with those of other idle families on its node.
 
 use std::time::{Duration, Instant};
 
@@ -33,27 +36,39 @@ pub struct Heartbeat {
     idle_from: Instant,
     /// When this warden last replied to a probe.
     replied_at: Instant,
+    /// On a guest, the instant from which all its wardens count the times for the probes of idle families.
+    probe_origin: Option<Instant>,
 }
 
 impl Heartbeat {
-    /// Creates the record of a link that was established at `now`.
+    /// Creates the record of a link that was established at `now`. `origin` is a past instant that is the same for all
+    /// wardens of the node.
     #[must_use]
-    pub fn new(side: Side, lease: Duration, now: Instant) -> Heartbeat {
+    pub fn new(side: Side, lease: Duration, origin: Instant, now: Instant) -> Heartbeat {
         let rest = match side {
             Side::Home => rest_max(lease),
             Side::Guest => rest_max(lease).saturating_sub(keep_alive(lease) / 2),
         };
         let idle_from = now + IDLE_AFTER;
-        Heartbeat { lease, rest, last_acked: now, silent_from: now, idle_from, replied_at: now }
+        let probe_origin = (side == Side::Guest && !rest.is_zero()).then_some(origin);
+        Heartbeat { lease, rest, last_acked: now, silent_from: now, idle_from, replied_at: now, probe_origin }
     }
 
     /// Records that the peer has acknowledged a packet that was sent at `sent`.
     pub fn on_ack(&mut self, sent: Instant) {
         if sent > self.last_acked {
             self.last_acked = sent;
-            let rest = if sent >= self.idle_from { self.rest } else { Duration::ZERO };
+            let rest = if sent >= self.idle_from { self.rest_after(sent) } else { Duration::ZERO };
             self.silent_from = self.silent_from.max(sent + rest);
         }
+    }
+
+    /// Returns the rest that follows a probe at `sent`.
+    fn rest_after(&self, sent: Instant) -> Duration {
+        let Some(origin) = self.probe_origin else { return self.rest };
+        let slot = (self.rest + keep_alive(self.lease)) / PROBE_SLOTS;
+        let late_ns = sent.saturating_duration_since(origin).as_nanos() % slot.as_nanos();
+        self.rest.saturating_sub(Duration::from_nanos_u128(late_ns))
     }
 
     /// Records that the family has done something that may need the link. If the family [was idle](Self::is_idle), the
@@ -128,6 +143,9 @@ pub fn give_up_timeout(lease: Duration) -> Duration {
 /// activity, never rests.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
 
+/// Number of times in each probe interval at which a guest's idle families probe. More would make the bursts shorter.
+const PROBE_SLOTS: u32 = 6;
+
 const IDLE_PROBES_PER_LEASE: u32 = 6;
 
 /// NAT routers commonly forget a UDP mapping after 30 s without traffic.
@@ -143,7 +161,7 @@ mod tests {
     /// Returns an idle link, and the send time of its last acknowledged probe.
     fn resting(side: Side, lease: Duration) -> (Heartbeat, Instant) {
         let start = Instant::now();
-        let mut link = Heartbeat::new(side, lease, start);
+        let mut link = Heartbeat::new(side, lease, start + IDLE_AFTER, start);
         link.on_ack(start + IDLE_AFTER);
         (link, start + IDLE_AFTER)
     }
@@ -155,6 +173,24 @@ mod tests {
         assert_eq!((wait, home.next_check_in(home_acked)), (SECOND * 39 / 2, SECOND * 20));
         assert_eq!(guest.health(acked + wait), LinkHealth::NeedsProbe);
         assert_eq!(home.health(home_acked + wait), LinkHealth::Alive);
+    }
+
+    #[test]
+    fn idle_families_of_a_guest_probe_together_and_never_later() {
+        let (origin, interval) = (Instant::now(), SECOND * 39 / 2);
+        let next_probe = |sent: Instant| {
+            let mut guest = Heartbeat::new(Side::Guest, LEASE, origin, origin);
+            guest.on_ack(sent);
+            let due = sent + guest.next_check_in(sent);
+            assert_eq!(guest.health(due), LinkHealth::NeedsProbe);
+            assert!(due <= sent + interval && due > sent + interval - interval / PROBE_SLOTS);
+            due
+        };
+        let sent = (0..500).map(|family| origin + interval + interval * family / 500);
+        let probes: std::collections::BTreeSet<Instant> = sent.map(next_probe).collect();
+        assert_eq!(probes.len(), PROBE_SLOTS as usize);
+        // A probe that leaves a little late does not shorten the next interval.
+        assert!(probes.iter().all(|due| next_probe(*due + SECOND / 10) == *due + interval));
     }
 
     #[test]

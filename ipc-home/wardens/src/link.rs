@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use handoff::heartbeat::{Heartbeat, Side};
 use handoff::lease::LinkHealth;
+use machine::sys::clock;
 use tokio::sync::Notify;
 use transport::endpoint::{Connection, WardenEndpoint};
 
@@ -37,7 +38,9 @@ impl LinkMonitor {
         lease: Duration,
         report: impl Fn(LinkHealth) + 'static,
     ) -> LinkMonitor {
-        let heartbeat = Cell::new(Heartbeat::new(side, lease, Instant::now()));
+        let (now, uptime_ns) = (Instant::now(), clock::monotonic_ns().unwrap_or(0));
+        let boot = now.checked_sub(Duration::from_nanos(uptime_ns.unsigned_abs())).unwrap_or(now);
+        let heartbeat = Cell::new(Heartbeat::new(side, lease, boot, now));
         let link = Rc::new(Link { endpoint, connection, heartbeat, recheck: Notify::new() });
         tokio::task::spawn_local(check_until_closed(Rc::clone(&link), report));
         LinkMonitor { link, lease }
