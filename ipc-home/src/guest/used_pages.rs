@@ -38,7 +38,7 @@ impl UsedPages {
                 known.faults_left = RECORDED_FAULTS_PER_MAPPING;
             }
             let used = known.offsets.iter().map(|run| run.start.max(start)..run.end.min(end));
-            return used.filter(|run| !run.is_empty()).collect();
+            return join_near_runs(used.filter(|run| !run.is_empty()));
         }
         if self.files.len() >= KNOWN_FILES_MAX {
             self.files.clear();
@@ -68,6 +68,21 @@ impl UsedPages {
         true
     }
 }
+
+/// Joins sorted runs across gaps of up to [`JOINED_GAP_BYTES_MAX`].
+fn join_near_runs(runs: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
+    let mut joined: Vec<Range<u64>> = Vec::new();
+    for run in runs {
+        match joined.last_mut() {
+            Some(last) if run.start - last.end <= JOINED_GAP_BYTES_MAX => last.end = run.end,
+            _ => joined.push(run),
+        }
+    }
+    joined
+}
+
+/// Copying this much costs no more than the system calls for another run.
+const JOINED_GAP_BYTES_MAX: u64 = 4 * PAGE;
 
 /// Maximum number of faults that are recorded each time a file is mapped again. Together they cost about 1 ms.
 const RECORDED_FAULTS_PER_MAPPING: u32 = 16;
@@ -119,6 +134,12 @@ mod tests {
         }
         assert_eq!(recorded, USED_PAGES_MAX);
         assert!(used.on_mapping(FILE, pages(0, 4000)).is_empty());
+    }
+
+    #[test]
+    fn only_near_runs_are_joined() {
+        let runs = [pages(0, 1), pages(5, 6), pages(7, 8), pages(13, 14)];
+        assert_eq!(join_near_runs(runs.into_iter()), [pages(0, 8), pages(13, 14)]);
     }
 
     #[test]
