@@ -97,6 +97,8 @@ impl Deputy {
                 }
             }
             Work::Exec { seq, request, inputs } => {
+                // The new program inherits the mask.
+                shadow.block_sigtrap_again()?;
                 self.start_call(pid, calls, shadow, (request, &inputs), (seq, CallAttempt::First))?;
             }
             Work::MapFile { seq, args } if self.authorize_mmap(&args) => self.map_file(thread, seq, args)?,

@@ -175,6 +175,11 @@ impl Shadow {
         Ok(())
     }
 
+    /// Makes a parked thread block SIGTRAP if its body thread does. The trap after each call unblocks it.
+    pub(crate) fn block_sigtrap_again(&mut self) -> TraceResult {
+        if in_set(self.signal_mask, libc::SIGTRAP) { self.set_signal_mask(self.signal_mask) } else { Ok(()) }
+    }
+
     /// Makes a parked thread execute system call `nr` on behalf of `call`.
     pub(crate) fn run_syscall(&mut self, nr: i64, args: [u64; 6], call: Call) -> TraceResult {
         let task = self.take_parked()?;
