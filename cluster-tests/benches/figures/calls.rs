@@ -1,5 +1,6 @@
 //! Measures the cost of a forwarded system call, compared with a round trip through TCP with TLS between the same nodes.
 
+use cluster_tests::lab::{Program, User};
 use cluster_tests::programs::BenchProgram;
 
 use crate::fixture::{Bench, MeasuredProgram, Result, path};
@@ -9,12 +10,13 @@ use crate::table::{Goal, Row, Section, Unit};
 
 /// Collects the program's own call timings, away and at home.
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
-    let (mut native, mut away, mut returned) = (start(bench)?, start_away(bench)?, start_away(bench)?);
+    let (mut native, mut away, mut returned) = (start(bench)?, start_forwarding(bench)?, start_away(bench)?);
     bench.migrate(&returned, "home")?;
     let mut rows = Vec::new();
     for kind in [GETPPID, LSEEK, FSTAT, STAT, READ, WRITE, LARGE_READ, LARGE_WRITE] {
         rows.extend(against_tls(bench, &mut away, kind, bench.pick(kind.count / 5, kind.count))?);
     }
+    rows.extend(with_file_cache(bench, bench.pick(200, 1000))?);
     for kind in [GETPPID, READ, WRITE] {
         rows.push(lower_bound(bench, kind)?);
     }
@@ -41,6 +43,35 @@ pub(crate) fn start_away(bench: &Bench) -> Result<MeasuredProgram> {
     let program = start(bench)?;
     bench.migrate_via_cli(&program, "n2")?;
     Ok(program)
+}
+
+/// Like [`start_away`], without the file cache, so that every call is forwarded.
+pub(crate) fn start_forwarding(bench: &Bench) -> Result<MeasuredProgram> {
+    bench.lab.node(1).write_file(FILE, &vec![b'x'; FILE_BYTES])?;
+    let program = Program::new(path(BenchProgram::Calls)).args(&[FILE]).env("HOMING_FILE_CACHE", "off");
+    let program = bench.run(&program)?;
+    bench.migrate_via_cli(&program, "n2")?;
+    Ok(program)
+}
+
+/// Measures reads and writes with read-ahead and write-behind. It compares means, because only some of these calls wait
+/// for the network.
+pub(crate) fn with_file_cache(bench: &Bench, count: u32) -> Result<Vec<Row>> {
+    let program = Program::new(path(BenchProgram::Calls)).args(&[USER_FILE]);
+    bench.lab.node(1).write_file(USER_FILE, &vec![b'x'; FILE_BYTES])?;
+    // Privileged programs get no promises.
+    let mut away = bench.run_as(User::Worker, &program)?;
+    bench.migrate_via_cli(&away, "n2")?;
+    let measure = |kind: CallKind| {
+        let (mut calls, mut tls) = (Sample::default(), Sample::default());
+        for _ in 0..bench.pick(3, 9) {
+            tls.push(peers::ping_pong(bench, kind.request_bytes, kind.reply_bytes, count)?.mean_us);
+            calls.push(time_calls(&mut away, kind, count)?.mean_us);
+        }
+        let row = Row::new(format!("{}, with the file cache, mean", kind.label), Unit::Micros, calls);
+        Ok(row.against("TCP with TLS", &tls).goal(Goal::AtMost(1.5)))
+    };
+    [READ, WRITE].into_iter().map(measure).collect()
 }
 
 /// Alternates batches of `count` calls with as many round trips that carry the same bytes. Returns the rows of the
@@ -163,4 +194,5 @@ pub(crate) const MESSAGE_BYTES: usize = 64;
 const NATIVE_COUNT: u32 = 200_000;
 
 const FILE: &str = "/tmp/data";
+const USER_FILE: &str = "/tmp/user-data";
 const FILE_BYTES: usize = 16 << 20;

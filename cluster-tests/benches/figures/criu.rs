@@ -141,7 +141,7 @@ impl Drop for Directory<'_> {
 /// Each heap's size in MiB, and the milliseconds that CRIU 4.2 was recorded to take for it on a machine with 2 cores.
 /// The goal refers to these where CRIU does not work.
 const HEAPS: [(usize, f64); 3] = [(64, 460.0), (256, 1050.0), (1024, 2900.0)];
-const GOAL: f64 = 0.8;
+pub(crate) const GOAL: f64 = 0.8;
 const DIRTIED: &str = "80";
 const PRE_DUMPS: u32 = 2;
 const PORT: u16 = 9876;

@@ -32,12 +32,13 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
 
 fn measure(bench: &Bench) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
-    let mut away = calls::start_away(bench)?;
+    let mut away = calls::start_forwarding(bench)?;
     for kind in [GETPPID, LSEEK, READ, WRITE, LARGE_READ, LARGE_WRITE] {
         let count = bench.pick(40, 100).min(kind.count / 3);
         let [median, _] = calls::against_tls(bench, &mut away, kind, count)?;
         rows.push(median);
     }
+    rows.extend(calls::with_file_cache(bench, bench.pick(100, 300))?);
     rows.push(spawn::fork_and_exec(bench)?);
     rows.extend(bulk::against_tls(bench, bench.pick(64, 1024), bench.pick(1, 3))?);
     Ok(rows)

@@ -9,6 +9,7 @@ use cluster_tests::programs::BenchProgram;
 use tempfile::TempPath;
 
 use crate::calls::{self, EXEC, GETPPID, LARGE_READ, LARGE_WRITE, PIPE, READ, WRITE};
+use crate::criu;
 use crate::fixture::{Bench, MeasuredProgram, Result, prefault_memory};
 use crate::freezes::LEGS;
 use crate::sample::Sample;
@@ -31,7 +32,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         (statements, bench.pick(1, 5)),
         (known_program, bench.pick(3, 9)),
         (moves, bench.pick(1, 3)),
-        (dirtied_heap, bench.pick(1, 5)),
+        (dirtied_heap, bench.pick(1, 3)),
     ];
     for (measure, rounds) in steps {
         for round in 0..rounds {
@@ -109,13 +110,15 @@ fn moves(bench: &Bench, figures: &mut Figures) -> Result<()> {
 }
 
 fn dirtied_heap(bench: &Bench, figures: &mut Figures) -> Result<()> {
-    let mebibytes: usize = bench.pick(128, 1024);
-    prefault_memory(mebibytes * 2);
-    let program = bench.start(BenchProgram::Ticks, &[&mebibytes.to_string(), "80"])?;
-    let (freeze_ms, whole_ms) = freeze_and_whole(bench, &program, "n2")?;
-    figures.add(&format!("freeze, {mebibytes} MiB, 80 MB/s"), Unit::Millis, freeze_ms).goal =
-        Some(Goal::AtMost(0.5));
-    figures.add(&format!("whole migration, {mebibytes} MiB, 80 MB/s"), Unit::Millis, whole_ms);
+    for &(mebibytes, ratio_to_criu) in bench.pick(&HEAPS[..1], &HEAPS) {
+        prefault_memory(mebibytes * 2);
+        let program = bench.start(BenchProgram::Ticks, &[&mebibytes.to_string(), "80"])?;
+        let (freeze_ms, whole_ms) = freeze_and_whole(bench, &program, "n2")?;
+        figures.add(&format!("freeze, {mebibytes} MiB, 80 MB/s"), Unit::Millis, freeze_ms).goal =
+            (mebibytes == 1024).then_some(Goal::AtMost(0.5));
+        figures.add(&format!("whole migration, {mebibytes} MiB, 80 MB/s"), Unit::Millis, whole_ms).goal =
+            Some(Goal::AtMost((100.0 * criu::GOAL / ratio_to_criu).floor() / 100.0));
+    }
     Ok(())
 }
 
@@ -136,6 +139,10 @@ fn time_move(bench: &Bench, program: &MeasuredProgram, to: &str) -> Result<f64> 
         home.run(&["bash", "-c", script, &homing.to_string_lossy(), &pid, to])?.text().parse()?;
     Ok(micros / 1e3)
 }
+
+/// Each heap's size in MiB, and the recorded time of release 162d9ef for it, divided by that of CRIU 4.2. This carries
+/// the goal over to machines on which CRIU does not work.
+const HEAPS: [(usize, f64); 3] = [(64, 1.6), (256, 2.2), (1024, 2.9)];
 
 /// A busy loop with about 2 MB of data.
 const PERL: &str = r#"my %kept = map { $_ => $_ } 1 .. 10000; $| = 1; print "ready\n"; my $n; $n++ while 1"#;
