@@ -8,6 +8,7 @@ mod file_cache;
 mod file_streams;
 mod home_view;
 mod hostile;
+mod loading;
 mod many_threads;
 mod openers;
 mod read_only;
@@ -91,6 +92,21 @@ fn main() -> ExitCode {
             Backend::Namespaces,
             "a_file_from_before_the_migration_is_read_ahead",
             file_streams::a_file_from_before_the_migration_is_read_ahead,
+        )
+        .on(
+            Backend::Namespaces,
+            "libraries_cost_no_forwarded_calls",
+            loading::libraries_cost_no_forwarded_calls,
+        )
+        .on(
+            Backend::Namespaces,
+            "the_dynamic_linker_behaves_as_at_home",
+            loading::the_dynamic_linker_behaves_as_at_home,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_blocked_dynamic_linker_receives_signals_and_migrates",
+            loading::a_blocked_dynamic_linker_receives_signals_and_migrates,
         )
         .on(Backend::Namespaces, "no_system_call_harms_the_guest", hostile::no_system_call_harms_the_guest)
         .on(

@@ -77,6 +77,8 @@ pub struct Deputy {
     threads: HashMap<LocalPid, Thread>,
     /// New tasks whose first stop was reported before their parent's clone event.
     stopped_before_clone_event: HashSet<LocalPid>,
+    /// The processes that have called exec and have not been removed yet. The warden handles their stops.
+    executed: HashSet<LocalPid>,
     effects: Effects,
     /// Number of calls executed so far.
     executed_calls: u64,
@@ -108,6 +110,7 @@ impl Deputy {
             processes: BTreeMap::new(),
             threads: HashMap::new(),
             stopped_before_clone_event: HashSet::new(),
+            executed: HashSet::new(),
             effects: VecDeque::new(),
             executed_calls: 0,
             side_effect_calls: 0,
@@ -147,6 +150,7 @@ impl Deputy {
 
     /// Removes a process that has called exec, which destroyed its shadow threads.
     pub fn remove_process(&mut self, pid: LocalPid) {
+        self.executed.remove(&pid);
         self.processes.remove(&pid);
         self.threads.retain(|_, thread| thread.pid != pid);
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use machine::pid::LocalPid;
 use machine::sys::Errno;
+use machine::sys::wait::Event;
 use migration::process::tracee::Stopped;
 use migration::travel::image::SignalAction;
 
@@ -153,6 +154,13 @@ pub enum Effect {
         pid: LocalPid,
         /// The thread that has called exec, in its ptrace stop.
         task: Stopped,
+    },
+    /// A process that the warden has resumed after [`Effect::Exec`] has stopped again.
+    StopAfterExec {
+        /// The PID of the process.
+        pid: LocalPid,
+        /// The kind of stop.
+        event: Event,
     },
     /// A thread of the family has exited at home. Messages for it are dropped.
     ThreadExited {

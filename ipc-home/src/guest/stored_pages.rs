@@ -211,7 +211,7 @@ fn window_around(process: &BodyProcess, page: u64) -> Option<Range<u64>> {
 }
 
 /// Maximum number of mappings of a new program that are filled before it starts.
-const FILLED_SEGMENTS_MAX: usize = 16;
+const FILLED_SEGMENTS_MAX: usize = 128;
 
 /// Size of the aligned block whose stored pages are installed on a fault. It is larger than that of a fetch, because
 /// the store has only blocks that some program has needed.

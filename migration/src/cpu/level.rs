@@ -48,10 +48,18 @@ impl MicroarchLevel {
     /// # Errors
     /// Fails if the process has exited.
     pub fn for_process(pid: LocalPid) -> io::Result<Option<MicroarchLevel>> {
-        let requested = MicroarchLevel::from_environment(&fs::read(format!("/proc/{pid}/environ"))?);
+        let requested = MicroarchLevel::requested_by(pid)?;
         let uses_glibc =
             || procfs::maps(pid).map(|maps| maps.iter().any(|map| map.name.ends_with(GLIBC_PATH_SUFFIX)));
         Ok(if requested.is_some() && uses_glibc()? { requested } else { None })
+    }
+
+    /// Returns the level that the environment of a process asks glibc to keep to.
+    ///
+    /// # Errors
+    /// Fails if the process has exited.
+    pub fn requested_by(pid: LocalPid) -> io::Result<Option<MicroarchLevel>> {
+        Ok(MicroarchLevel::from_environment(&fs::read(format!("/proc/{pid}/environ"))?))
     }
 
     /// Restricts a set of CPU features to those that a program of this level uses.

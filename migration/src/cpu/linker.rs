@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
+use memchr::memmem;
 
 use crate::process::memory::{open_memory, read_words};
 
@@ -55,19 +56,32 @@ fn read_xsave_size(memory: &File, size_address: u64) -> io::Result<u64> {
 /// Finds the address of the dynamic linker's variable that holds the size of its XSAVE area, by decoding the code that
 /// reads it.
 fn find_xsave_size_address(memory: &File, maps: &[MapLine]) -> io::Result<Option<u64>> {
-    let is_code = |map: &&MapLine| map.protection & libc::PROT_EXEC.unsigned_abs() != 0;
-    let name =
-        |map: &MapLine| map.name.rsplit('/').next().is_some_and(|name| name.starts_with(LINKER_FILE_PREFIX));
-    for map in maps.iter().filter(is_code).filter(|map| name(map)) {
-        let mut code = vec![0; usize::try_from(map.end - map.start).unwrap_or(0).min(CODE_SCAN_BYTES_MAX)];
-        memory.read_exact_at(&mut code, map.start)?;
-        let found = code.windows(RESOLVER_PROLOGUE.len()).position(|window| window == RESOLVER_PROLOGUE);
-        let Some(operand_offset) = found.map(|at| at + RESOLVER_PROLOGUE.len()) else { continue };
-        let Some(distance) = code.get(operand_offset..).and_then(|rest| rest.first_chunk()) else { continue };
-        let next = map.start + operand_offset as u64 + distance.len() as u64;
-        return Ok(next.checked_add_signed(i32::from_le_bytes(*distance).into()));
+    for map in maps.iter().filter(|map| is_linker_code(map)) {
+        if let Some(offset) = xsave_size_offset(&read_code(memory, map)?) {
+            return Ok(map.start.checked_add_signed(offset));
+        }
     }
     Ok(None)
+}
+
+/// Returns whether a mapping holds the code of a dynamic linker.
+pub(crate) fn is_linker_code(map: &MapLine) -> bool {
+    map.protection & libc::PROT_EXEC.unsigned_abs() != 0
+        && map.name.rsplit('/').next().is_some_and(|name| name.starts_with(LINKER_FILE_PREFIX))
+}
+
+/// Reads the code in a mapping of a dynamic linker.
+pub(crate) fn read_code(memory: &File, map: &MapLine) -> io::Result<Vec<u8>> {
+    let mut code = vec![0; usize::try_from(map.end - map.start).unwrap_or(0).min(CODE_SCAN_BYTES_MAX)];
+    memory.read_exact_at(&mut code, map.start)?;
+    Ok(code)
+}
+
+/// Returns the distance from the start of a dynamic linker's code to the size of its XSAVE area.
+pub(crate) fn xsave_size_offset(code: &[u8]) -> Option<i64> {
+    let operand_offset = memmem::find(code, &RESOLVER_PROLOGUE)? + RESOLVER_PROLOGUE.len();
+    let distance = code.get(operand_offset..)?.first_chunk()?;
+    Some(i64::try_from(operand_offset + distance.len()).ok()? + i64::from(i32::from_le_bytes(*distance)))
 }
 
 /// The start of the XSAVE variant of `_dl_runtime_resolve`, up to the address: `push %rbx; mov %rsp,%rbx; and

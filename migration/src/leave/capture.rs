@@ -19,7 +19,9 @@ use crate::process::memory::{open_memory, read_words};
 use crate::process::remote::Injector;
 use crate::process::scratch;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
-use crate::travel::image::{Layout, MmFields, NO_ALTERNATE_STACK, ProcessImage, SignalAction, ThreadImage};
+use crate::travel::image::{
+    Backing, Layout, MmFields, NO_ALTERNATE_STACK, ProcessImage, SignalAction, ThreadImage, Vma,
+};
 use crate::travel::usage::CpuUsage;
 
 /// An error from capturing a process.
@@ -145,10 +147,10 @@ pub fn capture(
     Ok(image)
 }
 
-/// Captures a deputy that has called `execve` and not executed any instruction since. No call is injected, because
-/// `execve` resets everything that only the process itself could query, except CPU-time interval timers, which a deputy
-/// never has. Pending signals stay queued at home. The image has no resource usage, because the guest continues the
-/// account of the previous program.
+/// Captures a deputy that has called `execve` and has at most [loaded its libraries](super::loading) since. No call is
+/// injected, because `execve` resets everything that only the process itself could query, except CPU-time interval
+/// timers, which a deputy never has. Pending signals stay queued at home. The image has no resource usage, because the
+/// guest continues the account of the previous program.
 ///
 /// # Errors
 /// Fails if the process dies or `/proc` has unexpected content.
@@ -171,11 +173,15 @@ pub fn capture_new_program(
     let ignored = state.signals.ignored;
     let ignore = SignalAction { handler: libc::SIG_IGN as u64, ..SignalAction::default() };
     let mm_fields = read_mm_fields(pid, &state.stat_numbers).map_err(proc)?;
+    // Older dynamic linkers allocate from the heap. The C library reads the break again, so it may be rounded up.
+    let is_heap =
+        |vma: &&Vma| vma.backing == Backing::Anonymous && (vma.start..vma.end).contains(&mm_fields.start_brk);
+    let brk = layout.vmas.iter().find(is_heap).map_or(mm_fields.start_brk, |heap| heap.end);
     Ok(ProcessImage {
         pid: thread.tid,
         command: state.process.comm.trim_end().to_owned(),
         layout,
-        mm_fields: MmFields { brk: mm_fields.start_brk, ..mm_fields },
+        mm_fields: MmFields { brk, ..mm_fields },
         actions: (1..=64).filter(|signal| in_set(ignored, *signal)).map(|signal| (signal, ignore)).collect(),
         threads: vec![thread],
         ..ProcessImage::default()

@@ -6,6 +6,7 @@ pub mod deputize;
 pub mod freeze;
 
 mod clone_vm;
+pub mod loading;
 pub mod obstacles;
 pub mod robust_lists;
 pub(crate) mod segments;

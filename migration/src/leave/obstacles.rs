@@ -56,8 +56,8 @@ pub fn find_while_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
     Ok(reasons)
 }
 
-/// Returns the obstacles of a deputy that has called `execve` and not executed any instruction since. `status` is the
-/// text of its `status` file.
+/// Returns the obstacles of a deputy that has called `execve` and has at most [loaded its libraries](super::loading)
+/// since. `status` is the text of its `status` file.
 ///
 /// The other checks of [`find_while_frozen`] do not apply. `execve` leaves one thread, no POSIX timers, and a new
 /// address space that no process shares, that has no I/O rings, and to which no open `/proc/PID/mem` refers. The

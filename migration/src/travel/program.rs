@@ -13,12 +13,13 @@ use crate::travel::image::ProcessImage;
 use crate::travel::pages::{self, DirtyCriterion, PageRun};
 use crate::travel::tracking::{DirtyTracker, ScanPhase, SharedWriteHistory};
 
-/// A program that has not executed its first instruction yet.
+/// A program that has at most [loaded its libraries](crate::leave::loading).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramImage {
     /// All state except memory.
     pub process: ProcessImage,
-    /// The pages that `execve` has written: the stack, and the last file page of each data segment.
+    /// The pages that `execve` and the dynamic linker have written, such as the stack and the last file page of each
+    /// data segment.
     pub written_pages: Vec<PageRun>,
     /// The content of those pages.
     #[serde(with = "transport::wire::bytes")]

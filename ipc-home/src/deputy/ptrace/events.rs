@@ -22,6 +22,9 @@ impl Deputy {
         if event.is_terminated() {
             return self.on_task_exit(tid, event);
         }
+        if self.executed.contains(&tid) {
+            return self.effects.push_back(Effect::StopAfterExec { pid: tid, event });
+        }
         let Some(mut thread) = self.threads.remove(&tid) else {
             if matches!(event, Event::Stop(_)) {
                 self.stopped_before_clone_event.insert(tid);
@@ -208,6 +211,7 @@ impl Deputy {
     /// Handles an exec. Whichever thread called it, the surviving thread has the leader's ID, and the leader's work is
     /// abandoned.
     pub(super) fn on_exec(&mut self, thread: &Thread, task: Stopped) -> ShadowState {
+        self.executed.insert(thread.pid);
         self.effects.push_back(Effect::Exec { pid: thread.pid, task });
         ShadowState::Lost
     }

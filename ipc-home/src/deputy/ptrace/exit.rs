@@ -30,6 +30,7 @@ impl Deputy {
     pub(super) fn on_task_exit(&mut self, tid: LocalPid, event: Event) {
         tracing::debug!(%tid, ?event, "a shadow thread exited");
         self.stopped_before_clone_event.remove(&tid);
+        self.executed.remove(&tid);
         // The kernel reports the leader's exit last, so that event marks the exit of the process.
         let is_process = self.processes.remove(&tid).is_some();
         if !is_process && !self.threads.contains_key(&tid) {

@@ -92,6 +92,8 @@ pub(super) enum MoveError {
     ReservedRegionOccupied,
     #[error("the new program has a mapping in homing's reserved address range")]
     ProgramInReservedRegion,
+    #[error("the new program has left its dynamic linker before it could be captured")]
+    ProgramNotCapturable,
     #[error("another process has just opened the program's shared memory; try again")]
     SharedMemoryOpened,
     #[error("{0}")]

@@ -247,9 +247,10 @@ impl HomeWarden {
                     // The staging mappings were part of the old program's memory.
                     self.staging.remove_process(pid);
                     self.calls.mark_streams_stale(pid);
-                    self.execs.add(pid, task);
+                    self.on_exec(pid, task);
                     self.family.release_file_leases();
                 }
+                Effect::StopAfterExec { pid, event } => self.execs.on_stop(pid, event),
                 Effect::SnapshotPossible(tid, fd) => {
                     let target = self.guests.call_reply_target_mut(&self.handoff_state);
                     if let (Some(target), Some(deputy)) = (target, &mut self.family.deputy) {

@@ -30,6 +30,7 @@ mod guests;
 mod identity;
 mod leave;
 mod link;
+mod loading;
 mod loss;
 mod ownership;
 mod program;
@@ -183,6 +184,7 @@ impl HomeWarden {
                 }
                 NextAction::Recall => self.perform_recall().await,
                 NextAction::TerminateFamily => {
+                    self.release_loading_programs().await;
                     let error = self.terminate_family().await;
                     self.shut_down_channels().await;
                     return Err(error);

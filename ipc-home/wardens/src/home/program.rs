@@ -1,4 +1,5 @@
-//! Handles `execve` while away: the deputy executes the new program, whose image is then sent to the family's guest.
+//! Handles `execve` while away: the deputy executes the new program and [loads its libraries](super::loading), and its
+//! image is then sent to the family's guest.
 //!
 //! The process at home stays unchanged until the guest reports that the program runs, and the calls of the new body
 //! wait for that report. Until then the program can therefore still start at home instead.
@@ -9,15 +10,17 @@ use std::time::Duration;
 use handoff::{Incarnation, StateDigest};
 use machine::pid::LocalPid;
 use machine::procfs::StoppedProcess;
+use machine::sys::wait::Event;
 use migration::arrive::stub::wait_for_interrupt_stop;
 use migration::back::signals;
 use migration::leave::capture::capture_new_program;
 use migration::leave::deputize::turn_into_deputy;
-use migration::leave::freeze::FrozenProcess;
+use migration::leave::freeze::{FrozenProcess, FrozenThread};
+use migration::leave::loading::LoadedProgram;
 use migration::leave::waits::Waits;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
-use migration::process::tracee::{Stopped, kill_tracee};
+use migration::process::tracee::{STOP_TIMEOUT, Stopped, kill_tracee};
 use migration::travel::image::ProcessImage;
 use migration::travel::layout::InspectedAt;
 use migration::travel::program::ProgramImage;
@@ -27,6 +30,7 @@ use tokio::time::Instant;
 use super::HomeWarden;
 use super::departure::read_movable_layout;
 use super::error::MoveError;
+use super::loading::LoadingPrograms;
 use super::replies::{ReplyQueue, STEP_TIMEOUT};
 use crate::control::RecallCause;
 use crate::describe;
@@ -35,10 +39,18 @@ use crate::messages::{PROGRAMS_IN_FLIGHT_MAX, ToGuest, ToHome};
 /// Processes of the family that have called `execve` and whose new program has not started yet.
 #[derive(Default)]
 pub(super) struct PendingExecs {
-    awaiting_send: VecDeque<(LocalPid, Stopped)>,
+    loading: LoadingPrograms,
+    awaiting_send: VecDeque<(LocalPid, NewProgram)>,
     /// The processes whose program has been sent to the guest, which has not replied yet.
     in_flight: Vec<(FrozenProcess, SentProgram)>,
     last_id: u64,
+}
+
+/// A new program that waits to be sent.
+enum NewProgram {
+    /// It is still stopped in `execve`.
+    Executed(Stopped),
+    Loaded(LoadedProgram),
 }
 
 /// The state of a new program that home keeps until the guest replies.
@@ -73,12 +85,15 @@ impl SentProgram {
 }
 
 impl PendingExecs {
-    pub(super) fn add(&mut self, pid: LocalPid, task: Stopped) {
-        self.awaiting_send.push_back((pid, task));
+    /// Handles a stop of a process that is loading its libraries.
+    pub(super) fn on_stop(&mut self, pid: LocalPid, event: Event) {
+        let loaded = self.loading.on_stop(pid, event);
+        self.awaiting_send.extend(loaded.map(|program| (pid, NewProgram::Loaded(program))));
     }
 
     /// Forgets a process that has exited, and the guest's reply about its program if that has arrived.
     pub(super) fn remove(&mut self, pid: LocalPid, replies: &mut ReplyQueue) {
+        self.loading.remove(pid);
         self.awaiting_send.retain(|(waiting, _)| *waiting != pid);
         for (_, sent) in self.in_flight.extract_if(.., |(frozen, _)| frozen.pid == pid) {
             drop(replies.take_matching(sent.guest, |reply| sent.outcome_in(reply)));
@@ -92,6 +107,7 @@ impl PendingExecs {
     /// Returns whether this process has a new program that has not started yet.
     pub(super) fn contains(&self, pid: LocalPid) -> bool {
         self.in_flight.iter().any(|(frozen, _)| frozen.pid == pid)
+            || self.loading.contains(pid)
             || self.awaiting_send.iter().any(|(waiting, _)| *waiting == pid)
     }
 
@@ -125,6 +141,25 @@ enum Progress {
 }
 
 impl HomeWarden {
+    /// Handles a deputy that is stopped after a successful `execve`.
+    pub(super) fn on_exec(&mut self, pid: LocalPid, task: Stopped) {
+        // A migration would wait for the loading, and a program that leaves its family needs no help.
+        let should_load = self.current_move.is_none()
+            && !self.family.detaches_after_exec(pid)
+            && self.family.may_load_at_home(pid);
+        let started = if should_load { self.execs.loading.start(task) } else { Err(task) };
+        if let Err(task) = started {
+            self.execs.awaiting_send.push_back((pid, NewProgram::Executed(task)));
+        }
+    }
+
+    /// Lets the programs that are loading their libraries continue at home, after the family's bodies were lost.
+    pub(super) async fn release_loading_programs(&mut self) {
+        let is_done = |home: &mut HomeWarden| home.execs.loading.is_empty().then_some(());
+        self.run_until_deadline(Instant::now() + STOP_TIMEOUT, is_done).await;
+        self.send_new_programs(|_| false).await;
+    }
+
     /// Sends pending new programs to the family's guest, and returns once each has started. A program stays at home if
     /// it cannot be sent, or if the agent wants new programs to leave the family so that they can migrate separately.
     ///
@@ -135,8 +170,8 @@ impl HomeWarden {
         loop {
             while may_send(self) {
                 self.announce_next_program().await;
-                let Some((pid, task)) = self.execs.awaiting_send.pop_front() else { break };
-                if let Err(reason) = self.send_new_program(pid, task) {
+                let Some((pid, program)) = self.execs.awaiting_send.pop_front() else { break };
+                if let Err(reason) = self.send_new_program(pid, program) {
                     self.on_program_not_at_guest(pid, &reason);
                 }
             }
@@ -191,7 +226,7 @@ impl HomeWarden {
     }
 
     /// Sends a program to the guest, or lets it run at home if the agent wants that. An error also leaves it there.
-    fn send_new_program(&mut self, pid: LocalPid, task: Stopped) -> Result<(), MoveError> {
+    fn send_new_program(&mut self, pid: LocalPid, program: NewProgram) -> Result<(), MoveError> {
         let moving = self.current_move.is_some();
         tracing::debug!(%pid, moving, "a process of the family executed a new program");
         let ignores_trap = self.family.deputy.as_ref().is_some_and(|deputy| deputy.ignores_sigtrap(pid));
@@ -199,7 +234,14 @@ impl HomeWarden {
             deputy.remove_process(pid);
         }
         self.family.update_sharer_record();
-        let mut thread = wait_for_interrupt_stop(&self.family.waiter, task.resume_to_stop()?)?;
+        let (mut thread, is_capturable) = match program {
+            NewProgram::Executed(task) => {
+                (wait_for_interrupt_stop(&self.family.waiter, task.resume_to_stop()?)?, true)
+            }
+            NewProgram::Loaded(LoadedProgram { task, is_capturable }) => {
+                (FrozenThread { task, signal: None }, is_capturable)
+            }
+        };
         if ignores_trap {
             thread.task = signals::ignore_sigtrap(thread.task, &self.family.waiter)?;
         }
@@ -208,10 +250,11 @@ impl HomeWarden {
             frozen.thaw();
             return Err(MoveError::AlreadyHome);
         };
-        // The first process identifies the family and this warden, so it cannot split off.
-        let may_split = self.family.detaches_new_processes && pid != self.context.pid;
-        if may_split && self.family.deputy.as_ref().is_some_and(|deputy| deputy.may_stay_home_after_exec(pid))
-        {
+        if !is_capturable {
+            release_from_family(frozen);
+            return Err(MoveError::ProgramNotCapturable);
+        }
+        if self.family.detaches_after_exec(pid) {
             release_from_family(frozen);
             tracing::debug!(%pid, "the newly executed program leaves its family and stays at home");
             self.kill_body(pid);

@@ -138,6 +138,25 @@ impl Family {
         }
     }
 
+    /// Returns whether a process that has just called `execve` leaves the family and stays at home.
+    pub(super) fn detaches_after_exec(&self, pid: LocalPid) -> bool {
+        // The first process identifies the family and this warden, so it cannot split off.
+        self.detaches_new_processes
+            && pid != self.context.pid
+            && self.deputy.as_ref().is_some_and(|deputy| deputy.may_stay_home_after_exec(pid))
+    }
+
+    /// Returns whether the dynamic linker of a process that has just called `execve` may run at home.
+    pub(super) fn may_load_at_home(&mut self, pid: LocalPid) -> bool {
+        // The linker detects CPU features, and a family that is limited to a level may be on a guest that lacks home's.
+        let keeps_level = |level| MicroarchLevel::requested_by(pid).is_ok_and(|own| own == Some(level));
+        // A library could be in shared memory, whose current content is on the guest.
+        !self.shared_memory().has_openable_objects()
+            && self.cpu_level.is_none_or(keeps_level)
+            && self.deputy.as_ref().is_some_and(|deputy| !deputy.ignores_sigtrap(pid))
+            && self.has_movable_privileges(pid)
+    }
+
     /// Returns whether a guest may answer the family's file system calls. Home must see all calls of a confined family.
     pub(super) fn file_cache_mode(&mut self) -> Mode {
         if self.deputy.is_none() {

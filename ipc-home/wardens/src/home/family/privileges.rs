@@ -38,6 +38,11 @@ impl Family {
         reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
     }
 
+    /// Returns whether the privileges of a process that has just called `execve` allow it to leave home.
+    pub(super) fn has_movable_privileges(&self, pid: LocalPid) -> bool {
+        procfs::process(pid).is_some_and(|process| self.check_thread_privileges(pid, &process).is_ok())
+    }
+
     fn check_privileges(&self, frozen: &FrozenProcess) -> Result<(), MoveError> {
         let pid = frozen.pid;
         let stat = procfs::stat(pid).ok_or(MoveError::ProcessExited)?;
