@@ -48,7 +48,7 @@ pub(super) struct PendingExecs {
 
 /// A new program that waits to be sent.
 enum NewProgram {
-    /// It is still stopped in `execve`.
+    /// The process is still stopped in `execve`.
     Executed(Stopped),
     Loaded(LoadedProgram),
 }
