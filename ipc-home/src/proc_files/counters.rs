@@ -44,7 +44,7 @@ impl ProcUsageFile {
             }
             ProcUsageFile::Status => {
                 let lines = deputy_text.split_inclusive('\n');
-                Some(lines.map(|line| body_memory_line(line, body_text).unwrap_or(line)).collect())
+                Some(lines.map(|line| body_status_line(line, body_text).unwrap_or(line)).collect())
             }
             ProcUsageFile::Stat => {
                 let (head, fields) = deputy_text.rsplit_once(") ")?;
@@ -62,11 +62,13 @@ impl ProcUsageFile {
     }
 }
 
-/// Returns the body's version of `line` if `line` is a complete memory line of `status`.
-fn body_memory_line<'a>(line: &str, body_text: &'a str) -> Option<&'a str> {
+/// Returns the body's version of `line` if `line` is a complete line of `status` about memory or signal handlers, which
+/// the deputy does not have.
+fn body_status_line<'a>(line: &str, body_text: &'a str) -> Option<&'a str> {
     let key = line.split_inclusive(':').next()?;
-    let is_memory_line = line.ends_with('\n') && (key.starts_with("Vm") || key.starts_with("Rss"));
-    body_text.split_inclusive('\n').find(|body_line| is_memory_line && body_line.starts_with(key))
+    let is_from_body =
+        line.ends_with('\n') && (key.starts_with("Vm") || key.starts_with("Rss") || key == "SigCgt:");
+    body_text.split_inclusive('\n').find(|body_line| is_from_body && body_line.starts_with(key))
 }
 
 /// Indexes of `stat` fields, counted from the first field after the command name.
@@ -92,11 +94,11 @@ mod tests {
     #[test]
     fn merge_takes_memory_from_body_and_the_rest_from_deputy() {
         let status = ProcUsageFile::Status.merge(
-            "Pid:\t7\nVmRSS:\t1 kB\nVmData:\t1",
-            "Pid:\t9\nVmRSS:\t5 kB\nVmData:\t5 kB\n",
+            "Pid:\t7\nSigCgt:\t0\nVmRSS:\t1 kB\nVmData:\t1",
+            "Pid:\t9\nSigCgt:\t2\nVmRSS:\t5 kB\nVmData:\t5 kB\n",
             [0; 4],
         );
-        assert_eq!(status.unwrap(), "Pid:\t7\nVmRSS:\t5 kB\nVmData:\t1");
+        assert_eq!(status.unwrap(), "Pid:\t7\nSigCgt:\t2\nVmRSS:\t5 kB\nVmData:\t1");
         let line = |pid, field: &str| format!("{pid} (a) b) {}\n", [field; 23].join(" "));
         let stat = ProcUsageFile::Stat.merge(&line(7, "1"), &line(9, "8"), [1, 2, 3, 4]);
         assert_eq!(stat.unwrap(), "7 (a) b) 1 1 1 1 1 1 1 1 1 1 1 2 3 4 5 1 1 1 1 1 8 8 1\n");
