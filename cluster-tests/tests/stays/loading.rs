@@ -115,7 +115,7 @@ open("library", "w").close()
 sys.exit(os.waitpid(child, 0)[1])
 "#;
 
-const LINKER_COMMANDS: [&str; 9] = [
+const LINKER_COMMANDS: [&str; 12] = [
     "LD_PRELOAD=/missing.so /bin/echo ran",
     // The linker exits, because the library is invalid.
     "mkdir -p $$; echo text >$$/libc.so.6; (cd $$; LD_LIBRARY_PATH=. /bin/echo ran)",
@@ -127,4 +127,8 @@ const LINKER_COMMANDS: [&str; 9] = [
     "env --block-signal=TRAP --ignore-signal=INT env --list-signal-handling true",
     "env --block-signal=TTIN env --list-signal-handling true",
     "env --ignore-signal=TRAP env --list-signal-handling ls /proc/self/fd",
+    "sh -c 'trap : USR1; grep SigCgt /proc/$$/status; true'",
+    // Some of these limits suffice for the program, but not for a deputy.
+    "for kib in $(seq 2800 100 4600); do (ulimit -v $kib; exec /bin/echo ran); done",
+    "for kib in $(seq 300 100 2000); do (ulimit -d $kib; exec /bin/echo ran); done",
 ];

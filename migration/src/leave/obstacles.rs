@@ -13,7 +13,7 @@ use syscalls::vocabulary::{CloneFlags, Route, Special};
 use super::clone_vm;
 use super::waits::BlockedCall;
 use crate::process::memory::read_words;
-use crate::process::reserved_region::SLOTS_MAX;
+use crate::process::reserved_region::{SLOT_BYTES, SLOTS_MAX};
 
 /// Returns all obstacles to migrating a process, as messages that say what to do about them.
 ///
@@ -127,8 +127,13 @@ fn process_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<&'static str
             "its next child will be the first process of a container (a new PID namespace); start it outside",
         );
     }
-    if has_cpu_time_limit(pid)? {
+    let limits = procfs::read_text(format!("/proc/{pid}/limits"))?;
+    // RLIMIT_CPU cannot be enforced, because each node counts only the time spent there.
+    if soft_limit(&limits, "Max cpu time").is_some() {
         reasons.push("its CPU time is limited (ulimit -t); start it without the limit");
+    }
+    if is_near_memory_limit(&limits, status) {
+        reasons.push("it is too close to its memory limit (ulimit -v or -d); raise the limit");
     }
     Ok(reasons)
 }
@@ -168,12 +173,24 @@ fn has_cpu_time_timer(pid: LocalPid) -> bool {
     })
 }
 
-/// Returns whether `RLIMIT_CPU` is set. It cannot be enforced, because each node counts only the time spent there.
-fn has_cpu_time_limit(pid: LocalPid) -> io::Result<bool> {
-    let limits = procfs::read_text(format!("/proc/{pid}/limits"))?;
-    let line = limits.lines().find_map(|line| line.strip_prefix("Max cpu time"));
-    Ok(line.and_then(|line| line.split_whitespace().next()).is_some_and(|soft| soft != "unlimited"))
+/// Returns the soft limit in a line of `/proc/PID/limits`, or `None` if it is unlimited.
+fn soft_limit(limits: &str, label: &str) -> Option<u64> {
+    limits.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().next()?.parse().ok()
 }
+
+/// Returns whether the limits leave no room for the deputy's buffers, which it maps before it releases the program's
+/// memory. At that point the migration can no longer be undone.
+fn is_near_memory_limit(limits: &str, status: &str) -> bool {
+    let threads = procfs::parse_status(status, "Threads").and_then(|count| count.parse::<u64>().ok());
+    let needed = threads.unwrap_or(1) * SLOT_BYTES + MEMORY_MARGIN_BYTES;
+    [("Max address space", "VmSize"), ("Max data size", "VmData")].into_iter().any(|(label, key)| {
+        let used = procfs::status_bytes(status, key).unwrap_or(0);
+        soft_limit(limits, label).is_some_and(|limit| limit < used.saturating_add(needed))
+    })
+}
+
+/// Room for the reserved region's code and scratch memory, and for the recovery area.
+const MEMORY_MARGIN_BYTES: u64 = 1 << 20;
 
 /// Returns the link targets of the process's open descriptors.
 fn open_files(pid: LocalPid) -> Vec<PathBuf> {
@@ -272,6 +289,22 @@ mod tests {
         };
         assert_eq!(thread_obstacles(&status("")), [""; 0]);
         assert!(thread_obstacles(&status("shstk "))[0].contains("shadow stack"));
+    }
+
+    #[test]
+    fn memory_limits_must_leave_room_for_each_thread() {
+        let is_near = |address_space: &str, data: &str, threads: u32| {
+            let limits =
+                format!("Max data size  {data}  unlimited\nMax address space  {address_space}  unlimited\n");
+            is_near_memory_limit(
+                &limits,
+                &format!("VmSize:\t8000 kB\nVmData:\t2000 kB\nThreads:\t{threads}\n"),
+            )
+        };
+        assert!(!is_near("unlimited", "unlimited", 4000));
+        assert!(!is_near("10000000", "4000000", 1));
+        assert!(is_near("10000000", "unlimited", 3));
+        assert!(is_near("unlimited", "2500000", 1));
     }
 
     #[test]
