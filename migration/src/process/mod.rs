@@ -2,6 +2,7 @@
 //! maps into it.
 
 pub(crate) mod batch;
+pub(crate) mod breakpoints;
 pub mod call_site;
 pub mod deadline;
 pub mod descriptors;

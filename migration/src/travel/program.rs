@@ -7,7 +7,6 @@ use machine::pid::LocalPid;
 use serde::{Deserialize, Serialize};
 use transport::wire::WireError;
 
-use crate::process::call_site::RecoveryArea;
 use crate::travel::digest;
 use crate::travel::image::ProcessImage;
 use crate::travel::pages::{self, DirtyCriterion, PageRun};
@@ -38,18 +37,17 @@ pub enum ProgramReadError {
 }
 
 impl ProgramImage {
-    /// Reads the written pages of the stopped process at home that `process` describes. The pages that homing has
-    /// changed for `area` are left out.
+    /// Reads the written pages of the stopped process at home that `process` describes. The `excluded` pages,
+    /// which only homing has written, are left out.
     ///
     /// # Errors
     /// Fails if the process dies or has too many such pages.
     pub fn read(
         pid: LocalPid,
         process: ProcessImage,
-        area: Option<&RecoveryArea>,
+        excluded: Vec<u64>,
     ) -> Result<ProgramImage, ProgramReadError> {
         let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
-        let excluded = area.map_or_else(Vec::new, |area| area.dirtied_pages().collect());
         let history = SharedWriteHistory::default();
         let mut tracker = DirtyTracker::new(pagemap, DirtyCriterion::CopyOnWrite, None, history, excluded);
         let changes = tracker.scan(&process.layout, ScanPhase::Frozen).map_err(io::Error::from)?;

@@ -234,12 +234,12 @@ impl HomeWarden {
             deputy.remove_process(pid);
         }
         self.family.update_sharer_record();
-        let (mut thread, is_capturable) = match program {
+        let (mut thread, is_capturable, restored_pages) = match program {
             NewProgram::Executed(task) => {
-                (wait_for_interrupt_stop(&self.family.waiter, task.resume_to_stop()?)?, true)
+                (wait_for_interrupt_stop(&self.family.waiter, task.resume_to_stop()?)?, true, Vec::new())
             }
-            NewProgram::Loaded(LoadedProgram { task, is_capturable }) => {
-                (FrozenThread { task, signal: None }, is_capturable)
+            NewProgram::Loaded(LoadedProgram { task, is_capturable, restored_pages }) => {
+                (FrozenThread { task, signal: None }, is_capturable, restored_pages)
             }
         };
         if ignores_trap {
@@ -260,7 +260,7 @@ impl HomeWarden {
             self.kill_body(pid);
             return Ok(());
         }
-        match self.capture_and_send_program(&frozen, reserved_region, ignores_trap) {
+        match self.capture_and_send_program(&frozen, reserved_region, ignores_trap, restored_pages) {
             Ok(sent) => {
                 self.execs.in_flight.push((frozen, sent));
                 Ok(())
@@ -273,12 +273,13 @@ impl HomeWarden {
     }
 
     /// Checks that a newly executed program may leave home, and sends it to the family's guest. `has_injected_code`
-    /// says whether a call has been injected into it.
+    /// says whether a call has been injected into it. The `excluded` pages are not sent.
     fn capture_and_send_program(
         &mut self,
         frozen: &FrozenProcess,
         reserved_region: ReservedRegion,
         has_injected_code: bool,
+        mut excluded: Vec<u64>,
     ) -> Result<SentProgram, MoveError> {
         let pid = frozen.pid;
         let state = StoppedProcess::read(pid).ok_or(MoveError::ProcessExited)?;
@@ -291,7 +292,8 @@ impl HomeWarden {
         let recovery_area =
             (has_injected_code || !has_call_site).then(|| RecoveryArea::find(pid)).transpose()?;
         let image = capture_new_program(frozen, &state, layout)?;
-        let program = Box::new(ProgramImage::read(pid, image.clone(), recovery_area.as_ref())?);
+        excluded.extend(recovery_area.iter().flat_map(RecoveryArea::dirtied_pages));
+        let program = Box::new(ProgramImage::read(pid, image.clone(), excluded)?);
         let (digest, bytes) = (StateDigest(program.digest()?), program.content.len());
         let contents = self.family.page_source().describe_mappings(pid);
         let guest = self.guests.where_family_runs(&self.handoff_state).ok_or(MoveError::NotAtGuest)?;
