@@ -118,7 +118,7 @@ impl Guest {
         deferred_signal: Option<SigInfo>,
     ) -> NextState {
         if stepping.has_exit_breakpoint {
-            task.set_breakpoints(&[])?;
+            task.set_breakpoint(None)?;
         }
         if let Some(info) = &stepping.stop_signal {
             task.set_signal_info(info)?;
@@ -161,8 +161,7 @@ fn resume_stepping(
     let exit_address = bodies.process_of(tid).and_then(|process| process.vdso.return_address(&registers));
     if exit_address.is_some() || stepping.has_exit_breakpoint {
         // If breakpoints are unavailable, single-step all the way.
-        stepping.has_exit_breakpoint =
-            task.set_breakpoints(exit_address.as_slice()).is_ok() && exit_address.is_some();
+        stepping.has_exit_breakpoint = task.set_breakpoint(exit_address).is_ok() && exit_address.is_some();
     }
     task.resume(if stepping.has_exit_breakpoint { ResumeMode::Cont } else { ResumeMode::Step }, signal)
 }

@@ -132,12 +132,12 @@ impl Stopped {
         ptrace::syscall_entry(self.0).map_err(trace_error("reading the system call", self.0))
     }
 
-    /// Replaces the task's hardware breakpoints.
+    /// Sets a hardware breakpoint at an address, or clears it with `None`.
     ///
     /// # Errors
-    /// Fails if the task has died or the CPU has too few hardware breakpoints.
-    pub fn set_breakpoints(&self, addresses: &[u64]) -> Result<(), TraceError> {
-        ptrace::set_breakpoints(self.0, addresses).map_err(trace_error("setting a breakpoint", self.0))
+    /// Fails if the task has died or the CPU has no hardware breakpoints.
+    pub fn set_breakpoint(&self, address: Option<u64>) -> Result<(), TraceError> {
+        ptrace::set_breakpoint(self.0, address).map_err(trace_error("setting a breakpoint", self.0))
     }
 
     /// Reads the XSAVE area. On a CPU without XSAVE, it is built from the FXSAVE registers.

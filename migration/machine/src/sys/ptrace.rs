@@ -116,7 +116,7 @@ impl SigInfo {
         self.0[16..24].first_chunk().map_or(0, |word| u64::from_ne_bytes(*word))
     }
 
-    /// Returns whether this is the trap after a single step or from [`set_breakpoints`]. If a step completes a system
+    /// Returns whether this is the trap after a single step or from [`set_breakpoint`]. If a step completes a system
     /// call such as `rt_sigreturn`, the kernel uses the breakpoint code. A program's own `int3` has none of these
     /// codes.
     #[must_use]
@@ -228,23 +228,18 @@ pub fn resume(tid: LocalPid, how: ResumeMode, signal: i32) -> Result<(), Errno> 
     ptrace(how as u32, tid, 0, u64::from(signal.unsigned_abs())).map(drop)
 }
 
-/// Replaces the hardware breakpoints of a stopped task. Other tasks are not affected.
+/// Sets a hardware breakpoint in a stopped task, or clears it with `None`. Other tasks are not affected.
 ///
 /// # Errors
-/// ENOSPC for more than four addresses, or the errno of ptrace(2), also if the CPU has no hardware breakpoints.
-pub fn set_breakpoints(tid: LocalPid, addresses: &[u64]) -> Result<(), Errno> {
-    if addresses.len() > 4 {
-        return Err(Errno(libc::ENOSPC));
-    }
+/// The errno of ptrace(2), also if the CPU has no hardware breakpoints.
+pub fn set_breakpoint(tid: LocalPid, address: Option<u64>) -> Result<(), Errno> {
     let registers = mem::offset_of!(libc::user, u_debugreg) as u64;
     let register = |number: u64| registers + 8 * number;
-    let mut control = 0;
-    for (number, address) in (0..).zip(addresses) {
-        ptrace(libc::PTRACE_POKEUSER, tid, register(number), *address)?;
-        // Bit 2n of DR7 enables breakpoint n for this task, triggered on execution.
-        control |= 1 << (2 * number);
+    if let Some(address) = address {
+        ptrace(libc::PTRACE_POKEUSER, tid, register(0), address)?;
     }
-    ptrace(libc::PTRACE_POKEUSER, tid, register(7), control).map(drop)
+    // Bit 0 of DR7 enables breakpoint 0 for this task, triggered on execution.
+    ptrace(libc::PTRACE_POKEUSER, tid, register(7), address.is_some().into()).map(drop)
 }
 
 /// Detaches from a stopped task, delivering `signal` (0 for none).
