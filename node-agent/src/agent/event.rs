@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Instant;
 
 use cluster::queue::TaskId;
 use cluster::swim::Datagram;
@@ -59,7 +60,7 @@ pub(super) enum Event {
     /// A join or certificate renewal request was granted, or refused with this reason.
     JoinHandled { name: String, is_renewal: bool, from: SocketAddr, refusal: Option<Text> },
     /// The result of a status request to a warden.
-    WardenStatusReceived { socket: PathBuf, status: Result<WardenStatus, WardenError> },
+    WardenStatusReceived { socket: PathBuf, requested_at: Instant, status: Result<WardenStatus, WardenError> },
     /// An idle family has become active, or its warden cannot report that. `is_supported` is false for a warden of an
     /// older release.
     WardenWatchEnded { socket: PathBuf, is_supported: bool },

@@ -186,7 +186,9 @@ impl Agent {
             Event::DirectChannelTraffic { socket, round_trips_per_s } => {
                 self.programs.families.set_direct_channel_rates(&socket, round_trips_per_s)
             }
-            Event::WardenStatusReceived { socket, status } => self.on_warden_status(&socket, status),
+            Event::WardenStatusReceived { socket, requested_at, status } => {
+                self.on_warden_status(&socket, requested_at, status)
+            }
             Event::WardenWatchEnded { socket, is_supported } => {
                 self.programs.families.on_watch_ended(&socket, is_supported)
             }

@@ -90,7 +90,8 @@ pub(super) async fn start_guest_warden(
             accept.addr.set_ip(supervisor.ip_for_peer(home_ip));
             // Register the warden now, so that its exit is noticed even before it reports its first status.
             let status = initial_status(&supervisor, &offer, accept, pid);
-            Event::WardenStatusReceived { socket, status: Ok(status) }.send_to(&events).await;
+            let requested_at = Instant::now().into_std();
+            Event::WardenStatusReceived { socket, requested_at, status: Ok(status) }.send_to(&events).await;
             PeerResponse::Accepted(accept)
         }
         Err(error) => PeerResponse::Refused(vec![Refusal::Warden { reason: error_chain(&error).into() }]),

@@ -38,6 +38,8 @@ pub(in crate::agent) struct Family {
     /// At home: whether the warden was last told that the family's processes may separate and migrate one by one.
     pub(super) may_separate: Option<bool>,
     sampled_at: Instant,
+    /// At home: when the agent last learned that a migration had succeeded or failed.
+    migration_ended_at: Option<Instant>,
 }
 
 impl Family {
@@ -87,6 +89,7 @@ impl Families {
                 bodies: Bodies::default(),
                 may_separate: None,
                 sampled_at: now,
+                migration_ended_at: None,
             };
             self.0.insert(socket.to_owned(), family);
             return true;
@@ -154,12 +157,24 @@ impl Families {
             }
             None => drop(self.update(socket, status, Instant::now())),
         }
+        if let Some(family) = self.0.get_mut(socket) {
+            family.migration_ended_at = Some(Instant::now());
+        }
+    }
+
+    /// Returns whether a status that was requested at `time` may still show a migration that is over. It travels on
+    /// another connection than the migration's result, which can overtake it.
+    pub(in crate::agent) fn has_migration_ended_since(&self, socket: &Path, time: Instant) -> bool {
+        self.0
+            .get(socket)
+            .and_then(|family| family.migration_ended_at)
+            .is_some_and(|ended_at| time < ended_at)
     }
 
     /// Records a failed migration of a process of this node, so that another can be requested immediately.
     pub(in crate::agent) fn record_failed_migration(&mut self, pid: u32) {
         for family in self.with_home_warden_mut().filter(|family| family.contains(pid)) {
-            family.status.moving = false;
+            (family.status.moving, family.migration_ended_at) = (false, Some(Instant::now()));
         }
     }
 

@@ -27,19 +27,23 @@ use crate::agent::{Agent, Event};
 /// Requests the first status of a newly started warden, so that the agent can watch for its exit.
 pub(in crate::agent) async fn fetch_new_warden_status(socket: PathBuf, events: mpsc::Sender<Event>) {
     for _ in 0..WARDEN_STATUS_ATTEMPTS {
+        let requested_at = Instant::now();
         match supervisor::fetch_status(&socket).await {
             Err(WardenError::Gone) => return,
             // A guest warden replies only once the home warden has connected.
             Err(_) => {}
-            status @ Ok(_) => return Event::WardenStatusReceived { socket, status }.send_to(&events).await,
+            status @ Ok(_) => {
+                return Event::WardenStatusReceived { socket, requested_at, status }.send_to(&events).await;
+            }
         }
     }
 }
 
 async fn poll_warden(socket: PathBuf, events: mpsc::Sender<Event>) {
+    let requested_at = Instant::now();
     let status = supervisor::fetch_status(&socket).await;
     let is_guest = status.as_ref().is_ok_and(|status| status.role == WardenRole::Guest);
-    Event::WardenStatusReceived { socket: socket.clone(), status }.send_to(&events).await;
+    Event::WardenStatusReceived { socket: socket.clone(), requested_at, status }.send_to(&events).await;
     if is_guest {
         let round_trips_per_s = supervisor::fetch_direct_channel_nodes(&socket).await;
         Event::DirectChannelTraffic { socket, round_trips_per_s }.send_to(&events).await;
@@ -48,9 +52,12 @@ async fn poll_warden(socket: PathBuf, events: mpsc::Sender<Event>) {
 
 /// Requests a warden's status, and then waits for its family's next activity.
 async fn wait_for_activity(socket: PathBuf, events: mpsc::Sender<Event>) {
+    let requested_at = Instant::now();
     let is_supported = match supervisor::start_watching(&socket).await {
         Ok((status, mut connection)) => {
-            Event::WardenStatusReceived { socket: socket.clone(), status: Ok(status) }.send_to(&events).await;
+            Event::WardenStatusReceived { socket: socket.clone(), requested_at, status: Ok(status) }
+                .send_to(&events)
+                .await;
             // After an error, too, the next poll shows what has happened.
             let _ = connection.recv().await;
             true
@@ -136,9 +143,11 @@ impl Agent {
     pub(in crate::agent) fn on_warden_status(
         &mut self,
         socket: &Path,
+        requested_at: Instant,
         status: Result<WardenStatus, WardenError>,
     ) {
         match status {
+            Ok(_) if self.programs.families.has_migration_ended_since(socket, requested_at) => {}
             Ok(status) => {
                 if status.role == WardenRole::Home
                     && status.epoch.0 > 0

@@ -65,6 +65,24 @@ fn migration_applies_immediately_and_stale_status_is_ignored() {
 }
 
 #[test]
+fn a_status_requested_before_the_end_of_a_migration_is_outdated() {
+    let (mut families, socket) = (Families::default(), Path::new("/r/home-7-1.sock"));
+    let ends: [fn(&mut Families, &Path); 2] = [
+        |families, socket| families.record_migration(socket, status(WardenRole::Home, 0)),
+        |families, _| families.record_failed_migration(7),
+    ];
+    for end in ends {
+        families.remove(socket);
+        families.update(socket, status(WardenRole::Home, 0), Instant::now());
+        let before = Instant::now() - Duration::from_micros(1);
+        assert!(!families.has_migration_ended_since(socket, before));
+        end(&mut families, socket);
+        assert!(families.has_migration_ended_since(socket, before));
+        assert!(!families.has_migration_ended_since(socket, Instant::now()));
+    }
+}
+
+#[test]
 fn family_is_removed_when_its_socket_disappears() {
     let (mut families, socket) = (Families::default(), PathBuf::from("/r/home-7-1.sock"));
     families.update(&socket, status(WardenRole::Home, 0), Instant::now());
