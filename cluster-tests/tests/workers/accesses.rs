@@ -2,7 +2,9 @@
 
 use cluster_tests::lab::Lab;
 use cluster_tests::programs::SharingProgram;
-use cluster_tests::support::{home_return_reasons, migrate_alone, repetitions, restart_agents};
+use cluster_tests::support::{
+    WAIT_TIMEOUT, home_return_reasons, migrate_alone, repetitions, restart_agents, try_to_migrate_alone,
+};
 
 use crate::observe::{guest_of, report, wait_until};
 use crate::shell::{NO_BALANCING, Shell, cluster};
@@ -34,13 +36,21 @@ fn a_stream_of_accesses_holds_up_no_migration() {
     let run = shell.start("accesses stream");
     let child = shell.pid("child");
     shell.write("go", "");
-    for round in 0..repetitions(4, 100) {
-        migrate_alone(&lab, child, "n2");
+    let migrate = |to| try_to_migrate_alone(&lab, child, to);
+    let rounds = (0..repetitions(4, 100)).try_for_each(|round| {
+        migrate("n2")?;
         if round % 2 == 1 {
             shell.run(&format!("sh -c 'kill -STOP {child}'"));
         }
-        migrate_alone(&lab, child, "home");
+        migrate("home")?;
         shell.run(&format!("sh -c 'kill -CONT {child}'"));
+        Ok::<(), String>(())
+    });
+    if let Err(error) = rounds {
+        // If the child has died, its parent prints the status.
+        shell.stop();
+        let ended = run.finish(WAIT_TIMEOUT).map(|ended| (ended.text(), String::from_utf8(ended.stderr)));
+        panic!("{error}\nthe program: {ended:?}\n{}", report(&lab));
     }
     shell.finish(run);
     shell.wait_for_empty_guests();
