@@ -10,6 +10,7 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::{Errno, kcmp, stat};
 use rustix::fs::{IFlags, OFlags, fcntl_getfl, fstatfs, ioctl_getflags};
+use rustix::process::Resource;
 
 use super::descriptors::fdinfo_field;
 use super::state::{Effect, Thread};
@@ -63,7 +64,7 @@ impl Deputy {
             && free_bytes >= FREE_BYTES_MIN
             && flags.intersects(OFlags::WRONLY | OFlags::RDWR)
             && !flags.intersects(OFlags::SYNC | OFlags::DSYNC | OFlags::DIRECT)
-            && procfs::soft_limit(pid, "Max file size").is_some_and(|limit| limit == "unlimited")
+            && procfs::resource_limit(pid, Resource::Fsize).is_some_and(|limit| limit.current.is_none())
             && !self.mapped_objects.is_mapped_on_guest(pid, fd.cast_unsigned().into(), true);
         is_safe.then_some(file)
     }

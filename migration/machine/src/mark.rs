@@ -26,9 +26,7 @@ impl RunMark {
     /// Reads the mark of a process, if it has one. `prlimit` would need `CAP_SYS_RESOURCE`.
     #[must_use]
     pub fn read(pid: u32) -> Option<RunMark> {
-        let limits = procfs::read_small_file(&format!("/proc/{pid}/limits"))?;
-        let line = limits.lines().find_map(|line| line.strip_prefix("Max file locks"))?;
-        let soft: u64 = line.split_whitespace().next()?.parse().ok()?;
+        let soft = procfs::resource_limit(pid, Resource::Locks)?.current?;
         (soft & !(MARK_RLIMIT_BASE - 1) == MARK_RLIMIT_BASE).then_some(RunMark(soft))
     }
 

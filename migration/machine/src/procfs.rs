@@ -1,5 +1,6 @@
 //! Reads `/proc`: processes, their threads and mappings, and the machine's memory.
 
+mod limits;
 mod maps;
 mod memory;
 mod process;
@@ -10,6 +11,7 @@ mod stopped;
 #[cfg(test)]
 mod tests;
 
+pub use limits::{RESOURCES, ResourceLimits, resource_limit};
 pub use maps::{MapLine, listed_inode, maps, maps_with_flags, may_write_file_via, parse_map_line};
 #[cfg(test)]
 pub(crate) use maps::{parse_maps, parse_smaps};
@@ -28,8 +30,7 @@ pub use stat::{
     parse_stat_field, process_age, stat, stat_field, stat_numbers,
 };
 pub use status::{
-    parse_status, peak_rss_kib, real_uid, soft_limit, state_letter, status_bytes, status_value,
-    voluntary_switches,
+    parse_status, peak_rss_kib, real_uid, state_letter, status_bytes, status_value, voluntary_switches,
 };
 pub use stopped::StoppedProcess;
 

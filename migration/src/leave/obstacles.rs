@@ -7,7 +7,8 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use machine::pid::{KernelPid, LocalPid};
-use machine::procfs;
+use machine::procfs::{self, ResourceLimits, StoppedProcess};
+use rustix::process::Resource;
 use syscalls::vocabulary::{CloneFlags, Route, Special};
 
 use super::clone_vm;
@@ -57,7 +58,7 @@ pub fn find_while_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
 }
 
 /// Returns the obstacles of a deputy that has called `execve` and has at most [loaded its libraries](super::loading)
-/// since. `status` is the text of its `status` file.
+/// since.
 ///
 /// The other checks of [`find_while_frozen`] do not apply. `execve` leaves one thread, no POSIX timers, and a new
 /// address space that no process shares, that has no I/O rings, and to which no open `/proc/PID/mem` refers. The
@@ -65,9 +66,10 @@ pub fn find_while_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
 ///
 /// # Errors
 /// See [`find`].
-pub fn find_after_exec(pid: LocalPid, status: &str) -> io::Result<Vec<String>> {
+pub fn find_after_exec(pid: LocalPid, state: &StoppedProcess) -> io::Result<Vec<String>> {
+    let StoppedProcess { status, limits, .. } = state;
     let mut reasons: Vec<String> = thread_obstacles(status).into_iter().map(str::to_owned).collect();
-    reasons.extend(process_obstacles(pid, status)?.into_iter().map(str::to_owned));
+    reasons.extend(process_obstacles(pid, status, limits)?.into_iter().map(str::to_owned));
     Ok(reasons)
 }
 
@@ -86,7 +88,8 @@ fn self_imposed_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
         threads.iter().filter_map(|tid| procfs::read_text(format!("/proc/{pid}/task/{tid}/status")).ok());
     let thread_reasons: BTreeSet<&str> = statuses.flat_map(|status| thread_obstacles(&status)).collect();
     reasons.extend(thread_reasons.into_iter().map(str::to_owned));
-    reasons.extend(process_obstacles(pid, &status)?.into_iter().map(str::to_owned));
+    reasons
+        .extend(process_obstacles(pid, &status, &ResourceLimits::read(pid)?)?.into_iter().map(str::to_owned));
     if has_cpu_time_timer(pid) {
         reasons.push("it has a timer that counts its CPU time (timer_create)".to_owned());
     }
@@ -114,7 +117,7 @@ fn self_imposed_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
 }
 
 /// Returns the process-wide obstacles that `execve` keeps or creates, given the process's `status` file.
-fn process_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<&'static str>> {
+fn process_obstacles(pid: LocalPid, status: &str, limits: &ResourceLimits) -> io::Result<Vec<&'static str>> {
     let mut reasons = Vec::new();
     if is_32_bit(pid) {
         reasons.push("it is a 32-bit program; only 64-bit ones can be moved");
@@ -127,12 +130,11 @@ fn process_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<&'static str
             "its next child will be the first process of a container (a new PID namespace); start it outside",
         );
     }
-    let limits = procfs::read_text(format!("/proc/{pid}/limits"))?;
     // RLIMIT_CPU cannot be enforced, because each node counts only the time spent there.
-    if soft_limit(&limits, "Max cpu time").is_some() {
+    if limits.soft(Resource::Cpu).is_some() {
         reasons.push("its CPU time is limited (ulimit -t); start it without the limit");
     }
-    if is_near_memory_limit(&limits, status) {
+    if is_near_memory_limit(limits, status) {
         reasons.push("it is too close to its memory limit (ulimit -v or -d); raise the limit");
     }
     Ok(reasons)
@@ -173,19 +175,14 @@ fn has_cpu_time_timer(pid: LocalPid) -> bool {
     })
 }
 
-/// Returns the soft limit in a line of `/proc/PID/limits`, or `None` if it is unlimited.
-fn soft_limit(limits: &str, label: &str) -> Option<u64> {
-    limits.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().next()?.parse().ok()
-}
-
 /// Returns whether the limits leave no room for the deputy's buffers, which it maps before it releases the program's
 /// memory. At that point the migration can no longer be undone.
-fn is_near_memory_limit(limits: &str, status: &str) -> bool {
+fn is_near_memory_limit(limits: &ResourceLimits, status: &str) -> bool {
     let threads = procfs::parse_status(status, "Threads").and_then(|count| count.parse::<u64>().ok());
     let needed = threads.unwrap_or(1) * SLOT_BYTES + MEMORY_MARGIN_BYTES;
-    [("Max address space", "VmSize"), ("Max data size", "VmData")].into_iter().any(|(label, key)| {
+    [(Resource::As, "VmSize"), (Resource::Data, "VmData")].into_iter().any(|(resource, key)| {
         let used = procfs::status_bytes(status, key).unwrap_or(0);
-        soft_limit(limits, label).is_some_and(|limit| limit < used.saturating_add(needed))
+        limits.soft(resource).is_some_and(|limit| limit < used.saturating_add(needed))
     })
 }
 
@@ -297,7 +294,7 @@ mod tests {
             let limits =
                 format!("Max data size  {data}  unlimited\nMax address space  {address_space}  unlimited\n");
             is_near_memory_limit(
-                &limits,
+                &ResourceLimits::from_text(limits),
                 &format!("VmSize:\t8000 kB\nVmData:\t2000 kB\nThreads:\t{threads}\n"),
             )
         };

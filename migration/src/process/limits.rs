@@ -30,18 +30,15 @@ impl Limits {
     }
 
     fn read_from_proc(pid: LocalPid) -> io::Result<Limits> {
-        let text = procfs::read_text(format!("/proc/{pid}/limits"))?;
-        let limit = |(_, name): (Resource, &str)| {
-            let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-            let mut words = line.split_whitespace().map(|word| word.parse().ok());
-            (words.next().flatten(), words.next().flatten())
-        };
+        let limits = procfs::ResourceLimits::read(pid)?;
+        let limit =
+            |resource| limits.get(resource).map_or((None, None), |limit| (limit.current, limit.maximum));
         Ok(Limits(MEM_RLIMITS.map(limit)))
     }
 
     /// Records a limit that the program has set. Resources other than these four are ignored.
     pub fn set(&mut self, resource: u64, limit: SoftHardLimit) {
-        if let Some(at) = MEM_RLIMITS.iter().position(|(known, _)| *known as u64 == resource) {
+        if let Some(at) = MEM_RLIMITS.iter().position(|known| *known as u64 == resource) {
             self.0[at] = limit;
         }
     }
@@ -54,7 +51,7 @@ impl Limits {
     pub fn apply(&self, pid: LocalPid) -> io::Result<()> {
         let existing = Limits::read_from_proc(pid)?;
         let pid = i32::try_from(pid.get()).ok().and_then(Pid::from_raw);
-        for (((resource, _), (wanted, _)), (_, hard)) in MEM_RLIMITS.into_iter().zip(self.0).zip(existing.0) {
+        for ((resource, (wanted, _)), (_, hard)) in MEM_RLIMITS.into_iter().zip(self.0).zip(existing.0) {
             let set = |current, maximum| prlimit(pid, resource, Rlimit { current, maximum });
             let is_within = hard.is_none_or(|hard| wanted.is_some_and(|wanted| wanted <= hard));
             if is_within {
@@ -79,13 +76,7 @@ impl Limits {
     }
 }
 
-/// The resources, with the labels of their lines in `/proc/PID/limits`.
-const MEM_RLIMITS: [(Resource, &str); 4] = [
-    (Resource::As, "Max address space"),
-    (Resource::Data, "Max data size"),
-    (Resource::Stack, "Max stack size"),
-    (Resource::Memlock, "Max locked memory"),
-];
+const MEM_RLIMITS: [Resource; 4] = [Resource::As, Resource::Data, Resource::Stack, Resource::Memlock];
 const MEMLOCK_INDEX: usize = 3;
 /// `CAP_IPC_LOCK`.
 const CAP_IPC_LOCK_BIT: u64 = 1 << 14;

@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 use machine::pid::LocalPid;
 use machine::procfs;
 use rustix::fs::{CWD, FileType};
+use rustix::process::Resource;
 
 use super::inspect::Inode;
 use crate::protocol::{DescriptorTable, TRACKED_DESCRIPTORS, descriptor_bit};
@@ -41,8 +42,8 @@ pub(super) fn path_of(pid: LocalPid, fd: i32) -> Option<Vec<u8>> {
 /// Returns whether a process can be made to receive a descriptor over a new socket pair, whichever tracked ones it opens.
 fn can_receive_descriptors(pid: LocalPid) -> bool {
     let filters = |task: &str| procfs::status_value(task, "Seccomp_filters").ok();
-    let limit = procfs::soft_limit(pid, "Max open files").and_then(|limit| limit.parse::<u32>().ok());
-    limit.is_some_and(|limit| limit >= 4 * TRACKED_DESCRIPTORS)
+    let limit = procfs::resource_limit(pid, Resource::Nofile).and_then(|limit| limit.current);
+    limit.is_some_and(|limit| limit >= u64::from(4 * TRACKED_DESCRIPTORS))
         && filters(&pid.to_string()) == filters("self")
 }
 

@@ -8,6 +8,7 @@ use migration::arrive::restorer::ProcessRestorer;
 use migration::leave::deputize::deputy_sigaction;
 use migration::process::tracee::{Stopped, TraceError};
 use migration::travel::image::SignalAction;
+use rustix::process::Resource;
 
 use super::{EINTR_RESULT, ShadowState};
 use crate::deputy::state::Thread;
@@ -135,5 +136,5 @@ impl Deputy {
 /// Returns whether the default action of a signal would dump core for this process.
 fn would_dump_core(pid: LocalPid, signal: i32) -> bool {
     in_set(CORE_DUMP_SIGNALS, signal)
-        && procfs::soft_limit(pid, "Max core file size").is_some_and(|limit| limit != "0")
+        && procfs::resource_limit(pid, Resource::Core).is_some_and(|limit| limit.current != Some(0))
 }

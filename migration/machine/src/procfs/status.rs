@@ -44,13 +44,6 @@ pub fn real_uid(pid: impl KernelPid) -> io::Result<u32> {
     uids.split_whitespace().next().and_then(|uid| uid.parse().ok()).ok_or_else(malformed)
 }
 
-/// Returns a soft limit by its name in `/proc/PID/limits`, as a number or `unlimited`.
-#[must_use]
-pub fn soft_limit(pid: impl KernelPid, name: &str) -> Option<String> {
-    let limits = read_text(format!("/proc/{pid}/limits")).ok()?;
-    limits.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next().map(str::to_owned)
-}
-
 /// Returns the peak resident set size of a process in KiB, or 0 once it has released its memory.
 #[must_use]
 pub fn peak_rss_kib(pid: impl KernelPid) -> u64 {

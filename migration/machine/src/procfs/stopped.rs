@@ -1,5 +1,6 @@
 //! The `stat` and `status` files of a stopped process, read once for several checks.
 
+use super::limits::ResourceLimits;
 use super::process::{Process, parse_process};
 use super::read_text;
 use super::signals::{SignalSets, parse_signals};
@@ -17,10 +18,12 @@ pub struct StoppedProcess {
     pub stat_numbers: Vec<u64>,
     /// The text of its `status` file.
     pub status: String,
+    /// Its resource limits.
+    pub limits: ResourceLimits,
 }
 
 impl StoppedProcess {
-    /// Reads both files. Returns `None` if there is no process with this PID.
+    /// Reads the files. Returns `None` if there is no process with this PID.
     #[must_use]
     pub fn read(pid: LocalPid) -> Option<StoppedProcess> {
         let (stat, status) = (stat(pid)?, read_text(format!("/proc/{pid}/status")).ok()?);
@@ -29,6 +32,7 @@ impl StoppedProcess {
             signals: parse_signals(&status).ok()?,
             stat_numbers: parse_stat(&stat)?,
             status,
+            limits: ResourceLimits::read(pid).ok()?,
         })
     }
 }

@@ -34,7 +34,7 @@ impl Family {
         state: &StoppedProcess,
     ) -> Result<(), MoveError> {
         self.check_thread_privileges(pid, &state.process)?;
-        let reasons = obstacles::find_after_exec(pid, &state.status)?;
+        let reasons = obstacles::find_after_exec(pid, state)?;
         reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
     }
 
