@@ -16,7 +16,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::LazyLock;
 
 use machine::pid::LocalPid;
@@ -49,6 +49,8 @@ pub(super) struct WardenExecutor {
     process: OnceCell<Option<ProcessHandles>>,
     /// The kinds of the file systems seen so far, by mount ID.
     mounts: HashMap<u64, Option<LocalFileSystem>>,
+    /// The device and inode of the last previewed file, and the part of it that was found in the page cache.
+    last_preview: ((u64, u64), Range<u64>),
 }
 
 #[derive(Debug)]
@@ -120,13 +122,25 @@ impl WardenExecutor {
         let count = usize::try_from(next.bytes.min(PAYLOAD_BYTES.into())).ok()?;
         let (mut file, file_system) = self.open_file(pid, next.fd)?;
         let start = next.offset.or_else(|| is_read_only(&file).then(|| file.stream_position().ok())?)?;
-        let checked = file.metadata().ok()?.len().saturating_sub(start).min(match file_system {
+        let metadata = file.metadata().ok()?;
+        let checked = metadata.len().saturating_sub(start).min(match file_system {
             LocalFileSystem::Memory => count as u64,
             LocalFileSystem::Disk => PREVIEW_CACHED_BYTES,
         });
-        if checked == 0 || !reads_from_cache(&file, start..start + checked) {
+        let (inode, end) = ((metadata.dev(), metadata.ino()), start + checked);
+        let read_end = end.min(start.saturating_add(count as u64));
+        // Checking the whole readahead window again for each piece would take longer than reading the piece.
+        let (last_inode, last) = std::mem::take(&mut self.last_preview);
+        let unchecked = if last_inode == inode && last.contains(&start) {
+            last.end.clamp(read_end, end)
+        } else {
+            read_end
+        };
+        let is_cached = |range| reads_from_cache(&file, range);
+        if checked == 0 || !is_cached(start..read_end) || !is_cached(unchecked..end) {
             return None;
         }
+        self.last_preview = (inode, start..end);
         Some(read_into_answer(count, |buffer| file.read_at(buffer, start))?.outputs)
     }
 
