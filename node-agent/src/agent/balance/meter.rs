@@ -162,6 +162,12 @@ impl FamilySample {
         if now <= self.sampled_at {
             return;
         }
+        if family.is_idle && now.saturating_sub(self.counters_read_at) > IDLE_SETTLING_TIME {
+            self.measurement =
+                Measurement { demand: 0.0, cores_used: 0.0, calls_per_s: 0.0, ..self.measurement };
+            self.sampled_at = now;
+            return;
+        }
         let (since, counters) = if family.is_idle {
             let (mut threads, mem_mib) = (self.threads.clone(), self.measurement.mem_mib);
             threads.values_mut().for_each(|times| times.is_runnable = false);
@@ -227,6 +233,9 @@ const TRUST_REPORTED_DEMAND_FOR: Duration = Duration::from_secs(5);
 
 /// Time constant for smoothing loads, in seconds.
 const SMOOTHING_TIME_S: f64 = 2.0;
+
+/// Time after which the smoothed figures of an idle family have decayed so far that they count as zero.
+const IDLE_SETTLING_TIME: Duration = Duration::from_secs(10);
 
 /// CPU-seconds that a family is assumed to have used before a user moved it here.
 const MANUAL_MOVE_ASSUMED_CPU_S: f64 = 1.0;

@@ -15,6 +15,9 @@ impl Balancer {
     pub(super) fn update_arrivals_and_departures(&mut self, context: &Context<'_>) {
         let now = context.now;
         for (process, _) in self.meter.iter() {
+            if self.tracked_families.contains_key(process) {
+                continue;
+            }
             let arrival = self.arrivals.get(process);
             let migration_history = match arrival {
                 _ if process.home == context.me.id => MigrationHistory::default(),
@@ -23,7 +26,7 @@ impl Balancer {
             };
             let dirty_mib_s = arrival.map_or(0.0, |arrival| arrival.dirty_mib_s);
             let new = TrackedFamily { migration_history, dirty_mib_s, ..TrackedFamily::default() };
-            self.tracked_families.entry(*process).or_insert(new);
+            self.tracked_families.insert(*process, new);
         }
         let is_here = |process: &ProcessId| self.meter.get(process).is_some();
         self.arrivals.retain(|process, arrival| {

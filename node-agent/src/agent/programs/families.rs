@@ -119,7 +119,7 @@ impl Families {
     /// Samples the bodies on this node, and returns the wardens that must be queried. Called once a second.
     pub(super) fn poll(&mut self, now: Instant) -> Vec<(PathBuf, Query)> {
         let mut queries = Vec::new();
-        for (socket, family) in self.0.iter_mut() {
+        for (socket, family) in self.0.iter_mut_keeping_status() {
             let is_hosted = family.status.role == WardenRole::Guest;
             let has_run =
                 is_hosted && family.bodies.refresh(&family.status.processes, family.activity.is_idle(), now);

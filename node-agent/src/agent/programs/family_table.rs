@@ -57,6 +57,11 @@ impl FamilyTable {
         self.entries_mut().iter_mut().map(|(socket, family)| (&*socket, family))
     }
 
+    /// Like [`FamilyTable::iter_mut`], for a caller that changes no family's status. The index stays valid.
+    pub(super) fn iter_mut_keeping_status(&mut self) -> impl Iterator<Item = (&PathBuf, &mut Family)> {
+        self.entries.iter_mut().map(|(socket, family)| (&*socket, family))
+    }
+
     pub(super) fn values(&self) -> impl Iterator<Item = &Family> {
         self.iter().map(|(_, family)| family)
     }

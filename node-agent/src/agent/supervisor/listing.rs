@@ -58,7 +58,7 @@ fn settled_version(dir: &Path) -> Option<SystemTime> {
 const TIMESTAMP_STEP_MAX: Duration = Duration::from_millis(50);
 
 /// Limits how long a step of the wall clock can hide a change.
-const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(30);
+const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(120);
 
 #[cfg(test)]
 mod tests {
