@@ -17,7 +17,10 @@ use crate::tree::Found;
 
 impl LookupThread {
     pub(super) fn promise_directory(&self, id: DirectoryId, detail: Detail) -> Option<()> {
-        (!self.is_promised(id, b".", detail)).then_some(())?;
+        match self.session.lock().tree.resolve(Some(id), b".", false, u64::MAX) {
+            Ok(Found::Directory(_, attributes)) if !detail.is_in(attributes) => {}
+            _ => return None,
+        }
         let directory = self.open_directory(id)?;
         let (inode, mount) = self.identify(directory.as_fd())?;
         (mount.has_stable_files && !(inode.is_mount_root && mount.is_subtree)).then_some(())?;
@@ -39,7 +42,11 @@ impl LookupThread {
     }
 
     pub(super) fn promise_file(&self, id: DirectoryId, name: Name, detail: Detail) -> Option<()> {
-        (!self.is_promised(id, &name, detail)).then_some(())?;
+        // A queued name may have become a promised directory. Only a withdrawal may replace that entry.
+        match self.session.lock().tree.resolve(Some(id), &name, false, u64::MAX) {
+            Ok(Found::File(_, _, attributes)) if !detail.is_in(attributes) => {}
+            _ => return None,
+        }
         let OpenedEntry { file, guard: parent_guard, .. } = self.open_entry(id, &name)?;
         let file = file.ok()?;
         let (inode, mount) = self.identify(file.as_fd()).filter(|(_, mount)| mount.has_stable_files)?;
@@ -84,14 +91,6 @@ impl LookupThread {
         let subject = Some((guard.watch, Subject::File(id, name.clone())));
         let entry = Entry::File(Some(Box::new(Attributes { stat, is_executable, held })));
         self.promise_or_release(&[parent_guard, guard], Update::SetEntry(id, name, entry), subject)
-    }
-
-    /// Returns whether nothing is left to promise about a name in a directory.
-    fn is_promised(&self, id: DirectoryId, name: &[u8], detail: Detail) -> bool {
-        match self.session.lock().tree.resolve(Some(id), name, false, u64::MAX) {
-            Ok(Found::Directory(_, attributes) | Found::File(_, _, attributes)) => detail.is_in(attributes),
-            _ => true,
-        }
     }
 
     /// Adds a probe unless the file has changed, because it would hide that change from earlier promises.
