@@ -115,7 +115,7 @@ open("library", "w").close()
 sys.exit(os.waitpid(child, 0)[1])
 "#;
 
-const LINKER_COMMANDS: [&str; 12] = [
+const LINKER_COMMANDS: [&str; 14] = [
     "LD_PRELOAD=/missing.so /bin/echo ran",
     // The linker exits, because the library is invalid.
     "mkdir -p $$; echo text >$$/libc.so.6; (cd $$; LD_LIBRARY_PATH=. /bin/echo ran)",
@@ -128,6 +128,14 @@ const LINKER_COMMANDS: [&str; 12] = [
     "env --block-signal=TTIN env --list-signal-handling true",
     "env --ignore-signal=TRAP env --list-signal-handling ls /proc/self/fd",
     "sh -c 'trap : USR1; grep SigCgt /proc/$$/status; true'",
+    // The C library takes a thread's default stack size from its first call, which the guest answers.
+    "for kib in 600 5000 unlimited; do (ulimit -S -s $kib; exec python3 -c 'import ctypes
+libc, attributes, size = ctypes.CDLL(None), ctypes.create_string_buffer(64), ctypes.c_size_t()
+libc.pthread_getattr_default_np(attributes)
+libc.pthread_attr_getstacksize(attributes, ctypes.byref(size))
+print(size.value)'); done",
+    // The deputy keeps the linker's cache mapped.
+    "grep -c ld.so.cache /proc/self/maps",
     // Some of these limits suffice for the program, but not for a deputy.
     "for kib in $(seq 2800 100 4600); do (ulimit -v $kib; exec /bin/echo ran); done",
     "for kib in $(seq 300 100 2000); do (ulimit -d $kib; exec /bin/echo ran); done",

@@ -55,6 +55,7 @@ mod used_pages;
 
 pub use come_home::FamilyPermissions;
 pub use freeze::PiecewiseIoState;
+pub use handlers::StartupHints;
 pub use home_shared_filter::HomeSharedFilters;
 pub use outbox::Effect;
 pub use process::BodyProcess;

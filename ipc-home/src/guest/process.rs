@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use machine::pid::LocalPid;
+use machine::pid::{HomePid, LocalPid};
 use machine::sys::pagemap::guard_category;
 use migration::arrive::sharing::SharedMemory;
 use migration::process::reserved_region::ReservedRegion;
@@ -169,6 +169,10 @@ pub(super) struct HomeMappings {
     pub(super) page_fetches: PendingPageFetches,
     /// The keys under which the page store may have the pages of `file_ranges`.
     pub(super) contents: MappedContents,
+    /// The mapping of the dynamic linker's cache in a new program, until the program maps or unmaps any file.
+    pub(super) linker_cache: Option<Range<u64>>,
+    /// The process that this one was forked from, and the number of further faults whose pages that process gets too.
+    pub(super) faults_shared_with: Option<(HomePid, u32)>,
 }
 
 impl HomeMappings {
@@ -186,7 +190,7 @@ impl HomeMappings {
     }
 
     /// Returns the mappings that a child inherits, which has this PID.
-    pub(super) fn for_child(&self, child: LocalPid) -> HomeMappings {
+    pub(super) fn for_child(&self, parent: HomePid, child: LocalPid) -> HomeMappings {
         HomeMappings {
             file_ranges: self.file_ranges.clone(),
             shared_ranges: self.shared_ranges.clone(),
@@ -196,6 +200,8 @@ impl HomeMappings {
             read_only: self.read_only.clone(),
             page_fetches: PendingPageFetches::default(),
             contents: self.contents.for_child(),
+            linker_cache: None,
+            faults_shared_with: Some((parent, FAULTS_SHARED_WITH_PARENT)),
         }
     }
 
@@ -215,6 +221,9 @@ impl HomeMappings {
 pub(super) fn overlaps(first: &Range<u64>, second: &Range<u64>) -> bool {
     first.start < second.end && second.start < first.end
 }
+
+/// Number of a child's first faults whose pages its parent gets too. It covers the code between `fork` and `execve`.
+const FAULTS_SHARED_WITH_PARENT: u32 = 16;
 
 /// Maximum number of pages for which reading the pagemap is cheaper than injecting a call that discards them.
 const PAGEMAP_READ_PAGES_MAX: usize = 4096;

@@ -204,7 +204,7 @@ impl Guest {
             outer_pid,
             pidfd: Rc::new(pidfd),
             files: MemoryFiles::new(memory),
-            home_mappings: process.home_mappings.for_child(outer_pid),
+            home_mappings: process.home_mappings.for_child(parent, outer_pid),
             uffd_events: Arc::clone(&uffd_events),
             vdso: process.vdso.clone(),
             special_vmas: process.special_vmas.clone(),

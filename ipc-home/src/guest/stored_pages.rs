@@ -41,7 +41,11 @@ impl Guest {
         let Some(process) = self.bodies.processes.get_mut(&pid) else { return };
         let contents = &contents[..contents.len().min(DESCRIBED_MAPPINGS_MAX)];
         process.home_mappings.contents = MappedContents::of_new_program(contents);
-        for content in contents.iter().filter(|content| content.is_valid()).take(FILLED_SEGMENTS_MAX) {
+        // The linker has finished with its cache.
+        let unused = process.home_mappings.linker_cache.clone();
+        let is_used =
+            |content: &&MappedContent| content.is_valid() && Some(&content.range) != unused.as_ref();
+        for content in contents.iter().filter(is_used).take(FILLED_SEGMENTS_MAX) {
             self.install_ahead(pid, content.range.clone());
         }
     }
@@ -91,17 +95,35 @@ impl Guest {
             return false;
         }
         let window = self.choose_window(*pid, *page);
-        let Some((supplied, installed)) =
-            window.and_then(|window| self.install_stored_run(*pid, *page, window))
-        else {
-            return false;
-        };
+        let run = window.and_then(|window| self.install_stored_run(*pid, *page, window));
+        let Some((supplied, installed)) = run else { return false };
         let lacks = |process: &BodyProcess| lacks_page(&process.files.memory, *page);
         if installed == 0 && self.bodies.processes.get(pid).is_none_or(lacks) {
             return false;
         }
-        self.finish_fetch(*pid, block.start, supplied, installed);
+        self.finish_fetch(*pid, block.start, supplied.clone(), installed);
+        self.install_in_parent(*pid, *page, supplied);
         true
+    }
+
+    /// Gives a new child's parent the pages that the child has faulted on. A shell never executes the code between `fork`
+    /// and `execve` itself, so each of its children would fault on it again.
+    fn install_in_parent(&mut self, child: HomePid, page: u64, pages: Range<u64>) -> Option<()> {
+        let mappings = &mut self.bodies.processes.get_mut(&child)?.home_mappings;
+        let (parent, faults_left) = mappings.faults_shared_with.as_mut()?;
+        *faults_left = faults_left.checked_sub(1)?;
+        let (parent, content) = (*parent, mappings.contents.at(page)?);
+        // In any other state the parent may be changing its mappings, and its records would be out of date.
+        let thread = self.bodies.threads.get(&parent).filter(|thread| thread.pending_clone.is_none())?;
+        let is_settled = matches!(thread.state, ThreadState::Running(_) | ThreadState::Waiting(..))
+            && self.bodies.is_alone_in_memory(parent);
+        let process = self.bodies.processes.get(&parent).filter(|_| is_settled)?;
+        (process.home_mappings.contents.at(page)? == content).then_some(())?;
+        let mapped = window_around(process, page)?;
+        let window = pages.start.max(mapped.start)..pages.end.min(mapped.end);
+        let (_, installed) = self.install_stored_run(parent, page, window)?;
+        self.count_fetched_bytes(parent, installed);
+        Some(())
     }
 
     /// Returns the addresses whose stored pages are installed for a fault on `page`.

@@ -4,8 +4,9 @@
 //! addresses stay reserved until home replies, so that no other thread can map a file there that home would then unmap.
 //! A thread that is alone in its address space needs no such reservation.
 //!
-//! The thread always waits for the reply. The last mapping of a file holds its locks, and a direct channel could
-//! otherwise tell another process of the unmapping before home has released them.
+//! The thread waits for the reply. The last mapping of a file holds its locks, and a direct channel could
+//! otherwise tell another process of the unmapping before home has released them. Only the dynamic linker's cache is
+//! not unmapped at home.
 
 use std::ops::Range;
 
@@ -18,7 +19,7 @@ use rangemap::RangeSet;
 use super::bodies::Bodies;
 use super::home_shared;
 use super::mapping::run_local_mmap;
-use super::state::{NextState, StopWait, ThreadState};
+use super::state::{NextState, StopWait, ThreadLost, ThreadState};
 use super::trap::{Trap, resume};
 use crate::protocol::FromBody;
 
@@ -32,6 +33,15 @@ pub(super) fn on_munmap(bodies: &mut Bodies, trap: Trap) -> NextState {
         return trap.resume();
     }
     if is_alone {
+        let mappings = &mut bodies.process_of_mut(tid).ok_or(ThreadLost)?.home_mappings;
+        let is_unmapped = |cache: &Range<u64>| {
+            *cache == (start..(start + length).next_multiple_of(PAGE)) && parts == [cache.clone()]
+        };
+        if let Some(cache) = mappings.linker_cache.take().filter(is_unmapped) {
+            mappings.page_fetches.mark_outdated(cache.clone());
+            mappings.remove_range(&cache);
+            return trap.resume();
+        }
         return run_local_mmap(trap.task, trap.registers.arguments());
     }
     // During a fork the parts stay in the lists, so without this record the restarted call would be sent home

@@ -9,6 +9,7 @@ use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::sys::wait::Event;
 use machine::sys::{Errno, pidfd, uffd};
+use rangemap::RangeSet;
 
 use crate::arrive::blank::BlankProcess;
 use crate::arrive::confinement::drop_privileges;
@@ -224,9 +225,16 @@ fn map_vma(batch: &mut SyscallBatch, vma: &Vma, shared: &SharedMemory) {
 
 /// Registers those of `vmas` whose content is at home with the userfaultfd.
 fn register_file_mappings(uffd: &OwnedFd, vmas: &[Vma]) -> Result<(), BuildError> {
-    for vma in vmas.iter().filter(|vma| matches!(vma.backing, Backing::HomeFile | Backing::HomeShared)) {
-        uffd::register(uffd.as_fd(), vma.start, vma.len(), uffd::RegisterMode::MissingAndWrites)
-            .map_err(BuildError::FdOperation)?;
+    let at_home = vmas.iter().filter(|vma| matches!(vma.backing, Backing::HomeFile | Backing::HomeShared));
+    // One call covers adjacent mappings.
+    for range in at_home.map(|vma| vma.start..vma.end).collect::<RangeSet<u64>>() {
+        uffd::register(
+            uffd.as_fd(),
+            range.start,
+            range.end - range.start,
+            uffd::RegisterMode::MissingAndWrites,
+        )
+        .map_err(BuildError::FdOperation)?;
     }
     Ok(())
 }

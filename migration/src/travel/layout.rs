@@ -73,10 +73,22 @@ pub enum InspectedAt {
 /// Fails if `/proc/PID` cannot be read.
 pub fn read(pid: impl KernelPid, site: &InspectedAt) -> io::Result<(Layout, Vec<MappingObstacle>)> {
     let pid = pid.local();
+    from_mappings(pid, procfs::maps_with_flags(pid)?, site)
+}
+
+/// Like [`read`], for mappings and their flags that the caller has read.
+///
+/// # Errors
+/// Fails if `/proc/PID` cannot be read.
+pub fn from_mappings(
+    pid: LocalPid,
+    mappings: Vec<(MapLine, Vec<String>)>,
+    site: &InspectedAt,
+) -> io::Result<(Layout, Vec<MappingObstacle>)> {
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let mut layout = Layout::default();
     let mut obstacles = Vec::new();
-    for (map, flags) in procfs::maps_with_flags(pid)? {
+    for (map, flags) in mappings {
         let belongs_to_homing = match site {
             InspectedAt::Home | InspectedAt::HomeWriteTracked(_) => {
                 scratch::is_leftover_scratch(&map, &memory)

@@ -12,10 +12,12 @@ mod proc_files;
 mod process_vm;
 mod remap;
 mod signal_calls;
+mod startup;
 mod traffic;
 mod write_behind;
 
 pub(super) use clocks::answer_vdso_clock_call;
+pub use startup::StartupHints;
 pub(super) use traffic::DescriptorCounters;
 
 use bytes::Bytes;
@@ -58,6 +60,7 @@ macro_rules! register {
 }
 
 register! {
+    startup: startup::StartupHandler,
     home_shared_payloads: home_shared_payloads::HomeSharedPayloads,
     clocks: clocks::CpuClockHandler,
     signal_calls: signal_calls::SignalCallHandler,

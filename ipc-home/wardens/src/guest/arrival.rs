@@ -1,6 +1,7 @@
 //! Receives the memory of a family that migrates to this guest, and later the programs that it executes.
 
 use handoff::StateDigest;
+use ipc_home::guest::StartupHints;
 use ipc_home::store::MappedContent;
 use machine::pid::HomePid;
 use migration::arrive::blank::BlankProcess;
@@ -25,11 +26,19 @@ pub(super) struct ArrivingImage {
     pub(super) digest: StateDigest,
 }
 
+/// The parameters of [`ToGuest::NewProgram`](crate::messages::ToGuest::NewProgram).
+pub(super) struct ArrivingProgram {
+    pub(super) id: u64,
+    pub(super) image: Box<ProgramImage>,
+    pub(super) contents: Vec<MappedContent>,
+    pub(super) hints: StartupHints,
+}
+
 /// Starts the programs that the family has executed.
 #[derive(Default)]
 pub(super) struct Arrivals {
-    /// The programs that wait for the previous body of their process to exit and free its PID, with their IDs.
-    programs: Vec<(u64, Box<ProgramImage>, Vec<MappedContent>)>,
+    /// The programs that wait for the previous body of their process to exit and free its PID.
+    programs: Vec<ArrivingProgram>,
     /// The program that home has announced, until it is built or given up.
     expected: Option<ExpectedProgram>,
 }
@@ -62,22 +71,20 @@ impl Arrivals {
     pub(super) fn add_program(
         &mut self,
         stage: &mut FamilyStage,
-        id: u64,
-        program: Box<ProgramImage>,
+        program: ArrivingProgram,
         digest: StateDigest,
-        contents: Vec<MappedContent>,
     ) -> Result<(), StepError> {
-        if StateDigest(program.digest()?) != digest {
+        if StateDigest(program.image.digest()?) != digest {
             return Err(TransferError::DigestMismatch.into());
         }
         if self.programs.len() >= PROGRAMS_IN_FLIGHT_MAX {
             return Err(StepError::TooManyPrograms);
         }
         let bodies = &mut stage.active_family()?.body_supervisor;
-        if bodies.processes().contains_key(&program.process.pid) {
-            bodies.kill_process(program.process.pid);
+        if bodies.processes().contains_key(&program.image.process.pid) {
+            bodies.kill_process(program.image.process.pid);
         }
-        self.programs.push((id, program, contents));
+        self.programs.push(program);
         Ok(())
     }
 
@@ -91,21 +98,21 @@ impl Arrivals {
             *blank = Some(family.spawn_blank(*pid));
         }
         let mut built = Vec::new();
-        for (id, program, contents) in std::mem::take(&mut self.programs) {
-            let pid = program.process.pid;
+        for program in std::mem::take(&mut self.programs) {
+            let pid = program.image.process.pid;
             if family.body_supervisor.processes().contains_key(&pid) {
-                self.programs.push((id, program, contents));
+                self.programs.push(program);
                 continue;
             }
             let prepared = self.expected.take_if(|expected| expected.pid == pid);
             let blank =
                 prepared.and_then(|expected| expected.blank).unwrap_or_else(|| family.spawn_blank(pid));
             let result =
-                blank.map_err(StepError::Build).and_then(|blank| family.build_program(blank, &program));
+                blank.map_err(StepError::Build).and_then(|blank| family.build_program(blank, &program.image));
             if result.is_ok() {
-                built.push((pid, contents));
+                built.push((pid, program.contents, program.hints));
             }
-            home.send(program_reply(id, result));
+            home.send(program_reply(program.id, result));
         }
         if built.is_empty() {
             return;
@@ -113,7 +120,8 @@ impl Arrivals {
         // The rest cannot fail. Let the connection send the replies first, so that home makes the deputies meanwhile.
         tokio::task::yield_now().await;
         let bodies = &mut family.body_supervisor;
-        for (pid, contents) in built {
+        for (pid, contents, hints) in built {
+            bodies.add_startup_hints(pid, hints);
             bodies.describe_new_program(pid, &contents);
         }
         // A frozen family is resumed as a whole later.
@@ -124,7 +132,7 @@ impl Arrivals {
 
     /// Kills a body, and drops the new program of its process if one is waiting.
     pub(super) fn kill_body(&mut self, stage: &mut FamilyStage, pid: HomePid) {
-        self.programs.retain(|(_, program, _)| program.process.pid != pid);
+        self.programs.retain(|program| program.image.process.pid != pid);
         self.expected.take_if(|expected| expected.pid == pid);
         if let Some(bodies) = stage.supervisor() {
             bodies.kill_process(pid);

@@ -7,7 +7,7 @@ use machine::priority;
 use migration::travel::digest::Transfer;
 use migration::travel::image::FamilyImage;
 
-use super::arrival::{ArrivingImage, combined_digest, program_reply};
+use super::arrival::{ArrivingImage, ArrivingProgram, combined_digest, program_reply};
 use super::clocks::OffsetEstimate;
 use super::departure::PendingStep;
 use super::error::StepError;
@@ -61,9 +61,9 @@ impl GuestWarden {
                 self.finish_step(request, result.map(|()| None));
             }
             ToGuest::ExpectProgram { pid } => self.arrivals.expect_program(&mut self.stage, pid),
-            ToGuest::NewProgram { id, program, digest, contents } => {
-                if let Err(error) = self.arrivals.add_program(&mut self.stage, id, program, digest, contents)
-                {
+            ToGuest::NewProgram { id, program, digest, contents, hints } => {
+                let program = ArrivingProgram { id, image: program, contents, hints };
+                if let Err(error) = self.arrivals.add_program(&mut self.stage, program, digest) {
                     self.home.send(program_reply(id, Err(error)));
                 }
             }

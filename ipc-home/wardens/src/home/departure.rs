@@ -12,7 +12,7 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::kill_tracee;
 use migration::travel::home_shared;
 use migration::travel::image::{Backing, FamilyImage, Layout, ProcessImage};
-use migration::travel::layout::{self, InspectedAt};
+use migration::travel::layout::{self, InspectedAt, MappingObstacle};
 use migration::travel::pages::DirtyCriterion;
 use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
@@ -237,8 +237,14 @@ fn check_shared_memory_users(family: &Family) -> Result<(), MoveError> {
     reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
 }
 
-pub(super) fn read_movable_layout(pid: LocalPid, side: &InspectedAt) -> Result<Layout, MoveError> {
-    let (layout, obstacles) = layout::read(pid, side)?;
+fn read_movable_layout(pid: LocalPid, side: &InspectedAt) -> Result<Layout, MoveError> {
+    require_movable(layout::read(pid, side)?)
+}
+
+/// Returns a layout unless it has an obstacle.
+pub(super) fn require_movable(
+    (layout, obstacles): (Layout, Vec<MappingObstacle>),
+) -> Result<Layout, MoveError> {
     obstacles.into_iter().next().map_or(Ok(layout), |obstacle| Err(MoveError::UnmovableMapping(obstacle)))
 }
 

@@ -8,27 +8,28 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use handoff::{Incarnation, StateDigest};
+use ipc_home::guest::StartupHints;
 use machine::pid::LocalPid;
-use machine::procfs::StoppedProcess;
+use machine::procfs::{self, StoppedProcess};
 use machine::sys::wait::Event;
 use migration::arrive::stub::wait_for_interrupt_stop;
 use migration::back::signals;
 use migration::leave::capture::capture_new_program;
 use migration::leave::deputize::turn_into_deputy;
 use migration::leave::freeze::{FrozenProcess, FrozenThread};
-use migration::leave::loading::LoadedProgram;
+use migration::leave::loading::{LoadedProgram, find_linker_cache};
 use migration::leave::waits::Waits;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{STOP_TIMEOUT, Stopped, kill_tracee};
 use migration::travel::image::ProcessImage;
-use migration::travel::layout::InspectedAt;
+use migration::travel::layout::{self, InspectedAt};
 use migration::travel::program::ProgramImage;
 use migration::vdso::Vdso;
 use tokio::time::Instant;
 
 use super::HomeWarden;
-use super::departure::read_movable_layout;
+use super::departure::require_movable;
 use super::error::MoveError;
 use super::loading::LoadingPrograms;
 use super::replies::{ReplyQueue, STEP_TIMEOUT};
@@ -284,7 +285,9 @@ impl HomeWarden {
         let pid = frozen.pid;
         let state = StoppedProcess::read(pid).ok_or(MoveError::ProcessExited)?;
         self.family.check_new_program_can_leave(pid, &state)?;
-        let layout = read_movable_layout(pid, &InspectedAt::Home)?;
+        let mappings = procfs::maps_with_flags(pid)?;
+        let hints = StartupHints::new(&state, find_linker_cache(mappings.iter().map(|(map, _)| map)));
+        let layout = require_movable(layout::from_mappings(pid, mappings, &InspectedAt::Home)?)?;
         if layout.vmas.iter().any(|vma| reserved_region.overlaps(vma.start..vma.end)) {
             return Err(MoveError::ProgramInReservedRegion);
         }
@@ -299,7 +302,7 @@ impl HomeWarden {
         let guest = self.guests.where_family_runs(&self.handoff_state).ok_or(MoveError::NotAtGuest)?;
         self.execs.last_id += 1;
         let id = self.execs.last_id;
-        guest.send_large(ToGuest::NewProgram { id, program, digest, contents })?;
+        guest.send_large(ToGuest::NewProgram { id, program, digest, contents, hints })?;
         let (guest, sent_at) = (guest.incarnation, Instant::now());
         Ok(SentProgram { id, guest, image, recovery_area, reserved_region, bytes, sent_at })
     }
