@@ -172,6 +172,21 @@ pub(crate) enum Wanted {
     File(Detail),
     /// This much about a regular file, and about the others in its directory.
     FileAndSiblings(Detail),
+    /// Only the files that earlier families have used in the directory of a file, which is missed for the first time.
+    Remembered(Detail),
+}
+
+impl Wanted {
+    /// Returns what the missed call has needed.
+    pub(crate) fn detail(self) -> Option<Detail> {
+        match self {
+            Wanted::Names => None,
+            Wanted::Directory(detail)
+            | Wanted::File(detail)
+            | Wanted::FileAndSiblings(detail)
+            | Wanted::Remembered(detail) => Some(detail),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

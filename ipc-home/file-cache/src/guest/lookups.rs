@@ -39,7 +39,7 @@ impl LookupFilter {
             return is_retry_due(earlier).then_some(Wanted::File(detail));
         }
         let is_scan = self.count((directory, detail)) == (entries / SCANNED_FRACTION).max(SCANNED_FILES_MIN);
-        is_scan.then_some(Wanted::FileAndSiblings(detail))
+        Some(if is_scan { Wanted::FileAndSiblings(detail) } else { Wanted::Remembered(detail) })
     }
 
     /// Counts a miss of a directory, and returns what to ask for.

@@ -4,8 +4,9 @@
 //! is still unread withdraws the promise before a thread may use it.
 
 mod attributes;
+mod unasked;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
@@ -18,14 +19,16 @@ use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
+use self::unasked::UnaskedFiles;
 use super::SESSION_AGE_MAX;
 use super::held_files::HeldFiles;
 use super::identity::Identity;
 use super::inspect::{self, Inode};
+use super::lists::Lists;
 use super::mounts::{Mount, Mounts};
 use super::session::SharedSession;
 use super::watches::{Interest, Subject, WatchId, Watches};
-use crate::protocol::{Context, Detail, DirectoryId, Entry, Lookup, Name, Update, Wanted};
+use crate::protocol::{Context, DirectoryId, Entry, Lookup, Name, Update, Wanted};
 use crate::tree::{Found, Gap};
 
 pub(super) struct LookupThread {
@@ -36,8 +39,7 @@ pub(super) struct LookupThread {
     /// The watch of every directory that this session has added. The number of entries gives the next ID.
     directories: HashMap<DirectoryId, WatchId>,
     held_files: HeldFiles,
-    /// The files that are promised unasked while no lookup waits.
-    siblings: VecDeque<(DirectoryId, Name, Detail)>,
+    unasked: UnaskedFiles,
     started_at: Instant,
 }
 
@@ -76,14 +78,15 @@ impl LookupThread {
         identity: Identity,
         session: SharedSession,
         held_files: HeldFiles,
+        lists: io::Result<Lists>,
     ) -> io::Result<LookupThread> {
         let root = rustix::fs::open(format!("/proc/{tid}/root"), DIRECTORY_PATH, Mode::empty())?;
         if Inode::at(&root, "")? != identity.root {
             return Err(io::Error::other("the program's root has changed"));
         }
         let mounts = Arc::clone(&session.lock().mounts);
-        let (directories, siblings, started_at) = (HashMap::new(), VecDeque::new(), Instant::now());
-        Ok(LookupThread { identity, root, session, mounts, directories, held_files, siblings, started_at })
+        let (directories, unasked, started_at) = (HashMap::new(), UnaskedFiles::new(lists), Instant::now());
+        Ok(LookupThread { identity, root, session, mounts, directories, held_files, unasked, started_at })
     }
 
     /// Serves lookups until their sender is dropped. Calls `wake` when the session has updates.
@@ -111,13 +114,12 @@ impl LookupThread {
         set_capabilities(None, sets)?;
         self.mounts.get(self.identity.root.mount_id).ok_or(Errno::NOTSUP)?;
         inspect::open_for_listing(self.root.as_fd())?;
+        self.unasked.load_lists();
         while !self.session.lock().has_ended() && self.started_at.elapsed() + IDLE_TIMEOUT < SESSION_AGE_MAX {
-            let timeout = if self.siblings.is_empty() { IDLE_TIMEOUT } else { Duration::ZERO };
+            let timeout = if self.unasked.is_empty() { IDLE_TIMEOUT } else { Duration::ZERO };
             match lookups.recv_timeout(timeout) {
                 Ok(lookup) => self.look_up(&lookup),
-                Err(RecvTimeoutError::Timeout)
-                    if let Some((id, name, detail)) = self.siblings.pop_front() =>
-                {
+                Err(RecvTimeoutError::Timeout) if let Some((id, name, detail)) = self.unasked.pop() => {
                     self.promise_file(id, name, detail)
                 }
                 Err(_) => break,
@@ -135,7 +137,12 @@ impl LookupThread {
             self.add_directory(self.root.try_clone().ok()?.as_fd(), None).ok()??;
         }
         let cwd = self.context_of(lookup.tid)?.cwd;
-        match (self.walk(cwd, &lookup.path, lookup.follows)?, lookup.wanted) {
+        let progress = self.walk(cwd, &lookup.path, lookup.follows)?;
+        if let (Progress::AtFile(id, name), Some(detail)) = (&progress, lookup.wanted.detail()) {
+            let directory = (*id, self.session.lock().tree.path_of(*id)?);
+            self.unasked.on_file_miss(lookup.tid.to_local_at_home(), directory, (name, detail));
+        }
+        match (progress, lookup.wanted) {
             (Progress::AtDirectory(id), Wanted::Directory(detail) | Wanted::File(detail)) => {
                 self.promise_directory(id, detail)
             }
@@ -143,9 +150,7 @@ impl LookupThread {
             (Progress::AtFile(id, _), Wanted::FileAndSiblings(detail)) => {
                 let mut names: Vec<Name> = self.session.lock().tree.file_names(id).cloned().collect();
                 names.sort();
-                // A program that starts on another directory has probably finished the previous one.
-                names.into_iter().rev().for_each(|name| self.siblings.push_front((id, name, detail)));
-                self.siblings.truncate(SIBLINGS_MAX);
+                self.unasked.push(id, names.into_iter().map(|name| (name, detail)));
                 Some(())
             }
             _ => Some(()),
@@ -293,9 +298,6 @@ const DIRECTORY_PATH: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlag
 
 /// A session ends after this time without a lookup, which frees its watches.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Maximum number of files that wait to be promised unasked.
-const SIBLINGS_MAX: usize = 2048;
 
 /// Maximum number of entries that one lookup promises.
 const STEPS_PER_LOOKUP_MAX: usize = 64;

@@ -7,6 +7,7 @@ mod descriptor_table;
 mod held_files;
 mod identity;
 mod inspect;
+mod lists;
 mod lookups;
 mod mounts;
 mod session;
@@ -16,6 +17,7 @@ mod watches;
 use std::collections::HashSet;
 use std::fs::File;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
@@ -25,6 +27,7 @@ use machine::pid::{HomePid, LocalPid};
 pub use self::held_files::HeldDescriptor;
 use self::held_files::HeldFiles;
 use self::identity::Identity;
+use self::lists::Lists;
 use self::lookups::LookupThread;
 use self::session::{Session, SharedSession};
 use crate::protocol::{DescriptorTable, FileId, Lookup, PATH_BYTES_MAX, Snapshot, Update, Wanted};
@@ -38,6 +41,7 @@ pub struct Promiser {
     /// milliseconds.
     session: Option<(SharedSession, SyncSender<Lookup>)>,
     held_files: HeldFiles,
+    lists_dir: PathBuf,
     is_refused: bool,
     updates: Vec<Update>,
     /// Number of the last update, and of the last one that withdrew a promise.
@@ -51,10 +55,13 @@ pub struct Promiser {
 
 impl Promiser {
     /// Creates a promiser without promises. Another thread calls `wake` when there are updates to take.
-    pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Promiser {
+    ///
+    /// All promisers of a node share `lists_dir`, where they remember the files that programs have used.
+    pub fn new(lists_dir: PathBuf, wake: impl Fn() + Send + Sync + 'static) -> Promiser {
         Promiser {
             session: None,
             held_files: HeldFiles::default(),
+            lists_dir,
             is_refused: false,
             updates: Vec::new(),
             last_update: 0,
@@ -91,7 +98,8 @@ impl Promiser {
         let identity = Identity::of_thread(tid)?;
         let session = SharedSession::new(Session::open(tid, identity.credentials.uid)?);
         let (sender, lookups) = mpsc::sync_channel(QUEUED_LOOKUPS_MAX);
-        LookupThread::new(tid, identity, session.clone(), self.held_files.clone())?
+        let lists = Lists::open(&self.lists_dir, identity.credentials.uid);
+        LookupThread::new(tid, identity, session.clone(), self.held_files.clone(), lists)?
             .spawn(lookups, Arc::clone(&self.wake))?;
         self.session = Some((session, sender));
         Ok(())

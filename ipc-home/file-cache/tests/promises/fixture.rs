@@ -59,13 +59,17 @@ pub(crate) fn on_each_file_system(test: impl Fn(&Path)) {
         return assert!(status.unwrap().success());
     };
     let (disk, memory) = (base.join("disk"), base.join("memory"));
-    [&disk, &memory].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
+    [&disk, &memory, &lists_dir()].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
     mount_tmpfs(&memory);
     if rustix::fs::statfs(&disk).unwrap().f_type == libc::EXT4_SUPER_MAGIC {
         test(&disk);
     }
     test(&memory);
     unmount(&memory, UnmountFlags::DETACH).unwrap();
+}
+
+fn lists_dir() -> PathBuf {
+    Path::new(&env::var_os(BASE_VARIABLE).unwrap()).join("lists")
 }
 
 fn mount_tmpfs(path: &Path) {
@@ -83,7 +87,7 @@ impl Fixture {
         chown(&dir, Some(uid), Some(uid)).unwrap();
         let process =
             Command::new("cat").uid(uid).gid(uid).current_dir(&dir).stdin(Stdio::piped()).spawn().unwrap();
-        let (promiser, cache) = (Promiser::new(|| ()), Cache::default());
+        let (promiser, cache) = (Promiser::new(lists_dir(), || ()), Cache::default());
         Fixture { dir, process, promiser, cache, at_home: HashMap::new(), now: Instant::now() }
     }
 

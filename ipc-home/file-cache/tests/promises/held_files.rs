@@ -129,6 +129,36 @@ fn the_files_of_a_scanned_directory_are_promised_unasked_if_the_user_may_read_th
     });
 }
 
+#[test]
+fn the_files_that_an_earlier_family_has_used_are_promised_unasked_as_they_are_now() {
+    on_each_file_system(|base| {
+        let mut fixture = populated(base, "lists");
+        let paths = ["dir/first", "dir/secret", "dir/gone", "dir/changed"];
+        for path in paths {
+            fixture.write(path, b"old");
+        }
+        // Two misses cannot make home promise the whole directory.
+        for pair in paths.chunks(2) {
+            let mut family = Fixture::new(fixture.dir.clone());
+            pair.iter().for_each(|path| drop(family.wait_until_cached(Content, path)));
+        }
+        wait_for("the files to be closed", || {
+            (!open_paths().any(|link| link.starts_with(fixture.dir.join("dir")))).then_some(())
+        });
+        run(&fixture, "chmod 600 dir/secret; rm dir/gone");
+        fixture.write("dir/changed", b"new");
+        fixture.wait_until_cached(Content, "dir/first");
+        wait_for("the last file of the list", || {
+            open_paths().find(|link| *link == fixture.dir.join("dir/changed"))
+        });
+        // The lookup thread has finished that file when it has served another lookup.
+        fixture.wait_until_cached(Content, "other");
+        assert_eq!(fixture.cached(Content, "dir/changed"), Some((0, b"new".to_vec())));
+        assert_eq!(fixture.cached(Content, "dir/gone"), Some((-i64::from(libc::ENOENT), Vec::new())));
+        assert_eq!(["dir/secret", "dir/file"].map(|path| fixture.cached(Content, path)), [None, None]);
+    });
+}
+
 /// Stores each number from its input through a new mapping, announces that, and closes the file after a varying time.
 const MAPPING_WRITER: &str = "import mmap, os, sys, time
 for line in sys.stdin:

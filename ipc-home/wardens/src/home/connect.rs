@@ -57,7 +57,9 @@ impl HomeWarden {
             file_cache: self.family.file_cache_mode(),
         };
         let last_sequence = Rc::clone(&self.calls.last_stream_number);
-        self.guests.add_connected(incarnation, (node, accept.key), connected, terms, last_sequence);
+        let promises =
+            FilePromises::new(terms.file_cache, self.context.wardens_dir(), self.guests.events.clone());
+        self.guests.add_connected(incarnation, (node, accept.key), connected, terms, promises, last_sequence);
         Ok(Location::Guest(incarnation))
     }
 }
@@ -70,6 +72,7 @@ impl Guests {
         (node, key): (&str, KeyHash),
         (connection, sender, receiver): (Connection, FrameSender, FrameReceiver),
         terms: FamilyPermissions,
+        file_promises: FilePromises,
         last_sequence: Rc<Cell<u64>>,
     ) {
         let (events, backlog) = (self.events.clone(), Backlog::for_connection(&connection));
@@ -120,7 +123,7 @@ impl Guests {
             backlog,
             transfer_address: None,
             call_streams: HashMap::new(),
-            file_promises: FilePromises::new(terms.file_cache, self.events.clone()),
+            file_promises,
         };
         let (version, vdso) = (env!("CARGO_PKG_VERSION").into(), migration::vdso::Image::local().clone());
         guest.send(ToGuest::Hello { version, terms, vdso });

@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::os::fd::AsFd;
+use std::path::Path;
 
 use bytes::Bytes;
 use file_cache::{DescriptorChange, FileId, HeldDescriptor, Lookup, Mode, Promiser, Update};
@@ -39,7 +40,7 @@ struct SnapshotRequest {
 }
 
 impl FilePromises {
-    pub(super) fn new(mode: Mode, events: EventSender) -> FilePromises {
+    pub(super) fn new(mode: Mode, wardens_dir: &Path, events: EventSender) -> FilePromises {
         let (sender, mut changes) = mpsc::channel(1);
         // Events cannot be sent from another thread. The task ends with the promiser.
         tokio::task::spawn_local(async move {
@@ -47,7 +48,7 @@ impl FilePromises {
                 drop(events.send(Event::FilePromisesChanged));
             }
         });
-        let promiser = Promiser::new(move || _ = sender.try_send(()));
+        let promiser = Promiser::new(wardens_dir.join("file-lists"), move || _ = sender.try_send(()));
         FilePromises {
             mode,
             promiser,

@@ -175,5 +175,6 @@ fn files_are_requested_when_they_are_used_again_or_their_directory_is_scanned() 
         if let Some(Output::Lookup(lookup)) = cache.next_output() { Some(lookup.wanted) } else { None }
     });
     let (file, siblings) = (Wanted::File(Detail::Content), Wanted::FileAndSiblings(Detail::Content));
-    assert_eq!(wanted, [None, Some(file), None, None, Some(siblings), None]);
+    let first = Wanted::Remembered(Detail::Content);
+    assert_eq!(wanted, [first, file, first, first, siblings, first].map(Some));
 }

@@ -1,0 +1,69 @@
+//! Chooses the files that are promised before the guest asks for them.
+
+use std::collections::VecDeque;
+use std::io;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use machine::pid::LocalPid;
+use rustix::fs::CWD;
+
+use crate::home::inspect::Inode;
+use crate::home::lists::{ListKey, Lists};
+use crate::protocol::{Detail, DirectoryId, Name};
+
+/// The files that are promised while no lookup waits.
+pub(super) struct UnaskedFiles {
+    queue: VecDeque<(DirectoryId, Name, Detail)>,
+    /// The user's lists, unless their file has failed.
+    lists: Option<Lists>,
+}
+
+impl UnaskedFiles {
+    pub(super) fn new(lists: io::Result<Lists>) -> UnaskedFiles {
+        UnaskedFiles { queue: VecDeque::new(), lists: lists.inspect_err(log_failure).ok() }
+    }
+
+    pub(super) fn load_lists(&mut self) {
+        self.lists.take_if(|lists| lists.load(now()).inspect_err(log_failure).is_err());
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    pub(super) fn pop(&mut self) -> Option<(DirectoryId, Name, Detail)> {
+        self.queue.pop_front()
+    }
+
+    /// Queues files of a directory ahead of the others. A program that starts on another directory has probably finished
+    /// the previous one.
+    pub(super) fn push(&mut self, id: DirectoryId, files: impl DoubleEndedIterator<Item = (Name, Detail)>) {
+        files.rev().for_each(|(name, detail)| self.queue.push_front((id, name, detail)));
+        self.queue.truncate(QUEUED_FILES_MAX);
+    }
+
+    /// Adds a file that a thread has missed to the list of its executable, and queues the files that are on that list.
+    pub(super) fn on_file_miss(
+        &mut self,
+        tid: LocalPid,
+        (id, directory): (DirectoryId, Vec<u8>),
+        file: (&[u8], Detail),
+    ) -> Option<()> {
+        let lists = self.lists.as_mut()?;
+        let key = ListKey { executable: Inode::at(CWD, &format!("/proc/{tid}/exe")).ok()?.id(), directory };
+        let listed = lists.take(&key);
+        self.lists.take_if(|lists| lists.add(&key, file, now()).inspect_err(log_failure).is_err());
+        self.push(id, listed.into_iter());
+        Some(())
+    }
+}
+
+fn now() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+fn log_failure(error: &io::Error) {
+    tracing::debug!(%error, "cannot remember the files that the family uses");
+}
+
+const QUEUED_FILES_MAX: usize = 2048;
