@@ -47,24 +47,44 @@ const TIMER: &str = r#"set -e; cd "$0"; echo ready
 
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     create_files(bench)?;
-    let start = |mode| {
-        bench.run_as(
-            User::Worker,
-            &Program::new("bash").args(&["-c", TIMER, DIR]).env("HOMING_FILE_CACHE", mode),
-        )
-    };
+    let start = |mode| start_timer(bench, mode);
     let mut timers = [start("on")?, start("off")?, start("off")?];
     timers[..2].iter().try_for_each(|timer| bench.migrate(timer, "n2").map(drop))?;
     let rows = delay::with_delay(bench, &bench.lab.nodes()[..2], delay::calibrate(bench, 200.0)?, |_| {
-        WORKLOADS
-            .into_iter()
-            .map(|workload| measure(bench, &mut timers, workload))
-            .collect::<Result<Vec<_>>>()
+        let measure_workload = |workload| {
+            let [warm, cold, uncached] = measure(bench, &mut timers, workload)?;
+            Ok([warm, cold, in_new_families(bench, &mut timers[2], workload)?, uncached])
+        };
+        WORKLOADS.into_iter().map(measure_workload).collect::<Result<Vec<_>>>()
     })?;
     Ok(Section {
         name: "File system calls, with a round trip of 0.2 ms",
         rows: rows.into_iter().flatten().collect(),
     })
+}
+
+fn start_timer(bench: &Bench, mode: &str) -> Result<MeasuredProgram> {
+    bench.run_as(User::Worker, &Program::new("bash").args(&["-c", TIMER, DIR]).env("HOMING_FILE_CACHE", mode))
+}
+
+fn time_ms(timer: &mut MeasuredProgram, command: &str) -> Result<f64> {
+    Ok(*timer.query(command)?.first().ok_or("no time was printed")? / 1000.0)
+}
+
+/// Measures a command's first run in each of several families, as jobs would run it.
+fn in_new_families(
+    bench: &Bench,
+    at_home: &mut MeasuredProgram,
+    (_, command, _): (&str, &str, f64),
+) -> Result<Row> {
+    let (mut away, mut native) = (Sample::default(), Sample::default());
+    for _ in 0..bench.pick(1, 3) {
+        let mut timer = start_timer(bench, "on")?;
+        bench.migrate(&timer, "n2")?;
+        away.push(time_ms(&mut timer, command)?);
+        native.push(time_ms(at_home, command)?);
+    }
+    Ok(Row::new("  in another family", Unit::Millis, away).against("native", &native))
 }
 
 fn measure(
@@ -73,7 +93,7 @@ fn measure(
     (what, command, goal): (&str, &str, f64),
 ) -> Result<[Row; 3]> {
     let time = |timer: &mut MeasuredProgram, sample: &mut Sample| -> Result<()> {
-        sample.push(*timer.query(command)?.first().ok_or("no time was printed")? / 1000.0);
+        sample.push(time_ms(timer, command)?);
         Ok(())
     };
     let [mut cold, mut cached, mut uncached, mut native, mut unused] = [(); 5].map(|()| Sample::default());

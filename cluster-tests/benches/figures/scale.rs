@@ -15,7 +15,7 @@ use crate::table::{Goal, Row, Section, Unit};
 /// Alternates migrations of a heap and of one ten times as large.
 pub(crate) fn memory(bench: &Bench) -> Result<Section> {
     let mebibytes = bench.pick(64, 512);
-    let [mut small, mut large] = <[[Sample; 3]; 2]>::default();
+    let [mut small, mut large] = <[[Sample; 4]; 2]>::default();
     for _ in 0..bench.pick(1, 3) {
         for (samples, size) in [(&mut small, mebibytes), (&mut large, 10 * mebibytes)] {
             for (sample, value) in samples.iter_mut().zip(migrate_heap(bench, size)?) {
@@ -23,19 +23,31 @@ pub(crate) fn memory(bench: &Bench) -> Result<Section> {
             }
         }
     }
-    let [whole, home, guest] = large;
+    let [whole, home, guest, copy] = large;
     let whole = Row::new(format!("{} MiB of random bytes, home -> B", 10 * mebibytes), Unit::Millis, whole);
     let rows = vec![
         whole.against("a tenth", &small[0]).goal(Goal::AtMost(11.0)),
         Row::new("  peak memory of the home warden", Unit::Mebibytes, home).against("a tenth", &small[1]),
         Row::new("  peak memory of the guest warden", Unit::Mebibytes, guest).against("a tenth", &small[2]),
+        Row::new("copying as much to new memory, natively", Unit::Millis, copy).against("a tenth", &small[3]),
     ];
     Ok(Section { name: "Growth with the size of the heap", rows })
 }
 
-/// Returns the milliseconds of a migration, and the peak resident memory of its home and guest wardens in MiB.
-fn migrate_heap(bench: &Bench, mebibytes: usize) -> Result<[f64; 3]> {
+/// Returns the milliseconds that a copy to new memory takes. In a virtual machine that need not be linear in the size.
+fn copy_heap(mebibytes: usize) -> f64 {
+    prefault_memory(mebibytes * 2);
+    let heap = std::hint::black_box(vec![1u8; mebibytes << 20]);
+    let started = Instant::now();
+    let _copy = std::hint::black_box(heap.clone());
+    started.elapsed().as_secs_f64() * 1e3
+}
+
+/// Returns the milliseconds of a migration, the peak resident memory of its home and guest wardens in MiB, and the
+/// milliseconds of a native copy.
+fn migrate_heap(bench: &Bench, mebibytes: usize) -> Result<[f64; 4]> {
     let (home, guest) = (bench.lab.node(1), bench.lab.node(2));
+    let copy_ms = copy_heap(mebibytes);
     prefault_memory(mebibytes * 2);
     let earlier = [home.home_wardens(), guest.guest_wardens()].concat();
     let program = bench.start_managed(BenchProgram::Ticks, &[&mebibytes.to_string(), "0"])?;
@@ -45,7 +57,7 @@ fn migrate_heap(bench: &Bench, mebibytes: usize) -> Result<[f64; 3]> {
         new.map(|pid| sum_mebibytes(Path::new(&format!("/proc/{pid}/status")), "VmHWM:"))
             .fold(f64::NAN, f64::max)
     };
-    Ok([report.total_us as f64 / 1e3, peak(home.home_wardens()), peak(guest.guest_wardens())])
+    Ok([report.total_us as f64 / 1e3, peak(home.home_wardens()), peak(guest.guest_wardens()), copy_ms])
 }
 
 /// Migrates sleeping processes to one guest, each as its own family, and measures everything that runs on both nodes.

@@ -2,6 +2,7 @@
 //! alternately.
 
 use std::path::Path;
+use std::time::Instant;
 use std::{env, fs};
 
 use cluster_tests::lab::{self, Program};
@@ -10,7 +11,7 @@ use tempfile::TempPath;
 
 use crate::calls::{self, EXEC, GETPPID, LARGE_READ, LARGE_WRITE, PIPE, READ, WRITE};
 use crate::criu;
-use crate::fixture::{Bench, MeasuredProgram, Result, prefault_memory};
+use crate::fixture::{Bench, MeasuredProgram, Result, host_path, prefault_memory};
 use crate::freezes::LEGS;
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
@@ -90,9 +91,12 @@ fn statements(bench: &Bench, figures: &mut Figures) -> Result<()> {
 fn known_program(bench: &Bench, figures: &mut Figures) -> Result<()> {
     let perl = Program::new("perl").args(&["-e", PERL]);
     bench.migrate_via_cli(&bench.run(&perl)?, "n2")?;
-    let whole_ms = time_move(bench, &bench.run(&perl)?, "n2")?;
+    let program = bench.run(&perl)?;
+    let MoveTimes { whole_ms, pause_ms } = time_move(bench, &program, "n2")?;
     figures.add("whole migration of perl, to a node that has had it", Unit::Millis, whole_ms).goal =
         Some(Goal::AtMost(0.2));
+    figures.add("  its reported pause", Unit::Millis, pause_ms);
+    figures.add("  a move to where it is", Unit::Millis, time_move(bench, &program, "n2")?.whole_ms);
     Ok(())
 }
 
@@ -101,7 +105,7 @@ fn moves(bench: &Bench, figures: &mut Figures) -> Result<()> {
         prefault_memory(mebibytes * 3);
         let program = bench.start(BenchProgram::Ticks, &[&mebibytes.to_string(), "0"])?;
         for (leg, to) in LEGS {
-            let (freeze_ms, whole_ms) = freeze_and_whole(bench, &program, to)?;
+            let (freeze_ms, MoveTimes { whole_ms, .. }) = freeze_and_times(bench, &program, to)?;
             figures.add(&format!("freeze, {mebibytes} MiB, {leg}"), Unit::Millis, freeze_ms);
             figures.add(&format!("whole migration, {mebibytes} MiB, {leg}"), Unit::Millis, whole_ms);
         }
@@ -113,31 +117,49 @@ fn dirtied_heap(bench: &Bench, figures: &mut Figures) -> Result<()> {
     for &(mebibytes, ratio_to_criu) in bench.pick(&HEAPS[..1], &HEAPS) {
         prefault_memory(mebibytes * 2);
         let program = bench.start(BenchProgram::Ticks, &[&mebibytes.to_string(), "80"])?;
-        let (freeze_ms, whole_ms) = freeze_and_whole(bench, &program, "n2")?;
+        let smaps_ms = time_smaps(bench, &program)?;
+        let (freeze_ms, MoveTimes { whole_ms, pause_ms }) = freeze_and_times(bench, &program, "n2")?;
         figures.add(&format!("freeze, {mebibytes} MiB, 80 MB/s"), Unit::Millis, freeze_ms).goal =
             (mebibytes == 1024).then_some(Goal::AtMost(0.5));
+        figures.add(&format!("  reported pause, {mebibytes} MiB"), Unit::Millis, pause_ms);
+        figures.add(&format!("  reading its smaps, {mebibytes} MiB"), Unit::Millis, smaps_ms);
         figures.add(&format!("whole migration, {mebibytes} MiB, 80 MB/s"), Unit::Millis, whole_ms).goal =
             Some(Goal::AtMost((100.0 * criu::GOAL / ratio_to_criu).floor() / 100.0));
     }
     Ok(())
 }
 
-/// Migrates a program, and returns its longest gap and the time of the whole migration in milliseconds.
-fn freeze_and_whole(bench: &Bench, program: &MeasuredProgram, to: &str) -> Result<(f64, f64)> {
-    let mut whole_ms = 0.0;
-    let gaps = program.gaps_while(|| time_move(bench, program, to).map(|ms| whole_ms = ms))?;
-    Ok((gaps.longest_ms, whole_ms))
+/// Returns the milliseconds that the kernel needs to list a program's mappings with their flags, as each freeze must.
+fn time_smaps(bench: &Bench, program: &MeasuredProgram) -> Result<f64> {
+    let started = Instant::now();
+    fs::read(host_path(bench.lab.node(1), &format!("/proc/{}/smaps", program.pid())))?;
+    Ok(started.elapsed().as_secs_f64() * 1e3)
 }
 
-/// Returns the milliseconds that `homing move` takes. A shell on the node times it, because entering the node takes as
-/// long as a small migration.
-fn time_move(bench: &Bench, program: &MeasuredProgram, to: &str) -> Result<f64> {
+#[derive(Default)]
+struct MoveTimes {
+    whole_ms: f64,
+    /// The pause that the command reports, or 0 if nothing has moved.
+    pause_ms: f64,
+}
+
+/// Migrates a program, and returns its longest gap in milliseconds with the times of the migration.
+fn freeze_and_times(bench: &Bench, program: &MeasuredProgram, to: &str) -> Result<(f64, MoveTimes)> {
+    let mut times = MoveTimes::default();
+    let gaps = program.gaps_while(|| time_move(bench, program, to).map(|measured| times = measured))?;
+    Ok((gaps.longest_ms, times))
+}
+
+/// Runs `homing move`. A shell on the node times it, because entering the node takes as long as a small migration.
+fn time_move(bench: &Bench, program: &MeasuredProgram, to: &str) -> Result<MoveTimes> {
     let home = bench.lab.node(1);
-    let script = r#"began=${EPOCHREALTIME/./}; "$0" move "$@" >&2 && echo $((${EPOCHREALTIME/./} - began))"#;
+    let script =
+        r#"began=${EPOCHREALTIME/./}; "$0" move --json "$@" && echo $((${EPOCHREALTIME/./} - began))"#;
     let (homing, pid) = (home.homing_path()?, program.pid().to_string());
-    let micros: f64 =
-        home.run(&["bash", "-c", script, &homing.to_string_lossy(), &pid, to])?.text().parse()?;
-    Ok(micros / 1e3)
+    let output = home.run(&["bash", "-c", script, &homing.to_string_lossy(), &pid, to])?.text();
+    let (json, micros) = output.rsplit_once('\n').ok_or("expected a report and a time")?;
+    let pause_us = serde_json::from_str::<serde_json::Value>(json)?["report"]["pause_us"].as_f64();
+    Ok(MoveTimes { whole_ms: micros.parse::<f64>()? / 1e3, pause_ms: pause_us.unwrap_or_default() / 1e3 })
 }
 
 /// Each heap's size in MiB, and the recorded time of release 162d9ef for it, divided by that of CRIU 4.2. This carries
