@@ -17,6 +17,7 @@ pub use migration::leave::robust_lists::RobustListHead;
 pub use remote_access::{AccessOutcome, RemoteAccess};
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use file_cache::{Chunk, DescriptorChange, DescriptorTable, LocalOpen, Snapshot, WriteBatch};
 use machine::pid::HomePid;
@@ -139,6 +140,8 @@ pub enum FromBody {
     LocalOpen(LocalOpen),
     /// Asks for a [`ToBody::DescriptorTable`] ahead of the next reply.
     RequestDescriptorTable,
+    /// Unmaps the dynamic linker's cache, which the body had mapped in this range. There is no reply.
+    UnmapLinkerCache(Range<u64>),
 }
 
 /// The piece of a large read that a thread will request if its current piece is read in full.
@@ -178,6 +181,7 @@ impl FromBody {
             | FromBody::RequestSnapshot(_)
             | FromBody::LocalOpen(_)
             | FromBody::RequestDescriptorTable
+            | FromBody::UnmapLinkerCache(_)
             | FromBody::SignalMask(_)
             | FromBody::SignalAction(..)
             | FromBody::ThreadExit(_)

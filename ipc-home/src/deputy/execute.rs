@@ -104,6 +104,7 @@ impl Deputy {
             Work::MapFile { seq, args } if self.authorize_mmap(&args) => self.map_file(thread, seq, args)?,
             Work::MapFile { seq, .. } => calls.reply_error(&mut self.effects, seq, libc::EPERM),
             Work::Unmap { seq, range } => self.unmap(thread, seq, range)?,
+            Work::UnmapLinkerCache(range) => self.unmap_linker_cache(thread, range)?,
             // Higher bits would become clone flags, which the guest must not choose freely. clone3(2) rejects them too.
             Work::Clone { seq, exit_signal, .. } if exit_signal > libc::CSIGNAL.unsigned_abs() => {
                 calls.reply_error(&mut self.effects, seq, libc::EINVAL);

@@ -264,7 +264,7 @@ const LABEL_BYTES_MAX: usize = 256;
 const DISK_FILE_REST_BYTES_MAX: u64 = 2 << 20;
 
 /// Number of bytes from the start of a preview that must be cached in a file on disk. It exceeds the usual readahead
-/// windows, so that the preview starts no I/O.
+/// windows, so that the preview starts no I/O unless pages are evicted after they were checked.
 const PREVIEW_CACHED_BYTES: u64 = 8 << 20;
 
 /// Size of the length that precedes each output of a call.

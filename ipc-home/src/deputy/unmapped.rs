@@ -19,21 +19,41 @@ use super::{Deputy, TraceResult};
 impl Deputy {
     /// Starts `munmap` in a shadow thread.
     pub(super) fn unmap(&mut self, thread: &mut Thread, seq: u64, range: Range<u64>) -> TraceResult {
-        let reserved = self.tracer.reserved_region.range();
-        // The kernel rounds the length up, but that cannot create an overlap because the reserved region is
-        // page-aligned.
-        if range.is_empty() || range.start < reserved.end && reserved.start < range.end {
+        if !self.prepare_unmap(thread, &range) {
             thread.calls.reply_error(&mut self.effects, seq, libc::EINVAL);
             return Ok(());
         }
-        if let Some(process) = self.processes.get_mut(&thread.pid) {
-            process.memory.forget_restart_buffer_pages(&range);
-        }
-        self.forget_mappings(thread.pid, &range);
         let mut call = Call::without_buffers(seq, MUNMAP_NR, range.start);
         call.removes_shared_mapping =
             !self.mapped_objects.leases.is_empty() && has_shared_mapping(thread.pid, &range);
         self.run_in_shadow(thread, [range.start, range.end - range.start, 0, 0, 0, 0], call)
+    }
+
+    /// Unmaps a range for a body that does not wait. Its addresses may later be needed for call buffers.
+    pub(super) fn unmap_linker_cache(&mut self, thread: &mut Thread, range: Range<u64>) -> TraceResult {
+        if !self.prepare_unmap(thread, &range) {
+            return Ok(());
+        }
+        let is_job_stopped = thread.signals.is_job_stopped && !self.is_recalled;
+        let args = [range.start, range.end - range.start];
+        thread
+            .shadow
+            .inject_keeping_stop(is_job_stopped, |injector| injector.call(libc::SYS_munmap, args).map(drop))
+    }
+
+    /// Drops the records of a range. Returns false if the range must not be unmapped.
+    fn prepare_unmap(&mut self, thread: &Thread, range: &Range<u64>) -> bool {
+        let reserved = self.tracer.reserved_region.range();
+        // The kernel rounds the length up, but that cannot create an overlap because the reserved region is
+        // page-aligned.
+        if range.is_empty() || range.start < reserved.end && reserved.start < range.end {
+            return false;
+        }
+        if let Some(process) = self.processes.get_mut(&thread.pid) {
+            process.memory.forget_restart_buffer_pages(range);
+        }
+        self.forget_mappings(thread.pid, range);
+        true
     }
 
     /// Releases the leases of files that no process of the family has mapped any more. If that cannot be determined,

@@ -85,6 +85,7 @@ pub(super) enum Work {
     Clone { seq: u64, flags: u64, exit_signal: u32 },
     Exec { seq: u64, request: Request, inputs: Bytes },
     RemoteAccess { seq: u64, access: Box<RemoteAccess> },
+    UnmapLinkerCache(Range<u64>),
     RobustList,
     DescriptorChange(DescriptorChange),
     LocalOpen(LocalOpen, HeldDescriptor),
@@ -101,7 +102,7 @@ impl Work {
         match self {
             Work::Call { request, .. } | Work::Exec { request, .. } => crate::syscall::name(request.nr),
             Work::MapFile { .. } => "mmap",
-            Work::Unmap { .. } => "munmap",
+            Work::Unmap { .. } | Work::UnmapLinkerCache(_) => "munmap",
             Work::Clone { .. } => "clone",
             Work::RemoteAccess { .. } => "remote access",
             Work::RobustList => "robust list update",

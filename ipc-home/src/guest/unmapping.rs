@@ -5,8 +5,8 @@
 //! A thread that is alone in its address space needs no such reservation.
 //!
 //! The thread waits for the reply. The last mapping of a file holds its locks, and a direct channel could
-//! otherwise tell another process of the unmapping before home has released them. Only the dynamic linker's cache is
-//! not unmapped at home.
+//! otherwise tell another process of the unmapping before home has released them. Only the unmapping of the dynamic
+//! linker's cache is not awaited.
 
 use std::ops::Range;
 
@@ -40,6 +40,7 @@ pub(super) fn on_munmap(bodies: &mut Bodies, trap: Trap) -> NextState {
         if let Some(cache) = mappings.linker_cache.take().filter(is_unmapped) {
             mappings.page_fetches.mark_outdated(cache.clone());
             mappings.remove_range(&cache);
+            bodies.outbox.send(tid, FromBody::UnmapLinkerCache(cache));
             return trap.resume();
         }
         return run_local_mmap(trap.task, trap.registers.arguments());

@@ -1,4 +1,4 @@
-//! The `stat` and `status` files of a stopped process, read once for several checks.
+//! The `stat`, `status` and `limits` files of a stopped process, read once for several checks.
 
 use super::limits::ResourceLimits;
 use super::process::{Process, parse_process};

@@ -20,7 +20,7 @@ use crate::guest::state::PendingCall;
 pub struct StartupHints {
     /// The soft and hard `RLIMIT_STACK`, as prlimit(2) returns them.
     stack_limit: Option<[u64; 2]>,
-    /// The mapping of `/etc/ld.so.cache`. It holds no lock, so the deputy may keep it after the body has unmapped it.
+    /// The mapping of `/etc/ld.so.cache`. It holds no lock, so the body need not wait until the deputy has unmapped it.
     linker_cache: Option<Range<u64>>,
 }
 
