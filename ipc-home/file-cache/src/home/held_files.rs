@@ -35,12 +35,22 @@ impl HeldFiles {
     }
 
     pub(super) fn has_room(&self, bytes: usize) -> bool {
+        self.fits_in_fraction(bytes, 1)
+    }
+
+    /// Returns whether less than a quarter of the room is taken.
+    pub(super) fn is_mostly_empty(&self) -> bool {
+        self.fits_in_fraction(0, 4)
+    }
+
+    fn fits_in_fraction(&self, bytes: usize, divisor: usize) -> bool {
         // The warden needs descriptors for its other work.
         let files_max =
             getrlimit(Resource::Nofile).current.map_or(FILES_MAX, |limit| FILES_MAX.min(limit / 4));
         let mut table = self.lock();
         table.queued.retain(|file| file.strong_count() > 0);
-        table.bytes + bytes <= HELD_BYTES_MAX && ((table.files.len() + table.queued.len()) as u64) < files_max
+        let files = (table.files.len() + table.queued.len()) * divisor;
+        (table.bytes + bytes) * divisor <= HELD_BYTES_MAX && (files as u64) < files_max
     }
 
     pub(super) fn insert(&self, file: Arc<File>, bytes: usize) -> FileId {

@@ -4,7 +4,7 @@
 //! one file, with one `write` for each record. A record is `TIME DETAIL MOUNT INODE PATH` and ends with a null byte.
 
 use std::collections::{HashMap, HashSet};
-use std::fs::{DirBuilder, File};
+use std::fs::{self, DirBuilder, DirEntry, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
@@ -34,6 +34,9 @@ impl Lists {
     pub(super) fn open(dir: &Path, uid: u32) -> io::Result<Lists> {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         let path = dir.join(uid.to_string());
+        if !path.exists() && remove_unused_files(dir)? >= USERS_MAX {
+            return Err(io::Error::other("too many users have lists"));
+        }
         let file = File::options().read(true).append(true).create(true).mode(0o600).open(path)?;
         Ok(Lists { file, lists: HashMap::new(), recorded: HashSet::new() })
     }
@@ -79,6 +82,16 @@ impl Lists {
     }
 }
 
+/// Removes the lists that nothing has been added to for so long that they are old. Returns the number of the others.
+fn remove_unused_files(dir: &Path) -> io::Result<usize> {
+    let is_old = |entry: &DirEntry| {
+        let age = entry.metadata().ok().and_then(|metadata| metadata.modified().ok()?.elapsed().ok());
+        age.is_some_and(|age| age > AGE_MAX)
+    };
+    let is_kept = |entry: &DirEntry| !is_old(entry) || fs::remove_file(entry.path()).is_err();
+    Ok(fs::read_dir(dir)?.flatten().filter(is_kept).count())
+}
+
 fn parse(record: &[u8]) -> Option<(ListKey, (Name, Detail))> {
     let (has_content, rest) = split_number(record)?;
     let (mount_id, rest) = split_number(rest)?;
@@ -98,6 +111,9 @@ fn split_number(text: &[u8]) -> Option<(u64, &[u8])> {
 /// Size at which a user's lists are full, which is about 6,000 files.
 const FILE_BYTES_MAX: u64 = 512 << 10;
 
+/// Limits the space of all lists. One user may control many IDs.
+const USERS_MAX: usize = 64;
+
 /// Limits a session's memory while other sessions keep emptying the file.
 const RECORDS_MAX: usize = 8192;
 
@@ -106,7 +122,6 @@ const AGE_MAX: Duration = Duration::from_secs(3600);
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
@@ -156,6 +171,16 @@ mod tests {
             assert_eq!(session(dir.path(), 1000, now).take(&key(1, b"/")), []);
             assert_eq!(size(), 0);
         }
+    }
+
+    #[test]
+    fn a_user_beyond_the_limit_gets_the_place_of_unused_lists() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = |uid: usize| Lists::open(dir.path(), uid.try_into().unwrap());
+        let opened: Vec<Lists> = (0..USERS_MAX).map(|uid| open(uid).unwrap()).collect();
+        assert!(open(USERS_MAX).is_err() && open(0).is_ok());
+        opened[0].file.set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert!(open(USERS_MAX).is_ok() && open(0).is_err());
     }
 
     #[test]

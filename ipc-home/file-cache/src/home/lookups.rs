@@ -19,7 +19,7 @@ use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
-use self::unasked::UnaskedFiles;
+use self::unasked::{Reason, UnaskedFiles};
 use super::SESSION_AGE_MAX;
 use super::held_files::HeldFiles;
 use super::identity::Identity;
@@ -119,7 +119,9 @@ impl LookupThread {
             let timeout = if self.unasked.is_empty() { IDLE_TIMEOUT } else { Duration::ZERO };
             match lookups.recv_timeout(timeout) {
                 Ok(lookup) => self.look_up(&lookup),
-                Err(RecvTimeoutError::Timeout) if let Some((id, name, detail)) = self.unasked.pop() => {
+                Err(RecvTimeoutError::Timeout)
+                    if let Some((id, name, detail)) = self.unasked.pop(&self.held_files) =>
+                {
                     self.promise_file(id, name, detail)
                 }
                 Err(_) => break,
@@ -150,7 +152,7 @@ impl LookupThread {
             (Progress::AtFile(id, _), Wanted::FileAndSiblings(detail)) => {
                 let mut names: Vec<Name> = self.session.lock().tree.file_names(id).cloned().collect();
                 names.sort();
-                self.unasked.push(id, names.into_iter().map(|name| (name, detail)));
+                self.unasked.push(id, names.into_iter().map(|name| (name, detail)), Reason::Scan);
                 Some(())
             }
             _ => Some(()),

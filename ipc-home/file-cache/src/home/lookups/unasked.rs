@@ -7,15 +7,24 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use machine::pid::LocalPid;
 use rustix::fs::CWD;
 
+use crate::home::held_files::HeldFiles;
 use crate::home::inspect::Inode;
 use crate::home::lists::{ListKey, Lists};
 use crate::protocol::{Detail, DirectoryId, Name};
 
 /// The files that are promised while no lookup waits.
 pub(super) struct UnaskedFiles {
-    queue: VecDeque<(DirectoryId, Name, Detail)>,
+    queue: VecDeque<(DirectoryId, Name, Detail, Reason)>,
     /// The user's lists, unless their file has failed.
     lists: Option<Lists>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reason {
+    /// The family is working through the file's directory.
+    Scan,
+    /// An earlier family has used the file.
+    List,
 }
 
 impl UnaskedFiles {
@@ -31,14 +40,22 @@ impl UnaskedFiles {
         self.queue.is_empty()
     }
 
-    pub(super) fn pop(&mut self) -> Option<(DirectoryId, Name, Detail)> {
-        self.queue.pop_front()
+    /// Returns the next file. What other families have used must leave room for the files of this one.
+    pub(super) fn pop(&mut self, held_files: &HeldFiles) -> Option<(DirectoryId, Name, Detail)> {
+        let (id, name, detail, reason) = self.queue.pop_front()?;
+        let is_held = reason == Reason::Scan || held_files.is_mostly_empty();
+        Some((id, name, if is_held { detail } else { Detail::Attributes }))
     }
 
     /// Queues files of a directory ahead of the others. A program that starts on another directory has probably finished
     /// the previous one.
-    pub(super) fn push(&mut self, id: DirectoryId, files: impl DoubleEndedIterator<Item = (Name, Detail)>) {
-        files.rev().for_each(|(name, detail)| self.queue.push_front((id, name, detail)));
+    pub(super) fn push(
+        &mut self,
+        id: DirectoryId,
+        files: impl DoubleEndedIterator<Item = (Name, Detail)>,
+        reason: Reason,
+    ) {
+        files.rev().for_each(|(name, detail)| self.queue.push_front((id, name, detail, reason)));
         self.queue.truncate(QUEUED_FILES_MAX);
     }
 
@@ -53,7 +70,7 @@ impl UnaskedFiles {
         let key = ListKey { executable: Inode::at(CWD, &format!("/proc/{tid}/exe")).ok()?.id(), directory };
         let listed = lists.take(&key);
         self.lists.take_if(|lists| lists.add(&key, file, now()).inspect_err(log_failure).is_err());
-        self.push(id, listed.into_iter());
+        self.push(id, listed.into_iter(), Reason::List);
         Some(())
     }
 }
