@@ -64,8 +64,26 @@ pub(crate) fn the_dynamic_linker_behaves_as_at_home(backend: Backend) {
     away.run("sleep 1000 &");
     let is_sleep = |pid: &u32| fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"sleep\n");
     wait_for("the child to sleep on the guest", || lab.node(2).bodies().unwrap().iter().any(is_sleep));
+    let deputy_maps = format!("/proc/{}/maps", away.run("echo $!").lines().next().unwrap());
+    wait_for("the deputy to unmap the linker's cache", || {
+        let maps = lab.node(1).run(&["cat", &deputy_maps]).unwrap().text();
+        maps.contains("libc.so") && !maps.contains("ld.so.cache")
+    });
     away.run("kill $!; wait");
     [native, away].into_iter().for_each(|shell| shell.finish(&lab));
+}
+
+/// The agent's next poll of the warden comes too late for these requests.
+pub(crate) fn a_child_can_be_named_as_soon_as_it_is_forked(backend: Backend) {
+    let lab = cluster(backend, 3);
+    let mut shell = Shell::start(&lab, Some("n2"));
+    let homing = lab.node(1).homing_path().unwrap().display().to_string();
+    for (from, to) in [("n2", "n3"), ("n3", "n2"), ("n2", "n1")] {
+        let output = shell.run(&format!("sleep 1000 & {homing} move $! {to}"));
+        assert!(output.contains(&format!(" {from} -> {to} ")) && output.ends_with("\n0 done\n"), "{output}");
+        shell.run("kill $!; wait");
+    }
+    shell.finish(&lab);
 }
 
 /// The linker blocks while it opens a FIFO.
@@ -134,7 +152,6 @@ libc, attributes, size = ctypes.CDLL(None), ctypes.create_string_buffer(64), cty
 libc.pthread_getattr_default_np(attributes)
 libc.pthread_attr_getstacksize(attributes, ctypes.byref(size))
 print(size.value)'); done",
-    // The deputy keeps the linker's cache mapped.
     "grep -c ld.so.cache /proc/self/maps",
     // Some of these limits suffice for the program, but not for a deputy.
     "for kib in $(seq 2800 100 4600); do (ulimit -v $kib; exec /bin/echo ran); done",

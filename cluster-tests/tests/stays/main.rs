@@ -108,6 +108,11 @@ fn main() -> ExitCode {
             "a_blocked_dynamic_linker_receives_signals_and_migrates",
             loading::a_blocked_dynamic_linker_receives_signals_and_migrates,
         )
+        .on(
+            Backend::Namespaces,
+            "a_child_can_be_named_as_soon_as_it_is_forked",
+            loading::a_child_can_be_named_as_soon_as_it_is_forked,
+        )
         .on(Backend::Namespaces, "no_system_call_harms_the_guest", hostile::no_system_call_harms_the_guest)
         .on(
             Backend::Namespaces,

@@ -292,10 +292,13 @@ impl Agent {
         nodes.into_iter().for_each(|node| self.balancer.forget_node(node));
     }
 
-    /// Finds a process of this node that the caller may migrate.
-    fn find_process(&self, pid: u32, caller: Caller) -> Result<Process, Failure> {
+    /// Finds a process of this node that the caller may migrate. If it has just been forked on a guest, it is added to its
+    /// family.
+    fn find_process(&mut self, pid: u32, caller: Caller) -> Result<Process, Failure> {
         let name = |namespace| self.peers.node_name_by_netns(&self.node.machine.boot_id, namespace);
-        self.programs.find_process(pid, caller, name)
+        let process = self.programs.find_process(pid, caller, name)?;
+        self.programs.families.add_deputy(&process);
+        Ok(process)
     }
 
     /// Adds notices about this node to the event log.

@@ -129,7 +129,9 @@ impl Agent {
         let free_rows = VIEW_PROCESSES_MAX.saturating_sub(own_rows);
         let others = procfs::processes().into_iter().filter(|process| {
             let is_managed = self.programs.managed.get(process.pid).is_some()
-                || self.programs.families.by_home_pid(process.pid).is_some();
+                || self.programs.families.by_home_pid(process.pid).is_some()
+                // A new deputy is listed with its family after the warden's next status.
+                || process.tracer != 0 && self.programs.families.is_home_warden(process.tracer);
             let is_body = self.programs.families.by_body_pid(process.pid).is_some();
             !(process.has_no_memory || process.zombie || is_managed || is_body)
                 && *allowed.entry(process.uids[0]).or_insert_with(|| caller.may_migrate(process.uids[0]))

@@ -14,7 +14,7 @@ use crate::view::truncate_command;
 impl Agent {
     /// Sends a signal to a process of this node for a caller at another node.
     pub(in crate::agent) fn signal_process(
-        &self,
+        &mut self,
         caller: Caller,
         pid: u32,
         signal: i32,

@@ -49,7 +49,7 @@ impl Agent {
 
     /// Checks whether the requested move is allowed. Returns `None` if the process is already on the target.
     pub(in crate::agent) fn check_move(
-        &self,
+        &mut self,
         caller: Caller,
         request: &MoveRequest,
         sharing: Sharing,

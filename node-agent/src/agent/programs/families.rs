@@ -43,6 +43,12 @@ pub(in crate::agent) struct Family {
 }
 
 impl Family {
+    /// A status that is under way will be ignored, so the family must be polled again before it counts as idle.
+    fn on_migration_ended(&mut self, now: Instant) {
+        self.migration_ended_at = Some(now);
+        self.activity.on_change(now);
+    }
+
     /// Iterates over the PIDs that the family's processes have at home.
     pub(in crate::agent) fn pids(&self) -> impl Iterator<Item = u32> {
         self.status.processes.iter().map(|process| process.pid)
@@ -158,7 +164,7 @@ impl Families {
             None => drop(self.update(socket, status, Instant::now())),
         }
         if let Some(family) = self.0.get_mut(socket) {
-            family.migration_ended_at = Some(Instant::now());
+            family.on_migration_ended(Instant::now());
         }
     }
 
@@ -174,7 +180,8 @@ impl Families {
     /// Records a failed migration of a process of this node, so that another can be requested immediately.
     pub(in crate::agent) fn record_failed_migration(&mut self, pid: u32) {
         for family in self.with_home_warden_mut().filter(|family| family.contains(pid)) {
-            (family.status.moving, family.migration_ended_at) = (false, Some(Instant::now()));
+            family.status.moving = false;
+            family.on_migration_ended(Instant::now());
         }
     }
 
@@ -202,7 +209,10 @@ impl Families {
     /// status.
     pub(in crate::agent) fn add_deputy(&mut self, process: &Process) {
         let Process { pid, tracer, thread_count: threads, .. } = *process;
-        let family = self.with_home_warden_mut().find(|family| tracer != 0 && family.status.pid == tracer);
+        if tracer == 0 {
+            return;
+        }
+        let family = self.with_home_warden_mut().find(|family| family.status.pid == tracer);
         if let Some(family) = family.filter(|family| !family.contains(pid)) {
             let command = process.comm.clone();
             family.status.processes.push(ProcessStatus { pid, local_pid: pid, command, threads });
