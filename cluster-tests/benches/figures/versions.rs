@@ -153,13 +153,14 @@ fn freeze_and_times(bench: &Bench, program: &MeasuredProgram, to: &str) -> Resul
 /// Runs `homing move`. A shell on the node times it, because entering the node takes as long as a small migration.
 fn time_move(bench: &Bench, program: &MeasuredProgram, to: &str) -> Result<MoveTimes> {
     let home = bench.lab.node(1);
-    let script =
-        r#"began=${EPOCHREALTIME/./}; "$0" move --json "$@" && echo $((${EPOCHREALTIME/./} - began))"#;
+    let script = r#"began=${EPOCHREALTIME/./}; "$0" move "$@" 2>&1 && echo $((${EPOCHREALTIME/./} - began))"#;
     let (homing, pid) = (home.homing_path()?, program.pid().to_string());
     let output = home.run(&["bash", "-c", script, &homing.to_string_lossy(), &pid, to])?.text();
-    let (json, micros) = output.rsplit_once('\n').ok_or("expected a report and a time")?;
-    let pause_us = serde_json::from_str::<serde_json::Value>(json)?["report"]["pause_us"].as_f64();
-    Ok(MoveTimes { whole_ms: micros.parse::<f64>()? / 1e3, pause_ms: pause_us.unwrap_or_default() / 1e3 })
+    // Release 162d9ef has no `--json` for this verb.
+    let (report, micros) = output.rsplit_once('\n').ok_or("expected a report and a time")?;
+    let pause = report.split_once(" pause ").and_then(|(_, rest)| rest.split_once(" ms"));
+    let pause_ms = pause.map_or(Ok(0.0), |(millis, _)| millis.parse())?;
+    Ok(MoveTimes { whole_ms: micros.parse::<f64>()? / 1e3, pause_ms })
 }
 
 /// Each heap's size in MiB, and the recorded time of release 162d9ef for it, divided by that of CRIU 4.2. This carries

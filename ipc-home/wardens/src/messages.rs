@@ -144,7 +144,7 @@ pub(super) enum ToGuest {
         digest: StateDigest,
         /// The program's mappings whose pages the guest's page store may have.
         contents: Vec<MappedContent>,
-        /// What the guest needs for the program's first calls.
+        /// The data with which the guest answers the program's first calls.
         hints: StartupHints,
     },
     /// Kill one body, because its process has exited or now runs at home. A new program of that process is not started.

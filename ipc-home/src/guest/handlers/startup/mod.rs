@@ -15,7 +15,7 @@ use crate::guest::Guest;
 use crate::guest::bodies::Bodies;
 use crate::guest::state::PendingCall;
 
-/// What home sends with a new program for its first calls.
+/// The data that home sends with a new program for its first calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartupHints {
     /// The soft and hard `RLIMIT_STACK`, as prlimit(2) returns them.
