@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::Read;
+use std::io::{Read, Write};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt;
@@ -85,8 +85,12 @@ impl Fixture {
     pub(crate) fn of_user(dir: PathBuf, uid: u32) -> Fixture {
         fs::create_dir_all(&dir).unwrap();
         chown(&dir, Some(uid), Some(uid)).unwrap();
-        let process =
-            Command::new("cat").uid(uid).gid(uid).current_dir(&dir).stdin(Stdio::piped()).spawn().unwrap();
+        let mut command = Command::new("cat");
+        command.uid(uid).gid(uid).current_dir(&dir).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut process = command.spawn().unwrap();
+        // Home reads the descriptor table as that of a stopped process, so `cat` must have finished opening files.
+        process.stdin.as_mut().unwrap().write_all(b".").unwrap();
+        process.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let (promiser, cache) = (Promiser::new(lists_dir(), || ()), Cache::default());
         Fixture { dir, process, promiser, cache, at_home: HashMap::new(), now: Instant::now() }
     }
