@@ -54,7 +54,6 @@ impl Deputy {
     ) -> TraceResult {
         let (DescriptorChange::Seek(fd, _) | DescriptorChange::Close(fd)) = change;
         let number = u64::from(fd.cast_unsigned());
-        let is_job_stopped = thread.signals.is_job_stopped && !self.is_recalled;
         let (nr, offset, _last_reference) = match change {
             DescriptorChange::Seek(_, offset) => (libc::SYS_lseek, offset, None),
             DescriptorChange::Close(_) => {
@@ -63,9 +62,7 @@ impl Deputy {
                 (libc::SYS_close, 0, process.and_then(|process| process.in_warden.duplicate(thread.pid, fd)))
             }
         };
-        thread
-            .shadow
-            .inject_keeping_stop(is_job_stopped, |injector| injector.call(nr, [number, offset]).map(drop))
+        self.mirror_call(thread, nr, [number, offset])
     }
 
     /// Returns whether a process's descriptors stay as they are until the next message of its only thread.

@@ -69,6 +69,12 @@ pub(super) struct AuthorizedCall {
 }
 
 impl Deputy {
+    /// Makes a parked thread repeat a call that its body has completed. The result is ignored.
+    pub(super) fn mirror_call(&self, thread: &mut Thread, nr: i64, args: [u64; 2]) -> TraceResult {
+        let is_job_stopped = thread.signals.is_job_stopped && !self.is_recalled;
+        thread.shadow.inject_keeping_stop(is_job_stopped, |injector| injector.call(nr, args).map(drop))
+    }
+
     /// Starts a work item in a shadow thread that is parked in a ptrace stop. An error means that the thread has died
     /// or stopped responding.
     pub(super) fn start_work(&mut self, thread: &mut Thread, work: Work) -> TraceResult {

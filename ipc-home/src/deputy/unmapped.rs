@@ -34,11 +34,7 @@ impl Deputy {
         if !self.prepare_unmap(thread, &range) {
             return Ok(());
         }
-        let is_job_stopped = thread.signals.is_job_stopped && !self.is_recalled;
-        let args = [range.start, range.end - range.start];
-        thread
-            .shadow
-            .inject_keeping_stop(is_job_stopped, |injector| injector.call(libc::SYS_munmap, args).map(drop))
+        self.mirror_call(thread, libc::SYS_munmap, [range.start, range.end - range.start])
     }
 
     /// Drops the records of a range. Returns false if the range must not be unmapped.

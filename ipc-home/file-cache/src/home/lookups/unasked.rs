@@ -2,8 +2,9 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
+use machine::clock;
 use machine::pid::LocalPid;
 use rustix::fs::CWD;
 
@@ -76,7 +77,7 @@ impl UnaskedFiles {
 }
 
 fn now() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+    Duration::from_millis(clock::unix_ms())
 }
 
 fn log_failure(error: &io::Error) {
