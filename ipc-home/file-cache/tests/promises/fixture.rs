@@ -218,6 +218,10 @@ impl Fixture {
     pub(crate) fn open(&mut self, path: &str) -> bool {
         let file = File::open(self.dir.join(path)).unwrap();
         let Some((snapshot, content)) = self.promiser.take_snapshot(self.tid(), 3, &file) else {
+            // Like the warden, start a new session if the last one has ended.
+            if !self.promiser.serves_thread(self.tid()) {
+                self.promiser.start_serving(self.tid());
+            }
             return false;
         };
         self.round_trip();
