@@ -2,13 +2,13 @@
 //!
 //! Home gives a descriptor a short-lived *grant* if a write to it can neither block on another process nor fail. The guest then
 //! collects the bytes in *batches*, which the shadow thread writes in order with the thread's other messages. Each
-//! confirmation renews the grant and releases the next batch, so no timer is needed.
+//! confirmation renews the grant. Small batches are [`BATCH_INTERVAL`] apart, because each costs as much as a forwarded call.
 //!
 //! Only a process with one thread and no shared memory on the guest gets grants. Whatever it tells another process therefore follows
 //! its writes on the same stream, or goes by a direct channel, which must wait for [`WriteLogs::is_confirmed`].
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use machine::pid::HomePid;
 
@@ -31,6 +31,8 @@ struct ThreadLog {
     /// The batch that is being collected.
     unsent: Option<(i32, Vec<u8>)>,
     unconfirmed: VecDeque<SentBatch>,
+    /// When the last batch with bytes was sent.
+    flushed_at: Option<Instant>,
     /// The time of the last forwarded write, and the number of writes in quick succession up to it.
     series: Option<(Instant, u32)>,
     refusals: BTreeMap<i32, Refusal>,
@@ -75,9 +77,15 @@ impl WriteLogs {
         let log = self.threads.entry(tid).or_default();
         log.unsent.get_or_insert((fd, Vec::new())).1.extend_from_slice(data);
         log.series = Some((now, SERIES_MIN));
-        if log.unconfirmed.is_empty() {
-            self.flush(tid, now);
-        }
+    }
+
+    /// Makes the batches that are due ready to be sent. It must follow every other change, and be repeated at the returned time.
+    pub fn flush_due(&mut self, now: Instant) -> Option<Instant> {
+        let is_due = |log: &ThreadLog| log.due_at(now).is_some_and(|due| due <= now);
+        let due: Vec<HomePid> =
+            self.threads.iter().filter(|(_, log)| is_due(log)).map(|(tid, _)| *tid).collect();
+        due.into_iter().for_each(|tid| self.flush(tid, now));
+        self.threads.values().filter_map(|log| log.due_at(now)).min()
     }
 
     /// Counts a write that is about to be forwarded, and asks for a grant if writes follow each other quickly.
@@ -108,6 +116,7 @@ impl WriteLogs {
         let log = self.threads.entry(tid).or_default();
         self.last_batch += 1;
         let batch = WriteBatch { number: self.last_batch, fd };
+        log.flushed_at = if data.is_empty() { log.flushed_at } else { Some(now) };
         let is_granted = data.is_empty() || log.grants.contains_key(&fd);
         log.unconfirmed.push_back(SentBatch { batch, bytes: data.len(), sent_at: is_granted.then_some(now) });
         self.ready.push_back((tid, batch, data));
@@ -128,9 +137,6 @@ impl WriteLogs {
             log.grants.insert(batch.fd, sent_at + CONTACT_VALIDITY);
             log.refusals.remove(&batch.fd);
         }
-        if log.unconfirmed.is_empty() {
-            self.flush(tid, now);
-        }
     }
 
     /// Ends a thread's grants, before it does anything that could change a descriptor or what home has checked.
@@ -146,7 +152,7 @@ impl WriteLogs {
     /// Returns whether home has executed all writes of a thread.
     #[must_use]
     pub fn is_confirmed(&self, tid: HomePid) -> bool {
-        self.threads.get(&tid).is_none_or(|log| log.unconfirmed.is_empty())
+        self.threads.get(&tid).is_none_or(|log| log.unsent.is_none() && log.unconfirmed.is_empty())
     }
 
     /// Returns whether home has executed all writes of the threads that still exist.
@@ -167,6 +173,13 @@ impl WriteLogs {
 }
 
 impl ThreadLog {
+    /// Returns when to send the collected bytes, or `None` if there are none or they wait for a confirmation.
+    fn due_at(&self, now: Instant) -> Option<Instant> {
+        let (fd, data) = self.unsent.as_ref().filter(|_| self.unconfirmed.is_empty())?;
+        let can_grow = self.grants.contains_key(fd) && data.len() < SMALL_BATCH_BYTES;
+        Some(self.flushed_at.filter(|_| can_grow).map_or(now, |last| last + BATCH_INTERVAL))
+    }
+
     fn end_grants(&mut self) {
         self.grants.clear();
         self.series = None;
@@ -183,6 +196,10 @@ impl ThreadLog {
         refusal.writes_left = refusal.interval;
     }
 }
+
+/// Minimum time between two batches of less than [`SMALL_BATCH_BYTES`]. It leaves most of a grant for the round trip.
+const BATCH_INTERVAL: Duration = Duration::from_millis(5);
+const SMALL_BATCH_BYTES: usize = 64 << 10;
 
 /// Number of writes in quick succession from which a grant is requested.
 const SERIES_MIN: u32 = 3;

@@ -8,8 +8,8 @@ use machine::remote_addr::RemoteAddr;
 
 use super::{FamilyEvent, Handler, Verdict};
 use crate::guest::bodies::Bodies;
-use crate::guest::low_i32;
 use crate::guest::state::PendingCall;
+use crate::guest::{Guest, low_i32};
 use crate::protocol::ToBody;
 use crate::syscall::marshal::Memory;
 
@@ -47,6 +47,13 @@ impl Handler for WriteBehindHandler {
             let is_granted = is_granted && has_private_memory(bodies, tid);
             bodies.outbox.writes.on_confirmed(tid, number, is_granted, Instant::now());
         }
+    }
+}
+
+impl Guest {
+    /// Queues the batches of writes that are due. It must follow each event, and be repeated at the returned time.
+    pub fn flush_due_writes(&mut self, now: Instant) -> Option<Instant> {
+        self.bodies.outbox.writes.flush_due(now)
     }
 }
 

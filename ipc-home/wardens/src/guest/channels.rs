@@ -1,4 +1,4 @@
-//! The guest's driver for [`ipc_home::channels`]: connections to other guest wardens, and a timer.
+//! The guest's driver for [`ipc_home::channels`]: connections to other guest wardens.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -11,7 +11,6 @@ use ipc_home::channels::{ChannelAction, Channels};
 use ipc_home::guest::Guest;
 use machine::sys::seccomp;
 use tokio::task::{JoinSet, spawn_local};
-use tokio::time::sleep_until;
 use transport::KeyHash;
 use transport::channel::StreamKind;
 use transport::endpoint::{
@@ -30,7 +29,6 @@ use crate::readiness::{InputState, poll_input};
 use crate::streams::{Frame, Outbox, spawn_reader};
 
 pub(super) enum ChannelEvent {
-    TimerExpired,
     Connected(KeyHash, Box<PeerConnection>),
     /// A frame from another guest warden, with that warden's key hash and the connection's number. `None` means that
     /// the connection has closed.
@@ -51,8 +49,6 @@ pub(super) struct PeerGuestLinks {
     /// The QUIC endpoint for direct channels and its accept task. They exist only while there is a link to another
     /// guest warden.
     endpoint: Option<(Rc<WardenEndpoint>, JoinSet<()>)>,
-    timer: JoinSet<()>,
-    timer_expiry: Option<Instant>,
 }
 
 /// The state of the connection to one other guest warden.
@@ -70,14 +66,11 @@ impl PeerGuestLinks {
             last_connection_number: 0,
             last_stats_query: None,
             endpoint: None,
-            timer: JoinSet::new(),
-            timer_expiry: None,
         }
     }
 
     pub(super) fn on_event(&mut self, event: ChannelEvent, guest: Option<&mut Guest>) {
         match event {
-            ChannelEvent::TimerExpired => self.timer_expiry = None,
             ChannelEvent::Connected(key, connection) => self.on_peer_connected(key, *connection, guest),
             ChannelEvent::Received(key, connection_number, frame) => {
                 let Some(Link::Established { number, .. }) = self.links.get(&key) else { return };
@@ -103,8 +96,8 @@ impl PeerGuestLinks {
         by_node.into_iter().collect()
     }
 
-    /// Performs all pending actions of the direct channels and rearms their timer.
-    pub(super) fn perform_channel_actions(&mut self, guest: &mut Guest, home: &HomeLink) {
+    /// Performs all pending actions of the direct channels. Returns when their next timer expires.
+    pub(super) fn perform_channel_actions(&mut self, guest: &mut Guest, home: &HomeLink) -> Option<Instant> {
         let due = guest.poll_channels(Instant::now());
         guest.take_seccomp_listener();
         for output in guest.channels().take_actions() {
@@ -120,15 +113,7 @@ impl PeerGuestLinks {
                 ChannelAction::HangUp(key) => self.disconnect(key),
             }
         }
-        if let Some(due) = due.filter(|due| self.timer_expiry.is_none_or(|set| *due < set)) {
-            self.timer_expiry = Some(due);
-            let events = self.events.clone();
-            self.timer = JoinSet::new();
-            self.timer.spawn_local(async move {
-                sleep_until(due.into()).await;
-                drop(events.send(Event::DirectChannel(ChannelEvent::TimerExpired)));
-            });
-        }
+        due
     }
 
     /// Returns the endpoint for direct channels, creating it if needed. Without it no channel opens. It is separate

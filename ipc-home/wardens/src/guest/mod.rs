@@ -30,12 +30,13 @@ mod reports;
 mod requests;
 mod shared;
 mod start;
+mod wakeup;
 
 pub(super) use start::run;
 
 use std::os::fd::AsFd;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use handoff::HandoffRequest;
 use handoff::decide::{self, ExitReason, GuestEvent};
@@ -61,6 +62,7 @@ use self::identity::WardenContext;
 use self::next_call::NextCallWait;
 use self::preparation::FamilySetup;
 use self::reports::CountsSentHome;
+use self::wakeup::Wakeup;
 use crate::backlog::BacklogReservation;
 use crate::bulk::{FinalRoundSummary, MappingSetupRequest, ProgressSnapshot, TransferError, TransferStats};
 use crate::control::{FromWarden, ToWarden};
@@ -97,6 +99,7 @@ enum Event {
     /// The link to home has gone silent or has recovered.
     LinkHealthChanged,
     DirectChannel(ChannelEvent),
+    TimerExpired,
 }
 
 impl Event {
@@ -122,6 +125,7 @@ struct GuestWarden {
     stage: FamilyStage,
     family_setup: FamilySetup,
     peer_guest_links: PeerGuestLinks,
+    wakeup: Wakeup,
     departure: Departure,
     arrivals: Arrivals,
     reported_counts: CountsSentHome,
@@ -216,6 +220,7 @@ impl GuestWarden {
                 None,
             ) => {}
             (Event::DirectChannel(event), guest) => self.peer_guest_links.on_event(event, guest),
+            (Event::TimerExpired, _) => self.wakeup.on_expired(),
             (Event::Sigchld, _) => self.poll_wait_statuses(),
             (Event::LinkHealthChanged, _) => {
                 if let Some(link) = &self.home.monitor {
@@ -248,8 +253,10 @@ impl GuestWarden {
     fn perform_body_io(&mut self) {
         let epoch = self.epoch();
         let Some(guest) = self.stage.supervisor() else { return };
-        self.peer_guest_links.perform_channel_actions(guest, &self.home);
+        let channels_due = self.peer_guest_links.perform_channel_actions(guest, &self.home);
         guest.drop_clean_pages();
+        let writes_due = guest.flush_due_writes(Instant::now());
+        channels_due.into_iter().chain(writes_due).for_each(|due| self.wakeup.request(due));
         guest.serve_deferred_faults();
         while let Some(effect) = guest.next_effect() {
             self.call_streams.perform_body_io(effect, epoch, &self.home);

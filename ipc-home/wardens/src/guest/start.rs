@@ -14,6 +14,7 @@ use transport::endpoint::WardenEndpoint;
 use transport::frame::{Reader, Writer};
 use transport::identity::WardenKey;
 
+use super::wakeup::Wakeup;
 use super::{
     Arrivals, CallStreams, CountsSentHome, Departure, Event, FamilySetup, FamilyStage, GuestError,
     GuestWarden, HomeLink, PeerGuestLinks, WardenContext,
@@ -50,6 +51,7 @@ pub(crate) async fn run(settings: &WardenSettings) -> Result<(), GuestError> {
         stage: FamilyStage::Empty,
         family_setup: FamilySetup::new(Rc::clone(&context), Rc::clone(&waiter), events.clone()),
         peer_guest_links: PeerGuestLinks::new(Rc::clone(&context), events.clone()),
+        wakeup: Wakeup::new(events.clone()),
         departure: Departure::default(),
         arrivals: Arrivals::default(),
         reported_counts: CountsSentHome::default(),

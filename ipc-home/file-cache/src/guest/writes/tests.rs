@@ -1,5 +1,3 @@
-use std::time::Duration;
-
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
@@ -28,12 +26,18 @@ fn with_grant() -> (WriteLogs, Instant) {
 }
 
 #[test]
-fn writes_are_collected_while_a_batch_is_unconfirmed() {
+fn writes_are_collected_until_the_last_batch_is_confirmed_and_old_enough() {
     let (mut logs, now) = with_grant();
-    [b"a", b"b", b"c"].iter().for_each(|data| logs.append(TID, 1, *data, now));
+    for data in [b"a", b"b", b"c"] {
+        logs.append(TID, 1, data, now);
+        assert_eq!(logs.flush_due(now), None);
+    }
     let [(first, data)] = &batches(&mut logs)[..] else { panic!("expected one batch") };
     assert_eq!(data, b"a");
     logs.on_confirmed(TID, first.number, true, now);
+    assert_eq!(logs.flush_due(now), Some(now + BATCH_INTERVAL));
+    assert!(batches(&mut logs).is_empty() && !logs.is_confirmed(TID));
+    assert_eq!(logs.flush_due(now + BATCH_INTERVAL), None);
     let [(second, data)] = &batches(&mut logs)[..] else { panic!("expected one batch") };
     assert_eq!(data, b"bc");
     assert!(!logs.is_confirmed(TID));
@@ -47,6 +51,7 @@ fn a_grant_ends_soon_after_its_last_confirmed_batch_was_sent() {
     let (soon, late) = (start + Duration::from_millis(5), start + CONTACT_VALIDITY);
     assert!(logs.accepts(TID, 1, 1, soon) && !logs.accepts(TID, 2, 1, soon));
     logs.append(TID, 1, b"a", soon);
+    logs.flush_due(soon);
     assert!(!logs.accepts(TID, 1, 1, late));
     let number = batches(&mut logs)[0].0.number;
     logs.on_confirmed(TID, number, true, late);
@@ -56,9 +61,12 @@ fn a_grant_ends_soon_after_its_last_confirmed_batch_was_sent() {
 #[test]
 fn a_late_confirmation_does_not_revive_an_ended_grant() {
     let (mut logs, now) = with_grant();
-    [b"a", b"b"].iter().for_each(|data| logs.append(TID, 1, *data, now));
+    logs.append(TID, 1, b"a", now);
+    logs.flush_due(now);
+    logs.append(TID, 1, b"b", now);
     logs.end_grants(TID);
     for _ in 0..2 {
+        logs.flush_due(now);
         let number = batches(&mut logs)[0].0.number;
         logs.on_confirmed(TID, number, true, now);
         assert!(!logs.accepts(TID, 1, 1, now));
@@ -102,6 +110,7 @@ fn random_writes_arrive_in_order() {
                 logs.flush(TID, now);
                 confirmations = u32::MAX;
             }
+            let mut due = logs.flush_due(now);
             queue.extend(batches(&mut logs));
             assert!(queue.len() <= UNCONFIRMED_BATCHES_MAX + 2, "seed {seed}");
             assert!(queue.iter().map(|(_, data)| data.len()).sum::<usize>() <= UNCONFIRMED_BYTES_MAX);
@@ -110,11 +119,13 @@ fn random_writes_arrive_in_order() {
                 assert!(data.len() <= BATCH_BYTES_MAX);
                 executed.extend(data.chunk_by(u8::eq).map(|run| (batch.fd, run[0], run.len())));
                 logs.on_confirmed(TID, batch.number, below(100) != 0, now);
+                due = logs.flush_due(now);
                 queue.extend(batches(&mut logs));
             }
-            assert_eq!(logs.is_confirmed(TID), queue.is_empty(), "seed {seed}");
+            assert!(due.is_none_or(|due| now < due && due <= now + BATCH_INTERVAL), "seed {seed}");
+            assert_eq!(logs.is_confirmed(TID), queue.is_empty() && due.is_none(), "seed {seed}");
             assert!(
-                logged.starts_with(&executed) && (!queue.is_empty() || logged == executed),
+                logged.starts_with(&executed) && (!logs.is_confirmed(TID) || logged == executed),
                 "seed {seed}"
             );
         }

@@ -1,0 +1,36 @@
+//! Wakes the guest warden's event loop for the timers of direct channels and of write-behind.
+
+use std::time::Instant;
+
+use tokio::task::JoinSet;
+use tokio::time::sleep_until;
+
+use super::{Event, EventSender};
+
+pub(super) struct Wakeup {
+    events: EventSender,
+    timer: JoinSet<()>,
+    expiry: Option<Instant>,
+}
+
+impl Wakeup {
+    pub(super) fn new(events: EventSender) -> Wakeup {
+        Wakeup { events, timer: JoinSet::new(), expiry: None }
+    }
+
+    /// Causes an [`Event::TimerExpired`] at this time or earlier.
+    pub(super) fn request(&mut self, due: Instant) {
+        if self.expiry.is_none_or(|set| due < set) {
+            let events = self.events.clone();
+            (self.timer, self.expiry) = (JoinSet::new(), Some(due));
+            self.timer.spawn_local(async move {
+                sleep_until(due.into()).await;
+                drop(events.send(Event::TimerExpired));
+            });
+        }
+    }
+
+    pub(super) fn on_expired(&mut self) {
+        self.expiry = None;
+    }
+}
