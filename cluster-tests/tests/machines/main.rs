@@ -4,6 +4,7 @@
 //! profile for its longer timeouts.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
+mod nfs;
 mod node;
 mod package;
 mod round_trip;
@@ -55,6 +56,12 @@ fn main() -> ExitCode {
     if !is_full() {
         return tests.run();
     }
+    let tests = tests.on_if_installed(
+        &["exportfs"],
+        Backend::Machines(Machine { has_nfs: true, ..Machine::with_kernel(Kernel::Linux612) }),
+        "nfs_at_home_keeps_close_to_open_consistency",
+        nfs::close_to_open,
+    );
     let with_systemd =
         Backend::Machines(Machine { has_systemd: true, ..Machine::with_kernel(Kernel::Linux61) });
     let tests =

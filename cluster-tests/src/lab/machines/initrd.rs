@@ -11,10 +11,15 @@ use node_agent::dev::root;
 use node_agent::dev::spec::NodeSpec;
 
 use super::super::{LabError, homing};
-use super::kernel::{MODULES, modules_list};
+use super::kernel::{modules, modules_list};
 
 /// Writes the file `initrd` into `directory`, for an already fetched kernel and the node that `spec` describes.
-pub(super) fn pack(kernel: &Path, spec: &NodeSpec, directory: &Path) -> Result<PathBuf, LabError> {
+pub(super) fn pack(
+    kernel: &Path,
+    has_nfs: bool,
+    spec: &NodeSpec,
+    directory: &Path,
+) -> Result<PathBuf, LabError> {
     let files = directory.join("files");
     let boot = files.join("boot");
     if files.exists() {
@@ -27,8 +32,8 @@ pub(super) fn pack(kernel: &Path, spec: &NodeSpec, directory: &Path) -> Result<P
         fs::set_permissions(files.join("init"), Permissions::from_mode(0o755))?;
         fs::copy(BUSYBOX, boot.join("busybox"))?;
         fs::write(boot.join("node"), spec_to_json(spec))?;
-        fs::write(boot.join("modules"), modules_list())?;
-        for module in MODULES.map(|module| format!("{module}.ko")) {
+        fs::write(boot.join("modules"), modules_list(has_nfs))?;
+        for module in modules(has_nfs).map(|module| format!("{module}.ko")) {
             // A module that has no file is built into the kernel.
             if kernel.join(&module).exists() {
                 fs::copy(kernel.join(&module), boot.join(&module))?;

@@ -39,14 +39,14 @@ impl Kernel {
         }
     }
 
-    /// Returns the directory with the kernel (`vmlinuz`) and its [`MODULES`], downloading them if they are not cached.
+    /// Returns the directory with the kernel (`vmlinuz`) and all its [`modules`], downloading them if they are not cached.
     ///
     /// # Errors
     /// Returns [`LabError::Kernel`] with the package manager's error output.
     pub(super) fn fetch(self) -> Result<PathBuf, LabError> {
         let cached = Path::new(CACHE).join(self.package());
         let is_complete =
-            || fs::read_to_string(cached.join(MODULE_LIST_FILE)).is_ok_and(|list| list == modules_list());
+            || fs::read_to_string(cached.join(MODULE_LIST_FILE)).is_ok_and(|list| list == modules_list(true));
         if is_complete() {
             return Ok(cached);
         }
@@ -92,9 +92,9 @@ fn extract_boot_files(package: &Path) -> Result<(), String> {
     let kernel = files(&package.join("boot"))?.into_iter().rfind(is_kernel);
     let kernel = kernel.ok_or("the package has no kernel")?;
     fs::copy(kernel, extracted.join("vmlinuz")).map_err(failed)?;
-    let modules = run(Command::new("find").arg(package.join("lib/modules")).args(["-name", "*.ko*"]))?;
-    for module in MODULES {
-        let file = modules.lines().find(|path| path.contains(&format!("/{module}.ko")));
+    let paths = run(Command::new("find").arg(package.join("lib/modules")).args(["-name", "*.ko*"]))?;
+    for module in modules(true) {
+        let file = paths.lines().find(|path| path.contains(&format!("/{module}.ko")));
         let destination = extracted.join(module).with_extension("ko");
         match file {
             Some(file) if file.ends_with(".xz") => {
@@ -106,7 +106,7 @@ fn extract_boot_files(package: &Path) -> Result<(), String> {
             None => {}
         }
     }
-    fs::write(extracted.join(MODULE_LIST_FILE), modules_list()).map_err(failed)
+    fs::write(extracted.join(MODULE_LIST_FILE), modules_list(true)).map_err(failed)
 }
 
 fn files(directory: &Path) -> Result<Vec<PathBuf>, String> {
@@ -125,12 +125,17 @@ fn run(command: &mut Command) -> Result<String, String> {
 }
 
 /// Returns the module names, one per line.
-pub(super) fn modules_list() -> String {
-    MODULES.join("\n") + "\n"
+pub(super) fn modules_list(has_nfs: bool) -> String {
+    modules(has_nfs).flat_map(|module| [module, "\n"]).collect()
 }
 
-/// Kernel modules that a machine needs for its disk, its network and nested nodes, in dependency order.
-pub(super) const MODULES: [&str; 14] = [
+/// Returns the modules that a machine loads, in dependency order.
+pub(super) fn modules(has_nfs: bool) -> impl Iterator<Item = &'static str> {
+    MODULES.into_iter().chain(NFS_MODULES.into_iter().filter(move |_| has_nfs))
+}
+
+/// Kernel modules that a machine needs for its disk, its network and nested nodes.
+const MODULES: [&str; 14] = [
     "virtio_ring",
     "virtio",
     "virtio_pci_legacy_dev",
@@ -146,6 +151,9 @@ pub(super) const MODULES: [&str; 14] = [
     "bridge",
     "veth",
 ];
+
+const NFS_MODULES: [&str; 10] =
+    ["sunrpc", "grace", "lockd", "auth_rpcgss", "nfs_acl", "nfsd", "netfs", "dns_resolver", "nfs", "nfsv4"];
 
 /// File in a cached kernel's directory that lists the modules it was prepared with.
 const MODULE_LIST_FILE: &str = "modules";

@@ -34,13 +34,15 @@ pub struct Machine {
     pub has_vdso: bool,
     /// Whether the machine runs systemd as PID 1. systemd loads units from [`UNITS`] only.
     pub has_systemd: bool,
+    /// Whether the kernel's NFS client and server are loaded.
+    pub has_nfs: bool,
 }
 
 impl Machine {
     /// Returns a machine with this kernel, a Haswell CPU and a vDSO.
     #[must_use]
     pub fn with_kernel(kernel: Kernel) -> Machine {
-        Machine { kernel, cpu: CpuModel::Haswell, has_vdso: true, has_systemd: false }
+        Machine { kernel, cpu: CpuModel::Haswell, has_vdso: true, has_systemd: false, has_nfs: false }
     }
 }
 
@@ -102,7 +104,7 @@ impl EmulatedMachine {
         let log = "/var/log/lab-shell.log".into();
         let command = Some(CommandSpec { args: serve.into(), env: Vec::new(), log });
         let inner = NodeSpec { isolation: Isolation::Container, root: None, command, ..spec.clone() };
-        initrd::pack(&kernel, &inner, directory)?;
+        initrd::pack(&kernel, machine.has_nfs, &inner, directory)?;
 
         // The newer kernel restricts `/proc/PID/mem` as Linux 7.1 does by default.
         let force_override = if machine.kernel == Kernel::Linux61 { "always" } else { "ptrace" };

@@ -1,0 +1,75 @@
+//! A migrated program whose files are on NFS. Home is a client of its own kernel's server.
+
+use std::io::Write;
+
+use cluster_tests::lab::{Backend, Lab, Program, User};
+use cluster_tests::support::{WAIT_TIMEOUT, migrate, wait_for};
+
+/// An `open` sees what the server has, and the server has everything after a `close`. Changes are made on the server,
+/// so that the client's kernel reports no event.
+pub(crate) fn close_to_open(home: Backend) {
+    let lab = Lab::mixed(&[home, Backend::Namespaces]).unwrap();
+    lab.start_cluster().unwrap();
+    let node = lab.node(1);
+    let shell = |script: &str| node.run(&["sh", "-ec", script]).unwrap().text();
+    shell(SET_UP);
+    assert_eq!(shell("stat -f -c %T /mnt/nfs"), "nfs");
+
+    let run = Program::new(node.homing_path().unwrap()).user(User::Worker);
+    let mut client =
+        node.exec(&run.args(&["run", "--cpu-baseline", "x86-64-v2", "--", "perl", "-e", CLIENT])).unwrap();
+    let mut requests = client.stdin().unwrap();
+    let mut request = |line: &str| {
+        let start = client.output_so_far().len();
+        writeln!(requests, "{line}").unwrap();
+        let replied = client.wait_for_output(4 * WAIT_TIMEOUT, |output| output[start..].ends_with(b"\n"));
+        assert!(replied.is_ok(), "{line}: {}", client.stderr_so_far());
+        String::from_utf8_lossy(&client.output_so_far()[start..]).trim_end().to_owned()
+    };
+    assert_eq!(request("read"), "first");
+    migrate(&lab, client.pid(), "n2");
+    for round in 0..5 {
+        // The content keeps its size.
+        for (change, content) in
+            [("1<>/export/file", "edit"), (">/export/new; mv /export/new /export/file", "move")]
+        {
+            assert_eq!(request("repeat"), "done");
+            shell(&format!("printf {content}{round} {change}"));
+            assert_eq!(request("read"), format!("{content}{round}"));
+        }
+        assert_eq!(request("write"), "done");
+        assert_eq!(shell("wc -l </export/log; rm /export/log"), "100");
+    }
+    // A file that home held open would be renamed instead.
+    assert_eq!(shell("rm /mnt/nfs/file; ls -A /export"), "");
+    wait_for("answers about local files", || {
+        let why = node.homing(&["why", "--json", &client.pid().to_string()]).unwrap();
+        let report: serde_json::Value = serde_json::from_slice(&why.output).unwrap();
+        report["cached_calls"].as_u64().is_some_and(|calls| calls > 0)
+    });
+    drop(requests);
+    assert_eq!(client.finish(WAIT_TIMEOUT).unwrap().code, 0);
+}
+
+const SET_UP: &str = "
+    mkdir -p /export /mnt/nfs /mnt/local /var/lib/nfs/v4recovery
+    mount -t tmpfs -o mode=777 export /export
+    mount -t tmpfs -o mode=777 local /mnt/local
+    printf first >/export/file
+    mount -t nfsd nfsd /proc/fs/nfsd
+    touch /var/lib/nfs/etab
+    exportfs -i -o rw,fsid=0,no_root_squash,no_subtree_check 127.0.0.1:/export
+    rpc.mountd -N 3 </dev/null >/dev/null 2>&1
+    rpc.nfsd -N 3 --grace-time 10 2
+    mount.nfs4 127.0.0.1:/ /mnt/nfs";
+
+/// `repeat` uses the file so often that the guest would serve a local one.
+const CLIENT: &str = r#"
+    sub content { open my $file, "<", "/mnt/nfs/file" or die $!; local $/; <$file> }
+    $| = 1;
+    while (<STDIN>) {
+        if (/read/) { print content(), "\n"; next }
+        if (/repeat/) { for (1 .. 20) { -e "/mnt/local/missing" for 1 .. 20; -s "/mnt/nfs/file"; content() } }
+        if (/write/) { open my $log, ">", "/mnt/nfs/log" or die $!; syswrite $log, "$_\n" for 1 .. 100; close $log or die $! }
+        print "done\n";
+    }"#;
