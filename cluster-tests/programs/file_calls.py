@@ -1,6 +1,9 @@
 """File system calls for the tests of the file cache.
 
 `random SEED [BATCHES]` prints a digest of the results of each batch of random calls, until its input ends.
+`threads SEED [BATCHES]` does the same with threads that take turns, and `capture SEED [BATCHES]` with redirected output.
+`race` opens, reads and closes files in several threads at once, and checks their content and descriptor numbers.
+`idle-capture` and `worker-reads` repeat calls of which the guest should answer most.
 `announce ROUNDS` checks that a change is visible as soon as another process has announced it.
 `reopen` opens files repeatedly, changes them while they are open, and checks what its descriptors refer to.
 `limit` opens a file after another process has lowered its soft limit on descriptors.
@@ -9,6 +12,7 @@
 
 import errno
 import fcntl
+import functools
 import hashlib
 import itertools
 import mmap
@@ -22,6 +26,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 NAMES = ["a", "b", "c", "d/a", "d/b", "link/a", "d/../a", "missing/a"]
 SIZES = [0, 1, 100, 4096, 5000, 128 << 10, (128 << 10) + 1]
@@ -139,33 +144,184 @@ class RandomCalls:
         return os.waitpid(child, 0)[1]
 
     def read_in_thread(self):
-        fd, results = self.fd(), []
+        fd, results, tasks = self.fd(), [], threading.active_count()
         os.fstat(fd)
         thread = threading.Thread(target=lambda: results.append(os.read(fd, 3)))
         thread.start()
         thread.join()
         # `join` returns before the thread has exited.
-        while len(os.listdir("/proc/self/task")) > 1:
+        while len(os.listdir("/proc/self/task")) > tasks:
             pass
         return results
 
-    def batch(self):
+    def choices(self):
         frequent = [self.open, self.read, self.read, self.pread, self.seek, self.fstat, self.stat, self.resolve, self.close]
         frequent += [self.read_whole, self.list_directory, self.read_in_directory, self.flags]
         rare = [self.write, self.write, self.write, self.rename, self.unlink, self.chmod, self.chdir, self.dup, self.dup2]
         rare += [self.listed_offset, self.listed_fds, self.read_in_child, self.read_in_thread]
+        return frequent * 12 + rare
+
+    def run(self, call):
+        return call()
+
+    def batch(self):
         digest = hashlib.sha256()
-        for call in self.random.choices(frequent * 12 + rare, k=100):
+        for call in self.random.choices(self.choices(), k=100):
             try:
-                result = call()
+                result = self.run(call)
             except OSError as error:
                 result = error.errno
             digest.update(repr((call.__name__, result)).encode())
         return digest.hexdigest()[:16]
 
 
-def make_random_calls(seed, batches=None):
-    calls = RandomCalls(seed)
+class ThreadCalls(RandomCalls):
+    """One more thread stays blocked at home."""
+
+    def __init__(self, seed):
+        super().__init__(seed)
+        threading.Thread(target=os.read, args=(os.pipe()[0], 1), daemon=True).start()
+        self.workers = [None, ThreadPoolExecutor(1), ThreadPoolExecutor(1)]
+        self.worker = None
+
+    def run(self, call):
+        if self.random.randrange(8) == 0:
+            self.worker = self.random.choice(self.workers)
+        return self.worker.submit(call).result() if self.worker else call()
+
+
+def open_nameless():
+    return os.open(".", os.O_RDWR | os.O_TMPFILE, 0o600)
+
+
+def take_captured(fd):
+    os.lseek(fd, 0, os.SEEK_SET)
+    captured = os.lseek(fd, 0, os.SEEK_CUR), os.fstat(fd).st_size, os.read(fd, 1000)
+    os.lseek(fd, 0, os.SEEK_SET)
+    os.ftruncate(fd, 0)
+    return captured
+
+
+class CaptureCalls(RandomCalls):
+    """Redirects two descriptors among three files without a name, as test runners do."""
+
+    def __init__(self, seed):
+        super().__init__(seed)
+        self.files = [open_nameless() for _ in range(3)]
+        self.inodes = [os.fstat(fd).st_ino for fd in self.files]
+        self.targets = [os.dup(self.files[0]), os.dup(self.files[0])]
+        self.fds = self.files + self.targets
+
+    def redirect(self):
+        return os.dup2(self.fd(), self.random.choice(self.targets))
+
+    def capture(self):
+        return take_captured(self.random.choice(self.files))
+
+    def identify(self):
+        fd = self.fd()
+        return self.inodes.index(os.fstat(fd).st_ino), os.get_inheritable(fd), os.lseek(fd, 0, os.SEEK_CUR)
+
+    def print(self):
+        fd = self.fd()
+        return [os.write(fd, b"x" * self.random.randrange(3)) for _ in range(self.random.randrange(8))]
+
+    def use_in_child(self):
+        fd, writes = self.fd(), self.random.randrange(2)
+        (request, requested), (done, is_done) = os.pipe(), os.pipe()
+        if not (child := os.fork()):
+            os.read(request, 1)
+            os.write(fd, b"child") if writes else os.lseek(fd, 7, os.SEEK_SET)
+            os._exit(os.write(is_done, b"."))
+        before = take_captured(fd)
+        os.write(requested, b".")
+        os.read(done, 1)
+        after = os.lseek(fd, 0, os.SEEK_CUR), os.fstat(fd).st_size
+        for end in request, requested, done, is_done:
+            os.close(end)
+        return before, after, os.waitpid(child, 0)[1]
+
+    def replace_last_writer(self):
+        reader, writer = os.pipe2(os.O_NONBLOCK)
+        os.dup2(writer, self.targets[0])
+        os.close(writer)
+        os.dup2(self.files[0], self.targets[0])
+        with open(reader, "rb", buffering=0) as pipe:
+            return pipe.read(1)
+
+    def choices(self):
+        frequent = [self.redirect, self.redirect, self.redirect, self.capture, self.capture, self.identify, self.read]
+        return frequent * 20 + [self.print, self.seek, self.stat] * 8 + [self.use_in_child, self.replace_last_writer]
+
+
+def race():
+    contents, open_fds = [b"%d" % index * 100 for index in range(4)], {}
+    for index, content in enumerate(contents):
+        write_settled(str(index), content)
+
+    def read_files(name):
+        choose = random.Random(name)
+        for _ in range(choose.randrange(1, 60)):
+            index = choose.randrange(len(contents))
+            fd = os.open(str(index), os.O_RDONLY)
+            assert open_fds.setdefault(fd, name) == name, f"two threads have got descriptor {fd}"
+            assert os.read(fd, 30) + os.read(fd, 100) == contents[index]
+            del open_fds[fd]
+            os.close(fd)
+
+    before = os.listdir("/proc/self/fd")
+    with ThreadPoolExecutor(3) as pool:
+        for batch in itertools.takewhile(lambda _: not has_input_ended(), itertools.count()):
+            results = [pool.submit(read_files, f"{batch} {index}") for index in range(batch % 4)]
+            read_files(str(batch))
+            for result in results:
+                result.result()
+            assert os.listdir("/proc/self/fd") == before
+            print(f"batch {batch:10}", flush=True)
+
+
+def repeat(action):
+    print("ready", flush=True)
+    while not has_input_ended():
+        for _ in range(50):
+            action()
+
+
+def capture_nothing():
+    file, saved = open_nameless(), os.dup(2)
+
+    def run_phase():
+        os.dup2(file, 2)
+        os.path.exists("conftest.py")
+        os.dup2(saved, 2)
+        assert take_captured(file) == (0, 0, b"")
+
+    repeat(run_phase)
+
+
+def read_in_worker():
+    write_settled("file", b"content")
+
+    def read():
+        with open("file", "rb") as file:
+            assert file.read() == b"content"
+
+    done, is_done = os.pipe()
+    with ThreadPoolExecutor(1) as pool:
+        worker = pool.submit(repeat, read)
+        worker.add_done_callback(lambda _: os.close(is_done))
+        os.read(done, 1)
+        worker.result()
+
+
+def write_settled(name, content):
+    with open(name, "wb") as file:
+        file.write(content)
+    os.utime(name, (4e9, 0))
+
+
+def make_random_calls(kind, seed, batches=None):
+    calls = kind(seed)
     for _ in range(batches) if batches else itertools.takewhile(lambda _: not has_input_ended(), itertools.count()):
         print(calls.batch(), flush=True)
 
@@ -263,9 +419,7 @@ def check_announcements(rounds):
 
 def open_known_file(content):
     """Returns a descriptor of a new file that has been opened so often that the guest opens it itself."""
-    with open("file", "wb") as file:
-        file.write(content)
-    os.utime("file", (4e9, 0))
+    write_settled("file", content)
     for _ in range(100):
         os.close(os.open("file", os.O_RDONLY))
         os.getppid()
@@ -320,14 +474,14 @@ def open_beyond_limit():
 
 
 def poll():
-    print("ready", flush=True)
-    while not has_input_ended():
-        for _ in range(50):
-            os.path.exists("missing")
+    repeat(lambda: os.path.exists("missing"))
 
 
 with tempfile.TemporaryDirectory() as directory:
     os.chdir(directory)
-    mains = {"random": make_random_calls, "announce": check_announcements, "poll": poll}
+    kinds = {"random": RandomCalls, "threads": ThreadCalls, "capture": CaptureCalls}
+    mains = {name: functools.partial(make_random_calls, kind) for name, kind in kinds.items()}
+    mains |= {"announce": check_announcements, "poll": poll, "race": race}
+    mains |= {"idle-capture": capture_nothing, "worker-reads": read_in_worker}
     mains |= {"reopen": check_reopened, "limit": open_beyond_limit}
     mains[sys.argv[1]](*map(int, sys.argv[2:]))

@@ -28,6 +28,7 @@ use transport::Epoch;
 
 use crate::channels::protocol::ChannelId;
 use crate::proc_files::counters::ProcUsageFile;
+use crate::store::ContentKey;
 use crate::syscall::marshal::Request;
 
 /// A message from a body thread to its shadow thread.
@@ -122,7 +123,7 @@ pub enum FromBody {
     /// Sets the head of the thread's robust futex list, so that home's kernel releases its locks in home-shared memory
     /// if it dies. There is no reply.
     RobustList(RobustListHead),
-    /// Repeats a change that the guest has made to a descriptor with a snapshot. There is no reply.
+    /// Repeats a change that the guest has made to a descriptor. Only a leader sends it. There is no reply.
     DescriptorChange(DescriptorChange),
     /// Asks for [`ToBody::ChangesReceived`].
     ConfirmChanges,
@@ -132,11 +133,11 @@ pub enum FromBody {
     OutOfMemory,
     /// Writes the frame's tail to a descriptor with a grant, and asks for [`ToBody::WriteConfirmed`].
     Write(WriteBatch),
-    /// Asks for a [`ToBody::FileChunk`].
-    ReadAhead(Chunk),
+    /// Asks for a [`ToBody::FileChunk`], and whether the file still has the key of its snapshot.
+    ReadAhead(Chunk, Option<ContentKey>),
     /// Asks for a [`ToBody::FileSnapshot`] of the descriptor that the next call reads.
     RequestSnapshot(i32),
-    /// Creates a descriptor that the guest has given out. There is no reply.
+    /// Creates a descriptor that the guest has given out. Only a leader sends it. There is no reply.
     LocalOpen(LocalOpen),
     /// Asks for a [`ToBody::DescriptorTable`] ahead of the next reply.
     RequestDescriptorTable,
@@ -177,7 +178,7 @@ impl FromBody {
             | FromBody::CachedCalls(_)
             | FromBody::OutOfMemory
             | FromBody::Write(_)
-            | FromBody::ReadAhead(_)
+            | FromBody::ReadAhead(..)
             | FromBody::RequestSnapshot(_)
             | FromBody::LocalOpen(_)
             | FromBody::RequestDescriptorTable
@@ -265,9 +266,10 @@ pub enum ToBody {
     LocksReleased,
     /// The guest must apply the [update](file_cache::Update) with this number before it answers another call.
     PromiseWithdrawn(u64),
-    /// A snapshot of the file that the next reply has opened or read. The frame's tail holds its first bytes.
-    FileSnapshot(Snapshot),
-    /// Home has queued all earlier changes to descriptors. It applies them wherever the thread runs next.
+    /// A snapshot of the file that the next reply has opened, read or truncated. The frame's tail holds its first bytes. With a key,
+    /// its chunks may be taken from the page store.
+    FileSnapshot(Snapshot, Option<ContentKey>),
+    /// Home has queued all earlier changes to descriptors. It applies them before any later call of the process.
     ChangesReceived,
     /// Home has executed a [`FromBody::Write`].
     WriteConfirmed {
@@ -276,8 +278,8 @@ pub enum ToBody {
         /// Whether the guest may accept more writes to that descriptor.
         is_granted: bool,
     },
-    /// The frame's tail holds this chunk, or nothing if home cannot read it without waiting.
-    FileChunk(Chunk),
+    /// The frame's tail holds this chunk, or nothing if home cannot read it without waiting. With a key, it may be stored.
+    FileChunk(Chunk, Option<ContentKey>),
     /// The process's descriptors at the end of a call, whose reply follows.
     DescriptorTable {
         /// Sequence number of the call.

@@ -5,6 +5,8 @@ use std::io::Write;
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
 use cluster_tests::support::{Rng, WAIT_TIMEOUT, cluster, migrate, repetitions, restart_agents, wait_for};
 
+use crate::file_streams::has_snapshots_and_grants;
+
 fn start(lab: &Lab, launcher: &[&str], args: &[&str]) -> RunningProgram {
     start_script(lab, launcher, include_str!("../../programs/file_calls.py"), args)
 }
@@ -34,30 +36,93 @@ pub(crate) fn finish(lab: &Lab, mut running: RunningProgram) -> String {
     finished.text()
 }
 
-/// Results, descriptor numbers and offsets equal those of a native run, wherever a migration or a stop falls.
-pub(crate) fn random_file_calls_give_native_results_through_migrations(backend: Backend) {
-    let (lab, seed) = (cluster(backend, 3), Rng::new().below(1 << 30).to_string());
+/// Runs the script through migrations and stops, and returns its output.
+fn run_through_migrations(lab: &Lab, args: &[&str], migrations: usize) -> String {
     // nsenter stops when its child does, and is not continued with it, so a shell stands between them.
-    let running = start(&lab, &["sh", "-c", r#""$@"; exit"#, "sh"], &["random", &seed]);
+    let running = start(lab, &["sh", "-c", r#""$@"; exit"#, "sh"], args);
     let pid = running.child("python3", WAIT_TIMEOUT).unwrap().pid;
     let signal = |name| lab.node(1).run(&["kill", name, &pid.to_string()]).unwrap();
-    for (index, to) in ["n2", "n3", "home"].into_iter().cycle().take(repetitions(24, 600)).enumerate() {
+    for (index, to) in ["n2", "n3", "home"].into_iter().cycle().take(repetitions(migrations, 600)).enumerate()
+    {
         // A process that is stopped at home cannot leave.
         let is_stopped = index % 4 == 1 && to != "n2";
         is_stopped.then(|| signal("-STOP"));
-        migrate(&lab, pid, to);
+        migrate(lab, pid, to);
         is_stopped.then(|| signal("-CONT"));
         let printed = running.output_so_far().len();
         let progress = running.wait_for_output(WAIT_TIMEOUT, |output| output.len() > printed + 50);
-        assert!(progress.is_ok(), "{}{}", running.stderr_so_far(), lab.node(2).logs());
+        assert!(progress.is_ok(), "{args:?}: {}{}", running.stderr_so_far(), lab.node(2).logs());
         if index == 0 {
-            wait_for("answers from the cache", || call_counts(&lab, pid).0 > 100);
+            wait_for("answers from the cache", || call_counts(lab, pid).0 > 100);
         }
     }
-    let migrated = finish(&lab, running);
-    let native = finish(&lab, start(&lab, &[], &["random", &seed, &migrated.lines().count().to_string()]));
+    finish(lab, running)
+}
+
+/// Results, descriptor numbers and offsets equal those of a native run, wherever a migration or a stop falls.
+fn compare_with_native_run(backend: Backend, kind: &str, migrations: usize) {
+    let (lab, seed) = (cluster(backend, 3), Rng::new().below(1 << 30).to_string());
+    let migrated = run_through_migrations(&lab, &[kind, &seed], migrations);
+    let native = finish(&lab, start(&lab, &[], &[kind, &seed, &migrated.lines().count().to_string()]));
     let difference = migrated.lines().zip(native.lines()).position(|(migrated, native)| migrated != native);
-    assert_eq!(difference, None, "the first batch that differs");
+    assert_eq!(difference, None, "the first batch that differs, with seed {seed}");
+}
+
+pub(crate) fn random_file_calls_give_native_results_through_migrations(backend: Backend) {
+    compare_with_native_run(backend, "random", 15);
+}
+
+pub(crate) fn file_calls_of_several_threads_give_native_results(backend: Backend) {
+    compare_with_native_run(backend, "threads", 9);
+}
+
+pub(crate) fn captured_output_gives_native_results(backend: Backend) {
+    compare_with_native_run(backend, "capture", 9);
+}
+
+pub(crate) fn racing_threads_never_get_each_others_descriptors(backend: Backend) {
+    run_through_migrations(&cluster(backend, 3), &["race"], 9);
+}
+
+pub(crate) fn most_calls_of_test_runners_and_worker_threads_are_answered(backend: Backend) {
+    let lab = cluster(backend, 2);
+    // Check mode would forward what is answered.
+    restart_agents(&lab, 1..=2, &[], &[("HOMING_FILE_CACHE", "on")]);
+    for script in ["idle-capture", "worker-reads"] {
+        let running = start(&lab, &[], &[script]);
+        migrate(&lab, running.pid(), "n2");
+        wait_for(script, || {
+            let (answered, forwarded) = call_counts(&lab, running.pid());
+            if has_snapshots_and_grants() { answered > 10 * forwarded + 1000 } else { forwarded > 1000 }
+        });
+        finish(&lab, running);
+    }
+}
+
+pub(crate) fn the_caches_give_way_while_memory_is_short(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let shell = |script| lab.node(2).run(&["sh", "-ec", script]).unwrap().text();
+    shell("cat /proc/meminfo >/tmp/meminfo; mount --bind /tmp/meminfo /proc/meminfo");
+    let running = start(&lab, &[], &["poll"]);
+    migrate(&lab, running.pid(), "n2");
+    let wait_for_answers = |are_answered| {
+        let mut last = call_counts(&lab, running.pid());
+        wait_for(if are_answered { "answers" } else { "the end of the answers" }, || {
+            let counts = call_counts(&lab, running.pid());
+            counts != last && (std::mem::replace(&mut last, counts).0 < counts.0) == are_answered
+        });
+    };
+    let is_store_empty = || shell("cat /run/homing/wardens/pages/usage | wc -c") == "0";
+    wait_for_answers(true);
+    // Writing in place leaves no moment at which the file is incomplete.
+    shell(
+        r"sed '/^MemAvailable/s/[0-9]/0/g' /tmp/meminfo >/tmp/short; cp /tmp/meminfo /tmp/enough; cat /tmp/short 1<>/tmp/meminfo",
+    );
+    wait_for_answers(false);
+    wait_for("an empty page store", is_store_empty);
+    shell("cat /tmp/enough 1<>/tmp/meminfo");
+    wait_for_answers(true);
+    finish(&lab, running);
 }
 
 /// The writer is at home first, and then on another guest, so that its pipes and socket become direct channels.

@@ -19,7 +19,7 @@ fn wait_for_answers(lab: &Lab, pid: u32, count: u64) {
     });
 }
 
-fn has_snapshots_and_grants() -> bool {
+pub(crate) fn has_snapshots_and_grants() -> bool {
     machine::sys::stat::cached_stat(File::open("/").unwrap().as_fd(), c"").is_ok()
 }
 

@@ -49,6 +49,31 @@ fn main() -> ExitCode {
         )
         .on(
             Backend::Namespaces,
+            "file_calls_of_several_threads_give_native_results",
+            file_cache::file_calls_of_several_threads_give_native_results,
+        )
+        .on(
+            Backend::Namespaces,
+            "captured_output_gives_native_results",
+            file_cache::captured_output_gives_native_results,
+        )
+        .on(
+            Backend::Namespaces,
+            "racing_threads_never_get_each_others_descriptors",
+            file_cache::racing_threads_never_get_each_others_descriptors,
+        )
+        .on(
+            Backend::Namespaces,
+            "most_calls_of_test_runners_and_worker_threads_are_answered",
+            file_cache::most_calls_of_test_runners_and_worker_threads_are_answered,
+        )
+        .on(
+            Backend::Namespaces,
+            "the_caches_give_way_while_memory_is_short",
+            file_cache::the_caches_give_way_while_memory_is_short,
+        )
+        .on(
+            Backend::Namespaces,
             "an_announced_change_is_never_missed",
             file_cache::an_announced_change_is_never_missed,
         )
@@ -221,6 +246,11 @@ fn main() -> ExitCode {
             Backend::Namespaces,
             "a_library_is_fetched_once_until_it_changes",
             stored_pages::a_library_is_fetched_once_until_it_changes,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_data_file_is_sent_once_until_it_changes",
+            stored_pages::a_data_file_is_sent_once_until_it_changes,
         )
         .on(
             Backend::Namespaces,

@@ -1,4 +1,4 @@
-//! A guest keeps the pages of libraries, and never shows their old content to a later program.
+//! A guest keeps the pages of libraries and data files, and never shows their old content to a later program.
 
 use std::fs::{self, Permissions};
 use std::io::Write;
@@ -6,8 +6,10 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-use cluster_tests::lab::{Backend, Lab, Program, programs_dir};
-use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, wait_for};
+use cluster_tests::lab::{Backend, Lab, Program, User, programs_dir};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, restart_agents, wait_for};
+
+use crate::file_streams::has_snapshots_and_grants;
 
 pub(crate) fn a_library_is_fetched_once_until_it_changes(backend: Backend) {
     // The nodes' own files are on tmpfs, whose pages are never stored.
@@ -20,7 +22,8 @@ pub(crate) fn a_library_is_fetched_once_until_it_changes(backend: Backend) {
         fs::set_permissions(path, Permissions::from_mode(0o644)).unwrap();
     }
     let lab = cluster(backend, 2);
-    let run = || read_away(&lab, &[rewritten.to_str().unwrap(), replaced.to_str().unwrap()]);
+    let paths = [rewritten.to_str().unwrap(), replaced.to_str().unwrap()];
+    let run = || run_away(&lab, &Program::new("python3").args(&["-c", MAPPER]).args(&paths));
     wait_until_storable(&successor);
     let ((first, cold_bytes), (second, warm_bytes)) = (run(), run());
     assert_eq!([first, second], ["a b", "a b"]);
@@ -36,6 +39,40 @@ pub(crate) fn a_library_is_fetched_once_until_it_changes(backend: Backend) {
     assert_eq!(run().0, "c d");
 }
 
+pub(crate) fn a_data_file_is_sent_once_until_it_changes(backend: Backend) {
+    let file = tempfile::NamedTempFile::new_in(programs_dir().unwrap()).unwrap();
+    file.as_file().set_permissions(Permissions::from_mode(0o644)).unwrap();
+    let path = file.into_temp_path();
+    let rewrite = |offset: u64, data: &[u8]| {
+        fs::File::options().write(true).open(&path).unwrap().write_all_at(data, offset).unwrap();
+    };
+    rewrite(0, &(0..DATA_BYTES).map(|offset| (offset % 251).try_into().unwrap()).collect::<Vec<u8>>());
+    let lab = cluster(backend, 2);
+    // Check mode would forward every read.
+    restart_agents(&lab, 1..=2, &[], &[("HOMING_FILE_CACHE", "on")]);
+    let reader = Program::new("python3").args(&["-c", READER, path.to_str().unwrap()]).user(User::Worker);
+    let received_for_native_result = || {
+        let (digest, bytes) = run_away(&lab, &reader);
+        assert!(
+            lab.node(1)
+                .run(&["md5sum", path.to_str().unwrap()])
+                .unwrap()
+                .text()
+                .starts_with(&format!("{digest} "))
+        );
+        bytes
+    };
+    wait_until_storable(&path);
+    let (cold_bytes, warm_bytes) = (received_for_native_result(), received_for_native_result());
+    assert!(cold_bytes > DATA_BYTES, "{cold_bytes} bytes");
+    assert!(warm_bytes < DATA_BYTES / 4 || !has_snapshots_and_grants(), "{warm_bytes} bytes");
+
+    rewrite(DATA_BYTES as u64 / 2, b"changed");
+    received_for_native_result();
+    wait_until_storable(&path);
+    assert!(received_for_native_result() > DATA_BYTES);
+}
+
 fn library(fill: u8) -> Vec<u8> {
     let mut content = b"\x7fELF".to_vec();
     content.resize(LIBRARY_BYTES, fill);
@@ -48,9 +85,9 @@ fn wait_until_storable(path: &Path) {
     wait_for("the library to age", || modified.elapsed().is_ok_and(|age| age > Duration::from_millis(2100)));
 }
 
-/// Maps and reads the files at `n2`. Returns the distinct bytes of each, and how much that node received meanwhile.
-fn read_away(lab: &Lab, paths: &[&str]) -> (String, usize) {
-    let mut running = lab.node(1).exec(&Program::new("python3").args(&["-c", READER]).args(paths)).unwrap();
+/// Runs a program at `n2`. Returns its last line, and how much that node received meanwhile.
+fn run_away(lab: &Lab, program: &Program) -> (String, usize) {
+    let mut running = lab.node(1).exec(program).unwrap();
     let mut stdin = running.stdin().unwrap();
     running.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
     migrate(lab, running.pid(), "n2");
@@ -68,7 +105,23 @@ fn received_bytes(lab: &Lab) -> usize {
 
 const LIBRARY_BYTES: usize = 2 << 20;
 
+/// It ends within a page.
+const DATA_BYTES: usize = 20_000_001;
+
+/// Its first read ends within a page too.
 const READER: &str = r#"
+import hashlib, os, sys
+print("ready", flush=True)
+sys.stdin.readline()
+fd = os.open(sys.argv[1], os.O_RDONLY)
+digest = hashlib.md5(os.read(fd, 5001))
+while block := os.read(fd, 30_000):
+    digest.update(block)
+print(digest.hexdigest())
+"#;
+
+/// It prints the distinct bytes of each file.
+const MAPPER: &str = r#"
 import mmap, os, sys
 print("ready", flush=True)
 sys.stdin.readline()

@@ -20,6 +20,8 @@ pub(crate) enum TableEffect {
     Opens,
     /// The result is a duplicate of this descriptor.
     Duplicates(i32),
+    /// The result is an existing or new descriptor, which is now a duplicate of this one.
+    Replaces(i32),
     Closes(i32),
     Unknown,
 }
@@ -37,6 +39,11 @@ pub(crate) struct PathCall {
 pub(crate) enum Kind {
     Path(PathCall),
     Descriptor(i32, Operation),
+    /// A dup2(2) with two different descriptors.
+    Duplicate {
+        old: i32,
+        new: i32,
+    },
     GetCwd {
         buffer: u64,
         size: u64,
@@ -93,6 +100,8 @@ pub(crate) enum Operation {
     GetStatusFlags,
     GetCloseOnExec,
     SetCloseOnExec(bool),
+    /// An `ftruncate` to length 0.
+    Truncate,
     Close,
 }
 
@@ -193,9 +202,9 @@ impl Call {
                 Kind::Descriptor(fd, Operation::List { buffer: second, count: third })
             }
             libc::SYS_fcntl => decode_fcntl(fd, int(second), int(third)),
-            libc::SYS_write | libc::SYS_writev | libc::SYS_pwrite64 | libc::SYS_dup => {
-                Kind::Harmless(Some(fd))
-            }
+            libc::SYS_ftruncate if second == 0 => Kind::Descriptor(fd, Operation::Truncate),
+            libc::SYS_dup2 if fd != int(second) => Kind::Duplicate { old: fd, new: int(second) },
+            nr if uses_only_first_descriptor(nr) => Kind::Harmless(Some(fd)),
             nr if leaves_descriptors_alone(nr) => Kind::Harmless(None),
             _ => Kind::Other,
         };
@@ -203,6 +212,7 @@ impl Call {
             libc::SYS_open | libc::SYS_openat => TableEffect::Opens,
             libc::SYS_dup => TableEffect::Duplicates(fd),
             libc::SYS_fcntl if is_duplication(int(second)) => TableEffect::Duplicates(fd),
+            libc::SYS_dup2 if kind != Kind::Other => TableEffect::Replaces(fd),
             libc::SYS_close => TableEffect::Closes(fd),
             // A new limit can take away free numbers.
             libc::SYS_prlimit64 if third != 0 => TableEffect::Unknown,
@@ -227,26 +237,52 @@ fn is_duplication(command: i32) -> bool {
     matches!(command, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC)
 }
 
-/// Returns whether a frequent call is known to create, close, share and move no descriptor.
+/// Returns whether a frequent call is known to close, share and move no descriptor but its first argument.
+fn uses_only_first_descriptor(nr: i64) -> bool {
+    matches!(
+        nr,
+        libc::SYS_dup
+            | libc::SYS_fdatasync
+            | libc::SYS_fsync
+            | libc::SYS_ftruncate
+            | libc::SYS_pwrite64
+            | libc::SYS_recvfrom
+            | libc::SYS_sendto
+            | libc::SYS_write
+            | libc::SYS_writev
+    )
+}
+
+/// Returns whether a frequent or blocking call is known to create, close, share and move no descriptor.
 fn leaves_descriptors_alone(nr: i64) -> bool {
     matches!(
         nr,
         libc::SYS_chmod
             | libc::SYS_clock_nanosleep
+            | libc::SYS_epoll_pwait
+            | libc::SYS_epoll_wait
             | libc::SYS_fadvise64
             | libc::SYS_fstatfs
             | libc::SYS_getppid
             | libc::SYS_mkdir
+            | libc::SYS_nanosleep
+            | libc::SYS_pause
             | libc::SYS_poll
+            | libc::SYS_ppoll
             | libc::SYS_prlimit64
             | libc::SYS_pselect6
             | libc::SYS_rename
+            | libc::SYS_rmdir
+            | libc::SYS_rt_sigtimedwait
+            | libc::SYS_select
             | libc::SYS_statfs
             | libc::SYS_statx
             | libc::SYS_sysinfo
             | libc::SYS_uname
             | libc::SYS_unlink
             | libc::SYS_unlinkat
+            | libc::SYS_wait4
+            | libc::SYS_waitid
     )
 }
 

@@ -10,6 +10,7 @@
 //! 1. Home watches a file before it looks at it. It promises nothing about a file that is open for writing, because
 //!    writes through a mapping cause no event. When a process opens a file, home withdraws the promise. For a *held* file, which
 //!    home keeps open, it probes for a writer instead, and then reads the events again in case the writer has gone already.
+//!    An empty file without a name may have writers: home looks at it again whenever it reads the events.
 //! 2. Before every message to a thread, home reads the pending events. The message is preceded by the number of the last
 //!    withdrawal, and the guest answers nothing until it has applied that [`Update`].
 //! 3. After any other input, such as data on a direct channel, each thread must complete a forwarded call first.
@@ -24,6 +25,7 @@ mod guest;
 mod home;
 mod mode;
 mod protocol;
+mod reach;
 mod tree;
 
 pub use call::{Answer, Call};
@@ -34,3 +36,4 @@ pub use protocol::{
     BATCH_BYTES_MAX, CHUNK_BYTES, Chunk, DescriptorChange, DescriptorTable, FileId, LocalOpen, Lookup,
     Snapshot, Update, WriteBatch,
 };
+pub use reach::Reach;

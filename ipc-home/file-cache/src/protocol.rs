@@ -92,7 +92,7 @@ pub(crate) struct HeldFile {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FileId(pub(crate) u64);
 
-/// A descriptor of a held file that the guest has given out. Home creates it before the thread's next call.
+/// A descriptor of a held file that the guest has given out. Home creates it before the process's next call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalOpen {
     /// The number of the descriptor.
@@ -104,13 +104,15 @@ pub struct LocalOpen {
     pub(crate) offset: u64,
 }
 
-/// The first 64 descriptors of a process with one thread, at the end of a call.
+/// The first 64 descriptors of a process, at the end of a call.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescriptorTable {
     /// Bit n is set if descriptor n is open.
     pub(crate) used: u64,
     /// The descriptors of directories.
     pub(crate) directories: Vec<(i32, InodeId)>,
+    /// Bit n is set if closing descriptor n can wait for a file server, even if it has a duplicate.
+    pub(crate) remote: u64,
     /// Whether the guest may give out the free numbers.
     pub(crate) allows_local_opens: bool,
 }
@@ -131,7 +133,7 @@ pub struct Context {
     pub(crate) gid: u32,
 }
 
-/// A promise about a regular file that only one descriptor of one thread reads at this offset. Its first bytes are sent along.
+/// A promise about the regular file behind a descriptor, for one thread. Its first bytes are sent along.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
     pub(crate) fd: i32,
@@ -141,6 +143,16 @@ pub struct Snapshot {
     pub(crate) stat: Vec<u8>,
     pub(crate) size: u64,
     pub(crate) offset: u64,
+    pub(crate) kind: SnapshotKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SnapshotKind {
+    /// No other descriptor shares the offset, so the guest may move it.
+    ReadOnly,
+    /// The file is empty, has no name, and is open for reading and writing at offset 0. Other descriptors may share that
+    /// offset, since no answered call changes it or the file.
+    Empty,
 }
 
 impl Snapshot {
@@ -148,6 +160,12 @@ impl Snapshot {
     #[must_use]
     pub fn fd(&self) -> i32 {
         self.fd
+    }
+
+    /// Returns whether the file is so large that the guest reads it in [chunks](Chunk).
+    #[must_use]
+    pub fn has_chunks(&self) -> bool {
+        self.size > SNAPSHOT_BYTES_MAX as u64
     }
 }
 
@@ -202,13 +220,20 @@ impl Detail {
     }
 }
 
-/// A change that the guest has made to a descriptor with a snapshot. Home applies it before the thread's next call.
+/// A change that the guest has made to a descriptor. Home applies it before the process's next call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DescriptorChange {
     /// The descriptor now has this file offset.
     Seek(i32, u64),
     /// The descriptor was closed.
     Close(i32),
+    /// One open descriptor has replaced another, which was not the last one for its open file description.
+    Duplicate {
+        /// The first argument of dup2(2).
+        old: i32,
+        /// Its second argument.
+        new: i32,
+    },
 }
 
 /// Identifies [`CHUNK_BYTES`] of a file that has a [`Snapshot`], or all that are left. They are valid as long as it is.

@@ -1,43 +1,70 @@
-//! The deputy's part of the [file cache](file_cache): the files that can have a snapshot, their content, and the changes that the guest
-//! makes to their descriptors.
+//! The deputy's part of the [file cache](file_cache): the files that can have a snapshot, and their content.
 
 use std::fs::File;
-use std::os::fd::AsFd;
+use std::time::SystemTime;
 
 use bytes::Bytes;
-use file_cache::{CHUNK_BYTES, Chunk, DescriptorChange, HeldDescriptor, LocalOpen};
+use file_cache::{CHUNK_BYTES, Chunk, Reach};
 use machine::pid::LocalPid;
-use machine::sys::Errno;
-use migration::process::descriptors::install_descriptor;
-use migration::process::tracee::TraceError;
+use machine::sys::kcmp;
 use rustix::fs::{OFlags, fcntl_getfl};
 
+use super::Deputy;
+use super::content_keys::has_version;
 use super::execute::CallExecutor;
 use super::in_warden::LENGTH_BYTES;
 use super::state::{Effect, Thread};
 use super::work::Work;
-use super::{Deputy, TraceResult};
 use crate::protocol::{NextRead, ToBody};
+use crate::store::ContentKey;
 
 impl Deputy {
-    /// Duplicates a descriptor of a thread, if no other thread can use it and it only reads a regular
-    /// file on a local file system.
+    /// Returns the process of a thread.
+    #[must_use]
+    pub fn pid_of(&self, tid: LocalPid) -> Option<LocalPid> {
+        self.threads.get(&tid).map(|thread| thread.pid)
+    }
+
+    /// Duplicates a readable descriptor of a regular file on a local file system, if no other thread's call can affect it.
     pub fn file_for_snapshot(&mut self, tid: LocalPid, fd: i32) -> Option<File> {
-        (self.processes.contains_key(&tid) && self.threads_of(tid).count() == 1).then_some(())?;
-        let file = self.processes.get_mut(&tid)?.in_warden.duplicate(tid, fd)?;
+        let pid = self.pid_of(tid).filter(|pid| self.is_undisturbed(*pid, tid, Reach::descriptor(fd)))?;
+        let file = self.processes.get_mut(&pid)?.in_warden.duplicate(pid, fd)?;
         let flags = fcntl_getfl(&file).ok()?;
-        (!flags.intersects(OFlags::ACCMODE | OFlags::PATH | OFlags::DIRECT)).then_some(file)
+        (!flags.intersects(OFlags::WRONLY | OFlags::PATH | OFlags::DIRECT)).then_some(file)
+    }
+
+    /// Returns whether a thread has its leader's descriptors, and no other thread has work that can affect `subject`. The
+    /// guest does not know of calls that began before the family arrived there.
+    fn is_undisturbed(&self, pid: LocalPid, tid: LocalPid, subject: Reach) -> bool {
+        let can_affect = |nr, first_arg| Reach::of_system_call(nr, first_arg).overlaps(subject);
+        let is_disturbing = |thread: &Thread| {
+            let mut queued = thread.calls.queue.iter().filter_map(Work::as_call);
+            thread.shadow.current_call().is_some_and(|call| can_affect(call.nr, call.first_arg))
+                || queued.any(|call| can_affect(call.nr, call.first_arg))
+        };
+        (tid == pid || kcmp::share_files(pid, tid))
+            && !self.threads_of(pid).filter(|thread| thread.calls.tid != tid).any(is_disturbing)
     }
 
     /// Sends a part of a file that the program could read itself, without moving its offset.
-    pub(super) fn send_chunk(&mut self, tid: LocalPid, chunk: Chunk) {
+    pub(super) fn send_chunk(&mut self, tid: LocalPid, chunk: Chunk, key: Option<ContentKey>) {
         let is_confined = self.is_confined();
         let read =
             NextRead { fd: chunk.fd.cast_unsigned().into(), offset: Some(chunk.offset), bytes: CHUNK_BYTES };
-        let process = self.processes.get_mut(&tid).filter(|_| !is_confined);
-        let outputs = process.and_then(|process| process.in_warden.preview_read(tid, read));
-        let tail = outputs.map(|outputs| Bytes::from(outputs).slice(LENGTH_BYTES..)).unwrap_or_default();
-        self.effects.push_back(Effect::SendToBody { tid, message: ToBody::FileChunk(chunk), tail });
+        let pid = self.pid_of(tid).filter(|_| !is_confined);
+        let preview =
+            pid.and_then(|pid| self.processes.get_mut(&pid)?.in_warden.preview_with_file(pid, read));
+        // The descriptor can be replaced at any time, so only the file that was read can vouch for the key.
+        let key =
+            key.filter(|key| preview.as_ref().is_some_and(|(_, file)| has_version(file.metadata(), key)));
+        let tail = preview.map(|(outputs, _)| Bytes::from(outputs).slice(LENGTH_BYTES..)).unwrap_or_default();
+        self.effects.push_back(Effect::SendToBody { tid, message: ToBody::FileChunk(chunk, key), tail });
+    }
+
+    /// Returns the key of a file from [`Deputy::file_for_snapshot`], whose snapshot has just been taken.
+    #[must_use]
+    pub fn key_for_snapshot(&self, pid: LocalPid, file: &File) -> Option<ContentKey> {
+        self.content_keys()?.key_of_open_file(pid, file, SystemTime::now())
     }
 
     /// Returns whether a stopped thread may have a signal that has not been forwarded yet.
@@ -46,79 +73,18 @@ impl Deputy {
         self.threads.get(&tid).is_none_or(|thread| thread.shadow.has_pending_signal())
     }
 
-    /// Makes a parked thread repeat a change that its body has made. No signal can interrupt that.
-    pub(super) fn apply_descriptor_change(
-        &mut self,
-        thread: &mut Thread,
-        change: DescriptorChange,
-    ) -> TraceResult {
-        let (DescriptorChange::Seek(fd, _) | DescriptorChange::Close(fd)) = change;
-        let number = u64::from(fd.cast_unsigned());
-        let (nr, offset, _last_reference) = match change {
-            DescriptorChange::Seek(_, offset) => (libc::SYS_lseek, offset, None),
-            DescriptorChange::Close(_) => {
-                // The last close of a deleted file waits for the disk, possibly longer than an injected call may take.
-                let process = self.processes.get_mut(&thread.pid);
-                (libc::SYS_close, 0, process.and_then(|process| process.in_warden.duplicate(thread.pid, fd)))
-            }
-        };
-        self.mirror_call(thread, nr, [number, offset])
-    }
-
-    /// Returns whether a process's descriptors stay as they are until the next message of its only thread.
+    /// Returns whether a process's descriptors stay as they are until its guest sends another call.
     #[must_use]
     pub fn has_settled_descriptors(&self, tid: LocalPid) -> bool {
-        let is_idle =
-            |thread: &Thread| thread.calls.queue.is_empty() && thread.shadow.current_call().is_none();
-        self.threads.get(&tid).is_some_and(|thread| thread.pid == tid && is_idle(thread))
-            && self.has_private_descriptors(tid)
+        self.threads.get(&tid).is_some_and(|thread| {
+            thread.calls.queue.is_empty()
+                && thread.shadow.current_call().is_none()
+                && self.is_undisturbed(thread.pid, tid, Reach::TABLE)
+                && !self.shares_descriptors_or_cwd(thread.pid)
+        })
     }
 
-    /// Handles a [`FromBody::LocalOpen`](crate::protocol::FromBody::LocalOpen) of this held file.
-    pub fn on_local_open(&mut self, tid: LocalPid, open: LocalOpen, file: HeldDescriptor) {
-        if let Some(thread) =
-            self.threads.get_mut(&tid).filter(|thread| thread.pid == tid && self.confinement.is_none())
-        {
-            thread.calls.enqueue(Work::LocalOpen(open, file));
-            self.wake_thread(tid);
-        }
-    }
-
-    /// Gives a parked thread the descriptor that its body has opened.
-    pub(super) fn apply_local_open(
-        &mut self,
-        thread: &mut Thread,
-        open: LocalOpen,
-        held: &HeldDescriptor,
-    ) -> TraceResult {
-        let (pid, is_job_stopped) = (thread.pid, thread.signals.is_job_stopped && !self.is_recalled);
-        let memory = &self.processes.get(&pid).ok_or(TraceError::Died(pid))?.memory.proc_mem;
-        let scratch = (memory, self.tracer.reserved_region.scratch_address());
-        let outcome = match held.open_again(open) {
-            Ok(file) => thread.shadow.inject_keeping_stop(is_job_stopped, |injector| {
-                let descriptor = (file.as_fd(), open.flags & libc::O_CLOEXEC != 0);
-                install_descriptor(injector, pid, scratch, descriptor, open.fd.cast_unsigned().into())
-            })?,
-            Err(error) => Err(error.into()),
-        };
-        if let Err(errno) = outcome {
-            self.fail_late(thread, format!("open of descriptor {}", open.fd), errno);
-        }
-        Ok(())
-    }
-
-    /// Reports the failure of a call that the guest has completed. The thread executes nothing more, since its program has
-    /// gone on as if the call had succeeded.
-    pub(super) fn fail_late(&mut self, thread: &mut Thread, call: String, errno: Errno) {
-        thread.calls.discard_all_work();
-        self.effects.push_back(Effect::LateFailure { pid: thread.pid, call, errno });
-    }
-
-    /// Makes a process exit after [`Effect::LateFailure`].
-    pub fn exit_after_late_failure(&mut self, pid: LocalPid, status: i32) {
-        if let Some(thread) = self.threads.get_mut(&pid) {
-            thread.calls.queue.push_back(Work::Exit { nr: libc::SYS_exit_group, status });
-            self.wake_thread(pid);
-        }
+    pub(super) fn shares_descriptors_or_cwd(&self, pid: LocalPid) -> bool {
+        self.pids().any(|other| other != pid && kcmp::share_files_or_cwd(pid, other))
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct ThreadCalls {
     pub(super) announced_read: Option<NextRead>,
     /// The piece of a large read that follows the call that arrived last.
     pub(super) next_read: Option<NextRead>,
-    /// Whether all work from the guest is dropped, because a write or `open` that the program relies on has failed.
+    /// Whether all work from the guest is dropped, because a call that the guest has completed has failed.
     is_discarding: bool,
 }
 
@@ -82,6 +82,10 @@ impl ThreadCalls {
                 "a shadow thread's work queue is full; dropping the work item"
             ),
         }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.queue.len() >= QUEUED_WORK_MAX
     }
 
     /// Drops the queued work, and all that the guest sends from now on.

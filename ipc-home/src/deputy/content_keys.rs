@@ -1,4 +1,4 @@
-//! Decides which mapped files a guest may keep in its [page store](crate::store), and names their content.
+//! Decides which mapped or read files a guest may keep in its [page store](crate::store), and names their content.
 //!
 //! A key contains the file's ctime. It is given only to a file that has no writer and whose ctime is older than the
 //! granularity of any timestamp. A later writer of the file must open it first, and the kernel then sets a new ctime
@@ -6,10 +6,11 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::fs::Metadata;
+use std::fs::{File, Metadata};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io;
 use std::ops::Range;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -103,17 +104,7 @@ impl ContentKeys {
         if let Some(key) = self.examined.borrow().get(&version) {
             return *key;
         }
-        let age = now.duration_since(UNIX_EPOCH + Duration::from_nanos(version.changed_ns)).ok()?;
-        if age < UNCHANGED_TIME_MIN {
-            return None;
-        }
-        let traits = FileTraits {
-            file_system: fstatfs(inode).ok()?.f_type,
-            is_nosuid: fstatvfs(inode).ok()?.f_flag.contains(StatVfsMountFlags::NOSUID),
-            has_birth_time: version.born_ns != 0,
-            owner: metadata.uid(),
-            mode: metadata.mode(),
-        };
+        let traits = FileTraits::of_settled(inode.as_fd(), &metadata, version, now)?;
         let mut key = None;
         if traits.has_reliable_ctime() {
             let (file, mut magic) = (inode.open(false).ok()?, [0; 4]);
@@ -136,9 +127,24 @@ impl ContentKeys {
         key
     }
 
+    /// Returns the key of a file that the process has open for reading. It does not open the file again, since that would
+    /// withdraw its snapshot.
+    pub(super) fn key_of_open_file(&self, pid: LocalPid, file: &File, now: SystemTime) -> Option<ContentKey> {
+        let inode =
+            PinnedFile::from_descriptor(LocalPid::own(), file.as_raw_fd().unsigned_abs().into()).ok()?;
+        matches!(self.mounts.kind_of(pid, &inode)?, MountKind::Disk).then_some(())?;
+        let metadata = file.metadata().ok()?;
+        let version = Self::version(self.boot, &metadata)?;
+        let traits = FileTraits::of_settled(file.as_fd(), &metadata, version, now)?;
+        // Data files are never shared, so that no user can tell from a guest's speed what another has read.
+        let key = ContentKey { version, is_public: false };
+        let is_stable = traits.has_reliable_ctime() && lease::has_writers(file.as_fd()) == Ok(false);
+        (is_stable && has_version(file.metadata(), &key)).then_some(key)
+    }
+
     /// Returns whether a file still has this key.
     pub(super) fn is_current(&self, inode: &PinnedFile, key: &ContentKey) -> bool {
-        inode.metadata().is_ok_and(|metadata| Self::version(key.version.boot, &metadata) == Some(key.version))
+        has_version(inode.metadata(), key)
     }
 
     /// Returns the version of a regular file.
@@ -156,7 +162,30 @@ impl ContentKeys {
     }
 }
 
+/// Returns whether these are the attributes of the version that a key names.
+pub(super) fn has_version(metadata: io::Result<Metadata>, key: &ContentKey) -> bool {
+    metadata.is_ok_and(|metadata| ContentKeys::version(key.version.boot, &metadata) == Some(key.version))
+}
+
 impl FileTraits {
+    /// Returns the traits of a file, unless it has changed too recently.
+    fn of_settled(
+        file: BorrowedFd<'_>,
+        metadata: &Metadata,
+        version: FileVersion,
+        now: SystemTime,
+    ) -> Option<FileTraits> {
+        let age = now.duration_since(UNIX_EPOCH + Duration::from_nanos(version.changed_ns)).ok()?;
+        (age >= UNCHANGED_TIME_MIN).then_some(())?;
+        Some(FileTraits {
+            file_system: fstatfs(file).ok()?.f_type,
+            is_nosuid: fstatvfs(file).ok()?.f_flag.contains(StatVfsMountFlags::NOSUID),
+            has_birth_time: version.born_ns != 0,
+            owner: metadata.uid(),
+            mode: metadata.mode(),
+        })
+    }
+
     /// The group bits are also the upper limit (mask) of an ACL.
     fn only_root_writes(self) -> bool {
         self.owner == 0 && self.mode & (libc::S_IWGRP | libc::S_IWOTH) == 0
@@ -196,8 +225,7 @@ const EXAMINED_VERSIONS_MAX: usize = 4096;
 
 #[cfg(test)]
 mod tests {
-    use std::fs::{self, File};
-    use std::os::fd::AsRawFd;
+    use std::fs;
     use std::path::Path;
 
     use super::*;

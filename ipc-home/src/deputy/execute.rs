@@ -69,10 +69,15 @@ pub(super) struct AuthorizedCall {
 }
 
 impl Deputy {
-    /// Makes a parked thread repeat a call that its body has completed. The result is ignored.
-    pub(super) fn mirror_call(&self, thread: &mut Thread, nr: i64, args: [u64; 2]) -> TraceResult {
+    /// Makes a parked thread repeat a call that its body has completed.
+    pub(super) fn mirror_call(
+        &self,
+        thread: &mut Thread,
+        nr: i64,
+        args: [u64; 2],
+    ) -> TraceResult<Result<u64, Errno>> {
         let is_job_stopped = thread.signals.is_job_stopped && !self.is_recalled;
-        thread.shadow.inject_keeping_stop(is_job_stopped, |injector| injector.call(nr, args).map(drop))
+        thread.shadow.inject_keeping_stop(is_job_stopped, |injector| injector.call(nr, args))
     }
 
     /// Starts a work item in a shadow thread that is parked in a ptrace stop. An error means that the thread has died
@@ -88,6 +93,10 @@ impl Deputy {
             tracing::debug!(%tid, seq, nr, "a call raced with a forwarded signal and counts as interrupted");
             thread.calls.reply_result(&mut self.effects, seq, result);
             return Ok(());
+        }
+        if tid != pid && work.is_call() && self.has_changes_of_leader(thread) {
+            thread.calls.queue.push_front(work);
+            return self.apply_changes_of_leader(thread);
         }
         let Thread { calls, shadow, .. } = thread;
         match work {
@@ -131,6 +140,7 @@ impl Deputy {
             Work::RobustList => self.mirror_robust_list(thread)?,
             Work::DescriptorChange(change) => self.apply_descriptor_change(thread, change)?,
             Work::LocalOpen(open, file) => self.apply_local_open(thread, open, &file)?,
+            Work::ChangesOfLeader => self.apply_changes_of_leader(thread)?,
             Work::Write(batch, data) => self.start_batch(thread, batch, &data)?,
             Work::Exit { nr, status } => shadow.exit(nr, status)?,
             Work::ProcessKilled(signal) => self.kill_with_signal(thread, signal)?,
@@ -239,6 +249,9 @@ impl Deputy {
         if let Some(opened) = opened_descriptor(pid, call.nr, result) {
             self.effects.push_back(Effect::FileOpened(tid, opened));
             self.effects.extend(is_plain_open(call.nr).then_some(Effect::SnapshotPossible(tid, opened.fd)));
+        }
+        if i64::from(call.nr) == libc::SYS_ftruncate && result == 0 {
+            self.effects.extend(i32::try_from(call.first_arg).map(|fd| Effect::SnapshotPossible(tid, fd)));
         }
         let read = |offset, part: &mut [u8]| executor.read_output(&call, offset, part);
         let collected =

@@ -119,6 +119,11 @@ impl WardenExecutor {
     /// Returns the outputs that a read of the main thread would have now, without moving the file's offset. Returns
     /// `None` if the warden cannot tell, and at the end of the file.
     pub(super) fn preview_read(&mut self, pid: LocalPid, next: NextRead) -> Option<Vec<u8>> {
+        Some(self.preview_with_file(pid, next)?.0)
+    }
+
+    /// Like [`WardenExecutor::preview_read`], and also returns the file that was read.
+    pub(super) fn preview_with_file(&mut self, pid: LocalPid, next: NextRead) -> Option<(Vec<u8>, File)> {
         let count = usize::try_from(next.bytes.min(PAYLOAD_BYTES.into())).ok()?;
         let (mut file, file_system) = self.open_file(pid, next.fd)?;
         let start = next.offset.or_else(|| is_read_only(&file).then(|| file.stream_position().ok())?)?;
@@ -141,7 +146,7 @@ impl WardenExecutor {
             return None;
         }
         self.last_preview = (inode, start..end);
-        Some(read_into_answer(count, |buffer| file.read_at(buffer, start))?.outputs)
+        Some((read_into_answer(count, |buffer| file.read_at(buffer, start))?.outputs, file))
     }
 
     /// Duplicates a descriptor of a regular file on a local file system.

@@ -12,6 +12,7 @@ mod cached_files;
 mod calls;
 mod confined;
 mod content_keys;
+mod descriptor_changes;
 mod descriptors;
 mod execute;
 pub mod files;
@@ -260,7 +261,7 @@ impl Deputy {
             FromBody::LocalOpen(_) => {
                 return tracing::warn!(%tid, "the guest has opened a file that is not held");
             }
-            FromBody::ReadAhead(chunk) => return self.send_chunk(tid, chunk),
+            FromBody::ReadAhead(chunk, key) => return self.send_chunk(tid, chunk, key),
             FromBody::ConfirmChanges => {
                 let confirmation =
                     Effect::SendToBody { tid, message: ToBody::ChangesReceived, tail: Bytes::new() };
@@ -284,7 +285,9 @@ impl Deputy {
             }
             FromBody::RemoteAccess { seq, access } => Work::RemoteAccess { seq, access },
             FromBody::RobustList(_) | FromBody::DescriptorChange(_) if self.confinement.is_some() => return,
-            FromBody::DescriptorChange(change) => Work::DescriptorChange(change),
+            FromBody::DescriptorChange(change) => {
+                return self.queue_change(tid, Work::DescriptorChange(change));
+            }
             FromBody::Write(batch) => Work::Write(batch, tail),
             FromBody::RobustList(head) => {
                 thread.robust_list.head = head;

@@ -136,7 +136,7 @@ pub enum Effect {
     },
     /// This thread has opened a file. The reply to its call follows.
     FileOpened(LocalPid, ProcessFd),
-    /// This thread has opened a descriptor that may get a snapshot. The reply to its call follows.
+    /// This thread has opened or truncated a descriptor that may get a snapshot. The reply to its call follows.
     SnapshotPossible(LocalPid, i32),
     /// A call has failed that the guest has already completed. The process waits for
     /// [`Deputy::exit_after_late_failure`](super::Deputy::exit_after_late_failure).

@@ -34,7 +34,7 @@ impl Deputy {
         if !self.prepare_unmap(thread, &range) {
             return Ok(());
         }
-        self.mirror_call(thread, libc::SYS_munmap, [range.start, range.end - range.start])
+        self.mirror_call(thread, libc::SYS_munmap, [range.start, range.end - range.start]).map(drop)
     }
 
     /// Drops the records of a range. Returns false if the range must not be unmapped.

@@ -77,6 +77,7 @@ pub(super) struct QueuedCall {
 
 /// A work item for a shadow thread. `inputs` are the marshalled input buffers of a call. The `nr` of an exit is that of
 /// `exit` or `exit_group`. `RobustList` applies the latest head that the thread has received.
+/// `ChangesOfLeader` applies the changes to descriptors that are queued for a blocked leader.
 #[derive(Debug)]
 pub(super) enum Work {
     Call { seq: u64, request: Request, inputs: Bytes, attempt: CallAttempt },
@@ -89,6 +90,7 @@ pub(super) enum Work {
     RobustList,
     DescriptorChange(DescriptorChange),
     LocalOpen(LocalOpen, HeldDescriptor),
+    ChangesOfLeader,
     Write(WriteBatch, Bytes),
     SignalMask(u64),
     SignalAction(i32, SignalAction),
@@ -106,7 +108,7 @@ impl Work {
             Work::Clone { .. } => "clone",
             Work::RemoteAccess { .. } => "remote access",
             Work::RobustList => "robust list update",
-            Work::DescriptorChange(_) => "descriptor change",
+            Work::DescriptorChange(_) | Work::ChangesOfLeader => "descriptor change",
             Work::LocalOpen(..) => "new descriptor",
             Work::Write(..) => "batch of writes",
             Work::SignalMask(_) => "signal mask update",
@@ -131,7 +133,9 @@ impl Work {
     /// Returns whether `later` supersedes this item, provided that no barrier is queued between them.
     pub(super) fn is_replaced_by(&self, later: &Work) -> bool {
         match (self, later) {
-            (Work::SignalMask(_), Work::SignalMask(_)) | (Work::RobustList, Work::RobustList) => true,
+            (Work::SignalMask(_), Work::SignalMask(_))
+            | (Work::RobustList, Work::RobustList)
+            | (Work::ChangesOfLeader, Work::ChangesOfLeader) => true,
             (Work::SignalAction(signal, _), Work::SignalAction(other, _)) => signal == other,
             (
                 Work::DescriptorChange(DescriptorChange::Seek(fd, _)),
@@ -153,10 +157,15 @@ impl Work {
         matches!(self, Work::Write(..))
     }
 
+    pub(super) fn changes_descriptors(&self) -> bool {
+        matches!(self, Work::DescriptorChange(_) | Work::LocalOpen(..))
+    }
+
     /// Returns whether a later update must not replace one that precedes this item. An unblocked signal can kill the
     /// process before a write, and an offset may belong to an earlier descriptor with the same number.
     pub(super) fn is_barrier(&self) -> bool {
-        self.is_call() || matches!(self, Work::Write(..) | Work::LocalOpen(..))
+        let is_seek = matches!(self, Work::DescriptorChange(DescriptorChange::Seek(..)));
+        self.is_call() || self.is_write() || self.changes_descriptors() && !is_seek
     }
 
     /// Returns whether this work item needs a reply. Such items are rejected while the family comes home; the

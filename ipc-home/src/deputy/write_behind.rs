@@ -8,7 +8,7 @@ use bytes::Bytes;
 use file_cache::{BATCH_BYTES_MAX, WriteBatch};
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::{Errno, kcmp, stat};
+use machine::sys::{Errno, stat};
 use rustix::fs::{IFlags, OFlags, fcntl_getfl, fstatfs, ioctl_getflags};
 use rustix::process::Resource;
 
@@ -70,9 +70,8 @@ impl Deputy {
     }
 
     /// Returns whether no task but a process's main thread can replace its descriptors.
-    pub(super) fn has_private_descriptors(&self, pid: LocalPid) -> bool {
-        self.threads_of(pid).all(|thread| thread.calls.tid == pid)
-            && !self.pids().any(|other| other != pid && kcmp::share_files_or_cwd(pid, other))
+    fn has_private_descriptors(&self, pid: LocalPid) -> bool {
+        self.threads_of(pid).all(|thread| thread.calls.tid == pid) && !self.shares_descriptors_or_cwd(pid)
     }
 }
 

@@ -41,6 +41,8 @@ pub(super) struct Bodies {
     pub(super) permissions: FamilyPermissions,
     pub(super) outbox: Outbox,
     pub(super) descriptor_counters: DescriptorCounters,
+    /// Whether any direct channel is open or being opened.
+    pub(super) has_direct_channels: bool,
 }
 
 impl Bodies {

@@ -134,6 +134,7 @@ impl Guest {
                 permissions,
                 outbox: Outbox::default(),
                 descriptor_counters: handlers::DescriptorCounters::default(),
+                has_direct_channels: false,
             },
             handlers: Handlers::new(key),
             freeze: Freeze::default(),
@@ -157,6 +158,7 @@ impl Guest {
     /// Returns the next message for home or request to the warden. Order is preserved for each thread.
     pub fn next_effect(&mut self) -> Option<Effect> {
         self.serve_missing_pages();
+        self.serve_read_ahead();
         self.bodies.outbox.pop()
     }
 
@@ -322,13 +324,14 @@ impl Guest {
             ToBody::ComeHome { seq, is_mapping_too_large } => {
                 self.on_come_home_reply(tid, seq, is_mapping_too_large)
             }
+            ToBody::FileChunk(chunk, Some(key)) => self.store_chunk(&key, chunk.offset, tail),
             ToBody::Signal { number, info } => self.on_signal(tid, number, &info),
             // These concern only handlers.
             ToBody::FallBack(_)
             | ToBody::Reopened(_)
             | ToBody::PromiseWithdrawn(_)
-            | ToBody::FileSnapshot(_)
-            | ToBody::FileChunk(_)
+            | ToBody::FileSnapshot(..)
+            | ToBody::FileChunk(..)
             | ToBody::DescriptorTable { .. }
             | ToBody::WriteConfirmed { .. }
             | ToBody::ChangesReceived => {}

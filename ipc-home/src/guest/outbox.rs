@@ -1,6 +1,6 @@
 //! The queue of messages for home and of requests to the guest warden.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use file_cache::WriteLogs;
+use file_cache::{DescriptorChange, WriteLogs};
 use machine::pid::HomePid;
 use migration::travel::uffd_events::UffdEvents;
 
@@ -99,6 +99,14 @@ pub(super) struct MissingPage {
     pub(super) block: Range<u64>,
 }
 
+/// What the messages of a thread can be held back for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Hold {
+    DirectChannels,
+    /// Home must first receive changes to descriptors, which travel on the leader's stream.
+    DescriptorChanges,
+}
+
 /// The queue of messages for home and requests that the guest warden has yet to handle, and its statistics on system
 /// calls.
 #[derive(Debug, Default)]
@@ -106,7 +114,7 @@ pub(super) struct Outbox {
     effects: VecDeque<Effect>,
     pub(super) missing_pages: VecDeque<MissingPage>,
     /// The effects of threads whose messages are held back, by TID.
-    held: BTreeMap<HomePid, Vec<Effect>>,
+    held: BTreeMap<HomePid, (BTreeSet<Hold>, Vec<Effect>)>,
     /// The writes that the guest has completed ahead of home. They precede each later message of their thread.
     pub(super) writes: WriteLogs,
     /// The number of calls forwarded home.
@@ -147,8 +155,8 @@ impl Outbox {
         match message {
             FromBody::Call { request, .. }
                 if matches!(request.nr.into(), libc::SYS_write | libc::SYS_read) => {}
-            FromBody::DescriptorChange(_)
-            | FromBody::ReadAhead(_)
+            FromBody::DescriptorChange(DescriptorChange::Seek(..) | DescriptorChange::Close(_))
+            | FromBody::ReadAhead(..)
             | FromBody::RequestSnapshot(_)
             | FromBody::LocalOpen(_)
             | FromBody::RequestDescriptorTable
@@ -208,13 +216,18 @@ impl Outbox {
     }
 
     /// Holds back the thread's messages, including those already queued, until [`Outbox::release_messages`].
-    pub(super) fn hold_messages(&mut self, tid: HomePid) {
-        self.held.entry(tid).or_default();
+    pub(super) fn hold_messages(&mut self, tid: HomePid, reason: Hold) {
+        self.held.entry(tid).or_default().0.insert(reason);
     }
 
-    /// Puts the thread's held messages at the front of the queue.
-    pub(super) fn release_messages(&mut self, tid: HomePid) {
-        self.held.remove(&tid).into_iter().flatten().rev().for_each(|effect| self.effects.push_front(effect));
+    /// Puts the thread's held messages at the front of the queue, unless they are held for another reason too.
+    pub(super) fn release_messages(&mut self, tid: HomePid, reason: Hold) {
+        let Some((reasons, held)) = self.held.get_mut(&tid) else { return };
+        reasons.remove(&reason);
+        if reasons.is_empty() {
+            held.drain(..).rev().for_each(|effect| self.effects.push_front(effect));
+            self.held.remove(&tid);
+        }
     }
 
     /// Returns the next effect that is not held back.
@@ -229,7 +242,7 @@ impl Outbox {
             else {
                 return Some(effect);
             };
-            let Some(held) = self.held.get_mut(&tid) else { return Some(effect) };
+            let Some((_, held)) = self.held.get_mut(&tid) else { return Some(effect) };
             held.push(effect);
         }
     }

@@ -21,7 +21,7 @@ use crate::store::{DESCRIBED_MAPPINGS_MAX, FamilyStore, FetchedContents, MappedC
 /// A family's access to the page store.
 #[derive(Debug)]
 pub(super) struct StoredPages {
-    store: FamilyStore,
+    pub(super) store: FamilyStore,
     /// The number of the next request for a description of a process's mappings.
     next_description: u64,
     /// Holds pages on their way from the store to a body.

@@ -130,6 +130,12 @@ impl FamilyStore {
         Ok(entry.write_all_at(&vec![PRESENT; count], first)?)
     }
 
+    /// Returns whether a file that is read is worth storing. A larger one would push itself and the libraries out.
+    #[must_use]
+    pub fn suits_file(&self, key: &ContentKey) -> bool {
+        key.version.bytes / PAGE <= self.store.limit_pages / 4
+    }
+
     fn part(&self, key: &ContentKey) -> &Path {
         if key.is_public { &self.public_part } else { &self.user_part }
     }

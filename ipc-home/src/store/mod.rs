@@ -49,6 +49,9 @@ pub enum StoreError {
     /// The part may not grow until the agent has removed entries.
     #[error("the user's share of the page store is full")]
     Full,
+    /// Programs need the memory more.
+    #[error("the machine is short of memory")]
+    MemoryShort,
     /// A file operation failed.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -94,6 +97,9 @@ impl PageStore {
         let exceeds_own_share = |own: u64| own + pages as u64 > share(allowed, own, part_pages);
         if part_pages + pages as u64 > allowed || added.map(count).is_some_and(exceeds_own_share) {
             return Err(StoreError::Full);
+        }
+        if procfs::is_memory_short() {
+            return Err(StoreError::MemoryShort);
         }
         if part_pages == 0 {
             create_private_dir(home)?;

@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use machine::procfs;
 use migration::travel::pages::PAGE;
 
 use super::{ADDED_FILE_PREFIX, PageStore, USAGE_FILE, open_count, share};
@@ -30,7 +31,7 @@ struct Entry {
 }
 
 impl PageStore {
-    /// Removes the entries that have not been used for an hour. Then removes the least recently used entries of the
+    /// Removes the entries that have not been used for an hour, or all if memory is short. Then removes the least recently used entries of the
     /// largest parts of the largest homes until every home and part has an eighth of its share free, and corrects the
     /// counts of pages.
     ///
@@ -38,8 +39,10 @@ impl PageStore {
     /// Fails if a directory cannot be listed, or a file cannot be removed or written.
     pub fn sweep(&self, now: SystemTime) -> io::Result<()> {
         let mut homes = subdirectories(&self.root)?.map(Home::list).collect::<io::Result<Vec<Home>>>()?;
-        let is_expired =
-            |entry: &Entry| now.duration_since(entry.used_at).is_ok_and(|age| age >= UNUSED_TIME_MAX);
+        let is_memory_short = procfs::is_memory_short();
+        let is_expired = |entry: &Entry| {
+            is_memory_short || now.duration_since(entry.used_at).is_ok_and(|age| age >= UNUSED_TIME_MAX)
+        };
         for part in homes.iter_mut().flat_map(|home| &mut home.parts) {
             while part.entries.last().is_some_and(is_expired) {
                 part.remove_oldest()?;

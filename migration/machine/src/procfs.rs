@@ -15,7 +15,7 @@ pub use limits::{RESOURCES, ResourceLimits, resource_limit};
 pub use maps::{MapLine, listed_inode, maps, maps_with_flags, may_write_file_via, parse_map_line};
 #[cfg(test)]
 pub(crate) use maps::{parse_maps, parse_smaps};
-pub use memory::{ProcessMemory, available_memory_bytes, memory_bytes};
+pub use memory::{ProcessMemory, available_memory_bytes, is_memory_short, memory_bytes};
 #[cfg(test)]
 pub(crate) use process::parse_process;
 pub use process::{

@@ -2,11 +2,13 @@
 
 mod contacts;
 mod descriptor_tables;
+mod descriptors;
 mod forwarded_reads;
 mod lookups;
 mod open_files;
 mod paths;
 mod releases;
+mod threads;
 mod window;
 mod writes;
 
@@ -22,12 +24,14 @@ use self::forwarded_reads::ForwardedReads;
 use self::lookups::LookupFilter;
 use self::open_files::OpenFiles;
 use self::releases::Releases;
+use self::threads::Threads;
 pub use self::writes::WriteLogs;
 use crate::call::{Answer, Call, Kind, Operation, PathCall, PathQuestion};
 use crate::protocol::{
-    CHUNK_BYTES, Chunk, DescriptorChange, DescriptorTable, FileId, HELD_BYTES_MAX, LocalOpen, Lookup,
-    PROMISED_BYTES_MAX, Snapshot, Update,
+    CHUNK_BYTES, Chunk, DescriptorChange, FileId, HELD_BYTES_MAX, LocalOpen, Lookup, PROMISED_BYTES_MAX,
+    Update,
 };
+use crate::reach::Reach;
 use crate::tree::Tree;
 
 /// The promises that a guest holds for one family.
@@ -37,8 +41,10 @@ use crate::tree::Tree;
 /// 1. [`Cache::answer`] has no effect. If its output can be written, [`Cache::on_answered`] applies the call.
 /// 2. Otherwise [`Cache::on_unanswered`] precedes [`Cache::on_call_sent`], [`Cache::on_reply`] and
 ///    [`Cache::on_completed`].
-/// 3. What [`Cache::next_output`] returns must be sent ahead of the thread's next message. Once home has received a
-///    thread's outputs, [`Cache::on_changes_confirmed`] must be called.
+/// 3. What [`Cache::next_output`] returns must be sent ahead of the thread's next message. Home must have a process's
+///    changes and new descriptors before it executes any of its later calls. [`Cache::on_changes_confirmed`] reports that.
+///
+/// [`Cache::add_thread`] must precede any other method for a thread that is not a leader.
 #[derive(Debug, Default)]
 pub struct Cache {
     tree: Tree,
@@ -50,6 +56,7 @@ pub struct Cache {
     received_bytes: usize,
     is_refused: bool,
     contacts: Contacts,
+    threads: Threads,
     files: OpenFiles,
     tables: DescriptorTables,
     releases: Releases,
@@ -63,7 +70,7 @@ pub struct Cache {
 pub enum Output {
     /// A request for promises.
     Lookup(Lookup),
-    /// A change for the call stream of this thread.
+    /// A change to a descriptor of this process.
     Change(HomePid, DescriptorChange),
     /// A request for content, for the call stream of this thread.
     ReadAhead(HomePid, Chunk),
@@ -71,7 +78,7 @@ pub enum Output {
     RequestSnapshot(HomePid, i32),
     /// A request for the descriptor table as of the end of the thread's next call.
     RequestDescriptorTable(HomePid),
-    /// A new descriptor, for the call stream of this thread.
+    /// A new descriptor of this process.
     Open(HomePid, LocalOpen),
     /// Home may close these held files.
     Release(Vec<FileId>),
@@ -82,6 +89,11 @@ impl Cache {
     #[must_use]
     pub fn is_enabled(&self) -> bool {
         !self.is_refused || !self.files.is_empty()
+    }
+
+    /// Records the process of a thread. This may be repeated.
+    pub fn add_thread(&mut self, pid: HomePid, tid: HomePid) {
+        self.threads.add(pid, tid);
     }
 
     /// Applies the next update from home.
@@ -102,7 +114,9 @@ impl Cache {
                 self.files.withdraw_all(self.applied);
                 self.lookups.clear();
             }
-            Update::ForgetSnapshot(pid, fd) => self.files.withdraw(pid, fd, self.applied),
+            Update::ForgetSnapshot(pid, fd) => {
+                self.files.withdraw(self.threads.holders(pid), fd, self.applied)
+            }
             _ => {}
         }
         let withdrawn = self.tree.apply(update, self.applied);
@@ -130,15 +144,17 @@ impl Cache {
 
     /// Prepares for a call that a thread is about to send home.
     pub fn on_call_sent(&mut self, tid: HomePid, call: &Call, now: Instant) {
+        self.prepare_call(tid, Reach::of(call));
         self.tables.begin(tid, call.table_effect);
-        self.send_opens(tid);
         self.files.send_offsets(tid, &mut self.outputs);
+        self.threads.on_call_sent(tid, Reach::of(call));
         self.contacts.on_call_sent(tid, now, self.applied);
     }
 
     /// Records that home has replied to a thread.
     pub fn on_reply(&mut self, tid: HomePid) {
         self.contacts.on_reply(tid);
+        self.threads.on_reply(tid);
     }
 
     /// Applies a call that only home has answered.
@@ -158,18 +174,13 @@ impl Cache {
         }
     }
 
-    /// Starts to serve a descriptor of the only thread of a process. `is_new` says that the thread has just opened it.
-    pub fn add_snapshot(&mut self, tid: HomePid, snapshot: Snapshot, content: Vec<u8>, is_new: bool) {
-        self.forwarded_reads.forget(tid, snapshot.fd);
-        self.files.add(tid, snapshot, content, is_new);
+    /// Returns the length of the chunk of an [`Output::ReadAhead`], if [`Cache::add_chunk`] would take it now.
+    #[must_use]
+    pub fn next_chunk_bytes(&self, tid: HomePid, chunk: Chunk) -> Option<u64> {
+        self.files.next_chunk_bytes(tid, chunk)
     }
 
-    /// Adds the table that home has sent for an [`Output::RequestDescriptorTable`], once the thread's call has completed.
-    pub fn add_descriptor_table(&mut self, tid: HomePid, table: DescriptorTable) {
-        self.tables.insert(tid, table);
-    }
-
-    /// Adds the content that home has sent for an [`Output::ReadAhead`].
+    /// Adds the content for an [`Output::ReadAhead`].
     pub fn add_chunk(&mut self, tid: HomePid, chunk: Chunk, content: Vec<u8>) {
         self.files.add_chunk(tid, chunk, content);
     }
@@ -186,6 +197,9 @@ impl Cache {
         match &call.kind {
             Kind::Path(call) => self.answer_path(tid, call, visible),
             Kind::Descriptor(fd, operation) => self.files.answer(tid, *fd, *operation),
+            &Kind::Duplicate { old, new } => {
+                self.allows_duplication(tid, old, new).then(|| Answer::result(new.into()))
+            }
             Kind::GetCwd { buffer, size } => {
                 let mut path = self.tree.path_of(context()?.cwd?)?;
                 path.push(0);
@@ -199,7 +213,12 @@ impl Cache {
 
     /// Applies a call whose answer the program has received.
     pub fn on_answered(&mut self, tid: HomePid, call: &Call, answer: &Answer) {
+        let reach = Reach::of(call);
+        if reach.overlaps(Reach::TABLE) && answer.result >= 0 {
+            self.take_from_other_threads(tid, reach);
+        }
         match (&call.kind, i32::try_from(answer.result)) {
+            (&Kind::Duplicate { old, new }, _) => self.tables.on_local_duplication(tid, old, new),
             (&Kind::Descriptor(fd, operation), _) => {
                 self.files.apply(tid, fd, operation, answer.result, &mut self.outputs);
                 if operation == Operation::Close {
@@ -215,13 +234,25 @@ impl Cache {
 
     /// Prepares for a call that the cache has not answered, and asks for the promises that it lacked.
     pub fn on_unanswered(&mut self, tid: HomePid, call: &Call, now: Instant) {
-        self.send_opens(tid);
+        self.prepare_call(tid, Reach::of(call));
         let (files, outputs) = (&mut self.files, &mut self.outputs);
         match call.kind {
             Kind::Descriptor(
                 _,
-                Operation::GetStatusFlags | Operation::GetCloseOnExec | Operation::SetCloseOnExec(_),
+                Operation::GetStatusFlags
+                | Operation::GetCloseOnExec
+                | Operation::SetCloseOnExec(_)
+                | Operation::GetTerminalSettings
+                | Operation::Stat { .. },
             ) => {}
+            Kind::Descriptor(fd, Operation::Seek { .. }) if files.is_empty_file(tid, fd) => {}
+            Kind::Duplicate { old, new } => {
+                let is_old_kept = files.is_empty_file(tid, old);
+                files.give_back(tid, |fd| fd == new || fd == old && !is_old_kept, outputs);
+                if self.tables.on_missed_duplication(tid, new) {
+                    outputs.push_back(Output::RequestDescriptorTable(tid));
+                }
+            }
             Kind::Other => files.give_back(tid, |_| true, outputs),
             // The read's result tells the new offset.
             Kind::Descriptor(fd, Operation::Read { .. }) if files.await_read(tid, fd) => {}
@@ -251,47 +282,27 @@ impl Cache {
         self.tables.complete(tid, call.table_effect, answer.result);
     }
 
-    /// Sends home the descriptors that the guest has opened for a thread, before home executes something that may use them.
-    pub fn send_opens(&mut self, tid: HomePid) {
-        for open in self.files.take_unsent(tid) {
-            self.releases.on_open_sent(tid, open.file);
-            self.outputs.push_back(Output::Open(tid, open));
-        }
-    }
-
-    /// Records that home has received all of a thread's outputs.
-    pub fn on_changes_confirmed(&mut self, tid: HomePid) {
-        self.releases.on_confirmed(tid);
-    }
-
-    /// Leaves all descriptors of a thread to home, before it creates a task, executes a program or migrates.
-    pub fn give_back_descriptors(&mut self, tid: HomePid) {
-        self.send_opens(tid);
-        self.files.give_back(tid, |_| true, &mut self.outputs);
-        self.tables.remove(tid);
-    }
-
-    /// Like [`Cache::give_back_descriptors`], for a thread that exits. Home need not create descriptors for that.
-    pub fn give_back_before_exit(&mut self, tid: HomePid) {
-        self.files.drop_unsent(tid);
-        self.give_back_descriptors(tid);
-    }
-
     /// Drops the state of a thread that has exited.
     pub fn on_thread_exit(&mut self, tid: HomePid) {
         self.contacts.remove(tid);
         self.files.remove_thread(tid);
-        self.tables.remove(tid);
+        self.tables.reset(tid);
+        self.threads.remove(tid);
         self.releases.on_confirmed(tid);
         self.forwarded_reads.remove_thread(tid);
     }
 
     /// Returns the next message for home.
     pub fn next_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front().or_else(|| {
-            let released = self.releases.take(|file| self.files.has_unsent(file));
-            (!released.is_empty()).then_some(Output::Release(released))
-        })
+        match self.outputs.pop_front() {
+            Some(Output::Change(tid, change)) => Some(Output::Change(self.threads.leader(tid), change)),
+            Some(Output::Open(tid, open)) => Some(Output::Open(self.threads.leader(tid), open)),
+            Some(other) => Some(other),
+            None => {
+                let released = self.releases.take(|file| self.files.has_unsent(file));
+                (!released.is_empty()).then_some(Output::Release(released))
+            }
+        }
     }
 }
 

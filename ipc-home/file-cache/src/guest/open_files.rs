@@ -1,10 +1,10 @@
 //! The descriptors whose offset the guest maintains.
 //!
-//! Each belongs to a process with one thread, and shares its open file description with no other descriptor. Only that
-//! thread's calls can therefore observe the offset, and home receives it before each of them. A call that could move,
-//! share or replace the descriptor *gives it back* to home.
+//! Each belongs to one thread, and shares its open file description with no other descriptor, unless its offset never
+//! moves. Only the process's calls can therefore observe the offset, and home receives it before each of them. A call that
+//! could move, share or replace the descriptor *gives it back* to home.
 //!
-//! A descriptor that the guest has opened itself exists only here until the thread leaves a call to home. If it is closed
+//! A descriptor that the guest has opened itself exists only here until the process leaves a call to home. If it is closed
 //! before that, home never learns of it.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,6 +17,7 @@ use super::window::Window;
 use crate::call::{Answer, Operation};
 use crate::protocol::{
     Attributes, Chunk, DescriptorChange, FileId, LocalOpen, O_LARGEFILE, SNAPSHOT_BYTES_MAX, Snapshot,
+    SnapshotKind,
 };
 
 #[derive(Debug, Default)]
@@ -58,6 +59,19 @@ impl OpenFiles {
         self.files.contains_key(&(tid, fd))
     }
 
+    pub(super) fn count(&self, tid: HomePid) -> usize {
+        self.files.range((tid, 0)..=(tid, i32::MAX)).count()
+    }
+
+    /// Returns whether a descriptor has the snapshot of an empty file, which home withdraws when the offset moves.
+    pub(super) fn is_empty_file(&self, tid: HomePid, fd: i32) -> bool {
+        self.files.get(&(tid, fd)).is_some_and(OpenFile::is_empty_file)
+    }
+
+    pub(super) fn remove_empty_files(&mut self, tid: HomePid) {
+        self.files.extract_if((tid, 0)..=(tid, i32::MAX), |_, file| file.is_empty_file()).for_each(drop);
+    }
+
     /// Keeps a descriptor through a forwarded read if that is of use, and returns whether it did.
     pub(super) fn await_read(&mut self, tid: HomePid, fd: i32) -> bool {
         let file = self.files.get_mut(&(tid, fd)).filter(|file| file.promised.is_some());
@@ -65,18 +79,20 @@ impl OpenFiles {
     }
 
     pub(super) fn has_room(&self, tid: HomePid) -> bool {
-        self.files.len() < FILES_PER_FAMILY_MAX
-            && self.files.range((tid, 0)..=(tid, i32::MAX)).count() < FILES_PER_PROCESS_MAX
+        self.files.len() < FILES_PER_FAMILY_MAX && self.count(tid) < FILES_PER_THREAD_MAX
     }
 
-    pub(super) fn add(&mut self, tid: HomePid, snapshot: Snapshot, content: Vec<u8>, is_new: bool) {
+    pub(super) fn add(&mut self, tid: HomePid, snapshot: Snapshot, content: Vec<u8>, is_new: bool) -> bool {
         let is_valid = snapshot.fd >= 0 && snapshot.size.max(snapshot.offset) <= FILE_BYTES_MAX;
-        if self.has_room(tid) && is_valid && content.len() <= SNAPSHOT_BYTES_MAX {
+        let is_added = self.has_room(tid) && is_valid && content.len() <= SNAPSHOT_BYTES_MAX;
+        if is_added {
             let (key, offset, window) =
                 ((tid, snapshot.fd), snapshot.offset, Window::new(snapshot.size, content));
+            let is_new = is_new && snapshot.kind == SnapshotKind::ReadOnly;
             let promised = (snapshot.taken_after >= self.last_withdrawal).then_some((snapshot, window));
             self.files.insert(key, OpenFile::new(offset, promised, is_new));
         }
+        is_added
     }
 
     /// Adds a descriptor of a held file. `last_update` is the number of the last update that was applied.
@@ -89,8 +105,8 @@ impl OpenFiles {
     ) {
         let Some(held) = &attributes.held else { return };
         let size = held.content.len() as u64;
-        let snapshot =
-            Snapshot { fd, taken_after: last_update, stat: attributes.stat.clone(), size, offset: 0 };
+        let (stat, kind) = (attributes.stat.clone(), SnapshotKind::ReadOnly);
+        let snapshot = Snapshot { fd, taken_after: last_update, stat, size, offset: 0, kind };
         let promised = Some((snapshot, Window::new(size, held.content.clone())));
         let local =
             LocalDescriptor { file: held.id, unsent_flags: Some(flags), listing_end: held.listing_end };
@@ -134,14 +150,20 @@ impl OpenFiles {
         }
     }
 
+    pub(super) fn next_chunk_bytes(&self, tid: HomePid, Chunk { fd, offset }: Chunk) -> Option<u64> {
+        self.files.get(&(tid, fd))?.promised.as_ref()?.1.next_chunk_bytes(offset)
+    }
+
     fn window(&mut self, tid: HomePid, fd: i32) -> Option<&mut Window> {
         Some(&mut self.files.get_mut(&(tid, fd))?.promised.as_mut()?.1)
     }
 
-    pub(super) fn withdraw(&mut self, tid: HomePid, fd: i32, update: u64) {
+    pub(super) fn withdraw(&mut self, threads: impl Iterator<Item = HomePid>, fd: i32, update: u64) {
         self.last_withdrawal = update;
-        if let Some(file) = self.files.get_mut(&(tid, fd)) {
-            file.promised.take_if(|(snapshot, _)| snapshot.taken_after < update);
+        for tid in threads {
+            if let Some(file) = self.files.get_mut(&(tid, fd)) {
+                file.promised.take_if(|(snapshot, _)| snapshot.taken_after < update);
+            }
         }
     }
 
@@ -175,6 +197,7 @@ impl OpenFiles {
             }
             Operation::Read { .. } | Operation::Seek { .. } if listing_end.is_some() => None,
             Operation::Close => file.is_new.then(|| Answer::result(0)),
+            Operation::Truncate => file.is_empty_file().then(|| Answer::result(0)),
             Operation::GetTerminalSettings => Some(Answer::error(libc::ENOTTY)),
             Operation::Stat { buffer } => Some(Answer::stat(buffer, &promised?.0.stat)),
             Operation::Read { buffer, count, offset } => {
@@ -232,6 +255,7 @@ impl OpenFiles {
                 self.files.remove(&(tid, fd));
             }
             Operation::Stat { .. }
+            | Operation::Truncate
             | Operation::GetTerminalSettings
             | Operation::GetStatusFlags
             | Operation::GetCloseOnExec => {}
@@ -292,6 +316,10 @@ impl OpenFile {
         OpenFile { offset, offset_at_home: offset, promised, is_new, awaits_result: false, local: None }
     }
 
+    fn is_empty_file(&self) -> bool {
+        self.promised.as_ref().is_some_and(|(snapshot, _)| snapshot.kind == SnapshotKind::Empty)
+    }
+
     fn unsent_flags(&self) -> Option<i32> {
         self.local?.unsent_flags
     }
@@ -307,8 +335,8 @@ impl OpenFile {
     }
 }
 
-/// Maximum number of descriptors. The limit for a process also bounds its queue of changes at home.
-const FILES_PER_PROCESS_MAX: usize = 8;
+/// Maximum number of descriptors. The limit for a thread also bounds the queue of changes at home.
+const FILES_PER_THREAD_MAX: usize = 8;
 const FILES_PER_FAMILY_MAX: usize = 128;
 
 /// The content that a family may hold or have requested before it stops reading ahead.

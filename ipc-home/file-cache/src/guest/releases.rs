@@ -9,7 +9,7 @@ use crate::protocol::FileId;
 #[derive(Debug, Default)]
 pub(super) struct Releases {
     withdrawn: Vec<FileId>,
-    /// The files of the descriptors that each thread has sent, until home confirms them. A release uses another stream.
+    /// The files of the descriptors that each process has sent, until home confirms them. A release uses another stream.
     unconfirmed: HashMap<HomePid, Vec<FileId>>,
 }
 
@@ -18,17 +18,17 @@ impl Releases {
         self.withdrawn.extend(files);
     }
 
-    pub(super) fn on_open_sent(&mut self, tid: HomePid, file: FileId) {
-        self.unconfirmed.entry(tid).or_default().push(file);
+    pub(super) fn on_open_sent(&mut self, pid: HomePid, file: FileId) {
+        self.unconfirmed.entry(pid).or_default().push(file);
     }
 
-    pub(super) fn on_confirmed(&mut self, tid: HomePid) {
-        self.unconfirmed.remove(&tid);
+    pub(super) fn on_confirmed(&mut self, pid: HomePid) {
+        self.unconfirmed.remove(&pid);
     }
 
-    /// Returns whether a thread may open another file. This bounds its queue of changes at home.
-    pub(super) fn has_room(&self, tid: HomePid) -> bool {
-        self.unconfirmed.get(&tid).is_none_or(|files| files.len() < UNCONFIRMED_OPENS_MAX)
+    /// Returns whether a process may open another file. This bounds its queue of changes at home.
+    pub(super) fn has_room(&self, pid: HomePid) -> bool {
+        self.unconfirmed.get(&pid).is_none_or(|files| files.len() < UNCONFIRMED_OPENS_MAX)
     }
 
     /// Returns the files that can be released now. `is_needed` tells whether one has a descriptor that was not sent yet.

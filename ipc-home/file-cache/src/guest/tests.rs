@@ -1,9 +1,11 @@
+mod duplicates;
 mod local_opens;
+mod threads;
 
 use std::time::Duration;
 
 use super::*;
-use crate::protocol::{Context, DirectoryId, Entry};
+use crate::protocol::{Context, DescriptorTable, DirectoryId, Entry, Snapshot, SnapshotKind};
 
 const TID: HomePid = HomePid::new(7);
 const ROOT: DirectoryId = DirectoryId(0);
@@ -38,7 +40,7 @@ fn exists(cache: &Cache, path: &str, now: Instant) -> Option<bool> {
 fn open_file(cache: &mut Cache, taken_after: u64, content: &[u8], size: u64) {
     cache.add_snapshot(
         TID,
-        Snapshot { fd: 3, taken_after, stat: Vec::new(), size, offset: 0 },
+        Snapshot { fd: 3, taken_after, stat: Vec::new(), size, offset: 0, kind: SnapshotKind::ReadOnly },
         content.to_vec(),
         true,
     );
@@ -195,7 +197,14 @@ fn a_descriptor_that_is_read_often_gets_a_snapshot_but_is_closed_at_home() {
     let (mut cache, now) = warm_cache();
     let is_requested = |_: &u32| forward_read(&mut cache, 1, 1, now) == [Output::RequestSnapshot(TID, 3)];
     assert_eq!((0..100).filter(is_requested).collect::<Vec<_>>(), [16, 32, 64]);
-    let snapshot = Snapshot { fd: 3, taken_after: 2, stat: Vec::new(), size: 6, offset: 4 };
+    let snapshot = Snapshot {
+        fd: 3,
+        taken_after: 2,
+        stat: Vec::new(),
+        size: 6,
+        offset: 4,
+        kind: SnapshotKind::ReadOnly,
+    };
     cache.add_snapshot(TID, snapshot, b"abcdef".to_vec(), false);
     assert_eq!(read(&mut cache, 9, now).unwrap(), b"ef");
     assert_eq!(serve(&mut cache, libc::SYS_close, [FD, 0, 0], now), None);

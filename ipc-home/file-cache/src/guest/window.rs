@@ -72,7 +72,8 @@ impl Window {
         }
         if !(self.held.start..=self.requested_end).contains(&read.end) {
             self.chunks.clear();
-            (self.held, self.requested_end) = (read.start..read.start, read.start);
+            let start = read.start / CHUNK_ALIGNMENT * CHUNK_ALIGNMENT;
+            (self.held, self.requested_end) = (start..start, start);
         }
         while let Some(passed) =
             self.chunks.pop_front_if(|chunk| self.held.start + chunk.len() as u64 <= read.start)
@@ -97,6 +98,11 @@ impl Window {
         self.requested_end = self.chunk_end(self.requested_end);
     }
 
+    /// Returns the length of the chunk at this offset, if all earlier ones have arrived.
+    pub(super) fn next_chunk_bytes(&self, offset: u64) -> Option<u64> {
+        (offset == self.held.end).then(|| self.chunk_end(offset) - offset)
+    }
+
     /// Adds a chunk from home, which is empty if home does not have it in its page cache.
     pub(super) fn add(&mut self, offset: u64, chunk: Vec<u8>) {
         let end = self.chunk_end(offset);
@@ -115,6 +121,9 @@ impl Window {
         offset.saturating_add(CHUNK_BYTES).min(self.file_size).max(offset)
     }
 }
+
+/// Chunks start at a page boundary, so that the guest can keep them in its page store.
+const CHUNK_ALIGNMENT: u64 = 4096;
 
 /// The file is read ahead once a run of sequential reads has reached either of these.
 const RUN_BYTES_MIN: u64 = 16 << 10;

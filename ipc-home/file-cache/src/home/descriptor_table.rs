@@ -1,4 +1,4 @@
-//! Reads the descriptor table of a process whose only thread is stopped.
+//! Reads the descriptor table of a stopped thread.
 
 use std::fs;
 use std::os::unix::ffi::OsStringExt;
@@ -9,10 +9,11 @@ use rustix::fs::{CWD, FileType};
 use rustix::process::Resource;
 
 use super::inspect::Inode;
+use super::mounts::Mounts;
 use crate::protocol::{DescriptorTable, TRACKED_DESCRIPTORS, descriptor_bit};
 
 /// Returns the table, or an empty one that allows nothing if the process has many descriptors. It waits for no file server.
-pub(super) fn read(pid: LocalPid) -> Option<DescriptorTable> {
+pub(super) fn read(pid: LocalPid, mounts: &Mounts) -> Option<DescriptorTable> {
     let entries = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.take(TRACKED_DESCRIPTORS as usize + 1);
     let numbers: Vec<i32> =
         entries.map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect::<Option<_>>()?;
@@ -24,7 +25,11 @@ pub(super) fn read(pid: LocalPid) -> Option<DescriptorTable> {
     for fd in numbers {
         let bit = descriptor_bit(fd);
         table.used |= bit;
-        match Inode::at(CWD, &format!("/proc/{pid}/fd/{fd}")) {
+        let inode = Inode::at(CWD, &format!("/proc/{pid}/fd/{fd}"));
+        let is_local =
+            |inode: Inode| inode.file_type != FileType::RegularFile || mounts.get(inode.mount_id).is_some();
+        table.remote |= if inode.is_ok_and(is_local) { 0 } else { bit };
+        match inode {
             Ok(inode) if inode.file_type == FileType::Directory && bit != 0 => {
                 table.directories.push((fd, inode.id()));
             }

@@ -4,6 +4,7 @@
 //! the program's permissions, so the warden's event loop never waits for a directory to be read.
 
 mod descriptor_table;
+mod empty_files;
 mod held_files;
 mod identity;
 mod inspect;
@@ -116,11 +117,12 @@ impl Promiser {
         self.look_up(Lookup { tid, path: b"/".to_vec(), follows: true, wanted: Wanted::Names });
     }
 
-    /// Reads the descriptor table of a process whose only thread is stopped, and starts lookups of its directories. No
-    /// other process may share the table.
+    /// Reads the descriptor table of a stopped thread, and starts lookups of its directories. No other process may share
+    /// the table, and no other thread may be changing it.
     pub fn read_descriptor_table(&mut self, tid: HomePid) -> Option<DescriptorTable> {
         let pid = tid.to_local_at_home();
-        let table = self.serves_thread(tid).then(|| descriptor_table::read(pid))??;
+        let mounts = Arc::clone(&self.session.as_ref()?.0.lock().mounts);
+        let table = self.serves_thread(tid).then(|| descriptor_table::read(pid, &mounts))??;
         for (fd, inode) in &table.directories {
             if self.session.as_ref()?.0.lock().tree.directory_with(*inode).is_none()
                 && let Some(path) = descriptor_table::path_of(pid, *fd)
@@ -142,16 +144,16 @@ impl Promiser {
         self.held_files.remove(id);
     }
 
-    /// Promises the attributes and first bytes of `file`, a duplicate of the read-only descriptor `fd` of the only
-    /// thread of a process. No other descriptor may share its offset. It waits for no I/O.
-    pub fn take_snapshot(&mut self, tid: HomePid, fd: i32, file: &File) -> Option<(Snapshot, Vec<u8>)> {
-        snapshots::take(&mut self.session.as_ref()?.0.lock(), (tid, fd), file, self.last_update)
+    /// Promises the attributes and first bytes of `file`, a duplicate of the descriptor `fd` of a process. If that is
+    /// read-only, no other descriptor may share its offset. It waits for no I/O.
+    pub fn take_snapshot(&mut self, pid: HomePid, fd: i32, file: &File) -> Option<(Snapshot, Vec<u8>)> {
+        snapshots::take(&mut self.session.as_ref()?.0.lock(), (pid, fd), file, self.last_update)
     }
 
     /// Stops watching the file of a descriptor that the guest has closed.
-    pub fn on_descriptor_closed(&mut self, tid: HomePid, fd: i32) {
+    pub fn on_descriptor_closed(&mut self, pid: HomePid, fd: i32) {
         if let Some((session, _)) = &self.session {
-            session.lock().release_snapshot((tid, fd));
+            session.lock().release_snapshot((pid, fd));
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use machine::pid::{HomePid, LocalPid};
 
+use super::empty_files::EmptyFiles;
 use super::mounts::Mounts;
 use super::watches::{Change, Interest, Subject, WatchId, Watches};
 use crate::protocol::{DirectoryId, Entry, PROMISED_BYTES_MAX, Update};
@@ -21,7 +22,9 @@ pub(super) struct Session {
     pub(super) tree: Tree,
     pub(super) mounts: Arc<Mounts>,
     pub(super) watches: Watches,
+    /// The watches of the snapshots, by process and descriptor.
     snapshots: HashMap<(HomePid, i32), WatchId>,
+    pub(super) empty_files: EmptyFiles,
     /// Counts the withdrawals of contexts, so that a context that was read before one is not promised after it.
     pub(super) context_generation: u64,
     outbox: Vec<Update>,
@@ -51,6 +54,7 @@ impl Session {
             mounts: Arc::new(Mounts::read(tid)?),
             watches,
             snapshots: HashMap::new(),
+            empty_files: EmptyFiles::default(),
             context_generation: 0,
             outbox: Vec::new(),
             has_withdrawal: false,
@@ -84,6 +88,9 @@ impl Session {
     pub(super) fn take_updates(&mut self) -> (Vec<Update>, bool) {
         self.read_events();
         self.probe_held_files();
+        for (pid, fd) in self.empty_files.take_changed() {
+            self.withdraw(Update::ForgetSnapshot(pid, fd));
+        }
         (std::mem::take(&mut self.outbox), std::mem::take(&mut self.has_withdrawal))
     }
 
@@ -149,9 +156,9 @@ impl Session {
                         self.withdraw(Update::SetEntry(id, name, Entry::File(None)));
                     }
                 }
-                (Subject::Snapshot(tid, fd), _) => {
-                    self.snapshots.remove(&(tid, fd));
-                    self.withdraw(Update::ForgetSnapshot(tid, fd));
+                (Subject::Snapshot(pid, fd), _) => {
+                    self.snapshots.remove(&(pid, fd));
+                    self.withdraw(Update::ForgetSnapshot(pid, fd));
                 }
             }
         }
@@ -185,15 +192,16 @@ impl Session {
         descriptors.into_iter().for_each(|descriptor| self.release_snapshot(descriptor));
     }
 
-    pub(super) fn add_snapshot(&mut self, (tid, fd): (HomePid, i32), watch: WatchId) {
-        self.watches.attach(watch, Subject::Snapshot(tid, fd));
-        self.snapshots.insert((tid, fd), watch);
+    pub(super) fn add_snapshot(&mut self, (pid, fd): (HomePid, i32), watch: WatchId) {
+        self.watches.attach(watch, Subject::Snapshot(pid, fd));
+        self.snapshots.insert((pid, fd), watch);
     }
 
     /// Stops watching for a snapshot that the guest no longer uses.
-    pub(super) fn release_snapshot(&mut self, (tid, fd): (HomePid, i32)) {
-        if let Some(watch) = self.snapshots.remove(&(tid, fd)) {
-            self.watches.detach(watch, &Subject::Snapshot(tid, fd));
+    pub(super) fn release_snapshot(&mut self, (pid, fd): (HomePid, i32)) {
+        self.empty_files.remove((pid, fd));
+        if let Some(watch) = self.snapshots.remove(&(pid, fd)) {
+            self.watches.detach(watch, &Subject::Snapshot(pid, fd));
         }
     }
 }

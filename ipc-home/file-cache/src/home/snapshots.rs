@@ -7,11 +7,12 @@ use std::os::unix::fs::FileExt;
 
 use machine::pid::HomePid;
 use machine::sys::stat;
+use rustix::fs::{OFlags, fcntl_getfl};
 
 use super::inspect::{Inode, Status, status_without_writers};
 use super::session::Session;
 use super::watches::Interest;
-use crate::protocol::{SNAPSHOT_BYTES_MAX, Snapshot};
+use crate::protocol::{SNAPSHOT_BYTES_MAX, Snapshot, SnapshotKind};
 
 /// Watches a regular file, and reads its attributes and first bytes if they are stable and in the page cache.
 /// `last_taken_update` is the number of the last update that has left the session.
@@ -22,15 +23,26 @@ pub(super) fn take(
     last_taken_update: u64,
 ) -> Option<(Snapshot, Vec<u8>)> {
     session.release_snapshot(descriptor);
+    (!session.has_ended()).then_some(())?;
     let mount =
         session.mounts.get(Inode::at(file, "").ok()?.mount_id).filter(|mount| mount.has_stable_files)?;
+    let fd = descriptor.1;
+    if fcntl_getfl(file).ok()?.intersects(OFlags::ACCMODE) {
+        let stat = session.empty_files.add(descriptor, file)?;
+        let taken_after = last_taken_update + session.pending_updates();
+        return Some((
+            Snapshot { fd, taken_after, stat, size: 0, offset: 0, kind: SnapshotKind::Empty },
+            Vec::new(),
+        ));
+    }
     let watch = session.watch(file.as_fd(), Interest::File)?;
     session.add_snapshot(descriptor, watch);
     let status = status_without_writers(file.as_fd(), mount).filter(|status| !status.is_access_time_due);
     let taken = status.and_then(|Status { stat, size, .. }| {
         let taken_after = last_taken_update + session.pending_updates();
         let offset = file.stream_position().ok()?;
-        Some((Snapshot { fd: descriptor.1, taken_after, stat, size, offset }, first_bytes(file, size)?))
+        let kind = SnapshotKind::ReadOnly;
+        Some((Snapshot { fd, taken_after, stat, size, offset, kind }, first_bytes(file, size)?))
     });
     if taken.is_none() {
         session.release_snapshot(descriptor);

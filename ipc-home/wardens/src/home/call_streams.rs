@@ -183,7 +183,7 @@ impl CallStreams {
                     | ToBody::FallBack(_)
                     | ToBody::Reopened(_)
                     | ToBody::ChangesReceived
-                    | ToBody::FileChunk(_)
+                    | ToBody::FileChunk(..)
                     | ToBody::WriteConfirmed { .. }
             ) => {}
             // Only the latest `Stop` or `Continue` matters.

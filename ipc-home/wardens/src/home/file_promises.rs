@@ -153,10 +153,9 @@ impl Guest {
         };
         promises.snapshot_requests.remove(&tid);
         let is_wanted = result > 0 && promises.mode != Mode::Off && !deputy.is_confined();
-        let descriptor = ProcessFd { pid: tid.get(), fd: request.fd };
-        let Some(file) = is_wanted.then(|| deputy.file_for_snapshot(tid, request.fd)).flatten() else {
-            return;
-        };
+        let Some(pid) = deputy.pid_of(tid).filter(|_| is_wanted) else { return };
+        let Some(file) = deputy.file_for_snapshot(tid, request.fd) else { return };
+        let descriptor = ProcessFd { pid: pid.get(), fd: request.fd };
         // The search is expensive, and useless for a file with a writer.
         if has_lock(descriptor) || lease::has_writers(file.as_fd()) != Ok(false) {
             return;
@@ -186,12 +185,14 @@ impl Guest {
         let (promiser, thread) = (&mut self.file_promises.promiser, tid.to_home_pid_at_home());
         if promiser.serves_thread(thread)
             && let Some(stream) = self.call_streams.get(&tid)
+            && let Some(pid) = deputy.pid_of(tid)
             && let Some(file) = deputy.file_for_snapshot(tid, fd)
-            && let Some((snapshot, content)) = promiser.take_snapshot(thread, fd, &file)
+            && let Some((snapshot, content)) = promiser.take_snapshot(pid.to_home_pid_at_home(), fd, &file)
             // The content could show something that happened after such a signal was sent.
             && !deputy.has_pending_signal(tid)
         {
-            stream.send(ToBody::FileSnapshot(snapshot), content.into());
+            let key = snapshot.has_chunks().then(|| deputy.key_for_snapshot(pid, &file)).flatten();
+            stream.send(ToBody::FileSnapshot(snapshot, key), content.into());
         }
     }
 }

@@ -21,6 +21,12 @@ pub fn available_memory_bytes() -> io::Result<u64> {
     meminfo_bytes("MemAvailable")
 }
 
+/// Returns whether less than a sixteenth of the machine's memory is available, so that caches should give way.
+#[must_use]
+pub fn is_memory_short() -> bool {
+    available_memory_bytes().is_ok_and(|available| available < memory_bytes() / 16)
+}
+
 fn meminfo_bytes(key: &str) -> io::Result<u64> {
     Ok(status_bytes(&read_text("/proc/meminfo")?, key).unwrap_or(0))
 }

@@ -10,16 +10,22 @@ pub fn have_same_memory(one: LocalPid, other: LocalPid) -> bool {
     unsafe { libc::syscall(libc::SYS_kcmp, one.raw(), other.raw(), KCMP_VM, 0, 0) == 0 }
 }
 
+/// Returns whether two tasks share their descriptor table, or false if the kernel cannot compare them.
+#[must_use]
+pub fn share_files(one: LocalPid, other: LocalPid) -> bool {
+    const KCMP_FILES: i32 = 2;
+    // SAFETY: no memory is passed.
+    unsafe { libc::syscall(libc::SYS_kcmp, one.raw(), other.raw(), KCMP_FILES, 0, 0) == 0 }
+}
+
 /// Returns whether two processes share their descriptor table, or their root and working directory. Returns false if the
 /// kernel cannot compare them.
 #[must_use]
 pub fn share_files_or_cwd(one: LocalPid, other: LocalPid) -> bool {
-    const KCMP_FILES: i32 = 2;
     const KCMP_FS: i32 = 3;
     // SAFETY: no memory is passed.
-    let is_same =
-        |kind: i32| unsafe { libc::syscall(libc::SYS_kcmp, one.raw(), other.raw(), kind, 0, 0) == 0 };
-    is_same(KCMP_FILES) || is_same(KCMP_FS)
+    share_files(one, other)
+        || unsafe { libc::syscall(libc::SYS_kcmp, one.raw(), other.raw(), KCMP_FS, 0, 0) == 0 }
 }
 
 /// Returns whether two descriptors, each given as (PID, fd), may refer to the same open file. Returns true if the

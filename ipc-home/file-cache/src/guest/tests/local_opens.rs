@@ -1,7 +1,7 @@
 use super::*;
 use crate::protocol::{Attributes, Detail, HeldFile, InodeId, Wanted};
 
-const FILE: FileId = FileId(1);
+pub(super) const FILE: FileId = FileId(1);
 
 fn held(id: FileId, content: &[u8], listing_end: Option<u64>) -> Option<Box<Attributes>> {
     let held = Some(HeldFile { id, content: content.to_vec(), listing_end });
@@ -9,10 +9,10 @@ fn held(id: FileId, content: &[u8], listing_end: Option<u64>) -> Option<Box<Attr
 }
 
 /// A cache that holds the file `/a`, for a thread that has descriptors 0, 1, 2 and 4.
-fn cache_with_file() -> (Cache, Instant) {
+pub(super) fn cache_with_file() -> (Cache, Instant) {
     let (mut cache, now) = warm_cache();
     cache.apply(Update::SetEntry(ROOT, b"a".to_vec(), Entry::File(held(FILE, b"abcdef", None))));
-    let table = DescriptorTable { used: 0b1_0111, directories: Vec::new(), allows_local_opens: true };
+    let table = DescriptorTable { used: 0b1_0111, allows_local_opens: true, ..DescriptorTable::default() };
     cache.add_descriptor_table(TID, table);
     round_trip(&mut cache, now);
     (cache, now)
@@ -28,11 +28,11 @@ fn open_at(cache: &mut Cache, dirfd: i32, path: &str, flags: i32, now: Instant) 
     answer.map(|answer| answer.result)
 }
 
-fn open(cache: &mut Cache, now: Instant) -> Option<i64> {
+pub(super) fn open(cache: &mut Cache, now: Instant) -> Option<i64> {
     open_at(cache, libc::AT_FDCWD, "a", 0, now)
 }
 
-fn forward(cache: &mut Cache, nr: i64, args: [u64; 3], result: i64, now: Instant) {
+pub(super) fn forward(cache: &mut Cache, nr: i64, args: [u64; 3], result: i64, now: Instant) {
     let call = call(nr, args, "new");
     cache.on_unanswered(TID, &call, now);
     cache.on_call_sent(TID, &call, now);
@@ -41,7 +41,7 @@ fn forward(cache: &mut Cache, nr: i64, args: [u64; 3], result: i64, now: Instant
     cache.on_completed(TID, &call, result);
 }
 
-fn outputs(cache: &mut Cache) -> Vec<Output> {
+pub(super) fn outputs(cache: &mut Cache) -> Vec<Output> {
     std::iter::from_fn(|| cache.next_output()).collect()
 }
 

@@ -9,7 +9,7 @@ use crate::channels::PendingPing;
 use crate::channels::protocol::ChannelId;
 use crate::guest::bodies::Bodies;
 use crate::guest::clone::is_thread;
-use crate::guest::outbox::Outbox;
+use crate::guest::outbox::{Hold, Outbox};
 use crate::protocol::FromBody;
 
 /// What must happen before the messages of a thread, which are held back, may be sent home.
@@ -63,7 +63,7 @@ impl DirectChannelHandler {
         let barrier = if is_visible_to_others { self.channels.write_barrier(None) } else { Vec::new() };
         if !channels.is_empty() || !self.channels.are_pings_acked(&barrier) {
             let hold = self.message_holds.entry(tid).or_default();
-            bodies.outbox.hold_messages(tid);
+            bodies.outbox.hold_messages(tid, Hold::DirectChannels);
             hold.awaited_fallbacks.extend(channels);
             hold.delivery_pings.extend(barrier);
         }
@@ -78,7 +78,7 @@ impl DirectChannelHandler {
                 && channels.are_pings_acked(&hold.delivery_pings)
         };
         for (tid, _) in self.message_holds.extract_if(.., is_due) {
-            outbox.release_messages(tid);
+            outbox.release_messages(tid, Hold::DirectChannels);
         }
     }
 }

@@ -236,6 +236,7 @@ impl Guest {
     /// Retries everything that is waiting for a channel. Returns when to call again if nothing else happens.
     pub fn poll_channels(&mut self, now: Instant) -> Option<Instant> {
         let direct = &mut self.handlers.direct;
+        self.bodies.has_direct_channels = !direct.channels.is_empty();
         if direct.channels.is_idle() && direct.is_ready_to_migrate() {
             return None;
         }

@@ -54,7 +54,7 @@ impl DirectChannelHandler {
         let copies_or_closes =
             matches!(thread.state, ThreadState::Trapped(_, StopWait::Clone(_) | StopWait::ExecReply));
         match &thread.state {
-            _ if copies_or_closes || process.is_exiting || is_freezing => {
+            _ if copies_or_closes || thread.has_replaced_descriptor || process.is_exiting || is_freezing => {
                 Some(ChannelUse::NeedsFallback(channels_of(channels, thread.pid, |_| true)))
             }
             // Only home knows the progress of these calls.

@@ -33,14 +33,14 @@ struct Expectation {
 }
 
 impl Checker {
-    /// Returns whether to forward and compare a call. A close cannot be checked. It and every second successful `open` are
-    /// answered at the guest, so that later calls also check the descriptors that home creates and closes afterwards.
+    /// Returns whether to forward and compare a call. A close cannot be checked. It, `dup2` and every second successful `open`
+    /// are answered at the guest, so that later calls also check the descriptors that home creates and closes afterwards.
     pub(super) fn selects(&mut self, nr: u32, answer: &Answer) -> bool {
         if is_plain_open(nr) && answer.result >= 0 {
             self.has_checked_last_open = !self.has_checked_last_open;
             return self.has_checked_last_open;
         }
-        i64::from(nr) != libc::SYS_close
+        !matches!(i64::from(nr), libc::SYS_close | libc::SYS_dup2)
     }
 
     pub(super) fn expect(&mut self, tid: HomePid, call: Call, answer: Answer, cache: &Cache) {
@@ -78,7 +78,8 @@ impl Checker {
         // Only home knows the offset now, and it needs no change.
         cache.give_back_descriptors(tid);
         // The cache leaves a bad buffer to home, and does not know of a full descriptor table.
-        if ![libc::EFAULT, libc::EMFILE].iter().any(|errno| result == -i64::from(*errno)) {
+        let is_unknown_error = [libc::EFAULT, libc::EMFILE].iter().any(|errno| result == -i64::from(*errno));
+        if !is_unknown_error && !cache.was_disturbed(tid, &expected.call) {
             self.differences.insert(tid, (expected, result));
         }
         false
