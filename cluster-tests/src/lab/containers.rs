@@ -83,6 +83,8 @@ impl Container {
         command.args(["--hostname", &self.host_name]);
         // The default of 64 MB is too small for the arrays that joblib shares.
         command.args(["--shm-size", "1g"]);
+        // A guest's page store needs a run directory in memory.
+        command.args(["--tmpfs", "/run/homing:exec,mode=755"]);
         for capability in ["SYS_PTRACE", "SYS_ADMIN", "NET_ADMIN", "SYS_NICE"] {
             command.args(["--cap-add", capability]);
         }
