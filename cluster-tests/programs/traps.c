@@ -1,6 +1,8 @@
 /* Runs a program at home, traps getppid and the calls that a direct channel would serve, and lets the kernel continue each
  * immediately. This gives the base cost of a trap, to which any handling adds.
  *
+ * With TRAP_FILES in the environment it also traps the calls that the file cache answers.
+ *
  * usage: traps PROGRAM [ARGUMENT...]
  */
 #define _GNU_SOURCE
@@ -10,6 +12,7 @@
 #include <signal.h>
 #include <stddef.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <sys/ioctl.h>
 #include <sys/prctl.h>
 #include <sys/syscall.h>
@@ -46,6 +49,20 @@ int main(int argc, char **argv)
         TRAP(SYS_epoll_ctl),
         TRAP(SYS_epoll_wait),
         TRAP(SYS_getppid),
+        BPF_STMT(BPF_JMP | BPF_JA, getenv("TRAP_FILES") ? 1 : 0),
+        BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW),
+        TRAP(SYS_openat),
+        TRAP(SYS_close),
+        TRAP(SYS_newfstatat),
+        TRAP(SYS_lseek),
+        TRAP(SYS_pread64),
+        TRAP(SYS_getdents64),
+        TRAP(SYS_readlink),
+        TRAP(SYS_access),
+        TRAP(SYS_getcwd),
+        TRAP(SYS_fcntl),
+        TRAP(SYS_dup2),
+        TRAP(SYS_ftruncate),
         BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW),
     };
     struct sock_fprog filter = {sizeof steps / sizeof *steps, steps};

@@ -1,15 +1,18 @@
 //! Measures programs that make many file system calls, on a guest with and without the file cache.
 
-use std::fs;
-use std::path::Path;
+use std::fs::{File, Permissions};
+use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
 
-use cluster_tests::lab::{Program, User};
+use cluster_tests::lab::{Program, User, programs_dir};
+use cluster_tests::programs::BenchProgram;
 use cluster_tests::support::WAIT_TIMEOUT;
+use tempfile::{NamedTempFile, TempPath};
 
-use crate::delay;
-use crate::fixture::{Bench, MeasuredProgram, Result};
+use crate::fixture::{Bench, MeasuredProgram, Result, path};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
+use crate::{delay, lua};
 
 /// The name, command and goal of each workload.
 const WORKLOADS: [(&str, &str, f64); 9] = [
@@ -20,7 +23,7 @@ const WORKLOADS: [(&str, &str, f64); 9] = [
     ),
     ("import numpy", "/usr/bin/python3 -c 'import numpy'", 1.5),
     ("pytest with 200 tests", "/usr/bin/python3 -m pytest -q tests", 1.3),
-    ("make -j2 of 17 C files", "make -s -B -j2 CFLAGS=-O1 $(for c in *.c; do echo ${c%c}o; done)", 1.3),
+    ("make -j2 of Lua", "make -s -B -j2", 1.3),
     ("md5sum of 200 MB", "md5sum large", 1.5),
     ("a computation that logs 5,000 lines", LOGGER, 1.5),
     ("grep -r of the kernel's headers", "grep -rc homing /usr/include/linux || true", 8.0),
@@ -29,7 +32,7 @@ const WORKLOADS: [(&str, &str, f64); 9] = [
 ];
 
 /// Creates the files of the workloads. Git's copy keeps its old times, because Git reads every file that is as new as its index.
-const SET_UP: &str = r#"cd "$0"; head -c 200000000 /dev/urandom >large
+const SET_UP: &str = r#"cd "$0"; ln -s "$1" large
     mkdir tests; for file in $(seq 10); do for test in $(seq 20); do
         echo "def test_$test(): assert sum(range(${test}000)) == ${test}000 * (${test}000 - 1) // 2"
     done >tests/test_$file.py; done
@@ -46,14 +49,23 @@ const TIMER: &str = r#"set -e; cd "$0"; echo ready
     done"#;
 
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
-    create_files(bench)?;
+    let _large = create_files(bench)?;
     let start = |mode| start_timer(bench, mode);
     let mut timers = [start("on")?, start("off")?, start("off")?];
+    let traps = Program::new(path(BenchProgram::Traps)).args(&["bash", "-c", TIMER, DIR]);
+    let mut trapped = bench.run_as(User::Worker, &traps.env("TRAP_FILES", "1"))?;
     timers[..2].iter().try_for_each(|timer| bench.migrate(timer, "n2").map(drop))?;
     let rows = delay::with_delay(bench, &bench.lab.nodes()[..2], delay::calibrate(bench, 200.0)?, |_| {
         let measure_workload = |workload| {
             let [warm, cold, uncached] = measure(bench, &mut timers, workload)?;
-            Ok([warm, cold, in_new_families(bench, &mut timers[2], workload)?, uncached])
+            let in_new_family = in_new_families(bench, &mut timers[2], workload)?;
+            Ok([
+                warm,
+                cold,
+                in_new_family,
+                uncached,
+                with_bare_traps(bench, [&mut trapped, &mut timers[2]], workload)?,
+            ])
         };
         WORKLOADS.into_iter().map(measure_workload).collect::<Result<Vec<_>>>()
     })?;
@@ -87,6 +99,20 @@ fn in_new_families(
     Ok(Row::new("  in another family", Unit::Millis, away).against("native", &native))
 }
 
+/// Measures a command at home, with a supervisor that only lets each file system call continue.
+fn with_bare_traps(
+    bench: &Bench,
+    [trapped, at_home]: [&mut MeasuredProgram; 2],
+    (_, command, _): (&str, &str, f64),
+) -> Result<Row> {
+    let (mut with_traps, mut native) = (Sample::default(), Sample::default());
+    for _ in 0..bench.pick(1, 3) {
+        with_traps.push(time_ms(trapped, command)?);
+        native.push(time_ms(at_home, command)?);
+    }
+    Ok(Row::new("  at home with bare traps", Unit::Millis, with_traps).against("native", &native))
+}
+
 fn measure(
     bench: &Bench,
     timers: &mut [MeasuredProgram; 3],
@@ -115,20 +141,21 @@ fn measure(
     ])
 }
 
-/// Creates the working directory, with the sources of the differential fuzzer's program.
-fn create_files(bench: &Bench) -> Result<()> {
+/// Returns the large file. It is on disk, because the nodes' own files are on tmpfs, whose pages no guest keeps.
+fn create_files(bench: &Bench) -> Result<TempPath> {
+    let mut large = NamedTempFile::new_in(programs_dir()?)?;
+    large.as_file().set_permissions(Permissions::from_mode(0o644))?;
+    io::copy(&mut File::open("/dev/urandom")?.take(200_000_000), &mut large)?;
+    let large = large.into_temp_path();
     let home = bench.lab.node(1);
     home.run(&["mkdir", "-pm", "777", DIR])?;
-    let set_up = Program::new("sh").args(&["-ec", SET_UP, DIR]).user(User::Worker);
+    let set_up = Program::new("sh").args(&["-ec", SET_UP, DIR, &large.to_string_lossy()]).user(User::Worker);
     let finished = home.exec(&set_up)?.finish(WAIT_TIMEOUT)?;
     if finished.code != 0 {
         return Err(String::from_utf8_lossy(&finished.stderr).into());
     }
-    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("programs/generated"))? {
-        let entry = entry?;
-        home.write_file(&format!("{DIR}/{}", entry.file_name().display()), &fs::read(entry.path())?)?;
-    }
-    Ok(())
+    lua::install(home, DIR)?;
+    Ok(large)
 }
 
 /// Home promises a file only once it has been used repeatedly.

@@ -24,6 +24,7 @@ mod fixture;
 mod freezes;
 mod jobs;
 mod link;
+mod lua;
 mod peers;
 mod ports;
 mod programs;
@@ -137,7 +138,7 @@ fn load_averages() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 27] = [
+const SECTIONS: [(&str, Measure); 28] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("spawn", spawn::section),
@@ -162,6 +163,7 @@ const SECTIONS: [(&str, Measure); 27] = [
     ("workers-xargs", workers::xargs),
     ("workers-spread", workers::spread),
     ("workers-make", workers::make),
+    ("workers-build", workers::build),
     ("workers-forks", workers::forks),
     ("workers-tasks", tasks::on_disk),
     ("pools", workers::pools::section),
