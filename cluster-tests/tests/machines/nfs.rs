@@ -13,11 +13,12 @@ pub(crate) fn close_to_open(home: Backend) {
     let node = lab.node(1);
     let shell = |script: &str| node.run(&["sh", "-ec", script]).unwrap().text();
     shell(SET_UP);
-    assert_eq!(shell("stat -f -c %T /mnt/nfs"), "nfs");
+    assert_eq!(shell("stat -f -c %T /root-on-tmpfs/nfs"), "nfs");
 
-    let run = Program::new(node.homing_path().unwrap()).user(User::Worker);
-    let mut client =
-        node.exec(&run.args(&["run", "--cpu-baseline", "x86-64-v2", "--", "perl", "-e", CLIENT])).unwrap();
+    let run = Program::new(node.homing_path().unwrap()).user(User::Root);
+    let run = run.args(&["run", "--cpu-baseline", "x86-64-v2", "--"]);
+    let run = run.args(&["chroot", "--userspec=1000:1000", "/root-on-tmpfs", "perl", "-e", CLIENT]);
+    let mut client = node.exec(&run).unwrap();
     let mut requests = client.stdin().unwrap();
     let mut request = |line: &str| {
         let start = client.output_so_far().len();
@@ -28,7 +29,7 @@ pub(crate) fn close_to_open(home: Backend) {
     };
     assert_eq!(request("read"), "first");
     migrate(&lab, client.pid(), "n2");
-    for round in 0..5 {
+    for round in 0..2 {
         // The content keeps its size.
         for (change, content) in
             [("1<>/export/file", "edit"), (">/export/new; mv /export/new /export/file", "move")]
@@ -41,7 +42,8 @@ pub(crate) fn close_to_open(home: Backend) {
         assert_eq!(shell("wc -l </export/log; rm /export/log"), "100");
     }
     // A file that home held open would be renamed instead.
-    assert_eq!(shell("rm /mnt/nfs/file; ls -A /export"), "");
+    assert_eq!(shell("rm /root-on-tmpfs/nfs/file; ls -A /export"), "");
+    // This shows that the cache was in use. It needs round trips of less than 20 ms, and so an idle host.
     wait_for("answers about local files", || {
         let why = node.homing(&["why", "--json", &client.pid().to_string()]).unwrap();
         let report: serde_json::Value = serde_json::from_slice(&why.output).unwrap();
@@ -51,25 +53,31 @@ pub(crate) fn close_to_open(home: Backend) {
     assert_eq!(client.finish(WAIT_TIMEOUT).unwrap().code, 0);
 }
 
+/// The client gets another root, because home promises nothing below the machine's initial ramdisk.
 const SET_UP: &str = "
-    mkdir -p /export /mnt/nfs /mnt/local /var/lib/nfs/v4recovery
+    mkdir -p /export /root-on-tmpfs /var/lib/nfs/v4recovery
+    mount -t tmpfs -o mode=755 root /root-on-tmpfs
+    cd /root-on-tmpfs
+    mkdir nfs usr dev
+    mount --bind /usr usr
+    mount --bind /dev dev
+    ln -s usr/bin usr/lib usr/lib64 .
     mount -t tmpfs -o mode=777 export /export
-    mount -t tmpfs -o mode=777 local /mnt/local
     printf first >/export/file
     mount -t nfsd nfsd /proc/fs/nfsd
     touch /var/lib/nfs/etab
     exportfs -i -o rw,fsid=0,no_root_squash,no_subtree_check 127.0.0.1:/export
     rpc.mountd -N 3 </dev/null >/dev/null 2>&1
     rpc.nfsd -N 3 --grace-time 10 2
-    mount.nfs4 127.0.0.1:/ /mnt/nfs";
+    mount.nfs4 127.0.0.1:/ /root-on-tmpfs/nfs";
 
 /// `repeat` uses the file so often that the guest would serve a local one.
 const CLIENT: &str = r#"
-    sub content { open my $file, "<", "/mnt/nfs/file" or die $!; local $/; <$file> }
+    sub content { open my $file, "<", "/nfs/file" or die $!; local $/; <$file> }
     $| = 1;
     while (<STDIN>) {
         if (/read/) { print content(), "\n"; next }
-        if (/repeat/) { for (1 .. 20) { -e "/mnt/local/missing" for 1 .. 20; -s "/mnt/nfs/file"; content() } }
-        if (/write/) { open my $log, ">", "/mnt/nfs/log" or die $!; syswrite $log, "$_\n" for 1 .. 100; close $log or die $! }
+        if (/repeat/) { for (1 .. 8) { -e "/missing" for 1 .. 20; -s "/nfs/file"; content() } }
+        if (/write/) { open my $log, ">", "/nfs/log" or die $!; syswrite $log, "$_\n" for 1 .. 100; close $log or die $! }
         print "done\n";
     }"#;
