@@ -33,7 +33,7 @@ fn manifest_path() -> Result<String> {
 
 const SOURCE_DIR: &str = "lua-5.4.9";
 
-/// It has the compiler flags of Lua's own makefile, which the crate lacks.
+/// A makefile with the compiler flags of Lua's own, which the crate lacks.
 const MAKEFILE: &str = "\
 CC = gcc -std=gnu99
 CFLAGS = -O2 -Wall -Wextra -DLUA_COMPAT_5_3 -DLUA_USE_LINUX

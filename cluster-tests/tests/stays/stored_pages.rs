@@ -105,10 +105,10 @@ fn received_bytes(lab: &Lab) -> usize {
 
 const LIBRARY_BYTES: usize = 2 << 20;
 
-/// It ends within a page.
+/// A size that ends within a page.
 const DATA_BYTES: usize = 20_000_001;
 
-/// Its first read ends within a page too.
+/// A script whose first read ends within a page too.
 const READER: &str = r#"
 import hashlib, os, sys
 print("ready", flush=True)
@@ -120,7 +120,7 @@ while block := os.read(fd, 30_000):
 print(digest.hexdigest())
 "#;
 
-/// It prints the distinct bytes of each file.
+/// A script that prints the distinct bytes of each file.
 const MAPPER: &str = r#"
 import mmap, os, sys
 print("ready", flush=True)

@@ -99,7 +99,7 @@ pub(super) struct MissingPage {
     pub(super) block: Range<u64>,
 }
 
-/// What the messages of a thread can be held back for.
+/// A reason for holding back the messages of a thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Hold {
     DirectChannels,

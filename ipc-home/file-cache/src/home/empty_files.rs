@@ -65,7 +65,7 @@ impl Probe {
 }
 
 impl State {
-    /// It waits for no file server, since the descriptor may refer to any file by now.
+    /// Reads the state without waiting for a file server, since the descriptor may refer to any file by now.
     fn of(directory: impl AsFd, path: &str) -> Option<State> {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
         let file =

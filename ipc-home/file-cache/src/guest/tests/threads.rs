@@ -31,7 +31,8 @@ fn another_threads_call_gets_the_descriptors_first_and_takes_only_what_it_can_af
 
 #[test]
 fn a_snapshot_is_dropped_if_another_threads_call_has_overlapped() {
-    let orders: [(fn(&mut Cache, Instant), bool); 5] = [
+    type Calls = fn(&mut Cache, Instant);
+    let orders: [(Calls, bool); 5] = [
         (|cache, now| send_from_other(cache, libc::SYS_read, 4, now), true),
         (|cache, now| send_from_other(cache, libc::SYS_read, FD, now), false),
         (
