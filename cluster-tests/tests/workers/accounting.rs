@@ -103,7 +103,8 @@ fn processes_that_exited_at_a_guest_are_counted(lab: &Lab) {
     assert_eq!(shell.wait(&id), 0, "{}", report(lab));
 }
 
-/// At `n2` a process reads 96 MiB of a mapped file and forks two children that share 48 MiB with it. Then all come home.
+/// At `n2` a process reads 96 MiB of a mapped file and forks two children that share 48 MiB with it. Then all come
+/// home, over a link so slow that the memory is sampled several times on the way.
 fn file_pages_and_forks_away_do_not_count(lab: &Lab) {
     let shell = Shell::new(lab, "mapped-and-forked");
     shell.write("parent", MAPS_AND_FORKS);
@@ -113,6 +114,8 @@ fn file_pages_and_forks_away_do_not_count(lab: &Lab) {
     shell.write("go", "");
     shell.pid("ready");
     assert_memory_within(lab, &id, 48 * MIB..100 * MIB);
+    let shaper = "tc qdisc add dev eth0 root tbf rate 200mbit burst 256k latency 50ms";
+    lab.node(2).run(&["sh", "-c", shaper]).unwrap();
     shell.migrate(parent, "home");
     assert_memory_within(lab, &id, 48 * MIB..100 * MIB);
     shell.stop();
@@ -144,7 +147,7 @@ data = mmap.mmap(os.open('data', os.O_RDONLY), 0, mmap.MAP_PRIVATE, mmap.PROT_RE
 announce('parent')
 while not os.path.exists('go'): time.sleep(0.1)
 assert data.find(b'y') == -1
-memory = b'x' * (48 << 20)
+memory = os.urandom(48 << 20)
 for _ in range(2):
     if os.fork() == 0:
         while not os.path.exists('stop'): time.sleep(0.2)

@@ -25,7 +25,8 @@ impl Agent {
     }
 
     /// Estimates the memory that a job's processes shared with the children that they forked on guest `from`, which the
-    /// family has just left. The copies that the migration made then do not count against the job's memory limit.
+    /// family has just left or tried to leave. The copies that the migration made then do not count against the job's
+    /// memory limit.
     pub(in crate::agent) fn discount_forked_memory(&mut self, members: &[u32], from: &str) {
         if !members.iter().any(|pid| self.programs.attempt_of(*pid).is_some()) {
             return;
