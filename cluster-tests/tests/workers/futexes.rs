@@ -17,7 +17,7 @@ pub(crate) const TESTS: [Test; 3] = [
 fn operations_give_native_results() {
     let lab = start_cluster(2);
     for case in ["timeouts", "signals", "requeues", "inheritance", "late_mapping", "private_memory"] {
-        assert_eq!(run_case(&lab, case, &["n2"]).as_deref(), Some("n2"), "{case}");
+        run_case(&lab, case, &["n2"], Some("n2"));
     }
 }
 
@@ -25,8 +25,7 @@ fn waits_span_migrations() {
     let lab = start_cluster(3);
     let routes: [&[&str]; 3] = [&["n2"], &["n2", "n3"], &["n3", "home", "n2", "n3", "home"]];
     for route in routes {
-        let expected = route.last().copied().filter(|node| *node != "home");
-        assert_eq!(run_case(&lab, "waits", route).as_deref(), expected, "{route:?}");
+        run_case(&lab, "waits", route, route.last().copied().filter(|node| *node != "home"));
     }
 }
 
@@ -44,7 +43,7 @@ fn local_calls_come_home() {
         "munmap",
     ];
     for call in calls {
-        assert_eq!(run_case(&lab, call, &["n2"]), None, "{call}");
+        run_case(&lab, call, &["n2"], None);
     }
     let mut reasons = home_return_reasons(&lab);
     let mut expected = calls.map(|call| format!("{call} on shared memory"));
@@ -60,8 +59,8 @@ fn start_cluster(nodes: u8) -> Lab {
     lab
 }
 
-/// Runs a case natively, and then with its child migrated along `route`. Returns the guest where the child ends.
-fn run_case(lab: &Lab, case: &str, route: &[&str]) -> Option<String> {
+/// Runs a case natively, and then with its child migrated along `route`. The child must end at `last_guest`, or at home.
+fn run_case(lab: &Lab, case: &str, route: &[&str], last_guest: Option<&str>) {
     let name = format!("{case}-{}", route.join("-"));
     let native = Shell::new(lab, &format!("{name}-native"));
     native.write("go", "");
@@ -76,10 +75,14 @@ fn run_case(lab: &Lab, case: &str, route: &[&str]) -> Option<String> {
     }
     shell.write("go", "");
     wait_until(lab, case, || !shell.read("done.pid").is_empty() || running.has_exited().unwrap());
-    let guest =
-        lab.nodes().iter().any(|node| !node.bodies().unwrap().is_empty()).then(|| guest_of(lab, child));
+    let has_body = || lab.nodes().iter().any(|node| !node.bodies().unwrap().is_empty());
+    if last_guest.is_some() {
+        assert_eq!(guest_of(lab, child).filter(|_| has_body()).as_deref(), last_guest, "{name}");
+    } else {
+        // The child continues at home before its guest removes the body.
+        wait_until(lab, &format!("the body of {name} to be removed"), || !has_body());
+    }
     shell.stop();
     assert_eq!(succeeded(&running.finish(WAIT_TIMEOUT).unwrap()), expected);
     shell.wait_for_empty_guests();
-    guest.flatten()
 }
