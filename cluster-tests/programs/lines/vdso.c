@@ -19,7 +19,7 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { READERS = 3, ROUNDS = 4000 };
+enum { READERS = 3, ROUNDS = 4000, PAUSE_US_MAX = 100 * 1000 };
 
 static const int64_t SECOND_NS = 1000 * 1000 * 1000;
 /* Tolerance for the wall clocks of two machines, and for coarse clocks, whose timer tick can be late on a busy machine. */
@@ -179,11 +179,18 @@ static void *read_on(void *writes)
     return NULL;
 }
 
+/* The pause grows with the time that a signal takes. On an emulated guest, a fixed rate would leave no time for the rounds. */
 static void *pester(void *readers)
 {
     for (unsigned turn = 0; !over; turn++) {
+        int handled = interrupted;
+        int64_t sent_ns = clock_ns(CLOCK_MONOTONIC);
         pthread_kill(((pthread_t *)readers)[turn % READERS], SIGUSR1);
-        usleep(1500);
+        do
+            usleep(300);
+        while (interrupted == handled && !over);
+        int64_t pause_us = 4 * (clock_ns(CLOCK_MONOTONIC) - sent_ns) / 1000;
+        usleep(pause_us < PAUSE_US_MAX ? pause_us : PAUSE_US_MAX);
     }
     return NULL;
 }
