@@ -189,7 +189,8 @@ for line in sys.stdin:
         os.write(1, b'\\n')
         end = time.perf_counter() + int(line) * 7 % 100 * 1e-6
         while time.perf_counter() < end:
-            pass";
+            pass
+    os.write(1, b'closed\\n')";
 
 #[test]
 fn a_store_through_a_mapping_is_never_missed() {
@@ -214,6 +215,8 @@ fn a_store_through_a_mapping_is_never_missed() {
                 cached.is_none_or(|(_, content)| content == value.to_le_bytes()),
                 "a value before {value}"
             );
+            // A lookup that finds a writer makes the file opaque for the rest of the session.
+            assert_eq!(announcements.next().unwrap().unwrap(), "closed");
         }
         drop(writer.stdin.take());
         assert!(writer.wait().unwrap().success());
