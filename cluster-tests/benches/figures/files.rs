@@ -11,11 +11,12 @@ use tempfile::{NamedTempFile, TempPath};
 
 use crate::fixture::{Bench, MeasuredProgram, Result, path};
 use crate::sample::Sample;
+use crate::scale::sum_mebibytes;
 use crate::table::{Goal, Row, Section, Unit};
 use crate::{delay, lua};
 
 /// The name, command and goal of each workload.
-const WORKLOADS: [(&str, &str, f64); 9] = [
+const WORKLOADS: [(&str, &str, f64); 8] = [
     (
         "Python's start with four imports",
         "/usr/bin/python3 -c 'import argparse, json, logging, subprocess'",
@@ -27,7 +28,6 @@ const WORKLOADS: [(&str, &str, f64); 9] = [
     ("md5sum of 200 MB", "md5sum large", 1.5),
     ("a computation that logs 5,000 lines", LOGGER, 1.5),
     ("grep -r of the kernel's headers", "grep -rc homing /usr/include/linux || true", 8.0),
-    ("grep -r of ten copies of them", "grep -rc homing copies || true", 8.0),
     ("git status of one copy", "git -C headers status --short", 8.0),
 ];
 
@@ -67,12 +67,36 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
                 with_bare_traps(bench, [&mut trapped, &mut timers[2]], workload)?,
             ])
         };
-        WORKLOADS.into_iter().map(measure_workload).collect::<Result<Vec<_>>>()
+        let rows = WORKLOADS.into_iter().map(measure_workload).collect::<Result<Vec<_>>>()?;
+        Ok(rows.into_iter().flatten().chain(with_ten_times_the_files(bench)?).collect())
     })?;
-    Ok(Section {
-        name: "File system calls, with a round trip of 0.2 ms",
-        rows: rows.into_iter().flatten().collect(),
-    })
+    Ok(Section { name: "File system calls, with a round trip of 0.2 ms", rows })
+}
+
+/// Measures how the time and the guest warden's memory grow with the number of files, with a warm cache.
+fn with_ten_times_the_files(bench: &Bench) -> Result<[Row; 2]> {
+    let (mut timer, guest) = (start_timer(bench, "on")?, bench.lab.node(2));
+    let other_wardens = guest.guest_wardens();
+    bench.migrate(&timer, "n2")?;
+    let (mut one, mut ten) = (Sample::default(), Sample::default());
+    for round in 0..=WARM_UP_ROUNDS + bench.pick(1, 5) {
+        for (directory, sample) in [("copies/1", &mut one), ("copies", &mut ten)] {
+            let time = time_ms(&mut timer, &format!("grep -rc homing {directory} || true"))?;
+            if round > WARM_UP_ROUNDS {
+                sample.push(time);
+            }
+        }
+    }
+    let warden = guest.guest_wardens().into_iter().find(|pid| !other_wardens.contains(pid));
+    let status = format!("/proc/{}/status", warden.ok_or("the family has no guest warden")?);
+    let memory = Sample::from_iter([sum_mebibytes(status.as_ref(), "RssAnon")]);
+    Ok([
+        Row::new("grep -r of ten copies of the headers", Unit::Millis, ten)
+            .against("one copy", &one)
+            .goal(Goal::AtMost(11.0)),
+        Row::new("  private memory of the guest warden", Unit::Mebibytes, memory)
+            .goal(Goal::AtMost(CACHE_MEBIBYTES_MAX)),
+    ])
 }
 
 fn start_timer(bench: &Bench, mode: &str) -> Result<MeasuredProgram> {
@@ -160,5 +184,8 @@ fn create_files(bench: &Bench) -> Result<TempPath> {
 
 /// Home promises a file only once it has been used repeatedly.
 const WARM_UP_ROUNDS: usize = 2;
+
+/// The documented limits for names, held files and read-ahead.
+const CACHE_MEBIBYTES_MAX: f64 = 16.0 + 64.0 + 16.0;
 
 const DIR: &str = "/tmp/files";

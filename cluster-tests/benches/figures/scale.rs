@@ -122,7 +122,7 @@ fn private_mebibytes(node: &LabNode) -> f64 {
 }
 
 /// Adds the sizes in the lines of a `/proc` file that start with `prefix`; zero if the process has exited.
-fn sum_mebibytes(file: &Path, prefix: &str) -> f64 {
+pub(crate) fn sum_mebibytes(file: &Path, prefix: &str) -> f64 {
     let text = fs::read_to_string(file).unwrap_or_default();
     let lines = text.lines().filter(|line| line.starts_with(prefix));
     lines.filter_map(|line| line.split_whitespace().nth(1)?.parse::<f64>().ok()).sum::<f64>() / 1024.0

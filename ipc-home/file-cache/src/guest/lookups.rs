@@ -78,4 +78,4 @@ const SCANNED_FILES_MIN: usize = 3;
 
 const RETRY_INTERVAL_MAX: usize = 16;
 
-const COUNTERS_MAX: usize = 16_384;
+const COUNTERS_MAX: usize = 32_768;

@@ -46,7 +46,7 @@ impl HeldFiles {
     fn fits_in_fraction(&self, bytes: usize, divisor: usize) -> bool {
         // The warden needs descriptors for its other work.
         let files_max =
-            getrlimit(Resource::Nofile).current.map_or(FILES_MAX, |limit| FILES_MAX.min(limit / 4));
+            getrlimit(Resource::Nofile).current.map_or(FILES_MAX, |limit| FILES_MAX.min(limit / 2));
         let mut table = self.lock();
         table.queued.retain(|file| file.strong_count() > 0);
         let files = (table.files.len() + table.queued.len()) * divisor;
@@ -95,4 +95,4 @@ impl HeldDescriptor {
     }
 }
 
-const FILES_MAX: u64 = 4096;
+const FILES_MAX: u64 = 10_000;

@@ -268,7 +268,7 @@ const QUOTA_UID_BASE: u32 = 0xe000_0000;
 const QUOTA_UID_MASK: u32 = 0x0fff_ffff;
 
 /// Maximum number of watches, and of subjects, in a session. Each watch pins an inode in the kernel's memory.
-const WATCHES_MAX: usize = 8192;
+const WATCHES_MAX: usize = 16_384;
 
 /// Maximum number of events that are handled before one message.
 const EVENTS_PER_READ_MAX: usize = 16_384;
