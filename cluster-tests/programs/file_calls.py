@@ -30,6 +30,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 NAMES = ["a", "b", "c", "d/a", "d/b", "link/a", "d/../a", "missing/a"]
 SIZES = [0, 1, 100, 4096, 5000, 128 << 10, (128 << 10) + 1]
+HELD_FILE_PERIOD = 16
 
 
 def has_input_ended():
@@ -70,6 +71,23 @@ class RandomCalls:
             content = os.read(fd, 10)
             os.close(fd)
             return fd, content
+        finally:
+            os.close(directory)
+
+    def open_twice(self):
+        """Leaves one or both descriptors open, for other calls to find their offset."""
+        original = self.open()
+        copy = fcntl.fcntl(original, self.random.choice([fcntl.F_DUPFD, fcntl.F_DUPFD_CLOEXEC]), self.random.randrange(20))
+        self.fds.append(copy)
+        result = copy, os.read(copy, 3), os.read(original, 3), os.get_inheritable(copy)
+        while len(self.fds) > 6:
+            self.close()
+        return result
+
+    def list_duplicate(self):
+        directory = os.open("d", os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            return sorted(os.listdir(directory)), sorted(os.listdir(directory))
         finally:
             os.close(directory)
 
@@ -157,6 +175,7 @@ class RandomCalls:
     def choices(self):
         frequent = [self.open, self.read, self.read, self.pread, self.seek, self.fstat, self.stat, self.resolve, self.close]
         frequent += [self.read_whole, self.list_directory, self.read_in_directory, self.flags]
+        frequent += [self.open_twice, self.list_duplicate]
         rare = [self.write, self.write, self.write, self.rename, self.unlink, self.chmod, self.chdir, self.dup, self.dup2]
         rare += [self.listed_offset, self.listed_fds, self.read_in_child, self.read_in_thread]
         return frequent * 12 + rare
@@ -329,26 +348,27 @@ def make_random_calls(kind, seed, batches=None):
 def set_counters(value):
     os.symlink(str(value), "new")
     os.rename("new", "link")
-    with open("content", "w") as file:
-        file.write(" " * (value % 1000) + str(value))
-    os.utime("content", (4e9, 0))
+    write_settled("content", counter_text(value))
 
 
-def read_counters():
-    """Returns the counter as three kinds of promise show it, and an open file from which it can be read again."""
-    fd = os.open("content", os.O_RDONLY)
-    return read_open_counters(fd), fd
+def counter_text(value):
+    return (" " * (value % 1000) + str(value)).encode()
 
 
-def read_open_counters(fd):
-    with open("content", "rb") as again:
-        assert again.read() == os.pread(fd, 2000, 0)
-    return int(os.readlink("link")), os.stat("content").st_size, os.pread(fd, 2000, 0)
+def assert_held_file(value, way):
+    for _ in range(2):
+        with open("content", "rb") as file:
+            seen = file.read(), os.stat("content").st_size
+        assert seen == (counter_text(value), len(counter_text(value))), f"{seen} after {value} was announced by {way}"
 
 
-def expected_counters(value):
-    content = (" " * (value % 1000) + str(value)).encode()
-    return value, len(content), content
+def assert_counters(fd, value, way):
+    """A stale promise shows only before the first forwarded call, so the kinds of promise take turns to come first."""
+    checks = [lambda: os.pread(fd, 2000, 0) == counter_text(value), lambda: os.readlink("link") == str(value)]
+    if value % HELD_FILE_PERIOD == 0:
+        assert_held_file(value, way)
+    for check in checks if value % 3 else reversed(checks):
+        assert check(), f"a stale answer after {value} was announced by {way}"
 
 
 def serve_changes(requests, pipe, connection, reader):
@@ -384,12 +404,14 @@ def check_announcements(rounds):
     lock = os.open("lock", os.O_RDONLY | os.O_CREAT)
     print(writer, flush=True)
     sys.stdin.readline()
-    ways = ["pipe", "socket", "signal", "lock", "exit"]
-    for value in range(1, rounds * len(ways) + 1):
-        way = ways[(value - 1) // rounds]
-        for _ in range(4):
-            os.close(read_counters()[1])
-        _, fd = read_counters()
+    # A fork takes as long as several rounds.
+    ways = ["pipe"] * 6 + ["socket"] * 6 + ["signal"] * 4 + ["lock"] * 3 + ["exit"]
+    for value in range(1, rounds + 1):
+        way = ways[(value - 1) * len(ways) // rounds]
+        # The link and the snapshot are promised again after one miss, but a held file only after many.
+        for _ in range(5 if value % HELD_FILE_PERIOD == 0 else 0):
+            assert_held_file(value - 1, way)
+        fd = os.open("content", os.O_RDONLY)
         if way != "exit":
             os.write(requests, f"{way} {value}\n".encode())
         elif child := os.fork():
@@ -406,8 +428,7 @@ def check_announcements(rounds):
         while way == "signal" and not signals:
             pass
         signals.clear()
-        counters = read_open_counters(fd)
-        assert counters == expected_counters(value), f"{counters} after {value} was announced by {way}"
+        assert_counters(fd, value, way)
         os.close(fd)
         if way == "lock":
             fcntl.flock(lock, fcntl.LOCK_UN)
@@ -463,7 +484,7 @@ def open_beyond_limit():
     print("known", flush=True)
     os.read(0, 1)
     try:
-        fd = os.open("file", os.O_RDONLY)
+        fd = os.dup(os.open("file", os.O_RDONLY))
         os.getppid()
         assert os.read(fd, 9) == b"content"
     except OSError as error:

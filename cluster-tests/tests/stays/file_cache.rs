@@ -125,24 +125,29 @@ pub(crate) fn the_caches_give_way_while_memory_is_short(backend: Backend) {
     finish(&lab, running);
 }
 
-/// The writer is at home first, and then on another guest, so that its pipes and socket become direct channels.
 pub(crate) fn an_announced_change_is_never_missed(backend: Backend) {
-    let lab = cluster(backend, 3);
-    for writer_node in [None, Some("n3")] {
-        let rounds = repetitions(60, 20_000);
-        let mut running = start(&lab, &[], &["announce", &rounds.to_string()]);
-        let writer = String::from_utf8(running.output_so_far()).unwrap().trim().parse().unwrap();
-        writer_node.inspect(|node| migrate(&lab, writer, node));
-        migrate(&lab, running.pid(), "n2");
-        let mut stdin = running.stdin().unwrap();
-        writeln!(stdin).unwrap();
-        let limit = WAIT_TIMEOUT * u32::try_from(repetitions(1, 25)).unwrap();
-        let checked = running.wait_for_output(limit, |output| output.ends_with(b"no stale answer\n"));
-        assert!(checked.is_ok(), "{}{}", running.stderr_so_far(), lab.node(2).logs());
-        wait_for("answers from the cache", || call_counts(&lab, running.pid()).0 > rounds as u64);
-        drop(stdin);
-        finish(&lab, running);
-    }
+    // On another guest, the writer's pipes and socket become direct channels.
+    std::thread::scope(|scope| {
+        for writer_node in [None, Some("n3")] {
+            scope.spawn(move || race_with_announcements(&cluster(backend, 3), writer_node));
+        }
+    });
+}
+
+fn race_with_announcements(lab: &Lab, writer_node: Option<&str>) {
+    let rounds = repetitions(1000, 500_000);
+    let mut running = start(lab, &[], &["announce", &rounds.to_string()]);
+    let writer = String::from_utf8(running.output_so_far()).unwrap().trim().parse().unwrap();
+    writer_node.inspect(|node| migrate(lab, writer, node));
+    migrate(lab, running.pid(), "n2");
+    let mut stdin = running.stdin().unwrap();
+    writeln!(stdin).unwrap();
+    let limit = WAIT_TIMEOUT * u32::try_from(repetitions(1, 200)).unwrap();
+    let checked = running.wait_for_output(limit, |output| output.ends_with(b"no stale answer\n"));
+    assert!(checked.is_ok(), "{}{}", running.stderr_so_far(), lab.node(2).logs());
+    wait_for("answers from the cache", || call_counts(lab, running.pid()).0 > rounds as u64 / 2);
+    drop(stdin);
+    finish(lab, running);
 }
 
 /// The script checks that each descriptor refers to the file that it has opened, at the right offset.

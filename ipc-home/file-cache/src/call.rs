@@ -18,10 +18,8 @@ pub(crate) enum TableEffect {
     None,
     /// The result is a new descriptor.
     Opens,
-    /// The result is a duplicate of this descriptor.
-    Duplicates(i32),
     /// The result is an existing or new descriptor, which is now a duplicate of this one.
-    Replaces(i32),
+    Duplicates(i32),
     Closes(i32),
     Unknown,
 }
@@ -100,6 +98,11 @@ pub(crate) enum Operation {
     GetStatusFlags,
     GetCloseOnExec,
     SetCloseOnExec(bool),
+    /// dup(2) or `F_DUPFD`, which returns the first free number from `lowest` on.
+    Duplicate {
+        lowest: u32,
+        close_on_exec: bool,
+    },
     /// An `ftruncate` to length 0.
     Truncate,
     Close,
@@ -201,7 +204,8 @@ impl Call {
             libc::SYS_getdents64 if is_buffer => {
                 Kind::Descriptor(fd, Operation::List { buffer: second, count: third })
             }
-            libc::SYS_fcntl => decode_fcntl(fd, int(second), int(third)),
+            libc::SYS_fcntl => decode_fcntl(fd, int(second), third),
+            libc::SYS_dup => decode_fcntl(fd, libc::F_DUPFD, 0),
             libc::SYS_ftruncate if second == 0 => Kind::Descriptor(fd, Operation::Truncate),
             libc::SYS_dup2 if fd != int(second) => Kind::Duplicate { old: fd, new: int(second) },
             nr if uses_only_first_descriptor(nr) => Kind::Harmless(Some(fd)),
@@ -212,7 +216,7 @@ impl Call {
             libc::SYS_open | libc::SYS_openat => TableEffect::Opens,
             libc::SYS_dup => TableEffect::Duplicates(fd),
             libc::SYS_fcntl if is_duplication(int(second)) => TableEffect::Duplicates(fd),
-            libc::SYS_dup2 if kind != Kind::Other => TableEffect::Replaces(fd),
+            libc::SYS_dup2 if kind != Kind::Other => TableEffect::Duplicates(fd),
             libc::SYS_close => TableEffect::Closes(fd),
             // A new limit can take away free numbers.
             libc::SYS_prlimit64 if third != 0 => TableEffect::Unknown,
@@ -221,14 +225,28 @@ impl Call {
         };
         Call { kind, table_effect }
     }
+
+    /// Returns whether the call closes or duplicates a descriptor.
+    #[must_use]
+    pub fn closes_or_duplicates(&self) -> bool {
+        matches!(self.table_effect, TableEffect::Closes(_) | TableEffect::Duplicates(_))
+    }
 }
 
-fn decode_fcntl(fd: i32, command: i32, argument: i32) -> Kind {
+fn decode_fcntl(fd: i32, command: i32, argument: u64) -> Kind {
     match command {
         libc::F_GETFL => Kind::Descriptor(fd, Operation::GetStatusFlags),
         libc::F_GETFD => Kind::Descriptor(fd, Operation::GetCloseOnExec),
-        libc::F_SETFD => Kind::Descriptor(fd, Operation::SetCloseOnExec(argument & libc::FD_CLOEXEC != 0)),
-        _ if is_duplication(command) => Kind::Harmless(Some(fd)),
+        libc::F_SETFD => {
+            Kind::Descriptor(fd, Operation::SetCloseOnExec(int(argument) & libc::FD_CLOEXEC != 0))
+        }
+        _ if is_duplication(command) => {
+            let lowest = u32::try_from(argument).unwrap_or(u32::MAX);
+            Kind::Descriptor(
+                fd,
+                Operation::Duplicate { lowest, close_on_exec: command == libc::F_DUPFD_CLOEXEC },
+            )
+        }
         _ => Kind::Other,
     }
 }
@@ -241,8 +259,7 @@ fn is_duplication(command: i32) -> bool {
 fn uses_only_first_descriptor(nr: i64) -> bool {
     matches!(
         nr,
-        libc::SYS_dup
-            | libc::SYS_fdatasync
+        libc::SYS_fdatasync
             | libc::SYS_fsync
             | libc::SYS_ftruncate
             | libc::SYS_pwrite64

@@ -227,12 +227,14 @@ pub enum DescriptorChange {
     Seek(i32, u64),
     /// The descriptor was closed.
     Close(i32),
-    /// One open descriptor has replaced another, which was not the last one for its open file description.
+    /// A descriptor was duplicated to a free number, or to one that was not the last for its open file description.
     Duplicate {
-        /// The first argument of dup2(2).
+        /// The first argument of dup3(2).
         old: i32,
         /// Its second argument.
         new: i32,
+        /// Whether its flags are `O_CLOEXEC`.
+        close_on_exec: bool,
     },
 }
 
@@ -306,7 +308,7 @@ pub(crate) const OVERHEAD_BYTES: usize = 80;
 pub(crate) const PROMISED_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum total size of the held files.
-pub(crate) const HELD_BYTES_MAX: usize = 32 << 20;
+pub(crate) const HELD_BYTES_MAX: usize = 64 << 20;
 
 /// Number of descriptors in a [`DescriptorTable`].
 pub(crate) const TRACKED_DESCRIPTORS: u32 = u64::BITS;

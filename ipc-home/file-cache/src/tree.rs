@@ -1,8 +1,7 @@
 //! The promised part of the file system, and path resolution in it. The guest answers from this tree, and home keeps a
 //! copy to know what it has promised.
 
-use std::collections::HashMap;
-
+use foldhash::HashMap;
 use machine::pid::HomePid;
 
 use crate::protocol::{

@@ -3,12 +3,14 @@
 //! They are all queued for the process's leader, which keeps them in order. Any other thread applies them before it starts a
 //! call, since the leader may be blocked or stopped.
 
+use std::fs::File;
 use std::os::fd::AsFd;
 
 use file_cache::{DescriptorChange, HeldDescriptor, LocalOpen};
 use machine::pid::LocalPid;
 use machine::sys::{Errno, kcmp};
-use migration::process::descriptors::install_descriptor;
+use migration::process::descriptors::{duplicate_descriptor, install_descriptor};
+use migration::process::remote::Injector;
 use migration::process::tracee::TraceError;
 
 use super::execute::CallExecutor;
@@ -42,11 +44,10 @@ impl Deputy {
         }
     }
 
-    pub(super) fn has_changes_of_leader(&self, thread: &Thread) -> bool {
-        self.threads
-            .get(&thread.pid)
-            .is_some_and(|leader| leader.calls.queue.iter().any(Work::changes_descriptors))
-            && kcmp::share_files(thread.pid, thread.calls.tid)
+    /// Returns the position of the first change in the queue of a thread's leader, if the thread can apply it.
+    pub(super) fn next_change_of_leader(&self, thread: &Thread) -> Option<usize> {
+        let index = self.threads.get(&thread.pid)?.calls.queue.iter().position(Work::changes_descriptors)?;
+        kcmp::share_files(thread.pid, thread.calls.tid).then_some(index)
     }
 
     /// Makes a parked thread repeat a change that its body has made. No signal can interrupt that.
@@ -66,9 +67,13 @@ impl Deputy {
                 let _last_reference = process.and_then(|process| process.in_warden.duplicate(thread.pid, fd));
                 self.mirror_call(thread, libc::SYS_close, [number(fd), 0]).map(drop)
             }
-            DescriptorChange::Duplicate { old, new } => {
-                if let Err(errno) = self.mirror_call(thread, libc::SYS_dup2, [number(old), number(new)])? {
-                    self.fail_late(thread, format!("dup2 to descriptor {new}"), errno);
+            DescriptorChange::Duplicate { old, new, close_on_exec } => {
+                let flags = if close_on_exec { libc::O_CLOEXEC } else { 0 };
+                let outcome = self.inject_with_scratch(thread, |injector, scratch| {
+                    duplicate_descriptor(injector, scratch, [old, new, flags].map(number))
+                })?;
+                if let Err(errno) = outcome {
+                    self.fail_late(thread, format!("duplication to descriptor {new}"), errno);
                 }
                 Ok(())
             }
@@ -77,9 +82,8 @@ impl Deputy {
 
     /// Makes a parked thread apply the changes that are queued for its leader.
     pub(super) fn apply_changes_of_leader(&mut self, thread: &mut Thread) -> TraceResult {
-        while let Some(leader) = self.threads.get_mut(&thread.pid)
-            && let Some(index) = leader.calls.queue.iter().position(Work::changes_descriptors)
-            && kcmp::share_files(thread.pid, thread.calls.tid)
+        while let Some(index) = self.next_change_of_leader(thread)
+            && let Some(leader) = self.threads.get_mut(&thread.pid)
             && let Some(change) = leader.calls.queue.remove(index)
         {
             self.start_work(thread, change)?;
@@ -101,11 +105,9 @@ impl Deputy {
         open: LocalOpen,
         held: &HeldDescriptor,
     ) -> TraceResult {
-        let (pid, is_job_stopped) = (thread.pid, thread.signals.is_job_stopped && !self.is_recalled);
-        let memory = &self.processes.get(&pid).ok_or(TraceError::Died(pid))?.memory.proc_mem;
-        let scratch = (memory, self.tracer.reserved_region.scratch_address());
+        let pid = thread.pid;
         let outcome = match held.open_again(open) {
-            Ok(file) => thread.shadow.inject_keeping_stop(is_job_stopped, |injector| {
+            Ok(file) => self.inject_with_scratch(thread, |injector, scratch| {
                 let descriptor = (file.as_fd(), open.flags & libc::O_CLOEXEC != 0);
                 install_descriptor(injector, pid, scratch, descriptor, open.fd.cast_unsigned().into())
             })?,
@@ -115,6 +117,18 @@ impl Deputy {
             self.fail_late(thread, format!("open of descriptor {}", open.fd), errno);
         }
         Ok(())
+    }
+
+    /// Lets `calls` inject calls into a parked thread, and passes it the process's memory with a scratch address.
+    fn inject_with_scratch<T>(
+        &self,
+        thread: &mut Thread,
+        calls: impl FnOnce(&mut Injector<'_>, (&File, u64)) -> TraceResult<T>,
+    ) -> TraceResult<T> {
+        let (pid, is_job_stopped) = (thread.pid, thread.signals.is_job_stopped && !self.is_recalled);
+        let memory = &self.processes.get(&pid).ok_or(TraceError::Died(pid))?.memory.proc_mem;
+        let scratch = (memory, self.tracer.reserved_region.scratch_address());
+        thread.shadow.inject_keeping_stop(is_job_stopped, |injector| calls(injector, scratch))
     }
 
     /// Reports the failure of a call that the guest has completed. The process executes nothing more, since it has

@@ -94,7 +94,7 @@ impl Deputy {
             thread.calls.reply_result(&mut self.effects, seq, result);
             return Ok(());
         }
-        if tid != pid && work.is_call() && self.has_changes_of_leader(thread) {
+        if tid != pid && work.is_call() && self.next_change_of_leader(thread).is_some() {
             thread.calls.queue.push_front(work);
             return self.apply_changes_of_leader(thread);
         }

@@ -33,7 +33,7 @@ pub(super) struct Bodies {
     /// The processes by their PID at home.
     pub(super) processes: BTreeMap<HomePid, BodyProcess>,
     /// The threads by their TID at home.
-    pub(super) threads: HashMap<HomePid, Thread>,
+    pub(super) threads: foldhash::HashMap<HomePid, Thread>,
     /// Maps a TID in the warden's PID namespace to the TID at home.
     pub(super) home_tids: HashMap<LocalPid, HomePid>,
     pub(super) reserved_region: ReservedRegion,

@@ -35,7 +35,8 @@ impl Guest {
     /// Handles the seccomp notification for a body thread's system call.
     pub fn on_seccomp_notification(&mut self, notification: Notification) {
         let Some(&tid) = self.bodies.home_tids.get(&notification.tid) else {
-            tracing::error!(tid = %notification.tid, "seccomp notification from an unknown thread");
+            // A notification can wait in the warden's queue while its thread is killed.
+            tracing::debug!(tid = %notification.tid, "seccomp notification from a thread that has exited");
             return;
         };
         let Notification { id, nr, args, .. } = notification;

@@ -127,7 +127,7 @@ impl Guest {
         Guest {
             bodies: Bodies {
                 processes: BTreeMap::new(),
-                threads: HashMap::new(),
+                threads: HashMap::default(),
                 home_tids: HashMap::new(),
                 reserved_region,
                 waiter,

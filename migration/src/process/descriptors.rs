@@ -26,8 +26,30 @@ pub fn install_descriptor(
     descriptor: (BorrowedFd<'_>, bool),
     number: u64,
 ) -> Result<Result<(), Errno>, TraceError> {
-    let outcome = install_within_limit(remote, pid, scratch, descriptor, number)?;
-    let (memory, at) = scratch;
+    retry_with_hard_limit(remote, scratch, |remote| {
+        install_within_limit(remote, pid, scratch, descriptor, number)
+    })
+}
+
+/// Calls dup3(2) with these arguments in the process, even if the new number is beyond its soft limit.
+///
+/// # Errors
+/// Fails if the thread has died or stopped responding. The inner error is that of the call.
+pub fn duplicate_descriptor(
+    remote: &mut Injector<'_>,
+    scratch: (&File, u64),
+    args: [u64; 3],
+) -> Result<Result<(), Errno>, TraceError> {
+    retry_with_hard_limit(remote, scratch, |remote| Ok(remote.call(libc::SYS_dup3, args)?.map(drop)))
+}
+
+/// Runs `create`, and again with a raised limit on descriptors if that may have made it fail.
+fn retry_with_hard_limit(
+    remote: &mut Injector<'_>,
+    (memory, at): (&File, u64),
+    create: impl Fn(&mut Injector<'_>) -> Result<Result<(), Errno>, TraceError>,
+) -> Result<Result<(), Errno>, TraceError> {
+    let outcome = create(remote)?;
     let prlimit = |remote: &mut Injector<'_>, new, old| {
         remote
             .call(libc::SYS_prlimit64, [0, libc::RLIMIT_NOFILE.into(), new, old])
@@ -35,14 +57,14 @@ pub fn install_descriptor(
     };
     // Another process may have lowered the soft limit since the number was given out.
     let (old, raised) = (at + OLD_LIMIT_OFFSET, at + RAISED_LIMIT_OFFSET);
-    let is_raised = matches!(outcome, Err(Errno(libc::EMFILE | libc::EINVAL)))
+    let is_raised = matches!(outcome, Err(Errno(libc::EMFILE | libc::EINVAL | libc::EBADF)))
         && prlimit(remote, 0, old)?
         && read_words(memory, old).and_then(|[_, hard]| write_words(memory, raised, &[hard, hard])).is_ok()
         && prlimit(remote, raised, 0)?;
     if !is_raised {
         return Ok(outcome);
     }
-    let outcome = install_within_limit(remote, pid, scratch, descriptor, number)?;
+    let outcome = create(remote)?;
     prlimit(remote, old, 0)?;
     Ok(outcome)
 }

@@ -1,8 +1,8 @@
 //! Tracks each thread's last round trip to home, which decides whether it gets answers and from which promises.
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use machine::pid::HomePid;
 
 /// How long a thread gets answers after it has sent a call to which home has replied.

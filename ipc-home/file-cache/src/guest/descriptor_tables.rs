@@ -6,8 +6,9 @@
 //! The guest answers a `dup2` if the replaced descriptor has a known duplicate, so that no other process can notice it,
 //! and is not on a file server, for which home would have to wait. Only the last of them for each descriptor is sent home.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
+use foldhash::HashMap;
 use machine::pid::HomePid;
 
 use crate::call::TableEffect;
@@ -58,10 +59,10 @@ impl DescriptorTables {
         self.tables.get(&tid).filter(|table| table.pending.is_none())
     }
 
-    /// Returns the number that the thread's next `open` gets, if the guest may give it out.
-    pub(super) fn lowest_free(&self, tid: HomePid) -> Option<i32> {
+    /// Returns the thread's first free number from `lowest` on, if the guest may give it out.
+    pub(super) fn first_free(&self, tid: HomePid, lowest: u32) -> Option<i32> {
         let known = &self.settled(tid)?.known;
-        let fd = known.used.trailing_ones();
+        let fd = known.used.checked_shr(lowest)?.trailing_ones() + lowest;
         (known.allows_local_opens && fd < TRACKED_DESCRIPTORS).then_some(fd.cast_signed())
     }
 
@@ -107,7 +108,7 @@ impl DescriptorTables {
         unsent
             .map(|(new, old)| {
                 table.link(old, new);
-                DescriptorChange::Duplicate { old, new }
+                DescriptorChange::Duplicate { old, new, close_on_exec: false }
             })
             .collect()
     }
@@ -128,13 +129,12 @@ impl DescriptorTables {
         let has_begun = table.pending.take().unwrap_or(TableEffect::None) == effect;
         match (effect, i32::try_from(result).unwrap_or(i32::MAX)) {
             _ if !has_begun => self.remove(tid),
-            (TableEffect::None, _)
-            | (TableEffect::Opens | TableEffect::Duplicates(_) | TableEffect::Replaces(_), ..0) => {}
+            (TableEffect::None, _) | (TableEffect::Opens | TableEffect::Duplicates(_), ..0) => {}
             (TableEffect::Opens, fd) => {
                 table.add(fd, None);
                 table.uninspected |= descriptor_bit(fd);
             }
-            (TableEffect::Duplicates(original) | TableEffect::Replaces(original), fd) => {
+            (TableEffect::Duplicates(original), fd) => {
                 table.copy_entry(original, fd);
                 table.link(original, fd);
             }
@@ -143,7 +143,7 @@ impl DescriptorTables {
         }
     }
 
-    /// Applies an `open` that the guest has answered.
+    /// Applies an `open` or `dup` that the guest has answered.
     pub(super) fn on_local_open(&mut self, tid: HomePid, fd: i32, directory: Option<InodeId>) {
         self.tables.entry(tid).and_modify(|table| table.add(fd, directory));
     }

@@ -3,8 +3,8 @@
 use machine::pid::HomePid;
 
 use super::{Cache, Output};
-use crate::call::Call;
-use crate::protocol::{DescriptorTable, Snapshot};
+use crate::call::{Answer, Call};
+use crate::protocol::{DescriptorChange, DescriptorTable, Snapshot};
 use crate::reach::Reach;
 
 impl Cache {
@@ -42,6 +42,12 @@ impl Cache {
             self.threads.set_holder(tid, true);
         }
         is_allowed
+    }
+
+    /// Returns the first free number from `lowest` on, if the guest may create another descriptor for the thread.
+    pub(super) fn answer_with_new_descriptor(&self, tid: HomePid, lowest: u32) -> Option<Answer> {
+        (self.files.has_room(tid) && self.releases.has_room(self.threads.leader(tid))).then_some(())?;
+        Some(Answer::result(self.tables.first_free(tid, lowest)?.into()))
     }
 
     /// Only a leader gets this answer, because the guest warden must remember it for as long as the process runs.
@@ -110,9 +116,13 @@ impl Cache {
 
     /// Sends home the descriptors that the guest has opened or replaced for a thread.
     fn send_unsent(&mut self, tid: HomePid) {
-        for open in self.files.take_unsent(tid) {
+        for (open, original) in self.files.take_unsent(tid) {
             self.releases.on_open_sent(self.threads.leader(tid), open.file);
-            self.outputs.push_back(Output::Open(tid, open));
+            let (new, close_on_exec) = (open.fd, open.flags & libc::O_CLOEXEC != 0);
+            self.outputs.push_back(match original {
+                Some(old) => Output::Change(tid, DescriptorChange::Duplicate { old, new, close_on_exec }),
+                None => Output::Open(tid, open),
+            });
         }
         self.outputs
             .extend(self.tables.take_unsent(tid).into_iter().map(|change| Output::Change(tid, change)));

@@ -5,6 +5,7 @@ mod descriptor_tables;
 mod descriptors;
 mod forwarded_reads;
 mod lookups;
+mod open_file;
 mod open_files;
 mod paths;
 mod releases;
@@ -22,6 +23,7 @@ use self::contacts::Contacts;
 use self::descriptor_tables::DescriptorTables;
 use self::forwarded_reads::ForwardedReads;
 use self::lookups::LookupFilter;
+use self::open_file::FILE_BYTES_MAX;
 use self::open_files::OpenFiles;
 use self::releases::Releases;
 use self::threads::Threads;
@@ -161,11 +163,14 @@ impl Cache {
     pub fn on_completed(&mut self, tid: HomePid, call: &Call, result: i64) {
         self.tables.complete(tid, call.table_effect, result);
         match call.kind {
-            Kind::Descriptor(fd, read @ Operation::Read { .. }) if self.files.contains(tid, fd) => {
-                if result < 0 {
+            Kind::Descriptor(fd, Operation::Seek { .. }) if !self.files.awaits_result(tid, fd) => {}
+            Kind::Descriptor(fd, operation @ (Operation::Read { .. } | Operation::Seek { .. }))
+                if self.files.contains(tid, fd) =>
+            {
+                if !u64::try_from(result).is_ok_and(|result| result <= FILE_BYTES_MAX) {
                     return self.files.give_back(tid, |other| other == fd, &mut self.outputs);
                 }
-                self.files.apply(tid, fd, read, result, &mut self.outputs);
+                self.files.apply(tid, fd, operation, result, &mut self.outputs);
                 self.files.mark_offset_sent(tid, fd);
             }
             Kind::Descriptor(fd, Operation::Read { .. }) if result > 0 => self.forwarded_reads.count(tid, fd),
@@ -196,6 +201,9 @@ impl Cache {
         let context = || self.tree.context(tid, visible).ok();
         match &call.kind {
             Kind::Path(call) => self.answer_path(tid, call, visible),
+            &Kind::Descriptor(fd, Operation::Duplicate { lowest, .. }) => {
+                self.answer_with_new_descriptor(tid, lowest).filter(|_| self.files.is_unsent(tid, fd))
+            }
             Kind::Descriptor(fd, operation) => self.files.answer(tid, *fd, *operation),
             &Kind::Duplicate { old, new } => {
                 self.allows_duplication(tid, old, new).then(|| Answer::result(new.into()))
@@ -219,6 +227,10 @@ impl Cache {
         }
         match (&call.kind, i32::try_from(answer.result)) {
             (&Kind::Duplicate { old, new }, _) => self.tables.on_local_duplication(tid, old, new),
+            (&Kind::Descriptor(old, Operation::Duplicate { close_on_exec, .. }), Ok(new)) => {
+                self.files.duplicate(tid, old, new, close_on_exec);
+                self.tables.on_local_open(tid, new, self.tables.directory(tid, old));
+            }
             (&Kind::Descriptor(fd, operation), _) => {
                 self.files.apply(tid, fd, operation, answer.result, &mut self.outputs);
                 if operation == Operation::Close {
@@ -254,8 +266,9 @@ impl Cache {
                 }
             }
             Kind::Other => files.give_back(tid, |_| true, outputs),
-            // The read's result tells the new offset.
-            Kind::Descriptor(fd, Operation::Read { .. }) if files.await_read(tid, fd) => {}
+            // The result tells the new offset.
+            Kind::Descriptor(fd, Operation::Read { .. } | Operation::Seek { .. })
+                if files.await_result(tid, fd) => {}
             // A larger read could be sent in pieces, and the offset after the first one would be useless.
             Kind::Descriptor(fd, Operation::Read { count: ..=CHUNK_BYTES, .. })
                 if !files.contains(tid, fd) && self.forwarded_reads.is_request_due(tid, fd) =>

@@ -1,11 +1,11 @@
 //! The descriptors whose offset the guest maintains.
 //!
-//! Each belongs to one thread, and shares its open file description with no other descriptor, unless its offset never
-//! moves. Only the process's calls can therefore observe the offset, and home receives it before each of them. A call that
+//! Each belongs to one thread, and shares its open file description with no other descriptor at home, unless the guest never
+//! moves its offset. Only the process's calls can therefore observe the offset, and home receives it before each of them. A call that
 //! could move, share or replace the descriptor *gives it back* to home.
 //!
 //! A descriptor that the guest has opened itself exists only here until the process leaves a call to home. If it is closed
-//! before that, home never learns of it.
+//! before that, home never learns of it. Until then it can have duplicates, as the directories of fts(3) do.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -13,11 +13,11 @@ use std::ops::Range;
 use machine::pid::HomePid;
 
 use super::Output;
+use super::open_file::{FILE_BYTES_MAX, LocalDescriptor, OpenFile};
 use super::window::Window;
 use crate::call::{Answer, Operation};
 use crate::protocol::{
-    Attributes, Chunk, DescriptorChange, FileId, LocalOpen, O_LARGEFILE, SNAPSHOT_BYTES_MAX, Snapshot,
-    SnapshotKind,
+    Attributes, Chunk, DescriptorChange, FileId, LocalOpen, SNAPSHOT_BYTES_MAX, Snapshot, SnapshotKind,
 };
 
 #[derive(Debug, Default)]
@@ -25,29 +25,8 @@ pub(super) struct OpenFiles {
     files: BTreeMap<(HomePid, i32), OpenFile>,
     /// Number of the last update that withdrew a snapshot. It can overtake the snapshot, which uses another stream.
     last_withdrawal: u64,
-}
-
-#[derive(Debug)]
-struct OpenFile {
-    offset: u64,
-    offset_at_home: u64,
-    /// The snapshot and a part of the content, until they are withdrawn.
-    promised: Option<(Snapshot, Window)>,
-    /// Whether the guest has seen the descriptor since it was opened. Another one may hold a lock, which `close` releases.
-    is_new: bool,
-    /// A read was left to home and its result has not arrived, so the offset is unknown.
-    awaits_result: bool,
-    local: Option<LocalDescriptor>,
-}
-
-/// The state of a descriptor that the guest has opened.
-#[derive(Clone, Copy, Debug)]
-struct LocalDescriptor {
-    file: FileId,
-    /// The flags of open(2), until the descriptor is sent home.
-    unsent_flags: Option<i32>,
-    /// The offset after the last entry of a directory. Its window holds all entries.
-    listing_end: Option<u64>,
+    /// The number of open file descriptions that the guest has created.
+    descriptions: u64,
 }
 
 impl OpenFiles {
@@ -72,8 +51,17 @@ impl OpenFiles {
         self.files.extract_if((tid, 0)..=(tid, i32::MAX), |_, file| file.is_empty_file()).for_each(drop);
     }
 
-    /// Keeps a descriptor through a forwarded read if that is of use, and returns whether it did.
-    pub(super) fn await_read(&mut self, tid: HomePid, fd: i32) -> bool {
+    /// Returns whether a descriptor exists only at the guest.
+    pub(super) fn is_unsent(&self, tid: HomePid, fd: i32) -> bool {
+        self.files.get(&(tid, fd)).and_then(OpenFile::unsent_description).is_some()
+    }
+
+    pub(super) fn awaits_result(&self, tid: HomePid, fd: i32) -> bool {
+        self.files.get(&(tid, fd)).is_some_and(|file| file.awaits_result)
+    }
+
+    /// Keeps a descriptor through a forwarded read or seek if that is of use, and returns whether it did.
+    pub(super) fn await_result(&mut self, tid: HomePid, fd: i32) -> bool {
         let file = self.files.get_mut(&(tid, fd)).filter(|file| file.promised.is_some());
         file.is_some_and(|file| !std::mem::replace(&mut file.awaits_result, true))
     }
@@ -108,9 +96,19 @@ impl OpenFiles {
         let (stat, kind) = (attributes.stat.clone(), SnapshotKind::ReadOnly);
         let snapshot = Snapshot { fd, taken_after: last_update, stat, size, offset: 0, kind };
         let promised = Some((snapshot, Window::new(size, held.content.clone())));
-        let local =
-            LocalDescriptor { file: held.id, unsent_flags: Some(flags), listing_end: held.listing_end };
-        self.files.insert((tid, fd), OpenFile { local: Some(local), ..OpenFile::new(0, promised, true) });
+        self.descriptions += 1;
+        let (description, listing_end) = (self.descriptions, held.listing_end);
+        let mut file = OpenFile::new(0, promised, true);
+        file.local =
+            Some(LocalDescriptor { file: held.id, description, unsent_flags: Some(flags), listing_end });
+        self.files.insert((tid, fd), file);
+    }
+
+    /// Adds a duplicate of a descriptor that home does not know.
+    pub(super) fn duplicate(&mut self, tid: HomePid, old: i32, new: i32, close_on_exec: bool) {
+        let Some(mut file) = self.files.get(&(tid, old)).cloned() else { return };
+        file.set_close_on_exec(close_on_exec);
+        self.files.insert((tid, new), file);
     }
 
     /// Returns whether a held file has a descriptor that home does not know.
@@ -121,20 +119,31 @@ impl OpenFiles {
             .any(|local| local.file == id && local.unsent_flags.is_some())
     }
 
-    /// Returns the descriptors of a thread that home does not know, and takes them as sent.
-    pub(super) fn take_unsent(&mut self, tid: HomePid) -> impl Iterator<Item = LocalOpen> {
-        self.files.range_mut((tid, 0)..=(tid, i32::MAX)).filter_map(|(&(_, fd), file)| {
-            let local = file.local.as_mut()?;
-            let flags = local.unsent_flags.take()?;
-            file.offset_at_home = file.offset;
-            Some(LocalOpen { fd, file: local.file, flags, offset: file.offset })
-        })
+    /// Returns the descriptors of a thread that home does not know, and takes them as sent. A duplicate follows the first
+    /// descriptor of its open file description, and comes with that one's number.
+    pub(super) fn take_unsent(&mut self, tid: HomePid) -> Vec<(LocalOpen, Option<i32>)> {
+        let (mut unsent, mut originals) = (Vec::new(), BTreeMap::new());
+        for (&(_, fd), file) in self.files.range_mut((tid, 0)..=(tid, i32::MAX)) {
+            if let Some(local) = &mut file.local
+                && let Some(flags) = local.unsent_flags.take()
+            {
+                file.offset_at_home = file.offset;
+                let original =
+                    Some(*originals.entry(local.description).or_insert(fd)).filter(|first| *first != fd);
+                unsent.push((LocalOpen { fd, file: local.file, flags, offset: file.offset }, original));
+            }
+        }
+        // A forwarded call on one of them would move the offset of the others.
+        for fd in unsent.iter().filter_map(|(open, original)| Some([open.fd, (*original)?])).flatten() {
+            self.files.entry((tid, fd)).and_modify(|file| file.promised = None);
+        }
+        unsent
     }
 
     /// Forgets the descriptors of a thread that home does not know.
     pub(super) fn drop_unsent(&mut self, tid: HomePid) {
         self.files
-            .extract_if((tid, 0)..=(tid, i32::MAX), |_, file| file.unsent_flags().is_some())
+            .extract_if((tid, 0)..=(tid, i32::MAX), |_, file| file.unsent_description().is_some())
             .for_each(drop);
     }
 
@@ -173,56 +182,7 @@ impl OpenFiles {
     }
 
     pub(super) fn answer(&self, tid: HomePid, fd: i32, operation: Operation) -> Option<Answer> {
-        let file = self.files.get(&(tid, fd)).filter(|file| !file.awaits_result)?;
-        let (promised, listing_end) = (file.promised.as_ref(), file.listing_end());
-        match operation {
-            Operation::GetStatusFlags => {
-                let flags = file.unsent_flags()? & !(libc::O_CLOEXEC | libc::O_NOCTTY) | O_LARGEFILE;
-                // Home cannot open a regular file again with this flag.
-                (listing_end.is_some() || flags & libc::O_NOFOLLOW == 0).then(|| Answer::result(flags.into()))
-            }
-            Operation::GetCloseOnExec => {
-                Some(Answer::result((file.unsent_flags()? & libc::O_CLOEXEC != 0).into()))
-            }
-            Operation::SetCloseOnExec(_) => file.unsent_flags().map(|_| Answer::result(0)),
-            Operation::List { buffer, count } => {
-                let ((snapshot, window), end) = (promised?, listing_end?);
-                match file.offset {
-                    offset if offset == end => Some(Answer::result(0)),
-                    0 if snapshot.size <= count => {
-                        Some(Answer::bytes(buffer, &window.get(0..snapshot.size)?))
-                    }
-                    _ => None,
-                }
-            }
-            Operation::Read { .. } | Operation::Seek { .. } if listing_end.is_some() => None,
-            Operation::Close => file.is_new.then(|| Answer::result(0)),
-            Operation::Truncate => file.is_empty_file().then(|| Answer::result(0)),
-            Operation::GetTerminalSettings => Some(Answer::error(libc::ENOTTY)),
-            Operation::Stat { buffer } => Some(Answer::stat(buffer, &promised?.0.stat)),
-            Operation::Read { buffer, count, offset } => {
-                let (snapshot, window) = promised?;
-                let start = offset.unwrap_or(file.offset).min(snapshot.size);
-                let end = start.saturating_add(count).min(snapshot.size);
-                Some(Answer {
-                    result: (end - start).cast_signed(),
-                    address: buffer,
-                    output: window.get(start..end)?,
-                })
-            }
-            Operation::Seek { offset, whence } => {
-                let size = promised?.0.size;
-                let base = match whence {
-                    libc::SEEK_SET => 0,
-                    libc::SEEK_CUR => file.offset,
-                    libc::SEEK_END => size,
-                    _ => return None,
-                };
-                // The largest offset depends on the file system.
-                let target = base.checked_add_signed(offset).filter(|target| *target <= size)?;
-                Some(Answer::result(target.cast_signed()))
-            }
-        }
+        self.files.get(&(tid, fd))?.answer(operation)
     }
 
     /// Applies an operation that [`OpenFiles::answer`] has answered with `result`.
@@ -239,26 +199,38 @@ impl OpenFiles {
             Operation::Read { offset, .. } => {
                 let start = offset.unwrap_or(file.offset);
                 let end = start.saturating_add(result.cast_unsigned()).min(FILE_BYTES_MAX);
-                file.offset = if offset.is_none() { end } else { file.offset };
+                if offset.is_none() {
+                    self.set_offset(tid, fd, end);
+                }
                 self.read_ahead(tid, fd, start..end, outputs);
             }
-            Operation::Seek { .. } => file.offset = result.cast_unsigned(),
-            Operation::List { .. } => file.offset = file.listing_end().unwrap_or(file.offset),
-            Operation::SetCloseOnExec(is_set) => {
-                if let Some(LocalDescriptor { unsent_flags: Some(flags), .. }) = &mut file.local {
-                    *flags = *flags & !libc::O_CLOEXEC | if is_set { libc::O_CLOEXEC } else { 0 };
-                }
+            Operation::Seek { .. } => self.set_offset(tid, fd, result.cast_unsigned()),
+            Operation::List { .. } => {
+                let end = file.listing_end().unwrap_or(file.offset);
+                self.set_offset(tid, fd, end);
             }
+            Operation::SetCloseOnExec(is_set) => file.set_close_on_exec(is_set),
             Operation::Close => {
-                let is_at_home = file.unsent_flags().is_none();
+                let is_at_home = file.unsent_description().is_none();
                 outputs.extend(is_at_home.then_some(Output::Change(tid, DescriptorChange::Close(fd))));
                 self.files.remove(&(tid, fd));
             }
             Operation::Stat { .. }
             | Operation::Truncate
+            | Operation::Duplicate { .. }
             | Operation::GetTerminalSettings
             | Operation::GetStatusFlags
             | Operation::GetCloseOnExec => {}
+        }
+    }
+
+    /// Moves the offset of a descriptor, and of its duplicates that home does not know.
+    fn set_offset(&mut self, tid: HomePid, fd: i32, offset: u64) {
+        let description = self.files.get(&(tid, fd)).and_then(OpenFile::unsent_description);
+        for (&(_, other), file) in self.files.range_mut((tid, 0)..=(tid, i32::MAX)) {
+            if other == fd || description.is_some() && file.unsent_description() == description {
+                file.offset = offset;
+            }
         }
     }
 
@@ -292,7 +264,7 @@ impl OpenFiles {
     /// Sends home the offsets of a thread's descriptors that have moved. Home must know all of them.
     pub(super) fn send_offsets(&mut self, tid: HomePid, outputs: &mut VecDeque<Output>) {
         let files = self.files.range_mut((tid, 0)..=(tid, i32::MAX));
-        outputs.extend(files.filter_map(|(key, file)| file.take_seek(*key)));
+        outputs.extend(files.filter_map(|(key, file)| take_seek(*key, file)));
     }
 
     /// Gives back those descriptors of a thread that `is_affected` selects. Home must know all of them.
@@ -303,7 +275,7 @@ impl OpenFiles {
         outputs: &mut VecDeque<Output>,
     ) {
         let files = self.files.extract_if((tid, 0)..=(tid, i32::MAX), |(_, fd), _| is_affected(*fd));
-        outputs.extend(files.filter_map(|(key, mut file)| file.take_seek(key)));
+        outputs.extend(files.filter_map(|(key, mut file)| take_seek(key, &mut file)));
     }
 
     pub(super) fn remove_thread(&mut self, tid: HomePid) {
@@ -311,28 +283,9 @@ impl OpenFiles {
     }
 }
 
-impl OpenFile {
-    fn new(offset: u64, promised: Option<(Snapshot, Window)>, is_new: bool) -> OpenFile {
-        OpenFile { offset, offset_at_home: offset, promised, is_new, awaits_result: false, local: None }
-    }
-
-    fn is_empty_file(&self) -> bool {
-        self.promised.as_ref().is_some_and(|(snapshot, _)| snapshot.kind == SnapshotKind::Empty)
-    }
-
-    fn unsent_flags(&self) -> Option<i32> {
-        self.local?.unsent_flags
-    }
-
-    fn listing_end(&self) -> Option<u64> {
-        self.local?.listing_end
-    }
-
-    /// Returns the change that brings home's offset up to date, if it needs one.
-    fn take_seek(&mut self, (tid, fd): (HomePid, i32)) -> Option<Output> {
-        let has_moved = std::mem::replace(&mut self.offset_at_home, self.offset) != self.offset;
-        has_moved.then_some(Output::Change(tid, DescriptorChange::Seek(fd, self.offset)))
-    }
+/// Returns the change that brings home's offset up to date, if it needs one.
+fn take_seek((tid, fd): (HomePid, i32), file: &mut OpenFile) -> Option<Output> {
+    Some(Output::Change(tid, DescriptorChange::Seek(fd, file.take_moved_offset()?)))
 }
 
 /// Maximum number of descriptors. The limit for a thread also bounds the queue of changes at home.
@@ -341,6 +294,3 @@ const FILES_PER_FAMILY_MAX: usize = 128;
 
 /// The content that a family may hold or have requested before it stops reading ahead.
 const RESERVED_BYTES_MAX: u64 = 16 << 20;
-
-/// Limit of sizes and offsets, which keeps their sums from overflowing.
-const FILE_BYTES_MAX: u64 = 1 << 60;

@@ -30,9 +30,8 @@ impl Cache {
             (PathQuestion::FailsIfMissing, _) => None,
             (PathQuestion::Open { flags }, _) => {
                 let is_directory = attributes?.held.as_ref()?.listing_end.is_some();
-                let has_room = self.files.has_room(tid) && self.releases.has_room(self.threads.leader(tid));
-                (has_room && (is_directory || flags & libc::O_DIRECTORY == 0)).then_some(())?;
-                Some(Answer::result(self.tables.lowest_free(tid)?.into()))
+                (is_directory || flags & libc::O_DIRECTORY == 0).then_some(())?;
+                self.answer_with_new_descriptor(tid, 0)
             }
             (PathQuestion::Stat { buffer }, _) => Some(Answer::stat(buffer, &attributes?.stat)),
             (PathQuestion::ReadLink { buffer, size }, Found::Symlink(target)) => {

@@ -1,7 +1,6 @@
 //! Decides when home may close a held file: once it is withdrawn, and no descriptor of it can still reach home.
 
-use std::collections::HashMap;
-
+use foldhash::HashMap;
 use machine::pid::HomePid;
 
 use crate::protocol::FileId;

@@ -3,8 +3,9 @@
 //! Snapshots and copies of the table belong to one thread. Another thread's call takes away what it can affect. Home
 //! describes a descriptor as of the end of a call, so the description is useless if such a call has overlapped with it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
+use foldhash::HashMap;
 use machine::pid::HomePid;
 
 use crate::reach::Reach;

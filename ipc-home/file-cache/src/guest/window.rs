@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use crate::protocol::CHUNK_BYTES;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Window {
     file_size: u64,
     /// The part of the file that `chunks` hold.

@@ -7,9 +7,10 @@
 //! Only a process with one thread and no shared memory on the guest gets grants. Whatever it tells another process therefore follows
 //! its writes on the same stream, or goes by a direct channel, which must wait for [`WriteLogs::is_confirmed`].
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use machine::pid::HomePid;
 
 use super::CONTACT_VALIDITY;

@@ -177,7 +177,9 @@ impl Channels {
         self.links.is_empty()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns whether no channel is open or being opened.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
         self.channels.is_empty()
     }
 

@@ -216,6 +216,9 @@ fn report_connected(events: &EventSender, key: KeyHash, connection: PeerConnecti
 /// After a direct channel has served a system call, handles the calls that follow immediately, so that their writes
 /// share one network frame.
 pub(super) fn serve_following_calls(guest: &mut Guest) {
+    if guest.channels().is_empty() {
+        return;
+    }
     let began = Instant::now();
     loop {
         let now = Instant::now();

@@ -7,7 +7,8 @@
 //! Each turn of the event loop calls them in this order:
 //!
 //! 1. [`CountsSentHome`] sends the counts of refused calls, if they are due.
-//! 2. One [`Event`] goes to the part that it concerns. The warden exits here if it must.
+//! 2. One [`Event`] goes to the part that it concerns. The warden exits here if it must. After a call that the file cache
+//!    has answered, only step 4 follows.
 //! 3. [`Arrivals`] starts the new programs whose previous body has exited.
 //! 4. [`PeerGuestLinks`] and then [`CallStreams`] carry out what the bodies have asked for.
 //! 5. The family is paused if home has been unreachable for too long.
@@ -34,7 +35,7 @@ mod wakeup;
 
 pub(super) use start::run;
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -152,7 +153,7 @@ impl GuestWarden {
         // Spinning helps or hinders depending on whether the warden waits for home or for a body on its own core.
         let (mut spin_for_home, mut spin_for_body) =
             (AdaptiveSpin::default(), AdaptiveSpin::for_local_thread());
-        let mut next_call = NextCallWait::new();
+        let (mut next_call, mut answered) = (NextCallWait::new(), None::<Rc<OwnedFd>>);
         loop {
             // Poll, because a pending step may be blocked by something that produces no event.
             let must_poll = self.departure.pending_step().is_some()
@@ -163,11 +164,12 @@ impl GuestWarden {
                 guest => guest.and_then(|guest| self.reported_counts.send_refused_calls(guest, &self.home)),
             };
             let has_sent = self.call_streams.take_has_sent();
-            let answered = self.stage.supervisor().and_then(|guest| guest.take_answered_listener());
+            let has_channels = self.stage.supervisor().is_some_and(|guest| !guest.channels().is_empty());
             let event = match wait_max {
                 _ if self.waiter.may_have_missed_events() => Some(Event::Sigchld),
-                None if let Some(listener) = answered.filter(|_| self.home.backlog.has_space())
-                    && let Some(event) = next_call.next_event(&listener, &mut inbox, has_sent).await =>
+                None if let Some(listener) = answered.take().filter(|_| self.home.backlog.has_space())
+                    && let Some(event) =
+                        next_call.next_event(&listener, &mut inbox, has_sent || has_channels).await =>
                 {
                     Some(event)
                 }
@@ -176,8 +178,13 @@ impl GuestWarden {
                 Some(limit) => timeout(limit, inbox.recv()).await.unwrap_or(Some(Event::Sigchld)),
             };
             let Some(event) = event else { return Ok(()) };
-            let is_routine = event.is_routine();
+            let (is_routine, is_call) = (event.is_routine(), matches!(event, Event::TrappedCall(_)));
             self.handle_event(event).await?;
+            answered = self.stage.supervisor().and_then(|guest| guest.take_answered_listener());
+            if is_call && answered.is_some() && !must_poll {
+                self.perform_body_io();
+                continue;
+            }
             if !is_routine || self.state_machine.is_migrating() {
                 self.activity_watcher.notify();
                 self.home.monitor.iter().for_each(|monitor| monitor.on_activity());

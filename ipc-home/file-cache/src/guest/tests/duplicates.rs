@@ -21,7 +21,7 @@ fn a_dup2_is_answered_once_the_replaced_descriptor_has_a_duplicate() {
     );
     assert_eq!(changes(&mut cache), []);
     round_trip(&mut cache, now);
-    assert_eq!(changes(&mut cache), [DescriptorChange::Duplicate { old: 0, new: 1 }]);
+    assert_eq!(changes(&mut cache), [DescriptorChange::Duplicate { old: 0, new: 1, close_on_exec: false }]);
     assert!(!dup2(&mut cache, 2, 4, now), "descriptor 4 is the last one for its file");
 }
 
@@ -63,7 +63,7 @@ fn home_ends_with_the_programs_table_and_no_answer_closes_a_file() {
             program[new] = program[old];
             assert!(!is_answered || program.contains(&replaced), "seed {seed}");
             for change in changes(&mut cache) {
-                let DescriptorChange::Duplicate { old, new } = change else { panic!("{change:?}") };
+                let DescriptorChange::Duplicate { old, new, .. } = change else { panic!("{change:?}") };
                 home[usize::try_from(new).unwrap()] = home[usize::try_from(old).unwrap()];
             }
             if !is_answered {

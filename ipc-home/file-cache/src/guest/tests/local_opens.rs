@@ -74,6 +74,47 @@ fn home_gets_a_descriptor_with_its_state_before_any_forwarded_call() {
     assert_eq!(outputs(&mut cache), [Output::Change(TID, DescriptorChange::Close(3)), again]);
 }
 
+fn duplicate(cache: &mut Cache, fd: u64, lowest: u64, now: Instant) -> Option<i64> {
+    serve(cache, libc::SYS_fcntl, [fd, libc::F_DUPFD_CLOEXEC as u64, lowest], now).map(|answer| answer.result)
+}
+
+#[test]
+fn a_duplicate_shares_the_offset_and_outlives_its_original() {
+    let (mut cache, now) = cache_with_file();
+    assert_eq!(open(&mut cache, now), Some(3));
+    assert_eq!([4, 9].map(|lowest| duplicate(&mut cache, FD, lowest, now)), [Some(5), Some(9)]);
+    assert_eq!(serve(&mut cache, libc::SYS_read, [5, 4096, 2], now).unwrap().output, b"ab");
+    assert_eq!(read(&mut cache, 1, now).unwrap(), b"c");
+    for fd in [FD, 5] {
+        assert!(serve(&mut cache, libc::SYS_close, [fd, 0, 0], now).is_some());
+    }
+    round_trip(&mut cache, now);
+    let sent = LocalOpen { fd: 9, file: FILE, flags: libc::O_CLOEXEC, offset: 3 };
+    assert_eq!(outputs(&mut cache), [Output::Open(TID, sent)]);
+    assert_eq!(serve(&mut cache, libc::SYS_read, [9, 4096, 9], now).unwrap().output, b"def");
+}
+
+#[test]
+fn home_maintains_an_offset_that_its_descriptors_share() {
+    let (mut cache, now) = cache_with_file();
+    assert_eq!([open(&mut cache, now), duplicate(&mut cache, FD, 0, now)], [Some(3), Some(5)]);
+    assert_eq!(duplicate(&mut cache, 5, 64, now), None);
+    let original = Output::Open(TID, LocalOpen { fd: 3, file: FILE, flags: 0, offset: 0 });
+    let copy = Output::Change(TID, DescriptorChange::Duplicate { old: 3, new: 5, close_on_exec: true });
+    assert_eq!(outputs(&mut cache), [original, copy]);
+    assert_eq!(read(&mut cache, 1, now), None);
+}
+
+#[test]
+fn a_snapshot_outlasts_a_seek_that_only_home_can_answer() {
+    let (mut cache, now) = cache_with_file();
+    assert_eq!(open(&mut cache, now), Some(3));
+    forward(&mut cache, libc::SYS_lseek, [FD, 4, libc::SEEK_DATA as u64], 4, now);
+    assert_eq!(read(&mut cache, 9, now).unwrap(), b"ef");
+    forward(&mut cache, libc::SYS_lseek, [FD, 1 << 62, libc::SEEK_SET as u64], 1 << 62, now);
+    assert_eq!(read(&mut cache, 9, now), None);
+}
+
 #[test]
 fn the_lowest_free_number_follows_forwarded_calls() {
     let (mut cache, now) = cache_with_file();
@@ -155,6 +196,7 @@ fn a_path_can_begin_at_a_descriptor_of_a_directory_or_its_duplicate() {
     assert_eq!(open_at(&mut cache, libc::AT_FDCWD, "d", libc::O_DIRECTORY, now), Some(3));
     let mut list = || serve(&mut cache, libc::SYS_getdents64, [FD, 4096, 4096], now).unwrap().output;
     assert_eq!([list(), list()], [&b"entries"[..], b""]);
+    round_trip(&mut cache, now);
     forward(&mut cache, libc::SYS_dup, [FD, 0, 0], 5, now);
     assert!(
         outputs(&mut cache).iter().any(|output| matches!(output, Output::Open(_, open) if open.offset == 99))

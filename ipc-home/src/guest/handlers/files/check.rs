@@ -33,14 +33,14 @@ struct Expectation {
 }
 
 impl Checker {
-    /// Returns whether to forward and compare a call. A close cannot be checked. It, `dup2` and every second successful `open`
-    /// are answered at the guest, so that later calls also check the descriptors that home creates and closes afterwards.
-    pub(super) fn selects(&mut self, nr: u32, answer: &Answer) -> bool {
+    /// Returns whether to forward and compare a call. A close cannot be checked. It, each duplication and every second
+    /// successful `open` are answered at the guest, so that later calls also check what home does to descriptors afterwards.
+    pub(super) fn selects(&mut self, nr: u32, call: &Call, answer: &Answer) -> bool {
         if is_plain_open(nr) && answer.result >= 0 {
             self.has_checked_last_open = !self.has_checked_last_open;
             return self.has_checked_last_open;
         }
-        !matches!(i64::from(nr), libc::SYS_close | libc::SYS_dup2)
+        !call.closes_or_duplicates()
     }
 
     pub(super) fn expect(&mut self, tid: HomePid, call: Call, answer: Answer, cache: &Cache) {

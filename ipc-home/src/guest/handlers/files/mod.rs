@@ -4,10 +4,10 @@ mod changes;
 mod check;
 mod read_ahead;
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use file_cache::{Answer, Cache, Call, DescriptorTable, Mode, Output, Snapshot, Update};
+use foldhash::HashMap;
 use machine::pid::HomePid;
 use machine::procfs;
 use machine::remote_addr::RemoteAddr;
@@ -78,7 +78,7 @@ impl Handler for FileCacheHandler {
             *output = filled;
         }
         let verdict = match answer {
-            Some(answer) if mode == Mode::Check && self.checker.selects(pending.nr, &answer) => {
+            Some(answer) if mode == Mode::Check && self.checker.selects(pending.nr, &call, &answer) => {
                 self.checker.expect(tid, call, answer, &self.cache);
                 None
             }
