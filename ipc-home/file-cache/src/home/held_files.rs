@@ -45,8 +45,8 @@ impl HeldFiles {
 
     fn fits_in_fraction(&self, bytes: usize, divisor: usize) -> bool {
         // The warden needs descriptors for its other work.
-        let files_max =
-            getrlimit(Resource::Nofile).current.map_or(FILES_MAX, |limit| FILES_MAX.min(limit / 2));
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let files_max = limit.saturating_sub(OTHER_DESCRIPTORS).max(limit / 4).min(FILES_MAX);
         let mut table = self.lock();
         table.queued.retain(|file| file.strong_count() > 0);
         let files = (table.files.len() + table.queued.len()) * divisor;
@@ -96,3 +96,6 @@ impl HeldDescriptor {
 }
 
 const FILES_MAX: u64 = 10_000;
+
+/// The number of descriptors that are left for the largest family. Under a low limit, three quarters of it are left.
+const OTHER_DESCRIPTORS: u64 = 10_000;
