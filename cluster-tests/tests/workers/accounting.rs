@@ -13,6 +13,7 @@ pub(crate) fn cpu_time_and_memory_of_a_job_are_summed_across_nodes() {
     the_limit_is_enforced_across_nodes(&lab);
     copies_of_shared_pages_do_not_count(&lab);
     processes_that_exited_at_a_guest_are_counted(&lab);
+    copies_count_correctly_after_later_forks_and_an_exec(&lab);
     file_pages_and_forks_away_do_not_count(&lab);
 }
 
@@ -81,6 +82,23 @@ fn copies_of_shared_pages_do_not_count(lab: &Lab) {
     assert_memory_within(lab, &id, 64 * MIB..120 * MIB);
     shell.stop();
     assert_eq!(shell.wait(&id), 0, "{}", report(lab));
+}
+
+/// A process leaves 64 MiB to a new child each time it leaves home, and finally executes a program with 64 MiB of its own.
+fn copies_count_correctly_after_later_forks_and_an_exec(lab: &Lab) {
+    let shell = Shell::new(lab, "forked-again");
+    shell.write("parent", FORKS_TWICE);
+    let id = shell.submit("--mem-limit 120M -- perl parent");
+    let parent = shell.pid("first");
+    for to in ["n2", "home"] {
+        shell.migrate(parent, to);
+    }
+    shell.write("fork", "");
+    shell.migrate(shell.pid("second"), "n2");
+    assert_memory_within(lab, &id, 64 * MIB..120 * MIB);
+    shell.write("exec", "");
+    assert_eq!(shell.wait(&id), 137, "{}", report(lab));
+    shell.wait_for_empty_guests();
 }
 
 /// Ten children of a shell at `n2` each use 0.1 s of CPU time, so most of them start and exit between two samples.
@@ -187,4 +205,18 @@ for my $child (1 .. 3) {
 select undef, undef, undef, 0.1 until -e 'go';
 until (-e 'stop') { my $sum = 0; $sum += $_ for 1 .. 1_000_000 }
 $? and die "a child failed: $?" while wait > 0;
+"#;
+
+const FORKS_TWICE: &str = r#"
+my $memory = 'x';
+$memory x= 64 << 20;
+for (['first', 'fork'], ['second', 'exec']) {
+    my ($name, $next) = @$_;
+    fork // die "fork: $!" or sleep;
+    open my $file, '>', "$name.pid" or die "$name.pid: $!";
+    print $file "$$\n";
+    close $file;
+    until (-e $next) { my $sum = 0; $sum += $_ for 1 .. 1_000_000 }
+}
+exec 'perl', '-e', 'my $memory = "y"; $memory x= 64 << 20; sleep';
 "#;

@@ -213,7 +213,7 @@ impl Guest {
             ignored_sigtrap: process.ignored_sigtrap,
             shares_parent_memory: !own_memory,
             cpu_account: PastUsage::default(),
-            write_history: if own_memory { history.clone_for_child() } else { history.clone() },
+            write_history: if own_memory { history.fork() } else { history.clone() },
             child_uffd: None,
             is_exiting: false,
         };

@@ -60,6 +60,12 @@ pub fn is_alive(pid: impl KernelPid, start_ticks: u64) -> bool {
     !is_zombie(&stat) && parse_stat_field(&stat, START_TIME_FIELD) == Some(start_ticks)
 }
 
+/// Returns the start of the stack from a `stat` line. It changes with each `exec`, unless addresses are not randomised.
+#[must_use]
+pub fn stack_start(stat: &str) -> Option<u64> {
+    parse_stat_field(stat, START_STACK_FIELD).filter(|address| *address != 0)
+}
+
 pub(super) fn is_zombie(stat: &str) -> bool {
     matches!(parse_stat_field(stat, STATE_FIELD), Some('Z' | 'X'))
 }
@@ -108,6 +114,7 @@ pub(super) const CUTIME_FIELD: usize = 16;
 pub(super) const CSTIME_FIELD: usize = 17;
 pub(super) const NUM_THREADS_FIELD: usize = 20;
 pub(super) const START_TIME_FIELD: usize = 22;
+const START_STACK_FIELD: usize = 28;
 
 // Bits of the `FLAGS_FIELD` field, from linux/sched.h.
 const PF_EXITING: u64 = 0x04;

@@ -30,6 +30,8 @@ pub(super) struct WriteHistory {
     never_served: RangeSet<u64>,
     /// The addresses that a migration is reading with `process_vm_readv`.
     being_read: Option<Range<u64>>,
+    /// Whether pages may be shared since a `fork`. `process_vm_readv` would give the process its own copy of each.
+    has_forked_pages: bool,
 }
 
 /// A write history shared between the code that maps files for a body and the code that scans its pages.
@@ -98,14 +100,15 @@ impl SharedWriteHistory {
         !is_read
     }
 
-    /// Reads pages of a running process like [`pages::read`], but never waits for a home-shared page.
+    /// Reads pages of a running process like [`pages::read`], but never waits for a home-shared page or copies a
+    /// page that it shares with its parent or child.
     ///
     /// # Errors
     /// Fails if the process has exited or a page is no longer mapped.
     pub fn read_pages(&self, pid: LocalPid, memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8>> {
         let ranges = || runs.iter().map(|run| run.start..run.start + run.bytes() as u64);
         let mut history = self.lock();
-        if ranges().any(|range| history.never_served.overlaps(&range)) {
+        if history.has_forked_pages || ranges().any(|range| history.never_served.overlaps(&range)) {
             drop(history);
             return pages::read_through_proc(memory, runs);
         }
@@ -125,11 +128,17 @@ impl SharedWriteHistory {
         Ok(regions.iter().flat_map(|region| gaps_in(&written.written, &(region.start..region.end))).collect())
     }
 
-    /// Returns a copy of the history for a forked child.
+    /// Records a `fork`, and returns a copy of the history for the child.
     #[must_use]
-    pub fn clone_for_child(&self) -> SharedWriteHistory {
-        let pages = self.lock().written.clone();
-        SharedWriteHistory(Arc::new(Mutex::new(WriteHistory { written: pages, ..WriteHistory::default() })))
+    pub fn fork(&self) -> SharedWriteHistory {
+        let mut parent = self.lock();
+        parent.has_forked_pages = true;
+        let child = WriteHistory {
+            written: parent.written.clone(),
+            has_forked_pages: true,
+            ..WriteHistory::default()
+        };
+        SharedWriteHistory(Arc::new(Mutex::new(child)))
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, WriteHistory> {

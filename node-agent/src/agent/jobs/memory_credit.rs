@@ -10,23 +10,41 @@ use crate::agent::{Agent, Event};
 impl Agent {
     /// Measures the copy-on-write memory that a job's process, and those that migrate with it, share with others before
     /// they leave home. The copies that the migration makes then do not count against the job's memory limit.
-    pub(in crate::agent) fn exempt_cow_memory_from_limit(&self, pid: u32, sharing: Sharing) {
+    pub(in crate::agent) fn exempt_cow_memory_from_limit(&mut self, pid: u32, sharing: Sharing) {
         if self.programs.attempt_of(pid).is_none() {
             return;
         }
         let group =
             self.programs.inspector.memory_sharing_groups().into_iter().find(|group| group.contains(&pid));
         let group = group.filter(|_| sharing == Sharing::Together);
-        self.measure_exempt_memory(group.unwrap_or_else(|| vec![pid]), |pid| {
+        let leaving = group.unwrap_or_else(|| vec![pid]);
+        for &pid in &leaving {
+            self.pass_credit_to_child(pid);
+            self.programs.managed.record_departure(pid);
+        }
+        self.measure_exempt_memory(leaving, |pid| {
             // Shared memory segments are not copied, so they earn no credit.
             let shmem_bytes = procfs::process(pid)?.shmem_bytes;
             Some(ProcessMemory::measure(pid)?.shared_bytes.saturating_sub(shmem_bytes))
         });
     }
 
+    /// Gives the credit from a process's earlier migrations to a child that it has forked since, before it leaves home again.
+    /// That child keeps the old copies, and the process gets new ones.
+    fn pass_credit_to_child(&mut self, pid: u32) {
+        let Some(bytes @ 1..) = self.programs.managed.get(pid).map(|parent| parent.copied_bytes) else {
+            return;
+        };
+        self.programs.manage_new_descendants();
+        let managed = &mut self.programs.managed;
+        let start_ticks = |child: &u32| managed.get(*child).map(|child| child.start_ticks);
+        if let Some(youngest) = managed.forked_since_departure(pid).into_iter().max_by_key(start_ticks) {
+            managed.record_copied_bytes(youngest, bytes);
+        }
+    }
+
     /// Estimates the memory that a job's processes shared with the children that they forked on guest `from`, which the
-    /// family has just left or tried to leave. The copies that the migration made then do not count against the job's
-    /// memory limit.
+    /// family has just left. The copies that the migration made then do not count against the job's memory limit.
     pub(in crate::agent) fn discount_forked_memory(&mut self, members: &[u32], from: &str) {
         if !members.iter().any(|pid| self.programs.attempt_of(*pid).is_some()) {
             return;
@@ -35,9 +53,8 @@ impl Agent {
         self.programs.manage_new_descendants();
         let parent = |pid| Some(self.programs.managed.last_reading(pid)?.process.parent);
         let is_member = |pid: &u32| members.contains(pid);
-        let pids = self.programs.managed.pids().into_iter();
-        let children = pids.filter(|pid| parent(*pid).is_some_and(|pid| is_member(&pid)));
-        let forked: Vec<u32> = children.filter(|pid| procfs::is_forked_without_exec(*pid)).collect();
+        let forked: Vec<u32> =
+            members.iter().flat_map(|pid| self.programs.managed.forked_since_departure(*pid)).collect();
         if members.iter().all(|pid| self.programs.families.by_home_pid(*pid).is_none()) {
             return self.measure_exempt_memory(forked, |pid| {
                 let child = procfs::process(pid)?;

@@ -118,7 +118,7 @@ fn pss_bytes(programs: &ProcessRegistry, process: &procfs::Process) -> Option<u6
 pub(super) struct AwayUsage {
     pub(super) pids: HashSet<u32>,
     memory_bytes: u64,
-    /// Whether the memory that the task uses at some guest is unknown.
+    /// Whether some guest has not yet reported the memory that the task uses there.
     lacks_guest_report: bool,
     /// Memory that the task's processes shared copy-on-write until a migration gave them private copies. It does not
     /// count against the task's limit.
@@ -140,10 +140,7 @@ impl AwayUsage {
                 continue;
             }
             away.pids.extend(all());
-            // Reading a body's memory for a migration copies the pages that it has shared since `fork`, and the
-            // copies are discounted only when the migration ends.
             let reported = programs.away_usage.memory_bytes(&family.status.process, &family.status.at);
-            let reported = reported.filter(|_| !family.status.moving);
             away.lacks_guest_report |= reported.is_none();
             let bytes_per_process =
                 reported.unwrap_or(0).saturating_sub(all().map(copied).sum()) / all().count() as u64;

@@ -236,10 +236,6 @@ impl Agent {
                     if let Some(was_pinned) = origin.was_pinned {
                         self.programs.pin(&process, was_pinned);
                     }
-                    if order.from != order.home && !order.dry_run && !mover.is_refused_by_target() {
-                        let members = self.programs.families.member_pids(process.pid);
-                        self.discount_forked_memory(&members, &order.from);
-                    }
                 }
                 if origin.reason.is_some() {
                     let refusing_node =

@@ -43,6 +43,9 @@ pub(in crate::agent) struct ManagedProcess {
     pub(in crate::agent) last_pause_us: Option<u64>,
     /// Number of completed migrations.
     pub(in crate::agent) moves: u32,
+    /// When a job's process last began to leave home, in clock ticks, or 0.
+    #[serde(default)]
+    pub(in crate::agent) departure_ticks: u64,
     /// Whether the process is pinned, that is, excluded from automatic migration.
     #[serde(default)]
     pub(in crate::agent) pinned: bool,
@@ -54,6 +57,9 @@ pub(in crate::agent) struct ManagedProcess {
     /// Memory that the process shared with others until a migration made it a private copy.
     #[serde(default)]
     pub(in crate::agent) copied_bytes: u64,
+    /// The start of the stack of the program that has those copies.
+    #[serde(default)]
+    stack_with_copies: Option<u64>,
     /// Whether the process was found by scanning `/proc` for descendants of runs. A restarted agent would find it
     /// again, so it is not saved.
     #[serde(skip)]
@@ -177,10 +183,28 @@ impl ManagedProcesses {
         }
     }
 
+    pub(in crate::agent) fn record_departure(&mut self, pid: u32) {
+        self.processes.entry(pid).and_modify(|entry| entry.departure_ticks = procfs::now_ticks());
+    }
+
+    /// Returns the children that a process has forked since it last began to leave home, and that have not called `exec`.
+    pub(in crate::agent) fn forked_since_departure(&self, pid: u32) -> Vec<u32> {
+        let Some(parent) = self.get(pid) else { return Vec::new() };
+        let children = self.iter().filter(|(child, entry)| {
+            entry.reading.as_ref().is_some_and(|reading| reading.process.parent == pid)
+                && entry.start_ticks >= parent.departure_ticks
+                && procfs::is_forked_without_exec(*child)
+        });
+        children.map(|(child, _)| child).collect()
+    }
+
     /// Records how much memory a process shared with others when it left home.
     pub(in crate::agent) fn record_copied_bytes(&mut self, pid: u32, bytes: u64) {
-        if let Some(entry) = self.processes.get_mut(&pid).filter(|entry| entry.copied_bytes < bytes) {
-            (entry.copied_bytes, entry.is_found_by_scan, self.is_unsaved) = (bytes, false, true);
+        let (Some(entry), Some(stat)) = (self.processes.get_mut(&pid), procfs::stat(pid)) else { return };
+        entry.forget_copies_after_exec(&stat);
+        if entry.copied_bytes < bytes {
+            (entry.copied_bytes, entry.stack_with_copies) = (bytes, procfs::stack_start(&stat));
+            (entry.is_found_by_scan, self.is_unsaved) = (false, true);
         }
     }
 
@@ -270,6 +294,15 @@ impl ManagedProcess {
         self.reading.as_ref().is_some_and(|reading| !reading.has_changed())
     }
 
+    fn forget_copies_after_exec(&mut self, stat: &str) {
+        if self
+            .stack_with_copies
+            .is_some_and(|before| procfs::stack_start(stat).is_some_and(|now| now != before))
+        {
+            (self.copied_bytes, self.stack_with_copies) = (0, None);
+        }
+    }
+
     /// Rereads the process's `/proc` entry, and returns false if it has exited. Idle processes are read less often and
     /// less thoroughly, because there may be hundreds of them.
     fn poll(&mut self, pid: u32, poll_number: u32) -> bool {
@@ -292,6 +325,7 @@ impl ManagedProcess {
             return true;
         }
         let Some(stat) = procfs::stat(pid) else { return false };
+        self.forget_copies_after_exec(&stat);
         // A runnable process that is waiting for a CPU is not idle.
         let mut unchanged =
             self.reading.as_mut().filter(|reading| reading.stat == stat && !is_runnable(&stat));
