@@ -3,6 +3,7 @@
 use std::io::Write;
 
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
+use cluster_tests::migrator::number_from_env;
 use cluster_tests::support::{Rng, WAIT_TIMEOUT, cluster, migrate, repetitions, restart_agents, wait_for};
 
 use crate::file_streams::has_snapshots_and_grants;
@@ -126,16 +127,16 @@ pub(crate) fn the_caches_give_way_while_memory_is_short(backend: Backend) {
 }
 
 pub(crate) fn an_announced_change_is_never_missed(backend: Backend) {
-    // On another guest, the writer's pipes and socket become direct channels.
+    let rounds = number_from_env("HOMING_ROUNDS").unwrap_or(repetitions(900, 1_000_000));
+    // On another guest the writer is half as fast, and its pipes and socket become direct channels.
     std::thread::scope(|scope| {
-        for writer_node in [None, Some("n3")] {
-            scope.spawn(move || race_with_announcements(&cluster(backend, 3), writer_node));
+        for (writer_node, rounds) in [(None, rounds - rounds / 3), (Some("n3"), rounds / 3)] {
+            scope.spawn(move || race_with_announcements(&cluster(backend, 3), writer_node, rounds));
         }
     });
 }
 
-fn race_with_announcements(lab: &Lab, writer_node: Option<&str>) {
-    let rounds = repetitions(1000, 500_000);
+fn race_with_announcements(lab: &Lab, writer_node: Option<&str>, rounds: usize) {
     let mut running = start(lab, &[], &["announce", &rounds.to_string()]);
     let writer = String::from_utf8(running.output_so_far()).unwrap().trim().parse().unwrap();
     writer_node.inspect(|node| migrate(lab, writer, node));
