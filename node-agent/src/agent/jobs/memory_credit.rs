@@ -53,8 +53,15 @@ impl Agent {
         self.programs.manage_new_descendants();
         let parent = |pid| Some(self.programs.managed.last_reading(pid)?.process.parent);
         let is_member = |pid: &u32| members.contains(pid);
-        let forked: Vec<u32> =
+        let mut forked: Vec<u32> =
             members.iter().flat_map(|pid| self.programs.managed.forked_since_departure(*pid)).collect();
+        // An older child has copies only if it has migrated too.
+        let is_forked_by_member = |pid: &u32| {
+            parent(*pid).is_some_and(|parent| is_member(&parent)) && procfs::is_forked_without_exec(*pid)
+        };
+        forked.extend(members.iter().copied().filter(is_forked_by_member));
+        forked.sort_unstable();
+        forked.dedup();
         if members.iter().all(|pid| self.programs.families.by_home_pid(*pid).is_none()) {
             return self.measure_exempt_memory(forked, |pid| {
                 let child = procfs::process(pid)?;
