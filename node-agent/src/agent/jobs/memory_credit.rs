@@ -38,7 +38,9 @@ impl Agent {
         self.programs.manage_new_descendants();
         let managed = &mut self.programs.managed;
         let start_ticks = |child: &u32| managed.get(*child).map(|child| child.start_ticks);
-        if let Some(youngest) = managed.forked_since_departure(pid).into_iter().max_by_key(start_ticks) {
+        if let Some(youngest) =
+            managed.forked_children_with_copies(&[pid]).into_iter().max_by_key(start_ticks)
+        {
             managed.record_copied_bytes(youngest, bytes);
         }
     }
@@ -53,15 +55,7 @@ impl Agent {
         self.programs.manage_new_descendants();
         let parent = |pid| Some(self.programs.managed.last_reading(pid)?.process.parent);
         let is_member = |pid: &u32| members.contains(pid);
-        let mut forked: Vec<u32> =
-            members.iter().flat_map(|pid| self.programs.managed.forked_since_departure(*pid)).collect();
-        // An older child has copies only if it has migrated too.
-        let is_forked_by_member = |pid: &u32| {
-            parent(*pid).is_some_and(|parent| is_member(&parent)) && procfs::is_forked_without_exec(*pid)
-        };
-        forked.extend(members.iter().copied().filter(is_forked_by_member));
-        forked.sort_unstable();
-        forked.dedup();
+        let forked = self.programs.managed.forked_children_with_copies(members);
         if members.iter().all(|pid| self.programs.families.by_home_pid(*pid).is_none()) {
             return self.measure_exempt_memory(forked, |pid| {
                 let child = procfs::process(pid)?;

@@ -187,15 +187,15 @@ impl ManagedProcesses {
         self.processes.entry(pid).and_modify(|entry| entry.departure_ticks = procfs::now_ticks());
     }
 
-    /// Returns the children that a process has forked since it last began to leave home, and that have not called `exec`.
-    pub(in crate::agent) fn forked_since_departure(&self, pid: u32) -> Vec<u32> {
-        let Some(parent) = self.get(pid) else { return Vec::new() };
-        let children = self.iter().filter(|(child, entry)| {
-            entry.reading.as_ref().is_some_and(|reading| reading.process.parent == pid)
-                && entry.start_ticks >= parent.departure_ticks
-                && procfs::is_forked_without_exec(*child)
-        });
-        children.map(|(child, _)| child).collect()
+    /// Returns the children of these processes that have not called `exec`, and that may have copies from a migration: those
+    /// that are among `parents` themselves, or were forked since their parent last began to leave home.
+    pub(in crate::agent) fn forked_children_with_copies(&self, parents: &[u32]) -> Vec<u32> {
+        let with_copies = |(pid, entry): (u32, &ManagedProcess)| {
+            let parent = entry.reading.as_ref()?.process.parent;
+            let departure_ticks = self.get(parent).filter(|_| parents.contains(&parent))?.departure_ticks;
+            (parents.contains(&pid) || entry.start_ticks >= departure_ticks).then_some(pid)
+        };
+        self.iter().filter_map(with_copies).filter(|pid| procfs::is_forked_without_exec(*pid)).collect()
     }
 
     /// Records how much memory a process shared with others when it left home.
