@@ -356,10 +356,9 @@ def counter_text(value):
 
 
 def assert_held_file(value, way):
-    for _ in range(2):
-        with open("content", "rb") as file:
-            seen = file.read(), os.stat("content").st_size
-        assert seen == (counter_text(value), len(counter_text(value))), f"{seen} after {value} was announced by {way}"
+    with open("content", "rb") as file:
+        seen = file.read(), os.stat("content").st_size
+    assert seen == (counter_text(value), len(counter_text(value))), f"{seen} after {value} was announced by {way}"
 
 
 def assert_counters(fd, value, way):
@@ -369,6 +368,7 @@ def assert_counters(fd, value, way):
         assert_held_file(value, way)
     for check in checks if value % 3 else reversed(checks):
         assert check(), f"a stale answer after {value} was announced by {way}"
+    assert_held_file(value, way)
 
 
 def serve_changes(requests, pipe, connection, reader):
@@ -409,7 +409,7 @@ def check_announcements(rounds):
     for value in range(1, rounds + 1):
         way = ways[(value - 1) * len(ways) // rounds]
         # The link and the snapshot are promised again after one miss, but a held file only after many.
-        for _ in range(5 if value % HELD_FILE_PERIOD == 0 else 0):
+        for _ in range(10 if value % HELD_FILE_PERIOD == 0 else 0):
             assert_held_file(value - 1, way)
         fd = os.open("content", os.O_RDONLY)
         if way != "exit":
