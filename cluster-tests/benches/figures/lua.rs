@@ -11,12 +11,20 @@ use crate::fixture::Result;
 
 /// Copies the sources and a makefile that compiles them into a directory of a node.
 pub(crate) fn install(node: &LabNode, directory: &str) -> Result<()> {
-    let manifest = manifest_path()?;
-    for entry in fs::read_dir(Path::new(&manifest).with_file_name(SOURCE_DIR))? {
-        let entry = entry?;
-        node.write_file(&format!("{directory}/{}", entry.file_name().display()), &fs::read(entry.path())?)?;
+    for (name, content) in files()? {
+        node.write_file(&format!("{directory}/{name}"), &content)?;
     }
-    Ok(node.write_file(&format!("{directory}/Makefile"), MAKEFILE.as_bytes())?)
+    Ok(())
+}
+
+/// Returns the names and contents of the sources and the makefile.
+pub(crate) fn files() -> Result<Vec<(String, Vec<u8>)>> {
+    let mut files = vec![("Makefile".to_owned(), MAKEFILE.into())];
+    for entry in fs::read_dir(Path::new(&manifest_path()?).with_file_name(SOURCE_DIR))? {
+        let entry = entry?;
+        files.push((entry.file_name().display().to_string(), fs::read(entry.path())?));
+    }
+    Ok(files)
 }
 
 /// Asks Cargo where it has unpacked the crate that contains the sources.
@@ -35,7 +43,7 @@ const SOURCE_DIR: &str = "lua-5.4.9";
 
 /// A makefile with the compiler flags of Lua's own, which the crate lacks.
 const MAKEFILE: &str = "\
-CC = gcc -std=gnu99
+CC = $(LAUNCHER) gcc -std=gnu99
 CFLAGS = -O2 -Wall -Wextra -DLUA_COMPAT_5_3 -DLUA_USE_LINUX
 all: $(patsubst %.c,%.o,$(sort $(wildcard *.c)))
 ";

@@ -163,7 +163,7 @@ const SECTIONS: [(&str, Measure); 28] = [
     ("workers-xargs", workers::xargs),
     ("workers-spread", workers::spread),
     ("workers-make", workers::make),
-    ("workers-build", workers::build),
+    ("workers-build", workers::build::section),
     ("workers-forks", workers::forks),
     ("workers-tasks", tasks::on_disk),
     ("pools", workers::pools::section),

@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::User;
 use cluster_tests::support::cpu_time;
 use serde_json::Value;
 
 use crate::fixture::{Bench, Result, WAIT_TIMEOUT};
-use crate::lua;
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 use containers::{Containers, NODES, StartMode};
 
+pub(crate) mod build;
 mod containers;
 pub(crate) mod pools;
 
@@ -81,32 +80,6 @@ pub(crate) fn make(bench: &Bench) -> Result<Section> {
     let (managed, native) = in_pairs(bench.pick(3, 11), |start| cluster.time_ms(start, command))?;
     let row = Row::new("make -j8 of 100 small C files", Unit::Millis, managed).against("native", &native);
     Ok(Section { name: "Workers: a build that stays at home", rows: vec![row.goal(Goal::AtMost(1.03))] })
-}
-
-/// Measures the build of a real project on four nodes, compared with one.
-pub(crate) fn build(bench: &Bench) -> Result<Section> {
-    let cluster = Containers::new(Some(QUOTA_THOUSANDTHS))?;
-    let (home, directory) = (&cluster.nodes()[0], User::Worker.home());
-    lua::install(home, directory)?;
-    let mut expected = None;
-    let mut build = |start| {
-        let time_ms = cluster.time_ms(start, "make -s -j8")?;
-        let digests = home.run(&["sh", "-c", r#"cd "$0" && sha256sum *.o && rm *.o"#, directory])?.output;
-        if *expected.get_or_insert_with(|| digests.clone()) != digests {
-            return Err("the objects differ between two builds".into());
-        }
-        Ok(time_ms)
-    };
-    // In the first build home knows nothing about the compiler, and the guests lack its pages.
-    let first = Sample::from_iter([build(StartMode::Managed)?]);
-    let (managed, native) = in_pairs(bench.pick(1, 3), &mut build)?;
-    let rows = vec![
-        Row::new("make -j8 of Lua", Unit::Millis, managed)
-            .against("one node", &native)
-            .goal(Goal::AtMost(1.0 / 2.5)),
-        Row::new("  the first time", Unit::Millis, first).against("one node", &native),
-    ];
-    Ok(Section { name: "Workers: a build that spreads", rows })
 }
 
 /// Measures a run that keeps starting short processes. It is paced by computation, since sleeps would hide a slowdown.

@@ -10,7 +10,7 @@ use std::process::{Command, Output, Stdio};
 
 use node_agent::dev::node::spec_to_json;
 use node_agent::dev::root;
-use node_agent::dev::spec::{NODE_INIT_VERB, NodeSpec};
+use node_agent::dev::spec::{NODE_INIT_VERB, NodeSpec, RootFsSpec};
 
 use super::{LabError, programs_dir};
 
@@ -19,11 +19,19 @@ use super::{LabError, programs_dir};
 pub(super) struct Image {
     name: String,
     programs: String,
+    root: ContainerRoot,
+}
+
+/// Where the containers of an image keep their files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ContainerRoot {
+    Image,
+    Tmpfs,
 }
 
 impl Image {
     /// Builds the image, using `directory` for temporary files.
-    pub(super) fn build(directory: &Path) -> Result<Image, LabError> {
+    pub(super) fn build(directory: &Path, root: ContainerRoot) -> Result<Image, LabError> {
         let files = directory.join("image");
         fs::create_dir(&files).map_err(LabError::Directory)?;
         root::populate_root(&files)?;
@@ -34,7 +42,7 @@ impl Image {
         let content = tar.stdout.take().expect("stdout is piped");
         docker("import", Command::new("docker").args(["import", "-", &name]).stdin(content))?;
         let tar_status = tar.wait().map_err(|source| LabError::Run { program: "tar".into(), source })?;
-        let image = Image { name, programs: programs_dir()?.to_string_lossy().into_owned() };
+        let image = Image { name, programs: programs_dir()?.to_string_lossy().into_owned(), root };
         if !tar_status.success() {
             return Err(LabError::Docker { verb: "import".into(), reason: format!("tar: {tar_status}") });
         }
@@ -51,6 +59,12 @@ impl Image {
             image: self.name.clone(),
             programs: self.programs.clone(),
         }
+    }
+
+    /// Returns the root file system that a container builds in place of the image's, if any.
+    pub(super) fn private_root(&self) -> Option<RootFsSpec> {
+        let spec = || RootFsSpec { at: "/var/tmp".into(), shared: vec![self.programs.clone().into()] };
+        (self.root == ContainerRoot::Tmpfs).then(spec)
     }
 
     pub(super) fn name(&self) -> &str {

@@ -55,8 +55,14 @@ impl Group {
     /// # Errors
     /// Returns [`LabError::Group`] if the process no longer exists.
     pub fn add_process(&self, pid: u32) -> Result<(), LabError> {
-        let file = self.path.join(PROCS_FILE);
+        let file = self.procs_file();
         fs::write(&file, pid.to_string()).map_err(|source| LabError::Group { path: file, source })
+    }
+
+    /// Returns the file to which a process can write its PID to join the cgroup.
+    #[must_use]
+    pub fn procs_file(&self) -> PathBuf {
+        self.path.join(PROCS_FILE)
     }
 
     /// Returns the cgroup's memory usage in bytes.
@@ -73,7 +79,7 @@ impl Group {
     /// Returns the host PIDs of the processes in the cgroup.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
-        let text = fs::read_to_string(self.path.join(PROCS_FILE)).unwrap_or_default();
+        let text = fs::read_to_string(self.procs_file()).unwrap_or_default();
         text.lines().filter_map(|line| line.parse().ok()).collect()
     }
 }

@@ -32,7 +32,7 @@ use tempfile::TempDir;
 
 pub use agents::AGENT_LOG;
 pub use binary::homing;
-use containers::Image;
+use containers::{ContainerRoot, Image};
 pub use error::LabError;
 pub use exec::{LabProcess, Program, ProgramOutput, RunningProgram, User};
 pub use host_resources::HostResources;
@@ -72,11 +72,24 @@ impl Lab {
     /// # Errors
     /// Returns a [`LabError`] if setup fails, and leaves nothing behind.
     pub fn mixed(backends: &[Backend]) -> Result<Lab, LabError> {
+        Lab::start_all(backends, ContainerRoot::Image)
+    }
+
+    /// Creates `count` containers with their root file systems on tmpfs, so that measurements do not depend on Docker's
+    /// storage driver. With fuse-overlayfs every path lookup waits for a daemon, and the file cache is off.
+    ///
+    /// # Errors
+    /// Returns a [`LabError`] if setup fails, and leaves nothing behind.
+    pub fn containers_on_tmpfs(count: u8) -> Result<Lab, LabError> {
+        Lab::start_all(&vec![Backend::Containers; usize::from(count)], ContainerRoot::Tmpfs)
+    }
+
+    fn start_all(backends: &[Backend], root: ContainerRoot) -> Result<Lab, LabError> {
         let switch = VirtualSwitch::new()?;
         let uplink = HostUplink::new(&switch)?;
         let directory = TempDir::with_prefix("homing-lab-").map_err(LabError::Directory)?;
         let has_containers = backends.contains(&Backend::Containers);
-        let image = has_containers.then(|| Image::build(directory.path())).transpose()?;
+        let image = has_containers.then(|| Image::build(directory.path(), root)).transpose()?;
         let mut lab = Lab { nodes: Vec::new(), image, uplink, switch, directory };
         lab.nodes = thread::scope(|scope| {
             let lab = &lab;

@@ -70,7 +70,9 @@ impl LabNode {
                 (DevNode::start(&homing()?, &spec, switch).map_err(failed)?, ExecMethod::Namespaces)
             }
             Backend::Containers => {
-                let container = image.expect("a lab with containers has an image").container(&name);
+                let image = image.expect("a lab with containers has an image");
+                let (container, spec) =
+                    (image.container(&name), NodeSpec { root: image.private_root(), ..spec });
                 let command = container.start_command(&spec, &homing()?);
                 let node =
                     DevNode::start_with_command(command, |_| container.init_pid(), switch).map_err(failed)?;

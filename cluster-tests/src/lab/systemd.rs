@@ -11,7 +11,7 @@ use std::process::{Child, Command, Output, Stdio};
 use tempfile::TempDir;
 
 use super::LabError;
-use super::containers::{Image, docker};
+use super::containers::{ContainerRoot, Image, docker};
 use crate::support::WAIT_TIMEOUT;
 
 /// Where each container sees [`SystemdLab::shared_dir`], read-only.
@@ -33,7 +33,7 @@ impl SystemdLab {
     /// Returns a [`LabError`] if setup fails, and leaves nothing behind.
     pub fn start(names: &[&str], cpus: &str, installed: &[&str]) -> Result<SystemdLab, LabError> {
         let directory = TempDir::with_prefix("homing-lab-").map_err(LabError::Directory)?;
-        let image = Image::build(directory.path())?;
+        let image = Image::build(directory.path(), ContainerRoot::Image)?;
         let mut lab = SystemdLab { containers: Vec::new(), image, directory };
         let shared = lab.shared_dir();
         let status = Command::new("dpkg-query").arg("--status").args(installed).output();

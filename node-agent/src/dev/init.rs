@@ -79,6 +79,8 @@ fn set_up_node(spec: &NodeSpec) -> Result<(), Box<dyn Error>> {
         }
         spec.binds.iter().try_for_each(|(from, at)| namespaces::bind_mount(from, at))?;
         namespaces::sethostname(&spec.name)?;
+    } else if let Some(root) = &spec.root {
+        root::build_and_enter_root(root)?;
     }
     for file in &spec.files {
         fs::write(&file.path, &file.text).or_fail(format!("cannot write {}", file.path.display()))?;

@@ -19,7 +19,8 @@ pub struct NodeSpec {
     pub isolation: Isolation,
     /// The address of the node's interface [`NODE_INTERFACE`].
     pub address: InterfaceAddress,
-    /// A private root file system. Without one, the node sees this machine's files through its own mount namespace.
+    /// A private root file system. Without one, the node sees its container's files, or this machine's through its own
+    /// mount namespace.
     pub root: Option<RootFsSpec>,
     /// Directories to bind-mount, in this order, each from the first path to the second. Only for
     /// [`Isolation::Namespaces`].

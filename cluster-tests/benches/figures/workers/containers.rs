@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster_tests::lab::{Backend, Lab, LabNode, Limit, Program, RunningProgram, User, homing, tighten};
+use cluster_tests::lab::{Lab, LabNode, Limit, Program, RunningProgram, User, homing, tighten};
 use serde_json::Value;
 
 use crate::fixture::{Result, WAIT_TIMEOUT};
@@ -23,7 +23,7 @@ pub(super) struct Containers {
 impl Containers {
     /// Starts the cluster. The CPU quota of each node is in thousandths of a core.
     pub(super) fn new(quota: Option<u32>) -> Result<Containers> {
-        let lab = Lab::new(Backend::Containers, NODES)?;
+        let lab = Lab::containers_on_tmpfs(NODES)?;
         if let Some(thousandths) = quota {
             lab.nodes().iter().try_for_each(|node| tighten(node.init_pid(), Limit::Cpu(thousandths)))?;
         }
