@@ -102,7 +102,8 @@ pub(super) fn explain_failure(pid: LocalPid, reason: String) -> String {
 pub(super) fn describe_exit(pid: LocalPid) -> Option<String> {
     let Ok(state) = procfs::state_letter(&pid.to_string()) else { return Some("ended".to_owned()) };
     if !matches!(state, 'Z' | 'X') {
-        return None;
+        // A process has freed its memory, and fails ptrace requests, well before it is a zombie.
+        return procfs::has_exited(pid).then(|| "ended".to_owned());
     }
     let status = procfs::stat_field(pid, EXIT_STATUS_FIELD).unwrap_or(0);
     Some(match status & 0x7f {
