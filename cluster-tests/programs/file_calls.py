@@ -334,8 +334,9 @@ def read_in_worker():
 
 
 def write_settled(name, content):
-    with open(name, "wb") as file:
-        file.write(content)
+    fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
+    assert os.write(fd, content) == len(content)
+    os.close(fd)
     os.utime(name, (4e9, 0))
 
 
@@ -356,8 +357,9 @@ def counter_text(value):
 
 
 def assert_held_file(value, way):
-    with open("content", "rb") as file:
-        seen = file.read(), os.stat("content").st_size
+    fd = os.open("content", os.O_RDONLY)
+    seen = os.read(fd, 2000), os.stat("content").st_size
+    os.close(fd)
     assert seen == (counter_text(value), len(counter_text(value))), f"{seen} after {value} was announced by {way}"
 
 
