@@ -81,6 +81,10 @@ fn main() -> ExitCode {
     );
     tests = tests
         .on_namespaces(
+            "by_load::a_series_of_short_workers_spreads",
+            spread::a_series_of_short_workers_spreads,
+        )
+        .on_namespaces(
             "by_load::workers_with_short_tasks_stay_at_home",
             trips::workers_with_short_tasks_stay_at_home,
         )

@@ -4,7 +4,7 @@ use cluster_tests::lab::{Backend, Lab, Limit, tighten};
 
 use crate::observe::{all_nodes_compute, homing_output, report, wait_timeout, wait_until};
 use crate::programs;
-use crate::shell::{Shell, succeeded};
+use crate::shell::{ONE_CORE, Shell, cluster, succeeded};
 use crate::workloads::{SCRIPT, SMALL_BUILD, Workload, XARGS};
 
 /// Runs the workloads that need no extra packages. They share a lab, because containers are slow to start.
@@ -28,6 +28,27 @@ pub(crate) fn make_of_small_files_stays_at_home(backend: Backend) {
     let events = homing_output(&lab, &["events"]);
     assert!(!events.contains(": moved "), "{events}");
     assert_native(&shell, &SMALL_BUILD, &output);
+}
+
+/// The workers have the size and run time of a C compiler. Only their earlier runs show that they repay a migration.
+pub(crate) fn a_series_of_short_workers_spreads() {
+    let lab = cluster(3, ONE_CORE);
+    let shell = Shell::new(&lab, "series");
+    shell.write("brief.pl", BRIEF_WORKER);
+    shell.write(
+        "script",
+        "seq 6 | xargs -P 6 -n 1 sh -c 'until [ -e stop ]; do perl brief.pl || exit; done'\n",
+    );
+    let running = shell.start("homing run -- sh script");
+    wait_until(&lab, "four workers to have moved to each guest", || {
+        let events = homing_output(&lab, &["events"]);
+        ["n2", "n3"].iter().all(|guest| events.matches(&format!("perl: moved n1 -> {guest}")).count() >= 4)
+    });
+    let output = shell.finish(running);
+    assert!(output.lines().count() >= 8 && output.lines().all(|line| line == "25165824"), "{output}");
+    shell.wait_for_empty_guests();
+    let events = homing_output(&lab, &["events"]);
+    assert!(!events.contains("ended"), "a worker that exits during its migration is no failure\n{events}");
 }
 
 fn uses_all_nodes(lab: &Lab, workload: &Workload) {
@@ -84,6 +105,20 @@ pub(crate) fn four_nodes(backend: Backend) -> Lab {
     programs::install(lab.node(1));
     lab
 }
+
+/// Fills 24 MiB, computes for 0.45 s of CPU time, and prints how much of the memory is intact.
+const BRIEF_WORKER: &str = r#"
+my ($memory, $used, $last) = ('x', 0, 0);
+$memory x= 24 << 20;
+while ($used < 0.45) {
+    my $sum = 0;
+    $sum += $_ for 1 .. 500_000;
+    my ($user) = times;
+    $used += $user - $last if $user > $last;
+    $last = $user;
+}
+print $memory =~ tr/x//, "\n";
+"#;
 
 /// CPU quota per node, in thousandths of a core. Four such nodes leave part of a two-core machine to the test.
 const QUOTA_THOUSANDTHS: u32 = 450;

@@ -247,7 +247,7 @@ impl Agent {
             return Err(Failure::new(ExitCode::NotStarted, summary, reason).with_advice(hint));
         };
         let process = self.find_process(pid, caller)?;
-        self.balancer.start_fast_polling(self.started_at.elapsed());
+        self.balancer.expect_new_workers(self.started_at.elapsed());
         let started = self.programs.start_run(&process, is_alone);
         let (mark, limit) = started.map_err(|error| Failure::new(ExitCode::NotStarted, summary, error))?;
         Ok(Response::Registered { mark: Some(mark), unmanaged: limit.map(|limit| limit.to_string()) })

@@ -26,7 +26,10 @@ pub struct CandidateUsage {
 pub fn repays_migration_cost(candidate: &CandidateUsage, earlier_s: &[f64], tunables: &Tunables) -> bool {
     let remaining_s = predict_remaining_cpu_s(candidate, earlier_s);
     let mem_mib = candidate.mem_mib;
-    let memory_s = LIBRARY_SEND_CPU_S_PER_MIB * mem_mib.min(ASSUMED_LIBRARY_MIB)
+    // Guests keep the libraries of a program that runs repeatedly, so they are sent only once.
+    let cpu_s_per_mib =
+        if earlier_s.is_empty() { LIBRARY_SEND_CPU_S_PER_MIB } else { KNOWN_PROGRAM_CPU_S_PER_MIB };
+    let memory_s = cpu_s_per_mib * mem_mib.min(ASSUMED_LIBRARY_MIB)
         + (mem_mib - ASSUMED_LIBRARY_MIB).max(0.0) / tunables.bandwidth_mib_s;
     let calls_s = FORWARDED_CALL_CPU_S * candidate.calls_per_cpu_s * remaining_s;
     remaining_s >= WORK_TO_COST_RATIO_MIN * (MIGRATION_FIXED_COST_S + memory_s + calls_s)
@@ -58,6 +61,9 @@ const MIGRATION_FIXED_COST_S: f64 = 0.02;
 /// CPU-seconds that home spends to send one MiB of a process's libraries, whose size is [`ASSUMED_LIBRARY_MIB`].
 const LIBRARY_SEND_CPU_S_PER_MIB: f64 = 0.005;
 
+/// The same for a program whose libraries are in the guest's page store. It is the cost of the private pages among them.
+const KNOWN_PROGRAM_CPU_S_PER_MIB: f64 = 0.001;
+
 /// Amount of a process's memory, in MiB, that is assumed to be scattered pages of programs and libraries, which are
 /// slow to send.
 const ASSUMED_LIBRARY_MIB: f64 = 32.0;
@@ -79,13 +85,14 @@ mod tests {
     #[test]
     fn earlier_runs_decide_for_a_young_process() {
         assert!(migrates(COMPILER, &[5.0, 6.0, 4.0]));
-        assert!(!migrates(COMPILER, &[0.2, 0.1, 0.3]));
+        assert!(migrates(COMPILER, &[0.3, 0.1, 0.4]));
+        assert!(!migrates(COMPILER, &[0.15, 0.1, 0.3]));
         assert!(
             !migrates(CandidateUsage { cpu_demanded_s: 60.0, ..COMPILER }, &[0.04, 0.03, 0.04]),
             "time spent waiting must not outweigh short earlier runs"
         );
         assert!(
-            !migrates(CandidateUsage { cpu_used_s: 4.8, ..COMPILER }, &[5.0, 5.1, 4.9]),
+            !migrates(CandidateUsage { cpu_used_s: 4.9, ..COMPILER }, &[5.0, 4.8, 4.9]),
             "a process that is about to exit must stay"
         );
     }

@@ -7,7 +7,7 @@
 //! ```text
 //!   tick ──▶ own entry, age 0 ──┐                        ┌──▶ Send to 3 of the view, once an interval
 //!   receive ──▶ newer ones ─────┴──▶ table (256) ──▶ 32 freshest
-//!   urgent ──▶ own entry ───────────────────────────────────▶ Send at once
+//!   urgent, direct ──▶ own entry ───────────────────────────▶ Send at once
 //! ```
 //!
 //! Entries carry ages, never timestamps, so clocks need not be synchronized: a node adds the time for which it has held
@@ -149,16 +149,25 @@ impl Gossip {
         self.build_round(now, own)
     }
 
+    /// Returns an unscheduled round that tells one node, which need not be in the active view, only this node's load.
+    pub fn direct_round(&mut self, to: NodeNumber, own: LoadEntry) -> GossipRound {
+        GossipRound { recipients: vec![to], message: self.next_message(vec![self.stamp_own_entry(own)]) }
+    }
+
     fn build_round(&mut self, now: Duration, own: LoadEntry) -> Option<GossipRound> {
         if self.active_peers.is_empty() {
             return None;
         }
         self.random.partial_shuffle(&mut self.active_peers, FAN_OUT);
-        let to = self.active_peers.iter().take(FAN_OUT).copied().collect();
-        self.sequence = self.sequence.wrapping_add(1);
+        let recipients = self.active_peers.iter().take(FAN_OUT).copied().collect();
         let mut entries = vec![self.stamp_own_entry(own)];
         entries.extend(self.load_table.freshest(now, message::LOAD_ENTRIES_MAX - 1));
-        let message = Message {
+        Some(GossipRound { recipients, message: self.next_message(entries) })
+    }
+
+    fn next_message(&mut self, entries: Vec<LoadEntry>) -> Message {
+        self.sequence = self.sequence.wrapping_add(1);
+        Message {
             version: message::VERSION,
             cluster: self.settings.cluster_id,
             sender: self.me.0,
@@ -167,8 +176,7 @@ impl Gossip {
             flags: 0,
             entries,
             updates: Vec::new(),
-        };
-        Some(GossipRound { recipients: to, message })
+        }
     }
 
     /// Fills up the set of peers with which this node gossips, and periodically replaces one of them so that no part of

@@ -42,6 +42,18 @@ fn age_ms(gossip: &Gossip, node: u32, now_ms: u64) -> Option<u128> {
 }
 
 #[test]
+fn a_direct_round_updates_its_recipient_at_once() {
+    let [mut home, mut guest] = [0, 1].map(|me| Gossip::new(GossipSettings::default(), NodeNumber(me), 1, 7));
+    for (now_ms, mem_free_mib) in [(1000, 500), (1010, 100)] {
+        let now = Duration::from_millis(now_ms);
+        let round = guest.direct_round(NodeNumber(0), LoadEntry { mem_free_mib, ..own_entry() });
+        assert_eq!(round.recipients, [NodeNumber(0)]);
+        home.receive(now, &round.message);
+        assert_eq!(home.table().get(NodeNumber(1), now).unwrap().mem_free_mib, mem_free_mib);
+    }
+}
+
+#[test]
 fn one_round_is_sent_per_interval() {
     let mut gossip = Gossip::new(GossipSettings::default(), NodeNumber(0), 1, 7);
     let all = members(100);

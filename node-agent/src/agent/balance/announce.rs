@@ -30,6 +30,12 @@ impl Balancer {
         }
     }
 
+    /// Sends this node's load to one node now.
+    pub(super) fn report_load_to(&mut self, context: &Context<'_>, node: NodeNumber) {
+        let round = self.own_load_entry(context).map(|own| self.gossip.direct_round(node, own));
+        self.send_gossip(round);
+    }
+
     /// Gossips this node's load now, without waiting for the next round.
     pub(super) fn gossip_now(&mut self, context: &Context<'_>) {
         if let Some(own) = self.own_load_entry(context) {

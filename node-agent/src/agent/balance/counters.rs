@@ -88,11 +88,13 @@ impl FamilyCounters {
             // from this interval.
             ran_s += if is_whole_process { ran_since_s } else { ran_since_s.min(elapsed_s) };
             demand += if is_whole_process { ran_since_s / elapsed_s } else { since.demand(elapsed_s) };
-            timeslices += since.timeslices;
+            // A preempted thread also ends its time slice early, as when the agent or a warden wakes up on its core.
+            let own_timeslices = since.timeslices.min(since.sleeps);
+            timeslices += own_timeslices;
             if since.demand(elapsed_s) >= COMPUTING_DEMAND_MIN {
                 has_computing_thread = true;
             } else {
-                helper_wakeups += to_f64(since.timeslices).min(HELPER_WAKEUPS_PER_S_MAX * elapsed_s);
+                helper_wakeups += to_f64(own_timeslices).min(HELPER_WAKEUPS_PER_S_MAX * elapsed_s);
             }
         }
         let local_wakeups = if has_computing_thread { helper_wakeups } else { 0.0 };
@@ -244,6 +246,17 @@ mod tests {
         assert_eq!(calls_per_s(&[computing, helper, helper]), 0.0);
         assert_eq!(calls_per_s(&[helper, helper]), 360.0);
         assert_eq!(calls_per_s(&[computing, thread(10, 300, 5210)]), 5000.0);
+    }
+
+    #[test]
+    fn preemptions_are_no_calls() {
+        let calls_per_s = |sleeps| {
+            let thread = SchedStats { run_ns: 10_000_000, timeslices: 510, sleeps, ..SchedStats::default() };
+            let counters =
+                FamilyCounters { threads: [(1, thread)].into(), io_calls: IoCalls::default(), mem_mib: 0.0 };
+            counters.activity_since(|_, _| SchedStats::default(), IoCalls::default(), 1.0).calls_per_s.round()
+        };
+        assert_eq!([0, 510].map(calls_per_s), [0.0, 500.0]);
     }
 
     #[test]

@@ -36,6 +36,7 @@ use machine::clock::unix_ms;
 use meter::{Measurement, Meter};
 use negotiation::TargetNegotiation;
 use own_load::OwnLoad;
+use polling::PollSchedule;
 use sharers::Sharers;
 
 mod actions;
@@ -58,6 +59,7 @@ mod outcome;
 mod own_load;
 mod owner_activity;
 mod payback;
+mod polling;
 mod pressure;
 mod recent_calls;
 mod reconcile;
@@ -128,9 +130,7 @@ pub(super) struct Balancer {
     meter: Meter,
     own_load: OwnLoad,
     admission_gate: AdmissionGate,
-    next_poll: Duration,
-    /// Until this time the balancer checks for migrations more often, because a run has just started.
-    fast_poll_until: Duration,
+    polls: PollSchedule,
     /// Time of the balancer's next check for migrations or its next gossip round, whichever is earlier.
     next_wakeup: Duration,
     tracked_families: BTreeMap<ProcessId, TrackedFamily>,
@@ -214,8 +214,7 @@ impl Balancer {
             meter: Meter::default(),
             own_load: OwnLoad::new(&options),
             admission_gate: AdmissionGate::new(options, dirs),
-            next_poll: Duration::ZERO,
-            fast_poll_until: Duration::ZERO,
+            polls: PollSchedule::default(),
             next_wakeup: Duration::ZERO,
             tracked_families: BTreeMap::new(),
             sharers: Sharers::default(),
@@ -243,15 +242,13 @@ impl Balancer {
 
     /// Returns whether the next [`Balancer::tick`] considers migrations.
     pub(super) fn is_poll_due(&self, now: Duration) -> bool {
-        now >= self.next_poll
+        now >= self.polls.next_at()
     }
 
-    /// Makes the balancer check for migrations more often for a short time after a program has started, because most
-    /// programs start their worker processes right away.
-    pub(super) fn start_fast_polling(&mut self, now: Duration) {
-        self.fast_poll_until = now + FAST_POLL_DURATION;
-        self.next_poll = self.next_poll.min(now + FAST_POLL_INTERVAL);
-        self.next_wakeup = self.next_wakeup.min(self.next_poll);
+    /// Makes the balancer check for migrations more often for a short time, because worker processes are likely to start.
+    pub(super) fn expect_new_workers(&mut self, now: Duration) {
+        self.polls.expect_new_workers(now);
+        self.next_wakeup = self.next_wakeup.min(self.polls.next_at());
     }
 
     /// Replaces the machine's cores and memory in `sample` by what this node's cgroup limits and options allow.
@@ -276,10 +273,6 @@ impl Balancer {
         self.tracked_families.entry(process).or_default()
     }
 }
-
-const FAST_POLL_DURATION: Duration = Duration::from_millis(1500);
-
-const FAST_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[expect(clippy::cast_precision_loss, reason = "a load needs no more than 53 bits")]
 fn to_mib(bytes: u64) -> f64 {

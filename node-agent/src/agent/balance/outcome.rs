@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
+use machine::procfs;
 use policy::balance::NodeNumber;
 use policy::balance::migration_history::MigrationHistory;
 use protocol::control::{ALREADY_MIGRATING_REASON, MoveReport};
@@ -41,7 +42,8 @@ impl Balancer {
         self.tracked_family(process).migration_history.record_migration(node_number(from), now);
         if from == context.me.id {
             self.migration_damper.record_migration(now);
-            // A migration slot has become free, and the next poll may be half a second away.
+            self.expect_new_workers(now);
+            // A migration slot has become free.
             self.request_migrations(context);
         }
     }
@@ -73,7 +75,7 @@ impl Balancer {
         }
         let already_logged = is_unmovable && std::mem::replace(&mut tracked.was_move_refused, true);
         // Log nothing for a process that has exited.
-        if !already_logged && failure.code != ExitCode::NotFound {
+        if !already_logged && failure.code != ExitCode::NotFound && !procfs::has_exited(process.pid) {
             let text = format!("{} was not migrated: {}", process.pid, format_failure_line(failure));
             self.log_event(Some(process.pid), text);
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cluster::membership::node_number;
 use policy::balance::migration_history::MigrationHistory;
 use protocol::balance::FamilyUsage;
 use transport::ProcessId;
@@ -56,6 +57,24 @@ impl Balancer {
             }
         }
         self.update_profiles(context);
+    }
+
+    /// Handles the exit of a warden of this node, which usually means that its family has ended or left.
+    pub(in crate::agent) fn on_warden_exited(&mut self, context: &Context<'_>, process: ProcessId) {
+        if process.home == context.me.id {
+            // `make` and `xargs` start the next worker when one has ended.
+            return self.expect_new_workers(context.now);
+        }
+        if context.is_arriving(&process) {
+            return;
+        }
+        // A short family can come and go between two measurements. A reservation without a transfer is for its next visit.
+        if self.arrivals.get(&process).is_some_and(|arrival| arrival.in_transfer) {
+            self.arrivals.remove(&process);
+            self.reservations.release(reservation_key(&process));
+        }
+        self.meter.remove_family(&process);
+        self.report_load_to(context, node_number(process.home));
     }
 
     /// Updates the usage records of this home's programs, and adds those that have exited to the profile store.

@@ -1,6 +1,7 @@
 //! The balancer's periodic work, and its handling of messages from other nodes.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
 use cluster::membership::node_number;
 use machine::procfs;
@@ -8,7 +9,7 @@ use policy::balance::{MessagePeer, NodeLoad, NodeNumber, payback};
 use transport::ProcessId;
 
 use super::meter::{FamilyToMeasure, Measurement};
-use super::{Balancer, BalancerMessage, Context, FAST_POLL_INTERVAL};
+use super::{Balancer, BalancerMessage, Context};
 use crate::agent::programs::families::Family;
 
 impl Balancer {
@@ -19,9 +20,7 @@ impl Balancer {
         let is_poll_due = self.is_poll_due(now);
         if is_poll_due {
             let jitter = 1.0 + POLL_JITTER_FRACTION * (2.0 * self.random.next_fraction() - 1.0);
-            let tick =
-                if now < self.fast_poll_until { FAST_POLL_INTERVAL } else { self.tunables.balance_interval };
-            self.next_poll = now + tick.mul_f64(jitter);
+            self.polls.on_poll(now, self.meter.iter().count(), self.tunables.balance_interval, jitter);
             let have_groups_changed = self.update_sharers(context);
             if have_groups_changed
                 || self.own_load.is_measurement_due(now)
@@ -39,7 +38,7 @@ impl Balancer {
         }
         // A gossip round that could not be sent waits for the next poll.
         let round = self.gossip.next_round_at().filter(|round| *round > now);
-        self.next_wakeup = round.map_or(self.next_poll, |round| round.min(self.next_poll));
+        self.next_wakeup = round.unwrap_or(Duration::MAX).min(self.polls.next_at());
     }
 
     pub(in crate::agent) fn handle_message(&mut self, context: &Context<'_>, update: BalancerMessage) {

@@ -200,6 +200,7 @@ impl Agent {
         let known = self.programs.families.status(socket);
         let Some(status) = known.filter(|status| status.pid == pid).cloned() else { return };
         self.programs.families.remove(socket);
+        self.with_balancer(|balancer, context| balancer.on_warden_exited(context, status.process));
         // A warden that exits cleanly removes its socket once it has notified its peer. A new warden may already be
         // listening on the same path.
         if !socket.exists() || supervisor::is_listening(socket) {
