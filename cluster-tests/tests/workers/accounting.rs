@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use cluster_tests::lab::Lab;
+use cluster_tests::support::try_to_migrate;
 
 use crate::observe::{is_alive, job, note, report, wait_until, wait_until_some};
 use crate::shell::{NO_BALANCING, Shell, cluster};
@@ -70,14 +71,19 @@ fn the_limit_is_enforced_across_nodes(lab: &Lab) {
     shell.wait_for_empty_guests();
 }
 
-/// A migration turns the pages that a child shares with its parent into copies, 256 MiB in total here.
+/// A migration turns the pages that a child shares with its parent into copies, 192 MiB in total here. A refused one
+/// makes none.
 fn copies_of_shared_pages_do_not_count(lab: &Lab) {
     let shell = Shell::new(lab, "forked");
     shell.write("parent", FORKS);
     let id = shell.submit("--mem-limit 120M -- perl parent");
-    for child in ["1", "2", "3"] {
+    for child in ["1", "2"] {
         shell.migrate(shell.pid(child), "n2");
     }
+    assert_eq!(lab.node(2).homing(&["block"]).unwrap().code, 0);
+    let refusal = try_to_migrate(lab, shell.pid("3"), "n2").unwrap_err();
+    assert!(refusal.contains("is closed"), "{refusal}");
+    assert_eq!(lab.node(2).homing(&["unblock"]).unwrap().code, 0);
     shell.write("go", "");
     assert_memory_within(lab, &id, 64 * MIB..120 * MIB);
     shell.stop();

@@ -68,8 +68,9 @@ pub(super) enum Event {
     DirectChannelTraffic { socket: PathBuf, round_trips_per_s: Vec<(String, f64)> },
     /// A warden process has exited.
     WardenExited { socket: PathBuf, pid: u32 },
-    /// A measurement of shared memory has finished: for each PID, the bytes that the process shares with others and
-    /// that its migration would turn into private copies.
+    /// For each process that is leaving home, the bytes that it shared with others and that become private copies.
+    DepartureMeasured { started_ticks: u64, copies: Vec<(u32, u64)> },
+    /// For each process that has come home, the bytes that its migration may have turned into private copies.
     SharedMemoryMeasured(Vec<(u32, u64)>),
     /// An event for the state machine of one migration.
     Mover { move_id: u64, event: mover::Event },

@@ -193,6 +193,9 @@ impl Agent {
                 self.programs.families.on_watch_ended(&socket, is_supported)
             }
             Event::WardenExited { socket, pid } => self.on_warden_exited(&socket, pid),
+            Event::DepartureMeasured { started_ticks, copies } => {
+                self.on_departure_measured(started_ticks, &copies)
+            }
             Event::SharedMemoryMeasured(copies) => {
                 for (pid, bytes) in copies {
                     self.programs.managed.record_copied_bytes(pid, bytes);

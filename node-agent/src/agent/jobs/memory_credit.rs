@@ -4,29 +4,55 @@
 
 use machine::procfs::{self, ProcessMemory};
 use protocol::control::Sharing;
+use tokio::sync::mpsc;
+use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::agent::{Agent, Event};
 
-impl Agent {
-    /// Measures the copy-on-write memory that a job's process, and those that migrate with it, share with others before
-    /// they leave home. The copies that the migration makes then do not count against the job's memory limit.
-    pub(in crate::agent) fn exempt_cow_memory_from_limit(&mut self, pid: u32, sharing: Sharing) {
-        if self.programs.attempt_of(pid).is_none() {
-            return;
+/// A measurement of the copy-on-write memory of processes that may leave home. It earns no credit if it is dropped.
+pub(in crate::agent) struct DepartureMeasurement {
+    started_ticks: u64,
+    shared_bytes: JoinHandle<Vec<(u32, u64)>>,
+}
+
+impl DepartureMeasurement {
+    /// Reports the result to the agent, because the target has accepted the processes.
+    pub(in crate::agent) async fn report(self, events: &mpsc::Sender<Event>) {
+        if let Ok(copies) = self.shared_bytes.await {
+            Event::DepartureMeasured { started_ticks: self.started_ticks, copies }.send_to(events).await;
         }
+    }
+}
+
+impl Agent {
+    /// Starts to measure the copy-on-write memory that a job's process, and those that migrate with it, share with others
+    /// before they leave home.
+    pub(in crate::agent) fn measure_departure(
+        &self,
+        pid: u32,
+        sharing: Sharing,
+    ) -> Option<DepartureMeasurement> {
+        self.programs.attempt_of(pid)?;
         let group =
             self.programs.inspector.memory_sharing_groups().into_iter().find(|group| group.contains(&pid));
         let group = group.filter(|_| sharing == Sharing::Together);
         let leaving = group.unwrap_or_else(|| vec![pid]);
-        for &pid in &leaving {
-            self.pass_credit_to_child(pid);
-            self.programs.managed.record_departure(pid);
-        }
-        self.measure_exempt_memory(leaving, |pid| {
+        let measure = |pid| {
             // Shared memory segments are not copied, so they earn no credit.
             let shmem_bytes = procfs::process(pid)?.shmem_bytes;
-            Some(ProcessMemory::measure(pid)?.shared_bytes.saturating_sub(shmem_bytes))
-        });
+            Some((pid, ProcessMemory::measure(pid)?.shared_bytes.saturating_sub(shmem_bytes)))
+        };
+        let shared_bytes = spawn_blocking(move || leaving.into_iter().filter_map(measure).collect());
+        Some(DepartureMeasurement { started_ticks: procfs::now_ticks(), shared_bytes })
+    }
+
+    /// Exempts the copies that a migration from home makes from the job's memory limit.
+    pub(in crate::agent) fn on_departure_measured(&mut self, started_ticks: u64, copies: &[(u32, u64)]) {
+        for &(pid, _) in copies {
+            self.pass_credit_to_child(pid);
+            self.programs.managed.record_departure(pid, started_ticks);
+        }
+        copies.iter().for_each(|&(pid, bytes)| self.programs.managed.record_copied_bytes(pid, bytes));
     }
 
     /// Gives the credit from a process's earlier migrations to a child that it has forked since, before it leaves home again.
@@ -57,12 +83,7 @@ impl Agent {
         let is_member = |pid: &u32| members.contains(pid);
         let forked = self.programs.managed.forked_children_with_copies(members);
         if members.iter().all(|pid| self.programs.families.by_home_pid(*pid).is_none()) {
-            return self.measure_exempt_memory(forked, |pid| {
-                let child = procfs::process(pid)?;
-                let private_bytes =
-                    child.non_file_bytes().saturating_sub(ProcessMemory::measure(pid)?.shared_bytes);
-                Some(private_bytes.min(procfs::process(child.parent)?.anon_bytes))
-            });
+            return self.measure_returned_children(forked);
         }
         let bodies = self.peers.bodies_at(from).iter().filter(|body| body.family.home == self.node.me.id);
         let size = |pid| Some(bodies.clone().find(|body| body.pid == pid)?.rss_bytes);
@@ -72,10 +93,17 @@ impl Agent {
         }
     }
 
-    fn measure_exempt_memory(&self, pids: Vec<u32>, measure: fn(u32) -> Option<u64>) {
+    /// Credits children that have come home with the private memory that they may have shared with their parents.
+    fn measure_returned_children(&self, children: Vec<u32>) {
+        let measure = |pid| {
+            let child = procfs::process(pid)?;
+            let private_bytes =
+                child.non_file_bytes().saturating_sub(ProcessMemory::measure(pid)?.shared_bytes);
+            Some((pid, private_bytes.min(procfs::process(child.parent)?.anon_bytes)))
+        };
         let events = self.events.clone();
-        tokio::task::spawn_blocking(move || {
-            let copies = pids.into_iter().filter_map(|pid| Some((pid, measure(pid)?))).collect();
+        spawn_blocking(move || {
+            let copies = children.into_iter().filter_map(measure).collect();
             // Sending fails only if the agent is shutting down.
             let _ = events.blocking_send(Event::SharedMemoryMeasured(copies));
         });

@@ -45,7 +45,7 @@ mod error;
 mod freshness;
 mod intake;
 mod leftovers;
-mod memory_credit;
+pub(super) mod memory_credit;
 mod memory_limit;
 mod meters;
 mod output;

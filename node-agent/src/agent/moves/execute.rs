@@ -16,6 +16,7 @@ use super::{
     send_response,
 };
 use crate::agent::access::Caller;
+use crate::agent::jobs::memory_credit::DepartureMeasurement;
 use crate::agent::programs::warden_events::fetch_new_warden_status;
 use crate::agent::warden_tasks::drive_home_warden;
 use crate::agent::{Agent, Event, ReplySender, peers};
@@ -110,9 +111,6 @@ impl Agent {
             if reason.is_none() {
                 self.programs.managed.manage(process);
             }
-            if order.from == order.home {
-                self.exempt_cow_memory_from_limit(process.pid, order.sharing);
-            }
             if let Some(reply) = &reply {
                 let (from, to) = (order.from.clone(), order.to.clone());
                 let text = format!("{} {}: moving {from} -> {to}", order.pid, process.comm);
@@ -155,11 +153,13 @@ impl Agent {
                 Action::SendToWarden(message) => active.send_to_warden(message),
                 Action::StartGuestWarden { node, offer } => {
                     active.progress.bytes_total = Some(offer.needs.memory_bytes);
+                    let MoveCommand { pid, sharing, ref from, ref home, .. } = *active.mover.command();
+                    let departure = if from == home { self.measure_departure(pid, sharing) } else { None };
                     self.balancer.record_warden_version(&offer);
-                    self.send_offer_to_target(move_id, &node, offer, PeerRequest::Place);
+                    self.send_offer_to_target(move_id, &node, offer, PeerRequest::Place, departure);
                 }
                 Action::CheckAdmission { node, offer } => {
-                    self.send_offer_to_target(move_id, &node, offer, PeerRequest::Check)
+                    self.send_offer_to_target(move_id, &node, offer, PeerRequest::Check, None)
                 }
                 Action::ReportProgress { round, bytes_sent, bytes_total } => {
                     self.moves.traffic.record(&active.progress, bytes_sent);
@@ -176,6 +176,7 @@ impl Agent {
         node: &str,
         offer: Box<Offer>,
         request: fn(Box<Offer>) -> PeerRequest,
+        departure: Option<DepartureMeasurement>,
     ) {
         let id = self.peers.id_of(node);
         let id = id.map_err(|failure| Refusal::Unreachable { reason: failure.to_string().into() });
@@ -198,7 +199,11 @@ impl Agent {
                 Ok(PeerResponse::Accepted(accept)) => mover::Event::GuestWardenStarted(accept),
                 other => mover::Event::AdmissionReplied(peers::offer_refusals(other)),
             };
+            let departure = departure.filter(|_| matches!(event, mover::Event::GuestWardenStarted(_)));
             Event::Mover { move_id, event }.send_to(&events).await;
+            if let Some(departure) = departure {
+                departure.report(&events).await;
+            }
         });
     }
 

@@ -10,6 +10,8 @@ use machine::procfs::{self, Process};
 use machine::sys::clock;
 use serde::{Deserialize, Serialize};
 
+mod copies;
+
 /// The managed processes of a node. They are saved in the run directory, so that a restarted agent knows them.
 #[derive(Debug)]
 pub(in crate::agent) struct ManagedProcesses {
@@ -183,31 +185,6 @@ impl ManagedProcesses {
         }
     }
 
-    pub(in crate::agent) fn record_departure(&mut self, pid: u32) {
-        self.processes.entry(pid).and_modify(|entry| entry.departure_ticks = procfs::now_ticks());
-    }
-
-    /// Returns the children of these processes that have not called `exec`, and that may have copies from a migration: those
-    /// that are among `parents` themselves, or were forked since their parent last began to leave home.
-    pub(in crate::agent) fn forked_children_with_copies(&self, parents: &[u32]) -> Vec<u32> {
-        let with_copies = |(pid, entry): (u32, &ManagedProcess)| {
-            let parent = entry.reading.as_ref()?.process.parent;
-            let departure_ticks = self.get(parent).filter(|_| parents.contains(&parent))?.departure_ticks;
-            (parents.contains(&pid) || entry.start_ticks >= departure_ticks).then_some(pid)
-        };
-        self.iter().filter_map(with_copies).filter(|pid| procfs::is_forked_without_exec(*pid)).collect()
-    }
-
-    /// Records how much memory a process shared with others when it left home.
-    pub(in crate::agent) fn record_copied_bytes(&mut self, pid: u32, bytes: u64) {
-        let (Some(entry), Some(stat)) = (self.processes.get_mut(&pid), procfs::stat(pid)) else { return };
-        entry.forget_copies_after_exec(&stat);
-        if entry.copied_bytes < bytes {
-            (entry.copied_bytes, entry.stack_with_copies) = (bytes, procfs::stack_start(&stat));
-            (entry.is_found_by_scan, self.is_unsaved) = (false, true);
-        }
-    }
-
     pub(in crate::agent) fn pin(&mut self, pid: u32, pinned: bool) {
         if let Some(entry) = self.processes.get_mut(&pid).filter(|entry| entry.pinned != pinned) {
             (entry.pinned, entry.pinned_ticks, entry.is_found_by_scan) = (pinned, procfs::now_ticks(), false);
@@ -292,15 +269,6 @@ impl ManagedProcesses {
 impl ManagedProcess {
     fn is_idle(&self) -> bool {
         self.reading.as_ref().is_some_and(|reading| !reading.has_changed())
-    }
-
-    fn forget_copies_after_exec(&mut self, stat: &str) {
-        if self
-            .stack_with_copies
-            .is_some_and(|before| procfs::stack_start(stat).is_some_and(|now| now != before))
-        {
-            (self.copied_bytes, self.stack_with_copies) = (0, None);
-        }
     }
 
     /// Rereads the process's `/proc` entry, and returns false if it has exited. Idle processes are read less often and
