@@ -151,10 +151,7 @@ impl Agent {
             Event::EverySecond => self.on_second(),
             Event::DeadlinePassed => {
                 self.tick_moves();
-                if self.balancer.is_poll_due(self.started_at.elapsed()) {
-                    self.programs.scan_and_inspect();
-                }
-                self.with_balancer(Balancer::tick);
+                self.tick_balancer();
                 let dead = self.peers.step_swim(swim::Event::Tick { now: self.started_at.elapsed() });
                 self.forget_node_loads(dead);
             }

@@ -26,7 +26,7 @@ pub struct CandidateUsage {
 pub fn repays_migration_cost(candidate: &CandidateUsage, earlier_s: &[f64], tunables: &Tunables) -> bool {
     let remaining_s = predict_remaining_cpu_s(candidate, earlier_s);
     let mem_mib = candidate.mem_mib;
-    // Guests keep the libraries of a program that runs repeatedly, so they are sent only once.
+    // Each guest keeps the libraries of a program that runs repeatedly, so all its runs share the cost of sending them.
     let cpu_s_per_mib =
         if earlier_s.is_empty() { LIBRARY_SEND_CPU_S_PER_MIB } else { KNOWN_PROGRAM_CPU_S_PER_MIB };
     let memory_s = cpu_s_per_mib * mem_mib.min(ASSUMED_LIBRARY_MIB)

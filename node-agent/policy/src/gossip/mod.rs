@@ -7,7 +7,8 @@
 //! ```text
 //!   tick ──▶ own entry, age 0 ──┐                        ┌──▶ Send to 3 of the view, once an interval
 //!   receive ──▶ newer ones ─────┴──▶ table (256) ──▶ 32 freshest
-//!   urgent, direct ──▶ own entry ───────────────────────────▶ Send at once
+//!   urgent ──▶ own entry ───────────────────────────────────▶ Send at once
+//!   report ──▶ own entry ───────────────────────────────────▶ Send to the nodes that it concerns
 //! ```
 //!
 //! Entries carry ages, never timestamps, so clocks need not be synchronized: a node adds the time for which it has held
@@ -18,6 +19,7 @@ pub mod entry;
 pub mod message;
 pub mod table;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::balance::{NodeNumber, Random};
@@ -25,6 +27,12 @@ use crate::balance::{NodeNumber, Random};
 pub use entry::LoadEntry;
 pub use message::{MESSAGE_BYTES_MAX, Message};
 pub use table::LoadTable;
+
+/// Minimum interval between the messages that a node accepts from one member. It drops earlier ones.
+pub const RECEIVE_INTERVAL_MIN: Duration = Duration::from_millis(50);
+
+/// Minimum time from any message to a report, with a margin for delays on the way.
+const REPORT_SPACING: Duration = RECEIVE_INTERVAL_MIN.saturating_add(Duration::from_millis(10));
 
 /// Gossip parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +72,8 @@ pub struct Gossip {
     next_round_at: Option<Duration>,
     next_peer_replacement: Duration,
     last_urgent_round: Option<Duration>,
+    last_sent_at: Option<Duration>,
+    awaiting_report: BTreeSet<NodeNumber>,
 }
 
 impl Gossip {
@@ -81,6 +91,8 @@ impl Gossip {
             next_round_at: None,
             next_peer_replacement: Duration::ZERO,
             last_urgent_round: None,
+            last_sent_at: None,
+            awaiting_report: BTreeSet::new(),
         }
     }
 
@@ -99,7 +111,7 @@ impl Gossip {
     /// Returns when the next round is due. The caller should tick then; extra ticks are harmless.
     #[must_use]
     pub fn next_round_at(&self) -> Option<Duration> {
-        self.next_round_at
+        self.next_round_at.into_iter().chain(self.next_report_at()).min()
     }
 
     /// Merges the entries of a received gossip message into the table.
@@ -133,7 +145,7 @@ impl Gossip {
             now + self.settings.interval.mul_f64(self.random.next_fraction())
         });
         if now < due {
-            return None;
+            return self.report_if_due(now, own);
         }
         let jitter = 1.0 + ROUND_JITTER_FRACTION * (2.0 * self.random.next_fraction() - 1.0);
         self.next_round_at = Some(now + self.settings.interval.mul_f64(jitter));
@@ -149,9 +161,21 @@ impl Gossip {
         self.build_round(now, own)
     }
 
-    /// Returns an unscheduled round that tells one node, which need not be in the active view, only this node's load.
-    pub fn direct_round(&mut self, to: NodeNumber, own: LoadEntry) -> GossipRound {
-        GossipRound { recipients: vec![to], message: self.next_message(vec![self.stamp_own_entry(own)]) }
+    /// Makes [`Gossip::tick`] tell a node, which need not be in the active view, this node's load as soon as it would
+    /// accept another message.
+    pub fn request_report_to(&mut self, node: NodeNumber) {
+        self.awaiting_report.insert(node);
+    }
+
+    fn next_report_at(&self) -> Option<Duration> {
+        let earliest = self.last_sent_at.map_or(Duration::ZERO, |sent_at| sent_at + REPORT_SPACING);
+        (!self.awaiting_report.is_empty()).then_some(earliest)
+    }
+
+    fn report_if_due(&mut self, now: Duration, own: LoadEntry) -> Option<GossipRound> {
+        self.next_report_at().filter(|due| *due <= now)?;
+        let recipients = std::mem::take(&mut self.awaiting_report).into_iter().collect();
+        Some(GossipRound { recipients, message: self.next_message(now, vec![self.stamp_own_entry(own)]) })
     }
 
     fn build_round(&mut self, now: Duration, own: LoadEntry) -> Option<GossipRound> {
@@ -162,11 +186,11 @@ impl Gossip {
         let recipients = self.active_peers.iter().take(FAN_OUT).copied().collect();
         let mut entries = vec![self.stamp_own_entry(own)];
         entries.extend(self.load_table.freshest(now, message::LOAD_ENTRIES_MAX - 1));
-        Some(GossipRound { recipients, message: self.next_message(entries) })
+        Some(GossipRound { recipients, message: self.next_message(now, entries) })
     }
 
-    fn next_message(&mut self, entries: Vec<LoadEntry>) -> Message {
-        self.sequence = self.sequence.wrapping_add(1);
+    fn next_message(&mut self, now: Duration, entries: Vec<LoadEntry>) -> Message {
+        (self.sequence, self.last_sent_at) = (self.sequence.wrapping_add(1), Some(now));
         Message {
             version: message::VERSION,
             cluster: self.settings.cluster_id,

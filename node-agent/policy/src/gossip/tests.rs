@@ -42,15 +42,22 @@ fn age_ms(gossip: &Gossip, node: u32, now_ms: u64) -> Option<u128> {
 }
 
 #[test]
-fn a_direct_round_updates_its_recipient_at_once() {
-    let [mut home, mut guest] = [0, 1].map(|me| Gossip::new(GossipSettings::default(), NodeNumber(me), 1, 7));
-    for (now_ms, mem_free_mib) in [(1000, 500), (1010, 100)] {
-        let now = Duration::from_millis(now_ms);
-        let round = guest.direct_round(NodeNumber(0), LoadEntry { mem_free_mib, ..own_entry() });
-        assert_eq!(round.recipients, [NodeNumber(0)]);
-        home.receive(now, &round.message);
-        assert_eq!(home.table().get(NodeNumber(1), now).unwrap().mem_free_mib, mem_free_mib);
+fn reports_are_merged_and_spaced_so_that_the_last_one_is_accepted() {
+    let (mut gossip, all) = (Gossip::new(GossipSettings::default(), NodeNumber(0), 1, 7), members(100));
+    let round_ms = (0..).find(|now_ms| tick(&mut gossip, *now_ms, &all).is_some()).unwrap();
+    let mut reports = Vec::new();
+    for after_ms in 1..800 {
+        for (_, node) in [(10, 98), (200, 98), (220, 99), (240, 98)].iter().filter(|(at, _)| *at == after_ms)
+        {
+            gossip.request_report_to(NodeNumber(*node));
+        }
+        let is_due = gossip.next_round_at().unwrap() <= Duration::from_millis(round_ms + after_ms);
+        let report = tick(&mut gossip, round_ms + after_ms, &all);
+        assert_eq!(report.is_some(), is_due);
+        reports.extend(report.map(|report| (after_ms, report.recipients)));
     }
+    let to = |nodes: &[u32]| nodes.iter().copied().map(NodeNumber).collect::<Vec<_>>();
+    assert_eq!(reports, [(60, to(&[98])), (200, to(&[98])), (260, to(&[98, 99]))]);
 }
 
 #[test]

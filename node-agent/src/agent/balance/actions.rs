@@ -1,7 +1,9 @@
 //! Connects the balancer to the rest of the agent, and executes the actions that it requests.
 
 use cluster::membership::node_number;
+use machine::clock::thread_cpu_time;
 use machine::exit::{ExitCode, Failure};
+use machine::procfs;
 use policy::balance::{Cause, NodeNumber};
 use protocol::api::{MoveRequest, Target};
 use protocol::control::MoveReport;
@@ -36,6 +38,17 @@ impl Agent {
             self.execute_balancer_action(action);
         }
         result
+    }
+
+    /// Does the balancer's periodic work, after a scan for new processes if it checks for migrations.
+    pub(in crate::agent) fn tick_balancer(&mut self) {
+        if !self.balancer.is_poll_due(self.started_at.elapsed()) {
+            return self.with_balancer(Balancer::tick);
+        }
+        let before = thread_cpu_time();
+        self.programs.scan_and_inspect();
+        self.with_balancer(Balancer::tick);
+        self.balancer.polls.last_cost = thread_cpu_time().saturating_sub(before);
     }
 
     fn execute_balancer_action(&mut self, action: Action) {
@@ -138,6 +151,10 @@ impl Agent {
         failure: &Failure,
         refused_by: Option<NodeNumber>,
     ) {
+        if self.programs.representative_pid(&process).is_none_or(procfs::has_exited) {
+            // Short workers often end during their migration, which is no failure.
+            return self.balancer.cancel_departure(process, self.started_at.elapsed());
+        }
         let is_unmovable = refused_by.is_none()
             && matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed)
             && !super::outcome::is_superseded(failure);

@@ -1,5 +1,7 @@
 //! Gossips this node's load to other nodes.
 
+use std::time::Duration;
+
 use cluster::membership::node_number;
 use policy::balance::NodeNumber;
 use policy::gossip::{GossipRound, LoadEntry};
@@ -30,10 +32,10 @@ impl Balancer {
         }
     }
 
-    /// Sends this node's load to one node now.
-    pub(super) fn report_load_to(&mut self, context: &Context<'_>, node: NodeNumber) {
-        let round = self.own_load_entry(context).map(|own| self.gossip.direct_round(node, own));
-        self.send_gossip(round);
+    /// Sends this node's load to one node without waiting for the next round.
+    pub(super) fn report_load_to(&mut self, node: NodeNumber) {
+        self.gossip.request_report_to(node);
+        self.next_wakeup = self.next_wakeup.min(self.gossip.next_round_at().unwrap_or(Duration::MAX));
     }
 
     /// Gossips this node's load now, without waiting for the next round.

@@ -100,8 +100,7 @@ impl FamilyCounters {
         let local_wakeups = if has_computing_thread { helper_wakeups } else { 0.0 };
         // A thread that gives up its core before its time slice ends is blocking, usually in a call that is counted as
         // neither a read nor a write.
-        let blocking_calls =
-            (to_f64(timeslices) - local_wakeups - ran_s * CPU_BOUND_TIMESLICES_PER_S).max(0.0);
+        let blocking_calls = (to_f64(timeslices) - local_wakeups - ran_s * LOCAL_SLEEPS_PER_CPU_S).max(0.0);
         let reads = to_f64(self.io_calls.reads.saturating_sub(calls.reads));
         let writes = to_f64(self.io_calls.writes.saturating_sub(calls.writes));
         let calls_per_s = (reads + writes + blocking_calls) / elapsed_s;
@@ -182,8 +181,8 @@ fn to_f64(count: u64) -> f64 {
     count as f64
 }
 
-/// Time slices per CPU-second that a CPU-bound thread gets on an overloaded machine.
-const CPU_BOUND_TIMESLICES_PER_S: f64 = 1000.0;
+/// Sleeps per CPU-second that are assumed to be page faults and waits for locks, which are not forwarded.
+const LOCAL_SLEEPS_PER_CPU_S: f64 = 1000.0;
 
 /// Demand, in cores, from which a thread counts as computing.
 const COMPUTING_DEMAND_MIN: f64 = 0.5;

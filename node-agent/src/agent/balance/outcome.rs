@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
-use machine::procfs;
 use policy::balance::NodeNumber;
 use policy::balance::migration_history::MigrationHistory;
 use protocol::control::{ALREADY_MIGRATING_REASON, MoveReport};
@@ -75,7 +74,7 @@ impl Balancer {
         }
         let already_logged = is_unmovable && std::mem::replace(&mut tracked.was_move_refused, true);
         // Log nothing for a process that has exited.
-        if !already_logged && failure.code != ExitCode::NotFound && !procfs::has_exited(process.pid) {
+        if !already_logged && failure.code != ExitCode::NotFound {
             let text = format!("{} was not migrated: {}", process.pid, format_failure_line(failure));
             self.log_event(Some(process.pid), text);
         }

@@ -106,8 +106,8 @@ impl OwnLoad {
     }
 }
 
-/// Minimum time between two measurements of this node's load, chosen so that the balancer measures in every second
-/// check for migrations.
+/// Minimum time between two measurements of this node's load, chosen so that the balancer usually measures in every
+/// second check for migrations.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(900);
 
 /// Weight of the latest sample in the moving average of the CPU demand of unmanaged processes. Each sample is

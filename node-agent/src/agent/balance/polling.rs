@@ -10,8 +10,8 @@ use std::time::Duration;
 pub(super) struct PollSchedule {
     next_at: Duration,
     frequent_until: Duration,
-    /// The number of families at the last check.
-    families: u32,
+    /// The CPU time that the last check took. It grows with the number of threads, which users choose.
+    pub(super) last_cost: Duration,
 }
 
 impl PollSchedule {
@@ -25,9 +25,8 @@ impl PollSchedule {
         self.next_at = self.next_at.min(now + self.frequent_interval());
     }
 
-    /// Schedules the check that follows one of this many families. `jitter` is a factor near 1.
-    pub(super) fn on_poll(&mut self, now: Duration, families: usize, usual_interval: Duration, jitter: f64) {
-        self.families = u32::try_from(families).unwrap_or(u32::MAX);
+    /// Schedules the next check. `jitter` is a factor near 1.
+    pub(super) fn on_poll(&mut self, now: Duration, usual_interval: Duration, jitter: f64) {
         let interval = if now < self.frequent_until {
             self.frequent_interval().min(usual_interval)
         } else {
@@ -37,7 +36,7 @@ impl PollSchedule {
     }
 
     fn frequent_interval(&self) -> Duration {
-        FREQUENT_INTERVAL_MIN.max(FREQUENT_INTERVAL_PER_FAMILY * self.families)
+        FREQUENT_INTERVAL_MIN.max(self.last_cost * CPU_BUDGET_DIVISOR)
     }
 }
 
@@ -45,21 +44,22 @@ const FREQUENT_DURATION: Duration = Duration::from_millis(1500);
 
 const FREQUENT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// A check reads the counters of every family, which takes about a thirtieth of this for each.
-const FREQUENT_INTERVAL_PER_FAMILY: Duration = Duration::from_millis(3);
+/// Frequent checks may take one part in this many of a core.
+const CPU_BUDGET_DIVISOR: u32 = 30;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// Returns the times of the checks in the three seconds after new workers were expected, in milliseconds.
-    fn poll_times(families: usize) -> Vec<u128> {
+    fn poll_times(cost_ms: u64) -> Vec<u128> {
         let (mut schedule, usual) = (PollSchedule::default(), Duration::from_millis(500));
-        schedule.on_poll(Duration::ZERO, families, usual, 1.0);
+        schedule.last_cost = Duration::from_millis(cost_ms);
+        schedule.on_poll(Duration::ZERO, usual, 1.0);
         schedule.expect_new_workers(Duration::ZERO);
         let times = std::iter::repeat_with(|| {
             let now = schedule.next_at();
-            schedule.on_poll(now, families, usual, 1.0);
+            schedule.on_poll(now, usual, 1.0);
             now.as_millis()
         });
         times.take_while(|time| *time <= 3000).collect()
@@ -68,12 +68,12 @@ mod tests {
     #[test]
     fn checks_are_frequent_only_for_a_while() {
         let expected: Vec<u128> = (100..=1500).step_by(100).chain([2000, 2500, 3000]).collect();
-        assert_eq!(poll_times(16), expected);
+        assert_eq!(poll_times(1), expected);
     }
 
     #[test]
-    fn many_families_make_the_checks_less_frequent() {
-        assert_eq!(poll_times(100), [300, 600, 900, 1200, 1500, 2000, 2500, 3000]);
-        assert_eq!(poll_times(1000), [500, 1000, 1500, 2000, 2500, 3000]);
+    fn expensive_checks_are_less_frequent() {
+        assert_eq!(poll_times(10), [300, 600, 900, 1200, 1500, 2000, 2500, 3000]);
+        assert_eq!(poll_times(100), [500, 1000, 1500, 2000, 2500, 3000]);
     }
 }

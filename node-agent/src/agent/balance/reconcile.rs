@@ -74,7 +74,7 @@ impl Balancer {
             self.reservations.release(reservation_key(&process));
         }
         self.meter.remove_family(&process);
-        self.report_load_to(context, node_number(process.home));
+        self.report_load_to(node_number(process.home));
     }
 
     /// Updates the usage records of this home's programs, and adds those that have exited to the profile store.

@@ -20,7 +20,7 @@ impl Balancer {
         let is_poll_due = self.is_poll_due(now);
         if is_poll_due {
             let jitter = 1.0 + POLL_JITTER_FRACTION * (2.0 * self.random.next_fraction() - 1.0);
-            self.polls.on_poll(now, self.meter.iter().count(), self.tunables.balance_interval, jitter);
+            self.polls.on_poll(now, self.tunables.balance_interval, jitter);
             let have_groups_changed = self.update_sharers(context);
             if have_groups_changed
                 || self.own_load.is_measurement_due(now)

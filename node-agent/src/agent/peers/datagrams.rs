@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use cluster::membership::node_number;
 use cluster::swim::Datagram;
 use policy::balance::NodeNumber;
-use policy::gossip::Message;
+use policy::gossip::{Message, RECEIVE_INTERVAL_MIN};
 use tokio::sync::mpsc;
 use transport::NodeId;
 use transport::endpoint::Connection;
@@ -33,7 +33,7 @@ pub(in crate::agent) async fn receive_datagrams(
                 continue;
             }
         } else {
-            if last_gossip.is_some_and(|last| last.elapsed() < GOSSIP_INTERVAL_MIN) {
+            if last_gossip.is_some_and(|last| last.elapsed() < RECEIVE_INTERVAL_MIN) {
                 continue;
             }
             last_gossip = Some(Instant::now());
@@ -61,9 +61,6 @@ fn decode_datagram(bytes: &[u8]) -> Result<(NodeNumber, Event), Box<dyn Error + 
     let message = Message::decode(bytes)?;
     Ok((NodeNumber(message.sender), Event::Balance(BalancerMessage::Gossip { message })))
 }
-
-/// Minimum interval between the load gossip messages of one member. Earlier ones are dropped.
-const GOSSIP_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Maximum number of SWIM datagrams that are accepted from one member per second.
 const SWIM_DATAGRAMS_PER_S_MAX: u32 = 64;

@@ -234,13 +234,13 @@ impl Families {
         self.0.remove(socket);
     }
 
-    /// Removes the families whose warden's socket is not in `sockets`, and returns their socket paths. A warden that
+    /// Removes the families whose warden's socket is not in `sockets`, and returns their socket paths and first processes. A warden that
     /// exits cleanly deletes its socket.
-    pub(in crate::agent) fn retain_sockets(&mut self, sockets: &[PathBuf]) -> Vec<PathBuf> {
+    pub(in crate::agent) fn retain_sockets(&mut self, sockets: &[PathBuf]) -> Vec<(PathBuf, ProcessId)> {
         let kept: HashSet<&OsStr> = sockets.iter().map(|socket| socket.as_os_str()).collect();
-        let known = self.0.iter().map(|(socket, _)| socket);
-        let gone: Vec<PathBuf> = known.filter(|socket| !kept.contains(socket.as_os_str())).cloned().collect();
-        gone.iter().for_each(|socket| self.0.remove(socket));
+        let gone = self.0.iter().filter(|(socket, _)| !kept.contains(socket.as_os_str()));
+        let gone: Vec<_> = gone.map(|(socket, family)| (socket.clone(), family.status.process)).collect();
+        gone.iter().for_each(|(socket, _)| self.0.remove(socket));
         gone
     }
 

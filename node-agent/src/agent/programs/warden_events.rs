@@ -105,8 +105,9 @@ impl Agent {
         self.terminate_sharers_of_dead_wardens();
         self.record_homecomings();
         let sockets = self.programs.supervisor.files_with_extension("sock");
-        for socket in self.programs.families.retain_sockets(&sockets) {
+        for (socket, process) in self.programs.families.retain_sockets(&sockets) {
             self.programs.supervisor.remove_dead_warden_files(&socket);
+            self.with_balancer(|balancer, context| balancer.on_warden_exited(context, process));
         }
         for socket in
             sockets.iter().filter(|socket| self.programs.families.status(socket).is_none_or(&is_due))

@@ -87,7 +87,7 @@ fn family_is_removed_when_its_socket_disappears() {
     let (mut families, socket) = (Families::default(), PathBuf::from("/r/home-7-1.sock"));
     families.update(&socket, status(WardenRole::Home, 0), Instant::now());
     assert!(families.retain_sockets(std::slice::from_ref(&socket)).is_empty());
-    assert_eq!(families.retain_sockets(&[]), [socket]);
+    assert!(matches!(&families.retain_sockets(&[])[..], [(gone, _)] if *gone == socket));
     assert!(families.by_home_pid(7).is_none());
 }
 
