@@ -69,6 +69,11 @@ fn main() -> ExitCode {
             Namespaces,
             "a_process_that_exits_during_a_move_is_reported_as_exited",
             refusals::a_process_that_exits_during_a_move_is_reported_as_exited,
+        )
+        .on(
+            Namespaces,
+            "a_move_from_a_guest_fails_if_the_process_ends_meanwhile",
+            refusals::a_move_from_a_guest_fails_if_the_process_ends_meanwhile,
         );
     if !is_full() {
         return tests.run();

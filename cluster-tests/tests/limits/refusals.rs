@@ -81,6 +81,24 @@ pub(crate) fn a_process_that_exits_during_a_move_is_reported_as_exited(backend: 
     }
 }
 
+pub(crate) fn a_move_from_a_guest_fails_if_the_process_ends_meanwhile(backend: Backend) {
+    let lab = Lab::new(backend, 3).unwrap();
+    lab.start_untrusted_cluster(&[("HOMING_FAIL", "home.to copy:stop 2")]).unwrap();
+    let home = lab.node(1);
+    for to in ["home", "n3"] {
+        let running = start(&lab, "pass");
+        migrate(&lab, running.pid(), "n2");
+        let move_command = home.start_homing(&["move", &running.pid().to_string(), to]).unwrap();
+        let warden = suspended_warden(home);
+        lab.node(2).bodies().unwrap().into_iter().for_each(kill);
+        resume(warden);
+        let finished = move_command.finish(WAIT_TIMEOUT).unwrap();
+        let errors = String::from_utf8_lossy(&finished.stderr);
+        assert!(finished.code == 1 && errors.contains("ended"), "{to}: {}{errors}", finished.text());
+        assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().code, 137);
+    }
+}
+
 const ROUNDS: u32 = 8;
 
 const HANDLER: &str = "import signal; signal.signal(signal.SIGPROF, print)";

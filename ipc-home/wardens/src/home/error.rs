@@ -58,6 +58,8 @@ pub(super) enum MoveError {
     AlreadyHome,
     #[error("the family has been lost with its guest")]
     FamilyLost,
+    #[error("the program has ended")]
+    FamilyEnded,
     #[error("it is confined, and code returning from the guest would run unconfined on the home node")]
     ConfinedCannotReturn,
     #[error("a step of the migration has failed")]

@@ -34,6 +34,8 @@ pub(super) struct Migration {
     pub(super) departure: Departure,
     /// The captured image of the family.
     pub(super) image: FamilyImage,
+    /// Whether the source guest had no process left to capture. The handoff still completes, with an empty family.
+    pub(super) has_family_ended: bool,
     /// The migration step whose reply is awaited, if any: the location that executes it, and the request.
     awaited_step: Option<(Location, HandoffRequest)>,
     /// Number of forwarded system calls with lasting side effects that home had executed when this migration was
@@ -76,8 +78,11 @@ impl HomeWarden {
         let done = self.current_move.take();
         self.replay_deferred_calls();
         moved?;
-        let Migration { frozen_at, resumed_at, transfer_stats: sent, .. } =
+        let Migration { frozen_at, resumed_at, transfer_stats: sent, has_family_ended, .. } =
             done.ok_or(MoveError::NoMigration)?;
+        if has_family_ended && !self.auto_recall.is_in_progress {
+            return Err(MoveError::FamilyEnded);
+        }
         let pause = resumed_at.unwrap_or(started) - frozen_at.unwrap_or(started);
         let report = self.move_report(to.map(|(node, _)| node), started, pause, sent);
         Ok(match self.family_while_away().or(before) {

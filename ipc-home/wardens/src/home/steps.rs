@@ -178,6 +178,7 @@ impl HomeWarden {
         }
         let moving = self.current_move()?;
         moving.transfer_stats += sent;
+        moving.has_family_ended = family.processes.is_empty();
         moving.image = family;
         Ok(digest)
     }
