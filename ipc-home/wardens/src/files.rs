@@ -12,3 +12,7 @@ pub(super) fn write_atomically(path: &Path, text: impl AsRef<[u8]>) -> io::Resul
     temp_path.push(".new");
     std::fs::write(&temp_path, text).and_then(|()| std::fs::rename(&temp_path, path))
 }
+
+/// Extension of the epoch file, which is next to the control socket and holds the committed and the highest epoch. The agent
+/// removes it once the process has exited.
+pub const EPOCH_FILE_EXTENSION: &str = "epoch";

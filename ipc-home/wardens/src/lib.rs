@@ -42,6 +42,7 @@ pub mod sharer_loss;
 mod streams;
 mod timer;
 
+pub use files::EPOCH_FILE_EXTENSION;
 pub use loss_record::LossRecord;
 pub use settings::{WardenKind, WardenSettings};
 

@@ -40,6 +40,7 @@ use super::peers::Peers;
 use super::programs::ProcessRegistry;
 use super::report::NodeStatusReporter;
 use super::supervisor::WardenSupervisor;
+use super::supervisor::leftovers;
 use super::{Agent, AgentError, Event, local, page_store};
 use crate::members::{Member, Members};
 use crate::mover::place::WithheldResources;
@@ -122,6 +123,7 @@ pub async fn serve(options: AgentOptions) -> Result<(), AgentError> {
     tokio::spawn(async move { supervisor.self_test.repeat_until_passed(&supervisor.homing_exe).await });
     tokio::spawn(consensus::watch_state(agent.consensus.participant.handle().state(), events.clone()));
     tokio::spawn(page_store::sweep_periodically(options.dirs.wardens_dir()));
+    tokio::spawn(leftovers::sweep_periodically(options.dirs.wardens_dir()));
     tokio::spawn(local::serve(socket, events.clone()));
     tokio::spawn(accept_peers(Arc::clone(&endpoint), events.clone()));
     let admitter = agent.credentials.join_authority.clone();

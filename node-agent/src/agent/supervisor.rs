@@ -28,6 +28,7 @@ use crate::self_test::SelfTestStatus;
 use client::connect_if_alive;
 
 mod client;
+pub(super) mod leftovers;
 mod listing;
 mod udp_ports;
 mod warden_files;
@@ -291,7 +292,7 @@ fn remove_stale_files(socket: &Path) {
 }
 
 fn log_file(socket: &Path) -> PathBuf {
-    socket.with_extension("log")
+    socket.with_extension(LOG_EXTENSION)
 }
 
 fn exit_error(socket: &Path) -> WardenError {
@@ -315,6 +316,8 @@ async fn kill_unused_warden(mut child: Child, socket: &Path) {
     let _ = child.kill().await;
     remove_stale_files(socket);
 }
+
+const LOG_EXTENSION: &str = "log";
 
 /// Maximum number of guest wardens that can exist at once for one family and epoch.
 const GUEST_WARDENS_PER_EPOCH_MAX: u32 = 16;

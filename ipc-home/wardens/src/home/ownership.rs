@@ -11,7 +11,7 @@ use transport::Epoch;
 
 use super::error::MoveError;
 use crate::failpoints;
-use crate::files::write_atomically;
+use crate::files::{EPOCH_FILE_EXTENSION, write_atomically};
 
 /// The state machine that tracks where the family runs, with its pending actions and the file that persists its epochs.
 pub(super) struct HandoffState {
@@ -96,6 +96,3 @@ impl HandoffState {
         Ok(())
     }
 }
-
-/// Extension of the epoch file, which is next to the control socket and holds the committed and the highest epoch.
-const EPOCH_FILE_EXTENSION: &str = "epoch";

@@ -65,7 +65,7 @@ impl WardenSupervisor {
 }
 
 /// Parses the PID and start time of a process from the name of one of its home warden's files.
-fn parse_file_name(file: &Path) -> Option<(u32, u64)> {
+pub(super) fn parse_file_name(file: &Path) -> Option<(u32, u64)> {
     let mut name = file.file_stem()?.to_str()?.split('-').skip(1);
     Some((name.next()?.parse().ok()?, name.next()?.parse().ok()?))
 }
