@@ -71,17 +71,17 @@ fn the_limit_is_enforced_across_nodes(lab: &Lab) {
     shell.wait_for_empty_guests();
 }
 
-/// A migration turns the pages that a child shares with its parent into copies, 192 MiB in total here. A refused one
+/// A migration turns the pages that a child shares with its parent into copies, 256 MiB in total here. A refused one
 /// makes none.
 fn copies_of_shared_pages_do_not_count(lab: &Lab) {
     let shell = Shell::new(lab, "forked");
     shell.write("parent", FORKS);
     let id = shell.submit("--mem-limit 120M -- perl parent");
-    for child in ["1", "2"] {
+    for child in ["1", "2", "3"] {
         shell.migrate(shell.pid(child), "n2");
     }
     assert_eq!(lab.node(2).homing(&["block"]).unwrap().code, 0);
-    let refusal = try_to_migrate(lab, shell.pid("3"), "n2").unwrap_err();
+    let refusal = try_to_migrate(lab, shell.pid("4"), "n2").unwrap_err();
     assert!(refusal.contains("is closed"), "{refusal}");
     assert_eq!(lab.node(2).homing(&["unblock"]).unwrap().code, 0);
     shell.write("go", "");
@@ -200,7 +200,7 @@ select undef, undef, undef, 0.2 until -e 'stop';
 const FORKS: &str = r#"
 my $memory = 'x';
 $memory x= 64 << 20;
-for my $child (1 .. 3) {
+for my $child (1 .. 4) {
     next if fork // die "fork: $!";
     open my $file, '>', "$child.pid" or die "$child.pid: $!";
     print $file "$$\n";
