@@ -29,10 +29,10 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     };
     // In the first build home knows nothing about the compiler, and the guests lack its pages.
     let first = Sample::from_iter([build(StartMode::Managed)?]);
-    let mut placed = Sample::default();
+    let (sources, mut placed) = (lua::files()?, Sample::default());
     let (managed, native) = in_pairs(bench.pick(1, 5), |start| {
         if start == StartMode::Native {
-            placed.push(with_free_placement_ms()?);
+            placed.push(with_free_placement_ms(&sources)?);
         }
         build(start)
     })?;
@@ -47,9 +47,9 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
 }
 
 /// Measures a build on this machine that starts each compiler in the cgroup with the fewest. They have the nodes' quotas.
-fn with_free_placement_ms() -> Result<f64> {
+fn with_free_placement_ms(sources: &[(String, Vec<u8>)]) -> Result<f64> {
     let directory = TempDir::new()?;
-    for (name, content) in lua::files()? {
+    for (name, content) in sources {
         fs::write(directory.path().join(name), content)?;
     }
     fs::write(directory.path().join("place"), PLACE)?;
