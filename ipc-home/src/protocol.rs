@@ -143,6 +143,8 @@ pub enum FromBody {
     RequestDescriptorTable,
     /// Unmaps the dynamic linker's cache, which the body had mapped in this range. There is no reply.
     UnmapLinkerCache(Range<u64>),
+    /// Asks for a [`ToBody::ContactRenewed`] with this number.
+    RenewContact(u64),
 }
 
 /// The piece of a large read that a thread will request if its current piece is read in full.
@@ -183,6 +185,7 @@ impl FromBody {
             | FromBody::LocalOpen(_)
             | FromBody::RequestDescriptorTable
             | FromBody::UnmapLinkerCache(_)
+            | FromBody::RenewContact(_)
             | FromBody::SignalMask(_)
             | FromBody::SignalAction(..)
             | FromBody::ThreadExit(_)
@@ -287,6 +290,8 @@ pub enum ToBody {
         /// The descriptors.
         table: DescriptorTable,
     },
+    /// The reply to a [`FromBody::RenewContact`]. Like any message, it follows the announcement of all due withdrawals.
+    ContactRenewed(u64),
 }
 
 /// The type of a file descriptor, to the extent that the guest needs to know it.

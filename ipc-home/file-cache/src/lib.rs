@@ -14,11 +14,11 @@
 //! 2. Before every message to a thread, home reads the pending events. The message is preceded by the number of the last
 //!    withdrawal, and the guest answers nothing until it has applied that [`Update`].
 //! 3. After any other input, such as data on a direct channel, each thread must complete a forwarded call first.
-//! 4. A thread gets answers only within [`CONTACT_VALIDITY`] of sending a call that home has answered. A loop that polls
-//!    therefore sees changes, and calls wait while the link is cut.
+//! 4. A thread gets answers only within [`CONTACT_VALIDITY`] of sending a call or a *renewal* that home has answered. A
+//!    loop that polls therefore sees changes, and calls wait while the link is cut.
 //!
 //! A thread must not see newer data too early either, namely before a signal that was sent ahead of the change. It
-//! therefore uses only the promises that the guest already had when the thread sent that call.
+//! therefore uses only the promises that the guest already had when the thread sent its last call.
 
 mod call;
 mod guest;

@@ -238,6 +238,11 @@ impl Deputy {
         self.threads.values().map(describe).collect()
     }
 
+    /// Queues a message without a payload for a body thread.
+    fn notify_body(&mut self, tid: LocalPid, message: ToBody) {
+        self.effects.push_back(Effect::SendToBody { tid, message, tail: Bytes::new() });
+    }
+
     /// Handles a message from a body thread.
     pub fn on_body_message(&mut self, tid: LocalPid, body_message: FromBody, tail: Bytes) {
         // Ignore late messages from a thread whose process has exited. Its guest is notified of that exit.
@@ -262,11 +267,8 @@ impl Deputy {
                 return tracing::warn!(%tid, "the guest has opened a file that is not held");
             }
             FromBody::ReadAhead(chunk, key) => return self.send_chunk(tid, chunk, key),
-            FromBody::ConfirmChanges => {
-                let confirmation =
-                    Effect::SendToBody { tid, message: ToBody::ChangesReceived, tail: Bytes::new() };
-                return self.effects.push_back(confirmation);
-            }
+            FromBody::ConfirmChanges => return self.notify_body(tid, ToBody::ChangesReceived),
+            FromBody::RenewContact(number) => return self.notify_body(tid, ToBody::ContactRenewed(number)),
             FromBody::ProcMaps(pid) => {
                 thread.body_maps_text = Some((pid.to_local_at_home(), tail));
                 return;

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
-use bytes::Bytes;
 use file_cache::{BATCH_BYTES_MAX, WriteBatch};
 use machine::pid::LocalPid;
 use machine::procfs;
@@ -13,7 +12,7 @@ use rustix::fs::{IFlags, OFlags, fcntl_getfl, fstatfs, ioctl_getflags};
 use rustix::process::Resource;
 
 use super::descriptors::fdinfo_field;
-use super::state::{Effect, Thread};
+use super::state::Thread;
 use super::{Deputy, TraceResult};
 use crate::protocol::ToBody;
 
@@ -48,8 +47,7 @@ impl Deputy {
     }
 
     fn confirm_batch(&mut self, thread: &Thread, batch: WriteBatch, is_granted: bool) {
-        let message = ToBody::WriteConfirmed { number: batch.number, is_granted };
-        self.effects.push_back(Effect::SendToBody { tid: thread.calls.tid, message, tail: Bytes::new() });
+        self.notify_body(thread.calls.tid, ToBody::WriteConfirmed { number: batch.number, is_granted });
     }
 
     /// Returns the file behind a descriptor if writes to it will succeed for the near future. These are the conditions

@@ -334,6 +334,7 @@ impl Guest {
             | ToBody::FileChunk(..)
             | ToBody::DescriptorTable { .. }
             | ToBody::WriteConfirmed { .. }
+            | ToBody::ContactRenewed(_)
             | ToBody::ChangesReceived => {}
             ToBody::Stop => signals::mirror_job_control(&mut self.bodies, tid, true),
             ToBody::Continue => signals::mirror_job_control(&mut self.bodies, tid, false),

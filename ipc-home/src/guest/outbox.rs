@@ -160,6 +160,7 @@ impl Outbox {
             | FromBody::RequestSnapshot(_)
             | FromBody::LocalOpen(_)
             | FromBody::RequestDescriptorTable
+            | FromBody::RenewContact(_)
             | FromBody::CachedCalls(_) => {}
             // The file may be one that another process has a grant for.
             FromBody::MapFile { args, .. } if args[3] & libc::MAP_SHARED as u64 != 0 => {

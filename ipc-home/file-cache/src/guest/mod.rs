@@ -82,6 +82,8 @@ pub enum Output {
     RequestDescriptorTable(HomePid),
     /// A new descriptor of this process.
     Open(HomePid, LocalOpen),
+    /// A request for the call stream of this thread, to which home replies with the same number.
+    RenewContact(HomePid, u64),
     /// Home may close these held files.
     Release(Vec<FileId>),
 }
@@ -157,6 +159,20 @@ impl Cache {
     pub fn on_reply(&mut self, tid: HomePid) {
         self.contacts.on_reply(tid);
         self.threads.on_reply(tid);
+    }
+
+    /// Asks home to extend the time for which a thread gets answers, if that is due, so that none of its calls must wait for it.
+    pub fn renew_contact(&mut self, tid: HomePid, now: Instant) {
+        let Some(number) = self.contacts.start_renewal(tid, now) else { return };
+        if number.is_multiple_of(RENEWALS_PER_OFFSET) {
+            self.files.send_offsets(tid, &mut self.outputs);
+        }
+        self.outputs.push_back(Output::RenewContact(tid, number));
+    }
+
+    /// Records home's reply to an [`Output::RenewContact`].
+    pub fn on_contact_renewed(&mut self, tid: HomePid, number: u64) {
+        self.contacts.on_renewed(tid, number);
     }
 
     /// Applies a call that only home has answered.
@@ -318,6 +334,9 @@ impl Cache {
         }
     }
 }
+
+/// One in so many renewals brings home's file offsets up to date, for tools such as `pv -d` that show a reader's progress.
+const RENEWALS_PER_OFFSET: u64 = 17;
 
 #[cfg(test)]
 mod tests;

@@ -261,10 +261,11 @@ impl OpenFiles {
         }
     }
 
-    /// Sends home the offsets of a thread's descriptors that have moved. Home must know all of them.
+    /// Sends home the offsets of a thread's descriptors that have moved, except those that home does not know.
     pub(super) fn send_offsets(&mut self, tid: HomePid, outputs: &mut VecDeque<Output>) {
         let files = self.files.range_mut((tid, 0)..=(tid, i32::MAX));
-        outputs.extend(files.filter_map(|(key, file)| take_seek(*key, file)));
+        let known = files.filter(|(_, file)| file.unsent_description().is_none());
+        outputs.extend(known.filter_map(|(key, file)| take_seek(*key, file)));
     }
 
     /// Gives back those descriptors of a thread that `is_affected` selects. Home must know all of them.

@@ -78,6 +78,52 @@ fn answers_end_soon_after_the_last_call_was_sent() {
     assert_eq!(exists(&cache, "a", late), Some(false));
 }
 
+fn start_renewal(cache: &mut Cache, now: Instant) -> Option<u64> {
+    cache.renew_contact(TID, now);
+    let Output::RenewContact(TID, number) = cache.next_output()? else { panic!("expected a renewal") };
+    Some(number)
+}
+
+#[test]
+fn a_renewal_extends_the_answers_from_when_it_was_sent_but_shows_no_newer_promise() {
+    let (mut cache, start) = warm_cache();
+    let (sent, late) = (start + CONTACT_VALIDITY / 2, start + CONTACT_VALIDITY);
+    cache.apply(Update::SetEntry(ROOT, b"b".to_vec(), Entry::File(None)));
+    assert_eq!(start_renewal(&mut cache, sent - Duration::from_micros(1)), None);
+    let number = start_renewal(&mut cache, sent).unwrap();
+    assert_eq!((start_renewal(&mut cache, late), exists(&cache, "a", late)), (None, None));
+    cache.on_contact_renewed(TID, number);
+    assert_eq!([exists(&cache, "a", late), exists(&cache, "b", late)], [Some(false), None]);
+    assert_eq!(exists(&cache, "a", sent + CONTACT_VALIDITY), None);
+}
+
+#[test]
+fn home_gets_the_offset_of_a_reader_that_forwards_no_call() {
+    let (mut cache, mut now) = warm_cache();
+    open_file(&mut cache, 2, &[0; 100], 100);
+    for number in 1..=RENEWALS_PER_OFFSET {
+        now += CONTACT_VALIDITY / 2;
+        assert!(read(&mut cache, 1, now).is_some());
+        cache.renew_contact(TID, now);
+        cache.on_contact_renewed(TID, number);
+    }
+    assert_eq!(changes(&mut cache), [DescriptorChange::Seek(3, RENEWALS_PER_OFFSET)]);
+}
+
+#[test]
+fn the_reply_to_an_outdated_renewal_is_ignored() {
+    let (mut cache, start) = warm_cache();
+    let at = |halves: u32| start + CONTACT_VALIDITY / 2 * halves;
+    let first = start_renewal(&mut cache, at(1)).unwrap();
+    round_trip(&mut cache, at(1));
+    let second = start_renewal(&mut cache, at(2)).unwrap();
+    cache.on_contact_renewed(TID, first);
+    assert_eq!(exists(&cache, "a", at(3)), None);
+    cache.on_outside_input();
+    cache.on_contact_renewed(TID, second);
+    assert_eq!((exists(&cache, "a", at(2)), start_renewal(&mut cache, at(3))), (None, None));
+}
+
 #[test]
 fn nothing_is_answered_while_a_withdrawal_is_delayed() {
     let (mut cache, now) = warm_cache();

@@ -183,6 +183,7 @@ impl CallStreams {
                     | ToBody::FallBack(_)
                     | ToBody::Reopened(_)
                     | ToBody::ChangesReceived
+                    | ToBody::ContactRenewed(_)
                     | ToBody::FileChunk(..)
                     | ToBody::WriteConfirmed { .. }
             ) => {}

@@ -84,6 +84,7 @@ impl Handler for FileCacheHandler {
             }
             Some(answer) if store(&answer) => {
                 self.cache.on_answered(tid, &call, &answer);
+                self.cache.renew_contact(tid, now);
                 bodies.outbox.count_cached_call(tid);
                 if is_dup2 {
                     on_descriptor_replaced(bodies, pending, answer.result);
@@ -148,6 +149,9 @@ impl Handler for FileCacheHandler {
             }
             FamilyEvent::MessageFromHome(ToBody::ChangesReceived, _) if self.changes.on_confirmation(tid) => {
                 self.on_confirmed(bodies, tid);
+            }
+            FamilyEvent::MessageFromHome(ToBody::ContactRenewed(number), _) => {
+                self.cache.on_contact_renewed(tid, *number);
             }
             FamilyEvent::ReplyArrived => self.cache.on_reply(tid),
             FamilyEvent::CallCompleted { nr, args, result } if bodies.permissions.file_cache != Mode::Off => {
@@ -237,6 +241,10 @@ impl FileCacheHandler {
                 Output::RequestSnapshot(tid, fd) => bodies.outbox.send(tid, FromBody::RequestSnapshot(fd)),
                 Output::RequestDescriptorTable(tid) => {
                     bodies.outbox.send(tid, FromBody::RequestDescriptorTable)
+                }
+                Output::RenewContact(tid, number) => {
+                    bodies.outbox.report_cached_calls(tid);
+                    bodies.outbox.send(tid, FromBody::RenewContact(number));
                 }
                 Output::Release(files) => bodies.outbox.push(Effect::ReleaseFiles(files)),
                 Output::Open(pid, open) => self.changes.send(bodies, pid, FromBody::LocalOpen(open)),
