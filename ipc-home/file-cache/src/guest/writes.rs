@@ -198,8 +198,8 @@ impl ThreadLog {
     }
 }
 
-/// Minimum time between two batches of less than [`SMALL_BATCH_BYTES`]. It leaves most of a grant for the round trip.
-const BATCH_INTERVAL: Duration = Duration::from_millis(5);
+/// Minimum time between two batches of less than [`SMALL_BATCH_BYTES`]. It leaves half of a grant for the round trip.
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const SMALL_BATCH_BYTES: usize = 64 << 10;
 
 /// Number of writes in quick succession from which a grant is requested.
