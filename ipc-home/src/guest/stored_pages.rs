@@ -2,6 +2,7 @@
 //! sends.
 
 use std::ops::Range;
+use std::time::Instant;
 
 use machine::pid::HomePid;
 use machine::sys::{kernel, procmap};
@@ -34,6 +35,11 @@ impl Guest {
     pub fn use_store(&mut self, store: FamilyStore) {
         let (buffer, used) = (Vec::new(), UsedPages::default());
         self.stored_pages = Some(StoredPages { store, next_description: 0, buffer, used });
+    }
+
+    /// Closes the files of the page store that are due. It must follow each event, and be repeated at the returned time.
+    pub fn close_due_store_entries(&self, now: Instant) -> Option<Instant> {
+        self.stored_pages.as_ref()?.store.close_due_entries(now)
     }
 
     /// Records the content of the mappings of a new program, and fills them ahead. Its body must not have run yet.

@@ -2,7 +2,7 @@
 //!
 //! An entry is a sparse file. It starts with one byte for each page of the original, and the pages follow. A page's
 //! byte is set only after the page is complete, so a writer may be killed at any moment. Concurrent writers write the
-//! same bytes. An open entry keeps its memory after it was removed, so a family keeps only a few small ones open.
+//! same bytes. An open entry keeps its memory after it was removed, so a family keeps its entries open only briefly.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -14,6 +14,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime};
 
 use migration::travel::pages::{PAGE, PAGE_BYTES};
+use rustix::buffer::spare_capacity;
+use rustix::io::pread;
 use transport::NodeId;
 
 use super::{ADDED_FILE_PREFIX, ContentKey, PageStore, StoreError};
@@ -35,7 +37,7 @@ pub struct FamilyStore {
 struct OpenEntry {
     key: ContentKey,
     file: Rc<File>,
-    opened_at: Instant,
+    close_at: Instant,
 }
 
 impl FamilyStore {
@@ -61,6 +63,28 @@ impl FamilyStore {
         window: Range<u64>,
         buffer: &'b mut Vec<u8>,
     ) -> Option<(u64, &'b [u8])> {
+        let (entry, run) = self.find_run(key, offset, window)?;
+        let bytes = usize::try_from(run.end - run.start).ok()?;
+        buffer.resize(bytes.max(buffer.len()), 0);
+        entry.read_exact_at(&mut buffer[..bytes], marks_bytes(storable_pages(key)) + run.start).ok()?;
+        Some((run.start, &buffer[..bytes]))
+    }
+
+    /// Returns a part of a file that starts at a page boundary, if all of it is stored.
+    #[must_use]
+    pub fn read_all(&self, key: &ContentKey, part: Range<u64>) -> Option<Vec<u8>> {
+        let pages = part.start..part.end.checked_next_multiple_of(PAGE)?;
+        part.start.is_multiple_of(PAGE).then_some(())?;
+        let (entry, _) = self.find_run(key, part.start, pages.clone()).filter(|(_, run)| *run == pages)?;
+        let bytes = usize::try_from(part.end - part.start).ok()?;
+        let mut content = Vec::with_capacity(bytes);
+        pread(&entry, spare_capacity(&mut content), marks_bytes(storable_pages(key)) + part.start).ok()?;
+        content.truncate(bytes);
+        (content.len() == bytes).then_some(content)
+    }
+
+    /// Returns the entry and the offsets of the pages for [`FamilyStore::read`].
+    fn find_run(&self, key: &ContentKey, offset: u64, window: Range<u64>) -> Option<(Rc<File>, Range<u64>)> {
         let pages = storable_pages(key);
         let (first, end) = (window.start / PAGE, (window.end / PAGE).min(pages));
         let wanted = usize::try_from((offset / PAGE).checked_sub(first)?).ok()?;
@@ -72,32 +96,30 @@ impl FamilyStore {
         }
         let before = marks[..wanted].iter().rev().take_while(|mark| **mark == PRESENT).count();
         let from_wanted = marks[wanted..].iter().take_while(|mark| **mark == PRESENT).count();
-        let start = offset - before as u64 * PAGE;
-        let bytes = (before + from_wanted) * PAGE_BYTES;
-        buffer.resize(bytes.max(buffer.len()), 0);
-        entry.read_exact_at(&mut buffer[..bytes], marks_bytes(pages) + start).ok()?;
-        Some((start, &buffer[..bytes]))
+        Some((entry, offset - before as u64 * PAGE..offset + from_wanted as u64 * PAGE))
     }
 
-    /// Opens an entry for reading and records its use, unless that was done recently.
+    /// Opens an entry for reading and records its use, unless it is still open.
     fn open_entry(&self, key: &ContentKey) -> Option<Rc<File>> {
-        let (mut open, now) = (self.open_entries.borrow_mut(), Instant::now());
-        open.retain(|entry| now.duration_since(entry.opened_at) < REOPEN_INTERVAL);
+        let mut open = self.open_entries.borrow_mut();
         if let Some(entry) = open.iter().find(|entry| entry.key == *key) {
             return Some(Rc::clone(&entry.file));
         }
         let file = Rc::new(File::open(self.part(key).join(key.entry_name())).ok()?);
         // The modification time records the last use. If it cannot be set, the entry is merely removed earlier.
         let _ = file.set_modified(SystemTime::now());
-        if key.version.bytes <= OPEN_FILE_BYTES_MAX {
-            open.push_back(OpenEntry { key: *key, file: Rc::clone(&file), opened_at: now });
-            while open.len() > OPEN_ENTRIES_MAX
-                || open.iter().map(|entry| entry.key.version.bytes).sum::<u64>() > OPEN_FILE_BYTES_MAX
-            {
-                open.pop_front();
-            }
+        if open.len() == OPEN_ENTRIES_MAX {
+            open.pop_front();
         }
+        open.push_back(OpenEntry { key: *key, file: Rc::clone(&file), close_at: Instant::now() + OPEN_TIME });
         Some(file)
+    }
+
+    /// Closes the entries that have been open for long enough. It must follow each read, and be repeated at the returned time.
+    pub fn close_due_entries(&self, now: Instant) -> Option<Instant> {
+        let mut open = self.open_entries.borrow_mut();
+        while open.pop_front_if(|entry| entry.close_at <= now).is_some() {}
+        open.front().map(|entry| entry.close_at)
     }
 
     /// Stores whole pages of a file, from the page at `offset` on. Pages past the end of the file are left out.
@@ -160,11 +182,8 @@ const STORED_FILE_BYTES_MAX: u64 = 16 << 30;
 /// Maximum number of entries that a family keeps open.
 const OPEN_ENTRIES_MAX: usize = 32;
 
-/// Maximum total size of the files whose entries a family keeps open.
-const OPEN_FILE_BYTES_MAX: u64 = 16 << 20;
-
-/// Time after which an entry is opened again, which records its use and notices its removal.
-const REOPEN_INTERVAL: Duration = Duration::from_secs(5);
+/// Time after which an entry is closed. Opening it again records its use and notices its removal.
+const OPEN_TIME: Duration = Duration::from_secs(1);
 
 /// The pages of marks that one write may add.
 const OVERHEAD_PAGES_PER_WRITE: usize = 2;

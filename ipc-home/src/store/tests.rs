@@ -1,7 +1,7 @@
 //! Tests of the page store's entries, parts and limits.
 
 use std::ops::Range;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use migration::travel::pages::PAGE_BYTES;
 use tempfile::TempDir;
@@ -59,6 +59,31 @@ fn a_read_returns_the_stored_run_around_a_page() {
     for missing in [1, 5, 10, 63] {
         assert_eq!(read(&family, &key, missing * PAGE, all.clone()), None);
     }
+}
+
+#[test]
+fn a_part_is_read_only_if_all_of_it_is_stored() {
+    let (_dir, store) = store(1000);
+    let (family, key) = (family(&store, 1, 7), key(1));
+    family.write(&key, 2 * PAGE, &pages(&[2, 3])).unwrap();
+    family.write(&key, 8 * PAGE, &pages(&[8, 9])).unwrap();
+    assert_eq!(family.read_all(&key, 2 * PAGE..4 * PAGE), Some(pages(&[2, 3])));
+    assert_eq!(family.read_all(&key, 8 * PAGE..9 * PAGE + 1), Some([pages(&[8]), vec![9]].concat()));
+    for part in [PAGE..3 * PAGE, 2 * PAGE..4 * PAGE + 1, 2 * PAGE + 1..3 * PAGE, 9 * PAGE..11 * PAGE] {
+        assert_eq!(family.read_all(&key, part), None);
+    }
+}
+
+#[test]
+fn a_removed_entry_is_closed_when_it_is_due() {
+    let (_dir, store) = store(1000);
+    let (family, key, start) = (family(&store, 1, 7), key(1), Instant::now());
+    family.write(&key, 0, &pages(&[1])).unwrap();
+    assert!(has(&family, &key));
+    fs::remove_file(entry_path(&store, 7, &key)).unwrap();
+    let due = family.close_due_entries(start).unwrap();
+    assert!(has(&family, &key));
+    assert_eq!((family.close_due_entries(due), has(&family, &key)), (None, false));
 }
 
 #[test]

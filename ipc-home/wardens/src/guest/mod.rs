@@ -262,12 +262,14 @@ impl GuestWarden {
         let Some(guest) = self.stage.supervisor() else { return };
         let channels_due = self.peer_guest_links.perform_channel_actions(guest, &self.home);
         guest.drop_clean_pages();
-        let writes_due = guest.flush_due_writes(Instant::now());
-        channels_due.into_iter().chain(writes_due).for_each(|due| self.wakeup.request(due));
+        let now = Instant::now();
+        let writes_due = guest.flush_due_writes(now);
         guest.serve_deferred_faults();
         while let Some(effect) = guest.next_effect() {
             self.call_streams.perform_body_io(effect, epoch, &self.home);
         }
+        let timers = [channels_due, writes_due, guest.close_due_store_entries(now)];
+        timers.into_iter().flatten().min().into_iter().for_each(|due| self.wakeup.request(due));
         if let Some(trips) = guest.take_trip_summary() {
             self.home.send(ToHome::Trips(trips));
         }

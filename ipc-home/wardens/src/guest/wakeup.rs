@@ -1,4 +1,4 @@
-//! Wakes the guest warden's event loop for the timers of direct channels and of write-behind.
+//! Wakes the guest warden's event loop for the timers of direct channels, write-behind and the page store.
 
 use std::time::Instant;
 

@@ -9,7 +9,7 @@ use migration::travel::pages::{PAGE, PAGE_BYTES};
 
 use crate::guest::Guest;
 use crate::protocol::FromBody;
-use crate::store::{ContentKey, FamilyStore};
+use crate::store::ContentKey;
 
 #[derive(Debug, Default)]
 pub(super) struct ReadAhead {
@@ -34,7 +34,7 @@ impl Guest {
             let key = store.and(files.read_ahead.keys.get(&(tid, chunk.fd)).copied());
             if let (Some(store), Some(key), Some(bytes)) =
                 (store, key, files.cache.next_chunk_bytes(tid, chunk))
-                && let Some(content) = read_stored(store, &key, chunk.offset, bytes)
+                && let Some(content) = store.read_all(&key, chunk.offset..chunk.offset + bytes)
             {
                 files.cache.add_chunk(tid, chunk, content);
             } else {
@@ -61,13 +61,4 @@ impl Guest {
             tracing::debug!(%error, "cannot keep a chunk in the page store");
         }
     }
-}
-
-fn read_stored(store: &FamilyStore, key: &ContentKey, offset: u64, bytes: u64) -> Option<Vec<u8>> {
-    let (pages, mut content) = (offset..(offset + bytes).next_multiple_of(PAGE), Vec::new());
-    offset.is_multiple_of(PAGE).then_some(())?;
-    let (_, stored) = store.read(key, offset, pages.clone(), &mut content)?;
-    (stored.len() as u64 == pages.end - pages.start).then_some(())?;
-    content.truncate(usize::try_from(bytes).ok()?);
-    Some(content)
 }
