@@ -1,6 +1,7 @@
 //! Decodes the system calls that promises can answer. A call with unusual arguments counts as any other call, so that
 //! home's kernel reports the error.
 
+use bytes::Bytes;
 use libc::{AT_EACCESS, AT_EMPTY_PATH, AT_FDCWD, AT_NO_AUTOMOUNT, AT_SYMLINK_NOFOLLOW};
 
 use crate::protocol::{LOCAL_OPEN_FLAGS, PATH_BYTES_MAX};
@@ -116,12 +117,12 @@ pub struct Answer {
     /// The address of the call's output buffer.
     pub address: u64,
     /// The bytes that the call writes there.
-    pub output: Vec<u8>,
+    pub output: Bytes,
 }
 
 impl Answer {
     pub(crate) fn result(result: i64) -> Answer {
-        Answer { result, address: 0, output: Vec::new() }
+        Answer { result, address: 0, output: Bytes::new() }
     }
 
     pub(crate) fn error(errno: i32) -> Answer {
@@ -129,12 +130,16 @@ impl Answer {
     }
 
     pub(crate) fn stat(address: u64, stat: &[u8]) -> Answer {
-        Answer { result: 0, address, output: stat.to_vec() }
+        Answer { result: 0, address, output: Bytes::copy_from_slice(stat) }
     }
 
     /// Returns the answer of a call whose result is the length of its output.
     pub(crate) fn bytes(address: u64, output: &[u8]) -> Answer {
-        Answer { result: (output.len() as u64).cast_signed(), address, output: output.to_vec() }
+        Answer {
+            result: (output.len() as u64).cast_signed(),
+            address,
+            output: Bytes::copy_from_slice(output),
+        }
     }
 }
 

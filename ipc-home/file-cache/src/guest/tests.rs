@@ -58,7 +58,7 @@ fn serve(cache: &mut Cache, nr: i64, args: [u64; 3], now: Instant) -> Option<Ans
 }
 
 fn read(cache: &mut Cache, count: u64, now: Instant) -> Option<Vec<u8>> {
-    serve(cache, libc::SYS_read, [FD, 4096, count], now).map(|answer| answer.output)
+    serve(cache, libc::SYS_read, [FD, 4096, count], now).map(|answer| answer.output.to_vec())
 }
 
 fn changes(cache: &mut Cache) -> Vec<DescriptorChange> {

@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use bytes::Bytes;
+
 use crate::protocol::CHUNK_BYTES;
 
 #[derive(Clone, Debug)]
@@ -10,7 +12,7 @@ pub(super) struct Window {
     file_size: u64,
     /// The part of the file that `chunks` hold.
     held: Range<u64>,
-    chunks: VecDeque<Vec<u8>>,
+    chunks: VecDeque<Bytes>,
     /// The end of the chunks that are held or requested.
     requested_end: u64,
     /// The part of the file that the latest sequential reads have covered.
@@ -26,7 +28,7 @@ impl Window {
         Window {
             file_size,
             held: 0..end,
-            chunks: [first_bytes].into(),
+            chunks: [first_bytes.into()].into(),
             requested_end: end,
             run: 0..0,
             reads_in_run: 0,
@@ -40,19 +42,22 @@ impl Window {
     }
 
     /// Returns a part of the file, if all of it is held.
-    pub(super) fn get(&self, range: Range<u64>) -> Option<Vec<u8>> {
+    pub(super) fn get(&self, range: Range<u64>) -> Option<Bytes> {
         if range.is_empty() {
-            return Some(Vec::new());
+            return Some(Bytes::new());
         }
         let mut skipped = usize::try_from(range.start.checked_sub(self.held.start)?).ok()?;
         let length = usize::try_from(range.end - range.start).ok().filter(|_| range.end <= self.held.end)?;
-        let mut bytes = Vec::with_capacity(length);
+        let mut bytes = Vec::new();
         for chunk in &self.chunks {
+            if bytes.is_empty() && skipped + length <= chunk.len() {
+                return Some(chunk.slice(skipped..skipped + length));
+            }
             let rest = chunk.get(skipped..).unwrap_or_default();
             bytes.extend_from_slice(&rest[..rest.len().min(length - bytes.len())]);
             skipped = skipped.saturating_sub(chunk.len());
         }
-        Some(bytes)
+        Some(bytes.into())
     }
 
     /// Records a read of the program, and drops what a sequential reader has passed.
@@ -111,7 +116,7 @@ impl Window {
         }
         if chunk.len() as u64 == end - offset {
             self.held.end = end;
-            self.chunks.push_back(chunk);
+            self.chunks.push_back(chunk.into());
         } else {
             (self.requested_end, self.paused_until) = (offset, offset + PAUSE_BYTES);
         }

@@ -170,7 +170,7 @@ impl Fixture {
                 self.cache.on_completed(tid, &call, -i64::from(libc::ENFILE));
             }
         }
-        answer.map(|Answer { result, output, .. }| (result, output))
+        answer.map(|Answer { result, output, .. }| (result, output.to_vec()))
     }
 
     /// Repeats a call until the cache answers it.

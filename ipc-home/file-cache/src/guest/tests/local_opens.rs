@@ -83,7 +83,7 @@ fn a_duplicate_shares_the_offset_and_outlives_its_original() {
     let (mut cache, now) = cache_with_file();
     assert_eq!(open(&mut cache, now), Some(3));
     assert_eq!([4, 9].map(|lowest| duplicate(&mut cache, FD, lowest, now)), [Some(5), Some(9)]);
-    assert_eq!(serve(&mut cache, libc::SYS_read, [5, 4096, 2], now).unwrap().output, b"ab");
+    assert_eq!(serve(&mut cache, libc::SYS_read, [5, 4096, 2], now).unwrap().output, "ab");
     assert_eq!(read(&mut cache, 1, now).unwrap(), b"c");
     for fd in [FD, 5] {
         assert!(serve(&mut cache, libc::SYS_close, [fd, 0, 0], now).is_some());
@@ -91,7 +91,7 @@ fn a_duplicate_shares_the_offset_and_outlives_its_original() {
     round_trip(&mut cache, now);
     let sent = LocalOpen { fd: 9, file: FILE, flags: libc::O_CLOEXEC, offset: 3 };
     assert_eq!(outputs(&mut cache), [Output::Open(TID, sent)]);
-    assert_eq!(serve(&mut cache, libc::SYS_read, [9, 4096, 9], now).unwrap().output, b"def");
+    assert_eq!(serve(&mut cache, libc::SYS_read, [9, 4096, 9], now).unwrap().output, "def");
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn a_path_can_begin_at_a_descriptor_of_a_directory_or_its_duplicate() {
     assert_eq!(open_at(&mut cache, libc::AT_FDCWD, "a", libc::O_DIRECTORY, now), None);
     forward(&mut cache, libc::SYS_openat, [0; 3], -i64::from(libc::ENOTDIR), now);
     assert_eq!(open_at(&mut cache, libc::AT_FDCWD, "d", libc::O_DIRECTORY, now), Some(3));
-    let mut list = || serve(&mut cache, libc::SYS_getdents64, [FD, 4096, 4096], now).unwrap().output;
+    let mut list = || serve(&mut cache, libc::SYS_getdents64, [FD, 4096, 4096], now).unwrap().output.to_vec();
     assert_eq!([list(), list()], [&b"entries"[..], b""]);
     round_trip(&mut cache, now);
     forward(&mut cache, libc::SYS_dup, [FD, 0, 0], 5, now);

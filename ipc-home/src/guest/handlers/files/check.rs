@@ -71,7 +71,7 @@ impl Checker {
             || bodies
                 .memory_of(tid)
                 .is_some_and(|memory| memory.read(RemoteAddr::new(*address), &mut written).is_ok());
-        if is_read && (result, &written) == (expected.answer.result, output) {
+        if is_read && result == expected.answer.result && written == *output {
             cache.on_answered_by_both(tid, &expected.call, &expected.answer);
             return true;
         }

@@ -75,7 +75,7 @@ impl Handler for FileCacheHandler {
             && let Some(filled) =
                 RecordKind::Dirent64.preserve_padding(output, RemoteAddr::new(*address), &memory)
         {
-            *output = filled;
+            *output = filled.into();
         }
         let verdict = match answer {
             Some(answer) if mode == Mode::Check && self.checker.selects(pending.nr, &call, &answer) => {
