@@ -61,7 +61,7 @@ impl Guest {
         let (trap, is_registered) = set_up_file_mapping(&mut self.bodies, trap, map)?;
         // This is how a loader maps the segments of a library, which it uses at once.
         if let Some(pid) = self.bodies.pid_of(tid).filter(|_| is_registered) {
-            self.install_ahead(pid, addr..addr + length);
+            self.install_ahead(pid, std::iter::once(addr..addr + length));
         }
         return_from_mmap(trap, map, is_registered)
     }

@@ -54,6 +54,12 @@ impl MemoryPressure {
         self.page_drop = CleanPageDrop::NotDue;
     }
 
+    /// Returns how many bytes a process may get at once without having asked for them.
+    pub(super) fn spare_bytes(&self) -> u64 {
+        let is_short = self.page_drop != CleanPageDrop::NotDue || self.wants_home;
+        if is_short { 0 } else { self.limit.map_or(u64::MAX, |limit| limit / 64) }
+    }
+
     fn come_home_for_memory(&mut self, bodies: &mut Bodies, pid: HomePid) {
         if bodies.can_come_home(pid) {
             self.wants_home = try_come_home(bodies, pid, "mapped files that its guest has no memory for");

@@ -51,9 +51,8 @@ impl Guest {
         let unused = process.home_mappings.linker_cache.clone();
         let is_used =
             |content: &&MappedContent| content.is_valid() && Some(&content.range) != unused.as_ref();
-        for content in contents.iter().filter(is_used).take(FILLED_SEGMENTS_MAX) {
-            self.install_ahead(pid, content.range.clone());
-        }
+        let mappings = contents.iter().filter(is_used).take(FILLED_SEGMENTS_MAX);
+        self.install_ahead(pid, mappings.map(|content| content.range.clone()));
     }
 
     /// Installs pages that home has sent, retries the calls that were waiting for them, and stores them if home allows.
@@ -107,9 +106,17 @@ impl Guest {
         if installed == 0 && self.bodies.processes.get(pid).is_none_or(lacks) {
             return false;
         }
+        self.record_block(*pid, &supplied);
         self.finish_fetch(*pid, block.start, supplied.clone(), installed);
         self.install_in_parent(*pid, *page, supplied);
         true
+    }
+
+    /// Records the pages that a fault has installed, for later mappings of their file.
+    fn record_block(&mut self, pid: HomePid, pages: &Range<u64>) -> Option<()> {
+        let content = self.bodies.processes.get(&pid)?.home_mappings.contents.at(pages.start)?;
+        self.stored_pages.as_mut()?.used.record_block(content.key.version, offsets_of(&content, pages)?);
+        Some(())
     }
 
     /// Gives a new child's parent the pages that the child has faulted on. A shell never executes the code between `fork`
@@ -141,17 +148,27 @@ impl Guest {
         Some(if is_recorded { page..page + PAGE } else { window })
     }
 
-    /// Installs stored pages in a new mapping, since a fault costs more than copying them: those at its start if it is
-    /// small, and otherwise those that the family has used before. No thread may have run since it was created.
-    pub(super) fn install_ahead(&mut self, pid: HomePid, mapping: Range<u64>) {
-        let runs = if mapping.end - mapping.start <= STORE_AROUND_BYTES {
-            vec![mapping]
-        } else {
-            self.used_runs(pid, &mapping).unwrap_or_default()
-        };
-        for run in runs {
-            if let Some((_, installed)) = self.install_stored_run(pid, run.start, run) {
-                self.count_fetched_bytes(pid, installed);
+    /// Installs stored pages in new mappings, since a fault costs more than copying them: those at the start of a small
+    /// mapping, and otherwise those that the family has used before. No thread may have run since they were created.
+    pub(super) fn install_ahead(&mut self, pid: HomePid, mappings: impl Iterator<Item = Range<u64>>) {
+        let mut runs = Vec::new();
+        for mapping in mappings {
+            if mapping.end - mapping.start <= STORE_AROUND_BYTES {
+                runs.push(mapping);
+            } else {
+                runs.extend(self.used_runs(pid, &mapping).unwrap_or_default());
+            }
+        }
+        let mut total = 0;
+        for mut run in runs {
+            while !run.is_empty() && total < self.pressure.spare_bytes().min(AHEAD_BYTES_MAX) {
+                // Pieces of this size stay in the CPU's cache between the two copies.
+                let piece = run.start..run.end.min(run.start + STORE_AROUND_BYTES);
+                run.start = piece.end;
+                if let Some((_, installed)) = self.install_stored_run(pid, piece.start, piece) {
+                    total += installed;
+                    self.count_fetched_bytes(pid, installed);
+                }
             }
         }
     }
@@ -159,8 +176,8 @@ impl Guest {
     /// Records a new mapping, and returns the addresses of its pages that earlier mappings of the file have used.
     fn used_runs(&mut self, pid: HomePid, mapping: &Range<u64>) -> Option<Vec<Range<u64>>> {
         let content = self.bodies.processes.get(&pid)?.home_mappings.contents.at(mapping.start)?;
-        let first = content.offset.checked_add(mapping.start - content.range.start)?;
-        let offsets = first..first.checked_add(mapping.end.min(content.range.end) - mapping.start)?;
+        let offsets = offsets_of(&content, mapping)?;
+        let first = offsets.start;
         let used = self.stored_pages.as_mut()?.used.on_mapping(content.key.version, offsets);
         let address_of = |offset: u64| mapping.start + (offset - first);
         Some(used.into_iter().map(|run| address_of(run.start)..address_of(run.end)).collect())
@@ -205,6 +222,12 @@ impl Guest {
     }
 }
 
+/// Returns the file offsets of addresses that start within `content`, up to its end.
+fn offsets_of(content: &MappedContent, addresses: &Range<u64>) -> Option<Range<u64>> {
+    let first = content.offset.checked_add(addresses.start - content.range.start)?;
+    Some(first..first.checked_add(addresses.end.min(content.range.end) - addresses.start)?)
+}
+
 /// Records the content of a new file mapping, from the tail of home's reply to `mmap`.
 pub(super) fn record_content(bodies: &mut Bodies, tid: HomePid, range: &Range<u64>, reply_tail: &[u8]) {
     let (Some(pid), Some(process)) = (bodies.pid_of(tid), bodies.process_of(tid)) else { return };
@@ -240,6 +263,9 @@ fn window_around(process: &BodyProcess, page: u64) -> Option<Range<u64>> {
 
 /// Maximum number of mappings of a new program that are filled before it starts.
 const FILLED_SEGMENTS_MAX: usize = 128;
+
+/// Maximum size of the pages that are installed ahead at once. The family's other calls wait meanwhile.
+const AHEAD_BYTES_MAX: u64 = 32 << 20;
 
 /// Size of the aligned block whose stored pages are installed on a fault. It is larger than that of a fetch, because
 /// the store has only blocks that some program has needed.
