@@ -164,16 +164,19 @@ pub enum BenchProgram {
     Traps,
     /// Delays the packets between two nodes.
     Delay,
+    /// Keeps the CPUs from halting.
+    Awake,
 }
 
 impl BenchProgram {
     /// All benchmark programs.
-    pub const ALL: [BenchProgram; 5] = [
+    pub const ALL: [BenchProgram; 6] = [
         BenchProgram::Work,
         BenchProgram::Ticks,
         BenchProgram::Calls,
         BenchProgram::Traps,
         BenchProgram::Delay,
+        BenchProgram::Awake,
     ];
 
     /// Returns the program's file name.
@@ -185,6 +188,7 @@ impl BenchProgram {
             BenchProgram::Calls => "calls",
             BenchProgram::Traps => "traps",
             BenchProgram::Delay => "delay",
+            BenchProgram::Awake => "awake",
         }
     }
 

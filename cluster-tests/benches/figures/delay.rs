@@ -1,13 +1,11 @@
 //! Repeats the benchmarks of calls, process starts and memory transfer on links with longer round trips.
 
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
-
 use cluster_tests::lab::LabNode;
 use cluster_tests::programs::BenchProgram;
 
 use crate::calls::{self, GETPPID, LARGE_READ, LARGE_WRITE, LSEEK, MESSAGE_BYTES, READ, WRITE};
-use crate::fixture::{Bench, Result, host_path, path};
+use crate::fixture::{Bench, Result};
+use crate::helper::Helper;
 use crate::link::Qdisc;
 use crate::sample::Sample;
 use crate::table::{Row, Section, Unit};
@@ -75,38 +73,24 @@ pub(crate) fn with_delay<T>(
         let _at_guests = guests.iter().map(|guest| Qdisc::add(guest, &netem)).collect::<Result<Vec<_>>>()?;
         return work("netem");
     }
-    let lines = guests.iter().map(|guest| DelayLine::start(bench, home, guest, &one_way_us));
+    let lines = guests.iter().map(|guest| start_delay_line(bench, home, guest, &one_way_us));
     let _lines = lines.collect::<Result<Vec<_>>>()?;
     work("TUN")
 }
 
-/// A process that carries the packets between two nodes. Its devices and their routes disappear when it is dropped.
-struct DelayLine(Child);
-
-impl DelayLine {
-    fn start(bench: &Bench, home: &LabNode, guest: &LabNode, one_way_us: &str) -> Result<DelayLine> {
-        let device = format!("delay-{}", guest.name());
-        let mut command = Command::new(host_path(bench.lab.node(1), &path(BenchProgram::Delay)));
-        command.args([one_way_us, &device]).args([home, guest].map(|node| node.init_pid().to_string()));
-        let mut line = DelayLine(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
-        let output = line.0.stdout.take().ok_or("the delay line's stdout is not a pipe")?;
-        BufReader::new(output).lines().next().ok_or("the delay line did not start")??;
-        for node in [home, guest] {
-            node.run(&["ip", "link", "set", &device, "txqueuelen", QUEUE_PACKETS, "up"])?;
-        }
-        for (node, other) in [(home, guest), (guest, home)] {
-            let (from, to) = (node.address().to_string(), other.address().to_string());
-            node.run(&["ip", "route", "add", &to, "dev", &device, "src", &from])?;
-        }
-        Ok(line)
+/// Starts a process that carries the packets between two nodes. Its devices and their routes disappear with it.
+fn start_delay_line(bench: &Bench, home: &LabNode, guest: &LabNode, one_way_us: &str) -> Result<Helper> {
+    let device = format!("delay-{}", guest.name());
+    let [home_pid, guest_pid] = [home, guest].map(|node| node.init_pid().to_string());
+    let line = Helper::start(bench, BenchProgram::Delay, &[one_way_us, &device, &home_pid, &guest_pid])?;
+    for node in [home, guest] {
+        node.run(&["ip", "link", "set", &device, "txqueuelen", QUEUE_PACKETS, "up"])?;
     }
-}
-
-impl Drop for DelayLine {
-    fn drop(&mut self) {
-        // Waiting closes its standard input, which makes it exit.
-        let _ = self.0.wait();
+    for (node, other) in [(home, guest), (guest, home)] {
+        let (from, to) = (node.address().to_string(), other.address().to_string());
+        node.run(&["ip", "route", "add", &to, "dev", &device, "src", &from])?;
     }
+    Ok(line)
 }
 
 const QUEUE_PACKETS: &str = "10000";

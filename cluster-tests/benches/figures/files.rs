@@ -10,6 +10,7 @@ use cluster_tests::support::WAIT_TIMEOUT;
 use tempfile::{NamedTempFile, TempPath};
 
 use crate::fixture::{Bench, MeasuredProgram, Result, path};
+use crate::helper::Helper;
 use crate::sample::Sample;
 use crate::scale::sum_mebibytes;
 use crate::table::{Goal, Row, Section, Unit};
@@ -42,10 +43,10 @@ const SET_UP: &str = r#"cd "$0"; ln -s "$1" large
 
 const LOGGER: &str = r#"perl -e '$| = 1; for (1..5000) { $sum += sqrt for 1..400; print "$sum\n" }' >log"#;
 
-/// Runs each line of its input, and prints the microseconds that it took.
+/// Runs each line of its input, and prints the microseconds that it took. Its own redirections are not timed.
 const TIMER: &str = r#"set -e; cd "$0"; echo ready
     while read -r command; do
-        start=${EPOCHREALTIME/./}; eval "$command" >/dev/null; echo $((${EPOCHREALTIME/./} - start))
+        { start=${EPOCHREALTIME/./}; eval "$command"; end=${EPOCHREALTIME/./}; } >/dev/null; echo $((end - start))
     done"#;
 
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
@@ -57,10 +58,11 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     timers[..2].iter().try_for_each(|timer| bench.migrate(timer, "n2").map(drop))?;
     let rows = delay::with_delay(bench, &bench.lab.nodes()[..2], delay::calibrate(bench, 200.0)?, |_| {
         let measure_workload = |workload| {
-            let [warm, cold, uncached] = measure(bench, &mut timers, workload)?;
+            let [warm, awake, cold, uncached] = measure(bench, &mut timers, workload)?;
             let in_new_family = in_new_families(bench, &mut timers[2], workload)?;
             Ok([
                 warm,
+                awake,
                 cold,
                 in_new_family,
                 uncached,
@@ -141,25 +143,34 @@ fn measure(
     bench: &Bench,
     timers: &mut [MeasuredProgram; 3],
     (what, command, goal): (&str, &str, f64),
-) -> Result<[Row; 3]> {
+) -> Result<[Row; 4]> {
     let time = |timer: &mut MeasuredProgram, sample: &mut Sample| -> Result<()> {
         sample.push(time_ms(timer, command)?);
         Ok(())
     };
-    let [mut cold, mut cached, mut uncached, mut native, mut unused] = [(); 5].map(|()| Sample::default());
+    let [mut cold, mut uncached, mut unused] = [(); 3].map(|()| Sample::default());
     let [with_cache, without_cache, at_home] = timers;
     // This fills home's page cache, and lets Python write its bytecode.
     time(at_home, &mut unused)?;
     time(with_cache, &mut cold)?;
     (0..WARM_UP_ROUNDS).try_for_each(|_| time(with_cache, &mut unused))?;
-    for _ in 0..bench.pick(1, 5) {
-        time(with_cache, &mut cached)?;
-        time(at_home, &mut native)?;
-    }
+    let mut alternate = |rounds| -> Result<_> {
+        let (mut cached, mut native) = (Sample::default(), Sample::default());
+        for _ in 0..rounds {
+            time(with_cache, &mut cached)?;
+            time(at_home, &mut native)?;
+        }
+        Ok((cached, native))
+    };
+    let (cached, native) = alternate(bench.pick(1, 5))?;
+    let awake = Helper::start(bench, BenchProgram::Awake, &[])?;
+    let (cached_awake, native_awake) = alternate(bench.pick(1, 5))?;
+    drop(awake);
     // Other rounds in between would let the cache's session end.
     (0..bench.pick(1, 3)).try_for_each(|_| time(without_cache, &mut uncached))?;
     Ok([
         Row::new(what, Unit::Millis, cached).against("native", &native).goal(Goal::AtMost(goal)),
+        Row::new("  with the CPUs kept awake", Unit::Millis, cached_awake).against("native", &native_awake),
         Row::new("  the first time", Unit::Millis, cold).against("native", &native),
         Row::new("  without the file cache", Unit::Millis, uncached).against("native", &native),
     ])

@@ -22,6 +22,7 @@ mod families;
 mod files;
 mod fixture;
 mod freezes;
+mod helper;
 mod jobs;
 mod link;
 mod lua;
