@@ -253,6 +253,12 @@ fn main() -> ExitCode {
     let tests = add(
         tests,
         FIREWALL_TOOLS,
+        "a_loop_that_polls_a_file_waits_out_a_link_outage",
+        network::a_loop_that_polls_a_file_waits_out_a_link_outage,
+    );
+    let tests = add(
+        tests,
+        FIREWALL_TOOLS,
         "a_family_survives_a_flapping_link",
         network::a_family_survives_a_flapping_link,
     );

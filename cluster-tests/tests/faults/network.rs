@@ -1,7 +1,7 @@
 //! Links that drop datagrams: temporarily, in one direction, or at random.
 
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use cluster_tests::lab::{Backend, LabNode, Program, User, usage};
 use cluster_tests::support::{
@@ -32,6 +32,32 @@ pub(crate) fn a_family_waits_out_a_link_outage(backend: Backend) {
         migrate(&lab, ledger.pid(), "home");
     }
     ledger.finish_and_verify();
+}
+
+/// The guest answers every call of this loop itself, but only while home replies to its renewals.
+pub(crate) fn a_loop_that_polls_a_file_waits_out_a_link_outage(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let script = "echo ready; until [ -e /tmp/stop ]; do :; done";
+    let poller = lab.node(1).exec(&Program::new("sh").args(&["-c", script]).user(User::Worker)).unwrap();
+    poller.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
+    migrate(&lab, poller.pid(), "n2");
+    wait_for("answers from the file cache", || {
+        let why = lab.node(1).homing(&["why", "--json", &poller.pid().to_string()]).unwrap();
+        serde_json::from_slice::<serde_json::Value>(&why.output).unwrap()["cached_calls"].as_u64()
+            > Some(1000)
+    });
+    let status_path = format!("/proc/{}/status", lab.node(2).bodies().unwrap()[0]);
+    let status = || fs::read_to_string(&status_path).unwrap();
+    let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
+    // The status counts context switches. A body that is frozen because of the lease is in a tracing stop instead.
+    wait_for("the loop to sleep in a call", || {
+        let before = status();
+        thread::sleep(Duration::from_millis(300));
+        before.contains("sleep") && status() == before
+    });
+    lab.node(1).run(&["touch", "/tmp/stop"]).unwrap();
+    drop(fault);
+    assert_eq!(poller.finish(WAIT_TIMEOUT).unwrap().code, 0);
 }
 
 /// Home declares the job lost when its lease expires; the body is frozen shortly before that.
