@@ -50,6 +50,12 @@ pub(crate) fn a_data_file_is_sent_once_until_it_changes(backend: Backend) {
     let lab = cluster(backend, 2);
     // Check mode would forward every read.
     restart_agents(&lab, 1..=2, &[], &[("HOMING_FILE_CACHE", "on")]);
+    // After one evicted page, home sends nothing ahead for 4 MiB, and the guest would not store that part.
+    let locker = lab
+        .node(1)
+        .exec(&Program::new("python3").args(&["-c", LOCKER, path.to_str().unwrap()]).user(User::Root))
+        .unwrap();
+    locker.wait_for_output(WAIT_TIMEOUT, |output| output == b"locked\n").unwrap();
     let reader = Program::new("python3").args(&["-c", READER, path.to_str().unwrap()]).user(User::Worker);
     let received_for_native_result = || {
         let (digest, bytes) = run_away(&lab, &reader);
@@ -118,6 +124,16 @@ digest = hashlib.md5(os.read(fd, 5001))
 while block := os.read(fd, 30_000):
     digest.update(block)
 print(digest.hexdigest())
+"#;
+
+/// A script that keeps a file in the page cache.
+const LOCKER: &str = r#"
+import ctypes, mmap, os, signal, sys
+mapped = mmap.mmap(os.open(sys.argv[1], os.O_RDONLY), 0, mmap.MAP_SHARED, mmap.PROT_READ)
+MCL_CURRENT = 1
+assert ctypes.CDLL(None).mlockall(MCL_CURRENT) == 0
+print("locked", flush=True)
+signal.pause()
 "#;
 
 /// A script that prints the distinct bytes of each file.
