@@ -95,6 +95,15 @@ pub fn cluster(backend: Backend, count: u8) -> Lab {
     lab
 }
 
+/// Returns the numbers of cached and forwarded calls of process `pid` of `n1`, from `homing why`.
+#[must_use]
+pub fn call_counts(lab: &Lab, pid: u32) -> (u64, u64) {
+    let why = lab.node(1).homing(&["why", "--json", &pid.to_string()]).unwrap();
+    assert_eq!(why.code, 0, "{}{}", String::from_utf8_lossy(&why.stderr), lab.node(2).logs());
+    let report: serde_json::Value = serde_json::from_slice(&why.output).unwrap();
+    (report["cached_calls"].as_u64().unwrap(), report["forwarded_calls"].as_u64().unwrap())
+}
+
 /// Migrates process `pid` of `n1`. On failure, prints the nodes' logs and panics with the error from `homing`.
 #[track_caller]
 pub fn migrate(lab: &Lab, pid: u32, to: &str) {

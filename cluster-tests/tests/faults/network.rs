@@ -5,7 +5,7 @@ use std::{fs, thread};
 
 use cluster_tests::lab::{Backend, LabNode, Program, User, usage};
 use cluster_tests::support::{
-    WAIT_TIMEOUT, is_full, migrate, repetitions, restart_agents, try_to_migrate, wait_for,
+    WAIT_TIMEOUT, call_counts, is_full, migrate, repetitions, restart_agents, try_to_migrate, wait_for,
 };
 
 use super::fixture::{Ledger, cluster};
@@ -41,11 +41,7 @@ pub(crate) fn a_loop_that_polls_a_file_waits_out_a_link_outage(backend: Backend)
     let poller = lab.node(1).exec(&Program::new("sh").args(&["-c", script]).user(User::Worker)).unwrap();
     poller.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
     migrate(&lab, poller.pid(), "n2");
-    wait_for("answers from the file cache", || {
-        let why = lab.node(1).homing(&["why", "--json", &poller.pid().to_string()]).unwrap();
-        serde_json::from_slice::<serde_json::Value>(&why.output).unwrap()["cached_calls"].as_u64()
-            > Some(1000)
-    });
+    wait_for("answers from the file cache", || call_counts(&lab, poller.pid()).0 > 1000);
     let status_path = format!("/proc/{}/status", lab.node(2).bodies().unwrap()[0]);
     let status = || fs::read_to_string(&status_path).unwrap();
     let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);

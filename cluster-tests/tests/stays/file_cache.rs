@@ -4,7 +4,9 @@ use std::io::Write;
 
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
 use cluster_tests::migrator::number_from_env;
-use cluster_tests::support::{Rng, WAIT_TIMEOUT, cluster, migrate, repetitions, restart_agents, wait_for};
+use cluster_tests::support::{
+    Rng, WAIT_TIMEOUT, call_counts, cluster, migrate, repetitions, restart_agents, wait_for,
+};
 
 use crate::file_streams::has_snapshots_and_grants;
 
@@ -19,14 +21,6 @@ pub(crate) fn start_script(lab: &Lab, launcher: &[&str], script: &str, args: &[&
     let has_started = running.wait_for_output(WAIT_TIMEOUT, |output| output.contains(&b'\n'));
     assert!(has_started.is_ok(), "{}", running.stderr_so_far());
     running
-}
-
-/// Returns the numbers of cached and forwarded calls from `homing why`.
-pub(crate) fn call_counts(lab: &Lab, pid: u32) -> (u64, u64) {
-    let why = lab.node(1).homing(&["why", "--json", &pid.to_string()]).unwrap();
-    assert_eq!(why.code, 0, "{}{}", String::from_utf8_lossy(&why.stderr), lab.node(2).logs());
-    let report: serde_json::Value = serde_json::from_slice(&why.output).unwrap();
-    (report["cached_calls"].as_u64().unwrap(), report["forwarded_calls"].as_u64().unwrap())
 }
 
 pub(crate) fn finish(lab: &Lab, mut running: RunningProgram) -> String {
