@@ -3,7 +3,7 @@
 `random SEED [BATCHES]` prints a digest of the results of each batch of random calls, until its input ends.
 `threads SEED [BATCHES]` does the same with threads that take turns, and `capture SEED [BATCHES]` with redirected output.
 `race` opens, reads and closes files in several threads at once, and checks their content and descriptor numbers.
-`idle-capture` and `worker-reads` repeat calls of which the guest should answer most.
+`idle-capture`, `worker-reads` and `object-files` repeat calls of which the guest should answer most.
 `announce ROUNDS` checks that a change is visible as soon as another process has announced it.
 `reopen` opens files repeatedly, changes them while they are open, and checks what its descriptors refer to.
 `limit` opens a file after another process has lowered its soft limit on descriptors.
@@ -37,6 +37,17 @@ def has_input_ended():
     return bool(select.select([0], [], [], 0)[0])
 
 
+def tell(fd):
+    return os.lseek(fd, 0, os.SEEK_CUR)
+
+
+def result_of(call, *args):
+    try:
+        return call(*args)
+    except OSError as error:
+        return -error.errno
+
+
 class RandomCalls:
     def __init__(self, seed):
         self.random = random.Random(seed)
@@ -44,6 +55,8 @@ class RandomCalls:
         os.makedirs("d/d")
         os.symlink("d", "link")
         self.top = os.getcwd()
+        self.special_fds = [os.pipe()[0], socket.socket().detach(), os.open(os.devnull, os.O_RDWR)]
+        self.special_fds += [os.open("d", os.O_RDONLY), os.open("d", os.O_PATH)]
 
     def name(self):
         return self.random.choice(NAMES)
@@ -128,6 +141,31 @@ class RandomCalls:
         # A file whose access time is due is not promised.
         os.utime(name, (4e9, 0))
 
+    def examine(self):
+        """Makes the queries with which a runtime examines a descriptor, with some that change their results."""
+        fd = self.random.choice([self.fd(), *self.special_fds])
+        queries = [os.get_inheritable, os.get_blocking, os.isatty, tell, lambda fd: os.fstat(fd).st_mode]
+        queries += [lambda _: resource.getrlimit(resource.RLIMIT_CORE)[0]]
+        changes = [lambda fd: os.set_inheritable(fd, self.random.random() < 0.5)]
+        changes += [lambda fd: os.set_blocking(fd, self.random.random() < 0.5)]
+        return [result_of(call, fd) for call in self.random.choices(queries * 3 + changes, k=10)]
+
+    def write_scattered(self):
+        """Writes a file as an assembler does, and sometimes uses a duplicate or another descriptor in between."""
+        fd = os.open("scattered", self.random.choice([os.O_RDWR, os.O_RDWR, os.O_WRONLY]) | os.O_CREAT | os.O_TRUNC)
+        is_shared = self.random.random() < 0.2
+        fds = [fd, os.dup(fd) if is_shared else os.open("scattered", os.O_RDWR), os.open("scattered", os.O_RDONLY)]
+        calls = [tell, lambda fd: os.read(fd, 30), lambda fd: os.pread(fd, 30, 20)]
+        calls += [lambda fd: os.write(fd, self.random.randbytes(self.random.randrange(50)))] * 2
+        calls += [lambda fd: os.lseek(fd, self.random.randint(-20, 80), self.random.randrange(3))] * 2
+        os.fstat(fd)
+        targets = self.random.choices(fds, [30, 1, 1], k=self.random.randrange(30))
+        results = [result_of(self.random.choice(calls), target) for target in targets]
+        results += [tell(fds[1]), tell(fd), os.pread(fds[2], 10_000, 0)]
+        for each in fds:
+            os.close(each)
+        return results
+
     def rename(self):
         os.rename(self.name(), self.name())
 
@@ -178,6 +216,7 @@ class RandomCalls:
         frequent += [self.open_twice, self.list_duplicate]
         rare = [self.write, self.write, self.write, self.rename, self.unlink, self.chmod, self.chdir, self.dup, self.dup2]
         rare += [self.listed_offset, self.listed_fds, self.read_in_child, self.read_in_thread]
+        rare += [self.examine, self.write_scattered] * 3
         return frequent * 12 + rare
 
     def run(self, call):
@@ -186,11 +225,7 @@ class RandomCalls:
     def batch(self):
         digest = hashlib.sha256()
         for call in self.random.choices(self.choices(), k=100):
-            try:
-                result = self.run(call)
-            except OSError as error:
-                result = error.errno
-            digest.update(repr((call.__name__, result)).encode())
+            digest.update(repr((call.__name__, result_of(self.run, call))).encode())
         return digest.hexdigest()[:16]
 
 
@@ -333,6 +368,15 @@ def read_in_worker():
         worker.result()
 
 
+def write_object_file():
+    with open("object", "w+b", buffering=0) as file:
+        for section in range(5):
+            file.seek(section * 100)
+            file.write(b"section")
+            file.seek(0)
+            assert file.read(7) == b"section"
+
+
 def write_settled(name, content):
     fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
     assert os.write(fd, content) == len(content)
@@ -350,6 +394,7 @@ def set_counters(value):
     os.symlink(str(value), "new")
     os.rename("new", "link")
     write_settled("content", counter_text(value))
+    os.truncate("size", value)
 
 
 def counter_text(value):
@@ -363,12 +408,13 @@ def assert_held_file(value, way):
     assert seen == (counter_text(value), len(counter_text(value))), f"{seen} after {value} was announced by {way}"
 
 
-def assert_counters(fd, value, way):
+def assert_counters(fd, unwatched, value, way):
     """A stale promise shows only before the first forwarded call, so the kinds of promise take turns to come first."""
     checks = [lambda: os.pread(fd, 2000, 0) == counter_text(value), lambda: os.readlink("link") == str(value)]
+    checks.append(lambda: os.fstat(unwatched).st_size == value)
     if value % HELD_FILE_PERIOD == 0:
         assert_held_file(value, way)
-    for check in checks if value % 3 else reversed(checks):
+    for check in checks[value % 3 :] + checks[: value % 3]:
         assert check(), f"a stale answer after {value} was announced by {way}"
     assert_held_file(value, way)
 
@@ -396,6 +442,8 @@ def check_announcements(rounds):
     (requests_in, requests), (pipe, pipe_out), (connection, peer) = os.pipe(), os.pipe(), socket.socketpair()
     signals = []
     signal.signal(signal.SIGUSR1, lambda *_: signals.append(1))
+    # A file with a writer gets no promise, so only a status can answer for it.
+    unwatched = os.open("size", os.O_WRONLY | os.O_CREAT)
     set_counters(0)
     if not (writer := os.fork()):
         os.close(requests)
@@ -421,6 +469,7 @@ def check_announcements(rounds):
         else:
             set_counters(value)
             os._exit(0)
+        assert os.fstat(unwatched).st_size <= os.fstat(unwatched).st_size
         if way in ("pipe", "lock"):
             os.read(pipe, 1)
         if way == "socket":
@@ -430,7 +479,7 @@ def check_announcements(rounds):
         while way == "signal" and not signals:
             pass
         signals.clear()
-        assert_counters(fd, value, way)
+        assert_counters(fd, unwatched, value, way)
         os.close(fd)
         if way == "lock":
             fcntl.flock(lock, fcntl.LOCK_UN)
@@ -506,5 +555,6 @@ with tempfile.TemporaryDirectory() as directory:
     mains = {name: functools.partial(make_random_calls, kind) for name, kind in kinds.items()}
     mains |= {"announce": check_announcements, "poll": poll, "race": race}
     mains |= {"idle-capture": capture_nothing, "worker-reads": read_in_worker}
+    mains |= {"object-files": lambda: repeat(write_object_file)}
     mains |= {"reopen": check_reopened, "limit": open_beyond_limit}
     mains[sys.argv[1]](*map(int, sys.argv[2:]))

@@ -75,8 +75,9 @@ pub(crate) enum PathQuestion {
     FailsIfMissing,
 }
 
+/// A call on a descriptor. Other crates cannot name this type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub enum Operation {
     Stat {
         buffer: u64,
     },
@@ -309,7 +310,7 @@ fn leaves_descriptors_alone(nr: i64) -> bool {
 }
 
 /// Returns the C `int` in the low half of an argument.
-fn int(argument: u64) -> i32 {
+pub(crate) fn int(argument: u64) -> i32 {
     u32::try_from(argument & 0xffff_ffff).unwrap_or_default().cast_signed()
 }
 

@@ -33,6 +33,7 @@ mod shared;
 mod signals;
 mod split;
 mod state;
+mod status;
 mod unmapped;
 mod work;
 mod write_behind;
@@ -262,6 +263,8 @@ impl Deputy {
             | FromBody::CachedCalls(_)
             | FromBody::OutOfMemory
             | FromBody::RequestSnapshot(_)
+            | FromBody::RequestStatus(_)
+            | FromBody::RequestProgramContext
             | FromBody::RequestDescriptorTable => return,
             FromBody::LocalOpen(_) => {
                 return tracing::warn!(%tid, "the guest has opened a file that is not held");

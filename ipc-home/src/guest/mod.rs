@@ -333,6 +333,7 @@ impl Guest {
             | ToBody::FileSnapshot(..)
             | ToBody::FileChunk(..)
             | ToBody::DescriptorTable { .. }
+            | ToBody::Status { .. }
             | ToBody::WriteConfirmed { .. }
             | ToBody::ContactRenewed(_)
             | ToBody::ChangesReceived => {}

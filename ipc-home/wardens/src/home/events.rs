@@ -227,6 +227,7 @@ impl HomeWarden {
                         if let Some(deputy) = &mut self.family.deputy {
                             target.send_requested_snapshot(tid, &message, deputy);
                             target.send_requested_table(tid, &message, deputy);
+                            target.send_requested_status(tid, &message, deputy);
                         }
                         target.announce_withdrawals(tid, &message);
                     }
@@ -293,6 +294,7 @@ impl HomeWarden {
             self.calls.deferred_from_body.retain(|(stream, _)| stream.tid != pid);
         }
         self.staging.remove_process(pid);
+        self.guests.on_process_gone(pid);
         self.family.release_file_leases();
         self.family.update_sharer_record();
         self.calls.exited_pids.push(pid);

@@ -304,6 +304,9 @@ impl HomeWarden {
         let id = self.execs.last_id;
         guest.send_large(ToGuest::NewProgram { id, program, digest, contents, hints })?;
         let (guest, sent_at) = (guest.incarnation, Instant::now());
+        if let Some(guest) = self.guests.get_mut(guest) {
+            guest.file_promises.on_program_sent(pid);
+        }
         Ok(SentProgram { id, guest, image, recovery_area, reserved_region, bytes, sent_at })
     }
 
@@ -353,7 +356,9 @@ impl HomeWarden {
         self.kill_body(pid);
     }
 
-    fn kill_body(&self, pid: LocalPid) {
+    /// Has the body of a process killed whose new program stays at home.
+    fn kill_body(&mut self, pid: LocalPid) {
+        self.guests.on_process_gone(pid);
         if let Some(guest) = self.guests.where_family_runs(&self.handoff_state) {
             guest.send(ToGuest::KillBody { pid: pid.to_home_pid_at_home() });
         }
