@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use cluster_tests::lab::{Backend, Lab, Program, User};
-use cluster_tests::support::{WAIT_TIMEOUT, migrate, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, call_counts, migrate, wait_for};
 
 /// An `open` sees what the server has, and the server has everything after a `close`. Changes are made on the server,
 /// so that the client's kernel reports no event.
@@ -44,11 +44,7 @@ pub(crate) fn close_to_open(home: Backend) {
     // A file that home held open would be renamed instead.
     assert_eq!(shell("rm /root-on-tmpfs/nfs/file; ls -A /export"), "");
     // This shows that the cache was in use. It needs round trips of less than 20 ms, and so an idle host.
-    wait_for("answers about local files", || {
-        let why = node.homing(&["why", "--json", &client.pid().to_string()]).unwrap();
-        let report: serde_json::Value = serde_json::from_slice(&why.output).unwrap();
-        report["cached_calls"].as_u64().is_some_and(|calls| calls > 0)
-    });
+    wait_for("answers about local files", || call_counts(&lab, client.pid()).0 > 0);
     drop(requests);
     assert_eq!(client.finish(WAIT_TIMEOUT).unwrap().code, 0);
 }
