@@ -5,6 +5,7 @@ Each mode prints a line when it is ready, and starts when it reads one.
 `copy SEED` copies a file in random steps and checks the copy, again and again until its input ends.
 `scan` reads a file that it has opened beforehand, again and again until its input ends.
 `share` reads a file through one open file description in two processes.
+`mapped` writes to files that it has mapped privately, and checks the pages that it then touches for the first time.
 `announce ROUNDS` checks that a write is visible as soon as the writer has announced it.
 `end HOW PATH` writes lines and then dies, or writes until a signal or an error ends it.
 """
@@ -120,6 +121,17 @@ def write_lines(fd, count):
         os.write(fd, LINE)
 
 
+def mapped():
+    wait_for_start()
+    for _ in range(50):
+        with open("mapped", "w+b", buffering=0) as file:
+            file.truncate(LINES_PER_ROUND * len(LINE))
+            with mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE, mmap.PROT_READ) as memory:
+                write_lines(file.fileno(), LINES_PER_ROUND)
+                assert memory[:] == LINE * LINES_PER_ROUND
+    wait_for_start("checked")
+
+
 def serve_writes(requests, pipe, connection, reader):
     """Writes lines on request, and announces that in the requested way."""
     log, lock = os.open("log", os.O_WRONLY | os.O_APPEND), os.open("lock", os.O_WRONLY)
@@ -231,4 +243,5 @@ if sys.argv[1] == "end":
     end(*sys.argv[2:])
 with tempfile.TemporaryDirectory() as directory:
     os.chdir(directory)
-    {"copy": copy, "scan": scan, "share": share, "announce": announce}[sys.argv[1]](*map(int, sys.argv[2:]))
+    mains = {"copy": copy, "scan": scan, "share": share, "mapped": mapped, "announce": announce}
+    mains[sys.argv[1]](*map(int, sys.argv[2:]))

@@ -72,6 +72,18 @@ pub(crate) fn a_shared_offset_stays_at_home(backend: Backend) {
     finish(&lab, running);
 }
 
+pub(crate) fn a_private_mapping_shows_earlier_writes(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let mut running = start_script(&lab, &[], SCRIPT, &["mapped"]);
+    migrate(&lab, running.pid(), "n2");
+    let stdin = proceed(&mut running);
+    let checked = running.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"checked\n"));
+    assert!(checked.is_ok(), "{}", running.stderr_so_far());
+    wait_for_answers(&lab, running.pid(), 100);
+    drop(stdin);
+    finish(&lab, running);
+}
+
 /// The reader is at home first, and then on another guest, so that its pipes and socket become direct channels.
 pub(crate) fn an_announced_write_is_never_missed(backend: Backend) {
     let lab = cluster(backend, 3);

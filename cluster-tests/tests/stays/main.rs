@@ -100,6 +100,11 @@ fn main() -> ExitCode {
         .on(Backend::Namespaces, "a_shared_offset_stays_at_home", file_streams::a_shared_offset_stays_at_home)
         .on(
             Backend::Namespaces,
+            "a_private_mapping_shows_earlier_writes",
+            file_streams::a_private_mapping_shows_earlier_writes,
+        )
+        .on(
+            Backend::Namespaces,
             "an_announced_write_is_never_missed",
             file_streams::an_announced_write_is_never_missed,
         )

@@ -117,6 +117,8 @@ pub(super) struct Outbox {
     held: BTreeMap<HomePid, (BTreeSet<Hold>, Vec<Effect>)>,
     /// The writes that the guest has completed ahead of home. They precede each later message of their thread.
     pub(super) writes: WriteLogs,
+    /// The page fetches that wait for the writes of their process, which may be to the mapped file.
+    fetches_after_writes: Vec<(HomePid, Effect)>,
     /// The number of calls forwarded home.
     pub(super) forwarded_calls: u64,
     /// The number of calls that were answered here and have not been reported to home.
@@ -139,6 +141,10 @@ impl Outbox {
             Effect::Send { tid, message, .. } => {
                 self.writes.flush(*tid, Instant::now());
                 self.end_grants_before(*tid, message);
+            }
+            &Effect::FetchPages { pid, .. } if !self.writes.is_confirmed(pid) => {
+                self.writes.flush(pid, Instant::now());
+                return self.fetches_after_writes.push((pid, effect));
             }
             Effect::ThreadExited { tid } => {
                 self.writes.flush(*tid, Instant::now());
@@ -234,6 +240,8 @@ impl Outbox {
     /// Returns the next effect that is not held back.
     pub(super) fn pop(&mut self) -> Option<Effect> {
         self.queue_write_batches();
+        let due = self.fetches_after_writes.extract_if(.., |(pid, _)| self.writes.is_confirmed(*pid));
+        self.effects.extend(due.map(|(_, fetch)| fetch));
         loop {
             let effect = self.effects.pop_front()?;
             let (Effect::OpenStream { tid, .. }
