@@ -38,7 +38,7 @@ pub struct DescriptorStatus {
     pub flags: i32,
     /// A `struct stat`.
     pub stat: Vec<u8>,
-    /// What `lseek` and `isatty` do.
+    /// The kind of file, which decides the results of `lseek` and `isatty`.
     pub kind: DescriptorKind,
 }
 

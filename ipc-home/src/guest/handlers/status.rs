@@ -105,7 +105,7 @@ impl StatusHandler {
     }
 }
 
-/// Check mode uses no status, because it could not tell a wrong answer from a change that home need not announce. Writes
+/// Check mode uses no status, because it could not distinguish a wrong answer from an unannounced change. Writes
 /// with a grant could overtake the bytes on a direct channel.
 fn may_use_status(bodies: &Bodies, tid: HomePid) -> bool {
     bodies.permissions.file_cache == Mode::On

@@ -356,7 +356,7 @@ impl HomeWarden {
         self.kill_body(pid);
     }
 
-    /// Has the body of a process killed whose new program stays at home.
+    /// Asks the guest to kill the body of a process whose new program stays at home.
     fn kill_body(&mut self, pid: LocalPid) {
         self.guests.on_process_gone(pid);
         if let Some(guest) = self.guests.where_family_runs(&self.handoff_state) {
