@@ -31,6 +31,7 @@ stage() {
         sed "s|^ExecStart=/usr/local/bin/|ExecStart=$prefix/bin/|" "$source/node-agent/$unit.service" |
             write "$root/lib/systemd/system/$unit.service"
     done
+    write "$root/lib/systemd/logind.conf.d/homing.conf" <"$source/packaging/logind.conf"
     write "$root/lib/sysusers.d/homing.conf" <"$source/packaging/sysusers.conf"
     write "$root/lib/tmpfiles.d/homing.conf" <"$source/packaging/tmpfiles.conf"
     "$work/homing" completions bash | write "$root/share/bash-completion/completions/homing"

@@ -20,7 +20,8 @@ ARRAY_BYTES = 100_000_000
 
 
 def task(number):
-    steps = 1000 if os.path.exists("stop") else STEPS
+    # With much shorter tasks in the last round, a worker would rightly come home.
+    steps = STEPS // 4 if os.path.exists("stop") else STEPS
     x = number
     for _ in range(steps):
         x = x * 48271 % MODULUS

@@ -231,9 +231,9 @@ impl HostileProgram {
     }
 }
 
-/// A program whose processes synchronise through shared memory. Its source has the usage.
+/// A worker program. Its source has the usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SharingProgram {
+pub enum WorkerProgram {
     /// A pool of workers with a process-shared mutex and condition variables.
     Pool,
     /// Increments one counter under a lock. Arguments: the kind of lock, the number of increments.
@@ -244,18 +244,21 @@ pub enum SharingProgram {
     Accesses,
     /// A child uses futexes that it shares with its parent. Argument: the case.
     Futexes,
+    /// Checks the numbers of the CPUs that it runs on.
+    PerCpu,
 }
 
-impl SharingProgram {
+impl WorkerProgram {
     /// Returns the program's file name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            SharingProgram::Pool => "pool",
-            SharingProgram::Increments => "increments",
-            SharingProgram::Owners => "owners",
-            SharingProgram::Accesses => "accesses",
-            SharingProgram::Futexes => "futexes",
+            WorkerProgram::Pool => "pool",
+            WorkerProgram::Increments => "increments",
+            WorkerProgram::Owners => "owners",
+            WorkerProgram::Accesses => "accesses",
+            WorkerProgram::Futexes => "futexes",
+            WorkerProgram::PerCpu => "per_cpu",
         }
     }
 

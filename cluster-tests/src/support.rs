@@ -52,11 +52,12 @@ pub fn on_backends(tests: Tests, needs: &[&str], name: &str, run: fn(Backend)) -
 pub struct Rng(Random);
 
 impl Rng {
-    /// Creates a generator seeded from `HOMING_SEED`, or else from the PID, and prints the seed.
+    /// Creates a generator seeded from `HOMING_SEED`, or else from the seed of the whole run, and prints the seed.
     #[must_use]
     pub fn new() -> Rng {
         let seed = env::var(SEED_VARIABLE)
-            .map_or_else(|_| u64::from(std::process::id()), |seed| seed.parse().unwrap());
+            .or_else(|_| env::var(RUN_SEED_VARIABLE))
+            .map_or(1, |seed| seed.parse().unwrap());
         println!("{SEED_VARIABLE}={seed}");
         Rng(Random::new(seed))
     }
@@ -210,5 +211,8 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// Environment variable that sets the random seed, to reproduce a run.
 const SEED_VARIABLE: &str = "HOMING_SEED";
+
+/// The seed that `cluster-tests/run` has chosen. Unlike [`SEED_VARIABLE`], it does not select generated programs.
+const RUN_SEED_VARIABLE: &str = "HOMING_RUN_SEED";
 
 const FULL_VARIABLE: &str = "HOMING_FULL";

@@ -1,13 +1,13 @@
 //! If a warden is killed while its family is away, the family exits promptly with a distinctive status and leaves
-//! nothing behind.
+//! nothing behind. The lease is longer than `WAIT_TIMEOUT`, so its expiry cannot end a wait.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::process::ExitCode;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User};
+use cluster_tests::support::{WAIT_TIMEOUT, wait_for};
 
 fn main() -> ExitCode {
     Tests::new()
@@ -27,15 +27,14 @@ fn killing_the_guest_warden_terminates_the_job_with_exit_code_75(backend: Backen
     let away = sleeper_at_n2(&lab);
     let killed = Instant::now();
     kill_wardens(lab.node(2), "guest");
-    let finished = away.finish(TIMEOUT).unwrap();
+    let finished = away.finish(WAIT_TIMEOUT).unwrap();
     println!("the job exited after {:?}", killed.elapsed());
     assert_eq!(finished.code, 75, "{}", lab.node(1).logs());
-    assert!(lab.node(2).bodies().unwrap().is_empty(), "no body should remain at the guest");
-    let events = homing(lab.node(1), &["events"]);
-    assert!(
-        events.contains("its guest warden at n2 is gone") && events.contains("75"),
-        "the event log should give the reason: {events}"
-    );
+    wait_for("the body to exit", || lab.node(2).bodies().unwrap().is_empty());
+    wait_for("the reason in the event log", || {
+        let events = homing(lab.node(1), &["events"]);
+        events.contains("its guest warden at n2 is gone") && events.contains("75")
+    });
 }
 
 fn killing_the_home_warden_leaves_nothing_at_the_guest(backend: Backend) {
@@ -43,13 +42,10 @@ fn killing_the_home_warden_leaves_nothing_at_the_guest(backend: Backend) {
     let away = sleeper_at_n2(&lab);
     let killed = Instant::now();
     kill_wardens(lab.node(1), "home");
-    assert_eq!(away.finish(TIMEOUT).unwrap().code, KILLED, "{}", lab.node(1).logs());
-    while !(lab.node(2).bodies().unwrap().is_empty()
-        && for_each_warden(lab.node(2), "guest", "echo").is_empty())
-    {
-        assert!(killed.elapsed() < TIMEOUT, "{}", lab.node(2).logs());
-        thread::sleep(Duration::from_millis(20));
-    }
+    assert_eq!(away.finish(WAIT_TIMEOUT).unwrap().code, KILLED, "{}", lab.node(1).logs());
+    wait_for("the body and its warden to exit", || {
+        lab.node(2).bodies().unwrap().is_empty() && for_each_warden(lab.node(2), "guest", "echo").is_empty()
+    });
     println!("the guest was cleaned up after {:?}", killed.elapsed());
 }
 
@@ -86,11 +82,8 @@ fn for_each_warden(node: &LabNode, side: &str, command: &str) -> String {
          done"
     );
     let listing = Program::new("sh").args(&["-c", &script]).user(User::Root);
-    node.exec(&listing).unwrap().finish(TIMEOUT).unwrap().text()
+    node.exec(&listing).unwrap().finish(WAIT_TIMEOUT).unwrap().text()
 }
-
-/// Five times the target of one second.
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Exit status that a shell reports for SIGKILL: 128 + 9.
 const KILLED: i32 = 137;

@@ -1,18 +1,18 @@
 //! Real multi-process workloads give the same output as natively, and do not hang, while randomly chosen processes are
-//! migrated continuously, alone or together with those that share their memory.
+//! migrated continuously, alone or together with those that share their memory, and while the guests shut down in turn.
 //!
 //! The workloads are the scripts in `programs/soak`. They all run concurrently and repeatedly, which also loads the
 //! machine. `docs/contributing.md` lists the variables that select workloads and the duration.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::path::Path;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Backend, LabNode, Program, ProgramOutput, RunningProgram, User};
+use cluster_tests::lab::{Backend, LabNode, Program, ProgramOutput, RunningProgram, User, kill};
 use cluster_tests::migrator::{Cluster, Tally, number_from_env};
 use cluster_tests::support::{Rng, WAIT_TIMEOUT, no_process_is_away, repetitions, wait_for};
 
@@ -51,8 +51,26 @@ fn real_work_is_unchanged_by_constant_migration(backend: Backend) {
                 });
             });
         }
+        let _guard = SetOnPanic(&has_failed);
+        let mut shutdowns = 0;
+        while Instant::now() < deadline && !has_failed.load(Ordering::Relaxed) {
+            thread::sleep(SHUTDOWN_INTERVAL);
+            shut_down_and_start(&cluster, cluster.lab.node(2 + shutdowns % 2));
+            shutdowns += 1;
+        }
+        println!("{shutdowns} shutdowns of guests");
     });
     wait_for("all bodies and guest wardens to exit", || no_process_is_away(&cluster.lab));
+}
+
+/// Stops a guest's agent as a shutdown does, kills the families that are still there, and starts the agent again.
+fn shut_down_and_start(cluster: &Cluster, guest: &LabNode) {
+    let agent = guest.agent_pid().unwrap().to_string();
+    assert!(Command::new("kill").args(["-PWR", &agent]).status().unwrap().success());
+    wait_for("the agent to exit", || guest.agent_pid().is_none());
+    guest.guest_wardens().into_iter().for_each(kill);
+    guest.start_agent().unwrap();
+    cluster.lab.wait_for_members().unwrap();
 }
 
 /// Sets a flag on panic, so that the other workloads stop when one fails.
@@ -159,8 +177,8 @@ fn describe(finished: &ProgramOutput) -> String {
     format!("exit code {}\n{}\n{}", finished.code, finished.text(), String::from_utf8_lossy(&finished.stderr))
 }
 
-const WORKLOADS: &str = "make,git,tar,pools,dlopen";
-const REQUIRED_PROGRAMS: [&str; 6] = ["gcc", "git", "gzip", "make", "python3", "tar"];
+const WORKLOADS: &str = "make,git,tar,pools,dlopen,writes";
+const REQUIRED_PROGRAMS: [&str; 7] = ["gcc", "git", "gzip", "make", "parallel", "python3", "tar"];
 const NODES: [&str; 3] = ["home", "n2", "n3"];
 
 const SHORT_SECONDS: usize = 10;
@@ -168,4 +186,5 @@ const FULL_SECONDS: usize = 30 * 60;
 
 /// A workload that prints nothing for this long is considered hung. Natively each prints several times a second.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
+const SHUTDOWN_INTERVAL: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

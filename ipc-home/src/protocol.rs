@@ -131,8 +131,6 @@ pub enum FromBody {
     ConfirmChanges,
     /// Reports that the guest has answered this many more of the family's calls from promises.
     CachedCalls(u64),
-    /// The next message reports a kill by the guest's OOM killer.
-    OutOfMemory,
     /// Writes the frame's tail to a descriptor with a grant, and asks for [`ToBody::WriteConfirmed`].
     Write(WriteBatch),
     /// Asks for a [`ToBody::FileChunk`], and whether the file still has the key of its snapshot.
@@ -184,7 +182,6 @@ impl FromBody {
             | FromBody::DescriptorChange(_)
             | FromBody::ConfirmChanges
             | FromBody::CachedCalls(_)
-            | FromBody::OutOfMemory
             | FromBody::Write(_)
             | FromBody::ReadAhead(..)
             | FromBody::RequestSnapshot(_)
@@ -323,4 +320,6 @@ pub enum FileClass {
     ProcUsage(HomePid, ProcUsageFile),
     /// Shared memory that stays at home, in the reply to [`FromBody::MapFile`].
     HomeShared,
+    /// Any file on which a ptrace stop has cut the transfer short. The guest requests the remaining bytes.
+    CutShort,
 }

@@ -4,12 +4,16 @@
 //! |---|---|---|
 //! | [`STUB_ADDRESS`](machine::sys::spawn::STUB_ADDRESS) | the only page of a stub process | at a guest, until a body is built |
 //! | [`VDSO_TEMP_ADDRESS`] | the kernel's own mappings, while they are being relocated | at a guest, while a body is built |
+//! | [`CONTINUATION_ADDRESS`] | the code that finishes interrupted transfers | in a program, from the first such transfer until `execve` |
 //! | [`SCRATCH_PAGE_ADDRESS`] | a page for the results of injected calls | in a program at home, while its state is captured |
 //! | [`FIRST_RESERVED_REGION`] | homing's code and buffers ([`ReservedRegion`](crate::process::reserved_region::ReservedRegion)); deputy memory that is being freed gradually lies in the next free slot | in every process of a family |
 //! | [`STAGING_AREA_START`] and above | memory that comes home, until its final address is free; wherever the program has mapped nothing | in a deputy |
 
 /// Temporary address for `[vdso]` and `[vvar]` while they are relocated. It lies below the other areas in this module.
 pub(crate) const VDSO_TEMP_ADDRESS: u64 = 0x1000_0000_0000;
+
+/// Preferred address of the [code](crate::process::continuation) that finishes interrupted transfers.
+pub(crate) const CONTINUATION_ADDRESS: u64 = 0x1232_0000_0000;
 
 /// Address of the page that holds the arguments of injected system calls, just below the first reserved region.
 pub(crate) const SCRATCH_PAGE_ADDRESS: u64 = 0x1233_0000_0000;
@@ -46,7 +50,8 @@ mod tests {
         let stage = STAGING_AREA_START..STAGING_AREA_END;
         let areas = [
             STUB..STUB + 4096,
-            VDSO_TEMP_ADDRESS..SCRATCH_PAGE_ADDRESS,
+            VDSO_TEMP_ADDRESS..CONTINUATION_ADDRESS,
+            CONTINUATION_ADDRESS..CONTINUATION_ADDRESS + 4096,
             SCRATCH_PAGE_ADDRESS..SCRATCH_PAGE_ADDRESS + 4096,
             FIRST_RESERVED_REGION..stage.start,
             stage,

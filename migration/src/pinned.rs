@@ -11,6 +11,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use machine::pid::LocalPid;
+use machine::procfs;
 use rustix::fs::fstatfs;
 
 /// An `O_PATH` descriptor that pins a file of another process.
@@ -26,6 +27,25 @@ impl PinnedFile {
         PinnedFile::from_proc_link(&format!("/proc/{pid}/fd/{fd}"))
     }
 
+    /// Like [`PinnedFile::from_descriptor`], if the descriptor proves that the process may read the file. One with
+    /// `O_PATH` needs no permission on it.
+    ///
+    /// # Errors
+    /// `PermissionDenied` if it is not open for reading.
+    pub fn from_readable_descriptor(pid: LocalPid, fd: u64) -> io::Result<PinnedFile> {
+        let file = PinnedFile::from_descriptor(pid, fd)?;
+        let theirs = procfs::read_text(format!("/proc/{pid}/fdinfo/{fd}"))?;
+        let ours = procfs::read_text(format!("/proc/self/fdinfo/{}", file.0.as_raw_fd()))?;
+        // Another thread may have replaced the descriptor in between.
+        let is_same = |key| procfs::parse_status(&theirs, key) == procfs::parse_status(&ours, key);
+        let flags =
+            procfs::parse_status(&theirs, "flags").and_then(|flags| i32::from_str_radix(flags, 8).ok());
+        let is_readable = flags.is_some_and(|flags| flags & (libc::O_PATH | libc::O_WRONLY) == 0);
+        (is_readable && is_same("mnt_id") && is_same("ino"))
+            .then_some(file)
+            .ok_or(io::ErrorKind::PermissionDenied.into())
+    }
+
     /// Pins the file behind the mapping that has exactly this range.
     ///
     /// # Errors
@@ -34,7 +54,7 @@ impl PinnedFile {
         PinnedFile::from_proc_link(&format!("/proc/{pid}/map_files/{start:x}-{end:x}"))
     }
 
-    fn from_proc_link(link: &str) -> io::Result<PinnedFile> {
+    pub(crate) fn from_proc_link(link: &str) -> io::Result<PinnedFile> {
         File::options().read(true).custom_flags(libc::O_PATH).open(link).map(PinnedFile)
     }
 
@@ -105,6 +125,18 @@ mod tests {
 
     fn pin(file: &File) -> PinnedFile {
         PinnedFile::from_descriptor(LocalPid::own(), file.as_raw_fd().unsigned_abs().into()).unwrap()
+    }
+
+    #[test]
+    fn only_a_descriptor_for_reading_counts_as_readable() {
+        let path = tempfile::NamedTempFile::new().unwrap();
+        let is_readable = |(reads, writes, flags)| {
+            let file = File::options().read(reads).write(writes).custom_flags(flags).open(&path).unwrap();
+            PinnedFile::from_readable_descriptor(LocalPid::own(), file.as_raw_fd().unsigned_abs().into())
+                .is_ok()
+        };
+        let modes = [(true, false, 0), (true, true, 0), (false, true, 0), (true, false, libc::O_PATH)];
+        assert_eq!(modes.map(is_readable), [true, true, false, false]);
     }
 
     #[test]

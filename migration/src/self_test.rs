@@ -1,5 +1,5 @@
-//! A self-test of whether processes can migrate from and to this machine. It captures and restores a minimal program
-//! locally.
+//! A self-test of whether processes can migrate from and to this machine. It captures a minimal program, restores it
+//! locally, and takes another through the steps of a departure and a return.
 //!
 //! This detects restrictions of the kernel, a container or a hardening setting before a real program depends on them,
 //! and reports the error of the step that failed.
@@ -16,19 +16,25 @@ use crate::arrive::body::{Body, BpfInstruction};
 use crate::arrive::cgroups::FamilyCgroups;
 use crate::arrive::init::{ClockOffsets, FamilyInitProcess, InitError};
 use crate::arrive::stub::{BuildError, Stub};
+use crate::back::return_home;
+use crate::back::staging::StagingMap;
 use crate::leave::capture::{CaptureError, InjectionMethod, capture};
+use crate::leave::deputize::{ShadowThread, turn_into_deputy};
 use crate::leave::freeze::{FreezeError, FrozenProcess};
 use crate::process::call_site::RecoveryArea;
 use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::{TraceError, Waiter};
-use crate::travel::image::{Layout, ProcessImage};
+use crate::travel::image::{Backing, Layout, ProcessImage};
 use crate::travel::layout::{self, InspectedAt};
+use crate::travel::pages::PageRun;
 
 /// The results of the self-test, with the reasons for failures.
 #[derive(Debug)]
 pub struct SelfTestReport {
     /// Whether a process on this machine can be frozen and captured.
     pub capture_result: Result<(), SelfTestError>,
+    /// Whether a deputy on this machine can become an ordinary process again.
+    pub return_result: Result<(), SelfTestError>,
     /// Whether a body can be built here.
     pub restore_result: Result<(), SelfTestError>,
     /// The kernel does not let even a tracer write to read-only pages (`proc_mem.force_override=never`).
@@ -67,7 +73,12 @@ pub fn run_self_test(groups: &FamilyCgroups, filter: &[BpfInstruction]) -> SelfT
         Ok(waiter) => waiter,
         Err(error) => {
             let (capture_result, restore_result) = (Err(error.into()), Err(error.into()));
-            return SelfTestReport { capture_result, restore_result, is_code_unwritable: false };
+            return SelfTestReport {
+                capture_result,
+                return_result: Err(error.into()),
+                restore_result,
+                is_code_unwritable: false,
+            };
         }
     };
     let captured = capture_stub(&waiter);
@@ -75,22 +86,51 @@ pub fn run_self_test(groups: &FamilyCgroups, filter: &[BpfInstruction]) -> SelfT
         .map_err(SelfTestError::Init)
         .and_then(|family| ignore_timeout(build_body(&family, captured.as_ref().ok(), filter, &waiter)));
     let is_code_unwritable = matches!(captured, Err(SelfTestError::UnwritableCode(_)));
-    SelfTestReport { capture_result: ignore_timeout(captured), restore_result, is_code_unwritable }
+    let return_result = ignore_timeout(with_frozen_stub(&waiter, |frozen| leave_and_return(frozen, &waiter)));
+    SelfTestReport {
+        capture_result: ignore_timeout(captured),
+        return_result,
+        restore_result,
+        is_code_unwritable,
+    }
 }
 
 /// Starts the stub program, freezes it and captures its image.
 fn capture_stub(waiter: &Waiter) -> Result<ProcessImage, SelfTestError> {
+    with_frozen_stub(waiter, |mut frozen| {
+        let captured = capture_frozen(&mut frozen, waiter);
+        frozen.thaw();
+        captured
+    })
+}
+
+/// Starts the stub program, freezes it for `test`, and kills it afterwards.
+fn with_frozen_stub<T>(
+    waiter: &Waiter,
+    test: impl FnOnce(FrozenProcess) -> Result<T, SelfTestError>,
+) -> Result<T, SelfTestError> {
     let program = spawn::stub_executable()?;
     let mut child = spawn_stub(&program)?;
-    let captured =
-        FrozenProcess::new(LocalPid::new(child.id()), waiter).map_err(Into::into).and_then(|mut frozen| {
-            let captured = capture_frozen(&mut frozen, waiter);
-            frozen.thaw();
-            captured
-        });
+    let result = FrozenProcess::new(LocalPid::new(child.id()), waiter).map_err(Into::into).and_then(test);
     // The stub never exits by itself. An error only means that it is already dead.
     let _ = child.kill().and_then(|()| child.wait());
-    captured
+    result
+}
+
+/// Turns the stub into a deputy and back. It uses no data, so no page needs to be copied.
+fn leave_and_return(mut frozen: FrozenProcess, waiter: &Waiter) -> Result<(), SelfTestError> {
+    let (pid, area) = (frozen.pid, RecoveryArea::find_unused(&frozen)?);
+    let layout = layout::read(pid, &InspectedAt::Home)?.0;
+    let image = capture(&mut frozen, layout, InjectionMethod::Recoverable(&area), waiter)?;
+    let region = ReservedRegion::find(&image.layout).ok_or(SelfTestError::AddressSpaceFull)?;
+    let (mut shadows, _) = turn_into_deputy(frozen, &image, Some(&area), region, waiter)?;
+    let ShadowThread { tid, task } = shadows.pop().ok_or(BuildError::MissingThread(image.pid))?;
+    let stacks = image.layout.vmas.iter().filter(|vma| vma.backing == Backing::Stack);
+    let discarded: Vec<PageRun> = stacks.map(|vma| PageRun { start: vma.start, pages: 1 }).collect();
+    let mut staging = StagingMap::default();
+    let task =
+        return_home::apply_layout(pid, task, (&image.layout, &discarded), region, &mut staging, waiter)?;
+    Ok(return_home::restore_and_detach(image, vec![ShadowThread { tid, task }], region, waiter)?)
 }
 
 fn capture_frozen(frozen: &mut FrozenProcess, waiter: &Waiter) -> Result<ProcessImage, SelfTestError> {

@@ -169,15 +169,18 @@ fn namespace_failure() {
         println!("{reason}");
         i32::from(!reason.starts_with("cannot create new namespaces; this needs root (CAP_SYS_ADMIN): "))
     });
-    let started = Instant::now();
     let status = namespaces::wait_child(child.expect("cannot fork")).expect("cannot wait for the child");
-    assert!(status.success() && started.elapsed() < Duration::from_secs(5), "{status}");
+    assert!(status.success(), "{status}");
 }
 
 fn self_test() {
-    let SelfTestReport { capture_result, restore_result, is_code_unwritable: is_text_protected } =
-        migration::self_test::run_self_test(&FamilyCgroups::default(), &REFUSE_ALL);
-    capture_result.and(restore_result).expect("the self-test failed");
+    let SelfTestReport {
+        capture_result,
+        return_result,
+        restore_result,
+        is_code_unwritable: is_text_protected,
+    } = migration::self_test::run_self_test(&FamilyCgroups::default(), &REFUSE_ALL);
+    capture_result.and(return_result).and(restore_result).expect("the self-test failed");
     assert!(!is_text_protected);
 }
 

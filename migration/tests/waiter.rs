@@ -1,4 +1,4 @@
-//! Tests how the waiter handles events that arrive while it waits for something else.
+//! Tests how the waiter handles events that arrive while it waits for something else, and where a freeze stops.
 
 mod common;
 
@@ -8,18 +8,21 @@ use machine::pid::LocalPid;
 use machine::sys::ptrace::{BASE_PTRACE_OPTIONS, ResumeMode};
 use machine::sys::signal;
 use machine::sys::wait::Event;
+use migration::leave::freeze::FrozenProcess;
 use migration::process::call_site::RecoveryArea;
 use migration::process::remote::Injector;
 use migration::process::tracee::{Running, TraceError, Waiter};
+use migration::vdso::Vdso;
 
 /// Runs the tests on the main thread only, because SIGCHLD must be blocked in every thread.
 fn main() {
     common::run(&TESTS);
 }
 
-const TESTS: [(&str, fn()); 2] = [
+const TESTS: [(&str, fn()); 3] = [
     ("an_exit_seen_while_waiting_for_a_stop_is_reported_by_the_next_poll", exit_during_wait),
     ("a_stop_signal_stays_pending_across_injected_calls", stop_during_injected_calls),
+    ("no_thread_is_frozen_inside_the_time_function", freeze_in_time_loop),
 ];
 
 fn exit_during_wait() {
@@ -70,4 +73,30 @@ fn stop_during_injected_calls() {
     sleeper.kill().expect("cannot kill the child");
     assert_eq!(waiter.wait_for_stop(Running::attached(tid)), Err(TraceError::Died(tid)));
     assert!(sleeper.wait().is_err());
+}
+
+fn freeze_in_time_loop() {
+    let directory = tempfile::tempdir().expect("cannot create a directory");
+    let source = "long time(long *); int main(void) { for (long end = time(0) + 60; time(0) < end;); }";
+    std::fs::write(directory.path().join("loop.c"), source).expect("cannot write the source");
+    assert!(
+        Command::new("cc").arg("loop.c").current_dir(&directory).status().expect("cannot run cc").success()
+    );
+    let mut child = Command::new(directory.path().join("a.out")).spawn().expect("cannot start the program");
+    let (pid, waiter) = (LocalPid::new(child.id()), Waiter::new().expect("cannot create the waiter"));
+    let is_frozen_inside = |_: &u32| {
+        let cpu_time = || machine::sys::clock::cpu_time_ns(pid).expect("cannot read the CPU clock");
+        let started_ns = cpu_time();
+        while cpu_time() < started_ns + 1_000_000 {
+            std::thread::yield_now();
+        }
+        let frozen = FrozenProcess::new(pid, &waiter).expect("cannot freeze the child");
+        let registers = frozen.threads[0].task.registers().expect("cannot read the registers");
+        frozen.thaw();
+        Vdso::read(pid).expect("cannot find the vDSO").is_thread_in_time(&registers)
+    };
+    let inside = (0..30).filter(is_frozen_inside).count();
+    child.kill().expect("cannot kill the child");
+    child.wait().expect("cannot reap the child");
+    assert_eq!(inside, 0);
 }

@@ -83,6 +83,7 @@ fn accounting() -> UsageReport {
             cpu_ms: 900,
             memory_bytes: Some(4096),
             nodes,
+            silent_guest: None,
         }],
         immobile: vec![(71, "sim: it is pinned".into())],
         guest_usage: vec![GuestUsage { family: process(), warden: 5, cpu_ms: 700, memory_bytes: Some(4096) }],
@@ -115,6 +116,7 @@ fn report() -> Report {
         confinement: None,
         call_wait_percent: None,
         is_in_contact: false,
+        guest_silence: None,
         cached_calls: 0,
     };
     let process_ref = ProcessRef { home: "alpha".into(), pid: 77 };
@@ -345,7 +347,7 @@ fn messages_of_users_and_answers_to_them() {
         let movement = MoveRequest { pid: 7, to: Target::Node("bravo".into()), dry_run: false, wait: true };
         let requests = [
             Request::View { all: true },
-            Request::Register { alone: false },
+            Request::Register { alone: false, fail_fast: None, stderr: None },
             Request::Confine(ipc_home::confinement::Profile::Files),
             Request::Move(movement.clone()),
             Request::MoveAlone(movement),
@@ -456,13 +458,19 @@ fn messages_between_agent_and_warden() {
             effects: 0,
             refused_calls: vec![("shmget".into(), 1)],
             is_in_contact: Some(true),
+            guest_silence: None,
             home_shared: vec![HomeSharedUsage { pid: 77, memory: 9, accesses: 20, bytes: 80 }],
             remote_access_percent: 3,
             cached_calls: 0,
         };
         let requests = [
             ToWarden::Prepare,
-            ToWarden::Move { node: "bravo".into(), accept: accept(), sharing: Sharing::Alone },
+            ToWarden::Move {
+                node: "bravo".into(),
+                accept: accept(),
+                sharing: Sharing::Alone,
+                is_automatic: false,
+            },
             ToWarden::PrepareAlone,
             ToWarden::PeerGone { key: KeyHash([1; 32]) },
             ToWarden::NodeGone { node: "bravo".into() },

@@ -10,9 +10,12 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use ipc_home::syscall::filter::seccomp_filter;
+use itertools::Itertools;
 use machine::exit::Failure;
 use machine::exit::error_chain;
+use machine::sys::kernel;
 use migration::arrive::cgroups::FamilyCgroups;
+use migration::leave::capture::CaptureError;
 use migration::self_test::{self, SelfTestError, SelfTestReport};
 use protocol::api::RefusalReason;
 use serde::{Deserialize, Serialize};
@@ -34,9 +37,34 @@ pub struct SelfTestObstacles {
     pub incoming: Option<RefusalReason>,
 }
 
-/// The agent's latest self-test result. Until there is one, no obstacles are assumed.
-#[derive(Debug, Default)]
+/// The agent's latest self-test result. Until there is one, only missing kernel features are known.
+#[derive(Debug)]
 pub struct SelfTestStatus(watch::Sender<SelfTestObstacles>);
+
+impl Default for SelfTestStatus {
+    fn default() -> SelfTestStatus {
+        SelfTestStatus(watch::Sender::new(probe_kernel()))
+    }
+}
+
+/// Returns the obstacles that can be found without starting a process.
+fn probe_kernel() -> SelfTestObstacles {
+    let outgoing = (!kernel::can_discard_locked_pages()).then(|| RefusalReason {
+        text: format!("{CANNOT_RETURN}: the kernel lacks MADV_DONTNEED_LOCKED (Linux 5.18)"),
+        fix: Some(NEWER_KERNEL_FIX.into()),
+    });
+    SelfTestObstacles { outgoing, incoming: None }
+}
+
+/// Runs the self-test for a user who waits for it, and returns what it has found. It needs root.
+pub async fn find_obstacles(program: &Path) -> Vec<RefusalReason> {
+    let mut command = self_test_command(program);
+    command.arg("--foreground");
+    let is_root = rustix::process::geteuid().is_root();
+    let result = if is_root { run_self_test(command.into()).await } else { None };
+    let SelfTestObstacles { outgoing, incoming } = result.unwrap_or_else(probe_kernel);
+    outgoing.into_iter().chain(incoming).dedup().collect()
+}
 
 impl SelfTestStatus {
     /// Returns the result of the last self-test.
@@ -48,8 +76,10 @@ impl SelfTestStatus {
     /// Runs the migration self-test in the `homing` binary at `program`, and repeats it as long as it finds obstacles,
     /// since they may get fixed.
     pub async fn repeat_until_passed(&self, program: &Path) {
+        let mut logged = SelfTestObstacles::default();
         while let Some(result) = run_self_test(self_test_command(program).into()).await {
-            if self.0.send_replace(result.clone()) != result {
+            self.0.send_replace(result.clone());
+            if std::mem::replace(&mut logged, result.clone()) != result {
                 for RefusalReason { text, .. } in result.outgoing.iter().chain(&result.incoming) {
                     tracing::warn!("{text}");
                 }
@@ -103,9 +133,11 @@ pub fn doctor_checks(program: &Path) -> Vec<Check> {
 ///
 /// # Errors
 /// If this process cannot apply a warden's hardening.
-pub fn main() -> Result<(), Failure> {
-    // Run at the lowest priority, so as not to slow down the node's programs.
-    let _ = rustix::process::setpriority_process(None, NICE_MAX);
+pub fn main(is_foreground: bool) -> Result<(), Failure> {
+    if !is_foreground {
+        // Run at the lowest priority, so as not to slow down the node's programs.
+        let _ = rustix::process::setpriority_process(None, NICE_MAX);
+    }
     hardening::harden_warden().or_fail("cannot run the migration self-test")?;
     let groups = FamilyCgroups::for_family(NodeId([0; 32]), CGROUP_MEMORY_BYTES, 0);
     let result = report_to_obstacles(self_test::run_self_test(&groups, &seccomp_filter()));
@@ -120,17 +152,27 @@ fn report_to_obstacles(report: SelfTestReport) -> SelfTestObstacles {
         fix: Some("boot with proc_mem.force_override=ptrace".into()),
     });
     let reason = |result: Result<(), SelfTestError>, what: &str| {
-        let text = format!("{what}: {}", error_chain(&result.err()?));
-        Some(RefusalReason { text, fix: Some(suggest_fix().into()) })
+        let error = result.err()?;
+        Some(RefusalReason {
+            text: format!("{what}: {}", error_chain(&error)),
+            fix: Some(suggest_fix(&error).into()),
+        })
     };
     SelfTestObstacles {
-        outgoing: hardened.clone().or(reason(report.capture_result, "programs cannot leave this machine")),
+        outgoing: hardened
+            .clone()
+            .or(probe_kernel().outgoing)
+            .or(reason(report.capture_result, "programs cannot leave this machine"))
+            .or(reason(report.return_result, CANNOT_RETURN)),
         incoming: hardened.or(reason(report.restore_result, "this machine cannot restore guest processes")),
     }
 }
 
 /// Returns the advice to show when the self-test fails at an operation that some kernels and containers forbid.
-fn suggest_fix() -> &'static str {
+fn suggest_fix(error: &SelfTestError) -> &'static str {
+    if matches!(error, SelfTestError::Capture(CaptureError::RseqUnknown)) {
+        return NEWER_KERNEL_FIX;
+    }
     // This file exists only in kernels with `CONFIG_CHECKPOINT_RESTORE`.
     if !Path::new("/proc/sys/kernel/ns_last_pid").exists() {
         return "use a kernel with CONFIG_CHECKPOINT_RESTORE";
@@ -140,6 +182,10 @@ fn suggest_fix() -> &'static str {
     }
     "see the other checks of `homing doctor` on that machine"
 }
+
+const CANNOT_RETURN: &str = "programs cannot leave this machine, because they could not return";
+
+const NEWER_KERNEL_FIX: &str = "install Linux 6.1 or newer; on Ubuntu 22.04, the HWE kernel";
 
 /// The hidden verb that runs the self-test.
 pub const SELF_TEST_VERB: &str = "trial";
@@ -162,8 +208,12 @@ mod tests {
 
     #[test]
     fn each_failure_is_reported_with_a_fix() {
-        let passed =
-            || SelfTestReport { capture_result: Ok(()), restore_result: Ok(()), is_code_unwritable: false };
+        let passed = || SelfTestReport {
+            capture_result: Ok(()),
+            return_result: Ok(()),
+            restore_result: Ok(()),
+            is_code_unwritable: false,
+        };
         assert_eq!(report_to_obstacles(passed()), SelfTestObstacles::default());
         let hardened = report_to_obstacles(SelfTestReport { is_code_unwritable: true, ..passed() });
         assert!(hardened.incoming.unwrap().fix.unwrap().ends_with("force_override=ptrace"));
@@ -175,6 +225,11 @@ mod tests {
         let RefusalReason { text, fix } = result.incoming.unwrap();
         assert_eq!(text, "this machine cannot restore guest processes: cannot make /proc the root");
         assert!(fix.is_some());
+        let result = report_to_obstacles(SelfTestReport {
+            return_result: Err(SelfTestError::AddressSpaceFull),
+            ..passed()
+        });
+        assert!(result.incoming.is_none() && result.outgoing.unwrap().text.starts_with(CANNOT_RETURN));
     }
 
     #[tokio::test]

@@ -7,8 +7,12 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::thread;
+use std::time::Duration;
 
+use machine::cgroup::is_systemd_booted;
 use migration::arrive::cgroups;
+use tokio::process::Command;
+use tokio::time::timeout;
 
 /// Notifies the service manager that the agent is ready, as sd_notify(3) does. A `Type=notify` unit waits for this.
 ///
@@ -35,3 +39,14 @@ pub(crate) fn hold_guest_cgroup() -> io::Result<()> {
         thread::park();
     }
 }
+
+/// Returns whether systemd is stopping the whole machine, and not only the agent.
+pub(crate) async fn is_machine_shutting_down() -> bool {
+    if !is_systemd_booted() {
+        return false;
+    }
+    let query = Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
+    matches!(timeout(SYSTEMCTL_TIMEOUT, query).await, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
+}
+
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);

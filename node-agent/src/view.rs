@@ -72,16 +72,18 @@ pub fn merged_processes(nodes: &[NodeSnapshot<'_>], is_selected: impl Fn(NodeId)
     };
     // Wardens do not need agents, so a family can outlive its guest's agent. The last report of a silent home says
     // nothing about the present.
-    let is_in_contact = |process: &Process| {
-        process.is_in_contact
-            && matches!(states.get(process.home.as_str()), Some(NodeState::Ok | NodeState::Suspect))
+    let is_current = |process: &Process| {
+        matches!(states.get(process.home.as_str()), Some(NodeState::Ok | NodeState::Suspect))
     };
+    let is_in_contact = |process: &Process| process.is_in_contact && is_current(process);
     homes()
         .filter_map(|node| Some((node, node.report?)))
         // Trust a node's report only for processes whose home is that node.
         .flat_map(|(node, report)| report.processes.iter().filter(move |process| process.home == node.name))
         .map(|process| {
-            merge_body_sample(process.clone(), &bodies, is_lost(process) && !is_in_contact(process))
+            let guest_silence = process.guest_silence.filter(|_| is_current(process));
+            let row = Process { guest_silence, ..process.clone() };
+            merge_body_sample(row, &bodies, is_lost(process) && !is_in_contact(process))
         })
         .take(VIEW_PROCESSES_MAX)
         .collect()
@@ -218,6 +220,7 @@ mod tests {
             confinement: None,
             call_wait_percent: None,
             is_in_contact: false,
+            guest_silence: None,
             cached_calls: 0,
         }
     }

@@ -26,6 +26,13 @@ warn_of_manual_installation() {
     done
 }
 
+# SIGHUP makes logind read its configuration, and keeps the sessions. It may not be running.
+reload_logind() {
+    if has_systemd; then
+        systemctl kill --signal=HUP systemd-logind.service 2>/dev/null || true
+    fi
+}
+
 # Restarts only the agent. Wardens, job parents and the relay outlive it, and homing-guests.service must keep running.
 restart_agent() {
     if has_systemd; then
@@ -43,5 +50,6 @@ restart_agent() {
 if [ "$1" = configure ]; then
     create_group_and_directories
     warn_of_manual_installation
+    reload_logind
     restart_agent
 fi

@@ -38,5 +38,6 @@ esac
 
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
+    systemctl kill --signal=HUP systemd-logind.service 2>/dev/null || true
     systemctl reset-failed homing.service homing-guests.service 2>/dev/null || true
 fi

@@ -161,7 +161,7 @@ int main(int argc, char **argv)
     fflush(stdout);
     if (!fgets(travel, sizeof travel, stdin))
         return 1;
-    is_moving = strcmp(travel, "moving\n") == 0;
+    int is_moving = strcmp(travel, "moving\n") == 0;
     for (long number = first; number < first + count; number++) {
         seed = (unsigned)number;
         left_out = argc > 4 && number % 10 != 0 ? argv[4] : "";

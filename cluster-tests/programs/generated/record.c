@@ -15,7 +15,6 @@ enum { TEXT_BYTES = 64 * 1024, LINE_BYTES = 2048 };
 __thread unsigned char *arena;
 unsigned seed;
 const char *left_out = "";
-int is_moving;
 
 static __thread struct {
     uint64_t random;

@@ -44,6 +44,3 @@ long raw(long nr, long a, long b, long c, long d, long e, long f);
 /* Returns true if the test has excluded this feature. */
 int is_left_out(const char *what);
 extern const char *left_out;
-
-/* Whether the program may be stopped at any moment, which makes a blocked transfer return a partial count. */
-extern int is_moving;

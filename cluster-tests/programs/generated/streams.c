@@ -52,8 +52,6 @@ static int feed(void *with)
         two[0] = (struct iovec){bytes + done, part / 3};
         two[1] = (struct iovec){bytes + done + part / 3, part - part / 3};
         count = chance(2) ? write(stream->out, bytes + done, part) : writev(stream->out, two, 2);
-        if (count > 0 && is_moving)
-            part = (size_t)count;
         if (count != (ssize_t)part) {
             note("wrote %ld of %zu %s", count, part, error_name(ERR(count)));
             break;
@@ -97,7 +95,7 @@ void transfers(void)
             size_t whole = part < stream.total - done ? part : stream.total - done;
             count = recv(pair[0], bytes + done, whole, MSG_WAITALL);
             /* The exit of a child raises a signal, which may cut the transfer short. */
-            if (by_thread && count != (ssize_t)whole && !is_moving)
+            if (by_thread && count != (ssize_t)whole)
                 note("received %ld of %zu", count, whole);
         } else {
             count = read(pair[0], bytes + done, part);

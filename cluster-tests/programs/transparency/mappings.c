@@ -410,3 +410,14 @@ CASE(scan_of_a_large_file_with_little_room)
     memset(memory(54 * MIB, MAP_PRIVATE), 1, 54 * MIB);
     NEED(sum_of_pages(mapped, SCANNED_MIBS) == SCANNED_MIBS);
 }
+
+CASE(lock_ends_when_mremap_replaces_its_mapping)
+{
+    int file = open("replaced", O_RDONLY | O_CREAT, 0600);
+    char *mapped = mmap(NULL, PAGE, PROT_READ, MAP_PRIVATE, file, 0);
+
+    NEED(flock(file, LOCK_EX) == 0 && close(file) == 0);
+    station();
+    NEED(mremap(memory(PAGE, MAP_PRIVATE), PAGE, PAGE, MREMAP_MAYMOVE | MREMAP_FIXED, mapped) == mapped);
+    NEED(flock(open("replaced", O_RDONLY), LOCK_EX | LOCK_NB) == 0);
+}

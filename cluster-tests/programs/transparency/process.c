@@ -33,6 +33,38 @@ CASE(own_process_numbers)
     reap(child);
 }
 
+static void shift_clock_of_children(void)
+{
+    NEED(unshare(CLONE_NEWUSER | CLONE_NEWTIME) == 0);
+    NEED(dprintf(open("/proc/self/timens_offsets", O_WRONLY), "monotonic 1000000000 0\n") > 0);
+}
+
+static int is_clock_shifted(void)
+{
+    struct timespec now;
+
+    return clock_gettime(CLOCK_MONOTONIC, &now) == 0 && now.tv_sec >= 1000000000;
+}
+
+CASE(own_time_namespace)
+{
+    shift_clock_of_children();
+    NEED(setns(open("/proc/self/ns/time_for_children", O_RDONLY), CLONE_NEWTIME) == 0);
+    station();
+    NEED(is_clock_shifted());
+}
+
+CASE(time_namespace_for_children)
+{
+    pid_t child;
+
+    shift_clock_of_children();
+    station();
+    if ((child = fork()) == 0)
+        _exit(!is_clock_shifted());
+    reap(child);
+}
+
 static void limit(int resource, rlim_t soft)
 {
     struct rlimit both;

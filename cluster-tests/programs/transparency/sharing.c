@@ -3,6 +3,7 @@
 
 #include <sched.h>
 #include <sys/shm.h>
+#include <sys/stat.h>
 
 static char *map_shared(int file)
 {
@@ -155,6 +156,103 @@ CASE(named_memory_after_a_kill)
 {
     leave_a_result();
     raise(SIGKILL);
+}
+
+/* A child that stays at home opens the memory through its parent's descriptor. */
+static void share_through_proc(int is_memfd, int maps_away)
+{
+    int file, go[2];
+    char path[64], seen[4], *mapped;
+    pid_t child;
+
+    NEED(pipe(go) == 0);
+    if ((child = fork()) == 0) {
+        NEED(close(go[1]) == 0 && read(go[0], &file, sizeof file) == sizeof file);
+        snprintf(path, sizeof path, "/proc/%d/fd/%d", getppid(), file);
+        NEED((file = open(path, O_RDWR)) >= 0 && read(file, seen, 4) == 4 && pwrite(file, "pong", 4, 0) == 4);
+        printf("the child reads '%.4s'\n", seen);
+        _exit(0);
+    }
+    if (maps_away)
+        station();
+    file = is_memfd ? memfd_create("case", 0) : open("/dev/shm", O_RDWR | O_TMPFILE, 0600);
+    NEED(ftruncate(file, MIB) == 0);
+    strcpy(mapped = map_shared(file), "ping");
+    if (!maps_away)
+        station();
+    NEED(write(go[1], &file, sizeof file) == sizeof file);
+    reap(child);
+    printf("the parent reads '%s'\n", mapped);
+}
+
+/* A sparse copy reads only the ranges that hold data. */
+CASE(data_ranges_of_shared_memory)
+{
+    int file = memfd_create("case", 0);
+    char *mapped;
+
+    NEED(ftruncate(file, 8 * PAGE) == 0);
+    NEED((mapped = mmap(NULL, 8 * PAGE, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0)) != MAP_FAILED);
+    station();
+    memset(mapped + 2 * PAGE, 1, 3 * PAGE);
+    SHOW(lseek(file, 0, SEEK_END));
+    SHOW(lseek(file, 0, SEEK_DATA));
+    SHOW(lseek(file, 2 * PAGE, SEEK_HOLE));
+}
+
+CASE(memfd_opened_through_proc)
+{
+    share_through_proc(1, 0);
+}
+
+CASE(unlinked_memory_opened_through_proc)
+{
+    share_through_proc(0, 1);
+}
+
+/* The cases that use this run with a /dev/shm of 4 MiB. */
+static char *map_new_file(int *file, size_t bytes)
+{
+    char *start;
+
+    NEED((*file = open("/dev/shm", O_RDWR | O_TMPFILE, 0600)) >= 0 && ftruncate(*file, bytes) == 0);
+    NEED((start = mmap(NULL, bytes, READ_WRITE, MAP_SHARED, *file, 0)) != MAP_FAILED);
+    return start;
+}
+
+CASE(too_much_memory_mapped_at_home)
+{
+    char *mapped = map_new_file(&(int){0}, 8 * MIB);
+
+    station();
+    signal(SIGBUS, _exit);
+    memset(mapped, 1, 8 * MIB);
+}
+
+CASE(too_much_memory_mapped_away)
+{
+    station();
+    signal(SIGBUS, _exit);
+    memset(map_new_file(&(int){0}, 8 * MIB), 1, 8 * MIB);
+}
+
+CASE(space_that_another_file_takes)
+{
+    static char filling[16 * PAGE];
+    int file, other = open("/dev/shm", O_RDWR | O_TMPFILE, 0600);
+    char *mapped = map_new_file(&file, MIB);
+    struct stat about;
+
+    memset(mapped, 1, MIB / 4);
+    station();
+    memset(mapped + MIB / 2, 2, MIB / 4);
+    while (write(other, filling, sizeof filling) > 0) {
+    }
+    NEED(errno == ENOSPC);
+    station();
+    station();
+    NEED(fstat(file, &about) == 0 && mapped[0] == 1 && mapped[MIB / 2] == 2);
+    SHOW(about.st_blocks);
 }
 
 /* The total far exceeds what any guest grants to a family. */

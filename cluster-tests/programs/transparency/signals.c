@@ -270,11 +270,11 @@ static void exit_at_once(int number)
 }
 
 /* Prints the address of a byte, sets it to 1, and makes no call until the test has changed it. */
-static void spin_until_released(void)
+static void spin_until_released(void (*handler)(int))
 {
     static volatile char gate;
 
-    NEED(signal(SIGUSR1, exit_at_once) != SIG_ERR);
+    NEED(signal(SIGUSR1, handler) != SIG_ERR);
     /* Fetches the page of syscall(). */
     syscall(SYS_getppid);
     printf("%lu\n", (unsigned long)&gate);
@@ -285,8 +285,35 @@ static void spin_until_released(void)
 CASE(pause_when_released)
 {
     station();
-    spin_until_released();
+    spin_until_released(exit_at_once);
     syscall(SYS_pause);
+}
+
+static volatile sig_atomic_t last_signal;
+
+static void remember(int number)
+{
+    last_signal = number;
+}
+
+static void suspend_and_exit(int number)
+{
+    uint64_t none = 0;
+
+    (void)number;
+    spin_until_released(remember);
+    syscall(SYS_rt_sigsuspend, &none, sizeof none);
+    syscall(SYS_exit_group, last_signal);
+}
+
+/* Home forwards a signal that only a handler blocks, as it does one that arrives just ahead of a new mask. */
+CASE(suspend_when_released)
+{
+    struct sigaction action = {.sa_handler = suspend_and_exit};
+
+    station();
+    sigaddset(&action.sa_mask, SIGUSR1);
+    NEED(sigaction(SIGUSR2, &action, NULL) == 0 && kill(getpid(), SIGUSR2) == 0);
 }
 
 /* The pollfd is all zeros, so the call waits for the end of the standard input. */
@@ -297,7 +324,7 @@ CASE(poll_in_a_missing_page_when_released)
     NEED(file && ftruncate(fileno(file), PAGE) == 0);
     void *zeros = mmap(NULL, PAGE, READ_WRITE, MAP_PRIVATE, fileno(file), 0);
     NEED(zeros != MAP_FAILED);
-    spin_until_released();
+    spin_until_released(exit_at_once);
     syscall(SYS_poll, zeros, 1, -1);
 }
 
@@ -328,4 +355,30 @@ CASE(handler_for_sigstop)
     SHOW(WIFSTOPPED(status));
     NEED(kill(child, SIGCONT) == 0);
     reap(child);
+}
+
+static int asks_before_waiting;
+
+static void take_repeated_signal(int number)
+{
+    sigset_t set;
+
+    NEED(kill(getpid(), number) == 0);
+    NEED(!asks_before_waiting || (sigpending(&set) == 0 && sigismember(&set, number)));
+    sigemptyset(&set);
+    sigaddset(&set, number);
+    NEED(sigtimedwait(&set, NULL, &(struct timespec){0}) == number);
+}
+
+CASE(sigwait_inside_a_handler)
+{
+    signal(SIGUSR1, take_repeated_signal);
+    station();
+    NEED(kill(getpid(), SIGUSR1) == 0);
+}
+
+CASE(sigpending_inside_a_handler)
+{
+    asks_before_waiting = 1;
+    sigwait_inside_a_handler();
 }

@@ -97,6 +97,7 @@ impl Agent {
             to: node_name(to),
             sharing: protocol::control::Sharing::Together,
             dry_run: false,
+            is_automatic: false,
         };
         let (mover, actions) = Mover::start(request, now(ctx));
         self.movers.insert(ticket, (mover, family));

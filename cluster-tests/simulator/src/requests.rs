@@ -46,6 +46,8 @@ impl Home {
             | ToWarden::Watch
             | ToWarden::Partners
             | ToWarden::Traffic
+            | ToWarden::CheckMemory
+            | ToWarden::MustLeave
             | ToWarden::SharerLost { .. }
             | ToWarden::Split(_)
             | ToWarden::Requirements { .. }

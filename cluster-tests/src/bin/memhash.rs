@@ -26,7 +26,8 @@ fn main() -> ExitCode {
             }
         }
         println!("pass {pass}: {} pages right, {hash:016x}", pages.len());
-        for (number, page) in pages.iter_mut().enumerate().skip(pass).step_by(REWRITE_STRIDE) {
+        for (number, page) in pages.iter_mut().enumerate().skip(pass % REWRITE_STRIDE).step_by(REWRITE_STRIDE)
+        {
             page.rewrite(number);
         }
     }

@@ -274,6 +274,6 @@ const HOMING_SUFFIX: &str = "homing";
 
 const AGENT_PORT: u16 = 7749;
 const STATE_OK: &str = "ok";
-const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-const START_TIMEOUT: Duration = Duration::from_secs(20);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

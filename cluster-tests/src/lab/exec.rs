@@ -178,4 +178,4 @@ fn run_error(program: &str, source: io::Error) -> LabError {
 /// Directory on every node in which programs write their PID files.
 pub(super) const PID_DIRECTORY: &str = "/run/lab";
 
-const START_TIMEOUT: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,6 +10,7 @@ mod binary;
 mod containers;
 mod error;
 mod exec;
+mod failure_logs;
 mod host_resources;
 mod leaks;
 mod limits;

@@ -24,7 +24,7 @@ impl Stay {
     ///
     /// # Errors
     /// Returns [`LabError::NotAway`] if `guest` has no body with the same PID, if the deputy holds more than
-    /// [`HOME_RESIDENT_KIB_MAX`] for longer than two seconds, or if within `timeout` there is no interval in which the
+    /// [`HOME_RESIDENT_KIB_MAX`] for longer than `timeout`, or if within `timeout` there is no interval in which the
     /// deputy is idle and a CPU-bound body computes.
     pub fn verify(home: u32, guest: &LabNode, work: Work, timeout: Duration) -> Result<Stay, LabError> {
         let not_away = |reason: String| LabError::NotAway { reason };
@@ -32,12 +32,12 @@ impl Stay {
         let body = guest.bodies()?.into_iter().find(|&body| process::inner_pid(body) == inner_pid);
         let body =
             body.ok_or_else(|| not_away(format!("no body with PID {inner_pid:?} on {}", guest.name())))?;
-        let arrived = Instant::now();
-        let deadline = arrived + timeout;
+        let deadline = Instant::now() + timeout;
         let (mut started, mut before) = (Instant::now(), ticks(home, body)?);
         loop {
             let home_resident_kib = usage(home)?.resident_kib;
-            if home_resident_kib > HOME_RESIDENT_KIB_MAX && arrived.elapsed() < MEMORY_RELEASE_TIMEOUT {
+            // The deputy releases its memory gradually, after the body has started.
+            if home_resident_kib > HOME_RESIDENT_KIB_MAX && Instant::now() < deadline {
                 thread::sleep(SAMPLE_INTERVAL);
                 continue;
             }
@@ -102,9 +102,6 @@ impl Work {
 
 /// Maximum resident memory of a deputy while its body is away, in KiB.
 pub const HOME_RESIDENT_KIB_MAX: u64 = 1024;
-
-/// Time allowed for the deputy to release its memory, which it does gradually after the body has started elsewhere.
-const MEMORY_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Ticks of deputy user time that count as none. The kernel charges a whole tick to whichever thread runs when the
 /// timer fires, including a shadow thread that is about to make a system call.

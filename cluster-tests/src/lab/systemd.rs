@@ -42,6 +42,7 @@ impl SystemdLab {
             .and_then(|()| fs::set_permissions(&shared, Permissions::from_mode(0o755)))
             .and_then(|()| fs::write(shared.join("status"), status.stdout))
             .and_then(|()| fs::write(shared.join("boot.sh"), include_str!("systemd/boot.sh")))
+            .and_then(|()| fs::write(shared.join("shutdown.sh"), include_str!("systemd/shutdown.sh")))
             .map_err(LabError::Directory)?;
         docker(
             "network",

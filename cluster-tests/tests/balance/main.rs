@@ -4,6 +4,7 @@
 mod drain;
 mod home;
 mod memory;
+mod pipelines;
 mod share;
 mod spread;
 
@@ -15,6 +16,12 @@ use cluster_tests::support::{is_full, try_to_migrate, wait_for};
 
 fn main() -> ExitCode {
     let tests = Tests::new()
+        .on_if_installed(
+            &["parallel"],
+            Backend::Namespaces,
+            "parallel_pipe_gives_native_output",
+            pipelines::parallel_pipe_gives_native_output,
+        )
         .on_namespaces("programs_spread_out_and_then_stay", spread::programs_spread_out_and_then_stay)
         .on_namespaces(
             "two_communicating_programs_end_up_on_one_node",

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Backend, Group, Lab, LabNode, Limit, Program, RunningProgram, homing};
+use cluster_tests::lab::{Backend, Group, Lab, LabNode, Limit, RunningProgram, homing};
 use cluster_tests::support::{cpu_time, wait_for};
 
-use super::{events, processes};
+use super::{events, processes, run};
 
 /// Idle programs fill their node's memory while they are pinned. Once they are unpinned, the node migrates one away
 /// before the OOM killer kills any.
@@ -33,6 +33,7 @@ pub(crate) fn a_node_low_on_memory_migrates_a_program_away() {
     let away_count = || processes(&lab).iter().filter(|process| process["at"] == "n2").count();
     wait_for("a program to migrate to n2", || away_count() > 0);
     wait_for("memory usage to drop", || group.memory_bytes().unwrap() < FULL_BYTES);
+    wait_for("the migration to be logged", || events(&lab).contains(": moved n1 -> n2"));
     println!("{}", events(&lab));
     assert!(events(&lab).contains("the node is low on memory"), "{}", events(&lab));
     for mut program in running {
@@ -68,7 +69,7 @@ fn start_memory_holder(home: &LabNode, group: &Group, bytes: u64) -> RunningProg
     let held = bytes.to_string();
     let script =
         format!("until [ -e {START_FILE} ]; do sleep 0.02; done; exec {program} testload --mem {held}");
-    let running = home.exec(&Program::new(&program).args(&["run", "--", "sh", "-c", &script])).unwrap();
+    let running = run(home, &["bash", "-c", &script]);
     group.add_process(running.outer_pid()).unwrap();
     run_verb(home, "pin", &running);
     home.write_file(START_FILE, b"").unwrap();

@@ -1,5 +1,6 @@
 //! Job control: keys, signals and exits, as seen by the user at the terminal and by the parent process.
 
+use std::fs;
 use std::time::Instant;
 
 use cluster_tests::lab::{Work, homing};
@@ -119,14 +120,16 @@ pub(crate) fn timeout_terminates_a_job(session: &mut Session<'_>) {
     let homing = homing().unwrap();
     let jobs = [(SPIN, "perl", Work::Computes), (SLEEP, "sleep", Work::Waits)];
     for (line, program, work) in jobs.into_iter().take(if is_full() { 2 } else { 1 }) {
-        let started = Instant::now();
-        session.terminal.type_line(&format!("timeout 3 {} run -- {line}", homing.display()));
-        let job = session.job("timeout").child(program, WAIT_TIMEOUT).unwrap();
+        session.terminal.type_line(&format!("timeout 1000 {} run -- {line}", homing.display()));
+        let timeout = session.job("timeout");
+        let job = timeout.child(program, WAIT_TIMEOUT).unwrap();
         session.send_away(job, work);
+        wait_for("`timeout` to wait for its child", || {
+            fs::read_to_string(format!("/proc/{}/stat", timeout.outer_pid)).unwrap().contains(") S ")
+        });
+        // This is the signal of its timer. A short timer could expire before the job has migrated.
+        session.signal(timeout, "ALRM");
         session.press_and_wait("expiry of the timeout", "");
-        session.record_time(&format!("timeout 3 homing run, {program}"), started);
-        let elapsed_s = started.elapsed().as_secs_f32();
-        assert!((3.0..6.0).contains(&elapsed_s), "{elapsed_s} s");
         session.run("echo $?");
         assert!(job.has_exited());
     }
@@ -153,7 +156,12 @@ pub(crate) fn a_job_keeps_its_controlling_terminal(session: &mut Session<'_>) {
     session.run("echo $?");
 
     // A background job that reads the terminal is stopped, and gets its input once it is in the foreground.
-    session.start_in_background("{ sleep 1; exec head -n 1; }", "bash", Work::Waits);
+    session.terminal.run("{ sleep 1000; exec head -n 1; } &").unwrap();
+    let job = session.job("bash");
+    let sleep = job.child("sleep", WAIT_TIMEOUT).unwrap();
+    session.send_away(job, Work::Waits);
+    // The shell prints no message for this signal.
+    session.signal(sleep, "PIPE");
     session.run("until jobs -s | grep -q .; do :; done; jobs");
     session.terminal.type_line("fg");
     session.wait_text("head -n 1; }\n");
@@ -165,8 +173,9 @@ pub(crate) fn a_job_keeps_its_controlling_terminal(session: &mut Session<'_>) {
 
 pub(crate) fn a_hangup_terminates_jobs(session: &mut Session<'_>) {
     let note = "perl -e '$SIG{HUP} = sub { open my $file, q(>), q(/tmp/note); print $file qq(hung up\\n); exit }; 1 while 1'";
-    let jobs = [("perl", note, Work::Computes), ("sleep", SLEEP, Work::Waits)]
-        .map(|(program, line, work)| session.start_in_background(line, program, work));
+    let handler = session.start_in_background(note, "perl", Work::Computes);
+    session.wait_for_cpu_activity("the loop after the handler's installation", handler, true);
+    let jobs = [handler, session.start_in_background(SLEEP, "sleep", Work::Waits)];
     let home = session.lab.node(1);
     home.write_file("/tmp/note", b"").unwrap();
     let started = Instant::now();

@@ -92,12 +92,13 @@ impl DevEnv {
         rows.iter().map(|node| (text(&node["name"]), text(&node["state"]))).collect()
     }
 
-    /// Returns the sysfs path of this machine's interface in the nodes' network. The nodes must be running.
-    pub(crate) fn interface(&self) -> PathBuf {
+    /// Returns this machine's interface in the nodes' network. The nodes must be running.
+    pub(crate) fn interface(&self) -> Interface {
         let node = fs::read(self.run_dir().join("dev/n1/state/node.json")).unwrap();
         let node: serde_json::Value = serde_json::from_slice(&node).unwrap();
         let number = node["listen"].as_str().unwrap().split('.').nth(2).unwrap().to_owned();
-        PathBuf::from(format!("/sys/class/net/hm{number}v1"))
+        let index_file = PathBuf::from(format!("/sys/class/net/hm{number}v1/ifindex"));
+        Interface { index: fs::read_to_string(&index_file).unwrap(), index_file }
     }
 
     /// Lists the processes, mounts and files that still refer to the run directory, one per line.
@@ -111,9 +112,9 @@ impl DevEnv {
     }
 
     /// Waits until all leftovers, including the network interface, are gone, and panics if they remain.
-    pub(crate) fn assert_nothing_left(&self, interface: &Path) {
+    pub(crate) fn assert_nothing_left(&self, interface: &Interface) {
         assert!(eventually(|| self.leftovers().is_empty()), "leftovers: {:#?}", self.leftovers());
-        assert!(eventually(|| !interface.exists()), "leftover interface: {}", interface.display());
+        assert!(eventually(|| !interface.exists()), "leftover interface: {interface:?}");
     }
 
     /// Returns the PID of this test's process that runs the given subcommand, if any.
@@ -146,6 +147,19 @@ impl Drop for DevEnv {
     fn drop(&mut self) {
         // Processes remain only if the test failed.
         self.processes().into_iter().for_each(|(pid, _)| lab::kill(pid));
+    }
+}
+
+/// A network interface. Only its index identifies it, because another test takes its name as soon as that is free.
+#[derive(Debug)]
+pub(crate) struct Interface {
+    index_file: PathBuf,
+    index: String,
+}
+
+impl Interface {
+    pub(crate) fn exists(&self) -> bool {
+        fs::read_to_string(&self.index_file).is_ok_and(|index| index == self.index)
     }
 }
 

@@ -24,11 +24,8 @@ fn kill_agent_repeatedly(backend: Backend, number: usize) {
     for _ in 0..repetitions(2, 50) {
         migrate(&lab, ledger.pid(), "n2");
         ledger.wait_for_progress();
-        let usual_gap = ledger.longest_gap(OBSERVATION_TIME);
         kill(lab.node(number).agent_pid().unwrap());
-        let gap = ledger.longest_gap(OBSERVATION_TIME);
-        println!("longest gap between records: {usual_gap:.1?} before, {gap:.1?} after the agent was killed");
-        assert!(gap < GAP_MAX, "the program stalled for {gap:?}");
+        ledger.assert_runs_after(OBSERVATION_TIME);
         restart_agents(&lab, &[number]);
         wait_until_listed(&lab, &ledger);
     }
@@ -65,12 +62,11 @@ pub(crate) fn a_program_survives_the_death_of_all_agents(backend: Backend) {
     for order in orders.iter().cycle().take(repetitions(2, 20)) {
         migrate(&lab, ledger.pid(), "n2");
         lab.nodes().iter().for_each(|node| kill(node.agent_pid().unwrap()));
-        let gap = ledger.longest_gap(OBSERVATION_TIME);
-        assert!(gap < GAP_MAX, "the program stalled for {gap:?}");
+        ledger.assert_runs_after(OBSERVATION_TIME);
         let since = Instant::now();
         restart_agents(&lab, order);
         wait_until_listed(&lab, &ledger);
-        println!("longest gap between records: {gap:.1?}; listed again after {:.1?}", since.elapsed());
+        println!("listed again after {:.1?}", since.elapsed());
     }
     ledger.finish_and_verify();
 }
@@ -83,13 +79,11 @@ pub(crate) fn a_stopped_agent_does_not_affect_programs(backend: Backend) {
     for number in [1, 2, 3].into_iter().cycle().take(repetitions(3, 30)) {
         let agent = lab.node(number).agent_pid().unwrap();
         suspend(agent);
-        let gap = ledger.longest_gap(Duration::from_secs(u64::try_from(repetitions(2, 10)).unwrap()));
+        ledger.assert_runs_after(Duration::from_secs(u64::try_from(repetitions(2, 10)).unwrap()));
         resume(agent);
-        assert!(gap < GAP_MAX, "the program stalled for {gap:?}");
         assert_eq!(lab.node(number).agent_pid(), Some(agent));
         lab.wait_for_members().unwrap();
         wait_until_listed(&lab, &ledger);
-        println!("longest gap between records while the agent of n{number} was stopped: {gap:.1?}");
     }
     ledger.finish_and_verify();
 }
@@ -134,6 +128,3 @@ print(sum(counts), "writes of 16 threads, each once and in order")
 
 /// How long the program is observed after each fault.
 const OBSERVATION_TIME: Duration = Duration::from_millis(700);
-
-/// Longest allowed pause. The program should not pause at all, but a busy machine adds delays.
-const GAP_MAX: Duration = Duration::from_millis(500);

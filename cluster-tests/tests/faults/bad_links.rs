@@ -85,6 +85,23 @@ pub(crate) fn a_slow_link_does_not_freeze_a_program_for_long(backend: Backend) {
     }
 }
 
+/// A shutdown evicts in the same way, and would lose a program whose migration is refused.
+pub(crate) fn a_drain_accepts_a_long_pause(backend: Backend) {
+    let lab = cluster(backend, 2);
+    lab.node(1).install(&programs_dir().unwrap().join("memhash"), "/tmp/memhash").unwrap();
+    let memhash = Program::new("/tmp/memhash").args(&["8", "1000000"]).user(User::Worker);
+    let memhash = lab.node(1).exec(&memhash).unwrap();
+    memhash.wait_for_output(WAIT_TIMEOUT, |output| output.len() > 100).unwrap();
+    migrate(&lab, memhash.pid(), "n2");
+    let _rate_limit = RateLimit::start(&lab, "10mbit");
+    let drained = lab.node(1).start_homing(&["drain", "n2"]).unwrap().finish(2 * WAIT_TIMEOUT).unwrap();
+    let events = lab.node(1).homing(&["events"]).unwrap().text();
+    assert!(drained.code == 0 && !events.contains("changes faster"), "{events}");
+    let before = memhash.output_so_far().len();
+    memhash.wait_for_output(WAIT_TIMEOUT, |output| output.len() > before + 100).unwrap();
+    assert!(!String::from_utf8_lossy(&memhash.output_so_far()).contains("wrong"));
+}
+
 /// Waits for the `move` command to exit. Returns the program's longest gap in output and the command's standard error.
 fn longest_output_gap(program: &RunningProgram, mut move_command: RunningProgram) -> (Duration, String) {
     let (mut longest, mut seen, mut last) = (Duration::ZERO, 0, Instant::now());

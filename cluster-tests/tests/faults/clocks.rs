@@ -9,14 +9,16 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, kill, usage};
-use cluster_tests::support::{WAIT_TIMEOUT, migrate, repetitions, restart_agents, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, migrate, repetitions, restart_agents, try_to_migrate, wait_for};
+use machine::procfs;
+use machine::sys::signal;
 
 use super::fixture::{Ledger, cluster};
-use super::network::{Direction, FirewallRule};
+use super::network::{Direction, FirewallRule, has_paused_a_family};
 use super::power_loss::assert_cluster_still_works;
 
-/// A wall clock jump has no effect on a running cluster. An agent that starts with a wrong date is refused and reports
-/// why.
+/// A wall clock jump has no effect on a running cluster, but no program migrates to a node with another time than its
+/// home. An agent that starts with a wrong date is refused and reports why.
 pub(crate) fn wall_clock_jumps_do_not_affect_programs(backend: Backend) {
     let lab = cluster(backend, 3);
     install_clock_library(&lab);
@@ -30,16 +32,22 @@ pub(crate) fn wall_clock_jumps_do_not_affect_programs(backend: Backend) {
     for _ in 0..repetitions(1, 5) {
         for (number, seconds) in [(2, DAY_S), (1, -DAY_S), (2, -DAY_S), (3, DAY_S), (1, DAY_S)] {
             jump(number, seconds);
-            let gap = ledger.longest_gap(OBSERVATION_TIME);
-            println!("clock of n{number} offset by {seconds} s: longest gap between records {gap:.1?}");
-            assert!(gap < GAP_MAX, "the program stalled for {gap:?}");
+            ledger.assert_runs_after(OBSERVATION_TIME);
+            assert!(!has_paused_a_family(lab.node(2)), "{}", lab.node(2).logs());
             assert_no_node_is_lost(&lab);
         }
         migrate(&lab, ledger.pid(), "n3");
+        for seconds in [-DAY_S, 2 * DAY_S] {
+            jump(2, seconds);
+            let refusal = try_to_migrate(&lab, ledger.pid(), "n2").unwrap_err();
+            assert!(refusal.contains("code 6") && refusal.contains("wall clock differs"), "{refusal}");
+        }
+        jump(2, DAY_S);
         migrate(&lab, ledger.pid(), "n2");
         // By now the jumps have lasted longer than the lease.
         (1..=3).for_each(|number| jump(number, 0));
-        assert!(ledger.longest_gap(OBSERVATION_TIME) < GAP_MAX);
+        ledger.assert_runs_after(OBSERVATION_TIME);
+        assert!(!has_paused_a_family(lab.node(2)), "{}", lab.node(2).logs());
     }
     let agent = lab.node(3).agent_pid().unwrap();
     jump(3, -DAY_S);
@@ -63,14 +71,25 @@ pub(crate) fn expiring_certificates_are_renewed(backend: Backend) {
         let seconds = (days * DAY_S).to_string();
         lab.nodes().iter().for_each(|node| node.write_file(JUMP_FILE, seconds.as_bytes()).unwrap());
     };
+    // The wardens outlive their agents, and their clocks must jump too.
+    jump(0);
+    restart_agents(&lab, 1..=3, &[], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]);
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n2");
     for days in [250_i64, 500] {
+        // An agent that renewed its certificate just before it is killed would lose that event.
+        for node in lab.nodes() {
+            kill(node.agent_pid().unwrap());
+            wait_for("the agent to exit", || node.agent_pid().is_none());
+        }
         jump(days);
         // The event log survives restarts, so it also has the renewals of the previous round.
         let round_unix_ms = machine::clock::unix_ms() + ((days - 1) * DAY_S * 1000).unsigned_abs();
         // The certificates of the previous round are now due for renewal.
-        restart_agents(&lab, 1..=3, &[], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]);
+        for node in lab.nodes() {
+            node.start_agent_with(&[], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]).unwrap();
+        }
+        lab.wait_for_members().unwrap();
         for node in lab.nodes() {
             let renewed = format!("{} has a new certificate, valid for 360 days", node.name());
             wait_for("the certificate to be renewed", || {
@@ -112,14 +131,20 @@ pub(crate) fn leases_are_safe_despite_clock_drift(backend: Backend) {
         let body = *lab.node(2).bodies().unwrap().first().unwrap();
         let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
         let cut_at = Instant::now();
-        let (mut last_ran, mut ticks) = (Duration::ZERO, 0);
+        let (mut last_ran, mut last_sampled, mut ticks) = (Duration::ZERO, Duration::ZERO, 0);
         let mut spinner = spinner;
         while !spinner.has_exited().unwrap() {
             assert!(cut_at.elapsed() < WAIT_TIMEOUT, "the job did not exit");
+            let sampled = cut_at.elapsed();
             let now = usage(body).map_or(ticks, |usage| usage.own.user);
-            if now > ticks {
-                (ticks, last_ran) = (now, cut_at.elapsed());
+            // The kernel counts most of a spinning process's exit as user time too.
+            let is_alive =
+                procfs::signals(body).is_ok_and(|sets| !signal::in_set(sets.pending(), libc::SIGKILL));
+            if now > ticks && is_alive {
+                // New ticks prove only that the body ran after the previous sample, which may be long ago.
+                (ticks, last_ran) = (now, last_sampled);
             }
+            last_sampled = sampled;
             thread::sleep(Duration::from_millis(10));
         }
         let exited_after = cut_at.elapsed();
@@ -169,6 +194,3 @@ const JOB_LOST: i32 = 75;
 
 /// How long the program is observed after each jump.
 const OBSERVATION_TIME: Duration = Duration::from_millis(1200);
-
-/// Longest allowed pause. The program should not pause at all, but a busy machine adds delays.
-const GAP_MAX: Duration = Duration::from_secs(1);

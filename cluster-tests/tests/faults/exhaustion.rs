@@ -5,12 +5,13 @@ use std::process::ChildStdin;
 use std::time::Instant;
 
 use cluster_tests::lab::{Backend, Group, Lab, Limit, Program, RunningProgram, User, tighten};
-use cluster_tests::support::{WAIT_TIMEOUT, migrate, repetitions, restart_agents, wait_for};
+use cluster_tests::support::{
+    WAIT_TIMEOUT, home_return_reasons, migrate, repetitions, restart_agents, wait_for,
+};
 
 use super::fixture::{Ledger, cluster};
 
-/// When the OOM killer kills a body, its program exits as it would after an OOM kill at home, and no other program is
-/// affected.
+/// When the OOM killer kills a body, its program is lost, and no other program is affected.
 pub(crate) fn an_oom_kill_at_the_guest_hits_only_the_offender(backend: Backend) {
     let lab = cluster(backend, 3);
     restart_agents(&lab, 2..=2, &["--guest-memory", GUEST_MEMORY], &[]);
@@ -22,13 +23,16 @@ pub(crate) fn an_oom_kill_at_the_guest_hits_only_the_offender(backend: Backend) 
         let mut eater = ResourceHog::start_at_guest(&lab, MEMORY_EATER);
         if backend == Backend::Containers {
             memory_cgroup.add_process(eater.body).unwrap();
+        } else {
+            // The warden does not know this limit, so it cannot send the family away in time.
+            tighten(eater.body, Limit::Memory(BODY_MEMORY_MAX)).unwrap();
         }
         eater.send_line("go");
         let started = Instant::now();
         let pid = eater.running.pid();
         let finished = eater.running.finish(WAIT_TIMEOUT).unwrap();
         println!("the program exited with {} after {:.1?}", finished.code, started.elapsed());
-        assert_eq!(finished.code, KILLED, "{}", lab.node(1).logs());
+        assert_eq!(finished.code, LOST, "{}", lab.node(1).logs());
         if backend == Backend::Namespaces {
             let is_report =
                 |line: &str| line.contains(&format!(" {pid} ")) && line.contains(": out of memory on n2");
@@ -39,6 +43,37 @@ pub(crate) fn an_oom_kill_at_the_guest_hits_only_the_offender(backend: Backend) 
         other.wait_for_progress();
         other.finish_and_verify();
     }
+}
+
+/// A pinned program comes home unharmed when it outgrows `--guest-memory`, and when others fill the node while it is idle.
+pub(crate) fn a_guest_that_runs_out_of_memory_sends_programs_home(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let wait_for_returns = |count| {
+        wait_for("the program to come home for memory", || {
+            home_return_reasons(&lab).iter().filter(|reason| reason.contains("more memory than")).count()
+                == count
+        });
+    };
+    restart_agents(&lab, 2..=2, &["--guest-memory", GUEST_MEMORY], &[]);
+    ResourceHog::start_at_guest(&lab, MEMORY_EATER).run_to_success();
+    wait_for_returns(1);
+
+    // With cgroup v2, families are not below the agent's cgroup, so that cannot stand in for the machine.
+    let node_memory = Group::new(Limit::Memory(256 << 20)).unwrap();
+    if node_memory.procs_file().with_file_name("memory.max").exists() {
+        return;
+    }
+    node_memory.add_process(lab.node(2).agent_pid().unwrap()).unwrap();
+    let idle = ResourceHog::start_at_guest(&lab, MEMORY_EATER);
+    let script = "held = b'x' * int(input()); input()";
+    let mut local = lab.node(2).exec(&Program::new("python3").args(&["-c", script])).unwrap();
+    node_memory.add_process(local.outer_pid()).unwrap();
+    let mut input = local.stdin().unwrap();
+    writeln!(input, "{}", 206 << 20).unwrap();
+    wait_for_returns(2);
+    writeln!(input).unwrap();
+    assert_eq!(local.finish(WAIT_TIMEOUT).unwrap().code, 0);
+    idle.run_to_success();
 }
 
 /// A fork bomb stops at its family's task limit. It gets `EAGAIN` as it would at home, failed forks leave no processes
@@ -91,19 +126,29 @@ impl ResourceHog {
         ResourceHog { running, stdin, body }
     }
 
+    fn run_to_success(mut self) {
+        self.send_line("go");
+        let finished = self.running.finish(WAIT_TIMEOUT).unwrap();
+        assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.stderr));
+    }
+
     fn send_line(&mut self, line: &str) {
         writeln!(self.stdin, "{line}").unwrap();
     }
 }
 
-/// A script that allocates memory until it is killed.
+/// A script that allocates more memory than its guest allows. Its system calls keep it from outrunning a warden that
+/// waits for a CPU.
 const MEMORY_EATER: &str = r#"
 import sys
 print("ready", flush=True)
 sys.stdin.readline()
 eaten = []
-while True:
+for _ in range(320):
     eaten.append(b"x" * (1 << 20))
+    sys.stdout.write(".")
+    sys.stdout.flush()
+assert all(block == b"x" * (1 << 20) for block in eaten)
 "#;
 
 /// A script that forks until that fails, kills its children, and checks that no other child exists.
@@ -131,8 +176,7 @@ except ChildProcessError:
 sys.stdin.readline()
 "#;
 
-/// Exit status that a shell reports for SIGKILL: 128 + 9.
-const KILLED: i32 = 137;
+const LOST: i32 = 75;
 
 /// Value of `--guest-memory`: the limit for all bodies at the guest.
 const GUEST_MEMORY: &str = "192M";

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,8 @@ use cluster_tests::lab::{
 };
 use cluster_tests::support::{self, WAIT_TIMEOUT, location_and_state, migrate, no_process_is_away, wait_for};
 use inner_loops::text::count_lines;
+use transport::NodeId;
+use transport::identity::NodeIdentity;
 
 /// Starts a cluster of `count` nodes that is checked for leaks when the test ends.
 pub(crate) fn cluster(backend: Backend, count: u8) -> LeakCheckedLab {
@@ -23,7 +25,8 @@ pub(crate) fn cluster_with(backend: Backend, count: u8, start: impl FnOnce(&Lab)
     let lab = Lab::new(backend, count).unwrap();
     start(&lab);
     let mount_counts = count_mounts(&lab);
-    LeakCheckedLab { lab: Some(lab), groups, mount_counts }
+    let node_ids = node_ids(&lab);
+    LeakCheckedLab { lab: Some(lab), groups, mount_counts, node_ids }
 }
 
 /// The lab of one test. When dropped after a successful test, it checks that exited programs left nothing at the nodes,
@@ -34,6 +37,8 @@ pub(crate) struct LeakCheckedLab {
     groups: BTreeSet<PathBuf>,
     /// Number of mounts at each node when the test started.
     mount_counts: Vec<usize>,
+    /// The IDs that the nodes have had. A node that joins again gets a new one.
+    node_ids: Vec<NodeId>,
 }
 
 impl Deref for LeakCheckedLab {
@@ -71,16 +76,33 @@ impl Drop for LeakCheckedLab {
         }
         assert_eq!(count_mounts(&lab), self.mount_counts, "the number of mounts at the nodes has changed");
         let traces = lab.host_resources().unwrap();
+        self.node_ids.extend(node_ids(&lab));
+        assert!(!self.node_ids.is_empty(), "no node has a certificate");
         drop(lab);
         let leaked = traces.remaining_after(support::WAIT_TIMEOUT);
         assert!(leaked.is_empty(), "leaked on this machine: {leaked:?}");
-        // Cgroups of concurrent tests are either in use or about to be removed.
         let leaked = || -> Vec<PathBuf> {
             let new = control_groups().into_iter().filter(|group| !self.groups.contains(group));
-            new.filter(|group| is_cgroup_empty(group)).collect()
+            new.filter(|group| !is_foreign_cgroup(group, &self.node_ids) && is_cgroup_empty(group)).collect()
         };
         wait_for(&format!("removal of the cgroups {:?}", leaked()), || leaked().is_empty());
     }
+}
+
+/// Returns the IDs of the nodes that have joined a cluster.
+fn node_ids(lab: &Lab) -> Vec<NodeId> {
+    let certificates = lab.nodes().iter().filter_map(|node| node.read_file(CERTIFICATE_FILE).ok());
+    certificates
+        .filter_map(|pem| NodeIdentity::id_from_certificate(&String::from_utf8_lossy(&pem)).ok())
+        .collect()
+}
+
+/// Returns whether a cgroup's path names another test process, or a node that is not among `nodes`.
+fn is_foreign_cgroup(group: &Path, nodes: &[NodeId]) -> bool {
+    let path = group.to_string_lossy();
+    let owner = |prefix: &str| path.split_once(prefix).and_then(|(_, rest)| rest.split('-').next());
+    owner("/homing-lab-").is_some_and(|pid| pid.parse::<u32>() != Ok(std::process::id()))
+        || owner("/homing-guest-").is_some_and(|id| !nodes.iter().map(NodeId::to_string).any(|own| own == id))
 }
 
 fn count_mounts(lab: &Lab) -> Vec<usize> {
@@ -136,18 +158,11 @@ impl<'a> Ledger<'a> {
         wait_for("the home warden to exit", || self.lab.node(1).home_wardens().is_empty());
     }
 
-    /// Observes the program for `time` and returns the longest gap between two records.
-    pub(crate) fn longest_gap(&self, time: Duration) -> Duration {
-        let (started, mut last, mut seen, mut longest) = (Instant::now(), Instant::now(), 0, Duration::ZERO);
-        while started.elapsed() < time {
-            let written = self.written();
-            if written != seen {
-                longest = longest.max(last.elapsed());
-                (seen, last) = (written, Instant::now());
-            }
-            thread::sleep(Duration::from_millis(1));
-        }
-        longest.max(last.elapsed())
+    /// Lets a fault last for `time`, and asserts that the program still makes progress under it.
+    #[track_caller]
+    pub(crate) fn assert_runs_after(&self, time: Duration) {
+        thread::sleep(time);
+        self.wait_for_progress();
     }
 
     /// Migrates the program once more, brings it home and stops it. Asserts that its output is correct and that nothing
@@ -173,6 +188,8 @@ impl<'a> Ledger<'a> {
         });
     }
 }
+
+const CERTIFICATE_FILE: &str = "/var/lib/homing/identity/node.crt";
 
 /// Time allowed for a family's resources to be released after it exits.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -16,6 +16,7 @@ mod during_migration;
 mod exhaustion;
 mod extra_connections;
 mod fixture;
+mod guest_signals;
 mod identity;
 mod idle;
 mod kill_case;
@@ -25,6 +26,7 @@ mod paths;
 mod power_loss;
 mod pressure;
 mod service;
+mod shutdown;
 mod storm;
 mod upgrade;
 mod warden_failures;
@@ -36,7 +38,11 @@ use cluster_tests::lab::Backend;
 use cluster_tests::support::{is_full, on_backends};
 
 fn main() -> ExitCode {
-    let tests = Tests::new();
+    let tests = Tests::new().on(
+        Backend::Namespaces,
+        "a_guest_that_runs_out_of_memory_sends_programs_home",
+        exhaustion::a_guest_that_runs_out_of_memory_sends_programs_home,
+    );
     let tests = [
         (
             "a_program_survives_its_home_agent",
@@ -101,6 +107,11 @@ fn main() -> ExitCode {
             "an_oom_kill_at_the_guest_hits_only_the_offender",
             exhaustion::an_oom_kill_at_the_guest_hits_only_the_offender,
         ),
+        (
+            "a_signal_from_the_guest_machine_is_a_loss",
+            guest_signals::a_signal_from_the_guest_machine_is_a_loss,
+        ),
+        ("only_a_shutdown_of_the_machine_evicts", shutdown::only_a_shutdown_of_the_machine_evicts),
         ("a_fork_bomb_is_contained_at_the_guest", exhaustion::a_fork_bomb_is_contained_at_the_guest),
         (
             "a_program_stays_when_the_target_runs_out_of_memory",
@@ -160,6 +171,8 @@ fn main() -> ExitCode {
         "a_slow_link_does_not_freeze_a_program_for_long",
         bad_links::a_slow_link_does_not_freeze_a_program_for_long,
     );
+    let tests =
+        add(tests, RATE_LIMIT_TOOLS, "a_drain_accepts_a_long_pause", bad_links::a_drain_accepts_a_long_pause);
     let tests = add(
         tests,
         MTU_TOOLS,

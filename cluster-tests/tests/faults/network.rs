@@ -71,10 +71,10 @@ pub(crate) fn an_outage_longer_than_the_lease_terminates_the_job(backend: Backen
         thread::sleep(Duration::from_millis(300));
         usage(body).unwrap().own.user > before
     };
-    assert!(is_running());
-    let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
+    wait_for("the body to compute", is_running);
     let cut_at = Instant::now();
-    wait_for("the body to freeze", || !is_running() && !is_running());
+    let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
+    wait_for("the body to freeze", || has_paused_a_family(lab.node(2)) && !is_running());
     let frozen_after = cut_at.elapsed();
     println!("the body was frozen {frozen_after:.1?} after the link was cut");
     assert!(frozen_after >= Duration::from_secs(14), "the body was frozen too early");
@@ -85,8 +85,8 @@ pub(crate) fn an_outage_longer_than_the_lease_terminates_the_job(backend: Backen
     spinner.wait_for_output(WAIT_TIMEOUT, |output| output == b"heard\n").unwrap();
 
     // The link stays down beyond the lease.
-    let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
     let cut_at = Instant::now();
+    let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
     let finished = spinner.finish(WAIT_TIMEOUT).unwrap();
     println!("the job exited {:.1?} after the link was cut", cut_at.elapsed());
     assert_eq!(finished.code, JOB_LOST, "{}", lab.node(1).logs());
@@ -208,6 +208,11 @@ pub(crate) fn migration_survives_packet_loss(backend: Backend) {
         drop(fault);
         ledger.finish_and_verify();
     }
+}
+
+/// Returns whether a warden of this guest has paused its family because home was silent.
+pub(crate) fn has_paused_a_family(guest: &LabNode) -> bool {
+    guest.logs().contains("pausing the family")
 }
 
 /// Waits until the records that were in flight when the link was cut have arrived, and returns the record count.

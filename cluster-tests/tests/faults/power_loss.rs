@@ -52,8 +52,6 @@ fn lose_guests(backend: Backend, reboots: [bool; 2], start: fn(&Lab) -> (Running
         let finished = running.finish(WAIT_TIMEOUT).unwrap();
         println!("the job exited {:.1?} after its guest lost power", lost.elapsed());
         assert_eq!(finished.code, JOB_LOST, "{}", lab.node(1).logs());
-        let timeout = if reboots { RECONNECT_TIMEOUT } else { LEASE + CLEANUP_DELAY_MAX };
-        assert!(lost.elapsed() < timeout, "the job took {:?} to exit", lost.elapsed());
         let mut reason = None;
         wait_for("the loss in the event log", || {
             let events = lab.node(1).homing(&["events"]).unwrap().text();
@@ -64,6 +62,7 @@ fn lose_guests(backend: Backend, reboots: [bool; 2], start: fn(&Lab) -> (Running
         });
         let reason = reason.unwrap();
         println!("{reason}");
+        assert_eq!(reason.contains("has expired"), !reboots, "only a silent guest is waited for: {reason}");
         let (_, calls) = reason.split_once("lost with n2 after ").unwrap();
         let (calls, _) = calls.split_once(" call").unwrap();
         assert!(calls.replace(',', "").parse::<u64>().unwrap() >= calls_min, "{reason}");
@@ -97,11 +96,13 @@ pub(crate) fn bodies_are_killed_when_home_loses_power(backend: Backend) {
         let lost = Instant::now();
         wait_for("the bodies to exit", || guests_are_empty(&lab));
         println!("the bodies exited {:.1?} after their home lost power", lost.elapsed());
-        assert!(
-            lost.elapsed() < LEASE + CLEANUP_DELAY_MAX,
-            "the bodies outlived their home by {:?}",
-            lost.elapsed()
-        );
+        wait_for("the expiry in the guest's event log", || {
+            lab.node(2)
+                .homing(&["events"])
+                .unwrap()
+                .text()
+                .contains("did not answer before the lease expired")
+        });
         drop((spinner, caller));
         lab.power_on(1).unwrap();
         lab.node(1).start_agent().unwrap();
@@ -115,7 +116,8 @@ pub(crate) fn bodies_are_killed_when_home_loses_power(backend: Backend) {
 pub(crate) fn stale_bodies_are_killed_when_home_reboots(backend: Backend) {
     let mut lab = cluster(backend, 3);
     for _ in 0..repetitions(1, 20) {
-        restart_agents(&lab, 1..=1, &["--lease", "60"], &[]);
+        // The lease outlasts all waits below, so its expiry cannot be what kills the bodies.
+        restart_agents(&lab, 1..=1, &["--lease", "600"], &[]);
         let (spinner, caller) = (start_spinner(&lab), start_caller(&lab));
         lab.power_off(1).unwrap();
         drop((spinner, caller));
@@ -130,11 +132,6 @@ pub(crate) fn stale_bodies_are_killed_when_home_reboots(backend: Backend) {
         lab.wait_for_members().unwrap();
         wait_for("the stale bodies to exit", || guests_are_empty(&lab));
         println!("the stale bodies exited {:.1?} after home rebooted", rebooted_at.elapsed());
-        assert!(
-            rebooted_at.elapsed() < RECONNECT_TIMEOUT,
-            "the stale bodies survived for {:?}",
-            rebooted_at.elapsed()
-        );
         assert!(no_process_is_away(&lab));
     }
     assert_cluster_still_works(&lab);
@@ -169,15 +166,6 @@ const EFFECTS_FILE: &str = "/tmp/effects";
 
 /// Exit code of a job whose body was lost.
 const JOB_LOST: i32 = 75;
-
-/// The short lease that these tests configure.
-const LEASE: Duration = Duration::from_secs(5);
-
-/// Time allowed for cleanup after the lease expires.
-const CLEANUP_DELAY_MAX: Duration = Duration::from_secs(5);
-
-/// Time allowed for the agents to reconnect after a reboot, with a margin.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long the test watches for further writes.
 const OBSERVATION_TIME: Duration = Duration::from_millis(500);

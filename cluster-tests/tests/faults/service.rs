@@ -1,7 +1,5 @@
 //! A service manager restarts the agent while programs are away and jobs are running.
 
-use std::time::Duration;
-
 use cluster_tests::lab::{Backend, KillMode, LabNode, Program, RunningProgram, Unit, User, homing};
 use cluster_tests::support::{WAIT_TIMEOUT, location_and_state, migrate, wait_for};
 use machine::cgroup::KILL_MODE_ENV_VAR;
@@ -30,7 +28,7 @@ fn check_restart(backend: Backend, mode: KillMode, env: &[(&str, &str)]) {
         [1, 2].map(|number| (lab.node(number), Unit::new(mode).unwrap())).into();
     for service @ (node, unit) in &services {
         unit.add_process(node.agent_pid().unwrap()).unwrap();
-        restart_service(service, env);
+        restart_service(service, env, || {});
     }
     lab.wait_for_members().unwrap();
 
@@ -51,13 +49,10 @@ fn check_restart(backend: Backend, mode: KillMode, env: &[(&str, &str)]) {
         })
         .collect();
     wait_for("the jobs to start", || jobs.iter().all(|job| homing_output(&lab, &["logs", job]) == "begun"));
-    home.write_file(MEASURE_FILE, b"").unwrap();
-    wait_for("all programs to start measuring", || {
-        home.run(&["sh", "-c", COUNT_MEASURING_COMMAND]).unwrap().text() == "6"
-    });
+    wait_for_answers(home, "start");
 
-    for service in &services {
-        restart_service(service, env);
+    for service @ (node, _) in &services {
+        restart_service(service, env, || wait_for_answers(home, node.name()));
     }
     lab.wait_for_members().unwrap();
     for (program, at) in away.iter().zip(["n2", "n2", "n3"]) {
@@ -75,17 +70,24 @@ fn check_restart(backend: Backend, mode: KillMode, env: &[(&str, &str)]) {
         (code, homing_output(&lab, &["logs", job]))
     });
     for (code, text) in results.chain(jobs.collect::<Vec<_>>()) {
-        let longest = text.lines().last().and_then(|line| line.parse().ok()).map(Duration::from_secs_f64);
-        println!("exit code {code}, longest pause {longest:.1?}");
         assert_eq!(code, 0, "{text}");
-        assert!(longest.is_some_and(|longest| longest < PAUSE_MAX), "{text}");
+        assert!(text.ends_with("finished"), "{text}");
     }
 }
 
+/// Waits until all six programs have shown that they run, by answering this step of [`SCRIPT`].
+fn wait_for_answers(home: &LabNode, step: &str) {
+    home.write_file(&format!("/tmp/request-{step}"), b"").unwrap();
+    wait_for(&format!("all programs to answer step {step}"), || {
+        home.run(&["ls", "/tmp"]).unwrap().text().matches(&format!("answer-{step}-")).count() == 6
+    });
+}
+
 /// Restarts an agent as a service manager would.
-fn restart_service((node, unit): &(&LabNode, Unit), env: &[(&str, &str)]) {
+fn restart_service((node, unit): &(&LabNode, Unit), env: &[(&str, &str)], while_stopped: impl FnOnce()) {
     unit.stop(node.agent_pid().unwrap()).unwrap();
     wait_for("the agent to exit", || node.agent_pid().is_none());
+    while_stopped();
     node.start_agent_with(&[], env).unwrap();
     unit.add_process(node.agent_pid().unwrap()).unwrap();
 }
@@ -96,26 +98,18 @@ fn homing_output(lab: &LeakCheckedLab, command: &[&str]) -> String {
 
 const UNIT: &str = include_str!("../../../node-agent/homing.service");
 
-/// A script that prints its longest pause since the measure file appeared. The files that it polls are at home.
+/// A script that answers a request at its start, and one while each agent is stopped. Its files are at home.
 const SCRIPT: &str = r#"
 import os, sys, time
+def wait_for(path):
+    while not os.path.exists(path):
+        time.sleep(0.01)
 print("begun", flush=True)
-while not os.path.exists("/tmp/measure"):
-    time.sleep(0.01)
-open(f"/tmp/measures-{sys.argv[1]}-{os.getpid()}", "w").close()
-longest, last = 0, time.monotonic()
-while not os.path.exists("/tmp/enough"):
-    time.sleep(0.005)
-    now = time.monotonic()
-    longest, last = max(longest, now - last), now
-print(longest)
+for step in ("start", "n1", "n2"):
+    wait_for(f"/tmp/request-{step}")
+    open(f"/tmp/answer-{step}-{sys.argv[1]}-{os.getpid()}", "w").close()
+wait_for("/tmp/enough")
+print("finished")
 "#;
 
-const MEASURE_FILE: &str = "/tmp/measure";
-
-const COUNT_MEASURING_COMMAND: &str = "ls /tmp | grep -c measures-";
-
 const STOP_FILE: &str = "/tmp/enough";
-
-/// Longest allowed pause. No program should pause at all, but a busy machine adds delays.
-const PAUSE_MAX: Duration = Duration::from_millis(500);

@@ -19,8 +19,7 @@ pub(crate) fn a_rolling_upgrade_does_not_affect_programs(backend: Backend) {
         for number in [3, 1, 2] {
             let node = lab.node(number);
             kill(node.agent_pid().unwrap());
-            let gap = ledger.longest_gap(OBSERVATION_TIME);
-            assert!(gap < GAP_MAX, "the program stalled for {gap:?}");
+            ledger.assert_runs_after(OBSERVATION_TIME);
             wait_for("the agent to exit", || node.agent_pid().is_none());
             node.start_agent_with(&["--speak-version", newest], &[]).unwrap();
             lab.wait_for_members().unwrap();
@@ -31,7 +30,7 @@ pub(crate) fn a_rolling_upgrade_does_not_affect_programs(backend: Backend) {
                 migrate(&lab, ledger.pid(), to);
                 ledger.wait_for_progress();
             }
-            println!("n{number} runs protocol version {newest}: longest gap between records {gap:.1?}");
+            println!("n{number} runs protocol version {newest}");
         }
     }
     ledger.finish_and_verify();
@@ -43,6 +42,3 @@ const NEWER_VERSION: &str = "2";
 
 /// How long the program is observed while an agent is down.
 const OBSERVATION_TIME: Duration = Duration::from_millis(500);
-
-/// Longest allowed pause. The program should not pause at all, but a busy machine adds delays.
-const GAP_MAX: Duration = Duration::from_millis(500);

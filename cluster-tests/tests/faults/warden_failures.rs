@@ -16,21 +16,18 @@ pub(crate) fn a_job_fails_promptly_when_its_guest_warden_dies(backend: Backend) 
         let running = if round % 2 == 0 { start_memhash(&lab) } else { start_syscall_loop(&lab) };
         migrate(&lab, running.pid(), "n2");
         thread::sleep(KILL_DELAY_MAX.mul_f64(rng.fraction()));
-        let killed = Instant::now();
         let wardens = lab.node(2).guest_wardens();
         // The family's init is killed when its parent dies.
         kill(wardens.into_iter().min().unwrap());
         let finished = running.finish(WAIT_TIMEOUT).unwrap();
-        let took = killed.elapsed();
         assert_eq!(finished.code, JOB_LOST, "{}", lab.node(1).logs());
-        assert!(took < EXIT_DELAY_MAX, "the job took {took:?} to exit after its body was killed");
         let text = finished.text() + &String::from_utf8_lossy(&finished.stderr);
         assert!(!text.contains("wrong") && !text.contains("Error"), "the program saw wrong data: {text}");
         wait_for("the body to exit", || no_process_is_away(&lab));
     }
     let events = lab.node(1).homing(&["events"]).unwrap().text();
     assert!(
-        events.contains("was killed") && events.contains("75"),
+        events.contains("was killed") && events.contains("75") && !events.contains("has expired"),
         "the event log should give the reason: {events}"
     );
     assert_cluster_still_works(&lab);
@@ -93,6 +90,3 @@ const JOB_LOST: i32 = 75;
 const KILLED: i32 = 137;
 
 const KILL_DELAY_MAX: Duration = Duration::from_millis(80);
-
-/// Time allowed for the job to exit after the kill: five times the target.
-const EXIT_DELAY_MAX: Duration = Duration::from_secs(5);

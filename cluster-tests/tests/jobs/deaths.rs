@@ -169,6 +169,10 @@ pub(crate) fn a_home_reports_lost_jobs_and_resumes_after_power_loss(backend: Bac
     session.lab.node(2).start_agent().unwrap();
     assert_eq!(session.wait(&lost), 75, "{}", session.logs());
     assert!(session.job_json(&lost)["note"].as_str().unwrap().contains("restarted"));
+    for flag in ["--all", "--usage"] {
+        let table = session.homing(&format!("jobs {lost} {flag}")).text();
+        assert!(table.contains("lost") && !table.contains(" 0 B"), "unknown usage is shown as zero: {table}");
+    }
     assert_eq!((session.wait(&restarting), session.wait(&next)), (0, 0));
     assert_eq!(session.homing(&format!("logs {next}")).text(), "next");
     bystander.finish(&session);

@@ -73,7 +73,8 @@ pub(crate) fn jobs_wait_with_a_reason_while_the_disk_is_full(backend: Backend) {
     // Now the job record fits but not all of the output. The exit status must still be reported.
     assert_eq!(session.wait(&job), 4, "{}", session.logs());
     let logs = session.homing(&format!("logs {job}"));
-    assert!(String::from_utf8_lossy(&logs.stderr).contains("could not be kept"), "{logs:?}");
+    let warnings = String::from_utf8_lossy(&logs.stderr).matches("could not be kept").count();
+    assert_eq!((logs.code, warnings), (3, 1), "{logs:?}");
 }
 
 pub(crate) fn job_files_and_batch_files_are_run(backend: Backend) {

@@ -22,7 +22,10 @@ mod scripts;
 mod servers;
 mod session;
 mod sharing;
+mod slurm;
+mod stored_scripts;
 mod streams;
+mod termination;
 
 fn main() -> ExitCode {
     let tests: [Test; 23] = [
@@ -91,6 +94,15 @@ fn main() -> ExitCode {
     let tests = on_backends(tests, &[], name, admin::drain_waits_until_the_machine_can_be_rebooted);
     let name = "scripts_run_with_their_directives";
     let tests = on_backends(tests, &[], name, scripts::scripts_run_with_their_directives);
+    let name = "a_stopped_job_handles_its_sigterm";
+    let tests = on_backends(tests, &[], name, termination::a_stopped_job_handles_its_sigterm);
+    let name = "an_orderly_reboot_of_its_home_loses_or_restarts_a_job";
+    let tests =
+        on_backends(tests, &[], name, termination::an_orderly_reboot_of_its_home_loses_or_restarts_a_job);
+    let name = "a_job_runs_the_script_that_was_submitted";
+    let tests = on_backends(tests, &[], name, stored_scripts::a_job_runs_the_script_that_was_submitted);
+    let name = "a_slurm_script_gets_slurms_variables";
+    let tests = on_backends(tests, &[], name, slurm::a_slurm_script_gets_slurms_variables);
     let name = "failed_tasks_are_found_and_run_again";
     let mut tests = on_backends(tests, &[], name, scripts::failed_tasks_are_found_and_run_again);
     if is_full() {
@@ -103,6 +115,12 @@ fn main() -> ExitCode {
     let tests = on_backends(tests, &[], name, sharing::prefetched_tasks_wait_again_when_tasks_become_long);
     let name = "each_task_has_its_own_gpus_across_agent_restarts";
     let tests = on_backends(tests, &[], name, sharing::each_task_has_its_own_gpus_across_agent_restarts);
+    let tests = match env::var_os("HOMING_ANOTHER_VERSION") {
+        Some(release) => tests.on_namespaces("scripts_run_in_a_cluster_with_another_version", move || {
+            stored_scripts::with_another_version(release.as_ref());
+        }),
+        None => tests,
+    };
     // This test runs in containers by default, and on namespaces only in a full run or if `HOMING_LAB` selects them.
     let name = "five_raft_servers_stay_consistent_under_faults";
     let tests = tests.on_if_installed(

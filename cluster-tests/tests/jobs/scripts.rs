@@ -26,8 +26,8 @@ pub(crate) fn scripts_run_with_their_directives(backend: Backend) {
         "{submitted:?}"
     );
     let job = submitted.text();
-    for index in [1, 2, 5] {
-        let expected = format!("{job}_{index} {index} 3 1\ne\n");
+    for (number, index) in (job.parse::<u64>().unwrap() + 1..).zip([1, 2, 5]) {
+        let expected = format!("{number} {index} 3 1\ne\n");
         assert_eq!(session.read_file(&format!("fit-{job}-{index}.log")), expected);
     }
 
@@ -142,6 +142,6 @@ fn listed_ids(session: &UserSession, arguments: &str) -> Vec<String> {
     listed["jobs"].as_array().unwrap().iter().map(|row| row["id"].as_str().unwrap().to_owned()).collect()
 }
 
-fn stderr(output: &ProgramOutput) -> String {
+pub(crate) fn stderr(output: &ProgramOutput) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }

@@ -90,7 +90,7 @@ pub(crate) fn a_move_from_a_guest_fails_if_the_process_ends_meanwhile(backend: B
         migrate(&lab, running.pid(), "n2");
         let move_command = home.start_homing(&["move", &running.pid().to_string(), to]).unwrap();
         let warden = suspended_warden(home);
-        lab.node(2).bodies().unwrap().into_iter().for_each(kill);
+        kill(running.outer_pid());
         resume(warden);
         let finished = move_command.finish(WAIT_TIMEOUT).unwrap();
         let errors = String::from_utf8_lossy(&finished.stderr);

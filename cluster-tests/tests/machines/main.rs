@@ -4,9 +4,11 @@
 //! profile for its longer timeouts.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
+mod logout;
 mod nfs;
 mod node;
 mod package;
+mod reboot;
 mod round_trip;
 mod systemd;
 mod tutorial;
@@ -48,7 +50,7 @@ fn main() -> ExitCode {
         None => tests,
     };
     let tests = tests.on_if_installed(
-        &["systemctl", "dpkg-shlibdeps"],
+        &["systemctl", "dpkg-shlibdeps", "dbus-daemon"],
         Backend::Containers,
         "the_package_is_installed_upgraded_under_load_and_purged",
         package::install_upgrade_and_purge,

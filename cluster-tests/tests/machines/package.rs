@@ -1,5 +1,5 @@
-//! The life of the Debian package on three machines with systemd: the tutorial, which installs it, then upgrade,
-//! removal and purge.
+//! The life of the Debian package on three machines with systemd: the tutorial, which installs it, then a reboot,
+//! a logout, upgrade, removal and purge.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -14,7 +14,7 @@ use cluster_tests::lab::{Backend, homing};
 use cluster_tests::support::wait_for;
 use serde_json::Value;
 
-use super::tutorial;
+use super::{logout, reboot, tutorial};
 
 pub(crate) fn install_upgrade_and_purge(_: Backend) {
     let lab = SystemdLab::start(&["alpha", "bravo", "charlie"], CPU_QUOTA, &DEPENDENCIES).unwrap();
@@ -26,6 +26,7 @@ pub(crate) fn install_upgrade_and_purge(_: Backend) {
         root(machine, &format!("id {USER} || useradd --non-unique --uid 2345 --user-group {USER}"));
         root(machine, &format!("ln -s {SHARED_DIR}/1/homing_*.deb ."));
     });
+    logout::start_logind(charlie);
     tutorial::play(&BTreeMap::from([("alpha", alpha), ("bravo", bravo), ("charlie", charlie)]));
     check_contents(alpha);
     wait_for("three Raft servers to vote", || {
@@ -40,6 +41,9 @@ pub(crate) fn install_upgrade_and_purge(_: Backend) {
     on_all(&lab, |machine| {
         root(machine, "systemctl is-enabled homing; systemctl is-active homing-guests");
     });
+
+    reboot::workers_survive(alpha, bravo);
+    logout::semaphores_survive(charlie);
 
     let job = user(alpha, &format!("homing submit -- perl {SHARED_DIR}/workers.pl {WORKERS}"));
     let pid = wait_until_spread(alpha);
@@ -87,6 +91,7 @@ fn check_contents(machine: &SystemdContainer) {
     for file in [
         "/bin/homing",
         "/lib/systemd/system/homing-guests.service",
+        "/lib/systemd/logind.conf.d/homing.conf",
         "/share/man/man1/homing-submit.1.gz",
         "/_homing",
         "/homing.fish",
@@ -181,12 +186,12 @@ fn on_all(lab: &SystemdLab, action: impl Fn(&SystemdContainer) + Sync) {
 }
 
 #[track_caller]
-fn root(machine: &SystemdContainer, script: &str) -> String {
+pub(crate) fn root(machine: &SystemdContainer, script: &str) -> String {
     output_of(machine, "root", script)
 }
 
 #[track_caller]
-fn user(machine: &SystemdContainer, script: &str) -> String {
+pub(crate) fn user(machine: &SystemdContainer, script: &str) -> String {
     output_of(machine, USER, script)
 }
 
@@ -232,7 +237,7 @@ const DEPENDENCIES: [&str; 4] = ["libc6", "libgcc-s1", "passwd", "procps"];
 const CPU_QUOTA: &str = "0.6";
 
 /// The user of the tutorial.
-const USER: &str = "ana";
+pub(crate) const USER: &str = "ana";
 const WORKERS: usize = 6;
 const TOTAL_PER_ROUND: u64 = 500_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);

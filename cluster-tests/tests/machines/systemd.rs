@@ -10,7 +10,7 @@ use cluster_tests::lab::{
     AGENT_LOG, Backend, Lab, LabNode, Program, RunningProgram, User, homing, programs_dir,
 };
 use cluster_tests::programs::HostileProgram;
-use cluster_tests::support::{WAIT_TIMEOUT, migrate, try_to_migrate, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, home_return_reasons, migrate, try_to_migrate, wait_for};
 use cluster_tests::upgrade::Installation;
 
 /// `n2` has systemd and is the guest: first with an agent that was started by hand, then with the units.
@@ -59,7 +59,12 @@ pub(crate) fn delegation(ground: Backend) {
     let refusal = try_to_migrate(&lab, large.running.pid(), "n2").unwrap_err();
     assert!(refusal.contains(" MiB free, the program needs "), "{refusal}");
     writeln!(guest.input, "grow").unwrap();
-    assert_eq!(guest.running.finish(WAIT_TIMEOUT).unwrap().code, 128 + 9);
+    // An emulated machine sends memory slowly.
+    guest.running.wait_for_output(5 * WAIT_TIMEOUT, |output| output.ends_with(b"ready\n")).unwrap();
+    assert_eq!(guest.ask("check"), "ok");
+    wait_for("the program to come home for memory", || {
+        home_return_reasons(&lab).iter().any(|reason| reason.contains("more memory than"))
+    });
     wait_for("the removal of the family's group and of the scope", || shell(node, ALL_GROUPS).is_empty());
     wait_for("a new main process of the unit", || {
         shell(node, "systemctl show --value --property=MainPID homing-guests") != "0"

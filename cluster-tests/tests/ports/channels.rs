@@ -132,6 +132,35 @@ pub(crate) fn direct_channels_lose_no_data_on_outages_kills_or_outside_writes() 
     }
 }
 
+/// A call is partly done when its peer makes the channel fall back, or migrates.
+pub(crate) fn a_transfer_outlasts_its_direct_channel() {
+    let lab = lab(3);
+    for (kind, bytes, peer_target) in [
+        ("pipe", 200_000, None),
+        ("pipe", 1_000_000, Some("home")),
+        ("socket", 1_000_000, Some("n2")),
+        ("waitall", 400_000, Some("home")),
+        ("reopen", 200_000, None),
+    ] {
+        let mut running =
+            start(lab.node(1), &format!("exec python3 -S /tmp/whole_transfers.py {kind} {bytes}"));
+        await_output(&running, "ready");
+        let writer = running.pid();
+        let reader: u32 = output_text(&running).split(' ').next().unwrap().parse().unwrap();
+        migrate(&lab, writer, "n2");
+        migrate(&lab, reader, "n3");
+        await_channels(&lab, 1);
+        writeln!(running.stdin().unwrap()).unwrap();
+        await_output(&running, "halfway");
+        let peer = if kind == "waitall" { writer } else { reader };
+        peer_target.inspect(|node| migrate(&lab, peer, node));
+        output(lab.node(1), &format!("kill -USR1 {peer}"));
+        let (code, text) = finish(running);
+        assert!(code == 0 && text.ends_with("complete"), "{kind}, {bytes} bytes: {text}");
+        await_channels(&lab, 0);
+    }
+}
+
 /// A third process has written to the pipe and still has it open when the direct channel falls back, as any `echo` may
 /// on a busy machine.
 pub(crate) fn slow_outsiders() {
@@ -162,7 +191,7 @@ pub(crate) fn slow_outsiders() {
         let position = received.iter().position(|line| *line == "outsider").unwrap();
         received.remove(position);
         assert_eq!(received, lines);
-        assert!(stays || position == lines.len(), "the outsider's line is at {position}");
+        assert_eq!(position, lines.len(), "the position of the outsider's line");
     }
 }
 

@@ -46,6 +46,10 @@ fn main() -> ExitCode {
             "direct_channels_lose_no_data_on_outages_kills_or_outside_writes",
             channels::direct_channels_lose_no_data_on_outages_kills_or_outside_writes,
         )
+        .on_namespaces(
+            "a_transfer_outlasts_its_direct_channel",
+            channels::a_transfer_outlasts_its_direct_channel,
+        )
         .on_namespaces("direct_ways_keep_their_bytes_ahead_of_a_slow_outsider", channels::slow_outsiders)
         .on_namespaces(
             "a_server_with_direct_channels_survives_an_unreachable_client",

@@ -109,10 +109,12 @@ pub(crate) fn the_caches_give_way_while_memory_is_short(backend: Backend) {
     };
     let is_store_empty = || shell("cat /run/homing/wardens/pages/usage | wc -c") == "0";
     wait_for_answers(true);
-    // Writing in place leaves no moment at which the file is incomplete.
+    // With much less than a twentieth available, the guest would send the program home.
     shell(
-        r"sed '/^MemAvailable/s/[0-9]/0/g' /tmp/meminfo >/tmp/short; cp /tmp/meminfo /tmp/enough; cat /tmp/short 1<>/tmp/meminfo",
+        r#"awk '/^MemTotal/ { total = $2 } /^MemAvailable/ { sub($2, sprintf("%" length($2) "d", total / 20)) } 1' /tmp/meminfo >/tmp/short"#,
     );
+    // Writing in place leaves no moment at which the file is incomplete.
+    shell(r"cp /tmp/meminfo /tmp/enough; cat /tmp/short 1<>/tmp/meminfo");
     wait_for_answers(false);
     wait_for("an empty page store", is_store_empty);
     shell("cat /tmp/enough 1<>/tmp/meminfo");

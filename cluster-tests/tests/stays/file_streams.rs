@@ -12,7 +12,7 @@ use crate::file_cache::{finish, start_script};
 const SCRIPT: &str = include_str!("../../programs/file_streams.py");
 
 /// Waits until the guest has answered many calls of a process. Before Linux 6.8, home makes no snapshots or grants.
-fn wait_for_answers(lab: &Lab, pid: u32, count: u64) {
+pub(crate) fn wait_for_answers(lab: &Lab, pid: u32, count: u64) {
     wait_for("answers at the guest", || {
         let (answered, forwarded) = call_counts(lab, pid);
         (if has_snapshots_and_grants() { answered } else { forwarded }) > count

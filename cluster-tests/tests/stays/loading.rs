@@ -29,8 +29,11 @@ impl Shell {
     fn run(&mut self, command: &str) -> String {
         let before = self.running.output_so_far().len();
         writeln!(self.stdin, "{command}\necho \"$? done\"").unwrap();
-        self.running.wait_for_output(WAIT_TIMEOUT, |output| output[before..].ends_with(b" done\n")).unwrap();
-        String::from_utf8_lossy(&self.running.output_so_far()[before..]).into_owned()
+        let waited =
+            self.running.wait_for_output(WAIT_TIMEOUT, |output| output[before..].ends_with(b" done\n"));
+        let output = String::from_utf8_lossy(&self.running.output_so_far()[before..]).into_owned();
+        assert!(waited.is_ok(), "{command}\nhas not ended ({:?}) after this output:\n{output}", waited.err());
+        output
     }
 
     fn finish(self, lab: &Lab) {

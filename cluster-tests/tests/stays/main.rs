@@ -5,6 +5,7 @@ mod after_return;
 mod baseline;
 mod confined;
 mod file_cache;
+mod file_sharing;
 mod file_streams;
 mod home_view;
 mod hostile;
@@ -97,6 +98,11 @@ fn main() -> ExitCode {
             "a_copy_is_exact_through_migrations_and_stops",
             file_streams::a_copy_is_exact_through_migrations_and_stops,
         )
+        .on_namespaces("a_cached_directory_is_complete_after_a_rewind", file_sharing::check_rewind)
+        .on_namespaces("a_cached_file_reports_its_deletion_to_watchers", || file_sharing::check(&["delete"]))
+        .on_namespaces("a_cached_file_never_refuses_a_nonblocking_writer", || file_sharing::check(&["touch"]))
+        .on_namespaces("a_cached_answer_never_overtakes_a_write", || file_sharing::check(&["hand_over"]))
+        .on_namespaces("a_terminated_writer_leaves_whole_records", || file_sharing::check(&["terminate"]))
         .on(Backend::Namespaces, "a_shared_offset_stays_at_home", file_streams::a_shared_offset_stays_at_home)
         .on(
             Backend::Namespaces,
@@ -209,6 +215,11 @@ fn main() -> ExitCode {
         )
         .on(
             Backend::Namespaces,
+            "a_warden_does_not_end_the_wait_of_a_writer",
+            openers::a_warden_does_not_end_the_wait_of_a_writer,
+        )
+        .on(
+            Backend::Namespaces,
             "opening_a_mapped_file_does_not_recall_a_confined_program",
             openers::opening_a_mapped_file_does_not_recall_a_confined_program,
         )
@@ -261,6 +272,11 @@ fn main() -> ExitCode {
             Backend::Namespaces,
             "a_process_that_is_stopped_while_unblocking_signals_migrates",
             stopped::a_process_that_is_stopped_while_unblocking_signals_migrates,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_process_that_is_stopped_in_fork_or_mmap_migrates",
+            stopped::a_process_that_is_stopped_in_fork_or_mmap_migrates,
         )
         .run()
 }

@@ -1,8 +1,9 @@
 //! Processes at home open a file that is mapped by a family that is away.
 
+use std::fs;
 use std::io::Write;
 
-use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, homing};
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, homing, resume, suspend};
 use cluster_tests::support::{
     WAIT_TIMEOUT, cluster, location_and_state, migrate, no_process_is_away, try_to_migrate, wait_for,
 };
@@ -59,6 +60,33 @@ pub(crate) fn two_families_that_write_one_mapped_file_both_come_home(backend: Ba
     for running in writers {
         assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "mapped\nx");
     }
+}
+
+/// A writer waits for a family that cannot come home yet, while another family's warden inspects the same file.
+pub(crate) fn a_warden_does_not_end_the_wait_of_a_writer(backend: Backend) {
+    let lab = cluster(backend, 2);
+    as_root(&lab, &format!("printf old >/tmp/table; chown {} /tmp/table", User::Worker.id()));
+    let [mut away, at_home] = [(); 2].map(|()| {
+        let running = lab.node(1).exec(&Program::new("python3").args(&["-c", READER, "/tmp/table"])).unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"mapped\n").unwrap();
+        running
+    });
+    migrate(&lab, away.pid(), "n2");
+    let wardens = lab.node(2).guest_wardens();
+    wardens.iter().copied().for_each(suspend);
+    let writer = lab.node(1).exec(&Program::new("sh").args(&["-c", "printf new 1<>/tmp/table"])).unwrap();
+    let is_blocked = || {
+        fs::read_to_string(format!("/proc/{}/wchan", writer.outer_pid()))
+            .is_ok_and(|name| name.contains("fanotify"))
+    };
+    wait_for("the writer to block", is_blocked);
+    let refusal = try_to_migrate(&lab, at_home.pid(), "n2").unwrap_err();
+    assert!(refusal.contains("open for writing"), "{refusal}");
+    assert!(is_blocked());
+    wardens.into_iter().for_each(resume);
+    assert_eq!(writer.finish(WAIT_TIMEOUT).unwrap().code, 0);
+    writeln!(away.stdin().unwrap()).unwrap();
+    assert_eq!(away.finish(WAIT_TIMEOUT).unwrap().text(), "mapped\nnew");
 }
 
 /// No `open` at home recalls a confined program, and it may not have mappings that would require a recall.

@@ -4,7 +4,7 @@ use cluster_tests::lab::{Backend, Program};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, repetitions};
 
 /// Spends most of its time waiting for home's pending signals in `sigprocmask`.
-const PROGRAM: &str = "
+const UNBLOCKING: &str = "
 import os, select, signal
 handled = 0
 def count(*_):
@@ -24,10 +24,30 @@ while not select.select([0], [], [], 0)[0]:
     print(flush=True)
 ";
 
+/// Spends most of its time in calls that change both the deputy and the body.
+const FORKING_AND_MAPPING: &str = "
+import mmap, os, select, sys
+file = os.open(sys.executable, os.O_RDONLY)
+while not select.select([0], [], [], 0)[0]:
+    child = os.fork() or os._exit(7)
+    for _ in range(20):
+        mmap.mmap(file, 4096, mmap.MAP_PRIVATE, mmap.PROT_READ).close()
+    assert os.wait() == (child, 7 << 8)
+    print(flush=True)
+";
+
 pub(crate) fn a_process_that_is_stopped_while_unblocking_signals_migrates(backend: Backend) {
+    migrate_while_stopped(backend, UNBLOCKING);
+}
+
+pub(crate) fn a_process_that_is_stopped_in_fork_or_mmap_migrates(backend: Backend) {
+    migrate_while_stopped(backend, FORKING_AND_MAPPING);
+}
+
+fn migrate_while_stopped(backend: Backend, script: &str) {
     let lab = cluster(backend, 3);
     // nsenter stops when its child does, and is not continued with it, so a shell stands between them.
-    let program = Program::new("sh").args(&["-c", r#"python3 -c "$0"; exit"#, PROGRAM]);
+    let program = Program::new("sh").args(&["-c", r#"python3 -c "$0"; exit"#, script]);
     let mut running = lab.node(1).exec(&program).unwrap();
     let pid = running.child("python3", WAIT_TIMEOUT).unwrap().pid;
     let signal = |name| lab.node(1).run(&["kill", name, &pid.to_string()]).unwrap();

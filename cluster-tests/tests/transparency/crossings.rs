@@ -4,19 +4,24 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 
-use cluster_tests::lab::{Program, is_suspended, resume, suspend};
-use cluster_tests::support::{WAIT_TIMEOUT, migrate, repetitions, wait_for};
+use cluster_tests::lab::{Lab, Program, is_suspended, resume, suspend};
+use cluster_tests::support::{WAIT_TIMEOUT, migrate, no_process_is_away, repetitions, wait_for};
 
 use super::{PROGRAM, lab};
 
 /// Home receives the call and the acknowledgement of the signal together, before its thread can start the call.
 pub(crate) fn queued_call() {
-    cross("pause_when_released", PAUSE);
+    cross("pause_when_released", PAUSE, NONE_BLOCKED);
+}
+
+/// Only the call's own mask unblocks the signal, as in the `wait` of dash.
+pub(crate) fn call_with_mask() {
+    cross("suspend_when_released", SIGSUSPEND, USER_SIGNALS_BLOCKED);
 }
 
 /// The guest acknowledges the signal while the call waits for a page, and so before it is sent.
 pub(crate) fn unsent_call() {
-    cross("poll_in_a_missing_page_when_released", POLL);
+    cross("poll_in_a_missing_page_when_released", POLL, NONE_BLOCKED);
 }
 
 /// The signal races with the restart of the call at the guest. Nothing can hold the thread there, so this is repeated.
@@ -32,13 +37,21 @@ pub(crate) fn migrated_call() {
     }
 }
 
-/// Suspends the wardens in turn, so that the guest sees the call before the signal, and home the signal before the call.
-fn cross(case: &str, call: &str) {
+/// The guest may find the signal first although the call has waited longer. The result must be the same, but the test
+/// needs the other order too. `mask` is the line of the program's status before its handler runs.
+fn cross(case: &str, call: &str, mask: &str) {
     let lab = lab();
+    wait_for("the call and the signal to cross", || try_to_cross(&lab, case, call, mask));
+}
+
+/// Suspends the wardens in turn, so that the guest sees the call before the signal, and home the signal before the call.
+/// Returns whether they did.
+fn try_to_cross(lab: &Lab, case: &str, call: &str, mask: &str) -> bool {
+    wait_for("earlier wardens to exit", || no_process_is_away(lab) && lab.node(1).home_wardens().is_empty());
     let mut running = lab.node(1).exec(&Program::new(PROGRAM).args(&[case])).unwrap();
     let mut stdin = running.stdin().unwrap();
     running.wait_for_output(WAIT_TIMEOUT, |output| !output.is_empty()).unwrap();
-    migrate(&lab, running.pid(), "n2");
+    migrate(lab, running.pid(), "n2");
     writeln!(stdin).unwrap();
     let address = || String::from_utf8_lossy(&running.output_so_far()).lines().nth(1)?.parse::<u64>().ok();
     wait_for("the address of the gate", || address().is_some());
@@ -60,10 +73,14 @@ fn cross(case: &str, call: &str) {
     memory.write_all_at(&[2], gate).unwrap();
     wait_for("the call", || is_in_call(body, call));
     resume(guest);
-    wait_for("the guest to queue the signal", || !shows(body, &[NO_SIGNAL]) && shows(guest, &[ASLEEP]));
+    wait_for("the guest to queue the signal", || {
+        (!shows(body, &[NO_SIGNAL]) || !shows(body, &[mask])) && shows(guest, &[ASLEEP])
+    });
+    let has_crossed = shows(body, &[mask]);
     resume(home);
 
     assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().code, SIGUSR1);
+    has_crossed
 }
 
 fn is_in_call(pid: u32, call: &str) -> bool {
@@ -78,10 +95,13 @@ fn shows(pid: u32, lines: &[&str]) -> bool {
 
 const ASLEEP: &str = "State:\tS";
 const NO_SIGNAL: &str = "ShdPnd:\t0000000000000000";
+const USER_SIGNALS_BLOCKED: &str = "SigBlk:\t0000000000000a00";
+const NONE_BLOCKED: &str = "SigBlk:\t0000000000000000";
 
 /// How `/proc/PID/syscall` begins in these calls.
 const PAUSE: &str = "34 ";
+const SIGSUSPEND: &str = "130 ";
 const POLL: &str = "7 ";
 
-/// The handler exits with the number of its signal.
+/// The program exits with the number of its signal.
 const SIGUSR1: i32 = 10;

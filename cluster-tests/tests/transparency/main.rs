@@ -4,6 +4,7 @@
 mod cases;
 mod crossings;
 mod settings;
+mod transfers;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -43,6 +44,11 @@ fn main() -> ExitCode {
             "a_large_mapped_file_of_a_confined_program",
             settings::large_file_of_a_confined_program,
         )
+        .on_namespaces("a_full_dev_shm_loses_no_data", settings::a_full_dev_shm_loses_no_data)
+        .on_namespaces(
+            "a_thread_leaves_a_long_loop_in_the_vdso",
+            settings::a_thread_leaves_a_long_loop_in_the_vdso,
+        )
         .on_namespaces("a_large_mapped_file_keeps_its_private_pages", || {
             settings::large_file_with_private_pages(&[])
         })
@@ -67,8 +73,17 @@ fn main() -> ExitCode {
         )
         .on_namespaces("a_signal_before_the_first_call_dumps_the_body", settings::core_before_first_call)
         .on_namespaces("a_signal_ends_a_call_that_is_queued_at_home", crossings::queued_call)
+        .on_namespaces("a_signal_ends_the_call_whose_mask_unblocks_it", crossings::call_with_mask)
         .on_namespaces("a_signal_ends_a_call_that_waits_for_a_page", crossings::unsent_call)
         .on_namespaces("a_signal_ends_a_call_that_has_just_migrated", crossings::migrated_call)
+        .on_namespaces("transfers_survive_failed_departures", || {
+            transfers::failed_departures(2, "guest.accept:kill")
+        })
+        .on_namespaces("transfers_survive_a_killed_home_warden", || {
+            transfers::failed_departures(1, "home.to accept:kill")
+        })
+        .on_namespaces("a_signal_ends_a_receive_that_comes_home", transfers::signal_on_the_way_home)
+        .on_namespaces("transfers_survive_failed_returns_and_hops", transfers::failed_returns_and_hops)
         .on_namespaces("timeouts_hold_through_a_tracked_departure", settings::tracked_departure)
         .on_namespaces("timeouts_hold_through_a_departure_that_fails", settings::failed_departure)
         .on_namespaces("timeouts_hold_through_moves_after_a_stop", settings::moves_after_a_stop)

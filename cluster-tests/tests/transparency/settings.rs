@@ -85,6 +85,29 @@ pub(crate) fn shared_memory_migrates_with_memfd_noexec() {
     compare_with_native(&lab, "memory_that_nobody_has_mapped", ExpectedOutcome::Moves);
 }
 
+pub(crate) fn a_full_dev_shm_loses_no_data() {
+    let lab = lab();
+    lab.node(1).run(&["mount", "-t", "tmpfs", "-o", "size=4m,mode=1777", "small", "/dev/shm"]).unwrap();
+    compare_with_native(&lab, "space_that_another_file_takes", ExpectedOutcome::Moves);
+    compare_with_native(
+        &lab,
+        "too_much_memory_mapped_at_home",
+        ExpectedOutcome::Refused("can be reserved in /dev/shm"),
+    );
+    compare_with_native(
+        &lab,
+        "too_much_memory_mapped_away",
+        ExpectedOutcome::ComesHome("mmap of a shared writable file"),
+    );
+}
+
+/// A thread that came home from inside the vDSO would read the clock data of a time namespace that it has left.
+pub(crate) fn a_thread_leaves_a_long_loop_in_the_vdso() {
+    let lab = lab();
+    let (code, output) = run_case(&lab, "long_loop_in_the_vdso", |pid, to| migrate(&lab, pid, to));
+    assert_eq!((code, output.as_str()), (0, "station\nsignals_inside = 0"));
+}
+
 /// Without `PROCMAP_QUERY` the protection is read from the text of `/proc/PID/maps`.
 pub(crate) fn protected_arguments_work_on_an_old_kernel() {
     let lab = lab();

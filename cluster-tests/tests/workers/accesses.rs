@@ -1,7 +1,7 @@
 //! Tests of a process that touches its shared memory after it has migrated alone. `programs/accesses.c` has the cases.
 
 use cluster_tests::lab::Lab;
-use cluster_tests::programs::SharingProgram;
+use cluster_tests::programs::WorkerProgram;
 use cluster_tests::support::{
     WAIT_TIMEOUT, home_return_reasons, migrate_alone, repetitions, restart_agents, try_to_migrate_alone,
 };
@@ -70,20 +70,26 @@ fn other_uses_bring_the_process_home() {
 fn a_use_that_cannot_come_home_raises_sigbus() {
     let lab = start_cluster();
     for (case, first_line) in [("vfork", "135 4"), ("signal_frame", "135")] {
-        let output = run_away(&Shell::new(&lab, case), case, Some("n2"));
+        // The agent may remove the log of a warden that has exited.
+        let count = || lab.node(2).logs().matches("ending a process with SIGBUS").count();
+        lab.node(2).run(&["sh", "-c", "rm -f /run/homing/wardens/guest-*.log"]).unwrap();
+        let output = run_away_and(&Shell::new(&lab, case), case, Some("n2"), || assert_eq!(count(), 1));
         assert_eq!(output.lines().next(), Some(first_line));
     }
-    assert_eq!(lab.node(2).logs().matches("ending a process with SIGBUS").count(), 2);
 }
 
 fn start_cluster() -> Lab {
     let lab = cluster(2, NO_BALANCING);
-    programs::install_compiled(lab.node(1), SharingProgram::Accesses);
+    programs::install_compiled(lab.node(1), WorkerProgram::Accesses);
     lab
 }
 
 /// Starts a case at `n2`, checks that it ends at `guest` or else at home, and returns its output.
 fn run_away(shell: &Shell<'_>, case: &str, guest: Option<&str>) -> String {
+    run_away_and(shell, case, guest, || ())
+}
+
+fn run_away_and(shell: &Shell<'_>, case: &str, guest: Option<&str>, before_exit: impl FnOnce()) -> String {
     let (lab, mut run) = (shell.lab, shell.start(&format!("accesses {case}")));
     let child = shell.pid("child");
     migrate_alone(lab, child, "n2");
@@ -91,6 +97,7 @@ fn run_away(shell: &Shell<'_>, case: &str, guest: Option<&str>) -> String {
     wait_until(lab, "the case to end", || !shell.read("done.pid").is_empty() || run.has_exited().unwrap());
     assert!(!run.has_exited().unwrap(), "{}\n{}", run.stderr_so_far(), report(lab));
     wait_until(lab, "the process to be listed at its node", || guest_of(lab, child).as_deref() == guest);
+    before_exit();
     let output = shell.finish(run);
     shell.wait_for_empty_guests();
     output

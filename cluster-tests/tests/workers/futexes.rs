@@ -1,7 +1,7 @@
 //! Futexes and other local calls on shared memory that stays at home, compared with native runs.
 
 use cluster_tests::lab::Lab;
-use cluster_tests::programs::SharingProgram;
+use cluster_tests::programs::WorkerProgram;
 use cluster_tests::support::{WAIT_TIMEOUT, home_return_reasons, migrate, migrate_alone};
 
 use crate::observe::{guest_of, wait_until};
@@ -55,7 +55,7 @@ fn local_calls_come_home() {
 
 fn start_cluster(nodes: u8) -> Lab {
     let lab = cluster(nodes, NO_BALANCING);
-    programs::install_compiled(lab.node(1), SharingProgram::Futexes);
+    programs::install_compiled(lab.node(1), WorkerProgram::Futexes);
     lab
 }
 

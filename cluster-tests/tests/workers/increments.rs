@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cluster_tests::lab::{LabNode, RunningProgram};
 use cluster_tests::migrator::{Cluster, Tally};
-use cluster_tests::programs::SharingProgram;
+use cluster_tests::programs::WorkerProgram;
 use cluster_tests::support::{Rng, WAIT_TIMEOUT, home_return_reasons, repetitions};
 use serde_json::Value;
 
@@ -30,7 +30,7 @@ pub(crate) const LOCKS: [&str; 9] = [
 
 pub(crate) fn sum_is_exact(lock: &str) {
     let cluster = Cluster { lab: cluster(3, NO_BALANCING) };
-    programs::install_compiled(cluster.lab.node(1), SharingProgram::Increments);
+    programs::install_compiled(cluster.lab.node(1), WorkerProgram::Increments);
     let shell = Shell::new(&cluster.lab, lock);
     let count = repetitions(SHORT_COUNT, FULL_COUNT);
     let mut running = shell.start(&format!("increments {lock} {count}"));

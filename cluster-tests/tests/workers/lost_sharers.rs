@@ -155,13 +155,14 @@ impl<'a> SpreadPool<'a> {
         });
     }
 
-    /// Asserts that the parent exits with status 75 and no error of its own, and that nothing of the pool is left.
+    /// Asserts that the parent exits with status 75, the reason and no error of its own, and that nothing of the pool is left.
     #[track_caller]
     fn assert_lost(&self, running: RunningProgram) {
         let logs = || self.shell.lab.node(1).logs();
         let finished = running.finish(WAIT_TIMEOUT).unwrap_or_else(|error| panic!("{error}\n{}", logs()));
         let errors = String::from_utf8_lossy(&finished.stderr);
-        assert!(finished.code == JOB_LOST && errors.is_empty(), "{}: {errors}\n{}", finished.code, logs());
+        let has_only_reason = errors.starts_with("homing: ") && errors.lines().count() == 1;
+        assert!(finished.code == JOB_LOST && has_only_reason, "{}: {errors}\n{}", finished.code, logs());
         self.wait_for_exit();
     }
 

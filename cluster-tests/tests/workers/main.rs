@@ -8,17 +8,23 @@ mod accesses;
 mod accounting;
 mod admission;
 mod alone;
+mod cpu_numbers;
 mod descendants;
 mod families;
 mod futexes;
 mod increments;
+mod loss_reports;
+mod loss_table;
 mod lost_sharers;
 mod observe;
+mod old_kernel;
 mod owners;
 mod pools;
+mod private_files;
 mod programs;
 mod recorded_usage;
 mod shell;
+mod shm_space;
 mod spread;
 mod termination;
 mod trips;
@@ -34,7 +40,7 @@ use cluster_tests::support::is_full;
 type Test = (&'static str, fn());
 
 fn main() -> ExitCode {
-    let short: [Test; 10] = [
+    let short: [Test; 11] = [
         ("descendants_of_a_run_are_managed", descendants::descendants_of_a_run_are_managed),
         (
             "kill_move_and_cancel_reach_all_processes_of_a_job",
@@ -51,6 +57,10 @@ fn main() -> ExitCode {
         (
             "a_job_is_lost_when_one_of_its_workers_is_lost",
             termination::a_job_is_lost_when_one_of_its_workers_is_lost,
+        ),
+        (
+            "a_loss_is_reported_although_the_run_directory_is_full",
+            termination::a_loss_is_reported_although_the_run_directory_is_full,
         ),
         (
             "cpu_time_and_memory_of_a_job_are_summed_across_nodes",
@@ -89,6 +99,28 @@ fn main() -> ExitCode {
             trips::workers_with_short_tasks_stay_at_home,
         )
         .on_namespaces(
+            "by_load::private_mappings_of_changing_files_stay_current",
+            private_files::private_mappings_of_changing_files_stay_current,
+        )
+        .on_namespaces(
+            "by_load::sparse_shared_memory_stays_sparse",
+            shm_space::sparse_shared_memory_stays_sparse,
+        )
+        .on_namespaces(
+            "an_unpinned_reader_sees_the_changes_of_its_private_mapping",
+            private_files::an_unpinned_reader_sees_the_changes_of_its_private_mapping,
+        )
+        .on(
+            Backend::Containers,
+            "an_agent_restarts_although_the_run_directory_is_full",
+            termination::an_agent_restarts_although_the_run_directory_is_full,
+        )
+        .on(
+            Backend::Containers,
+            "a_writer_waits_for_the_reader_of_a_mapping",
+            private_files::a_writer_waits_for_the_reader_of_a_mapping,
+        )
+        .on_namespaces(
             "by_load::a_loop_over_a_shared_array_comes_back_unless_moved_manually",
             trips::a_loop_over_a_shared_array_comes_back_unless_moved_manually,
         );
@@ -99,6 +131,16 @@ fn main() -> ExitCode {
         ("a_killed_worker_is_not_a_loss", lost_sharers::a_killed_worker_is_not_a_loss),
     ];
     tests = losses.into_iter().fold(tests, |tests, (name, run)| tests.on_namespaces(name, run));
+    tests = loss_reports::ALL.into_iter().fold(tests, |tests, (name, run)| tests.on_namespaces(name, run));
+    for (name, event) in loss_table::events() {
+        tests = tests.on(Backend::Namespaces, &format!("no_loss_is_silent_when_{name}"), move |_| {
+            loss_table::check_row(event)
+        });
+    }
+    tests = tests.on_namespaces(
+        "a_node_with_an_old_kernel_sends_nothing_away",
+        old_kernel::a_node_with_an_old_kernel_sends_nothing_away,
+    );
     for pool in pools::ALL {
         let name = format!("by_load::{}_uses_all_nodes", pool.name);
         let run = move |backend| pools::uses_all_nodes(backend, &pool);
@@ -112,6 +154,12 @@ fn main() -> ExitCode {
         Backend::Namespaces,
         "dead_owners_and_truncation_are_reported_as_natively",
         |_| owners::dead_owners_and_truncation_are_reported_as_natively(),
+    );
+    tests = tests.on_if_installed(
+        &["gcc"],
+        Backend::Namespaces,
+        "by_load::a_program_sees_only_its_own_cpus",
+        cpu_numbers::a_program_sees_only_its_own_cpus,
     );
     for (name, run) in accesses::TESTS.into_iter().chain(futexes::TESTS) {
         tests = tests.on_if_installed(&["gcc"], Backend::Namespaces, name, move |_| run());

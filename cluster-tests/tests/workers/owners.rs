@@ -1,7 +1,7 @@
 //! A process whose shared memory stays at home ends with robust mutexes locked, or faults in that memory.
 
 use cluster_tests::lab::kill;
-use cluster_tests::programs::SharingProgram;
+use cluster_tests::programs::WorkerProgram;
 use cluster_tests::support::{WAIT_TIMEOUT, home_return_reasons, migrate_alone};
 
 use crate::lost_sharers::{home_warden_of, kill_home_agent};
@@ -10,7 +10,7 @@ use crate::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
 pub(crate) fn dead_owners_and_truncation_are_reported_as_natively() {
     let lab = cluster(3, NO_BALANCING);
-    programs::install_compiled(lab.node(1), SharingProgram::Owners);
+    programs::install_compiled(lab.node(1), WorkerProgram::Owners);
     let run = |end: &str, route: &[&str]| {
         let shell = Shell::new(&lab, &format!("{end}-{}", route.len()));
         let running = shell.start(&format!("owners {end}"));

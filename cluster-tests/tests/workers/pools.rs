@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use cluster_tests::lab::{Backend, Lab, RunningProgram};
-use cluster_tests::programs::SharingProgram;
+use cluster_tests::programs::WorkerProgram;
 use cluster_tests::support::home_return_reasons;
 
 use crate::observe::{all_nodes_compute, is_alive, processes, report, wait_timeout, wait_until};
@@ -50,7 +50,9 @@ pub(crate) const ALL: [Pool; 10] = [
 
 pub(crate) fn uses_all_nodes(backend: Backend, pool: &Pool) {
     let lab = if backend == Backend::Containers { four_nodes(backend) } else { cluster(3, ONE_CORE) };
-    programs::install_compiled(lab.node(1), SharingProgram::Pool);
+    if pool.command == WorkerProgram::Pool.name() {
+        programs::install_compiled(lab.node(1), WorkerProgram::Pool);
+    }
     let shell = Shell::new(&lab, pool.name);
     shell.write("pools.py", include_str!("../../programs/pools.py"));
     let mut running = shell.start(&format!("homing run -- {}", pool.command));

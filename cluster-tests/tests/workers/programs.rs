@@ -3,7 +3,7 @@
 //! That directory exists at home only, so a worker that is away sees the file only if its calls are forwarded.
 
 use cluster_tests::lab::{LabNode, homing};
-use cluster_tests::programs::SharingProgram;
+use cluster_tests::programs::WorkerProgram;
 use tempfile::TempDir;
 
 /// Installs the programs and a link to `homing` in [`DIRECTORY`].
@@ -18,7 +18,7 @@ pub(crate) fn install(node: &LabNode) {
 }
 
 /// Compiles a program and installs it in [`DIRECTORY`].
-pub(crate) fn install_compiled(node: &LabNode, program: SharingProgram) {
+pub(crate) fn install_compiled(node: &LabNode, program: WorkerProgram) {
     let directory = TempDir::new().unwrap();
     node.install(&program.build(directory.path()).unwrap(), &format!("{DIRECTORY}/{}", program.name()))
         .unwrap();

@@ -31,9 +31,14 @@ impl<'a> Shell<'a> {
     /// Creates the directory. Its name is printed, to show which of the checks that share a lab has failed.
     pub(crate) fn new(lab: &'a Lab, name: &str) -> Shell<'a> {
         println!("check: {name}");
-        let directory = format!("{}/{name}", User::Worker.home());
-        lab.node(1).run(&["mkdir", "-m", "777", &directory]).unwrap();
-        Shell { lab, directory }
+        let shell = Shell::reopen(lab, name);
+        lab.node(1).run(&["mkdir", "-m", "777", &shell.directory]).unwrap();
+        shell
+    }
+
+    /// Uses a directory that [`Shell::new`] has created.
+    pub(crate) fn reopen(lab: &'a Lab, name: &str) -> Shell<'a> {
+        Shell { lab, directory: format!("{}/{name}", User::Worker.home()) }
     }
 
     pub(crate) fn write(&self, name: &str, text: &str) {

@@ -1,9 +1,11 @@
 //! A job is its whole process tree: signals, migrations and termination reach every descendant.
 
-use cluster_tests::lab::{Lab, kill};
+use cluster_tests::lab::{Backend, Lab, kill};
 use cluster_tests::support::restart_agents;
 
+use crate::lost_sharers::{home_warden_of, kill_home_agent};
 use crate::observe::{guest_of, is_alive, is_listed, job, note, report, wait_until};
+use crate::programs;
 use crate::shell::{NO_BALANCING, Shell, cluster};
 
 pub(crate) fn kill_move_and_cancel_reach_all_processes_of_a_job() {
@@ -60,6 +62,43 @@ pub(crate) fn a_job_is_lost_when_one_of_its_workers_is_lost() {
         assert_eq!(job(&lab, &id)["state"], "lost");
         assert!(note(&lab, &id).contains("lost with n2"), "{}", report(&lab));
     }
+    // Neither the warden nor an agent can report this loss before the pipeline has ended.
+    let id = shell.submit("-- sh -c 'idle third | cat'");
+    shell.migrate(shell.pid("third"), "n2");
+    kill_home_agent(&lab);
+    kill(home_warden_of(&lab, shell.pid("third")));
+    lab.node(1).start_agent().unwrap();
+    assert_eq!(shell.wait(&id), 75, "{}", report(&lab));
+    assert!(note(&lab, &id).contains("its home warden was killed"), "{}", report(&lab));
+}
+
+pub(crate) fn a_loss_is_reported_although_the_run_directory_is_full() {
+    let lab = cluster(2, NO_BALANCING);
+    let shell = Shell::new(&lab, "full");
+    let as_root = |script| lab.node(1).run(&["sh", "-c", script]).unwrap();
+    as_root("mount -t tmpfs -o size=1m,mode=700 small /run/homing/wardens");
+    let id = shell.submit("-- sh -c 'idle worker; exit 0'");
+    shell.migrate(shell.pid("worker"), "n2");
+    as_root("! cat /dev/zero >/run/homing/wardens/filler");
+    lab.node(2).bodies().unwrap().into_iter().for_each(kill);
+    assert_eq!(shell.wait(&id), 75, "{}", report(&lab));
+    assert!(note(&lab, &id).contains("too full to record why"), "{}", report(&lab));
+}
+
+pub(crate) fn an_agent_restarts_although_the_run_directory_is_full(backend: Backend) {
+    let lab = Lab::new(backend, 2).unwrap();
+    lab.start_balancing(NO_BALANCING).unwrap();
+    programs::install(lab.node(1));
+    let shell = Shell::new(&lab, "full");
+    let id = shell.submit("-- idle worker");
+    shell.migrate(shell.pid("worker"), "n2");
+    let fill = "mount -o remount,size=8m /run/homing && ! cat /dev/zero >/run/homing/filler";
+    lab.node(1).run(&["sh", "-c", fill]).unwrap();
+    restart_agents(&lab, 1..=1, &[], &[]);
+    wait_until(&lab, "the worker to be listed", || guest_of(&lab, shell.pid("worker")).is_some());
+    shell.migrate(shell.pid("worker"), "home");
+    shell.stop();
+    assert_eq!(shell.wait(&id), 0, "{}", report(&lab));
 }
 
 fn kill_reaches_all(lab: &Lab, signal: &str, sigterm: Sigterm, status: i32) {

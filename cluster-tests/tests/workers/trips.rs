@@ -47,6 +47,9 @@ pub(crate) fn a_loop_over_a_shared_array_comes_back_unless_moved_manually() {
         let has_returned = |pid: &u32| events.contains(&format!("{pid} python3: came home by itself, for "));
         free.into_iter().find(has_returned)
     });
+    wait_until(&lab, "the worker to be listed at home", || {
+        process(&lab, returned).is_some_and(|process| process["state"] == "home")
+    });
     let why = shell.why(returned);
     let memory = &why["shared_memory"];
     assert!(memory["state"] == "returned" && memory["cooldown_s"].as_u64() > Some(0), "{why}");

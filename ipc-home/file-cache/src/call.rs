@@ -232,6 +232,23 @@ impl Call {
         Call { kind, table_effect }
     }
 
+    /// Returns whether a program can conclude from this answer that another process has not yet created, removed or extended a
+    /// file.
+    #[must_use]
+    pub fn checks_for_change(&self, answer: &Answer) -> bool {
+        match self.kind {
+            Kind::Path(_)
+            | Kind::Descriptor(
+                _,
+                Operation::Stat { .. }
+                | Operation::List { .. }
+                | Operation::Seek { whence: libc::SEEK_END, .. },
+            ) => true,
+            Kind::Descriptor(_, Operation::Read { count, .. }) => answer.result.cast_unsigned() < count,
+            _ => false,
+        }
+    }
+
     /// Returns whether the call closes or duplicates a descriptor.
     #[must_use]
     pub fn closes_or_duplicates(&self) -> bool {

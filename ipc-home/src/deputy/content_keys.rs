@@ -110,9 +110,7 @@ impl ContentKeys {
             let (file, mut magic) = (inode.open(false).ok()?, [0; 4]);
             if traits.only_root_writes() || file.read_exact_at(&mut magic, 0).is_ok() && magic == *b"\x7fELF"
             {
-                // The kernel grants a read lease only if the file has no writer.
-                lease::take_read_lease(file.as_fd()).ok()?;
-                lease::release(file.as_fd());
+                (lease::has_writers(file.as_fd()) == Ok(false)).then_some(())?;
                 key = Some(ContentKey { version, is_public: traits.is_public() });
             }
         }
@@ -138,7 +136,7 @@ impl ContentKeys {
         let traits = FileTraits::of_settled(file.as_fd(), &metadata, version, now)?;
         // Data files are never shared, so that no user can tell from a guest's speed what another has read.
         let key = ContentKey { version, is_public: false };
-        let is_stable = traits.has_reliable_ctime() && lease::has_writers(file.as_fd()) == Ok(false);
+        let is_stable = traits.has_reliable_ctime() && lease::is_known_unwritten(file.as_fd());
         (is_stable && has_version(file.metadata(), &key)).then_some(key)
     }
 

@@ -16,6 +16,7 @@ use crate::protocol::FileClass;
 use crate::syscall::at_home::{IoChunking, call_properties};
 use crate::syscall::marshal::{PAYLOAD_BYTES, RelocatedCall, Request};
 use crate::syscall::row;
+use crate::syscall::transfers::NEVER_BLOCKING_DEVICES;
 use crate::syscall::vocabulary::Arg;
 
 impl Deputy {
@@ -98,8 +99,11 @@ pub(super) fn fds_with_content_access(nr: u32, placed: &RelocatedCall, slot: Rem
 
 /// Returns whether a call on a descriptor neither reads nor changes the file's content.
 fn ignores_file_content(nr: u32, args: &[u64; 6]) -> bool {
+    const SEEK_DATA: u64 = libc::SEEK_DATA as u64;
+    const SEEK_HOLE: u64 = libc::SEEK_HOLE as u64;
     match i64::from(nr) {
         libc::SYS_fcntl => args[1] != u64::from(libc::F_ADD_SEALS.unsigned_abs()),
+        libc::SYS_lseek => !matches!(args[2] & u64::from(u32::MAX), SEEK_DATA | SEEK_HOLE),
         libc::SYS_close
         | libc::SYS_dup
         | libc::SYS_dup2
@@ -108,7 +112,6 @@ fn ignores_file_content(nr: u32, args: &[u64; 6]) -> bool {
         | libc::SYS_newfstatat
         | libc::SYS_statx
         | libc::SYS_fstatfs
-        | libc::SYS_lseek
         | libc::SYS_flock
         | libc::SYS_fchmod
         | libc::SYS_fchown
@@ -136,6 +139,3 @@ pub(super) fn fdinfo_field(pid: LocalPid, fd: u64, name: &str, radix: u32) -> Op
     let text = procfs::read_text(format!("/proc/{pid}/fdinfo/{fd}")).ok()?;
     u64::from_str_radix(procfs::parse_status(&text, name)?, radix).ok()
 }
-
-/// Devices that fill any buffer without waiting: zero, full, random and urandom.
-const NEVER_BLOCKING_DEVICES: [(u32, u32); 4] = [(1, 5), (1, 7), (1, 8), (1, 9)];

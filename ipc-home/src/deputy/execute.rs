@@ -8,6 +8,7 @@
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::Errno;
+use migration::leave::cpu_number;
 use migration::process::deadline::CallExpiry;
 
 use super::calls::ThreadCalls;
@@ -103,7 +104,9 @@ impl Deputy {
             Work::SignalMask(mask) => shadow.set_signal_mask(mask)?,
             Work::SignalAction(signal, action) => self.copy_signal_action(thread, signal, action)?,
             Work::Call { seq, request, inputs, attempt } => {
-                if self.can_come_home(pid) && may_be_atomic_io_piece(pid, &request) {
+                if self.can_come_home(pid)
+                    && (may_be_atomic_io_piece(pid, &request) || self.needs_real_affinity(pid, &request))
+                {
                     calls.reply_come_home(&mut self.effects, seq);
                 } else if ioctl_name(request.nr, &request.args) == Some("PROCMAP_QUERY") {
                     self.serve_procmap_query(thread, seq, request.args[0])?;
@@ -146,6 +149,13 @@ impl Deputy {
             Work::ProcessKilled(signal) => self.kill_with_signal(thread, signal)?,
         }
         Ok(())
+    }
+
+    /// Returns whether a call sets the CPU affinity of a balanced program that [relies on it](cpu_number).
+    fn needs_real_affinity(&self, pid: LocalPid, request: &Request) -> bool {
+        self.is_balanced
+            && i64::from(request.nr) == libc::SYS_sched_setaffinity
+            && cpu_number::is_read_by(pid)
     }
 
     /// Checks a forwarded call, and either starts it or replies without executing it.
@@ -236,7 +246,7 @@ impl Deputy {
         if let Some(answer) = call.answer {
             return calls.reply_answer(&mut self.effects, seq, answer);
         }
-        if call.removes_shared_mapping {
+        if call.removes_monitored_mapping {
             self.release_unmapped_files();
         }
         if self.may_be_lease_conflict(pid, call.nr, result) {
@@ -276,6 +286,7 @@ impl Deputy {
             MappingKind::File if call.nr == MMAP_NR => {
                 (FileClass::Other, self.describe_new_mapping(pid, &call, result))
             }
+            MappingKind::File if call.is_cut_short => (FileClass::CutShort, outputs),
             MappingKind::File if result >= IO_PIECE_BYTES_MIN => (file_class(pid, call.first_arg), outputs),
             MappingKind::File => {
                 (self.classify_proc_stats_read(pid, &call, &outputs).unwrap_or_default(), outputs)

@@ -1,5 +1,5 @@
-//! Files that the family has mapped with `MAP_SHARED`. A guest has only copies of their pages, so the family has to
-//! come home when one of them changes.
+//! Files that the family has mapped with `MAP_SHARED`, and [some others](super::private_files). A guest has only copies
+//! of their pages, so the family has to come home when one of them changes.
 //!
 //! The warden is root, but holds a lease only where the user could take one: on the user's own files ([`leased`]). All
 //! other files are [`polled`], and the family's own calls on them are checked.
@@ -39,27 +39,29 @@ pub struct FileLeases {
     /// Whether the family's own calls could write to a mapped file undetected, because it has no file lease or its
     /// lease is being broken. They must then be checked with [`FileLeases::fd_writes_mapped_file`].
     pub(super) must_check_own_writes: bool,
+    /// Whether the file of a private mapping has been monitored.
+    pub(super) has_private_files: bool,
 }
 
-/// The error for a shared file mapping whose file could change undetected.
+/// The error for a file mapping whose file could change undetected.
 #[derive(Debug, thiserror::Error)]
 #[error("{path}: a mapped file that is open for writing")]
 pub struct OpenForWriting {
-    path: String,
+    pub(super) path: String,
 }
 
 impl FileLeases {
-    /// Returns the name of a file that the process has mapped shared and that is open for writing, if there is one.
+    /// Finds a file that the process has mapped shared and that is open for writing.
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn find_open_for_writing(pid: LocalPid) -> io::Result<Option<String>> {
-        let is_written = |map: &MapLine| {
-            let file =
-                PinnedFile::from_mapping(pid, map.start..map.end).and_then(|inode| open_to_lease(&inode));
-            file.is_ok_and(|file| file.is_some_and(has_writers))
+    pub fn find_open_for_writing(pid: LocalPid) -> io::Result<Option<OpenForWriting>> {
+        let has_writer = |map: &MapLine| {
+            PinnedFile::from_mapping(pid, map.start..map.end).is_ok_and(|file| is_written(&file))
         };
-        Ok(shared_file_mappings(pid, &BTreeSet::new())?.find(is_written).map(|map| map.name))
+        Ok(shared_file_mappings(pid, &BTreeSet::new())?
+            .find(has_writer)
+            .map(|map| OpenForWriting { path: map.name }))
     }
 
     /// Starts monitoring every file that the process has mapped shared. Of its shared memory, that includes only the
@@ -79,7 +81,8 @@ impl FileLeases {
 
     /// Starts monitoring the file that a process is about to map. Returns false if it could change undetected.
     pub(super) fn monitor_descriptor(&mut self, pid: LocalPid, fd: u64) -> bool {
-        !is_open_for_writing(pid, fd) && self.try_monitor_file(pid, PinnedFile::from_descriptor(pid, fd))
+        !is_open_for_writing(pid, fd)
+            && self.try_monitor_file(pid, PinnedFile::from_readable_descriptor(pid, fd))
     }
 
     /// Returns whether a writer is waiting to open one of the mapped files or has changed one, so that the family must
@@ -105,6 +108,11 @@ impl FileLeases {
     #[must_use]
     pub fn has_leases(&self) -> bool {
         !self.leased.is_empty()
+    }
+
+    /// Returns whether the file of this mapping may be monitored on its behalf.
+    pub(super) fn may_monitor(&self, map: &MapLine) -> bool {
+        map.shared || self.has_private_files && map.inode != 0
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -211,6 +219,10 @@ fn open_to_lease(inode: &PinnedFile) -> io::Result<Option<File>> {
 }
 
 /// Returns whether a file is known to be open for writing.
+pub(super) fn is_written(inode: &PinnedFile) -> bool {
+    open_to_lease(inode).is_ok_and(|file| file.is_some_and(has_writers))
+}
+
 fn has_writers(file: File) -> bool {
     lease::has_writers(file.as_fd()) == Ok(true)
 }

@@ -127,6 +127,13 @@ impl Deputy {
         match self.mapped_objects.plan_mmap(thread.pid, &args, is_confined) {
             MmapPlan::ComeHome => thread.calls.reply_come_home(&mut self.effects, seq),
             MmapPlan::Refuse => thread.calls.reply_error(&mut self.effects, seq, libc::ENODEV),
+            MmapPlan::MapInDeputy
+                if self.is_balanced
+                    && self.can_come_home(thread.pid)
+                    && !self.mapped_objects.leases.monitor_private_mmap(thread.pid, &args) =>
+            {
+                thread.calls.reply_come_home(&mut self.effects, seq);
+            }
             MmapPlan::MapInDeputy => {
                 let [address, length, _, flags, fd, offset] = args;
                 let range = address..address.saturating_add(length);

@@ -25,6 +25,7 @@ mod mapped;
 mod mounts;
 mod name_caches;
 mod passed_fds;
+mod private_files;
 mod ptrace;
 mod reconcile;
 mod remote_access;
@@ -40,6 +41,7 @@ mod write_behind;
 
 pub use home_shared::RemoteAccessCount;
 pub use leases::{FileLeases, OpenForWriting};
+pub use private_files::changing_file_obstacle;
 pub use ptrace::PARKED_TO_IDLE_DELAY;
 pub use shared::{ProtectError, SharedMemory};
 pub use signals::SignalQueueFull;
@@ -95,6 +97,8 @@ pub struct Deputy {
     mapped_objects: MappedObjects,
     /// Whether a fork that starts a pool of worker processes brings the family home first.
     recalls_on_worker_fork: bool,
+    /// Whether load balancing places the family; see [`Deputy::set_balanced`].
+    is_balanced: bool,
 }
 
 impl Deputy {
@@ -119,8 +123,15 @@ impl Deputy {
             confinement: None,
             is_recalled: false,
             recalls_on_worker_fork: false,
+            is_balanced: false,
             signals_during_recall: HashMap::new(),
         }
+    }
+
+    /// Returns the process that a thread of the family belongs to.
+    #[must_use]
+    pub fn process_of(&self, tid: LocalPid) -> Option<LocalPid> {
+        self.threads.get(&tid).map(|thread| thread.pid)
     }
 
     /// Adds a process that has just become a deputy.
@@ -261,7 +272,6 @@ impl Deputy {
         let work = match body_message {
             FromBody::AttachThread { .. }
             | FromBody::CachedCalls(_)
-            | FromBody::OutOfMemory
             | FromBody::RequestSnapshot(_)
             | FromBody::RequestStatus(_)
             | FromBody::RequestProgramContext

@@ -2,7 +2,7 @@
 //! so no process sees the stale content. When the family returns, the content is written back to the same objects.
 //!
 //! Some objects are also files. A call of the family on such a file brings it home, and any other process that opens
-//! one by name is blocked until the family is back, within the limits that [`openers`] sets.
+//! one, by name or through `/proc/PID/fd`, is blocked until the family is back, within the limits that [`openers`] sets.
 //!
 //! None of this applies to read-only files or to shared memory that stays at home, which are not recorded here
 //! ([`late`]).
@@ -13,6 +13,7 @@
 mod late;
 mod lifetime;
 mod openers;
+mod space;
 
 pub(super) use late::MappingFamily;
 pub use openers::ProtectError;
@@ -32,12 +33,13 @@ use migration::travel::shared;
 
 use super::leases::{FileId, file_id};
 use openers::OpenBlocker;
+use space::Space;
 
 /// All shared memory objects of a family, by ID.
 #[derive(Debug, Default)]
 pub struct SharedMemory {
     objects: HashMap<u64, MemoryObject>,
-    /// Blocks other processes at home that open the family's named shared memory, whose content there is stale.
+    /// Blocks other processes at home that open the family's shared memory, whose content there is stale.
     open_blocker: Option<OpenBlocker>,
     /// Background thread that frees home's stale copy of the shared memory, which takes about 0.1 ms per MiB.
     freeing_thread: Option<JoinHandle<()>>,
@@ -45,6 +47,8 @@ pub struct SharedMemory {
     bytes_after_gc: u64,
     /// Whether the family has left alone, so that memory which it shares with other processes stays at home.
     pub is_family_alone: bool,
+    /// Whether load balancing places the family, so that it may reserve little space.
+    pub is_balanced: bool,
 }
 
 /// One shared memory object of the family, as the home warden has opened it.
@@ -59,6 +63,7 @@ struct MemoryObject {
     is_file: bool,
     /// Whether fanotify blocks other processes that open this shared memory object.
     blocks_opens: bool,
+    space: Space,
     /// The content when the object was first mapped on a guest. Every `mmap` reply includes it, because the first reply
     /// may be delayed or lost.
     initial_content: BTreeMap<u64, Vec<u8>>,
@@ -72,7 +77,7 @@ impl SharedMemory {
         self.objects.values().any(|memory| memory.is_file)
     }
 
-    /// Opens the shared memory that a frozen process has mapped. Call [`SharedMemory::protect_named_objects`]
+    /// Opens the shared memory that a frozen process has mapped. Call [`SharedMemory::protect_openable_objects`]
     /// afterwards.
     ///
     /// # Errors
@@ -113,7 +118,15 @@ impl SharedMemory {
         }
         let (bytes, is_file) = (file.metadata()?.len(), shared::is_openable_as_file(map));
         let initial_content = BTreeMap::new();
-        let memory = MemoryObject { file, is_writable, bytes, is_file, blocks_opens: false, initial_content };
+        let memory = MemoryObject {
+            file,
+            is_writable,
+            bytes,
+            is_file,
+            blocks_opens: false,
+            space: Space::Unreserved,
+            initial_content,
+        };
         self.objects.insert(id, memory);
         Ok(())
     }
@@ -137,12 +150,13 @@ impl SharedMemory {
         sharers::has_any_shm_open(pid, &ids.collect())
     }
 
-    /// Frees home's copy of the shared memory, which is stale while the family is away. Objects that other processes
-    /// can find keep their content, so that it is not lost if the guest fails.
+    /// Frees home's copy of the shared memory, which is stale while the family is away. Objects that have a
+    /// name keep their content, so that it is not lost if the guest fails.
     pub fn free_stale_content(&mut self) {
         let writable = self.objects.values().filter(|memory| memory.is_writable && memory.bytes > PAGE);
         let private = writable.filter(|memory| !memory.has_name() && memory.initial_content.is_empty());
-        let files: io::Result<Vec<File>> = private.map(|memory| memory.file.try_clone()).collect();
+        let unreserved = private.filter(|memory| memory.space == Space::Unreserved);
+        let files: io::Result<Vec<File>> = unreserved.map(|memory| memory.file.try_clone()).collect();
         self.join_freeing_thread();
         match files {
             Ok(files) if files.is_empty() => {}
@@ -154,7 +168,7 @@ impl SharedMemory {
         }
     }
 
-    /// Returns the file that receives the content of a returning object and its size in whole pages, after freeing the
+    /// Returns the file that receives the content of a returning object and its size in whole pages, after clearing the
     /// `discarded` ranges, or everything if `is_fresh`. Returns `None` if the family may only read the object; the data
     /// from the guest is then dropped.
     ///
@@ -171,9 +185,9 @@ impl SharedMemory {
         let object = self.objects.get(&id).ok_or_else(unknown)?;
         let MemoryObject { file, bytes, is_writable: true, .. } = object else { return Ok(None) };
         if is_fresh {
-            shared::punch_hole(file, WHOLE_FILE)?;
+            object.clear(WHOLE_FILE)?;
         }
-        discarded.iter().try_for_each(|part| shared::punch_hole(file, part.clone()))?;
+        discarded.iter().try_for_each(|part| object.clear(part.clone()))?;
         Ok(Some((file.try_clone()?, bytes.next_multiple_of(PAGE).max(PAGE))))
     }
 

@@ -1,6 +1,6 @@
 //! Signals at home: default actions are left to home's kernel, caught ones go to the body.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::mem;
 
 use bytes::Bytes;
@@ -106,6 +106,15 @@ impl Deputy {
         if action.is_ignored() && actions.iter().all(|(signal, _)| *signal != libc::SIGTRAP) {
             actions.push((libc::SIGTRAP, action));
         }
+    }
+
+    /// Returns the processes to whose bodies `signal` was forwarded, but has not arrived.
+    #[must_use]
+    pub fn awaiting_signal(&self, signal: i32) -> BTreeSet<LocalPid> {
+        let is_wanted =
+            |(_, info): &(u64, Vec<u8>)| SigInfo::from_bytes(info).is_some_and(|info| info.signo() == signal);
+        let threads = self.threads.values().filter(|thread| thread.signals.unacked.iter().any(is_wanted));
+        threads.map(|thread| thread.pid).collect()
     }
 
     /// Resends the job control state and all unacknowledged signals to a body thread that has connected or reconnected.

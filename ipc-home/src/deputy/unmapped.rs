@@ -14,7 +14,7 @@ use super::leases::{FileId, file_id};
 use super::ptrace::CLONE_THREAD;
 use super::state::Thread;
 use super::work::{CLONE_NR, Call, MUNMAP_NR};
-use super::{Deputy, TraceResult};
+use super::{Deputy, FileLeases, TraceResult};
 
 impl Deputy {
     /// Starts `munmap` in a shadow thread.
@@ -24,8 +24,8 @@ impl Deputy {
             return Ok(());
         }
         let mut call = Call::without_buffers(seq, MUNMAP_NR, range.start);
-        call.removes_shared_mapping =
-            !self.mapped_objects.leases.is_empty() && has_shared_mapping(thread.pid, &range);
+        call.removes_monitored_mapping = !self.mapped_objects.leases.is_empty()
+            && has_monitored_mapping(&self.mapped_objects.leases, thread.pid, &range);
         self.run_in_shadow(thread, [range.start, range.end - range.start, 0, 0, 0, 0], call)
     }
 
@@ -65,7 +65,7 @@ impl Deputy {
         let mut files = self.mapped_objects.shared.file_ids()?;
         for thread in self.threads.values() {
             match thread.shadow.current_call() {
-                Some(call) if call.creates_shared_mapping => {
+                Some(call) if call.creates_shared_mapping || call.private_file_part.is_some() => {
                     // Anonymous memory has no descriptor.
                     let file = PinnedFile::from_descriptor(thread.pid, call.first_arg & u64::from(u32::MAX));
                     files.extend(file.and_then(|file| file.metadata()).map(|file| file_id(&file)));
@@ -78,7 +78,9 @@ impl Deputy {
             }
         }
         for pid in self.pids() {
-            for map in procfs::maps(pid)?.into_iter().filter(|map| map.shared) {
+            for map in
+                procfs::maps(pid)?.into_iter().filter(|map| self.mapped_objects.leases.may_monitor(map))
+            {
                 files.insert(file_id(&PinnedFile::from_mapping(pid, map.start..map.end)?.metadata()?));
             }
         }
@@ -86,7 +88,7 @@ impl Deputy {
     }
 }
 
-fn has_shared_mapping(pid: LocalPid, range: &Range<u64>) -> bool {
+fn has_monitored_mapping(leases: &FileLeases, pid: LocalPid, range: &Range<u64>) -> bool {
     let maps = procfs::maps(pid).unwrap_or_default();
-    maps.iter().any(|map| map.shared && map.start < range.end && range.start < map.end)
+    maps.iter().any(|map| leases.may_monitor(map) && map.start < range.end && range.start < map.end)
 }

@@ -35,17 +35,24 @@ pub(crate) struct Call {
     pub deadline: Option<CallExpiry>,
     /// Home has interrupted the call because its original `deadline` had passed.
     pub is_past_deadline: bool,
+    /// A ptrace stop has ended the call with a short count.
+    pub is_cut_short: bool,
     /// The call is an `mmap` with `MAP_SHARED`.
     pub creates_shared_mapping: bool,
     /// The part of the file that an `mmap` with `MAP_PRIVATE` maps, in bytes.
     pub private_file_part: Option<Range<u64>>,
-    /// The call removes a shared mapping.
-    pub removes_shared_mapping: bool,
+    /// The call removes a mapping whose file may be monitored.
+    pub removes_monitored_mapping: bool,
     /// The outcome of a call that the warden has already executed. The shadow thread then runs only to receive signals.
     pub answer: Option<Answer>,
 }
 
 impl Call {
+    /// Returns whether the body cannot be frozen until this call has ended.
+    pub(super) fn delays_migration(&self) -> bool {
+        changes_both_nodes(self.nr)
+    }
+
     /// Creates a call without buffers that starts now.
     pub(super) fn without_buffers(seq: u64, nr: u32, first_arg: u64) -> Call {
         Call {
@@ -58,9 +65,10 @@ impl Call {
             started_at: Instant::now(),
             deadline: None,
             is_past_deadline: false,
+            is_cut_short: false,
             creates_shared_mapping: false,
             private_file_part: None,
-            removes_shared_mapping: false,
+            removes_monitored_mapping: false,
             answer: None,
         }
     }
@@ -153,6 +161,11 @@ impl Work {
         }
     }
 
+    /// Returns whether a migration waits for this work, so that a job control stop must not hold it up.
+    pub(super) fn delays_migration(&self) -> bool {
+        self.is_write() || self.as_call().is_some_and(|call| changes_both_nodes(call.nr))
+    }
+
     pub(super) fn is_write(&self) -> bool {
         matches!(self, Work::Write(..))
     }
@@ -173,6 +186,10 @@ impl Work {
     pub(super) fn is_call(&self) -> bool {
         self.seq().is_some()
     }
+}
+
+fn changes_both_nodes(nr: u32) -> bool {
+    matches!(nr, MMAP_NR | MUNMAP_NR | CLONE_NR) || matches!(nr.into(), libc::SYS_execve | libc::SYS_execveat)
 }
 
 /// The x86-64 numbers of the system calls that have work items of their own, as the `u32` that the protocol uses.

@@ -153,8 +153,10 @@ impl Bodies {
         };
         let thread = self.threads.get_mut(&call.tid).ok_or(ThreadLost)?;
         let restarts = matches!(reply, NotificationReply::Return(result) if is_restart(result));
-        // A call that home never started does not count as interrupted.
-        thread.interrupted_at_home = restarts && reply != NotificationReply::Return(ERESTARTNOINTR);
+        let was_never_started = reply == NotificationReply::Return(ERESTARTNOINTR);
+        thread.interrupted_at_home = restarts && !was_never_started;
+        // A signal that only the call's mask unblocks must stay pending, or the repeated call would wait for another.
+        thread.signals.mask_for_delivery.take_if(|_| was_never_started);
         let interrupts = restarts || thread.signals.mask_for_delivery.is_some();
         let is_awake = std::mem::take(&mut thread.signals.was_woken_in_call) || interrupts;
         if interrupts {

@@ -6,6 +6,7 @@ use std::time::Instant;
 use machine::pid::HomePid;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR};
 use machine::sys::seccomp::{Notification, NotificationReply};
+use migration::process::short_count::{ShortCount, repeat_call};
 use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::travel::image::RemainingTimeout;
 
@@ -82,7 +83,8 @@ impl Guest {
         }
         if let Some(earlier) = thread.interrupted_call.take_if(|call| call.nr == nr && call.args == args) {
             (call.is_restarted, call.is_outcome_unknown) = (earlier.has_started, earlier.is_outcome_unknown);
-            (call.remaining_timeout, call.transferred) = (earlier.remaining_timeout, earlier.transferred);
+            (call.remaining_timeout, call.transferred) = (earlier.remaining_timeout, earlier.transfer.bytes);
+            call.file = earlier.transfer.is_regular_file.then_some(FileClass::Regular);
             call.restart_code = earlier.restart_code;
         }
         let next = self.dispatch(task, call);
@@ -172,7 +174,10 @@ impl Guest {
             Err(_) if let Some(page) = missing => {
                 return self.apply_verdict(task, call, Verdict::FetchPage(page));
             }
-            Err(error) if error.is_forwarding_limit() && call.transferred == 0 => {
+            Err(_) if call.transferred > 0 => {
+                return bodies.return_from_call(task, &call, call.transferred.cast_signed());
+            }
+            Err(error) if error.is_forwarding_limit() => {
                 let requirement = (name(call.nr), error.errno());
                 return come_home_for_call(bodies, task, call, requirement);
             }
@@ -257,7 +262,7 @@ impl Guest {
 /// Returns whether a signal must interrupt a call before it is sent home, having arrived while the call waited for a
 /// page or between two pieces of a large read or write. Home considers that signal delivered and would let the call
 /// block. I/O on a regular file never blocks and must not be cut short.
-fn must_yield_to_signal(bodies: &Bodies, call: &PendingCall) -> bool {
+pub(super) fn must_yield_to_signal(bodies: &Bodies, call: &PendingCall) -> bool {
     bodies.threads.get(&call.tid).is_some_and(Thread::is_woken_by_signal)
         && call.file != Some(FileClass::Regular)
         && call.class != Route::Special(Special::OnGuestAndHome)
@@ -265,8 +270,13 @@ fn must_yield_to_signal(bodies: &Bodies, call: &PendingCall) -> bool {
 
 /// Forces a restart of a call that a signal interrupted before its notification was read, regardless of
 /// `SA_RESTART`. Nothing was executed, and calls that never block must not fail with EINTR. A futex call also gets
-/// its real number back.
-pub(super) fn restart_unread_call(bodies: &Bodies, tid: HomePid, task: &Stopped) -> Result<(), TraceError> {
+/// its real number back, and a `getrandom` that the warden's own stop has cut short is repeated.
+pub(super) fn restart_unread_call(
+    bodies: &Bodies,
+    tid: HomePid,
+    task: &Stopped,
+    is_own_stop: bool,
+) -> Result<(), TraceError> {
     let registers = task.registers()?;
     let mut adjusted = alias::without_alias(bodies, tid, registers);
     if is_call_interrupted(&registers)
@@ -275,6 +285,13 @@ pub(super) fn restart_unread_call(bodies: &Bodies, tid: HomePid, task: &Stopped)
             .is_ok_and(|nr| !is_allowed_by_seccomp(nr, &registers.arguments()))
     {
         adjusted.rax = ERESTARTNOINTR.cast_unsigned();
+    }
+    // This is the only transfer that the guest's kernel executes.
+    if registers.orig_rax.cast_signed() == libc::SYS_getrandom
+        && is_own_stop
+        && ShortCount::detect(task.tid(), &registers).is_some()
+    {
+        adjusted = repeat_call(adjusted);
     }
     if (adjusted.rax, adjusted.orig_rax) != (registers.rax, registers.orig_rax) {
         task.set_registers(&adjusted)?;

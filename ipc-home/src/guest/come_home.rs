@@ -56,6 +56,8 @@ impl Guest {
             ThreadState::Trapped(task, StopWait::MmapReply(map)) => {
                 let reason = if is_mapping_too_large {
                     LARGE_MAPPING_REASON
+                } else if task.registers().is_ok_and(|call| call.r10 & libc::MAP_SHARED as u64 == 0) {
+                    "a private mapping of a file that may change"
                 } else {
                     "mmap of a shared writable file"
                 };

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use machine::pid::{HomePid, LocalPid};
-use machine::sys::ptrace::ResumeMode;
+use machine::sys::ptrace::{self, ResumeMode};
 use machine::sys::wait::Event;
 use migration::process::tracee::Stopped;
 
@@ -30,6 +30,14 @@ impl Guest {
     pub fn on_wait_event(&mut self, outer_tid: LocalPid, event: Event) {
         if event.is_terminated() {
             return self.on_task_exit(outer_tid, event);
+        }
+        if let Event::Signal(_) = event
+            && let Ok(info) = ptrace::signal_info(outer_tid)
+        {
+            self.check_signal_origin(outer_tid, &info);
+        }
+        if self.fatal_foreign_signal().is_some() {
+            return;
         }
         let Some(&tid) = self.bodies.home_tids.get(&outer_tid) else {
             self.clones.stopped_before_event.insert(outer_tid);
@@ -71,7 +79,7 @@ impl Guest {
     pub(super) fn on_stop(&mut self, tid: HomePid, task: Stopped, event: Event) -> NextState {
         correct_old_sigtrap_action(&mut self.bodies, tid, &task);
         if matches!(event, Event::Signal(_) | Event::Stop(_)) {
-            restart_unread_call(&self.bodies, tid, &task)?;
+            restart_unread_call(&self.bodies, tid, &task, event == Event::Stop(libc::SIGTRAP))?;
         }
         if self.freeze.is_active {
             return self.hold_for_freeze(tid, task, event);
@@ -79,12 +87,29 @@ impl Guest {
         match event {
             Event::Seccomp => self.on_seccomp_stop(Trap::new(tid, task)?),
             Event::Signal(number) => self.on_signal_stop(tid, task, number),
+            // The child exists at home already, and the family cannot migrate until it exists here.
+            Event::Stop(libc::SIGSTOP) if self.bodies.thread_mut(tid)?.pending_clone.is_some() => {
+                resume(task, 0)
+            }
             Event::Stop(number) if number != libc::SIGTRAP => {
                 Ok(ThreadState::Running(task.resume(ResumeMode::Listen, 0)?))
             }
             Event::Stop(_) => on_interrupt_stop(&mut self.bodies, tid, task),
-            Event::Clone | Event::Fork | Event::Vfork => self.on_cloned(tid, task),
-            Event::Syscall => self.on_clone_failed(Trap::new(tid, task)?),
+            Event::Clone | Event::Fork | Event::Vfork | Event::Syscall => {
+                let next = match event {
+                    Event::Syscall => self.on_clone_failed(Trap::new(tid, task)?)?,
+                    _ => self.on_cloned(tid, task)?,
+                };
+                let thread = self.bodies.thread_mut(tid)?;
+                if let ThreadState::Running(task) = &next
+                    && thread.signals.is_stopped_at_home
+                    && thread.pending_clone.is_none()
+                {
+                    // Makes the kernel report the group-stop again.
+                    task.interrupt()?;
+                }
+                Ok(next)
+            }
             _ => resume(task, 0),
         }
     }
@@ -153,10 +178,14 @@ impl Guest {
         if process.outer_pid != outer_tid {
             return self.remove_thread(tid);
         }
-        if let Event::Killed(number) = event
-            && !process.is_exiting
-        {
-            self.send_lifecycle_message(tid, FromBody::ProcessKilled(number), Bytes::new());
+        match event {
+            _ if process.is_exiting => {}
+            // The program's own SIGKILL goes to the deputy, whose death home then reports.
+            Event::Killed(libc::SIGKILL) => self.lose_family(libc::SIGKILL),
+            Event::Killed(number) => {
+                self.send_lifecycle_message(tid, FromBody::ProcessKilled(number), Bytes::new())
+            }
+            _ => {}
         }
         self.bodies.processes.remove(&pid);
         self.crashes.by_pid.remove(&pid);

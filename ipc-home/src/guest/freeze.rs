@@ -9,7 +9,7 @@ use machine::sys::wait::Event;
 use migration::leave::freeze::{FrozenProcess, FrozenThread};
 use migration::leave::waits::Waits;
 use migration::process::tracee::{Running, Stopped, TraceError};
-use migration::travel::image::{ProcessImage, RemainingTimeout, ThreadImage};
+use migration::travel::image::{ProcessImage, RemainingTimeout, ThreadImage, TransferProgress};
 
 use super::Guest;
 use super::accounts::add_earlier_cpu_time;
@@ -17,10 +17,9 @@ use super::bodies::wait_until_asleep;
 use super::ignored_sigtrap::add_ignored_sigtrap;
 use super::open_calls::{forwarded_open_call, reenter_interrupted_call};
 use super::replies::Reply;
-use super::state::{CallWait, InFlightCall, InterruptedCall, NextState, PendingCall, StopWait, ThreadState};
+use super::state::{CallWait, InFlightCall, InterruptedCall, NextState, StopWait, ThreadState};
 use super::thread::Thread;
 use super::trap::Trap;
-use crate::protocol::FileClass;
 use crate::syscall::timeouts;
 
 /// The progress of stopping all threads of a family, for a migration or to drop clean pages.
@@ -69,27 +68,11 @@ impl Guest {
         })
     }
 
-    /// Returns whether any thread is in a read or write that is forwarded in pieces. Such a call can be interrupted at
-    /// any point, but a program that migrates home then sees a short count, so it is better to let the call finish.
-    #[must_use]
-    pub fn piecewise_io(&self) -> PiecewiseIoState {
-        let calls = self.bodies.threads.values().filter_map(|thread| {
-            let ThreadState::Waiting(_, call) = &thread.state else { return None };
-            matches!(call.wait_state, CallWait::Forwarded { split: Some(_), .. }).then_some(call.file)
-        });
-        calls.fold(PiecewiseIoState::None, |all, file| match file {
-            Some(FileClass::Regular) => PiecewiseIoState::WillFinish,
-            _ if all == PiecewiseIoState::None => PiecewiseIoState::MayBlock,
-            _ => all,
-        })
-    }
-
     /// Starts stopping every thread; [`Guest::is_frozen`] reports when all have stopped. It does not wait, because a
     /// thread may be blocked in the kernel on a page that must still be fetched.
     ///
     /// Forwarded calls keep running at home. Unless home replies first, their threads reissue them with the same
-    /// sequence number. A large read or write continues after its last piece, except when migrating home, where the
-    /// thread makes its own calls: there it returns the bytes transferred so far.
+    /// sequence number. A read or write that is sent in pieces continues after its last one.
     ///
     /// # Errors
     /// Fails if a thread cannot be interrupted for an unexpected reason.
@@ -105,21 +88,14 @@ impl Guest {
                 }
                 ThreadState::Waiting(task, call) => {
                     interrupt(&task)?;
+                    let restart_code = call.restart_code_at_freeze();
+                    thread.interrupted_at_home = restart_code != ERESTARTNOINTR;
+                    thread.interrupted_call = call.interrupted().or(thread.interrupted_call);
                     if let CallWait::Forwarded { scatter, split } = call.wait_state {
                         thread.in_flight_call = Some(InFlightCall { scatter, split });
-                        let PendingCall { nr, args, transferred, .. } = call;
-                        thread.interrupted_call = Some(InterruptedCall {
-                            nr,
-                            args,
-                            remaining_timeout: RemainingTimeout::Unchanged,
-                            transferred,
-                            has_started: true,
-                            is_outcome_unknown: true,
-                            restart_code: ERESTARTNOINTR,
-                        });
                     }
                     if let Some(process) = self.bodies.processes.get(&thread.pid) {
-                        let restart = NotificationReply::Return(ERESTARTNOINTR);
+                        let restart = NotificationReply::Return(restart_code);
                         wait_until_asleep(task.tid());
                         // ENOENT means that the thread was killed. Its exit is reported separately.
                         let _ = seccomp::reply(process.listener.as_fd(), call.notification_id, restart);
@@ -174,7 +150,7 @@ impl Guest {
         thread.signals.undelivered_at_freeze = signal.or(thread.signals.undelivered_at_freeze);
         if let Some((result, file, tail)) = thread.early_reply.take() {
             let reply = Reply { result, file, tail: &tail };
-            self.complete_frozen_call(tid, &task, self.freeze.is_going_home, reply)?;
+            self.complete_frozen_call(tid, &task, false, reply)?;
         }
         Ok(ThreadState::Frozen(task))
     }
@@ -224,6 +200,7 @@ impl Guest {
     /// guest.
     pub fn complete_image(&mut self, image: &mut ProcessImage) {
         self.freeze.is_image_captured = true;
+        self.check_pending_signal_origins(image);
 
         add_ignored_sigtrap(&self.bodies, image);
         self.signals.restore_original_siginfo(&mut image.pending_signals);
@@ -240,8 +217,8 @@ impl Guest {
         self.signals.restore_original_siginfo(&mut thread_image.pending_signals);
         self.crashes.add_fatal_signal(thread.pid, thread_image);
         if let Some(interrupted) = thread.interrupted_call {
-            (thread_image.remaining_timeout, thread_image.bytes_transferred) =
-                (interrupted.remaining_timeout, interrupted.transferred);
+            (thread_image.remaining_timeout, thread_image.transfer) =
+                (interrupted.remaining_timeout, interrupted.transfer);
         }
     }
 
@@ -297,16 +274,9 @@ fn reissue_with_home_timeout(task: &Stopped) -> Result<Option<InterruptedCall>, 
     }
     let restart_registers = Registers { rax: ERESTARTNOHAND.cast_unsigned(), ..registers };
     task.set_registers(&restart_registers)?;
-    Ok(InterruptedCall::from_registers(&restart_registers, RemainingTimeout::InRestartBlock, 0))
-}
-
-/// Whether any reads or writes that are too large for one message, and so are forwarded in pieces, are in progress.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PiecewiseIoState {
-    /// No call is being forwarded in pieces.
-    None,
-    /// A call is being forwarded in pieces, and it may block on a peer indefinitely.
-    MayBlock,
-    /// A call on a regular file is being forwarded in pieces, and will finish by itself.
-    WillFinish,
+    Ok(InterruptedCall::from_registers(
+        &restart_registers,
+        RemainingTimeout::InRestartBlock,
+        TransferProgress::default(),
+    ))
 }

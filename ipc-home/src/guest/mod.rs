@@ -23,6 +23,7 @@ mod crashes;
 mod events;
 mod exec;
 mod fetches;
+mod foreign_signals;
 mod freeze;
 mod handlers;
 mod home_shared;
@@ -54,7 +55,6 @@ mod unmapping;
 mod used_pages;
 
 pub use come_home::FamilyPermissions;
-pub use freeze::PiecewiseIoState;
 pub use handlers::StartupHints;
 pub use home_shared_filter::HomeSharedFilters;
 pub use outbox::Effect;
@@ -81,6 +81,7 @@ use transport::KeyHash;
 use self::accounts::CpuAccounts;
 use self::bodies::Bodies;
 use self::crashes::Crashes;
+use self::foreign_signals::ForeignSignals;
 use self::freeze::Freeze;
 use self::handlers::{FamilyEvent, Handlers};
 use self::ignored_sigtrap::ignored_sigtrap_action;
@@ -106,6 +107,7 @@ pub struct Guest {
     handlers: Handlers,
     freeze: Freeze,
     signals: QueuedSignals,
+    foreign_signals: ForeignSignals,
     crashes: Crashes,
     clones: CloneTracker,
     cpu_accounts: CpuAccounts,
@@ -139,6 +141,7 @@ impl Guest {
             handlers: Handlers::new(key),
             freeze: Freeze::default(),
             signals: QueuedSignals::default(),
+            foreign_signals: ForeignSignals::default(),
             crashes: Crashes::default(),
             clones: CloneTracker::default(),
             cpu_accounts: CpuAccounts::default(),
@@ -165,6 +168,7 @@ impl Guest {
     /// Adds a process that a migration has restored on this guest. It stays stopped until [`Guest::resume_all`].
     pub fn add_restored_body(&mut self, body: Body, image: &ProcessImage) {
         let pid = body.process.pid;
+        self.foreign_signals.expect_pending(image);
         let mut mappings = HomeMappings {
             read_only: ReadOnlyMappings::from_image(image),
             home_shared_filters: HomeSharedFilters::from_image(image),
@@ -202,11 +206,11 @@ impl Guest {
             let mut adopted = Thread::new(pid, outer_tid, ThreadState::Frozen(thread.task));
             adopted.cpu_on_earlier_nodes = cpu_times.get(&tid).copied().unwrap_or_default();
             if let Some(saved) = image.threads.iter().find(|saved| saved.tid == tid) {
-                let ThreadImage { registers, remaining_timeout, bytes_transferred, .. } = saved;
+                let ThreadImage { registers, remaining_timeout, transfer, .. } = saved;
                 adopted.seq = saved.last_call_seq;
                 adopted.interrupted_at_home = replies::is_call_interrupted(registers);
                 adopted.interrupted_call =
-                    InterruptedCall::from_registers(registers, *remaining_timeout, *bytes_transferred);
+                    InterruptedCall::from_registers(registers, *remaining_timeout, *transfer);
                 adopted.signals.last_signal_seq = saved.signals_forwarded;
                 adopted.signals.pending_rt_count = saved.pending_signals.len() + image.pending_signals.len();
             }
@@ -296,19 +300,6 @@ impl Guest {
     #[must_use]
     pub fn is_running(&self, pid: HomePid) -> bool {
         self.bodies.processes.get(&pid).is_some_and(|process| !process.is_exiting)
-    }
-
-    /// Returns the PID of the process that this task leads, unless its exit is expected.
-    #[must_use]
-    pub fn running_process(&self, outer_tid: LocalPid) -> Option<HomePid> {
-        let is_running = |process: &BodyProcess| process.outer_pid == outer_tid && !process.is_exiting;
-        self.bodies.processes.iter().find_map(|(pid, process)| is_running(process).then_some(*pid))
-    }
-
-    /// Tells home that the OOM killer has killed a process. It uses the stream on which the exit will be reported,
-    /// because the home warden may exit as soon as it knows of that.
-    pub fn report_out_of_memory(&mut self, pid: HomePid) {
-        self.bodies.outbox.send(pid, FromBody::OutOfMemory);
     }
 
     /// Handles a message from a shadow thread.

@@ -15,7 +15,7 @@ use super::masks::is_signal_ignored;
 use super::memory::request_page;
 use super::state::{InFlightCall, InterruptedCall, NextState, StopWait, ThreadState};
 use super::trap::{SYSCALL_INSN_BYTES, resume};
-use crate::protocol::FromBody;
+use crate::protocol::{CallAttempt, FromBody};
 use crate::syscall::classify::is_forwardable;
 use crate::syscall::marshal::{GatheredCall, Memory, gather_classified};
 
@@ -39,7 +39,29 @@ impl Guest {
         {
             return resume(task, number);
         }
-        match open_call.and_then(|interrupted| resolve_call(&mut self.bodies, tid, interrupted)) {
+        self.signal_after_call(tid, task, number, open_call)
+    }
+
+    /// Delivers a signal once home has reported the outcome of the thread's call. A transfer on a regular file is
+    /// finished first, as it is natively.
+    pub(super) fn finish_transfer_then_signal(
+        &mut self,
+        tid: HomePid,
+        task: Stopped,
+        number: i32,
+    ) -> NextState {
+        let unfinished = self.bodies.thread_mut(tid)?.interrupted_call.filter(|call| call.transfer.bytes > 0);
+        self.signal_after_call(tid, task, number, unfinished)
+    }
+
+    fn signal_after_call(
+        &mut self,
+        tid: HomePid,
+        task: Stopped,
+        number: i32,
+        call: Option<InterruptedCall>,
+    ) -> NextState {
+        match call.and_then(|call| resolve_call(&mut self.bodies, tid, call)) {
             Some(OutcomeWait::Reply) => Ok(ThreadState::Trapped(task, StopWait::CallOutcome(number))),
             Some(OutcomeWait::Page(page)) => {
                 Ok(ThreadState::Trapped(task, StopWait::OutputPage(number, page)))
@@ -65,21 +87,25 @@ impl Guest {
     }
 }
 
-/// Asks home for the outcome of a call that a migration interrupted. Returns `None` if its arguments cannot be
-/// read, in which case it was never sent.
+/// Asks home for the outcome of a call that a migration interrupted, or for the next piece of one on a regular file.
+/// Returns `None` if its arguments cannot be read, in which case it was never sent.
 fn resolve_call(bodies: &mut Bodies, tid: HomePid, call: InterruptedCall) -> Option<OutcomeWait> {
     let view = bodies.memory_of(tid)?;
     let class = classify_for_thread(bodies, tid, call.nr, &call.args);
-    let gathered = gather_classified(class, call.nr, &call.args, call.transferred, &view);
+    let gathered = gather_classified(class, call.nr, &call.args, call.transfer.bytes, &view);
     let missing = view.missing_page().filter(|_| !view.has_touched_home_shared());
     let thread = bodies.threads.get_mut(&tid)?;
-    let Ok(GatheredCall { scatter, split, .. }) = gathered else {
+    let Ok(GatheredCall { request, input, scatter, split, .. }) = gathered else {
         let pid = thread.pid;
         request_page(bodies, pid, missing?);
         return missing.map(OutcomeWait::Page);
     };
     thread.in_flight_call = Some(InFlightCall { scatter, split });
-    request_call_outcome(bodies, tid);
+    if call.transfer.is_regular_file && !call.is_outcome_unknown {
+        bodies.send_call(tid, request, input.into(), CallAttempt::Retry);
+    } else {
+        request_call_outcome(bodies, tid);
+    }
     Some(OutcomeWait::Reply)
 }
 
@@ -98,7 +124,7 @@ pub(super) fn reenter_interrupted_call(
 ) -> Result<(), TraceError> {
     if let Some(call) = forwarded_open_call(bodies, tid, task) {
         let registers = task.registers()?;
-        if registers.orig_rax == NO_CALL {
+        if registers.rax.cast_signed() != ERESTARTNOINTR {
             let (rax, rip) = (ERESTARTNOINTR.cast_unsigned(), registers.rip + SYSCALL_INSN_BYTES);
             task.set_registers(&Registers { rax, orig_rax: call.nr.into(), rip, ..registers })?;
         }
@@ -119,9 +145,10 @@ fn interrupted_call_of(bodies: &Bodies, tid: HomePid, task: &Stopped) -> Option<
     let registers = task.registers().ok()?;
     let nr = u64::from(interrupted.nr);
     let was_in_call = registers.orig_rax == nr && registers.rax.cast_signed() == ERESTARTNOINTR;
-    // The kernel rewound the thread to its `syscall` instruction, and the signal arrived there.
-    let is_before_call =
-        registers.orig_rax == NO_CALL && registers.rax == nr && is_at_syscall(bodies, tid, registers.rip);
+    // The kernel rewound the thread to its `syscall` instruction, and it stopped there or before leaving the kernel.
+    let is_before_call = [NO_CALL, nr].contains(&registers.orig_rax)
+        && registers.rax == nr
+        && is_at_syscall(bodies, tid, registers.rip);
     let is_same_call = (was_in_call || is_before_call) && registers.arguments() == interrupted.args;
     is_same_call.then_some(interrupted)
 }

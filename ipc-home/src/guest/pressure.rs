@@ -74,6 +74,24 @@ impl Guest {
             MemoryPressure { limit: Some(bytes), next_check_bytes: bytes / 8, ..MemoryPressure::default() };
     }
 
+    /// Returns the bytes of mapped files that the family has fetched, which is the most that dropping pages can free.
+    #[must_use]
+    pub fn fetched_bytes(&self) -> u64 {
+        self.pressure.fetched_bytes
+    }
+
+    /// Returns the resident memory of the family's processes.
+    #[must_use]
+    pub fn resident_bytes(&self) -> u64 {
+        family_resident_bytes(&self.bodies)
+    }
+
+    /// Returns whether home takes the family back on request.
+    #[must_use]
+    pub fn may_come_home(&self) -> bool {
+        self.bodies.permissions.allows_coming_home
+    }
+
     /// Counts pages fetched from home. Once they total an eighth of the memory limit, clean pages are dropped when
     /// usage reaches three quarters of the limit.
     pub(super) fn count_fetched_bytes(&mut self, pid: HomePid, bytes: u64) {

@@ -4,8 +4,9 @@ use machine::pid::HomePid;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS, NO_CALL, RESTART_BLOCK, Registers};
 use machine::sys::seccomp::NotificationReply;
 use migration::process::tracee::{Running, Stopped};
-use migration::travel::image::RemainingTimeout;
+use migration::travel::image::{RemainingTimeout, TransferProgress};
 
+use super::calls::must_yield_to_signal;
 use super::handlers::FamilyEvent;
 use super::handlers::futex::result_of_recalled_wait;
 use super::mapping::on_map_reply;
@@ -61,11 +62,11 @@ impl Guest {
                 let interrupted = thread.interrupted_call.filter(|_| reply.result == ERESTARTNOINTR);
                 let result = interrupted.map_or(reply.result, |call| call.restart_code);
                 self.complete_frozen_call(tid, &task, true, Reply { result, ..reply })?;
-                self.enter_signal_handler(tid, task, signal)
+                self.finish_transfer_then_signal(tid, task, signal)
             }
             ThreadState::Trapped(task, awaited) => self.complete_trap(Trap::new(tid, task)?, awaited, reply),
             ThreadState::Frozen(task) => {
-                self.complete_frozen_call(tid, &task, self.freeze.is_going_home, reply)?;
+                self.complete_frozen_call(tid, &task, false, reply)?;
                 Ok(ThreadState::Frozen(task))
             }
             ThreadState::Running(task) if thread.in_flight_call.is_some() => {
@@ -104,8 +105,8 @@ impl Guest {
             let restart_code = if result == ERESTARTNOINTR { call.restart_code } else { result };
             return self.forward(task, PendingCall { is_outcome_unknown: false, restart_code, ..call });
         }
-        // Home has skipped this piece for a signal. Natively the handler would run after the whole transfer.
-        if call.file == Some(FileClass::Regular) && result == ERESTARTNOINTR {
+        // A failed return has interrupted this piece, or a signal whose handler would natively run after the transfer.
+        if call.transferred > 0 && is_interruption(result) && !must_yield_to_signal(bodies, &call) {
             return self.forward(task, call);
         }
         let result = self.write_outputs(call.tid, scatter, (call.nr, &call.args), reply)?;
@@ -148,24 +149,31 @@ impl Guest {
     }
 
     /// Completes the call of a thread that has been frozen since, by writing the result to its registers. If
-    /// `end_split_call` is set, a read or write that is sent in pieces ends with the bytes transferred so far.
+    /// a signal handler runs next, a transfer that can block ends with its count so far. Any other keeps its progress.
     pub(super) fn complete_frozen_call(
         &mut self,
         tid: HomePid,
         task: &Stopped,
-        end_split_call: bool,
+        is_handler_next: bool,
         reply: Reply<'_>,
     ) -> Result<(), ThreadLost> {
         let thread = self.bodies.thread_mut(tid)?;
         let Some(InFlightCall { scatter, split }) = thread.in_flight_call.take() else { return Ok(()) };
-        thread.interrupted_call = None;
+        let is_regular_file =
+            thread.interrupted_call.take().is_some_and(|call| call.transfer.is_regular_file)
+                || reply.file == FileClass::Regular;
         let before = task.registers()?;
         let (nr, args) = (low_u32(before.orig_rax), before.arguments());
         let result = self.write_outputs(tid, &scatter, (nr, &args), reply)?;
-        let (result, moved) = match step_after_reply(split, result, reply.file) {
+        let step = match split {
+            Some(ChunkedIo { done_bytes: done @ 1.., .. }) if is_interruption(result) => {
+                AfterPiece::ContinueAt(done)
+            }
+            _ => step_after_reply(split, result, reply.file),
+        };
+        let (result, bytes) = match step {
             AfterPiece::Done(result) => (result, 0),
-            // Return a partial count, as when a signal interrupts the call.
-            AfterPiece::ContinueAt(moved) if end_split_call => (moved.cast_signed(), 0),
+            AfterPiece::ContinueAt(moved) if is_handler_next && !is_regular_file => (moved.cast_signed(), 0),
             AfterPiece::ContinueAt(moved) => (ERESTARTNOINTR, moved),
         };
         self.on_call_completed(tid, nr, &args, result);
@@ -178,9 +186,10 @@ impl Guest {
         };
         let orig_rax = if is_restart(result) { before.orig_rax } else { NO_CALL };
         let after = Registers { rax: result.cast_unsigned(), orig_rax, ..before };
-        let interrupted = InterruptedCall::from_registers(&after, RemainingTimeout::Unchanged, moved);
+        let transfer = TransferProgress { bytes, is_regular_file };
+        let interrupted = InterruptedCall::from_registers(&after, RemainingTimeout::Unchanged, transfer);
         self.bodies.thread_mut(tid)?.interrupted_call =
-            interrupted.map(|call| InterruptedCall { is_outcome_unknown: moved > 0, ..call });
+            interrupted.map(|call| InterruptedCall { is_outcome_unknown: false, ..call });
         Ok(task.set_registers(&after)?)
     }
 
@@ -235,7 +244,11 @@ impl Guest {
 
 /// Returns whether a forwarded call is done after this result, or is sent in pieces and continues with another.
 fn step_after_reply(split: Option<ChunkedIo>, result: i64, file: FileClass) -> AfterPiece {
-    split.map_or(AfterPiece::Done(result), |split| split.next_step(result, file))
+    match split {
+        Some(split) => split.next_step(result, file),
+        None if file == FileClass::CutShort && result > 0 => AfterPiece::ContinueAt(result.cast_unsigned()),
+        None => AfterPiece::Done(result),
+    }
 }
 
 /// Returns whether `result` means that a system call was interrupted: it is EINTR or a restart code.

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use machine::pid::HomePid;
+use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{ResumeMode, SigInfo};
@@ -76,9 +76,19 @@ impl QueuedSignals {
         true
     }
 
+    /// Queues a signal again that a thread has taken from the kernel's queue, but cannot handle yet.
+    pub(super) fn requeue(&mut self, outer_pid: LocalPid, outer_tid: LocalPid, info: SigInfo) {
+        let original = self.take_original_siginfo(&info).unwrap_or(info);
+        self.last_cookie = self.last_cookie.wrapping_add(1);
+        // This fails only if the thread is dead.
+        if signal::sigqueue(outer_pid, Some(outer_tid), info.signo(), self.last_cookie).is_ok() {
+            self.siginfo_by_cookie.insert(self.last_cookie, original);
+        }
+    }
+
     /// Returns the original `siginfo_t` from home if the warden queued this signal. Such signals have sender 0, because
     /// the warden is outside the bodies' PID namespace.
-    fn original_of(&self, queued: &SigInfo) -> Option<SigInfo> {
+    pub(super) fn original_of(&self, queued: &SigInfo) -> Option<SigInfo> {
         let is_ours = queued.code() == libc::SI_QUEUE && queued.sender_pid() == 0;
         let from_home = is_ours.then(|| self.siginfo_by_cookie.get(&queued.si_value())).flatten()?;
         (from_home.signo() == queued.signo()).then_some(*from_home)
@@ -104,6 +114,7 @@ impl QueuedSignals {
 impl Guest {
     /// Handles a signal that home has forwarded for this thread.
     pub(super) fn on_signal(&mut self, tid: HomePid, number: u64, raw: &[u8]) {
+        SigInfo::from_bytes(raw).iter().for_each(|info| self.foreign_signals.expect(info));
         // If the family resumes elsewhere, home resends the signal there.
         if self.freeze.is_image_captured {
             if self.signals.arrived_after_capture.len() < SIGNALS_AFTER_CAPTURE_MAX {

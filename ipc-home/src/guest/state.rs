@@ -7,15 +7,16 @@ use std::time::Instant;
 
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
-use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, RESTART_BLOCK, Registers};
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS, RESTART_BLOCK, Registers};
 use migration::process::tracee::{Running, Stopped, TraceError};
-use migration::travel::image::RemainingTimeout;
+use migration::travel::image::{RemainingTimeout, TransferProgress};
 
 use super::remote_access::PendingAccess;
 use super::replies::is_restart;
 use super::stepping::VdsoStepping;
 use crate::protocol::FileClass;
 use crate::syscall::marshal::{ChunkedIo, OutputDestinations};
+use crate::syscall::transfers::{Transfer, TransferKind};
 use crate::syscall::vocabulary::Route;
 
 /// The state of a body thread.
@@ -95,7 +96,7 @@ pub(super) struct PendingCall {
     pub(super) restart_code: i64,
     /// The timeout that remained when the call was interrupted.
     pub(super) remaining_timeout: RemainingTimeout,
-    /// Bytes transferred so far by a read or write that is too large for one message and is sent in pieces.
+    /// Bytes transferred so far by a read or write that is sent in pieces.
     pub(super) transferred: u64,
 }
 
@@ -103,6 +104,36 @@ impl PendingCall {
     /// Returns false for a call that a migration has interrupted. Home may have executed that, and must get it again.
     pub(super) fn is_new(&self) -> bool {
         !self.is_restarted && !self.is_outcome_unknown && self.transferred == 0
+    }
+
+    /// Returns the restart code with which a freeze ends this call. A call that waits for the family to come home would
+    /// natively be blocked by now, so a signal that arrives on the way must interrupt it.
+    pub(super) fn restart_code_at_freeze(&self) -> i64 {
+        let waits_for_data = |it: Transfer| it.kind == TransferKind::ReceiveAll && !it.is_nonblocking;
+        if !matches!(self.wait_state, CallWait::ComingHome) || self.transferred > 0 {
+            ERESTARTNOINTR
+        } else if !self.is_restarted
+            && Transfer::of_call(self.nr.into(), &self.args).is_some_and(waits_for_data)
+        {
+            ERESTARTSYS
+        } else {
+            self.restart_code
+        }
+    }
+
+    /// Returns what the thread needs to reissue this call after a freeze.
+    pub(super) fn interrupted(&self) -> Option<InterruptedCall> {
+        let is_at_home = matches!(self.wait_state, CallWait::Forwarded { .. });
+        let is_regular_file = self.file == Some(FileClass::Regular);
+        (is_at_home || self.transferred > 0).then_some(InterruptedCall {
+            nr: self.nr,
+            args: self.args,
+            remaining_timeout: RemainingTimeout::Unchanged,
+            transfer: TransferProgress { bytes: self.transferred, is_regular_file },
+            has_started: true,
+            is_outcome_unknown: is_at_home,
+            restart_code: ERESTARTNOINTR,
+        })
     }
 
     /// Keeps the call's thread blocked in its notification until the event that `kind` names.
@@ -137,7 +168,7 @@ pub(super) struct InterruptedCall {
     pub(super) nr: u32,
     pub(super) args: [u64; 6],
     pub(super) remaining_timeout: RemainingTimeout,
-    pub(super) transferred: u64,
+    pub(super) transfer: TransferProgress,
     /// The call may have blocked, so a signal interrupts it. A call that had not started yet is treated as new.
     pub(super) has_started: bool,
     /// Home may have executed all or part of the call, which the registers do not show.
@@ -151,16 +182,16 @@ impl InterruptedCall {
     pub(super) fn from_registers(
         registers: &Registers,
         remaining_timeout: RemainingTimeout,
-        transferred: u64,
+        transfer: TransferProgress,
     ) -> Option<InterruptedCall> {
         let nr = u32::try_from(registers.orig_rax).ok()?;
         let result = registers.rax.cast_signed();
-        let has_started = result != ERESTARTNOINTR || transferred > 0;
+        let has_started = result != ERESTARTNOINTR || transfer.bytes > 0;
         is_restart(result).then(|| InterruptedCall {
             nr,
             args: registers.arguments(),
             remaining_timeout,
-            transferred,
+            transfer,
             has_started,
             is_outcome_unknown: true,
             restart_code: if result == RESTART_BLOCK { ERESTARTNOHAND } else { result },

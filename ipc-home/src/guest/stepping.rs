@@ -1,11 +1,11 @@
 //! Runs a body thread that has stopped inside the vDSO until it is outside, see [`migration::vdso`]. Only then is the
 //! original stop handled. Asynchronous signals are blocked in the meantime.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use machine::pid::HomePid;
 use machine::sys::ptrace::{self, FAULT_SIGNALS, ResumeMode, SigInfo};
-use machine::sys::signal;
 use machine::sys::wait::Event;
 use migration::process::tracee::{Running, Stopped, TraceError};
 
@@ -25,6 +25,10 @@ pub(super) struct VdsoStepping {
     saved_signal_mask: u64,
     started_at: Instant,
     steps: u32,
+    /// The instructions that the thread has reached after [`STEPS_BEFORE_UNWINDING`] steps.
+    visited: HashSet<u64>,
+    /// Where the thread returns from the vDSO, once it has been found in a loop.
+    caller_address: Option<u64>,
     /// Job control has stopped the thread.
     was_job_stopped: bool,
     /// A breakpoint is set at the address where the thread leaves the vDSO.
@@ -64,6 +68,8 @@ impl Guest {
             saved_signal_mask,
             started_at: Instant::now(),
             steps: 0,
+            visited: HashSet::new(),
+            caller_address: None,
             was_job_stopped,
             has_exit_breakpoint: false,
         };
@@ -127,12 +133,7 @@ impl Guest {
         let outer_tid = task.tid();
         if let Some(info) = deferred_signal {
             let process = self.bodies.process_of(tid).map_or(outer_tid, |process| process.outer_pid);
-            // This fails only if the thread is dead.
-            let _ = if info.code() == libc::SI_QUEUE {
-                signal::sigqueue(process, Some(outer_tid), info.signo(), info.si_value())
-            } else {
-                signal::tkill(outer_tid, info.signo())
-            };
+            self.signals.requeue(process, outer_tid, info);
         }
         if stepping.was_job_stopped && !self.freeze.is_active {
             // Make the kernel report again whether the thread is stopped by job control.
@@ -158,7 +159,8 @@ fn resume_stepping(
     signal: i32,
 ) -> Result<Running, TraceError> {
     let registers = task.registers()?;
-    let exit_address = bodies.process_of(tid).and_then(|process| process.vdso.return_address(&registers));
+    let in_bridge = || bodies.process_of(tid)?.vdso.return_address(&registers);
+    let exit_address = stepping.caller_address.or_else(in_bridge);
     if exit_address.is_some() || stepping.has_exit_breakpoint {
         // If breakpoints are unavailable, single-step all the way.
         stepping.has_exit_breakpoint = task.set_breakpoint(exit_address).is_ok() && exit_address.is_some();
@@ -195,6 +197,13 @@ impl VdsoStepping {
             _ => return StepAction::Step(0),
         }
         self.steps += 1;
+        if self.steps >= STEPS_BEFORE_UNWINDING
+            && self.caller_address.is_none()
+            && let (Some(process), Ok(registers)) = (bodies.process_of(tid), task.registers())
+            && !self.visited.insert(registers.rip)
+        {
+            self.caller_address = process.vdso.caller_address(&registers, &process.files.memory);
+        }
         let may_stay = bodies.process_of(tid).is_none_or(|process| process.vdso.is_unpatched());
         let has_timed_out =
             may_stay && self.steps >= STEPS_BEFORE_TIMEOUT && self.started_at.elapsed() >= STEPPING_TIMEOUT;
@@ -211,9 +220,13 @@ enum StepAction {
     Finish(Option<SigInfo>),
 }
 
-/// Stepping is abandoned after both this many steps and [`STEPPING_TIMEOUT`], because the vDSO's `getrandom` runs in
-/// proportion to its request. Reading a clock takes fewer than 100 steps.
-const STEPS_BEFORE_TIMEOUT: u32 = 500;
+/// Reading a clock takes fewer steps than this, unless the vDSO retries because the steps are slower than the kernel's
+/// tick. A breakpoint costs several milliseconds, so it is set only then.
+const STEPS_BEFORE_UNWINDING: u32 = 200;
+
+/// Without a breakpoint, stepping is abandoned after both this many steps and [`STEPPING_TIMEOUT`], because the vDSO's
+/// `getrandom` runs in proportion to its request.
+const STEPS_BEFORE_TIMEOUT: u32 = 5000;
 const STEPPING_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// How long to wait synchronously for one step. A step takes only microseconds if a CPU is free.

@@ -9,6 +9,7 @@
 //! - `pages:connections 2` makes every pre-copy use two extra connections, whatever its size and the idle cores. Both
 //!   nodes need it.
 //! - `kernel:old` disables the kernel's write tracking, as on kernels before Linux 6.7.
+//! - `restore:fail` makes the last step of a return home fail, and `deputize:fail` that of a departure.
 //! - `clocks:ahead 3` makes home report its clocks three seconds ahead, as if it were suspended for that long
 //!   afterwards.
 //!
@@ -19,9 +20,9 @@
 //! - `home.to STEP`, before home sends a [`handoff::HandoffRequest`] to a location;
 //! - `home.recorded` and `home.committed`, after an epoch has been recorded and committed.
 
-use std::env;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::{env, io};
 
 use machine::sys::kernel;
 use rustix::process::{Signal, getpid, kill_process};
@@ -80,6 +81,16 @@ pub(super) fn skew_clocks(clocks: Clocks) -> Clocks {
     Clocks { monotonic_ns: clocks.monotonic_ns + i64::from(*seconds) * 1_000_000_000, ..clocks }
 }
 
+/// Fails if the `STEP:fail` fault is enabled.
+pub(super) fn check_last_step(step: &str) -> io::Result<()> {
+    match ENABLED_FAULT.get() {
+        Some(InjectedFault::FailedLastStep(failed)) if failed == step => {
+            Err(io::Error::other("injected fault"))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// The fault to inject.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum InjectedFault {
@@ -99,6 +110,8 @@ enum InjectedFault {
     ClocksAhead(u16),
     /// Behave as on a kernel older than Linux 6.7.
     OldKernel,
+    /// This last step of a migration fails at home.
+    FailedLastStep(String),
 }
 
 fn parse_fault(text: &str) -> Option<InjectedFault> {
@@ -114,6 +127,9 @@ fn parse_fault(text: &str) -> Option<InjectedFault> {
     }
     if let Some(seconds) = text.strip_prefix("clocks:ahead ") {
         return seconds.parse().ok().map(InjectedFault::ClocksAhead);
+    }
+    if let Some(step @ ("restore" | "deputize")) = text.strip_suffix(":fail") {
+        return Some(InjectedFault::FailedLastStep(step.to_owned()));
     }
     if text == "kernel:old" {
         return Some(InjectedFault::OldKernel);

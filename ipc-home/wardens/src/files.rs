@@ -10,7 +10,9 @@ use std::path::Path;
 pub(super) fn write_atomically(path: &Path, text: impl AsRef<[u8]>) -> io::Result<()> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".new");
-    std::fs::write(&temp_path, text).and_then(|()| std::fs::rename(&temp_path, path))
+    std::fs::write(&temp_path, text)
+        .and_then(|()| std::fs::rename(&temp_path, path))
+        .inspect_err(|_| drop(std::fs::remove_file(&temp_path)))
 }
 
 /// Extension of the epoch file, which is next to the control socket and holds the committed and the highest epoch. The agent

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use ipc_home::guest::PiecewiseIoState;
-
 /// The state of a family's threads.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ThreadsState {
@@ -15,8 +13,6 @@ pub(crate) struct ThreadsState {
     pub(crate) is_in_unmovable_call: bool,
     /// A process has called `execve`, and its new program has not fully arrived yet.
     pub(crate) is_mid_exec: bool,
-    /// Whether large reads or writes that are forwarded in several pieces are in progress, and whether they may block.
-    pub(crate) piecewise_io: PiecewiseIoState,
 }
 
 /// The next step towards freezing a family.
@@ -34,23 +30,12 @@ pub(crate) enum FreezeStep {
 
 /// Returns the next step towards freezing a family. `waited` is the time since the freeze was requested, or since the
 /// threads were asked to stop.
-pub(crate) fn next_freeze_step(family: ThreadsState, to_home: bool, waited: Duration) -> FreezeStep {
-    let ThreadsState {
-        is_frozen,
-        is_freezing,
-        is_in_unmovable_call: is_busy,
-        is_mid_exec: is_between_programs,
-        piecewise_io: split_calls,
-    } = family;
-    let waits_for_split_call = match split_calls {
-        PiecewiseIoState::None => false,
-        PiecewiseIoState::WillFinish => to_home,
-        PiecewiseIoState::MayBlock => to_home && waited < PIECEWISE_IO_TIMEOUT,
-    };
+pub(crate) fn next_freeze_step(family: ThreadsState, waited: Duration) -> FreezeStep {
+    let ThreadsState { is_frozen, is_freezing, is_in_unmovable_call, is_mid_exec } = family;
     match () {
         () if is_frozen => FreezeStep::Done,
         () if is_freezing && waited >= FREEZE_TIMEOUT => FreezeStep::TimedOut,
-        () if is_freezing || is_busy || waits_for_split_call || is_between_programs => FreezeStep::Wait,
+        () if is_freezing || is_in_unmovable_call || is_mid_exec => FreezeStep::Wait,
         () => FreezeStep::Freeze,
     }
 }
@@ -75,9 +60,6 @@ const EXTRA_TIMEOUT_PER_THREAD: Duration = Duration::from_millis(10);
 /// Time within which all threads of a family must stop once freezing has begun. A thread may have to wait for a page.
 pub(crate) const FREEZE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a migration home waits for a large read or write that is forwarded in several pieces and may block.
-const PIECEWISE_IO_TIMEOUT: Duration = Duration::from_millis(300);
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -87,48 +69,23 @@ mod tests {
         is_freezing: false,
         is_in_unmovable_call: false,
         is_mid_exec: false,
-        piecewise_io: PiecewiseIoState::None,
     };
     const NOW: Duration = Duration::ZERO;
 
     #[test]
     fn threads_are_frozen_once_the_family_is_ready() {
-        assert_eq!(next_freeze_step(RUNNING, true, NOW), FreezeStep::Freeze);
+        assert_eq!(next_freeze_step(RUNNING, NOW), FreezeStep::Freeze);
         assert_eq!(
-            next_freeze_step(ThreadsState { is_in_unmovable_call: true, ..RUNNING }, false, FREEZE_TIMEOUT),
+            next_freeze_step(ThreadsState { is_in_unmovable_call: true, ..RUNNING }, FREEZE_TIMEOUT),
             FreezeStep::Wait
         );
-        assert_eq!(
-            next_freeze_step(ThreadsState { is_mid_exec: true, ..RUNNING }, false, NOW),
-            FreezeStep::Wait
-        );
+        assert_eq!(next_freeze_step(ThreadsState { is_mid_exec: true, ..RUNNING }, NOW), FreezeStep::Wait);
         let freezing = ThreadsState { is_freezing: true, ..RUNNING };
-        assert_eq!(next_freeze_step(freezing, false, NOW), FreezeStep::Wait);
-        assert_eq!(next_freeze_step(freezing, false, FREEZE_TIMEOUT), FreezeStep::TimedOut);
+        assert_eq!(next_freeze_step(freezing, NOW), FreezeStep::Wait);
+        assert_eq!(next_freeze_step(freezing, FREEZE_TIMEOUT), FreezeStep::TimedOut);
         assert_eq!(
-            next_freeze_step(ThreadsState { is_frozen: true, ..freezing }, false, FREEZE_TIMEOUT),
+            next_freeze_step(ThreadsState { is_frozen: true, ..freezing }, FREEZE_TIMEOUT),
             FreezeStep::Done
-        );
-    }
-
-    #[test]
-    fn split_call_finishes_before_a_move_home_if_possible() {
-        let sends = |split_calls| ThreadsState { piecewise_io: split_calls, ..RUNNING };
-        for split_calls in [PiecewiseIoState::WillFinish, PiecewiseIoState::MayBlock] {
-            assert_eq!(
-                next_freeze_step(sends(split_calls), false, NOW),
-                FreezeStep::Freeze,
-                "the next guest continues the split call"
-            );
-            assert_eq!(next_freeze_step(sends(split_calls), true, NOW), FreezeStep::Wait);
-        }
-        assert_eq!(
-            next_freeze_step(sends(PiecewiseIoState::WillFinish), true, PIECEWISE_IO_TIMEOUT),
-            FreezeStep::Wait
-        );
-        assert_eq!(
-            next_freeze_step(sends(PiecewiseIoState::MayBlock), true, PIECEWISE_IO_TIMEOUT),
-            FreezeStep::Freeze
         );
     }
 

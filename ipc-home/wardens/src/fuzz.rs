@@ -132,8 +132,8 @@ fn fuzz_migration_messages() {
             ToGuest::Hello { version: "1.0".into(), terms: Default::default(), vdso: Default::default() },
         ];
         let to_home = [
-            ToHome::Prepared { epoch, pages },
-            ToHome::Copied { epoch, transfer: 1, sent },
+            ToHome::Prepared { epoch, pages, unix_ms: 1, cpu_number_limit: 2 },
+            ToHome::Copied { epoch, transfer: 1, sent, is_evicted: true },
             ToHome::Taken { epoch, digest, family: family(), sent },
             ToHome::ProgramFailed { id: 3, reason: "no".into() },
             ToHome::Refused(vec![("shmget".into(), 3)]),

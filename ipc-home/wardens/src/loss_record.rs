@@ -1,8 +1,15 @@
 //! The report that a home warden leaves for its agent about a process that was lost or terminated. The agent reads it
 //! only after the process is gone, so the report names the process's user and command.
 
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use machine::losses::UNRECORDED_REASON;
 use machine::procfs::Process;
 use transport::text::Text;
+
+use crate::files::write_atomically;
 
 /// The content of a file with the [`LOST_EXTENSION`](machine::config::LOST_EXTENSION).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +26,12 @@ impl LossRecord {
         LossRecord { reason: reason.into(), owner }
     }
 
+    /// Writes the record to a file. If there is no space, an empty file still reports the loss.
+    pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
+        write_atomically(path, self.encode())
+            .or_else(|_| File::options().append(true).create(true).open(path).map(drop))
+    }
+
     /// Encodes the record as text that starts with the reason, because agents of earlier releases log the whole file.
     pub(crate) fn encode(&self) -> String {
         match &self.owner {
@@ -30,6 +43,7 @@ impl LossRecord {
     /// Parses a file that a warden of any version has written.
     #[must_use]
     pub fn decode(text: &str) -> LossRecord {
+        let text = if text.is_empty() { UNRECORDED_REASON } else { text };
         let with_owner = || {
             let (reason, owner) = text.rsplit_once(OWNER_LINE_START)?;
             let (uid, command) = owner.split_once(' ')?;

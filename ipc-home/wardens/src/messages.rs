@@ -208,6 +208,10 @@ pub(super) enum ToHome {
         epoch: Epoch,
         /// Address to which the pages must be sent.
         pages: SocketAddr,
+        /// The guest's wall clock, in milliseconds since the Unix epoch.
+        unix_ms: u64,
+        /// The guest's CPUs have numbers below this one.
+        cpu_number_limit: u32,
     },
     /// The bodies are complete and still frozen.
     Accepted {
@@ -229,6 +233,8 @@ pub(super) enum ToHome {
         transfer: u64,
         /// Statistics of the pre-copy rounds.
         sent: TransferStats,
+        /// Whether the family cannot stay, so that any pause is better than a refusal.
+        is_evicted: bool,
     },
     /// Every thread has stopped.
     Stopped {
@@ -308,6 +314,23 @@ pub(super) enum ToHome {
     /// Lets home close files that it holds for this guest.
     #[strum(serialize = "release files")]
     ReleaseFiles(Vec<file_cache::FileId>),
+    /// The guest machine has ended the family's bodies. Home treats this like the death of the guest warden.
+    Killed(GuestKill),
+    /// Requests a recall, because the guest is running out of memory.
+    #[strum(serialize = "low on memory")]
+    LowOnMemory {
+        /// The memory that the family uses.
+        bytes: u64,
+    },
+}
+
+/// How a guest machine has ended a family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum GuestKill {
+    /// With this signal, which came from neither home nor the program.
+    Signal(i32),
+    /// With its OOM killer.
+    OutOfMemory,
 }
 
 /// A chunk of shared memory. The bytes between the requested offset and `start` are zero.

@@ -17,6 +17,7 @@ pub mod pid;
 pub mod priority;
 pub mod procfs;
 pub mod remote_addr;
+pub mod runs;
 pub mod shares;
 pub mod sockets;
 pub mod spin;

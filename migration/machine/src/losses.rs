@@ -3,6 +3,9 @@
 //! The script that waits for the process may ignore its status, and no agent need be running. So the parent creates a
 //! file named after itself in the wardens' directory, and the home warden writes the reason into the file of any
 //! ancestor of the lost process before that process ends.
+//!
+//! A home warden that is killed cannot write anything. It therefore keeps a [`WardenMark`] beside that file while it has
+//! deputies, and the parent takes the mark of a dead warden for a loss.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -26,51 +29,136 @@ impl LossReportFile {
         Ok(LossReportFile(path))
     }
 
-    /// Returns why the first descendant was lost with its guest, if any was.
+    /// Returns why the first descendant was lost, if any was.
     #[must_use]
     pub fn first_reason(&self) -> Option<String> {
-        Some(fs::read_to_string(&self.0).ok()?.split_once('\n')?.0.to_owned())
+        self.reported_reason().or_else(|| self.has_dead_warden().then(|| DEAD_WARDEN_REASON.to_owned()))
+    }
+
+    fn has_dead_warden(&self) -> bool {
+        let is_dead = |name: &str| {
+            let pid = name.split('-').next().and_then(|pid| pid.parse::<u32>().ok());
+            pid.is_some_and(|pid| match procfs::process(pid) {
+                // A tracer is a zombie before the tracees that die with it can be reaped.
+                Some(warden) => warden.zombie || mark_name(&warden) != name,
+                None => is_gone(&pid.to_string()),
+            })
+        };
+        let mut marks = fs::read_dir(self.0.with_extension(MARKS_EXTENSION)).into_iter().flatten().flatten();
+        // The warden may have removed its mark and exited since the listing.
+        marks.any(|mark| mark.file_name().to_str().is_some_and(is_dead) && mark.path().exists())
+    }
+
+    fn reported_reason(&self) -> Option<String> {
+        let text = fs::read_to_string(&self.0).ok()?;
+        Some(if text.starts_with('\0') { UNRECORDED_REASON } else { text.split_once('\n')?.0 }.to_owned())
     }
 }
 
 impl Drop for LossReportFile {
     fn drop(&mut self) {
-        // If this fails, `remove_stale` removes the file later.
+        // If this fails, `remove_stale` removes the files later.
         let _ = fs::remove_file(&self.0);
+        let _ = fs::remove_dir_all(self.0.with_extension(MARKS_EXTENSION));
+    }
+}
+
+/// Tells the jobs of some processes that those die with a warden. It ends on drop, except during a panic. Its files
+/// are empty, so they need no space.
+#[derive(Debug)]
+pub struct WardenMark(Vec<PathBuf>);
+
+impl WardenMark {
+    /// Marks `warden` for each ancestor of these processes that has a [`LossReportFile`].
+    #[must_use]
+    pub fn create(wardens: &Path, warden: &Process, processes: &[Process]) -> WardenMark {
+        let roots =
+            processes.iter().filter(|process| processes.iter().all(|other| other.pid != process.parent));
+        let reports = roots.flat_map(ancestors).map(|ancestor| report_file_path(wardens, &ancestor));
+        let mut marks = Vec::new();
+        for dir in reports.filter(|path| path.exists()).map(|path| path.with_extension(MARKS_EXTENSION)) {
+            let path = dir.join(mark_name(warden));
+            match fs::create_dir_all(dir).and_then(|()| File::create(&path)) {
+                Ok(_) => marks.push(path),
+                Err(error) => tracing::warn!(%error, "cannot create {}", path.display()),
+            }
+        }
+        WardenMark(marks)
+    }
+
+    /// Reports a loss to the marked jobs, for processes that have exited and so have no ancestors any more.
+    pub fn report(&self, reason: &str) {
+        let marked = self.0.iter().filter_map(|mark| mark.parent());
+        marked.for_each(|dir| append_report(&dir.with_extension(REPORT_FILE_EXTENSION), reason));
+    }
+}
+
+impl Drop for WardenMark {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            // The marks of a job that has ended are gone already.
+            self.0.iter().for_each(|path| drop(fs::remove_file(path)));
+        }
     }
 }
 
 /// Reports that a process was lost with its guest, by appending `reason` to the [`LossReportFile`] of each ancestor
 /// that has one.
 pub fn report_to_ancestors(wardens: &Path, process: &Process, reason: &str) {
+    ancestors(process).for_each(|ancestor| append_report(&report_file_path(wardens, &ancestor), reason));
+}
+
+fn append_report(path: &Path, reason: &str) {
     let line = format!("{}\n", reason.replace('\n', " "));
-    let ancestors = iter::successors(procfs::process(process.parent), |child| procfs::process(child.parent));
-    for ancestor in ancestors.take(ANCESTOR_SEARCH_MAX) {
-        if let Ok(mut file) = File::options().append(true).open(report_file_path(wardens, &ancestor))
-            && let Err(error) = file.write_all(line.as_bytes())
-        {
-            tracing::warn!(%error, "cannot report the loss of process {} to its job", process.pid);
-        }
+    if let Ok(mut file) = File::options().append(true).open(path)
+        && file.write_all(line.as_bytes()).is_err()
+        // A hole needs no space, and still marks the loss.
+        && let Err(error) = file.metadata().and_then(|known| file.set_len(known.len().max(1)))
+    {
+        tracing::warn!(%error, reason, "cannot report a loss to its job");
     }
 }
 
 /// Removes the [`LossReportFile`] files of processes that no longer exist.
 pub fn remove_stale(wardens: &Path) {
     let paths = fs::read_dir(wardens).into_iter().flatten().flatten().map(|entry| entry.path());
-    for path in paths.filter(|path| path.extension().is_some_and(|kind| kind == REPORT_FILE_EXTENSION)) {
+    let is_ours = |path: &PathBuf| {
+        path.extension().is_some_and(|kind| kind == REPORT_FILE_EXTENSION || kind == MARKS_EXTENSION)
+    };
+    for path in paths.filter(is_ours) {
         let owner = path.file_stem().and_then(|stem| stem.to_str()?.strip_prefix("job-")?.split('-').next());
-        if owner.is_none_or(|pid| matches!(Path::new("/proc").join(pid).try_exists(), Ok(false))) {
+        if owner.is_none_or(is_gone) {
             // On failure, the next cleanup tries again.
-            let _ = fs::remove_file(path);
+            let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
         }
     }
+}
+
+fn is_gone(pid: &str) -> bool {
+    matches!(Path::new("/proc").join(pid).try_exists(), Ok(false))
+}
+
+fn ancestors(process: &Process) -> impl Iterator<Item = Process> + use<> {
+    iter::successors(procfs::process(process.parent), |child| procfs::process(child.parent))
+        .take(ANCESTOR_SEARCH_MAX)
+}
+
+fn mark_name(warden: &Process) -> String {
+    format!("{}-{}", warden.pid, warden.start_ticks)
 }
 
 fn report_file_path(wardens: &Path, process: &Process) -> PathBuf {
     wardens.join(format!("job-{}-{}.{REPORT_FILE_EXTENSION}", process.pid, process.start_ticks))
 }
 
+/// Stands for the reason of a loss that could not be written.
+pub const UNRECORDED_REASON: &str =
+    "a process was lost; the run directory at home was too full to record why";
+
+const DEAD_WARDEN_REASON: &str = "a process was lost: its home warden was killed";
+
 const REPORT_FILE_EXTENSION: &str = "losses";
+const MARKS_EXTENSION: &str = "wardens";
 
 /// Maximum number of ancestors visited between a process and its job's parent.
 const ANCESTOR_SEARCH_MAX: usize = 4096;
@@ -80,6 +168,36 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn only_a_warden_that_dies_with_its_mark_is_a_loss() {
+        let wardens = tempfile::tempdir().unwrap();
+        let mut sleeper = Command::new("sleep").arg("60").spawn().unwrap();
+        let [own, child] = [std::process::id(), sleeper.id()].map(|pid| procfs::process(pid).unwrap());
+        let file = LossReportFile::create(wardens.path(), &own).unwrap();
+        let mark = WardenMark::create(wardens.path(), &child, std::slice::from_ref(&child));
+        let while_alive = file.first_reason();
+        sleeper.kill().unwrap();
+        sleeper.wait().unwrap();
+        assert_eq!((while_alive, file.first_reason().as_deref()), (None, Some(DEAD_WARDEN_REASON)));
+        drop(mark);
+        assert_eq!(file.first_reason(), None);
+        drop(file);
+        assert_eq!(fs::read_dir(wardens.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_mark_reaches_the_job_after_its_process_has_exited() {
+        let wardens = tempfile::tempdir().unwrap();
+        let mut sleeper = Command::new("sleep").arg("60").spawn().unwrap();
+        let [own, child] = [std::process::id(), sleeper.id()].map(|pid| procfs::process(pid).unwrap());
+        let file = LossReportFile::create(wardens.path(), &own).unwrap();
+        let mark = WardenMark::create(wardens.path(), &own, &[child]);
+        sleeper.kill().unwrap();
+        sleeper.wait().unwrap();
+        mark.report("lost");
+        assert_eq!(file.first_reason().as_deref(), Some("lost"));
+    }
 
     #[test]
     fn a_loss_reaches_the_report_file_of_an_ancestor_only() {

@@ -13,6 +13,7 @@
 
 mod delegation;
 mod hierarchy;
+mod memory;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -30,6 +31,7 @@ pub use delegation::{Delegation, GUESTS_UNIT, accept_delegation};
 pub use hierarchy::CONTROLLERS;
 use hierarchy::{Hierarchy, cgroups_of, hierarchies, hierarchies_with};
 use machine::cgroup::membership_file;
+pub use memory::{MemoryAlarm, MemoryPools};
 
 /// The cgroups of one family: one in each hierarchy that has a relevant controller.
 #[derive(Debug, Default)]

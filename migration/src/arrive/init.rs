@@ -19,7 +19,7 @@ mod status;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-use machine::pid::HomePid;
+use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::sys::namespaces::{self, NamespaceError};
 use machine::sys::{Errno, fds, signal, spawn};
@@ -64,6 +64,7 @@ fn setup_error<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> Init
 /// The guest warden's handle to a family's init (PID 1) and to its spawner, the helper that starts stub processes.
 #[derive(Debug)]
 pub struct FamilyInitProcess {
+    spawner_pid: LocalPid,
     stub_spawner_socket: OwnedFd,
     init_socket: OwnedFd,
     uid: u32,
@@ -110,6 +111,7 @@ impl FamilyInitProcess {
         let signals =
             procfs::signals(spawner_pid).map_err(setup_error("reading the helper's signal actions"))?;
         Ok(FamilyInitProcess {
+            spawner_pid,
             stub_spawner_socket: spawner,
             init_socket: init,
             uid: user,
@@ -145,6 +147,12 @@ impl FamilyInitProcess {
     /// Returns the set of signals that have the default action in a new stub process.
     pub(crate) fn default_signals(&self) -> u64 {
         !self.ignored_signals
+    }
+
+    /// Returns the PID of the spawner, which is the caller's child and runs in the family's cgroups.
+    #[must_use]
+    pub fn spawner_pid(&self) -> LocalPid {
+        self.spawner_pid
     }
 
     /// Returns the family's shared memory.

@@ -12,7 +12,7 @@ use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use machine::remote_addr::RemoteAddr;
 use machine::sys::procvm;
-use machine::sys::ptrace::{self, BASE_PTRACE_OPTIONS};
+use machine::sys::ptrace::{self, BASE_PTRACE_OPTIONS, ERESTARTNOINTR};
 
 use crate::arrive::body::finish_thread_restore;
 use crate::arrive::mappings::{discard_pages, install_guard_pages, remove_guard_pages};
@@ -26,11 +26,12 @@ use crate::leave::deputize::ShadowThread;
 use crate::leave::robust_lists;
 use crate::process::batch::SyscallBatch;
 use crate::process::call_site::SYSCALL_OPCODE;
+use crate::process::continuation::ContinuationCode;
 use crate::process::memory::open_memory;
 use crate::process::remote::Injector;
 use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
-use crate::travel::image::{Advice, Backing, Layout, ProcessImage, Vma};
+use crate::travel::image::{Advice, Backing, Layout, ProcessImage, ThreadImage, Vma};
 use crate::travel::pages::{PAGE_BYTES, PageRun};
 use crate::vdso::Vdso;
 
@@ -109,7 +110,7 @@ fn keep_only_file_mappings(
 /// threads.
 ///
 /// # Errors
-/// Fails if a thread dies in the meantime.
+/// Fails if a thread dies in the meantime, or cannot finish an interrupted transfer.
 pub fn restore_and_detach(
     mut image: ProcessImage,
     shadows: Vec<ShadowThread>,
@@ -129,6 +130,7 @@ pub fn restore_and_detach(
             restorer.restore_process(&image, None, signals::signals_with_unchanged_action(&image)?)?;
         }
         let thread = &mut image.threads[*indices.get(&tid).ok_or(TraceError::Died(tid))?];
+        continue_transfer(pid, &mut restorer.remote, thread)?;
         signals::dequeue_newer_signals(&mut restorer, thread)?;
         if thread.robust_list.0 == 0 && ptrace::robust_list(tid).is_ok_and(|(head, _)| head != 0) {
             robust_lists::register(&mut restorer.remote, 0)?;
@@ -160,6 +162,15 @@ pub fn restore_and_detach(
             Ok(()) | Err(TraceError::Died(_)) => {}
             Err(error) => return Err(error.into()),
         }
+    }
+    Ok(())
+}
+
+/// Makes a thread finish the transfer of which its guest has forwarded only a part, if there is one.
+fn continue_transfer(pid: LocalPid, remote: &mut Injector<'_>, thread: &mut ThreadImage) -> io::Result<()> {
+    let ThreadImage { registers, transfer, .. } = *thread;
+    if transfer.bytes > 0 && registers.rax.cast_signed() == ERESTARTNOINTR {
+        thread.registers = ContinuationCode::install(pid, remote)?.enter(registers, transfer)?;
     }
     Ok(())
 }

@@ -39,6 +39,9 @@ pub enum CaptureError {
     /// More signals are pending than an image can hold.
     #[error("it has more than {PENDING_SIGNALS_MAX} pending signals; try again when it has handled them")]
     TooManySignals,
+    /// A thread may have an rseq area, to which the kernel would keep writing after the memory has left.
+    #[error("the kernel lacks PTRACE_GET_RSEQ_CONFIGURATION (Linux 5.13)")]
+    RseqUnknown,
 }
 
 /// How system calls are injected into the process that is captured.
@@ -261,7 +264,12 @@ fn capture_thread(
 ) -> Result<ThreadImage, CaptureError> {
     let tid = task.tid();
     let mut registers = task.registers()?;
-    let rseq = ptrace::rseq_area(tid).unwrap_or_default();
+    let rseq = match ptrace::rseq_area(tid) {
+        Err(errno) if !errno.is_task_gone() && machine::sys::kernel::has_rseq() => {
+            return Err(CaptureError::RseqUnknown);
+        }
+        area => area.unwrap_or_default(),
+    };
     abort_rseq_section(&mut registers, rseq, memory);
     let pending = signal.filter(|info| !info.is_fault()).map(|info| info.0.to_vec()).into_iter().collect();
     Ok(ThreadImage {

@@ -1,14 +1,18 @@
 //! Stops all threads of a process with ptrace, and resumes them again.
 
+mod stop_point;
+mod transfers;
+
 use std::collections::HashSet;
 use std::io;
 use std::time::Duration;
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::ptrace::{BASE_PTRACE_OPTIONS, ResumeMode, SigInfo};
+use machine::sys::ptrace::SigInfo;
 use machine::sys::wait::Event;
 
+use self::stop_point::wait_for_stop;
 use crate::back::timeouts::{TimedCall, tag_call_with_deadline};
 use crate::leave::waits::Waits;
 use crate::process::call_site::{RecoveryArea, restart_spurious_eintr};
@@ -28,6 +32,14 @@ pub enum FreezeError {
     /// Threads appear faster than they can be stopped.
     #[error("process {0} creates threads faster than they can be stopped")]
     ThreadsKeepStarting(LocalPid),
+    /// A thread waits in a call that could not be continued after a stop.
+    #[error(
+        "process {0} waits in recvmsg with MSG_WAITALL and a control buffer, which a stop could cut short; try again when the message has arrived"
+    )]
+    InUninterruptibleReceive(LocalPid),
+    /// The stop has interrupted a transfer, and the code that would finish it cannot be installed.
+    #[error("a transfer of process {0} was interrupted and returns a short count")]
+    ShortCount(LocalPid, #[source] io::Error),
     /// A thread could not be attached or stopped.
     #[error(
         "a thread of process {0} cannot be stopped; it is traced by a debugger, waits for a vfork child or sleeps in the kernel"
@@ -62,11 +74,20 @@ impl FrozenProcess {
     /// Fails if a thread cannot be stopped; all others are then resumed.
     pub fn new(pid: LocalPid, waiter: &Waiter) -> Result<FrozenProcess, FreezeError> {
         let waits = Waits::read(pid);
+        if waits.must_not_be_stopped() {
+            return Err(FreezeError::InUninterruptibleReceive(pid));
+        }
         let mut frozen = FrozenProcess { pid, threads: Vec::new(), blocked_calls: waits };
-        let stopped = frozen.stop_all_threads(waiter);
+        let mut stopped = frozen.stop_all_threads(waiter);
         for thread in &frozen.threads {
             // A thread that has died fails the next step.
             let _ = frozen.blocked_calls.confirm_deadline(pid, &thread.task);
+        }
+        // A job control stop shortens a transfer natively too.
+        if !matches!(stopped, Err(FreezeError::JobControlStop(..)))
+            && let Err(error) = frozen.undo_short_counts(waiter)
+        {
+            stopped = Err(FreezeError::ShortCount(pid, error));
         }
         if let Err(error) = stopped {
             frozen.thaw();
@@ -162,7 +183,7 @@ impl FrozenProcess {
         let vdso = if seized.is_empty() { None } else { Vdso::read(self.pid).ok() };
         let caught = procfs::signals(self.pid).unwrap_or_default().caught;
         for task in seized {
-            match wait_for_stop(task, caught, vdso.as_ref(), waiter) {
+            match wait_for_stop(self.pid, task, caught, vdso.as_ref(), waiter) {
                 Ok((task, event)) => {
                     let signal = if let Event::Signal(_) = event { task.signal_info().ok() } else { None };
                     if let Event::Stop(signal) = event
@@ -178,71 +199,6 @@ impl FrozenProcess {
         }
         failure
     }
-}
-
-/// Waits for an interrupted thread to stop, and advances it to a point at which it can be captured. `caught` is the set
-/// of signals that have a handler.
-fn wait_for_stop(
-    task: Running,
-    caught: u64,
-    vdso: Option<&Vdso>,
-    waiter: &Waiter,
-) -> Result<(Stopped, Event), TraceError> {
-    let (mut task, mut event) = waiter.wait_for_stop(task)?;
-    if event == Event::Stop(libc::SIGTRAP) {
-        (task, event) = run_to_pending_signal(task, caught, waiter)?;
-    }
-    if let (Some(vdso), Event::Stop(libc::SIGTRAP)) = (vdso, event) {
-        (task, event) = run_out_of_vdso(task, vdso, waiter)?;
-    }
-    task.set_options(BASE_PTRACE_OPTIONS)?;
-    Ok((task, event))
-}
-
-/// Runs a thread up to the delivery of a pending signal that its program handles. That handler must run before anything
-/// else the program does, even after a call that has just finished; the deputy would report the signal too late.
-fn run_to_pending_signal(
-    mut task: Stopped,
-    caught: u64,
-    waiter: &Waiter,
-) -> Result<(Stopped, Event), TraceError> {
-    for _ in 0..RESUME_AND_STOP_TRIES_MAX {
-        let awaited = caught & !task.signal_mask()?;
-        if awaited == 0 || !task.has_pending_signal(awaited)? {
-            break;
-        }
-        let running = task.resume(ResumeMode::Cont, 0)?;
-        if let Some(event) = waiter.spin_for_event(&running, SIGNAL_STOP_TIMEOUT)? {
-            return Ok((running.stopped(), event));
-        }
-        // Another thread has taken the signal, or the CPU is busy.
-        running.interrupt()?;
-        let (stopped, event) = waiter.wait_for_stop(running)?;
-        if event != Event::Stop(libc::SIGTRAP) {
-            return Ok((stopped, event));
-        }
-        task = stopped;
-    }
-    Ok((task, Event::Stop(libc::SIGTRAP)))
-}
-
-/// Resumes a thread briefly and repeatedly until it stops outside the vDSO. No ptrace options are set yet, since it may
-/// fork in that time. A thread that does little but read clocks is finally taken where it is, which is safe except at
-/// two instructions; see [`crate::vdso`].
-fn run_out_of_vdso(mut task: Stopped, vdso: &Vdso, waiter: &Waiter) -> Result<(Stopped, Event), TraceError> {
-    for _ in 0..RESUME_AND_STOP_TRIES_MAX {
-        if !vdso.contains_thread(&task.registers()?) {
-            break;
-        }
-        let running = task.resume(ResumeMode::Cont, 0)?;
-        running.interrupt()?;
-        let (stopped, event) = waiter.wait_for_stop(running)?;
-        if event != Event::Stop(libc::SIGTRAP) {
-            return Ok((stopped, event));
-        }
-        task = stopped;
-    }
-    Ok((task, Event::Stop(libc::SIGTRAP)))
 }
 
 /// Returns whether the process has more than `stopped_count` threads, not counting those that have exited.
@@ -295,48 +251,3 @@ const THREAD_LIST_PASSES_MAX: usize = 100;
 
 /// `num_threads` in proc(5)'s list for `stat`.
 const STAT_THREADS_FIELD: usize = 20;
-
-/// Maximum number of times that a freeze resumes and stops a thread again to reach a point at which it can be captured.
-/// Each takes a few microseconds.
-const RESUME_AND_STOP_TRIES_MAX: usize = 20;
-
-/// How long to wait for a signal-delivery stop. A thread that has a CPU gets there within microseconds.
-const SIGNAL_STOP_TIMEOUT: Duration = Duration::from_millis(5);
-
-#[cfg(test)]
-mod tests {
-    use std::process::{Command, Stdio};
-
-    use super::*;
-    use machine::sys::signal;
-
-    /// Starts a shell that waits for input, and stops it as a tracee.
-    fn stopped_shell(script: &str, waiter: &Waiter) -> (std::process::Child, Stopped) {
-        let mut child = Command::new("/bin/sh");
-        let child = child.args(["-c", script]).stdin(Stdio::piped()).spawn().unwrap();
-        let waits = || std::fs::read_to_string(format!("/proc/{}/syscall", child.id())).unwrap();
-        while !waits().starts_with("0 0x0 ") {
-            std::thread::yield_now();
-        }
-        let task = Running::seize(LocalPid::new(child.id()), 0).unwrap();
-        task.interrupt().unwrap();
-        let (task, event) = waiter.wait_for_stop(task).unwrap();
-        assert_eq!(event, Event::Stop(libc::SIGTRAP));
-        (child, task)
-    }
-
-    #[test]
-    fn a_pending_signal_is_delivered_before_the_program_continues() {
-        let waiter = Waiter::new().unwrap();
-        let (mut child, task) = stopped_shell("trap : USR1; read line", &waiter);
-        let caught = procfs::signals(child.id()).unwrap().caught;
-        let (task, event) = run_to_pending_signal(task, caught, &waiter).unwrap();
-        assert_eq!(event, Event::Stop(libc::SIGTRAP), "no signal is pending yet");
-        signal::kill(child.id(), libc::SIGUSR1).unwrap();
-        signal::kill(child.id(), libc::SIGWINCH).unwrap();
-        let (_task, event) = run_to_pending_signal(task, caught, &waiter).unwrap();
-        assert_eq!(event, Event::Signal(libc::SIGUSR1));
-        child.kill().unwrap();
-        child.wait().unwrap();
-    }
-}

@@ -2,6 +2,7 @@
 //! a deputy.
 
 pub mod capture;
+pub mod cpu_number;
 pub mod deputize;
 pub mod freeze;
 

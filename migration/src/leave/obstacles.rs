@@ -46,6 +46,15 @@ pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
     Ok(reasons)
 }
 
+/// Returns an obstacle because of which the process must not even be stopped, since a transfer that the stop interrupts
+/// could not be continued. It may have arisen during the pre-copy.
+#[must_use]
+pub fn find_before_freeze(pid: LocalPid) -> Option<&'static str> {
+    let status = procfs::read_text(format!("/proc/{pid}/status")).ok()?;
+    let has_no_room = is_near_memory_limit(&ResourceLimits::read(pid).ok()?, &status);
+    thread_obstacles(&status).first().copied().or(has_no_room.then_some(MEMORY_LIMIT_REASON))
+}
+
 /// Returns the obstacles to check again once the process is frozen, since they may have arisen during the pre-copy.
 ///
 /// # Errors
@@ -130,12 +139,15 @@ fn process_obstacles(pid: LocalPid, status: &str, limits: &ResourceLimits) -> io
             "its next child will be the first process of a container (a new PID namespace); start it outside",
         );
     }
+    if has_own_time_namespace(pid) {
+        reasons.push("it has its own time namespace, for itself or for its children; start it outside");
+    }
     // RLIMIT_CPU cannot be enforced, because each node counts only the time spent there.
     if limits.soft(Resource::Cpu).is_some() {
         reasons.push("its CPU time is limited (ulimit -t); start it without the limit");
     }
     if is_near_memory_limit(limits, status) {
-        reasons.push("it is too close to its memory limit (ulimit -v or -d); raise the limit");
+        reasons.push(MEMORY_LIMIT_REASON);
     }
     Ok(reasons)
 }
@@ -163,6 +175,19 @@ fn has_new_pid_namespace_for_children(pid: LocalPid) -> bool {
     let namespace = |name| fs::read_link(format!("/proc/{pid}/ns/{name}")).ok();
     // The link cannot be read until that namespace has its first process. An exiting process has no namespaces at all.
     namespace("pid_for_children") != namespace("pid") && namespace("mnt").is_some()
+}
+
+/// Returns whether the process or its future children may have other clocks than this node, which bodies get.
+fn has_own_time_namespace(pid: LocalPid) -> bool {
+    let namespace = |name| fs::read_link(format!("/proc/{pid}/ns/{name}")).ok();
+    // The offsets are those for children. An exiting process has neither namespaces nor offsets.
+    let offsets = |path: &str| fs::read(path).ok().filter(|offsets| !offsets.is_empty());
+    let both_offsets =
+        offsets(&format!("/proc/{pid}/timens_offsets")).zip(offsets("/proc/self/timens_offsets"));
+    both_offsets.is_some_and(|(process, node)| process != node)
+        || namespace("time")
+            .zip(namespace("time_for_children"))
+            .is_some_and(|(own, children)| own != children)
 }
 
 fn has_cpu_time_timer(pid: LocalPid) -> bool {
@@ -201,6 +226,7 @@ pub fn is_transient(obstacle: &str) -> bool {
     obstacle.ends_with(VFORK_REASON)
 }
 
+const MEMORY_LIMIT_REASON: &str = "it is too close to its memory limit (ulimit -v or -d); raise the limit";
 const VFORK_REASON: &str = "waits until a child of vfork(2) has started its program; try again then";
 
 /// Returns whether the ELF header of the process's executable declares it 32-bit.
@@ -313,6 +339,23 @@ mod tests {
     fn a_process_under_seccomp_cannot_move() {
         // prctl(PR_SET_SECCOMP, SECCOMP_MODE_STRICT), which still allows `read`.
         expect_obstacle(&mut perl("syscall(157, 22, 1, 0, 0, 0); sysread(STDIN, $_, 1) while 1"), "seccomp");
+    }
+
+    #[test]
+    fn a_process_without_room_for_a_page_is_not_frozen() {
+        let mut sleeper = Command::new("sleep").arg("60").spawn().expect("sleep");
+        let pid = LocalPid::new(sleeper.id());
+        while BlockedCall::read(pid, pid)
+            .is_none_or(|call| call.nr.cast_signed() != libc::SYS_clock_nanosleep)
+        {
+            std::thread::yield_now();
+        }
+        let before = find_before_freeze(pid);
+        let limited = Command::new("prlimit").args(["--as=4096", "--pid", &pid.to_string()]).status();
+        let after = find_before_freeze(pid);
+        sleeper.kill().expect("cannot kill the child");
+        sleeper.wait().expect("cannot reap the child");
+        assert_eq!((before, after), (None, Some(MEMORY_LIMIT_REASON)), "{limited:?}");
     }
 
     #[test]

@@ -13,9 +13,12 @@ use machine::procfs::{self, MapLine};
 use rustix::fs::{SealFlags, fcntl_get_seals};
 
 use self::mappings::{SharedMappings, comparable_mappings, is_traced_by_other};
+use crate::pinned::PinnedFile;
 use crate::travel::home_shared::SharedMemoryPlan;
 use crate::travel::pages::PAGE;
 use crate::travel::shared;
+use crate::travel::shared_space::Allowance;
+use crate::travel::shared_space::{self, STAT_BLOCK_BYTES};
 
 /// A group of processes that share memory and so migrate together.
 #[derive(Debug, Default)]
@@ -168,11 +171,21 @@ impl MemorySharers {
                 reasons.push("its shared memory is sealed (F_SEAL_WRITE)".to_owned());
             }
         }
+        reasons.extend(self.space_obstacle(Allowance::Manual));
         reasons.extend(self.outside_fd_holders.iter().map(|outsider| {
             let name = procfs::command(*outsider).unwrap_or_default();
             format!("process {outsider} ({name}) has its shared memory open as a file")
         }));
         reasons
+    }
+
+    /// Returns why the space for one of the shared memory objects cannot be reserved.
+    #[must_use]
+    pub fn space_obstacle(&self, allowance: Allowance) -> Option<String> {
+        let SharedMappings { mapped_shared, openable_shm_ids, .. } = &self.mappings;
+        let links = openable_shm_ids.iter().filter_map(|memory| mapped_shared.get(memory)?.to_str());
+        let mut files = links.filter_map(|link| PinnedFile::from_proc_link(link).ok());
+        files.find_map(|file| Some(shared_space::bytes_to_reserve(file, allowance).err()?.to_string()))
     }
 
     /// Returns the number of bytes allocated to the shared memory that migrates with the group.
@@ -298,9 +311,6 @@ pub(super) fn all_pids() -> io::Result<BTreeSet<LocalPid>> {
 /// Maximum number of objects in a [`WritableSharedMemory`], which an agent compares on its event loop. It exceeds
 /// [`HOME_SHARED_PAGES_MAX`], so the list is complete for a process that may leave alone.
 const LISTED_OBJECTS_MAX: usize = 128;
-
-/// Unit of `st_blocks`.
-const STAT_BLOCK_BYTES: u64 = 512;
 
 #[cfg(test)]
 mod tests;

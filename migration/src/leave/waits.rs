@@ -14,6 +14,7 @@ use syscalls::at_home::may_fail_with_eintr_on_stop;
 use syscalls::timeouts::{self, RESTART_SYSCALL_NR, identify_restarted_call};
 
 use crate::process::deadline::{self, CallExpiry};
+use crate::process::short_count::must_not_be_stopped;
 use crate::process::tracee::{Stopped, TraceError};
 use crate::travel::image::RemainingTimeout;
 
@@ -34,6 +35,8 @@ struct BlockedThread {
     sleep_count: Option<u64>,
     /// Whether the call was restarted with its full timeout, so that the kernel would end it after the deadline.
     has_late_timeout: bool,
+    /// Whether a stop could change the result of the call.
+    must_not_be_stopped: bool,
 }
 
 impl Waits {
@@ -42,6 +45,11 @@ impl Waits {
     pub fn read(pid: LocalPid) -> Waits {
         let threads = procfs::threads(pid).unwrap_or_default().into_iter();
         Waits(threads.filter_map(|tid| Some((tid, inspect_blocked_thread(pid, tid)?))).collect())
+    }
+
+    /// Returns whether a stop could change the result of any thread's call.
+    pub(super) fn must_not_be_stopped(&self) -> bool {
+        self.0.values().any(|wait| wait.must_not_be_stopped)
     }
 
     /// Returns the number of the original call that a thread at `rip` is continuing with `restart_syscall`.
@@ -182,6 +190,9 @@ fn inspect_blocked_thread(pid: LocalPid, tid: LocalPid) -> Option<BlockedThread>
         let wchan = fs::read_to_string(format!("/proc/{pid}/task/{tid}/wchan")).unwrap_or_default();
         let original_nr = call.original_nr(&wchan);
         return Some(BlockedThread { original_nr, rip: call.rip, ..BlockedThread::default() });
+    }
+    if must_not_be_stopped(pid, call.nr, &call.args) {
+        return Some(BlockedThread { must_not_be_stopped: true, ..BlockedThread::default() });
     }
     let mut sleep_count = None;
     let deadline = CallExpiry::for_call(pid, (call.nr, &call.args), || {

@@ -4,6 +4,7 @@
 pub(crate) mod batch;
 pub(crate) mod breakpoints;
 pub mod call_site;
+pub(crate) mod continuation;
 pub mod deadline;
 pub mod descriptors;
 pub(crate) mod kill_guard;
@@ -12,4 +13,5 @@ pub(crate) mod memory;
 pub mod remote;
 pub mod reserved_region;
 pub(crate) mod scratch;
+pub mod short_count;
 pub mod tracee;

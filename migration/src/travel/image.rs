@@ -340,14 +340,22 @@ pub struct ThreadImage {
     pub last_call_seq: u64,
     /// Remaining timeout of the interrupted call.
     pub remaining_timeout: RemainingTimeout,
-    /// Bytes that the thread's interrupted read or write has already transferred, if it is forwarded as several smaller
-    /// calls.
-    pub bytes_transferred: u64,
+    /// Progress of the interrupted call, if it is a transfer that is forwarded in pieces.
+    pub transfer: TransferProgress,
     /// Number of signals that home has forwarded to this thread.
     pub signals_forwarded: u64,
     /// Deadline of the interrupted call. It is known only at home and is not serialized.
     #[serde(skip)]
     pub deadline: Option<CallExpiry>,
+}
+
+/// How far an interrupted read or write has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransferProgress {
+    /// The bytes that have been transferred.
+    pub bytes: u64,
+    /// Whether the call is known to be on a regular file, where no signal handler ends it.
+    pub is_regular_file: bool,
 }
 
 /// The remaining timeout of a system call that must be restarted.

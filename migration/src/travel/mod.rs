@@ -11,6 +11,7 @@ pub mod pages;
 pub mod precopy;
 pub mod program;
 pub mod shared;
+pub mod shared_space;
 pub mod tracking;
 pub mod uffd_events;
 pub mod usage;

@@ -131,14 +131,17 @@ fn read_runs_with(runs: &[PageRun], read: impl Fn(u64, &mut [u8]) -> io::Result<
 /// Writes the pages of a batch into a stopped process.
 ///
 /// # Errors
-/// Fails if the process has exited or the memory is not mapped, and with `InvalidData` if the length of `data` does not
-/// match the runs.
+/// Fails with ESRCH if the address space is gone, with EFAULT if the memory is not mapped, and with `InvalidData` if the
+/// length of `data` does not match the runs.
 pub fn write(memory: &File, missing: Option<&OwnedFd>, runs: &[PageRun], data: &[u8]) -> io::Result<()> {
     let mut remaining = data;
     for run in runs {
         let (part, tail) = remaining.split_at_checked(run.bytes()).ok_or(io::ErrorKind::InvalidData)?;
         remaining = tail;
-        if memory.write_all_at(part, run.start).is_err() {
+        if let Err(error) = memory.write_all_at(part, run.start) {
+            if error.kind() == io::ErrorKind::WriteZero {
+                return Err(io::Error::from_raw_os_error(libc::ESRCH));
+            }
             // A missing page in a userfaultfd range cannot be written directly. It must be installed with UFFDIO_COPY.
             let Some(uffd) = missing else { return Err(io::Error::from_raw_os_error(libc::EFAULT)) };
             install_missing_pages(memory, uffd, run.start, part)?;

@@ -6,7 +6,7 @@
 //! one node and adds the offset on another sees the clock jump by the difference between the two machines. A body's
 //! thread is therefore single-stepped until it has left the vDSO, which takes less than a microsecond of its CPU time.
 //!
-//! The opposite direction, into a time namespace, is safe except for two instructions of `time`: the kernel marks the
+//! The opposite direction, into a time namespace, is safe except in `time`: the kernel marks the
 //! namespace's page as being updated, so the vDSO retries. A signal frame that points into the vDSO cannot be stepped
 //! out of, so it is prevented only in bodies. At home, a thread is resumed and stopped again until it is outside the
 //! vDSO. It is not single-stepped there, because the trap flag outlives the tracer: if the warden were killed after a
@@ -31,6 +31,7 @@ use machine::sys::ptrace::Registers;
 
 use crate::numbers::read_u64;
 use crate::process::call_site::SYSCALL_OPCODE;
+use crate::process::memory::read_words;
 use crate::travel::image::SpecialVma;
 use crate::travel::pages::PAGE_BYTES;
 use bridge::PatchedVdso;
@@ -126,6 +127,33 @@ impl Vdso {
         self.trampoline_return.filter(|_| is_in_target)
     }
 
+    /// Returns the address at which a thread will leave an unpatched vDSO, from the frame pointers that the kernel
+    /// compiles it with. The thread must be in a loop, because a function has no frame at its start and its end.
+    #[must_use]
+    pub fn caller_address(&self, registers: &Registers, memory: &File) -> Option<u64> {
+        let (mut frame, mut below) = (registers.rbp, registers.rsp);
+        while frame >= below && frame - registers.rsp < FRAMES_BYTES_MAX && self.is_unpatched() {
+            let [outer_frame, address] = read_words(memory, frame).ok()?;
+            if !self.program_range.contains(&address) {
+                // Programs call the vDSO through a register. Anything else is not its frame.
+                let mut call = [0; 2];
+                memory.read_exact_at(&mut call, address.checked_sub(2)?).ok()?;
+                return matches!(call, [0xff, 0xd0..=0xd7]).then_some(address);
+            }
+            (frame, below) = (outer_frame, frame + 1);
+        }
+        None
+    }
+
+    /// Returns whether a thread at home is in the vDSO's `time`, which could return 0 if it continued in a body.
+    #[must_use]
+    pub fn is_thread_in_time(&self, registers: &Registers) -> bool {
+        let offset = usize::try_from(registers.rip.wrapping_sub(self.program_range.start));
+        offset.is_ok_and(|offset| {
+            Image::local().functions().get("time").is_some_and(|code| code.contains(&offset))
+        })
+    }
+
     /// Restores home's original code in each function whose patched entry contains an interrupted thread, so that the
     /// thread can resume there.
     ///
@@ -165,6 +193,9 @@ pub(crate) fn last_page() -> io::Result<&'static [u8]> {
     let start = code.len().checked_sub(PAGE_BYTES);
     start.map(|start| &code[start..]).ok_or_else(|| io::Error::other("cannot read this kernel's vDSO"))
 }
+
+/// The most stack that the vDSO's functions use together.
+const FRAMES_BYTES_MAX: u64 = 1024;
 
 /// Name of the mapping in `/proc/PID/maps`.
 pub(crate) const NAME: &str = "[vdso]";

@@ -8,6 +8,7 @@ pub mod home_only;
 pub mod local_memory;
 pub mod table;
 pub mod timeouts;
+pub mod transfers;
 pub mod vocabulary;
 
 pub use describe::describe;

@@ -70,12 +70,12 @@ impl ConsensusMessage {
 
 /// This node's connections to other agents. Clones share the same map.
 #[derive(Clone, Debug, Default)]
-pub struct PeerConnections(Arc<Mutex<BTreeMap<NodeId, Connection>>>);
+pub struct PeerConnections(Arc<Mutex<BTreeMap<NodeId, Arc<Connection>>>>);
 
 impl PeerConnections {
     /// Makes consensus use this connection to node `id`, instead of any earlier one.
     pub fn set(&self, id: NodeId, connection: Connection) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, connection);
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, Arc::new(connection));
     }
 
     /// Removes the connection to a node.
@@ -83,16 +83,19 @@ impl PeerConnections {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
     }
 
-    /// Returns the connection to the node with this Raft ID.
-    pub(super) fn by_raft_id(&self, number: u64) -> Option<Connection> {
+    /// Returns the connection to the node with this Raft ID. The pointer changes when the connection is replaced.
+    pub(super) fn by_raft_id(&self, number: u64) -> Option<Arc<Connection>> {
         let connections = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        connections.iter().find(|(id, _)| raft_id(**id) == number).map(|(_, connection)| connection.clone())
+        connections
+            .iter()
+            .find(|(id, _)| raft_id(**id) == number)
+            .map(|(_, connection)| Arc::clone(connection))
     }
 
     /// Returns every connected node with its connection.
     pub(super) fn list(&self) -> Vec<(NodeId, Connection)> {
         let connections = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        connections.iter().map(|(id, connection)| (*id, connection.clone())).collect()
+        connections.iter().map(|(id, connection)| (*id, Connection::clone(connection))).collect()
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! At format 1, a cluster behaves exactly as the releases 8a4a5a0 and 162d9ef do, so that they can be members. A
 //! [`Raise`] in the log switches all replicas to a later format at the same index. A Raft server proposes it before the
-//! first job, or before the first command that needs it, if every member supports it.
+//! first command that needs it, and format 2 also before the first job, if every member supports it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -80,6 +80,8 @@ impl Command {
     pub fn required_format(&self) -> StorageFormat {
         match self {
             Command::RaiseFormat(raise) => raise.format.max(StorageFormat::V2),
+            Command::Queue(queue::Command::UsedStoredScript { .. }) => StorageFormat::V3,
+            Command::Queue(queue::Command::Submit(new)) if new.spec.script.is_some() => StorageFormat::V3,
             _ if has_format_1_variants(self) => StorageFormat::for_fields_of(self),
             _ => StorageFormat::V2,
         }
@@ -90,12 +92,19 @@ impl JobSpec {
     /// Returns the oldest storage format that can express this description.
     #[must_use]
     pub fn required_format(&self) -> StorageFormat {
+        if self.script.is_some() {
+            return StorageFormat::V3;
+        }
         if is_format_1_spec(self) { StorageFormat::for_fields_of(self) } else { StorageFormat::V2 }
     }
 }
 
-/// Returns whether format 1 has every enum variant in the command. The lists here never change, so a new variant needs
-/// format 2 without being mentioned.
+/// Returns whether to omit a field of format 3. Release 0.2.0 rejects a snapshot with a field that it does not know.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Returns whether format 1 has every enum variant in the command. The lists here never change.
 fn has_format_1_variants(command: &Command) -> bool {
     if let Command::Membership(command) = command {
         return is_format_1_membership_command(command);

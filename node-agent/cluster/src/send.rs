@@ -1,6 +1,7 @@
 //! Sends Raft messages to the other servers. Undeliverable messages are dropped and reported to the driver.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -41,6 +42,7 @@ async fn send_to_server(
     inputs: mpsc::Sender<RaftInput>,
 ) {
     let mut stream: Option<FrameSender> = None;
+    let mut stream_connection = Weak::new();
     while let Some(message) = queued.recv().await {
         let Some(connection) = connections.by_raft_id(to) else {
             stream = None;
@@ -57,9 +59,12 @@ async fn send_to_server(
             });
             continue;
         }
+        // A replaced connection stays open for some seconds, and accepts messages even if its peer has died.
+        if !stream_connection.ptr_eq(&Arc::downgrade(&connection)) {
+            (stream, stream_connection) = (None, Arc::downgrade(&connection));
+        }
         let frame = ConsensusMessage::Message(Box::new(message));
         let sent = async {
-            // A stream on a replaced connection fails here; the next message opens one on the new connection.
             let sender = match &mut stream {
                 Some(sender) => sender,
                 None => stream.insert(connection.open(StreamKind::Cluster).await?.0),

@@ -196,9 +196,10 @@ impl State {
             return Ok(());
         }
         match (command, command.required_format()) {
+            // This includes a repeated raise, which the release whose newest format is in force accepts unchecked.
+            (_, required) if required <= self.format() => Ok(()),
             (Command::RaiseFormat(raise), _) => raise.check(&self.membership),
-            (_, required) if required > self.format() => Err(Refused::FormatNotInForce(required)),
-            _ => Ok(()),
+            (_, required) => Err(Refused::FormatNotInForce(required)),
         }
     }
 

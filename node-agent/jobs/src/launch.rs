@@ -1,12 +1,16 @@
 //! The launch description that a job's parent needs to start one attempt of one task.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
-use cluster::queue::{AttemptEnd, ExecEnvironment, Job, JobOwner, OsBytes, ProgramSpec, TaskId};
+use cluster::queue::{
+    AttemptEnd, ExecEnvironment, Job, JobOwner, OsBytes, ProgramSpec, StoredScript, TaskId,
+};
 use machine::exit::{ExitCode, Failure};
 use machine::procfs;
 use serde::{Deserialize, Serialize};
 use transport::wire::added;
+use transport::wire::stored::{self, StorageFormat};
 
 /// Everything that a home node needs to start one attempt of one task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +40,9 @@ pub struct Launch {
     /// Whether the task is [prefetched](crate::prefetch), so that only a permit with the record's lock can start it.
     #[serde(default, with = "added")]
     pub is_prefetched: bool,
+    /// The submitted text, if the program is a script.
+    #[serde(default, with = "added", skip_serializing_if = "Option::is_none")]
+    pub script: Option<Box<StoredScript>>,
 }
 
 impl Launch {
@@ -60,9 +67,6 @@ impl Launch {
         if spec.array.is_some() {
             env.push((TASK_INDEX_ENV.into(), index.to_string().into()));
         }
-        if std::mem::take(&mut setting.has_slurm_variables) {
-            setting.env.extend(slurm_variables(job, index, attempt));
-        }
         for path in [&mut setting.stdin, &mut setting.stdout, &mut setting.stderr].into_iter().flatten() {
             *path = expand_placeholders(path, task);
         }
@@ -79,20 +83,22 @@ impl Launch {
             wardens: wardens.to_owned(),
             boot_id: Some(procfs::boot_id()),
             is_prefetched: false,
+            script: spec.script.clone(),
         }
+    }
+
+    /// Encodes the description for a record's `launch` file.
+    pub(crate) fn encode(&self) -> io::Result<Vec<u8>> {
+        let format = if self.script.is_some() { StorageFormat::V3 } else { StorageFormat::V2 };
+        stored::encode(self, format).map_err(io::Error::other)
     }
 }
 
-/// Returns those of Slurm's variables that are not known at submission.
-fn slurm_variables(job: &Job, index: u32, attempt: u32) -> Vec<(OsBytes, OsBytes)> {
-    // Scripts name scratch directories after SLURM_JOB_ID, so it must differ between the tasks of an array.
-    let mut variables =
-        vec![("SLURM_JOB_ID", job.task_label(index)), ("SLURM_RESTART_COUNT", attempt.to_string())];
-    if job.spec.array.is_some() {
-        variables.push(("SLURM_ARRAY_JOB_ID", job.id.to_string()));
-        variables.push(("SLURM_ARRAY_TASK_ID", index.to_string()));
-    }
-    variables.into_iter().map(|(name, value)| (name.into(), value.into_bytes())).collect()
+/// Returns whether a variable describes one task and is not set for every job, so that a job which that task submits
+/// must not inherit it.
+#[must_use]
+pub fn is_task_variable(name: &str) -> bool {
+    name == TASK_INDEX_ENV || name.starts_with("HOMING_RESOURCE_")
 }
 
 /// Converts the failure to start a job's program into the attempt's result, as the job queue stores it.

@@ -24,24 +24,25 @@ use machine::exit::{ExitCode, Failure};
 use machine::losses::LossReportFile;
 use machine::procfs::{self, Process};
 use rustix::fs::Mode;
-use rustix::process::Signal;
 use rustix::stdio::dup2_stderr;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
 use tokio::signal::unix::{self, SignalKind, signal};
-use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use crate::launch::Launch;
 use crate::output::{self, OutputWriter};
 use crate::record::{FinalStatus, RecordLock, TaskRecord};
+use crate::script::AttemptScript;
 use crate::usage::HomeUsage;
 use link::{DONE_MESSAGE, IDLE_MESSAGE, Link, RUNNING_MESSAGE};
+use signals::ParentSignals;
 use spawn::{RunningProgram, WaitingChild};
 use supervise::Supervisor;
 
 mod link;
 mod pool;
+mod signals;
 mod spawn;
 pub mod starter;
 mod supervise;
@@ -76,7 +77,7 @@ fn run(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let agent = agent.map(Link::new).transpose()?;
-        let mut parent = Parent { process, agent, signals: forwarded_signals()? };
+        let mut parent = Parent { process, agent, signals: ParentSignals::install()? };
         while let Some(next) = parent.serve(&record, notify).await? {
             record = next;
         }
@@ -89,7 +90,7 @@ struct Parent {
     /// This process, as of the end of its last attempt.
     process: Process,
     agent: Option<Link>,
-    signals: mpsc::Receiver<Signal>,
+    signals: ParentSignals,
 }
 
 /// An attempt whose program is ready to start.
@@ -146,7 +147,7 @@ impl Parent {
 
 /// Waits for a message, but gives up at a signal: there is no program to forward it to, and it is not for the next one.
 async fn unless_signalled<T>(
-    signals: &mut mpsc::Receiver<Signal>,
+    signals: &mut ParentSignals,
     message: impl Future<Output = Option<T>>,
 ) -> Option<T> {
     tokio::select! {
@@ -168,16 +169,20 @@ async fn run_attempt(
     lock: RecordLock,
     launch: &Launch,
     PreparedAttempt { child, losses, exits }: PreparedAttempt,
-    signals: &mut mpsc::Receiver<Signal>,
+    signals: &mut ParentSignals,
     notify_agent: impl AsyncFn(&[u8]),
 ) -> io::Result<Option<Process>> {
     // Access the record through a descriptor: once it is removed, a job of another cluster may reuse its name.
     let dir = File::open(record.dir())?;
     let pinned_record = TaskRecord::from_dir(format!("/proc/self/fd/{}", dir.as_raw_fd()).into());
+    if let Some(delay) = AttemptScript::of(launch).and_then(|script| script.start_delay()) {
+        sleep(delay).await;
+    }
     let (started_unix_ms, started_at) = (unix_ms(), Instant::now());
     let RunningProgram { started, outputs, deadline } = match child.exec(record, &lock, launch).await {
         Ok(program) => program,
         Err(end) => {
+            let end = signals.shutdown_end().await.unwrap_or(end);
             let status = FinalStatus { leaves_nothing: true, ..FinalStatus::from_end(end) };
             write_status_with_retry(&pinned_record, &lock, &status).await;
             notify_agent(DONE_MESSAGE).await;
@@ -239,19 +244,6 @@ async fn copy_output(mut output: Receiver, mut writer: OutputWriter, dropped: Ar
     total
 }
 
-/// Returns a channel of the received signals that must be forwarded to the program.
-fn forwarded_signals() -> io::Result<mpsc::Receiver<Signal>> {
-    let (sender, receiver) = mpsc::channel(QUEUED_SIGNALS_MAX);
-    for forwarded in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2] {
-        let mut stream = signal(SignalKind::from_raw(forwarded.as_raw()))?;
-        let sender = sender.clone();
-        tokio::spawn(async move {
-            while stream.recv().await.is_some() && sender.send(forwarded).await.is_ok() {}
-        });
-    }
-    Ok(receiver)
-}
-
 /// Writes the final status so that it survives a power cut. The output is synced first, because the agent may report the
 /// status as soon as it exists.
 async fn write_status_durably(record: &TaskRecord, lock: &RecordLock, status: &FinalStatus) {
@@ -298,6 +290,3 @@ const STATUS_WRITE_RETRY_MIN: Duration = Duration::from_millis(100);
 const STATUS_WRITE_RETRY_MAX: Duration = Duration::from_secs(5);
 
 const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
-
-/// Capacity of the queue of signals to forward. Further signals stay pending.
-const QUEUED_SIGNALS_MAX: usize = 16;

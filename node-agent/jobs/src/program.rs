@@ -1,6 +1,7 @@
 //! Executes the program of a submitted job as its owner, in a child that the job's [parent](super::parent) has forked.
 //!
-//! The parent sends `go` on a socket. The socket closes on `exec`; any failure before that is reported on it.
+//! The parent sends `go` on a socket. The socket closes on `exec`; any failure before that is reported on it. If
+//! the job's [script](crate::script) has changed, the child first requests a copy, and waits for a second `go`.
 
 use std::ffi::OsStr;
 use std::io;
@@ -10,7 +11,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use cluster::queue::{AttemptEnd, JobOwner};
+use cluster::queue::{AttemptEnd, JobOwner, OsBytes};
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use machine::procfs;
@@ -20,12 +21,17 @@ use transport::wire;
 
 use crate::launch::{Launch, failure_to_attempt_end};
 use crate::limits;
+use crate::script::AttemptScript;
+use crate::slurm::TASK_PID_VARIABLE;
 use crate::start::exec_failure;
 
 mod streams;
 
 /// Message from the job's parent that allows the program to start.
 pub(super) const EXEC_PERMIT_MESSAGE: &[u8] = b"go";
+
+/// Message to the job's parent that requests a copy of the stored script.
+pub(super) const SCRIPT_CHANGED_MESSAGE: &[u8] = b"script changed";
 
 /// Executes the program, with the pipes `out` and `err` for its output. Returns only if that fails, after reporting the
 /// failure to the parent. It closes all other descriptors, so the process must then exit without dropping their owners.
@@ -42,7 +48,11 @@ pub(crate) fn exec_when_permitted(launch: &Launch, parent: &OwnedFd, [out, err]:
         return ExitCode::NotStarted;
     }
     let failure = match prepared.and_then(|()| become_owner(launch, out, err)) {
-        Ok(()) => exec_program(launch),
+        Ok(()) => match AttemptScript::of(launch).filter(AttemptScript::has_changed) {
+            None => exec_program(launch, &launch.command),
+            Some(script) if request_script_copy(parent) => exec_program(launch, &script.command_for_copy()),
+            Some(_) => return ExitCode::NotStarted,
+        },
         Err(failure) => failure,
     };
     let mut bytes = Vec::new();
@@ -100,12 +110,18 @@ fn wait_for_permit(parent: &OwnedFd) -> bool {
     received.is_ok_and(|(length, _)| &message[..length] == EXEC_PERMIT_MESSAGE)
 }
 
-fn exec_program(launch: &Launch) -> Failure {
-    let mut argv = launch.command.iter().map(|arg| OsStr::from_bytes(arg));
+/// Waits until the job's parent has written the copy of the script. Returns false if the parent has exited instead.
+fn request_script_copy(parent: &OwnedFd) -> bool {
+    fds::send(parent.as_fd(), SCRIPT_CHANGED_MESSAGE, None).is_ok() && wait_for_permit(parent)
+}
+
+fn exec_program(launch: &Launch, command: &[OsBytes]) -> Failure {
+    let mut argv = command.iter().map(|arg| OsStr::from_bytes(arg));
     let Some(program) = argv.next() else {
         return Failure::new(ExitCode::NotStarted, "cannot run", "no program was given");
     };
     let text = |bytes: &[u8]| OsStr::from_bytes(bytes).to_owned();
     let env = launch.setting.env.iter().map(|(key, value)| (text(key), text(value)));
-    exec_failure(program, &Command::new(program).args(argv).env_clear().envs(env).exec())
+    let pid = launch.setting.has_slurm_variables.then(|| (TASK_PID_VARIABLE, std::process::id().to_string()));
+    exec_failure(program, &Command::new(program).args(argv).env_clear().envs(env).envs(pid).exec())
 }

@@ -18,6 +18,7 @@ use crate::end_report::EndReport;
 use crate::launch::failure_to_attempt_end;
 use crate::parent::starter::{JobParent, ParentStarter};
 use crate::record::{FinalStatus, RecordState, StartedProcess, TaskRecord};
+use crate::slurm::HomeNames;
 use crate::step::{AttemptAction, DesiredState, next_action};
 use crate::{owner, propose, tree};
 
@@ -41,6 +42,8 @@ pub struct AttemptReconciler {
     pub record: TaskRecord,
     /// This node's ID.
     pub node: NodeId,
+    /// The names of this node and its cluster.
+    pub names: Arc<HomeNames>,
     /// Provides the process that supervises the attempt.
     pub starter: ParentStarter,
     /// Path of the agent's socket.
@@ -132,6 +135,7 @@ impl AttemptReconciler {
         let (task, attempt, node) = (self.task, self.attempt, self.node);
         loop {
             let state = self.inspect_record().await?;
+            self.report_stored_script().await?;
             let program = match &state {
                 RecordState::ParentAlive(started) => started.clone(),
                 _ => None,
@@ -188,6 +192,19 @@ impl AttemptReconciler {
         }
         self.starter.retire_parents(self.task.job);
         self.access_record("read its record", TaskRecord::inspect).await
+    }
+
+    /// Reports that the attempt runs the stored script, if it does and the queue does not know that yet.
+    async fn report_stored_script(&self) -> Result<(), ReconcileError> {
+        let (task, attempt, node) = (self.task, self.attempt, self.node);
+        let is_known = self.job.stored_task(task.index).is_some_and(|task| task.has_used_stored_script);
+        if self.job.spec.script.is_some()
+            && !is_known
+            && self.access_record("read its record", TaskRecord::is_stored_script_used).await?
+        {
+            self.propose_update(Command::UsedStoredScript { task, attempt, node }).await?;
+        }
+        Ok(())
     }
 
     /// Terminates the processes that outlive the program if the task is cancelled, will be retried, or holds devices

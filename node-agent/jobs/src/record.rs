@@ -8,6 +8,7 @@
 //! | `launch` | the agent, before it [claims the task](super::step) | what to start, and the boot in which the record was created |
 //! | `lock` | | only its holder may start the program or declare that it will never start |
 //! | `program` | the parent, before the program's first instruction | the program's PID |
+//! | `stored-script` | the parent, if the [stored script](super::script) runs | nothing |
 //! | `unwanted` | the agent, before it kills the program | a request to kill all processes; empty, or the result to record |
 //! | `status` | the parent; the agent for a dead parent | the result |
 //! | `stdout.N`, `stderr.N` | the parent | [output](super::output) |
@@ -33,7 +34,7 @@ use machine::procfs;
 use rustix::fs::FlockOperation;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use transport::wire::stored::{self, StorageFormat};
+use transport::wire::stored;
 
 use crate::launch::Launch;
 use crate::step::RecordPhase;
@@ -209,7 +210,7 @@ impl TaskRecord {
         remove_dir_if_exists(&new)?;
         let build = || {
             DirBuilder::new().mode(0o700).create(&new)?;
-            let bytes = stored::encode(launch, StorageFormat::V2).map_err(io::Error::other)?;
+            let bytes = launch.encode()?;
             write_new_file(&new.join(LAUNCH_FILE), &bytes)?;
             write_new_file(&new.join(LOCK_FILE), &[])?;
             for name in [STARTED_PROCESS_FILE, STATUS_FILE] {
@@ -307,7 +308,7 @@ impl TaskRecord {
         let mut launch = self.read_launch()?;
         launch.setting.env.retain(|(key, _)| variables.iter().all(|(new, _)| new != key));
         launch.setting.env.extend(variables);
-        let bytes = stored::encode(&launch, StorageFormat::V2).map_err(io::Error::other)?;
+        let bytes = launch.encode()?;
         let new = self.dir.join(LAUNCH_FILE).with_extension(TEMP_EXTENSION);
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
         file.write_all(&bytes)?;
@@ -337,6 +338,16 @@ impl TaskRecord {
     /// Fails if the file cannot be written.
     pub(crate) fn write_started(&self, _lock: &RecordLock, started: &StartedProcess) -> io::Result<()> {
         self.write_json(STARTED_PROCESS_FILE, started)
+    }
+
+    /// Records that the attempt runs the stored script instead of its file.
+    pub(crate) fn mark_stored_script_used(&self) -> io::Result<()> {
+        write_new_file(&self.dir.join(STORED_SCRIPT_FILE), &[])
+    }
+
+    /// Returns whether the attempt runs the stored script instead of its file.
+    pub(crate) fn is_stored_script_used(&self) -> io::Result<bool> {
+        self.dir.join(STORED_SCRIPT_FILE).try_exists()
     }
 
     /// Makes the record of the started process survive a power cut.
@@ -442,6 +453,8 @@ const LAUNCH_FILE: &str = "launch";
 const LOCK_FILE: &str = "lock";
 
 const STARTED_PROCESS_FILE: &str = "program";
+
+const STORED_SCRIPT_FILE: &str = "stored-script";
 
 const STATUS_FILE: &str = "status";
 

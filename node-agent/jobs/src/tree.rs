@@ -34,9 +34,11 @@ pub fn task_processes(started: &StartedProcess, since: Instant) -> Vec<Process> 
     tree_pids(started, since).into_iter().filter_map(procfs::process).filter(is_alive).collect()
 }
 
-/// Sends SIGTERM to the whole tree and SIGKILL after [`SIGTERM_GRACE_PERIOD`]. Returns when no process is left.
+/// Sends SIGTERM and SIGCONT to the whole tree, and SIGKILL after [`SIGTERM_GRACE_PERIOD`]. Returns when no process is left.
 pub async fn terminate(started: &StartedProcess) {
     signal_as_root(started, Signal::TERM).await;
+    // A stopped process cannot run its handler.
+    signal_as_root(started, Signal::CONT).await;
     kill_after(started, SIGTERM_GRACE_PERIOD).await;
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use ipc_home::confinement::Profile;
 use machine::exit::Failure;
 use machine::mark::RunMark;
+use machine::runs::FileId;
 use serde::{Deserialize, Serialize};
 use transport::wire::added;
 
@@ -90,6 +91,12 @@ pub enum Request {
         /// its descendants.
         #[serde(default, with = "added")]
         alone: bool,
+        /// Whether the run ends when it loses a process; `None` for the agent's default.
+        #[serde(default, with = "added")]
+        fail_fast: Option<bool>,
+        /// The caller's stderr, to which losses are reported.
+        #[serde(default, with = "added")]
+        stderr: Option<FileId>,
     },
     /// Migrates a process. Reply: `Moved`, `Plan` or `Started`, possibly preceded by `Progress`.
     Move(MoveRequest),
@@ -278,6 +285,9 @@ pub enum Response {
         /// it does.
         #[serde(default, with = "added")]
         unmanaged: Option<String>,
+        /// Whether the run ends when it loses a process.
+        #[serde(default, with = "added")]
+        fails_fast: bool,
     },
     /// Intermediate reply to `Move`, while the migration is in progress.
     Progress {

@@ -14,6 +14,7 @@ use transport::wire::{added, extensible};
 use transport::{Epoch, KeyHash, ProcessId};
 
 use crate::legacy;
+use crate::view::GuestSilence;
 
 /// The home warden's offer of a family to a guest's agent, which passes it to the guest warden that it starts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -73,6 +74,9 @@ pub enum ToWarden {
         /// the same value.
         #[serde(default, with = "added")]
         sharing: Sharing,
+        /// Whether load balancing or an eviction has chosen this move, and no user.
+        #[serde(default, with = "added")]
+        is_automatic: bool,
     },
     /// Asks a home warden to bring the family home. The reply is `Moved` or `Failed`.
     Recall,
@@ -128,6 +132,12 @@ pub enum ToWarden {
         /// Why the family is terminated.
         reason: Text,
     },
+    /// Asks a guest warden to send its family home if the node is running out of memory. The reply is `Status`. Older
+    /// wardens close the connection.
+    CheckMemory,
+    /// Notifies a guest warden that its family is being evicted, and must migrate however long it is frozen. The reply is
+    /// `Status`. Older wardens close the connection.
+    MustLeave,
 }
 
 impl ToWarden {
@@ -211,6 +221,9 @@ impl CameHomeRecord {
 
 /// The start of the reason for refusing a move because another move includes the same process.
 pub const ALREADY_MIGRATING_REASON: &str = "busy: another move is already migrating process";
+
+/// A part of the reason for refusing any move, even one home, because the family's guest is silent.
+pub const SILENT_GUEST_REASON: &str = "has not answered for";
 
 /// A warden's reply to an agent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -324,6 +337,9 @@ pub struct WardenStatus {
     /// Calls that guests have answered from the file cache since the family left home. Only home wardens report it.
     #[serde(default, with = "added")]
     pub cached_calls: u64,
+    /// Set by a home warden while the family's guest does not answer.
+    #[serde(default, with = "added")]
+    pub guest_silence: Option<GuestSilence>,
 }
 
 /// The remote accesses of one process to one shared memory object that stays at home. The counts only grow.

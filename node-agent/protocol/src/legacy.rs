@@ -71,7 +71,7 @@ pub(crate) fn encode(message: &impl Serialize) -> Result<Vec<u8>, WireError> {
 /// Converts the reply to `Confine` in either direction: the legacy releases reply `Registered` instead of `Ack`.
 pub(crate) fn convert_confine_reply(response: Response) -> Response {
     match response {
-        Response::Ack => Response::Registered { mark: None, unmanaged: None },
+        Response::Ack => Response::Registered { mark: None, unmanaged: None, fails_fast: false },
         Response::Registered { .. } => Response::Ack,
         other => other,
     }
@@ -81,7 +81,7 @@ pub(crate) fn convert_confine_reply(response: Response) -> Response {
 /// fields that it does not know.
 pub(crate) fn required_format(request: &Request) -> StorageFormat {
     match request {
-        // An agent that ignores `alone` manages no descendants anyway.
+        // An agent that ignores `alone` manages no descendants anyway, and the reply confirms `fail_fast`.
         Request::Register { .. } => StorageFormat::V1,
         // The cluster of an agent that ignores `may_become_server` wants no further servers.
         Request::TokenCreate { further_uses: 0, .. } => StorageFormat::V1,

@@ -54,6 +54,16 @@ pub struct View {
 }
 
 impl View {
+    /// Describes each guest for which a home is waiting.
+    #[must_use]
+    pub fn silent_guests(&self) -> Vec<String> {
+        let waits = self.processes.iter().filter_map(|process| Some((&process.at, process.guest_silence?)));
+        let mut waits: Vec<_> = waits.collect();
+        waits.sort_unstable();
+        waits.dedup_by_key(|(guest, _)| *guest);
+        waits.into_iter().map(|(guest, silence)| silence.describe(guest)).collect()
+    }
+
     /// Returns whether load balancing is known to be turned off on the node with this name.
     #[must_use]
     pub fn is_balancing_off_on(&self, name: &str) -> bool {
@@ -215,6 +225,26 @@ pub struct Process {
     /// Number of the family's system calls that guests have answered from the file cache since it left.
     #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
     pub cached_calls: u64,
+    /// Set while home waits for a guest that does not answer.
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub guest_silence: Option<GuestSilence>,
+}
+
+/// How long home has waited for a guest that does not answer. The most urgent value is the smallest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct GuestSilence {
+    /// Seconds until home gives up, and the process is lost.
+    pub remaining_s: u64,
+    /// Seconds since the guest last answered.
+    pub silent_s: u64,
+}
+
+impl GuestSilence {
+    /// Describes the wait for the guest with this name.
+    #[must_use]
+    pub fn describe(self, guest: &str) -> String {
+        format!("{guest} silent for {} s, giving up in {} s", self.silent_s, self.remaining_s)
+    }
 }
 
 /// The parent and job of a process, and what prevents its migration.

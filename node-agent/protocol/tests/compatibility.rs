@@ -267,6 +267,7 @@ fn view() -> View {
         confinement: Some(Confinement { profile: "compute".into(), refused_calls: 2 }),
         call_wait_percent: None,
         is_in_contact: false,
+        guest_silence: None,
         cached_calls: 0,
     };
     let kind = EventKind::CameHome { cause: RecallCause::Need("shmget".into()) };

@@ -93,6 +93,8 @@ pub(super) enum Event {
     MetricsRequested { reply: oneshot::Sender<super::metrics::MetricsInput> },
     /// The agent must shut down.
     Shutdown,
+    /// The machine is shutting down, so the agent must evict the guest processes and then exit.
+    MachineShutdown,
 }
 
 impl Event {

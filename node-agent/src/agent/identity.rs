@@ -122,7 +122,7 @@ impl MachineIdentity {
     /// Returns the description of this machine. `file` preserves its start time across agent restarts.
     ///
     /// # Errors
-    /// Fails if the file cannot be read or written.
+    /// Fails if the file cannot be read.
     pub(super) fn load_local(
         machine: &NodeBoot,
         addr: SocketAddr,
@@ -134,7 +134,10 @@ impl MachineIdentity {
         let since_unix_ms = Some(since.unwrap_or(now_unix_ms));
         let local =
             MachineIdentity { machine: machine.clone(), addr, hardware: hardware_ids(), since_unix_ms };
-        config::write_json(file, &local)?;
+        // An agent must start on a full disk too. The next one then only reports a later start.
+        if let Err(error) = config::write_json(file, &local) {
+            tracing::warn!(%error, "cannot record when this machine's agent first started");
+        }
         Ok(local)
     }
 }

@@ -62,6 +62,7 @@ mod programs;
 mod report;
 mod requests;
 mod saved;
+mod shutdown;
 mod start;
 mod supervisor;
 mod usage_report;
@@ -92,6 +93,7 @@ pub struct Agent {
     /// Migrations of this home's programs that are in progress.
     moves: ActiveMoves,
     balancer: Balancer,
+    memory_shortage: programs::low_memory::MemoryShortage,
     jobs: Jobs,
     forwarding_quotas: ForwardingQuotas,
     flow_sampler: FlowSampler,
@@ -113,6 +115,7 @@ impl Agent {
     ) -> Result<(), AgentError> {
         let mut seconds = interval(Duration::from_secs(1));
         seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut evacuation = None;
         loop {
             let due = [self.balancer.next_tick_due(), self.peers.next_swim_tick()].into_iter();
             let due = due.chain(self.moves.next_deadline()).map(|due| self.started_at + due);
@@ -123,14 +126,15 @@ impl Agent {
                 () = sleep_until(deadline.into()) => Event::DeadlinePassed,
             };
             match event {
-                Event::Shutdown => {
-                    self.jobs.give_back_prefetched_tasks(&mut queue).await;
-                    return Ok(());
-                }
+                Event::Shutdown if evacuation.is_none() => break,
+                Event::MachineShutdown if evacuation.is_none() => evacuation = Some(self.start_evacuation()),
                 Event::ClonedDiskConfirmed(addr) => {
                     return Err(AgentError::ClonedDisk { name: self.node.me.name.clone(), addr });
                 }
                 event => self.handle(event),
+            }
+            if evacuation.as_mut().is_some_and(|evacuation| self.has_evacuation_ended(evacuation)) {
+                break;
             }
             if self.peers.has_queued_identity_checks() {
                 let hello = self.own_hello();
@@ -143,6 +147,8 @@ impl Agent {
             self.log_notices(notice);
             self.peers.dial_due_members(endpoint, &self.events);
         }
+        self.jobs.give_back_prefetched_tasks(&mut queue).await;
+        Ok(())
     }
 
     /// Handles one event. This is the only place where the agent's state changes.
@@ -221,7 +227,7 @@ impl Agent {
                 // Sending fails only if the client's time is over.
                 let _ = reply.send(self.metrics_input());
             }
-            Event::Shutdown | Event::ClonedDiskConfirmed(_) => {}
+            Event::Shutdown | Event::MachineShutdown | Event::ClonedDiskConfirmed(_) => {}
         }
     }
 
@@ -261,6 +267,7 @@ impl Agent {
         report::estimate_call_waits(&mut report.processes, &self.peers);
         self.reporter.load_history.push(report.sample.cpu_percent);
         self.reporter.report = report;
+        self.relieve_memory_shortage();
         self.with_jobs(Jobs::on_second);
         self.update_job_usage();
         self.send_reports();

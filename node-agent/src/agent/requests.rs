@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use machine::exit::{ExitCode, Failure};
+use machine::runs::LossPolicy;
 use protocol::api::{Request, Response};
 use protocol::control::Sharing;
 
@@ -80,7 +81,10 @@ impl Agent {
             }
             Request::View { all } => self.view_response(caller, all),
             Request::ViewPage(query) => self.view_page_response(caller, &query),
-            Request::Register { alone } => self.register_run(caller, alone)?,
+            Request::Register { alone, fail_fast, stderr } => {
+                let fails_fast = fail_fast.unwrap_or(self.programs.supervisor.runs_fail_fast);
+                self.register_run(caller, alone, LossPolicy { fails_fast, stderr })?
+            }
             Request::Confine(profile) => {
                 let process = self.find_process(caller.pid.unwrap_or_default(), caller)?;
                 self.programs.confine(&process, profile)?;
@@ -238,7 +242,12 @@ impl Agent {
         })
     }
 
-    fn register_run(&mut self, caller: Caller, is_alone: bool) -> Result<Response, Failure> {
+    fn register_run(
+        &mut self,
+        caller: Caller,
+        is_alone: bool,
+        on_loss: LossPolicy,
+    ) -> Result<Response, Failure> {
         let summary = format!("cannot register at {}", self.node.me.name);
         let Some(pid) = caller.pid else {
             let reason = "your process is in a PID namespace that this agent cannot see, or is not the one that \
@@ -248,9 +257,13 @@ impl Agent {
         };
         let process = self.find_process(pid, caller)?;
         self.balancer.expect_new_workers(self.started_at.elapsed());
-        let started = self.programs.start_run(&process, is_alone);
+        let started = self.programs.start_run(&process, is_alone, on_loss);
         let (mark, limit) = started.map_err(|error| Failure::new(ExitCode::NotStarted, summary, error))?;
-        Ok(Response::Registered { mark: Some(mark), unmanaged: limit.map(|limit| limit.to_string()) })
+        Ok(Response::Registered {
+            mark: Some(mark),
+            unmanaged: limit.map(|limit| limit.to_string()),
+            fails_fast: on_loss.fails_fast && limit.is_none(),
+        })
     }
 
     /// Excludes the run that contains a process from load balancing, or includes it again.

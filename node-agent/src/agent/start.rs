@@ -64,6 +64,8 @@ pub struct AgentOptions {
     pub allow_root: bool,
     /// Whether guests may answer file system calls, for families from this node and on it.
     pub has_file_cache: bool,
+    /// Whether `homing run` implies `--fail-fast`.
+    pub runs_fail_fast: bool,
     /// The users on whose behalf other nodes may connect to this node's ports.
     pub trusted_port_users: Vec<TrustRule>,
     /// Lease duration for this node's processes that are away, in seconds.
@@ -84,7 +86,7 @@ pub struct AgentOptions {
     pub metrics_addr: Option<SocketAddr>,
 }
 
-/// Serves this node until SIGTERM or SIGINT.
+/// Serves this node until SIGTERM, SIGINT or SIGPWR.
 ///
 /// # Errors
 /// If the node is in no cluster, another agent already serves it, or a socket cannot be opened.
@@ -128,12 +130,14 @@ pub async fn serve(options: AgentOptions) -> Result<(), AgentError> {
     tokio::spawn(accept_peers(Arc::clone(&endpoint), events.clone()));
     let admitter = agent.credentials.join_authority.clone();
     tokio::spawn(admission::serve_joins(Arc::clone(&endpoint), admitter, events.clone()));
-    for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
+    let power_failure = SignalKind::from_raw(libc::SIGPWR);
+    for kind in [SignalKind::terminate(), SignalKind::interrupt(), power_failure] {
         let mut stop = signal(kind).map_err(AgentError::SignalHandlers)?;
         let events = events.clone();
         tokio::spawn(async move {
             stop.recv().await;
-            events.send(Event::Shutdown).await
+            let is_machine = kind == power_failure || service::is_machine_shutting_down().await;
+            events.send(if is_machine { Event::MachineShutdown } else { Event::Shutdown }).await
         });
     }
     tracing::info!(
@@ -184,6 +188,7 @@ pub(super) fn build_agent(
         node_id: me.id,
         allow_root: options.allow_root,
         has_file_cache: options.has_file_cache,
+        runs_fail_fast: options.runs_fail_fast,
         lease_s: options.lease_s,
         withheld_resources: options.withheld_resources.clone(),
         family_memory_limit: options.withheld_resources.family_memory_limit(procfs::memory_bytes()),
@@ -192,7 +197,7 @@ pub(super) fn build_agent(
         spawn_lock: RwLock::new(()),
     };
     let members = Members::load(&dirs.members_file())?;
-    let jobs = Jobs::new(options, participant.handle(), &me, events.clone());
+    let jobs = Jobs::new(options, participant.handle(), &me, &node.cluster, events.clone());
     let started_unix_ms = unix_ms();
     let incarnation = u32::try_from(started_unix_ms / 1000).unwrap_or(u32::MAX);
     let start = MemberId { node: node_number(me.id), incarnation };
@@ -208,6 +213,7 @@ pub(super) fn build_agent(
         programs: ProcessRegistry::load(supervisor, &dirs.run_dir)?,
         balancer: Balancer::new(me.id, options.balancing.clone(), &dirs),
         moves: ActiveMoves::default(),
+        memory_shortage: Default::default(),
         jobs,
         forwarding_quotas: ForwardingQuotas::default(),
         flow_sampler: FlowSampler::default(),

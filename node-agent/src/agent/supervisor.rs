@@ -63,6 +63,8 @@ pub(super) struct WardenSupervisor {
     /// Whether processes of UID 0 may migrate.
     pub(super) allow_root: bool,
     pub(super) has_file_cache: bool,
+    /// Whether wardens terminate a run that loses a process, unless the run has chosen otherwise.
+    pub(super) runs_fail_fast: bool,
     /// Lease duration for this home's families while they are away, in seconds.
     pub(super) lease_s: u32,
     /// Resources that this node withholds from guest processes.

@@ -87,6 +87,7 @@ fn alpha() -> TestAgent {
         udp_ports: "7750-7760".parse().unwrap(),
         allow_root: true,
         has_file_cache: true,
+        runs_fail_fast: false,
         lease_s: machine::config::DEFAULT_LEASE_S,
         trusted_port_users: Vec::new(),
         homing_exe: "/bin/false".into(),
@@ -135,6 +136,8 @@ impl TestAgent {
                             | ToWarden::Requirements { .. }
                             | ToWarden::Watch
                             | ToWarden::Traffic
+                            | ToWarden::CheckMemory
+                            | ToWarden::MustLeave
                             | ToWarden::SharerLost { .. }
                             | ToWarden::Partners => return,
                         };
@@ -175,6 +178,7 @@ impl TestAgent {
             effects: 0,
             refused_calls: vec![],
             is_in_contact: None,
+            guest_silence: None,
             home_shared: Vec::new(),
             remote_access_percent: 0,
             cached_calls: 0,

@@ -8,7 +8,7 @@ use protocol::api::{
     Gain, NodeEligibility, Reachability, RefusalReason, Response, SharedMemoryReport, SharedMemoryState,
     WhyReport,
 };
-use protocol::control::{FromWarden, KernelRequirements, Offer, Sharing, ToWarden};
+use protocol::control::{FromWarden, KernelRequirements, Offer, SILENT_GUEST_REASON, Sharing, ToWarden};
 use protocol::peer::PeerRequest;
 use tokio::join;
 use tokio::time::{Instant, timeout_at};
@@ -130,6 +130,11 @@ pub(super) async fn explain(supervisor: &WardenSupervisor, query: PlacementQuery
     let (mut offer, requirements) = match inspection.offer {
         Ok(prepared) => prepared,
         Err(reasons) => {
+            if reasons.iter().any(|reason| reason.contains(SILENT_GUEST_REASON)) {
+                let text = format!("its memory is at {}, which does not answer", report.at);
+                let reason = RefusalReason { text, fix: None };
+                report.nodes.iter_mut().for_each(|node| node.reasons.push(reason.clone()));
+            }
             report.holds.extend(
                 reasons
                     .into_iter()

@@ -272,7 +272,11 @@ pub enum Verb {
     PortWorker,
     /// Test whether programs can migrate from and to this machine; started by an agent
     #[command(hide = true, name = SELF_TEST_VERB)]
-    Trial,
+    Trial {
+        /// Keep the scheduling priority, because a user waits for the result
+        #[arg(long)]
+        foreground: bool,
+    },
     /// Hold the control group for guests; started by homing-guests.service
     #[command(hide = true)]
     GuestCgroup,

@@ -20,8 +20,8 @@ use super::args::{CommonArgs, InitArgs, JoinArgs, NodeVerb, TokenRole, TokenVerb
 use super::show::request_view;
 use super::table::{self, Align, Column, format_duration, format_time_until};
 use super::{
-    connect, doctor, print, print_report, print_status, print_versioned, read_node_file, request_agent,
-    systemd, token, use_colour,
+    block_on, connect, doctor, print, print_report, print_status, print_versioned, read_node_file,
+    request_agent, systemd, token, use_colour,
 };
 use crate::agent::JoinInfo;
 use crate::doctor::run_checks;
@@ -60,6 +60,7 @@ pub(super) fn init_cluster(common: &CommonArgs, args: InitArgs) -> Result<(), Fa
     // The cluster exists even if the agent does not start, so its token is printed in any case.
     let started = systemd::start_agent(common, args.no_service);
     print_status(common, &doctor::format_summary(&run_checks(&doctor::find_installation(common)?)));
+    block_on(doctor::warn_of_obstacles(common))?;
     if may_become_server {
         let count = args.servers - 1;
         print_status(
@@ -144,6 +145,7 @@ pub(super) async fn join_cluster(common: &CommonArgs, args: JoinArgs) -> Result<
         print_status(common, "this node is a Raft server; `homing node demote` changes that");
     }
     addresses.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
+    doctor::warn_of_obstacles(common).await;
     if args.json {
         print_versioned(&JoinedJson { cluster: node.cluster, node: node.name, address: advertised })?;
     }

@@ -84,6 +84,15 @@ fn fetch_user_mismatches(common: &CommonArgs) -> Result<Option<Vec<UserMismatch>
     })
 }
 
+/// Warns if programs cannot migrate from or to this machine, which has just become a node.
+pub(super) async fn warn_of_obstacles(common: &CommonArgs) {
+    for obstacle in self_test::find_obstacles(&std::env::current_exe().unwrap_or_default()).await {
+        let what = "this node can run jobs, but has failed the migration self-test".into();
+        let warning = Failure { code: ExitCode::Done, what, why: vec![obstacle.text], next: obstacle.fix };
+        super::output::warn(common, &warning);
+    }
+}
+
 /// Counts the checks by their outcome, in a line such as `checks: 19 ok, 1 to note`.
 pub(super) fn format_summary(checks: &[Check]) -> String {
     let count = |state: CheckStatus| checks.iter().filter(|check| check.state == state).count();

@@ -297,6 +297,7 @@ mod tests {
             confinement: None,
             call_wait_percent: None,
             is_in_contact: false,
+            guest_silence: None,
             cached_calls: 0,
             effects: 0,
         };

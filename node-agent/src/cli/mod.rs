@@ -169,7 +169,7 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::EndWaits { waits } => migration::back::timeouts::enforce_deadlines(&waits)
             .or_fail("cannot enforce the timeouts of pending system calls"),
         Verb::GuestCgroup => service::hold_guest_cgroup().or_fail("cannot hold the control group for guests"),
-        Verb::Trial => self_test::main(),
+        Verb::Trial { foreground } => self_test::main(foreground),
         // These verbs report errors to their parent process themselves, because standard error belongs to the parent.
         Verb::NodeInit { spec } => return Ok(init::main(&spec) as u8),
         Verb::DevDaemon { nodes, balance } => {
@@ -202,6 +202,7 @@ fn run_agent(common: &CommonArgs) -> Result<(), Failure> {
         udp_ports: args.ports,
         allow_root: args.allow_root,
         has_file_cache: !args.no_file_cache,
+        runs_fail_fast: args.fail_fast,
         trusted_port_users: args.port_users,
         lease_s: args.lease,
         withheld_resources: WithheldResources {

@@ -6,6 +6,7 @@ use std::path::Path;
 use cluster::queue::TaskId;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
+use machine::runs::FileId;
 use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::jobs::JobRequest;
 use protocol::api::{Request, Response};
@@ -17,8 +18,19 @@ use super::output::warn;
 /// given.
 pub(super) async fn register_run(common: &CommonArgs, args: &RunArgs) -> Result<(), Failure> {
     let mut client = super::connect(common).await?;
-    let response = client.request(&Request::Register { alone: args.alone }, |_, _| {}).await?;
-    let Response::Registered { mark, unmanaged } = response else { return Err(unexpected_reply(&response)) };
+    let fail_fast = (args.fail_fast || args.no_fail_fast).then_some(args.fail_fast);
+    let request =
+        Request::Register { alone: args.alone, fail_fast, stderr: FileId::of_link("/proc/self/fd/2") };
+    let response = client.request(&request, |_, _| {}).await?;
+    let Response::Registered { mark, unmanaged, fails_fast } = response else {
+        return Err(unexpected_reply(&response));
+    };
+    if args.fail_fast && !fails_fast {
+        let why =
+            unmanaged.unwrap_or_else(|| "this node's agent is too old for it; upgrade the agent".into());
+        let failure = Failure::new(ExitCode::NotStarted, "cannot start a run with --fail-fast", why);
+        return Err(failure.with_advice("submit the program as a job, which always ends as a whole"));
+    }
     if let Some(why) = unmanaged {
         let what = "the program starts, but its processes will not be load-balanced";
         let advice = "list the managed processes: homing ps";

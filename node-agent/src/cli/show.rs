@@ -20,7 +20,8 @@ use super::table::{
     self, Align, Column, Narrowing, format_bytes, format_count, format_duration, format_time_of_day,
 };
 use super::{
-    WATCH_INTERVAL, connect, fetch_view, print, print_json, print_table, run_or_repeat_verb, use_colour,
+    WATCH_INTERVAL, connect, fetch_view, print, print_json, print_status, print_table, run_or_repeat_verb,
+    use_colour,
 };
 
 pub(super) fn list_processes(common: &CommonArgs, args: &PsArgs) -> Result<(), Failure> {
@@ -32,7 +33,10 @@ pub(super) fn list_processes(common: &CommonArgs, args: &PsArgs) -> Result<(), F
         let rows =
             in_tree_order(&view).into_iter().map(|(process, depth)| process_row(&view, process, depth));
         let table = table::render(PROCESS_COLUMNS, rows, use_colour(common.color));
-        print_table(common, args.watch, &table.with_narrowing(PROCESS_NARROWING))
+        print_table(common, args.watch, &table.with_narrowing(PROCESS_NARROWING))?;
+        // A narrow terminal cuts the notes.
+        view.silent_guests().iter().for_each(|wait| print_status(common, &escape::line(wait)));
+        Ok(())
     })
 }
 
@@ -86,7 +90,8 @@ fn process_row(view: &View, process: &Process, depth: usize) -> Vec<String> {
     let pinned = lineage.filter(|lineage| lineage.pinned).map(|_| "pinned".to_owned());
     let obstacle =
         lineage.and_then(|lineage| lineage.obstacle.as_ref()).map(|why| format!("cannot migrate: {why}"));
-    let notes = [progress.or(last_move), returned, confined, pinned, obstacle];
+    let silence = process.guest_silence.map(|silence| silence.describe(&process.at));
+    let notes = [silence, progress.or(last_move), returned, confined, pinned, obstacle];
     let indent = "  ".repeat(depth.min(TREE_DEPTH_MAX));
     let away = process.state != ProcessState::Home;
     vec![

@@ -23,6 +23,8 @@ pub(super) fn start_agent(common: &CommonArgs, no_service: bool) -> Result<(), F
         print_status(common, "  homing agent");
         return Ok(());
     }
+    // Unpacking the tarball does not make logind read its new configuration. `homing doctor` reports a failure.
+    let _ = systemctl(&["kill", "--signal=HUP", "systemd-logind.service"]);
     // Restart, because the service may still be running as a node whose state has been deleted.
     systemctl(&["enable", UNIT]).and_then(|_| systemctl(&["restart", UNIT])).map_err(|error| {
         Failure::from_error(ExitCode::Failed, "this machine is a node, but its agent has not started", &error)

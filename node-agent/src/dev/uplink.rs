@@ -1,7 +1,7 @@
 //! This machine's own end of the nodes' network.
 
 use std::net::Ipv4Addr;
-use std::process;
+use std::{fs, process};
 
 use machine::interface::{self, InterfaceAddress, InterfaceError};
 use thiserror::Error;
@@ -23,7 +23,9 @@ impl HostUplink {
     /// # Errors
     /// [`UplinkError`] if no network is free or the interface cannot be set up.
     pub fn new(switch: &VirtualSwitch) -> Result<HostUplink, UplinkError> {
-        let taken = interface::addresses()?;
+        let mut taken = interface::addresses()?;
+        // The first agent of a killed `homing dev` outlives its interface, and keeps its address bound.
+        taken.extend(bound_udp_addresses());
         let is_free = |number: &u8| {
             let network = [SUBNET_FIRST_OCTET, SUBNET_SECOND_OCTET, *number];
             !taken.iter().any(|ip| ip.octets().starts_with(&network))
@@ -63,6 +65,15 @@ impl Drop for HostUplink {
             tracing::warn!(%error, "cannot remove the uplink interface; it disappears when this process exits");
         }
     }
+}
+
+/// Returns the local addresses of this network namespace's IPv4 UDP sockets.
+fn bound_udp_addresses() -> Vec<Ipv4Addr> {
+    let parse = |line: &str| {
+        let (address, _port) = line.split_whitespace().nth(1)?.split_once(':')?;
+        Some(Ipv4Addr::from(u32::from_str_radix(address, 16).ok()?.to_ne_bytes()))
+    };
+    fs::read_to_string("/proc/net/udp").unwrap_or_default().lines().filter_map(parse).collect()
 }
 
 /// A failure to connect this machine to the nodes' network.

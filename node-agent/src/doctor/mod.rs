@@ -10,8 +10,10 @@ use serde::Serialize;
 mod cgroups;
 mod hardware;
 mod kernel;
+mod logind;
 mod network;
 mod servers;
+mod space;
 mod users;
 
 pub use network::connectivity_checks;
@@ -63,7 +65,13 @@ pub struct NodeSetup {
 /// Checks this machine's kernel, hardware and network, without contacting other nodes.
 #[must_use]
 pub fn run_checks(installation: &NodeSetup) -> Vec<Check> {
-    [kernel::checks(), hardware::checks(&installation.dirs), network::checks(installation)].concat()
+    [
+        kernel::checks(),
+        hardware::checks(&installation.dirs),
+        vec![logind::check_logout(), space::check_space(&installation.dirs)],
+        network::checks(installation),
+    ]
+    .concat()
 }
 
 impl Check {

@@ -21,10 +21,13 @@ pub struct MoveCommand {
     pub sharing: Sharing,
     /// Whether to only check that the migration would work.
     pub dry_run: bool,
+    /// Whether load balancing or an eviction has chosen this move, and no user.
+    pub is_automatic: bool,
 }
 
 /// An input to the mover.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a migration has only a few events")]
 pub enum Event {
     /// The home warden of the process is connected.
     HomeWardenConnected,

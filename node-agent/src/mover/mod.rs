@@ -109,9 +109,15 @@ impl Mover {
                 self.state = State::InspectingProcess;
                 vec![Action::SendToWarden(ToWarden::prepare(*sharing))]
             }
-            (State::AwaitingAdmission { .. }, Event::GuestWardenStarted(accept)) => {
-                self.start_moving(now, ToWarden::Move { node: to.clone(), accept, sharing: *sharing })
-            }
+            (State::AwaitingAdmission { .. }, Event::GuestWardenStarted(accept)) => self.start_moving(
+                now,
+                ToWarden::Move {
+                    node: to.clone(),
+                    accept,
+                    sharing: *sharing,
+                    is_automatic: self.command.is_automatic,
+                },
+            ),
             (State::AwaitingAdmission { plan }, Event::AdmissionReplied(refusals)) => {
                 self.on_target_reply(plan.clone(), &refusals)
             }
@@ -127,6 +133,11 @@ impl Mover {
                 Vec::new()
             }
             (State::InspectingProcess, FromWarden::Offer(offer)) => self.on_offer(now, offer),
+            // The process has passed its inspection, so other targets remain eligible.
+            (State::Moving, FromWarden::Refused(reasons)) if self.command.to != self.command.home => {
+                self.is_refused_by_target = true;
+                self.fail(ExitCode::Refused, reasons, "choose another node: homing nodes")
+            }
             (State::InspectingProcess | State::Moving, FromWarden::Refused(reasons)) => {
                 self.fail(ExitCode::Refused, reasons, &format!("homing why {}", self.command.pid))
             }

@@ -12,6 +12,7 @@ const T0: Duration = Duration::from_secs(100);
 
 fn recall_command(to: &str, dry_run: bool) -> MoveCommand {
     MoveCommand {
+        is_automatic: false,
         pid: 71,
         home: "alpha".into(),
         from: "alpha".into(),
@@ -69,6 +70,8 @@ fn describe(action: &Action) -> String {
         Action::SendToWarden(ToWarden::Split(_)) => "split".into(),
         Action::SendToWarden(ToWarden::Partners) => "partners".into(),
         Action::SendToWarden(ToWarden::Traffic) => "traffic".into(),
+        Action::SendToWarden(ToWarden::CheckMemory) => "memory".into(),
+        Action::SendToWarden(ToWarden::MustLeave) => "leave".into(),
         Action::SendToWarden(ToWarden::Requirements { .. }) => "requirements".into(),
         Action::SendToWarden(
             ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. } | ToWarden::SharerLost { .. },

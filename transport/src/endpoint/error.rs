@@ -128,7 +128,8 @@ impl EndpointError {
                 match certificate_problem(close.error_code, &String::from_utf8_lossy(&close.reason)) {
                     Some(problem) => Self::Refused { addr, problem },
                     None if close.error_code == TransportErrorCode::CONNECTION_REFUSED => {
-                        Self::PeerBusy { addr, reason: "too many concurrent handshakes".into() }
+                        // QUIC has one code for an endpoint that is closing and for one that limits its handshakes.
+                        Self::PeerBusy { addr, reason: "it is stopping, or is overloaded".into() }
                     }
                     None => Self::LostInHandshake { addr, source: error },
                 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | 1 | bincode, in which [added](super::added) fields take no bytes |
 //! | 2 | a marker, the number of the format, and the [extensible] encoding |
+//! | 3 | the same, with further fields, which are omitted while they have their defaults |
 //!
 //! A reader recognises the format by the marker, and refuses one that is newer than it knows, because it would drop
 //! that format's fields.
@@ -23,11 +24,13 @@ pub enum StorageFormat {
     V1,
     /// The first format whose types can gain fields.
     V2,
+    /// Adds the stored scripts of jobs.
+    V3,
 }
 
 impl StorageFormat {
     /// The newest format that this build reads and writes.
-    pub const NEWEST: StorageFormat = StorageFormat::V2;
+    pub const NEWEST: StorageFormat = StorageFormat::V3;
 
     /// Returns the number by which the format is known to users and peers.
     #[must_use]
@@ -35,16 +38,22 @@ impl StorageFormat {
         match self {
             StorageFormat::V1 => 1,
             StorageFormat::V2 => 2,
+            StorageFormat::V3 => 3,
         }
     }
 
     /// Returns the newest format that this build shares with a peer that supports the formats up to `number`.
     #[must_use]
     pub fn shared_with(number: u8) -> StorageFormat {
-        if number >= 2 { StorageFormat::V2 } else { StorageFormat::V1 }
+        match number {
+            0 | 1 => StorageFormat::V1,
+            2 => StorageFormat::V2,
+            _ => StorageFormat::V3,
+        }
     }
 
-    /// Returns the oldest format that keeps all fields of `value`. It does not detect an appended enum variant.
+    /// Returns format 1 if that keeps all fields of `value`, and otherwise format 2. The caller must check for appended
+    /// enum variants, and for the fields of later formats.
     #[must_use]
     pub fn for_fields_of<T: Serialize + DeserializeOwned + PartialEq>(value: &T) -> StorageFormat {
         match without_added_fields(value) {
@@ -145,6 +154,7 @@ fn split_marker(bytes: &[u8]) -> Result<(StorageFormat, &[u8]), WireError> {
     match bytes.strip_prefix(MARKER) {
         None => Ok((StorageFormat::V1, bytes)),
         Some([2, content @ ..]) => Ok((StorageFormat::V2, content)),
+        Some([3, content @ ..]) => Ok((StorageFormat::V3, content)),
         Some(rest) => Err(WireError::UnknownFormat(rest.first().copied().unwrap_or_default())),
     }
 }
@@ -192,8 +202,8 @@ mod tests {
     }
 
     #[test]
-    fn data_without_a_later_field_opens_in_both_formats() {
-        for format in [StorageFormat::V1, StorageFormat::V2] {
+    fn data_without_a_later_field_opens_in_every_format() {
+        for format in [StorageFormat::V1, StorageFormat::V2, StorageFormat::V3] {
             let bytes = encode(&Old { job: 7 }, format).unwrap();
             assert_eq!(StorageFormat::of_encoded(&bytes).unwrap(), format);
             assert_eq!(decode::<New>(&bytes).unwrap(), New { job: 7, gpus: vec![] });
@@ -205,9 +215,9 @@ mod tests {
     fn a_reader_refuses_a_newer_format() {
         assert!(wire::decode::<u64>(&MARKER[..1]).is_err());
         assert!(wire::decode::<([u8; 16], u64)>(MARKER).is_err());
-        let newer = [MARKER, &[3, 0x91, 7]].concat();
-        assert!(matches!(decode::<Old>(&newer), Err(WireError::UnknownFormat(3))));
-        assert!(matches!(decode_large::<Old>(&newer), Err(WireError::UnknownFormat(3))));
+        let newer = [MARKER, &[4, 0x91, 7]].concat();
+        assert!(matches!(decode::<Old>(&newer), Err(WireError::UnknownFormat(4))));
+        assert!(matches!(decode_large::<Old>(&newer), Err(WireError::UnknownFormat(4))));
         assert!(decode::<Old>(MARKER).is_err());
     }
 

@@ -19,6 +19,7 @@ pub(crate) fn alarms(data: &Data) -> Vec<(String, Tone)> {
     } else if servers.up < servers.total {
         alarms.push((responding, Tone::Warning));
     }
+    alarms.extend(view.silent_guests().into_iter().map(|wait| (wait, Tone::Bad)));
     for node in view.nodes.iter().filter(|node| node.state != NodeState::Ok) {
         let silence =
             node.last_seen_unix_ms.map(|seen| format!(" for {}", format_elapsed(data.ms_since(seen))));

@@ -164,7 +164,7 @@ impl Sheet<'_> {
         }
         self.field("started", &job.started_unix_ms.map(|start| data.time(start)).unwrap_or_default());
         self.field("nodes", &job.nodes.join(", "));
-        if let Some(usage) = &job.usage {
+        if let Some(usage) = job.usage.as_ref().filter(|usage| usage.is_measured()) {
             let (cpu, moves) = (format_age(usage.cpu_ms), counted(usage.migrations, "migration"));
             self.field("used", &format!("{cpu} of CPU, peak memory {}, {moves}", jobs::memory_text(job)));
         }

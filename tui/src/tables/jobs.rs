@@ -133,7 +133,7 @@ pub(crate) fn memory_text(job: &JobRow) -> String {
 fn peak_memory(job: &JobRow) -> Option<u64> {
     // An array's current use is the sum of its tasks, which cannot be compared with what one task asked for.
     let current = job.memory_used_bytes.filter(|_| job.array.is_none());
-    job.usage.as_ref().map(|usage| usage.peak_memory_bytes).max(current)
+    job.usage.as_ref().filter(|usage| usage.is_measured()).map(|usage| usage.peak_memory_bytes).max(current)
 }
 
 fn time_left_ms(data: &Data, job: &JobRow) -> Option<u64> {

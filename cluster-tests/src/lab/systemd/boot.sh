@@ -29,15 +29,37 @@ fi
 units=/usr/lib/systemd/system
 mkdir /mnt/units
 (cd $units && cp sysinit.target basic.target multi-user.target network-online.target systemd-journald.service \
-    systemd-journald.socket /mnt/units)
+    systemd-journald.socket network.target shutdown.target reboot.target /mnt/units)
 mount --bind /mnt/units $units
 rm -rf /etc/systemd /usr/lib/systemd/system-generators
 mkdir -p /etc/systemd/system/sysinit.target.wants
 ln -s $units/systemd-journald.service /etc/systemd/system/sysinit.target.wants/
 systemd-id128 new >/etc/machine-id
 
+# A reboot stops the units in order, including the network, but unmounts nothing.
+cat >$units/systemd-reboot.service <<END
+[Unit]
+DefaultDependencies=no
+Requires=shutdown.target
+After=shutdown.target
+SuccessAction=reboot-force
+END
+cat >$units/link.service <<END
+[Unit]
+Wants=network.target
+Before=network.target
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=ip link set eth0 up
+ExecStop=ip link set eth0 down
+END
+mkdir /etc/systemd/system/multi-user.target.wants
+ln -s $units/link.service /etc/systemd/system/multi-user.target.wants/
+install -m 755 /packages/shutdown.sh /usr/lib/systemd/systemd-shutdown
+
 # The host may have homing installed, or be a container image that starts no services and installs no manuals.
-rm -rf /etc/homing /etc/dpkg/dpkg.cfg.d /usr/sbin/policy-rc.d
+rm -rf /etc/homing /usr/lib/systemd/logind.conf.d /etc/dpkg/dpkg.cfg.d /usr/sbin/policy-rc.d
 find /usr/bin /usr/lib/sysusers.d /usr/lib/tmpfiles.d /usr/share/doc /usr/share/man/man1 -maxdepth 1 -name 'homing*' -exec rm -r {} +
 groupdel homing 2>/dev/null || true
 
@@ -51,7 +73,8 @@ done
 
 # The container ends with its standard input, so that a test that is killed leaves nothing running.
 exec 3<&0 </dev/null
-(cat <&3 >/dev/null && until systemctl --force exit; do sleep 1; done) &
+(while read -r _; do :; done <&3 && until systemctl --force exit; do sleep 1; done) &
+echo $! >/mnt/watcher
 exec 3<&-
 
 exec env -i container=docker /usr/lib/systemd/systemd --unit=multi-user.target

@@ -4,10 +4,11 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
-use std::os::fd::AsRawFd;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Mode, OFlags, RawDir, fcntl_setfl};
 use rustix::process::{Resource, getrlimit};
 
 use crate::protocol::{FileId, HELD_BYTES_MAX, LOCAL_OPEN_FLAGS, LocalOpen};
@@ -32,6 +33,10 @@ pub struct HeldDescriptor(Arc<File>);
 impl HeldFiles {
     fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.lock().files.is_empty()
     }
 
     pub(super) fn has_room(&self, bytes: usize) -> bool {
@@ -82,18 +87,33 @@ impl HeldDescriptor {
     pub fn open_again(&self, open: LocalOpen) -> io::Result<File> {
         let flags =
             OFlags::from_bits_retain((open.flags & LOCAL_OPEN_FLAGS).cast_unsigned()) | OFlags::CLOEXEC;
-        let mut file = File::from(if self.0.metadata()?.is_dir() {
-            rustix::fs::openat(&*self.0, c".", flags, Mode::empty())?
+        let is_directory = self.0.metadata()?.is_dir();
+        let mut file = File::from(if is_directory {
+            self.open_directory(flags)?
         } else {
             let link = format!("/proc/self/fd/{}", self.0.as_raw_fd());
             rustix::fs::open(link, flags - OFlags::NOFOLLOW, Mode::empty())?
         });
-        if open.offset != 0 {
+        if is_directory || open.offset != 0 {
             file.seek(SeekFrom::Start(open.offset))?;
         }
         Ok(file)
     }
+
+    /// Opens the directory and reads its first entries, leaving its access time alone. A listing at the guest reaches home as
+    /// a seek to the end, and ext4 lists nothing after a rewind if a descriptor's first `getdents64` was there.
+    fn open_directory(&self, flags: OFlags) -> io::Result<OwnedFd> {
+        let directory = rustix::fs::openat(&*self.0, c".", flags | OFlags::NOATIME, Mode::empty())?;
+        let mut buffer = [MaybeUninit::uninit(); FIRST_ENTRIES_BYTES];
+        // The program's own calls report an error, such as that of a removed directory.
+        let _ = RawDir::new(&directory, &mut buffer).next();
+        fcntl_setfl(&directory, flags)?;
+        Ok(directory)
+    }
 }
+
+/// Room for at least one directory entry.
+const FIRST_ENTRIES_BYTES: usize = 512;
 
 const FILES_MAX: u64 = 10_000;
 

@@ -123,7 +123,7 @@ pub(super) fn status(file: BorrowedFd<'_>, mount: Mount) -> Option<Status> {
 /// Reads the attributes of a watched regular file that is open for reading. Returns `None` if it may be open for writing,
 /// because a write through a mapping causes no event.
 pub(super) fn status_without_writers(file: BorrowedFd<'_>, mount: Mount) -> Option<Status> {
-    (lease::has_writers(file) == Ok(false)).then(|| status(file, mount))?
+    lease::is_known_unwritten(file).then(|| status(file, mount))?
 }
 
 /// Offset of the name in a `struct linux_dirent64`.

@@ -115,17 +115,29 @@ impl LookupThread {
         self.mounts.get(self.identity.root.mount_id).ok_or(Errno::NOTSUP)?;
         inspect::open_for_listing(self.root.as_fd())?;
         self.unasked.load_lists();
+        let mut worked_at = Instant::now();
         while !self.session.lock().has_ended() && self.started_at.elapsed() + IDLE_TIMEOUT < SESSION_AGE_MAX {
-            let timeout = if self.unasked.is_empty() { IDLE_TIMEOUT } else { Duration::ZERO };
+            let timeout = match (self.unasked.is_empty(), self.held_files.is_empty()) {
+                (false, _) => Duration::ZERO,
+                (true, false) => EVENT_CHECK_INTERVAL,
+                (true, true) => IDLE_TIMEOUT.saturating_sub(worked_at.elapsed()),
+            };
             match lookups.recv_timeout(timeout) {
-                Ok(lookup) => self.look_up(&lookup),
+                Ok(lookup) => {
+                    self.look_up(&lookup);
+                    worked_at = Instant::now();
+                }
                 Err(RecvTimeoutError::Timeout)
                     if let Some((id, name, detail)) = self.unasked.pop(&self.held_files) =>
                 {
-                    self.promise_file(id, name, detail)
+                    self.promise_file(id, name, detail);
+                    worked_at = Instant::now();
+                }
+                Err(RecvTimeoutError::Timeout) if worked_at.elapsed() < IDLE_TIMEOUT => {
+                    self.session.lock().read_events()
                 }
                 Err(_) => break,
-            };
+            }
             if self.session.lock().pending_updates() > 0 {
                 wake();
             }
@@ -300,6 +312,10 @@ const DIRECTORY_PATH: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlag
 
 /// A session ends after this time without a lookup, which frees its watches.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often the events are read while files are held. The kernel reports `IN_DELETE_SELF` to other watchers only once
+/// a deleted file is closed. Waiting for events instead would wake this thread for every read in a watched directory.
+const EVENT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum number of entries that one lookup promises.
 const STEPS_PER_LOOKUP_MAX: usize = 64;

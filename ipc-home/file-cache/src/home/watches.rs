@@ -104,7 +104,7 @@ impl Probe {
     fn is_harmless(&self) -> bool {
         self.file.upgrade().is_some_and(|file| match &self.directory_stat {
             Some(promised) => stat::fstat_bytes(file.as_fd()).is_ok_and(|stat| stat[..] == promised[..]),
-            None => lease::has_writers(file.as_fd()) == Ok(false),
+            None => lease::is_known_unwritten(file.as_fd()),
         })
     }
 }

@@ -163,10 +163,10 @@ fn the_files_that_an_earlier_family_has_used_are_promised_unasked_as_they_are_no
 fn remembered_files_leave_room_for_those_that_the_family_asks_for() {
     on_each_file_system(|base| {
         let mut fixture = populated(base, "room");
-        let paths: Vec<String> = (0..100).map(|index| format!("dir/{index:02}")).collect();
+        let paths: Vec<String> = (0..160).map(|index| format!("dir/{index:02}")).collect();
         paths.iter().for_each(|path| fixture.write(path, &vec![1; 128 << 10]));
-        // Home records a file at its first miss, and four misses cannot make it promise so large a directory.
-        for some in paths.chunks(4) {
+        // Home records a file at its first miss, and eight misses cannot make it promise so large a directory.
+        for some in paths.chunks(8) {
             let mut family = Fixture::new(fixture.dir.clone());
             some.iter().for_each(|path| drop(family.wait_until_cached(Content, path)));
         }
@@ -174,10 +174,10 @@ fn remembered_files_leave_room_for_those_that_the_family_asks_for() {
         let held_files = || open_paths().filter(|link| link.parent() == Some(&dir)).count();
         wait_for("the files to be closed", || (held_files() == 0).then_some(()));
         fixture.wait_until_cached(Content, "dir/00");
-        wait_for("8 MiB of files", || (held_files() >= 64).then_some(()));
+        wait_for("16 MiB of files", || (held_files() >= 128).then_some(()));
         fixture.wait_until_cached(Content, "other");
-        assert_eq!(fixture.cached(Content, "dir/99"), None);
-        fixture.wait_until_cached(Content, "dir/99");
+        assert_eq!(fixture.cached(Content, "dir/159"), None);
+        fixture.wait_until_cached(Content, "dir/159");
     });
 }
 

@@ -5,7 +5,7 @@
 //! [`FileOpenGuard`] therefore blocks writers before they reach the lease.
 
 use std::collections::HashMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -145,13 +145,15 @@ impl BlockOpenRule for BlockWritersRule {
     /// lease fails. A reader that arrives while a writer is waiting is treated as a writer too.
     ///
     /// Deputies of any family are let through to block on the lease. A recall can interrupt them there but not in
-    /// fanotify, where two families that open each other's files would deadlock.
+    /// fanotify, where two families that open each other's files would deadlock. Other wardens are let through too. They
+    /// only inspect the file, and their timeout would release the lease for the writer.
     fn should_block(&mut self, request: &BlockedOpen) -> bool {
         let table = lock(&self.0);
         let Some(lease) = opened_file_id(request).and_then(|id| table.get(&id)) else { return false };
         !lease.has_timed_out
             && lease::take_read_lease(lease.file.as_fd()).is_err()
             && !is_traced_by_root(request.pid)
+            && !is_warden(request.pid)
     }
 
     fn notify_blocked(&mut self) {
@@ -174,6 +176,14 @@ fn needs_guard(leases: &HashMap<FileId, Lease>) -> bool {
 fn is_traced_by_root(pid: LocalPid) -> bool {
     let Ok(tracer) = procfs::status_value(&pid.to_string(), "TracerPid") else { return false };
     tracer.parse::<LocalPid>().is_ok_and(|tracer| real_uid(tracer).is_ok_and(|user| user == 0))
+}
+
+fn is_warden(pid: LocalPid) -> bool {
+    let executable =
+        |process: &str| fs::metadata(format!("/proc/{process}/exe")).map(|file| file_id(&file)).ok();
+    // A user's executable may be on a silent file server, so the user is checked first.
+    real_uid(pid).is_ok_and(|user| user == 0)
+        && executable(&pid.to_string()).is_some_and(|theirs| Some(theirs) == executable("self"))
 }
 
 fn opened_file_id(request: &BlockedOpen) -> Option<FileId> {

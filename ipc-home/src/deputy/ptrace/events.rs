@@ -1,7 +1,7 @@
 //! Handles the ptrace events of shadow threads, following the state machine in [`transitions`](super::transitions).
 
 use machine::pid::LocalPid;
-use machine::sys::ptrace::{Registers, ResumeMode};
+use machine::sys::ptrace::{ERESTARTNOINTR, Registers, ResumeMode};
 use machine::sys::wait::Event;
 use migration::process::tracee::{Running, Stopped};
 
@@ -14,7 +14,7 @@ use crate::deputy::Deputy;
 use crate::deputy::descriptors::file_class;
 use crate::deputy::restart::restart_code_for_signal;
 use crate::deputy::state::{Effect, Thread};
-use crate::deputy::work::{Call, Work};
+use crate::deputy::work::{Call, MMAP_NR, MUNMAP_NR, Work};
 
 impl Deputy {
     /// Handles a wait event of a task that the warden traces.
@@ -143,10 +143,14 @@ impl Deputy {
         }
         match (next, call) {
             (StopAction::HandleExec, _) => self.on_exec(thread, task),
-            // The program made these writes before it stopped, and a migration waits for them.
-            (StopAction::StayInGroupStop, None) if thread.calls.queue.iter().any(Work::is_write) => {
+            (StopAction::StayInGroupStop, None) if thread.calls.queue.iter().any(Work::delays_migration) => {
                 self.on_job_control_stop(thread);
                 park_after_uninterruptible_work(thread, task)
+            }
+            (StopAction::StayInGroupStop, Some(call))
+                if call.delays_migration() && !thread.shadow.is_aborting_call =>
+            {
+                self.end_call_despite_stop(thread, task, call)
             }
             (StopAction::StayInGroupStop, call) => self.enter_group_stop(thread, task, call),
             (StopAction::CompleteCall, Some(call)) => self.complete_call(thread, task, call, final_registers),
@@ -162,6 +166,19 @@ impl Deputy {
         }
     }
 
+    /// Handles a job control stop in a call that a migration would wait for. A new process or program that does not
+    /// exist yet is put off, because a child would miss the stop of its process group. Anything else is finished.
+    fn end_call_despite_stop(&mut self, thread: &mut Thread, task: Stopped, call: Call) -> ShadowState {
+        self.on_job_control_stop(thread);
+        let Ok(registers) = task.registers() else { return ShadowState::Lost };
+        let has_had_no_effect = registers.rip == self.tracer.reserved_region.code_address()
+            || registers.rax.cast_signed() == ERESTARTNOINTR;
+        if has_had_no_effect && ![MMAP_NR, MUNMAP_NR].contains(&call.nr) {
+            return self.complete_call(thread, task, call, Some(registers));
+        }
+        task.resume(ResumeMode::Cont, 0).map_or(ShadowState::Lost, |task| ShadowState::InCall(task, call))
+    }
+
     fn resume_call(
         &mut self,
         thread: &mut Thread,
@@ -169,7 +186,7 @@ impl Deputy {
         mut call: Call,
         (event, signal): (Event, i32),
     ) -> ShadowState {
-        call.record_deadline(thread.pid);
+        call.hide_stop(thread.pid, &task);
         match event {
             Event::Signal(number) => self.hide_ignored_signal(&task, number, &call, thread.pid),
             Event::Clone | Event::Fork | Event::Vfork => self.on_clone(thread, &task, call.first_arg),
@@ -204,8 +221,9 @@ impl Deputy {
         let Ok(task) = self.substitute_maps_file(thread, task, call.nr, result) else {
             return ShadowState::Lost;
         };
+        let overrides_stops = call.delays_migration() && !self.is_recalled;
         self.finish_call(thread.pid, &mut thread.calls, &thread.shadow, call, result);
-        thread.shadow.park(task)
+        if overrides_stops { park_after_uninterruptible_work(thread, task) } else { thread.shadow.park(task) }
     }
 
     /// Handles an exec. Whichever thread called it, the surviving thread has the leader's ID, and the leader's work is

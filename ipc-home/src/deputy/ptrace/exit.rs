@@ -56,8 +56,29 @@ impl Deputy {
     pub fn exit_all(&mut self, status: i32) {
         // A thread that fails to stop is killed when the warden exits.
         let _ = self.stop_all_threads();
+        self.exit_parked_processes(status);
+    }
+
+    /// Like [`Deputy::exit_all`], but the processes that are [awaiting](Deputy::awaiting_signal) `signal` die of it.
+    pub fn exit_all_or_die_of(&mut self, status: i32, signal: i32) {
+        // After any failure here, the process is killed when the warden exits.
+        let _ = self.stop_all_threads();
+        for pid in self.awaiting_signal(signal) {
+            if let Some(mut leader) = self.threads.remove(&pid) {
+                let _ = self.kill_with_signal(&mut leader, signal);
+                self.reinsert_thread(leader);
+            }
+        }
+        self.exit_parked_processes(status);
+    }
+
+    fn exit_parked_processes(&mut self, status: i32) {
         for pid in self.processes.keys() {
-            if let Some(thread) = self.threads.get_mut(pid) {
+            if let Some(thread) = self
+                .threads
+                .get_mut(pid)
+                .filter(|thread| !thread.shadow.is_dying || thread.shadow.is_parked())
+            {
                 // A thread that is not parked or has died is left as lost.
                 let _ = thread.shadow.exit(libc::SYS_exit_group, status);
             }

@@ -4,6 +4,7 @@ use machine::pid::LocalPid;
 use machine::sys::ptrace::{self, ResumeMode};
 use machine::sys::wait::Event;
 use migration::process::call_site::restart_spurious_eintr;
+use migration::process::short_count::{ShortCount, repeat_call};
 use migration::process::tracee::{Running, Stopped, TraceError, Waiter};
 
 use super::ShadowState;
@@ -63,7 +64,7 @@ impl Deputy {
             (None, _) => ShadowState::Lost,
             (Some(task), None) => thread.shadow.park(task),
             (Some(task), Some(mut call)) => {
-                call.record_deadline(thread.pid);
+                call.hide_stop(thread.pid, &task);
                 task.resume(ResumeMode::Cont, 0)
                     .map_or(ShadowState::Lost, |task| ShadowState::InCall(task, call))
             }
@@ -119,6 +120,21 @@ impl Deputy {
             Event::Stop(libc::SIGTRAP) => thread.signals.on_job_continued(&mut self.effects),
             Event::Stop(_) => self.on_job_control_stop(thread),
             _ => {}
+        }
+    }
+}
+
+impl Call {
+    /// Compensates for a stop of the call's thread that would not have happened natively: the call keeps its deadline,
+    /// and a transfer its full count.
+    pub(super) fn hide_stop(&mut self, pid: LocalPid, task: &Stopped) {
+        self.record_deadline(pid);
+        // If the thread has died, its exit is reported separately.
+        let Ok(registers) = task.registers() else { return };
+        match ShortCount::detect(pid, &registers).filter(|_| !self.is_past_deadline) {
+            Some(ShortCount::Repeat) => _ = task.set_registers(&repeat_call(registers)),
+            Some(ShortCount::Continue) => self.is_cut_short = true,
+            None => {}
         }
     }
 }

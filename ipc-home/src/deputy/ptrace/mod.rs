@@ -91,16 +91,21 @@ impl Tracer {
         let event = self.waiter.wait_event(task)?;
         let stopped = Running::attached(task.tid()).stopped();
         if self.has_sigtrap_pending(&stopped, event) {
-            return self.waiter.wait_event(&stopped.resume(ResumeMode::Cont, 0)?);
+            let trap = self.waiter.wait_event(&stopped.resume(ResumeMode::Cont, 0)?)?;
+            if event != Event::Stop(libc::SIGTRAP) {
+                // The thread has left the group-stop, so make the kernel report it again.
+                task.interrupt()?;
+            }
+            return Ok(trap);
         }
         Ok(event)
     }
 
-    /// Returns whether `PTRACE_INTERRUPT` stopped the thread after the `int3` that follows an injected call, but before
-    /// the resulting SIGTRAP was reported. That trap must be consumed before anything else runs in the thread, or it
-    /// would be mistaken for the end of the next call.
+    /// Returns whether `PTRACE_INTERRUPT` or job control stopped the thread after the `int3` that follows an injected
+    /// call, but before the resulting SIGTRAP was reported. That trap must be consumed before anything else runs in the
+    /// thread, or it would be mistaken for the end of the next call.
     fn has_sigtrap_pending(&self, task: &Stopped, event: Event) -> bool {
-        event == Event::Stop(libc::SIGTRAP)
+        matches!(event, Event::Stop(_))
             && task.registers().is_ok_and(|registers| self.is_at_int3_after_call(&registers))
     }
 

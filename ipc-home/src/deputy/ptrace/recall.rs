@@ -101,7 +101,7 @@ impl Deputy {
         event: Event,
     ) -> ShadowState {
         if event != Event::Signal(libc::SIGTRAP) {
-            call.record_deadline(thread.pid);
+            call.hide_stop(thread.pid, &task);
             thread.calls.deadline = call.deadline.filter(|_| !call.is_past_deadline);
             self.hold_signal_if_any(&task, event);
             let Ok(result) = make_restartable_at_home(&task, &call) else { return ShadowState::Lost };

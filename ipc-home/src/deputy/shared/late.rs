@@ -73,6 +73,7 @@ impl SharedMemory {
             }
             return Err(io::Error::other(reason));
         }
+        let reserved_bytes = self.reserved_bytes();
         let Some(object) = self.objects.get_mut(&memory) else { return Ok(MappingKind::UnusableOnGuest) };
         if !is_known && object.is_file {
             let content = read_nonzero_pages(&object.file, object.bytes)?;
@@ -81,6 +82,14 @@ impl SharedMemory {
                 return Ok(MappingKind::UnusableOnGuest);
             };
             object.initial_content = content;
+        }
+        if !family.is_confined
+            && let Err(error) = object.reserve_space(pid, reserved_bytes, self.is_balanced)
+        {
+            if !is_known {
+                self.objects.remove(&memory);
+            }
+            return Err(io::Error::other(error));
         }
         let (object_bytes, content) = (object.bytes, object.initial_content.clone());
         let offset = map.offset + (address - map.start);

@@ -23,7 +23,9 @@ impl SharedMemory {
     pub fn objects_kept_only_by_mappings(&self, family: &[LocalPid]) -> Vec<u64> {
         let searched = if self.has_openable_objects() { family } else { &[] };
         let open: Vec<u64> = searched.iter().flat_map(|pid| sharers::open_memory_ids(*pid)).collect();
-        let all = self.objects.iter().filter(|(id, memory)| !memory.has_name() && !open.contains(id));
+        let all = self.objects.iter().filter(|(id, memory)| {
+            !memory.has_name() && !open.contains(id) && !self.may_have_blocked_opener(memory)
+        });
         all.map(|(id, _)| *id).collect()
     }
 
@@ -37,9 +39,12 @@ impl SharedMemory {
     /// Returns the ID and size of each object that the family can write and that other processes can still read after
     /// it exits.
     #[must_use]
-    pub fn objects_outliving_family(&self) -> Vec<(u64, u64)> {
+    pub fn objects_outliving_family(&self, family: &[LocalPid]) -> Vec<(u64, u64)> {
         let outlives = |id: u64, memory: &MemoryObject| {
-            memory.is_writable && (memory.has_name() || memory.is_file && sharers::is_used_by_others(id, &[]))
+            memory.is_writable
+                && (memory.has_name()
+                    || self.may_have_blocked_opener(memory)
+                    || memory.is_file && sharers::is_used_by_others(id, family))
         };
         let all = self.objects.iter().filter(|(id, memory)| outlives(**id, memory));
         all.map(|(id, memory)| (*id, memory.bytes)).collect()

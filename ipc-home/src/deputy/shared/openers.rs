@@ -1,5 +1,7 @@
-//! Protects shared memory that has a name from processes at home that open it while its content is at a guest.
+//! Protects shared memory from processes at home that open it while its content is at a guest. They can reach it by its
+//! name, or through `/proc/PID/fd` of a process that has it open.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, PipeWriter, Write, pipe};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -8,15 +10,16 @@ use std::time::Duration;
 use machine::pid::LocalPid;
 use machine::procfs::real_uid;
 use machine::sys::fanotify::BlockedOpen;
+use migration::leave::sharers;
 use migration::pinned::PinnedFile;
 use rustix::io::ioctl_fionbio;
 
-use super::SharedMemory;
+use super::{MemoryObject, SharedMemory};
 use crate::deputy::FileLeases;
 use crate::deputy::guard::{BlockOpenRule, FileOpenGuard};
 use crate::deputy::leases::may_lease;
 
-/// The reason why named shared memory cannot migrate to a guest.
+/// The reason why shared memory cannot migrate to a guest.
 #[derive(Debug, thiserror::Error)]
 pub enum ProtectError {
     /// A confined family never comes home, so processes that open the object would never get its content.
@@ -30,13 +33,11 @@ pub enum ProtectError {
     #[error("its shared memory is another user's file, which is open for writing")]
     WrittenByOthers,
     /// Setting up fanotify failed.
-    #[error(
-        "its shared memory has a name, and processes that open it cannot be blocked while it is away: {0}"
-    )]
+    #[error("processes that open its shared memory cannot be blocked while it is away: {0}")]
     Fanotify(#[from] io::Error),
 }
 
-/// Blocks processes that open a family's named shared memory.
+/// Blocks processes that open a family's shared memory.
 #[derive(Debug)]
 pub(super) struct OpenBlocker {
     /// The fanotify group that blocks the opens; `None` while no memory needs it. The pipe stays open, because the
@@ -48,23 +49,27 @@ pub(super) struct OpenBlocker {
 }
 
 impl SharedMemory {
-    /// Keeps processes at home from seeing stale content in the family's named shared memory, on behalf of the user of
+    /// Keeps processes at home from seeing stale content in the shared memory of `family`, on behalf of the user of
     /// process `pid`.
     ///
     /// # Errors
     /// Fails if an object cannot be protected. The family must not migrate then.
-    pub fn protect_named_objects(
+    pub fn protect_openable_objects(
         &mut self,
         pid: LocalPid,
+        family: &[LocalPid],
         leases: &mut FileLeases,
         is_confined: bool,
     ) -> Result<(), ProtectError> {
-        let ids: Vec<u64> = self.objects.keys().copied().collect();
+        let searched = if self.has_openable_objects() { family } else { &[] };
+        let open: HashSet<u64> = searched.iter().flat_map(|pid| sharers::open_memory_ids(*pid)).collect();
+        let openable = self.objects.iter().filter(|(id, memory)| memory.has_name() || open.contains(id));
+        let ids: Vec<u64> = openable.map(|(id, _)| *id).collect();
         ids.into_iter().try_for_each(|id| self.protect_object(id, pid, leases, is_confined))
     }
 
-    /// Keeps processes at home from seeing stale content in one named object. If no process can write it, it is
-    /// monitored like any mapped file and readers are not blocked. Otherwise every open is blocked.
+    /// Keeps processes at home from seeing stale content in one object. If it has a name and no process can write it,
+    /// it is monitored like any mapped file and readers are not blocked. Otherwise every open is blocked.
     pub(super) fn protect_object(
         &mut self,
         id: u64,
@@ -72,24 +77,35 @@ impl SharedMemory {
         leases: &mut FileLeases,
         is_confined: bool,
     ) -> Result<(), ProtectError> {
-        let Some(memory) = self.objects.get_mut(&id).filter(|memory| memory.has_name()) else {
+        let Some(memory) = self.objects.get_mut(&id).filter(|memory| memory.is_file) else {
             return Ok(());
         };
         let pin_file =
             || PinnedFile::from_descriptor(LocalPid::own(), memory.file.as_raw_fd().unsigned_abs().into());
-        if memory.blocks_opens || !memory.is_writable && leases.try_monitor_file(pid, pin_file()) {
+        // A file lease does not reveal all writers of a memfd.
+        let has_name = memory.has_name();
+        if memory.blocks_opens || has_name && !memory.is_writable && leases.try_monitor_file(pid, pin_file())
+        {
             return Ok(());
         }
         let user = real_uid(pid)?;
         if is_confined {
-            return Err(ProtectError::Confined);
+            // Memory without a name is the only kind that a confined family can share.
+            return if has_name { Err(ProtectError::Confined) } else { Ok(()) };
         } else if !memory.is_writable && !may_lease(user, &memory.file.metadata()?) {
-            return Err(ProtectError::WrittenByOthers);
+            let is_monitored = !has_name && leases.try_monitor_file(pid, pin_file());
+            return if is_monitored { Ok(()) } else { Err(ProtectError::WrittenByOthers) };
         }
         let blocker = self.open_blocker.take().map_or_else(OpenBlocker::new, Ok)?;
         self.open_blocker.insert(blocker).block_opens(user, &memory.file)?;
         memory.blocks_opens = true;
         Ok(())
+    }
+
+    /// Returns whether a process may be blocked in opening this object. It has no descriptor for it yet.
+    pub(super) fn may_have_blocked_opener(&self, memory: &MemoryObject) -> bool {
+        let guard = self.open_blocker.as_ref().and_then(|blocker| blocker.guard.as_ref());
+        memory.blocks_opens && guard.is_some_and(FileOpenGuard::has_waiters)
     }
 
     /// Releases the fanotify group if it no longer blocks the opening of any shared memory object.

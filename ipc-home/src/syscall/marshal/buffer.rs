@@ -12,6 +12,7 @@ use super::length::{LONG_BYTES, PieceRange};
 use super::memory::{MemFault, Memory, read_bytes, read_pointer, read_u64};
 use super::padding::RecordKind;
 use super::request::{LENGTH_IS_RESULT, OutputCondition, OutputLength, PointerSite, RestartBuffer};
+use super::split::PiecewiseKind;
 use super::vector::{self, Segment};
 use crate::syscall::at_home::{Repeatability, call_properties};
 use crate::syscall::timeouts;
@@ -53,7 +54,13 @@ impl<M: Memory> ArgGatherer<'_, M> {
             Len::Arg(count) => {
                 let requested = self.original_args[count];
                 let truncated = PieceRange { offset: 0, len: requested.min(u64::from(PAYLOAD_BYTES)) };
-                let piece = self.select_piece_range(requested).unwrap_or(truncated);
+                let piece = match self.select_piece_range(requested) {
+                    Some(piece) => piece,
+                    None if self.earlier_piece_bytes > 0 => {
+                        self.select_remainder(truncated.len, PiecewiseKind::Read)
+                    }
+                    None => truncated,
+                };
                 self.args[count] = piece.len;
                 (Segment { addr: addr.wrapping_add(piece.offset), len: piece.len }, LENGTH_IS_RESULT)
             }

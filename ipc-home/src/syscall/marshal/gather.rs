@@ -6,10 +6,11 @@ use super::layout::{SlotLayout, SlotPosition};
 use super::memory::{MemFault, Memory, PartialAccessDetector};
 use super::request::{OutputCondition, PointerSite, Request};
 use super::scatter::OutputDestinations;
-use super::split::ChunkedIo;
+use super::split::{ChunkedIo, PiecewiseKind};
 use super::text::PATH_BYTES_MAX;
 use crate::syscall::classify::{argument_kinds, classify, is_forwardable};
 use crate::syscall::commands::is_operand_guessed;
+use crate::syscall::transfers::{Payload, Transfer};
 use crate::syscall::vocabulary::{Arg, Len, Route};
 use crate::syscall::{describe, name};
 
@@ -38,6 +39,8 @@ pub enum Deviation {
     ArgPartlyAccessible(usize),
     /// The size and direction of an `ioctl` operand are guessed from the command number.
     GuessedIoctlOperand,
+    /// A `recvmsg` with `MSG_WAITALL` and a control buffer cannot be continued if a return home cuts it short.
+    ReceiveAllWithControl,
 }
 
 impl Deviation {
@@ -50,6 +53,7 @@ impl Deviation {
                 format!("{} with a partly inaccessible buffer in argument {}", name(nr), i + 1)
             }
             Deviation::GuessedIoctlOperand => describe(nr, args),
+            Deviation::ReceiveAllWithControl => "recvmsg with MSG_WAITALL and a control buffer".to_owned(),
         }
     }
 }
@@ -154,7 +158,13 @@ pub(crate) fn gather_classified(
         args: *args,
         is_arg_handled: [false; 6],
         split: None,
+        deviation: None,
     };
+    if from > 0
+        && let Some(Transfer { payload: Payload::Length(arg), .. }) = Transfer::of_call(nr.into(), args)
+    {
+        gather.args[arg] = gather.select_remainder(args[arg], PiecewiseKind::Write).len;
+    }
     let mut inexact = is_operand_guessed(nr, args).then_some(Deviation::GuessedIoctlOperand);
     for (i, kind) in kinds.into_iter().enumerate() {
         memory.is_output_arg.set(matches!(kind, Arg::Out(len) if !matches!(len, Len::PointedToBy(_))));
@@ -168,8 +178,18 @@ pub(crate) fn gather_classified(
         }
         inexact = inexact.or(memory.had_partial_access.get().then_some(Deviation::ArgPartlyAccessible(i)));
     }
+    if from > 0 && gather.split.is_none() {
+        // This piece will fault, and the call then returns the count of the earlier ones.
+        gather.select_remainder(from, PiecewiseKind::Read);
+    }
     let (request, image, scatter) = gather.layout.into_request(gather.nr, gather.args)?;
-    Ok(GatheredCall { request, input: image, scatter, split: gather.split, deviation: inexact })
+    Ok(GatheredCall {
+        request,
+        input: image,
+        scatter,
+        split: gather.split,
+        deviation: inexact.or(gather.deviation),
+    })
 }
 
 /// The state of marshalling one system call's arguments into a request for home.
@@ -187,6 +207,7 @@ pub(super) struct ArgGatherer<'m, M> {
     /// For each argument, whether it is a length that was already marshalled together with its buffer.
     pub(super) is_arg_handled: [bool; 6],
     pub(super) split: Option<ChunkedIo>,
+    pub(super) deviation: Option<Deviation>,
 }
 
 impl<M: Memory> ArgGatherer<'_, M> {

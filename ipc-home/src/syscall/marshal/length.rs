@@ -3,7 +3,7 @@
 use super::PAYLOAD_BYTES;
 use super::gather::{ArgGatherer, GatherError};
 use super::memory::{Memory, read_u32};
-use super::split::{self, ChunkedIo};
+use super::split::{self, ChunkedIo, PiecewiseKind};
 use super::vector::Segment;
 use crate::syscall::commands::low_32_bits;
 use crate::syscall::vocabulary::Len;
@@ -67,6 +67,15 @@ impl<M: Memory> ArgGatherer<'_, M> {
             self.args[arg] = self.original_args[arg].wrapping_add(from);
         }
         Some(PieceRange { offset: from, len: piece })
+    }
+
+    /// Returns what is left of the `requested` bytes of a call that is never split for its size, but was cut short.
+    pub(super) fn select_remainder(&mut self, requested: u64, kind: PiecewiseKind) -> PieceRange {
+        let total_bytes = requested.min(split::MAX_RW_COUNT);
+        let done_bytes = self.earlier_piece_bytes.min(total_bytes);
+        let piece_bytes = total_bytes - done_bytes;
+        self.split = Some(ChunkedIo { total_bytes, done_bytes, piece_bytes, kind });
+        PieceRange { offset: done_bytes, len: piece_bytes }
     }
 }
 

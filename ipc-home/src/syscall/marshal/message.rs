@@ -5,12 +5,13 @@
 use machine::remote_addr::RemoteAddr;
 
 use super::PAYLOAD_BYTES;
-use super::gather::{ArgGatherer, GatherError};
+use super::gather::{ArgGatherer, Deviation, GatherError};
 use super::inaccessible::{PayloadAccess, invalid_address};
 use super::layout::SlotPosition;
 use super::memory::{Memory, read_bytes};
 use super::padding::RecordKind;
 use super::request::{LENGTH_IS_RESULT, OutputCondition, OutputLength, PointerSite};
+use super::split::PiecewiseKind;
 use super::vector::{self, Segment};
 
 impl<M: Memory> ArgGatherer<'_, M> {
@@ -30,16 +31,26 @@ impl<M: Memory> ArgGatherer<'_, M> {
 
     /// Marshals the message of a `recvmsg`.
     pub(super) fn gather_recvmsg(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
-        let message = Msghdr::read(self.memory, addr)?;
-        if self.original_args[RECVMSG_FLAGS_ARG] & MSG_WAITALL != 0 && message.exceeds_payload_limit() {
-            return Err(GatherError::NotForwarded);
+        let mut message = Msghdr::read(self.memory, addr)?;
+        let total = vector::total(&message.payload);
+        if self.original_args[RECVMSG_FLAGS_ARG] & MSG_WAITALL != 0 {
+            if message.exceeds_payload_limit() {
+                return Err(GatherError::NotForwarded);
+            }
+            if total > 1 && !message.control.addr.is_null() {
+                self.deviation = Some(Deviation::ReceiveAllWithControl);
+            }
+        }
+        if self.earlier_piece_bytes > 0 {
+            let rest = self.select_remainder(total, PiecewiseKind::ReceiveAll);
+            message.payload = vector::slice(&message.payload, rest.offset, rest.len);
         }
         let header = self.append_arg(i, &[0; MSGHDR_BYTES])?;
         self.lay_out_receive(header, &message, LENGTH_IS_RESULT, OutputCondition::Success)
     }
 
-    /// Marshals as many messages of a `sendmmsg` or `recvmmsg` as fit in the argument buffer. This is allowed because
-    /// the kernel may also transfer fewer than requested.
+    /// Marshals as many messages of a `sendmmsg` or `recvmmsg` as fit in the argument buffer. Only a receiver
+    /// must expect fewer than it has requested.
     pub(super) fn gather_message_array(
         &mut self,
         i: usize,
@@ -47,7 +58,15 @@ impl<M: Memory> ArgGatherer<'_, M> {
         count: usize,
         sends: bool,
     ) -> Result<(), GatherError> {
-        let messages = self.read_messages_that_fit(addr, count)?;
+        let mut wanted = (self.original_args[count] & u64::from(u32::MAX)).min(vector::IOVECS_MAX);
+        if self.earlier_piece_bytes > 0 {
+            wanted = self.select_remainder(wanted, PiecewiseKind::Read).len;
+        }
+        let first = addr.wrapping_add(self.earlier_piece_bytes.wrapping_mul(MMSGHDR_BYTES.into()));
+        let (messages, do_all_fit) = self.read_messages_that_fit(first, wanted)?;
+        if sends && !do_all_fit {
+            self.deviation = Some(Deviation::ArgTooLarge(i));
+        }
         if sends && messages.first().is_some_and(Msghdr::exceeds_payload_limit) {
             return Err(GatherError::MessageTooLong);
         }
@@ -67,12 +86,16 @@ impl<M: Memory> ArgGatherer<'_, M> {
         Ok(())
     }
 
-    /// Reads as many leading messages of an array as fit in one argument buffer, but at least one.
-    fn read_messages_that_fit(&self, addr: RemoteAddr, count: usize) -> Result<Vec<Msghdr>, GatherError> {
+    /// Reads as many leading messages of an array as fit in one argument buffer, but at least one. Also returns whether
+    /// there was space for all.
+    fn read_messages_that_fit(
+        &self,
+        addr: RemoteAddr,
+        wanted: u64,
+    ) -> Result<(Vec<Msghdr>, bool), GatherError> {
         let mut messages = Vec::new();
         let mut bytes = 0u64;
-        let wanted = self.original_args[count] & u64::from(u32::MAX);
-        for index in 0..wanted.min(vector::IOVECS_MAX) {
+        for index in 0..wanted {
             let header = addr.wrapping_add(index * u64::from(MMSGHDR_BYTES));
             let message = match Msghdr::read(self.memory, header) {
                 Ok(message) => message,
@@ -82,11 +105,11 @@ impl<M: Memory> ArgGatherer<'_, M> {
             };
             bytes = bytes.saturating_add(message.slot_bytes());
             if index > 0 && bytes > u64::from(PAYLOAD_BYTES) {
-                break;
+                return Ok((messages, false));
             }
             messages.push(message);
         }
-        Ok(messages)
+        Ok((messages, true))
     }
 
     /// Appends the buffers of a message to send, and fills in its `struct msghdr` at offset `header`.

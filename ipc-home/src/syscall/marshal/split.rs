@@ -6,8 +6,11 @@
 use super::PAYLOAD_BYTES;
 use crate::protocol::FileClass;
 use crate::syscall::at_home::{IoChunking, call_properties};
+pub(super) use crate::syscall::transfers::MAX_RW_COUNT;
+use crate::syscall::transfers::is_broken_connection;
 
-/// The progress of a read or write that is too large for one request and is forwarded in pieces.
+/// The progress of a read or write that is forwarded in pieces, because it is too large for one request or was cut
+/// short at home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkedIo {
     /// Bytes that the program asked for.
@@ -29,7 +32,7 @@ pub enum PiecewiseKind {
     Write,
     /// `sendto` and `sendmsg`.
     Send,
-    /// `recvfrom` with `MSG_WAITALL`.
+    /// A receive with `MSG_WAITALL`.
     ReceiveAll,
 }
 
@@ -58,7 +61,11 @@ impl ChunkedIo {
     pub fn next_step(&self, result: i64, file: FileClass) -> AfterPiece {
         let Ok(moved) = u64::try_from(result) else {
             // As in the kernel, a partial transfer is reported instead of the error that ended it.
-            let reported = if self.done_bytes == 0 { result } else { bytes_to_result(self.done_bytes) };
+            let reported = if self.done_bytes == 0 || is_broken_connection(result) {
+                result
+            } else {
+                bytes_to_result(self.done_bytes)
+            };
             return AfterPiece::Done(reported);
         };
         let done = self.done_bytes.saturating_add(moved);
@@ -67,7 +74,8 @@ impl ChunkedIo {
             PiecewiseKind::Write => true,
             PiecewiseKind::Send | PiecewiseKind::ReceiveAll => file == FileClass::StreamSocket,
         };
-        if may_continue && moved == self.piece_bytes && done < self.total_bytes {
+        let is_unfinished = may_continue && moved == self.piece_bytes || file == FileClass::CutShort;
+        if is_unfinished && done < self.total_bytes {
             AfterPiece::ContinueAt(done)
         } else {
             AfterPiece::Done(bytes_to_result(done))
@@ -94,9 +102,6 @@ pub(super) fn piecewise_rule(nr: u32, args: &[u64; 6]) -> Option<(PiecewiseKind,
 fn bytes_to_result(bytes: u64) -> i64 {
     i64::try_from(bytes.min(MAX_RW_COUNT)).expect("a read or write is smaller than 2 GiB")
 }
-
-/// Maximum number of bytes that the kernel transfers in one call (its `MAX_RW_COUNT`).
-pub(super) const MAX_RW_COUNT: u64 = 0x7fff_f000;
 
 const MSG_PEEK: u64 = 0x2;
 const MSG_WAITALL: u64 = 0x100;

@@ -27,7 +27,11 @@ pub(super) fn write_pages(pid: HomePid, target: &PageSink, runs: &[PageRun], dat
             let runs = to_staged_addresses(runs, staged_ranges).ok_or_else(|| {
                 io::Error::other("received pages outside the temporary mappings for incoming memory")
             })?;
-            pages::write(&target.memory, None, &runs, data)
+            match pages::write(&target.memory, None, &runs, data) {
+                // The process still runs during the pre-copy, and has exited or executed another program.
+                Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Ok(()),
+                written => written,
+            }
         }
     }
 }
@@ -114,5 +118,22 @@ mod tests {
                 && !is_valid_batch(&[run(1); 65])
                 && !is_valid_batch(&[run(u32::MAX); 2])
         );
+    }
+
+    #[test]
+    fn the_staged_pages_of_a_process_that_has_exited_are_dropped() {
+        let mut child =
+            std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
+        // `spawn` can return just before the child has left this process's address space.
+        while machine::procfs::process(child.id()).unwrap().comm != "cat" {
+            std::thread::yield_now();
+        }
+        let memory = std::fs::File::options().write(true).open(format!("/proc/{}/mem", child.id())).unwrap();
+        let (pid, sink) = (HomePid::new(child.id()), PageSink::for_object(memory, pages::PAGE, 0));
+        let write = || write_pages(pid, &sink, &[PageRun { start: 0, pages: 1 }], &[1; pages::PAGE_BYTES]);
+        let unmapped = write();
+        child.wait().unwrap();
+        assert_eq!(unmapped.unwrap_err().raw_os_error(), Some(libc::EFAULT));
+        write().unwrap();
     }
 }

@@ -35,6 +35,10 @@ pub(super) struct Departure {
     captured_image: Option<(Epoch, u64, FamilyImage)>,
     /// The ID and statistics of the last pre-copy, for the reply `Copied`.
     pub(super) last_precopy: (u64, TransferStats),
+    /// Whether this node has asked the family to leave.
+    pub(super) is_evicted: bool,
+    /// Whether home is fetching the shared memory of a family that has exited.
+    pub(super) is_sending_shared_memory: bool,
     /// The frames of the reply `Taken`, which carries the captured family. They are kept because home may ask
     /// for the reply again.
     pub(super) capture_reply_frames: Vec<ToHome>,
@@ -204,14 +208,13 @@ impl Family {
             is_in_unmovable_call: guest.must_delay_freeze(),
             // During an `execve` the process has neither its old body nor its new one.
             is_mid_exec,
-            piecewise_io: guest.piecewise_io(),
         };
         let mut waited = since.elapsed();
         if threads_state.is_freezing {
             waited =
                 waited.saturating_sub(freezing::extra_time(guest.processes().len(), guest.total_threads()));
         }
-        match freezing::next_freeze_step(threads_state, to_home, waited) {
+        match freezing::next_freeze_step(threads_state, waited) {
             FreezeStep::Wait => Ok(false),
             FreezeStep::Done => Ok(true),
             FreezeStep::TimedOut => {

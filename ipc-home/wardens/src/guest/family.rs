@@ -23,6 +23,7 @@ use migration::vdso;
 use super::EventSender;
 use super::clocks::OffsetEstimate;
 use super::error::StepError;
+use super::low_memory::MemoryWatch;
 use crate::bulk::{PageSink, PagesThreadHandle, Source, TransferProgress};
 use crate::memory::LayoutPlan;
 
@@ -55,6 +56,13 @@ impl FamilyStage {
         self.active_family().ok().map(|family| &mut family.body_supervisor)
     }
 
+    /// Sends the family home if memory is running out.
+    pub(super) fn request_memory_check(&mut self) {
+        if let Some(family) = self.family() {
+            family.memory_watch.request_check();
+        }
+    }
+
     /// Turns the stub processes into frozen bodies. A failure drops the family.
     pub(super) fn complete_bodies(&mut self, image: &FamilyImage) -> Result<(), StepError> {
         let FamilyStage::Building(mut family) = std::mem::replace(self, FamilyStage::Empty) else {
@@ -85,6 +93,7 @@ pub(super) struct Family {
     /// Home's vDSO, which the family's programs expect, if it is usable.
     pub(super) home_vdso: Option<vdso::Image>,
     pub(super) body_supervisor: Guest,
+    pub(super) memory_watch: MemoryWatch,
     /// Stub processes that have not become bodies yet, by PID.
     pub(super) stubs: HashMap<HomePid, Stub>,
     pub(super) waiter: Rc<Waiter>,

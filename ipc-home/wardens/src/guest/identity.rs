@@ -37,6 +37,7 @@ impl WardenContext {
             effects: 0,
             refused_calls: Vec::new(),
             is_in_contact: None,
+            guest_silence: None,
             home_shared: Vec::new(),
             remote_access_percent: 0,
             cached_calls: 0,

@@ -11,7 +11,7 @@
 //!    has answered, only step 4 follows.
 //! 3. [`Arrivals`] starts the new programs whose previous body has exited.
 //! 4. [`PeerGuestLinks`] and then [`CallStreams`] carry out what the bodies have asked for.
-//! 5. The family is paused if home has been unreachable for too long.
+//! 5. The family is paused if home has been unreachable for too long, or if memory is running out.
 //! 6. [`Departure`] advances the pending handoff step.
 //! 7. Step 4 is repeated, because freezing produces messages for home.
 
@@ -24,6 +24,7 @@ mod error;
 mod family;
 mod home_link;
 mod identity;
+mod low_memory;
 mod next_call;
 mod preparation;
 mod progress;
@@ -100,6 +101,8 @@ enum Event {
     /// The link to home has gone silent or has recovered.
     LinkHealthChanged,
     DirectChannel(ChannelEvent),
+    /// The family's memory has passed a level at which it must be checked.
+    MemoryAlarm,
     TimerExpired,
 }
 
@@ -107,7 +110,7 @@ impl Event {
     /// Returns whether the event also occurs while the family is idle.
     fn is_routine(&self) -> bool {
         match self {
-            Event::LinkHealthChanged | Event::FromHome(Some((ToGuest::Pong, _))) => true,
+            Event::LinkHealthChanged | Event::MemoryAlarm | Event::FromHome(Some((ToGuest::Pong, _))) => true,
             Event::AgentRequest(request) => request.is_query(),
             _ => false,
         }
@@ -199,6 +202,7 @@ impl GuestWarden {
             self.arrivals.start_programs(&mut self.stage, &self.home).await;
             self.perform_body_io();
             self.pause_if_home_silent();
+            self.leave_if_low_on_memory();
             // A freeze may find all threads already stopped, so check again right after starting it.
             if matches!(self.departure.pending_step(), Some(departure::PendingStep::Freeze { .. })) {
                 self.advance_departure();
@@ -228,6 +232,7 @@ impl GuestWarden {
             ) => {}
             (Event::DirectChannel(event), guest) => self.peer_guest_links.on_event(event, guest),
             (Event::TimerExpired, _) => self.wakeup.on_expired(),
+            (Event::MemoryAlarm, _) => self.stage.request_memory_check(),
             (Event::Sigchld, _) => self.poll_wait_statuses(),
             (Event::LinkHealthChanged, _) => {
                 if let Some(link) = &self.home.monitor {
@@ -260,6 +265,7 @@ impl GuestWarden {
     fn perform_body_io(&mut self) {
         let epoch = self.epoch();
         let Some(guest) = self.stage.supervisor() else { return };
+        self.reported_counts.send_kill(guest, &self.family_setup.cgroups, &self.home);
         let channels_due = self.peer_guest_links.perform_channel_actions(guest, &self.home);
         guest.drop_clean_pages();
         let now = Instant::now();
@@ -279,13 +285,13 @@ impl GuestWarden {
         loop {
             match self.waiter.poll_any() {
                 Ok(Some((host_pid, event))) => {
-                    let Some(guest) = self.stage.supervisor() else { continue };
-                    // The warden itself kills a body for every `execve`.
-                    if event == wait::Event::Killed(libc::SIGKILL)
-                        && let Some(pid) = guest.running_process(host_pid)
-                        && self.reported_counts.take_oom_kills(&self.family_setup.cgroups)
+                    let Ok(family) = self.stage.active_family() else { continue };
+                    let guest = &mut family.body_supervisor;
+                    // A signal to the whole cgroup ends the spawner at once, but does not wake a body in a forwarded call.
+                    if let wait::Event::Killed(signal) = event
+                        && host_pid == family.init.spawner_pid()
                     {
-                        guest.report_out_of_memory(pid);
+                        guest.lose_family(signal);
                     }
                     guest.on_wait_event(host_pid, event);
                 }
@@ -310,6 +316,22 @@ impl GuestWarden {
         }
     }
 
+    /// Returns whether a migration is sending the memory of the running family.
+    fn is_copying(&self) -> bool {
+        matches!(self.state_machine.handoff().in_progress(), Some(HandoffRequest::Copy(_)))
+    }
+
+    fn leave_if_low_on_memory(&mut self) {
+        let is_copying = self.is_copying();
+        if !self.state_machine.is_migrating()
+            && let Ok(family) = self.stage.active_family()
+            && let Some(due) =
+                family.memory_watch.advance(&mut family.body_supervisor, &self.home, is_copying)
+        {
+            self.wakeup.request(due);
+        }
+    }
+
     /// Advances the pending `Stop` or `Take` step of a migration away from here, and reports its result if it ends.
     fn advance_departure(&mut self) {
         let ended = self.departure.advance_pending_step(&mut self.stage, self.arrivals.has_waiting_program());
@@ -324,6 +346,8 @@ impl GuestWarden {
         match request {
             ToWarden::NodeAt { node, ip } if *node == offer.home_name => self.home.add_candidate_address(*ip),
             ToWarden::Status => self.context.publish_cpu_time(self.stage.supervisor()),
+            ToWarden::CheckMemory => self.stage.request_memory_check(),
+            ToWarden::MustLeave => self.departure.is_evicted = true,
             ToWarden::Watch => self.activity_watcher.replace(replies.clone()),
             _ => {}
         }
@@ -331,9 +355,16 @@ impl GuestWarden {
             ToWarden::NodeAt { .. }
             | ToWarden::Status
             | ToWarden::Watch
+            | ToWarden::CheckMemory
+            | ToWarden::MustLeave
             | ToWarden::PeerGone { .. }
             | ToWarden::NodeGone { .. } => {
-                let (epoch, is_moving) = (self.epoch(), self.state_machine.is_migrating());
+                let (epoch, is_moving) = (
+                    self.epoch(),
+                    self.state_machine.is_migrating()
+                        || self.is_copying()
+                        || self.departure.is_sending_shared_memory,
+                );
                 FromWarden::Status(self.context.status(epoch, is_moving, self.stage.supervisor()))
             }
             ToWarden::Traffic => {

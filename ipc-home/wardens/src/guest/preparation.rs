@@ -21,6 +21,7 @@ use super::error::StepError;
 use super::family::Family;
 use super::home_link::HomeLink;
 use super::identity::WardenContext;
+use super::low_memory::MemoryWatch;
 use super::{Event, EventSender};
 use crate::bulk::PagesThreadHandle;
 use crate::clocks::Clocks;
@@ -140,6 +141,7 @@ impl FamilySetup {
             reserved_region,
             home_vdso: self.home_vdso.clone(),
             body_supervisor: guest,
+            memory_watch: MemoryWatch::start(&self.cgroups, memory_limit, self.events.clone()),
             stubs: HashMap::new(),
             waiter: Rc::clone(&self.waiter),
             is_from_home: sender_key.is_none(),

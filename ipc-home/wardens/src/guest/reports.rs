@@ -1,4 +1,4 @@
-//! Reports refused calls and OOM kills to home.
+//! Reports refused calls and kills by the guest machine to home.
 
 use std::time::{Duration, Instant};
 
@@ -6,14 +6,14 @@ use ipc_home::guest::Guest;
 use migration::arrive::cgroups::FamilyCgroups;
 
 use super::home_link::HomeLink;
-use crate::messages::ToHome;
+use crate::messages::{GuestKill, ToHome};
 
-/// The counts of refused system calls and OOM kills that have been reported to home so far.
+/// The refused system calls and the kill that have been reported to home so far.
 #[derive(Default)]
 pub(super) struct CountsSentHome {
     refused_calls: u64,
     refused_calls_sent_at: Option<Instant>,
-    oom_kills: u64,
+    has_sent_kill: bool,
 }
 
 impl CountsSentHome {
@@ -33,10 +33,13 @@ impl CountsSentHome {
         None
     }
 
-    /// Returns whether there are OOM kills that have not been reported, and counts them as reported.
-    pub(super) fn take_oom_kills(&mut self, cgroups: &FamilyCgroups) -> bool {
-        let kills = cgroups.oom_kills();
-        kills > std::mem::replace(&mut self.oom_kills, kills)
+    /// Reports once that the guest machine has ended the family, if it has.
+    pub(super) fn send_kill(&mut self, guest: &Guest, cgroups: &FamilyCgroups, home: &HomeLink) {
+        let Some(signal) = guest.fatal_foreign_signal().filter(|_| !self.has_sent_kill) else { return };
+        self.has_sent_kill = true;
+        let kill = if cgroups.oom_kills() > 0 { GuestKill::OutOfMemory } else { GuestKill::Signal(signal) };
+        tracing::warn!(?kill, "this machine has ended the family");
+        home.send(ToHome::Killed(kill));
     }
 }
 

@@ -50,6 +50,7 @@ impl GuestWarden {
                 }
             }
             ToGuest::ReadShared { memory, from } => {
+                self.departure.is_sending_shared_memory = true;
                 if let Ok(family) = self.stage.active_family() {
                     family.send_shared_chunk(memory, from, &self.home);
                 }
@@ -137,6 +138,9 @@ impl GuestWarden {
             }
             ToGuest::Stop { epoch, to_home } => {
                 priority::raise();
+                if let Ok(family) = self.stage.active_family() {
+                    family.memory_watch.release(&mut family.body_supervisor);
+                }
                 self.departure.set_pending_step(PendingStep::Freeze { epoch, to_home });
             }
             ToGuest::Take { epoch, transfer } => {
@@ -214,11 +218,16 @@ impl GuestWarden {
             HandoffReply::Prepared(epoch) => {
                 let Some(family) = self.stage.family() else { return };
                 let pages = reachable_address(&self.home.connection, family.transfer_thread.addr());
-                ToHome::Prepared { epoch, pages }
+                ToHome::Prepared {
+                    epoch,
+                    pages,
+                    unix_ms: machine::clock::unix_ms(),
+                    cpu_number_limit: migration::leave::cpu_number::cpu_number_limit(),
+                }
             }
             HandoffReply::Copied(epoch) => {
                 let (transfer, sent) = self.departure.last_precopy;
-                ToHome::Copied { epoch, transfer, sent }
+                ToHome::Copied { epoch, transfer, sent, is_evicted: self.departure.is_evicted }
             }
             HandoffReply::Stopped(epoch) => {
                 let family = self.stage.active_family().ok();

@@ -70,11 +70,17 @@ impl HomeWarden {
             ToWarden::PeerGone { key } => self.guests.on_guest_killed(*key),
             ToWarden::NodeGone { node } => self.guests.on_node_restarted(node),
             ToWarden::NodeAt { node, ip } => self.guests.on_node_address(node, *ip),
-            ToWarden::Split(may_split) => self.family.detaches_new_processes = *may_split,
+            ToWarden::Split(may_split) => {
+                let was_balanced = self.family.is_balanced();
+                self.family.detaches_new_processes = *may_split;
+                self.family.guard_if_newly_balanced(was_balanced, &mut self.auto_recall);
+            }
             ToWarden::Status
             | ToWarden::Watch
             | ToWarden::Partners
             | ToWarden::Traffic
+            | ToWarden::CheckMemory
+            | ToWarden::MustLeave
             | ToWarden::SharerLost { .. }
             | ToWarden::Prepare
             | ToWarden::PrepareAlone
@@ -107,8 +113,17 @@ impl HomeWarden {
                 FromWarden::Refused(vec![reason.into()])
             }
             ToWarden::Recall => self.serve_move(None, Sharing::Together, &replies).await,
-            ToWarden::Move { node, accept, sharing } => {
-                self.serve_move(Some((&node, accept)), sharing, &replies).await
+            ToWarden::Move { node, accept, sharing, is_automatic } => {
+                let was_balanced = self.family.is_balanced();
+                let was_automatic = std::mem::replace(&mut self.family.was_moved_automatically, is_automatic);
+                let reply = self.serve_move(Some((&node, accept)), sharing, &replies).await;
+                // A departure from home guards the mappings itself.
+                let was_guarded = is_home || was_balanced && self.family.is_balanced();
+                if !matches!(reply, FromWarden::Moved(_)) {
+                    self.family.was_moved_automatically = was_automatic;
+                }
+                self.family.guard_if_newly_balanced(was_guarded, &mut self.auto_recall);
+                reply
             }
             ToWarden::Prepare => self.serve_prepare(Sharing::Together, &replies).await,
             ToWarden::PrepareAlone => self.serve_prepare(Sharing::Alone, &replies).await,
@@ -135,9 +150,13 @@ impl HomeWarden {
         replies: &UnboundedSender<FromWarden>,
     ) -> FromWarden {
         let _reporter = self.transfers.report_progress(replies);
-        self.migrate_family(to, sharing)
-            .await
-            .map_or_else(|error| self.failure_reply(error), FromWarden::Moved)
+        match self.migrate_family(to, sharing).await {
+            Ok(report) => FromWarden::Moved(report),
+            Err(error @ (MoveError::WallClockSkew(_) | MoveError::UnsuitableGuest(_))) => {
+                FromWarden::Refused(vec![describe(error).into()])
+            }
+            Err(error) => self.failure_reply(error),
+        }
     }
 }
 

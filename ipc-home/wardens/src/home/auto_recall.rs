@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use machine::config::CAME_HOME_EXTENSION;
 use machine::pid::LocalPid;
+use migration::arrive::cgroups::MemoryPools;
 use tokio::time::{Instant, sleep_until};
 use transport::Epoch;
 
@@ -12,6 +13,7 @@ use super::HomeWarden;
 use super::events::Event;
 use super::family::Family;
 use super::identity::WardenContext;
+use super::memory_claim::MemoryClaim;
 use crate::control::{CameHomeRecord, RecallCause, Sharing};
 use crate::cooldown::{self, ActiveCooldown, TripCost};
 use crate::describe;
@@ -30,6 +32,8 @@ pub(super) struct AutoRecall {
     pub(super) is_in_progress: bool,
     /// After a failed recall, the time of the next attempt and the current backoff.
     retry_schedule: Option<(Instant, Duration)>,
+    /// Home's memory that is reserved for the pending recall.
+    memory_claim: Option<MemoryClaim>,
 }
 
 impl AutoRecall {
@@ -84,9 +88,29 @@ impl AutoRecall {
 }
 
 impl HomeWarden {
+    /// Requests a recall for a family of `bytes` whose guest is running out of memory, unless that would exhaust home's
+    /// memory and so endanger other programs.
+    pub(super) fn recall_for_memory(&mut self, bytes: u64) {
+        if self.auto_recall.is_pending() || self.current_move.is_some() {
+            return;
+        }
+        match MemoryClaim::new(&self.context.settings.control_socket, bytes) {
+            Ok((claim, total)) if total < MemoryPools::of_process(self.context.pid.get()).spare_bytes() => {
+                self.auto_recall
+                    .request(RecallCause::Need("more memory than its guest has left".into()), &self.family);
+                self.auto_recall.memory_claim = self.auto_recall.is_pending().then_some(claim);
+            }
+            // The guest repeats its request.
+            refused => {
+                tracing::debug!(bytes, ?refused, "cannot reserve the home node's memory for the family")
+            }
+        }
+    }
+
     /// Performs the pending recall, so that the blocked thread can make its call at home.
     pub(super) async fn perform_recall(&mut self) {
         let Some(cause) = self.auto_recall.pending_cause.take() else { return };
+        let _memory_claim = self.auto_recall.memory_claim.take();
         let (what, cooldown_pid) = match &cause {
             RecallCause::Need(what) => (what.to_string(), self.context.pid),
             RecallCause::Fork(parent) => (cause.to_string(), LocalPid::new(*parent)),

@@ -55,6 +55,8 @@ pub(super) struct CallStreams {
 pub(super) struct CallHandlingFlags {
     /// Whether a fork first brings the family home, so that its processes can then migrate separately.
     pub(super) recalls_on_fork: bool,
+    /// Whether load balancing places the family.
+    pub(super) is_balanced: bool,
     /// Whether an unknown body thread may still get a shadow thread, through a migration or a newly executed program.
     pub(super) expects_new_threads: bool,
 }
@@ -113,6 +115,7 @@ impl CallStreams {
                 // The frame counts towards the backlog until the deputy has finished with it.
                 let (message, tail, charge) = frame;
                 deputy.set_recall_on_worker_fork(conditions.recalls_on_fork);
+                deputy.set_balanced(conditions.is_balanced);
                 match (message, held_file) {
                     (FromBody::LocalOpen(open), Some(file)) => deputy.on_local_open(tid, open, file),
                     (message, _) => deputy.on_body_message(tid, message, charge.attach_to(tail)),

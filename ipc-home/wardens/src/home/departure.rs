@@ -9,7 +9,6 @@ use migration::leave::deputize::turn_into_deputy;
 use migration::leave::freeze::FrozenProcess;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
-use migration::process::tracee::kill_tracee;
 use migration::travel::home_shared;
 use migration::travel::image::{Backing, FamilyImage, Layout, ProcessImage};
 use migration::travel::layout::{self, InspectedAt, MappingObstacle};
@@ -24,7 +23,7 @@ use super::family::{Family, thaw};
 use super::transfers::Transfers;
 use crate::bulk::{FinalRoundSummary, Source, TransferError};
 use crate::control::Sharing;
-use crate::describe;
+use crate::{describe, failpoints};
 
 /// The state of a migration whose source is home.
 #[derive(Default)]
@@ -152,6 +151,7 @@ impl Departure {
             memory.push((memory_source(*pid, &site, area.as_ref(), None), layout));
         }
         family.block_shm_opens()?;
+        family.reserve_shm_space()?;
         let layouts: Vec<Layout> = memory.iter().map(|(_, layout)| layout.clone()).collect();
 
         // The pages thread reads memory while this one reads registers.
@@ -192,22 +192,24 @@ impl Departure {
     /// bodies' calls. If that fails, they are killed.
     pub(super) fn become_deputies(&mut self, family: &mut Family) -> Result<(), MoveError> {
         let pids: Vec<LocalPid> = self.processes.iter().map(|process| process.pid).collect();
-        // A deputy dies with this warden, so the record must exist first.
+        // A deputy dies with this warden, so the records must exist first.
+        family.mark_jobs(&pids);
         let mut vmas =
             self.processes.iter().flat_map(|process| &process.image).flat_map(|image| &image.layout.vmas);
         if vmas.any(|vma| vma.backing == Backing::HomeShared) {
             family.record_sharers(&pids);
         }
-        self.try_become_deputies(family).inspect_err(|reason| {
-            let reason = describe(reason);
+        self.try_become_deputies(family).inspect_err(|error| {
+            let reason = describe(error);
             tracing::error!(reason, "cannot turn the process at home into a deputy; terminating its family");
-            pids.into_iter().for_each(kill_tracee);
+            family.kill_failed_deputies(&pids, error);
         })
     }
 
     fn try_become_deputies(&mut self, family: &mut Family) -> Result<(), MoveError> {
         let processes = std::mem::take(&mut self.processes);
         let reserved_region = family.reserved_region.ok_or(MoveError::NoReservedRegion)?;
+        failpoints::check_last_step("deputize")?;
         let mut deputy = family.new_deputy(reserved_region);
         for DepartingProcess { frozen, image, recovery_area: area, .. } in processes {
             let ((frozen, image), area) = frozen.zip(image).zip(area).ok_or(MoveError::NotCaptured)?;
@@ -218,6 +220,7 @@ impl Departure {
             deputy.confine(policy);
         }
         family.deputy = Some(deputy);
+        family.update_sharer_record();
         Ok(())
     }
 }

@@ -15,6 +15,7 @@ use migration::process::tracee::TraceError;
 use migration::travel::home_shared::NeededAtGuest;
 use migration::travel::layout::MappingObstacle;
 use migration::travel::program::ProgramReadError;
+use migration::travel::shared_space::SpaceError;
 use transport::endpoint::EndpointError;
 use transport::frame::FrameError;
 use transport::identity::IdentityError;
@@ -101,6 +102,8 @@ pub(super) enum MoveError {
     #[error("{0}")]
     ProtectSharedMemory(ProtectError),
     #[error(transparent)]
+    SharedMemorySpace(#[from] SpaceError),
+    #[error(transparent)]
     AlreadyMigrating(#[from] AlreadyMigrating),
     #[error(transparent)]
     OpenForWriting(#[from] OpenForWriting),
@@ -109,6 +112,11 @@ pub(super) enum MoveError {
     /// The failure that the guest warden reported.
     #[error("{0}")]
     GuestFailed(Text),
+    #[error("the target's wall clock differs from home's by {} s; synchronize both, for example with NTP", .0.as_secs())]
+    WallClockSkew(Duration),
+    /// An obstacle that does not apply to every guest.
+    #[error("{0}")]
+    UnsuitableGuest(String),
     #[error("the guest warden has exited or disconnected")]
     GuestGone,
     #[error("the guest warden did not connect back to the home node")]

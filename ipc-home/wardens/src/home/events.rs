@@ -78,14 +78,8 @@ impl HomeWarden {
             }
             Event::FromBody(stream, frame) => {
                 self.calls.forwarded_bytes += frame.1.len() as u64;
-                match frame.0 {
-                    FromBody::CachedCalls(count) => {
-                        self.calls.cached_calls = self.calls.cached_calls.saturating_add(count)
-                    }
-                    FromBody::OutOfMemory if self.current_incarnation() == Some(stream.guest) => {
-                        self.report_out_of_memory()
-                    }
-                    _ => {}
+                if let FromBody::CachedCalls(count) = frame.0 {
+                    self.calls.cached_calls = self.calls.cached_calls.saturating_add(count)
                 }
                 self.on_call(stream, frame);
             }
@@ -106,7 +100,8 @@ impl HomeWarden {
                 if health != LinkHealth::NeedsProbe {
                     self.agents.activity_watcher.notify();
                 }
-                self.guests.on_link_state(guest, health, &self.transfers)
+                self.guests.on_link_state(guest, health, &self.transfers);
+                self.check_guest_silence();
             }
             Event::MappingRequest(request) => {
                 let is_coming_home = self.handoff_state.is_coming_home();
@@ -163,7 +158,9 @@ impl HomeWarden {
             }
             ToHome::Released(objects) if is_current => self.family.shared_memory().close_objects(&objects),
             ToHome::Trips(trips) if is_current => self.on_trip_summary(trips),
-            ToHome::ComeHome { .. } | ToHome::Released(_) | ToHome::Trips(_) => {}
+            ToHome::LowOnMemory { bytes } if is_current => self.recall_for_memory(bytes),
+            ToHome::ComeHome { .. } | ToHome::LowOnMemory { .. } | ToHome::Released(_) | ToHome::Trips(_) => {
+            }
             ToHome::LookUpFile(lookup) => {
                 if let (Some(guest), Some(deputy)) = (self.guests.get_mut(incarnation), &self.family.deputy)
                     && is_current
@@ -175,6 +172,11 @@ impl HomeWarden {
                 if let Some(guest) = self.guests.get_mut(incarnation) {
                     guest.file_promises.release(files);
                 }
+            }
+            ToHome::Killed(kill) => {
+                self.guests.last_killed = Some((incarnation, kill));
+                // This is not queued, because the guest's next reply may describe a family without processes.
+                self.handle(Event::FromGuest(incarnation, None));
             }
             ToHome::Refused(counts) => self.guests.refused_calls.update(incarnation, counts),
             ToHome::RequestChannel(descriptor) => {
@@ -294,6 +296,7 @@ impl HomeWarden {
             self.calls.deferred_from_body.retain(|(stream, _)| stream.tid != pid);
         }
         self.staging.remove_process(pid);
+        self.last_exit.on_process_reaped(pid);
         self.guests.on_process_gone(pid);
         self.family.release_file_leases();
         self.family.update_sharer_record();
@@ -302,10 +305,12 @@ impl HomeWarden {
     }
 
     fn on_call(&mut self, stream: StreamId, frame: Frame<FromBody>) {
+        let Some(frame) = self.hold_last_exit(stream, frame) else { return };
         let is_member = self.family.deputy.as_ref().is_some_and(|deputy| deputy.has_thread(stream.tid));
         let conditions = CallHandlingFlags {
             // After a failed recall a fork no longer waits for one, since it also works at the guest.
             recalls_on_fork: self.family.detaches_new_processes && !self.auto_recall.has_failed(),
+            is_balanced: self.family.is_balanced(),
             expects_new_threads: self.execs.contains(stream.tid) || self.current_move.is_some(),
         };
         let guest = self.guests.get_mut(stream.guest).filter(|_| is_member);

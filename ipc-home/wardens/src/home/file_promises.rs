@@ -193,7 +193,7 @@ impl Guest {
         let Some(file) = deputy.file_for_snapshot(tid, request.fd) else { return };
         let descriptor = ProcessFd { pid: pid.get(), fd: request.fd };
         // The search is expensive, and useless for a file with a writer.
-        if has_lock(descriptor) || lease::has_writers(file.as_fd()) != Ok(false) {
+        if has_lock(descriptor) || !lease::is_known_unwritten(file.as_fd()) {
             return;
         }
         if !promises.promiser.serves_thread(thread) {

@@ -24,7 +24,7 @@ use super::replies::{ReplyQueue, STEP_TIMEOUT};
 use crate::backlog::Backlog;
 use crate::clocks::Clocks;
 use crate::link::LinkMonitor;
-use crate::messages::ToGuest;
+use crate::messages::{GuestKill, ToGuest};
 use crate::parts;
 use crate::previews::CallOutbox;
 use crate::streams::Outbox;
@@ -87,6 +87,8 @@ pub(super) struct Guests {
     pub(super) reported_dead: Option<Incarnation>,
     /// The last guest warden that timed out.
     pub(super) last_timed_out: Option<Incarnation>,
+    /// The last guest warden whose machine has ended the family, and how.
+    pub(super) last_killed: Option<(Incarnation, GuestKill)>,
     pub(super) replies: ReplyQueue,
     pub(super) refused_calls: RefusedCalls,
 }
@@ -103,6 +105,7 @@ impl Guests {
             closing_connections: Vec::new(),
             reported_dead: None,
             last_timed_out: None,
+            last_killed: None,
             replies: ReplyQueue::default(),
             refused_calls: RefusedCalls::default(),
         }

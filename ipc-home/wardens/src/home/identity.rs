@@ -12,7 +12,6 @@ use transport::ProcessId;
 use transport::identity::WardenKey;
 
 use super::error::MoveError;
-use crate::files::write_atomically;
 use crate::settings::WardenSettings;
 use crate::{LossRecord, confined, describe};
 
@@ -82,7 +81,7 @@ impl WardenContext {
     pub(super) fn write_report_file(&self, kind: &str, text: &str) {
         let notice_path = self.settings.control_socket.with_extension(kind);
         let record = LossRecord::new(self.last_known_first_process().as_ref(), text);
-        if let Err(error) = write_atomically(&notice_path, record.encode()) {
+        if let Err(error) = record.write(&notice_path) {
             let path = notice_path.display();
             tracing::warn!(%path, %error, "cannot write the report on why this family was terminated");
         }

@@ -63,6 +63,7 @@ impl HomeWarden {
 
     /// Resumes the processes at home and discards all state of the aborted migration.
     pub(super) fn resume_at_home(&mut self) {
+        self.family.shared_memory().release_space();
         if let Ok(moving) = self.current_move() {
             moving.departure.thaw();
         }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::HomeWarden;
 use super::guests::{Guest, Guests};
 use super::transfers::Transfers;
+use crate::control::SILENT_GUEST_REASON;
 use crate::endpoints::rebind_if_ip_changed;
 use crate::messages::ToGuest;
 
@@ -100,7 +101,7 @@ impl HomeWarden {
         let link = &self.guests.get(incarnation)?.link;
         let seconds_until = |limit: Duration| limit.saturating_sub(link.silence_duration()).as_secs();
         Some(format!(
-            "its warden at {node} has not answered for {} s; unless it responds within {} s, the program is \
+            "its warden at {node} {SILENT_GUEST_REASON} {} s; unless it responds within {} s, the program is \
              lost, and exits with status {JOB_LOST_STATUS} in about {} s (check that the machines can reach \
              each other on the wardens' UDP ports)",
             link.time_since_ack().as_secs(),

@@ -15,10 +15,11 @@ use transport::text::Text;
 
 use super::HomeWarden;
 use super::error::HomeError;
-use super::guests::Guest;
 use crate::control::FromWarden;
-use crate::loss_notice;
-use crate::sharer_loss::{LossLock, describe_exit, terminate_sharers};
+use crate::messages::GuestKill;
+use crate::sharer_loss::{
+    LossLock, SharingGroup, describe_exit, terminate_sharers, terminate_sharers_blocking,
+};
 
 /// How a family's body was lost.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +34,14 @@ pub(crate) enum LossCause {
     LeaseExpired { node: String, calls: u64, silence: Duration, lease: Duration },
     #[error("lost with {node} after {} calls forwarded to the home node: {GUEST_EXITED_MESSAGE}", with_thousands_separators(*.calls))]
     GuestExited { node: String, calls: u64 },
+    #[error("lost with {node}: that machine has sent signal {signal} to the migrated process")]
+    GuestSignal { node: String, signal: i32 },
+    #[error("lost with {node}: out of memory on {node}, whose kernel has killed the migrated process")]
+    GuestOutOfMemory { node: String },
+    #[error("lost with {node}: it got SIGINT while {node} had been silent for {} s", .silence.as_secs())]
+    Interrupted { node: String, silence: Duration },
+    #[error("lost at its exit: {0}")]
+    SharedMemoryNotCopied(String),
     #[error("{GUEST_EXITED_MESSAGE}")]
     GuestDismissed,
     #[error("{0}")]
@@ -44,6 +53,7 @@ impl LossCause {
     fn describe_outcome(&self) -> String {
         match self {
             LossCause::SharerLost(reason) => describe_exit(reason),
+            LossCause::Interrupted { .. } => format!("{self}; the process has ended"),
             _ => format!("{self}; the process has ended with status {JOB_LOST_STATUS}"),
         }
     }
@@ -58,7 +68,12 @@ impl HomeWarden {
         self.record_loss(&loss);
         self.terminate_sharers(&loss).await;
         let Some(deputy) = &mut self.family.deputy else { return HomeError::FamilyLost(loss) };
-        deputy.exit_all(JOB_LOST_STATUS);
+        if matches!(loss, LossCause::Interrupted { .. }) {
+            // A shell abandons its script only if the command has died of the signal.
+            deputy.exit_all_or_die_of(JOB_LOST_STATUS, libc::SIGINT);
+        } else {
+            deputy.exit_all(JOB_LOST_STATUS);
+        }
         let deadline = tokio::time::Instant::now() + DEPUTY_EXIT_TIMEOUT;
         // Wait for them, because they would be killed instead if the warden exited first.
         let all_exited =
@@ -87,17 +102,15 @@ impl HomeWarden {
         self.family.record_sharers(&[]);
     }
 
-    /// Prints the family's own loss on its terminal, and returns whether it did.
+    /// Prints the family's own loss for its run, and returns whether it did.
     fn print_loss(&self, loss: &LossCause) -> bool {
-        self.lost_sharer.is_none() && loss_notice::print_once(&self.live_deputies(), &loss.describe_outcome())
+        self.lost_sharer.is_none()
+            && self.print_outcome(&self.family.live_deputies(), &loss.describe_outcome())
     }
 
-    /// Returns the deputy processes that have not exited, oldest first.
-    fn live_deputies(&self) -> Vec<Process> {
-        let all = self.family.deputy.iter().flat_map(Deputy::pids).filter_map(procfs::process);
-        let mut live: Vec<_> = all.filter(|process| !process.zombie).collect();
-        live.sort_by_key(|process| (process.start_ticks, process.pid));
-        live
+    fn print_outcome(&self, lost: &[Process], outcome: &str) -> bool {
+        let Some(Process { pid, comm, .. }) = lost.first() else { return false };
+        self.family.runs_of(lost).print_loss(lost, &format!("{pid} {comm}: {outcome}"))
     }
 
     /// Gives up the family because it shares memory with a lost one. A migration in progress is rolled back or fails; if
@@ -125,7 +138,7 @@ impl HomeWarden {
         let kind = if is_known { LOSS_REPORTED_EXTENSION } else { LOST_EXTENSION };
         let text = loss.describe_outcome();
         self.context.write_report_file(kind, &text);
-        let lost = self.live_deputies();
+        let lost = self.family.live_deputies();
         // Processes that share memory can belong to several jobs.
         for process in lost.iter().filter(|process| lost.iter().all(|other| other.pid != process.parent)) {
             let text = match loss {
@@ -146,25 +159,23 @@ impl HomeWarden {
         tracing::warn!(%pid, "{text}");
         self.context.write_report_file(LOST_EXTENSION, &text);
         if let Some(process) = procfs::process(pid) {
-            loss_notice::print_once([&process], &text);
+            self.print_outcome(std::slice::from_ref(&process), &text);
             losses::report_to_ancestors(
                 self.context.wardens_dir(),
                 &process,
                 &format!("{text} (process {pid})"),
             );
         }
+        if self.lost_sharer.is_none()
+            && let Some(group) = self.family.current_sharers().filter(SharingGroup::fails_fast)
+        {
+            if let Err(error) = terminate_sharers_blocking(self.context.wardens_dir(), group, &text) {
+                tracing::warn!(%error, "cannot terminate the run of process {pid}");
+            }
+            self.on_sharer_lost(&format!("its run fails fast, and process {pid} is gone: {text}").into());
+        }
         if let Some(deputy) = &mut self.family.deputy {
             deputy.exit_after_late_failure(pid, JOB_LOST_STATUS);
-        }
-    }
-
-    /// Records that the guest's OOM killer has killed a process of the family. Its deputy dies from the same signal.
-    pub(super) fn report_out_of_memory(&self) {
-        if let Some(Guest { node, .. }) = self.current_guest() {
-            let text = format!(
-                "out of memory on {node}, whose kernel has killed one of the program's processes (signal 9)"
-            );
-            self.context.write_report_file(LOST_EXTENSION, &text);
         }
     }
 
@@ -172,10 +183,20 @@ impl HomeWarden {
         if let Some(reason) = &self.lost_sharer {
             return LossCause::SharerLost(reason.clone());
         }
+        if let Some(failure) = &self.last_exit.failure {
+            return LossCause::SharedMemoryNotCopied(failure.clone());
+        }
         let Some(guest) = self.current_guest() else { return LossCause::GuestDismissed };
         let (node, calls) =
             (guest.node.clone(), self.family.deputy.as_ref().map_or(0, Deputy::executed_calls));
-        if self.guests.last_timed_out == Some(guest.incarnation)
+        if let Some((_, kill)) = self.guests.last_killed.filter(|(killed, _)| *killed == guest.incarnation) {
+            match kill {
+                GuestKill::Signal(signal) => LossCause::GuestSignal { node, signal },
+                GuestKill::OutOfMemory => LossCause::GuestOutOfMemory { node },
+            }
+        } else if self.is_wait_interrupted() {
+            LossCause::Interrupted { node, silence: guest.link.time_since_ack() }
+        } else if self.guests.last_timed_out == Some(guest.incarnation)
             || guest.connection.close_reason() == Some(Closed::TimedOut)
         {
             let (silence, lease) = (guest.link.time_since_ack(), guest.link.lease);

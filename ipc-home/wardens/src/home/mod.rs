@@ -32,6 +32,7 @@ mod leave;
 mod link;
 mod loading;
 mod loss;
+mod memory_claim;
 mod ownership;
 mod program;
 mod recall;
@@ -40,6 +41,7 @@ mod relocate;
 mod replies;
 mod schedule;
 mod shared;
+mod silence;
 mod sole_holder;
 mod staging;
 mod status;
@@ -79,6 +81,8 @@ use self::ownership::HandoffState;
 use self::program::PendingExecs;
 use self::relocate::Migration;
 use self::schedule::NextAction;
+use self::shared::LastExit;
+use self::silence::SilentGuestWait;
 use self::staging::StagingMappings;
 use self::transfers::Transfers;
 use self::trips::LatestTrips;
@@ -98,10 +102,12 @@ struct HomeWarden {
     staging: StagingMappings,
     calls: CallStreams,
     execs: PendingExecs,
+    last_exit: LastExit,
     auto_recall: AutoRecall,
     latest_trips: LatestTrips,
     agents: Agents,
     offloads: OffloadedEnds,
+    silent_guest: Option<SilentGuestWait>,
     /// Why the family must exit, if it shares memory with another that was lost.
     lost_sharer: Option<Text>,
 }
@@ -151,9 +157,11 @@ pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), 
         staging: StagingMappings::default(),
         calls: CallStreams::default(),
         execs: PendingExecs::default(),
+        last_exit: LastExit::default(),
         auto_recall: AutoRecall::default(),
         latest_trips: LatestTrips::default(),
         agents: Agents::default(),
+        silent_guest: None,
         lost_sharer: None,
         offloads: OffloadedEnds::new(Rc::clone(&context), events),
         context,
@@ -182,15 +190,19 @@ impl HomeWarden {
                     self.send_new_programs(|home| home.next_action() != Some(NextAction::SendNewPrograms))
                         .await;
                 }
+                NextAction::FinishLastExit => self.finish_last_exit().await,
                 NextAction::Recall => self.perform_recall().await,
                 NextAction::TerminateFamily => {
                     self.release_loading_programs().await;
                     let error = self.terminate_family().await;
+                    self.family.record_sharers(&[]);
+                    self.family.close_shared_memory();
                     self.shut_down_channels().await;
                     return Err(error);
                 }
                 NextAction::ServeRequest => self.serve_next_request().await,
                 NextAction::Exit => {
+                    self.family.update_sharer_record();
                     self.shut_down_channels().await;
                     if let Some(incarnation) = self.current_incarnation() {
                         self.fetch_surviving_shared_memory(incarnation).await;
@@ -217,7 +229,8 @@ impl HomeWarden {
         schedule::choose_action(schedule::WardenState {
             has_pending_exec: self.execs.has_waiting(),
             is_lost: self.handoff_state.placement().is_lost(),
-            needs_recall: self.auto_recall.is_pending(),
+            is_last_exit_held: self.last_exit.is_held(),
+            needs_recall: self.auto_recall.is_pending() && !self.last_exit.has_begun,
             has_agent_requests: !self.agents.queued_requests.is_empty(),
             is_away: self.current_guest().is_some(),
             has_family_exited: self.family.deputy.as_ref().is_some_and(Deputy::is_empty),

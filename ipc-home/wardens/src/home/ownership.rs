@@ -1,7 +1,8 @@
 //! Where the family runs, and the on-disk record of the epochs that may be in use. The record outlives the warden.
 
 use std::collections::VecDeque;
-use std::io;
+use std::fs::File;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use handoff::decide::{HomeAction, HomeEvent};
@@ -91,7 +92,11 @@ impl HandoffState {
 
     fn write_epoch_file(&mut self, committed: Epoch, highest: Epoch) -> io::Result<()> {
         let path = self.control_socket.with_extension(EPOCH_FILE_EXTENSION);
-        write_atomically(&path, format!("{} {}\n", committed.0, highest.0))?;
+        let text = format!("{} {}\n", committed.0, highest.0);
+        // A family must be able to leave its guest while the file system is full. Epochs only grow, so one short write
+        // replaces the whole text.
+        let overwrite = || File::options().write(true).open(&path)?.write_all(text.as_bytes());
+        write_atomically(&path, &text).or_else(|error| overwrite().map_err(|_| error))?;
         (self.committed_epoch, self.highest_epoch) = (committed, highest);
         Ok(())
     }

@@ -21,7 +21,7 @@ use migration::leave::loading::{LoadedProgram, find_linker_cache};
 use migration::leave::waits::Waits;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
-use migration::process::tracee::{STOP_TIMEOUT, Stopped, kill_tracee};
+use migration::process::tracee::{STOP_TIMEOUT, Stopped};
 use migration::travel::image::ProcessImage;
 use migration::travel::layout::{self, InspectedAt};
 use migration::travel::program::ProgramImage;
@@ -335,9 +335,11 @@ impl HomeWarden {
             Some(deputy) => deputy.adopt_process(image, shadows).map_err(MoveError::from),
             None => Ok(()),
         });
-        if deputized.is_err() {
+        if let Err(error) = &deputized {
             // The body already runs at the guest, so the process here must not continue.
-            kill_tracee(pid);
+            if let Some(reason) = self.family.kill_failed_deputies(&[pid], error) {
+                self.on_sharer_lost(&reason.into());
+            }
         }
         deputized
     }

@@ -57,6 +57,7 @@ impl HomeWarden {
         to: Option<(&str, GuestWardenEndpoint)>,
         sharing: Sharing,
     ) -> Result<MoveReport, MoveError> {
+        self.release_last_exit();
         let _priority_boost = PriorityBoost::start();
         let (started, transfer) = (Instant::now(), self.transfers.next_id());
         self.current_move = Some(Migration {

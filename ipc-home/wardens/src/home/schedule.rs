@@ -7,6 +7,8 @@ pub(crate) struct WardenState {
     pub(crate) has_pending_exec: bool,
     /// The family's bodies have been lost with their guest.
     pub(crate) is_lost: bool,
+    /// The last process waits with its exit for the family's shared memory.
+    pub(crate) is_last_exit_held: bool,
     /// The family needs to be recalled home.
     pub(crate) needs_recall: bool,
     /// An agent has sent a long-running request.
@@ -26,6 +28,8 @@ pub(crate) enum NextAction {
     SendNewPrograms,
     /// Terminate every process of the family.
     TerminateFamily,
+    /// Fetch the family's shared memory, and let its last process exit.
+    FinishLastExit,
     /// Bring the family home, because it needs to run there.
     Recall,
     /// Serve an agent's request.
@@ -44,6 +48,7 @@ pub(crate) fn choose_action(state: WardenState) -> Option<NextAction> {
         // lost.
         () if state.has_pending_exec && !defers_programs => Some(NextAction::SendNewPrograms),
         () if state.is_lost => Some(NextAction::TerminateFamily),
+        () if state.is_last_exit_held => Some(NextAction::FinishLastExit),
         // A thread of the family is blocked until the recall.
         () if must_recall => Some(NextAction::Recall),
         () if state.has_agent_requests => Some(NextAction::ServeRequest),
@@ -61,6 +66,7 @@ mod tests {
         let mut all = WardenState {
             has_pending_exec: true,
             is_lost: true,
+            is_last_exit_held: true,
             needs_recall: true,
             has_agent_requests: true,
             is_away: true,
@@ -71,6 +77,8 @@ mod tests {
         all.has_pending_exec = false;
         assert_eq!(choose_action(all), Some(NextAction::TerminateFamily));
         all.is_lost = false;
+        assert_eq!(choose_action(all), Some(NextAction::FinishLastExit));
+        all.is_last_exit_held = false;
         assert_eq!(choose_action(WardenState { has_family_exited: false, ..all }), Some(NextAction::Recall));
         assert_eq!(
             choose_action(all),

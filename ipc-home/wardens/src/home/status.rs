@@ -8,6 +8,7 @@ use machine::procfs;
 
 use super::HomeWarden;
 use super::error::MoveError;
+use super::guests::Guest;
 use crate::bulk::TransferStats;
 use crate::control::{FromWarden, HomeSharedUsage, MoveReport, ProcessStatus, WardenRole, WardenStatus};
 use crate::describe;
@@ -40,6 +41,7 @@ impl HomeWarden {
             remote_access_percent: self.latest_trips.percent(),
             cached_calls: self.calls.cached_calls,
             is_in_contact: self.current_guest().map(|guest| guest.link.is_in_contact()),
+            guest_silence: self.current_guest().and_then(Guest::silence),
             home_shared: self
                 .family
                 .deputy

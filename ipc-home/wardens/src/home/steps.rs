@@ -87,9 +87,17 @@ impl HomeWarden {
             pages_from: self.current_guest().map(|guest| guest.key_hash),
             lease: self.context.settings.lease,
         };
+        let sent_unix_ms = machine::clock::unix_ms();
         self.guests.send(guest, prepare)?;
         let reply = self.wait_for_reply(guest, HandoffRequest::Prepare(epoch)).await?;
-        if let ToHome::Prepared { pages, .. } = reply {
+        if let ToHome::Prepared { pages, unix_ms, cpu_number_limit, .. } = reply {
+            // The guest has read its clock between the request and the reply, so no delay counts as a difference.
+            let ahead_ms = unix_ms.saturating_sub(machine::clock::unix_ms());
+            let skew = Duration::from_millis(ahead_ms.max(sent_unix_ms.saturating_sub(unix_ms)));
+            if skew > WALL_CLOCK_SKEW_MAX {
+                return Err(MoveError::WallClockSkew(skew));
+            }
+            self.family.check_cpu_numbers(cpu_number_limit)?;
             let next = self.guests.get_mut(guest).ok_or(MoveError::GuestGone)?;
             // Give other guests the address at which home reaches it, since it may be behind NAT.
             let pages = next.reachable_address(pages);
@@ -102,8 +110,11 @@ impl HomeWarden {
     /// Asks the guest to pre-copy memory while the family runs there.
     async fn precopy_from_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
         self.family.release_unopenable_shm(self.guests.holding_family(&self.handoff_state));
-        let copied = self.request_precopy(guest, epoch, true).await;
-        let Err(error) = copied else { return self.check_downtime() };
+        let error = match self.request_precopy(guest, epoch, true).await {
+            Ok(true) => return Ok(()),
+            Ok(false) => return self.check_downtime(),
+            Err(error) => error,
+        };
         if !self.handoff_state.is_coming_home() || !self.handoff_state.is_active_guest(guest) {
             return Err(error);
         }
@@ -113,7 +124,7 @@ impl HomeWarden {
         tracing::info!(reason, "pre-copy to home failed; all memory will be sent after the family is frozen");
         self.current_move()?.transfer = self.transfers.next_id();
         self.prepare_to_receive_memory().await?;
-        self.request_precopy(guest, epoch, false).await
+        self.request_precopy(guest, epoch, false).await.map(drop)
     }
 
     /// Checks that the remaining memory can be sent within an acceptable downtime.
@@ -126,21 +137,22 @@ impl HomeWarden {
         Err(MoveError::DowntimeTooLong(downtime))
     }
 
+    /// Runs one pre-copy, and returns whether the guest is evicting the family.
     async fn request_precopy(
         &mut self,
         guest: Incarnation,
         epoch: Epoch,
         rounds: bool,
-    ) -> Result<(), MoveError> {
+    ) -> Result<bool, MoveError> {
         let next = self.guests.at_location(self.handoff_state.placement().destination());
         let key = next.map_or_else(|| self.context.key.hash(), |next| next.key_hash);
         let moving = self.current_move()?;
         let (pages, transfer) = (moving.receiver_address.ok_or(MoveError::NotPrepared)?, moving.transfer);
         self.guests.send(guest, ToGuest::Copy { epoch, pages, key, transfer, rounds })?;
         match self.wait_for_reply(guest, HandoffRequest::Copy(epoch)).await? {
-            ToHome::Copied { transfer: copied, sent, .. } if copied == transfer => {
+            ToHome::Copied { transfer: copied, sent, is_evicted, .. } if copied == transfer => {
                 self.current_move()?.transfer_stats += sent;
-                Ok(())
+                Ok(is_evicted)
             }
             // A late reply to the first attempt, which was wrongly considered failed.
             _ => Err(MoveError::WrongTransferId),
@@ -303,3 +315,7 @@ const DOWNTIME_MAX: Duration = Duration::from_secs(5);
 /// The longest time that a family is kept frozen for home's clocks to catch up, so that its monotonic clocks do not
 /// step backwards.
 const CLOCK_CATCH_UP_MAX: Duration = Duration::from_secs(120);
+
+/// The most by which a guest's wall clock may differ from home's. A program reads the guest's, but its timers and the
+/// times of its files follow home's.
+const WALL_CLOCK_SKEW_MAX: Duration = Duration::from_secs(3);

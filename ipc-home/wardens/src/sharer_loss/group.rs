@@ -3,18 +3,23 @@
 
 use std::collections::BTreeSet;
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::time::SystemTime;
 
 use machine::mark::RunMark;
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
+use machine::runs;
 use machine::sys::pidfd;
 use migration::pinned::PinnedFile;
 use migration::travel::shared;
 use serde::{Deserialize, Serialize};
 
-/// The processes of one user and run that share memory with a family, directly or through each other.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+use crate::loss_notice::AffectedRuns;
+
+/// The processes of one user and run that share memory with a family, directly or through each other. In a run that
+/// fails fast, all processes count as sharers.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SharingGroup {
     /// A process of the family, for messages.
     pub(super) lost_pid: u32,
@@ -25,6 +30,11 @@ pub(crate) struct SharingGroup {
     allow_root: bool,
     /// The memory of the family and of the members that have been found.
     memory: SharedMappings,
+    #[serde(default)]
+    pub(super) runs: AffectedRuns,
+    /// PID and start time of the members that were found in a run that fails fast.
+    #[serde(skip)]
+    run_members: BTreeSet<(u32, u64)>,
 }
 
 /// The shared memory that one or more processes have mapped.
@@ -43,13 +53,32 @@ struct MemoryObject {
 }
 
 impl SharingGroup {
-    /// Describes the group of the family with these processes, or returns `None` if they map no shared memory.
-    pub(crate) fn of_family(pids: &[LocalPid], allow_root: bool) -> Option<SharingGroup> {
-        let first = pids.iter().find_map(|pid| procfs::process(*pid))?;
+    /// Describes the group of a family, of whose processes those in `sharing` have left shared memory at home. Returns
+    /// `None` if its loss concerns neither a sharer nor a run.
+    pub(crate) fn of_family(
+        runs: AffectedRuns,
+        family: &[Process],
+        sharing: &[LocalPid],
+        allow_root: bool,
+    ) -> Option<SharingGroup> {
+        let first =
+            sharing.iter().find_map(|pid| procfs::process(*pid)).or_else(|| family.first().cloned())?;
         let mut memory = SharedMappings::default();
-        pids.iter().for_each(|pid| memory.merge(SharedMappings::read(*pid)));
+        sharing.iter().for_each(|pid| memory.merge(SharedMappings::read(*pid)));
         let (lost_pid, uid, run) = (first.pid, first.uids[0], RunMark::read(first.pid));
-        (!memory.mapped.is_empty()).then_some(SharingGroup { lost_pid, uid, run, allow_root, memory })
+        let run_members = BTreeSet::new();
+        let is_needed = !memory.mapped.is_empty() || !runs.is_empty();
+        is_needed.then_some(SharingGroup { lost_pid, uid, run, allow_root, memory, runs, run_members })
+    }
+
+    /// Returns whether a whole run ends with the family.
+    pub(crate) fn fails_fast(&self) -> bool {
+        self.runs.failing_fast().next().is_some()
+    }
+
+    /// Returns whether any other process may have to end with the family.
+    pub(crate) fn may_have_members(&self) -> bool {
+        self.fails_fast() || !self.memory.mapped.is_empty()
     }
 
     /// Returns the group with at most `count` memory objects, preferring the writable ones.
@@ -57,19 +86,22 @@ impl SharingGroup {
         let SharedMappings { mapped, writable } = &self.memory;
         let writable: BTreeSet<MemoryObject> = writable.iter().take(count).copied().collect();
         let mapped = writable.iter().chain(mapped.difference(&writable)).take(count).copied().collect();
-        SharingGroup { memory: SharedMappings { mapped, writable }, ..*self }
+        SharingGroup { memory: SharedMappings { mapped, writable }, ..self.clone() }
     }
 
     /// Returns the current members, oldest first, except those that this process traces.
-    pub(super) fn find_members(&mut self) -> Vec<Process> {
+    pub(super) fn find_members(&mut self, wardens: &Path) -> Vec<Process> {
         let own = std::process::id();
         let others =
             procfs::processes().into_iter().filter(|process| process.pid != own && process.tracer != own);
-        let candidates = others.filter(|process| self.is_eligible(process));
+        let (mut members, others): (Vec<_>, Vec<_>) =
+            others.partition(|process| self.is_in_failing_run(wardens, process));
+        self.run_members.extend(members.iter().map(|process| (process.pid, process.start_ticks)));
+        let candidates = others.into_iter().filter(|process| self.is_eligible(process));
         let candidates =
             candidates.map(|process| (SharedMappings::read(LocalPid::new(process.pid)), process));
         let candidates: Vec<_> = candidates.collect();
-        let mut members = self.memory.absorb_sharers(candidates);
+        members.extend(self.memory.absorb_sharers(candidates));
         members.sort_by_key(|process| (process.start_ticks, process.pid));
         members
     }
@@ -78,7 +110,8 @@ impl SharingGroup {
     pub(super) fn contains(&self, found: &Process) -> bool {
         let is_same =
             |current: Process| current.start_ticks == found.start_ticks && self.is_eligible(&current);
-        self.memory.is_tied_to(&SharedMappings::read(LocalPid::new(found.pid)))
+        (self.run_members.contains(&(found.pid, found.start_ticks))
+            || self.memory.is_tied_to(&SharedMappings::read(LocalPid::new(found.pid))))
             && procfs::process(found.pid).is_some_and(is_same)
     }
 
@@ -94,9 +127,21 @@ impl SharingGroup {
     }
 
     fn is_eligible(&self, process: &Process) -> bool {
-        process.belongs_to(self.uid)
-            && (self.allow_root || process.extra_privileges().is_none())
-            && self.run.is_none_or(|run| RunMark::read(process.pid) == Some(run))
+        self.may_terminate(process)
+            && (self.run_members.contains(&(process.pid, process.start_ticks))
+                || self.run.is_none_or(|run| RunMark::read(process.pid) == Some(run)))
+    }
+
+    fn is_in_failing_run(&self, wardens: &Path, process: &Process) -> bool {
+        let is_failing = |(mark, _)| self.runs.failing_fast().any(|failing| failing == mark);
+        self.fails_fast()
+            && !process.zombie
+            && self.may_terminate(process)
+            && runs::runs_of(wardens, process).into_iter().any(is_failing)
+    }
+
+    fn may_terminate(&self, process: &Process) -> bool {
+        process.belongs_to(self.uid) && (self.allow_root || process.extra_privileges().is_none())
     }
 }
 
@@ -175,7 +220,7 @@ mod tests {
     #[test]
     fn a_truncated_group_keeps_its_writable_objects() {
         let memory = mappings(&[8, 9], &[1, 2]);
-        let group = SharingGroup { lost_pid: 1, uid: 1000, run: None, allow_root: false, memory };
+        let group = SharingGroup { lost_pid: 1, uid: 1000, memory, ..SharingGroup::default() };
         for (count, expected) in [(1, mappings(&[8], &[])), (3, mappings(&[8, 9], &[1]))] {
             let SharedMappings { mapped, writable } = group.truncated(count).memory;
             assert_eq!((mapped, writable), (expected.mapped, expected.writable));
@@ -187,7 +232,7 @@ mod tests {
         let own = procfs::process(std::process::id()).unwrap();
         let plain = Process { uids: [1000; 3], gids: [1000; 3], has_capabilities: false, ..own };
         let memory = SharedMappings::default();
-        let group = SharingGroup { lost_pid: 1, uid: 1000, run: None, allow_root: false, memory };
+        let group = SharingGroup { lost_pid: 1, uid: 1000, memory, ..SharingGroup::default() };
         assert!(group.is_eligible(&plain));
         for other in [
             Process { uids: [1001; 3], ..plain.clone() },

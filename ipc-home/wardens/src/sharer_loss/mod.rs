@@ -1,5 +1,6 @@
 //! Terminates the processes that share memory with a lost family. A process pool whose worker vanishes would otherwise
-//! wait for its result, or for a lock that it held, forever.
+//! wait for its result, or for a lock that it held, forever. All processes of a run with `--fail-fast` are terminated in
+//! the same way.
 //!
 //! All sharers are held before the first one exits, so that none sees another's exit and reports an error of its own. A
 //! sharer at home is held with ptrace, and one that is away by its home warden. The lost family's warden does this
@@ -15,10 +16,11 @@ mod seized;
 
 use std::collections::HashSet;
 use std::fs::{File, TryLockError};
-use std::io;
 use std::os::unix::fs::OpenOptionsExt;
+use std::panic::resume_unwind;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use machine::config::{LOST_EXTENSION, home_warden_file};
 use machine::exit::JOB_LOST_STATUS;
@@ -29,8 +31,7 @@ use tokio::time::sleep;
 pub(crate) use self::group::SharingGroup;
 pub use self::record::{RECORD_EXTENSION, terminate_recorded_sharers};
 use self::seized::SeizedProcess;
-use crate::files::write_atomically;
-use crate::{LossRecord, loss_notice};
+use crate::LossRecord;
 
 /// The exclusive right to terminate the sharers of one user's lost families. It ends on drop.
 #[derive(Debug)]
@@ -85,7 +86,7 @@ enum Hold {
 }
 
 /// Makes all other members of `group` exit with [`JOB_LOST_STATUS`]. `loss` describes how its family was lost. Unless
-/// that `is_printed` already, it is printed on the terminal of one member.
+/// that `is_printed` already, it is printed for the run.
 ///
 /// The future must stay on one thread, and nothing else in this process may wait for arbitrary tracees meanwhile.
 pub(crate) async fn terminate_sharers(
@@ -94,22 +95,39 @@ pub(crate) async fn terminate_sharers(
     loss: &str,
     mut is_printed: bool,
 ) {
-    let reason = format!("it shares memory with process {}, which is gone: {loss}", group.lost_pid);
+    let reason = match group.fails_fast() {
+        true => format!("its run fails fast, and process {} is gone: {loss}", group.lost_pid),
+        false => format!("it shares memory with process {}, which is gone: {loss}", group.lost_pid),
+    };
     let mut seen = HashSet::new();
     // A sharer that could not be held may fork until it is killed.
     for _ in 0..PASSES_MAX {
         let mut sharers = hold_all(wardens, &mut group, &mut seen, &reason).await;
+        if !std::mem::replace(&mut is_printed, true) {
+            let processes: Vec<Process> = sharers.iter().map(|sharer| sharer.process.clone()).collect();
+            group.runs.print_loss(&processes, &format!("process {} is lost: {loss}", group.lost_pid));
+        }
         if sharers.is_empty() {
             return;
         }
         report(wardens, &sharers, &reason);
         sharers.retain(|sharer| sharer.hold != Hold::ByWarden);
-        is_printed = is_printed
-            || sharers
-                .iter()
-                .any(|one| loss_notice::print_once([&one.process], &one.describe_outcome(&reason)));
         exit_all(&group, sharers).await;
     }
+}
+
+/// Like [`terminate_sharers`] for a loss that is printed already, but takes the lock and blocks the calling thread.
+pub(crate) fn terminate_sharers_blocking(wardens: &Path, group: SharingGroup, loss: &str) -> io::Result<()> {
+    let work = || {
+        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+            let _lock = LossLock::wait(wardens, group.uid).await;
+            terminate_sharers(wardens, group, loss, true).await;
+            Ok(())
+        })
+    };
+    thread::scope(|scope| {
+        thread::Builder::new().spawn_scoped(scope, work)?.join().unwrap_or_else(|panic| resume_unwind(panic))
+    })
 }
 
 /// Holds the members that are not in `seen`, until a search finds no new one although all known ones were held.
@@ -122,7 +140,7 @@ async fn hold_all(
     let (mut sharers, deadline) = (Vec::new(), Instant::now() + HOLD_TIMEOUT);
     while Instant::now() < deadline {
         let known_count = sharers.len();
-        let found = group.find_members().into_iter();
+        let found = group.find_members(wardens).into_iter();
         sharers
             .extend(found.filter(|process| seen.insert((process.pid, process.start_ticks))).map(Sharer::new));
         if sharers.len() == known_count {
@@ -186,7 +204,7 @@ fn report(wardens: &Path, sharers: &[Sharer], reason: &str) {
         // A warden writes this file for its own family.
         let path = home_warden_file(wardens, process.pid, process.start_ticks, LOST_EXTENSION);
         if sharer.hold != Hold::ByWarden
-            && let Err(error) = write_atomically(&path, LossRecord::new(Some(process), &text).encode())
+            && let Err(error) = LossRecord::new(Some(process), &text).write(&path)
         {
             tracing::warn!(%error, "cannot write the report on why process {} was terminated", process.pid);
         }

@@ -1,5 +1,6 @@
 //! The file in which a home warden describes its family's sharers, so that the agent can terminate them if the warden
-//! is killed. It exists while the family has shared memory that stays at home, and after a loss until they have exited.
+//! is killed. It exists while the family is away and belongs to a run or has shared memory that stays at home, and
+//! after a loss until the sharers have exited.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

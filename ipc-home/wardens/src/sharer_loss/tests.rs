@@ -11,6 +11,7 @@ use machine::sys::{signal, wait};
 use migration::process::tracee::Running;
 
 use super::*;
+use crate::loss_notice::AffectedRuns;
 
 #[test]
 fn a_sharer_that_keeps_forking_exits_with_the_status_and_leaves_no_child() {
@@ -53,7 +54,8 @@ fn status_after_loss(uid: u32, rest: &str, prepare: fn(LocalPid)) -> i32 {
 
     let wardens = tempfile::tempdir().unwrap();
     let record = wardens.path().join("home-1-1").with_extension(RECORD_EXTENSION);
-    record::store(&record, SharingGroup::of_family(&[child], false).as_ref()).unwrap();
+    record::store(&record, SharingGroup::of_family(AffectedRuns::default(), &[], &[child], false).as_ref())
+        .unwrap();
     signal::kill(child, libc::SIGKILL).unwrap();
     prepare(parent);
     terminate_recorded_sharers(wardens.path(), [record.clone()]);

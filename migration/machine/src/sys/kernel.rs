@@ -1,10 +1,24 @@
-//! Detects how this machine's kernel can track written pages.
+//! Detects features of this machine's kernel.
 
 use std::os::fd::AsFd;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::uffd;
+use super::{Errno, check, uffd};
+
+/// Returns whether the kernel has `MADV_DONTNEED_LOCKED` (Linux 5.18).
+#[must_use]
+pub fn can_discard_locked_pages() -> bool {
+    // SAFETY: the range is empty, so the kernel only validates the advice.
+    check(unsafe { libc::madvise(std::ptr::null_mut(), 0, libc::MADV_DONTNEED_LOCKED) }).is_ok()
+}
+
+/// Returns whether programs can register restartable sequences (`CONFIG_RSEQ`).
+#[must_use]
+pub fn has_rseq() -> bool {
+    // SAFETY: no memory is passed, and the kernel rejects an area of size 0.
+    check(unsafe { libc::syscall(libc::SYS_rseq, 0, 0, 0, 0) }) != Err(Errno(libc::ENOSYS))
+}
 
 /// Returns whether the kernel tracks writes asynchronously (`PAGEMAP_SCAN` and `UFFD_FEATURE_WP_ASYNC`, Linux 6.7). An
 /// older kernel reports the first write to each protected page as a fault, and the program blocks until it is resolved.

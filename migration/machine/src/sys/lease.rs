@@ -1,9 +1,15 @@
 //! Read leases on files (fcntl(2), F_SETLEASE): a process that opens the file for writing or truncates it blocks until
 //! the lease is released.
 
+mod open_delay;
+
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use super::{Errno, check};
+use rustix::fs::fstat;
+use rustix::process::geteuid;
+
+use self::open_delay::with_opens_delayed;
+use super::{Errno, check, confine};
 
 /// Takes a read lease, which ends when the file is closed. This process gets SIGIO when a writer arrives, and must
 /// handle it.
@@ -11,25 +17,53 @@ use super::{Errno, check};
 /// # Errors
 /// EAGAIN if the file is open for writing; other errors where leases are unsupported, as on network file systems.
 pub fn take_read_lease(file: BorrowedFd<'_>) -> Result<(), Errno> {
+    set_lease(file, libc::F_RDLCK)
+}
+
+/// Root lacks CAP_LEASE in most containers, but a file's owner needs none.
+fn set_lease(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
     // SAFETY: the command takes an integer and no pointer.
-    check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) }).map(drop)
+    let set = || check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, kind) }).map(drop);
+    // SAFETY: the call takes no pointer, and affects only this thread.
+    let set_fsuid = |uid: u32| unsafe { libc::setfsuid(uid) }.cast_unsigned();
+    match set() {
+        Err(Errno(libc::EACCES)) if geteuid().is_root() => {
+            let former = set_fsuid(fstat(file)?.st_uid);
+            let result = set();
+            set_fsuid(former);
+            // The change of ID has reset the dumpable flag.
+            confine::set_not_dumpable().and(result)
+        }
+        result => result,
+    }
 }
 
 /// Returns whether any process has a file open or mapped for writing. The kernel reveals that only by refusing a lease,
-/// so one is taken and released at once. The caller need not handle SIGIO.
+/// so one is taken and released at once. A writer that arrives in between waits for that, even with `O_NONBLOCK`, unless
+/// only root can write the file or fanotify is unavailable. The caller need not handle SIGIO.
 ///
 /// # Errors
 /// Fails where leases are unsupported, or if this process may not take one.
 pub fn has_writers(file: BorrowedFd<'_>) -> Result<bool, Errno> {
+    with_opens_delayed(file, || probe(file)).unwrap_or_else(|| probe(file))
+}
+
+/// Like [`has_writers`], for an optimisation, which is not worth a writer's failure. Returns false if the file has
+/// writers, or if that cannot be found out safely.
+#[must_use]
+pub fn is_known_unwritten(file: BorrowedFd<'_>) -> bool {
+    with_opens_delayed(file, || probe(file)) == Some(Ok(false))
+}
+
+fn probe(file: BorrowedFd<'_>) -> Result<bool, Errno> {
     // SIGURG is ignored by default, so a writer that arrives in between does not kill this process.
     // SAFETY: the command takes an integer and no pointer.
     let set_signal = |signal: i32| check(unsafe { libc::fcntl(file.as_raw_fd(), F_SETSIG, signal) });
     set_signal(libc::SIGURG)?;
-    let taken = take_read_lease(file);
+    let taken = take_read_lease(file).map(|()| release(file));
     // Releasing a lease restores the default signal.
-    match taken {
-        Ok(()) => release(file),
-        Err(_) => _ = set_signal(0)?,
+    if taken.is_err() {
+        set_signal(0)?;
     }
     match taken {
         Ok(()) => Ok(false),
@@ -40,8 +74,7 @@ pub fn has_writers(file: BorrowedFd<'_>) -> Result<bool, Errno> {
 
 /// Releases the file lease, if there is one.
 pub fn release(file: BorrowedFd<'_>) {
-    // SAFETY: the command takes an integer and no pointer.
-    unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_UNLCK) };
+    let _ = set_lease(file, libc::F_UNLCK);
 }
 
 /// Returns whether the file lease is still held and no writer has started to break it.

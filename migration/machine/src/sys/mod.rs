@@ -28,6 +28,7 @@ pub mod spawn;
 pub mod stat;
 pub mod uffd;
 pub mod untrusted;
+pub mod user_write;
 pub mod wait;
 pub mod xcr0;
 

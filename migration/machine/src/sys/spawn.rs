@@ -149,7 +149,7 @@ pub fn close_fds_except(keep: &[RawFd]) -> Result<(), Errno> {
     close_range(from, u32::MAX)
 }
 
-fn close_range(first: u32, last: u32) -> Result<(), Errno> {
+pub(super) fn close_range(first: u32, last: u32) -> Result<(), Errno> {
     // SAFETY: used only in a forked child, or at the start of a program, where no Rust value owns these descriptors.
     check(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) }).map(drop)
 }

@@ -126,6 +126,12 @@ impl TaskArray {
         self.first
     }
 
+    /// Returns the distance between the indices of a range, or 1 for a list.
+    #[must_use]
+    pub fn step(&self) -> u32 {
+        self.step
+    }
+
     /// Returns the index that follows `index`, if there is one.
     #[must_use]
     pub fn next(&self, index: u32) -> Option<u32> {

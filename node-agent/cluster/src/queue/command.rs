@@ -116,6 +116,15 @@ pub enum Command {
         /// Time of the claim, so that a delayed command cannot undo a later claim.
         claimed_unix_ms: u64,
     },
+    /// The home reports that an attempt runs the stored script, because its file has changed.
+    UsedStoredScript {
+        /// The running task.
+        task: TaskId,
+        /// Attempt number.
+        attempt: u32,
+        /// The task's home node.
+        node: NodeId,
+    },
 }
 
 /// A job submission.

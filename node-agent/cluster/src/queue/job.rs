@@ -84,6 +84,9 @@ pub struct Job {
     /// For an array, the usage of all its attempts that have ended.
     #[serde(default, with = "added")]
     pub(super) array_usage: Option<Box<UsageRecord>>,
+    /// Number of tasks that have run the stored script.
+    #[serde(default, with = "added", skip_serializing_if = "crate::format::is_default")]
+    pub(super) stored_script_tasks: u32,
 }
 
 /// The state of one task of a job.
@@ -104,6 +107,9 @@ pub struct Task {
     /// The usage of the last attempt that has ended.
     #[serde(default, with = "added")]
     pub recorded: Option<Box<RecordedAttempt>>,
+    /// Whether any attempt has run the stored script instead of its file.
+    #[serde(default, with = "added", skip_serializing_if = "crate::format::is_default")]
+    pub has_used_stored_script: bool,
 }
 
 /// The lifecycle state of a task.

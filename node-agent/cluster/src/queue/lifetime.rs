@@ -21,6 +21,7 @@ impl Queue {
         self.evict_finished_jobs(owner.uid, job_bytes_max(spec_bytes, spec.task_count()));
         self.last_job_id += 1;
         let id = self.last_job_id;
+        self.last_job_id += u64::from(spec.reserved_task_numbers());
         let live = |after: &u64| self.unfinished.contains(after);
         let waits_for: BTreeSet<u64> = spec.after.iter().map(|after| after.job).filter(live).collect();
         for after in &waits_for {
@@ -45,6 +46,7 @@ impl Queue {
             failed_count: 0,
             spec_bytes,
             array_usage: None,
+            stored_script_tasks: 0,
         };
         let user = self.users.entry(job.owner.uid).or_default();
         user.unfinished_count += 1;
@@ -183,9 +185,10 @@ impl Submission {
     pub(super) fn spec_and_job_bytes(&self) -> Result<(usize, usize), Refused> {
         let mut bytes = Vec::new();
         let encoded = wire::encode(&(&self.spec, &self.owner.groups), &mut bytes);
+        let size_max = SPEC_BYTES_MAX + self.spec.script.as_ref().map_or(0, |script| script.text.len());
         // A description without added fields has the same size in every format, and for every release.
         match encoded.and_then(|()| wire::stored::added_bytes(&self.spec)).map(|added| bytes.len() + added) {
-            Ok(size) if size <= SPEC_BYTES_MAX => Ok((size, job_bytes_max(size, self.spec.task_count()))),
+            Ok(size) if size <= size_max => Ok((size, job_bytes_max(size, self.spec.task_count()))),
             size => Err(Refused::TooLong { bytes: size.unwrap_or(bytes.len()) }),
         }
     }

@@ -42,10 +42,12 @@ mod lifetime;
 mod progress;
 mod reserve;
 mod resources;
+mod script;
 mod settings;
 mod share;
 mod spec;
 mod spec_error;
+mod task_number;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -59,6 +61,7 @@ pub use job::{
 pub use ledger::{Ledger, Totals, hour_start};
 pub use reserve::{QueueUsage, leaves_reserved_capacity};
 pub use resources::{DEVICES_MAX, Devices, GPU_RESOURCE, check_devices, check_resource_name};
+pub use script::{SCRIPT_BYTES_MAX, StoredScript};
 pub use settings::{CapKind, QueueOrder, QueueSettings, SettingChange, UNLIMITED, UserLoad};
 pub use share::UserShare;
 pub use spec::check_name;
@@ -73,7 +76,7 @@ pub struct Queue {
     /// unchanged.
     #[serde(with = "crate::shared_map::of_arcs")]
     jobs: OrdMap<u64, Arc<Job>>,
-    /// Number of the most recently submitted job.
+    /// The highest number that a job or one of its tasks has taken.
     last_job_id: u64,
     /// Numbers of the unfinished jobs.
     unfinished: BTreeSet<u64>,
@@ -145,6 +148,9 @@ impl Queue {
             }
             Command::GuestCpu { task, attempt, node, cpu_ms } => {
                 self.complete_guest_cpu(task, attempt, node, &cpu_ms)?
+            }
+            Command::UsedStoredScript { task, attempt, node } => {
+                self.mark_stored_script_used(task, attempt, node)?
             }
             Command::Hold { job, by } => self.set_held(job, by, true)?,
             Command::Resume { job, by } => self.set_held(job, by, false)?,
@@ -234,6 +240,7 @@ impl Queue {
                 *home == node && self.job(task.job).is_none_or(|job| job.spec.allows_home(name))
             }
             Command::Started { node: home, .. }
+            | Command::UsedStoredScript { node: home, .. }
             | Command::Unclaim { node: home, .. }
             | Command::Ended { node: home, .. }
             | Command::GuestCpu { node: home, .. } => *home == node,
@@ -283,7 +290,7 @@ pub const JOBS_MAX: usize = 50_000;
 /// Maximum number of stored finished jobs of one user, enough to wait for every job that the user can have queued.
 pub const FINISHED_PER_UID_MAX: usize = QUEUED_PER_UID_MAX;
 
-/// Maximum encoded size of one job description.
+/// Maximum encoded size of one job description, without the text of its script.
 pub const SPEC_BYTES_MAX: usize = 256 * 1024;
 
 /// Maximum total size of one user's jobs. Finished jobs are evicted to make space for new ones.

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::array::TaskArray;
+use super::script::StoredScript;
 use super::spec_error::SpecError;
 use super::{DEFAULT_PRIORITY, DEPENDENCIES_MAX, JOB_NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
 
@@ -46,6 +47,9 @@ pub struct JobSpec {
     /// Number of devices that one task needs at its home, by the name of their resource.
     #[serde(default, with = "transport::wire::added")]
     pub resources: BTreeMap<String, u32>,
+    /// The submitted text, if the program is a script.
+    #[serde(default, with = "transport::wire::added", skip_serializing_if = "crate::format::is_default")]
+    pub script: Option<Box<StoredScript>>,
 }
 
 /// The execution environment in which a job's program starts.
@@ -173,6 +177,7 @@ impl JobSpec {
             restart: Restart::Never,
             setting: ExecEnvironment::in_dir(dir),
             resources: BTreeMap::new(),
+            script: None,
         }
     }
 
@@ -183,6 +188,7 @@ impl JobSpec {
     pub fn check(&self) -> Result<(), SpecError> {
         self.name.as_deref().map_or(Ok(()), check_name)?;
         self.check_program()?;
+        self.check_script()?;
         if self.priority > PRIORITY_MAX {
             return Err(SpecError::PriorityTooHigh(self.priority));
         }

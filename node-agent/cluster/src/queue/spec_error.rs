@@ -2,7 +2,7 @@
 
 use super::array::ArrayError;
 use super::resources::{DEVICE_ID_BYTES_MAX, DEVICES_MAX, RESOURCE_NAME_BYTES_MAX, RESOURCES_MAX};
-use super::{DEPENDENCIES_MAX, JOB_NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
+use super::{DEPENDENCIES_MAX, JOB_NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX, SCRIPT_BYTES_MAX};
 
 /// Why a [`JobSpec`](super::JobSpec), or a part of one, is invalid.
 ///
@@ -59,4 +59,6 @@ pub enum SpecError {
          unlike `{0}`"
     )]
     InvalidDeviceId(String),
+    #[error("a stored script can have at most {SCRIPT_BYTES_MAX} bytes")]
+    ScriptTooLong,
 }

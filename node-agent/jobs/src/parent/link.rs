@@ -1,4 +1,4 @@
-//! The socket between the agent and a job's parent.
+//! The socket between the agent and a job's parent. The parent uses the same kind to start its child.
 //!
 //! The parent prepares an attempt, waits for the permit to start its program, and reports while that agent lives. After
 //! [`IDLE_MESSAGE`], the agent either sends the path of another record or closes the socket. The binary may be upgraded
@@ -72,5 +72,5 @@ pub(super) const DONE_MESSAGE: &[u8] = b"done";
 /// Like [`DONE_MESSAGE`], from a parent that can supervise another attempt.
 pub(super) const IDLE_MESSAGE: &[u8] = b"idle";
 
-/// Maximum size of a message. The longest is the path of a record.
+/// Maximum size of a message. The longest are the path of a record, and a child's report of why it cannot start.
 pub(super) const MESSAGE_BYTES_MAX: usize = 4096;

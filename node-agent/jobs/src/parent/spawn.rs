@@ -1,7 +1,7 @@
 //! Starts a job's program. Its identity is recorded before it executes its first instruction.
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::fchown;
 use std::time::Duration;
 
@@ -9,14 +9,16 @@ use cluster::queue::{AttemptEnd, JobOwner};
 use machine::exit::{ExitCode, Failure};
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
-use machine::sys::{fds, namespaces, readiness, signal};
+use machine::sys::{fds, namespaces, signal};
 use tokio::net::unix::pipe::Receiver;
 use tokio::time::{Instant, timeout_at};
 
+use super::link::Link;
 use crate::launch::{Launch, failure_to_attempt_end};
 use crate::output::Stream;
 use crate::program;
 use crate::record::{RecordLock, StartedProcess, TaskRecord};
+use crate::script::AttemptScript;
 
 /// A job's program that has just been executed, with the read ends of its output pipes.
 pub(super) struct RunningProgram {
@@ -86,21 +88,14 @@ impl WaitingChild {
             .write_started(lock, &started)
             .and_then(|()| if launch.boot_id.is_none() { record.sync_started() } else { Ok(()) })
             .map_err(not_started_because("cannot record the started process"))?;
-        fds::send(socket.as_fd(), program::EXEC_PERMIT_MESSAGE, None)
-            .map_err(io::Error::from)
-            .map_err(not_started_because("cannot send the start message to the program's process"))?;
         // The time limit already applies, because the program may never start: its input can be a FIFO that no process
         // opens.
         let deadline =
             launch.time_limit_ms.and_then(|limit| Instant::now().checked_add(Duration::from_millis(limit)));
-        let reply = recv_exec_failure(socket);
-        let reply = match deadline {
-            Some(deadline) => timeout_at(deadline, reply).await.map_err(|_| AttemptEnd::TimeLimit)?,
-            None => reply.await,
-        };
-        let what = "cannot read the start result from the program's process";
-        if let Some(end) = reply.map_err(not_started_because(what))? {
-            return Err(end);
+        let executed = permit_exec(socket, record, launch);
+        match deadline {
+            Some(deadline) => timeout_at(deadline, executed).await.map_err(|_| AttemptEnd::TimeLimit)??,
+            None => executed.await?,
         }
         guard.0.take();
         Ok(RunningProgram { started, outputs, deadline })
@@ -112,13 +107,22 @@ fn not_started_because(what: &'static str) -> impl FnOnce(io::Error) -> AttemptE
     move |error| failure_to_attempt_end(&Failure::new(ExitCode::NotStarted, what, error))
 }
 
-/// Waits for the child's report. Returns its failure, or `None` if the program was executed.
-async fn recv_exec_failure(socket: OwnedFd) -> io::Result<Option<AttemptEnd>> {
-    let socket = readiness::register_readable(socket)?;
-    drop(socket.readable().await?);
-    let mut bytes = vec![0; FAILURE_REPORT_BYTES_MAX];
-    let (length, _) = fds::receive(socket.get_ref().as_fd(), &mut bytes)?;
-    Ok((length > 0).then(|| program::decode_failure_report(&bytes[..length])))
+/// Sends the child its permit, and a copy of the script if it needs one. Returns when the program has been executed.
+async fn permit_exec(socket: OwnedFd, record: &TaskRecord, launch: &Launch) -> Result<(), AttemptEnd> {
+    let failed = || not_started_because("cannot communicate with the program's process");
+    let link = Link::new(socket).map_err(failed())?;
+    let mut script = AttemptScript::of(launch);
+    loop {
+        link.send(program::EXEC_PERMIT_MESSAGE, None).map_err(io::Error::from).map_err(failed())?;
+        let Some((reply, _)) = link.receive().await else { return Ok(()) };
+        let Some(script) = script.take_if(|_| reply == program::SCRIPT_CHANGED_MESSAGE) else {
+            return Err(program::decode_failure_report(&reply));
+        };
+        script
+            .write_copy()
+            .and_then(|()| record.mark_stored_script_used())
+            .map_err(not_started_because("its script has changed, and the stored text cannot be written"))?;
+    }
 }
 
 /// Creates a pipe that belongs to `owner`, because opening `/dev/stdout` checks the permissions of the pipe.
@@ -127,5 +131,3 @@ fn pipe_owned_by(owner: &JobOwner) -> io::Result<(OwnedFd, OwnedFd)> {
     fchown(&writer, Some(owner.uid), Some(owner.gid))?;
     Ok((reader, writer))
 }
-
-const FAILURE_REPORT_BYTES_MAX: usize = 16 << 10;

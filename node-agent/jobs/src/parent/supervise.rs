@@ -6,12 +6,12 @@ use cluster::queue::AttemptEnd;
 use machine::losses::LossReportFile;
 use machine::sys::Errno;
 use machine::sys::wait::{Event, reap_with_usage};
-use rustix::process::Signal;
 use tokio::signal::unix;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::signals::ParentSignals;
 use crate::record::{StartedProcess, TaskRecord};
 use crate::tree::{self, SIGTERM_GRACE_PERIOD};
 use crate::usage::ReapedUsage;
@@ -28,8 +28,8 @@ pub(super) struct Supervisor {
 
 /// The reason why the whole process tree must be terminated.
 enum StopReason {
-    /// The job's parent found that the time limit has passed or that a migrated process was lost.
-    TimeLimitOrProcessLost(AttemptEnd),
+    /// The time limit has passed, a migrated process was lost, or the machine is shutting down.
+    FoundByParent(AttemptEnd),
     /// The agent has requested the stop. It terminates the processes itself, but may die before it finishes.
     RequestedByAgent,
 }
@@ -49,23 +49,26 @@ impl Supervisor {
         &mut self,
         deadline: Option<Instant>,
         losses: LossReportFile,
-        signals: &mut mpsc::Receiver<Signal>,
+        signals: &mut ParentSignals,
     ) -> AttemptEnd {
         let mut exit = None;
         let stop = loop {
             let poll_at = Instant::now() + STOP_POLL_INTERVAL;
             tokio::select! {
                 end = &mut self.program_end => exit = Some(end),
-                Some(signal) = signals.recv() => tree::signal_as_root(&self.program, signal).await,
+                signal = signals.recv() => if let Some(signal) = signal {
+                    tree::signal_as_root(&self.program, signal).await;
+                },
                 () = sleep_until(deadline.map_or(poll_at, |deadline| deadline.min(poll_at))) => {}
             }
-            let stop = self.reason_to_stop(deadline, &losses);
+            let shutdown = signals.shutdown_end().await.map(StopReason::FoundByParent);
+            let stop = self.reason_to_stop(deadline, &losses).or(shutdown);
             if stop.is_some() || exit.is_some() {
                 break stop;
             }
         };
         match stop {
-            Some(StopReason::TimeLimitOrProcessLost(end)) => {
+            Some(StopReason::FoundByParent(end)) => {
                 tree::terminate(&self.program).await;
                 return end;
             }
@@ -75,14 +78,12 @@ impl Supervisor {
                     return end;
                 }
                 tree::kill_after(&self.program, SIGTERM_GRACE_PERIOD).await;
+                // A handler that saves its work may exit with 0, which the queue would count as a success.
+                return AttemptEnd::Signal(libc::SIGTERM);
             }
             None => {}
         }
-        let exit = match exit {
-            Some(exit) => exit,
-            None => (&mut self.program_end).await,
-        };
-        exit.unwrap_or_else(|_| AttemptEnd::Lost {
+        exit.and_then(Result::ok).unwrap_or_else(|| AttemptEnd::Lost {
             reason: "the job's parent could not wait for the program".into(),
         })
     }
@@ -117,7 +118,7 @@ impl Supervisor {
         }
         let lost = losses.first_reason().map(|reason| AttemptEnd::Lost { reason });
         let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
-        lost.or(is_late.then_some(AttemptEnd::TimeLimit)).map(StopReason::TimeLimitOrProcessLost)
+        lost.or(is_late.then_some(AttemptEnd::TimeLimit)).map(StopReason::FoundByParent)
     }
 }
 

@@ -13,6 +13,7 @@ use crate::launch::Launch;
 use crate::parent::starter::JobParent;
 use crate::prefetch::{PREFETCH_TIMEOUT, unclaim_command};
 use crate::record::{RecordLock, RecordState, TaskRecord};
+use crate::slurm;
 
 /// How a task is to be claimed.
 #[derive(Debug, Default)]
@@ -87,6 +88,9 @@ impl AttemptReconciler {
         let mut launch =
             Launch::for_attempt(&self.job, index, attempt, &self.agent_socket, &self.wardens_dir);
         launch.is_prefetched = is_prefetched;
+        if launch.setting.has_slurm_variables {
+            launch.setting.env.extend(slurm::variables(&self.job, index, attempt, &self.names));
+        }
         if self.is_remote_submission {
             launch.owner.groups = fetch_allowed_groups(launch.owner.uid, &launch.owner.groups).await?;
         }

@@ -73,7 +73,7 @@ fn assert_same_encoding(saved: &StoredLog) {
 fn assert_records_match_queue(dir: &Path, state: &State) {
     let records = TaskRecord::list(&dir.join("jobs"));
     assert_eq!(records.len(), 7);
-    for (task, record) in records {
+    for (task, record) in records.into_iter().filter(|(_, record)| !record.is_empty_marker()) {
         let (launch, job) = (record.read_launch().unwrap(), state.queue.job(task.job).unwrap());
         let expected = Launch::for_attempt(job, task.index, 0, &launch.agent, &launch.wardens);
         assert_eq!((launch.task, launch.submitted_unix_ms), (task, job.at_unix_ms));
@@ -88,7 +88,10 @@ fn assert_records_match_queue(dir: &Path, state: &State) {
 
 #[test]
 fn the_state_of_each_release_opens_whole_before_and_after_a_raise() {
-    for release in ["8a4a5a0", "162d9ef"] {
+    use StorageFormat::{V1, V2, V3};
+    for (release, from, to) in
+        [("8a4a5a0", V1, V2), ("162d9ef", V1, V2), ("162d9ef", V1, V3), ("9cd4b85a", V2, V3)]
+    {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = temp_dir.path();
         let archive = format!("{}/src/record/released/state-{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
@@ -98,18 +101,18 @@ fn the_state_of_each_release_opens_whole_before_and_after_a_raise() {
 
         let mut server = Server::open(dir);
         let released = server.raft.state().clone();
-        assert_eq!(released.format(), StorageFormat::V1);
+        assert_eq!(released.format(), from);
         assert_same_encoding(&server.saved);
         assert_records_match_queue(dir, &released);
 
         let supported_by = released.membership.nodes().keys().copied().collect();
-        server.commit([Command::RaiseFormat(Raise { format: StorageFormat::V2, supported_by })]);
+        server.commit([Command::RaiseFormat(Raise { format: to, supported_by })]);
         let mut server = server.restart(dir);
         // Enough entries for the log to be compacted.
         server.commit(vec![Command::Drain(drain::Command::Stop { node: server.id }); 1024]);
         let server = server.restart(dir);
         let snapshot = server.saved.snapshot.as_ref().unwrap();
-        assert_eq!(StorageFormat::of_encoded(&snapshot.state).unwrap(), StorageFormat::V2);
+        assert_eq!(StorageFormat::of_encoded(&snapshot.state).unwrap(), to);
 
         let raised = server.raft.state();
         assert!(raised.queue.jobs().eq(released.queue.jobs()));

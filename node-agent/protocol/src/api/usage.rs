@@ -26,6 +26,14 @@ pub struct RecordedUsage {
     pub migrations: u32,
 }
 
+impl RecordedUsage {
+    /// Returns whether the CPU time and the memory are known. The measurements of an attempt are lost with its home.
+    #[must_use]
+    pub fn is_measured(&self) -> bool {
+        self.cpu_ms > 0 || self.peak_memory_bytes > 0
+    }
+}
+
 /// Selects and groups the attempts for `homing report`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageQuery {

@@ -4,6 +4,9 @@ use cluster::queue::TaskId;
 use policy::balance::NodeNumber;
 use serde::{Deserialize, Serialize};
 use transport::ProcessId;
+use transport::wire::added;
+
+use crate::view::GuestSilence;
 
 /// The resource usage that a node reports for the accounting of jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +36,9 @@ pub struct TaskUsage {
     pub memory_bytes: Option<u64>,
     /// Nodes on which the task's processes run, busiest first.
     pub nodes: Vec<NodeNumber>,
+    /// A guest of the task that does not answer.
+    #[serde(default, with = "added")]
+    pub silent_guest: Option<(GuestSilence, NodeNumber)>,
 }
 
 /// Resource usage of one family during one stay on a guest.

@@ -40,6 +40,13 @@ impl Balancer {
         self.run_eviction(context);
     }
 
+    /// Closes the node until the agent exits, gossips that immediately, and starts evicting the guest processes.
+    pub(in crate::agent) fn close_for_shutdown(&mut self, context: &Context<'_>) {
+        self.admission_gate.is_shutting_down = true;
+        self.gossip_now(context);
+        self.run_eviction(context);
+    }
+
     /// Blocks or unblocks new guest processes. Those already here stay.
     ///
     /// # Errors

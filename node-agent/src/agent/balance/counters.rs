@@ -22,12 +22,16 @@ pub(super) struct SchedStats {
 
 impl SchedStats {
     pub(super) fn delta_since(self, before: SchedStats) -> SchedStats {
+        let run_ns = self.run_ns.saturating_sub(before.run_ns);
+        // On a busy node, a thread that mostly sleeps is often found waiting for a core. That does not make it CPU-bound.
+        let was_asleep = before.timeslices > 0 && !before.is_runnable;
+        let has_just_woken = was_asleep && run_ns < BRIEF_WAKEUP_CPU_NS;
         SchedStats {
-            run_ns: self.run_ns.saturating_sub(before.run_ns),
+            run_ns,
             wait_ns: self.wait_ns.saturating_sub(before.wait_ns),
             timeslices: self.timeslices.saturating_sub(before.timeslices),
             sleeps: self.sleeps.saturating_sub(before.sleeps),
-            is_runnable: self.is_runnable,
+            is_runnable: self.is_runnable && !has_just_woken,
         }
     }
 
@@ -198,6 +202,9 @@ const CPU_BOUND_SLEEPS_MAX: u64 = 3;
 /// count as CPU-bound.
 const CPU_NS_PER_ALLOWED_SLEEP: u64 = 2_000_000;
 
+/// A thread that was asleep at the last measurement must have run this long to count as CPU-bound for being runnable.
+const BRIEF_WAKEUP_CPU_NS: u64 = 2_000_000;
+
 /// Maximum number of threads per process that are measured individually.
 const MEASURED_THREADS_MAX: usize = 64;
 
@@ -256,6 +263,21 @@ mod tests {
             counters.activity_since(|_, _| SchedStats::default(), IoCalls::default(), 1.0).calls_per_s.round()
         };
         assert_eq!([0, 510].map(calls_per_s), [0.0, 500.0]);
+    }
+
+    #[test]
+    fn a_thread_that_has_just_woken_is_not_cpu_bound() {
+        let asleep = SchedStats { timeslices: 1, sleeps: 1, ..SchedStats::default() };
+        let woken = SchedStats { run_ns: 500_000, timeslices: 3, sleeps: 3, is_runnable: true, ..asleep };
+        let demand = |now: SchedStats, before: SchedStats| now.delta_since(before).demand(1.0);
+        assert!(demand(woken, asleep) < 0.01);
+        assert_eq!(demand(woken, woken), 1.0, "it still waits for a core at the next measurement");
+        assert_eq!(demand(woken, SchedStats::default()), 1.0, "it is new");
+        assert_eq!(
+            demand(SchedStats { run_ns: 10_000_000, ..woken }, asleep),
+            1.0,
+            "it has begun to compute"
+        );
     }
 
     #[test]

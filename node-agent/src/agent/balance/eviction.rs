@@ -1,7 +1,9 @@
 //! Evicts the processes on this node to nodes with spare capacity, or to their homes if there is none.
 //!
 //! A drain evicts guest processes and this node's own unpinned programs. When the owner reclaims the machine, guest
-//! processes get almost no CPU time until they have left.
+//! processes get almost no CPU time until they have left. A shutdown evicts only guest processes.
+
+use std::time::Duration;
 
 use cluster::membership::node_number;
 use machine::procfs;
@@ -11,10 +13,12 @@ use policy::balance::evict::{self, Evictee, Eviction};
 use policy::balance::{Cause, NodeLoad, NodeNumber};
 use policy::gossip::LoadEntry;
 use protocol::balance::{FamilyUsage, RebalanceRequest};
+use protocol::control::ToWarden;
 use rustix::process::{Pid, getpriority_process, setpriority_process};
 
 use super::{Balancer, Context};
 use crate::agent::programs::families::Families;
+use crate::agent::programs::warden_events::notify_wardens;
 
 impl Balancer {
     /// Migrates processes away, a few at a time, while this node is being drained or its owner has taken the machine
@@ -24,7 +28,12 @@ impl Balancer {
         let has_guests = context.programs.families.hosted().next().is_some();
         self.admission_gate.poll_owner(now, has_guests, |pid| context.programs.managed.get(pid).is_some());
         let Some(local_load) = self.measured_load(context) else { return };
+        let is_shutting_down = self.admission_gate.is_shutting_down;
+        if is_shutting_down {
+            self.hurry_eviction(now);
+        }
         let cause = match local_load.admission {
+            _ if is_shutting_down => Some(Cause::Drain),
             admission if admission.owner_active => Some(Cause::Owner),
             admission if admission.draining => Some(Cause::Drain),
             _ => None,
@@ -53,8 +62,10 @@ impl Balancer {
                 Some(_) => eviction.record_failure(number),
             }
         }
-        // Reclaiming the machine does not evict this node's own programs.
-        let must_leave = |usage: &&FamilyUsage| cause == Cause::Drain || usage.process.home != context.me.id;
+        // Reclaiming or shutting down the machine does not evict this node's own programs.
+        let must_leave = |usage: &&FamilyUsage| {
+            cause == Cause::Drain && !is_shutting_down || usage.process.home != context.me.id
+        };
         let may_leave = |usage: &&FamilyUsage| self.may_request_migration(context, &usage.process, cause);
         let leaving = usage.iter().filter(must_leave).filter(may_leave).map(|usage| Evictee {
             id: unique_family_id(usage),
@@ -68,9 +79,15 @@ impl Balancer {
                 evict::Action::Move { number, to } => {
                     let usage = usage.iter().find(|usage| unique_family_id(usage) == number).cloned();
                     let Some(usage) = usage else { continue };
+                    let is_own = usage.process.home == context.me.id;
+                    if !is_own {
+                        notify_wardens(
+                            context.programs.supervisor.family_warden_sockets(usage.process),
+                            &ToWarden::MustLeave,
+                        );
+                    }
                     // For its own processes this node knows the allowed targets; for a guest process, its home filters
                     // them.
-                    let is_own = usage.process.home == context.me.id;
                     let allowed =
                         nodes.iter().filter(|node| !is_own || context.may_run_on(&usage.process, node.node));
                     let targets = eviction_targets(allowed, Some(to), tunables.target_queries_max);
@@ -88,6 +105,16 @@ impl Balancer {
             }
         }
         self.eviction = Some((cause, eviction));
+    }
+
+    /// Shortens the delays between requests, because a shutdown waits only a few seconds. A home refuses a repeated
+    /// request for a family that is already migrating.
+    fn hurry_eviction(&mut self, now: Duration) {
+        self.expect_new_workers(now);
+        self.leaving_since.retain(|_, since| now < *since + SHUTDOWN_RETRY_INTERVAL);
+        for tracked in self.tracked_families.values_mut() {
+            tracked.retry_after = tracked.retry_after.min(now + SHUTDOWN_RETRY_INTERVAL);
+        }
     }
 }
 
@@ -128,6 +155,8 @@ fn unique_family_id(usage: &FamilyUsage) -> u64 {
     let NodeNumber(home) = node_number(usage.process.home);
     u64::from(home) << 32 | u64::from(usage.process.pid)
 }
+
+const SHUTDOWN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Nice value of guest processes while the machine's owner is using it, which gives them about 1/70 of a normal CPU
 /// share. No guest process has this value otherwise.

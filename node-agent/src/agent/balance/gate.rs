@@ -25,6 +25,8 @@ pub(super) struct AdmissionGate {
     reclaim_flag: PersistentFlag,
     /// Set if the node was draining in the last known replicated state.
     drain_flag: PersistentFlag,
+    /// Whether the machine is shutting down. Other nodes see that as a drain.
+    pub(super) is_shutting_down: bool,
 }
 
 impl AdmissionGate {
@@ -43,6 +45,7 @@ impl AdmissionGate {
             blocked_flag: PersistentFlag::load(dirs.node_flag_file("blocked")),
             reclaim_flag,
             drain_flag: PersistentFlag::load(dirs.node_flag_file("drained")),
+            is_shutting_down: false,
         }
     }
 
@@ -58,7 +61,7 @@ impl AdmissionGate {
     /// drain flag saved by the previous agent also counts.
     pub(super) fn admission_state(&self, is_draining: bool, is_current: bool) -> AdmissionState {
         AdmissionState {
-            draining: is_draining || self.drain_flag.is_set() && !is_current,
+            draining: is_draining || self.is_shutting_down || self.drain_flag.is_set() && !is_current,
             blocked_by_admin: !self.balancing_enabled || self.blocked_flag.is_set(),
             owner_active: self.owner_active,
         }

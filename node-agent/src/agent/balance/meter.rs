@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use machine::procfs;
 use transport::ProcessId;
 
 use super::counters::{
@@ -65,6 +66,17 @@ pub(super) struct FamilyToMeasure {
     /// When the family was last known to be idle, relative to the agent's start. CPU time that it has used since its
     /// counters were last read is attributed to the time after this.
     pub(super) idle_ended_at: Option<Duration>,
+}
+
+impl FamilyToMeasure {
+    /// Returns whether this is a young process at home that has started children, and will probably wait for them.
+    ///
+    /// Its start and its helper threads make it look busy on an overloaded node. It would then leave instead of a worker,
+    /// or drive the last worker from a home that soon falls idle. So only the CPU time that it gets counts as its demand.
+    fn is_starting_parent(&self, cpu_age_s: f64) -> bool {
+        let is_young_at_home = self.calls_per_s.is_none() && cpu_age_s < STARTING_PARENT_CPU_S;
+        is_young_at_home && matches!(self.pids[..], [pid] if !procfs::children(pid).is_empty())
+    }
 }
 
 /// Measures the CPU demand, call rate and memory of families. Keeps each family's previous sample, because all rates
@@ -144,7 +156,12 @@ impl FamilySample {
         };
         let FamilyCounters { threads, io_calls, mem_mib } = counters;
         let cpu_s_here: f64 = threads.values().map(|times| ns_to_seconds(times.run_ns)).sum();
-        let measurement = Measurement { cpu_age_s: reported.cpu_age_s + cpu_s_here, mem_mib, ..measurement };
+        let mut measurement =
+            Measurement { cpu_age_s: reported.cpu_age_s + cpu_s_here, mem_mib, ..measurement };
+        if measurement.demand > 0.0 && family.is_starting_parent(measurement.cpu_age_s) {
+            // Its CPU time so far went into its start.
+            (measurement.demand, measurement.cpu_demanded_s) = (0.0, cpu_s_here);
+        }
         FamilySample {
             sampled_at: now,
             counters_read_at: now,
@@ -198,6 +215,11 @@ impl FamilySample {
                 demand = demand.max(self.previous_node_demand);
             }
         }
+        let is_starting_parent = demand.max(self.measurement.demand) > 0.0
+            && family.is_starting_parent(self.measurement.cpu_age_s + ran_s);
+        if is_starting_parent {
+            demand = demand.min(ran_s / elapsed_s);
+        }
         // Take the first sample as it is, and smooth later ones. Also discard the history of a program's startup, with
         // its burst of calls.
         let has_started = self.measurement.cpu_age_s >= STARTUP_PHASE_CPU_S || family.calls_per_s.is_some();
@@ -206,7 +228,7 @@ impl FamilySample {
         let smooth = |old: f64, new: f64| old + weight * (new - old);
         let old = self.measurement;
         self.measurement = Measurement {
-            demand: smooth(old.demand, demand),
+            demand: if is_starting_parent { demand } else { smooth(old.demand, demand) },
             cpu_age_s: old.cpu_age_s + ran_s,
             cpu_demanded_s: old.cpu_demanded_s + demand * elapsed_s,
             mem_mib,
@@ -227,6 +249,9 @@ const MEASURABLE_AGE_MIN_S: f64 = 0.1;
 /// CPU-seconds after which a program is assumed to have finished starting up. Earlier samples are atypical, and are
 /// left out of its moving averages.
 const STARTUP_PHASE_CPU_S: f64 = 0.1;
+
+/// CPU-seconds after which a process that has children is measured like any other.
+const STARTING_PARENT_CPU_S: f64 = 0.5;
 
 /// Time after its arrival during which a guest process is assumed to demand at least what its previous node reported.
 const TRUST_REPORTED_DEMAND_FOR: Duration = Duration::from_secs(5);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use machine::mark::RunMark;
+use machine::procfs;
 use migration::leave::sharers::{HOME_SHARED_PAGES_MAX, WritableSharedMemory};
 
 use crate::agent::programs::ProcessRegistry;
@@ -48,6 +49,43 @@ impl Sharers {
     pub(super) fn is_tied_to_home(&self, pid: u32) -> bool {
         let members = self.groups.get(&pid).map_or(std::slice::from_ref(&pid), Vec::as_slice);
         !self.leaving_alone.contains(&pid) && members.iter().any(|pid| self.has_sharer_away(*pid))
+    }
+
+    /// Returns whether a process at home might take sharers along that are not in its group yet. Their load would count
+    /// as staying at home, so a migration that gains nothing would seem worthwhile.
+    pub(super) fn may_have_unlisted_sharers(&self, programs: &ProcessRegistry, pid: u32) -> bool {
+        let last_read = |pid: u32| programs.managed.last_reading(pid).map(|reading| &reading.process);
+        // The inspector relies on the last reading, which may be from before the pool was created.
+        let has_new_memory = |pid: u32| {
+            last_read(pid).is_none_or(|process| process.shmem_bytes == 0)
+                && procfs::process(pid).is_some_and(|process| process.shmem_bytes > 0)
+        };
+        let parent_of = |pid: u32| last_read(pid).map(|process| process.parent);
+        let possible = self.possible_sharers(pid, programs.pids_at_home(), parent_of);
+        possible
+            .into_iter()
+            .any(|pid| !programs.inspector.is_memory_sharing_known(pid) || has_new_memory(pid))
+    }
+
+    /// Returns the processes whose inspection can change what migrates with `pid`. If it takes shared memory along, those
+    /// are the members of its group, and their parents, children and siblings.
+    fn possible_sharers(
+        &self,
+        pid: u32,
+        mut at_home: Vec<u32>,
+        parent_of: impl Fn(u32) -> Option<u32>,
+    ) -> Vec<u32> {
+        if self.leaving_alone.contains(&pid) {
+            return Vec::new();
+        }
+        if !self.memory_by_pid.contains_key(&pid) {
+            return vec![pid];
+        }
+        let with_parent = |pid: u32| std::iter::once(pid).chain(parent_of(pid));
+        let members = self.groups.get(&pid).map_or(std::slice::from_ref(&pid), Vec::as_slice);
+        let members_and_parents: HashSet<u32> = members.iter().copied().flat_map(with_parent).collect();
+        at_home.retain(|other| with_parent(*other).any(|pid| members_and_parents.contains(&pid)));
+        at_home
     }
 
     /// `connected` lists the processes that share memory with others at home, directly or transitively.
@@ -96,6 +134,22 @@ mod tests {
         assert_eq!(all.leaving_alone, HashSet::from([1, 2]));
         assert_eq!(all.groups, BTreeMap::from([(3, vec![3, 4]), (5, vec![5, 6])]));
         assert!((1..=7).all(|pid| !all.is_tied_to_home(pid)));
+    }
+
+    #[test]
+    fn a_partly_inspected_pool_waits_for_its_other_processes() {
+        // Process 2 has the workers 3, 4 and 5. Process 9 is unrelated.
+        let parents = HashMap::from([(2, 1), (3, 2), (4, 2), (5, 2), (9, 8)]);
+        let awaited = |inspected: &[u32], pages: u64, pid: u32| {
+            let mut all = sharers(&inspected.iter().map(|pid| (*pid, 7, pages)).collect::<Vec<_>>());
+            all.sort(vec![inspected.to_vec()], &HashSet::new(), |_| true);
+            all.possible_sharers(pid, vec![2, 3, 4, 5, 9], |pid| parents.get(&pid).copied())
+        };
+        for inspected in [vec![2], vec![3], vec![2, 3], vec![3, 4]] {
+            assert_eq!(awaited(&inspected, 65, inspected[0]), [2, 3, 4, 5], "{inspected:?}");
+        }
+        assert_eq!(awaited(&[2, 3], 65, 9), [9]);
+        assert!(awaited(&[2, 3], 64, 3).is_empty(), "a worker that leaves alone need not wait");
     }
 
     #[test]

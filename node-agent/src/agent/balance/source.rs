@@ -27,7 +27,16 @@ impl Balancer {
             }
             let best = self.most_beneficial_request(context);
             let Some(request) = best.or_else(|| self.request_for_new_program(context)) else { return };
-            self.submit_request(context, request);
+            let process = request.usage.process;
+            // Only the chosen process is checked, because this reads `/proc`.
+            let is_premature = request.cause != Cause::Memory
+                && process.home == context.me.id
+                && self.sharers.may_have_unlisted_sharers(context.programs, process.pid);
+            if is_premature {
+                self.tracked_family(process).retry_after = context.now + UNLISTED_SHARERS_BACKOFF;
+            } else {
+                self.submit_request(context, request);
+            }
         }
     }
 
@@ -200,3 +209,6 @@ const MOVE_REQUESTS_PER_PASS_MAX: usize = 64;
 /// Delay before this node again requests a migration for a family whose last request was refused, so that other
 /// families get their turn.
 const MOVE_REFUSED_BACKOFF: Duration = Duration::from_secs(2);
+
+/// Delay before a process whose sharers are still being inspected is considered again.
+const UNLISTED_SHARERS_BACKOFF: Duration = Duration::from_millis(100);

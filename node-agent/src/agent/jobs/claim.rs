@@ -23,7 +23,7 @@ impl Jobs {
     /// same task, the queue assigns it to the first.
     pub(super) fn claim_tasks(&mut self, context: &Context<'_>, state: Arc<ClusterState>) {
         let state = self.state_for_scheduling(state);
-        if state.queue.unfinished_jobs().all(|job| job.waiting_count() == 0) {
+        if self.is_shutting_down || state.queue.unfinished_jobs().all(|job| job.waiting_count() == 0) {
             return;
         }
         let is_unavailable = |local: &LocalTask| local.is_busy_or_failed() && !local.is_prefetched();

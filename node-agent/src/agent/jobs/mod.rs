@@ -29,6 +29,7 @@ use jobs::prefetch::ShortTaskStreak;
 use jobs::quota::DiskQuota;
 use jobs::reconcile::{AttemptReconciler, ClaimRequest, ReconcileError};
 use jobs::record::{StartedProcess, TaskRecord};
+use jobs::slurm::HomeNames;
 use jobs::step::{AttemptAction, DesiredState, next_action};
 use machine::{cgroup, losses};
 use protocol::peer::NodeLoadSample;
@@ -72,6 +73,7 @@ pub(super) struct Jobs {
     records_dir: PathBuf,
     options: AgentOptions,
     me: Member,
+    names: Arc<HomeNames>,
     /// Handle for reading the replicated queue and proposing changes to it.
     raft: ClusterHandle,
     /// Channel on which background tasks send their results to the agent's event loop.
@@ -84,6 +86,8 @@ pub(super) struct Jobs {
     unsent_ends: Vec<EndReport>,
     short_tasks: ShortTaskStreak,
     uptime_s: u64,
+    /// Whether the machine is shutting down, so that no further task may start here.
+    pub(super) is_shutting_down: bool,
     pending_submissions: PendingSubmissions,
     pub(super) usage: JobUsage,
     meters: AttemptMeters,
@@ -151,6 +155,7 @@ impl Jobs {
         options: &AgentOptions,
         handle: &ClusterHandle,
         me: &Member,
+        cluster_name: &str,
         events: mpsc::Sender<Event>,
     ) -> Jobs {
         settings::keep_devices_declared(handle.clone(), me.id, options.devices.clone(), events.clone());
@@ -158,6 +163,7 @@ impl Jobs {
             records_dir: options.dirs.jobs_dir(),
             options: options.clone(),
             me: me.clone(),
+            names: Arc::new(HomeNames { cluster: cluster_name.to_owned(), node: me.name.clone() }),
             raft: handle.clone(),
             events,
             replica_freshness: freshness::watch_freshness(handle.clone(), me.clone()),
@@ -166,6 +172,7 @@ impl Jobs {
             unsent_ends: Vec::new(),
             short_tasks: ShortTaskStreak::default(),
             uptime_s: 0,
+            is_shutting_down: false,
             pending_submissions: PendingSubmissions::default(),
             usage: JobUsage::default(),
             meters: AttemptMeters::load(options.dirs.run_dir.join("job-usage")),
@@ -237,6 +244,8 @@ impl Jobs {
         self.recheck_task_records(unchanged);
         self.reconcile(context);
         cgroup::remove_empty_cgroups(&self.options.dirs.wardens_dir());
+        // The copy of a finished job no longer counts towards its user's share of the queue.
+        jobs::script::remove_unused_copies(&self.options.dirs.wardens_dir(), &self.cluster_state().queue);
         self.enforce_disk_quota(turn == 0);
         if turn == 0 {
             losses::remove_stale(&self.options.dirs.wardens_dir());
@@ -293,6 +302,7 @@ impl Jobs {
             desired_state: desired,
             record: TaskRecord::for_attempt(&self.records_dir, task, attempt),
             node: self.me.id,
+            names: Arc::clone(&self.names),
             starter: self.starter.clone(),
             agent_socket: self.options.agent_socket.clone(),
             wardens_dir: self.options.dirs.wardens_dir(),

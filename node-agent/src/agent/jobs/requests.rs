@@ -179,7 +179,7 @@ impl Jobs {
     }
 }
 
-/// Resolves a job ID, task ID or name to the job and, for a task, its index. Names refer to the caller's own jobs.
+/// Resolves a job ID, task ID, task number or name to the job and, for a task, its index. Names refer to the caller's own jobs.
 pub(super) fn find_job_in(
     queue: &Queue,
     caller: Caller,
@@ -189,9 +189,10 @@ pub(super) fn find_job_in(
         let failure = Failure::new(ExitCode::NotFound, format!("cannot find job {text}"), reason);
         failure.with_advice("list the jobs: homing jobs --all")
     };
-    let (number, index) = match text.parse::<TaskId>() {
-        Ok(TaskId { job, index }) => (Some(job), Some(index)),
-        Err(()) => (text.parse().ok(), None),
+    let task = text.parse::<TaskId>().ok().or_else(|| queue.array_task_by_number(text.parse().ok()?));
+    let (number, index) = match task {
+        Some(TaskId { job, index }) => (Some(job), Some(index)),
+        None => (text.parse().ok(), None),
     };
     let (job, reason_if_missing) = match number {
         Some(id) if queue.was_job_id_issued(id) => {

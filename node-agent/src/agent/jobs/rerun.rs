@@ -53,6 +53,9 @@ pub(super) fn describe(job: &Job, index: Option<u32>, only_failed: bool) -> Resu
         };
         spec.array = Some(subset.map_err(|error| refuse(&error))?);
     }
+    if let Some(script) = &mut spec.script {
+        script.may_be_temporary = false;
+    }
     // Two unfinished jobs cannot share a name.
     spec.name.take_if(|_| !job.is_finished());
     // The dependencies may have failed or been evicted since, and either would refuse the new job.

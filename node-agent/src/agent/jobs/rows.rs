@@ -114,7 +114,14 @@ impl<'a> JobRowBuilder<'a> {
         let note = Some(self.status_note(subject, may_read)).filter(|note| !note.is_empty());
         // The reason can contain the owner's file names.
         let obstacle = self.migration_obstacle(job).filter(|_| may_read && end.is_none());
-        let notes = note.into_iter().chain(obstacle).chain(usage_notes(job, &usage));
+        let silence = usage.iter().filter_map(|usage| usage.silent_guest).min();
+        let silence = silence.map(|(silence, guest)| silence.describe(&peers.name_of_number(guest)));
+        let notes = silence
+            .into_iter()
+            .chain(note)
+            .chain(stored_script_note(subject))
+            .chain(obstacle)
+            .chain(usage_notes(job, &usage));
         let busiest = nodes.first().filter(|_| usage.first().is_some_and(|usage| usage.processes > 1));
         let location = |(home, pid)| busiest.cloned().unwrap_or_else(|| self.node_of_process(home, pid));
         let counted = if task_index.is_none() && end.is_none() { self.job_for_counting(job) } else { job };
@@ -258,6 +265,15 @@ pub(super) fn job_or_task_label(job: &Job, index: Option<u32>) -> String {
 fn task_range(job: &Job, task_index: Option<u32>) -> RangeInclusive<TaskId> {
     let task = |index| TaskId { job: job.id, index };
     task(task_index.unwrap_or(0))..=task(task_index.unwrap_or(u32::MAX))
+}
+
+fn stored_script_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>) -> Option<String> {
+    let note = "started from the stored script, because its file was changed or missing";
+    match (task_index, job.stored_script_task_count()) {
+        (Some(_), _) => task?.has_used_stored_script.then(|| note.to_owned()),
+        (None, 0) => None,
+        (None, count) => Some(format!("{count} of {} tasks {note}", job.task_count())),
+    }
 }
 
 fn usage_notes(job: &Job, usage: &[&TaskUsage]) -> impl Iterator<Item = String> {

@@ -9,6 +9,7 @@ use machine::mark::RunMark;
 use machine::procfs;
 use policy::balance::NodeNumber;
 use protocol::peer::TaskUsage;
+use protocol::view::GuestSilence;
 use transport::NodeId;
 
 use super::{Context, Jobs};
@@ -72,6 +73,7 @@ impl JobUsage {
                 cpu_ms: home_ms.saturating_add(programs.runs.get(*mark).map_or(0, |run| run.away_cpu_ms)),
                 memory_bytes: home_bytes.map(|bytes| away.total_bytes_with_home(bytes)),
                 nodes: busiest_nodes(programs, peers, pids),
+                silent_guest: pids.iter().filter_map(|pid| silent_guest(programs, peers, *pid)).min(),
             });
             match assess_mobility(programs, pids, balancing_enabled).filter(|_| !attempt.is_over) {
                 Some(Mobility::Immobile(reason)) if away.pids.is_empty() => {
@@ -100,6 +102,12 @@ impl JobUsage {
         }
         ticks.saturating_sub(attempt.earlier_reaped_ticks)
     }
+}
+
+/// Returns the guest of a process if it does not answer.
+fn silent_guest(programs: &ProcessRegistry, peers: &Peers, pid: u32) -> Option<(GuestSilence, NodeNumber)> {
+    let status = &programs.families.by_home_pid(pid)?.status;
+    Some((status.guest_silence?, node_number(peers.id_of(&status.at).ok()?)))
 }
 
 /// Returns a process's proportional set size (PSS) at home, or `None` for a large forked process whose sharing with its

@@ -81,6 +81,6 @@ impl ActiveMoves {
         if to == home {
             programs.check_may_return_home(process)?;
         }
-        Ok(Some(MoveCommand { pid, home, from, to, sharing, dry_run: request.dry_run }))
+        Ok(Some(MoveCommand { pid, home, from, to, sharing, dry_run: request.dry_run, is_automatic: false }))
     }
 }

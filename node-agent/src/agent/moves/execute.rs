@@ -107,8 +107,9 @@ impl Agent {
         reply: Option<ReplySender>,
         reason: Option<String>,
     ) {
+        let order = MoveCommand { is_automatic: reason.is_some(), ..order };
         if !order.dry_run {
-            if reason.is_none() {
+            if !order.is_automatic {
                 self.programs.managed.manage(process);
             }
             if let Some(reply) = &reply {

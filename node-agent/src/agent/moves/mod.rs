@@ -152,6 +152,7 @@ mod tests {
             to: "b".into(),
             sharing: protocol::control::Sharing::Together,
             dry_run: false,
+            is_automatic: false,
         };
         let first = ProcessId { home: transport::NodeId([1; 32]), pid: 7, start_ticks: 1 };
         let origin = MoveDetails {

@@ -12,6 +12,7 @@ use std::{fs, io};
 use jobs::record::StartedProcess;
 use machine::mark::RunMark;
 use machine::procfs::{self, Process};
+use machine::runs::LossPolicy;
 use wardens::confined;
 
 use super::ProcessRegistry;
@@ -82,6 +83,7 @@ impl ProcessRegistry {
         &mut self,
         process: &Process,
         is_alone: bool,
+        on_loss: LossPolicy,
     ) -> io::Result<(RunMark, Option<ManagementLimit>)> {
         let (mark, uid) = (RunMark::new(process.pid, process.start_ticks), process.uids[0]);
         let outer =
@@ -93,7 +95,12 @@ impl ProcessRegistry {
             limit.or_else(|| (!self.runs.has_capacity_for(uid)).then_some(ManagementLimit::RunsPerUser));
         if limit.is_none() {
             self.runs.get_or_insert(mark, Run::new(uid, procfs::now_ticks()));
-            self.runs.update(mark, |run| (run.is_alone, run.outer) = (is_alone, run.outer.or(outer)));
+            self.runs.update(mark, |run| {
+                (run.is_alone, run.outer) = (is_alone, run.outer.or(outer));
+                // The first process of a run may execute `homing run` again.
+                run.on_loss.fails_fast |= on_loss.fails_fast;
+                run.on_loss.stderr = on_loss.stderr;
+            });
             self.managed.manage_in_run(process, Some(mark));
         } else if self.runs.get(mark).is_none() {
             self.managed.manage(process);

@@ -188,8 +188,9 @@ impl Families {
     /// Records that the family whose first process is `first` came home without a request from this agent.
     pub(in crate::agent) fn record_homecoming(&mut self, first: u32) {
         let families = self.with_home_warden_mut().filter(|family| family.status.process.pid == first);
-        for Family { status, .. } in families {
-            (status.at, status.moving) = (status.home_name.clone(), false);
+        for family in families {
+            (family.status.at, family.status.moving) = (family.status.home_name.clone(), false);
+            family.on_migration_ended(Instant::now());
         }
     }
 

@@ -50,7 +50,14 @@ impl ProcessInspector {
     /// home.
     pub(in crate::agent) fn tick(&mut self, at_home: &HashMap<u32, &Process>) {
         let finished = self.pending_by_uid.values_mut().flat_map(BackgroundMeasurement::take_results);
-        self.inspections.extend(finished.map(|inspection| (inspection.process.pid, inspection)));
+        for mut inspection in finished {
+            // A deputy frees its pages gradually, so those that shared them are inspected until their share has settled.
+            let (pid, shared_bytes) = (inspection.process.pid, inspection.memory.shared_bytes);
+            let earlier_bytes = self.inspections.get(&pid).map_or(0, |earlier| earlier.memory.shared_bytes);
+            inspection.is_outdated = inspection.process.non_file_bytes() >= SHARED_BYTES_MIN
+                && shared_bytes.min(shared_bytes.abs_diff(earlier_bytes)) >= UNSETTLED_BYTES_MIN;
+            self.inspections.insert(pid, inspection);
+        }
         let is_same = |known: &Process| {
             let now = at_home.get(&known.pid);
             now.is_some_and(|now| (now.start_ticks, &now.comm) == (known.start_ticks, &known.comm))
@@ -232,6 +239,9 @@ const REFUSAL_TTL: Duration = Duration::from_secs(300);
 
 /// Amounts of shared memory below this are negligible in memory totals.
 const SHARED_BYTES_MIN: u64 = 4 << 20;
+
+/// A change of a large process's shared memory by this much may still be in progress.
+const UNSETTLED_BYTES_MIN: u64 = 128 << 10;
 
 const INSPECTIONS_PER_BATCH_MAX: usize = 64;
 

@@ -9,6 +9,7 @@ use std::time::Instant;
 use machine::config::ConfigError;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::Process;
+use machine::runs::RUNS_DIR_NAME;
 use ports::users::is_human_uid;
 use protocol::control::{MoveReport, ProcessStatus, WardenRole, WardenStatus};
 use transport::{KeyHash, ProcessId};
@@ -32,6 +33,7 @@ pub(super) mod descendants;
 pub(super) mod families;
 mod family_table;
 pub(super) mod inspection;
+pub(super) mod low_memory;
 pub(super) mod managed;
 mod pins;
 pub(super) mod runs;
@@ -60,7 +62,7 @@ impl ProcessRegistry {
     pub(super) fn load(supervisor: WardenSupervisor, run_dir: &Path) -> Result<ProcessRegistry, ConfigError> {
         Ok(ProcessRegistry {
             managed: ManagedProcesses::load(run_dir.join("care.json"))?,
-            runs: Runs::load(run_dir.join("runs"))?,
+            runs: Runs::load(run_dir.join(RUNS_DIR_NAME))?,
             proc_scanner: ProcScanner::default(),
             inspector: ProcessInspector::default(),
             away_usage: AwayUsageLedger::default(),
@@ -116,7 +118,9 @@ impl ProcessRegistry {
         let process = &self.managed.last_reading(pid)?.process;
         let privilege = process.extra_privileges().filter(|_| !self.supervisor.allow_root);
         let inspected = || self.inspector.obstacle(pid, |tracer| self.families.is_home_warden(tracer));
-        privilege.map(str::to_owned).or_else(inspected).filter(|_| self.families.by_home_pid(pid).is_none())
+        let of_node = || self.supervisor.self_test.get().outgoing.map(|reason| reason.text);
+        let obstacle = privilege.map(str::to_owned).or_else(of_node).or_else(inspected);
+        obstacle.filter(|_| self.families.by_home_pid(pid).is_none())
     }
 
     /// Finds a process of this node that the caller may migrate. `name_of_node` returns the name of the node that runs
@@ -214,6 +218,7 @@ impl ProcessRegistry {
             effects: 0,
             refused_calls: Vec::new(),
             is_in_contact: None,
+            guest_silence: None,
             home_shared: Vec::new(),
             remote_access_percent: 0,
             cached_calls: 0,

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use cluster::queue::TaskId;
 use ipc_home::confinement::ConfinementPolicy;
 use machine::config::{self, ConfigError};
 use machine::mark::RunMark;
+use machine::runs::{LossPolicy, RUN_NESTING_MAX, run_file};
 use serde::{Deserialize, Serialize};
 
 /// The runs of this node. Each is saved in a file in the run directory, so that it survives a restart of the agent.
@@ -20,7 +21,7 @@ pub(in crate::agent) struct Runs {
     runs: BTreeMap<RunMark, Run>,
 }
 
-/// The settings that apply to all processes of a run.
+/// The settings that apply to all processes of a run. Wardens [read](machine::runs) some of them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(in crate::agent) struct Run {
@@ -33,6 +34,7 @@ pub(in crate::agent) struct Run {
     /// The enclosing run, if this one was started by a process of another run.
     pub(in crate::agent) outer: Option<RunMark>,
     pub(in crate::agent) attempt: Option<Attempt>,
+    pub(in crate::agent) on_loss: LossPolicy,
     /// Profile name and directory, if the run is confined.
     confinement: Option<(String, Vec<u8>)>,
     /// CPU time that the run's processes have used at guests.
@@ -173,10 +175,6 @@ impl Runs {
     }
 }
 
-fn run_file(dir: &Path, mark: RunMark) -> PathBuf {
-    dir.join(format!("{mark}.json"))
-}
-
 /// Maximum number of runs per user, not counting jobs. Twice the limit on processes leaves space for runs that have
 /// just ended.
 const RUNS_PER_USER_MAX: usize = 2 * super::managed::PROCESSES_PER_USER_MAX;
@@ -184,10 +182,6 @@ const RUNS_PER_USER_MAX: usize = 2 * super::managed::PROCESSES_PER_USER_MAX;
 /// How long a run without processes is remembered. A scan of `/proc` can miss a daemon that is forking at that moment,
 /// so a few more scans are allowed.
 const EMPTY_RUN_TTL: Duration = Duration::from_secs(3);
-
-/// Maximum nesting depth of runs. Any process can claim to belong to any run of its user, so the chain of enclosing
-/// runs could be a cycle.
-const RUN_NESTING_MAX: usize = 16;
 
 #[cfg(test)]
 mod tests {

@@ -281,7 +281,7 @@ impl Agent {
 }
 
 /// Sends a message to each of these wardens in the background. Failures are only logged.
-fn notify_wardens(sockets: Vec<PathBuf>, message: &ToWarden) {
+pub(in crate::agent) fn notify_wardens(sockets: Vec<PathBuf>, message: &ToWarden) {
     for socket in sockets {
         let message = message.clone();
         tokio::spawn(async move {

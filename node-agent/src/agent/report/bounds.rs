@@ -122,7 +122,7 @@ mod tests {
     use cluster::queue::TaskId;
     use policy::balance::NodeNumber;
     use protocol::peer::{BodySample, GuestUsage, NodeLoadSample, TaskUsage};
-    use protocol::view::{EventLevel, FlowKind, ProcessDetails, ProcessState};
+    use protocol::view::{EventLevel, FlowKind, GuestSilence, ProcessDetails, ProcessState};
     use transport::wire::extensible;
     use transport::{NodeId, ProcessId, wire};
 
@@ -133,6 +133,7 @@ mod tests {
     fn largest_possible_report_fits_the_wire_limits() {
         let long = || "€".repeat(20_000);
         let first = || ProcessRef { home: long(), pid: u32::MAX };
+        let silence = GuestSilence { remaining_s: u64::MAX, silent_s: u64::MAX };
         let process = Process {
             pid: u32::MAX,
             command: long(),
@@ -158,6 +159,7 @@ mod tests {
             confinement: None,
             call_wait_percent: Some(1.0),
             is_in_contact: true,
+            guest_silence: Some(silence),
             cached_calls: u64::MAX,
         };
         let family = ProcessId { home: NodeId([255; 32]), pid: u32::MAX, start_ticks: u64::MAX };
@@ -203,6 +205,7 @@ mod tests {
             cpu_ms: u64::MAX,
             memory_bytes: Some(u64::MAX),
             nodes: vec![NodeNumber(u32::MAX); 100],
+            silent_guest: Some((silence, NodeNumber(u32::MAX))),
         };
         let stay = GuestUsage { family, warden: u32::MAX, cpu_ms: u64::MAX, memory_bytes: Some(u64::MAX) };
         let accounting = UsageReport {

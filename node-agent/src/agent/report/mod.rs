@@ -7,7 +7,7 @@ use machine::accounts::user_name;
 use machine::procfs;
 use machine::sys::clock;
 use protocol::peer::{BodySample, NodeLoadSample, Report};
-use protocol::view::{ClosedReason, Flow, FlowKind, LoggedEvent, Process, ProcessState};
+use protocol::view::{ClosedReason, Flow, FlowKind, GuestSilence, LoggedEvent, Process, ProcessState};
 
 use super::moves::ActiveMoves;
 use super::peers::Peers;
@@ -94,6 +94,7 @@ impl NodeStatusReporter {
                 state: process.state,
                 epoch: process.epoch,
                 is_in_contact: process.is_in_contact,
+                guest_silence: process.guest_silence,
             } = locate_process(programs, moves, process.pid);
         }
         let (now, old) =
@@ -117,7 +118,7 @@ impl NodeStatusReporter {
         let reading = programs.managed.last_reading(pid);
         let reading = reading.map(|last| (last.process.clone(), last.read_at, last.has_changed()));
         let (process, read_at, has_changed) = reading.or_else(|| Some((procfs::process(pid)?, now, true)))?;
-        let ProcessLocation { node_name: at, state, epoch, is_in_contact } =
+        let ProcessLocation { node_name: at, state, epoch, is_in_contact, guest_silence } =
             locate_process(programs, moves, pid);
         let family = programs.families.by_home_pid(pid).filter(|family| family.status.process.pid == pid);
         let calls = family.map(|family| (family.calls_per_s, family.call_bytes_per_s));
@@ -150,6 +151,7 @@ impl NodeStatusReporter {
             confinement: None,
             call_wait_percent: None,
             is_in_contact,
+            guest_silence,
         })
     }
 
@@ -212,6 +214,7 @@ fn locate_process(programs: &ProcessRegistry, moves: &ActiveMoves, pid: u32) -> 
         state,
         epoch: family.map_or(0, |family| family.status.epoch.0),
         is_in_contact,
+        guest_silence: family.and_then(|family| family.status.guest_silence),
     }
 }
 
@@ -232,4 +235,5 @@ struct ProcessLocation {
     /// The family's epoch, or 0 if the process is at home.
     epoch: u64,
     is_in_contact: bool,
+    guest_silence: Option<GuestSilence>,
 }

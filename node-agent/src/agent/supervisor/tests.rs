@@ -27,6 +27,7 @@ fn supervisor_with_script(dir: &Path, script: &str) -> WardenSupervisor {
         node_id: NodeId([1; 32]),
         allow_root: false,
         has_file_cache: true,
+        runs_fail_fast: false,
         lease_s: 120,
         withheld_resources: WithheldResources::default(),
         family_memory_limit: 1 << 30,
@@ -74,11 +75,21 @@ async fn hung_warden_is_killed_at_the_deadline() {
     let dir = tempfile::tempdir().unwrap();
     let supervisor = supervisor_with_script(dir.path(), "echo $$ >$0.pid; exec sleep 100");
     let short_deadline = || Instant::now() + Duration::from_millis(300);
-    assert!(matches!(
-        supervisor.start_guest_warden(&offer(), short_deadline()).await,
-        Err(WardenError::Timeout)
-    ));
-    let pid = fs::read_to_string(dir.path().join("homing.pid")).unwrap();
+    // This blocks the runtime, so that the warden cannot be killed before it has written its PID.
+    let read_pid = async {
+        let deadline = deadline();
+        loop {
+            let pid = fs::read_to_string(dir.path().join("homing.pid")).unwrap_or_default();
+            if pid.ends_with('\n') {
+                break pid;
+            }
+            assert!(Instant::now() < deadline, "the warden never started");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    };
+    let offer = offer();
+    let (started, pid) = tokio::join!(supervisor.start_guest_warden(&offer, short_deadline()), read_pid);
+    assert!(matches!(started, Err(WardenError::Timeout)));
     assert!(!Path::new("/proc").join(pid.trim()).exists(), "the hung warden should have been killed");
     assert!(matches!(
         supervisor.connect_home_warden(7, 5, short_deadline()).await,

@@ -102,7 +102,7 @@ async fn other_requests_are_neither_accepted_from_a_node_nor_wrapped() {
     for request in [
         Request::View { all: true },
         Request::Reclaim,
-        Request::Register { alone: false },
+        Request::Register { alone: false, fail_fast: None, stderr: None },
         Request::Job(JobRequest::SubmissionId),
         at_alpha(Request::PrivateDetails),
     ] {

@@ -28,7 +28,7 @@ async fn every_request_follows_the_permission_table() {
         let requests = [
             (Action::Migrate, Request::Move(MoveRequest { pid, to, dry_run: true, wait: true })),
             (Action::Migrate, Request::Why { pid, node: None }),
-            (Action::Migrate, Request::Register { alone: false }),
+            (Action::Migrate, Request::Register { alone: false, fail_fast: None, stderr: None }),
             (Action::Migrate, Request::Confine(ipc_home::confinement::Profile::Compute)),
             (Action::Migrate, Request::Pin { pid, pinned: true }),
             (Action::Administer, Request::Leave),

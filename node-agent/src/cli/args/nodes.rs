@@ -46,6 +46,9 @@ pub struct AgentArgs {
     /// 80 % of this time, with no externally visible effects
     #[arg(long, value_name = "SECONDS", default_value_t = config::DEFAULT_LEASE_S, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     pub lease: u32,
+    /// Make --fail-fast the default of `homing run` on this node
+    #[arg(long)]
+    pub fail_fast: bool,
     /// CPU features not to offer to guest processes, named as in /proc/cpuinfo, such as avx2,avx512f
     #[arg(long, value_name = "FLAGS", value_delimiter = ',')]
     pub without_cpu: Vec<String>,

@@ -30,6 +30,12 @@ pub struct RunArgs {
     /// Manage this one process only, not the processes that it starts
     #[arg(long)]
     pub alone: bool,
+    /// End all processes of the run with status 75 as soon as one of them is lost [default: the agent's setting]
+    #[arg(long, overrides_with = "no_fail_fast")]
+    pub fail_fast: bool,
+    /// Let the rest of the run continue when a process is lost, even if the agent has --fail-fast
+    #[arg(long)]
+    pub no_fail_fast: bool,
     /// The program and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "CMD")]
     pub command: Vec<OsString>,

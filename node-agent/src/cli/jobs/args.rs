@@ -180,6 +180,9 @@ pub struct RerunArgs {
     /// Run only the tasks that failed, were lost or were cancelled
     #[arg(long)]
     pub failed: bool,
+    /// Run the job's script as it is now, instead of the text that was submitted
+    #[arg(long)]
+    pub current_script: bool,
     /// Wait for the new job to finish, and exit with its status
     #[arg(long)]
     pub wait: bool,

@@ -66,20 +66,24 @@ async fn show_task(
         }
     }
     let first = if args.last || args.tail.is_some() { last } else { 0 };
-    show_attempts(common, agent, row, first..=last, offsets, args.follow).await?;
+    let incomplete = show_attempts(common, agent, row, first..=last, offsets, args.follow).await?;
     let latest = if args.follow && row.code.is_none() { agent.find_job(&row.id).await.ok() } else { None };
     let JobRow { id, state, note, .. } = latest.as_ref().unwrap_or(row);
     if state == "lost" {
         print_status(common, &format!("job {id} was lost, so output may be missing: {note}"));
     }
-    Ok(())
+    incomplete.map_or(Ok(()), Err)
 }
 
 /// Shows what a task writes from now on.
 pub(super) async fn follow_new_output(common: &CommonArgs, row: &JobRow) -> Result<(), Failure> {
     let mut agent = RetryingClient::new(common).await?;
     let last = last_attempt(&mut agent, row).await?;
-    show_attempts(common, &mut agent, row, last..=last, [u64::MAX; 2], true).await
+    let incomplete = show_attempts(common, &mut agent, row, last..=last, [u64::MAX; 2], true).await?;
+    if let Some(failure) = incomplete {
+        warn(common, &failure);
+    }
+    Ok(())
 }
 
 /// Returns the number of a task's last attempt that has started. Each retry of a task is a new attempt.
@@ -88,7 +92,8 @@ async fn last_attempt(agent: &mut RetryingClient<'_>, row: &JobRow) -> Result<u3
 }
 
 /// Prints the output of `attempts`, starting at `offsets` in the streams of the first one. With `follow`, also
-/// prints what the last attempt still writes, and the output of later attempts.
+/// prints what the last attempt still writes, and the output of later attempts. Returns why the output is
+/// incomplete, if the home could not store all of it.
 async fn show_attempts(
     common: &CommonArgs,
     agent: &mut RetryingClient<'_>,
@@ -96,15 +101,15 @@ async fn show_attempts(
     attempts: RangeInclusive<u32>,
     mut offsets: [u64; 2],
     follow: bool,
-) -> Result<(), Failure> {
+) -> Result<Option<Failure>, Failure> {
     let (mut attempt, last) = attempts.into_inner();
-    let mut missing = None;
+    let (mut missing, mut dropped_bytes) = (None, 0);
     loop {
         let should_note_redirect = attempt == last;
         let reader =
             |stream, offset| OutputReader { should_note_redirect, ..OutputReader::new(row, stream, offset) };
-        let readers = [reader(Stream::Out, offsets[0]), reader(Stream::Err, offsets[1])];
-        let is_retried = match show_attempt(common, agent, readers, attempt, follow).await {
+        let mut readers = [reader(Stream::Out, offsets[0]), reader(Stream::Err, offsets[1])];
+        let is_retried = match show_attempt(common, agent, &mut readers, attempt, follow).await {
             // The output or the home of an earlier attempt may be gone, which must not hide the later ones.
             Err(failure) if matches!(failure.code, ExitCode::NotFound | ExitCode::NoAgent) => {
                 if attempt >= last && !last_attempt(agent, row).await.is_ok_and(|last| attempt < last) {
@@ -115,8 +120,19 @@ async fn show_attempts(
             }
             shown => shown?,
         };
+        // Each stream reports the sum of both.
+        dropped_bytes += readers[0].dropped_bytes.max(readers[1].dropped_bytes);
         if attempt >= last && !(follow && is_retried) {
-            return missing.map_or(Ok(()), Err);
+            let incomplete = (dropped_bytes > 0).then(|| {
+                let why = format!(
+                    "{dropped_bytes} bytes of output could not be kept: the disk of the job's home was full"
+                );
+                Failure::new(ExitCode::NotFound, format!("the output of job {} is incomplete", row.id), why)
+                    .with_advice("free space at that node, and submit the job again")
+            });
+            let Some(missing) = missing else { return Ok(incomplete) };
+            incomplete.inspect(|failure| warn(common, failure));
+            return Err(missing);
         }
         (attempt, offsets) = (attempt + 1, [0; 2]);
         print_status(common, &format!("{} is being retried: attempt {attempt}", row.id));
@@ -127,13 +143,13 @@ async fn show_attempts(
 async fn show_attempt(
     common: &CommonArgs,
     agent: &mut RetryingClient<'_>,
-    mut readers: [OutputReader<'_>; 2],
+    readers: &mut [OutputReader<'_>; 2],
     attempt: u32,
     follow: bool,
 ) -> Result<bool, Failure> {
     if !follow {
         // Stop at the current end of the output, since the job could keep writing forever.
-        for reader in &mut readers {
+        for reader in &mut *readers {
             reader.stop_offset = Some(reader.fetch(agent, Some(attempt), u64::MAX).await?.chunk.offset);
         }
     }
@@ -164,6 +180,8 @@ struct OutputReader<'a> {
     /// Offset at which to stop, even if there is more output.
     stop_offset: Option<u64>,
     is_done: bool,
+    /// Bytes of the attempt's output that did not fit on the home's disk.
+    dropped_bytes: u64,
     /// Whether the user has yet to be told if the job's output goes to a file, where `homing logs` cannot show it.
     should_note_redirect: bool,
     /// Whether to escape control characters: another user's job must not control the reader's terminal.
@@ -182,6 +200,7 @@ impl<'a> OutputReader<'a> {
             offset,
             stop_offset: None,
             is_done: false,
+            dropped_bytes: 0,
             should_note_redirect: true,
             escapes_controls: is_terminal
                 && row.user != look_up_user_name(rustix::process::geteuid().as_raw()),
@@ -213,10 +232,7 @@ impl<'a> OutputReader<'a> {
             let (gap, name) = (chunk.offset - self.offset, self.stream_name());
             print_status(common, &format!("{gap} bytes of {name} were dropped: only the end is kept"));
         }
-        if is_finished && dropped_bytes > 0 {
-            let why = "the disk of the job's home was full";
-            print_status(common, &format!("{dropped_bytes} bytes of output could not be kept: {why}"));
-        }
+        self.dropped_bytes = dropped_bytes;
         self.is_done = is_finished || self.stop_offset.is_some_and(|until| self.offset >= until);
         self.offset = chunk.offset + chunk.bytes.len() as u64;
         self.write(&chunk.bytes)?;

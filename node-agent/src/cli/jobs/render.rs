@@ -23,7 +23,7 @@ fn job_row(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
     let since = row.started_unix_ms.or(row.ended_unix_ms).unwrap_or(row.submitted_unix_ms);
     let duration_ms = row.ended_unix_ms.unwrap_or(now_unix_ms).saturating_sub(since);
     let never_started = row.ended_unix_ms.is_some() && row.started_unix_ms.is_none();
-    let recorded = row.usage.as_deref().filter(|_| row.ended_unix_ms.is_some());
+    let recorded = row.usage.as_deref().filter(|usage| row.ended_unix_ms.is_some() && usage.is_measured());
     let cpu_ms = recorded.map(|usage| usage.cpu_ms).or(row.cpu_time_ms);
     let notes = [tasks.unwrap_or_default(), row.note.clone()];
     vec![

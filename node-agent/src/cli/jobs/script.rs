@@ -6,20 +6,24 @@ use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
+use cluster::queue::StoredScript;
 use machine::exit::Failure;
 
 use super::args::SubmitArgs;
 use super::preflight::{find_in_path, has_slash, is_executable};
 use crate::cli::text_file::invalid_file;
 use header::Header;
+use variables::NamedVariables;
 
 mod encoding;
 mod flags;
 mod header;
 mod hints;
 mod sbatch;
+pub(super) mod stored;
 #[cfg(test)]
 mod tests;
+pub(super) mod variables;
 
 /// Why a line of a script's header is invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,10 +33,19 @@ struct DirectiveError {
     message: String,
 }
 
+/// What a job needs from its script, besides flags.
+#[derive(Debug, Default)]
+pub(super) struct AppliedScript {
+    pub(super) warnings: Vec<String>,
+    pub(super) stored: Option<Box<StoredScript>>,
+    /// Whether the job gets Slurm's variables.
+    pub(super) is_for_slurm: bool,
+    pub(super) named_variables: NamedVariables,
+}
+
 /// If the command names a script, makes the command run it and adds the script's flags to those that `args` lacks.
-/// Returns warnings for the user.
-pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<Vec<String>, Failure> {
-    let Some(name) = args.command.first().cloned() else { return Ok(Vec::new()) };
+pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<AppliedScript, Failure> {
+    let Some(name) = args.command.first().cloned() else { return Ok(AppliedScript::default()) };
     let (name, workdir) = (Path::new(&name), args.workdir.clone());
     let dir = workdir.as_ref().map_or_else(|| current_dir.to_owned(), |dir| current_dir.join(dir));
     let (file, mut warnings) = (dir.join(name), Vec::new());
@@ -53,36 +66,55 @@ pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<Vec<Str
         warnings.extend(warning.map(|warning| format!("{}: {warning}", name.display())));
         warnings.extend(hints::for_misplaced_wait(args, name));
     }
-    warnings.extend(hints::for_interpreted_script(args, &dir));
+    let argument = hints::find_interpreted_script(args, &dir);
+    let argument = argument.as_ref().map(|(name, text)| (name.as_path(), text, Header::parse(text)));
+    if let Some((script, _, header)) = &argument {
+        warnings.extend(hints::for_interpreted_script(args, name, script, header));
+    }
     flags::apply(args, &header.homing).map_err(invalid)?;
+    let given_name = args.name.clone();
     if args.sbatch {
-        warnings.extend(sbatch::apply(args, &header.sbatch, name, current_dir).map_err(invalid)?);
+        warnings.extend(sbatch::apply(args, &header.sbatch, name).map_err(invalid)?);
     }
     warnings.extend(header.warnings(args.sbatch).iter().map(|text| format!("{}: {text}", name.display())));
-    if text.is_none() {
-        if args.sbatch {
-            let why = "is not a script in the working directory";
-            warnings.push(format!("no #SBATCH lines were read, because {} {why}", name.display()));
-        }
-        return Ok(warnings);
+    let mut stored = text.as_ref().and_then(|text| stored::capture(&file, text, &header));
+    let (script_name, source, header) = match (&stored, argument) {
+        (Some(stored), _) => (name, stored.text.as_slice(), header),
+        (None, Some((name, text, header))) => (name, text.as_slice(), header),
+        (None, None) => (name, &[][..], header),
+    };
+    let (named_variables, is_for_slurm) =
+        (NamedVariables::find(source), args.sbatch || header.is_for_slurm());
+    if is_for_slurm {
+        let mut requested = sbatch::requested(&header.sbatch);
+        let file_name = script_name.file_name().map(|name| name.to_string_lossy().into_owned());
+        requested.name = given_name.or(requested.name).or(file_name);
+        variables::add(args, requested, &named_variables, current_dir);
     }
-    args.command[0] = if args.workdir != workdir {
-        // The header has chosen another working directory.
-        file.clone().into_os_string()
+    if text.is_some() {
+        args.command[0] = path_in_command(name, &file, args.workdir != workdir);
+    } else if args.sbatch {
+        let why = "is not a script in the working directory";
+        warnings.push(format!("no #SBATCH lines were read, because {} {why}", name.display()));
+    }
+    if let Some(stored) = &mut stored {
+        stored.may_be_temporary = !args.wait && stored::is_new(&file);
+        let interpreter = stored.interpreter[..stored.path_index].iter().cloned().map(OsString::from_vec);
+        args.command = interpreter.chain(std::mem::take(&mut args.command)).collect();
+    }
+    warnings.extend(stored::drop_if_too_long(&mut stored));
+    Ok(AppliedScript { warnings, stored, is_for_slurm, named_variables })
+}
+
+/// Returns the path by which a job finds `file`, which the user has called `name`.
+fn path_in_command(name: &Path, file: &Path, has_other_workdir: bool) -> OsString {
+    if has_other_workdir {
+        file.into()
     } else if has_slash(name) && !name.as_os_str().as_bytes().starts_with(b"-") {
         name.into()
     } else {
         Path::new(".").join(name).into_os_string()
-    };
-    if !is_executable(&file) {
-        let mut command: Vec<OsString> = header.interpreter.into_iter().map(OsString::from_vec).collect();
-        if command.is_empty() {
-            command.push("/bin/sh".into());
-        }
-        command.append(&mut args.command);
-        args.command = command;
     }
-    Ok(warnings)
 }
 
 /// Returns whether a file is meant to be run. A data file is not handed to the shell.

@@ -17,6 +17,8 @@ use serde::Serialize;
 
 use super::args::{RerunArgs, SubmitArgs};
 use super::file::{self, CommandLine, JobFile};
+use super::script::variables::{self, NamedVariables};
+use super::script::{AppliedScript, stored};
 use super::{RetryingClient, batch, outputs, preflight, script};
 use crate::cli::args::CommonArgs;
 use crate::cli::{OrFail, print_report, print_status, values};
@@ -24,30 +26,42 @@ use crate::cli::{OrFail, print_report, print_status, values};
 /// Environment variables, as names and values.
 type EnvVars = Vec<(OsBytes, OsBytes)>;
 
+/// How a job depends on Slurm's variables.
+#[derive(Default)]
+struct SlurmUse {
+    /// Whether the user has passed `--sbatch`. Otherwise the job may run without the variables that its home sets.
+    is_requested: bool,
+    named_variables: NamedVariables,
+}
+
 pub(in crate::cli) async fn submit_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<u8, Failure> {
     let (is_json, waits, is_named_by_flag) = (args.json, args.wait, args.name.is_some());
     args.time_limit = args.time_limit.or(args.time);
-    let mut job = Box::new(build_job(common, args)?);
+    let (mut job, slurm) = build_job(common, args)?;
     preflight::warnings(&job.spec).iter().for_each(|warning| print_status(common, warning));
     if common.timeout.is_some() && job.spec.time_limit_ms.is_none() {
         let warning = "--timeout limits only how long this command waits; to limit the job, use --time-limit";
         print_status(common, warning);
     }
-    if job.spec.setting.has_slurm_variables && !is_named_by_flag {
+    if slurm.is_requested && !is_named_by_flag {
         drop_name_if_taken(common, &mut job.spec).await?;
     }
-    queue_job(common, job, is_json, waits).await
+    queue_job(common, Box::new(job), &slurm, is_json, waits).await
 }
 
 /// Submits an earlier job again. It is an ordinary submission, so it gets the caller's current groups and limits.
 pub(in crate::cli) async fn rerun_job(common: &CommonArgs, args: RerunArgs) -> Result<u8, Failure> {
-    let job = fetch_description(common, args.job, args.failed).await?;
-    queue_job(common, job, args.json, args.wait).await
+    let mut job = fetch_description(common, args.job, args.failed).await?;
+    if let Some(warning) = stored::prepare_rerun(&mut job.spec, args.current_script)? {
+        print_status(common, &warning);
+    }
+    queue_job(common, job, &SlurmUse::default(), args.json, args.wait).await
 }
 
 /// Submits the tasks of a job that did not succeed again, and returns the new job's number.
 pub(in crate::cli) async fn rerun_failed(common: &CommonArgs, job: &str) -> Result<u64, Failure> {
-    send_submission(common, fetch_description(common, job.to_owned(), true).await?).await
+    let job = fetch_description(common, job.to_owned(), true).await?;
+    Ok(send_submission(common, job, &SlurmUse::default()).await?.0)
 }
 
 async fn fetch_description(
@@ -81,14 +95,25 @@ struct SubmittedJson {
 }
 
 /// Submits a job and prints its number. Returns 0, or with `waits` the job's exit status.
-async fn queue_job(common: &CommonArgs, job: Box<NewJob>, is_json: bool, waits: bool) -> Result<u8, Failure> {
-    let job = send_submission(common, job).await?;
+async fn queue_job(
+    common: &CommonArgs,
+    job: Box<NewJob>,
+    slurm: &SlurmUse,
+    is_json: bool,
+    waits: bool,
+) -> Result<u8, Failure> {
+    let (job, warnings) = send_submission(common, job, slurm).await?;
+    warnings.iter().for_each(|warning| print_status(common, warning));
     print_report(is_json, &SubmittedJson { id: job.to_string() }, format!("{job}\n"))?;
     if waits { super::wait_for_jobs(common, vec![job.to_string()], is_json).await } else { Ok(0) }
 }
 
-/// Submits a job exactly once, and returns its number.
-async fn send_submission(common: &CommonArgs, job: Box<NewJob>) -> Result<u64, Failure> {
+/// Submits a job exactly once. Returns its number, and warnings about what it lacks.
+async fn send_submission(
+    common: &CommonArgs,
+    mut job: Box<NewJob>,
+    slurm: &SlurmUse,
+) -> Result<(u64, Vec<String>), Failure> {
     // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
     let encoded =
         transport::wire::check_round_trip(&*job).and_then(|()| transport::wire::extensible::encode(&job));
@@ -101,14 +126,31 @@ async fn send_submission(common: &CommonArgs, job: Box<NewJob>) -> Result<u64, F
     let JobResponse::SubmissionId(submission_id) = response else {
         return Err(super::unexpected_reply(&response));
     };
-    // An agent that is killed before it replies may have queued the job. The retry uses the same submission ID, so the
-    // job is queued only once.
-    let response = agent.request(&JobRequest::Submit { submission_id, job }).await?;
-    let JobResponse::Submitted { job } = response else { return Err(super::unexpected_reply(&response)) };
-    Ok(job)
+    let mut warnings = Vec::new();
+    let response = loop {
+        // An agent that is killed before it replies may have queued the job. Each retry uses the same submission ID, so
+        // the job is queued only once.
+        match agent.request(&JobRequest::Submit { submission_id, job: job.clone() }).await {
+            // A script must also run in a cluster that has nodes of earlier releases.
+            Err(failure) if failure.code == ExitCode::Version => {
+                let has_slurm_variables = &mut job.spec.setting.has_slurm_variables;
+                if job.spec.script.take().is_some() {
+                    warnings.push(stored::not_stored_warning(&failure.why.join("; ")));
+                } else if slurm.is_requested || !std::mem::take(has_slurm_variables) {
+                    return Err(failure);
+                }
+            }
+            response => break response?,
+        }
+    };
+    let JobResponse::Submitted { job: id } = response else { return Err(super::unexpected_reply(&response)) };
+    let has_old_nodes = !warnings.is_empty();
+    warnings.extend(slurm.named_variables.warnings(&job.spec, slurm.is_requested, has_old_nodes));
+    Ok((id, warnings))
 }
 
-fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failure> {
+fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<(NewJob, SlurmUse), Failure> {
+    let mut script = AppliedScript::default();
     let current_dir = std::env::current_dir().or_fail("cannot determine the working directory")?;
     if args.sbatch && (args.batch.is_some() || file::is_job_file(&args.command)?) {
         return Err(Failure::new(ExitCode::Usage, "cannot submit", "--sbatch applies only to a script"));
@@ -124,7 +166,8 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
             merge_job_file(&mut args, file)
         }
         None => {
-            script::apply(&mut args, &current_dir)?.iter().for_each(|warning| print_status(common, warning));
+            script = script::apply(&mut args, &current_dir)?;
+            script.warnings.iter().for_each(|warning| print_status(common, warning));
             (ProgramSpec::Command(args.command.drain(..).map(OsString::into_vec).collect()), Vec::new())
         }
     };
@@ -155,6 +198,7 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
     let spec = JobSpec {
         name,
         program,
+        script: script.stored,
         array: args.array,
         priority: args.priority.unwrap_or(defaults.priority),
         cpus: args.cpus.unwrap_or(defaults.cpus),
@@ -169,9 +213,9 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
             stdin: path(args.stdin),
             stdout: path(stdout),
             stderr: path(stderr),
-            env: job_environment(args.env_all, file_env, &args.env)?,
+            env: job_environment(args.env_all, script.is_for_slurm, file_env, &args.env)?,
             umask: own_umask(),
-            has_slurm_variables: args.sbatch,
+            has_slurm_variables: script.is_for_slurm,
             ..defaults.setting
         },
         ..defaults
@@ -180,7 +224,8 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
     let owner = JobOwner { uid: 0, gid: 0, groups: Vec::new(), name: None };
     let memory_limit_bytes = args.mem_limit.map(|limit| limit.bytes_with_warning(common));
     let (uses_default_home, after, after_any) = (args.home.is_none(), args.after, args.after_any);
-    Ok(NewJob { owner, spec, uses_default_home, memory_limit_bytes, after, after_any })
+    let slurm = SlurmUse { is_requested: args.sbatch, named_variables: script.named_variables };
+    Ok((NewJob { owner, spec, uses_default_home, memory_limit_bytes, after, after_any }, slurm))
 }
 
 /// Warns of an array such as `5`, whose author probably wanted five tasks.
@@ -240,12 +285,23 @@ fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, EnvVars
 
 /// Builds the job's environment. It has this process's basic variables (or `all` of them), those of the job file and
 /// those of the `--env` flags. Later definitions of a variable replace earlier ones.
-fn job_environment(all: bool, file_env: EnvVars, flags: &[OsString]) -> Result<EnvVars, Failure> {
+fn job_environment(
+    all: bool,
+    is_for_slurm: bool,
+    file_env: EnvVars,
+    flags: &[OsString],
+) -> Result<EnvVars, Failure> {
     let is_basic = |key: &OsStr| {
         let key = key.to_string_lossy();
         INHERITED_VARIABLES.contains(&key.as_ref()) || key.starts_with("LC_")
     };
-    let own = std::env::vars_os().filter(|(key, _)| all || is_basic(key));
+    // The submitter may itself be a task.
+    let describes_submitter = |key: &OsStr| {
+        key.to_str().is_some_and(|key| {
+            jobs::launch::is_task_variable(key) || is_for_slurm && variables::is_optional(key)
+        })
+    };
+    let own = std::env::vars_os().filter(|(key, _)| all && !describes_submitter(key) || is_basic(key));
     let mut env = own.map(|(key, value)| (key.into_vec(), value.into_vec())).chain(file_env).collect_vec();
     for flag in flags {
         let text = flag.as_bytes();

@@ -19,6 +19,7 @@ pub(super) fn render_usage(rows: &[JobRow], colourful: bool) -> table::RenderedT
 
 fn usage_row(row: &JobRow, offset: UtcOffset) -> Vec<String> {
     let usage = row.usage.as_deref();
+    let measured = usage.filter(|usage| usage.is_measured());
     let date = |unix_ms: Option<u64>| table::cell(unix_ms.map(|at| format_date_and_time(at, offset)));
     let time = |ms: Option<u64>| table::cell(ms.map(format_ms));
     vec![
@@ -30,10 +31,10 @@ fn usage_row(row: &JobRow, offset: UtcOffset) -> Vec<String> {
         date(usage.map(|usage| usage.ended_unix_ms).or(row.ended_unix_ms)),
         time(usage.map(|usage| usage.wait_ms)),
         time(usage.map(|usage| usage.run_ms)),
-        time(usage.map(|usage| usage.cpu_ms)),
-        table::cell(usage.map(|usage| format_bytes(usage.peak_memory_bytes))),
-        table::cell(usage.map(|usage| usage.migrations)),
-        usage.map(cpu_by_node).unwrap_or_default(),
+        time(measured.map(|usage| usage.cpu_ms)),
+        table::cell(measured.map(|usage| format_bytes(usage.peak_memory_bytes))),
+        table::cell(measured.map(|usage| usage.migrations)),
+        measured.map(cpu_by_node).unwrap_or_default(),
     ]
 }
 

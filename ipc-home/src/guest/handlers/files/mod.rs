@@ -58,7 +58,8 @@ impl Handler for FileCacheHandler {
         }
         let (tid, now) = (pending.tid, Instant::now());
         self.cache.add_thread(pending.pid, tid);
-        if !bodies.outbox.writes.is_confirmed(tid) {
+        let has_unconfirmed_writes = !bodies.outbox.writes.is_confirmed(tid);
+        if has_unconfirmed_writes {
             self.cache.on_unconfirmed_writes(tid);
         }
         // A direct channel would go on serving the replaced descriptor.
@@ -70,6 +71,8 @@ impl Handler for FileCacheHandler {
         });
         let store = |answer: &Answer| memory.store(RemoteAddr::new(answer.address), &answer.output).is_ok();
         let mut answer = self.cache.answer(tid, &call, now).filter(|_| may_answer);
+        // If two processes each change a file and then check the other's, at least one must see a change.
+        answer.take_if(|answer| has_unconfirmed_writes && call.checks_for_change(answer));
         if i64::from(pending.nr) == libc::SYS_getdents64
             && let Some(Answer { address, output, .. }) = &mut answer
             && let Some(filled) =

@@ -1,5 +1,5 @@
 //! Handles `mremap`. The guest's kernel runs it for anonymous memory. A mapping that the deputy has too can be remapped
-//! only at home.
+//! or overwritten only at home.
 
 use std::ops::Range;
 
@@ -21,9 +21,16 @@ impl Handler for MremapHandler {
         if call.class != Route::Special(Special::Mremap) {
             return None;
         }
-        let [start, length, new_length, ..] = call.args;
+        let [start, length, new_length, flags, target, _] = call.args;
         if is_mapped_at_home(bodies, call.tid, start, length) {
             return Some(Verdict::ComeHome("mremap of a file mapping", libc::ENOMEM));
+        }
+        // The deputy would keep the replaced mapping, and with it the file's locks.
+        if flags & libc::MREMAP_FIXED as u64 != 0
+            && bodies.can_come_home(call.tid)
+            && is_mapped_at_home(bodies, call.tid, target, new_length)
+        {
+            return Some(Verdict::ComeHome("mremap over a file mapping", libc::ENOMEM));
         }
         let growth = start.saturating_add(length)..start.saturating_add(new_length);
         // Tracked memory that grows in place stays registered, so it would accept the pages of a file that was unmapped

@@ -1,5 +1,5 @@
 //! Handles `rt_sigaction` and `rt_sigprocmask`. The guest's kernel runs them, after they have been
-//! [mirrored](crate::guest::masks) at home.
+//! [mirrored](crate::guest::masks) at home. Also checks the calls that look for pending signals.
 
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
@@ -37,7 +37,8 @@ impl Handler for SignalCallHandler {
         match call.class {
             Route::Special(Special::SigAction) => Some(on_sigaction(bodies, call)),
             Route::Special(Special::SigMask) => Some(on_sigprocmask(bodies, call)),
-            _ => None,
+            _ => asks_for_signal_at_guest(bodies, call)
+                .then_some(Verdict::ComeHome("a blocked signal that is pending at its guest", libc::EINTR)),
         }
     }
 
@@ -50,6 +51,24 @@ impl Handler for SignalCallHandler {
         request_pending_signals(bodies, call.tid);
         Some(Verdict::StayBlocked)
     }
+}
+
+/// Returns whether a call looks for a blocked signal that is pending here, where home would not find it. Home forwards
+/// such a signal if only a running handler blocks it, or if the new mask is still on its way.
+fn asks_for_signal_at_guest(bodies: &Bodies, call: &PendingCall) -> bool {
+    let wanted = match i64::from(call.nr) {
+        libc::SYS_rt_sigpending => Some([u64::MAX]),
+        libc::SYS_rt_sigtimedwait => {
+            bodies.memory_of(call.tid).and_then(|view| read_words(&view, call.args[0]))
+        }
+        _ => return false,
+    };
+    let (Some([wanted]), Some(thread)) = (wanted, bodies.threads.get(&call.tid)) else { return false };
+    let local = signal_sets(thread.outer_tid);
+    // Home may already have taken a signal for a call whose outcome is unknown.
+    local.pending() & local.blocked & wanted != 0
+        && !call.is_outcome_unknown
+        && bodies.can_come_home(call.tid)
 }
 
 /// Mirrors an `rt_sigaction` at home, and lets the guest's kernel run it.

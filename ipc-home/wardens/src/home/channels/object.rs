@@ -80,7 +80,7 @@ impl HeldPipeOrSocket {
         Some(kinds::drain_unread(&self.read_fd, self.candidate.config.inbound))
     }
 
-    /// Writes the unread bytes back to the pipe or socket, ahead of those from third processes that have closed it, and
+    /// Writes the unread bytes back to the pipe or socket, ahead of those from third processes that have closed it or write rarely, and
     /// restores the epoll watches.
     ///
     /// # Errors
@@ -92,7 +92,12 @@ impl HeldPipeOrSocket {
         outsiders: OutsideWriterWait,
     ) -> io::Result<()> {
         let capacity = self.candidate.config.inbound;
-        if outsiders == OutsideWriterWait::WritersClosed && self.has_outside_writes() {
+        let may_reorder = match outsiders {
+            OutsideWriterWait::WritersClosed => true,
+            OutsideWriterWait::StillOpen => ioctl_fionread(&self.read_fd)? < RARE_WRITER_BYTES,
+            OutsideWriterWait::Unchecked | OutsideWriterWait::Waiting => false,
+        };
+        if may_reorder && self.has_outside_writes() {
             bytes.extend(kinds::drain_unread(&self.read_fd, capacity));
         }
         kinds::restore_unread(&self.write_fd, capacity, &bytes)?;
@@ -141,3 +146,7 @@ impl HeldPipeOrSocket {
 fn descriptor_in_warden(file: &OwnedFd) -> ProcessFd {
     ProcessFd { pid: std::process::id(), fd: file.as_raw_fd() }
 }
+
+/// A third process that has written less than this during the whole wait for it is not blocked on the pipe, and is unlikely to
+/// write just while its bytes are taken out.
+const RARE_WRITER_BYTES: u64 = 4096;

@@ -2,7 +2,7 @@
 //! has the pipe open.
 //!
 //! Its bytes are in the pipe already, so they must be taken out to put the older bytes of the channel ahead of them.
-//! That is safe only when it can write no more. Without the wait, the scheduler would decide where the line of a plain
+//! That is safe only while it does not write. Without the wait, the scheduler would decide where the line of a plain
 //! `echo` ends up.
 
 use std::time::Duration;

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use machine::pid::LocalPid;
 use migration::back::timeouts::{self, TimedCall};
 use migration::leave::freeze::FrozenProcess;
-use migration::leave::write_tracking;
+use migration::leave::{obstacles, write_tracking};
 use migration::process::call_site::RecoveryArea;
 use migration::travel::precopy::ROUND_BYTES_MIN;
 use migration::travel::uffd_events::UffdEvents;
@@ -22,6 +22,9 @@ impl Family {
         pid: LocalPid,
         area: Option<RecoveryArea>,
     ) -> Result<(FrozenProcess, RecoveryArea), MoveError> {
+        if let Some(reason) = obstacles::find_before_freeze(pid) {
+            return Err(MoveError::Obstacle(reason.to_owned()));
+        }
         let frozen = FrozenProcess::new(pid, &self.waiter)?;
         let find_area = || RecoveryArea::find_unused(&frozen);
         let area = self.check_frozen_can_leave(&frozen).and_then(|()| Ok(area.map_or_else(find_area, Ok)?));

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::io;
 
 use ipc_home::deputy::files::PageSource;
-use ipc_home::deputy::{Deputy, FileLeases};
+use ipc_home::deputy::{Deputy, FileLeases, changing_file_obstacle};
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use migration::pinned::PinnedFile;
@@ -76,8 +76,25 @@ impl Family {
         for pid in self.memory_sharers.pids.clone() {
             // Skip a process that has exited.
             self.file_leases().monitor_mappings(pid, &read_only_files).unwrap_or(Ok(()))?;
+            if self.is_balanced() {
+                self.file_leases().monitor_private_mappings(pid)?;
+            }
         }
         Ok(())
+    }
+
+    /// Monitors the private mappings of a family that is away, if load balancing has just taken it over from the user.
+    pub(in crate::home) fn guard_if_newly_balanced(&mut self, was_balanced: bool, recall: &mut AutoRecall) {
+        if was_balanced || !self.is_balanced() || self.deputy.is_none() || !self.may_come_home() {
+            return;
+        }
+        let pids = self.pids();
+        let is_unguarded = |pid| {
+            changing_file_obstacle(pid).is_some() || self.file_leases().monitor_private_mappings(pid).is_err()
+        };
+        if pids.into_iter().any(is_unguarded) {
+            self.on_mapped_file_write(false, recall);
+        }
     }
 
     /// Takes file leases after the program has mapped another file while away.

@@ -1,5 +1,6 @@
 //! The family's processes at home: the program before it leaves, and its deputies while it is away.
 
+mod failed_process;
 mod freezing;
 mod mapped_files;
 mod offer;
@@ -10,7 +11,6 @@ mod sharer_record;
 
 use std::collections::HashSet;
 use std::io;
-use std::os::fd::AsFd;
 use std::rc::Rc;
 
 use file_cache::Mode;
@@ -22,9 +22,10 @@ use migration::back::{return_home, timeouts};
 use migration::cpu::{MicroarchLevel, linker};
 use migration::leave::sharers::MemorySharers;
 use migration::process::reserved_region::ReservedRegion;
-use migration::process::tracee::{TraceError, Waiter, kill_tracee};
+use migration::process::tracee::{TraceError, Waiter};
 use migration::travel::image::{FamilyImage, ProcessImage};
 
+use self::failed_process::FailedProcess;
 use self::freezing::spawn_deadline_helper;
 use self::shared_opens::ShmOpenWatcher;
 use self::sharer_record::SharerRecord;
@@ -34,7 +35,7 @@ use super::event_loop::EventSender;
 use super::identity::WardenContext;
 use super::status::describe_exit;
 use crate::control::Sharing;
-use crate::describe;
+use crate::{describe, failpoints};
 
 pub(super) use self::freezing::thaw;
 
@@ -67,6 +68,10 @@ pub(super) struct Family {
     pub(super) effectful_calls_at_move: u64,
     /// Whether the agent wants new processes to leave the family while it is away, so that they can migrate separately.
     pub(super) detaches_new_processes: bool,
+    /// Whether no user has requested the current or last move to a guest.
+    pub(super) was_moved_automatically: bool,
+    /// Whether a guest that the family runs at, or may be about to run at, has CPU numbers that home lacks.
+    has_larger_guest: bool,
 }
 
 impl Family {
@@ -89,6 +94,8 @@ impl Family {
             rseq_bytes: 0,
             effectful_calls_at_move: 0,
             detaches_new_processes: false,
+            was_moved_automatically: false,
+            has_larger_guest: false,
         }
     }
 
@@ -117,6 +124,12 @@ impl Family {
             }
         }
         MemorySharers::alone(self.context.pid)
+    }
+
+    /// Returns whether homing decides where the family runs, so that it must avoid the differences that a manual move
+    /// accepts.
+    pub(super) fn is_balanced(&self) -> bool {
+        self.was_moved_automatically || self.detaches_new_processes
     }
 
     /// Returns whether the family is leaving or has left home alone.
@@ -209,23 +222,29 @@ impl Family {
     pub(super) fn restore_processes(&mut self, family: FamilyImage) -> Result<(), MoveError> {
         let reserved_region = self.reserved_region.ok_or(MoveError::AlreadyHome)?;
         self.shared_memory().restore_original_sizes();
-        let mut waits = Vec::new();
+        self.shared_memory().release_space();
+        let (mut waits, mut failures) = (Vec::new(), Vec::new());
         // The guest has chosen the PIDs in the image, and a process that cannot be restored is killed.
         let mut unrestored: HashSet<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();
         let images = family.processes.into_iter();
         for mut image in images.filter(|image| unrestored.remove(&image.pid.to_local_at_home())) {
             self.deputy.iter().for_each(|deputy| deputy.copy_deadlines_to(&mut image));
             waits.extend(timeouts::tag_calls_with_deadlines(&mut image));
-            self.restore_process(image, reserved_region);
+            failures.extend(self.restore_process(image, reserved_region));
         }
         spawn_deadline_helper(&waits);
+        failures.into_iter().for_each(|failure| failure.terminate(self.context.wardens_dir()));
         Ok(())
     }
 
-    /// Restores one process and lets it run natively. The migration is already committed, so the others continue even
-    /// if this fails.
-    fn restore_process(&mut self, mut image: ProcessImage, reserved_region: ReservedRegion) {
-        let Some(deputy) = &mut self.deputy else { return };
+    /// Restores one process and lets it run natively. The migration is already committed, so the process is lost if this
+    /// fails.
+    fn restore_process(
+        &mut self,
+        mut image: ProcessImage,
+        reserved_region: ReservedRegion,
+    ) -> Option<FailedProcess> {
+        let deputy = self.deputy.as_mut()?;
         let pid = image.pid.to_local_at_home();
         let threads = deputy.take_threads(pid);
         deputy.move_signals_to_image(&mut image);
@@ -235,18 +254,19 @@ impl Family {
             // The process has probably been killed, which the next step handles.
             tracing::info!(%pid, %error, "cannot enlarge the dynamic linker's register save area");
         }
-        match return_home::restore_and_detach(image, threads, reserved_region, &self.waiter) {
-            Ok(()) => {}
+        let restore = |()| return_home::restore_and_detach(image, threads, reserved_region, &self.waiter);
+        match failpoints::check_last_step("restore").map_err(BuildError::from).and_then(restore) {
+            Ok(()) => None,
             // The process was killed just now.
-            Err(BuildError::Ptrace(TraceError::Died(_))) if describe_exit(pid).is_some() => {}
+            Err(BuildError::Ptrace(TraceError::Died(_))) if describe_exit(pid).is_some() => None,
             Err(error) => {
+                let is_killed =
+                    matches!(error, BuildError::Ptrace(TraceError::Died(_))) || describe_exit(pid).is_some();
                 let error = describe(error);
                 tracing::error!(%pid, error, "cannot restore the process at home; killing it");
-                match handle {
-                    // The process may have exited already.
-                    Ok(handle) => _ = pidfd::send_signal(handle.as_fd(), libc::SIGKILL),
-                    Err(_) => kill_tracee(pid),
-                }
+                let loss =
+                    if is_killed { None } else { self.report_failure(pid, "be restored at home", &error) };
+                Some(FailedProcess { pid, handle: handle.ok(), loss })
             }
         }
     }

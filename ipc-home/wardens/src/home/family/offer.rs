@@ -3,13 +3,15 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use ipc_home::deputy::changing_file_obstacle;
 use machine::pid::LocalPid;
 use machine::procfs;
 use migration::cpu::CpuFeatures;
-use migration::leave::obstacles;
 use migration::leave::sharers::MemorySharers;
+use migration::leave::{cpu_number, obstacles};
 use migration::travel::home_shared;
 use migration::travel::layout::{self, InspectedAt};
+use migration::travel::shared_space::Allowance;
 use rustix::process::{Pid, getpriority_process};
 use transport::Epoch;
 use transport::text::truncate_reasons;
@@ -112,6 +114,9 @@ impl Family {
             needs.memory_bytes += Footprint::read(other).unwrap_or_default().total_bytes;
         }
         reasons.extend(sharers.obstacles());
+        if reasons.is_empty() && self.detaches_new_processes {
+            reasons.extend(sharers.space_obstacle(Allowance::Balanced { reserved: 0 }));
+        }
         if sharers.is_alone() {
             reasons.extend(self.obstacle_to_leaving_alone(&sharers)?);
         }
@@ -143,7 +148,8 @@ impl Family {
     /// Returns the reasons why one process cannot leave home.
     async fn process_obstacles(&self, pid: LocalPid) -> io::Result<Vec<String>> {
         // Inspect on another thread, so that progress reports to the agent continue for a large family.
-        let inspection = tokio::task::spawn_blocking(move || inspect_obstacles(pid));
+        let is_balanced = self.detaches_new_processes;
+        let inspection = tokio::task::spawn_blocking(move || inspect_obstacles(pid, is_balanced));
         let mut reasons = tokio::time::timeout(INSPECTION_TIMEOUT, inspection).await???;
         if let Some(policy) = self.context.confinement()? {
             reasons.extend(policy.obstacles(pid)?);
@@ -163,12 +169,15 @@ impl Family {
     }
 }
 
-fn inspect_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
+fn inspect_obstacles(pid: LocalPid, is_balanced: bool) -> io::Result<Vec<String>> {
     let mut reasons = obstacles::find(pid)?;
     reasons.extend(layout::read(pid, &InspectedAt::Home)?.1.iter().map(ToString::to_string));
     // A file with a writable shared mapping has already been reported above.
     if reasons.is_empty() {
         reasons.extend(mapped_file_obstacle(pid)?);
+    }
+    if is_balanced && reasons.is_empty() {
+        reasons.extend(changing_file_obstacle(pid).or_else(|| cpu_number::obstacle(pid, false)));
     }
     Ok(reasons)
 }

@@ -2,10 +2,11 @@
 //! once the program is frozen. Until then it can sandbox itself, or execute a file that grants more privileges than its
 //! user has.
 
+use ipc_home::deputy::changing_file_obstacle;
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process, StoppedProcess};
 use migration::leave::freeze::FrozenProcess;
-use migration::leave::obstacles;
+use migration::leave::{cpu_number, obstacles};
 
 use super::Family;
 use crate::home::error::MoveError;
@@ -20,6 +21,10 @@ impl Family {
     pub(in crate::home) fn check_frozen_can_leave(&self, frozen: &FrozenProcess) -> Result<(), MoveError> {
         self.check_privileges(frozen)?;
         let mut reasons = obstacles::find_while_frozen(frozen.pid)?;
+        if self.is_balanced() {
+            reasons.extend(changing_file_obstacle(frozen.pid));
+        }
+        reasons.extend(self.cpu_number_obstacle(frozen.pid, self.has_larger_guest));
         if let Some(policy) = self.context.confinement()? {
             reasons.extend(policy.obstacles(frozen.pid)?);
         }
@@ -34,8 +39,26 @@ impl Family {
         state: &StoppedProcess,
     ) -> Result<(), MoveError> {
         self.check_thread_privileges(pid, &state.process)?;
-        let reasons = obstacles::find_after_exec(pid, state)?;
+        let mut reasons = obstacles::find_after_exec(pid, state)?;
+        reasons.extend(self.cpu_number_obstacle(pid, self.has_larger_guest));
         reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
+    }
+
+    /// Checks that the family may run at a guest whose CPUs have numbers below `limit`.
+    pub(in crate::home) fn check_cpu_numbers(&mut self, limit: u32) -> Result<(), MoveError> {
+        let is_larger = limit > cpu_number::cpu_number_limit();
+        if is_larger
+            && let Some(reason) = self.pids().into_iter().find_map(|pid| self.cpu_number_obstacle(pid, true))
+        {
+            return Err(MoveError::UnsuitableGuest(reason));
+        }
+        // A move between guests can still fail, so the earlier one counts too.
+        self.has_larger_guest = is_larger || (self.has_larger_guest && self.deputy.is_some());
+        Ok(())
+    }
+
+    fn cpu_number_obstacle(&self, pid: LocalPid, is_guest_larger: bool) -> Option<String> {
+        self.is_balanced().then(|| cpu_number::obstacle(pid, is_guest_larger)).flatten()
     }
 
     /// Returns whether the privileges of a process that has just called `execve` allow it to leave home.

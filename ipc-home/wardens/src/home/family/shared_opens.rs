@@ -1,4 +1,4 @@
-//! Handles the family's shared memory. A process that opens it by name while the family is away blocks until the family
+//! Handles the family's shared memory. A process that opens it while the family is away blocks until the family
 //! is home.
 
 use std::io;
@@ -55,8 +55,12 @@ impl Family {
     /// Makes other processes block when they open the shared memory of the frozen family.
     pub(in crate::home) fn block_shm_opens(&mut self) -> Result<(), MoveError> {
         let is_confined = !self.may_come_home();
-        let protected =
-            self.shared.protect_named_objects(self.context.pid, &mut self.file_leases, is_confined);
+        let protected = self.shared.protect_openable_objects(
+            self.context.pid,
+            &self.memory_sharers.pids,
+            &mut self.file_leases,
+            is_confined,
+        );
         protected.map_err(MoveError::ProtectSharedMemory)?;
         self.watch_shm_opens();
         if self.shared.has_openable_objects() {
@@ -69,13 +73,23 @@ impl Family {
         Ok(())
     }
 
+    /// Reserves the space that the shared memory of the frozen family needs to come home. Opens must be blocked already.
+    pub(in crate::home) fn reserve_shm_space(&mut self) -> Result<(), MoveError> {
+        if self.shared.has_openable_objects() && self.may_come_home() {
+            self.shared.is_balanced = self.is_balanced();
+            self.shared.reserve_space(self.context.pid)?;
+        }
+        Ok(())
+    }
+
     /// Closes the shared memory, which unblocks the processes that are waiting to open it.
     pub(in crate::home) fn close_shared_memory(&mut self) {
+        self.shared_memory().release_space();
         (self.shm_open_watcher, *self.shared_memory()) = Default::default();
     }
 
     /// Starts watching for processes that open the family's shared memory, unless already watching. Call it whenever
-    /// named shared memory may have been added.
+    /// shared memory may have been added.
     pub(in crate::home) fn watch_shm_opens(&mut self) {
         if self.shm_open_watcher.is_some() {
             return;

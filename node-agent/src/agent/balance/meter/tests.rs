@@ -1,5 +1,6 @@
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
+use std::time::Instant;
 
 use machine::clock::thread_cpu_time;
 use transport::NodeId;
@@ -33,15 +34,34 @@ fn shell(script: &str) -> ChildGuard {
     ChildGuard(command.args(["-c", script]).stdout(Stdio::null()).stdin(Stdio::piped()).spawn().unwrap())
 }
 
+fn wait_for(what: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+/// Waits until the shell has used `count` more clock ticks.
+fn wait_for_cpu_ticks(shell: &ChildGuard, count: u64) {
+    let ticks = || machine::procfs::process(shell.0.id()).map_or(0, |process| process.cpu_ticks);
+    let target = ticks() + count;
+    wait_for("the shell to compute", || ticks() >= target);
+}
+
+fn wait_until_reading(shell: &ChildGuard) {
+    wait_for("the shell to block on its input", || {
+        machine::procfs::read_text(format!("/proc/{}/syscall", shell.0.id())).unwrap().starts_with("0 0x0 ")
+    });
+}
+
 #[test]
 fn busy_process_demands_a_core_and_idle_process_none() {
     let (busy, idle) = (shell("while :; do :; done"), shell("read x"));
     // Wait until the shell is past the reads of its startup, which would count as calls.
-    while machine::procfs::process(busy.0.id()).is_none_or(|process| process.cpu_ticks < 5) {
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    wait_for_cpu_ticks(&busy, 5);
     let families = [metered_family(vec![busy.0.id()]), metered_family(vec![idle.0.id()])];
-    let (mut meter, start) = (Meter::default(), std::time::Instant::now());
+    let (mut meter, start) = (Meter::default(), Instant::now());
     // Run-queue time is accounted only when the wait ends, so on a busy machine it takes a few samples to distinguish
     // it from sleep.
     let [busy, idle] = loop {
@@ -63,21 +83,33 @@ fn busy_process_demands_a_core_and_idle_process_none() {
 
 #[test]
 fn new_process_is_estimated_from_its_lifetime_counters() {
-    let (busy, idle) = (shell("while :; do :; done"), shell("read x"));
-    let ticks = |program: &ChildGuard| {
-        machine::procfs::process(program.0.id()).map_or(0, |process| process.cpu_ticks)
-    };
-    let start = std::time::Instant::now();
-    while ticks(&busy) < 20 {
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    let (idle_start, idle) = (Instant::now(), shell("read x"));
+    wait_until_reading(&idle);
+    let (busy, busy_start) = (shell("while :; do :; done"), Instant::now());
+    wait_for_cpu_ticks(&busy, 20);
     let mut meter = Meter::default();
-    let lifetime = Some(start.elapsed());
-    let families = [&busy, &idle]
-        .map(|program| FamilyToMeasure { process_age: lifetime, ..metered_family(vec![program.0.id()]) });
+    let families = [(&busy, busy_start), (&idle, idle_start)].map(|(program, start)| FamilyToMeasure {
+        process_age: Some(start.elapsed()),
+        ..metered_family(vec![program.0.id()])
+    });
     meter.measure(Duration::from_secs(1), &families);
     let [busy, idle] = families.map(|subject| meter.get(&subject.process).unwrap().demand);
     assert!(busy > 0.6 && idle < 0.3, "{busy} {idle}");
+}
+
+#[test]
+fn the_start_of_a_waiting_parent_is_no_load() {
+    let start = "i=0; while [ $((i += 1)) -lt 5000 ]; do :; done; read x";
+    let programs = [format!("exec 3<&0; cat <&3 & {start}"), start.to_owned()].map(|script| shell(&script));
+    programs.iter().for_each(wait_until_reading);
+    let families = programs.each_ref().map(|program| FamilyToMeasure {
+        process_age: Some(Duration::from_millis(100)),
+        ..metered_family(vec![program.0.id()])
+    });
+    let mut meter = Meter::default();
+    meter.measure(Duration::from_secs(1), &families);
+    let [parent, childless] = families.map(|family| meter.get(&family.process).unwrap().demand);
+    assert!(parent == 0.0 && childless > 0.0, "{parent} {childless}");
 }
 
 #[test]
@@ -94,12 +126,7 @@ fn new_arrival_uses_the_reported_demand() {
 #[test]
 fn waiting_for_forwarded_calls_is_not_counted_as_idle() {
     let idle = shell("read x");
-    let deadline = std::time::Instant::now() + Duration::from_secs(20);
-    while !machine::procfs::read_text(format!("/proc/{}/syscall", idle.0.id())).unwrap().starts_with("0 0x0 ")
-    {
-        assert!(std::time::Instant::now() < deadline, "the shell never blocked reading its input");
-        std::thread::yield_now();
-    }
+    wait_until_reading(&idle);
     let demand = |calls_per_s, reported| {
         let reported = Some(Measurement::from_report(reported, 30.0));
         let subject = FamilyToMeasure {
@@ -126,17 +153,18 @@ fn activity_after_idling_is_counted_from_the_wakeup() {
         idle_ended_at: idle_until,
         ..metered_family(vec![busy.0.id()])
     };
-    let (mut meter, start) = (Meter::default(), std::time::Instant::now());
+    let mut meter = Meter::default();
     meter.measure(Duration::ZERO, &[subject(false, None)]);
     // On the meter's clock the process is idle for a minute, and then computes for as long as it does in real time.
     let idle_until = Duration::from_secs(60);
     (1..=60).for_each(|second| meter.measure(Duration::from_secs(second), &[subject(true, None)]));
     busy.0.stdin.as_ref().unwrap().write_all(b"\n").unwrap();
-    let woken = start.elapsed();
-    std::thread::sleep(Duration::from_millis(500));
-    meter.measure(idle_until + (start.elapsed() - woken), &[subject(false, Some(idle_until))]);
+    let woken = Instant::now();
+    wait_for_cpu_ticks(&busy, 30);
+    let awake = woken.elapsed();
+    meter.measure(idle_until + awake, &[subject(false, Some(idle_until))]);
     let measured = meter.get(&subject(false, None).process).unwrap();
-    assert!(measured.cpu_demanded_s > 0.3 && measured.cpu_demanded_s < 0.7, "{measured:?}");
+    assert!((0.6..1.4).contains(&(measured.cpu_demanded_s / awake.as_secs_f64())), "{awake:?}: {measured:?}");
 }
 
 /// Prints the cost of one measurement, which is taken once a second.

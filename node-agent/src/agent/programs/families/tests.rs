@@ -20,6 +20,7 @@ fn status(role: WardenRole, calls: u64) -> WardenStatus {
         effects: 0,
         refused_calls: vec![],
         is_in_contact: None,
+        guest_silence: None,
         home_shared: Vec::new(),
         remote_access_percent: 0,
         cached_calls: 0,
@@ -67,9 +68,10 @@ fn migration_applies_immediately_and_stale_status_is_ignored() {
 #[test]
 fn a_status_requested_before_the_end_of_a_migration_is_outdated() {
     let (mut families, socket) = (Families::default(), Path::new("/r/home-7-1.sock"));
-    let ends: [fn(&mut Families, &Path); 2] = [
+    let ends: [fn(&mut Families, &Path); 3] = [
         |families, socket| families.record_migration(socket, status(WardenRole::Home, 0)),
         |families, _| families.record_failed_migration(7),
+        |families, _| families.record_homecoming(7),
     ];
     for end in ends {
         families.remove(socket);

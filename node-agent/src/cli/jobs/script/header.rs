@@ -53,6 +53,12 @@ impl Header {
         header
     }
 
+    /// Returns whether the script has any `#SBATCH` line, even one that comes too late.
+    pub(super) fn is_for_slurm(&self) -> bool {
+        let [_, late_sbatch] = self.late_lines;
+        !self.sbatch.is_empty() || late_sbatch.is_some()
+    }
+
     /// Returns warnings about lines that will not have the effect that their author expects.
     pub(super) fn warnings(&self, applies_sbatch: bool) -> Vec<String> {
         let mut warnings = Vec::new();

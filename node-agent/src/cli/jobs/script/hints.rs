@@ -1,6 +1,6 @@
 //! Warnings about flags and directives that have no effect where the user has put them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::encoding::SHELLS;
 use super::header::Header;
@@ -8,18 +8,27 @@ use super::read_start;
 use crate::cli::jobs::args::SubmitArgs;
 use crate::cli::text_file::TextFile;
 
-/// Returns the warnings for a command such as `bash job.sh`, whose script is only an argument.
-pub(super) fn for_interpreted_script(args: &SubmitArgs, dir: &Path) -> Vec<String> {
-    let Some((program, arguments)) = args.command.split_first() else { return Vec::new() };
-    let program = Path::new(program).file_name().unwrap_or_default().to_string_lossy();
+/// Returns the name and text of the script in a command such as `bash job.sh`, where it is only an argument.
+pub(super) fn find_interpreted_script(args: &SubmitArgs, dir: &Path) -> Option<(PathBuf, Vec<u8>)> {
+    let (program, arguments) = args.command.split_first()?;
+    let program = Path::new(program).file_name()?.to_string_lossy();
     let unversioned = program.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
     if !SHELLS.contains(&unversioned) && !OTHER_INTERPRETERS.contains(&unversioned) {
-        return Vec::new();
+        return None;
     }
-    let script = arguments.iter().find_map(|word| Some((Path::new(word), read_start(&dir.join(word))?)));
-    let Some((name, saved)) = script else { return Vec::new() };
-    let decoded = TextFile::decode(&saved);
-    let header = Header::parse(decoded.as_ref().map_or(saved.as_slice(), TextFile::as_bytes));
+    let (name, saved) = arguments.iter().find_map(|word| Some((word, read_start(&dir.join(word))?)))?;
+    let decoded = TextFile::decode(&saved).map(|text| text.as_bytes().to_vec());
+    Some((name.into(), decoded.unwrap_or(saved)))
+}
+
+/// Returns the warnings for the script `name`, which is an argument of `program`.
+pub(super) fn for_interpreted_script(
+    args: &SubmitArgs,
+    program: &Path,
+    name: &Path,
+    header: &Header,
+) -> Vec<String> {
+    let program = program.file_name().unwrap_or_default().display();
     let mut warnings = Vec::new();
     for (keyword, lines, flag) in
         [("#HOMING", &header.homing, ""), ("#SBATCH", &header.sbatch, " with --sbatch")]

@@ -1,5 +1,6 @@
 //! `homing submit --sbatch`: translates the options of Slurm's sbatch(1) into those of homing.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
@@ -9,6 +10,7 @@ use itertools::Itertools;
 use super::DirectiveError;
 use super::flags::fill_unset;
 use super::header::Directive;
+use super::variables::Requested;
 use crate::cli::jobs::args::SubmitArgs;
 use crate::cli::values;
 use syntax::{FileNames, OptionError};
@@ -20,7 +22,6 @@ pub(super) fn apply(
     args: &mut SubmitArgs,
     directives: &[Directive],
     script: &Path,
-    current_dir: &Path,
 ) -> Result<Vec<String>, DirectiveError> {
     let mut options = Options::default();
     options.args.env_all = true;
@@ -45,7 +46,36 @@ pub(super) fn apply(
             directive.error("--open-mode=append: homing would overwrite the file; put %j in its name")
         );
     }
-    Ok(options.finish(args, script, current_dir))
+    Ok(options.finish(args, script))
+}
+
+/// Returns what the directives request, whether or not they are applied. It skips invalid lines.
+pub(super) fn requested(directives: &[Directive]) -> Requested {
+    let lines = directives.iter().filter_map(|directive| {
+        let words = directive.words().ok()?.into_iter().map(|word| String::from_utf8(word).ok());
+        syntax::split_options(words.collect::<Option<_>>()?).ok()
+    });
+    let (mut options, mut echoed) = (Options::default(), BTreeMap::new());
+    for (name, value) in lines.flatten() {
+        if options.set(&name, value.as_deref()).is_ok() {
+            echoed.extend(echoing_variable(&name).zip(value));
+        }
+    }
+    echoed.extend(options.mem_per_cpu_bytes.map(|bytes| ("SLURM_MEM_PER_CPU", (bytes >> 20).to_string())));
+    Requested { name: options.name, tasks: options.tasks, echoed }
+}
+
+/// Returns the variable in which Slurm repeats the value of an option.
+fn echoing_variable(option: &str) -> Option<&'static str> {
+    Some(match option {
+        "-p" | "--partition" => "SLURM_JOB_PARTITION",
+        "-A" | "--account" => "SLURM_JOB_ACCOUNT",
+        "-q" | "--qos" => "SLURM_JOB_QOS",
+        "-G" | "--gpus" => "SLURM_GPUS",
+        "--gpus-per-node" => "SLURM_GPUS_PER_NODE",
+        "--ntasks-per-node" | "--tasks-per-node" => "SLURM_NTASKS_PER_NODE",
+        _ => return None,
+    })
 }
 
 /// The options of all `#SBATCH` lines. Those that depend on others are kept apart until all are known.
@@ -72,7 +102,9 @@ impl Options {
             "-J" | "--job-name" => self.name = Some(text()?.to_owned()),
             "-a" | "--array" => args.array = Some(text()?.parse()?),
             "-c" | "--cpus-per-task" => self.cpus_per_task = Some(syntax::parse_count(text()?)?),
-            "-n" | "--ntasks" | "--ntasks-per-node" => self.tasks = Some(syntax::parse_count(text()?)?),
+            "-n" | "--ntasks" | "--ntasks-per-node" | "--tasks-per-node" => {
+                self.tasks = Some(syntax::parse_count(text()?)?)
+            }
             "-N" | "--nodes" => return Ok(matches!(text()?, "1" | "1-1")),
             "--mem" => match syntax::parse_memory(text()?)? {
                 // For Slurm, this is all memory of a node.
@@ -125,7 +157,7 @@ impl Options {
             .any(|(flag, name)| flag.is_none() && name.as_deref().is_some_and(|name| !is_new(name)))
     }
 
-    fn finish(mut self, args: &mut SubmitArgs, script: &Path, current_dir: &Path) -> Vec<String> {
+    fn finish(mut self, args: &mut SubmitArgs, script: &Path) -> Vec<String> {
         let mut warnings = Vec::new();
         let script_name = script.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let job_name = args.name.clone().or_else(|| self.name.clone()).unwrap_or(script_name);
@@ -147,25 +179,6 @@ impl Options {
         self.args.stdin = self.input.as_deref().map(&mut translate);
         self.args.stdout = args.stdout.clone().or_else(|| Some(translate(output)));
         self.args.stderr = self.error.as_deref().map(&mut translate).or_else(|| self.args.stdout.clone());
-
-        let mut variables = vec![
-            format!("SLURM_JOB_NAME={job_name}"),
-            "SLURM_JOB_NUM_NODES=1".to_owned(),
-            format!("SLURM_NTASKS={tasks}"),
-            format!("SLURM_CPUS_PER_TASK={}", (cpus / tasks).max(1)),
-            format!("SLURM_CPUS_ON_NODE={}", cpus.max(1)),
-        ];
-        if let Some(memory) = args.mem.or(self.args.mem) {
-            variables.push(format!("SLURM_MEM_PER_NODE={}", memory.bytes() >> 20));
-        }
-        if let Some(array) = &array {
-            variables.push(format!("SLURM_ARRAY_TASK_COUNT={}", array.task_count()));
-            variables.push(format!("SLURM_ARRAY_TASK_MIN={}", array.first()));
-            variables.push(format!("SLURM_ARRAY_TASK_MAX={}", array.indices().last().unwrap_or_default()));
-        }
-        let mut submit_dir = OsString::from("SLURM_SUBMIT_DIR=");
-        submit_dir.push(current_dir);
-        self.args.env.extend(variables.into_iter().map(OsString::from).chain([submit_dir]));
 
         fill_unset(args, self.args);
         if !self.ignored.is_empty() {

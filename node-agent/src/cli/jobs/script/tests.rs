@@ -8,7 +8,7 @@ fn submit(name: &str, text: &str, args: SubmitArgs) -> Result<(SubmitArgs, Strin
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join(name), text).unwrap();
     let mut args = SubmitArgs { command: vec![name.into(), "x".into()], ..args };
-    let warnings = apply(&mut args, dir.path())?;
+    let warnings = apply(&mut args, dir.path())?.warnings;
     Ok((args, warnings.join("\n")))
 }
 
@@ -121,7 +121,7 @@ fn directives_and_flags_without_effect_give_a_warning() {
     std::fs::write(dir.path().join("y.sh"), "#HOMING --cpus 2\n").unwrap();
     let warnings = |line: &str| {
         let command = line.split(' ').map(OsString::from).collect();
-        apply(&mut SubmitArgs { command, ..SubmitArgs::default() }, dir.path()).unwrap().join("\n")
+        apply(&mut SubmitArgs { command, ..SubmitArgs::default() }, dir.path()).unwrap().warnings.join("\n")
     };
     for line in ["bash y.sh", "python3.12 -u y.sh"] {
         assert!(warnings(line).contains("#HOMING lines are ignored"), "{line}");
@@ -138,5 +138,33 @@ fn a_gpu_resource_on_the_command_line_overrides_gpus_in_the_header() {
         let flags = SubmitArgs { resource: vec![("gpu".to_owned(), 1)], ..with_sbatch() };
         let (args, _) = submit("job.sh", text, flags).unwrap();
         assert_eq!((args.gpus, args.resource), (None, vec![("gpu".to_owned(), 1)]));
+    }
+}
+
+#[test]
+fn the_task_count_is_set_with_sbatch_or_if_it_is_needed() {
+    for (text, is_set) in [
+        ("mpirun -np $SLURM_NTASKS a\n", true),
+        ("mpirun -np ${SLURM_NTASKS:-4} a\n", false),
+        ("python3 train.py\n", false),
+    ] {
+        let (args, _) = submit("job.sh", text, with_sbatch()).unwrap();
+        assert!(args.env.contains(&"SLURM_NTASKS=1".into()), "{text}");
+        let (args, _) = submit("job.sh", &format!("#SBATCH -t 5\n{text}"), SubmitArgs::default()).unwrap();
+        assert_eq!(args.env.contains(&"SLURM_NTASKS=1".into()), is_set, "{text}");
+    }
+}
+
+#[test]
+fn a_new_script_may_be_temporary_unless_its_submitter_waits() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = File::create(dir.path().join("job.sh")).unwrap();
+    let (now, hour) = (std::time::SystemTime::now(), Duration::from_secs(3600));
+    for (modified, wait, expected) in
+        [(now + hour, false, true), (now + hour, true, false), (now - hour, false, false)]
+    {
+        file.set_modified(modified).unwrap();
+        let mut args = SubmitArgs { command: vec!["job.sh".into()], wait, ..SubmitArgs::default() };
+        assert_eq!(apply(&mut args, dir.path()).unwrap().stored.unwrap().may_be_temporary, expected);
     }
 }

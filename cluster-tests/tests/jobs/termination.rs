@@ -1,0 +1,64 @@
+//! Jobs that are ended by `cancel`, by their time limit or by a shutdown of their home.
+
+use std::sync::Arc;
+
+use cluster_tests::lab::{Backend, User, kill};
+use cluster_tests::support::{WAIT_TIMEOUT, location_and_state, wait_for};
+
+use crate::session::{UserSession, start_at};
+
+pub(crate) fn a_stopped_job_handles_its_sigterm(backend: Backend) {
+    let session = UserSession::new(backend, 2);
+    let script = "$| = 1; $SIG{TERM} = sub { print qq(saved\\n); exit 0 }; print qq(up\\n);
+        kill STOP => $$ if @ARGV; sleep 1 while 1";
+    session.write("saver.pl", script);
+    let limited = session.submit("--cpus 0 --time 5s perl saver.pl stop");
+    for is_away in [false, true] {
+        let job = session.submit("--cpus 0 perl saver.pl");
+        let dependent = session.submit(&format!("--after {job} true"));
+        wait_for("the signal handler", || session.homing(&format!("logs {job}")).text() == "up");
+        session.wait_for_state(&job, "running");
+        let pid = u32::try_from(session.job_json(&job)["pid"].as_u64().unwrap()).unwrap();
+        if is_away {
+            wait_for("the process to be managed", || location_and_state(&session.lab, pid).is_some());
+            session.homing_ok(&format!("move {pid} n2"));
+        }
+        session.homing_ok(&format!("kill -s STOP {job}"));
+        wait_for("the process to stop", || {
+            session.run_as(User::Root, &format!("ps -o state= -p {pid}")).text().eq_ignore_ascii_case("t")
+        });
+        session.homing_ok(&format!("cancel {job}"));
+        assert_eq!([&job, &dependent].map(|job| session.wait(job)), [143; 2]);
+        assert_eq!(session.homing_ok(&format!("logs {job}")), "up\nsaved", "away: {is_away}");
+    }
+    assert_eq!(session.wait(&limited), 124);
+    assert_eq!(session.homing_ok(&format!("logs {limited}")), "up\nsaved");
+}
+
+pub(crate) fn an_orderly_reboot_of_its_home_loses_or_restarts_a_job(backend: Backend) {
+    let mut session = UserSession::new(backend, 2);
+    let script = "#SBATCH --requeue\n[ $HOMING_ATTEMPT = 0 ] || exit 7\ntrap \"$1\" TERM\necho >>/tmp/up\nsleep 300 & wait\n";
+    session.write("/tmp/job.sh", script);
+    let home = session.lab.node(2);
+    home.write_file("/tmp/job.sh", script.as_bytes()).unwrap();
+    let cases = [("", "-", 75), ("", "exit 0", 75), ("--restart always", "exit 0", 7), ("--sbatch", "-", 7)];
+    let jobs = cases.map(|(flags, handler, _)| {
+        session.submit(&format!("--home n2 --cpus 0 {flags} /tmp/job.sh '{handler}'"))
+    });
+    wait_for("the signal handlers", || home.read_file("/tmp/up").is_ok_and(|up| up.len() == cases.len()));
+
+    // Like systemd, end the agent first, and then signal the remaining processes while they are stopped.
+    kill(home.agent_pid().unwrap());
+    wait_for("the agent to exit", || home.agent_pid().is_none());
+    let shutdown = "sh -c 'all=$(pgrep -f \"[j]ob-parent\"; pgrep -u worker); for s in STOP TERM CONT; do kill -$s $all; done'";
+    start_at(home, User::Root, shutdown).finish(WAIT_TIMEOUT).unwrap();
+    wait_for("the jobs' parents to exit", || home.run(&["pgrep", "-f", "[j]ob-parent"]).is_err());
+    session.lab.power_off(2).unwrap();
+    Arc::get_mut(&mut session.lab).unwrap().power_on(2).unwrap();
+    session.lab.node(2).write_file("/tmp/job.sh", script.as_bytes()).unwrap();
+    session.lab.node(2).start_agent().unwrap();
+
+    assert_eq!(jobs.each_ref().map(|job| session.wait(job)), cases.map(|(_, _, code)| code));
+    let row = session.job_json(&jobs[1]);
+    assert!(row["state"] == "lost" && row["note"].as_str().unwrap().contains("shut down"), "{row}");
+}

@@ -1,0 +1,67 @@
+//! An orderly reboot of a guest with systemd, while it hosts the workers of ordinary programs.
+
+use std::time::Duration;
+
+use cluster_tests::lab::systemd::SystemdContainer;
+use cluster_tests::support::{is_full, repetitions, wait_for};
+
+use super::package::{root, user};
+
+/// Reboots `guest`, which is the node `bravo`, and compares each program's output with that of a native run.
+pub(crate) fn workers_survive(home: &SystemdContainer, guest: &SystemdContainer) {
+    // Only the long form of the tests installs R.
+    let programs: Vec<_> = PROGRAMS.into_iter().filter(|(name, _)| is_full() || *name != "Rscript").collect();
+    let run = |script: &str| user(home, &format!("mkdir -p reboot/workers; cd reboot; {script}"));
+    for (name, text) in &programs {
+        run(&format!("cat >{name}.in <<'END'\n{text}END\ntouch go; {name} {name}.in >{name}.native"));
+    }
+    if is_full() {
+        println!("the shutdown of an idle node took {:.1?}", reboot(guest));
+    }
+    for round in 1..=repetitions(1, 10) {
+        run("rm -rf go workers/* ./*.status");
+        for (name, _) in &programs {
+            run(&format!(
+                "(set +e; homing run -- {name} {name}.in; echo $? >{name}.status) >{name}.out 2>&1 &"
+            ));
+        }
+        wait_for("two workers of each program", || run("ls workers").lines().count() == 2 * programs.len());
+        let workers = run("ls workers");
+        workers.lines().for_each(|pid| move_to_guest(home, pid));
+        let took = reboot(guest);
+        println!("round {round}: the shutdown with {} workers took {took:.1?}", workers.lines().count());
+        run("for pid in $(ls workers); do kill -0 $pid; done");
+        // The node is open again.
+        move_to_guest(home, workers.lines().next().unwrap());
+        run("touch go");
+        for (name, _) in &programs {
+            let output =
+                run(&format!("until [ -s {name}.status ]; do sleep 0.1; done; cat {name}.out {name}.status"));
+            assert_eq!(output, run(&format!("cat {name}.native; echo 0")), "{name} in round {round}");
+        }
+    }
+}
+
+/// Migrates and pins a worker. The nodes may still be connecting, or the load balancer may be migrating it.
+fn move_to_guest(home: &SystemdContainer, pid: &str) {
+    user(home, &format!("until homing move --alone {pid} bravo; do sleep 0.3; done"));
+}
+
+/// Reboots a machine, and returns how long systemd took to stop its units.
+fn reboot(machine: &SystemdContainer) -> Duration {
+    // The reboot may kill this shell, so its status means nothing.
+    machine.shell("root", "rm -f /mnt/stopped-at; date +%s%3N >/mnt/stopping-at; systemctl reboot").unwrap();
+    wait_for("the machine to boot again", || {
+        machine.shell("root", "test -e /mnt/stopped-at; systemctl is-active homing").unwrap().status.success()
+    });
+    Duration::from_millis(
+        root(machine, "echo $(($(cat /mnt/stopped-at) - $(cat /mnt/stopping-at)))").parse().unwrap(),
+    )
+}
+
+/// The interpreters and their programs.
+const PROGRAMS: [(&str, &str); 3] = [
+    ("python3", include_str!("../../programs/reboot/pool.py")),
+    ("sh", include_str!("../../programs/reboot/xargs.sh")),
+    ("Rscript", include_str!("../../programs/reboot/mclapply.R")),
+];

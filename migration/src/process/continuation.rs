@@ -1,0 +1,181 @@
+//! Makes a thread at home finish a transfer that a migration has [cut short](super::short_count).
+//!
+//! A program at home has no tracer that could add two counts. The thread therefore runs a few instructions of homing's,
+//! which transfer the remaining bytes, restore its registers and return the sum to the program. Their state is a frame
+//! on the thread's stack, and their page is ordinary anonymous memory that stays mapped. Such a thread needs no warden,
+//! and migrates like any other.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use machine::pid::LocalPid;
+use machine::procfs;
+use machine::remote_addr::RemoteAddr;
+use machine::sys::procvm;
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, Registers};
+use syscalls::transfers::{MAX_RW_COUNT, Payload, Transfer};
+
+use crate::addresses::CONTINUATION_ADDRESS;
+use crate::process::memory::{open_memory, read_words};
+use crate::process::remote::Injector;
+use crate::process::short_count::{Buffers, IOVEC_BYTES};
+use crate::travel::image::TransferProgress;
+use crate::travel::pages::PAGE;
+
+/// The code in one process that finishes transfers.
+#[derive(Debug)]
+pub(crate) struct ContinuationCode {
+    pid: LocalPid,
+    memory: File,
+    address: u64,
+}
+
+impl ContinuationCode {
+    /// Finds the code that an earlier migration has left in a process, or maps it.
+    pub(crate) fn install(pid: LocalPid, remote: &mut Injector<'_>) -> io::Result<ContinuationCode> {
+        let (memory, protection) = (open_memory(pid)?, (libc::PROT_READ | libc::PROT_EXEC).unsigned_abs());
+        let existing = procfs::maps(pid)?.into_iter().find(|map| {
+            let mut code = [0; CODE.len()];
+            (map.inode, map.protection) == (0, protection)
+                && memory.read_exact_at(&mut code, map.start).is_ok()
+                && code == CODE
+        });
+        if let Some(map) = existing {
+            return Ok(ContinuationCode { pid, memory, address: map.start });
+        }
+        let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
+        let args = [CONTINUATION_ADDRESS, PAGE, protection.into(), flags, u64::MAX, 0];
+        let address =
+            remote.call_checked("mapping a page", libc::SYS_mmap, args).map_err(io::Error::other)?;
+        memory.write_all_at(&CODE, address)?;
+        Ok(ContinuationCode { pid, memory, address })
+    }
+
+    /// Returns the registers with which a thread finishes the transfer in which it has stopped.
+    pub(crate) fn enter(&self, mut program: Registers, progress: TransferProgress) -> io::Result<Registers> {
+        let (in_call, mut done) = (self.address + SYSCALL_BYTES, progress.bytes);
+        if program.rip == in_call {
+            // Replace the frame of an earlier migration, or the stack would grow with each.
+            let [earlier, .., rsi, rdx, r10, r8, rip, eflags, rsp] =
+                read_words::<STATE_WORDS>(&self.memory, program.rsp)?;
+            program = Registers { rsi, rdx, r10, r8, rip, eflags, rsp, ..program };
+            done = done.saturating_add(earlier);
+        }
+        let frame = Transfer::of_call(program.orig_rax, &program.arguments()).and_then(|transfer| {
+            Frame::new(
+                &program,
+                transfer,
+                &Buffers::read(self.pid, transfer.payload, &program.arguments())?,
+                done,
+            )
+        });
+        let frame = frame.ok_or_else(|| io::Error::other("the arguments of the call have changed"))?;
+        let bytes: Vec<u8> = frame.words.iter().flat_map(|word| word.to_le_bytes()).collect();
+        // Only the first can wait for write tracking, and only the second can grow a stack.
+        if procvm::write(self.pid, RemoteAddr::new(frame.address), &bytes).is_err() {
+            self.memory.write_all_at(&bytes, frame.address)?;
+        }
+        // A signal handler ends a transfer that can block, whatever its flags.
+        let rax = if progress.is_regular_file { ERESTARTNOINTR } else { ERESTARTNOHAND }.cast_unsigned();
+        Ok(Registers { rax, rip: in_call, rsp: frame.address, ..program }.with_arguments(frame.first_call))
+    }
+}
+
+/// The stack frame of [`CODE`]. The first call transfers the rest of the buffer that was cut. If there are further
+/// iovecs, a second call transfers those, so that the program's array is neither changed nor copied.
+#[derive(Debug)]
+struct Frame {
+    address: u64,
+    /// The state that the code reads, followed by the first call's iovec and the `struct msghdr` of both calls.
+    words: Vec<u64>,
+    first_call: [u64; 6],
+}
+
+impl Frame {
+    fn new(program: &Registers, transfer: Transfer, buffers: &Buffers, done: u64) -> Option<Frame> {
+        let (mut segments, mut skipped) = (buffers.segments.as_slice(), done);
+        while let [[_, length], later @ ..] = segments
+            && *length <= skipped
+        {
+            (segments, skipped) = (later, skipped - length);
+        }
+        let ([start, length], later) = segments.split_first()?;
+        let (start, length) =
+            (start.checked_add(skipped)?, (length - skipped).min(MAX_RW_COUNT.checked_sub(done)?));
+        let later_count = later.len() as u64;
+        let later_array = buffers.array + (buffers.segments.len() as u64 - later_count) * IOVEC_BYTES;
+
+        // Goroutines have little stack to spare, so the frame is no larger than the call needs.
+        let header_words = if transfer.payload == Payload::Message { 2 * MSGHDR_WORDS } else { 0 };
+        let frame_words = STATE_WORDS + 2 + header_words;
+        let address = program.rsp.checked_sub(RED_ZONE_BYTES + 8 * frame_words as u64)? & !15;
+        let iovec = address + 8 * STATE_WORDS as u64;
+        let header = |index: u64| iovec + IOVEC_BYTES + index * 8 * MSGHDR_WORDS as u64;
+
+        let (mut first, mut second) = (program.arguments(), program.arguments());
+        match transfer.payload {
+            Payload::Buffer => (first[1], first[2]) = (start, length),
+            Payload::Messages => (first[1], first[2]) = (first[1].checked_add(done * MMSGHDR_BYTES)?, length),
+            Payload::Length(arg) => first[arg] = length,
+            Payload::Iovecs => {
+                (first[1], first[2], second[1], second[2]) = (iovec, 1, later_array, later_count)
+            }
+            Payload::Message => (first[1], second[1]) = (header(0), header(1)),
+        }
+        if transfer.has_offset {
+            first[3] = first[3].checked_add(done)?;
+            second[3] = first[3].checked_add(length)?;
+        }
+        let has_second_call = later.iter().any(|[_, length]| *length > 0) && done + length < MAX_RW_COUNT;
+        let Registers { orig_rax, rsi, rdx, r10, r8, rip, eflags, rsp, .. } = *program;
+        let mut words = vec![done, if has_second_call { length } else { 0 }];
+        words.extend([orig_rax, second[1], second[2], second[3]]);
+        words.extend([rsi, rdx, r10, r8, rip, eflags, rsp]);
+        words.extend([start, length]);
+        // The address and the control messages went with the first bytes.
+        words.extend([0, 0, iovec, 1, 0, 0, 0]);
+        words.extend([0, 0, later_array, later_count, 0, 0, 0]);
+        words.truncate(frame_words);
+        Some(Frame { address, words, first_call: first })
+    }
+}
+
+/// As in the kernel, an error after some bytes is reported as their count, except for a
+/// [broken connection](syscalls::transfers::is_broken_connection).
+#[rustfmt::skip]
+const CODE: [u8; 80] = [
+    0x0f, 0x05,                         // call: syscall
+    0x48, 0x85, 0xc0,                   //       test rax, rax
+    0x7e, 0x27,                         //       jle last
+    0x48, 0x01, 0x04, 0x24,             //       add [rsp], rax        ; the sum
+    0x48, 0x3b, 0x44, 0x24, 0x08,       //       cmp rax, [rsp + 8]    ; the count that leads to the second call
+    0x75, 0x1c,                         //       jne last
+    0x48, 0x83, 0x64, 0x24, 0x08, 0x00, //       and qword [rsp + 8], 0
+    0x48, 0x8b, 0x44, 0x24, 0x10,       //       mov rax, [rsp + 16]
+    0x48, 0x8b, 0x74, 0x24, 0x18,       //       mov rsi, [rsp + 24]
+    0x48, 0x8b, 0x54, 0x24, 0x20,       //       mov rdx, [rsp + 32]
+    0x4c, 0x8b, 0x54, 0x24, 0x28,       //       mov r10, [rsp + 40]
+    0xeb, 0xd2,                         //       jmp call
+    0x83, 0xf8, 0x98,                   // last: cmp eax, -ECONNRESET
+    0x74, 0x05,                         //       je fail
+    0x83, 0xf8, 0x92,                   //       cmp eax, -ETIMEDOUT
+    0x75, 0x04,                         //       jne end
+    0x48, 0x89, 0x04, 0x24,             // fail: mov [rsp], rax
+    0x58,                               // end:  pop rax
+    0x48, 0x83, 0xc4, 0x28,             //       add rsp, 40
+    0x5e, 0x5a, 0x41, 0x5a, 0x41, 0x58, //       pop rsi, rdx, r10, r8
+    0x59,                               //       pop rcx               ; `syscall` leaves rip there,
+    0x4c, 0x8b, 0x1c, 0x24,             //       mov r11, [rsp]        ; and the flags here
+    0x9d,                               //       popfq
+    0x5c,                               //       pop rsp
+    0xff, 0xe1,                         //       jmp rcx
+];
+
+const SYSCALL_BYTES: u64 = 2;
+const STATE_WORDS: usize = 13;
+const MSGHDR_WORDS: usize = 7;
+const MMSGHDR_BYTES: u64 = 64;
+
+/// The bytes below the stack pointer that the ABI leaves to the running function.
+const RED_ZONE_BYTES: u64 = 128;
