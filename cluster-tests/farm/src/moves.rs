@@ -59,14 +59,15 @@ impl World<'_> {
     fn count_move(&mut self, job: usize, from: usize, to: usize) {
         self.migrations += 1;
         let now_s = self.now_s;
+        let recent = self.departures[job].iter().filter(|(_, at_s)| now_s - at_s < NO_RETURN_S);
+        let recently_left: Vec<usize> = recent.map(|(node, _)| *node).collect();
         self.departures[job].push((from, now_s));
         // A job evicted to free memory may go to any node at any time, so it counts as neither a return nor an early
         // move.
         if self.jobs[job].cause != Cause::Benefit {
             return;
         }
-        let recently = |(node, at_s): &(usize, f64)| *node == to && now_s - at_s < NO_RETURN_S;
-        self.returns += usize::from(self.departures[job].iter().any(recently));
+        self.returns += usize::from(recently_left.len() > 1 && recently_left.contains(&to));
         let is_early = self.jobs[job].moved_s.is_some_and(|moved_s| now_s - moved_s < RESIDENCY_S);
         self.early_moves += usize::from(is_early);
     }

@@ -13,7 +13,8 @@ pub struct Outcome {
     pub makespan_s: f64,
     /// Number of completed migrations.
     pub migrations: usize,
-    /// Number of migrations back to a node that the process had left less than a minute before.
+    /// Number of migrations back to a node that the process had left less than a minute before, unless that
+    /// departure was its only one in that minute.
     pub returns: usize,
     /// Number of migrations before the minimum residency time had passed.
     pub early_moves: usize,

@@ -37,7 +37,7 @@ pub struct Summary {
     pub p99_long: f64,
     /// Completed migrations per job.
     pub migrations_per_job: f64,
-    /// Number of migrations back to a previous node within a minute.
+    /// Number of migrations back to a previous node within a minute, unless they undo the only migration of that minute.
     pub returns: usize,
     /// Number of migrations before the minimum residency time had passed.
     pub hasty: usize,

@@ -19,6 +19,7 @@ pub(crate) fn workers_spawned_at_a_guest_spread_unless_moved_manually() {
     workers_of_a_migrated_script_spread(&lab, "exec");
     workers_of_a_migrated_script_spread(&lab, "fork");
     a_family_that_overloads_its_guest_splits(&lab);
+    a_worker_returns_to_an_idle_home(&lab);
 }
 
 /// The workers share too much memory to leave alone. One would gain from having its own core, but the pool as a whole
@@ -133,6 +134,24 @@ fn a_family_that_overloads_its_guest_splits(lab: &Lab) {
         one.zip(other).is_some_and(|(one, other)| one["at"] != other["at"])
     });
     assert!(homing_output(lab, &["events"]).contains("2 of its processes are busy at"), "{}", report(lab));
+    assert_eq!(shell.finish(run), shell.run(command));
+    shell.wait_for_empty_guests();
+}
+
+/// One wait covers the departure and the return, so it ends before the minute in which a return needs an idle core.
+fn a_worker_returns_to_an_idle_home(lab: &Lab) {
+    let mut load = Some(BackgroundLoad::start(lab, "brief-crowd"));
+    let shell = Shell::new(lab, "return");
+    let command = "sh -c 'for n in 1 2 3 4; do compute $n >$n.out & done; wait; cat ?.out'";
+    let run = shell.start(&format!("homing run -- {command}"));
+    wait_until(lab, "all workers to leave, and one to return", || {
+        let have_all_left =
+            || ["1", "2", "3", "4"].iter().all(|name| guest_of(lab, shell.pid(name)).is_some());
+        if let Some(load) = load.take_if(|_| have_all_left()) {
+            load.finish();
+        }
+        load.is_none() && all_nodes_compute(lab)
+    });
     assert_eq!(shell.finish(run), shell.run(command));
     shell.wait_for_empty_guests();
 }

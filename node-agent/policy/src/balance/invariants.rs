@@ -76,14 +76,35 @@ fn no_return_within_a_minute_unless_forced() {
     history.record_migration(NodeNumber(2), seconds(100.0));
     let affinity = Affinity::home_only(NodeNumber(2));
     let here = node(1, 4.0, 1.0).with_load(12.0, 1000.0).unwrap();
-    let window = [node(2, 4.0, 1.0)];
+    let window = [node(2, 4.0, 1.0).with_load(3.5, 1000.0).unwrap()];
     let migrates_to =
         |now_s| best_target(&here, process(1, affinity, &history), &window, &window, seconds(now_s));
     assert_eq!(migrates_to(159.9), None);
     assert_eq!(migrates_to(160.1), Some(2));
+    history.record_migration(NodeNumber(3), seconds(105.0));
     for cause in [Cause::Owner, Cause::Drain, Cause::Memory, Cause::Recall] {
         assert!(history.may_go_to(NodeNumber(2), cause, seconds(110.0), &tunables));
     }
+}
+
+#[test]
+fn one_early_return_to_an_idle_core() {
+    let migrates = |history: &MigrationHistory, from, to, now_s| {
+        let here = node(from, 1.0, 1.0).with_load(3.0, 1000.0).unwrap();
+        let window = [node(to, 1.0, 1.0).with_load(0.1, 1000.0).unwrap()];
+        let process = process(1, Affinity::home_only(NodeNumber(1)), history);
+        best_target(&here, process, &window, &window, seconds(now_s)).is_some()
+    };
+    let mut history = MigrationHistory::default();
+    history.record_migration(NodeNumber(1), seconds(100.0));
+    assert_eq!([104.9, 105.0].map(|now_s| migrates(&history, 2, 1, now_s)), [false, true]);
+
+    history.record_migration(NodeNumber(2), seconds(105.0));
+    assert_eq!([110.0, 159.9, 160.1].map(|now_s| migrates(&history, 1, 2, now_s)), [false, false, true]);
+    assert!(migrates(&history, 1, 3, 110.0));
+
+    history.record_migration(NodeNumber(1), seconds(110.0));
+    assert_eq!([115.0, 165.1].map(|now_s| migrates(&history, 3, 1, now_s)), [false, true]);
 }
 
 #[test]

@@ -193,6 +193,10 @@ fn add_if_worthwhile<D: NodeRtt>(
     if !fits || !process.history.may_go_to(target.node, Cause::Benefit, context.now, tunables) {
         return;
     }
+    let has_idle_core = target.cores() - target.demand() >= IDLE_FRACTION_MIN * target.cores().min(1.0);
+    if !has_idle_core && process.history.has_recently_left(target.node, context.now, tunables) {
+        return;
+    }
     let estimate = estimate(process, source, target, context.distance, context.benefit_min_s, tunables);
     let gain = estimate.benefit_per_cost();
     let index = proposals.partition_point(|better| better.estimate.benefit_per_cost() >= gain);
@@ -235,6 +239,9 @@ pub fn home_and_peer_nodes(processes: &[Process<'_>]) -> Vec<NodeNumber> {
         processes.iter().flat_map(|process| process.affinity.home_and_peer_nodes()).collect();
     nodes.into_iter().collect()
 }
+
+/// Fraction of a core that must be free for it to count as idle. Forwarded calls and waiting parents use the rest.
+const IDLE_FRACTION_MIN: f64 = 0.75;
 
 /// Bytes that pre-copy sends per byte of memory, because dirtied pages are sent again. Measured in the lab.
 const PRE_COPY_VOLUME_FACTOR: f64 = 1.15;

@@ -80,19 +80,33 @@ impl MigrationHistory {
         stayed && self.backoff_until.is_none_or(|until| now >= until)
     }
 
-    /// Returns whether `node` is an allowed target: the process has neither left it nor been refused by it too
-    /// recently.
+    /// Returns whether `node` is an allowed target: it has not refused the process too recently, and the process is not
+    /// bouncing. A process may undo one migration, because a brief load or a wrong measurement may have caused it.
     #[must_use]
     pub fn may_go_to(&self, node: NodeNumber, cause: Cause, now: Duration, tunables: &Tunables) -> bool {
-        let within = |list: &[(NodeNumber, Duration)], time| {
-            list.iter().any(|(one, at)| *one == node && now.saturating_sub(*at) < time)
-        };
         // An evicted or recalled process must go somewhere, and the reason for the refusal may have passed.
         let refusal_backoff =
             if cause.is_load_balancing() { tunables.failure_backoff } else { EVICTION_REFUSAL_BACKOFF };
-        !within(&self.refused_by, refusal_backoff)
-            && (cause != Cause::Benefit || !within(&self.previous_nodes, tunables.no_return_period))
+        let is_bouncing = self.has_recently_left(node, now, tunables)
+            && recent(&self.previous_nodes, now, tunables.no_return_period).any(|left| left != node);
+        !recent(&self.refused_by, now, refusal_backoff).any(|refuser| refuser == node)
+            && (cause != Cause::Benefit || !is_bouncing)
     }
+
+    /// Returns whether the process has left `node` within [`Tunables::no_return_period`].
+    #[must_use]
+    pub fn has_recently_left(&self, node: NodeNumber, now: Duration, tunables: &Tunables) -> bool {
+        recent(&self.previous_nodes, now, tunables.no_return_period).any(|left| left == node)
+    }
+}
+
+/// Returns the nodes in `list` whose entries are younger than `period`.
+fn recent(
+    list: &[(NodeNumber, Duration)],
+    now: Duration,
+    period: Duration,
+) -> impl Iterator<Item = NodeNumber> {
+    list.iter().filter(move |(_, at)| now.saturating_sub(*at) < period).map(|(node, _)| *node)
 }
 
 /// Appends `node` with the time `now` to `list`. It replaces an earlier entry of that node, or else the oldest entry if
@@ -158,8 +172,8 @@ mod tests {
         home.record_migration(NodeNumber(1), second(100));
         // The next node's monotonic clock has a later origin.
         let target = MigrationHistory::from_previous_nodes(home.previous_nodes(second(110)), second(20));
-        let returns = |at| target.may_go_to(NodeNumber(1), Cause::Benefit, second(at), &tunables);
-        assert_eq!([returns(69), returns(70)], [false, true]);
+        let has_left = |at| target.has_recently_left(NodeNumber(1), second(at), &tunables);
+        assert_eq!([has_left(69), has_left(70)], [true, false]);
         assert!(
             !target.may_leave(Cause::Benefit, second(24), &tunables),
             "a process that has just arrived must stay"

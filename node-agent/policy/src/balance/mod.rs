@@ -38,6 +38,8 @@
 //! - A program stays for [a minimum time](Tunables::min_stay), and does not return for
 //!   [a longer one](Tunables::no_return_period).
 //!   - Programs bounce between nodes, because each migration changes the loads.
+//! - A program that has migrated only once in that time may return to an idle core.
+//!   - A brief load or a wrong measurement empties a node, which then stays idle while the others are overloaded.
 //!
 //! Agents derive a process's peers from its direct channels.
 //!
@@ -45,7 +47,8 @@
 //!
 //! The tests are in `invariants`. Those that need a running cluster use the simulator in `farm`.
 //!
-//! - A process does not return within a minute to a node that it left, except for a reason stronger than CPU load.
+//! - A process does not return within a minute to a node that it left, except once to an idle core, or for a reason
+//!   stronger than CPU load.
 //! - A process migrates for load at most once per minimum residency.
 //! - Under constant load migrations stop, even with stale gossip and CPUs of different speeds.
 //! - Only the target reserves capacity, and never more memory than its limit allows.

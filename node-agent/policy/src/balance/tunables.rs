@@ -37,8 +37,8 @@ pub struct Tunables {
     pub balance_interval: Duration,
     /// Minimum time that a process stays on a node after migrating there. Tuned by simulation.
     pub min_stay: Duration,
-    /// Time for which a process does not return to a node that it left, except for a reason stronger than CPU load.
-    /// Tuned by simulation.
+    /// Time for which a process does not return to a node that it left, except once to an idle core, or for a reason
+    /// stronger than CPU load. Tuned by simulation.
     pub no_return_period: Duration,
     /// Number of other nodes that a balancing decision considers: those with the most recent gossip entries. Tuned by
     /// simulation.
