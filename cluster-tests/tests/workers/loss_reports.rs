@@ -10,8 +10,9 @@ use crate::observe::{homing_output, is_alive, note, wait_until};
 use crate::programs::DIRECTORY;
 use crate::shell::{NO_BALANCING, Shell, cluster};
 
-pub(crate) const ALL: [Test; 5] = [
+pub(crate) const ALL: [Test; 6] = [
     ("an_exit_waits_for_its_shared_memory", an_exit_waits_for_its_shared_memory),
+    ("shared_memory_lost_after_a_kill_fails_the_run", shared_memory_lost_after_a_kill_fails_the_run),
     ("a_failed_last_step_at_home_is_a_loss", a_failed_last_step_at_home_is_a_loss),
     ("a_loss_is_written_to_the_stderr_of_the_run", a_loss_is_written_to_the_stderr_of_the_run),
     ("fail_fast_ends_the_whole_run_and_no_other", fail_fast_ends_the_whole_run_and_no_other),
@@ -93,6 +94,24 @@ fn an_exit_waits_for_its_shared_memory() {
     lab.node(2).guest_wardens().into_iter().for_each(resume);
     assert_eq!((running.finish(WAIT_TIMEOUT).unwrap().code, shell.wait(&id)), (0, 0));
     assert_eq!(shell.run("cat /dev/shm/delayed-run /dev/shm/delayed-job"), "newnew");
+}
+
+/// A process that is killed at home cannot wait for its memory. The wardens of both producers then end the same run.
+fn shared_memory_lost_after_a_kill_fails_the_run() {
+    let lab = cluster(2, NO_BALANCING);
+    restart_agents(&lab, 2..=2, &[], &[("HOMING_FAIL", "guest.read shared:kill")]);
+    let shell = Shell::new(&lab, "killed");
+    shell.write("producer.py", PRODUCER);
+    let running = shell.start(
+        "homing run --fail-fast -- sh -c 'python3 producer.py one & python3 producer.py two & idle rest'",
+    );
+    let [one, two, _] = ["one", "two", "rest"].map(|name| shell.pid(name));
+    [one, two].into_iter().for_each(|pid| shell.migrate(pid, "n2"));
+    shell.run(&format!("sh -c 'kill -9 {one} {two}'"));
+    let finished = running.finish(WAIT_TIMEOUT).unwrap();
+    let stderr = String::from_utf8(finished.stderr).unwrap();
+    assert_eq!(finished.code, 75, "{stderr}");
+    assert!(stderr.contains("shared memory could not be copied home"), "{stderr}");
 }
 
 /// Like `idle`, and writes to `/dev/shm/NAME` through a mapping before it exits.

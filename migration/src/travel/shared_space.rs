@@ -37,10 +37,9 @@ pub enum SpaceError {
 }
 
 /// How much of a file system a family may reserve. The program may never use these pages, and others then lack them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Allowance {
     /// For a move that a user has requested: half of the file system stays free.
-    #[default]
     Manual,
     /// For load balancing, which nobody expects to take space: also at most a small part of what is free.
     Balanced {

@@ -18,7 +18,7 @@ use super::error::HomeError;
 use crate::control::FromWarden;
 use crate::messages::GuestKill;
 use crate::sharer_loss::{
-    LossLock, SharingGroup, describe_exit, terminate_sharers, terminate_sharers_blocking,
+    LossLock, SharingGroup, describe_exit, describe_fail_fast, terminate_sharers, terminate_sharers_blocking,
 };
 
 /// How a family's body was lost.
@@ -172,7 +172,7 @@ impl HomeWarden {
             if let Err(error) = terminate_sharers_blocking(self.context.wardens_dir(), group, &text) {
                 tracing::warn!(%error, "cannot terminate the run of process {pid}");
             }
-            self.on_sharer_lost(&format!("its run fails fast, and process {pid} is gone: {text}").into());
+            self.on_sharer_lost(&describe_fail_fast(pid, &text).into());
         }
         if let Some(deputy) = &mut self.family.deputy {
             deputy.exit_after_late_failure(pid, JOB_LOST_STATUS);

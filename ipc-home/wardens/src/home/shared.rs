@@ -6,6 +6,7 @@
 
 use std::collections::HashSet;
 use std::os::unix::fs::FileExt;
+use std::rc::Rc;
 
 use handoff::Incarnation;
 use ipc_home::deputy::Deputy;
@@ -20,7 +21,7 @@ use super::error::MoveError;
 use super::replies::STEP_TIMEOUT;
 use crate::describe;
 use crate::messages::{SharedMemoryChunk, ToGuest, ToHome};
-use crate::sharer_loss::terminate_sharers;
+use crate::sharer_loss::{LossLock, terminate_sharers};
 use crate::streams::Frame;
 
 /// The exit of the family's last process.
@@ -110,7 +111,9 @@ impl HomeWarden {
         self.context.write_report_file(LOST_EXTENSION, failure);
         self.family.report_to_marked_jobs(&format!("{failure} (process {})", self.context.pid));
         if let Some(group) = self.family.take_group_before_exit() {
-            terminate_sharers(self.context.wardens_dir(), group, failure, false).await;
+            let context = Rc::clone(&self.context);
+            let _lock = self.run_until(LossLock::wait(context.wardens_dir(), group.uid), |_| None).await;
+            terminate_sharers(context.wardens_dir(), group, failure, false).await;
         }
     }
 

@@ -20,7 +20,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::panic::resume_unwind;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::{fmt, io, thread};
 
 use machine::config::{LOST_EXTENSION, home_warden_file};
 use machine::exit::JOB_LOST_STATUS;
@@ -96,7 +96,7 @@ pub(crate) async fn terminate_sharers(
     mut is_printed: bool,
 ) {
     let reason = match group.fails_fast() {
-        true => format!("its run fails fast, and process {} is gone: {loss}", group.lost_pid),
+        true => describe_fail_fast(group.lost_pid, loss),
         false => format!("it shares memory with process {}, which is gone: {loss}", group.lost_pid),
     };
     let mut seen = HashSet::new();
@@ -114,6 +114,11 @@ pub(crate) async fn terminate_sharers(
         sharers.retain(|sharer| sharer.hold != Hold::ByWarden);
         exit_all(&group, sharers).await;
     }
+}
+
+/// Returns why a process must end whose run fails fast, and has lost process `lost_pid`.
+pub(crate) fn describe_fail_fast(lost_pid: impl fmt::Display, loss: &str) -> String {
+    format!("its run fails fast, and process {lost_pid} is gone: {loss}")
 }
 
 /// Like [`terminate_sharers`] for a loss that is printed already, but takes the lock and blocks the calling thread.

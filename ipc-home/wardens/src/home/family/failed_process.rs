@@ -14,7 +14,7 @@ use super::Family;
 use crate::describe;
 use crate::home::error::MoveError;
 use crate::home::status::describe_exit;
-use crate::sharer_loss::{SharingGroup, terminate_sharers_blocking};
+use crate::sharer_loss::{SharingGroup, describe_fail_fast, terminate_sharers_blocking};
 
 /// A process that cannot continue, and is still stopped or already dying.
 pub(super) struct FailedProcess {
@@ -43,11 +43,8 @@ impl Family {
         let lost = all_lost.next();
         // Processes that share memory can belong to several jobs.
         for process in all_lost.filter_map(procfs::process) {
-            let reason = format!(
-                "killed, because it could not {DEPUTY_STEP}: {} (process {})",
-                describe(error),
-                process.pid
-            );
+            let reason = describe_failed_step(DEPUTY_STEP, &describe(error));
+            let reason = format!("{reason} (process {})", process.pid);
             losses::report_to_ancestors(self.context.wardens_dir(), &process, &reason);
         }
         let failed = lost.map(|pid| {
@@ -57,8 +54,7 @@ impl Family {
         pids.iter().copied().filter(|pid| Some(*pid) != lost).for_each(kill_tracee);
         let failed = failed?;
         let failing_fast = failed.loss.as_ref().filter(|(group, _)| group.fails_fast());
-        let reason = failing_fast
-            .map(|(_, reason)| format!("its run fails fast, and process {} is gone: {reason}", failed.pid));
+        let reason = failing_fast.map(|(_, reason)| describe_fail_fast(failed.pid, reason));
         failed.terminate(self.context.wardens_dir());
         reason
     }
@@ -71,7 +67,7 @@ impl Family {
         error: &str,
     ) -> Option<(SharingGroup, String)> {
         let lost = [procfs::process(pid)?];
-        let reason = format!("killed, because it could not {step}: {error}");
+        let reason = describe_failed_step(step, error);
         let with_pid = format!("{reason} (process {pid})");
         self.context.write_report_file(LOST_EXTENSION, &with_pid);
         losses::report_to_ancestors(self.context.wardens_dir(), &lost[0], &with_pid);
@@ -96,6 +92,10 @@ impl FailedProcess {
             None => kill_tracee(self.pid),
         }
     }
+}
+
+fn describe_failed_step(step: &str, error: &str) -> String {
+    format!("killed, because it could not {step}: {error}")
 }
 
 const DEPUTY_STEP: &str = "be turned into a deputy";
