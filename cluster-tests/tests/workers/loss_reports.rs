@@ -1,6 +1,6 @@
 //! Checks what the user of a run sees of a loss and of the wait for a silent guest, and `--fail-fast`.
 
-use cluster_tests::lab::{RunningProgram, User, kill, resume, suspend};
+use cluster_tests::lab::{RunningProgram, User, is_suspended, kill, resume, suspend};
 use cluster_tests::support::{WAIT_TIMEOUT, restart_agents};
 use machine::mark::RunMark;
 
@@ -10,9 +10,10 @@ use crate::observe::{homing_output, is_alive, note, wait_until};
 use crate::programs::DIRECTORY;
 use crate::shell::{NO_BALANCING, Shell, cluster};
 
-pub(crate) const ALL: [Test; 6] = [
+pub(crate) const ALL: [Test; 7] = [
     ("an_exit_waits_for_its_shared_memory", an_exit_waits_for_its_shared_memory),
     ("shared_memory_lost_after_a_kill_fails_the_run", shared_memory_lost_after_a_kill_fails_the_run),
+    ("an_exit_is_not_the_last_while_a_program_starts", an_exit_is_not_the_last_while_a_program_starts),
     ("a_failed_last_step_at_home_is_a_loss", a_failed_last_step_at_home_is_a_loss),
     ("a_loss_is_written_to_the_stderr_of_the_run", a_loss_is_written_to_the_stderr_of_the_run),
     ("fail_fast_ends_the_whole_run_and_no_other", fail_fast_ends_the_whole_run_and_no_other),
@@ -113,6 +114,46 @@ fn shared_memory_lost_after_a_kill_fails_the_run() {
     assert_eq!(finished.code, 75, "{stderr}");
     assert!(stderr.contains("shared memory could not be copied home"), "{stderr}");
 }
+
+/// The parent exits while its child is no deputy, because the child's new program is on its way to the guest.
+fn an_exit_is_not_the_last_while_a_program_starts() {
+    let lab = cluster(2, NO_BALANCING);
+    restart_agents(&lab, 1..=1, &[], &[("HOMING_FAIL", "home.send program:stop")]);
+    let shell = Shell::new(&lab, "daemon");
+    shell.write("launcher.py", DAEMON_LAUNCHER);
+    let running = shell.start("homing run -- python3 launcher.py");
+    let launcher = shell.pid("launcher");
+    shell.migrate(launcher, "n2");
+    let warden = lab.node(1).home_wardens()[0];
+    shell.write("go", "");
+    wait_until(&lab, "the warden to stop and the launcher to exit", || {
+        is_suspended(warden) && lab.node(2).bodies().unwrap().len() == 1
+    });
+    resume(warden);
+    shell.pid("daemon");
+    shell.run("sh -c 'printf new 1<>/dev/shm/daemon'");
+    assert_eq!(shell.finish(running), "new");
+}
+
+/// Maps shared memory, and exits soon after starting a daemon that maps it too. It makes no call at home meanwhile.
+const DAEMON_LAUNCHER: &str = r#"
+import mmap, os, pathlib, sys, time
+name = "daemon" if sys.argv[1:] else "launcher"
+path = pathlib.Path("/dev/shm/daemon")
+if name == "launcher":
+    path.write_text("old")
+memory = mmap.mmap(os.open(path, os.O_RDWR), 0)
+pathlib.Path(f"{name}.pid").write_text(f"{os.getpid()}\n")
+while not os.path.exists("stop" if name == "daemon" else "go"):
+    time.sleep(0.1)
+if name == "daemon":
+    print(memory[:].decode())
+elif os.fork() == 0:
+    os.execv(sys.executable, [sys.executable, sys.argv[0], "daemon"])
+else:
+    time.sleep(1)
+    os._exit(0)
+"#;
 
 /// Like `idle`, and writes to `/dev/shm/NAME` through a mapping before it exits.
 const PRODUCER: &str = r#"

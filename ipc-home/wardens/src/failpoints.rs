@@ -18,6 +18,7 @@
 //! - `guest.STEP`, before a guest performs a step, and `home.STEP`, after home receives a guest's message, with the
 //!   message names of [`handoff`](super::messages);
 //! - `home.to STEP`, before home sends a [`handoff::HandoffRequest`] to a location;
+//! - `home.send program`, before home sends a newly executed program to its family's guest;
 //! - `home.recorded` and `home.committed`, after an epoch has been recorded and committed.
 
 use std::sync::OnceLock;

@@ -34,8 +34,8 @@ use super::error::MoveError;
 use super::loading::LoadingPrograms;
 use super::replies::{ReplyQueue, STEP_TIMEOUT};
 use crate::control::RecallCause;
-use crate::describe;
 use crate::messages::{PROGRAMS_IN_FLIGHT_MAX, ToGuest, ToHome};
+use crate::{describe, failpoints};
 
 /// Processes of the family that have called `execve` and whose new program has not started yet.
 #[derive(Default)]
@@ -103,6 +103,11 @@ impl PendingExecs {
 
     pub(super) fn has_waiting(&self) -> bool {
         !self.awaiting_send.is_empty()
+    }
+
+    /// Returns whether a process is no deputy for the moment, because the guest is starting its new program.
+    pub(super) fn has_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
     }
 
     /// Returns whether this process has a new program that has not started yet.
@@ -302,6 +307,7 @@ impl HomeWarden {
         let guest = self.guests.where_family_runs(&self.handoff_state).ok_or(MoveError::NotAtGuest)?;
         self.execs.last_id += 1;
         let id = self.execs.last_id;
+        failpoints::trigger_if_set("home", "send program");
         guest.send_large(ToGuest::NewProgram { id, program, digest, contents, hints })?;
         let (guest, sent_at) = (guest.incarnation, Instant::now());
         if let Some(guest) = self.guests.get_mut(guest) {

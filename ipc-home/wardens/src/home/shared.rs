@@ -58,14 +58,18 @@ impl HomeWarden {
         let is_valid =
             is_exit && self.current_move.is_none() && self.current_incarnation() == Some(stream.guest);
         let Some(deputy) = self.family.deputy.as_ref().filter(|_| is_valid) else { return Some(frame) };
-        let exiting = &mut self.last_exit.exiting;
-        let is_last = deputy.process_of(stream.tid).is_some_and(|pid| exiting.insert(pid))
-            && deputy.pids().all(|pid| exiting.contains(&pid));
+        let is_last = deputy.process_of(stream.tid).is_some_and(|pid| self.last_exit.exiting.insert(pid))
+            && self.are_all_exiting();
         if !is_last || self.surviving_shared_memory().is_empty() {
             return Some(frame);
         }
         self.last_exit.held = Some((stream, frame));
         None
+    }
+
+    fn are_all_exiting(&self) -> bool {
+        let mut deputies = self.family.deputy.iter().flat_map(Deputy::pids);
+        !self.execs.has_in_flight() && deputies.all(|pid| self.last_exit.exiting.contains(&pid))
     }
 
     /// Lets the last process exit, if it is held.
@@ -78,7 +82,9 @@ impl HomeWarden {
 
     /// Fetches the shared memory for which the last process waits, and then lets it exit or gives up the family.
     pub(super) async fn finish_last_exit(&mut self) {
-        let Some(guest) = self.current_incarnation() else { return self.release_last_exit() };
+        // Another thread of the exiting process may have forked meanwhile.
+        let guest = self.current_incarnation().filter(|_| self.are_all_exiting());
+        let Some(guest) = guest else { return self.release_last_exit() };
         self.last_exit.has_begun = true;
         match self.fetch_objects(guest).await {
             Ok(()) => {
