@@ -185,7 +185,7 @@ impl MemorySharers {
         let SharedMappings { mapped_shared, openable_shm_ids, .. } = &self.mappings;
         let links = openable_shm_ids.iter().filter_map(|memory| mapped_shared.get(memory)?.to_str());
         let mut files = links.filter_map(|link| PinnedFile::from_proc_link(link).ok());
-        files.find_map(|file| Some(shared_space::bytes_to_reserve(file, allowance).err()?.to_string()))
+        files.find_map(|file| Some(shared_space::bytes_to_reserve(file, 0, allowance).err()?.to_string()))
     }
 
     /// Returns the number of bytes allocated to the shared memory that migrates with the group.

@@ -49,17 +49,23 @@ pub enum Allowance {
 }
 
 /// Returns how many bytes must be allocated to back all of an object, or `None` if its file system has no size limit.
+/// `bytes_min` is the size that will be passed to [`reserve`], because the object's owner can truncate it at any time.
 ///
 /// # Errors
 /// Fails if that exceeds a fixed limit or the allowance.
-pub fn bytes_to_reserve(file: impl AsFd, allowance: Allowance) -> Result<Option<u64>, SpaceError> {
+pub fn bytes_to_reserve(
+    file: impl AsFd,
+    bytes_min: u64,
+    allowance: Allowance,
+) -> Result<Option<u64>, SpaceError> {
     let system = fstatvfs(&file).map_err(|errno| SpaceError::Io(errno.into()))?;
     if system.f_blocks == 0 {
         return Ok(None);
     }
     let status = fstat(&file).map_err(|errno| SpaceError::Io(errno.into()))?;
     let allocated = status.st_blocks.unsigned_abs().saturating_mul(STAT_BLOCK_BYTES);
-    let needed = status.st_size.unsigned_abs().next_multiple_of(PAGE).saturating_sub(allocated);
+    let needed =
+        status.st_size.unsigned_abs().max(bytes_min).next_multiple_of(PAGE).saturating_sub(allocated);
     let spare_blocks = system.f_bavail.saturating_sub(system.f_blocks / 2);
     let mut allowed = spare_blocks.saturating_mul(system.f_frsize).min(RESERVED_BYTES_MAX);
     if let Allowance::Balanced { reserved } = allowance {

@@ -66,7 +66,7 @@ impl MemoryObject {
             return Ok(0);
         }
         let allowance = if is_balanced { Allowance::Balanced { reserved: total } } else { Allowance::Manual };
-        let missing = shared_space::bytes_to_reserve(&self.file, allowance)?;
+        let missing = shared_space::bytes_to_reserve(&self.file, self.bytes, allowance)?;
         self.space = match missing {
             None => Space::Unreserved,
             Some(0) => Space::Allocated,
@@ -99,23 +99,32 @@ mod tests {
 
     use super::*;
 
+    const BYTES: u64 = 64 << 10;
+
+    fn sparse(space: Space) -> MemoryObject {
+        let file = tempfile::tempfile_in("/dev/shm").unwrap();
+        file.set_len(BYTES).unwrap();
+        let initial_content = BTreeMap::new();
+        MemoryObject {
+            file,
+            is_writable: true,
+            bytes: BYTES,
+            is_file: true,
+            blocks_opens: false,
+            space,
+            initial_content,
+        }
+    }
+
+    #[test]
+    fn a_truncated_object_counts_with_its_earlier_size() {
+        let mut object = sparse(Space::Unreserved);
+        object.file.set_len(0).unwrap();
+        assert_eq!(object.reserve_space(LocalPid::own(), 0, false).unwrap(), BYTES);
+    }
+
     #[test]
     fn earlier_reservations_count_against_the_spare_memory() {
-        const BYTES: u64 = 64 << 10;
-        let sparse = |space| {
-            let file = tempfile::tempfile_in("/dev/shm").unwrap();
-            file.set_len(BYTES).unwrap();
-            let initial_content = BTreeMap::new();
-            MemoryObject {
-                file,
-                is_writable: true,
-                bytes: BYTES,
-                is_file: true,
-                blocks_opens: false,
-                space,
-                initial_content,
-            }
-        };
         let mut memory = SharedMemory::default();
         memory.objects.extend([(1, sparse(Space::Unreserved)), (2, sparse(Space::Unreserved))]);
         memory.reserve_space(LocalPid::own()).unwrap();

@@ -211,11 +211,12 @@ impl Departure {
         let reserved_region = family.reserved_region.ok_or(MoveError::NoReservedRegion)?;
         failpoints::check_last_step("deputize")?;
         let mut deputy = family.new_deputy(reserved_region);
-        for DepartingProcess { frozen, image, recovery_area: area, .. } in processes {
+        let adopt = |DepartingProcess { frozen, image, recovery_area: area, .. }| -> Result<(), MoveError> {
             let ((frozen, image), area) = frozen.zip(image).zip(area).ok_or(MoveError::NotCaptured)?;
             let shadows = turn_into_deputy(frozen, &image, Some(&area), reserved_region, &family.waiter)?;
-            deputy.adopt_process(&image, shadows)?;
-        }
+            Ok(deputy.adopt_process(&image, shadows)?)
+        };
+        processes.into_iter().try_for_each(adopt).inspect_err(|_| deputy.shared_memory().release_space())?;
         if let Some(policy) = self.confinement.take() {
             deputy.confine(policy);
         }
