@@ -8,10 +8,12 @@
 //! counting them would keep most numerical programs off the largest nodes.
 
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::FileExt;
 
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::user_files::Credentials;
 use memchr::memmem;
 use rustix::process::Pid;
 use rustix::thread::sched_getaffinity;
@@ -56,11 +58,19 @@ fn has_bound_thread(pid: LocalPid) -> bool {
     procfs::threads(pid).unwrap_or_default().into_iter().any(is_bound) && cpu_number_limit() > 1
 }
 
-/// Returns whether the executable of a process can read the number of its CPU.
+/// Returns whether the executable of a process can read the number of its CPU. One that nobody may read is assumed to.
 #[must_use]
 pub fn is_read_by(pid: LocalPid) -> bool {
-    let executable = PinnedFile::from_proc_link(&format!("/proc/{pid}/exe"));
-    executable.and_then(|file| file.open_nonblocking()).is_ok_and(|file| names_cpu_number(&file))
+    match open_executable(pid) {
+        Ok(file) => names_cpu_number(&file),
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+    }
+}
+
+fn open_executable(pid: LocalPid) -> io::Result<File> {
+    let file = PinnedFile::from_proc_link(&format!("/proc/{pid}/exe"))?;
+    // NFS with root squashing and FUSE deny root what they allow the user.
+    file.open_nonblocking().or_else(|_| Credentials::of_process(pid)?.run_as(|| file.open_nonblocking()))
 }
 
 fn names_cpu_number(file: &File) -> bool {
