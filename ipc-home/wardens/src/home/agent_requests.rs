@@ -71,9 +71,8 @@ impl HomeWarden {
             ToWarden::NodeGone { node } => self.guests.on_node_restarted(node),
             ToWarden::NodeAt { node, ip } => self.guests.on_node_address(node, *ip),
             ToWarden::Split(may_split) => {
-                let was_balanced = self.family.is_balanced();
                 self.family.detaches_new_processes = *may_split;
-                self.family.guard_if_newly_balanced(was_balanced, &mut self.auto_recall);
+                self.family.guard_private_mappings(&mut self.auto_recall);
             }
             ToWarden::Status
             | ToWarden::Watch
@@ -114,15 +113,13 @@ impl HomeWarden {
             }
             ToWarden::Recall => self.serve_move(None, Sharing::Together, &replies).await,
             ToWarden::Move { node, accept, sharing, is_automatic } => {
-                let was_balanced = self.family.is_balanced();
                 let was_automatic = std::mem::replace(&mut self.family.was_moved_automatically, is_automatic);
+                self.family.guard_private_mappings(&mut self.auto_recall);
                 let reply = self.serve_move(Some((&node, accept)), sharing, &replies).await;
-                // A departure from home guards the mappings itself.
-                let was_guarded = is_home || was_balanced && self.family.is_balanced();
                 if !matches!(reply, FromWarden::Moved(_)) {
                     self.family.was_moved_automatically = was_automatic;
                 }
-                self.family.guard_if_newly_balanced(was_guarded, &mut self.auto_recall);
+                self.family.guard_private_mappings(&mut self.auto_recall);
                 reply
             }
             ToWarden::Prepare => self.serve_prepare(Sharing::Together, &replies).await,

@@ -73,6 +73,7 @@ impl Family {
     /// Takes file leases on the program's mapped files, whose pages are about to be copied.
     pub(in crate::home) fn lease_mapped_files(&mut self) -> Result<(), MoveError> {
         let read_only_files = self.memory_sharers.plan().read_only_files;
+        self.are_private_mappings_guarded = self.is_balanced();
         for pid in self.memory_sharers.pids.clone() {
             // Skip a process that has exited.
             self.file_leases().monitor_mappings(pid, &read_only_files).unwrap_or(Ok(()))?;
@@ -83,9 +84,12 @@ impl Family {
         Ok(())
     }
 
-    /// Monitors the private mappings of a family that is away, if load balancing has just taken it over from the user.
-    pub(in crate::home) fn guard_if_newly_balanced(&mut self, was_balanced: bool, recall: &mut AutoRecall) {
-        if was_balanced || !self.is_balanced() || self.deputy.is_none() || !self.may_come_home() {
+    /// Monitors the private mappings of a family that is away, if load balancing has taken it over from the user. Call
+    /// it after each change of [`Family::is_balanced`], and after a departure, during which that can change too.
+    pub(in crate::home) fn guard_private_mappings(&mut self, recall: &mut AutoRecall) {
+        self.are_private_mappings_guarded &= self.is_balanced();
+        let needs_guard = self.is_balanced() && self.deputy.is_some() && self.may_come_home();
+        if !needs_guard || std::mem::replace(&mut self.are_private_mappings_guarded, true) {
             return;
         }
         let pids = self.pids();

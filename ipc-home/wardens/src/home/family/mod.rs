@@ -70,6 +70,8 @@ pub(super) struct Family {
     pub(super) detaches_new_processes: bool,
     /// Whether no user has requested the current or last move to a guest.
     pub(super) was_moved_automatically: bool,
+    /// Whether all private file mappings are monitored. New ones are only while the family is balanced.
+    are_private_mappings_guarded: bool,
     /// Whether a guest that the family runs at, or may be about to run at, has CPU numbers that home lacks.
     has_larger_guest: bool,
 }
@@ -95,6 +97,7 @@ impl Family {
             effectful_calls_at_move: 0,
             detaches_new_processes: false,
             was_moved_automatically: false,
+            are_private_mappings_guarded: false,
             has_larger_guest: false,
         }
     }
