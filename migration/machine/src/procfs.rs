@@ -19,8 +19,8 @@ pub use memory::{ProcessMemory, available_memory_bytes, is_memory_short, memory_
 #[cfg(test)]
 pub(crate) use process::parse_process;
 pub use process::{
-    Process, children, command, command_line, has_exited, network_namespace, process, process_from_stat,
-    processes, threads,
+    Process, children, command, command_line, first_argument, has_exited, network_namespace, process,
+    process_from_stat, processes, threads,
 };
 pub use signals::{SignalSets, signals};
 #[cfg(test)]

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::os::fd::AsFd;
+use std::process;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -181,9 +182,15 @@ fn is_traced_by_root(pid: LocalPid) -> bool {
 fn is_warden(pid: LocalPid) -> bool {
     let executable =
         |process: &str| fs::metadata(format!("/proc/{process}/exe")).map(|file| file_id(&file)).ok();
+    let has_same_executable =
+        || executable(&pid.to_string()).is_some_and(|theirs| Some(theirs) == executable("self"));
+    // Wardens outlive an upgrade, which replaces the executable.
+    let has_same_subcommand = || {
+        procfs::first_argument(pid.get())
+            .is_some_and(|theirs| Some(theirs) == procfs::first_argument(process::id()))
+    };
     // A user's executable may be on a silent file server, so the user is checked first.
-    real_uid(pid).is_ok_and(|user| user == 0)
-        && executable(&pid.to_string()).is_some_and(|theirs| Some(theirs) == executable("self"))
+    real_uid(pid).is_ok_and(|user| user == 0) && (has_same_executable() || has_same_subcommand())
 }
 
 fn opened_file_id(request: &BlockedOpen) -> Option<FileId> {

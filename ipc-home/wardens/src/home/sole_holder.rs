@@ -46,8 +46,9 @@ pub(super) fn has_lock(ProcessFd { pid, fd }: ProcessFd) -> bool {
 fn all_descriptors() -> impl Iterator<Item = ProcessFd> {
     let descriptors = |pid: u32| numbers(format!("/proc/{pid}/fd")).map(move |fd| ProcessFd { pid, fd });
     let own = std::process::id();
-    let (own_program, own_subcommand) = (program_of(own), subcommand_of(own));
-    let is_warden = move |pid| program_of(pid) == own_program && subcommand_of(pid) == own_subcommand;
+    let (own_program, own_subcommand) = (program_of(own), procfs::first_argument(own));
+    let is_warden =
+        move |pid| program_of(pid) == own_program && procfs::first_argument(pid) == own_subcommand;
     let pids = numbers("/proc".into()).filter(move |pid| *pid != own && !is_warden(*pid));
     // A leader that has exited shows none of its threads' descriptors.
     let holder = move |pid| {
@@ -61,11 +62,6 @@ fn all_descriptors() -> impl Iterator<Item = ProcessFd> {
 
 fn program_of(pid: u32) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{pid}/exe")).ok()
-}
-
-fn subcommand_of(pid: u32) -> Option<Vec<u8>> {
-    let line = procfs::read_bytes(format!("/proc/{pid}/cmdline")).ok()?;
-    Some(line.split(|byte| *byte == 0).nth(1)?.to_vec())
 }
 
 /// Returns the names in a directory that are numbers.

@@ -171,6 +171,13 @@ pub fn command_line(process: &Process) -> String {
     if line.trim().is_empty() { process.comm.clone() } else { line.trim_end().to_owned() }
 }
 
+/// Returns the argument that follows the program's name, such as the subcommand of a warden.
+#[must_use]
+pub fn first_argument(pid: u32) -> Option<Vec<u8>> {
+    let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    Some(line.split(|byte| *byte == 0).nth(1)?.to_vec())
+}
+
 /// Returns the inode number of a process's network namespace. PID 0 means the calling process.
 ///
 /// # Errors
