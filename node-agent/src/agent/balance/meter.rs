@@ -69,6 +69,12 @@ pub(super) struct FamilyToMeasure {
 }
 
 impl FamilyToMeasure {
+    /// Returns whether a family at home has exited since the agent last polled its processes. It would otherwise count
+    /// beside the workers that replace it.
+    fn has_just_exited(&self) -> bool {
+        self.calls_per_s.is_none() && !self.is_idle && self.pids.iter().all(|pid| procfs::has_exited(*pid))
+    }
+
     /// Returns whether this is a young process at home that has started children, and will probably wait for them.
     ///
     /// Its start and its helper threads make it look busy on an overloaded node. It would then leave instead of a worker,
@@ -103,7 +109,7 @@ struct FamilySample {
 impl Meter {
     /// Measures the resource usage of these families, and discards the measurements of all others.
     pub(super) fn measure(&mut self, now: Duration, families: &[FamilyToMeasure]) {
-        for family in families {
+        for family in families.iter().filter(|family| !family.has_just_exited()) {
             match self.0.get_mut(&family.process) {
                 Some(sample) => sample.update(now, family),
                 None => drop(self.0.insert(family.process, FamilySample::for_new_family(now, family))),

@@ -56,6 +56,20 @@ fn wait_until_reading(shell: &ChildGuard) {
 }
 
 #[test]
+fn a_process_stops_counting_when_it_exits() {
+    let mut busy = shell("while :; do :; done");
+    let (families, mut meter) = ([metered_family(vec![busy.0.id()])], Meter::default());
+    meter.measure(Duration::ZERO, &families);
+    wait_for_cpu_ticks(&busy, 15);
+    meter.measure(Duration::from_millis(150), &families);
+    assert!(meter.total_demand() > 0.5);
+    busy.0.kill().unwrap();
+    wait_for("the shell to exit", || procfs::has_exited(busy.0.id()));
+    meter.measure(Duration::from_millis(250), &families);
+    assert_eq!(meter.iter().count(), 0);
+}
+
+#[test]
 fn busy_process_demands_a_core_and_idle_process_none() {
     let (busy, idle) = (shell("while :; do :; done"), shell("read x"));
     // Wait until the shell is past the reads of its startup, which would count as calls.
