@@ -13,7 +13,8 @@ until [ -S "$DIRECTORY/disk" ]; do
     kill -0 $!
     sleep 0.01
 done
-exec qemu-system-x86_64 -accel tcg,thread=multi -cpu "$PROCESSOR" -smp 2 \
+# With a thread for each CPU, QEMU 7.2 can execute a breakpoint that the kernel's code patching has already removed.
+exec qemu-system-x86_64 -accel tcg,thread=single -cpu "$PROCESSOR" -smp 2 \
     -m "$MEMORY" -object "memory-backend-memfd,id=memory,size=$MEMORY,share=on" -numa node,memdev=memory \
     -chardev "socket,id=disk,path=$DIRECTORY/disk" -device vhost-user-fs-pci,chardev=disk,tag=disk \
     -netdev tap,id=wire,ifname=tap0,script=no,downscript=no \
