@@ -53,15 +53,19 @@ pub(crate) fn no_process_of_an_attempt_survives_into_the_retry() {
 pub(crate) fn a_job_is_lost_when_one_of_its_workers_is_lost() {
     let lab = cluster(2, NO_BALANCING);
     let shell = Shell::new(&lab, "lost");
-    // One script exits with status 0 as soon as its worker is gone; the other would keep running.
-    for (worker, rest) in [("first", "exit 0"), ("second", "idle rest")] {
-        let id = shell.submit(&format!("-- sh -c 'idle {worker}; {rest}'"));
+    // One script exits with status 0 as soon as its worker is gone; the other would go on with incomplete data.
+    for (worker, script) in [
+        ("first", "trap : TERM; idle first; exit 0"),
+        ("second", "idle second | wc -l >count; echo published >result; idle rest"),
+    ] {
+        let id = shell.submit(&format!("-- sh -c '{script}'"));
         shell.migrate(shell.pid(worker), "n2");
         lab.node(2).guest_wardens().into_iter().for_each(kill);
         assert_eq!(shell.wait(&id), 75, "{}", report(&lab));
         assert_eq!(job(&lab, &id)["state"], "lost");
         assert!(note(&lab, &id).contains("lost with n2"), "{}", report(&lab));
     }
+    assert_eq!([shell.read("count"), shell.read("result")], ["", ""]);
     // Neither the warden nor an agent can report this loss before the pipeline has ended.
     let id = shell.submit("-- sh -c 'idle third | cat'");
     shell.migrate(shell.pid("third"), "n2");

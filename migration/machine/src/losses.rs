@@ -2,15 +2,17 @@
 //!
 //! The script that waits for the process may ignore its status, and no agent need be running. So the parent creates a
 //! file named after itself in the wardens' directory, and the home warden writes the reason into the file of any
-//! ancestor of the lost process before that process ends.
+//! ancestor of the lost process before that process ends. The parent removes the file once it has signalled the job.
+//! The warden waits for that, so that the script cannot start its next step with incomplete data.
 //!
 //! A home warden that is killed cannot write anything. It therefore keeps a [`WardenMark`] beside that file while it has
 //! deputies, and the parent takes the mark of a dead warden for a loss.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::iter;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{iter, thread};
 
 use crate::procfs::{self, Process};
 
@@ -95,7 +97,7 @@ impl WardenMark {
 
 impl Drop for WardenMark {
     fn drop(&mut self) {
-        if !std::thread::panicking() {
+        if !thread::panicking() {
             // The marks of a job that has ended are gone already.
             self.0.iter().for_each(|path| drop(fs::remove_file(path)));
         }
@@ -104,8 +106,27 @@ impl Drop for WardenMark {
 
 /// Reports that a process was lost with its guest, by appending `reason` to the [`LossReportFile`] of each ancestor
 /// that has one.
-pub fn report_to_ancestors(wardens: &Path, process: &Process, reason: &str) {
-    ancestors(process).for_each(|ancestor| append_report(&report_file_path(wardens, &ancestor), reason));
+pub fn report_to_ancestors(wardens: &Path, process: &Process, reason: &str) -> SentReports {
+    let paths: Vec<PathBuf> =
+        ancestors(process).map(|ancestor| report_file_path(wardens, &ancestor)).collect();
+    paths.iter().for_each(|path| append_report(path, reason));
+    SentReports { paths, deadline: Instant::now() + JOB_SIGNAL_TIMEOUT }
+}
+
+/// The reports of one loss, which the jobs' parents may not have read yet.
+#[derive(Debug)]
+pub struct SentReports {
+    paths: Vec<PathBuf>,
+    deadline: Instant,
+}
+
+impl SentReports {
+    /// Blocks until the jobs have been told to terminate, or for a few seconds at most.
+    pub fn wait_until_signalled(self) {
+        while self.paths.iter().any(|path| path.exists()) && Instant::now() < self.deadline {
+            thread::sleep(JOB_SIGNAL_POLL_INTERVAL);
+        }
+    }
 }
 
 fn append_report(path: &Path, reason: &str) {
@@ -156,6 +177,10 @@ pub const UNRECORDED_REASON: &str =
     "a process was lost; the run directory at home was too full to record why";
 
 const DEAD_WARDEN_REASON: &str = "a process was lost: its home warden was killed";
+
+/// Longest wait for a job's parent, which reads its file once a second. That of 0.2.0 keeps the file until the job has ended.
+const JOB_SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
+const JOB_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const REPORT_FILE_EXTENSION: &str = "losses";
 const MARKS_EXTENSION: &str = "wardens";

@@ -36,10 +36,15 @@ pub fn task_processes(started: &StartedProcess, since: Instant) -> Vec<Process> 
 
 /// Sends SIGTERM and SIGCONT to the whole tree, and SIGKILL after [`SIGTERM_GRACE_PERIOD`]. Returns when no process is left.
 pub async fn terminate(started: &StartedProcess) {
+    ask_to_terminate(started).await;
+    kill_after(started, SIGTERM_GRACE_PERIOD).await;
+}
+
+/// Sends SIGTERM and SIGCONT to the whole tree.
+pub(crate) async fn ask_to_terminate(started: &StartedProcess) {
     signal_as_root(started, Signal::TERM).await;
     // A stopped process cannot run its handler.
     signal_as_root(started, Signal::CONT).await;
-    kill_after(started, SIGTERM_GRACE_PERIOD).await;
 }
 
 /// Waits until all processes of an attempt have exited, and kills any that remain after `grace`.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ipc_home::deputy::Deputy;
 use machine::config::{LOSS_REPORTED_EXTENSION, LOST_EXTENSION};
 use machine::exit::JOB_LOST_STATUS;
-use machine::losses;
+use machine::losses::{self, SentReports};
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
 use machine::sys::Errno;
@@ -140,13 +140,15 @@ impl HomeWarden {
         self.context.write_report_file(kind, &text);
         let lost = self.family.live_deputies();
         // Processes that share memory can belong to several jobs.
+        let mut reports = Vec::new();
         for process in lost.iter().filter(|process| lost.iter().all(|other| other.pid != process.parent)) {
             let text = match loss {
                 LossCause::SharerLost(_) => format!("process {} {text}", process.pid),
                 _ => format!("{text} (process {})", process.pid),
             };
-            losses::report_to_ancestors(self.context.wardens_dir(), process, &text);
+            reports.push(losses::report_to_ancestors(self.context.wardens_dir(), process, &text));
         }
+        reports.into_iter().for_each(SentReports::wait_until_signalled);
     }
 
     /// Ends a process whose guest has completed a call that then failed here, and reports that like a loss.
@@ -164,7 +166,8 @@ impl HomeWarden {
                 self.context.wardens_dir(),
                 &process,
                 &format!("{text} (process {pid})"),
-            );
+            )
+            .wait_until_signalled();
         }
         if self.lost_sharer.is_none()
             && let Some(group) = self.family.current_sharers().filter(SharingGroup::fails_fast)

@@ -67,9 +67,14 @@ impl Supervisor {
                 break stop;
             }
         };
+        if let Some(StopReason::FoundByParent(_)) = stop {
+            tree::ask_to_terminate(&self.program).await;
+        }
+        // A warden that has reported a loss holds the lost process until this file is gone.
+        drop(losses);
         match stop {
             Some(StopReason::FoundByParent(end)) => {
-                tree::terminate(&self.program).await;
+                tree::kill_after(&self.program, SIGTERM_GRACE_PERIOD).await;
                 return end;
             }
             Some(StopReason::RequestedByAgent) => {

@@ -45,7 +45,7 @@ impl Family {
         for process in all_lost.filter_map(procfs::process) {
             let reason = describe_failed_step(DEPUTY_STEP, &describe(error));
             let reason = format!("{reason} (process {})", process.pid);
-            losses::report_to_ancestors(self.context.wardens_dir(), &process, &reason);
+            losses::report_to_ancestors(self.context.wardens_dir(), &process, &reason).wait_until_signalled();
         }
         let failed = lost.map(|pid| {
             let loss = self.report_failure(pid, DEPUTY_STEP, &describe(error));
@@ -70,9 +70,10 @@ impl Family {
         let reason = describe_failed_step(step, error);
         let with_pid = format!("{reason} (process {pid})");
         self.context.write_report_file(LOST_EXTENSION, &with_pid);
-        losses::report_to_ancestors(self.context.wardens_dir(), &lost[0], &with_pid);
+        let reports = losses::report_to_ancestors(self.context.wardens_dir(), &lost[0], &with_pid);
         let runs = self.runs_of(&lost);
         runs.print_loss(&lost, &format!("{pid} {}: {reason}", lost[0].comm));
+        reports.wait_until_signalled();
         let group = SharingGroup::of_family(runs, &lost, &[pid], self.context.settings.allow_root)?;
         group.may_have_members().then_some((group, reason))
     }
