@@ -70,9 +70,11 @@ pub(super) struct FamilyToMeasure {
 
 impl FamilyToMeasure {
     /// Returns whether a family at home has exited since the agent last polled its processes. It would otherwise count
-    /// beside the workers that replace it.
-    fn has_just_exited(&self) -> bool {
-        self.calls_per_s.is_none() && !self.is_idle && self.pids.iter().all(|pid| procfs::has_exited(*pid))
+    /// beside the workers that replace it. One that has memory is alive, which saves reading `/proc` again.
+    fn has_just_exited(&self, measurement: &Measurement) -> bool {
+        self.calls_per_s.is_none()
+            && measurement.mem_mib == 0.0
+            && self.pids.iter().all(|pid| procfs::has_exited(*pid))
     }
 
     /// Returns whether this is a young process at home that has started children, and will probably wait for them.
@@ -109,10 +111,13 @@ struct FamilySample {
 impl Meter {
     /// Measures the resource usage of these families, and discards the measurements of all others.
     pub(super) fn measure(&mut self, now: Duration, families: &[FamilyToMeasure]) {
-        for family in families.iter().filter(|family| !family.has_just_exited()) {
+        for family in families {
             match self.0.get_mut(&family.process) {
                 Some(sample) => sample.update(now, family),
                 None => drop(self.0.insert(family.process, FamilySample::for_new_family(now, family))),
+            }
+            if self.get(&family.process).is_some_and(|measurement| family.has_just_exited(measurement)) {
+                self.remove_family(&family.process);
             }
         }
         self.0.retain(|_, sample| sample.sampled_at == now);
