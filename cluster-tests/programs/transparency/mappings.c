@@ -411,6 +411,18 @@ CASE(scan_of_a_large_file_with_little_room)
     NEED(sum_of_pages(mapped, SCANNED_MIBS) == SCANNED_MIBS);
 }
 
+CASE(shared_mapping_beside_a_private_one)
+{
+    int file = memfd_create("both", 0);
+    char *private, *shared;
+
+    NEED(ftruncate(file, PAGE) == 0 && (private = mmap(NULL, PAGE, PROT_READ, MAP_PRIVATE, file, 0)) != MAP_FAILED);
+    station();
+    NEED((shared = mmap(NULL, PAGE, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0)) != MAP_FAILED);
+    *(volatile char *)shared = 7;
+    NEED(*(volatile char *)private == 7);
+}
+
 CASE(lock_ends_when_mremap_replaces_its_mapping)
 {
     int file = open("replaced", O_RDONLY | O_CREAT, 0600);

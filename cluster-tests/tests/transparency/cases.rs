@@ -51,6 +51,7 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("shared_mapping_of_a_file_without_writers", Moves),
     // mappings.c
     ("file_is_free_after_munmap", Moves),
+    ("shared_mapping_beside_a_private_one", ComesHome("mmap of a shared writable file")),
     ("lock_ends_when_mremap_replaces_its_mapping", ComesHome("mremap over a file mapping")),
     ("lease_ends_with_its_process", Moves),
     ("threads_reuse_the_addresses_of_files", Moves),

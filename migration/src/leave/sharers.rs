@@ -268,6 +268,12 @@ pub fn is_used_by_others(memory: u64, members: &[LocalPid]) -> bool {
     others.any(|pid| uses_as_file(pid, &BTreeSet::from([memory])) || has_mapped(pid))
 }
 
+/// Returns whether a process has a private mapping of this shared object.
+#[must_use]
+pub fn has_private_mapping(pid: LocalPid, memory: u64) -> bool {
+    SharedMappings::for_process(pid).is_ok_and(|mappings| mappings.private_map_ids.contains(&memory))
+}
+
 /// Returns whether a process has one of these shared objects open as a file.
 #[must_use]
 pub fn has_any_shm_open(pid: LocalPid, memories: &BTreeSet<u64>) -> bool {

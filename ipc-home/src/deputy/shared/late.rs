@@ -77,7 +77,12 @@ impl SharedMemory {
         let Some(object) = self.objects.get_mut(&memory) else { return Ok(MappingKind::UnusableOnGuest) };
         if !is_known && object.is_file {
             let content = read_nonzero_pages(&object.file, object.bytes)?;
-            let Some(content) = content.filter(|_| !sharers::is_used_by_others(memory, &family.pids)) else {
+            // A private mapping gets its pages from home, whose copy would be stale, and empty during a return.
+            let is_needed_at_home = || {
+                family.pids.iter().any(|pid| sharers::has_private_mapping(*pid, memory))
+                    || sharers::is_used_by_others(memory, &family.pids)
+            };
+            let Some(content) = content.filter(|_| !is_needed_at_home()) else {
                 self.objects.remove(&memory);
                 return Ok(MappingKind::UnusableOnGuest);
             };
