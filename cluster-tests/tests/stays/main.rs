@@ -225,6 +225,11 @@ fn main() -> ExitCode {
         )
         .on(
             Backend::Namespaces,
+            "a_confined_program_cannot_map_a_memfd_in_both_ways",
+            openers::a_confined_program_cannot_map_a_memfd_in_both_ways,
+        )
+        .on(
+            Backend::Namespaces,
             "read_only_memory_cannot_be_made_writable",
             read_only::read_only_memory_cannot_be_made_writable,
         )

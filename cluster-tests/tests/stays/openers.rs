@@ -114,6 +114,17 @@ pub(crate) fn opening_a_mapped_file_does_not_recall_a_confined_program(backend: 
     assert!(running.finish(WAIT_TIMEOUT).unwrap().text().ends_with("still confined"));
 }
 
+/// The private mapping would get its pages from home's copy, which is stale while the guest has the shared one.
+pub(crate) fn a_confined_program_cannot_map_a_memfd_in_both_ways(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let run = ["run", "--confine", "compute", "--", "python3", "-u", "-c", MAPS_IN_BOTH_WAYS];
+    let mut running = lab.node(1).exec(&Program::new(homing().unwrap()).args(&run)).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"ready\n")).unwrap();
+    migrate(&lab, running.pid(), "n2");
+    writeln!(running.stdin().unwrap()).unwrap();
+    assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "ready\nENODEV\nENODEV");
+}
+
 fn as_root(lab: &Lab, script: &str) -> String {
     let running = lab.node(1).exec(&Program::new("sh").args(&["-c", script]).user(User::Root)).unwrap();
     let finished = running.finish(WAIT_TIMEOUT).unwrap();
@@ -163,6 +174,21 @@ try:
     open("/etc/passwd")
 except PermissionError:
     print("still confined")
+"#;
+
+const MAPS_IN_BOTH_WAYS: &str = r#"
+import errno, mmap, os, sys
+files = [os.memfd_create(name) for name in "ab"]
+for file in files:
+    os.ftruncate(file, 4096)
+print("ready")
+sys.stdin.readline()
+for file, flags in zip(files, [(mmap.MAP_SHARED, mmap.MAP_PRIVATE), (mmap.MAP_PRIVATE, mmap.MAP_SHARED)]):
+    first = mmap.mmap(file, 4096, flags[0])
+    try:
+        mmap.mmap(file, 4096, flags[1])
+    except OSError as error:
+        print(errno.errorcode[error.errno])
 "#;
 
 const WRITER: &str = r#"

@@ -72,8 +72,7 @@ impl MappedObjects {
         let fd = fd & u64::from(u32::MAX);
         if flags & MAP_SHARED == 0 {
             // The current content of the family's shared memory is at the guest.
-            let is_stale =
-                !is_confined && self.shared.has_openable_objects() && self.shared.is_object_fd(pid, fd);
+            let is_stale = self.shared.has_openable_objects() && self.shared.is_object_fd(pid, fd);
             return if is_stale { MmapPlan::ComeHome } else { MmapPlan::MapInDeputy };
         }
         let name = PinnedFile::from_descriptor(pid, fd).and_then(|file| file.name()).unwrap_or_default();

@@ -121,7 +121,7 @@ pub struct SentReports {
 }
 
 impl SentReports {
-    /// Blocks until the jobs have been told to terminate, or for a few seconds at most.
+    /// Blocks until the jobs have been signalled, or for a few seconds at most.
     pub fn wait_until_signalled(self) {
         while self.paths.iter().any(|path| path.exists()) && Instant::now() < self.deadline {
             thread::sleep(JOB_SIGNAL_POLL_INTERVAL);

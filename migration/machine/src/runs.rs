@@ -11,7 +11,7 @@ use crate::config;
 use crate::mark::RunMark;
 use crate::procfs::{self, Process};
 
-/// What happens when a process of a run is lost.
+/// A run's reaction to the loss of one of its processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LossPolicy {

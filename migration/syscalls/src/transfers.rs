@@ -5,9 +5,9 @@
 /// The arguments of one call that transfers bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Transfer {
-    /// What the call does.
+    /// The kind of transfer.
     pub kind: TransferKind,
-    /// Where its bytes are.
+    /// The layout of its buffers.
     pub payload: Payload,
     /// The descriptor that the call can wait for.
     pub fd: u64,
@@ -17,7 +17,7 @@ pub struct Transfer {
     pub is_nonblocking: bool,
 }
 
-/// What a [`Transfer`] does.
+/// The kind of a [`Transfer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransferKind {
     /// `read` and its variants, and a receive without `MSG_WAITALL`.
@@ -34,7 +34,7 @@ pub enum TransferKind {
     Random,
 }
 
-/// Where the bytes of a [`Transfer`] are. Arguments count from 0.
+/// The layout of a [`Transfer`]'s buffers. Arguments count from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Payload {
     /// Arguments 1 and 2 are an address and a length.

@@ -76,13 +76,12 @@ impl SharedMemory {
         let reserved_bytes = self.reserved_bytes();
         let Some(object) = self.objects.get_mut(&memory) else { return Ok(MappingKind::UnusableOnGuest) };
         if !is_known && object.is_file {
-            let content = read_nonzero_pages(&object.file, object.bytes)?;
             // A private mapping gets its pages from home, whose copy would be stale, and empty during a return.
-            let is_needed_at_home = || {
-                family.pids.iter().any(|pid| sharers::has_private_mapping(*pid, memory))
-                    || sharers::is_used_by_others(memory, &family.pids)
-            };
-            let Some(content) = content.filter(|_| !is_needed_at_home()) else {
+            let is_needed_at_home = family.pids.iter().any(|pid| sharers::has_private_mapping(*pid, memory))
+                || sharers::is_used_by_others(memory, &family.pids);
+            let content =
+                if is_needed_at_home { None } else { read_nonzero_pages(&object.file, object.bytes)? };
+            let Some(content) = content else {
                 self.objects.remove(&memory);
                 return Ok(MappingKind::UnusableOnGuest);
             };

@@ -25,7 +25,7 @@ pub(super) mod stored;
 mod tests;
 pub(super) mod variables;
 
-/// Why a line of a script's header is invalid.
+/// An error in a line of a script's header.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {message}")]
 struct DirectiveError {
@@ -33,7 +33,7 @@ struct DirectiveError {
     message: String,
 }
 
-/// What a job needs from its script, besides flags.
+/// The properties that a job gets from its script, besides flags.
 #[derive(Debug, Default)]
 pub(super) struct AppliedScript {
     pub(super) warnings: Vec<String>,
