@@ -3,7 +3,7 @@
 `random SEED [BATCHES]` prints a digest of the results of each batch of random calls, until its input ends.
 `threads SEED [BATCHES]` does the same with threads that take turns, and `capture SEED [BATCHES]` with redirected output.
 `race` opens, reads and closes files in several threads at once, and checks their content and descriptor numbers.
-`idle-capture`, `worker-reads` and `object-files` repeat calls of which the guest should answer most.
+`idle-capture` and `worker-reads` repeat calls of which the guest should answer most.
 `announce ROUNDS` checks that a change is visible as soon as another process has announced it.
 `reopen` opens files repeatedly, changes them while they are open, and checks what its descriptors refer to.
 `limit` opens a file after another process has lowered its soft limit on descriptors.
@@ -368,15 +368,6 @@ def read_in_worker():
         worker.result()
 
 
-def write_object_file():
-    with open("object", "w+b", buffering=0) as file:
-        for section in range(5):
-            file.seek(section * 100)
-            file.write(b"section")
-            file.seek(0)
-            assert file.read(7) == b"section"
-
-
 def write_settled(name, content):
     fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
     assert os.write(fd, content) == len(content)
@@ -442,7 +433,7 @@ def check_announcements(rounds):
     (requests_in, requests), (pipe, pipe_out), (connection, peer) = os.pipe(), os.pipe(), socket.socketpair()
     signals = []
     signal.signal(signal.SIGUSR1, lambda *_: signals.append(1))
-    # A file with a writer gets no promise, so only a status can answer for it.
+    # A file with a writer must get no promise.
     unwatched = os.open("size", os.O_WRONLY | os.O_CREAT)
     set_counters(0)
     if not (writer := os.fork()):
@@ -555,6 +546,5 @@ with tempfile.TemporaryDirectory() as directory:
     mains = {name: functools.partial(make_random_calls, kind) for name, kind in kinds.items()}
     mains |= {"announce": check_announcements, "poll": poll, "race": race}
     mains |= {"idle-capture": capture_nothing, "worker-reads": read_in_worker}
-    mains |= {"object-files": lambda: repeat(write_object_file)}
     mains |= {"reopen": check_reopened, "limit": open_beyond_limit}
     mains[sys.argv[1]](*map(int, sys.argv[2:]))

@@ -20,9 +20,7 @@ pub use shared_mapping::SharedMapping;
 
 use std::ops::Range;
 
-use file_cache::{
-    Chunk, DescriptorChange, DescriptorTable, LocalOpen, Snapshot, Status, StatusRequest, WriteBatch,
-};
+use file_cache::{Chunk, DescriptorChange, DescriptorTable, LocalOpen, Snapshot, WriteBatch};
 use machine::pid::HomePid;
 use migration::travel::image::SignalAction;
 use serde::{Deserialize, Serialize};
@@ -145,10 +143,6 @@ pub enum FromBody {
     UnmapLinkerCache(Range<u64>),
     /// Asks for a [`ToBody::ContactRenewed`] with this number.
     RenewContact(u64),
-    /// Asks for a [`ToBody::Status`] ahead of the next reply.
-    RequestStatus(StatusRequest),
-    /// Asks home to promise the context of the program that the next call executes, before that program starts.
-    RequestProgramContext,
 }
 
 /// The piece of a large read that a thread will request if its current piece is read in full.
@@ -189,8 +183,6 @@ impl FromBody {
             | FromBody::RequestDescriptorTable
             | FromBody::UnmapLinkerCache(_)
             | FromBody::RenewContact(_)
-            | FromBody::RequestStatus(_)
-            | FromBody::RequestProgramContext
             | FromBody::SignalMask(_)
             | FromBody::SignalAction(..)
             | FromBody::ThreadExit(_)
@@ -297,13 +289,6 @@ pub enum ToBody {
     },
     /// The reply to a [`FromBody::RenewContact`]. Like any message, it follows the announcement of all due withdrawals.
     ContactRenewed(u64),
-    /// The process's status at the end of a call, whose reply follows.
-    Status {
-        /// Sequence number of the call.
-        seq: u64,
-        /// The requested part of the status.
-        status: Status,
-    },
 }
 
 /// The type of a file descriptor, to the extent that the guest needs to know it.

@@ -79,16 +79,16 @@ pub(crate) fn racing_threads_never_get_each_others_descriptors(backend: Backend)
     run_through_migrations(&cluster(backend, 3), &["race"], 9);
 }
 
-pub(crate) fn most_calls_of_test_runners_threads_and_assemblers_are_answered(backend: Backend) {
+pub(crate) fn most_calls_of_test_runners_and_worker_threads_are_answered(backend: Backend) {
     let lab = cluster(backend, 2);
     // Check mode would forward what is answered.
     restart_agents(&lab, 1..=2, &[], &[("HOMING_FILE_CACHE", "on")]);
-    for (script, factor) in [("idle-capture", 10), ("worker-reads", 10), ("object-files", 2)] {
+    for script in ["idle-capture", "worker-reads"] {
         let running = start(&lab, &[], &[script]);
         migrate(&lab, running.pid(), "n2");
         wait_for(script, || {
             let (answered, forwarded) = call_counts(&lab, running.pid());
-            if has_snapshots_and_grants() { answered > factor * forwarded + 1000 } else { forwarded > 1000 }
+            if has_snapshots_and_grants() { answered > 10 * forwarded + 1000 } else { forwarded > 1000 }
         });
         finish(&lab, running);
     }

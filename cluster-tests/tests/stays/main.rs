@@ -65,8 +65,8 @@ fn main() -> ExitCode {
         )
         .on(
             Backend::Namespaces,
-            "most_calls_of_test_runners_threads_and_assemblers_are_answered",
-            file_cache::most_calls_of_test_runners_threads_and_assemblers_are_answered,
+            "most_calls_of_test_runners_and_worker_threads_are_answered",
+            file_cache::most_calls_of_test_runners_and_worker_threads_are_answered,
         )
         .on(
             Backend::Namespaces,

@@ -75,9 +75,8 @@ pub(crate) enum PathQuestion {
     FailsIfMissing,
 }
 
-/// A call on a descriptor. Other crates cannot name this type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
+pub(crate) enum Operation {
     Stat {
         buffer: u64,
     },
@@ -327,7 +326,7 @@ fn leaves_descriptors_alone(nr: i64) -> bool {
 }
 
 /// Returns the C `int` in the low half of an argument.
-pub(crate) fn int(argument: u64) -> i32 {
+fn int(argument: u64) -> i32 {
     u32::try_from(argument & 0xffff_ffff).unwrap_or_default().cast_signed()
 }
 

@@ -2,8 +2,8 @@
 //!
 //! Home promises the entries of directories, the attributes of files, the working directory and IDs of a thread, and the
 //! content of small files and of those that a process has open for reading. It watches all of them with inotify(7) and *withdraws* a promise
-//! when its subject changes. [`Promiser`] is home's side. [`Cache`] is the guest's, and does no I/O. Nor do
-//! [`WriteLogs`], which completes writes ahead of home, and [`Statuses`], which answers a series of queries without promises.
+//! when its subject changes. [`Promiser`] is home's side. [`Cache`] is the guest's, and does no I/O. Nor does
+//! [`WriteLogs`], which completes writes ahead of home.
 //!
 //! # Why a program never sees older data than it could know of
 //!
@@ -20,23 +20,20 @@
 //! A thread must not see newer data too early either, namely before a signal that was sent ahead of the change. It
 //! therefore uses only the promises that the guest already had when the thread sent its last call.
 
-mod batch;
 mod call;
 mod guest;
 mod home;
 mod mode;
 mod protocol;
 mod reach;
-mod status;
 mod tree;
 
-pub use batch::{BatchStep, WriteBatch};
 pub use call::{Answer, Call};
-pub use guest::{CONTACT_VALIDITY, Cache, Output, Query, Statuses, WriteLogs};
+pub use guest::{CONTACT_VALIDITY, Cache, Output, WriteLogs};
 pub use home::{HeldDescriptor, Promiser};
 pub use mode::{MODE_OFF, MODE_VARIABLE, Mode};
 pub use protocol::{
-    CHUNK_BYTES, Chunk, DescriptorChange, DescriptorTable, FileId, LocalOpen, Lookup, Snapshot, Update,
+    BATCH_BYTES_MAX, CHUNK_BYTES, Chunk, DescriptorChange, DescriptorTable, FileId, LocalOpen, Lookup,
+    Snapshot, Update, WriteBatch,
 };
 pub use reach::Reach;
-pub use status::{DescriptorKind, DescriptorStatus, Status, StatusRequest};

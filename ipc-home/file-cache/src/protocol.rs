@@ -247,6 +247,15 @@ pub struct Chunk {
     pub offset: u64,
 }
 
+/// Bytes that the guest has accepted for a descriptor with a grant, which are sent along. A batch without bytes asks for a grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteBatch {
+    /// The number by which home confirms the batch.
+    pub number: u64,
+    /// The descriptor to write to.
+    pub fd: i32,
+}
+
 impl Update {
     /// Estimates the memory that the update takes, on the wire and once it is applied.
     #[must_use]
@@ -316,6 +325,9 @@ pub(crate) const SNAPSHOT_BYTES_MAX: usize = 128 << 10;
 
 /// Size of a [`Chunk`].
 pub const CHUNK_BYTES: u64 = 128 << 10;
+
+/// Maximum size of a [`WriteBatch`].
+pub const BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// The kernel's limits for a path with its final NUL, and for one of its components.
 pub(crate) const PATH_BYTES_MAX: usize = 4096;

@@ -21,8 +21,8 @@ use std::sync::LazyLock;
 
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
-use machine::sys::{kernel, pidfd, stat};
-use migration::pinned::PinnedFile;
+use machine::sys::stat::{self, CachedStat};
+use machine::sys::{kernel, pidfd};
 use rustix::fs::{OFlags, fcntl_getfl};
 
 use crate::protocol::{FileClass, NextRead};
@@ -154,16 +154,6 @@ impl WardenExecutor {
         Some(self.open_file(pid, u64::try_from(fd).ok()?)?.0)
     }
 
-    /// Pins the file behind a descriptor, if `fstat` on it does not wait and gives the warden what it gives the process.
-    pub(super) fn pin_for_stat(&mut self, pid: LocalPid, fd: i32) -> Option<PinnedFile> {
-        self.process_with_own_label(pid)?;
-        let file = PinnedFile::from_descriptor(pid, fd.try_into().ok()?).ok()?;
-        let is_anonymous =
-            || file.name().is_ok_and(|name| name.starts_with("pipe:") || name.starts_with("socket:"));
-        let mount_id = stat::cached_stat(file.as_fd(), c"").ok()?.mount_id;
-        (self.file_system_of(mount_id).is_some() || is_anonymous()).then_some(file)
-    }
-
     fn info(&self, pid: LocalPid) -> Option<pidfd::ProcessInfo> {
         pidfd::info(self.process(pid)?.pidfd.as_fd()).ok()
     }
@@ -201,28 +191,31 @@ impl WardenExecutor {
         let fd = i32::try_from(fd).ok()?;
         // Check before duplicating, because closing another kind of file can wait for a file server.
         let path = CString::new(format!("/proc/{pid}/fd/{fd}")).ok()?;
-        let expected = stat::cached_stat(rustix::fs::CWD, &path).ok().filter(|file| file.is_regular)?;
-        let file_system = self.file_system_of(expected.mount_id)?;
-        let file = pidfd::get_fd(self.process_with_own_label(pid)?.pidfd.as_fd(), fd).ok()?;
+        let expected = stat::cached_stat(rustix::fs::CWD, &path).ok()?;
+        let file_system = self.file_system_of(expected)?;
+        let process = self.process(pid)?;
+        // A security module may recheck open files, and the program can change its label at any time.
+        if process.label.as_ref().and_then(read_label) != *OWN_LABEL {
+            return None;
+        }
+        let file = pidfd::get_fd(process.pidfd.as_fd(), fd).ok()?;
         // Another thread may have replaced the descriptor, for example with a file in /proc that shows more to root.
         (stat::cached_stat(file.as_fd(), c"") == Ok(expected)).then(|| (file.into(), file_system))
     }
 
-    /// A security module may recheck open files, and the program can change its label at any time.
-    fn process_with_own_label(&self, pid: LocalPid) -> Option<&ProcessHandles> {
-        self.process(pid).filter(|process| process.label.as_ref().and_then(read_label) == *OWN_LABEL)
-    }
-
-    fn file_system_of(&mut self, mount_id: u64) -> Option<LocalFileSystem> {
+    fn file_system_of(&mut self, file: CachedStat) -> Option<LocalFileSystem> {
+        if !file.is_regular {
+            return None;
+        }
         if self.mounts.len() >= KNOWN_MOUNTS_MAX {
             self.mounts.clear();
         }
-        let look_up = || match stat::file_system_magic(mount_id).ok()?.cast_signed() {
+        let look_up = || match stat::file_system_magic(file.mount_id).ok()?.cast_signed() {
             libc::TMPFS_MAGIC => Some(LocalFileSystem::Memory),
             libc::EXT4_SUPER_MAGIC | libc::BTRFS_SUPER_MAGIC => Some(LocalFileSystem::Disk),
             _ => None,
         };
-        *self.mounts.entry(mount_id).or_insert_with(look_up)
+        *self.mounts.entry(file.mount_id).or_insert_with(look_up)
     }
 
     fn process(&self, pid: LocalPid) -> Option<&ProcessHandles> {

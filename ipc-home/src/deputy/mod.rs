@@ -34,7 +34,6 @@ mod shared;
 mod signals;
 mod split;
 mod state;
-mod status;
 mod unmapped;
 mod work;
 mod write_behind;
@@ -273,8 +272,6 @@ impl Deputy {
             FromBody::AttachThread { .. }
             | FromBody::CachedCalls(_)
             | FromBody::RequestSnapshot(_)
-            | FromBody::RequestStatus(_)
-            | FromBody::RequestProgramContext
             | FromBody::RequestDescriptorTable => return,
             FromBody::LocalOpen(_) => {
                 return tracing::warn!(%tid, "the guest has opened a file that is not held");

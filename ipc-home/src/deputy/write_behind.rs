@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
-use file_cache::WriteBatch;
+use file_cache::{BATCH_BYTES_MAX, WriteBatch};
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::{Errno, stat};
@@ -17,36 +17,26 @@ use super::{Deputy, TraceResult};
 use crate::protocol::ToBody;
 
 impl Deputy {
-    /// Starts to write a batch in a parked thread, or answers a request for a grant.
+    /// Starts to write a batch in a parked thread. An empty batch only asks for a grant.
     pub(super) fn start_batch(&mut self, thread: &mut Thread, batch: WriteBatch, data: &[u8]) -> TraceResult {
-        match batch.steps(data.len()).filter(|_| !self.is_confined()) {
-            // Only a misbehaving guest sends data in this case.
-            None => self.confirm_batch(thread, &batch, false),
-            Some(steps) if steps.is_empty() => {
-                let is_granted = thread.calls.tid == thread.pid && self.may_start_grant(thread.pid, batch.fd);
-                self.confirm_batch(thread, &batch, is_granted);
-            }
-            Some(steps) => {
-                thread.shadow.start_write(batch, steps, data)?;
-                self.on_call_started(&mut thread.calls, libc::SYS_write);
-            }
+        // Only a misbehaving guest sends data in these cases.
+        if self.is_confined() || data.len() > BATCH_BYTES_MAX {
+            self.confirm_batch(thread, batch, false);
+        } else if data.is_empty() {
+            let file = self.file_for_grant(thread.pid, batch.fd);
+            let is_granted = file.is_some_and(|file| is_ordinary(&file, thread.pid, batch.fd))
+                && thread.calls.tid == thread.pid
+                && self.has_private_descriptors(thread.pid);
+            self.confirm_batch(thread, batch, is_granted);
+        } else {
+            thread.shadow.start_write(batch, data)?;
+            self.on_call_started(&mut thread.calls, libc::SYS_write);
         }
         Ok(())
     }
 
-    /// Returns whether a descriptor of a main thread meets all conditions for a grant.
-    pub(super) fn may_start_grant(&mut self, pid: LocalPid, fd: i32) -> bool {
-        self.file_for_grant(pid, fd).is_some_and(|file| is_ordinary(&file, pid, fd))
-            && self.has_private_descriptors(pid)
-    }
-
     /// Handles the end of a batch.
-    pub(super) fn finish_batch(
-        &mut self,
-        thread: &mut Thread,
-        batch: &WriteBatch,
-        result: Result<(), Errno>,
-    ) {
+    pub(super) fn finish_batch(&mut self, thread: &mut Thread, batch: WriteBatch, result: Result<(), Errno>) {
         match result {
             Ok(()) => {
                 let is_granted = self.file_for_grant(thread.pid, batch.fd).is_some();
@@ -56,7 +46,7 @@ impl Deputy {
         }
     }
 
-    fn confirm_batch(&mut self, thread: &Thread, batch: &WriteBatch, is_granted: bool) {
+    fn confirm_batch(&mut self, thread: &Thread, batch: WriteBatch, is_granted: bool) {
         self.notify_body(thread.calls.tid, ToBody::WriteConfirmed { number: batch.number, is_granted });
     }
 

@@ -105,12 +105,6 @@ impl Bodies {
         self.thread_count(pid) == 1 && !own.shares_parent_memory && self.memory_sharers(own).count() == 1
     }
 
-    /// Returns whether no other task can exchange data with a thread through memory on this guest.
-    pub(super) fn has_private_memory(&self, tid: HomePid) -> bool {
-        self.is_alone_in_memory(tid)
-            && self.process_of(tid).is_some_and(|process| process.home_mappings.shared_ranges.is_empty())
-    }
-
     /// Returns the PIDs of the processes that use the address space of `process`, including its own.
     pub(super) fn memory_sharers(&self, process: &BodyProcess) -> impl Iterator<Item = HomePid> {
         let sharers =

@@ -324,7 +324,6 @@ impl Guest {
             | ToBody::FileSnapshot(..)
             | ToBody::FileChunk(..)
             | ToBody::DescriptorTable { .. }
-            | ToBody::Status { .. }
             | ToBody::WriteConfirmed { .. }
             | ToBody::ContactRenewed(_)
             | ToBody::ChangesReceived => {}

@@ -9,7 +9,6 @@ mod open_file;
 mod open_files;
 mod paths;
 mod releases;
-mod statuses;
 mod threads;
 mod window;
 mod writes;
@@ -27,7 +26,6 @@ use self::lookups::LookupFilter;
 use self::open_file::FILE_BYTES_MAX;
 use self::open_files::OpenFiles;
 use self::releases::Releases;
-pub use self::statuses::{Query, Statuses};
 use self::threads::Threads;
 pub use self::writes::WriteLogs;
 use crate::call::{Answer, Call, Kind, Operation, PathCall, PathQuestion};
@@ -95,12 +93,6 @@ impl Cache {
     #[must_use]
     pub fn is_enabled(&self) -> bool {
         !self.is_refused || !self.files.is_empty()
-    }
-
-    /// Returns whether home has started to make promises, and has not withdrawn all of them.
-    #[must_use]
-    pub fn has_promises(&self) -> bool {
-        self.tree.has_root()
     }
 
     /// Records the process of a thread. This may be repeated.

@@ -14,7 +14,7 @@ use foldhash::HashMap;
 use machine::pid::HomePid;
 
 use super::CONTACT_VALIDITY;
-use crate::batch::{BATCH_BYTES_MAX, BATCH_SEEKS_MAX, WriteBatch};
+use crate::protocol::{BATCH_BYTES_MAX, WriteBatch};
 
 /// The writes of one family that home has not confirmed, and its grants.
 #[derive(Debug, Default)]
@@ -30,26 +30,18 @@ struct ThreadLog {
     /// The time at which each grant ends.
     grants: BTreeMap<i32, Instant>,
     /// The batch that is being collected.
-    unsent: Option<UnsentBatch>,
+    unsent: Option<(i32, Vec<u8>)>,
     unconfirmed: VecDeque<SentBatch>,
-    /// When the last batch with writes or seeks was sent.
+    /// When the last batch with bytes was sent.
     flushed_at: Option<Instant>,
     /// The time of the last forwarded write, and the number of writes in quick succession up to it.
     series: Option<(Instant, u32)>,
     refusals: BTreeMap<i32, Refusal>,
 }
 
-#[derive(Debug, Default)]
-struct UnsentBatch {
-    fd: i32,
-    seeks: Vec<(usize, u64)>,
-    data: Vec<u8>,
-}
-
 #[derive(Debug)]
 struct SentBatch {
-    number: u64,
-    fd: i32,
+    batch: WriteBatch,
     bytes: usize,
     /// The time at which the batch was sent, or `None` if its confirmation must not start a grant.
     sent_at: Option<Instant>,
@@ -67,7 +59,7 @@ impl WriteLogs {
     #[must_use]
     pub fn accepts(&self, tid: HomePid, fd: i32, bytes: usize, now: Instant) -> bool {
         self.threads.get(&tid).is_some_and(|log| {
-            let unsent = log.unsent.as_ref().map_or(0, |unsent| unsent.data.len());
+            let unsent = log.unsent.as_ref().map_or(0, |(_, data)| data.len());
             let sent: usize = log.unconfirmed.iter().map(|sent| sent.bytes).sum();
             log.grants.get(&fd).is_some_and(|end| now < *end)
                 && (1..=BATCH_BYTES_MAX).contains(&bytes)
@@ -78,38 +70,14 @@ impl WriteLogs {
 
     /// Logs a write that [`WriteLogs::accepts`] has admitted.
     pub fn append(&mut self, tid: HomePid, fd: i32, data: &[u8], now: Instant) {
-        let has_room = |unsent: &UnsentBatch| unsent.data.len() + data.len() <= BATCH_BYTES_MAX;
-        self.unsent_batch(tid, fd, has_room, now).data.extend_from_slice(data);
-    }
-
-    /// Logs a new file offset, for a descriptor to which [`WriteLogs::accepts`] would admit a write.
-    pub(super) fn seek(&mut self, tid: HomePid, fd: i32, offset: u64, now: Instant) {
-        let UnsentBatch { seeks, data, .. } =
-            self.unsent_batch(tid, fd, |unsent| unsent.seeks.len() < BATCH_SEEKS_MAX, now);
-        seeks.pop_if(|(position, _)| *position == data.len());
-        seeks.push((data.len(), offset));
-    }
-
-    /// Returns the batch that is being collected. It starts a new one unless that is for `fd` and has room.
-    fn unsent_batch(
-        &mut self,
-        tid: HomePid,
-        fd: i32,
-        has_room: impl Fn(&UnsentBatch) -> bool,
-        now: Instant,
-    ) -> &mut UnsentBatch {
-        let fits = |unsent: &UnsentBatch| unsent.fd == fd && has_room(unsent);
+        let fits =
+            |(other, unsent): &(i32, Vec<u8>)| *other == fd && unsent.len() + data.len() <= BATCH_BYTES_MAX;
         if !self.threads.get(&tid).is_some_and(|log| log.unsent.as_ref().is_some_and(fits)) {
             self.flush(tid, now);
         }
         let log = self.threads.entry(tid).or_default();
+        log.unsent.get_or_insert((fd, Vec::new())).1.extend_from_slice(data);
         log.series = Some((now, SERIES_MIN));
-        log.unsent.get_or_insert(UnsentBatch { fd, ..UnsentBatch::default() })
-    }
-
-    /// Adds a grant that has come with the reply to a call, which was sent at `sent_at`.
-    pub(super) fn add_grant(&mut self, tid: HomePid, fd: i32, sent_at: Instant) {
-        self.threads.entry(tid).or_default().grants.insert(fd, sent_at + CONTACT_VALIDITY);
     }
 
     /// Makes the batches that are due ready to be sent. It must follow every other change, and be repeated at the returned time.
@@ -135,39 +103,40 @@ impl WriteLogs {
             return;
         }
         self.flush(tid, now);
-        self.send(tid, UnsentBatch { fd, ..UnsentBatch::default() }, now);
+        self.send(tid, fd, Vec::new(), now);
     }
 
     /// Makes the thread's collected bytes ready to be sent. This must precede each of its other messages.
     pub fn flush(&mut self, tid: HomePid, now: Instant) {
-        if let Some(unsent) = self.threads.get_mut(&tid).and_then(|log| log.unsent.take()) {
-            self.send(tid, unsent, now);
+        if let Some((fd, data)) = self.threads.get_mut(&tid).and_then(|log| log.unsent.take()) {
+            self.send(tid, fd, data, now);
         }
     }
 
-    fn send(&mut self, tid: HomePid, UnsentBatch { fd, seeks, data }: UnsentBatch, now: Instant) {
+    fn send(&mut self, tid: HomePid, fd: i32, data: Vec<u8>, now: Instant) {
         let log = self.threads.entry(tid).or_default();
         self.last_batch += 1;
-        let (number, is_request) = (self.last_batch, data.is_empty() && seeks.is_empty());
-        log.flushed_at = if is_request { log.flushed_at } else { Some(now) };
-        let sent_at = (is_request || log.grants.contains_key(&fd)).then_some(now);
-        log.unconfirmed.push_back(SentBatch { number, fd, bytes: data.len(), sent_at });
-        self.ready.push_back((tid, WriteBatch { number, fd, seeks }, data));
+        let batch = WriteBatch { number: self.last_batch, fd };
+        log.flushed_at = if data.is_empty() { log.flushed_at } else { Some(now) };
+        let is_granted = data.is_empty() || log.grants.contains_key(&fd);
+        log.unconfirmed.push_back(SentBatch { batch, bytes: data.len(), sent_at: is_granted.then_some(now) });
+        self.ready.push_back((tid, batch, data));
     }
 
     /// Handles home's confirmation of a batch, which says whether its descriptor has a grant.
     pub fn on_confirmed(&mut self, tid: HomePid, number: u64, is_granted: bool, now: Instant) {
         let Some(log) = self.threads.get_mut(&tid) else { return };
-        let Some(SentBatch { fd, sent_at, .. }) = log.unconfirmed.pop_front_if(|sent| sent.number == number)
+        let Some(SentBatch { batch, sent_at, .. }) =
+            log.unconfirmed.pop_front_if(|sent| sent.batch.number == number)
         else {
             return;
         };
         if !is_granted {
-            log.on_refused(fd);
+            log.on_refused(batch.fd);
         } else if let Some(sent_at) = sent_at {
             log.grants.retain(|_, end| now < *end);
-            log.grants.insert(fd, sent_at + CONTACT_VALIDITY);
-            log.refusals.remove(&fd);
+            log.grants.insert(batch.fd, sent_at + CONTACT_VALIDITY);
+            log.refusals.remove(&batch.fd);
         }
     }
 
@@ -207,7 +176,7 @@ impl WriteLogs {
 impl ThreadLog {
     /// Returns when to send the collected bytes, or `None` if there are none or they wait for a confirmation.
     fn due_at(&self, now: Instant) -> Option<Instant> {
-        let UnsentBatch { fd, data, .. } = self.unsent.as_ref().filter(|_| self.unconfirmed.is_empty())?;
+        let (fd, data) = self.unsent.as_ref().filter(|_| self.unconfirmed.is_empty())?;
         let can_grow = self.grants.contains_key(fd) && data.len() < SMALL_BATCH_BYTES;
         Some(self.flushed_at.filter(|_| can_grow).map_or(now, |last| last + BATCH_INTERVAL))
     }

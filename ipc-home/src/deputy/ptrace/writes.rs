@@ -3,9 +3,7 @@
 //! The program's calls have already returned, so neither a signal with a handler nor a job control stop ends the write.
 //! A disk can take long, so the warden waits for it only when a migration or a loss needs the thread.
 
-use std::collections::VecDeque;
-
-use file_cache::{BatchStep, WriteBatch};
+use file_cache::WriteBatch;
 use machine::pid::LocalPid;
 use machine::sys::ptrace::ResumeMode;
 use machine::sys::signal;
@@ -19,66 +17,29 @@ use crate::deputy::execute::CallExecutor;
 use crate::deputy::state::Thread;
 use crate::deputy::{Deputy, TraceResult};
 
-/// The part of a batch that has not been executed yet.
-#[derive(Debug)]
+/// The part of a batch that has not been written yet.
+#[derive(Clone, Copy, Debug)]
 pub(super) struct PendingWrite {
     batch: WriteBatch,
-    /// The address of the batch's bytes.
     address: u64,
-    /// The current call, and those that follow it.
-    steps: VecDeque<BatchStep>,
-}
-
-impl PendingWrite {
-    fn current_call(&self) -> Option<(i64, [u64; 6])> {
-        let fd = self.batch.fd.cast_unsigned().into();
-        Some(match self.steps.front()? {
-            BatchStep::Seek(offset) => (libc::SYS_lseek, [fd, *offset, libc::SEEK_SET as u64, 0, 0, 0]),
-            BatchStep::Write(part) => {
-                (libc::SYS_write, [fd, self.address + part.start as u64, part.len() as u64, 0, 0, 0])
-            }
-        })
-    }
-
-    fn on_result(&mut self, result: i64) -> Result<(), Errno> {
-        let result =
-            usize::try_from(result).map_err(|_| Errno(i32::try_from(-result).unwrap_or(libc::EIO)))?;
-        match self.steps.front_mut() {
-            Some(BatchStep::Write(_)) if result == 0 => return Err(Errno(libc::EIO)),
-            Some(BatchStep::Write(part)) if result < part.len() => part.start += result,
-            _ => drop(self.steps.pop_front()),
-        }
-        Ok(())
-    }
+    bytes: u64,
 }
 
 impl Shadow {
-    /// Makes a parked thread execute the steps of a batch. Its `data` must fit into the thread's slot.
-    pub(crate) fn start_write(
-        &mut self,
-        batch: WriteBatch,
-        steps: Vec<BatchStep>,
-        data: &[u8],
-    ) -> TraceResult {
+    /// Makes a parked thread write `data`, which must fit into its slot.
+    pub(crate) fn start_write(&mut self, batch: WriteBatch, data: &[u8]) -> TraceResult {
         let slot = self.prepare_buffer()?;
-        let write = PendingWrite { batch, address: slot.get(), steps: steps.into() };
-        let Some(call) = write.current_call() else { return Ok(()) };
         let task = self.take_parked()?;
-        if !data.is_empty() {
-            procvm::write(self.tid, slot, data).map_err(|_| TraceError::Died(self.tid))?;
-        }
-        self.state = self.resume_into_write(task, call, write)?;
+        procvm::write(self.tid, slot, data).map_err(|_| TraceError::Died(self.tid))?;
+        let write = PendingWrite { batch, address: slot.get(), bytes: data.len() as u64 };
+        self.state = self.resume_into_write(task, write)?;
         Ok(())
     }
 
-    fn resume_into_write(
-        &mut self,
-        task: Stopped,
-        (nr, args): (i64, [u64; 6]),
-        write: PendingWrite,
-    ) -> TraceResult<ShadowState> {
+    fn resume_into_write(&mut self, task: Stopped, write: PendingWrite) -> TraceResult<ShadowState> {
+        let args = [write.batch.fd.cast_unsigned().into(), write.address, write.bytes, 0, 0, 0];
         let base = self.base_registers(&task)?;
-        task.set_registers(&self.tracer.syscall_registers(&base, nr, args))?;
+        task.set_registers(&self.tracer.syscall_registers(&base, libc::SYS_write, args))?;
         Ok(ShadowState::InWrite(task.resume(ResumeMode::Cont, 0)?, write))
     }
 }
@@ -135,16 +96,22 @@ impl Deputy {
         &mut self,
         thread: &mut Thread,
         task: Stopped,
-        mut write: PendingWrite,
+        write: PendingWrite,
         result: i64,
     ) -> TraceResult<ShadowState> {
+        let PendingWrite { batch, address, bytes } = write;
         // The trap unblocks SIGTRAP, and a flood of signals has all of them blocked.
         task.set_signal_mask(thread.shadow.signal_mask)?;
-        let outcome = write.on_result(result);
-        if let Some(call) = write.current_call().filter(|_| outcome.is_ok()) {
-            return thread.shadow.resume_into_write(task, call, write);
-        }
-        self.finish_batch(thread, &write.batch, outcome);
+        let outcome = match u64::try_from(result) {
+            Ok(0) => Err(Errno(libc::EIO)),
+            Ok(written) if written < bytes => {
+                let rest = PendingWrite { batch, address: address + written, bytes: bytes - written };
+                return thread.shadow.resume_into_write(task, rest);
+            }
+            Ok(_) => Ok(()),
+            Err(_) => Err(Errno(i32::try_from(-result).unwrap_or(libc::EIO))),
+        };
+        self.finish_batch(thread, batch, outcome);
         Ok(park_after_uninterruptible_work(thread, task))
     }
 }

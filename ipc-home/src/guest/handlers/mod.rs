@@ -13,7 +13,6 @@ mod process_vm;
 mod remap;
 mod signal_calls;
 mod startup;
-mod status;
 mod traffic;
 mod write_behind;
 
@@ -65,8 +64,6 @@ register! {
     home_shared_payloads: home_shared_payloads::HomeSharedPayloads,
     clocks: clocks::CpuClockHandler,
     signal_calls: signal_calls::SignalCallHandler,
-    // Any call that a later handler gets ends a status.
-    status: status::StatusHandler,
     futex: futex::FutexHandler,
     limits: limits::MemoryLimits,
     process_vm: process_vm::ProcessVmHandler,

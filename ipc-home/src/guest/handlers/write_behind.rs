@@ -44,7 +44,7 @@ impl Handler for WriteBehindHandler {
 
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         if let FamilyEvent::MessageFromHome(&ToBody::WriteConfirmed { number, is_granted }, _) = event {
-            let is_granted = is_granted && bodies.has_private_memory(tid);
+            let is_granted = is_granted && has_private_memory(bodies, tid);
             bodies.outbox.writes.on_confirmed(tid, number, is_granted, Instant::now());
         }
     }
@@ -55,6 +55,12 @@ impl Guest {
     pub fn flush_due_writes(&mut self, now: Instant) -> Option<Instant> {
         self.bodies.outbox.writes.flush_due(now)
     }
+}
+
+/// Returns whether no other task can learn of a thread's progress from memory on this guest.
+fn has_private_memory(bodies: &Bodies, tid: HomePid) -> bool {
+    bodies.is_alone_in_memory(tid)
+        && bodies.process_of(tid).is_some_and(|process| process.home_mappings.shared_ranges.is_empty())
 }
 
 /// Returns the descriptor of a `write`, unless home may have executed some of it.

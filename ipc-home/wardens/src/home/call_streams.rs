@@ -147,7 +147,7 @@ impl CallStreams {
         }
         let Some(guest) = guests.get_mut(stream.guest) else { return };
         guest.call_streams.insert(stream.tid, outbox);
-        guest.file_promises.on_stream_opened(stream.tid);
+        guest.file_promises.forget_thread(stream.tid);
         if ownership.placement().call_reply_target() == Some(Location::Guest(stream.guest)) {
             self.resend_to_thread(guest, stream.tid, family);
         }

@@ -229,7 +229,6 @@ impl HomeWarden {
                         if let Some(deputy) = &mut self.family.deputy {
                             target.send_requested_snapshot(tid, &message, deputy);
                             target.send_requested_table(tid, &message, deputy);
-                            target.send_requested_status(tid, &message, deputy);
                         }
                         target.announce_withdrawals(tid, &message);
                     }
@@ -297,7 +296,6 @@ impl HomeWarden {
         }
         self.staging.remove_process(pid);
         self.last_exit.on_process_reaped(pid);
-        self.guests.on_process_gone(pid);
         self.family.release_file_leases();
         self.family.update_sharer_record();
         self.calls.exited_pids.push(pid);

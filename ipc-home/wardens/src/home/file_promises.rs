@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 
 use bytes::Bytes;
-use file_cache::{DescriptorChange, FileId, HeldDescriptor, Lookup, Mode, Promiser, StatusRequest, Update};
+use file_cache::{DescriptorChange, FileId, HeldDescriptor, Lookup, Mode, Promiser, Update};
 use ipc_home::channels::protocol::ProcessFd;
 use ipc_home::deputy::Deputy;
 use ipc_home::protocol::{FromBody, ToBody, is_plain_read};
@@ -28,11 +28,6 @@ pub(super) struct FilePromises {
     snapshot_requests: HashMap<LocalPid, SnapshotRequest>,
     /// The threads that have asked for their descriptor table.
     table_requests: HashSet<LocalPid>,
-    status_requests: HashMap<LocalPid, StatusRequest>,
-    /// The processes whose next program is to get its context before it starts.
-    context_requests: HashSet<LocalPid>,
-    /// The processes whose promises are for a new program that has yet to open its stream.
-    new_programs: HashSet<LocalPid>,
     holder_search: HolderSearch,
 }
 
@@ -60,9 +55,6 @@ impl FilePromises {
             announced: HashMap::new(),
             snapshot_requests: HashMap::new(),
             table_requests: HashSet::new(),
-            status_requests: HashMap::new(),
-            context_requests: HashSet::new(),
-            new_programs: HashSet::new(),
             holder_search: HolderSearch::default(),
         }
     }
@@ -84,12 +76,6 @@ impl FilePromises {
         match *message {
             FromBody::LocalOpen(open) => return self.promiser.held_file(open.file),
             FromBody::RequestDescriptorTable => _ = self.table_requests.insert(tid),
-            FromBody::RequestStatus(request) if self.mode != Mode::Off => {
-                _ = self.status_requests.insert(tid, request)
-            }
-            FromBody::RequestProgramContext if self.mode != Mode::Off => {
-                _ = self.context_requests.insert(tid)
-            }
             FromBody::RequestSnapshot(fd) => {
                 _ = self.snapshot_requests.insert(tid, SnapshotRequest { fd, seq: None })
             }
@@ -114,34 +100,12 @@ impl FilePromises {
         None
     }
 
-    /// Starts to promise the context of a program that is being sent to the guest, if that has asked for it.
-    pub(super) fn on_program_sent(&mut self, pid: LocalPid) {
-        if self.context_requests.remove(&pid) {
-            self.promiser.start_serving(pid.to_home_pid_at_home());
-            self.new_programs.insert(pid);
-        }
-    }
-
-    /// Records that a process will open no stream, so that its PID may next belong to another thread.
-    pub(super) fn on_process_gone(&mut self, pid: LocalPid) {
-        self.context_requests.remove(&pid);
-        self.new_programs.remove(&pid);
-    }
-
-    /// Forgets the previous thread or program with the ID of a new stream.
-    pub(super) fn on_stream_opened(&mut self, tid: LocalPid) {
-        if !self.new_programs.remove(&tid) {
-            self.forget_thread(tid);
-        }
-    }
-
     /// Forgets a thread that has exited, or whose ID now belongs to a new thread or program.
     pub(super) fn forget_thread(&mut self, tid: LocalPid) {
         self.promiser.on_thread_gone(tid.to_home_pid_at_home());
         self.announced.remove(&tid);
         self.snapshot_requests.remove(&tid);
         self.table_requests.remove(&tid);
-        self.status_requests.remove(&tid);
     }
 }
 
@@ -213,17 +177,6 @@ impl Guest {
             && let Some(table) = self.file_promises.promiser.read_descriptor_table(tid.to_home_pid_at_home())
         {
             stream.send(ToBody::DescriptorTable { seq, table }, Bytes::new());
-        }
-    }
-
-    /// Sends the status that the guest has asked for, if `message` is the reply to a call and is sent next.
-    pub(super) fn send_requested_status(&mut self, tid: LocalPid, message: &ToBody, deputy: &mut Deputy) {
-        if let ToBody::CallResult { seq, .. } = *message
-            && let Some(request) = self.file_promises.status_requests.remove(&tid)
-            && let Some(stream) = self.call_streams.get(&tid)
-            && let Some(status) = deputy.read_status(tid, request)
-        {
-            stream.send(ToBody::Status { seq, status }, Bytes::new());
         }
     }
 

@@ -154,11 +154,6 @@ impl Guests {
         self.get_mut(self.call_reply_target(ownership)?.incarnation)
     }
 
-    /// Records that a process has exited or left the family.
-    pub(super) fn on_process_gone(&mut self, pid: LocalPid) {
-        self.connected.values_mut().for_each(|guest| guest.file_promises.on_process_gone(pid));
-    }
-
     pub(super) fn iter(&self) -> impl Iterator<Item = &Guest> {
         self.connected.values()
     }

@@ -310,9 +310,6 @@ impl HomeWarden {
         failpoints::trigger_if_set("home", "send program");
         guest.send_large(ToGuest::NewProgram { id, program, digest, contents, hints })?;
         let (guest, sent_at) = (guest.incarnation, Instant::now());
-        if let Some(guest) = self.guests.get_mut(guest) {
-            guest.file_promises.on_program_sent(pid);
-        }
         Ok(SentProgram { id, guest, image, recovery_area, reserved_region, bytes, sent_at })
     }
 
@@ -365,8 +362,7 @@ impl HomeWarden {
     }
 
     /// Asks the guest to kill the body of a process whose new program stays at home.
-    fn kill_body(&mut self, pid: LocalPid) {
-        self.guests.on_process_gone(pid);
+    fn kill_body(&self, pid: LocalPid) {
         if let Some(guest) = self.guests.where_family_runs(&self.handoff_state) {
             guest.send(ToGuest::KillBody { pid: pid.to_home_pid_at_home() });
         }

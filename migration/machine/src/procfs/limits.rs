@@ -38,13 +38,6 @@ impl ResourceLimits {
         Some(Rlimit { current: next()?, maximum: next()? })
     }
 
-    /// Like [`ResourceLimits::get`], with the soft and hard value as prlimit(2) returns them.
-    #[must_use]
-    pub fn raw(&self, resource: Resource) -> Option<[u64; 2]> {
-        let Rlimit { current, maximum } = self.get(resource)?;
-        Some([current, maximum].map(|value| value.unwrap_or(libc::RLIM_INFINITY)))
-    }
-
     /// Returns a soft limit, or `None` if it is unlimited or unknown.
     #[must_use]
     pub fn soft(&self, resource: Resource) -> Option<u64> {

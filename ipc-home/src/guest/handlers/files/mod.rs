@@ -169,14 +169,7 @@ impl Handler for FileCacheHandler {
                 self.cache.give_back_before_exit(tid);
                 self.send_outputs(bodies);
             }
-            FamilyEvent::LifecycleMessage(message @ (FromBody::CloneTask { .. } | FromBody::Exec { .. })) => {
-                if matches!(message, FromBody::Exec { .. })
-                    && bodies.pid_of(tid) == Some(tid)
-                    && self.cache.has_promises()
-                    && !self.is_memory_short()
-                {
-                    bodies.outbox.send(tid, FromBody::RequestProgramContext);
-                }
+            FamilyEvent::LifecycleMessage(FromBody::CloneTask { .. } | FromBody::Exec { .. }) => {
                 self.cache.on_clone_or_exec(tid);
                 self.send_outputs(bodies);
                 self.changes.hold_if_needed(bodies, tid);
@@ -287,7 +280,6 @@ impl Guest {
     /// Records input that has not arrived on a call stream, and that can tell a program that a file has changed.
     pub fn on_outside_input(&mut self) {
         self.handlers.files.cache.on_outside_input();
-        self.handlers.status.statuses.end_all();
     }
 
     /// Returns whether home has every change that the guest has made to a descriptor or file. The family must not leave earlier.

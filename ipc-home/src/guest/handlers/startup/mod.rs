@@ -28,7 +28,9 @@ impl StartupHints {
     /// Collects the hints for a program at home that has at most loaded its libraries.
     #[must_use]
     pub fn new(state: &StoppedProcess, linker_cache: Option<Range<u64>>) -> StartupHints {
-        StartupHints { stack_limit: state.limits.raw(Resource::Stack), linker_cache }
+        let stack_limit = state.limits.get(Resource::Stack).map(|limit| [limit.current, limit.maximum]);
+        let stack_limit = stack_limit.map(|limits| limits.map(|bytes| bytes.unwrap_or(libc::RLIM_INFINITY)));
+        StartupHints { stack_limit, linker_cache }
     }
 }
 
