@@ -1,7 +1,6 @@
 //! Measures the migration of a large heap, compared with the same bytes through TCP with TLS on the same link.
 
 use cluster_tests::programs::BenchProgram;
-use cluster_tests::support::restart_agents;
 
 use crate::fixture::{Bench, Result, prefault_memory};
 use crate::peers;
@@ -23,19 +22,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
             Row::new(format!("data sent, {content} heap"), Unit::Megabytes, megabytes(report.bytes_sent));
         rows.push(sent.against("resident", &megabytes(report.bytes_resident)));
     }
-    rows.extend(with_extra_connections(bench, mebibytes)?);
     Ok(Section { name: "Memory transfer: the whole migration", rows })
-}
-
-/// Like [`against_tls`], with two extra connections even if no core is idle.
-fn with_extra_connections(bench: &Bench, mebibytes: usize) -> Result<[Row; 2]> {
-    restart_agents(&bench.lab, 1..=2, &[], &[("HOMING_FAIL", "pages:connections 2")]);
-    let legs = measure_legs(bench, mebibytes, bench.pick(1, 3));
-    restart_agents(&bench.lab, 1..=2, &[], &[]);
-    Ok(legs?.map(|(name, migrations, tls)| {
-        let what = format!("{mebibytes} MiB, two extra connections forced, {name}");
-        Row::new(what, Unit::Millis, migrations).against("TCP with TLS", &tls)
-    }))
 }
 
 /// Migrates a heap of random bytes to a guest and back, alternating with transfers in the same direction. Returns a row

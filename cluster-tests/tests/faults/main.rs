@@ -14,7 +14,6 @@ mod concurrent_commands;
 mod corruption;
 mod during_migration;
 mod exhaustion;
-mod extra_connections;
 mod fixture;
 mod guest_signals;
 mod identity;
@@ -282,12 +281,6 @@ fn main() -> ExitCode {
         FIREWALL_TOOLS,
         "a_move_between_partitioned_guests_fails_safely",
         network::a_move_between_partitioned_guests_fails_safely,
-    );
-    let tests = add(
-        tests,
-        FIREWALL_TOOLS,
-        "memory_arrives_intact_over_extra_connections",
-        extra_connections::memory_arrives_intact_over_extra_connections,
     );
     let tests = add(
         tests,

@@ -65,5 +65,5 @@ pub(super) fn reachable_address(connection: &Connection, mut bound: SocketAddr) 
     bound
 }
 
-/// Minimum number of UDP ports for direct channels and extra connections, however small the wardens' range is.
+/// Minimum number of UDP ports for direct channels, however small the wardens' range is.
 const PORTS_WITHOUT_QUOTA_MIN: usize = 64;

@@ -6,8 +6,7 @@
 //! - `guest.accept:kill` kills the agent's guest wardens with SIGKILL when they are asked to complete a body. With
 //!   `:stop` they stop there once, until SIGCONT; with `:stop 2` they stop the second time.
 //! - `pages:damage 50` flips a bit in every fiftieth batch of pages that the wardens send.
-//! - `pages:connections 2` makes every pre-copy use two extra connections, whatever its size and the idle cores. Both
-//!   nodes need it.
+//! - `pages:connections 2` has no effect. It is accepted because 0.2.0 does.
 //! - `kernel:old` disables the kernel's write tracking, as on kernels before Linux 6.7.
 //! - `restore:fail` makes the last step of a return home fail, and `deputize:fail` that of a departure.
 //! - `clocks:ahead 3` makes home report its clocks three seconds ahead, as if it were suspended for that long
@@ -29,7 +28,6 @@ use machine::sys::kernel;
 use rustix::process::{Signal, getpid, kill_process};
 
 use crate::RunError;
-use crate::bulk::EXTRA_CONNECTIONS_MAX;
 use crate::clocks::Clocks;
 
 /// Enables the fault injection that the `HOMING_FAIL` environment variable specifies, for tests.
@@ -70,12 +68,6 @@ pub(super) fn corrupt_batch(batch: &mut [u8]) {
     }
 }
 
-/// Returns the number of extra connections that every pre-copy must use, if one is set.
-pub(super) fn forced_extra_connections() -> Option<usize> {
-    let Some(InjectedFault::ExtraConnections(count)) = ENABLED_FAULT.get() else { return None };
-    Some(*count)
-}
-
 /// Returns the clocks that home reports to a guest: the real ones, unless the `clocks:ahead` fault is enabled.
 pub(super) fn skew_clocks(clocks: Clocks) -> Clocks {
     let Some(InjectedFault::ClocksAhead(seconds)) = ENABLED_FAULT.get() else { return clocks };
@@ -105,8 +97,8 @@ enum InjectedFault {
     },
     /// Corrupt every Nth batch of pages.
     CorruptEveryNthBatch(usize),
-    /// Use this many extra connections in every pre-copy.
-    ExtraConnections(usize),
+    /// A setting of an earlier release, which has no effect.
+    Obsolete,
     /// Home reports a monotonic clock that is ahead by this many seconds.
     ClocksAhead(u16),
     /// Behave as on a kernel older than Linux 6.7.
@@ -120,11 +112,7 @@ fn parse_fault(text: &str) -> Option<InjectedFault> {
         return every.parse().ok().filter(|every| *every > 0).map(InjectedFault::CorruptEveryNthBatch);
     }
     if let Some(count) = text.strip_prefix("pages:connections ") {
-        return count
-            .parse()
-            .ok()
-            .filter(|count| *count <= EXTRA_CONNECTIONS_MAX)
-            .map(InjectedFault::ExtraConnections);
+        return matches!(count.parse(), Ok(0..=4_u8)).then_some(InjectedFault::Obsolete);
     }
     if let Some(seconds) = text.strip_prefix("clocks:ahead ") {
         return seconds.parse().ok().map(InjectedFault::ClocksAhead);
@@ -196,7 +184,7 @@ mod tests {
         assert_eq!(parse_fault("home.to copy:stop 2"), Some(at("home.to copy", 2, Signal::STOP)));
         assert_eq!(parse_fault("pages:damage 50"), Some(InjectedFault::CorruptEveryNthBatch(50)));
         assert_eq!(parse_fault("kernel:old"), Some(InjectedFault::OldKernel));
-        assert_eq!(parse_fault("pages:connections 2"), Some(InjectedFault::ExtraConnections(2)));
+        assert_eq!(parse_fault("pages:connections 2"), Some(InjectedFault::Obsolete));
         let bad = [
             "pages:connections 5",
             "",

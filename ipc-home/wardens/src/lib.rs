@@ -52,7 +52,7 @@ pub enum RunError {
     /// The environment specifies a fault to inject, and the specification is invalid.
     #[error(
         "invalid {variable}={0}: expected `SIDE.STEP:kill [N]`, `SIDE.STEP:stop [N]`, \
-         `pages:damage N`, `pages:connections N`, `clocks:ahead N`, `restore:fail` or `kernel:old`",
+         `pages:damage N`, `clocks:ahead N`, `restore:fail` or `kernel:old`",
         variable = failpoints::FAULT_ENV_VAR
     )]
     InvalidFault(String),

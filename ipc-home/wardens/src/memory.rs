@@ -59,8 +59,6 @@ pub(super) enum MemoryMessage {
         digest: u64,
         /// Whether the pages are resent after arriving corrupted. The transfer's digest does not count them twice.
         is_resend: bool,
-        /// The index of the extra connection that carries the contents in place of this frame's tail.
-        extra_connection: Option<u8>,
     },
     /// A barrier: the receiver replies with a `BarrierAck` once it has applied all earlier messages.
     Barrier {
@@ -83,15 +81,6 @@ pub(super) enum MemoryMessage {
         /// The piece of the encoded message.
         part: MessagePart,
     },
-    /// Offers an extra connection for the contents of later batches. The receiver accepts by connecting.
-    OpenExtraConnection {
-        /// ID of the memory transfer that the message belongs to.
-        transfer: u64,
-        /// The number by which batches refer to the connection. It replaces an earlier one with this number.
-        index: u8,
-        /// The UDP port on which the sender listens, at the IP address of the main connection.
-        port: u16,
-    },
 }
 
 impl MemoryMessage {
@@ -103,7 +92,6 @@ impl MemoryMessage {
             | MemoryMessage::PageBatch { transfer, .. }
             | MemoryMessage::Barrier { transfer, .. }
             | MemoryMessage::Fragment { transfer, .. }
-            | MemoryMessage::OpenExtraConnection { transfer, .. }
             | MemoryMessage::FinalBarrier { transfer, .. } => *transfer,
         }
     }

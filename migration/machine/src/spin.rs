@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use idle_core::IdleCoreCheck;
-pub use idle_core::idle_cores;
 
 mod idle_core;
 

@@ -80,13 +80,6 @@ impl Precopy {
         u64::try_from(rate).unwrap_or(u64::MAX)
     }
 
-    /// Lowers the rate of the last round to what the pages sent after the freeze can reach, in bytes per second.
-    pub fn limit_rate(&mut self, rate_max: u64) {
-        if let Some((bytes, time)) = self.delivered.last_mut() {
-            *time = scale(Duration::from_secs(1), *bytes, rate_max).unwrap_or_default().max(*time);
-        }
-    }
-
     /// Handles an event and returns the next step.
     pub fn step(&mut self, event: Event) -> Action {
         match event {
@@ -198,18 +191,6 @@ mod tests {
         precopy.step(Event::RoundDelivered(5 * MIB, Duration::from_millis(1)));
         precopy.step(Event::DirtyBytesFound(4 * MIB));
         assert_eq!(precopy.dirty_rate(), 5 * MIB / 8);
-    }
-
-    #[test]
-    fn a_round_that_was_faster_than_the_freeze_can_be_does_not_bring_it_forward() {
-        let mut precopy = Precopy::default();
-        precopy.step(Event::DirtyBytesFound(1000 * MIB));
-        precopy.step(Event::RoundDelivered(1000 * MIB, Duration::from_secs(1)));
-        let mut unlimited = precopy.clone();
-        assert_eq!(unlimited.step(Event::DirtyBytesFound(3 * MIB)), Action::Freeze);
-        precopy.limit_rate(250 * MIB);
-        assert_eq!(precopy.step(Event::DirtyBytesFound(3 * MIB)), Action::SendRound);
-        assert_eq!((precopy.remaining_time(), precopy.dirty_rate()), (Duration::from_millis(12), 3 * MIB));
     }
 
     #[test]

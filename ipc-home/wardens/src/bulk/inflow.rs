@@ -20,7 +20,6 @@ use transport::endpoint::{Connection, Peer, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
 
 use super::error::{PageStreamError, ReceiveError};
-use super::extra::{ExtraReceiver, ExtraThreads};
 use super::place::{decompress_tail, fill_pages, write_pages};
 use super::protected::Tracer;
 use super::transfers::IncomingTransfers;
@@ -33,7 +32,6 @@ pub(super) struct MemoryReceiver {
     mapping_requests: mpsc::UnboundedSender<MappingSetupRequest>,
     pub(super) progress: Arc<TransferProgress>,
     pub(super) tracer: Tracer,
-    pub(super) extra_threads: ExtraThreads,
     state: RefCell<IncomingTransfers>,
     /// Notified when a connection arrives, and when a transfer completes or fails.
     state_changed: Notify,
@@ -46,13 +44,11 @@ impl MemoryReceiver {
         mapping_requests: mpsc::UnboundedSender<MappingSetupRequest>,
         progress: Arc<TransferProgress>,
         tracer: Tracer,
-        extra_threads: ExtraThreads,
     ) -> MemoryReceiver {
         MemoryReceiver {
             mapping_requests,
             progress,
             tracer,
-            extra_threads,
             state: RefCell::default(),
             state_changed: Notify::new(),
             connections: RefCell::default(),
@@ -89,11 +85,10 @@ impl MemoryReceiver {
         }
     }
 
-    /// Applies one message. `tail` is `None` if an extra connection has lost it.
     async fn handle_frame(
         &self,
         frame: MemoryMessage,
-        tail: Option<&Bytes>,
+        tail: &Bytes,
         acks: &mut FrameSender,
     ) -> Result<(), PageStreamError> {
         let Some(frame) = self.state.borrow_mut().reassemble(frame) else { return Ok(()) };
@@ -128,7 +123,7 @@ impl MemoryReceiver {
                 if !is_resend {
                     self.update_digest(transfer, |running_digest| running_digest.add_batch(digest));
                 }
-                let decompressed = tail.and_then(|tail| decompress_tail(tail, unpacked_bytes).ok());
+                let decompressed = decompress_tail(tail, unpacked_bytes).ok();
                 let Some(data) = decompressed.filter(|data| digest::batch(pid, &runs, data) == digest) else {
                     self.record_corrupted_batch(transfer, pid, runs);
                     return Ok(());
@@ -139,7 +134,6 @@ impl MemoryReceiver {
                 }
             }
             MemoryMessage::Fragment { .. } => self.fail_transfer(transfer, ReceiveError::NestedMessagePart),
-            MemoryMessage::OpenExtraConnection { .. } => {}
             MemoryMessage::Barrier { number, .. } => self.acknowledge(transfer, number, acks).await?,
             MemoryMessage::FinalBarrier { number, .. } => {
                 if !self.state.borrow().corrupted_batches.contains_key(&transfer) {
@@ -260,25 +254,18 @@ pub(super) async fn receive_streams(connection: Connection, inflow: Rc<MemoryRec
         && let Some((channel, acks, frames)) = connection.accept().await
     {
         if channel == StreamKind::Pages {
-            let extra = ExtraReceiver::new(inflow.extra_threads.clone(), connection.clone());
             let inflow = Rc::clone(&inflow);
             tokio::task::spawn_local(async move {
-                receive_frames(inflow, frames, acks, extra).await;
+                receive_frames(inflow, frames, acks).await;
                 drop(permit);
             });
         }
     }
 }
 
-async fn receive_frames(
-    inflow: Rc<MemoryReceiver>,
-    mut frames: FrameReceiver,
-    mut acks: FrameSender,
-    mut extra: ExtraReceiver,
-) {
+async fn receive_frames(inflow: Rc<MemoryReceiver>, mut frames: FrameReceiver, mut acks: FrameSender) {
     while let Ok(Some((frame, tail))) = frames.recv::<MemoryMessage>().await {
-        let tail = extra.tail_of(&frame, tail).await;
-        if let Err(reason) = inflow.handle_frame(frame, tail.as_ref(), &mut acks).await {
+        if let Err(reason) = inflow.handle_frame(frame, &tail, &mut acks).await {
             return tracing::debug!(%reason, "memory page stream ended");
         }
     }
@@ -309,18 +296,11 @@ mod fuzz;
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
-
-    use transport::identity::WardenKey;
-
     use super::*;
 
     #[test]
     fn failed_and_superseded_transfers_do_not_count_as_open() {
-        let key = Arc::new(WardenKey::generate().unwrap());
-        let threads = ExtraThreads::new(key, Ipv4Addr::LOCALHOST.into(), &(0..=0));
-        let inflow =
-            MemoryReceiver::new(mpsc::unbounded_channel().0, Arc::default(), Tracer::channel().0, threads);
+        let inflow = MemoryReceiver::new(mpsc::unbounded_channel().0, Arc::default(), Tracer::channel().0);
         let open = || inflow.state.borrow().open_entry_count();
         (0..10).for_each(|transfer| inflow.record_corrupted_batch(transfer, HomePid::new(7), Vec::new()));
         (5..20).for_each(|transfer| inflow.fail_transfer(transfer, ReceiveError::BatchTooLarge));

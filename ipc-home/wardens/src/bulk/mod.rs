@@ -4,7 +4,6 @@
 //! (creating mappings and overriding page protection) are delegated to the warden's main thread.
 
 mod error;
-mod extra;
 mod frames;
 mod inflow;
 mod outflow;
@@ -41,8 +40,6 @@ use transport::endpoint::{Options, TrafficProfile, WardenEndpoint};
 use transport::identity::WardenKey;
 
 pub(super) use error::{MappingError, TransferError};
-pub(super) use extra::EXTRA_CONNECTIONS_MAX;
-use extra::ExtraThreads;
 use inflow::{MemoryReceiver, accept_connections};
 use outflow::{ReplySender, SendJob, SendTask};
 pub(super) use progress::{ProgressSnapshot, TransferProgress};
@@ -131,13 +128,12 @@ impl PagesThreadHandle {
             let Ok(runtime) = runtime else { return };
             LocalSet::new().block_on(&runtime, async move {
                 let options = Options { profile: TrafficProfile::Bulk, ..call_connection_options(lease) };
-                let extra_threads = ExtraThreads::new(Arc::clone(&key), ip, &ports);
                 let endpoint = match WardenEndpoint::bind(&key, ip, ports, options) {
                     Ok(endpoint) => Rc::new(endpoint),
                     Err(error) => return drop(addr_sender.send(Err(io::Error::other(error.to_string())))),
                 };
                 let _ = addr_sender.send(Ok(endpoint.local_addr()));
-                let inflow = Rc::new(MemoryReceiver::new(request_sender, progress, tracer, extra_threads));
+                let inflow = Rc::new(MemoryReceiver::new(request_sender, progress, tracer));
                 spawn_local(accept_connections(Rc::clone(&endpoint), Rc::clone(&inflow)));
                 let mut thread = PagesThread { send_task: None, receiver: inflow, endpoint };
                 while let Some(command) = inbox.recv().await {

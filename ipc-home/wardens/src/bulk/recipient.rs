@@ -15,7 +15,6 @@ use migration::travel::tracking::{PageChanges, ScanPhase};
 use transport::endpoint::Connection;
 use transport::wire::{ITEMS_MAX, MESSAGE_BYTES_MAX};
 
-use super::extra::{ExtraSender, ExtraThreads};
 use super::frames::PageStream;
 use super::inflow::MemoryReceiver;
 use super::process::{PageSource, TrackedProcess};
@@ -30,7 +29,6 @@ pub(super) struct MemorySender {
     pub(super) page_stream: PageStream,
     progress: Arc<TransferProgress>,
     tracer: Tracer,
-    extra_threads: ExtraThreads,
     /// ID of the current transfer.
     transfer: u64,
     /// Running digest of the current transfer.
@@ -42,13 +40,11 @@ pub(super) struct MemorySender {
     sent_ahead: TransferStats,
 }
 
-/// Why pages are sent, which determines the connections that may carry them.
-enum SendAttempt<'a> {
-    /// For the first time in a pre-copy round, which may use extra connections.
-    Precopy(&'a mut ExtraSender),
-    /// For the first time after the freeze.
+/// Distinguishes pages that count towards the transfer's digest from those that already do.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SendAttempt {
     First,
-    /// Again, because they arrived corrupted or not at all.
+    /// The pages have arrived corrupted.
     Resend,
 }
 
@@ -63,7 +59,6 @@ impl MemorySender {
             page_stream: PageStream::open(connection).await?,
             progress: Arc::clone(&inflow.progress),
             tracer: inflow.tracer.clone(),
-            extra_threads: inflow.extra_threads.clone(),
             transfer: 0,
             running_digest: digest::Transfer::default(),
             processes: HashMap::new(),
@@ -103,7 +98,6 @@ impl MemorySender {
             }
         }
         let (mut precopy, mut sent) = (Precopy::default(), TransferStats::default());
-        let mut extra = ExtraSender::new(self.extra_threads.clone(), transfer);
         loop {
             let mut scanned = Vec::new();
             for (pid, side) in &sides {
@@ -130,18 +124,13 @@ impl MemorySender {
             }
             self.progress.next_round();
             self.progress.announce_bytes(bytes);
-            extra.begin_round(bytes);
             let started = Instant::now();
             for (pid, changes) in &dirty {
-                sent += self.send_pages(*pid, &changes.send, SendAttempt::Precopy(&mut extra)).await?;
+                sent += self.send_pages(*pid, &changes.send, SendAttempt::First).await?;
             }
             sent += self.flush().await?;
             precopy.step(Event::RoundDelivered(bytes, started.elapsed()));
-            if let Some(rate) = extra.rate_without_help() {
-                precopy.limit_rate(rate);
-            }
         }
-        drop(extra);
         // Make sure that everything announced has been applied before the family is frozen.
         sent += self.flush().await?;
         (sent.rounds, sent.dirty_rate) = (precopy.rounds(), precopy.dirty_rate());
@@ -262,9 +251,9 @@ impl MemorySender {
         &mut self,
         pid: HomePid,
         changed: &[PageRun],
-        mut attempt: SendAttempt<'_>,
+        attempt: SendAttempt,
     ) -> Result<TransferStats, TransferError> {
-        let (transfer, is_resend) = (self.transfer, matches!(attempt, SendAttempt::Resend));
+        let (transfer, is_resend) = (self.transfer, attempt == SendAttempt::Resend);
         let is_frozen = self.page_stream.is_program_frozen;
         let mut sent = TransferStats::default();
         for runs in pages::batches(changed, PAGES_PER_BATCH) {
@@ -286,8 +275,7 @@ impl MemorySender {
                 continue;
             }
             page_source.mark_sent(&runs, &data);
-            let page_bytes = data.len() as u64;
-            sent.raw_bytes += page_bytes;
+            sent.raw_bytes += data.len() as u64;
             self.progress.add_bytes(data.len());
             let digest = digest::batch(pid, &runs, &data);
             if !is_resend {
@@ -295,26 +283,9 @@ impl MemorySender {
             }
             failpoints::corrupt_batch(&mut data);
             let (tail, unpacked_bytes) = self.compressor.compress(data, self.page_stream.is_backlogged());
-            let (wire_bytes, tail) = (tail.len() as u64, Bytes::from(tail));
-            sent.wire_bytes += wire_bytes;
-            let extra_connection = match &mut attempt {
-                SendAttempt::Precopy(extra) => extra.send_content(digest, &tail).await,
-                SendAttempt::First | SendAttempt::Resend => None,
-            };
-            let tail = if extra_connection.is_some() { Bytes::new() } else { tail };
-            let batch = MemoryMessage::PageBatch {
-                transfer,
-                pid,
-                runs,
-                unpacked_bytes,
-                digest,
-                is_resend,
-                extra_connection,
-            };
-            self.page_stream.send(&batch, tail).await?;
-            if let SendAttempt::Precopy(extra) = &mut attempt {
-                extra.on_batch_sent(page_bytes, wire_bytes, &mut self.page_stream).await?;
-            }
+            sent.wire_bytes += tail.len() as u64;
+            let batch = MemoryMessage::PageBatch { transfer, pid, runs, unpacked_bytes, digest, is_resend };
+            self.page_stream.send(&batch, tail.into()).await?;
             // Let the connection encrypt the batch while it is still in the CPU cache.
             tokio::task::yield_now().await;
         }

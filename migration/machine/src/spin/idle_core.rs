@@ -47,12 +47,6 @@ impl IdleCoreCheck {
     }
 }
 
-/// Returns how many of the cores that this process may use have nothing to run at this instant, or 0 if that is unknown.
-#[must_use]
-pub fn idle_cores() -> usize {
-    read_runnable_threads().map_or(0, |threads| CORES.saturating_sub(threads))
-}
-
 /// Reads the number of runnable threads. The file stays open, because opening it costs more than reading it.
 fn read_runnable_threads() -> Option<usize> {
     static LOADAVG: LazyLock<Option<File>> = LazyLock::new(|| File::open("/proc/loadavg").ok());

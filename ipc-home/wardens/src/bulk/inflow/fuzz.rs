@@ -37,7 +37,6 @@ fn valid() -> Vec<(&'static str, Vec<u8>)> {
                 unpacked_bytes,
                 digest,
                 is_resend: false,
-                extra_connection: None,
             },
             packed,
         ),
