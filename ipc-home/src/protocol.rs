@@ -111,8 +111,6 @@ pub enum FromBody {
         /// End address of the range (exclusive).
         end: u64,
     },
-    /// Announces the piece of a large read that follows the next call, so that home can send its data early.
-    NextRead(NextRead),
     /// Executes instructions on shared memory that stays at home.
     RemoteAccess {
         /// Per-thread sequence number of the call.
@@ -145,17 +143,6 @@ pub enum FromBody {
     RenewContact(u64),
 }
 
-/// The piece of a large read that a thread will request if its current piece is read in full.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NextRead {
-    /// The descriptor that is read.
-    pub fd: u64,
-    /// The piece's position in the file, or `None` for the file's own offset.
-    pub offset: Option<u64>,
-    /// Size of the piece in bytes.
-    pub bytes: u64,
-}
-
 impl FromBody {
     /// Returns the sequence number if this message is a call that must be executed only once, even if it is received
     /// again.
@@ -171,7 +158,6 @@ impl FromBody {
             FromBody::AttachThread { .. }
             | FromBody::SignalAck(_)
             | FromBody::ProcMaps(_)
-            | FromBody::NextRead(_)
             | FromBody::RobustList(_)
             | FromBody::DescriptorChange(_)
             | FromBody::ConfirmChanges

@@ -12,10 +12,9 @@ use rustix::fs::{OFlags, fcntl_getfl};
 use super::Deputy;
 use super::content_keys::has_version;
 use super::execute::CallExecutor;
-use super::in_warden::LENGTH_BYTES;
 use super::state::{Effect, Thread};
 use super::work::Work;
-use crate::protocol::{NextRead, ToBody};
+use crate::protocol::ToBody;
 use crate::store::ContentKey;
 
 impl Deputy {
@@ -49,15 +48,13 @@ impl Deputy {
     /// Sends a part of a file that the program could read itself, without moving its offset.
     pub(super) fn send_chunk(&mut self, tid: LocalPid, chunk: Chunk, key: Option<ContentKey>) {
         let is_confined = self.is_confined();
-        let read =
-            NextRead { fd: chunk.fd.cast_unsigned().into(), offset: Some(chunk.offset), bytes: CHUNK_BYTES };
         let pid = self.pid_of(tid).filter(|_| !is_confined);
-        let preview =
-            pid.and_then(|pid| self.processes.get_mut(&pid)?.in_warden.preview_with_file(pid, read));
+        let read = pid.and_then(|pid| {
+            self.processes.get_mut(&pid)?.in_warden.read_ahead(pid, chunk.fd, chunk.offset, CHUNK_BYTES)
+        });
         // The descriptor can be replaced at any time, so only the file that was read can vouch for the key.
-        let key =
-            key.filter(|key| preview.as_ref().is_some_and(|(_, file)| has_version(file.metadata(), key)));
-        let tail = preview.map(|(outputs, _)| Bytes::from(outputs).slice(LENGTH_BYTES..)).unwrap_or_default();
+        let key = key.filter(|key| read.as_ref().is_some_and(|(_, file)| has_version(file.metadata(), key)));
+        let tail = read.map(|(data, _)| Bytes::from(data)).unwrap_or_default();
         self.effects.push_back(Effect::SendToBody { tid, message: ToBody::FileChunk(chunk, key), tail });
     }
 

@@ -12,7 +12,7 @@ use migration::process::deadline::CallExpiry;
 use super::in_warden::Answer;
 use super::state::{Effect, Effects};
 use super::work::Work;
-use crate::protocol::{AccessOutcome, FileClass, NextRead, ToBody};
+use crate::protocol::{AccessOutcome, FileClass, ToBody};
 
 /// The queued work of one shadow thread, and its reply to the last forwarded system call.
 #[derive(Debug)]
@@ -27,10 +27,6 @@ pub(super) struct ThreadCalls {
     /// When the timeout of the system call that the last migration interrupted expires. Cleared when the next call
     /// starts.
     pub(super) deadline: Option<CallExpiry>,
-    /// The piece of a large read that the guest has announced to follow the call that it sends next.
-    pub(super) announced_read: Option<NextRead>,
-    /// The piece of a large read that follows the call that arrived last.
-    pub(super) next_read: Option<NextRead>,
     /// Whether all work from the guest is dropped, because a call that the guest has completed has failed.
     is_discarding: bool,
 }
@@ -43,8 +39,6 @@ impl ThreadCalls {
             replies: ReplyCache::default(),
             signal_raced_call_seq: None,
             deadline: None,
-            announced_read: None,
-            next_read: None,
             is_discarding: false,
         }
     }
@@ -52,8 +46,6 @@ impl ThreadCalls {
     /// Registers the arrival of a call and returns whether it must be executed. A call that was already answered gets
     /// the same reply again.
     pub(super) fn register_call(&mut self, effects: &mut Effects, seq: u64, is_in_progress: bool) -> bool {
-        // An announcement must not outlive its call, or the warden could read a file that the program does not ask for.
-        self.next_read = self.announced_read.take();
         let tid = self.tid;
         match self.replies.on_call(seq, is_in_progress) {
             CallStatus::New => return true,
@@ -188,18 +180,6 @@ mod tests {
     use migration::travel::image::SignalAction;
 
     use super::*;
-
-    #[test]
-    fn an_announced_read_applies_to_one_call() {
-        let (mut calls, mut effects) = (ThreadCalls::new(LocalPid::new(7)), Effects::default());
-        let next = Some(NextRead { fd: 3, offset: None, bytes: 1 });
-        calls.announced_read = next;
-        assert!(calls.register_call(&mut effects, 1, false));
-        assert_eq!(calls.next_read, next);
-        calls.reply_restart(&mut effects, 1);
-        assert!(calls.register_call(&mut effects, 2, false));
-        assert_eq!(calls.next_read, None);
-    }
 
     #[test]
     fn the_work_queue_is_bounded() {

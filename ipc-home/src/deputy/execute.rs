@@ -200,9 +200,7 @@ impl Deputy {
         {
             if !executor.has_pending_signal() {
                 self.on_call_started(calls, nr.into());
-                let result = answer.result;
                 calls.reply_answer(&mut self.effects, seq, answer);
-                self.preview_next_read(pid, calls, result);
                 return Ok(());
             }
             if !is_repeatable {
@@ -293,22 +291,6 @@ impl Deputy {
             }
         };
         calls.reply(&mut self.effects, seq, ToBody::CallResult { seq, result, file }, tail.into());
-        self.preview_next_read(pid, calls, result);
-    }
-
-    /// Sends the data of the announced piece of a large read, if the call that has just returned `result` was a full
-    /// piece. This has no effect on the file's offset, and the announced piece still executes when it is requested.
-    fn preview_next_read(&mut self, pid: LocalPid, calls: &mut ThreadCalls, result: i64) {
-        // The announcement has not passed the checks of confinement.
-        if let Some(next) = calls.next_read.take()
-            && result == i64::from(PAYLOAD_BYTES)
-            && calls.tid == pid
-            && !self.is_confined()
-            && let Some(process) = self.processes.get_mut(&pid)
-            && let Some(outputs) = process.in_warden.preview_read(pid, next)
-        {
-            self.effects.push_back(Effect::SendPreview { tid: pid, tail: outputs.into() });
-        }
     }
 }
 

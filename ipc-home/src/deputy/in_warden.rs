@@ -25,7 +25,7 @@ use machine::sys::stat::{self, CachedStat};
 use machine::sys::{kernel, pidfd};
 use rustix::fs::{OFlags, fcntl_getfl};
 
-use crate::protocol::{FileClass, NextRead};
+use crate::protocol::FileClass;
 use crate::syscall::marshal::{PAYLOAD_BYTES, RelocatedCall};
 
 /// The outcome of a call that the warden has executed.
@@ -49,8 +49,8 @@ pub(super) struct WardenExecutor {
     process: OnceCell<Option<ProcessHandles>>,
     /// The kinds of the file systems seen so far, by mount ID.
     mounts: HashMap<u64, Option<LocalFileSystem>>,
-    /// The device and inode of the last previewed file, and the part of it that was found in the page cache.
-    last_preview: ((u64, u64), Range<u64>),
+    /// The device and inode of the file that was last read ahead, and the part of it that was found in the page cache.
+    last_read_ahead: ((u64, u64), Range<u64>),
 }
 
 #[derive(Debug)]
@@ -116,26 +116,26 @@ impl WardenExecutor {
         }
     }
 
-    /// Returns the outputs that a read of the main thread would have now, without moving the file's offset. Returns
-    /// `None` if the warden cannot tell, and at the end of the file.
-    pub(super) fn preview_read(&mut self, pid: LocalPid, next: NextRead) -> Option<Vec<u8>> {
-        Some(self.preview_with_file(pid, next)?.0)
-    }
-
-    /// Like [`WardenExecutor::preview_read`], and also returns the file that was read.
-    pub(super) fn preview_with_file(&mut self, pid: LocalPid, next: NextRead) -> Option<(Vec<u8>, File)> {
-        let count = usize::try_from(next.bytes.min(PAYLOAD_BYTES.into())).ok()?;
-        let (mut file, file_system) = self.open_file(pid, next.fd)?;
-        let start = next.offset.or_else(|| is_read_only(&file).then(|| file.stream_position().ok())?)?;
+    /// Reads a part of a file without moving its offset, and also returns the file that was read. Returns `None` if the
+    /// part is not in the page cache, and at the end of the file.
+    pub(super) fn read_ahead(
+        &mut self,
+        pid: LocalPid,
+        fd: i32,
+        start: u64,
+        bytes: u64,
+    ) -> Option<(Vec<u8>, File)> {
+        let count = usize::try_from(bytes).ok()?;
+        let (file, file_system) = self.open_file(pid, fd.try_into().ok()?)?;
         let metadata = file.metadata().ok()?;
         let checked = metadata.len().saturating_sub(start).min(match file_system {
             LocalFileSystem::Memory => count as u64,
-            LocalFileSystem::Disk => PREVIEW_CACHED_BYTES,
+            LocalFileSystem::Disk => READ_AHEAD_CACHED_BYTES,
         });
         let (inode, end) = ((metadata.dev(), metadata.ino()), start + checked);
         let read_end = end.min(start.saturating_add(count as u64));
         // Checking the whole readahead window again for each piece would take longer than reading the piece.
-        let (last_inode, last) = std::mem::take(&mut self.last_preview);
+        let (last_inode, last) = std::mem::take(&mut self.last_read_ahead);
         let unchecked = if last_inode == inode && last.contains(&start) {
             last.end.clamp(read_end, end)
         } else {
@@ -145,8 +145,11 @@ impl WardenExecutor {
         if checked == 0 || !is_cached(start..read_end) || !is_cached(unchecked..end) {
             return None;
         }
-        self.last_preview = (inode, start..end);
-        Some((read_into_answer(count, |buffer| file.read_at(buffer, start))?.outputs, file))
+        self.last_read_ahead = (inode, start..end);
+        let mut data = vec![0; count];
+        let length = file.read_at(&mut data, start).ok()?;
+        data.truncate(length);
+        Some((data, file))
     }
 
     /// Duplicates a descriptor of a regular file on a local file system.
@@ -268,12 +271,12 @@ const LABEL_BYTES_MAX: usize = 256;
 /// Maximum number of bytes between a read and the end of a file on disk, which must all be checked.
 const DISK_FILE_REST_BYTES_MAX: u64 = 2 << 20;
 
-/// Number of bytes from the start of a preview that must be cached in a file on disk. It exceeds the usual readahead
-/// windows, so that the preview starts no I/O unless pages are evicted after they were checked.
-const PREVIEW_CACHED_BYTES: u64 = 8 << 20;
+/// Number of bytes from the start of a chunk that must be cached in a file on disk. It exceeds the usual readahead
+/// windows, so that reading it starts no I/O unless pages are evicted after they were checked.
+const READ_AHEAD_CACHED_BYTES: u64 = 8 << 20;
 
 /// Size of the length that precedes each output of a call.
-pub(super) const LENGTH_BYTES: usize = size_of::<u32>();
+const LENGTH_BYTES: usize = size_of::<u32>();
 
 /// Maximum number of mounts whose kind is remembered for one process.
 const KNOWN_MOUNTS_MAX: usize = 64;
@@ -313,21 +316,18 @@ mod tests {
         assert_eq!(read(Some(1 << 20)), is_supported.then(|| vec![0; 4]));
         assert_eq!(file.stream_position().unwrap(), if is_supported { 4 } else { 0 });
 
-        let mut preview = |fd, offset| executor.preview_read(pid, NextRead { fd, offset, bytes: 2 });
-        assert_eq!(preview(number(&file), None), is_supported.then(|| b"\x02\0\0\0ef".to_vec()));
-        assert_eq!(preview(number(&file), Some(1)), is_supported.then(|| b"\x02\0\0\0bc".to_vec()));
-        for (fd, offset) in [(number(&pipe), 0), (number(&file), 1 << 19), (number(&file), u64::MAX)] {
-            assert_eq!(preview(fd, Some(offset)), None);
+        let mut read_ahead = |fd, offset| Some(executor.read_ahead(pid, fd, offset, 2)?.0);
+        assert_eq!(read_ahead(file.as_raw_fd(), 1), is_supported.then(|| b"bc".to_vec()));
+        for (fd, offset) in [(pipe.as_raw_fd(), 0), (file.as_raw_fd(), 1 << 19), (file.as_raw_fd(), u64::MAX)]
+        {
+            assert_eq!(read_ahead(fd, offset), None);
         }
         assert_eq!(file.stream_position().unwrap(), if is_supported { 4 } else { 0 });
 
         // tmpfs accepts this flag since Linux 6.6.
         if rustix::fs::fcntl_setfl(&file, OFlags::DIRECT).is_ok() {
             assert_eq!(executor.read(pid, number(&file), 4, Some(0)), None);
-            assert_eq!(
-                executor.preview_read(pid, NextRead { fd: number(&file), offset: None, bytes: 2 }),
-                None
-            );
+            assert!(executor.read_ahead(pid, file.as_raw_fd(), 0, 2).is_none());
         }
     }
 }

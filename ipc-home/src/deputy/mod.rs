@@ -283,10 +283,6 @@ impl Deputy {
                 thread.body_maps_text = Some((pid.to_local_at_home(), tail));
                 return;
             }
-            FromBody::NextRead(next) => {
-                thread.calls.announced_read = Some(next);
-                return;
-            }
             FromBody::SignalAck(number) => return thread.acknowledge_signals(number),
             FromBody::Call { seq, .. } if self.is_recalled => {
                 return thread.calls.reply_restart(&mut self.effects, seq);

@@ -117,13 +117,6 @@ pub enum Effect {
         /// Raw payload that follows the message in the frame.
         tail: Bytes,
     },
-    /// Send the tail that the next reply to the body thread will probably have.
-    SendPreview {
-        /// The body thread that receives the preview.
-        tid: LocalPid,
-        /// The expected payload.
-        tail: Bytes,
-    },
     /// A process has mapped a file.
     FileMapped {
         /// The process that has called `mmap`.

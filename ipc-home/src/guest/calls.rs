@@ -21,7 +21,6 @@ use super::home_shared_calls::{self, HomeSharedUse, classify_for_thread, come_ho
 use super::masks::{has_pending_signal, has_unblocked_signal};
 use super::memory::request_page;
 use super::open_calls::request_call_outcome;
-use super::previews::{announce_next_read, preview_next_write};
 use super::replies::{Reply, is_call_interrupted};
 use super::state::{CallWait, NextState, PendingCall, StopWait, ThreadLost, ThreadState};
 use super::thread::Thread;
@@ -216,9 +215,7 @@ impl Guest {
             _ => CallAttempt::First,
         };
         self.handlers.convert_futex_timeout(&call, &mut image);
-        announce_next_read(bodies, &call, split);
         bodies.send_call(tid, request, image.into(), attempt);
-        preview_next_write(bodies, &call, split);
         Ok(ThreadState::Waiting(task, PendingCall { wait_state: kind, is_outcome_unknown: false, ..call }))
     }
 

@@ -36,7 +36,6 @@ mod memory;
 mod open_calls;
 mod outbox;
 mod pressure;
-mod previews;
 mod process;
 mod protection;
 mod read_only;

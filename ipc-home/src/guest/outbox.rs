@@ -35,13 +35,6 @@ pub enum Effect {
         /// Raw payload that follows the message in the frame.
         tail: Bytes,
     },
-    /// Send the tail that the thread's next message with a tail will probably have.
-    SendPreview {
-        /// The sending body thread.
-        tid: HomePid,
-        /// The expected payload.
-        tail: Bytes,
-    },
     /// Start reading seccomp notifications from this listener.
     WatchSeccomp {
         /// The process that the listener was created for. Its descendants use it too.
@@ -244,10 +237,8 @@ impl Outbox {
         self.effects.extend(due.map(|(_, fetch)| fetch));
         loop {
             let effect = self.effects.pop_front()?;
-            let (Effect::OpenStream { tid, .. }
-            | Effect::Send { tid, .. }
-            | Effect::SendPreview { tid, .. }
-            | Effect::ThreadExited { tid }) = effect
+            let (Effect::OpenStream { tid, .. } | Effect::Send { tid, .. } | Effect::ThreadExited { tid }) =
+                effect
             else {
                 return Some(effect);
             };

@@ -17,8 +17,6 @@ use transport::endpoint::{CLOSE_NORMAL, Connection};
 #[derive(Debug)]
 pub(super) struct Backlog {
     bytes: AtomicUsize,
-    /// The sum of all [`HeldBytes`].
-    held_bytes: AtomicUsize,
     bytes_max: AtomicUsize,
     space_freed: Notify,
     connection: Option<Connection>,
@@ -33,7 +31,6 @@ impl Backlog {
     pub(super) fn new(connection: Option<Connection>) -> Arc<Backlog> {
         Arc::new(Backlog {
             bytes: AtomicUsize::new(0),
-            held_bytes: AtomicUsize::new(0),
             bytes_max: AtomicUsize::new(usize::MAX),
             space_freed: Notify::new(),
             connection,
@@ -101,7 +98,7 @@ impl StreamBacklog {
     /// exceeded.
     pub(super) fn charge_incoming(self: &Arc<StreamBacklog>, bytes: usize) -> Option<BacklogReservation> {
         let charge = self.charge_outgoing(bytes);
-        let held = self.conn.bytes.load(Ordering::Relaxed) + self.conn.held_bytes.load(Ordering::Relaxed);
+        let held = self.conn.bytes.load(Ordering::Relaxed);
         let bytes_max = self.conn.bytes_max.load(Ordering::Relaxed);
         if held <= bytes_max {
             return Some(charge);
@@ -133,12 +130,6 @@ impl BacklogReservation {
         self.stream.conn.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Converts the reservation for bytes that only a later frame will release.
-    pub(super) fn into_held(self) -> HeldBytes {
-        self.stream.conn.held_bytes.fetch_add(self.bytes, Ordering::Relaxed);
-        HeldBytes { conn: Arc::clone(&self.stream.conn), bytes: self.bytes }
-    }
-
     /// Keeps these bytes counted in the backlog until the last clone of `tail`, a frame's raw payload, is dropped. A
     /// small frame without a tail releases them immediately, which saves an allocation for most calls.
     pub(super) fn attach_to(self, tail: Bytes) -> Bytes {
@@ -162,20 +153,6 @@ impl Drop for BacklogReservation {
     }
 }
 
-/// A guard for bytes that count towards the connection's limit, but never pause reading: that could keep out the frame
-/// that releases them.
-#[derive(Debug)]
-pub(super) struct HeldBytes {
-    conn: Arc<Backlog>,
-    bytes: usize,
-}
-
-impl Drop for HeldBytes {
-    fn drop(&mut self) {
-        self.conn.held_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
 struct ChargedPayload {
     tail: Bytes,
     _charge: BacklogReservation,
@@ -194,7 +171,7 @@ const OVERFLOW_CLOSE_REASON: &str = "too much data in flight for this process fa
 /// writes.
 const STREAM_BACKLOG_MAX: usize = 1024 * 1024;
 
-/// Backlog bytes allowed per thread, for its call, the reply, a preview and unacknowledged signals.
+/// Backlog bytes allowed per thread, for its call, the reply and unacknowledged signals.
 const BACKLOG_PER_THREAD: usize = 2 * STREAM_BACKLOG_MAX;
 
 /// Backlog bytes allowed for a family regardless of its thread count, for process images and the final messages of
@@ -233,18 +210,6 @@ mod tests {
         drop(again);
         waiting.await.unwrap();
         assert_eq!(total.bytes.load(Ordering::Relaxed), 0);
-    }
-
-    #[tokio::test]
-    async fn held_bytes_count_towards_the_limit_but_pause_nothing() {
-        let total = Backlog::new(None);
-        let stream = total.add_stream();
-        total.set_limit_for_threads(0);
-        let held = stream.charge_incoming(FAMILY_BASE_BACKLOG - FRAME_OVERHEAD_BYTES).unwrap().into_held();
-        assert!(has_space(&stream).await && total.has_space());
-        assert!(stream.charge_incoming(0).is_none());
-        drop(held);
-        assert!(stream.charge_incoming(0).is_some());
     }
 
     #[test]

@@ -34,7 +34,6 @@ mod loss_record;
 mod memory;
 mod messages;
 mod parts;
-mod previews;
 mod privileges;
 mod readiness;
 mod settings;

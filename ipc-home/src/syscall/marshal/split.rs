@@ -46,13 +46,6 @@ pub enum AfterPiece {
 }
 
 impl ChunkedIo {
-    /// Returns the start and the size in bytes of the piece that follows if this one is transferred in full.
-    #[must_use]
-    pub fn next_piece(&self) -> Option<(u64, u64)> {
-        let start = self.done_bytes + self.piece_bytes;
-        (start < self.total_bytes).then(|| (start, (self.total_bytes - start).min(PAYLOAD_BYTES.into())))
-    }
-
     /// Returns whether a large read or write is finished or continues, given the raw result of its current piece.
     ///
     /// A read continues only if the next piece cannot block, because a native read would have returned the available

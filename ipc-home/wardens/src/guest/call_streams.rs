@@ -24,7 +24,6 @@ use super::{Event, EventSender};
 use crate::backlog::Backlog;
 use crate::memory::{PageFetchReply, PageFetchRequest};
 use crate::messages::ToHome;
-use crate::previews::{CallOutbox, spawn_call_reader};
 use crate::readiness::{DrainState, InputState, poll_input, watch_readable, watch_with_backpressure};
 use crate::streams::{Outbox, spawn_reader};
 
@@ -42,7 +41,7 @@ pub(super) struct CallStreams {
 
 /// A thread's stream, shared with the task that reads it. It is `None` once the thread has exited, and late replies are
 /// then dropped, because a thread of a new program may reuse the ID.
-type CallStream = Rc<RefCell<Option<CallOutbox<FromBody>>>>;
+type CallStream = Rc<RefCell<Option<Outbox<FromBody>>>>;
 
 impl CallStreams {
     pub(super) fn new(home: &HomeLink, events: EventSender) -> CallStreams {
@@ -79,13 +78,6 @@ impl CallStreams {
                     outbox.send(message, tail);
                 }
             }
-            Effect::SendPreview { tid, tail } => {
-                if let Some(stream) = self.by_thread.get(&tid)
-                    && let Some(outbox) = &*stream.borrow()
-                {
-                    outbox.send_preview(tail);
-                }
-            }
             Effect::WatchSeccomp { listener, .. } => self.watch_trapped_calls(listener),
             Effect::WatchUffd { pid, uffd_events } => self.watch_faults(pid, &uffd_events),
             Effect::FetchPages { pid, start, pages, describe } => {
@@ -118,14 +110,13 @@ impl CallStreams {
             (self.connection.clone(), self.events.clone(), Rc::clone(&stream));
         let outbox = Outbox::with_pending_stream(Arc::clone(&backlog), async move {
             let (sender, receiver) = connection.open(StreamKind::Calls).await.ok()?;
-            spawn_call_reader::<ToBody>(receiver, backlog, move |frame| {
-                if reader_stream.borrow().is_some() {
+            spawn_reader::<ToBody>(receiver, backlog, move |frame| {
+                if let Some(frame) = frame.filter(|_| reader_stream.borrow().is_some()) {
                     drop(events.send(Event::CallMessage(tid, frame)));
                 }
             });
             Some(sender)
         });
-        let outbox = CallOutbox::new(outbox);
         outbox.send(FromBody::AttachThread { pid, tid, epoch }, Bytes::new());
         stream.replace(Some(outbox));
         self.by_thread.insert(tid, stream);

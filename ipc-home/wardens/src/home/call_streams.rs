@@ -16,8 +16,7 @@ use super::family::Family;
 use super::guests::{Guest, Guests};
 use super::ownership::HandoffState;
 use crate::messages::ToGuest;
-use crate::previews::CallOutbox;
-use crate::streams::Frame;
+use crate::streams::{Frame, Outbox};
 
 /// Identifies the call stream of a body thread.
 #[derive(Clone, Copy, Debug)]
@@ -137,7 +136,7 @@ impl CallStreams {
     pub(super) fn attach_stream(
         &mut self,
         stream: StreamId,
-        outbox: CallOutbox<ToBody>,
+        outbox: Outbox<ToBody>,
         guests: &mut Guests,
         ownership: &HandoffState,
         family: &mut Family,

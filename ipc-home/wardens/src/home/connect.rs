@@ -30,7 +30,6 @@ use crate::link::LinkMonitor;
 use crate::memory::{PageFetchReply, PageFetchRequest};
 use crate::messages::{ToGuest, ToHome};
 use crate::parts::Reassembler;
-use crate::previews::{CallOutbox, spawn_call_reader};
 use crate::streams::{Outbox, spawn_reader};
 
 impl HomeWarden {
@@ -174,16 +173,16 @@ fn serve_calls(
     backlog: Arc<StreamBacklog>,
     events: EventSender,
 ) {
-    let mut outbox = Some(CallOutbox::new(Outbox::new(sender, Arc::clone(&backlog))));
+    let mut outbox = Some(Outbox::new(sender, Arc::clone(&backlog)));
     let mut stream_id: Option<StreamId> = None;
-    spawn_call_reader::<FromBody>(receiver, backlog, move |frame| match frame {
-        (FromBody::AttachThread { tid, epoch, .. }, ..) => {
+    spawn_reader::<FromBody>(receiver, backlog, move |frame| match frame {
+        Some((FromBody::AttachThread { tid, epoch, .. }, ..)) => {
             if let Some(outbox) = outbox.take() {
                 let id = *stream_id.insert(StreamId { guest, tid: tid.to_local_at_home(), epoch, sequence });
                 drop(events.send(Event::StreamOpened(id, outbox)));
             }
         }
-        frame if let Some(id) = stream_id => drop(events.send(Event::FromBody(id, frame))),
+        Some(frame) if let Some(id) = stream_id => drop(events.send(Event::FromBody(id, frame))),
         // Ignore messages on a stream that has not identified its thread.
         _ => {}
     });

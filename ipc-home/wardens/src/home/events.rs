@@ -22,14 +22,13 @@ use crate::control_socket::{AgentConnection, AgentRequest};
 use crate::failpoints;
 use crate::memory::{PageFetchReply, PageFetchRequest};
 use crate::messages::{ToGuest, ToHome};
-use crate::previews::CallOutbox;
 use crate::streams::{Frame, Outbox};
 
 pub(super) enum Event {
     /// A traced thread has a wait status to collect.
     WaitStatusReady,
     /// A body thread has opened its call stream.
-    StreamOpened(StreamId, CallOutbox<ToBody>),
+    StreamOpened(StreamId, Outbox<ToBody>),
     FromBody(StreamId, Frame<FromBody>),
     /// A guest requests pages of a mapped file. The reply already counts towards that guest's backlog limit.
     FetchFilePages(PageFetchRequest, Rc<Outbox<PageFetchReply>>, BacklogReservation),
@@ -237,12 +236,6 @@ impl HomeWarden {
                         self.calls.send_to_thread(target, tid, ToBody::FallBack(channel), Bytes::new());
                     }
                     self.calls.send_to_thread(target, tid, message, tail);
-                }
-                Effect::SendPreview { tid, tail } => {
-                    let target = self.guests.call_reply_target(&self.handoff_state);
-                    if let Some(outbox) = target.and_then(|guest| guest.call_streams.get(&tid)) {
-                        outbox.send_preview(tail);
-                    }
                 }
                 Effect::Exec { pid, task } => {
                     self.calls.close_stream(pid, &mut self.guests);

@@ -26,7 +26,6 @@ use crate::clocks::Clocks;
 use crate::link::LinkMonitor;
 use crate::messages::{GuestKill, ToGuest};
 use crate::parts;
-use crate::previews::CallOutbox;
 use crate::streams::Outbox;
 
 /// A guest warden that home is connected to.
@@ -48,7 +47,7 @@ pub(super) struct Guest {
     /// Address at which the guest warden receives memory, once it is listening.
     pub(super) transfer_address: Option<SocketAddr>,
     /// Call streams to the body threads, by thread ID.
-    pub(super) call_streams: HashMap<LocalPid, CallOutbox<ToBody>>,
+    pub(super) call_streams: HashMap<LocalPid, Outbox<ToBody>>,
     pub(super) file_promises: FilePromises,
 }
 

@@ -34,14 +34,6 @@ fn a_large_write_is_made_in_pieces_with_positions() {
 }
 
 #[test]
-fn each_piece_predicts_the_next() {
-    let body = Body::new();
-    let args = [1, BODY_BASE, LARGE_BYTES as u64, 0, 0, 0];
-    let after = |from| gather_piece(1, &args, from, &body).unwrap().split.unwrap().next_piece();
-    assert_eq!([0, 262_144, 524_288].map(after), [Some((262_144, 262_144)), Some((524_288, 75_712)), None]);
-}
-
-#[test]
 fn pieces_carry_their_part_of_the_buffer() {
     let body = Body::new();
     body.put(262_144, b"second piece");
