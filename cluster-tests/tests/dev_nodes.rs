@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab;
-use node_agent::dev::node::{DevNode, NodeError};
-use node_agent::dev::spec::{CommandSpec, Isolation, NodeSpec};
-use node_agent::dev::switch::VirtualSwitch;
-use node_agent::dev::uplink::HostUplink;
+use dev_cluster::node::{DevNode, NodeError};
+use dev_cluster::spec::{CommandSpec, Isolation, NodeSpec};
+use dev_cluster::switch::VirtualSwitch;
+use dev_cluster::uplink::HostUplink;
 use tempfile::TempDir;
 
 fn main() -> ExitCode {

@@ -4,13 +4,13 @@ use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use agent::mover::place::{FAMILY_THREADS_MAX, GUEST_FAMILIES_MAX};
 use cluster::PEERS_MAX;
 use cluster::queue::{ARRAY_TASKS_MAX, BYTES_MAX, BYTES_PER_UID_MAX, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX};
 use ipc_home::syscall::table::calls;
 use ipc_home::syscall::vocabulary::{Route, SyscallSpec};
 use jobs::quota::{USER_QUOTA_BYTES_MAX, USER_QUOTA_BYTES_MIN};
 use machine::config::{AGENT_PORT, WARDEN_UDP_PORTS};
-use node_agent::mover::place::{FAMILY_THREADS_MAX, GUEST_FAMILIES_MAX};
 
 const README: &str = include_str!("../../README.md");
 const SYSCALLS_PAGE: &str = include_str!("../../docs/what-moves.md");

@@ -1,5 +1,5 @@
 //! The `homing` command.
 
 fn main() -> std::process::ExitCode {
-    node_agent::cli::main(std::env::args_os(), build_version::with_commit!())
+    cli::main(std::env::args_os(), build_version::with_commit!())
 }

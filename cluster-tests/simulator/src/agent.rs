@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use agent::mover::{Action, Event, MoveCommand, MoveOutcome, Mover, Refusal};
 use machine::exit::ExitCode;
 use migration::cpu::CpuFeatures;
-use node_agent::mover::{Action, Event, MoveCommand, MoveOutcome, Mover, Refusal};
 use protocol::control::{FromWarden, GuestWardenEndpoint, Offer, ResourceNeeds};
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 

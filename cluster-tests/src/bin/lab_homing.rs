@@ -3,5 +3,5 @@
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {
-    node_agent::cli::main(std::env::args_os(), build_version::with_commit!())
+    cli::main(std::env::args_os(), build_version::with_commit!())
 }

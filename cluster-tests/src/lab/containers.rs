@@ -8,9 +8,9 @@ use std::io;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use node_agent::dev::node::spec_to_json;
-use node_agent::dev::root;
-use node_agent::dev::spec::{NODE_INIT_VERB, NodeSpec, RootFsSpec};
+use dev_cluster::node::spec_to_json;
+use dev_cluster::root;
+use dev_cluster::spec::{NODE_INIT_VERB, NodeSpec, RootFsSpec};
 
 use super::{LabError, programs_dir};
 

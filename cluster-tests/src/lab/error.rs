@@ -4,10 +4,10 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use node_agent::dev::node::NodeError;
-use node_agent::dev::root::RootFsError;
-use node_agent::dev::switch::SwitchError;
-use node_agent::dev::uplink::UplinkError;
+use dev_cluster::node::NodeError;
+use dev_cluster::root::RootFsError;
+use dev_cluster::switch::SwitchError;
+use dev_cluster::uplink::UplinkError;
 use thiserror::Error;
 
 /// An error in a lab operation that a test requested.

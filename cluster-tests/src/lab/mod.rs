@@ -27,8 +27,8 @@ mod unit;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use node_agent::dev::switch::VirtualSwitch;
-use node_agent::dev::uplink::HostUplink;
+use dev_cluster::switch::VirtualSwitch;
+use dev_cluster::uplink::HostUplink;
 use tempfile::TempDir;
 
 pub use agents::AGENT_LOG;

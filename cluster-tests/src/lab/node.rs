@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use dev_cluster::node::DevNode;
+use dev_cluster::spec::{FileSpec, Isolation, NodeSpec, RootFsSpec};
+use dev_cluster::switch::VirtualSwitch;
 use machine::interface::InterfaceAddress;
-use node_agent::dev::node::DevNode;
-use node_agent::dev::spec::{FileSpec, Isolation, NodeSpec, RootFsSpec};
-use node_agent::dev::switch::VirtualSwitch;
 
 use super::containers::{Container, Image};
 use super::exec::{self, Program, ProgramOutput, RunningProgram, User};

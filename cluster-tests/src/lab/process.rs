@@ -160,7 +160,7 @@ fn belongs_to_trial(pid: u32) -> bool {
     let mut ancestors = std::iter::successors(Some(pid), |pid| Stat::read(*pid).ok()?.parent());
     ancestors.any(|pid| {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        line.split('\0').nth(1) == Some(node_agent::self_test::SELF_TEST_VERB)
+        line.split('\0').nth(1) == Some(agent::self_test::SELF_TEST_VERB)
     })
 }
 

@@ -108,6 +108,21 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
 /// again".
 pub const JOB_LOST_STATUS: i32 = 75;
 
+/// Converts the error of a `Result` into a [`Failure`].
+pub trait OrFail<T> {
+    /// Converts an error into a failure with exit code 1.
+    ///
+    /// # Errors
+    /// `what` names the operation that failed, and the error with its causes is the reason.
+    fn or_fail(self, what: impl Into<String>) -> Result<T, Failure>;
+}
+
+impl<T, E: std::error::Error> OrFail<T> for Result<T, E> {
+    fn or_fail(self, what: impl Into<String>) -> Result<T, Failure> {
+        self.map_err(|error| Failure::from_error(ExitCode::Failed, what, &error))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,6 +4,7 @@
 mod cluster;
 mod consensus;
 mod format;
+mod fuzz;
 mod membership;
 mod metrics;
 mod servers;

@@ -1,8 +1,8 @@
 //! A made-up cluster as a function of time. Each second all loads and rates change, and one process in fifty is replaced.
 
+use agent::view::VIEW_PROCESSES_MAX;
 use cluster::queue::Totals;
 use jobs::output::{CHUNK_BYTES_MAX, OutputChunk};
-use node_agent::view::VIEW_PROCESSES_MAX;
 use protocol::api::jobs::{JOB_ROWS_MAX, JobFilter, JobResponse, JobRow, TaskOutput};
 use protocol::api::pages::{ViewPage, ViewQuery, count_homes_on_page};
 use protocol::api::usage::UsageRow;

@@ -6,9 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use node_agent::dev::node::spec_to_json;
-use node_agent::dev::root;
-use node_agent::dev::spec::NodeSpec;
+use dev_cluster::node::spec_to_json;
+use dev_cluster::root;
+use dev_cluster::spec::NodeSpec;
 
 use super::super::{LabError, homing};
 use super::kernel::{modules, modules_list};

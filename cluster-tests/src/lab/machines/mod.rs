@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use node_agent::dev::node::DevNode;
-use node_agent::dev::spec::{CommandSpec, Isolation, NodeSpec};
-use node_agent::dev::switch::VirtualSwitch;
+use dev_cluster::node::DevNode;
+use dev_cluster::spec::{CommandSpec, Isolation, NodeSpec};
+use dev_cluster::switch::VirtualSwitch;
 
 use super::{LabError, homing, programs_dir};
 pub use channel::{ExecRequest, call, serve};

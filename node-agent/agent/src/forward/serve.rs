@@ -1,0 +1,125 @@
+//! Admits and answers the requests that other nodes forward.
+
+use std::time::Duration;
+
+use cluster::membership::node_number;
+use machine::accounts::known_user_name;
+use machine::shares::{QuotaClaim, Quotas};
+use protocol::api::{ForwardedRequest, Response};
+use protocol::exchange::{self, Encoding};
+use tokio::io::AsyncWrite;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+use transport::NodeId;
+use transport::frame::Writer;
+
+use super::ForwardError;
+use crate::access::{Caller, load_caller};
+use crate::moves::send_response;
+use crate::{Agent, Event};
+
+/// Limits the forwarded requests that are in progress at this node, for each sending node and for each user.
+#[derive(Debug)]
+pub(crate) struct ForwardingQuotas {
+    by_node: Quotas,
+    by_user: Quotas,
+}
+
+impl Default for ForwardingQuotas {
+    fn default() -> ForwardingQuotas {
+        ForwardingQuotas {
+            by_node: Quotas::new(REQUESTS_MAX, REQUESTS_PER_NODE_MAX),
+            by_user: Quotas::new(REQUESTS_MAX, REQUESTS_PER_USER_MAX),
+        }
+    }
+}
+
+/// The responses to one forwarded request. The request counts against the quotas until this is dropped.
+#[derive(Debug)]
+pub(crate) struct PendingResponses {
+    pub(crate) responses: mpsc::Receiver<Response>,
+    _claims: Option<[QuotaClaim; 2]>,
+}
+
+impl Agent {
+    /// Starts to handle a request that node `from` has forwarded.
+    pub(crate) fn on_forwarded_request(
+        &mut self,
+        from: NodeId,
+        forwarded: ForwardedRequest,
+    ) -> PendingResponses {
+        let (reply, responses) = mpsc::channel(QUEUED_RESPONSES_MAX);
+        let admitted = self.admit_forwarded(from, &forwarded);
+        match &admitted {
+            Ok(_) => {
+                let caller = Caller { uid: forwarded.uid, pid: None, via: Some(from) };
+                self.handle_local_request(caller, forwarded.request, reply);
+            }
+            Err(error) => send_response(&reply, Response::Failed(error.to_failure(&self.node.me.name))),
+        }
+        PendingResponses { responses, _claims: admitted.ok() }
+    }
+
+    fn admit_forwarded(
+        &self,
+        from: NodeId,
+        forwarded: &ForwardedRequest,
+    ) -> Result<[QuotaClaim; 2], ForwardError> {
+        if !forwarded.request.is_forwardable() {
+            return Err(ForwardError::NotForwardable);
+        }
+        let (uid, sender) = (forwarded.uid, self.peers.name_of(from));
+        let Ok(node_claim) = self.forwarding_quotas.by_node.claim(node_number(from).0, 1) else {
+            return Err(ForwardError::TooManyRequests(sender));
+        };
+        // A user ID that has no name here belongs to no other user, but one whose lookup has failed may.
+        let name = known_user_name(uid).map_err(ForwardError::ReceiverLookup)?;
+        if let Some(receiver_user) = name.clone().filter(|name| *name != forwarded.user) {
+            let sender_user = forwarded.user.clone();
+            return Err(ForwardError::UserMismatch { uid, sender, sender_user, receiver_user });
+        }
+        let user_claim = self.forwarding_quotas.by_user.claim(uid, 1);
+        let user = name.unwrap_or_else(|| uid.to_string());
+        Ok([node_claim, user_claim.map_err(|_| ForwardError::TooManyRequests(user))?])
+    }
+}
+
+/// Passes a request that node `id` has forwarded to the event loop, and writes the responses to its stream.
+pub(crate) async fn serve_stream(
+    id: NodeId,
+    request: Box<ForwardedRequest>,
+    stream: &mut Writer<impl AsyncWrite + Unpin>,
+    encoding: Encoding,
+    events: &mpsc::Sender<Event>,
+) {
+    load_caller(request.uid).await;
+    let (reply, started) = oneshot::channel();
+    Event::RequestForwarded { id, request, reply }.send_to(events).await;
+    let Ok(mut pending) = started.await else { return };
+    // Wait for the final response even if the peer has stopped reading, or it could start work beyond its quota.
+    let mut is_read = true;
+    while let Some(response) = pending.responses.recv().await {
+        if is_read {
+            let sent = timeout(WRITE_TIMEOUT, exchange::send(stream, &response, encoding)).await;
+            is_read = matches!(sent, Ok(Ok(())));
+        }
+        if !matches!(response, Response::Progress { .. }) {
+            return;
+        }
+    }
+}
+
+/// Maximum number of forwarded requests in progress, of all nodes and users together.
+const REQUESTS_MAX: u64 = 512;
+
+/// Maximum number of requests in progress that one node has forwarded.
+const REQUESTS_PER_NODE_MAX: u64 = 128;
+
+/// Maximum number of forwarded requests in progress for one user, from all nodes together.
+const REQUESTS_PER_USER_MAX: u64 = 32;
+
+/// Maximum number of responses queued for a slow peer.
+const QUEUED_RESPONSES_MAX: usize = 16;
+
+/// Time after which a peer that does not read gets no more responses.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,0 +1,155 @@
+//! Job submission: validates a job against the cluster before it is proposed to the queue.
+
+use cluster::queue::{Command, Dependency, Home, Refused, Reply, Submission, UserLoad};
+use cluster::{ClusterHandle, ProposalId, ProposeError};
+use jobs::pending_submissions::PendingSubmissions;
+use jobs::{capacity, launch};
+use machine::clock::unix_ms;
+use machine::exit::{ExitCode, Failure, error_chain};
+use protocol::api::jobs::{JobResponse, NewJob};
+
+use super::requests::JobResult;
+use super::waiting::describe_cap;
+use super::{Context, Jobs};
+use crate::access::Caller;
+use crate::accounting::CAPABILITY_PROCESS_TREES;
+use crate::consensus::OUTDATED_NODES_HINT;
+
+impl Jobs {
+    /// Validates a new job and completes it into a submission, resolving its dependencies and its home.
+    pub(super) fn prepare_submission(
+        &self,
+        context: &Context<'_>,
+        caller: Caller,
+        new_job: NewJob,
+    ) -> Result<Submission, Failure> {
+        let NewJob { owner, mut spec, uses_default_home, memory_limit_bytes, after, after_any } = new_job;
+        if let Some(bytes) = memory_limit_bytes {
+            spec.limit_memory(bytes);
+        }
+        let state = self.cluster_state();
+        state.queue.settings().apply_memory_rules(&mut spec);
+        if let Some((kind, cap)) = state.queue.settings().exceeded_cap(owner.uid, UserLoad::default(), &spec)
+        {
+            let reason = format!("one task would exceed your cap of {}", describe_cap(kind, cap));
+            return Err(
+                submit_failure(ExitCode::Refused, reason).with_advice("see the caps: homing queue show")
+            );
+        }
+        for (list, any_end) in [(after, false), (after_any, true)] {
+            for job in list {
+                let (job, index) = self.find_job(caller, &job)?;
+                if index.is_some() {
+                    let reason = "a job can depend only on whole jobs, not on one task of an array";
+                    return Err(submit_failure(ExitCode::Usage, reason));
+                }
+                spec.after.push(Dependency { job: job.id, any_end });
+            }
+        }
+        spec.encode_devices_as_rlimits();
+        spec.check().map_err(|reason| submit_failure(ExitCode::Usage, reason))?;
+        // The queue's own check mistakes `%%a` for an index. That check is replicated and must stay the same in all
+        // versions, so check here.
+        let files = [&spec.setting.stdout, &spec.setting.stderr];
+        if spec.array.is_some() && !files.into_iter().flatten().all(|path| launch::differs_by_task(path)) {
+            let reason = "the tasks of the array would overwrite each other's output, because %% stands for a literal %";
+            return Err(submit_failure(ExitCode::Usage, reason).with_advice("put %a in the file name"));
+        }
+        let nodes = self.node_capacities(context, &state);
+        if uses_default_home && let Some(local_node) = nodes.first() {
+            spec.home = capacity::default_home(&spec, local_node);
+        }
+        let home = if let Home::Node(name) = &spec.home { Some(name) } else { None };
+        for name in spec.nodes.iter().chain(&spec.not_nodes).chain(home) {
+            if !nodes.iter().any(|node| node.name == *name) {
+                let node_names = nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
+                let reason = format!("there is no node {name}; the nodes are {node_names}");
+                return Err(submit_failure(ExitCode::NotFound, reason));
+            }
+        }
+        let homes = nodes.iter().filter(|node| node.id != self.me.id && spec.allows_home(&node.name));
+        let mut homes = homes.filter(|node| memory_limit_bytes.is_some() && node.is_reachable);
+        if let Some(outdated) = homes.find(|node| !context.peers.supports(node.id, CAPABILITY_PROCESS_TREES))
+        {
+            let reason = format!(
+                "{} could become its home, but runs a version that does not enforce --mem-limit",
+                outdated.name
+            );
+            let hint = format!("upgrade {0}, or exclude it: --not-node {0}", outdated.name);
+            return Err(submit_failure(ExitCode::Version, reason).with_advice(hint));
+        }
+        let obstacles = capacity::reasons_job_cannot_run(&spec, &nodes);
+        if !obstacles.is_empty() {
+            let failure = Failure::new(ExitCode::Refused, "cannot submit: no node can ever run the job", "");
+            let hint = "request fewer resources, or add a node that has them";
+            return Err(Failure { why: obstacles, ..failure }.with_advice(hint));
+        }
+        Ok(Submission { owner, origin: self.me.id, spec, at_unix_ms: unix_ms() })
+    }
+}
+
+/// Proposes a submission to the queue, and returns the response with the job's ID.
+pub(super) async fn submit(
+    handle: ClusterHandle,
+    pending_submissions: PendingSubmissions,
+    proposal_id: ProposalId,
+    submission: Submission,
+) -> JobResult {
+    let summary = "cannot submit";
+    let cluster_state = handle.state().borrow().clone();
+    // A retried submission may already be in the queue.
+    let is_new = cluster_state.outcome(&proposal_id).is_none();
+    let claim = pending_submissions.reserve_capacity(&cluster_state.queue, &submission);
+    if is_new && claim.is_none() {
+        return Err(proposal_failure(summary, &cluster::Refused::Queue(Refused::Full).into()));
+    }
+    let command = cluster::Command::Queue(Command::Submit(Box::new(submission)));
+    match handle.propose_and_wait_applied(proposal_id, command).await {
+        Ok(cluster::Reply::Queue(Reply::Submitted { job })) => Ok(JobResponse::Submitted { job }),
+        Ok(other) => {
+            Err(submit_failure(ExitCode::Failed, format!("unexpected reply from the cluster: {other:?}")))
+        }
+        Err(error) => Err(proposal_failure(summary, &error)),
+    }
+}
+
+/// Converts the error of a failed queue command into a user-facing failure with a hint.
+pub(super) fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
+    let (code, hint) = match error {
+        ProposeError::Refused(cluster::Refused::Queue(refusal)) => match refusal {
+            Refused::NoSuchJob { .. } | Refused::NoSuchTask { .. } => {
+                (ExitCode::NotFound, "list the jobs: homing jobs --all")
+            }
+            Refused::NotOwner { .. } => (ExitCode::NotAllowed, "ask its owner or root"),
+            Refused::NameTaken { .. } => (ExitCode::Failed, "choose another name, or cancel that job first"),
+            Refused::TooMany | Refused::Full => {
+                (ExitCode::Failed, "wait until some jobs have finished, or use a job array")
+            }
+            Refused::TooLong { .. } => (ExitCode::Failed, "put long arguments into a file, or split the job"),
+            Refused::NoWaitingTasks { .. } => (
+                ExitCode::Refused,
+                "pause running tasks with homing kill -s STOP, and resume them with -s CONT",
+            ),
+            Refused::InvalidSpec(_) => (ExitCode::Usage, "see homing submit --help"),
+            _ => (ExitCode::Failed, "see homing jobs --all"),
+        },
+        ProposeError::Refused(cluster::Refused::NotAllowed) => (
+            ExitCode::NotAllowed,
+            "run this on the node where the job was submitted, or on a Raft server: homing raft status",
+        ),
+        ProposeError::Refused(cluster::Refused::OutdatedNodes { .. }) => {
+            (ExitCode::Version, OUTDATED_NODES_HINT)
+        }
+        ProposeError::NoQuorum { .. } | ProposeError::RaftStopped(_) => (
+            ExitCode::NoAgent,
+            "the command may still take effect when Raft has a quorum again: check homing jobs before \
+             retrying",
+        ),
+        _ => (ExitCode::Failed, "see the agent's log"),
+    };
+    Failure::new(code, summary, error_chain(error)).with_advice(hint)
+}
+
+fn submit_failure(code: ExitCode, reason: impl std::fmt::Display) -> Failure {
+    Failure::new(code, "cannot submit", reason)
+}

@@ -1,0 +1,334 @@
+//! Builds the rows that `homing jobs` displays.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, HashSet};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use cluster::State as ClusterState;
+use cluster::queue::{AttemptEnd, Job, ProgramSpec, Task, TaskId, TaskState, UsageRecord};
+use machine::accounts::user_name;
+use machine::units::format_mib;
+use protocol::api::jobs::{JobResponse, JobRow};
+use protocol::api::usage::RecordedUsage;
+use protocol::peer::TaskUsage;
+use protocol::view::NodeState;
+use transport::NodeId;
+
+use super::requests::{JobResult, find_job_in};
+use super::waiting::WaitingNotes;
+use super::{Context, Jobs};
+use crate::access::Caller;
+use crate::permissions::Action;
+use crate::usage_report::node_name;
+use crate::view;
+
+mod reply;
+mod select;
+mod tasks;
+
+/// Builds job rows for one caller, from one snapshot of the queue, the nodes and the reported usage.
+pub(super) struct JobRowBuilder<'a> {
+    jobs: &'a Jobs,
+    context: &'a Context<'a>,
+    caller: Caller,
+    cluster_state: Arc<ClusterState>,
+    /// The state from which the tasks of a whole array are counted.
+    counted_state: OnceCell<Arc<ClusterState>>,
+    /// Computed for the first row that needs it, because it takes a scheduling pass.
+    waiting_notes: OnceCell<WaitingNotes>,
+    /// The reported resource usage of each task. A report is included only if it comes from the task's home, is for its
+    /// latest attempt, and agrees with the job queue on whether that attempt has ended.
+    usage: BTreeMap<TaskId, &'a TaskUsage>,
+}
+
+/// What one row of `homing jobs` describes: a single task, or a whole job array.
+#[derive(Clone, Copy)]
+struct JobOrTask<'a> {
+    job: &'a Job,
+    /// Index of the task; `None` for a whole array.
+    task_index: Option<u32>,
+    task: Option<&'a Task>,
+    attempt_end: Option<&'a AttemptEnd>,
+}
+
+impl<'a> JobOrTask<'a> {
+    /// Describes a job or, if `index` is given, one of its tasks. A job that is no array is described by its task.
+    fn new(job: &'a Job, index: Option<u32>) -> JobOrTask<'a> {
+        match index.or_else(|| job.spec.array.is_none().then_some(0)) {
+            Some(index) => JobOrTask::for_task(job, index, job.stored_task(index)),
+            None => JobOrTask { job, task_index: None, task: None, attempt_end: job.result() },
+        }
+    }
+
+    /// Describes a task that has been looked up. `task` is `None` if it is not stored.
+    fn for_task(job: &'a Job, index: u32, task: Option<&'a Task>) -> JobOrTask<'a> {
+        let attempt_end = task.map_or(job.unstarted_result(), |task| task.state.result());
+        JobOrTask { job, task_index: Some(index), task, attempt_end }
+    }
+}
+
+impl<'a> JobRowBuilder<'a> {
+    pub(super) fn new(jobs: &'a Jobs, context: &'a Context<'a>, caller: Caller) -> JobRowBuilder<'a> {
+        let cluster_state = jobs.state_for_display();
+        let current = jobs.all_usage(context).filter_map(|(home, usage)| {
+            let task = cluster_state.queue.job(usage.task.job)?.stored_task(usage.task.index)?;
+            let committed = (task.state.last_home(), task.attempt, task.state.result().is_some());
+            (committed == (Some(home), usage.attempt, usage.is_over)).then_some((usage.task, usage))
+        });
+        let usage = current.collect();
+        let (counted_state, waiting_notes) = (OnceCell::new(), OnceCell::new());
+        JobRowBuilder { jobs, context, caller, cluster_state, counted_state, waiting_notes, usage }
+    }
+
+    /// Returns the row of the job or task that the user has named.
+    pub(super) fn find(&self, text: &str) -> JobResult {
+        let (job, index) = find_job_in(&self.cluster_state.queue, self.caller, text)?;
+        Ok(JobResponse::Row(Box::new(self.row(&job, index))))
+    }
+
+    /// Returns the row of a job or, if `index` is given, of one of its tasks.
+    fn row(&self, job: &Job, index: Option<u32>) -> JobRow {
+        let peers = self.context.peers;
+        let subject = JobOrTask::new(job, index);
+        let JobOrTask { task_index, task, attempt_end: end, .. } = subject;
+        let home = task.and_then(|task| task.state.last_home());
+        let (pid, started_unix_ms, ended_unix_ms) = match task.map(|task| &task.state) {
+            Some(TaskState::Running { pid, at_unix_ms, .. }) => (*pid, Some(*at_unix_ms), None),
+            Some(TaskState::Ended { at_unix_ms, .. }) => (None, None, Some(*at_unix_ms)),
+            _ => (None, None, job.finished_at_unix_ms.filter(|_| task_index.is_none())),
+        };
+        let recorded = job.recorded_usage(task_index);
+        // A task that waits for a retry has not started its current attempt.
+        let recorded_start = recorded.filter(|_| task_index.is_none() || end.is_some());
+        let started_unix_ms = started_unix_ms.or(recorded_start.map(|record| record.started_unix_ms));
+        let usage: Vec<_> = self.usage.range(task_range(job, task_index)).map(|(_, usage)| *usage).collect();
+        let sum = |part: fn(&TaskUsage) -> Option<u64>| {
+            usage.iter().filter_map(|usage| part(usage)).reduce(u64::saturating_add)
+        };
+        let mut seen = HashSet::new();
+        let nodes = usage.iter().flat_map(|usage| &usage.nodes);
+        let nodes = nodes.filter(|node| seen.insert(**node)).take(NODES_PER_ROW_MAX);
+        let nodes: Vec<String> = nodes.map(|node| peers.name_of_number(*node)).collect();
+        let may_read = self.caller.is_allowed(Action::ReadCommandLine, job.owner.uid);
+        let note = Some(self.status_note(subject, may_read)).filter(|note| !note.is_empty());
+        // The reason can contain the owner's file names.
+        let obstacle = self.migration_obstacle(job).filter(|_| may_read && end.is_none());
+        let silence = usage.iter().filter_map(|usage| usage.silent_guest).min();
+        let silence = silence.map(|(silence, guest)| silence.describe(&peers.name_of_number(guest)));
+        let notes = silence
+            .into_iter()
+            .chain(note)
+            .chain(stored_script_note(subject))
+            .chain(obstacle)
+            .chain(usage_notes(job, &usage));
+        let busiest = nodes.first().filter(|_| usage.first().is_some_and(|usage| usage.processes > 1));
+        let location = |(home, pid)| busiest.cloned().unwrap_or_else(|| self.node_of_process(home, pid));
+        let counted = if task_index.is_none() && end.is_none() { self.job_for_counting(job) } else { job };
+        JobRow {
+            id: job_or_task_label(job, index),
+            name: job.spec.name.clone(),
+            command: command_text(job, task_index, may_read),
+            user: user_name(job.owner.uid),
+            state: state_label(subject).into(),
+            home: home.map(|home| peers.name_of(home)),
+            at: home.zip(pid).map(location),
+            pid,
+            array: job.spec.array.as_ref().filter(|_| index.is_none()).map(|array| array.to_string()),
+            waiting: counted.waiting_count(),
+            running: counted.running_count(),
+            done: counted.ended_count() - counted.failed_count(),
+            failed: counted.failed_count(),
+            priority: job.spec.priority,
+            cpus: job.spec.cpus,
+            memory_bytes: job.spec.memory_bytes,
+            attempt: task.map_or(0, |task| task.attempt),
+            code: end.map(|end| end.exit_code()),
+            note: notes.collect::<Vec<_>>().join("; "),
+            submitted_unix_ms: job.at_unix_ms,
+            started_unix_ms,
+            ended_unix_ms,
+            memory_limit_bytes: job.spec.memory_limit_bytes(),
+            processes: usage.iter().fold(0, |sum, usage| usage.processes.saturating_add(sum)),
+            cpu_time_ms: sum(|usage| Some(usage.cpu_ms)),
+            memory_used_bytes: sum(|usage| usage.memory_bytes),
+            usage: recorded.map(|record| Box::new(self.describe_usage(record))),
+            end_cause: end.map(|end| end.cause().to_owned()),
+            nodes,
+        }
+    }
+
+    /// Returns `job` with the results that this node is reporting.
+    fn job_for_counting<'b>(&'b self, job: &'b Job) -> &'b Job {
+        let state = self.counted_state.get_or_init(|| self.jobs.state_for_counting());
+        state.queue.job(job.id).map_or(job, Arc::as_ref)
+    }
+
+    fn describe_usage(&self, record: &UsageRecord) -> RecordedUsage {
+        let mut by_node = record.cpu_ms_by_node.clone();
+        by_node.sort_by_key(|(_, ms)| std::cmp::Reverse(*ms));
+        let busiest = by_node.into_iter().take(NODES_PER_ROW_MAX);
+        RecordedUsage {
+            started_unix_ms: record.started_unix_ms,
+            ended_unix_ms: record.ended_unix_ms,
+            wait_ms: record.wait_ms,
+            run_ms: record.run_ms,
+            cpu_ms: record.cpu_ms,
+            cpu_ms_by_node: busiest.map(|(node, ms)| (node_name(&self.cluster_state, node), ms)).collect(),
+            peak_memory_bytes: record.peak_memory_bytes,
+            migrations: record.migrations,
+        }
+    }
+
+    /// Returns why a job's tasks do not leave their home by themselves, if a home has reported a reason.
+    fn migration_obstacle(&self, job: &Job) -> Option<String> {
+        let peers = self.context.peers;
+        let reported = peers.members.iter().filter_map(|member| peers.reported_usage(member.id));
+        let mut reported = reported.flat_map(|accounting| &accounting.immobile);
+        let find_reported = || reported.find(|(id, _)| *id == job.id).map(|(_, reason)| reason);
+        let reason = self.jobs.usage.unmovable_jobs.get(&job.id).or_else(find_reported)?;
+        Some(format!("not moved automatically: {}", view::truncate_command(reason)))
+    }
+
+    /// Returns the note that explains why a job or task is waiting, or how it ended.
+    fn status_note(&self, subject: JobOrTask<'_>, may_read_command: bool) -> String {
+        let JobOrTask { job, task_index, task, attempt_end: end } = subject;
+        if let Some(end) = end {
+            if end.is_success() {
+                return String::new();
+            }
+            let failures =
+                task_index.is_none().then(|| tasks::describe_failures(job, may_read_command)).flatten();
+            return failures.unwrap_or_else(|| end.describe(may_read_command));
+        }
+        // A local startup error no longer applies once another node has claimed the task.
+        let is_here = |id: &TaskId| {
+            let state = job.stored_task(id.index).map(|task| &task.state);
+            state.is_none_or(|state| *state == TaskState::Waiting || state.node() == Some(self.jobs.me.id))
+        };
+        let mut local =
+            self.jobs.local_tasks.range(task_range(job, task_index)).filter(|(id, _)| is_here(id));
+        let obstacle = local.find_map(|(_, local)| local.reconcile_error.as_ref()).map(ToString::to_string);
+        if let Some(home) = task.and_then(|task| task.state.node()) {
+            let peers = self.context.peers;
+            let unreachable =
+                peers.members.iter().find(|node| node.id == home && peers.state_of(home) != NodeState::Ok);
+            let unreachable = unreachable.map(|node| format!("its home {} does not answer", node.name));
+            let cancelling =
+                task.filter(|task| task.cancel.is_some()).map(|_| "it is being cancelled".to_owned());
+            let notes: Vec<String> = [cancelling, unreachable, obstacle].into_iter().flatten().collect();
+            return notes.join("; ");
+        }
+        let previous_attempt = task.and_then(|task| task.last_end.as_ref());
+        let previous_attempt = previous_attempt
+            .map(|end| format!("; the last attempt: {}", end.describe(may_read_command)))
+            .unwrap_or_default();
+        obstacle.unwrap_or_else(|| self.waiting_reason(job)) + &previous_attempt
+    }
+
+    fn waiting_reason(&self, job: &Job) -> String {
+        if job.waiting_count() == 0 {
+            return String::new();
+        }
+        if job.held {
+            return "held".into();
+        }
+        if !job.waits_for.is_empty() {
+            let jobs: Vec<String> =
+                job.waits_for.iter().take(JOBS_PER_WAIT_NOTE_MAX).map(ToString::to_string).collect();
+            return format!("waits for job {}", jobs.join(", "));
+        }
+        if job.startable_task_count() == 0 {
+            return format!("limited to {} tasks at a time", job.running_count());
+        }
+        let explain = || WaitingNotes::new(&self.jobs.snapshot(self.context, &self.cluster_state));
+        self.waiting_notes.get_or_init(explain).note(job)
+    }
+
+    /// Returns the node on which a process runs, according to its home's last report.
+    fn node_of_process(&self, home: NodeId, pid: u32) -> String {
+        if home == self.jobs.me.id {
+            return self.context.programs.current_node(pid);
+        }
+        let mut processes = self.context.peers.report(home).into_iter().flat_map(|report| &report.processes);
+        let process = processes.find(|process| process.pid == pid);
+        process.map_or_else(|| self.context.peers.name_of(home), |process| process.at.clone())
+    }
+}
+
+/// Returns the ID that users see for a whole job or, if `index` is given, for one of its tasks.
+pub(super) fn job_or_task_label(job: &Job, index: Option<u32>) -> String {
+    index.map_or_else(|| job.id.to_string(), |index| job.task_label(index))
+}
+
+/// Returns the IDs of all tasks of a job, or of only the one with this index.
+fn task_range(job: &Job, task_index: Option<u32>) -> RangeInclusive<TaskId> {
+    let task = |index| TaskId { job: job.id, index };
+    task(task_index.unwrap_or(0))..=task(task_index.unwrap_or(u32::MAX))
+}
+
+fn stored_script_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>) -> Option<String> {
+    let note = "started from the stored script, because its file was changed or missing";
+    match (task_index, job.stored_script_task_count()) {
+        (Some(_), _) => task?.has_used_stored_script.then(|| note.to_owned()),
+        (None, 0) => None,
+        (None, count) => Some(format!("{count} of {} tasks {note}", job.task_count())),
+    }
+}
+
+fn usage_notes(job: &Job, usage: &[&TaskUsage]) -> impl Iterator<Item = String> {
+    let reserved_bytes = job.spec.memory_bytes;
+    let peak_bytes = usage.iter().filter(|usage| !usage.is_over).filter_map(|usage| usage.memory_bytes).max();
+    let exceeded = peak_bytes.filter(|bytes| reserved_bytes > 0 && *bytes > reserved_bytes).map(|bytes| {
+        let subject = if usage.len() > 1 { "a task uses" } else { "uses" };
+        format!("{subject} {}, more than the {} it reserved", format_mib(bytes), format_mib(reserved_bytes))
+    });
+    let leftovers: u64 =
+        usage.iter().filter(|usage| usage.is_over).map(|usage| u64::from(usage.processes)).sum();
+    let leftovers = (leftovers > 0)
+        .then(|| format!("{leftovers} process{} left running", if leftovers == 1 { "" } else { "es" }));
+    exceeded.into_iter().chain(leftovers)
+}
+
+fn state_label(JobOrTask { job, task_index, task, attempt_end: end }: JobOrTask<'_>) -> &'static str {
+    match (end, task.map(|task| &task.state)) {
+        (Some(end), _) => end.name(),
+        (None, Some(state @ TaskState::Running { .. })) => state.name(),
+        (None, _) if task_index.is_none() && job.running_count() > 0 => "running",
+        (None, _) if job.held => "held",
+        (None, _) => "waiting",
+    }
+}
+
+fn command_text(job: &Job, task_index: Option<u32>, in_full: bool) -> String {
+    let words: &[Vec<u8>] = match &job.spec.program {
+        ProgramSpec::Command(words) => words,
+        ProgramSpec::Lines(lines) => {
+            let index = task_index.unwrap_or(0) as usize;
+            lines.get(index..=index).unwrap_or_default()
+        }
+    };
+    // A command can be far longer than a row shows, and an array repeats it in every row.
+    let mut bytes_left = COMMAND_BYTES_READ_MAX;
+    let words = words.iter().map_while(|word| {
+        let length = word.len().min(bytes_left);
+        bytes_left = bytes_left.checked_sub(1)?.saturating_sub(length);
+        Some(String::from_utf8_lossy(&word[..length]))
+    });
+    let words: Vec<_> = words.collect();
+    if in_full {
+        return view::truncate_command(&words.join(" "));
+    }
+    // Show only the program name, because arguments can contain secrets.
+    let first = words.first().and_then(|word| word.split_whitespace().next()).unwrap_or_default();
+    view::truncate_command(first.rsplit('/').next().unwrap_or(first))
+}
+
+/// Maximum number of bytes of a command that are read for a row. It is the length of the longest path.
+const COMMAND_BYTES_READ_MAX: usize = 4096;
+
+/// Maximum number of nodes named in a row of `homing jobs`, to keep rows small.
+const NODES_PER_ROW_MAX: usize = 8;
+
+/// Maximum number of other jobs named in the note that explains why a job is waiting.
+const JOBS_PER_WAIT_NOTE_MAX: usize = 5;

@@ -1,0 +1,156 @@
+//! Admits or rejects new connections from other agents.
+
+use std::net::SocketAddr;
+
+use protocol::view::{EventKind, EventLevel};
+use transport::NodeId;
+use transport::endpoint::{CLOSE_NORMAL, Closed, Connection, Peer};
+
+use super::newcomers::{IdentityCheckResult, UnverifiedPeer};
+use super::{DUPLICATE_CLOSE_REASON, DialError, NODE_REMOVED_REASON};
+use crate::Agent;
+use crate::credentials::rotation::REPLACED_CA_CLOSE_REASON;
+use crate::identity::{IdentityVerdict, MachineIdentity, classify_new_peer};
+use crate::log::EventSubject;
+use crate::node::cloned::serve_same_key_peer;
+
+impl Agent {
+    pub(crate) fn on_peer_connected(&mut self, connection: &Connection, dialled: bool) {
+        let Peer::Node { id, name } = connection.peer() else { return };
+        let (id, name) = (*id, name.clone());
+        if id == self.node.me.id {
+            let consensus = self.consensus.participant.clone();
+            return serve_same_key_peer(connection, id, consensus, self.events.clone());
+        }
+        if let Some(reason) = self.rejection_reason(id, connection) {
+            connection.close(CLOSE_NORMAL, reason);
+            if dialled && reason == REPLACED_CA_CLOSE_REASON {
+                self.on_peer_unreachable(id, DialError::Other(reason.into()));
+            }
+            return;
+        }
+        self.peers.members.set_name_from_certificate(id, &name);
+        self.admit_or_verify((id, name), connection, dialled);
+    }
+
+    /// Returns the reason for rejecting a peer despite its valid member certificate, if there is one.
+    fn rejection_reason(&self, id: NodeId, connection: &Connection) -> Option<&'static str> {
+        if self.consensus.participant.handle().state().borrow().membership.removed().contains(&id) {
+            return Some(NODE_REMOVED_REASON);
+        }
+        self.credentials.uses_replaced_ca(connection).then_some(REPLACED_CA_CLOSE_REASON)
+    }
+
+    /// Handles a new connection to a member. It is used immediately if no machine has connected as that member before;
+    /// otherwise it is queued for the check for cloned disks.
+    fn admit_or_verify(&mut self, member: (NodeId, String), connection: &Connection, dialled: bool) {
+        let (consensus, events) = (self.consensus.participant.clone(), self.events.clone());
+        let new_peer = UnverifiedPeer::new(member, connection, dialled, consensus, events);
+        if let Some(new_peer) = self.peers.queue_identity_check(new_peer) {
+            self.admit(new_peer);
+        }
+    }
+
+    pub(crate) fn on_identity_checked(&mut self, check: IdentityCheckResult) {
+        let IdentityCheckResult { new_peer, introduction, previous_machine, previous_serial } = check;
+        let (id, name) = (new_peer.id, new_peer.name.clone());
+        let Some((hello, capabilities)) = introduction else {
+            let peer = self.peers.entry(id);
+            peer.pending_identity_checks = peer.pending_identity_checks.saturating_sub(1);
+            let reason = match new_peer.connection.close_reason() {
+                Some(Closed::ByPeer { reason, .. }) => reason,
+                _ => "the peer did not identify its machine".to_owned(),
+            };
+            new_peer.connection.close(CLOSE_NORMAL, "no machine identification received");
+            self.check_clone_rejection(id, &reason);
+            match new_peer.is_outgoing {
+                // Both sides dialled at the same time, and the other connection is used.
+                true if reason == DUPLICATE_CLOSE_REASON || self.peers.connection_serial(id).is_some() => {
+                    self.peers.abandon_dial(id)
+                }
+                true => self.on_peer_unreachable(id, DialError::Other(reason)),
+                false => {}
+            }
+            return;
+        };
+        if let Some(reason) = self.rejection_reason(id, &new_peer.connection) {
+            // The node was removed, or its CA was retired, during the identity check.
+            new_peer.connection.close(CLOSE_NORMAL, reason);
+            return self.peers.abandon_dial(id);
+        }
+        let identity = MachineIdentity::from_report(hello.machine.clone(), hello.member.addr, &capabilities);
+        let known = self.peers.members.machine_identity(id).cloned();
+        if self.peers.connection_serial(id) != previous_serial
+            && known.as_ref().is_some_and(|known| known.machine != identity.machine)
+        {
+            // Another machine connected under this identity during the check, so the check must be repeated.
+            return self.peers.unverified_peers.push(new_peer);
+        }
+        let peer = self.peers.entry(id);
+        peer.pending_identity_checks = peer.pending_identity_checks.saturating_sub(1);
+        let (previous_machine, previous_connection) = previous_machine.unzip();
+        let previous_connection = previous_connection.flatten();
+        let verdict = classify_new_peer(&identity, known.as_ref(), previous_machine.as_ref());
+        tracing::debug!("identity check of {name} at {}: {verdict:?}", identity.addr);
+        match verdict {
+            IdentityVerdict::Cloned => {
+                let at = previous_machine.as_ref().map_or(identity.addr, |previous| previous.addr);
+                self.refuse_clone(&new_peer.connection, &name, at, &identity);
+                if new_peer.is_outgoing {
+                    let reason = format!("a copy of {name} answers at its address");
+                    self.on_peer_unreachable(id, DialError::Other(reason));
+                }
+                if let Some(connection) = previous_connection {
+                    self.admit_or_verify((id, name), &connection, true);
+                }
+                return;
+            }
+            IdentityVerdict::OriginalOfClone => {
+                let connection = previous_connection.or_else(|| self.peers.connection(id).ok());
+                if let (Some(copy), Some(connection)) = (&previous_machine, connection) {
+                    self.refuse_clone(&connection, &name, identity.addr, copy);
+                }
+            }
+            // Skip this if the previous boot is known only from disk: that record may be older than the state of the
+            // local wardens.
+            IdentityVerdict::Rebooted if self.peers.entry(id).machine.is_some() => {
+                self.on_node_restarted(&name)
+            }
+            IdentityVerdict::Replacement => {
+                let text = format!(
+                    "{name} is back at {}, perhaps on another machine: its earlier families either \
+                     reconnect or end when their leases expire",
+                    identity.addr
+                );
+                self.log_event(EventLevel::Warning, EventSubject::node(&name), text);
+            }
+            IdentityVerdict::Same | IdentityVerdict::Rebooted => {}
+        }
+        if !self.check_peer_format(id, &new_peer.connection, &capabilities) {
+            return;
+        }
+        self.peers.entry(id).machine = Some(identity.machine);
+        self.peers.set_capabilities(id, capabilities);
+        self.admit(new_peer);
+        self.on_hello(id, hello);
+    }
+
+    /// Accepts a peer that has passed the check for cloned disks, and starts using its connection for that member.
+    fn admit(&mut self, new_peer: UnverifiedPeer) {
+        let (id, name, connection) = (new_peer.id, new_peer.name.clone(), new_peer.connection.clone());
+        if !self.peers.admit(new_peer, &self.events) {
+            return;
+        }
+        self.consensus.participant.connections().set(id, connection.clone());
+        self.notify_node_address(&name, connection.remote_address().ip());
+        self.send_hello(id, connection);
+        let text = format!("{name} is connected to {}", self.node.me.name);
+        self.log_node_event(EventLevel::Info, EventKind::NodeConnected, &name, text);
+    }
+
+    fn refuse_clone(&mut self, connection: &Connection, name: &str, at: SocketAddr, copy: &MachineIdentity) {
+        if let Some(text) = self.peers.refuse_clone(connection, name, at, copy) {
+            self.log_event(EventLevel::Warning, EventSubject::node(name), text);
+        }
+    }
+}

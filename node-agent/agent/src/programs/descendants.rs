@@ -1,0 +1,213 @@
+//! Starts runs and finds their descendants.
+//!
+//! The agent lists `/proc` whenever the kernel has allocated a PID, and reads only the entries that are new. The cost
+//! depends on the processes that exist at that moment, not on how many came and went. The netlink process connector
+//! would report each fork, but does not work in namespaces.
+
+use std::collections::HashMap;
+use std::os::unix::fs::DirEntryExt;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use jobs::record::StartedProcess;
+use machine::mark::RunMark;
+use machine::procfs::{self, Process};
+use machine::runs::LossPolicy;
+use wardens::confined;
+
+use super::ProcessRegistry;
+use super::managed::ManagementLimit;
+use super::runs::{Attempt, Run};
+use crate::is_recent;
+
+/// Cache of the node's processes from earlier scans of `/proc`.
+#[derive(Debug, Default)]
+pub(crate) struct ProcScanner {
+    last_allocated_pid: Option<String>,
+    entries_by_pid: HashMap<u32, ProcEntry>,
+    last_new_process_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct ProcEntry {
+    /// Inode of `/proc/PID`. A new process gets a new one, even if it reuses a PID.
+    inode: u64,
+    /// The process's parent, start time and run mark; `None` once it is known not to belong to any run.
+    ancestry: Option<Ancestry>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Ancestry {
+    start_ticks: u64,
+    parent: u32,
+    run_mark: Option<RunMark>,
+}
+
+impl ProcScanner {
+    /// Returns whether a process was found so recently that its load is not known yet.
+    pub(crate) fn has_new_processes(&self) -> bool {
+        is_recent(self.last_new_process_at, NEW_PROCESS_AGE_MAX)
+    }
+
+    fn refresh(&mut self) {
+        let last_pid = procfs::read_small_file("/proc/loadavg")
+            .and_then(|text| Some(text.split_whitespace().nth(4)?.to_owned()));
+        if last_pid.is_some() && last_pid == self.last_allocated_pid {
+            return;
+        }
+        self.last_allocated_pid = last_pid;
+        let mut previous = std::mem::take(&mut self.entries_by_pid);
+        for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+            let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+            let same = previous.remove(&pid).filter(|previous| previous.inode == entry.ino());
+            let read = || ProcEntry { inode: entry.ino(), ancestry: Ancestry::read(pid) };
+            self.entries_by_pid.insert(pid, same.unwrap_or_else(read));
+        }
+    }
+}
+
+impl Ancestry {
+    fn read(pid: u32) -> Option<Ancestry> {
+        let (parent, start_ticks) = procfs::parent_and_start(pid)?;
+        Some(Ancestry { start_ticks, parent, run_mark: RunMark::read(pid) })
+    }
+}
+
+impl ProcessRegistry {
+    /// Starts a run for a process that is about to execute its program. Returns the mark, a resource limit value that
+    /// its descendants inherit, which the process must set on itself. If a limit is returned too, no run was started.
+    ///
+    /// # Errors
+    /// If the process is started inside a confined run and cannot be confined itself.
+    pub(crate) fn start_run(
+        &mut self,
+        process: &Process,
+        is_alone: bool,
+        on_loss: LossPolicy,
+    ) -> io::Result<(RunMark, Option<ManagementLimit>)> {
+        let (mark, uid) = (RunMark::new(process.pid, process.start_ticks), process.uids[0]);
+        let outer =
+            RunMark::read(process.pid).or_else(|| self.run_of(process.parent)).filter(|outer| *outer != mark);
+        let own_outer = outer.filter(|outer| self.runs.get(*outer).is_some_and(|run| run.uid == uid));
+        own_outer.map_or(Ok(()), |outer| self.inherit_confinement(process, outer))?;
+        let limit = self.managed.reached_limit(uid).filter(|_| self.managed.get(process.pid).is_none());
+        let limit =
+            limit.or_else(|| (!self.runs.has_capacity_for(uid)).then_some(ManagementLimit::RunsPerUser));
+        if limit.is_none() {
+            self.runs.get_or_insert(mark, Run::new(uid, procfs::now_ticks()));
+            self.runs.update(mark, |run| {
+                (run.is_alone, run.outer) = (is_alone, run.outer.or(outer));
+                // The first process of a run may execute `homing run` again.
+                run.on_loss.fails_fast |= on_loss.fails_fast;
+                run.on_loss.stderr = on_loss.stderr;
+            });
+            self.managed.manage_in_run(process, Some(mark));
+        } else if self.runs.get(mark).is_none() {
+            self.managed.manage(process);
+        }
+        Ok((mark, limit))
+    }
+
+    /// Records the run of a job's attempt. The program may have exited already.
+    pub(crate) fn start_job_run(&mut self, started: &StartedProcess, uid: u32, attempt: Attempt) {
+        let (mark, is_over) = (started.run_mark(), attempt.is_over);
+        let run = self.runs.get_or_insert(mark, Run::new(uid, started.start_ticks));
+        // The job parent of releases up to 162d9ef would neither notice a lost worker nor kill it.
+        run.is_alone |= started.subreaper.is_none();
+        run.attempt = Some(attempt);
+        if is_over {
+            // While the program runs, the next agent finds it in the job's record.
+            self.runs.update(mark, |_| {});
+        } else if let Some(process) = started.process() {
+            self.managed.manage_job(&process, mark);
+        }
+    }
+
+    /// Returns the run of a managed process.
+    pub(crate) fn run_of(&self, pid: u32) -> Option<RunMark> {
+        self.managed.get(pid)?.run
+    }
+
+    /// Returns the job's attempt that a managed process belongs to.
+    pub(crate) fn attempt_of(&self, pid: u32) -> Option<&Attempt> {
+        Some(self.runs.attempt(self.run_of(pid)?)?.1)
+    }
+
+    /// Returns whether a process may run at `node`: either it has no job, or its job's node constraints allow it.
+    pub(crate) fn job_allows_node(&self, state: &cluster::State, pid: u32, node: &str) -> bool {
+        let job = self.attempt_of(pid).and_then(|attempt| state.queue.job(attempt.task.job));
+        // A task that holds devices stays at its home, about which no caller asks.
+        job.is_none_or(|job| job.spec.allows_node(node) && !job.spec.needs_devices())
+    }
+
+    /// Scans `/proc` for new descendants of runs, and starts managing them.
+    pub(crate) fn manage_new_descendants(&mut self) {
+        if self.runs.is_empty() {
+            self.proc_scanner = ProcScanner::default();
+            return;
+        }
+        self.proc_scanner.refresh();
+        let subreaper = |(mark, run): (RunMark, &Run)| Some((run.attempt.as_ref()?.subreaper?.0, mark));
+        let subreapers: HashMap<u32, RunMark> = self.runs.iter().filter_map(subreaper).collect();
+        let entries = self.proc_scanner.entries_by_pid.iter().filter(|(pid, _)| self.run_of(**pid).is_none());
+        let mut unclaimed: Vec<(u32, Ancestry)> =
+            entries.filter_map(|(pid, entry)| Some((*pid, entry.ancestry?))).collect();
+        // Parents first: a child without the mark is found through its parent.
+        unclaimed.sort_unstable_by_key(|(pid, ancestry)| (ancestry.start_ticks, *pid));
+        for (pid, ancestry) in unclaimed {
+            let by_mark = ancestry.run_mark.and_then(|mark| Some((mark, self.runs.get(mark)?)));
+            let by_parent =
+                self.run_of(ancestry.parent).or_else(|| subreapers.get(&ancestry.parent).copied());
+            let by_parent = by_parent.and_then(|mark| Some((mark, self.runs.get(mark)?)));
+            if by_mark.or(by_parent).is_none_or(|(_, run)| !self.managed.has_capacity_for(run.uid)) {
+                continue;
+            }
+            let process = procfs::process(pid)
+                .filter(|process| !process.zombie && process.start_ticks == ancestry.start_ticks);
+            let run = process.as_ref().and_then(|process| {
+                let by_mark = by_mark.filter(|(_, run)| run.uid == process.uids[0]);
+                // Ancestry cannot be forged, so root's runs may contain the processes that they start as other users.
+                let by_parent = by_parent.filter(|(_, run)| {
+                    [0, process.uids[0]].contains(&run.uid) && self.is_parent(ancestry.parent, process, run)
+                });
+                let (mark, run) = by_mark.or(by_parent)?;
+                (!run.is_alone && process.start_ticks >= run.since_ticks).then_some(mark)
+            });
+            let is_managed =
+                process.zip(run).is_some_and(|(process, run)| self.manage_descendant(&process, run));
+            if let Some(entry) = self.proc_scanner.entries_by_pid.get_mut(&pid).filter(|_| !is_managed) {
+                entry.ancestry = None;
+            }
+        }
+    }
+
+    /// Returns whether PID `parent` is a managed process, or the supervisor of the run's job, that is still alive and
+    /// is not younger than `child`. This guards against PID reuse.
+    fn is_parent(&self, parent: u32, child: &Process, run: &Run) -> bool {
+        let subreaper =
+            run.attempt.as_ref().and_then(|attempt| attempt.subreaper).filter(|(pid, _)| *pid == parent);
+        let start_ticks =
+            subreaper.map(|(_, ticks)| ticks).or_else(|| Some(self.managed.get(parent)?.start_ticks));
+        start_ticks.is_some_and(|ticks| ticks <= child.start_ticks && procfs::is_alive(parent, ticks))
+    }
+
+    /// Applies the confinement of `run` to a process. Wardens look it up along the chain of parents, which is broken
+    /// once a process is orphaned.
+    fn inherit_confinement(&self, process: &Process, run: RunMark) -> io::Result<()> {
+        let Some(policy) = self.runs.confinement_policy(run) else { return Ok(()) };
+        confined::save_policy(&self.supervisor.sockets_dir, process.pid, &policy)
+    }
+
+    fn manage_descendant(&mut self, process: &Process, run: RunMark) -> bool {
+        if let Err(error) = self.inherit_confinement(process, run) {
+            tracing::debug!(%error, "process {} is not managed: cannot confine it", process.pid);
+            return false;
+        }
+        self.families.add_deputy(process);
+        self.proc_scanner.last_new_process_at = Some(Instant::now());
+        self.managed.manage_descendant(process, run)
+    }
+}
+
+/// How long a process counts as new: long enough to measure its load twice.
+const NEW_PROCESS_AGE_MAX: Duration = Duration::from_millis(800);

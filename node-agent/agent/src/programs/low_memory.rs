@@ -1,0 +1,55 @@
+//! Sends guest families home, one at a time, while this node is about to run out of memory.
+//!
+//! A warden notices by itself when its family grows. This covers the memory that other processes take. Unlike load
+//! balancing, it also applies to pinned families.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use migration::arrive::cgroups::MemoryPools;
+use protocol::control::ToWarden;
+use transport::ProcessId;
+
+use super::warden_events::notify_wardens;
+use crate::Agent;
+
+/// The requests to leave that guest families have been sent during the current shortage.
+#[derive(Debug, Default)]
+pub(crate) struct MemoryShortage {
+    /// Kept while there are guest families, because finding the cgroups is slow.
+    pools: Option<MemoryPools>,
+    asked: Vec<ProcessId>,
+    next_request_at: Option<Instant>,
+}
+
+impl Agent {
+    /// Asks the largest guest family to leave if memory is short. It may be unable to, so each gets a turn.
+    pub(crate) fn relieve_memory_shortage(&mut self) {
+        let (shortage, bodies, now) =
+            (&mut self.memory_shortage, &self.reporter.report.bodies, Instant::now());
+        if bodies.is_empty() {
+            *shortage = MemoryShortage::default();
+            return;
+        }
+        let is_last_here = bodies.iter().any(|body| Some(&body.family) == shortage.asked.last());
+        if is_last_here && shortage.next_request_at.is_some_and(|due| now < due) {
+            return;
+        }
+        if shortage.pools.get_or_insert_with(MemoryPools::of_guests).spare_bytes() > 0 {
+            return shortage.asked.clear();
+        }
+        let mut sizes = BTreeMap::<ProcessId, u64>::new();
+        for body in bodies.iter().filter(|body| !shortage.asked.contains(&body.family)) {
+            *sizes.entry(body.family).or_default() += body.rss_bytes;
+        }
+        let Some((family, bytes)) = sizes.into_iter().max_by_key(|(_, bytes)| *bytes) else {
+            return shortage.asked.clear();
+        };
+        shortage.asked.push(family);
+        shortage.next_request_at = Some(now + Duration::from_secs(1 + bytes / EXPECTED_BYTES_PER_S));
+        notify_wardens(self.programs.supervisor.family_warden_sockets(family), &ToWarden::CheckMemory);
+    }
+}
+
+/// The speed at which a family is expected to leave, before the next one is asked.
+const EXPECTED_BYTES_PER_S: u64 = 100 << 20;

@@ -1,0 +1,41 @@
+//! Keeps each home warden informed of whether its family may split into processes that migrate separately.
+
+use protocol::control::ToWarden;
+use transport::ProcessId;
+
+use crate::Agent;
+use crate::supervisor::{self, WardenError};
+
+impl Agent {
+    /// Tells the home warden of each family that is away whether its processes may separate and migrate one by one.
+    pub(crate) fn send_may_migrate_apart_to_all(&mut self) {
+        let may_send = self.with_balancer(|balancer, context| balancer.can_rebalance_from_home(context));
+        let may_split = |first: &ProcessId| may_send && self.programs.may_members_migrate_apart(first);
+        let away = self.programs.families.away_or_moving();
+        let outdated = away.filter(|family| family.may_separate != Some(may_split(&family.status.process)));
+        let families: Vec<ProcessId> = outdated.map(|family| family.status.process).collect();
+        families.into_iter().for_each(|first| self.send_may_migrate_apart(first));
+    }
+
+    pub(crate) fn send_may_migrate_apart(&mut self, first: ProcessId) {
+        // Splitting goes through home, so home must be allowed to send the processes out again.
+        let may_send = self.with_balancer(|balancer, context| balancer.can_rebalance_from_home(context));
+        let may_split = may_send && self.programs.may_members_migrate_apart(&first);
+        let socket = self.programs.supervisor.home_socket(first.pid, first.start_ticks);
+        if !self.programs.families.set_may_migrate_apart(&socket, may_split) {
+            return;
+        }
+        tokio::spawn(async move {
+            for _ in 0..WARDEN_NOTIFY_ATTEMPTS {
+                let sent = supervisor::notify(&socket, &ToWarden::Split(may_split)).await;
+                // Wardens of earlier releases close the connection, and never split.
+                if !matches!(sent, Err(WardenError::Timeout)) {
+                    return;
+                }
+            }
+        });
+    }
+}
+
+/// Maximum number of attempts to send a message to a busy warden. Each waits about a second.
+const WARDEN_NOTIFY_ATTEMPTS: u32 = 10;

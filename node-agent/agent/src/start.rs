@@ -1,0 +1,271 @@
+//! Agent startup and shutdown: reads the node's files, opens its sockets and spawns the tasks that produce events.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cluster::Participant;
+use cluster::membership::node_number;
+use cluster::swim::{MemberId, Swim};
+use futures::future::LocalBoxFuture;
+use machine::clock::unix_ms;
+use machine::config::{NodeDirs, NodeFile, UdpPortRange, read_json, write_json};
+use machine::procfs;
+use migration::arrive::cgroups::{Delegation, GUESTS_UNIT};
+use ports::users::TrustRule;
+use protocol::api::AgentSettings;
+use protocol::peer::NodeBoot;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{RwLock, mpsc};
+use transport::endpoint::{AgentEndpoint, Peer};
+use transport::identity::NodeIdentity;
+use transport::version::Versions;
+
+use super::balance::{Balancer, BalancingOptions};
+use super::consensus::{self, Consensus};
+use super::credentials::Credentials;
+use super::credentials::admission::{self, JoinAuthority};
+use super::flows::FlowSampler;
+use super::forward::ForwardingQuotas;
+use super::identity::MachineIdentity;
+use super::jobs::Jobs;
+use super::log::EventLog;
+use super::moves::ActiveMoves;
+use super::node::LocalNode;
+use super::node::addresses::{self, AddressState};
+use super::node::cloned::{CloneSuspicion, check_former_address};
+use super::peers::Peers;
+use super::programs::ProcessRegistry;
+use super::report::NodeStatusReporter;
+use super::supervisor::WardenSupervisor;
+use super::supervisor::leftovers;
+use super::{Agent, AgentError, Event, local, page_store};
+use crate::members::{Member, Members};
+use crate::mover::place::WithheldResources;
+use crate::self_test::SelfTestStatus;
+use crate::service;
+
+/// Startup options of an agent.
+#[derive(Clone, Debug)]
+pub struct AgentOptions {
+    /// The node's directories.
+    pub dirs: NodeDirs,
+    /// Path of the Unix socket for the command line.
+    pub agent_socket: PathBuf,
+    /// New listen address, which is saved for later starts.
+    pub listen_addr: Option<SocketAddr>,
+    /// New advertised address, if it differs from the listen address. It is saved for later starts.
+    pub advertised_addr: Option<SocketAddr>,
+    /// UDP port range for the wardens.
+    pub udp_ports: UdpPortRange,
+    /// Whether processes of uid 0 may migrate from and to this node.
+    pub allow_root: bool,
+    /// Whether guests may answer file system calls, for families from this node and on it.
+    pub has_file_cache: bool,
+    /// Whether `homing run` implies `--fail-fast`.
+    pub runs_fail_fast: bool,
+    /// The users on whose behalf other nodes may connect to this node's ports.
+    pub trusted_port_users: Vec<TrustRule>,
+    /// Lease duration for this node's processes that are away, in seconds.
+    pub lease_s: u32,
+    /// Resources that are not offered to guest processes.
+    pub withheld_resources: WithheldResources,
+    /// Load-balancing settings.
+    pub balancing: BalancingOptions,
+    /// The protocol versions that the agent supports with other agents.
+    pub protocol_versions: Versions,
+    /// Path of the `homing` binary, which is used to start wardens.
+    pub homing_exe: PathBuf,
+    /// The flags from which these options come, for `homing config show`.
+    pub settings: AgentSettings,
+    /// The GPUs and other devices that this node offers to jobs.
+    pub devices: cluster::queue::Devices,
+    /// TCP address at which the metrics are served over HTTP, if any.
+    pub metrics_addr: Option<SocketAddr>,
+}
+
+/// Serves this node until SIGTERM, SIGINT or SIGPWR.
+///
+/// # Errors
+/// If the node is in no cluster, another agent already serves it, or a socket cannot be opened.
+pub fn serve(options: AgentOptions) -> LocalBoxFuture<'static, Result<(), AgentError>> {
+    // An unboxed future would be compiled in the caller's crate, which is not optimised.
+    Box::pin(serve_until_signalled(options))
+}
+
+async fn serve_until_signalled(options: AgentOptions) -> Result<(), AgentError> {
+    let mut node: NodeFile = read_json(&options.dirs.node_file())?
+        .ok_or_else(|| AgentError::NotInCluster { state: options.dirs.state_dir.clone() })?;
+    let identity = NodeIdentity::load(&options.dirs.identity_dir())?;
+    options.dirs.create_run_dirs()?;
+    // A node that an earlier version created has no directory for job records yet.
+    options.dirs.create_state_dirs()?;
+    raise_descriptor_limit();
+    let saved_node = node.clone();
+    let peer_ip = Members::load(&options.dirs.members_file())?.iter().next().map(|member| member.addr.ip());
+    addresses::update_saved_addrs(&mut node, options.listen_addr, options.advertised_addr, peer_ip);
+    let bind = |addr| AgentEndpoint::bind(&identity, addr, options.protocol_versions.clone());
+    let (socket, endpoint) = addresses::bind_listeners(&node, &options.agent_socket, bind).await?;
+    let endpoint = Arc::new(endpoint);
+
+    let (events, queue) = mpsc::channel(QUEUED_EVENTS_MAX);
+    if let Some(addr) = options.metrics_addr {
+        let listener =
+            TcpListener::bind(addr).await.map_err(|source| AgentError::MetricsListen { addr, source })?;
+        tokio::spawn(super::metrics::http::serve(listener, events.clone()));
+    }
+    let log = consensus::was_server(&options.dirs, &node)?.then(|| options.dirs.raft_log_file());
+    let participant = Participant::start(identity.id(), log.as_deref());
+    tokio::spawn(consensus::follow_role(participant.clone(), identity.id(), options.dirs.clone()));
+    let mut agent =
+        build_agent(&options, (&node, endpoint.local_addr().ip()), &identity, participant, events.clone())?;
+    if node != saved_node {
+        check_former_address(&endpoint, saved_node.advertised(), &agent.own_hello()).await?;
+        write_json(&options.dirs.node_file(), &node)?;
+    }
+    agent.open_ports(&options);
+    let supervisor = Arc::clone(&agent.programs.supervisor);
+    tokio::spawn(async move { supervisor.self_test.repeat_until_passed(&supervisor.homing_exe).await });
+    tokio::spawn(consensus::watch_state(agent.consensus.participant.handle().state(), events.clone()));
+    tokio::spawn(page_store::sweep_periodically(options.dirs.wardens_dir()));
+    tokio::spawn(leftovers::sweep_periodically(options.dirs.wardens_dir()));
+    tokio::spawn(local::serve(socket, events.clone()));
+    tokio::spawn(accept_peers(Arc::clone(&endpoint), events.clone()));
+    let admitter = agent.credentials.join_authority.clone();
+    tokio::spawn(admission::serve_joins(Arc::clone(&endpoint), admitter, events.clone()));
+    let power_failure = SignalKind::from_raw(libc::SIGPWR);
+    for kind in [SignalKind::terminate(), SignalKind::interrupt(), power_failure] {
+        let mut stop = signal(kind).map_err(AgentError::SignalHandlers)?;
+        let events = events.clone();
+        tokio::spawn(async move {
+            stop.recv().await;
+            let is_machine = kind == power_failure || service::is_machine_shutting_down().await;
+            events.send(if is_machine { Event::MachineShutdown } else { Event::Shutdown }).await
+        });
+    }
+    tracing::info!(
+        "node {} of cluster {} is listening on {} and UDP {}",
+        node.name,
+        node.cluster,
+        options.agent_socket.display(),
+        node.listen
+    );
+    if Delegation::current() == Delegation::NotDelegated {
+        tracing::warn!("systemd may undo guest cgroup limits until {GUESTS_UNIT} runs; see `homing doctor`");
+    }
+    if let Err(error) = service::notify_ready() {
+        tracing::warn!(%error, "cannot notify the service manager that the agent is ready");
+    }
+    let result = agent.run(queue, &endpoint).await;
+    agent.jobs.flush_meters().await;
+    // A node that has left its cluster keeps no state.
+    if options.dirs.node_file().exists() {
+        agent.log.flush().await;
+    }
+    // A failure is harmless: the next agent also removes a stale socket.
+    let _ = std::fs::remove_file(&options.agent_socket);
+    endpoint.close().await;
+    result
+}
+
+/// Builds an agent from the node's files. It is not connected to any peer yet.
+pub(super) fn build_agent(
+    options: &AgentOptions,
+    (node, bound): (&NodeFile, IpAddr),
+    identity: &NodeIdentity,
+    participant: Participant,
+    events: mpsc::Sender<Event>,
+) -> Result<Agent, AgentError> {
+    let dirs = options.dirs.clone();
+    let me = Member { id: identity.id(), name: node.name.clone(), addr: node.advertised() };
+    let supervisor = WardenSupervisor {
+        homing_exe: options.homing_exe.clone(),
+        sockets_dir: dirs.wardens_dir(),
+        sockets_dir_listing: super::supervisor::DirListing::default(),
+        advertised_ip: std::sync::RwLock::new(node.listen.ip()),
+        wildcard_ip: node.everywhere.then_some(bound),
+        external_ip: node.announce.map(|announce_addr| announce_addr.ip()),
+        udp_ports: options.udp_ports.clone(),
+        udp_port_quota: super::supervisor::UdpPortQuota::new(&options.udp_ports),
+        node_name: node.name.clone(),
+        node_id: me.id,
+        allow_root: options.allow_root,
+        has_file_cache: options.has_file_cache,
+        runs_fail_fast: options.runs_fail_fast,
+        lease_s: options.lease_s,
+        withheld_resources: options.withheld_resources.clone(),
+        family_memory_limit: options.withheld_resources.family_memory_limit(procfs::memory_bytes()),
+        self_test: SelfTestStatus::default(),
+        home_warden_locks: Default::default(),
+        spawn_lock: RwLock::new(()),
+    };
+    let members = Members::load(&dirs.members_file())?;
+    let jobs = Jobs::new(options, participant.handle(), &me, &node.cluster, events.clone());
+    let started_unix_ms = unix_ms();
+    let incarnation = u32::try_from(started_unix_ms / 1000).unwrap_or(u32::MAX);
+    let start = MemberId { node: node_number(me.id), incarnation };
+    let swim = Swim::new(start, Duration::ZERO, unix_ms() ^ u64::from(start.node.0) << 32);
+    let machine = NodeBoot::current().map_err(AgentError::ReadNamespace)?;
+    let machine_identity =
+        MachineIdentity::load_local(&machine, me.addr, &dirs.run_dir.join("presence.json"), started_unix_ms)?;
+    let admitter = JoinAuthority::load(&dirs, &node.cluster, me.clone(), participant.handle().clone())?;
+    Ok(Agent {
+        credentials: Credentials::new(identity, admitter, &me, dirs.identity_dir(), events.clone()),
+        consensus: Consensus::new(participant),
+        peers: Peers::new(&me, members, swim),
+        programs: ProcessRegistry::load(supervisor, &dirs.run_dir)?,
+        balancer: Balancer::new(me.id, options.balancing.clone(), &dirs),
+        moves: ActiveMoves::default(),
+        memory_shortage: Default::default(),
+        jobs,
+        forwarding_quotas: ForwardingQuotas::default(),
+        flow_sampler: FlowSampler::default(),
+        ports: None,
+        log: EventLog::open(dirs.events_file(), me.id),
+        reporter: NodeStatusReporter::new(started_unix_ms).map_err(AgentError::ReadLoad)?,
+        started_at: Instant::now(),
+        node: LocalNode {
+            cluster_name: node.cluster.clone(),
+            settings: options.settings.clone(),
+            owner_uids: options.balancing.owner_uids.clone(),
+            machine,
+            machine_identity,
+            addresses: AddressState::new(node.clone()),
+            clone_suspicion: CloneSuspicion::NotSuspected,
+            me,
+            dirs,
+        },
+        events,
+    })
+}
+
+/// Raises the soft descriptor limit, which is 1,024 on most systems. An agent holds one descriptor for each warden, and
+/// a warden five for each process of its family.
+fn raise_descriptor_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    let wanted = limit.maximum.map_or(WANTED_NOFILE_LIMIT, |hard_limit| hard_limit.min(WANTED_NOFILE_LIMIT));
+    if limit.current.is_some_and(|current| current < wanted)
+        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit })
+    {
+        tracing::warn!(%error, "cannot raise RLIMIT_NOFILE; this agent and its wardens may run out of file descriptors");
+    }
+}
+
+async fn accept_peers(endpoint: Arc<AgentEndpoint>, events: mpsc::Sender<Event>) {
+    while let Some(connection) = endpoint.accept().await {
+        if matches!(connection.peer(), Peer::Node { .. })
+            && events.send(Event::PeerConnected { connection, dialled: false }).await.is_err()
+        {
+            return;
+        }
+    }
+}
+
+/// Wanted limit on open files, which is enough for the largest allowed family.
+const WANTED_NOFILE_LIMIT: u64 = 20_000;
+
+/// Capacity of the agent's event queue. Senders wait while it is full.
+pub(super) const QUEUED_EVENTS_MAX: usize = 1024;

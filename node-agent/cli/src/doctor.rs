@@ -1,0 +1,131 @@
+//! Prints the results of `homing doctor`.
+
+use std::time::Duration;
+
+use itertools::Itertools;
+use machine::config::{AGENT_PORT, WARDEN_UDP_PORTS};
+use machine::exit::{ExitCode, Failure};
+use protocol::api::{ConnectivityReport, Request, Response, UserMismatch};
+use serde::Serialize;
+use tokio::time::timeout;
+
+use super::args::CommonArgs;
+use super::table::{self, Align, Column, Narrowing};
+use super::{block_on, connect, print, print_status, print_versioned, read_node_file, use_colour};
+use agent::doctor::{
+    Check, CheckStatus, NodeSetup, check_user_names, connectivity_checks, run_checks,
+    without_privileged_checks,
+};
+use agent::self_test;
+
+/// Printed by `homing doctor`.
+#[derive(Serialize)]
+struct DoctorJson<'a> {
+    /// The result of each check.
+    checks: &'a [Check],
+}
+
+pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure> {
+    let mut installation = find_installation(common)?;
+    let connectivity = if installation.is_agent_running { fetch_connectivity(common)? } else { None };
+    // No file records the agent's `--ports`.
+    if let Some(ports) = connectivity.as_ref().and_then(|report| report.ports.parse().ok()) {
+        installation.ports = ports;
+    }
+    let mut checks = run_checks(&installation);
+    if !rustix::process::geteuid().is_root() {
+        checks = without_privileged_checks(checks);
+    }
+    checks.extend(std::env::current_exe().map(|exe| self_test::doctor_checks(&exe)).unwrap_or_default());
+    checks.extend(connectivity.iter().flat_map(connectivity_checks));
+    if installation.is_agent_running
+        && let Ok(view) = block_on(super::fetch_view(common))?
+    {
+        checks.extend(agent::doctor::servers_check(&view.nodes));
+    }
+    checks.extend(fetch_user_mismatches(common)?.as_deref().map(check_user_names));
+    if json {
+        print_versioned(&DoctorJson { checks: &checks })?;
+    } else {
+        let rows = checks.iter().flat_map(|check| {
+            let result = vec![check.name.into(), check.state.to_string(), check.detail.clone()];
+            let fix = check.fix.as_ref().map(|fix| vec![String::new(), String::new(), format!("fix: {fix}")]);
+            std::iter::once(result).chain(fix)
+        });
+        print(&table::render(CHECK_COLUMNS, rows, use_colour(common.color)).with_narrowing(CHECK_NARROWING))?;
+        print_status(common, &format_summary(&checks));
+    }
+    let failing =
+        checks.iter().filter(|check| check.state == CheckStatus::Fail).map(describe_failure).collect_vec();
+    if failing.is_empty() {
+        return Ok(());
+    }
+    let what = "programs cannot migrate from or to this machine".into();
+    Err(Failure { code: ExitCode::Failed, what, why: failing, next: None })
+}
+
+/// Asks the agent to probe the connectivity to the other nodes. Returns `None` if the agent does not reply, as
+/// happens if its version lacks this request.
+fn fetch_connectivity(common: &CommonArgs) -> Result<Option<ConnectivityReport>, Failure> {
+    block_on(async {
+        let mut client = connect(common).await.ok()?;
+        let response = timeout(CONNECTIVITY_TIMEOUT, client.request(&Request::Connectivity, |_, _| {})).await;
+        if let Ok(Ok(Response::Connectivity(report))) = response { Some(report) } else { None }
+    })
+}
+
+/// Asks the agent to compare user names with the other nodes. Returns `None` if it does not reply.
+fn fetch_user_mismatches(common: &CommonArgs) -> Result<Option<Vec<UserMismatch>>, Failure> {
+    block_on(async {
+        let mut client = connect(common).await.ok()?;
+        let response =
+            timeout(CONNECTIVITY_TIMEOUT, client.request(&Request::UserMismatches, |_, _| {})).await;
+        if let Ok(Ok(Response::UserMismatches(mismatches))) = response { Some(mismatches) } else { None }
+    })
+}
+
+/// Warns if programs cannot migrate from or to this machine, which has just become a node.
+pub(super) async fn warn_of_obstacles(common: &CommonArgs) {
+    for obstacle in self_test::find_obstacles(&std::env::current_exe().unwrap_or_default()).await {
+        let what = "this node can run jobs, but has failed the migration self-test".into();
+        let warning = Failure { code: ExitCode::Done, what, why: vec![obstacle.text], next: obstacle.fix };
+        super::output::warn(common, &warning);
+    }
+}
+
+/// Counts the checks by their outcome, in a line such as `checks: 19 ok, 1 to note`.
+pub(super) fn format_summary(checks: &[Check]) -> String {
+    let count = |state: CheckStatus| checks.iter().filter(|check| check.state == state).count();
+    let parts = [(CheckStatus::Ok, "ok"), (CheckStatus::Note, "to note"), (CheckStatus::Fail, "failing")];
+    let parts = parts.into_iter().map(|(state, label)| (count(state), label)).filter(|(count, _)| *count > 0);
+    format!("checks: {}", parts.map(|(count, label)| format!("{count} {label}")).join(", "))
+}
+
+/// Returns the directories and addresses of this machine's node, or the defaults if it is not a node yet.
+pub(super) fn find_installation(common: &CommonArgs) -> Result<NodeSetup, Failure> {
+    let node = match read_node_file(common) {
+        // Only root can read the node file, and the checks report that.
+        Err(_) if !rustix::process::geteuid().is_root() => None,
+        node => node?,
+    };
+    let is_agent_running = block_on(connect(common))?.is_ok();
+    Ok(NodeSetup {
+        dirs: common.dirs(),
+        ip: node.as_ref().map(|node| node.listen.ip()),
+        agent_port: node.as_ref().map_or(AGENT_PORT, |node| node.listen.port()),
+        ports: WARDEN_UDP_PORTS.parse().expect("the default UDP port range is valid"),
+        is_agent_running,
+    })
+}
+
+fn describe_failure(check: &Check) -> String {
+    let fix = check.fix.as_deref().unwrap_or("unknown");
+    format!("{}: {}; fix: {fix}", check.name, check.detail)
+}
+
+/// Timeout for the connectivity probe. An agent that lacks this request never replies.
+const CONNECTIVITY_TIMEOUT: Duration = Duration::from_secs(10);
+
+const CHECK_COLUMNS: &[Column] = &[("CHECK", Align::Left), ("STATE", Align::Left), ("SEEN", Align::Left)];
+
+const CHECK_NARROWING: &[Narrowing] = &[Narrowing::Wrap("SEEN", 20)];

@@ -1,0 +1,338 @@
+//! Arguments of the verbs for submitted jobs.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args, Parser};
+use cluster::queue::{PRIORITY_MAX, RETRIES_MAX, Restart, TaskArray};
+
+use super::filter::FilterArgs;
+use crate::args::{CliArgs, Verb};
+use crate::values::{self, MemorySize, ValueError};
+
+/// Arguments of `homing submit`.
+#[derive(Clone, Debug, Default, Args)]
+#[command(group = ArgGroup::new("what").required(true).args(["command", "batch"]))]
+pub struct SubmitArgs {
+    /// Name of the job, usable instead of its number until it finishes; `_` is replaced by `-`
+    #[arg(long)]
+    pub name: Option<String>,
+    /// Run an array of tasks, such as 0-99, 0-99%8 (8 at a time), 0-90:10 or 1,2,5-9; each gets its index in HOMING_TASK
+    #[arg(long, value_name = "A-B[:STEP],...[%N]")]
+    pub array: Option<TaskArray>,
+    /// Priority among your own jobs; a higher value starts first [default: 50]
+    #[arg(long, value_name = "0-100", value_parser = clap::value_parser!(u8).range(0..=i64::from(PRIORITY_MAX)))]
+    pub priority: Option<u8>,
+    /// Start after these jobs have succeeded; if one fails, this job is cancelled
+    #[arg(long, value_name = "JOB", value_delimiter = ',', value_parser = values::parse_job)]
+    pub after: Vec<String>,
+    /// Start after these jobs have finished, whether or not they succeeded
+    #[arg(long, value_name = "JOB", value_delimiter = ',', value_parser = values::parse_job)]
+    pub after_any: Vec<String>,
+    /// Number of cores that each task keeps busy, or 0 if it mostly waits; passed to it in HOMING_CPUS [default: 1]
+    #[arg(long, value_name = "N")]
+    pub cpus: Option<u32>,
+    /// Memory to reserve for each task, such as 512M or 2G
+    #[arg(long, value_name = "SIZE")]
+    pub mem: Option<MemorySize>,
+    /// Kill a task whose processes use more memory than this, summed over all nodes
+    #[arg(long, value_name = "SIZE")]
+    pub mem_limit: Option<MemorySize>,
+    /// Number of GPUs for each task, which gets their IDs in CUDA_VISIBLE_DEVICES and stays at its home
+    #[arg(long, value_name = "N")]
+    pub gpus: Option<u32>,
+    /// Other devices for each task, such as fpga=1; it gets their IDs in HOMING_RESOURCE_FPGA and stays at its home
+    #[arg(long, value_name = "NAME=COUNT", value_delimiter = ',', value_parser = values::parse_resource_request)]
+    pub resource: Vec<(String, u32)>,
+    /// Node where the job starts and has its files, or `any` for any node with free capacity [default: this node]
+    #[arg(long, value_name = "NODE|any", value_parser = values::parse_node)]
+    pub home: Option<String>,
+    /// Run the job only on these nodes
+    #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = values::parse_valid_node)]
+    pub node: Vec<String>,
+    /// Never run the job on these nodes
+    #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = values::parse_valid_node)]
+    pub not_node: Vec<String>,
+    /// Terminate a task after this time, such as 30s, 10m, 1h30m or 1:30:00
+    #[arg(long, value_name = "TIME", value_parser = values::parse_duration)]
+    pub time_limit: Option<Duration>,
+    /// The same as --time-limit, except that a number needs a unit
+    #[arg(long, value_name = "TIME", conflicts_with = "time_limit", value_parser = parse_duration_with_unit)]
+    pub time: Option<Duration>,
+    /// Retry a failed task up to this many times
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=i64::from(RETRIES_MAX)))]
+    pub retries: Option<u32>,
+    /// Whether to restart a task that was lost with its home or guest node: `always` or `never`. A restart may repeat
+    /// work that was already done [default: never]
+    #[arg(long, value_name = "WHEN")]
+    pub restart: Option<Restart>,
+    /// Working directory of the job [default: the current directory]
+    #[arg(long, value_name = "DIR")]
+    pub workdir: Option<PathBuf>,
+    /// File to use as standard input [default: empty input]
+    #[arg(long, value_name = "FILE")]
+    pub stdin: Option<PathBuf>,
+    /// File for standard output; %j is replaced by the job number and %a by the task index [default: kept for `homing
+    /// logs`]
+    #[arg(long, value_name = "FILE")]
+    pub stdout: Option<PathBuf>,
+    /// File for standard error
+    #[arg(long, value_name = "FILE")]
+    pub stderr: Option<PathBuf>,
+    /// Set an environment variable, or without VALUE copy it from the current environment. Values are stored on the
+    /// cluster's Raft servers
+    #[arg(long, value_name = "KEY[=VALUE]")]
+    pub env: Vec<OsString>,
+    /// Pass the whole current environment, not only basic variables such as PATH and HOME
+    #[arg(long)]
+    pub env_all: bool,
+    /// Forward every file system call home while the program runs elsewhere, instead of answering it there where possible
+    #[arg(long)]
+    pub no_file_cache: bool,
+    /// Run each line of this file with the shell, as one task of an array
+    #[arg(long, value_name = "FILE", conflicts_with = "array")]
+    pub batch: Option<PathBuf>,
+    /// Maximum number of --batch lines to run at a time
+    #[arg(long, value_name = "N", requires = "batch", conflicts_with = "command", value_parser = clap::value_parser!(u32).range(1..))]
+    pub at_most: Option<u32>,
+    /// Apply the script's #SBATCH lines, and give it the environment and output file that Slurm would
+    #[arg(long)]
+    pub sbatch: bool,
+    /// Wait for the job to finish, and exit with its status
+    #[arg(long)]
+    pub wait: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+    /// The program or script and its arguments, or a job file whose name ends in .toml
+    #[arg(trailing_var_arg = true, value_name = "CMD|FILE.toml")]
+    pub command: Vec<OsString>,
+}
+
+/// Arguments of `homing jobs`.
+#[derive(Clone, Debug, Args)]
+pub struct JobsArgs {
+    /// List the tasks of this job
+    #[arg(value_parser = values::parse_job)]
+    pub job: Option<String>,
+    /// Include finished jobs
+    #[arg(long)]
+    pub all: bool,
+    /// Conditions that the listed jobs must meet.
+    #[command(flatten)]
+    pub filter: FilterArgs,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+    /// Show the recorded times, CPU time by node, peak memory and migrations; includes finished jobs
+    #[arg(long)]
+    pub usage: bool,
+    /// Refresh the list every second
+    #[arg(short, long)]
+    pub watch: bool,
+}
+
+/// Arguments of `homing logs`.
+#[derive(Clone, Debug, Args)]
+pub struct LogsArgs {
+    /// The job, or one of its tasks, such as 71_3
+    #[arg(value_parser = values::parse_job)]
+    pub job: String,
+    /// Keep printing new output until the job finishes
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Show only the last attempt of a job that was retried
+    #[arg(long)]
+    pub last: bool,
+    /// Show only the last N lines of each stream of the last attempt
+    #[arg(short = 'n', long, value_name = "N")]
+    pub tail: Option<usize>,
+}
+
+/// Arguments of `homing cancel`.
+#[derive(Clone, Debug, Args)]
+pub struct CancelArgs {
+    /// Numbers or names of the jobs
+    #[arg(
+        value_parser = values::parse_job,
+        required_unless_present_any = CANCEL_SELECTORS,
+        conflicts_with_all = CANCEL_SELECTORS
+    )]
+    pub jobs: Vec<String>,
+    /// Cancel all your unfinished jobs. Even for root, this and the filters select other users' jobs only with --user
+    #[arg(long)]
+    pub all: bool,
+    /// Conditions that the cancelled jobs must meet.
+    #[command(flatten)]
+    pub filter: FilterArgs,
+}
+
+/// The flags of `homing cancel` that replace the list of jobs.
+const CANCEL_SELECTORS: [&str; 5] = ["all", "user", "state", "since", "before"];
+
+/// Arguments of `homing rerun`.
+#[derive(Clone, Debug, Args)]
+pub struct RerunArgs {
+    /// One of your jobs, or one of its tasks, such as 71_3
+    #[arg(value_parser = values::parse_job)]
+    pub job: String,
+    /// Run only the tasks that failed, were lost or were cancelled
+    #[arg(long)]
+    pub failed: bool,
+    /// Run the job's script as it is now, instead of the text that was submitted
+    #[arg(long)]
+    pub current_script: bool,
+    /// Wait for the new job to finish, and exit with its status
+    #[arg(long)]
+    pub wait: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Arguments of `homing kill`.
+#[derive(Clone, Debug, Args)]
+pub struct KillArgs {
+    /// Signal to send, by name or number; the forms `-9` and `-KILL` also work
+    #[arg(short, long, value_name = "SIGNAL", default_value = "TERM", value_parser = parse_signal)]
+    pub signal: i32,
+    /// Treat the arguments as processes, as `homing ps` names them; HOME/PID is always a process
+    #[arg(long)]
+    pub pid: bool,
+    /// The jobs or tasks to signal, or with --pid the processes
+    #[arg(required = true, value_name = "JOB|[HOME/]PID", value_parser = values::parse_job, allow_negative_numbers = true)]
+    pub jobs: Vec<String>,
+}
+
+impl KillArgs {
+    /// Parses a command line such as `homing kill -TERM 8`, whose signal clap takes for a group of short flags. Returns
+    /// `None` for any other command line.
+    pub(crate) fn parse_with_signal_name(words: &[OsString]) -> Option<CliArgs> {
+        let (at, signal) = words.iter().enumerate().find_map(|(at, word)| {
+            parse_signal(word.to_str()?.strip_prefix('-')?).ok().map(|signal| (at, signal))
+        })?;
+        let mut words = words.to_vec();
+        words[at] = format!("-{signal}").into();
+        CliArgs::try_parse_from(words).ok().filter(|cli| matches!(cli.verb, Verb::Kill(_)))
+    }
+
+    /// Handles the kill(1) syntax: a first argument such as `-9` selects the signal.
+    ///
+    /// # Errors
+    /// Fails if the signal is unknown, a later argument starts with `-`, or no job is given.
+    pub fn with_leading_signal(mut self) -> Result<KillArgs, ValueError> {
+        if let Some(number) = self.jobs.first().and_then(|first| first.strip_prefix('-')) {
+            self.signal = parse_signal(number)?;
+            self.jobs.remove(0);
+        }
+        match self.jobs.iter().find(|job| job.starts_with('-')) {
+            Some(job) => Err(ValueError::MisplacedSignal(job.clone())),
+            None if self.jobs.is_empty() => Err(ValueError::MissingJob),
+            None => Ok(self),
+        }
+    }
+}
+
+/// Arguments of a verb that takes a list of jobs.
+#[derive(Clone, Debug, Args)]
+pub struct JobListArgs {
+    /// Numbers or names of the jobs
+    #[arg(required = true, value_parser = values::parse_job)]
+    pub jobs: Vec<String>,
+}
+
+fn parse_duration_with_unit(text: &str) -> Result<Duration, ValueError> {
+    if text.trim().parse::<u64>().is_ok() {
+        return Err(ValueError::DurationWithoutUnit(text.trim().to_owned()));
+    }
+    values::parse_duration(text)
+}
+
+fn parse_signal(text: &str) -> Result<i32, ValueError> {
+    let name = text.to_ascii_uppercase();
+    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    let named = SIGNALS.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
+    let known = |number: &i32| SIGNALS.iter().any(|(_, known)| known == number);
+    let number = named.or_else(|| text.parse().ok().filter(known));
+    number.ok_or_else(|| ValueError::Signal(text.to_owned()))
+}
+
+const SIGNALS: [(&str, i32); 20] = [
+    ("HUP", libc::SIGHUP),
+    ("INT", libc::SIGINT),
+    ("QUIT", libc::SIGQUIT),
+    ("ILL", libc::SIGILL),
+    ("TRAP", libc::SIGTRAP),
+    ("ABRT", libc::SIGABRT),
+    ("BUS", libc::SIGBUS),
+    ("FPE", libc::SIGFPE),
+    ("KILL", libc::SIGKILL),
+    ("USR1", libc::SIGUSR1),
+    ("SEGV", libc::SIGSEGV),
+    ("USR2", libc::SIGUSR2),
+    ("PIPE", libc::SIGPIPE),
+    ("ALRM", libc::SIGALRM),
+    ("TERM", libc::SIGTERM),
+    ("CHLD", libc::SIGCHLD),
+    ("CONT", libc::SIGCONT),
+    ("STOP", libc::SIGSTOP),
+    ("TSTP", libc::SIGTSTP),
+    ("WINCH", libc::SIGWINCH),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Parser)]
+    struct Kill {
+        #[command(flatten)]
+        args: KillArgs,
+    }
+
+    #[test]
+    fn leading_signal_argument_works_as_in_kill() {
+        let parse = |line: &str| {
+            let args = Kill::try_parse_from(line.split(' ')).map_err(|error| error.to_string())?.args;
+            args.with_leading_signal()
+                .map(|args| (args.signal, args.jobs.join(" ")))
+                .map_err(|error| error.to_string())
+        };
+        for (line, signal, jobs) in
+            [("kill 131", 15, "131"), ("kill -9 131 render", 9, "131 render"), ("kill -s int 7_3", 2, "7_3")]
+        {
+            assert_eq!(parse(line), Ok((signal, jobs.to_owned())), "{line}");
+        }
+        for bad in ["kill -9", "kill -99 131", "kill 131 -9", "kill -x 131"] {
+            assert!(parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_leading_signal_may_be_a_name() {
+        let parse = |line: &str| {
+            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let Verb::Kill(args) = KillArgs::parse_with_signal_name(&words)?.verb else { return None };
+            args.with_leading_signal().ok().map(|args| args.signal)
+        };
+        for (name, signal) in [("TERM", 15), ("KILL", 9), ("SIGSTOP", 19), ("hup", 1)] {
+            assert_eq!(parse(&format!("homing kill -{name} 8")), Some(signal), "{name}");
+        }
+        for bad in ["homing kill -NOPE 8", "homing kill 8 -TERM", "homing cancel -TERM 8"] {
+            assert_eq!(parse(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn signals_have_names_and_numbers() {
+        for (text, number) in
+            [("TERM", 15), ("SIGKILL", 9), ("10", 10), ("CONT", 18), ("kill", 9), ("sigusr1", 10)]
+        {
+            assert_eq!(parse_signal(text), Ok(number));
+        }
+        for bad in ["", "0", "-9", "99", "SIGSIGTERM"] {
+            assert!(parse_signal(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Scripts as jobs: finds a script in the job's working directory, and applies the flags in its header.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::Path;
+
+use cluster::queue::StoredScript;
+use machine::exit::Failure;
+
+use super::args::SubmitArgs;
+use super::preflight::{find_in_path, has_slash, is_executable};
+use crate::text_file::invalid_file;
+use header::Header;
+use variables::NamedVariables;
+
+mod encoding;
+mod flags;
+mod header;
+mod hints;
+mod sbatch;
+pub(super) mod stored;
+#[cfg(test)]
+mod tests;
+pub(super) mod variables;
+
+/// An error in a line of a script's header.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {message}")]
+struct DirectiveError {
+    line: usize,
+    message: String,
+}
+
+/// The properties that a job gets from its script, besides flags.
+#[derive(Debug, Default)]
+pub(super) struct AppliedScript {
+    pub(super) warnings: Vec<String>,
+    pub(super) stored: Option<Box<StoredScript>>,
+    /// Whether the job gets Slurm's variables.
+    pub(super) is_for_slurm: bool,
+    pub(super) named_variables: NamedVariables,
+}
+
+/// If the command names a script, makes the command run it and adds the script's flags to those that `args` lacks.
+pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<AppliedScript, Failure> {
+    let Some(name) = args.command.first().cloned() else { return Ok(AppliedScript::default()) };
+    let (name, workdir) = (Path::new(&name), args.workdir.clone());
+    let dir = workdir.as_ref().map_or_else(|| current_dir.to_owned(), |dir| current_dir.join(dir));
+    let (file, mut warnings) = (dir.join(name), Vec::new());
+    let mut text = read_start(&file).filter(|text| is_script(&file, text));
+    if text.is_some()
+        && !has_slash(name)
+        && let Some(program) = find_in_path(name, search_path(args).as_deref(), &dir)
+        && program.canonicalize().ok() != file.canonicalize().ok()
+    {
+        let (name, program) = (name.display(), program.display());
+        warnings.push(format!("{name} is {program}; for the file in this directory, submit ./{name}"));
+        text = None;
+    }
+    let header = text.as_deref().map(Header::parse).unwrap_or_default();
+    let invalid = |error: DirectiveError| invalid_file(name, &error);
+    if let Some(text) = &text {
+        let warning = encoding::check(text, &header.interpreter, is_executable(&file)).map_err(invalid)?;
+        warnings.extend(warning.map(|warning| format!("{}: {warning}", name.display())));
+        warnings.extend(hints::for_misplaced_wait(args, name));
+    }
+    let argument = hints::find_interpreted_script(args, &dir);
+    let argument = argument.as_ref().map(|(name, text)| (name.as_path(), text, Header::parse(text)));
+    if let Some((script, _, header)) = &argument {
+        warnings.extend(hints::for_interpreted_script(args, name, script, header));
+    }
+    flags::apply(args, &header.homing).map_err(invalid)?;
+    let given_name = args.name.clone();
+    if args.sbatch {
+        warnings.extend(sbatch::apply(args, &header.sbatch, name).map_err(invalid)?);
+    }
+    warnings.extend(header.warnings(args.sbatch).iter().map(|text| format!("{}: {text}", name.display())));
+    let mut stored = text.as_ref().and_then(|text| stored::capture(&file, text, &header));
+    let (script_name, source, header) = match (&stored, argument) {
+        (Some(stored), _) => (name, stored.text.as_slice(), header),
+        (None, Some((name, text, header))) => (name, text.as_slice(), header),
+        (None, None) => (name, &[][..], header),
+    };
+    let (named_variables, is_for_slurm) =
+        (NamedVariables::find(source), args.sbatch || header.is_for_slurm());
+    if is_for_slurm {
+        let mut requested = sbatch::requested(&header.sbatch);
+        let file_name = script_name.file_name().map(|name| name.to_string_lossy().into_owned());
+        requested.name = given_name.or(requested.name).or(file_name);
+        variables::add(args, requested, &named_variables, current_dir);
+    }
+    if text.is_some() {
+        args.command[0] = path_in_command(name, &file, args.workdir != workdir);
+    } else if args.sbatch {
+        let why = "is not a script in the working directory";
+        warnings.push(format!("no #SBATCH lines were read, because {} {why}", name.display()));
+    }
+    if let Some(stored) = &mut stored {
+        stored.may_be_temporary = !args.wait && stored::is_new(&file);
+        let interpreter = stored.interpreter[..stored.path_index].iter().cloned().map(OsString::from_vec);
+        args.command = interpreter.chain(std::mem::take(&mut args.command)).collect();
+    }
+    warnings.extend(stored::drop_if_too_long(&mut stored));
+    Ok(AppliedScript { warnings, stored, is_for_slurm, named_variables })
+}
+
+/// Returns the path by which a job finds `file`, which the user has called `name`.
+fn path_in_command(name: &Path, file: &Path, has_other_workdir: bool) -> OsString {
+    if has_other_workdir {
+        file.into()
+    } else if has_slash(name) && !name.as_os_str().as_bytes().starts_with(b"-") {
+        name.into()
+    } else {
+        Path::new(".").join(name).into_os_string()
+    }
+}
+
+/// Returns whether a file is meant to be run. A data file is not handed to the shell.
+fn is_script(file: &Path, text: &[u8]) -> bool {
+    encoding::shows_interpreter_line(text)
+        || is_executable(file)
+        || file.extension().is_some_and(|ending| ending == "sh")
+}
+
+/// Reads the start of a regular file. Opening a FIFO could block, and reading it would consume its data.
+fn read_start(file: &Path) -> Option<Vec<u8>> {
+    let mut text = Vec::new();
+    let opened = file.is_file().then(|| File::open(file))?.ok()?;
+    opened.take(SCRIPT_BYTES_READ_MAX).read_to_end(&mut text).ok()?;
+    Some(text)
+}
+
+/// Returns the `PATH` that the job gets from the command line or from this process.
+fn search_path(args: &SubmitArgs) -> Option<OsString> {
+    let given = args.env.iter().rev().find_map(|flag| flag.as_bytes().strip_prefix(b"PATH="));
+    given.map(|value| OsStr::from_bytes(value).to_owned()).or_else(|| std::env::var_os("PATH"))
+}
+
+const SCRIPT_BYTES_READ_MAX: u64 = 256 << 10;

@@ -1,0 +1,343 @@
+//! `homing submit`: builds a job from flags, a script, a job file or a batch file. `homing rerun`
+//! submits the description of an earlier job.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use cluster::queue::{
+    ExecEnvironment, GPU_RESOURCE, Home, JobOwner, JobSpec, OsBytes, ProgramSpec, TaskArray,
+};
+use itertools::Itertools;
+use machine::exit::{ExitCode, Failure};
+use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
+use rustix::fs::Mode;
+use serde::Serialize;
+
+use super::args::{RerunArgs, SubmitArgs};
+use super::file::{self, CommandLine, JobFile};
+use super::script::variables::{self, NamedVariables};
+use super::script::{AppliedScript, stored};
+use super::{RetryingClient, batch, outputs, preflight, script};
+use crate::args::CommonArgs;
+use crate::{OrFail, print_report, print_status, values};
+
+/// Environment variables, as names and values.
+type EnvVars = Vec<(OsBytes, OsBytes)>;
+
+/// How a job depends on Slurm's variables.
+#[derive(Default)]
+struct SlurmUse {
+    /// Whether the user has passed `--sbatch`. Otherwise the job may run without the variables that its home sets.
+    is_requested: bool,
+    named_variables: NamedVariables,
+}
+
+pub(crate) async fn submit_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<u8, Failure> {
+    let (is_json, waits, is_named_by_flag) = (args.json, args.wait, args.name.is_some());
+    args.time_limit = args.time_limit.or(args.time);
+    let (mut job, slurm) = build_job(common, args)?;
+    preflight::warnings(&job.spec).iter().for_each(|warning| print_status(common, warning));
+    if common.timeout.is_some() && job.spec.time_limit_ms.is_none() {
+        let warning = "--timeout limits only how long this command waits; to limit the job, use --time-limit";
+        print_status(common, warning);
+    }
+    if slurm.is_requested && !is_named_by_flag {
+        drop_name_if_taken(common, &mut job.spec).await?;
+    }
+    queue_job(common, Box::new(job), &slurm, is_json, waits).await
+}
+
+/// Submits an earlier job again. It is an ordinary submission, so it gets the caller's current groups and limits.
+pub(crate) async fn rerun_job(common: &CommonArgs, args: RerunArgs) -> Result<u8, Failure> {
+    let mut job = fetch_description(common, args.job, args.failed).await?;
+    if let Some(warning) = stored::prepare_rerun(&mut job.spec, args.current_script)? {
+        print_status(common, &warning);
+    }
+    queue_job(common, job, &SlurmUse::default(), args.json, args.wait).await
+}
+
+/// Submits the tasks of a job that did not succeed again, and returns the new job's number.
+pub(crate) async fn rerun_failed(common: &CommonArgs, job: &str) -> Result<u64, Failure> {
+    let job = fetch_description(common, job.to_owned(), true).await?;
+    Ok(send_submission(common, job, &SlurmUse::default()).await?.0)
+}
+
+async fn fetch_description(
+    common: &CommonArgs,
+    job: String,
+    only_failed: bool,
+) -> Result<Box<NewJob>, Failure> {
+    match RetryingClient::new(common).await?.request(&JobRequest::Describe { job, only_failed }).await? {
+        JobResponse::Description(job) => Ok(job),
+        other => Err(super::unexpected_reply(&other)),
+    }
+}
+
+/// Removes a job's name if an unfinished job has it. Slurm's names need not be unique, so its users submit one script
+/// many times.
+async fn drop_name_if_taken(common: &CommonArgs, spec: &mut JobSpec) -> Result<(), Failure> {
+    let Some(name) = spec.name.clone() else { return Ok(()) };
+    let found = RetryingClient::new(common).await?.find_job(&name).await;
+    if let Some(other) = found.ok().filter(|other| other.code.is_none()) {
+        print_status(common, &format!("the job gets no name, because job {} is named {name}", other.id));
+        spec.name = None;
+    }
+    Ok(())
+}
+
+/// Printed by `homing submit` and `homing rerun`.
+#[derive(Serialize)]
+struct SubmittedJson {
+    /// The job number.
+    id: String,
+}
+
+/// Submits a job and prints its number. Returns 0, or with `waits` the job's exit status.
+async fn queue_job(
+    common: &CommonArgs,
+    job: Box<NewJob>,
+    slurm: &SlurmUse,
+    is_json: bool,
+    waits: bool,
+) -> Result<u8, Failure> {
+    let (job, warnings) = send_submission(common, job, slurm).await?;
+    warnings.iter().for_each(|warning| print_status(common, warning));
+    print_report(is_json, &SubmittedJson { id: job.to_string() }, format!("{job}\n"))?;
+    if waits { super::wait_for_jobs(common, vec![job.to_string()], is_json).await } else { Ok(0) }
+}
+
+/// Submits a job exactly once. Returns its number, and warnings about what it lacks.
+async fn send_submission(
+    common: &CommonArgs,
+    mut job: Box<NewJob>,
+    slurm: &SlurmUse,
+) -> Result<(u64, Vec<String>), Failure> {
+    // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
+    let encoded =
+        transport::wire::check_round_trip(&*job).and_then(|()| transport::wire::extensible::encode(&job));
+    encoded.map_err(|error| {
+        Failure::from_error(ExitCode::Failed, "cannot submit the job: it is too long", &error)
+            .with_advice("put long arguments into a file, or split the job")
+    })?;
+    let mut agent = RetryingClient::new(common).await?;
+    let response = agent.request(&JobRequest::SubmissionId).await?;
+    let JobResponse::SubmissionId(submission_id) = response else {
+        return Err(super::unexpected_reply(&response));
+    };
+    let mut warnings = Vec::new();
+    let response = loop {
+        // An agent that is killed before it replies may have queued the job. Each retry uses the same submission ID, so
+        // the job is queued only once.
+        match agent.request(&JobRequest::Submit { submission_id, job: job.clone() }).await {
+            // A script must also run in a cluster that has nodes of earlier releases.
+            Err(failure) if failure.code == ExitCode::Version => {
+                let has_slurm_variables = &mut job.spec.setting.has_slurm_variables;
+                if job.spec.script.take().is_some() {
+                    warnings.push(stored::not_stored_warning(&failure.why.join("; ")));
+                } else if slurm.is_requested || !std::mem::take(has_slurm_variables) {
+                    return Err(failure);
+                }
+            }
+            response => break response?,
+        }
+    };
+    let JobResponse::Submitted { job: id } = response else { return Err(super::unexpected_reply(&response)) };
+    let has_old_nodes = !warnings.is_empty();
+    warnings.extend(slurm.named_variables.warnings(&job.spec, slurm.is_requested, has_old_nodes));
+    Ok((id, warnings))
+}
+
+fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<(NewJob, SlurmUse), Failure> {
+    let mut script = AppliedScript::default();
+    let current_dir = std::env::current_dir().or_fail("cannot determine the working directory")?;
+    if args.sbatch && (args.batch.is_some() || file::is_job_file(&args.command)?) {
+        return Err(Failure::new(ExitCode::Usage, "cannot submit", "--sbatch applies only to a script"));
+    }
+    let (program, mut file_env) = match &args.batch {
+        Some(path) => {
+            let (lines, array) = batch::read(path, args.at_most)?;
+            args.array = Some(array);
+            (ProgramSpec::Lines(lines), Vec::new())
+        }
+        None if file::is_job_file(&args.command)? => {
+            let file = file::read(Path::new(&args.command[0]))?;
+            merge_job_file(&mut args, file)
+        }
+        None => {
+            script = script::apply(&mut args, &current_dir)?;
+            script.warnings.iter().for_each(|warning| print_status(common, warning));
+            (ProgramSpec::Command(args.command.drain(..).map(OsString::into_vec).collect()), Vec::new())
+        }
+    };
+    if args.no_file_cache {
+        file_env.push((file_cache::MODE_VARIABLE.into(), file_cache::MODE_OFF.into()));
+    }
+    if let Some(warning) = args.array.as_ref().and_then(single_index_warning) {
+        print_status(common, &warning);
+    }
+    let home =
+        args.home.as_deref().filter(|name| *name != "any").map_or(Home::Any, |name| Home::Node(name.into()));
+    let dir = args.workdir.map_or_else(|| current_dir.clone(), |dir| current_dir.join(dir));
+    let files = outputs::resolve_output_paths(&dir, [args.stdout, args.stderr])?;
+    if let Some(array) = &args.array {
+        outputs::check_no_output_clash(&dir, array, &files)?;
+    }
+    let [stdout, stderr] = files;
+    let defaults = JobSpec::new(Vec::new(), dir.into_os_string().into_vec(), home);
+    let name = args.name.map(|typed| {
+        let name = values::normalize_job_name(&typed);
+        if name != typed {
+            let why = "because `_` separates task indices";
+            print_status(common, &format!("the job is named {name}, {why}; {typed} also refers to it"));
+        }
+        name
+    });
+    let path = |path: Option<PathBuf>| path.map(|path| path.into_os_string().into_vec());
+    let spec = JobSpec {
+        name,
+        program,
+        script: script.stored,
+        array: args.array,
+        priority: args.priority.unwrap_or(defaults.priority),
+        cpus: args.cpus.unwrap_or(defaults.cpus),
+        memory_bytes: args.mem.map_or(defaults.memory_bytes, |memory| memory.bytes_with_warning(common)),
+        resources: requested_resources(args.gpus, args.resource),
+        nodes: args.node,
+        not_nodes: args.not_node,
+        time_limit_ms: args.time_limit.map(|limit| u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)),
+        retries: args.retries.unwrap_or(defaults.retries),
+        restart: args.restart.unwrap_or(defaults.restart),
+        setting: ExecEnvironment {
+            stdin: path(args.stdin),
+            stdout: path(stdout),
+            stderr: path(stderr),
+            env: job_environment(args.env_all, script.is_for_slurm, file_env, &args.env)?,
+            umask: own_umask(),
+            has_slurm_variables: script.is_for_slurm,
+            ..defaults.setting
+        },
+        ..defaults
+    };
+    // The agent replaces the owner with the credentials that the kernel reports for this process.
+    let owner = JobOwner { uid: 0, gid: 0, groups: Vec::new(), name: None };
+    let memory_limit_bytes = args.mem_limit.map(|limit| limit.bytes_with_warning(common));
+    let (uses_default_home, after, after_any) = (args.home.is_none(), args.after, args.after_any);
+    let slurm = SlurmUse { is_requested: args.sbatch, named_variables: script.named_variables };
+    Ok((NewJob { owner, spec, uses_default_home, memory_limit_bytes, after, after_any }, slurm))
+}
+
+/// Warns of an array such as `5`, whose author probably wanted five tasks.
+fn single_index_warning(array: &TaskArray) -> Option<String> {
+    let index = array.first();
+    (array.task_count() == 1 && index > 1).then(|| {
+        format!("--array {index} is an index, not a count, and runs one task; for {index} tasks, use --array 1-{index}")
+    })
+}
+
+/// Combines `--gpus` and `--resource`. The last request for a resource applies, and a count of 0 withdraws it.
+fn requested_resources(gpus: Option<u32>, others: Vec<(String, u32)>) -> BTreeMap<String, u32> {
+    let mut resources = BTreeMap::new();
+    resources.extend(others.into_iter().chain(gpus.map(|count| (GPU_RESOURCE.to_owned(), count))));
+    resources.retain(|_, count| *count > 0);
+    resources
+}
+
+/// Fills in the settings that no flag has set from a job file. Returns its program and environment variables.
+fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, EnvVars) {
+    let command = match file.command {
+        CommandLine::Words(words) => words.into_iter().map(String::into_bytes).collect(),
+        CommandLine::Line(line) => vec![b"/bin/sh".to_vec(), b"-c".to_vec(), line.into_bytes()],
+    };
+    args.name = args.name.take().or(file.name.map(|name| name.0));
+    args.array = args.array.take().or(file.array.map(|array| array.0));
+    args.priority = args.priority.or(file.priority.and_then(|priority| u8::try_from(priority.0).ok()));
+    args.cpus = args.cpus.or(file.cpus);
+    // The last request for a resource applies, so those of the flags go after those of the file.
+    let in_file = file.resource.into_iter().map(|request| request.0);
+    let in_file = in_file.chain(file.gpus.map(|count| (GPU_RESOURCE.to_owned(), count)));
+    args.resource = in_file.chain(std::mem::take(&mut args.resource)).collect();
+    args.mem = args.mem.or(file.mem.map(|mem| mem.0));
+    args.mem_limit = args.mem_limit.or(file.mem_limit.map(|limit| limit.0));
+    args.home = args.home.take().or(file.home.map(|home| home.0));
+    args.time_limit = args.time_limit.or(file.time_limit.map(|limit| limit.0));
+    args.retries = args.retries.or(file.retries.map(|retries| retries.0));
+    args.restart = args.restart.or(file.restart.map(|restart| restart.0));
+    args.workdir = args.workdir.take().or(file.workdir.map(|path| path.0.into()));
+    args.stdin = args.stdin.take().or(file.stdin.map(|path| path.0.into()));
+    args.stdout = args.stdout.take().or(file.stdout.map(|path| path.into_inner().0.into()));
+    args.stderr = args.stderr.take().or(file.stderr.map(|path| path.into_inner().0.into()));
+    args.env_all |= file.env_all;
+    args.no_file_cache |= file.no_file_cache;
+    let fill_if_empty = |flags: &mut Vec<String>, names: Vec<String>| {
+        if flags.is_empty() {
+            *flags = names;
+        }
+    };
+    fill_if_empty(&mut args.after, file.after.into_iter().map(|job| job.0).collect());
+    fill_if_empty(&mut args.after_any, file.after_any.into_iter().map(|job| job.0).collect());
+    fill_if_empty(&mut args.node, file.node.into_iter().map(|name| name.0).collect());
+    fill_if_empty(&mut args.not_node, file.not_node.into_iter().map(|name| name.into_inner().0).collect());
+    let env = file.env.into_iter().map(|(key, value)| (key.0.into(), value.0.into())).collect();
+    (ProgramSpec::Command(command), env)
+}
+
+/// Builds the job's environment. It has this process's basic variables (or `all` of them), those of the job file and
+/// those of the `--env` flags. Later definitions of a variable replace earlier ones.
+fn job_environment(
+    all: bool,
+    is_for_slurm: bool,
+    file_env: EnvVars,
+    flags: &[OsString],
+) -> Result<EnvVars, Failure> {
+    let is_basic = |key: &OsStr| {
+        let key = key.to_string_lossy();
+        INHERITED_VARIABLES.contains(&key.as_ref()) || key.starts_with("LC_")
+    };
+    // The submitter may itself be a task.
+    let describes_submitter = |key: &OsStr| {
+        key.to_str().is_some_and(|key| {
+            jobs::launch::is_task_variable(key) || is_for_slurm && variables::is_optional(key)
+        })
+    };
+    let own = std::env::vars_os().filter(|(key, _)| all && !describes_submitter(key) || is_basic(key));
+    let mut env = own.map(|(key, value)| (key.into_vec(), value.into_vec())).chain(file_env).collect_vec();
+    for flag in flags {
+        let text = flag.as_bytes();
+        if let Some(at) = text.iter().position(|byte| *byte == b'=') {
+            env.push((text[..at].to_vec(), text[at + 1..].to_vec()));
+        } else if let Some(value) = std::env::var_os(flag) {
+            env.push((text.to_vec(), value.into_vec()));
+        } else {
+            let what = format!("cannot copy the environment variable {}", flag.display());
+            let failure = Failure::new(ExitCode::Usage, what, "the variable is not set");
+            return Err(failure.with_advice("give it as KEY=VALUE"));
+        }
+    }
+    let is_last = |at: &usize| !env[at + 1..].iter().any(|(later, _)| *later == env[*at].0);
+    Ok((0..env.len()).filter(is_last).map(|at| env[at].clone()).collect())
+}
+
+/// Returns this process's umask, which can be read only by setting it.
+fn own_umask() -> u32 {
+    let mask = rustix::process::umask(Mode::empty());
+    rustix::process::umask(mask);
+    mask.as_raw_mode()
+}
+
+/// Variables that a job inherits from the submitter by default, besides `LC_*`.
+const INHERITED_VARIABLES: [&str; 10] =
+    ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE", "TZ", "VIRTUAL_ENV", "CONDA_PREFIX"];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_index_that_looks_like_a_count_gives_a_warning() {
+        let warning = |text: &str| single_index_warning(&text.parse().unwrap());
+        assert!(warning("5").unwrap().ends_with("--array 1-5"));
+        assert_eq!(["0", "1", "2-5", "3,5"].map(warning), [None, None, None, None]);
+    }
+}
