@@ -1,8 +1,10 @@
 //! A test harness whose tests declare their prerequisites, for test targets that disable the built-in harness.
+//!
+//! A test that lacks a prerequisite is reported as ignored. If it is run nevertheless, as `cluster-tests/run` does, it
+//! fails and names the prerequisite.
 
 use std::env;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::LazyLock;
 
@@ -14,6 +16,8 @@ use crate::lab::Backend;
 #[derive(Default)]
 pub struct Tests {
     trials: Vec<Trial>,
+    /// The start of the names of the tests that are being added.
+    prefix: String,
 }
 
 impl std::fmt::Debug for Tests {
@@ -23,16 +27,18 @@ impl std::fmt::Debug for Tests {
 }
 
 impl Tests {
-    /// Creates an empty list of tests.
+    /// Adds the tests of a group, as `GROUP::NAME`.
     #[must_use]
-    pub fn new() -> Tests {
-        Tests::default()
+    pub fn group(mut self, group: &str, add_tests: fn(Tests) -> Tests) -> Tests {
+        self.prefix = format!("{group}::");
+        let is_excluded = only_test().is_some_and(|name| !name.starts_with(&self.prefix));
+        if is_excluded { self } else { add_tests(self) }
     }
 
     /// Adds a test that any user can run.
     #[must_use]
     pub fn plain(self, name: &str, run: impl FnOnce() + Send + 'static) -> Tests {
-        self.add(name.to_owned(), true, run)
+        self.add(name, || None, run)
     }
 
     /// Adds a test that runs on both backends, as `namespaces::NAME` and `containers::NAME`.
@@ -64,14 +70,39 @@ impl Tests {
         name: &str,
         run: impl FnOnce(Backend) + Send + 'static,
     ) -> Tests {
-        let name = format!("{}::{name}", backend.name());
-        if env::var(BACKEND_VARIABLE).is_ok_and(|only| only != backend.name()) || is_another_test_named(&name)
-        {
-            return self;
-        }
-        let is_runnable =
-            is_backend_available(backend) && programs.iter().all(|program| is_installed(program));
-        self.add(name, is_runnable, move || run(backend))
+        let missing = || programs.iter().find(|program| !is_installed(program)).map(ToString::to_string);
+        self.add_on_backend(backend, name, missing, run)
+    }
+
+    /// Adds a test that gets the path of another release's binary, from [`ANOTHER_VERSION_VARIABLE`]. Its name must
+    /// contain `another_version`.
+    #[must_use]
+    pub fn with_another_version(
+        self,
+        backend: Backend,
+        name: &str,
+        run: impl FnOnce(&Path) + Send + 'static,
+    ) -> Tests {
+        let binary = another_version();
+        let missing = binary.is_none().then(|| format!("a binary in {ANOTHER_VERSION_VARIABLE}"));
+        self.add_on_backend(backend, name, || missing, |_| run(&binary.unwrap_or_default()))
+    }
+
+    /// Repeats a test of this group with the file cache in check mode, as `NAME::in_check_mode`. `name` includes the backend.
+    #[must_use]
+    pub fn repeat_in_check_mode(self, name: &str) -> Tests {
+        let original = format!("{}{name}", self.prefix);
+        let Some(name) = name.strip_prefix("namespaces::") else {
+            panic!("{name} does not run on namespaces")
+        };
+        self.on_namespaces(&format!("{name}::in_check_mode"), move || {
+            // Agents inherit the variable, which a process cannot safely set for itself.
+            let mut test = Command::new(env::current_exe().expect("cannot find the test binary"));
+            test.env("HOMING_FILE_CACHE", "check").args(["--exact", &original]).stderr(Stdio::inherit());
+            let output = test.output().expect("cannot start the test binary");
+            let report = String::from_utf8_lossy(&output.stdout);
+            assert!(output.status.success() && report.contains(" 1 passed"), "{report}");
+        })
     }
 
     /// Runs the tests selected on the command line; `main` should return the result.
@@ -80,30 +111,66 @@ impl Tests {
         libtest_mimic::run(&ARGUMENTS, self.trials).exit_code()
     }
 
-    fn add(mut self, name: String, is_runnable: bool, run: impl FnOnce() + Send + 'static) -> Tests {
-        let trial = Trial::test(name, move || {
-            run();
-            Ok(())
+    fn add_on_backend(
+        self,
+        backend: Backend,
+        name: &str,
+        missing: impl FnOnce() -> Option<String>,
+        run: impl FnOnce(Backend) + Send + 'static,
+    ) -> Tests {
+        if env::var(BACKEND_VARIABLE).is_ok_and(|only| only != backend.name()) {
+            return self;
+        }
+        let missing = || missing_for_backend(backend).map(String::from).or_else(missing);
+        self.add(&format!("{}::{name}", backend.name()), missing, move || run(backend))
+    }
+
+    /// Adds a test. `missing` returns a prerequisite that this machine lacks.
+    fn add(
+        mut self,
+        name: &str,
+        missing: impl FnOnce() -> Option<String>,
+        run: impl FnOnce() + Send + 'static,
+    ) -> Tests {
+        let name = format!("{}{name}", self.prefix);
+        if only_test().is_some_and(|only| only != name) {
+            return self;
+        }
+        let missing = missing();
+        let is_ignored = missing.is_some();
+        let trial = Trial::test(name, move || match missing {
+            Some(prerequisite) => Err(format!("this test needs {prerequisite}").into()),
+            None => {
+                run();
+                Ok(())
+            }
         });
-        self.trials.push(trial.with_ignored_flag(!is_runnable));
+        self.trials.push(trial.with_ignored_flag(is_ignored));
         self
     }
 }
 
-/// Returns whether the command line names exactly one test, and not this one. nextest starts a process for each test,
-/// which should not check the prerequisites of all others.
-fn is_another_test_named(name: &str) -> bool {
-    ARGUMENTS.exact && ARGUMENTS.filter.as_ref().is_some_and(|named| named != name)
+/// Returns the path of another release's binary, if one is given.
+#[must_use]
+pub fn another_version() -> Option<PathBuf> {
+    env::var_os(ANOTHER_VERSION_VARIABLE).map(PathBuf::from)
 }
 
-fn is_backend_available(backend: Backend) -> bool {
-    let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
-    is_root
-        && match backend {
-            Backend::Namespaces => true,
-            Backend::Containers => *HAS_CONTAINER_ENGINE,
-            Backend::Machines(_) => EMULATION_PROGRAMS.iter().all(|program| is_installed(program)),
-        }
+/// Returns the name of the test to run, if the command line selects exactly one. nextest starts a process for each
+/// test, which should not check the prerequisites of all others.
+fn only_test() -> Option<&'static str> {
+    ARGUMENTS.filter.as_deref().filter(|_| ARGUMENTS.exact)
+}
+
+fn missing_for_backend(backend: Backend) -> Option<&'static str> {
+    if !rustix::process::geteuid().is_root() {
+        return Some("root");
+    }
+    match backend {
+        Backend::Namespaces => None,
+        Backend::Containers => (!*HAS_CONTAINER_ENGINE).then_some("a running Docker daemon"),
+        Backend::Machines(_) => EMULATION_PROGRAMS.into_iter().find(|program| !is_installed(program)),
+    }
 }
 
 fn is_installed(program: &str) -> bool {
@@ -128,3 +195,6 @@ const EMULATION_PROGRAMS: [&str; 5] = ["busybox", "cpio", "ip", "qemu-system-x86
 
 /// Environment variable that restricts the tests to one backend.
 pub const BACKEND_VARIABLE: &str = "HOMING_LAB";
+
+/// Environment variable with the path of another `homing` version, typically the previous release.
+pub const ANOTHER_VERSION_VARIABLE: &str = "HOMING_ANOTHER_VERSION";

@@ -2,11 +2,9 @@
 //!
 //! Each program checks its memory and its files against a model, and logs the result of every call. The log must equal that of
 //! a native run, which also shows that the model is right. `docs/contributing.md` lists the variables that select programs.
-#![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::env;
 use std::ops::Range;
-use std::process::ExitCode;
 use std::time::Instant;
 
 use cluster_tests::harness::Tests;
@@ -16,14 +14,12 @@ use cluster_tests::programs::address_space;
 use cluster_tests::support::{WAIT_TIMEOUT, repetitions};
 use tempfile::TempDir;
 
-fn main() -> ExitCode {
-    Tests::new()
-        .on(
-            Backend::Namespaces,
-            "memory_matches_its_model_under_constant_migration",
-            memory_matches_its_model_under_constant_migration,
-        )
-        .run()
+pub(crate) fn add_tests(tests: Tests) -> Tests {
+    tests.on(
+        Backend::Namespaces,
+        "memory_matches_its_model_under_constant_migration",
+        memory_matches_its_model_under_constant_migration,
+    )
 }
 
 fn memory_matches_its_model_under_constant_migration(backend: Backend) {

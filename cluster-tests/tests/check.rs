@@ -1,7 +1,5 @@
 //! Tests of `check` itself: it passes correct runs and reports what is wrong with the others.
-#![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use cluster_tests::check::{CheckError, Destination, Expectations, Scenario, check};
@@ -11,8 +9,7 @@ use cluster_tests::programs::GuestProgram;
 use cluster_tests::support::is_full;
 use tempfile::TempDir;
 
-fn main() -> ExitCode {
-    let mut tests = Tests::new();
+pub(crate) fn add_tests(mut tests: Tests) -> Tests {
     // The `journeys` and `faults` tests also run each of these programs without migration, for comparison.
     if is_full() {
         let name = "guest_programs_pass_without_migration";
@@ -24,7 +21,6 @@ fn main() -> ExitCode {
         .on_namespaces("detects_a_failed_migration", detects_a_failed_migration)
         .on_namespaces("detects_a_hanging_program", detects_a_hanging_program)
         .on_namespaces("a_program_at_home_is_not_reported_as_away", a_program_at_home_is_not_reported_as_away)
-        .run()
 }
 
 fn guest_programs_pass_without_migration(backend: Backend) {

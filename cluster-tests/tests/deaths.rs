@@ -1,16 +1,14 @@
 //! If a warden is killed while its family is away, the family exits promptly with a distinctive status and leaves
 //! nothing behind. The lease is longer than `WAIT_TIMEOUT`, so its expiry cannot end a wait.
-#![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
-use std::process::ExitCode;
 use std::time::Instant;
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User};
 use cluster_tests::support::{WAIT_TIMEOUT, wait_for};
 
-fn main() -> ExitCode {
-    Tests::new()
+pub(crate) fn add_tests(tests: Tests) -> Tests {
+    tests
         .on_each_backend(
             "killing_the_guest_warden_terminates_the_job_with_exit_code_75",
             killing_the_guest_warden_terminates_the_job_with_exit_code_75,
@@ -19,7 +17,6 @@ fn main() -> ExitCode {
             "killing_the_home_warden_leaves_nothing_at_the_guest",
             killing_the_home_warden_leaves_nothing_at_the_guest,
         )
-        .run()
 }
 
 fn killing_the_guest_warden_terminates_the_job_with_exit_code_75(backend: Backend) {

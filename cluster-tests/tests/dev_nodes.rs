@@ -1,12 +1,10 @@
 //! Tests of the nodes that `homing dev` creates. They share this machine's files, are otherwise isolated, and reach
 //! this machine over their network.
-#![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::fs;
 use std::io::Read;
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use cluster_tests::harness::Tests;
@@ -17,15 +15,14 @@ use dev_cluster::switch::VirtualSwitch;
 use dev_cluster::uplink::HostUplink;
 use tempfile::TempDir;
 
-fn main() -> ExitCode {
-    Tests::new()
+pub(crate) fn add_tests(tests: Tests) -> Tests {
+    tests
         .on_namespaces("a_node_runs_its_command", a_node_runs_its_command)
         .on_namespaces(
             "a_node_that_fails_to_start_reports_the_reason",
             a_node_that_fails_to_start_reports_the_reason,
         )
         .on_namespaces("networks_do_not_meet", networks_do_not_meet)
-        .run()
 }
 
 fn a_node_runs_its_command() {

@@ -1,5 +1,4 @@
 //! Tests of the lab backends: nodes are isolated, can reach each other, and leave nothing behind.
-#![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::env;
 use std::io::{BufRead, BufReader, Read};
@@ -14,11 +13,8 @@ use cluster_tests::lab::{
     Backend, CLOCK_STEP_S, HostResources, Lab, LabNode, NAME_PORT, Program, User, kill, usage,
 };
 
-fn main() -> ExitCode {
-    if env::var_os(HOLD_LAB_VARIABLE).is_some() {
-        return hold_a_lab();
-    }
-    Tests::new()
+pub(crate) fn add_tests(tests: Tests) -> Tests {
+    tests
         .on_each_backend("nodes_are_isolated", nodes_are_isolated)
         .on_each_backend("nodes_reach_each_other", nodes_reach_each_other)
         .on_each_backend(
@@ -30,7 +26,6 @@ fn main() -> ExitCode {
         .on_namespaces("each_node_has_its_own_clock_offset", each_node_has_its_own_clock_offset)
         .on_namespaces("a_panicking_test_leaves_nothing_behind", a_panicking_test_leaves_nothing_behind)
         .on_namespaces("a_killed_test_leaves_no_processes", a_killed_test_leaves_no_processes)
-        .run()
 }
 
 fn nodes_are_isolated(backend: Backend) {
@@ -170,7 +165,7 @@ fn a_killed_test_leaves_no_processes() {
 }
 
 /// Child process of [`a_killed_test_leaves_no_processes`]: creates a lab and waits to be killed.
-fn hold_a_lab() -> ExitCode {
+pub(crate) fn hold_a_lab() -> ExitCode {
     let lab = Lab::new(Backend::Namespaces, 2).unwrap();
     println!("{}", serde_json::to_string(&lab.host_resources().unwrap()).unwrap());
     // Exit if the test ends without killing this process.
@@ -193,5 +188,5 @@ fn output(node: &LabNode, script: &str) -> String {
     node.exec(&program).unwrap().finish(TIMEOUT).unwrap().text()
 }
 
-const HOLD_LAB_VARIABLE: &str = "HOMING_TEST_HOLD_A_LAB";
+pub(crate) const HOLD_LAB_VARIABLE: &str = "HOMING_TEST_HOLD_A_LAB";
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,15 +1,14 @@
 //! Checks that the test programs give correct results natively, since migrated runs are compared with those.
-#![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::fs;
-use std::process::{Command, ExitCode, Output};
+use std::process::{Command, Output};
 
 use cluster_tests::harness::Tests;
 use cluster_tests::programs::{GuestProgram, LinesProgram};
 use tempfile::TempDir;
 
-fn main() -> ExitCode {
-    let tests = GuestProgram::ALL.into_iter().fold(Tests::new(), |tests, program| {
+pub(crate) fn add_tests(tests: Tests) -> Tests {
+    let tests = GuestProgram::ALL.into_iter().fold(tests, |tests, program| {
         tests.plain(&format!("native::{}", program.name()), move || check_native_run(program))
     });
     let tests = LinesProgram::ALL.into_iter().fold(tests, |tests, program| {
@@ -18,7 +17,6 @@ fn main() -> ExitCode {
     tests
         .plain("memhash_rejects_an_invalid_argument", memhash_rejects_an_invalid_argument)
         .plain("ledger_refuses_an_existing_file", ledger_refuses_an_existing_file)
-        .run()
 }
 
 /// Runs the program twice at its default length. The output must be identical, or it could not be compared with a

@@ -3,10 +3,9 @@
 //!
 //! The workloads are the scripts in `programs/soak`. They all run concurrently and repeatedly, which also loads the
 //! machine. `docs/contributing.md` lists the variables that select workloads and the duration.
-#![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
@@ -16,16 +15,14 @@ use cluster_tests::lab::{Backend, LabNode, Program, ProgramOutput, RunningProgra
 use cluster_tests::migrator::{Cluster, Tally, number_from_env};
 use cluster_tests::support::{Rng, WAIT_TIMEOUT, no_process_is_away, repetitions, wait_for};
 
-fn main() -> ExitCode {
+pub(crate) fn add_tests(tests: Tests) -> Tests {
     let name = "real_work_is_unchanged_by_constant_migration";
-    Tests::new()
-        .on_if_installed(
-            &REQUIRED_PROGRAMS,
-            Backend::Namespaces,
-            name,
-            real_work_is_unchanged_by_constant_migration,
-        )
-        .run()
+    tests.on_if_installed(
+        &REQUIRED_PROGRAMS,
+        Backend::Namespaces,
+        name,
+        real_work_is_unchanged_by_constant_migration,
+    )
 }
 
 fn real_work_is_unchanged_by_constant_migration(backend: Backend) {

@@ -3,7 +3,7 @@
 //! `demo` runs normally; `demo still` always sends the same data; `demo ends SECONDS` closes the event channel after
 //! that time; `demo panics` panics on the first request.
 
-#[path = "../tests/common/sample.rs"]
+#[path = "../tests/dashboard/common/sample.rs"]
 mod sample;
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};

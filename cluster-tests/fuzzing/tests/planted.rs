@@ -130,9 +130,6 @@ fn a_correct_decoder_passes_and_runs_are_reproducible_by_seed() {
     assert!(first.accepted > 100 && first.outcomes >= 5, "{first:?}");
 }
 
-/// Helper that the next test runs in a child process.
-#[test]
-#[ignore = "aborts its process; run by another test"]
 fn allocates_more_than_the_machine_has() {
     target!("planted").run(|input| {
         let parsed = parse(input);
@@ -145,9 +142,17 @@ fn allocates_more_than_the_machine_has() {
 
 #[test]
 fn a_huge_allocation_aborts_and_leaves_its_input_in_the_trace_file() {
+    // The test runs itself in a child process, which aborts.
+    if std::env::var_os("HOMING_FUZZ_TRACE").is_some() {
+        return allocates_more_than_the_machine_has();
+    }
     let test_binary = std::env::current_exe().unwrap();
     let mut command = Command::new(&test_binary);
-    command.args(["--exact", "allocates_more_than_the_machine_has", "--ignored", "--nocapture"]);
+    command.args([
+        "--exact",
+        "a_huge_allocation_aborts_and_leaves_its_input_in_the_trace_file",
+        "--nocapture",
+    ]);
     let output = command.env("HOMING_FUZZ_S", "20").env("HOMING_FUZZ_TRACE", "1").output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(

@@ -119,7 +119,8 @@ fn a_seed_replays_what_it_found() {
 
 #[test]
 fn replay() {
-    let Some(seed) = std::env::var("HOMING_SEED").ok().and_then(|seed| seed.parse().ok()) else { return };
+    let seed =
+        std::env::var("HOMING_SEED").map_or(0, |seed| seed.parse().expect("the seed should be a number"));
     let bug_name = std::env::var("HOMING_BUG").ok();
     let bug = Bug::ALL.into_iter().find(|bug| bug_name == Some(format!("{bug:?}")));
     let outcome = run(seed, bug);

@@ -7,7 +7,7 @@ use cluster_tests::programs::GuestProgram;
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, location_and_state, migrate, wait_for};
 use tempfile::TempDir;
 
-use crate::work::Worker;
+use crate::control::work::Worker;
 
 pub(crate) fn families_away_survive_the_death_of_all_agents(backend: Backend) {
     let lab = cluster(backend, 3);

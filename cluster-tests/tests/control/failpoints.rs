@@ -7,8 +7,8 @@ use cluster_tests::support::{
     cluster, is_full, location_and_state, no_process_is_away, restart_agents, wait_for,
 };
 
-use crate::kills::ensure_at;
-use crate::work::Worker;
+use crate::control::kills::ensure_at;
+use crate::control::work::Worker;
 
 /// A migration, the node whose warden dies, and the failpoint at which it dies.
 struct CrashCase {

@@ -7,7 +7,7 @@ use std::net::UdpSocket;
 use cluster_tests::lab::{Backend, LabNode, User};
 use cluster_tests::support::{cluster, migrate};
 
-use crate::work::Worker;
+use crate::control::work::Worker;
 
 pub(crate) fn garbage_datagrams_are_harmless() {
     let lab = cluster(Backend::Namespaces, 3);

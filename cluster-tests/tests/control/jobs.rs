@@ -6,7 +6,7 @@ use std::time::Instant;
 use cluster_tests::lab::{Work, homing};
 use cluster_tests::support::{WAIT_TIMEOUT, is_full, wait_for};
 
-use crate::session::Session;
+use crate::control::session::Session;
 
 /// A command that computes and makes no system calls.
 const SPIN: &str = "perl -e '1 while 1'";

@@ -10,7 +10,7 @@ use cluster_tests::support::{
     Rng, WAIT_TIMEOUT, cluster, location_and_state, migrate, no_process_is_away, repetitions, wait_for,
 };
 
-use crate::work::Worker;
+use crate::control::work::Worker;
 
 /// A migration and the process that is killed during it. The wardens of a family that is already away are never chosen,
 /// because their death kills the family.

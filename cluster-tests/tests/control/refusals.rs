@@ -3,7 +3,7 @@
 use cluster_tests::lab::{Backend, Lab, User, kill};
 use cluster_tests::support::{cluster, is_full, location_and_state, migrate, wait_for};
 
-use crate::work::Worker;
+use crate::control::work::Worker;
 
 /// Agent flags that make a target refuse, with the expected exit code and message fragments.
 struct Refusal<'a> {

@@ -1,6 +1,6 @@
 //! `homing dev --demo` without a terminal.
 
-use crate::support::{DevEnv, eventually};
+use crate::dev::support::{DevEnv, eventually};
 
 /// The workers spread to all nodes automatically and make progress there. Ctrl-C ends the demo, which prints their
 /// output.

@@ -2,7 +2,7 @@
 
 use cluster_tests::lab;
 
-use crate::support::{DevEnv, eventually};
+use crate::dev::support::{DevEnv, eventually};
 
 pub(crate) fn at_the_usual_path() {
     let ground = DevEnv::new();

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use crate::support::{DevEnv, USERS, eventually, for_both};
+use crate::dev::support::{DevEnv, USERS, eventually, for_both};
 
 pub(crate) fn an_unprivileged_user_can_use_ports() {
     let dev_env = DevEnv::new();

@@ -3,7 +3,7 @@
 use cluster_tests::lab;
 use cluster_tests::screen::{Frame, Screen};
 
-use crate::support::DevEnv;
+use crate::dev::support::DevEnv;
 
 pub(crate) fn the_dashboard_shows_the_demo() {
     let dev_env = DevEnv::new();

@@ -3,7 +3,7 @@
 use cluster_tests::lab::{Backend, LabNode, User, homing, kill};
 use cluster_tests::support::{WAIT_TIMEOUT, wait_for};
 
-use crate::session::{UserSession, start_at};
+use crate::jobs::session::{UserSession, start_at};
 
 /// Runs `homing` at a node, and returns its exit code and all that it has printed.
 fn homing_at(node: &LabNode, user: User, line: &str) -> (i32, String) {

@@ -3,7 +3,7 @@
 use cluster_tests::lab::{Backend, LabNode, User, homing};
 use cluster_tests::support::{WAIT_TIMEOUT, restart_agents, wait_for};
 
-use crate::session::{UserSession, start_at};
+use crate::jobs::session::{UserSession, start_at};
 
 /// One user at one node.
 struct Shell<'a>(&'a LabNode, User);

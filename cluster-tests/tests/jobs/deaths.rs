@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cluster_tests::lab::{Backend, User, homing, kill};
 use cluster_tests::support::{WAIT_TIMEOUT, location_and_state, repetitions, wait_for};
 
-use crate::session::{UserSession, start_at};
+use crate::jobs::session::{UserSession, start_at};
 
 pub(crate) fn jobs_survive_the_death_of_their_agent(backend: Backend) {
     let session = UserSession::new(backend, 1);

@@ -3,7 +3,7 @@
 use cluster_tests::lab::{Backend, User, homing};
 use cluster_tests::support::wait_for;
 
-use crate::session::{LONG_SLEEP, UserSession};
+use crate::jobs::session::{LONG_SLEEP, UserSession};
 
 pub(crate) fn invalid_job_commands_are_refused_with_a_reason(backend: Backend) {
     let session = UserSession::new(backend, 1);

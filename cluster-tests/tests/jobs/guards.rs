@@ -5,7 +5,7 @@ use std::fs;
 use cluster_tests::lab::{Backend, User, homing, kill};
 use cluster_tests::support::{WAIT_TIMEOUT, wait_for};
 
-use crate::session::{LONG_SLEEP, UserSession};
+use crate::jobs::session::{LONG_SLEEP, UserSession};
 
 /// On a small disk the output quota is 100 MiB per user. It covers both finished and running tasks.
 pub(crate) fn stored_output_has_a_per_user_quota(backend: Backend) {

@@ -3,7 +3,7 @@
 use cluster_tests::lab::{Backend, User, homing};
 use cluster_tests::support::wait_for;
 
-use crate::session::UserSession;
+use crate::jobs::session::UserSession;
 
 /// If a job ID equals a PID, `kill` asks for confirmation on a terminal, and chooses the job in a script.
 pub(crate) fn kill_distinguishes_a_job_id_from_an_equal_pid(backend: Backend) {

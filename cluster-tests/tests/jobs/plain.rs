@@ -3,8 +3,8 @@
 use cluster_tests::lab::{Backend, User, homing};
 use cluster_tests::support::{WAIT_TIMEOUT, location_and_state, wait_for};
 
-use crate::deaths::has_socket;
-use crate::session::UserSession;
+use crate::jobs::deaths::has_socket;
+use crate::jobs::session::UserSession;
 
 /// A script that prints everything that a program inherits from its parent. It omits the soft limit on file locks,
 /// which homing uses to mark a run.

@@ -5,7 +5,7 @@ use std::fs;
 use cluster_tests::lab::{Backend, Group, Limit};
 use cluster_tests::support::{WAIT_TIMEOUT, wait_for};
 
-use crate::session::UserSession;
+use crate::jobs::session::UserSession;
 
 pub(crate) fn arrays_dependencies_and_retries_work(backend: Backend) {
     UserSession::new(backend, 1).for_both_users(check_arrays);

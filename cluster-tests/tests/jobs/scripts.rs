@@ -2,7 +2,7 @@
 
 use cluster_tests::lab::{Backend, ProgramOutput, User, homing};
 
-use crate::session::{LONG_SLEEP, UserSession};
+use crate::jobs::session::{LONG_SLEEP, UserSession};
 
 pub(crate) fn scripts_run_with_their_directives(backend: Backend) {
     let session = UserSession::new(backend, 1);

@@ -4,7 +4,7 @@ use cluster_tests::lab::{Backend, User};
 use cluster_tests::support::{restart_agents, wait_for};
 use serde_json::Value;
 
-use crate::session::UserSession;
+use crate::jobs::session::UserSession;
 
 /// The node prefetches tasks while they are short. Once they block, those must neither start nor stay claimed.
 pub(crate) fn prefetched_tasks_wait_again_when_tasks_become_long(backend: Backend) {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_tests::lab::{Backend, homing};
 
-use crate::scripts::stderr;
-use crate::session::UserSession;
+use crate::jobs::scripts::stderr;
+use crate::jobs::session::UserSession;
 
 pub(crate) fn a_slurm_script_gets_slurms_variables(backend: Backend) {
     let session = UserSession::new(backend, 1);

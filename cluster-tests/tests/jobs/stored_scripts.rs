@@ -7,8 +7,8 @@ use cluster_tests::lab::{Backend, Lab, User};
 use cluster_tests::support::{restart_agents, wait_for};
 use cluster_tests::upgrade::Installation;
 
-use crate::scripts::stderr;
-use crate::session::UserSession;
+use crate::jobs::scripts::stderr;
+use crate::jobs::session::UserSession;
 
 pub(crate) fn a_job_runs_the_script_that_was_submitted(backend: Backend) {
     let session = UserSession::new(backend, 1);

@@ -2,7 +2,7 @@
 
 use cluster_tests::lab::Backend;
 
-use crate::session::UserSession;
+use crate::jobs::session::UserSession;
 
 pub(crate) fn a_job_opens_its_standard_streams_by_name(backend: Backend) {
     UserSession::new(backend, 1).for_both_users(|session| {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cluster_tests::lab::{Backend, User, kill};
 use cluster_tests::support::{WAIT_TIMEOUT, location_and_state, wait_for};
 
-use crate::session::{UserSession, start_at};
+use crate::jobs::session::{UserSession, start_at};
 
 pub(crate) fn a_stopped_job_handles_its_sigterm(backend: Backend) {
     let session = UserSession::new(backend, 2);

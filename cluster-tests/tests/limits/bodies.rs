@@ -8,7 +8,7 @@ use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, homing};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, wait_for};
 use serde_json::Value;
 
-use crate::subject::LimitsProgram;
+use crate::limits::subject::LimitsProgram;
 
 /// A body must not share its UID with a user of the guest, who could then signal it.
 pub(crate) fn uid(ground: Backend) {

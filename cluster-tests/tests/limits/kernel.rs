@@ -2,7 +2,7 @@
 
 use cluster_tests::lab::{Backend, Lab, LabNode};
 
-use crate::subject::{LimitsProgram, assert_refused};
+use crate::limits::subject::{LimitsProgram, assert_refused};
 
 /// Boots two machines with Debian's kernel, to test it as both home and guest.
 pub(crate) fn debians_kernel_works_as_home_and_guest(backend: Backend) {

@@ -3,7 +3,7 @@
 use cluster_tests::lab::{Backend, Lab, resume, usage};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, restart_agents, try_to_migrate, wait_for};
 
-use crate::subject::{LimitsProgram, suspended_warden};
+use crate::limits::subject::{LimitsProgram, suspended_warden};
 
 /// With an unlimited stack, the kernel maps memory far below the usual addresses. That memory must still be pre-copied
 /// home while the program runs.

@@ -3,7 +3,7 @@
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, kill, resume};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, wait_for};
 
-use crate::subject::{LimitsProgram, assert_refused, suspended_warden};
+use crate::limits::subject::{LimitsProgram, assert_refused, suspended_warden};
 
 pub(crate) fn timers(backend: Backend) {
     let lab = cluster(backend, 2);

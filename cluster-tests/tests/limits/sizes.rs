@@ -3,7 +3,7 @@
 use cluster_tests::lab::{Backend, Program, User, homing};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, repetitions, wait_for};
 
-use crate::subject::{LimitsProgram, assert_refused};
+use crate::limits::subject::{LimitsProgram, assert_refused};
 
 pub(crate) fn a_process_at_the_thread_limit_migrates(backend: Backend) {
     check_limit(backend, "threads", 4096, "4097 threads");

@@ -11,7 +11,7 @@ use cluster_tests::upgrade::{Installation, assert_refused_for_version};
 use inner_loops::text::count_lines;
 use tempfile::TempDir;
 
-use crate::node::{assert_leaves_nothing_behind, check_first_node};
+use crate::machines::node::{assert_leaves_nothing_behind, check_first_node};
 
 /// Migrates each program from `home` to `guest`, then to a node with the host's kernel, and back home.
 pub(crate) fn migrate_between(home: Backend, guest: Backend, programs: &[LinesProgram]) {

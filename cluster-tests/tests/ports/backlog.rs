@@ -2,10 +2,10 @@
 
 use std::io::Write;
 
-use crate::helpers::{
+use crate::ports::helpers::{
     await_event, await_output, await_port, finish, for_both, lab, output, own, start, start_as_uid,
 };
-use crate::users::OTHER_UID;
+use crate::ports::users::OTHER_UID;
 
 /// The clients exit before the server accepts any of them. The clients at n2 exceed their own relay's limit, and those
 /// at n3 the limit of home's relay.

@@ -6,7 +6,7 @@ use std::io::Write;
 use cluster_tests::lab::{Lab, RunningProgram};
 use cluster_tests::support::{Rng, WAIT_TIMEOUT, home_return_reasons, is_full, repetitions, wait_for};
 
-use crate::helpers::{
+use crate::ports::helpers::{
     await_output, await_port, finish, for_both, lab, move_to, output, output_text, own, source_path, start,
 };
 

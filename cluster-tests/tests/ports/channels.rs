@@ -11,7 +11,7 @@ use cluster_tests::support::{
     WAIT_TIMEOUT, migrate, no_process_is_away, repetitions, try_to_migrate, wait_for,
 };
 
-use crate::helpers::{await_output, await_port, finish, lab, move_to, output, output_text, start};
+use crate::ports::helpers::{await_output, await_port, finish, lab, move_to, output, output_text, start};
 
 /// `python3 | tr | sha256sum` on three guests. The source sends single lines until it gets a command, and checksums all
 /// that it sends.

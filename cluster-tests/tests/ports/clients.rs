@@ -7,7 +7,7 @@ use std::process::Command;
 use cluster_tests::lab::{Lab, LabNode, kill};
 use cluster_tests::support::{repetitions, wait_for};
 
-use crate::helpers::{
+use crate::ports::helpers::{
     await_port, compile_numbers, finish, for_both, lab, move_to, output, own, source_path, start,
 };
 

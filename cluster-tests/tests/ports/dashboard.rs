@@ -9,7 +9,7 @@ use cluster_tests::support::{location_and_state, wait_for};
 use serde_json::Value;
 
 use self::scene::{FAILURE, Scene};
-use crate::helpers::output;
+use crate::ports::helpers::output;
 
 pub(crate) use self::picture::write_readme_picture;
 

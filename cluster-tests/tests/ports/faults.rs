@@ -8,7 +8,7 @@ use std::time::Duration;
 use cluster_tests::lab::{Lab, LabNode, RunningProgram, User, kill};
 use cluster_tests::support::{repetitions, restart_agents, try_to_migrate, wait_for};
 
-use crate::helpers::{
+use crate::ports::helpers::{
     await_event, await_output, await_port, compile_numbers, finish, for_both, lab, output, own, start,
     start_as,
 };

@@ -4,7 +4,7 @@ use cluster_tests::screen::Screen;
 use cluster_tests::support::wait_for;
 use serde_json::Value;
 
-use crate::helpers::{await_output, await_port, lab, move_to, output, start};
+use crate::ports::helpers::{await_output, await_port, lab, move_to, output, start};
 
 pub(crate) fn flows_of_every_kind_are_shown() {
     let lab = lab(2);

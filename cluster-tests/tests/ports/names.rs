@@ -7,7 +7,7 @@ use std::time::Instant;
 use cluster_tests::lab::{Backend, Lab, User, kill, programs_dir};
 use cluster_tests::support::{WAIT_TIMEOUT, restart_agents, wait_for};
 
-use crate::helpers::{
+use crate::ports::helpers::{
     await_event, await_output, await_port, finish, for_both, lab, output, own, source_path, start, start_as,
     with_clients,
 };

@@ -4,7 +4,7 @@ use cluster_tests::lab::{LabNode, RunningProgram, User, resume, suspend};
 use cluster_tests::support::{restart_agents, wait_for};
 use serde_json::Value;
 
-use crate::helpers::{
+use crate::ports::helpers::{
     PORTS_DIR, await_event, await_output, await_port, finish, lab, output, output_text, start, start_as,
     start_as_uid,
 };

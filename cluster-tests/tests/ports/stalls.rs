@@ -7,7 +7,7 @@ use cluster_tests::lab::{Lab, LabNode, RunningProgram, User, kill};
 use cluster_tests::support::wait_for;
 use serde_json::Value;
 
-use crate::helpers::{await_event, await_output, await_port, finish, lab, output, start, start_as};
+use crate::ports::helpers::{await_event, await_output, await_port, finish, lab, output, start, start_as};
 
 pub(crate) fn locked_pipes() {
     let lab = lab(2);

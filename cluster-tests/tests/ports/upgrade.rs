@@ -10,8 +10,8 @@ use cluster_tests::support::{WAIT_TIMEOUT, location_and_state, migrate, wait_for
 use cluster_tests::upgrade::{Installation, assert_refused_for_version};
 use serde_json::Value;
 
-use crate::channels::{Pipeline, await_channels};
-use crate::helpers::{await_port, finish, output, output_text, source_path, start, with_clients};
+use crate::ports::channels::{Pipeline, await_channels};
+use crate::ports::helpers::{await_port, finish, output, output_text, source_path, start, with_clients};
 
 /// Returns whether a release has ports and direct channels. 8a4a5a0 has neither.
 pub(crate) fn has_ports(release: &Path) -> bool {

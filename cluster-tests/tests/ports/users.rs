@@ -7,7 +7,7 @@ use cluster_tests::lab::LabNode;
 use cluster_tests::support::{restart_agents, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::helpers::{
+use crate::ports::helpers::{
     PORTS_DIR, await_event, await_output, await_port, finish, lab, output, start, start_as_uid,
 };
 

@@ -8,7 +8,7 @@ use cluster_tests::support::{
     Rng, WAIT_TIMEOUT, call_counts, cluster, migrate, repetitions, restart_agents, wait_for,
 };
 
-use crate::file_streams::has_snapshots_and_grants;
+use crate::stays::file_streams::has_snapshots_and_grants;
 
 fn start(lab: &Lab, launcher: &[&str], args: &[&str]) -> RunningProgram {
     start_script(lab, launcher, include_str!("../../programs/file_calls.py"), args)

@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 use cluster_tests::lab::{Backend, programs_dir};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate};
 
-use crate::file_cache::{finish, start_script};
-use crate::file_streams::wait_for_answers;
+use crate::stays::file_cache::{finish, start_script};
+use crate::stays::file_streams::wait_for_answers;
 
 pub(crate) fn check_rewind() {
     // The nodes' own files are on tmpfs, whose directories keep no state beside the offset.

@@ -7,7 +7,7 @@ use std::os::fd::AsFd;
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
 use cluster_tests::support::{Rng, WAIT_TIMEOUT, call_counts, cluster, migrate, repetitions, wait_for};
 
-use crate::file_cache::{finish, start_script};
+use crate::stays::file_cache::{finish, start_script};
 
 const SCRIPT: &str = include_str!("../../programs/file_streams.py");
 

@@ -7,7 +7,7 @@ use std::process::ChildStdin;
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
 use cluster_tests::support::{WAIT_TIMEOUT, call_counts, cluster, migrate, wait_for};
 
-use crate::file_cache::finish;
+use crate::stays::file_cache::finish;
 
 /// A shell that executes the lines that it is sent.
 struct Shell {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use cluster_tests::lab::{Backend, Lab, Program, User, programs_dir};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, restart_agents, wait_for};
 
-use crate::file_streams::has_snapshots_and_grants;
+use crate::stays::file_streams::has_snapshots_and_grants;
 
 pub(crate) fn a_library_is_fetched_once_until_it_changes(backend: Backend) {
     // The nodes' own files are on tmpfs, whose pages are never stored.

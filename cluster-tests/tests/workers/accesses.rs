@@ -6,9 +6,9 @@ use cluster_tests::support::{
     WAIT_TIMEOUT, home_return_reasons, migrate_alone, repetitions, restart_agents, try_to_migrate_alone,
 };
 
-use crate::observe::{guest_of, report, wait_until};
-use crate::shell::{NO_BALANCING, Shell, cluster};
-use crate::{Test, programs};
+use crate::workers::observe::{guest_of, report, wait_until};
+use crate::workers::shell::{NO_BALANCING, Shell, cluster};
+use crate::workers::{Test, programs};
 
 pub(crate) const TESTS: [Test; 4] = [
     ("a_stream_of_accesses_holds_up_no_migration", a_stream_of_accesses_holds_up_no_migration),

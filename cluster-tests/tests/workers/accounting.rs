@@ -5,8 +5,8 @@ use std::ops::Range;
 use cluster_tests::lab::Lab;
 use cluster_tests::support::try_to_migrate;
 
-use crate::observe::{is_alive, job, note, report, wait_until, wait_until_some};
-use crate::shell::{NO_BALANCING, Shell, cluster};
+use crate::workers::observe::{is_alive, job, note, report, wait_until, wait_until_some};
+use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
 pub(crate) fn cpu_time_and_memory_of_a_job_are_summed_across_nodes() {
     let lab = cluster(2, NO_BALANCING);

@@ -4,8 +4,8 @@ use std::ops::RangeInclusive;
 
 use cluster_tests::lab::Lab;
 
-use crate::observe::{job, note, report, wait_until};
-use crate::shell::{Shell, cluster};
+use crate::workers::observe::{job, note, report, wait_until};
+use crate::workers::shell::{Shell, cluster};
 
 /// Uses two nodes with three cores each.
 pub(crate) fn the_queue_admits_no_more_tasks_than_can_run() {

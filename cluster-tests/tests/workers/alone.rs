@@ -9,8 +9,8 @@ use cluster_tests::support::{
     try_to_migrate_alone,
 };
 
-use crate::Test;
-use crate::observe::{homing_output, proc_file, report, wait_until};
+use crate::workers::Test;
+use crate::workers::observe::{homing_output, proc_file, report, wait_until};
 
 pub(crate) const ALL: [Test; 5] = [
     ("alone::a_worker_leaves_hops_and_returns_without_its_sharers", a_worker_leaves_hops_and_returns),

@@ -3,9 +3,9 @@
 use cluster_tests::lab::Backend;
 use cluster_tests::programs::WorkerProgram;
 
-use crate::observe::{guest_of, homing_output, wait_until};
-use crate::programs;
-use crate::shell::{ONE_CORE, Shell, cluster};
+use crate::workers::observe::{guest_of, homing_output, wait_until};
+use crate::workers::programs;
+use crate::workers::shell::{ONE_CORE, Shell, cluster};
 
 pub(crate) fn a_program_sees_only_its_own_cpus(_: Backend) {
     let lab = cluster(2, ONE_CORE);

@@ -3,9 +3,11 @@
 use cluster_tests::lab::{Lab, User, kill};
 use cluster_tests::support::WAIT_TIMEOUT;
 
-use crate::observe::{homing_output, is_alive, lineage, proc_file, process, wait_until, wait_until_some};
-use crate::programs;
-use crate::shell::{NO_BALANCING, Shell, cluster, succeeded};
+use crate::workers::observe::{
+    homing_output, is_alive, lineage, proc_file, process, wait_until, wait_until_some,
+};
+use crate::workers::programs;
+use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
 pub(crate) fn descendants_of_a_run_are_managed() {
     let lab = cluster(2, NO_BALANCING);

@@ -2,10 +2,10 @@
 
 use cluster_tests::lab::{Lab, RunningProgram};
 
-use crate::observe::{
+use crate::workers::observe::{
     all_nodes_compute, guest_of, home_ticks, homing_output, process, report, ticks, wait_until,
 };
-use crate::shell::{ONE_CORE, Shell, cluster};
+use crate::workers::shell::{ONE_CORE, Shell, cluster};
 
 pub(crate) fn a_pool_with_much_shared_memory_migrates_together_and_a_pinned_run_stays() {
     let lab = cluster(3, ONE_CORE);

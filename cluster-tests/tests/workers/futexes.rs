@@ -4,9 +4,9 @@ use cluster_tests::lab::Lab;
 use cluster_tests::programs::WorkerProgram;
 use cluster_tests::support::{WAIT_TIMEOUT, home_return_reasons, migrate, migrate_alone};
 
-use crate::observe::{guest_of, wait_until};
-use crate::shell::{NO_BALANCING, Shell, cluster, succeeded};
-use crate::{Test, programs};
+use crate::workers::observe::{guest_of, wait_until};
+use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
+use crate::workers::{Test, programs};
 
 pub(crate) const TESTS: [Test; 3] = [
     ("futex_operations_on_memory_at_home_give_native_results", operations_give_native_results),

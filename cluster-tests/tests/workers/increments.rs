@@ -11,9 +11,9 @@ use cluster_tests::programs::WorkerProgram;
 use cluster_tests::support::{Rng, WAIT_TIMEOUT, home_return_reasons, repetitions};
 use serde_json::Value;
 
-use crate::observe::is_alive;
-use crate::programs;
-use crate::shell::{NO_BALANCING, Shell, cluster, succeeded};
+use crate::workers::observe::is_alive;
+use crate::workers::programs;
+use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
 /// The locks of `programs/increments.c`.
 pub(crate) const LOCKS: [&str; 9] = [

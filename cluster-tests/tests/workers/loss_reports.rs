@@ -6,11 +6,11 @@ use cluster_tests::lab::{RunningProgram, User, is_suspended, kill, resume, suspe
 use cluster_tests::support::{WAIT_TIMEOUT, restart_agents};
 use machine::mark::RunMark;
 
-use crate::Test;
-use crate::lost_sharers::{home_warden_of, kill_home_agent};
-use crate::observe::{homing_output, is_alive, note, wait_until};
-use crate::programs::DIRECTORY;
-use crate::shell::{NO_BALANCING, Shell, cluster};
+use crate::workers::Test;
+use crate::workers::lost_sharers::{home_warden_of, kill_home_agent};
+use crate::workers::observe::{homing_output, is_alive, note, wait_until};
+use crate::workers::programs::DIRECTORY;
+use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
 pub(crate) const ALL: [Test; 7] = [
     ("an_exit_waits_for_its_shared_memory", an_exit_waits_for_its_shared_memory),

@@ -4,9 +4,9 @@ use cluster_tests::lab::{Lab, Limit, RunningProgram, tighten};
 use cluster_tests::support::{WAIT_TIMEOUT, is_full, migrate_alone, wait_for};
 use machine::sys::signal;
 
-use crate::observe::{homing_output, job, note, report, wait_until};
-use crate::programs;
-use crate::shell::{Shell, cluster};
+use crate::workers::observe::{homing_output, job, note, report, wait_until};
+use crate::workers::programs;
+use crate::workers::shell::{Shell, cluster};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {

@@ -7,9 +7,9 @@ use cluster_tests::lab::{Lab, RunningProgram, User, kill};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate_alone, wait_for};
 use serde_json::Value;
 
-use crate::observe::{homing_output, is_alive, job, note, report, wait_until};
-use crate::programs::DIRECTORY;
-use crate::shell::{NO_BALANCING, Shell, cluster};
+use crate::workers::observe::{homing_output, is_alive, job, note, report, wait_until};
+use crate::workers::programs::DIRECTORY;
+use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
 /// No agent runs at home when the lease expires. The bystanders map a file that the pool maps too.
 pub(crate) fn a_pool_ends_when_a_guest_is_lost() {

@@ -3,8 +3,8 @@
 use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User};
 use cluster_tests::support::{WAIT_TIMEOUT, try_to_migrate, wait_for};
 
-use crate::programs;
-use crate::shell::{Shell, succeeded};
+use crate::workers::programs;
+use crate::workers::shell::{Shell, succeeded};
 
 /// A feature's name, and the arguments of [`WITHOUT`] that remove it.
 type Feature = (&'static str, [i64; 4]);

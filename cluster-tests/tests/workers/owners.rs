@@ -4,9 +4,9 @@ use cluster_tests::lab::kill;
 use cluster_tests::programs::WorkerProgram;
 use cluster_tests::support::{WAIT_TIMEOUT, home_return_reasons, migrate_alone};
 
-use crate::lost_sharers::{home_warden_of, kill_home_agent};
-use crate::programs;
-use crate::shell::{NO_BALANCING, Shell, cluster, succeeded};
+use crate::workers::lost_sharers::{home_warden_of, kill_home_agent};
+use crate::workers::programs;
+use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
 pub(crate) fn dead_owners_and_truncation_are_reported_as_natively() {
     let lab = cluster(3, NO_BALANCING);

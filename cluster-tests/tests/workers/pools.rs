@@ -7,10 +7,10 @@ use cluster_tests::lab::{Backend, Lab, RunningProgram};
 use cluster_tests::programs::WorkerProgram;
 use cluster_tests::support::home_return_reasons;
 
-use crate::observe::{all_nodes_compute, is_alive, processes, report, wait_timeout, wait_until};
-use crate::programs;
-use crate::shell::{ONE_CORE, Shell, cluster, succeeded};
-use crate::spread::four_nodes;
+use crate::workers::observe::{all_nodes_compute, is_alive, processes, report, wait_timeout, wait_until};
+use crate::workers::programs;
+use crate::workers::shell::{ONE_CORE, Shell, cluster, succeeded};
+use crate::workers::spread::four_nodes;
 
 /// A program with a pool. See `programs/pools.py` for what all of them have in common.
 #[derive(Clone, Copy)]

@@ -2,9 +2,9 @@
 
 use cluster_tests::lab::{Backend, Lab};
 
-use crate::observe::{guest_of, homing_output, wait_until};
-use crate::programs;
-use crate::shell::{NO_BALANCING, ONE_CORE, Shell, cluster};
+use crate::workers::observe::{guest_of, homing_output, wait_until};
+use crate::workers::programs;
+use crate::workers::shell::{NO_BALANCING, ONE_CORE, Shell, cluster};
 
 pub(crate) fn private_mappings_of_changing_files_stay_current() {
     let lab = cluster(2, ONE_CORE);

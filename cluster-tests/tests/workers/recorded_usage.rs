@@ -4,8 +4,8 @@ use cluster_tests::lab::Lab;
 use cluster_tests::support::restart_agents;
 use serde_json::{Value, json};
 
-use crate::observe::{job, report, wait_until, wait_until_some};
-use crate::shell::{NO_BALANCING, Shell, cluster};
+use crate::workers::observe::{job, report, wait_until, wait_until_some};
+use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
 pub(crate) fn usage_and_events_are_recorded_across_nodes_and_agent_restarts() {
     let lab = cluster(3, NO_BALANCING);

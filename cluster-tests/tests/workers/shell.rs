@@ -4,8 +4,8 @@ use cluster_tests::lab::{Backend, Lab, Program, ProgramOutput, RunningProgram, U
 use cluster_tests::support::{WAIT_TIMEOUT, no_process_is_away, try_to_migrate};
 use serde_json::Value;
 
-use crate::observe::{wait_until, wait_until_some};
-use crate::programs;
+use crate::workers::observe::{wait_until, wait_until_some};
+use crate::workers::programs;
 
 /// Starts a cluster on namespaces whose agents have these flags.
 pub(crate) fn cluster(nodes: u8, flags: &[&str]) -> Lab {

@@ -1,7 +1,7 @@
 //! Load balancing takes no space in `/dev/shm` that the programs would not have used.
 
-use crate::observe::{guest_of, homing_output, wait_until};
-use crate::shell::{ONE_CORE, Shell, cluster};
+use crate::workers::observe::{guest_of, homing_output, wait_until};
+use crate::workers::shell::{ONE_CORE, Shell, cluster};
 
 pub(crate) fn sparse_shared_memory_stays_sparse() {
     let lab = cluster(2, ONE_CORE);

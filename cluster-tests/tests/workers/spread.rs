@@ -2,10 +2,10 @@
 
 use cluster_tests::lab::{Backend, Lab, Limit, tighten};
 
-use crate::observe::{all_nodes_compute, homing_output, report, wait_timeout, wait_until};
-use crate::programs;
-use crate::shell::{ONE_CORE, Shell, cluster, succeeded};
-use crate::workloads::{SCRIPT, SMALL_BUILD, Workload, XARGS};
+use crate::workers::observe::{all_nodes_compute, homing_output, report, wait_timeout, wait_until};
+use crate::workers::programs;
+use crate::workers::shell::{ONE_CORE, Shell, cluster, succeeded};
+use crate::workers::workloads::{SCRIPT, SMALL_BUILD, Workload, XARGS};
 
 /// Runs the workloads that need no extra packages. They share a lab, because containers are slow to start.
 pub(crate) fn a_script_xargs_and_an_array_use_all_nodes(backend: Backend) {

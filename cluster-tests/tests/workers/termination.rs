@@ -3,10 +3,10 @@
 use cluster_tests::lab::{Backend, Lab, kill};
 use cluster_tests::support::restart_agents;
 
-use crate::lost_sharers::{home_warden_of, kill_home_agent};
-use crate::observe::{guest_of, is_alive, is_listed, job, note, report, wait_until};
-use crate::programs;
-use crate::shell::{NO_BALANCING, Shell, cluster};
+use crate::workers::lost_sharers::{home_warden_of, kill_home_agent};
+use crate::workers::observe::{guest_of, is_alive, is_listed, job, note, report, wait_until};
+use crate::workers::programs;
+use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
 pub(crate) fn kill_move_and_cancel_reach_all_processes_of_a_job() {
     let lab = cluster(2, NO_BALANCING);

@@ -2,9 +2,11 @@
 
 use cluster_tests::support::migrate_alone;
 
-use crate::families::EVALUATED_TICKS;
-use crate::observe::{guest_of, home_ticks, homing_output, process, report, wait_until, wait_until_some};
-use crate::shell::{ONE_CORE, Shell, cluster};
+use crate::workers::families::EVALUATED_TICKS;
+use crate::workers::observe::{
+    guest_of, home_ticks, homing_output, process, report, wait_until, wait_until_some,
+};
+use crate::workers::shell::{ONE_CORE, Shell, cluster};
 
 pub(crate) fn workers_with_short_tasks_stay_at_home() {
     let lab = cluster(3, ONE_CORE);

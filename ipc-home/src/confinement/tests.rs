@@ -146,14 +146,12 @@ fn paths_are_checked_after_resolving_links() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn paths_are_resolved_with_the_permissions_of_the_process() {
     use std::os::unix::fs::PermissionsExt;
     use std::os::unix::process::CommandExt;
     use std::process::{Command, Stdio};
 
-    if !rustix::process::geteuid().is_root() {
-        return println!("this needs root");
-    }
     let directory = tempfile::tempdir().unwrap();
     let top = fs::canonicalize(directory.path()).unwrap();
     let (file, private) = (top.join("file"), top.join("private"));

@@ -208,11 +208,10 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root and fanotify"]
     fn other_processes_are_blocked_but_this_one_is_not() {
         let (notify, notified) = mpsc::channel();
-        let Ok(guard) = FileOpenGuard::start(0, BlockAll(notify)) else {
-            return println!("skipped: this test needs root in the initial user namespace");
-        };
+        let guard = FileOpenGuard::start(0, BlockAll(notify)).unwrap();
         let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
         guard.watch(file.as_file()).unwrap();
         File::open(file.path()).unwrap();
@@ -225,12 +224,10 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root and fanotify"]
     fn a_user_without_a_free_group_affects_no_other_user() {
         let (greedy, other) = (4_200_001, 4_200_002);
         let start = |user| FileOpenGuard::start(user, BlockAll(mpsc::channel().0));
-        if start(0).is_err() {
-            return println!("this needs root of the machine");
-        }
         let limit = std::fs::read_to_string("/proc/sys/fs/fanotify/max_user_groups").unwrap();
         let _guards: Vec<FileOpenGuard> =
             (0..limit.trim().parse().unwrap()).map(|_: u32| start(greedy).unwrap()).collect();

@@ -99,6 +99,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs python3"]
     fn zombies_and_children_that_have_called_exec_are_not_workers() {
         let script = "import os, subprocess, sys
 os.fork() or sys.exit(len(os.read(0, 1)))

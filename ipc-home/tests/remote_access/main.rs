@@ -1,8 +1,6 @@
 //! Sends remote accesses to a real deputy, as an honest and as a hostile guest would.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
-#[path = "../../../migration/tests/common/mod.rs"]
-mod common;
 mod fixture;
 mod robust_lists;
 
@@ -24,7 +22,7 @@ use migration::travel::pages::PAGE;
 use fixture::{Fixture, PRIVATE, READ_ONLY, SHARED, at};
 
 fn main() {
-    common::run(&[
+    let tests: [(&str, fn()); _] = [
         ("a_resent_access_is_executed_once", resent),
         ("forged_accesses_are_refused", forged),
         ("the_guest_chooses_no_control_flags", control_flags),
@@ -38,7 +36,17 @@ fn main() {
         ("locks_held_at_departure_are_released_at_death", robust_lists::held_at_departure),
         ("listed_and_pending_locks_are_released_at_every_end", robust_lists::mirrored),
         ("a_list_head_never_overwrites_a_mapping", robust_lists::forged_address),
-    ]);
+    ];
+    let trials = tests.map(|(name, test)| {
+        libtest_mimic::Trial::test(name, move || {
+            test();
+            Ok(())
+        })
+    });
+    // A tracer waits for any child, so the tests must not run side by side.
+    let arguments =
+        libtest_mimic::Arguments { test_threads: Some(1), ..libtest_mimic::Arguments::from_args() };
+    libtest_mimic::run(&arguments, trials.into()).exit()
 }
 
 /// `lock xadd [rdi], rax`

@@ -157,10 +157,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn links_are_followed_with_the_permissions_of_the_user() {
-        if !geteuid().is_root() {
-            return;
-        }
         let (_directory, top) = tree();
         let current_ids = || (geteuid(), getegid(), getgroups().unwrap());
         let (before, file) = (current_ids(), top.open_beneath("private/file".as_ref()).unwrap());

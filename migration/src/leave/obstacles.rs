@@ -359,6 +359,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs io_uring"]
     fn an_io_uring_is_detected() {
         let script = "my $p = \"\\0\" x 120; syscall(425, 4, $p) >= 0 or exec 'sleep', '0'; sleep 60";
         let mut child = perl(script);
@@ -369,10 +370,10 @@ mod tests {
             {
                 break;
             }
-            if child.try_wait().expect("cannot poll the child's status").is_some() {
-                println!("this kernel has no io_uring");
-                return;
-            }
+            assert!(
+                child.try_wait().expect("cannot poll the child's status").is_none(),
+                "io_uring_setup failed"
+            );
             assert!(Instant::now() < deadline, "the io_uring was not detected");
             std::thread::yield_now();
         }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use cluster_tests::lab::Backend;
 use cluster_tests::support::{Rng, WAIT_TIMEOUT, is_full};
 
-use crate::session::UserSession;
+use crate::jobs::session::UserSession;
 use scenario::FaultScenario;
 
 mod faults;

@@ -8,7 +8,7 @@ use cluster_tests::screen::Screen;
 
 use super::scene::Scene;
 use super::{shows_cluster, svg};
-use crate::helpers::{await_output, finish, move_to, source_path, start, start_as};
+use crate::ports::helpers::{await_output, finish, move_to, source_path, start, start_as};
 
 pub(crate) fn write_readme_picture() {
     let scene = Scene::start();

@@ -3,7 +3,7 @@
 use cluster_tests::lab::{Backend, Lab, RunningProgram};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate};
 
-use crate::helpers::{await_output, await_port, move_to, output, start, with_clients};
+use crate::ports::helpers::{await_output, await_port, move_to, output, start, with_clients};
 
 /// How the dashboard shows the pipeline, around its two rates.
 pub(super) const PIPELINE: [&str; 3] = ["python3 @n2 ", "> gzip @n3 ", "> sha256sum @n4"];

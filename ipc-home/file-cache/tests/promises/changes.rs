@@ -74,6 +74,7 @@ pub(crate) fn run(fixture: &Fixture, command: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_change_withdraws_its_promise() {
     on_each_file_system(|base| {
         for (index, (question, path, command)) in CHANGES.iter().enumerate() {
@@ -90,6 +91,7 @@ fn every_change_withdraws_its_promise() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_change_withdraws_a_snapshot() {
     on_each_file_system(|base| {
         for (index, command) in changes_of_a_file().enumerate() {
@@ -104,6 +106,7 @@ fn every_change_withdraws_a_snapshot() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_that_is_mapped_for_writing_is_not_promised() {
     on_each_file_system(|base| {
         let mut fixture = populated(base, "mapped");
@@ -128,6 +131,7 @@ fn a_file_that_is_mapped_for_writing_is_not_promised() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_what_the_user_may_read_is_promised() {
     on_each_file_system(|base| {
         let mut fixture = populated(base, "secrets");
@@ -152,6 +156,7 @@ fn only_what_the_user_may_read_is_promised() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn lost_events_withdraw_everything() {
     on_each_file_system(|base| {
         let mut fixture = populated(base, "overflow");
@@ -168,6 +173,7 @@ fn lost_events_withdraw_everything() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_large_directory_is_promised_name_by_name() {
     on_each_file_system(|base| {
         let mut fixture = populated(base, "large");

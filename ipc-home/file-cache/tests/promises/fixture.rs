@@ -55,7 +55,8 @@ pub(crate) fn on_each_file_system(test: impl Fn(&Path)) {
         chown(base.path(), Some(USER), Some(USER)).unwrap();
         let mut command = Command::new("unshare");
         command.arg("--mount").arg(env::current_exe().unwrap()).env(BASE_VARIABLE, base.path());
-        let status = command.args(["--exact", "--nocapture", thread::current().name().unwrap()]).status();
+        let status =
+            command.args(["--exact", "--ignored", "--nocapture", thread::current().name().unwrap()]).status();
         return assert!(status.unwrap().success());
     };
     let (disk, memory) = (base.join("disk"), base.join("memory"));

@@ -30,6 +30,7 @@ fn at_home(fixture: &mut Fixture, fd: u64) -> File {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_change_withdraws_a_descriptor_which_home_creates_for_the_same_file() {
     on_each_file_system(|base| {
         for (index, command) in
@@ -51,6 +52,7 @@ fn every_change_withdraws_a_descriptor_which_home_creates_for_the_same_file() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn readers_withdraw_nothing() {
     on_each_file_system(|base| {
         let mut fixture = populated(base, "readers");
@@ -61,6 +63,7 @@ fn readers_withdraw_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_descriptor_has_the_kernels_flags_and_offset() {
     on_each_file_system(|base| {
         let mut fixture = populated(base, "flags");
@@ -81,6 +84,7 @@ fn a_descriptor_has_the_kernels_flags_and_offset() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_withdrawn_file_is_closed() {
     on_each_file_system(|base| {
         let mut fixture = populated(base, "closed");
@@ -97,6 +101,7 @@ fn a_withdrawn_file_is_closed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_whose_access_time_is_due_has_attributes_until_it_is_read() {
     on_each_file_system(|base| {
         let mut fixture = populated(base, "due");
@@ -111,6 +116,7 @@ fn a_file_whose_access_time_is_due_has_attributes_until_it_is_read() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_files_of_a_scanned_directory_are_promised_unasked_if_the_user_may_read_them() {
     on_each_file_system(|base| {
         let mut fixture = populated(base, "scan");
@@ -130,6 +136,7 @@ fn the_files_of_a_scanned_directory_are_promised_unasked_if_the_user_may_read_th
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_files_that_an_earlier_family_has_used_are_promised_unasked_as_they_are_now() {
     on_each_file_system(|base| {
         let mut fixture = populated(base, "lists");
@@ -160,6 +167,7 @@ fn the_files_that_an_earlier_family_has_used_are_promised_unasked_as_they_are_no
 }
 
 #[test]
+#[ignore = "needs root"]
 fn remembered_files_leave_room_for_those_that_the_family_asks_for() {
     on_each_file_system(|base| {
         let mut fixture = populated(base, "room");
@@ -193,6 +201,7 @@ for line in sys.stdin:
     os.write(1, b'closed\\n')";
 
 #[test]
+#[ignore = "needs root"]
 fn a_store_through_a_mapping_is_never_missed() {
     let rounds: u64 = if env::var_os("HOMING_FULL").is_some() { 200_000 } else { 1500 };
     on_each_file_system(|base| {

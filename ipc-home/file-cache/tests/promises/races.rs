@@ -38,6 +38,7 @@ fn open_for_writing(path: &Path) -> File {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_target_of_a_replaced_link_is_never_stale() {
     let write = |path: &Path, value: u64| {
         symlink(value.to_string(), path.with_extension("new")).unwrap();
@@ -50,6 +51,7 @@ fn the_target_of_a_replaced_link_is_never_stale() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_size_of_a_file_is_never_stale() {
     let write = |path: &Path, value| {
         let new = path.with_extension("new");
@@ -70,6 +72,7 @@ fn the_size_of_a_file_is_never_stale() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_content_of_a_file_is_never_stale() {
     let write = |path: &Path, value: u64| {
         open_for_writing(path).write_all_at(&value.to_le_bytes(), 0).unwrap();

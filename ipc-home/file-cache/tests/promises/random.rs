@@ -50,6 +50,7 @@ fn change(random: &mut impl Rng, fixture: &Fixture) -> io::Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_answer_equals_the_kernels() {
     on_each_file_system(|base| {
         let (mut answers, mut opens) = (0, 0);

@@ -226,10 +226,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root and fanotify"]
     fn the_gconv_cache_is_leased_without_delaying_its_readers() {
-        if machine::sys::fanotify::create_group().is_err() {
-            return println!("skipped: this test needs root in the initial user namespace");
-        }
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("gconv")).unwrap();
         let monitor = |leases: &mut FileLeases, name: &str| {

@@ -14,17 +14,20 @@ use super::*;
 use crate::loss_notice::AffectedRuns;
 
 #[test]
+#[ignore = "needs root and python3"]
 fn a_sharer_that_keeps_forking_exits_with_the_status_and_leaves_no_child() {
     assert_eq!(status_after_loss(64_124, FORK_IN_THREAD, |_| {}), JOB_LOST_STATUS);
 }
 
 #[test]
+#[ignore = "needs root and python3"]
 fn a_sharer_that_is_stopped_exits_with_the_status() {
     let stop = |pid: LocalPid| signal::kill(pid, libc::SIGSTOP).unwrap();
     assert_eq!(status_after_loss(64_125, "time.sleep(60)", stop), JOB_LOST_STATUS);
 }
 
 #[test]
+#[ignore = "needs root and python3"]
 fn a_sharer_under_a_debugger_is_killed() {
     let debug = |pid| {
         let (attached, has_attached) = mpsc::channel();

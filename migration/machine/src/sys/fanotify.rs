@@ -90,10 +90,9 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root and fanotify"]
     fn opening_a_watched_file_blocks_until_allowed() {
-        let Ok(group) = create_group() else {
-            return println!("skipped: fanotify needs root in the initial user namespace");
-        };
+        let group = create_group().unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         block_opens(group.as_fd(), file.as_file().as_fd()).unwrap();
         assert!(next_blocked_open(group.as_fd()).unwrap().is_none());

@@ -88,13 +88,11 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs Linux 6.11"]
     fn writable_and_read_only_mappings_are_distinguished() {
         let maps = File::open("/proc/self/maps").unwrap();
         let (local, constant) = (1_u8, &b"constant"[0]);
         let at = |byte: &u8| find_mapping(&maps, std::ptr::from_ref(byte) as u64);
-        if at(&local) == Err(Errno(libc::ENOTTY)) {
-            return;
-        }
         assert_eq!(at(&local).unwrap().unwrap().1.cast_signed(), libc::PROT_READ | libc::PROT_WRITE);
         assert_eq!(at(constant).unwrap().unwrap().1.cast_signed() & libc::PROT_WRITE, 0);
         assert_eq!(find_mapping(&maps, 0x1000), Ok(None));

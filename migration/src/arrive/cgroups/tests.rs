@@ -28,10 +28,8 @@ fn the_memory_left_is_the_limit_less_the_usage() {
 
 /// A thread of this process plays the role of a family's first process.
 #[test]
+#[ignore = "needs root and the memory controller"]
 fn a_family_over_its_memory_limit_is_killed_and_counted() {
-    if !controllers().contains(&"memory") {
-        return eprintln!("skipped: cannot create a memory cgroup on this machine");
-    }
     let node = NodeId([std::process::id().to_le_bytes()[0]; 32]);
     let groups = FamilyCgroups::for_family(node, MEMORY_BYTES, 19);
     let dirs: Vec<PathBuf> =

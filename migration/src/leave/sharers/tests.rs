@@ -24,6 +24,7 @@ fn stop(mut child: Child) {
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn processes_that_share_memory_form_one_group() {
     let child = python(
         "import mmap, os, sys
@@ -48,6 +49,7 @@ print(end='x', flush=True); os.read(0, 1)",
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn shared_memory_and_children_created_later_are_found() {
     let mut child = python(
         "import mmap, os, sys
@@ -66,6 +68,7 @@ print(end='x', flush=True); os.read(0, 1)",
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn an_outsider_with_the_memfd_open_is_an_obstacle() {
     let child = python(
         "import mmap, os, sys
@@ -82,6 +85,7 @@ print(end='x', flush=True); os.read(0, 1)",
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn a_process_that_leaves_alone_has_no_sharers_and_no_obstacles() {
     let child = python(
         "import mmap, os, sys
@@ -100,10 +104,8 @@ print(end='x', flush=True); os.read(0, 1)",
 }
 
 #[test]
+#[ignore = "needs root and python3"]
 fn a_file_ties_its_readers_together_only_while_it_has_a_writer() {
-    if !rustix::process::geteuid().is_root() {
-        return println!("skipped: only root may open /proc/PID/map_files");
-    }
     let (writer, path) = tempfile::NamedTempFile::new_in("/dev/shm").unwrap().into_parts();
     writer.set_len(2 * PAGE).unwrap();
     let child = python(&format!(
@@ -137,6 +139,7 @@ fn a_file_that_root_has_only_pinned_is_not_in_use() {
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn a_process_that_maps_and_closes_a_file_during_a_search_is_found() {
     let (file, path) = tempfile::NamedTempFile::new_in("/dev/shm").unwrap().into_parts();
     file.set_len(PAGE).unwrap();
@@ -168,6 +171,7 @@ def map_and_close(): libc.mmap(None, ctypes.c_long(4096), 3, 1, file, ctypes.c_l
 ";
 
 #[test]
+#[ignore = "needs python3"]
 fn a_process_whose_main_thread_has_exited_still_uses_its_memory() {
     let child = python(
         "import ctypes, mmap, os, threading, time
@@ -187,6 +191,7 @@ os.read(0, 1)",
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn an_inspection_does_not_wait_for_a_write_lease() {
     let (file, path) = tempfile::NamedTempFile::new_in("/dev/shm").unwrap().into_parts();
     file.set_len(PAGE).unwrap();
@@ -205,6 +210,7 @@ print(end='x', flush=True); os.read(0, 1)",
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn all_pages_are_counted_but_not_all_objects_are_listed() {
     let child = python(
         "import mmap, os
@@ -217,6 +223,7 @@ print(end='x', flush=True); os.read(0, 1)",
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn a_clone_vm_child_is_found() {
     // The child runs `getchar` on its own stack.
     let child = python(
@@ -231,6 +238,7 @@ print(end='x', flush=True); os.wait()",
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn an_ordinary_process_is_alone() {
     let child = python("import os; print(end='x', flush=True); os.read(0, 1)");
     let sharers = MemorySharers::for_process(LocalPid::new(child.id())).unwrap();

@@ -7,10 +7,7 @@ const HEADER: &str = "/usr/include/x86_64-linux-gnu/asm/unistd_64.h";
 
 #[test]
 fn numbers_and_names_match_the_kernel_headers() {
-    let Ok(header) = std::fs::read_to_string(HEADER) else {
-        eprintln!("ignored: {HEADER} is not installed");
-        return;
-    };
+    let header = std::fs::read_to_string(HEADER).expect("the C compiler should have the kernel's headers");
     let kernel: BTreeMap<u32, &str> = header
         .lines()
         .filter_map(|line| line.strip_prefix("#define __NR_")?.split_once(' '))

@@ -188,10 +188,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn queue_holds_at_least_as_much_as_the_kernel_and_can_be_restored() {
-        if !can_restore_unread(212_992) {
-            return println!("skipped: this test needs root");
-        }
+        assert!(can_restore_unread(212_992));
         for kind in [SocketType::STREAM, SocketType::SEQPACKET] {
             for length in [1, 193, 705, 1729, 3777, 7873, 16_065, 36_544, 100_000] {
                 let ((one, other, capacity), message) = (pair(kind), vec![7; length]);

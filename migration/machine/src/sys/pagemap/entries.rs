@@ -91,10 +91,8 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs Linux 6.7"]
     fn the_fallback_matches_pagemap_scan() {
-        if !crate::sys::kernel::has_async_write_tracking() {
-            return;
-        }
         let mut memory = vec![0u8; 1 << 20];
         for page in [3, 4, 5, 9, 200] {
             memory[page * 4096 + 7] = 1;

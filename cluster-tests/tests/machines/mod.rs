@@ -1,0 +1,100 @@
+//! Emulated machines with their own kernels, and programs that migrate between them while they work.
+//!
+//! `HOMING_FULL=1` combines every kernel with every CPU model and migrates each program 20 times; use nextest's `full`
+//! profile for its longer timeouts.
+
+mod logout;
+mod nfs;
+mod node;
+mod package;
+mod reboot;
+mod round_trip;
+mod systemd;
+mod tutorial;
+
+use cluster_tests::harness::Tests;
+use cluster_tests::lab::Backend;
+use cluster_tests::lab::machines::{CpuModel, Kernel, Machine};
+use cluster_tests::programs::LinesProgram;
+use cluster_tests::support::is_full;
+
+pub(crate) fn add_tests(tests: Tests) -> Tests {
+    let new = Backend::Machines(Machine::with_kernel(Kernel::ALL[1]));
+    // The tests of pairs check their home in the same way, so a short run boots no machine for that alone.
+    let kernels = Kernel::ALL.into_iter().filter(|_| is_full());
+    let tests = kernels.fold(tests, |tests, kernel| {
+        let name = format!("linux_{}_works_as_a_node", kernel.version().replace('.', "_"));
+        tests.on(
+            Backend::Machines(Machine::with_kernel(kernel)),
+            &name,
+            node::an_emulated_machine_works_as_a_node,
+        )
+    });
+    let pairs = if is_full() { all_pairs() } else { two_pairs() };
+    let all: &'static [LinesProgram] = &LinesProgram::ALL;
+    let program_sets = if is_full() { [all; 2] } else { SHORT_PROGRAMS };
+    let pairs = pairs.into_iter().zip(program_sets.into_iter().cycle());
+    let tests = pairs.fold(tests, |tests, ([home, guest], programs)| {
+        let name = format!("programs_migrate_from_{}_to_{}", backend_name(home), backend_name(guest));
+        tests.on(new, &name, move |_| round_trip::migrate_between(home, guest, programs))
+    });
+    let name = "migrations_to_and_from_another_version_are_refused";
+    let tests = tests.with_another_version(Backend::Namespaces, name, round_trip::with_another_version);
+    let tests = tests.on_if_installed(
+        &["systemctl", "dpkg-shlibdeps", "dbus-daemon"],
+        Backend::Containers,
+        "the_package_is_installed_upgraded_under_load_and_purged",
+        package::install_upgrade_and_purge,
+    );
+    if !is_full() {
+        return tests;
+    }
+    let tests = tests.on_if_installed(
+        &["exportfs"],
+        Backend::Machines(Machine { has_nfs: true, ..Machine::with_kernel(Kernel::Linux612) }),
+        "nfs_at_home_keeps_close_to_open_consistency",
+        nfs::close_to_open,
+    );
+    let with_systemd =
+        Backend::Machines(Machine { has_systemd: true, ..Machine::with_kernel(Kernel::Linux61) });
+    let tests =
+        tests.on(with_systemd, "guests_stay_in_the_subtree_that_systemd_delegates", systemd::delegation);
+    let name = "guests_of_another_version_outlive_an_upgrade_under_systemd";
+    tests.with_another_version(with_systemd, name, move |release| systemd::upgrade(with_systemd, release))
+}
+
+/// The programs for each of [`two_pairs`]. Python is the slowest to emulate, and the Go program has threads too.
+const SHORT_PROGRAMS: [&[LinesProgram]; 2] = [
+    &[LinesProgram::Clock],
+    &[LinesProgram::Pipes, LinesProgram::Routines, LinesProgram::Vdso, LinesProgram::Locks],
+];
+
+/// Returns two pairs of machines in which each kernel is once the home and once the guest.
+fn two_pairs() -> Vec<[Backend; 2]> {
+    let [old, new] = Kernel::ALL.map(Machine::with_kernel);
+    vec![
+        [Backend::Machines(old), Backend::Machines(Machine { cpu: CpuModel::Epyc, ..new })],
+        [Backend::Machines(Machine { has_vdso: false, ..new }), Backend::Machines(old)],
+    ]
+}
+
+/// Returns all ordered pairs of different backends.
+fn all_pairs() -> Vec<[Backend; 2]> {
+    let mut backends = vec![Backend::Namespaces];
+    for kernel in Kernel::ALL {
+        let machine = Machine::with_kernel(kernel);
+        backends.extend(CpuModel::ALL.map(|cpu| Backend::Machines(Machine { cpu, ..machine })));
+        backends.push(Backend::Machines(Machine { has_vdso: false, ..machine }));
+    }
+    let pairs = backends.iter().flat_map(|&home| backends.iter().map(move |&guest| [home, guest]));
+    pairs.filter(|[home, guest]| home != guest).collect()
+}
+
+/// Describes a backend for use in a test name.
+fn backend_name(backend: Backend) -> String {
+    let Backend::Machines(Machine { kernel, cpu, has_vdso, .. }) = backend else {
+        return "this_kernel".into();
+    };
+    let vdso = if has_vdso { "" } else { "_without_vdso" };
+    format!("linux_{}_on_{}{vdso}", kernel.version(), cpu.name()).replace(['.', '-'], "_").to_lowercase()
+}

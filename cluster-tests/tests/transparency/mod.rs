@@ -1,0 +1,166 @@
+//! Small programs, one for each behaviour that migration could change. Each must print the same output as natively.
+
+mod cases;
+mod crossings;
+mod settings;
+mod transfers;
+
+use std::io::Write;
+
+use cluster_tests::harness::Tests;
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram};
+use cluster_tests::programs::transparency;
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, home_return_reasons, try_to_migrate, wait_for};
+use tempfile::TempDir;
+
+use cases::ExpectedOutcome;
+
+pub(crate) fn add_tests(tests: Tests) -> Tests {
+    let add = |tests: Tests, &(name, outcome)| {
+        tests.on_namespaces(name, move || compare_with_native(&lab(), name, outcome))
+    };
+    cases::ALL
+        .iter()
+        .fold(tests, add)
+        .on_namespaces(
+            "a_mapped_file_that_root_cannot_read_keeps_a_program_home",
+            settings::a_mapped_file_that_root_cannot_read_keeps_a_program_home,
+        )
+        .on_namespaces(
+            "a_mapped_file_migrates_despite_root_squash",
+            settings::a_mapped_file_migrates_despite_root_squash,
+        )
+        .on_namespaces(
+            "nscd_caches_are_not_mapped_while_away",
+            settings::nscd_caches_are_not_mapped_while_away,
+        )
+        .on_namespaces(
+            "a_mapped_file_too_large_for_the_guest_brings_a_program_home",
+            settings::a_mapped_file_too_large_for_the_guest_brings_a_program_home,
+        )
+        .on_namespaces(
+            "a_large_mapped_file_of_a_confined_program",
+            settings::large_file_of_a_confined_program,
+        )
+        .on_namespaces("a_full_dev_shm_loses_no_data", settings::a_full_dev_shm_loses_no_data)
+        .on_namespaces(
+            "a_thread_leaves_a_long_loop_in_the_vdso",
+            settings::a_thread_leaves_a_long_loop_in_the_vdso,
+        )
+        .on_namespaces("a_large_mapped_file_keeps_its_private_pages", || {
+            settings::large_file_with_private_pages(&[])
+        })
+        .on_namespaces("a_large_mapped_file_on_an_old_kernel", || {
+            settings::large_file_with_private_pages(&[("HOMING_FAIL", "kernel:old")])
+        })
+        .on_namespaces(
+            "shared_memory_migrates_with_memfd_noexec",
+            settings::shared_memory_migrates_with_memfd_noexec,
+        )
+        .on_namespaces(
+            "protected_arguments_work_on_an_old_kernel",
+            settings::protected_arguments_work_on_an_old_kernel,
+        )
+        .on_namespaces(
+            "a_crash_terminates_the_program_even_if_it_cannot_come_home",
+            settings::a_crash_terminates_the_program_even_if_it_cannot_come_home,
+        )
+        .on_namespaces(
+            "the_linker_save_area_fits_any_cpu_after_each_move",
+            settings::the_linker_save_area_fits_any_cpu_after_each_move,
+        )
+        .on_namespaces("a_signal_before_the_first_call_dumps_the_body", settings::core_before_first_call)
+        .on_namespaces("a_signal_ends_a_call_that_is_queued_at_home", crossings::queued_call)
+        .on_namespaces("a_signal_ends_the_call_whose_mask_unblocks_it", crossings::call_with_mask)
+        .on_namespaces("a_signal_ends_a_call_that_waits_for_a_page", crossings::unsent_call)
+        .on_namespaces("a_signal_ends_a_call_that_has_just_migrated", crossings::migrated_call)
+        .on_namespaces("transfers_survive_failed_departures", || {
+            transfers::failed_departures(2, "guest.accept:kill")
+        })
+        .on_namespaces("transfers_survive_a_killed_home_warden", || {
+            transfers::failed_departures(1, "home.to accept:kill")
+        })
+        .on_namespaces("a_signal_ends_a_receive_that_comes_home", transfers::signal_on_the_way_home)
+        .on_namespaces("transfers_survive_failed_returns_and_hops", transfers::failed_returns_and_hops)
+        .on_namespaces("timeouts_hold_through_a_tracked_departure", settings::tracked_departure)
+        .on_namespaces("timeouts_hold_through_a_departure_that_fails", settings::failed_departure)
+        .on_namespaces("timeouts_hold_through_moves_after_a_stop", settings::moves_after_a_stop)
+        .on_namespaces(
+            "timeouts_hold_through_a_return_and_a_failed_departure",
+            settings::failed_departure_after_a_return,
+        )
+        .on_namespaces(
+            "a_sleep_is_not_restarted_by_failed_moves_home",
+            settings::a_sleep_is_not_restarted_by_failed_moves_home,
+        )
+        .on_namespaces(
+            "signals_are_delivered_after_a_failed_move_between_guests",
+            settings::signals_are_delivered_after_a_failed_move_between_guests,
+        )
+        .on_namespaces(
+            "anonymous_memory_mapped_over_a_file_stays_zero",
+            settings::anonymous_memory_mapped_over_a_file_stays_zero,
+        )
+}
+
+fn lab() -> Lab {
+    let lab = cluster(Backend::Namespaces, 3);
+    let directory = TempDir::new().unwrap();
+    lab.node(1).install(&transparency(directory.path()).unwrap(), PROGRAM).unwrap();
+    lab
+}
+
+fn compare_with_native(lab: &Lab, name: &str, outcome: ExpectedOutcome) {
+    let native = run_case(lab, name, |_, _| ());
+    assert!(
+        native.1.contains(PAUSE_MARKER) && !native.1.contains("wrong"),
+        "the native run failed: {}",
+        native.1
+    );
+    let moved = run_case(lab, name, |pid, to| match (try_to_migrate(lab, pid, to), outcome) {
+        (Err(message), ExpectedOutcome::Refused(reason)) => assert!(message.contains(reason), "{message}"),
+        (Ok(()), ExpectedOutcome::Moves | ExpectedOutcome::ComesHome(_)) => {}
+        (result, _) => panic!("the move returned {result:?}, expected {outcome:?}"),
+    });
+    assert!(
+        moved == native,
+        "the native run gave {native:?}, but the migrated run exited with {}:\n{}\n{}",
+        moved.0,
+        moved.1,
+        lab.node(1).logs()
+    );
+    let expected = if let ExpectedOutcome::ComesHome(cause) = outcome { vec![cause] } else { Vec::new() };
+    assert_eq!(home_return_reasons(lab), expected);
+}
+
+/// Runs a case to completion, and calls `on_pause` with its PID and the next target at each pause point.
+fn run_case(lab: &Lab, name: &str, on_pause: impl Fn(u32, &str)) -> (i32, String) {
+    run_case_with(lab, name, |running, to| on_pause(running.pid(), to))
+}
+
+fn run_case_with(lab: &Lab, name: &str, on_pause: impl Fn(&RunningProgram, &str)) -> (i32, String) {
+    let program = Program::new(PROGRAM).args(&[name]).env("LARGE", &"x".repeat(ENVIRONMENT_BYTES));
+    let mut running = lab.node(1).exec(&program).unwrap();
+    let mut stdin = running.stdin().unwrap();
+    for (passed, to) in ["n2", "n3", "home"].into_iter().cycle().enumerate() {
+        let mut is_paused = false;
+        wait_for("the program to pause or exit", || {
+            is_paused =
+                String::from_utf8_lossy(&running.output_so_far()).matches(PAUSE_MARKER).count() > passed;
+            is_paused || running.has_exited().unwrap()
+        });
+        if !is_paused {
+            break;
+        }
+        on_pause(&running, to);
+        writeln!(stdin).unwrap();
+    }
+    let finished = running.finish(WAIT_TIMEOUT).unwrap();
+    (finished.code, finished.text())
+}
+
+const PROGRAM: &str = "/tmp/transparency";
+const PAUSE_MARKER: &str = "station";
+
+/// Size of a filler variable, so that the arguments and the stack do not share a page.
+const ENVIRONMENT_BYTES: usize = 9000;

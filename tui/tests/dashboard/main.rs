@@ -1,0 +1,9 @@
+//! Tests of the dashboard, driven through its events and through a pseudoterminal.
+
+mod common;
+mod jobs;
+mod outdated;
+mod pictures;
+mod robustness;
+mod terminal;
+mod updates;
