@@ -9,7 +9,7 @@ usage() {
     cat <<END
 usage: packaging/build.sh [--binary FILE] [--output DIR] [--revision N] [--uncompressed]
 
-  --binary FILE    package this homing binary instead of making a release build
+  --binary FILE    package this homing binary instead of building one with the dist profile
   --output DIR     write the packages there [default: target/packages]
   --revision N     the Debian revision, to tell apart packages of one version [default: 1]
   --uncompressed   do not compress, which is faster
@@ -109,8 +109,8 @@ done
 command -v "${CARGO:-cargo}" >/dev/null || fail "cargo is missing; it is needed to find the licences of the libraries"
 
 if [[ -z $binary ]]; then
-    cargo build --release --locked --manifest-path "$source/Cargo.toml" --target-dir "$target"
-    binary=$target/release/homing
+    cargo build --profile dist --locked --manifest-path "$source/Cargo.toml" --target-dir "$target"
+    binary=$target/dist/homing
 fi
 [[ -f $binary && -x $binary ]] || fail "$binary is not an executable file"
 mkdir -p "$output"

@@ -10,16 +10,16 @@
 //! | the command line | by the agent's [greeting](crate::api::Greeting) |
 //! | an agent, to a warden | it sends both: [`send_to_warden`] |
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 use transport::frame::{FrameError, Reader, Writer};
 use transport::version::FIRST_MSGPACK_VERSION;
 use transport::wire::stored::{self, StorageFormat};
 use transport::wire::{self, WireError, extensible};
 
-use crate::control::ToWarden;
+use crate::api::{Request, Response};
+use crate::control::{FromWarden, ToWarden};
 use crate::legacy;
+use crate::peer::{PeerRequest, PeerResponse};
 
 /// How a message is encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,30 +39,69 @@ impl Encoding {
     }
 }
 
-/// A request or a reply that can be sent in either encoding. A type overrides the methods if its legacy form differs by
-/// more than the fields that were added since.
-pub trait Message: Serialize + DeserializeOwned {
+/// A request or a reply that can be sent in either encoding.
+///
+/// The codecs are methods of each type instead of generic functions, so that they are compiled once, in this crate.
+pub trait Message: Sized {
+    /// Decodes the current encoding, which may follow the marker of a storage format.
+    ///
+    /// # Errors
+    /// See [`stored::decode`].
+    fn decode_current(bytes: &[u8]) -> Result<Self, WireError>;
+
+    /// Returns the current encoding.
+    ///
+    /// # Errors
+    /// See [`extensible::encode`].
+    fn encode_current(&self) -> Result<Vec<u8>, WireError>;
+
     /// Decodes the legacy encoding.
     ///
     /// # Errors
     /// See [`wire::decode`].
-    fn decode_legacy(bytes: &[u8]) -> Result<Self, WireError> {
-        wire::decode(bytes)
-    }
+    fn decode_legacy(bytes: &[u8]) -> Result<Self, WireError>;
 
     /// Returns the legacy encoding.
     ///
     /// # Errors
     /// See [`wire::encode`].
-    fn encode_legacy(&self) -> Result<Vec<u8>, WireError> {
-        legacy::encode(self)
-    }
+    fn encode_legacy(&self) -> Result<Vec<u8>, WireError>;
 
     /// Returns whether the message is within the size limit in both encodings.
     fn fits_size_limit(&self) -> bool {
-        extensible::encode(self).is_ok() && self.encode_legacy().is_ok()
+        self.encode_current().is_ok() && self.encode_legacy().is_ok()
     }
 }
+
+/// Implements [`Message`] for a type, with these functions for its legacy encoding.
+macro_rules! message {
+    ($type:ty, $decode_legacy:path, $encode_legacy:path) => {
+        impl Message for $type {
+            fn decode_current(bytes: &[u8]) -> Result<$type, WireError> {
+                if stored::has_marker(bytes) { stored::decode(bytes) } else { extensible::decode(bytes) }
+            }
+
+            fn encode_current(&self) -> Result<Vec<u8>, WireError> {
+                extensible::encode(self)
+            }
+
+            fn decode_legacy(bytes: &[u8]) -> Result<$type, WireError> {
+                $decode_legacy(bytes)
+            }
+
+            fn encode_legacy(&self) -> Result<Vec<u8>, WireError> {
+                $encode_legacy(self)
+            }
+        }
+    };
+}
+
+message!(Request, wire::decode, legacy::encode);
+message!(Response, legacy::decode_response, legacy::encode_response);
+message!(PeerRequest, legacy::decode_peer_request, legacy::encode);
+message!(PeerResponse, wire::decode, legacy::encode);
+message!(ToWarden, wire::decode, legacy::encode);
+message!(FromWarden, wire::decode, legacy::encode);
 
 /// Sends a request or reply as one frame, in the given encoding.
 ///
@@ -78,7 +117,7 @@ pub async fn send(
             writer.send_raw(&message.encode_legacy().map_err(FrameError::HeaderEncoding)?, &[]).await
         }
         Encoding::MessagePack => {
-            writer.send_raw(&[], &extensible::encode(message).map_err(FrameError::HeaderEncoding)?).await
+            writer.send_raw(&[], &message.encode_current().map_err(FrameError::HeaderEncoding)?).await
         }
     }
 }
@@ -87,7 +126,7 @@ pub async fn send(
 /// replies "unsupported", instead of skipping the fields that it does not know.
 pub(crate) async fn send_in_format(
     writer: &mut Writer<impl AsyncWrite + Unpin>,
-    request: &impl Message,
+    request: &Request,
     format: StorageFormat,
 ) -> Result<(), FrameError> {
     writer.send_raw(&[], &stored::encode(request, format).map_err(FrameError::HeaderEncoding)?).await
@@ -101,7 +140,8 @@ pub async fn send_to_warden(
     writer: &mut Writer<impl AsyncWrite + Unpin>,
     request: &ToWarden,
 ) -> Result<(), FrameError> {
-    writer.send(request, &extensible::encode(request).map_err(FrameError::HeaderEncoding)?).await
+    let legacy = request.encode_legacy().map_err(FrameError::HeaderEncoding)?;
+    writer.send_raw(&legacy, &request.encode_current().map_err(FrameError::HeaderEncoding)?).await
 }
 
 /// Returns the next reply, or `None` at a clean end of stream. Cancel-safe.
@@ -115,7 +155,7 @@ pub async fn recv_reply<T: Message>(
     let reply = match (legacy.is_empty(), current.is_empty()) {
         (true, true) => return Err(FrameError::UnsupportedRequest),
         (false, true) => T::decode_legacy(&legacy),
-        (_, false) => extensible::decode(&current),
+        (_, false) => T::decode_current(&current),
     };
     reply.map(Some).map_err(FrameError::HeaderEncoding)
 }
@@ -131,8 +171,7 @@ pub async fn recv_request<T: Message>(
         if current.is_empty() {
             return Some((T::decode_legacy(&legacy).ok()?, Encoding::LegacyBincode));
         }
-        let decode = if stored::has_marker(&current) { stored::decode::<T> } else { extensible::decode::<T> };
-        if let Ok(request) = decode(&current) {
+        if let Ok(request) = T::decode_current(&current) {
             return Some((request, Encoding::MessagePack));
         }
         writer.send_raw(&[], &[]).await.ok()?;

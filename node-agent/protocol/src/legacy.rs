@@ -11,56 +11,46 @@ use transport::wire::{self, WireError};
 
 use crate::api::jobs::JobRequest;
 use crate::api::{Request, Response};
-use crate::control::{CameHomeRecord, FromWarden, RecallCause, ToWarden};
-use crate::exchange::Message;
-use crate::peer::{PeerRequest, PeerResponse};
+use crate::control::{CameHomeRecord, RecallCause};
+use crate::peer::PeerRequest;
 use crate::view::{Confinement, EventKind, LoggedEvent, ProcessRef};
 
 /// The API version that the legacy releases send in their greeting.
 pub(crate) const API_VERSION: u32 = 4;
 
-impl Message for Request {}
-impl Message for PeerResponse {}
-impl Message for ToWarden {}
-impl Message for FromWarden {}
-
-impl Message for PeerRequest {
-    fn decode_legacy(bytes: &[u8]) -> Result<PeerRequest, WireError> {
-        let mut request = wire::decode(bytes)?;
-        if let PeerRequest::Report(report) = &mut request {
-            report.events.iter_mut().for_each(|(_, event)| infer_event_kind(event));
-        }
-        Ok(request)
+pub(crate) fn decode_peer_request(bytes: &[u8]) -> Result<PeerRequest, WireError> {
+    let mut request = wire::decode(bytes)?;
+    if let PeerRequest::Report(report) = &mut request {
+        report.events.iter_mut().for_each(|(_, event)| infer_event_kind(event));
     }
+    Ok(request)
 }
 
 /// In the legacy encoding, a view is followed by a separate list of the confined processes.
-impl Message for Response {
-    fn encode_legacy(&self) -> Result<Vec<u8>, WireError> {
-        let Response::View(view) = self else { return encode(self) };
-        let confined =
-            view.processes.iter().filter_map(|process| Some((process.id(), process.confinement.as_ref()?)));
-        encode(&(self, confined.collect::<Vec<_>>()))
-    }
+pub(crate) fn encode_response(response: &Response) -> Result<Vec<u8>, WireError> {
+    let Response::View(view) = response else { return encode(response) };
+    let confined =
+        view.processes.iter().filter_map(|process| Some((process.id(), process.confinement.as_ref()?)));
+    encode(&(response, confined.collect::<Vec<_>>()))
+}
 
-    fn decode_legacy(bytes: &[u8]) -> Result<Response, WireError> {
-        let (mut response, confined): (Response, Vec<(ProcessRef, Confinement)>) = match bytes.first() {
-            Some(&VIEW_VARIANT_INDEX) => wire::decode(bytes)?,
-            _ => (wire::decode(bytes)?, Vec::new()),
-        };
-        match &mut response {
-            Response::View(view) => {
-                let mut confined: BTreeMap<_, _> = confined.into_iter().collect();
-                for process in &mut view.processes {
-                    process.confinement = confined.remove(&process.id());
-                }
-                view.events.iter_mut().for_each(infer_event_kind);
+pub(crate) fn decode_response(bytes: &[u8]) -> Result<Response, WireError> {
+    let (mut response, confined): (Response, Vec<(ProcessRef, Confinement)>) = match bytes.first() {
+        Some(&VIEW_VARIANT_INDEX) => wire::decode(bytes)?,
+        _ => (wire::decode(bytes)?, Vec::new()),
+    };
+    match &mut response {
+        Response::View(view) => {
+            let mut confined: BTreeMap<_, _> = confined.into_iter().collect();
+            for process in &mut view.processes {
+                process.confinement = confined.remove(&process.id());
             }
-            Response::Events { events, .. } => events.iter_mut().for_each(infer_event_kind),
-            _ => {}
+            view.events.iter_mut().for_each(infer_event_kind);
         }
-        Ok(response)
+        Response::Events { events, .. } => events.iter_mut().for_each(infer_event_kind),
+        _ => {}
     }
+    Ok(response)
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> Result<Vec<u8>, WireError> {
