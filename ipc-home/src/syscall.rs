@@ -17,6 +17,6 @@ pub mod marshal;
 
 pub use classify::classify;
 pub use syscalls::{
-    at_home, commands, describe, futex, home_only, local_memory, name, row, table, timeouts, transfers,
-    vocabulary,
+    at_home, commands, describe, descriptors, futex, home_only, local_memory, name, row, table, timeouts,
+    transfers, vocabulary,
 };

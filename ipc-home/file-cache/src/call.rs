@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use libc::{AT_EACCESS, AT_EMPTY_PATH, AT_FDCWD, AT_NO_AUTOMOUNT, AT_SYMLINK_NOFOLLOW};
+use syscalls::descriptors::DescriptorEffect;
 
 use crate::protocol::{LOCAL_OPEN_FLAGS, PATH_BYTES_MAX};
 
@@ -11,6 +12,14 @@ use crate::protocol::{LOCAL_OPEN_FLAGS, PATH_BYTES_MAX};
 pub struct Call {
     pub(crate) kind: Kind,
     pub(crate) table_effect: TableEffect,
+    effect: DescriptorEffect,
+}
+
+impl Default for Call {
+    /// Returns a call of which nothing is known.
+    fn default() -> Call {
+        Call { kind: Kind::Other, table_effect: TableEffect::Unknown, effect: DescriptorEffect::Any }
+    }
 }
 
 /// The change that a successful call makes to the descriptor table.
@@ -147,7 +156,7 @@ impl Call {
     /// Decodes a call. `read_string` returns the string at an address, if it is readable and shorter than the limit.
     pub fn decode(nr: u32, args: &[u64; 6], read_string: impl Fn(u64, usize) -> Option<Vec<u8>>) -> Call {
         let [first, second, third, fourth, fifth, _] = *args;
-        let fd = int(first);
+        let (fd, effect) = (int(first), DescriptorEffect::of_call(nr, args));
         let path = |dirfd, address, follows, question| match read_string(address, PATH_BYTES_MAX) {
             Some(path) => {
                 let start = (dirfd != AT_FDCWD && !path.starts_with(b"/")).then_some(dirfd);
@@ -213,22 +222,30 @@ impl Call {
             libc::SYS_dup => decode_fcntl(fd, libc::F_DUPFD, 0),
             libc::SYS_ftruncate if second == 0 => Kind::Descriptor(fd, Operation::Truncate),
             libc::SYS_dup2 if fd != int(second) => Kind::Duplicate { old: fd, new: int(second) },
-            nr if uses_only_first_descriptor(nr) => Kind::Harmless(Some(fd)),
-            nr if leaves_descriptors_alone(nr) => Kind::Harmless(None),
-            _ => Kind::Other,
+            _ => match effect {
+                DescriptorEffect::Uses(fd) => Kind::Harmless(Some(fd)),
+                DescriptorEffect::Unchanged => Kind::Harmless(None),
+                _ => Kind::Other,
+            },
         };
-        let table_effect = match i64::from(nr) {
-            libc::SYS_open | libc::SYS_openat => TableEffect::Opens,
-            libc::SYS_dup => TableEffect::Duplicates(fd),
-            libc::SYS_fcntl if is_duplication(int(second)) => TableEffect::Duplicates(fd),
-            libc::SYS_dup2 if kind != Kind::Other => TableEffect::Duplicates(fd),
-            libc::SYS_close => TableEffect::Closes(fd),
-            // A new limit can take away free numbers.
-            libc::SYS_prlimit64 if third != 0 => TableEffect::Unknown,
+        let table_effect = match effect {
             _ if kind == Kind::Other => TableEffect::Unknown,
+            DescriptorEffect::Opens => TableEffect::Opens,
+            DescriptorEffect::Duplicates(fd) | DescriptorEffect::Replaces(fd, _) => {
+                TableEffect::Duplicates(fd)
+            }
+            DescriptorEffect::Closes(fd) => TableEffect::Closes(fd),
+            // A new limit can take away free numbers.
+            _ if i64::from(nr) == libc::SYS_prlimit64 && third != 0 => TableEffect::Unknown,
             _ => TableEffect::None,
         };
-        Call { kind, table_effect }
+        Call { kind, table_effect, effect }
+    }
+
+    /// Returns what the system call table says about the call's effect on descriptors.
+    #[must_use]
+    pub fn effect(&self) -> DescriptorEffect {
+        self.effect
     }
 
     /// Returns whether a program can conclude from this answer that another process has not yet created, removed or extended a
@@ -262,7 +279,7 @@ fn decode_fcntl(fd: i32, command: i32, argument: u64) -> Kind {
         libc::F_SETFD => {
             Kind::Descriptor(fd, Operation::SetCloseOnExec(int(argument) & libc::FD_CLOEXEC != 0))
         }
-        _ if is_duplication(command) => {
+        libc::F_DUPFD | libc::F_DUPFD_CLOEXEC => {
             let lowest = u32::try_from(argument).unwrap_or(u32::MAX);
             Kind::Descriptor(
                 fd,
@@ -271,58 +288,6 @@ fn decode_fcntl(fd: i32, command: i32, argument: u64) -> Kind {
         }
         _ => Kind::Other,
     }
-}
-
-fn is_duplication(command: i32) -> bool {
-    matches!(command, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC)
-}
-
-/// Returns whether a frequent call is known to close, share and move no descriptor but its first argument.
-fn uses_only_first_descriptor(nr: i64) -> bool {
-    matches!(
-        nr,
-        libc::SYS_fdatasync
-            | libc::SYS_fsync
-            | libc::SYS_ftruncate
-            | libc::SYS_pwrite64
-            | libc::SYS_recvfrom
-            | libc::SYS_sendto
-            | libc::SYS_write
-            | libc::SYS_writev
-    )
-}
-
-/// Returns whether a frequent or blocking call is known to create, close, share and move no descriptor.
-fn leaves_descriptors_alone(nr: i64) -> bool {
-    matches!(
-        nr,
-        libc::SYS_chmod
-            | libc::SYS_clock_nanosleep
-            | libc::SYS_epoll_pwait
-            | libc::SYS_epoll_wait
-            | libc::SYS_fadvise64
-            | libc::SYS_fstatfs
-            | libc::SYS_getppid
-            | libc::SYS_mkdir
-            | libc::SYS_nanosleep
-            | libc::SYS_pause
-            | libc::SYS_poll
-            | libc::SYS_ppoll
-            | libc::SYS_prlimit64
-            | libc::SYS_pselect6
-            | libc::SYS_rename
-            | libc::SYS_rmdir
-            | libc::SYS_rt_sigtimedwait
-            | libc::SYS_select
-            | libc::SYS_statfs
-            | libc::SYS_statx
-            | libc::SYS_sysinfo
-            | libc::SYS_uname
-            | libc::SYS_unlink
-            | libc::SYS_unlinkat
-            | libc::SYS_wait4
-            | libc::SYS_waitid
-    )
 }
 
 /// Returns the C `int` in the low half of an argument.

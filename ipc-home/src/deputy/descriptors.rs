@@ -14,6 +14,7 @@ use crate::channels::protocol::ProcessFd;
 use crate::proc_files::{self, counters::ProcUsageFile};
 use crate::protocol::FileClass;
 use crate::syscall::at_home::{IoChunking, call_properties};
+use crate::syscall::descriptors::DescriptorEffect;
 use crate::syscall::marshal::{PAYLOAD_BYTES, RelocatedCall, Request};
 use crate::syscall::row;
 use crate::syscall::transfers::NEVER_BLOCKING_DEVICES;
@@ -104,11 +105,7 @@ fn ignores_file_content(nr: u32, args: &[u64; 6]) -> bool {
     match i64::from(nr) {
         libc::SYS_fcntl => args[1] != u64::from(libc::F_ADD_SEALS.unsigned_abs()),
         libc::SYS_lseek => !matches!(args[2] & u64::from(u32::MAX), SEEK_DATA | SEEK_HOLE),
-        libc::SYS_close
-        | libc::SYS_dup
-        | libc::SYS_dup2
-        | libc::SYS_dup3
-        | libc::SYS_fstat
+        libc::SYS_fstat
         | libc::SYS_newfstatat
         | libc::SYS_statx
         | libc::SYS_fstatfs
@@ -118,7 +115,10 @@ fn ignores_file_content(nr: u32, args: &[u64; 6]) -> bool {
         | libc::SYS_fsync
         | libc::SYS_fdatasync
         | libc::SYS_linkat => true,
-        _ => false,
+        _ => matches!(
+            DescriptorEffect::of_call(nr, args),
+            DescriptorEffect::Closes(_) | DescriptorEffect::Duplicates(_) | DescriptorEffect::Replaces(..)
+        ),
     }
 }
 

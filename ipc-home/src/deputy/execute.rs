@@ -22,7 +22,7 @@ use super::{Deputy, TraceResult, in_warden};
 use crate::protocol::{CallAttempt, FileClass, ToBody, is_plain_open};
 use crate::syscall::at_home::has_side_effects;
 use crate::syscall::commands::ioctl_name;
-use crate::syscall::marshal::{BadCallRequest, PAYLOAD_BYTES, RelocatedCall, Request};
+use crate::syscall::marshal::{BadCallRequest, RelocatedCall, Request};
 
 /// A way to execute the calls of one thread at home, one at a time. No method waits for a call to end: its result is
 /// reported later, to [`Deputy::finish_call`].

@@ -26,7 +26,7 @@ use machine::sys::{kernel, pidfd};
 use rustix::fs::{OFlags, fcntl_getfl};
 
 use crate::protocol::FileClass;
-use crate::syscall::marshal::{PAYLOAD_BYTES, RelocatedCall};
+use crate::syscall::marshal::RelocatedCall;
 
 /// The outcome of a call that the warden has executed.
 #[derive(Debug, PartialEq, Eq)]

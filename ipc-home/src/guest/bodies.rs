@@ -1,6 +1,6 @@
 //! The table of a family's processes and threads on this guest.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use file_cache::Mode;
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, RESTART_BLOCK};
@@ -16,13 +17,12 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Waiter};
 
 use super::come_home::FamilyPermissions;
-use super::handlers::DescriptorCounters;
-use super::memory::BodyMemory;
-use super::outbox::Outbox;
+use super::memory::{BodyMemory, MissingPage};
 use super::process::BodyProcess;
 use super::replies::is_restart;
 use super::state::{NextState, PendingCall, StopWait, ThreadLost, ThreadState};
 use super::thread::Thread;
+use super::uplink::Uplink;
 use crate::protocol::{CallAttempt, FromBody};
 use crate::syscall::marshal::Request;
 
@@ -39,10 +39,8 @@ pub(super) struct Bodies {
     pub(super) reserved_region: ReservedRegion,
     pub(super) waiter: Rc<Waiter>,
     pub(super) permissions: FamilyPermissions,
-    pub(super) outbox: Outbox,
-    pub(super) descriptor_counters: DescriptorCounters,
-    /// Whether any direct channel is open or being opened.
-    pub(super) has_direct_channels: bool,
+    pub(super) uplink: Uplink,
+    pub(super) missing_pages: VecDeque<MissingPage>,
 }
 
 impl Bodies {
@@ -119,6 +117,10 @@ impl Bodies {
             && self.process_of(tid).is_some_and(|process| !process.shares_parent_memory)
     }
 
+    pub(super) fn uses_file_cache(&self) -> bool {
+        self.permissions.file_cache != Mode::Off && self.uplink.descriptors.cache.is_enabled()
+    }
+
     /// Assigns the sequence number of the thread's next call.
     pub(super) fn next_seq(&mut self, tid: HomePid) -> Result<u64, ThreadLost> {
         let thread = self.thread_mut(tid)?;
@@ -128,9 +130,9 @@ impl Bodies {
 
     /// Sends a call to the thread's shadow thread.
     pub(super) fn send_call(&mut self, tid: HomePid, request: Request, image: Bytes, attempt: CallAttempt) {
-        self.outbox.forwarded_calls += 1;
+        self.uplink.statistics.forwarded_calls += 1;
         let Ok(seq) = self.next_seq(tid) else { return };
-        self.outbox.send_with_tail(tid, FromBody::Call { seq, request, attempt }, image);
+        self.uplink.send_with_tail(tid, FromBody::Call { seq, request, attempt }, image);
     }
 
     /// Responds to a seccomp notification. For a restart code the thread is also interrupted, because the kernel

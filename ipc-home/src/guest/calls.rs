@@ -3,7 +3,9 @@
 
 use std::time::Instant;
 
+use file_cache::Call;
 use machine::pid::HomePid;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR};
 use machine::sys::seccomp::{Notification, NotificationReply};
 use migration::process::short_count::{ShortCount, repeat_call};
@@ -27,7 +29,7 @@ use super::thread::Thread;
 use super::trap::Trap;
 use crate::protocol::{CallAttempt, FileClass, FromBody};
 use crate::syscall::classify::is_allowed_by_seccomp;
-use crate::syscall::marshal::{GatheredCall, gather, gather_classified};
+use crate::syscall::marshal::{GatheredCall, gather, gather_classified, read_string};
 use crate::syscall::vocabulary::{Route, Special};
 use crate::syscall::{name, timeouts};
 
@@ -64,6 +66,7 @@ impl Guest {
             nr,
             args,
             class,
+            decoded: Call::default(),
             wait_state: CallWait::Dispatching,
             started_at: Instant::now(),
             file: None,
@@ -91,7 +94,7 @@ impl Guest {
     }
 
     /// Answers a system call that the system call table alone decides, and passes any other to the handlers.
-    fn dispatch(&mut self, task: Running, call: PendingCall) -> NextState {
+    fn dispatch(&mut self, task: Running, mut call: PendingCall) -> NextState {
         if self.crashes.by_pid.contains_key(&call.pid) {
             return call.keep_waiting(task, CallWait::ComingHome);
         }
@@ -102,7 +105,14 @@ impl Guest {
             Route::Refuse(errno) => Verdict::Return(-i64::from(errno)),
             Route::ComesHome(errno) => Verdict::ComeHome(name(call.nr), errno),
             Route::Local => Verdict::RunLocally,
-            Route::Home | Route::Special(_) => Verdict::Redispatch,
+            Route::Home | Route::Special(_) => {
+                // Only the file cache needs paths.
+                let memory = self.bodies.memory_of(call.tid).filter(|_| self.bodies.uses_file_cache());
+                call.decoded = Call::decode(call.nr, &call.args, |address, limit| {
+                    read_string(memory.as_ref()?, RemoteAddr::new(address), limit).ok()?
+                });
+                Verdict::Redispatch
+            }
         };
         self.apply_verdict(task, call, verdict)
     }
@@ -188,7 +198,7 @@ impl Guest {
             return come_home_for_call(bodies, task, call, requirement);
         }
         if let Some(deviation) = deviation.filter(|_| call.transferred == 0 && bodies.can_come_home(tid)) {
-            bodies.outbox.request_come_home(deviation.describe(call.nr, &call.args));
+            bodies.uplink.request_come_home(deviation.describe(call.nr, &call.args));
             return call.keep_waiting(task, CallWait::ComingHome);
         }
         let forwarded = CallWait::Forwarded { scatter, split };

@@ -86,7 +86,7 @@ pub(super) fn come_home_for_call(
     (reason, errno): ComeHomeReason,
 ) -> NextState {
     if reason == name(call.nr) && bodies.can_come_home(call.tid) {
-        bodies.outbox.request_come_home(describe(call.nr, &call.args));
+        bodies.uplink.request_come_home(describe(call.nr, &call.args));
     }
     if try_come_home(bodies, call.tid, reason) {
         return call.keep_waiting(task, CallWait::ComingHome);
@@ -127,10 +127,10 @@ pub(super) fn come_home_for_mmap(
 /// Asks home to take the family back. Returns false, and counts the refusal, if this thread may not bring it home.
 pub(super) fn try_come_home(bodies: &mut Bodies, tid: HomePid, reason: &'static str) -> bool {
     if !bodies.can_come_home(tid) {
-        *bodies.outbox.refused_calls.entry(reason).or_default() += 1;
+        *bodies.uplink.statistics.refused_calls.entry(reason).or_default() += 1;
         return false;
     }
-    bodies.outbox.request_come_home(reason.to_owned());
+    bodies.uplink.request_come_home(reason.to_owned());
     true
 }
 

@@ -80,7 +80,7 @@ impl Guest {
         if reply.result != 0 || reply.tail.get(4..12).is_none_or(|limit| limit == [0; 8]) {
             return self.deliver_fatal_signal(trap.tid, trap.task, number);
         }
-        self.bodies.outbox.request_come_home(format!("a core dump after signal {number}"));
+        self.bodies.uplink.request_come_home(format!("a core dump after signal {number}"));
         trap.wait_for(StopWait::ComingHome)
     }
 

@@ -13,13 +13,13 @@ use super::handlers::futex::alias::resume_with_alias;
 use super::home_shared_calls::{self, HomeSharedUse};
 use super::ignored_sigtrap::correct_old_sigtrap_action;
 use super::mapping::{on_mmap, run_local_mmap};
-use super::outbox::Effect;
 use super::read_only::on_mprotect;
 use super::signals::{on_interrupt_stop, on_signal_handler_entry, on_sigreturn};
 use super::spawn::on_first_stop;
 use super::state::{NextState, StopWait, ThreadState};
 use super::trap::{Trap, resume};
 use super::unmapping::on_munmap;
+use super::uplink::Effect;
 use super::{Guest, low_i32, robust_list};
 use crate::protocol::FromBody;
 use crate::syscall::row;
@@ -131,12 +131,7 @@ impl Guest {
             _ => return trap.resume(),
         };
         match special {
-            Special::Mmap => {
-                if trap.registers.r10 & libc::MAP_ANONYMOUS as u64 == 0 {
-                    self.handlers.observe(bodies, tid, FamilyEvent::MappingFile);
-                }
-                on_mmap(bodies, trap)
-            }
+            Special::Mmap => on_mmap(bodies, trap),
             Special::Munmap => on_munmap(bodies, trap),
             Special::Clone(flags) => self.start_clone(trap, flags),
             Special::Exec => self.forward_exec(trap),
@@ -196,13 +191,13 @@ impl Guest {
             thread.vfork_child.take_if(|child| *child == pid);
         }
         self.bodies.home_tids.retain(|_, tid| self.bodies.threads.contains_key(tid));
-        self.bodies.outbox.push(Effect::ProcessExited { pid });
+        self.bodies.uplink.request(Effect::ProcessExited { pid });
     }
 
     fn remove_thread(&mut self, tid: HomePid) {
         self.bodies.threads.remove(&tid);
         self.home_shared_faults.take(tid);
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::ThreadExited);
-        self.bodies.outbox.push(Effect::ThreadExited { tid });
+        self.bodies.uplink.close_stream(tid);
     }
 }

@@ -20,6 +20,7 @@ use super::replies::Reply;
 use super::state::{CallWait, InFlightCall, InterruptedCall, NextState, StopWait, ThreadState};
 use super::thread::Thread;
 use super::trap::Trap;
+use super::uplink::Barrier;
 use crate::syscall::timeouts;
 
 /// The progress of stopping all threads of a family, for a migration or to drop clean pages.
@@ -79,7 +80,7 @@ impl Guest {
     pub fn freeze(&mut self, to_home: bool) -> Result<(), TraceError> {
         self.freeze.is_active = true;
         self.freeze.is_going_home = to_home;
-        self.give_back_descriptors();
+        self.bodies.uplink.barrier(Barrier::Freeze);
         for (tid, thread) in &mut self.bodies.threads {
             match thread.take_state() {
                 ThreadState::Running(task) => {
@@ -113,6 +114,12 @@ impl Guest {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether home has confirmed all that the guest has done ahead of it. A frozen family must not leave earlier.
+    #[must_use]
+    pub fn has_home_all_effects(&self) -> bool {
+        self.bodies.uplink.log.is_empty()
     }
 
     /// Returns whether a freeze is in progress or complete.
@@ -228,7 +235,7 @@ impl Guest {
         self.freeze.is_active = false;
         self.pressure.on_thaw();
         let was_captured = std::mem::take(&mut self.freeze.is_image_captured);
-        self.bodies.outbox.has_requested_recall = false;
+        self.bodies.uplink.has_requested_recall = false;
         self.kill_crashed();
         for thread in self.bodies.threads.values_mut() {
             if was_captured {

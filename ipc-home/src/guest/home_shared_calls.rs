@@ -108,7 +108,7 @@ pub(super) fn clone_uses_home_shared(process: &BodyProcess, pending: &PendingClo
 /// with.
 pub(super) fn request_home(bodies: &mut Bodies, tid: HomePid, nr: u32) -> ComeHomeReason {
     if bodies.can_come_home(tid) {
-        bodies.outbox.request_come_home(format!("{} on shared memory", name(nr)));
+        bodies.uplink.request_come_home(format!("{} on shared memory", name(nr)));
     }
     (name(nr), libc::EIO)
 }

@@ -116,7 +116,7 @@ fn on_local_mmap_exit(bodies: &mut Bodies, trap: Trap, args: [u64; 6]) -> NextSt
             // maps nothing.
             let seq = bodies.next_seq(tid)?;
             let args = [0, 0, 0, MAP_PRIVATE | MAP_FIXED, fd, offset];
-            bodies.outbox.send(tid, FromBody::MapFile { seq, args });
+            bodies.uplink.send(tid, FromBody::MapFile { seq, args });
             trap.wait_for(StopWait::FailedMmapCheck(failure))
         }
         _ if is_private_memory(flags) => {
@@ -134,7 +134,7 @@ fn map_at_home(bodies: &mut Bodies, trap: Trap, map: PendingMmap, args: [u64; 6]
     let args = [map.addr, map.length, protection, flags, fd, offset];
     bodies.process_of_mut(trap.tid).ok_or(ThreadLost)?.home_mappings.linker_cache = None;
     let seq = bodies.next_seq(trap.tid)?;
-    bodies.outbox.send(trap.tid, FromBody::MapFile { seq, args });
+    bodies.uplink.send(trap.tid, FromBody::MapFile { seq, args });
     trap.wait_for(StopWait::MmapReply(map))
 }
 

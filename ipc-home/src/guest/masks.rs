@@ -70,7 +70,7 @@ fn send_signal_mask(bodies: &mut Bodies, tid: HomePid, mask: u64, extra_blocked:
     }
     (thread.signals.home_mask, thread.signals.blocked_at_home) = (Some(mask), extra_blocked);
     if previous != Some(current) {
-        bodies.outbox.send(tid, FromBody::SignalMask(current));
+        bodies.uplink.send(tid, FromBody::SignalMask(current));
     }
     previous.is_none_or(|previous| previous & !current != 0)
 }

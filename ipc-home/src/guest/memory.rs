@@ -13,11 +13,19 @@ use migration::travel::pages::{PAGE, PAGE_BYTES};
 
 use super::Guest;
 use super::bodies::Bodies;
-use super::outbox::MissingPage;
 use super::process::{BodyProcess, overlaps};
 use super::protection::{self, Access};
 use super::state::{CallWait, PendingCall, StopWait, ThreadState};
 use crate::syscall::marshal::{MemFault, Memory};
+
+/// A page that a process lacks, and that has yet to be looked up in the page store or requested from home.
+#[derive(Debug)]
+pub(super) struct MissingPage {
+    pub(super) pid: HomePid,
+    pub(super) page: u64,
+    /// The pages around it that a fetch would bring. They are recorded as a pending fetch.
+    pub(super) block: Range<u64>,
+}
 
 /// An accessor for a body's memory that records the first page that must be fetched.
 #[derive(Debug)]
@@ -279,7 +287,7 @@ pub(super) fn request_page(bodies: &mut Bodies, pid: HomePid, addr: RemoteAddr) 
     let start = (page & !(FAULT_AROUND_BYTES - 1)).max(range.start);
     let end = ((page & !(FAULT_AROUND_BYTES - 1)) + FAULT_AROUND_BYTES).min(range.end);
     if process.home_mappings.page_fetches.record_waiting_range(start..end) {
-        bodies.outbox.missing_pages.push_back(MissingPage { pid, page, block: start..end });
+        bodies.missing_pages.push_back(MissingPage { pid, page, block: start..end });
     }
 }
 

@@ -16,6 +16,7 @@ mod accounts;
 mod arguments;
 mod bodies;
 mod calls;
+mod channels;
 mod clone;
 mod come_home;
 mod contents;
@@ -34,7 +35,6 @@ mod mapping;
 mod masks;
 mod memory;
 mod open_calls;
-mod outbox;
 mod pressure;
 mod process;
 mod protection;
@@ -51,26 +51,30 @@ mod thread;
 mod trap;
 mod trip_time;
 mod unmapping;
+mod uplink;
 mod used_pages;
 
 pub use come_home::FamilyPermissions;
 pub use handlers::StartupHints;
 pub use home_shared_filter::HomeSharedFilters;
-pub use outbox::Effect;
 pub use process::BodyProcess;
 pub use read_only::ReadOnlyMappings;
 pub use trip_time::TripSummary;
+pub use uplink::Effect;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::os::fd::AsFd;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
+use file_cache::Update;
 use machine::pid::{HomePid, LocalPid};
 use machine::sys::pidfd;
 use migration::arrive::body::Body;
+use migration::process::limits::Limits;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Stopped, Waiter};
 use migration::travel::image::{ProcessImage, ThreadImage};
@@ -84,7 +88,6 @@ use self::foreign_signals::ForeignSignals;
 use self::freeze::Freeze;
 use self::handlers::{FamilyEvent, Handlers};
 use self::ignored_sigtrap::ignored_sigtrap_action;
-use self::outbox::Outbox;
 use self::pressure::MemoryPressure;
 use self::process::{HomeMappings, MemoryFiles};
 use self::remote_access::HomeSharedFaults;
@@ -96,7 +99,9 @@ use self::stored_pages::StoredPages;
 use self::thread::Thread;
 use self::trap::resume;
 use self::trip_time::TripTimer;
+use self::uplink::Uplink;
 use crate::protocol::{FromBody, ToBody};
+use crate::traffic::FamilyTraffic;
 
 /// The guest warden's state for all bodies of one family on this node. It dispatches their events to its fields, each
 /// of which owns its state.
@@ -133,9 +138,8 @@ impl Guest {
                 reserved_region,
                 waiter,
                 permissions,
-                outbox: Outbox::default(),
-                descriptor_counters: handlers::DescriptorCounters::default(),
-                has_direct_channels: false,
+                uplink: Uplink::default(),
+                missing_pages: VecDeque::new(),
             },
             handlers: Handlers::new(key),
             freeze: Freeze::default(),
@@ -153,15 +157,52 @@ impl Guest {
 
     /// Takes the seccomp listener of the thread whose call the file cache has just answered. Its next call will arrive there.
     pub fn take_answered_listener(&mut self) -> Option<Rc<OwnedFd>> {
-        let tid = self.bodies.outbox.last_cached_caller.take()?;
+        let tid = self.bodies.uplink.statistics.last_cached_caller.take()?;
         Some(Rc::clone(&self.bodies.process_of(tid)?.listener))
     }
 
     /// Returns the next message for home or request to the warden. Order is preserved for each thread.
     pub fn next_effect(&mut self) -> Option<Effect> {
         self.serve_missing_pages();
-        self.serve_read_ahead();
-        self.bodies.outbox.pop()
+        self.bodies.uplink.pop(self.stored_pages.as_ref().map(|stored| &stored.store))
+    }
+
+    /// Queues the batches of writes that are due. It must follow each event, and be repeated at the returned time.
+    pub fn flush_due_writes(&mut self, now: Instant) -> Option<Instant> {
+        self.bodies.uplink.flush_due_writes(now)
+    }
+
+    /// Applies changes to what home promises.
+    pub fn on_file_updates(&mut self, updates: Vec<Update>) {
+        updates.into_iter().for_each(|update| self.bodies.uplink.descriptors.cache.apply(update));
+    }
+
+    /// Records input that has not arrived on a call stream, and that can tell a program that a file has changed.
+    pub fn on_outside_input(&mut self) {
+        self.bodies.uplink.descriptors.cache.on_outside_input();
+    }
+
+    /// Records how far the family's `CLOCK_MONOTONIC` is ahead of the warden's, in nanoseconds.
+    pub fn set_monotonic_lead(&mut self, lead_ns: i64) {
+        self.handlers.set_monotonic_lead(lead_ns);
+    }
+
+    /// Applies the limits received from home to a process that is about to become a body. After an exec the previous
+    /// program's limits are kept.
+    pub fn set_limits(&mut self, pid: HomePid, outer_pid: LocalPid, received: Option<Limits>) {
+        self.handlers.set_limits(pid, outer_pid, received);
+    }
+
+    /// Records the hints for a new program whose body has not run yet.
+    pub fn add_startup_hints(&mut self, pid: HomePid, hints: StartupHints) {
+        self.handlers.add_startup_hints(&mut self.bodies, pid, hints);
+    }
+
+    /// Returns what the family has transferred since it arrived.
+    pub fn traffic(&mut self) -> FamilyTraffic {
+        let (to_home, from_home) = self.bodies.uplink.statistics.traffic();
+        let descriptors = self.bodies.uplink.descriptors.counters();
+        FamilyTraffic { to_home, from_home, descriptors, direct: self.channels().written_by_node() }
     }
 
     /// Adds a process that a migration has restored on this guest. It stays stopped until [`Guest::resume_all`].
@@ -194,14 +235,14 @@ impl Guest {
             child_uffd: None,
             is_exiting: false,
         };
-        self.bodies.outbox.push(Effect::WatchSeccomp { pid, listener: Rc::clone(&process.listener) });
-        self.bodies.outbox.push(Effect::WatchUffd { pid, uffd_events: Arc::clone(&process.uffd_events) });
+        self.bodies.uplink.request(Effect::WatchSeccomp { pid, listener: Rc::clone(&process.listener) });
+        self.bodies.uplink.request(Effect::WatchUffd { pid, uffd_events: Arc::clone(&process.uffd_events) });
         self.bodies.processes.insert(pid, process);
         for thread in body.threads {
             let tid = thread.tid;
             let outer_tid = thread.task.tid();
             self.bodies.home_tids.insert(outer_tid, tid);
-            self.bodies.outbox.push(Effect::OpenStream { pid, tid });
+            self.bodies.uplink.open_stream(pid, tid);
             let mut adopted = Thread::new(pid, outer_tid, ThreadState::Frozen(thread.task));
             adopted.cpu_on_earlier_nodes = cpu_times.get(&tid).copied().unwrap_or_default();
             if let Some(saved) = image.threads.iter().find(|saved| saved.tid == tid) {
@@ -267,13 +308,13 @@ impl Guest {
     /// Returns, by name, the number of calls that failed because they needed home and the program could not come home.
     #[must_use]
     pub fn refused_calls(&self) -> &BTreeMap<&'static str, u64> {
-        &self.bodies.outbox.refused_calls
+        &self.bodies.uplink.statistics.refused_calls
     }
 
     /// Returns the number of forwarded calls and their payload bytes in both directions.
     #[must_use]
     pub fn calls_and_bytes(&self) -> (u64, u64) {
-        (self.bodies.outbox.forwarded_calls, self.bodies.outbox.forwarded_bytes)
+        (self.bodies.uplink.statistics.forwarded_calls, self.bodies.uplink.statistics.forwarded_bytes)
     }
 
     /// Kills a body, because its deputy has exited or has called exec.
@@ -306,7 +347,8 @@ impl Guest {
         if !self.bodies.threads.contains_key(&tid) {
             return;
         }
-        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::MessageFromHome(&home_message, tail));
+        self.bodies.uplink.on_home_message(tid, &home_message, tail);
+        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::MessageFromHome(&home_message));
         match home_message {
             ToBody::CallResult { seq, result, file } => self.on_reply(tid, seq, Reply { result, file, tail }),
             ToBody::AccessResult { seq, outcome } => self.on_access_result(tid, seq, &outcome),
@@ -316,7 +358,7 @@ impl Guest {
             }
             ToBody::FileChunk(chunk, Some(key)) => self.store_chunk(&key, chunk.offset, tail),
             ToBody::Signal { number, info } => self.on_signal(tid, number, &info),
-            // These concern only handlers.
+            // These concern only the uplink and the handlers.
             ToBody::FallBack(_)
             | ToBody::Reopened(_)
             | ToBody::PromiseWithdrawn(_)
@@ -334,7 +376,7 @@ impl Guest {
     /// Sends a message that creates, replaces or ends a thread or process, or a remote access. The handlers see it first.
     fn send_lifecycle_message(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::LifecycleMessage(&message));
-        self.bodies.outbox.send_with_tail(tid, message, tail);
+        self.bodies.uplink.send_with_tail(tid, message, tail);
     }
 }
 

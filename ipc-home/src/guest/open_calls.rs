@@ -112,7 +112,7 @@ fn resolve_call(bodies: &mut Bodies, tid: HomePid, call: InterruptedCall) -> Opt
 /// Asks home to end the thread's call that was in progress during a migration, and to reply with its outcome.
 pub(super) fn request_call_outcome(bodies: &mut Bodies, tid: HomePid) {
     let Ok(seq) = bodies.next_seq(tid) else { return };
-    bodies.outbox.send(tid, FromBody::FinishPendingCall { seq });
+    bodies.uplink.send(tid, FromBody::FinishPendingCall { seq });
 }
 
 /// Sets the registers of a thread that is about to reissue a call that a migration interrupted, so that it appears to

@@ -108,7 +108,7 @@ impl Guest {
         }
         // A family cannot be stopped while it has a direct channel, or during an mmap or a fork.
         let is_late = self.pressure.page_drop != CleanPageDrop::NotDue && resident >= limit / 8 * 7;
-        if is_late || !self.handlers.are_drained() || self.bodies.outbox.has_requested_recall {
+        if is_late || !self.handlers.are_drained() || self.bodies.uplink.has_requested_recall {
             self.pressure.come_home_for_memory(&mut self.bodies, pid);
         }
         self.pressure.page_drop = CleanPageDrop::Due(pid);
@@ -125,7 +125,7 @@ impl Guest {
     /// All threads are stopped for it, since a page that is written between the scan and the drop would be lost.
     pub fn drop_clean_pages(&mut self) {
         if let CleanPageDrop::Due(pid) = self.pressure.page_drop
-            && !(self.freeze.is_active || self.bodies.outbox.has_requested_recall || self.must_delay_freeze())
+            && !(self.freeze.is_active || self.bodies.uplink.has_requested_recall || self.must_delay_freeze())
         {
             self.pressure.page_drop = CleanPageDrop::StoppingThreads(pid, Instant::now() + STOP_TIMEOUT);
             if let Err(error) = self.freeze(false) {
@@ -179,7 +179,7 @@ impl Guest {
     /// operation, because a thread that faults inside the kernel can neither stop nor finish its call without its page.
     fn defers_faults(&self) -> bool {
         self.pressure.wants_home
-            && self.bodies.outbox.has_requested_recall
+            && self.bodies.uplink.has_requested_recall
             && !self.freeze.is_active
             && !self.must_delay_freeze()
     }

@@ -1,5 +1,6 @@
 //! Delivers home's replies to the threads that wait for them, in whatever state those threads are by now.
 
+use file_cache::Call;
 use machine::pid::HomePid;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS, NO_CALL, RESTART_BLOCK, Registers};
 use machine::sys::seccomp::NotificationReply;
@@ -17,6 +18,7 @@ use super::state::{
 };
 use super::trap::{Trap, resume};
 use super::unmapping::unmap_at_home;
+use super::uplink::ThreadCall;
 use super::{Guest, low_u32};
 use crate::protocol::{AccessOutcome, FileClass};
 use crate::syscall::futex::FUTEX_NR;
@@ -44,7 +46,7 @@ impl Reply<'_> {
 impl Guest {
     /// Handles home's reply to call `seq` of a thread.
     pub(super) fn on_reply(&mut self, tid: HomePid, seq: u64, reply: Reply<'_>) {
-        self.bodies.outbox.forwarded_bytes += reply.tail.len() as u64;
+        self.bodies.uplink.statistics.forwarded_bytes += reply.tail.len() as u64;
         if self.bodies.threads.get(&tid).is_none_or(|thread| thread.seq != seq) {
             return tracing::debug!(?tid, seq, "ignoring a reply with a stale sequence number");
         }
@@ -115,16 +117,17 @@ impl Guest {
                 self.forward(task, PendingCall { transferred, file: Some(file), ..call })
             }
             AfterPiece::Done(result) => {
-                self.on_call_completed(call.tid, call.nr, &call.args, result);
+                self.on_call_completed(call.as_thread_call(), result);
                 self.bodies.return_from_call(task, &call, result)
             }
         }
     }
 
     /// Applies the local effects of a call that home has completed: resource limits and CPU accounting.
-    fn on_call_completed(&mut self, tid: HomePid, nr: u32, args: &[u64; 6], result: i64) {
-        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::CallCompleted { nr, args, result });
-        self.cpu_accounts.adjust_forwarded_usage(&mut self.bodies, tid, nr, args, result);
+    fn on_call_completed(&mut self, call: ThreadCall<'_>, result: i64) {
+        self.bodies.uplink.on_completed(call, result);
+        self.handlers.observe(&mut self.bodies, call.tid, FamilyEvent::CallCompleted { call, result });
+        self.cpu_accounts.adjust_forwarded_usage(&mut self.bodies, call.tid, call.nr, call.args, result);
     }
 
     /// Writes the outputs of a forwarded call into the body's memory, and returns the result for the program.
@@ -176,7 +179,8 @@ impl Guest {
             AfterPiece::ContinueAt(moved) if is_handler_next && !is_regular_file => (moved.cast_signed(), 0),
             AfterPiece::ContinueAt(moved) => (ERESTARTNOINTR, moved),
         };
-        self.on_call_completed(tid, nr, &args, result);
+        let decoded = &Call::decode(nr, &args, |_, _| None);
+        self.on_call_completed(ThreadCall { tid, nr, args: &args, decoded }, result);
         let result = match result {
             // The remaining sleep time is kept in the shadow thread's restart block, which is usable only at home.
             RESTART_BLOCK if !self.freeze.is_going_home => ERESTARTNOHAND,

@@ -42,7 +42,7 @@ pub(super) fn send_if_changed(bodies: &mut Bodies, tid: HomePid) -> Result<(), C
     if let Ok(thread) = bodies.thread_mut(tid)
         && thread.robust_list_at_home.replace(head) != Some(head)
     {
-        bodies.outbox.send(tid, FromBody::RobustList(head));
+        bodies.uplink.send(tid, FromBody::RobustList(head));
     }
     Ok(())
 }

@@ -40,7 +40,7 @@ impl QueuedSignals {
         let last_number = thread.signals.last_signal_seq;
         tracing::debug!(?tid, number, last_number, "received a signal from home");
         thread.signals.last_signal_seq = last_number.max(number);
-        bodies.outbox.send(tid, FromBody::SignalAck(thread.signals.last_signal_seq));
+        bodies.uplink.send(tid, FromBody::SignalAck(thread.signals.last_signal_seq));
         if number <= last_number {
             return false;
         }

@@ -20,12 +20,12 @@ use super::clone::{CLONE_PARENT, CLONE_VFORK, CLONE_VM, decode_clone, is_thread}
 use super::come_home::come_home_for_trap;
 use super::handlers::FamilyEvent;
 use super::home_shared_calls::{self, clone_uses_home_shared};
-use super::outbox::Effect;
 use super::process::{BodyProcess, MemoryFiles};
 use super::replies::is_restart;
 use super::state::{NO_CHILD, NextState, PendingClone, StopWait, ThreadLost, ThreadState};
 use super::thread::Thread;
 use super::trap::{Trap, resume};
+use super::uplink::Effect;
 use super::{Guest, low_u32};
 use crate::protocol::{CallAttempt, FromBody};
 use crate::syscall::marshal::{Memory, Request};
@@ -146,9 +146,9 @@ impl Guest {
     /// Ends a thread or process that exists at home but not on this guest. The exit `message` is the only one on its
     /// stream.
     fn end_shadow_thread(&mut self, pid: HomePid, tid: HomePid, message: FromBody) {
-        self.bodies.outbox.push(Effect::OpenStream { pid, tid });
+        self.bodies.uplink.open_stream(pid, tid);
         self.send_lifecycle_message(tid, message, Bytes::new());
-        self.bodies.outbox.push(Effect::ThreadExited { tid });
+        self.bodies.uplink.close_stream(tid);
     }
 
     /// Handles the ptrace event of a successful local clone.
@@ -176,7 +176,7 @@ impl Guest {
         child.saved_clone_args = Some((rdi, rsi));
         self.bodies.threads.insert(clone.tid, child);
         self.bodies.home_tids.insert(outer_tid, clone.tid);
-        self.bodies.outbox.push(Effect::OpenStream { pid: child_pid, tid: clone.tid });
+        self.bodies.uplink.open_stream(child_pid, clone.tid);
         if self.clones.stopped_before_event.remove(&outer_tid) {
             let next = on_first_stop(&mut self.bodies, clone.tid, Running::attached(outer_tid).stopped());
             self.bodies.set_state(clone.tid, next);
@@ -218,7 +218,7 @@ impl Guest {
             is_exiting: false,
         };
         if own_memory {
-            self.bodies.outbox.push(Effect::WatchUffd { pid, uffd_events });
+            self.bodies.uplink.request(Effect::WatchUffd { pid, uffd_events });
         }
         self.bodies.processes.insert(pid, child);
         if self.clones.exited_before_reply.remove(&pid) {
@@ -236,7 +236,7 @@ fn request_pidfd(bodies: &mut Bodies, trap: Trap, clone: PendingClone) -> NextSt
 /// Makes the shadow thread execute a system call that a clone needs, and keeps the thread stopped until the reply.
 fn call_at_home(bodies: &mut Bodies, trap: Trap, request: Request, awaited: StopWait) -> NextState {
     let seq = bodies.next_seq(trap.tid)?;
-    bodies.outbox.send(trap.tid, FromBody::Call { seq, request, attempt: CallAttempt::First });
+    bodies.uplink.send(trap.tid, FromBody::Call { seq, request, attempt: CallAttempt::First });
     trap.wait_for(awaited)
 }
 

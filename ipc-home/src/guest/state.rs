@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::ops::Range;
 use std::time::Instant;
 
+use file_cache::Call;
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS, RESTART_BLOCK, Registers};
@@ -14,6 +15,7 @@ use migration::travel::image::{RemainingTimeout, TransferProgress};
 use super::remote_access::PendingAccess;
 use super::replies::is_restart;
 use super::stepping::VdsoStepping;
+use super::uplink::ThreadCall;
 use crate::protocol::FileClass;
 use crate::syscall::marshal::{ChunkedIo, OutputDestinations};
 use crate::syscall::transfers::{Transfer, TransferKind};
@@ -21,6 +23,7 @@ use crate::syscall::vocabulary::Route;
 
 /// The state of a body thread.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each call")]
 pub(super) enum ThreadState {
     /// Running its own code or a local call.
     Running(Running),
@@ -84,6 +87,8 @@ pub(super) struct PendingCall {
     pub(super) nr: u32,
     pub(super) args: [u64; 6],
     pub(super) class: Route,
+    /// What the call asks of files and does to descriptors.
+    pub(super) decoded: Call,
     pub(super) wait_state: CallWait,
     pub(super) started_at: Instant,
     /// The type of the call's file descriptor, known once home has replied to one piece of a large read or write.
@@ -101,6 +106,10 @@ pub(super) struct PendingCall {
 }
 
 impl PendingCall {
+    pub(super) fn as_thread_call(&self) -> ThreadCall<'_> {
+        ThreadCall { tid: self.tid, nr: self.nr, args: &self.args, decoded: &self.decoded }
+    }
+
     /// Returns false for a call that a migration has interrupted. Home may have executed that, and must get it again.
     pub(super) fn is_new(&self) -> bool {
         !self.is_restarted && !self.is_outcome_unknown && self.transferred == 0

@@ -6,18 +6,17 @@ use std::time::Instant;
 
 use machine::pid::HomePid;
 use machine::sys::{kernel, procmap};
-use migration::travel::pages::PAGE;
+use migration::travel::pages::{PAGE, PAGE_BYTES};
 use transport::wire;
 
 use super::Guest;
 use super::bodies::Bodies;
 use super::contents::MappedContents;
-use super::memory::lacks_page;
-use super::outbox::{Effect, MissingPage};
+use super::memory::{MissingPage, lacks_page};
 use super::process::BodyProcess;
 use super::state::{StopWait, ThreadState};
 use super::used_pages::UsedPages;
-use crate::store::{DESCRIBED_MAPPINGS_MAX, FamilyStore, FetchedContents, MappedContent};
+use crate::store::{ContentKey, DESCRIBED_MAPPINGS_MAX, FamilyStore, FetchedContents, MappedContent};
 
 /// A family's access to the page store.
 #[derive(Debug)]
@@ -35,6 +34,25 @@ impl Guest {
     pub fn use_store(&mut self, store: FamilyStore) {
         let (buffer, used) = (Vec::new(), UsedPages::default());
         self.stored_pages = Some(StoredPages { store, next_description: 0, buffer, used });
+    }
+
+    /// Keeps a chunk that home has read from the file with this key.
+    pub(super) fn store_chunk(&self, key: &ContentKey, offset: u64, content: &[u8]) {
+        let store = self.stored_pages.as_ref().map(|stored| &stored.store);
+        let Some(store) = store.filter(|store| store.suits_file(key) && offset.is_multiple_of(PAGE)) else {
+            return;
+        };
+        let stored = if offset.checked_add(content.len() as u64) == Some(key.version.bytes) {
+            // A mapping shows zeros after the end of the file.
+            let mut padded = content.to_vec();
+            padded.resize(content.len().next_multiple_of(PAGE_BYTES), 0);
+            store.write(key, offset, &padded)
+        } else {
+            store.write(key, offset, content)
+        };
+        if let Err(error) = stored {
+            tracing::debug!(%error, "cannot keep a chunk in the page store");
+        }
     }
 
     /// Closes the files of the page store that are due. It must follow each event, and be repeated at the returned time.
@@ -87,7 +105,7 @@ impl Guest {
     /// Serves the pages that were found missing while the last event was handled. By now the calls that need them are
     /// waiting, so they can be retried.
     pub(super) fn serve_missing_pages(&mut self) {
-        while let Some(missing) = self.bodies.outbox.missing_pages.pop_front() {
+        while let Some(missing) = self.bodies.missing_pages.pop_front() {
             if !self.install_from_store(&missing) {
                 self.fetch_from_home(missing);
             }
@@ -218,7 +236,7 @@ impl Guest {
         // With the description the store can probably supply the rest, when the thread faults again.
         let pages =
             if describe.is_some() { 1 } else { u32::try_from((block.end - block.start) / PAGE).unwrap_or(1) };
-        self.bodies.outbox.push(Effect::FetchPages { pid, start: block.start, pages, describe });
+        self.bodies.uplink.fetch_pages(pid, block.start, pages, describe);
     }
 }
 

@@ -41,8 +41,6 @@ pub(super) struct Thread {
     pub(super) saved_clone_args: Option<(u64, u64)>,
     /// The head of the robust list that was last sent to home.
     pub(super) robust_list_at_home: Option<RobustListHead>,
-    /// The guest has answered a `dup2` that home may not have executed yet.
-    pub(super) has_replaced_descriptor: bool,
 }
 
 /// The signal state of a thread that the guest's kernel does not hold.
@@ -94,7 +92,6 @@ impl Thread {
             interrupted_call: None,
             saved_clone_args: None,
             robust_list_at_home: None,
-            has_replaced_descriptor: false,
         }
     }
 

@@ -40,7 +40,7 @@ pub(super) fn on_munmap(bodies: &mut Bodies, trap: Trap) -> NextState {
         if let Some(cache) = mappings.linker_cache.take().filter(is_unmapped) {
             mappings.page_fetches.mark_outdated(cache.clone());
             mappings.remove_range(&cache);
-            bodies.outbox.send(tid, FromBody::UnmapLinkerCache(cache));
+            bodies.uplink.send(tid, FromBody::UnmapLinkerCache(cache));
             return trap.resume();
         }
         return run_local_mmap(trap.task, trap.registers.arguments());
@@ -120,7 +120,7 @@ pub(super) fn unmap_at_home(
 ) -> NextState {
     let Some(&Range { start, end }) = parts.last() else { return resume(task, 0) };
     let seq = bodies.next_seq(tid)?;
-    bodies.outbox.send(tid, FromBody::Unmap { seq, start, end });
+    bodies.uplink.send(tid, FromBody::Unmap { seq, start, end });
     Ok(ThreadState::Trapped(task, StopWait::Unmap(parts)))
 }
 

@@ -3,6 +3,7 @@
 pub mod at_home;
 pub mod commands;
 mod describe;
+pub mod descriptors;
 pub mod futex;
 pub mod home_only;
 pub mod local_memory;

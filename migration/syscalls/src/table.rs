@@ -30,13 +30,14 @@ pub fn calls() -> impl Iterator<Item = &'static SyscallSpec> {
 }
 
 /// Defines rows of the system call table as `number name class => reach, blocking, repeat, split rule, [arguments],
-/// resumes block;`. The four columns after `=>` are the fields of [`CallProperties`]. Calls that are not forwarded omit
-/// the part after `=>`, and calls without a restart block omit `resumes`.
+/// resumes block, fds use;`. The four columns after `=>` are the fields of [`CallProperties`]. Calls that are not forwarded omit
+/// the part after `=>`, and calls without a restart block omit `resumes`. Without `fds`, a call can affect any
+/// descriptor.
 macro_rules! rows {
     ($(
         $nr:literal $name:ident
         $class:expr $(=> $reach:expr, $wait:expr, $repeat:expr, $pieces:expr, [$($home_arg:expr),*])?
-        $(, [$($arg:expr),*])? $(, resumes $block:expr)?;
+        $(, [$($arg:expr),*])? $(, resumes $block:expr)? $(, fds $fds:ident)?;
     )*) => {
         pub(super) const ROWS: &[$crate::vocabulary::SyscallSpec] = {
             #[allow(unused_imports, reason = "not every part of the table uses every variant")]
@@ -58,6 +59,10 @@ macro_rules! rows {
                     columns.first().copied()
                 },
                 args: &[$($($home_arg,)*)? $($($arg,)*)?],
+                descriptors: {
+                    use $crate::descriptors::DescriptorUse;
+                    [$(DescriptorUse::$fds,)? DescriptorUse::Any][0]
+                },
                 restart_block: {
                     let block: &[RestartBlock] = &[$($block)?];
                     block.first().copied()

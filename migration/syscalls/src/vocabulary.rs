@@ -1,6 +1,7 @@
 //! The types used in the system call table: where a call runs, and what its arguments point to.
 
 use super::at_home::{CallProperties, Scope};
+use super::descriptors::DescriptorUse;
 use super::timeouts::RestartBlock;
 
 /// Where a system call runs while the program is away.
@@ -192,6 +193,8 @@ pub struct SyscallSpec {
     pub home_properties: Option<CallProperties>,
     /// The argument types, in order; empty if the call is not forwarded.
     pub args: &'static [Arg],
+    /// What the call does to descriptors.
+    pub descriptors: DescriptorUse,
     /// How to identify the call's restart block, if the kernel keeps one for the remaining timeout.
     pub restart_block: Option<RestartBlock>,
 }

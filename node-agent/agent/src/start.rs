@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use cluster::Participant;
 use cluster::membership::node_number;
 use cluster::swim::{MemberId, Swim};
-use futures::future::LocalBoxFuture;
+use futures::future::BoxFuture;
 use machine::clock::unix_ms;
 use machine::config::{NodeDirs, NodeFile, UdpPortRange, read_json, write_json};
 use machine::procfs;
@@ -91,7 +91,7 @@ pub struct AgentOptions {
 ///
 /// # Errors
 /// If the node is in no cluster, another agent already serves it, or a socket cannot be opened.
-pub fn serve(options: AgentOptions) -> LocalBoxFuture<'static, Result<(), AgentError>> {
+pub fn serve(options: AgentOptions) -> BoxFuture<'static, Result<(), AgentError>> {
     // An unboxed future would be compiled in the caller's crate, which is not optimised.
     Box::pin(serve_until_signalled(options))
 }

@@ -25,10 +25,10 @@ fn the_messages_of_earlier_versions_keep_their_meaning() {
     fn check<T: Message>(legacy: &[u8], current: &[u8]) -> bool {
         let message = T::decode_legacy(legacy).unwrap();
         assert_eq!(message.encode_legacy().unwrap(), legacy);
-        let encoded = extensible::encode(&message).unwrap();
-        assert_eq!(extensible::decode::<T>(&encoded).unwrap().encode_legacy().unwrap(), legacy);
+        let encoded = message.encode_current().unwrap();
+        assert_eq!(T::decode_current(&encoded).unwrap().encode_legacy().unwrap(), legacy);
         println!("{}", encoded.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
-        extensible::decode::<T>(current).is_ok_and(|stored| stored.encode_legacy().unwrap() == legacy)
+        T::decode_current(current).is_ok_and(|stored| stored.encode_legacy().unwrap() == legacy)
     }
     let golden = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden.txt")).unwrap();
     let is_changed = |line: &&str| {

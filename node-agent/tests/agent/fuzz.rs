@@ -29,7 +29,7 @@ use transport::text::Text;
 use transport::wire::{self, ITEMS_MAX, MESSAGE_BYTES_MAX, extensible};
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 
-use agent::members::Members;
+use agent::members::{Member, Members};
 use agent::mover::Refusal;
 use agent::view;
 use dev_cluster::daemon::protocol::{FromDaemon, ToDaemon};

@@ -162,12 +162,14 @@ impl Cache {
     }
 
     /// Asks home to extend the time for which a thread gets answers, if that is due, so that none of its calls must wait for it.
-    pub fn renew_contact(&mut self, tid: HomePid, now: Instant) {
-        let Some(number) = self.contacts.start_renewal(tid, now) else { return };
+    /// Returns whether it was due.
+    pub fn renew_contact(&mut self, tid: HomePid, now: Instant) -> bool {
+        let Some(number) = self.contacts.start_renewal(tid, now) else { return false };
         if number.is_multiple_of(RENEWALS_PER_OFFSET) {
             self.files.send_offsets(tid, &mut self.outputs);
         }
         self.outputs.push_back(Output::RenewContact(tid, number));
+        true
     }
 
     /// Records home's reply to an [`Output::RenewContact`].

@@ -13,21 +13,21 @@ mod process_vm;
 mod remap;
 mod signal_calls;
 mod startup;
-mod traffic;
 mod write_behind;
 
 pub(super) use clocks::answer_vdso_clock_call;
 pub use startup::StartupHints;
-pub(super) use traffic::DescriptorCounters;
 
 use bytes::Bytes;
-use machine::pid::HomePid;
+use machine::pid::{HomePid, LocalPid};
 use machine::remote_addr::RemoteAddr;
+use migration::process::limits::Limits;
 use transport::KeyHash;
 
 use super::bodies::Bodies;
 use super::replies::Reply;
 use super::state::PendingCall;
+use super::uplink::ThreadCall;
 use crate::protocol::{FromBody, ToBody};
 
 /// Defines [`Handlers`] with a field for each listed handler.
@@ -39,7 +39,7 @@ macro_rules! register {
             $($name: $handler,)*
             /// The handler for direct channels. It is always last, because it prepares the channels for each call that
             /// is then forwarded home.
-            direct: direct::DirectChannelHandler,
+            pub(super) direct: direct::DirectChannelHandler,
         }
 
         impl Handlers {
@@ -71,7 +71,6 @@ register! {
     proc_files: proc_files::ProcFilesHandler,
     write_behind: write_behind::WriteBehindHandler,
     files: files::FileCacheHandler,
-    traffic: traffic::TrafficObserver,
 }
 
 impl Handlers {
@@ -81,6 +80,18 @@ impl Handlers {
         ask: impl FnMut(&mut dyn Handler) -> Option<Verdict>,
     ) -> Option<Verdict> {
         self.all().find_map(ask)
+    }
+
+    pub(super) fn set_monotonic_lead(&mut self, lead_ns: i64) {
+        self.futex.monotonic_lead_ns = lead_ns;
+    }
+
+    pub(super) fn set_limits(&mut self, pid: HomePid, outer_pid: LocalPid, received: Option<Limits>) {
+        self.limits.set(pid, outer_pid, received);
+    }
+
+    pub(super) fn add_startup_hints(&mut self, bodies: &mut Bodies, pid: HomePid, hints: StartupHints) {
+        self.startup.add_hints(bodies, pid, hints);
     }
 
     /// Reports an event of thread `tid` to all handlers.
@@ -156,18 +167,16 @@ pub(super) enum Verdict {
 /// An event of a thread that handlers can observe.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FamilyEvent<'a> {
-    /// This message, with this tail, has arrived from home and has not been checked or handled yet.
-    MessageFromHome(&'a ToBody, &'a [u8]),
+    /// This message has arrived from home and has not been checked or handled yet.
+    MessageFromHome(&'a ToBody),
     /// The reply to the thread's current call is about to be handled.
     ReplyArrived,
     /// A new signal from home has been queued.
     SignalArrived,
     /// A forwarded call has completed, and its outputs are in the program's memory.
-    CallCompleted { nr: u32, args: &'a [u64; 6], result: i64 },
+    CallCompleted { call: ThreadCall<'a>, result: i64 },
     /// This message is about to be sent home. It creates, replaces or ends a thread or process, or is a remote access.
     LifecycleMessage(&'a FromBody),
-    /// The thread is about to ask home to map a file.
-    MappingFile,
     /// The thread has created a process with this PID.
     Forked { child: HomePid },
     /// The thread has exited and has been removed from [`Bodies`].

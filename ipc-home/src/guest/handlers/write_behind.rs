@@ -8,12 +8,12 @@ use machine::remote_addr::RemoteAddr;
 
 use super::{FamilyEvent, Handler, Verdict};
 use crate::guest::bodies::Bodies;
+use crate::guest::low_i32;
 use crate::guest::state::PendingCall;
-use crate::guest::{Guest, low_i32};
 use crate::protocol::ToBody;
 use crate::syscall::marshal::Memory;
 
-/// The logs themselves are in the outbox, which keeps them in order with all other messages.
+/// The writes themselves are in the deferred log, which keeps them in order with all other messages.
 #[derive(Debug, Default)]
 pub(super) struct WriteBehindHandler {
     buffer: Vec<u8>,
@@ -23,11 +23,11 @@ impl Handler for WriteBehindHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
         let fd = descriptor_of_new_write(call)?;
         let (tid, bytes, now) = (call.tid, usize::try_from(call.args[2]).ok()?, Instant::now());
-        bodies.outbox.writes.accepts(tid, fd, bytes, now).then_some(())?;
+        bodies.uplink.log.writes.accepts(tid, fd, bytes, now).then_some(())?;
         self.buffer.resize(bytes, 0);
         bodies.memory_of(tid)?.read(RemoteAddr::new(call.args[1]), &mut self.buffer).ok()?;
-        bodies.outbox.writes.append(tid, fd, &self.buffer, now);
-        bodies.outbox.count_cached_call(tid);
+        bodies.uplink.log.writes.append(tid, fd, &self.buffer, now);
+        bodies.uplink.count_cached_call(tid);
         Some(Verdict::Return(call.args[2].cast_signed()))
     }
 
@@ -37,23 +37,16 @@ impl Handler for WriteBehindHandler {
             && bodies.permissions.file_cache != Mode::Off
             && call.tid == call.pid
         {
-            bodies.outbox.writes.on_forwarded_write(call.tid, fd, Instant::now());
+            bodies.uplink.log.writes.on_forwarded_write(call.tid, fd, Instant::now());
         }
         None
     }
 
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
-        if let FamilyEvent::MessageFromHome(&ToBody::WriteConfirmed { number, is_granted }, _) = event {
+        if let FamilyEvent::MessageFromHome(&ToBody::WriteConfirmed { number, is_granted }) = event {
             let is_granted = is_granted && has_private_memory(bodies, tid);
-            bodies.outbox.writes.on_confirmed(tid, number, is_granted, Instant::now());
+            bodies.uplink.log.writes.on_confirmed(tid, number, is_granted, Instant::now());
         }
-    }
-}
-
-impl Guest {
-    /// Queues the batches of writes that are due. It must follow each event, and be repeated at the returned time.
-    pub fn flush_due_writes(&mut self, now: Instant) -> Option<Instant> {
-        self.bodies.outbox.writes.flush_due(now)
     }
 }
 

@@ -134,7 +134,7 @@ impl Guest {
         if let Err((reason, _)) = robust_list::send_if_changed(&mut self.bodies, tid) {
             return self.come_home_for_access(tid, task, pending, reason.to_owned());
         }
-        self.bodies.outbox.forwarded_calls += 1;
+        self.bodies.uplink.statistics.forwarded_calls += 1;
         let seq = self.bodies.next_seq(tid)?;
         self.send_lifecycle_message(tid, FromBody::RemoteAccess { seq, access }, Bytes::new());
         Ok(ThreadState::Trapped(task, StopWait::AccessResult(Box::new(pending))))
@@ -214,7 +214,7 @@ impl Guest {
             self.end_with_sigbus(tid, &reason);
             return Err(ThreadLost);
         }
-        self.bodies.outbox.request_come_home(reason);
+        self.bodies.uplink.request_come_home(reason);
         match pending.stepping {
             Some(stepping) => self.abandon_stepping(tid, task, stepping),
             None if self.freeze.is_active => self.hold_for_freeze(tid, task, INTERRUPT_STOP),

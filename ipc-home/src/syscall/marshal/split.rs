@@ -3,7 +3,6 @@
 //! A short count would be legal for most of these calls, but programs rely on complete transfers: on a blocking file,
 //! `write` returns early only after a signal or an error.
 
-use super::PAYLOAD_BYTES;
 use crate::protocol::FileClass;
 use crate::syscall::at_home::{IoChunking, call_properties};
 pub(super) use crate::syscall::transfers::MAX_RW_COUNT;

@@ -203,7 +203,7 @@ impl Family {
             return Ok(false);
         }
         let threads_state = ThreadsState {
-            is_frozen: guest.is_frozen() && guest.has_home_all_descriptor_changes(),
+            is_frozen: guest.is_frozen() && guest.has_home_all_effects(),
             is_freezing: guest.is_freezing(),
             is_in_unmovable_call: guest.must_delay_freeze(),
             // During an `execve` the process has neither its old body nor its new one.

@@ -14,7 +14,7 @@ rows! {
     107 geteuid          Home => OwnState, Never, Repeatable, Whole, [];
     108 getegid          Home => OwnState, Never, Repeatable, Whole, [];
     109 setpgid          Home => Anything, Never, Once, Whole, [Val, Val];
-    110 getppid          Home => OwnState, Never, Repeatable, Whole, [];
+    110 getppid          Home => OwnState, Never, Repeatable, Whole, [], fds Unchanged;
     111 getpgrp          Home => OwnState, Never, Repeatable, Whole, [];
     112 setsid           Home => Anything, Never, Once, Whole, [];
     113 setreuid         Home => Anything, Never, Once, Whole, [Val, Val];
@@ -35,7 +35,7 @@ rows! {
     126 capset           Home => Anything, Never, Once, Whole, [InOut(Bytes(8)), In(Bytes(24))];
     127 rt_sigpending    Home => OwnState, Never, Repeatable, Whole, [Out(Bytes(8)), Val];
     128 rt_sigtimedwait  Home => OwnState, Fails(Partial), Once, Whole,
-            [In(Bytes(8)), Out(Bytes(128)), In(Bytes(16)), Val];
+            [In(Bytes(8)), Out(Bytes(128)), In(Bytes(16)), Val], fds Unchanged;
     129 rt_sigqueueinfo  Home => Signal(0), Never, Once, Whole, [Val, Val, In(Bytes(128))];
     130 rt_sigsuspend    Special(SigSuspend) => OwnState, Fails(Untested), Repeatable, Whole, [SignalMask, Val];
     131 sigaltstack      Local;
@@ -44,8 +44,8 @@ rows! {
     134 uselib           ComesHome(ENOSYS);
     135 personality      Home => Anything, Never, Once, Whole, [Val];
     136 ustat            Home => Anything, Never, Repeatable, Whole, [Val, Out(Bytes(32))];
-    137 statfs           Home => Inspect(Follow), Never, Repeatable, Whole, [Path, Out(Bytes(120))];
-    138 fstatfs          Home => OwnState, Never, Repeatable, Whole, [Fd, Out(Bytes(120))];
+    137 statfs           Home => Inspect(Follow), Never, Repeatable, Whole, [Path, Out(Bytes(120))], fds Unchanged;
+    138 fstatfs          Home => OwnState, Never, Repeatable, Whole, [Fd, Out(Bytes(120))], fds Unchanged;
     139 sysfs            ComesHome(ENOSYS);
     140 getpriority      Home => OwnState, Never, Repeatable, Whole, [Val, Val];
     141 setpriority      Home => Anything, Never, Once, Whole, [Val, Val, Val];

@@ -6,7 +6,8 @@ use super::rows;
 rows! {
     300 fanotify_init    Home => Anything, Never, Once, Whole, [Val, Val];
     301 fanotify_mark    Home => Anything, Never, Once, Whole, [Fd, Val, Val, Fd, Path];
-    302 prlimit64        Home => Process(0), Never, Once, Whole, [Val, Val, In(Bytes(16)), Out(Bytes(16))];
+    302 prlimit64        Home => Process(0), Never, Once, Whole, [Val, Val, In(Bytes(16)), Out(Bytes(16))],
+            fds Unchanged;
     303 name_to_handle_at Home => Anything, Never, Once, Whole,
             [Fd, Path, InOutEvenOnError(FileHandle), InOutEvenOnError(MountId(4)), Val];
     304 open_by_handle_at Home => Anything, Never, Once, Whole, [Fd, In(FileHandle), Val];
@@ -39,7 +40,8 @@ rows! {
     329 pkey_mprotect    ComesHome(ENOSYS);
     330 pkey_alloc       Refuse(ENOSPC);
     331 pkey_free        ComesHome(ENOSYS);
-    332 statx            Home => Inspect(ByFlag(2)), Never, Repeatable, Whole, [Fd, Path, Val, Val, Out(Bytes(256))];
+    332 statx            Home => Inspect(ByFlag(2)), Never, Repeatable, Whole, [Fd, Path, Val, Val, Out(Bytes(256))],
+            fds Unchanged;
     333 io_pgetevents    ComesHome(ENOSYS);
     334 rseq             Local;
     335 uretprobe        Refuse(ENOSYS);
@@ -56,7 +58,7 @@ rows! {
     433 fspick           Home => Anything, Never, Once, Whole, [Fd, Path, Val];
     434 pidfd_open       Home => Anything, Never, Once, Whole, [Val, Val];
     435 clone3           Special(Clone(InCloneArgs));
-    436 close_range      Home => OwnState, Never, Once, Whole, [Val, Val, Val];
+    436 close_range      Home => OwnState, Never, Once, Whole, [Val, Val, Val], fds ClosesRange;
     437 openat2          Home => Anything, Never, Once, Whole, [Fd, Path, In(Arg(3)), Val];
     438 pidfd_getfd      Home => Anything, Never, Once, Whole, [Fd, Val, Val];
     439 faccessat2       Home => Inspect(ByFlag(3)), Never, Repeatable, Whole, [Fd, Path, Val, Val];

@@ -53,6 +53,7 @@ mod tests {
             nr: libc::SYS_read.try_into().unwrap(),
             args: [3, 0, 0, 0, 0, 0],
             class: crate::syscall::vocabulary::Route::Home,
+            decoded: file_cache::Call::default(),
             wait_state: CallWait::RunAtHomeThenLocally,
             started_at: start + Duration::from_millis(ms),
             file: None,

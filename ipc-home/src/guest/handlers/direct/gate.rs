@@ -9,7 +9,7 @@ use crate::channels::PendingPing;
 use crate::channels::protocol::ChannelId;
 use crate::guest::bodies::Bodies;
 use crate::guest::clone::is_thread;
-use crate::guest::outbox::{Hold, Outbox};
+use crate::guest::uplink::Uplink;
 use crate::protocol::FromBody;
 
 /// What must happen before the messages of a thread, which are held back, may be sent home.
@@ -63,7 +63,7 @@ impl DirectChannelHandler {
         let barrier = if is_visible_to_others { self.channels.write_barrier(None) } else { Vec::new() };
         if !channels.is_empty() || !self.channels.are_pings_acked(&barrier) {
             let hold = self.message_holds.entry(tid).or_default();
-            bodies.outbox.hold_messages(tid, Hold::DirectChannels);
+            bodies.uplink.hold_for_channels(tid);
             hold.awaited_fallbacks.extend(channels);
             hold.delivery_pings.extend(barrier);
         }
@@ -71,14 +71,14 @@ impl DirectChannelHandler {
 
     /// Releases the held-back messages to home of each thread whose direct channels have fallen back and whose written
     /// bytes are confirmed as delivered.
-    pub(super) fn release_ready_holds(&mut self, outbox: &mut Outbox) {
+    pub(in crate::guest) fn release_ready_holds(&mut self, uplink: &mut Uplink) {
         let channels = &self.channels;
         let is_due = |_: &HomePid, hold: &mut MessageHoldConditions| {
             hold.awaited_fallbacks.iter().all(|id| channels.get(*id).is_none())
                 && channels.are_pings_acked(&hold.delivery_pings)
         };
         for (tid, _) in self.message_holds.extract_if(.., is_due) {
-            outbox.release_messages(tid, Hold::DirectChannels);
+            uplink.release_for_channels(tid);
         }
     }
 }

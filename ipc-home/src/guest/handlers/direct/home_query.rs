@@ -159,7 +159,7 @@ impl DirectChannelHandler {
         if let (Some(_), Some(thread)) = (progress.home_poll.take(), bodies.threads.get_mut(&tid)) {
             let seq = thread.seq;
             thread.seq += 1;
-            bodies.outbox.send(tid, FromBody::InterruptCall { seq });
+            bodies.uplink.send(tid, FromBody::InterruptCall { seq });
         }
     }
 

@@ -25,20 +25,19 @@ use self::usage::ChannelUse;
 use super::{FamilyEvent, Handler, Verdict};
 use crate::channels::protocol::ChannelId;
 use crate::channels::{Channels, PendingPing};
-use crate::guest::Guest;
 use crate::guest::bodies::Bodies;
 use crate::guest::memory::BodyMemory;
-use crate::guest::outbox::Effect;
 use crate::guest::replies::Reply;
 use crate::guest::state::{CallWait, HandlerCallState, PendingCall, ThreadState};
 use crate::guest::thread::Thread;
+use crate::guest::uplink::{Barrier, Effect};
 use crate::protocol::ToBody;
 use crate::syscall::timeouts::timeout_ms;
 
 /// The direct channels of one family, and the calls that wait for them.
 #[derive(Debug)]
 pub(in crate::guest) struct DirectChannelHandler {
-    channels: Channels,
+    pub(in crate::guest) channels: Channels,
     call_counter: demand::FdCallCounter,
     /// Threads that wait for a channel, each with an optional time at which to retry regardless.
     waiting_threads: BTreeMap<HomePid, Option<Instant>>,
@@ -50,7 +49,7 @@ pub(in crate::guest) struct DirectChannelHandler {
     poll_caches: HashMap<HomePid, PollCache>,
     last_tick: Instant,
     /// Seccomp listener of the thread whose call was last completed on a channel.
-    last_listener: Option<Rc<OwnedFd>>,
+    pub(in crate::guest) last_listener: Option<Rc<OwnedFd>>,
 }
 
 /// The progress of a system call that waits on the guest for a direct channel.
@@ -99,17 +98,39 @@ impl DirectChannelHandler {
         }
     }
 
+    pub(in crate::guest) fn is_idle(&self) -> bool {
+        self.channels.is_idle() && self.is_ready_to_migrate()
+    }
+
+    /// Advances the timers of the channels, and returns whether the timeout of a waiting call has expired.
+    pub(in crate::guest) fn advance_timers(&mut self, now: Instant) -> bool {
+        if now >= self.last_tick + TICK_INTERVAL {
+            self.last_tick = now;
+            self.channels.tick(now);
+        }
+        self.waiting_threads.values().flatten().any(|due| *due <= now)
+    }
+
+    pub(in crate::guest) fn next_timer(&self) -> Instant {
+        self.waiting_threads
+            .values()
+            .flatten()
+            .fold(self.last_tick + TICK_INTERVAL, |next, due| next.min(*due))
+    }
+
+    /// Returns the threads whose calls wait for a channel. The caller must dispatch these again.
+    pub(in crate::guest) fn take_waiting_threads(&mut self, bodies: &Bodies) -> Vec<HomePid> {
+        let waiting = std::mem::take(&mut self.waiting_threads).into_keys();
+        waiting.filter(|tid| waits_for_channel(bodies, *tid)).collect()
+    }
+
     /// Tries once to serve a call on the direct channels.
     fn try_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall, progress: &mut Progress) -> Outcome {
         if progress.is_epoll_wait_at_home() {
             return Outcome::AwaitsWarden;
         }
-        // Bytes on a channel and writes to files must not overtake each other.
-        if !self.channels.is_empty() {
-            bodies.outbox.writes.end_grants(call.tid);
-            if !bodies.outbox.writes.is_confirmed(call.tid) {
-                return Outcome::AwaitsWarden;
-            }
+        if !self.channels.is_empty() && !bodies.uplink.barrier(Barrier::Channel(call.pid)) {
+            return Outcome::AwaitsWarden;
         }
         let Some(process) = bodies.processes.get(&call.pid) else { return Outcome::AwaitsWarden };
         let (view, channels) = (BodyMemory::new(process), &mut self.channels);
@@ -157,7 +178,7 @@ impl Handler for DirectChannelHandler {
             Outcome::AwaitsWarden => None,
             Outcome::MissingPage(page) => return Some(Verdict::FetchPage(page)),
             Outcome::Done(result) => {
-                bodies.descriptor_counters.record_call(pid, call.nr, &call.args, result);
+                bodies.uplink.descriptors.count_call(call.as_thread_call(), result);
                 self.last_listener = bodies.processes.get(&pid).map(|process| Rc::clone(&process.listener));
                 return Some(Verdict::Return(result));
             }
@@ -169,7 +190,7 @@ impl Handler for DirectChannelHandler {
                         RemainingTimeout::Nanos(u64::try_from(left_ns).unwrap_or(u64::MAX));
                 }
                 if let Some(descriptor) = self.call_counter.count_call(call) {
-                    bodies.outbox.push(Effect::RequestChannel(descriptor));
+                    bodies.uplink.request(Effect::RequestChannel(descriptor));
                 }
                 self.hold_until_fallback(bodies, tid, channels, usage::is_externally_visible(call.nr));
                 call.is_restarted = progress.has_slept;
@@ -192,20 +213,16 @@ impl Handler for DirectChannelHandler {
 
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         match event {
-            FamilyEvent::MessageFromHome(ToBody::FallBack(channel), _) => self.channels.fall_back(*channel),
-            FamilyEvent::MessageFromHome(ToBody::Reopened(channel), _)
-                if let Some(pid) = bodies.pid_of(tid) =>
-            {
+            FamilyEvent::MessageFromHome(ToBody::FallBack(channel)) => self.channels.fall_back(*channel),
+            FamilyEvent::MessageFromHome(ToBody::Reopened(channel)) if let Some(pid) = bodies.pid_of(tid) => {
                 self.hold_process_messages(bodies, pid, *channel);
             }
-            FamilyEvent::MessageFromHome(ToBody::ComeHome { .. }, _) => {
-                _ = self.interrupted_tids.remove(&tid)
-            }
+            FamilyEvent::MessageFromHome(ToBody::ComeHome { .. }) => _ = self.interrupted_tids.remove(&tid),
             // The reply to a query counts only if it reports events.
             FamilyEvent::ReplyArrived if waits_for_channel(bodies, tid) => {}
             FamilyEvent::ReplyArrived
             | FamilyEvent::SignalArrived
-            | FamilyEvent::MessageFromHome(ToBody::WriteConfirmed { .. }, _) => {
+            | FamilyEvent::MessageFromHome(ToBody::WriteConfirmed { .. }) => {
                 self.channels.count_home_message()
             }
             FamilyEvent::LifecycleMessage(message) => self.hold_if_fds_change(bodies, tid, message),
@@ -218,44 +235,6 @@ impl Handler for DirectChannelHandler {
     /// family.
     fn is_ready_to_migrate(&self) -> bool {
         self.channels.is_empty() && self.message_holds.is_empty() && self.waiting_threads.is_empty()
-    }
-}
-
-impl Guest {
-    /// Returns the family's direct channels. Call [`Guest::poll_channels`] after changing them.
-    pub fn channels(&mut self) -> &mut Channels {
-        &mut self.handlers.direct.channels
-    }
-
-    /// Takes the seccomp listener of the thread whose call a channel has just completed. That thread's next call will
-    /// arrive there.
-    pub fn take_seccomp_listener(&mut self) -> Option<Rc<OwnedFd>> {
-        self.handlers.direct.last_listener.take()
-    }
-
-    /// Retries everything that is waiting for a channel. Returns when to call again if nothing else happens.
-    pub fn poll_channels(&mut self, now: Instant) -> Option<Instant> {
-        let direct = &mut self.handlers.direct;
-        self.bodies.has_direct_channels = !direct.channels.is_empty();
-        if direct.channels.is_idle() && direct.is_ready_to_migrate() {
-            return None;
-        }
-        if now >= direct.last_tick + TICK_INTERVAL {
-            direct.last_tick = now;
-            direct.channels.tick(now);
-        }
-        let mut is_due = direct.waiting_threads.values().flatten().any(|due| *due <= now);
-        while self.handlers.direct.channels.take_readiness_change() | std::mem::take(&mut is_due) {
-            for tid in std::mem::take(&mut self.handlers.direct.waiting_threads).into_keys() {
-                if waits_for_channel(&self.bodies, tid) {
-                    self.redispatch_held_call(tid);
-                }
-            }
-            self.handlers.direct.interrupt_home_calls(&mut self.bodies, self.freeze.is_active);
-            self.handlers.direct.release_ready_holds(&mut self.bodies.outbox);
-        }
-        let direct = &self.handlers.direct;
-        direct.waiting_threads.values().flatten().copied().chain([direct.last_tick + TICK_INTERVAL]).min()
     }
 }
 

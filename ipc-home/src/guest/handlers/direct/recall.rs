@@ -19,7 +19,7 @@ use crate::protocol::FromBody;
 impl DirectChannelHandler {
     /// Asks home to interrupt the calls that use a channel that is about to open, so that they continue on the guest.
     /// If such a call cannot, the channel falls back instead.
-    pub(super) fn interrupt_home_calls(&mut self, bodies: &mut Bodies, is_freezing: bool) {
+    pub(in crate::guest) fn interrupt_home_calls(&mut self, bodies: &mut Bodies, is_freezing: bool) {
         self.interrupted_tids.retain(|tid| bodies.threads.contains_key(tid));
         let recalling = self.channels.iter().filter(|(_, channel)| channel.phase == Phase::InterruptingCalls);
         let recalling: Vec<ChannelId> = recalling.map(|(id, _)| id).collect();
@@ -37,7 +37,7 @@ impl DirectChannelHandler {
                 if !can_continue_locally {
                     self.channels.fall_back(id);
                 } else if self.interrupted_tids.insert(tid) {
-                    bodies.outbox.send(tid, FromBody::InterruptCall { seq });
+                    bodies.uplink.send(tid, FromBody::InterruptCall { seq });
                 }
             }
         }
@@ -53,8 +53,9 @@ impl DirectChannelHandler {
             |nr, args| ChannelUse::classify(channels, thread.pid, (nr, args), &BodyMemory::new(process));
         let copies_or_closes =
             matches!(thread.state, ThreadState::Trapped(_, StopWait::Clone(_) | StopWait::ExecReply));
+        let has_replaced = bodies.uplink.descriptors.has_replaced_descriptor(thread.pid);
         match &thread.state {
-            _ if copies_or_closes || thread.has_replaced_descriptor || process.is_exiting || is_freezing => {
+            _ if copies_or_closes || has_replaced || process.is_exiting || is_freezing => {
                 Some(ChannelUse::NeedsFallback(channels_of(channels, thread.pid, |_| true)))
             }
             // Only home knows the progress of these calls.

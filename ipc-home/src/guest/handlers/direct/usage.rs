@@ -10,6 +10,7 @@ use crate::channels::protocol::{ChannelId, ProcessFd};
 use crate::guest::arguments::read_words;
 use crate::guest::{low_i32, low_u32};
 use crate::syscall::at_home::{Scope, call_properties, has_side_effects};
+use crate::syscall::descriptors::DescriptorEffect;
 use crate::syscall::marshal::Memory;
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
@@ -71,6 +72,7 @@ fn conflicting_channels(
     let reach = call_properties(nr).map(|call| call.scope);
     let signals_another =
         matches!(reach, Some(Scope::Signal(target_arg)) if low_u32(args[target_arg]) != pid.get());
+    let effect = DescriptorEffect::of_call(nr, args);
     let keeps_channel = matches!(second, libc::F_GETFD | libc::F_SETFD | libc::F_GETFL | libc::F_GETPIPE_SZ);
     match i64::from(nr) {
         // Bytes that are written after a signal must not arrive before it.
@@ -88,8 +90,12 @@ fn conflicting_channels(
         libc::SYS_fcntl if keeps_channel => Vec::new(),
         libc::SYS_ioctl if args[1] == libc::TCGETS => Vec::new(),
         libc::SYS_epoll_ctl => channels_of(channels, pid, |fd| fd == third),
-        libc::SYS_dup2 | libc::SYS_dup3 => channels_of(channels, pid, |fd| fd == first || fd == second),
-        libc::SYS_close_range => channels_of(channels, pid, |fd| fd >= first),
+        _ if let DescriptorEffect::Replaces(old, new) = effect => {
+            channels_of(channels, pid, |fd| fd == old || fd == new)
+        }
+        _ if let DescriptorEffect::ClosesRange(first, _) = effect => {
+            channels_of(channels, pid, |fd| fd >= first)
+        }
         libc::SYS_select | libc::SYS_pselect6 => channels_of(channels, pid, |fd| fd < first),
         libc::SYS_sendmsg if has_control() => channels_of(channels, pid, |_| true),
         libc::SYS_poll | libc::SYS_ppoll | libc::SYS_sendmmsg => channels_of(channels, pid, |_| true),

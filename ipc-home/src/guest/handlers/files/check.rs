@@ -53,9 +53,9 @@ impl Checker {
     }
 
     /// Handles the end of a forwarded call. Returns whether the cache had answered it like home.
-    pub(super) fn compare(&mut self, bodies: &Bodies, tid: HomePid, result: i64, cache: &mut Cache) -> bool {
+    pub(super) fn compare(&mut self, bodies: &mut Bodies, tid: HomePid, result: i64) -> bool {
         if let Some((Expectation { call, answer, withdrawal }, result)) = self.differences.remove(&tid)
-            && withdrawal == cache.settled_withdrawal()
+            && withdrawal == bodies.uplink.descriptors.cache.settled_withdrawal()
             && let Some(process) = bodies.process_of(tid)
         {
             tracing::error!(?tid, ?call, cached = answer.result, result, "the file cache differs from home");
@@ -71,6 +71,7 @@ impl Checker {
             || bodies
                 .memory_of(tid)
                 .is_some_and(|memory| memory.read(RemoteAddr::new(*address), &mut written).is_ok());
+        let cache = &mut bodies.uplink.descriptors.cache;
         if is_read && result == expected.answer.result && written == *output {
             cache.on_answered_by_both(tid, &expected.call, &expected.answer);
             return true;

@@ -8,8 +8,8 @@ use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR};
 use super::{Handler, Verdict};
 use crate::guest::bodies::Bodies;
 use crate::guest::replies::Reply;
+use crate::guest::robust_list;
 use crate::guest::state::PendingCall;
-use crate::guest::{Guest, robust_list};
 use crate::syscall::futex::FutexOperation;
 use crate::syscall::marshal::convert_to_time_left;
 use crate::syscall::timeouts;
@@ -18,7 +18,7 @@ use crate::syscall::timeouts;
 #[derive(Debug, Default)]
 pub(in crate::guest) struct FutexHandler {
     /// How far the family's `CLOCK_MONOTONIC` is ahead of the warden's, in nanoseconds.
-    monotonic_lead_ns: i64,
+    pub(super) monotonic_lead_ns: i64,
 }
 
 impl Handler for FutexHandler {
@@ -34,13 +34,6 @@ impl Handler for FutexHandler {
         FutexOperation::decode(call.nr, &call.args)?;
         let was_skipped = reply.result == ERESTARTNOINTR && !call.is_outcome_unknown;
         (was_skipped && call.is_restarted).then_some(Verdict::Return(call.restart_code))
-    }
-}
-
-impl Guest {
-    /// Records how far the family's `CLOCK_MONOTONIC` is ahead of the warden's, in nanoseconds.
-    pub fn set_monotonic_lead(&mut self, lead_ns: i64) {
-        self.handlers.futex.monotonic_lead_ns = lead_ns;
     }
 }
 

@@ -6,7 +6,6 @@ use machine::pid::{HomePid, LocalPid};
 use migration::process::limits::Limits;
 
 use super::{FamilyEvent, Handler, Verdict};
-use crate::guest::Guest;
 use crate::guest::arguments::read_words;
 use crate::guest::bodies::Bodies;
 use crate::guest::state::PendingCall;
@@ -36,7 +35,9 @@ impl Handler for MemoryLimits {
 
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         match event {
-            FamilyEvent::CallCompleted { nr, args, result: 0 } => self.mirror_rlimit(bodies, tid, nr, args),
+            FamilyEvent::CallCompleted { call, result: 0 } => {
+                self.mirror_rlimit(bodies, tid, call.nr, call.args)
+            }
             FamilyEvent::Forked { child } => {
                 let inherited = bodies.pid_of(tid).and_then(|parent| self.by_pid.get(&parent).copied());
                 self.by_pid.extend(inherited.map(|limits| (child, limits)));
@@ -82,11 +83,10 @@ impl MemoryLimits {
     }
 }
 
-impl Guest {
-    /// Applies the limits received from home to a process that is about to become a body. After an exec the previous
-    /// program's limits are kept.
-    pub fn set_limits(&mut self, pid: HomePid, outer_pid: LocalPid, received: Option<Limits>) {
-        self.handlers.limits.by_pid.extend(received.map(|limits| (pid, limits)));
-        self.handlers.limits.impose_limits(pid, outer_pid);
+impl MemoryLimits {
+    /// See [`Guest::set_limits`](crate::guest::Guest::set_limits).
+    pub(super) fn set(&mut self, pid: HomePid, outer_pid: LocalPid, received: Option<Limits>) {
+        self.by_pid.extend(received.map(|limits| (pid, limits)));
+        self.impose_limits(pid, outer_pid);
     }
 }

@@ -67,7 +67,7 @@ fn prepare_proc_file(bodies: &mut Bodies, call: &PendingCall, image: &[u8]) -> O
     if text.len() > MAPS_TEXT_BYTES_MAX {
         return Some("reading a /proc list of its mappings that is too long to send");
     }
-    bodies.outbox.send_with_tail(call.tid, FromBody::ProcMaps(pid), text.into());
+    bodies.uplink.send_with_tail(call.tid, FromBody::ProcMaps(pid), text.into());
     None
 }
 

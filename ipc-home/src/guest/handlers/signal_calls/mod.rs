@@ -102,7 +102,7 @@ fn send_action_home(bodies: &mut Bodies, tid: HomePid, args: &[u64; 6]) -> Optio
     let mut raw = [0; 32];
     BodyMemory::new(process).read(RemoteAddr::new(args[1]), &mut raw).ok()?;
     let action = SignalAction::from_bytes(&raw);
-    bodies.outbox.send(tid, FromBody::SignalAction(low_i32(args[0]), action));
+    bodies.uplink.send(tid, FromBody::SignalAction(low_i32(args[0]), action));
     if action.is_ignored() {
         on_signal_discarded(bodies, tid, low_i32(args[0]));
     }

@@ -11,7 +11,6 @@ use rustix::process::Resource;
 use serde::{Deserialize, Serialize};
 
 use super::{FamilyEvent, Handler, Verdict};
-use crate::guest::Guest;
 use crate::guest::bodies::Bodies;
 use crate::guest::state::PendingCall;
 
@@ -57,11 +56,10 @@ impl Handler for StartupHandler {
     }
 }
 
-impl Guest {
-    /// Records the hints for a new program whose body has not run yet.
-    pub fn add_startup_hints(&mut self, pid: HomePid, hints: StartupHints) {
-        let Some(process) = self.bodies.processes.get_mut(&pid) else { return };
+impl StartupHandler {
+    pub(super) fn add_hints(&mut self, bodies: &mut Bodies, pid: HomePid, hints: StartupHints) {
+        let Some(process) = bodies.processes.get_mut(&pid) else { return };
         process.home_mappings.linker_cache = hints.linker_cache;
-        self.handlers.startup.0.extend(hints.stack_limit.map(|limit| (pid, limit)));
+        self.0.extend(hints.stack_limit.map(|limit| (pid, limit)));
     }
 }

@@ -1,14 +1,14 @@
-//! Sends changes of descriptors home, and tracks which of them home has received.
+//! Tracks which changes of descriptors home has received.
 //!
 //! All changes of a process travel on its leader's stream, which keeps them in order. The messages of its other threads
 //! are held back until home has confirmed them. Home confirms at once, even while the leader is blocked in a call.
 
 use std::collections::HashMap;
 
+use bytes::Bytes;
 use machine::pid::HomePid;
 
-use crate::guest::bodies::Bodies;
-use crate::guest::outbox::{Hold, Outbox};
+use super::outbox::{Effect, Hold, Outbox};
 use crate::protocol::FromBody;
 
 /// The processes whose changes home may not have received yet.
@@ -27,31 +27,29 @@ impl SentChanges {
         self.0.is_empty()
     }
 
-    pub(super) fn send(&mut self, bodies: &mut Bodies, pid: HomePid, change: FromBody) {
-        bodies.outbox.send(pid, change);
+    /// Records a change that has just been queued.
+    pub(super) fn on_sent(&mut self, outbox: &mut Outbox, pid: HomePid, has_other_threads: bool) {
         let unconfirmed = self.0.entry(pid).or_default();
         // Neither a confirmation that is under way covers this change, nor the reply to a call that the leader has sent
         // before another thread made it.
-        if unconfirmed.requests > 0 || bodies.thread_count(pid) > 1 {
-            unconfirmed.request(&mut bodies.outbox, pid);
+        if unconfirmed.requests > 0 || has_other_threads {
+            unconfirmed.request(outbox, pid);
         }
     }
 
-    /// Keeps a thread's next messages from overtaking the changes of its process.
-    pub(super) fn hold_if_needed(&mut self, bodies: &mut Bodies, tid: HomePid) {
-        let Some(pid) = bodies.pid_of(tid).filter(|pid| *pid != tid) else { return };
+    /// Keeps the next messages of a thread that is not the leader from overtaking the changes of its process.
+    pub(super) fn hold_until_confirmed(&mut self, outbox: &mut Outbox, pid: HomePid, tid: HomePid) {
         let Some(unconfirmed) = self.0.get_mut(&pid) else { return };
         if unconfirmed.requests == 0 {
-            unconfirmed.request(&mut bodies.outbox, pid);
+            unconfirmed.request(outbox, pid);
         }
         if !unconfirmed.held_threads.contains(&tid) {
             unconfirmed.held_threads.push(tid);
-            bodies.outbox.hold_messages(tid, Hold::DescriptorChanges);
+            outbox.hold_messages(tid, Hold::OtherStream);
         }
     }
 
-    /// Asks home to confirm all changes.
-    pub(super) fn request_confirmations(&mut self, outbox: &mut Outbox) {
+    pub(super) fn request_all_confirmations(&mut self, outbox: &mut Outbox) {
         let unrequested = self.0.iter_mut().filter(|(_, unconfirmed)| unconfirmed.requests == 0);
         unrequested.for_each(|(pid, unconfirmed)| unconfirmed.request(outbox, *pid));
     }
@@ -69,16 +67,17 @@ impl SentChanges {
         })
     }
 
-    /// Forgets the changes of a process, because home has them or the process has exited.
-    pub(super) fn remove(&mut self, outbox: &mut Outbox, pid: HomePid) {
-        let held = self.0.remove(&pid).into_iter().flat_map(|unconfirmed| unconfirmed.held_threads);
-        held.for_each(|tid| outbox.release_messages(tid, Hold::DescriptorChanges));
+    /// Forgets the changes of a process, because home has them or the process has exited. Returns whether it had any.
+    pub(super) fn remove(&mut self, outbox: &mut Outbox, pid: HomePid) -> bool {
+        let Some(unconfirmed) = self.0.remove(&pid) else { return false };
+        unconfirmed.held_threads.into_iter().for_each(|tid| outbox.release_messages(tid, Hold::OtherStream));
+        true
     }
 }
 
 impl Unconfirmed {
     fn request(&mut self, outbox: &mut Outbox, pid: HomePid) {
         self.requests += 1;
-        outbox.send(pid, FromBody::ConfirmChanges);
+        outbox.push(Effect::Send { tid: pid, message: FromBody::ConfirmChanges, tail: Bytes::new() });
     }
 }

@@ -6,42 +6,32 @@ use std::ops::RangeInclusive;
 
 use machine::pid::HomePid;
 
-use super::{FamilyEvent, Handler};
 use crate::channels::protocol::ProcessFd;
-use crate::guest::bodies::Bodies;
-use crate::guest::{Guest, low_i32, low_u32};
-use crate::protocol::FromBody;
-use crate::traffic::{Counter, FamilyTraffic, Reading};
-
-/// Feeds the forwarded calls to the family's [`DescriptorCounters`]. It serves no call itself.
-#[derive(Debug, Default)]
-pub(super) struct TrafficObserver;
-
-impl Handler for TrafficObserver {
-    fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
-        match event {
-            FamilyEvent::CallCompleted { nr, args, result } if let Some(pid) = bodies.pid_of(tid) => {
-                bodies.descriptor_counters.record_call(pid, nr, args, result);
-            }
-            FamilyEvent::LifecycleMessage(FromBody::Exec { .. }) if let Some(pid) = bodies.pid_of(tid) => {
-                bodies.descriptor_counters.forget(pid, 0..=i32::MAX);
-            }
-            FamilyEvent::Forked { .. } => {
-                let (counters, processes) = (&mut bodies.descriptor_counters.0, &bodies.processes);
-                counters.retain(|descriptor, _| processes.contains_key(&HomePid::new(descriptor.pid)));
-            }
-            _ => {}
-        }
-    }
-}
+use crate::guest::low_i32;
+use crate::syscall::descriptors::DescriptorEffect;
+use crate::traffic::{Counter, Reading};
 
 /// A counter for each descriptor that was read or written since it was opened, or since the family arrived.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct DescriptorCounters(BTreeMap<ProcessFd, Counter>);
+pub(super) struct DescriptorCounters(BTreeMap<ProcessFd, Counter>);
 
 impl DescriptorCounters {
     /// Records a completed system call.
-    pub(super) fn record_call(&mut self, pid: HomePid, nr: u32, args: &[u64; 6], result: i64) {
+    pub(super) fn record_call(
+        &mut self,
+        pid: HomePid,
+        (nr, args): (u32, &[u64; 6]),
+        effect: DescriptorEffect,
+        result: i64,
+    ) {
+        match effect.closed(result) {
+            Some(closed) => self.forget(pid, closed),
+            None => self.record_transfer(pid, nr, args, result),
+        }
+    }
+
+    /// Counts the bytes that a completed system call has transferred.
+    fn record_transfer(&mut self, pid: HomePid, nr: u32, args: &[u64; 6], result: i64) {
         let [first, second, third, fourth, ..] = args.map(low_i32);
         let transfers: &[i32] = match i64::from(nr) {
             libc::SYS_recvfrom if fourth & libc::MSG_PEEK != 0 => &[],
@@ -60,14 +50,6 @@ impl DescriptorCounters {
             libc::SYS_sendfile => &[first, second],
             libc::SYS_splice => &[first, third],
             libc::SYS_tee => &[second],
-            // The descriptor is closed even if the call fails.
-            libc::SYS_close => return self.forget(pid, first..=first),
-            libc::SYS_dup2 | libc::SYS_dup3 if result >= 0 && first != second => {
-                return self.forget(pid, second..=second);
-            }
-            libc::SYS_close_range if result == 0 => {
-                return self.forget(pid, first..=i32::try_from(low_u32(args[1])).unwrap_or(i32::MAX));
-            }
             _ => &[],
         };
         let Ok(bytes @ 1..) = u64::try_from(result) else { return };
@@ -80,26 +62,15 @@ impl DescriptorCounters {
     }
 
     /// Drops the counters of closed descriptors, so that their bytes are not attributed to the next file with that number.
-    fn forget(&mut self, pid: HomePid, fds: RangeInclusive<i32>) {
+    pub(super) fn forget(&mut self, pid: HomePid, fds: RangeInclusive<i32>) {
         if !fds.is_empty() {
             let [first, last] = [*fds.start(), *fds.end()].map(|fd| ProcessFd { pid: pid.get(), fd });
             self.0.extract_if(first..=last, |_, _| true).for_each(drop);
         }
     }
 
-    fn read(&self) -> Vec<(ProcessFd, Reading)> {
+    pub(super) fn read(&self) -> Vec<(ProcessFd, Reading)> {
         self.0.iter().map(|(descriptor, counter)| (*descriptor, counter.read())).collect()
-    }
-}
-
-impl Guest {
-    /// Returns what the family has transferred since it arrived.
-    pub fn traffic(&mut self) -> FamilyTraffic {
-        let outbox = &self.bodies.outbox;
-        let to_home = Reading { messages: outbox.forwarded_calls, ..outbox.sent_payload.read() };
-        let from_home = Reading { bytes: outbox.forwarded_bytes.saturating_sub(to_home.bytes), ..to_home };
-        let descriptors = self.bodies.descriptor_counters.read();
-        FamilyTraffic { to_home, from_home, descriptors, direct: self.channels().written_by_node() }
     }
 }
 
@@ -111,12 +82,8 @@ mod tests {
     use super::*;
 
     fn record(counters: &mut DescriptorCounters, nr: i64, [first, second, third]: [u64; 3], result: i64) {
-        counters.record_call(
-            HomePid::new(7),
-            nr.try_into().unwrap(),
-            &[first, second, third, 0, 0, 0],
-            result,
-        );
+        let (pid, nr, args) = (HomePid::new(7), nr.try_into().unwrap(), [first, second, third, 0, 0, 0]);
+        counters.record_call(pid, (nr, &args), DescriptorEffect::of_call(nr, &args), result);
     }
 
     fn totals(counters: &DescriptorCounters) -> Vec<(i32, u64, u64)> {

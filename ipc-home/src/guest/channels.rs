@@ -1,0 +1,39 @@
+//! Connects the guest warden to the family's [direct channels](crate::channels), and retries the calls that wait for them.
+
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::time::Instant;
+
+use super::Guest;
+use crate::channels::Channels;
+
+impl Guest {
+    /// Returns the family's direct channels. Call [`Guest::poll_channels`] after changing them.
+    pub fn channels(&mut self) -> &mut Channels {
+        &mut self.handlers.direct.channels
+    }
+
+    /// Takes the seccomp listener of the thread whose call a channel has just completed. That thread's next call will
+    /// arrive there.
+    pub fn take_seccomp_listener(&mut self) -> Option<Rc<OwnedFd>> {
+        self.handlers.direct.last_listener.take()
+    }
+
+    /// Retries everything that is waiting for a channel. Returns when to call again if nothing else happens.
+    pub fn poll_channels(&mut self, now: Instant) -> Option<Instant> {
+        let direct = &mut self.handlers.direct;
+        self.bodies.uplink.descriptors.has_channels = !direct.channels.is_empty();
+        if direct.is_idle() {
+            return None;
+        }
+        let mut is_due = direct.advance_timers(now);
+        while self.handlers.direct.channels.take_readiness_change() | std::mem::take(&mut is_due) {
+            for tid in self.handlers.direct.take_waiting_threads(&self.bodies) {
+                self.redispatch_held_call(tid);
+            }
+            self.handlers.direct.interrupt_home_calls(&mut self.bodies, self.freeze.is_active);
+            self.handlers.direct.release_ready_holds(&mut self.bodies.uplink);
+        }
+        Some(self.handlers.direct.next_timer())
+    }
+}
