@@ -88,13 +88,10 @@ impl Tests {
         self.add_on_backend(backend, name, || missing, |_| run(&binary.unwrap_or_default()))
     }
 
-    /// Repeats a test of this group with the file cache in check mode, as `NAME::in_check_mode`. `name` includes the backend.
+    /// Repeats a test of this group that runs on namespaces, with the file cache in check mode.
     #[must_use]
     pub fn repeat_in_check_mode(self, name: &str) -> Tests {
-        let original = format!("{}{name}", self.prefix);
-        let Some(name) = name.strip_prefix("namespaces::") else {
-            panic!("{name} does not run on namespaces")
-        };
+        let original = format!("{}{}::{name}", self.prefix, Backend::Namespaces.name());
         self.on_namespaces(&format!("{name}::in_check_mode"), move || {
             // Agents inherit the variable, which a process cannot safely set for itself.
             let mut test = Command::new(env::current_exe().expect("cannot find the test binary"));
@@ -153,7 +150,7 @@ impl Tests {
 /// Returns the path of another release's binary, if one is given.
 #[must_use]
 pub fn another_version() -> Option<PathBuf> {
-    env::var_os(ANOTHER_VERSION_VARIABLE).map(PathBuf::from)
+    env::var_os(ANOTHER_VERSION_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
 /// Returns the name of the test to run, if the command line selects exactly one. nextest starts a process for each

@@ -17,12 +17,14 @@ use cluster_tests::support::{Rng, WAIT_TIMEOUT, no_process_is_away, repetitions,
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
     let name = "real_work_is_unchanged_by_constant_migration";
-    tests.on_if_installed(
-        &REQUIRED_PROGRAMS,
-        Backend::Namespaces,
-        name,
-        real_work_is_unchanged_by_constant_migration,
-    )
+    tests
+        .on_if_installed(
+            &REQUIRED_PROGRAMS,
+            Backend::Namespaces,
+            name,
+            real_work_is_unchanged_by_constant_migration,
+        )
+        .repeat_in_check_mode(name)
 }
 
 fn real_work_is_unchanged_by_constant_migration(backend: Backend) {

@@ -17,11 +17,13 @@ use cluster_tests::support::{cluster, repetitions};
 use runs::{BatchRunner, MigrationMode};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    tests.on(
-        Backend::Namespaces,
-        "generated_programs_match_their_native_runs",
-        generated_programs_match_their_native_runs,
-    )
+    tests
+        .on(
+            Backend::Namespaces,
+            "generated_programs_match_their_native_runs",
+            generated_programs_match_their_native_runs,
+        )
+        .repeat_in_check_mode("generated_programs_match_their_native_runs")
 }
 
 fn generated_programs_match_their_native_runs(backend: Backend) {

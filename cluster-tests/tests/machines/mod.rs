@@ -30,11 +30,9 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             node::an_emulated_machine_works_as_a_node,
         )
     });
-    let pairs = if is_full() { all_pairs() } else { two_pairs() };
-    let all: &'static [LinesProgram] = &LinesProgram::ALL;
-    let program_sets = if is_full() { [all; 2] } else { SHORT_PROGRAMS };
-    let pairs = pairs.into_iter().zip(program_sets.into_iter().cycle());
-    let tests = pairs.fold(tests, |tests, ([home, guest], programs)| {
+    let (pairs, programs): (_, &[_]) =
+        if is_full() { (all_pairs(), &LinesProgram::ALL) } else { (vec![one_pair()], &SHORT_PROGRAMS) };
+    let tests = pairs.into_iter().fold(tests, |tests, [home, guest]| {
         let name = format!("programs_migrate_from_{}_to_{}", backend_name(home), backend_name(guest));
         tests.on(new, &name, move |_| round_trip::migrate_between(home, guest, programs))
     });
@@ -63,19 +61,13 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     tests.with_another_version(with_systemd, name, move |release| systemd::upgrade(with_systemd, release))
 }
 
-/// The programs for each of [`two_pairs`]. Python is the slowest to emulate, and the Go program has threads too.
-const SHORT_PROGRAMS: [&[LinesProgram]; 2] = [
-    &[LinesProgram::Clock],
-    &[LinesProgram::Pipes, LinesProgram::Routines, LinesProgram::Vdso, LinesProgram::Locks],
-];
+/// The programs for [`one_pair`]. Python is the slowest to emulate, and the Go program has threads too.
+const SHORT_PROGRAMS: [LinesProgram; 3] = [LinesProgram::Clock, LinesProgram::Pipes, LinesProgram::Routines];
 
-/// Returns two pairs of machines in which each kernel is once the home and once the guest.
-fn two_pairs() -> Vec<[Backend; 2]> {
+/// Returns a home with Debian 12's kernel, and a guest with a newer kernel and another CPU.
+fn one_pair() -> [Backend; 2] {
     let [old, new] = Kernel::ALL.map(Machine::with_kernel);
-    vec![
-        [Backend::Machines(old), Backend::Machines(Machine { cpu: CpuModel::Epyc, ..new })],
-        [Backend::Machines(Machine { has_vdso: false, ..new }), Backend::Machines(old)],
-    ]
+    [Backend::Machines(old), Backend::Machines(Machine { cpu: CpuModel::Epyc, ..new })]
 }
 
 /// Returns all ordered pairs of different backends.

@@ -138,7 +138,10 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         "a_node_with_an_old_kernel_sends_nothing_away",
         old_kernel::a_node_with_an_old_kernel_sends_nothing_away,
     );
-    for pool in pools::ALL {
+    // Only a full run installs the modules of Python that some pools need.
+    let is_selected =
+        |pool: &pools::Pool| is_full() || !pool.needs.iter().any(|need| need.starts_with("python:"));
+    for pool in pools::ALL.into_iter().filter(is_selected) {
         let name = format!("by_load::{}_uses_all_nodes", pool.name);
         let run = move |backend| pools::uses_all_nodes(backend, &pool);
         tests = tests.on_if_installed(pool.needs, Backend::Namespaces, &name, run);

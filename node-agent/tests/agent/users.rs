@@ -69,6 +69,7 @@ copy(client, agent)
 "#;
 
 #[test]
+#[ignore = "needs root and python3"]
 fn a_job_inherits_the_submitters_limits_or_is_refused() {
     let shared = MultiUserNode::new();
     let job = shared.submit(ANA, &["--", "sh", "-c", "ulimit -Hn"]);
@@ -88,6 +89,7 @@ fn a_job_inherits_the_submitters_limits_or_is_refused() {
 }
 
 #[test]
+#[ignore = "needs root and python3"]
 fn two_users_cannot_fill_the_queue_for_everyone() {
     let shared = MultiUserNode::new();
     // All later jobs of these two users depend on these jobs, so they stay queued.
