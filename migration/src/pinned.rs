@@ -10,9 +10,9 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
+use machine::file_system::FileSystem;
 use machine::pid::LocalPid;
 use machine::procfs;
-use rustix::fs::fstatfs;
 
 /// An `O_PATH` descriptor that pins a file of another process.
 #[derive(Debug)]
@@ -34,13 +34,11 @@ impl PinnedFile {
     /// `PermissionDenied` if it is not open for reading.
     pub fn from_readable_descriptor(pid: LocalPid, fd: u64) -> io::Result<PinnedFile> {
         let file = PinnedFile::from_descriptor(pid, fd)?;
-        let theirs = procfs::read_text(format!("/proc/{pid}/fdinfo/{fd}"))?;
-        let ours = procfs::read_text(format!("/proc/self/fdinfo/{}", file.0.as_raw_fd()))?;
+        let (theirs, ours) =
+            (procfs::FdInfo::read(pid, fd)?, procfs::FdInfo::read("self", file.0.as_raw_fd())?);
         // Another thread may have replaced the descriptor in between.
-        let is_same = |key| procfs::parse_status(&theirs, key) == procfs::parse_status(&ours, key);
-        let flags =
-            procfs::parse_status(&theirs, "flags").and_then(|flags| i32::from_str_radix(flags, 8).ok());
-        let is_readable = flags.is_some_and(|flags| flags & (libc::O_PATH | libc::O_WRONLY) == 0);
+        let is_same = |key| theirs.value(key) == ours.value(key);
+        let is_readable = theirs.flags().is_some_and(|flags| flags & (libc::O_PATH | libc::O_WRONLY) == 0);
         (is_readable && is_same("mnt_id") && is_same("ino"))
             .then_some(file)
             .ok_or(io::ErrorKind::PermissionDenied.into())
@@ -70,18 +68,14 @@ impl PinnedFile {
     /// segments.
     #[must_use]
     pub fn is_on_tmpfs(&self) -> bool {
-        fstatfs(&self.0).is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC)
-            && self.metadata().is_ok_and(|file| file.is_file())
+        FileSystem::of_file(&self.0) == FileSystem::Tmpfs && self.metadata().is_ok_and(|file| file.is_file())
     }
 
     /// Returns whether the file is on NFS or SMB. These refuse a file lease (`F_SETLEASE`) with EAGAIN whenever the
     /// server has not delegated the file, whether or not it has writers.
     #[must_use]
     pub fn is_on_network_fs(&self) -> bool {
-        const CIFS_MAGIC: i64 = 0xff53_4d42;
-        const SMB2_MAGIC: i64 = 0xfe53_4d42;
-        fstatfs(&self.0)
-            .is_ok_and(|system| matches!(system.f_type, libc::NFS_SUPER_MAGIC | CIFS_MAGIC | SMB2_MAGIC))
+        FileSystem::of_file(&self.0) == FileSystem::Network
     }
 
     /// Returns the file's name as `/proc/PID/maps` shows it.

@@ -127,13 +127,18 @@ pub(crate) fn an_announced_change_is_never_missed(backend: Backend) {
     // On another guest the writer is half as fast, and its pipes and socket become direct channels.
     std::thread::scope(|scope| {
         for (writer_node, rounds) in [(None, rounds - rounds / 3), (Some("n3"), rounds / 3)] {
-            scope.spawn(move || race_with_announcements(&cluster(backend, 3), writer_node, rounds));
+            scope.spawn(move || race_with_announcements(&cluster(backend, 3), &[], writer_node, rounds));
         }
     });
 }
 
-fn race_with_announcements(lab: &Lab, writer_node: Option<&str>, rounds: usize) {
-    let mut running = start(lab, &[], &["announce", &rounds.to_string()]);
+pub(crate) fn race_with_announcements(
+    lab: &Lab,
+    launcher: &[&str],
+    writer_node: Option<&str>,
+    rounds: usize,
+) {
+    let mut running = start(lab, launcher, &["announce", &rounds.to_string()]);
     let writer = String::from_utf8(running.output_so_far()).unwrap().trim().parse().unwrap();
     writer_node.inspect(|node| migrate(lab, writer, node));
     migrate(lab, running.pid(), "n2");

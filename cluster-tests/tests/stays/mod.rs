@@ -6,6 +6,7 @@ mod confined;
 mod file_cache;
 mod file_sharing;
 mod file_streams;
+mod file_systems;
 mod home_view;
 mod hostile;
 mod loading;
@@ -75,6 +76,28 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             "an_announced_change_is_never_missed",
             file_cache::an_announced_change_is_never_missed,
         )
+        .on_if_installed(
+            &["mkfs.xfs"],
+            Backend::Namespaces,
+            "an_announced_change_is_never_missed_on_xfs",
+            |backend| file_systems::an_announced_change_is_never_missed(backend, "xfs"),
+        )
+        .on_if_installed(
+            &["mkfs.btrfs"],
+            Backend::Namespaces,
+            "an_announced_change_is_never_missed_on_btrfs",
+            |backend| file_systems::an_announced_change_is_never_missed(backend, "btrfs"),
+        )
+        .on_if_installed(
+            &["mkfs.btrfs"],
+            Backend::Namespaces,
+            "subvolumes_are_told_apart_on_btrfs",
+            file_systems::subvolumes_are_told_apart,
+        )
+        .repeat_in_check_mode("random_file_calls_give_native_results_through_migrations")
+        .repeat_in_check_mode("file_calls_of_several_threads_give_native_results")
+        .repeat_in_check_mode("captured_output_gives_native_results")
+        .repeat_in_check_mode("a_copy_is_exact_through_migrations_and_stops")
         .on(
             Backend::Namespaces,
             "a_descriptor_from_the_guest_survives_changes_of_its_file",

@@ -43,6 +43,7 @@ pub struct DirectoryId(pub(crate) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct InodeId {
     pub(crate) mount_id: u64,
+    pub(crate) device: u64,
     pub(crate) number: u64,
 }
 

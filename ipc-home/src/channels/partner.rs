@@ -27,8 +27,7 @@ pub fn tracer_pid(pid: u32) -> Option<u32> {
 /// Returns whether a process's command line looks like a relay's. Only [`connect`] can confirm it.
 #[must_use]
 pub fn is_relay(pid: u32) -> bool {
-    procfs::read_text(format!("/proc/{pid}/cmdline"))
-        .is_ok_and(|line| line.split('\0').nth(1) == Some(RELAY_SUBCOMMAND))
+    procfs::first_argument(pid).is_some_and(|verb| verb == RELAY_SUBCOMMAND.as_bytes())
 }
 
 /// Listens for other wardens, and passes each connection with the peer's PID to `on_connection`.

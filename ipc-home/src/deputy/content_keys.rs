@@ -14,12 +14,13 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use machine::file_system::{Capability, FileSystem};
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::{lease, stat};
 use migration::pinned::PinnedFile;
 use migration::travel::pages::PAGE;
-use rustix::fs::{StatVfsMountFlags, fstatfs, fstatvfs, major, minor};
+use rustix::fs::{StatVfsMountFlags, fstatvfs, major, minor};
 
 use super::files::file_mappings;
 use super::mounts::{MountKind, Mounts};
@@ -37,7 +38,7 @@ pub(super) struct ContentKeys {
 /// The properties of a file that decide whether it may be stored, and for whom.
 #[derive(Clone, Copy, Debug)]
 struct FileTraits {
-    file_system: i64,
+    file_system: FileSystem,
     is_nosuid: bool,
     has_birth_time: bool,
     owner: u32,
@@ -176,7 +177,7 @@ impl FileTraits {
         let age = now.duration_since(UNIX_EPOCH + Duration::from_nanos(version.changed_ns)).ok()?;
         (age >= UNCHANGED_TIME_MIN).then_some(())?;
         Some(FileTraits {
-            file_system: fstatfs(file).ok()?.f_type,
+            file_system: FileSystem::of_file(file),
             is_nosuid: fstatvfs(file).ok()?.f_flag.contains(StatVfsMountFlags::NOSUID),
             has_birth_time: version.born_ns != 0,
             owner: metadata.uid(),
@@ -189,20 +190,16 @@ impl FileTraits {
         self.owner == 0 && self.mode & (libc::S_IWGRP | libc::S_IWOTH) == 0
     }
 
-    /// These file systems set the ctime before a write, a clone or the first store through a mapping, and their leases
-    /// see every writer.
     fn is_on_local_disk(self) -> bool {
-        matches!(self.file_system, libc::EXT4_SUPER_MAGIC | libc::XFS_SUPER_MAGIC | libc::BTRFS_SUPER_MAGIC)
+        self.file_system.has(Capability::ReliableChangeTime)
     }
 
-    /// On tmpfs, a write through a mapping can leave the ctime unchanged. On overlayfs, a lease does not reveal a
+    /// On overlayfs, a lease does not reveal a
     /// writable mapping whose descriptor is closed, so only files that no user can write qualify. A layer without birth
     /// times is an image such as squashfs or erofs, whose timestamps are often fixed.
     fn has_reliable_ctime(self) -> bool {
         self.is_on_local_disk()
-            || self.file_system == libc::OVERLAYFS_SUPER_MAGIC
-                && self.only_root_writes()
-                && self.has_birth_time
+            || self.file_system == FileSystem::Overlay && self.only_root_writes() && self.has_birth_time
     }
 
     /// A user can forge all attributes on an overlay of their own or on removable media, which are mounted `nosuid`.
@@ -236,14 +233,14 @@ mod tests {
     #[test]
     fn only_roots_readable_files_on_trusted_mounts_are_public() {
         let library = FileTraits {
-            file_system: libc::EXT4_SUPER_MAGIC,
+            file_system: FileSystem::Ext4,
             is_nosuid: false,
             has_birth_time: true,
             owner: 0,
             mode: 0o644,
         };
-        let layer = FileTraits { file_system: libc::OVERLAYFS_SUPER_MAGIC, ..library };
-        for file_system in [libc::EXT4_SUPER_MAGIC, libc::XFS_SUPER_MAGIC, libc::BTRFS_SUPER_MAGIC] {
+        let layer = FileTraits { file_system: FileSystem::Overlay, ..library };
+        for file_system in [FileSystem::Ext4, FileSystem::Xfs, FileSystem::Btrfs] {
             let library = FileTraits { file_system, ..library };
             assert!(library.has_reliable_ctime() && library.is_public());
         }
@@ -258,7 +255,7 @@ mod tests {
         }
         assert!(!FileTraits { owner: 7, ..layer }.has_reliable_ctime());
         assert!(!FileTraits { has_birth_time: false, ..layer }.has_reliable_ctime());
-        assert!(!FileTraits { file_system: libc::TMPFS_MAGIC, ..library }.has_reliable_ctime());
+        assert!(!FileTraits { file_system: FileSystem::Tmpfs, ..library }.has_reliable_ctime());
     }
 
     #[test]
@@ -274,7 +271,7 @@ mod tests {
         assert_eq!(keys.key_of(LocalPid::own(), &inode, later), None);
         drop(writer);
 
-        let file_system = fstatfs(&inode).unwrap().f_type;
+        let file_system = FileSystem::of_file(&inode);
         let traits = FileTraits {
             file_system,
             is_nosuid: false,

@@ -132,10 +132,5 @@ pub(super) fn descriptor_path(pid: LocalPid, fd: u64) -> Option<String> {
 
 /// Returns the `O_*` flags of a descriptor.
 fn open_flags(pid: LocalPid, fd: u64) -> Option<i32> {
-    fdinfo_field(pid, fd, "flags", 8)?.try_into().ok()
-}
-
-pub(super) fn fdinfo_field(pid: LocalPid, fd: u64, name: &str, radix: u32) -> Option<u64> {
-    let text = procfs::read_text(format!("/proc/{pid}/fdinfo/{fd}")).ok()?;
-    u64::from_str_radix(procfs::parse_status(&text, name)?, radix).ok()
+    procfs::FdInfo::read(pid, fd).ok()?.flags()
 }

@@ -19,6 +19,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::LazyLock;
 
+use machine::file_system::{Capability, FileSystem};
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::stat::{self, CachedStat};
@@ -48,7 +49,7 @@ pub(super) struct WardenExecutor {
     /// The process, or `None` if the kernel would answer the warden differently.
     process: OnceCell<Option<ProcessHandles>>,
     /// The kinds of the file systems seen so far, by mount ID.
-    mounts: HashMap<u64, Option<LocalFileSystem>>,
+    mounts: HashMap<u64, Option<FileSystem>>,
     /// The device and inode of the file that was last read ahead, and the part of it that was found in the page cache.
     last_read_ahead: ((u64, u64), Range<u64>),
 }
@@ -58,14 +59,6 @@ struct ProcessHandles {
     pidfd: OwnedFd,
     /// The file with the process's label, if a security module is active.
     label: Option<File>,
-}
-
-/// A file system on which a read of an open file depends neither on the caller's credentials nor on a lock that a writer
-/// holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LocalFileSystem {
-    Memory,
-    Disk,
 }
 
 impl WardenExecutor {
@@ -125,15 +118,14 @@ impl WardenExecutor {
         start: u64,
         bytes: u64,
     ) -> Option<(Vec<u8>, File)> {
-        let count = usize::try_from(bytes).ok()?;
         let (file, file_system) = self.open_file(pid, fd.try_into().ok()?)?;
         let metadata = file.metadata().ok()?;
         let checked = metadata.len().saturating_sub(start).min(match file_system {
-            LocalFileSystem::Memory => count as u64,
-            LocalFileSystem::Disk => READ_AHEAD_CACHED_BYTES,
+            FileSystem::Tmpfs => bytes,
+            _ => READ_AHEAD_CACHED_BYTES,
         });
         let (inode, end) = ((metadata.dev(), metadata.ino()), start + checked);
-        let read_end = end.min(start.saturating_add(count as u64));
+        let read_end = end.min(start.saturating_add(bytes));
         // Checking the whole readahead window again for each piece would take longer than reading the piece.
         let (last_inode, last) = std::mem::take(&mut self.last_read_ahead);
         let unchecked = if last_inode == inode && last.contains(&start) {
@@ -146,10 +138,8 @@ impl WardenExecutor {
             return None;
         }
         self.last_read_ahead = (inode, start..end);
-        let mut data = vec![0; count];
-        let length = file.read_at(&mut data, start).ok()?;
-        data.truncate(length);
-        Some((data, file))
+        let mut data = vec![0; usize::try_from(read_end - start).ok()?];
+        file_system.read_cached(&file, &mut data, start).then_some((data, file))
     }
 
     /// Duplicates a descriptor of a regular file on a local file system.
@@ -173,12 +163,13 @@ impl WardenExecutor {
 
     fn read(&mut self, pid: LocalPid, fd: u64, count: usize, offset: Option<u64>) -> Option<Answer> {
         let (mut file, file_system) = self.open_file(pid, fd)?;
+        file_system.has(Capability::UnlockedReads).then_some(())?;
         let start = offset.or_else(|| is_read_only(&file).then(|| file.stream_position().ok())?)?;
         let rest = file.metadata().ok()?.len().saturating_sub(start);
         let checked = match file_system {
-            LocalFileSystem::Memory => rest.min(count as u64),
+            FileSystem::Tmpfs => rest.min(count as u64),
             // A read can start readahead, which would be charged to the warden, unless the rest of the file is cached.
-            LocalFileSystem::Disk => Some(rest).filter(|rest| *rest <= DISK_FILE_REST_BYTES_MAX)?,
+            _ => Some(rest).filter(|rest| *rest <= DISK_FILE_REST_BYTES_MAX)?,
         };
         if !reads_from_cache(&file, start..start + checked) {
             return None;
@@ -190,7 +181,7 @@ impl WardenExecutor {
     }
 
     /// Duplicates a descriptor of the process, if it refers to a regular file on a local file system.
-    fn open_file(&mut self, pid: LocalPid, fd: u64) -> Option<(File, LocalFileSystem)> {
+    fn open_file(&mut self, pid: LocalPid, fd: u64) -> Option<(File, FileSystem)> {
         let fd = i32::try_from(fd).ok()?;
         // Check before duplicating, because closing another kind of file can wait for a file server.
         let path = CString::new(format!("/proc/{pid}/fd/{fd}")).ok()?;
@@ -206,17 +197,17 @@ impl WardenExecutor {
         (stat::cached_stat(file.as_fd(), c"") == Ok(expected)).then(|| (file.into(), file_system))
     }
 
-    fn file_system_of(&mut self, file: CachedStat) -> Option<LocalFileSystem> {
+    fn file_system_of(&mut self, file: CachedStat) -> Option<FileSystem> {
         if !file.is_regular {
             return None;
         }
         if self.mounts.len() >= KNOWN_MOUNTS_MAX {
             self.mounts.clear();
         }
-        let look_up = || match stat::file_system_magic(file.mount_id).ok()?.cast_signed() {
-            libc::TMPFS_MAGIC => Some(LocalFileSystem::Memory),
-            libc::EXT4_SUPER_MAGIC | libc::BTRFS_SUPER_MAGIC => Some(LocalFileSystem::Disk),
-            _ => None,
+        let look_up = || {
+            let file_system =
+                FileSystem::from_magic(stat::file_system_magic(file.mount_id).ok()?.cast_signed());
+            file_system.has(Capability::WatchedFiles).then_some(file_system)
         };
         *self.mounts.entry(file.mount_id).or_insert_with(look_up)
     }

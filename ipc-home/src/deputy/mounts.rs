@@ -4,11 +4,11 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::fs::File;
-use std::io::{BufRead, BufReader, Read};
 use std::time::{Duration, Instant};
 
+use machine::file_system::{Capability, FileSystem};
 use machine::pid::LocalPid;
+use machine::procfs::{self, MountLine};
 use migration::pinned::PinnedFile;
 use rustix::fs::{AtFlags, StatxFlags, statx};
 
@@ -45,8 +45,7 @@ impl Mounts {
             return *kind;
         }
         // The pinned file keeps its mount's ID from being reused meanwhile.
-        let table = File::open(format!("/proc/{pid}/mountinfo")).ok()?;
-        let kind = find_kind(BufReader::new(table.take(MOUNT_TABLE_BYTES_MAX)), key.id);
+        let kind = find_kind(&procfs::mount_table(pid).ok()?, key.id);
         if known.len() >= KNOWN_MOUNTS_MAX {
             known.clear();
         }
@@ -55,20 +54,15 @@ impl Mounts {
     }
 }
 
-/// Reads a table in the format of proc_pid_mountinfo(5) up to the mount with this ID.
-fn find_kind(table: impl BufRead, id: u64) -> Option<MountKind> {
-    let start = format!("{id} ");
-    let line = table.split(b'\n').map_while(Result::ok).find(|line| line.starts_with(start.as_bytes()))?;
-    let line = String::from_utf8_lossy(&line);
-    let (mount, file_system) = line.split_once(" - ")?;
-    let (name, source) = file_system.split_once(' ')?;
+/// Returns the kind of the mount with this ID in a mount table.
+fn find_kind(table: &[u8], id: u64) -> Option<MountKind> {
+    let mount = MountLine::all(table).find(|mount| mount.id == id)?;
     // The next image on a loop device can repeat all attributes of a file. Loop devices have the major number 7, but
     // their partitions and btrfs show other numbers.
-    let is_loop = mount.split(' ').nth(2)?.starts_with("7:") || source.starts_with("/dev/loop");
-    match name {
-        "ext2" | "ext3" | "ext4" | "xfs" | "btrfs" if !is_loop => Some(MountKind::Disk),
-        "overlay" => Some(MountKind::Overlay),
-        _ => None,
+    let is_loop = mount.device.starts_with(b"7:") || mount.source.starts_with(b"/dev/loop");
+    match mount.file_system {
+        FileSystem::Overlay => Some(MountKind::Overlay),
+        other => (other.has(Capability::ReliableChangeTime) && !is_loop).then_some(MountKind::Disk),
     }
 }
 
@@ -77,9 +71,6 @@ const REREAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of mounts that a warden remembers.
 const KNOWN_MOUNTS_MAX: usize = 256;
-
-/// Only this much of a process's table of mounts is searched.
-const MOUNT_TABLE_BYTES_MAX: u64 = 1 << 20;
 
 #[cfg(test)]
 mod tests {

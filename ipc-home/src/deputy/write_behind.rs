@@ -5,13 +5,13 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
 use file_cache::{BATCH_BYTES_MAX, WriteBatch};
+use machine::file_system::{Capability, FileSystem};
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::{Errno, stat};
 use rustix::fs::{IFlags, OFlags, fcntl_getfl, fstatfs, ioctl_getflags};
 use rustix::process::Resource;
 
-use super::descriptors::fdinfo_field;
 use super::state::Thread;
 use super::{Deputy, TraceResult};
 use crate::protocol::ToBody;
@@ -56,8 +56,7 @@ impl Deputy {
         let file = self.processes.get_mut(&pid)?.in_warden.duplicate(pid, fd)?;
         let (flags, system) = (fcntl_getfl(&file).ok()?, fstatfs(&file).ok()?);
         let free_bytes = system.f_bavail.saturating_mul(system.f_bsize.cast_unsigned());
-        // btrfs cannot predict its free space.
-        let is_safe = matches!(system.f_type, libc::EXT4_SUPER_MAGIC | libc::TMPFS_MAGIC)
+        let is_safe = FileSystem::from_magic(system.f_type).has(Capability::PredictableWrites)
             && system.f_flags.cast_unsigned() & (libc::ST_RDONLY | libc::ST_SYNCHRONOUS) == 0
             && free_bytes >= FREE_BYTES_MIN
             && flags.intersects(OFlags::WRONLY | OFlags::RDWR)
@@ -75,8 +74,7 @@ impl Deputy {
 
 /// Returns whether a file has none of the rarer properties that make writes fail or wait for the disk.
 fn is_ordinary(file: &File, pid: LocalPid, fd: i32) -> bool {
-    // Seeking would wait for another process that is writing through the same open file description.
-    let offset = fdinfo_field(pid, fd.cast_unsigned().into(), "pos", 10);
+    let offset = procfs::FdInfo::read(pid, fd).ok().and_then(|info| info.offset());
     ioctl_getflags(file).is_ok_and(|flags| !flags.intersects(IFlags::SYNC | IFlags::IMMUTABLE))
         && file.metadata().is_ok_and(|metadata| metadata.size() < FILE_BYTES_MAX)
         && offset.is_some_and(|offset| offset < FILE_BYTES_MAX)

@@ -109,8 +109,7 @@ impl Stream {
         let link = format!("/proc/{pid}/fd/{fd}");
         let id = FileId::of_link(&link).filter(|id| wanted.is_none_or(|wanted| wanted == *id))?;
         fs::symlink_metadata(&link).ok().filter(|link| link.mode() & libc::S_IWUSR != 0)?;
-        let file =
-            UntrustedFd::new(pidfd::get_fd(pidfd::open(pid).ok()?.as_fd(), fd).ok()?).charge_to_user(uid);
+        let file = UntrustedFd::new(pidfd::duplicate_fd(pid, fd).ok()?).charge_to_user(uid);
         let user = Credentials::of_process(pid).ok()?;
         let file_bytes_max = procfs::resource_limit(pid, Resource::Fsize)?.current;
         // The process may have replaced the descriptor or executed a privileged program meanwhile.

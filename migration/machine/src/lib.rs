@@ -8,6 +8,7 @@ pub mod client;
 pub mod clock;
 pub mod config;
 pub mod exit;
+pub mod file_system;
 #[cfg(test)]
 mod fuzz;
 pub mod interface;

@@ -1,8 +1,10 @@
 //! Reads `/proc`: processes, their threads and mappings, and the machine's memory.
 
+mod fdinfo;
 mod limits;
 mod maps;
 mod memory;
+mod mounts;
 mod process;
 mod signals;
 mod stat;
@@ -11,16 +13,18 @@ mod stopped;
 #[cfg(test)]
 mod tests;
 
+pub use fdinfo::FdInfo;
 pub use limits::{RESOURCES, ResourceLimits, resource_limit};
 pub use maps::{MapLine, listed_inode, maps, maps_with_flags, may_write_file_via, parse_map_line};
 #[cfg(test)]
 pub(crate) use maps::{parse_maps, parse_smaps};
 pub use memory::{ProcessMemory, available_memory_bytes, is_memory_short, memory_bytes};
+pub use mounts::{MountLine, mount_table};
 #[cfg(test)]
 pub(crate) use process::parse_process;
 pub use process::{
-    Process, children, command, command_line, first_argument, has_exited, network_namespace, process,
-    process_from_stat, processes, threads,
+    Process, arguments, children, command, command_line, first_argument, has_exited, network_namespace, pids,
+    process, process_from_stat, processes, threads,
 };
 pub use signals::{SignalSets, signals};
 #[cfg(test)]

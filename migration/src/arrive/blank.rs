@@ -1,6 +1,6 @@
 //! The first steps of building a [stub process](super::stub), for which only its PID must be known.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::FileExt;
@@ -58,9 +58,9 @@ impl BlankProcess {
 
 /// Returns the PID that a pidfd refers to, in this process's namespace.
 fn pid_of_pidfd(pidfd: &KillGuard) -> io::Result<LocalPid> {
-    let text = fs::read_to_string(format!("/proc/self/fdinfo/{}", pidfd.as_fd().as_raw_fd()))?;
-    text.lines()
-        .find_map(|line| line.strip_prefix("Pid:")?.trim().parse().ok())
+    let info = machine::procfs::FdInfo::read("self", pidfd.as_fd().as_raw_fd())?;
+    info.value("Pid")
+        .and_then(|pid| pid.parse().ok())
         .ok_or_else(|| io::Error::other("the fdinfo of the pidfd has no Pid field"))
 }
 

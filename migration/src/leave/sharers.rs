@@ -310,8 +310,7 @@ fn open_memory(pid: LocalPid) -> impl Iterator<Item = (u64, PathBuf)> {
 }
 
 pub(super) fn all_pids() -> io::Result<BTreeSet<LocalPid>> {
-    let names = fs::read_dir("/proc")?.flatten().map(|entry| entry.file_name());
-    Ok(names.filter_map(|name| name.to_str()?.parse().ok()).collect())
+    Ok(procfs::pids()?.map(LocalPid::new).collect())
 }
 
 /// Maximum number of objects in a [`WritableSharedMemory`], which an agent compares on its event loop. It exceeds

@@ -6,7 +6,6 @@
 //! only times out late.
 
 use std::fs::{self, File};
-use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 use rustix::net::sockopt::{self, socket_timeout};
@@ -102,8 +101,7 @@ fn call_timeout(pid: LocalPid, nr: u64, args: &[u64; 6]) -> Option<(Duration, i6
 fn descriptor_timeout(pid: LocalPid, fd: u64, direction: sockopt::Timeout) -> Option<(Duration, i64)> {
     let link = fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?;
     let name = link.to_str()?;
-    let duplicate =
-        || -> Option<OwnedFd> { pidfd::get_fd(pidfd::open(pid).ok()?.as_fd(), fd.try_into().ok()?).ok() };
+    let duplicate = || pidfd::duplicate_fd(pid, fd.try_into().ok()?).ok();
     if name.starts_with("socket:") {
         return Some((socket_timeout(duplicate()?, direction).ok()??, -i64::from(libc::EAGAIN)));
     }

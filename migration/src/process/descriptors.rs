@@ -11,7 +11,7 @@ use crate::process::remote::Injector;
 use crate::process::tracee::TraceError;
 
 pub(crate) fn duplicate_fd(pid: LocalPid, number: u64) -> Result<OwnedFd, Errno> {
-    pidfd::get_fd(pidfd::open(pid)?.as_fd(), RawFd::try_from(number).unwrap_or(-1))
+    pidfd::duplicate_fd(pid, RawFd::try_from(number).unwrap_or(-1))
 }
 
 /// Gives a process `file` as its descriptor `number`, which must be free, as must one other. `scratch` is its memory and

@@ -155,8 +155,7 @@ fn waits_for_all(pid: LocalPid, transfer: Transfer, total: u64) -> Option<bool> 
     if !waits || transfer.is_nonblocking {
         return Some(false);
     }
-    let info = procfs::read_text(format!("/proc/{pid}/fdinfo/{fd}")).ok()?;
-    Some(i32::from_str_radix(procfs::parse_status(&info, "flags")?, 8).ok()? & libc::O_NONBLOCK == 0)
+    Some(procfs::FdInfo::read(pid, fd).ok()?.flags()? & libc::O_NONBLOCK == 0)
 }
 
 fn socket_waits_for_all(socket: &OwnedFd, transfer: Transfer, total: u64) -> Option<bool> {
@@ -172,7 +171,7 @@ fn socket_waits_for_all(socket: &OwnedFd, transfer: Transfer, total: u64) -> Opt
 
 fn duplicate(pid: LocalPid, transfer: Transfer) -> Option<OwnedFd> {
     let fd = i32::try_from(transfer.fd & u64::from(u32::MAX)).ok()?;
-    pidfd::get_fd(pidfd::open(pid).ok()?.as_fd(), fd).ok()
+    pidfd::duplicate_fd(pid, fd).ok()
 }
 
 /// Consoles and serial ports, the slaves of pseudoterminals, and USB serial ports. Root sends no `ioctl` to other devices.

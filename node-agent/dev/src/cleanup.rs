@@ -83,8 +83,7 @@ pub(super) fn warden_sockets(directory: &Path) -> Vec<PathBuf> {
 
 /// Returns whether a process was started with this path as an argument.
 fn cmdline_contains(pid: u32, path: &Path) -> bool {
-    let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    line.split(|&byte| byte == 0).any(|argument| argument == path.as_os_str().as_encoded_bytes())
+    procfs::arguments(pid).iter().any(|argument| argument == path.as_os_str().as_encoded_bytes())
 }
 
 /// Terminates a process with SIGTERM, followed by SIGKILL if necessary.

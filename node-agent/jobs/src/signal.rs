@@ -81,9 +81,7 @@ fn may_signal(sender_uid: u32, process: &Process) -> bool {
 /// fork of the job's parent.
 fn is_about_to_exec(pid: u32) -> bool {
     let file = |pid: &str| fs::metadata(format!("/proc/{pid}/exe")).map(|file| (file.dev(), file.ino())).ok();
-    let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let verb = line.split(|byte| *byte == 0).nth(1);
-    verb == Some(PARENT_SUBCOMMAND.as_bytes())
+    machine::procfs::first_argument(pid).is_some_and(|verb| verb == PARENT_SUBCOMMAND.as_bytes())
         && file("self").is_some_and(|own| file(&pid.to_string()) == Some(own))
 }
 

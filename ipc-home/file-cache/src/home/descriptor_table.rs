@@ -54,5 +54,5 @@ fn can_receive_descriptors(pid: LocalPid) -> bool {
 
 /// Closing any descriptor of a file releases such a lock, so home would have to see that.
 fn may_have_posix_lock(pid: LocalPid, fd: i32) -> bool {
-    procfs::read_text(format!("/proc/{pid}/fdinfo/{fd}")).map_or(true, |info| info.contains(" POSIX "))
+    procfs::FdInfo::read(pid, fd).map_or(true, |info| info.lines("lock").any(|lock| lock.contains(" POSIX ")))
 }

@@ -4,6 +4,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use machine::file_system::FileSystem;
 use machine::sys::{lease, stat};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawDir, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
@@ -16,6 +17,8 @@ use crate::protocol::{Entry, InodeId, Name, OVERHEAD_BYTES};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Inode {
     pub(super) mount_id: u64,
+    /// Each subvolume of btrfs has its own device number, and repeats the inode numbers of the others.
+    device: u64,
     number: u64,
     pub(super) file_type: FileType,
     pub(super) is_mount_root: bool,
@@ -29,6 +32,7 @@ impl Inode {
         let status = rustix::fs::statx(directory, path, flags, wanted)?;
         Ok(Inode {
             mount_id: status.stx_mnt_id,
+            device: rustix::fs::makedev(status.stx_dev_major, status.stx_dev_minor),
             number: status.stx_ino,
             file_type: FileType::from_raw_mode(status.stx_mode.into()),
             is_mount_root: status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT),
@@ -36,7 +40,7 @@ impl Inode {
     }
 
     pub(super) fn id(self) -> InodeId {
-        InodeId { mount_id: self.mount_id, number: self.number }
+        InodeId { mount_id: self.mount_id, device: self.device, number: self.number }
     }
 }
 
@@ -47,7 +51,12 @@ pub(super) fn open_for_listing(directory: BorrowedFd<'_>) -> Result<OwnedFd, Err
     let opened = rustix::fs::openat(directory, c".", flags, Mode::empty())?;
     // tmpfs has no such flags before Linux 6.0.
     let inode_flags = rustix::fs::ioctl_getflags(&opened).map_or(0, |flags| flags.bits());
-    if inode_flags & (FS_CASEFOLD_FL | FS_ENCRYPT_FL) != 0 {
+    let is_unusual = match FileSystem::of_file(&opened) {
+        FileSystem::Xfs => stat::may_xfs_ignore_case(opened.as_fd()),
+        FileSystem::Btrfs => Inode::at(&opened, "")?.number == BTRFS_EMPTY_SUBVOL_DIR_OBJECTID,
+        _ => false,
+    };
+    if is_unusual || inode_flags & (FS_CASEFOLD_FL | FS_ENCRYPT_FL) != 0 {
         return Err(Errno::NOTSUP);
     }
     Ok(opened)
@@ -131,6 +140,9 @@ const DIRENT_NAME_OFFSET: usize = 19;
 
 /// Maximum size of the entries of a held directory. It is the size of the C library's buffer.
 const DIRENTS_BYTES_MAX: usize = 32 << 10;
+
+/// The inode number of all the empty directories that stand for nested subvolumes in a snapshot.
+const BTRFS_EMPTY_SUBVOL_DIR_OBJECTID: u64 = 2;
 
 /// From `linux/fs.h`.
 const FS_ENCRYPT_FL: u32 = 0x800;

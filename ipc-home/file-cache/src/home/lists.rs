@@ -10,12 +10,13 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::protocol::{Detail, InodeId, Name};
+use crate::protocol::{Detail, Name};
 
 /// A program's use of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ListKey {
-    pub(super) executable: InodeId,
+    /// The mount ID and inode number. Two files on btrfs can share them, which only makes a list less useful.
+    pub(super) executable: (u64, u64),
     pub(super) directory: Vec<u8>,
 }
 
@@ -68,7 +69,7 @@ impl Lists {
 
     /// Adds a file to a list for later sessions, unless it is there already or the lists are full.
     pub(super) fn add(&mut self, key: &ListKey, file: (&[u8], Detail), now: Duration) -> io::Result<()> {
-        let (InodeId { mount_id, number }, (name, detail)) = (key.executable, file);
+        let ((mount_id, number), (name, detail)) = (key.executable, file);
         let numbers = format!("{} {mount_id} {number} ", u8::from(detail == Detail::Content));
         let record = [numbers.as_bytes(), &key.directory, b"/", name].concat();
         if self.recorded.len() < RECORDS_MAX
@@ -97,7 +98,7 @@ fn parse(record: &[u8]) -> Option<(ListKey, (Name, Detail))> {
     let (mount_id, rest) = split_number(rest)?;
     let (number, path) = split_number(rest)?;
     let slash = path.iter().rposition(|byte| *byte == b'/')?;
-    let key = ListKey { executable: InodeId { mount_id, number }, directory: path[..slash].to_vec() };
+    let key = ListKey { executable: (mount_id, number), directory: path[..slash].to_vec() };
     let detail = if has_content == 1 { Detail::Content } else { Detail::Attributes };
     Some((key, (path[slash + 1..].to_vec(), detail)))
 }
@@ -129,7 +130,7 @@ mod tests {
     const START: Duration = Duration::from_secs(1_800_000_000);
 
     fn key(executable: u64, directory: &[u8]) -> ListKey {
-        ListKey { executable: InodeId { mount_id: 7, number: executable }, directory: directory.to_vec() }
+        ListKey { executable: (7, executable), directory: directory.to_vec() }
     }
 
     fn session(dir: &Path, uid: u32, now: Duration) -> Lists {

@@ -256,7 +256,7 @@ impl LookupThread {
         let guards = [guard, parent.map_or(guard, |(_, _, guard)| guard)];
         let parent = parent.map(|(parent, name, _)| (parent, name.clone()));
         let subject = Some((guard.watch, Subject::Directory(id)));
-        let inode = self.identify(directory).filter(|(_, mount)| mount.has_stable_files);
+        let inode = self.identify(directory).filter(|(_, mount)| mount.has_stable_files());
         let inode = inode.map(|(inode, _)| inode.id());
         let added = self.promise(&guards, Update::AddDirectory { id, inode, parent, listing }, subject);
         Ok(added.map(|()| _ = self.directories.insert(id, guard.watch)))

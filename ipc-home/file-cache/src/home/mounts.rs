@@ -1,10 +1,11 @@
 //! Decides from the mount table what can be promised on each mount, without asking its file system.
 
 use std::collections::{HashMap, HashSet};
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 
+use machine::file_system::{Capability, FileSystem};
 use machine::pid::LocalPid;
+use machine::procfs::{self, MountLine};
 
 use crate::protocol::Name;
 
@@ -18,9 +19,7 @@ pub(super) struct Mounts {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mount {
-    /// Whether attributes and content can be promised too. On overlayfs, a copy-up changes attributes without an event,
-    /// and a file lease misses some writers.
-    pub(super) has_stable_files: bool,
+    pub(super) file_system: FileSystem,
     /// Whether a read can change a file's access time.
     pub(super) updates_atime: bool,
     /// Whether the mount's root has a name elsewhere, by which it can be removed without an event.
@@ -30,24 +29,19 @@ pub(super) struct Mount {
 impl Mounts {
     /// Reads the mounts that a thread sees.
     pub(super) fn read(tid: LocalPid) -> io::Result<Mounts> {
-        let mut table = Vec::new();
-        File::open(format!("/proc/{tid}/mountinfo"))?.take(TABLE_BYTES_MAX as u64).read_to_end(&mut table)?;
-        if table.len() == TABLE_BYTES_MAX {
-            return Err(io::Error::other("the mount table is too large"));
-        }
-        Ok(Mounts::parse(&table))
+        Ok(Mounts::parse(&procfs::mount_table(tid)?))
     }
 
     /// Parses a table in the format of proc_pid_mountinfo(5).
     fn parse(table: &[u8]) -> Mounts {
-        let lines: Vec<Line<'_>> = table.split(|byte| *byte == b'\n').filter_map(Line::parse).collect();
+        let lines: Vec<MountLine<'_>> = MountLine::all(table).collect();
         // Opening a file in /dev/shm can bring the family that maps it home.
         let shm_devices: Vec<_> =
             lines.iter().filter(|line| line.mount_point == b"/dev/shm").map(|line| line.device).collect();
         let supported = lines.iter().filter(|line| !shm_devices.contains(&line.device));
         let names = lines.iter().filter_map(|line| line.mount_point.rsplit(|byte| *byte == b'/').next());
         Mounts {
-            by_id: supported.filter_map(|line| Some((line.id, line.mount()?))).collect(),
+            by_id: supported.filter_map(|line| Some((line.id, Mount::from_line(line)?))).collect(),
             mount_point_names: names.map(unescape).collect(),
         }
     }
@@ -61,41 +55,18 @@ impl Mounts {
     }
 }
 
-struct Line<'a> {
-    id: u64,
-    device: &'a [u8],
-    root: &'a [u8],
-    mount_point: &'a [u8],
-    options: &'a [u8],
-    file_system: &'a [u8],
-}
-
-impl Line<'_> {
-    fn parse(line: &[u8]) -> Option<Line<'_>> {
-        let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-        let [id, _, device, root, mount_point, options, ref rest @ ..] = fields[..] else { return None };
-        let file_system = rest.iter().skip_while(|field| **field != b"-").nth(1)?;
-        Some(Line {
-            id: str::from_utf8(id).ok()?.parse().ok()?,
-            device,
-            root,
-            mount_point,
-            options,
-            file_system,
-        })
+impl Mount {
+    fn from_line(line: &MountLine<'_>) -> Option<Mount> {
+        let updates_atime = !line.has_option("noatime") && !line.has_option("ro");
+        let is_strictatime = updates_atime && !line.has_option("relatime");
+        let is_usual = !is_strictatime && !line.has_option("nosymfollow") && !line.has_option("idmapped");
+        let mount = Mount { file_system: line.file_system, updates_atime, is_subtree: line.root != b"/" };
+        (is_usual && line.file_system.has(Capability::WatchedNames)).then_some(mount)
     }
 
-    fn mount(&self) -> Option<Mount> {
-        let has = |wanted: &[u8]| self.options.split(|byte| *byte == b',').any(|option| option == wanted);
-        let has_stable_files = match self.file_system {
-            b"ext4" | b"tmpfs" => true,
-            b"overlay" => false,
-            _ => return None,
-        };
-        let updates_atime = !has(b"noatime") && !has(b"ro");
-        let is_strictatime = updates_atime && !has(b"relatime");
-        let is_usual = !is_strictatime && !has(b"nosymfollow") && !has(b"idmapped");
-        is_usual.then_some(Mount { has_stable_files, updates_atime, is_subtree: self.root != b"/" })
+    /// Returns whether attributes and content can be promised, besides names.
+    pub(super) fn has_stable_files(self) -> bool {
+        self.file_system.has(Capability::WatchedFiles)
     }
 }
 
@@ -110,8 +81,6 @@ fn unescape(mut text: &[u8]) -> Name {
     }
     name
 }
-
-const TABLE_BYTES_MAX: usize = 1 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -130,13 +99,16 @@ mod tests {
             8 1 0:45 / /merged rw,noatime - overlay overlay rw\n\
             9 1 254:0 /usr /bound ro - ext4 /dev/vda rw\n",
         );
-        let mount = |has_stable_files, updates_atime, is_subtree| {
-            Some(Mount { has_stable_files, updates_atime, is_subtree })
-        };
+        let mount =
+            |file_system, updates_atime, is_subtree| Some(Mount { file_system, updates_atime, is_subtree });
         assert_eq!([2, 3, 4, 5, 6, 7].map(|id| mounts.get(id)), [None; 6]);
         assert_eq!(
             [1, 8, 9].map(|id| mounts.get(id)),
-            [mount(true, true, false), mount(false, false, false), mount(true, false, true)]
+            [
+                mount(FileSystem::Ext4, true, false),
+                mount(FileSystem::Overlay, false, false),
+                mount(FileSystem::Ext4, false, true)
+            ]
         );
         assert!(mounts.may_be_mount_point(b"a - ext4") && mounts.may_be_mount_point(b"net\xff"));
         assert!(!mounts.may_be_mount_point(b"dev"));

@@ -3,13 +3,13 @@
 use std::fs::File;
 use std::io::Seek;
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
 
 use machine::pid::HomePid;
 use machine::sys::stat;
 use rustix::fs::{OFlags, fcntl_getfl};
 
 use super::inspect::{Inode, Status, status_without_writers};
+use super::mounts::Mount;
 use super::session::Session;
 use super::watches::Interest;
 use crate::protocol::{SNAPSHOT_BYTES_MAX, Snapshot, SnapshotKind};
@@ -25,7 +25,7 @@ pub(super) fn take(
     session.release_snapshot(descriptor);
     (!session.has_ended()).then_some(())?;
     let mount =
-        session.mounts.get(Inode::at(file, "").ok()?.mount_id).filter(|mount| mount.has_stable_files)?;
+        session.mounts.get(Inode::at(file, "").ok()?.mount_id).filter(|mount| mount.has_stable_files())?;
     let fd = descriptor.1;
     if fcntl_getfl(file).ok()?.intersects(OFlags::ACCMODE) {
         let stat = session.empty_files.add(descriptor, file)?;
@@ -42,7 +42,7 @@ pub(super) fn take(
         let taken_after = last_taken_update + session.pending_updates();
         let offset = file.stream_position().ok()?;
         let kind = SnapshotKind::ReadOnly;
-        Some((Snapshot { fd, taken_after, stat, size, offset, kind }, first_bytes(file, size)?))
+        Some((Snapshot { fd, taken_after, stat, size, offset, kind }, first_bytes(file, size, mount)?))
     });
     if taken.is_none() {
         session.release_snapshot(descriptor);
@@ -51,14 +51,15 @@ pub(super) fn take(
 }
 
 /// Returns all of a small file. Of a large one, or one that is usually mapped instead of read, it returns the first page.
-pub(super) fn first_bytes(file: &File, size: u64) -> Option<Vec<u8>> {
+pub(super) fn first_bytes(file: &File, size: u64, mount: Mount) -> Option<Vec<u8>> {
     let size = usize::try_from(size).ok()?;
     let mut content = Vec::new();
     let extend_to = |end: usize, content: &mut Vec<u8>| {
         let start = content.len();
         content.resize(end, 0);
         let is_cached = || stat::is_cached(file.as_fd(), start as u64..end as u64);
-        start == end || is_cached() && file.read_exact_at(&mut content[start..], start as u64).is_ok()
+        start == end
+            || is_cached() && mount.file_system.read_cached(file, &mut content[start..], start as u64)
     };
     let is_complete = extend_to(size.min(FIRST_PAGE_BYTES), &mut content)
         && (size > SNAPSHOT_BYTES_MAX || is_usually_mapped(&content) || extend_to(size, &mut content));

@@ -48,7 +48,7 @@ pub(crate) struct Fixture {
     now: Instant,
 }
 
-/// Runs the calling test in a new mount namespace, with one directory on the disk and one on tmpfs.
+/// Runs the calling test in a new mount namespace, on each file system with promises about files.
 pub(crate) fn on_each_file_system(test: impl Fn(&Path)) {
     let Some(base) = env::var_os(BASE_VARIABLE).map(PathBuf::from) else {
         let base = tempfile::tempdir_in("/var/tmp").unwrap();
@@ -59,14 +59,25 @@ pub(crate) fn on_each_file_system(test: impl Fn(&Path)) {
             command.args(["--exact", "--ignored", "--nocapture", thread::current().name().unwrap()]).status();
         return assert!(status.unwrap().success());
     };
-    let (disk, memory) = (base.join("disk"), base.join("memory"));
-    [&disk, &memory, &lists_dir()].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
-    mount_tmpfs(&memory);
-    if rustix::fs::statfs(&disk).unwrap().f_type == libc::EXT4_SUPER_MAGIC {
-        test(&disk);
+    fs::create_dir(lists_dir()).unwrap();
+    let missing = env::var("HOMING_MISSING_FILE_SYSTEMS").unwrap_or_default();
+    for kind in ["tmpfs", "ext4", "xfs", "btrfs"].into_iter().filter(|kind| !missing.contains(kind)) {
+        println!("on {kind}");
+        let dir = base.join(kind);
+        fs::create_dir(&dir).unwrap();
+        if kind == "tmpfs" {
+            mount_tmpfs(&dir)
+        } else {
+            mount_image(&dir, kind)
+        }
+        test(&dir);
+        unmount(&dir, UnmountFlags::DETACH).unwrap();
     }
-    test(&memory);
-    unmount(&memory, UnmountFlags::DETACH).unwrap();
+}
+
+fn mount_image(path: &Path, kind: &str) {
+    let script = r#"PATH=$PATH:/usr/sbin; truncate -s 400M "$0.img"; "mkfs.$1" -q "$0.img"; mount -o loop "$0.img" "$0""#;
+    assert!(Command::new("sh").args(["-ec", script]).arg(path).arg(kind).status().unwrap().success());
 }
 
 fn lists_dir() -> PathBuf {

@@ -77,7 +77,7 @@ fn duplicate_epoll() -> Option<OwnedFd> {
     let mut entries = fs::read_dir("/proc/self/fd").ok()?.flatten();
     let is_epoll = |entry: &fs::DirEntry| fs::read_link(entry.path()).is_ok_and(|link| link == *EPOLL_LINK);
     let number: RawFd = entries.find(is_epoll)?.file_name().to_str()?.parse().ok()?;
-    pidfd::get_fd(pidfd::open(LocalPid::own()).ok()?.as_fd(), number).ok()
+    pidfd::duplicate_fd(LocalPid::own(), number).ok()
 }
 
 const EPOLL_LINK: &str = "anon_inode:[eventpoll]";

@@ -37,8 +37,7 @@ impl HolderSearch {
 
 /// Returns whether a descriptor has a lock or file lease. Probing it for writers would release the lease.
 pub(super) fn has_lock(ProcessFd { pid, fd }: ProcessFd) -> bool {
-    procfs::read_text(format!("/proc/{pid}/fdinfo/{fd}"))
-        .map_or(true, |info| procfs::parse_status(&info, "lock").is_some())
+    procfs::FdInfo::read(pid, fd).map_or(true, |info| info.value("lock").is_some())
 }
 
 /// Returns the descriptors of all processes except wardens. This one holds a duplicate, and others may hold
@@ -49,7 +48,7 @@ fn all_descriptors() -> impl Iterator<Item = ProcessFd> {
     let (own_program, own_subcommand) = (program_of(own), procfs::first_argument(own));
     let is_warden =
         move |pid| program_of(pid) == own_program && procfs::first_argument(pid) == own_subcommand;
-    let pids = numbers("/proc".into()).filter(move |pid| *pid != own && !is_warden(*pid));
+    let pids = procfs::pids().into_iter().flatten().filter(move |pid| *pid != own && !is_warden(*pid));
     // A leader that has exited shows none of its threads' descriptors.
     let holder = move |pid| {
         descriptors(pid)

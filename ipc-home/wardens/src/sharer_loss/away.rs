@@ -35,9 +35,8 @@ pub(super) async fn ask_warden_to_hold(wardens: &Path, tracer: u32, reason: &str
 fn control_socket(pid: u32) -> Option<PathBuf> {
     // A user's debugger could make the read of its arguments block.
     procfs::process(pid).filter(|process| process.belongs_to(rustix::process::geteuid().as_raw()))?;
-    let arguments = procfs::read_bytes(format!("/proc/{pid}/cmdline")).ok()?;
-    let path = arguments.split(|byte| *byte == 0).skip_while(|argument| *argument != b"--control").nth(1)?;
-    Some(OsStr::from_bytes(path).into())
+    let path = procfs::arguments(pid).into_iter().skip_while(|argument| argument != b"--control").nth(1)?;
+    Some(OsStr::from_bytes(&path).into())
 }
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);

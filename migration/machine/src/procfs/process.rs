@@ -126,11 +126,18 @@ pub fn has_exited(pid: impl KernelPid) -> bool {
     process(pid).is_none_or(|process| process.zombie || process.has_no_memory && !is_kernel_thread(pid))
 }
 
+/// Iterates over the PIDs in this PID namespace.
+///
+/// # Errors
+/// Fails if `/proc` cannot be opened.
+pub fn pids() -> io::Result<impl Iterator<Item = u32>> {
+    Ok(fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
+}
+
 /// Returns all processes in this PID namespace.
 #[must_use]
 pub fn processes() -> Vec<Process> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| process(entry.file_name().to_str()?.parse::<u32>().ok()?)).collect()
+    pids().into_iter().flatten().filter_map(process).collect()
 }
 
 /// Returns the thread IDs of a process in ascending order. The leader's ID is the PID.
@@ -165,7 +172,7 @@ pub fn command(pid: impl KernelPid) -> io::Result<String> {
 /// Returns a process's command line with spaces between the arguments, or its command name if that is empty.
 #[must_use]
 pub fn command_line(process: &Process) -> String {
-    let bytes = fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
+    let bytes = read_cmdline(process.pid);
     let shown = &bytes[..bytes.len().min(COMMAND_BYTES_MAX)];
     let line = String::from_utf8_lossy(shown).replace('\0', " ");
     if line.trim().is_empty() { process.comm.clone() } else { line.trim_end().to_owned() }
@@ -174,8 +181,20 @@ pub fn command_line(process: &Process) -> String {
 /// Returns the argument that follows the program's name, such as the subcommand of a warden.
 #[must_use]
 pub fn first_argument(pid: u32) -> Option<Vec<u8>> {
-    let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    Some(line.split(|byte| *byte == 0).nth(1)?.to_vec())
+    arguments(pid).into_iter().nth(1)
+}
+
+/// Returns a process's arguments, starting with the program's name. There are none if it has exited, and briefly during
+/// an `execve`.
+#[must_use]
+pub fn arguments(pid: u32) -> Vec<Vec<u8>> {
+    let line = read_cmdline(pid);
+    let arguments = line.split_inclusive(|byte| *byte == 0);
+    arguments.map(|argument| argument.strip_suffix(&[0]).unwrap_or(argument).to_vec()).collect()
+}
+
+fn read_cmdline(pid: u32) -> Vec<u8> {
+    super::read_bytes(format!("/proc/{pid}/cmdline")).unwrap_or_default()
 }
 
 /// Returns the inode number of a process's network namespace. PID 0 means the calling process.

@@ -1,6 +1,6 @@
 //! Wrappers for pidfds, which refer to a process without the risk of PID reuse and can duplicate its descriptors.
 
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use super::{Errno, check, check_new_fd};
 use crate::pid::KernelPid;
@@ -21,6 +21,14 @@ pub fn open(pid: impl KernelPid) -> Result<OwnedFd, Errno> {
 pub fn get_fd(pidfd: BorrowedFd<'_>, fd: RawFd) -> Result<OwnedFd, Errno> {
     // SAFETY: no memory is passed.
     check_new_fd(unsafe { libc::syscall(libc::SYS_pidfd_getfd, pidfd.as_raw_fd(), fd, 0) })
+}
+
+/// Like [`get_fd`], for the process with this PID.
+///
+/// # Errors
+/// See [`open`] and [`get_fd`].
+pub fn duplicate_fd(pid: impl KernelPid, fd: RawFd) -> Result<OwnedFd, Errno> {
+    get_fd(open(pid)?.as_fd(), fd)
 }
 
 /// Sends a signal to the process that a pidfd refers to.

@@ -74,6 +74,16 @@ pub fn is_cached(fd: BorrowedFd<'_>, Range { start, end }: Range<u64>) -> bool {
     result.is_ok() && counts[0] == end.div_ceil(PAGE_BYTES) - start / PAGE_BYTES
 }
 
+/// Returns whether a file on XFS may be on one that was made with `version=ci`, whose names ignore case.
+#[must_use]
+pub fn may_xfs_ignore_case(fd: BorrowedFd<'_>) -> bool {
+    // `struct xfs_fsop_geom_v1`, whose `flags` are at byte 92.
+    let mut geometry = [0u32; 28];
+    // SAFETY: the kernel writes at most the 112 bytes that the request encodes, which is the size of the local.
+    let result = check(unsafe { libc::ioctl(fd.as_raw_fd(), XFS_IOC_FSGEOMETRY_V1, geometry.as_mut_ptr()) });
+    result.is_err() || geometry[23] & XFS_FSOP_GEOM_FLAGS_DIRV2CI != 0
+}
+
 /// Returns whether a file's file system has user, group or project quotas, or that cannot be excluded.
 #[must_use]
 pub fn may_have_quotas(fd: BorrowedFd<'_>) -> bool {
@@ -93,6 +103,10 @@ pub fn may_have_quotas(fd: BorrowedFd<'_>) -> bool {
         !matches!(result, Err(Errno(libc::ESRCH | libc::ENOSYS | libc::EINVAL)))
     })
 }
+
+/// From `xfs/xfs_fs.h`.
+const XFS_IOC_FSGEOMETRY_V1: libc::Ioctl = 0x8070_5864;
+const XFS_FSOP_GEOM_FLAGS_DIRV2CI: u32 = 1 << 12;
 
 const QUOTA_TYPES: i32 = 3;
 

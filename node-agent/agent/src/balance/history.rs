@@ -76,9 +76,8 @@ impl ProfileStore {
 pub(super) fn program_key(pid: u32, homing: &Path) -> Option<String> {
     let file = fs::read_link(format!("/proc/{pid}/exe")).ok().filter(|file| file != homing)?;
     // During `exec`, the command line is briefly empty.
-    let arguments =
-        fs::read(format!("/proc/{pid}/cmdline")).ok().filter(|arguments| !arguments.is_empty())?;
-    let script = arguments.split(|byte| *byte == 0).nth(1).filter(|argument| looks_like_a_file(argument));
+    let arguments = Some(machine::procfs::arguments(pid)).filter(|arguments| !arguments.is_empty())?;
+    let script = arguments.get(1).map(Vec::as_slice).filter(|argument| looks_like_a_file(argument));
     let mut hasher = DefaultHasher::new();
     (file, script).hash(&mut hasher);
     Some(format!("{:016x}", hasher.finish()))

@@ -186,7 +186,7 @@ fn every_held_file_that_is_not_kept_is_released() {
 #[test]
 fn a_path_can_begin_at_a_descriptor_of_a_directory_or_its_duplicate() {
     let (mut cache, now) = cache_with_file();
-    let (id, inode) = (DirectoryId(1), Some(InodeId { mount_id: 1, number: 2 }));
+    let (id, inode) = (DirectoryId(1), Some(InodeId { mount_id: 1, device: 1, number: 2 }));
     let parent = Some((ROOT, b"d".to_vec()));
     cache.apply(Update::AddDirectory { id, inode, parent, listing: Some(Vec::new()) });
     cache.apply(Update::SetAttributes(id, held(FileId(2), b"entries", Some(99))));

@@ -23,7 +23,7 @@ impl LookupThread {
         }
         let directory = self.open_directory(id)?;
         let (inode, mount) = self.identify(directory.as_fd())?;
-        (mount.has_stable_files && !(inode.is_mount_root && mount.is_subtree)).then_some(())?;
+        (mount.has_stable_files() && !(inode.is_mount_root && mount.is_subtree)).then_some(())?;
         let guard = self.watch(directory.as_fd(), Interest::DirectoryAttributes)?;
         (self.directories.get(&id) == Some(&guard.watch)).then_some(())?;
         let Status { stat, is_access_time_due, .. } = inspect::status(directory.as_fd(), mount)?;
@@ -49,7 +49,7 @@ impl LookupThread {
         }
         let OpenedEntry { file, guard: parent_guard, .. } = self.open_entry(id, &name)?;
         let file = file.ok()?;
-        let (inode, mount) = self.identify(file.as_fd()).filter(|(_, mount)| mount.has_stable_files)?;
+        let (inode, mount) = self.identify(file.as_fd()).filter(|(_, mount)| mount.has_stable_files())?;
         let give_up =
             || self.promise(&[parent_guard], Update::SetEntry(id, name.clone(), Entry::Opaque), None);
         if inode.file_type != FileType::RegularFile {
@@ -83,7 +83,8 @@ impl LookupThread {
         let held = match detail {
             Detail::Attributes => None,
             Detail::Content => {
-                let content = first_bytes(&opened, size).filter(|content| content.len() as u64 == size)?;
+                let content =
+                    first_bytes(&opened, size, mount).filter(|content| content.len() as u64 == size)?;
                 self.add_probe(guard, &opened, None)?;
                 Some(self.hold(opened, content, None)?)
             }

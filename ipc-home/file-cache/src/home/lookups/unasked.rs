@@ -68,7 +68,8 @@ impl UnaskedFiles {
         file: (&[u8], Detail),
     ) -> Option<()> {
         let lists = self.lists.as_mut()?;
-        let key = ListKey { executable: Inode::at(CWD, &format!("/proc/{tid}/exe")).ok()?.id(), directory };
+        let executable = Inode::at(CWD, &format!("/proc/{tid}/exe")).ok()?.id();
+        let key = ListKey { executable: (executable.mount_id, executable.number), directory };
         let listed = lists.take(&key);
         self.lists.take_if(|lists| lists.add(&key, file, now()).inspect_err(log_failure).is_err());
         self.push(id, listed.into_iter(), Reason::List);

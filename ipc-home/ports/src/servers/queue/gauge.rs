@@ -47,8 +47,7 @@ pub(crate) fn read_level(pid: u32) -> Option<QueueLevel> {
         let target = entry.path().read_link().ok()?;
         let name = target.to_str()?.strip_prefix("/memfd:")?.strip_suffix(" (deleted)")?;
         let capacity: u64 = name.strip_prefix(NAME_PREFIX)?.parse().ok()?;
-        let info = procfs::read_text(format!("/proc/{pid}/fdinfo/{}", entry.file_name().to_str()?)).ok()?;
-        let depth = procfs::parse_status(&info, "pos")?.parse().ok()?;
+        let depth = procfs::FdInfo::read(pid, entry.file_name().to_str()?).ok()?.offset()?.try_into().ok()?;
         Some(QueueLevel { depth, capacity: u32::try_from(capacity).ok() })
     })
 }

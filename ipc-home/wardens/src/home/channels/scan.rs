@@ -1,8 +1,7 @@
 //! Finds which processes on this machine hold which pipes and sockets, to decide whether an end can be offloaded.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
 use ipc_home::channels::partner::{is_relay, tracer_pid};
 use ipc_home::channels::protocol::{EndConfig, EpollWatch, ProcessFd};
@@ -46,8 +45,7 @@ impl OffloadCandidate {
 impl DescriptorScan {
     pub(super) fn read_proc() -> DescriptorScan {
         let mut scan = DescriptorScan::default();
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        for pid in entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
+        for pid in procfs::pids().into_iter().flatten() {
             for (fd, open) in sockets::fd_targets(pid) {
                 let descriptor = ProcessFd { pid, fd };
                 scan.has_fds_in_flight |= matches!(open, FdTarget::Socket(_)) && has_queued_fds(descriptor);
@@ -151,7 +149,7 @@ fn read_epoll_entries(epoll: ProcessFd) -> Option<Vec<EpollEntry>> {
         let fd = value("tfd:")?.parse().ok()?;
         Some(EpollEntry { fd, events: hex("events:")?, data: hex("data:")?, inode: hex("ino:")? })
     };
-    read_fdinfo(epoll)?.lines().filter(|line| line.starts_with("tfd:")).map(entry).collect()
+    procfs::FdInfo::read(epoll.pid, epoll.fd).ok()?.lines("tfd").map(entry).collect()
 }
 
 /// Returns whether a descriptor is blocking. Returns `None` if it has flags that a channel does not support, or a
@@ -193,17 +191,13 @@ pub(super) fn fd_target(ProcessFd { pid, fd }: ProcessFd) -> Option<FdTarget> {
 }
 
 pub(super) fn duplicate_fd(ProcessFd { pid, fd }: ProcessFd) -> Option<OwnedFd> {
-    pidfd::get_fd(pidfd::open(pid).ok()?.as_fd(), fd).ok()
+    pidfd::duplicate_fd(pid, fd).ok()
 }
 
 /// Returns whether passed descriptors (SCM_RIGHTS) are queued in this socket.
 pub(in crate::home) fn has_queued_fds(socket: ProcessFd) -> bool {
-    read_fdinfo(socket)
-        .is_some_and(|info| procfs::parse_status(&info, "scm_fds").is_some_and(|count| count != "0"))
-}
-
-fn read_fdinfo(ProcessFd { pid, fd }: ProcessFd) -> Option<String> {
-    fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).ok()
+    procfs::FdInfo::read(socket.pid, socket.fd)
+        .is_ok_and(|info| info.value("scm_fds").is_some_and(|count| count != "0"))
 }
 
 /// Maximum number of descriptors for one end of a pipe or socket, and of epoll instances among its holders.

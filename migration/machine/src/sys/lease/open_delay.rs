@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{fstat, fstatfs};
+use rustix::fs::fstat;
 use rustix::process::Uid;
 use rustix::thread::{capabilities, set_capabilities, set_thread_res_uid};
 
+use crate::file_system::{Capability, FileSystem};
 use crate::sys::{confine, fanotify};
 
 enum Group {
@@ -53,9 +54,8 @@ pub(super) fn with_opens_delayed<T>(file: BorrowedFd<'_>, work: impl FnOnce() ->
 /// Readers wait too, so the system's files are left out: if this process were stopped with a mark on the C library, no
 /// program could start. So are file systems on which marking a file can wait for a server.
 fn may_delay(file: BorrowedFd<'_>) -> bool {
-    let local = [libc::EXT4_SUPER_MAGIC, libc::TMPFS_MAGIC, libc::XFS_SUPER_MAGIC, libc::BTRFS_SUPER_MAGIC];
     fstat(file).is_ok_and(|stat| stat.st_uid != 0 || stat.st_mode & (libc::S_IWGRP | libc::S_IWOTH) != 0)
-        && fstatfs(file).is_ok_and(|system| local.contains(&system.f_type))
+        && FileSystem::of_file(file).has(Capability::WatchedFiles)
 }
 
 fn lock_group() -> MutexGuard<'static, Group> {

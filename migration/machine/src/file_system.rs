@@ -1,0 +1,118 @@
+//! The one table of what homing may rely on in each kind of file system.
+
+use std::fs::File;
+use std::io::IoSliceMut;
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
+
+use rustix::io::{ReadWriteFlags, preadv2};
+
+/// A kind of file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileSystem {
+    /// ext2, ext3 and ext4, which have one driver.
+    Ext4,
+    /// XFS.
+    Xfs,
+    /// btrfs.
+    Btrfs,
+    /// tmpfs, which also backs memfds and shared anonymous memory.
+    Tmpfs,
+    /// overlayfs.
+    Overlay,
+    /// NFS or SMB.
+    Network,
+    /// Any other, such as ZFS and FUSE.
+    Other,
+}
+
+/// Something that homing relies on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Capability {
+    /// inotify(7) reports every change of a name.
+    WatchedNames,
+    /// inotify(7) and file leases reveal every change of a file's attributes and content. Inspecting or closing a file
+    /// waits for no server.
+    WatchedFiles,
+    /// A read of cached data waits for no writer.
+    UnlockedReads,
+    /// Free space and the absence of quotas make a write all but certain to succeed.
+    PredictableWrites,
+    /// The change time is set before every change of a file's content, and a file lease reveals every writer.
+    ReliableChangeTime,
+}
+
+impl FileSystem {
+    /// Returns the file system with this `f_type` of statfs(2).
+    #[must_use]
+    pub fn from_magic(magic: i64) -> FileSystem {
+        match magic {
+            libc::EXT4_SUPER_MAGIC => FileSystem::Ext4,
+            libc::XFS_SUPER_MAGIC => FileSystem::Xfs,
+            libc::BTRFS_SUPER_MAGIC => FileSystem::Btrfs,
+            libc::TMPFS_MAGIC => FileSystem::Tmpfs,
+            libc::OVERLAYFS_SUPER_MAGIC => FileSystem::Overlay,
+            libc::NFS_SUPER_MAGIC | CIFS_MAGIC | SMB2_MAGIC => FileSystem::Network,
+            _ => FileSystem::Other,
+        }
+    }
+
+    /// Returns the file system with this name in a mount table.
+    #[must_use]
+    pub fn from_name(name: &[u8]) -> FileSystem {
+        match name {
+            b"ext2" | b"ext3" | b"ext4" => FileSystem::Ext4,
+            b"xfs" => FileSystem::Xfs,
+            b"btrfs" => FileSystem::Btrfs,
+            b"tmpfs" => FileSystem::Tmpfs,
+            b"overlay" => FileSystem::Overlay,
+            b"nfs" | b"nfs4" | b"cifs" | b"smb3" => FileSystem::Network,
+            _ => FileSystem::Other,
+        }
+    }
+
+    /// Returns the file system of a file. This can wait for a file server.
+    pub fn of_file(file: impl AsFd) -> FileSystem {
+        rustix::fs::fstatfs(file).map_or(FileSystem::Other, |system| FileSystem::from_magic(system.f_type))
+    }
+
+    /// Returns whether homing may rely on something here.
+    #[must_use]
+    pub fn has(self, capability: Capability) -> bool {
+        self.why_not(capability).is_none()
+    }
+
+    /// Returns why homing may not rely on something here.
+    #[must_use]
+    pub fn why_not(self, capability: Capability) -> Option<&'static str> {
+        use Capability::{PredictableWrites, ReliableChangeTime, UnlockedReads, WatchedNames};
+        Some(match (self, capability) {
+            (FileSystem::Xfs, UnlockedReads) => "XFS locks a file for each write",
+            (FileSystem::Xfs, PredictableWrites) => "XFS has its own quotas, which homing does not read",
+            (FileSystem::Btrfs, PredictableWrites) => "btrfs cannot predict its free space",
+            (FileSystem::Tmpfs, ReliableChangeTime) => {
+                "a write through a mapping can leave tmpfs's times unchanged"
+            }
+            (FileSystem::Ext4 | FileSystem::Xfs | FileSystem::Btrfs | FileSystem::Tmpfs, _) => return None,
+            (FileSystem::Overlay, WatchedNames) => return None,
+            (FileSystem::Overlay, _) => {
+                "overlayfs copies a file up without an event, and its leases miss some writers"
+            }
+            (FileSystem::Network, _) => "other machines can change the files",
+            (FileSystem::Other, _) => "homing does not know how this file system reports changes",
+        })
+    }
+
+    /// Fills `buffer` from a part of a file that is in the page cache. Returns false if that fails or would wait for a writer.
+    #[must_use]
+    pub fn read_cached(self, file: &File, buffer: &mut [u8], offset: u64) -> bool {
+        if self.has(Capability::UnlockedReads) {
+            return file.read_exact_at(buffer, offset).is_ok();
+        }
+        let length = buffer.len();
+        preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) == Ok(length)
+    }
+}
+
+const CIFS_MAGIC: i64 = 0xff53_4d42;
+const SMB2_MAGIC: i64 = 0xfe53_4d42;

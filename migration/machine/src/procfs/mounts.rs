@@ -1,0 +1,62 @@
+//! Reads `/proc/PID/mountinfo`; see proc_pid_mountinfo(5).
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, Read};
+
+use crate::file_system::FileSystem;
+
+/// Returns the mounts that a task sees. `task` may be `"self"`.
+///
+/// # Errors
+/// Fails if the task has exited, or if the table exceeds 1 MiB, which any user with a mount namespace can arrange.
+pub fn mount_table(task: impl Display) -> io::Result<Vec<u8>> {
+    let mut table = Vec::new();
+    File::open(format!("/proc/{task}/mountinfo"))?.take(TABLE_BYTES_MAX as u64).read_to_end(&mut table)?;
+    if table.len() == TABLE_BYTES_MAX {
+        return Err(io::Error::other("the mount table is too large"));
+    }
+    Ok(table)
+}
+
+/// One line of a mount table. Its paths have the kernel's octal escapes.
+#[derive(Clone, Copy, Debug)]
+pub struct MountLine<'a> {
+    /// The mount's ID, which the kernel reuses.
+    pub id: u64,
+    /// The device number, as `MAJOR:MINOR`.
+    pub device: &'a [u8],
+    /// The directory of the file system that is mounted.
+    pub root: &'a [u8],
+    /// The path of the mount.
+    pub mount_point: &'a [u8],
+    /// The kind of file system.
+    pub file_system: FileSystem,
+    /// The device or server that is mounted.
+    pub source: &'a [u8],
+    options: &'a [u8],
+}
+
+impl MountLine<'_> {
+    /// Iterates over a [`mount_table`].
+    pub fn all(table: &[u8]) -> impl Iterator<Item = MountLine<'_>> {
+        table.split(|byte| *byte == b'\n').filter_map(MountLine::parse)
+    }
+
+    fn parse(line: &[u8]) -> Option<MountLine<'_>> {
+        let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+        let [id, _, device, root, mount_point, options, ref rest @ ..] = fields[..] else { return None };
+        let mut rest = rest.iter().skip_while(|field| **field != b"-").skip(1);
+        let (file_system, source) = (FileSystem::from_name(rest.next()?), rest.next()?);
+        let id = str::from_utf8(id).ok()?.parse().ok()?;
+        Some(MountLine { id, device, root, mount_point, file_system, source, options })
+    }
+
+    /// Returns whether the mount has an option such as `noatime`.
+    #[must_use]
+    pub fn has_option(&self, wanted: &str) -> bool {
+        self.options.split(|byte| *byte == b',').any(|option| option == wanted.as_bytes())
+    }
+}
+
+const TABLE_BYTES_MAX: usize = 1 << 20;
