@@ -189,7 +189,7 @@ pub(crate) fn the_file_cache_can_be_turned_off(backend: Backend) {
     let lab = cluster(backend, 3);
     restart_agents(&lab, 3..=3, &["--no-file-cache"], &[]);
     let homing = lab.node(1).homing_path().unwrap().display().to_string();
-    let is_cached = |launcher: &[&str], to| {
+    let is_cached = |launcher: &[&str], to, reason: &str| {
         let running = start(&lab, launcher, &["poll"]);
         migrate(&lab, running.pid(), to);
         let mut counts = (0, 0);
@@ -197,16 +197,26 @@ pub(crate) fn the_file_cache_can_be_turned_off(backend: Backend) {
             counts = call_counts(&lab, running.pid());
             counts.0 + counts.1 > 2000
         });
+        let why = || lab.node(1).homing(&["why", &running.pid().to_string()]).unwrap().text();
+        wait_for(reason, || why().contains(reason));
         finish(&lab, running);
         counts.0 > 0
     };
-    assert!(is_cached(&[&homing, "run", "--"], "n2"));
-    assert!(!is_cached(&[&homing, "run", "--no-file-cache", "--"], "n2"));
-    assert!(!is_cached(&[], "n3"));
+    assert!(is_cached(&[&homing, "run", "--"], "n2", "answered at the guest"));
+    assert!(!is_cached(
+        &[&homing, "run", "--no-file-cache", "--"],
+        "n2",
+        "file cache: off, because it is turned off"
+    ));
+    assert!(!is_cached(&[], "n3", ""));
     // Such a program may be in a Landlock domain.
-    assert!(!is_cached(&["setpriv", "--no-new-privs"], "n2"));
+    assert!(!is_cached(
+        &["setpriv", "--no-new-privs"],
+        "n2",
+        "file cache: off, because the program has no_new_privs"
+    ));
     restart_agents(&lab, 1..=1, &["--no-file-cache"], &[]);
-    assert!(!is_cached(&[], "n2"));
+    assert!(!is_cached(&[], "n2", "file cache: off, because it is turned off"));
 
     let submit = ["submit", "--no-file-cache", "--home", "n1", "--", "printenv", "HOMING_FILE_CACHE"];
     let job = lab.node(1).homing(&submit).unwrap().text();

@@ -22,6 +22,7 @@ use std::sync::LazyLock;
 use machine::file_system::{Capability, FileSystem};
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
+use machine::security_label;
 use machine::sys::stat::{self, CachedStat};
 use machine::sys::{kernel, pidfd};
 use rustix::fs::{OFlags, fcntl_getfl};
@@ -189,7 +190,8 @@ impl WardenExecutor {
         let file_system = self.file_system_of(expected)?;
         let process = self.process(pid)?;
         // A security module may recheck open files, and the program can change its label at any time.
-        if process.label.as_ref().and_then(read_label) != *OWN_LABEL {
+        let label = process.label.as_ref().and_then(read_label);
+        if !security_label::are_equivalent(label.as_deref(), OWN_LABEL.as_deref()) {
             return None;
         }
         let file = pidfd::get_fd(process.pidfd.as_fd(), fd).ok()?;

@@ -19,6 +19,7 @@ pub mod priority;
 pub mod procfs;
 pub mod remote_addr;
 pub mod runs;
+pub mod security_label;
 pub mod shares;
 pub mod sockets;
 pub mod spin;

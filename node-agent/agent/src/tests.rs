@@ -182,6 +182,7 @@ impl TestAgent {
             home_shared: Vec::new(),
             remote_access_percent: 0,
             cached_calls: 0,
+            file_cache_off: None,
         }
     }
 

@@ -124,6 +124,7 @@ fn initial_status(
         home_shared: Vec::new(),
         remote_access_percent: 0,
         cached_calls: 0,
+        file_cache_off: None,
     }
 }
 

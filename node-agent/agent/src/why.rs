@@ -90,6 +90,8 @@ impl PlacementQuery {
             shared_memory,
             forwarded_calls: family.map_or(0, |family| family.status.calls),
             cached_calls: family.map_or(0, |family| family.status.cached_calls),
+            file_cache_off: family
+                .and_then(|family| family.status.file_cache_off.as_deref().map(String::from)),
             at,
         };
         if report.at != report.home && wanted.is_none_or(|id| id == supervisor.node_id) {

@@ -164,6 +164,9 @@ fn format_why_report(report: &WhyReport, unbalanced_node: Option<&str>) -> Strin
         let (cached, forwarded) = (format_count(report.cached_calls, "call", "s"), report.forwarded_calls);
         text.push_str(&format!("  file cache: {cached} answered at the guest, {forwarded} forwarded home\n"));
     }
+    if let Some(reason) = &report.file_cache_off {
+        text.push_str(&format!("  file cache: off, because {}\n", escape::line(reason)));
+    }
     if let Some(confinement) = &report.confined {
         text.push_str(&format!("  confined away from home to {}\n", escape::line(confinement)));
     }
@@ -287,6 +290,7 @@ mod tests {
             shared_memory: None,
             forwarded_calls: 0,
             cached_calls: 0,
+            file_cache_off: None,
         };
         assert_eq!(
             format_why_report(&report, None),

@@ -340,6 +340,9 @@ pub struct WardenStatus {
     /// Set by a home warden while the family's guest does not answer.
     #[serde(default, with = "added")]
     pub guest_silence: Option<GuestSilence>,
+    /// Why home gives the family's guest no promises for its file cache. Only home wardens report it.
+    #[serde(default, with = "added")]
+    pub file_cache_off: Option<Text>,
 }
 
 /// The remote accesses of one process to one shared memory object that stays at home. The counts only grow.

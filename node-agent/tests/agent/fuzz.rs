@@ -368,6 +368,7 @@ fn messages_of_users_and_answers_to_them() {
             memory_bytes: Some(4096),
             forwarded_calls: 7,
             cached_calls: 9,
+            file_cache_off: None,
             shared_memory: Some(protocol::api::SharedMemoryReport {
                 state: protocol::api::SharedMemoryState::Away,
                 cooldown_s: None,
@@ -445,6 +446,7 @@ fn messages_between_agent_and_warden() {
             home_shared: vec![HomeSharedUsage { pid: 77, memory: 9, accesses: 20, bytes: 80 }],
             remote_access_percent: 3,
             cached_calls: 0,
+            file_cache_off: None,
         };
         let requests = [
             ToWarden::Prepare,

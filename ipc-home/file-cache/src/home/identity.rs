@@ -5,6 +5,7 @@ use std::{fs, io};
 
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::security_label;
 use machine::sys::kcmp;
 use machine::user_files::Credentials;
 use rustix::fs::CWD;
@@ -31,17 +32,19 @@ impl Identity {
         let only_id = |key| numbers(key).first().copied().filter(|id| numbers(key) == [*id; 4]);
         let has_capabilities = u64::from_str_radix(value("CapPrm"), 16) != Ok(0);
         let (Some(uid @ 1..), Some(gid), false) = (only_id("Uid"), only_id("Gid"), has_capabilities) else {
-            return Err(io::Error::other("the program has privileges"));
+            return Err(io::Error::other("the program runs as root or has other privileges"));
         };
         let user_namespace = |task| fs::read_link(format!("/proc/{task}/ns/user")).ok();
-        let security_label = |task| fs::read(format!("/proc/{task}/attr/current")).ok();
+        let label = |task| fs::read(format!("/proc/{task}/attr/current")).ok();
         let own = LocalPid::own();
-        if user_namespace(tid) != user_namespace(own) || security_label(tid) != security_label(own) {
+        if user_namespace(tid) != user_namespace(own)
+            || !security_label::are_equivalent(label(tid).as_deref(), label(own).as_deref())
+        {
             return Err(io::Error::other("the program has its own user namespace or security label"));
         }
         // A Landlock domain is invisible, but an ordinary user must set this flag to enter one.
         if value("NoNewPrivs") != "0" {
-            return Err(io::Error::other("the program may have restricted itself"));
+            return Err(io::Error::other("the program has no_new_privs, so it may have restricted itself"));
         }
         let parents = numbers("PPid").into_iter().map(LocalPid::new);
         if parents.chain(procfs::children(tid)).any(|relative| kcmp::share_files_or_cwd(tid, relative)) {

@@ -97,10 +97,10 @@ impl LookupThread {
     ) -> io::Result<()> {
         let serve = move || {
             let served = self.identity.credentials.clone().run_as(|| self.serve(&lookups, &*wake));
-            if let Err(error) = &served {
-                tracing::debug!(%error, "the family's paths cannot be promised");
+            match served {
+                Ok(()) => self.session.lock().end(Update::Reset),
+                Err(error) => self.session.lock().refuse(error.to_string()),
             }
-            self.session.lock().end(if served.is_ok() { Update::Reset } else { Update::Refuse });
             wake();
             lookups.iter().for_each(drop);
         };
@@ -112,8 +112,8 @@ impl LookupThread {
         let mut sets = capabilities(None)?;
         sets.effective = CapabilitySet::LEASE | CapabilitySet::FOWNER | CapabilitySet::SYS_PTRACE;
         set_capabilities(None, sets)?;
-        self.mounts.get(self.identity.root.mount_id).ok_or(Errno::NOTSUP)?;
-        inspect::open_for_listing(self.root.as_fd())?;
+        let unlisted = |errno| io::Error::other(format!("the root directory cannot be listed: {errno}"));
+        inspect::open_for_listing(self.root.as_fd()).map_err(unlisted)?;
         self.unasked.load_lists();
         let mut worked_at = Instant::now();
         while !self.session.lock().has_ended() && self.started_at.elapsed() + IDLE_TIMEOUT < SESSION_AGE_MAX {
@@ -226,9 +226,9 @@ impl LookupThread {
     fn promise_entry(&mut self, id: DirectoryId, name: Name) -> Option<()> {
         let OpenedEntry { directory, file, guard } = self.open_entry(id, &name)?;
         let entry = match file {
-            Err(Errno::NOENT) => Entry::Missing,
+            Err(Errno::NOENT) if self.identify(directory.as_fd()).is_some() => Entry::Missing,
             Err(_) => Entry::Opaque,
-            Ok(file) => match self.identify(file.as_fd()).map(|(inode, _)| inode.file_type) {
+            Ok(file) => match self.promised_type(file.as_fd(), id, &name) {
                 Some(FileType::Directory) => match self.add_directory(file.as_fd(), Some((id, &name, guard)))
                 {
                     Ok(added) => return added,
@@ -244,6 +244,18 @@ impl LookupThread {
         self.promise(&[guard], Update::SetEntry(id, name, entry), None)
     }
 
+    /// Returns the type of a directory's entry, if that may be promised. On a file system without promises, only the way
+    /// to other mounts is. inotify reports its local changes there too, and a mount point has no remote ones.
+    fn promised_type(&self, file: BorrowedFd<'_>, directory: DirectoryId, name: &[u8]) -> Option<FileType> {
+        let inode = Inode::at(file, "").ok()?;
+        let leads_to_mount = || {
+            let path = self.session.lock().tree.path_of(directory);
+            inode.file_type == FileType::Directory
+                && path.is_some_and(|path| self.mounts.has_mount_below(&path, name))
+        };
+        (self.mounts.get(inode.mount_id).is_some() || leads_to_mount()).then_some(inode.file_type)
+    }
+
     /// Promises a directory with its listing. Fails if that is impossible, and returns `None` if it changed meanwhile.
     fn add_directory(
         &mut self,
@@ -251,7 +263,8 @@ impl LookupThread {
         parent: Option<(DirectoryId, &Name, Guard)>,
     ) -> Result<Option<()>, Errno> {
         let guard = self.watch(directory, Interest::Entries).ok_or(Errno::ACCESS)?;
-        let listing = inspect::list(inspect::open_for_listing(directory)?, &self.mounts);
+        let opened = inspect::open_for_listing(directory)?;
+        let listing = self.identify(directory).and_then(|_| inspect::list(opened, &self.mounts));
         let id = DirectoryId(self.directories.len() as u64);
         let guards = [guard, parent.map_or(guard, |(_, _, guard)| guard)];
         let parent = parent.map(|(parent, name, _)| (parent, name.clone()));

@@ -43,7 +43,8 @@ pub struct Promiser {
     session: Option<(SharedSession, SyncSender<Lookup>)>,
     held_files: HeldFiles,
     lists_dir: PathBuf,
-    is_refused: bool,
+    /// Why the family gets no more promises.
+    refusal: Option<String>,
     updates: Vec<Update>,
     /// Number of the last update, and of the last one that withdrew a promise.
     last_update: u64,
@@ -63,7 +64,7 @@ impl Promiser {
             session: None,
             held_files: HeldFiles::default(),
             lists_dir,
-            is_refused: false,
+            refusal: None,
             updates: Vec::new(),
             last_update: 0,
             last_withdrawal: 0,
@@ -74,24 +75,29 @@ impl Promiser {
 
     /// Starts a lookup for a thread, which the caller must know to belong to the family. Excess lookups are dropped.
     pub fn look_up(&mut self, lookup: Lookup) {
-        if self.is_refused || lookup.path.len() >= PATH_BYTES_MAX {
+        if self.refusal.is_some() || lookup.path.len() >= PATH_BYTES_MAX {
             return;
         }
         if self.session.is_none()
             && let Err(error) = self.start_session(lookup.tid.to_local_at_home())
         {
-            tracing::debug!(%error, "the family's file calls cannot be answered at its guest");
-            self.refuse();
+            self.refuse(error.to_string());
         }
         if let Some((_, lookups)) = &self.session {
             let _ = lookups.try_send(lookup);
         }
     }
 
+    /// Returns why the family gets no promises, if it has asked for one and was refused.
+    #[must_use]
+    pub fn refusal(&self) -> Option<&str> {
+        self.refusal.as_deref()
+    }
+
     /// Withdraws all promises for good.
-    fn refuse(&mut self) {
+    fn refuse(&mut self, reason: String) {
         let updates = self.take_updates();
-        (self.session, self.is_refused, self.updates) = (None, true, updates);
+        (self.session, self.refusal, self.updates) = (None, Some(reason), updates);
         self.push([Update::Refuse], true);
     }
 
@@ -168,8 +174,8 @@ impl Promiser {
     /// Ends all promises if a thread is about to create a process that shares its working directory or descriptors.
     pub fn on_clone(&mut self, flags: u64) {
         let has = |wanted: i32| flags & u64::from(wanted.unsigned_abs()) != 0;
-        if has(libc::CLONE_FS | libc::CLONE_FILES) && !has(libc::CLONE_THREAD) && !self.is_refused {
-            self.refuse();
+        if has(libc::CLONE_FS | libc::CLONE_FILES) && !has(libc::CLONE_THREAD) && self.refusal.is_none() {
+            self.refuse("two processes share their descriptors or working directory".into());
         }
     }
 
@@ -199,7 +205,7 @@ impl Promiser {
         if let Some((session, _)) = &self.session {
             let mut session = session.lock();
             let ((updates, has_withdrawal), has_ended) = (session.take_updates(), session.has_ended());
-            self.is_refused = session.is_refused();
+            self.refusal = session.refusal.take();
             drop(session);
             self.session.take_if(|_| has_ended);
             self.push(updates, has_withdrawal);

@@ -15,6 +15,8 @@ pub(super) struct Mounts {
     by_id: HashMap<u64, Mount>,
     /// The last component of every mount point. A listing shows the file that such a mount covers.
     mount_point_names: HashSet<Name>,
+    /// The mount points of the mounts in `by_id`.
+    mount_points: Vec<Vec<u8>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,14 +42,22 @@ impl Mounts {
             lines.iter().filter(|line| line.mount_point == b"/dev/shm").map(|line| line.device).collect();
         let supported = lines.iter().filter(|line| !shm_devices.contains(&line.device));
         let names = lines.iter().filter_map(|line| line.mount_point.rsplit(|byte| *byte == b'/').next());
+        let supported: Vec<_> = supported.filter_map(|line| Some((line, Mount::from_line(line)?))).collect();
         Mounts {
-            by_id: supported.filter_map(|line| Some((line.id, Mount::from_line(line)?))).collect(),
+            by_id: supported.iter().map(|(line, mount)| (line.id, *mount)).collect(),
+            mount_points: supported.iter().map(|(line, _)| unescape(line.mount_point)).collect(),
             mount_point_names: names.map(unescape).collect(),
         }
     }
 
     pub(super) fn get(&self, id: u64) -> Option<Mount> {
         self.by_id.get(&id).copied()
+    }
+
+    /// Returns whether there is a supported mount below the entry `name` of the directory with this path.
+    pub(super) fn has_mount_below(&self, directory: &[u8], name: &[u8]) -> bool {
+        let prefix = [directory.strip_suffix(b"/").unwrap_or(directory), b"/", name, b"/"].concat();
+        self.mount_points.iter().any(|mount_point| mount_point.starts_with(&prefix))
     }
 
     pub(super) fn may_be_mount_point(&self, name: &[u8]) -> bool {

@@ -30,6 +30,8 @@ pub(super) struct Session {
     outbox: Vec<Update>,
     has_withdrawal: bool,
     sent_bytes: usize,
+    /// Why the family gets no more promises.
+    pub(super) refusal: Option<String>,
     /// The update that has ended the session.
     end: Option<Update>,
 }
@@ -59,6 +61,7 @@ impl Session {
             outbox: Vec::new(),
             has_withdrawal: false,
             sent_bytes: 0,
+            refusal: None,
             end: None,
         })
     }
@@ -72,8 +75,12 @@ impl Session {
         }
     }
 
-    pub(super) fn is_refused(&self) -> bool {
-        self.end == Some(Update::Refuse)
+    /// Ends the session, and all promises to its family, for this reason.
+    pub(super) fn refuse(&mut self, reason: String) {
+        if !self.has_ended() {
+            self.refusal = Some(reason);
+        }
+        self.end(Update::Refuse);
     }
 
     pub(super) fn has_ended(&self) -> bool {

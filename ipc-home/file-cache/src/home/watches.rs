@@ -112,11 +112,15 @@ impl Probe {
 impl Watches {
     /// Creates an inotify instance for this user, and starts to watch the mounts of one of their threads.
     pub(super) fn open(tid: LocalPid, uid: u32) -> io::Result<Watches> {
-        // The kernel limits instances and watches by the creator's effective ID. This one gives each user a quota for
+        // The kernel limits instances and watches by the creator's effective ID. These IDs give each user a quota for
         // promises that is separate from those of the user's programs, of root and of other users.
-        let owner = QUOTA_UID_BASE | uid & QUOTA_UID_MASK;
-        let inotify = Credentials { uid: owner, gid: owner, groups: Vec::new() }
-            .run_as(|| Ok(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?))?;
+        let create = |index: u32| {
+            let owner = QUOTA_UID_BASE | index << QUOTA_UID_BITS | uid & ((1 << QUOTA_UID_BITS) - 1);
+            Credentials { uid: owner, gid: owner, groups: Vec::new() }
+                .run_as(|| Ok(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?))
+        };
+        let inotify =
+            (1..QUOTA_UIDS_PER_USER).fold(create(0), |created, index| created.or_else(|_| create(index)))?;
         let mount_table = File::open(format!("/proc/{tid}/mountinfo"))?;
         Ok(Watches { inotify, mount_table, watches: HashMap::new(), subject_count: 0, used: HashSet::new() })
     }
@@ -265,7 +269,10 @@ impl Watches {
 
 /// A range of user IDs that systemd and the distributions leave unused.
 const QUOTA_UID_BASE: u32 = 0xe000_0000;
-const QUOTA_UID_MASK: u32 = 0x0fff_ffff;
+const QUOTA_UID_BITS: u32 = 26;
+
+/// At the default of 128 instances for each ID, this is enough for all families that a user can have.
+const QUOTA_UIDS_PER_USER: u32 = 4;
 
 /// Maximum number of watches, and of subjects, in a session. Each watch pins an inode in the kernel's memory.
 const WATCHES_MAX: usize = 16_384;

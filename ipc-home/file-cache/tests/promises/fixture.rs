@@ -50,6 +50,14 @@ pub(crate) struct Fixture {
 
 /// Runs the calling test in a new mount namespace, on each file system with promises about files.
 pub(crate) fn on_each_file_system(test: impl Fn(&Path)) {
+    on_file_systems(&["tmpfs", "ext4", "xfs", "btrfs"], test);
+}
+
+pub(crate) fn on_tmpfs(test: impl Fn(&Path)) {
+    on_file_systems(&["tmpfs"], test);
+}
+
+fn on_file_systems(kinds: &[&str], test: impl Fn(&Path)) {
     let Some(base) = env::var_os(BASE_VARIABLE).map(PathBuf::from) else {
         let base = tempfile::tempdir_in("/var/tmp").unwrap();
         chown(base.path(), Some(USER), Some(USER)).unwrap();
@@ -61,7 +69,7 @@ pub(crate) fn on_each_file_system(test: impl Fn(&Path)) {
     };
     fs::create_dir(lists_dir()).unwrap();
     let missing = env::var("HOMING_MISSING_FILE_SYSTEMS").unwrap_or_default();
-    for kind in ["tmpfs", "ext4", "xfs", "btrfs"].into_iter().filter(|kind| !missing.contains(kind)) {
+    for &kind in kinds.iter().filter(|kind| !missing.contains(*kind)) {
         println!("on {kind}");
         let dir = base.join(kind);
         fs::create_dir(&dir).unwrap();

@@ -4,5 +4,6 @@
 mod changes;
 mod fixture;
 mod held_files;
+mod mounts;
 mod races;
 mod random;

@@ -41,6 +41,7 @@ impl WardenContext {
             home_shared: Vec::new(),
             remote_access_percent: 0,
             cached_calls: 0,
+            file_cache_off: None,
         };
         if let Some(guest) = guest {
             (status.calls, status.call_bytes) = guest.calls_and_bytes();

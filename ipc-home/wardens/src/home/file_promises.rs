@@ -59,6 +59,15 @@ impl FilePromises {
         }
     }
 
+    /// Returns why the family gets no promises.
+    pub(super) fn why_off(&self, deputy: Option<&Deputy>) -> Option<&str> {
+        match self.mode {
+            _ if deputy.is_some_and(Deputy::is_confined) => Some("the program is confined"),
+            Mode::Off => Some("it is turned off for the program or its home"),
+            Mode::Check | Mode::On => self.promiser.refusal(),
+        }
+    }
+
     /// Starts a lookup, unless the family gets no promises.
     pub(super) fn look_up(&mut self, lookup: Lookup, deputy: &Deputy) {
         if self.mode != Mode::Off && !deputy.is_confined() && deputy.has_thread(lookup.tid.to_local_at_home())

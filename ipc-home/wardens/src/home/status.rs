@@ -40,6 +40,10 @@ impl HomeWarden {
             refused_calls: self.refused_calls(),
             remote_access_percent: self.latest_trips.percent(),
             cached_calls: self.calls.cached_calls,
+            file_cache_off: self
+                .current_guest()
+                .and_then(|guest| guest.file_promises.why_off(self.family.deputy.as_ref()))
+                .map(Into::into),
             is_in_contact: self.current_guest().map(|guest| guest.link.is_in_contact()),
             guest_silence: self.current_guest().and_then(Guest::silence),
             home_shared: self

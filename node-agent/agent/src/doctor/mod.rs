@@ -8,6 +8,7 @@ use machine::config::{NodeDirs, UdpPortRange};
 use serde::Serialize;
 
 mod cgroups;
+mod file_cache;
 mod hardware;
 mod kernel;
 mod logind;
@@ -68,7 +69,7 @@ pub fn run_checks(installation: &NodeSetup) -> Vec<Check> {
     [
         kernel::checks(),
         hardware::checks(&installation.dirs),
-        vec![logind::check_logout(), space::check_space(&installation.dirs)],
+        vec![logind::check_logout(), space::check_space(&installation.dirs), file_cache::check_file_cache()],
         network::checks(installation),
     ]
     .concat()

@@ -222,6 +222,7 @@ impl ProcessRegistry {
             home_shared: Vec::new(),
             remote_access_percent: 0,
             cached_calls: 0,
+            file_cache_off: None,
         };
         self.families.record_migration(&self.supervisor.home_socket(first.pid, first.start_ticks), status);
         self.managed.record_migration(pid, report.pause_us);

@@ -206,6 +206,7 @@ mod tests {
             shared_memory: None,
             forwarded_calls: 0,
             cached_calls: 0,
+            file_cache_off: None,
             memory_bytes: None,
         };
         let ranked = |report: &WhyReport| -> Vec<String> {

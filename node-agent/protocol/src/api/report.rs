@@ -103,6 +103,9 @@ pub struct WhyReport {
     /// Number of the family's system calls that guests have answered from the file cache since it left.
     #[serde(default, with = "transport::wire::added")]
     pub cached_calls: u64,
+    /// Why home gives the family's guest no promises for its file cache.
+    #[serde(default, with = "transport::wire::added")]
+    pub file_cache_off: Option<String>,
 }
 
 /// The writable memory that a process shares with others, and the cost of leaving it at home.

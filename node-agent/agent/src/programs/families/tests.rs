@@ -24,6 +24,7 @@ fn status(role: WardenRole, calls: u64) -> WardenStatus {
         home_shared: Vec::new(),
         remote_access_percent: 0,
         cached_calls: 0,
+        file_cache_off: None,
     }
 }
 
