@@ -192,7 +192,7 @@ CASE(large_file_transfers_under_a_timer)
     SHOW(short_counts);
 }
 
-/* Each piece has other bytes, and some transfers end while the next piece is already on its way. */
+/* Each piece has other bytes, and some transfers end in the middle of a piece. */
 CASE(large_transfers_keep_bytes_and_offsets)
 {
     enum { BYTES = 2 * MIB + 100, LIMIT = MIB + 5 };

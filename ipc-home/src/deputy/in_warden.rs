@@ -95,7 +95,10 @@ impl WardenExecutor {
                 };
                 let result = self
                     .open_file(pid, fd)
-                    .filter(|(file, _)| is_read_only(file))?
+                    // A read that waits for a writer holds the lock on the offset.
+                    .filter(|(file, file_system)| {
+                        is_read_only(file) && file_system.has(Capability::UnlockedReads)
+                    })?
                     .0
                     .seek(target)
                     .ok()?

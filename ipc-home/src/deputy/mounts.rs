@@ -4,6 +4,7 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::io;
 use std::time::{Duration, Instant};
 
 use machine::file_system::{Capability, FileSystem};
@@ -45,7 +46,10 @@ impl Mounts {
             return *kind;
         }
         // The pinned file keeps its mount's ID from being reused meanwhile.
-        let kind = find_kind(&procfs::mount_table(pid).ok()?, key.id);
+        let kind = match procfs::mount_table(pid) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            table => find_kind(&table.unwrap_or_default(), key.id),
+        };
         if known.len() >= KNOWN_MOUNTS_MAX {
             known.clear();
         }

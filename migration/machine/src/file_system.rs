@@ -22,13 +22,17 @@ pub enum FileSystem {
     Overlay,
     /// NFS or SMB.
     Network,
-    /// Any other, such as ZFS and FUSE.
+    /// ZFS, or another one that is known to need no server.
+    OtherLocal,
+    /// Any other, such as FUSE.
     Other,
 }
 
 /// Something that homing relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Capability {
+    /// No other machine can rename a directory, and checking its permissions waits for no server.
+    LocalDirectories,
     /// inotify(7) reports every change of a name.
     WatchedNames,
     /// inotify(7) and file leases reveal every change of a file's attributes and content. Inspecting or closing a file
@@ -43,7 +47,7 @@ pub enum Capability {
 }
 
 impl FileSystem {
-    /// Returns the file system with this `f_type` of statfs(2).
+    /// Returns the file system with this `f_type` of statfs(2). It takes [`FileSystem::OtherLocal`] for any other.
     #[must_use]
     pub fn from_magic(magic: i64) -> FileSystem {
         match magic {
@@ -67,6 +71,9 @@ impl FileSystem {
             b"tmpfs" => FileSystem::Tmpfs,
             b"overlay" => FileSystem::Overlay,
             b"nfs" | b"nfs4" | b"cifs" | b"smb3" => FileSystem::Network,
+            b"zfs" | b"f2fs" | b"bcachefs" | b"ramfs" | b"rootfs" | b"squashfs" | b"erofs" => {
+                FileSystem::OtherLocal
+            }
             _ => FileSystem::Other,
         }
     }
@@ -85,7 +92,9 @@ impl FileSystem {
     /// Returns why homing may not rely on something here.
     #[must_use]
     pub fn why_not(self, capability: Capability) -> Option<&'static str> {
-        use Capability::{PredictableWrites, ReliableChangeTime, UnlockedReads, WatchedNames};
+        use Capability::{
+            LocalDirectories, PredictableWrites, ReliableChangeTime, UnlockedReads, WatchedNames,
+        };
         Some(match (self, capability) {
             (FileSystem::Xfs, UnlockedReads) => "XFS locks a file for each write",
             (FileSystem::Xfs, PredictableWrites) => "XFS has its own quotas, which homing does not read",
@@ -94,12 +103,15 @@ impl FileSystem {
                 "a write through a mapping can leave tmpfs's times unchanged"
             }
             (FileSystem::Ext4 | FileSystem::Xfs | FileSystem::Btrfs | FileSystem::Tmpfs, _) => return None,
-            (FileSystem::Overlay, WatchedNames) => return None,
+            (FileSystem::Overlay, WatchedNames)
+            | (FileSystem::Overlay | FileSystem::OtherLocal, LocalDirectories) => return None,
             (FileSystem::Overlay, _) => {
                 "overlayfs copies a file up without an event, and its leases miss some writers"
             }
             (FileSystem::Network, _) => "other machines can change the files",
-            (FileSystem::Other, _) => "homing does not know how this file system reports changes",
+            (FileSystem::OtherLocal | FileSystem::Other, _) => {
+                "homing does not know how this file system reports changes"
+            }
         })
     }
 

@@ -62,7 +62,7 @@ impl Window {
 
     /// Records a read of the program, and drops what a sequential reader has passed.
     pub(super) fn on_read(&mut self, read: Range<u64>) {
-        // A larger read is never held as a whole, and has its pieces pipelined instead.
+        // A larger read is never held as a whole.
         let is_large = read.end - read.start > READ_BYTES_MAX;
         // A shell reads a block for each line, and then seeks back to the end of that line.
         let continues = (self.run.start.max(self.run.end.saturating_sub(OVERLAP_BYTES_MAX))..=self.run.end)

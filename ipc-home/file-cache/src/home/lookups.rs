@@ -112,6 +112,9 @@ impl LookupThread {
         let mut sets = capabilities(None)?;
         sets.effective = CapabilitySet::LEASE | CapabilitySet::FOWNER | CapabilitySet::SYS_PTRACE;
         set_capabilities(None, sets)?;
+        if let Some(reason) = self.mounts.why_not_passable(self.identity.root.mount_id) {
+            return Err(io::Error::other(format!("of the program's root file system: {reason}")));
+        }
         let unlisted = |errno| io::Error::other(format!("the root directory cannot be listed: {errno}"));
         inspect::open_for_listing(self.root.as_fd()).map_err(unlisted)?;
         self.unasked.load_lists();
@@ -244,13 +247,14 @@ impl LookupThread {
         self.promise(&[guard], Update::SetEntry(id, name, entry), None)
     }
 
-    /// Returns the type of a directory's entry, if that may be promised. On a file system without promises, only the way
-    /// to other mounts is. inotify reports its local changes there too, and a mount point has no remote ones.
+    /// Returns the type of a directory's entry, if that may be promised. On a local file system without promises, only
+    /// the way to other mounts is.
     fn promised_type(&self, file: BorrowedFd<'_>, directory: DirectoryId, name: &[u8]) -> Option<FileType> {
         let inode = Inode::at(file, "").ok()?;
         let leads_to_mount = || {
             let path = self.session.lock().tree.path_of(directory);
             inode.file_type == FileType::Directory
+                && self.mounts.why_not_passable(inode.mount_id).is_none()
                 && path.is_some_and(|path| self.mounts.has_mount_below(&path, name))
         };
         (self.mounts.get(inode.mount_id).is_some() || leads_to_mount()).then_some(inode.file_type)

@@ -17,6 +17,8 @@ pub(super) struct Mounts {
     mount_point_names: HashSet<Name>,
     /// The mount points of the mounts in `by_id`.
     mount_points: Vec<Vec<u8>>,
+    /// The file system of every mount, supported or not.
+    file_systems: HashMap<u64, FileSystem>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,12 +48,18 @@ impl Mounts {
         Mounts {
             by_id: supported.iter().map(|(line, mount)| (line.id, *mount)).collect(),
             mount_points: supported.iter().map(|(line, _)| unescape(line.mount_point)).collect(),
+            file_systems: lines.iter().map(|line| (line.id, line.file_system)).collect(),
             mount_point_names: names.map(unescape).collect(),
         }
     }
 
     pub(super) fn get(&self, id: u64) -> Option<Mount> {
         self.by_id.get(&id).copied()
+    }
+
+    /// Returns why no promised path may lead through this mount.
+    pub(super) fn why_not_passable(&self, id: u64) -> Option<&'static str> {
+        self.file_systems.get(&id).unwrap_or(&FileSystem::Other).why_not(Capability::LocalDirectories)
     }
 
     /// Returns whether there is a supported mount below the entry `name` of the directory with this path.

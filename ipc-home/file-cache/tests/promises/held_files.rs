@@ -127,7 +127,7 @@ fn the_files_of_a_scanned_directory_are_promised_unasked_if_the_user_may_read_th
         // The files are promised in the order of their names.
         wait_for("the last file", || {
             fixture.round_trip();
-            open_paths().find(|link| link.ends_with("cwd/dir/file"))
+            open_paths().find(|link| *link == fixture.dir.join("dir/file"))
         });
         fixture.wait_until_cached(Content, "dir/00");
         assert_eq!(fixture.cached(Content, "dir/19"), Some((0, b"scanned".to_vec())));
