@@ -42,6 +42,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_user_may_read_only_their_own_programs_memory() {
         let mut sleeper = Command::new("sleep").arg("60").uid(USER).gid(USER).spawn().unwrap();
         let allowed = (

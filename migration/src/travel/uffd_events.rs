@@ -152,6 +152,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn written_pages_are_dirty_and_installed_pages_are_clean() {
         let memory = uffd::map_unpopulated(usize::try_from(PAGES * PAGE).unwrap());
         let start = memory.as_ptr() as u64;

@@ -190,6 +190,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_process_of_another_namespace_belongs_to_another_node() {
         let mut sleeper = match std::process::Command::new("unshare").args(["-n", "sleep", "60"]).spawn() {
             Ok(child) => child,

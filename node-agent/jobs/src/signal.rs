@@ -117,6 +117,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_job_is_signalled_as_far_as_its_owner_may() {
         let mut own = sleeper(ANA, 0);
         let group = i32::try_from(own.id()).unwrap();

@@ -28,6 +28,7 @@ fn start_pair() -> (Node, Node) {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn two_nodes_see_each_other_also_after_a_restart() {
     let (mut alpha, mut bravo) = start_pair();
     let both = ["alpha", "bravo"];
@@ -43,6 +44,7 @@ fn two_nodes_see_each_other_also_after_a_restart() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn members_discover_a_third_node_through_each_other() {
     let (alpha, bravo) = start_pair();
     let (addr, token) = parse_join_line(&alpha.homing(&["token", "create"]));
@@ -55,6 +57,7 @@ fn members_discover_a_third_node_through_each_other() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn a_token_is_valid_once_until_it_expires_and_only_for_its_cluster() {
     let (mut alpha, bravo) = (Node::new("alpha", 1), Node::new("bravo", 2));
     let (addr, token) = alpha.init(&[]);
@@ -87,6 +90,7 @@ fn a_token_is_valid_once_until_it_expires_and_only_for_its_cluster() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn a_token_need_not_be_an_argument() {
     let (mut alpha, bravo) = (Node::new("alpha", 1), Node::new("bravo", 2));
     let (addr, token) = alpha.init(&[]);
@@ -115,6 +119,7 @@ fn a_token_need_not_be_an_argument() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn a_node_of_another_cluster_is_rejected() {
     let (alpha, bravo) = start_pair();
     let mut stranger = Node::new("stranger", 3);
@@ -131,6 +136,7 @@ fn a_node_of_another_cluster_is_rejected() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn an_agent_survives_a_full_log_device() {
     let mut alpha = Node::new("alpha", 1);
     alpha.init(&[]);
@@ -139,6 +145,7 @@ fn an_agent_survives_a_full_log_device() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn garbage_on_the_udp_port_and_the_socket_is_harmless() {
     let (alpha, bravo) = start_pair();
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();

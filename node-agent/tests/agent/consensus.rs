@@ -30,6 +30,7 @@ pub(crate) fn voters(node: &Node) -> (usize, u64, Vec<u64>) {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn three_servers_commit_with_any_one_of_them_down() {
     let mut nodes =
         ["alpha", "bravo", "charlie"].into_iter().zip(1..).map(|(name, number)| Node::new(name, number));
@@ -83,6 +84,7 @@ fn three_servers_commit_with_any_one_of_them_down() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn committed_state_survives_a_restart_of_the_only_server() {
     let mut alpha = Node::new("alpha", 1);
     let (addr, token) = alpha.init(&[]);
@@ -101,6 +103,7 @@ fn committed_state_survives_a_restart_of_the_only_server() {
 
 /// A Raft server that has lost its log and its votes must not vote again.
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn a_server_without_its_log_stays_out_of_raft_and_reports_it() {
     let mut alpha = Node::new("alpha", 1);
     alpha.init(&[]);

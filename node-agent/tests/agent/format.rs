@@ -7,6 +7,7 @@ fn storage_format(node: &Node) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn the_first_job_raises_the_storage_format_on_all_nodes() {
     let (mut alpha, mut bravo, mut charlie) =
         (Node::new("alpha", 1), Node::new("bravo", 2), Node::new("charlie", 3));

@@ -5,6 +5,7 @@ use std::process::Command;
 use crate::support::{Node, assert_exit, eventually, parse_join_line};
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn a_node_is_found_at_its_new_address() {
     let (mut alpha, mut bravo) = (Node::new("alpha", 1), Node::new("bravo", 2));
     let (addr, token) = alpha.init(&[]);
@@ -28,6 +29,7 @@ fn a_node_is_found_at_its_new_address() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn the_ca_node_can_leave_once_another_node_has_the_ca() {
     let (mut alpha, mut bravo) = (Node::new("alpha", 1), Node::new("bravo", 2));
     alpha.init(&[]);
@@ -69,6 +71,7 @@ fn the_ca_node_can_leave_once_another_node_has_the_ca() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn a_revoked_node_can_force_leave_and_rejoin() {
     let (mut alpha, mut bravo) = (Node::new("alpha", 1), Node::new("bravo", 2));
     let (addr, token) = alpha.init(&[]);

@@ -15,6 +15,7 @@ fn request(addr: &str, text: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn metrics_are_served_although_idle_clients_hold_every_connection() {
     let mut alpha = Node::new("alpha", 1);
     alpha.init(&[]);

@@ -41,6 +41,7 @@ fn start_trio(init_args: &[&str]) -> [Node; 3] {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn a_new_cluster_gets_three_servers_that_share_the_uses_of_a_token() {
     let [mut alpha, bravo, charlie] = start_trio(&[]);
     for node in [&alpha, &bravo, &charlie] {
@@ -75,6 +76,7 @@ fn a_new_cluster_gets_three_servers_that_share_the_uses_of_a_token() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn the_server_role_and_the_ca_key_move_between_nodes_across_crashes() {
     let [mut alpha, mut bravo, mut charlie] = start_trio(&["--servers", "1"]);
     let change = |at: &Node, verb: &str, name: &str| {

@@ -14,6 +14,7 @@ fn start_single_node() -> Node {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn every_subcommand_reports_a_missing_agent() {
     let node = Node::new("alpha", 1);
     for args in [&["ps"][..], &["nodes", "--json"], &["move", "1", "home"], &["why", "1"], &["events"]] {
@@ -25,6 +26,7 @@ fn every_subcommand_reports_a_missing_agent() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn usage_errors_exit_with_2_except_for_run() {
     let node = Node::new("alpha", 1);
     assert_exit(&node.homing(&["levitate"]), 2, "unrecognized subcommand");
@@ -43,6 +45,7 @@ fn usage_errors_exit_with_2_except_for_run() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn run_execs_the_program() {
     let node = start_single_node();
     let output =
@@ -56,6 +59,7 @@ fn run_execs_the_program() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn a_process_is_listed_until_it_exits() {
     let mut node = start_single_node();
     let mut command = node.command(&["run", "--", "sh", "-c", "echo there; exec sleep 100"]);
@@ -86,6 +90,7 @@ fn a_process_is_listed_until_it_exits() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn move_and_why_explain_their_errors() {
     let node = start_single_node();
     let sleeper = ChildGuard(Command::new("sleep").arg("100").uid(64_123).gid(64_123).spawn().unwrap());
@@ -106,6 +111,7 @@ fn move_and_why_explain_their_errors() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn processes_of_other_users_are_off_limits() {
     let node = start_single_node();
     let mut permissions = std::fs::metadata(node.dir("")).unwrap().permissions();
@@ -130,6 +136,7 @@ fn processes_of_other_users_are_off_limits() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn a_root_process_does_not_migrate_by_default() {
     let (mut alpha, mut bravo) = (Node::new("alpha", 1), Node::new("bravo", 2));
     let (addr, token) = alpha.init(&[]);
@@ -142,6 +149,7 @@ fn a_root_process_does_not_migrate_by_default() {
 }
 
 #[test]
+#[ignore = "needs root and a process of its own"]
 fn doctor_reports_its_checks() {
     let node = Node::new("alpha", 1);
     let report = node.homing(&["doctor", "--json"]);

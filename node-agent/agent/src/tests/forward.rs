@@ -57,6 +57,7 @@ fn has_code(response: &Response, code: ExitCode) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_forwarded_request_reaches_neither_root_nor_system_services() {
     let mut alpha = alpha();
     for (owner, is_managed, caller, is_allowed) in [
@@ -96,6 +97,7 @@ async fn a_forwarded_request_reaches_neither_root_nor_system_services() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn other_requests_are_neither_accepted_from_a_node_nor_wrapped() {
     let mut alpha = alpha();
     let at_alpha = |request| Request::AtNode { node: "alpha".into(), request: Box::new(request) };

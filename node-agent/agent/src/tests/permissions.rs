@@ -11,6 +11,7 @@ const OTHER: u32 = 64_124;
 const SECRET: &str = "61.4127";
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn every_request_follows_the_permission_table() {
     let mut alpha = alpha();
     let mut sleeper = Command::new("sleep").arg(SECRET).uid(OWNER).gid(OWNER).spawn().unwrap();

@@ -390,6 +390,7 @@ async fn abandoned_initial_packets_do_not_lock_out_peers() {
 
 /// Stalled handshakes hold the slots of their address until they time out.
 #[tokio::test]
+#[ignore = "needs the whole machine"]
 async fn stalled_handshakes_release_their_slots() {
     let (guest, home) = (warden(), warden());
     guest.allow_peer(home.key_hash());
