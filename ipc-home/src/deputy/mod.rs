@@ -1,48 +1,29 @@
 //! The deputies of a family. Each shadow thread executes the system calls of its body thread, one at a time.
 //!
 //! [`calls`] queues each thread's calls and caches its last reply, [`signals`] tracks the signals sent to it, and
-//! [`execute`] checks a call and replies to it. In between, an [`CallExecutor`] runs the call. [`ptrace`] implements that
+//! [`calls::execute`] checks a call and replies to it. In between, an [`CallExecutor`] runs the call. [`ptrace`] implements that
 //! interface and holds everything that concerns registers and ptrace stops.
 //!
 //! A *recall* brings the family home. From its start, no call is executed and no signal is forwarded.
 //!
 //! No method blocks. Each does what is possible now and queues its outputs for [`Deputy::next_effect`].
 
-mod cached_files;
 mod calls;
-mod confined;
-mod content_keys;
-mod descriptor_changes;
 mod descriptors;
-mod execute;
-pub mod files;
-mod futex;
-mod guard;
 mod home_shared;
-mod in_warden;
-mod leases;
-mod mapped;
-mod mounts;
-mod name_caches;
-mod passed_fds;
-mod private_files;
+mod memory;
 mod ptrace;
 mod reconcile;
-mod remote_access;
-mod restart;
-mod shared;
 mod signals;
 mod split;
 mod state;
-mod unmapped;
-mod work;
-mod write_behind;
 
 pub use home_shared::RemoteAccessCount;
-pub use leases::{FileLeases, OpenForWriting};
-pub use private_files::changing_file_obstacle;
+pub use memory::files;
+pub use memory::leases::{FileLeases, OpenForWriting};
+pub use memory::private_files::changing_file_obstacle;
+pub use memory::shared::{ProtectError, SharedMemory};
 pub use ptrace::PARKED_TO_IDLE_DELAY;
-pub use shared::{ProtectError, SharedMemory};
 pub use signals::SignalQueueFull;
 pub use state::Effect;
 
@@ -61,12 +42,12 @@ use migration::travel::image::ProcessImage;
 
 use crate::confinement::Confinement;
 use crate::protocol::{AccessOutcome, FromBody, ToBody};
-use execute::CallExecutor;
+use calls::execute::CallExecutor;
+use calls::work::Work;
 use home_shared::HomeSharedRanges;
-use mapped::MappedObjects;
+use memory::MappedObjects;
 use ptrace::{DeputyMemory, Shadow, Tracer};
 use state::{Effects, Process, Thread};
-use work::Work;
 
 /// The result of a ptrace operation on a shadow thread.
 type TraceResult<T = ()> = Result<T, TraceError>;

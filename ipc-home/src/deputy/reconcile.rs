@@ -8,8 +8,8 @@ use machine::sys::signal;
 use migration::travel::image::FamilyImage;
 
 use super::Deputy;
+use super::calls::work::Work;
 use super::state::{SignalActions, Thread};
-use super::work::Work;
 
 impl Deputy {
     /// Cancels the family's return home: calls are executed again, and the signals held in the meantime are delivered.

@@ -10,9 +10,9 @@ use migration::process::tracee::Stopped;
 use migration::travel::image::SignalAction;
 
 use super::calls::ThreadCalls;
-use super::execute::CallExecutor;
+use super::calls::execute::CallExecutor;
+use super::calls::in_warden::WardenExecutor;
 use super::home_shared::HomeSharedRanges;
-use super::in_warden::WardenExecutor;
 use super::ptrace::{DeputyMemory, RobustList, Shadow};
 use super::signals::ForwardedSignals;
 use crate::channels::protocol::ProcessFd;

@@ -11,8 +11,8 @@ use migration::travel::image::ProcessImage;
 
 use super::ShadowState;
 use crate::deputy::Deputy;
+use crate::deputy::calls::work::Call;
 use crate::deputy::state::Thread;
-use crate::deputy::work::Call;
 use crate::syscall::timeouts;
 
 impl Call {

@@ -11,10 +11,10 @@ use super::idle::resume_idle;
 use super::signals::SignalDelivery;
 use super::transitions::{PriorState, StopAction, StopReason, action_for_stop};
 use crate::deputy::Deputy;
+use crate::deputy::calls::restart::restart_code_for_signal;
+use crate::deputy::calls::work::{Call, MMAP_NR, MUNMAP_NR, Work};
 use crate::deputy::descriptors::file_class;
-use crate::deputy::restart::restart_code_for_signal;
 use crate::deputy::state::{Effect, Thread};
-use crate::deputy::work::{Call, MMAP_NR, MUNMAP_NR, Work};
 
 impl Deputy {
     /// Handles a wait event of a task that the warden traces.

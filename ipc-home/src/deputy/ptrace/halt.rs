@@ -8,8 +8,8 @@ use migration::process::short_count::{ShortCount, repeat_call};
 use migration::process::tracee::{Running, Stopped, TraceError, Waiter};
 
 use super::ShadowState;
+use crate::deputy::calls::work::Call;
 use crate::deputy::state::Thread;
-use crate::deputy::work::Call;
 use crate::deputy::{Deputy, TraceResult};
 
 /// A stopped thread that has been removed from the deputy's table, with the call that it is in, if any.

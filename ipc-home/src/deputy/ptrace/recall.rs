@@ -7,8 +7,8 @@ use migration::leave::deputize::ShadowThread;
 use migration::process::tracee::{Stopped, TraceError};
 
 use super::{EINTR_RESULT, ShadowState};
+use crate::deputy::calls::work::Call;
 use crate::deputy::state::Thread;
-use crate::deputy::work::Call;
 use crate::deputy::{Deputy, TraceResult};
 use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 use crate::syscall::marshal::RelocatedCall;

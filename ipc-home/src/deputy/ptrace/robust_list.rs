@@ -8,8 +8,8 @@ use machine::sys::ptrace;
 use migration::leave::robust_lists::{self, each_page};
 
 use super::{DeputyMemory, Shadow};
+use crate::deputy::calls::work::Work;
 use crate::deputy::state::Thread;
-use crate::deputy::work::Work;
 use crate::deputy::{Deputy, TraceResult};
 use crate::protocol::RobustListHead;
 

@@ -17,9 +17,9 @@ use super::access::Access;
 use super::anchor::is_anchor_home_shared;
 use super::writes::PendingWrite;
 use crate::deputy::TraceResult;
-use crate::deputy::execute::{AuthorizedCall, CallExecutor};
+use crate::deputy::calls::execute::{AuthorizedCall, CallExecutor};
+use crate::deputy::calls::work::Call;
 use crate::deputy::state::Process;
-use crate::deputy::work::Call;
 use crate::protocol::CallAttempt;
 
 /// The state of a shadow thread.

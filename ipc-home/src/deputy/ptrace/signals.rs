@@ -11,8 +11,8 @@ use migration::travel::image::SignalAction;
 use rustix::process::Resource;
 
 use super::{EINTR_RESULT, ShadowState};
+use crate::deputy::calls::work::Call;
 use crate::deputy::state::Thread;
-use crate::deputy::work::Call;
 use crate::deputy::{Deputy, TraceResult};
 use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 

@@ -13,7 +13,7 @@ use migration::process::tracee::{Stopped, TraceError};
 
 use super::access::park_after_uninterruptible_work;
 use super::{Shadow, ShadowState};
-use crate::deputy::execute::CallExecutor;
+use crate::deputy::calls::execute::CallExecutor;
 use crate::deputy::state::Thread;
 use crate::deputy::{Deputy, TraceResult};
 

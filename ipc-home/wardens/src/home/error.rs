@@ -22,9 +22,9 @@ use transport::identity::IdentityError;
 use transport::text::Text;
 use transport::wire::WireError;
 
-use super::claims::AlreadyMigrating;
-use super::loss::LossCause;
-use super::replies::{PRECOPY_TIMEOUT, STEP_TIMEOUT};
+use super::family::claims::AlreadyMigrating;
+use super::family::loss::LossCause;
+use super::guests::replies::{PRECOPY_TIMEOUT, STEP_TIMEOUT};
 use crate::bulk::TransferError;
 
 /// Why a home warden exited abnormally.

@@ -11,7 +11,7 @@ use ipc_home::protocol::{FromBody, ToBody};
 use machine::pid::LocalPid;
 
 use super::HomeWarden;
-use super::call_streams::{CallHandlingFlags, StreamId};
+use super::calls::{CallHandlingFlags, StreamId};
 use super::channels::ChannelEvent;
 use super::guests::Guest;
 use crate::backlog::BacklogReservation;

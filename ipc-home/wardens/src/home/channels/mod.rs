@@ -33,10 +33,10 @@ use super::HomeWarden;
 use super::error::MoveError;
 use super::event_loop::EventSender;
 use super::events::Event;
+use super::exec::PendingExecs;
 use super::guests::Guests;
+use super::guests::replies::STEP_TIMEOUT;
 use super::identity::WardenContext;
-use super::program::PendingExecs;
-use super::replies::STEP_TIMEOUT;
 use crate::messages::ToGuest;
 use crate::readiness::{DrainState, watch_readable};
 

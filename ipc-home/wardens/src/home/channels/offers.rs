@@ -16,8 +16,8 @@ use super::object::HeldPipeOrSocket;
 use super::scan::{DescriptorScan, OffloadCandidate, fd_target};
 use super::{ChannelEvent, OffloadedEnd, OffloadedEnds};
 use crate::home::events::Event;
+use crate::home::exec::PendingExecs;
 use crate::home::guests::Guests;
-use crate::home::program::PendingExecs;
 
 /// A completed scan of the descriptors in `/proc`, with the requests and channels that were waiting for it when it
 /// started.

@@ -12,8 +12,8 @@ use migration::travel::precopy::ROUND_BYTES_MIN;
 use migration::travel::uffd_events::UffdEvents;
 
 use super::Family;
+use super::footprint::Footprint;
 use crate::home::error::MoveError;
-use crate::home::footprint::Footprint;
 
 impl Family {
     /// Freezes a process at home, and finds space for injected code unless `area` is given.

@@ -13,9 +13,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::Family;
 use crate::control::RecallCause;
-use crate::home::auto_recall::AutoRecall;
 use crate::home::error::MoveError;
 use crate::home::events::Event;
+use crate::home::recall::AutoRecall;
 
 /// Returns the reason why a mapped file prevents a process from migrating, if any.
 ///

@@ -1,7 +1,11 @@
 //! The family's processes at home: the program before it leaves, and its deputies while it is away.
 
+pub(super) mod claims;
 mod failed_process;
+mod footprint;
 mod freezing;
+pub(super) mod last_exit;
+pub(super) mod loss;
 mod mapped_files;
 mod offer;
 mod privileges;
@@ -25,11 +29,11 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{TraceError, Waiter};
 use migration::travel::image::{FamilyImage, ProcessImage};
 
+use self::claims::AloneMark;
 use self::failed_process::FailedProcess;
 use self::freezing::spawn_deadline_helper;
 use self::shared_opens::ShmOpenWatcher;
 use self::sharer_record::SharerRecord;
-use super::claims::{self, AloneMark};
 use super::error::MoveError;
 use super::event_loop::EventSender;
 use super::identity::WardenContext;

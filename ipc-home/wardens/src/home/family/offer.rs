@@ -16,13 +16,13 @@ use rustix::process::{Pid, getpriority_process};
 use transport::Epoch;
 use transport::text::truncate_reasons;
 
+use super::claims;
+use super::footprint::Footprint;
 use super::mapped_files::mapped_file_obstacle;
 use super::shared_opens::confined_shm_obstacle;
 use super::{Family, common_cpu_level};
 use crate::control::{FromWarden, Offer, ResourceNeeds, Sharing};
-use crate::home::claims;
 use crate::home::error::MoveError;
-use crate::home::footprint::Footprint;
 use crate::home::status::explain_failure;
 use crate::{cooldown, describe};
 

@@ -14,10 +14,10 @@ use tokio::task::JoinHandle;
 
 use super::Family;
 use crate::control::RecallCause;
-use crate::home::auto_recall::AutoRecall;
 use crate::home::error::MoveError;
 use crate::home::events::Event;
 use crate::home::guests::Guest;
+use crate::home::recall::AutoRecall;
 use crate::messages::ToGuest;
 use crate::readiness::{DrainState, watch_readable};
 

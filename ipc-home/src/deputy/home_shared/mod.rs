@@ -1,0 +1,192 @@
+//! Home's record of the home-shared mappings of each process, which are the only memory that a remote access may touch.
+//!
+//! Every range comes from the deputy's own `/proc/PID/maps`, and is removed before the deputy starts a call that unmaps
+//! or replaces it. A deputy never shares its address space with another, even if their bodies do after `vfork`.
+
+mod futex;
+mod remote_access;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::Range;
+
+use machine::pid::LocalPid;
+use machine::procfs::{self, MapLine};
+use migration::travel::image::{Backing, Layout};
+use migration::travel::pages::PAGE;
+use migration::travel::shared;
+use rangemap::RangeMap;
+
+use super::Deputy;
+
+/// The use that one process has made of one shared memory object that stays at home.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RemoteAccessCount {
+    /// The process.
+    pub pid: LocalPid,
+    /// ID of the shared memory object (see [`migration::travel::shared`]).
+    pub memory: u64,
+    /// Number of remote accesses and futex calls.
+    pub accesses: u64,
+    /// Approximate size of their messages.
+    pub bytes: u64,
+}
+
+/// The home-shared mappings of one deputy.
+#[derive(Debug, Default)]
+pub(super) struct HomeSharedRanges {
+    /// The ID of the object that each range maps.
+    objects: RangeMap<u64, u64>,
+    /// The accesses and bytes of each object, for as long as it is mapped.
+    counts: BTreeMap<u64, (u64, u64)>,
+}
+
+impl HomeSharedRanges {
+    /// Reads the ranges of a process that has just become a deputy.
+    pub(super) fn from_layout(pid: LocalPid, layout: &Layout) -> io::Result<HomeSharedRanges> {
+        let mut ranges = HomeSharedRanges::default();
+        let mut vmas = layout.vmas.iter().filter(|vma| vma.backing == Backing::HomeShared).peekable();
+        let maps = if vmas.peek().is_some() { procfs::maps(pid)? } else { Vec::new() };
+        for map in vmas.filter_map(|vma| map_at(&maps, vma.start)) {
+            ranges.insert(pid, map);
+        }
+        Ok(ranges)
+    }
+
+    /// Returns the ranges that a forked child has inherited, which excludes those with `MADV_DONTFORK`.
+    pub(super) fn after_fork(&self, child: LocalPid) -> HomeSharedRanges {
+        let mut ranges = HomeSharedRanges::default();
+        if !self.objects.is_empty() {
+            // A child that has died needs none.
+            let maps = procfs::maps(child).unwrap_or_default();
+            for map in maps.iter().filter(|map| self.contains(&(map.start..map.end))) {
+                ranges.insert(child, map);
+            }
+        }
+        ranges
+    }
+
+    fn insert(&mut self, pid: LocalPid, map: &MapLine) {
+        if let Some(memory) = shared::id_of_mapping(pid, map) {
+            self.objects.insert(map.start..map.end, memory);
+        }
+    }
+
+    fn remove(&mut self, range: Range<u64>) {
+        if self.overlaps(&range) {
+            self.objects.remove(range);
+            let mapped = self.mapped_objects();
+            self.counts.retain(|memory, _| mapped.contains(memory));
+        }
+    }
+
+    pub(super) fn mapped_objects(&self) -> BTreeSet<u64> {
+        self.objects.iter().map(|(_, memory)| *memory).collect()
+    }
+
+    fn contains(&self, range: &Range<u64>) -> bool {
+        !range.is_empty() && self.objects.gaps(range).next().is_none()
+    }
+
+    pub(super) fn overlaps(&self, range: &Range<u64>) -> bool {
+        !range.is_empty() && self.objects.overlaps(range)
+    }
+
+    /// Counts one trip to the memory at `address`, whose messages have about this size.
+    pub(super) fn count(&mut self, address: u64, message_bytes: u64) {
+        if let Some(memory) = self.objects.get(&address) {
+            let (accesses, bytes) = self.counts.entry(*memory).or_default();
+            (*accesses, *bytes) = (*accesses + 1, *bytes + message_bytes);
+        }
+    }
+}
+
+impl Deputy {
+    /// Returns whether all of `range` lies in home-shared mappings of the process. A confined family has none.
+    #[must_use]
+    pub fn is_home_shared(&self, pid: LocalPid, range: Range<u64>) -> bool {
+        !self.is_confined()
+            && !self.tracer.reserved_region.overlaps(range.clone())
+            && self.processes.get(&pid).is_some_and(|process| process.home_shared.contains(&range))
+    }
+
+    /// Returns a row for each process and each object that is home-shared in it now, with the totals since the process
+    /// became a deputy or mapped the object. Beyond a limit, rows are dropped, first those without accesses.
+    #[must_use]
+    pub fn remote_access_counts(&self) -> Vec<RemoteAccessCount> {
+        let mut rows = Vec::new();
+        for (&pid, process) in &self.processes {
+            for memory in process.home_shared.mapped_objects() {
+                let (accesses, bytes) = process.home_shared.counts.get(&memory).copied().unwrap_or_default();
+                rows.push(RemoteAccessCount { pid, memory, accesses, bytes });
+            }
+        }
+        if rows.len() > COUNT_ROWS_MAX {
+            rows.sort_by_key(|row| row.accesses == 0);
+            rows.truncate(COUNT_ROWS_MAX);
+        }
+        rows
+    }
+
+    /// Counts a futex call on the home-shared memory at `address`.
+    pub fn count_remote_access(&mut self, pid: LocalPid, address: u64) {
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.home_shared.count(address, FUTEX_MESSAGE_BYTES);
+        }
+    }
+
+    /// Records that the mapping which the deputy has just made at `address` is home-shared.
+    pub(super) fn record_home_shared(&mut self, pid: LocalPid, address: u64) {
+        // Without the record, the first access brings the family home.
+        if let Some(process) = self.processes.get_mut(&pid)
+            && let Ok(maps) = procfs::maps(pid)
+            && let Some(map) = map_at(&maps, address)
+        {
+            process.home_shared.insert(pid, map);
+        }
+    }
+
+    /// Forgets what the deputy has mapped in a range that it is about to unmap or replace.
+    pub(super) fn forget_mappings(&mut self, pid: LocalPid, range: &Range<u64>) {
+        let Some(process) = self.processes.get_mut(&pid) else { return };
+        let pages = range.start..range.end.checked_next_multiple_of(PAGE).unwrap_or(u64::MAX);
+        process.memory.forget_list_head_pages(&pages);
+        process.home_shared.remove(pages);
+    }
+}
+
+fn map_at(maps: &[MapLine], address: u64) -> Option<&MapLine> {
+    maps.get(maps.partition_point(|map| map.end <= address)).filter(|map| map.start <= address)
+}
+
+/// Maximum number of rows that a warden reports to its agent.
+const COUNT_ROWS_MAX: usize = 1024;
+
+/// Approximate size of a forwarded futex call and its reply, in bytes.
+const FUTEX_MESSAGE_BYTES: u64 = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_is_home_shared_only_if_it_has_no_gap() {
+        let mut ranges = HomeSharedRanges::default();
+        ranges.objects.extend([(0x1000..0x4000, 7), (0x4000..0x5000, 8)]);
+        assert!(ranges.contains(&(0x3ffc..0x4004)));
+        assert!(!ranges.contains(&(0x4ffc..0x5004)) && !ranges.contains(&(0x2000..0x2000)));
+        ranges.remove(0x2000..0x3000);
+        assert!(ranges.contains(&(0x1ff8..0x2000)) && !ranges.contains(&(0x1ffc..0x2004)));
+    }
+
+    #[test]
+    fn an_object_is_counted_while_any_part_is_mapped() {
+        let mut ranges = HomeSharedRanges::default();
+        ranges.objects.insert(0x1000..0x3000, 7);
+        [0x1000, 0x2000, 0x3000].into_iter().for_each(|address| ranges.count(address, 10));
+        ranges.remove(0x1000..0x2000);
+        assert_eq!(ranges.counts, BTreeMap::from([(7, (2, 20))]));
+        ranges.remove(0..u64::MAX);
+        assert!(ranges.counts.is_empty());
+    }
+}

@@ -1,0 +1,239 @@
+//! Blocks processes that open certain files, using fanotify permission events. The warden's own opens are never
+//! blocked.
+//!
+//! This needs a dedicated thread. The warden's other threads open these files too and would deadlock on their own
+//! events, and deadlines must be met however busy those threads are.
+
+use std::fs::File;
+use std::io::{self, PipeReader, PipeWriter, pipe};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use machine::accounts::user_name;
+use machine::pid::LocalPid;
+use machine::procfs::real_uid;
+use machine::sys::fanotify::{self, BlockedOpen};
+use machine::user_files::Credentials;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::getegid;
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+
+use crate::deputy::lock;
+
+/// How long another user's `open` of a watched file is blocked at most, while the family comes home.
+const OTHER_USERS_BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Decides which `open` calls a [`FileOpenGuard`] blocks. It runs on the guard's thread and must not open a watched
+/// file.
+pub(super) trait BlockOpenRule: Send + 'static {
+    /// How long an `open` by a process of the family's own user is blocked at most; `None` means no limit.
+    const SAME_USER_BLOCK_TIMEOUT: Option<Duration>;
+
+    /// Returns whether this open must be blocked.
+    fn should_block(&mut self, request: &BlockedOpen) -> bool;
+
+    /// Notifies the warden that a process is now blocked in `open` of a watched file.
+    fn notify_blocked(&mut self);
+
+    /// Called when a blocked open has reached its deadline, just before it is allowed.
+    fn on_timeout(&mut self, _request: &BlockedOpen) {}
+}
+
+/// A fanotify group and its thread, which block opens of the watched files. Dropping it unblocks all processes.
+#[derive(Debug)]
+pub(in crate::deputy) struct FileOpenGuard {
+    state: Arc<OpenGuardState>,
+    /// Closing this pipe stops the thread.
+    _shutdown: PipeWriter,
+}
+
+/// The part of a [`FileOpenGuard`] that its thread shares.
+#[derive(Debug)]
+struct OpenGuardState {
+    fanotify: OwnedFd,
+    blocked_opens: Mutex<BlockedOpens>,
+}
+
+#[derive(Debug, Default)]
+struct BlockedOpens {
+    /// The blocked opens, with their deadlines.
+    waiting: Vec<(BlockedOpen, Option<Instant>)>,
+    /// Whether a blocked `open` has reached its deadline. Other users' opens are then no longer blocked, because each
+    /// would be delayed just as long.
+    has_timed_out: bool,
+}
+
+impl FileOpenGuard {
+    /// Starts the fanotify thread that blocks opens for a family of this user, with no files watched yet.
+    ///
+    /// # Errors
+    /// Fails if the fanotify group or thread cannot be created: EPERM if this process is not root in the initial user
+    /// namespace.
+    pub(crate) fn start(user: u32, rule: impl BlockOpenRule) -> io::Result<FileOpenGuard> {
+        let (shutdown, shutdown_writer) = pipe()?;
+        let group = fanotify_init_as_user(user).map_err(|error| match error.raw_os_error() {
+            // The kernel has the same error for a full descriptor table.
+            Some(libc::EMFILE) if shutdown.try_clone().is_ok() => io::Error::other(format!(
+                "{} has as many fanotify groups as fs.fanotify.max_user_groups allows",
+                user_name(user)
+            )),
+            _ => error,
+        })?;
+        let state = Arc::new(OpenGuardState { fanotify: group, blocked_opens: Mutex::default() });
+        let thread_state = Arc::clone(&state);
+        let serve = move || thread_state.handle_events(&shutdown, user, rule);
+        thread::Builder::new().name("openings".to_owned()).spawn(serve)?;
+        Ok(FileOpenGuard { state, _shutdown: shutdown_writer })
+    }
+
+    /// Makes every later `open` of this file wait for the decision of the guard's [`BlockOpenRule`].
+    ///
+    /// # Errors
+    /// Returns the errno of `fanotify_mark`.
+    pub(super) fn watch(&self, file: &File) -> io::Result<()> {
+        Ok(fanotify::block_opens(self.state.fanotify.as_fd(), file.as_fd())?)
+    }
+
+    /// Stops watching a file.
+    pub(super) fn unwatch(&self, file: &File) {
+        // It fails only for a file that is not watched.
+        let _ = fanotify::stop_blocking_opens(self.state.fanotify.as_fd(), file.as_fd());
+    }
+
+    /// Allows the blocked opens for which `may_continue` returns true.
+    pub(super) fn allow_blocked_opens(&self, may_continue: impl Fn(&BlockedOpen) -> bool) {
+        let mut queue = lock(&self.state.blocked_opens);
+        for (request, _) in queue.waiting.extract_if(.., |(request, _)| may_continue(request)) {
+            self.state.allow_open(&request);
+        }
+    }
+
+    /// Returns whether an `open` of a watched file is blocked or has timed out. Either requires the family to come
+    /// home.
+    pub(super) fn has_waiters(&self) -> bool {
+        let queue = lock(&self.state.blocked_opens);
+        queue.has_timed_out || !queue.waiting.is_empty()
+    }
+}
+
+impl OpenGuardState {
+    fn handle_events(&self, shutdown: &PipeReader, user: u32, mut rule: impl BlockOpenRule) {
+        loop {
+            let timeout =
+                self.allow_overdue_opens(&mut rule).and_then(|timeout| Timespec::try_from(timeout).ok());
+            let mut polled =
+                [PollFd::new(&self.fanotify, PollFlags::IN), PollFd::new(shutdown, PollFlags::IN)];
+            let failed =
+                poll(&mut polled, timeout.as_ref()).is_err_and(|error| error != rustix::io::Errno::INTR);
+            if failed || !polled[1].revents().is_empty() {
+                return;
+            }
+            // Handle one event per iteration, so that a flood of events cannot delay a deadline.
+            if let Ok(Some(request)) = fanotify::next_blocked_open(self.fanotify.as_fd()) {
+                self.on_open(request, user, &mut rule);
+            }
+        }
+    }
+
+    fn on_open<R: BlockOpenRule>(&self, request: BlockedOpen, user: u32, rule: &mut R) {
+        if request.pid == LocalPid::own() || !rule.should_block(&request) {
+            return self.allow_open(&request);
+        }
+        let is_own = real_uid(request.pid).is_ok_and(|opener| opener == user);
+        let mut queue = lock(&self.blocked_opens);
+        let others_wait = if queue.has_timed_out { Duration::ZERO } else { OTHER_USERS_BLOCK_TIMEOUT };
+        let wait = if is_own { R::SAME_USER_BLOCK_TIMEOUT } else { Some(others_wait) };
+        queue.waiting.push((request, wait.map(|wait| Instant::now() + wait)));
+        drop(queue);
+        rule.notify_blocked();
+    }
+
+    /// Allows the opens whose deadline has passed, and returns the time until the next deadline.
+    fn allow_overdue_opens(&self, rule: &mut impl BlockOpenRule) -> Option<Duration> {
+        let (mut queue, now) = (lock(&self.blocked_opens), Instant::now());
+        let overdue: Vec<_> =
+            queue.waiting.extract_if(.., |(_, deadline)| deadline.is_some_and(|due| due <= now)).collect();
+        if !overdue.is_empty() && !std::mem::replace(&mut queue.has_timed_out, true) {
+            tracing::warn!(
+                "the family did not come home in time; other users' opens of its files are no longer blocked"
+            );
+        }
+        let next = queue.waiting.iter().filter_map(|(_, deadline)| *deadline).min();
+        drop(queue);
+        for (request, _) in overdue {
+            rule.on_timeout(&request);
+            self.allow_open(&request);
+        }
+        next.map(|due| due - now)
+    }
+
+    fn allow_open(&self, request: &BlockedOpen) {
+        // This fails only if the process has exited, and then it needs no response.
+        let _ = fanotify::allow_open(self.fanotify.as_fd(), request);
+    }
+}
+
+/// Creates a fanotify group that counts, with its marks, against the limits of `user` instead of root's. The kernel
+/// charges the effective user, and requires only CAP_SYS_ADMIN.
+fn fanotify_init_as_user(user: u32) -> io::Result<OwnedFd> {
+    Credentials { uid: user, gid: getegid().as_raw(), groups: Vec::new() }.run_as(|| {
+        let mut sets = capabilities(None)?;
+        sets.effective |= sets.permitted & CapabilitySet::SYS_ADMIN;
+        set_capabilities(None, sets)?;
+        Ok(fanotify::create_group()?)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+    use std::sync::mpsc;
+
+    use super::*;
+
+    struct BlockAll(mpsc::Sender<()>);
+
+    impl BlockOpenRule for BlockAll {
+        const SAME_USER_BLOCK_TIMEOUT: Option<Duration> = None;
+
+        fn should_block(&mut self, _: &BlockedOpen) -> bool {
+            true
+        }
+
+        fn notify_blocked(&mut self) {
+            self.0.send(()).unwrap();
+        }
+    }
+
+    #[test]
+    #[ignore = "needs root and fanotify"]
+    fn other_processes_are_blocked_but_this_one_is_not() {
+        let (notify, notified) = mpsc::channel();
+        let guard = FileOpenGuard::start(0, BlockAll(notify)).unwrap();
+        let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
+        guard.watch(file.as_file()).unwrap();
+        File::open(file.path()).unwrap();
+        let mut other = Command::new("cat").arg(file.path()).stdout(Stdio::null()).spawn().unwrap();
+        notified.recv().unwrap();
+        guard.allow_blocked_opens(|request| request.pid != LocalPid::new(other.id()));
+        assert!(guard.has_waiters() && other.try_wait().unwrap().is_none());
+        drop(guard);
+        assert!(other.wait().unwrap().success());
+    }
+
+    #[test]
+    #[ignore = "needs root and fanotify"]
+    fn a_user_without_a_free_group_affects_no_other_user() {
+        let (greedy, other) = (4_200_001, 4_200_002);
+        let start = |user| FileOpenGuard::start(user, BlockAll(mpsc::channel().0));
+        let limit = std::fs::read_to_string("/proc/sys/fs/fanotify/max_user_groups").unwrap();
+        let _guards: Vec<FileOpenGuard> =
+            (0..limit.trim().parse().unwrap()).map(|_: u32| start(greedy).unwrap()).collect();
+        let refusal = start(greedy).unwrap_err().to_string();
+        assert!(refusal.starts_with("4200001 has as many fanotify groups"), "{refusal}");
+        let file = tempfile::tempfile().unwrap();
+        [other, 0].into_iter().for_each(|user| start(user).unwrap().watch(&file).unwrap());
+    }
+}

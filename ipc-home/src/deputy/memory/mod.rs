@@ -1,0 +1,249 @@
+//! Classifies what a deputy maps for its body, and so decides where the pages are kept from then on.
+
+pub(super) mod content_keys;
+pub mod files;
+mod guard;
+pub(super) mod leases;
+mod mounts;
+mod name_caches;
+pub(super) mod private_files;
+pub(super) mod shared;
+mod unmapped;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+
+use machine::pid::LocalPid;
+use machine::remote_addr::RemoteAddr;
+use migration::pinned::PinnedFile;
+use migration::travel;
+use migration::travel::layout::is_jvm_perf_data;
+use migration::travel::pages::{PAGE, PAGE_BYTES};
+use transport::wire;
+
+use self::content_keys::ContentKeys;
+use self::name_caches::NssCache;
+use self::shared::MappingFamily;
+use super::calls::work::{Call, MMAP_NR};
+use super::state::Thread;
+use super::{Deputy, FileLeases, SharedMemory, TraceResult, descriptors};
+use crate::protocol::SharedMapping;
+use crate::syscall::marshal::RelocatedCall;
+
+/// The kind of object that a migrated process has mapped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum MappingKind {
+    /// A file, whose pages are fetched from home.
+    File,
+    /// Shared memory of the family, which is kept on the guest.
+    Shared(SharedMapping),
+    /// Shared memory that stays at home, where the deputy accesses it for the body.
+    HomeShared,
+    /// Shared memory that would stay at home if it were smaller. The family must come home.
+    TooLargeToStayHome,
+    /// Shared memory that processes outside the family also use, or that has too much content to send. The family must
+    /// come home.
+    UnusableOnGuest,
+}
+
+/// How an `mmap` of a body is served.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum MmapPlan {
+    /// The deputy maps it, and the body gets copies of the pages.
+    MapInDeputy,
+    /// The family comes home, where the program makes the call.
+    ComeHome,
+    /// The call fails with ENODEV, as on a file system without `mmap`; programs have a fallback for that.
+    Refuse,
+}
+
+/// The shared memory and the file mappings of a family, whose pages exist both at home and on the guest.
+#[derive(Debug)]
+pub(super) struct MappedObjects {
+    pub(super) shared: SharedMemory,
+    pub(super) leases: FileLeases,
+    keys: ContentKeys,
+}
+
+impl MappedObjects {
+    pub(super) fn new(shared: SharedMemory, leases: FileLeases) -> MappedObjects {
+        MappedObjects { shared, leases, keys: ContentKeys::new() }
+    }
+
+    /// Decides how to serve an `mmap`. This leases the file before the body can see any page of it.
+    fn plan_mmap(&mut self, pid: LocalPid, args: &[u64; 6], is_confined: bool) -> MmapPlan {
+        let [_, length, _, flags, fd, _] = *args;
+        // A zero length makes the call fail. Let the kernel choose the errno.
+        if flags & MAP_ANONYMOUS != 0 || length == 0 {
+            return MmapPlan::MapInDeputy;
+        }
+        // The kernel takes the descriptor as an int.
+        let fd = fd & u64::from(u32::MAX);
+        if flags & MAP_SHARED == 0 {
+            // The current content of the family's shared memory is at the guest.
+            let is_stale = self.shared.has_openable_objects() && self.shared.is_object_fd(pid, fd);
+            return if is_stale { MmapPlan::ComeHome } else { MmapPlan::MapInDeputy };
+        }
+        let name = PinnedFile::from_descriptor(pid, fd).and_then(|file| file.name()).unwrap_or_default();
+        if NssCache::from_path(&name).is_some() {
+            return MmapPlan::Refuse;
+        }
+        let is_memory =
+            travel::shared::is_shared_memory_fd(pid, fd) && !self.leases.fd_writes_mapped_file(pid, fd);
+        if is_memory || is_jvm_perf_data(&name) || self.leases.monitor_descriptor(pid, fd) {
+            return MmapPlan::MapInDeputy;
+        }
+        // The protection does not matter: `write` and `mprotect` can change a file behind a read-only mapping.
+        if !is_confined {
+            MmapPlan::ComeHome
+        } else if length > PAGE {
+            MmapPlan::Refuse
+        } else {
+            // A single page is usually a flag file, such as dconf's, whose users abort if it cannot be mapped.
+            MmapPlan::MapInDeputy
+        }
+    }
+
+    /// Returns whether a descriptor accesses shared memory whose content is on the guest. If `checks_files` is set, also
+    /// whether it writes to a file of which the guest has copies.
+    pub(super) fn is_mapped_on_guest(&self, pid: LocalPid, fd: u64, checks_files: bool) -> bool {
+        self.shared.has_openable_objects() && self.shared.is_object_fd(pid, fd)
+            || checks_files && self.leases.must_check_own_writes && self.leases.fd_writes_mapped_file(pid, fd)
+    }
+
+    /// Returns whether a call would access shared memory whose content is on the guest, or change a file of which the
+    /// guest has copies.
+    pub(super) fn call_touches_mapping(
+        &self,
+        pid: LocalPid,
+        nr: u32,
+        placed: &RelocatedCall,
+        slot: RemoteAddr,
+        can_come_home: bool,
+    ) -> bool {
+        let checks_memory = self.shared.has_openable_objects();
+        let checks_files = self.leases.must_check_own_writes && can_come_home;
+        let conflicts = |fd| self.is_mapped_on_guest(pid, fd, checks_files);
+        (checks_memory || checks_files)
+            && descriptors::fds_with_content_access(nr, placed, slot).into_iter().any(conflicts)
+    }
+}
+
+impl Deputy {
+    /// Starts `mmap` in a shadow thread, or replies at once if the deputy cannot serve it.
+    pub(super) fn map_file(&mut self, thread: &mut Thread, seq: u64, args: [u64; 6]) -> TraceResult {
+        let is_confined = self.is_confined();
+        match self.mapped_objects.plan_mmap(thread.pid, &args, is_confined) {
+            MmapPlan::ComeHome => thread.calls.reply_come_home(&mut self.effects, seq),
+            MmapPlan::Refuse => thread.calls.reply_error(&mut self.effects, seq, libc::ENODEV),
+            MmapPlan::MapInDeputy
+                if self.is_balanced
+                    && self.can_come_home(thread.pid)
+                    && !self.mapped_objects.leases.monitor_private_mmap(thread.pid, &args) =>
+            {
+                thread.calls.reply_come_home(&mut self.effects, seq);
+            }
+            MmapPlan::MapInDeputy => {
+                let [address, length, _, flags, fd, offset] = args;
+                let range = address..address.saturating_add(length);
+                self.free_if_overlapping(thread, &range)?;
+                self.forget_mappings(thread.pid, &range);
+                let mut call = Call::without_buffers(seq, MMAP_NR, fd);
+                call.creates_shared_mapping = flags & MAP_SHARED != 0;
+                call.private_file_part =
+                    (flags & MAP_SHARED == 0).then(|| offset..offset.saturating_add(length));
+                return self.run_in_shadow(thread, args, call);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether an `open` with `O_NONBLOCK` may have failed only because a warden holds a file lease on the
+    /// file. When the program repeats it at home, it blocks instead.
+    pub(super) fn may_be_lease_conflict(&self, pid: LocalPid, nr: u32, result: i64) -> bool {
+        result == -i64::from(libc::EAGAIN) && descriptors::is_open_call(nr) && self.can_come_home(pid)
+    }
+
+    /// Returns the source of keys for the page store. A confined family has none, so its guest learns nothing about
+    /// files beyond the pages that it may read.
+    pub(super) fn content_keys(&self) -> Option<&ContentKeys> {
+        (!self.is_confined()).then_some(&self.mapped_objects.keys)
+    }
+
+    /// Returns the tail of the reply to an `mmap` of a file with this result: the mapping's content, if it has a key.
+    pub(super) fn describe_new_mapping(&self, pid: LocalPid, call: &Call, result: i64) -> Vec<u8> {
+        let mut tail = Vec::new();
+        if let (Some(keys), Ok(address)) = (self.content_keys(), u64::try_from(result))
+            && let Some(part) = &call.private_file_part
+            && let Some(content) = keys.describe_new(pid, address, part)
+        {
+            // After an error the tail is still empty, and the guest fetches the pages.
+            let _ = wire::encode(&content, &mut tail);
+        }
+        tail
+    }
+
+    /// Classifies the mapping that the deputy has made at this address for its body.
+    pub(super) fn classify_mapping(&mut self, pid: LocalPid, address: i64) -> MappingKind {
+        let family = MappingFamily {
+            pids: self.pids().collect(),
+            home_shared_ids: self
+                .processes
+                .values()
+                .flat_map(|process| process.home_shared.mapped_objects())
+                .collect(),
+            is_confined: self.is_confined(),
+        };
+        let MappedObjects { shared, leases, .. } = &mut self.mapped_objects;
+        let mapped = shared.classify_mapping(pid, address.cast_unsigned(), &family, leases);
+        mapped.unwrap_or_else(|error| {
+            tracing::warn!(%pid, %error, "cannot use this shared memory on a guest; the family must come home");
+            MappingKind::UnusableOnGuest
+        })
+    }
+}
+
+/// Returns the non-zero pages of a file by offset, or `None` if there are more than [`MMAP_REPLY_PAGES_MAX`].
+pub(super) fn read_nonzero_pages(file: &File, bytes: u64) -> io::Result<Option<BTreeMap<u64, Vec<u8>>>> {
+    let mut content = BTreeMap::new();
+    for at in
+        travel::shared::data_ranges(file, 0..bytes)?.into_iter().flat_map(|part| part.step_by(PAGE_BYTES))
+    {
+        let mut page = vec![0; PAGE_BYTES];
+        travel::shared::read(file, at, &mut page)?;
+        if page.iter().any(|byte| *byte != 0) {
+            if content.len() == MMAP_REPLY_PAGES_MAX {
+                return Ok(None);
+            }
+            content.insert(at / PAGE * PAGE, page);
+        }
+    }
+    Ok(Some(content))
+}
+
+/// The bit that `MAP_SHARED` and `MAP_SHARED_VALIDATE` have in common.
+pub(super) const MAP_SHARED: u64 = 1;
+pub(super) const MAP_ANONYMOUS: u64 = libc::MAP_ANONYMOUS as u64;
+
+/// Maximum number of non-zero pages of shared memory that home sends to the guest in its reply to `mmap`.
+const MMAP_REPLY_PAGES_MAX: usize = 32;
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+
+    #[test]
+    fn only_small_content_is_sent_with_the_reply() {
+        let file = tempfile::tempfile_in("/dev/shm").unwrap();
+        file.set_len(1 << 20).unwrap();
+        file.write_all_at(&[0; PAGE_BYTES], 0).unwrap();
+        file.write_all_at(b"x", 8 * PAGE + 5).unwrap();
+        let found = read_nonzero_pages(&file, 1 << 20).unwrap().unwrap();
+        assert_eq!((found.len(), found[&(8 * PAGE)][5]), (1, b'x'));
+        file.write_all_at(&[1; (MMAP_REPLY_PAGES_MAX + 1) * PAGE_BYTES], 0).unwrap();
+        assert_eq!(read_nonzero_pages(&file, 1 << 20).unwrap(), None);
+    }
+}

@@ -1,0 +1,103 @@
+//! Finds the kind of file system that holds a mapped file, without asking that file system.
+//!
+//! fstat(2) and statfs(2) wait for the server of an NFS or FUSE mount, which would stop the warden's event loop.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::io;
+use std::time::{Duration, Instant};
+
+use machine::file_system::{Capability, FileSystem};
+use machine::pid::LocalPid;
+use machine::procfs::{self, MountLine};
+use migration::pinned::PinnedFile;
+use rustix::fs::{AtFlags, StatxFlags, statx};
+
+/// A kind of mount whose files can have keys for the page store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::deputy) enum MountKind {
+    Disk,
+    Overlay,
+}
+
+/// The mounts that were looked up recently.
+#[derive(Debug, Default)]
+pub(in crate::deputy) struct Mounts {
+    known: RefCell<HashMap<MountKey, (Instant, Option<MountKind>)>>,
+}
+
+/// The kernel reuses mount IDs. The device number tells most successors apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct MountKey {
+    id: u64,
+    device: [u32; 2],
+}
+
+impl Mounts {
+    /// Returns the kind of a file's mount, or `None` if it is of another kind or the process does not see it.
+    pub(super) fn kind_of(&self, pid: LocalPid, inode: &PinnedFile) -> Option<MountKind> {
+        let stat =
+            statx(inode, c"", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).ok()?;
+        let key = MountKey { id: stat.stx_mnt_id, device: [stat.stx_dev_major, stat.stx_dev_minor] };
+        let (mut known, now) = (self.known.borrow_mut(), Instant::now());
+        if let Some((read_at, kind)) = known.get(&key)
+            && now.duration_since(*read_at) < REREAD_INTERVAL
+        {
+            return *kind;
+        }
+        // The pinned file keeps its mount's ID from being reused meanwhile.
+        let kind = match procfs::mount_table(pid) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            table => find_kind(&table.unwrap_or_default(), key.id),
+        };
+        if known.len() >= KNOWN_MOUNTS_MAX {
+            known.clear();
+        }
+        known.insert(key, (now, kind));
+        kind
+    }
+}
+
+/// Returns the kind of the mount with this ID in a mount table.
+fn find_kind(table: &[u8], id: u64) -> Option<MountKind> {
+    let mount = MountLine::all(table).find(|mount| mount.id == id)?;
+    // The next image on a loop device can repeat all attributes of a file. Loop devices have the major number 7, but
+    // their partitions and btrfs show other numbers.
+    let is_loop = mount.device.starts_with(b"7:") || mount.source.starts_with(b"/dev/loop");
+    match mount.file_system {
+        FileSystem::Overlay => Some(MountKind::Overlay),
+        other => (other.has(Capability::ReliableChangeTime) && !is_loop).then_some(MountKind::Disk),
+    }
+}
+
+/// Time after which a mount is looked up again, because another one may have both its ID and its device number.
+const REREAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of mounts that a warden remembers.
+const KNOWN_MOUNTS_MAX: usize = 256;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_disks_and_overlays_have_a_kind() {
+        let table: &[u8] = b"10 1 0:40 / /net\xff rw - nfs4 server:/ rw\n\
+            1 1 254:0 / / rw shared:1 - ext4 /dev/vda rw\n\
+            2 1 0:41 / /merged rw - overlay overlay rw\n\
+            3 1 0:42 / /a\\040-\\040ext4 rw - fuse.ext4 ext4 rw\n";
+        assert_eq!([1, 2].map(|id| find_kind(table, id)), [Some(MountKind::Disk), Some(MountKind::Overlay)]);
+        assert_eq!([3, 4, 10].map(|id| find_kind(table, id)), [None; 3]);
+    }
+
+    #[test]
+    fn images_on_loop_devices_have_no_kind() {
+        for line in [
+            "1 1 7:0 / /image ro - ext4 /dev/disk/by-label/image ro",
+            "1 1 259:3 / /image ro - xfs /dev/loop0p1 ro",
+            "1 1 0:50 / /image ro - btrfs /dev/loop1 ro",
+        ] {
+            assert_eq!(find_kind(line.as_bytes(), 1), None, "{line}");
+        }
+    }
+}

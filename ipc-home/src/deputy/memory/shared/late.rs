@@ -1,0 +1,124 @@
+//! Classifies the shared memory that a process maps while it is away.
+//!
+//! An object is either carried by one family or at home for all processes. The family carries what no other process
+//! uses. A file that no process can write is neither: it is leased, and any number of families copy its pages.
+
+use std::io;
+
+use machine::pid::LocalPid;
+use machine::procfs::{self, MapLine};
+use migration::leave::sharers::{self, HOME_SHARED_PAGES_MAX};
+use migration::pinned::PinnedFile;
+use migration::travel::pages::PAGE;
+use migration::travel::shared;
+
+use super::SharedMemory;
+use crate::deputy::memory::leases::{FileLeases, file_id};
+use crate::deputy::memory::{MappingKind, read_nonzero_pages};
+use crate::protocol::SharedMapping;
+
+/// The family of a process that has mapped something.
+#[derive(Debug)]
+pub(in crate::deputy) struct MappingFamily {
+    pub(in crate::deputy) pids: Vec<LocalPid>,
+    /// IDs of the objects that are home-shared in any of these processes.
+    pub(in crate::deputy) home_shared_ids: Vec<u64>,
+    pub(in crate::deputy) is_confined: bool,
+}
+
+impl SharedMemory {
+    /// Determines what kind of object a deputy has mapped at this address for its body.
+    pub(in crate::deputy) fn classify_mapping(
+        &mut self,
+        pid: LocalPid,
+        address: u64,
+        family: &MappingFamily,
+        leases: &mut FileLeases,
+    ) -> io::Result<MappingKind> {
+        // The kernel may have merged the mapping with an adjacent one of the same object.
+        let map = procfs::maps(pid)?.into_iter().find(|map| (map.start..map.end).contains(&address));
+        let Some(map) = map else { return Ok(MappingKind::File) };
+        let Some(memory) = shared::id_of_mapping(pid, &map) else { return Ok(MappingKind::File) };
+        if !self.objects.contains_key(&memory) && shared::is_openable_as_file(&map) {
+            if lease_read_only_file(pid, &map, leases)? {
+                return Ok(MappingKind::File);
+            }
+            // This check comes before any open is blocked, because the other processes keep using the object.
+            let is_at_home = self.is_family_alone
+                && (family.home_shared_ids.contains(&memory)
+                    || sharers::is_used_by_others(memory, &family.pids));
+            if is_at_home {
+                return Ok(classify_memory_at_home(&map, family));
+            }
+        }
+        self.carry_object(pid, (&map, address), memory, family, leases)
+    }
+
+    /// Makes an object part of the family's shared memory, if no other process uses it. Its initial content is sent
+    /// with every mapping, and the guest applies it only once.
+    fn carry_object(
+        &mut self,
+        pid: LocalPid,
+        (map, address): (&MapLine, u64),
+        memory: u64,
+        family: &MappingFamily,
+        leases: &mut FileLeases,
+    ) -> io::Result<MappingKind> {
+        let may_write = procfs::may_write_file_via(pid, map)?;
+        let is_known = self.objects.contains_key(&memory);
+        self.open_object(memory, pid, map, may_write)?;
+        if let Err(reason) = self.protect_object(memory, pid, leases, family.is_confined) {
+            if !is_known {
+                self.objects.remove(&memory);
+            }
+            return Err(io::Error::other(reason));
+        }
+        let reserved_bytes = self.reserved_bytes();
+        let Some(object) = self.objects.get_mut(&memory) else { return Ok(MappingKind::UnusableOnGuest) };
+        if !is_known && object.is_file {
+            // A private mapping gets its pages from home, whose copy would be stale, and empty during a return.
+            let is_needed_at_home = family.pids.iter().any(|pid| sharers::has_private_mapping(*pid, memory))
+                || sharers::is_used_by_others(memory, &family.pids);
+            let content =
+                if is_needed_at_home { None } else { read_nonzero_pages(&object.file, object.bytes)? };
+            let Some(content) = content else {
+                self.objects.remove(&memory);
+                return Ok(MappingKind::UnusableOnGuest);
+            };
+            object.initial_content = content;
+        }
+        if !family.is_confined
+            && let Err(error) = object.reserve_space(pid, reserved_bytes, self.is_balanced)
+        {
+            if !is_known {
+                self.objects.remove(&memory);
+            }
+            return Err(io::Error::other(error));
+        }
+        let (object_bytes, content) = (object.bytes, object.initial_content.clone());
+        let offset = map.offset + (address - map.start);
+        Ok(MappingKind::Shared(SharedMapping { object_id: memory, offset, may_write, object_bytes, content }))
+    }
+}
+
+/// Starts monitoring the file behind a mapping if it is in `/dev/shm` and no process can write it. Returns whether the
+/// file is monitored.
+fn lease_read_only_file(pid: LocalPid, map: &MapLine, leases: &mut FileLeases) -> io::Result<bool> {
+    if !shared::may_be_read_only_file(map) || procfs::may_write_file_via(pid, map)? {
+        return Ok(false);
+    }
+    let file = PinnedFile::from_mapping(pid, map.start..map.end)?;
+    let id = file_id(&file.metadata()?);
+    Ok(leases.try_monitor_file(pid, Ok(file)) && leases.contains(id))
+}
+
+/// Decides whether a mapping can be reached by remote accesses, which code cannot, and is small enough for that.
+fn classify_memory_at_home(map: &MapLine, family: &MappingFamily) -> MappingKind {
+    if family.is_confined || map.protection & libc::PROT_EXEC.unsigned_abs() != 0 {
+        MappingKind::UnusableOnGuest
+    } else if map.end - map.start > HOME_SHARED_PAGES_MAX * PAGE {
+        MappingKind::TooLargeToStayHome
+    } else {
+        MappingKind::HomeShared
+    }
+}

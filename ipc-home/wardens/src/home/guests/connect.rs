@@ -1,0 +1,212 @@
+//! Connects to a guest warden, and turns the messages on its streams into events.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use handoff::decide::HomeEvent;
+use handoff::heartbeat::Side;
+use handoff::{Incarnation, Location};
+use ipc_home::guest::FamilyPermissions;
+use ipc_home::protocol::FromBody;
+use ipc_home::store::{DESCRIBED_MAPPINGS_MAX, MappedContent};
+use transport::KeyHash;
+use transport::channel::StreamKind;
+use transport::endpoint::{CLOSE_NORMAL, Connection, Peer as Caller, WardenEndpoint};
+use transport::frame::{FrameReceiver, FrameSender};
+
+use super::replies::STEP_TIMEOUT;
+use super::{Guest, Guests};
+use crate::backlog::{Backlog, StreamBacklog};
+use crate::control::GuestWardenEndpoint;
+use crate::home::HomeWarden;
+use crate::home::calls::StreamId;
+use crate::home::calls::file_promises::FilePromises;
+use crate::home::error::MoveError;
+use crate::home::event_loop::EventSender;
+use crate::home::events::Event;
+use crate::link::LinkMonitor;
+use crate::memory::{PageFetchReply, PageFetchRequest};
+use crate::messages::{ToGuest, ToHome};
+use crate::parts::Reassembler;
+use crate::streams::{Outbox, spawn_reader};
+
+impl HomeWarden {
+    /// Connects to a guest warden and returns it as a new location.
+    pub(crate) async fn dial_guest(
+        &mut self,
+        node: &str,
+        accept: GuestWardenEndpoint,
+    ) -> Result<Location, MoveError> {
+        let incarnation = self.guests.assign_incarnation(accept.key);
+        self.handoff_state.decide(HomeEvent::GuestJoined(incarnation));
+
+        let is_gone = move |home: &mut HomeWarden| {
+            (!home.handoff_state.is_active_guest(incarnation) || home.handoff_state.placement().is_lost())
+                .then(|| Err(MoveError::GuestGone))
+        };
+        let connected =
+            self.run_until(open_control_stream(Rc::clone(&self.guests.endpoint), accept), is_gone).await;
+        let connected =
+            connected.inspect_err(|_| self.handoff_state.decide(HomeEvent::GuestGone(incarnation)))?;
+        let terms = FamilyPermissions {
+            allows_coming_home: self.family.may_come_home(),
+            allows_process_vm: is_ptrace_unrestricted(),
+            file_cache: self.family.file_cache_mode(),
+        };
+        let last_sequence = Rc::clone(&self.calls.last_stream_number);
+        let promises =
+            FilePromises::new(terms.file_cache, self.context.wardens_dir(), self.guests.events.clone());
+        self.guests.add_connected(incarnation, (node, accept.key), connected, terms, promises, last_sequence);
+        Ok(Location::Guest(incarnation))
+    }
+}
+
+impl Guests {
+    /// Starts serving the streams of a newly connected guest warden, and sends it the first message.
+    fn add_connected(
+        &mut self,
+        incarnation: Incarnation,
+        (node, key): (&str, KeyHash),
+        (connection, sender, receiver): (Connection, FrameSender, FrameReceiver),
+        terms: FamilyPermissions,
+        file_promises: FilePromises,
+        last_sequence: Rc<Cell<u64>>,
+    ) {
+        let (events, backlog) = (self.events.clone(), Backlog::for_connection(&connection));
+        let control = backlog.add_stream();
+        let mut assembly = Reassembler::default();
+        spawn_reader(receiver, Arc::clone(&control), move |frame| {
+            let message = match frame {
+                Some((ToHome::Part(part), _, charge)) => {
+                    let Some(message @ ToHome::Taken { .. }) = assembly.add(&part) else { return };
+                    Some((message, charge))
+                }
+                frame => frame.map(|(message, _, charge)| (message, charge)),
+            };
+            drop(events.send(Event::FromGuest(incarnation, message)));
+        });
+        let (streams, backlogs, events) = (connection.clone(), Arc::clone(&backlog), self.events.clone());
+        tokio::task::spawn_local(async move {
+            while let Some((channel, sender, receiver)) = streams.accept().await {
+                let stream = (sender, receiver);
+                match channel {
+                    StreamKind::Calls => {
+                        let sequence = last_sequence.get() + 1;
+                        last_sequence.set(sequence);
+                        serve_calls(incarnation, sequence, stream, backlogs.add_stream(), events.clone());
+                    }
+                    StreamKind::Pages => serve_page_fetches(stream, backlogs.add_stream(), events.clone()),
+                    StreamKind::Agent | StreamKind::Control | StreamKind::Cluster | StreamKind::Ports => {}
+                }
+            }
+        });
+        let events = self.events.clone();
+        let on_contact = move |contact| drop(events.send(Event::LinkState(incarnation, contact)));
+        let guest = Guest {
+            incarnation,
+            node: node.to_owned(),
+            key_hash: key,
+            progress_report_count: 0,
+            clocks_at_freeze: None,
+            link: LinkMonitor::watch(
+                Side::Home,
+                Rc::clone(&self.endpoint),
+                connection.clone(),
+                self.lease,
+                on_contact,
+            ),
+            connection,
+            control_outbox: Outbox::new(sender, control),
+            backlog,
+            transfer_address: None,
+            call_streams: HashMap::new(),
+            file_promises,
+        };
+        let (version, vdso) = (env!("CARGO_PKG_VERSION").into(), migration::vdso::Image::local().clone());
+        guest.send(ToGuest::Hello { version, terms, vdso });
+        self.connected.insert(incarnation, guest);
+    }
+}
+
+/// Connects to a guest warden and opens the control stream.
+async fn open_control_stream(
+    endpoint: Rc<WardenEndpoint>,
+    accept: GuestWardenEndpoint,
+) -> Result<(Connection, FrameSender, FrameReceiver), MoveError> {
+    endpoint.allow_peer(accept.key);
+    let first_connection = endpoint.connect(accept.addr, accept.key).await?;
+    // Have the guest connect back, because QUIC lets only the client change its address. The guest follows
+    // changes of home's address.
+    let accepted = tokio::time::timeout(STEP_TIMEOUT, accept_reverse_connection(&endpoint, accept.key)).await;
+    endpoint.disallow_peer(accept.key);
+    let connection = accepted.ok().flatten().ok_or(MoveError::NoReverseConnection)?;
+    first_connection.close(CLOSE_NORMAL, "replaced by the guest's own connection");
+    let (sender, receiver) = connection.open(StreamKind::Control).await?;
+    Ok((connection, sender, receiver))
+}
+
+/// Returns whether the kernel lets a process inspect other processes of its user
+/// (Documentation/admin-guide/LSM/Yama.rst).
+fn is_ptrace_unrestricted() -> bool {
+    std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").map_or(true, |scope| scope.trim() == "0")
+}
+
+/// Accepts the connection that the guest warden with this key opens to home, as opposed to the one that home dials.
+async fn accept_reverse_connection(endpoint: &WardenEndpoint, key: KeyHash) -> Option<Connection> {
+    while let Some(connection) = endpoint.accept().await {
+        if *connection.peer() == Caller::Warden(key) {
+            return Some(connection);
+        }
+        // This connection belongs to an abandoned attempt.
+        connection.close(CLOSE_NORMAL, "this migration attempt was abandoned");
+    }
+    None
+}
+
+/// Turns the messages on a body thread's call stream into events. The first message identifies the thread.
+fn serve_calls(
+    guest: Incarnation,
+    sequence: u64,
+    (sender, receiver): (FrameSender, FrameReceiver),
+    backlog: Arc<StreamBacklog>,
+    events: EventSender,
+) {
+    let mut outbox = Some(Outbox::new(sender, Arc::clone(&backlog)));
+    let mut stream_id: Option<StreamId> = None;
+    spawn_reader::<FromBody>(receiver, backlog, move |frame| match frame {
+        Some((FromBody::AttachThread { tid, epoch, .. }, ..)) => {
+            if let Some(outbox) = outbox.take() {
+                let id = *stream_id.insert(StreamId { guest, tid: tid.to_local_at_home(), epoch, sequence });
+                drop(events.send(Event::StreamOpened(id, outbox)));
+            }
+        }
+        Some(frame) if let Some(id) = stream_id => drop(events.send(Event::FromBody(id, frame))),
+        // Ignore messages on a stream that has not identified its thread.
+        _ => {}
+    });
+}
+
+/// Turns a guest's requests for pages of mapped files into events.
+fn serve_page_fetches(
+    (sender, receiver): (FrameSender, FrameReceiver),
+    backlog: Arc<StreamBacklog>,
+    events: EventSender,
+) {
+    let replies: Rc<Outbox<PageFetchReply>> = Rc::new(Outbox::new(sender, Arc::clone(&backlog)));
+    spawn_reader::<PageFetchRequest>(receiver, backlog, move |frame| {
+        if let Some((mut fetch, _, mut charge)) = frame {
+            fetch.pages.pages = fetch.pages.pages.min(PAGES_PER_FETCH_MAX);
+            // A small request causes a large reply, so charge for the reply now.
+            charge.add(fetch.pages.bytes() + fetch.describe.map_or(0, |_| DESCRIPTION_BYTES_MAX));
+            drop(events.send(Event::FetchFilePages(fetch, Rc::clone(&replies), charge)));
+        }
+    });
+}
+
+/// Maximum number of pages of a mapped file that a guest gets for one request. A guest normally requests sixteen.
+const PAGES_PER_FETCH_MAX: u32 = 256;
+
+/// Size of the longest description of a process's mappings in a reply.
+const DESCRIPTION_BYTES_MAX: usize = DESCRIBED_MAPPINGS_MAX * size_of::<MappedContent>();

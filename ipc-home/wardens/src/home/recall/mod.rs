@@ -1,0 +1,170 @@
+//! Automatic recall: when a migrated program needs something that only works at home, its family is brought home and
+//! stays for a cooldown.
+
+mod memory_claim;
+pub(super) mod trips;
+
+use std::time::Duration;
+
+use machine::config::CAME_HOME_EXTENSION;
+use machine::pid::LocalPid;
+use migration::arrive::cgroups::MemoryPools;
+use tokio::time::{Instant, sleep_until};
+use transport::Epoch;
+
+use self::memory_claim::MemoryClaim;
+use super::HomeWarden;
+use super::events::Event;
+use super::family::Family;
+use super::identity::WardenContext;
+use crate::control::{CameHomeRecord, RecallCause, Sharing};
+use crate::cooldown::{self, ActiveCooldown, TripCost};
+use crate::describe;
+use crate::files::write_atomically;
+
+/// The state of automatic recalls: the pending cause and the outcome of earlier attempts.
+#[derive(Debug, Default)]
+pub(super) struct AutoRecall {
+    /// Why the family must come home, if a recall is pending. A thread may be blocked until it has.
+    pending_cause: Option<RecallCause>,
+    /// The last cause that was only the cost of remote accesses, with that cost.
+    costly_trips: Option<(RecallCause, TripCost)>,
+    /// The epoch that began with the last automatic recall.
+    last_recall_epoch: Option<Epoch>,
+    /// Whether an automatic recall is in progress.
+    pub(super) is_in_progress: bool,
+    /// After a failed recall, the time of the next attempt and the current backoff.
+    retry_schedule: Option<(Instant, Duration)>,
+    /// Home's memory that is reserved for the pending recall.
+    memory_claim: Option<MemoryClaim>,
+}
+
+impl AutoRecall {
+    /// Returns whether a recall is pending.
+    pub(super) fn is_pending(&self) -> bool {
+        self.pending_cause.is_some()
+    }
+
+    /// Returns whether the last recall attempt failed.
+    pub(super) fn has_failed(&self) -> bool {
+        self.retry_schedule.is_some()
+    }
+
+    /// Returns whether the migration home that began this epoch was automatic rather than requested by an agent.
+    pub(super) fn was_return_automatic(&self, context: &WardenContext, epoch: Epoch) -> bool {
+        self.last_recall_epoch == Some(epoch)
+            || ActiveCooldown::of_process(context.wardens_dir(), context.pid).is_some()
+    }
+
+    /// Requests a recall, unless the family is confined. After a failed recall the guest repeats its request at once,
+    /// which the backoff ignores.
+    pub(super) fn request(&mut self, cause: RecallCause, family: &Family) {
+        if family.may_come_home() {
+            self.record_cause(cause, Instant::now());
+        }
+    }
+
+    /// Requests a recall for the cost of remote accesses, unless one is pending for another cause.
+    pub(super) fn request_for_trips(&mut self, cause: RecallCause, cost: TripCost, family: &Family) {
+        if !self.is_pending() {
+            self.costly_trips = Some((cause.clone(), cost));
+            self.request(cause, family);
+        }
+    }
+
+    /// Records why the family must come home, unless a failed recall is still backing off. If the recorded cause is a
+    /// call that only works at home, a later fork does not overwrite it, because that call must be reported to the
+    /// user.
+    fn record_cause(&mut self, cause: RecallCause, now: Instant) {
+        let is_due = self.retry_schedule.is_none_or(|(due, _)| due <= now);
+        if is_due && (self.pending_cause.is_none() || matches!(cause, RecallCause::Need(_))) {
+            self.pending_cause = Some(cause);
+        }
+    }
+
+    /// Records a failed recall and returns the time of the next attempt.
+    fn record_failure(&mut self) -> Instant {
+        let backoff =
+            self.retry_schedule.map_or(RECALL_BACKOFF_MIN, |(_, last)| (last * 2).min(RECALL_BACKOFF_MAX));
+        self.retry_schedule.insert((Instant::now() + backoff, backoff)).0
+    }
+}
+
+impl HomeWarden {
+    /// Requests a recall for a family of `bytes` whose guest is running out of memory, unless that would exhaust home's
+    /// memory and so endanger other programs.
+    pub(super) fn recall_for_memory(&mut self, bytes: u64) {
+        if self.auto_recall.is_pending() || self.current_move.is_some() {
+            return;
+        }
+        match MemoryClaim::new(&self.context.settings.control_socket, bytes) {
+            Ok((claim, total)) if total < MemoryPools::of_process(self.context.pid.get()).spare_bytes() => {
+                self.auto_recall
+                    .request(RecallCause::Need("more memory than its guest has left".into()), &self.family);
+                self.auto_recall.memory_claim = self.auto_recall.is_pending().then_some(claim);
+            }
+            // The guest repeats its request.
+            refused => {
+                tracing::debug!(bytes, ?refused, "cannot reserve the home node's memory for the family")
+            }
+        }
+    }
+
+    /// Performs the pending recall, so that the blocked thread can make its call at home.
+    pub(super) async fn perform_recall(&mut self) {
+        let Some(cause) = self.auto_recall.pending_cause.take() else { return };
+        let _memory_claim = self.auto_recall.memory_claim.take();
+        let (what, cooldown_pid) = match &cause {
+            RecallCause::Need(what) => (what.to_string(), self.context.pid),
+            RecallCause::Fork(parent) => (cause.to_string(), LocalPid::new(*parent)),
+        };
+        let trips = self.auto_recall.costly_trips.as_ref();
+        let trip_cost = trips.filter(|(for_trips, _)| *for_trips == cause).map(|(_, cost)| *cost);
+        if self.handoff_state.is_away() {
+            self.auto_recall.is_in_progress = true;
+            let returned = self.migrate_family(None, Sharing::Together).await;
+            self.auto_recall.is_in_progress = false;
+            if let Err(reason) = returned {
+                let reason = describe(reason);
+                tracing::warn!(%what, reason, "the family needs to return home, but the migration failed; will retry");
+                let (due, events) = (self.auto_recall.record_failure(), self.inbox.sender.clone());
+                tokio::task::spawn_local(async move {
+                    sleep_until(due).await;
+                    drop(events.send(Event::RetryRecall(cause)));
+                });
+                return;
+            }
+        }
+        let last_recall_epoch = Some(self.handoff_state.placement().epoch());
+        self.auto_recall = AutoRecall { last_recall_epoch, ..AutoRecall::default() };
+        let (uid, command) =
+            self.context.last_known_first_process().map(|first| (first.uids[0], first.comm)).unzip();
+        let record = CameHomeRecord { command: command.unwrap_or_default(), cause, uid };
+        let report = self.context.settings.control_socket.with_extension(CAME_HOME_EXTENSION);
+        // The balancer must find the cooldown as soon as the agent has read the report.
+        let started = cooldown::start(self.context.wardens_dir(), cooldown_pid, &what, trip_cost);
+        let written = write_atomically(&report, record.encode());
+        if let Err(error) = started.and(written) {
+            tracing::warn!(%error, "cannot record why the program came home");
+        }
+    }
+}
+
+/// Initial backoff after a failed recall. It doubles with each failure.
+const RECALL_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const RECALL_BACKOFF_MAX: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_need_takes_precedence_over_a_fork() {
+        let (need, now) = (RecallCause::Need("shmget".into()), Instant::now());
+        for causes in [[need.clone(), RecallCause::Fork(7)], [RecallCause::Fork(7), need.clone()]] {
+            let mut recall = AutoRecall::default();
+            causes.into_iter().for_each(|cause| recall.record_cause(cause, now));
+            assert_eq!(recall.pending_cause.as_ref(), Some(&need));
+        }
+    }
+}
