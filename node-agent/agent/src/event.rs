@@ -15,15 +15,15 @@ use transport::endpoint::Connection;
 use transport::text::Text;
 use transport::{Capabilities, NodeId};
 
-use super::access::Caller;
-use super::balance::BalancerMessage;
-use super::credentials::certificate::RenewalResult;
-use super::forward::PendingResponses;
-use super::jobs::ReconcileResult;
-use super::peers::DialError;
-use super::peers::newcomers::IdentityCheckResult;
-use super::supervisor::WardenError;
+use crate::balance::BalancerMessage;
+use crate::clients::access::Caller;
+use crate::credentials::certificate::RenewalResult;
+use crate::forward::PendingResponses;
+use crate::jobs::ReconcileResult;
 use crate::mover;
+use crate::peers::DialError;
+use crate::peers::newcomers::IdentityCheckResult;
+use crate::supervisor::WardenError;
 
 /// An input to the agent's event loop.
 #[derive(Debug)]

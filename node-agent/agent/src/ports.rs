@@ -16,9 +16,9 @@ use transport::NodeId;
 use transport::endpoint::Connection;
 use transport::text::Text;
 
-use super::peers::{self, Peer};
-use super::warden_tasks::peer_warden_ip;
-use super::{Agent, AgentOptions};
+use crate::peers::{self, Peer};
+use crate::supervisor::tasks::peer_warden_ip;
+use crate::{Agent, AgentOptions};
 
 #[derive(Debug)]
 pub(super) struct Ports {

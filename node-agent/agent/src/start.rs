@@ -24,29 +24,27 @@ use transport::endpoint::{AgentEndpoint, Peer};
 use transport::identity::NodeIdentity;
 use transport::version::Versions;
 
-use super::balance::{Balancer, BalancingOptions};
-use super::consensus::{self, Consensus};
-use super::credentials::Credentials;
-use super::credentials::admission::{self, JoinAuthority};
-use super::flows::FlowSampler;
-use super::forward::ForwardingQuotas;
-use super::identity::MachineIdentity;
-use super::jobs::Jobs;
-use super::log::EventLog;
-use super::moves::ActiveMoves;
-use super::node::LocalNode;
-use super::node::addresses::{self, AddressState};
-use super::node::cloned::{CloneSuspicion, check_former_address};
-use super::peers::Peers;
-use super::programs::ProcessRegistry;
-use super::report::NodeStatusReporter;
-use super::supervisor::WardenSupervisor;
-use super::supervisor::leftovers;
-use super::{Agent, AgentError, Event, local, page_store};
-use crate::members::{Member, Members};
+use crate::balance::{Balancer, BalancingOptions};
+use crate::consensus::{self, Consensus};
+use crate::credentials::Credentials;
+use crate::credentials::admission::{self, JoinAuthority};
+use crate::flows::FlowSampler;
+use crate::forward::ForwardingQuotas;
+use crate::jobs::Jobs;
+use crate::log::EventLog;
 use crate::mover::place::WithheldResources;
-use crate::self_test::SelfTestStatus;
-use crate::service;
+use crate::moves::ActiveMoves;
+use crate::node::addresses::{self, AddressState};
+use crate::node::cloned::{CloneSuspicion, check_former_address};
+use crate::node::identity::MachineIdentity;
+use crate::node::self_test::SelfTestStatus;
+use crate::node::{LocalNode, service};
+use crate::peers::Peers;
+use crate::peers::members::{Member, Members};
+use crate::programs::ProcessRegistry;
+use crate::report::NodeStatusReporter;
+use crate::supervisor::{WardenSupervisor, leftovers, page_store};
+use crate::{Agent, AgentError, Event, clients};
 
 /// Startup options of an agent.
 #[derive(Clone, Debug)]
@@ -132,7 +130,7 @@ async fn serve_until_signalled(options: AgentOptions) -> Result<(), AgentError> 
     tokio::spawn(consensus::watch_state(agent.consensus.participant.handle().state(), events.clone()));
     tokio::spawn(page_store::sweep_periodically(options.dirs.wardens_dir()));
     tokio::spawn(leftovers::sweep_periodically(options.dirs.wardens_dir()));
-    tokio::spawn(local::serve(socket, events.clone()));
+    tokio::spawn(clients::serve(socket, events.clone()));
     tokio::spawn(accept_peers(Arc::clone(&endpoint), events.clone()));
     let admitter = agent.credentials.join_authority.clone();
     tokio::spawn(admission::serve_joins(Arc::clone(&endpoint), admitter, events.clone()));

@@ -8,9 +8,9 @@ use protocol::peer::NodeLoadSample;
 use transport::{NodeId, ProcessId};
 
 use crate::jobs::Jobs;
-use crate::members::Member;
 use crate::moves::{ActiveMoves, limits};
 use crate::peers::Peers;
+use crate::peers::members::Member;
 use crate::programs::ProcessRegistry;
 
 /// References to the current state of the agent's other components.

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cluster::membership::node_number;
+use machine::clock::unix_ms;
 use machine::config::NodeDirs;
 use policy::balance::brake::MigrationDamper;
 use policy::balance::decision::MigrationDecision;
@@ -27,46 +28,24 @@ use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRe
 use protocol::peer::NodeLoadSample;
 use transport::{NodeId, ProcessId};
 
-pub(super) use context::Context;
-use distance::RttEstimates;
-use gate::AdmissionGate;
-use history::ProfileStore;
-use home_shared::ExpectedAccesses;
-use machine::clock::unix_ms;
-use meter::{Measurement, Meter};
-use negotiation::TargetNegotiation;
-use own_load::OwnLoad;
+use evict::gate::AdmissionGate;
+use measure::distance::RttEstimates;
+use measure::history::ProfileStore;
+use measure::meter::{Measurement, Meter};
+use measure::own_load::OwnLoad;
+use negotiate::home_shared::ExpectedAccesses;
+use negotiate::negotiation::TargetNegotiation;
+use negotiate::sharers::Sharers;
 use polling::PollSchedule;
-use sharers::Sharers;
 
-mod actions;
-mod admission;
-mod announce;
-mod capacity;
+pub(super) use context::Context;
+pub(super) use negotiate::outcome::is_superseded;
+
 mod context;
-mod counters;
-mod distance;
-mod eviction;
-mod explain;
-mod flag;
-mod gate;
-mod history;
-mod home_shared;
-mod meter;
-mod negotiation;
-mod new_programs;
-mod outcome;
-mod own_load;
-mod owner_activity;
-mod payback;
+mod evict;
+mod measure;
+mod negotiate;
 mod polling;
-mod pressure;
-mod recent_calls;
-mod reconcile;
-mod sharers;
-mod source;
-mod split;
-mod target;
 mod tick;
 
 /// Load-balancing options of a node.
@@ -259,6 +238,15 @@ impl Balancer {
     /// Returns whether automatic load balancing is enabled on this node.
     pub(super) fn is_enabled(&self) -> bool {
         self.admission_gate.balancing_enabled
+    }
+
+    /// Records the CPU time that the last check for migrations took.
+    pub(super) fn record_poll_cost(&mut self, cost: Duration) {
+        self.polls.last_cost = cost;
+    }
+
+    pub(super) fn take_actions(&mut self) -> Vec<Action> {
+        std::mem::take(&mut self.pending_actions)
     }
 
     fn log_event(&mut self, pid: Option<u32>, text: String) {

@@ -8,7 +8,7 @@ use machine::procfs;
 use policy::balance::{MessagePeer, NodeLoad, NodeNumber, payback};
 use transport::ProcessId;
 
-use super::meter::{FamilyToMeasure, Measurement};
+use super::measure::meter::{FamilyToMeasure, Measurement};
 use super::{Balancer, BalancerMessage, Context};
 use crate::programs::families::Family;
 

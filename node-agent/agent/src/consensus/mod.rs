@@ -7,9 +7,9 @@ use protocol::view::EventLevel;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use super::Event;
-use super::log::Notice;
-use crate::members::Member;
+use crate::Event;
+use crate::log::Notice;
+use crate::peers::members::Member;
 use quorum::QuorumProbe;
 
 mod leave;

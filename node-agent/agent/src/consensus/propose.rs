@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use cluster::drain::{self, Drain};
 use cluster::membership::{self, Role, raft_id};
 use cluster::{ClusterHandle, Command, Participant, ProposalId, ProposeError, Refused};
+use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::{NodeWork, RaftReport, Response};
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 
-use crate::members::Member;
 use crate::peers::Peers;
-use machine::clock::unix_ms;
+use crate::peers::members::Member;
 
 /// Returns the report for `homing raft status`.
 pub(crate) async fn raft_status(participant: &cluster::Participant) -> Result<Response, Failure> {

@@ -17,11 +17,11 @@ use transport::identity::{CertificateAuthority, IdentityError, NodeIdentity, Tok
 use transport::join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest, serve_request};
 use transport::text::Text;
 
+use super::ca::CaKeys;
+use super::error::SigningError;
+use super::join_info::JoinInfo;
 use crate::consensus::{commit_membership, committed_members};
-use crate::credentials::ca::CaKeys;
-use crate::credentials::error::SigningError;
-use crate::credentials::join_info::JoinInfo;
-use crate::members::Member;
+use crate::peers::members::Member;
 use crate::{AgentError, Event};
 
 /// Issues join tokens and certificates, and decides which nodes may join.

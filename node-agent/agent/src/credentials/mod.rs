@@ -7,8 +7,8 @@ use tokio::sync::mpsc;
 use transport::NodeId;
 use transport::identity::NodeIdentity;
 
-use super::Event;
-use crate::members::Member;
+use crate::Event;
+use crate::peers::members::Member;
 use admission::JoinAuthority;
 use certificate::CertRenewalState;
 use sharing::KeySharing;

@@ -17,6 +17,7 @@ use shares::Owners;
 
 mod both_ends;
 mod join;
+pub mod rate_meter;
 mod sampler;
 mod scan;
 mod shared_memory;

@@ -15,11 +15,11 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use super::rate_meter::RateMeter;
 use super::scan::{self, Scan};
 use super::shared_memory::{self, SharedMemoryReading, SharingFamily};
 use super::shares::Shares;
 use super::{LISTED_LINKS_MAX, OPEN_ENDS_MAX};
-use crate::rate_meter::RateMeter;
 use crate::supervisor::fetch_traffic;
 
 /// A handle to the node's latest sample.

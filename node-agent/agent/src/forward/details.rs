@@ -16,9 +16,9 @@ use tokio::time::sleep;
 use transport::endpoint::Connection;
 
 use super::{send_forwarded, with_caller};
-use crate::access::Caller;
+use crate::clients::access::Caller;
+use crate::clients::permissions::Action;
 use crate::moves::send_response;
-use crate::permissions::Action;
 use crate::view::{VIEW_PROCESSES_MAX, truncate_command};
 use crate::{Agent, ReplySender};
 

@@ -23,17 +23,17 @@ use transport::endpoint::Connection;
 use transport::frame::FrameError;
 use wardens::confined;
 
-use super::access::Caller;
-use super::moves::send_response;
-use super::{Agent, ReplySender};
+use crate::clients::access::Caller;
 use crate::mover::{PROGRESS_TIMEOUT, Refusal};
+use crate::moves::send_response;
+use crate::{Agent, ReplySender};
+use error::ForwardError;
 
 mod details;
 mod error;
 mod serve;
 mod signal;
 
-use error::ForwardError;
 pub(super) use serve::{ForwardingQuotas, PendingResponses, serve_stream};
 
 impl Agent {

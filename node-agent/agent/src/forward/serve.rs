@@ -14,7 +14,7 @@ use transport::NodeId;
 use transport::frame::Writer;
 
 use super::ForwardError;
-use crate::access::{Caller, load_caller};
+use crate::clients::access::{Caller, load_caller};
 use crate::moves::send_response;
 use crate::{Agent, Event};
 

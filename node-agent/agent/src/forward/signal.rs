@@ -7,8 +7,8 @@ use protocol::api::Response;
 use rustix::process::Signal;
 
 use crate::Agent;
-use crate::access::Caller;
-use crate::permissions::Action;
+use crate::clients::access::Caller;
+use crate::clients::permissions::Action;
 use crate::view::truncate_command;
 
 impl Agent {

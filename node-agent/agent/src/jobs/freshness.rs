@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::Jobs;
 use crate::consensus::set_address_command;
-use crate::members::Member;
+use crate::peers::members::Member;
 
 /// How up to date this node's replicated state is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

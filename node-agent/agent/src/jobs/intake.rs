@@ -11,9 +11,9 @@ use protocol::api::jobs::{JobResponse, NewJob};
 use super::requests::JobResult;
 use super::waiting::describe_cap;
 use super::{Context, Jobs};
-use crate::access::Caller;
-use crate::accounting::CAPABILITY_PROCESS_TREES;
+use crate::clients::access::Caller;
 use crate::consensus::OUTDATED_NODES_HINT;
+use crate::report::accounting::CAPABILITY_PROCESS_TREES;
 
 impl Jobs {
     /// Validates a new job and completes it into a submission, resolving its dependencies and its home.

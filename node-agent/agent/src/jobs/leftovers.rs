@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use cluster::ProposeError;
+use cluster::Refused::Queue;
 use cluster::queue::{Command, Job, Refused, TaskId};
-use cluster::{ProposeError, Refused::Queue};
 use jobs::record::{StartedProcess, TaskRecord};
 use jobs::{propose, reconcile, tree};
 use machine::clock::unix_ms;
@@ -20,7 +21,7 @@ use super::intake::proposal_failure;
 use super::requests::JobResult;
 use super::rows::job_or_task_label;
 use super::{Context, Jobs, peers};
-use crate::accounting::CAPABILITY_PROCESS_TREES;
+use crate::report::accounting::CAPABILITY_PROCESS_TREES;
 
 impl Jobs {
     /// Cancels a job or one task on behalf of user `uid`, whose permission has been checked.

@@ -13,8 +13,8 @@ use machine::procfs::{Process, ProcessMemory};
 
 use super::Jobs;
 use super::usage::AwayUsage;
-use crate::background::BackgroundMeasurement;
 use crate::programs::ProcessRegistry;
+use crate::programs::background::BackgroundMeasurement;
 
 /// State for enforcing `--mem-limit`: the running memory measurement of each user, and the attempts whose last
 /// measurement exceeded their limit.

@@ -35,10 +35,14 @@ use machine::{cgroup, losses};
 use protocol::peer::NodeLoadSample;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
-use super::peers::{self, Peers};
-use super::programs::ProcessRegistry;
-use super::{AgentOptions, Event};
-use crate::members::Member;
+use crate::peers::members::Member;
+use crate::peers::{self, Peers};
+use crate::programs::ProcessRegistry;
+use crate::{AgentOptions, Event};
+use freshness::ReplicaFreshness;
+use memory_limit::MemoryEnforcer;
+use meters::AttemptMeters;
+use usage::JobUsage;
 
 mod actions;
 mod claim;
@@ -61,11 +65,7 @@ mod waiting;
 
 pub(super) use jobs::reconcile::ReconcileResult;
 
-use freshness::ReplicaFreshness;
-use memory_limit::MemoryEnforcer;
-use meters::AttemptMeters;
 pub(super) use output::OutputPosition;
-use usage::JobUsage;
 
 #[derive(Debug)]
 pub(super) struct Jobs {

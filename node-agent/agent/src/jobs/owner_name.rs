@@ -13,7 +13,7 @@ use machine::exit::{ExitCode, Failure};
 use protocol::api::UserMismatch;
 
 use super::{Context, Jobs};
-use crate::users::NameComparison;
+use crate::peers::users::NameComparison;
 
 impl Jobs {
     /// Adds the owner's name to a submission, and excludes the possible homes that have another name for the user ID.

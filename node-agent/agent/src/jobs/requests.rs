@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use cluster::ClusterHandle;
 use cluster::queue::{Command, Job, Queue, TaskId};
+use jobs::propose;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobFilter, JobRequest, JobResponse};
 use protocol::api::{Request, Response};
@@ -12,11 +13,10 @@ use super::freshness::ReplicaFreshness;
 use super::output::{AttemptToRead, OutputPosition};
 use super::rows::JobRowBuilder;
 use super::{Context, Jobs, intake, settings};
-use crate::access::Caller;
+use crate::clients::access::Caller;
+use crate::clients::permissions::Action;
 use crate::moves::send_response;
-use crate::permissions::Action;
 use crate::{Event, ReplySender};
-use jobs::propose;
 
 impl Jobs {
     pub(crate) fn handle_request(

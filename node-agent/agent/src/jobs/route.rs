@@ -13,7 +13,7 @@ use transport::NodeId;
 
 use super::Jobs;
 use super::output::AttemptToRead;
-use crate::access::Caller;
+use crate::clients::access::Caller;
 
 /// Where a request about a job is handled.
 #[derive(Debug, PartialEq, Eq)]

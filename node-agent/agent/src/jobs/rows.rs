@@ -18,9 +18,9 @@ use transport::NodeId;
 use super::requests::{JobResult, find_job_in};
 use super::waiting::WaitingNotes;
 use super::{Context, Jobs};
-use crate::access::Caller;
-use crate::permissions::Action;
-use crate::usage_report::node_name;
+use crate::clients::access::Caller;
+use crate::clients::permissions::Action;
+use crate::metrics::usage_report::node_name;
 use crate::view;
 
 mod reply;

@@ -12,10 +12,11 @@ use protocol::api::usage::UsageQuery;
 use protocol::peer::NodeLoadSample;
 use protocol::view::NodeState;
 
-use super::Agent;
-use super::usage_report::usage_rows;
+use crate::Agent;
+use usage_report::usage_rows;
 
 pub(super) mod http;
+pub(super) mod usage_report;
 
 /// The event loop's part of the metrics. The rest is computed outside it.
 #[derive(Debug)]

@@ -15,11 +15,11 @@ use super::{
     ActiveMove, MoveDetails, QUEUED_WARDEN_COMMANDS_MAX, format_failure_line, limits, refuse_if_uid_changed,
     send_response,
 };
-use crate::access::Caller;
+use crate::clients::access::Caller;
 use crate::jobs::memory_credit::DepartureMeasurement;
 use crate::mover::{self, Action, MoveCommand, MoveOutcome, Refusal};
 use crate::programs::warden_events::fetch_new_warden_status;
-use crate::warden_tasks::drive_home_warden;
+use crate::supervisor::tasks::drive_home_warden;
 use crate::{Agent, Event, ReplySender, peers};
 
 impl Agent {

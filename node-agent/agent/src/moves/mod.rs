@@ -19,6 +19,7 @@ mod check;
 mod execute;
 pub(super) mod limits;
 pub(super) mod traffic;
+pub(super) mod why;
 
 /// All moves in progress, keyed by an ID that is never reused.
 #[derive(Debug, Default)]

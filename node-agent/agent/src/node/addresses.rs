@@ -15,7 +15,7 @@ use transport::endpoint::{AgentEndpoint, EndpointError};
 
 use super::LocalNode;
 use crate::log::Notice;
-use crate::{AgentError, local};
+use crate::{AgentError, clients};
 
 /// The configured addresses of this node, and whether the machine still has them.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ pub(crate) async fn bind_listeners(
 ) -> Result<(UnixListener, AgentEndpoint), AgentError> {
     let mut last_warning: Option<Instant> = None;
     loop {
-        let listener = local::bind(socket).await?;
+        let listener = clients::bind(socket).await?;
         let bound = match (node.everywhere, node.listen.port()) {
             // One IPv6 socket serves both address families, if the kernel supports IPv6.
             (true, port) => bind((Ipv6Addr::UNSPECIFIED, port).into()).or_else(|error| match error {

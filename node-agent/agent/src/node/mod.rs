@@ -1,16 +1,22 @@
-//! This node's identity and addresses.
+//! This node's identity and addresses, and the agent's place on its machine: service, self-test and shutdown.
 
 use machine::config::NodeDirs;
 use protocol::api::AgentSettings;
 use protocol::peer::NodeBoot;
 
-use crate::identity::MachineIdentity;
-use crate::members::Member;
+use crate::peers::members::Member;
 use addresses::AddressState;
 use cloned::CloneSuspicion;
+use identity::MachineIdentity;
 
 pub(super) mod addresses;
 pub(super) mod cloned;
+pub mod hardening;
+pub(super) mod identity;
+pub(super) mod saved;
+pub mod self_test;
+pub mod service;
+mod shutdown;
 
 /// The local node's description of itself.
 #[derive(Debug)]

@@ -10,9 +10,9 @@ use super::newcomers::{IdentityCheckResult, UnverifiedPeer};
 use super::{DUPLICATE_CLOSE_REASON, DialError, NODE_REMOVED_REASON};
 use crate::Agent;
 use crate::credentials::rotation::REPLACED_CA_CLOSE_REASON;
-use crate::identity::{IdentityVerdict, MachineIdentity, classify_new_peer};
 use crate::log::EventSubject;
 use crate::node::cloned::serve_same_key_peer;
+use crate::node::identity::{IdentityVerdict, MachineIdentity, classify_new_peer};
 
 impl Agent {
     pub(crate) fn on_peer_connected(&mut self, connection: &Connection, dialled: bool) {

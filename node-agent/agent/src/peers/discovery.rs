@@ -10,20 +10,20 @@ use transport::endpoint::{CLOSE_NORMAL, Connection};
 use transport::{Capabilities, NodeId};
 
 use super::formats::STORAGE_FORMAT_KEY;
+use super::members::Member;
 use super::probe::ECHO_CAPABILITY;
+use super::users::CAPABILITY_USER_NAMES;
 use super::{DialError, NODE_REMOVED_REASON, Peer, capabilities, send_request};
-use crate::accounting::CAPABILITY_PROCESS_TREES;
 use crate::consensus::committed_members;
 use crate::flows::{CAPABILITY_OFFLOADED_ENDS, CAPABILITY_OPEN_ENDS, CAPABILITY_RATES};
-use crate::identity::MachineIdentity;
 use crate::jobs::Jobs;
 use crate::log::EventSubject;
-use crate::members::Member;
 use crate::mover::limits::NodeLimits;
+use crate::node::identity::MachineIdentity;
 use crate::ports::PORTS_CAPABILITY;
+use crate::report::accounting::CAPABILITY_PROCESS_TREES;
 use crate::report::bounds::bounded_report_request;
 use crate::report::send::CAPABILITY_REPEATED_ROWS;
-use crate::users::CAPABILITY_USER_NAMES;
 use crate::{Agent, Event};
 
 impl Agent {

@@ -11,9 +11,12 @@ use tokio::time::sleep;
 use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Closed, Connection};
 use transport::{Capabilities, NodeId, join};
 
-use super::Event;
-use crate::members::{Member, Members};
+use crate::Event;
 use crate::mover::Refusal;
+use dialling::{close_duplicate, close_if_silent, dial_first_reachable};
+use members::{Member, Members};
+use newcomers::UnverifiedPeer;
+use peer::{ActiveConnection, RedialTimer};
 
 mod admit;
 pub(super) mod capabilities;
@@ -21,19 +24,19 @@ mod datagrams;
 mod dialling;
 mod discovery;
 mod formats;
+#[cfg(test)]
+mod fuzz;
 mod liveness;
+pub mod members;
 mod names;
 pub(super) mod newcomers;
 mod peer;
 pub(super) mod probe;
-mod requests;
 mod rpc;
+pub(super) mod users;
 
 pub(super) use dialling::{DUPLICATE_CLOSE_REASON, DialError};
-use dialling::{close_duplicate, close_if_silent, dial_first_reachable};
-use newcomers::UnverifiedPeer;
 pub(super) use peer::Peer;
-use peer::{ActiveConnection, RedialTimer};
 pub(super) use rpc::{offer_refusals, send_if_connected, send_request, serve};
 
 /// The other members of the cluster and the state of the connections to them.

@@ -1,5 +1,5 @@
 //! Identity checks for new connections. A peer must identify its machine before any other request is served: see
-//! [`identity`](crate::identity).
+//! [`identity`](crate::node::identity).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use transport::{Capabilities, NodeId};
 use super::datagrams::receive_datagrams;
 use super::{Peers, capabilities, send_request, serve};
 use crate::Event;
-use crate::identity::{MachineIdentity, is_later_boot};
+use crate::node::identity::{MachineIdentity, is_later_boot};
 
 /// A connection whose peer has a member's certificate but has not been admitted as that member yet.
 #[derive(Debug)]

@@ -10,8 +10,8 @@ use protocol::peer::GuestUsage;
 use transport::{NodeId, ProcessId};
 
 use super::ProcessRegistry;
+use super::background::BackgroundMeasurement;
 use super::families::{Families, Family};
-use crate::background::BackgroundMeasurement;
 
 /// Measures the resource usage of the guest families on this node.
 #[derive(Debug, Default)]

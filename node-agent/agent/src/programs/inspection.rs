@@ -11,7 +11,7 @@ use migration::travel::layout::{self, InspectedAt};
 use migration::travel::pages::PAGE;
 use transport::text::Text;
 
-use crate::background::BackgroundMeasurement;
+use super::background::BackgroundMeasurement;
 
 /// Inspects the processes at home in the background for obstacles to migration and for shared memory, and keeps the
 /// latest results.

@@ -15,7 +15,7 @@ use protocol::control::{MoveReport, ProcessStatus, WardenRole, WardenStatus};
 use transport::{KeyHash, ProcessId};
 use wardens::cooldown::ActiveCooldown;
 
-use crate::access::{self, Caller};
+use crate::clients::access::{self, Caller};
 use crate::peers::Peers;
 use crate::supervisor::WardenSupervisor;
 use away_usage::{AwayUsageLedger, GuestUsageMeter};
@@ -27,6 +27,7 @@ use runs::Runs;
 
 mod activity;
 pub(super) mod away_usage;
+pub(super) mod background;
 mod bodies;
 pub(super) mod confine;
 pub(super) mod descendants;

@@ -9,16 +9,17 @@ use machine::sys::clock;
 use protocol::peer::{BodySample, NodeLoadSample, Report};
 use protocol::view::{ClosedReason, Flow, FlowKind, GuestSilence, LoggedEvent, Process, ProcessState};
 
-use super::moves::ActiveMoves;
-use super::peers::Peers;
-use super::permissions::{Action, CallerRole};
-use super::programs::ProcessRegistry;
-use super::programs::families::Family;
+use crate::clients::permissions::{Action, CallerRole};
+use crate::moves::ActiveMoves;
+use crate::peers::Peers;
+use crate::programs::ProcessRegistry;
+use crate::programs::families::Family;
 use crate::view;
 use history::LoadHistory;
 use sample::LoadSampler;
 use send::SentRows;
 
+pub(super) mod accounting;
 pub(super) mod bounds;
 pub(super) mod history;
 mod sample;

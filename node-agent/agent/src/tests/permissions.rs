@@ -3,8 +3,8 @@
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use super::super::permissions::{Action, CallerRole};
 use super::*;
+use crate::clients::permissions::{Action, CallerRole};
 
 const OWNER: u32 = 64_123;
 const OTHER: u32 = 64_124;

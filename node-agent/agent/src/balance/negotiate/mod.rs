@@ -1,0 +1,12 @@
+//! Decides which family migrates where: its source proposes, its home chooses, and the target reserves capacity.
+
+mod explain;
+pub(super) mod home_shared;
+pub(super) mod negotiation;
+mod new_programs;
+pub(super) mod outcome;
+mod payback;
+pub(super) mod sharers;
+mod source;
+mod split;
+pub(super) mod target;

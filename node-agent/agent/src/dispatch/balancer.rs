@@ -1,0 +1,185 @@
+//! Connects the balancer to the rest of the agent, and executes the actions that it requests.
+
+use cluster::membership::node_number;
+use machine::clock::thread_cpu_time;
+use machine::exit::{ExitCode, Failure};
+use machine::procfs;
+use policy::balance::{Cause, NodeNumber};
+use protocol::api::{MoveRequest, Target};
+use protocol::control::MoveReport;
+use protocol::peer::{PeerRequest, PeerResponse};
+use protocol::view::EventLevel;
+use transport::{NodeId, ProcessId};
+
+use crate::balance::{Action, Balancer, BalancerMessage, Context};
+use crate::clients::access::Caller;
+use crate::log::EventSubject;
+use crate::{Agent, Event, peers};
+
+impl Agent {
+    /// Calls `operation` with the balancer and a view of the agent's current state, then executes the queued actions.
+    pub(crate) fn with_balancer<T>(&mut self, operation: impl FnOnce(&mut Balancer, &Context<'_>) -> T) -> T {
+        let context = Context {
+            started_at: self.started_at,
+            now: self.started_at.elapsed(),
+            me: &self.node.me,
+            peers: &self.peers,
+            programs: &self.programs,
+            moves: &self.moves,
+            jobs: &self.jobs,
+            cluster_state: &self.consensus.state(),
+            own_sample: self.reporter.report.sample,
+        };
+        let result = operation(&mut self.balancer, &context);
+        for action in self.balancer.take_actions() {
+            self.execute_balancer_action(action);
+        }
+        result
+    }
+
+    /// Does the balancer's periodic work, after a scan for new processes if it checks for migrations.
+    pub(crate) fn tick_balancer(&mut self) {
+        if !self.balancer.is_poll_due(self.started_at.elapsed()) {
+            return self.with_balancer(Balancer::tick);
+        }
+        let before = thread_cpu_time();
+        self.programs.scan_and_inspect();
+        self.with_balancer(Balancer::tick);
+        self.balancer.record_poll_cost(thread_cpu_time().saturating_sub(before));
+    }
+
+    fn execute_balancer_action(&mut self, action: Action) {
+        match action {
+            Action::SendGossip { to, bytes } => {
+                let connections = self.peers.connections().filter(|(id, _)| to.contains(&node_number(*id)));
+                connections.for_each(|(_, connection)| connection.send_datagram(bytes.clone()));
+            }
+            Action::RequestRebalance(request) => {
+                let process = request.usage.process;
+                self.ask_peer(process.home, PeerRequest::ProposeMove(request), move |response| {
+                    // Older agents do not know rebalance requests, so the family stays.
+                    let to = if let Some(PeerResponse::Decided(to)) = response { to } else { None };
+                    BalancerMessage::TargetDecided { process, to }
+                });
+            }
+            Action::RequestCapacity { node, request } => {
+                let process = request.usage.process;
+                self.ask_peer(node, PeerRequest::Capacity(request), move |response| {
+                    let reply =
+                        if let Some(PeerResponse::Capacity(reply)) = response { Some(*reply) } else { None };
+                    BalancerMessage::CapacityReplied { process, reply }
+                });
+            }
+            Action::StartMigration { negotiation, decision } => {
+                let reason = decision.describe(|number| self.peers.name_of_number(number));
+                let reason = with_cause_first(decision.cause, reason);
+                let started = self.start_balancing_move(negotiation.process(), decision.target.node, reason);
+                let to = started.then_some(decision.target.node);
+                self.balancer.finish_negotiation(*negotiation, to, self.started_at.elapsed());
+            }
+            Action::RecallToSeparate { process, reason } => {
+                self.start_balancing_move(process, node_number(self.node.me.id), reason);
+            }
+            Action::LogEvent { pid, text } => {
+                let name = &self.node.me.name;
+                let about =
+                    pid.map_or_else(|| EventSubject::node(name), |pid| EventSubject::process(name, pid));
+                self.log_event(EventLevel::Info, about, text);
+            }
+        }
+    }
+
+    /// Sends a request to a peer in the background, and passes the balancer the message that `to_message` makes of the
+    /// response, which is `None` if the peer does not reply.
+    fn ask_peer<F>(&self, node: NodeId, request: PeerRequest, to_message: F)
+    where
+        F: FnOnce(Option<PeerResponse>) -> BalancerMessage + Send + 'static,
+    {
+        let (connection, events) = (self.peers.connection(node), self.events.clone());
+        tokio::spawn(async move {
+            let response = peers::send_if_connected(connection, &request).await.ok();
+            Event::Balance(to_message(response)).send_to(&events).await;
+        });
+    }
+
+    /// Starts a load-balancing migration. Returns false if it is not allowed or not needed.
+    fn start_balancing_move(&mut self, process: ProcessId, to: NodeNumber, reason: String) -> bool {
+        let target = Target::Node(self.peers.name_of_number(to));
+        let Some(pid) = self.programs.representative_pid(&process) else { return false };
+        let request = MoveRequest { pid, to: target, dry_run: false, wait: false };
+        let sharing = self.with_balancer(|balancer, context| balancer.sharing_of(context, &process));
+        match self.check_move(Caller { uid: 0, pid: None, via: None }, &request, sharing) {
+            Ok(Some((program, order))) => {
+                if to == node_number(self.node.me.id) {
+                    self.balancer.on_transfer_started(process, self.started_at.elapsed());
+                }
+                self.start_move(&program, order, false, None, Some(reason));
+                true
+            }
+            Ok(None) => false,
+            Err(failure) => {
+                self.on_move_failed(process, &failure, None);
+                false
+            }
+        }
+    }
+
+    /// Handles the completed migration of a process of this home. If a user requested it, the process is pinned at the
+    /// target.
+    pub(crate) fn on_move_completed(
+        &mut self,
+        process: ProcessId,
+        from: &str,
+        report: &MoveReport,
+        is_manual: bool,
+    ) {
+        self.with_balancer(|balancer, context| {
+            balancer.on_move_completed(context, process, from, report, is_manual)
+        });
+        if is_manual {
+            self.programs.pin(&process, true);
+        }
+    }
+
+    /// Handles a failed load-balancing migration of a process of this home.
+    pub(crate) fn on_move_failed(
+        &mut self,
+        process: ProcessId,
+        failure: &Failure,
+        refused_by: Option<NodeNumber>,
+    ) {
+        if self.programs.representative_pid(&process).is_none_or(procfs::has_exited) {
+            // Short workers often end during their migration, which is no failure.
+            return self.balancer.cancel_departure(process, self.started_at.elapsed());
+        }
+        let is_unmovable = refused_by.is_none()
+            && matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed)
+            && !crate::balance::is_superseded(failure);
+        if let Some(reading) = self.programs.managed.last_reading(process.pid).filter(|_| is_unmovable) {
+            let reason = failure.why.first().cloned().unwrap_or_default();
+            self.programs.inspector.record_migration_refusal(reading.process.clone(), reason);
+        }
+        self.with_balancer(|balancer, context| {
+            balancer.on_move_failed(process, failure, refused_by, context.now)
+        });
+    }
+}
+
+/// Puts the cause of a forced migration before the load figures of its description, which would read as the cause.
+fn with_cause_first(cause: Cause, description: String) -> String {
+    match description.split_once("; ") {
+        Some((figures, why)) if !cause.is_load_balancing() => format!("{why}; {figures}"),
+        _ => description,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drain_is_named_before_the_loads() {
+        let reason = |cause| with_cause_first(cause, "loads; cause".into());
+        assert_eq!([Cause::Drain, Cause::Benefit].map(reason), ["cause; loads", "loads; cause"]);
+    }
+}

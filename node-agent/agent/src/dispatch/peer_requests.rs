@@ -1,0 +1,171 @@
+//! Handles requests from other agents.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::FutureExt;
+use machine::clock::unix_ms;
+use machine::exit::error_chain;
+use machine::procfs;
+use migration::arrive::cgroups;
+use protocol::api::RefusalReason;
+use protocol::control::Offer;
+use protocol::peer::{BodySample, PeerRequest, PeerResponse};
+use tokio::sync::oneshot;
+use transport::NodeId;
+
+use crate::Agent;
+use crate::jobs::OutputPosition;
+use crate::mover::Refusal;
+use crate::mover::place::{HostingCapacity, check_admission};
+use crate::peers::users::answer_user_names;
+use crate::report::bounds::truncate_report;
+use crate::supervisor::tasks::{peer_warden_ip, start_guest_warden};
+
+impl Agent {
+    pub(crate) fn on_peer_request(
+        &mut self,
+        id: NodeId,
+        request: PeerRequest,
+        reply: oneshot::Sender<PeerResponse>,
+    ) {
+        let response = match request {
+            PeerRequest::Hello(hello) => {
+                let own_hello = self.own_hello();
+                self.on_hello(id, hello);
+                PeerResponse::Hello(own_hello)
+            }
+            PeerRequest::Echo { nonce } => {
+                PeerResponse::Echo(self.peers.open_echo_socket(&self.programs.supervisor, id, nonce))
+            }
+            PeerRequest::Capabilities => PeerResponse::Capabilities(self.own_capabilities()),
+            PeerRequest::Report(report) => {
+                self.log.merge(id, report.incarnation, &report.events);
+                let mut report = truncate_report(*report);
+                let accounting = report.accounting.take();
+                self.peers.entry(id).record_report(report, unix_ms());
+                accounting.into_iter().for_each(|accounting| self.on_usage_report(id, accounting));
+                PeerResponse::Ack
+            }
+            PeerRequest::KillLeftovers { job, index, uid } => {
+                let killed = self.jobs.kill_leftovers_for_peer(id, job, index, uid);
+                let killed = async move { killed.await.map_err(|error| error.to_string().into()) };
+                return reply_later(reply, killed.map(PeerResponse::LeftoversKilled));
+            }
+            // It has several responses, so `rpc::serve` passes it on as another event.
+            PeerRequest::Forwarded(_) => return,
+            PeerRequest::Ports(port_list) => {
+                if let Some(ports) = &self.ports {
+                    ports.publisher.on_port_list(id, port_list);
+                }
+                PeerResponse::Ack
+            }
+            PeerRequest::OpenEnds => return reply_later(reply, self.open_ends().map(PeerResponse::OpenEnds)),
+            PeerRequest::Rates => {
+                return reply_later(reply, self.node_rates().map(Box::new).map(PeerResponse::Rates));
+            }
+            PeerRequest::OffloadedEnds => {
+                return reply_later(reply, self.offloaded_ends().map(PeerResponse::OffloadedEnds));
+            }
+            PeerRequest::UserNames { uids } => return reply_later(reply, answer_user_names(uids)),
+            PeerRequest::WardenGone { process, key } => {
+                self.on_peer_warden_gone(id, process, key);
+                PeerResponse::Ack
+            }
+            PeerRequest::Certify { request_der } => {
+                let renewed = self.credentials.join_authority.renew_certificate(id, &request_der);
+                PeerResponse::Certified(renewed.map_err(|error| error_chain(&error).into()))
+            }
+            PeerRequest::CaKey => PeerResponse::CaKey(self.credentials.join_authority.ca_key_for(id)),
+            PeerRequest::Check(offer) => PeerResponse::Refused(self.check_offer(id, &offer)),
+            PeerRequest::Place(mut offer) => {
+                // The guest warden and this node's events use the name in the home's certificate, not the one that the
+                // offer claims.
+                if let Some(name) = self.peers.get(id).and_then(|peer| peer.name.clone()) {
+                    offer.home_name = name;
+                }
+                let refusals = self.check_offer(id, &offer);
+                if refusals.is_empty() {
+                    self.balancer.on_transfer_started(offer.process, self.started_at.elapsed());
+                    let (supervisor, events) = (Arc::clone(&self.programs.supervisor), self.events.clone());
+                    let advertised_ip = self.peers.members.get(id).map(|member| member.addr.ip());
+                    let home = peer_warden_ip(self.peers.get(id), advertised_ip);
+                    return reply_later(reply, start_guest_warden(supervisor, offer, home, events));
+                }
+                PeerResponse::Refused(refusals)
+            }
+            PeerRequest::ProposeMove(proposal) => {
+                return self.with_balancer(|balancer, context| {
+                    balancer.start_negotiation(context, id, *proposal, Some(reply))
+                });
+            }
+            PeerRequest::Capacity(request) => {
+                let capacity = self
+                    .with_balancer(|balancer, context| balancer.on_capacity_request(context, id, &request));
+                let Some(capacity) = capacity else { return };
+                PeerResponse::Capacity(Box::new(capacity))
+            }
+            PeerRequest::Output { task, attempt, stream, offset, uid } => {
+                let wanted = OutputPosition { stream, offset };
+                return self.jobs.on_peer_output(id, (task, attempt), wanted, uid, reply);
+            }
+            PeerRequest::Signal { task, attempt, signal, uid } => {
+                let allowed = self.jobs.check_peer_may_act(id, task);
+                let signalled = self.jobs.signal_local_task((task, attempt), signal, uid, Instant::now());
+                return reply_later(reply, async move {
+                    let result = if allowed.is_ok() { signalled.await } else { allowed };
+                    PeerResponse::Signalled(result.map_err(|error| error.to_string().into()))
+                });
+            }
+        };
+        // Sending fails only if the peer has disconnected and no longer waits for the reply.
+        let _ = reply.send(response);
+    }
+
+    fn check_offer(&mut self, from: NodeId, offer: &Offer) -> Vec<Refusal> {
+        if offer.process.home != from {
+            return vec![Refusal::NotHome];
+        }
+        if !crate::mover::limits::uses_our_warden_protocol(&offer.needs) {
+            let reason = "it runs another version of homing than the program's wardens";
+            return vec![Refusal::Version { reason: reason.into() }];
+        }
+        if self.with_balancer(|balancer, context| balancer.closed_reason(context)).is_some() {
+            return vec![Refusal::Closed];
+        }
+        if let Some(RefusalReason { text, .. }) = self.programs.supervisor.self_test.get().incoming {
+            return vec![Refusal::Warden { reason: text.into() }];
+        }
+        if let Err(error) = self.programs.supervisor.udp_port_quota.claim(offer.needs.uid) {
+            return vec![Refusal::Warden { reason: error.to_string().into() }];
+        }
+        let available_bytes = match procfs::available_memory_bytes() {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                let reason = format!("the agent cannot read /proc/meminfo: {error}");
+                return vec![Refusal::Warden { reason: reason.into() }];
+            }
+        };
+        let node_capacity = HostingCapacity {
+            cpu_features: migration::cpu::CpuFeatures::detect(),
+            memory_free_bytes: available_bytes.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)),
+            hosted_families: self.programs.families.hosted().count(),
+            allow_root: self.programs.supervisor.allow_root,
+        };
+        let is_here = |body: &&BodySample| {
+            self.programs.families.hosted().any(|family| family.status.process == body.family)
+        };
+        let guests_bytes =
+            self.reporter.report.bodies.iter().filter(is_here).map(|body| body.rss_bytes).sum();
+        let capacity =
+            self.programs.supervisor.withheld_resources.capacity_for_guests(node_capacity, guests_bytes);
+        check_admission(&offer.needs, &capacity)
+    }
+}
+
+fn reply_later(
+    reply: oneshot::Sender<PeerResponse>,
+    response: impl Future<Output = PeerResponse> + Send + 'static,
+) {
+    tokio::spawn(async move { reply.send(response.await) });
+}

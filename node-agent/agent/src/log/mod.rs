@@ -1,0 +1,271 @@
+//! The agent's log of recent events on this node and on others. It is saved once a second, so it survives restarts.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use cluster::State;
+use protocol::view::{EventKind, EventLevel, LoggedEvent, ProcessRef};
+use serde::{Deserialize, Serialize};
+use transport::NodeId;
+use transport::text::Text;
+
+use crate::node::saved::SavedFile;
+use crate::report::bounds::truncate_event;
+use job_ends::JobEndWatcher;
+use ring::EventRing;
+
+mod job_ends;
+mod ring;
+
+/// The cluster's most recent events, as `homing events` shows them, each with the sequence number that this agent gave
+/// it.
+#[derive(Debug)]
+pub(super) struct EventLog {
+    history: History,
+    file: SavedFile,
+    own_events: EventRing,
+    last_own_sequence: u64,
+    /// Index of the Raft log entry up to which the ends of jobs have been logged.
+    checked_index: u64,
+}
+
+/// The part of the log that is saved. It is written as a whole, so that no event is logged twice after a crash.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct History {
+    /// The node that has saved it. A machine that joins another cluster gets a new ID.
+    node: Option<NodeId>,
+    events: EventRing,
+    last_sequence: u64,
+    /// For each node: its incarnation, and the sequence number of the last event merged from it.
+    last_merged_by_node: BTreeMap<NodeId, (u64, u64)>,
+    job_ends: JobEndWatcher,
+}
+
+impl EventLog {
+    /// Opens the log that earlier agents of this node have saved in `path`.
+    pub(super) fn open(path: PathBuf, node: NodeId) -> EventLog {
+        let (file, saved) = SavedFile::open::<History>(path);
+        let saved = saved.filter(|history| history.node == Some(node));
+        let history = saved.unwrap_or_else(|| History { node: Some(node), ..History::default() });
+        EventLog { history, file, own_events: EventRing::default(), last_own_sequence: 0, checked_index: 0 }
+    }
+
+    /// Starts saving the log, if it has changed.
+    pub(super) fn save(&mut self) {
+        self.file.save_if_changed(&self.history);
+    }
+
+    /// Saves the log before the agent exits.
+    pub(super) async fn flush(&mut self) {
+        self.file.flush(&self.history).await;
+    }
+
+    /// Records an event that happened on this node.
+    pub(super) fn record(
+        &mut self,
+        at_unix_ms: u64,
+        level: EventLevel,
+        subject: EventSubject,
+        text: impl Into<Text>,
+    ) {
+        let EventSubject { process, node, user, kind } = subject;
+        let text = String::from(text.into());
+        let event = truncate_event(LoggedEvent { at_unix_ms, level, process, node, text, kind, user });
+        tracing::info!(target: "event", "{}", event.text);
+        self.last_own_sequence += 1;
+        self.own_events.push(REPORTED_EVENTS_MAX, self.last_own_sequence, event.clone());
+        self.append(event);
+    }
+
+    /// Records the ends of the jobs that have finished since the last call.
+    pub(super) fn record_job_ends(&mut self, state: &State) {
+        if std::mem::replace(&mut self.checked_index, state.applied()) != state.applied() {
+            for event in self.history.job_ends.take_events(&state.queue) {
+                self.append(truncate_event(event));
+            }
+        }
+    }
+
+    /// Merges another node's latest events, skipping those already merged.
+    pub(super) fn merge(&mut self, from: NodeId, incarnation: u64, events: &[(u64, LoggedEvent)]) {
+        let (known_incarnation, last) =
+            self.history.last_merged_by_node.get(&from).copied().unwrap_or_default();
+        let last = if incarnation == known_incarnation { last } else { 0 };
+        for (_, event) in events.iter().filter(|(sequence, _)| *sequence > last).take(REPORTED_EVENTS_MAX) {
+            self.append(truncate_event(event.clone()));
+        }
+        let newest = events.last().map_or(last, |(sequence, _)| (*sequence).max(last));
+        self.history.last_merged_by_node.insert(from, (incarnation, newest));
+    }
+
+    /// Returns this node's latest events, for its report.
+    #[must_use]
+    pub(super) fn own_events(&self) -> Vec<(u64, LoggedEvent)> {
+        self.own_events.iter().cloned().collect()
+    }
+
+    /// Returns the events after sequence number `after` in the order of their times, and the number to pass in the next
+    /// call. The oldest are left out if they would not fit in one message.
+    #[must_use]
+    pub(super) fn events_after(&self, after: u64) -> (Vec<LoggedEvent>, u64) {
+        // A number from before a crash of the agent can be ahead of the log; return all events then.
+        let after = if after > self.history.last_sequence { 0 } else { after };
+        let (events, mut bytes) = (self.ordered_after(after), 0);
+        let fitting = events.iter().rev().take_while(|event| {
+            // The kind can repeat most of the text.
+            bytes += EVENT_OVERHEAD_BYTES + 2 * event.text.len();
+            bytes <= REPLY_BYTES_MAX
+        });
+        let count = fitting.count();
+        (last_events(&events, count), self.history.last_sequence)
+    }
+
+    #[must_use]
+    pub(super) fn latest(&self, count: usize) -> Vec<LoggedEvent> {
+        last_events(&self.ordered_after(0), count)
+    }
+
+    fn ordered_after(&self, after: u64) -> Vec<&LoggedEvent> {
+        let newer = self.history.events.iter().filter(|(sequence, _)| *sequence > after);
+        let mut events: Vec<&LoggedEvent> = newer.map(|(_, event)| event).collect();
+        events.sort_by_key(|event| event.at_unix_ms);
+        events
+    }
+
+    fn append(&mut self, event: LoggedEvent) {
+        self.history.last_sequence += 1;
+        self.history.events.push(EVENTS_MAX, self.history.last_sequence, event);
+        self.file.mark_changed();
+    }
+}
+
+fn last_events(events: &[&LoggedEvent], count: usize) -> Vec<LoggedEvent> {
+    events[events.len().saturating_sub(count)..].iter().copied().cloned().collect()
+}
+
+/// Severity and text of an entry for the event log that concerns this node.
+pub(super) type Notice = (EventLevel, String);
+
+/// The process or node that an event concerns, and what has happened to it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct EventSubject {
+    pub(super) process: Option<ProcessRef>,
+    pub(super) node: Option<String>,
+    pub(super) user: Option<String>,
+    kind: EventKind,
+}
+
+impl EventSubject {
+    #[must_use]
+    pub(super) fn node(name: &str) -> EventSubject {
+        EventSubject { node: Some(name.into()), ..EventSubject::default() }
+    }
+
+    /// Creates the subject for a process, identified by its home and its PID there.
+    #[must_use]
+    pub(super) fn process(home: &str, pid: u32) -> EventSubject {
+        EventSubject { process: Some(ProcessRef { home: home.into(), pid }), ..EventSubject::default() }
+    }
+
+    #[must_use]
+    pub(super) fn with_kind(self, kind: EventKind) -> EventSubject {
+        EventSubject { kind, ..self }
+    }
+}
+
+/// Maximum number of events that an agent keeps.
+const EVENTS_MAX: usize = 1000;
+
+/// Maximum size of the events in one reply, which leaves a margin below the size limit of a message.
+const REPLY_BYTES_MAX: usize = 900 << 10;
+
+/// Upper estimate of an event's encoded size without its text.
+const EVENT_OVERHEAD_BYTES: usize = 500;
+
+/// Maximum number of its own events that an agent repeats in each report.
+pub(super) const REPORTED_EVENTS_MAX: usize = 32;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn empty_log() -> EventLog {
+        EventLog::open(tempfile::tempdir().unwrap().path().join("events"), NodeId([7; 32]))
+    }
+
+    fn texts(log: &EventLog, after: u64) -> Vec<String> {
+        log.events_after(after).0.into_iter().map(|event| event.text).collect()
+    }
+
+    fn record(log: &mut EventLog, text: &str) {
+        log.record(0, EventLevel::Info, EventSubject::default(), text);
+    }
+
+    #[test]
+    fn each_event_is_returned_once() {
+        let mut log = empty_log();
+        record(&mut log, "a");
+        let (_, next) = log.events_after(0);
+        assert_eq!(texts(&log, next), [""; 0]);
+        record(&mut log, "b");
+        assert_eq!(texts(&log, next), ["b"]);
+        assert_eq!(
+            texts(&log, 99),
+            ["a", "b"],
+            "a sequence number from before a restart must return all events"
+        );
+    }
+
+    #[test]
+    fn repeated_reports_add_no_duplicates() {
+        let (mut here, mut there) = (empty_log(), empty_log());
+        let node = NodeId([1; 32]);
+        record(&mut there, "x");
+        here.merge(node, 1, &there.own_events());
+        here.merge(node, 1, &there.own_events());
+        record(&mut there, "y");
+        here.merge(node, 1, &there.own_events());
+        assert_eq!(texts(&here, 0), ["x", "y"]);
+        let mut restarted = empty_log();
+        record(&mut restarted, "z");
+        here.merge(node, 2, &restarted.own_events());
+        assert_eq!(texts(&here, 0), ["x", "y", "z"]);
+    }
+
+    #[test]
+    fn the_log_forgets_the_oldest() {
+        let mut log = empty_log();
+        (0..EVENTS_MAX + 5).for_each(|sequence| record(&mut log, &sequence.to_string()));
+        assert_eq!(log.latest(usize::MAX).len(), EVENTS_MAX);
+        assert_eq!(log.latest(1)[0].text, (EVENTS_MAX + 4).to_string());
+        assert_eq!(log.own_events().len(), REPORTED_EVENTS_MAX);
+    }
+
+    #[test]
+    fn one_user_cannot_displace_the_events_of_others() {
+        let mut log = empty_log();
+        let of_user = |name: &str| EventSubject { user: Some(name.into()), ..EventSubject::default() };
+        record(&mut log, "cluster");
+        log.record(0, EventLevel::Info, of_user("ana"), "ana");
+        (0..2 * EVENTS_MAX).for_each(|_| log.record(0, EventLevel::Info, of_user("eve"), "eve"));
+        assert_eq!(texts(&log, 0)[..3], ["cluster", "ana", "eve"]);
+        assert_eq!(log.own_events()[1].1.text, "ana");
+    }
+
+    #[tokio::test]
+    async fn events_are_ordered_by_time_and_survive_a_restart_without_duplicates() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = |byte| EventLog::open(dir.path().join("events"), NodeId([byte; 32]));
+        let (mut here, mut there, peer) = (open(1), empty_log(), NodeId([2; 32]));
+        let joined = EventSubject::node("n2").with_kind(EventKind::NodeJoined);
+        here.record(20, EventLevel::Info, joined, "later");
+        there.record(10, EventLevel::Info, EventSubject::default(), "earlier");
+        here.merge(peer, 1, &there.own_events());
+        here.flush().await;
+        let mut restarted = open(1);
+        restarted.merge(peer, 1, &there.own_events());
+        assert_eq!(texts(&restarted, 0), ["earlier", "later"]);
+        assert_eq!(restarted.events_after(0), here.events_after(0));
+        assert!(open(3).latest(1).is_empty(), "the log of a former cluster must be ignored");
+    }
+}

@@ -1,0 +1,65 @@
+//! Evicts the guest processes before the agent exits, when the whole machine is shutting down.
+//!
+//! The state is only in memory, so the node accepts guest processes again after the boot.
+
+use std::time::{Duration, Instant};
+
+use protocol::view::EventLevel;
+
+use crate::{Agent, Balancer};
+
+/// The agent's wait for its guest families to leave.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Evacuation {
+    started_at: Instant,
+    last_progress_at: Instant,
+    families: usize,
+}
+
+impl Evacuation {
+    /// Records how many families are still here and whether any is migrating, and returns whether to give up on them.
+    fn has_timed_out(&mut self, now: Instant, families: usize, is_migrating: bool) -> bool {
+        if families < std::mem::replace(&mut self.families, families) || is_migrating {
+            self.last_progress_at = now;
+        }
+        now >= (self.last_progress_at + PROGRESS_TIMEOUT).min(self.started_at + EVACUATION_TIMEOUT)
+    }
+}
+
+impl Agent {
+    /// Closes this node to new guest processes and tasks, and starts the eviction.
+    pub(crate) fn start_evacuation(&mut self) -> Evacuation {
+        self.log_notices([(EventLevel::Info, format!("{} is shutting down", self.node.me.name))]);
+        self.jobs.is_shutting_down = true;
+        self.with_balancer(Balancer::close_for_shutdown);
+        let now = Instant::now();
+        Evacuation { started_at: now, last_progress_at: now, families: 0 }
+    }
+
+    /// Returns whether the agent should exit, because all guest families have left or their time is over.
+    pub(crate) fn has_evacuation_ended(&mut self, evacuation: &mut Evacuation) -> bool {
+        // The sockets include those of wardens that have not reported their status yet.
+        let sockets = self.programs.supervisor.sockets();
+        let names = sockets.iter().filter_map(|socket| socket.file_name()?.to_str());
+        let families = names.filter(|name| name.starts_with("guest-")).count();
+        if families == 0 {
+            return true;
+        }
+        let is_migrating = self.programs.families.hosted().any(|family| family.status.moving);
+        let has_timed_out = evacuation.has_timed_out(Instant::now(), families, is_migrating);
+        if has_timed_out {
+            let name = &self.node.me.name;
+            let text = format!(
+                "{name} shuts down although {families} of its guest families could not leave in time"
+            );
+            self.log_notices([(EventLevel::Warning, text)]);
+        }
+        has_timed_out
+    }
+}
+
+/// How long a shutdown waits while no family is migrating.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Limit for the whole eviction. It is below `TimeoutStopSec=` of `homing.service`.
+const EVACUATION_TIMEOUT: Duration = Duration::from_secs(80);

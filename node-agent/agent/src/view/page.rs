@@ -1,0 +1,127 @@
+//! Builds the pages of the view that dashboards request.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use cluster::State;
+use cluster::queue::Job;
+use machine::accounts::user_name;
+use machine::clock::unix_ms;
+use protocol::api::Response;
+use protocol::api::pages::{ViewPage, ViewQuery, count_homes_on_page};
+use protocol::view::{NodeState, QueueSummary, RECENT_JOBS_MS, ServerCount, TaskCounts, View};
+use transport::NodeId;
+
+use super::NodeSnapshot;
+use crate::clients::access::Caller;
+use crate::{Agent, view};
+
+impl Agent {
+    pub(crate) fn view_page_response(&mut self, caller: Caller, query: &ViewQuery) -> Response {
+        let updated = query.from_home.is_none().then(|| self.updated_own_report());
+        let nodes = self.node_snapshots(updated.as_ref().unwrap_or(&self.reporter.report));
+        let (homes, next_home) = select_homes(&nodes, query.from_home.as_deref());
+        let mut page = ViewPage { next_home, ..ViewPage::default() };
+        if query.from_home.is_none() {
+            page.view = self.view_without_processes(&nodes, caller);
+            page.load_sample_counts = self.load_sample_counts();
+            page.omit_known_load_samples(query);
+        } else {
+            page.view.node.clone_from(&self.node.me.name);
+        }
+        page.view.processes = view::merged_processes(&nodes, |home| homes.contains(&home));
+        self.add_own_details(&mut page.view, caller);
+        if query.from_home.is_none() {
+            self.add_queue(&mut page.view);
+        }
+        view::shrink_to_fit_message(Response::ViewPage(Box::new(page)))
+    }
+
+    fn load_sample_counts(&self) -> BTreeMap<String, u64> {
+        let own = (self.node.me.name.clone(), self.reporter.load_history.count);
+        let members = self.peers.members.iter();
+        let others = members
+            .filter_map(|member| Some((member.name.clone(), self.peers.get(member.id)?.load_history.count)));
+        others.chain([own]).collect()
+    }
+
+    /// Adds the numbers of tasks, and the cores that they have requested on each node.
+    fn add_queue(&mut self, view: &mut View) {
+        let state = self.jobs.state_for_counting();
+        let mut requested: HashMap<NodeId, u32> = HashMap::new();
+        for (_, job, task) in state.queue.running_tasks() {
+            let Some(home) = task.state.node() else { continue };
+            let cpus = requested.entry(home).or_default();
+            *cpus = cpus.saturating_add(job.spec.cpus);
+        }
+        for node in &mut view.nodes {
+            let id = self.peers.id_of(&node.name).ok();
+            node.requested_cpus = id.map(|id| requested.get(&id).copied().unwrap_or(0));
+        }
+        let is_in_doubt = self.consensus.participant.stop_reason().is_some()
+            || view.nodes.iter().any(|node| node.server == Some(true) && node.state != NodeState::Ok);
+        let is_available = self.jobs.is_cluster_state_current()
+            && may_have_quorum(view.servers())
+            && (!is_in_doubt || self.consensus.probe_quorum(&self.node.me));
+        view.queue = Some(QueueSummary { is_available, ..count_tasks(&state, unix_ms()) });
+    }
+}
+
+/// Returns the homes of the page that starts at `from_home`, and the first home of the next page. The view's own node
+/// comes first, and the others follow by name, so that a node that joins between two pages shifts none.
+fn select_homes(nodes: &[NodeSnapshot<'_>], from_home: Option<&str>) -> (HashSet<NodeId>, Option<String>) {
+    let mut homes: Vec<&NodeSnapshot<'_>> =
+        nodes.iter().skip(1).filter(|node| from_home.is_none_or(|first| node.name >= first)).collect();
+    homes.sort_unstable_by(|one, other| one.name.cmp(other.name));
+    if let (None, Some(own)) = (from_home, nodes.first()) {
+        homes.insert(0, own);
+    }
+    let count =
+        count_homes_on_page(homes.iter().map(|node| node.report.map_or(0, |report| report.processes.len())));
+    (
+        homes.iter().take(count).map(|node| node.id).collect(),
+        homes.get(count).map(|node| node.name.to_owned()),
+    )
+}
+
+/// Returns false if too few servers respond for a quorum, whichever of them vote. One, three or five of them do.
+fn may_have_quorum(ServerCount { up, total }: ServerCount) -> bool {
+    up >= total.div_ceil(2).clamp(1, 3)
+}
+
+fn count_tasks(state: &State, now_unix_ms: u64) -> QueueSummary {
+    let since = now_unix_ms.saturating_sub(RECENT_JOBS_MS);
+    let mut summary = QueueSummary::default();
+    let mut by_uid: BTreeMap<u32, TaskCounts> = BTreeMap::new();
+    for job in state.queue.jobs().filter(|job| !job.is_finished() || job.finished_at_unix_ms >= Some(since)) {
+        add_job(&mut summary.total, job);
+        add_job(by_uid.entry(job.owner.uid).or_default(), job);
+    }
+    let users = by_uid.into_iter().filter(|(_, counts)| *counts != TaskCounts::default());
+    summary.users = users.take(SUMMARY_USERS_MAX).map(|(uid, counts)| (user_name(uid), counts)).collect();
+    summary
+}
+
+fn add_job(counts: &mut TaskCounts, job: &Job) {
+    counts.running += u64::from(job.running_count());
+    counts.waiting += u64::from(job.waiting_count());
+    counts.cores += u64::from(job.running_count()) * u64::from(job.spec.cpus);
+    if job.failed_count() > 0 && job.result().is_none_or(|end| end.name() != "cancelled") {
+        counts.failed += u64::from(job.failed_count());
+    }
+}
+
+/// Maximum number of users whose tasks a view counts separately.
+const SUMMARY_USERS_MAX: usize = 1000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quorum_needs_a_majority_of_the_voters() {
+        for (total, needed) in [(1, 1), (2, 1), (3, 2), (4, 2), (5, 3), (9, 3)] {
+            assert!(may_have_quorum(ServerCount { up: needed, total }), "{total} servers");
+            assert!(!may_have_quorum(ServerCount { up: needed - 1, total }), "{total} servers");
+        }
+    }
+}
