@@ -4,9 +4,7 @@
 
 use std::time::Instant;
 
-use serde::{Deserialize, Serialize};
-
-use crate::channels::protocol::ProcessFd;
+pub use ipc_messages::traffic::{FamilyTraffic, Reading};
 
 /// Counts bytes and messages from its creation on.
 #[derive(Clone, Copy, Debug)]
@@ -35,28 +33,4 @@ impl Counter {
         let age_ms = u64::try_from(self.created_at.elapsed().as_millis()).ok();
         Reading { bytes: self.bytes, messages: self.messages, age_ms }
     }
-}
-
-/// The totals of a counter. Relays send it to newer agents, so it must never gain fields.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reading {
-    /// Number of bytes.
-    pub bytes: u64,
-    /// Number of messages.
-    pub messages: u64,
-    /// Time since the counter started at zero, if known.
-    pub age_ms: Option<u64>,
-}
-
-/// The counters that a guest warden keeps for its family.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FamilyTraffic {
-    /// The forwarded calls and their input buffers.
-    pub to_home: Reading,
-    /// The replies and their output buffers.
-    pub from_home: Reading,
-    /// The writes to direct channels, by the node of the reader.
-    pub direct: Vec<(String, Reading)>,
-    /// The reads and writes on each open descriptor that has had any, whether forwarded or on a direct channel.
-    pub descriptors: Vec<(ProcessFd, Reading)>,
 }

@@ -42,6 +42,7 @@ pub mod addr;
 pub mod capabilities;
 pub mod channel;
 pub mod endpoint;
+pub mod escape;
 pub mod frame;
 pub mod identity;
 pub mod join;

@@ -19,7 +19,6 @@
 mod app;
 mod data;
 pub mod draw;
-pub mod escape;
 mod event;
 mod format;
 mod graph;

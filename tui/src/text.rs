@@ -1,8 +1,8 @@
 //! Styled text that is safe to draw. The canvas draws nothing else, so no name or log reaches the terminal unescaped.
 
 use ratatui::buffer::CellWidth;
+use transport::escape;
 
-use crate::escape;
 use crate::theme::Tone;
 
 /// Maximum number of characters that are kept of one piece of text.

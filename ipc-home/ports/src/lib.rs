@@ -12,10 +12,11 @@
 mod blocking;
 pub mod control;
 mod local_fd;
-pub mod names;
 pub mod publisher;
 pub mod relay;
 pub mod servers;
 mod unix;
 pub mod users;
 pub mod worker;
+
+pub use ipc_messages::ports as names;

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+pub use ipc_messages::traffic::ProcessFd;
 use serde::{Deserialize, Serialize};
 use transport::KeyHash;
 use transport::text::Text;
@@ -10,15 +11,6 @@ use super::queue::{Capacity, StreamChunk};
 
 /// ID of one end of a direct channel, assigned by its home warden.
 pub type ChannelId = u64;
-
-/// A file descriptor of a process at home.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ProcessFd {
-    /// PID of the process that holds the descriptor.
-    pub pid: u32,
-    /// Descriptor number.
-    pub fd: i32,
-}
 
 /// All state that system calls on one end of a direct channel depend on. The channel falls back before any of it
 /// changes.

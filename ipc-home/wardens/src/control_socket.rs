@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use protocol::exchange;
+use ipc_messages::exchange;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 use transport::frame::{Reader, Writer};

@@ -12,8 +12,8 @@
 #![forbid(unsafe_code)]
 
 pub mod confined;
+use ipc_messages::control;
 use machine::pid::LocalPid;
-use protocol::control;
 
 mod backlog;
 mod bulk;

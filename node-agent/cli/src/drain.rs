@@ -227,8 +227,9 @@ pub(super) fn count_guests(view: &View, node: &str) -> usize {
 /// Returns the message for a drained node, which lists the programs that would end if it were switched off.
 fn drained_message(view: &View, node: &str) -> String {
     let own = view.processes.iter().filter(|process| process.home == node);
-    let list: String =
-        own.map(|process| format!("\n  {} {}", process.pid, tui::escape::line(&process.command))).collect();
+    let list: String = own
+        .map(|process| format!("\n  {} {}", process.pid, transport::escape::line(&process.command)))
+        .collect();
     if list.is_empty() {
         return format!("{node} is empty");
     }

@@ -9,7 +9,7 @@ use protocol::view::LoggedEvent;
 use serde::Serialize;
 use serde_json::Value;
 use time::UtcOffset;
-use tui::escape;
+use transport::escape;
 
 use super::args::CommonArgs;
 use super::table::{cell, format_date_and_time};

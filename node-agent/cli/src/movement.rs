@@ -6,7 +6,7 @@ use machine::exit::{ExitCode, Failure};
 use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::{Gain, MigrationPlan, MoveRequest, RefusalReason, Request, Response, Target, WhyReport};
 use protocol::control::{MoveReport, Sharing};
-use tui::escape;
+use transport::escape;
 
 use super::args::{CommonArgs, MoveArgs, WhyArgs};
 use super::process_name::ProcessName;

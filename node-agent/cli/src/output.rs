@@ -1,4 +1,4 @@
-//! Writes to standard output, standard error and the log. All text is [escaped](tui::escape) here, so that no verb can
+//! Writes to standard output, standard error and the log. All text is [escaped](transport::escape) here, so that no verb can
 //! forget it.
 
 use std::fmt;
@@ -12,7 +12,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-use tui::escape;
+use transport::escape;
 
 use super::OrFail;
 use super::args::{Color, CommonArgs};

@@ -9,7 +9,7 @@ use protocol::api::client::unexpected_reply;
 use protocol::api::usage::{UsageQuery, UsageRow};
 use protocol::api::{Request, Response};
 use serde::Serialize;
-use tui::escape;
+use transport::escape;
 
 use super::args::{CommonArgs, ReportArgs, ReportKey};
 use super::table::{self, Align, Column, Narrowing, format_bytes, format_duration};

@@ -10,7 +10,7 @@ use protocol::view::{
     Confinement, EventKind, LoggedEvent, Node, Process, ProcessState, View, came_home_text,
 };
 use time::{OffsetDateTime, UtcOffset};
-use tui::escape;
+use transport::escape;
 
 use super::args::{CommonArgs, PsArgs};
 use super::process_name::ProcessName;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use time::{OffsetDateTime, UtcOffset};
-use tui::escape;
+use transport::escape;
 
 use super::output::{Printable, terminal_width};
 use layout::Layout;

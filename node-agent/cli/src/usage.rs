@@ -7,7 +7,7 @@ use clap::CommandFactory;
 use clap::builder::Styles;
 use clap::error::ContextValue;
 use machine::exit::ExitCode;
-use tui::escape;
+use transport::escape;
 
 use super::args::CliArgs;
 

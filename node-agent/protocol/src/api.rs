@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use ipc_home::confinement::Profile;
+use ipc_messages::confinement::Profile;
 use machine::exit::Failure;
 use machine::mark::RunMark;
 use machine::runs::FileId;

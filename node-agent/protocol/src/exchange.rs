@@ -1,126 +1,21 @@
-//! Sends and receives messages in the encoding that the other side reads.
-//!
-//! The legacy encoding is the header of a [frame](transport::frame). The current encoding is its tail, which releases
-//! of the legacy encoding ignore. A receiver therefore needs no state, and replies in the encoding of the request. A
-//! frame with neither header nor tail is the reply to a request that the receiver does not know.
-//!
-//! | sender | how it chooses the encoding |
-//! |---|---|
-//! | an agent, to another agent | by the version of the connection: [`Encoding::for_peer`] |
-//! | the command line | by the agent's [greeting](crate::api::Greeting) |
-//! | an agent, to a warden | it sends both: [`send_to_warden`] |
+//! The codecs of this crate's messages, and the functions of [`ipc_messages::exchange`] that send them.
 
-use tokio::io::{AsyncRead, AsyncWrite};
-use transport::frame::{FrameError, Reader, Writer};
-use transport::version::FIRST_MSGPACK_VERSION;
+use ipc_messages::exchange::encode_bincode;
+pub use ipc_messages::exchange::{Encoding, Message, recv_reply, recv_request, send, send_to_warden};
+use ipc_messages::message;
+use tokio::io::AsyncWrite;
+use transport::frame::{FrameError, Writer};
 use transport::wire::stored::{self, StorageFormat};
 use transport::wire::{self, WireError, extensible};
 
 use crate::api::{Request, Response};
-use crate::control::{FromWarden, ToWarden};
 use crate::legacy;
 use crate::peer::{PeerRequest, PeerResponse};
 
-/// How a message is encoded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Encoding {
-    /// Bincode, as used by the earlier releases built from commits 8a4a5a0 and 162d9ef. It omits the fields that were
-    /// [added](wire::added) since.
-    LegacyBincode,
-    /// The [`extensible`] encoding: `MessagePack`, in which messages can gain fields.
-    MessagePack,
-}
-
-impl Encoding {
-    /// Returns the encoding for a connection to another agent that has negotiated this version.
-    #[must_use]
-    pub fn for_peer(version: u16) -> Encoding {
-        if version >= FIRST_MSGPACK_VERSION { Encoding::MessagePack } else { Encoding::LegacyBincode }
-    }
-}
-
-/// A request or a reply that can be sent in either encoding.
-///
-/// The codecs are methods of each type instead of generic functions, so that they are compiled once, in this crate.
-pub trait Message: Sized {
-    /// Decodes the current encoding, which may follow the marker of a storage format.
-    ///
-    /// # Errors
-    /// See [`stored::decode`].
-    fn decode_current(bytes: &[u8]) -> Result<Self, WireError>;
-
-    /// Returns the current encoding.
-    ///
-    /// # Errors
-    /// See [`extensible::encode`].
-    fn encode_current(&self) -> Result<Vec<u8>, WireError>;
-
-    /// Decodes the legacy encoding.
-    ///
-    /// # Errors
-    /// See [`wire::decode`].
-    fn decode_legacy(bytes: &[u8]) -> Result<Self, WireError>;
-
-    /// Returns the legacy encoding.
-    ///
-    /// # Errors
-    /// See [`wire::encode`].
-    fn encode_legacy(&self) -> Result<Vec<u8>, WireError>;
-
-    /// Returns whether the message is within the size limit in both encodings.
-    fn fits_size_limit(&self) -> bool {
-        self.encode_current().is_ok() && self.encode_legacy().is_ok()
-    }
-}
-
-/// Implements [`Message`] for a type, with these functions for its legacy encoding.
-macro_rules! message {
-    ($type:ty, $decode_legacy:path, $encode_legacy:path) => {
-        impl Message for $type {
-            fn decode_current(bytes: &[u8]) -> Result<$type, WireError> {
-                if stored::has_marker(bytes) { stored::decode(bytes) } else { extensible::decode(bytes) }
-            }
-
-            fn encode_current(&self) -> Result<Vec<u8>, WireError> {
-                extensible::encode(self)
-            }
-
-            fn decode_legacy(bytes: &[u8]) -> Result<$type, WireError> {
-                $decode_legacy(bytes)
-            }
-
-            fn encode_legacy(&self) -> Result<Vec<u8>, WireError> {
-                $encode_legacy(self)
-            }
-        }
-    };
-}
-
-message!(Request, wire::decode, legacy::encode);
+message!(Request, wire::decode, encode_bincode);
 message!(Response, legacy::decode_response, legacy::encode_response);
-message!(PeerRequest, legacy::decode_peer_request, legacy::encode);
-message!(PeerResponse, wire::decode, legacy::encode);
-message!(ToWarden, wire::decode, legacy::encode);
-message!(FromWarden, wire::decode, legacy::encode);
-
-/// Sends a request or reply as one frame, in the given encoding.
-///
-/// # Errors
-/// See [`FrameError`].
-pub async fn send(
-    writer: &mut Writer<impl AsyncWrite + Unpin>,
-    message: &impl Message,
-    encoding: Encoding,
-) -> Result<(), FrameError> {
-    match encoding {
-        Encoding::LegacyBincode => {
-            writer.send_raw(&message.encode_legacy().map_err(FrameError::HeaderEncoding)?, &[]).await
-        }
-        Encoding::MessagePack => {
-            writer.send_raw(&[], &message.encode_current().map_err(FrameError::HeaderEncoding)?).await
-        }
-    }
-}
+message!(PeerRequest, legacy::decode_peer_request, encode_bincode);
+message!(PeerResponse, wire::decode, encode_bincode);
 
 /// Sends a request with the marker of a storage format after the first. A receiver that does not know that format
 /// replies "unsupported", instead of skipping the fields that it does not know.
@@ -130,50 +25,4 @@ pub(crate) async fn send_in_format(
     format: StorageFormat,
 ) -> Result<(), FrameError> {
     writer.send_raw(&[], &stored::encode(request, format).map_err(FrameError::HeaderEncoding)?).await
-}
-
-/// Sends a request to a warden in both encodings, because a warden may be older than its agent and sends no greeting.
-///
-/// # Errors
-/// See [`FrameError`].
-pub async fn send_to_warden(
-    writer: &mut Writer<impl AsyncWrite + Unpin>,
-    request: &ToWarden,
-) -> Result<(), FrameError> {
-    let legacy = request.encode_legacy().map_err(FrameError::HeaderEncoding)?;
-    writer.send_raw(&legacy, &request.encode_current().map_err(FrameError::HeaderEncoding)?).await
-}
-
-/// Returns the next reply, or `None` at a clean end of stream. Cancel-safe.
-///
-/// # Errors
-/// [`FrameError::UnsupportedRequest`] if the other side does not know the request, or any other [`FrameError`].
-pub async fn recv_reply<T: Message>(
-    reader: &mut Reader<impl AsyncRead + Unpin>,
-) -> Result<Option<T>, FrameError> {
-    let Some((legacy, current)) = reader.recv_raw().await? else { return Ok(None) };
-    let reply = match (legacy.is_empty(), current.is_empty()) {
-        (true, true) => return Err(FrameError::UnsupportedRequest),
-        (false, true) => T::decode_legacy(&legacy),
-        (_, false) => T::decode_current(&current),
-    };
-    reply.map(Some).map_err(FrameError::HeaderEncoding)
-}
-
-/// Returns the next request and the encoding for its replies, or `None` if the connection is to be closed. A request of
-/// a newer version that cannot be decoded gets the reply "unsupported" and is skipped.
-pub async fn recv_request<T: Message>(
-    reader: &mut Reader<impl AsyncRead + Unpin>,
-    writer: &mut Writer<impl AsyncWrite + Unpin>,
-) -> Option<(T, Encoding)> {
-    loop {
-        let (legacy, current) = reader.recv_raw().await.ok()??;
-        if current.is_empty() {
-            return Some((T::decode_legacy(&legacy).ok()?, Encoding::LegacyBincode));
-        }
-        if let Ok(request) = T::decode_current(&current) {
-            return Some((request, Encoding::MessagePack));
-        }
-        writer.send_raw(&[], &[]).await.ok()?;
-    }
 }

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use ipc_messages::exchange::encode_bincode;
 use transport::wire::stored::StorageFormat;
 use transport::wire::{self, WireError};
 
 use crate::api::jobs::JobRequest;
 use crate::api::{Request, Response};
-use crate::control::{CameHomeRecord, RecallCause};
+use crate::control::RecallCause;
 use crate::peer::PeerRequest;
 use crate::view::{Confinement, EventKind, LoggedEvent, ProcessRef};
 
@@ -28,10 +28,10 @@ pub(crate) fn decode_peer_request(bytes: &[u8]) -> Result<PeerRequest, WireError
 
 /// In the legacy encoding, a view is followed by a separate list of the confined processes.
 pub(crate) fn encode_response(response: &Response) -> Result<Vec<u8>, WireError> {
-    let Response::View(view) = response else { return encode(response) };
+    let Response::View(view) = response else { return encode_bincode(response) };
     let confined =
         view.processes.iter().filter_map(|process| Some((process.id(), process.confinement.as_ref()?)));
-    encode(&(response, confined.collect::<Vec<_>>()))
+    encode_bincode(&(response, confined.collect::<Vec<_>>()))
 }
 
 pub(crate) fn decode_response(bytes: &[u8]) -> Result<Response, WireError> {
@@ -51,11 +51,6 @@ pub(crate) fn decode_response(bytes: &[u8]) -> Result<Response, WireError> {
         _ => {}
     }
     Ok(response)
-}
-
-pub(crate) fn encode(message: &impl Serialize) -> Result<Vec<u8>, WireError> {
-    let mut bytes = Vec::new();
-    wire::encode(message, &mut bytes).map(|()| bytes)
 }
 
 /// Converts the reply to `Confine` in either direction: the legacy releases reply `Registered` instead of `Ack`.
@@ -115,12 +110,6 @@ fn infer_event_kind(event: &mut LoggedEvent) {
     if let Some((_, reason)) = event.text.split_once("came home by itself, for ") {
         event.kind = EventKind::CameHome { cause: RecallCause::Need(reason.into()) };
     }
-}
-
-/// Parses the file that a legacy warden writes after an automatic migration home: the command, then the reason.
-pub(crate) fn parse_came_home_file(bytes: &[u8]) -> Option<CameHomeRecord> {
-    let (command, reason) = str::from_utf8(bytes).ok()?.split_once('\n')?;
-    Some(CameHomeRecord { command: command.into(), cause: RecallCause::Need(reason.into()), uid: None })
 }
 
 /// The variant index of [`Response::View`], which is the first byte of its encoding.

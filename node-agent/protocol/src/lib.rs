@@ -8,9 +8,10 @@
 
 pub mod api;
 pub mod balance;
-pub mod control;
 pub mod exchange;
 mod legacy;
 pub mod peer;
 pub mod rates;
 pub mod view;
+
+pub use ipc_messages::control;

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use cluster::queue::TaskId;
+use ipc_messages::ports::PortList;
 use jobs::output::{OutputChunk, Stream};
 use machine::procfs;
 use policy::balance::NodeNumber;
-use ports::names::PortList;
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
 use transport::wire::added;

@@ -6,7 +6,7 @@
 use std::iter::Sum;
 use std::ops::Add;
 
-use ipc_home::channels::protocol::ProcessFd;
+use ipc_messages::traffic::ProcessFd;
 use serde::{Deserialize, Serialize};
 use transport::wire::added;
 

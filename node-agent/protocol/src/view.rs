@@ -3,6 +3,7 @@
 //! The agent fills them in. Field names include the unit, and unknown values are `None`. The names appear in the JSON
 //! output, so they must not change.
 
+pub use ipc_messages::control::GuestSilence;
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
 use transport::wire::added;
@@ -228,23 +229,6 @@ pub struct Process {
     /// Set while home waits for a guest that does not answer.
     #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
     pub guest_silence: Option<GuestSilence>,
-}
-
-/// How long home has waited for a guest that does not answer. The most urgent value is the smallest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct GuestSilence {
-    /// Seconds until home gives up, and the process is lost.
-    pub remaining_s: u64,
-    /// Seconds since the guest last answered.
-    pub silent_s: u64,
-}
-
-impl GuestSilence {
-    /// Describes the wait for the guest with this name.
-    #[must_use]
-    pub fn describe(self, guest: &str) -> String {
-        format!("{guest} silent for {} s, giving up in {} s", self.silent_s, self.remaining_s)
-    }
 }
 
 /// The parent and job of a process, and what prevents its migration.

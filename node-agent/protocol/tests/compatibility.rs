@@ -104,7 +104,7 @@ fn variants_keep_their_names_and_order() {
         "Done Failed Usage NotFound NotAllowed NoAgent Refused UnderWay Version NotStarted NotExecutable \
          CommandNotFound",
     );
-    assert_variants::<ipc_home::confinement::Profile>("Compute Files");
+    assert_variants::<ipc_messages::confinement::Profile>("Compute Files");
     assert_variants::<jobs::output::Stream>("Out Err");
     assert_variants::<cluster::queue::Home>("Node Any");
     assert_variants::<policy::balance::Cause>("Benefit Memory Owner Drain Recall Start");
@@ -227,7 +227,7 @@ fn a_return_home_is_read_from_wardens_of_any_version() {
 
 #[test]
 fn earlier_releases_acknowledge_confinement_with_registered() {
-    let convert = Request::Confine(ipc_home::confinement::Profile::Compute)
+    let convert = Request::Confine(ipc_messages::confinement::Profile::Compute)
         .legacy_reply_converter(Encoding::LegacyBincode);
     let registered = [1];
     assert_eq!(convert(Response::Ack).encode_legacy().unwrap(), registered);

@@ -5,8 +5,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ipc_messages::exchange;
 use machine::procfs;
-use protocol::exchange;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 use transport::frame::{Reader, Writer};

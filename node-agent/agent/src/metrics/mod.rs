@@ -144,7 +144,7 @@ impl Page {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         self.lines.extend([format!("# HELP homing_{name} {help}"), format!("# TYPE homing_{name} {kind}")]);
         for (subject, value) in samples.take(SAMPLES_PER_METRIC_MAX) {
-            let subject = tui::escape::line(subject.as_ref()).replace('\\', r"\\").replace('"', "\\\"");
+            let subject = transport::escape::line(subject.as_ref()).replace('\\', r"\\").replace('"', "\\\"");
             self.lines.push(format!("homing_{name}{{{label}=\"{subject}\"}} {value}"));
         }
     }

@@ -8,7 +8,7 @@ use machine::accounts::look_up_user_name;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobFilter, JobRequest, JobResponse, JobRow, TaskOutput};
 use tokio::time::sleep;
-use tui::escape;
+use transport::escape;
 
 use super::args::LogsArgs;
 use super::filter::Pages;

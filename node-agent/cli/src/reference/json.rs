@@ -191,11 +191,12 @@ fn links_to_rust_items_become_plain_names() {
 const ROOT_PREFIX: &str = "Printed by ";
 
 /// The directories with the types that are printed.
-const SOURCES: [&str; 5] = [
+const SOURCES: [&str; 6] = [
     "node-agent/cli/src",
     "node-agent/agent/src/doctor",
     "node-agent/protocol/src",
     "node-agent/cluster/src",
+    "ipc-home/messages/src",
     "transport/src",
 ];
 

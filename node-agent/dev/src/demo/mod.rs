@@ -88,7 +88,7 @@ async fn report_progress(
             after = next;
             for event in events.into_iter().filter(|event| event.process.is_some()) {
                 moves.set(moves.get() + u32::from(event.text.contains(": moved ")));
-                report(&tui::escape::line(&event.text));
+                report(&transport::escape::line(&event.text));
             }
         }
         if last_status.elapsed() >= PROGRESS_INTERVAL

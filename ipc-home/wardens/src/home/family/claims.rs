@@ -11,9 +11,9 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::fs::{File, TryLockError};
 
+use ipc_messages::control::ALREADY_MIGRATING_REASON;
 use machine::pid::LocalPid;
 use machine::procfs;
-use protocol::control::ALREADY_MIGRATING_REASON;
 
 /// Locks that keep other wardens from migrating a set of processes, held until this is dropped.
 #[derive(Debug, Default)]

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use handoff::Incarnation;
 use handoff::heartbeat::give_up_timeout;
+use ipc_messages::control::GuestSilence;
 use machine::procfs::Process;
-use protocol::view::GuestSilence;
 
 use super::Guest;
 use crate::home::HomeWarden;

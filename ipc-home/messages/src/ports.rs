@@ -21,7 +21,8 @@ pub struct PortList {
 impl PortList {
     /// Returns whether the list has a port for which relays must run. The status ports below `node/`, which the relays
     /// serve themselves, do not count.
-    pub(crate) fn has_relayed_ports(&self) -> bool {
+    #[must_use]
+    pub fn has_relayed_ports(&self) -> bool {
         self.ports.iter().any(|port| !port.name.path().starts_with(NODE_INFO_DIR))
     }
 }
@@ -110,7 +111,8 @@ impl PortName {
 
     /// Returns the first path component, which is the directory of a user or service, or the whole name if it has no
     /// `/`.
-    pub(crate) fn first_component(&self) -> PortName {
+    #[must_use]
+    pub fn first_component(&self) -> PortName {
         PortName(self.0.split('/').next().unwrap_or(&self.0).to_owned())
     }
 }
@@ -149,7 +151,7 @@ pub const NODE_INFO_DIR: &str = "node";
 pub const PATH_BYTES_MAX: usize = 107;
 
 /// Maximum number of ports of one node.
-pub(crate) const PORTS_MAX: usize = 4096;
+pub const PORTS_MAX: usize = 4096;
 
 const PATH_DEPTH_MAX: usize = 4;
 

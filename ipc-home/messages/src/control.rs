@@ -6,15 +6,13 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use ipc_home::traffic::FamilyTraffic;
 use migration::cpu::CpuFeatures;
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
 use transport::wire::{added, extensible};
 use transport::{Epoch, KeyHash, ProcessId};
 
-use crate::legacy;
-use crate::view::GuestSilence;
+use crate::traffic::FamilyTraffic;
 
 /// The home warden's offer of a family to a guest's agent, which passes it to the guest warden that it starts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -192,7 +190,7 @@ impl fmt::Display for RecallCause {
     }
 }
 
-/// The content of a home warden's [`CAME_HOME_EXTENSION`](machine::config::CAME_HOME_EXTENSION): a program has come
+/// The content of a home warden's `CAME_HOME_EXTENSION`: a program has come
 /// home by itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CameHomeRecord {
@@ -206,17 +204,23 @@ pub struct CameHomeRecord {
 }
 
 impl CameHomeRecord {
-    /// Encodes this record as the content of a [`CAME_HOME_EXTENSION`](machine::config::CAME_HOME_EXTENSION).
+    /// Encodes this record as the content of a `CAME_HOME_EXTENSION`.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         extensible::encode(self).expect("a command name and a `Text` are far below the size limit")
     }
 
-    /// Parses a [`CAME_HOME_EXTENSION`](machine::config::CAME_HOME_EXTENSION) that a warden of any version has written.
+    /// Parses a `CAME_HOME_EXTENSION` that a warden of any version has written.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<CameHomeRecord> {
-        extensible::decode(bytes).ok().or_else(|| legacy::parse_came_home_file(bytes))
+        extensible::decode(bytes).ok().or_else(|| parse_legacy_came_home_file(bytes))
     }
+}
+
+/// Parses the file that a legacy warden writes after an automatic migration home: the command, then the reason.
+fn parse_legacy_came_home_file(bytes: &[u8]) -> Option<CameHomeRecord> {
+    let (command, reason) = str::from_utf8(bytes).ok()?.split_once('\n')?;
+    Some(CameHomeRecord { command: command.into(), cause: RecallCause::Need(reason.into()), uid: None })
 }
 
 /// The start of the reason for refusing a move because another move includes the same process.
@@ -345,6 +349,23 @@ pub struct WardenStatus {
     pub file_cache_off: Option<Text>,
 }
 
+/// How long home has waited for a guest that does not answer. The most urgent value is the smallest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct GuestSilence {
+    /// Seconds until home gives up, and the process is lost.
+    pub remaining_s: u64,
+    /// Seconds since the guest last answered.
+    pub silent_s: u64,
+}
+
+impl GuestSilence {
+    /// Describes the wait for the guest with this name.
+    #[must_use]
+    pub fn describe(self, guest: &str) -> String {
+        format!("{guest} silent for {} s, giving up in {} s", self.silent_s, self.remaining_s)
+    }
+}
+
 /// The remote accesses of one process to one shared memory object that stays at home. The counts only grow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HomeSharedUsage {
@@ -372,7 +393,7 @@ pub struct ProcessStatus {
 }
 
 /// The CPU time that a family has used on a guest, as its guest warden writes it to
-/// [`CPU_TIME_EXTENSION`](machine::config::CPU_TIME_EXTENSION).
+/// `CPU_TIME_EXTENSION`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct GuestCpuTime {
     /// The family's first process.
