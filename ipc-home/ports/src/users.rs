@@ -69,8 +69,8 @@ pub struct PeerProcess {
 
 impl PeerProcess {
     pub(crate) fn new(node: &str, pid: u32, user: User) -> PeerProcess {
-        let program = procfs::read_small_file(&format!("/proc/{pid}/comm")).unwrap_or_default();
-        PeerProcess { node: node.into(), pid, program: program.trim_end().into(), user }
+        let program = procfs::command(pid).unwrap_or_default();
+        PeerProcess { node: node.into(), pid, program: program.into(), user }
     }
 
     /// Identifies the peer of a local socket from the credentials that the kernel reports.

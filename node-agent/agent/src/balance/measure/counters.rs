@@ -171,9 +171,8 @@ fn resident_mib(pid: u32) -> Option<f64> {
 
 fn read_io_calls(pid: u32) -> Option<IoCalls> {
     let text = read_small_file(&format!("/proc/{pid}/io"))?;
-    let number =
-        |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
-    Some(IoCalls { reads: number("syscr:")?, writes: number("syscw:")? })
+    let number = |key| procfs::parse_status(&text, key)?.parse().ok();
+    Some(IoCalls { reads: number("syscr")?, writes: number("syscw")? })
 }
 
 pub(super) fn ns_to_seconds(nanoseconds: u64) -> f64 {
