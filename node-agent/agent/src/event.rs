@@ -7,6 +7,7 @@ use std::time::Instant;
 use cluster::queue::TaskId;
 use cluster::swim::Datagram;
 use jobs::end_report::EndReport;
+use machine::exit::Failure;
 use protocol::api::{ForwardedRequest, Request, Response};
 use protocol::control::WardenStatus;
 use protocol::peer::{Hello, PeerRequest, PeerResponse};
@@ -106,3 +107,18 @@ impl Event {
 
 /// Channel for the responses to a client. They are dropped if the client reads too slowly or has disconnected.
 pub(super) type ReplySender = mpsc::Sender<Response>;
+
+/// Sends a response to a client, which may have disconnected.
+pub(super) fn send_response(reply: &ReplySender, response: Response) {
+    // A client that has disconnected or does not read loses the response; the event log still has the outcome.
+    let _ = reply.try_send(response);
+}
+
+/// Replies to a local client from a background task once `operation` has completed. Always returns `Ok`.
+pub(super) fn reply_later(
+    reply: ReplySender,
+    operation: impl Future<Output = Result<Response, Failure>> + Send + 'static,
+) -> Result<(), Failure> {
+    tokio::spawn(async move { send_response(&reply, operation.await.unwrap_or_else(Response::Failed)) });
+    Ok(())
+}

@@ -2,6 +2,7 @@
 //! ports and runs the relay, informed of the cluster's members.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use ports::control::Member;
@@ -16,9 +17,11 @@ use transport::NodeId;
 use transport::endpoint::Connection;
 use transport::text::Text;
 
-use crate::peers::{self, Peer};
+use crate::AgentOptions;
+use crate::log::EventLog;
+use crate::node::LocalNode;
+use crate::peers::{self, Peer, Peers};
 use crate::supervisor::tasks::peer_warden_ip;
-use crate::{Agent, AgentOptions};
 
 #[derive(Debug)]
 pub(super) struct Ports {
@@ -29,16 +32,22 @@ pub(super) struct Ports {
     subscriber_connections: HashMap<NodeId, u64>,
 }
 
-impl Agent {
+impl Ports {
     /// Starts the task that watches this node's ports and keeps its relay running. If that fails, the agent runs
     /// without ports.
-    pub(super) fn open_ports(&mut self, options: &AgentOptions) {
-        let (root, me) = (options.dirs.ports_root(), &self.node.me);
+    pub(crate) fn open(
+        options: &AgentOptions,
+        node: &LocalNode,
+        ip: IpAddr,
+        log: &mut EventLog,
+    ) -> Option<Ports> {
+        let (root, me) = (options.dirs.ports_root(), &node.me);
         let publisher = match PortPublisher::new(root.clone(), &me.name) {
             Ok(publisher) => publisher,
             Err(error) => {
                 let text = format!("ports are disabled: cannot create {}: {error}", root.display());
-                return self.log_notices([(EventLevel::Warning, text)]);
+                log.record_notices([(EventLevel::Warning, text)]);
+                return None;
             }
         };
         let settings = RelaySettings {
@@ -46,7 +55,7 @@ impl Agent {
             state_dir: options.dirs.wardens_dir(),
             node_id: me.id,
             node_name: me.name.clone(),
-            ip: self.programs.supervisor.bind_ip(),
+            ip,
             udp_ports: options.udp_ports.0.clone(),
             lease: Duration::from_secs(options.lease_s.into()),
         };
@@ -55,12 +64,11 @@ impl Agent {
             (watch::channel(None), mpsc::channel(QUEUED_WARNINGS_MAX));
         let config = RelayConfig { program, log, settings, trust_rules: options.trusted_port_users.clone() };
         tokio::spawn(publisher.clone().run(config, port_list_sender, notice_sender));
-        self.ports = Some(Ports { publisher, local_ports, notices, subscriber_connections: HashMap::new() });
-        self.update_ports();
+        Some(Ports { publisher, local_ports, notices, subscriber_connections: HashMap::new() })
     }
 
-    pub(super) fn update_ports(&mut self) {
-        let (Some(ports), peers, me) = (&mut self.ports, &self.peers, &self.node.me) else { return };
+    pub(crate) fn update(&mut self, node: &LocalNode, peers: &Peers, log: &mut EventLog) {
+        let me = &node.me;
         let others = peers.members.iter().map(|member| {
             let (peer, advertised_ip) = (peers.get(member.id), member.addr.ip());
             let link =
@@ -70,19 +78,18 @@ impl Agent {
             Member { id: member.id, name: member.name.clone(), ip, distance }
         });
         let own = Member { id: me.id, name: me.name.clone(), ip: me.addr.ip(), distance: Some(0) };
-        ports.publisher.set_members(others.chain([own]).collect());
+        self.publisher.set_members(others.chain([own]).collect());
         for (id, connection) in peers.connections() {
             if let Some(serial) = peers.connection_serial(id)
-                && ports.subscriber_connections.get(&id) != Some(&serial)
+                && self.subscriber_connections.get(&id) != Some(&serial)
                 && peers.supports(id, PORTS_CAPABILITY)
             {
-                ports.subscriber_connections.insert(id, serial);
-                tokio::spawn(publish_port_list(connection.clone(), ports.local_ports.clone()));
+                self.subscriber_connections.insert(id, serial);
+                tokio::spawn(publish_port_list(connection.clone(), self.local_ports.clone()));
             }
         }
-        let notices = std::iter::from_fn(|| ports.notices.try_recv().ok());
-        let notices: Vec<_> = notices.map(|text| (EventLevel::Warning, text.into())).collect();
-        self.log_notices(notices);
+        let notices = std::iter::from_fn(|| self.notices.try_recv().ok());
+        log.record_notices(notices.map(|text| (EventLevel::Warning, text.into())));
     }
 }
 

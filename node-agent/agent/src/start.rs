@@ -41,6 +41,7 @@ use crate::node::self_test::SelfTestStatus;
 use crate::node::{LocalNode, service};
 use crate::peers::Peers;
 use crate::peers::members::{Member, Members};
+use crate::ports::Ports;
 use crate::programs::ProcessRegistry;
 use crate::report::NodeStatusReporter;
 use crate::supervisor::{WardenSupervisor, leftovers, page_store};
@@ -124,7 +125,10 @@ async fn serve_until_signalled(options: AgentOptions) -> Result<(), AgentError> 
         check_former_address(&endpoint, saved_node.advertised(), &agent.own_hello()).await?;
         write_json(&options.dirs.node_file(), &node)?;
     }
-    agent.open_ports(&options);
+    agent.ports = Ports::open(&options, &agent.node, agent.programs.supervisor.bind_ip(), &mut agent.log);
+    if let Some(ports) = &mut agent.ports {
+        ports.update(&agent.node, &agent.peers, &mut agent.log);
+    }
     let supervisor = Arc::clone(&agent.programs.supervisor);
     tokio::spawn(async move { supervisor.self_test.repeat_until_passed(&supervisor.homing_exe).await });
     tokio::spawn(consensus::watch_state(agent.consensus.participant.handle().state(), events.clone()));
@@ -212,8 +216,8 @@ pub(super) fn build_agent(
     let admitter = JoinAuthority::load(&dirs, &node.cluster, me.clone(), participant.handle().clone())?;
     Ok(Agent {
         credentials: Credentials::new(identity, admitter, &me, dirs.identity_dir(), events.clone()),
-        consensus: Consensus::new(participant),
-        peers: Peers::new(&me, members, swim),
+        consensus: Consensus::new(participant.clone()),
+        peers: Peers::new(&me, members, dirs.members_file(), swim, participant, events.clone()),
         programs: ProcessRegistry::load(supervisor, &dirs.run_dir)?,
         balancer: Balancer::new(me.id, options.balancing.clone(), &dirs),
         moves: ActiveMoves::default(),
@@ -222,7 +226,7 @@ pub(super) fn build_agent(
         forwarding_quotas: ForwardingQuotas::default(),
         flow_sampler: FlowSampler::default(),
         ports: None,
-        log: EventLog::open(dirs.events_file(), me.id),
+        log: EventLog::open(dirs.events_file(), me.id, me.name.clone()),
         reporter: NodeStatusReporter::new(started_unix_ms).map_err(AgentError::ReadLoad)?,
         started_at: Instant::now(),
         node: LocalNode {

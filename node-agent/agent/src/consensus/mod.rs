@@ -3,14 +3,21 @@
 use std::sync::Arc;
 
 use cluster::{ClusterHandle, Command, Participant, ProposeError, State, membership};
+use machine::exit::{ExitCode, Failure};
+use protocol::api::Response;
 use protocol::view::EventLevel;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::Event;
+use crate::clients::access::Caller;
+use crate::event::{ReplySender, reply_later, send_response};
 use crate::log::Notice;
+use crate::node::LocalNode;
+use crate::peers::Peers;
 use crate::peers::members::Member;
 use quorum::QuorumProbe;
+use role::RoleChange;
 
 mod leave;
 mod propose;
@@ -18,8 +25,8 @@ mod quorum;
 mod role;
 
 pub(super) use leave::LeaveCheck;
-pub(super) use propose::{commit_membership, drain, leave, node_work, raft_status, revoke};
-pub(super) use role::{RoleChange, follow_role, was_server};
+pub(super) use propose::{commit_membership, drain, node_work, raft_status, revoke};
+pub(super) use role::{follow_role, was_server};
 
 /// Sends the agent an event whenever the replicated state changes.
 pub(super) async fn watch_state(mut state: watch::Receiver<Arc<State>>, events: mpsc::Sender<Event>) {
@@ -85,6 +92,46 @@ impl Consensus {
             Some(why) => (EventLevel::Error, format!("{name} has dropped out of Raft consensus: {why}")),
             None => (EventLevel::Info, format!("{name} takes part in Raft consensus again")),
         })
+    }
+
+    /// Promotes or demotes a node.
+    pub(crate) fn set_role(
+        &self,
+        caller: Caller,
+        name: &str,
+        server: bool,
+        reply: ReplySender,
+        node: &LocalNode,
+        peers: &Peers,
+    ) -> Result<(), Failure> {
+        caller.require_root("cannot promote or demote a node")?;
+        let (me, participant) = (node.me.id, self.participant.clone());
+        let is_reachable = |id| id == me || peers.connection(id).is_ok();
+        match RoleChange::check(&self.state(), name, server, is_reachable)? {
+            Some(change) => reply_later(reply, change.commit(participant, me)),
+            None => reply_later(reply, async { Ok(Response::Ack) }),
+        }
+    }
+
+    /// Removes this node from the cluster, deletes its state and stops the agent.
+    pub(crate) fn leave_cluster(&self, reply: ReplySender, node: &LocalNode, events: &mpsc::Sender<Event>) {
+        let (participant, events) = (self.participant.clone(), events.clone());
+        let (me, dirs) = (node.me.clone(), node.dirs.clone());
+        tokio::spawn(async move {
+            let mut result = propose::leave(&participant, &me).await;
+            let has_left = result.is_ok();
+            // Delete this agent's own state, whichever directory the client was configured with.
+            if has_left && let Err(error) = dirs.remove_node_files() {
+                let summary = "the node has left the cluster, but its local state could not be deleted";
+                result = Err(Failure::from_error(ExitCode::Failed, summary, &error));
+            }
+            send_response(&reply, result.unwrap_or_else(Response::Failed));
+            // Let the client receive the reply before the agent exits.
+            reply.closed().await;
+            if has_left {
+                Event::Shutdown.send_to(&events).await;
+            }
+        });
     }
 }
 

@@ -1,13 +1,17 @@
 //! Node authentication: certificates, and the CA that signs them.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use protocol::view::{EventKind, EventLevel};
 use tokio::sync::mpsc;
 use transport::NodeId;
 use transport::identity::NodeIdentity;
+use transport::text::Text;
 
 use crate::Event;
+use crate::log::{EventSubject, LogEntry};
 use crate::peers::members::Member;
 use admission::JoinAuthority;
 use certificate::CertRenewalState;
@@ -62,4 +66,20 @@ impl Credentials {
             events,
         }
     }
+}
+
+/// Describes the outcome of a request to join the cluster or to renew a certificate.
+pub(super) fn join_log_entry(
+    name: &str,
+    is_renewal: bool,
+    from: SocketAddr,
+    refusal: Option<Text>,
+) -> LogEntry {
+    if let Some(reason) = refusal {
+        let text = format!("{} asked to join and was refused: {reason}", from.ip());
+        return (EventLevel::Warning, EventSubject::default(), text);
+    }
+    let outcome = if is_renewal { "was issued a new certificate, at" } else { "joined from" };
+    let kind = if is_renewal { EventKind::Other } else { EventKind::NodeJoined };
+    (EventLevel::Info, EventSubject::node(name).with_kind(kind), format!("{name} {outcome} {}", from.ip()))
 }

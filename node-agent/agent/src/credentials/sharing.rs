@@ -14,7 +14,6 @@ use transport::identity::CertificateAuthority;
 
 use super::Credentials;
 use super::ca::CaKeys;
-use crate::Agent;
 use crate::peers::{self, Peers};
 
 /// Progress of fetching or deleting this node's copy of the CA key.
@@ -28,21 +27,6 @@ pub(super) struct KeySharing {
 impl KeySharing {
     pub(super) fn new(has_ca_key: bool) -> KeySharing {
         KeySharing { task: None, is_advertised: has_ca_key }
-    }
-}
-
-impl Agent {
-    /// Fetches or deletes the CA key as this node's role requires, and informs the peers of a change.
-    pub(crate) fn share_ca_key(&mut self) {
-        if self.jobs.is_cluster_state_current() {
-            self.credentials.match_key_to_role(&self.consensus.state().membership, &self.peers);
-        }
-        let has_key = self.credentials.join_authority.has_ca_key();
-        if std::mem::replace(&mut self.credentials.sharing.is_advertised, has_key) != has_key {
-            for (id, connection) in self.peers.connections() {
-                self.send_hello(id, connection.clone());
-            }
-        }
     }
 }
 
@@ -69,6 +53,16 @@ impl Credentials {
                 self.sharing.task = Some(spawn_blocking(move || delete_keys(&keys)));
             }
         }
+    }
+
+    /// Fetches or deletes the CA key as this node's role requires, if the current membership is known. Returns whether
+    /// the peers must be informed of a change.
+    pub(crate) fn share_ca_key(&mut self, membership: Option<&Membership>, peers: &Peers) -> bool {
+        if let Some(membership) = membership {
+            self.match_key_to_role(membership, peers);
+        }
+        let has_key = self.join_authority.has_ca_key();
+        std::mem::replace(&mut self.sharing.is_advertised, has_key) != has_key
     }
 }
 

@@ -9,12 +9,12 @@ use protocol::api::{MoveRequest, Target};
 use protocol::control::MoveReport;
 use protocol::peer::{PeerRequest, PeerResponse};
 use protocol::view::EventLevel;
-use transport::{NodeId, ProcessId};
+use transport::ProcessId;
 
-use crate::balance::{Action, Balancer, BalancerMessage, Context};
+use crate::Agent;
+use crate::balance::{Action, Balancer, BalancerMessage, Context, is_superseded};
 use crate::clients::access::Caller;
 use crate::log::EventSubject;
-use crate::{Agent, Event, peers};
 
 impl Agent {
     /// Calls `operation` with the balancer and a view of the agent's current state, then executes the queued actions.
@@ -38,7 +38,7 @@ impl Agent {
     }
 
     /// Does the balancer's periodic work, after a scan for new processes if it checks for migrations.
-    pub(crate) fn tick_balancer(&mut self) {
+    pub(super) fn tick_balancer(&mut self) {
         if !self.balancer.is_poll_due(self.started_at.elapsed()) {
             return self.with_balancer(Balancer::tick);
         }
@@ -56,15 +56,19 @@ impl Agent {
             }
             Action::RequestRebalance(request) => {
                 let process = request.usage.process;
-                self.ask_peer(process.home, PeerRequest::ProposeMove(request), move |response| {
-                    // Older agents do not know rebalance requests, so the family stays.
-                    let to = if let Some(PeerResponse::Decided(to)) = response { to } else { None };
-                    BalancerMessage::TargetDecided { process, to }
-                });
+                self.peers.ask_for_balancer(
+                    process.home,
+                    PeerRequest::ProposeMove(request),
+                    move |response| {
+                        // Older agents do not know rebalance requests, so the family stays.
+                        let to = if let Some(PeerResponse::Decided(to)) = response { to } else { None };
+                        BalancerMessage::TargetDecided { process, to }
+                    },
+                );
             }
             Action::RequestCapacity { node, request } => {
                 let process = request.usage.process;
-                self.ask_peer(node, PeerRequest::Capacity(request), move |response| {
+                self.peers.ask_for_balancer(node, PeerRequest::Capacity(request), move |response| {
                     let reply =
                         if let Some(PeerResponse::Capacity(reply)) = response { Some(*reply) } else { None };
                     BalancerMessage::CapacityReplied { process, reply }
@@ -84,22 +88,9 @@ impl Agent {
                 let name = &self.node.me.name;
                 let about =
                     pid.map_or_else(|| EventSubject::node(name), |pid| EventSubject::process(name, pid));
-                self.log_event(EventLevel::Info, about, text);
+                self.log_events([(EventLevel::Info, about, text)]);
             }
         }
-    }
-
-    /// Sends a request to a peer in the background, and passes the balancer the message that `to_message` makes of the
-    /// response, which is `None` if the peer does not reply.
-    fn ask_peer<F>(&self, node: NodeId, request: PeerRequest, to_message: F)
-    where
-        F: FnOnce(Option<PeerResponse>) -> BalancerMessage + Send + 'static,
-    {
-        let (connection, events) = (self.peers.connection(node), self.events.clone());
-        tokio::spawn(async move {
-            let response = peers::send_if_connected(connection, &request).await.ok();
-            Event::Balance(to_message(response)).send_to(&events).await;
-        });
     }
 
     /// Starts a load-balancing migration. Returns false if it is not allowed or not needed.
@@ -154,7 +145,7 @@ impl Agent {
         }
         let is_unmovable = refused_by.is_none()
             && matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed)
-            && !crate::balance::is_superseded(failure);
+            && !is_superseded(failure);
         if let Some(reading) = self.programs.managed.last_reading(process.pid).filter(|_| is_unmovable) {
             let reason = failure.why.first().cloned().unwrap_or_default();
             self.programs.inspector.record_migration_refusal(reading.process.clone(), reason);

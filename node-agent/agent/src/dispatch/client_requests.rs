@@ -5,18 +5,22 @@ use std::sync::Arc;
 use futures::FutureExt;
 use machine::exit::{ExitCode, Failure};
 use machine::runs::LossPolicy;
-use protocol::api::{Request, Response};
+use protocol::api::jobs::JobRequest;
+use protocol::api::{ForwardedRequest, Request, Response};
 use protocol::control::Sharing;
+use transport::NodeId;
 
+use crate::Agent;
 use crate::balance::Balancer;
 use crate::clients::access::Caller;
-use crate::consensus::{self, LeaveCheck, RoleChange};
+use crate::consensus::{self, LeaveCheck};
 use crate::credentials::admission::TokenTerms;
-use crate::moves::{send_response, why};
-use crate::{Agent, Event, ReplySender};
+use crate::event::{ReplySender, reply_later, send_response};
+use crate::forward::{ForwardError, PendingResponses};
+use crate::moves::why;
 
 impl Agent {
-    pub(crate) fn handle_local_request(&mut self, caller: Caller, request: Request, reply: ReplySender) {
+    pub(super) fn handle_local_request(&mut self, caller: Caller, request: Request, reply: ReplySender) {
         // The request may name a process that started after the last scan.
         if let Request::View { .. }
         | Request::Move(_)
@@ -52,13 +56,15 @@ impl Agent {
             Request::AtNode { node, request } => {
                 return self.handle_request_at_node(caller, &node, *request, reply);
             }
-            Request::Signal { pid, signal } => self.signal_process(caller, pid, signal)?,
+            Request::Signal { pid, signal } => {
+                self.programs.signal_process(caller, pid, signal, &self.node, &self.peers)?
+            }
             Request::PrivateDetails => {
-                self.reply_with_private_details(caller, reply);
+                self.programs.reply_with_private_details(caller, reply, &self.peers);
                 return Ok(());
             }
             Request::Why { pid, node } => {
-                let process = self.find_process(pid, caller)?;
+                let process = self.programs.find_process(pid, caller, &self.node, &self.peers)?;
                 let target = node.map(|name| self.peers.id_of(&name)).transpose()?;
                 let first = self.programs.first_process_of(&process);
                 let (gains, shared_memory) = self.with_balancer(|balancer, context| {
@@ -82,10 +88,17 @@ impl Agent {
             Request::ViewPage(query) => self.view_page_response(caller, &query),
             Request::Register { alone, fail_fast, stderr } => {
                 let fails_fast = fail_fast.unwrap_or(self.programs.supervisor.runs_fail_fast);
-                self.register_run(caller, alone, LossPolicy { fails_fast, stderr })?
+                let on_loss = LossPolicy { fails_fast, stderr };
+                let on_found = || self.balancer.expect_new_workers(self.started_at.elapsed());
+                self.programs.register_run(caller, alone, on_loss, on_found, &self.node, &self.peers)?
             }
             Request::Confine(profile) => {
-                let process = self.find_process(caller.pid.unwrap_or_default(), caller)?;
+                let process = self.programs.find_process(
+                    caller.pid.unwrap_or_default(),
+                    caller,
+                    &self.node,
+                    &self.peers,
+                )?;
                 self.programs.confine(&process, profile)?;
                 Response::Ack
             }
@@ -96,7 +109,7 @@ impl Agent {
                 return reply_later(reply, report);
             }
             Request::Metrics => {
-                let input = self.metrics_input();
+                let input = self.reporter.metrics_input(&self.jobs, &self.node, &self.peers);
                 return reply_later(reply, async move { input.render().await.map(Response::Metrics) });
             }
             Request::Events { after } => {
@@ -131,8 +144,15 @@ impl Agent {
                 let participant = self.consensus.participant.clone();
                 return reply_later(reply, async move { consensus::revoke(&participant, &name, id).await });
             }
-            Request::SetRole { name, server } => return self.set_role(caller, &name, server, reply),
-            Request::Leave => return self.leave_cluster(caller, reply),
+            Request::SetRole { name, server } => {
+                return self.consensus.set_role(caller, &name, server, reply, &self.node, &self.peers);
+            }
+            Request::Leave => {
+                caller.require_root("cannot leave")?;
+                self.with_leave_check(|check| check.check_leave())?;
+                self.consensus.leave_cluster(reply, &self.node, &self.events);
+                return Ok(());
+            }
             Request::Drain { node, drains } => {
                 caller.require_root("cannot drain or undrain a node")?;
                 let handle = self.consensus.participant.handle().clone();
@@ -157,7 +177,11 @@ impl Agent {
             Request::BestNodes { memory_bytes } => Response::BestNodes {
                 nodes: self.with_balancer(|balancer, context| balancer.best_nodes(context, memory_bytes)),
             },
-            Request::Pin { pid, pinned } => self.handle_pin_request(caller, pid, pinned)?,
+            Request::Pin { pid, pinned } => {
+                let process = self.programs.find_process(pid, caller, &self.node, &self.peers)?;
+                let may_send = self.balancer.can_rebalance_from_home(&self.consensus.state(), &self.jobs);
+                self.programs.handle_pin_request(&process, pinned, may_send)?
+            }
             Request::CaStatus => self.credentials.ca_report(&self.consensus.state()),
             Request::RotateCa => {
                 caller.require_root("cannot rotate the cluster's CA")?;
@@ -165,11 +189,28 @@ impl Agent {
                 return reply_later(reply, async move { admitter.start_ca_rotation().await });
             }
             Request::Connections => {
-                return reply_later(reply, self.connections().map(Response::Connections).map(Ok));
+                return reply_later(
+                    reply,
+                    self.peers
+                        .process_connections(self.sample_flows(), &self.reporter.report.processes)
+                        .map(Response::Connections)
+                        .map(Ok),
+                );
             }
-            Request::Rates => return reply_later(reply, self.cluster_rates().map(Response::Rates).map(Ok)),
+            Request::Rates => {
+                return reply_later(
+                    reply,
+                    self.peers
+                        .cluster_rates(self.sample_flows(), &self.reporter.report.processes)
+                        .map(Response::Rates)
+                        .map(Ok),
+                );
+            }
             Request::OffloadedEnds => {
-                return reply_later(reply, self.all_offloaded_ends().map(Response::OffloadedEnds).map(Ok));
+                return reply_later(
+                    reply,
+                    self.peers.all_offloaded_ends(self.sample_flows()).map(Response::OffloadedEnds).map(Ok),
+                );
             }
             Request::Connectivity => {
                 let (advertised, others) = (self.node.me.addr, self.node.addresses.alternative_addrs());
@@ -180,7 +221,7 @@ impl Agent {
             Request::UserMismatches => {
                 return reply_later(
                     reply,
-                    self.find_user_mismatches(caller.uid).map(Response::UserMismatches).map(Ok),
+                    self.peers.find_user_mismatches(caller.uid).map(Response::UserMismatches).map(Ok),
                 );
             }
             Request::NodeWork { node } => {
@@ -195,39 +236,61 @@ impl Agent {
         Ok(())
     }
 
-    /// Promotes or demotes a node.
-    fn set_role(&self, caller: Caller, name: &str, server: bool, reply: ReplySender) -> Result<(), Failure> {
-        caller.require_root("cannot promote or demote a node")?;
-        let (me, participant) = (self.node.me.id, self.consensus.participant.clone());
-        let is_reachable = |id| id == me || self.peers.connection(id).is_ok();
-        match RoleChange::check(&self.consensus.state(), name, server, is_reachable)? {
-            Some(change) => reply_later(reply, change.commit(participant, me)),
-            None => reply_later(reply, async { Ok(Response::Ack) }),
+    /// Forwards a local caller's request to the named node. If it returns an error, no reply has been sent.
+    fn handle_request_at_node(
+        &mut self,
+        caller: Caller,
+        node: &str,
+        request: Request,
+        reply: ReplySender,
+    ) -> Result<(), Failure> {
+        // This also applies if the node is this one: a wrapped submission would keep the owner that the client claims.
+        if !request.is_forwardable() {
+            return Err(ForwardError::NotForwardable.to_failure(node));
         }
+        let id = self.peers.id_of(node)?;
+        if id == self.node.me.id {
+            self.handle_local_request(caller, request, reply);
+            return Ok(());
+        }
+        self.peers.forward(id, caller, request, &reply, &self.programs)
     }
 
-    /// Removes this node from the cluster, deletes its state and stops the agent.
-    fn leave_cluster(&self, caller: Caller, reply: ReplySender) -> Result<(), Failure> {
-        caller.require_root("cannot leave")?;
-        self.with_leave_check(|check| check.check_leave())?;
-        let (participant, events) = (self.consensus.participant.clone(), self.events.clone());
-        let (me, dirs) = (self.node.me.clone(), self.node.dirs.clone());
-        tokio::spawn(async move {
-            let mut result = consensus::leave(&participant, &me).await;
-            let has_left = result.is_ok();
-            // Delete this agent's own state, whichever directory the client was configured with.
-            if has_left && let Err(error) = dirs.remove_node_files() {
-                let summary = "the node has left the cluster, but its local state could not be deleted";
-                result = Err(Failure::from_error(ExitCode::Failed, summary, &error));
+    /// Handles a request about jobs, or forwards it to a node that may act on the job. If it returns an error, no reply
+    /// has been sent.
+    fn route_job_request(
+        &mut self,
+        caller: Caller,
+        mut request: JobRequest,
+        reply: ReplySender,
+    ) -> Result<(), Failure> {
+        let route = self.jobs.route(caller, &mut request);
+        let mut first_failure = None;
+        for id in route.nodes {
+            match self.peers.forward(id, caller, Request::Job(request.clone()), &reply, &self.programs) {
+                Ok(()) => return Ok(()),
+                Err(failure) => first_failure = first_failure.or(Some(failure)),
             }
-            send_response(&reply, result.unwrap_or_else(Response::Failed));
-            // Let the client receive the reply before the agent exits.
-            reply.closed().await;
-            if has_left {
-                Event::Shutdown.send_to(&events).await;
-            }
-        });
+        }
+        if let Some(failure) = first_failure.filter(|_| !route.may_act_here) {
+            return Err(failure);
+        }
+        self.with_jobs(|jobs, context| jobs.handle_request(context, caller, request, reply));
         Ok(())
+    }
+
+    /// Starts to handle a request that node `from` has forwarded.
+    pub(crate) fn on_forwarded_request(
+        &mut self,
+        from: NodeId,
+        forwarded: ForwardedRequest,
+    ) -> PendingResponses {
+        let (pending, reply) = self.forwarding_quotas.admit(from, &forwarded, &self.peers);
+        if let Some(reply) = reply {
+            let caller = Caller { uid: forwarded.uid, pid: None, via: Some(from) };
+            self.handle_local_request(caller, forwarded.request, reply);
+        }
+        pending
     }
 
     /// Calls `check` with the state needed to determine which programs and jobs would be lost if a node left the
@@ -241,59 +304,4 @@ impl Agent {
             programs: &self.programs,
         })
     }
-
-    fn register_run(
-        &mut self,
-        caller: Caller,
-        is_alone: bool,
-        on_loss: LossPolicy,
-    ) -> Result<Response, Failure> {
-        let summary = format!("cannot register at {}", self.node.me.name);
-        let Some(pid) = caller.pid else {
-            let reason = "your process is in a PID namespace that this agent cannot see, or is not the one that \
-             opened the connection";
-            let hint = "start an agent in your PID namespace";
-            return Err(Failure::new(ExitCode::NotStarted, summary, reason).with_advice(hint));
-        };
-        let process = self.find_process(pid, caller)?;
-        self.balancer.expect_new_workers(self.started_at.elapsed());
-        let started = self.programs.start_run(&process, is_alone, on_loss);
-        let (mark, limit) = started.map_err(|error| Failure::new(ExitCode::NotStarted, summary, error))?;
-        Ok(Response::Registered {
-            mark: Some(mark),
-            unmanaged: limit.map(|limit| limit.to_string()),
-            fails_fast: on_loss.fails_fast && limit.is_none(),
-        })
-    }
-
-    /// Excludes the run that contains a process from load balancing, or includes it again.
-    fn handle_pin_request(&mut self, caller: Caller, pid: u32, pinned: bool) -> Result<Response, Failure> {
-        let process = self.find_process(pid, caller)?;
-        let first = self.programs.first_process_of(&process);
-        if self.programs.managed.get(first.pid).is_none() {
-            // Only managed processes migrate automatically, so start managing this one.
-            self.programs.managed.manage(&process);
-        }
-        if self.programs.managed_members(&first).is_empty()
-            && let Some(limit) = self.programs.managed.reached_limit(process.uids[0])
-        {
-            let summary =
-                format!("cannot {} {pid} at {}", if pinned { "pin" } else { "unpin" }, self.node.me.name);
-            let hint = "it is not managed, so it does not migrate automatically; try again when other processes have exited";
-            return Err(Failure::new(ExitCode::Refused, summary, limit).with_advice(hint));
-        }
-        self.programs.pin_run(&first, pinned);
-        self.send_may_migrate_apart_to_all();
-        let has_others_in_run = self.programs.has_others_in_run(&first, pid);
-        Ok(Response::Pinned { at: self.programs.current_node(pid), has_others_in_run })
-    }
-}
-
-/// Replies to a local client from a background task once `operation` has completed. Always returns `Ok`.
-fn reply_later(
-    reply: ReplySender,
-    operation: impl Future<Output = Result<Response, Failure>> + Send + 'static,
-) -> Result<(), Failure> {
-    tokio::spawn(async move { send_response(&reply, operation.await.unwrap_or_else(Response::Failed)) });
-    Ok(())
 }

@@ -1,5 +1,312 @@
 //! Passes each event and request to the components that it concerns, and the results of one component to the next.
 
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cluster::queue::TaskId;
+use cluster::swim;
+use machine::accounts::user_name;
+use machine::clock::unix_ms;
+use protocol::peer::{Hello, NodeLoadSample, PeerRequest, PeerResponse};
+use protocol::view::EventLevel;
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval, sleep_until};
+use transport::endpoint::AgentEndpoint;
+use wardens::confined;
+
+use crate::balance::Balancer;
+use crate::credentials::join_log_entry;
+use crate::event::Event;
+use crate::jobs::{Context, Jobs, ReconcileResult};
+use crate::log::LogEntry;
+use crate::node::cloned::probe_original;
+use crate::node::shutdown::Evacuation;
+use crate::peers::PeerAction;
+use crate::programs::managed::PROCESSES_PER_USER_MAX;
+use crate::programs::warden_events::notify_wardens;
+use crate::{Agent, AgentError, mover, report};
+
 mod balancer;
 mod client_requests;
+mod moves;
 mod peer_requests;
+mod views;
+mod warden_reports;
+
+impl Agent {
+    pub(crate) async fn run(
+        &mut self,
+        mut queue: mpsc::Receiver<Event>,
+        endpoint: &Arc<AgentEndpoint>,
+    ) -> Result<(), AgentError> {
+        let mut seconds = interval(Duration::from_secs(1));
+        seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut evacuation = None;
+        loop {
+            let due = [self.balancer.next_tick_due(), self.peers.next_swim_tick()].into_iter();
+            let due = due.chain(self.moves.next_deadline()).map(|due| self.started_at + due);
+            let deadline = due.chain(self.peers.next_dial_at()).min().unwrap_or_else(Instant::now);
+            let event = tokio::select! {
+                event = queue.recv() => event.unwrap_or(Event::Shutdown),
+                _ = seconds.tick() => Event::EverySecond,
+                () = sleep_until(deadline.into()) => Event::DeadlinePassed,
+            };
+            match event {
+                Event::Shutdown if evacuation.is_none() => break,
+                Event::MachineShutdown if evacuation.is_none() => {
+                    let text = format!("{} is shutting down", self.node.me.name);
+                    self.log.record_notices([(EventLevel::Info, text)]);
+                    self.jobs.is_shutting_down = true;
+                    self.with_balancer(Balancer::close_for_shutdown);
+                    evacuation = Some(Evacuation::start());
+                }
+                Event::ClonedDiskConfirmed(addr) => {
+                    return Err(AgentError::ClonedDisk { name: self.node.me.name.clone(), addr });
+                }
+                event => self.handle(event),
+            }
+            if evacuation.as_mut().is_some_and(|wait| wait.has_ended(&self.programs, &mut self.log)) {
+                break;
+            }
+            if self.peers.has_queued_identity_checks() {
+                let hello = self.own_hello();
+                self.peers.start_identity_checks(endpoint, &hello);
+            }
+            if let Some(addr) = self.node.take_address_to_probe() {
+                probe_original(endpoint, addr, self.own_hello(), self.events.clone());
+            }
+            let notice = self.credentials.install_pending_identity(endpoint);
+            self.log.record_notices(notice);
+            self.peers.dial_due_members(endpoint);
+        }
+        self.jobs.give_back_prefetched_tasks(&mut queue).await;
+        Ok(())
+    }
+
+    /// Handles one event. This is the only place where the agent's state changes.
+    pub(crate) fn handle(&mut self, event: Event) {
+        match event {
+            Event::EverySecond => self.on_second(),
+            Event::DeadlinePassed => {
+                for move_id in self.moves.ids() {
+                    self.on_mover_event(move_id, mover::Event::Tick);
+                }
+                self.tick_balancer();
+                self.peers.step_swim(swim::Event::Tick { now: self.started_at.elapsed() });
+            }
+            Event::ClientRequest { caller, request, reply } => {
+                if caller.via.is_none() {
+                    self.ports.iter().for_each(|ports| ports.publisher.ensure_user_dir(caller.uid));
+                }
+                self.handle_local_request(caller, request, reply);
+            }
+            Event::PeerConnected { connection, dialled } => {
+                self.peers.on_connected(&connection, dialled, &self.credentials)
+            }
+            Event::PeerUnreachable { id, error } => self.peers.on_dial_failed(id, error),
+            Event::PeerDisconnected { id, serial } => self.peers.on_connection_closed(id, serial),
+            Event::PeerGreeted { id, hello } => self.peers.on_hello(id, hello),
+            Event::PeerCapabilities { id, capabilities } => self.peers.on_capabilities(id, capabilities),
+            Event::OneWayReachable { id, advertised, from } => {
+                self.peers.on_one_way_link(id, advertised, from, &self.programs.supervisor.udp_ports)
+            }
+            Event::CloneCheckFinished(check) => self.peers.on_identity_checked(*check, &self.credentials),
+            Event::UnverifiedPeerRequest { request, reply } => {
+                let response = match request {
+                    PeerRequest::Capabilities => PeerResponse::Capabilities(self.node.capabilities()),
+                    _ => PeerResponse::Hello(self.own_hello()),
+                };
+                // Sending fails only if the peer has disconnected and no longer waits for the reply.
+                let _ = reply.send(response);
+            }
+            Event::PeerRequested { id, request, reply } => self.on_peer_request(id, request, reply),
+            Event::RequestForwarded { id, request, reply } => {
+                // The stream's task waits for this unless the agent is shutting down.
+                let _ = reply.send(self.on_forwarded_request(id, *request));
+            }
+            Event::JoinHandled { name, is_renewal, from, refusal } => {
+                self.log_events([join_log_entry(&name, is_renewal, from, refusal)]);
+            }
+            Event::DirectChannelTraffic { socket, round_trips_per_s } => {
+                self.programs.families.set_direct_channel_rates(&socket, round_trips_per_s)
+            }
+            Event::WardenStatusReceived { socket, requested_at, status } => {
+                if let Some(pid) = self.programs.on_warden_status(&socket, requested_at, status, &self.events)
+                {
+                    self.on_warden_exited(&socket, pid);
+                }
+            }
+            Event::WardenWatchEnded { socket, is_supported } => {
+                self.programs.families.on_watch_ended(&socket, is_supported)
+            }
+            Event::WardenExited { socket, pid } => self.on_warden_exited(&socket, pid),
+            Event::DepartureMeasured { started_ticks, copies } => {
+                self.programs.on_departure_measured(started_ticks, &copies)
+            }
+            Event::SharedMemoryMeasured(copies) => {
+                for (pid, bytes) in copies {
+                    self.programs.managed.record_copied_bytes(pid, bytes);
+                }
+            }
+            Event::Mover { move_id, event } => self.on_mover_event(move_id, event),
+            Event::Balance(message) => {
+                self.with_balancer(|balancer, context| balancer.handle_message(context, message))
+            }
+            Event::SwimDatagram(datagram) => {
+                self.peers.step_swim(swim::Event::Received { now: self.started_at.elapsed(), datagram });
+            }
+            Event::ClusterStateChanged => {
+                self.peers.apply_committed_members();
+                self.execute_peer_actions();
+                self.consensus.publish_address(&self.node.me, &self.events);
+                self.follow_ca_rotation();
+                self.with_jobs(Jobs::reconcile);
+            }
+            Event::CertificateResult(result) => {
+                let notice = self.credentials.on_certificate_result(result);
+                self.log.record_notices(notice);
+            }
+            Event::TaskReconciled { task, attempt, result } => self.on_task_reconciled(task, attempt, result),
+            Event::TaskEnding(report) => {
+                self.with_jobs(|jobs, context| jobs.on_task_ending(context, *report))
+            }
+            Event::TaskChanged { task } => self.jobs.on_task_changed(task),
+            Event::MetricsRequested { reply } => {
+                // Sending fails only if the client's time is over.
+                let _ = reply.send(self.reporter.metrics_input(&self.jobs, &self.node, &self.peers));
+            }
+            Event::Shutdown | Event::MachineShutdown | Event::ClonedDiskConfirmed(_) => {}
+        }
+        self.execute_peer_actions();
+    }
+
+    fn on_second(&mut self) {
+        for uid in self.programs.poll() {
+            let (user, limit) = (user_name(uid), PROCESSES_PER_USER_MAX);
+            let text = format!(
+                "no more processes of {user} can be managed (at most {limit} per user): further ones stay at home"
+            );
+            self.log.record_notices([(EventLevel::Warning, text)]);
+        }
+        self.peers.sync_swim_members();
+        self.check_own_address();
+        self.peers.check_peer_formats();
+        self.peers.save_changed_members();
+        self.credentials.renew_if_due(&self.peers, &self.consensus.state());
+        self.follow_ca_rotation();
+        let current_state = self.jobs.is_cluster_state_current().then(|| self.consensus.state());
+        if self.credentials.share_ca_key(current_state.as_ref().map(|state| &state.membership), &self.peers) {
+            self.peers.greet_all();
+        }
+        self.execute_peer_actions();
+        let raft_notice = self.consensus.poll_raft_health(&self.node.me.name);
+        self.log.record_notices(raft_notice);
+        self.with_balancer(Balancer::persist_drain);
+        if !self.programs.supervisor.files_with_extension(confined::POLICY_EXTENSION).is_empty() {
+            confined::remove_stale(&self.programs.supervisor.sockets_dir);
+        }
+        self.poll_wardens();
+        let may_send = self.balancer.can_rebalance_from_home(&self.consensus.state(), &self.jobs);
+        self.programs.send_may_migrate_apart_to_all(may_send);
+        if let Some(ports) = &mut self.ports {
+            ports.update(&self.node, &self.peers, &mut self.log);
+        }
+        let closed = self.balancer.closed_reason(&self.consensus.state(), &self.jobs);
+        let (disk_fails, events) = (self.is_disk_failing(), self.log.own_events());
+        let mut report =
+            self.reporter.build_report(&mut self.programs, &self.moves, closed, disk_fails, events);
+        self.balancer.apply_capacity_limits(&mut report.sample);
+        report.sample.is_balancing_off = !self.balancer.is_enabled();
+        report::estimate_call_waits(&mut report.processes, &self.peers);
+        self.reporter.load_history.push(report.sample.cpu_percent);
+        self.reporter.report = report;
+        self.memory_shortage.relieve(&self.reporter.report.bodies, &self.programs.supervisor);
+        self.with_jobs(Jobs::on_second);
+        let kills = self.jobs.update_usage(self.balancer.is_enabled(), &self.programs, &self.peers);
+        self.log_events(kills);
+        let usage = self.programs.usage_report(&self.jobs.usage, &self.peers);
+        self.reporter.send_reports(usage, &self.programs, &mut self.peers);
+        self.log.record_job_ends(&self.consensus.state());
+        self.log.save();
+    }
+
+    fn execute_peer_actions(&mut self) {
+        for action in std::mem::take(&mut self.peers.actions) {
+            match action {
+                PeerAction::Greet { id, connection, members } => {
+                    let hello = Hello { members, ..self.own_hello() };
+                    let report = self.reporter.report_for_peers(&self.programs);
+                    self.peers.send_hello(id, connection, hello, report);
+                }
+                PeerAction::NotifyWardens(message) => {
+                    notify_wardens(self.programs.supervisor.sockets(), &message)
+                }
+                PeerAction::ForgetLoad(node) => self.balancer.forget_node(node),
+                PeerAction::CheckCloseReason { peer_name, reason } => {
+                    self.log.record_notices(self.node.on_clone_report(&peer_name, &reason))
+                }
+                PeerAction::Log(entry) => self.log_events([entry]),
+            }
+        }
+    }
+
+    pub(crate) fn own_hello(&self) -> Hello {
+        let members = self.peers.members.iter().cloned().collect();
+        let has_ca_key = self.credentials.join_authority.has_ca_key();
+        Hello { member: self.node.me.clone(), machine: self.node.machine.clone(), members, has_ca_key }
+    }
+
+    /// Detects that the machine has lost its IP address, and switches to another one if possible.
+    fn check_own_address(&mut self) {
+        let peers = &self.peers;
+        let peer_ip = || peers.connections().next().map(|(_, connection)| connection.remote_address().ip());
+        let Some((notice, new_ip)) = self.node.check_address(peer_ip) else { return };
+        self.log.record_notices([notice]);
+        let Some(ip) = new_ip else { return };
+        self.programs.supervisor.set_advertised_ip(ip);
+        self.peers.on_own_address_changed(ip);
+        self.consensus.publish_address(&self.node.me, &self.events);
+    }
+
+    /// Performs the steps of a CA rotation that have been committed.
+    fn follow_ca_rotation(&mut self) {
+        // Wait until the state is current: a stale one may describe an earlier rotation.
+        if self.jobs.is_cluster_state_current() {
+            let (cluster_state, handle) = (self.consensus.state(), self.consensus.participant.handle());
+            self.credentials.follow_ca_rotation(&self.peers, &cluster_state, handle);
+        }
+    }
+
+    /// Calls `operation` with the job manager and a view of the agent's current state.
+    fn with_jobs<T>(&mut self, operation: impl FnOnce(&mut Jobs, &Context<'_>) -> T) -> T {
+        // Use the current disk state, which may be newer than the last report.
+        let sample = NodeLoadSample { disk_fails: self.is_disk_failing(), ..self.reporter.report.sample };
+        operation(&mut self.jobs, &Context { peers: &self.peers, programs: &self.programs, load: sample })
+    }
+
+    /// Returns whether disk errors keep jobs from starting here: writing a task record has failed, or writing the Raft
+    /// log has, in which case this server learns of no new jobs.
+    fn is_disk_failing(&self) -> bool {
+        self.jobs.has_disk_error() || self.consensus.participant.stop_reason().is_some()
+    }
+
+    fn on_task_reconciled(&mut self, task: TaskId, number: u32, mut result: ReconcileResult) {
+        let leftovers = result.program_with_orphans.take();
+        let newly_started = self.with_jobs(|jobs, context| jobs.on_reconciled(context, task, result));
+        let is_over = leftovers.is_some();
+        let Some(started) = leftovers.or(newly_started) else { return };
+        let entry =
+            self.jobs.start_run((task, number), &started, is_over, self.started_at, &mut self.programs);
+        self.log_events(entry);
+    }
+
+    /// Logs events, each with the user of the process that it concerns.
+    fn log_events(&mut self, entries: impl IntoIterator<Item = LogEntry>) {
+        for (level, mut subject, text) in entries {
+            subject.user = subject
+                .user
+                .or_else(|| self.reporter.user_of(subject.process.as_ref()?, &self.programs, &self.peers));
+            self.log.record(unix_ms(), level, subject, text);
+        }
+    }
+}

@@ -6,24 +6,20 @@ use std::time::Instant;
 use futures::FutureExt;
 use machine::clock::unix_ms;
 use machine::exit::error_chain;
-use machine::procfs;
-use migration::arrive::cgroups;
-use protocol::api::RefusalReason;
 use protocol::control::Offer;
-use protocol::peer::{BodySample, PeerRequest, PeerResponse};
+use protocol::peer::{PeerRequest, PeerResponse, UsageReport};
 use tokio::sync::oneshot;
 use transport::NodeId;
 
 use crate::Agent;
 use crate::jobs::OutputPosition;
 use crate::mover::Refusal;
-use crate::mover::place::{HostingCapacity, check_admission};
 use crate::peers::users::answer_user_names;
 use crate::report::bounds::truncate_report;
 use crate::supervisor::tasks::{peer_warden_ip, start_guest_warden};
 
 impl Agent {
-    pub(crate) fn on_peer_request(
+    pub(super) fn on_peer_request(
         &mut self,
         id: NodeId,
         request: PeerRequest,
@@ -32,13 +28,14 @@ impl Agent {
         let response = match request {
             PeerRequest::Hello(hello) => {
                 let own_hello = self.own_hello();
-                self.on_hello(id, hello);
+                self.peers.on_hello(id, hello);
+                self.execute_peer_actions();
                 PeerResponse::Hello(own_hello)
             }
             PeerRequest::Echo { nonce } => {
                 PeerResponse::Echo(self.peers.open_echo_socket(&self.programs.supervisor, id, nonce))
             }
-            PeerRequest::Capabilities => PeerResponse::Capabilities(self.own_capabilities()),
+            PeerRequest::Capabilities => PeerResponse::Capabilities(self.node.capabilities()),
             PeerRequest::Report(report) => {
                 self.log.merge(id, report.incarnation, &report.events);
                 let mut report = truncate_report(*report);
@@ -60,16 +57,32 @@ impl Agent {
                 }
                 PeerResponse::Ack
             }
-            PeerRequest::OpenEnds => return reply_later(reply, self.open_ends().map(PeerResponse::OpenEnds)),
+            PeerRequest::OpenEnds => {
+                return reply_later(
+                    reply,
+                    self.sample_flows().map(|sample| sample.ends.clone()).map(PeerResponse::OpenEnds),
+                );
+            }
             PeerRequest::Rates => {
-                return reply_later(reply, self.node_rates().map(Box::new).map(PeerResponse::Rates));
+                return reply_later(
+                    reply,
+                    self.sample_flows()
+                        .map(|sample| sample.rates.clone())
+                        .map(Box::new)
+                        .map(PeerResponse::Rates),
+                );
             }
             PeerRequest::OffloadedEnds => {
-                return reply_later(reply, self.offloaded_ends().map(PeerResponse::OffloadedEnds));
+                return reply_later(
+                    reply,
+                    self.sample_flows()
+                        .map(|sample| sample.offloaded_inodes.clone())
+                        .map(PeerResponse::OffloadedEnds),
+                );
             }
             PeerRequest::UserNames { uids } => return reply_later(reply, answer_user_names(uids)),
             PeerRequest::WardenGone { process, key } => {
-                self.on_peer_warden_gone(id, process, key);
+                self.log_events(self.programs.on_peer_warden_gone(id, process, key, &self.peers));
                 PeerResponse::Ack
             }
             PeerRequest::Certify { request_der } => {
@@ -122,7 +135,14 @@ impl Agent {
         let _ = reply.send(response);
     }
 
-    fn check_offer(&mut self, from: NodeId, offer: &Offer) -> Vec<Refusal> {
+    fn on_usage_report(&mut self, id: NodeId, mut accounting: UsageReport) {
+        let guest_usage = std::mem::take(&mut accounting.guest_usage);
+        self.programs.on_guest_usage(id, &self.peers.name_of(id), &guest_usage);
+        self.jobs.meter_guest_usage(&self.programs, id, &guest_usage);
+        self.peers.entry(id).usage_report = Some((accounting, Instant::now()));
+    }
+
+    fn check_offer(&self, from: NodeId, offer: &Offer) -> Vec<Refusal> {
         if offer.process.home != from {
             return vec![Refusal::NotHome];
         }
@@ -130,36 +150,10 @@ impl Agent {
             let reason = "it runs another version of homing than the program's wardens";
             return vec![Refusal::Version { reason: reason.into() }];
         }
-        if self.with_balancer(|balancer, context| balancer.closed_reason(context)).is_some() {
+        if self.balancer.closed_reason(&self.consensus.state(), &self.jobs).is_some() {
             return vec![Refusal::Closed];
         }
-        if let Some(RefusalReason { text, .. }) = self.programs.supervisor.self_test.get().incoming {
-            return vec![Refusal::Warden { reason: text.into() }];
-        }
-        if let Err(error) = self.programs.supervisor.udp_port_quota.claim(offer.needs.uid) {
-            return vec![Refusal::Warden { reason: error.to_string().into() }];
-        }
-        let available_bytes = match procfs::available_memory_bytes() {
-            Ok(bytes) => bytes,
-            Err(error) => {
-                let reason = format!("the agent cannot read /proc/meminfo: {error}");
-                return vec![Refusal::Warden { reason: reason.into() }];
-            }
-        };
-        let node_capacity = HostingCapacity {
-            cpu_features: migration::cpu::CpuFeatures::detect(),
-            memory_free_bytes: available_bytes.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)),
-            hosted_families: self.programs.families.hosted().count(),
-            allow_root: self.programs.supervisor.allow_root,
-        };
-        let is_here = |body: &&BodySample| {
-            self.programs.families.hosted().any(|family| family.status.process == body.family)
-        };
-        let guests_bytes =
-            self.reporter.report.bodies.iter().filter(is_here).map(|body| body.rss_bytes).sum();
-        let capacity =
-            self.programs.supervisor.withheld_resources.capacity_for_guests(node_capacity, guests_bytes);
-        check_admission(&offer.needs, &capacity)
+        self.programs.hosting_refusals(offer, &self.reporter.report.bodies)
     }
 }
 

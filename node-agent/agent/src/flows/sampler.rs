@@ -37,10 +37,10 @@ struct SamplerState {
 
 /// Everything that a node reports about flows.
 #[derive(Debug)]
-pub(super) struct NodeSample {
-    pub(super) ends: Vec<OpenEnd>,
-    pub(super) offloaded_inodes: Vec<u64>,
-    pub(super) rates: NodeRates,
+pub(crate) struct NodeSample {
+    pub(crate) ends: Vec<OpenEnd>,
+    pub(crate) offloaded_inodes: Vec<u64>,
+    pub(crate) rates: NodeRates,
 }
 
 /// The part of the agent's state that a sample needs.

@@ -18,19 +18,20 @@ use transport::endpoint::Connection;
 use super::{send_forwarded, with_caller};
 use crate::clients::access::Caller;
 use crate::clients::permissions::Action;
-use crate::moves::send_response;
+use crate::event::{ReplySender, send_response};
+use crate::peers::Peers;
+use crate::programs::ProcessRegistry;
 use crate::view::{VIEW_PROCESSES_MAX, truncate_command};
-use crate::{Agent, ReplySender};
 
-impl Agent {
+impl ProcessRegistry {
     /// Replies with the details that the caller may read: those of the other homes' processes to a local caller, and
     /// those of this node's to a forwarded request.
-    pub(crate) fn reply_with_private_details(&self, caller: Caller, reply: ReplySender) {
+    pub(crate) fn reply_with_private_details(&self, caller: Caller, reply: ReplySender, peers: &Peers) {
         if caller.via.is_some() {
             return send_response(&reply, bounded_response(self.own_private_details(caller)));
         }
         let homes = match self.check_may_forward(caller) {
-            Ok(()) => self.homes_with_readable_processes(caller),
+            Ok(()) => peers.homes_with_readable_processes(caller),
             Err(_) => Vec::new(),
         };
         let request = with_caller(caller, Request::PrivateDetails);
@@ -52,16 +53,18 @@ impl Agent {
 
     fn own_private_details(&self, caller: Caller) -> Vec<PrivateDetails> {
         let describe = |pid: u32| {
-            let managed = self.programs.managed.get(pid)?;
+            let managed = self.managed.get(pid)?;
             caller.is_allowed(Action::ReadCommandLine, managed.uid).then(|| PrivateDetails {
-                process: ProcessRef { home: self.node.me.name.clone(), pid },
+                process: ProcessRef { home: self.supervisor.node_name.clone(), pid },
                 command: truncate_command(&managed.command_line),
-                obstacle: self.programs.migration_obstacle(pid).as_deref().map(truncate_command),
+                obstacle: self.migration_obstacle(pid).as_deref().map(truncate_command),
             })
         };
-        self.programs.managed.pids().into_iter().filter_map(describe).take(VIEW_PROCESSES_MAX).collect()
+        self.managed.pids().into_iter().filter_map(describe).take(VIEW_PROCESSES_MAX).collect()
     }
+}
 
+impl Peers {
     /// Returns the names and connections of the healthy nodes that report a process whose details the caller may read.
     fn homes_with_readable_processes(&self, caller: Caller) -> Vec<(String, Connection)> {
         // A home that has no name for the user reports the number.
@@ -70,9 +73,9 @@ impl Agent {
             0 => !names.contains(&process.user),
             _ => names.contains(&process.user),
         };
-        let homes = self.peers.members.iter().filter(|member| {
-            self.peers.state_of(member.id) == NodeState::Ok
-                && self.peers.report(member.id).is_some_and(|report| report.processes.iter().any(is_readable))
+        let homes = self.members.iter().filter(|member| {
+            self.state_of(member.id) == NodeState::Ok
+                && self.report(member.id).is_some_and(|report| report.processes.iter().any(is_readable))
         });
         homes
             .filter_map(|home| Some((home.name.clone(), self.forwarding_connection(home.id).ok()?)))

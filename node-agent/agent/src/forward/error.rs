@@ -9,7 +9,7 @@ use crate::mover::Refusal;
 
 /// Why a request was not forwarded, was not admitted by its receiver, or got no reply.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ForwardError {
+pub(crate) enum ForwardError {
     #[error("this kind of request cannot be forwarded")]
     NotForwardable,
     #[error("the process that connected has exited, or is in a PID namespace that this agent cannot see")]
@@ -49,7 +49,7 @@ impl From<FrameError> for ForwardError {
 
 impl ForwardError {
     /// Returns the failure that the user sees for a request to the named node.
-    pub(super) fn to_failure(&self, node: &str) -> Failure {
+    pub(crate) fn to_failure(&self, node: &str) -> Failure {
         let (code, advice) = match self {
             ForwardError::NotForwardable => (ExitCode::NotAllowed, format!("run the command at {node}")),
             ForwardError::UnknownCaller | ForwardError::OtherNamespace(_) | ForwardError::Confined => {

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use machine::accounts::{known_user_name, user_name};
 use machine::exit::Failure;
-use protocol::api::jobs::JobRequest;
 use protocol::api::{ForwardedRequest, Request, Response};
 use protocol::exchange::{self, Encoding};
 use protocol::peer::PeerRequest;
@@ -24,10 +23,12 @@ use transport::frame::FrameError;
 use wardens::confined;
 
 use crate::clients::access::Caller;
+use crate::event::{ReplySender, send_response};
 use crate::mover::{PROGRESS_TIMEOUT, Refusal};
-use crate::moves::send_response;
-use crate::{Agent, ReplySender};
-use error::ForwardError;
+use crate::peers::Peers;
+use crate::programs::ProcessRegistry;
+
+pub(super) use error::ForwardError;
 
 mod details;
 mod error;
@@ -36,58 +37,38 @@ mod signal;
 
 pub(super) use serve::{ForwardingQuotas, PendingResponses, serve_stream};
 
-impl Agent {
-    /// Forwards a local caller's request to the named node. If it returns an error, no reply has been sent.
-    pub(super) fn handle_request_at_node(
-        &mut self,
+impl Peers {
+    /// Forwards a local caller's request to node `id`. If it returns an error, no reply has been sent.
+    pub(crate) fn forward(
+        &self,
+        id: NodeId,
         caller: Caller,
-        node: &str,
         request: Request,
-        reply: ReplySender,
+        reply: &ReplySender,
+        programs: &ProcessRegistry,
     ) -> Result<(), Failure> {
-        // This also applies if the node is this one: a wrapped submission would keep the owner that the client claims.
-        if !request.is_forwardable() {
-            return Err(ForwardError::NotForwardable.to_failure(node));
-        }
-        let id = self.peers.id_of(node)?;
-        if id == self.node.me.id {
-            self.handle_local_request(caller, request, reply);
-            return Ok(());
-        }
-        let connection = self.check_may_forward(caller).and_then(|()| self.forwarding_connection(id));
-        let connection = connection.map_err(|error| error.to_failure(node))?;
-        tokio::spawn(relay_responses(connection, node.to_owned(), with_caller(caller, request), reply));
+        let node = self.name_of(id);
+        let connection = programs.check_may_forward(caller).and_then(|()| self.forwarding_connection(id));
+        let connection = connection.map_err(|error| error.to_failure(&node))?;
+        tokio::spawn(relay_responses(connection, node, with_caller(caller, request), reply.clone()));
         Ok(())
     }
 
-    /// Handles a request about jobs, or forwards it to a node that may act on the job. If it returns an error, no reply
-    /// has been sent.
-    pub(super) fn route_job_request(
-        &mut self,
-        caller: Caller,
-        mut request: JobRequest,
-        reply: ReplySender,
-    ) -> Result<(), Failure> {
-        let route = self.jobs.route(caller, &mut request);
-        let mut first_failure = None;
-        for id in route.nodes {
-            let node = self.peers.name_of(id);
-            match self.check_may_forward(caller).and_then(|()| self.forwarding_connection(id)) {
-                Ok(connection) => {
-                    let request = with_caller(caller, Request::Job(request));
-                    tokio::spawn(relay_responses(connection, node, request, reply));
-                    return Ok(());
-                }
-                Err(error) => first_failure = first_failure.or_else(|| Some(error.to_failure(&node))),
+    /// Returns the connection to a node, if its agent can be sent forwarded requests.
+    fn forwarding_connection(&self, id: NodeId) -> Result<Connection, ForwardError> {
+        match self.connection(id) {
+            // An agent with the legacy encoding drops an unknown request without a reply.
+            Ok(connection) if Encoding::for_peer(connection.version()) == Encoding::LegacyBincode => {
+                Err(ForwardError::Unsupported)
             }
+            Ok(connection) => Ok(connection),
+            Err(Refusal::Version { .. }) => Err(ForwardError::Unsupported),
+            Err(refusal) => Err(ForwardError::Unreachable(refusal)),
         }
-        if let Some(failure) = first_failure.filter(|_| !route.may_act_here) {
-            return Err(failure);
-        }
-        self.with_jobs(|jobs, context| jobs.handle_request(context, caller, request, reply));
-        Ok(())
     }
+}
 
+impl ProcessRegistry {
     /// Checks that a caller is an ordinary process of this node. The receiver sees only a user ID, so it would give a
     /// sandboxed or confined caller all the rights of that user. The receiver also compares the user's name, which must
     /// therefore be known.
@@ -100,23 +81,10 @@ impl Agent {
                 return Err(ForwardError::OtherNamespace(kind));
             }
         }
-        match confined::policy_of(&self.programs.supervisor.sockets_dir, pid) {
+        match confined::policy_of(&self.supervisor.sockets_dir, pid) {
             Ok(None) => known_user_name(caller.uid).map(drop).map_err(ForwardError::SenderLookup),
             Ok(Some(_)) => Err(ForwardError::Confined),
             Err(_) => Err(ForwardError::UnknownCaller),
-        }
-    }
-
-    /// Returns the connection to a node, if its agent can be sent forwarded requests.
-    fn forwarding_connection(&self, id: NodeId) -> Result<Connection, ForwardError> {
-        match self.peers.connection(id) {
-            // An agent with the legacy encoding drops an unknown request without a reply.
-            Ok(connection) if Encoding::for_peer(connection.version()) == Encoding::LegacyBincode => {
-                Err(ForwardError::Unsupported)
-            }
-            Ok(connection) => Ok(connection),
-            Err(Refusal::Version { .. }) => Err(ForwardError::Unsupported),
-            Err(refusal) => Err(ForwardError::Unreachable(refusal)),
         }
     }
 }

@@ -14,9 +14,10 @@ use transport::NodeId;
 use transport::frame::Writer;
 
 use super::ForwardError;
-use crate::clients::access::{Caller, load_caller};
-use crate::moves::send_response;
-use crate::{Agent, Event};
+use crate::Event;
+use crate::clients::access::load_caller;
+use crate::event::{ReplySender, send_response};
+use crate::peers::Peers;
 
 /// Limits the forwarded requests that are in progress at this node, for each sending node and for each user.
 #[derive(Debug)]
@@ -41,35 +42,34 @@ pub(crate) struct PendingResponses {
     _claims: Option<[QuotaClaim; 2]>,
 }
 
-impl Agent {
-    /// Starts to handle a request that node `from` has forwarded.
-    pub(crate) fn on_forwarded_request(
-        &mut self,
-        from: NodeId,
-        forwarded: ForwardedRequest,
-    ) -> PendingResponses {
-        let (reply, responses) = mpsc::channel(QUEUED_RESPONSES_MAX);
-        let admitted = self.admit_forwarded(from, &forwarded);
-        match &admitted {
-            Ok(_) => {
-                let caller = Caller { uid: forwarded.uid, pid: None, via: Some(from) };
-                self.handle_local_request(caller, forwarded.request, reply);
-            }
-            Err(error) => send_response(&reply, Response::Failed(error.to_failure(&self.node.me.name))),
-        }
-        PendingResponses { responses, _claims: admitted.ok() }
-    }
-
-    fn admit_forwarded(
+impl ForwardingQuotas {
+    /// Admits or refuses a request that node `from` has forwarded. If it is admitted, returns the sender for its responses.
+    pub(crate) fn admit(
         &self,
         from: NodeId,
         forwarded: &ForwardedRequest,
+        peers: &Peers,
+    ) -> (PendingResponses, Option<ReplySender>) {
+        let (reply, responses) = mpsc::channel(QUEUED_RESPONSES_MAX);
+        let admitted = self.claim(from, forwarded, peers);
+        if let Err(error) = &admitted {
+            send_response(&reply, Response::Failed(error.to_failure(&peers.own_name)));
+        }
+        let reply = admitted.is_ok().then_some(reply);
+        (PendingResponses { responses, _claims: admitted.ok() }, reply)
+    }
+
+    fn claim(
+        &self,
+        from: NodeId,
+        forwarded: &ForwardedRequest,
+        peers: &Peers,
     ) -> Result<[QuotaClaim; 2], ForwardError> {
         if !forwarded.request.is_forwardable() {
             return Err(ForwardError::NotForwardable);
         }
-        let (uid, sender) = (forwarded.uid, self.peers.name_of(from));
-        let Ok(node_claim) = self.forwarding_quotas.by_node.claim(node_number(from).0, 1) else {
+        let (uid, sender) = (forwarded.uid, peers.name_of(from));
+        let Ok(node_claim) = self.by_node.claim(node_number(from).0, 1) else {
             return Err(ForwardError::TooManyRequests(sender));
         };
         // A user ID that has no name here belongs to no other user, but one whose lookup has failed may.
@@ -78,7 +78,7 @@ impl Agent {
             let sender_user = forwarded.user.clone();
             return Err(ForwardError::UserMismatch { uid, sender, sender_user, receiver_user });
         }
-        let user_claim = self.forwarding_quotas.by_user.claim(uid, 1);
+        let user_claim = self.by_user.claim(uid, 1);
         let user = name.unwrap_or_else(|| uid.to_string());
         Ok([node_claim, user_claim.map_err(|_| ForwardError::TooManyRequests(user))?])
     }

@@ -6,26 +6,30 @@ use machine::exit::{ExitCode, Failure};
 use protocol::api::Response;
 use rustix::process::Signal;
 
-use crate::Agent;
 use crate::clients::access::Caller;
 use crate::clients::permissions::Action;
+use crate::node::LocalNode;
+use crate::peers::Peers;
+use crate::programs::ProcessRegistry;
 use crate::view::truncate_command;
 
-impl Agent {
+impl ProcessRegistry {
     /// Sends a signal to a process of this node for a caller at another node.
     pub(crate) fn signal_process(
         &mut self,
         caller: Caller,
         pid: u32,
         signal: i32,
+        node: &LocalNode,
+        peers: &Peers,
     ) -> Result<Response, Failure> {
-        let summary = format!("cannot send a signal to process {pid} of {}", self.node.me.name);
+        let summary = format!("cannot send a signal to process {pid} of {}", self.supervisor.node_name);
         // The agent would bypass the kernel's checks of a local caller, such as its PID namespace and security modules.
         if caller.via.is_none() {
             let reason = "the agent sends signals only for users at other nodes";
             return Err(Failure::new(ExitCode::NotAllowed, summary, reason).with_advice("use kill(1)"));
         }
-        let process = self.find_process(pid, caller)?;
+        let process = self.find_process(pid, caller, node, peers)?;
         if let Some(&owner) = process.uids.iter().find(|&&owner| !caller.is_allowed(Action::Signal, owner)) {
             let reason = format!("it belongs to {}", user_name(owner));
             let failure = Failure::new(ExitCode::NotAllowed, summary, reason);
@@ -36,7 +40,7 @@ impl Agent {
         };
         tree::signal_process(&process, signal)
             .map_err(|error| Failure::new(ExitCode::Failed, summary, error))?;
-        let command = self.programs.managed.get(pid).map_or(&process.comm, |managed| &managed.command_line);
+        let command = self.managed.get(pid).map_or(&process.comm, |managed| &managed.command_line);
         Ok(Response::Signalled { command: truncate_command(command) })
     }
 }

@@ -42,15 +42,13 @@ use crate::{AgentOptions, Event};
 use freshness::ReplicaFreshness;
 use memory_limit::MemoryEnforcer;
 use meters::AttemptMeters;
-use usage::JobUsage;
+pub(super) use usage::JobUsage;
 
-mod actions;
 mod claim;
 mod error;
 mod freshness;
 mod intake;
 mod leftovers;
-pub(super) mod memory_credit;
 mod memory_limit;
 mod meters;
 mod output;
@@ -59,6 +57,7 @@ mod requests;
 mod rerun;
 mod route;
 mod rows;
+mod runs;
 mod settings;
 mod usage;
 mod waiting;
@@ -181,7 +180,7 @@ impl Jobs {
         }
     }
 
-    fn cluster_state(&self) -> Arc<ClusterState> {
+    pub(super) fn cluster_state(&self) -> Arc<ClusterState> {
         self.raft.state().borrow().clone()
     }
 

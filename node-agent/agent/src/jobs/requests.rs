@@ -13,10 +13,10 @@ use super::freshness::ReplicaFreshness;
 use super::output::{AttemptToRead, OutputPosition};
 use super::rows::JobRowBuilder;
 use super::{Context, Jobs, intake, settings};
+use crate::Event;
 use crate::clients::access::Caller;
 use crate::clients::permissions::Action;
-use crate::moves::send_response;
-use crate::{Event, ReplySender};
+use crate::event::{ReplySender, send_response};
 
 impl Jobs {
     pub(crate) fn handle_request(

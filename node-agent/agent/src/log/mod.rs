@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use cluster::State;
+use machine::accounts::user_name;
+use machine::clock::unix_ms;
 use protocol::view::{EventKind, EventLevel, LoggedEvent, ProcessRef};
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
@@ -23,6 +25,7 @@ mod ring;
 pub(super) struct EventLog {
     history: History,
     file: SavedFile,
+    node_name: String,
     own_events: EventRing,
     last_own_sequence: u64,
     /// Index of the Raft log entry up to which the ends of jobs have been logged.
@@ -43,11 +46,18 @@ struct History {
 
 impl EventLog {
     /// Opens the log that earlier agents of this node have saved in `path`.
-    pub(super) fn open(path: PathBuf, node: NodeId) -> EventLog {
+    pub(super) fn open(path: PathBuf, node: NodeId, node_name: String) -> EventLog {
         let (file, saved) = SavedFile::open::<History>(path);
         let saved = saved.filter(|history| history.node == Some(node));
         let history = saved.unwrap_or_else(|| History { node: Some(node), ..History::default() });
-        EventLog { history, file, own_events: EventRing::default(), last_own_sequence: 0, checked_index: 0 }
+        EventLog {
+            history,
+            file,
+            node_name,
+            own_events: EventRing::default(),
+            last_own_sequence: 0,
+            checked_index: 0,
+        }
     }
 
     /// Starts saving the log, if it has changed.
@@ -75,6 +85,13 @@ impl EventLog {
         self.last_own_sequence += 1;
         self.own_events.push(REPORTED_EVENTS_MAX, self.last_own_sequence, event.clone());
         self.append(event);
+    }
+
+    /// Records notices about this node.
+    pub(super) fn record_notices(&mut self, notices: impl IntoIterator<Item = Notice>) {
+        for (level, text) in notices {
+            self.record(unix_ms(), level, EventSubject::node(&self.node_name), text);
+        }
     }
 
     /// Records the ends of the jobs that have finished since the last call.
@@ -146,6 +163,9 @@ fn last_events(events: &[&LoggedEvent], count: usize) -> Vec<LoggedEvent> {
 /// Severity and text of an entry for the event log that concerns this node.
 pub(super) type Notice = (EventLevel, String);
 
+/// An event that a component returns to be logged.
+pub(super) type LogEntry = (EventLevel, EventSubject, String);
+
 /// The process or node that an event concerns, and what has happened to it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EventSubject {
@@ -171,6 +191,12 @@ impl EventSubject {
     pub(super) fn with_kind(self, kind: EventKind) -> EventSubject {
         EventSubject { kind, ..self }
     }
+
+    /// Names the user of a process, which cannot be looked up once it has exited.
+    #[must_use]
+    pub(super) fn with_user(self, uid: Option<u32>) -> EventSubject {
+        EventSubject { user: uid.map(user_name), ..self }
+    }
 }
 
 /// Maximum number of events that an agent keeps.
@@ -190,7 +216,7 @@ mod tests {
     use super::*;
 
     fn empty_log() -> EventLog {
-        EventLog::open(tempfile::tempdir().unwrap().path().join("events"), NodeId([7; 32]))
+        EventLog::open(tempfile::tempdir().unwrap().path().join("events"), NodeId([7; 32]), "n1".into())
     }
 
     fn texts(log: &EventLog, after: u64) -> Vec<String> {
@@ -255,7 +281,7 @@ mod tests {
     #[tokio::test]
     async fn events_are_ordered_by_time_and_survive_a_restart_without_duplicates() {
         let dir = tempfile::tempdir().unwrap();
-        let open = |byte| EventLog::open(dir.path().join("events"), NodeId([byte; 32]));
+        let open = |byte| EventLog::open(dir.path().join("events"), NodeId([byte; 32]), "n1".into());
         let (mut here, mut there, peer) = (open(1), empty_log(), NodeId([2; 32]));
         let joined = EventSubject::node("n2").with_kind(EventKind::NodeJoined);
         here.record(20, EventLevel::Info, joined, "later");

@@ -12,7 +12,10 @@ use protocol::api::usage::UsageQuery;
 use protocol::peer::NodeLoadSample;
 use protocol::view::NodeState;
 
-use crate::Agent;
+use crate::jobs::Jobs;
+use crate::node::LocalNode;
+use crate::peers::Peers;
+use crate::report::NodeStatusReporter;
 use usage_report::usage_rows;
 
 pub(super) mod http;
@@ -28,17 +31,16 @@ pub(super) struct MetricsInput {
     nodes: Vec<(String, Option<NodeLoadSample>)>,
 }
 
-impl Agent {
-    pub(super) fn metrics_input(&self) -> MetricsInput {
-        let own = (self.node.me.name.clone(), Some(self.reporter.report.sample));
-        let others = self.peers.members.iter().map(|member| {
-            let report =
-                self.peers.report(member.id).filter(|_| self.peers.state_of(member.id) == NodeState::Ok);
+impl NodeStatusReporter {
+    pub(crate) fn metrics_input(&self, jobs: &Jobs, node: &LocalNode, peers: &Peers) -> MetricsInput {
+        let own = (node.me.name.clone(), Some(self.report.sample));
+        let others = peers.members.iter().map(|member| {
+            let report = peers.report(member.id).filter(|_| peers.state_of(member.id) == NodeState::Ok);
             (member.name.clone(), report.map(|report| report.sample))
         });
-        let is_state_current = self.jobs.is_cluster_state_current();
         let nodes = std::iter::once(own).chain(others).collect();
-        MetricsInput { state: self.consensus.state(), is_state_current, nodes }
+        let is_state_current = jobs.is_cluster_state_current();
+        MetricsInput { state: jobs.cluster_state(), is_state_current, nodes }
     }
 }
 

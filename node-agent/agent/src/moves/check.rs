@@ -18,7 +18,7 @@ impl ActiveMoves {
     ///
     /// # Errors
     /// Returns the reason if the process may not or cannot move there now.
-    pub(super) fn check_request(
+    pub(crate) fn check_request(
         &self,
         process: &Process,
         request: &MoveRequest,

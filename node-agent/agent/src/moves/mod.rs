@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use machine::clock::unix_ms;
 use machine::exit::Failure;
 use protocol::api::Response;
 use protocol::control::{FromWarden, ToWarden};
@@ -11,12 +12,11 @@ use protocol::view::{MoveInProgress, ProcessRef};
 use tokio::sync::mpsc;
 use transport::ProcessId;
 
-use super::ReplySender;
+use crate::event::{ReplySender, send_response};
 use crate::mover::{self, Action, MoveCommand, Mover};
-use machine::clock::unix_ms;
 
 mod check;
-mod execute;
+pub(super) mod execute;
 pub(super) mod limits;
 pub(super) mod traffic;
 pub(super) mod why;
@@ -39,18 +39,18 @@ struct ActiveMove {
 
 /// The details of a request to migrate a family: its first process, its user, and the client or reason behind it.
 #[derive(Debug)]
-struct MoveDetails {
-    command: String,
+pub(super) struct MoveDetails {
+    pub(super) command: String,
     /// The first process of the migrating family, which identifies that family.
-    first_process: ProcessId,
+    pub(super) first_process: ProcessId,
     /// UID of the process when its migration was requested.
-    uid: u32,
-    reply: Option<ReplySender>,
-    client_waits: bool,
+    pub(super) uid: u32,
+    pub(super) reply: Option<ReplySender>,
+    pub(super) client_waits: bool,
     /// Why the load balancer started this migration; `None` for a manual one.
-    reason: Option<String>,
+    pub(super) reason: Option<String>,
     /// For a manual migration, whether the family was already pinned (excluded from load balancing) before it.
-    was_pinned: Option<bool>,
+    pub(super) was_pinned: Option<bool>,
 }
 
 impl ActiveMoves {
@@ -73,7 +73,7 @@ impl ActiveMoves {
         self.active.values().map(|active| active.mover.deadline()).min()
     }
 
-    fn start_mover(
+    pub(super) fn start_mover(
         &mut self,
         command: MoveCommand,
         origin: MoveDetails,
@@ -124,12 +124,6 @@ fn refuse_if_uid_changed(event: mover::Event, uid: u32) -> mover::Event {
         }
         event => event,
     }
-}
-
-/// Sends a response to a client, which may have disconnected.
-pub(super) fn send_response(reply: &ReplySender, response: Response) {
-    // A client that has disconnected or does not read loses the response; the event log still has the outcome.
-    let _ = reply.try_send(response);
 }
 
 pub(super) fn format_failure_line(failure: &Failure) -> String {

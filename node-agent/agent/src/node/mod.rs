@@ -16,7 +16,7 @@ pub(super) mod identity;
 pub(super) mod saved;
 pub mod self_test;
 pub mod service;
-mod shutdown;
+pub(super) mod shutdown;
 
 /// The local node's description of itself.
 #[derive(Debug)]

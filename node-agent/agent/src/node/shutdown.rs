@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use protocol::view::EventLevel;
 
-use crate::{Agent, Balancer};
+use crate::log::EventLog;
+use crate::programs::ProcessRegistry;
 
 /// The agent's wait for its guest families to leave.
 #[derive(Clone, Copy, Debug)]
@@ -24,35 +25,29 @@ impl Evacuation {
         }
         now >= (self.last_progress_at + PROGRESS_TIMEOUT).min(self.started_at + EVACUATION_TIMEOUT)
     }
-}
 
-impl Agent {
-    /// Closes this node to new guest processes and tasks, and starts the eviction.
-    pub(crate) fn start_evacuation(&mut self) -> Evacuation {
-        self.log_notices([(EventLevel::Info, format!("{} is shutting down", self.node.me.name))]);
-        self.jobs.is_shutting_down = true;
-        self.with_balancer(Balancer::close_for_shutdown);
+    pub(crate) fn start() -> Evacuation {
         let now = Instant::now();
         Evacuation { started_at: now, last_progress_at: now, families: 0 }
     }
 
     /// Returns whether the agent should exit, because all guest families have left or their time is over.
-    pub(crate) fn has_evacuation_ended(&mut self, evacuation: &mut Evacuation) -> bool {
+    pub(crate) fn has_ended(&mut self, programs: &ProcessRegistry, log: &mut EventLog) -> bool {
         // The sockets include those of wardens that have not reported their status yet.
-        let sockets = self.programs.supervisor.sockets();
+        let sockets = programs.supervisor.sockets();
         let names = sockets.iter().filter_map(|socket| socket.file_name()?.to_str());
         let families = names.filter(|name| name.starts_with("guest-")).count();
         if families == 0 {
             return true;
         }
-        let is_migrating = self.programs.families.hosted().any(|family| family.status.moving);
-        let has_timed_out = evacuation.has_timed_out(Instant::now(), families, is_migrating);
+        let is_migrating = programs.families.hosted().any(|family| family.status.moving);
+        let has_timed_out = self.has_timed_out(Instant::now(), families, is_migrating);
         if has_timed_out {
-            let name = &self.node.me.name;
+            let name = &programs.supervisor.node_name;
             let text = format!(
                 "{name} shuts down although {families} of its guest families could not leave in time"
             );
-            self.log_notices([(EventLevel::Warning, text)]);
+            log.record_notices([(EventLevel::Warning, text)]);
         }
         has_timed_out
     }

@@ -1,61 +1,65 @@
 //! Admits or rejects new connections from other agents.
 
-use std::net::SocketAddr;
-
+use protocol::control::ToWarden;
 use protocol::view::{EventKind, EventLevel};
 use transport::NodeId;
 use transport::endpoint::{CLOSE_NORMAL, Closed, Connection, Peer};
 
+use super::datagrams::receive_datagrams;
 use super::newcomers::{IdentityCheckResult, UnverifiedPeer};
-use super::{DUPLICATE_CLOSE_REASON, DialError, NODE_REMOVED_REASON};
-use crate::Agent;
+use super::{DUPLICATE_CLOSE_REASON, DialError, NODE_REMOVED_REASON, PeerAction, Peers};
+use crate::credentials::Credentials;
 use crate::credentials::rotation::REPLACED_CA_CLOSE_REASON;
-use crate::log::EventSubject;
 use crate::node::cloned::serve_same_key_peer;
 use crate::node::identity::{IdentityVerdict, MachineIdentity, classify_new_peer};
 
-impl Agent {
-    pub(crate) fn on_peer_connected(&mut self, connection: &Connection, dialled: bool) {
+impl Peers {
+    pub(crate) fn on_connected(&mut self, connection: &Connection, dialled: bool, credentials: &Credentials) {
         let Peer::Node { id, name } = connection.peer() else { return };
         let (id, name) = (*id, name.clone());
-        if id == self.node.me.id {
-            let consensus = self.consensus.participant.clone();
+        if id == self.me {
+            let consensus = self.participant.clone();
             return serve_same_key_peer(connection, id, consensus, self.events.clone());
         }
-        if let Some(reason) = self.rejection_reason(id, connection) {
+        if let Some(reason) = self.rejection_reason(id, connection, credentials) {
             connection.close(CLOSE_NORMAL, reason);
             if dialled && reason == REPLACED_CA_CLOSE_REASON {
-                self.on_peer_unreachable(id, DialError::Other(reason.into()));
+                self.on_dial_failed(id, DialError::Other(reason.into()));
             }
             return;
         }
-        self.peers.members.set_name_from_certificate(id, &name);
+        self.members.set_name_from_certificate(id, &name);
         self.admit_or_verify((id, name), connection, dialled);
     }
 
     /// Returns the reason for rejecting a peer despite its valid member certificate, if there is one.
-    fn rejection_reason(&self, id: NodeId, connection: &Connection) -> Option<&'static str> {
-        if self.consensus.participant.handle().state().borrow().membership.removed().contains(&id) {
+    fn rejection_reason(
+        &self,
+        id: NodeId,
+        connection: &Connection,
+        credentials: &Credentials,
+    ) -> Option<&'static str> {
+        if self.cluster_state().membership.removed().contains(&id) {
             return Some(NODE_REMOVED_REASON);
         }
-        self.credentials.uses_replaced_ca(connection).then_some(REPLACED_CA_CLOSE_REASON)
+        credentials.uses_replaced_ca(connection).then_some(REPLACED_CA_CLOSE_REASON)
     }
 
     /// Handles a new connection to a member. It is used immediately if no machine has connected as that member before;
     /// otherwise it is queued for the check for cloned disks.
     fn admit_or_verify(&mut self, member: (NodeId, String), connection: &Connection, dialled: bool) {
-        let (consensus, events) = (self.consensus.participant.clone(), self.events.clone());
+        let (consensus, events) = (self.participant.clone(), self.events.clone());
         let new_peer = UnverifiedPeer::new(member, connection, dialled, consensus, events);
-        if let Some(new_peer) = self.peers.queue_identity_check(new_peer) {
+        if let Some(new_peer) = self.queue_identity_check(new_peer) {
             self.admit(new_peer);
         }
     }
 
-    pub(crate) fn on_identity_checked(&mut self, check: IdentityCheckResult) {
+    pub(crate) fn on_identity_checked(&mut self, check: IdentityCheckResult, credentials: &Credentials) {
         let IdentityCheckResult { new_peer, introduction, previous_machine, previous_serial } = check;
         let (id, name) = (new_peer.id, new_peer.name.clone());
         let Some((hello, capabilities)) = introduction else {
-            let peer = self.peers.entry(id);
+            let peer = self.entry(id);
             peer.pending_identity_checks = peer.pending_identity_checks.saturating_sub(1);
             let reason = match new_peer.connection.close_reason() {
                 Some(Closed::ByPeer { reason, .. }) => reason,
@@ -65,28 +69,28 @@ impl Agent {
             self.check_clone_rejection(id, &reason);
             match new_peer.is_outgoing {
                 // Both sides dialled at the same time, and the other connection is used.
-                true if reason == DUPLICATE_CLOSE_REASON || self.peers.connection_serial(id).is_some() => {
-                    self.peers.abandon_dial(id)
+                true if reason == DUPLICATE_CLOSE_REASON || self.connection_serial(id).is_some() => {
+                    self.abandon_dial(id)
                 }
-                true => self.on_peer_unreachable(id, DialError::Other(reason)),
+                true => self.on_dial_failed(id, DialError::Other(reason)),
                 false => {}
             }
             return;
         };
-        if let Some(reason) = self.rejection_reason(id, &new_peer.connection) {
+        if let Some(reason) = self.rejection_reason(id, &new_peer.connection, credentials) {
             // The node was removed, or its CA was retired, during the identity check.
             new_peer.connection.close(CLOSE_NORMAL, reason);
-            return self.peers.abandon_dial(id);
+            return self.abandon_dial(id);
         }
         let identity = MachineIdentity::from_report(hello.machine.clone(), hello.member.addr, &capabilities);
-        let known = self.peers.members.machine_identity(id).cloned();
-        if self.peers.connection_serial(id) != previous_serial
+        let known = self.members.machine_identity(id).cloned();
+        if self.connection_serial(id) != previous_serial
             && known.as_ref().is_some_and(|known| known.machine != identity.machine)
         {
             // Another machine connected under this identity during the check, so the check must be repeated.
-            return self.peers.unverified_peers.push(new_peer);
+            return self.unverified_peers.push(new_peer);
         }
-        let peer = self.peers.entry(id);
+        let peer = self.entry(id);
         peer.pending_identity_checks = peer.pending_identity_checks.saturating_sub(1);
         let (previous_machine, previous_connection) = previous_machine.unzip();
         let previous_connection = previous_connection.flatten();
@@ -98,7 +102,7 @@ impl Agent {
                 self.refuse_clone(&new_peer.connection, &name, at, &identity);
                 if new_peer.is_outgoing {
                     let reason = format!("a copy of {name} answers at its address");
-                    self.on_peer_unreachable(id, DialError::Other(reason));
+                    self.on_dial_failed(id, DialError::Other(reason));
                 }
                 if let Some(connection) = previous_connection {
                     self.admit_or_verify((id, name), &connection, true);
@@ -106,51 +110,56 @@ impl Agent {
                 return;
             }
             IdentityVerdict::OriginalOfClone => {
-                let connection = previous_connection.or_else(|| self.peers.connection(id).ok());
+                let connection = previous_connection.or_else(|| self.connection(id).ok());
                 if let (Some(copy), Some(connection)) = (&previous_machine, connection) {
                     self.refuse_clone(&connection, &name, identity.addr, copy);
                 }
             }
             // Skip this if the previous boot is known only from disk: that record may be older than the state of the
             // local wardens.
-            IdentityVerdict::Rebooted if self.peers.entry(id).machine.is_some() => {
-                self.on_node_restarted(&name)
-            }
+            IdentityVerdict::Rebooted if self.entry(id).machine.is_some() => self.on_node_restarted(&name),
             IdentityVerdict::Replacement => {
                 let text = format!(
                     "{name} is back at {}, perhaps on another machine: its earlier families either \
                      reconnect or end when their leases expire",
                     identity.addr
                 );
-                self.log_event(EventLevel::Warning, EventSubject::node(&name), text);
+                self.log_node_event(EventLevel::Warning, EventKind::Other, &name, text);
             }
             IdentityVerdict::Same | IdentityVerdict::Rebooted => {}
         }
         if !self.check_peer_format(id, &new_peer.connection, &capabilities) {
             return;
         }
-        self.peers.entry(id).machine = Some(identity.machine);
-        self.peers.set_capabilities(id, capabilities);
+        self.entry(id).machine = Some(identity.machine);
+        self.set_capabilities(id, capabilities);
         self.admit(new_peer);
         self.on_hello(id, hello);
     }
 
     /// Accepts a peer that has passed the check for cloned disks, and starts using its connection for that member.
     fn admit(&mut self, new_peer: UnverifiedPeer) {
-        let (id, name, connection) = (new_peer.id, new_peer.name.clone(), new_peer.connection.clone());
-        if !self.peers.admit(new_peer, &self.events) {
+        let (serial, is_used) = self.add_connection(&new_peer);
+        let UnverifiedPeer { id, name, connection, admission_signal, .. } = new_peer;
+        admission_signal.send_replace(Some(serial));
+        if !is_used {
             return;
         }
-        self.consensus.participant.connections().set(id, connection.clone());
-        self.notify_node_address(&name, connection.remote_address().ip());
-        self.send_hello(id, connection);
-        let text = format!("{name} is connected to {}", self.node.me.name);
+        tokio::spawn(receive_datagrams(connection.clone(), id, self.events.clone()));
+        self.participant.connections().set(id, connection.clone());
+        // The wardens may be trying to reach their peers on that node.
+        let ip = connection.remote_address().ip();
+        self.actions.push(PeerAction::NotifyWardens(ToWarden::NodeAt { node: name.clone(), ip }));
+        self.actions.push(self.greeting(id, connection));
+        let text = format!("{name} is connected to {}", self.own_name);
         self.log_node_event(EventLevel::Info, EventKind::NodeConnected, &name, text);
     }
 
-    fn refuse_clone(&mut self, connection: &Connection, name: &str, at: SocketAddr, copy: &MachineIdentity) {
-        if let Some(text) = self.peers.refuse_clone(connection, name, at, copy) {
-            self.log_event(EventLevel::Warning, EventSubject::node(name), text);
-        }
+    /// Handles a node that is back after losing power or otherwise losing all its processes. Nothing that ran there
+    /// survived, and its wardens could not notify their peers.
+    fn on_node_restarted(&mut self, name: &str) {
+        let text = format!("{name} has restarted: its own programs and the guest processes there are lost");
+        self.log_node_event(EventLevel::Warning, EventKind::NodeRestarted, name, text);
+        self.actions.push(PeerAction::NotifyWardens(ToWarden::NodeGone { node: name.to_owned() }));
     }
 }

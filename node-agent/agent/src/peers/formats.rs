@@ -5,10 +5,9 @@ use transport::endpoint::{CLOSE_NORMAL, Connection};
 use transport::version::FIRST_MSGPACK_VERSION;
 use transport::{Capabilities, NodeId};
 
-use super::DialError;
-use crate::Agent;
+use super::{DialError, Peers};
 
-impl Agent {
+impl Peers {
     /// Records the newest format of a peer. If that is older than the cluster's, closes the connection with a reason
     /// that every release logs, and returns false.
     pub(super) fn check_peer_format(
@@ -18,24 +17,24 @@ impl Agent {
         capabilities: &Capabilities,
     ) -> bool {
         let Some(newest) = newest_format(capabilities, connection.version()) else { return true };
-        let handle = self.consensus.participant.handle();
+        let handle = self.participant.handle();
         handle.node_formats().set(id, newest);
         let format = handle.format();
         if newest >= format {
             return true;
         }
-        let name = self.peers.members.get(id).map_or("this node", |member| &member.name);
+        let name = self.members.get(id).map_or("this node", |member| &member.name);
         let reason = format!("the cluster uses storage format {format}: upgrade homing on {name}");
         connection.close(CLOSE_NORMAL, &reason);
-        self.on_peer_unreachable(id, DialError::NoCommonVersion(reason));
+        self.on_dial_failed(id, DialError::NoCommonVersion(reason));
         false
     }
 
     /// Checks the format of every connected peer, because the cluster's may have been raised since it connected.
     pub(crate) fn check_peer_formats(&mut self) {
-        let connected: Vec<_> = self.peers.connections().map(|(id, link)| (id, link.clone())).collect();
+        let connected: Vec<_> = self.connections().map(|(id, link)| (id, link.clone())).collect();
         for (id, connection) in connected {
-            let capabilities = self.peers.get(id).map(|peer| peer.capabilities.clone());
+            let capabilities = self.get(id).map(|peer| peer.capabilities.clone());
             // A peer's capabilities are empty until they have arrived.
             if let Some(capabilities) = capabilities.filter(|known| *known != Capabilities::default()) {
                 self.check_peer_format(id, &connection, &capabilities);

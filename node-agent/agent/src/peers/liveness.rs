@@ -8,7 +8,7 @@ use policy::balance::NodeNumber;
 use protocol::view::NodeState;
 use transport::NodeId;
 
-use super::{Peer, Peers};
+use super::{Peer, PeerAction, Peers};
 
 impl Peers {
     /// Returns when SWIM needs its next `Tick`, relative to the start of the agent.
@@ -16,15 +16,14 @@ impl Peers {
         self.swim.next_tick_at()
     }
 
-    /// Sets the nodes that SWIM monitors to the current members. Returns the nodes that were newly declared dead.
-    pub(crate) fn sync_swim_members(&mut self) -> Vec<NodeNumber> {
+    /// Sets the nodes that SWIM monitors to the current members.
+    pub(crate) fn sync_swim_members(&mut self) {
         let members: Vec<NodeNumber> = self.members.iter().map(|member| node_number(member.id)).collect();
-        self.step_swim(Event::MemberList(&members))
+        self.step_swim(Event::MemberList(&members));
     }
 
-    /// Passes an event to SWIM and sends the resulting datagrams. Returns the nodes that were newly declared dead.
-    pub(crate) fn step_swim(&mut self, event: Event<'_>) -> Vec<NodeNumber> {
-        let mut dead = Vec::new();
+    /// Passes an event to SWIM and sends the resulting datagrams.
+    pub(crate) fn step_swim(&mut self, event: Event<'_>) {
         for action in self.swim.step(event) {
             match action {
                 Action::Send { to, bytes } => {
@@ -34,10 +33,10 @@ impl Peers {
                 }
                 // The node's wardens and guest processes may still be running: either their leases expire, or the node
                 // returns.
-                Action::Died(node) => dead.extend((!self.has_recent_report(node)).then_some(node)),
+                Action::Died(node) if self.has_recent_report(node) => {}
+                Action::Died(node) => self.actions.push(PeerAction::ForgetLoad(node)),
             }
         }
-        dead
     }
 
     /// Returns the state of a member, based on its own reports and on SWIM's verdict.

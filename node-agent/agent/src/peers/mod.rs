@@ -1,17 +1,23 @@
 //! Connections to the other agents: one per pair of nodes, redialled whenever it is lost.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::swim::Swim;
+use cluster::{Participant, State};
+use policy::balance::NodeNumber;
+use protocol::control::ToWarden;
 use protocol::peer::{BodySample, NodeBoot, Report};
+use protocol::view::{EventKind, EventLevel};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Closed, Connection};
 use transport::{Capabilities, NodeId, join};
 
 use crate::Event;
+use crate::log::{EventSubject, LogEntry};
 use crate::mover::Refusal;
 use dialling::{close_duplicate, close_if_silent, dial_first_reachable};
 use members::{Member, Members};
@@ -46,21 +52,55 @@ pub(super) struct Peers {
     by_id: BTreeMap<NodeId, Peer>,
     last_connection_serial: u64,
     /// Whether `members` has changed since it was saved.
-    pub(super) has_unsaved_members: bool,
+    has_unsaved_members: bool,
+    members_file: PathBuf,
     /// The last peer that was sent this node's report; the round robin continues after it.
     last_report_recipient: Option<NodeId>,
     me: NodeId,
-    own_name: String,
+    pub(super) own_name: String,
     /// SWIM failure detector, which tracks the members that are alive.
     swim: Swim,
     /// New connections that wait for the check whether their peer runs on a cloned disk.
     unverified_peers: Vec<UnverifiedPeer>,
     /// The machines whose connections were refused because their disks are clones of another node's.
     refused_clones: Vec<NodeBoot>,
+    /// Raft sends its messages over the same connections.
+    participant: Participant,
+    events: mpsc::Sender<Event>,
+    /// Actions that the agent has not collected yet.
+    pub(super) actions: Vec<PeerAction>,
+}
+
+/// What a change of the members or their connections requires of the agent's other components.
+#[derive(Debug)]
+pub(super) enum PeerAction {
+    /// Introduce this node, and the members that it knows, to a peer.
+    Greet {
+        id: NodeId,
+        connection: Connection,
+        members: Vec<Member>,
+    },
+    /// Send a message to all local wardens.
+    NotifyWardens(ToWarden),
+    /// Forget the gossiped load of a node, so that the balancer sends nothing there.
+    ForgetLoad(NodeNumber),
+    /// Check whether a peer has closed its connection because it considers this machine's disk a clone.
+    CheckCloseReason {
+        peer_name: String,
+        reason: String,
+    },
+    Log(LogEntry),
 }
 
 impl Peers {
-    pub(super) fn new(me: &Member, members: Members, swim: Swim) -> Peers {
+    pub(super) fn new(
+        me: &Member,
+        members: Members,
+        members_file: PathBuf,
+        swim: Swim,
+        participant: Participant,
+        events: mpsc::Sender<Event>,
+    ) -> Peers {
         Peers {
             members,
             by_id: BTreeMap::new(),
@@ -72,7 +112,19 @@ impl Peers {
             swim,
             unverified_peers: Vec::new(),
             refused_clones: Vec::new(),
+            members_file,
+            participant,
+            events,
+            actions: Vec::new(),
         }
+    }
+
+    fn cluster_state(&self) -> Arc<State> {
+        self.participant.handle().state().borrow().clone()
+    }
+
+    fn log_node_event(&mut self, level: EventLevel, kind: EventKind, node: &str, text: String) {
+        self.actions.push(PeerAction::Log((level, EventSubject::node(node).with_kind(kind), text)));
     }
 
     pub(super) fn get(&self, id: NodeId) -> Option<&Peer> {
@@ -134,7 +186,7 @@ impl Peers {
 
     /// Records that a connection has closed. If it was the active one, returns the peer's close reason, which may be
     /// empty.
-    pub(super) fn on_connection_closed(&mut self, id: NodeId, serial: u64) -> Option<String> {
+    fn remove_connection(&mut self, id: NodeId, serial: u64) -> Option<String> {
         let stagger = self.dial_delay(id);
         // Do not create an entry: a removed node must not be dialled again.
         let peer = self.by_id.get_mut(&id)?;
@@ -152,26 +204,27 @@ impl Peers {
         }
     }
 
-    /// Records a failed dial and schedules a retry with exponential backoff. Returns whether the error differs from the
-    /// last one.
-    pub(super) fn on_dial_failed(&mut self, id: NodeId, error: DialError) -> bool {
-        let Some(peer) = self.by_id.get_mut(&id) else { return false };
-        let is_new_error = peer.dial_error.as_ref() != Some(&error);
+    /// Records a failed dial, logs its error unless that is the same as the last one, and schedules a retry.
+    pub(super) fn on_dial_failed(&mut self, id: NodeId, error: DialError) {
+        let Some(peer) = self.by_id.get_mut(&id) else { return };
+        let is_new_error = peer.dial_error.replace(error.clone()).as_ref() != Some(&error);
         peer.is_dialling = false;
-        peer.dial_error = Some(error);
         peer.redial.back_off();
-        is_new_error
+        if is_new_error && let Some(name) = self.members.get(id).map(|member| member.name.clone()) {
+            let text = format!("cannot reach {name}: {error}");
+            self.log_node_event(EventLevel::Warning, EventKind::NodeUnreachable, &name, text);
+        }
     }
 
     /// Records that an outgoing connection is not needed because the peer has dialled too.
-    pub(super) fn abandon_dial(&mut self, id: NodeId) {
+    fn abandon_dial(&mut self, id: NodeId) {
         if let Some(peer) = self.by_id.get_mut(&id) {
             (peer.is_dialling, peer.redial.due) = (false, Instant::now() + peer.redial.backoff);
         }
     }
 
     /// Stores a node's capabilities, unless the node has been removed in the meantime.
-    pub(super) fn set_capabilities(&mut self, id: NodeId, capabilities: Capabilities) {
+    fn set_capabilities(&mut self, id: NodeId, capabilities: Capabilities) {
         if let Some(peer) = self.by_id.get_mut(&id) {
             peer.capabilities = capabilities;
         }
@@ -179,7 +232,7 @@ impl Peers {
 
     /// Forgets a node that was removed from the cluster and closes its connection. Returns whether it was a known
     /// member.
-    pub(super) fn remove_member(&mut self, id: NodeId) -> bool {
+    fn remove_member(&mut self, id: NodeId) -> bool {
         if let Some(link) = self.by_id.remove(&id).and_then(|peer| peer.connection) {
             // Delay the close: a node that asked to leave is still waiting for the reply.
             tokio::spawn(async move {
@@ -192,7 +245,7 @@ impl Peers {
 
     /// If a member's packets come from an address that it does not advertise, checks whether its advertised address is
     /// reachable.
-    pub(crate) fn probe_advertised_address(&mut self, id: NodeId, events: &mpsc::Sender<Event>) {
+    fn probe_advertised_address(&mut self, id: NodeId) {
         let Ok(connection) = self.connection(id) else { return };
         let from = connection.remote_address().ip();
         let addrs = self.members.dial_addrs(id);
@@ -202,7 +255,7 @@ impl Peers {
         {
             return;
         }
-        let events = events.clone();
+        let events = self.events.clone();
         tokio::spawn(async move {
             if !join::is_reachable(advertised).await {
                 Event::OneWayReachable { id, advertised, from }.send_to(&events).await;
@@ -218,7 +271,7 @@ impl Peers {
     }
 
     /// Dials every disconnected member whose retry time has come.
-    pub(super) fn dial_due_members(&mut self, endpoint: &Arc<AgentEndpoint>, events: &mpsc::Sender<Event>) {
+    pub(super) fn dial_due_members(&mut self, endpoint: &Arc<AgentEndpoint>) {
         let now = Instant::now();
         for id in self.members.iter().map(|member| member.id).collect::<Vec<_>>() {
             let peer = self.entry(id);
@@ -227,7 +280,7 @@ impl Peers {
             }
             peer.is_dialling = true;
             let addrs = self.members.dial_addrs(id);
-            let (endpoint, events) = (Arc::clone(endpoint), events.clone());
+            let (endpoint, events) = (Arc::clone(endpoint), self.events.clone());
             tokio::spawn(async move {
                 let event = match dial_first_reachable(&endpoint, addrs, id).await {
                     Ok(connection) => Event::PeerConnected { connection, dialled: true },
@@ -236,12 +289,6 @@ impl Peers {
                 event.send_to(&events).await;
             });
         }
-    }
-
-    /// Iterates over all connections, each with whether this node dialled it.
-    pub(super) fn connections_with_direction(&self) -> impl Iterator<Item = (NodeId, Connection, bool)> {
-        let links = self.by_id.iter().filter_map(|(id, peer)| Some((*id, peer.connection.as_ref()?)));
-        links.map(|(id, link)| (id, link.connection.clone(), link.is_outgoing))
     }
 
     /// Returns the connection to a node, or the reason why there is none.

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use cluster::Participant;
 use protocol::peer::{Hello, PeerRequest, PeerResponse};
+use protocol::view::{EventKind, EventLevel};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Connection};
 use transport::{Capabilities, NodeId};
 
-use super::datagrams::receive_datagrams;
 use super::{Peers, capabilities, send_request, serve};
 use crate::Event;
 use crate::node::identity::{MachineIdentity, is_later_boot};
@@ -26,7 +26,7 @@ pub(crate) struct UnverifiedPeer {
     pub(super) is_outgoing: bool,
     /// Set to the connection's serial number once the peer is accepted as a member. The peer's requests wait until
     /// then.
-    admission_signal: watch::Sender<Option<u64>>,
+    pub(super) admission_signal: watch::Sender<Option<u64>>,
 }
 
 /// The result of checking whether a newly connected peer is the node's known machine or a clone of its disk.
@@ -84,17 +84,12 @@ impl Peers {
     }
 
     /// Starts checking whether the queued new peers run on cloned disks. `hello` introduces this node to them.
-    pub(crate) fn start_identity_checks(
-        &mut self,
-        endpoint: &Arc<AgentEndpoint>,
-        hello: &Hello,
-        events: &mpsc::Sender<Event>,
-    ) {
+    pub(crate) fn start_identity_checks(&mut self, endpoint: &Arc<AgentEndpoint>, hello: &Hello) {
         for new_peer in std::mem::take(&mut self.unverified_peers) {
             let known = self.members.machine_identity(new_peer.id).cloned();
             let (previous_serial, connection) =
                 (self.connection_serial(new_peer.id), self.connection(new_peer.id).ok());
-            let (hello, endpoint, events) = (hello.clone(), Arc::clone(endpoint), events.clone());
+            let (hello, endpoint, events) = (hello.clone(), Arc::clone(endpoint), self.events.clone());
             tokio::spawn(async move {
                 let started = Instant::now();
                 let mut introduction = exchange_hellos(&new_peer.connection, &hello).await;
@@ -124,17 +119,6 @@ impl Peers {
         }
     }
 
-    /// Accepts a new peer's connection for the member that its certificate names. Returns false if both sides connected
-    /// at once and the other connection is used.
-    pub(crate) fn admit(&mut self, new_peer: UnverifiedPeer, events: &mpsc::Sender<Event>) -> bool {
-        let (serial, is_used) = self.add_connection(&new_peer);
-        new_peer.admission_signal.send_replace(Some(serial));
-        if is_used {
-            tokio::spawn(receive_datagrams(new_peer.connection, new_peer.id, events.clone()));
-        }
-        is_used
-    }
-
     /// Records which machine runs a node. The record is saved with the member list and survives a restart.
     pub(crate) fn record_machine_identity(&mut self, id: NodeId, identity: MachineIdentity) {
         let identity = identity.fill_missing_from(self.members.machine_identity(id));
@@ -142,25 +126,26 @@ impl Peers {
     }
 
     /// Closes the connection of a machine whose disk is a clone of node `name`, and tells it the address `at` of the
-    /// original. Returns a warning to log if this clone is new. The state of the original node is not changed.
+    /// original. Logs a warning if this clone is new. The state of the original node is not changed.
     pub(crate) fn refuse_clone(
         &mut self,
         connection: &Connection,
         name: &str,
         at: SocketAddr,
         copy: &MachineIdentity,
-    ) -> Option<String> {
+    ) {
         connection.close(CLOSE_NORMAL, &format!("{CLONE_CLOSE_REASON_PREFIX}{at}"));
         if self.refused_clones.contains(&copy.machine) {
-            return None;
+            return;
         }
         self.refused_clones.truncate(REFUSED_CLONES_MAX - 1);
         self.refused_clones.insert(0, copy.machine.clone());
         let from = connection.remote_address().ip();
-        Some(format!(
+        let text = format!(
             "a copy of {name}, at {from}, was refused: {name} is running at {at}; on the copy, run \
              `homing leave --force` and join again"
-        ))
+        );
+        self.log_node_event(EventLevel::Warning, EventKind::Other, name, text);
     }
 }
 

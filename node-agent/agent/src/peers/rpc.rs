@@ -15,8 +15,25 @@ use transport::endpoint::{CLOSE_NORMAL, Connection};
 use transport::frame::FrameError;
 use transport::text::Text;
 
+use super::Peers;
+use crate::balance::BalancerMessage;
 use crate::mover::Refusal;
 use crate::{Event, forward};
+
+impl Peers {
+    /// Sends a request to a peer in the background, and passes the balancer the message that `to_message` makes of the
+    /// response, which is `None` if the peer does not reply.
+    pub(crate) fn ask_for_balancer<F>(&self, node: NodeId, request: PeerRequest, to_message: F)
+    where
+        F: FnOnce(Option<PeerResponse>) -> BalancerMessage + Send + 'static,
+    {
+        let (connection, events) = (self.connection(node), self.events.clone());
+        tokio::spawn(async move {
+            let response = send_if_connected(connection, &request).await.ok();
+            Event::Balance(to_message(response)).send_to(&events).await;
+        });
+    }
+}
 
 /// Sends a request to another agent and returns its response.
 ///

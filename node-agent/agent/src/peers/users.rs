@@ -15,7 +15,7 @@ use transport::endpoint::Connection;
 use transport::text::Text;
 
 use super::Peers;
-use crate::{Agent, peers};
+use crate::peers;
 
 /// The capability of answering [`PeerRequest::UserNames`].
 pub(super) const CAPABILITY_USER_NAMES: &str = "user-names";
@@ -71,19 +71,19 @@ pub(crate) async fn answer_user_names(mut uids: Vec<u32>) -> PeerResponse {
     PeerResponse::UserNames(names.into_iter().map(|(uid, name)| (uid, name.into())).collect())
 }
 
-impl Agent {
+impl Peers {
     /// Compares the names of the caller, of the owners of jobs, and of the users in `/etc/passwd` with all other nodes.
     /// System users are left out, because each machine numbers them in the order of installation.
     pub(crate) fn find_user_mismatches(
         &self,
         caller_uid: u32,
     ) -> impl Future<Output = Vec<UserMismatch>> + use<> {
-        let state = self.consensus.state();
+        let state = self.cluster_state();
         let owners = state.queue.jobs().map(|job| job.owner.uid);
         let uids = [caller_uid].into_iter().chain(owners).chain(local_user_ids());
         let uids: Vec<u32> =
             uids.filter(|uid| is_human_uid(*uid)).unique().take(COMPARED_USERS_MAX).collect();
-        let comparison = NameComparison::with_nodes(&self.peers, |_| true);
+        let comparison = NameComparison::with_nodes(self, |_| true);
         async move {
             let names = fetch_user_names(&uids).await;
             let mut mismatches = comparison.find_mismatches(&names, COMPARISON_TIMEOUT).await;

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use migration::arrive::cgroups::MemoryPools;
 use protocol::control::ToWarden;
+use protocol::peer::BodySample;
 use transport::ProcessId;
 
 use super::warden_events::notify_wardens;
-use crate::Agent;
+use crate::supervisor::WardenSupervisor;
 
 /// The requests to leave that guest families have been sent during the current shortage.
 #[derive(Debug, Default)]
@@ -22,32 +23,31 @@ pub(crate) struct MemoryShortage {
     next_request_at: Option<Instant>,
 }
 
-impl Agent {
+impl MemoryShortage {
     /// Asks the largest guest family to leave if memory is short. It may be unable to, so each gets a turn.
-    pub(crate) fn relieve_memory_shortage(&mut self) {
-        let (shortage, bodies, now) =
-            (&mut self.memory_shortage, &self.reporter.report.bodies, Instant::now());
+    pub(crate) fn relieve(&mut self, bodies: &[BodySample], supervisor: &WardenSupervisor) {
+        let now = Instant::now();
         if bodies.is_empty() {
-            *shortage = MemoryShortage::default();
+            *self = MemoryShortage::default();
             return;
         }
-        let is_last_here = bodies.iter().any(|body| Some(&body.family) == shortage.asked.last());
-        if is_last_here && shortage.next_request_at.is_some_and(|due| now < due) {
+        let is_last_here = bodies.iter().any(|body| Some(&body.family) == self.asked.last());
+        if is_last_here && self.next_request_at.is_some_and(|due| now < due) {
             return;
         }
-        if shortage.pools.get_or_insert_with(MemoryPools::of_guests).spare_bytes() > 0 {
-            return shortage.asked.clear();
+        if self.pools.get_or_insert_with(MemoryPools::of_guests).spare_bytes() > 0 {
+            return self.asked.clear();
         }
         let mut sizes = BTreeMap::<ProcessId, u64>::new();
-        for body in bodies.iter().filter(|body| !shortage.asked.contains(&body.family)) {
+        for body in bodies.iter().filter(|body| !self.asked.contains(&body.family)) {
             *sizes.entry(body.family).or_default() += body.rss_bytes;
         }
         let Some((family, bytes)) = sizes.into_iter().max_by_key(|(_, bytes)| *bytes) else {
-            return shortage.asked.clear();
+            return self.asked.clear();
         };
-        shortage.asked.push(family);
-        shortage.next_request_at = Some(now + Duration::from_secs(1 + bytes / EXPECTED_BYTES_PER_S));
-        notify_wardens(self.programs.supervisor.family_warden_sockets(family), &ToWarden::CheckMemory);
+        self.asked.push(family);
+        self.next_request_at = Some(now + Duration::from_secs(1 + bytes / EXPECTED_BYTES_PER_S));
+        notify_wardens(supervisor.family_warden_sockets(family), &ToWarden::CheckMemory);
     }
 }
 

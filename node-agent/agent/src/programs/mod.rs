@@ -12,10 +12,13 @@ use machine::procfs::Process;
 use machine::runs::RUNS_DIR_NAME;
 use ports::users::is_human_uid;
 use protocol::control::{MoveReport, ProcessStatus, WardenRole, WardenStatus};
+use protocol::view::EventKind;
 use transport::{KeyHash, ProcessId};
 use wardens::cooldown::ActiveCooldown;
 
 use crate::clients::access::{self, Caller};
+use crate::log::EventSubject;
+use crate::node::LocalNode;
 use crate::peers::Peers;
 use crate::supervisor::WardenSupervisor;
 use away_usage::{AwayUsageLedger, GuestUsageMeter};
@@ -36,7 +39,9 @@ mod family_table;
 pub(super) mod inspection;
 pub(super) mod low_memory;
 pub(super) mod managed;
+pub(super) mod memory_credit;
 mod pins;
+mod requests;
 pub(super) mod runs;
 mod splitting;
 pub(super) mod warden_events;
@@ -130,7 +135,7 @@ impl ProcessRegistry {
     /// # Errors
     /// The errors of [`access::find_process`], `NotFound` if the PID is a guest process of another home, and
     /// `NotAllowed` for a forwarded request about a system service.
-    pub(super) fn find_process(
+    fn find_allowed_process(
         &self,
         pid: u32,
         caller: Caller,
@@ -228,5 +233,25 @@ impl ProcessRegistry {
         self.families.record_migration(&self.supervisor.home_socket(first.pid, first.start_ticks), status);
         self.managed.record_migration(pid, report.pause_us);
         self.away_usage.track_family(first, self.run_of(pid));
+    }
+
+    /// Finds a process of this node that the caller may migrate. If it has just been forked on a guest, it is added to its
+    /// family.
+    pub(crate) fn find_process(
+        &mut self,
+        pid: u32,
+        caller: Caller,
+        node: &LocalNode,
+        peers: &Peers,
+    ) -> Result<Process, Failure> {
+        let name = |namespace| peers.node_name_by_netns(&node.machine.boot_id, namespace);
+        let process = self.find_allowed_process(pid, caller, name)?;
+        self.families.add_deputy(&process);
+        Ok(process)
+    }
+
+    /// Returns the subject of an event about a process of this home.
+    pub(crate) fn event_subject(&self, pid: u32, kind: EventKind) -> EventSubject {
+        EventSubject::process(&self.supervisor.node_name, pid).with_kind(kind)
     }
 }

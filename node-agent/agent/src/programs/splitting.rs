@@ -3,26 +3,24 @@
 use protocol::control::ToWarden;
 use transport::ProcessId;
 
-use crate::Agent;
+use super::ProcessRegistry;
 use crate::supervisor::{self, WardenError};
 
-impl Agent {
+impl ProcessRegistry {
     /// Tells the home warden of each family that is away whether its processes may separate and migrate one by one.
-    pub(crate) fn send_may_migrate_apart_to_all(&mut self) {
-        let may_send = self.with_balancer(|balancer, context| balancer.can_rebalance_from_home(context));
-        let may_split = |first: &ProcessId| may_send && self.programs.may_members_migrate_apart(first);
-        let away = self.programs.families.away_or_moving();
+    pub(crate) fn send_may_migrate_apart_to_all(&mut self, may_send: bool) {
+        let may_split = |first: &ProcessId| may_send && self.may_members_migrate_apart(first);
+        let away = self.families.away_or_moving();
         let outdated = away.filter(|family| family.may_separate != Some(may_split(&family.status.process)));
         let families: Vec<ProcessId> = outdated.map(|family| family.status.process).collect();
-        families.into_iter().for_each(|first| self.send_may_migrate_apart(first));
+        families.into_iter().for_each(|first| self.send_may_migrate_apart(first, may_send));
     }
 
-    pub(crate) fn send_may_migrate_apart(&mut self, first: ProcessId) {
+    pub(crate) fn send_may_migrate_apart(&mut self, first: ProcessId, may_send: bool) {
         // Splitting goes through home, so home must be allowed to send the processes out again.
-        let may_send = self.with_balancer(|balancer, context| balancer.can_rebalance_from_home(context));
-        let may_split = may_send && self.programs.may_members_migrate_apart(&first);
-        let socket = self.programs.supervisor.home_socket(first.pid, first.start_ticks);
-        if !self.programs.families.set_may_migrate_apart(&socket, may_split) {
+        let may_split = may_send && self.may_members_migrate_apart(&first);
+        let socket = self.supervisor.home_socket(first.pid, first.start_ticks);
+        if !self.families.set_may_migrate_apart(&socket, may_split) {
             return;
         }
         tokio::spawn(async move {

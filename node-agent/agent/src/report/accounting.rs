@@ -1,13 +1,14 @@
 //! The resource usage of tasks and guest families, which nodes exchange in their reports.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use protocol::peer::UsageReport;
 use protocol::view::NodeState;
 use transport::NodeId;
 
-use crate::Agent;
+use crate::jobs::JobUsage;
 use crate::peers::Peers;
+use crate::programs::ProcessRegistry;
 
 /// Name of the capability with which a node advertises that it enforces `--mem-limit`, and kills the processes that a
 /// finished job has left running.
@@ -26,25 +27,18 @@ impl Peers {
     }
 }
 
-impl Agent {
+impl ProcessRegistry {
     /// Collects the CPU and memory usage of this node's tasks and of the families that it hosts, for its next status
     /// report.
-    pub(super) fn own_usage_report(&mut self) -> UsageReport {
-        let families = &self.programs.families;
-        let guest_usage = self.programs.guest_usage_meter.measure(
+    pub(crate) fn usage_report(&mut self, jobs: &JobUsage, peers: &Peers) -> UsageReport {
+        let families = &self.families;
+        let guest_usage = self.guest_usage_meter.measure(
             families,
-            self.programs.supervisor.read_guest_cpu_times(|socket| families.is_idle(socket)),
-            self.peers.usage_report_ttl(),
-            |home| self.peers.members.get(home).is_some() && self.peers.state_of(home) != NodeState::Ok,
+            self.supervisor.read_guest_cpu_times(|socket| families.is_idle(socket)),
+            peers.usage_report_ttl(),
+            |home| peers.members.get(home).is_some() && peers.state_of(home) != NodeState::Ok,
         );
-        let immobile = self.jobs.usage.unmovable_jobs.clone().into_iter().collect();
-        UsageReport { tasks: self.jobs.usage.tasks.clone(), immobile, guest_usage }
-    }
-
-    pub(crate) fn on_usage_report(&mut self, id: NodeId, mut accounting: UsageReport) {
-        let guest_usage = std::mem::take(&mut accounting.guest_usage);
-        self.programs.on_guest_usage(id, &self.peers.name_of(id), &guest_usage);
-        self.jobs.meter_guest_usage(&self.programs, id, &guest_usage);
-        self.peers.entry(id).usage_report = Some((accounting, Instant::now()));
+        let immobile = jobs.unmovable_jobs.clone().into_iter().collect();
+        UsageReport { tasks: jobs.tasks.clone(), immobile, guest_usage }
     }
 }

@@ -7,7 +7,9 @@ use machine::accounts::user_name;
 use machine::procfs;
 use machine::sys::clock;
 use protocol::peer::{BodySample, NodeLoadSample, Report};
-use protocol::view::{ClosedReason, Flow, FlowKind, GuestSilence, LoggedEvent, Process, ProcessState};
+use protocol::view::{
+    ClosedReason, Flow, FlowKind, GuestSilence, LoggedEvent, Process, ProcessRef, ProcessState,
+};
 
 use crate::clients::permissions::{Action, CallerRole};
 use crate::moves::ActiveMoves;
@@ -166,6 +168,23 @@ impl NodeStatusReporter {
             }
         }
         samples
+    }
+
+    /// Returns the user of a process that is managed here, or that is in the last report of its home.
+    pub(crate) fn user_of(
+        &self,
+        ProcessRef { home, pid }: &ProcessRef,
+        programs: &ProcessRegistry,
+        peers: &Peers,
+    ) -> Option<String> {
+        let rows = if *home != programs.supervisor.node_name {
+            &peers.report(peers.id_of(home).ok()?)?.processes
+        } else if let Some(managed) = programs.managed.get(*pid) {
+            return Some(user_name(managed.uid));
+        } else {
+            &self.report.processes
+        };
+        rows.iter().find(|row| row.pid == *pid).map(|row| row.user.clone())
     }
 }
 

@@ -8,8 +8,10 @@ use protocol::view::{Process, ProcessDetails};
 use transport::NodeId;
 use transport::endpoint::CLOSE_NORMAL;
 
+use super::NodeStatusReporter;
 use super::bounds::bounded_report_request;
-use crate::{Agent, peers};
+use crate::peers::{self, Peers};
+use crate::programs::ProcessRegistry;
 
 /// Name of the capability with which a node advertises that it understands [`Report::repeats_rows`].
 pub(crate) const CAPABILITY_REPEATED_ROWS: &str = "keeps the rows of reports";
@@ -47,28 +49,33 @@ impl SentRows {
     }
 }
 
-impl Agent {
+impl NodeStatusReporter {
     /// Returns the latest report, with the details of its processes that only peers need.
-    pub(crate) fn report_for_peers(&self) -> Report {
-        let mut report = self.reporter.report.clone();
+    pub(crate) fn report_for_peers(&self, programs: &ProcessRegistry) -> Report {
+        let mut report = self.report.clone();
         for process in &mut report.processes {
             process.lineage =
-                Some(self.lineage(process.pid)).filter(|lineage| *lineage != ProcessDetails::default());
+                Some(programs.lineage(process.pid)).filter(|lineage| *lineage != ProcessDetails::default());
         }
         report
     }
 
-    pub(crate) fn send_reports(&mut self) {
-        let (mut summary, mut usage) = (self.report_for_peers(), self.own_usage_report());
-        self.reporter.sent_rows.update(Rows {
+    pub(crate) fn send_reports(
+        &mut self,
+        mut usage: UsageReport,
+        programs: &ProcessRegistry,
+        peers: &mut Peers,
+    ) {
+        let mut summary = self.report_for_peers(programs);
+        self.sent_rows.update(Rows {
             processes: std::mem::take(&mut summary.processes),
             bodies: std::mem::take(&mut summary.bodies),
             guest_usage: std::mem::take(&mut usage.guest_usage),
         });
-        for (id, connection) in self.peers.next_report_recipients() {
-            let needs_rows = self.reporter.sent_rows.count_report(id, self.peers.connection_serial(id));
-            let report = if needs_rows || !self.peers.supports(id, CAPABILITY_REPEATED_ROWS) {
-                let Rows { processes, bodies, guest_usage } = &self.reporter.sent_rows.rows;
+        for (id, connection) in peers.next_report_recipients() {
+            let needs_rows = self.sent_rows.count_report(id, peers.connection_serial(id));
+            let report = if needs_rows || !peers.supports(id, CAPABILITY_REPEATED_ROWS) {
+                let Rows { processes, bodies, guest_usage } = &self.sent_rows.rows;
                 let guest_usage = guest_usage.iter().filter(|stay| stay.family.home == id).copied().collect();
                 let accounting = Some(UsageReport { guest_usage, ..usage.clone() });
                 Report { processes: processes.clone(), bodies: bodies.clone(), accounting, ..summary.clone() }

@@ -1,5 +1,6 @@
 //! Tests of an agent's replies, without a network and with a mock warden that runs as a task.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::SystemTime;
 

@@ -9,7 +9,7 @@ use protocol::view::{Flow, LoggedEvent, Node, NodeState, Process, ProcessState, 
 use transport::NodeId;
 
 mod overview;
-mod page;
+pub(crate) mod page;
 
 /// An agent's information about one node, from which views are built.
 #[derive(Clone, Debug)]

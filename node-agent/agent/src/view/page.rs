@@ -6,47 +6,37 @@ use cluster::State;
 use cluster::queue::Job;
 use machine::accounts::user_name;
 use machine::clock::unix_ms;
-use protocol::api::Response;
-use protocol::api::pages::{ViewPage, ViewQuery, count_homes_on_page};
+use protocol::api::pages::count_homes_on_page;
 use protocol::view::{NodeState, QueueSummary, RECENT_JOBS_MS, ServerCount, TaskCounts, View};
 use transport::NodeId;
 
 use super::NodeSnapshot;
-use crate::clients::access::Caller;
-use crate::{Agent, view};
+use crate::consensus::Consensus;
+use crate::jobs::Jobs;
+use crate::node::LocalNode;
+use crate::peers::Peers;
+use crate::report::NodeStatusReporter;
 
-impl Agent {
-    pub(crate) fn view_page_response(&mut self, caller: Caller, query: &ViewQuery) -> Response {
-        let updated = query.from_home.is_none().then(|| self.updated_own_report());
-        let nodes = self.node_snapshots(updated.as_ref().unwrap_or(&self.reporter.report));
-        let (homes, next_home) = select_homes(&nodes, query.from_home.as_deref());
-        let mut page = ViewPage { next_home, ..ViewPage::default() };
-        if query.from_home.is_none() {
-            page.view = self.view_without_processes(&nodes, caller);
-            page.load_sample_counts = self.load_sample_counts();
-            page.omit_known_load_samples(query);
-        } else {
-            page.view.node.clone_from(&self.node.me.name);
-        }
-        page.view.processes = view::merged_processes(&nodes, |home| homes.contains(&home));
-        self.add_own_details(&mut page.view, caller);
-        if query.from_home.is_none() {
-            self.add_queue(&mut page.view);
-        }
-        view::shrink_to_fit_message(Response::ViewPage(Box::new(page)))
-    }
-
-    fn load_sample_counts(&self) -> BTreeMap<String, u64> {
-        let own = (self.node.me.name.clone(), self.reporter.load_history.count);
-        let members = self.peers.members.iter();
+impl NodeStatusReporter {
+    pub(crate) fn load_sample_counts(&self, node: &LocalNode, peers: &Peers) -> BTreeMap<String, u64> {
+        let own = (node.me.name.clone(), self.load_history.count);
+        let members = peers.members.iter();
         let others = members
-            .filter_map(|member| Some((member.name.clone(), self.peers.get(member.id)?.load_history.count)));
+            .filter_map(|member| Some((member.name.clone(), peers.get(member.id)?.load_history.count)));
         others.chain([own]).collect()
     }
+}
 
+impl Consensus {
     /// Adds the numbers of tasks, and the cores that they have requested on each node.
-    fn add_queue(&mut self, view: &mut View) {
-        let state = self.jobs.state_for_counting();
+    pub(crate) fn add_queue_to_view(
+        &mut self,
+        view: &mut View,
+        local: &LocalNode,
+        peers: &Peers,
+        jobs: &Jobs,
+    ) {
+        let state = jobs.state_for_counting();
         let mut requested: HashMap<NodeId, u32> = HashMap::new();
         for (_, job, task) in state.queue.running_tasks() {
             let Some(home) = task.state.node() else { continue };
@@ -54,21 +44,24 @@ impl Agent {
             *cpus = cpus.saturating_add(job.spec.cpus);
         }
         for node in &mut view.nodes {
-            let id = self.peers.id_of(&node.name).ok();
+            let id = peers.id_of(&node.name).ok();
             node.requested_cpus = id.map(|id| requested.get(&id).copied().unwrap_or(0));
         }
-        let is_in_doubt = self.consensus.participant.stop_reason().is_some()
+        let is_in_doubt = self.participant.stop_reason().is_some()
             || view.nodes.iter().any(|node| node.server == Some(true) && node.state != NodeState::Ok);
-        let is_available = self.jobs.is_cluster_state_current()
+        let is_available = jobs.is_cluster_state_current()
             && may_have_quorum(view.servers())
-            && (!is_in_doubt || self.consensus.probe_quorum(&self.node.me));
+            && (!is_in_doubt || self.probe_quorum(&local.me));
         view.queue = Some(QueueSummary { is_available, ..count_tasks(&state, unix_ms()) });
     }
 }
 
 /// Returns the homes of the page that starts at `from_home`, and the first home of the next page. The view's own node
 /// comes first, and the others follow by name, so that a node that joins between two pages shifts none.
-fn select_homes(nodes: &[NodeSnapshot<'_>], from_home: Option<&str>) -> (HashSet<NodeId>, Option<String>) {
+pub(crate) fn select_homes(
+    nodes: &[NodeSnapshot<'_>],
+    from_home: Option<&str>,
+) -> (HashSet<NodeId>, Option<String>) {
     let mut homes: Vec<&NodeSnapshot<'_>> =
         nodes.iter().skip(1).filter(|node| from_home.is_none_or(|first| node.name >= first)).collect();
     homes.sort_unstable_by(|one, other| one.name.cmp(other.name));

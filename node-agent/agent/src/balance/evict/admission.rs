@@ -1,27 +1,33 @@
 //! Balancer methods that open or close this node to incoming processes and announce the change.
 
+use cluster::State;
 use machine::exit::{ExitCode, Failure};
 use policy::balance::AdmissionState;
 use protocol::view::ClosedReason;
 
 use crate::balance::{Balancer, Context};
+use crate::jobs::Jobs;
 
 impl Balancer {
     /// Returns whether this node accepts incoming processes, and if not, why.
     pub(crate) fn admission_state(&self, context: &Context<'_>) -> AdmissionState {
-        let is_draining = context.cluster_state.drains.get(context.me.id).is_some();
-        self.admission_gate.admission_state(is_draining, context.jobs.is_cluster_state_current())
+        self.admission_state_in(context.cluster_state, context.jobs)
+    }
+
+    fn admission_state_in(&self, state: &State, jobs: &Jobs) -> AdmissionState {
+        self.admission_gate
+            .admission_state(state.drains.get(self.home).is_some(), jobs.is_cluster_state_current())
     }
 
     /// Returns why this node accepts no guest processes, not even manually moved ones, if it is closed.
-    pub(crate) fn closed_reason(&self, context: &Context<'_>) -> Option<ClosedReason> {
-        self.admission_gate.closed_reason(self.admission_state(context))
+    pub(crate) fn closed_reason(&self, state: &State, jobs: &Jobs) -> Option<ClosedReason> {
+        self.admission_gate.closed_reason(self.admission_state_in(state, jobs))
     }
 
     /// Returns whether this node can load-balance a process that comes home: balancing is enabled, and the node is not
     /// being drained.
-    pub(crate) fn can_rebalance_from_home(&self, context: &Context<'_>) -> bool {
-        self.is_enabled() && !self.admission_state(context).draining
+    pub(crate) fn can_rebalance_from_home(&self, state: &State, jobs: &Jobs) -> bool {
+        self.is_enabled() && !self.admission_state_in(state, jobs).draining
     }
 
     /// Persists whether this node is being drained, according to the replicated state.

@@ -7,7 +7,9 @@ use protocol::control::Sharing;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::{Agent, Event};
+use super::ProcessRegistry;
+use crate::Event;
+use crate::peers::Peers;
 
 /// A measurement of the copy-on-write memory of processes that may leave home. It earns no credit if it is dropped.
 pub(crate) struct DepartureMeasurement {
@@ -24,13 +26,12 @@ impl DepartureMeasurement {
     }
 }
 
-impl Agent {
+impl ProcessRegistry {
     /// Starts to measure the copy-on-write memory that a job's process, and those that migrate with it, share with others
     /// before they leave home.
     pub(crate) fn measure_departure(&self, pid: u32, sharing: Sharing) -> Option<DepartureMeasurement> {
-        self.programs.attempt_of(pid)?;
-        let group =
-            self.programs.inspector.memory_sharing_groups().into_iter().find(|group| group.contains(&pid));
+        self.attempt_of(pid)?;
+        let group = self.inspector.memory_sharing_groups().into_iter().find(|group| group.contains(&pid));
         let group = group.filter(|_| sharing == Sharing::Together);
         let leaving = group.unwrap_or_else(|| vec![pid]);
         let measure = |pid| {
@@ -46,19 +47,19 @@ impl Agent {
     pub(crate) fn on_departure_measured(&mut self, started_ticks: u64, copies: &[(u32, u64)]) {
         for &(pid, _) in copies {
             self.pass_credit_to_child(pid);
-            self.programs.managed.record_departure(pid, started_ticks);
+            self.managed.record_departure(pid, started_ticks);
         }
-        copies.iter().for_each(|&(pid, bytes)| self.programs.managed.record_copied_bytes(pid, bytes));
+        copies.iter().for_each(|&(pid, bytes)| self.managed.record_copied_bytes(pid, bytes));
     }
 
     /// Gives the credit from a process's earlier migrations to a child that it has forked since, before it leaves home again.
     /// That child keeps the old copies, and the process gets new ones.
     fn pass_credit_to_child(&mut self, pid: u32) {
-        let Some(bytes @ 1..) = self.programs.managed.get(pid).map(|parent| parent.copied_bytes) else {
+        let Some(bytes @ 1..) = self.managed.get(pid).map(|parent| parent.copied_bytes) else {
             return;
         };
-        self.programs.manage_new_descendants();
-        let managed = &mut self.programs.managed;
+        self.manage_new_descendants();
+        let managed = &mut self.managed;
         let start_ticks = |child: &u32| managed.get(*child).map(|child| child.start_ticks);
         if let Some(youngest) =
             managed.forked_children_with_copies(&[pid]).into_iter().max_by_key(start_ticks)
@@ -69,39 +70,43 @@ impl Agent {
 
     /// Estimates the memory that a job's processes shared with the children that they forked on guest `from`, which the
     /// family has just left. The copies that the migration made then do not count against the job's memory limit.
-    pub(crate) fn discount_forked_memory(&mut self, members: &[u32], from: &str) {
-        if !members.iter().any(|pid| self.programs.attempt_of(*pid).is_some()) {
+    pub(crate) fn discount_forked_memory(
+        &mut self,
+        members: &[u32],
+        from: &str,
+        peers: &Peers,
+        events: &mpsc::Sender<Event>,
+    ) {
+        if !members.iter().any(|pid| self.attempt_of(*pid).is_some()) {
             return;
         }
         // Rescan, because the newest children may have been forked after the warden's last status report.
-        self.programs.manage_new_descendants();
-        let parent = |pid| Some(self.programs.managed.last_reading(pid)?.process.parent);
+        self.manage_new_descendants();
+        let parent = |pid| Some(self.managed.last_reading(pid)?.process.parent);
         let is_member = |pid: &u32| members.contains(pid);
-        let forked = self.programs.managed.forked_children_with_copies(members);
-        if members.iter().all(|pid| self.programs.families.by_home_pid(*pid).is_none()) {
-            return self.measure_returned_children(forked);
+        let forked = self.managed.forked_children_with_copies(members);
+        if members.iter().all(|pid| self.families.by_home_pid(*pid).is_none()) {
+            return measure_returned_children(forked, events.clone());
         }
-        let bodies = self.peers.bodies_at(from).iter().filter(|body| body.family.home == self.node.me.id);
+        let bodies = peers.bodies_at(from).iter().filter(|body| body.family.home == self.supervisor.node_id);
         let size = |pid| Some(bodies.clone().find(|body| body.pid == pid)?.rss_bytes);
         let credit = |pid| Some((pid, size(parent(pid)?)?.min(size(pid).unwrap_or(u64::MAX))));
         for (pid, bytes) in forked.into_iter().filter(is_member).filter_map(credit).collect::<Vec<_>>() {
-            self.programs.managed.record_copied_bytes(pid, bytes);
+            self.managed.record_copied_bytes(pid, bytes);
         }
     }
+}
 
-    /// Credits children that have come home with the private memory that they may have shared with their parents.
-    fn measure_returned_children(&self, children: Vec<u32>) {
-        let measure = |pid| {
-            let child = procfs::process(pid)?;
-            let private_bytes =
-                child.non_file_bytes().saturating_sub(ProcessMemory::measure(pid)?.shared_bytes);
-            Some((pid, private_bytes.min(procfs::process(child.parent)?.anon_bytes)))
-        };
-        let events = self.events.clone();
-        spawn_blocking(move || {
-            let copies = children.into_iter().filter_map(measure).collect();
-            // Sending fails only if the agent is shutting down.
-            let _ = events.blocking_send(Event::SharedMemoryMeasured(copies));
-        });
-    }
+/// Credits children that have come home with the private memory that they may have shared with their parents.
+fn measure_returned_children(children: Vec<u32>, events: mpsc::Sender<Event>) {
+    let measure = |pid| {
+        let child = procfs::process(pid)?;
+        let private_bytes = child.non_file_bytes().saturating_sub(ProcessMemory::measure(pid)?.shared_bytes);
+        Some((pid, private_bytes.min(procfs::process(child.parent)?.anon_bytes)))
+    };
+    spawn_blocking(move || {
+        let copies = children.into_iter().filter_map(measure).collect();
+        // Sending fails only if the agent is shutting down.
+        let _ = events.blocking_send(Event::SharedMemoryMeasured(copies));
+    });
 }

@@ -1,0 +1,63 @@
+//! Makes the program of each task a run, and accounts for what its processes use.
+
+use std::time::Instant;
+
+use cluster::queue::TaskId;
+use jobs::record::StartedProcess;
+use machine::procfs;
+use protocol::view::{EventKind, EventLevel};
+
+use super::Jobs;
+use crate::log::{EventSubject, LogEntry};
+use crate::peers::Peers;
+use crate::programs::ProcessRegistry;
+use crate::programs::runs::Attempt;
+
+impl Jobs {
+    /// Starts the run of an attempt whose program has started, or has ended and left processes behind.
+    pub(crate) fn start_run(
+        &self,
+        (task, number): (TaskId, u32),
+        started: &StartedProcess,
+        is_over: bool,
+        agent_started_at: Instant,
+        programs: &mut ProcessRegistry,
+    ) -> Option<LogEntry> {
+        let job = self.cluster_state().queue.job(task.job).cloned()?;
+        let (is_new, label) = (programs.attempt_of(started.pid).is_none(), job.task_label(task.index));
+        // An array has one such event, so that its tasks do not fill the log.
+        let is_first = job.spec.array.as_ref().is_none_or(|array| array.first() == task.index);
+        // A restarted agent finds the running tasks again, whose start is in the log already.
+        let is_from_earlier_agent =
+            || procfs::process_age(started.start_ticks).is_some_and(|age| age > agent_started_at.elapsed());
+        let entry = (is_new && !is_over && is_first && !is_from_earlier_agent()).then(|| {
+            let (home, pid) = (&self.me.name, started.pid);
+            let subject = EventSubject::process(home, pid).with_kind(EventKind::JobStarted { job: job.id });
+            (
+                EventLevel::Info,
+                subject.with_user(Some(job.owner.uid)),
+                format!("job {label} runs as {home}/{pid}"),
+            )
+        });
+        let (subreaper, earlier_reaped_ticks) = (started.subreaper, started.earlier_reaped_ticks);
+        let attempt = Attempt { task, number, label, subreaper, earlier_reaped_ticks, is_over };
+        programs.start_job_run(started, job.owner.uid, attempt);
+        entry
+    }
+
+    /// Sums the resource usage of this home's tasks, and kills those that exceed their memory limit.
+    pub(crate) fn update_usage(
+        &mut self,
+        balancing_enabled: bool,
+        programs: &ProcessRegistry,
+        peers: &Peers,
+    ) -> Vec<LogEntry> {
+        let state = self.cluster_state();
+        self.usage.update(programs, peers, &state, balancing_enabled);
+        self.update_meters(programs, &state);
+        let killed = self.enforce_memory_limits(programs, &state).into_iter();
+        killed
+            .map(|(pid, text)| (EventLevel::Warning, EventSubject::process(&self.me.name, pid), text))
+            .collect()
+    }
+}

@@ -1,0 +1,104 @@
+//! Handles the requests to start a run, to pin one, and to host a family.
+
+use machine::exit::{ExitCode, Failure};
+use machine::procfs::{self, Process};
+use machine::runs::LossPolicy;
+use migration::arrive::cgroups;
+use protocol::api::{RefusalReason, Response};
+use protocol::control::Offer;
+use protocol::peer::BodySample;
+
+use super::ProcessRegistry;
+use crate::clients::access::Caller;
+use crate::mover::Refusal;
+use crate::mover::place::{HostingCapacity, check_admission};
+use crate::node::LocalNode;
+use crate::peers::Peers;
+
+impl ProcessRegistry {
+    /// Starts a run for the caller's own process. `on_found` is called if it may be migrated.
+    pub(crate) fn register_run(
+        &mut self,
+        caller: Caller,
+        is_alone: bool,
+        on_loss: LossPolicy,
+        on_found: impl FnOnce(),
+        node: &LocalNode,
+        peers: &Peers,
+    ) -> Result<Response, Failure> {
+        let summary = format!("cannot register at {}", self.supervisor.node_name);
+        let Some(pid) = caller.pid else {
+            let reason = "your process is in a PID namespace that this agent cannot see, or is not the one that \
+             opened the connection";
+            let hint = "start an agent in your PID namespace";
+            return Err(Failure::new(ExitCode::NotStarted, summary, reason).with_advice(hint));
+        };
+        let process = self.find_process(pid, caller, node, peers)?;
+        on_found();
+        let started = self.start_run(&process, is_alone, on_loss);
+        let (mark, limit) = started.map_err(|error| Failure::new(ExitCode::NotStarted, summary, error))?;
+        Ok(Response::Registered {
+            mark: Some(mark),
+            unmanaged: limit.map(|limit| limit.to_string()),
+            fails_fast: on_loss.fails_fast && limit.is_none(),
+        })
+    }
+
+    /// Excludes the run that contains a process from load balancing, or includes it again.
+    pub(crate) fn handle_pin_request(
+        &mut self,
+        process: &Process,
+        pinned: bool,
+        may_send: bool,
+    ) -> Result<Response, Failure> {
+        let pid = process.pid;
+        let first = self.first_process_of(process);
+        if self.managed.get(first.pid).is_none() {
+            // Only managed processes migrate automatically, so start managing this one.
+            self.managed.manage(process);
+        }
+        if self.managed_members(&first).is_empty()
+            && let Some(limit) = self.managed.reached_limit(process.uids[0])
+        {
+            let summary = format!(
+                "cannot {} {pid} at {}",
+                if pinned { "pin" } else { "unpin" },
+                self.supervisor.node_name
+            );
+            let hint = "it is not managed, so it does not migrate automatically; try again when other processes have exited";
+            return Err(Failure::new(ExitCode::Refused, summary, limit).with_advice(hint));
+        }
+        self.pin_run(&first, pinned);
+        self.send_may_migrate_apart_to_all(may_send);
+        let has_others_in_run = self.has_others_in_run(&first, pid);
+        Ok(Response::Pinned { at: self.current_node(pid), has_others_in_run })
+    }
+
+    /// Returns why this node lacks the means to host a family besides its current `bodies`.
+    pub(crate) fn hosting_refusals(&self, offer: &Offer, bodies: &[BodySample]) -> Vec<Refusal> {
+        if let Some(RefusalReason { text, .. }) = self.supervisor.self_test.get().incoming {
+            return vec![Refusal::Warden { reason: text.into() }];
+        }
+        if let Err(error) = self.supervisor.udp_port_quota.claim(offer.needs.uid) {
+            return vec![Refusal::Warden { reason: error.to_string().into() }];
+        }
+        let available_bytes = match procfs::available_memory_bytes() {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                let reason = format!("the agent cannot read /proc/meminfo: {error}");
+                return vec![Refusal::Warden { reason: reason.into() }];
+            }
+        };
+        let node_capacity = HostingCapacity {
+            cpu_features: migration::cpu::CpuFeatures::detect(),
+            memory_free_bytes: available_bytes.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)),
+            hosted_families: self.families.hosted().count(),
+            allow_root: self.supervisor.allow_root,
+        };
+        let is_here =
+            |body: &&BodySample| self.families.hosted().any(|family| family.status.process == body.family);
+        let guests_bytes = bodies.iter().filter(is_here).map(|body| body.rss_bytes).sum();
+        let capacity = self.supervisor.withheld_resources.capacity_for_guests(node_capacity, guests_bytes);
+        check_admission(&offer.needs, &capacity)
+    }
+}
