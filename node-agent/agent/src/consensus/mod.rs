@@ -101,11 +101,10 @@ impl Consensus {
         name: &str,
         server: bool,
         reply: ReplySender,
-        node: &LocalNode,
         peers: &Peers,
     ) -> Result<(), Failure> {
         caller.require_root("cannot promote or demote a node")?;
-        let (me, participant) = (node.me.id, self.participant.clone());
+        let (me, participant) = (peers.me, self.participant.clone());
         let is_reachable = |id| id == me || peers.connection(id).is_ok();
         match RoleChange::check(&self.state(), name, server, is_reachable)? {
             Some(change) => reply_later(reply, change.commit(participant, me)),

@@ -17,6 +17,7 @@ use crate::consensus::{self, LeaveCheck};
 use crate::credentials::admission::TokenTerms;
 use crate::event::{ReplySender, reply_later, send_response};
 use crate::forward::{ForwardError, PendingResponses};
+use crate::metrics::usage_report::build_report;
 use crate::moves::why;
 
 impl Agent {
@@ -57,14 +58,14 @@ impl Agent {
                 return self.handle_request_at_node(caller, &node, *request, reply);
             }
             Request::Signal { pid, signal } => {
-                self.programs.signal_process(caller, pid, signal, &self.node, &self.peers)?
+                self.programs.signal_process(caller, pid, signal, &self.peers)?
             }
             Request::PrivateDetails => {
                 self.programs.reply_with_private_details(caller, reply, &self.peers);
                 return Ok(());
             }
             Request::Why { pid, node } => {
-                let process = self.programs.find_process(pid, caller, &self.node, &self.peers)?;
+                let process = self.programs.find_process(pid, caller, &self.peers)?;
                 let target = node.map(|name| self.peers.id_of(&name)).transpose()?;
                 let first = self.programs.first_process_of(&process);
                 let (gains, shared_memory) = self.with_balancer(|balancer, context| {
@@ -90,26 +91,20 @@ impl Agent {
                 let fails_fast = fail_fast.unwrap_or(self.programs.supervisor.runs_fail_fast);
                 let on_loss = LossPolicy { fails_fast, stderr };
                 let on_found = || self.balancer.expect_new_workers(self.started_at.elapsed());
-                self.programs.register_run(caller, alone, on_loss, on_found, &self.node, &self.peers)?
+                self.programs.register_run(caller, alone, on_loss, on_found, &self.peers)?
             }
             Request::Confine(profile) => {
-                let process = self.programs.find_process(
-                    caller.pid.unwrap_or_default(),
-                    caller,
-                    &self.node,
-                    &self.peers,
-                )?;
+                let process =
+                    self.programs.find_process(caller.pid.unwrap_or_default(), caller, &self.peers)?;
                 self.programs.confine(&process, profile)?;
                 Response::Ack
             }
             Request::UsageReport(query) => {
                 let state = self.jobs.settled_cluster_state();
-                let report =
-                    async move { crate::metrics::usage_report::build_report(state.await, query).await };
-                return reply_later(reply, report);
+                return reply_later(reply, async move { build_report(state.await, query).await });
             }
             Request::Metrics => {
-                let input = self.reporter.metrics_input(&self.jobs, &self.node, &self.peers);
+                let input = self.reporter.metrics_input(&self.jobs, &self.peers);
                 return reply_later(reply, async move { input.render().await.map(Response::Metrics) });
             }
             Request::Events { after } => {
@@ -145,7 +140,7 @@ impl Agent {
                 return reply_later(reply, async move { consensus::revoke(&participant, &name, id).await });
             }
             Request::SetRole { name, server } => {
-                return self.consensus.set_role(caller, &name, server, reply, &self.node, &self.peers);
+                return self.consensus.set_role(caller, &name, server, reply, &self.peers);
             }
             Request::Leave => {
                 caller.require_root("cannot leave")?;
@@ -178,8 +173,8 @@ impl Agent {
                 nodes: self.with_balancer(|balancer, context| balancer.best_nodes(context, memory_bytes)),
             },
             Request::Pin { pid, pinned } => {
-                let process = self.programs.find_process(pid, caller, &self.node, &self.peers)?;
-                let may_send = self.balancer.can_rebalance_from_home(&self.consensus.state(), &self.jobs);
+                let process = self.programs.find_process(pid, caller, &self.peers)?;
+                let may_send = self.balancer.can_rebalance_from_home(&self.jobs);
                 self.programs.handle_pin_request(&process, pinned, may_send)?
             }
             Request::CaStatus => self.credentials.ca_report(&self.consensus.state()),
@@ -189,28 +184,17 @@ impl Agent {
                 return reply_later(reply, async move { admitter.start_ca_rotation().await });
             }
             Request::Connections => {
-                return reply_later(
-                    reply,
-                    self.peers
-                        .process_connections(self.sample_flows(), &self.reporter.report.processes)
-                        .map(Response::Connections)
-                        .map(Ok),
-                );
+                let found =
+                    self.peers.process_connections(self.sample_flows(), &self.reporter.report.processes);
+                return reply_later(reply, found.map(Response::Connections).map(Ok));
             }
             Request::Rates => {
-                return reply_later(
-                    reply,
-                    self.peers
-                        .cluster_rates(self.sample_flows(), &self.reporter.report.processes)
-                        .map(Response::Rates)
-                        .map(Ok),
-                );
+                let found = self.peers.cluster_rates(self.sample_flows(), &self.reporter.report.processes);
+                return reply_later(reply, found.map(Response::Rates).map(Ok));
             }
             Request::OffloadedEnds => {
-                return reply_later(
-                    reply,
-                    self.peers.all_offloaded_ends(self.sample_flows()).map(Response::OffloadedEnds).map(Ok),
-                );
+                let found = self.peers.all_offloaded_ends(self.sample_flows());
+                return reply_later(reply, found.map(Response::OffloadedEnds).map(Ok));
             }
             Request::Connectivity => {
                 let (advertised, others) = (self.node.me.addr, self.node.addresses.alternative_addrs());
@@ -219,10 +203,8 @@ impl Agent {
             }
             Request::Settings => Response::Settings(self.node.settings.clone()),
             Request::UserMismatches => {
-                return reply_later(
-                    reply,
-                    self.peers.find_user_mismatches(caller.uid).map(Response::UserMismatches).map(Ok),
-                );
+                let found = self.peers.find_user_mismatches(caller.uid);
+                return reply_later(reply, found.map(Response::UserMismatches).map(Ok));
             }
             Request::NodeWork { node } => {
                 consensus::node_work(self.consensus.participant.handle(), &self.peers, &node)?

@@ -173,7 +173,7 @@ impl Agent {
             Event::TaskChanged { task } => self.jobs.on_task_changed(task),
             Event::MetricsRequested { reply } => {
                 // Sending fails only if the client's time is over.
-                let _ = reply.send(self.reporter.metrics_input(&self.jobs, &self.node, &self.peers));
+                let _ = reply.send(self.reporter.metrics_input(&self.jobs, &self.peers));
             }
             Event::Shutdown | Event::MachineShutdown | Event::ClonedDiskConfirmed(_) => {}
         }
@@ -206,12 +206,12 @@ impl Agent {
             confined::remove_stale(&self.programs.supervisor.sockets_dir);
         }
         self.poll_wardens();
-        let may_send = self.balancer.can_rebalance_from_home(&self.consensus.state(), &self.jobs);
+        let may_send = self.balancer.can_rebalance_from_home(&self.jobs);
         self.programs.send_may_migrate_apart_to_all(may_send);
         if let Some(ports) = &mut self.ports {
             ports.update(&self.node, &self.peers, &mut self.log);
         }
-        let closed = self.balancer.closed_reason(&self.consensus.state(), &self.jobs);
+        let closed = self.balancer.closed_reason(&self.jobs);
         let (disk_fails, events) = (self.is_disk_failing(), self.log.own_events());
         let mut report =
             self.reporter.build_report(&mut self.programs, &self.moves, closed, disk_fails, events);

@@ -47,7 +47,7 @@ impl Agent {
         request: &MoveRequest,
         sharing: Sharing,
     ) -> Result<Option<(Process, MoveCommand)>, Failure> {
-        let process = self.programs.find_process(request.pid, caller, &self.node, &self.peers)?;
+        let process = self.programs.find_process(request.pid, caller, &self.peers)?;
         let cluster_state = self.consensus.state();
         let may_run_on = |node: &str| self.programs.job_allows_node(&cluster_state, process.pid, node);
         let order =
@@ -98,7 +98,7 @@ impl Agent {
         if matches!(event, mover::Event::HomeWardenConnected)
             && let Some(first) = self.moves.on_warden_connected(move_id, &self.programs, &self.events)
         {
-            let may_send = self.balancer.can_rebalance_from_home(&self.consensus.state(), &self.jobs);
+            let may_send = self.balancer.can_rebalance_from_home(&self.jobs);
             self.programs.send_may_migrate_apart(first, may_send);
         }
         let actions =

@@ -58,27 +58,18 @@ impl Agent {
                 PeerResponse::Ack
             }
             PeerRequest::OpenEnds => {
-                return reply_later(
-                    reply,
-                    self.sample_flows().map(|sample| sample.ends.clone()).map(PeerResponse::OpenEnds),
-                );
+                let response = self.sample_flows().map(|own| PeerResponse::OpenEnds(own.ends.clone()));
+                return reply_later(reply, response);
             }
             PeerRequest::Rates => {
-                return reply_later(
-                    reply,
-                    self.sample_flows()
-                        .map(|sample| sample.rates.clone())
-                        .map(Box::new)
-                        .map(PeerResponse::Rates),
-                );
+                let response =
+                    self.sample_flows().map(|own| PeerResponse::Rates(Box::new(own.rates.clone())));
+                return reply_later(reply, response);
             }
             PeerRequest::OffloadedEnds => {
-                return reply_later(
-                    reply,
-                    self.sample_flows()
-                        .map(|sample| sample.offloaded_inodes.clone())
-                        .map(PeerResponse::OffloadedEnds),
-                );
+                let response =
+                    self.sample_flows().map(|own| PeerResponse::OffloadedEnds(own.offloaded_inodes.clone()));
+                return reply_later(reply, response);
             }
             PeerRequest::UserNames { uids } => return reply_later(reply, answer_user_names(uids)),
             PeerRequest::WardenGone { process, key } => {
@@ -150,7 +141,7 @@ impl Agent {
             let reason = "it runs another version of homing than the program's wardens";
             return vec![Refusal::Version { reason: reason.into() }];
         }
-        if self.balancer.closed_reason(&self.consensus.state(), &self.jobs).is_some() {
+        if self.balancer.closed_reason(&self.jobs).is_some() {
             return vec![Refusal::Closed];
         }
         self.programs.hosting_refusals(offer, &self.reporter.report.bodies)

@@ -17,7 +17,7 @@ use crate::view::{self, NodeSnapshot};
 impl Agent {
     pub(super) fn view_response(&mut self, caller: Caller, all: bool) -> Response {
         let report = self.updated_own_report();
-        let nodes = self.reporter.node_snapshots(&report, &self.node, &self.peers);
+        let nodes = self.reporter.node_snapshots(&report, &self.peers);
         let mut view = self.view_without_processes(&nodes, caller);
         view.processes = view::merged_processes(&nodes, |_| true);
         self.programs.add_own_details(&mut view, caller);
@@ -29,16 +29,13 @@ impl Agent {
 
     pub(crate) fn view_page_response(&mut self, caller: Caller, query: &ViewQuery) -> Response {
         let updated = query.from_home.is_none().then(|| self.updated_own_report());
-        let nodes = self.reporter.node_snapshots(
-            updated.as_ref().unwrap_or(&self.reporter.report),
-            &self.node,
-            &self.peers,
-        );
+        let nodes =
+            self.reporter.node_snapshots(updated.as_ref().unwrap_or(&self.reporter.report), &self.peers);
         let (homes, next_home) = select_homes(&nodes, query.from_home.as_deref());
         let mut page = ViewPage { next_home, ..ViewPage::default() };
         if query.from_home.is_none() {
             page.view = self.view_without_processes(&nodes, caller);
-            page.load_sample_counts = self.reporter.load_sample_counts(&self.node, &self.peers);
+            page.load_sample_counts = self.reporter.load_sample_counts(&self.peers);
             page.omit_known_load_samples(query);
         } else {
             page.view.node.clone_from(&self.node.me.name);
@@ -52,7 +49,7 @@ impl Agent {
     }
 
     fn updated_own_report(&mut self) -> Report {
-        let closed = self.balancer.closed_reason(&self.consensus.state(), &self.jobs);
+        let closed = self.balancer.closed_reason(&self.jobs);
         self.reporter.updated_report(&mut self.programs, &self.moves, closed)
     }
 

@@ -8,7 +8,6 @@ use rustix::process::Signal;
 
 use crate::clients::access::Caller;
 use crate::clients::permissions::Action;
-use crate::node::LocalNode;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
 use crate::view::truncate_command;
@@ -20,7 +19,6 @@ impl ProcessRegistry {
         caller: Caller,
         pid: u32,
         signal: i32,
-        node: &LocalNode,
         peers: &Peers,
     ) -> Result<Response, Failure> {
         let summary = format!("cannot send a signal to process {pid} of {}", self.supervisor.node_name);
@@ -29,7 +27,7 @@ impl ProcessRegistry {
             let reason = "the agent sends signals only for users at other nodes";
             return Err(Failure::new(ExitCode::NotAllowed, summary, reason).with_advice("use kill(1)"));
         }
-        let process = self.find_process(pid, caller, node, peers)?;
+        let process = self.find_process(pid, caller, peers)?;
         if let Some(&owner) = process.uids.iter().find(|&&owner| !caller.is_allowed(Action::Signal, owner)) {
             let reason = format!("it belongs to {}", user_name(owner));
             let failure = Failure::new(ExitCode::NotAllowed, summary, reason);

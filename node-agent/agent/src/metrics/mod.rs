@@ -13,7 +13,6 @@ use protocol::peer::NodeLoadSample;
 use protocol::view::NodeState;
 
 use crate::jobs::Jobs;
-use crate::node::LocalNode;
 use crate::peers::Peers;
 use crate::report::NodeStatusReporter;
 use usage_report::usage_rows;
@@ -32,8 +31,8 @@ pub(super) struct MetricsInput {
 }
 
 impl NodeStatusReporter {
-    pub(crate) fn metrics_input(&self, jobs: &Jobs, node: &LocalNode, peers: &Peers) -> MetricsInput {
-        let own = (node.me.name.clone(), Some(self.report.sample));
+    pub(crate) fn metrics_input(&self, jobs: &Jobs, peers: &Peers) -> MetricsInput {
+        let own = (peers.own_name.clone(), Some(self.report.sample));
         let others = peers.members.iter().map(|member| {
             let report = peers.report(member.id).filter(|_| peers.state_of(member.id) == NodeState::Ok);
             (member.name.clone(), report.map(|report| report.sample))

@@ -56,7 +56,7 @@ pub(super) struct Peers {
     members_file: PathBuf,
     /// The last peer that was sent this node's report; the round robin continues after it.
     last_report_recipient: Option<NodeId>,
-    me: NodeId,
+    pub(super) me: NodeId,
     pub(super) own_name: String,
     /// SWIM failure detector, which tracks the members that are alive.
     swim: Swim,
@@ -327,8 +327,9 @@ impl Peers {
         u32::try_from(self.connections().count().div_ceil(REPORTS_PER_SECOND_MAX)).unwrap_or(u32::MAX).max(1)
     }
 
-    /// Returns the name of the node that runs in this network namespace of the machine with this boot ID.
-    pub(super) fn node_name_by_netns(&self, boot_id: &str, network_namespace: u64) -> Option<String> {
+    /// Returns the name of the node that runs in this network namespace of this machine.
+    pub(super) fn node_name_by_netns(&self, network_namespace: u64) -> Option<String> {
+        let boot_id = machine::procfs::boot_id();
         let matches_namespace =
             |machine: &NodeBoot| machine.boot_id == boot_id && machine.network_namespace == network_namespace;
         let (id, _) =

@@ -18,7 +18,6 @@ use wardens::cooldown::ActiveCooldown;
 
 use crate::clients::access::{self, Caller};
 use crate::log::EventSubject;
-use crate::node::LocalNode;
 use crate::peers::Peers;
 use crate::supervisor::WardenSupervisor;
 use away_usage::{AwayUsageLedger, GuestUsageMeter};
@@ -129,17 +128,17 @@ impl ProcessRegistry {
         obstacle.filter(|_| self.families.by_home_pid(pid).is_none())
     }
 
-    /// Finds a process of this node that the caller may migrate. `name_of_node` returns the name of the node that runs
-    /// in a given network namespace of this machine.
+    /// Finds a process of this node that the caller may migrate. If it has just been forked on a guest, it is added to its
+    /// family.
     ///
     /// # Errors
     /// The errors of [`access::find_process`], `NotFound` if the PID is a guest process of another home, and
     /// `NotAllowed` for a forwarded request about a system service.
-    fn find_allowed_process(
-        &self,
+    pub(super) fn find_process(
+        &mut self,
         pid: u32,
         caller: Caller,
-        name_of_node: impl FnOnce(u64) -> Option<String>,
+        peers: &Peers,
     ) -> Result<Process, Failure> {
         let node_name = &self.supervisor.node_name;
         if let Some(family) = self.families.by_body_pid(pid) {
@@ -149,13 +148,14 @@ impl ProcessRegistry {
             let next = format!("name it by its home and its PID there: {home}/{first}");
             return Err(Failure::new(ExitCode::NotFound, what, why).with_advice(next));
         }
-        let process = access::find_process(pid, caller, node_name, name_of_node)?;
+        let process = access::find_process(pid, caller, node_name, |netns| peers.node_name_by_netns(netns))?;
         // A service that root has started can hold groups and descriptors that its user alone would not get.
         let is_managed = self.managed.get(pid).is_some_and(|entry| entry.start_ticks == process.start_ticks)
             || self.families.by_home_pid(pid).is_some();
         if caller.via.is_some() && !is_managed && !process.uids.into_iter().all(is_human_uid) {
             return Err(access::home_only_failure(pid, node_name, "an unmanaged process of a system user"));
         }
+        self.families.add_deputy(&process);
         Ok(process)
     }
 
@@ -233,21 +233,6 @@ impl ProcessRegistry {
         self.families.record_migration(&self.supervisor.home_socket(first.pid, first.start_ticks), status);
         self.managed.record_migration(pid, report.pause_us);
         self.away_usage.track_family(first, self.run_of(pid));
-    }
-
-    /// Finds a process of this node that the caller may migrate. If it has just been forked on a guest, it is added to its
-    /// family.
-    pub(crate) fn find_process(
-        &mut self,
-        pid: u32,
-        caller: Caller,
-        node: &LocalNode,
-        peers: &Peers,
-    ) -> Result<Process, Failure> {
-        let name = |namespace| peers.node_name_by_netns(&node.machine.boot_id, namespace);
-        let process = self.find_allowed_process(pid, caller, name)?;
-        self.families.add_deputy(&process);
-        Ok(process)
     }
 
     /// Returns the subject of an event about a process of this home.

@@ -12,7 +12,6 @@ use super::ProcessRegistry;
 use crate::clients::access::Caller;
 use crate::mover::Refusal;
 use crate::mover::place::{HostingCapacity, check_admission};
-use crate::node::LocalNode;
 use crate::peers::Peers;
 
 impl ProcessRegistry {
@@ -23,7 +22,6 @@ impl ProcessRegistry {
         is_alone: bool,
         on_loss: LossPolicy,
         on_found: impl FnOnce(),
-        node: &LocalNode,
         peers: &Peers,
     ) -> Result<Response, Failure> {
         let summary = format!("cannot register at {}", self.supervisor.node_name);
@@ -33,7 +31,7 @@ impl ProcessRegistry {
             let hint = "start an agent in your PID namespace";
             return Err(Failure::new(ExitCode::NotStarted, summary, reason).with_advice(hint));
         };
-        let process = self.find_process(pid, caller, node, peers)?;
+        let process = self.find_process(pid, caller, peers)?;
         on_found();
         let started = self.start_run(&process, is_alone, on_loss);
         let (mark, limit) = started.map_err(|error| Failure::new(ExitCode::NotStarted, summary, error))?;
@@ -60,11 +58,8 @@ impl ProcessRegistry {
         if self.managed_members(&first).is_empty()
             && let Some(limit) = self.managed.reached_limit(process.uids[0])
         {
-            let summary = format!(
-                "cannot {} {pid} at {}",
-                if pinned { "pin" } else { "unpin" },
-                self.supervisor.node_name
-            );
+            let verb = if pinned { "pin" } else { "unpin" };
+            let summary = format!("cannot {verb} {pid} at {}", self.supervisor.node_name);
             let hint = "it is not managed, so it does not migrate automatically; try again when other processes have exited";
             return Err(Failure::new(ExitCode::Refused, summary, limit).with_advice(hint));
         }

@@ -11,7 +11,6 @@ use protocol::view::{NodeState, Process, ProcessDetails, ProcessState, View};
 use super::{NodeSnapshot, VIEW_PROCESSES_MAX};
 use crate::clients::access::Caller;
 use crate::clients::permissions::Action;
-use crate::node::LocalNode;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
 use crate::report::NodeStatusReporter;
@@ -22,12 +21,11 @@ impl NodeStatusReporter {
     pub(crate) fn node_snapshots<'a>(
         &'a self,
         own_report: &'a Report,
-        node: &'a LocalNode,
         peers: &'a Peers,
     ) -> Vec<NodeSnapshot<'a>> {
         let own = NodeSnapshot {
-            id: node.me.id,
-            name: &node.me.name,
+            id: peers.me,
+            name: &peers.own_name,
             state: NodeState::Ok,
             rtt_ms: None,
             last_seen_unix_ms: Some(unix_ms()),

@@ -18,8 +18,8 @@ use crate::peers::Peers;
 use crate::report::NodeStatusReporter;
 
 impl NodeStatusReporter {
-    pub(crate) fn load_sample_counts(&self, node: &LocalNode, peers: &Peers) -> BTreeMap<String, u64> {
-        let own = (node.me.name.clone(), self.load_history.count);
+    pub(crate) fn load_sample_counts(&self, peers: &Peers) -> BTreeMap<String, u64> {
+        let own = (peers.own_name.clone(), self.load_history.count);
         let members = peers.members.iter();
         let others = members
             .filter_map(|member| Some((member.name.clone(), peers.get(member.id)?.load_history.count)));

@@ -20,14 +20,14 @@ impl Balancer {
     }
 
     /// Returns why this node accepts no guest processes, not even manually moved ones, if it is closed.
-    pub(crate) fn closed_reason(&self, state: &State, jobs: &Jobs) -> Option<ClosedReason> {
-        self.admission_gate.closed_reason(self.admission_state_in(state, jobs))
+    pub(crate) fn closed_reason(&self, jobs: &Jobs) -> Option<ClosedReason> {
+        self.admission_gate.closed_reason(self.admission_state_in(&jobs.cluster_state(), jobs))
     }
 
     /// Returns whether this node can load-balance a process that comes home: balancing is enabled, and the node is not
     /// being drained.
-    pub(crate) fn can_rebalance_from_home(&self, state: &State, jobs: &Jobs) -> bool {
-        self.is_enabled() && !self.admission_state_in(state, jobs).draining
+    pub(crate) fn can_rebalance_from_home(&self, jobs: &Jobs) -> bool {
+        self.is_enabled() && !self.admission_state_in(&jobs.cluster_state(), jobs).draining
     }
 
     /// Persists whether this node is being drained, according to the replicated state.

@@ -26,10 +26,7 @@ impl Balancer {
     /// together have changed.
     pub(crate) fn update_sharers(&mut self, context: &Context<'_>) -> bool {
         // A drained home takes no process back, so its pools leave with their memory.
-        let sharers = Sharers::find(
-            context.programs,
-            self.can_rebalance_from_home(context.cluster_state, context.jobs),
-        );
+        let sharers = Sharers::find(context.programs, self.can_rebalance_from_home(context.jobs));
         let has_changed = sharers.groups != self.sharers.groups;
         self.sharers = sharers;
         self.memory_loads = self.sum_memory_loads(context);

@@ -30,7 +30,7 @@ impl Balancer {
                 && now >= tracked.next_separation_at
                 && tracked.migration_history.may_leave(Cause::Benefit, now, tunables)
         });
-        let can_rebalance = may_leave && self.can_rebalance_from_home(context.cluster_state, context.jobs);
+        let can_rebalance = may_leave && self.can_rebalance_from_home(context.jobs);
         if !can_rebalance || !context.programs.may_members_migrate_apart(&process) {
             return None;
         }
