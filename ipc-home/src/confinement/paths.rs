@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use machine::pid::LocalPid;
+use machine::procfs;
 use machine::user_files::{Credentials, PathFd};
 
 /// Returns the absolute form of a path that a process gives relative to descriptor `from` or its working directory.
@@ -128,9 +129,9 @@ pub(super) fn has_same_root(pid: LocalPid) -> io::Result<bool> {
 /// homing's memory in the deputy.
 pub(super) fn proc_mem_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
     let mut reasons = Vec::new();
-    for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
+    for entry in procfs::try_descriptors(pid)? {
         // The descriptor was closed in the meantime.
-        let Ok(link) = fs::read_link(entry?.path()) else { continue };
+        let Ok(link) = fs::read_link(entry?.1) else { continue };
         if link.starts_with("/proc") && link.ends_with("mem") {
             reasons.push(format!("it is confined, and has {} open; close it", link.display()));
         }

@@ -90,8 +90,7 @@ impl AffectedRuns {
 }
 
 fn descriptors(process: &Process) -> impl Iterator<Item = RawFd> {
-    let entries = fs::read_dir(format!("/proc/{}/fd", process.pid)).into_iter().flatten().flatten();
-    entries.take(DESCRIPTORS_SEARCHED_MAX).filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+    procfs::descriptors(process.pid).take(DESCRIPTORS_SEARCHED_MAX).map(|(fd, _)| fd)
 }
 
 /// A duplicate of a process's descriptor, with the rights of that process.

@@ -13,7 +13,7 @@ mod stopped;
 #[cfg(test)]
 mod tests;
 
-pub use fdinfo::FdInfo;
+pub use fdinfo::{FdInfo, descriptors, try_descriptors};
 pub use limits::{RESOURCES, ResourceLimits, resource_limit};
 pub use maps::{MapLine, listed_inode, maps, maps_with_flags, may_write_file_via, parse_map_line};
 #[cfg(test)]
@@ -23,8 +23,8 @@ pub use mounts::{MountLine, mount_table};
 #[cfg(test)]
 pub(crate) use process::parse_process;
 pub use process::{
-    Process, arguments, children, command, command_line, first_argument, has_exited, network_namespace, pids,
-    process, process_from_stat, processes, threads,
+    Process, arguments, auxv_entry, children, command, command_line, first_argument, has_exited,
+    network_namespace, pids, process, process_from_stat, processes, threads,
 };
 pub use signals::{SignalSets, signals};
 #[cfg(test)]

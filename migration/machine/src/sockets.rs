@@ -1,13 +1,14 @@
 //! Lists the sockets of this network namespace with sock_diag(7), and finds the processes that have them open.
 
 use std::collections::HashSet;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::{fs, io};
 
 use crate::pid::KernelPid;
+use crate::procfs;
 
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
@@ -140,9 +141,7 @@ pub fn fd_targets(pid: impl KernelPid) -> impl Iterator<Item = (i32, FdTarget)> 
 
 /// Like [`fd_targets`], but yields `None` for each other descriptor, so that the caller can limit the work.
 pub fn inspect_fds(pid: impl KernelPid) -> impl Iterator<Item = Option<(i32, FdTarget)>> {
-    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|entry| {
-        Some((entry.file_name().to_str()?.parse().ok()?, FdTarget::from_proc_link(&entry.path())?))
-    })
+    procfs::descriptors(pid).map(|(fd, link)| Some((fd, FdTarget::from_proc_link(&link)?)))
 }
 
 /// Queries the Unix socket with this inode, or all of them, for the attributes that the `show` flags select.

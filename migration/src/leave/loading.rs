@@ -160,7 +160,7 @@ impl KnownLinker {
         let is_same = |map: &MapLine| (&map.device, map.inode, map.offset) == (device, *inode, *offset);
         let map = procfs::maps(pid).ok()?.into_iter().find(is_same)?;
         // When the linker is the program itself, it may move the program break.
-        has_interpreter(&procfs::read_bytes(format!("/proc/{pid}/auxv")).ok()?).then_some(map.start..map.end)
+        (procfs::auxv_entry(pid, libc::AT_BASE).ok()? != 0).then_some(map.start..map.end)
     }
 }
 
@@ -178,11 +178,6 @@ fn find_set_fs_calls(code: &[u8]) -> Vec<u64> {
 /// musl's linker, `ld-musl-x86_64.so.1`, is also its C library.
 fn is_glibc(linker: &MapLine) -> bool {
     !linker.name.contains("musl")
-}
-
-fn has_interpreter(auxv: &[u8]) -> bool {
-    let (entries, _) = auxv.as_chunks::<8>().0.as_chunks::<2>();
-    entries.iter().any(|[kind, value]| u64::from_le_bytes(*kind) == libc::AT_BASE && *value != [0; 8])
 }
 
 const LINKER_CACHE_PATH: &str = "/etc/ld.so.cache";

@@ -216,8 +216,7 @@ const MEMORY_MARGIN_BYTES: u64 = 1 << 20;
 
 /// Returns the link targets of the process's open descriptors.
 fn open_files(pid: LocalPid) -> Vec<PathBuf> {
-    let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    links.filter_map(|entry| fs::read_link(entry.path()).ok()).collect()
+    procfs::descriptors(pid).filter_map(|(_, link)| fs::read_link(link).ok()).collect()
 }
 
 /// Returns whether an obstacle is transient; these usually last about a millisecond.

@@ -296,7 +296,7 @@ pub fn open_memory_ids(pid: LocalPid) -> impl Iterator<Item = u64> {
 /// Returns the object ID and the link in `/proc/PID/fd` of each descriptor for shared memory.
 fn open_memory(pid: LocalPid) -> impl Iterator<Item = (u64, PathBuf)> {
     let list = |tid: LocalPid| {
-        let mut entries = fs::read_dir(format!("/proc/{tid}/fd")).ok()?.flatten().peekable();
+        let mut entries = procfs::descriptors(tid).peekable();
         entries.peek().is_some().then_some(entries)
     };
     // A main thread that has exited before the others shows no descriptors.
@@ -305,7 +305,7 @@ fn open_memory(pid: LocalPid) -> impl Iterator<Item = (u64, PathBuf)> {
     let is_memory = |link: &PathBuf| {
         fs::read_link(link).is_ok_and(|target| shared::is_shared_memory_path(&target.to_string_lossy()))
     };
-    let links = entries.map(|entry| entry.path()).filter(is_memory);
+    let links = entries.map(|(_, link)| link).filter(is_memory);
     links.filter_map(|link| Some((shared::id_of_file(&fs::metadata(&link).ok()?)?, link)))
 }
 

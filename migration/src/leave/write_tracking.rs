@@ -4,11 +4,12 @@ use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
 
 use machine::pid::LocalPid;
+use machine::sys::pidfd;
 use machine::sys::{kernel, uffd};
 
 use crate::leave::freeze::FrozenProcess;
 use crate::process::call_site::RecoveryArea;
-use crate::process::descriptors::{duplicate_fd, pass_descriptor};
+use crate::process::descriptors::pass_descriptor;
 use crate::process::memory::open_memory;
 use crate::process::remote::Injector;
 use crate::process::scratch;
@@ -56,7 +57,7 @@ fn inject_fd_call(
     args: [u64; 3],
 ) -> Result<Option<OwnedFd>, TraceError> {
     let Ok(number) = remote.call(nr, args)? else { return Ok(None) };
-    let fetched = duplicate_fd(pid, number);
+    let fetched = pidfd::duplicate_fd(pid, number.try_into().unwrap_or(-1));
     remote.call_checked("closing a descriptor", libc::SYS_close, [number])?;
     Ok(fetched.ok())
 }

@@ -1,7 +1,7 @@
 //! Passes descriptors to and from a traced process.
 
 use std::fs::File;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, BorrowedFd, RawFd};
 
 use machine::pid::LocalPid;
 use machine::sys::{Errno, fds, pidfd};
@@ -9,10 +9,6 @@ use machine::sys::{Errno, fds, pidfd};
 use crate::process::memory::{read_words, write_words};
 use crate::process::remote::Injector;
 use crate::process::tracee::TraceError;
-
-pub(crate) fn duplicate_fd(pid: LocalPid, number: u64) -> Result<OwnedFd, Errno> {
-    pidfd::duplicate_fd(pid, RawFd::try_from(number).unwrap_or(-1))
-}
 
 /// Gives a process `file` as its descriptor `number`, which must be free, as must one other. `scratch` is its memory and
 /// an address in it that may be overwritten.
@@ -122,7 +118,7 @@ fn close(remote: &mut Injector<'_>, number: u64) -> Result<(), TraceError> {
 }
 
 fn send(pid: LocalPid, number: u64, file: BorrowedFd<'_>) -> Result<(), Errno> {
-    let socket = duplicate_fd(pid, number)?;
+    let socket = pidfd::duplicate_fd(pid, RawFd::try_from(number).unwrap_or(-1))?;
     // Another thread may have replaced the socket, with one whose peer trusts messages from root.
     if rustix::net::sockopt::socket_peercred(&socket)?.pid.as_raw_pid().cast_unsigned() != pid.get() {
         return Err(Errno(libc::EPERM));

@@ -21,15 +21,15 @@ mod data;
 mod image;
 mod place;
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use machine::pid::LocalPid;
+use machine::procfs;
 use machine::sys::ptrace::Registers;
 
-use crate::numbers::read_u64;
 use crate::process::call_site::SYSCALL_OPCODE;
 use crate::process::memory::read_words;
 use crate::travel::image::SpecialVma;
@@ -61,9 +61,7 @@ impl Vdso {
     /// # Errors
     /// Fails if the process has exited.
     pub fn read(pid: LocalPid) -> io::Result<Vdso> {
-        let vector = fs::read(format!("/proc/{pid}/auxv"))?;
-        let entry = vector.chunks_exact(16).find(|entry| read_u64(entry, 0) == Some(libc::AT_SYSINFO_EHDR));
-        Ok(Vdso::from_address(entry.and_then(|entry| read_u64(entry, 8)).unwrap_or(0)))
+        procfs::auxv_entry(pid, libc::AT_SYSINFO_EHDR).map(Vdso::from_address)
     }
 
     /// Locates the vDSO among the special mappings of a process that uses this machine's kernel.

@@ -14,9 +14,8 @@ use crate::protocol::{DescriptorTable, TRACKED_DESCRIPTORS, descriptor_bit};
 
 /// Returns the table, or an empty one that allows nothing if the process has many descriptors. It waits for no file server.
 pub(super) fn read(pid: LocalPid, mounts: &Mounts) -> Option<DescriptorTable> {
-    let entries = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.take(TRACKED_DESCRIPTORS as usize + 1);
-    let numbers: Vec<i32> =
-        entries.map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect::<Option<_>>()?;
+    let entries = procfs::try_descriptors(pid).ok()?.take(TRACKED_DESCRIPTORS as usize + 1);
+    let numbers: Vec<i32> = entries.map(|entry| Some(entry.ok()?.0)).collect::<Option<_>>()?;
     if numbers.len() > TRACKED_DESCRIPTORS as usize {
         return Some(DescriptorTable::default());
     }

@@ -6,8 +6,8 @@
 //! of shared mappings.
 
 use std::collections::HashSet;
-use std::fs::{self, DirEntry};
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::PathBuf;
 
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
@@ -114,11 +114,10 @@ fn is_elf(file: &PinnedFile) -> bool {
 
 fn files_open_for_writing(pid: LocalPid) -> HashSet<FileId> {
     // The mode of a descriptor's link shows what it was opened for.
-    let writes = |link: &DirEntry| link.metadata().is_ok_and(|link| link.mode() & libc::S_IWUSR != 0);
-    let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let writes = |link: &PathBuf| link.symlink_metadata().is_ok_and(|link| link.mode() & libc::S_IWUSR != 0);
+    let links = procfs::descriptors(pid).map(|(_, link)| link);
     // A file server may be silent, so it is not asked.
-    let files = links
-        .filter(writes)
-        .flat_map(|link| statx(CWD, link.path(), AtFlags::STATX_DONT_SYNC, StatxFlags::INO));
+    let files =
+        links.filter(writes).flat_map(|link| statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO));
     files.map(|file| (makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino)).collect()
 }

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::procfs::MountLine;
+
 /// A mounted cgroup hierarchy, parsed from a line of `/proc/self/mountinfo` (see proc_pid_mountinfo(5)).
 #[derive(Clone, Copy, Debug)]
 pub struct CgroupMount<'a> {
@@ -19,12 +21,11 @@ impl<'a> CgroupMount<'a> {
     /// Parses a mountinfo line. Returns `None` if it is not a cgroup mount.
     #[must_use]
     pub fn parse(line: &'a str) -> Option<CgroupMount<'a>> {
-        let (mount_fields, kind) = line.split_once(" - ")?;
-        let mut paths = mount_fields.split(' ').skip(3).map(Path::new);
-        let (root, mount_point) = (paths.next()?, paths.next()?);
-        let [kind, _, options] = kind.split(' ').collect::<Vec<_>>()[..] else { return None };
-        let is_version_2 = kind == "cgroup2";
-        let is_cgroup = is_version_2 || kind == "cgroup";
+        let mount = MountLine::parse(line.as_bytes())?;
+        let text = |field| str::from_utf8(field).ok();
+        let (root, mount_point) = (Path::new(text(mount.root)?), Path::new(text(mount.mount_point)?));
+        let (options, is_version_2) = (text(mount.superblock_options)?, mount.type_name == b"cgroup2");
+        let is_cgroup = is_version_2 || mount.type_name == b"cgroup";
         is_cgroup.then_some(CgroupMount { root, mount_point, options, is_version_2 })
     }
 

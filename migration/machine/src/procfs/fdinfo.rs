@@ -1,9 +1,10 @@
-//! Reads `/proc/PID/fdinfo/FD`; see proc_pid_fdinfo(5).
+//! Lists `/proc/PID/fd` and reads `/proc/PID/fdinfo/FD`; see proc_pid_fdinfo(5).
 
 use std::fmt::Display;
-use std::io;
+use std::path::PathBuf;
+use std::{fs, io};
 
-use super::{parse_status, read_text};
+use super::{malformed, parse_status, read_text};
 
 /// The kernel's description of one descriptor.
 #[derive(Clone, Debug)]
@@ -40,4 +41,21 @@ impl FdInfo {
     pub fn offset(&self) -> Option<u64> {
         self.value("pos")?.parse().ok()
     }
+}
+
+/// Iterates over the descriptors of a process, each with the path of its link. An error ends the list.
+pub fn descriptors(pid: impl Display) -> impl Iterator<Item = (i32, PathBuf)> {
+    try_descriptors(pid).into_iter().flatten().flatten()
+}
+
+/// Like [`descriptors`], for callers that must not miss one.
+///
+/// # Errors
+/// Fails if the process has exited.
+pub fn try_descriptors(pid: impl Display) -> io::Result<impl Iterator<Item = io::Result<(i32, PathBuf)>>> {
+    Ok(fs::read_dir(format!("/proc/{pid}/fd"))?.map(|entry| {
+        let entry = entry?;
+        let fd = entry.file_name().to_str().and_then(|name| name.parse().ok()).ok_or_else(malformed)?;
+        Ok((fd, entry.path()))
+    }))
 }

@@ -35,6 +35,9 @@ pub struct MountLine<'a> {
     /// The device or server that is mounted.
     pub source: &'a [u8],
     options: &'a [u8],
+    /// The name of the kind of file system.
+    pub(crate) type_name: &'a [u8],
+    pub(crate) superblock_options: &'a [u8],
 }
 
 impl MountLine<'_> {
@@ -43,13 +46,25 @@ impl MountLine<'_> {
         table.split(|byte| *byte == b'\n').filter_map(MountLine::parse)
     }
 
-    fn parse(line: &[u8]) -> Option<MountLine<'_>> {
+    pub(crate) fn parse(line: &[u8]) -> Option<MountLine<'_>> {
         let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
         let [id, _, device, root, mount_point, options, ref rest @ ..] = fields[..] else { return None };
         let mut rest = rest.iter().skip_while(|field| **field != b"-").skip(1);
-        let (file_system, source) = (FileSystem::from_name(rest.next()?), rest.next()?);
+        let (type_name, source) = (*rest.next()?, rest.next()?);
+        let (file_system, superblock_options) =
+            (FileSystem::from_name(type_name), rest.next().copied().unwrap_or_default());
         let id = str::from_utf8(id).ok()?.parse().ok()?;
-        Some(MountLine { id, device, root, mount_point, file_system, source, options })
+        Some(MountLine {
+            id,
+            device,
+            root,
+            mount_point,
+            file_system,
+            source,
+            options,
+            type_name,
+            superblock_options,
+        })
     }
 
     /// Returns whether the mount has an option such as `noatime`.

@@ -181,16 +181,29 @@ pub fn command_line(process: &Process) -> String {
 /// Returns the argument that follows the program's name, such as the subcommand of a warden.
 #[must_use]
 pub fn first_argument(pid: u32) -> Option<Vec<u8>> {
-    arguments(pid).into_iter().nth(1)
+    split_arguments(&read_cmdline(pid)).nth(1).map(<[u8]>::to_vec)
 }
 
 /// Returns a process's arguments, starting with the program's name. There are none if it has exited, and briefly during
 /// an `execve`.
 #[must_use]
 pub fn arguments(pid: u32) -> Vec<Vec<u8>> {
-    let line = read_cmdline(pid);
-    let arguments = line.split_inclusive(|byte| *byte == 0);
-    arguments.map(|argument| argument.strip_suffix(&[0]).unwrap_or(argument).to_vec()).collect()
+    split_arguments(&read_cmdline(pid)).map(<[u8]>::to_vec).collect()
+}
+
+fn split_arguments(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    line.split_inclusive(|byte| *byte == 0).map(|argument| argument.strip_suffix(&[0]).unwrap_or(argument))
+}
+
+/// Returns the value of an `AT_*` entry in a process's auxiliary vector, or 0 if there is none.
+///
+/// # Errors
+/// Fails if the process has exited.
+pub fn auxv_entry(pid: impl KernelPid, wanted: u64) -> io::Result<u64> {
+    let vector = super::read_bytes(format!("/proc/{pid}/auxv"))?;
+    let (entries, _) = vector.as_chunks::<8>().0.as_chunks::<2>();
+    let entry = entries.iter().find(|[kind, _]| u64::from_le_bytes(*kind) == wanted);
+    Ok(entry.map_or(0, |[_, value]| u64::from_le_bytes(*value)))
 }
 
 fn read_cmdline(pid: u32) -> Vec<u8> {

@@ -3,7 +3,7 @@
 //! The queue holds an empty memfd whose name has the capacity and whose file offset is the depth. The relay reads both
 //! in `/proc`, so it opens no file that a user controls.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::time::{Duration, Instant};
 
@@ -42,12 +42,11 @@ impl DepthGauge {
 
 /// Returns the level of the queue that this process serves, or `None` if it is no queue.
 pub(crate) fn read_level(pid: u32) -> Option<QueueLevel> {
-    let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().take(SEARCHED_FDS_MAX);
-    descriptors.find_map(|entry| {
-        let target = entry.path().read_link().ok()?;
+    procfs::descriptors(pid).take(SEARCHED_FDS_MAX).find_map(|(fd, link)| {
+        let target = link.read_link().ok()?;
         let name = target.to_str()?.strip_prefix("/memfd:")?.strip_suffix(" (deleted)")?;
         let capacity: u64 = name.strip_prefix(NAME_PREFIX)?.parse().ok()?;
-        let depth = procfs::FdInfo::read(pid, entry.file_name().to_str()?).ok()?.offset()?.try_into().ok()?;
+        let depth = procfs::FdInfo::read(pid, fd).ok()?.offset()?.try_into().ok()?;
         Some(QueueLevel { depth, capacity: u32::try_from(capacity).ok() })
     })
 }
