@@ -349,6 +349,34 @@ pub struct WardenStatus {
     pub file_cache_off: Option<Text>,
 }
 
+impl WardenStatus {
+    /// Returns the status of a guest warden on the node `at` that has not received anything from home yet.
+    #[must_use]
+    pub fn of_new_guest(pid: u32, key: KeyHash, offer: &Offer, at: &str) -> WardenStatus {
+        WardenStatus {
+            pid,
+            key,
+            role: WardenRole::Guest,
+            process: offer.process,
+            home_name: offer.home_name.clone(),
+            at: at.to_owned(),
+            epoch: Epoch(0),
+            moving: true,
+            processes: Vec::new(),
+            calls: 0,
+            call_bytes: 0,
+            effects: 0,
+            refused_calls: Vec::new(),
+            is_in_contact: None,
+            guest_silence: None,
+            home_shared: Vec::new(),
+            remote_access_percent: 0,
+            cached_calls: 0,
+            file_cache_off: None,
+        }
+    }
+}
+
 /// How long home has waited for a guest that does not answer. The most urgent value is the smallest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct GuestSilence {

@@ -8,7 +8,7 @@ use transport::identity::WardenKey;
 use transport::{Epoch, wire};
 
 use super::reports::refused_calls;
-use crate::control::{GuestCpuTime, Offer, ProcessStatus, WardenRole, WardenStatus};
+use crate::control::{GuestCpuTime, Offer, ProcessStatus, WardenStatus};
 use crate::files::write_atomically;
 use crate::settings::WardenSettings;
 
@@ -22,26 +22,11 @@ pub(super) struct WardenContext {
 
 impl WardenContext {
     pub(super) fn status(&self, epoch: Epoch, moving: bool, guest: Option<&mut Guest>) -> WardenStatus {
+        let (pid, node) = (std::process::id(), &self.settings.node_name);
         let mut status = WardenStatus {
-            pid: std::process::id(),
-            key: self.key.hash(),
-            role: WardenRole::Guest,
-            process: self.offer.process,
-            home_name: self.offer.home_name.clone(),
-            at: self.settings.node_name.clone(),
             epoch,
             moving,
-            processes: Vec::new(),
-            calls: 0,
-            call_bytes: 0,
-            effects: 0,
-            refused_calls: Vec::new(),
-            is_in_contact: None,
-            guest_silence: None,
-            home_shared: Vec::new(),
-            remote_access_percent: 0,
-            cached_calls: 0,
-            file_cache_off: None,
+            ..WardenStatus::of_new_guest(pid, self.key.hash(), &self.offer, node)
         };
         if let Some(guest) = guest {
             (status.calls, status.call_bytes) = guest.calls_and_bytes();

@@ -5,15 +5,14 @@
 //! wait for that report. Until then the program can therefore still start at home instead.
 
 mod loading;
+mod pending;
 
-use std::collections::VecDeque;
-use std::time::Duration;
+pub(super) use self::pending::PendingExecs;
 
-use handoff::{Incarnation, StateDigest};
+use handoff::StateDigest;
 use ipc_home::guest::StartupHints;
 use machine::pid::LocalPid;
 use machine::procfs::{self, StoppedProcess};
-use machine::sys::wait::Event;
 use migration::arrive::stub::wait_for_interrupt_stop;
 use migration::back::signals;
 use migration::leave::capture::capture_new_program;
@@ -24,129 +23,18 @@ use migration::leave::waits::Waits;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{STOP_TIMEOUT, Stopped};
-use migration::travel::image::ProcessImage;
 use migration::travel::layout::{self, InspectedAt};
 use migration::travel::program::ProgramImage;
 use migration::vdso::Vdso;
 use tokio::time::Instant;
 
-use self::loading::LoadingPrograms;
+use self::pending::{NewProgram, Progress, SentProgram};
 use super::HomeWarden;
 use super::error::MoveError;
-use super::guests::replies::{ReplyQueue, STEP_TIMEOUT};
 use super::moves::departure::require_movable;
 use crate::control::RecallCause;
-use crate::messages::{PROGRAMS_IN_FLIGHT_MAX, ToGuest, ToHome};
+use crate::messages::ToGuest;
 use crate::{describe, failpoints};
-
-/// Processes of the family that have called `execve` and whose new program has not started yet.
-#[derive(Default)]
-pub(super) struct PendingExecs {
-    loading: LoadingPrograms,
-    awaiting_send: VecDeque<(LocalPid, NewProgram)>,
-    /// The processes whose program has been sent to the guest, which has not replied yet.
-    in_flight: Vec<(FrozenProcess, SentProgram)>,
-    last_id: u64,
-}
-
-/// A new program that waits to be sent.
-enum NewProgram {
-    /// The process is still stopped in `execve`.
-    Executed(Stopped),
-    Loaded(LoadedProgram),
-}
-
-/// The state of a new program that home keeps until the guest replies.
-struct SentProgram {
-    id: u64,
-    guest: Incarnation,
-    image: ProcessImage,
-    /// Space for injected code, if the process needs any.
-    recovery_area: Option<RecoveryArea>,
-    reserved_region: ReservedRegion,
-    /// Size of the pages that were sent.
-    bytes: usize,
-    sent_at: Instant,
-}
-
-impl SentProgram {
-    /// Returns how long the guest may take to reply. The time grows with the size, because the link may be slow.
-    fn timeout(&self) -> Duration {
-        STEP_TIMEOUT * u32::try_from(1 + self.bytes / PROGRAM_BYTES_IN_FLIGHT_MAX).unwrap_or(1)
-    }
-
-    /// Returns the outcome that a message reports, if it is the reply about this program.
-    fn outcome_in(&self, message: &ToHome) -> Option<Result<(), MoveError>> {
-        match message {
-            ToHome::ProgramRuns { id } if *id == self.id => Some(Ok(())),
-            ToHome::ProgramFailed { id, reason } if *id == self.id => {
-                Some(Err(MoveError::GuestFailed(reason.clone())))
-            }
-            _ => None,
-        }
-    }
-}
-
-impl PendingExecs {
-    /// Handles a stop of a process that is loading its libraries.
-    pub(super) fn on_stop(&mut self, pid: LocalPid, event: Event) {
-        let loaded = self.loading.on_stop(pid, event);
-        self.awaiting_send.extend(loaded.map(|program| (pid, NewProgram::Loaded(program))));
-    }
-
-    /// Forgets a process that has exited, and the guest's reply about its program if that has arrived.
-    pub(super) fn remove(&mut self, pid: LocalPid, replies: &mut ReplyQueue) {
-        self.loading.remove(pid);
-        self.awaiting_send.retain(|(waiting, _)| *waiting != pid);
-        for (_, sent) in self.in_flight.extract_if(.., |(frozen, _)| frozen.pid == pid) {
-            drop(replies.take_matching(sent.guest, |reply| sent.outcome_in(reply)));
-        }
-    }
-
-    pub(super) fn has_waiting(&self) -> bool {
-        !self.awaiting_send.is_empty()
-    }
-
-    /// Returns whether a process is no deputy for the moment, because the guest is starting its new program.
-    pub(super) fn has_in_flight(&self) -> bool {
-        !self.in_flight.is_empty()
-    }
-
-    /// Returns whether this process has a new program that has not started yet.
-    pub(super) fn contains(&self, pid: LocalPid) -> bool {
-        self.in_flight.iter().any(|(frozen, _)| frozen.pid == pid)
-            || self.loading.contains(pid)
-            || self.awaiting_send.iter().any(|(waiting, _)| *waiting == pid)
-    }
-
-    /// Returns whether home may be waiting for this reply from a guest warden. A reply about a newly executed program
-    /// must match one that is in flight.
-    pub(super) fn may_expect_reply(&self, reply: &ToHome) -> bool {
-        match reply {
-            ToHome::ProgramRuns { id } | ToHome::ProgramFailed { id, .. } => {
-                self.in_flight.iter().any(|(_, sent)| sent.id == *id)
-            }
-            _ => true,
-        }
-    }
-
-    /// Returns whether a program waits to be sent, and the limits allow that now.
-    fn can_send_next(&self) -> bool {
-        let bytes: usize = self.in_flight.iter().map(|(_, sent)| sent.bytes).sum();
-        self.has_waiting()
-            && self.in_flight.len() < PROGRAMS_IN_FLIGHT_MAX
-            && bytes < PROGRAM_BYTES_IN_FLIGHT_MAX
-    }
-}
-
-/// The event that ends a wait for the programs in flight.
-enum Progress {
-    /// The program with this index in [`PendingExecs::in_flight`] runs at the guest, or never will.
-    Settled(usize, Result<(), MoveError>),
-    CanSendNext,
-    /// The process of the oldest program has exited, so its deadline no longer applies.
-    OldestExited,
-}
 
 impl HomeWarden {
     /// Handles a deputy that is stopped after a successful `execve`.
@@ -155,10 +43,7 @@ impl HomeWarden {
         let should_load = self.current_move.is_none()
             && !self.family.detaches_after_exec(pid)
             && self.family.may_load_at_home(pid);
-        let started = if should_load { self.execs.loading.start(task) } else { Err(task) };
-        if let Err(task) = started {
-            self.execs.awaiting_send.push_back((pid, NewProgram::Executed(task)));
-        }
+        self.execs.add(pid, task, should_load);
     }
 
     /// Lets the programs that are loading their libraries continue at home, after the family's bodies were lost.
@@ -188,7 +73,8 @@ impl HomeWarden {
             let (deadline, timeout) = (oldest.sent_at + oldest.timeout(), oldest.timeout());
             let oldest_id = oldest.id;
             let check = |home: &mut HomeWarden| {
-                home.poll_programs(oldest_id).or_else(|| may_send(home).then_some(Progress::CanSendNext))
+                let progress = home.execs.poll(oldest_id, &home.handoff_state, &mut home.guests.replies);
+                progress.or_else(|| may_send(home).then_some(Progress::CanSendNext))
             };
             match self.run_until_deadline(deadline, check).await {
                 Some(Progress::Settled(index, outcome)) => self.settle_program(index, outcome),
@@ -213,24 +99,6 @@ impl HomeWarden {
             // The connection sends only when this task yields.
             tokio::task::yield_now().await;
         }
-    }
-
-    fn poll_programs(&mut self, oldest_id: u64) -> Option<Progress> {
-        if self.execs.in_flight.first().is_none_or(|(_, sent)| sent.id != oldest_id) {
-            return Some(Progress::OldestExited);
-        }
-        let is_lost = self.handoff_state.placement().is_lost();
-        for (index, (_, sent)) in self.execs.in_flight.iter().enumerate() {
-            if let Some(outcome) =
-                self.guests.replies.take_matching(sent.guest, |reply| sent.outcome_in(reply))
-            {
-                return Some(Progress::Settled(index, outcome));
-            }
-            if is_lost || !self.handoff_state.is_active_guest(sent.guest) {
-                return Some(Progress::Settled(index, Err(MoveError::GuestGone)));
-            }
-        }
-        None
     }
 
     /// Sends a program to the guest, or lets it run at home if the agent wants that. An error also leaves it there.
@@ -379,6 +247,3 @@ fn release_from_family(frozen: FrozenProcess) {
     }
     frozen.thaw();
 }
-
-/// No further program is sent while the pages of those in flight have this size.
-const PROGRAM_BYTES_IN_FLIGHT_MAX: usize = 1 << 20;
