@@ -1,8 +1,8 @@
 //! The deputies of a family. Each shadow thread executes the system calls of its body thread, one at a time.
 //!
-//! [`calls`] queues each thread's calls and caches its last reply, [`signals`] tracks the signals sent to it, and
-//! [`calls::execute`] checks a call and replies to it. In between, an [`CallExecutor`] runs the call. [`ptrace`] implements that
-//! interface and holds everything that concerns registers and ptrace stops.
+//! [`Deputy`] connects the [`Threads`], their [processes](process), the family's [`Policy`] and its mapped [`memory`]. It
+//! dispatches three kinds of events to them: a body's messages here, queued work in [`execute`], and stops in [`ptrace`],
+//! which holds everything that concerns registers.
 //!
 //! A *recall* brings the family home. From its start, no call is executed and no signal is forwarded.
 //!
@@ -10,25 +10,32 @@
 
 mod calls;
 mod descriptors;
+mod effects;
+mod execute;
 mod home_shared;
 mod memory;
+mod policy;
+mod process;
 mod ptrace;
 mod reconcile;
 mod signals;
-mod split;
-mod state;
+mod threads;
 
+pub use calls::CallCounts;
+pub use effects::Effect;
 pub use home_shared::RemoteAccessCount;
 pub use memory::files;
 pub use memory::leases::{FileLeases, OpenForWriting};
 pub use memory::private_files::changing_file_obstacle;
 pub use memory::shared::{ProtectError, SharedMemory};
+pub use policy::Policy;
 pub use ptrace::PARKED_TO_IDLE_DELAY;
-pub use signals::SignalQueueFull;
-pub use state::Effect;
+pub use reconcile::SignalQueueFull;
+pub use threads::Threads;
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -38,16 +45,17 @@ use migration::leave::deputize::ShadowThread;
 use migration::leave::unused::DeferredUnmaps;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{TraceError, Waiter};
-use migration::travel::image::ProcessImage;
+use migration::travel::image::{ProcessImage, SignalAction};
 
-use crate::confinement::Confinement;
+use self::calls::work::Work;
+use self::effects::Effects;
+use self::memory::MappedObjects;
+use self::policy::ProcessAfterExec;
+use self::process::{Process, Processes};
+use self::ptrace::{Shadow, Tracer};
+use self::signals::HeldSignals;
+use self::threads::Thread;
 use crate::protocol::{AccessOutcome, FromBody, ToBody};
-use calls::execute::CallExecutor;
-use calls::work::Work;
-use home_shared::HomeSharedRanges;
-use memory::MappedObjects;
-use ptrace::{DeputyMemory, Shadow, Tracer};
-use state::{Effects, Process, Thread};
 
 /// The result of a ptrace operation on a shadow thread.
 type TraceResult<T = ()> = Result<T, TraceError>;
@@ -56,29 +64,22 @@ type TraceResult<T = ()> = Result<T, TraceError>;
 #[derive(Debug)]
 pub struct Deputy {
     tracer: Tracer,
-    /// The family's processes, by PID.
-    processes: BTreeMap<LocalPid, Process>,
-    threads: HashMap<LocalPid, Thread>,
+    processes: Processes,
+    /// The threads of all processes. The process of each one is in `processes`.
+    pub threads: Threads,
     /// New tasks whose first stop was reported before their parent's clone event.
     stopped_before_clone_event: HashSet<LocalPid>,
     /// The processes that have called exec and have not been removed yet. The warden handles their stops.
     executed: HashSet<LocalPid>,
     effects: Effects,
-    /// Number of calls executed so far.
-    executed_calls: u64,
-    /// Number of executed calls that had side effects.
-    side_effect_calls: u64,
-    /// The restrictions on the family's system calls, if it is confined.
-    confinement: Option<Confinement>,
+    /// The calls executed so far.
+    pub counts: CallCounts,
+    /// The restrictions on the family's calls.
+    pub policy: Policy,
     /// The family is coming home, so no more calls are executed.
     is_recalled: bool,
-    /// The `siginfo_t` of each signal that has arrived since the family started to come home, by thread.
-    signals_during_recall: HashMap<LocalPid, Vec<Vec<u8>>>,
+    held_signals: HeldSignals,
     mapped_objects: MappedObjects,
-    /// Whether a fork that starts a pool of worker processes brings the family home first.
-    recalls_on_worker_fork: bool,
-    /// Whether load balancing places the family; see [`Deputy::set_balanced`].
-    is_balanced: bool,
 }
 
 impl Deputy {
@@ -94,24 +95,15 @@ impl Deputy {
             tracer: Tracer { reserved_region, waiter },
             mapped_objects: MappedObjects::new(shared, leases),
             processes: BTreeMap::new(),
-            threads: HashMap::new(),
+            threads: Threads::default(),
             stopped_before_clone_event: HashSet::new(),
             executed: HashSet::new(),
             effects: VecDeque::new(),
-            executed_calls: 0,
-            side_effect_calls: 0,
-            confinement: None,
+            counts: CallCounts::default(),
+            policy: Policy::new(reserved_region),
             is_recalled: false,
-            recalls_on_worker_fork: false,
-            is_balanced: false,
-            signals_during_recall: HashMap::new(),
+            held_signals: HeldSignals::default(),
         }
-    }
-
-    /// Returns the process that a thread of the family belongs to.
-    #[must_use]
-    pub fn process_of(&self, tid: LocalPid) -> Option<LocalPid> {
-        self.threads.get(&tid).map(|thread| thread.pid)
     }
 
     /// Adds a process that has just become a deputy.
@@ -124,9 +116,7 @@ impl Deputy {
         (shadows, unused): (Vec<ShadowThread>, DeferredUnmaps),
     ) -> io::Result<()> {
         let pid = image.pid.to_local_at_home();
-        let actions = image.actions.iter().copied().collect();
-        let mut memory = DeputyMemory::open(pid, u32::try_from(shadows.len()).unwrap_or(u32::MAX), unused)?;
-        let home_shared = HomeSharedRanges::from_layout(pid, &image.layout)?;
+        let mut process = Process::adopt(image, shadows.len(), unused)?;
         for (slot, ShadowThread { tid, task }) in (0..).zip(shadows) {
             let thread_image = image.threads.iter().find(|thread| thread.tid == tid.to_home_pid_at_home());
             let mask = thread_image.map_or(0, |thread_image| thread_image.signal_mask);
@@ -134,10 +124,10 @@ impl Deputy {
             let mut thread = Thread::new(pid, shadow);
             thread.calls.deadline = thread_image.and_then(|thread_image| thread_image.deadline);
             let head_address = thread_image.map_or(0, |thread_image| thread_image.robust_list.0);
-            thread.robust_list = memory.adopt_robust_list(&thread.shadow, head_address);
-            self.threads.insert(tid, thread);
+            thread.robust_list = process.memory.adopt_robust_list(&thread.shadow, head_address);
+            self.threads.insert(thread);
         }
-        self.processes.insert(pid, Process::new(memory, home_shared, actions, false));
+        self.processes.insert(pid, process);
         Ok(())
     }
 
@@ -145,25 +135,12 @@ impl Deputy {
     pub fn remove_process(&mut self, pid: LocalPid) {
         self.executed.remove(&pid);
         self.processes.remove(&pid);
-        self.threads.retain(|_, thread| thread.pid != pid);
+        self.threads.take_where(|thread| thread.pid == pid).for_each(drop);
     }
 
     /// Returns the next queued message for the body or event for the warden.
     pub fn next_effect(&mut self) -> Option<Effect> {
         self.effects.pop_front()
-    }
-
-    /// Returns the number of forwarded system calls that the family's deputies have executed.
-    #[must_use]
-    pub fn executed_calls(&self) -> u64 {
-        self.executed_calls
-    }
-
-    /// Returns the number of executed calls that had side effects; see
-    /// [`has_side_effects`](crate::syscall::at_home::has_side_effects).
-    #[must_use]
-    pub fn side_effect_calls(&self) -> u64 {
-        self.side_effect_calls
     }
 
     /// Returns the family's shared memory.
@@ -187,16 +164,6 @@ impl Deputy {
         self.is_recalled
     }
 
-    /// Returns the number of threads in all processes.
-    #[must_use]
-    pub fn thread_count(&self) -> usize {
-        self.threads.len()
-    }
-
-    fn threads_of(&self, pid: LocalPid) -> impl Iterator<Item = &Thread> {
-        self.threads.values().filter(move |thread| thread.pid == pid)
-    }
-
     /// Returns whether every process of the family has exited or been removed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -206,39 +173,14 @@ impl Deputy {
     /// Returns whether this process exists and is not exiting.
     #[must_use]
     pub fn is_alive(&self, pid: LocalPid) -> bool {
-        self.processes.contains_key(&pid) && self.threads_of(pid).any(|thread| !thread.shadow.is_exiting())
-    }
-
-    /// Returns whether this task belongs to the family.
-    #[must_use]
-    pub fn has_thread(&self, tid: LocalPid) -> bool {
-        self.threads.contains_key(&tid)
-    }
-
-    /// Returns whether the process can return home to make a call itself.
-    fn can_come_home(&self, pid: LocalPid) -> bool {
-        !self.is_confined() && self.processes.get(&pid).is_some_and(|process| !process.is_vfork_child)
-    }
-
-    /// Describes the state and queued work of each thread, for logs.
-    #[must_use]
-    pub fn describe_threads(&self) -> Vec<String> {
-        let describe = |thread: &Thread| {
-            let queue: Vec<_> = thread.calls.queue.iter().map(Work::name).collect();
-            format!("{}, queued: {queue:?}", thread.describe())
-        };
-        self.threads.values().map(describe).collect()
-    }
-
-    /// Queues a message without a payload for a body thread.
-    fn notify_body(&mut self, tid: LocalPid, message: ToBody) {
-        self.effects.push_back(Effect::SendToBody { tid, message, tail: Bytes::new() });
+        self.processes.contains_key(&pid)
+            && self.threads.of_process(pid).any(|thread| !thread.shadow.is_exiting())
     }
 
     /// Handles a message from a body thread.
     pub fn on_body_message(&mut self, tid: LocalPid, body_message: FromBody, tail: Bytes) {
         // Ignore late messages from a thread whose process has exited. Its guest is notified of that exit.
-        let Some(thread) = self.threads.get_mut(&tid) else { return };
+        let Some(thread) = self.threads.get_mut(tid) else { return };
         if let Some(seq) = body_message.call_seq() {
             let is_in_progress = thread.has_call(seq);
             if !thread.calls.register_call(&mut self.effects, seq, is_in_progress) {
@@ -258,8 +200,12 @@ impl Deputy {
                 return tracing::warn!(%tid, "the guest has opened a file that is not held");
             }
             FromBody::ReadAhead(chunk, key) => return self.send_chunk(tid, chunk, key),
-            FromBody::ConfirmChanges => return self.notify_body(tid, ToBody::ChangesReceived),
-            FromBody::RenewContact(number) => return self.notify_body(tid, ToBody::ContactRenewed(number)),
+            FromBody::ConfirmChanges => {
+                return self.effects.push_back(Effect::message(tid, ToBody::ChangesReceived));
+            }
+            FromBody::RenewContact(number) => {
+                return self.effects.push_back(Effect::message(tid, ToBody::ContactRenewed(number)));
+            }
             FromBody::ProcMaps(pid) => {
                 thread.body_maps_text = Some((pid.to_local_at_home(), tail));
                 return;
@@ -269,11 +215,11 @@ impl Deputy {
                 return thread.calls.reply_restart(&mut self.effects, seq);
             }
             FromBody::Call { seq, request, attempt } => Work::Call { seq, request, inputs: tail, attempt },
-            FromBody::RemoteAccess { seq, .. } if self.is_recalled || thread.signals.is_job_stopped => {
+            FromBody::RemoteAccess { seq, .. } if self.is_recalled || thread.signals.is_job_stopped() => {
                 return thread.calls.reply_access(&mut self.effects, seq, AccessOutcome::Retry);
             }
             FromBody::RemoteAccess { seq, access } => Work::RemoteAccess { seq, access },
-            FromBody::RobustList(_) | FromBody::DescriptorChange(_) if self.confinement.is_some() => return,
+            FromBody::RobustList(_) | FromBody::DescriptorChange(_) if self.policy.is_confined() => return,
             FromBody::DescriptorChange(change) => {
                 return self.queue_change(tid, Work::DescriptorChange(change));
             }
@@ -300,9 +246,70 @@ impl Deputy {
         thread.calls.enqueue(work);
         self.wake_thread(tid);
     }
+
+    /// Sets whether load balancing places the family, which then comes home for a private mapping of a changing file, and
+    /// whether a fork that starts a pool of workers brings it home.
+    pub fn set_balancing(&mut self, is_balanced: bool, recalls_on_worker_fork: bool) {
+        (self.policy.is_balanced, self.policy.recalls_on_worker_fork) = (is_balanced, recalls_on_worker_fork);
+        self.mapped_objects.shared.is_balanced = is_balanced;
+    }
+
+    /// Returns whether a process that has just called `exec` may leave its family and stay at home, so that the
+    /// balancer can place it separately.
+    #[must_use]
+    pub fn may_stay_home_after_exec(&self, pid: LocalPid) -> bool {
+        let exec = ProcessAfterExec {
+            is_confined: self.policy.is_confined(),
+            has_other_processes: self.pids().any(|other| other != pid && self.is_alive(other)),
+            has_shared_memory_open: self.mapped_objects.shared.has_openable_objects()
+                && self.mapped_objects.shared.is_open_in_process(pid),
+        };
+        exec.stays_at_home()
+    }
+
+    /// Returns the program's action for a signal.
+    fn signal_action(&self, pid: LocalPid, signal: i32) -> SignalAction {
+        self.processes.get(&pid).map(|process| process.actions.get(signal)).unwrap_or_default()
+    }
+
+    /// Returns whether this process's program ignores SIGTRAP. The deputy's action in the kernel does not reflect that.
+    #[must_use]
+    pub fn ignores_sigtrap(&self, pid: LocalPid) -> bool {
+        self.signal_action(pid, libc::SIGTRAP).is_ignored()
+    }
+
+    /// Returns whether all of `range` lies in home-shared mappings of the process. A confined family has none.
+    #[must_use]
+    pub fn is_home_shared(&self, pid: LocalPid, range: Range<u64>) -> bool {
+        self.processes.get(&pid).is_some_and(|process| process.home_shared.admits(&self.policy, &range))
+    }
+
+    /// Returns a row for each process and each object that is home-shared in it now, with the totals since the process
+    /// became a deputy or mapped the object. Beyond a limit, rows are dropped, first those without accesses.
+    #[must_use]
+    pub fn remote_access_counts(&self) -> Vec<RemoteAccessCount> {
+        let mut rows: Vec<_> =
+            self.processes.values().flat_map(|process| process.home_shared.counts(process.pid)).collect();
+        if rows.len() > COUNT_ROWS_MAX {
+            rows.sort_by_key(|row| row.accesses == 0);
+            rows.truncate(COUNT_ROWS_MAX);
+        }
+        rows
+    }
+
+    /// Releases the leases of files that no process of the family has mapped any more. If that cannot be determined,
+    /// all are kept.
+    pub fn release_unmapped_files(&mut self) {
+        if let Ok(mapped) = self.mapped_objects.files_in_use(&self.threads, &self.processes) {
+            self.mapped_objects.leases.retain(&mapped);
+        }
+    }
 }
 
 /// Locks a mutex, even if another thread has panicked while holding it.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
+
+/// Maximum number of rows that a warden reports to its agent.
+const COUNT_ROWS_MAX: usize = 1024;

@@ -1,36 +1,41 @@
 //! Reconciles home's records with the image of a family that is migrating, and resumes after a cancelled recall.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 
 use machine::pid::LocalPid;
 use machine::sys::ptrace::SigInfo;
 use machine::sys::signal;
-use migration::travel::image::FamilyImage;
+use migration::back::signals::{has_queue_space, rt_signal_mask};
+use migration::travel::image::{FamilyImage, ProcessImage};
 
 use super::Deputy;
 use super::calls::work::Work;
-use super::state::{SignalActions, Thread};
+use super::threads::Thread;
+
+/// The error for a family whose pending signals do not fit into its user's signal queue at home.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("its queue of signals is nearly full (ulimit -i); try again when it has handled them")]
+pub struct SignalQueueFull;
 
 impl Deputy {
     /// Cancels the family's return home: calls are executed again, and the signals held in the meantime are delivered.
     pub fn cancel_recall(&mut self) {
         self.is_recalled = false;
-        for (tid, held) in std::mem::take(&mut self.signals_during_recall) {
-            let Some(mut thread) = self.threads.remove(&tid) else { continue };
-            for info in held {
+        let mut held = std::mem::take(&mut self.held_signals);
+        for thread in self.threads.iter_mut() {
+            let process = self.processes.get(&thread.pid);
+            for info in held.take(thread.shadow.tid) {
                 let signal = SigInfo::from_bytes(&info).map_or(0, |info| info.signo());
-                if self.signal_action(thread.pid, signal).is_caught() {
+                if process.is_some_and(|process| process.actions.get(signal).is_caught()) {
                     thread.signals.forward(&mut self.effects, info);
                 } else {
                     // Let home's kernel apply the default action. This fails only if the thread is dead.
-                    let _ = signal::tgkill(thread.pid, tid, signal);
+                    let _ = signal::tgkill(thread.pid, thread.shadow.tid, signal);
                 }
             }
-            self.threads.insert(tid, thread);
         }
         self.relocate_robust_lists();
-        let tids: Vec<LocalPid> = self.threads.keys().copied().collect();
-        tids.into_iter().for_each(|tid| self.start_next_work(tid));
+        self.threads.tids().into_iter().for_each(|tid| self.start_next_work(tid));
     }
 
     /// Describes the shadow threads that have no body thread in the image, and vice versa. The exit message of a body
@@ -41,19 +46,10 @@ impl Deputy {
         let alive = family.processes.iter().filter(|process| self.is_alive(process.pid.to_local_at_home()));
         let bodies: HashSet<LocalPid> =
             alive.flat_map(|process| &process.threads).map(|thread| thread.tid.to_local_at_home()).collect();
-        let shadows = self.threads.values().filter(|thread| !bodies.contains(&thread.shadow.tid));
-        let bodies = bodies.iter().filter(|tid| !self.threads.contains_key(tid));
+        let shadows = self.threads.iter().filter(|thread| !bodies.contains(&thread.shadow.tid));
+        let bodies = bodies.iter().filter(|tid| !self.threads.contains(**tid));
         let unknown = bodies.map(|tid| format!("thread {tid}: no shadow thread at home"));
         shadows.map(Thread::describe).chain(unknown).collect()
-    }
-
-    /// Drops the forwarded signals that the captured image shows the body to have received.
-    pub fn acknowledge_signals(&mut self, family: &FamilyImage) {
-        for thread_image in family.processes.iter().flat_map(|process| &process.threads) {
-            if let Some(thread) = self.threads.get_mut(&thread_image.tid.to_local_at_home()) {
-                thread.signals.acknowledge(thread_image.signals_forwarded);
-            }
-        }
     }
 
     /// Updates the deputies' signal masks and actions to match the captured family. The latest updates may have been
@@ -63,15 +59,15 @@ impl Deputy {
         for process in &family.processes {
             let pid = process.pid.to_local_at_home();
             let Some(deputy) = self.processes.get(&pid) else { continue };
-            let mut wanted = process.actions.clone();
-            self.add_ignored_sigtrap(pid, &mut wanted);
-            let changed = signal_action_updates(&deputy.actions, &wanted.into_iter().collect());
-            if let Some(leader) = self.threads.get_mut(&pid).filter(|_| !changed.is_empty()) {
-                changed.into_iter().for_each(|work| leader.calls.enqueue(work));
+            let changed = deputy.actions.changes_to(process.actions.clone());
+            if let Some(leader) = self.threads.get_mut(pid).filter(|_| !changed.is_empty()) {
+                for (signal, action) in changed {
+                    leader.calls.enqueue(Work::SignalAction(signal, action));
+                }
                 updated.push(process.pid);
             }
             for thread_image in &process.threads {
-                if let Some(thread) = self.threads.get_mut(&thread_image.tid.to_local_at_home())
+                if let Some(thread) = self.threads.get_mut(thread_image.tid.to_local_at_home())
                     && thread.shadow.signal_mask != thread_image.signal_mask
                 {
                     thread.calls.enqueue(Work::SignalMask(thread_image.signal_mask));
@@ -84,16 +80,61 @@ impl Deputy {
 
     /// Resends the unacknowledged signals to every body thread, for a family that resumes on the same guest.
     pub fn resend_all_signals(&mut self) {
-        self.threads.values().for_each(|thread| thread.signals.resend(&mut self.effects));
+        self.threads.iter().for_each(|thread| thread.signals.resend(&mut self.effects));
     }
-}
 
-/// Returns the work items that change a deputy's `current` signal actions to the `wanted` ones of a captured image.
-fn signal_action_updates(current: &SignalActions, wanted: &SignalActions) -> Vec<Work> {
-    // The image omits default actions, and only home knows how children are reaped.
-    let handled = current.iter().filter(|(_, action)| action.handler != 0);
-    let signals: BTreeSet<i32> = handled.chain(wanted).map(|(signal, _)| *signal).collect();
-    let action = |actions: &SignalActions, signal| actions.get(&signal).copied().unwrap_or_default();
-    let changed = signals.into_iter().filter(|signal| action(current, *signal) != action(wanted, *signal));
-    changed.map(|signal| Work::SignalAction(signal, action(wanted, signal))).collect()
+    /// Resends the job control state and all unacknowledged signals to a body thread that has connected or reconnected.
+    pub fn resend_signals(&mut self, tid: LocalPid) {
+        if let Some(thread) = self.threads.get(tid) {
+            thread.signals.resend(&mut self.effects);
+        }
+    }
+
+    /// Checks that home can queue the signals that a returning family brings. The family would be killed if one could
+    /// not be queued.
+    ///
+    /// # Errors
+    /// Fails if they would exceed `RLIMIT_SIGPENDING`.
+    pub fn check_signal_queue_space(&self, family: &FamilyImage) -> Result<(), SignalQueueFull> {
+        let unacked = self.threads.iter().flat_map(|thread| thread.signals.unacked());
+        let captured = family.processes.iter().flat_map(|process| {
+            process.threads.iter().flat_map(|thread| &thread.pending_signals).chain(&process.pending_signals)
+        });
+        let all = captured.chain(unacked).chain(self.held_signals.all());
+        let count = all.filter(|info| rt_signal_mask([*info]) != 0).count();
+        // The limit is per user. A process that has exited needs no space.
+        if count > 0 && self.pids().any(|pid| has_queue_space(pid, count).is_ok_and(|has_space| !has_space)) {
+            return Err(SignalQueueFull);
+        }
+        Ok(())
+    }
+
+    /// Adds the unacknowledged signals, and those held since the family began to come home, to the pending signals in
+    /// the image.
+    pub fn move_signals_to_image(&mut self, image: &mut ProcessImage) {
+        // Drop the SIGSTOP and SIGCONT with which a guest warden mirrors home's job control. Their sender is 0, because
+        // a body cannot see the warden.
+        let is_from_warden = |info: &SigInfo| info.code() == libc::SI_USER && info.sender_pid() == 0;
+        let is_mirrored =
+            |info: SigInfo| matches!(info.signo(), libc::SIGSTOP | libc::SIGCONT) && is_from_warden(&info);
+        image.pending_signals.retain(|info| SigInfo::from_bytes(info).is_some_and(|info| !is_mirrored(info)));
+        if let Some(process) = self.processes.get(&image.pid.to_local_at_home()) {
+            process.actions.add_ignored_sigtrap(&mut image.actions);
+        }
+        let is_single_threaded = image.threads.len() == 1;
+        for thread in &mut image.threads {
+            thread.pending_signals.retain(|info| SigInfo::from_bytes(info).is_some());
+            let tid = thread.tid.to_local_at_home();
+            let unacked = self.threads.get_mut(tid).map(|shadow| shadow.signals.take_unacked());
+            for info in unacked.into_iter().flatten().chain(self.held_signals.take(tid)) {
+                // Use the same queue that a guest would have chosen.
+                let is_for_process = SigInfo::from_bytes(&info).is_some_and(|info| info.is_for_process());
+                if is_single_threaded && is_for_process {
+                    image.pending_signals.push(info);
+                } else {
+                    thread.pending_signals.push(info);
+                }
+            }
+        }
+    }
 }

@@ -81,7 +81,7 @@ fn resent() {
     assert_eq!((executed(first), fixture.word(0)), ((5, expected), 1));
     let counts: Vec<u64> = fixture.deputy.remote_access_counts().iter().map(|row| row.accesses).collect();
     assert_eq!(
-        (counts, fixture.deputy.executed_calls(), fixture.deputy.side_effect_calls()),
+        (counts, fixture.deputy.counts.executed, fixture.deputy.counts.with_side_effects),
         (vec![1], 1, 1)
     );
 }
@@ -105,7 +105,7 @@ fn forged() {
     for code in [&[][..], &SYSCALL, &XADD[..4], &oversize].into_iter().chain(others) {
         assert_eq!(fixture.access(code, at(SHARED)), AccessOutcome::NeedsHome, "{code:x?}");
     }
-    assert_eq!((fixture.word(0), fixture.deputy.executed_calls()), (0, 0));
+    assert_eq!((fixture.word(0), fixture.deputy.counts.executed), (0, 0));
 
     // Whatever follows an admitted instruction is not executed.
     let (rip_offset, _) = executed(fixture.access(&[&XADD[..], &SYSCALL, &XADD].concat(), at(SHARED)));
@@ -132,7 +132,7 @@ fn control_flags() {
 
 fn confined() {
     let mut fixture = Fixture::new();
-    fixture.deputy.confine(ConfinementPolicy { profile: Profile::Compute, start_dir: "/".into() });
+    fixture.deputy.policy.confine(ConfinementPolicy { profile: Profile::Compute, start_dir: "/".into() });
     fixture.send(FromBody::RobustList(RobustListHead {
         address: PAGE,
         first: SHARED,

@@ -44,7 +44,7 @@ pub(crate) fn mirrored() {
         |fixture| fixture.send(FromBody::ThreadExit(0)),
         |fixture| fixture.send(FromBody::ProcessExit(0)),
         |fixture| fixture.send(FromBody::ProcessKilled(libc::SIGKILL)),
-        |fixture| fixture.deputy.exit_all(75),
+        |fixture| fixture.deputy.exit_all(75, None),
         |fixture| {
             fixture.deputy.recall().unwrap();
             assert!(fixture.region.range().contains(&ptrace::robust_list(fixture.pid).unwrap().0));

@@ -40,13 +40,13 @@ pub(crate) struct Answer {
 }
 
 /// Returns whether a call that the warden executes has an effect, so that its result cannot be discarded.
-pub(super) fn moves_file_offset(nr: u32) -> bool {
+pub(crate) fn moves_file_offset(nr: u32) -> bool {
     matches!(i64::from(nr), libc::SYS_read | libc::SYS_lseek)
 }
 
 /// Executes calls for one process in the warden.
 #[derive(Debug, Default)]
-pub(in crate::deputy) struct WardenExecutor {
+pub(crate) struct WardenExecutor {
     /// The process, or `None` if the kernel would answer the warden differently.
     process: OnceCell<Option<ProcessHandles>>,
     /// The kinds of the file systems seen so far, by mount ID.

@@ -1,8 +1,6 @@
 //! The calls of one body thread: the queue of those that wait, and the reply cache that makes each execute at most
 //! once.
 
-mod confined;
-pub(super) mod execute;
 pub(super) mod in_warden;
 pub(super) mod restart;
 pub(super) mod work;
@@ -17,12 +15,22 @@ use migration::process::deadline::CallExpiry;
 
 use self::in_warden::Answer;
 use self::work::Work;
-use super::state::{Effect, Effects};
+use super::effects::{Effect, Effects};
 use crate::protocol::{AccessOutcome, FileClass, ToBody};
+use crate::syscall::at_home::has_side_effects;
+
+/// Counts the calls and remote accesses that a family's deputies have executed.
+#[derive(Debug, Default)]
+pub struct CallCounts {
+    /// Number of all of them.
+    pub executed: u64,
+    /// Number of those with [side effects](has_side_effects).
+    pub with_side_effects: u64,
+}
 
 /// The queued work of one shadow thread, and its reply to the last forwarded system call.
 #[derive(Debug)]
-pub(super) struct ThreadCalls {
+pub(crate) struct ThreadCalls {
     pub(super) tid: LocalPid,
     pub(super) queue: VecDeque<Work>,
     /// The last reply, for a body thread that resends its call.
@@ -174,6 +182,13 @@ impl ThreadCalls {
     pub(super) fn reply(&mut self, effects: &mut Effects, seq: u64, message: ToBody, tail: Bytes) {
         self.replies.store(seq, (message.clone(), tail.clone()));
         effects.push_back(Effect::SendToBody { tid: self.tid, message, tail });
+    }
+
+    /// Records that system call `nr` has started, or a remote access if that is `None`.
+    pub(super) fn on_started(&mut self, counts: &mut CallCounts, nr: Option<i64>) {
+        counts.executed += 1;
+        counts.with_side_effects += u64::from(nr.is_none_or(has_side_effects));
+        self.deadline = None;
     }
 }
 

@@ -10,11 +10,7 @@ use crate::syscall::at_home::{Blocking, call_properties};
 /// A new call is always restarted after the handler. A call that was in progress before a migration is interrupted by
 /// the signal under the usual `SA_RESTART` rules. A call that never blocks, including I/O on a regular file, must not
 /// fail with EINTR.
-pub(in crate::deputy) fn restart_code_for_signal(
-    nr: u32,
-    attempt: CallAttempt,
-    file: impl Fn() -> FileClass,
-) -> i64 {
+pub(crate) fn restart_code_for_signal(nr: u32, attempt: CallAttempt, file: impl Fn() -> FileClass) -> i64 {
     match (attempt, call_properties(nr).map_or(Blocking::Never, |call| call.blocking)) {
         (CallAttempt::First, _) | (_, Blocking::Never) => ERESTARTNOINTR,
         (_, Blocking::UnlessRegularFile(_)) if file() == FileClass::Regular => ERESTARTNOINTR,

@@ -12,6 +12,20 @@ use super::in_warden::Answer;
 use crate::protocol::{CallAttempt, RemoteAccess};
 use crate::syscall::marshal::{RelocatedCall, Request, RestartBuffer};
 
+/// A forwarded call that has passed validation and confinement; see [`Call`] for the fields.
+#[derive(Debug)]
+pub(crate) struct AuthorizedCall {
+    pub(crate) seq: u64,
+    pub(crate) nr: u32,
+    pub(crate) attempt: CallAttempt,
+    pub(crate) deadline: Option<CallExpiry>,
+    pub(crate) placed: RelocatedCall,
+    /// Whether the guest asked for a buffer to be placed at the program's own address, so that the kernel can restart
+    /// the call (a [`RestartBuffer`](crate::syscall::marshal::RestartBuffer)). It stays set if confinement denies
+    /// that.
+    pub(crate) wanted_original_address: bool,
+}
+
 /// A system call in progress.
 #[derive(Debug)]
 pub(crate) struct Call {
@@ -72,11 +86,20 @@ impl Call {
             answer: None,
         }
     }
+
+    /// Creates an `mmap` that starts now.
+    pub(crate) fn mmap(seq: u64, [_, length, _, flags, fd, offset]: [u64; 6]) -> Call {
+        Call {
+            creates_shared_mapping: flags & MAP_SHARED != 0,
+            private_file_part: (flags & MAP_SHARED == 0).then(|| offset..offset.saturating_add(length)),
+            ..Call::without_buffers(seq, MMAP_NR, fd)
+        }
+    }
 }
 
 /// The identity of a queued [`Work`] item that is a system call and needs a reply; see [`Call`] for the fields.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::deputy) struct QueuedCall {
+pub(crate) struct QueuedCall {
     pub(crate) seq: u64,
     pub(crate) nr: u32,
     pub(crate) first_arg: u64,
@@ -87,7 +110,7 @@ pub(in crate::deputy) struct QueuedCall {
 /// `exit` or `exit_group`. `RobustList` applies the latest head that the thread has received.
 /// `ChangesOfLeader` applies the changes to descriptors that are queued for a blocked leader.
 #[derive(Debug)]
-pub(in crate::deputy) enum Work {
+pub(crate) enum Work {
     Call { seq: u64, request: Request, inputs: Bytes, attempt: CallAttempt },
     MapFile { seq: u64, args: [u64; 6] },
     Unmap { seq: u64, range: Range<u64> },
@@ -139,7 +162,7 @@ impl Work {
     }
 
     /// Returns whether `later` supersedes this item, provided that no barrier is queued between them.
-    pub(super) fn is_replaced_by(&self, later: &Work) -> bool {
+    pub(crate) fn is_replaced_by(&self, later: &Work) -> bool {
         match (self, later) {
             (Work::SignalMask(_), Work::SignalMask(_))
             | (Work::RobustList, Work::RobustList)
@@ -166,7 +189,7 @@ impl Work {
         self.is_write() || self.as_call().is_some_and(|call| changes_both_nodes(call.nr))
     }
 
-    pub(super) fn is_write(&self) -> bool {
+    pub(crate) fn is_write(&self) -> bool {
         matches!(self, Work::Write(..))
     }
 
@@ -176,7 +199,7 @@ impl Work {
 
     /// Returns whether a later update must not replace one that precedes this item. An unblocked signal can kill the
     /// process before a write, and an offset may belong to an earlier descriptor with the same number.
-    pub(super) fn is_barrier(&self) -> bool {
+    pub(crate) fn is_barrier(&self) -> bool {
         let is_seek = matches!(self, Work::DescriptorChange(DescriptorChange::Seek(..)));
         self.is_call() || self.is_write() || self.changes_descriptors() && !is_seek
     }
@@ -193,6 +216,10 @@ fn changes_both_nodes(nr: u32) -> bool {
 }
 
 /// The x86-64 numbers of the system calls that have work items of their own, as the `u32` that the protocol uses.
-pub(in crate::deputy) const MMAP_NR: u32 = 9;
-pub(in crate::deputy) const MUNMAP_NR: u32 = 11;
-pub(in crate::deputy) const CLONE_NR: u32 = 56;
+pub(crate) const MMAP_NR: u32 = 9;
+pub(crate) const MUNMAP_NR: u32 = 11;
+pub(crate) const CLONE_NR: u32 = 56;
+
+/// The bit that `MAP_SHARED` and `MAP_SHARED_VALIDATE` have in common.
+pub(crate) const MAP_SHARED: u64 = 1;
+pub(crate) const MAP_ANONYMOUS: u64 = libc::MAP_ANONYMOUS as u64;

@@ -1,9 +1,9 @@
-//! Inspects a deputy's descriptors, for splitting large calls, for mappings, for `/proc` files and for direct channels.
+//! A deputy's descriptors: what they refer to, and home's part of the calls on them that the guest completes.
 
 mod cached_files;
-mod changes;
+pub(super) mod changes;
 mod passed_fds;
-mod write_behind;
+pub(super) mod write_behind;
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -13,10 +13,10 @@ use machine::procfs;
 use machine::remote_addr::RemoteAddr;
 use rustix::fs::{getxattr, major, minor};
 
-use super::Deputy;
 use super::calls::work::Call;
 use crate::channels::protocol::ProcessFd;
-use crate::proc_files::{self, counters::ProcUsageFile};
+use crate::proc_files;
+use crate::proc_files::counters::ProcUsageFile;
 use crate::protocol::FileClass;
 use crate::syscall::at_home::{IoChunking, call_properties};
 use crate::syscall::descriptors::DescriptorEffect;
@@ -25,23 +25,21 @@ use crate::syscall::row;
 use crate::syscall::transfers::NEVER_BLOCKING_DEVICES;
 use crate::syscall::vocabulary::Arg;
 
-impl Deputy {
-    /// Detects from a call's output whether it read a `/proc` file with usage counters of a process of the family, and
-    /// returns which kind of file.
-    pub(super) fn classify_proc_stats_read(
-        &self,
-        reader: LocalPid,
-        call: &Call,
-        outputs: &[u8],
-    ) -> Option<FileClass> {
-        let reads = matches!(call.nr.into(), libc::SYS_read | libc::SYS_pread64);
-        let counters = ProcUsageFile::detect(outputs.get(size_of::<u32>()..).filter(|_| reads)?)?;
-        let path = descriptor_path(reader, call.first_arg)?;
-        let (pid, name) = proc_files::parse_path(&path, reader.to_home_pid_at_home())?;
-        let is_thread_stat = counters == ProcUsageFile::Stat && path.contains("/task/");
-        (name == counters.name() && !is_thread_stat && self.processes.contains_key(&pid.to_local_at_home()))
-            .then_some(FileClass::ProcUsage(pid, counters))
-    }
+/// Detects from a call's output whether it read a `/proc` file with usage counters of a process of the family, and
+/// returns which kind of file.
+pub(super) fn classify_proc_stats_read(
+    is_member: impl Fn(LocalPid) -> bool,
+    reader: LocalPid,
+    call: &Call,
+    outputs: &[u8],
+) -> Option<FileClass> {
+    let reads = matches!(call.nr.into(), libc::SYS_read | libc::SYS_pread64);
+    let counters = ProcUsageFile::detect(outputs.get(size_of::<u32>()..).filter(|_| reads)?)?;
+    let path = descriptor_path(reader, call.first_arg)?;
+    let (pid, name) = proc_files::parse_path(&path, reader.to_home_pid_at_home())?;
+    let is_thread_stat = counters == ProcUsageFile::Stat && path.contains("/task/");
+    (name == counters.name() && !is_thread_stat && is_member(pid.to_local_at_home()))
+        .then_some(FileClass::ProcUsage(pid, counters))
 }
 
 /// Returns the kind of file behind a descriptor of the deputy, which decides how the guest may divide large calls on

@@ -4,7 +4,7 @@
 //! or replaces it. A deputy never shares its address space with another, even if their bodies do after `vfork`.
 
 mod futex;
-mod remote_access;
+pub(super) mod remote_access;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,11 +13,10 @@ use std::ops::Range;
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use migration::travel::image::{Backing, Layout};
-use migration::travel::pages::PAGE;
 use migration::travel::shared;
 use rangemap::RangeMap;
 
-use super::Deputy;
+use super::policy::Policy;
 
 /// The use that one process has made of one shared memory object that stays at home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +33,7 @@ pub struct RemoteAccessCount {
 
 /// The home-shared mappings of one deputy.
 #[derive(Debug, Default)]
-pub(super) struct HomeSharedRanges {
+pub(crate) struct HomeSharedRanges {
     /// The ID of the object that each range maps.
     objects: RangeMap<u64, u64>,
     /// The accesses and bytes of each object, for as long as it is mapped.
@@ -72,7 +71,7 @@ impl HomeSharedRanges {
         }
     }
 
-    fn remove(&mut self, range: Range<u64>) {
+    pub(super) fn remove(&mut self, range: Range<u64>) {
         if self.overlaps(&range) {
             self.objects.remove(range);
             let mapped = self.mapped_objects();
@@ -99,71 +98,34 @@ impl HomeSharedRanges {
             (*accesses, *bytes) = (*accesses + 1, *bytes + message_bytes);
         }
     }
-}
-
-impl Deputy {
-    /// Returns whether all of `range` lies in home-shared mappings of the process. A confined family has none.
-    #[must_use]
-    pub fn is_home_shared(&self, pid: LocalPid, range: Range<u64>) -> bool {
-        !self.is_confined()
-            && !self.tracer.reserved_region.overlaps(range.clone())
-            && self.processes.get(&pid).is_some_and(|process| process.home_shared.contains(&range))
-    }
-
-    /// Returns a row for each process and each object that is home-shared in it now, with the totals since the process
-    /// became a deputy or mapped the object. Beyond a limit, rows are dropped, first those without accesses.
-    #[must_use]
-    pub fn remote_access_counts(&self) -> Vec<RemoteAccessCount> {
-        let mut rows = Vec::new();
-        for (&pid, process) in &self.processes {
-            for memory in process.home_shared.mapped_objects() {
-                let (accesses, bytes) = process.home_shared.counts.get(&memory).copied().unwrap_or_default();
-                rows.push(RemoteAccessCount { pid, memory, accesses, bytes });
-            }
-        }
-        if rows.len() > COUNT_ROWS_MAX {
-            rows.sort_by_key(|row| row.accesses == 0);
-            rows.truncate(COUNT_ROWS_MAX);
-        }
-        rows
-    }
-
-    /// Counts a futex call on the home-shared memory at `address`.
-    pub fn count_remote_access(&mut self, pid: LocalPid, address: u64) {
-        if let Some(process) = self.processes.get_mut(&pid) {
-            process.home_shared.count(address, FUTEX_MESSAGE_BYTES);
-        }
-    }
 
     /// Records that the mapping which the deputy has just made at `address` is home-shared.
-    pub(super) fn record_home_shared(&mut self, pid: LocalPid, address: u64) {
+    pub(super) fn record(&mut self, pid: LocalPid, address: u64) {
         // Without the record, the first access brings the family home.
-        if let Some(process) = self.processes.get_mut(&pid)
-            && let Ok(maps) = procfs::maps(pid)
+        if let Ok(maps) = procfs::maps(pid)
             && let Some(map) = map_at(&maps, address)
         {
-            process.home_shared.insert(pid, map);
+            self.insert(pid, map);
         }
     }
 
-    /// Forgets what the deputy has mapped in a range that it is about to unmap or replace.
-    pub(super) fn forget_mappings(&mut self, pid: LocalPid, range: &Range<u64>) {
-        let Some(process) = self.processes.get_mut(&pid) else { return };
-        let pages = range.start..range.end.checked_next_multiple_of(PAGE).unwrap_or(u64::MAX);
-        process.memory.forget_list_head_pages(&pages);
-        process.home_shared.remove(pages);
+    /// Returns whether a body may access all of `range`.
+    pub(super) fn admits(&self, policy: &Policy, range: &Range<u64>) -> bool {
+        policy.allows_remote_access(range) && self.contains(range)
+    }
+
+    /// Returns a row for each object that is mapped.
+    pub(super) fn counts(&self, pid: LocalPid) -> impl Iterator<Item = RemoteAccessCount> {
+        self.mapped_objects().into_iter().map(move |memory| {
+            let (accesses, bytes) = self.counts.get(&memory).copied().unwrap_or_default();
+            RemoteAccessCount { pid, memory, accesses, bytes }
+        })
     }
 }
 
 fn map_at(maps: &[MapLine], address: u64) -> Option<&MapLine> {
     maps.get(maps.partition_point(|map| map.end <= address)).filter(|map| map.start <= address)
 }
-
-/// Maximum number of rows that a warden reports to its agent.
-const COUNT_ROWS_MAX: usize = 1024;
-
-/// Approximate size of a forwarded futex call and its reply, in bytes.
-const FUTEX_MESSAGE_BYTES: u64 = 64;
 
 #[cfg(test)]
 mod tests {

@@ -28,7 +28,7 @@ use crate::store::{ContentKey, DESCRIBED_MAPPINGS_MAX, FileVersion, MappedConten
 
 /// Gives keys to the files that a family maps.
 #[derive(Debug)]
-pub(in crate::deputy) struct ContentKeys {
+pub(crate) struct ContentKeys {
     boot: u64,
     mounts: Mounts,
     /// The versions that have been examined, with their keys if they may be stored.
@@ -162,7 +162,7 @@ impl ContentKeys {
 }
 
 /// Returns whether these are the attributes of the version that a key names.
-pub(in crate::deputy) fn has_version(metadata: io::Result<Metadata>, key: &ContentKey) -> bool {
+pub(crate) fn has_version(metadata: io::Result<Metadata>, key: &ContentKey) -> bool {
     metadata.is_ok_and(|metadata| ContentKeys::version(key.version.boot, &metadata) == Some(key.version))
 }
 

@@ -49,7 +49,7 @@ impl PageSource<'_> {
     /// Calls `work` with the source of the family's keys, or with `None` if it is confined.
     fn with_keys<T>(self, work: impl FnOnce(Option<&ContentKeys>) -> T) -> T {
         match self {
-            PageSource::Deputy(deputy) => work(deputy.content_keys()),
+            PageSource::Deputy(deputy) => work(deputy.mapped_objects.content_keys(&deputy.policy)),
             PageSource::Leaving { is_confined, .. } => work((!is_confined).then(ContentKeys::new).as_ref()),
         }
     }

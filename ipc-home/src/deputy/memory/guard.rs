@@ -43,7 +43,7 @@ pub(super) trait BlockOpenRule: Send + 'static {
 
 /// A fanotify group and its thread, which block opens of the watched files. Dropping it unblocks all processes.
 #[derive(Debug)]
-pub(in crate::deputy) struct FileOpenGuard {
+pub(crate) struct FileOpenGuard {
     state: Arc<OpenGuardState>,
     /// Closing this pipe stops the thread.
     _shutdown: PipeWriter,

@@ -1,4 +1,4 @@
-//! Classifies what a deputy maps for its body, and so decides where the pages are kept from then on.
+//! The files and shared memory that a family has mapped: where their pages are kept, and who else may change them.
 
 pub(super) mod content_keys;
 pub mod files;
@@ -25,15 +25,16 @@ use transport::wire;
 use self::content_keys::ContentKeys;
 use self::name_caches::NssCache;
 use self::shared::MappingFamily;
-use super::calls::work::{Call, MMAP_NR};
-use super::state::Thread;
-use super::{Deputy, FileLeases, SharedMemory, TraceResult, descriptors};
+use super::calls::work::{Call, MAP_ANONYMOUS, MAP_SHARED};
+use super::policy::Policy;
+use super::process::Processes;
+use super::{FileLeases, SharedMemory, descriptors};
 use crate::protocol::SharedMapping;
 use crate::syscall::marshal::RelocatedCall;
 
 /// The kind of object that a migrated process has mapped.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum MappingKind {
+pub(crate) enum MappingKind {
     /// A file, whose pages are fetched from home.
     File,
     /// Shared memory of the family, which is kept on the guest.
@@ -49,7 +50,7 @@ pub(super) enum MappingKind {
 
 /// How an `mmap` of a body is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum MmapPlan {
+pub(super) enum MmapPlan {
     /// The deputy maps it, and the body gets copies of the pages.
     MapInDeputy,
     /// The family comes home, where the program makes the call.
@@ -60,7 +61,7 @@ enum MmapPlan {
 
 /// The shared memory and the file mappings of a family, whose pages exist both at home and on the guest.
 #[derive(Debug)]
-pub(super) struct MappedObjects {
+pub(crate) struct MappedObjects {
     pub(super) shared: SharedMemory,
     pub(super) leases: FileLeases,
     keys: ContentKeys,
@@ -72,7 +73,7 @@ impl MappedObjects {
     }
 
     /// Decides how to serve an `mmap`. This leases the file before the body can see any page of it.
-    fn plan_mmap(&mut self, pid: LocalPid, args: &[u64; 6], is_confined: bool) -> MmapPlan {
+    pub(super) fn plan_mmap(&mut self, pid: LocalPid, args: &[u64; 6], is_confined: bool) -> MmapPlan {
         let [_, length, _, flags, fd, _] = *args;
         // A zero length makes the call fail. Let the kernel choose the errno.
         if flags & MAP_ANONYMOUS != 0 || length == 0 {
@@ -128,53 +129,23 @@ impl MappedObjects {
         (checks_memory || checks_files)
             && descriptors::fds_with_content_access(nr, placed, slot).into_iter().any(conflicts)
     }
-}
-
-impl Deputy {
-    /// Starts `mmap` in a shadow thread, or replies at once if the deputy cannot serve it.
-    pub(super) fn map_file(&mut self, thread: &mut Thread, seq: u64, args: [u64; 6]) -> TraceResult {
-        let is_confined = self.is_confined();
-        match self.mapped_objects.plan_mmap(thread.pid, &args, is_confined) {
-            MmapPlan::ComeHome => thread.calls.reply_come_home(&mut self.effects, seq),
-            MmapPlan::Refuse => thread.calls.reply_error(&mut self.effects, seq, libc::ENODEV),
-            MmapPlan::MapInDeputy
-                if self.is_balanced
-                    && self.can_come_home(thread.pid)
-                    && !self.mapped_objects.leases.monitor_private_mmap(thread.pid, &args) =>
-            {
-                thread.calls.reply_come_home(&mut self.effects, seq);
-            }
-            MmapPlan::MapInDeputy => {
-                let [address, length, _, flags, fd, offset] = args;
-                let range = address..address.saturating_add(length);
-                self.free_if_overlapping(thread, &range)?;
-                self.forget_mappings(thread.pid, &range);
-                let mut call = Call::without_buffers(seq, MMAP_NR, fd);
-                call.creates_shared_mapping = flags & MAP_SHARED != 0;
-                call.private_file_part =
-                    (flags & MAP_SHARED == 0).then(|| offset..offset.saturating_add(length));
-                return self.run_in_shadow(thread, args, call);
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns whether an `open` with `O_NONBLOCK` may have failed only because a warden holds a file lease on the
-    /// file. When the program repeats it at home, it blocks instead.
-    pub(super) fn may_be_lease_conflict(&self, pid: LocalPid, nr: u32, result: i64) -> bool {
-        result == -i64::from(libc::EAGAIN) && descriptors::is_open_call(nr) && self.can_come_home(pid)
-    }
 
     /// Returns the source of keys for the page store. A confined family has none, so its guest learns nothing about
     /// files beyond the pages that it may read.
-    pub(super) fn content_keys(&self) -> Option<&ContentKeys> {
-        (!self.is_confined()).then_some(&self.mapped_objects.keys)
+    pub(super) fn content_keys(&self, policy: &Policy) -> Option<&ContentKeys> {
+        (!policy.is_confined()).then_some(&self.keys)
     }
 
     /// Returns the tail of the reply to an `mmap` of a file with this result: the mapping's content, if it has a key.
-    pub(super) fn describe_new_mapping(&self, pid: LocalPid, call: &Call, result: i64) -> Vec<u8> {
+    pub(super) fn describe_new_mapping(
+        &self,
+        policy: &Policy,
+        pid: LocalPid,
+        call: &Call,
+        result: i64,
+    ) -> Vec<u8> {
         let mut tail = Vec::new();
-        if let (Some(keys), Ok(address)) = (self.content_keys(), u64::try_from(result))
+        if let (Some(keys), Ok(address)) = (self.content_keys(policy), u64::try_from(result))
             && let Some(part) = &call.private_file_part
             && let Some(content) = keys.describe_new(pid, address, part)
         {
@@ -185,18 +156,20 @@ impl Deputy {
     }
 
     /// Classifies the mapping that the deputy has made at this address for its body.
-    pub(super) fn classify_mapping(&mut self, pid: LocalPid, address: i64) -> MappingKind {
+    pub(super) fn classify_mapping(
+        &mut self,
+        policy: &Policy,
+        processes: &Processes,
+        pid: LocalPid,
+        address: i64,
+    ) -> MappingKind {
+        let ids = processes.values().flat_map(|process| process.home_shared.mapped_objects());
         let family = MappingFamily {
-            pids: self.pids().collect(),
-            home_shared_ids: self
-                .processes
-                .values()
-                .flat_map(|process| process.home_shared.mapped_objects())
-                .collect(),
-            is_confined: self.is_confined(),
+            pids: processes.keys().copied().collect(),
+            home_shared_ids: ids.collect(),
+            is_confined: policy.is_confined(),
         };
-        let MappedObjects { shared, leases, .. } = &mut self.mapped_objects;
-        let mapped = shared.classify_mapping(pid, address.cast_unsigned(), &family, leases);
+        let mapped = self.shared.classify_mapping(pid, address.cast_unsigned(), &family, &mut self.leases);
         mapped.unwrap_or_else(|error| {
             tracing::warn!(%pid, %error, "cannot use this shared memory on a guest; the family must come home");
             MappingKind::UnusableOnGuest
@@ -221,10 +194,6 @@ pub(super) fn read_nonzero_pages(file: &File, bytes: u64) -> io::Result<Option<B
     }
     Ok(Some(content))
 }
-
-/// The bit that `MAP_SHARED` and `MAP_SHARED_VALIDATE` have in common.
-pub(super) const MAP_SHARED: u64 = 1;
-pub(super) const MAP_ANONYMOUS: u64 = libc::MAP_ANONYMOUS as u64;
 
 /// Maximum number of non-zero pages of shared memory that home sends to the guest in its reply to `mmap`.
 const MMAP_REPLY_PAGES_MAX: usize = 32;

@@ -15,14 +15,14 @@ use rustix::fs::{AtFlags, StatxFlags, statx};
 
 /// A kind of mount whose files can have keys for the page store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::deputy) enum MountKind {
+pub(crate) enum MountKind {
     Disk,
     Overlay,
 }
 
 /// The mounts that were looked up recently.
 #[derive(Debug, Default)]
-pub(in crate::deputy) struct Mounts {
+pub(crate) struct Mounts {
     known: RefCell<HashMap<MountKey, (Instant, Option<MountKind>)>>,
 }
 

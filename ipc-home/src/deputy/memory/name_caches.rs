@@ -8,7 +8,7 @@ use std::path::Path;
 
 /// The daemon that owns a memory-mapped cache of name service (NSS) lookups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::deputy) enum NssCache {
+pub(crate) enum NssCache {
     Sssd,
     Nscd,
 }

@@ -16,16 +16,7 @@ use migration::travel::pages::PAGE;
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 
 use super::leases::{FileId, FileLeases, OpenForWriting, file_id, is_written};
-use super::{MAP_ANONYMOUS, MAP_SHARED};
-use crate::deputy::Deputy;
-
-impl Deputy {
-    /// Sets whether load balancing places the family. It then comes home for a private mapping of a changing file.
-    pub fn set_balanced(&mut self, is_balanced: bool) {
-        self.is_balanced = is_balanced;
-        self.mapped_objects.shared.is_balanced = is_balanced;
-    }
-}
+use crate::deputy::calls::work::{MAP_ANONYMOUS, MAP_SHARED};
 
 /// Returns why load balancing must not send a process away, if it has a private mapping of a changing file.
 #[must_use]
@@ -53,7 +44,7 @@ impl FileLeases {
     }
 
     /// Starts monitoring the file of a private `mmap` with these arguments. Returns false if it is a changing file.
-    pub(super) fn monitor_private_mmap(&mut self, pid: LocalPid, args: &[u64; 6]) -> bool {
+    pub(crate) fn monitor_private_mmap(&mut self, pid: LocalPid, args: &[u64; 6]) -> bool {
         let [_, length, _, flags, fd, offset] = *args;
         // glibc's loader passes `MAP_DENYWRITE`, which saves the check for each library.
         if flags & (MAP_SHARED | MAP_ANONYMOUS | libc::MAP_DENYWRITE as u64) != 0 || length == 0 {

@@ -19,9 +19,9 @@ use migration::process::reserved_region::THREAD_CODE_OFFSET;
 use migration::process::tracee::{Stopped, TraceError, kill_tracee};
 
 use super::access_registers::{load_vector_registers, read_state, to_registers};
-use super::signals::SignalDelivery;
 use super::{DeputyMemory, Shadow, ShadowState};
-use crate::deputy::state::Thread;
+use crate::deputy::effects::Effects;
+use crate::deputy::threads::Thread;
 use crate::deputy::{Deputy, TraceResult};
 use crate::protocol::AccessOutcome;
 
@@ -56,6 +56,19 @@ impl Access {
             rip_offset,
             state: Box::new(read_state(task, registers, &self.before)?),
         })
+    }
+
+    /// Sends the result of an access, and restores the thread's signal mask.
+    fn answer(
+        &self,
+        effects: &mut Effects,
+        thread: &mut Thread,
+        task: &Stopped,
+
+        outcome: AccessOutcome,
+    ) -> TraceResult {
+        thread.calls.reply_access(effects, self.seq, outcome);
+        if self.is_mask_changed { task.set_signal_mask(thread.shadow.signal_mask) } else { Ok(()) }
     }
 }
 
@@ -138,7 +151,7 @@ impl Deputy {
                         0 => AccessOutcome::Retry,
                         _ => access.executed(&task, &registers, rip_offset)?,
                     };
-                    self.answer_access(thread, &task, &access, outcome)?;
+                    access.answer(&mut self.effects, thread, &task, outcome)?;
                     self.tracer.prepare_syscall(&task, libc::SYS_pause, [0; 6])?;
                     return Ok(self.enter_group_stop(thread, task, None));
                 }
@@ -164,22 +177,6 @@ impl Deputy {
         Ok(ShadowState::InAccess(task.resume(ResumeMode::Cont, delivered)?, access))
     }
 
-    /// Forwards or holds a signal that is meant for the program. Returns the signal that the kernel must deliver, or 0.
-    pub(super) fn pass_on_signal(&mut self, thread: &mut Thread, task: &Stopped, info: &SigInfo) -> i32 {
-        let signal = info.signo();
-        if signal == libc::SIGTRAP && info.code() == libc::SI_KERNEL {
-            return 0;
-        }
-        if self.is_recalled {
-            self.hold_signal_if_any(task, Event::Signal(signal));
-            return 0;
-        }
-        match self.on_signal(thread, task, signal) {
-            SignalDelivery::ForwardedToBody => 0,
-            SignalDelivery::DefaultAction(signal) => signal,
-        }
-    }
-
     fn on_access_trap(
         &mut self,
         thread: &mut Thread,
@@ -193,7 +190,7 @@ impl Deputy {
             let _ = signal::tgkill(thread.pid, task.tid(), libc::SIGTRAP);
         }
         let rip_offset = access.translation.exit_rip_offset(registers.rsp).ok_or_else(|| derailed(thread))?;
-        self.answer_access(thread, &task, access, access.executed(&task, registers, rip_offset)?)?;
+        access.answer(&mut self.effects, thread, &task, access.executed(&task, registers, rip_offset)?)?;
         Ok(park_after_uninterruptible_work(thread, task))
     }
 
@@ -208,33 +205,23 @@ impl Deputy {
             0 => AccessOutcome::NeedsHome,
             rip_offset => access.executed(&task, registers, rip_offset)?,
         };
-        self.answer_access(thread, &task, access, outcome)?;
+        access.answer(&mut self.effects, thread, &task, outcome)?;
         thread.shadow.state = ShadowState::Parked(task);
         // A fault resets an ignored signal to its default action.
         let action = self.signal_action(thread.pid, signal);
-        if action.is_ignored() {
-            self.set_deputy_sigaction(thread, signal, action)?;
+        if action.is_ignored()
+            && let Some(process) = self.processes.get(&thread.pid)
+        {
+            thread.shadow.set_sigaction(&process.memory, signal, action)?;
         }
         let task = thread.shadow.take_parked()?;
         Ok(park_after_uninterruptible_work(thread, task))
-    }
-
-    /// Sends the result of an access, and restores the thread's signal mask.
-    fn answer_access(
-        &mut self,
-        thread: &mut Thread,
-        task: &Stopped,
-        access: &Access,
-        outcome: AccessOutcome,
-    ) -> TraceResult {
-        thread.calls.reply_access(&mut self.effects, access.seq, outcome);
-        if access.is_mask_changed { task.set_signal_mask(thread.shadow.signal_mask) } else { Ok(()) }
     }
 }
 
 /// Parks a thread whose work does not wait for the end of a job control stop.
 pub(super) fn park_after_uninterruptible_work(thread: &mut Thread, task: Stopped) -> ShadowState {
-    if thread.signals.is_job_stopped {
+    if thread.signals.is_job_stopped() {
         // The thread has left the group-stop, so make the kernel report it again. This fails only if it has died.
         let _ = ptrace::interrupt(task.tid());
     }

@@ -7,7 +7,7 @@ use migration::process::tracee::{Running, Stopped};
 
 use super::{Shadow, ShadowState};
 use crate::deputy::Deputy;
-use crate::deputy::state::{Process, Thread};
+use crate::deputy::threads::Thread;
 
 impl Deputy {
     /// Handles the ptrace event of a clone in progress by registering the new task.
@@ -22,10 +22,10 @@ impl Deputy {
         let mut child = Thread::new(pid, shadow);
         if is_process {
             let Some(process) = self.processes.get(&parent.pid) else { return };
-            let Ok(memory) = process.memory.after_fork(tid, parent.shadow.slot) else { return };
-            let (actions, is_vfork_child) = (process.actions.clone(), flags & CLONE_VFORK != 0);
-            let home_shared = process.home_shared.after_fork(tid);
-            self.processes.insert(tid, Process::new(memory, home_shared, actions, is_vfork_child));
+            let Ok(forked) = process.after_fork(tid, parent.shadow.slot, flags & CLONE_VFORK != 0) else {
+                return;
+            };
+            self.processes.insert(tid, forked);
         } else if let Some(process) = self.processes.get_mut(&pid) {
             // The slots can run out if several threads were being created when the last one was taken. The child's
             // first call then has no buffer, and the family is terminated instead of continuing incorrectly.
@@ -35,13 +35,7 @@ impl Deputy {
         if self.stopped_before_clone_event.remove(&tid) {
             child.shadow.state = ShadowState::Parked(Running::attached(tid).stopped());
         }
-        self.threads.insert(tid, child);
-    }
-
-    /// Returns whether this clone would create a thread for which no call buffer (slot) is left.
-    pub(crate) fn is_out_of_slots(&self, pid: LocalPid, flags: u64) -> bool {
-        flags & CLONE_THREAD != 0
-            && self.processes.get(&pid).is_some_and(|process| process.memory.slots.are_all_in_use())
+        self.threads.insert(child);
     }
 }
 

@@ -7,12 +7,9 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::ptrace::Registers;
 use migration::process::deadline::{CallExpiry, is_interruption};
-use migration::travel::image::ProcessImage;
 
-use super::ShadowState;
-use crate::deputy::Deputy;
+use super::{Shadow, ShadowState};
 use crate::deputy::calls::work::Call;
-use crate::deputy::state::Thread;
 use crate::syscall::timeouts;
 
 impl Call {
@@ -41,30 +38,18 @@ impl Call {
     }
 }
 
-impl Deputy {
-    /// Interrupts the calls whose deadline has passed. Returns when to check again.
-    pub(super) fn interrupt_overdue_calls(&mut self, now: Instant) -> Option<Instant> {
-        let due = self.threads.values_mut().filter_map(|Thread { shadow, signals, .. }| {
-            let ShadowState::InCall(task, call) = &mut shadow.state else { return None };
-            let is_waiting = !shadow.is_aborting_call && !signals.is_job_stopped;
-            let remaining = call.deadline.filter(|_| is_waiting)?.left();
-            // The awaited event may have occurred by now, so only interrupt a thread that is asleep in the call.
-            if !remaining.is_zero() || procfs::is_runnable(task.tid()) {
-                return Some(now + remaining.max(DEADLINE_RECHECK_INTERVAL));
-            }
-            call.is_past_deadline = true;
-            shadow.is_aborting_call = task.interrupt().is_ok();
-            None
-        });
-        due.min()
-    }
-
-    /// Stores the deadlines of interrupted calls in the image of a process that is coming home.
-    pub fn copy_deadlines_to(&self, image: &mut ProcessImage) {
-        for thread_image in &mut image.threads {
-            let thread = self.threads.get(&thread_image.tid.to_local_at_home());
-            thread_image.deadline = thread.and_then(|thread| thread.calls.deadline);
+impl Shadow {
+    /// Interrupts the call if its deadline has passed. Returns when to check again.
+    pub(super) fn interrupt_if_overdue(&mut self, now: Instant) -> Option<Instant> {
+        let ShadowState::InCall(task, call) = &mut self.state else { return None };
+        let remaining = call.deadline.filter(|_| !self.is_aborting_call)?.left();
+        // The awaited event may have occurred by now, so only interrupt a thread that is asleep in the call.
+        if !remaining.is_zero() || procfs::is_runnable(task.tid()) {
+            return Some(now + remaining.max(DEADLINE_RECHECK_INTERVAL));
         }
+        call.is_past_deadline = true;
+        self.is_aborting_call = task.interrupt().is_ok();
+        None
     }
 }
 

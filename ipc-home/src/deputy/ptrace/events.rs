@@ -1,20 +1,24 @@
 //! Handles the ptrace events of shadow threads, following the state machine in [`transitions`](super::transitions).
 
+use std::time::Instant;
+
 use machine::pid::LocalPid;
 use machine::sys::ptrace::{ERESTARTNOINTR, Registers, ResumeMode};
 use machine::sys::wait::Event;
 use migration::process::tracee::{Running, Stopped};
 
-use super::ShadowState;
 use super::access::park_after_uninterruptible_work;
 use super::idle::resume_idle;
 use super::signals::SignalDelivery;
 use super::transitions::{PriorState, StopAction, StopReason, action_for_stop};
+use super::{PARKED_TO_IDLE_DELAY, ShadowState};
 use crate::deputy::Deputy;
 use crate::deputy::calls::restart::restart_code_for_signal;
 use crate::deputy::calls::work::{Call, MMAP_NR, MUNMAP_NR, Work};
 use crate::deputy::descriptors::file_class;
-use crate::deputy::state::{Effect, Thread};
+use crate::deputy::effects::Effect;
+use crate::deputy::threads::Thread;
+use crate::proc_files;
 
 impl Deputy {
     /// Handles a wait event of a task that the warden traces.
@@ -25,7 +29,7 @@ impl Deputy {
         if self.executed.contains(&tid) {
             return self.effects.push_back(Effect::StopAfterExec { pid: tid, event });
         }
-        let Some(mut thread) = self.threads.remove(&tid) else {
+        let Some(mut thread) = self.threads.take(tid) else {
             if matches!(event, Event::Stop(_)) {
                 self.stopped_before_clone_event.insert(tid);
             }
@@ -44,7 +48,9 @@ impl Deputy {
             ShadowState::Exiting => self.on_unexpected_stop(&mut thread, PriorState::Exiting, event),
             ShadowState::Lost => self.on_unexpected_stop(&mut thread, PriorState::Unresponsive, event),
         };
-        self.free_between_calls(&mut thread);
+        if let Some(process) = self.processes.get_mut(&thread.pid) {
+            process.memory.freeing.free_between_calls(&mut thread.shadow);
+        }
         self.reinsert_thread(thread);
     }
 
@@ -71,13 +77,13 @@ impl Deputy {
     /// item.
     pub(super) fn reinsert_thread(&mut self, thread: Thread) {
         let tid = thread.shadow.tid;
-        self.threads.insert(tid, thread);
+        self.threads.insert(thread);
         self.start_next_work(tid);
     }
 
     /// Wakes a thread that has work queued.
     pub(crate) fn wake_thread(&mut self, tid: LocalPid) {
-        let Some(thread) = self.threads.get_mut(&tid) else { return };
+        let Some(thread) = self.threads.get_mut(tid) else { return };
         if let ShadowState::Idle(task) = &thread.shadow.state {
             if !thread.shadow.is_wake_requested {
                 thread.shadow.is_wake_requested = task.interrupt().is_ok();
@@ -89,21 +95,21 @@ impl Deputy {
 
     /// Starts the next queued work item of a shadow thread that waits in a ptrace stop.
     pub(crate) fn start_next_work(&mut self, tid: LocalPid) {
-        while let Some(thread) = self.threads.get_mut(&tid)
+        while let Some(thread) = self.threads.get_mut(tid)
             && thread.shadow.is_parked()
             && let Some(work) = thread.calls.queue.pop_front()
         {
             if self.is_recalled && work.is_call() {
                 continue;
             }
-            let Some(mut thread) = self.threads.remove(&tid) else { return };
+            let Some(mut thread) = self.threads.take(tid) else { return };
             match self.start_work(&mut thread, work) {
                 // The thread goes idle on time however much work it gets, because it receives no signals while parked.
                 Ok(()) if thread.shadow.is_parked() => thread.shadow.is_wake_requested = false,
                 Ok(()) => {}
                 Err(_) => thread.shadow.state = ShadowState::Lost,
             }
-            self.threads.insert(tid, thread);
+            self.threads.insert(thread);
         }
     }
 
@@ -188,7 +194,10 @@ impl Deputy {
     ) -> ShadowState {
         call.hide_stop(thread.pid, &task);
         match event {
-            Event::Signal(number) => self.hide_ignored_signal(&task, number, &call, thread.pid),
+            Event::Signal(number) => {
+                let action = self.signal_action(thread.pid, number);
+                thread.shadow.hide_ignored_signal(&task, number, &call, action);
+            }
             Event::Clone | Event::Fork | Event::Vfork => self.on_clone(thread, &task, call.first_arg),
             _ => {}
         }
@@ -218,11 +227,15 @@ impl Deputy {
         } else {
             call.result_or_timeout(registers.rax.cast_signed())
         };
-        let Ok(task) = self.substitute_maps_file(thread, task, call.nr, result) else {
+        let is_shown =
+            |(pid, _): &(LocalPid, _)| self.processes.contains_key(pid) && !self.policy.is_confined();
+        let body_maps =
+            thread.body_maps_text.take().filter(is_shown).filter(|_| proc_files::is_open_call(call.nr));
+        let Ok(task) = self.tracer.substitute_maps_file(thread.pid, task, body_maps, result) else {
             return ShadowState::Lost;
         };
         let overrides_stops = call.delays_migration() && !self.is_recalled;
-        self.finish_call(thread.pid, &mut thread.calls, &thread.shadow, call, result);
+        self.finish_call(thread, call, result);
         if overrides_stops { park_after_uninterruptible_work(thread, task) } else { thread.shadow.park(task) }
     }
 
@@ -232,5 +245,29 @@ impl Deputy {
         self.executed.insert(thread.pid);
         self.effects.push_back(Effect::Exec { pid: thread.pid, task });
         ShadowState::Lost
+    }
+
+    /// Does periodic work: lets threads that have long waited in a ptrace stop sleep in pause(2), interrupts calls that
+    /// have timed out and frees migrated memory. Returns when to call it again.
+    pub fn run_timers(&mut self, now: Instant) -> Option<Instant> {
+        if self.is_recalled {
+            return None;
+        }
+        let next_freeing = self.free_due_memory(now);
+        let running = self.threads.iter_mut().filter(|thread| !thread.signals.is_job_stopped());
+        let mut next =
+            running.filter_map(|thread| thread.shadow.interrupt_if_overdue(now)).chain(next_freeing).min();
+        for Thread { shadow, signals, .. } in self.threads.iter_mut() {
+            if !shadow.is_parked() || !signals.has_capacity() {
+                continue;
+            }
+            let due = shadow.parked_at + PARKED_TO_IDLE_DELAY;
+            if due <= now {
+                shadow.make_idle();
+            } else {
+                next = Some(next.map_or(due, |earlier| earlier.min(due)));
+            }
+        }
+        next
     }
 }

@@ -1,6 +1,5 @@
 //! Terminates deputies with the same status as their bodies, so that their parents see the right wait status.
 
-use bytes::Bytes;
 use machine::pid::LocalPid;
 use machine::sys::ptrace::ResumeMode;
 use machine::sys::signal;
@@ -10,7 +9,9 @@ use migration::process::tracee::TraceError;
 use migration::travel::image::SignalAction;
 
 use super::{Shadow, ShadowState};
-use crate::deputy::state::{Effect, Thread};
+use crate::deputy::effects::Effect;
+use crate::deputy::process::Process;
+use crate::deputy::threads::Thread;
 use crate::deputy::{Deputy, TraceResult};
 use crate::protocol::ToBody;
 
@@ -23,6 +24,30 @@ impl Shadow {
         self.state = ShadowState::Exiting;
         Ok(())
     }
+
+    /// Kills the deputy with the signal that killed the body, without a core dump of the deputy.
+    pub(crate) fn kill_with_signal(&mut self, process: &mut Process, number: i32) -> TraceResult {
+        let (tid, task) = (self.tid, self.take_parked()?);
+        self.is_dying = true;
+        let memory = process.memory.proc_mem.try_clone().map_err(|_| TraceError::Died(tid))?;
+        let remote = self.tracer.syscall_injector(task)?;
+        let mut restorer = ProcessRestorer { remote, memory, reserved_region: self.tracer.reserved_region };
+        let _ = restorer.set_sigaction(number, SignalAction::default());
+        let no_core = [libc::PR_SET_DUMPABLE as u64, 0, 0, 0, 0, 0];
+        let _ = restorer.remote.call(libc::SYS_prctl, no_core)?;
+        let task = restorer.remote.into_thread()?;
+        // Another signal may be pending, and must not kill the process first.
+        self.signal_mask = !signal::bit(number);
+        task.set_signal_mask(self.signal_mask)?;
+        self.tracer.prepare_syscall(&task, libc::SYS_pause, [0; 6])?;
+        let running = task.resume(ResumeMode::Cont, 0)?;
+        // Forget the handler, so that the signal-delivery-stop is treated as a default action and home's kernel kills
+        // the process.
+        process.actions.set(number, SignalAction::default());
+        let _ = signal::tgkill(process.pid, tid, number);
+        self.state = ShadowState::Idle(running);
+        Ok(())
+    }
 }
 
 impl Deputy {
@@ -33,17 +58,16 @@ impl Deputy {
         self.executed.remove(&tid);
         // The kernel reports the leader's exit last, so that event marks the exit of the process.
         let is_process = self.processes.remove(&tid).is_some();
-        if !is_process && !self.threads.contains_key(&tid) {
+        if !is_process && !self.threads.contains(tid) {
             self.effects.push_back(Effect::OtherTraceeExited { tid });
         }
-        let has_exited = |id: &LocalPid, thread: &mut Thread| *id == tid || is_process && thread.pid == tid;
-        for (tid, thread) in self.threads.extract_if(has_exited) {
+        let has_exited = |thread: &Thread| thread.shadow.tid == tid || is_process && thread.pid == tid;
+        for (tid, thread) in self.threads.take_where(has_exited) {
             if let Some(process) = self.processes.get_mut(&thread.pid) {
                 process.memory.slots.release(thread.shadow.slot);
             }
             if !is_process && !thread.robust_list.head.is_unused() {
-                let (message, tail) = (ToBody::LocksReleased, Bytes::new());
-                self.effects.push_back(Effect::SendToBody { tid, message, tail });
+                self.effects.push_back(Effect::message(tid, ToBody::LocksReleased));
             }
             self.effects.push_back(Effect::ThreadExited { tid });
         }
@@ -52,61 +76,28 @@ impl Deputy {
         }
     }
 
-    /// Makes every process of the family exit with `status`. Used when the bodies are lost without reporting an exit.
-    pub fn exit_all(&mut self, status: i32) {
-        // A thread that fails to stop is killed when the warden exits.
-        let _ = self.stop_all_threads();
-        self.exit_parked_processes(status);
-    }
-
-    /// Like [`Deputy::exit_all`], but the processes that are [awaiting](Deputy::awaiting_signal) `signal` die of it.
-    pub fn exit_all_or_die_of(&mut self, status: i32, signal: i32) {
+    /// Makes every process of the family exit with `status`, when the bodies are lost without reporting an exit. Those to
+    /// which `signal` is in flight die of it instead.
+    pub fn exit_all(&mut self, status: i32, signal: Option<i32>) {
         // After any failure here, the process is killed when the warden exits.
         let _ = self.stop_all_threads();
-        for pid in self.awaiting_signal(signal) {
-            if let Some(mut leader) = self.threads.remove(&pid) {
-                let _ = self.kill_with_signal(&mut leader, signal);
-                self.reinsert_thread(leader);
+        if let Some(signal) = signal {
+            for pid in self.threads.awaiting_signal(signal) {
+                if let Some(process) = self.processes.get_mut(&pid)
+                    && let Some(mut leader) = self.threads.take(pid)
+                {
+                    let _ = leader.shadow.kill_with_signal(process, signal);
+                    self.reinsert_thread(leader);
+                }
             }
         }
-        self.exit_parked_processes(status);
-    }
-
-    fn exit_parked_processes(&mut self, status: i32) {
         for pid in self.processes.keys() {
-            if let Some(thread) = self
-                .threads
-                .get_mut(pid)
-                .filter(|thread| !thread.shadow.is_dying || thread.shadow.is_parked())
+            if let Some(Thread { shadow, .. }) = self.threads.get_mut(*pid)
+                && (!shadow.is_dying || shadow.is_parked())
             {
                 // A thread that is not parked or has died is left as lost.
-                let _ = thread.shadow.exit(libc::SYS_exit_group, status);
+                let _ = shadow.exit(libc::SYS_exit_group, status);
             }
         }
-    }
-
-    /// Kills the deputy with the signal that killed the body, without a core dump of the deputy.
-    pub(in crate::deputy) fn kill_with_signal(&mut self, thread: &mut Thread, number: i32) -> TraceResult {
-        let (tid, task) = (thread.shadow.tid, thread.shadow.take_parked()?);
-        thread.shadow.is_dying = true;
-        let process = self.processes.get_mut(&thread.pid).ok_or(TraceError::Died(tid))?;
-        let memory = process.memory.proc_mem.try_clone().map_err(|_| TraceError::Died(tid))?;
-        let remote = self.tracer.syscall_injector(task)?;
-        let mut restorer = ProcessRestorer { remote, memory, reserved_region: self.tracer.reserved_region };
-        let _ = restorer.set_sigaction(number, SignalAction::default());
-        let no_core = [libc::PR_SET_DUMPABLE as u64, 0, 0, 0, 0, 0];
-        let _ = restorer.remote.call(libc::SYS_prctl, no_core)?;
-        let task = restorer.remote.into_thread()?;
-        // Another signal may be pending, and must not kill the process first.
-        thread.shadow.signal_mask = !signal::bit(number);
-        task.set_signal_mask(thread.shadow.signal_mask)?;
-        self.tracer.prepare_syscall(&task, libc::SYS_pause, [0; 6])?;
-        let running = task.resume(ResumeMode::Cont, 0)?;
-        // Forget the handler, so that the signal-delivery-stop is treated as a default action and home's kernel kills
-        // the process.
-        process.actions.remove(&number);
-        let _ = signal::tgkill(thread.pid, tid, number);
-        thread.shadow.state = ShadowState::Idle(running);
-        Ok(())
     }
 }

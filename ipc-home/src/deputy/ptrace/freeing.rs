@@ -9,14 +9,14 @@ use migration::leave::unused::DeferredUnmaps;
 use migration::process::tracee::{Stopped, TraceError};
 
 use super::halt::with_registers_saved;
-use super::{ShadowState, Tracer};
-use crate::deputy::state::Thread;
+use super::{Shadow, ShadowState, Tracer};
+use crate::deputy::threads::{Thread, Threads};
 use crate::deputy::{Deputy, TraceResult};
 use crate::syscall::at_home::{PtraceStopEffect, stop_effect};
 
 /// Progress of freeing, in small steps, the memory that a deputy no longer needs because it has migrated with the body.
 #[derive(Debug)]
-pub(super) struct MemoryFreeProgress {
+pub(crate) struct MemoryFreeProgress {
     unused: DeferredUnmaps,
     /// When the process became a deputy.
     started_at: Instant,
@@ -44,6 +44,36 @@ impl MemoryFreeProgress {
             if has_progressed { FREEING_DELAY_MIN } else { (self.step_delay * 2).min(FREEING_DELAY_MAX) };
         self.next_step_at = Instant::now() + self.step_delay;
     }
+
+    /// Frees a small chunk of the deputy's unused memory with a thread that has just entered its ptrace stop, before it
+    /// starts other work.
+    pub(super) fn free_between_calls(&mut self, shadow: &mut Shadow) {
+        if !self.unused.is_empty() && shadow.is_parked() {
+            // After a failure the thread is lost, and its next event is reported separately.
+            let _ = self.free_memory_for(shadow, BETWEEN_CALLS_FREEING_TIME);
+        }
+    }
+
+    /// Frees all of the deputy's unused memory now if it overlaps `range`, which is about to be mapped. The thread must
+    /// be in a ptrace stop.
+    pub(crate) fn free_if_overlapping(&mut self, shadow: &mut Shadow, range: &Range<u64>) -> TraceResult {
+        if self.overlaps(range) {
+            while !self.unused.is_empty() {
+                self.free_memory_for(shadow, INTERRUPTED_FREEING_TIME_MAX)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Frees the deputy's unused memory for up to `budget`, by injecting calls into a thread that is in a ptrace stop.
+    fn free_memory_for(&mut self, shadow: &mut Shadow, budget: Duration) -> TraceResult {
+        let task = shadow.take_parked()?;
+        let free = |task| inject_freeing_calls(&mut self.unused, &shadow.tracer, task, budget);
+        let (task, done) = with_registers_saved(&shadow.tracer.waiter, task, free);
+        done?;
+        shadow.state = ShadowState::Parked(task.ok_or(TraceError::Died(shadow.tid))?);
+        Ok(())
+    }
 }
 
 impl Deputy {
@@ -56,7 +86,7 @@ impl Deputy {
         if now < due {
             return Some(due);
         }
-        let has_progressed = match self.thread_for_freeing(pid) {
+        let has_progressed = match thread_for_freeing(&self.threads, pid) {
             Some((tid, true)) => self.stop_and_free_memory(pid, tid, IDLE_FREEING_TIME_MAX),
             Some((tid, false)) if now - started_at > FREEING_INTERRUPT_DELAY => {
                 self.stop_and_free_memory(pid, tid, INTERRUPTED_FREEING_TIME_MAX)
@@ -73,20 +103,6 @@ impl Deputy {
     fn next_process_to_free(&self) -> Option<(LocalPid, &MemoryFreeProgress)> {
         let all = self.processes.iter().map(|(pid, process)| (*pid, &process.memory.freeing));
         all.filter(|(_, freeing)| !freeing.unused.is_empty()).min_by_key(|(_, freeing)| freeing.next_step_at)
-    }
-
-    /// Chooses a thread to free memory with, and returns its TID and whether it is idle.
-    fn thread_for_freeing(&self, pid: LocalPid) -> Option<(LocalPid, bool)> {
-        // Skip threads that are stopped by job control.
-        let running = self.threads_of(pid).filter(|thread| !thread.signals.is_job_stopped);
-        let candidates = running.filter_map(|Thread { shadow, .. }| match &shadow.state {
-            ShadowState::Parked(_) | ShadowState::Idle(_) => Some((shadow.tid, true)),
-            ShadowState::InCall(_, call) if can_interrupt_call(pid, shadow.tid, call.nr) => {
-                Some((shadow.tid, false))
-            }
-            _ => None,
-        });
-        candidates.max_by_key(|(_, is_idle)| *is_idle)
     }
 
     /// Stops a shadow thread and makes it free the deputy's copy of the migrated memory for up to `budget`. Returns
@@ -109,46 +125,6 @@ impl Deputy {
         })
     }
 
-    /// Frees a small chunk of the deputy's unused memory with a thread that has just entered its ptrace stop, before it
-    /// starts other work.
-    pub(super) fn free_between_calls(&mut self, thread: &mut Thread) {
-        if self.has_memory_to_free(thread.pid) && thread.shadow.is_parked() {
-            // After a failure the thread is lost, and its next event is reported separately.
-            let _ = self.free_memory_for(thread, BETWEEN_CALLS_FREEING_TIME);
-        }
-    }
-
-    /// Frees all of the deputy's unused memory now if it overlaps `range`, which is about to be mapped. The thread must
-    /// be in a ptrace stop.
-    pub(in crate::deputy) fn free_if_overlapping(
-        &mut self,
-        thread: &mut Thread,
-        range: &Range<u64>,
-    ) -> TraceResult {
-        if self.processes.get(&thread.pid).is_some_and(|process| process.memory.freeing.overlaps(range)) {
-            while self.has_memory_to_free(thread.pid) {
-                self.free_memory_for(thread, INTERRUPTED_FREEING_TIME_MAX)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Frees the deputy's unused memory for up to `budget`, by injecting calls into a thread that is in a ptrace stop.
-    fn free_memory_for(&mut self, thread: &mut Thread, budget: Duration) -> TraceResult {
-        let Some(process) = self.processes.get_mut(&thread.pid) else { return Ok(()) };
-        let (unused, task) = (&mut process.memory.freeing.unused, thread.shadow.take_parked()?);
-        let free = |task| inject_freeing_calls(unused, &self.tracer, task, budget);
-        let (task, done) = with_registers_saved(&self.tracer.waiter, task, free);
-        done?;
-        thread.shadow.state = ShadowState::Parked(task.ok_or(TraceError::Died(thread.shadow.tid))?);
-        Ok(())
-    }
-
-    /// Returns whether the process still has memory to free.
-    fn has_memory_to_free(&self, pid: LocalPid) -> bool {
-        self.processes.get(&pid).is_some_and(|process| !process.memory.freeing.unused.is_empty())
-    }
-
     /// Records that all of this deputy's memory except file mappings has been unmapped.
     pub fn mark_memory_unmapped(&mut self, pid: LocalPid) {
         if let Some(process) = self.processes.get_mut(&pid) {
@@ -156,6 +132,20 @@ impl Deputy {
             process.memory.list_head_pages.clear();
         }
     }
+}
+
+/// Chooses a thread to free memory with, and returns its TID and whether it is idle.
+fn thread_for_freeing(threads: &Threads, pid: LocalPid) -> Option<(LocalPid, bool)> {
+    // Skip threads that are stopped by job control.
+    let running = threads.of_process(pid).filter(|thread| !thread.signals.is_job_stopped());
+    let candidates = running.filter_map(|Thread { shadow, .. }| match &shadow.state {
+        ShadowState::Parked(_) | ShadowState::Idle(_) => Some((shadow.tid, true)),
+        ShadowState::InCall(_, call) if can_interrupt_call(pid, shadow.tid, call.nr) => {
+            Some((shadow.tid, false))
+        }
+        _ => None,
+    });
+    candidates.max_by_key(|(_, is_idle)| *is_idle)
 }
 
 /// Injects calls into the thread to free memory for up to `budget`.

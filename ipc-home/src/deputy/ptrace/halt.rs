@@ -9,7 +9,7 @@ use migration::process::tracee::{Running, Stopped, TraceError, Waiter};
 
 use super::ShadowState;
 use crate::deputy::calls::work::Call;
-use crate::deputy::state::Thread;
+use crate::deputy::threads::Thread;
 use crate::deputy::{Deputy, TraceResult};
 
 /// A stopped thread that has been removed from the deputy's table, with the call that it is in, if any.
@@ -29,21 +29,13 @@ impl Deputy {
         // A thread may be busy with another event, such as a signal. That event is handled, and the next round tries
         // again.
         for _ in 0..STOP_ATTEMPTS_MAX {
-            for tid in self.threads_by_stop_cost(pid) {
+            for tid in self.threads.by_stop_cost(pid) {
                 let Some(halted) = self.stop_and_take_thread(tid)? else { continue };
                 return self.with_stopped_thread(halted, |_, task| work(task));
             }
         }
-        tracing::debug!(%pid, states = ?self.describe_threads(), "no shadow thread could be stopped");
+        tracing::debug!(%pid, states = ?self.threads.describe(), "no shadow thread could be stopped");
         Err(TraceError::Died(pid).into())
-    }
-
-    /// Returns the threads of a process that are not exiting, those that are cheapest to stop first.
-    fn threads_by_stop_cost(&self, pid: LocalPid) -> Vec<LocalPid> {
-        let rank = |thread: &Thread| Some((stop_cost(&thread.shadow.state)?, thread.shadow.tid));
-        let mut candidates: Vec<(u8, LocalPid)> = self.threads_of(pid).filter_map(rank).collect();
-        candidates.sort_unstable();
-        candidates.into_iter().map(|(_, tid)| tid).collect()
     }
 
     /// Runs `work` on a thread that [`Deputy::stop_and_take_thread`] has returned, and then lets it continue with its
@@ -55,7 +47,7 @@ impl Deputy {
     ) -> Result<(), E> {
         let (tid, waiter) = (task.tid(), self.tracer.waiter.clone());
         let (task, done) = with_registers_saved(&waiter, task, |task| work(self, task));
-        if thread.signals.is_job_stopped || (thread.shadow.is_aborting_call && call.is_some()) {
+        if thread.signals.is_job_stopped() || (thread.shadow.is_aborting_call && call.is_some()) {
             // Injection ended the thread's previous stop, so make the kernel report it again. This fails only if the
             // thread is dead.
             let _ = ptrace::interrupt(tid);
@@ -78,7 +70,7 @@ impl Deputy {
     /// # Errors
     /// Fails if the thread does not stop in time. Retrying is pointless, and the warden is blocked while it waits.
     pub(super) fn stop_and_take_thread(&mut self, tid: LocalPid) -> TraceResult<Option<HaltedThread>> {
-        let Some(mut thread) = self.threads.remove(&tid) else { return Ok(None) };
+        let Some(mut thread) = self.threads.take(tid) else { return Ok(None) };
         let halted = self.stop_thread(&mut thread);
         if let Ok(Some((task, call))) = halted {
             return Ok(Some((thread, task, call)));
@@ -112,16 +104,6 @@ impl Deputy {
         };
         Ok(None)
     }
-
-    /// Updates the job control state from the result of `PTRACE_INTERRUPT`, which is reported as a group-stop while the
-    /// process is stopped and as SIGTRAP after SIGCONT.
-    pub(super) fn update_job_control(&mut self, thread: &mut Thread, stop: Event) {
-        match stop {
-            Event::Stop(libc::SIGTRAP) => thread.signals.on_job_continued(&mut self.effects),
-            Event::Stop(_) => self.on_job_control_stop(thread),
-            _ => {}
-        }
-    }
 }
 
 impl Call {
@@ -136,16 +118,6 @@ impl Call {
             Some(ShortCount::Continue) => self.is_cut_short = true,
             None => {}
         }
-    }
-}
-
-/// Ranks threads for stopping, lowest first. A thread in a call is interrupted only if there is no other.
-fn stop_cost(state: &ShadowState) -> Option<u8> {
-    match state {
-        ShadowState::Parked(_) => Some(0),
-        ShadowState::Idle(_) | ShadowState::InAccess(..) => Some(1),
-        ShadowState::InCall(..) | ShadowState::InWrite(..) => Some(2),
-        ShadowState::Exiting | ShadowState::Lost => None,
     }
 }
 

@@ -1,37 +1,13 @@
 //! Shadow threads without work. They stay parked in a ptrace stop briefly, in case another call follows, and then idle
 //! in pause(2).
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use machine::sys::ptrace::ResumeMode;
 use migration::process::tracee::Stopped;
 
 use super::{Shadow, ShadowState};
-use crate::deputy::Deputy;
-use crate::deputy::state::Thread;
-
-impl Deputy {
-    /// Does periodic work: lets threads that have long waited in a ptrace stop sleep in pause(2), interrupts calls that
-    /// have timed out and frees migrated memory. Returns when to call it again.
-    pub fn run_timers(&mut self, now: Instant) -> Option<Instant> {
-        if self.is_recalled {
-            return None;
-        }
-        let mut next = self.free_due_memory(now).into_iter().chain(self.interrupt_overdue_calls(now)).min();
-        for Thread { shadow, signals, .. } in self.threads.values_mut() {
-            if !shadow.is_parked() || !signals.has_capacity() {
-                continue;
-            }
-            let due = shadow.parked_at + PARKED_TO_IDLE_DELAY;
-            if due <= now {
-                shadow.make_idle();
-            } else {
-                next = Some(next.map_or(due, |earlier| earlier.min(due)));
-            }
-        }
-        next
-    }
-}
+use crate::deputy::threads::Thread;
 
 impl Shadow {
     /// Resumes a thread from its ptrace stop into pause(2), where it can receive signals.

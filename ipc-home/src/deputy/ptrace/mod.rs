@@ -53,10 +53,10 @@ use migration::process::remote::Injector;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Stopped, Waiter};
 
+use self::freeing::MemoryFreeProgress;
+use self::shadow::ShadowState;
+use self::slots::SlotAllocator;
 use super::TraceResult;
-use freeing::MemoryFreeProgress;
-use shadow::ShadowState;
-use slots::SlotAllocator;
 
 /// Makes the traced threads of one family run the code in its reserved region.
 #[derive(Clone, Debug)]
@@ -119,14 +119,14 @@ impl Tracer {
 pub(crate) struct DeputyMemory {
     /// The deputy's open `/proc/PID/mem`, through which the warden accesses its memory.
     pub(super) proc_mem: File,
-    slots: SlotAllocator,
+    pub(super) slots: SlotAllocator,
     /// Pages that the deputy has mapped for call buffers that must be at the program's own addresses, so that the
     /// kernel can restart the call.
     restart_buffer_pages: BTreeSet<u64>,
     /// The pages at the program's own addresses that are wanted for robust list heads, and whether each may be written.
     list_head_pages: BTreeMap<u64, bool>,
     /// Memory that has migrated with the body and is still to be freed here.
-    freeing: MemoryFreeProgress,
+    pub(super) freeing: MemoryFreeProgress,
 }
 
 impl DeputyMemory {
@@ -142,7 +142,7 @@ impl DeputyMemory {
     }
 
     /// Opens the memory of a forked child. `parent_slot` is the index of the forking thread's call buffer.
-    fn after_fork(&self, child: LocalPid, parent_slot: u32) -> io::Result<DeputyMemory> {
+    pub(super) fn after_fork(&self, child: LocalPid, parent_slot: u32) -> io::Result<DeputyMemory> {
         // The child did not inherit any of the memory that its parent has yet to free.
         let mut memory = DeputyMemory::open(child, 0, DeferredUnmaps::default())?;
         memory.slots = self.slots.after_fork(parent_slot);

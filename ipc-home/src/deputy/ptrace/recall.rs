@@ -1,14 +1,12 @@
 //! Stops a family's shadow threads when it comes home, so that they can become the program's threads again.
 
-use machine::pid::LocalPid;
 use machine::sys::ptrace::{ERESTARTNOHAND, RESTART_BLOCK, Registers};
 use machine::sys::wait::Event;
-use migration::leave::deputize::ShadowThread;
 use migration::process::tracee::{Stopped, TraceError};
 
 use super::{EINTR_RESULT, ShadowState};
-use crate::deputy::calls::work::Call;
-use crate::deputy::state::Thread;
+use crate::deputy::calls::work::{Call, Work};
+use crate::deputy::threads::Thread;
 use crate::deputy::{Deputy, TraceResult};
 use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 use crate::syscall::marshal::RelocatedCall;
@@ -31,10 +29,9 @@ impl Deputy {
     /// Parks every thread and ends its call. A remote access that has started is completed, and so are all writes.
     pub(super) fn stop_all_threads(&mut self) -> TraceResult {
         self.is_recalled = true;
-        let tids: Vec<LocalPid> = self.threads.keys().copied().collect();
         let mut failure = None;
-        for tid in tids {
-            let Some(mut thread) = self.threads.remove(&tid) else { continue };
+        for tid in self.threads.tids() {
+            let Some(mut thread) = self.threads.take(tid) else { continue };
             match self.recall_thread(&mut thread) {
                 // A dead thread's exit is reported separately, and it has no state to restore.
                 Ok(()) | Err(TraceError::Died(_)) => {}
@@ -48,25 +45,6 @@ impl Deputy {
             }
         }
         failure.map_or(Ok(()), Err)
-    }
-
-    /// Describes the shadow threads that a recall could not bring into a ptrace stop, because an operation timed out.
-    /// They cannot be released yet.
-    #[must_use]
-    pub fn unstopped_threads(&self) -> Vec<String> {
-        self.threads.values().filter(|thread| !thread.shadow.is_parked()).map(Thread::describe).collect()
-    }
-
-    /// Removes the stopped shadow threads of a recalled process and returns them, the thread group leader first.
-    pub fn take_threads(&mut self, pid: LocalPid) -> Vec<ShadowThread> {
-        let mut shadows = Vec::new();
-        for (tid, thread) in self.threads.iter_mut().filter(|(_, thread)| thread.pid == pid) {
-            if let ShadowState::Parked(task) = thread.shadow.take_state() {
-                shadows.push(ShadowThread { tid: *tid, task });
-            }
-        }
-        shadows.sort_by_key(|shadow| (shadow.tid != pid, shadow.tid));
-        shadows
     }
 
     /// Stops a shadow thread for a recall, ends its call, and replies to its queued calls that they must be restarted.
@@ -85,7 +63,7 @@ impl Deputy {
             thread.shadow.state = if let Some(call) = call {
                 self.end_call_for_recall(thread, task, call, event)
             } else {
-                self.hold_signal_if_any(&task, event);
+                self.held_signals.hold_if_any(&task, event);
                 thread.shadow.park(task)
             };
         }
@@ -103,7 +81,7 @@ impl Deputy {
         if event != Event::Signal(libc::SIGTRAP) {
             call.hide_stop(thread.pid, &task);
             thread.calls.deadline = call.deadline.filter(|_| !call.is_past_deadline);
-            self.hold_signal_if_any(&task, event);
+            self.held_signals.hold_if_any(&task, event);
             let Ok(result) = make_restartable_at_home(&task, &call) else { return ShadowState::Lost };
             // If the recall is cancelled, the guest reissues the call to be continued from that block.
             thread.shadow.has_restart_block = result == RESTART_BLOCK && !restart_block_points_to_slot(&call);
@@ -111,14 +89,14 @@ impl Deputy {
         self.complete_call(thread, task, call, None)
     }
 
-    /// If the thread stopped for delivery of a signal, holds the signal for the program at home, whether or not it has
-    /// a handler.
-    pub(super) fn hold_signal_if_any(&mut self, task: &Stopped, event: Event) {
-        if matches!(event, Event::Signal(_))
-            && let Ok(info) = task.signal_info()
-        {
-            self.signals_during_recall.entry(task.tid()).or_default().push(info.0.to_vec());
+    /// Moves the registered list heads to the reserved region when a recall starts, and back when it is cancelled.
+    pub(crate) fn relocate_robust_lists(&mut self) {
+        let mut tids = Vec::new();
+        for thread in self.threads.iter_mut().filter(|thread| thread.robust_list.is_registered()) {
+            thread.calls.enqueue(Work::RobustList);
+            tids.push(thread.calls.tid);
         }
+        tids.into_iter().for_each(|tid| self.wake_thread(tid));
     }
 }
 

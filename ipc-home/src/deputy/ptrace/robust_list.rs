@@ -3,14 +3,11 @@
 
 use std::ops::Range;
 
-use machine::pid::LocalPid;
 use machine::sys::ptrace;
 use migration::leave::robust_lists::{self, each_page};
 
 use super::{DeputyMemory, Shadow};
-use crate::deputy::calls::work::Work;
-use crate::deputy::state::Thread;
-use crate::deputy::{Deputy, TraceResult};
+use crate::deputy::TraceResult;
 use crate::protocol::RobustListHead;
 
 /// The robust list of one thread.
@@ -42,61 +39,56 @@ impl DeputyMemory {
     }
 }
 
-impl Deputy {
-    /// Gives a parked thread the latest list head of its body thread.
-    pub(in crate::deputy) fn mirror_robust_list(&mut self, thread: &mut Thread) -> TraceResult {
-        let RobustList { head, registered_at } = thread.robust_list;
+impl RobustList {
+    pub(crate) fn is_registered(&self) -> bool {
+        self.registered_at != 0
+    }
+
+    /// Gives a parked thread the latest list head of its body thread. `others` are the other lists of its process.
+    pub(crate) fn mirror<'a>(
+        &mut self,
+        shadow: &mut Shadow,
+        memory: &mut DeputyMemory,
+        mut others: impl Iterator<Item = &'a RobustList>,
+        is_recalled: bool,
+    ) -> TraceResult {
+        let RobustList { head, registered_at } = *self;
         if registered_at == 0 && head.is_unused() {
             return Ok(());
         }
+        // A new thread can reuse the stack of one whose shadow thread has yet to exit and release its locks.
+        let is_taken =
+            registered_at != head.address && others.any(|other| other.registered_at == head.address);
         let copy_at = match head.address {
             0 => None,
-            address if self.prepare_head_address(thread)? => Some(address),
-            _ => thread.shadow.thread_page()?,
+            // A return home replaces the deputy's memory at the program's addresses.
+            address if !is_recalled && !is_taken && self.prepare_head_address(shadow, memory)? => {
+                Some(address)
+            }
+            _ => shadow.thread_page()?,
         };
-        let Some(process) = self.processes.get(&thread.pid) else { return Ok(()) };
-        let copy_at = copy_at.filter(|at| head.write(&process.memory.proc_mem, *at).is_ok()).unwrap_or(0);
+        let copy_at = copy_at.filter(|at| head.write(&memory.proc_mem, *at).is_ok()).unwrap_or(0);
         if copy_at != registered_at {
-            thread.shadow.inject(|remote| robust_lists::register(remote, copy_at))?;
-            thread.robust_list.registered_at = copy_at;
+            shadow.inject(|remote| robust_lists::register(remote, copy_at))?;
+            self.registered_at = copy_at;
         }
         Ok(())
     }
 
     /// Returns whether the head can be written at the program's own address, and maps its pages there if necessary.
-    fn prepare_head_address(&mut self, thread: &mut Thread) -> TraceResult<bool> {
-        let RobustList { head, registered_at } = thread.robust_list;
-        // A return home replaces the deputy's memory at the program's addresses.
-        let pages = head.pages(self.tracer.reserved_region).filter(|_| !self.is_recalled);
-        let Some(pages) = pages else { return Ok(false) };
-        // A new thread can reuse the stack of one whose shadow thread has yet to exit and release its locks.
-        let uses_address = |other: &Thread| other.robust_list.registered_at == head.address;
-        if registered_at != head.address && self.threads_of(thread.pid).any(uses_address) {
-            return Ok(false);
-        }
-        self.free_if_overlapping(thread, &pages)?;
-        let Some(process) = self.processes.get_mut(&thread.pid) else { return Ok(false) };
-        let known = &mut process.memory.list_head_pages;
+    fn prepare_head_address(&self, shadow: &mut Shadow, memory: &mut DeputyMemory) -> TraceResult<bool> {
+        let Some(pages) = self.head.pages(shadow.tracer.reserved_region) else { return Ok(false) };
+        memory.freeing.free_if_overlapping(shadow, &pages)?;
+        let known = &mut memory.list_head_pages;
         for page in each_page(pages) {
             if !known.contains_key(&page) && known.len() < LIST_HEAD_PAGES_MAX {
-                known.insert(page, thread.shadow.inject(|remote| robust_lists::map_head_page(remote, page))?);
+                known.insert(page, shadow.inject(|remote| robust_lists::map_head_page(remote, page))?);
             }
             if known.get(&page) != Some(&true) {
                 return Ok(false);
             }
         }
         Ok(true)
-    }
-
-    /// Moves the registered heads to the reserved region when a recall starts, and back when it is cancelled.
-    pub(in crate::deputy) fn relocate_robust_lists(&mut self) {
-        let registered = self.threads.iter_mut().filter(|(_, thread)| thread.robust_list.registered_at != 0);
-        let mut tids: Vec<LocalPid> = Vec::new();
-        for (tid, thread) in registered {
-            thread.calls.enqueue(Work::RobustList);
-            tids.push(*tid);
-        }
-        tids.into_iter().for_each(|tid| self.wake_thread(tid));
     }
 }
 

@@ -1,4 +1,4 @@
-//! One shadow thread: its ptrace state, and the [`CallExecutor`] that runs calls in it.
+//! One shadow thread: its ptrace state, and the calls that it runs, one at a time. No method waits for a call to end.
 
 use std::time::Instant;
 
@@ -12,14 +12,13 @@ use migration::leave::deputize::{map_slot, map_thread_page};
 use migration::process::remote::Injector;
 use migration::process::tracee::{Running, Stopped, TraceError};
 
-use super::Tracer;
 use super::access::Access;
 use super::anchor::is_anchor_home_shared;
 use super::writes::PendingWrite;
+use super::{DeputyMemory, Tracer};
 use crate::deputy::TraceResult;
-use crate::deputy::calls::execute::{AuthorizedCall, CallExecutor};
-use crate::deputy::calls::work::Call;
-use crate::deputy::state::Process;
+use crate::deputy::calls::work::{AuthorizedCall, Call};
+use crate::deputy::home_shared::HomeSharedRanges;
 use crate::protocol::CallAttempt;
 
 /// The state of a shadow thread.
@@ -111,7 +110,7 @@ impl Shadow {
         }
     }
 
-    pub(super) fn is_parked(&self) -> bool {
+    pub(crate) fn is_parked(&self) -> bool {
         matches!(self.state, ShadowState::Parked(_))
     }
 
@@ -134,7 +133,7 @@ impl Shadow {
 
     /// Takes the ptrace handle out of [`ShadowState::Parked`], and leaves [`ShadowState::Lost`] until the caller stores
     /// the next state. Fails in any other state.
-    pub(super) fn take_parked(&mut self) -> TraceResult<Stopped> {
+    pub(crate) fn take_parked(&mut self) -> TraceResult<Stopped> {
         match self.take_state() {
             ShadowState::Parked(task) => Ok(task),
             _ => Err(TraceError::Died(self.tid)),
@@ -143,15 +142,11 @@ impl Shadow {
 
     /// Returns the state of a thread that stays in its ptrace stop, ready for work.
     pub(super) fn park(&mut self, task: Stopped) -> ShadowState {
-        self.on_parked();
-        ShadowState::Parked(task)
-    }
-
-    pub(super) fn on_parked(&mut self) {
         self.parked_at = Instant::now();
         // A requested stop may still arrive during the thread's next work, where it is ignored. Keeping the flag set
         // would prevent the thread from ever being interrupted again.
         self.is_wake_requested = false;
+        ShadowState::Parked(task)
     }
 
     /// Interrupts a thread that is idle or in a call, and waits for its next stop. Returns the thread, its call and the
@@ -243,12 +238,9 @@ impl Shadow {
     fn slot_address(&self) -> RemoteAddr {
         self.tracer.reserved_region.slot(self.slot)
     }
-}
 
-impl CallExecutor for Shadow {
-    type Error = TraceError;
-
-    fn prepare_buffer(&mut self) -> TraceResult<RemoteAddr> {
+    /// Returns the address of the memory, [`SLOT_BYTES`](crate::syscall::marshal::SLOT_BYTES) long, that will hold the buffers of the next call.
+    pub(crate) fn prepare_buffer(&mut self) -> TraceResult<RemoteAddr> {
         if !self.is_slot_mapped {
             let (region, slot) = (self.tracer.reserved_region, self.slot);
             self.inject(|remote| map_slot(remote, region, slot))?;
@@ -257,16 +249,21 @@ impl CallExecutor for Shadow {
         Ok(self.slot_address())
     }
 
-    fn start(&mut self, call: AuthorizedCall, process: Option<&mut Process>) -> TraceResult<i64> {
+    /// Starts a call. Returns the number of the system call that runs, which differs for `restart_syscall`.
+    pub(crate) fn start(
+        &mut self,
+        call: AuthorizedCall,
+        memory: &mut DeputyMemory,
+        home_shared: &HomeSharedRanges,
+    ) -> TraceResult<i64> {
         let AuthorizedCall { seq, nr, attempt, deadline, mut placed, wanted_original_address } = call;
         let task = self.take_parked()?;
         procvm::write(self.tid, self.slot_address(), &placed.input)
             .map_err(|_| TraceError::Died(self.tid))?;
-        let (task, anchor) = match process {
-            Some(process) if !is_anchor_home_shared(&placed, &process.home_shared) => {
-                process.memory.place_restart_buffer(&self.tracer, task, &mut placed)?
-            }
-            _ => (task, None),
+        let (task, anchor) = if is_anchor_home_shared(&placed, home_shared) {
+            (task, None)
+        } else {
+            memory.place_restart_buffer(&self.tracer, task, &mut placed)?
         };
         let args = placed.args;
         let uses_restart_block = attempt == CallAttempt::RestartBlock
@@ -279,7 +276,8 @@ impl CallExecutor for Shadow {
         Ok(executed)
     }
 
-    fn has_pending_signal(&self) -> bool {
+    /// Returns whether the program has a signal to receive before it learns the result of its current call.
+    pub(crate) fn has_pending_signal(&self) -> bool {
         [SignalQueue::Process, SignalQueue::Thread].into_iter().any(|queue| {
             let Ok(pending) = pending_signals(self.tid, queue, PEEKED_SIGNALS_MAX) else { return true };
             pending.len() == PEEKED_SIGNALS_MAX
@@ -287,30 +285,55 @@ impl CallExecutor for Shadow {
         })
     }
 
-    fn receive_signals(&mut self, call: Call) -> TraceResult {
+    /// Receives the pending signals, and then ends `call`, which has already been executed.
+    pub(crate) fn receive_signals(&mut self, call: Call) -> TraceResult {
         self.run_syscall(libc::SYS_getpid, [0; 6], call)
     }
 
-    fn current_call(&self) -> Option<&Call> {
+    /// Returns the call that has started and not yet ended.
+    pub(crate) fn current_call(&self) -> Option<&Call> {
         match &self.state {
             ShadowState::InCall(_, call) => Some(call),
             _ => None,
         }
     }
 
-    fn abort(&mut self) {
+    /// Interrupts the current call, if any, as a signal would.
+    pub(crate) fn abort(&mut self) {
         if let ShadowState::InCall(task, _) = &self.state {
             self.is_aborting_call = task.interrupt().is_ok();
         }
     }
 
-    fn is_aborting(&self) -> bool {
+    /// Returns whether the current call is already being interrupted.
+    pub(crate) fn is_aborting(&self) -> bool {
         self.is_aborting_call
     }
 
-    fn read_output(&self, call: &Call, offset: u32, output: &mut [u8]) -> Result<(), Errno> {
+    /// Copies output of a call that has just ended, from `offset` in its buffers.
+    pub(crate) fn read_output(&self, call: &Call, offset: u32, output: &mut [u8]) -> Result<(), Errno> {
         let anchored = call.restart_buffer.and_then(|anchor| anchor.program_address(offset, output.len()));
         procvm::read(self.tid, anchored.unwrap_or(self.slot_address() + u64::from(offset)), output)
+    }
+
+    /// Ranks threads for stopping, lowest first. A thread in a call is interrupted only if there is no other.
+    pub(crate) fn stop_cost(&self) -> Option<u8> {
+        match self.state {
+            ShadowState::Parked(_) => Some(0),
+            ShadowState::Idle(_) | ShadowState::InAccess(..) => Some(1),
+            ShadowState::InCall(..) | ShadowState::InWrite(..) => Some(2),
+            ShadowState::Exiting | ShadowState::Lost => None,
+        }
+    }
+
+    /// Makes a parked thread repeat a call that its body has completed, and ignores the result.
+    pub(crate) fn mirror_call(&mut self, is_job_stopped: bool, nr: i64, args: [u64; 2]) -> TraceResult {
+        self.inject_keeping_stop(is_job_stopped, |injector| injector.call(nr, args)).map(drop)
+    }
+
+    /// Returns an address that injected calls may overwrite.
+    pub(crate) fn scratch_address(&self) -> u64 {
+        self.tracer.reserved_region.scratch_address()
     }
 }
 

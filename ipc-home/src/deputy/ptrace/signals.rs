@@ -2,17 +2,18 @@
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::ptrace::{ERESTARTNOHAND, ResumeMode};
-use machine::sys::signal::{CORE_DUMP_SIGNALS, IGNORED_BY_DEFAULT, in_set, is_catchable};
+use machine::sys::ptrace::{ERESTARTNOHAND, ResumeMode, SigInfo};
+use machine::sys::signal::{CORE_DUMP_SIGNALS, IGNORED_BY_DEFAULT, in_set};
+use machine::sys::wait::Event;
 use migration::arrive::restorer::ProcessRestorer;
 use migration::leave::deputize::deputy_sigaction;
 use migration::process::tracee::{Stopped, TraceError};
 use migration::travel::image::SignalAction;
 use rustix::process::Resource;
 
-use super::{EINTR_RESULT, ShadowState};
+use super::{DeputyMemory, EINTR_RESULT, Shadow, ShadowState};
 use crate::deputy::calls::work::Call;
-use crate::deputy::state::Thread;
+use crate::deputy::threads::Thread;
 use crate::deputy::{Deputy, TraceResult};
 use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 
@@ -25,35 +26,10 @@ pub(super) enum SignalDelivery {
     DefaultAction(i32),
 }
 
-impl Deputy {
-    /// Handles a signal-delivery-stop of a shadow thread.
-    pub(super) fn on_signal(&mut self, thread: &mut Thread, task: &Stopped, signal: i32) -> SignalDelivery {
-        let action = self.signal_action(thread.pid, signal);
-        // The trap after each call resets an ignored SIGTRAP to its default action, so emulate SIG_IGN here.
-        if signal == libc::SIGTRAP && action.is_ignored() {
-            return SignalDelivery::DefaultAction(0);
-        }
-        // A core dump of the deputy would lack the program's memory. Forward the signal, so that the body comes home
-        // with it pending.
-        let may_dump_core = action.handler == 0 && !thread.shadow.is_dying && self.can_come_home(thread.pid);
-        let is_forwarded = action.is_caught() || may_dump_core && would_dump_core(thread.pid, signal);
-        if !is_forwarded {
-            // A child may have inherited the placeholder for a handler that its parent has just removed.
-            return SignalDelivery::DefaultAction(if in_set(IGNORED_BY_DEFAULT, signal) {
-                0
-            } else {
-                signal
-            });
-        }
-        let Ok(info) = task.signal_info() else { return SignalDelivery::DefaultAction(signal) };
-        thread.signals.forward(&mut self.effects, info.0.to_vec());
-        SignalDelivery::ForwardedToBody
-    }
-
+impl Shadow {
     /// Hides an ignored signal from a call. Natively such a signal interrupts nothing, but it does interrupt a traced
     /// thread, so a call that returned EINTR is restarted.
-    pub(super) fn hide_ignored_signal(&self, task: &Stopped, signal: i32, call: &Call, pid: LocalPid) {
-        let action = self.signal_action(pid, signal);
+    pub(super) fn hide_ignored_signal(&self, task: &Stopped, signal: i32, call: &Call, action: SignalAction) {
         let ignored = in_set(IGNORED_BY_DEFAULT, signal) || action.is_ignored();
         let Ok(registers) = task.registers() else { return };
         let got_eintr =
@@ -66,34 +42,15 @@ impl Deputy {
         }
     }
 
-    /// Mirrors a signal action to the deputy. Home's kernel must know which signals are ignored or caught and how
-    /// children are reaped. The handlers themselves run in the body.
-    pub(in crate::deputy) fn copy_signal_action(
-        &mut self,
-        thread: &mut Thread,
-        signal: i32,
-        action: SignalAction,
-    ) -> TraceResult {
-        // The number comes from the guest, which is not trusted.
-        let process = self.processes.get_mut(&thread.pid).filter(|_| is_catchable(signal));
-        let Some(process) = process else { return Ok(()) };
-        let former = process.actions.insert(signal, action).unwrap_or_default();
-        if deputy_sigaction(signal, former) == deputy_sigaction(signal, action) {
-            return Ok(());
-        }
-        self.set_deputy_sigaction(thread, signal, action)
-    }
-
     /// Makes a parked thread install the deputy's counterpart of one of the program's signal actions.
-    pub(super) fn set_deputy_sigaction(
-        &self,
-        thread: &mut Thread,
+    pub(crate) fn set_sigaction(
+        &mut self,
+        memory: &DeputyMemory,
         signal: i32,
         action: SignalAction,
     ) -> TraceResult {
-        let Some(process) = self.processes.get(&thread.pid) else { return Ok(()) };
-        let task = thread.shadow.take_parked()?;
-        let memory = process.memory.proc_mem.try_clone().map_err(|_| TraceError::Died(task.tid()))?;
+        let task = self.take_parked()?;
+        let memory = memory.proc_mem.try_clone().map_err(|_| TraceError::Died(task.tid()))?;
         let mask = task.signal_mask()?;
         let remote = self.tracer.syscall_injector(task)?;
         let mut restorer = ProcessRestorer { remote, memory, reserved_region: self.tracer.reserved_region };
@@ -102,8 +59,36 @@ impl Deputy {
         }
         let task = restorer.remote.into_thread()?;
         task.set_signal_mask(mask)?;
-        thread.shadow.state = ShadowState::Parked(task);
+        self.state = ShadowState::Parked(task);
         Ok(())
+    }
+}
+
+impl Deputy {
+    /// Handles a signal-delivery-stop of a shadow thread.
+    pub(super) fn on_signal(&mut self, thread: &mut Thread, task: &Stopped, signal: i32) -> SignalDelivery {
+        let action = self.signal_action(thread.pid, signal);
+        // The trap after each call resets an ignored SIGTRAP to its default action, so emulate SIG_IGN here.
+        if signal == libc::SIGTRAP && action.is_ignored() {
+            return SignalDelivery::DefaultAction(0);
+        }
+        // A core dump of the deputy would lack the program's memory. Forward the signal, so that the body comes home
+        // with it pending.
+        let may_dump_core = action.handler == 0
+            && !thread.shadow.is_dying
+            && self.processes.get(&thread.pid).is_some_and(|process| process.can_come_home(&self.policy));
+        let is_forwarded = action.is_caught() || may_dump_core && would_dump_core(thread.pid, signal);
+        if !is_forwarded {
+            // A child may have inherited the placeholder for a handler that its parent has just removed.
+            return SignalDelivery::DefaultAction(if in_set(IGNORED_BY_DEFAULT, signal) {
+                0
+            } else {
+                signal
+            });
+        }
+        let Ok(info) = task.signal_info() else { return SignalDelivery::DefaultAction(signal) };
+        thread.signals.forward(&mut self.effects, info.0.to_vec());
+        SignalDelivery::ForwardedToBody
     }
 
     /// Handles a job control stop with PTRACE_LISTEN. Parked threads must join it too, because a group-stop is
@@ -125,11 +110,37 @@ impl Deputy {
     pub(super) fn on_job_control_stop(&mut self, thread: &mut Thread) {
         // During a recall the threads must stay parked. The group-stop completes when they are detached.
         if thread.signals.on_job_stopped(&mut self.effects) && !self.is_recalled {
-            let siblings = self.threads.values_mut().filter(|other| other.pid == thread.pid);
+            let siblings = self.threads.of_process_mut(thread.pid);
             siblings.filter(|other| other.shadow.is_parked()).for_each(|other| other.shadow.make_idle());
         }
         // A migration of the stopped process would wait for them.
         thread.calls.cancel_accesses(&mut self.effects);
+    }
+
+    /// Updates the job control state from the result of `PTRACE_INTERRUPT`, which is reported as a group-stop while the
+    /// process is stopped and as SIGTRAP after SIGCONT.
+    pub(super) fn update_job_control(&mut self, thread: &mut Thread, stop: Event) {
+        match stop {
+            Event::Stop(libc::SIGTRAP) => thread.signals.on_job_continued(&mut self.effects),
+            Event::Stop(_) => self.on_job_control_stop(thread),
+            _ => {}
+        }
+    }
+
+    /// Forwards or holds a signal that is meant for the program. Returns the signal that the kernel must deliver, or 0.
+    pub(super) fn pass_on_signal(&mut self, thread: &mut Thread, task: &Stopped, info: &SigInfo) -> i32 {
+        let signal = info.signo();
+        if signal == libc::SIGTRAP && info.code() == libc::SI_KERNEL {
+            return 0;
+        }
+        if self.is_recalled {
+            self.held_signals.hold_if_any(task, Event::Signal(signal));
+            return 0;
+        }
+        match self.on_signal(thread, task, signal) {
+            SignalDelivery::ForwardedToBody => 0,
+            SignalDelivery::DefaultAction(signal) => signal,
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use migration::process::reserved_region::SLOTS_MAX;
 
 /// Allocates the slots of one process: the numbered call buffers in its reserved region, one for each thread.
 #[derive(Debug)]
-pub(super) struct SlotAllocator {
+pub(crate) struct SlotAllocator {
     /// The lowest slot that has never been allocated.
     next_unused: u32,
     /// The free slots below `next_unused`.
@@ -42,7 +42,7 @@ impl SlotAllocator {
     }
 
     /// Returns whether no slot is left for another thread.
-    pub(super) fn are_all_in_use(&self) -> bool {
+    pub(crate) fn are_all_in_use(&self) -> bool {
         self.next_unused >= SLOTS_MAX && self.free_slots.is_empty()
     }
 }

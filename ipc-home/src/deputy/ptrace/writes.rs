@@ -6,15 +6,13 @@
 use file_cache::WriteBatch;
 use machine::pid::LocalPid;
 use machine::sys::ptrace::ResumeMode;
-use machine::sys::signal;
 use machine::sys::wait::Event;
-use machine::sys::{Errno, procvm};
+use machine::sys::{Errno, procvm, signal};
 use migration::process::tracee::{Stopped, TraceError};
 
 use super::access::park_after_uninterruptible_work;
 use super::{Shadow, ShadowState};
-use crate::deputy::calls::execute::CallExecutor;
-use crate::deputy::state::Thread;
+use crate::deputy::threads::Thread;
 use crate::deputy::{Deputy, TraceResult};
 
 /// The part of a batch that has not been written yet.
@@ -49,9 +47,9 @@ impl Deputy {
     pub(super) fn finish_queued_batches(&mut self, tid: LocalPid) -> TraceResult {
         while self
             .threads
-            .get(&tid)
+            .get(tid)
             .is_some_and(|thread| matches!(thread.shadow.state, ShadowState::InWrite(..)))
-            && let Some(mut thread) = self.threads.remove(&tid)
+            && let Some(mut thread) = self.threads.take(tid)
         {
             let finished = self.wait_for_uninterruptible_work(&mut thread);
             self.reinsert_thread(thread);

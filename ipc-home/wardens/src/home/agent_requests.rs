@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use ipc_home::deputy::Deputy;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::HomeWarden;
@@ -103,7 +102,9 @@ impl HomeWarden {
                 FromWarden::Moved(self.move_report(None, Instant::now(), Duration::ZERO, nothing_sent))
             }
             ToWarden::Recall if is_home => self.failure_reply(MoveError::AlreadyHome),
-            ToWarden::Recall if self.family.deputy.as_ref().is_some_and(Deputy::is_confined) => {
+            ToWarden::Recall
+                if self.family.deputy.as_ref().is_some_and(|deputy| deputy.policy.is_confined()) =>
+            {
                 FromWarden::Refused(vec![describe(MoveError::ConfinedCannotReturn).into()])
             }
             ToWarden::Prepare | ToWarden::PrepareAlone | ToWarden::Recall

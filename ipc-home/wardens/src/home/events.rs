@@ -297,7 +297,7 @@ impl HomeWarden {
 
     fn on_call(&mut self, stream: StreamId, frame: Frame<FromBody>) {
         let Some(frame) = self.hold_last_exit(stream, frame) else { return };
-        let is_member = self.family.deputy.as_ref().is_some_and(|deputy| deputy.has_thread(stream.tid));
+        let is_member = self.family.deputy.as_ref().is_some_and(|deputy| deputy.threads.contains(stream.tid));
         let conditions = CallHandlingFlags {
             // After a failed recall a fork no longer waits for one, since it also works at the guest.
             recalls_on_fork: self.family.detaches_new_processes && !self.auto_recall.has_failed(),
@@ -321,7 +321,7 @@ impl HomeWarden {
     /// Scales the memory that each guest warden's queued messages may take to the family's thread count.
     fn rescale_backlog_limits(&self) {
         let threads = match (&self.family.deputy, &self.current_move) {
-            (Some(deputy), _) => deputy.thread_count(),
+            (Some(deputy), _) => deputy.threads.count(),
             (None, Some(moving)) => moving.image.processes.iter().map(|process| process.threads.len()).sum(),
             (None, None) => return,
         };

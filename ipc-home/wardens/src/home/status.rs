@@ -34,7 +34,7 @@ impl HomeWarden {
             epoch: self.handoff_state.placement().epoch(),
             moving: self.current_move.is_some(),
             processes: self.family.pids().into_iter().map(process_status).collect(),
-            calls: self.family.deputy.as_ref().map_or(0, Deputy::executed_calls),
+            calls: self.family.deputy.as_ref().map_or(0, |deputy| deputy.counts.executed),
             call_bytes: self.calls.forwarded_bytes,
             effects: self.family.effectful_calls_since_move(),
             refused_calls: self.refused_calls(),
@@ -58,7 +58,7 @@ impl HomeWarden {
 
     /// Returns the calls refused by guests as unsupported, and those refused at home because the family is confined.
     fn refused_calls(&self) -> Vec<(String, u64)> {
-        let at_home = self.family.deputy.iter().flat_map(Deputy::denied_calls);
+        let at_home = self.family.deputy.iter().flat_map(|deputy| deputy.policy.denied_calls());
         let mut counts = self.guests.refused_calls.total();
         counts.extend(at_home.map(|(name, count)| (name.to_owned(), count)));
         counts

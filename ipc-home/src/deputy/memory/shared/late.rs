@@ -19,16 +19,16 @@ use crate::protocol::SharedMapping;
 
 /// The family of a process that has mapped something.
 #[derive(Debug)]
-pub(in crate::deputy) struct MappingFamily {
-    pub(in crate::deputy) pids: Vec<LocalPid>,
+pub(crate) struct MappingFamily {
+    pub(crate) pids: Vec<LocalPid>,
     /// IDs of the objects that are home-shared in any of these processes.
-    pub(in crate::deputy) home_shared_ids: Vec<u64>,
-    pub(in crate::deputy) is_confined: bool,
+    pub(crate) home_shared_ids: Vec<u64>,
+    pub(crate) is_confined: bool,
 }
 
 impl SharedMemory {
     /// Determines what kind of object a deputy has mapped at this address for its body.
-    pub(in crate::deputy) fn classify_mapping(
+    pub(crate) fn classify_mapping(
         &mut self,
         pid: LocalPid,
         address: u64,

@@ -15,7 +15,7 @@ mod lifetime;
 mod openers;
 mod space;
 
-pub(in crate::deputy) use late::MappingFamily;
+pub(crate) use late::MappingFamily;
 pub use openers::ProtectError;
 
 use std::collections::{BTreeMap, HashMap, HashSet};

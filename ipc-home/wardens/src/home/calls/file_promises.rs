@@ -62,7 +62,7 @@ impl FilePromises {
     /// Returns why the family gets no promises.
     pub(crate) fn why_off(&self, deputy: Option<&Deputy>) -> Option<&str> {
         match self.mode {
-            _ if deputy.is_some_and(Deputy::is_confined) => Some("the program is confined"),
+            _ if deputy.is_some_and(|deputy| deputy.policy.is_confined()) => Some("the program is confined"),
             Mode::Off => Some("it is turned off for the program or its home"),
             Mode::Check | Mode::On => self.promiser.refusal(),
         }
@@ -70,7 +70,9 @@ impl FilePromises {
 
     /// Starts a lookup, unless the family gets no promises.
     pub(crate) fn look_up(&mut self, lookup: Lookup, deputy: &Deputy) {
-        if self.mode != Mode::Off && !deputy.is_confined() && deputy.has_thread(lookup.tid.to_local_at_home())
+        if self.mode != Mode::Off
+            && !deputy.policy.is_confined()
+            && deputy.threads.contains(lookup.tid.to_local_at_home())
         {
             self.promiser.look_up(lookup);
         }
@@ -161,8 +163,8 @@ impl Guest {
             return;
         };
         promises.snapshot_requests.remove(&tid);
-        let is_wanted = result > 0 && promises.mode != Mode::Off && !deputy.is_confined();
-        let Some(pid) = deputy.pid_of(tid).filter(|_| is_wanted) else { return };
+        let is_wanted = result > 0 && promises.mode != Mode::Off && !deputy.policy.is_confined();
+        let Some(pid) = deputy.threads.process_of(tid).filter(|_| is_wanted) else { return };
         let Some(file) = deputy.file_for_snapshot(tid, request.fd) else { return };
         let descriptor = ProcessFd { pid: pid.get(), fd: request.fd };
         // The search is expensive, and useless for a file with a writer.
@@ -194,11 +196,11 @@ impl Guest {
         let (promiser, thread) = (&mut self.file_promises.promiser, tid.to_home_pid_at_home());
         if promiser.serves_thread(thread)
             && let Some(stream) = self.call_streams.get(&tid)
-            && let Some(pid) = deputy.pid_of(tid)
+            && let Some(pid) = deputy.threads.process_of(tid)
             && let Some(file) = deputy.file_for_snapshot(tid, fd)
             && let Some((snapshot, content)) = promiser.take_snapshot(pid.to_home_pid_at_home(), fd, &file)
             // The content could show something that happened after such a signal was sent.
-            && !deputy.has_pending_signal(tid)
+            && !deputy.threads.has_pending_signal(tid)
         {
             let key = snapshot.has_chunks().then(|| deputy.key_for_snapshot(pid, &file)).flatten();
             stream.send(ToBody::FileSnapshot(snapshot, key), content.into());

@@ -113,11 +113,10 @@ impl CallStreams {
             (CallVerdict::RejectStale, _) => {
                 tracing::warn!(?guest, %tid, %epoch, "rejected a system call from a stale body")
             }
-            (CallVerdict::Execute, Some(deputy)) if deputy.has_thread(tid) => {
+            (CallVerdict::Execute, Some(deputy)) if deputy.threads.contains(tid) => {
                 // The frame counts towards the backlog until the deputy has finished with it.
                 let (message, tail, charge) = frame;
-                deputy.set_recall_on_worker_fork(conditions.recalls_on_fork);
-                deputy.set_balanced(conditions.is_balanced);
+                deputy.set_balancing(conditions.is_balanced, conditions.recalls_on_fork);
                 match (message, held_file) {
                     (FromBody::LocalOpen(open), Some(file)) => deputy.on_local_open(tid, open, file),
                     (message, _) => deputy.on_body_message(tid, message, charge.attach_to(tail)),

@@ -58,8 +58,9 @@ impl HomeWarden {
         let is_valid =
             is_exit && self.current_move.is_none() && self.current_incarnation() == Some(stream.guest);
         let Some(deputy) = self.family.deputy.as_ref().filter(|_| is_valid) else { return Some(frame) };
-        let is_last = deputy.process_of(stream.tid).is_some_and(|pid| self.last_exit.exiting.insert(pid))
-            && self.are_all_exiting();
+        let is_last =
+            deputy.threads.process_of(stream.tid).is_some_and(|pid| self.last_exit.exiting.insert(pid))
+                && self.are_all_exiting();
         if !is_last || self.surviving_shared_memory().is_empty() {
             return Some(frame);
         }

@@ -68,12 +68,9 @@ impl HomeWarden {
         self.record_loss(&loss);
         self.terminate_sharers(&loss).await;
         let Some(deputy) = &mut self.family.deputy else { return HomeError::FamilyLost(loss) };
-        if matches!(loss, LossCause::Interrupted { .. }) {
-            // A shell abandons its script only if the command has died of the signal.
-            deputy.exit_all_or_die_of(JOB_LOST_STATUS, libc::SIGINT);
-        } else {
-            deputy.exit_all(JOB_LOST_STATUS);
-        }
+        // A shell abandons its script only if the command has died of the signal.
+        let signal = matches!(loss, LossCause::Interrupted { .. }).then_some(libc::SIGINT);
+        deputy.exit_all(JOB_LOST_STATUS, signal);
         let deadline = tokio::time::Instant::now() + DEPUTY_EXIT_TIMEOUT;
         // Wait for them, because they would be killed instead if the warden exited first.
         let all_exited =
@@ -191,7 +188,7 @@ impl HomeWarden {
         }
         let Some(guest) = self.current_guest() else { return LossCause::GuestDismissed };
         let (node, calls) =
-            (guest.node.clone(), self.family.deputy.as_ref().map_or(0, Deputy::executed_calls));
+            (guest.node.clone(), self.family.deputy.as_ref().map_or(0, |deputy| deputy.counts.executed));
         if let Some((_, kill)) = self.guests.last_killed.filter(|(killed, _)| *killed == guest.incarnation) {
             match kill {
                 GuestKill::Signal(signal) => LossCause::GuestSignal { node, signal },

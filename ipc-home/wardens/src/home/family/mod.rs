@@ -146,14 +146,15 @@ impl Family {
 
     /// Returns the number of calls with lasting side effects since the last migration.
     pub(super) fn effectful_calls_since_move(&self) -> u64 {
-        self.deputy.as_ref().map_or(0, Deputy::side_effect_calls).saturating_sub(self.effectful_calls_at_move)
+        let calls = self.deputy.as_ref().map_or(0, |deputy| deputy.counts.with_side_effects);
+        calls.saturating_sub(self.effectful_calls_at_move)
     }
 
     /// Returns whether the family may come home on its own request. A confined family may not, because nothing would
     /// confine it at home.
     pub(super) fn may_come_home(&self) -> bool {
         match &self.deputy {
-            Some(deputy) => !deputy.is_confined(),
+            Some(deputy) => !deputy.policy.is_confined(),
             None => matches!(self.context.confinement(), Ok(None)),
         }
     }
@@ -235,7 +236,7 @@ impl Family {
         let mut unrestored: HashSet<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();
         let images = family.processes.into_iter();
         for mut image in images.filter(|image| unrestored.remove(&image.pid.to_local_at_home())) {
-            self.deputy.iter().for_each(|deputy| deputy.copy_deadlines_to(&mut image));
+            self.deputy.iter().for_each(|deputy| deputy.threads.copy_deadlines_to(&mut image));
             waits.extend(timeouts::tag_calls_with_deadlines(&mut image));
             failures.extend(self.restore_process(image, reserved_region));
         }
@@ -253,7 +254,7 @@ impl Family {
     ) -> Option<FailedProcess> {
         let deputy = self.deputy.as_mut()?;
         let pid = image.pid.to_local_at_home();
-        let threads = deputy.take_threads(pid);
+        let threads = deputy.threads.take_stopped(pid);
         deputy.move_signals_to_image(&mut image);
         // After a failure the process may be detached or reaped, so that its PID no longer identifies it.
         let handle = pidfd::open(pid);

@@ -38,7 +38,7 @@ impl Family {
     /// Returns the runs of these deputies. The first call precedes the guest's first system call.
     pub(in crate::home) fn runs_of(&self, deputies: &[Process]) -> AffectedRuns {
         let find = || AffectedRuns::of(self.context.wardens_dir(), deputies);
-        match self.deputy.as_ref().is_some_and(Deputy::is_confined) && !deputies.is_empty() {
+        match self.deputy.as_ref().is_some_and(|deputy| deputy.policy.is_confined()) && !deputies.is_empty() {
             true => self.sharer_record.confined_runs.get_or_init(find).clone(),
             false => find(),
         }

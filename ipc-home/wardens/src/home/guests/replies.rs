@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use handoff::{HandoffRequest, Incarnation};
-use ipc_home::deputy::Deputy;
 use tokio::time::Instant;
 
 use crate::home::HomeWarden;
@@ -82,7 +81,7 @@ impl HomeWarden {
     /// Returns the timeout for one migration step, which grows with the size of the family.
     pub(crate) fn step_timeout(&self) -> Duration {
         let (processes, threads) = match (&self.family.deputy, &self.current_move) {
-            (Some(deputy), _) => (deputy.pids().count(), deputy.thread_count()),
+            (Some(deputy), _) => (deputy.pids().count(), deputy.threads.count()),
             (None, Some(moving)) => (moving.image.processes.len(), moving.image.threads().count()),
             (None, None) => (0, 0),
         };
@@ -141,7 +140,7 @@ impl HomeWarden {
                 }
                 None if Instant::now() < deadline => {}
                 None => {
-                    let states = self.family.deputy.as_ref().map(Deputy::describe_threads);
+                    let states = self.family.deputy.as_ref().map(|deputy| deputy.threads.describe());
                     tracing::warn!(?states, "timed out waiting for the guest warden");
                     return Err(MoveError::NoAnswer(limit));
                 }

@@ -67,7 +67,7 @@ impl HomeWarden {
                 // The program's handler could run only at the guest.
                 let deputy = self.family.deputy.as_ref();
                 let is_interrupted =
-                    deputy.is_some_and(|deputy| !deputy.awaiting_signal(libc::SIGINT).is_empty());
+                    deputy.is_some_and(|deputy| !deputy.threads.awaiting_signal(libc::SIGINT).is_empty());
                 if is_interrupted {
                     self.guests.declare_gone(incarnation);
                 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use handoff::{Incarnation, StateDigest};
-use ipc_home::deputy::Deputy;
 use migration::cpu;
 use migration::travel::image::FamilyImage;
 
@@ -80,7 +79,7 @@ impl HomeWarden {
     async fn check_deputies(&mut self, family: &FamilyImage) -> Result<(), MoveError> {
         self.wait_for_matching_threads(family).await?;
         // A thread that is not ready when the others are released would stay stopped forever.
-        self.wait_for_threads(MoveError::ThreadsNotStopped, Deputy::unstopped_threads).await?;
+        self.wait_for_threads(MoveError::ThreadsNotStopped, |deputy| deputy.threads.unstopped()).await?;
         let deputy = self.family.deputy.as_ref().ok_or(MoveError::NoDeputies)?;
         Ok(deputy.check_signal_queue_space(family)?)
     }

@@ -218,7 +218,7 @@ impl Departure {
         };
         processes.into_iter().try_for_each(adopt).inspect_err(|_| deputy.shared_memory().release_space())?;
         if let Some(policy) = self.confinement.take() {
-            deputy.confine(policy);
+            deputy.policy.confine(policy);
         }
         family.deputy = Some(deputy);
         family.update_sharer_record();

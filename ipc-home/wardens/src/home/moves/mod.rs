@@ -14,7 +14,6 @@ use std::time::Instant;
 use handoff::decide::{HomeAction, HomeEvent};
 use handoff::placement::Reason;
 use handoff::{HandoffReply, HandoffRequest, Location};
-use ipc_home::deputy::Deputy;
 use machine::priority::PriorityBoost;
 use migration::travel::image::FamilyImage;
 use transport::Epoch;
@@ -218,7 +217,7 @@ impl HomeWarden {
             // The epoch is already reserved on disk, so the failure only misleads readers of the file.
             tracing::warn!(error = describe(error), "cannot write the committed epoch to the epoch file");
         }
-        let executed = self.family.deputy.as_ref().map_or(0, Deputy::side_effect_calls);
+        let executed = self.family.deputy.as_ref().map_or(0, |deputy| deputy.counts.with_side_effects);
         self.current_move()?.side_effects_at_commit = executed;
         failpoints::trigger_if_set("home", "committed");
         Ok(())

@@ -82,7 +82,7 @@ impl StagingMappings {
         let deputy = family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
         let mut memory = Err(io::ErrorKind::NotFound.into());
         // Another thread could notice the descriptor that the deputy briefly needs for a userfaultfd.
-        let (is_only_thread, mut filler) = (deputy.thread_count() == 1, None);
+        let (is_only_thread, mut filler) = (deputy.threads.count() == 1, None);
         deputy.with_any_thread_stopped::<BuildError>(pid, |task| {
             // Once the thread runs again, it may execute a setuid program, whose memory the guest must not write.
             memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"));

@@ -183,7 +183,7 @@ impl HomeWarden {
             family.processes.iter().try_for_each(|image| self.family.check_cpu_level(image))?;
         }
         if let Some(deputy) = &mut self.family.deputy {
-            deputy.acknowledge_signals(&family);
+            deputy.threads.acknowledge_signals(&family);
             if stays_away {
                 deputy.sync_signal_state(&family);
             }

@@ -1,0 +1,82 @@
+//! Home's record of each process of a family.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+
+use machine::pid::LocalPid;
+use migration::leave::unused::DeferredUnmaps;
+use migration::process::reserved_region::ReservedRegion;
+use migration::travel::image::ProcessImage;
+use migration::travel::pages::PAGE;
+
+use super::calls::in_warden::WardenExecutor;
+use super::home_shared::HomeSharedRanges;
+use super::policy::Policy;
+use super::ptrace::DeputyMemory;
+use super::signals::actions::SignalActions;
+
+/// The family's processes, by PID.
+pub(crate) type Processes = BTreeMap<LocalPid, Process>;
+
+/// Home's state for one process of the family.
+#[derive(Debug)]
+pub(crate) struct Process {
+    pub(super) pid: LocalPid,
+    pub(super) memory: DeputyMemory,
+    pub(super) home_shared: HomeSharedRanges,
+    pub(super) actions: SignalActions,
+    /// The body is a `vfork` child that has not called exec yet, so it cannot come home.
+    pub(super) is_vfork_child: bool,
+    pub(super) in_warden: WardenExecutor,
+}
+
+impl Process {
+    /// Creates the record of a process that has just become a deputy with this many threads.
+    pub(super) fn adopt(image: &ProcessImage, threads: usize, unused: DeferredUnmaps) -> io::Result<Process> {
+        let pid = image.pid.to_local_at_home();
+        Ok(Process {
+            pid,
+            memory: DeputyMemory::open(pid, u32::try_from(threads).unwrap_or(u32::MAX), unused)?,
+            home_shared: HomeSharedRanges::from_layout(pid, &image.layout)?,
+            actions: SignalActions::new(&image.actions),
+            is_vfork_child: false,
+            in_warden: WardenExecutor::default(),
+        })
+    }
+
+    /// Creates the record of the child `pid`, which the thread with this slot has forked.
+    pub(super) fn after_fork(&self, pid: LocalPid, slot: u32, is_vfork_child: bool) -> io::Result<Process> {
+        Ok(Process {
+            pid,
+            memory: self.memory.after_fork(pid, slot)?,
+            home_shared: self.home_shared.after_fork(pid),
+            actions: self.actions.clone(),
+            is_vfork_child,
+            in_warden: WardenExecutor::default(),
+        })
+    }
+
+    /// Returns whether the process can return home to make a call itself.
+    pub(super) fn can_come_home(&self, policy: &Policy) -> bool {
+        !policy.is_confined() && !self.is_vfork_child
+    }
+
+    /// Drops the records of a range. Returns false if the range must not be unmapped.
+    pub(super) fn prepare_unmap(&mut self, reserved_region: ReservedRegion, range: &Range<u64>) -> bool {
+        // The kernel rounds the length up, but that cannot create an overlap because the reserved region is page-aligned.
+        if range.is_empty() || reserved_region.overlaps(range.clone()) {
+            return false;
+        }
+        self.memory.forget_restart_buffer_pages(range);
+        self.forget_mappings(range);
+        true
+    }
+
+    /// Forgets what the deputy has mapped in a range that it is about to unmap or replace.
+    pub(super) fn forget_mappings(&mut self, range: &Range<u64>) {
+        let pages = range.start..range.end.checked_next_multiple_of(PAGE).unwrap_or(u64::MAX);
+        self.memory.forget_list_head_pages(&pages);
+        self.home_shared.remove(pages);
+    }
+}
