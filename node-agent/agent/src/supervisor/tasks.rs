@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use machine::exit::error_chain;
-use protocol::control::{GuestWardenEndpoint, Offer, ToWarden, WardenRole, WardenStatus};
+use protocol::control::{Offer, ToWarden, WardenStatus};
 use protocol::peer::PeerResponse;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use transport::{Epoch, ProcessId};
+use transport::ProcessId;
 
 use super::{WardenError, WardenSupervisor};
 use crate::Event;
@@ -89,42 +89,12 @@ pub(crate) async fn start_guest_warden(
         Ok((mut accept, pid, socket)) => {
             accept.addr.set_ip(supervisor.ip_for_peer(home_ip));
             // Register the warden now, so that its exit is noticed even before it reports its first status.
-            let status = initial_status(&supervisor, &offer, accept, pid);
+            let status = WardenStatus::of_new_guest(pid, accept.key, &offer, &supervisor.node_name);
             let requested_at = Instant::now().into_std();
             Event::WardenStatusReceived { socket, requested_at, status: Ok(status) }.send_to(&events).await;
             PeerResponse::Accepted(accept)
         }
         Err(error) => PeerResponse::Refused(vec![Refusal::Warden { reason: error_chain(&error).into() }]),
-    }
-}
-
-/// Returns the status of a guest warden that has not received anything from home yet.
-fn initial_status(
-    supervisor: &WardenSupervisor,
-    offer: &Offer,
-    accept: GuestWardenEndpoint,
-    pid: u32,
-) -> WardenStatus {
-    WardenStatus {
-        pid,
-        key: accept.key,
-        role: WardenRole::Guest,
-        process: offer.process,
-        home_name: offer.home_name.clone(),
-        at: supervisor.node_name.clone(),
-        epoch: Epoch(0),
-        moving: true,
-        processes: Vec::new(),
-        calls: 0,
-        call_bytes: 0,
-        effects: 0,
-        refused_calls: Vec::new(),
-        is_in_contact: None,
-        guest_silence: None,
-        home_shared: Vec::new(),
-        remote_access_percent: 0,
-        cached_calls: 0,
-        file_cache_off: None,
     }
 }
 
