@@ -202,7 +202,6 @@ pub(crate) const NAME: &str = "[vdso]";
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
     use super::*;
-    use machine::procfs;
     use machine::sys::ptrace::NO_CALL;
 
     #[test]
