@@ -4,8 +4,8 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::Instant;
 
-use super::Guest;
 use crate::channels::Channels;
+use crate::guest::Guest;
 
 impl Guest {
     /// Returns the family's direct channels. Call [`Guest::poll_channels`] after changing them.

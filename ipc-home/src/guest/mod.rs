@@ -12,54 +12,21 @@
 //!
 //! No method blocks on the network. Each does what is possible now and queues its outputs for [`Guest::next_effect`].
 
-mod accounts;
-mod arguments;
-mod bodies;
 mod calls;
 mod channels;
-mod clone;
-mod come_home;
-mod contents;
-mod crashes;
-mod events;
-mod exec;
-mod fetches;
-mod foreign_signals;
-mod freeze;
 mod handlers;
 mod home_shared;
-mod home_shared_calls;
-mod home_shared_filter;
-mod ignored_sigtrap;
-mod mapping;
-mod masks;
 mod memory;
-mod open_calls;
-mod pressure;
-mod process;
-mod protection;
-mod read_only;
-mod remote_access;
-mod replies;
-mod robust_list;
 mod signals;
-mod spawn;
-mod state;
-mod stepping;
-mod stored_pages;
-mod thread;
-mod trap;
-mod trip_time;
-mod unmapping;
+mod tasks;
 mod uplink;
-mod used_pages;
 
-pub use come_home::FamilyPermissions;
+pub use calls::come_home::FamilyPermissions;
 pub use handlers::StartupHints;
-pub use home_shared_filter::HomeSharedFilters;
-pub use process::BodyProcess;
-pub use read_only::ReadOnlyMappings;
-pub use trip_time::TripSummary;
+pub use home_shared::filter::HomeSharedFilters;
+pub use home_shared::trip_time::TripSummary;
+pub use memory::read_only::ReadOnlyMappings;
+pub use tasks::process::BodyProcess;
 pub use uplink::Effect;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -81,24 +48,24 @@ use migration::travel::image::{ProcessImage, ThreadImage};
 use migration::travel::tracking::SharedWriteHistory;
 use transport::KeyHash;
 
-use self::accounts::CpuAccounts;
-use self::bodies::Bodies;
-use self::crashes::Crashes;
-use self::foreign_signals::ForeignSignals;
-use self::freeze::Freeze;
+use self::calls::replies::Reply;
+use self::calls::trap::resume;
 use self::handlers::{FamilyEvent, Handlers};
-use self::ignored_sigtrap::ignored_sigtrap_action;
-use self::pressure::MemoryPressure;
-use self::process::{HomeMappings, MemoryFiles};
-use self::remote_access::HomeSharedFaults;
-use self::replies::Reply;
+use self::home_shared::remote_access::HomeSharedFaults;
+use self::home_shared::trip_time::TripTimer;
+use self::memory::pressure::MemoryPressure;
+use self::memory::stored_pages::StoredPages;
 use self::signals::QueuedSignals;
-use self::spawn::CloneTracker;
-use self::state::{InterruptedCall, NextState, ThreadState};
-use self::stored_pages::StoredPages;
-use self::thread::Thread;
-use self::trap::resume;
-use self::trip_time::TripTimer;
+use self::signals::crashes::Crashes;
+use self::signals::foreign::ForeignSignals;
+use self::signals::ignored_sigtrap::ignored_sigtrap_action;
+use self::tasks::accounts::CpuAccounts;
+use self::tasks::bodies::Bodies;
+use self::tasks::freeze::Freeze;
+use self::tasks::process::{HomeMappings, MemoryFiles};
+use self::tasks::spawn::CloneTracker;
+use self::tasks::state::{InterruptedCall, NextState, ThreadState};
+use self::tasks::thread::Thread;
 use self::uplink::Uplink;
 use crate::protocol::{FromBody, ToBody};
 use crate::traffic::FamilyTraffic;
@@ -248,7 +215,7 @@ impl Guest {
             if let Some(saved) = image.threads.iter().find(|saved| saved.tid == tid) {
                 let ThreadImage { registers, remaining_timeout, transfer, .. } = saved;
                 adopted.seq = saved.last_call_seq;
-                adopted.interrupted_at_home = replies::is_call_interrupted(registers);
+                adopted.interrupted_at_home = calls::replies::is_call_interrupted(registers);
                 adopted.interrupted_call =
                     InterruptedCall::from_registers(registers, *remaining_timeout, *transfer);
                 adopted.signals.last_signal_seq = saved.signals_forwarded;
@@ -352,7 +319,7 @@ impl Guest {
         match home_message {
             ToBody::CallResult { seq, result, file } => self.on_reply(tid, seq, Reply { result, file, tail }),
             ToBody::AccessResult { seq, outcome } => self.on_access_result(tid, seq, &outcome),
-            ToBody::LocksReleased => robust_list::on_locks_released(&mut self.bodies, tid),
+            ToBody::LocksReleased => home_shared::robust_list::on_locks_released(&mut self.bodies, tid),
             ToBody::ComeHome { seq, is_mapping_too_large } => {
                 self.on_come_home_reply(tid, seq, is_mapping_too_large)
             }

@@ -5,7 +5,7 @@
 mod clocks;
 mod direct;
 mod files;
-pub(super) mod futex;
+pub(crate) mod futex;
 mod home_shared_payloads;
 mod limits;
 mod proc_files;
@@ -15,7 +15,7 @@ mod signal_calls;
 mod startup;
 mod write_behind;
 
-pub(super) use clocks::answer_vdso_clock_call;
+pub(crate) use clocks::answer_vdso_clock_call;
 pub use startup::StartupHints;
 
 use bytes::Bytes;
@@ -24,10 +24,10 @@ use machine::remote_addr::RemoteAddr;
 use migration::process::limits::Limits;
 use transport::KeyHash;
 
-use super::bodies::Bodies;
-use super::replies::Reply;
-use super::state::PendingCall;
-use super::uplink::ThreadCall;
+use crate::guest::calls::replies::Reply;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::PendingCall;
+use crate::guest::uplink::ThreadCall;
 use crate::protocol::{FromBody, ToBody};
 
 /// Defines [`Handlers`] with a field for each listed handler.
@@ -35,24 +35,24 @@ macro_rules! register {
     ($($name:ident: $handler:ty,)*) => {
         /// The handlers of one family.
         #[derive(Debug)]
-        pub(super) struct Handlers {
+        pub(crate) struct Handlers {
             $($name: $handler,)*
             /// The handler for direct channels. It is always last, because it prepares the channels for each call that
             /// is then forwarded home.
-            pub(super) direct: direct::DirectChannelHandler,
+            pub(crate) direct: direct::DirectChannelHandler,
         }
 
         impl Handlers {
-            pub(super) fn new(key: KeyHash) -> Handlers {
+            pub(crate) fn new(key: KeyHash) -> Handlers {
                 Handlers { $($name: Default::default(),)* direct: direct::DirectChannelHandler::new(key) }
             }
 
             /// Returns the handlers in the order in which they are offered a call.
-            pub(super) fn all(&mut self) -> impl Iterator<Item = &mut dyn Handler> {
+            pub(crate) fn all(&mut self) -> impl Iterator<Item = &mut dyn Handler> {
                 [$(&mut self.$name as &mut dyn Handler,)* &mut self.direct].into_iter()
             }
 
-            pub(super) fn are_drained(&self) -> bool {
+            pub(crate) fn are_drained(&self) -> bool {
                 $(self.$name.is_ready_to_migrate() &&)* self.direct.is_ready_to_migrate()
             }
         }
@@ -75,27 +75,27 @@ register! {
 
 impl Handlers {
     /// Asks the handlers in turn until one returns a verdict.
-    pub(super) fn first_verdict(
+    pub(crate) fn first_verdict(
         &mut self,
         ask: impl FnMut(&mut dyn Handler) -> Option<Verdict>,
     ) -> Option<Verdict> {
         self.all().find_map(ask)
     }
 
-    pub(super) fn set_monotonic_lead(&mut self, lead_ns: i64) {
+    pub(crate) fn set_monotonic_lead(&mut self, lead_ns: i64) {
         self.futex.monotonic_lead_ns = lead_ns;
     }
 
-    pub(super) fn set_limits(&mut self, pid: HomePid, outer_pid: LocalPid, received: Option<Limits>) {
+    pub(crate) fn set_limits(&mut self, pid: HomePid, outer_pid: LocalPid, received: Option<Limits>) {
         self.limits.set(pid, outer_pid, received);
     }
 
-    pub(super) fn add_startup_hints(&mut self, bodies: &mut Bodies, pid: HomePid, hints: StartupHints) {
+    pub(crate) fn add_startup_hints(&mut self, bodies: &mut Bodies, pid: HomePid, hints: StartupHints) {
         self.startup.add_hints(bodies, pid, hints);
     }
 
     /// Reports an event of thread `tid` to all handlers.
-    pub(super) fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
+    pub(crate) fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         self.all().for_each(|handler| handler.observe(bodies, tid, event));
     }
 }
@@ -105,7 +105,7 @@ impl Handlers {
 /// The methods are listed in the order in which a call reaches them. `None` passes the call on. While a method has the
 /// call, the `state` of its thread in `bodies` is a placeholder.
 #[expect(unused_variables, reason = "the default methods name their parameters for the reader")]
-pub(super) trait Handler {
+pub(crate) trait Handler {
     /// Offers a trapped system call to the handler. The same call is offered again after a page that it needs has
     /// arrived from home.
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
@@ -146,7 +146,7 @@ pub(super) trait Handler {
 
 /// A handler's decision on what happens to a trapped system call.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     /// The call returns this result or restart code.
     Return(i64),
     /// The guest's kernel executes the call.
@@ -166,7 +166,7 @@ pub(super) enum Verdict {
 
 /// An event of a thread that handlers can observe.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum FamilyEvent<'a> {
+pub(crate) enum FamilyEvent<'a> {
     /// This message has arrived from home and has not been checked or handled yet.
     MessageFromHome(&'a ToBody),
     /// The reply to the thread's current call is about to be handled.

@@ -7,9 +7,9 @@ use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 
 use super::{FamilyEvent, Handler, Verdict};
-use crate::guest::bodies::Bodies;
 use crate::guest::low_i32;
-use crate::guest::state::PendingCall;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::PendingCall;
 use crate::protocol::ToBody;
 use crate::syscall::marshal::Memory;
 

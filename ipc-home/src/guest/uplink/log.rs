@@ -15,8 +15,8 @@ use crate::protocol::FromBody;
 
 /// The writes and the changes of descriptors that home may still lack, and the page fetches that wait for them.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct DeferredLog {
-    pub(in crate::guest) writes: WriteLogs,
+pub(crate) struct DeferredLog {
+    pub(crate) writes: WriteLogs,
     changes: SentChanges,
     postponed_fetches: Vec<(HomePid, Effect)>,
     /// The process of each thread.
@@ -66,7 +66,7 @@ impl DeferredLog {
     }
 
     /// Returns whether home has confirmed everything.
-    pub(in crate::guest) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.changes.is_empty() && self.writes.are_all_confirmed()
     }
 

@@ -31,7 +31,7 @@ mod statistics;
 mod table;
 
 pub use outbox::Effect;
-pub(super) use table::ThreadCall;
+pub(crate) use table::ThreadCall;
 
 use std::time::Instant;
 
@@ -43,20 +43,20 @@ use self::log::DeferredLog;
 use self::outbox::{Hold, Outbox};
 use self::statistics::CallStatistics;
 use self::table::FdTable;
-use super::replies::is_interruption;
+use crate::guest::calls::replies::is_interruption;
 use crate::protocol::{FromBody, ToBody};
 use crate::store::FamilyStore;
 
 /// The way home of one family.
 #[derive(Debug, Default)]
-pub(super) struct Uplink {
+pub(crate) struct Uplink {
     /// Its methods are followed by [`Uplink::barrier`] or [`Uplink::pop`], which log the changes that they have made.
-    pub(super) descriptors: FdTable,
-    pub(super) log: DeferredLog,
-    pub(super) statistics: CallStatistics,
+    pub(crate) descriptors: FdTable,
+    pub(crate) log: DeferredLog,
+    pub(crate) statistics: CallStatistics,
     outbox: Outbox,
     /// A request to come home has been sent since the family last started running.
-    pub(super) has_requested_recall: bool,
+    pub(crate) has_requested_recall: bool,
     /// Selects the barriers that a test leaves out.
     #[cfg(test)]
     is_barrier_missing: Option<fn(Barrier<'_>) -> bool>,
@@ -64,7 +64,7 @@ pub(super) struct Uplink {
 
 /// A point that deferred effects must not pass.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Barrier<'a> {
+pub(crate) enum Barrier<'a> {
     /// A message of this thread.
     Message(HomePid, &'a FromBody),
     /// A page fetch of this process.
@@ -77,7 +77,7 @@ pub(super) enum Barrier<'a> {
 impl Uplink {
     /// Sends what must precede `barrier`, and returns whether the caller may go on. If not, it tries again after the next
     /// message from home. A message may always go on, because the outbox keeps it back for as long as necessary.
-    pub(super) fn barrier(&mut self, barrier: Barrier<'_>) -> bool {
+    pub(crate) fn barrier(&mut self, barrier: Barrier<'_>) -> bool {
         #[cfg(test)]
         if self.is_barrier_missing.is_some_and(|is_missing| is_missing(barrier)) {
             return true;
@@ -98,14 +98,14 @@ impl Uplink {
     }
 
     /// Opens the stream of a new thread.
-    pub(super) fn open_stream(&mut self, pid: HomePid, tid: HomePid) {
+    pub(crate) fn open_stream(&mut self, pid: HomePid, tid: HomePid) {
         self.descriptors.add_thread(pid, tid);
         self.log.add_thread(pid, tid);
         self.outbox.push(Effect::OpenStream { pid, tid });
     }
 
     /// Closes the stream of a thread that has exited, after its last messages.
-    pub(super) fn close_stream(&mut self, tid: HomePid) {
+    pub(crate) fn close_stream(&mut self, tid: HomePid) {
         self.log_changes();
         self.descriptors.remove_thread(tid);
         self.log.remove_thread(tid, &mut self.outbox);
@@ -113,18 +113,18 @@ impl Uplink {
     }
 
     /// Queues a message for the thread's shadow thread.
-    pub(super) fn send(&mut self, tid: HomePid, message: FromBody) {
+    pub(crate) fn send(&mut self, tid: HomePid, message: FromBody) {
         self.send_with_tail(tid, message, Bytes::new());
     }
 
     /// Like [`Uplink::send`], with a raw payload that follows the message in its frame.
-    pub(super) fn send_with_tail(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
+    pub(crate) fn send_with_tail(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
         self.barrier(Barrier::Message(tid, &message));
         self.outbox.push(Effect::Send { tid, message, tail });
     }
 
     /// Queues a request for pages of a mapped file.
-    pub(super) fn fetch_pages(&mut self, pid: HomePid, start: u64, pages: u32, describe: Option<u64>) {
+    pub(crate) fn fetch_pages(&mut self, pid: HomePid, start: u64, pages: u32, describe: Option<u64>) {
         let fetch = Effect::FetchPages { pid, start, pages, describe };
         if self.barrier(Barrier::PageFetch(pid)) {
             self.outbox.push(fetch);
@@ -134,28 +134,28 @@ impl Uplink {
     }
 
     /// Queues a request to the guest warden that depends on no deferred effect.
-    pub(super) fn request(&mut self, effect: Effect) {
+    pub(crate) fn request(&mut self, effect: Effect) {
         self.outbox.push(effect);
     }
 
     /// Sends the request to come home, unless one was already sent. Only the first reason is reported.
-    pub(super) fn request_come_home(&mut self, reason: String) {
+    pub(crate) fn request_come_home(&mut self, reason: String) {
         if !std::mem::replace(&mut self.has_requested_recall, true) {
             self.request(Effect::ComeHome { reason });
         }
     }
 
     /// Holds back a thread's messages, including those already queued, until [`Uplink::release_for_channels`].
-    pub(super) fn hold_for_channels(&mut self, tid: HomePid) {
+    pub(crate) fn hold_for_channels(&mut self, tid: HomePid) {
         self.outbox.hold_messages(tid, Hold::DirectChannels);
     }
 
-    pub(super) fn release_for_channels(&mut self, tid: HomePid) {
+    pub(crate) fn release_for_channels(&mut self, tid: HomePid) {
         self.outbox.release_messages(tid, Hold::DirectChannels);
     }
 
     /// Applies a call that the descriptor table has answered.
-    pub(super) fn on_answered(&mut self, call: ThreadCall<'_>, answer: &Answer, now: Instant) {
+    pub(crate) fn on_answered(&mut self, call: ThreadCall<'_>, answer: &Answer, now: Instant) {
         self.count_cached_call(call.tid);
         if self.descriptors.on_answered(call, answer, &mut self.log.writes, now) {
             self.report_cached_calls(call.tid);
@@ -164,26 +164,26 @@ impl Uplink {
     }
 
     /// Sends what home needs for a call that the descriptor table has not answered, and asks for the missing promises.
-    pub(super) fn on_unanswered(&mut self, call: ThreadCall<'_>, now: Instant) {
+    pub(crate) fn on_unanswered(&mut self, call: ThreadCall<'_>, now: Instant) {
         self.descriptors.cache.on_unanswered(call.tid, call.decoded, now);
         self.log_changes();
     }
 
     /// Counts a call that was answered here.
-    pub(super) fn count_cached_call(&mut self, tid: HomePid) {
+    pub(crate) fn count_cached_call(&mut self, tid: HomePid) {
         if self.statistics.count_cached_call(tid) {
             self.report_cached_calls(tid);
         }
     }
 
-    pub(super) fn report_cached_calls(&mut self, tid: HomePid) {
+    pub(crate) fn report_cached_calls(&mut self, tid: HomePid) {
         if let Some(count) = self.statistics.take_cached_calls() {
             self.send(tid, FromBody::CachedCalls(count));
         }
     }
 
     /// Handles what a message from home says about descriptors. The confirmation of writes is not among that.
-    pub(super) fn on_home_message(&mut self, tid: HomePid, message: &ToBody, tail: &[u8]) {
+    pub(crate) fn on_home_message(&mut self, tid: HomePid, message: &ToBody, tail: &[u8]) {
         // A confirmation must find all changes that have been made since it was requested.
         self.log_changes();
         self.descriptors.on_home_message(tid, message, tail);
@@ -193,7 +193,7 @@ impl Uplink {
     }
 
     /// Records the end of a forwarded call. If home has executed it, home has all that preceded it on the thread's stream.
-    pub(super) fn on_completed(&mut self, call: ThreadCall<'_>, result: i64) {
+    pub(crate) fn on_completed(&mut self, call: ThreadCall<'_>, result: i64) {
         self.descriptors.count_call(call, result);
         // The guest itself interrupts some calls before it has sent them.
         if !is_interruption(result) {
@@ -205,12 +205,12 @@ impl Uplink {
     }
 
     /// Queues the batches of writes that are due. It must follow each event, and be repeated at the returned time.
-    pub(super) fn flush_due_writes(&mut self, now: Instant) -> Option<Instant> {
+    pub(crate) fn flush_due_writes(&mut self, now: Instant) -> Option<Instant> {
         self.log.flush_due_writes(now, &mut self.outbox)
     }
 
     /// Returns the next message for home or request to the warden. Chunks of files come from `store` if it has them.
-    pub(super) fn pop(&mut self, store: Option<&FamilyStore>) -> Option<Effect> {
+    pub(crate) fn pop(&mut self, store: Option<&FamilyStore>) -> Option<Effect> {
         self.log_changes();
         while let Some((tid, request)) = self.descriptors.next_chunk_request(store) {
             self.send(tid, request);

@@ -7,19 +7,19 @@ use machine::pid::HomePid;
 use crate::traffic::{Counter, Reading};
 
 #[derive(Debug, Default)]
-pub(in crate::guest) struct CallStatistics {
+pub(crate) struct CallStatistics {
     /// The number of calls forwarded home.
-    pub(in crate::guest) forwarded_calls: u64,
+    pub(crate) forwarded_calls: u64,
     /// The payload bytes of the forwarded calls and their replies.
-    pub(in crate::guest) forwarded_bytes: u64,
+    pub(crate) forwarded_bytes: u64,
     /// The part of `forwarded_bytes` that was sent to home.
     sent_payload: Counter,
     /// The number of calls that were answered here and have not been reported to home.
     unreported_cached_calls: u64,
     /// The thread that has made the last of them.
-    pub(in crate::guest) last_cached_caller: Option<HomePid>,
+    pub(crate) last_cached_caller: Option<HomePid>,
     /// The number of calls that failed because the program could not come home, by reason.
-    pub(in crate::guest) refused_calls: BTreeMap<&'static str, u64>,
+    pub(crate) refused_calls: BTreeMap<&'static str, u64>,
 }
 
 impl CallStatistics {
@@ -42,7 +42,7 @@ impl CallStatistics {
     }
 
     /// Returns the traffic to home and from home.
-    pub(in crate::guest) fn traffic(&self) -> (Reading, Reading) {
+    pub(crate) fn traffic(&self) -> (Reading, Reading) {
         let to_home = Reading { messages: self.forwarded_calls, ..self.sent_payload.read() };
         (to_home, Reading { bytes: self.forwarded_bytes.saturating_sub(to_home.bytes), ..to_home })
     }

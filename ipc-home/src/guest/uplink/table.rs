@@ -11,8 +11,8 @@ use super::counters::DescriptorCounters;
 use super::outbox::Effect;
 use super::read_ahead::ReadAhead;
 use crate::channels::protocol::ProcessFd;
+use crate::guest::calls::replies::is_interruption;
 use crate::guest::low_i32;
-use crate::guest::replies::is_interruption;
 use crate::protocol::{FromBody, ToBody, is_plain_open, is_plain_read};
 use crate::store::{ContentKey, FamilyStore};
 use crate::syscall::descriptors::DescriptorEffect;
@@ -20,10 +20,10 @@ use crate::traffic::Reading;
 
 /// Follows every call that duplicates, replaces or closes a descriptor, and every clone, `execve` and exit.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct FdTable {
-    pub(in crate::guest) cache: Cache,
+pub(crate) struct FdTable {
+    pub(crate) cache: Cache,
     /// Whether any direct channel is open or being opened.
-    pub(in crate::guest) has_channels: bool,
+    pub(crate) has_channels: bool,
     counters: DescriptorCounters,
     read_ahead: ReadAhead,
     threads: HashMap<HomePid, Thread>,
@@ -63,11 +63,11 @@ pub(super) enum TableOutput {
 
 /// A system call of a body thread.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::guest) struct ThreadCall<'a> {
-    pub(in crate::guest) tid: HomePid,
-    pub(in crate::guest) nr: u32,
-    pub(in crate::guest) args: &'a [u64; 6],
-    pub(in crate::guest) decoded: &'a Call,
+pub(crate) struct ThreadCall<'a> {
+    pub(crate) tid: HomePid,
+    pub(crate) nr: u32,
+    pub(crate) args: &'a [u64; 6],
+    pub(crate) decoded: &'a Call,
 }
 
 impl FdTable {
@@ -85,7 +85,7 @@ impl FdTable {
     }
 
     /// Returns the outcome of a new call, if the guest may decide it. [`FdTable::on_answered`] then applies it.
-    pub(in crate::guest) fn answer(
+    pub(crate) fn answer(
         &mut self,
         call: ThreadCall<'_>,
         writes: &WriteLogs,
@@ -105,7 +105,7 @@ impl FdTable {
     }
 
     /// Applies a call whose answer the program has received. Returns whether the thread renews its contact with home.
-    pub(in crate::guest) fn on_answered(
+    pub(crate) fn on_answered(
         &mut self,
         call: ThreadCall<'_>,
         answer: &Answer,
@@ -125,12 +125,12 @@ impl FdTable {
     }
 
     /// Returns whether home may not know yet that this process has replaced a descriptor.
-    pub(in crate::guest) fn has_replaced_descriptor(&self, pid: HomePid) -> bool {
+    pub(crate) fn has_replaced_descriptor(&self, pid: HomePid) -> bool {
         self.threads.get(&pid).is_some_and(|leader| leader.has_replaced_descriptor)
     }
 
     /// Forgets what has come with a reply that a cancelled migration has discarded.
-    pub(in crate::guest) fn on_new_call(&mut self, tid: HomePid) {
+    pub(crate) fn on_new_call(&mut self, tid: HomePid) {
         if let Some(thread) = self.threads.get_mut(&tid) {
             (thread.new_snapshot, thread.new_table) = (None, None);
         }
@@ -184,17 +184,17 @@ impl FdTable {
     }
 
     /// Counts a call that home or a direct channel has completed.
-    pub(in crate::guest) fn count_call(&mut self, call: ThreadCall<'_>, result: i64) {
+    pub(crate) fn count_call(&mut self, call: ThreadCall<'_>, result: i64) {
         let Some(thread) = self.threads.get(&call.tid) else { return };
         self.counters.record_call(thread.pid, (call.nr, call.args), call.decoded.effect(), result);
     }
 
-    pub(in crate::guest) fn counters(&self) -> Vec<(ProcessFd, Reading)> {
+    pub(crate) fn counters(&self) -> Vec<(ProcessFd, Reading)> {
         self.counters.read()
     }
 
     /// Starts to use the snapshot and the table that have come with the reply to the call with this sequence number.
-    pub(in crate::guest) fn adopt_attachments(&mut self, call: ThreadCall<'_>, seq: u64, result: i64) {
+    pub(crate) fn adopt_attachments(&mut self, call: ThreadCall<'_>, seq: u64, result: i64) {
         let ThreadCall { tid, nr, args, .. } = call;
         let Some(thread) = self.threads.get_mut(&tid) else { return };
         if let Some((_, table)) =

@@ -9,11 +9,11 @@ use machine::sys::clock;
 use machine::sys::seccomp::{self, Notification, NotificationReply};
 
 use super::{Handler, Verdict};
-use crate::guest::bodies::Bodies;
-use crate::guest::home_shared_calls::{EFAULT_RESULT, HomeSharedUse};
+use crate::guest::home_shared::calls::{EFAULT_RESULT, HomeSharedUse};
 use crate::guest::low_i32;
 use crate::guest::memory::BodyMemory;
-use crate::guest::state::PendingCall;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::PendingCall;
 use crate::syscall::marshal::Memory;
 use crate::syscall::vocabulary::{Route, Special};
 
@@ -43,7 +43,7 @@ impl ClockOwner {
 
 /// Answers `clock_gettime` for CPU-time clocks.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct CpuClockHandler;
+pub(crate) struct CpuClockHandler;
 
 impl Handler for CpuClockHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
@@ -67,7 +67,7 @@ fn read_cpu_clock(bodies: &Bodies, tid: HomePid, args: &[u64; 6]) -> Verdict {
 
 /// Answers the call of a thread that is being stepped out of the vDSO, which makes this call for clocks that it
 /// cannot read itself.
-pub(in crate::guest) fn answer_vdso_clock_call(bodies: &Bodies, tid: HomePid, call: Notification) {
+pub(crate) fn answer_vdso_clock_call(bodies: &Bodies, tid: HomePid, call: Notification) {
     let Some(process) = bodies.process_of(tid) else { return };
     let is_written = write_cpu_time(bodies, tid, &call.args, &BodyMemory::new(process));
     let response = match HomeSharedUse::of_call(bodies, tid, call.nr, &call.args) {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::transfer::direction;
 use super::usage::descriptor;
 use crate::channels::protocol::ProcessFd;
-use crate::guest::state::PendingCall;
+use crate::guest::tasks::state::PendingCall;
 
 /// Counts the forwarded reads and writes per descriptor in the current second.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ mod tests {
     use migration::travel::image::RemainingTimeout;
 
     use super::*;
-    use crate::guest::state::CallWait;
+    use crate::guest::tasks::state::CallWait;
 
     #[test]
     fn a_descriptor_is_busy_at_its_32nd_call_within_a_second() {

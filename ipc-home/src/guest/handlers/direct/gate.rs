@@ -7,8 +7,8 @@ use super::DirectChannelHandler;
 use super::usage::channels_of;
 use crate::channels::PendingPing;
 use crate::channels::protocol::ChannelId;
-use crate::guest::bodies::Bodies;
-use crate::guest::clone::is_thread;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::clone::is_thread;
 use crate::guest::uplink::Uplink;
 use crate::protocol::FromBody;
 
@@ -71,7 +71,7 @@ impl DirectChannelHandler {
 
     /// Releases the held-back messages to home of each thread whose direct channels have fallen back and whose written
     /// bytes are confirmed as delivered.
-    pub(in crate::guest) fn release_ready_holds(&mut self, uplink: &mut Uplink) {
+    pub(crate) fn release_ready_holds(&mut self, uplink: &mut Uplink) {
         let channels = &self.channels;
         let is_due = |_: &HomePid, hold: &mut MessageHoldConditions| {
             hold.awaited_fallbacks.iter().all(|id| channels.get(*id).is_none())

@@ -9,10 +9,10 @@ use machine::pid::HomePid;
 
 use super::polling::{PollArgs, PollKind};
 use super::{DirectChannelHandler, Outcome, Progress};
-use crate::guest::arguments::with_output_buffer;
-use crate::guest::bodies::Bodies;
+use crate::guest::calls::arguments::with_output_buffer;
+use crate::guest::calls::replies::{Reply, is_interruption};
 use crate::guest::memory::BodyMemory;
-use crate::guest::replies::{Reply, is_interruption};
+use crate::guest::tasks::bodies::Bodies;
 use crate::protocol::{CallAttempt, FromBody};
 use crate::syscall::marshal::{OutputDestinations, Request, gather};
 

@@ -25,19 +25,19 @@ use self::usage::ChannelUse;
 use super::{FamilyEvent, Handler, Verdict};
 use crate::channels::protocol::ChannelId;
 use crate::channels::{Channels, PendingPing};
-use crate::guest::bodies::Bodies;
+use crate::guest::calls::replies::Reply;
 use crate::guest::memory::BodyMemory;
-use crate::guest::replies::Reply;
-use crate::guest::state::{CallWait, HandlerCallState, PendingCall, ThreadState};
-use crate::guest::thread::Thread;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::{CallWait, HandlerCallState, PendingCall, ThreadState};
+use crate::guest::tasks::thread::Thread;
 use crate::guest::uplink::{Barrier, Effect};
 use crate::protocol::ToBody;
 use crate::syscall::timeouts::timeout_ms;
 
 /// The direct channels of one family, and the calls that wait for them.
 #[derive(Debug)]
-pub(in crate::guest) struct DirectChannelHandler {
-    pub(in crate::guest) channels: Channels,
+pub(crate) struct DirectChannelHandler {
+    pub(crate) channels: Channels,
     call_counter: demand::FdCallCounter,
     /// Threads that wait for a channel, each with an optional time at which to retry regardless.
     waiting_threads: BTreeMap<HomePid, Option<Instant>>,
@@ -49,7 +49,7 @@ pub(in crate::guest) struct DirectChannelHandler {
     poll_caches: HashMap<HomePid, PollCache>,
     last_tick: Instant,
     /// Seccomp listener of the thread whose call was last completed on a channel.
-    pub(in crate::guest) last_listener: Option<Rc<OwnedFd>>,
+    pub(crate) last_listener: Option<Rc<OwnedFd>>,
 }
 
 /// The progress of a system call that waits on the guest for a direct channel.
@@ -98,12 +98,12 @@ impl DirectChannelHandler {
         }
     }
 
-    pub(in crate::guest) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.channels.is_idle() && self.is_ready_to_migrate()
     }
 
     /// Advances the timers of the channels, and returns whether the timeout of a waiting call has expired.
-    pub(in crate::guest) fn advance_timers(&mut self, now: Instant) -> bool {
+    pub(crate) fn advance_timers(&mut self, now: Instant) -> bool {
         if now >= self.last_tick + TICK_INTERVAL {
             self.last_tick = now;
             self.channels.tick(now);
@@ -111,7 +111,7 @@ impl DirectChannelHandler {
         self.waiting_threads.values().flatten().any(|due| *due <= now)
     }
 
-    pub(in crate::guest) fn next_timer(&self) -> Instant {
+    pub(crate) fn next_timer(&self) -> Instant {
         self.waiting_threads
             .values()
             .flatten()
@@ -119,7 +119,7 @@ impl DirectChannelHandler {
     }
 
     /// Returns the threads whose calls wait for a channel. The caller must dispatch these again.
-    pub(in crate::guest) fn take_waiting_threads(&mut self, bodies: &Bodies) -> Vec<HomePid> {
+    pub(crate) fn take_waiting_threads(&mut self, bodies: &Bodies) -> Vec<HomePid> {
         let waiting = std::mem::take(&mut self.waiting_threads).into_keys();
         waiting.filter(|tid| waits_for_channel(bodies, *tid)).collect()
     }

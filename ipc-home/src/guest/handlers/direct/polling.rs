@@ -11,9 +11,9 @@ use super::usage::{ChannelUse, channels_of, descriptor};
 use super::{DirectChannelHandler, Outcome, Progress};
 use crate::channels::protocol::{ChannelId, EpollWatch, ProcessFd};
 use crate::channels::{Channels, DirectChannel, Phase};
-use crate::guest::bodies::Bodies;
 use crate::guest::memory::BodyMemory;
-use crate::guest::state::PendingCall;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::PendingCall;
 use crate::guest::{low_i32, low_u32};
 use crate::syscall::marshal::Memory;
 

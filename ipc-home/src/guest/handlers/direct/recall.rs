@@ -9,17 +9,17 @@ use super::usage::{ChannelUse, channels_of};
 use super::{DirectChannelHandler, Progress};
 use crate::channels::Phase;
 use crate::channels::protocol::ChannelId;
-use crate::guest::bodies::Bodies;
+use crate::guest::calls::replies::is_interruption;
 use crate::guest::memory::BodyMemory;
-use crate::guest::replies::is_interruption;
-use crate::guest::state::{CallWait, PendingCall, StopWait, ThreadState};
-use crate::guest::thread::Thread;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::{CallWait, PendingCall, StopWait, ThreadState};
+use crate::guest::tasks::thread::Thread;
 use crate::protocol::FromBody;
 
 impl DirectChannelHandler {
     /// Asks home to interrupt the calls that use a channel that is about to open, so that they continue on the guest.
     /// If such a call cannot, the channel falls back instead.
-    pub(in crate::guest) fn interrupt_home_calls(&mut self, bodies: &mut Bodies, is_freezing: bool) {
+    pub(crate) fn interrupt_home_calls(&mut self, bodies: &mut Bodies, is_freezing: bool) {
         self.interrupted_tids.retain(|tid| bodies.threads.contains_key(tid));
         let recalling = self.channels.iter().filter(|(_, channel)| channel.phase == Phase::InterruptingCalls);
         let recalling: Vec<ChannelId> = recalling.map(|(id, _)| id).collect();

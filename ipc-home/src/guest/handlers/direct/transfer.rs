@@ -10,7 +10,7 @@ use super::{Outcome, Progress};
 use crate::channels::protocol::ChannelId;
 use crate::channels::queue::Capacity;
 use crate::channels::{Channels, Phase};
-use crate::guest::arguments::read_words;
+use crate::guest::calls::arguments::read_words;
 use crate::guest::low_i32;
 use crate::guest::memory::BodyMemory;
 use crate::syscall::marshal::vector::{self, Segment};

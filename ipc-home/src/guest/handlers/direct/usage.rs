@@ -7,7 +7,7 @@ use super::polling::{EpollCtlArgs, PollArgs};
 use super::transfer::ChannelIo;
 use crate::channels::Channels;
 use crate::channels::protocol::{ChannelId, ProcessFd};
-use crate::guest::arguments::read_words;
+use crate::guest::calls::arguments::read_words;
 use crate::guest::{low_i32, low_u32};
 use crate::syscall::at_home::{Scope, call_properties, has_side_effects};
 use crate::syscall::descriptors::DescriptorEffect;

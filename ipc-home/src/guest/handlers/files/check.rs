@@ -11,8 +11,8 @@ use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::pidfd;
 
-use crate::guest::bodies::Bodies;
-use crate::guest::replies::is_interruption;
+use crate::guest::calls::replies::is_interruption;
+use crate::guest::tasks::bodies::Bodies;
 use crate::protocol::is_plain_open;
 use crate::syscall::marshal::Memory;
 

@@ -10,8 +10,8 @@ use machine::remote_addr::RemoteAddr;
 
 use self::check::Checker;
 use super::{FamilyEvent, Handler, Verdict};
-use crate::guest::bodies::Bodies;
-use crate::guest::state::PendingCall;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::PendingCall;
 use crate::syscall::marshal::RecordKind;
 
 /// Connects the family's descriptor table to the memory of its bodies.

@@ -1,22 +1,22 @@
 //! Prepares futex operations on home-shared words, which are then forwarded like any other call.
 
-pub(in crate::guest) mod alias;
+pub(crate) mod alias;
 
 use machine::sys::clock;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR};
 
 use super::{Handler, Verdict};
-use crate::guest::bodies::Bodies;
-use crate::guest::replies::Reply;
-use crate::guest::robust_list;
-use crate::guest::state::PendingCall;
+use crate::guest::calls::replies::Reply;
+use crate::guest::home_shared::robust_list;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::PendingCall;
 use crate::syscall::futex::FutexOperation;
 use crate::syscall::marshal::convert_to_time_left;
 use crate::syscall::timeouts;
 
 /// Handles the futex operations that go home.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct FutexHandler {
+pub(crate) struct FutexHandler {
     /// How far the family's `CLOCK_MONOTONIC` is ahead of the warden's, in nanoseconds.
     pub(super) monotonic_lead_ns: i64,
 }
@@ -39,7 +39,7 @@ impl Handler for FutexHandler {
 
 impl super::Handlers {
     /// Replaces the deadline in the input of a futex operation that is about to be sent home with the time left.
-    pub(in crate::guest) fn convert_futex_timeout(&self, call: &PendingCall, input: &mut [u8]) {
+    pub(crate) fn convert_futex_timeout(&self, call: &PendingCall, input: &mut [u8]) {
         let Some(operation) = FutexOperation::decode(call.nr, &call.args) else { return };
         convert_to_time_left(operation, input, |id| {
             let lead_ns = if id == libc::CLOCK_MONOTONIC { self.futex.monotonic_lead_ns } else { 0 };
@@ -51,6 +51,6 @@ impl super::Handlers {
 
 /// Returns the result of a futex wait with a timeout that a return home has interrupted. As at any migration, a wait
 /// with a deadline is restarted, and one with a relative timeout returns early.
-pub(in crate::guest) fn result_of_recalled_wait(nr: u32, args: &[u64; 6]) -> i64 {
+pub(crate) fn result_of_recalled_wait(nr: u32, args: &[u64; 6]) -> i64 {
     if timeouts::may_return_early(nr.into(), args) { 0 } else { ERESTARTNOHAND }
 }

@@ -6,10 +6,10 @@
 use machine::remote_addr::RemoteAddr;
 
 use super::{Handler, Verdict};
-use crate::guest::arguments::read_words;
-use crate::guest::bodies::Bodies;
+use crate::guest::calls::arguments::read_words;
 use crate::guest::memory::BodyMemory;
-use crate::guest::state::PendingCall;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::PendingCall;
 use crate::syscall::at_home::{IoChunking, call_properties};
 use crate::syscall::marshal::vector;
 use crate::syscall::row;
@@ -17,7 +17,7 @@ use crate::syscall::vocabulary::Arg;
 
 /// Checks the buffers of the reads and writes of a process that has home-shared mappings.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct HomeSharedPayloads;
+pub(crate) struct HomeSharedPayloads;
 
 impl Handler for HomeSharedPayloads {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {

@@ -6,15 +6,15 @@ use machine::pid::{HomePid, LocalPid};
 use migration::process::limits::Limits;
 
 use super::{FamilyEvent, Handler, Verdict};
-use crate::guest::arguments::read_words;
-use crate::guest::bodies::Bodies;
-use crate::guest::state::PendingCall;
+use crate::guest::calls::arguments::read_words;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::PendingCall;
 use crate::protocol::FromBody;
 use crate::syscall::vocabulary::{Route, Special};
 
 /// The memory limits of each process. They are kept across an exec.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct MemoryLimits {
+pub(crate) struct MemoryLimits {
     by_pid: HashMap<HomePid, Limits>,
 }
 

@@ -6,16 +6,16 @@ use bytes::Bytes;
 use machine::procfs;
 
 use super::{Handler, Verdict};
-use crate::guest::bodies::Bodies;
-use crate::guest::replies::Reply;
-use crate::guest::state::PendingCall;
+use crate::guest::calls::replies::Reply;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::PendingCall;
 use crate::proc_files::{self, mappings};
 use crate::protocol::{FileClass, FromBody};
 use crate::syscall::marshal::SLOT_BYTES;
 
 /// Makes the program's own `/proc` files show its body instead of its deputy.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct ProcFilesHandler;
+pub(crate) struct ProcFilesHandler;
 
 impl Handler for ProcFilesHandler {
     fn before_forward(&mut self, bodies: &mut Bodies, call: &PendingCall, image: &[u8]) -> Option<Verdict> {

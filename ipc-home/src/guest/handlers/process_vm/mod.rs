@@ -5,10 +5,10 @@ use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 
 use super::{Handler, Verdict};
-use crate::guest::bodies::Bodies;
 use crate::guest::low_u32;
 use crate::guest::memory::BodyMemory;
-use crate::guest::state::PendingCall;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::PendingCall;
 use crate::syscall::marshal::Memory;
 use crate::syscall::name;
 use crate::syscall::vocabulary::{Route, Special};
@@ -23,7 +23,7 @@ struct IoRange {
 /// Emulates `process_vm_readv` and `process_vm_writev`. A target process that is not on this guest, or a missing
 /// page, brings the family home.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct ProcessVmHandler;
+pub(crate) struct ProcessVmHandler;
 
 impl Handler for ProcessVmHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {

@@ -7,14 +7,14 @@ use machine::pid::LocalPid;
 use machine::procfs;
 
 use super::{Handler, Verdict};
-use crate::guest::bodies::Bodies;
-use crate::guest::mapping::is_mapped_at_home;
-use crate::guest::state::PendingCall;
+use crate::guest::memory::mapping::is_mapped_at_home;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::PendingCall;
 use crate::syscall::vocabulary::{Route, Special};
 
 /// Decides whether an `mremap` runs on the guest or brings the family home.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct MremapHandler;
+pub(crate) struct MremapHandler;
 
 impl Handler for MremapHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {

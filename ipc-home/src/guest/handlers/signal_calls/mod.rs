@@ -1,5 +1,5 @@
 //! Handles `rt_sigaction` and `rt_sigprocmask`. The guest's kernel runs them, after they have been
-//! [mirrored](crate::guest::masks) at home. Also checks the calls that look for pending signals.
+//! [mirrored](crate::guest::signals::masks) at home. Also checks the calls that look for pending signals.
 
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
@@ -7,20 +7,22 @@ use machine::sys::{ptrace, signal};
 use migration::travel::image::SignalAction;
 
 use super::{Handler, Verdict};
-use crate::guest::arguments::read_words;
-use crate::guest::bodies::{Bodies, wait_until_asleep};
+use crate::guest::calls::arguments::read_words;
+use crate::guest::calls::replies::{Reply, is_restart};
 use crate::guest::low_i32;
-use crate::guest::masks::{on_signal_discarded, request_pending_signals, signal_sets, sync_mask_to_home};
 use crate::guest::memory::BodyMemory;
-use crate::guest::replies::{Reply, is_restart};
-use crate::guest::state::{CallWait, HandlerCallState, PendingCall};
+use crate::guest::signals::masks::{
+    on_signal_discarded, request_pending_signals, signal_sets, sync_mask_to_home,
+};
+use crate::guest::tasks::bodies::{Bodies, wait_until_asleep};
+use crate::guest::tasks::state::{CallWait, HandlerCallState, PendingCall};
 use crate::protocol::FromBody;
 use crate::syscall::marshal::Memory;
 use crate::syscall::vocabulary::{Route, Special};
 
 /// Sends the program's changes of signal actions and masks to its deputy, before the guest's kernel applies them.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct SignalCallHandler;
+pub(crate) struct SignalCallHandler;
 
 /// The state of an `rt_sigprocmask` that waits until home has forwarded the signals that it unblocks.
 #[derive(Debug)]

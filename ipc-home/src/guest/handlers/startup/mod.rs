@@ -11,8 +11,8 @@ use rustix::process::Resource;
 use serde::{Deserialize, Serialize};
 
 use super::{FamilyEvent, Handler, Verdict};
-use crate::guest::bodies::Bodies;
-use crate::guest::state::PendingCall;
+use crate::guest::tasks::bodies::Bodies;
+use crate::guest::tasks::state::PendingCall;
 
 /// The data that home sends with a new program for its first calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
