@@ -20,7 +20,7 @@ pub use shared_mapping::SharedMapping;
 
 use std::ops::Range;
 
-use file_cache::{Chunk, DescriptorChange, DescriptorTable, LocalOpen, Snapshot, WriteBatch};
+use file_cache::{Chunk, DescriptorChange, DescriptorTable, LocalOpen, Snapshot, Want, WriteBatch};
 use machine::pid::HomePid;
 use migration::travel::image::SignalAction;
 use serde::{Deserialize, Serialize};
@@ -51,6 +51,8 @@ pub enum FromBody {
         request: Request,
         /// Whether this is the first attempt or a retry after a migration.
         attempt: CallAttempt,
+        /// What home should attach to the result.
+        wants: Option<Want>,
     },
     /// Maps a file at the address that the body has already reserved.
     MapFile {
@@ -131,12 +133,8 @@ pub enum FromBody {
     Write(WriteBatch),
     /// Asks for a [`ToBody::FileChunk`], and whether the file still has the key of its snapshot.
     ReadAhead(Chunk, Option<ContentKey>),
-    /// Asks for a [`ToBody::FileSnapshot`] of the descriptor that the next call reads.
-    RequestSnapshot(i32),
     /// Creates a descriptor that the guest has given out. Only a leader sends it. There is no reply.
     LocalOpen(LocalOpen),
-    /// Asks for a [`ToBody::DescriptorTable`] ahead of the next reply.
-    RequestDescriptorTable,
     /// Unmaps the dynamic linker's cache, which the body had mapped in this range. There is no reply.
     UnmapLinkerCache(Range<u64>),
     /// Asks for a [`ToBody::ContactRenewed`] with this number.
@@ -164,9 +162,7 @@ impl FromBody {
             | FromBody::CachedCalls(_)
             | FromBody::Write(_)
             | FromBody::ReadAhead(..)
-            | FromBody::RequestSnapshot(_)
             | FromBody::LocalOpen(_)
-            | FromBody::RequestDescriptorTable
             | FromBody::UnmapLinkerCache(_)
             | FromBody::RenewContact(_)
             | FromBody::SignalMask(_)
@@ -180,16 +176,22 @@ impl FromBody {
     }
 }
 
-/// Returns whether a [`ToBody::FileSnapshot`] can precede the reply to this call unasked. Others that open a file, such as
+/// Returns whether the reply to this call can bring a snapshot unasked. Others that open a file, such as
 /// `pidfd_getfd`, can share an open file description.
 pub(crate) fn is_plain_open(nr: u32) -> bool {
     matches!(i64::from(nr), libc::SYS_open | libc::SYS_openat)
 }
 
-/// Returns whether a [`FromBody::RequestSnapshot`] can precede this call.
-#[must_use]
-pub fn is_plain_read(nr: u32) -> bool {
-    matches!(i64::from(nr), libc::SYS_read | libc::SYS_pread64)
+/// Descriptions of a process's descriptors as of the end of a call.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attachments {
+    /// A snapshot of the file that the call has opened, read or truncated. With a key, its chunks may be taken from the page
+    /// store.
+    pub snapshot: Option<(Snapshot, Option<ContentKey>)>,
+    /// The number of that file's first bytes that follow the call's outputs in the frame's tail.
+    pub content_bytes: usize,
+    /// The descriptor table.
+    pub table: Option<DescriptorTable>,
 }
 
 /// Whether a call is new or is being reissued after a migration.
@@ -215,6 +217,8 @@ pub enum ToBody {
         /// Type of the call's file descriptor, which decides whether a large read or write continues with another
         /// piece.
         file: FileClass,
+        /// A reply that is sent again has none, because they would be out of date.
+        attachments: Option<Box<Attachments>>,
     },
     /// A signal for which the program has a handler. It is resent until the guest acknowledges it.
     Signal {
@@ -252,9 +256,6 @@ pub enum ToBody {
     LocksReleased,
     /// The guest must apply the [update](file_cache::Update) with this number before it answers another call.
     PromiseWithdrawn(u64),
-    /// A snapshot of the file that the next reply has opened, read or truncated. The frame's tail holds its first bytes. With a key,
-    /// its chunks may be taken from the page store.
-    FileSnapshot(Snapshot, Option<ContentKey>),
     /// Home has queued all earlier changes to descriptors. It applies them before any later call of the process.
     ChangesReceived,
     /// Home has executed a [`FromBody::Write`].
@@ -266,13 +267,6 @@ pub enum ToBody {
     },
     /// The frame's tail holds this chunk, or nothing if home cannot read it without waiting. With a key, it may be stored.
     FileChunk(Chunk, Option<ContentKey>),
-    /// The process's descriptors at the end of a call, whose reply follows.
-    DescriptorTable {
-        /// Sequence number of the call.
-        seq: u64,
-        /// The descriptors.
-        table: DescriptorTable,
-    },
     /// The reply to a [`FromBody::RenewContact`]. Like any message, it follows the announcement of all due withdrawals.
     ContactRenewed(u64),
 }

@@ -34,6 +34,6 @@ pub use home::{HeldDescriptor, Promiser};
 pub use mode::{MODE_OFF, MODE_VARIABLE, Mode};
 pub use protocol::{
     BATCH_BYTES_MAX, CHUNK_BYTES, Chunk, DescriptorChange, DescriptorTable, FileId, LocalOpen, Lookup,
-    Snapshot, Update, WriteBatch,
+    Snapshot, Update, Want, WriteBatch,
 };
 pub use reach::Reach;

@@ -105,6 +105,15 @@ pub struct LocalOpen {
     pub(crate) offset: u64,
 }
 
+/// What a guest asks home to attach to the reply to a call, as of the end of that call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Want {
+    /// A [`Snapshot`] of this descriptor, which the call reads.
+    Snapshot(i32),
+    /// The process's [`DescriptorTable`].
+    DescriptorTable,
+}
+
 /// The first 64 descriptors of a process, at the end of a call.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescriptorTable {

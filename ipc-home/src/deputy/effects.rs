@@ -8,6 +8,7 @@ use machine::sys::Errno;
 use machine::sys::wait::Event;
 use migration::process::tracee::Stopped;
 
+use super::Attachable;
 use crate::channels::protocol::ProcessFd;
 use crate::protocol::ToBody;
 
@@ -38,8 +39,17 @@ pub enum Effect {
     },
     /// This thread has opened a file. The reply to its call follows.
     FileOpened(LocalPid, ProcessFd),
-    /// This thread has opened or truncated a descriptor that may get a snapshot. The reply to its call follows.
-    SnapshotPossible(LocalPid, i32),
+    /// Like [`Effect::SendToBody`], for the first reply to a call whose result may get attachments.
+    SendWithAttachments {
+        /// The thread that has made the call.
+        tid: LocalPid,
+        /// The reply.
+        message: ToBody,
+        /// The call's outputs.
+        tail: Bytes,
+        /// What may be attached.
+        attachable: Attachable,
+    },
     /// A call has failed that the guest has already completed. The process waits for
     /// [`Deputy::exit_after_late_failure`](super::Deputy::exit_after_late_failure).
     LateFailure {

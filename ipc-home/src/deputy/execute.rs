@@ -255,10 +255,10 @@ impl Deputy {
         }
         if let Some(opened) = opened_descriptor(pid, call.nr, result) {
             self.effects.push_back(Effect::FileOpened(tid, opened));
-            self.effects.extend(is_plain_open(call.nr).then_some(Effect::SnapshotPossible(tid, opened.fd)));
+            calls.set_fresh_fd(seq, is_plain_open(call.nr).then_some(opened.fd));
         }
         if i64::from(call.nr) == libc::SYS_ftruncate && result == 0 {
-            self.effects.extend(i32::try_from(call.first_arg).map(|fd| Effect::SnapshotPossible(tid, fd)));
+            calls.set_fresh_fd(seq, i32::try_from(call.first_arg).ok());
         }
         let read = |offset, part: &mut [u8]| shadow.read_output(&call, offset, part);
         let collected =
@@ -296,7 +296,12 @@ impl Deputy {
                 (classify_proc_stats_read(is_member, pid, &call, &outputs).unwrap_or_default(), outputs)
             }
         };
-        calls.reply(&mut self.effects, seq, ToBody::CallResult { seq, result, file }, tail.into());
+        calls.reply(
+            &mut self.effects,
+            seq,
+            ToBody::CallResult { seq, result, file, attachments: None },
+            tail.into(),
+        );
     }
 
     /// Queues a change for a leader. If that is busy with a call, another thread is asked to apply it.

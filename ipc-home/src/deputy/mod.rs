@@ -21,7 +21,7 @@ mod reconcile;
 mod signals;
 mod threads;
 
-pub use calls::CallCounts;
+pub use calls::{Attachable, CallCounts};
 pub use effects::Effect;
 pub use home_shared::RemoteAccessCount;
 pub use memory::files;
@@ -192,10 +192,7 @@ impl Deputy {
             }
         }
         let work = match body_message {
-            FromBody::AttachThread { .. }
-            | FromBody::CachedCalls(_)
-            | FromBody::RequestSnapshot(_)
-            | FromBody::RequestDescriptorTable => return,
+            FromBody::AttachThread { .. } | FromBody::CachedCalls(_) => return,
             FromBody::LocalOpen(_) => {
                 return tracing::warn!(%tid, "the guest has opened a file that is not held");
             }
@@ -214,7 +211,10 @@ impl Deputy {
             FromBody::Call { seq, .. } if self.is_recalled => {
                 return thread.calls.reply_restart(&mut self.effects, seq);
             }
-            FromBody::Call { seq, request, attempt } => Work::Call { seq, request, inputs: tail, attempt },
+            FromBody::Call { seq, request, attempt, wants } => {
+                thread.calls.set_wants(seq, &request, wants);
+                Work::Call { seq, request, inputs: tail, attempt }
+            }
             FromBody::RemoteAccess { seq, .. } if self.is_recalled || thread.signals.is_job_stopped() => {
                 return thread.calls.reply_access(&mut self.effects, seq, AccessOutcome::Retry);
             }

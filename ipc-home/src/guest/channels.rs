@@ -4,15 +4,9 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::Instant;
 
-use crate::channels::Channels;
-use crate::guest::Guest;
+use crate::guest::GuestFamily;
 
-impl Guest {
-    /// Returns the family's direct channels. Call [`Guest::poll_channels`] after changing them.
-    pub fn channels(&mut self) -> &mut Channels {
-        &mut self.handlers.direct.channels
-    }
-
+impl GuestFamily {
     /// Takes the seccomp listener of the thread whose call a channel has just completed. That thread's next call will
     /// arrive there.
     pub fn take_seccomp_listener(&mut self) -> Option<Rc<OwnedFd>> {
@@ -22,18 +16,17 @@ impl Guest {
     /// Retries everything that is waiting for a channel. Returns when to call again if nothing else happens.
     pub fn poll_channels(&mut self, now: Instant) -> Option<Instant> {
         let direct = &mut self.handlers.direct;
-        self.bodies.uplink.descriptors.has_channels = !direct.channels.is_empty();
-        if direct.is_idle() {
+        if direct.is_idle(&self.bodies.uplink) {
             return None;
         }
-        let mut is_due = direct.advance_timers(now);
-        while self.handlers.direct.channels.take_readiness_change() | std::mem::take(&mut is_due) {
+        let mut is_due = direct.advance_timers(self.bodies.uplink.channels(), now);
+        while self.bodies.uplink.channels().take_readiness_change() | std::mem::take(&mut is_due) {
             for tid in self.handlers.direct.take_waiting_threads(&self.bodies) {
                 self.redispatch_held_call(tid);
             }
-            self.handlers.direct.interrupt_home_calls(&mut self.bodies, self.freeze.is_active);
-            self.handlers.direct.release_ready_holds(&mut self.bodies.uplink);
+            self.handlers.direct.interrupt_home_calls(&mut self.bodies);
+            self.bodies.uplink.release_channel_holds();
         }
-        Some(self.handlers.direct.next_timer())
+        self.handlers.direct.next_timer()
     }
 }

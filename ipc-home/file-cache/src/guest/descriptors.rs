@@ -22,7 +22,7 @@ impl Cache {
         self.files.contains(tid, fd)
     }
 
-    /// Adds the table that home has sent for an [`Output::RequestDescriptorTable`], once the thread's call has completed.
+    /// Adds the table that home has sent for a [`Want`](crate::Want), once the thread's call has completed.
     pub fn add_descriptor_table(&mut self, tid: HomePid, table: DescriptorTable) {
         if self.become_holder(tid, Reach::TABLE) {
             self.tables.insert(tid, table);
@@ -80,6 +80,11 @@ impl Cache {
         self.send_unsent(tid);
         self.files.give_back(tid, |_| true, &mut self.outputs);
         self.tables.reset(tid);
+    }
+
+    /// Leaves the descriptors of all threads to home.
+    pub fn give_back_all(&mut self) {
+        self.threads.callers().into_iter().for_each(|tid| self.give_back_descriptors(tid));
     }
 
     /// Like [`Cache::give_back_descriptors`], for a process that exits. Home need not create descriptors for that.

@@ -31,7 +31,7 @@ pub use self::writes::WriteLogs;
 use crate::call::{Answer, Call, Kind, Operation, PathCall, PathQuestion};
 use crate::protocol::{
     CHUNK_BYTES, Chunk, DescriptorChange, FileId, HELD_BYTES_MAX, LocalOpen, Lookup, PROMISED_BYTES_MAX,
-    Update,
+    Update, Want,
 };
 use crate::reach::Reach;
 use crate::tree::Tree;
@@ -41,8 +41,8 @@ use crate::tree::Tree;
 /// # Calling order for a system call
 ///
 /// 1. [`Cache::answer`] has no effect. If its output can be written, [`Cache::on_answered`] applies the call.
-/// 2. Otherwise [`Cache::on_unanswered`] precedes [`Cache::on_call_sent`], [`Cache::on_reply`] and
-///    [`Cache::on_completed`].
+/// 2. Otherwise [`Cache::on_unanswered`] precedes [`Cache::flush_for_call`], [`Cache::on_call_sent`],
+///    [`Cache::on_reply`] and [`Cache::on_completed`].
 /// 3. What [`Cache::next_output`] returns must be sent ahead of the thread's next message. Home must have a process's
 ///    changes and new descriptors before it executes any of its later calls. [`Cache::on_changes_confirmed`] reports that.
 ///
@@ -76,10 +76,6 @@ pub enum Output {
     Change(HomePid, DescriptorChange),
     /// A request for content, for the call stream of this thread.
     ReadAhead(HomePid, Chunk),
-    /// A request for a snapshot of this descriptor as of the end of the thread's next call, which reads it.
-    RequestSnapshot(HomePid, i32),
-    /// A request for the descriptor table as of the end of the thread's next call.
-    RequestDescriptorTable(HomePid),
     /// A new descriptor of this process.
     Open(HomePid, LocalOpen),
     /// A request for the call stream of this thread, to which home replies with the same number.
@@ -98,6 +94,18 @@ impl Cache {
     /// Records the process of a thread. This may be repeated.
     pub fn add_thread(&mut self, pid: HomePid, tid: HomePid) {
         self.threads.add(pid, tid);
+    }
+
+    /// Returns the process of a thread.
+    #[must_use]
+    pub fn pid_of(&self, tid: HomePid) -> HomePid {
+        self.threads.leader(tid)
+    }
+
+    /// Returns whether a process has threads besides its leader.
+    #[must_use]
+    pub fn has_other_threads(&self, pid: HomePid) -> bool {
+        self.threads.has_others(pid)
     }
 
     /// Applies the next update from home.
@@ -146,11 +154,15 @@ impl Cache {
         self.contacts.clear();
     }
 
-    /// Prepares for a call that a thread is about to send home.
-    pub fn on_call_sent(&mut self, tid: HomePid, call: &Call, now: Instant) {
+    /// Outputs the descriptors and offsets that home needs for a call that a thread is about to send.
+    pub fn flush_for_call(&mut self, tid: HomePid, call: &Call) {
         self.prepare_call(tid, Reach::of(call));
-        self.tables.begin(tid, call.table_effect);
         self.files.send_offsets(tid, &mut self.outputs);
+    }
+
+    /// Records that a thread sends a call home.
+    pub fn on_call_sent(&mut self, tid: HomePid, call: &Call, now: Instant) {
+        self.tables.begin(tid, call.table_effect);
         self.threads.on_call_sent(tid, Reach::of(call));
         self.contacts.on_call_sent(tid, now, self.applied);
     }
@@ -263,7 +275,9 @@ impl Cache {
     }
 
     /// Prepares for a call that the cache has not answered, and asks for the promises that it lacked.
-    pub fn on_unanswered(&mut self, tid: HomePid, call: &Call, now: Instant) {
+    /// Returns what to ask for with the call itself.
+    pub fn on_unanswered(&mut self, tid: HomePid, call: &Call, now: Instant) -> Option<Want> {
+        let mut wants = None;
         self.prepare_call(tid, Reach::of(call));
         let (files, outputs) = (&mut self.files, &mut self.outputs);
         match call.kind {
@@ -279,9 +293,7 @@ impl Cache {
             Kind::Duplicate { old, new } => {
                 let is_old_kept = files.is_empty_file(tid, old);
                 files.give_back(tid, |fd| fd == new || fd == old && !is_old_kept, outputs);
-                if self.tables.on_missed_duplication(tid, new) {
-                    outputs.push_back(Output::RequestDescriptorTable(tid));
-                }
+                wants = self.tables.on_missed_duplication(tid, new).then_some(Want::DescriptorTable);
             }
             Kind::Other => files.give_back(tid, |_| true, outputs),
             // The result tells the new offset.
@@ -291,17 +303,16 @@ impl Cache {
             Kind::Descriptor(fd, Operation::Read { count: ..=CHUNK_BYTES, .. })
                 if !files.contains(tid, fd) && self.forwarded_reads.is_request_due(tid, fd) =>
             {
-                outputs.push_back(Output::RequestSnapshot(tid, fd));
+                wants = Some(Want::Snapshot(fd));
             }
             Kind::Descriptor(used, _) | Kind::Harmless(Some(used)) => {
                 files.give_back(tid, |fd| fd == used, outputs);
             }
+            Kind::Path(ref call) => wants = self.on_path_miss(tid, call, now),
             _ => {}
         }
-        if let Kind::Path(call) = &call.kind {
-            self.on_path_miss(tid, call, now);
-        }
         self.tables.begin(tid, call.table_effect);
+        wants
     }
 
     /// Applies a call that both the cache and home have answered. Home needs no change for it.

@@ -6,7 +6,7 @@ use machine::pid::HomePid;
 
 use super::{Cache, Output};
 use crate::call::{Answer, PathCall, PathQuestion};
-use crate::protocol::{Attributes, Detail, DirectoryId, Lookup, Wanted};
+use crate::protocol::{Attributes, Detail, DirectoryId, Lookup, Want, Wanted};
 use crate::tree::{Found, Gap};
 
 impl Cache {
@@ -64,16 +64,18 @@ impl Cache {
     }
 
     /// Asks for the promises that could have answered a call.
-    pub(super) fn on_path_miss(&mut self, tid: HomePid, call: &PathCall, now: Instant) {
+    pub(super) fn on_path_miss(&mut self, tid: HomePid, call: &PathCall, now: Instant) -> Option<Want> {
         if self.is_refused || !(self.tree.has_root() || self.lookups.is_busy(now)) {
-            return;
+            return None;
         }
-        let lookup = self.lookup_for(tid, call);
+        let mut wants = None;
+        let lookup = self.lookup_for(tid, call, &mut wants);
         self.outputs.extend(lookup.map(Output::Lookup));
+        wants
     }
 
-    /// Returns the lookup for a missed call, and requests the descriptor table if the call lacked that.
-    fn lookup_for(&mut self, tid: HomePid, call: &PathCall) -> Option<Lookup> {
+    /// Returns the lookup for a missed call, and sets `wants` if the call lacked the descriptor table.
+    fn lookup_for(&mut self, tid: HomePid, call: &PathCall, wants: &mut Option<Want>) -> Option<Lookup> {
         let detail = match call.question {
             PathQuestion::Open { .. } => Some(Detail::Content),
             PathQuestion::Stat { .. } => Some(Detail::Attributes),
@@ -88,7 +90,7 @@ impl Cache {
         let is_held = Detail::Content.is_in(found.as_ref().ok().and_then(attributes_of));
         let needs_table = call.start.is_some() || is_held && detail == Some(Detail::Content);
         if needs_table && self.tables.is_report_useful(tid, call.start) {
-            self.outputs.push_back(Output::RequestDescriptorTable(tid));
+            *wants = Some(Want::DescriptorTable);
         }
         let wanted = match (found, detail) {
             (Err(Gap::Context | Gap::Entry(..)), _) => detail.map_or(Wanted::Names, Wanted::Directory),

@@ -20,8 +20,19 @@ fn warm_cache() -> (Cache, Instant) {
     (cache, now)
 }
 
+fn send_call(cache: &mut Cache, tid: HomePid, call: &Call, now: Instant) {
+    cache.flush_for_call(tid, call);
+    cache.on_call_sent(tid, call, now);
+}
+
+/// Returns what a call that the cache cannot answer asks for.
+fn wants_of(cache: &mut Cache, call: &Call, now: Instant) -> Option<Want> {
+    assert_eq!(cache.answer(TID, call, now), None);
+    cache.on_unanswered(TID, call, now)
+}
+
 fn round_trip(cache: &mut Cache, now: Instant) {
-    cache.on_call_sent(TID, &harmless_call(), now);
+    send_call(cache, TID, &harmless_call(), now);
     cache.on_reply(TID);
 }
 
@@ -52,7 +63,7 @@ fn serve(cache: &mut Cache, nr: i64, args: [u64; 3], now: Instant) -> Option<Ans
     let answer = cache.answer(TID, &call, now);
     match &answer {
         Some(answer) => cache.on_answered(TID, &call, answer),
-        None => cache.on_unanswered(TID, &call, now),
+        None => _ = cache.on_unanswered(TID, &call, now),
     }
     answer
 }
@@ -72,7 +83,7 @@ fn answers_end_soon_after_the_last_call_was_sent() {
     let late = start + CONTACT_VALIDITY;
     assert_eq!(exists(&cache, "a", late - Duration::from_micros(1)), Some(false));
     assert_eq!(exists(&cache, "a", late), None);
-    cache.on_call_sent(TID, &harmless_call(), late);
+    send_call(&mut cache, TID, &harmless_call(), late);
     assert_eq!(exists(&cache, "a", late), None, "home has not replied");
     cache.on_reply(TID);
     assert_eq!(exists(&cache, "a", late), Some(false));
@@ -136,7 +147,7 @@ fn nothing_is_answered_while_a_withdrawal_is_delayed() {
 #[test]
 fn a_promise_is_used_only_after_a_later_call() {
     let (mut cache, now) = warm_cache();
-    cache.on_call_sent(TID, &harmless_call(), now);
+    send_call(&mut cache, TID, &harmless_call(), now);
     cache.apply(Update::SetEntry(ROOT, b"a".to_vec(), Entry::File(None)));
     cache.on_reply(TID);
     assert_eq!(exists(&cache, "a", now), None);
@@ -147,7 +158,7 @@ fn a_promise_is_used_only_after_a_later_call() {
 #[test]
 fn outside_input_also_outdates_a_call_in_flight() {
     let (mut cache, now) = warm_cache();
-    cache.on_call_sent(TID, &harmless_call(), now);
+    send_call(&mut cache, TID, &harmless_call(), now);
     cache.on_outside_input();
     cache.on_reply(TID);
     assert_eq!(exists(&cache, "a", now), None);
@@ -158,7 +169,7 @@ fn a_family_with_few_calls_asks_for_no_promises() {
     let (mut cache, start) = (Cache::default(), Instant::now());
     let mut lookups = |interval: Duration| {
         let calls = (0..64).map(|index| start + interval * index);
-        calls.for_each(|now| cache.on_unanswered(TID, &call(libc::SYS_stat, [0; 3], "/"), now));
+        calls.for_each(|now| _ = cache.on_unanswered(TID, &call(libc::SYS_stat, [0; 3], "/"), now));
         std::iter::from_fn(|| cache.next_output()).count()
     };
     assert_eq!(lookups(Duration::from_millis(40)), 0);
@@ -241,7 +252,14 @@ fn a_forwarded_read_moves_the_offset_and_starts_the_read_ahead() {
 #[test]
 fn a_descriptor_that_is_read_often_gets_a_snapshot_but_is_closed_at_home() {
     let (mut cache, now) = warm_cache();
-    let is_requested = |_: &u32| forward_read(&mut cache, 1, 1, now) == [Output::RequestSnapshot(TID, 3)];
+    let is_requested = |_: &u32| {
+        let read = call(libc::SYS_read, [FD, 4096, 1], "");
+        let wants = wants_of(&mut cache, &read, now);
+        round_trip(&mut cache, now);
+        cache.on_completed(TID, &read, 1);
+        assert_eq!(cache.next_output(), None);
+        wants == Some(Want::Snapshot(3))
+    };
     assert_eq!((0..100).filter(is_requested).collect::<Vec<_>>(), [16, 32, 64]);
     let snapshot = Snapshot {
         fd: 3,

@@ -49,6 +49,15 @@ impl Threads {
         self.leaders.get(&tid).copied().unwrap_or(tid)
     }
 
+    pub(super) fn has_others(&self, pid: HomePid) -> bool {
+        self.leaders.values().any(|leader| *leader == pid)
+    }
+
+    /// Returns the threads that have made a call.
+    pub(super) fn callers(&self) -> Vec<HomePid> {
+        self.processes.values().flat_map(BTreeMap::keys).copied().collect()
+    }
+
     fn process(&self, tid: HomePid) -> impl Iterator<Item = (&HomePid, &Thread)> {
         self.processes.get(&self.leader(tid)).into_iter().flatten()
     }

@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
-use file_cache::{Answer, Cache, Call, Output, Promiser};
+use file_cache::{Answer, Cache, Call, Output, Promiser, Want};
 use machine::pid::HomePid;
 use machine::sys::stat::fstat_bytes;
 use machine::user_files::Credentials;
@@ -42,6 +42,8 @@ pub(crate) struct Fixture {
     process: Child,
     promiser: Promiser,
     cache: Cache,
+    /// What an unanswered call has asked for since the last round trip.
+    wants: Option<Want>,
     /// The descriptors that the guest has given out and sent home.
     pub(crate) at_home: HashMap<i32, File>,
     /// The guest's clock stands still, so that a slow machine gets the same answers.
@@ -112,7 +114,7 @@ impl Fixture {
         process.stdin.as_mut().unwrap().write_all(b".").unwrap();
         process.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let (promiser, cache) = (Promiser::new(lists_dir(), || ()), Cache::default());
-        Fixture { dir, process, promiser, cache, at_home: HashMap::new(), now: Instant::now() }
+        Fixture { dir, process, promiser, cache, wants: None, at_home: HashMap::new(), now: Instant::now() }
     }
 
     fn tid(&self) -> HomePid {
@@ -122,6 +124,7 @@ impl Fixture {
     /// Does what the wardens do for a forwarded call.
     pub(crate) fn round_trip(&mut self) {
         let (tid, call) = (self.tid(), decode(libc::SYS_uname, [0; 3], ""));
+        self.cache.flush_for_call(tid, &call);
         self.cache.on_call_sent(tid, &call, self.now);
         while let Some(output) = self.cache.next_output() {
             match output {
@@ -131,13 +134,13 @@ impl Fixture {
                     self.at_home.insert(open.fd, file);
                 }
                 Output::Release(files) => files.into_iter().for_each(|file| self.promiser.release_file(file)),
-                Output::RequestDescriptorTable(_)
-                    if let Some(table) = self.promiser.read_descriptor_table(tid) =>
-                {
-                    self.cache.add_descriptor_table(tid, table);
-                }
                 _ => {}
             }
+        }
+        if self.wants.take() == Some(Want::DescriptorTable)
+            && let Some(table) = self.promiser.read_descriptor_table(tid)
+        {
+            self.cache.add_descriptor_table(tid, table);
         }
         self.cache.on_changes_confirmed(tid);
         self.promiser.take_updates().into_iter().for_each(|update| self.cache.apply(update));
@@ -185,7 +188,7 @@ impl Fixture {
         if let Some(answer) = &answer {
             self.cache.on_answered(tid, &call, answer);
         } else {
-            self.cache.on_unanswered(tid, &call, self.now);
+            self.wants = self.cache.on_unanswered(tid, &call, self.now).or(self.wants);
             if nr == libc::SYS_open {
                 self.cache.on_completed(tid, &call, -i64::from(libc::ENFILE));
             }

@@ -8,6 +8,7 @@ pub(super) mod work;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use file_cache::Want;
 use handoff::replies::{CallStatus, ReplyCache};
 use machine::pid::LocalPid;
 use machine::sys::ptrace::ERESTARTNOINTR;
@@ -18,6 +19,16 @@ use self::work::Work;
 use super::effects::{Effect, Effects};
 use crate::protocol::{AccessOutcome, FileClass, ToBody};
 use crate::syscall::at_home::has_side_effects;
+use crate::syscall::marshal::Request;
+
+/// What home may attach to the result of a call that has just been executed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Attachable {
+    /// What the guest has asked for.
+    pub wants: Option<Want>,
+    /// A descriptor that the call has opened or truncated, which can get a snapshot unasked.
+    pub fresh_fd: Option<i32>,
+}
 
 /// Counts the calls and remote accesses that a family's deputies have executed.
 #[derive(Debug, Default)]
@@ -35,6 +46,8 @@ pub(crate) struct ThreadCalls {
     pub(super) queue: VecDeque<Work>,
     /// The last reply, for a body thread that resends its call.
     replies: ReplyCache<(ToBody, Bytes)>,
+    /// What the first reply to the call with this sequence number may bring.
+    attachable: Option<(u64, Attachable)>,
     /// Sequence number of a queued call that raced with a forwarded signal: the body sent the call before it
     /// acknowledged the signal.
     pub(super) signal_raced_call_seq: Option<u64>,
@@ -51,6 +64,7 @@ impl ThreadCalls {
             tid,
             queue: VecDeque::new(),
             replies: ReplyCache::default(),
+            attachable: None,
             signal_raced_call_seq: None,
             deadline: None,
             is_discarding: false,
@@ -70,6 +84,23 @@ impl ThreadCalls {
             CallStatus::Stale => tracing::warn!(%tid, seq, "ignoring a call with a stale sequence number"),
         }
         false
+    }
+
+    /// Records what the guest wants with the result of a new call. It may want only the snapshot of what that call reads.
+    pub(super) fn set_wants(&mut self, seq: u64, request: &Request, wants: Option<Want>) {
+        let is_read = matches!(request.nr.into(), libc::SYS_read | libc::SYS_pread64);
+        let wants = wants.filter(|wants| match *wants {
+            Want::Snapshot(fd) => is_read && u64::try_from(fd) == Ok(request.args[0]),
+            Want::DescriptorTable => true,
+        });
+        self.attachable = Some((seq, Attachable { wants, fresh_fd: None }));
+    }
+
+    /// Records the descriptor that a call has opened or truncated.
+    pub(super) fn set_fresh_fd(&mut self, seq: u64, fd: Option<i32>) {
+        if let Some((_, attachable)) = self.attachable.as_mut().filter(|(call, _)| *call == seq) {
+            attachable.fresh_fd = fd;
+        }
     }
 
     /// Appends work to the thread's queue. Updates of signal masks, actions and offsets are coalesced and the queue is
@@ -146,13 +177,18 @@ impl ThreadCalls {
 
     /// Replies with the return value of a call that has no output buffers.
     pub(super) fn reply_result(&mut self, effects: &mut Effects, seq: u64, result: i64) {
-        self.reply(effects, seq, ToBody::CallResult { seq, result, file: FileClass::Other }, Bytes::new());
+        self.reply(
+            effects,
+            seq,
+            ToBody::CallResult { seq, result, file: FileClass::Other, attachments: None },
+            Bytes::new(),
+        );
     }
 
     /// Replies with the outcome of a call that the warden has executed.
     pub(super) fn reply_answer(&mut self, effects: &mut Effects, seq: u64, answer: Answer) {
         let Answer { result, file, outputs } = answer;
-        self.reply(effects, seq, ToBody::CallResult { seq, result, file }, outputs.into());
+        self.reply(effects, seq, ToBody::CallResult { seq, result, file, attachments: None }, outputs.into());
     }
 
     /// Replies with the outcome of a remote access.
@@ -181,7 +217,13 @@ impl ThreadCalls {
     /// Sends the reply to a call, and caches it in case the body resends the call.
     pub(super) fn reply(&mut self, effects: &mut Effects, seq: u64, message: ToBody, tail: Bytes) {
         self.replies.store(seq, (message.clone(), tail.clone()));
-        effects.push_back(Effect::SendToBody { tid: self.tid, message, tail });
+        let tid = self.tid;
+        effects.push_back(match self.attachable.take_if(|(call, _)| *call == seq) {
+            Some((_, attachable)) if attachable != Attachable::default() => {
+                Effect::SendWithAttachments { tid, message, tail, attachable }
+            }
+            _ => Effect::SendToBody { tid, message, tail },
+        });
     }
 
     /// Records that system call `nr` has started, or a remote access if that is `None`.
@@ -201,6 +243,20 @@ mod tests {
     use migration::travel::image::SignalAction;
 
     use super::*;
+
+    #[test]
+    fn only_the_first_reply_to_a_call_has_attachments() {
+        let (mut calls, mut effects) = (ThreadCalls::new(LocalPid::new(7)), Effects::default());
+        let read = Request::without_pointers(libc::SYS_read, [3, 0, 0, 0, 0, 0]);
+        calls.set_wants(2, &read, Some(Want::Snapshot(3)));
+        calls.reply_restart(&mut effects, 1);
+        calls.reply_result(&mut effects, 2, 1);
+        assert!(!calls.register_call(&mut effects, 2, false) && calls.resend_reply(&mut effects, 2));
+        calls.set_wants(3, &read, Some(Want::Snapshot(4)));
+        calls.reply_result(&mut effects, 3, 1);
+        let attaches = effects.iter().map(|effect| matches!(effect, Effect::SendWithAttachments { .. }));
+        assert_eq!(attaches.collect::<Vec<_>>(), [false, true, false, false, false]);
+    }
 
     #[test]
     fn the_work_queue_is_bounded() {

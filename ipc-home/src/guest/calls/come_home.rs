@@ -10,7 +10,7 @@ use migration::process::tracee::{Running, Stopped};
 
 use super::replies::Reply;
 use super::trap::Trap;
-use crate::guest::Guest;
+use crate::guest::GuestFamily;
 use crate::guest::memory::mapping::unmap_placeholder;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::{
@@ -38,7 +38,7 @@ pub(crate) type ComeHomeReason = (&'static str, i32);
 const LARGE_MAPPING_REASON: &str = "mmap of more than 64 pages of shared memory that others use";
 const _: () = assert!(HOME_SHARED_PAGES_MAX == 64, "LARGE_MAPPING_REASON names this limit");
 
-impl Guest {
+impl GuestFamily {
     /// Handles home's reply that only the program itself can make this call.
     pub(crate) fn on_come_home_reply(&mut self, tid: HomePid, seq: u64, is_mapping_too_large: bool) {
         let bodies = &mut self.bodies;

@@ -23,7 +23,7 @@ use self::come_home::{come_home_for_call, come_home_for_trap, reason_to_come_hom
 use self::open_calls::request_call_outcome;
 use self::replies::{Reply, is_call_interrupted};
 use self::trap::Trap;
-use crate::guest::Guest;
+use crate::guest::GuestFamily;
 use crate::guest::handlers::futex::alias;
 use crate::guest::handlers::{Verdict, answer_vdso_clock_call};
 use crate::guest::home_shared::calls::{
@@ -41,7 +41,7 @@ use crate::syscall::marshal::{GatheredCall, gather, gather_classified, read_stri
 use crate::syscall::vocabulary::{Route, Special};
 use crate::syscall::{name, timeouts};
 
-impl Guest {
+impl GuestFamily {
     /// Handles the seccomp notification for a body thread's system call.
     pub fn on_seccomp_notification(&mut self, notification: Notification) {
         let Some(&tid) = self.bodies.home_tids.get(&notification.tid) else {
@@ -64,7 +64,7 @@ impl Guest {
         thread.signals.mask_in_call = None;
         thread.interrupted_at_home = false;
         // The guest's kernel cannot execute an alias, which matters if the futex has been unmapped since its stop.
-        let must_restart = self.freeze.is_active
+        let must_restart = self.bodies.freeze.is_active
             || aliased_nr.is_some() && class == Route::Local
             || std::mem::take(&mut thread.signals.was_signalled) && has_unblocked_signal(thread.outer_tid);
         let mut call = PendingCall {
@@ -75,6 +75,7 @@ impl Guest {
             args,
             class,
             decoded: Call::default(),
+            wants: None,
             wait_state: CallWait::Dispatching,
             started_at: Instant::now(),
             file: None,
@@ -103,7 +104,7 @@ impl Guest {
 
     /// Answers a system call that the system call table alone decides, and passes any other to the handlers.
     fn dispatch(&mut self, task: Running, mut call: PendingCall) -> NextState {
-        if self.crashes.by_pid.contains_key(&call.pid) {
+        if self.signals.crashes.by_pid.contains_key(&call.pid) {
             return call.keep_waiting(task, CallWait::ComingHome);
         }
         if HomeSharedUse::of_call(&self.bodies, call.tid, call.nr, &call.args) == HomeSharedUse::NeedsHome {
@@ -115,7 +116,8 @@ impl Guest {
             Route::Local => Verdict::RunLocally,
             Route::Home | Route::Special(_) => {
                 // Only the file cache needs paths.
-                let memory = self.bodies.memory_of(call.tid).filter(|_| self.bodies.uses_file_cache());
+                let memory =
+                    self.bodies.memory_of(call.tid).filter(|_| self.bodies.uplink.descriptors.uses_cache());
                 call.decoded = Call::decode(call.nr, &call.args, |address, limit| {
                     read_string(memory.as_ref()?, RemoteAddr::new(address), limit).ok()?
                 });
@@ -233,7 +235,9 @@ impl Guest {
             _ => CallAttempt::First,
         };
         self.handlers.convert_futex_timeout(&call, &mut image);
-        bodies.send_call(tid, request, image.into(), attempt);
+        let (seq, wants) = (bodies.next_seq(tid)?, call.wants.filter(|_| call.is_new()));
+        let message = FromBody::Call { seq, request, attempt, wants };
+        bodies.uplink.forward(call.as_thread_call(), message, image.into(), Instant::now());
         Ok(ThreadState::Waiting(task, PendingCall { wait_state: kind, is_outcome_unknown: false, ..call }))
     }
 
@@ -241,36 +245,38 @@ impl Guest {
     pub(crate) fn retry_call(&mut self, tid: HomePid) -> NextState {
         match self.bodies.thread_mut(tid)?.take_state() {
             ThreadState::Waiting(task, call) => self.dispatch(task, call),
-            ThreadState::Trapped(task, StopWait::ExecArgsPage(_)) => self.forward_exec(Trap::new(tid, task)?),
+            ThreadState::Trapped(task, StopWait::ExecArgsPage(_)) => {
+                forward_exec(&mut self.bodies, Trap::new(tid, task)?)
+            }
             ThreadState::Trapped(task, StopWait::OutputPage(signal, _)) => {
-                self.resolve_call_then_signal(tid, task, signal)
+                self.signals.resolve_call_then_signal(&mut self.bodies, tid, task, signal)
             }
             other => Ok(other),
         }
     }
+}
 
-    /// Forwards an `execve`, which the deputy executes.
-    pub(crate) fn forward_exec(&mut self, trap: Trap) -> NextState {
-        let tid = trap.tid;
-        let view = self.bodies.memory_of(tid).ok_or(ThreadLost)?;
-        let nr = u32::try_from(trap.registers.orig_rax).unwrap_or(u32::MAX);
-        match (gather(nr, &trap.registers.arguments(), &view), view.missing_page()) {
-            _ if view.has_touched_home_shared() => home_shared_calls::come_home(&mut self.bodies, trap),
-            (Ok(GatheredCall { request, input, .. }), _) => {
-                let seq = self.bodies.next_seq(tid)?;
-                self.send_lifecycle_message(tid, FromBody::Exec { seq, request }, input.into());
-                trap.wait_for(StopWait::ExecReply)
-            }
-            (Err(_), Some(page)) => {
-                let pid = self.bodies.pid_of(tid).ok_or(ThreadLost)?;
-                request_page(&mut self.bodies, pid, page);
-                trap.wait_for(StopWait::ExecArgsPage(page))
-            }
-            (Err(error), None) if error.is_forwarding_limit() => {
-                come_home_for_trap(&mut self.bodies, trap, (name(nr), error.errno()))
-            }
-            (Err(error), None) => trap.skip_call(-i64::from(error.errno())),
+/// Forwards an `execve`, which the deputy executes.
+pub(crate) fn forward_exec(bodies: &mut Bodies, trap: Trap) -> NextState {
+    let tid = trap.tid;
+    let view = bodies.memory_of(tid).ok_or(ThreadLost)?;
+    let nr = u32::try_from(trap.registers.orig_rax).unwrap_or(u32::MAX);
+    match (gather(nr, &trap.registers.arguments(), &view), view.missing_page()) {
+        _ if view.has_touched_home_shared() => home_shared_calls::come_home(bodies, trap),
+        (Ok(GatheredCall { request, input, .. }), _) => {
+            let seq = bodies.next_seq(tid)?;
+            bodies.uplink.send_with_tail(tid, FromBody::Exec { seq, request }, input.into());
+            trap.wait_for(StopWait::ExecReply)
         }
+        (Err(_), Some(page)) => {
+            let pid = bodies.pid_of(tid).ok_or(ThreadLost)?;
+            request_page(bodies, pid, page);
+            trap.wait_for(StopWait::ExecArgsPage(page))
+        }
+        (Err(error), None) if error.is_forwarding_limit() => {
+            come_home_for_trap(bodies, trap, (name(nr), error.errno()))
+        }
+        (Err(error), None) => trap.skip_call(-i64::from(error.errno())),
     }
 }
 

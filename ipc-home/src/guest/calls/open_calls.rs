@@ -9,9 +9,9 @@ use machine::sys::ptrace::{ERESTARTNOINTR, NO_CALL, Registers};
 use migration::process::tracee::{Stopped, TraceError};
 
 use super::trap::{SYSCALL_INSN_BYTES, resume};
-use crate::guest::Guest;
 use crate::guest::home_shared::calls::classify_for_thread;
 use crate::guest::memory::request_page;
+use crate::guest::signals::Signals;
 use crate::guest::signals::masks::is_signal_ignored;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::{InFlightCall, InterruptedCall, NextState, StopWait, ThreadState};
@@ -26,64 +26,74 @@ enum OutcomeWait {
     Page(RemoteAddr),
 }
 
-impl Guest {
+impl Bodies {
+    /// Gets the outcomes of all calls that earlier migrations interrupted, in a family that is frozen to go home, where
+    /// its threads would otherwise execute them a second time. A thread may not have run at all since the last
+    /// migration. Returns true once home has replied to all of them and to the calls in flight at this freeze.
+    pub fn resolve_interrupted_calls(&mut self) -> bool {
+        let open = self.threads.iter().filter(|(_, thread)| thread.in_flight_call.is_none());
+        let open = open.filter_map(|(&tid, thread)| {
+            let ThreadState::Frozen(task) = &thread.state else { return None };
+            Some((tid, interrupted_call_of(self, tid, task).filter(|call| call.is_outcome_unknown)?))
+        });
+        let mut all_resolved = self.threads.values().all(|thread| thread.in_flight_call.is_none());
+        for (tid, interrupted) in open.collect::<Vec<_>>() {
+            all_resolved &= resolve_call(self, tid, interrupted).is_none();
+        }
+        all_resolved
+    }
+}
+
+impl Signals {
     /// Gets the outcome of the thread's call that a migration interrupted, if any, and then delivers the signal.
     /// Otherwise the signal handler's first call would reuse that call's sequence number and get its reply.
-    pub(crate) fn resolve_call_then_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
-        reenter_interrupted_call(&self.bodies, tid, &task)?;
-        let open_call = interrupted_call_of(&self.bodies, tid, &task);
+    pub(crate) fn resolve_call_then_signal(
+        &mut self,
+        bodies: &mut Bodies,
+        tid: HomePid,
+        task: Stopped,
+        number: i32,
+    ) -> NextState {
+        reenter_interrupted_call(bodies, tid, &task)?;
+        let open_call = interrupted_call_of(bodies, tid, &task);
         // Without a handler the call goes on at home. Ending it would restart its timeout.
         if open_call.is_some()
-            && self.bodies.threads.get(&tid).is_some_and(|thread| thread.signals.saved_mask.is_none())
+            && bodies.threads.get(&tid).is_some_and(|thread| thread.signals.saved_mask.is_none())
             && let Some(number) = signal_if_unhandled(&task, number)
         {
             return resume(task, number);
         }
-        self.signal_after_call(tid, task, number, open_call)
+        self.signal_after_call(bodies, tid, task, number, open_call)
     }
 
     /// Delivers a signal once home has reported the outcome of the thread's call. A transfer on a regular file is
     /// finished first, as it is natively.
     pub(crate) fn finish_transfer_then_signal(
         &mut self,
+        bodies: &mut Bodies,
         tid: HomePid,
         task: Stopped,
         number: i32,
     ) -> NextState {
-        let unfinished = self.bodies.thread_mut(tid)?.interrupted_call.filter(|call| call.transfer.bytes > 0);
-        self.signal_after_call(tid, task, number, unfinished)
+        let unfinished = bodies.thread_mut(tid)?.interrupted_call.filter(|call| call.transfer.bytes > 0);
+        self.signal_after_call(bodies, tid, task, number, unfinished)
     }
 
     fn signal_after_call(
         &mut self,
+        bodies: &mut Bodies,
         tid: HomePid,
         task: Stopped,
         number: i32,
         call: Option<InterruptedCall>,
     ) -> NextState {
-        match call.and_then(|call| resolve_call(&mut self.bodies, tid, call)) {
+        match call.and_then(|call| resolve_call(bodies, tid, call)) {
             Some(OutcomeWait::Reply) => Ok(ThreadState::Trapped(task, StopWait::CallOutcome(number))),
             Some(OutcomeWait::Page(page)) => {
                 Ok(ThreadState::Trapped(task, StopWait::OutputPage(number, page)))
             }
-            None => self.enter_signal_handler(tid, task, number),
+            None => self.enter_signal_handler(bodies, tid, task, number),
         }
-    }
-
-    /// Gets the outcomes of all calls that earlier migrations interrupted, in a family that is frozen to go home, where
-    /// its threads would otherwise execute them a second time. A thread may not have run at all since the last
-    /// migration. Returns true once home has replied to all of them and to the calls in flight at this freeze.
-    pub fn resolve_interrupted_calls(&mut self) -> bool {
-        let open = self.bodies.threads.iter().filter(|(_, thread)| thread.in_flight_call.is_none());
-        let open = open.filter_map(|(&tid, thread)| {
-            let ThreadState::Frozen(task) = &thread.state else { return None };
-            Some((tid, interrupted_call_of(&self.bodies, tid, task).filter(|call| call.is_outcome_unknown)?))
-        });
-        let mut all_resolved = self.bodies.threads.values().all(|thread| thread.in_flight_call.is_none());
-        for (tid, interrupted) in open.collect::<Vec<_>>() {
-            all_resolved &= resolve_call(&mut self.bodies, tid, interrupted).is_none();
-        }
-        all_resolved
     }
 }
 

@@ -13,14 +13,15 @@ use crate::guest::handlers::FamilyEvent;
 use crate::guest::handlers::futex::result_of_recalled_wait;
 use crate::guest::memory::mapping::on_map_reply;
 use crate::guest::memory::unmapping::unmap_at_home;
+use crate::guest::signals::crashes::on_core_limit_reply;
 use crate::guest::signals::masks::request_pending_signals;
 use crate::guest::tasks::state::{
     CallWait, InFlightCall, InterruptedCall, NO_CHILD, NextState, PendingCall, StopWait, ThreadLost,
     ThreadState,
 };
 use crate::guest::uplink::ThreadCall;
-use crate::guest::{Guest, low_u32};
-use crate::protocol::{AccessOutcome, FileClass};
+use crate::guest::{GuestFamily, low_u32};
+use crate::protocol::{AccessOutcome, Attachments, FileClass};
 use crate::syscall::futex::FUTEX_NR;
 use crate::syscall::marshal::{AfterPiece, ChunkedIo, OutputDestinations};
 use crate::syscall::timeouts;
@@ -34,16 +35,18 @@ pub(crate) struct Reply<'a> {
     pub(crate) file: FileClass,
     /// The raw payload of the frame, which holds the call's output buffers.
     pub(crate) tail: &'a [u8],
+    /// The attachments, and the content for their snapshot.
+    pub(crate) attachments: Option<(&'a Attachments, &'a [u8])>,
 }
 
 impl Reply<'_> {
     /// Returns a reply that carries only a result or restart code.
     pub(crate) fn without_outputs(result: i64) -> Reply<'static> {
-        Reply { result, file: FileClass::Other, tail: &[] }
+        Reply { result, file: FileClass::Other, tail: &[], attachments: None }
     }
 }
 
-impl Guest {
+impl GuestFamily {
     /// Handles home's reply to call `seq` of a thread.
     pub(crate) fn on_reply(&mut self, tid: HomePid, seq: u64, reply: Reply<'_>) {
         self.bodies.uplink.statistics.forwarded_bytes += reply.tail.len() as u64;
@@ -64,7 +67,7 @@ impl Guest {
                 let interrupted = thread.interrupted_call.filter(|_| reply.result == ERESTARTNOINTR);
                 let result = interrupted.map_or(reply.result, |call| call.restart_code);
                 self.complete_frozen_call(tid, &task, true, Reply { result, ..reply })?;
-                self.finish_transfer_then_signal(tid, task, signal)
+                self.signals.finish_transfer_then_signal(&mut self.bodies, tid, task, signal)
             }
             ThreadState::Trapped(task, awaited) => self.complete_trap(Trap::new(tid, task)?, awaited, reply),
             ThreadState::Frozen(task) => {
@@ -118,6 +121,9 @@ impl Guest {
             }
             AfterPiece::Done(result) => {
                 self.on_call_completed(call.as_thread_call(), result);
+                if let Some((attachments, content)) = reply.attachments {
+                    self.bodies.uplink.descriptors.adopt(call.as_thread_call(), result, attachments, content);
+                }
                 self.bodies.return_from_call(task, &call, result)
             }
         }
@@ -127,7 +133,11 @@ impl Guest {
     fn on_call_completed(&mut self, call: ThreadCall<'_>, result: i64) {
         self.bodies.uplink.on_completed(call, result);
         self.handlers.observe(&mut self.bodies, call.tid, FamilyEvent::CallCompleted { call, result });
-        self.cpu_accounts.adjust_forwarded_usage(&mut self.bodies, call.tid, call.nr, call.args, result);
+        if let Some(process) =
+            self.bodies.pid_of(call.tid).and_then(|pid| self.bodies.processes.get_mut(&pid))
+        {
+            self.bodies.cpu_accounts.adjust_forwarded_usage(process, call.nr, call.args, result);
+        }
     }
 
     /// Writes the outputs of a forwarded call into the body's memory, and returns the result for the program.
@@ -180,10 +190,10 @@ impl Guest {
             AfterPiece::ContinueAt(moved) => (ERESTARTNOINTR, moved),
         };
         let decoded = &Call::decode(nr, &args, |_, _| None);
-        self.on_call_completed(ThreadCall { tid, nr, args: &args, decoded }, result);
+        self.on_call_completed(ThreadCall { tid, nr, args: &args, decoded, wants: None }, result);
         let result = match result {
             // The remaining sleep time is kept in the shadow thread's restart block, which is usable only at home.
-            RESTART_BLOCK if !self.freeze.is_going_home => ERESTARTNOHAND,
+            RESTART_BLOCK if !self.bodies.freeze.is_going_home => ERESTARTNOHAND,
             RESTART_BLOCK if nr == FUTEX_NR => result_of_recalled_wait(nr, &args),
             RESTART_BLOCK if !timeouts::has_restart_block_at_home(before.orig_rax) => ERESTARTNOINTR,
             other => other,
@@ -217,9 +227,9 @@ impl Guest {
         match awaited {
             StopWait::ExecReply | StopWait::ExecArgsPage(_) => trap.skip_call(result),
             StopWait::CallOutcome(signal) | StopWait::OutputPage(signal, _) => {
-                self.enter_signal_handler(tid, trap.task, signal)
+                self.signals.enter_signal_handler(&mut self.bodies, tid, trap.task, signal)
             }
-            StopWait::CoreLimit(signal) => self.on_core_limit_reply(trap, signal, reply),
+            StopWait::CoreLimit(signal) => on_core_limit_reply(&mut self.bodies, trap, signal, reply),
             StopWait::ComingHome | StopWait::LocksReleased => trap.wait_for(awaited),
             // Home replies like this to a request that it has not started.
             StopWait::AccessResult(pending) if is_restart(result) => {
@@ -233,7 +243,9 @@ impl Guest {
                 trap.wait_for(awaited)
             }
             StopWait::FailedClone | StopWait::SigReturn => trap.resume(),
-            StopWait::Clone(pending_clone) => self.on_clone_reply(trap, *pending_clone, result),
+            StopWait::Clone(pending_clone) => {
+                self.clones.on_clone_reply(&mut self.bodies, trap, *pending_clone, result)
+            }
             StopWait::FailedMmapCheck(_) if result == -i64::from(libc::EBADF) => trap.skip_call(result),
             StopWait::FailedMmapCheck(failure) => trap.skip_call(failure),
             StopWait::Unmap(mut parts) => {

@@ -19,41 +19,31 @@ pub(crate) use clocks::answer_vdso_clock_call;
 pub use startup::StartupHints;
 
 use bytes::Bytes;
-use machine::pid::{HomePid, LocalPid};
+use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
-use migration::process::limits::Limits;
-use transport::KeyHash;
 
 use crate::guest::calls::replies::Reply;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::PendingCall;
 use crate::guest::uplink::ThreadCall;
-use crate::protocol::{FromBody, ToBody};
+use crate::protocol::ToBody;
 
 /// Defines [`Handlers`] with a field for each listed handler.
 macro_rules! register {
     ($($name:ident: $handler:ty,)*) => {
         /// The handlers of one family.
-        #[derive(Debug)]
+        #[derive(Debug, Default)]
         pub(crate) struct Handlers {
-            $($name: $handler,)*
+            $(pub(super) $name: $handler,)*
             /// The handler for direct channels. It is always last, because it prepares the channels for each call that
             /// is then forwarded home.
             pub(crate) direct: direct::DirectChannelHandler,
         }
 
         impl Handlers {
-            pub(crate) fn new(key: KeyHash) -> Handlers {
-                Handlers { $($name: Default::default(),)* direct: direct::DirectChannelHandler::new(key) }
-            }
-
             /// Returns the handlers in the order in which they are offered a call.
             pub(crate) fn all(&mut self) -> impl Iterator<Item = &mut dyn Handler> {
                 [$(&mut self.$name as &mut dyn Handler,)* &mut self.direct].into_iter()
-            }
-
-            pub(crate) fn are_drained(&self) -> bool {
-                $(self.$name.is_ready_to_migrate() &&)* self.direct.is_ready_to_migrate()
             }
         }
     };
@@ -80,18 +70,6 @@ impl Handlers {
         ask: impl FnMut(&mut dyn Handler) -> Option<Verdict>,
     ) -> Option<Verdict> {
         self.all().find_map(ask)
-    }
-
-    pub(crate) fn set_monotonic_lead(&mut self, lead_ns: i64) {
-        self.futex.monotonic_lead_ns = lead_ns;
-    }
-
-    pub(crate) fn set_limits(&mut self, pid: HomePid, outer_pid: LocalPid, received: Option<Limits>) {
-        self.limits.set(pid, outer_pid, received);
-    }
-
-    pub(crate) fn add_startup_hints(&mut self, bodies: &mut Bodies, pid: HomePid, hints: StartupHints) {
-        self.startup.add_hints(bodies, pid, hints);
     }
 
     /// Reports an event of thread `tid` to all handlers.
@@ -136,12 +114,6 @@ pub(crate) trait Handler {
 
     /// Notifies the handler of an event of thread `tid`.
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {}
-
-    /// Returns whether the handler has no state left that a migration would lose. A migration waits for
-    /// this, and for all held calls, before it freezes the family.
-    fn is_ready_to_migrate(&self) -> bool {
-        true
-    }
 }
 
 /// A handler's decision on what happens to a trapped system call.
@@ -175,8 +147,8 @@ pub(crate) enum FamilyEvent<'a> {
     SignalArrived,
     /// A forwarded call has completed, and its outputs are in the program's memory.
     CallCompleted { call: ThreadCall<'a>, result: i64 },
-    /// This message is about to be sent home. It creates, replaces or ends a thread or process, or is a remote access.
-    LifecycleMessage(&'a FromBody),
+    /// The thread's process is exiting or has died of a signal, and will not execute another program.
+    ProcessEnding,
     /// The thread has created a process with this PID.
     Forked { child: HomePid },
     /// The thread has exited and has been removed from [`Bodies`].

@@ -2,42 +2,38 @@
 
 use std::time::Instant;
 
-use file_cache::Mode;
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 
 use super::{FamilyEvent, Handler, Verdict};
-use crate::guest::low_i32;
+use crate::guest::memory::BodyMemory;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::PendingCall;
 use crate::protocol::ToBody;
 use crate::syscall::marshal::Memory;
 
-/// The writes themselves are in the deferred log, which keeps them in order with all other messages.
+/// Connects the descriptors with a grant to the memory of the bodies.
 #[derive(Debug, Default)]
-pub(super) struct WriteBehindHandler {
+pub(crate) struct WriteBehindHandler {
     buffer: Vec<u8>,
 }
 
 impl Handler for WriteBehindHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
-        let fd = descriptor_of_new_write(call)?;
-        let (tid, bytes, now) = (call.tid, usize::try_from(call.args[2]).ok()?, Instant::now());
-        bodies.uplink.log.writes.accepts(tid, fd, bytes, now).then_some(())?;
-        self.buffer.resize(bytes, 0);
-        bodies.memory_of(tid)?.read(RemoteAddr::new(call.args[1]), &mut self.buffer).ok()?;
-        bodies.uplink.log.writes.append(tid, fd, &self.buffer, now);
-        bodies.uplink.count_cached_call(tid);
+        let call = Some(&*call).filter(|call| is_new_write(call))?;
+        let (process, buffer) = (bodies.processes.get(&call.pid)?, &mut self.buffer);
+        bodies.uplink.descriptors.write_behind(call.as_thread_call(), Instant::now(), move |bytes| {
+            buffer.resize(bytes, 0);
+            BodyMemory::new(process).read(RemoteAddr::new(call.args[1]), buffer).ok()?;
+            Some(buffer.as_slice())
+        })?;
+        bodies.uplink.count_cached_call(call.tid);
         Some(Verdict::Return(call.args[2].cast_signed()))
     }
 
     fn before_forward(&mut self, bodies: &mut Bodies, call: &PendingCall, _: &[u8]) -> Option<Verdict> {
-        // The only thread of a process is its leader, so no other need ask.
-        if let Some(fd) = descriptor_of_new_write(call)
-            && bodies.permissions.file_cache != Mode::Off
-            && call.tid == call.pid
-        {
-            bodies.uplink.log.writes.on_forwarded_write(call.tid, fd, Instant::now());
+        if is_new_write(call) {
+            bodies.uplink.descriptors.on_forwarded_write(call.as_thread_call(), Instant::now());
         }
         None
     }
@@ -45,7 +41,7 @@ impl Handler for WriteBehindHandler {
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         if let FamilyEvent::MessageFromHome(&ToBody::WriteConfirmed { number, is_granted }) = event {
             let is_granted = is_granted && has_private_memory(bodies, tid);
-            bodies.uplink.log.writes.on_confirmed(tid, number, is_granted, Instant::now());
+            bodies.uplink.descriptors.on_write_confirmed(tid, number, is_granted, Instant::now());
         }
     }
 }
@@ -56,7 +52,7 @@ fn has_private_memory(bodies: &Bodies, tid: HomePid) -> bool {
         && bodies.process_of(tid).is_some_and(|process| process.home_mappings.shared_ranges.is_empty())
 }
 
-/// Returns the descriptor of a `write`, unless home may have executed some of it.
-fn descriptor_of_new_write(call: &PendingCall) -> Option<i32> {
-    (i64::from(call.nr) == libc::SYS_write && call.is_new()).then(|| low_i32(call.args[0]))
+/// Returns whether a call is a `write` of which home cannot have executed anything.
+fn is_new_write(call: &PendingCall) -> bool {
+    i64::from(call.nr) == libc::SYS_write && call.is_new()
 }

@@ -1,7 +1,7 @@
-//! Keeps a body's record of its home-shared mappings exact.
+//! Shared memory that stays at home: a body's exact record of such mappings, and the calls and instructions that use them.
 //!
 //! Such a mapping is anonymous memory under the userfaultfd that never gets a page. Instructions reach the real memory
-//! through [`remote_access`](self::remote_access).
+//! through [`remote_access`].
 
 pub(super) mod calls;
 pub(super) mod filter;

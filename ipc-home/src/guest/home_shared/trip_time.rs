@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::guest::Guest;
+use crate::guest::GuestFamily;
 
 /// The remote accesses of a family during one period of at least a second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,10 +54,10 @@ impl TripTimer {
     }
 }
 
-impl Guest {
+impl GuestFamily {
     /// Returns the summary of the remote accesses since the last one, if a period has ended.
     pub fn take_trip_summary(&mut self) -> Option<TripSummary> {
-        let cpu_time = (self.trip_timer.period() >= PERIOD_MIN).then(|| self.cpu_time())?;
+        let cpu_time = (self.trip_timer.period() >= PERIOD_MIN).then(|| self.bodies.cpu_time())?;
         Some(self.trip_timer.finish_period(cpu_time))
     }
 }

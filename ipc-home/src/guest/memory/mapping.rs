@@ -16,10 +16,10 @@ use migration::travel::image::{Advice, Backing, Vma};
 use migration::travel::layout;
 use migration::travel::pages::PAGE;
 
+use super::Pager;
 use super::read_only::record_file_mapping;
 use super::stored_pages::record_content;
 use super::unmapping::{on_home_mappings_replaced, on_local_munmap_exit, ranges_mapped_at_home};
-use crate::guest::Guest;
 use crate::guest::calls::come_home::{ComeHomeReason, come_home_for_mmap, come_home_for_trap};
 use crate::guest::calls::replies::Reply;
 use crate::guest::calls::trap::Trap;
@@ -29,23 +29,31 @@ use crate::guest::tasks::process::overlaps;
 use crate::guest::tasks::state::{NextState, PendingMmap, StopWait, ThreadLost, ThreadState};
 use crate::protocol::{FileClass, FromBody, SharedMapping};
 
-impl Guest {
+impl Bodies {
     /// Returns the IDs of the shared memory objects that any process has mapped, or `None` while that is uncertain.
     #[must_use]
     pub fn mapped_shared_objects(&self) -> Option<HashSet<u64>> {
         let mut mapped = HashSet::new();
-        for process in self.bodies.processes.values() {
+        for process in self.processes.values() {
             mapped.extend(process.shared.objects_mapped_by(process.outer_pid).ok()?);
         }
         // A child that is being created may have a mapping that its parent has since removed.
-        (!self.bodies.has_clone_in_progress()).then_some(mapped)
+        (!self.has_clone_in_progress()).then_some(mapped)
     }
+}
 
+impl Pager {
     /// Handles the completion of a call that [`run_local_mmap`] has started.
-    pub(crate) fn on_mapping_call_exit(&mut self, tid: HomePid, task: Stopped, args: [u64; 6]) -> NextState {
+    pub(crate) fn on_mapping_call_exit(
+        &mut self,
+        bodies: &mut Bodies,
+        tid: HomePid,
+        task: Stopped,
+        args: [u64; 6],
+    ) -> NextState {
         let trap = Trap::new(tid, task)?;
         if trap.registers.orig_rax.cast_signed() == libc::SYS_munmap {
-            return on_local_munmap_exit(&mut self.bodies, trap);
+            return on_local_munmap_exit(bodies, trap);
         }
         let [addr, length, _, flags, fd, offset] = args;
         // Restore the argument registers, so that the program does not see the changes.
@@ -53,15 +61,15 @@ impl Guest {
         trap.task.set_registers(&registers)?;
         let trap = Trap { registers, ..trap };
         if is_private_memory(flags) || !replaces_mappings(flags) {
-            return on_local_mmap_exit(&mut self.bodies, trap, args);
+            return on_local_mmap_exit(bodies, trap, args);
         }
         // Home has mapped the file already, so the length is valid.
         let length = length.next_multiple_of(PAGE);
         let map = PendingMmap { addr, length, is_reserved: trap.registers.rax == addr };
-        let (trap, is_registered) = set_up_file_mapping(&mut self.bodies, trap, map)?;
+        let (trap, is_registered) = set_up_file_mapping(bodies, trap, map)?;
         // This is how a loader maps the segments of a library, which it uses at once.
-        if let Some(pid) = self.bodies.pid_of(tid).filter(|_| is_registered) {
-            self.install_ahead(pid, std::iter::once(addr..addr + length));
+        if let Some(pid) = bodies.pid_of(tid).filter(|_| is_registered) {
+            self.install_ahead(bodies, pid, std::iter::once(addr..addr + length));
         }
         return_from_mmap(trap, map, is_registered)
     }

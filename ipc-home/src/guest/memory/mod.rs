@@ -1,5 +1,5 @@
-//! Access to a body's memory on behalf of its system calls, taking into account pages that have not been fetched from
-//! home yet.
+//! The memory of the bodies: their mappings of files, the pages that have not been fetched from home yet, and access on
+//! behalf of system calls.
 
 pub(super) mod contents;
 pub(super) mod fetches;
@@ -21,12 +21,23 @@ use machine::remote_addr::RemoteAddr;
 use machine::sys::{Errno, kernel, procvm, uffd};
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 
+use self::pressure::MemoryPressure;
 use self::protection::Access;
-use crate::guest::Guest;
+use self::stored_pages::StoredPages;
+use crate::guest::GuestFamily;
+use crate::guest::home_shared::remote_access::HomeSharedFaults;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::process::{BodyProcess, overlaps};
 use crate::guest::tasks::state::{CallWait, PendingCall, StopWait, ThreadState};
 use crate::syscall::marshal::{MemFault, Memory};
+
+/// Serves the page faults of a family.
+#[derive(Debug, Default)]
+pub struct Pager {
+    pub(crate) pressure: MemoryPressure,
+    pub(crate) home_shared_faults: HomeSharedFaults,
+    stored_pages: Option<StoredPages>,
+}
 
 /// A page that a process lacks, and that has yet to be looked up in the page store or requested from home.
 #[derive(Debug)]
@@ -185,14 +196,14 @@ impl Memory for BodyMemory<'_> {
     }
 }
 
-impl Guest {
+impl Pager {
     /// Handles the pending userfaultfd events of a process, in order.
-    pub fn handle_uffd_events(&mut self, pid: HomePid) {
-        while let Some(process) = self.bodies.processes.get_mut(&pid) {
+    pub fn handle_uffd_events(&mut self, bodies: &mut Bodies, pid: HomePid) {
+        while let Some(process) = bodies.processes.get_mut(&pid) {
             match process.uffd_events.next() {
                 Ok(Some(uffd::Event::MissingPage { address, tid })) => {
-                    if !self.on_home_shared_fault(HomePid::new(tid), address) {
-                        self.on_page_fault(pid, RemoteAddr::new(address));
+                    if !self.home_shared_faults.on_home_shared_fault(bodies, HomePid::new(tid), address) {
+                        self.on_page_fault(bodies, pid, RemoteAddr::new(address));
                     }
                 }
                 Ok(Some(uffd::Event::Fork(raw))) => process.child_uffd = Some(uffd::own_fork_event_fd(raw)),
@@ -207,34 +218,39 @@ impl Guest {
         }
     }
 
-    /// Returns whether a fetch is pending at this address, and its range has not been remapped since the request.
-    pub(crate) fn is_fetch_current(&self, pid: HomePid, start: u64) -> bool {
-        self.bodies
-            .processes
-            .get(&pid)
-            .is_some_and(|process| process.home_mappings.page_fetches.is_current(start))
-    }
-
     /// Ends the pending fetch at `start`, after `installed` bytes of the `supplied` range were installed. Waiting
-    /// threads are woken and waiting calls are retried. They fault again if their page is still missing.
-    pub(crate) fn finish_fetch(&mut self, pid: HomePid, start: u64, supplied: Range<u64>, installed: u64) {
-        let Some(process) = self.bodies.processes.get_mut(&pid) else { return };
+    /// threads are woken, and fault again if their page is still missing. Returns the range whose calls must be retried.
+    pub(crate) fn finish_fetch(
+        &mut self,
+        bodies: &mut Bodies,
+        pid: HomePid,
+        start: u64,
+        supplied: Range<u64>,
+        installed: u64,
+    ) -> Range<u64> {
+        let Some(process) = bodies.processes.get_mut(&pid) else { return 0..0 };
         let fetch = process.home_mappings.page_fetches.take_fetch(start);
         let awaited =
             start.min(supplied.start)..fetch.map_or(supplied.end, |fetch| fetch.end.max(supplied.end));
         if installed < awaited.end - awaited.start {
             let _ = uffd::wake(process.uffd_events.uffd(), awaited.start, awaited.end - awaited.start);
         }
-        self.count_fetched_bytes(pid, installed);
-        self.retry_calls_in_range(pid, awaited);
+        self.count_fetched_bytes(bodies, pid, installed);
+        awaited
     }
 
     /// Installs those pages of `data` that are missing from a file mapping, and returns their size in bytes.
-    pub(crate) fn install_missing_pages(&mut self, pid: HomePid, start: u64, data: &[u8]) -> u64 {
+    pub(crate) fn install_missing_pages(
+        &mut self,
+        bodies: &mut Bodies,
+        pid: HomePid,
+        start: u64,
+        data: &[u8],
+    ) -> u64 {
         let pages = data.len() / PAGE_BYTES;
         let (mut next, mut run_max, mut installed) = (0, pages, 0);
         while next < pages {
-            let Some(process) = self.bodies.processes.get(&pid) else { break };
+            let Some(process) = bodies.processes.get(&pid) else { break };
             let (addr, count) = (start + next as u64 * PAGE, run_max.min(pages - next));
             // A home-shared mapping may have merged with the file mapping beside it, and must never get a page.
             if process.touches_home_shared(&(addr..addr + count as u64 * PAGE)) {
@@ -255,7 +271,7 @@ impl Guest {
                     installed += bytes as u64;
                 }
                 // The process is forking and is blocked until we read the fork event.
-                Err(Errno(libc::EAGAIN)) => self.handle_uffd_events(pid),
+                Err(Errno(libc::EAGAIN)) => self.handle_uffd_events(bodies, pid),
                 // The run may cross the end of its mapping.
                 Err(Errno(libc::ENOENT)) if count > 1 => run_max = count / 2,
                 // The page is present or unmapped.
@@ -264,7 +280,9 @@ impl Guest {
         }
         installed
     }
+}
 
+impl GuestFamily {
     /// Retries the calls of a process that wait for a page in this range.
     fn retry_calls_in_range(&mut self, pid: HomePid, range: Range<u64>) {
         let awaited_page = |state: &ThreadState| match state {
@@ -281,6 +299,11 @@ impl Guest {
             self.bodies.set_state(tid, next);
         }
     }
+}
+
+/// Returns whether a fetch is pending at this address, and its range has not been remapped since the request.
+pub(crate) fn is_fetch_current(bodies: &Bodies, pid: HomePid, start: u64) -> bool {
+    bodies.processes.get(&pid).is_some_and(|process| process.home_mappings.page_fetches.is_current(start))
 }
 
 /// Requests a missing page from the page store or from home, for a body thread or one of its calls.

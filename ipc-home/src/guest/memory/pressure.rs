@@ -12,8 +12,8 @@ use machine::remote_addr::RemoteAddr;
 use migration::travel::clean;
 use migration::travel::pages::PAGE;
 
-use super::request_page;
-use crate::guest::Guest;
+use super::{Pager, request_page};
+use crate::guest::GuestFamily;
 use crate::guest::calls::come_home::try_come_home;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::ThreadState;
@@ -67,7 +67,7 @@ impl MemoryPressure {
     }
 }
 
-impl Guest {
+impl Pager {
     /// Sets how much memory the family may have here.
     pub fn limit_memory(&mut self, bytes: u64) {
         self.pressure =
@@ -80,21 +80,9 @@ impl Guest {
         self.pressure.fetched_bytes
     }
 
-    /// Returns the resident memory of the family's processes.
-    #[must_use]
-    pub fn resident_bytes(&self) -> u64 {
-        family_resident_bytes(&self.bodies)
-    }
-
-    /// Returns whether home takes the family back on request.
-    #[must_use]
-    pub fn may_come_home(&self) -> bool {
-        self.bodies.permissions.allows_coming_home
-    }
-
     /// Counts pages fetched from home. Once they total an eighth of the memory limit, clean pages are dropped when
     /// usage reaches three quarters of the limit.
-    pub(crate) fn count_fetched_bytes(&mut self, pid: HomePid, bytes: u64) {
+    pub(crate) fn count_fetched_bytes(&mut self, bodies: &mut Bodies, pid: HomePid, bytes: u64) {
         self.pressure.fetched_bytes += bytes;
         let Some(limit) = self.pressure.limit else { return };
         let fetched = self.pressure.fetched_bytes;
@@ -102,14 +90,14 @@ impl Guest {
             return;
         }
         self.pressure.next_check_bytes = fetched + limit / 64;
-        let resident = family_resident_bytes(&self.bodies);
+        let resident = bodies.resident_bytes();
         if resident < limit / 4 * 3 || self.is_dropping_pages() {
             return;
         }
         // A family cannot be stopped while it has a direct channel, or during an mmap or a fork.
         let is_late = self.pressure.page_drop != CleanPageDrop::NotDue && resident >= limit / 8 * 7;
-        if is_late || !self.handlers.are_drained() || self.bodies.uplink.has_requested_recall {
-            self.pressure.come_home_for_memory(&mut self.bodies, pid);
+        if is_late || bodies.uplink.depends_on_channels() || bodies.uplink.has_requested_recall {
+            self.pressure.come_home_for_memory(bodies, pid);
         }
         self.pressure.page_drop = CleanPageDrop::Due(pid);
     }
@@ -120,68 +108,73 @@ impl Guest {
         matches!(self.pressure.page_drop, CleanPageDrop::StoppingThreads(..))
     }
 
-    /// Takes the next step towards dropping clean pages, if one is due. Must be called after each event.
-    ///
-    /// All threads are stopped for it, since a page that is written between the scan and the drop would be lost.
-    pub fn drop_clean_pages(&mut self) {
-        if let CleanPageDrop::Due(pid) = self.pressure.page_drop
-            && !(self.freeze.is_active || self.bodies.uplink.has_requested_recall || self.must_delay_freeze())
-        {
-            self.pressure.page_drop = CleanPageDrop::StoppingThreads(pid, Instant::now() + STOP_TIMEOUT);
-            if let Err(error) = self.freeze(false) {
-                tracing::warn!(%error, "cannot stop the family to drop clean pages");
-                return self.thaw();
-            }
-        }
-        let CleanPageDrop::StoppingThreads(pid, deadline) = self.pressure.page_drop else { return };
-        let Some(limit) = self.pressure.limit else { return };
-        let fetched = self.pressure.fetched_bytes;
-        if !self.is_frozen() {
-            if Instant::now() >= deadline {
-                tracing::warn!("cannot drop clean pages: a thread did not stop within {STOP_TIMEOUT:?}");
-                self.thaw();
-                self.pressure.next_check_bytes = fetched + limit / 8;
-                self.pressure.come_home_for_memory(&mut self.bodies, pid);
-            }
-            return;
-        }
-        let pids: Vec<HomePid> = self.bodies.processes.keys().copied().collect();
-        pids.into_iter().for_each(|pid| drop_clean_pages_of(&mut self.bodies, pid));
-        let resident = family_resident_bytes(&self.bodies);
-        self.thaw();
-        self.pressure.next_check_bytes =
-            fetched + (limit.saturating_sub(resident) / 2).clamp(limit / 64, limit / 8);
-        // With so little free memory, the family would fetch the same pages repeatedly.
-        if resident >= limit / 8 * 5 {
-            self.pressure.come_home_for_memory(&mut self.bodies, pid);
-        }
-    }
-
     /// Handles a fault on a missing page, or defers it under memory pressure.
-    pub(crate) fn on_page_fault(&mut self, pid: HomePid, addr: RemoteAddr) {
-        if self.defers_faults() {
+    pub(crate) fn on_page_fault(&mut self, bodies: &mut Bodies, pid: HomePid, addr: RemoteAddr) {
+        if self.defers_faults(bodies) {
             self.pressure.deferred_faults.push((pid, addr))
         } else {
-            request_page(&mut self.bodies, pid, addr)
+            request_page(bodies, pid, addr)
         }
     }
 
     /// Serves the page faults that were deferred under memory pressure, if they would now block the migration home.
-    pub fn serve_deferred_faults(&mut self) {
-        if !self.pressure.deferred_faults.is_empty() && !self.defers_faults() {
+    pub fn serve_deferred_faults(&mut self, bodies: &mut Bodies) {
+        if !self.pressure.deferred_faults.is_empty() && !self.defers_faults(bodies) {
             std::mem::take(&mut self.pressure.deferred_faults)
                 .into_iter()
-                .for_each(|(pid, addr)| request_page(&mut self.bodies, pid, addr));
+                .for_each(|(pid, addr)| request_page(bodies, pid, addr));
         }
     }
 
     /// Returns whether page faults are deferred because memory is short. They are not during a freeze or an unfinished
     /// operation, because a thread that faults inside the kernel can neither stop nor finish its call without its page.
-    fn defers_faults(&self) -> bool {
+    fn defers_faults(&self, bodies: &Bodies) -> bool {
         self.pressure.wants_home
-            && self.bodies.uplink.has_requested_recall
-            && !self.freeze.is_active
-            && !self.must_delay_freeze()
+            && bodies.uplink.has_requested_recall
+            && !bodies.freeze.is_active
+            && !bodies.must_delay_freeze()
+    }
+}
+
+impl GuestFamily {
+    /// Takes the next step towards dropping clean pages, if one is due. Must be called after each event.
+    ///
+    /// All threads are stopped for it, since a page that is written between the scan and the drop would be lost.
+    pub fn drop_clean_pages(&mut self) {
+        if let CleanPageDrop::Due(pid) = self.pager.pressure.page_drop
+            && !(self.bodies.freeze.is_active
+                || self.bodies.uplink.has_requested_recall
+                || self.bodies.must_delay_freeze())
+        {
+            self.pager.pressure.page_drop =
+                CleanPageDrop::StoppingThreads(pid, Instant::now() + STOP_TIMEOUT);
+            if let Err(error) = self.bodies.freeze(false) {
+                tracing::warn!(%error, "cannot stop the family to drop clean pages");
+                return self.thaw();
+            }
+        }
+        let CleanPageDrop::StoppingThreads(pid, deadline) = self.pager.pressure.page_drop else { return };
+        let Some(limit) = self.pager.pressure.limit else { return };
+        let fetched = self.pager.pressure.fetched_bytes;
+        if !self.bodies.is_frozen() {
+            if Instant::now() >= deadline {
+                tracing::warn!("cannot drop clean pages: a thread did not stop within {STOP_TIMEOUT:?}");
+                self.thaw();
+                self.pager.pressure.next_check_bytes = fetched + limit / 8;
+                self.pager.pressure.come_home_for_memory(&mut self.bodies, pid);
+            }
+            return;
+        }
+        let pids: Vec<HomePid> = self.bodies.processes.keys().copied().collect();
+        pids.into_iter().for_each(|pid| drop_clean_pages_of(&mut self.bodies, pid));
+        let resident = self.bodies.resident_bytes();
+        self.thaw();
+        self.pager.pressure.next_check_bytes =
+            fetched + (limit.saturating_sub(resident) / 2).clamp(limit / 64, limit / 8);
+        // With so little free memory, the family would fetch the same pages repeatedly.
+        if resident >= limit / 8 * 5 {
+            self.pager.pressure.come_home_for_memory(&mut self.bodies, pid);
+        }
     }
 }
 
@@ -200,10 +193,15 @@ fn drop_clean_pages_of(bodies: &mut Bodies, pid: HomePid) {
     thread.state = task.map_or(ThreadState::Lost, ThreadState::Frozen);
 }
 
-/// Returns the resident memory of the family's processes. One that has exited counts as zero.
-fn family_resident_bytes(bodies: &Bodies) -> u64 {
-    let own_memory = bodies.processes.values().filter(|process| !process.shares_parent_memory);
-    own_memory.map(|process| procfs::stat_field(process.outer_pid, STAT_RSS_FIELD).unwrap_or(0) * PAGE).sum()
+impl Bodies {
+    /// Returns the resident memory of the family's processes. One that has exited counts as zero.
+    #[must_use]
+    pub fn resident_bytes(&self) -> u64 {
+        let own_memory = self.processes.values().filter(|process| !process.shares_parent_memory);
+        own_memory
+            .map(|process| procfs::stat_field(process.outer_pid, STAT_RSS_FIELD).unwrap_or(0) * PAGE)
+            .sum()
+    }
 }
 
 /// Index of the `rss` field in `/proc/PID/stat` (proc(5)).

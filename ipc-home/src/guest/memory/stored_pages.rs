@@ -11,8 +11,8 @@ use transport::wire;
 
 use super::contents::MappedContents;
 use super::used_pages::UsedPages;
-use super::{MissingPage, lacks_page};
-use crate::guest::Guest;
+use super::{MissingPage, Pager, is_fetch_current, lacks_page};
+use crate::guest::GuestFamily;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::process::BodyProcess;
 use crate::guest::tasks::state::{StopWait, ThreadState};
@@ -21,7 +21,7 @@ use crate::store::{ContentKey, DESCRIBED_MAPPINGS_MAX, FamilyStore, FetchedConte
 /// A family's access to the page store.
 #[derive(Debug)]
 pub(crate) struct StoredPages {
-    pub(crate) store: FamilyStore,
+    store: FamilyStore,
     /// The number of the next request for a description of a process's mappings.
     next_description: u64,
     /// Holds pages on their way from the store to a body.
@@ -29,17 +29,21 @@ pub(crate) struct StoredPages {
     used: UsedPages,
 }
 
-impl Guest {
+impl Pager {
     /// Lets the family use these parts of the page store.
     pub fn use_store(&mut self, store: FamilyStore) {
         let (buffer, used) = (Vec::new(), UsedPages::default());
         self.stored_pages = Some(StoredPages { store, next_description: 0, buffer, used });
     }
 
+    pub(crate) fn store(&self) -> Option<&FamilyStore> {
+        self.stored_pages.as_ref().map(|stored| &stored.store)
+    }
+
     /// Keeps a chunk that home has read from the file with this key.
     pub(crate) fn store_chunk(&self, key: &ContentKey, offset: u64, content: &[u8]) {
-        let store = self.stored_pages.as_ref().map(|stored| &stored.store);
-        let Some(store) = store.filter(|store| store.suits_file(key) && offset.is_multiple_of(PAGE)) else {
+        let Some(store) = self.store().filter(|store| store.suits_file(key) && offset.is_multiple_of(PAGE))
+        else {
             return;
         };
         let stored = if offset.checked_add(content.len() as u64) == Some(key.version.bytes) {
@@ -61,8 +65,8 @@ impl Guest {
     }
 
     /// Records the content of the mappings of a new program, and fills them ahead. Its body must not have run yet.
-    pub fn describe_new_program(&mut self, pid: HomePid, contents: &[MappedContent]) {
-        let Some(process) = self.bodies.processes.get_mut(&pid) else { return };
+    pub fn describe_new_program(&mut self, bodies: &mut Bodies, pid: HomePid, contents: &[MappedContent]) {
+        let Some(process) = bodies.processes.get_mut(&pid) else { return };
         let contents = &contents[..contents.len().min(DESCRIBED_MAPPINGS_MAX)];
         process.home_mappings.contents = MappedContents::of_new_program(contents);
         // The linker has finished with its cache.
@@ -70,25 +74,12 @@ impl Guest {
         let is_used =
             |content: &&MappedContent| content.is_valid() && Some(&content.range) != unused.as_ref();
         let mappings = contents.iter().filter(is_used).take(FILLED_SEGMENTS_MAX);
-        self.install_ahead(pid, mappings.map(|content| content.range.clone()));
+        self.install_ahead(bodies, pid, mappings.map(|content| content.range.clone()));
     }
 
-    /// Installs pages that home has sent, retries the calls that were waiting for them, and stores them if home allows.
-    pub fn on_pages_fetched(&mut self, pid: HomePid, start: u64, data: &[u8], contents: &FetchedContents) {
-        let Some(end) = start.checked_add(data.len() as u64) else { return };
-        if let Some((number, mappings)) = &contents.description {
-            // The description may show a mapping that the parent got after its deputy had forked.
-            let is_usable = !is_cloning(&self.bodies, pid) && mappings.len() <= DESCRIBED_MAPPINGS_MAX;
-            if let Some(process) = self.bodies.processes.get_mut(&pid) {
-                let usable = is_usable.then_some(mappings.as_slice());
-                process.home_mappings.contents.finish_description(*number, usable);
-            }
-        }
-        let is_current = self.is_fetch_current(pid, start);
-        let installed = if is_current { self.install_missing_pages(pid, start, data) } else { 0 };
-        self.finish_fetch(pid, start, start..end, installed);
-
-        let Some(StoredPages { store, .. }) = &self.stored_pages else { return };
+    /// Stores those of the fetched pages whose content home has verified.
+    fn store_verified(&self, Range { start, end }: Range<u64>, data: &[u8], contents: &FetchedContents) {
+        let Some(store) = self.store() else { return };
         let mut stored_end = start;
         for MappedContent { range, key, offset } in contents.verified.iter().filter(|part| part.is_valid()) {
             let index = |addr: u64| usize::try_from(addr - start).unwrap_or(usize::MAX);
@@ -102,64 +93,62 @@ impl Guest {
         }
     }
 
-    /// Serves the pages that were found missing while the last event was handled. By now the calls that need them are
-    /// waiting, so they can be retried.
-    pub(crate) fn serve_missing_pages(&mut self) {
-        while let Some(missing) = self.bodies.missing_pages.pop_front() {
-            if !self.install_from_store(&missing) {
-                self.fetch_from_home(missing);
-            }
+    /// Returns the supplied range and how many of its bytes were missing. Returns `None` unless the store has the page and
+    /// the process gains by it, so that a call is not retried forever.
+    fn install_from_store(
+        &mut self,
+        bodies: &mut Bodies,
+        MissingPage { pid, page, block }: &MissingPage,
+    ) -> Option<(Range<u64>, u64)> {
+        if !is_fetch_current(bodies, *pid, block.start) {
+            return None;
         }
-    }
-
-    /// Returns false unless the store has the page and the process gains by it, so that a call is not retried forever.
-    fn install_from_store(&mut self, MissingPage { pid, page, block }: &MissingPage) -> bool {
-        if !self.is_fetch_current(*pid, block.start) {
-            return false;
-        }
-        let window = self.choose_window(*pid, *page);
-        let run = window.and_then(|window| self.install_stored_run(*pid, *page, window));
-        let Some((supplied, installed)) = run else { return false };
+        let window = self.choose_window(bodies, *pid, *page)?;
+        let (supplied, installed) = self.install_stored_run(bodies, *pid, *page, window)?;
         let lacks = |process: &BodyProcess| lacks_page(&process.files.memory, *page);
-        if installed == 0 && self.bodies.processes.get(pid).is_none_or(lacks) {
-            return false;
+        if installed == 0 && bodies.processes.get(pid).is_none_or(lacks) {
+            return None;
         }
-        self.record_block(*pid, &supplied);
-        self.finish_fetch(*pid, block.start, supplied.clone(), installed);
-        self.install_in_parent(*pid, *page, supplied);
-        true
+        self.record_block(bodies, *pid, &supplied);
+        Some((supplied, installed))
     }
 
     /// Records the pages that a fault has installed, for later mappings of their file.
-    fn record_block(&mut self, pid: HomePid, pages: &Range<u64>) -> Option<()> {
-        let content = self.bodies.processes.get(&pid)?.home_mappings.contents.at(pages.start)?;
+    fn record_block(&mut self, bodies: &Bodies, pid: HomePid, pages: &Range<u64>) -> Option<()> {
+        let content = bodies.processes.get(&pid)?.home_mappings.contents.at(pages.start)?;
         self.stored_pages.as_mut()?.used.record_block(content.key.version, offsets_of(&content, pages)?);
         Some(())
     }
 
     /// Gives a new child's parent the pages that the child has faulted on. A shell never executes the code between `fork`
     /// and `execve` itself, so each of its children would fault on it again.
-    fn install_in_parent(&mut self, child: HomePid, page: u64, pages: Range<u64>) -> Option<()> {
-        let mappings = &mut self.bodies.processes.get_mut(&child)?.home_mappings;
+    fn install_in_parent(
+        &mut self,
+        bodies: &mut Bodies,
+        child: HomePid,
+        page: u64,
+        pages: Range<u64>,
+    ) -> Option<()> {
+        let mappings = &mut bodies.processes.get_mut(&child)?.home_mappings;
         let (parent, faults_left) = mappings.faults_shared_with.as_mut()?;
         *faults_left = faults_left.checked_sub(1)?;
         let (parent, content) = (*parent, mappings.contents.at(page)?);
         // In any other state the parent may be changing its mappings, and its records would be out of date.
-        let thread = self.bodies.threads.get(&parent).filter(|thread| thread.pending_clone.is_none())?;
+        let thread = bodies.threads.get(&parent).filter(|thread| thread.pending_clone.is_none())?;
         let is_settled = matches!(thread.state, ThreadState::Running(_) | ThreadState::Waiting(..))
-            && self.bodies.is_alone_in_memory(parent);
-        let process = self.bodies.processes.get(&parent).filter(|_| is_settled)?;
+            && bodies.is_alone_in_memory(parent);
+        let process = bodies.processes.get(&parent).filter(|_| is_settled)?;
         (process.home_mappings.contents.at(page)? == content).then_some(())?;
         let mapped = window_around(process, page)?;
         let window = pages.start.max(mapped.start)..pages.end.min(mapped.end);
-        let (_, installed) = self.install_stored_run(parent, page, window)?;
-        self.count_fetched_bytes(parent, installed);
+        let (_, installed) = self.install_stored_run(bodies, parent, page, window)?;
+        self.count_fetched_bytes(bodies, parent, installed);
         Some(())
     }
 
     /// Returns the addresses whose stored pages are installed for a fault on `page`.
-    fn choose_window(&mut self, pid: HomePid, page: u64) -> Option<Range<u64>> {
-        let process = self.bodies.processes.get(&pid)?;
+    fn choose_window(&mut self, bodies: &Bodies, pid: HomePid, page: u64) -> Option<Range<u64>> {
+        let process = bodies.processes.get(&pid)?;
         let (window, content) = (window_around(process, page)?, process.home_mappings.contents.at(page)?);
         let offset = content.offset.checked_add(page - content.range.start)?;
         let is_recorded = self.stored_pages.as_mut()?.used.record_fault(content.key.version, offset);
@@ -168,13 +157,18 @@ impl Guest {
 
     /// Installs stored pages in new mappings, since a fault costs more than copying them: those at the start of a small
     /// mapping, and otherwise those that the family has used before. No thread may have run since they were created.
-    pub(crate) fn install_ahead(&mut self, pid: HomePid, mappings: impl Iterator<Item = Range<u64>>) {
+    pub(crate) fn install_ahead(
+        &mut self,
+        bodies: &mut Bodies,
+        pid: HomePid,
+        mappings: impl Iterator<Item = Range<u64>>,
+    ) {
         let mut runs = Vec::new();
         for mapping in mappings {
             if mapping.end - mapping.start <= STORE_AROUND_BYTES {
                 runs.push(mapping);
             } else {
-                runs.extend(self.used_runs(pid, &mapping).unwrap_or_default());
+                runs.extend(self.used_runs(bodies, pid, &mapping).unwrap_or_default());
             }
         }
         let mut total = 0;
@@ -183,17 +177,17 @@ impl Guest {
                 // Pieces of this size stay in the CPU's cache between the two copies.
                 let piece = run.start..run.end.min(run.start + STORE_AROUND_BYTES);
                 run.start = piece.end;
-                if let Some((_, installed)) = self.install_stored_run(pid, piece.start, piece) {
+                if let Some((_, installed)) = self.install_stored_run(bodies, pid, piece.start, piece) {
                     total += installed;
-                    self.count_fetched_bytes(pid, installed);
+                    self.count_fetched_bytes(bodies, pid, installed);
                 }
             }
         }
     }
 
     /// Records a new mapping, and returns the addresses of its pages that earlier mappings of the file have used.
-    fn used_runs(&mut self, pid: HomePid, mapping: &Range<u64>) -> Option<Vec<Range<u64>>> {
-        let content = self.bodies.processes.get(&pid)?.home_mappings.contents.at(mapping.start)?;
+    fn used_runs(&mut self, bodies: &Bodies, pid: HomePid, mapping: &Range<u64>) -> Option<Vec<Range<u64>>> {
+        let content = bodies.processes.get(&pid)?.home_mappings.contents.at(mapping.start)?;
         let offsets = offsets_of(&content, mapping)?;
         let first = offsets.start;
         let used = self.stored_pages.as_mut()?.used.on_mapping(content.key.version, offsets);
@@ -204,11 +198,12 @@ impl Guest {
     /// Installs a page and its stored neighbours within `window`. Returns their range, and how many bytes were missing.
     fn install_stored_run(
         &mut self,
+        bodies: &mut Bodies,
         pid: HomePid,
         page: u64,
         window: Range<u64>,
     ) -> Option<(Range<u64>, u64)> {
-        let content = self.bodies.processes.get(&pid)?.home_mappings.contents.at(page)?;
+        let content = bodies.processes.get(&pid)?.home_mappings.contents.at(page)?;
         let offset_of = |addr: u64| content.offset.checked_add(addr - content.range.start);
         let (start, end) = (window.start.max(content.range.start), window.end.min(content.range.end));
         let (wanted, window) = (offset_of(page)?, offset_of(start)?..offset_of(end)?);
@@ -217,17 +212,17 @@ impl Guest {
         let run = stored.store.read(&content.key, wanted, window, &mut buffer);
         let supplied = run.map(|(offset, data)| {
             let start = content.range.start + (offset - content.offset);
-            (start..start + data.len() as u64, self.install_missing_pages(pid, start, data))
+            (start..start + data.len() as u64, self.install_missing_pages(bodies, pid, start, data))
         });
         self.stored_pages.as_mut()?.buffer = buffer;
         supplied
     }
 
-    fn fetch_from_home(&mut self, MissingPage { pid, page, block }: MissingPage) {
+    fn fetch_from_home(&mut self, bodies: &mut Bodies, MissingPage { pid, page, block }: MissingPage) {
         let mut describe = None;
         if let Some(stored) = &mut self.stored_pages
-            && !is_cloning(&self.bodies, pid)
-            && let Some(process) = self.bodies.processes.get_mut(&pid)
+            && !is_cloning(bodies, pid)
+            && let Some(process) = bodies.processes.get_mut(&pid)
             && process.home_mappings.contents.start_description(page, stored.next_description)
         {
             describe = Some(stored.next_description);
@@ -236,7 +231,45 @@ impl Guest {
         // With the description the store can probably supply the rest, when the thread faults again.
         let pages =
             if describe.is_some() { 1 } else { u32::try_from((block.end - block.start) / PAGE).unwrap_or(1) };
-        self.bodies.uplink.fetch_pages(pid, block.start, pages, describe);
+        bodies.uplink.fetch_pages(pid, block.start, pages, describe);
+    }
+}
+
+impl GuestFamily {
+    /// Installs pages that home has sent, retries the calls that were waiting for them, and stores them if home allows.
+    pub fn on_pages_fetched(&mut self, pid: HomePid, start: u64, data: &[u8], contents: &FetchedContents) {
+        let Some(end) = start.checked_add(data.len() as u64) else { return };
+        if let Some((number, mappings)) = &contents.description {
+            // The description may show a mapping that the parent got after its deputy had forked.
+            let is_usable = !is_cloning(&self.bodies, pid) && mappings.len() <= DESCRIBED_MAPPINGS_MAX;
+            if let Some(process) = self.bodies.processes.get_mut(&pid) {
+                let usable = is_usable.then_some(mappings.as_slice());
+                process.home_mappings.contents.finish_description(*number, usable);
+            }
+        }
+        let is_current = is_fetch_current(&self.bodies, pid, start);
+        let installed =
+            if is_current { self.pager.install_missing_pages(&mut self.bodies, pid, start, data) } else { 0 };
+        let awaited = self.pager.finish_fetch(&mut self.bodies, pid, start, start..end, installed);
+        self.retry_calls_in_range(pid, awaited);
+        self.pager.store_verified(start..end, data, contents);
+    }
+
+    /// Serves the pages that were found missing while the last event was handled. By now the calls that need them are
+    /// waiting, so they can be retried.
+    pub(crate) fn serve_missing_pages(&mut self) {
+        while let Some(missing) = self.bodies.missing_pages.pop_front() {
+            let Some((supplied, installed)) = self.pager.install_from_store(&mut self.bodies, &missing)
+            else {
+                self.pager.fetch_from_home(&mut self.bodies, missing);
+                continue;
+            };
+            let MissingPage { pid, page, block } = missing;
+            let awaited =
+                self.pager.finish_fetch(&mut self.bodies, pid, block.start, supplied.clone(), installed);
+            self.retry_calls_in_range(pid, awaited);
+            self.pager.install_in_parent(&mut self.bodies, pid, page, supplied);
+        }
     }
 }
 

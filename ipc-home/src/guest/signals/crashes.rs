@@ -15,7 +15,6 @@ use machine::sys::signal::{self, CORE_DUMP_SIGNALS, bit, in_set};
 use migration::process::tracee::Stopped;
 use migration::travel::image::ThreadImage;
 
-use crate::guest::Guest;
 use crate::guest::calls::arguments::with_output_buffer;
 use crate::guest::calls::replies::{Reply, is_restart};
 use crate::guest::calls::trap::{Trap, resume};
@@ -52,58 +51,67 @@ impl Crashes {
             thread_image.signal_mask &= !bit(info.signo());
         }
     }
-}
 
-impl Guest {
     /// Handles the delivery of a signal that dumps core.
-    pub(crate) fn on_fatal_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
-        let (thread, info) = (self.bodies.thread_mut(tid)?, task.signal_info()?);
+    pub(crate) fn on_fatal_signal(
+        &mut self,
+        bodies: &mut Bodies,
+        tid: HomePid,
+        task: Stopped,
+        number: i32,
+    ) -> NextState {
+        let (thread, info) = (bodies.thread_mut(tid)?, task.signal_info()?);
         // Clear this state, because it would prevent the family from being frozen.
         (thread.signals.saved_mask, thread.signals.mask_for_delivery, thread.interrupted_call) =
             (None, None, None);
         let pid = thread.pid;
-        if self.crashes.has_crashed(&self.bodies, tid) {
+        if self.has_crashed(bodies, tid) {
             return Ok(ThreadState::Trapped(task, StopWait::ComingHome));
         }
-        if !self.bodies.can_come_home(tid) {
-            return self.deliver_fatal_signal(tid, task, number);
+        if !bodies.can_come_home(tid) {
+            return deliver_fatal_signal(bodies, tid, task, number);
         }
-        self.crashes.by_pid.insert(pid, Crash { tid, info });
-        request_core_limit(&mut self.bodies, tid, task, number)
-    }
-
-    /// Handles home's reply to `getrlimit`, in which the soft limit follows the 4-byte output length.
-    pub(crate) fn on_core_limit_reply(&mut self, trap: Trap, number: i32, reply: Reply<'_>) -> NextState {
-        if is_restart(reply.result) {
-            return request_core_limit(&mut self.bodies, trap.tid, trap.task, number);
-        }
-        if reply.result != 0 || reply.tail.get(4..12).is_none_or(|limit| limit == [0; 8]) {
-            return self.deliver_fatal_signal(trap.tid, trap.task, number);
-        }
-        self.bodies.uplink.request_come_home(format!("a core dump after signal {number}"));
-        trap.wait_for(StopWait::ComingHome)
-    }
-
-    fn deliver_fatal_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
-        if let Some(pid) = self.bodies.pid_of(tid) {
-            self.cpu_accounts.save_final_usage(&self.bodies, pid);
-        }
-        resume(task, number)
+        self.by_pid.insert(pid, Crash { tid, info });
+        request_core_limit(bodies, tid, task, number)
     }
 
     /// Kills the crashed processes without a core dump after the migration home was aborted, instead of waiting for
     /// another attempt.
-    pub(crate) fn kill_crashed(&mut self) {
-        for (pid, Crash { tid, info }) in self.crashes.by_pid.clone() {
-            self.cpu_accounts.save_final_usage(&self.bodies, pid);
-            let process = self.bodies.processes.get_mut(&pid);
+    pub(crate) fn kill_crashed(&mut self, bodies: &mut Bodies) {
+        for (pid, Crash { tid, info }) in self.by_pid.clone() {
+            bodies.cpu_accounts.save_final_usage(&bodies.processes, pid);
+            let process = bodies.processes.get_mut(&pid);
             let Some(process) = process.filter(|process| !process.is_exiting) else { continue };
             process.is_exiting = true;
             // This fails only if the body is already dead.
             let _ = signal::kill(process.outer_pid, libc::SIGKILL);
-            self.send_lifecycle_message(tid, FromBody::ProcessKilled(info.signo()), Bytes::new());
+            bodies.uplink.send(tid, FromBody::ProcessKilled(info.signo()));
         }
     }
+}
+
+/// Handles home's reply to `getrlimit`, in which the soft limit follows the 4-byte output length.
+pub(crate) fn on_core_limit_reply(
+    bodies: &mut Bodies,
+    trap: Trap,
+    number: i32,
+    reply: Reply<'_>,
+) -> NextState {
+    if is_restart(reply.result) {
+        return request_core_limit(bodies, trap.tid, trap.task, number);
+    }
+    if reply.result != 0 || reply.tail.get(4..12).is_none_or(|limit| limit == [0; 8]) {
+        return deliver_fatal_signal(bodies, trap.tid, trap.task, number);
+    }
+    bodies.uplink.request_come_home(format!("a core dump after signal {number}"));
+    trap.wait_for(StopWait::ComingHome)
+}
+
+fn deliver_fatal_signal(bodies: &mut Bodies, tid: HomePid, task: Stopped, number: i32) -> NextState {
+    if let Some(pid) = bodies.pid_of(tid) {
+        bodies.cpu_accounts.save_final_usage(&bodies.processes, pid);
+    }
+    resume(task, number)
 }
 
 /// Returns whether the signal that a thread has stopped for will dump core.

@@ -8,8 +8,9 @@ use machine::sys::ptrace::SigInfo;
 use machine::sys::signal::{IGNORED_BY_DEFAULT, bit, in_set};
 use migration::travel::image::ProcessImage;
 
+use super::Signals;
 use super::masks::signal_sets;
-use crate::guest::Guest;
+use crate::guest::tasks::bodies::Bodies;
 
 /// Distinguishes the guest machine's signals from the program's.
 #[derive(Debug, Default)]
@@ -35,38 +36,38 @@ impl ForeignSignals {
     }
 }
 
-impl Guest {
+impl Signals {
     /// Returns the guest machine's signal with which the family was lost, if any. Home must be informed of it.
     #[must_use]
     pub fn fatal_foreign_signal(&self) -> Option<i32> {
-        self.foreign_signals.fatal
+        self.foreign.fatal
     }
 
     /// Kills all bodies because of a signal from the guest machine, without reporting their exits to their deputies.
-    pub fn lose_family(&mut self, signal: i32) {
-        self.foreign_signals.fatal.get_or_insert(signal);
-        let pids: Vec<HomePid> = self.bodies.processes.keys().copied().collect();
-        pids.into_iter().for_each(|pid| self.kill_process(pid));
+    pub fn lose_family(&mut self, bodies: &mut Bodies, signal: i32) {
+        self.foreign.fatal.get_or_insert(signal);
+        let pids: Vec<HomePid> = bodies.processes.keys().copied().collect();
+        pids.into_iter().for_each(|pid| bodies.kill_process(pid));
     }
 
     /// Gives up the family if a thread's signal comes from the guest machine and could end the program.
-    pub(crate) fn check_signal_origin(&mut self, outer_tid: LocalPid, info: &SigInfo) {
+    pub(crate) fn check_signal_origin(&mut self, bodies: &mut Bodies, outer_tid: LocalPid, info: &SigInfo) {
         let number = info.signo();
         if is_from_outside(info)
-            && !in_set(NEVER_FATAL | self.foreign_signals.ambiguous, number)
-            && self.signals.original_of(info).is_none()
+            && !in_set(NEVER_FATAL | self.foreign.ambiguous, number)
+            && self.original_of(info).is_none()
             && !in_set(signal_sets(outer_tid).ignored, number)
         {
-            self.lose_family(number);
+            self.lose_family(bodies, number);
         }
     }
 
     /// Checks the signals that are pending in a captured process, because its next node could not recognise them.
-    pub(crate) fn check_pending_signal_origins(&mut self, image: &ProcessImage) {
-        let Some(outer_pid) = self.bodies.processes.get(&image.pid).map(|process| process.outer_pid) else {
+    pub(crate) fn check_pending_signal_origins(&mut self, bodies: &mut Bodies, image: &ProcessImage) {
+        let Some(outer_pid) = bodies.processes.get(&image.pid).map(|process| process.outer_pid) else {
             return;
         };
-        pending_signals(image).for_each(|info| self.check_signal_origin(outer_pid, &info));
+        pending_signals(image).for_each(|info| self.check_signal_origin(bodies, outer_pid, &info));
     }
 }
 

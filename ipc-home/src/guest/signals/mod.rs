@@ -14,11 +14,12 @@ use machine::sys::ptrace::{ResumeMode, SigInfo};
 use machine::sys::{procvm, signal};
 use migration::process::tracee::Stopped;
 
-use self::crashes::dumps_core;
+use self::crashes::{Crashes, dumps_core};
+use self::foreign::ForeignSignals;
 use self::masks::{
     is_signal_ignored, on_signal_delivered, on_signal_queued, request_pending_signals, sync_mask_to_home,
 };
-use crate::guest::Guest;
+use crate::guest::GuestFamily;
 use crate::guest::calls::arguments::read_words;
 use crate::guest::calls::trap::{Trap, resume};
 use crate::guest::handlers::FamilyEvent;
@@ -26,9 +27,11 @@ use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::{NextState, StopWait, ThreadLost, ThreadState};
 use crate::protocol::FromBody;
 
-/// The signals from home that have not been delivered yet.
+/// The signals of a family that have not been delivered yet.
 #[derive(Debug, Default)]
-pub(crate) struct QueuedSignals {
+pub struct Signals {
+    pub(crate) foreign: ForeignSignals,
+    pub(crate) crashes: Crashes,
     /// The `siginfo_t` from home, by the cookie that the signal was queued with here.
     siginfo_by_cookie: HashMap<i32, SigInfo>,
     last_cookie: i32,
@@ -36,7 +39,7 @@ pub(crate) struct QueuedSignals {
     pub(crate) arrived_after_capture: Vec<(HomePid, u64, Vec<u8>)>,
 }
 
-impl QueuedSignals {
+impl Signals {
     /// Acknowledges a signal from home and queues it for the thread. Returns false if it is invalid or a duplicate.
     fn queue_signal(&mut self, bodies: &mut Bodies, tid: HomePid, number: u64, raw: &[u8]) -> bool {
         let Some(info) = SigInfo::from_bytes(raw) else { return false };
@@ -114,44 +117,41 @@ impl QueuedSignals {
             }
         }
     }
-}
-
-impl Guest {
-    /// Handles a signal that home has forwarded for this thread.
-    pub(crate) fn on_signal(&mut self, tid: HomePid, number: u64, raw: &[u8]) {
-        SigInfo::from_bytes(raw).iter().for_each(|info| self.foreign_signals.expect(info));
-        // If the family resumes elsewhere, home resends the signal there.
-        if self.freeze.is_image_captured {
-            if self.signals.arrived_after_capture.len() < SIGNALS_AFTER_CAPTURE_MAX {
-                self.signals.arrived_after_capture.push((tid, number, raw.to_vec()));
-            }
-        } else if self.signals.queue_signal(&mut self.bodies, tid, number, raw) {
-            self.handlers.observe(&mut self.bodies, tid, FamilyEvent::SignalArrived);
-        }
-    }
 
     /// Handles a signal-delivery-stop of a body thread.
-    pub(crate) fn on_signal_stop(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
+    pub(crate) fn on_signal_stop(
+        &mut self,
+        bodies: &mut Bodies,
+        tid: HomePid,
+        task: Stopped,
+        number: i32,
+    ) -> NextState {
         let info = task.signal_info();
         if let Some(info) = info.as_ref().ok().filter(|info| info.is_fault()) {
             let rip = task.registers().map(|registers| registers.rip).unwrap_or_default();
             tracing::debug!(?tid, number, "body fault at RIP {rip:#x}, address {:#x}", info.fault_address());
         }
         if let Ok(info) = info
-            && let Some(original) = self.signals.take_original_siginfo(&info)
+            && let Some(original) = self.take_original_siginfo(&info)
         {
             task.set_signal_info(&original)?;
         }
-        on_signal_delivered(&mut self.bodies, tid, number);
-        self.resolve_call_then_signal(tid, task, number)
+        on_signal_delivered(bodies, tid, number);
+        self.resolve_call_then_signal(bodies, tid, task, number)
     }
 
     /// Resumes a thread from its signal-delivery-stop, so that the kernel delivers the signal.
-    pub(crate) fn enter_signal_handler(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
+    pub(crate) fn enter_signal_handler(
+        &mut self,
+        bodies: &mut Bodies,
+        tid: HomePid,
+        task: Stopped,
+        number: i32,
+    ) -> NextState {
         if dumps_core(&task, number) {
-            return self.on_fatal_signal(tid, task, number);
+            return self.crashes.on_fatal_signal(bodies, tid, task, number);
         }
-        let thread = self.bodies.thread_mut(tid)?;
+        let thread = bodies.thread_mut(tid)?;
         thread.interrupted_at_home = false;
         if thread.signals.saved_mask.is_none() && thread.interrupted_call.is_none() {
             return resume(task, number);
@@ -173,6 +173,21 @@ impl Guest {
             return resume(task, 0);
         }
         resume(task, number)
+    }
+}
+
+impl GuestFamily {
+    /// Handles a signal that home has forwarded for this thread.
+    pub(crate) fn on_signal(&mut self, tid: HomePid, number: u64, raw: &[u8]) {
+        SigInfo::from_bytes(raw).iter().for_each(|info| self.signals.foreign.expect(info));
+        // If the family resumes elsewhere, home resends the signal there.
+        if self.bodies.freeze.is_image_captured {
+            if self.signals.arrived_after_capture.len() < SIGNALS_AFTER_CAPTURE_MAX {
+                self.signals.arrived_after_capture.push((tid, number, raw.to_vec()));
+            }
+        } else if self.signals.queue_signal(&mut self.bodies, tid, number, raw) {
+            self.handlers.observe(&mut self.bodies, tid, FamilyEvent::SignalArrived);
+        }
     }
 }
 

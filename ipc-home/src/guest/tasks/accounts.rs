@@ -1,7 +1,7 @@
 //! CPU time accounting across nodes. Each kernel counts only its own share, so results are corrected: calls executed at
 //! home get the time used on guests added, and local calls the time used on earlier nodes.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use machine::pid::{HomePid, LocalPid};
@@ -18,7 +18,7 @@ use super::process::BodyProcess;
 use super::state::{NextState, ThreadLost, ThreadState};
 use crate::guest::calls::trap::resume;
 use crate::guest::memory::BodyMemory;
-use crate::guest::{Guest, low_i32};
+use crate::guest::{GuestFamily, low_i32};
 use crate::syscall::marshal::Memory;
 
 /// CPU time accounting for a family on this guest, beyond what each live process records itself.
@@ -79,8 +79,8 @@ impl CpuAccounts {
 
     /// Saves the CPU time and peak memory of a body that is about to exit, for the parent's `wait` or for the next
     /// program after an exec.
-    pub(crate) fn save_final_usage(&mut self, bodies: &Bodies, pid: HomePid) {
-        let Some(process) = bodies.processes.get(&pid).filter(|process| !process.is_exiting) else { return };
+    pub(crate) fn save_final_usage(&mut self, processes: &BTreeMap<HomePid, BodyProcess>, pid: HomePid) {
+        let Some(process) = processes.get(&pid).filter(|process| !process.is_exiting) else { return };
         self.read_cpu_clock(process.outer_pid);
         if self.unreaped.len() >= UNREAPED_ACCOUNTS_MAX {
             // The parents evidently never wait for these children.
@@ -95,28 +95,26 @@ impl CpuAccounts {
     /// Adds the CPU time used on guests to the result of a call that home has executed, if the call reports CPU time.
     pub(crate) fn adjust_forwarded_usage(
         &mut self,
-        bodies: &mut Bodies,
-        tid: HomePid,
+        process: &mut BodyProcess,
         nr: u32,
         args: &[u64; 6],
         result: i64,
     ) -> Option<()> {
-        let process = bodies.process_of(tid)?;
         match i64::from(nr) {
             libc::SYS_wait4 if result > 0 => {
                 let child = HomePid::new(u32::try_from(result).ok()?);
-                let usage = self.collect_child_usage(bodies, tid, child)?;
-                add_usage(bodies, tid, RemoteAddr::new(args[3]), usage)
+                let usage = self.collect_child_usage(process, child)?;
+                add_usage(process, RemoteAddr::new(args[3]), usage)
             }
             libc::SYS_waitid if result == 0 && low_i32(args[3]) & libc::WNOWAIT == 0 => {
                 let (pid_address, mut pid) = (RemoteAddr::new(args[2]).wrapping_add(SI_PID_OFFSET), [0; 4]);
                 BodyMemory::new(process).read(pid_address, &mut pid).ok()?;
-                let usage = self.collect_child_usage(bodies, tid, HomePid::new(u32::from_le_bytes(pid)))?;
-                add_usage(bodies, tid, RemoteAddr::new(args[4]), usage)
+                let usage = self.collect_child_usage(process, HomePid::new(u32::from_le_bytes(pid)))?;
+                add_usage(process, RemoteAddr::new(args[4]), usage)
             }
             libc::SYS_getrusage if result == 0 => {
                 let usage = (process.cpu_account.children_cpu, process.cpu_account.peaks.children_kib);
-                add_usage(bodies, tid, RemoteAddr::new(args[1]), usage)
+                add_usage(process, RemoteAddr::new(args[1]), usage)
             }
             libc::SYS_times if result >= 0 => {
                 let (view, addr, mut raw) = (BodyMemory::new(process), RemoteAddr::new(args[0]), [0; 32]);
@@ -131,14 +129,9 @@ impl CpuAccounts {
     }
 
     /// Adds a reaped child's CPU time and peak memory (KiB) to its parent's account, and returns them.
-    fn collect_child_usage(
-        &mut self,
-        bodies: &mut Bodies,
-        tid: HomePid,
-        child: HomePid,
-    ) -> Option<(CpuUsage, u64)> {
+    fn collect_child_usage(&mut self, process: &mut BodyProcess, child: HomePid) -> Option<(CpuUsage, u64)> {
         let PastUsage { away, children_cpu: children, peaks, .. } = self.unreaped.remove(&child)?;
-        let account = &mut bodies.process_of_mut(tid)?.cpu_account;
+        let account = &mut process.cpu_account;
         let peak = peaks.own.max(peaks.children_kib);
         account.children_cpu = account.children_cpu + away + children;
         account.peaks.children_kib = account.peaks.children_kib.max(peak);
@@ -146,15 +139,17 @@ impl CpuAccounts {
     }
 }
 
-impl Guest {
+impl Bodies {
     /// Returns the CPU time of all bodies that the family has had here.
     pub fn cpu_time(&mut self) -> Duration {
-        for process in self.bodies.processes.values() {
+        for process in self.processes.values() {
             self.cpu_accounts.read_cpu_clock(process.outer_pid);
         }
         self.cpu_accounts.exited_cpu_time + self.cpu_accounts.clock_readings.values().sum::<Duration>()
     }
+}
 
+impl GuestFamily {
     /// Handles the completion of a local `getrusage` for the process or thread, by adding the time used on earlier
     /// nodes.
     pub(crate) fn on_getrusage_exit(&mut self, tid: HomePid, task: Stopped, event: Event) -> NextState {
@@ -169,10 +164,14 @@ impl Guest {
                 _ => process.cpu_account.cpu_at_home + process.cpu_account.away,
             };
             let usage = (before, process.cpu_account.peaks.own);
-            add_usage(&self.bodies, tid, RemoteAddr::new(registers.rsi), usage);
+            add_usage(process, RemoteAddr::new(registers.rsi), usage);
         }
         // A freeze does not wait for threads in this state, so this thread must stop by itself.
-        if self.freeze.is_active { Ok(ThreadState::Running(task.resume_to_stop()?)) } else { resume(task, 0) }
+        if self.bodies.freeze.is_active {
+            Ok(ThreadState::Running(task.resume_to_stop()?))
+        } else {
+            resume(task, 0)
+        }
     }
 }
 
@@ -188,8 +187,8 @@ pub(crate) fn add_earlier_cpu_time(bodies: &Bodies, pid: HomePid, captured: &mut
 
 /// Adds to the times of the `struct rusage` at this address, if there is one, and raises `ru_maxrss`, which follows
 /// them.
-fn add_usage(bodies: &Bodies, tid: HomePid, addr: RemoteAddr, (time, peak): (CpuUsage, u64)) -> Option<()> {
-    let (view, mut raw) = (bodies.memory_of(tid)?, [0; 40]);
+fn add_usage(process: &BodyProcess, addr: RemoteAddr, (time, peak): (CpuUsage, u64)) -> Option<()> {
+    let (view, mut raw) = (BodyMemory::new(process), [0; 40]);
     view.read(addr, &mut raw).ok()?;
     let mut usage = (CpuUsage::from_rusage(raw.first_chunk()?) + time).to_rusage();
     usage.extend(u64::from_le_bytes(*raw.last_chunk()?).max(peak).to_le_bytes());

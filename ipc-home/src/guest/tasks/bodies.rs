@@ -1,21 +1,23 @@
 //! The table of a family's processes and threads on this guest.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::os::fd::AsFd;
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use file_cache::Mode;
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
+use machine::sys::pidfd;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, RESTART_BLOCK};
 use machine::sys::seccomp::{self, NotificationReply};
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Waiter};
 
+use super::accounts::CpuAccounts;
+use super::freeze::Freeze;
 use super::process::BodyProcess;
 use super::state::{NextState, PendingCall, StopWait, ThreadLost, ThreadState};
 use super::thread::Thread;
@@ -27,20 +29,26 @@ use crate::protocol::{CallAttempt, FromBody};
 use crate::syscall::marshal::Request;
 
 /// The processes and threads of a family, with the means to control them and to reach their deputies. This is the
-/// context that handlers and the other parts of a [`Guest`](crate::guest::Guest) work on.
+/// context that handlers and the other parts of a [`GuestFamily`](crate::guest::GuestFamily) work on.
 #[derive(Debug)]
-pub(crate) struct Bodies {
+pub struct Bodies {
     /// The processes by their PID at home.
-    pub(crate) processes: BTreeMap<HomePid, BodyProcess>,
+    pub processes: BTreeMap<HomePid, BodyProcess>,
     /// The threads by their TID at home.
     pub(crate) threads: foldhash::HashMap<HomePid, Thread>,
     /// Maps a TID in the warden's PID namespace to the TID at home.
-    pub(crate) home_tids: HashMap<LocalPid, HomePid>,
+    pub home_tids: HashMap<LocalPid, HomePid>,
     pub(crate) reserved_region: ReservedRegion,
     pub(crate) waiter: Rc<Waiter>,
-    pub(crate) permissions: FamilyPermissions,
-    pub(crate) uplink: Uplink,
+    /// What home allows the family.
+    pub permissions: FamilyPermissions,
+    /// The way home.
+    pub uplink: Uplink,
     pub(crate) missing_pages: VecDeque<MissingPage>,
+    pub(crate) freeze: Freeze,
+    pub(crate) cpu_accounts: CpuAccounts,
+    /// Processes whose deputy exited before home's reply to their clone arrived.
+    pub(crate) exited_before_reply: HashSet<HomePid>,
 }
 
 impl Bodies {
@@ -73,7 +81,9 @@ impl Bodies {
         self.threads_of(pid).map(|(tid, _)| tid).collect()
     }
 
-    pub(crate) fn thread_count(&self, pid: HomePid) -> usize {
+    /// Returns the number of threads in one process.
+    #[must_use]
+    pub fn thread_count(&self, pid: HomePid) -> usize {
         self.threads_of(pid).count()
     }
 
@@ -117,10 +127,6 @@ impl Bodies {
             && self.process_of(tid).is_some_and(|process| !process.shares_parent_memory)
     }
 
-    pub(crate) fn uses_file_cache(&self) -> bool {
-        self.permissions.file_cache != Mode::Off && self.uplink.descriptors.cache.is_enabled()
-    }
-
     /// Assigns the sequence number of the thread's next call.
     pub(crate) fn next_seq(&mut self, tid: HomePid) -> Result<u64, ThreadLost> {
         let thread = self.thread_mut(tid)?;
@@ -128,11 +134,11 @@ impl Bodies {
         Ok(thread.seq)
     }
 
-    /// Sends a call to the thread's shadow thread.
+    /// Sends a call that does not wait in a seccomp notification to the thread's shadow thread.
     pub(crate) fn send_call(&mut self, tid: HomePid, request: Request, image: Bytes, attempt: CallAttempt) {
         self.uplink.statistics.forwarded_calls += 1;
         let Ok(seq) = self.next_seq(tid) else { return };
-        self.uplink.send_with_tail(tid, FromBody::Call { seq, request, attempt }, image);
+        self.uplink.send_with_tail(tid, FromBody::Call { seq, request, attempt, wants: None }, image);
     }
 
     /// Responds to a seccomp notification. For a restart code the thread is also interrupted, because the kernel
@@ -170,6 +176,43 @@ impl Bodies {
     /// Ends a call that waits in a seccomp notification, with this result or restart code.
     pub(crate) fn return_from_call(&mut self, task: Running, call: &PendingCall, result: i64) -> NextState {
         self.respond_to_call(task, call, NotificationReply::Return(result))
+    }
+
+    /// Takes the seccomp listener of the thread whose call the file cache has just answered. Its next call will arrive there.
+    pub fn take_answered_listener(&mut self) -> Option<Rc<OwnedFd>> {
+        let tid = self.uplink.statistics.last_cached_caller.take()?;
+        Some(Rc::clone(&self.process_of(tid)?.listener))
+    }
+
+    /// Kills a body, because its deputy has exited or has called exec.
+    pub fn kill_process(&mut self, pid: HomePid) {
+        self.cpu_accounts.save_final_usage(&self.processes, pid);
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.is_exiting = true;
+            // This fails only if the body is already dead.
+            let _ = pidfd::send_signal(process.pidfd.as_fd(), libc::SIGKILL);
+        } else if self.has_clone_in_progress() {
+            // Home's reply to the clone uses another stream and may arrive later.
+            self.exited_before_reply.insert(pid);
+        }
+    }
+
+    /// Returns whether any process is exiting.
+    #[must_use]
+    pub fn has_exiting_process(&self) -> bool {
+        self.processes.values().any(|process| process.is_exiting)
+    }
+
+    /// Returns whether a process exists and is not exiting.
+    #[must_use]
+    pub fn is_running(&self, pid: HomePid) -> bool {
+        self.processes.get(&pid).is_some_and(|process| !process.is_exiting)
+    }
+
+    /// Returns the number of threads of all processes.
+    #[must_use]
+    pub fn total_threads(&self) -> usize {
+        self.threads.len()
     }
 }
 

@@ -1,16 +1,15 @@
 //! Handles the ptrace events of body threads and the resulting state transitions.
 
-use bytes::Bytes;
 use machine::pid::{HomePid, LocalPid};
 use machine::sys::ptrace::{self, ResumeMode};
 use machine::sys::wait::Event;
 use migration::process::tracee::Stopped;
 
-use super::spawn::on_first_stop;
+use super::spawn::{on_clone_failed, on_first_stop, start_clone};
 use super::state::{NextState, StopWait, ThreadState};
 use crate::guest::calls::come_home::{come_home_for_trap, hold_until_home, try_come_home};
-use crate::guest::calls::restart_unread_call;
 use crate::guest::calls::trap::{Trap, resume};
+use crate::guest::calls::{forward_exec, restart_unread_call};
 use crate::guest::handlers::FamilyEvent;
 use crate::guest::handlers::futex::alias::resume_with_alias;
 use crate::guest::home_shared::calls::{self as home_shared_calls, HomeSharedUse};
@@ -21,12 +20,12 @@ use crate::guest::memory::unmapping::on_munmap;
 use crate::guest::signals::ignored_sigtrap::correct_old_sigtrap_action;
 use crate::guest::signals::{on_interrupt_stop, on_signal_handler_entry, on_sigreturn};
 use crate::guest::uplink::Effect;
-use crate::guest::{Guest, low_i32};
+use crate::guest::{GuestFamily, low_i32};
 use crate::protocol::FromBody;
 use crate::syscall::row;
 use crate::syscall::vocabulary::{Route, Special};
 
-impl Guest {
+impl GuestFamily {
     /// Handles a wait event of a task that the warden traces.
     pub fn on_wait_event(&mut self, outer_tid: LocalPid, event: Event) {
         if event.is_terminated() {
@@ -35,9 +34,9 @@ impl Guest {
         if let Event::Signal(_) = event
             && let Ok(info) = ptrace::signal_info(outer_tid)
         {
-            self.check_signal_origin(outer_tid, &info);
+            self.signals.check_signal_origin(&mut self.bodies, outer_tid, &info);
         }
-        if self.fatal_foreign_signal().is_some() {
+        if self.signals.fatal_foreign_signal().is_some() {
             return;
         }
         let Some(&tid) = self.bodies.home_tids.get(&outer_tid) else {
@@ -46,7 +45,7 @@ impl Guest {
         };
         let Some(thread) = self.bodies.threads.get_mut(&tid) else { return };
         let state = thread.take_state();
-        let fault = self.take_fault_at_stop(tid);
+        let fault = self.pager.take_fault_at_stop(&mut self.bodies, tid);
         let next = match state {
             ThreadState::Running(task) if let (Some(fault), Event::Stop(libc::SIGTRAP)) = (fault, event) => {
                 self.start_access(tid, task.stopped(), fault, None)
@@ -67,7 +66,9 @@ impl Guest {
             ThreadState::InMmap(task, args) if event != Event::Syscall => {
                 run_local_mmap(task.stopped(), args)
             }
-            ThreadState::InMmap(task, args) => self.on_mapping_call_exit(tid, task.stopped(), args),
+            ThreadState::InMmap(task, args) => {
+                self.pager.on_mapping_call_exit(&mut self.bodies, tid, task.stopped(), args)
+            }
             ThreadState::InGetrusage(task) => self.on_getrusage_exit(tid, task.stopped(), event),
             ThreadState::EnteringSigHandler(task, mask) => on_signal_handler_entry(task.stopped(), mask),
             ThreadState::New(task) => on_first_stop(&mut self.bodies, tid, task.stopped()),
@@ -82,12 +83,12 @@ impl Guest {
         if matches!(event, Event::Signal(_) | Event::Stop(_)) {
             restart_unread_call(&self.bodies, tid, &task, event == Event::Stop(libc::SIGTRAP))?;
         }
-        if self.freeze.is_active {
+        if self.bodies.freeze.is_active {
             return self.hold_for_freeze(tid, task, event);
         }
         match event {
             Event::Seccomp => self.on_seccomp_stop(Trap::new(tid, task)?),
-            Event::Signal(number) => self.on_signal_stop(tid, task, number),
+            Event::Signal(number) => self.signals.on_signal_stop(&mut self.bodies, tid, task, number),
             // The child exists at home already, and the family cannot migrate until it exists here.
             Event::Stop(libc::SIGSTOP) if self.bodies.thread_mut(tid)?.pending_clone.is_some() => {
                 resume(task, 0)
@@ -98,7 +99,7 @@ impl Guest {
             Event::Stop(_) => on_interrupt_stop(&mut self.bodies, tid, task),
             Event::Clone | Event::Fork | Event::Vfork | Event::Syscall => {
                 let next = match event {
-                    Event::Syscall => self.on_clone_failed(Trap::new(tid, task)?)?,
+                    Event::Syscall => on_clone_failed(&mut self.bodies, Trap::new(tid, task)?)?,
                     _ => self.on_cloned(tid, task)?,
                 };
                 let thread = self.bodies.thread_mut(tid)?;
@@ -120,7 +121,7 @@ impl Guest {
         let (bodies, tid, exit_status) = (&mut self.bodies, trap.tid, low_i32(trap.registers.rdi));
         match HomeSharedUse::of_registers(bodies, tid, &trap.registers) {
             HomeSharedUse::Futex => return resume_with_alias(trap),
-            _ if self.crashes.has_crashed(bodies, tid) => return hold_until_home(trap),
+            _ if self.signals.crashes.has_crashed(bodies, tid) => return hold_until_home(trap),
             HomeSharedUse::NeedsHome => return home_shared_calls::come_home(bodies, trap),
             HomeSharedUse::Unused => {}
         }
@@ -134,8 +135,8 @@ impl Guest {
         match special {
             Special::Mmap => on_mmap(bodies, trap),
             Special::Munmap => on_munmap(bodies, trap),
-            Special::Clone(flags) => self.start_clone(trap, flags),
-            Special::Exec => self.forward_exec(trap),
+            Special::Clone(flags) => start_clone(&mut self.bodies, trap, flags),
+            Special::Exec => forward_exec(&mut self.bodies, trap),
             Special::Rusage => Ok(ThreadState::InGetrusage(trap.task.resume(ResumeMode::Syscall, 0)?)),
             Special::SigReturn => on_sigreturn(bodies, trap),
             Special::Exit => {
@@ -149,15 +150,16 @@ impl Guest {
                     Err((reason, _)) if try_come_home(bodies, tid, reason) => return hold_until_home(trap),
                     prepared => prepared == Ok(true),
                 };
-                self.send_lifecycle_message(tid, FromBody::ThreadExit(exit_status), Bytes::new());
+                self.bodies.uplink.send(tid, FromBody::ThreadExit(exit_status));
                 if must_wait { trap.wait_for(StopWait::LocksReleased) } else { trap.resume() }
             }
             Special::ExitGroup => {
                 if let Some(pid) = bodies.pid_of(tid) {
-                    self.cpu_accounts.save_final_usage(bodies, pid);
+                    bodies.cpu_accounts.save_final_usage(&bodies.processes, pid);
                     bodies.processes.entry(pid).and_modify(|process| process.is_exiting = true);
                 }
-                self.send_lifecycle_message(tid, FromBody::ProcessExit(exit_status), Bytes::new());
+                self.handlers.observe(&mut self.bodies, tid, FamilyEvent::ProcessEnding);
+                self.bodies.uplink.send(tid, FromBody::ProcessExit(exit_status));
                 trap.resume()
             }
             _ => trap.resume(),
@@ -166,7 +168,7 @@ impl Guest {
 
     fn on_task_exit(&mut self, outer_tid: LocalPid, event: Event) {
         self.clones.stopped_before_event.remove(&outer_tid);
-        self.cpu_accounts.add_exited_body(outer_tid);
+        self.bodies.cpu_accounts.add_exited_body(outer_tid);
         let Some(tid) = self.bodies.home_tids.remove(&outer_tid) else { return };
         tracing::debug!(?tid, ?event, "a body thread exited");
         let Some(pid) = self.bodies.pid_of(tid) else { return };
@@ -177,14 +179,15 @@ impl Guest {
         match event {
             _ if process.is_exiting => {}
             // The program's own SIGKILL goes to the deputy, whose death home then reports.
-            Event::Killed(libc::SIGKILL) => self.lose_family(libc::SIGKILL),
+            Event::Killed(libc::SIGKILL) => self.signals.lose_family(&mut self.bodies, libc::SIGKILL),
             Event::Killed(number) => {
-                self.send_lifecycle_message(tid, FromBody::ProcessKilled(number), Bytes::new())
+                self.handlers.observe(&mut self.bodies, tid, FamilyEvent::ProcessEnding);
+                self.bodies.uplink.send(tid, FromBody::ProcessKilled(number))
             }
             _ => {}
         }
         self.bodies.processes.remove(&pid);
-        self.crashes.by_pid.remove(&pid);
+        self.signals.crashes.by_pid.remove(&pid);
         for tid in self.bodies.tids_of(pid) {
             self.remove_thread(tid);
         }
@@ -197,7 +200,7 @@ impl Guest {
 
     fn remove_thread(&mut self, tid: HomePid) {
         self.bodies.threads.remove(&tid);
-        self.home_shared_faults.take(tid);
+        self.pager.home_shared_faults.take(tid);
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::ThreadExited);
         self.bodies.uplink.close_stream(tid);
     }

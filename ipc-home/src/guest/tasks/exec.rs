@@ -2,11 +2,11 @@
 
 use machine::pid::HomePid;
 
+use super::bodies::Bodies;
 use super::state::{CallWait, ThreadState};
 use super::thread::Thread;
-use crate::guest::Guest;
 
-impl Guest {
+impl Bodies {
     /// Returns whether this process has a body that the family would not miss for a moment, because there are other
     /// processes and all their threads wait for children.
     ///
@@ -14,10 +14,10 @@ impl Guest {
     /// once. Without a body, that would bring the family home.
     #[must_use]
     pub fn can_spare_body(&self, pid: HomePid) -> bool {
-        let processes = &self.bodies.processes;
+        let processes = &self.processes;
         processes.len() > 1
             && processes.contains_key(&pid)
-            && self.bodies.threads.values().all(|thread| thread.pid == pid || waits_for_child(thread))
+            && self.threads.values().all(|thread| thread.pid == pid || waits_for_child(thread))
     }
 }
 

@@ -12,10 +12,10 @@ use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::travel::image::{ProcessImage, RemainingTimeout, ThreadImage, TransferProgress};
 
 use super::accounts::add_earlier_cpu_time;
-use super::bodies::wait_until_asleep;
+use super::bodies::{Bodies, wait_until_asleep};
 use super::state::{CallWait, InFlightCall, InterruptedCall, NextState, StopWait, ThreadState};
 use super::thread::Thread;
-use crate::guest::Guest;
+use crate::guest::GuestFamily;
 use crate::guest::calls::open_calls::{forwarded_open_call, reenter_interrupted_call};
 use crate::guest::calls::replies::Reply;
 use crate::guest::calls::trap::Trap;
@@ -34,15 +34,15 @@ pub(crate) struct Freeze {
     pub(crate) is_going_home: bool,
 }
 
-impl Guest {
+impl Bodies {
     /// Returns whether a thread is in an operation that must finish before a freeze: a clone, an exec, a mapping, a
     /// call that a handler holds, or the entry to a signal handler. It is also true while a direct channel is open.
     #[must_use]
     pub fn must_delay_freeze(&self) -> bool {
-        if !self.handlers.are_drained() {
+        if self.uplink.depends_on_channels() {
             return true;
         }
-        self.bodies.threads.values().any(|thread| {
+        self.threads.values().any(|thread| {
             thread.pending_clone.is_some()
                 || thread.vfork_child.is_some()
                 // The thread has two signal masks at this point, but an image can hold only one.
@@ -69,7 +69,7 @@ impl Guest {
         })
     }
 
-    /// Starts stopping every thread; [`Guest::is_frozen`] reports when all have stopped. It does not wait, because a
+    /// Starts stopping every thread; [`Bodies::is_frozen`] reports when all have stopped. It does not wait, because a
     /// thread may be blocked in the kernel on a page that must still be fetched.
     ///
     /// Forwarded calls keep running at home. Unless home replies first, their threads reissue them with the same
@@ -80,8 +80,8 @@ impl Guest {
     pub fn freeze(&mut self, to_home: bool) -> Result<(), TraceError> {
         self.freeze.is_active = true;
         self.freeze.is_going_home = to_home;
-        self.bodies.uplink.barrier(Barrier::Freeze);
-        for (tid, thread) in &mut self.bodies.threads {
+        self.uplink.barrier(Barrier::Freeze);
+        for (tid, thread) in &mut self.threads {
             match thread.take_state() {
                 ThreadState::Running(task) => {
                     interrupt(&task)?;
@@ -95,7 +95,7 @@ impl Guest {
                     if let CallWait::Forwarded { scatter, split } = call.wait_state {
                         thread.in_flight_call = Some(InFlightCall { scatter, split });
                     }
-                    if let Some(process) = self.bodies.processes.get(&thread.pid) {
+                    if let Some(process) = self.processes.get(&thread.pid) {
                         let restart = NotificationReply::Return(restart_code);
                         wait_until_asleep(task.tid());
                         // ENOENT means that the thread was killed. Its exit is reported separately.
@@ -116,12 +116,6 @@ impl Guest {
         Ok(())
     }
 
-    /// Returns whether home has confirmed all that the guest has done ahead of it. A frozen family must not leave earlier.
-    #[must_use]
-    pub fn has_home_all_effects(&self) -> bool {
-        self.bodies.uplink.log.is_empty()
-    }
-
     /// Returns whether a freeze is in progress or complete.
     #[must_use]
     pub fn is_freezing(&self) -> bool {
@@ -132,9 +126,52 @@ impl Guest {
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         let is_stopped = |thread: &Thread| matches!(thread.state, ThreadState::Frozen(_) | ThreadState::Lost);
-        self.freeze.is_active && self.bodies.threads.values().all(is_stopped)
+        self.freeze.is_active && self.threads.values().all(is_stopped)
     }
 
+    /// Returns the TID and sequence number of each call that home has yet to reply to, for logs.
+    #[must_use]
+    pub fn calls_in_flight(&self) -> Vec<(HomePid, u64)> {
+        let threads = self.threads.iter().filter(|(_, thread)| thread.in_flight_call.is_some());
+        threads.map(|(tid, thread)| (*tid, thread.seq)).collect()
+    }
+
+    /// Describes the state of each thread, for logs.
+    #[must_use]
+    pub fn thread_states(&self) -> Vec<String> {
+        let all = self.threads.iter();
+        all.map(|(tid, thread)| format!("thread {tid:?} of process {:?}: {:?}", thread.pid, thread.state))
+            .collect()
+    }
+
+    /// Hands the threads of a frozen process over to the caller, for capturing.
+    pub fn take_frozen_threads(&mut self, pid: HomePid) -> Option<FrozenProcess> {
+        let outer_pid = self.processes.get(&pid)?.outer_pid;
+        let mut threads = Vec::new();
+        let mut tids = self.tids_of(pid);
+        tids.sort_unstable_by_key(|tid| (*tid != pid, *tid));
+        for tid in tids {
+            let thread = self.threads.get_mut(&tid)?;
+            if let ThreadState::Frozen(task) = thread.take_state() {
+                threads.push(FrozenThread { task, signal: thread.signals.undelivered_at_freeze.take() });
+            }
+        }
+        Some(FrozenProcess { pid: outer_pid, threads, blocked_calls: Waits::default() })
+    }
+
+    /// Takes back the threads that [`Bodies::take_frozen_threads`] handed out.
+    pub fn put_back_threads(&mut self, frozen: FrozenProcess) {
+        for FrozenThread { task, signal } in frozen.threads {
+            let Some(tid) = self.home_tids.get(&task.tid()) else { continue };
+            if let Some(thread) = self.threads.get_mut(tid) {
+                thread.state = ThreadState::Frozen(task);
+                thread.signals.undelivered_at_freeze = signal;
+            }
+        }
+    }
+}
+
+impl GuestFamily {
     /// Keeps a thread stopped during a freeze, and prepares it for capture. One in a seccomp stop is rewound to its
     /// `syscall` instruction. A signal that was about to be delivered is kept with its original `siginfo_t`.
     pub(crate) fn hold_for_freeze(&mut self, tid: HomePid, mut task: Stopped, event: Event) -> NextState {
@@ -156,58 +193,17 @@ impl Guest {
         let thread = self.bodies.thread_mut(tid)?;
         thread.signals.undelivered_at_freeze = signal.or(thread.signals.undelivered_at_freeze);
         if let Some((result, file, tail)) = thread.early_reply.take() {
-            let reply = Reply { result, file, tail: &tail };
+            let reply = Reply { result, file, tail: &tail, attachments: None };
             self.complete_frozen_call(tid, &task, false, reply)?;
         }
         Ok(ThreadState::Frozen(task))
     }
 
-    /// Returns the TID and sequence number of each call that home has yet to reply to, for logs.
-    #[must_use]
-    pub fn calls_in_flight(&self) -> Vec<(HomePid, u64)> {
-        let threads = self.bodies.threads.iter().filter(|(_, thread)| thread.in_flight_call.is_some());
-        threads.map(|(tid, thread)| (*tid, thread.seq)).collect()
-    }
-
-    /// Describes the state of each thread, for logs.
-    #[must_use]
-    pub fn thread_states(&self) -> Vec<String> {
-        let all = self.bodies.threads.iter();
-        all.map(|(tid, thread)| format!("thread {tid:?} of process {:?}: {:?}", thread.pid, thread.state))
-            .collect()
-    }
-
-    /// Hands the threads of a frozen process over to the caller, for capturing.
-    pub fn take_frozen_threads(&mut self, pid: HomePid) -> Option<FrozenProcess> {
-        let outer_pid = self.bodies.processes.get(&pid)?.outer_pid;
-        let mut threads = Vec::new();
-        let mut tids = self.bodies.tids_of(pid);
-        tids.sort_unstable_by_key(|tid| (*tid != pid, *tid));
-        for tid in tids {
-            let thread = self.bodies.threads.get_mut(&tid)?;
-            if let ThreadState::Frozen(task) = thread.take_state() {
-                threads.push(FrozenThread { task, signal: thread.signals.undelivered_at_freeze.take() });
-            }
-        }
-        Some(FrozenProcess { pid: outer_pid, threads, blocked_calls: Waits::default() })
-    }
-
-    /// Takes back the threads that [`Guest::take_frozen_threads`] handed out.
-    pub fn put_back_threads(&mut self, frozen: FrozenProcess) {
-        for FrozenThread { task, signal } in frozen.threads {
-            let Some(tid) = self.bodies.home_tids.get(&task.tid()) else { continue };
-            if let Some(thread) = self.bodies.threads.get_mut(tid) {
-                thread.state = ThreadState::Frozen(task);
-                thread.signals.undelivered_at_freeze = signal;
-            }
-        }
-    }
-
     /// Adds the state that only the guest knows to a process image. Signals that arrive from now on belong to the next
     /// guest.
     pub fn complete_image(&mut self, image: &mut ProcessImage) {
-        self.freeze.is_image_captured = true;
-        self.check_pending_signal_origins(image);
+        self.bodies.freeze.is_image_captured = true;
+        self.signals.check_pending_signal_origins(&mut self.bodies, image);
 
         add_ignored_sigtrap(&self.bodies, image);
         self.signals.restore_original_siginfo(&mut image.pending_signals);
@@ -222,7 +218,7 @@ impl Guest {
         thread_image.last_call_seq = thread.seq - u64::from(thread.in_flight_call.is_some());
         thread_image.signals_forwarded = thread.signals.last_signal_seq;
         self.signals.restore_original_siginfo(&mut thread_image.pending_signals);
-        self.crashes.add_fatal_signal(thread.pid, thread_image);
+        self.signals.crashes.add_fatal_signal(thread.pid, thread_image);
         if let Some(interrupted) = thread.interrupted_call {
             (thread_image.remaining_timeout, thread_image.transfer) =
                 (interrupted.remaining_timeout, interrupted.transfer);
@@ -232,11 +228,11 @@ impl Guest {
     /// Resumes a frozen family here after an aborted migration. Calls in flight are reissued with their sequence
     /// numbers.
     pub fn thaw(&mut self) {
-        self.freeze.is_active = false;
-        self.pressure.on_thaw();
-        let was_captured = std::mem::take(&mut self.freeze.is_image_captured);
+        self.bodies.freeze.is_active = false;
+        self.pager.pressure.on_thaw();
+        let was_captured = std::mem::take(&mut self.bodies.freeze.is_image_captured);
         self.bodies.uplink.has_requested_recall = false;
-        self.kill_crashed();
+        self.signals.crashes.kill_crashed(&mut self.bodies);
         for thread in self.bodies.threads.values_mut() {
             if was_captured {
                 // Home may have adopted the mask in the image, which can be that of a signal handler.

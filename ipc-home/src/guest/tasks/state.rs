@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::ops::Range;
 use std::time::Instant;
 
-use file_cache::Call;
+use file_cache::{Call, Want};
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS, RESTART_BLOCK, Registers};
@@ -89,6 +89,8 @@ pub(crate) struct PendingCall {
     pub(crate) class: Route,
     /// What the call asks of files and does to descriptors.
     pub(crate) decoded: Call,
+    /// What home is asked to attach to the result.
+    pub(crate) wants: Option<Want>,
     pub(crate) wait_state: CallWait,
     pub(crate) started_at: Instant,
     /// The type of the call's file descriptor, known once home has replied to one piece of a large read or write.
@@ -107,7 +109,7 @@ pub(crate) struct PendingCall {
 
 impl PendingCall {
     pub(crate) fn as_thread_call(&self) -> ThreadCall<'_> {
-        ThreadCall { tid: self.tid, nr: self.nr, args: &self.args, decoded: &self.decoded }
+        ThreadCall { tid: self.tid, nr: self.nr, args: &self.args, decoded: &self.decoded, wants: self.wants }
     }
 
     /// Returns false for a call that a migration has interrupted. Home may have executed that, and must get it again.

@@ -11,7 +11,7 @@ use migration::process::tracee::{Running, Stopped, TraceError};
 
 use super::bodies::Bodies;
 use super::state::{NextState, ThreadState};
-use crate::guest::Guest;
+use crate::guest::GuestFamily;
 use crate::guest::home_shared::calls::must_stay_in_vdso;
 
 /// The state of a thread that is being stepped out of the vDSO.
@@ -35,17 +35,17 @@ pub(crate) struct VdsoStepping {
     has_exit_breakpoint: bool,
 }
 
-impl Guest {
+impl GuestFamily {
     /// Handles a stop of a running thread, first stepping it out of the vDSO if necessary.
     pub(crate) fn on_stop_while_running(&mut self, tid: HomePid, task: Stopped, event: Event) -> NextState {
         let may_need_stepping = match event {
             // Do not defer SIGSTOP, because a SIGCONT cancels it only while the kernel has it pending. A freeze still
             // steps the thread out.
-            Event::Signal(libc::SIGSTOP) => self.freeze.is_active,
+            Event::Signal(libc::SIGSTOP) => self.bodies.freeze.is_active,
             // A fault would only recur if the thread were stepped.
             Event::Signal(_) => !task.signal_info().is_ok_and(|info| info.is_fault()),
             Event::Stop(libc::SIGTRAP) => true,
-            Event::Stop(_) => self.freeze.is_active,
+            Event::Stop(_) => self.bodies.freeze.is_active,
             _ => false,
         };
         if !may_need_stepping
@@ -135,7 +135,7 @@ impl Guest {
             let process = self.bodies.process_of(tid).map_or(outer_tid, |process| process.outer_pid);
             self.signals.requeue(process, outer_tid, info);
         }
-        if stepping.was_job_stopped && !self.freeze.is_active {
+        if stepping.was_job_stopped && !self.bodies.freeze.is_active {
             // Make the kernel report again whether the thread is stopped by job control.
             let _ = ptrace::interrupt(outer_tid);
         }

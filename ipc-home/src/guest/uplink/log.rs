@@ -1,157 +1,152 @@
-//! The effects that the guest has completed ahead of home, until home confirms them.
+//! Queues what the guest has done ahead of home in order, and keeps back whatever could overtake it.
+//!
+//! All changes of a process travel on its leader's stream, which keeps them in order. The messages of its other threads
+//! are held back until home has confirmed them. Home confirms at once, even while the leader is blocked in a call. To a
+//! thread and to home, a hold looks like a slow network.
 
-use std::time::Instant;
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
-use file_cache::{DescriptorChange, WriteLogs};
-use foldhash::HashMap;
 use machine::pid::HomePid;
 
-use super::Barrier;
-use super::changes::SentChanges;
-use super::outbox::{Effect, Outbox};
-use super::table::TableOutput;
+use super::effect::Effect;
+use super::outbox::{Hold, Outbox};
+use crate::channels::protocol::ChannelId;
+use crate::channels::{Channels, PendingPing};
 use crate::protocol::FromBody;
 
-/// The writes and the changes of descriptors that home may still lack, and the page fetches that wait for them.
-#[derive(Debug, Default)]
-pub(crate) struct DeferredLog {
-    pub(crate) writes: WriteLogs,
-    changes: SentChanges,
+/// The deferred effects that are under way, and the messages and page fetches that wait for them.
+#[derive(Debug)]
+pub(super) struct DeferredLog {
+    pub(super) outbox: Outbox<Effect>,
+    /// The processes whose changes home may not have received yet.
+    changes: HashMap<HomePid, Unconfirmed>,
+    channel_holds: BTreeMap<HomePid, ChannelHold>,
     postponed_fetches: Vec<(HomePid, Effect)>,
-    /// The process of each thread.
-    pids: HashMap<HomePid, HomePid>,
+}
+
+/// What must happen to direct channels before the messages of a thread may be sent.
+#[derive(Debug, Default)]
+struct ChannelHold {
+    awaited_fallbacks: Vec<ChannelId>,
+    /// The requests to peer wardens whose acknowledgments confirm that the family's written bytes have been delivered.
+    delivery_pings: Vec<PendingPing>,
+}
+
+#[derive(Debug, Default)]
+struct Unconfirmed {
+    /// The number of outstanding [`FromBody::ConfirmChanges`]. With none, the reply to a later call confirms the changes.
+    requests: u32,
+    held_threads: Vec<HomePid>,
 }
 
 impl DeferredLog {
-    pub(super) fn add_thread(&mut self, pid: HomePid, tid: HomePid) {
-        self.pids.insert(tid, pid);
-    }
-
-    pub(super) fn remove_thread(&mut self, tid: HomePid, outbox: &mut Outbox) {
-        self.flush_writes(tid, outbox);
-        self.writes.remove_thread(tid);
-        self.changes.remove(outbox, tid);
-        self.pids.remove(&tid);
-    }
-
-    /// See [`Uplink::barrier`](super::Uplink::barrier).
-    pub(super) fn barrier(&mut self, barrier: Barrier<'_>, outbox: &mut Outbox) -> bool {
-        match barrier {
-            Barrier::Message(tid, message) => {
-                self.order_after_writes(tid, message, outbox);
-                if let Some(&pid) = self.pids.get(&tid).filter(|pid| **pid != tid)
-                    && depends_on_descriptors(message)
-                {
-                    self.changes.hold_until_confirmed(outbox, pid, tid);
-                }
-                true
-            }
-            Barrier::PageFetch(pid) => {
-                self.flush_writes(pid, outbox);
-                self.writes.is_confirmed(pid)
-            }
-            Barrier::Channel(pid) => {
-                self.writes.end_grants(pid);
-                self.flush_writes(pid, outbox);
-                self.writes.is_confirmed(pid)
-            }
-            Barrier::Freeze => {
-                self.writes.end_all_grants();
-                // The timer sends the remaining writes at once, because their batches can no longer grow.
-                self.changes.request_all_confirmations(outbox);
-                self.is_empty()
-            }
+    pub(super) fn new() -> DeferredLog {
+        DeferredLog {
+            outbox: Outbox::new(),
+            changes: HashMap::new(),
+            channel_holds: BTreeMap::new(),
+            postponed_fetches: Vec::new(),
         }
     }
 
-    /// Returns whether home has confirmed everything.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.changes.is_empty() && self.writes.are_all_confirmed()
+    pub(super) fn are_changes_confirmed(&self) -> bool {
+        self.changes.is_empty()
     }
 
-    /// Sends an output of the descriptor table, and remembers it if it is a change.
-    pub(super) fn add(&mut self, output: TableOutput, outbox: &mut Outbox) {
-        match output {
-            TableOutput::Effect(effect) => outbox.push(effect),
-            TableOutput::Request(tid, request) => self.send(tid, request, outbox),
-            TableOutput::Change(pid, change) => {
-                self.send(pid, change, outbox);
-                let has_other_threads = self.pids.iter().any(|(tid, leader)| *leader == pid && *tid != pid);
-                self.changes.on_sent(outbox, pid, has_other_threads);
-            }
+    /// Records a change that has just been queued.
+    pub(super) fn on_change_sent(&mut self, pid: HomePid, has_other_threads: bool) {
+        let unconfirmed = self.changes.entry(pid).or_default();
+        // Neither a confirmation that is under way covers this change, nor the reply to a call that the leader has sent
+        // before another thread made it.
+        if unconfirmed.requests > 0 || has_other_threads {
+            unconfirmed.request(&mut self.outbox, pid);
         }
     }
 
-    fn send(&mut self, tid: HomePid, message: FromBody, outbox: &mut Outbox) {
-        self.order_after_writes(tid, &message, outbox);
-        outbox.push(Effect::Send { tid, message, tail: Bytes::new() });
-    }
-
-    /// Queues a thread's writes ahead of its message, and ends the grants whose conditions that could change.
-    fn order_after_writes(&mut self, tid: HomePid, message: &FromBody, outbox: &mut Outbox) {
-        self.flush_writes(tid, outbox);
-        match message {
-            FromBody::Call { request, .. }
-                if matches!(request.nr.into(), libc::SYS_write | libc::SYS_read) => {}
-            FromBody::DescriptorChange(DescriptorChange::Seek(..) | DescriptorChange::Close(_))
-            | FromBody::ReadAhead(..)
-            | FromBody::RequestSnapshot(_)
-            | FromBody::LocalOpen(_)
-            | FromBody::RequestDescriptorTable
-            | FromBody::RenewContact(_)
-            | FromBody::CachedCalls(_) => {}
-            // The file may be one that another process has a grant for.
-            FromBody::MapFile { args, .. } if args[3] & libc::MAP_SHARED as u64 != 0 => {
-                self.writes.end_all_grants()
-            }
-            _ => self.writes.end_grants(tid),
+    /// Keeps the next messages of a thread that is not the leader from overtaking the changes of its process.
+    pub(super) fn hold_until_confirmed(&mut self, pid: HomePid, tid: HomePid) {
+        let Some(unconfirmed) = self.changes.get_mut(&pid) else { return };
+        if unconfirmed.requests == 0 {
+            unconfirmed.request(&mut self.outbox, pid);
+        }
+        if !unconfirmed.held_threads.contains(&tid) {
+            unconfirmed.held_threads.push(tid);
+            self.outbox.hold_messages(tid, Hold::OtherStream);
         }
     }
 
-    fn flush_writes(&mut self, tid: HomePid, outbox: &mut Outbox) {
-        self.writes.flush(tid, Instant::now());
-        self.queue_batches(outbox);
+    pub(super) fn request_all_confirmations(&mut self) {
+        let unrequested = self.changes.iter_mut().filter(|(_, unconfirmed)| unconfirmed.requests == 0);
+        unrequested.for_each(|(pid, unconfirmed)| unconfirmed.request(&mut self.outbox, *pid));
     }
 
-    pub(super) fn flush_due_writes(&mut self, now: Instant, outbox: &mut Outbox) -> Option<Instant> {
-        let due = self.writes.flush_due(now);
-        self.queue_batches(outbox);
-        due
+    /// Forgets the changes of a process, because home has them or the process has exited. Returns whether it had any.
+    pub(super) fn forget_changes(&mut self, pid: HomePid) -> bool {
+        let Some(unconfirmed) = self.changes.remove(&pid) else { return false };
+        unconfirmed
+            .held_threads
+            .into_iter()
+            .for_each(|tid| self.outbox.release_messages(tid, Hold::OtherStream));
+        true
     }
 
-    fn queue_batches(&mut self, outbox: &mut Outbox) {
-        while let Some((tid, batch, data)) = self.writes.next_batch() {
-            outbox.push(Effect::Send { tid, message: FromBody::Write(batch), tail: data.into() });
-        }
+    /// Handles a confirmation of a process's changes. Returns whether home now has them all.
+    pub(super) fn on_changes_received(&mut self, pid: HomePid) -> bool {
+        let Some(Unconfirmed { requests: requests @ 1.., .. }) = self.changes.get_mut(&pid) else {
+            return false;
+        };
+        *requests -= 1;
+        *requests == 0 && self.forget_changes(pid)
+    }
+
+    /// Handles the result of a thread's call. Returns whether that confirms the changes of its process.
+    pub(super) fn on_call_executed(&mut self, tid: HomePid) -> bool {
+        self.changes.get(&tid).is_some_and(|unconfirmed| unconfirmed.requests == 0)
+            && self.forget_changes(tid)
     }
 
     pub(super) fn postpone_fetch(&mut self, pid: HomePid, fetch: Effect) {
         self.postponed_fetches.push((pid, fetch));
     }
 
-    /// Queues the batches that are ready, and the fetches that no longer have to wait.
-    pub(super) fn queue_ready(&mut self, outbox: &mut Outbox) {
-        self.queue_batches(outbox);
-        let due = self.postponed_fetches.extract_if(.., |(pid, _)| self.writes.is_confirmed(*pid));
-        due.for_each(|(_, fetch)| outbox.push(fetch));
+    /// Queues the postponed fetches of the processes that no longer have to wait.
+    pub(super) fn release_fetches(&mut self, may_fetch: impl Fn(HomePid) -> bool) {
+        let due = self.postponed_fetches.extract_if(.., |(pid, _)| may_fetch(*pid));
+        due.for_each(|(_, fetch)| self.outbox.push(fetch));
     }
 
-    /// Handles a confirmation of a process's changes. Returns whether home now has them all.
-    pub(super) fn on_changes_received(&mut self, pid: HomePid, outbox: &mut Outbox) -> bool {
-        self.changes.on_confirmation(pid) && self.changes.remove(outbox, pid)
+    /// Holds back a thread's messages, including those already queued, for these fallbacks and acknowledgments.
+    pub(super) fn hold_for_channels(
+        &mut self,
+        tid: HomePid,
+        fallbacks: Vec<ChannelId>,
+        pings: Vec<PendingPing>,
+    ) {
+        self.outbox.hold_messages(tid, Hold::DirectChannels);
+        let hold = self.channel_holds.entry(tid).or_default();
+        hold.awaited_fallbacks.extend(fallbacks);
+        hold.delivery_pings.extend(pings);
     }
 
-    /// Handles the result of a thread's call. Returns whether that confirms the changes of its process.
-    pub(super) fn on_call_executed(&mut self, tid: HomePid, outbox: &mut Outbox) -> bool {
-        self.changes.awaits_reply(tid) && self.changes.remove(outbox, tid)
+    pub(super) fn has_channel_holds(&self) -> bool {
+        !self.channel_holds.is_empty()
+    }
+
+    pub(super) fn release_channel_holds(&mut self, channels: &Channels) {
+        let is_due = |_: &HomePid, hold: &mut ChannelHold| {
+            hold.awaited_fallbacks.iter().all(|id| channels.get(*id).is_none())
+                && channels.are_pings_acked(&hold.delivery_pings)
+        };
+        for (tid, _) in self.channel_holds.extract_if(.., is_due) {
+            self.outbox.release_messages(tid, Hold::DirectChannels);
+        }
     }
 }
 
-/// Returns whether home can use descriptors when it handles a message.
-fn depends_on_descriptors(message: &FromBody) -> bool {
-    matches!(
-        message,
-        FromBody::Call { .. } | FromBody::MapFile { .. } | FromBody::CloneTask { .. } | FromBody::Exec { .. }
-    )
+impl Unconfirmed {
+    fn request(&mut self, outbox: &mut Outbox<Effect>, pid: HomePid) {
+        self.requests += 1;
+        outbox.push(Effect::Send { tid: pid, message: FromBody::ConfirmChanges, tail: Bytes::new() });
+    }
 }

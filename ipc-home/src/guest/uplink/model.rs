@@ -6,15 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use file_cache::{Call, DescriptorChange, Snapshot};
+use bytes::Bytes;
+use file_cache::{Call, DescriptorChange, Mode, Snapshot};
 use machine::pid::HomePid;
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
-use transport::wire;
+use transport::{KeyHash, wire};
 
 use super::{Barrier, Effect, ThreadCall, Uplink};
 use crate::guest::low_i32;
-use crate::protocol::{CallAttempt, FileClass, FromBody, ToBody};
+use crate::protocol::{Attachments, CallAttempt, FileClass, FromBody, ToBody};
 use crate::syscall::marshal::Request;
 
 /// The files of the process, as the program knows them or as they are at home.
@@ -75,7 +76,7 @@ impl SystemCall {
     }
 
     fn of(&self, tid: HomePid) -> ThreadCall<'_> {
-        ThreadCall { tid, nr: self.nr, args: &self.args, decoded: &self.decoded }
+        ThreadCall { tid, nr: self.nr, args: &self.args, decoded: &self.decoded, wants: None }
     }
 
     fn fd(&self) -> i32 {
@@ -177,12 +178,11 @@ impl World<'_> {
     }
 
     fn write(&mut self) -> Outcome {
-        if !self.uplink.log.writes.accepts(PID, LOG_FD, 1, self.now) {
-            return self.call(PID, SystemCall::new(libc::SYS_write, LOG_FD));
+        let (call, data) = (SystemCall::new(libc::SYS_write, LOG_FD), [next_log_byte(&self.program)]);
+        if self.uplink.descriptors.write_behind(call.of(PID), self.now, |_| Some(&data[..])).is_none() {
+            return self.call(PID, call);
         }
-        let byte = next_log_byte(&self.program);
-        self.uplink.log.writes.append(PID, LOG_FD, &[byte], self.now);
-        self.program.log.push(byte);
+        self.program.log.extend(data);
         self.coverage.deferred_writes += 1;
         Ok(())
     }
@@ -200,8 +200,7 @@ impl World<'_> {
     /// Serves a call as the handlers do.
     fn call(&mut self, tid: HomePid, call: SystemCall) -> Outcome {
         let uplink = &mut self.uplink;
-        uplink.descriptors.on_new_call(tid);
-        let Some(answer) = uplink.descriptors.answer(call.of(tid), &uplink.log.writes, self.now) else {
+        let Some(answer) = uplink.descriptors.answer(call.of(tid), self.now) else {
             uplink.on_unanswered(call.of(tid), self.now);
             self.forward(tid, call);
             return Ok(());
@@ -213,12 +212,12 @@ impl World<'_> {
 
     fn forward(&mut self, tid: HomePid, call: SystemCall) {
         if i64::from(call.nr) == libc::SYS_write {
-            self.uplink.log.writes.on_forwarded_write(tid, LOG_FD, self.now);
+            self.uplink.descriptors.on_forwarded_write(call.of(tid), self.now);
         }
-        self.uplink.descriptors.cache.on_call_sent(tid, &call.decoded, self.now);
         self.thread(tid).seq += 1;
         let (seq, request) = (self.thread(tid).seq, Request::without_pointers(call.nr.into(), call.args));
-        self.uplink.send(tid, FromBody::Call { seq, request, attempt: CallAttempt::First });
+        let message = FromBody::Call { seq, request, attempt: CallAttempt::First, wants: None };
+        self.uplink.forward(call.of(tid), message, Bytes::new(), self.now);
         self.thread(tid).state = ThreadState::InCall(call, self.program.clone());
     }
 
@@ -267,13 +266,18 @@ impl World<'_> {
         };
         self.home.check_writes(known, "a call")?;
         check(self.home.closed.is_superset(&known.closed), || "a call has overtaken a close".into())?;
-        let (mut result, mut output) = (0, Vec::new());
+        // Offsets only grow.
+        let has_offset = |(fd, offset)| self.home.offsets.get(fd).is_none_or(|at_home| at_home >= offset);
+        check(known.offsets.iter().all(has_offset), || "a call has overtaken an offset".into())?;
+        let (mut result, mut output, mut attachments) = (0, Vec::new(), None);
         match call.nr.into() {
             libc::SYS_open => {
                 self.last_fd += 1;
                 self.home.offsets.insert(self.last_fd, 0);
-                from_home
-                    .push_back((ToBody::FileSnapshot(snapshot(self.last_fd), None), content(0..FILE_BYTES)));
+                output = content(0..FILE_BYTES);
+                let snapshot = Some((snapshot(self.last_fd), None));
+                attachments =
+                    Some(Box::new(Attachments { snapshot, content_bytes: output.len(), table: None }));
                 result = self.last_fd.into();
             }
             libc::SYS_close => self.home.close(call.fd()),
@@ -284,7 +288,8 @@ impl World<'_> {
             }
             _ => {}
         }
-        from_home.push_back((ToBody::CallResult { seq, result, file: FileClass::Other }, output));
+        from_home
+            .push_back((ToBody::CallResult { seq, result, file: FileClass::Other, attachments }, output));
         Ok(())
     }
 
@@ -293,16 +298,18 @@ impl World<'_> {
         self.uplink.on_home_message(tid, &message, &tail);
         match message {
             ToBody::WriteConfirmed { number, is_granted } => {
-                self.uplink.log.writes.on_confirmed(tid, number, is_granted, self.now);
+                self.uplink.descriptors.on_write_confirmed(tid, number, is_granted, self.now);
             }
-            ToBody::CallResult { seq, result, .. } => {
+            ToBody::CallResult { result, attachments, .. } => {
                 let ThreadState::InCall(call, _) = std::mem::take(&mut self.thread(tid).state) else {
                     unreachable!("a reply arrives only while its thread waits")
                 };
-                self.uplink.descriptors.cache.on_reply(tid);
+                self.uplink.descriptors.on_reply(tid);
                 self.uplink.on_completed(call.of(tid), result);
-                self.uplink.descriptors.cache.on_completed(tid, &call.decoded, result);
-                self.uplink.descriptors.adopt_attachments(call.of(tid), seq, result);
+                self.uplink.descriptors.on_answered_by_home(call.of(tid), result);
+                if let Some(attachments) = attachments {
+                    self.uplink.descriptors.adopt(call.of(tid), result, &attachments, &tail);
+                }
                 return self.complete(&call, result, &tail);
             }
             _ => {}
@@ -324,7 +331,7 @@ impl World<'_> {
     /// Checks that the family could leave, and then lets it run on, as after a failed migration.
     fn try_to_leave(&mut self) -> Outcome {
         let is_in_call = |thread: &Thread| matches!(thread.state, ThreadState::InCall(..));
-        if self.threads.values().any(is_in_call) || !self.uplink.log.is_empty() {
+        if self.threads.values().any(is_in_call) || !self.uplink.is_all_confirmed() {
             return Ok(());
         }
         self.is_freezing = false;
@@ -354,7 +361,7 @@ fn snapshot(fd: i32) -> Snapshot {
 
 fn run(seed: u64, is_barrier_missing: Option<fn(Barrier<'_>) -> bool>, coverage: &mut Coverage) -> Outcome {
     let mut world = World {
-        uplink: Uplink { is_barrier_missing, ..Uplink::default() },
+        uplink: Uplink { is_barrier_missing, ..Uplink::new(Mode::On, KeyHash([0; 32])) },
         threads: BTreeMap::new(),
         program: Files::default(),
         home: Files::default(),
@@ -388,7 +395,8 @@ fn nothing_overtakes_a_deferred_effect() {
 #[test]
 fn each_missing_barrier_is_found() {
     type Selector = fn(Barrier<'_>) -> bool;
-    let faults: [(Selector, &str); 5] = [
+    let faults: [(Selector, &str); 6] = [
+        (|barrier| matches!(barrier, Barrier::Call(_)), "a call has overtaken an offset"),
         (|barrier| matches!(barrier, Barrier::Message(PID, _)), "a call has overtaken a write"),
         (|barrier| matches!(barrier, Barrier::Message(tid, _) if tid != PID), "a call has overtaken a close"),
         (|barrier| matches!(barrier, Barrier::PageFetch(_)), "a page fetch has overtaken a write"),

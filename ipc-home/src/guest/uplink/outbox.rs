@@ -1,82 +1,13 @@
 //! The queue of messages for home and of requests to the guest warden.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::os::fd::OwnedFd;
-use std::rc::Rc;
-use std::sync::Arc;
 
-use bytes::Bytes;
 use machine::pid::HomePid;
-use migration::travel::uffd_events::UffdEvents;
 
-use crate::channels::protocol::ProcessFd;
-use crate::protocol::FromBody;
-
-/// A message for home, or a request to the guest warden.
-#[derive(Debug)]
-pub enum Effect {
-    /// Open the QUIC stream that carries this thread's messages to home.
-    OpenStream {
-        /// PID of the thread's process.
-        pid: HomePid,
-        /// The body thread that needs the stream.
-        tid: HomePid,
-    },
-    /// Send a message to the shadow thread with the same TID.
-    Send {
-        /// The sending body thread.
-        tid: HomePid,
-        /// The message for home.
-        message: FromBody,
-        /// Raw payload that follows the message in the frame.
-        tail: Bytes,
-    },
-    /// Start reading seccomp notifications from this listener.
-    WatchSeccomp {
-        /// The process that the listener was created for. Its descendants use it too.
-        pid: HomePid,
-        /// The seccomp listener.
-        listener: Rc<OwnedFd>,
-    },
-    /// Start reading the userfaultfd events of a process.
-    WatchUffd {
-        /// The process whose page faults are to be served.
-        pid: HomePid,
-        /// The reader of the process's userfaultfd.
-        uffd_events: Arc<UffdEvents>,
-    },
-    /// Ask home for pages of a mapping.
-    FetchPages {
-        /// The process that lacks the pages.
-        pid: HomePid,
-        /// Address of the first page to fetch.
-        start: u64,
-        /// The number of pages to fetch.
-        pages: u32,
-        /// Also ask for the keys of all mappings of the process, with this request number.
-        describe: Option<u64>,
-    },
-    /// Request a direct channel for this descriptor from home.
-    RequestChannel(ProcessFd),
-    /// Ask home to take the family back.
-    ComeHome {
-        /// The call, or the use of a call, that requires the program to be at home.
-        reason: String,
-    },
-    /// Ask home for promises about a path.
-    LookUpFile(file_cache::Lookup),
-    /// Let home close files that it holds for this guest.
-    ReleaseFiles(Vec<file_cache::FileId>),
-    /// A thread has exited here. Close its stream after its last messages.
-    ThreadExited {
-        /// The thread that has exited.
-        tid: HomePid,
-    },
-    /// A process has exited here.
-    ProcessExited {
-        /// The process that has exited.
-        pid: HomePid,
-    },
+/// An item of an [`Outbox`].
+pub(super) trait OnStream {
+    /// Returns the thread whose stream carries it, if any.
+    fn stream(&self) -> Option<HomePid>;
 }
 
 /// A reason for holding back the messages of a thread.
@@ -88,15 +19,19 @@ pub(super) enum Hold {
 }
 
 /// The messages for home and the requests that the guest warden has yet to handle.
-#[derive(Debug, Default)]
-pub(super) struct Outbox {
-    effects: VecDeque<Effect>,
+#[derive(Debug)]
+pub(super) struct Outbox<T> {
+    effects: VecDeque<T>,
     /// The effects of threads whose messages are held back, by TID.
-    held: BTreeMap<HomePid, (BTreeSet<Hold>, Vec<Effect>)>,
+    held: BTreeMap<HomePid, (BTreeSet<Hold>, Vec<T>)>,
 }
 
-impl Outbox {
-    pub(super) fn push(&mut self, effect: Effect) {
+impl<T: OnStream> Outbox<T> {
+    pub(super) fn new() -> Outbox<T> {
+        Outbox { effects: VecDeque::new(), held: BTreeMap::new() }
+    }
+
+    pub(super) fn push(&mut self, effect: T) {
         self.effects.push_back(effect);
     }
 
@@ -116,15 +51,12 @@ impl Outbox {
     }
 
     /// Returns the next effect that is not held back.
-    pub(super) fn pop(&mut self) -> Option<Effect> {
+    pub(super) fn pop(&mut self) -> Option<T> {
         loop {
             let effect = self.effects.pop_front()?;
-            let (Effect::OpenStream { tid, .. } | Effect::Send { tid, .. } | Effect::ThreadExited { tid }) =
-                effect
-            else {
+            let Some((_, held)) = effect.stream().and_then(|tid| self.held.get_mut(&tid)) else {
                 return Some(effect);
             };
-            let Some((_, held)) = self.held.get_mut(&tid) else { return Some(effect) };
             held.push(effect);
         }
     }

@@ -59,10 +59,10 @@ impl Arrivals {
     /// Kills the body of a process whose new program home is about to send, unless the family might miss it.
     pub(super) fn expect_program(&mut self, stage: &mut FamilyStage, pid: HomePid) {
         if !self.has_waiting_program()
-            && let Some(bodies) = stage.supervisor()
-            && bodies.can_spare_body(pid)
+            && let Some(guest) = stage.supervisor()
+            && guest.bodies.can_spare_body(pid)
         {
-            bodies.kill_process(pid);
+            guest.bodies.kill_process(pid);
             self.expected = Some(ExpectedProgram { pid, blank: None });
         }
     }
@@ -80,9 +80,9 @@ impl Arrivals {
         if self.programs.len() >= PROGRAMS_IN_FLIGHT_MAX {
             return Err(StepError::TooManyPrograms);
         }
-        let bodies = &mut stage.active_family()?.body_supervisor;
-        if bodies.processes().contains_key(&program.image.process.pid) {
-            bodies.kill_process(program.image.process.pid);
+        let guest = &mut stage.active_family()?.supervisor;
+        if guest.bodies.processes.contains_key(&program.image.process.pid) {
+            guest.bodies.kill_process(program.image.process.pid);
         }
         self.programs.push(program);
         Ok(())
@@ -93,14 +93,14 @@ impl Arrivals {
         let Ok(family) = stage.active_family() else { return };
         if let Some(ExpectedProgram { pid, blank }) = &mut self.expected
             && blank.is_none()
-            && !family.body_supervisor.processes().contains_key(&*pid)
+            && !family.supervisor.bodies.processes.contains_key(&*pid)
         {
             *blank = Some(family.spawn_blank(*pid));
         }
         let mut built = Vec::new();
         for program in std::mem::take(&mut self.programs) {
             let pid = program.image.process.pid;
-            if family.body_supervisor.processes().contains_key(&pid) {
+            if family.supervisor.bodies.processes.contains_key(&pid) {
                 self.programs.push(program);
                 continue;
             }
@@ -119,14 +119,14 @@ impl Arrivals {
         }
         // The rest cannot fail. Let the connection send the replies first, so that home makes the deputies meanwhile.
         tokio::task::yield_now().await;
-        let bodies = &mut family.body_supervisor;
+        let guest = &mut family.supervisor;
         for (pid, contents, hints) in built {
-            bodies.add_startup_hints(pid, hints);
-            bodies.describe_new_program(pid, &contents);
+            guest.add_startup_hints(pid, hints);
+            guest.pager.describe_new_program(&mut guest.bodies, pid, &contents);
         }
         // A frozen family is resumed as a whole later.
-        if !bodies.is_freezing() {
-            bodies.resume_all();
+        if !guest.bodies.is_freezing() {
+            guest.resume_all();
         }
     }
 
@@ -134,8 +134,8 @@ impl Arrivals {
     pub(super) fn kill_body(&mut self, stage: &mut FamilyStage, pid: HomePid) {
         self.programs.retain(|program| program.image.process.pid != pid);
         self.expected.take_if(|expected| expected.pid == pid);
-        if let Some(bodies) = stage.supervisor() {
-            bodies.kill_process(pid);
+        if let Some(guest) = stage.supervisor() {
+            guest.bodies.kill_process(pid);
         }
     }
 }

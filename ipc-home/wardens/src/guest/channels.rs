@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use ipc_home::channels::protocol::{ChannelId, ChannelReport, LinkMessage};
 use ipc_home::channels::{ChannelAction, Channels};
-use ipc_home::guest::Guest;
+use ipc_home::guest::GuestFamily;
 use machine::sys::seccomp;
 use tokio::task::{JoinSet, spawn_local};
 use transport::KeyHash;
@@ -69,16 +69,18 @@ impl PeerGuestLinks {
         }
     }
 
-    pub(super) fn on_event(&mut self, event: ChannelEvent, guest: Option<&mut Guest>) {
+    pub(super) fn on_event(&mut self, event: ChannelEvent, guest: Option<&mut GuestFamily>) {
         match event {
             ChannelEvent::Connected(key, connection) => self.on_peer_connected(key, *connection, guest),
             ChannelEvent::Received(key, connection_number, frame) => {
                 let Some(Link::Established { number, .. }) = self.links.get(&key) else { return };
                 let Some(guest) = guest.filter(|_| *number == connection_number) else { return };
-                guest.on_outside_input();
+                guest.bodies.uplink.on_outside_input();
                 match frame {
-                    Some((messages, tail, _charge)) => guest.channels().on_frame(key, &messages, &tail),
-                    None => guest.channels().on_disconnected(key),
+                    Some((messages, tail, _charge)) => {
+                        guest.bodies.uplink.channels().on_frame(key, &messages, &tail)
+                    }
+                    None => guest.bodies.uplink.channels().on_disconnected(key),
                 }
                 serve_following_calls(guest);
             }
@@ -86,21 +88,27 @@ impl PeerGuestLinks {
     }
 
     /// Returns the rate of round trips over direct channels since the last query, by partner node.
-    pub(super) fn round_trips_per_s(&mut self, guest: Option<&mut Guest>) -> Vec<(String, f64)> {
+    pub(super) fn round_trips_per_s(&mut self, guest: Option<&mut GuestFamily>) -> Vec<(String, f64)> {
         let previous_query = self.last_stats_query.replace(Instant::now());
         let elapsed_s = previous_query.map_or(1.0, |at| at.elapsed().as_secs_f64().max(0.1));
         let mut by_node = BTreeMap::new();
-        for (node, round_trips) in guest.into_iter().flat_map(|guest| guest.channels().take_round_trips()) {
+        for (node, round_trips) in
+            guest.into_iter().flat_map(|guest| guest.bodies.uplink.channels().take_round_trips())
+        {
             *by_node.entry(node).or_default() += round_trips / elapsed_s;
         }
         by_node.into_iter().collect()
     }
 
     /// Performs all pending actions of the direct channels. Returns when their next timer expires.
-    pub(super) fn perform_channel_actions(&mut self, guest: &mut Guest, home: &HomeLink) -> Option<Instant> {
+    pub(super) fn perform_channel_actions(
+        &mut self,
+        guest: &mut GuestFamily,
+        home: &HomeLink,
+    ) -> Option<Instant> {
         let due = guest.poll_channels(Instant::now());
         guest.take_seccomp_listener();
-        for output in guest.channels().take_actions() {
+        for output in guest.bodies.uplink.channels().take_actions() {
             match output {
                 ChannelAction::Report(channel, report) => home.send(ToHome::DirectChannel(channel, report)),
                 ChannelAction::Listen(channel, key) => self.expect_peer(channel, key, home),
@@ -176,7 +184,7 @@ impl PeerGuestLinks {
         &mut self,
         key: KeyHash,
         (connection, sender, receiver): PeerConnection,
-        guest: Option<&mut Guest>,
+        guest: Option<&mut GuestFamily>,
     ) {
         let Some(link @ Link::Connecting { .. }) = self.links.get_mut(&key) else {
             return connection.close(CLOSE_NORMAL, "no direct channel is waiting for this connection");
@@ -191,7 +199,7 @@ impl PeerGuestLinks {
             drop(events.send(Event::DirectChannel(ChannelEvent::Received(key, number, frame))))
         });
         *link = Link::Established { number, connection, outbox: Outbox::new(sender, backlog.add_stream()) };
-        guest.into_iter().for_each(|guest| guest.channels().on_connected(key));
+        guest.into_iter().for_each(|guest| guest.bodies.uplink.channels().on_connected(key));
     }
 }
 
@@ -215,8 +223,8 @@ fn report_connected(events: &EventSender, key: KeyHash, connection: PeerConnecti
 
 /// After a direct channel has served a system call, handles the calls that follow immediately, so that their writes
 /// share one network frame.
-pub(super) fn serve_following_calls(guest: &mut Guest) {
-    if guest.channels().is_empty() {
+pub(super) fn serve_following_calls(guest: &mut GuestFamily) {
+    if guest.bodies.uplink.channels().is_empty() {
         return;
     }
     let began = Instant::now();
@@ -225,7 +233,7 @@ pub(super) fn serve_following_calls(guest: &mut Guest) {
         guest.poll_channels(now);
         let answered = guest
             .take_seccomp_listener()
-            .filter(|_| now - began < CALL_BURST_TIME_MAX && !guest.channels().needs_flush());
+            .filter(|_| now - began < CALL_BURST_TIME_MAX && !guest.bodies.uplink.channels().needs_flush());
         let has_call =
             |listener: &Rc<OwnedFd>| poll_input(listener.as_fd(), NEXT_CALL_WAIT_NS) == InputState::Readable;
         let Some(listener) = answered.filter(has_call) else { return };

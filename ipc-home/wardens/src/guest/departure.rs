@@ -87,13 +87,13 @@ impl Departure {
     /// Captures the frozen family unless it must still wait for forwarded calls or an exiting process. Returns whether
     /// it did.
     fn try_capture(&mut self, family: &mut Family, epoch: Epoch, transfer: u64) -> Result<bool, StepError> {
-        let (guest, to_home) = (&mut family.body_supervisor, family.is_leaving_for_home);
-        if !guest.is_frozen() {
+        let (guest, to_home) = (&mut family.supervisor, family.is_leaving_for_home);
+        if !guest.bodies.is_frozen() {
             return Err(StepError::NotFrozen);
         }
-        let has_exiting = guest.has_exiting_process();
-        if !freezing::can_capture(has_exiting, to_home, to_home && guest.resolve_interrupted_calls()) {
-            tracing::debug!(calls = ?guest.calls_in_flight(), "waiting for the home node to complete pending calls");
+        let has_exiting = guest.bodies.has_exiting_process();
+        if !freezing::can_capture(has_exiting, to_home, to_home && guest.bodies.resolve_interrupted_calls()) {
+            tracing::debug!(calls = ?guest.bodies.calls_in_flight(), "waiting for the home node to complete pending calls");
             return Ok(false);
         }
         self.capture(family, epoch, transfer).map(|()| true)
@@ -102,7 +102,7 @@ impl Departure {
     /// Captures the family and starts sending its remaining memory. It does not wait for the transfer, because the
     /// receiver may be gone and home may then ask the family to resume.
     fn capture(&mut self, family: &mut Family, epoch: Epoch, transfer: u64) -> Result<(), StepError> {
-        if family.body_supervisor.processes().is_empty() && !family.init.shared().object_ids().is_empty() {
+        if family.supervisor.bodies.processes.is_empty() && !family.init.shared().object_ids().is_empty() {
             // Home fetches the shared memory that outlives the family separately.
             return Err(StepError::AllExited);
         }
@@ -153,7 +153,7 @@ impl Departure {
         self.capture_reply_frames = Vec::new();
         if let Ok(family) = stage.active_family() {
             family.transfer_thread.stop_sending();
-            family.body_supervisor.thaw();
+            family.supervisor.thaw();
         }
     }
 }
@@ -171,7 +171,7 @@ impl Family {
         self.transfer_progress.reset();
         let dialled = self.transfer_thread.dial(pages, key);
         let copied = rounds.then(|| {
-            let (mut sources, processes) = (self.memory_sources(), self.body_supervisor.processes());
+            let (mut sources, processes) = (self.memory_sources(), &self.supervisor.bodies.processes);
             // Two trackers on the same address space would clear each other's dirty bits.
             sources.retain(|source| {
                 processes.get(&source.pid).is_some_and(|process| !process.shares_parent_memory)
@@ -198,32 +198,34 @@ impl Family {
         is_mid_exec: bool,
         since: &mut Instant,
     ) -> Result<bool, StepError> {
-        let guest = &self.body_supervisor;
-        if guest.is_dropping_pages() {
+        let guest = &self.supervisor;
+        if guest.pager.is_dropping_pages() {
             return Ok(false);
         }
         let threads_state = ThreadsState {
-            is_frozen: guest.is_frozen() && guest.has_home_all_effects(),
-            is_freezing: guest.is_freezing(),
-            is_in_unmovable_call: guest.must_delay_freeze(),
+            is_frozen: guest.bodies.is_frozen() && guest.bodies.uplink.is_all_confirmed(),
+            is_freezing: guest.bodies.is_freezing(),
+            is_in_unmovable_call: guest.bodies.must_delay_freeze(),
             // During an `execve` the process has neither its old body nor its new one.
             is_mid_exec,
         };
         let mut waited = since.elapsed();
         if threads_state.is_freezing {
-            waited =
-                waited.saturating_sub(freezing::extra_time(guest.processes().len(), guest.total_threads()));
+            waited = waited.saturating_sub(freezing::extra_time(
+                guest.bodies.processes.len(),
+                guest.bodies.total_threads(),
+            ));
         }
         match freezing::next_freeze_step(threads_state, waited) {
             FreezeStep::Wait => Ok(false),
             FreezeStep::Done => Ok(true),
             FreezeStep::TimedOut => {
-                tracing::warn!(thread_states = ?guest.thread_states(), "the freeze has timed out");
+                tracing::warn!(thread_states = ?guest.bodies.thread_states(), "the freeze has timed out");
                 Err(StepError::FreezeTimeout)
             }
             FreezeStep::Freeze => {
                 *since = Instant::now();
-                self.body_supervisor.freeze(to_home)?;
+                self.supervisor.bodies.freeze(to_home)?;
                 Ok(false)
             }
         }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ipc_home::guest::{Guest, HomeSharedFilters, ReadOnlyMappings};
+use ipc_home::guest::{GuestFamily, HomeSharedFilters, ReadOnlyMappings};
 use machine::pid::HomePid;
 use migration::arrive::blank::BlankProcess;
 use migration::arrive::body::Body;
@@ -52,8 +52,8 @@ impl FamilyStage {
     }
 
     /// Returns the supervisor of the bodies, once they are complete.
-    pub(super) fn supervisor(&mut self) -> Option<&mut Guest> {
-        self.active_family().ok().map(|family| &mut family.body_supervisor)
+    pub(super) fn supervisor(&mut self) -> Option<&mut GuestFamily> {
+        self.active_family().ok().map(|family| &mut family.supervisor)
     }
 
     /// Sends the family home if memory is running out.
@@ -92,7 +92,7 @@ pub(super) struct Family {
     pub(super) reserved_region: ReservedRegion,
     /// Home's vDSO, which the family's programs expect, if it is usable.
     pub(super) home_vdso: Option<vdso::Image>,
-    pub(super) body_supervisor: Guest,
+    pub(super) supervisor: GuestFamily,
     pub(super) memory_watch: MemoryWatch,
     /// Stub processes that have not become bodies yet, by PID.
     pub(super) stubs: HashMap<HomePid, Stub>,
@@ -156,7 +156,7 @@ impl Family {
 
     /// Turns a stub process whose memory is complete into a body.
     fn complete_body(&mut self, stub: Stub, image: &ProcessImage) -> Result<(), StepError> {
-        self.body_supervisor.set_limits(image.pid, stub.outer_pid, image.restrictions.limits);
+        self.supervisor.set_limits(image.pid, stub.outer_pid, image.restrictions.limits);
         if let Some(size_address) = image.restrictions.xsave_size_address {
             linker::enlarge_xsave_area_at(&stub.memory, size_address).map_err(StepError::Io)?;
         }
@@ -164,13 +164,13 @@ impl Family {
         let extra_filter = HomeSharedFilters::from_image(image).seccomp_filter();
         let body =
             Body::from_stub(stub, image, (&filter, extra_filter.as_deref()), &self.init, &self.waiter)?;
-        self.body_supervisor.add_restored_body(body, image);
+        self.supervisor.add_restored_body(body, image);
         Ok(())
     }
 
     /// Returns what is needed to read and send the memory of each process.
     pub(super) fn memory_sources(&self) -> Vec<Source> {
-        let sources = self.body_supervisor.processes().iter().map(|(pid, process)| Source {
+        let sources = self.supervisor.bodies.processes.iter().map(|(pid, process)| Source {
             pid: *pid,
             local_pid: process.outer_pid,
             site: process.layout_context(self.reserved_region),
@@ -185,16 +185,16 @@ impl Family {
 
     /// Captures the registers and the other state of one frozen process.
     pub(super) fn capture_body(&mut self, pid: HomePid, layout: Layout) -> Result<ProcessImage, StepError> {
-        let mut frozen = self.body_supervisor.take_frozen_threads(pid).ok_or(StepError::NoThreads)?;
+        let mut frozen = self.supervisor.bodies.take_frozen_threads(pid).ok_or(StepError::NoThreads)?;
         let access = InjectionMethod::SyscallThenTrap {
             code: self.reserved_region.code_address(),
             scratch: self.reserved_region.scratch_address(),
-            home_tids: self.body_supervisor.home_tids(),
+            home_tids: &self.supervisor.bodies.home_tids,
         };
         let image = capture(&mut frozen, layout, access, &self.waiter);
-        self.body_supervisor.put_back_threads(frozen);
+        self.supervisor.bodies.put_back_threads(frozen);
         let mut image = image?;
-        self.body_supervisor.complete_image(&mut image);
+        self.supervisor.complete_image(&mut image);
         Ok(image)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use ipc_home::guest::Guest;
+use ipc_home::guest::GuestFamily;
 use machine::config::{CPU_TIME_EXTENSION, HOME_UNREACHABLE_EXTENSION};
 use transport::identity::WardenKey;
 use transport::{Epoch, wire};
@@ -21,7 +21,7 @@ pub(super) struct WardenContext {
 }
 
 impl WardenContext {
-    pub(super) fn status(&self, epoch: Epoch, moving: bool, guest: Option<&mut Guest>) -> WardenStatus {
+    pub(super) fn status(&self, epoch: Epoch, moving: bool, guest: Option<&mut GuestFamily>) -> WardenStatus {
         let (pid, node) = (std::process::id(), &self.settings.node_name);
         let mut status = WardenStatus {
             epoch,
@@ -29,13 +29,13 @@ impl WardenContext {
             ..WardenStatus::of_new_guest(pid, self.key.hash(), &self.offer, node)
         };
         if let Some(guest) = guest {
-            (status.calls, status.call_bytes) = guest.calls_and_bytes();
+            (status.calls, status.call_bytes) = guest.bodies.uplink.calls_and_bytes();
             status.refused_calls = refused_calls(guest);
-            let processes = guest.processes().iter().map(|(pid, process)| ProcessStatus {
+            let processes = guest.bodies.processes.iter().map(|(pid, process)| ProcessStatus {
                 pid: pid.get(),
                 local_pid: process.outer_pid.get(),
                 command: machine::procfs::command(process.outer_pid).unwrap_or_default(),
-                threads: u32::try_from(guest.thread_count(*pid)).unwrap_or(u32::MAX),
+                threads: u32::try_from(guest.bodies.thread_count(*pid)).unwrap_or(u32::MAX),
             });
             status.processes = processes.collect();
         }
@@ -43,8 +43,8 @@ impl WardenContext {
     }
 
     /// Writes the family's CPU time to a file, where the agent finds the final figure after this warden has exited.
-    pub(super) fn publish_cpu_time(&self, guest: Option<&mut Guest>) {
-        let Some(time) = guest.map(Guest::cpu_time) else { return };
+    pub(super) fn publish_cpu_time(&self, guest: Option<&mut GuestFamily>) {
+        let Some(time) = guest.map(|guest| guest.bodies.cpu_time()) else { return };
         let cpu_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let cpu_time = GuestCpuTime { family: self.offer.process, warden: std::process::id(), cpu_ms };
         let mut bytes = Vec::new();

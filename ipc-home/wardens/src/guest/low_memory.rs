@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use ipc_home::guest::Guest;
+use ipc_home::guest::GuestFamily;
 use migration::arrive::cgroups::{FamilyCgroups, MemoryAlarm, MemoryPools};
 
 use super::home_link::HomeLink;
@@ -61,13 +61,13 @@ impl MemoryWatch {
     /// migration is sending its memory.
     pub(super) fn advance(
         &mut self,
-        guest: &mut Guest,
+        guest: &mut GuestFamily,
         home: &HomeLink,
         is_copying: bool,
     ) -> Option<Instant> {
         if matches!(self.state, State::CheckAt(due) if due <= Instant::now()) {
             self.state = State::Watching;
-            if guest.may_come_home()
+            if guest.bodies.permissions.allows_coming_home
                 && let Some(bytes) = self.used_bytes_if_short(guest)
             {
                 tracing::debug!(bytes, "memory is running out; asking the home node to take the family");
@@ -92,9 +92,12 @@ impl MemoryWatch {
             if *deadline <= now {
                 self.next_freeze_at = now + RETRY_INTERVAL;
                 self.release(guest);
-            } else if self.next_freeze_at <= now && !guest.is_freezing() && !guest.must_delay_freeze() {
+            } else if self.next_freeze_at <= now
+                && !guest.bodies.is_freezing()
+                && !guest.bodies.must_delay_freeze()
+            {
                 *has_frozen = true;
-                if let Err(error) = guest.freeze(false) {
+                if let Err(error) = guest.bodies.freeze(false) {
                     tracing::warn!(%error, "cannot stop the family that is running out of memory");
                 }
                 self.clear_alarm();
@@ -107,9 +110,9 @@ impl MemoryWatch {
     }
 
     /// Lets the family run until the next check. A migration must call this first, because it freezes in its own way.
-    pub(super) fn release(&mut self, guest: &mut Guest) {
+    pub(super) fn release(&mut self, guest: &mut GuestFamily) {
         self.clear_alarm();
-        if matches!(self.state, State::Leaving { has_frozen: true, .. }) && guest.is_freezing() {
+        if matches!(self.state, State::Leaving { has_frozen: true, .. }) && guest.bodies.is_freezing() {
             guest.thaw();
         }
         self.state = State::CheckAt(Instant::now());
@@ -122,12 +125,15 @@ impl MemoryWatch {
     }
 
     /// Returns the family's memory if it must leave. Otherwise sets the alarm for the next check.
-    fn used_bytes_if_short(&mut self, guest: &Guest) -> Option<u64> {
-        let used =
-            self.alarm.as_ref().and_then(MemoryAlarm::used_bytes).unwrap_or_else(|| guest.resident_bytes());
+    fn used_bytes_if_short(&mut self, guest: &GuestFamily) -> Option<u64> {
+        let used = self
+            .alarm
+            .as_ref()
+            .and_then(MemoryAlarm::used_bytes)
+            .unwrap_or_else(|| guest.bodies.resident_bytes());
         let margin = (self.limit_bytes / 16).max(MARGIN_BYTES.min(self.limit_bytes / 4));
         // Pages of mapped files may use most of the margin, because the warden can drop them.
-        let margin = margin - guest.fetched_bytes().min(margin / 4 * 3);
+        let margin = margin - guest.pager.fetched_bytes().min(margin / 4 * 3);
         let (own_spare, node_spare) =
             (self.limit_bytes.saturating_sub(used + margin), self.pools.spare_bytes());
         let is_short = own_spare.min(node_spare) < SPARE_BYTES_MIN;

@@ -161,13 +161,14 @@ impl GuestWarden {
             // Poll, because a pending step may be blocked by something that produces no event.
             let must_poll = self.departure.pending_step().is_some()
                 || self.state_machine.is_pause_due()
-                || self.stage.supervisor().is_some_and(|guest| guest.is_dropping_pages());
+                || self.stage.supervisor().is_some_and(|guest| guest.pager.is_dropping_pages());
             let wait_max = match self.stage.supervisor() {
                 _ if must_poll => Some(FREEZE_RETRY_INTERVAL),
                 guest => guest.and_then(|guest| self.reported_counts.send_refused_calls(guest, &self.home)),
             };
             let has_sent = self.call_streams.take_has_sent();
-            let has_channels = self.stage.supervisor().is_some_and(|guest| !guest.channels().is_empty());
+            let has_channels =
+                self.stage.supervisor().is_some_and(|guest| !guest.bodies.uplink.channels().is_empty());
             let event = match wait_max {
                 _ if self.waiter.may_have_missed_events() => Some(Event::Sigchld),
                 None if let Some(listener) = answered.take().filter(|_| self.home.backlog.has_space())
@@ -183,7 +184,7 @@ impl GuestWarden {
             let Some(event) = event else { return Ok(()) };
             let (is_routine, is_call) = (event.is_routine(), matches!(event, Event::TrappedCall(_)));
             self.handle_event(event).await?;
-            answered = self.stage.supervisor().and_then(|guest| guest.take_answered_listener());
+            answered = self.stage.supervisor().and_then(|guest| guest.bodies.take_answered_listener());
             if is_call && answered.is_some() && !must_poll {
                 self.perform_body_io();
                 continue;
@@ -218,12 +219,12 @@ impl GuestWarden {
                 guest.on_seccomp_notification(notification);
                 channels::serve_following_calls(guest);
             }
-            (Event::PageFault(pid), Some(guest)) => guest.handle_uffd_events(pid),
+            (Event::PageFault(pid), Some(guest)) => guest.pager.handle_uffd_events(&mut guest.bodies, pid),
             (Event::CallMessage(tid, (message, tail, _charge)), Some(guest)) => {
                 guest.on_home_message(tid, message, &tail);
             }
             (Event::PagesFetched((PageFetchReply { pid, start, contents }, data, _charge)), Some(guest)) => {
-                guest.on_outside_input();
+                guest.bodies.uplink.on_outside_input();
                 guest.on_pages_fetched(pid, start, &data, &contents);
             }
             (
@@ -269,12 +270,12 @@ impl GuestWarden {
         let channels_due = self.peer_guest_links.perform_channel_actions(guest, &self.home);
         guest.drop_clean_pages();
         let now = Instant::now();
-        let writes_due = guest.flush_due_writes(now);
-        guest.serve_deferred_faults();
+        let writes_due = guest.bodies.uplink.flush_due_writes(now);
+        guest.pager.serve_deferred_faults(&mut guest.bodies);
         while let Some(effect) = guest.next_effect() {
             self.call_streams.perform_body_io(effect, epoch, &self.home);
         }
-        let timers = [channels_due, writes_due, guest.close_due_store_entries(now)];
+        let timers = [channels_due, writes_due, guest.pager.close_due_store_entries(now)];
         timers.into_iter().flatten().min().into_iter().for_each(|due| self.wakeup.request(due));
         if let Some(trips) = guest.take_trip_summary() {
             self.home.send(ToHome::Trips(trips));
@@ -286,12 +287,12 @@ impl GuestWarden {
             match self.waiter.poll_any() {
                 Ok(Some((host_pid, event))) => {
                     let Ok(family) = self.stage.active_family() else { continue };
-                    let guest = &mut family.body_supervisor;
+                    let guest = &mut family.supervisor;
                     // A signal to the whole cgroup ends the spawner at once, but does not wake a body in a forwarded call.
                     if let wait::Event::Killed(signal) = event
                         && host_pid == family.init.spawner_pid()
                     {
-                        guest.lose_family(signal);
+                        guest.signals.lose_family(&mut guest.bodies, signal);
                     }
                     guest.on_wait_event(host_pid, event);
                 }
@@ -304,10 +305,13 @@ impl GuestWarden {
     /// Pauses the family if home is unreachable and the family can be frozen now.
     fn pause_if_home_silent(&mut self) {
         let Some(guest) = self.stage.supervisor() else { return };
-        if !self.state_machine.is_pause_due() || guest.is_freezing() || guest.must_delay_freeze() {
+        if !self.state_machine.is_pause_due()
+            || guest.bodies.is_freezing()
+            || guest.bodies.must_delay_freeze()
+        {
             return;
         }
-        match guest.freeze(false) {
+        match guest.bodies.freeze(false) {
             Ok(()) => self.feed_handoff(GuestEvent::Paused, None),
             Err(error) => {
                 tracing::warn!(reason = %describe(error), "cannot pause the family");
@@ -325,8 +329,7 @@ impl GuestWarden {
         let is_copying = self.is_copying();
         if !self.state_machine.is_migrating()
             && let Ok(family) = self.stage.active_family()
-            && let Some(due) =
-                family.memory_watch.advance(&mut family.body_supervisor, &self.home, is_copying)
+            && let Some(due) = family.memory_watch.advance(&mut family.supervisor, &self.home, is_copying)
         {
             self.wakeup.request(due);
         }
@@ -367,9 +370,9 @@ impl GuestWarden {
                 );
                 FromWarden::Status(self.context.status(epoch, is_moving, self.stage.supervisor()))
             }
-            ToWarden::Traffic => {
-                FromWarden::Traffic(self.stage.supervisor().map(|guest| guest.traffic()).unwrap_or_default())
-            }
+            ToWarden::Traffic => FromWarden::Traffic(
+                self.stage.supervisor().map(|guest| guest.bodies.uplink.traffic()).unwrap_or_default(),
+            ),
             ToWarden::Partners => {
                 FromWarden::Partners(self.peer_guest_links.round_trips_per_s(self.stage.supervisor()))
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use handoff::HandoffRequest;
-use ipc_home::guest::{FamilyPermissions, Guest};
+use ipc_home::guest::{FamilyPermissions, GuestFamily};
 use ipc_home::store::{FamilyStore, PageStore};
 use migration::arrive::cgroups::{self, FamilyCgroups};
 use migration::arrive::init::FamilyInitProcess;
@@ -123,12 +123,15 @@ impl FamilySetup {
         bulk.allow_peer(sender_key.unwrap_or(offer.home_key));
         bulk.allow_peer(offer.home_key);
         home.start_monitor(lease, self.events.clone());
-        let mut guest = Guest::new(reserved_region, Rc::clone(&self.waiter), self.permissions, key.hash());
+        let mut guest =
+            GuestFamily::new(reserved_region, Rc::clone(&self.waiter), self.permissions, key.hash());
         guest.set_monotonic_lead(clocks.monotonic_lead_ns().ok_or(StepError::NoHomeClocks)?);
-        guest.limit_memory(memory_limit.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)));
+        guest.pager.limit_memory(memory_limit.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)));
         // The agent has checked that the offer comes from the node that it names as home.
         match settings.control_socket.parent().map(PageStore::open) {
-            Some(Ok(store)) => guest.use_store(FamilyStore::new(store, offer.process.home, offer.needs.uid)),
+            Some(Ok(store)) => {
+                guest.pager.use_store(FamilyStore::new(store, offer.process.home, offer.needs.uid))
+            }
             Some(Err(error)) => tracing::debug!(%error, "cannot use the page store"),
             None => {}
         }
@@ -140,7 +143,7 @@ impl FamilySetup {
             clock_offset: clocks,
             reserved_region,
             home_vdso: self.home_vdso.clone(),
-            body_supervisor: guest,
+            supervisor: guest,
             memory_watch: MemoryWatch::start(&self.cgroups, memory_limit, self.events.clone()),
             stubs: HashMap::new(),
             waiter: Rc::clone(&self.waiter),

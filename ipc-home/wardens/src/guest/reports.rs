@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use ipc_home::guest::Guest;
+use ipc_home::guest::GuestFamily;
 use migration::arrive::cgroups::FamilyCgroups;
 
 use super::home_link::HomeLink;
@@ -18,8 +18,8 @@ pub(super) struct CountsSentHome {
 
 impl CountsSentHome {
     /// Reports refused calls, rate-limited. Returns the time until the next report if one is pending.
-    pub(super) fn send_refused_calls(&mut self, guest: &Guest, home: &HomeLink) -> Option<Duration> {
-        let total = guest.refused_calls().values().sum();
+    pub(super) fn send_refused_calls(&mut self, guest: &GuestFamily, home: &HomeLink) -> Option<Duration> {
+        let total = guest.bodies.uplink.refused_calls().values().sum();
         if total == self.refused_calls {
             return None;
         }
@@ -34,8 +34,10 @@ impl CountsSentHome {
     }
 
     /// Reports once that the guest machine has ended the family, if it has.
-    pub(super) fn send_kill(&mut self, guest: &Guest, cgroups: &FamilyCgroups, home: &HomeLink) {
-        let Some(signal) = guest.fatal_foreign_signal().filter(|_| !self.has_sent_kill) else { return };
+    pub(super) fn send_kill(&mut self, guest: &GuestFamily, cgroups: &FamilyCgroups, home: &HomeLink) {
+        let Some(signal) = guest.signals.fatal_foreign_signal().filter(|_| !self.has_sent_kill) else {
+            return;
+        };
         self.has_sent_kill = true;
         let kill = if cgroups.oom_kills() > 0 { GuestKill::OutOfMemory } else { GuestKill::Signal(signal) };
         tracing::warn!(?kill, "this machine has ended the family");
@@ -44,8 +46,8 @@ impl CountsSentHome {
 }
 
 /// Returns the name and count of each system call that has been refused.
-pub(super) fn refused_calls(guest: &Guest) -> Vec<(String, u64)> {
-    guest.refused_calls().iter().map(|(name, count)| ((*name).to_owned(), *count)).collect()
+pub(super) fn refused_calls(guest: &GuestFamily) -> Vec<(String, u64)> {
+    guest.bodies.uplink.refused_calls().iter().map(|(name, count)| ((*name).to_owned(), *count)).collect()
 }
 
 /// Minimum interval between reports of refused calls.

@@ -16,10 +16,9 @@ use super::preparation::PrepareRequest;
 use super::{Event, GuestWarden};
 use crate::bulk::{TransferError, await_reply};
 use crate::clocks::Clocks;
-use crate::describe;
 use crate::endpoints::reachable_address;
-use crate::failpoints;
 use crate::messages::{ToGuest, ToHome};
+use crate::{describe, failpoints};
 
 impl GuestWarden {
     pub(super) fn on_control_message(&mut self, message: ToGuest) {
@@ -35,13 +34,13 @@ impl GuestWarden {
             }
             ToGuest::DirectChannel(channel, command) => {
                 if let Some(guest) = self.stage.supervisor() {
-                    guest.on_outside_input();
-                    guest.channels().on_command(channel, command);
+                    guest.bodies.uplink.on_outside_input();
+                    guest.bodies.uplink.channels().on_command(channel, command);
                 }
             }
             ToGuest::FileUpdates(updates) => {
                 if let Some(guest) = self.stage.supervisor() {
-                    guest.on_file_updates(updates);
+                    guest.bodies.uplink.on_file_updates(updates);
                 }
             }
             ToGuest::Release(numbers) => {
@@ -70,8 +69,8 @@ impl GuestWarden {
             }
             ToGuest::KillBody { pid } => {
                 // Other processes can learn of the kill through shared memory.
-                if let Some(guest) = self.stage.supervisor().filter(|guest| guest.is_running(pid)) {
-                    guest.on_outside_input();
+                if let Some(guest) = self.stage.supervisor().filter(|guest| guest.bodies.is_running(pid)) {
+                    guest.bodies.uplink.on_outside_input();
                 }
                 self.arrivals.kill_body(&mut self.stage, pid);
             }
@@ -139,7 +138,7 @@ impl GuestWarden {
             ToGuest::Stop { epoch, to_home } => {
                 priority::raise();
                 if let Ok(family) = self.stage.active_family() {
-                    family.memory_watch.release(&mut family.body_supervisor);
+                    family.memory_watch.release(&mut family.supervisor);
                 }
                 self.departure.set_pending_step(PendingStep::Freeze { epoch, to_home });
             }
@@ -149,7 +148,7 @@ impl GuestWarden {
             ToGuest::Resume { .. } => {
                 priority::reset();
                 if let Some(step) = self.departure.pending_step() {
-                    let thread_states = self.stage.supervisor().map(|guest| guest.thread_states());
+                    let thread_states = self.stage.supervisor().map(|guest| guest.bodies.thread_states());
                     tracing::warn!(
                         ?step,
                         ?thread_states,

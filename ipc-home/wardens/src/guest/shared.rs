@@ -16,7 +16,7 @@ use crate::messages::{SharedMemoryChunk, ToHome};
 impl Family {
     /// Frees those of the given shared memory objects that no process has mapped, and reports them to home.
     pub(super) fn release_shared_objects(&self, mut numbers: Vec<u64>, home: &HomeLink) {
-        let Some(mapped) = self.body_supervisor.mapped_shared_objects() else { return };
+        let Some(mapped) = self.supervisor.bodies.mapped_shared_objects() else { return };
         numbers.retain(|number| !mapped.contains(number) && self.init.shared().release(*number));
         home.send(ToHome::Released(numbers));
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use handoff::Incarnation;
 use handoff::decide::HomeEvent;
 use handoff::lease::LinkHealth;
-use ipc_home::deputy::{Deputy, Effect, files};
+use ipc_home::deputy::{Attachable, Deputy, Effect, files};
 use ipc_home::protocol::{FromBody, ToBody};
 use machine::pid::LocalPid;
 
@@ -217,25 +217,38 @@ impl HomeWarden {
         }
     }
 
+    /// Sends a message to a body thread, after the notices that must precede it.
+    fn send_to_body(
+        &mut self,
+        tid: LocalPid,
+        mut message: ToBody,
+        mut tail: Bytes,
+        attachable: Option<Attachable>,
+    ) {
+        self.calls.forwarded_bytes += tail.len() as u64;
+        self.inbox.has_replied = true;
+        if let Some(target) = self.guests.call_reply_target_mut(&self.handoff_state) {
+            if let (Some(attachable), Some(deputy)) = (attachable, &mut self.family.deputy)
+                && target.call_streams.contains_key(&tid)
+            {
+                target.file_promises.attach(tid, &mut message, &mut tail, attachable, deputy);
+            }
+            target.announce_withdrawals(tid, &message);
+        }
+        let target = self.guests.call_reply_target(&self.handoff_state);
+        for channel in self.offloads.poll_fallbacks(&self.guests) {
+            self.calls.send_to_thread(target, tid, ToBody::FallBack(channel), Bytes::new());
+        }
+        self.calls.send_to_thread(target, tid, message, tail);
+    }
+
     /// Sends the replies and handles the events, such as `execve` or an exit, that the deputies have queued.
     pub(super) fn apply_deputy_effects(&mut self) {
         while let Some(effect) = self.family.deputy.as_mut().and_then(Deputy::next_effect) {
             match effect {
-                Effect::SendToBody { tid, message, tail } => {
-                    self.calls.forwarded_bytes += tail.len() as u64;
-                    self.inbox.has_replied = true;
-                    if let Some(target) = self.guests.call_reply_target_mut(&self.handoff_state) {
-                        if let Some(deputy) = &mut self.family.deputy {
-                            target.send_requested_snapshot(tid, &message, deputy);
-                            target.send_requested_table(tid, &message, deputy);
-                        }
-                        target.announce_withdrawals(tid, &message);
-                    }
-                    let target = self.guests.call_reply_target(&self.handoff_state);
-                    for channel in self.offloads.poll_fallbacks(&self.guests) {
-                        self.calls.send_to_thread(target, tid, ToBody::FallBack(channel), Bytes::new());
-                    }
-                    self.calls.send_to_thread(target, tid, message, tail);
+                Effect::SendToBody { tid, message, tail } => self.send_to_body(tid, message, tail, None),
+                Effect::SendWithAttachments { tid, message, tail, attachable } => {
+                    self.send_to_body(tid, message, tail, Some(attachable))
                 }
                 Effect::Exec { pid, task } => {
                     self.calls.close_stream(pid, &mut self.guests);
@@ -246,12 +259,6 @@ impl HomeWarden {
                     self.family.release_file_leases();
                 }
                 Effect::StopAfterExec { pid, event } => self.execs.on_stop(pid, event),
-                Effect::SnapshotPossible(tid, fd) => {
-                    let target = self.guests.call_reply_target_mut(&self.handoff_state);
-                    if let (Some(target), Some(deputy)) = (target, &mut self.family.deputy) {
-                        target.send_snapshot(tid, fd, deputy);
-                    }
-                }
                 Effect::FileOpened(tid, descriptor) => {
                     let target = self.guests.call_reply_target(&self.handoff_state);
                     for channel in self.offloads.fall_back_for_descriptor(descriptor, &self.guests) {

@@ -40,8 +40,8 @@ fn a_dup2_is_forwarded_if_it_may_flush_a_file_to_its_server() {
 fn a_thread_that_replaces_many_descriptors_asks_for_the_table() {
     let (mut cache, now) = warm_cache();
     let is_requested = |_: &u32| {
-        assert_eq!(serve(&mut cache, libc::SYS_dup2, [3, 1, 0], now), None);
-        outputs(&mut cache) == [Output::RequestDescriptorTable(TID)]
+        wants_of(&mut cache, &call(libc::SYS_dup2, [3, 1, 0], ""), now) == Some(Want::DescriptorTable)
+            && outputs(&mut cache).is_empty()
     };
     assert_eq!((1..10).filter(is_requested).collect::<Vec<_>>(), [8, 9]);
 }

@@ -23,7 +23,7 @@ fn open_at(cache: &mut Cache, dirfd: i32, path: &str, flags: i32, now: Instant) 
     let answer = cache.answer(TID, &call, now);
     match &answer {
         Some(answer) => cache.on_answered(TID, &call, answer),
-        None => cache.on_unanswered(TID, &call, now),
+        None => _ = cache.on_unanswered(TID, &call, now),
     }
     answer.map(|answer| answer.result)
 }
@@ -35,7 +35,7 @@ pub(super) fn open(cache: &mut Cache, now: Instant) -> Option<i64> {
 pub(super) fn forward(cache: &mut Cache, nr: i64, args: [u64; 3], result: i64, now: Instant) {
     let call = call(nr, args, "new");
     cache.on_unanswered(TID, &call, now);
-    cache.on_call_sent(TID, &call, now);
+    send_call(cache, TID, &call, now);
     cache.on_reply(TID);
     cache.on_changes_confirmed(TID);
     cache.on_completed(TID, &call, result);
@@ -132,14 +132,14 @@ fn no_number_is_given_out_while_the_table_is_uncertain() {
         |cache, now| forward(cache, libc::SYS_pipe, [0; 3], 0, now),
         |cache, now| forward(cache, libc::SYS_close, [4, 0, 0], -i64::from(libc::EIO), now),
         |cache, now| forward(cache, libc::SYS_prlimit64, [0, libc::RLIMIT_NOFILE.into(), 4096], 0, now),
-        |cache, now| cache.on_unanswered(TID, &call(libc::SYS_close, [4, 0, 0], ""), now),
+        |cache, now| _ = cache.on_unanswered(TID, &call(libc::SYS_close, [4, 0, 0], ""), now),
         |cache, _| cache.give_back_descriptors(TID),
     ];
     for (index, cause) in causes.into_iter().enumerate() {
         let (mut cache, now) = cache_with_file();
         cause(&mut cache, now);
-        assert_eq!(open(&mut cache, now), None, "cause {index}");
-        assert_eq!(outputs(&mut cache), [Output::RequestDescriptorTable(TID)], "cause {index}");
+        let wants = wants_of(&mut cache, &call(libc::SYS_open, [0; 3], "a"), now);
+        assert_eq!((wants, outputs(&mut cache)), (Some(Want::DescriptorTable), Vec::new()), "cause {index}");
     }
 }
 

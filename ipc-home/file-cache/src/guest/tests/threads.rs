@@ -5,7 +5,7 @@ const OTHER: HomePid = HomePid::new(8);
 
 fn send_from_other(cache: &mut Cache, nr: i64, first: u64, now: Instant) {
     cache.add_thread(TID, OTHER);
-    cache.on_call_sent(OTHER, &call(nr, [first, 4096, 1], "x"), now);
+    send_call(cache, OTHER, &call(nr, [first, 4096, 1], "x"), now);
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn a_snapshot_is_dropped_if_another_threads_call_has_overlapped() {
         ),
         (
             |cache, now| {
-                cache.on_call_sent(TID, &harmless_call(), now);
+                send_call(cache, TID, &harmless_call(), now);
                 send_from_other(cache, libc::SYS_read, FD, now);
                 cache.on_reply(OTHER);
             },

@@ -54,6 +54,7 @@ mod tests {
             args: [3, 0, 0, 0, 0, 0],
             class: crate::syscall::vocabulary::Route::Home,
             decoded: file_cache::Call::default(),
+            wants: None,
             wait_state: CallWait::RunAtHomeThenLocally,
             started_at: start + Duration::from_millis(ms),
             file: None,

@@ -116,8 +116,10 @@ impl DirectChannelHandler {
             return Err(waiting_outcome(None));
         }
         self.cancel_home_poll(bodies, tid, progress);
-        let (home_activity, poll_cache) =
-            (self.channels.home_clock_version(), self.poll_caches.entry(tid).or_default());
+        let (home_activity, poll_cache) = (
+            bodies.uplink.descriptors.channels.home_clock_version(),
+            self.poll_caches.entry(tid).or_default(),
+        );
         poll_cache.not_ready_reply.take_if(|(entries, cached_activity, until)| {
             *entries != poll.at_home || *cached_activity != home_activity || *until <= Instant::now()
         });
@@ -167,7 +169,7 @@ impl DirectChannelHandler {
     /// channels.
     pub(super) fn on_home_poll_reply(
         &mut self,
-        bodies: &Bodies,
+        bodies: &mut Bodies,
         tid: HomePid,
         progress: &mut Progress,
         Reply { result, tail, .. }: Reply<'_>,
@@ -188,7 +190,7 @@ impl DirectChannelHandler {
         let (poll_cache, now) = (self.poll_caches.entry(tid).or_default(), Instant::now());
         if result > 0 {
             poll_cache.uncached_until = Some(now + CACHE_BYPASS_PERIOD);
-            self.channels.count_home_message();
+            bodies.uplink.descriptors.channels.count_home_message();
         } else if result == 0 && poll_cache.uncached_until.is_none_or(|until| until <= now) {
             let until = now + ((now - query.sent_at) * CACHE_TTL_IN_RTTS).min(POLL_CACHE_TTL_MAX);
             poll_cache.not_ready_reply = Some((query.entries.clone(), query.home_activity, until));

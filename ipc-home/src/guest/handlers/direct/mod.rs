@@ -2,7 +2,6 @@
 //! thread waits in the seccomp notification, as it does for a forwarded call.
 
 mod demand;
-mod gate;
 mod home_query;
 mod polling;
 mod recall;
@@ -18,7 +17,6 @@ use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS};
 use migration::travel::image::RemainingTimeout;
-use transport::KeyHash;
 
 use self::home_query::{HomePoll, HomePollReply, PollCache};
 use self::usage::ChannelUse;
@@ -30,24 +28,21 @@ use crate::guest::memory::BodyMemory;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::{CallWait, HandlerCallState, PendingCall, ThreadState};
 use crate::guest::tasks::thread::Thread;
-use crate::guest::uplink::{Barrier, Effect};
+use crate::guest::uplink::{Barrier, Effect, Uplink};
 use crate::protocol::ToBody;
 use crate::syscall::timeouts::timeout_ms;
 
-/// The direct channels of one family, and the calls that wait for them.
-#[derive(Debug)]
+/// The calls that wait for direct channels.
+#[derive(Debug, Default)]
 pub(crate) struct DirectChannelHandler {
-    pub(crate) channels: Channels,
     call_counter: demand::FdCallCounter,
     /// Threads that wait for a channel, each with an optional time at which to retry regardless.
     waiting_threads: BTreeMap<HomePid, Option<Instant>>,
-    /// The threads whose messages to home are held back, each with what it waits for.
-    message_holds: BTreeMap<HomePid, gate::MessageHoldConditions>,
     /// Threads whose forwarded calls home was asked to interrupt, so that the calls can continue on a direct channel.
     interrupted_tids: BTreeSet<HomePid>,
     /// The cached poll results from home, by TID, for the threads that have polled a direct channel.
     poll_caches: HashMap<HomePid, PollCache>,
-    last_tick: Instant,
+    next_tick: Option<Instant>,
     /// Seccomp listener of the thread whose call was last completed on a channel.
     pub(crate) last_listener: Option<Rc<OwnedFd>>,
 }
@@ -85,37 +80,23 @@ enum Outcome {
 }
 
 impl DirectChannelHandler {
-    pub(super) fn new(key: KeyHash) -> DirectChannelHandler {
-        DirectChannelHandler {
-            channels: Channels::new(key),
-            call_counter: demand::FdCallCounter::default(),
-            waiting_threads: BTreeMap::new(),
-            message_holds: BTreeMap::new(),
-            interrupted_tids: BTreeSet::new(),
-            poll_caches: HashMap::new(),
-            last_tick: Instant::now(),
-            last_listener: None,
-        }
-    }
-
-    pub(crate) fn is_idle(&self) -> bool {
-        self.channels.is_idle() && self.is_ready_to_migrate()
+    pub(crate) fn is_idle(&self, uplink: &Uplink) -> bool {
+        uplink.descriptors.channels.is_idle()
+            && !uplink.depends_on_channels()
+            && self.waiting_threads.is_empty()
     }
 
     /// Advances the timers of the channels, and returns whether the timeout of a waiting call has expired.
-    pub(crate) fn advance_timers(&mut self, now: Instant) -> bool {
-        if now >= self.last_tick + TICK_INTERVAL {
-            self.last_tick = now;
-            self.channels.tick(now);
+    pub(crate) fn advance_timers(&mut self, channels: &mut Channels, now: Instant) -> bool {
+        if self.next_tick.is_none_or(|due| due <= now) {
+            self.next_tick = Some(now + TICK_INTERVAL);
+            channels.tick(now);
         }
         self.waiting_threads.values().flatten().any(|due| *due <= now)
     }
 
-    pub(crate) fn next_timer(&self) -> Instant {
-        self.waiting_threads
-            .values()
-            .flatten()
-            .fold(self.last_tick + TICK_INTERVAL, |next, due| next.min(*due))
+    pub(crate) fn next_timer(&self) -> Option<Instant> {
+        self.waiting_threads.values().flatten().copied().chain(self.next_tick).min()
     }
 
     /// Returns the threads whose calls wait for a channel. The caller must dispatch these again.
@@ -129,12 +110,17 @@ impl DirectChannelHandler {
         if progress.is_epoll_wait_at_home() {
             return Outcome::AwaitsWarden;
         }
-        if !self.channels.is_empty() && !bodies.uplink.barrier(Barrier::Channel(call.pid)) {
+        if !bodies.uplink.descriptors.channels.is_empty()
+            && !bodies.uplink.barrier(Barrier::Channel(call.pid))
+        {
             return Outcome::AwaitsWarden;
         }
         let Some(process) = bodies.processes.get(&call.pid) else { return Outcome::AwaitsWarden };
-        let (view, channels) = (BodyMemory::new(process), &mut self.channels);
-        let outcome = match ChannelUse::classify(channels, call.pid, (call.nr, &call.args), &view) {
+        let (view, table) = (BodyMemory::new(process), &mut bodies.uplink.descriptors);
+        let usage =
+            ChannelUse::classify(table, call.pid, (call.nr, &call.args), call.decoded.effect(), &view);
+        let channels = &mut table.channels;
+        let outcome = match usage {
             // Home may have executed the call before the last migration.
             usage if call.is_outcome_unknown => Outcome::RunAtHome(usage.channels()),
             ChannelUse::Io(transfer) => transfer.try_serve(channels, &view, &mut call.transferred, progress),
@@ -192,7 +178,7 @@ impl Handler for DirectChannelHandler {
                 if let Some(descriptor) = self.call_counter.count_call(call) {
                     bodies.uplink.request(Effect::RequestChannel(descriptor));
                 }
-                self.hold_until_fallback(bodies, tid, channels, usage::is_externally_visible(call.nr));
+                bodies.uplink.hold_until_fallback(tid, channels, usage::is_externally_visible(call.nr));
                 call.is_restarted = progress.has_slept;
                 return None;
             }
@@ -213,9 +199,13 @@ impl Handler for DirectChannelHandler {
 
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         match event {
-            FamilyEvent::MessageFromHome(ToBody::FallBack(channel)) => self.channels.fall_back(*channel),
-            FamilyEvent::MessageFromHome(ToBody::Reopened(channel)) if let Some(pid) = bodies.pid_of(tid) => {
-                self.hold_process_messages(bodies, pid, *channel);
+            FamilyEvent::MessageFromHome(ToBody::Reopened(channel))
+                if let Some(pid) = bodies.pid_of(tid)
+                    && bodies.uplink.descriptors.channels.get(*channel).is_some() =>
+            {
+                for tid in bodies.tids_of(pid) {
+                    bodies.uplink.hold_until_fallback(tid, vec![*channel], false);
+                }
             }
             FamilyEvent::MessageFromHome(ToBody::ComeHome { .. }) => _ = self.interrupted_tids.remove(&tid),
             // The reply to a query counts only if it reports events.
@@ -223,18 +213,11 @@ impl Handler for DirectChannelHandler {
             FamilyEvent::ReplyArrived
             | FamilyEvent::SignalArrived
             | FamilyEvent::MessageFromHome(ToBody::WriteConfirmed { .. }) => {
-                self.channels.count_home_message()
+                bodies.uplink.descriptors.channels.count_home_message()
             }
-            FamilyEvent::LifecycleMessage(message) => self.hold_if_fds_change(bodies, tid, message),
             FamilyEvent::ThreadExited => _ = self.poll_caches.remove(&tid),
             _ => {}
         }
-    }
-
-    /// Returns whether no direct channel is left. They cannot migrate, so home makes them fall back before it moves the
-    /// family.
-    fn is_ready_to_migrate(&self) -> bool {
-        self.channels.is_empty() && self.message_holds.is_empty() && self.waiting_threads.is_empty()
     }
 }
 

@@ -7,13 +7,14 @@ use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 
 use super::home_query::{HomePollReply, PollEntry};
-use super::usage::{ChannelUse, channels_of, descriptor};
+use super::usage::{ChannelUse, descriptor};
 use super::{DirectChannelHandler, Outcome, Progress};
 use crate::channels::protocol::{ChannelId, EpollWatch, ProcessFd};
 use crate::channels::{Channels, DirectChannel, Phase};
 use crate::guest::memory::BodyMemory;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::PendingCall;
+use crate::guest::uplink::FdTable;
 use crate::guest::{low_i32, low_u32};
 use crate::syscall::marshal::Memory;
 
@@ -37,7 +38,7 @@ pub(super) enum PollKind {
 
 impl PollArgs {
     pub(super) fn from_poll_args(
-        channels: &Channels,
+        table: &FdTable,
         pid: HomePid,
         args: &[u64; 6],
         memory: &impl Memory,
@@ -47,13 +48,13 @@ impl PollArgs {
         let addr = RemoteAddr::new(args[0]);
         memory.read(addr, raw.as_flattened_mut()).ok()?;
         let with_channel = |entry: PollEntry| {
-            (entry, channels.find(ProcessFd { pid: pid.get(), fd: entry.fd }).map(|(id, _)| id))
+            (entry, table.channels.find(ProcessFd { pid: pid.get(), fd: entry.fd }).map(|(id, _)| id))
         };
         let entries: Vec<_> = raw.into_iter().map(PollEntry::from_bytes).map(with_channel).collect();
         let at_home: Vec<PollEntry> =
             entries.iter().filter(|(_, channel)| channel.is_none()).map(|(entry, _)| *entry).collect();
         let polled_channels: Vec<ChannelId> = entries.iter().filter_map(|(_, channel)| *channel).collect();
-        let behind_epolls = channels_of(channels, pid, |fd| at_home.iter().any(|entry| entry.fd == fd));
+        let behind_epolls = table.channels_of(pid, |fd| at_home.iter().any(|entry| entry.fd == fd));
         if polled_channels.is_empty() || !behind_epolls.is_empty() {
             return Some(ChannelUse::NeedsFallback([polled_channels, behind_epolls].concat()));
         }
@@ -114,7 +115,7 @@ impl DirectChannelHandler {
         progress: &mut Progress,
     ) -> Outcome {
         let (tid, deadline) = (call.tid, super::call_deadline(call));
-        let channels = &mut self.channels;
+        let channels = &mut bodies.uplink.descriptors.channels;
         let wanted = poll.requested_events(channels);
         let is_ready = wanted.iter().any(|(channel, events)| channel.ready_events(*events) != 0);
         let blocked = wanted.iter().filter(|(channel, events)| channel.is_write_blocked(*events));
@@ -145,7 +146,8 @@ impl DirectChannelHandler {
         poll: &PollArgs,
         home: &HomePollReply,
     ) -> Outcome {
-        let (channels, mut count, mut bytes) = (&self.channels, home.ready_count, Vec::new());
+        let (channels, mut count, mut bytes) =
+            (&bodies.uplink.descriptors.channels, home.ready_count, Vec::new());
         let Some(view) = bodies.memory_of(tid) else { return Outcome::AwaitsWarden };
         let mut addr = poll.events_addr;
         match &poll.kind {

@@ -5,9 +5,9 @@ use machine::pid::HomePid;
 
 use super::polling::{EpollCtlArgs, PollArgs};
 use super::transfer::ChannelIo;
-use crate::channels::Channels;
 use crate::channels::protocol::{ChannelId, ProcessFd};
 use crate::guest::calls::arguments::read_words;
+use crate::guest::uplink::FdTable;
 use crate::guest::{low_i32, low_u32};
 use crate::syscall::at_home::{Scope, call_properties, has_side_effects};
 use crate::syscall::descriptors::DescriptorEffect;
@@ -26,17 +26,19 @@ pub(super) enum ChannelUse {
 
 impl ChannelUse {
     pub(super) fn classify(
-        channels: &Channels,
+        table: &FdTable,
         pid: HomePid,
         (nr, args): (u32, &[u64; 6]),
+        effect: DescriptorEffect,
         memory: &impl Memory,
     ) -> ChannelUse {
+        let channels = &table.channels;
         if channels.is_empty() {
             return ChannelUse::NeedsFallback(Vec::new());
         }
         let supported = match i64::from(nr) {
-            libc::SYS_poll => PollArgs::from_poll_args(channels, pid, args, memory),
-            libc::SYS_ppoll => PollArgs::from_poll_args(channels, pid, args, memory)
+            libc::SYS_poll => PollArgs::from_poll_args(table, pid, args, memory),
+            libc::SYS_ppoll => PollArgs::from_poll_args(table, pid, args, memory)
                 .map(|usage| ChannelUse::NeedsFallback(usage.channels())),
             libc::SYS_epoll_wait => PollArgs::from_epoll_args(channels, pid, args),
             libc::SYS_epoll_pwait if args[4] == 0 => PollArgs::from_epoll_args(channels, pid, args),
@@ -46,7 +48,7 @@ impl ChannelUse {
             _ => ChannelIo::from_args(channels, pid, (nr, args), memory).map(ChannelUse::Io),
         };
         supported.unwrap_or_else(|| {
-            ChannelUse::NeedsFallback(conflicting_channels(channels, pid, (nr, args), memory))
+            ChannelUse::NeedsFallback(conflicting_channels(table, pid, (nr, args), effect, memory))
         })
     }
 
@@ -61,9 +63,10 @@ impl ChannelUse {
 
 /// Returns the direct channels that must fall back before home executes this call.
 fn conflicting_channels(
-    channels: &Channels,
+    table: &FdTable,
     pid: HomePid,
     (nr, args): (u32, &[u64; 6]),
+    effect: DescriptorEffect,
     memory: &impl Memory,
 ) -> Vec<ChannelId> {
     let [first, second, third, ..] = args.map(low_i32);
@@ -72,12 +75,11 @@ fn conflicting_channels(
     let reach = call_properties(nr).map(|call| call.scope);
     let signals_another =
         matches!(reach, Some(Scope::Signal(target_arg)) if low_u32(args[target_arg]) != pid.get());
-    let effect = DescriptorEffect::of_call(nr, args);
     let keeps_channel = matches!(second, libc::F_GETFD | libc::F_SETFD | libc::F_GETFL | libc::F_GETPIPE_SZ);
     match i64::from(nr) {
         // Bytes that are written after a signal must not arrive before it.
         nr if signals_another || nr == libc::SYS_pidfd_send_signal => {
-            channels.iter().map(|(id, _)| id).collect()
+            table.channels.iter().map(|(id, _)| id).collect()
         }
         libc::SYS_fstat
         | libc::SYS_newfstatat
@@ -89,37 +91,18 @@ fn conflicting_channels(
         | libc::SYS_getsockopt => Vec::new(),
         libc::SYS_fcntl if keeps_channel => Vec::new(),
         libc::SYS_ioctl if args[1] == libc::TCGETS => Vec::new(),
-        libc::SYS_epoll_ctl => channels_of(channels, pid, |fd| fd == third),
-        _ if let DescriptorEffect::Replaces(old, new) = effect => {
-            channels_of(channels, pid, |fd| fd == old || fd == new)
-        }
-        _ if let DescriptorEffect::ClosesRange(first, _) = effect => {
-            channels_of(channels, pid, |fd| fd >= first)
-        }
-        libc::SYS_select | libc::SYS_pselect6 => channels_of(channels, pid, |fd| fd < first),
-        libc::SYS_sendmsg if has_control() => channels_of(channels, pid, |_| true),
-        libc::SYS_poll | libc::SYS_ppoll | libc::SYS_sendmmsg => channels_of(channels, pid, |_| true),
+        libc::SYS_epoll_ctl => table.channels_of(pid, |fd| fd == third),
+        _ if let Some(ended) = table.channels_ended_by_call(pid, effect) => ended,
+        libc::SYS_select | libc::SYS_pselect6 => table.channels_of(pid, |fd| fd < first),
+        libc::SYS_sendmsg if has_control() => table.channels_of(pid, |_| true),
+        libc::SYS_poll | libc::SYS_ppoll | libc::SYS_sendmmsg => table.channels_of(pid, |_| true),
         _ => {
             let arguments = || row(nr).into_iter().flat_map(|row| row.args.iter().zip(args));
-            channels_of(channels, pid, |fd| {
+            table.channels_of(pid, |fd| {
                 arguments().any(|(kind, value)| *kind == Arg::Fd && low_i32(*value) == fd)
             })
         }
     }
-}
-
-/// Returns the channels for which a process has a matching descriptor, or that a matching epoll descriptor watches.
-pub(super) fn channels_of(
-    channels: &Channels,
-    pid: HomePid,
-    matches_fd: impl Fn(i32) -> bool,
-) -> Vec<ChannelId> {
-    let matching = channels.iter().filter(|(_, channel)| {
-        let mut descriptors =
-            channel.end.holders.iter().map(|(descriptor, _)| descriptor).chain(&channel.end.epolls);
-        descriptors.any(|descriptor| descriptor.pid == pid.get() && matches_fd(descriptor.fd))
-    });
-    matching.map(|(id, _)| id).collect()
 }
 
 /// Returns whether another program could observe the effect of this system call, so that earlier writes to direct

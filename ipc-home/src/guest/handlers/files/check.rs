@@ -6,13 +6,14 @@
 use std::collections::HashMap;
 use std::os::fd::AsFd;
 
-use file_cache::{Answer, Cache, Call};
+use file_cache::{Answer, Call};
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::pidfd;
 
 use crate::guest::calls::replies::is_interruption;
 use crate::guest::tasks::bodies::Bodies;
+use crate::guest::uplink::FdTable;
 use crate::protocol::is_plain_open;
 use crate::syscall::marshal::Memory;
 
@@ -43,8 +44,8 @@ impl Checker {
         !call.closes_or_duplicates()
     }
 
-    pub(super) fn expect(&mut self, tid: HomePid, call: Call, answer: Answer, cache: &Cache) {
-        self.expected.insert(tid, Expectation { call, answer, withdrawal: cache.settled_withdrawal() });
+    pub(super) fn expect(&mut self, tid: HomePid, call: Call, answer: Answer, table: &FdTable) {
+        self.expected.insert(tid, Expectation { call, answer, withdrawal: table.settled_withdrawal() });
     }
 
     /// Drops the expectation of a thread whose call has not completed.
@@ -55,7 +56,7 @@ impl Checker {
     /// Handles the end of a forwarded call. Returns whether the cache had answered it like home.
     pub(super) fn compare(&mut self, bodies: &mut Bodies, tid: HomePid, result: i64) -> bool {
         if let Some((Expectation { call, answer, withdrawal }, result)) = self.differences.remove(&tid)
-            && withdrawal == bodies.uplink.descriptors.cache.settled_withdrawal()
+            && withdrawal == bodies.uplink.descriptors.settled_withdrawal()
             && let Some(process) = bodies.process_of(tid)
         {
             tracing::error!(?tid, ?call, cached = answer.result, result, "the file cache differs from home");
@@ -71,16 +72,15 @@ impl Checker {
             || bodies
                 .memory_of(tid)
                 .is_some_and(|memory| memory.read(RemoteAddr::new(*address), &mut written).is_ok());
-        let cache = &mut bodies.uplink.descriptors.cache;
+        let table = &mut bodies.uplink.descriptors;
         if is_read && result == expected.answer.result && written == *output {
-            cache.on_answered_by_both(tid, &expected.call, &expected.answer);
+            table.on_answered_by_both(tid, &expected.call, &expected.answer);
             return true;
         }
-        // Only home knows the offset now, and it needs no change.
-        cache.give_back_descriptors(tid);
+        let was_disturbed = table.on_answers_differed(tid, &expected.call);
         // The cache leaves a bad buffer to home, and does not know of a full descriptor table.
         let is_unknown_error = [libc::EFAULT, libc::EMFILE].iter().any(|errno| result == -i64::from(*errno));
-        if !is_unknown_error && !cache.was_disturbed(tid, &expected.call) {
+        if !is_unknown_error && !was_disturbed {
             self.differences.insert(tid, (expected, result));
         }
         false

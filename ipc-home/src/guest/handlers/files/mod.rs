@@ -16,18 +16,15 @@ use crate::syscall::marshal::RecordKind;
 
 /// Connects the family's descriptor table to the memory of its bodies.
 #[derive(Debug, Default)]
-pub(super) struct FileCacheHandler {
+pub(crate) struct FileCacheHandler {
     checker: Checker,
 }
 
 impl Handler for FileCacheHandler {
     fn on_call(&mut self, bodies: &mut Bodies, pending: &mut PendingCall) -> Option<Verdict> {
         let (tid, call, now) = (pending.tid, pending.as_thread_call(), Instant::now());
-        bodies.uplink.descriptors.on_new_call(tid);
-        bodies.uses_file_cache().then_some(())?;
-        let uplink = &mut bodies.uplink;
-        let mut answer =
-            uplink.descriptors.answer(call, &uplink.log.writes, now).filter(|_| pending.is_new());
+        bodies.uplink.descriptors.uses_cache().then_some(())?;
+        let mut answer = bodies.uplink.descriptors.answer(call, now).filter(|_| pending.is_new());
         let memory = bodies.memory_of(tid)?;
         if i64::from(pending.nr) == libc::SYS_getdents64
             && let Some(Answer { address, output, .. }) = &mut answer
@@ -39,7 +36,7 @@ impl Handler for FileCacheHandler {
         let is_checking = bodies.permissions.file_cache == Mode::Check;
         match answer {
             Some(answer) if is_checking && self.checker.selects(call.nr, call.decoded, &answer) => {
-                self.checker.expect(tid, call.decoded.clone(), answer, &bodies.uplink.descriptors.cache);
+                self.checker.expect(tid, call.decoded.clone(), answer, &bodies.uplink.descriptors);
                 None
             }
             Some(answer) if memory.store(RemoteAddr::new(answer.address), &answer.output).is_ok() => {
@@ -48,32 +45,21 @@ impl Handler for FileCacheHandler {
             }
             _ => {
                 self.checker.cancel(tid);
-                bodies.uplink.on_unanswered(call, now);
+                pending.wants = bodies.uplink.on_unanswered(call, now).filter(|_| pending.is_new());
                 None
             }
         }
     }
 
-    fn before_forward(&mut self, bodies: &mut Bodies, call: &PendingCall, _: &[u8]) -> Option<Verdict> {
-        if bodies.permissions.file_cache != Mode::Off {
-            bodies.uplink.descriptors.cache.on_call_sent(call.tid, &call.decoded, Instant::now());
-        }
-        bodies.uplink.report_cached_calls(call.tid);
-        None
-    }
-
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         let mode = bodies.permissions.file_cache;
         match event {
-            FamilyEvent::ReplyArrived => bodies.uplink.descriptors.cache.on_reply(tid),
+            FamilyEvent::ReplyArrived => bodies.uplink.descriptors.on_reply(tid),
             FamilyEvent::CallCompleted { call, result } if mode != Mode::Off => {
                 if mode == Mode::Check && self.checker.compare(bodies, tid, result) {
                     bodies.uplink.count_cached_call(tid);
                 } else {
-                    bodies.uplink.descriptors.cache.on_completed(tid, call.decoded, result);
-                }
-                if let Some(thread) = bodies.threads.get(&tid) {
-                    bodies.uplink.descriptors.adopt_attachments(call, thread.seq, result);
+                    bodies.uplink.descriptors.on_answered_by_home(call, result);
                 }
             }
             FamilyEvent::ThreadExited => self.checker.cancel(tid),

@@ -18,7 +18,7 @@ use crate::syscall::timeouts;
 #[derive(Debug, Default)]
 pub(crate) struct FutexHandler {
     /// How far the family's `CLOCK_MONOTONIC` is ahead of the warden's, in nanoseconds.
-    pub(super) monotonic_lead_ns: i64,
+    pub(crate) monotonic_lead_ns: i64,
 }
 
 impl Handler for FutexHandler {

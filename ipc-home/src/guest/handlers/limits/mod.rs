@@ -9,7 +9,6 @@ use super::{FamilyEvent, Handler, Verdict};
 use crate::guest::calls::arguments::read_words;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::PendingCall;
-use crate::protocol::FromBody;
 use crate::syscall::vocabulary::{Route, Special};
 
 /// The memory limits of each process. They are kept across an exec.
@@ -42,9 +41,7 @@ impl Handler for MemoryLimits {
                 let inherited = bodies.pid_of(tid).and_then(|parent| self.by_pid.get(&parent).copied());
                 self.by_pid.extend(inherited.map(|limits| (child, limits)));
             }
-            FamilyEvent::LifecycleMessage(FromBody::ProcessExit(_) | FromBody::ProcessKilled(_))
-                if let Some(pid) = bodies.pid_of(tid) =>
-            {
+            FamilyEvent::ProcessEnding if let Some(pid) = bodies.pid_of(tid) => {
                 self.by_pid.remove(&pid);
             }
             _ => {}
@@ -81,11 +78,9 @@ impl MemoryLimits {
             self.impose_limits(pid, process.outer_pid);
         }
     }
-}
 
-impl MemoryLimits {
-    /// See [`Guest::set_limits`](crate::guest::Guest::set_limits).
-    pub(super) fn set(&mut self, pid: HomePid, outer_pid: LocalPid, received: Option<Limits>) {
+    /// See [`GuestFamily::set_limits`](crate::guest::GuestFamily::set_limits).
+    pub(crate) fn set(&mut self, pid: HomePid, outer_pid: LocalPid, received: Option<Limits>) {
         self.by_pid.extend(received.map(|limits| (pid, limits)));
         self.impose_limits(pid, outer_pid);
     }

@@ -36,7 +36,7 @@ impl StartupHints {
 /// The stack limits of the programs that have had no contact with home yet. Another process can change a limit at any
 /// time, but only contact with home can tell the program so.
 #[derive(Debug, Default)]
-pub(super) struct StartupHandler(HashMap<HomePid, [u64; 2]>);
+pub(crate) struct StartupHandler(HashMap<HomePid, [u64; 2]>);
 
 impl Handler for StartupHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
@@ -57,7 +57,7 @@ impl Handler for StartupHandler {
 }
 
 impl StartupHandler {
-    pub(super) fn add_hints(&mut self, bodies: &mut Bodies, pid: HomePid, hints: StartupHints) {
+    pub(crate) fn add_hints(&mut self, bodies: &mut Bodies, pid: HomePid, hints: StartupHints) {
         let Some(process) = bodies.processes.get_mut(&pid) else { return };
         process.home_mappings.linker_cache = hints.linker_cache;
         self.0.extend(hints.stack_limit.map(|limit| (pid, limit)));

@@ -18,7 +18,6 @@ mod request;
 use std::collections::HashMap;
 use std::time::Instant;
 
-use bytes::Bytes;
 use machine::pid::HomePid;
 use machine::sys::kernel;
 use machine::sys::ptrace::Registers;
@@ -27,9 +26,11 @@ use migration::process::tracee::Stopped;
 
 use self::request::Refusal;
 use super::robust_list;
-use crate::guest::Guest;
+use crate::guest::GuestFamily;
 use crate::guest::calls::trap::resume;
 use crate::guest::handlers::FamilyEvent;
+use crate::guest::memory::Pager;
+use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::{NextState, StopWait, ThreadLost, ThreadState};
 use crate::guest::tasks::stepping::VdsoStepping;
 use crate::protocol::{AccessOutcome, FromBody};
@@ -63,48 +64,50 @@ impl HomeSharedFaults {
     pub(crate) fn take(&mut self, tid: HomePid) -> Option<Fault> {
         self.0.remove(&tid)
     }
-}
 
-impl Guest {
     /// Asks a thread to stop if its fault is on a home-shared mapping. Returns false for any other fault.
     ///
     /// The kernel reports the TID in the thread's own PID namespace, which is its TID at home.
-    pub(crate) fn on_home_shared_fault(&mut self, tid: HomePid, address: u64) -> bool {
-        if !is_home_shared(self, tid, address) {
+    pub(crate) fn on_home_shared_fault(&mut self, bodies: &mut Bodies, tid: HomePid, address: u64) -> bool {
+        if !is_home_shared(bodies, tid, address) {
             return false;
         }
-        let Some(task) = self.bodies.threads.get(&tid).and_then(|thread| thread.state.running_task()) else {
+        let Some(task) = bodies.threads.get(&tid).and_then(|thread| thread.state.running_task()) else {
             return true;
         };
-        let Some(fault) = self.home_shared_faults.0.get_mut(&tid) else {
-            self.home_shared_faults.0.insert(tid, Fault { address, reported_at: Instant::now(), repeats: 0 });
+        let Some(fault) = self.0.get_mut(&tid) else {
+            self.0.insert(tid, Fault { address, reported_at: Instant::now(), repeats: 0 });
             // If the thread has died, its exit is reported separately.
             let _ = task.interrupt();
             return true;
         };
         fault.repeats += 1;
         if fault.repeats == KERNEL_FAULT_REPEATS {
-            self.end_with_sigbus(tid, "an access of the kernel to shared memory");
+            end_with_sigbus(bodies, tid, "an access of the kernel to shared memory");
         }
         true
     }
+}
 
+impl Pager {
     /// Removes and returns the fault of a thread that has stopped, for whatever reason. The thread's state must have
     /// been taken.
-    pub(crate) fn take_fault_at_stop(&mut self, tid: HomePid) -> Option<Fault> {
+    pub(crate) fn take_fault_at_stop(&mut self, bodies: &mut Bodies, tid: HomePid) -> Option<Fault> {
         // On older kernels another thread queues the faults, where they outlive the stop that ends them.
         if !kernel::has_async_write_tracking()
-            && let Some(process) = self.bodies.process_of(tid).filter(|process| process.has_home_shared())
+            && let Some(process) = bodies.process_of(tid).filter(|process| process.has_home_shared())
         {
-            let is_owner = |pid: &HomePid| !self.bodies.processes[pid].shares_parent_memory;
-            let owner = self.bodies.memory_sharers(process).find(is_owner);
-            owner.into_iter().for_each(|pid| self.handle_uffd_events(pid));
+            let is_owner = |pid: &HomePid| !bodies.processes[pid].shares_parent_memory;
+            let owner = bodies.memory_sharers(process).find(is_owner);
+            owner.into_iter().for_each(|pid| self.handle_uffd_events(bodies, pid));
         }
         let fault = self.home_shared_faults.take(tid)?;
         // Another thread may have replaced the mapping.
-        is_home_shared(self, tid, fault.address).then_some(fault)
+        is_home_shared(bodies, tid, fault.address).then_some(fault)
     }
+}
 
+impl GuestFamily {
     /// Sends the instructions of a thread that has stopped for `fault` home.
     pub(crate) fn start_access(
         &mut self,
@@ -120,10 +123,12 @@ impl Guest {
             stepping,
         };
         // Only a thread that must leave the vDSO needs its access before it can be frozen.
-        if self.freeze.is_active && pending.stepping.is_none() {
+        if self.bodies.freeze.is_active && pending.stepping.is_none() {
             return self.continue_after_access(tid, task, None);
         }
-        if self.crashes.has_crashed(&self.bodies, tid) && !self.is_access_in_vdso(tid, &pending) {
+        if self.signals.crashes.has_crashed(&self.bodies, tid)
+            && !is_access_in_vdso(&self.bodies, tid, &pending)
+        {
             return Ok(ThreadState::Trapped(task, StopWait::ComingHome));
         }
         let process = self.bodies.process_of(tid).ok_or(ThreadLost)?;
@@ -137,7 +142,7 @@ impl Guest {
         }
         self.bodies.uplink.statistics.forwarded_calls += 1;
         let seq = self.bodies.next_seq(tid)?;
-        self.send_lifecycle_message(tid, FromBody::RemoteAccess { seq, access }, Bytes::new());
+        self.bodies.uplink.send(tid, FromBody::RemoteAccess { seq, access });
         Ok(ThreadState::Trapped(task, StopWait::AccessResult(Box::new(pending))))
     }
 
@@ -171,13 +176,14 @@ impl Guest {
             AccessOutcome::Executed { rip_offset, state } => {
                 registers::write(&task, &pending.registers, *rip_offset, state)?;
             }
-            AccessOutcome::NeedsHome if is_home_shared(self, tid, pending.address) => {
+            AccessOutcome::NeedsHome if is_home_shared(&self.bodies, tid, pending.address) => {
                 let reason = "an access to shared memory that home could not execute for it";
                 return self.come_home_for_access(tid, task, pending, reason.to_owned());
             }
             // Home executes nothing while job control has stopped the process, which must not hold up a freeze.
             AccessOutcome::Retry
-                if let Some(stepping) = pending.stepping.take_if(|_| !has_patched_vdso(self, tid)) =>
+                if let Some(stepping) =
+                    pending.stepping.take_if(|_| !has_patched_vdso(&self.bodies, tid)) =>
             {
                 return self.abandon_stepping(tid, task, stepping);
             }
@@ -196,7 +202,7 @@ impl Guest {
     ) -> NextState {
         match stepping {
             Some(stepping) => self.on_step_event(tid, task, INTERRUPT_STOP, stepping),
-            None if self.freeze.is_active => self.on_stop_while_running(tid, task, INTERRUPT_STOP),
+            None if self.bodies.freeze.is_active => self.on_stop_while_running(tid, task, INTERRUPT_STOP),
             None => resume(task, 0),
         }
     }
@@ -210,46 +216,42 @@ impl Guest {
         reason: String,
     ) -> NextState {
         if !self.bodies.can_come_home(tid)
-            || has_patched_vdso(self, tid) && self.is_access_in_vdso(tid, &pending)
+            || has_patched_vdso(&self.bodies, tid) && is_access_in_vdso(&self.bodies, tid, &pending)
         {
-            self.end_with_sigbus(tid, &reason);
+            end_with_sigbus(&mut self.bodies, tid, &reason);
             return Err(ThreadLost);
         }
         self.bodies.uplink.request_come_home(reason);
         match pending.stepping {
             Some(stepping) => self.abandon_stepping(tid, task, stepping),
-            None if self.freeze.is_active => self.hold_for_freeze(tid, task, INTERRUPT_STOP),
+            None if self.bodies.freeze.is_active => self.hold_for_freeze(tid, task, INTERRUPT_STOP),
             None => Ok(ThreadState::Trapped(task, StopWait::ComingHome)),
         }
     }
-
-    fn is_access_in_vdso(&self, tid: HomePid, pending: &PendingAccess) -> bool {
-        self.bodies.process_of(tid).is_some_and(|process| process.vdso.contains_thread(&pending.registers))
-    }
-
-    /// Ends the process of a thread that can neither continue here nor come home.
-    fn end_with_sigbus(&mut self, tid: HomePid, reason: &str) {
-        let Some(pid) = self.bodies.pid_of(tid) else { return };
-        if self.bodies.processes.get(&pid).is_none_or(|process| process.is_exiting) {
-            return;
-        }
-        tracing::error!(
-            ?pid,
-            reason,
-            "ending a process with SIGBUS, because it needs home and cannot migrate"
-        );
-        self.kill_process(pid);
-        self.send_lifecycle_message(tid, FromBody::ProcessKilled(libc::SIGBUS), Bytes::new());
-    }
 }
 
-fn is_home_shared(guest: &Guest, tid: HomePid, address: u64) -> bool {
-    guest.bodies.process_of(tid).is_some_and(|process| process.home_mappings.home_shared.contains(&address))
+fn is_access_in_vdso(bodies: &Bodies, tid: HomePid, pending: &PendingAccess) -> bool {
+    bodies.process_of(tid).is_some_and(|process| process.vdso.contains_thread(&pending.registers))
+}
+
+/// Ends the process of a thread that can neither continue here nor come home.
+fn end_with_sigbus(bodies: &mut Bodies, tid: HomePid, reason: &str) {
+    let Some(pid) = bodies.pid_of(tid) else { return };
+    if bodies.processes.get(&pid).is_none_or(|process| process.is_exiting) {
+        return;
+    }
+    tracing::error!(?pid, reason, "ending a process with SIGBUS, because it needs home and cannot migrate");
+    bodies.kill_process(pid);
+    bodies.uplink.send(tid, FromBody::ProcessKilled(libc::SIGBUS));
+}
+
+fn is_home_shared(bodies: &Bodies, tid: HomePid, address: u64) -> bool {
+    bodies.process_of(tid).is_some_and(|process| process.home_mappings.home_shared.contains(&address))
 }
 
 /// Returns whether the thread must leave the vDSO before it can migrate.
-fn has_patched_vdso(guest: &Guest, tid: HomePid) -> bool {
-    guest.bodies.process_of(tid).is_some_and(|process| !process.vdso.is_unpatched())
+fn has_patched_vdso(bodies: &Bodies, tid: HomePid) -> bool {
+    bodies.process_of(tid).is_some_and(|process| !process.vdso.is_unpatched())
 }
 
 /// The stop that `PTRACE_INTERRUPT` causes.

@@ -221,7 +221,12 @@ fn fuzz_thread_messages() {
         let access = Box::new(RemoteAccess { code: vec![0x8b, 0x07], state: state.clone() });
         let from = [
             FromBody::AttachThread { pid: HomePid::new(7), tid: HomePid::new(8), epoch: transport::Epoch(3) },
-            FromBody::Call { seq: 1, request: plan.request.clone(), attempt: CallAttempt::Retry },
+            FromBody::Call {
+                seq: 1,
+                request: plan.request.clone(),
+                attempt: CallAttempt::Retry,
+                wants: None,
+            },
             FromBody::MapFile { seq: 2, args: [0x7f00, 4096, 1, 18, 3, 0] },
             FromBody::CloneTask { seq: 3, flags: 0x1200_0000, exit_signal: 17 },
             FromBody::Exec { seq: 4, request: plan.request },
@@ -233,7 +238,7 @@ fn fuzz_thread_messages() {
             FromBody::RobustList(RobustListHead { address: 8, first: 16, futex_offset: -32, pending: 0 }),
         ];
         let to = [
-            ToBody::CallResult { seq: 1, result: -516, file: FileClass::StreamSocket },
+            ToBody::CallResult { seq: 1, result: -516, file: FileClass::StreamSocket, attachments: None },
             ToBody::Signal { number: 1, info: vec![1; 128] },
             ToBody::Stop,
             ToBody::AccessResult {

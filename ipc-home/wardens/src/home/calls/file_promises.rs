@@ -1,14 +1,14 @@
 //! Connects the [promises](file_cache) that home makes to one guest warden with the family's calls and messages.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::os::fd::AsFd;
 use std::path::Path;
 
 use bytes::Bytes;
-use file_cache::{DescriptorChange, FileId, HeldDescriptor, Lookup, Mode, Promiser, Update};
+use file_cache::{DescriptorChange, FileId, HeldDescriptor, Lookup, Mode, Promiser, Update, Want};
 use ipc_home::channels::protocol::ProcessFd;
-use ipc_home::deputy::Deputy;
-use ipc_home::protocol::{FromBody, ToBody, is_plain_read};
+use ipc_home::deputy::{Attachable, Deputy};
+use ipc_home::protocol::{Attachments, FromBody, ToBody};
 use machine::pid::LocalPid;
 use machine::sys::lease;
 use tokio::sync::mpsc;
@@ -25,18 +25,7 @@ pub(in crate::home) struct FilePromises {
     promiser: Promiser,
     /// Number of the last withdrawal that was announced on each thread's stream.
     announced: HashMap<LocalPid, u64>,
-    snapshot_requests: HashMap<LocalPid, SnapshotRequest>,
-    /// The threads that have asked for their descriptor table.
-    table_requests: HashSet<LocalPid>,
     holder_search: HolderSearch,
-}
-
-/// A descriptor that is to get a snapshot at the end of a read.
-#[derive(Clone, Copy)]
-struct SnapshotRequest {
-    fd: i32,
-    /// Sequence number of the read, once it has arrived.
-    seq: Option<u64>,
 }
 
 impl FilePromises {
@@ -49,14 +38,7 @@ impl FilePromises {
             }
         });
         let promiser = Promiser::new(wardens_dir.join("file-lists"), move || _ = sender.try_send(()));
-        FilePromises {
-            mode,
-            promiser,
-            announced: HashMap::new(),
-            snapshot_requests: HashMap::new(),
-            table_requests: HashSet::new(),
-            holder_search: HolderSearch::default(),
-        }
+        FilePromises { mode, promiser, announced: HashMap::new(), holder_search: HolderSearch::default() }
     }
 
     /// Returns why the family gets no promises.
@@ -84,23 +66,9 @@ impl FilePromises {
 
     /// Observes a message from a body thread before the deputy gets it. Returns the held file that it names.
     pub(crate) fn on_body_message(&mut self, tid: LocalPid, message: &FromBody) -> Option<HeldDescriptor> {
-        match *message {
-            FromBody::LocalOpen(open) => return self.promiser.held_file(open.file),
-            FromBody::RequestDescriptorTable => _ = self.table_requests.insert(tid),
-            FromBody::RequestSnapshot(fd) => {
-                _ = self.snapshot_requests.insert(tid, SnapshotRequest { fd, seq: None })
-            }
-            FromBody::Call { seq, ref request, .. }
-                if let Some(SnapshotRequest { fd, seq: None }) = self.snapshot_requests.remove(&tid)
-                    && is_plain_read(request.nr)
-                    && u64::try_from(fd) == Ok(request.args[0]) =>
-            {
-                self.snapshot_requests.insert(tid, SnapshotRequest { fd, seq: Some(seq) });
-            }
-            _ => {}
-        }
         let tid = tid.to_home_pid_at_home();
         match message {
+            FromBody::LocalOpen(open) => return self.promiser.held_file(open.file),
             FromBody::Call { request, .. } => self.promiser.on_call(tid, request.nr),
             FromBody::CloneTask { flags, .. } => self.promiser.on_clone(*flags),
             FromBody::DescriptorChange(DescriptorChange::Close(fd)) => {
@@ -115,8 +83,59 @@ impl FilePromises {
     pub(crate) fn forget_thread(&mut self, tid: LocalPid) {
         self.promiser.on_thread_gone(tid.to_home_pid_at_home());
         self.announced.remove(&tid);
-        self.snapshot_requests.remove(&tid);
-        self.table_requests.remove(&tid);
+    }
+
+    /// Adds the attachments to the result of a call, which must be sent next.
+    pub(crate) fn attach(
+        &mut self,
+        tid: LocalPid,
+        reply: &mut ToBody,
+        tail: &mut Bytes,
+        Attachable { wants, fresh_fd }: Attachable,
+        deputy: &mut Deputy,
+    ) {
+        let ToBody::CallResult { result, attachments, .. } = reply else { return };
+        let (thread, mut attached) =
+            (tid.to_home_pid_at_home(), Attachments { snapshot: None, content_bytes: 0, table: None });
+        let fd = match wants {
+            Some(Want::Snapshot(fd)) => {
+                (*result > 0 && self.allows_late_snapshot(tid, fd, deputy)).then_some(fd)
+            }
+            _ => fresh_fd,
+        };
+        if let Some(fd) = fd
+            && self.promiser.serves_thread(thread)
+            && let Some(pid) = deputy.threads.process_of(tid)
+            && let Some(file) = deputy.file_for_snapshot(tid, fd)
+            && let Some((snapshot, content)) = self.promiser.take_snapshot(pid.to_home_pid_at_home(), fd, &file)
+            // The content could show something that happened after such a signal was sent.
+            && !deputy.threads.has_pending_signal(tid)
+        {
+            let key = snapshot.has_chunks().then(|| deputy.key_for_snapshot(pid, &file)).flatten();
+            (attached.snapshot, attached.content_bytes) = (Some((snapshot, key)), content.len());
+            *tail = if tail.is_empty() { content.into() } else { [&tail[..], &content[..]].concat().into() };
+        }
+        if wants == Some(Want::DescriptorTable) && deputy.has_settled_descriptors(tid) {
+            attached.table = self.promiser.read_descriptor_table(thread);
+        }
+        *attachments = (attached.snapshot.is_some() || attached.table.is_some()).then(|| Box::new(attached));
+    }
+
+    /// Returns whether a descriptor that has been open for a while may get a snapshot now. If not, the guest asks again.
+    fn allows_late_snapshot(&mut self, tid: LocalPid, fd: i32, deputy: &mut Deputy) -> bool {
+        let is_on = self.mode != Mode::Off && !deputy.policy.is_confined();
+        let Some(pid) = deputy.threads.process_of(tid).filter(|_| is_on) else { return false };
+        let Some(file) = deputy.file_for_snapshot(tid, fd) else { return false };
+        let (descriptor, thread) = (ProcessFd { pid: pid.get(), fd }, tid.to_home_pid_at_home());
+        // The search is expensive, and useless for a file with a writer.
+        if has_lock(descriptor) || !lease::is_known_unwritten(file.as_fd()) {
+            return false;
+        }
+        if !self.promiser.serves_thread(thread) {
+            self.promiser.start_serving(thread);
+            return false;
+        }
+        self.holder_search.is_sole_holder(descriptor)
     }
 }
 
@@ -150,60 +169,6 @@ impl Guest {
             && self.file_promises.announced.insert(tid, number) != Some(number)
         {
             stream.send(ToBody::PromiseWithdrawn(number), Bytes::new());
-        }
-    }
-
-    /// Sends the snapshot that the guest has asked for, if `message` is the reply to that read and is sent next.
-    pub(crate) fn send_requested_snapshot(&mut self, tid: LocalPid, message: &ToBody, deputy: &mut Deputy) {
-        let (promises, thread) = (&mut self.file_promises, tid.to_home_pid_at_home());
-        let ToBody::CallResult { seq, result, .. } = *message else { return };
-        let Some(request) =
-            promises.snapshot_requests.get(&tid).copied().filter(|request| request.seq == Some(seq))
-        else {
-            return;
-        };
-        promises.snapshot_requests.remove(&tid);
-        let is_wanted = result > 0 && promises.mode != Mode::Off && !deputy.policy.is_confined();
-        let Some(pid) = deputy.threads.process_of(tid).filter(|_| is_wanted) else { return };
-        let Some(file) = deputy.file_for_snapshot(tid, request.fd) else { return };
-        let descriptor = ProcessFd { pid: pid.get(), fd: request.fd };
-        // The search is expensive, and useless for a file with a writer.
-        if has_lock(descriptor) || !lease::is_known_unwritten(file.as_fd()) {
-            return;
-        }
-        if !promises.promiser.serves_thread(thread) {
-            // The guest will ask again.
-            promises.promiser.start_serving(thread);
-        } else if promises.holder_search.is_sole_holder(descriptor) {
-            self.send_snapshot(tid, request.fd, deputy);
-        }
-    }
-
-    /// Sends the descriptor table that the guest has asked for, if `message` is the reply to a call and is sent next.
-    pub(crate) fn send_requested_table(&mut self, tid: LocalPid, message: &ToBody, deputy: &Deputy) {
-        if let ToBody::CallResult { seq, .. } = *message
-            && self.file_promises.table_requests.remove(&tid)
-            && deputy.has_settled_descriptors(tid)
-            && let Some(stream) = self.call_streams.get(&tid)
-            && let Some(table) = self.file_promises.promiser.read_descriptor_table(tid.to_home_pid_at_home())
-        {
-            stream.send(ToBody::DescriptorTable { seq, table }, Bytes::new());
-        }
-    }
-
-    /// Sends a snapshot of a file whose offset no other descriptor shares, ahead of the reply to the thread's call.
-    pub(crate) fn send_snapshot(&mut self, tid: LocalPid, fd: i32, deputy: &mut Deputy) {
-        let (promiser, thread) = (&mut self.file_promises.promiser, tid.to_home_pid_at_home());
-        if promiser.serves_thread(thread)
-            && let Some(stream) = self.call_streams.get(&tid)
-            && let Some(pid) = deputy.threads.process_of(tid)
-            && let Some(file) = deputy.file_for_snapshot(tid, fd)
-            && let Some((snapshot, content)) = promiser.take_snapshot(pid.to_home_pid_at_home(), fd, &file)
-            // The content could show something that happened after such a signal was sent.
-            && !deputy.threads.has_pending_signal(tid)
-        {
-            let key = snapshot.has_chunks().then(|| deputy.key_for_snapshot(pid, &file)).flatten();
-            stream.send(ToBody::FileSnapshot(snapshot, key), content.into());
         }
     }
 }
