@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
-use file_cache::Reach;
+use file_cache::{DescriptorChange, Reach};
 use machine::pid::LocalPid;
 use machine::sys::kcmp;
 use migration::leave::deputize::ShadowThread;
@@ -220,10 +220,17 @@ impl Threads {
     /// guest does not know of calls that began before the family arrived there.
     pub(super) fn is_undisturbed(&self, pid: LocalPid, tid: LocalPid, subject: Reach) -> bool {
         let can_affect = |nr, first_arg| Reach::of_system_call(nr, first_arg).overlaps(subject);
+        let duplicates = |work: &Work| match *work {
+            Work::DescriptorChange(DescriptorChange::Duplicate { old, new, .. }) => {
+                (Reach::descriptor(old) | Reach::descriptor(new)).overlaps(subject)
+            }
+            _ => false,
+        };
         let is_disturbing = |thread: &Thread| {
             let mut queued = thread.calls.queue.iter().filter_map(Work::as_call);
             thread.shadow.current_call().is_some_and(|call| can_affect(call.nr, call.first_arg))
                 || queued.any(|call| can_affect(call.nr, call.first_arg))
+                || thread.calls.queue.iter().any(duplicates)
         };
         (tid == pid || kcmp::share_files(pid, tid))
             && !self.of_process(pid).filter(|thread| thread.calls.tid != tid).any(is_disturbing)

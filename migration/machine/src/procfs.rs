@@ -24,7 +24,7 @@ pub use mounts::{MountLine, mount_table};
 pub(crate) use process::parse_process;
 pub use process::{
     Process, arguments, auxv_entry, children, command, command_line, first_argument, has_exited,
-    network_namespace, pids, process, process_from_stat, processes, threads,
+    kernel_threads, network_namespace, pids, process, process_from_stat, processes, threads,
 };
 pub use signals::{SignalSets, signals};
 #[cfg(test)]

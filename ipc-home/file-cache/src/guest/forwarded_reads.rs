@@ -18,7 +18,9 @@ impl ForwardedReads {
 
     /// Returns whether the next read should ask. The intervals double, because most such descriptors are pipes or sockets.
     pub(super) fn is_request_due(&self, tid: HomePid, fd: i32) -> bool {
-        self.0.get(&(tid, fd)).is_some_and(|reads| *reads >= READS_MIN && reads.is_power_of_two())
+        self.0.get(&(tid, fd)).is_some_and(|reads| {
+            *reads >= READS_MIN && (reads.is_power_of_two() || reads.is_multiple_of(INTERVAL_READS_MAX))
+        })
     }
 
     pub(super) fn forget(&mut self, tid: HomePid, fd: i32) {
@@ -32,5 +34,8 @@ impl ForwardedReads {
 
 /// Number of reads before the first request, which makes home search all processes for other holders.
 const READS_MIN: u64 = 16;
+
+/// Maximum number of reads between two requests, and so between the end of home's search and its use.
+const INTERVAL_READS_MAX: u64 = 256;
 
 const DESCRIPTORS_MAX: usize = 4096;

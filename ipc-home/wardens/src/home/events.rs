@@ -304,15 +304,16 @@ impl HomeWarden {
 
     fn on_call(&mut self, stream: StreamId, frame: Frame<FromBody>) {
         let Some(frame) = self.hold_last_exit(stream, frame) else { return };
-        let is_member = self.family.deputy.as_ref().is_some_and(|deputy| deputy.threads.contains(stream.tid));
+        let pid = self.family.deputy.as_ref().and_then(|deputy| deputy.threads.process_of(stream.tid));
         let conditions = CallHandlingFlags {
             // After a failed recall a fork no longer waits for one, since it also works at the guest.
             recalls_on_fork: self.family.detaches_new_processes && !self.auto_recall.has_failed(),
             is_balanced: self.family.is_balanced(),
             expects_new_threads: self.execs.contains(stream.tid) || self.current_move.is_some(),
         };
-        let guest = self.guests.get_mut(stream.guest).filter(|_| is_member);
-        let held_file = guest.and_then(|guest| guest.file_promises.on_body_message(stream.tid, &frame.0));
+        let guest = self.guests.get_mut(stream.guest);
+        let held_file =
+            guest.and_then(|guest| guest.file_promises.on_body_message(pid?, stream.tid, &frame.0));
         self.calls.on_call(stream, (frame, held_file), conditions, &mut self.handoff_state, &mut self.family);
     }
 

@@ -153,6 +153,13 @@ pub fn threads<P: KernelPid>(pid: P) -> io::Result<Vec<P>> {
     Ok(found)
 }
 
+/// Returns the tasks that the kernel has started, which only the initial PID namespace shows.
+#[must_use]
+pub fn kernel_threads() -> Vec<u32> {
+    const KTHREADD: u32 = 2;
+    if is_kernel_thread(KTHREADD) { children(KTHREADD) } else { Vec::new() }
+}
+
 /// Returns the children of all threads of a process, or an empty list if it has exited.
 #[must_use]
 pub fn children<P: KernelPid>(pid: P) -> Vec<P> {

@@ -65,7 +65,13 @@ impl FilePromises {
     }
 
     /// Observes a message from a body thread before the deputy gets it. Returns the held file that it names.
-    pub(crate) fn on_body_message(&mut self, tid: LocalPid, message: &FromBody) -> Option<HeldDescriptor> {
+    pub(crate) fn on_body_message(
+        &mut self,
+        pid: LocalPid,
+        tid: LocalPid,
+        message: &FromBody,
+    ) -> Option<HeldDescriptor> {
+        self.holder_search.on_body_message(pid, message);
         let tid = tid.to_home_pid_at_home();
         match message {
             FromBody::LocalOpen(open) => return self.promiser.held_file(open.file),
@@ -83,6 +89,7 @@ impl FilePromises {
     pub(crate) fn forget_thread(&mut self, tid: LocalPid) {
         self.promiser.on_thread_gone(tid.to_home_pid_at_home());
         self.announced.remove(&tid);
+        self.holder_search.forget_process(tid);
     }
 
     /// Adds the attachments to the result of a call, which must be sent next.

@@ -1,38 +1,154 @@
 //! Finds out whether a descriptor is the only one for its open file description, so that a guest may keep its offset.
+//!
+//! The search visits all processes of the machine, so it runs in a thread while the program goes on. If a process is the
+//! sole holder, only its own calls can change that. Each such call discards the search or its result before it is executed.
 
-use std::fs;
-use std::path::PathBuf;
-use std::str::FromStr;
-use std::time::{Duration, Instant};
+use std::collections::HashMap;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+use std::{fs, iter, thread};
 
+use file_cache::DescriptorChange;
 use ipc_home::channels::protocol::ProcessFd;
+use ipc_home::protocol::FromBody;
+use ipc_home::syscall::descriptors::DescriptorEffect;
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sockets::FdTarget;
-use machine::sys::kcmp;
+use machine::sys::{clock, kcmp};
 
-use crate::home::channels::has_queued_fds;
+use crate::home::channels::{all_descriptors, fd_target, has_queued_fds};
 
-/// Searches all processes of the machine. That blocks the warden, so it takes only a small part of its time.
+/// The searches for one family's descriptors.
 #[derive(Debug, Default)]
-pub(in crate::home) struct HolderSearch {
-    paused_until: Option<Instant>,
+pub(super) struct HolderSearch {
+    searches: HashMap<ProcessFd, Search>,
+    /// The queue of the thread, which starts with the first search and ends with this sender.
+    queue: Option<SyncSender<Query>>,
 }
 
+#[derive(Debug, Default)]
+struct Search {
+    is_sole: Arc<OnceLock<bool>>,
+    /// The number of times that another holder was reported.
+    refusals: u64,
+}
+
+/// A descriptor, and the place for its result unless the search has been discarded.
+type Query = (ProcessFd, Weak<OnceLock<bool>>);
+
 impl HolderSearch {
-    /// Returns true only if the search has run to its end, and found neither another holder nor descriptors in flight.
+    /// Returns true if a search has found neither another holder nor descriptors in flight, and starts one if necessary.
+    /// No call that can affect the descriptor may be queued or in progress.
     pub(super) fn is_sole_holder(&mut self, descriptor: ProcessFd) -> bool {
-        let started = Instant::now();
-        if self.paused_until.is_some_and(|end| started < end) {
-            return false;
+        if self.searches.len() > SEARCHES_MAX {
+            self.searches.clear();
         }
-        let is_sole = all_descriptors()
-            .all(|other| started.elapsed() < SEARCH_TIME_MAX && !may_share(descriptor, other));
-        let time = started.elapsed();
-        self.paused_until = Some(
-            Instant::now() + if time < SEARCH_TIME_MAX { time * PAUSE_FACTOR } else { PAUSE_AFTER_TIMEOUT },
-        );
-        is_sole
+        let search = self.searches.entry(descriptor).or_default();
+        match search.is_sole.get() {
+            Some(true) => return true,
+            Some(false) => {
+                search.refusals += 1;
+                // The other holder may be gone, but usually stays.
+                if !search.refusals.is_power_of_two() {
+                    return false;
+                }
+            }
+            // The thread has the query.
+            None if Arc::weak_count(&search.is_sole) > 0 => return false,
+            None => {}
+        }
+        search.is_sole = Arc::default();
+        if self.queue.is_none() {
+            let (sender, queries) = sync_channel(SEARCHES_MAX);
+            let spawned = thread::Builder::new().name("holder search".into()).spawn(move || serve(&queries));
+            self.queue = spawned.is_ok().then_some(sender);
+        }
+        // After a failure, the next request tries again.
+        if let Some(queue) = &self.queue {
+            let _ = queue.try_send((descriptor, Arc::downgrade(&search.is_sole)));
+        }
+        false
     }
+
+    /// Discards what a message of this process can make untrue. It must precede the message's execution.
+    pub(super) fn on_body_message(&mut self, pid: LocalPid, message: &FromBody) {
+        if self.searches.is_empty() {
+            return;
+        }
+        let effect = match *message {
+            FromBody::Call { ref request, .. } => match request.nr.into() {
+                libc::SYS_pidfd_getfd => return self.searches.clear(),
+                libc::SYS_sendmsg | libc::SYS_sendmmsg | libc::SYS_unshare | libc::SYS_close_range => {
+                    return self.forget_process(pid);
+                }
+                _ => DescriptorEffect::of_call(request.nr, &request.args),
+            },
+            FromBody::CloneTask { .. } | FromBody::Exec { .. } => return self.forget_process(pid),
+            FromBody::DescriptorChange(DescriptorChange::Close(fd)) => DescriptorEffect::Closes(fd),
+            FromBody::DescriptorChange(DescriptorChange::Duplicate { old, new, .. }) => {
+                DescriptorEffect::Replaces(old, new)
+            }
+            _ => return,
+        };
+        let affected = match effect {
+            DescriptorEffect::Closes(fd) | DescriptorEffect::Duplicates(fd) => [fd, fd],
+            DescriptorEffect::Replaces(old, new) => [old, new],
+            _ => return,
+        };
+        for fd in affected {
+            self.searches.remove(&ProcessFd { pid: pid.get(), fd });
+        }
+    }
+
+    pub(super) fn forget_process(&mut self, pid: LocalPid) {
+        self.searches.retain(|descriptor, _| descriptor.pid != pid.get());
+    }
+}
+
+/// Answers all waiting queries with one walk, and then pauses in proportion to the CPU time that it has taken.
+fn serve(queries: &Receiver<Query>) {
+    let cpu_ns = || clock::read_clock_ns(libc::CLOCK_THREAD_CPUTIME_ID).unwrap_or_default();
+    while let Ok(first) = queries.recv() {
+        let started_ns = cpu_ns();
+        answer(iter::once(first).chain(queries.try_iter().take(SEARCHES_MAX)).collect());
+        thread::sleep(Duration::from_nanos(cpu_ns().abs_diff(started_ns)) * PAUSE_FACTOR);
+    }
+}
+
+fn answer(mut queries: Vec<Query>) {
+    let report = |(_, result): Query, is_sole| _ = result.upgrade().map(|result| result.set(is_sole));
+    let program_of = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
+    let own = std::process::id();
+    let (own_program, own_subcommand) = (program_of(own), procfs::first_argument(own));
+    // This warden holds a duplicate, and others may hold thousands of files.
+    let is_warden = |pid| program_of(pid) == own_program && procfs::first_argument(pid) == own_subcommand;
+    let mut unseen: Vec<ProcessFd> = queries.iter().map(|(descriptor, _)| *descriptor).collect();
+    for other in all_descriptors(|pid| !is_warden(pid)) {
+        unseen.retain(|descriptor| *descriptor != other);
+        let has_fds_in_flight =
+            matches!(fd_target(other), Some(FdTarget::Socket(_))) && has_queued_fds(other);
+        let is_over = |(descriptor, result): &mut Query| {
+            result.strong_count() == 0 || has_fds_in_flight || may_share(*descriptor, other)
+        };
+        queries.extract_if(.., is_over).for_each(|query| report(query, false));
+        if queries.is_empty() {
+            return;
+        }
+    }
+    // A walk that has missed the descriptor itself could not read `/proc`.
+    for query in queries {
+        let is_sole = !unseen.contains(&query.0);
+        report(query, is_sole);
+    }
+}
+
+/// A process that the warden may not inspect, such as an `init` with more capabilities, is taken to share nothing.
+fn may_share(descriptor: ProcessFd, other: ProcessFd) -> bool {
+    other != descriptor
+        && kcmp::may_be_same_file((descriptor.pid, descriptor.fd), (other.pid, other.fd))
+        && fs::read_link(format!("/proc/{}/fd/{}", other.pid, other.fd)).is_ok()
 }
 
 /// Returns whether a descriptor has a lock or file lease. Probing it for writers would release the lease.
@@ -40,49 +156,74 @@ pub(super) fn has_lock(ProcessFd { pid, fd }: ProcessFd) -> bool {
     procfs::FdInfo::read(pid, fd).map_or(true, |info| info.value("lock").is_some())
 }
 
-/// Returns the descriptors of all processes except wardens. This one holds a duplicate, and others may hold
-/// thousands of files.
-fn all_descriptors() -> impl Iterator<Item = ProcessFd> {
-    let descriptors = |pid: u32| numbers(format!("/proc/{pid}/fd")).map(move |fd| ProcessFd { pid, fd });
-    let own = std::process::id();
-    let (own_program, own_subcommand) = (program_of(own), procfs::first_argument(own));
-    let is_warden =
-        move |pid| program_of(pid) == own_program && procfs::first_argument(pid) == own_subcommand;
-    let pids = procfs::pids().into_iter().flatten().filter(move |pid| *pid != own && !is_warden(*pid));
-    // A leader that has exited shows none of its threads' descriptors.
-    let holder = move |pid| {
-        descriptors(pid)
-            .next()
-            .map(|_| pid)
-            .or_else(|| numbers(format!("/proc/{pid}/task")).find(|tid| *tid != pid))
-    };
-    pids.filter_map(holder).flat_map(descriptors)
-}
+/// Number of descriptors whose searches are kept. A guest serves no more than that for one family.
+const SEARCHES_MAX: usize = 128;
 
-fn program_of(pid: u32) -> Option<PathBuf> {
-    fs::read_link(format!("/proc/{pid}/exe")).ok()
-}
-
-/// Returns the names in a directory that are numbers.
-fn numbers<T: FromStr>(directory: String) -> impl Iterator<Item = T> {
-    fs::read_dir(directory)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-}
-
-/// A process that the warden may not inspect, such as an `init` with more capabilities, is taken to share nothing.
-fn may_share(descriptor: ProcessFd, other: ProcessFd) -> bool {
-    let link = PathBuf::from(format!("/proc/{}/fd/{}", other.pid, other.fd));
-    other != descriptor
-        && kcmp::may_be_same_file((descriptor.pid, descriptor.fd), (other.pid, other.fd))
-        && fs::read_link(&link).is_ok()
-        || matches!(FdTarget::from_proc_link(&link), Some(FdTarget::Socket(_))) && has_queued_fds(other)
-}
-
-const SEARCH_TIME_MAX: Duration = Duration::from_millis(100);
-
-/// Length of the pause after a search, as a multiple of the time that it took.
+/// Length of the pause after a walk, as a multiple of its CPU time.
 const PAUSE_FACTOR: u32 = 20;
-const PAUSE_AFTER_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+    use std::time::Instant;
+
+    use ipc_home::protocol::CallAttempt;
+    use ipc_home::syscall::marshal::Request;
+
+    use super::*;
+
+    #[test]
+    fn a_descriptor_is_solely_held_once_its_other_holder_has_exited() {
+        let file = fs::File::create("/dev/null").unwrap();
+        let start = || Command::new("cat").stdin(Stdio::piped()).stdout(file.try_clone().unwrap()).spawn();
+        let (mut holder, mut other) = (start().unwrap(), start().unwrap());
+        let (mut search, descriptor) = (HolderSearch::default(), ProcessFd { pid: holder.id(), fd: 1 });
+        assert!(!search.is_sole_holder(descriptor));
+        assert!(!*search.searches[&descriptor].is_sole.wait());
+        other.wait().unwrap();
+        // Other tests have descriptors in flight now and then.
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while !search.is_sole_holder(descriptor) {
+            assert!(Instant::now() < deadline);
+            thread::sleep(Duration::from_millis(1));
+        }
+        holder.wait().unwrap();
+    }
+
+    #[test]
+    fn a_call_that_can_share_or_replace_a_descriptor_discards_its_result() {
+        let call = |nr, first, second| {
+            let request = Request::without_pointers(nr, [first, second, 0, 0, 0, 0]);
+            FromBody::Call { seq: 1, request, attempt: CallAttempt::First, wants: None }
+        };
+        let is_used_after = |pid, message: &FromBody| {
+            let (queue, queries) = sync_channel(2);
+            let mut search = HolderSearch { queue: Some(queue), ..HolderSearch::default() };
+            let descriptor = ProcessFd { pid: 7, fd: 3 };
+            assert!(!search.is_sole_holder(descriptor));
+            let result = queries.recv().unwrap().1.upgrade().unwrap();
+            search.on_body_message(LocalPid::new(pid), message);
+            result.set(true).unwrap();
+            search.is_sole_holder(descriptor)
+        };
+        for message in [
+            FromBody::CloneTask { seq: 1, flags: 0, exit_signal: 17 },
+            FromBody::DescriptorChange(DescriptorChange::Close(3)),
+            FromBody::DescriptorChange(DescriptorChange::Duplicate { old: 3, new: 1, close_on_exec: false }),
+            call(libc::SYS_dup, 3, 0),
+            call(libc::SYS_dup2, 3, 4),
+            call(libc::SYS_dup3, 4, 3),
+            call(libc::SYS_fcntl, 3, libc::F_DUPFD as u64),
+            call(libc::SYS_close, 3, 0),
+            call(libc::SYS_close_range, 2, 9),
+            call(libc::SYS_sendmsg, 5, 0),
+        ] {
+            assert!(!is_used_after(7, &message) && is_used_after(8, &message), "{message:?}");
+        }
+        assert!(!is_used_after(8, &call(libc::SYS_pidfd_getfd, 5, 3)));
+        for message in [call(libc::SYS_read, 3, 0), call(libc::SYS_close, 4, 0), call(libc::SYS_select, 4, 0)]
+        {
+            assert!(is_used_after(7, &message), "{message:?}");
+        }
+    }
+}

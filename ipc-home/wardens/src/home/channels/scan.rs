@@ -1,6 +1,6 @@
 //! Finds which processes on this machine hold which pipes and sockets, to decide whether an end can be offloaded.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::os::fd::OwnedFd;
 
 use ipc_home::channels::partner::{is_relay, tracer_pid};
@@ -45,9 +45,8 @@ impl OffloadCandidate {
 impl DescriptorScan {
     pub(super) fn read_proc() -> DescriptorScan {
         let mut scan = DescriptorScan::default();
-        for pid in procfs::pids().into_iter().flatten() {
-            for (fd, open) in sockets::fd_targets(pid) {
-                let descriptor = ProcessFd { pid, fd };
+        for descriptor in all_descriptors(|_| true) {
+            if let Some(open) = fd_target(descriptor) {
                 scan.has_fds_in_flight |= matches!(open, FdTarget::Socket(_)) && has_queued_fds(descriptor);
                 match open {
                     FdTarget::Epoll => scan.epolls.push(descriptor),
@@ -134,6 +133,24 @@ impl DescriptorScan {
     }
 }
 
+/// Returns the descriptors of the selected processes of this machine.
+pub(in crate::home) fn all_descriptors(is_selected: impl Fn(u32) -> bool) -> impl Iterator<Item = ProcessFd> {
+    let descriptors =
+        |pid: u32| procfs::descriptors(pid).map(move |(fd, _)| ProcessFd { pid, fd }).peekable();
+    let kernel_threads: HashSet<u32> = procfs::kernel_threads().into_iter().collect();
+    let pids = procfs::pids().into_iter().flatten();
+    pids.filter(move |pid| !kernel_threads.contains(pid) && is_selected(*pid)).flat_map(move |pid| {
+        let mut own = descriptors(pid);
+        // A leader that has exited shows none of its threads' descriptors.
+        if own.peek().is_none()
+            && let Some(tid) = procfs::threads(pid).into_iter().flatten().find(|tid| *tid != pid)
+        {
+            return descriptors(tid);
+        }
+        own
+    })
+}
+
 struct EpollEntry {
     fd: i32,
     events: u64,
@@ -186,7 +203,7 @@ fn warden_or_relay_of(pid: u32) -> Option<u32> {
     tracer_pid(pid).or_else(|| is_relay(pid).then_some(pid))
 }
 
-pub(super) fn fd_target(ProcessFd { pid, fd }: ProcessFd) -> Option<FdTarget> {
+pub(in crate::home) fn fd_target(ProcessFd { pid, fd }: ProcessFd) -> Option<FdTarget> {
     FdTarget::from_proc_link(format!("/proc/{pid}/fd/{fd}").as_ref())
 }
 
