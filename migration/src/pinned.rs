@@ -75,7 +75,7 @@ impl PinnedFile {
     /// server has not delegated the file, whether or not it has writers.
     #[must_use]
     pub fn is_on_network_fs(&self) -> bool {
-        FileSystem::of_file(&self.0) == FileSystem::Network
+        FileSystem::of_file(&self.0).is_network()
     }
 
     /// Returns the file's name as `/proc/PID/maps` shows it.

@@ -41,6 +41,19 @@ pub(crate) fn close_to_open(home: Backend) {
         assert_eq!(request("write"), "done");
         assert_eq!(shell("wc -l </export/log; rm /export/log"), "100");
     }
+    // The two programs have the same size, so only the change time distinguishes them.
+    for (count, (program, status)) in [("true", "0"), ("false", "256")].into_iter().enumerate() {
+        shell(&format!(
+            "cd /export; cat /bin/{program} 1<>program; chmod 755 program; truncate -s 65537 program"
+        ));
+        wait_for("the program in the page store", || {
+            assert_eq!(request("run"), status);
+            let entries = lab.node(2).run(&["find", "/run/homing/wardens/pages", "-path", "*/1000/*-10001"]);
+            entries.unwrap().text().lines().count() > count
+        });
+        assert_eq!(request("run"), status);
+    }
+    shell("rm /export/program");
     // A file that home held open would be renamed instead.
     assert_eq!(shell("rm /root-on-tmpfs/nfs/file; ls -A /export"), "");
     // This shows that the cache was in use. It needs round trips of less than 20 ms, and so an idle host.
@@ -73,6 +86,7 @@ const CLIENT: &str = r#"
     $| = 1;
     while (<STDIN>) {
         if (/read/) { print content(), "\n"; next }
+        if (/run/) { print system("/nfs/program"), "\n"; next }
         if (/repeat/) { for (1 .. 8) { -e "/missing" for 1 .. 20; -s "/nfs/file"; content() } }
         if (/write/) { open my $log, ">", "/nfs/log" or die $!; syswrite $log, "$_\n" for 1 .. 100; close $log or die $! }
         print "done\n";

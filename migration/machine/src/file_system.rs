@@ -20,9 +20,13 @@ pub enum FileSystem {
     Tmpfs,
     /// overlayfs.
     Overlay,
-    /// NFS or SMB.
-    Network,
-    /// ZFS, or another one that is known to need no server.
+    /// ZFS.
+    Zfs,
+    /// NFS.
+    Nfs,
+    /// SMB.
+    Smb,
+    /// Another one that is known to need no server.
     OtherLocal,
     /// Any other, such as FUSE.
     Other,
@@ -44,6 +48,8 @@ pub enum Capability {
     PredictableWrites,
     /// The change time is set before every change of a file's content, and a file lease reveals every writer.
     ReliableChangeTime,
+    /// A change of a file's content has set its change time before this machine's page cache shows it to a new `open`.
+    ChangeTimeAtOpen,
 }
 
 impl FileSystem {
@@ -56,7 +62,9 @@ impl FileSystem {
             libc::BTRFS_SUPER_MAGIC => FileSystem::Btrfs,
             libc::TMPFS_MAGIC => FileSystem::Tmpfs,
             libc::OVERLAYFS_SUPER_MAGIC => FileSystem::Overlay,
-            libc::NFS_SUPER_MAGIC | CIFS_MAGIC | SMB2_MAGIC => FileSystem::Network,
+            ZFS_MAGIC => FileSystem::Zfs,
+            libc::NFS_SUPER_MAGIC => FileSystem::Nfs,
+            CIFS_MAGIC | SMB2_MAGIC => FileSystem::Smb,
             _ => FileSystem::Other,
         }
     }
@@ -70,10 +78,10 @@ impl FileSystem {
             b"btrfs" => FileSystem::Btrfs,
             b"tmpfs" => FileSystem::Tmpfs,
             b"overlay" => FileSystem::Overlay,
-            b"nfs" | b"nfs4" | b"cifs" | b"smb3" => FileSystem::Network,
-            b"zfs" | b"f2fs" | b"bcachefs" | b"ramfs" | b"rootfs" | b"squashfs" | b"erofs" => {
-                FileSystem::OtherLocal
-            }
+            b"nfs" | b"nfs4" => FileSystem::Nfs,
+            b"cifs" | b"smb3" => FileSystem::Smb,
+            b"zfs" => FileSystem::Zfs,
+            b"f2fs" | b"bcachefs" | b"ramfs" | b"rootfs" | b"squashfs" | b"erofs" => FileSystem::OtherLocal,
             _ => FileSystem::Other,
         }
     }
@@ -81,6 +89,12 @@ impl FileSystem {
     /// Returns the file system of a file. This can wait for a file server.
     pub fn of_file(file: impl AsFd) -> FileSystem {
         rustix::fs::fstatfs(file).map_or(FileSystem::Other, |system| FileSystem::from_magic(system.f_type))
+    }
+
+    /// Returns whether other machines use the same files, so that a file lease says nothing about writers.
+    #[must_use]
+    pub fn is_network(self) -> bool {
+        matches!(self, FileSystem::Nfs | FileSystem::Smb)
     }
 
     /// Returns whether homing may rely on something here.
@@ -93,22 +107,27 @@ impl FileSystem {
     #[must_use]
     pub fn why_not(self, capability: Capability) -> Option<&'static str> {
         use Capability::{
-            LocalDirectories, PredictableWrites, ReliableChangeTime, UnlockedReads, WatchedNames,
+            ChangeTimeAtOpen, LocalDirectories, PredictableWrites, ReliableChangeTime, UnlockedReads,
+            WatchedNames,
         };
         Some(match (self, capability) {
             (FileSystem::Xfs, UnlockedReads) => "XFS locks a file for each write",
             (FileSystem::Xfs, PredictableWrites) => "XFS has its own quotas, which homing does not read",
             (FileSystem::Btrfs, PredictableWrites) => "btrfs cannot predict its free space",
-            (FileSystem::Tmpfs, ReliableChangeTime) => {
+            (FileSystem::Tmpfs, ReliableChangeTime | ChangeTimeAtOpen) => {
                 "a write through a mapping can leave tmpfs's times unchanged"
             }
             (FileSystem::Ext4 | FileSystem::Xfs | FileSystem::Btrfs | FileSystem::Tmpfs, _) => return None,
             (FileSystem::Overlay, WatchedNames)
-            | (FileSystem::Overlay | FileSystem::OtherLocal, LocalDirectories) => return None,
+            | (FileSystem::Zfs | FileSystem::Nfs, ChangeTimeAtOpen)
+            | (FileSystem::Overlay | FileSystem::Zfs | FileSystem::OtherLocal, LocalDirectories) => {
+                return None;
+            }
             (FileSystem::Overlay, _) => {
                 "overlayfs copies a file up without an event, and its leases miss some writers"
             }
-            (FileSystem::Network, _) => "other machines can change the files",
+            (FileSystem::Zfs, _) => "a rollback changes the files of ZFS without an event",
+            (FileSystem::Nfs | FileSystem::Smb, _) => "other machines can change the files",
             (FileSystem::OtherLocal | FileSystem::Other, _) => {
                 "homing does not know how this file system reports changes"
             }
@@ -126,5 +145,6 @@ impl FileSystem {
     }
 }
 
+const ZFS_MAGIC: i64 = 0x2fc1_2fc1;
 const CIFS_MAGIC: i64 = 0xff53_4d42;
 const SMB2_MAGIC: i64 = 0xfe53_4d42;

@@ -3,6 +3,9 @@
 //! A key contains the file's ctime. It is given only to a file that has no writer and whose ctime is older than the
 //! granularity of any timestamp. A later writer of the file must open it first, and the kernel then sets a new ctime
 //! before it changes a byte.
+//!
+//! On NFS, writers cannot be found. The client's kernel keeps its own copy of a file for as long as an `open` finds the
+//! same attributes, so a key gives the same close-to-open consistency.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -23,7 +26,7 @@ use migration::travel::pages::PAGE;
 use rustix::fs::{StatVfsMountFlags, fstatvfs, major, minor};
 
 use super::files::file_mappings;
-use super::mounts::{MountKind, Mounts};
+use super::mounts::Mounts;
 use crate::store::{ContentKey, DESCRIBED_MAPPINGS_MAX, FileVersion, MappedContent};
 
 /// Gives keys to the files that a family maps.
@@ -39,8 +42,10 @@ pub(crate) struct ContentKeys {
 #[derive(Clone, Copy, Debug)]
 struct FileTraits {
     file_system: FileSystem,
+    /// A network file system counts as `nosuid`, which spares its server a request.
     is_nosuid: bool,
     has_birth_time: bool,
+    has_subsecond_ctime: bool,
     owner: u32,
     mode: u32,
 }
@@ -93,25 +98,27 @@ impl ContentKeys {
 
     /// Returns the key of the current version of a file that the process maps, if it may be stored.
     pub(super) fn key_of(&self, pid: LocalPid, inode: &PinnedFile, now: SystemTime) -> Option<ContentKey> {
-        // This comes first, because all other calls can wait for a file server.
-        let mount_id = match self.mounts.kind_of(pid, inode)? {
-            MountKind::Disk => 0,
-            // The next overlay can get the same device number, with other images as its layers. Linux before 6.8 has
-            // no unique mount IDs.
-            MountKind::Overlay => stat::cached_stat(inode.as_fd(), c"").map_or(0, |file| file.mount_id),
+        // This comes first, because all other calls could wait for a user's FUSE server.
+        let file_system = self.mounts.kind_of(pid, inode)?;
+        // Only a disk has a device number of its own. The next overlay can get the same one, with other images as its
+        // layers. Linux before 6.8 has no unique mount IDs.
+        let mount_id = if file_system.has(Capability::ReliableChangeTime) {
+            0
+        } else {
+            stat::cached_stat(inode.as_fd(), c"").map_or(0, |file| file.mount_id)
         };
         let metadata = inode.metadata().ok()?;
         let version = Self::version(self.boot.wrapping_add(mount_id), &metadata)?;
         if let Some(key) = self.examined.borrow().get(&version) {
             return *key;
         }
-        let traits = FileTraits::of_settled(inode.as_fd(), &metadata, version, now)?;
+        let traits = FileTraits::of_settled(inode.as_fd(), file_system, &metadata, version, now)?;
         let mut key = None;
         if traits.has_reliable_ctime() {
             let (file, mut magic) = (inode.open(false).ok()?, [0; 4]);
             if traits.only_root_writes() || file.read_exact_at(&mut magic, 0).is_ok() && magic == *b"\x7fELF"
             {
-                (lease::has_writers(file.as_fd()) == Ok(false)).then_some(())?;
+                (file_system.is_network() || lease::has_writers(file.as_fd()) == Ok(false)).then_some(())?;
                 key = Some(ContentKey { version, is_public: traits.is_public() });
             }
         }
@@ -131,10 +138,11 @@ impl ContentKeys {
     pub(crate) fn key_of_open_file(&self, pid: LocalPid, file: &File, now: SystemTime) -> Option<ContentKey> {
         let inode =
             PinnedFile::from_descriptor(LocalPid::own(), file.as_raw_fd().unsigned_abs().into()).ok()?;
-        matches!(self.mounts.kind_of(pid, &inode)?, MountKind::Disk).then_some(())?;
+        let file_system =
+            self.mounts.kind_of(pid, &inode).filter(|kind| kind.has(Capability::ReliableChangeTime))?;
         let metadata = file.metadata().ok()?;
         let version = Self::version(self.boot, &metadata)?;
-        let traits = FileTraits::of_settled(file.as_fd(), &metadata, version, now)?;
+        let traits = FileTraits::of_settled(file.as_fd(), file_system, &metadata, version, now)?;
         // Data files are never shared, so that no user can tell from a guest's speed what another has read.
         let key = ContentKey { version, is_public: false };
         let is_stable = traits.has_reliable_ctime() && lease::is_known_unwritten(file.as_fd());
@@ -170,6 +178,7 @@ impl FileTraits {
     /// Returns the traits of a file, unless it has changed too recently.
     fn of_settled(
         file: BorrowedFd<'_>,
+        file_system: FileSystem,
         metadata: &Metadata,
         version: FileVersion,
         now: SystemTime,
@@ -177,9 +186,11 @@ impl FileTraits {
         let age = now.duration_since(UNIX_EPOCH + Duration::from_nanos(version.changed_ns)).ok()?;
         (age >= UNCHANGED_TIME_MIN).then_some(())?;
         Some(FileTraits {
-            file_system: FileSystem::of_file(file),
-            is_nosuid: fstatvfs(file).ok()?.f_flag.contains(StatVfsMountFlags::NOSUID),
+            file_system,
+            is_nosuid: file_system.is_network()
+                || fstatvfs(file).ok()?.f_flag.contains(StatVfsMountFlags::NOSUID),
             has_birth_time: version.born_ns != 0,
+            has_subsecond_ctime: metadata.ctime_nsec() != 0,
             owner: metadata.uid(),
             mode: metadata.mode(),
         })
@@ -196,9 +207,11 @@ impl FileTraits {
 
     /// On overlayfs, a lease does not reveal a
     /// writable mapping whose descriptor is closed, so only files that no user can write qualify. A layer without birth
-    /// times is an image such as squashfs or erofs, whose timestamps are often fixed.
+    /// times is an image such as squashfs or erofs, whose timestamps are often fixed. A server with whole seconds may
+    /// export such an image, and if its clock is behind, it can give two versions the same time.
     fn has_reliable_ctime(self) -> bool {
         self.is_on_local_disk()
+            || self.file_system.has(Capability::ChangeTimeAtOpen) && self.has_subsecond_ctime
             || self.file_system == FileSystem::Overlay && self.only_root_writes() && self.has_birth_time
     }
 
@@ -236,6 +249,7 @@ mod tests {
             file_system: FileSystem::Ext4,
             is_nosuid: false,
             has_birth_time: true,
+            has_subsecond_ctime: true,
             owner: 0,
             mode: 0o644,
         };
@@ -244,8 +258,12 @@ mod tests {
             let library = FileTraits { file_system, ..library };
             assert!(library.has_reliable_ctime() && library.is_public());
         }
+        let exported = FileTraits { file_system: FileSystem::Nfs, ..library };
+        assert!(!FileTraits { has_subsecond_ctime: false, ..exported }.has_reliable_ctime());
         for private in [
             layer,
+            exported,
+            FileTraits { file_system: FileSystem::Zfs, ..library },
             FileTraits { is_nosuid: true, ..library },
             FileTraits { owner: 7, ..library },
             FileTraits { mode: 0o664, ..library },
@@ -276,6 +294,7 @@ mod tests {
             file_system,
             is_nosuid: false,
             has_birth_time: metadata.created().is_ok(),
+            has_subsecond_ctime: metadata.ctime_nsec() != 0,
             owner: metadata.uid(),
             mode: metadata.mode(),
         };

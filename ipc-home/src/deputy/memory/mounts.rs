@@ -13,17 +13,10 @@ use machine::procfs::{self, MountLine};
 use migration::pinned::PinnedFile;
 use rustix::fs::{AtFlags, StatxFlags, statx};
 
-/// A kind of mount whose files can have keys for the page store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MountKind {
-    Disk,
-    Overlay,
-}
-
 /// The mounts that were looked up recently.
 #[derive(Debug, Default)]
 pub(crate) struct Mounts {
-    known: RefCell<HashMap<MountKey, (Instant, Option<MountKind>)>>,
+    known: RefCell<HashMap<MountKey, (Instant, Option<FileSystem>)>>,
 }
 
 /// The kernel reuses mount IDs. The device number tells most successors apart.
@@ -34,8 +27,8 @@ struct MountKey {
 }
 
 impl Mounts {
-    /// Returns the kind of a file's mount, or `None` if it is of another kind or the process does not see it.
-    pub(super) fn kind_of(&self, pid: LocalPid, inode: &PinnedFile) -> Option<MountKind> {
+    /// Returns the file system of a file, or `None` if its mount allows no keys or the process does not see it.
+    pub(super) fn kind_of(&self, pid: LocalPid, inode: &PinnedFile) -> Option<FileSystem> {
         let stat =
             statx(inode, c"", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).ok()?;
         let key = MountKey { id: stat.stx_mnt_id, device: [stat.stx_dev_major, stat.stx_dev_minor] };
@@ -59,15 +52,14 @@ impl Mounts {
 }
 
 /// Returns the kind of the mount with this ID in a mount table.
-fn find_kind(table: &[u8], id: u64) -> Option<MountKind> {
+fn find_kind(table: &[u8], id: u64) -> Option<FileSystem> {
     let mount = MountLine::all(table).find(|mount| mount.id == id)?;
     // The next image on a loop device can repeat all attributes of a file. Loop devices have the major number 7, but
     // their partitions and btrfs show other numbers.
     let is_loop = mount.device.starts_with(b"7:") || mount.source.starts_with(b"/dev/loop");
-    match mount.file_system {
-        FileSystem::Overlay => Some(MountKind::Overlay),
-        other => (other.has(Capability::ReliableChangeTime) && !is_loop).then_some(MountKind::Disk),
-    }
+    let has_keys =
+        mount.file_system == FileSystem::Overlay || mount.file_system.has(Capability::ChangeTimeAtOpen);
+    (has_keys && !is_loop).then_some(mount.file_system)
 }
 
 /// Time after which a mount is looked up again, because another one may have both its ID and its device number.
@@ -81,13 +73,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_disks_and_overlays_have_a_kind() {
+    fn only_file_systems_with_change_times_have_a_kind() {
         let table: &[u8] = b"10 1 0:40 / /net\xff rw - nfs4 server:/ rw\n\
             1 1 254:0 / / rw shared:1 - ext4 /dev/vda rw\n\
             2 1 0:41 / /merged rw - overlay overlay rw\n\
+            5 1 0:43 / /tank rw - zfs tank rw\n\
+            6 1 0:44 / /share rw - cifs //server/share rw\n\
             3 1 0:42 / /a\\040-\\040ext4 rw - fuse.ext4 ext4 rw\n";
-        assert_eq!([1, 2].map(|id| find_kind(table, id)), [Some(MountKind::Disk), Some(MountKind::Overlay)]);
-        assert_eq!([3, 4, 10].map(|id| find_kind(table, id)), [None; 3]);
+        assert_eq!(
+            [1, 2, 5, 10].map(|id| find_kind(table, id)),
+            [FileSystem::Ext4, FileSystem::Overlay, FileSystem::Zfs, FileSystem::Nfs].map(Some)
+        );
+        assert_eq!([3, 4, 6].map(|id| find_kind(table, id)), [None; 3]);
     }
 
     #[test]
