@@ -172,7 +172,42 @@ def terminate():
         os.close(log)
 
 
+def mount(kind, path):
+    os.makedirs(path)
+    assert ctypes.CDLL(None).mount(kind, path, kind, 0, None) == 0
+
+
+def unmount():
+    """Unmounts a file system while home is promising the rest of a large directory."""
+    mount(b"tmpfs", b"mounted")
+    paths = [f"mounted/{number}" for number in range(1000)]
+    for path in paths:
+        create(path)
+    libc = ctypes.CDLL(None, use_errno=True)
+    wait_for_start()
+    for _ in range(3):
+        repeat(read, paths[0])
+    for path in paths[:66]:
+        os.stat(path)
+    assert libc.umount(b"mounted") == 0, os.strerror(ctypes.get_errno())
+    assert not os.path.exists(paths[0])
+
+
+def unknown_root():
+    """Reads a file on tmpfs, below a root file system of which homing knows nothing."""
+    mount(b"bpf", b"root")
+    mount(b"tmpfs", b"root/above/tmp")
+    os.chroot("root")
+    create("/above/tmp/file")
+    wait_for_start()
+    for _ in range(3):
+        repeat(os.stat, "/above/tmp/file")
+    os.rename("/above", "/moved")
+    assert not os.path.exists("/above/tmp/file")
+
+
 with tempfile.TemporaryDirectory() as directory:
     os.chdir(directory)
-    {main.__name__: main for main in [rewind, delete, touch, hand_over, terminate]}[sys.argv[1]](*sys.argv[2:])
+    mains = [rewind, delete, touch, hand_over, terminate, unmount, unknown_root]
+    {main.__name__: main for main in mains}[sys.argv[1]](*sys.argv[2:])
     wait_for_start("checked")

@@ -10,14 +10,26 @@ use cluster_tests::support::{
 
 use crate::stays::file_streams::has_snapshots_and_grants;
 
+const FILE_CALLS: &str = include_str!("../../programs/file_calls.py");
+
 fn start(lab: &Lab, launcher: &[&str], args: &[&str]) -> RunningProgram {
-    start_script(lab, launcher, include_str!("../../programs/file_calls.py"), args)
+    start_script(lab, launcher, FILE_CALLS, args)
 }
 
 /// Starts a Python script through the command `launcher`, and waits for its first line.
 pub(crate) fn start_script(lab: &Lab, launcher: &[&str], script: &str, args: &[&str]) -> RunningProgram {
+    start_script_as(lab, User::Worker, launcher, script, args)
+}
+
+pub(crate) fn start_script_as(
+    lab: &Lab,
+    user: User,
+    launcher: &[&str],
+    script: &str,
+    args: &[&str],
+) -> RunningProgram {
     let command = [launcher, &["python3", "-c", script], args].concat();
-    let running = lab.node(1).exec(&Program::new(command[0]).args(&command[1..]).user(User::Worker)).unwrap();
+    let running = lab.node(1).exec(&Program::new(command[0]).args(&command[1..]).user(user)).unwrap();
     let has_started = running.wait_for_output(WAIT_TIMEOUT, |output| output.contains(&b'\n'));
     assert!(has_started.is_ok(), "{}", running.stderr_so_far());
     running
@@ -127,18 +139,42 @@ pub(crate) fn an_announced_change_is_never_missed(backend: Backend) {
     // On another guest the writer is half as fast, and its pipes and socket become direct channels.
     std::thread::scope(|scope| {
         for (writer_node, rounds) in [(None, rounds - rounds / 3), (Some("n3"), rounds / 3)] {
-            scope.spawn(move || race_with_announcements(&cluster(backend, 3), &[], writer_node, rounds));
+            scope.spawn(move || {
+                race_with_announcements(&cluster(backend, 3), User::Worker, &[], writer_node, rounds)
+            });
         }
     });
 }
 
+pub(crate) fn root_misses_no_announced_change() {
+    race_with_announcements(
+        &cluster(Backend::Namespaces, 2),
+        User::Root,
+        &[],
+        None,
+        repetitions(300, 100_000),
+    );
+}
+
+/// The lab's containers have an overlay as their root, and lack `CAP_LEASE`.
+pub(crate) fn users_and_root_get_answers(backend: Backend) {
+    let lab = cluster(backend, 2);
+    for user in [User::Worker, User::Root] {
+        let running = start_script_as(&lab, user, &[], FILE_CALLS, &["poll"]);
+        migrate(&lab, running.pid(), "n2");
+        wait_for("answers from the cache", || call_counts(&lab, running.pid()).0 > 100);
+        finish(&lab, running);
+    }
+}
+
 pub(crate) fn race_with_announcements(
     lab: &Lab,
+    user: User,
     launcher: &[&str],
     writer_node: Option<&str>,
     rounds: usize,
 ) {
-    let mut running = start(lab, launcher, &["announce", &rounds.to_string()]);
+    let mut running = start_script_as(lab, user, launcher, FILE_CALLS, &["announce", &rounds.to_string()]);
     let writer = String::from_utf8(running.output_so_far()).unwrap().trim().parse().unwrap();
     writer_node.inspect(|node| migrate(lab, writer, node));
     migrate(lab, running.pid(), "n2");

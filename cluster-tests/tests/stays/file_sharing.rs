@@ -5,10 +5,10 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, SystemTime};
 
-use cluster_tests::lab::{Backend, programs_dir};
+use cluster_tests::lab::{Backend, User, programs_dir};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate};
 
-use crate::stays::file_cache::{finish, start_script};
+use crate::stays::file_cache::{finish, start_script_as};
 use crate::stays::file_streams::wait_for_answers;
 
 pub(crate) fn check_rewind() {
@@ -24,10 +24,14 @@ pub(crate) fn check_rewind() {
 
 /// Runs a mode of `file_sharing.py` on a guest. The script checks its own results.
 pub(crate) fn check(args: &[&str]) {
+    check_as(User::Worker, args);
+}
+
+pub(crate) fn check_as(user: User, args: &[&str]) {
     let script =
         fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/programs/file_sharing.py")).unwrap();
     let lab = cluster(Backend::Namespaces, 2);
-    let mut running = start_script(&lab, &[], &script, args);
+    let mut running = start_script_as(&lab, user, &[], &script, args);
     migrate(&lab, running.pid(), "n2");
     let mut stdin = running.stdin().unwrap();
     writeln!(stdin).unwrap();

@@ -1,16 +1,16 @@
 //! The file cache on other file systems than the tmpfs of a node.
 
-use cluster_tests::lab::{Backend, Lab};
+use cluster_tests::lab::{Backend, Lab, User};
 use cluster_tests::support::{call_counts, cluster, migrate, repetitions, wait_for};
 
 use super::file_cache::{finish, race_with_announcements, start_script};
 
 pub(crate) fn an_announced_change_is_never_missed(backend: Backend, kind: &str) {
     let lab = cluster_with_disk(backend, kind);
-    race_with_announcements(&lab, &ON_DISK, None, repetitions(300, 100_000));
+    race_with_announcements(&lab, User::Worker, &ON_DISK, None, repetitions(300, 100_000));
 }
 
-pub(crate) fn subvolumes_are_told_apart(backend: Backend) {
+pub(crate) fn subvolumes_are_distinguished(backend: Backend) {
     let lab = cluster_with_disk(backend, "btrfs");
     shell(
         &lab,

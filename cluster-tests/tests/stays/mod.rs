@@ -21,7 +21,7 @@ mod stopped;
 mod stored_pages;
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Backend, Lab, LabProcess, Stay, Work};
+use cluster_tests::lab::{Backend, Lab, LabProcess, Stay, User, Work};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
@@ -91,8 +91,8 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         .on_if_installed(
             &["mkfs.btrfs"],
             Backend::Namespaces,
-            "subvolumes_are_told_apart_on_btrfs",
-            file_systems::subvolumes_are_told_apart,
+            "subvolumes_are_distinguished_on_btrfs",
+            file_systems::subvolumes_are_distinguished,
         )
         .repeat_in_check_mode("random_file_calls_give_native_results_through_migrations")
         .repeat_in_check_mode("file_calls_of_several_threads_give_native_results")
@@ -121,6 +121,18 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         .on_namespaces("a_cached_directory_is_complete_after_a_rewind", file_sharing::check_rewind)
         .on_namespaces("a_cached_file_reports_its_deletion_to_watchers", || file_sharing::check(&["delete"]))
         .on_namespaces("a_cached_file_never_refuses_a_nonblocking_writer", || file_sharing::check(&["touch"]))
+        .on_namespaces("a_cached_file_never_refuses_roots_nonblocking_writer", || {
+            file_sharing::check_as(User::Root, &["touch"])
+        })
+        .on_namespaces("root_can_unmount_cached_files", || file_sharing::check_as(User::Root, &["unmount"]))
+        .on_namespaces("files_are_cached_below_any_root", || {
+            file_sharing::check_as(User::Root, &["unknown_root"])
+        })
+        .on_namespaces(
+            "an_announced_change_is_never_missed_by_root",
+            file_cache::root_misses_no_announced_change,
+        )
+        .on(Backend::Containers, "users_and_root_get_the_file_cache", file_cache::users_and_root_get_answers)
         .on_namespaces("a_cached_answer_never_overtakes_a_write", || file_sharing::check(&["hand_over"]))
         .on_namespaces("a_terminated_writer_leaves_whole_records", || file_sharing::check(&["terminate"]))
         .on(Backend::Namespaces, "a_shared_offset_stays_at_home", file_streams::a_shared_offset_stays_at_home)

@@ -9,10 +9,11 @@ use machine::security_label;
 use machine::sys::kcmp;
 use machine::user_files::Credentials;
 use rustix::fs::CWD;
+use rustix::thread::CapabilitySet;
 
 use super::inspect::Inode;
 
-/// The IDs, root and mounts of a thread that has no privileges.
+/// The IDs, root and mounts of a thread that has no privileges, or root's access to all files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     pub(super) credentials: Credentials,
@@ -21,6 +22,10 @@ pub(super) struct Identity {
 }
 
 impl Identity {
+    pub(super) fn is_root(&self) -> bool {
+        self.credentials.uid == 0
+    }
+
     /// Reads the identity of a thread.
     ///
     /// # Errors
@@ -30,9 +35,13 @@ impl Identity {
         let value = |key| procfs::parse_status(&status, key).unwrap_or_default();
         let numbers = |key| -> Vec<u32> { value(key).split_whitespace().flat_map(str::parse).collect() };
         let only_id = |key| numbers(key).first().copied().filter(|id| numbers(key) == [*id; 4]);
-        let has_capabilities = u64::from_str_radix(value("CapPrm"), 16) != Ok(0);
-        let (Some(uid @ 1..), Some(gid), false) = (only_id("Uid"), only_id("Gid"), has_capabilities) else {
-            return Err(io::Error::other("the program runs as root or has other privileges"));
+        let capabilities = |key| u64::from_str_radix(value(key), 16).map(CapabilitySet::from_bits_retain);
+        let has_usual_capabilities = |uid: &u32| match uid {
+            0 => capabilities("CapEff").is_ok_and(|set| set.contains(CapabilitySet::DAC_OVERRIDE)),
+            _ => capabilities("CapPrm").is_ok_and(|set| set.is_empty()),
+        };
+        let (Some(uid), Some(gid)) = (only_id("Uid").filter(has_usual_capabilities), only_id("Gid")) else {
+            return Err(io::Error::other("the program has mixed IDs, or only some of root's privileges"));
         };
         let user_namespace = |task| fs::read_link(format!("/proc/{task}/ns/user")).ok();
         let label = |task| fs::read(format!("/proc/{task}/attr/current")).ok();
@@ -42,7 +51,8 @@ impl Identity {
         {
             return Err(io::Error::other("the program has its own user namespace or security label"));
         }
-        // A Landlock domain is invisible, but an ordinary user must set this flag to enter one.
+        // A Landlock domain is invisible, but an ordinary user must set this flag to enter one. For root, see
+        // `LookupThread::may_promise`.
         if value("NoNewPrivs") != "0" {
             return Err(io::Error::other("the program has no_new_privs, so it may have restricted itself"));
         }

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
@@ -89,32 +89,35 @@ impl LookupThread {
         Ok(LookupThread { identity, root, session, mounts, directories, held_files, unasked, started_at })
     }
 
-    /// Serves lookups until their sender is dropped. Calls `wake` when the session has updates.
+    /// Serves lookups until their sender is dropped. Calls `wake` when the session has updates. The returned channel
+    /// is closed once the thread has no file open.
     pub(super) fn spawn(
         mut self,
         lookups: Receiver<Lookup>,
         wake: Arc<dyn Fn() + Send + Sync>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Receiver<()>> {
+        let (working, finished) = mpsc::channel();
         let serve = move || {
             let served = self.identity.credentials.clone().run_as(|| self.serve(&lookups, &*wake));
             match served {
                 Ok(()) => self.session.lock().end(Update::Reset),
                 Err(error) => self.session.lock().refuse(error.to_string()),
             }
+            drop((self.root, working));
             wake();
             lookups.iter().for_each(drop);
         };
-        thread::Builder::new().name("file lookups".into()).spawn(serve).map(drop)
+        thread::Builder::new().name("file lookups".into()).spawn(serve).map(|_| finished)
     }
 
     fn serve(&mut self, lookups: &Receiver<Lookup>, wake: &dyn Fn()) -> io::Result<()> {
         // None of these affects a lookup. They permit file leases, `O_NOATIME` and the links in `/proc/PID`.
         let mut sets = capabilities(None)?;
         sets.effective = CapabilitySet::LEASE | CapabilitySet::FOWNER | CapabilitySet::SYS_PTRACE;
+        sets.effective.set(CapabilitySet::DAC_OVERRIDE, self.identity.is_root());
+        // Most containers lack CAP_LEASE, which the owner of a file does not need.
+        sets.effective &= sets.permitted | !CapabilitySet::LEASE;
         set_capabilities(None, sets)?;
-        if let Some(reason) = self.mounts.why_not_passable(self.identity.root.mount_id) {
-            return Err(io::Error::other(format!("of the program's root file system: {reason}")));
-        }
         let unlisted = |errno| io::Error::other(format!("the root directory cannot be listed: {errno}"));
         inspect::open_for_listing(self.root.as_fd()).map_err(unlisted)?;
         self.unasked.load_lists();
@@ -247,14 +250,14 @@ impl LookupThread {
         self.promise(&[guard], Update::SetEntry(id, name, entry), None)
     }
 
-    /// Returns the type of a directory's entry, if that may be promised. On a local file system without promises, only
-    /// the way to other mounts is.
+    /// Returns the type of a directory's entry, if that may be promised. On a file system without promises, only the way
+    /// to other mounts is, and only if it is local or the root: a silent server of that stops the program anyway.
     fn promised_type(&self, file: BorrowedFd<'_>, directory: DirectoryId, name: &[u8]) -> Option<FileType> {
         let inode = Inode::at(file, "").ok()?;
         let leads_to_mount = || {
             let path = self.session.lock().tree.path_of(directory);
             inode.file_type == FileType::Directory
-                && self.mounts.why_not_passable(inode.mount_id).is_none()
+                && (inode.mount_id == self.identity.root.mount_id || self.mounts.is_local(inode.mount_id))
                 && path.is_some_and(|path| self.mounts.has_mount_below(&path, name))
         };
         (self.mounts.get(inode.mount_id).is_some() || leads_to_mount()).then_some(inode.file_type)
@@ -268,12 +271,13 @@ impl LookupThread {
     ) -> Result<Option<()>, Errno> {
         let guard = self.watch(directory, Interest::Entries).ok_or(Errno::ACCESS)?;
         let opened = inspect::open_for_listing(directory)?;
-        let listing = self.identify(directory).and_then(|_| inspect::list(opened, &self.mounts));
+        let identified = self.identify(directory);
+        let listing = identified.and_then(|_| inspect::list(opened, &self.mounts));
         let id = DirectoryId(self.directories.len() as u64);
         let guards = [guard, parent.map_or(guard, |(_, _, guard)| guard)];
         let parent = parent.map(|(parent, name, _)| (parent, name.clone()));
         let subject = Some((guard.watch, Subject::Directory(id)));
-        let inode = self.identify(directory).filter(|(_, mount)| mount.has_stable_files());
+        let inode = identified.filter(|(_, mount)| mount.has_stable_files());
         let inode = inode.map(|(inode, _)| inode.id());
         let added = self.promise(&guards, Update::AddDirectory { id, inode, parent, listing }, subject);
         Ok(added.map(|()| _ = self.directories.insert(id, guard.watch)))

@@ -20,10 +20,11 @@ use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::{self, SyncSender};
+use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::time::Duration;
 
 use machine::pid::{HomePid, LocalPid};
+use machine::sys::lease;
 
 pub use self::held_files::HeldDescriptor;
 use self::held_files::HeldFiles;
@@ -41,6 +42,8 @@ pub struct Promiser {
     /// The order of the pair leaves the last reference to the lookup thread, because closing an inotify instance takes
     /// milliseconds.
     session: Option<(SharedSession, SyncSender<Lookup>)>,
+    /// For a family of root, a channel that is closed once the latest lookup thread has no file open.
+    roots_lookups_finished: Option<Receiver<()>>,
     held_files: HeldFiles,
     lists_dir: PathBuf,
     /// Why the family gets no more promises.
@@ -62,6 +65,7 @@ impl Promiser {
     pub fn new(lists_dir: PathBuf, wake: impl Fn() + Send + Sync + 'static) -> Promiser {
         Promiser {
             session: None,
+            roots_lookups_finished: None,
             held_files: HeldFiles::default(),
             lists_dir,
             refusal: None,
@@ -103,11 +107,16 @@ impl Promiser {
 
     fn start_session(&mut self, tid: LocalPid) -> io::Result<()> {
         let identity = Identity::of_thread(tid)?;
+        let is_root = identity.is_root();
+        if is_root {
+            lease::protect_roots_writers();
+        }
         let session = SharedSession::new(Session::open(tid, identity.credentials.uid)?);
         let (sender, lookups) = mpsc::sync_channel(QUEUED_LOOKUPS_MAX);
         let lists = Lists::open(&self.lists_dir, identity.credentials.uid);
-        LookupThread::new(tid, identity, session.clone(), self.held_files.clone(), lists)?
+        let finished = LookupThread::new(tid, identity, session.clone(), self.held_files.clone(), lists)?
             .spawn(lookups, Arc::clone(&self.wake))?;
+        self.roots_lookups_finished = is_root.then_some(finished);
         self.session = Some((session, sender));
         Ok(())
     }
@@ -163,8 +172,16 @@ impl Promiser {
         }
     }
 
-    /// Withdraws all contexts if a thread is about to make a call that can change one.
+    /// Withdraws all contexts if a thread is about to make a call that can change one. Ends all promises before
+    /// root unmounts a file system, which a lookup would keep busy.
     pub fn on_call(&mut self, tid: HomePid, nr: u32) {
+        if i64::from(nr) == libc::SYS_umount2
+            && let Some(finished) = self.roots_lookups_finished.take()
+        {
+            self.session.iter().for_each(|(session, _)| session.lock().end(Update::Reset));
+            self.refuse("the program has unmounted a file system".into());
+            let _ = finished.recv_timeout(LAST_LOOKUP_TIMEOUT);
+        }
         if changes_context(nr) {
             self.changing_threads.insert(tid);
             self.forget_threads();
@@ -253,6 +270,9 @@ fn changes_context(nr: u32) -> bool {
 
 /// Maximum number of lookups that wait for the lookup thread.
 const QUEUED_LOOKUPS_MAX: usize = 256;
+
+/// Maximum time for which an `umount` waits for the lookup in progress.
+const LAST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum age of a session. Its held files keep their file systems from being unmounted.
 const SESSION_AGE_MAX: Duration = Duration::from_secs(600);

@@ -151,7 +151,8 @@ fn only_what_the_user_may_read_is_promised() {
             run(&fixture, &format!("mkdir marker{round}"));
             fixture.wait_until_cached(Stat, &format!("marker{round}"));
         }
-        Fixture::of_user(base.join("root"), 0).wait_until_refused();
+        let limited_root = ["setpriv", "--bounding-set=-dac_override", "--inh-caps=-all", "cat"];
+        Fixture::of_command(base.join("root"), 0, &limited_root).wait_until_refused();
     });
 }
 

@@ -105,10 +105,21 @@ impl Fixture {
     }
 
     pub(crate) fn of_user(dir: PathBuf, uid: u32) -> Fixture {
+        Fixture::of_command(dir, uid, &["cat"])
+    }
+
+    /// Starts a command that becomes `cat`.
+    pub(crate) fn of_command(dir: PathBuf, uid: u32, words: &[&str]) -> Fixture {
         fs::create_dir_all(&dir).unwrap();
         chown(&dir, Some(uid), Some(uid)).unwrap();
-        let mut command = Command::new("cat");
-        command.uid(uid).gid(uid).current_dir(&dir).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut command = Command::new(words[0]);
+        command
+            .args(&words[1..])
+            .uid(uid)
+            .gid(uid)
+            .current_dir(&dir)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();
         // Home reads the descriptor table as that of a stopped process, so `cat` must have finished opening files.
         process.stdin.as_mut().unwrap().write_all(b".").unwrap();

@@ -8,6 +8,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use rustix::fs::fstat;
 use rustix::process::geteuid;
 
+pub use self::open_delay::protect_roots_writers;
 use self::open_delay::with_opens_delayed;
 use super::{Errno, check, confine};
 
@@ -40,7 +41,8 @@ fn set_lease(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
 
 /// Returns whether any process has a file open or mapped for writing. The kernel reveals that only by refusing a lease,
 /// so one is taken and released at once. A writer that arrives in between waits for that, even with `O_NONBLOCK`, unless
-/// only root can write the file or fanotify is unavailable. The caller need not handle SIGIO.
+/// only root can write the file (but see [`protect_roots_writers`]) or fanotify is unavailable. The caller
+/// need not handle SIGIO.
 ///
 /// # Errors
 /// Fails where leases are unsupported, or if this process may not take one.

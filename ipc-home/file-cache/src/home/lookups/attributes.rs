@@ -16,9 +16,15 @@ use crate::protocol::{Attributes, Detail, DirectoryId, Entry, HeldFile, Name, SN
 use crate::tree::Found;
 
 impl LookupThread {
+    /// Root gets no held files. They would make its `umount` fail, and root can enter a Landlock domain, which restricts
+    /// `open`, without a trace.
+    fn may_promise(&self, detail: Detail) -> bool {
+        detail == Detail::Attributes || !self.identity.is_root()
+    }
+
     pub(super) fn promise_directory(&self, id: DirectoryId, detail: Detail) -> Option<()> {
         match self.session.lock().tree.resolve(Some(id), b".", false, u64::MAX) {
-            Ok(Found::Directory(_, attributes)) if !detail.is_in(attributes) => {}
+            Ok(Found::Directory(_, attributes)) if self.may_promise(detail) && !detail.is_in(attributes) => {}
             _ => return None,
         }
         let directory = self.open_directory(id)?;
@@ -44,7 +50,7 @@ impl LookupThread {
     pub(super) fn promise_file(&self, id: DirectoryId, name: Name, detail: Detail) -> Option<()> {
         // A queued name may have become a promised directory. Only a withdrawal may replace that entry.
         match self.session.lock().tree.resolve(Some(id), &name, false, u64::MAX) {
-            Ok(Found::File(_, _, attributes)) if !detail.is_in(attributes) => {}
+            Ok(Found::File(_, _, attributes)) if self.may_promise(detail) && !detail.is_in(attributes) => {}
             _ => return None,
         }
         let OpenedEntry { file, guard: parent_guard, .. } = self.open_entry(id, &name)?;

@@ -6,10 +6,11 @@
 //! The events are never read, because that opens the file and denies the `open` if it fails. A thread closes the group
 //! instead, which allows them all. The caller cannot do that: it takes milliseconds, and an event can follow the removal of its mark.
 
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::{fs, io, thread};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::fstat;
@@ -28,11 +29,27 @@ enum Group {
 /// The fanotify group of this process. It has a mark only while it is locked.
 static GROUP: Mutex<Group> = Mutex::new(Group::Closed);
 
-/// Runs `work`, which must not block, while other opens of the file wait. For a file that
-/// [must not be delayed](may_delay), it just runs `work`. Returns `None` if fanotify is unavailable.
+static PROTECTS_ROOTS_WRITERS: AtomicBool = AtomicBool::new(false);
+
+/// Makes this process also delay the opens of files that only root can write, because it serves a program of root, whose
+/// working files are among them.
+pub fn protect_roots_writers() {
+    PROTECTS_ROOTS_WRITERS.store(true, Ordering::Relaxed);
+}
+
+/// Runs `work`, which must not block, while other opens of the file wait. Returns `None` if they cannot be delayed.
+///
+/// Readers wait too, so it just runs `work` for the system's files. It does the same on file systems on which marking a
+/// file can wait for a server.
 pub(super) fn with_opens_delayed<T>(file: BorrowedFd<'_>, work: impl FnOnce() -> T) -> Option<T> {
-    if !may_delay(file) {
+    let is_roots = only_root_writes(file);
+    if is_roots && !PROTECTS_ROOTS_WRITERS.load(Ordering::Relaxed)
+        || !FileSystem::of_file(file).has(Capability::WatchedFiles)
+    {
         return Some(work());
+    }
+    if is_roots && may_be_needed_to_start_programs(file) {
+        return None;
     }
     let mut state = lock_group();
     match *state {
@@ -51,11 +68,14 @@ pub(super) fn with_opens_delayed<T>(file: BorrowedFd<'_>, work: impl FnOnce() ->
     }
 }
 
-/// Readers wait too, so the system's files are left out: if this process were stopped with a mark on the C library, no
-/// program could start. So are file systems on which marking a file can wait for a server.
-fn may_delay(file: BorrowedFd<'_>) -> bool {
-    fstat(file).is_ok_and(|stat| stat.st_uid != 0 || stat.st_mode & (libc::S_IWGRP | libc::S_IWOTH) != 0)
-        && FileSystem::of_file(file).has(Capability::WatchedFiles)
+fn only_root_writes(file: BorrowedFd<'_>) -> bool {
+    fstat(file).map_or(true, |stat| stat.st_uid == 0 && stat.st_mode & (libc::S_IWGRP | libc::S_IWOTH) == 0)
+}
+
+/// If this process were stopped with a mark on a file such as `libc.so.6` or `ld.so.cache`, no program could start.
+fn may_be_needed_to_start_programs(file: BorrowedFd<'_>) -> bool {
+    let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap_or_default();
+    path.file_name().is_none_or(|name| name.to_string_lossy().contains(".so."))
 }
 
 fn lock_group() -> MutexGuard<'static, Group> {
