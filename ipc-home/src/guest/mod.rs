@@ -156,6 +156,7 @@ impl GuestFamily {
             write_history: SharedWriteHistory::default(),
             child_uffd: None,
             is_exiting: false,
+            is_reported_killed: false,
         };
         self.bodies.uplink.request(Effect::WatchSeccomp { pid, listener: Rc::clone(&process.listener) });
         self.bodies.uplink.request(Effect::WatchUffd { pid, uffd_events: Arc::clone(&process.uffd_events) });

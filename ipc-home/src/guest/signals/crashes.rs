@@ -82,7 +82,7 @@ impl Crashes {
             bodies.cpu_accounts.save_final_usage(&bodies.processes, pid);
             let process = bodies.processes.get_mut(&pid);
             let Some(process) = process.filter(|process| !process.is_exiting) else { continue };
-            process.is_exiting = true;
+            (process.is_exiting, process.is_reported_killed) = (true, true);
             // This fails only if the body is already dead.
             let _ = signal::kill(process.outer_pid, libc::SIGKILL);
             bodies.uplink.send(tid, FromBody::ProcessKilled(info.signo()));

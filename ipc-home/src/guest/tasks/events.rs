@@ -177,6 +177,9 @@ impl GuestFamily {
             return self.remove_thread(tid);
         }
         match event {
+            _ if process.is_reported_killed => {
+                self.handlers.observe(&mut self.bodies, tid, FamilyEvent::ProcessEnding)
+            }
             _ if process.is_exiting => {}
             // The program's own SIGKILL goes to the deputy, whose death home then reports.
             Event::Killed(libc::SIGKILL) => self.signals.lose_family(&mut self.bodies, libc::SIGKILL),

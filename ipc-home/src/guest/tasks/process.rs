@@ -58,6 +58,8 @@ pub struct BodyProcess {
     pub(crate) child_uffd: Option<OwnedFd>,
     /// The process's exit is expected, so it is not reported to home.
     pub(crate) is_exiting: bool,
+    /// The warden has reported the process as killed by a signal, so no other program will follow under its PID.
+    pub(crate) is_reported_killed: bool,
 }
 
 impl BodyProcess {

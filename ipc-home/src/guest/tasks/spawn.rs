@@ -222,6 +222,7 @@ fn add_child_process(bodies: &mut Bodies, parent: HomePid, pid: HomePid, outer_p
         write_history: if own_memory { history.fork() } else { history.clone() },
         child_uffd: None,
         is_exiting: false,
+        is_reported_killed: false,
     };
     if own_memory {
         bodies.uplink.request(Effect::WatchUffd { pid, uffd_events });

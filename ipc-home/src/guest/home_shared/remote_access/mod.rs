@@ -237,9 +237,8 @@ fn is_access_in_vdso(bodies: &Bodies, tid: HomePid, pending: &PendingAccess) -> 
 /// Ends the process of a thread that can neither continue here nor come home.
 fn end_with_sigbus(bodies: &mut Bodies, tid: HomePid, reason: &str) {
     let Some(pid) = bodies.pid_of(tid) else { return };
-    if bodies.processes.get(&pid).is_none_or(|process| process.is_exiting) {
-        return;
-    }
+    let Some(process) = bodies.processes.get_mut(&pid).filter(|process| !process.is_exiting) else { return };
+    process.is_reported_killed = true;
     tracing::error!(?pid, reason, "ending a process with SIGBUS, because it needs home and cannot migrate");
     bodies.kill_process(pid);
     bodies.uplink.send(tid, FromBody::ProcessKilled(libc::SIGBUS));
