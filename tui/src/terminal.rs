@@ -1,10 +1,11 @@
 //! Puts the real terminal into raw mode and restores it on every exit path.
 
 use std::io::{self, IsTerminal, Write};
-use std::sync::{Mutex, MutexGuard, Once, PoisonError};
+use std::sync::Once;
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use ratatui::crossterm::cursor::{Hide, Show};
 use ratatui::crossterm::style::Print;
 use ratatui::crossterm::terminal::{
@@ -75,7 +76,7 @@ impl Terminal {
             return Err(TerminalError::NotATerminal);
         }
         restore_on_panic();
-        *lock(&TERMINAL_OWNER) = Some(thread::current().id());
+        *TERMINAL_OWNER.lock() = Some(thread::current().id());
         // From here on, dropping the guard undoes any partial setup.
         let terminal = Terminal { reads_stdin: io::stdin().is_terminal() };
         let term = std::env::var("TERM").unwrap_or_default();
@@ -134,12 +135,12 @@ impl Drop for Terminal {
 
 /// Restores the terminal if a [`Terminal`] is active, and prints deferred panic messages. A second call does nothing.
 fn restore_terminal() {
-    if lock(&TERMINAL_OWNER).take().is_some() {
+    if TERMINAL_OWNER.lock().take().is_some() {
         // The terminal may be gone, in which case there is nowhere to report an error.
         let _ =
             execute!(io::stdout(), EndSynchronizedUpdate, Print(DISABLE_MOUSE), Show, LeaveAlternateScreen);
         let _ = disable_raw_mode();
-        let _ = io::stderr().write_all(std::mem::take(&mut *lock(&DEFERRED_PANICS)).as_bytes());
+        let _ = io::stderr().write_all(std::mem::take(&mut *DEFERRED_PANICS.lock()).as_bytes());
     }
 }
 
@@ -150,9 +151,9 @@ fn restore_on_panic() {
     INSTALL_PANIC_HOOK.call_once(|| {
         let print_message = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            let owner = *lock(&TERMINAL_OWNER);
+            let owner = *TERMINAL_OWNER.lock();
             if owner.is_some_and(|owner| owner != thread::current().id()) {
-                let mut deferred = lock(&DEFERRED_PANICS);
+                let mut deferred = DEFERRED_PANICS.lock();
                 if deferred.len() < DEFERRED_PANICS_BYTES_MAX {
                     deferred.push_str(&format!("{panic}\n"));
                 }
@@ -162,10 +163,6 @@ fn restore_on_panic() {
             print_message(panic);
         }));
     });
-}
-
-fn lock<T>(mutex: &'static Mutex<T>) -> MutexGuard<'static, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn translate_mouse(mouse: event::MouseEvent) -> Option<Event> {
@@ -226,6 +223,6 @@ mod tests {
     #[test]
     fn restore_without_enter_does_nothing() {
         restore_terminal();
-        assert!(lock(&TERMINAL_OWNER).is_none());
+        assert!(TERMINAL_OWNER.lock().is_none());
     }
 }

@@ -37,7 +37,6 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use machine::pid::LocalPid;
@@ -304,11 +303,6 @@ impl Deputy {
             self.mapped_objects.leases.retain(&mapped);
         }
     }
-}
-
-/// Locks a mutex, even if another thread has panicked while holding it.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Maximum number of rows that a warden reports to its agent.

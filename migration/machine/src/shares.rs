@@ -4,8 +4,9 @@
 //! that is free.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::oneshot;
 
@@ -63,7 +64,7 @@ impl Quotas {
     /// order, and no later request overtakes them. Cancel-safe.
     pub async fn wait(&self, uid: u32) -> QuotaClaim {
         let granted = {
-            let mut usage = self.lock_usage();
+            let mut usage = self.0.lock();
             if usage.try_allocate(uid, 1).is_ok() {
                 return self.claim_for_allocated_unit(uid);
             }
@@ -82,16 +83,12 @@ impl Quotas {
     /// Returns whether no user holds any of the resource.
     #[must_use]
     pub fn is_unused(&self) -> bool {
-        self.lock_usage().held.is_empty()
+        self.0.lock().held.is_empty()
     }
 
     /// Creates the claim for a unit that was already allocated to the user.
     fn claim_for_allocated_unit(&self, uid: u32) -> QuotaClaim {
         QuotaClaim { quotas: self.clone(), uid, amount: 1 }
-    }
-
-    fn lock_usage(&self) -> MutexGuard<'_, ResourceUsage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -104,7 +101,7 @@ impl QuotaClaim {
         if amount == 0 {
             return Ok(());
         }
-        self.quotas.lock_usage().try_allocate(self.uid, amount)?;
+        self.quotas.0.lock().try_allocate(self.uid, amount)?;
         self.amount += amount;
         Ok(())
     }
@@ -112,7 +109,7 @@ impl QuotaClaim {
 
 impl Drop for QuotaClaim {
     fn drop(&mut self) {
-        let mut usage = self.quotas.lock_usage();
+        let mut usage = self.quotas.0.lock();
         usage.release(self.uid, self.amount);
         let served: Vec<_> = std::iter::from_fn(|| usage.serve_waiter()).collect();
         drop(usage);

@@ -8,10 +8,11 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, RawFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use machine::pid::LocalPid;
 use machine::procfs;
+use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 
@@ -78,7 +79,7 @@ impl SharedMemory {
     /// # Errors
     /// Fails if the family's shared memory limit would be exceeded.
     pub fn allocate(&self, number: u64, bytes: u64) -> io::Result<Range<u64>> {
-        let mut objects = self.lock();
+        let mut objects = self.0.objects.lock();
         let others = objects.iter().flatten().filter(|memory| memory.id != number).map(|memory| memory.bytes);
         let exceeds_limit =
             others.fold(bytes, u64::saturating_add) > self.0.bytes_max.min(SHM_OBJECT_STRIDE_BYTES);
@@ -99,7 +100,7 @@ impl SharedMemory {
     /// Returns the byte range of a shared memory object in the file, if it is allocated.
     #[must_use]
     pub fn range_of(&self, number: u64) -> Option<Range<u64>> {
-        let objects = self.lock();
+        let objects = self.0.objects.lock();
         let slot = object_index(&objects, number)?;
         let start = slot as u64 * SHM_OBJECT_STRIDE_BYTES;
         Some(start..start + objects[slot]?.bytes)
@@ -108,14 +109,14 @@ impl SharedMemory {
     /// Returns the numbers of all allocated shared memory objects, mapped or not.
     #[must_use]
     pub fn object_ids(&self) -> Vec<u64> {
-        self.lock().iter().flatten().map(|memory| memory.id).collect()
+        self.0.objects.lock().iter().flatten().map(|memory| memory.id).collect()
     }
 
     /// Frees a shared memory object that no process will use again. Returns false if it is not allocated or cannot be
     /// freed.
     #[must_use]
     pub fn release(&self, number: u64) -> bool {
-        let mut objects = self.lock();
+        let mut objects = self.0.objects.lock();
         let Some(slot) = object_index(&objects, number) else { return false };
         let start = slot as u64 * SHM_OBJECT_STRIDE_BYTES;
         shared::punch_hole(self.file(), start..start + SHM_OBJECT_STRIDE_BYTES).is_ok()
@@ -135,7 +136,7 @@ impl SharedMemory {
     #[must_use]
     pub fn object_at(&self, offset: u64) -> Option<(u64, u64)> {
         let part = usize::try_from(offset / SHM_OBJECT_STRIDE_BYTES).ok()?;
-        Some((self.lock().get(part)?.as_ref()?.id, offset % SHM_OBJECT_STRIDE_BYTES))
+        Some((self.0.objects.lock().get(part)?.as_ref()?.id, offset % SHM_OBJECT_STRIDE_BYTES))
     }
 
     /// Maps part of a shared memory object into a process, replacing any existing mapping.
@@ -161,10 +162,6 @@ impl SharedMemory {
         let args = [vma.start, vma.len(), vma.protection.into(), flags, file, start.saturating_add(offset)];
         batch.push_required("mapping shared memory", libc::SYS_mmap, args);
         apply_madvise(batch, vma);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Option<ShmObject>>> {
-        self.0.objects.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -7,11 +7,12 @@
 use std::collections::VecDeque;
 use std::io::{PipeReader, PipeWriter, Write, pipe};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 
 use machine::sys::uffd::{self, Event};
 use machine::sys::{Errno, kernel};
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::travel::pages::PAGE;
@@ -67,7 +68,7 @@ impl UffdEvents {
         let Some(WriteFaultThread { other_events: queue, wake_fd: ready, .. }) = &self.fault_thread else {
             return uffd::next_event(self.uffd.as_fd());
         };
-        let mut queue = lock(queue);
+        let mut queue = queue.lock();
         let next = queue.pop_front();
         if next.is_some() {
             // The pipe holds one byte per queued event, so this read does not block.
@@ -108,7 +109,7 @@ fn handle_events(
         if has_failed || is_closed || !polled[1].revents().is_empty() {
             return;
         }
-        let mut queued = lock(queue);
+        let mut queued = queue.lock();
         while let Ok(Some(event)) = uffd::next_event(uffd.as_fd()) {
             match event {
                 Event::WriteFault(addr) => waiting.push(addr & !(PAGE - 1)),
@@ -127,10 +128,6 @@ fn handle_events(
             uffd::write_protect(uffd.as_fd(), *page, PAGE, false).is_err_and(|errno| errno.0 == libc::EAGAIN)
         });
     }
-}
-
-fn lock(queue: &Mutex<VecDeque<Event>>) -> MutexGuard<'_, VecDeque<Event>> {
-    queue.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -187,7 +187,7 @@ pub(super) fn build_agent(
         homing_exe: options.homing_exe.clone(),
         sockets_dir: dirs.wardens_dir(),
         sockets_dir_listing: super::supervisor::DirListing::default(),
-        advertised_ip: std::sync::RwLock::new(node.listen.ip()),
+        advertised_ip: parking_lot::RwLock::new(node.listen.ip()),
         wildcard_ip: node.everywhere.then_some(bound),
         external_ip: node.announce.map(|announce_addr| announce_addr.ip()),
         udp_ports: options.udp_ports.clone(),

@@ -1,8 +1,9 @@
 //! The connections to other agents that consensus uses, and the messages on their streams.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 use transport::endpoint::Connection;
@@ -75,17 +76,17 @@ pub struct PeerConnections(Arc<Mutex<BTreeMap<NodeId, Arc<Connection>>>>);
 impl PeerConnections {
     /// Makes consensus use this connection to node `id`, instead of any earlier one.
     pub fn set(&self, id: NodeId, connection: Connection) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, Arc::new(connection));
+        self.0.lock().insert(id, Arc::new(connection));
     }
 
     /// Removes the connection to a node.
     pub fn remove(&self, id: NodeId) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        self.0.lock().remove(&id);
     }
 
     /// Returns the connection to the node with this Raft ID. The pointer changes when the connection is replaced.
     pub(super) fn by_raft_id(&self, number: u64) -> Option<Arc<Connection>> {
-        let connections = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let connections = self.0.lock();
         connections
             .iter()
             .find(|(id, _)| raft_id(**id) == number)
@@ -94,7 +95,7 @@ impl PeerConnections {
 
     /// Returns every connected node with its connection.
     pub(super) fn list(&self) -> Vec<(NodeId, Connection)> {
-        let connections = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let connections = self.0.lock();
         connections.iter().map(|(id, connection)| (*id, Connection::clone(connection))).collect()
     }
 }

@@ -5,8 +5,9 @@
 //! first command that needs it, and format 2 also before the first job, if every member supports it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 pub use transport::wire::stored::StorageFormat;
@@ -38,11 +39,11 @@ pub struct NodeFormats(Arc<Mutex<BTreeMap<NodeId, StorageFormat>>>);
 impl NodeFormats {
     /// Records the newest format that a node supports.
     pub fn set(&self, id: NodeId, format: StorageFormat) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, format);
+        self.0.lock().insert(id, format);
     }
 
     fn get(&self, id: &NodeId) -> Option<StorageFormat> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(id).copied()
+        self.0.lock().get(id).copied()
     }
 
     /// Returns the command that raises the format, if every member is known to support it.

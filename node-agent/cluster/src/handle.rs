@@ -1,8 +1,9 @@
 //! The agent's interface for proposing commands and reading the replicated state, independent of the driver behind it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -91,12 +92,12 @@ impl ClusterHandle {
     /// Directs the proposals of all clones to a new driver. The previous driver's queue closes, which ends it.
     pub(super) fn replace_driver(&self, is_server: bool) -> mpsc::Receiver<ProposalRequest> {
         let (proposals, receiver) = mpsc::channel(PROPOSAL_QUEUE_CAPACITY);
-        *self.driver.lock().unwrap_or_else(PoisonError::into_inner) = DriverLink { proposals, is_server };
+        *self.driver.lock() = DriverLink { proposals, is_server };
         receiver
     }
 
     fn driver(&self) -> DriverLink {
-        self.driver.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.driver.lock().clone()
     }
 
     /// Proposes a command and waits until it is committed and applied, though not necessarily on this node.

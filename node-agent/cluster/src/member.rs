@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{broadcast, mpsc, watch};
 use transport::NodeId;
 use transport::frame::{FrameReceiver, FrameSender};
@@ -145,11 +146,11 @@ impl Participant {
     }
 
     fn server(&self) -> Option<ServerContext> {
-        self.server.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.server.lock().clone()
     }
 
     fn set_server(&self, server: Option<ServerContext>) {
-        *self.server.lock().unwrap_or_else(PoisonError::into_inner) = server;
+        *self.server.lock() = server;
     }
 
     /// Fetches the replicated state from the other servers if this one has no contact with a leader. Raft does not

@@ -1,9 +1,10 @@
 //! Accounts for submissions in flight, so that queue capacity stays reserved for users with few jobs.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use cluster::queue::{Queue, QueueUsage, Submission, leaves_reserved_capacity};
+use parking_lot::Mutex;
 
 /// The job submissions from this node that the Raft servers have not committed yet.
 ///
@@ -23,7 +24,7 @@ impl PendingSubmissions {
     /// Claims the capacity that a submission needs. Returns `None` if too little would be left for other users.
     pub fn reserve_capacity(&self, queue: &Queue, submission: &Submission) -> Option<PendingSubmissionGuard> {
         let (uid, usage) = (submission.owner.uid, submission.usage());
-        let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut claims = self.0.lock();
         let of_user = claims.values().filter(|(owner, _)| *owner == uid);
         let own = of_user.fold(usage, |sum, (_, claimed)| sum + *claimed);
         let all = claims.values().fold(usage, |sum, (_, claimed)| sum + *claimed);
@@ -38,7 +39,7 @@ impl PendingSubmissions {
 
 impl Drop for PendingSubmissionGuard {
     fn drop(&mut self) {
-        self.pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.submission_key);
+        self.pending.0.lock().remove(&self.submission_key);
     }
 }
 

@@ -7,12 +7,13 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use machine::mark::RunMark;
 use machine::procfs::{self, Process};
 use machine::sys::{Errno, pidfd};
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -146,7 +147,7 @@ fn tree_pids(started: &StartedProcess, since: Instant) -> Vec<u32> {
 /// signalling all tasks of an array scans only once.
 fn all_processes(since: Instant) -> Arc<[Process]> {
     static LAST_PROC_SCAN: Mutex<Option<(Instant, Arc<[Process]>)>> = Mutex::new(None);
-    let mut last = LAST_PROC_SCAN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = LAST_PROC_SCAN.lock();
     last.take_if(|(at, _)| *at < since);
     let scan = || (Instant::now(), procfs::processes().into_iter().filter(is_alive).collect());
     Arc::clone(&last.get_or_insert_with(scan).1)

@@ -4,7 +4,9 @@
 //! packet sent there, therefore have a separate pool of slots that spoofed packets cannot exhaust.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// Limits the number of handshakes in progress, in total and per source address.
 #[derive(Clone, Debug, Default)]
@@ -41,7 +43,7 @@ pub(super) struct HandshakePermit {
 impl HandshakeLimiter {
     /// Decides whether to admit a handshake from `address`, depending on whether that address is validated.
     pub(super) fn try_admit(&self, address: IpAddr, is_validated: bool) -> HandshakeVerdict {
-        let mut pending = self.lock();
+        let mut pending = self.pending.lock();
         let (total_max, per_address_max) = match is_validated {
             true => (VALIDATED_HANDSHAKES_MAX, VALIDATED_PER_ADDRESS_MAX),
             false => (UNVALIDATED_HANDSHAKES_MAX, UNVALIDATED_PER_ADDRESS_MAX),
@@ -54,15 +56,11 @@ impl HandshakeLimiter {
         pending.push(source);
         HandshakeVerdict::Accept(HandshakePermit { limiter: self.clone(), source })
     }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<HandshakeSource>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        let mut pending = self.limiter.lock();
+        let mut pending = self.limiter.pending.lock();
         if let Some(index) = pending.iter().position(|source| *source == self.source) {
             pending.swap_remove(index);
         }
@@ -128,6 +126,6 @@ mod tests {
         assert!(matches!(validated.last(), Some(HandshakeVerdict::Refuse)));
 
         drop((forged, validated));
-        assert!(limiter.lock().is_empty());
+        assert!(limiter.pending.lock().is_empty());
     }
 }

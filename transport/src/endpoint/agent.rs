@@ -1,9 +1,10 @@
 //! An agent's endpoint: one UDP port for both cluster members and joining nodes.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex as StdMutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use parking_lot::{Mutex as SyncMutex, RwLock};
 use quinn::{Endpoint, TokioRuntime};
 use rustls_pki_types::UnixTime;
 use tokio::sync::{Mutex, mpsc};
@@ -40,7 +41,7 @@ pub struct AgentEndpoint {
 }
 
 /// The queue for connections from joining nodes. Joins are refused unless a [`JoinListener`] exists.
-type JoinQueue = Arc<StdMutex<Option<mpsc::Sender<Connection>>>>;
+type JoinQueue = Arc<SyncMutex<Option<mpsc::Sender<Connection>>>>;
 
 /// Accepts connections from joining nodes. After it is dropped, they are refused.
 #[derive(Debug)]
@@ -90,7 +91,7 @@ impl AgentEndpoint {
         addr: SocketAddr,
         expected: Option<NodeId>,
     ) -> Result<Connection, EndpointError> {
-        let identity = self.identity.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let identity = self.identity.read().clone();
         let anchor = TrustAnchor::Certificates(identity.trusted_cas.clone());
         let verifier = Arc::new(NodeVerifier { anchor, expected_node: expected });
         let alpn_ids = self.versions.alpn_ids(&[Protocol::Agent]);
@@ -121,7 +122,7 @@ impl AgentEndpoint {
     pub fn set_identity(&self, identity: &NodeIdentity) -> Result<(), EndpointError> {
         tls::check_signed_by_ca(&identity.certificate, &identity.trusted_cas, UnixTime::now())?;
         self.endpoint.set_server_config(Some(server_config(identity, &self.versions)?));
-        *self.identity.write().unwrap_or_else(PoisonError::into_inner) = identity.clone();
+        *self.identity.write() = identity.clone();
         Ok(())
     }
 
@@ -133,7 +134,7 @@ impl AgentEndpoint {
     /// Starts accepting joining nodes until the returned listener is dropped. It replaces any earlier listener.
     pub fn listen_for_joins(&self) -> JoinListener {
         let (queue, accept_queue) = mpsc::channel(JOIN_BACKLOG);
-        *self.join_queue.lock().unwrap_or_else(PoisonError::into_inner) = Some(queue);
+        *self.join_queue.lock() = Some(queue);
         JoinListener { accept_queue }
     }
 
@@ -207,7 +208,7 @@ fn identify_peer_callback(
     nodes: mpsc::Sender<Connection>,
     joins: JoinQueue,
 ) -> Arc<IdentifyPeer> {
-    let limiter = StdMutex::new(JoinRateLimiter::default());
+    let limiter = SyncMutex::new(JoinRateLimiter::default());
     Arc::new(move |connection| match negotiated_protocol(connection, &versions) {
         Some((Protocol::Agent, version)) => match identify_node(connection) {
             Some(peer) => Ok(IdentifiedPeer { peer, version, accept_queue: nodes.clone() }),
@@ -216,10 +217,10 @@ fn identify_peer_callback(
         Some((Protocol::Join, version)) => {
             let busy = |reason: &str| Rejection(CLOSE_BUSY, reason.into());
             let ip = connection.remote_address().ip();
-            if !limiter.lock().unwrap_or_else(PoisonError::into_inner).allow_attempt(ip, Instant::now()) {
+            if !limiter.lock().allow_attempt(ip, Instant::now()) {
                 return Err(busy("too many join attempts from this address"));
             }
-            let queue = joins.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let queue = joins.lock().clone();
             let queue = queue.ok_or_else(|| busy("this node does not accept join requests"))?;
             Ok(IdentifiedPeer { peer: Peer::Joiner, version, accept_queue: queue })
         }

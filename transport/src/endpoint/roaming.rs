@@ -5,10 +5,11 @@ use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, ConnectionId, ConnectionIdGenerator, UdpPoller};
 use quinn_proto::HashedConnectionIdGenerator;
@@ -37,7 +38,7 @@ impl RoamingState {
     }
 
     pub(super) fn paths(&self) -> MutexGuard<'_, PeerAddrTable> {
-        self.paths.lock().unwrap_or_else(PoisonError::into_inner)
+        self.paths.lock()
     }
 
     /// Returns the endpoint's connection ID generator.
@@ -133,7 +134,7 @@ impl RoamingSocket {
     }
 
     fn large_packets(&self) -> Option<MutexGuard<'_, (PacketSender, PacketReceiver)>> {
-        Some(self.large_packets.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+        Some(self.large_packets.as_ref()?.lock())
     }
 
     /// Lets the kernel choose the source address by the route to each peer.

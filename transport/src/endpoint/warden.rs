@@ -2,9 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex as StdMutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex as SyncMutex;
 use quinn::Endpoint;
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
@@ -27,7 +28,7 @@ pub struct WardenEndpoint {
     endpoint: Endpoint,
     local_addr: SocketAddr,
     /// The current socket, which is replaced when the local address changes.
-    socket: StdMutex<Arc<RoamingSocket>>,
+    socket: SyncMutex<Arc<RoamingSocket>>,
     roaming_state: RoamingState,
     key: WardenKey,
     allowed_keys: Arc<PinnedKeys>,
@@ -78,7 +79,7 @@ impl WardenEndpoint {
             _accept_task: spawn_listener(endpoint.clone(), options.executor, identify),
             endpoint,
             local_addr: addr,
-            socket: StdMutex::new(socket),
+            socket: SyncMutex::new(socket),
             roaming_state,
             key: key.clone(),
             allowed_keys,
@@ -100,7 +101,7 @@ impl WardenEndpoint {
     /// # Errors
     /// [`EndpointError::Bind`], in which case nothing has changed.
     pub fn handle_address_change(&self) -> Result<bool, EndpointError> {
-        let socket = Arc::clone(&self.socket.lock().unwrap_or_else(PoisonError::into_inner));
+        let socket = Arc::clone(&self.socket.lock());
         let bind_error = |source| EndpointError::Bind { addr: self.local_addr, source };
         if socket.ip_known_to_peers().map_err(bind_error)?.is_none_or(socket::is_local_address) {
             return Ok(false);
@@ -113,7 +114,7 @@ impl WardenEndpoint {
     }
 
     pub(super) fn rebind(&self) -> Result<(), EndpointError> {
-        let mut socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut socket = self.socket.lock();
         let bind_error = |source| EndpointError::Bind { addr: self.local_addr, source };
         let new_socket = Arc::new(socket.rebind(self.options.packet_size).map_err(bind_error)?);
         self.endpoint.rebind_abstract(Arc::clone(&new_socket) as _).map_err(bind_error)?;

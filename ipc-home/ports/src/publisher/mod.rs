@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use machine::clock::unix_ms;
@@ -23,6 +23,7 @@ use crate::control::Member;
 use crate::names::{PORTS_MAX, PortList};
 use crate::relay::RelaySettings;
 use crate::users::TrustRule;
+use parking_lot::Mutex;
 use prober::PortProber;
 use supervisor::RelaySupervisor;
 
@@ -179,7 +180,7 @@ impl PortPublisher {
         let listed = self.own_list.borrow().ports.clone();
         let prober = Arc::clone(&self.prober);
         let scanned = spawn_blocking(move || {
-            let mut prober = prober.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut prober = prober.lock();
             scan::scan_ports(&node_dir, watcher.as_deref().map(AsyncFd::get_ref), &listed, &mut prober)
         });
         let Ok((ports, exceeded_limits)) = scanned.await else { return BTreeSet::new() };

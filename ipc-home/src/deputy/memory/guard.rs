@@ -7,7 +7,7 @@
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, pipe};
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,11 +16,10 @@ use machine::pid::LocalPid;
 use machine::procfs::real_uid;
 use machine::sys::fanotify::{self, BlockedOpen};
 use machine::user_files::Credentials;
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::getegid;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
-
-use crate::deputy::lock;
 
 /// How long another user's `open` of a watched file is blocked at most, while the family comes home.
 const OTHER_USERS_BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -104,7 +103,7 @@ impl FileOpenGuard {
 
     /// Allows the blocked opens for which `may_continue` returns true.
     pub(super) fn allow_blocked_opens(&self, may_continue: impl Fn(&BlockedOpen) -> bool) {
-        let mut queue = lock(&self.state.blocked_opens);
+        let mut queue = self.state.blocked_opens.lock();
         for (request, _) in queue.waiting.extract_if(.., |(request, _)| may_continue(request)) {
             self.state.allow_open(&request);
         }
@@ -113,7 +112,7 @@ impl FileOpenGuard {
     /// Returns whether an `open` of a watched file is blocked or has timed out. Either requires the family to come
     /// home.
     pub(super) fn has_waiters(&self) -> bool {
-        let queue = lock(&self.state.blocked_opens);
+        let queue = self.state.blocked_opens.lock();
         queue.has_timed_out || !queue.waiting.is_empty()
     }
 }
@@ -142,7 +141,7 @@ impl OpenGuardState {
             return self.allow_open(&request);
         }
         let is_own = real_uid(request.pid).is_ok_and(|opener| opener == user);
-        let mut queue = lock(&self.blocked_opens);
+        let mut queue = self.blocked_opens.lock();
         let others_wait = if queue.has_timed_out { Duration::ZERO } else { OTHER_USERS_BLOCK_TIMEOUT };
         let wait = if is_own { R::SAME_USER_BLOCK_TIMEOUT } else { Some(others_wait) };
         queue.waiting.push((request, wait.map(|wait| Instant::now() + wait)));
@@ -152,7 +151,7 @@ impl OpenGuardState {
 
     /// Allows the opens whose deadline has passed, and returns the time until the next deadline.
     fn allow_overdue_opens(&self, rule: &mut impl BlockOpenRule) -> Option<Duration> {
-        let (mut queue, now) = (lock(&self.blocked_opens), Instant::now());
+        let (mut queue, now) = (self.blocked_opens.lock(), Instant::now());
         let overdue: Vec<_> =
             queue.waiting.extract_if(.., |(_, deadline)| deadline.is_some_and(|due| due <= now)).collect();
         if !overdue.is_empty() && !std::mem::replace(&mut queue.has_timed_out, true) {

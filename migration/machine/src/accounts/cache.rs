@@ -4,9 +4,10 @@
 //! [`LOOKUP_TIMEOUT`]. They then get the previous answer, however old it is.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// A lookup has failed or has not finished, and there is no earlier answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -80,16 +81,12 @@ impl<K, V> Cache<K, V> {
     pub(super) const fn new(look_up: fn(K) -> Result<V, NoAnswer>) -> Cache<K, V> {
         Cache { look_up, state: Mutex::new(State { entries: BTreeMap::new(), threads: 0 }) }
     }
-
-    fn lock(&self) -> MutexGuard<'_, State<K, V>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl<K: Clone + Ord + Send + 'static, V: Clone + Send + 'static> Cache<K, V> {
     /// Returns the latest answer without waiting, and starts a lookup if that answer is missing or has expired.
     pub(super) fn get(&'static self, query: &mut Query, key: &K) -> Result<V, NoAnswer> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         query.is_pending |= match state.entries.get(key).map(|entry| entry.status) {
             Some(Status::Running { since }) => since.elapsed() < LOOKUP_TIMEOUT,
             Some(Status::Finished { valid_until }) if Instant::now() < valid_until => false,
@@ -117,7 +114,7 @@ impl<K: Clone + Ord + Send + 'static, V: Clone + Send + 'static> Cache<K, V> {
     fn run(&self, key: K) {
         let answer = (self.look_up)(key.clone()).ok();
         let valid_until = Instant::now() + if answer.is_some() { ANSWER_LIFETIME } else { RETRY_DELAY };
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.threads -= 1;
         if let Some(entry) = state.entries.get_mut(&key) {
             entry.answer = answer.or(entry.answer.take());
@@ -149,7 +146,8 @@ mod tests {
     use super::*;
 
     fn expire<V>(cache: &Cache<u32, V>, key: u32) {
-        cache.lock().entries.get_mut(&key).unwrap().status = Status::Finished { valid_until: Instant::now() };
+        cache.state.lock().entries.get_mut(&key).unwrap().status =
+            Status::Finished { valid_until: Instant::now() };
     }
 
     #[test]
@@ -159,13 +157,13 @@ mod tests {
             drop((key > 0).then(|| SERVER.lock()));
             Ok(key)
         });
-        let _hanging = SERVER.lock().unwrap();
+        let _hanging = SERVER.lock();
         assert_eq!(query_blocking(|query| CACHE.get(query, &1)), Err(NoAnswer));
         assert_eq!(query_now(|query| CACHE.get(query, &1)), Err(NoAnswer));
         assert_eq!(query_blocking(|query| CACHE.get(query, &0)), Ok(0));
-        assert_eq!(CACHE.lock().threads, 1);
+        assert_eq!(CACHE.state.lock().threads, 1);
         assert!((2..100).all(|key| query_now(|query| CACHE.get(query, &key)).is_err()));
-        assert_eq!(CACHE.lock().threads, THREADS_MAX);
+        assert_eq!(CACHE.state.lock().threads, THREADS_MAX);
     }
 
     #[test]

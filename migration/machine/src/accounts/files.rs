@@ -1,15 +1,17 @@
 //! Reads `/etc/passwd` and `/etc/group`, so that local users are known while the name service has not answered.
 
 use std::fs;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::Account;
 
 /// Returns the users in the order of the file.
 pub(super) fn users() -> Arc<[Account]> {
     static USERS: Mutex<Option<(Instant, Arc<[Account]>)>> = Mutex::new(None);
-    let mut cache = USERS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cache = USERS.lock();
     let fresh = cache.take().filter(|(read_at, _)| read_at.elapsed() < PASSWD_LIFETIME);
     let read =
         || (Instant::now(), parse_users(&fs::read_to_string("/etc/passwd").unwrap_or_default()).into());

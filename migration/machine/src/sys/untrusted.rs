@@ -11,10 +11,11 @@
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
-use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::net::sockopt::socket_type;
 
 use super::{Errno, check, pidfd};
@@ -117,7 +118,7 @@ impl CloseQueue {
 
 fn close_queues() -> MutexGuard<'static, BTreeMap<Option<u32>, CloseQueue>> {
     static CLOSE_QUEUES: Mutex<BTreeMap<Option<u32>, CloseQueue>> = Mutex::new(BTreeMap::new());
-    CLOSE_QUEUES.lock().unwrap_or_else(PoisonError::into_inner)
+    CLOSE_QUEUES.lock()
 }
 
 /// Closes a file on its own thread, because any close may block, not only the last. Beyond [`CLOSER_THREADS_MAX`], or
@@ -147,7 +148,7 @@ fn close_file(file: OwnedFd, user: Option<u32>) {
 /// connections.
 fn close_socket(socket: OwnedFd, user: Option<u32>) {
     static SOCKETS_TO_CLOSE: Mutex<BTreeMap<Option<u32>, Vec<OwnedFd>>> = Mutex::new(BTreeMap::new());
-    let pending = || SOCKETS_TO_CLOSE.lock().unwrap_or_else(PoisonError::into_inner);
+    let pending = || SOCKETS_TO_CLOSE.lock();
     let take = move || pending().remove(&user).unwrap_or_default();
     let is_first = {
         let mut pending = pending();

@@ -3,11 +3,12 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use machine::pid::LocalPid;
 use machine::sys::Errno;
 use machine::sys::pagemap::{self, PAGE_IS_WRITTEN, PRESENT, Query};
+use parking_lot::{Mutex, MutexGuard};
 use rangemap::RangeSet;
 
 use super::{excluding_category, gaps_in};
@@ -142,6 +143,6 @@ impl SharedWriteHistory {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, WriteHistory> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

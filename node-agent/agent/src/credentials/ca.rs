@@ -1,12 +1,13 @@
 //! The cluster's CA keys, on the node that holds them: the current CA and any possible successors.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fs, io};
 
 use cluster::membership::{CaRotation, RotationStep};
 use machine::config::NodeDirs;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use transport::identity::{CertificateAuthority, IdentityError};
 
@@ -52,7 +53,7 @@ impl CaKeys {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.lock_authorities().is_empty()
+        self.authorities.lock().is_empty()
     }
 
     /// Waits until this node has a CA key. Only one task may call this.
@@ -66,7 +67,7 @@ impl CaKeys {
     pub(super) fn insert(&self, ca: CertificateAuthority, is_first: bool) -> Result<(), IdentityError> {
         let dir = if is_first { self.dir.clone() } else { self.dir.join(ca.pin().to_string()) };
         ca.save(&dir)?;
-        self.lock_authorities().push(StoredCa { dir, ca: Arc::new(ca) });
+        self.authorities.lock().push(StoredCa { dir, ca: Arc::new(ca) });
         self.received.notify_one();
         Ok(())
     }
@@ -78,7 +79,7 @@ impl CaKeys {
 
     /// Deletes all CA keys.
     pub(super) fn delete_all(&self) -> Result<(), IdentityError> {
-        self.lock_authorities().clear();
+        self.authorities.lock().clear();
         fs::remove_dir_all(&self.dir)
             .map_err(|source| IdentityError::Write { path: self.dir.clone(), source })
     }
@@ -93,14 +94,14 @@ impl CaKeys {
             Some(rotation) => rotation.former_pem.as_ref(),
             None => None,
         };
-        let stored = self.lock_authorities();
+        let stored = self.authorities.lock();
         let found = stored.iter().find(|stored| self.is_same_ca(stored, pem));
         found.map(|stored| Arc::clone(&stored.ca)).ok_or_else(|| SigningError::KeyMissing(self.dir.clone()))
     }
 
     /// Returns the CA certificates that a new node must trust, in PEM format.
     pub(crate) fn trusted_pem(&self, rotation: Option<&CaRotation>) -> String {
-        let stored = self.lock_authorities();
+        let stored = self.authorities.lock();
         let first = stored.iter().find(|stored| self.is_same_ca(stored, None));
         let first = first.map_or_else(String::new, |stored| stored.ca.certificate_pem().to_owned());
         rotation.map_or_else(|| first.clone(), |rotation| rotation.trusted_cas_pem(&first))
@@ -112,14 +113,14 @@ impl CaKeys {
         let ca = Arc::new(CertificateAuthority::create(cluster, SystemTime::now())?);
         let dir = self.dir.join(ca.pin().to_string());
         ca.save(&dir)?;
-        self.lock_authorities().push(StoredCa { dir, ca: Arc::clone(&ca) });
+        self.authorities.lock().push(StoredCa { dir, ca: Arc::clone(&ca) });
         Ok(ca)
     }
 
     /// Deletes the key of a CA that has been replaced. Calling it again finishes a deletion interrupted by a crash or a
     /// full disk.
     pub(crate) fn delete_replaced(&self, rotation: &CaRotation) -> Result<(), IdentityError> {
-        let mut stored = self.lock_authorities();
+        let mut stored = self.authorities.lock();
         let replaced = stored.iter().position(|stored| self.is_same_ca(stored, rotation.former_pem.as_ref()));
         let Some(replaced) = replaced.filter(|_| rotation.is_complete()) else { return Ok(()) };
         CertificateAuthority::remove(&stored[replaced].dir)?;
@@ -131,10 +132,6 @@ impl CaKeys {
     /// rotation names.
     fn is_same_ca(&self, stored: &StoredCa, pem: Option<&String>) -> bool {
         pem.map_or(stored.dir == self.dir, |pem| stored.ca.certificate_pem() == pem)
-    }
-
-    fn lock_authorities(&self) -> MutexGuard<'_, Vec<StoredCa>> {
-        self.authorities.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -196,7 +193,7 @@ mod tests {
             |steps| load().trusted_pem(Some(&rotation(&[&second], steps))).matches("BEGIN").count();
         assert_eq!((trusted_count(0), trusted_count(1), trusted_count(2)), (2, 2, 1));
         assert_eq!(
-            load().lock_authorities().len(),
+            load().authorities.lock().len(),
             4,
             "no CA key may be deleted before the rotation has finished"
         );
@@ -204,6 +201,6 @@ mod tests {
         assert_eq!(signing_pin(&[&second], 2), second.pin());
         assert!(load().current_ca(None).unwrap_err().to_string().contains("is not in"));
         load().delete_replaced(&rotation(&[&second, &third], 2)).unwrap();
-        assert_eq!((load().lock_authorities().len(), signing_pin(&[&second, &third], 2)), (2, third.pin()));
+        assert_eq!((load().authorities.lock().len(), signing_pin(&[&second, &third], 2)), (2, third.pin()));
     }
 }

@@ -6,8 +6,10 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::Mutex;
 
 /// The files of one directory. It is read again when its modification time has changed.
 #[derive(Debug, Default)]
@@ -24,7 +26,7 @@ struct Snapshot {
 impl DirListing {
     /// Returns the files in `dir` that have this extension. `dir` must be the same in every call.
     pub(super) fn files(&self, dir: &Path, extension: &str) -> Arc<Vec<PathBuf>> {
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.0.lock();
         let version = settled_version(dir);
         let current = cached.take().filter(|snapshot| {
             version.is_some() && snapshot.version == version && snapshot.read_at.elapsed() < SNAPSHOT_AGE_MAX

@@ -8,7 +8,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use machine::config::{HOME_UNREACHABLE_EXTENSION, UdpPortRange, home_warden_file};
@@ -50,7 +50,7 @@ pub(super) struct WardenSupervisor {
     pub(super) sockets_dir: PathBuf,
     pub(super) sockets_dir_listing: DirListing,
     /// The IP address that is advertised to peers.
-    pub(super) advertised_ip: std::sync::RwLock<IpAddr>,
+    pub(super) advertised_ip: parking_lot::RwLock<IpAddr>,
     /// Wildcard address to which wardens bind their UDP sockets, if no address was configured.
     pub(super) wildcard_ip: Option<IpAddr>,
     /// External address at which peers reach the wardens, if it differs from the local one.
@@ -94,12 +94,12 @@ impl WardenSupervisor {
     }
 
     fn advertised_ip(&self) -> IpAddr {
-        *self.advertised_ip.read().unwrap_or_else(PoisonError::into_inner)
+        *self.advertised_ip.read()
     }
 
     /// Sets the address that is advertised to peers.
     pub(super) fn set_advertised_ip(&self, ip: IpAddr) {
-        *self.advertised_ip.write().unwrap_or_else(PoisonError::into_inner) = ip;
+        *self.advertised_ip.write() = ip;
     }
 
     /// Returns the socket path of a process's home warden. The start time guards against PID reuse.

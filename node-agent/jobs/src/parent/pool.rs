@@ -6,9 +6,10 @@
 //! parent was not idle before, and never enters the pool.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::link::Link;
@@ -34,7 +35,7 @@ pub(super) struct ReuseKey(Arc<u64>);
 impl ParentPool {
     /// Returns the key for a parent of `job`, and an idle parent if there is one.
     pub(super) fn take(&self, job: u64) -> (ReuseKey, Option<Link>) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.keys.retain(|_, key| key.strong_count() > 0);
         let key = ReuseKey(state.keys.get(&job).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(job)));
         state.keys.insert(job, Arc::downgrade(&key.0));
@@ -44,7 +45,7 @@ impl ParentPool {
 
     /// Keeps an idle parent for a moment. A parent exits when its link is dropped.
     pub(super) fn put(&self, key: ReuseKey, parent: Link) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if !state.keys.get(&key.0).is_some_and(|current| current.ptr_eq(&Arc::downgrade(&key.0))) {
             return;
         }
@@ -56,7 +57,7 @@ impl ParentPool {
 
     /// Prevents the reuse of every parent that `job` has now.
     pub(super) fn retire(&self, job: u64) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.keys.remove(&job);
         state.idle.retain(|(key, ..)| *key.0 != job);
     }
@@ -70,14 +71,10 @@ impl ParentPool {
 
     /// Drops the parents that have been idle for too long. Returns whether any is left.
     fn expire(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.idle.retain(|(_, since, _)| since.elapsed() < IDLE_PARENT_TTL);
         state.has_expiry_task = !state.idle.is_empty();
         state.has_expiry_task
-    }
-
-    fn lock(&self) -> MutexGuard<'_, PoolState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

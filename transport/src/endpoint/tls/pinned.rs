@@ -1,8 +1,8 @@
 //! Authenticates wardens by pinned keys.
 
 use std::collections::HashSet;
-use std::sync::{PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DistinguishedName, Error};
@@ -21,15 +21,15 @@ impl PinnedKeys {
     }
 
     pub(in crate::endpoint) fn allow(&self, key: KeyHash) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(key);
+        self.0.write().insert(key);
     }
 
     pub(in crate::endpoint) fn disallow(&self, key: KeyHash) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).remove(&key);
+        self.0.write().remove(&key);
     }
 
     fn check_pinned(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
-        let keys = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let keys = self.0.read();
         let is_pinned = keys.contains(&KeyHash::from_certificate(certificate));
         if is_pinned { Ok(()) } else { Err(CertificateError::ApplicationVerificationFailure.into()) }
     }

@@ -8,16 +8,16 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::process;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use machine::pid::LocalPid;
 use machine::procfs::{self, real_uid};
 use machine::sys::fanotify::BlockedOpen;
 use machine::sys::{Errno, lease};
+use parking_lot::Mutex;
 
 use super::{FileId, file_id, send_sigio_to_warden};
-use crate::deputy::lock;
 use crate::deputy::memory::guard::{BlockOpenRule, FileOpenGuard};
 
 /// The mapped files on which the warden holds a read lease (fcntl(2)). Dropping this releases the leases and then
@@ -67,7 +67,7 @@ impl LeasedFiles {
         if protection == Protection::LeaseAndGuard {
             self.guard_opens(user, &file);
         }
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         if let Err(errno) = lease::take_read_lease(file.as_fd()) {
             self.open_guard.iter().for_each(|guard| guard.unwatch(&file));
             self.open_guard.take_if(|_| !needs_guard(&table));
@@ -81,7 +81,7 @@ impl LeasedFiles {
         if self.open_guard.is_none() {
             match FileOpenGuard::start(user, BlockWritersRule(self.table.clone())) {
                 Ok(guard) => self.open_guard = Some(guard),
-                Err(error) if !needs_guard(&lock(&self.table)) => {
+                Err(error) if !needs_guard(&self.table.lock()) => {
                     tracing::warn!(%error, "cannot watch leased files with fanotify")
                 }
                 Err(_) => {}
@@ -97,16 +97,16 @@ impl LeasedFiles {
     /// Returns the warden's descriptor of a leased file. Opening the file again could be blocked by another family's
     /// warden.
     pub(super) fn file(&self, id: FileId) -> Option<Arc<File>> {
-        lock(&self.table).get(&id).map(|lease| Arc::clone(&lease.file))
+        self.table.lock().get(&id).map(|lease| Arc::clone(&lease.file))
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        lock(&self.table).is_empty()
+        self.table.lock().is_empty()
     }
 
     /// Releases the files for which `keeps` returns false, and unblocks the processes that wait for them.
     pub(super) fn retain(&mut self, keeps: impl Fn(FileId) -> bool) {
-        let released: HashMap<FileId, Lease> = lock(&self.table).extract_if(|id, _| !keeps(*id)).collect();
+        let released: HashMap<FileId, Lease> = self.table.lock().extract_if(|id, _| !keeps(*id)).collect();
         for Lease { file, .. } in released.values() {
             lease::release(file.as_fd());
             self.open_guard.iter().for_each(|guard| guard.unwatch(file));
@@ -116,7 +116,7 @@ impl LeasedFiles {
                 opened_file_id(request).is_some_and(|id| released.contains_key(&id))
             });
         }
-        if !needs_guard(&lock(&self.table)) {
+        if !needs_guard(&self.table.lock()) {
             self.open_guard = None;
         }
     }
@@ -124,14 +124,14 @@ impl LeasedFiles {
     /// Returns whether a process is or was blocked while opening a leased file for writing.
     pub(super) fn has_waiters(&self) -> bool {
         self.open_guard.as_ref().is_some_and(FileOpenGuard::has_waiters)
-            || lock(&self.table).values().any(|lease| !lease::is_intact(lease.file.as_fd()))
+            || self.table.lock().values().any(|lease| !lease::is_intact(lease.file.as_fd()))
     }
 }
 
 impl Drop for LeasedFiles {
     fn drop(&mut self) {
         // The guard's thread shares the table and may briefly outlive this value.
-        lock(&self.table).drain().for_each(|(_, lease)| lease::release(lease.file.as_fd()));
+        self.table.lock().drain().for_each(|(_, lease)| lease::release(lease.file.as_fd()));
     }
 }
 
@@ -149,7 +149,7 @@ impl BlockOpenRule for BlockWritersRule {
     /// fanotify, where two families that open each other's files would deadlock. Other wardens are let through too. They
     /// only inspect the file, and their timeout would release the lease for the writer.
     fn should_block(&mut self, request: &BlockedOpen) -> bool {
-        let table = lock(&self.0);
+        let table = self.0.lock();
         let Some(lease) = opened_file_id(request).and_then(|id| table.get(&id)) else { return false };
         !lease.has_timed_out
             && lease::take_read_lease(lease.file.as_fd()).is_err()
@@ -162,7 +162,7 @@ impl BlockOpenRule for BlockWritersRule {
     }
 
     fn on_timeout(&mut self, request: &BlockedOpen) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         if let Some(lease) = opened_file_id(request).and_then(|id| table.get_mut(&id)) {
             lease::release(lease.file.as_fd());
             lease.has_timed_out = true;

@@ -9,14 +9,14 @@ use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
 use migration::pinned::PinnedFile;
+use parking_lot::Mutex;
 
 use super::{FileId, file_id, is_never_written, send_sigio_to_warden};
-use crate::deputy::lock;
 
 const FILE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -56,31 +56,31 @@ impl PolledFiles {
         let table = self.table.take().map_or_else(start_polling_thread, Ok)?;
         let entry =
             PolledFile { inode, version: content_version(metadata), has_changed: AtomicBool::new(false) };
-        lock(self.table.insert(table).as_ref()).insert(file_id(metadata), Arc::new(entry));
+        self.table.insert(table).lock().insert(file_id(metadata), Arc::new(entry));
         Ok(())
     }
 
     pub(super) fn contains(&self, id: FileId) -> bool {
         self.constant.contains_key(&id)
-            || self.table.as_ref().is_some_and(|table| lock(table).contains_key(&id))
+            || self.table.as_ref().is_some_and(|table| table.lock().contains_key(&id))
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.constant.is_empty() && self.table.as_ref().is_none_or(|table| lock(table).is_empty())
+        self.constant.is_empty() && self.table.as_ref().is_none_or(|table| table.lock().is_empty())
     }
 
     /// Stops polling the files for which `keeps` returns false.
     pub(super) fn retain(&mut self, keeps: impl Fn(FileId) -> bool) {
         self.constant.retain(|id, _| keeps(*id));
         if let Some(table) = &self.table {
-            lock(table).retain(|id, _| keeps(*id));
+            table.lock().retain(|id, _| keeps(*id));
         }
     }
 
     /// Returns whether the polling thread has detected a change in any file.
     pub(super) fn has_changed(&self) -> bool {
         let has_changed = |entry: &Arc<PolledFile>| entry.has_changed.load(Ordering::Acquire);
-        self.table.as_ref().is_some_and(|table| lock(table).values().any(has_changed))
+        self.table.as_ref().is_some_and(|table| table.lock().values().any(has_changed))
     }
 }
 
@@ -93,7 +93,7 @@ fn start_polling_thread() -> io::Result<Arc<PollTable>> {
 
 fn poll_until_dropped(table: &Weak<PollTable>) {
     // The lock is not held during `stat`, which can wait for a file server.
-    while let Some(entries) = table.upgrade().map(|table| Vec::from_iter(lock(&table).values().cloned())) {
+    while let Some(entries) = table.upgrade().map(|table| Vec::from_iter(table.lock().values().cloned())) {
         for entry in entries {
             let has_changed = entry.inode.metadata().is_ok_and(|now| content_version(&now) != entry.version);
             if has_changed && !entry.has_changed.swap(true, Ordering::Release) {

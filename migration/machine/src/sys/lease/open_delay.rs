@@ -8,10 +8,11 @@
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::fstat;
 use rustix::process::Uid;
@@ -51,7 +52,7 @@ pub(super) fn with_opens_delayed<T>(file: BorrowedFd<'_>, work: impl FnOnce() ->
     if is_roots && may_be_needed_to_start_programs(file) {
         return None;
     }
-    let mut state = lock_group();
+    let mut state = GROUP.lock();
     match *state {
         Group::Open(_) => {}
         Group::RefusedAt(time) if time.elapsed() < RETRY_INTERVAL => {}
@@ -78,10 +79,6 @@ fn may_be_needed_to_start_programs(file: BorrowedFd<'_>) -> bool {
     path.file_name().is_none_or(|name| name.to_string_lossy().contains(".so."))
 }
 
-fn lock_group() -> MutexGuard<'static, Group> {
-    GROUP.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Starts a thread that creates a group, and closes it at its first event or at the end of its lifetime.
 fn start_group() -> Option<Arc<OwnedFd>> {
     let (sender, created) = mpsc::channel();
@@ -93,7 +90,7 @@ fn start_group() -> Option<Arc<OwnedFd>> {
         drop(sender.send(Arc::clone(&group)));
         // After an error the group is merely closed early.
         let _ = poll(&mut [PollFd::new(&*group, PollFlags::IN)], Some(&GROUP_LIFETIME));
-        *lock_group() = Group::Closed;
+        *GROUP.lock() = Group::Closed;
     };
     thread::Builder::new().name("open delay".into()).spawn(serve).ok()?;
     created.recv().ok()
