@@ -8,7 +8,6 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::PathBuf;
 
 use machine::file_system::FileSystem;
 use machine::pid::LocalPid;
@@ -83,7 +82,7 @@ impl PinnedFile {
     /// # Errors
     /// Fails if the `/proc` link cannot be read.
     pub fn name(&self) -> io::Result<String> {
-        Ok(self.proc_fd_path().read_link()?.to_string_lossy().into_owned())
+        Ok(procfs::fd_path(&self.0).read_link()?.to_string_lossy().into_owned())
     }
 
     /// Opens the file for reading, and optionally for writing, with the credentials of this process.
@@ -91,7 +90,7 @@ impl PinnedFile {
     /// # Errors
     /// Fails if open(2) fails.
     pub fn open(&self, writable: bool) -> io::Result<File> {
-        File::options().read(true).write(writable).open(self.proc_fd_path())
+        File::options().read(true).write(writable).open(procfs::fd_path(&self.0))
     }
 
     /// Opens the file for reading without waiting for the holder of a file lease.
@@ -99,11 +98,7 @@ impl PinnedFile {
     /// # Errors
     /// Fails if open(2) fails; `WouldBlock` if the file has a write lease.
     pub fn open_nonblocking(&self) -> io::Result<File> {
-        File::options().read(true).custom_flags(libc::O_NONBLOCK).open(self.proc_fd_path())
-    }
-
-    fn proc_fd_path(&self) -> PathBuf {
-        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
+        File::options().read(true).custom_flags(libc::O_NONBLOCK).open(procfs::fd_path(&self.0))
     }
 }
 

@@ -6,10 +6,11 @@
 
 use std::error::Error;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::process::{Child, Command, Stdio};
 
 use machine::pid::{HomePid, LocalPid};
+use machine::procfs;
 use machine::sys::{Errno, spawn};
 
 use crate::arrive::body::{Body, BpfInstruction};
@@ -141,7 +142,7 @@ fn capture_frozen(frozen: &mut FrozenProcess, waiter: &Waiter) -> Result<Process
 }
 
 fn spawn_stub(program: &OwnedFd) -> io::Result<Child> {
-    let mut command = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
+    let mut command = Command::new(procfs::fd_path(program));
     // The agent kills this process on a timeout, and the stub must not outlive it.
     spawn::kill_on_thread_exit(&mut command);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).env_clear().spawn()

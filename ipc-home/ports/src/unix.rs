@@ -2,8 +2,8 @@
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, makedev, statx};
@@ -112,11 +112,6 @@ pub(crate) fn cached_stat(file: impl AsFd) -> io::Result<CachedStat> {
     let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let file = statx(file, "", cached, StatxFlags::INO | StatxFlags::UID)?;
     Ok(CachedStat { id: (makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino), uid: file.stx_uid })
-}
-
-/// Returns the `/proc/self/fd` path of a descriptor.
-pub(crate) fn proc_fd_path(descriptor: &OwnedFd) -> PathBuf {
-    format!("/proc/self/fd/{}", descriptor.as_raw_fd()).into()
 }
 
 /// Listen backlog: the largest that the kernel allows.

@@ -12,6 +12,7 @@ use std::process::Stdio;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use machine::procfs;
 use machine::sys::untrusted::UntrustedFd;
 use machine::sys::{confine, messages, readiness};
 use rustix::event::{PollFd, PollFlags, poll};
@@ -168,7 +169,7 @@ fn execute_request(request: WorkerRequest, fds: Vec<OwnedFd>) -> io::Result<Vec<
             return unix::socket_pair(kind).map(|(one, other)| vec![one, other]);
         }
         (WorkerRequest::Connect, [socket, file]) => {
-            net::connect(socket, &SocketAddrUnix::new(unix::proc_fd_path(file))?)?
+            net::connect(socket, &SocketAddrUnix::new(procfs::fd_path(file))?)?
         }
         (WorkerRequest::Listen, [socket]) => net::listen(socket, unix::LISTEN_BACKLOG)?,
         _ => return Err(io::ErrorKind::InvalidInput.into()),

@@ -18,12 +18,6 @@ use transport::frame::{Reader, Writer};
 
 use super::protocol::PartnerMessage;
 
-/// Returns the PID of the process that traces `pid`. For a deputy, this is its home warden.
-#[must_use]
-pub fn tracer_pid(pid: u32) -> Option<u32> {
-    procfs::status_value(&pid.to_string(), "TracerPid").ok()?.parse().ok().filter(|tracer| *tracer != 0)
-}
-
 /// Returns whether a process's command line looks like a relay's. Only [`connect`] can confirm it.
 #[must_use]
 pub fn is_relay(pid: u32) -> bool {

@@ -72,7 +72,7 @@ fn policy_files(wardens_dir: &Path) -> impl Iterator<Item = PathBuf> {
 
 /// Returns the path of a process's confinement file. The start time in the name distinguishes a reused PID.
 fn policy_path(wardens_dir: &Path, pid: u32) -> io::Result<PathBuf> {
-    let start_ticks = procfs::stat_field(pid, START_TICKS_FIELD)?;
+    let start_ticks = procfs::start_ticks(pid)?;
     Ok(wardens_dir.join(format!("{pid}-{start_ticks}.{POLICY_EXTENSION}")))
 }
 
@@ -88,9 +88,6 @@ fn parse_policy(text: &[u8]) -> io::Result<ConfinementPolicy> {
 
 /// Extension of the file with the restrictions of one process.
 pub const POLICY_EXTENSION: &str = "confined";
-
-/// Number of the `starttime` field in `/proc/PID/stat`, as in proc(5).
-const START_TICKS_FIELD: usize = 22;
 
 /// Maximum number of ancestors to search for a confined process.
 const ANCESTOR_SEARCH_MAX: usize = 1024;

@@ -87,7 +87,7 @@ pub fn advice_for(refusal: &str) -> Option<&'static str> {
 }
 
 fn cooldown_file(wardens_dir: &Path, pid: LocalPid) -> Option<PathBuf> {
-    let start_ticks = procfs::stat_field(pid, START_TIME_FIELD).ok()?;
+    let start_ticks = procfs::start_ticks(pid).ok()?;
     Some(home_warden_file(wardens_dir, pid.get(), start_ticks, COOLDOWN_EXTENSION))
 }
 
@@ -143,9 +143,6 @@ const HOME_SHARED_CAUSES: [&str; 6] = [
     "in both private and shared memory",
     "shared memory that others use",
 ];
-
-/// Number of the `starttime` field in `/proc/PID/stat`, as in proc(5).
-const START_TIME_FIELD: usize = 22;
 
 #[cfg(test)]
 mod tests {

@@ -3,7 +3,7 @@
 //! The line goes to the stderr with which the run was started. A process's own stderr may hold data, so it is used only
 //! if it is a terminal. homing does not keep a run's stderr open, since the reader of a pipe would wait for its end.
 
-use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::os::fd::{AsFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
@@ -113,7 +113,7 @@ impl Stream {
         let file_bytes_max = procfs::resource_limit(pid, Resource::Fsize)?.current;
         // The process may have replaced the descriptor or executed a privileged program meanwhile.
         let now = procfs::process(pid)?;
-        let is_unchanged = FileId::of_link(format!("/proc/self/fd/{}", file.as_raw_fd())) == Some(id)
+        let is_unchanged = FileId::of_link(procfs::fd_path(&file)) == Some(id)
             && now.start_ticks == process.start_ticks
             && (user.uid, user.gid) == (uid, now.gids[0]);
         let is_unprivileged = now.belongs_to(uid) && (uid == 0 || now.extra_privileges().is_none());

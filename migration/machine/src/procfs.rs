@@ -2,6 +2,7 @@
 
 mod fdinfo;
 mod limits;
+mod loadavg;
 mod maps;
 mod memory;
 mod mounts;
@@ -13,8 +14,9 @@ mod stopped;
 #[cfg(test)]
 mod tests;
 
-pub use fdinfo::{FdInfo, descriptors, try_descriptors};
+pub use fdinfo::{FdInfo, descriptors, fd_path, try_descriptors};
 pub use limits::{RESOURCES, ResourceLimits, resource_limit};
+pub use loadavg::LoadAvg;
 pub use maps::{MapLine, listed_inode, maps, maps_with_flags, may_write_file_via, parse_map_line};
 #[cfg(test)]
 pub(crate) use maps::{parse_maps, parse_smaps};
@@ -23,18 +25,20 @@ pub use mounts::{MountLine, mount_table};
 #[cfg(test)]
 pub(crate) use process::parse_process;
 pub use process::{
-    Process, arguments, auxv_entry, children, command, command_line, first_argument, has_exited,
-    kernel_threads, network_namespace, pids, process, process_from_stat, processes, threads,
+    Process, arguments, auxv_entry, children, command, command_line, first_argument, has_exited, has_thread,
+    kernel_threads, namespace, network_namespace, pids, pids_with_inodes, process, process_from_stat,
+    processes, runs_own_executable, schedstat, threads,
 };
 pub use signals::{SignalSets, signals};
 #[cfg(test)]
 pub(crate) use stat::parse_stat;
 pub use stat::{
     TICKS_PER_S, is_alive, is_forked_without_exec, is_runnable, now_ticks, parent_and_start,
-    parse_stat_field, process_age, stack_start, stat, stat_field, stat_numbers,
+    parse_stat_field, process_age, shows_runnable, stack_start, start_ticks, stat, stat_field, stat_numbers,
 };
 pub use status::{
-    parse_status, peak_rss_kib, real_uid, state_letter, status_bytes, status_value, voluntary_switches,
+    parse_status, peak_rss_kib, real_uid, state_letter, status_bytes, status_value, tracer,
+    voluntary_switches,
 };
 pub use stopped::StoppedProcess;
 

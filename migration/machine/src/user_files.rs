@@ -11,12 +11,14 @@
 
 use std::fs::{self, File, Metadata, ReadDir};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2, readlinkat};
+
+use crate::procfs;
 
 mod credentials;
 
@@ -90,7 +92,7 @@ impl PathFd {
     /// the handle.
     #[must_use]
     pub fn proc_fd_path(&self) -> PathBuf {
-        format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
+        procfs::fd_path(&self.file)
     }
 
     /// Returns the absolute path that the file has now, which contains no link.

@@ -59,7 +59,7 @@ impl SharedMemory {
         });
         let file = File::from(memfd?);
         file.set_len(SHM_OBJECT_STRIDE_BYTES * SHM_OBJECTS_MAX)?;
-        let read_only = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+        let read_only = File::open(procfs::fd_path(&file))?;
         Ok(SharedMemory(Arc::new(SharedMemoryFile { file, read_only, objects: Mutex::default(), bytes_max })))
     }
 

@@ -23,10 +23,8 @@ use crate::process::reserved_region::{SLOT_BYTES, SLOTS_MAX};
 pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
-    let tracer = procfs::status_value(&task, "TracerPid")?;
-    if tracer != "0" {
-        let name =
-            tracer.parse::<LocalPid>().ok().and_then(|pid| procfs::command(pid).ok()).unwrap_or_default();
+    if let Some(tracer) = procfs::tracer(pid) {
+        let name = procfs::command(tracer).unwrap_or_default();
         reasons.push(format!("it is traced by process {tracer} ({name}); detach that tracer first"));
     }
     if procfs::state_letter(&task)? == 'T' {
@@ -172,14 +170,14 @@ pub(crate) fn has_userfaultfd(pid: LocalPid) -> bool {
 
 /// Returns whether the process's children will be in a different PID namespace.
 fn has_new_pid_namespace_for_children(pid: LocalPid) -> bool {
-    let namespace = |name| fs::read_link(format!("/proc/{pid}/ns/{name}")).ok();
+    let namespace = |name| procfs::namespace(pid, name);
     // The link cannot be read until that namespace has its first process. An exiting process has no namespaces at all.
     namespace("pid_for_children") != namespace("pid") && namespace("mnt").is_some()
 }
 
 /// Returns whether the process or its future children may have other clocks than this node, which bodies get.
 fn has_own_time_namespace(pid: LocalPid) -> bool {
-    let namespace = |name| fs::read_link(format!("/proc/{pid}/ns/{name}")).ok();
+    let namespace = |name| procfs::namespace(pid, name);
     // The offsets are those for children. An exiting process has neither namespaces nor offsets.
     let offsets = |path: &str| fs::read(path).ok().filter(|offsets| !offsets.is_empty());
     let both_offsets =

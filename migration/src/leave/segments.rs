@@ -4,7 +4,7 @@
 //! be made to wait for the content, as one that opens a file can. So a segment migrates only if no new attachment is
 //! expected: it is marked for removal, and ends with its last mapping.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 use machine::pid::LocalPid;
@@ -21,7 +21,7 @@ pub(crate) fn may_migrate_shm(pid: LocalPid, map: &MapLine, memory: &File) -> bo
 
 /// Returns whether a process is in this process's IPC namespace, since segment IDs are valid only within one.
 pub(crate) fn is_in_our_ipc_namespace(pid: LocalPid) -> bool {
-    fs::read_link(format!("/proc/{pid}/ns/ipc")).ok() == fs::read_link("/proc/self/ns/ipc").ok()
+    procfs::namespace(pid, "ipc") == procfs::namespace("self", "ipc")
 }
 
 /// Detects PostgreSQL's interlock segment. It holds only a header that is written once, and exists so that a second

@@ -7,7 +7,10 @@ use std::os::unix::fs::FileExt;
 use machine::pid::LocalPid;
 
 /// Opens the memory of a process for reading and writing.
-pub(crate) fn open_memory(pid: LocalPid) -> io::Result<File> {
+///
+/// # Errors
+/// Fails if the process has exited or may not be traced.
+pub fn open_memory(pid: LocalPid) -> io::Result<File> {
     File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))
 }
 

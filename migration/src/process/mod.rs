@@ -9,7 +9,7 @@ pub mod deadline;
 pub mod descriptors;
 pub(crate) mod kill_guard;
 pub mod limits;
-pub(crate) mod memory;
+pub mod memory;
 pub mod remote;
 pub mod reserved_region;
 pub(crate) mod scratch;

@@ -10,7 +10,7 @@
 use std::fs::File;
 use std::future::pending;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -174,7 +174,7 @@ async fn run_attempt(
 ) -> io::Result<Option<Process>> {
     // Access the record through a descriptor: once it is removed, a job of another cluster may reuse its name.
     let dir = File::open(record.dir())?;
-    let pinned_record = TaskRecord::from_dir(format!("/proc/self/fd/{}", dir.as_raw_fd()).into());
+    let pinned_record = TaskRecord::from_dir(procfs::fd_path(&dir));
     if let Some(delay) = AttemptScript::of(launch).and_then(|script| script.start_delay()) {
         sleep(delay).await;
     }

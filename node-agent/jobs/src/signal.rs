@@ -5,10 +5,9 @@
 
 use std::collections::HashSet;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::time::Instant;
 
-use machine::procfs::Process;
+use machine::procfs::{self, Process};
 use machine::sys::Errno;
 use rustix::process::Signal;
 
@@ -80,9 +79,8 @@ fn may_signal(sender_uid: u32, process: &Process) -> bool {
 /// Returns whether a process is about to switch to the job's owner and execute the job's program. It is a
 /// fork of the job's parent.
 fn is_about_to_exec(pid: u32) -> bool {
-    let file = |pid: &str| fs::metadata(format!("/proc/{pid}/exe")).map(|file| (file.dev(), file.ino())).ok();
-    machine::procfs::first_argument(pid).is_some_and(|verb| verb == PARENT_SUBCOMMAND.as_bytes())
-        && file("self").is_some_and(|own| file(&pid.to_string()) == Some(own))
+    procfs::first_argument(pid).is_some_and(|verb| verb == PARENT_SUBCOMMAND.as_bytes())
+        && procfs::runs_own_executable(pid)
 }
 
 /// Returns whether a process is in a user namespace of the sender, as in a rootless container, where that user has all

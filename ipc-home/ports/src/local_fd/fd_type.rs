@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 use std::{fs, io};
 
 use homing_port::{BODY_BYTES_MAX, SEALS};
+use machine::procfs;
 use machine::sys::untrusted::UntrustedFd;
 use rustix::fs::{AtFlags, FileType, OFlags, StatxFlags, fcntl_get_seals, fcntl_getfl, statx};
 use rustix::net::sockopt::{socket_acceptconn, socket_domain, socket_type};
@@ -11,7 +12,6 @@ use rustix::net::{AddressFamily, getpeername};
 use serde::{Deserialize, Serialize};
 
 use crate::names::SocketKind;
-use crate::unix;
 use crate::users::PeerProcess;
 
 /// The type of a descriptor that a program passes to another node with `SCM_RIGHTS`.
@@ -41,7 +41,7 @@ pub(crate) enum IpcKind {
 pub(crate) fn classify_fds(descriptors: Vec<UntrustedFd>) -> io::Result<Vec<(FdType, UntrustedFd)>> {
     let refuse = |descriptor: &OwnedFd| {
         // Hide file paths, because every user can read the event log.
-        let link = fs::read_link(unix::proc_fd_path(descriptor)).ok().filter(|link| link.is_relative());
+        let link = fs::read_link(procfs::fd_path(descriptor)).ok().filter(|link| link.is_relative());
         let description = link.map_or("a file".into(), |link| link.display().to_string());
         io::Error::other(format!(
             "{description} was passed with SCM_RIGHTS; only connected or listening Unix sockets, pipes and \

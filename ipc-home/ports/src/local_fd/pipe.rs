@@ -9,6 +9,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use machine::procfs;
 use machine::sys::untrusted::UntrustedFd;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{Mode, OFlags};
@@ -16,7 +17,7 @@ use rustix::io::Errno;
 
 use super::read::READ_CHUNK_BYTES;
 use super::{LocalFd, ReadOutcome};
-use crate::{blocking, unix};
+use crate::blocking;
 
 impl LocalFd {
     /// Reads from the pipe; returns `None` if it is empty. If this is cancelled, the next call returns the data.
@@ -80,7 +81,7 @@ impl LocalFd {
 /// Opens the pipe or FIFO behind a descriptor again, with `O_NONBLOCK`. This can block on the kernel's mutex of the
 /// pipe.
 pub(crate) fn open_pipe(file: &OwnedFd, access: OFlags) -> Result<OwnedFd, Errno> {
-    rustix::fs::open(unix::proc_fd_path(file), access | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
+    rustix::fs::open(procfs::fd_path(file), access | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
 }
 
 fn read_chunk(pipe: &OwnedFd) -> Result<Bytes, Errno> {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use machine::accounts::user_name;
+use machine::procfs;
 use machine::sockets;
 use machine::sys::messages::{ReceivedMessage, peek_sender, receive};
 use machine::sys::untrusted::{UntrustedFd, close_backlog_since, has_close_backlog};
@@ -238,7 +239,7 @@ async fn resolve_reply_address(
     if unix::cached_stat(&file)?.uid != sender.user.uid {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
-    Ok((SocketAddrUnix::new(unix::proc_fd_path(&file))?, Some(file)))
+    Ok((SocketAddrUnix::new(procfs::fd_path(&file))?, Some(file)))
 }
 
 /// Maximum number of sockets from which one user may send to one datagram port and get replies.

@@ -172,7 +172,7 @@ impl Forwarder {
         let _guard = self.context.relay.port_prober.lock().await;
         let find = move || {
             procfs::processes().into_iter().find_map(|process| {
-                let warden = partner::tracer_pid(process.pid)?;
+                let warden = procfs::tracer(process.pid)?;
                 let (fd, _) =
                     sockets::fd_targets(process.pid).find(|(_, open)| *open == FdTarget::Socket(inode))?;
                 Some((warden, ProcessFd { pid: process.pid, fd }))

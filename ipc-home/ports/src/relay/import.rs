@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use machine::procfs;
 use machine::sys::untrusted::UntrustedFd;
 use rustix::fs::{Mode, fchown};
 use rustix::io::ioctl_fionbio;
@@ -102,7 +103,7 @@ async fn import_listener(
     let path = context.relay.settings.root.join(".listener");
     let (listener, file) = (unix::bind_replacing(kind, &path)?, unix::open_path(&path)?);
     fs::remove_file(&path)?;
-    rustix::fs::chmod(unix::proc_fd_path(&file), Mode::from_raw_mode(0o666))?;
+    rustix::fs::chmod(procfs::fd_path(&file), Mode::from_raw_mode(0o666))?;
     let [] = context.worker.call(WorkerRequest::Listen, &[&listener]).await?;
     ioctl_fionbio(&listener, false)?;
     spawn_local(async move { connect_for_each_accept(relay_conn, kind, &file, &context).await });
@@ -118,7 +119,7 @@ async fn connect_for_each_accept(
     parent: &ConnContext,
 ) {
     let mut closed = pin!(async {
-        while unix::probe_socket_kind(&unix::proc_fd_path(file)).is_some() {
+        while unix::probe_socket_kind(&procfs::fd_path(file)).is_some() {
             sleep(LISTENER_CLOSE_POLL_INTERVAL).await
         }
     });

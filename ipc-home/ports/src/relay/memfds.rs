@@ -21,8 +21,6 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::fs::{MemfdFlags, fcntl_add_seals, memfd_create};
 use tokio::time::sleep;
 
-use crate::unix;
-
 /// Per-user quotas on the number and size of the local copies of memfds that other nodes have passed.
 pub(super) struct MemfdCopies {
     byte_quota: Quotas,
@@ -104,7 +102,7 @@ impl MemfdCopies {
                 self.inotify.get_or_init(|| watcher)
             }
         };
-        Ok(inotify::add_watch(watcher, unix::proc_fd_path(memfd), WatchFlags::DELETE_SELF)?)
+        Ok(inotify::add_watch(watcher, procfs::fd_path(memfd), WatchFlags::DELETE_SELF)?)
     }
 }
 
@@ -200,7 +198,7 @@ mod tests {
     async fn a_copy_counts_until_its_last_descriptor_is_closed() {
         let memfds = with_two_pages_per_user();
         let first = OwnedFd::from(copy(&memfds, 7, &[&[1; 2 * PAGE]]).await.unwrap());
-        let held = File::open(unix::proc_fd_path(&first)).unwrap();
+        let held = File::open(procfs::fd_path(&first)).unwrap();
         drop(first);
         let error = copy(&memfds, 7, &[&[1]]).await.unwrap_err();
         assert!(error.to_string().contains("would take more than"), "{error}");

@@ -12,7 +12,7 @@
 use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::ffi::CString;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
@@ -21,6 +21,7 @@ use std::sync::LazyLock;
 
 use machine::file_system::{Capability, FileSystem};
 use machine::pid::LocalPid;
+use machine::procfs;
 use machine::remote_addr::RemoteAddr;
 use machine::security_label;
 use machine::sys::stat::{self, CachedStat};
@@ -220,7 +221,7 @@ impl WardenExecutor {
     fn process(&self, pid: LocalPid) -> Option<&ProcessHandles> {
         let open = || {
             // A user namespace translates IDs. The first condition lets tests simulate an old kernel.
-            let user_namespace = |pid| fs::read_link(format!("/proc/{pid}/ns/user")).ok();
+            let user_namespace = |pid| procfs::namespace(pid, "user");
             (kernel::has_async_write_tracking() && user_namespace(pid) == user_namespace(LocalPid::own()))
                 .then(|| Some(ProcessHandles { pidfd: pidfd::open(pid).ok()?, label: open_label(pid) }))?
         };

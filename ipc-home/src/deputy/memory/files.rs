@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -63,8 +62,7 @@ fn describe_all(keys: Option<&ContentKeys>, pid: LocalPid) -> Vec<MappedContent>
 /// moments in which no [`Deputy`] lists it.
 #[must_use]
 pub fn is_traced_by_warden(pid: LocalPid) -> bool {
-    procfs::status_value(&pid.to_string(), "TracerPid")
-        .is_ok_and(|tracer| Path::new("/proc/self/task").join(tracer).exists())
+    procfs::tracer(pid).is_some_and(|tracer| procfs::has_thread("self", tracer))
 }
 
 /// Reads pages of the files that a deputy has mapped at these addresses. Bytes past the end of a file read as zero.

@@ -1,8 +1,7 @@
 //! Creates shadow threads and deputies for a `clone`. Home does this before the guest creates the matching body tasks.
 
-use std::fs;
-
 use machine::pid::LocalPid;
+use machine::procfs;
 use migration::process::tracee::{Running, Stopped};
 
 use super::{Shadow, ShadowState};
@@ -14,7 +13,7 @@ impl Deputy {
     pub(super) fn on_clone(&mut self, parent: &Thread, task: &Stopped, flags: u64) {
         let Ok(Ok(tid)) = task.event_message().map(u32::try_from) else { return };
         let tid = LocalPid::new(tid);
-        let is_process = fs::metadata(format!("/proc/{}/task/{tid}", parent.pid)).is_err();
+        let is_process = !procfs::has_thread(parent.pid, tid);
         let pid = if is_process { tid } else { parent.pid };
         let state = ShadowState::Idle(Running::attached(tid));
         let shadow =

@@ -40,7 +40,7 @@ pub(super) use robust_list::RobustList;
 pub(super) use shadow::Shadow;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::rc::Rc;
 
@@ -49,6 +49,7 @@ use machine::sys::ptrace::{NO_CALL, Registers, ResumeMode};
 use machine::sys::wait::Event;
 use migration::leave::unused::DeferredUnmaps;
 use migration::process::call_site::SYSCALL_INT3_BYTES;
+use migration::process::memory::open_memory;
 use migration::process::remote::Injector;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Stopped, Waiter};
@@ -133,7 +134,7 @@ impl DeputyMemory {
     /// Opens the memory of a process that has just become a deputy with this many threads.
     pub(super) fn open(pid: LocalPid, threads: u32, unused: DeferredUnmaps) -> io::Result<DeputyMemory> {
         Ok(DeputyMemory {
-            proc_mem: OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?,
+            proc_mem: open_memory(pid)?,
             slots: SlotAllocator::with_allocated(threads),
             restart_buffer_pages: BTreeSet::new(),
             list_head_pages: BTreeMap::new(),

@@ -2,7 +2,6 @@
 //! body task with the same ID.
 
 use std::collections::HashSet;
-use std::fs::OpenOptions;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::rc::Rc;
@@ -10,6 +9,7 @@ use std::sync::Arc;
 
 use machine::pid::{HomePid, LocalPid};
 use machine::sys::ptrace::{Registers, ResumeMode};
+use migration::process::memory::open_memory;
 use migration::process::tracee::{Running, Stopped};
 use migration::travel::uffd_events::UffdEvents;
 use migration::travel::usage::PastUsage;
@@ -202,7 +202,7 @@ fn add_child_process(bodies: &mut Bodies, parent: HomePid, pid: HomePid, outer_p
         }
         None => Arc::clone(&process.uffd_events),
     };
-    let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{outer_pid}/mem"));
+    let memory = open_memory(outer_pid);
     let pidfd = machine::sys::pidfd::open(outer_pid);
     let (Ok(memory), Ok(pidfd)) = (memory, pidfd) else { return };
     let history = &process.write_history;

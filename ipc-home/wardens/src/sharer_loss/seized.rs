@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 use std::mem::take;
-use std::path::Path;
 
 use machine::pid::LocalPid;
 use machine::procfs;
@@ -57,7 +56,7 @@ impl SeizedProcess {
         let syscall_at = Vdso::read(first.tid()).ok().and_then(|vdso| vdso.syscall_address());
         for (task, signal) in take(&mut self.stopped) {
             let tid = task.tid();
-            let is_own_thread = Path::new(&format!("/proc/{}/task/{tid}", self.pid)).exists();
+            let is_own_thread = procfs::has_thread(self.pid, tid);
             if !is_confirmed || !is_own_thread {
                 if release(task, signal).is_ok() {
                     continue;

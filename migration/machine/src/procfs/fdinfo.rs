@@ -1,6 +1,7 @@
 //! Lists `/proc/PID/fd` and reads `/proc/PID/fdinfo/FD`; see proc_pid_fdinfo(5).
 
 use std::fmt::Display;
+use std::os::fd::{AsFd, AsRawFd};
 use std::path::PathBuf;
 use std::{fs, io};
 
@@ -41,6 +42,12 @@ impl FdInfo {
     pub fn offset(&self) -> Option<u64> {
         self.value("pos")?.parse().ok()
     }
+}
+
+/// Returns the `/proc/self/fd` path of a descriptor.
+#[must_use]
+pub fn fd_path(descriptor: &impl AsFd) -> PathBuf {
+    format!("/proc/self/fd/{}", descriptor.as_fd().as_raw_fd()).into()
 }
 
 /// Iterates over the descriptors of a process, each with the path of its link. An error ends the list.

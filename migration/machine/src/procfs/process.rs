@@ -1,6 +1,8 @@
 //! A snapshot of a process, and the lists of processes, threads and children.
 
-use std::os::unix::fs::MetadataExt;
+use std::fmt::Display;
+use std::os::unix::fs::{DirEntryExt, MetadataExt};
+use std::path::PathBuf;
 use std::{fs, io};
 
 use super::stat::{
@@ -131,7 +133,16 @@ pub fn has_exited(pid: impl KernelPid) -> bool {
 /// # Errors
 /// Fails if `/proc` cannot be opened.
 pub fn pids() -> io::Result<impl Iterator<Item = u32>> {
-    Ok(fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
+    Ok(pids_with_inodes()?.map(|(pid, _)| pid))
+}
+
+/// Like [`pids`], with the inode of each `/proc/PID`.
+///
+/// # Errors
+/// Fails if `/proc` cannot be opened.
+pub fn pids_with_inodes() -> io::Result<impl Iterator<Item = (u32, u64)>> {
+    let entries = fs::read_dir("/proc")?.flatten();
+    Ok(entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.ino()))))
 }
 
 /// Returns all processes in this PID namespace.
@@ -151,6 +162,21 @@ pub fn threads<P: KernelPid>(pid: P) -> io::Result<Vec<P>> {
     }
     found.sort_unstable();
     Ok(found)
+}
+
+/// Returns whether `tid` is a thread of `process`, which is a PID or `self`.
+#[must_use]
+pub fn has_thread(process: impl Display, tid: impl KernelPid) -> bool {
+    fs::metadata(format!("/proc/{process}/task/{tid}")).is_ok()
+}
+
+/// Returns a thread's nanoseconds on a CPU, its nanoseconds in a run queue, and its number of time slices. `task` is
+/// `TID` or `PID/task/TID`.
+#[must_use]
+pub fn schedstat(task: impl Display) -> Option<[u64; 3]> {
+    let text = super::read_small_file(&format!("/proc/{task}/schedstat"))?;
+    let mut numbers = text.split_whitespace().map_while(|number| number.parse().ok());
+    Some([numbers.next()?, numbers.next()?, numbers.next()?])
 }
 
 /// Returns the tasks that the kernel has started, which only the initial PID namespace shows.
@@ -215,6 +241,19 @@ pub fn auxv_entry(pid: impl KernelPid, wanted: u64) -> io::Result<u64> {
 
 fn read_cmdline(pid: u32) -> Vec<u8> {
     super::read_bytes(format!("/proc/{pid}/cmdline")).unwrap_or_default()
+}
+
+/// Returns whether a process runs the same executable file as the caller.
+#[must_use]
+pub fn runs_own_executable(pid: impl KernelPid) -> bool {
+    let file = |link: &str| fs::metadata(link).map(|file| (file.dev(), file.ino())).ok();
+    file(&format!("/proc/{pid}/exe")).is_some_and(|theirs| Some(theirs) == file("/proc/self/exe"))
+}
+
+/// Returns the name of a namespace, such as `mnt:[4026531841]`, of `process`, which is a PID or `self`.
+#[must_use]
+pub fn namespace(process: impl Display, kind: &str) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{process}/ns/{kind}")).ok()
 }
 
 /// Returns the inode number of a process's network namespace. PID 0 means the calling process.

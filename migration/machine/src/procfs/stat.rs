@@ -50,7 +50,21 @@ pub fn stat_field(pid: impl KernelPid, number: usize) -> io::Result<u64> {
 /// Returns whether a thread is running or runnable (state `R`).
 #[must_use]
 pub fn is_runnable(tid: impl KernelPid) -> bool {
-    stat(tid).is_some_and(|stat| parse_stat_field(&stat, STATE_FIELD) == Some('R'))
+    stat(tid).is_some_and(|stat| shows_runnable(&stat))
+}
+
+/// Like [`is_runnable`], for a `stat` line that was already read.
+#[must_use]
+pub fn shows_runnable(stat: &str) -> bool {
+    parse_stat_field(stat, STATE_FIELD) == Some('R')
+}
+
+/// Returns the start time of a process, in clock ticks since boot.
+///
+/// # Errors
+/// Fails if the process has exited.
+pub fn start_ticks(pid: impl KernelPid) -> io::Result<u64> {
+    stat_field(pid, START_TIME_FIELD)
 }
 
 /// Returns whether the process with this PID and start time is alive. Cheaper than [`process`](super::process()).

@@ -44,6 +44,12 @@ pub fn real_uid(pid: impl KernelPid) -> io::Result<u32> {
     uids.split_whitespace().next().and_then(|uid| uid.parse().ok()).ok_or_else(malformed)
 }
 
+/// Returns the thread that traces `pid`. For a deputy, this is its home warden.
+#[must_use]
+pub fn tracer<P: KernelPid>(pid: P) -> Option<P> {
+    status_value(&pid.to_string(), "TracerPid").ok().filter(|tracer| tracer != "0")?.parse().ok()
+}
+
 /// Returns the peak resident set size of a process in KiB, or 0 once it has released its memory.
 #[must_use]
 pub fn peak_rss_kib(pid: impl KernelPid) -> u64 {

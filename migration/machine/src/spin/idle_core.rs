@@ -10,6 +10,8 @@ use std::sync::LazyLock;
 use std::thread::available_parallelism;
 use std::time::{Duration, Instant};
 
+use crate::procfs::LoadAvg;
+
 /// The result of the last check for an idle core, and the progress of the next one.
 #[derive(Debug, Default)]
 pub(super) struct IdleCoreCheck {
@@ -52,12 +54,7 @@ fn read_runnable_threads() -> Option<usize> {
     static LOADAVG: LazyLock<Option<File>> = LazyLock::new(|| File::open("/proc/loadavg").ok());
     let mut text = [0; 128];
     let length = LOADAVG.as_ref()?.read_at(&mut text, 0).ok()?;
-    runnable_threads(str::from_utf8(&text[..length]).ok()?)
-}
-
-/// Returns the number of runnable threads on the machine, including the caller, from the text of `/proc/loadavg`.
-fn runnable_threads(loadavg: &str) -> Option<usize> {
-    loadavg.split_whitespace().nth(3)?.split_once('/')?.0.parse().ok()
+    Some(LoadAvg::parse(str::from_utf8(&text[..length]).ok()?)?.runnable_threads as usize)
 }
 
 /// The number of cores that this process may use, within its affinity and its cgroup's quota.
@@ -104,8 +101,11 @@ mod tests {
 
     #[test]
     fn runnable_threads_are_read_from_loadavg() {
-        assert_eq!(runnable_threads("0.52 0.58 0.59 3/467 12345\n"), Some(3));
-        assert_eq!(runnable_threads(""), None);
+        assert_eq!(
+            LoadAvg::parse("0.52 0.58 0.59 3/467 12345\n"),
+            Some(LoadAvg { runnable_threads: 3, last_pid: 12345 })
+        );
+        assert_eq!(LoadAvg::parse(""), None);
         assert!(read_runnable_threads().is_some() && read_runnable_threads().is_some());
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
@@ -94,6 +94,5 @@ pub(super) fn comparable_mappings(pid: LocalPid) -> io::Result<(LocalPid, Vec<Ma
 
 /// Returns whether a process has a tracer other than this process.
 pub(super) fn is_traced_by_other(pid: LocalPid) -> bool {
-    let tracer = procfs::status_value(&pid.to_string(), "TracerPid");
-    tracer.is_ok_and(|tracer| tracer != "0" && !Path::new("/proc/self/task").join(tracer).exists())
+    procfs::tracer(pid).is_some_and(|tracer| !procfs::has_thread("self", tracer))
 }

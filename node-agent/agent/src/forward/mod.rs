@@ -7,11 +7,11 @@
 //! The receiver cannot verify who the caller is, and need not: any node can start a job there as any user but root. So a
 //! forwarded request may do only what such a job could, and never reaches anything of root's.
 
-use std::fs;
 use std::time::Duration;
 
 use machine::accounts::{known_user_name, user_name};
 use machine::exit::Failure;
+use machine::procfs;
 use protocol::api::{ForwardedRequest, Request, Response};
 use protocol::exchange::{self, Encoding};
 use protocol::peer::PeerRequest;
@@ -75,9 +75,8 @@ impl ProcessRegistry {
     fn check_may_forward(&self, caller: Caller) -> Result<(), ForwardError> {
         let pid = caller.pid.ok_or(ForwardError::UnknownCaller)?;
         for (file, kind) in [("pid", "PID"), ("user", "user"), ("net", "network")] {
-            let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/{file}")).ok();
-            let callers = namespace(&pid.to_string()).ok_or(ForwardError::UnknownCaller)?;
-            if Some(callers) != namespace("self") {
+            let callers = procfs::namespace(pid, file).ok_or(ForwardError::UnknownCaller)?;
+            if Some(callers) != procfs::namespace("self", file) {
                 return Err(ForwardError::OtherNamespace(kind));
             }
         }

@@ -100,10 +100,8 @@ pub fn uses_our_warden_protocol(needs: &ResourceNeeds) -> bool {
 /// Returns whether a C library on this kernel may register a larger rseq area than the original one.
 #[must_use]
 pub fn kernel_has_large_rseq() -> bool {
-    let auxv = std::fs::read("/proc/self/auxv").unwrap_or_default();
-    let words: Vec<u64> = auxv.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
-    let mut entries = words.as_chunks().0.iter();
-    entries.any(|[key, value]| *key == AT_RSEQ_FEATURE_SIZE && *value > ORIGINAL_RSEQ_BYTES.into())
+    procfs::auxv_entry(std::process::id(), AT_RSEQ_FEATURE_SIZE)
+        .is_ok_and(|bytes| bytes > u64::from(ORIGINAL_RSEQ_BYTES))
 }
 
 // The names under which a node advertises its limits in its capabilities.

@@ -5,9 +5,8 @@
 //! would report each fork, but does not work in namespaces.
 
 use std::collections::HashMap;
-use std::os::unix::fs::DirEntryExt;
+use std::io;
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
 use jobs::record::StartedProcess;
 use machine::mark::RunMark;
@@ -23,7 +22,7 @@ use crate::is_recent;
 /// Cache of the node's processes from earlier scans of `/proc`.
 #[derive(Debug, Default)]
 pub(crate) struct ProcScanner {
-    last_allocated_pid: Option<String>,
+    last_allocated_pid: Option<u32>,
     entries_by_pid: HashMap<u32, ProcEntry>,
     last_new_process_at: Option<Instant>,
 }
@@ -50,17 +49,15 @@ impl ProcScanner {
     }
 
     fn refresh(&mut self) {
-        let last_pid = procfs::read_small_file("/proc/loadavg")
-            .and_then(|text| Some(text.split_whitespace().nth(4)?.to_owned()));
+        let last_pid = procfs::LoadAvg::read().map(|counts| counts.last_pid);
         if last_pid.is_some() && last_pid == self.last_allocated_pid {
             return;
         }
         self.last_allocated_pid = last_pid;
         let mut previous = std::mem::take(&mut self.entries_by_pid);
-        for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-            let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-            let same = previous.remove(&pid).filter(|previous| previous.inode == entry.ino());
-            let read = || ProcEntry { inode: entry.ino(), ancestry: Ancestry::read(pid) };
+        for (pid, inode) in procfs::pids_with_inodes().into_iter().flatten() {
+            let same = previous.remove(&pid).filter(|previous| previous.inode == inode);
+            let read = || ProcEntry { inode, ancestry: Ancestry::read(pid) };
             self.entries_by_pid.insert(pid, same.unwrap_or_else(read));
         }
     }

@@ -296,7 +296,7 @@ impl ManagedProcess {
         self.forget_copies_after_exec(&stat);
         // A runnable process that is waiting for a CPU is not idle.
         let mut unchanged =
-            self.reading.as_mut().filter(|reading| reading.stat == stat && !is_runnable(&stat));
+            self.reading.as_mut().filter(|reading| reading.stat == stat && !procfs::shows_runnable(&stat));
         if let Some(reading) = unchanged.as_mut().filter(|_| !poll_number.is_multiple_of(FULL_POLL_PERIOD)) {
             reading.cpu_ns = cpu_ns;
             (reading.idle_polls, reading.read_at, reading.last_idle_at) =
@@ -316,15 +316,11 @@ impl ManagedProcess {
             self.command_line = procfs::command_line(&process);
         }
         let before = self.reading.as_ref().map_or(0, |reading| reading.busy_polls);
-        let busy_polls = if is_runnable(&stat) { before.saturating_add(1) } else { 0 };
+        let busy_polls = if procfs::shows_runnable(&stat) { before.saturating_add(1) } else { 0 };
         self.reading =
             Some(ProcReading { stat, cpu_ns, process, read_at, idle_polls, busy_polls, last_idle_at });
         true
     }
-}
-
-fn is_runnable(stat: &str) -> bool {
-    stat.rsplit(") ").next().is_some_and(|fields| fields.starts_with('R'))
 }
 
 /// Number of idle polls after which a process is polled at a reduced rate.

@@ -5,7 +5,7 @@
 //! [`FileOpenGuard`] therefore blocks writers before they reach the lease.
 
 use std::collections::HashMap;
-use std::fs::{self, File};
+use std::fs::{File};
 use std::os::fd::AsFd;
 use std::process;
 use std::sync::Arc;
@@ -175,22 +175,17 @@ fn needs_guard(leases: &HashMap<FileId, Lease>) -> bool {
 }
 
 fn is_traced_by_root(pid: LocalPid) -> bool {
-    let Ok(tracer) = procfs::status_value(&pid.to_string(), "TracerPid") else { return false };
-    tracer.parse::<LocalPid>().is_ok_and(|tracer| real_uid(tracer).is_ok_and(|user| user == 0))
+    procfs::tracer(pid).is_some_and(|tracer| real_uid(tracer).is_ok_and(|user| user == 0))
 }
 
 fn is_warden(pid: LocalPid) -> bool {
-    let executable =
-        |process: &str| fs::metadata(format!("/proc/{process}/exe")).map(|file| file_id(&file)).ok();
-    let has_same_executable =
-        || executable(&pid.to_string()).is_some_and(|theirs| Some(theirs) == executable("self"));
     // Wardens outlive an upgrade, which replaces the executable.
     let has_same_subcommand = || {
         procfs::first_argument(pid.get())
             .is_some_and(|theirs| Some(theirs) == procfs::first_argument(process::id()))
     };
     // A user's executable may be on a silent file server, so the user is checked first.
-    real_uid(pid).is_ok_and(|user| user == 0) && (has_same_executable() || has_same_subcommand())
+    real_uid(pid).is_ok_and(|user| user == 0) && (procfs::runs_own_executable(pid) || has_same_subcommand())
 }
 
 fn opened_file_id(request: &BlockedOpen) -> Option<FileId> {

@@ -104,8 +104,8 @@ fn total_cpu_time_ns(bodies: &Bodies, tid: HomePid, clock: u64) -> Option<u64> {
         ClockOwner::Thread(target_tid) => {
             let pid = bodies.pid_of(tid)?;
             let thread = bodies.threads.get(&target_tid).filter(|thread| thread.pid == pid)?;
-            let counters = procfs::read_text(format!("/proc/{}/schedstat", thread.outer_tid)).ok()?;
-            (thread.cpu_on_earlier_nodes, counters.split(' ').next()?.parse().ok()?)
+            let [run_ns, ..] = procfs::schedstat(thread.outer_tid)?;
+            (thread.cpu_on_earlier_nodes, run_ns)
         }
     };
     Some(before.user.saturating_add(before.system).saturating_mul(1000).saturating_add(local_ns))

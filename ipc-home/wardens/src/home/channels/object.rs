@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use ipc_home::channels::protocol::{ChannelId, EpollWatch, ProcessFd};
 use ipc_home::channels::queue::Capacity;
+use machine::procfs;
 use machine::sockets::FdTarget;
 use machine::sys::epoll::edit_entry_for_fd_number;
 use machine::sys::pidfd;
@@ -49,7 +50,7 @@ impl HeldPipeOrSocket {
         if let FdTarget::Pipe(..) = candidate.this_end {
             // Reopen the pipe, so that the flags of the programs' own descriptors stay unchanged.
             let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
-            let path = format!("/proc/self/fd/{}", read_fd.as_raw_fd());
+            let path = procfs::fd_path(&read_fd);
             read_fd = rustix::fs::open(path, flags, Mode::empty()).ok()?;
             write_fd = read_fd.try_clone().ok()?;
         }

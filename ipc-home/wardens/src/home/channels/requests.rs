@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use ipc_home::channels::Channels;
-use ipc_home::channels::partner::tracer_pid;
 use ipc_home::channels::protocol::ProcessFd;
+use machine::procfs;
 use machine::sockets::FdTarget;
 
 use super::scan::{fd_target, opposite_end};
@@ -34,7 +34,7 @@ impl ChannelRequests {
         let Some(open) = fd_target(descriptor) else { return };
         let is_hopeless = self.failures.get(&open).is_some_and(|failure| match *failure {
             OffloadFailure::HeldAtHome(holder, held) => {
-                fd_target(holder) == Some(held) && tracer_pid(holder.pid).is_none()
+                fd_target(holder) == Some(held) && procfs::tracer(holder.pid).is_none()
             }
             OffloadFailure::Backoff(at, pause) => at.elapsed() < pause,
         });

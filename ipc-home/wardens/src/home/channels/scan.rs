@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::os::fd::OwnedFd;
 
-use ipc_home::channels::partner::{is_relay, tracer_pid};
+use ipc_home::channels::partner::is_relay;
 use ipc_home::channels::protocol::{EndConfig, EpollWatch, ProcessFd};
 use machine::procfs;
 use machine::sockets::{self, FdTarget};
@@ -200,7 +200,7 @@ fn common_warden_or_relay(holders: &[ProcessFd]) -> Option<u32> {
 /// Returns the process that manages this process's descriptors: its home warden, or the process itself if it is a
 /// relay.
 fn warden_or_relay_of(pid: u32) -> Option<u32> {
-    tracer_pid(pid).or_else(|| is_relay(pid).then_some(pid))
+    procfs::tracer(pid).or_else(|| is_relay(pid).then_some(pid))
 }
 
 pub(in crate::home) fn fd_target(ProcessFd { pid, fd }: ProcessFd) -> Option<FdTarget> {

@@ -62,9 +62,8 @@ impl AloneMark {
 /// Returns whether a process is leaving home alone, or belongs to a family that has left alone.
 pub(in crate::home) fn is_alone(pid: LocalPid) -> bool {
     let is_marked = |pid| lock_proc_file(pid, ALONE_FILE, File::try_lock_shared).is_err();
-    let tracer = || procfs::status_value(&pid.to_string(), "TracerPid").ok()?.parse::<LocalPid>().ok();
     // A process loses its own mark only after it has become a deputy, so this order leaves no gap.
-    is_marked(pid) || tracer().is_some_and(is_marked)
+    is_marked(pid) || procfs::tracer(pid).is_some_and(is_marked)
 }
 
 /// Checks that no other warden is migrating any of these processes.

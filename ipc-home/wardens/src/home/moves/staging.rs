@@ -1,7 +1,6 @@
 //! Prepares the deputies' address spaces for the memory that arrives in a migration home.
 
 use std::collections::HashMap;
-use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 
@@ -13,6 +12,7 @@ use migration::arrive::stub::BuildError;
 use migration::back::return_home;
 use migration::back::staging::StagingMap;
 use migration::leave::write_tracking::open_user_mode_uffd;
+use migration::process::memory::open_memory;
 use migration::process::remote::Injector;
 use migration::process::tracee::TraceError;
 use migration::travel::shared;
@@ -85,7 +85,7 @@ impl StagingMappings {
         let (is_only_thread, mut filler) = (deputy.threads.count() == 1, None);
         deputy.with_any_thread_stopped::<BuildError>(pid, |task| {
             // Once the thread runs again, it may execute a setuid program, whose memory the guest must not write.
-            memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"));
+            memory = open_memory(pid);
             let mut remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
             if *is_new_program {
                 staging.clear(&mut remote)?;

@@ -6,7 +6,7 @@
 //! The events are never read, because that opens the file and denies the `open` if it fails. A thread closes the group
 //! instead, which allows them all. The caller cannot do that: it takes milliseconds, and an event can follow the removal of its mark.
 
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -19,6 +19,7 @@ use rustix::process::Uid;
 use rustix::thread::{capabilities, set_capabilities, set_thread_res_uid};
 
 use crate::file_system::{Capability, FileSystem};
+use crate::procfs;
 use crate::sys::{confine, fanotify};
 
 enum Group {
@@ -75,7 +76,7 @@ fn only_root_writes(file: BorrowedFd<'_>) -> bool {
 
 /// If this process were stopped with a mark on a file such as `libc.so.6` or `ld.so.cache`, no program could start.
 fn may_be_needed_to_start_programs(file: BorrowedFd<'_>) -> bool {
-    let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap_or_default();
+    let path = fs::read_link(procfs::fd_path(&file)).unwrap_or_default();
     path.file_name().is_none_or(|name| name.to_string_lossy().contains(".so."))
 }
 

@@ -8,6 +8,7 @@ use std::thread::available_parallelism;
 use std::time::Duration;
 
 use machine::clock::thread_cpu_time;
+use machine::procfs;
 use policy::balance::reference;
 use rustix::process::Pid;
 use rustix::thread::sched_getaffinity;
@@ -100,9 +101,7 @@ pub(super) fn runnable_threads() -> Option<f64> {
     if !is_in_host_pid_namespace() {
         return None;
     }
-    let text = fs::read_to_string("/proc/loadavg").ok()?;
-    let (runnable, _) = text.split_whitespace().nth(3)?.split_once('/')?;
-    Some(f64::from(runnable.parse::<u32>().ok()?.saturating_sub(1)))
+    Some(f64::from(procfs::LoadAvg::read()?.runnable_threads.saturating_sub(1)))
 }
 
 /// Returns whether the agent runs in the initial PID namespace. Elsewhere, kernel statistics also cover other nodes.

@@ -150,9 +150,7 @@ fn has_one_thread(pid: u32) -> bool {
 }
 
 fn read_sched_stats(pid: u32, tid: u32, last: Option<&SchedStats>) -> Option<SchedStats> {
-    let text = read_small_file(&format!("/proc/{pid}/task/{tid}/schedstat"))?;
-    let mut numbers = text.split_whitespace().map_while(|number| number.parse().ok());
-    let (run_ns, wait_ns, timeslices) = (numbers.next()?, numbers.next()?, numbers.next()?);
+    let [run_ns, wait_ns, timeslices] = procfs::schedstat(format_args!("{pid}/task/{tid}"))?;
     // `status` is slow to read, and cannot have changed for a thread that slept throughout.
     if let Some(last) = last.filter(|last| !last.is_runnable && last.timeslices == timeslices) {
         return Some(*last);
