@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 pub use ipc_messages::confinement::Profile;
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
+use syscalls::abi::{low_i32, low_u32};
 
 use crate::syscall::at_home::{LastSymlink, OpenFlags, Scope};
 use crate::syscall::commands::{self, sockopt};
@@ -117,7 +118,7 @@ impl ConfinementPolicy {
         is_family: impl Fn(LocalPid) -> bool,
     ) -> Result<(), i32> {
         let (args, reach) = (*call.args(), row.home_properties.ok_or(libc::EPERM)?.scope);
-        let number = |i: usize| low_32_bits(args[i]);
+        let number = |i: usize| low_u32(args[i]);
         // A negative ID means a process group or all processes.
         let is_own =
             |i: usize| i32::try_from(number(i)).is_ok_and(|id| id > 0) && is_family(LocalPid::new(number(i)));
@@ -174,7 +175,7 @@ impl ConfinementPolicy {
                 continue;
             }
             let dirfd = i.checked_sub(1).filter(|before| row.args[*before] == Arg::Fd);
-            let dirfd = dirfd.map_or(libc::AT_FDCWD, |before| low_32_bits(call.args()[before]).cast_signed());
+            let dirfd = dirfd.map_or(libc::AT_FDCWD, |before| low_i32(call.args()[before]));
             let absolute = paths::absolute_path(pid, dirfd, text)?;
             let resolved = paths::resolve_as_process(pid, &absolute, follows).map_err(|errno| {
                 // Report the real errno only for permitted paths, so as not to reveal which files exist elsewhere.
@@ -225,14 +226,8 @@ fn follows_symlink(last: LastSymlink, args: &[u64; 6]) -> bool {
     match last {
         LastSymlink::Follow => true,
         LastSymlink::NoFollow => false,
-        LastSymlink::ByFlag(i) => low_32_bits(args[i]) & libc::AT_SYMLINK_NOFOLLOW.unsigned_abs() == 0,
+        LastSymlink::ByFlag(i) => low_u32(args[i]) & libc::AT_SYMLINK_NOFOLLOW.unsigned_abs() == 0,
     }
-}
-
-/// Truncates an argument to 32 bits, because the kernel takes IDs and flags as `int`.
-#[expect(clippy::cast_possible_truncation, reason = "the kernel uses only the low 32 bits")]
-fn low_32_bits(arg: u64) -> u32 {
-    arg as u32
 }
 
 /// Harmless devices that the `files` profile always permits.

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use libc::{AT_EACCESS, AT_EMPTY_PATH, AT_FDCWD, AT_NO_AUTOMOUNT, AT_SYMLINK_NOFOLLOW};
+use syscalls::abi::low_i32;
 use syscalls::descriptors::DescriptorEffect;
 
 use crate::protocol::{LOCAL_OPEN_FLAGS, PATH_BYTES_MAX};
@@ -156,7 +157,7 @@ impl Call {
     /// Decodes a call. `read_string` returns the string at an address, if it is readable and shorter than the limit.
     pub fn decode(nr: u32, args: &[u64; 6], read_string: impl Fn(u64, usize) -> Option<Vec<u8>>) -> Call {
         let [first, second, third, fourth, fifth, _] = *args;
-        let (fd, effect) = (int(first), DescriptorEffect::of_call(nr, args));
+        let (fd, effect) = (low_i32(first), DescriptorEffect::of_call(nr, args));
         let path = |dirfd, address, follows, question| match read_string(address, PATH_BYTES_MAX) {
             Some(path) => {
                 let start = (dirfd != AT_FDCWD && !path.starts_with(b"/")).then_some(dirfd);
@@ -164,35 +165,35 @@ impl Call {
             }
             None => Kind::Harmless(None),
         };
-        let path_with_flags = |flags: u64, allowed: i32, question| match int(flags) {
+        let path_with_flags = |flags: u64, allowed: i32, question| match low_i32(flags) {
             flags if flags & !(allowed | AT_SYMLINK_NOFOLLOW) != 0 => Kind::Harmless(None),
             flags => path(fd, second, flags & AT_SYMLINK_NOFOLLOW == 0, question),
         };
-        let open = |dirfd, address, flags| match int(flags) {
+        let open = |dirfd, address, flags| match low_i32(flags) {
             flags if flags & (libc::O_CREAT | O_TMPFILE_BIT) != 0 => Kind::Harmless(None),
             flags if flags & !LOCAL_OPEN_FLAGS == 0 => {
                 path(dirfd, address, flags & libc::O_NOFOLLOW == 0, PathQuestion::Open { flags })
             }
             flags => path(dirfd, address, flags & libc::O_NOFOLLOW == 0, PathQuestion::FailsIfMissing),
         };
-        let read_link = |dirfd, address, buffer, size| match usize::try_from(int(size)) {
+        let read_link = |dirfd, address, buffer, size| match usize::try_from(low_i32(size)) {
             Ok(size @ 1..) => path(dirfd, address, false, PathQuestion::ReadLink { buffer, size }),
             _ => Kind::Harmless(None),
         };
-        let access = |mode| PathQuestion::Access { mode: int(mode) };
-        let is_mode = |mode| int(mode) & !(libc::R_OK | libc::W_OK | libc::X_OK) == 0;
+        let access = |mode| PathQuestion::Access { mode: low_i32(mode) };
+        let is_mode = |mode| low_i32(mode) & !(libc::R_OK | libc::W_OK | libc::X_OK) == 0;
         let is_buffer = third <= READ_BYTES_MAX && second.saturating_add(third) <= USER_ADDRESS_END;
         let read = |offset| Kind::Descriptor(fd, Operation::Read { buffer: second, count: third, offset });
         let kind = match i64::from(nr) {
             libc::SYS_stat => path(AT_FDCWD, first, true, PathQuestion::Stat { buffer: second }),
             libc::SYS_lstat => path(AT_FDCWD, first, false, PathQuestion::Stat { buffer: second }),
-            libc::SYS_newfstatat if int(fourth) == AT_EMPTY_PATH && read_string(second, 1).is_some() => {
+            libc::SYS_newfstatat if low_i32(fourth) == AT_EMPTY_PATH && read_string(second, 1).is_some() => {
                 Kind::Descriptor(fd, Operation::Stat { buffer: third })
             }
             libc::SYS_newfstatat => {
                 path_with_flags(fourth, AT_NO_AUTOMOUNT, PathQuestion::Stat { buffer: third })
             }
-            libc::SYS_statx if int(fourth) >= 0 && fifth != 0 => {
+            libc::SYS_statx if low_i32(fourth) >= 0 && fifth != 0 => {
                 path_with_flags(third, AT_NO_AUTOMOUNT, PathQuestion::FailsIfMissing)
             }
             libc::SYS_access if is_mode(second) => path(AT_FDCWD, first, true, access(second)),
@@ -209,7 +210,7 @@ impl Call {
             libc::SYS_read if is_buffer => read(None),
             libc::SYS_pread64 if is_buffer && fourth <= READ_BYTES_MAX => read(Some(fourth)),
             libc::SYS_lseek => {
-                Kind::Descriptor(fd, Operation::Seek { offset: second.cast_signed(), whence: int(third) })
+                Kind::Descriptor(fd, Operation::Seek { offset: second.cast_signed(), whence: low_i32(third) })
             }
             libc::SYS_ioctl if matches!(second, libc::TCGETS | libc::TCGETS2) => {
                 Kind::Descriptor(fd, Operation::GetTerminalSettings)
@@ -218,10 +219,10 @@ impl Call {
             libc::SYS_getdents64 if is_buffer => {
                 Kind::Descriptor(fd, Operation::List { buffer: second, count: third })
             }
-            libc::SYS_fcntl => decode_fcntl(fd, int(second), third),
+            libc::SYS_fcntl => decode_fcntl(fd, low_i32(second), third),
             libc::SYS_dup => decode_fcntl(fd, libc::F_DUPFD, 0),
             libc::SYS_ftruncate if second == 0 => Kind::Descriptor(fd, Operation::Truncate),
-            libc::SYS_dup2 if fd != int(second) => Kind::Duplicate { old: fd, new: int(second) },
+            libc::SYS_dup2 if fd != low_i32(second) => Kind::Duplicate { old: fd, new: low_i32(second) },
             _ => match effect {
                 DescriptorEffect::Uses(fd) => Kind::Harmless(Some(fd)),
                 DescriptorEffect::Unchanged => Kind::Harmless(None),
@@ -277,7 +278,7 @@ fn decode_fcntl(fd: i32, command: i32, argument: u64) -> Kind {
         libc::F_GETFL => Kind::Descriptor(fd, Operation::GetStatusFlags),
         libc::F_GETFD => Kind::Descriptor(fd, Operation::GetCloseOnExec),
         libc::F_SETFD => {
-            Kind::Descriptor(fd, Operation::SetCloseOnExec(int(argument) & libc::FD_CLOEXEC != 0))
+            Kind::Descriptor(fd, Operation::SetCloseOnExec(low_i32(argument) & libc::FD_CLOEXEC != 0))
         }
         libc::F_DUPFD | libc::F_DUPFD_CLOEXEC => {
             let lowest = u32::try_from(argument).unwrap_or(u32::MAX);
@@ -288,11 +289,6 @@ fn decode_fcntl(fd: i32, command: i32, argument: u64) -> Kind {
         }
         _ => Kind::Other,
     }
-}
-
-/// Returns the C `int` in the low half of an argument.
-fn int(argument: u64) -> i32 {
-    u32::try_from(argument & 0xffff_ffff).unwrap_or_default().cast_signed()
 }
 
 /// The bit that `O_TMPFILE` adds to `O_DIRECTORY`.

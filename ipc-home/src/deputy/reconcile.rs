@@ -78,11 +78,6 @@ impl Deputy {
         updated.into_iter().for_each(|tid| self.wake_thread(tid.to_local_at_home()));
     }
 
-    /// Resends the unacknowledged signals to every body thread, for a family that resumes on the same guest.
-    pub fn resend_all_signals(&mut self) {
-        self.threads.iter().for_each(|thread| thread.signals.resend(&mut self.effects));
-    }
-
     /// Resends the job control state and all unacknowledged signals to a body thread that has connected or reconnected.
     pub fn resend_signals(&mut self, tid: LocalPid) {
         if let Some(thread) = self.threads.get(tid) {

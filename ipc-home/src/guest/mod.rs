@@ -44,6 +44,7 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Stopped, Waiter};
 use migration::travel::image::{ProcessImage, ThreadImage};
 use migration::travel::tracking::SharedWriteHistory;
+use syscalls::abi::low_i32;
 use transport::KeyHash;
 
 use self::calls::replies::Reply;
@@ -237,14 +238,4 @@ impl GuestFamily {
             ToBody::Continue => signals::mirror_job_control(&mut self.bodies, tid, false),
         }
     }
-}
-
-/// Returns the C `int` in the low 32 bits of a register or system call argument.
-fn low_i32(word: u64) -> i32 {
-    low_u32(word).cast_signed()
-}
-
-/// Returns the C `unsigned int` in the low 32 bits of a register or system call argument.
-fn low_u32(word: u64) -> u32 {
-    u32::try_from(word & 0xffff_ffff).unwrap_or(0)
 }

@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use ipc_home::confinement::{ConfinementPolicy, Profile};
+use machine::config::files_with_extension;
 use machine::procfs;
 
 /// Saves the restrictions of a process that is about to execute its program.
@@ -42,12 +43,12 @@ pub fn policy_of(wardens_dir: &Path, pid: u32) -> io::Result<Option<ConfinementP
 /// Returns whether any process is confined.
 #[must_use]
 pub fn any_policy_exists(wardens_dir: &Path) -> bool {
-    policy_files(wardens_dir).next().is_some()
+    files_with_extension(wardens_dir, POLICY_EXTENSION).next().is_some()
 }
 
 /// Removes the confinement files of processes that have exited.
 pub fn remove_stale(wardens_dir: &Path) {
-    for path in policy_files(wardens_dir) {
+    for path in files_with_extension(wardens_dir, POLICY_EXTENSION) {
         let pid =
             path.file_stem().and_then(OsStr::to_str).and_then(|name| name.split('-').next()?.parse().ok());
         let is_stale = match pid.map(|pid| policy_path(wardens_dir, pid)) {
@@ -63,11 +64,6 @@ pub fn remove_stale(wardens_dir: &Path) {
             let _ = fs::remove_file(path);
         }
     }
-}
-
-fn policy_files(wardens_dir: &Path) -> impl Iterator<Item = PathBuf> {
-    let entries = fs::read_dir(wardens_dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    entries.filter(|path| path.extension().is_some_and(|extension| extension == POLICY_EXTENSION))
 }
 
 /// Returns the path of a process's confinement file. The start time in the name distinguishes a reused PID.

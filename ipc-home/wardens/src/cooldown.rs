@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use machine::config::home_warden_file;
+use machine::config::{files_with_extension, home_warden_file};
 use machine::pid::LocalPid;
 use machine::procfs;
 
@@ -92,8 +92,7 @@ fn cooldown_file(wardens_dir: &Path, pid: LocalPid) -> Option<PathBuf> {
 }
 
 fn remove_stale_files(wardens_dir: &Path) {
-    let files = fs::read_dir(wardens_dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    for file in files.filter(|file| file.extension().is_some_and(|kind| kind == COOLDOWN_EXTENSION)) {
+    for file in files_with_extension(wardens_dir, COOLDOWN_EXTENSION) {
         let pid = file.file_stem().and_then(|stem| stem.to_str()?.split('-').nth(1)?.parse().ok());
         if pid.is_some_and(|pid| cooldown_file(wardens_dir, pid).as_ref() != Some(&file)) {
             // Another warden may have removed it already.

@@ -8,8 +8,7 @@ use std::path::Path;
 /// # Errors
 /// Fails if the file cannot be written or renamed.
 pub(super) fn write_atomically(path: &Path, text: impl AsRef<[u8]>) -> io::Result<()> {
-    let mut temp_path = path.as_os_str().to_owned();
-    temp_path.push(".new");
+    let temp_path = path.with_added_extension("new");
     std::fs::write(&temp_path, text)
         .and_then(|()| std::fs::rename(&temp_path, path))
         .inspect_err(|_| drop(std::fs::remove_file(&temp_path)))

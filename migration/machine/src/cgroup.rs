@@ -27,6 +27,8 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use crate::config::files_with_extension;
+
 pub use mount::{CgroupMount, membership_file};
 
 /// Returns whether systemd manages this machine, by the test of sd_booted(3).
@@ -71,8 +73,7 @@ pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
 
 /// Removes the empty ones among the cgroups that [`leave_agent_cgroup`] has recorded in the directory `records`.
 pub fn remove_empty_cgroups(records: &Path) {
-    let files = fs::read_dir(records).into_iter().flatten().flatten().map(|entry| entry.path());
-    for record in files.filter(|path| path.extension().is_some_and(|kind| kind == CGROUP_RECORD_EXTENSION)) {
+    for record in files_with_extension(records, CGROUP_RECORD_EXTENSION) {
         let paths = fs::read_to_string(&record).unwrap_or_default();
         // The kernel refuses to remove a cgroup that contains a process.
         let is_gone =

@@ -257,6 +257,12 @@ pub fn write_file(path: &Path, content: &[u8]) -> Result<(), ConfigError> {
     fs::rename(&temp_path, path).map_err(failed)
 }
 
+/// Lists the files in `dir` that have this extension. A directory that cannot be read has none.
+pub fn files_with_extension(dir: &Path, extension: &'static str) -> impl Iterator<Item = PathBuf> + use<> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.filter(move |path| path.extension().is_some_and(|found| found == extension))
+}
+
 fn create_dir(path: &Path, mode: u32) -> Result<(), ConfigError> {
     let failed = |source| ConfigError::Write { path: path.to_owned(), source };
     fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(failed)?;

@@ -1,4 +1,10 @@
-//! Formats quantities for messages.
+//! Converts quantities, and formats them for messages.
+
+/// Converts a size or a count, saturating.
+#[must_use]
+pub fn to_usize(number: u64) -> usize {
+    usize::try_from(number).unwrap_or(usize::MAX)
+}
 
 /// Formats an amount of memory in MiB for display.
 #[must_use]

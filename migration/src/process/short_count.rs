@@ -15,6 +15,7 @@ use machine::sys::{pidfd, procvm};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use rustix::net::{SocketType, sockopt};
 use rustix::termios::{LocalModes, SpecialCodeIndex, tcgetattr};
+use syscalls::abi::{IOVECS_MAX, low_i32};
 use syscalls::transfers::{MAX_RW_COUNT, NEVER_BLOCKING_DEVICES, Payload, Transfer, TransferKind};
 
 use crate::process::call_site::SYSCALL_OPCODE;
@@ -170,13 +171,10 @@ fn socket_waits_for_all(socket: &OwnedFd, transfer: Transfer, total: u64) -> Opt
 }
 
 fn duplicate(pid: LocalPid, transfer: Transfer) -> Option<OwnedFd> {
-    let fd = i32::try_from(transfer.fd & u64::from(u32::MAX)).ok()?;
-    pidfd::duplicate_fd(pid, fd).ok()
+    pidfd::duplicate_fd(pid, low_i32(transfer.fd)).ok()
 }
 
 /// Consoles and serial ports, the slaves of pseudoterminals, and USB serial ports. Root sends no `ioctl` to other devices.
 const TERMINAL_MAJORS: [u32; 4] = [4, 136, 166, 188];
 
-/// The kernel's limit on iovecs and on messages in one call.
-const IOVECS_MAX: u64 = libc::UIO_MAXIOV as u64;
 pub(super) const IOVEC_BYTES: u64 = 16;

@@ -26,7 +26,8 @@ use crate::travel::holes::find_holes;
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages::{DirtyCriterion, PAGE, PageRun, append_range, populated_except};
 use crate::travel::uffd_events::UffdEvents;
-use registration::{USER_SPACE_END, is_uffd_registered};
+use registration::is_uffd_registered;
+use syscalls::abi::USER_SPACE_END;
 
 /// Whether the process is running, which determines what a round may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! The properties that home needs to execute a forwarded system call. They are the table columns between `=>` and the
 //! arguments.
 
-use super::commands::low_32_bits;
 use super::table::row;
+use crate::abi::low_u32;
 
 /// The properties of one forwarded system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,7 +158,7 @@ pub fn stop_effect(nr: u32) -> Option<PtraceStopEffect> {
 #[must_use]
 pub fn may_fail_with_eintr_on_stop(nr: u64) -> bool {
     // The kernel ignores the upper half of the number.
-    matches!(stop_effect(low_32_bits(nr)), Some(PtraceStopEffect::Eintr | PtraceStopEffect::Partial))
+    matches!(stop_effect(low_u32(nr)), Some(PtraceStopEffect::Eintr | PtraceStopEffect::Partial))
 }
 
 /// Returns whether a call that home executes has side effects, so that it must not be repeated.

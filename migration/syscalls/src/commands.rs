@@ -3,6 +3,7 @@
 use super::at_home::Scope;
 use super::table::can_be_forwarded;
 use super::vocabulary::{Arg, Command, Route, Special, SyscallSpec};
+use crate::abi::low_u32;
 
 mod fcntl;
 mod ioctl;
@@ -30,7 +31,7 @@ impl CommandTable {
         if let Some(command) = self.find_command(args) {
             return (command.runs_at, command.operand);
         }
-        let guessed = (self.guess_operand)(low_32_bits(args[self.command_arg_index]));
+        let guessed = (self.guess_operand)(low_u32(args[self.command_arg_index]));
         guessed.map_or((Route::ComesHome(self.unknown_command_errno), Arg::Val), |arg| (Route::Home, arg))
     }
 
@@ -45,13 +46,13 @@ impl CommandTable {
     #[must_use]
     pub fn command_name(&self, args: &[u64; 6]) -> String {
         self.find_command(args).map_or_else(
-            || format!("command {:#x}", low_32_bits(args[self.command_arg_index])),
+            || format!("command {:#x}", low_u32(args[self.command_arg_index])),
             |row| row.name.to_owned(),
         )
     }
 
     fn find_command(&self, args: &[u64; 6]) -> Option<&'static Command> {
-        let code = low_32_bits(args[self.command_arg_index]);
+        let code = low_u32(args[self.command_arg_index]);
         let at = self.table.binary_search_by_key(&code, |command| command.code).ok()?;
         Some(&self.table[at])
     }
@@ -76,7 +77,7 @@ pub fn command_table_of(row: &SyscallSpec) -> Option<&'static CommandTable> {
 pub fn is_operand_guessed(nr: u32, args: &[u64; 6]) -> bool {
     i64::from(nr) == libc::SYS_ioctl
         && IOCTL.find_command(args).is_none()
-        && !ioctl::number_describes_operand(low_32_bits(args[IOCTL.command_arg_index]))
+        && !ioctl::number_describes_operand(low_u32(args[IOCTL.command_arg_index]))
 }
 
 /// Returns the name of this `ioctl` command, or `None` for other calls and for commands that are not in the table.
@@ -155,13 +156,6 @@ const fn check_command_table(table: &[Command]) {
         assert!(at == 0 || table[at - 1].code < code, "commands are unsorted, or one is listed twice");
         at += 1;
     }
-}
-
-/// Truncates a system call argument that the kernel takes as `int` or `unsigned int`.
-#[expect(clippy::cast_possible_truncation, reason = "the kernel uses only the low 32 bits")]
-#[must_use]
-pub fn low_32_bits(arg: u64) -> u32 {
-    arg as u32
 }
 
 /// Guesses the operand for System V IPC, which will never get new commands: an unknown command is invalid, so its

@@ -2,8 +2,8 @@
 
 use std::ops::RangeInclusive;
 
-use super::commands::low_32_bits;
 use super::table::row;
+use crate::abi::low_i32;
 
 /// The `fds` column of the system call table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl DescriptorEffect {
     /// Decodes the effect of a call.
     #[must_use]
     pub fn of_call(nr: u32, args: &[u64; 6]) -> DescriptorEffect {
-        let [first, second] = [args[0], args[1]].map(|argument| low_32_bits(argument).cast_signed());
+        let [first, second] = [args[0], args[1]].map(low_i32);
         if i64::from(nr) == libc::SYS_fcntl && matches!(second, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC) {
             return DescriptorEffect::Duplicates(first);
         }

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use super::commands::low_32_bits;
+use crate::abi::low_i32;
 
 /// The pointer arguments of a futex operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +21,7 @@ impl FutexOperation {
     /// flags that are not listed here.
     #[must_use]
     pub fn decode(nr: u32, args: &[u64; 6]) -> Option<FutexOperation> {
-        let int = |arg: usize| low_32_bits(args[arg]).cast_signed();
+        let int = |arg: usize| low_i32(args[arg]);
         let has_plain_word = || int(3) & !libc::FUTEX_PRIVATE_FLAG == FUTEX2_SIZE_U32;
         match nr {
             FUTEX_NR => decode_command(int(1)),

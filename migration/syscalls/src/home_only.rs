@@ -1,7 +1,8 @@
 //! Argument combinations that make an otherwise supported call bring the program home, because the call then needs the
 //! program's own memory, processes or CPU time there.
 
-use super::commands::{low_32_bits, sockopt};
+use super::commands::sockopt;
+use crate::abi::low_i32;
 
 /// If the arguments require the program to be at home, returns the errno for a program that is not allowed to come
 /// home.
@@ -16,7 +17,7 @@ pub fn errno_if_home_only(nr: u32, args: &[u64; 6]) -> Option<i32> {
 /// If an argument requires the program to be at home, returns its description for messages, and the errno for a program
 /// that is not allowed to come home.
 pub(super) fn find_home_only_argument(nr: u32, args: &[u64; 6]) -> Option<(&'static str, i32)> {
-    let int = |i: usize| low_32_bits(args[i]).cast_signed();
+    let int = |i: usize| low_i32(args[i]);
     // With MSG_ZEROCOPY the kernel keeps reading the buffer after the call returns, unless it rejects the call because
     // a kernel-internal flag is set.
     let is_zero_copy = |i: usize| args[i] & (MSG_ZEROCOPY | MSG_CMSG_COMPAT) == MSG_ZEROCOPY;

@@ -1,5 +1,6 @@
 //! The table of system calls that all of homing uses. This crate only describes calls and does not execute them.
 
+pub mod abi;
 pub mod at_home;
 pub mod commands;
 mod describe;

@@ -4,9 +4,9 @@
 
 use std::ops::Range;
 
-use super::commands::low_32_bits;
 use super::futex::FutexOperation;
 use super::name;
+use crate::abi::{low_i32, low_u32};
 
 /// The arguments by which a seccomp filter can tell whether a call may reach given memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub fn accessed_ranges(nr: u32, args: &[u64; 6], read_word: impl Fn(u64) -> Opti
     if let Some(operation) = FutexOperation::decode(nr, args) {
         return operation.words(args).chain(operation.timeout(args)).collect();
     }
-    let int = |arg: usize| u64::from(low_32_bits(args[arg]));
+    let int = |arg: usize| u64::from(low_u32(args[arg]));
     let field = |address: u64, offset: u64| read_word(address.checked_add(offset)?);
     let waiters = |count: u64| {
         let words = (0..count).map_while(|index| field(args[0], index * WAITER_BYTES + 8));
@@ -82,7 +82,7 @@ pub fn accessed_ranges(nr: u32, args: &[u64; 6], read_word: impl Fn(u64) -> Opti
 
 /// Returns the address and size of each object of a `prctl` that runs at the guest.
 fn prctl_objects(args: &[u64; 6]) -> Vec<(u64, u64)> {
-    match low_32_bits(args[0]).cast_signed() {
+    match low_i32(args[0]) {
         libc::PR_GET_TSC => vec![(args[1], 4)],
         libc::PR_GET_TID_ADDRESS => vec![(args[1], 8)],
         PR_GET_AUXV => vec![(args[1], args[2])],

@@ -11,6 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use itertools::Itertools;
+use machine::config::files_with_extension;
 use machine::{cgroup, procfs};
 use migration::arrive::cgroups;
 use rustix::net::sockopt::socket_peercred;
@@ -77,8 +78,7 @@ fn listener_pid(socket: &Path) -> Option<u32> {
 }
 
 pub(super) fn warden_sockets(directory: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-    entries.filter(|path| path.extension().is_some_and(|extension| extension == "sock")).collect()
+    files_with_extension(directory, "sock").collect()
 }
 
 /// Returns whether a process was started with this path as an argument.

@@ -11,6 +11,7 @@ use cluster::membership::{self, Role};
 use cluster::{State, member};
 use machine::config::{AGENT_PORT, ConfigError, NodeFile, write_json};
 use protocol::api::{Request, Response};
+use protocol::peer::Member;
 use protocol::view::NodeState;
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
@@ -23,7 +24,7 @@ use super::paths::{DevPaths, FIRST_NODE, node_name};
 use super::spec::{CommandSpec, Isolation, NodeSpec};
 use super::switch::{SwitchError, VirtualSwitch};
 use super::uplink::{HostUplink, UplinkError};
-use agent::members::{Member, Members};
+use agent::members::Members;
 
 /// Nodes `n1`, `n2`... whose agents know each other. Dropping the cluster stops and removes all of them.
 ///

@@ -21,15 +21,15 @@ use protocol::control::{
 };
 use protocol::exchange::Message as _;
 use protocol::peer::{
-    BodySample, GuestUsage, Hello, NodeBoot, NodeLoadSample, PeerRequest, PeerResponse, Report, TaskUsage,
-    UsageReport,
+    BodySample, GuestUsage, Hello, Member, NodeBoot, NodeLoadSample, PeerRequest, PeerResponse, Report,
+    TaskUsage, UsageReport,
 };
 use protocol::view::{self as model, EventLevel, FlowKind, LoggedEvent, NodeState, ProcessRef, ProcessState};
 use transport::text::Text;
 use transport::wire::{self, ITEMS_MAX, MESSAGE_BYTES_MAX, extensible};
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 
-use agent::members::{Member, Members};
+use agent::members::Members;
 use agent::mover::Refusal;
 use agent::view;
 use dev_cluster::daemon::protocol::{FromDaemon, ToDaemon};

@@ -15,7 +15,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 pub use authority::{CaPin, CertificateAuthority};
 pub use node::{JoinerKey, NodeIdentity};
-pub use token::{JoinToken, TokenError, TokenRecord, TokenStore};
+pub use token::{JoinToken, TokenError, TokenRecord, TokenStore, unix_seconds};
 pub use warden::WardenKey;
 
 pub(crate) use certificate::NodeCertificate;

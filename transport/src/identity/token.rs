@@ -162,7 +162,9 @@ impl FromStr for JoinToken {
     }
 }
 
-fn unix_seconds(time: SystemTime) -> u64 {
+/// Converts a time to the Unix timestamp in which expiry times are stored.
+#[must_use]
+pub fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 

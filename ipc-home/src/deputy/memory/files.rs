@@ -11,6 +11,7 @@ use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use machine::sys::kernel;
 use machine::sys::procmap::{self, FileMapping};
+use machine::units::to_usize;
 use migration::pinned::PinnedFile;
 use migration::travel::pages::PageRun;
 use migration::travel::shared;
@@ -174,10 +175,6 @@ fn parse_file_mappings(pid: LocalPid, range: &Range<u64>) -> io::Result<Vec<File
 fn parse_device(text: &str) -> Option<[u32; 2]> {
     let (major, minor) = text.split_once(':')?;
     Some([u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?])
-}
-
-fn to_usize(bytes: u64) -> usize {
-    usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]

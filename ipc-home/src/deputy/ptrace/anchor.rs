@@ -10,6 +10,7 @@ use machine::sys::{Errno, procvm};
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Stopped;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
+use syscalls::abi::USER_SPACE_END;
 
 use super::{DeputyMemory, Tracer};
 use crate::deputy::TraceResult;
@@ -96,5 +97,3 @@ fn restart_buffer_pages(
 
 /// Maximum number of pages that a deputy maps at the program's own addresses for call buffers, which keeps it small.
 const RESTART_BUFFER_PAGES_MAX: usize = 64;
-/// End of the address space that a program can map.
-const USER_SPACE_END: u64 = 0x7fff_ffff_f000;

@@ -4,11 +4,14 @@ use file_cache::Call;
 use machine::pid::HomePid;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS, NO_CALL, RESTART_BLOCK, Registers};
 use machine::sys::seccomp::NotificationReply;
+pub(crate) use migration::process::deadline::is_interruption;
 use migration::process::tracee::{Running, Stopped};
 use migration::travel::image::{RemainingTimeout, TransferProgress};
+use syscalls::abi::low_u32;
 
 use super::must_yield_to_signal;
 use super::trap::{Trap, resume};
+use crate::guest::GuestFamily;
 use crate::guest::handlers::FamilyEvent;
 use crate::guest::handlers::futex::result_of_recalled_wait;
 use crate::guest::memory::mapping::on_map_reply;
@@ -20,7 +23,6 @@ use crate::guest::tasks::state::{
     ThreadState,
 };
 use crate::guest::uplink::ThreadCall;
-use crate::guest::{GuestFamily, low_u32};
 use crate::protocol::{AccessOutcome, Attachments, FileClass};
 use crate::syscall::futex::FUTEX_NR;
 use crate::syscall::marshal::{AfterPiece, ChunkedIo, OutputDestinations};
@@ -265,11 +267,6 @@ fn step_after_reply(split: Option<ChunkedIo>, result: i64, file: FileClass) -> A
         None if file == FileClass::CutShort && result > 0 => AfterPiece::ContinueAt(result.cast_unsigned()),
         None => AfterPiece::Done(result),
     }
-}
-
-/// Returns whether `result` means that a system call was interrupted: it is EINTR or a restart code.
-pub(crate) fn is_interruption(result: i64) -> bool {
-    is_restart(result) || result == -i64::from(libc::EINTR)
 }
 
 /// Returns whether the thread's call fails with EINTR if a handler without SA_RESTART runs next.

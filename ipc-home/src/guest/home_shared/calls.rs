@@ -7,11 +7,11 @@ use machine::pid::HomePid;
 use machine::sys::ptrace::{NO_CALL, Registers};
 use migration::process::tracee::{Running, Stopped};
 use migration::travel::pages::PAGE;
+use syscalls::abi::{low_i32, low_u32};
 
 use crate::guest::calls::arguments::read_words;
 use crate::guest::calls::come_home::{ComeHomeReason, come_home_for_call, come_home_for_trap};
 use crate::guest::calls::trap::Trap;
-use crate::guest::low_u32;
 use crate::guest::memory::BodyMemory;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::clone;
@@ -80,7 +80,7 @@ fn is_forwarded_futex(process: &BodyProcess, nr: u32, args: &[u64; 6]) -> bool {
 fn unmaps_awaited_futex(bodies: &Bodies, tid: HomePid, nr: u32, args: &[u64; 6]) -> bool {
     let unmaps = match i64::from(nr) {
         libc::SYS_munmap => true,
-        libc::SYS_mmap => low_u32(args[3]).cast_signed() & libc::MAP_FIXED != 0,
+        libc::SYS_mmap => low_i32(args[3]) & libc::MAP_FIXED != 0,
         _ => false,
     };
     let (true, Some(pid), Some(process)) = (unmaps, bodies.pid_of(tid), bodies.process_of(tid)) else {

@@ -14,11 +14,11 @@ use migration::process::remote::Injector;
 use migration::travel::image::{Backing, ProcessImage};
 use migration::travel::pages::PAGE;
 use rangemap::RangeSet;
+use syscalls::abi::low_i32;
 
 use super::mapping::is_mapped_at_home;
 use crate::guest::calls::come_home::come_home_for_trap;
 use crate::guest::calls::trap::Trap;
-use crate::guest::low_i32;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::{NextState, ThreadLost};
 use crate::syscall::filter::{Instruction, filter_guarding_ranges, read_only_filter};

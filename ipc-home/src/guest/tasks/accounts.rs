@@ -12,13 +12,14 @@ use machine::sys::wait::Event;
 use migration::process::tracee::Stopped;
 use migration::travel::image::ProcessImage;
 use migration::travel::usage::{CpuUsage, PastUsage, PeakRss};
+use syscalls::abi::low_i32;
 
 use super::bodies::Bodies;
 use super::process::BodyProcess;
 use super::state::{NextState, ThreadLost, ThreadState};
+use crate::guest::GuestFamily;
 use crate::guest::calls::trap::resume;
 use crate::guest::memory::BodyMemory;
-use crate::guest::{GuestFamily, low_i32};
 use crate::syscall::marshal::Memory;
 
 /// CPU time accounting for a family on this guest, beyond what each live process records itself.

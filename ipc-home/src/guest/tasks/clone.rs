@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::Registers;
+use syscalls::abi::low_u32;
 
 use super::state::{NO_CHILD, PendingClone};
 use crate::guest::calls::arguments::read_words;
-use crate::guest::low_u32;
 use crate::syscall::marshal::Memory;
 use crate::syscall::vocabulary::CloneFlags;
 

@@ -5,13 +5,14 @@
 
 use std::ops::Range;
 
+use syscalls::abi::low_u32;
+
 use super::bpf::{
     Instruction, JUMP_PAST_SEARCH, load, patch_exit_jumps, return_value, skip_if_below, skip_if_equal,
     skip_unless_below, skip_unless_equal,
 };
 use super::read_only::trace_if_near;
 use super::{SECCOMP_NR_OFFSET, SECCOMP_RET_ALLOW, SECCOMP_RET_TRACE, arg_low_half_offset};
-use crate::syscall::commands::low_32_bits;
 use crate::syscall::local_memory::{PointerArgs, SMALL_OBJECT_BYTES, pointer_args};
 use crate::syscall::table::NR_END;
 
@@ -64,7 +65,7 @@ fn trace_if_inside(arg: usize, ranges: &[Range<u64>]) -> Vec<Instruction> {
 
 /// Returns code that executes `action` if argument `arg` is below `bound`.
 fn if_arg_below(arg: usize, bound: u64, action: Instruction) -> [Instruction; 6] {
-    let (high, low) = (low_32_bits(bound >> 32), low_32_bits(bound));
+    let (high, low) = (low_u32(bound >> 32), low_u32(bound));
     [
         load(arg_low_half_offset(arg) + 4),
         skip_if_below(high, 3),

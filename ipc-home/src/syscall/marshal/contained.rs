@@ -8,10 +8,10 @@ use std::ffi::CStr;
 use std::ops::Range;
 
 use machine::remote_addr::RemoteAddr;
+use syscalls::abi::IOVECS_MAX;
 
 use super::home::RelocatedCall;
 use super::inaccessible::is_faulting_substitute;
-use super::vector::IOVECS_MAX;
 use crate::syscall::classify::argument_kinds;
 use crate::syscall::vocabulary::{Arg, Len, SyscallSpec};
 

@@ -6,6 +6,7 @@
 //! `EFAULT` is translated into the appropriate error.
 
 use machine::remote_addr::RemoteAddr;
+use syscalls::abi::USER_SPACE_END;
 
 use super::gather::{ArgGatherer, GatherError};
 use super::layout::SlotPosition;
@@ -179,8 +180,6 @@ const VECTORED_CALLS: [(i64, i64); 4] = [
     (libc::SYS_pwrite64, libc::SYS_pwritev),
 ];
 
-/// The kernel's `TASK_SIZE_MAX`.
-const USER_SPACE_END: u64 = 0x7fff_ffff_f000;
 const NON_USER_ADDR: u64 = 1 << 63;
 
 /// An address below `vm.mmap_min_addr`, which is therefore never mapped.

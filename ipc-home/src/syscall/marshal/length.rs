@@ -1,11 +1,12 @@
 //! Computes the length of a buffer, and the part of it that one piece of a split call transfers.
 
+use syscalls::abi::low_u32;
+
 use super::PAYLOAD_BYTES;
 use super::gather::{ArgGatherer, GatherError};
 use super::memory::{Memory, read_u32};
 use super::split::{self, ChunkedIo, PiecewiseKind};
 use super::vector::Segment;
-use crate::syscall::commands::low_32_bits;
 use crate::syscall::vocabulary::Len;
 
 impl<M: Memory> ArgGatherer<'_, M> {
@@ -41,7 +42,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
                 read_u32(self.memory, addr)?.clamp(SCHED_ATTR_SIZE_RANGE.0, SCHED_ATTR_SIZE_RANGE.1).into()
             }
             Len::MountId(flags) => 4 << (self.original_args[flags] & 1),
-            Len::BytesUnlessArgIs(_, arg, value) if low_32_bits(self.original_args[arg]) == value => 0,
+            Len::BytesUnlessArgIs(_, arg, value) if low_u32(self.original_args[arg]) == value => 0,
             Len::Bytes(bytes) | Len::BytesUnlessArgIs(bytes, ..) => bytes.into(),
             Len::PointedToBy(_) => return Err(GatherError::NotForwarded),
         };

@@ -3,6 +3,7 @@
 //! Descriptors in control messages need no translation, because both sides use home's descriptor numbers.
 
 use machine::remote_addr::RemoteAddr;
+use syscalls::abi::IOVECS_MAX;
 
 use super::PAYLOAD_BYTES;
 use super::gather::{ArgGatherer, Deviation, GatherError};
@@ -58,7 +59,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
         count: usize,
         sends: bool,
     ) -> Result<(), GatherError> {
-        let mut wanted = (self.original_args[count] & u64::from(u32::MAX)).min(vector::IOVECS_MAX);
+        let mut wanted = (self.original_args[count] & u64::from(u32::MAX)).min(IOVECS_MAX);
         if self.earlier_piece_bytes > 0 {
             wanted = self.select_remainder(wanted, PiecewiseKind::Read).len;
         }
@@ -212,7 +213,7 @@ impl Msghdr {
             return Err(GatherError::BadLength);
         }
         let count = word(MSG_IOVLEN_OFFSET);
-        if count > vector::IOVECS_MAX {
+        if count > IOVECS_MAX {
             return Err(GatherError::RefusedWithErrno(libc::EMSGSIZE));
         }
         Ok(Msghdr {

@@ -5,6 +5,7 @@
 //! either way.
 
 use machine::remote_addr::RemoteAddr;
+use syscalls::abi::IOVECS_MAX;
 
 use super::gather::{ArgGatherer, GatherError};
 use super::inaccessible::{PayloadAccess, invalid_address, is_beyond_user_space, read_accessible};
@@ -155,8 +156,5 @@ impl<M: Memory> ArgGatherer<'_, M> {
         Ok((SlotPosition::Input(offset), entries.len() as u64))
     }
 }
-
-/// Maximum number of entries in an iovec array (the kernel's `UIO_MAXIOV`).
-pub(super) const IOVECS_MAX: u64 = 1024;
 
 const IOVEC_BYTES: usize = 16;

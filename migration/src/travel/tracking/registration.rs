@@ -12,6 +12,7 @@ use std::os::fd::BorrowedFd;
 use machine::sys::uffd::{self, RegisterMode};
 use machine::sys::{kernel, pagemap};
 use rangemap::RangeSet;
+use syscalls::abi::USER_SPACE_END;
 
 use super::history::WriteHistory;
 use super::{DirtyTracker, gaps_in, overlaps_with};
@@ -144,9 +145,6 @@ fn register_range(uffd: BorrowedFd<'_>, range: Range<u64>, vmas: &[Vma]) {
         register_range(uffd, first.start..end, right);
     }
 }
-
-/// End of user space on x86_64 with four-level page tables, minus the last page.
-pub(super) const USER_SPACE_END: u64 = 0x7fff_ffff_f000;
 
 #[cfg(test)]
 mod tests {

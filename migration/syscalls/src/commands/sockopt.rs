@@ -3,6 +3,7 @@
 //! The rows of the two system calls describe the value: for every option it is a buffer of the length that the program
 //! passes.
 
+use crate::abi::low_u32;
 use crate::at_home::Scope;
 
 /// A row of the socket option table: an option, and the resources at home that it can affect.
@@ -17,7 +18,7 @@ struct SocketOption {
 /// assumed to affect anything.
 #[must_use]
 pub fn scope(args: &[u64; 6]) -> Scope {
-    let wanted = (super::low_32_bits(args[1]), super::low_32_bits(args[2]));
+    let wanted = (low_u32(args[1]), low_u32(args[2]));
     let found = OPTIONS.binary_search_by_key(&wanted, |option| (option.level, option.optname));
     found.map_or(Scope::Anything, |at| OPTIONS[at].scope)
 }
@@ -25,7 +26,7 @@ pub fn scope(args: &[u64; 6]) -> Scope {
 /// Returns whether this is a listed option whose value contains pointers that the kernel follows.
 #[must_use]
 pub fn value_has_pointers(args: &[u64; 6]) -> bool {
-    let wanted = (super::low_32_bits(args[1]), super::low_32_bits(args[2]));
+    let wanted = (low_u32(args[1]), low_u32(args[2]));
     OPTIONS.iter().any(|option| (option.level, option.optname) == wanted && option.scope == Scope::Anything)
 }
 

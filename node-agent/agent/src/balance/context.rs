@@ -4,13 +4,12 @@ use std::time::{Duration, Instant};
 
 use cluster::State as ClusterState;
 use policy::balance::NodeNumber;
-use protocol::peer::NodeLoadSample;
+use protocol::peer::{Member, NodeLoadSample};
 use transport::{NodeId, ProcessId};
 
 use crate::jobs::Jobs;
 use crate::moves::{ActiveMoves, limits};
 use crate::peers::Peers;
-use crate::peers::members::Member;
 use crate::programs::ProcessRegistry;
 
 /// References to the current state of the agent's other components.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use cluster::{ClusterHandle, Command, Participant, ProposeError, State, membership};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::Response;
+use protocol::peer::Member;
 use protocol::view::EventLevel;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -15,7 +16,6 @@ use crate::event::{ReplySender, reply_later, send_response};
 use crate::log::Notice;
 use crate::node::LocalNode;
 use crate::peers::Peers;
-use crate::peers::members::Member;
 use quorum::QuorumProbe;
 use role::RoleChange;
 

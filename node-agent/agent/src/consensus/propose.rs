@@ -8,11 +8,11 @@ use cluster::{ClusterHandle, Command, Participant, ProposalId, ProposeError, Ref
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::{NodeWork, RaftReport, Response};
+use protocol::peer::Member;
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 
 use crate::peers::Peers;
-use crate::peers::members::Member;
 
 /// Returns the report for `homing raft status`.
 pub(crate) async fn raft_status(participant: &cluster::Participant) -> Result<Response, Failure> {

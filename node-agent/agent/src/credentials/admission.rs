@@ -9,11 +9,13 @@ use cluster::{ClusterHandle, Command, ProposeError, Refused, State};
 use machine::config::{self, NodeDirs};
 use machine::exit::{ExitCode, Failure, error_chain};
 use protocol::api::{Response, TokenInfo};
-use protocol::peer::SecretPem;
+use protocol::peer::{Member, SecretPem};
 use tokio::sync::mpsc;
 use transport::NodeId;
 use transport::endpoint::AgentEndpoint;
-use transport::identity::{CertificateAuthority, IdentityError, NodeIdentity, TokenError, TokenStore};
+use transport::identity::{
+    CertificateAuthority, IdentityError, NodeIdentity, TokenError, TokenStore, unix_seconds,
+};
 use transport::join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest, serve_request};
 use transport::text::Text;
 
@@ -21,7 +23,6 @@ use super::ca::CaKeys;
 use super::error::SigningError;
 use super::join_info::JoinInfo;
 use crate::consensus::{commit_membership, committed_members};
-use crate::peers::members::Member;
 use crate::{AgentError, Event};
 
 /// Issues join tokens and certificates, and decides which nodes may join.
@@ -70,7 +71,7 @@ impl JoinAuthority {
         let may_become_server = may_become_server && self.state().membership.servers_wanted() > 1;
         for record in store.records().cloned() {
             let token = Token { record, role, further_uses, may_become_server };
-            let command = membership::Command::AddToken { now_s: unix_s(now), token };
+            let command = membership::Command::AddToken { now_s: unix_seconds(now), token };
             commit_membership(&self.cluster_handle, command, summary).await?;
         }
         Ok(Response::Token { token: token.to_string(), addr: self.me.addr.to_string() })
@@ -78,7 +79,7 @@ impl JoinAuthority {
 
     pub(crate) fn list_tokens(&self) -> Result<Response, Failure> {
         self.require_current_ca("cannot list tokens")?;
-        let (state, now) = (self.state(), unix_s(SystemTime::now()));
+        let (state, now) = (self.state(), unix_seconds(SystemTime::now()));
         let tokens = state.membership.tokens().values();
         let usable = tokens.filter(|token| !token.record.used && token.record.expires_s > now);
         let info = usable.map(|token| TokenInfo {
@@ -301,10 +302,6 @@ pub(crate) async fn serve_joins(
             Event::JoinHandled { name, is_renewal, from, refusal }.send_to(&events).await;
         });
     }
-}
-
-pub(super) fn unix_s(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 fn token_id_to_hex(id: [u8; 4]) -> String {

@@ -1,6 +1,6 @@
 //! Information about the cluster that a joining node receives.
 
-use crate::peers::members::Member;
+use protocol::peer::Member;
 
 /// Cluster information for a joining node, sent as the text lines of a [grant](transport::join::JoinGrant).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

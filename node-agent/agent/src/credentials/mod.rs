@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use protocol::peer::Member;
 use protocol::view::{EventKind, EventLevel};
 use tokio::sync::mpsc;
 use transport::NodeId;
@@ -12,7 +13,6 @@ use transport::text::Text;
 
 use crate::Event;
 use crate::log::{EventSubject, LogEntry};
-use crate::peers::members::Member;
 use admission::JoinAuthority;
 use certificate::CertRenewalState;
 use sharing::KeySharing;

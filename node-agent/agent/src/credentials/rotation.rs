@@ -7,9 +7,9 @@ use cluster::{ClusterHandle, Command, State};
 use machine::exit::error_chain;
 use protocol::api::{CaReport, Response, RotationReport};
 use transport::endpoint::{CLOSE_NORMAL, Connection};
+use transport::identity::unix_seconds;
 
 use super::Credentials;
-use super::admission::unix_s;
 use crate::is_recent;
 use crate::peers::Peers;
 
@@ -99,7 +99,7 @@ impl Credentials {
         };
         let in_progress = membership.ca_rotation().filter(|rotation| !rotation.is_complete());
         Response::CaStatus(CaReport {
-            authorities: authorities.map(|(pin, expiry)| (pin.to_string(), unix_s(expiry))).collect(),
+            authorities: authorities.map(|(pin, expiry)| (pin.to_string(), unix_seconds(expiry))).collect(),
             signs_here: self.join_authority.has_ca_key(),
             rotation: in_progress.map(|rotation| RotationReport {
                 is_issuing_certificates: rotation.step == RotationStep::PresentNew,

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use cluster::queue::TaskId;
 use cluster::swim;
+use jobs::reconcile::ReconcileResult;
 use machine::accounts::user_name;
 use machine::clock::unix_ms;
 use protocol::peer::{Hello, NodeLoadSample, PeerRequest, PeerResponse};
@@ -17,7 +18,7 @@ use wardens::confined;
 use crate::balance::Balancer;
 use crate::credentials::join_log_entry;
 use crate::event::Event;
-use crate::jobs::{Context, Jobs, ReconcileResult};
+use crate::jobs::{Context, Jobs};
 use crate::log::LogEntry;
 use crate::node::cloned::probe_original;
 use crate::node::shutdown::Evacuation;

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::{ClusterHandle, State};
+use protocol::peer::Member;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::Jobs;
 use crate::consensus::set_address_command;
-use crate::peers::members::Member;
 
 /// How up to date this node's replicated state is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -27,15 +27,14 @@ use jobs::parent::starter::ParentStarter;
 use jobs::pending_submissions::PendingSubmissions;
 use jobs::prefetch::ShortTaskStreak;
 use jobs::quota::DiskQuota;
-use jobs::reconcile::{AttemptReconciler, ClaimRequest, ReconcileError};
+use jobs::reconcile::{AttemptReconciler, ClaimRequest, ReconcileError, ReconcileResult};
 use jobs::record::{StartedProcess, TaskRecord};
 use jobs::slurm::HomeNames;
 use jobs::step::{AttemptAction, DesiredState, next_action};
 use machine::{cgroup, losses};
-use protocol::peer::NodeLoadSample;
+use protocol::peer::{Member, NodeLoadSample};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
-use crate::peers::members::Member;
 use crate::peers::{self, Peers};
 use crate::programs::ProcessRegistry;
 use crate::{AgentOptions, Event};
@@ -61,8 +60,6 @@ mod runs;
 mod settings;
 mod usage;
 mod waiting;
-
-pub(super) use jobs::reconcile::ReconcileResult;
 
 pub(super) use output::OutputPosition;
 

@@ -2,9 +2,8 @@
 
 use machine::config::NodeDirs;
 use protocol::api::AgentSettings;
-use protocol::peer::NodeBoot;
+use protocol::peer::{Member, NodeBoot};
 
-use crate::peers::members::Member;
 use addresses::AddressState;
 use cloned::CloneSuspicion;
 use identity::MachineIdentity;

@@ -6,13 +6,12 @@ use cluster::membership::{Membership, Role, node_number};
 use cluster::{PEERS_MAX, StorageFormat};
 use machine::config::UdpPortRange;
 use protocol::control::ToWarden;
-use protocol::peer::{Hello, PeerRequest, PeerResponse, Report};
+use protocol::peer::{Hello, Member, PeerRequest, PeerResponse, Report};
 use protocol::view::{EventKind, EventLevel};
 use transport::endpoint::{CLOSE_NORMAL, Connection};
 use transport::{Capabilities, NodeId};
 
 use super::formats::STORAGE_FORMAT_KEY;
-use super::members::Member;
 use super::probe::ECHO_CAPABILITY;
 use super::users::CAPABILITY_USER_NAMES;
 use super::{NODE_REMOVED_REASON, Peer, PeerAction, Peers, capabilities, send_request};

@@ -1,9 +1,10 @@
 //! Fuzz test of the stored list of members.
 
 use fuzzing::{Outcome, target};
+use protocol::peer::Member;
 use transport::NodeId;
 
-use super::members::{Member, Members};
+use super::members::Members;
 
 #[test]
 fn lists_of_members() {

@@ -11,7 +11,7 @@ use transport::NodeId;
 
 use crate::node::identity::MachineIdentity;
 
-pub use protocol::peer::Member;
+use protocol::peer::Member;
 
 /// The other nodes of the cluster, by ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use cluster::swim::Swim;
 use cluster::{Participant, State};
 use policy::balance::NodeNumber;
 use protocol::control::ToWarden;
-use protocol::peer::{BodySample, NodeBoot, Report};
+use protocol::peer::{BodySample, Member, NodeBoot, Report};
 use protocol::view::{EventKind, EventLevel};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -20,7 +20,7 @@ use crate::Event;
 use crate::log::{EventSubject, LogEntry};
 use crate::mover::Refusal;
 use dialling::{close_duplicate, close_if_silent, dial_first_reachable};
-use members::{Member, Members};
+use members::Members;
 use newcomers::UnverifiedPeer;
 use peer::{ActiveConnection, RedialTimer};
 

@@ -13,7 +13,7 @@ use protocol::api::{MoveRequest, Request, Response, Target};
 use protocol::control::{
     FromWarden, MoveReport, Offer, ProcessStatus, ResourceNeeds, ToWarden, WardenRole, WardenStatus,
 };
-use protocol::peer::{PeerRequest, PeerResponse};
+use protocol::peer::{Member, PeerRequest, PeerResponse};
 use tokio::net::UnixListener;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -26,7 +26,7 @@ use super::*;
 use crate::clients::access::Caller;
 use crate::mover::Refusal;
 use crate::mover::place::WithheldResources;
-use crate::peers::members::{Member, Members};
+use crate::peers::members::Members;
 use crate::start::{QUEUED_EVENTS_MAX, build_agent};
 
 mod balance;

@@ -7,10 +7,10 @@ use machine::procfs;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::clock;
 use machine::sys::seccomp::{self, Notification, NotificationReply};
+use syscalls::abi::low_i32;
 
 use super::{Handler, Verdict};
 use crate::guest::home_shared::calls::{EFAULT_RESULT, HomeSharedUse};
-use crate::guest::low_i32;
 use crate::guest::memory::BodyMemory;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::PendingCall;

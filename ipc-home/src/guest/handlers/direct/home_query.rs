@@ -6,11 +6,12 @@
 use std::time::{Duration, Instant};
 
 use machine::pid::HomePid;
+use migration::process::deadline::is_interruption;
 
 use super::polling::{PollArgs, PollKind};
 use super::{DirectChannelHandler, Outcome, Progress};
 use crate::guest::calls::arguments::with_output_buffer;
-use crate::guest::calls::replies::{Reply, is_interruption};
+use crate::guest::calls::replies::Reply;
 use crate::guest::memory::BodyMemory;
 use crate::guest::tasks::bodies::Bodies;
 use crate::protocol::{CallAttempt, FromBody};

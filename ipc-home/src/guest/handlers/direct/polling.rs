@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
+use syscalls::abi::{low_i32, low_u32};
 
 use super::home_query::{HomePollReply, PollEntry};
 use super::usage::{ChannelUse, descriptor};
@@ -15,7 +16,6 @@ use crate::guest::memory::BodyMemory;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::PendingCall;
 use crate::guest::uplink::FdTable;
-use crate::guest::{low_i32, low_u32};
 use crate::syscall::marshal::Memory;
 
 /// The decoded arguments of a `poll` or `epoll_wait` that includes direct channels.

@@ -2,6 +2,7 @@
 //! guest.
 
 use machine::sys::ptrace::ERESTARTNOINTR;
+use migration::process::deadline::is_interruption;
 use migration::travel::image::RemainingTimeout;
 
 use super::transfer::{Direction, IoArgs, direction};
@@ -9,7 +10,6 @@ use super::usage::ChannelUse;
 use super::{DirectChannelHandler, Progress};
 use crate::channels::Phase;
 use crate::channels::protocol::ChannelId;
-use crate::guest::calls::replies::is_interruption;
 use crate::guest::memory::BodyMemory;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::{CallWait, PendingCall, StopWait, ThreadState};

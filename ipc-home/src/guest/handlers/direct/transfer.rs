@@ -4,6 +4,8 @@
 use libc::{MSG_CMSG_CLOEXEC, MSG_DONTWAIT, MSG_NOSIGNAL, MSG_PEEK, MSG_TRUNC};
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
+use machine::units::to_usize;
+use syscalls::abi::low_i32;
 
 use super::usage::descriptor;
 use super::{Outcome, Progress};
@@ -11,7 +13,6 @@ use crate::channels::protocol::ChannelId;
 use crate::channels::queue::Capacity;
 use crate::channels::{Channels, Phase};
 use crate::guest::calls::arguments::read_words;
-use crate::guest::low_i32;
 use crate::guest::memory::BodyMemory;
 use crate::syscall::marshal::vector::{self, Segment};
 use crate::syscall::marshal::{MemFault, Memory};
@@ -189,10 +190,6 @@ impl ChannelIo {
         }
         Ok(if accepted == wanted { Outcome::Done(moved.cast_signed()) } else { self.would_block(*moved) })
     }
-}
-
-fn to_usize(bytes: u64) -> usize {
-    usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
 /// Maximum size of one read or write on a direct channel. From 2 GiB on, the kernel would shorten it.

@@ -2,13 +2,13 @@
 //! fall back.
 
 use machine::pid::HomePid;
+use syscalls::abi::{low_i32, low_u32};
 
 use super::polling::{EpollCtlArgs, PollArgs};
 use super::transfer::ChannelIo;
 use crate::channels::protocol::{ChannelId, ProcessFd};
 use crate::guest::calls::arguments::read_words;
 use crate::guest::uplink::FdTable;
-use crate::guest::{low_i32, low_u32};
 use crate::syscall::at_home::{Scope, call_properties, has_side_effects};
 use crate::syscall::descriptors::DescriptorEffect;
 use crate::syscall::marshal::Memory;

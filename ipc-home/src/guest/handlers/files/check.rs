@@ -10,8 +10,8 @@ use file_cache::{Answer, Call};
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::pidfd;
+use migration::process::deadline::is_interruption;
 
-use crate::guest::calls::replies::is_interruption;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::uplink::FdTable;
 use crate::protocol::is_plain_open;

@@ -3,9 +3,9 @@
 
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
+use syscalls::abi::{IOVECS_MAX, low_u32};
 
 use super::{Handler, Verdict};
-use crate::guest::low_u32;
 use crate::guest::memory::BodyMemory;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::PendingCall;
@@ -96,5 +96,3 @@ fn read_iovecs(memory: &impl Memory, address: RemoteAddr, count: u64) -> Result<
 
 /// Maximum number of bytes copied in one step.
 const COPY_CHUNK_BYTES: u64 = 1 << 20;
-/// The kernel's `UIO_MAXIOV`.
-const IOVECS_MAX: u64 = 1024;

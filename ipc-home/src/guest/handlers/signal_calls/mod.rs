@@ -5,11 +5,11 @@ use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::{ptrace, signal};
 use migration::travel::image::SignalAction;
+use syscalls::abi::low_i32;
 
 use super::{Handler, Verdict};
 use crate::guest::calls::arguments::read_words;
 use crate::guest::calls::replies::{Reply, is_restart};
-use crate::guest::low_i32;
 use crate::guest::memory::BodyMemory;
 use crate::guest::signals::masks::{
     on_signal_discarded, request_pending_signals, signal_sets, sync_mask_to_home,
