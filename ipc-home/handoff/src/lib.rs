@@ -93,8 +93,7 @@ pub enum HandoffRequest {
 }
 
 /// A location's reply to a [`HandoffRequest`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr)]
-#[strum(serialize_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum HandoffReply {
     /// The location is ready to receive the family.
     Prepared(Epoch),
@@ -107,7 +106,6 @@ pub enum HandoffReply {
     /// The family is fully restored.
     Accepted(Epoch, StateDigest),
     /// The family is running.
-    #[strum(serialize = "runs")]
     Running(Epoch),
     /// This request failed. The migration steps that the location completed earlier remain in effect.
     Failed(HandoffRequest),
@@ -142,13 +140,5 @@ impl HandoffRequest {
             (_, HandoffReply::Failed(request)) => self == request,
             _ => false,
         }
-    }
-}
-
-impl HandoffReply {
-    /// Returns the name of the reply, as logs and failpoints spell it.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        self.into()
     }
 }

@@ -16,8 +16,6 @@ pub struct Notification {
     pub tid: LocalPid,
     /// The system call number.
     pub nr: u32,
-    /// Address of the instruction after the `syscall`.
-    pub rip: u64,
     /// The system call arguments.
     pub args: [u64; 6],
 }
@@ -61,7 +59,6 @@ pub fn receive(listener: BorrowedFd<'_>) -> Result<Option<Notification>, Errno> 
         id: raw.id,
         tid: LocalPid::new(raw.pid),
         nr: raw.data.nr.cast_unsigned(),
-        rip: raw.data.instruction_pointer,
         args: raw.data.args,
     }))
 }

@@ -4,7 +4,7 @@
 //! and then the oldest days into one another. That loses detail, but never changes a total.
 
 use std::collections::BTreeMap;
-use std::ops::{Deref, Range};
+use std::ops::Range;
 use std::sync::Arc;
 
 use policy::balance::NodeNumber;
@@ -130,20 +130,13 @@ pub fn hour_start(unix_ms: u64) -> u64 {
 }
 
 /// A copy-on-write value that is encoded like a plain one. Each change of the queue makes a copy of it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, derive_more::Deref)]
+#[deref(forward)]
 struct Shared<T>(Arc<T>);
 
 impl<T: Clone> Shared<T> {
     fn make_mut(&mut self) -> &mut T {
         Arc::make_mut(&mut self.0)
-    }
-}
-
-impl<T> Deref for Shared<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.0
     }
 }
 

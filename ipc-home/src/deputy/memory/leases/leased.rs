@@ -5,7 +5,7 @@
 //! [`FileOpenGuard`] therefore blocks writers before they reach the lease.
 
 use std::collections::HashMap;
-use std::fs::{File};
+use std::fs::File;
 use std::os::fd::AsFd;
 use std::process;
 use std::sync::Arc;
