@@ -18,8 +18,6 @@ pub use migration::leave::robust_lists::RobustListHead;
 pub use remote_access::{AccessOutcome, RemoteAccess};
 pub use shared_mapping::SharedMapping;
 
-use std::ops::Range;
-
 use file_cache::{Chunk, DescriptorChange, DescriptorTable, LocalOpen, Snapshot, Want, WriteBatch};
 use machine::pid::HomePid;
 use migration::travel::image::SignalAction;
@@ -135,8 +133,6 @@ pub enum FromBody {
     ReadAhead(Chunk, Option<ContentKey>),
     /// Creates a descriptor that the guest has given out. Only a leader sends it. There is no reply.
     LocalOpen(LocalOpen),
-    /// Unmaps the dynamic linker's cache, which the body had mapped in this range. There is no reply.
-    UnmapLinkerCache(Range<u64>),
     /// Asks for a [`ToBody::ContactRenewed`] with this number.
     RenewContact(u64),
 }
@@ -163,7 +159,6 @@ impl FromBody {
             | FromBody::Write(_)
             | FromBody::ReadAhead(..)
             | FromBody::LocalOpen(_)
-            | FromBody::UnmapLinkerCache(_)
             | FromBody::RenewContact(_)
             | FromBody::SignalMask(_)
             | FromBody::SignalAction(..)

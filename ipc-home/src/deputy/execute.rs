@@ -89,13 +89,6 @@ impl Deputy {
                 thread.run(&mut self.counts, [range.start, range.end - range.start, 0, 0, 0, 0], call)?;
             }
             Work::Unmap { seq, .. } => calls.reply_error(&mut self.effects, seq, libc::EINVAL),
-            // The body does not wait for this. The addresses may later be needed for call buffers.
-            Work::UnmapLinkerCache(range) => {
-                if process.prepare_unmap(region, &range) {
-                    let args = [range.start, range.end - range.start];
-                    shadow.mirror_call(is_job_stopped, libc::SYS_munmap, args)?;
-                }
-            }
             Work::Clone { seq, flags, exit_signal } => self.start_clone(thread, seq, flags, exit_signal)?,
             Work::RemoteAccess { seq, access } => {
                 let bytes = message_bytes(&access);

@@ -233,7 +233,6 @@ impl Deputy {
             }
             FromBody::MapFile { seq, args } => Work::MapFile { seq, args },
             FromBody::Unmap { seq, start, end } => Work::Unmap { seq, range: start..end },
-            FromBody::UnmapLinkerCache(range) => Work::UnmapLinkerCache(range),
             FromBody::CloneTask { seq, flags, exit_signal } => Work::Clone { seq, flags, exit_signal },
             FromBody::Exec { seq, request } => Work::Exec { seq, request, inputs: tail },
             FromBody::SignalMask(mask) => Work::SignalMask(mask),

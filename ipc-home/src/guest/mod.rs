@@ -22,7 +22,6 @@ mod tasks;
 mod uplink;
 
 pub use calls::come_home::FamilyPermissions;
-pub use handlers::StartupHints;
 pub use home_shared::filter::HomeSharedFilters;
 pub use home_shared::trip_time::TripSummary;
 pub use memory::Pager;
@@ -121,11 +120,6 @@ impl GuestFamily {
     /// program's limits are kept.
     pub fn set_limits(&mut self, pid: HomePid, outer_pid: LocalPid, received: Option<Limits>) {
         self.handlers.limits.set(pid, outer_pid, received);
-    }
-
-    /// Records the hints for a new program whose body has not run yet.
-    pub fn add_startup_hints(&mut self, pid: HomePid, hints: StartupHints) {
-        self.handlers.startup.add_hints(&mut self.bodies, pid, hints);
     }
 
     /// Adds a process that a migration has restored on this guest. It stays stopped until [`GuestFamily::resume_all`].

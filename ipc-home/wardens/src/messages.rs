@@ -41,7 +41,7 @@ use std::time::Duration;
 
 use handoff::{HandoffRequest, StateDigest};
 use ipc_home::channels::protocol::{ChannelCommand, ChannelId, ChannelReport, ProcessFd};
-use ipc_home::guest::{FamilyPermissions, StartupHints, TripSummary};
+use ipc_home::guest::{FamilyPermissions, TripSummary};
 use ipc_home::store::MappedContent;
 use machine::pid::HomePid;
 use migration::process::reserved_region::ReservedRegion;
@@ -144,8 +144,6 @@ pub(super) enum ToGuest {
         digest: StateDigest,
         /// The program's mappings whose pages the guest's page store may have.
         contents: Vec<MappedContent>,
-        /// The data with which the guest answers the program's first calls.
-        hints: StartupHints,
     },
     /// Kill one body, because its process has exited or now runs at home. A new program of that process is not started.
     #[strum(serialize = "kill body")]

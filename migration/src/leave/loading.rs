@@ -47,12 +47,6 @@ pub struct LoadedProgram {
     pub restored_pages: Vec<u64>,
 }
 
-/// Returns the addresses at which a process has the dynamic linker's cache mapped.
-#[must_use]
-pub fn find_linker_cache<'a>(mut maps: impl Iterator<Item = &'a MapLine>) -> Option<Range<u64>> {
-    maps.find(|map| map.name == LINKER_CACHE_PATH && !map.shared).map(|map| map.start..map.end)
-}
-
 impl LoadingProgram {
     /// Resumes a process that is stopped in `execve` and does not ignore SIGTRAP.
     ///
@@ -179,8 +173,6 @@ fn find_set_fs_calls(code: &[u8]) -> Vec<u64> {
 fn is_glibc(linker: &MapLine) -> bool {
     !linker.name.contains("musl")
 }
-
-const LINKER_CACHE_PATH: &str = "/etc/ld.so.cache";
 
 /// These stay pending until the program is on its guest. A parent in `vfork` waits for that, and could not continue it.
 const TERMINAL_STOP_SIGNALS: u64 = bit(libc::SIGTSTP) | bit(libc::SIGTTIN) | bit(libc::SIGTTOU);

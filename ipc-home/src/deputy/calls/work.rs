@@ -117,7 +117,6 @@ pub(crate) enum Work {
     Clone { seq: u64, flags: u64, exit_signal: u32 },
     Exec { seq: u64, request: Request, inputs: Bytes },
     RemoteAccess { seq: u64, access: Box<RemoteAccess> },
-    UnmapLinkerCache(Range<u64>),
     RobustList,
     DescriptorChange(DescriptorChange),
     LocalOpen(LocalOpen, HeldDescriptor),
@@ -135,7 +134,7 @@ impl Work {
         match self {
             Work::Call { request, .. } | Work::Exec { request, .. } => crate::syscall::name(request.nr),
             Work::MapFile { .. } => "mmap",
-            Work::Unmap { .. } | Work::UnmapLinkerCache(_) => "munmap",
+            Work::Unmap { .. } => "munmap",
             Work::Clone { .. } => "clone",
             Work::RemoteAccess { .. } => "remote access",
             Work::RobustList => "robust list update",

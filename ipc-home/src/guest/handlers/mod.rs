@@ -12,11 +12,9 @@ mod proc_files;
 mod process_vm;
 mod remap;
 mod signal_calls;
-mod startup;
 mod write_behind;
 
 pub(crate) use clocks::answer_vdso_clock_call;
-pub use startup::StartupHints;
 
 use bytes::Bytes;
 use machine::pid::HomePid;
@@ -50,7 +48,6 @@ macro_rules! register {
 }
 
 register! {
-    startup: startup::StartupHandler,
     home_shared_payloads: home_shared_payloads::HomeSharedPayloads,
     clocks: clocks::CpuClockHandler,
     signal_calls: signal_calls::SignalCallHandler,

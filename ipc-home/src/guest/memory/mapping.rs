@@ -140,7 +140,6 @@ fn map_at_home(bodies: &mut Bodies, trap: Trap, map: PendingMmap, args: [u64; 6]
     let [_, _, protection, flags, fd, offset] = args;
     let flags = flags & !MAP_FIXED_NOREPLACE & !MAP_POPULATE | MAP_FIXED;
     let args = [map.addr, map.length, protection, flags, fd, offset];
-    bodies.process_of_mut(trap.tid).ok_or(ThreadLost)?.home_mappings.linker_cache = None;
     let seq = bodies.next_seq(trap.tid)?;
     bodies.uplink.send(trap.tid, FromBody::MapFile { seq, args });
     trap.wait_for(StopWait::MmapReply(map))

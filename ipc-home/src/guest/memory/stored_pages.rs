@@ -69,11 +69,7 @@ impl Pager {
         let Some(process) = bodies.processes.get_mut(&pid) else { return };
         let contents = &contents[..contents.len().min(DESCRIBED_MAPPINGS_MAX)];
         process.home_mappings.contents = MappedContents::of_new_program(contents);
-        // The linker has finished with its cache.
-        let unused = process.home_mappings.linker_cache.clone();
-        let is_used =
-            |content: &&MappedContent| content.is_valid() && Some(&content.range) != unused.as_ref();
-        let mappings = contents.iter().filter(is_used).take(FILLED_SEGMENTS_MAX);
+        let mappings = contents.iter().filter(|content| content.is_valid()).take(FILLED_SEGMENTS_MAX);
         self.install_ahead(bodies, pid, mappings.map(|content| content.range.clone()));
     }
 

@@ -33,16 +33,6 @@ pub(crate) fn on_munmap(bodies: &mut Bodies, trap: Trap) -> NextState {
         return trap.resume();
     }
     if is_alone {
-        let mappings = &mut bodies.process_of_mut(tid).ok_or(ThreadLost)?.home_mappings;
-        let is_unmapped = |cache: &Range<u64>| {
-            *cache == (start..(start + length).next_multiple_of(PAGE)) && parts == [cache.clone()]
-        };
-        if let Some(cache) = mappings.linker_cache.take().filter(is_unmapped) {
-            mappings.page_fetches.mark_outdated(cache.clone());
-            mappings.remove_range(&cache);
-            bodies.uplink.send(tid, FromBody::UnmapLinkerCache(cache));
-            return trap.resume();
-        }
         return run_local_mmap(trap.task, trap.registers.arguments());
     }
     // During a fork the parts stay in the lists, so without this record the restarted call would be sent home

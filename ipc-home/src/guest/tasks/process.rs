@@ -171,8 +171,6 @@ pub(crate) struct HomeMappings {
     pub(crate) page_fetches: PendingPageFetches,
     /// The keys under which the page store may have the pages of `file_ranges`.
     pub(crate) contents: MappedContents,
-    /// The mapping of the dynamic linker's cache in a new program, until the program maps or unmaps any file.
-    pub(crate) linker_cache: Option<Range<u64>>,
     /// The process that this one was forked from, and the number of further faults whose pages that process gets too.
     pub(crate) faults_shared_with: Option<(HomePid, u32)>,
 }
@@ -202,7 +200,6 @@ impl HomeMappings {
             read_only: self.read_only.clone(),
             page_fetches: PendingPageFetches::default(),
             contents: self.contents.for_child(),
-            linker_cache: None,
             faults_shared_with: Some((parent, FAULTS_SHARED_WITH_PARENT)),
         }
     }

@@ -1,7 +1,6 @@
 //! Receives the memory of a family that migrates to this guest, and later the programs that it executes.
 
 use handoff::StateDigest;
-use ipc_home::guest::StartupHints;
 use ipc_home::store::MappedContent;
 use machine::pid::HomePid;
 use migration::arrive::blank::BlankProcess;
@@ -31,7 +30,6 @@ pub(super) struct ArrivingProgram {
     pub(super) id: u64,
     pub(super) image: Box<ProgramImage>,
     pub(super) contents: Vec<MappedContent>,
-    pub(super) hints: StartupHints,
 }
 
 /// Starts the programs that the family has executed.
@@ -110,7 +108,7 @@ impl Arrivals {
             let result =
                 blank.map_err(StepError::Build).and_then(|blank| family.build_program(blank, &program.image));
             if result.is_ok() {
-                built.push((pid, program.contents, program.hints));
+                built.push((pid, program.contents));
             }
             home.send(program_reply(program.id, result));
         }
@@ -120,8 +118,7 @@ impl Arrivals {
         // The rest cannot fail. Let the connection send the replies first, so that home makes the deputies meanwhile.
         tokio::task::yield_now().await;
         let guest = &mut family.supervisor;
-        for (pid, contents, hints) in built {
-            guest.add_startup_hints(pid, hints);
+        for (pid, contents) in built {
             guest.pager.describe_new_program(&mut guest.bodies, pid, &contents);
         }
         // A frozen family is resumed as a whole later.

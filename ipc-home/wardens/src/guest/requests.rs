@@ -61,8 +61,8 @@ impl GuestWarden {
                 self.finish_step(request, result.map(|()| None));
             }
             ToGuest::ExpectProgram { pid } => self.arrivals.expect_program(&mut self.stage, pid),
-            ToGuest::NewProgram { id, program, digest, contents, hints } => {
-                let program = ArrivingProgram { id, image: program, contents, hints };
+            ToGuest::NewProgram { id, program, digest, contents } => {
+                let program = ArrivingProgram { id, image: program, contents };
                 if let Err(error) = self.arrivals.add_program(&mut self.stage, program, digest) {
                     self.home.send(program_reply(id, Err(error)));
                 }

@@ -10,7 +10,6 @@ mod pending;
 pub(super) use self::pending::PendingExecs;
 
 use handoff::StateDigest;
-use ipc_home::guest::StartupHints;
 use machine::pid::LocalPid;
 use machine::procfs::{self, StoppedProcess};
 use migration::arrive::stub::wait_for_interrupt_stop;
@@ -18,7 +17,7 @@ use migration::back::signals;
 use migration::leave::capture::capture_new_program;
 use migration::leave::deputize::turn_into_deputy;
 use migration::leave::freeze::{FrozenProcess, FrozenThread};
-use migration::leave::loading::{LoadedProgram, find_linker_cache};
+use migration::leave::loading::LoadedProgram;
 use migration::leave::waits::Waits;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
@@ -161,7 +160,6 @@ impl HomeWarden {
         let state = StoppedProcess::read(pid).ok_or(MoveError::ProcessExited)?;
         self.family.check_new_program_can_leave(pid, &state)?;
         let mappings = procfs::maps_with_flags(pid)?;
-        let hints = StartupHints::new(&state, find_linker_cache(mappings.iter().map(|(map, _)| map)));
         let layout = require_movable(layout::from_mappings(pid, mappings, &InspectedAt::Home)?)?;
         if layout.vmas.iter().any(|vma| reserved_region.overlaps(vma.start..vma.end)) {
             return Err(MoveError::ProgramInReservedRegion);
@@ -178,7 +176,7 @@ impl HomeWarden {
         self.execs.last_id += 1;
         let id = self.execs.last_id;
         failpoints::trigger_if_set("home", "send program");
-        guest.send_large(ToGuest::NewProgram { id, program, digest, contents, hints })?;
+        guest.send_large(ToGuest::NewProgram { id, program, digest, contents })?;
         let (guest, sent_at) = (guest.incarnation, Instant::now());
         Ok(SentProgram { id, guest, image, recovery_area, reserved_region, bytes, sent_at })
     }
