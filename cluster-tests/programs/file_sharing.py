@@ -193,6 +193,22 @@ def unmount():
     assert not os.path.exists(paths[0])
 
 
+def unmount_after_user():
+    """Unmounts a file system whose files a child has read as an ordinary user."""
+    mount(b"tmpfs", b"mounted")
+    create("mounted/file")
+    os.chmod(".", 0o755)
+    libc = ctypes.CDLL(None, use_errno=True)
+    wait_for_start()
+    if not os.fork():
+        os.setuid(1000)
+        for _ in range(5):
+            repeat(read, "mounted/file")
+        os._exit(0)
+    assert os.wait()[1] == 0
+    assert libc.umount(b"mounted") == 0, os.strerror(ctypes.get_errno())
+
+
 def unknown_root():
     """Reads a file on tmpfs, below a root file system of which homing knows nothing."""
     mount(b"bpf", b"root")
@@ -208,6 +224,6 @@ def unknown_root():
 
 with tempfile.TemporaryDirectory() as directory:
     os.chdir(directory)
-    mains = [rewind, delete, touch, hand_over, terminate, unmount, unknown_root]
+    mains = [rewind, delete, touch, hand_over, terminate, unmount, unmount_after_user, unknown_root]
     {main.__name__: main for main in mains}[sys.argv[1]](*sys.argv[2:])
     wait_for_start("checked")

@@ -125,6 +125,9 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             file_sharing::check_as(User::Root, &["touch"])
         })
         .on_namespaces("root_can_unmount_cached_files", || file_sharing::check_as(User::Root, &["unmount"]))
+        .on_namespaces("root_can_unmount_files_that_a_user_has_read", || {
+            file_sharing::check_as(User::Root, &["unmount_after_user"])
+        })
         .on_namespaces("files_are_cached_below_any_root", || {
             file_sharing::check_as(User::Root, &["unknown_root"])
         })

@@ -39,6 +39,7 @@ pub(super) struct LookupThread {
     /// The watch of every directory that this session has added. The number of entries gives the next ID.
     directories: HashMap<DirectoryId, WatchId>,
     held_files: HeldFiles,
+    may_hold_files: bool,
     unasked: UnaskedFiles,
     started_at: Instant,
 }
@@ -78,6 +79,7 @@ impl LookupThread {
         identity: Identity,
         session: SharedSession,
         held_files: HeldFiles,
+        may_hold_files: bool,
         lists: io::Result<Lists>,
     ) -> io::Result<LookupThread> {
         let root = rustix::fs::open(format!("/proc/{tid}/root"), DIRECTORY_PATH, Mode::empty())?;
@@ -86,7 +88,17 @@ impl LookupThread {
         }
         let mounts = Arc::clone(&session.lock().mounts);
         let (directories, unasked, started_at) = (HashMap::new(), UnaskedFiles::new(lists), Instant::now());
-        Ok(LookupThread { identity, root, session, mounts, directories, held_files, unasked, started_at })
+        Ok(LookupThread {
+            identity,
+            root,
+            session,
+            mounts,
+            directories,
+            held_files,
+            may_hold_files,
+            unasked,
+            started_at,
+        })
     }
 
     /// Serves lookups until their sender is dropped. Calls `wake` when the session has updates. The returned channel

@@ -42,8 +42,10 @@ pub struct Promiser {
     /// The order of the pair leaves the last reference to the lookup thread, because closing an inotify instance takes
     /// milliseconds.
     session: Option<(SharedSession, SyncSender<Lookup>)>,
-    /// For a family of root, a channel that is closed once the latest lookup thread has no file open.
-    roots_lookups_finished: Option<Receiver<()>>,
+    /// Whether the family was started by root, even if some of its processes now belong to users.
+    is_roots: bool,
+    /// A channel that is closed once the latest lookup thread has no file open.
+    lookups_finished: Option<Receiver<()>>,
     held_files: HeldFiles,
     lists_dir: PathBuf,
     /// Why the family gets no more promises.
@@ -62,10 +64,14 @@ impl Promiser {
     /// Creates a promiser without promises. Another thread calls `wake` when there are updates to take.
     ///
     /// All promisers of a node share `lists_dir`, where they remember the files that programs have used.
-    pub fn new(lists_dir: PathBuf, wake: impl Fn() + Send + Sync + 'static) -> Promiser {
+    pub fn new(lists_dir: PathBuf, is_roots: bool, wake: impl Fn() + Send + Sync + 'static) -> Promiser {
+        if is_roots {
+            lease::protect_roots_writers();
+        }
         Promiser {
+            is_roots,
             session: None,
-            roots_lookups_finished: None,
+            lookups_finished: None,
             held_files: HeldFiles::default(),
             lists_dir,
             refusal: None,
@@ -107,16 +113,22 @@ impl Promiser {
 
     fn start_session(&mut self, tid: LocalPid) -> io::Result<()> {
         let identity = Identity::of_thread(tid)?;
-        let is_root = identity.is_root();
-        if is_root {
-            lease::protect_roots_writers();
+        if identity.is_root() && !self.is_roots {
+            return Err(io::Error::other("the program has become root"));
         }
         let session = SharedSession::new(Session::open(tid, identity.credentials.uid)?);
         let (sender, lookups) = mpsc::sync_channel(QUEUED_LOOKUPS_MAX);
         let lists = Lists::open(&self.lists_dir, identity.credentials.uid);
-        let finished = LookupThread::new(tid, identity, session.clone(), self.held_files.clone(), lists)?
-            .spawn(lookups, Arc::clone(&self.wake))?;
-        self.roots_lookups_finished = is_root.then_some(finished);
+        let finished = LookupThread::new(
+            tid,
+            identity,
+            session.clone(),
+            self.held_files.clone(),
+            !self.is_roots,
+            lists,
+        )?
+        .spawn(lookups, Arc::clone(&self.wake))?;
+        self.lookups_finished = Some(finished);
         self.session = Some((session, sender));
         Ok(())
     }
@@ -176,7 +188,8 @@ impl Promiser {
     /// root unmounts a file system, which a lookup would keep busy.
     pub fn on_call(&mut self, tid: HomePid, nr: u32) {
         if i64::from(nr) == libc::SYS_umount2
-            && let Some(finished) = self.roots_lookups_finished.take()
+            && self.is_roots
+            && let Some(finished) = self.lookups_finished.take()
         {
             self.session.iter().for_each(|(session, _)| session.lock().end(Update::Reset));
             self.refuse("the program has unmounted a file system".into());

@@ -124,7 +124,7 @@ impl Fixture {
         // Home reads the descriptor table as that of a stopped process, so `cat` must have finished opening files.
         process.stdin.as_mut().unwrap().write_all(b".").unwrap();
         process.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-        let (promiser, cache) = (Promiser::new(lists_dir(), || ()), Cache::default());
+        let (promiser, cache) = (Promiser::new(lists_dir(), uid == 0, || ()), Cache::default());
         Fixture { dir, process, promiser, cache, wants: None, at_home: HashMap::new(), now: Instant::now() }
     }
 

@@ -114,8 +114,11 @@ impl ContentKeys {
         }
         let traits = FileTraits::of_settled(inode.as_fd(), file_system, &metadata, version, now)?;
         let mut key = None;
-        if traits.has_reliable_ctime() {
-            let (file, mut magic) = (inode.open(false).ok()?, [0; 4]);
+        // A server with `root_squash` would refuse again, unlike a warden that is short of descriptors.
+        let is_refused = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
+        let opened = traits.has_reliable_ctime().then(|| inode.open(false));
+        if let Some(opened) = opened.filter(|opened| !opened.as_ref().is_err_and(is_refused)) {
+            let (file, mut magic) = (opened.ok()?, [0; 4]);
             if traits.only_root_writes() || file.read_exact_at(&mut magic, 0).is_ok() && magic == *b"\x7fELF"
             {
                 (file_system.is_network() || lease::has_writers(file.as_fd()) == Ok(false)).then_some(())?;

@@ -16,10 +16,10 @@ use crate::protocol::{Attributes, Detail, DirectoryId, Entry, HeldFile, Name, SN
 use crate::tree::Found;
 
 impl LookupThread {
-    /// Root gets no held files. They would make its `umount` fail, and root can enter a Landlock domain, which restricts
-    /// `open`, without a trace.
+    /// A family of root gets no held files. They would make its `umount` fail, and root can enter a Landlock domain,
+    /// which restricts `open`, without a trace.
     fn may_promise(&self, detail: Detail) -> bool {
-        detail == Detail::Attributes || !self.identity.is_root()
+        detail == Detail::Attributes || self.may_hold_files
     }
 
     pub(super) fn promise_directory(&self, id: DirectoryId, detail: Detail) -> Option<()> {

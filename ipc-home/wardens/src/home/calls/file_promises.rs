@@ -29,7 +29,7 @@ pub(in crate::home) struct FilePromises {
 }
 
 impl FilePromises {
-    pub(crate) fn new(mode: Mode, wardens_dir: &Path, events: EventSender) -> FilePromises {
+    pub(crate) fn new(mode: Mode, is_roots: bool, wardens_dir: &Path, events: EventSender) -> FilePromises {
         let (sender, mut changes) = mpsc::channel(1);
         // Events cannot be sent from another thread. The task ends with the promiser.
         tokio::task::spawn_local(async move {
@@ -37,7 +37,8 @@ impl FilePromises {
                 drop(events.send(Event::FilePromisesChanged));
             }
         });
-        let promiser = Promiser::new(wardens_dir.join("file-lists"), move || _ = sender.try_send(()));
+        let promiser =
+            Promiser::new(wardens_dir.join("file-lists"), is_roots, move || _ = sender.try_send(()));
         FilePromises { mode, promiser, announced: HashMap::new(), holder_search: HolderSearch::default() }
     }
 
@@ -142,7 +143,7 @@ impl FilePromises {
             self.promiser.start_serving(thread);
             return false;
         }
-        self.holder_search.is_sole_holder(descriptor)
+        self.holder_search.is_sole_holder(descriptor, deputy.pids())
     }
 }
 

@@ -18,7 +18,7 @@ use machine::procfs;
 use machine::sockets::FdTarget;
 use machine::sys::{clock, kcmp};
 
-use crate::home::channels::{all_descriptors, fd_target, has_queued_fds};
+use crate::home::channels::{all_descriptors, descriptors_of, fd_target, has_queued_fds};
 
 /// The searches for one family's descriptors.
 #[derive(Debug, Default)]
@@ -41,13 +41,24 @@ type Query = (ProcessFd, Weak<OnceLock<bool>>);
 impl HolderSearch {
     /// Returns true if a search has found neither another holder nor descriptors in flight, and starts one if necessary.
     /// No call that can affect the descriptor may be queued or in progress.
-    pub(super) fn is_sole_holder(&mut self, descriptor: ProcessFd) -> bool {
+    ///
+    /// A holder can evade the search by moving its descriptor, as shells do. The processes in `family` cannot do that while
+    /// the warden runs this function, so it checks them again.
+    pub(super) fn is_sole_holder(
+        &mut self,
+        descriptor: ProcessFd,
+        family: impl IntoIterator<Item = LocalPid>,
+    ) -> bool {
         if self.searches.len() > SEARCHES_MAX {
             self.searches.clear();
         }
         let search = self.searches.entry(descriptor).or_default();
         match search.is_sole.get() {
-            Some(true) => return true,
+            Some(true) => {
+                self.searches.remove(&descriptor);
+                let mut others = family.into_iter().flat_map(|pid| descriptors_of(pid.get()));
+                return !others.any(|other| may_share(descriptor, other));
+            }
             Some(false) => {
                 search.refusals += 1;
                 // The other holder may be gone, but usually stays.
@@ -164,6 +175,7 @@ const PAUSE_FACTOR: u32 = 20;
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd;
     use std::process::{Command, Stdio};
     use std::time::Instant;
 
@@ -178,16 +190,27 @@ mod tests {
         let start = || Command::new("cat").stdin(Stdio::piped()).stdout(file.try_clone().unwrap()).spawn();
         let (mut holder, mut other) = (start().unwrap(), start().unwrap());
         let (mut search, descriptor) = (HolderSearch::default(), ProcessFd { pid: holder.id(), fd: 1 });
-        assert!(!search.is_sole_holder(descriptor));
+        assert!(!search.is_sole_holder(descriptor, []));
         assert!(!*search.searches[&descriptor].is_sole.wait());
         other.wait().unwrap();
         // Other tests have descriptors in flight now and then.
         let deadline = Instant::now() + Duration::from_secs(60);
-        while !search.is_sole_holder(descriptor) {
+        while !search.is_sole_holder(descriptor, []) {
             assert!(Instant::now() < deadline);
             thread::sleep(Duration::from_millis(1));
         }
         holder.wait().unwrap();
+    }
+
+    #[test]
+    fn a_holder_in_the_family_is_found_although_the_search_has_missed_it() {
+        let file = fs::File::open("/dev/null").unwrap();
+        let _other = file.try_clone().unwrap();
+        let descriptor = ProcessFd { pid: std::process::id(), fd: file.as_raw_fd() };
+        let mut search = HolderSearch::default();
+        search.searches.entry(descriptor).or_default().is_sole.set(true).unwrap();
+        assert!(!search.is_sole_holder(descriptor, [LocalPid::own()]));
+        assert!(search.searches.is_empty());
     }
 
     #[test]
@@ -200,11 +223,11 @@ mod tests {
             let (queue, queries) = sync_channel(2);
             let mut search = HolderSearch { queue: Some(queue), ..HolderSearch::default() };
             let descriptor = ProcessFd { pid: 7, fd: 3 };
-            assert!(!search.is_sole_holder(descriptor));
+            assert!(!search.is_sole_holder(descriptor, []));
             let result = queries.recv().unwrap().1.upgrade().unwrap();
             search.on_body_message(LocalPid::new(pid), message);
             result.set(true).unwrap();
-            search.is_sole_holder(descriptor)
+            search.is_sole_holder(descriptor, [])
         };
         for message in [
             FromBody::CloneTask { seq: 1, flags: 0, exit_signal: 17 },

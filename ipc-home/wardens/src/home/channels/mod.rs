@@ -28,7 +28,7 @@ use self::offers::ScanResult;
 use self::outsiders::OutsideWriterWait;
 use self::requests::ChannelRequests;
 use self::scan::OffloadCandidate;
-pub(super) use self::scan::{all_descriptors, fd_target, has_queued_fds};
+pub(super) use self::scan::{all_descriptors, descriptors_of, fd_target, has_queued_fds};
 use super::HomeWarden;
 use super::error::MoveError;
 use super::event_loop::EventSender;

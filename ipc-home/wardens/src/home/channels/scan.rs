@@ -135,20 +135,22 @@ impl DescriptorScan {
 
 /// Returns the descriptors of the selected processes of this machine.
 pub(in crate::home) fn all_descriptors(is_selected: impl Fn(u32) -> bool) -> impl Iterator<Item = ProcessFd> {
-    let descriptors =
-        |pid: u32| procfs::descriptors(pid).map(move |(fd, _)| ProcessFd { pid, fd }).peekable();
     let kernel_threads: HashSet<u32> = procfs::kernel_threads().into_iter().collect();
     let pids = procfs::pids().into_iter().flatten();
-    pids.filter(move |pid| !kernel_threads.contains(pid) && is_selected(*pid)).flat_map(move |pid| {
-        let mut own = descriptors(pid);
-        // A leader that has exited shows none of its threads' descriptors.
-        if own.peek().is_none()
-            && let Some(tid) = procfs::threads(pid).into_iter().flatten().find(|tid| *tid != pid)
-        {
-            return descriptors(tid);
-        }
-        own
-    })
+    pids.filter(move |pid| !kernel_threads.contains(pid) && is_selected(*pid)).flat_map(descriptors_of)
+}
+
+pub(in crate::home) fn descriptors_of(pid: u32) -> impl Iterator<Item = ProcessFd> {
+    let descriptors =
+        |pid: u32| procfs::descriptors(pid).map(move |(fd, _)| ProcessFd { pid, fd }).peekable();
+    let mut own = descriptors(pid);
+    // A leader that has exited shows none of its threads' descriptors.
+    if own.peek().is_none()
+        && let Some(tid) = procfs::threads(pid).into_iter().flatten().find(|tid| *tid != pid)
+    {
+        return descriptors(tid);
+    }
+    own
 }
 
 struct EpollEntry {

@@ -89,6 +89,10 @@ impl Family {
         Ok(())
     }
 
+    pub(in crate::home) fn is_roots(&self) -> bool {
+        self.program_uid == Some(0)
+    }
+
     /// Returns the UID that must be allowed to read the memory sent during pre-copy, or `None` if root processes may
     /// migrate.
     pub(in crate::home) fn reader_uid(&self) -> Option<u32> {

@@ -56,8 +56,12 @@ impl HomeWarden {
             file_cache: self.family.file_cache_mode(),
         };
         let last_sequence = Rc::clone(&self.calls.last_stream_number);
-        let promises =
-            FilePromises::new(terms.file_cache, self.context.wardens_dir(), self.guests.events.clone());
+        let promises = FilePromises::new(
+            terms.file_cache,
+            self.family.is_roots(),
+            self.context.wardens_dir(),
+            self.guests.events.clone(),
+        );
         self.guests.add_connected(incarnation, (node, accept.key), connected, terms, promises, last_sequence);
         Ok(Location::Guest(incarnation))
     }

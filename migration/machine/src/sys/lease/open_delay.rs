@@ -7,6 +7,7 @@
 //! instead, which allows them all. The caller cannot do that: it takes milliseconds, and an event can follow the removal of its mark.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -50,7 +51,7 @@ pub(super) fn with_opens_delayed<T>(file: BorrowedFd<'_>, work: impl FnOnce() ->
     {
         return Some(work());
     }
-    if is_roots && may_be_needed_to_start_programs(file) {
+    if is_roots && fs::read_link(procfs::fd_path(&file)).map_or(true, |path| is_vital(&path)) {
         return None;
     }
     let mut state = GROUP.lock();
@@ -74,10 +75,11 @@ fn only_root_writes(file: BorrowedFd<'_>) -> bool {
     fstat(file).map_or(true, |stat| stat.st_uid == 0 && stat.st_mode & (libc::S_IWGRP | libc::S_IWOTH) == 0)
 }
 
-/// If this process were stopped with a mark on a file such as `libc.so.6` or `ld.so.cache`, no program could start.
-fn may_be_needed_to_start_programs(file: BorrowedFd<'_>) -> bool {
-    let path = fs::read_link(procfs::fd_path(&file)).unwrap_or_default();
-    path.file_name().is_none_or(|name| name.to_string_lossy().contains(".so."))
+/// If this process were stopped with a mark on such a file, no program could start, or no user could log in.
+fn is_vital(path: &Path) -> bool {
+    path.starts_with("/etc")
+        || path.parent().is_none_or(|parent| parent.ends_with("bin") || parent.ends_with("sbin"))
+        || path.file_name().is_none_or(|name| name.to_string_lossy().split('.').any(|part| part == "so"))
 }
 
 /// Starts a thread that creates a group, and closes it at its first event or at the end of its lifetime.
@@ -117,3 +119,18 @@ const QUOTA_UID_BASE: u32 = 0xf000_0000;
 const GROUP_LIFETIME: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn libraries_programs_and_settings_are_vital() {
+        let is_vital = |path: &str| is_vital(path.as_ref());
+        assert_eq!(
+            ["/lib/libc.so.6", "/lib64/ld-2.28.so", "/usr/bin/dash", "/etc/pam.d/su"].map(is_vital),
+            [true; 4]
+        );
+        assert_eq!(["/usr/include/stdio.h", "/build/list.sorted"].map(is_vital), [false; 2]);
+    }
+}
