@@ -43,7 +43,6 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Stopped, Waiter};
 use migration::travel::image::{ProcessImage, ThreadImage};
 use migration::travel::tracking::SharedWriteHistory;
-use syscalls::abi::low_i32;
 use transport::KeyHash;
 
 use self::calls::replies::Reply;

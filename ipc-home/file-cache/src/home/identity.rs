@@ -43,7 +43,7 @@ impl Identity {
         let (Some(uid), Some(gid)) = (only_id("Uid").filter(has_usual_capabilities), only_id("Gid")) else {
             return Err(io::Error::other("the program has mixed IDs, or only some of root's privileges"));
         };
-        let user_namespace = |task| fs::read_link(format!("/proc/{task}/ns/user")).ok();
+        let user_namespace = |task| procfs::namespace(task, "user");
         let label = |task| fs::read(format!("/proc/{task}/attr/current")).ok();
         let own = LocalPid::own();
         if user_namespace(tid) != user_namespace(own)

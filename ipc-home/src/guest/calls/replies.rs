@@ -4,7 +4,7 @@ use file_cache::Call;
 use machine::pid::HomePid;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS, NO_CALL, RESTART_BLOCK, Registers};
 use machine::sys::seccomp::NotificationReply;
-pub(crate) use migration::process::deadline::is_interruption;
+use migration::process::deadline::is_interruption;
 use migration::process::tracee::{Running, Stopped};
 use migration::travel::image::{RemainingTimeout, TransferProgress};
 use syscalls::abi::low_u32;

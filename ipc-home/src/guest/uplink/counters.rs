@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use machine::pid::HomePid;
+use syscalls::abi::low_i32;
 
 use crate::channels::protocol::ProcessFd;
-use crate::guest::low_i32;
 use crate::syscall::descriptors::DescriptorEffect;
 use crate::traffic::{Counter, Reading};
 

@@ -40,6 +40,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use file_cache::{Answer, Mode, Update, Want};
 use machine::pid::HomePid;
+use migration::process::deadline::is_interruption;
 use transport::KeyHash;
 
 use self::log::DeferredLog;
@@ -47,7 +48,6 @@ use self::statistics::CallStatistics;
 use self::table::TableOutput;
 use crate::channels::Channels;
 use crate::channels::protocol::ChannelId;
-use crate::guest::calls::replies::is_interruption;
 use crate::protocol::{FromBody, ToBody};
 use crate::store::FamilyStore;
 use crate::traffic::FamilyTraffic;

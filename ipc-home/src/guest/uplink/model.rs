@@ -11,10 +11,10 @@ use file_cache::{Call, DescriptorChange, Mode, Snapshot};
 use machine::pid::HomePid;
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
+use syscalls::abi::low_i32;
 use transport::{KeyHash, wire};
 
 use super::{Barrier, Effect, ThreadCall, Uplink};
-use crate::guest::low_i32;
 use crate::protocol::{Attachments, CallAttempt, FileClass, FromBody, ToBody};
 use crate::syscall::marshal::Request;
 

@@ -13,6 +13,8 @@ use file_cache::{Answer, Cache, Call, DescriptorChange, Mode, Output, Want, Writ
 use foldhash::HashSet;
 use machine::pid::HomePid;
 use machine::procfs;
+use migration::process::deadline::is_interruption;
+use syscalls::abi::low_i32;
 use transport::KeyHash;
 
 use super::counters::DescriptorCounters;
@@ -20,8 +22,6 @@ use super::effect::Effect;
 use super::read_ahead::ReadAhead;
 use crate::channels::Channels;
 use crate::channels::protocol::ChannelId;
-use crate::guest::calls::replies::is_interruption;
-use crate::guest::low_i32;
 use crate::guest::tasks::clone::is_thread;
 use crate::protocol::{Attachments, FromBody, ToBody, is_plain_open};
 use crate::store::FamilyStore;
