@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use machine::config::CAME_HOME_EXTENSION;
 
 use super::exec::{Program, ProgramOutput, User};
+use super::node::ExecMethod;
 use super::{Lab, LabError, LabNode, process};
 
 impl Lab {
@@ -67,7 +68,8 @@ impl Lab {
         let [first, others @ ..] = self.nodes() else { return Ok(()) };
         // The tokens below choose the servers. The releases have no `--servers`, and always start with one.
         let mut init = vec!["init", "--name", first.name()];
-        if run_homing(first, &["init", "--help"])?.text().contains("--servers") {
+        let is_this_build = first.homing_path()?.parent() == Some(&super::programs_dir()?);
+        if is_this_build || run_homing(first, &["init", "--help"])?.text().contains("--servers") {
             init.extend(["--servers", "1"]);
         }
         run_homing(first, &concat_args(&init, &listen(first)))?;
@@ -145,7 +147,7 @@ impl LabNode {
         start = env.iter().fold(start, |start, (key, value)| start.env(key, value));
         self.exec(&start)?.finish(START_TIMEOUT)?;
         let deadline = Instant::now() + START_TIMEOUT;
-        while self.homing(&["nodes"])?.code != 0 {
+        while self.lacks_agent_socket() || self.homing(&["nodes"])?.code != 0 {
             if Instant::now() > deadline {
                 let log = self.read_file(AGENT_LOG).unwrap_or_default();
                 let program = format!("the agent of {}, {}", self.name(), String::from_utf8_lossy(&log));
@@ -158,6 +160,12 @@ impl LabNode {
             thread::sleep(POLL_INTERVAL);
         }
         Ok(())
+    }
+
+    /// Checks for the socket where that is cheaper than starting a command, which would delay the agent.
+    fn lacks_agent_socket(&self) -> bool {
+        !matches!(self.exec_method(), ExecMethod::Machine(_))
+            && !self.host_path("/run/homing/agent.sock").exists()
     }
 
     /// Returns the logs of the node's agent and wardens, for diagnosing a failed test.

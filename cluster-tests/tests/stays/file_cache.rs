@@ -156,11 +156,12 @@ pub(crate) fn root_misses_no_announced_change() {
     );
 }
 
-/// The lab's containers have an overlay as their root, and lack `CAP_LEASE`.
+/// The lab's containers lack `CAP_LEASE`, and their root can be on FUSE.
 pub(crate) fn users_and_root_get_answers(backend: Backend) {
     let lab = cluster(backend, 2);
+    lab.node(1).run(&["sh", "-ec", "mkdir /tmp/volume; mount -t tmpfs volume /tmp/volume"]).unwrap();
     for user in [User::Worker, User::Root] {
-        let running = start_script_as(&lab, user, &[], FILE_CALLS, &["poll"]);
+        let running = start_script_as(&lab, user, &["env", "TMPDIR=/tmp/volume"], FILE_CALLS, &["poll"]);
         migrate(&lab, running.pid(), "n2");
         wait_for("answers from the cache", || call_counts(&lab, running.pid()).0 > 100);
         finish(&lab, running);

@@ -20,7 +20,7 @@ use super::mapping::run_local_mmap;
 use crate::guest::calls::trap::{Trap, resume};
 use crate::guest::home_shared;
 use crate::guest::tasks::bodies::Bodies;
-use crate::guest::tasks::state::{NextState, StopWait, ThreadLost, ThreadState};
+use crate::guest::tasks::state::{NextState, StopWait, ThreadState};
 use crate::protocol::FromBody;
 
 /// Handles a thread stopped before `munmap`. The call returns once home has unmapped its parts of the range.
