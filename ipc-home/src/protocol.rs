@@ -49,7 +49,7 @@ pub enum FromBody {
         request: Request,
         /// Whether this is the first attempt or a retry after a migration.
         attempt: CallAttempt,
-        /// What home should attach to the result.
+        /// The attachment that the result should have.
         wants: Option<Want>,
     },
     /// Maps a file at the address that the body has already reserved.

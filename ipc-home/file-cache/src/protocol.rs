@@ -105,7 +105,7 @@ pub struct LocalOpen {
     pub(crate) offset: u64,
 }
 
-/// What a guest asks home to attach to the reply to a call, as of the end of that call.
+/// The attachment that a guest requests for the reply to a call, as of the end of that call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Want {
     /// A [`Snapshot`] of this descriptor, which the call reads.

@@ -47,7 +47,7 @@ pub enum Effect {
         message: ToBody,
         /// The call's outputs.
         tail: Bytes,
-        /// What may be attached.
+        /// The possible attachments.
         attachable: Attachable,
     },
     /// A call has failed that the guest has already completed. The process waits for

@@ -193,7 +193,7 @@ pub struct SyscallSpec {
     pub home_properties: Option<CallProperties>,
     /// The argument types, in order; empty if the call is not forwarded.
     pub args: &'static [Arg],
-    /// What the call does to descriptors.
+    /// The call's effect on descriptors.
     pub descriptors: DescriptorUse,
     /// How to identify the call's restart block, if the kernel keeps one for the remaining timeout.
     pub restart_block: Option<RestartBlock>,

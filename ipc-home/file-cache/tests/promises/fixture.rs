@@ -42,7 +42,7 @@ pub(crate) struct Fixture {
     process: Child,
     promiser: Promiser,
     cache: Cache,
-    /// What an unanswered call has asked for since the last round trip.
+    /// The attachment that an unanswered call has requested since the last round trip.
     wants: Option<Want>,
     /// The descriptors that the guest has given out and sent home.
     pub(crate) at_home: HashMap<i32, File>,

@@ -21,10 +21,10 @@ use crate::protocol::{AccessOutcome, FileClass, ToBody};
 use crate::syscall::at_home::has_side_effects;
 use crate::syscall::marshal::Request;
 
-/// What home may attach to the result of a call that has just been executed.
+/// The possible attachments to the result of a call that has just been executed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Attachable {
-    /// What the guest has asked for.
+    /// The guest's request.
     pub wants: Option<Want>,
     /// A descriptor that the call has opened or truncated, which can get a snapshot unasked.
     pub fresh_fd: Option<i32>,
@@ -46,7 +46,7 @@ pub(crate) struct ThreadCalls {
     pub(super) queue: VecDeque<Work>,
     /// The last reply, for a body thread that resends its call.
     replies: ReplyCache<(ToBody, Bytes)>,
-    /// What the first reply to the call with this sequence number may bring.
+    /// The possible attachments to the first reply to the call with this sequence number.
     attachable: Option<(u64, Attachable)>,
     /// Sequence number of a queued call that raced with a forwarded signal: the body sent the call before it
     /// acknowledged the signal.

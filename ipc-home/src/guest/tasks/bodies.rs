@@ -40,7 +40,7 @@ pub struct Bodies {
     pub home_tids: HashMap<LocalPid, HomePid>,
     pub(crate) reserved_region: ReservedRegion,
     pub(crate) waiter: Rc<Waiter>,
-    /// What home allows the family.
+    /// The permissions that home has given the family.
     pub permissions: FamilyPermissions,
     /// The way home.
     pub uplink: Uplink,

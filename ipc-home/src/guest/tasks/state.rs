@@ -87,9 +87,9 @@ pub(crate) struct PendingCall {
     pub(crate) nr: u32,
     pub(crate) args: [u64; 6],
     pub(crate) class: Route,
-    /// What the call asks of files and does to descriptors.
+    /// The call's file operation and its effect on descriptors.
     pub(crate) decoded: Call,
-    /// What home is asked to attach to the result.
+    /// The attachment to request for the result.
     pub(crate) wants: Option<Want>,
     pub(crate) wait_state: CallWait,
     pub(crate) started_at: Instant,

@@ -1,4 +1,4 @@
-//! What a family's bodies ask of the guest warden.
+//! The requests of a family's bodies to the guest warden.
 
 use std::os::fd::OwnedFd;
 use std::rc::Rc;

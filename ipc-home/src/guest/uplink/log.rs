@@ -25,7 +25,7 @@ pub(super) struct DeferredLog {
     postponed_fetches: Vec<(HomePid, Effect)>,
 }
 
-/// What must happen to direct channels before the messages of a thread may be sent.
+/// The condition that direct channels must meet before the messages of a thread may be sent.
 #[derive(Debug, Default)]
 struct ChannelHold {
     awaited_fallbacks: Vec<ChannelId>,

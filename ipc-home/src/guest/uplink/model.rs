@@ -48,7 +48,7 @@ impl Files {
 enum ThreadState {
     #[default]
     Running,
-    /// It waits for home, and knew these files when it made the call.
+    /// The thread waits for home, and knew these files when it made the call.
     InCall(SystemCall, Files),
     AtChannel,
     InPageFault(Files),

@@ -31,7 +31,7 @@ use crate::syscall::descriptors::DescriptorEffect;
 #[derive(Debug)]
 pub(crate) struct FdTable {
     mode: Mode,
-    /// It also knows the process of each thread.
+    /// The cache also knows the process of each thread.
     pub(super) cache: Cache,
     pub(super) writes: WriteLogs,
     pub(crate) channels: Channels,

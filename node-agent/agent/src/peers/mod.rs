@@ -71,7 +71,7 @@ pub(super) struct Peers {
     pub(super) actions: Vec<PeerAction>,
 }
 
-/// What a change of the members or their connections requires of the agent's other components.
+/// The work that a change of the members or their connections requires of the agent's other components.
 #[derive(Debug)]
 pub(super) enum PeerAction {
     /// Introduce this node, and the members that it knows, to a peer.
