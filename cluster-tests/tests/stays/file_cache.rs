@@ -246,6 +246,12 @@ pub(crate) fn the_file_cache_can_be_turned_off(backend: Backend) {
         "file cache: off, because it is turned off"
     ));
     assert!(!is_cached(&[], "n3", ""));
+    lab.node(1).run(&["sh", "-ec", "mkdir /tmp/ram; mount -t ramfs -o mode=777 ram /tmp/ram"]).unwrap();
+    is_cached(
+        &["env", "TMPDIR=/tmp/ram"],
+        "n2",
+        "working directory's mount, and only there: homing does not know",
+    );
     // Such a program may be in a Landlock domain.
     assert!(!is_cached(
         &["setpriv", "--no-new-privs"],

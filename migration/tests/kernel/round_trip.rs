@@ -143,19 +143,22 @@ fn plain_round_trip() {
 /// A process in a chroot cannot create a user namespace, which makes `FamilyInitProcess::start` fail.
 fn namespace_failure() {
     let directory = tempfile::tempdir().expect("cannot create a temporary directory");
-    let child = namespaces::fork_child(|| {
-        namespaces::unshare(Flags::MOUNT).expect("cannot unshare the mount namespace (needs root)");
-        namespaces::make_mounts_private().expect("cannot make the mounts private");
-        namespaces::bind_mount(Path::new("/"), directory.path())
-            .expect("cannot bind-mount the root directory");
-        std::os::unix::fs::chroot(directory.path()).expect("cannot chroot");
-        std::env::set_current_dir("/").expect("cannot change to the new root");
-        let reason = FamilyInitProcess::start(ClockOffsets::default(), &FamilyCgroups::default(), 0)
-            .expect_err("starting a family in a chroot should fail")
-            .to_string();
-        println!("{reason}");
-        i32::from(!reason.starts_with("cannot create new namespaces; this needs root (CAP_SYS_ADMIN): "))
-    });
+    let child =
+        namespaces::fork_child(|| {
+            namespaces::unshare(Flags::MOUNT).expect("cannot unshare the mount namespace (needs root)");
+            namespaces::make_mounts_private().expect("cannot make the mounts private");
+            namespaces::bind_mount(Path::new("/"), directory.path())
+                .expect("cannot bind-mount the root directory");
+            std::os::unix::fs::chroot(directory.path()).expect("cannot chroot");
+            std::env::set_current_dir("/").expect("cannot change to the new root");
+            let reason = FamilyInitProcess::start(ClockOffsets::default(), &FamilyCgroups::default(), 0)
+                .expect_err("starting a family in a chroot should fail")
+                .to_string();
+            println!("{reason}");
+            i32::from(!reason.starts_with(
+                "cannot create new namespaces; this needs root (CAP_SYS_ADMIN) outside a chroot: ",
+            ))
+        });
     let status = namespaces::wait_child(child.expect("cannot fork")).expect("cannot wait for the child");
     assert!(status.success(), "{status}");
 }

@@ -41,7 +41,9 @@ impl Identity {
             _ => capabilities("CapPrm").is_ok_and(|set| set.is_empty()),
         };
         let (Some(uid), Some(gid)) = (only_id("Uid").filter(has_usual_capabilities), only_id("Gid")) else {
-            return Err(io::Error::other("the program has mixed IDs, or only some of root's privileges"));
+            return Err(io::Error::other(
+                "the program has mixed IDs, capabilities as a user, or no CAP_DAC_OVERRIDE as root",
+            ));
         };
         let user_namespace = |task| procfs::namespace(task, "user");
         let label = |task| fs::read(format!("/proc/{task}/attr/current")).ok();

@@ -221,6 +221,8 @@ impl LookupThread {
     fn find_cwd(&mut self, tid: LocalPid) -> Option<Option<DirectoryId>> {
         let link = format!("/proc/{tid}/cwd");
         let path = fs::read_link(&link).ok()?.into_os_string().into_vec();
+        let inode = Inode::at(CWD, &link).ok()?;
+        self.session.lock().cwd_refusal = self.mounts.why_unsupported(inode.mount_id);
         let Progress::AtDirectory(id) = self.walk(None, &path, true)? else { return Some(None) };
         let is_same = Inode::at(self.open_directory(id)?, "").ok()? == Inode::at(CWD, &link).ok()?;
         Some(is_same.then_some(id))

@@ -98,10 +98,13 @@ impl Promiser {
         }
     }
 
-    /// Returns why the family gets no promises, if it has asked for one and was refused.
+    /// Returns why the family gets no promises, or none in its working directory, if it has asked for one.
     #[must_use]
-    pub fn refusal(&self) -> Option<&str> {
-        self.refusal.as_deref()
+    pub fn refusal(&self) -> Option<String> {
+        self.refusal.clone().or_else(|| {
+            let reason = self.session.as_ref()?.0.lock().cwd_refusal?;
+            Some(format!("of the working directory's mount, and only there: {reason}"))
+        })
     }
 
     /// Withdraws all promises for good.

@@ -17,8 +17,8 @@ pub(super) struct Mounts {
     mount_point_names: HashSet<Name>,
     /// The mount points of the mounts in `by_id`.
     mount_points: Vec<Vec<u8>>,
-    /// The mounts with [`Capability::LocalDirectories`], supported or not.
-    local_ids: HashSet<u64>,
+    /// The file system of every mount, supported or not.
+    file_systems: HashMap<u64, FileSystem>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,11 +45,10 @@ impl Mounts {
         let supported = lines.iter().filter(|line| !shm_devices.contains(&line.device));
         let names = lines.iter().filter_map(|line| line.mount_point.rsplit(|byte| *byte == b'/').next());
         let supported: Vec<_> = supported.filter_map(|line| Some((line, Mount::from_line(line)?))).collect();
-        let local = lines.iter().filter(|line| line.file_system.has(Capability::LocalDirectories));
         Mounts {
             by_id: supported.iter().map(|(line, mount)| (line.id, *mount)).collect(),
             mount_points: supported.iter().map(|(line, _)| unescape(line.mount_point)).collect(),
-            local_ids: local.map(|line| line.id).collect(),
+            file_systems: lines.iter().map(|line| (line.id, line.file_system)).collect(),
             mount_point_names: names.map(unescape).collect(),
         }
     }
@@ -59,7 +58,13 @@ impl Mounts {
     }
 
     pub(super) fn is_local(&self, id: u64) -> bool {
-        self.local_ids.contains(&id)
+        self.file_systems.get(&id).is_some_and(|kind| kind.has(Capability::LocalDirectories))
+    }
+
+    pub(super) fn why_unsupported(&self, id: u64) -> Option<&'static str> {
+        let kind = self.file_systems.get(&id).filter(|_| self.get(id).is_none())?;
+        kind.why_not(Capability::WatchedNames)
+            .or(Some("it is /dev/shm, or has strictatime, nosymfollow or an ID mapping"))
     }
 
     /// Returns whether there is a supported mount below the entry `name` of the directory with this path.

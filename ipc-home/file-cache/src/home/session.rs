@@ -32,6 +32,8 @@ pub(super) struct Session {
     sent_bytes: usize,
     /// Why the family gets no more promises.
     pub(super) refusal: Option<String>,
+    /// Why there are no promises on the mount of the working directory that was looked up last.
+    pub(super) cwd_refusal: Option<&'static str>,
     /// The update that has ended the session.
     end: Option<Update>,
 }
@@ -62,6 +64,7 @@ impl Session {
             has_withdrawal: false,
             sent_bytes: 0,
             refusal: None,
+            cwd_refusal: None,
             end: None,
         })
     }

@@ -43,7 +43,7 @@ impl HomeWarden {
             file_cache_off: self
                 .current_guest()
                 .and_then(|guest| guest.file_promises.why_off(self.family.deputy.as_ref()))
-                .map(Into::into),
+                .map(|reason| reason.as_str().into()),
             is_in_contact: self.current_guest().map(|guest| guest.link.is_in_contact()),
             guest_silence: self.current_guest().and_then(Guest::silence),
             home_shared: self

@@ -25,7 +25,9 @@ use crate::pid::LocalPid;
 pub fn unshare(flags: Flags) -> Result<(), NamespaceError> {
     // SAFETY: unshare takes no pointers; it changes the caller's own context only.
     let result = check(unsafe { libc::unshare(flags.0) });
-    result.map(drop).map_err(call_error("create new namespaces; this needs root (CAP_SYS_ADMIN)"))
+    result
+        .map(drop)
+        .map_err(call_error("create new namespaces; this needs root (CAP_SYS_ADMIN) outside a chroot"))
 }
 
 /// Enters the namespaces in `flags` that `fd` refers to, which is a file in `/proc/PID/ns` or a pidfd.

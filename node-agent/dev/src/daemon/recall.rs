@@ -39,7 +39,10 @@ pub(super) async fn recall_all_families(wardens: &Path, report: impl Fn(String))
             Err(_) if procfs::process(pid).is_none_or(|process| process.zombie) => {}
             Err(error) => {
                 let what = format!("cannot bring {pid} home from {from}");
-                report(format!("{what}: {}; it will be killed when that node stops", error_chain(&error)));
+                report(format!(
+                    "{what}: {}; but this cluster is stopping, which kills it (status 137)",
+                    error_chain(&error)
+                ));
             }
         }
     }

@@ -103,7 +103,7 @@ pub struct WhyReport {
     /// Number of the family's system calls that guests have answered from the file cache since it left.
     #[serde(default, with = "transport::wire::added")]
     pub cached_calls: u64,
-    /// Why home gives the family's guest no promises for its file cache.
+    /// Why home gives the family's guest no promises for its file cache, or none in its working directory.
     #[serde(default, with = "transport::wire::added")]
     pub file_cache_off: Option<String>,
 }

@@ -43,10 +43,12 @@ impl FilePromises {
     }
 
     /// Returns why the family gets no promises.
-    pub(crate) fn why_off(&self, deputy: Option<&Deputy>) -> Option<&str> {
+    pub(crate) fn why_off(&self, deputy: Option<&Deputy>) -> Option<String> {
         match self.mode {
-            _ if deputy.is_some_and(|deputy| deputy.policy.is_confined()) => Some("the program is confined"),
-            Mode::Off => Some("it is turned off for the program or its home"),
+            _ if deputy.is_some_and(|deputy| deputy.policy.is_confined()) => {
+                Some("the program is confined".into())
+            }
+            Mode::Off => Some("it is turned off for the program or its home".into()),
             Mode::Check | Mode::On => self.promiser.refusal(),
         }
     }
