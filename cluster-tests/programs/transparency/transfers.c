@@ -377,6 +377,17 @@ CASE(signal_ends_a_receive_that_comes_home)
     receive_with_control(&it.own);
 }
 
+CASE(signal_spares_a_ready_receive)
+{
+    struct transfer it = {.medium = UNIX};
+
+    connect_ends(&it);
+    NEED(sigaction(SIGUSR1, &(struct sigaction){.sa_handler = on_signal}, NULL) == 0);
+    NEED(write(it.peer, "four", 4) == 4);
+    station();
+    receive_with_control(&it.own);
+}
+
 CASE(later_receive_with_a_control_buffer)
 {
     struct transfer it = {.medium = UNIX};

@@ -22,10 +22,10 @@ pub(crate) fn failed_departures(node: usize, fault: &str) {
 }
 
 /// The home warden stops before it freezes the family for its return, so the signal arrives on the way.
-pub(crate) fn signal_on_the_way_home() {
+pub(crate) fn signal_on_the_way_home(case: &str, result: i32) {
     let lab = lab();
     restart_agents(&lab, 1..=1, &[], &[("HOMING_FAIL", "home.to stop:stop 2")]);
-    let program = Program::new(PROGRAM).args(&["signal_ends_a_receive_that_comes_home"]);
+    let program = Program::new(PROGRAM).args(&[case]);
     let mut running = lab.node(1).exec(&program).unwrap();
     running.wait_for_output(WAIT_TIMEOUT, |output| !output.is_empty()).unwrap();
     migrate(&lab, running.pid(), "n2");
@@ -35,7 +35,7 @@ pub(crate) fn signal_on_the_way_home() {
     lab.node(1).run(&["kill", "-USR1", &running.pid().to_string()]).unwrap();
     resume(warden);
     let output = running.finish(WAIT_TIMEOUT).unwrap().text();
-    assert!(output.ends_with(" = -1"), "{output}");
+    assert!(output.ends_with(&format!(" = {result}")), "{output}");
 }
 
 pub(crate) fn failed_returns_and_hops() {

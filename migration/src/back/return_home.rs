@@ -30,6 +30,7 @@ use crate::process::continuation::ContinuationCode;
 use crate::process::memory::open_memory;
 use crate::process::remote::Injector;
 use crate::process::reserved_region::ReservedRegion;
+use crate::process::short_count::{is_receive_without_wait, repeat_call};
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::{Advice, Backing, Layout, ProcessImage, ThreadImage, Vma};
 use crate::travel::pages::{PAGE_BYTES, PageRun};
@@ -166,11 +167,14 @@ pub fn restore_and_detach(
     Ok(())
 }
 
-/// Makes a thread finish the transfer of which its guest has forwarded only a part, if there is one.
+/// Makes a thread finish the transfer of which its guest has forwarded only a part, if there is one. A receive that
+/// does not wait is executed even if a signal is pending.
 fn continue_transfer(pid: LocalPid, remote: &mut Injector<'_>, thread: &mut ThreadImage) -> io::Result<()> {
     let ThreadImage { registers, transfer, .. } = *thread;
     if transfer.bytes > 0 && registers.rax.cast_signed() == ERESTARTNOINTR {
         thread.registers = ContinuationCode::install(pid, remote)?.enter(registers, transfer)?;
+    } else if is_receive_without_wait(pid, &registers) {
+        thread.registers = repeat_call(registers);
     }
     Ok(())
 }

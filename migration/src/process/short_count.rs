@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::remote_addr::RemoteAddr;
-use machine::sys::ptrace::{ERESTARTNOINTR, Registers};
+use machine::sys::ptrace::{ERESTARTNOINTR, ERESTARTSYS, Registers};
 use machine::sys::{pidfd, procvm};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use rustix::net::{SocketType, sockopt};
@@ -69,6 +69,24 @@ fn is_set_up_for_restart(pid: LocalPid, registers: &Registers) -> bool {
 #[must_use]
 pub fn repeat_call(registers: Registers) -> Registers {
     Registers { rax: ERESTARTNOINTR.cast_unsigned(), ..registers }
+}
+
+/// Returns whether these are the registers of an interrupted receive that would not have blocked. A guest cannot know
+/// that of a call for which the family comes home.
+pub(crate) fn is_receive_without_wait(pid: LocalPid, registers: &Registers) -> bool {
+    let args = registers.arguments();
+    let blocks = |transfer: Transfer| {
+        let flags = procfs::FdInfo::read(pid, low_i32(transfer.fd)).ok()?.flags()?;
+        let total = Buffers::read(pid, transfer.payload, &args)?.total_bytes();
+        let socket = duplicate(pid, transfer).filter(|file| sockopt::socket_type(file).is_ok())?;
+        let has_all = (transfer.payload != Payload::Messages || total == 1)
+            && rustix::io::ioctl_fionread(socket).is_ok_and(|bytes| bytes >= total);
+        Some(flags & libc::O_NONBLOCK == 0 && !has_all)
+    };
+    registers.rax.cast_signed() == ERESTARTSYS
+        && Transfer::of_call(registers.orig_rax, &args).is_some_and(|transfer| {
+            transfer.kind == TransferKind::ReceiveAll && blocks(transfer) != Some(true)
+        })
 }
 
 /// Returns whether a stop could shorten this call beyond repair. When `recvmsg` returns, the kernel overwrites the size
