@@ -388,6 +388,28 @@ CASE(signal_spares_a_ready_receive)
     receive_with_control(&it.own);
 }
 
+CASE(signal_spares_an_ended_receive)
+{
+    struct transfer it = {.medium = UNIX};
+
+    connect_ends(&it);
+    NEED(sigaction(SIGUSR1, &(struct sigaction){.sa_handler = on_signal}, NULL) == 0);
+    NEED(write(it.peer, "ab", 2) == 2 && shutdown(it.peer, SHUT_WR) == 0);
+    station();
+    receive_with_control(&it.own);
+}
+
+CASE(signal_spares_a_short_datagram)
+{
+    int ends[2];
+
+    NEED(socketpair(AF_UNIX, SOCK_DGRAM, 0, ends) == 0);
+    NEED(sigaction(SIGUSR1, &(struct sigaction){.sa_handler = on_signal}, NULL) == 0);
+    NEED(write(ends[1], "a", 1) == 1);
+    station();
+    receive_with_control(&ends[0]);
+}
+
 CASE(later_receive_with_a_control_buffer)
 {
     struct transfer it = {.medium = UNIX};

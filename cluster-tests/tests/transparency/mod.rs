@@ -83,8 +83,10 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         .on_namespaces("a_signal_ends_a_receive_that_comes_home", || {
             transfers::signal_on_the_way_home("signal_ends_a_receive_that_comes_home", -1)
         })
-        .on_namespaces("a_signal_spares_a_receive_that_has_its_data", || {
-            transfers::signal_on_the_way_home("signal_spares_a_ready_receive", 4)
+        .on_namespaces("a_signal_spares_a_receive_that_would_not_block", || {
+            transfers::signal_on_the_way_home("signal_spares_a_ready_receive", 4);
+            transfers::signal_on_the_way_home("signal_spares_an_ended_receive", 2);
+            transfers::signal_on_the_way_home("signal_spares_a_short_datagram", 1);
         })
         .on_namespaces("transfers_survive_failed_returns_and_hops", transfers::failed_returns_and_hops)
         .on_namespaces("timeouts_hold_through_a_tracked_departure", settings::tracked_departure)

@@ -12,6 +12,7 @@ use machine::procfs;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{ERESTARTNOINTR, ERESTARTSYS, Registers};
 use machine::sys::{pidfd, procvm};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use rustix::net::{SocketType, sockopt};
 use rustix::termios::{LocalModes, SpecialCodeIndex, tcgetattr};
@@ -78,10 +79,17 @@ pub(crate) fn is_receive_without_wait(pid: LocalPid, registers: &Registers) -> b
     let blocks = |transfer: Transfer| {
         let flags = procfs::FdInfo::read(pid, low_i32(transfer.fd)).ok()?.flags()?;
         let total = Buffers::read(pid, transfer.payload, &args)?.total_bytes();
-        let socket = duplicate(pid, transfer).filter(|file| sockopt::socket_type(file).is_ok())?;
-        let has_all = (transfer.payload != Payload::Messages || total == 1)
-            && rustix::io::ioctl_fionread(socket).is_ok_and(|bytes| bytes >= total);
-        Some(flags & libc::O_NONBLOCK == 0 && !has_all)
+        let socket = duplicate(pid, transfer)?;
+        let mut polled = [PollFd::new(&socket, PollFlags::IN | PollFlags::RDHUP)];
+        poll(&mut polled, Some(&Timespec::default())).ok()?;
+        let is_ready = !polled[0].revents().is_empty();
+        let has_ended = !(polled[0].revents() - PollFlags::IN).is_empty();
+        let has_all = match sockopt::socket_type(&socket).ok()? {
+            _ if transfer.payload == Payload::Messages && total > 1 => false,
+            SocketType::STREAM => rustix::io::ioctl_fionread(&socket).ok()? >= total,
+            _ => is_ready,
+        };
+        Some(flags & libc::O_NONBLOCK == 0 && !has_ended && !has_all)
     };
     registers.rax.cast_signed() == ERESTARTSYS
         && Transfer::of_call(registers.orig_rax, &args).is_some_and(|transfer| {
