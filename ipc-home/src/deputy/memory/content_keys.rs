@@ -62,8 +62,8 @@ impl ContentKeys {
         let private = file_mappings(pid, range).unwrap_or_default().into_iter().filter(|map| !map.is_shared);
         let mut previous: Option<ContentKey> = None;
         let described = private.take(DESCRIBED_MAPPINGS_MAX).filter_map(|map| {
-            // The segments of a file are neighbours. The listed numbers are not unique among the subvolumes of btrfs or
-            // the layers of an overlay, but there they also differ from those in the key.
+            // The segments of a file are neighbours. The listed numbers are not unique among the subvolumes of btrfs,
+            // but there they also differ from those in the key. NFS can repeat both, and has no public keys.
             let is_same_file = |key: &ContentKey| {
                 let FileVersion { device, inode, .. } = key.version;
                 [major(device), minor(device)] == map.device && inode == map.inode
@@ -72,7 +72,7 @@ impl ContentKeys {
                 let inode = PinnedFile::from_mapping(pid, map.range.clone()).ok()?;
                 self.key_of(pid, &inode, SystemTime::now())
             })?;
-            previous = Some(key);
+            previous = key.is_public.then_some(key);
             Some(MappedContent { range: map.range, key, offset: map.offset })
         });
         described.collect()
@@ -208,10 +208,9 @@ impl FileTraits {
         self.file_system.has(Capability::ReliableChangeTime)
     }
 
-    /// On overlayfs, a lease does not reveal a
-    /// writable mapping whose descriptor is closed, so only files that no user can write qualify. A layer without birth
-    /// times is an image such as squashfs or erofs, whose timestamps are often fixed. A server with whole seconds may
-    /// export such an image, and if its clock is behind, it can give two versions the same time.
+    /// On overlayfs, a lease does not reveal a writable mapping whose descriptor is closed, so only files that no user can
+    /// write qualify. A layer without birth times is an image such as squashfs or erofs, whose timestamps are often fixed. A
+    /// server with whole seconds may export such an image, and if its clock is behind, it can give two versions the same time.
     fn has_reliable_ctime(self) -> bool {
         self.is_on_local_disk()
             || self.file_system.has(Capability::ChangeTimeAtOpen) && self.has_subsecond_ctime

@@ -1,6 +1,6 @@
 //! Finds the kind of file system that holds a mapped file, without asking that file system.
 //!
-//! fstat(2) and statfs(2) wait for the server of an NFS or FUSE mount, which would stop the warden's event loop.
+//! fstat(2) and statfs(2) wait for the server of a FUSE mount, with which a user could stop the warden's event loop.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
