@@ -90,13 +90,16 @@ impl HolderSearch {
         }
         let effect = match *message {
             FromBody::Call { ref request, .. } => match request.nr.into() {
-                libc::SYS_pidfd_getfd => return self.searches.clear(),
-                libc::SYS_sendmsg | libc::SYS_sendmmsg | libc::SYS_unshare | libc::SYS_close_range => {
-                    return self.forget_process(pid);
+                // Another holder could also hand its descriptor to a process or socket that the walk has passed.
+                libc::SYS_pidfd_getfd | libc::SYS_sendmsg | libc::SYS_sendmmsg => {
+                    return self.searches.clear();
                 }
+                libc::SYS_unshare | libc::SYS_close_range => return self.forget_process(pid),
                 _ => DescriptorEffect::of_call(request.nr, &request.args),
             },
-            FromBody::CloneTask { .. } | FromBody::Exec { .. } => return self.forget_process(pid),
+            FromBody::CloneTask { .. } => return self.forget_process(pid),
+            // A process that is in `execve` is not among those that are checked again.
+            FromBody::Exec { .. } => return self.searches.clear(),
             FromBody::DescriptorChange(DescriptorChange::Close(fd)) => DescriptorEffect::Closes(fd),
             FromBody::DescriptorChange(DescriptorChange::Duplicate { old, new, .. }) => {
                 DescriptorEffect::Replaces(old, new)
@@ -239,11 +242,12 @@ mod tests {
             call(libc::SYS_fcntl, 3, libc::F_DUPFD as u64),
             call(libc::SYS_close, 3, 0),
             call(libc::SYS_close_range, 2, 9),
-            call(libc::SYS_sendmsg, 5, 0),
         ] {
             assert!(!is_used_after(7, &message) && is_used_after(8, &message), "{message:?}");
         }
-        assert!(!is_used_after(8, &call(libc::SYS_pidfd_getfd, 5, 3)));
+        for message in [call(libc::SYS_pidfd_getfd, 5, 3), call(libc::SYS_sendmsg, 5, 0)] {
+            assert!(!is_used_after(7, &message) && !is_used_after(8, &message), "{message:?}");
+        }
         for message in [call(libc::SYS_read, 3, 0), call(libc::SYS_close, 4, 0), call(libc::SYS_select, 4, 0)]
         {
             assert!(is_used_after(7, &message), "{message:?}");
