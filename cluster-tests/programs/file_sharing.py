@@ -15,6 +15,7 @@ import tempfile
 import time
 
 IN_DELETE_SELF = 0x400
+PR_SET_DUMPABLE = 4
 
 
 def wait_for_start(line="ready"):
@@ -214,6 +215,11 @@ def unknown_root():
     mount(b"bpf", b"root")
     mount(b"tmpfs", b"root/above/tmp")
     os.chroot("root")
+    # A family of root gets no cache in a chroot.
+    os.chown("/above", 1000, 1000)
+    os.setgid(1000)
+    os.setuid(1000)
+    ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 1)
     create("/above/tmp/file")
     wait_for_start()
     for _ in range(3):

@@ -245,13 +245,12 @@ pub(crate) fn the_file_cache_can_be_turned_off(backend: Backend) {
         "n2",
         "file cache: off, because it is turned off"
     ));
-    assert!(!is_cached(&[], "n3", ""));
-    lab.node(1).run(&["sh", "-ec", "mkdir /tmp/ram; mount -t ramfs -o mode=777 ram /tmp/ram"]).unwrap();
-    is_cached(
-        &["env", "TMPDIR=/tmp/ram"],
-        "n2",
-        "working directory's mount, and only there: homing does not know",
-    );
+    assert!(!is_cached(&[], "n3", "file cache: off, because it is turned off"));
+    assert!(lab.node(3).homing(&["doctor"]).unwrap().text().contains("turned off for this node"));
+    let set_up = "cd /tmp; mkdir -m 711 ram shut; mount -t ramfs -o mode=777 ram ram; mkdir -m 777 shut/in";
+    lab.node(1).run(&["sh", "-ec", set_up]).unwrap();
+    is_cached(&["env", "TMPDIR=/tmp/ram"], "n2", "reports changes (only for the working directory)");
+    is_cached(&["env", "TMPDIR=/tmp/shut/in"], "n2", "a directory on the path cannot be listed");
     // Such a program may be in a Landlock domain.
     assert!(!is_cached(
         &["setpriv", "--no-new-privs"],

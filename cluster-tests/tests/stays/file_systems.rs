@@ -25,6 +25,16 @@ pub(crate) fn subvolumes_are_distinguished(backend: Backend) {
     finish(&lab, running);
 }
 
+pub(crate) fn an_io_error_ends_the_promises(backend: Backend) {
+    let lab = cluster_with_disk(backend, "xfs");
+    shell(&lab, "echo content >/tmp/disk/file");
+    let running = start_script(&lab, &[], READ_UNTIL_SHUTDOWN, &[]);
+    migrate(&lab, running.pid(), "n2");
+    wait_for("answers from the cache", || call_counts(&lab, running.pid()).0 > 1000);
+    shell(&lab, "xfs_io -xc shutdown /tmp/disk");
+    finish(&lab, running);
+}
+
 /// Starts a cluster whose first node has a new file system of this kind. Its loop device goes with the node's mounts.
 fn cluster_with_disk(backend: Backend, kind: &str) -> Lab {
     let lab = cluster(backend, 2);
@@ -57,4 +67,18 @@ while not select.select([0], [], [], 0)[0]:
         file = os.open("file", os.O_RDONLY, dir_fd=root)
         assert os.read(file, 9) == f"{name}\n".encode()
         os.close(file)
+"#;
+
+/// A write to the file system is never answered at the guest, so it tells the program of the shutdown.
+const READ_UNTIL_SHUTDOWN: &str = r#"
+import errno, os, select
+def fails(call):
+    try: call()
+    except OSError as error: return error.errno == errno.EIO
+read = lambda: os.close(os.open("/tmp/disk/file", os.O_RDONLY))
+print("ready", flush=True)
+while not select.select([0], [], [], 0)[0]:
+    for _ in range(20): fails(read)
+assert fails(lambda: os.mkdir("/tmp/disk/new"))
+assert all(fails(read) for _ in range(50))
 "#;

@@ -94,6 +94,12 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             "subvolumes_are_distinguished_on_btrfs",
             file_systems::subvolumes_are_distinguished,
         )
+        .on_if_installed(
+            &["mkfs.xfs"],
+            Backend::Namespaces,
+            "an_io_error_ends_the_promises_on_xfs",
+            file_systems::an_io_error_ends_the_promises,
+        )
         .repeat_in_check_mode("random_file_calls_give_native_results_through_migrations")
         .repeat_in_check_mode("file_calls_of_several_threads_give_native_results")
         .repeat_in_check_mode("captured_output_gives_native_results")

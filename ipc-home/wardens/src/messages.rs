@@ -320,6 +320,9 @@ pub(super) enum ToHome {
         /// The memory that the family uses.
         bytes: u64,
     },
+    /// The guest's agent has turned the file cache off.
+    #[strum(serialize = "file cache off")]
+    FileCacheOff,
 }
 
 /// How a guest machine has ended a family.

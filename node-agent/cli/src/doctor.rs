@@ -28,9 +28,10 @@ struct DoctorJson<'a> {
 pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure> {
     let mut installation = find_installation(common)?;
     let connectivity = if installation.is_agent_running { fetch_connectivity(common)? } else { None };
-    // No file records the agent's `--ports`.
-    if let Some(ports) = connectivity.as_ref().and_then(|report| report.ports.parse().ok()) {
-        installation.ports = ports;
+    // No file records the agent's flags.
+    if let Some(report) = &connectivity {
+        installation.ports = report.ports.parse().unwrap_or(installation.ports);
+        installation.is_file_cache_off = report.is_file_cache_off;
     }
     let mut checks = run_checks(&installation);
     if !rustix::process::geteuid().is_root() {
@@ -115,6 +116,7 @@ pub(super) fn find_installation(common: &CommonArgs) -> Result<NodeSetup, Failur
         agent_port: node.as_ref().map_or(AGENT_PORT, |node| node.listen.port()),
         ports: WARDEN_UDP_PORTS.parse().expect("the default UDP port range is valid"),
         is_agent_running,
+        is_file_cache_off: false,
     })
 }
 

@@ -222,8 +222,11 @@ impl LookupThread {
         let link = format!("/proc/{tid}/cwd");
         let path = fs::read_link(&link).ok()?.into_os_string().into_vec();
         let inode = Inode::at(CWD, &link).ok()?;
-        self.session.lock().cwd_refusal = self.mounts.why_unsupported(inode.mount_id);
-        let Progress::AtDirectory(id) = self.walk(None, &path, true)? else { return Some(None) };
+        let progress = self.walk(None, &path, true)?;
+        let is_cut_off = !matches!(progress, Progress::AtDirectory(_));
+        let on_path = is_cut_off.then_some("a directory on the path cannot be listed or watched");
+        self.session.lock().cwd_refusal = self.mounts.why_unsupported(inode.mount_id).or(on_path);
+        let Progress::AtDirectory(id) = progress else { return Some(None) };
         let is_same = Inode::at(self.open_directory(id)?, "").ok()? == Inode::at(CWD, &link).ok()?;
         Some(is_same.then_some(id))
     }

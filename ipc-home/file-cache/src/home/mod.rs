@@ -25,10 +25,12 @@ use std::time::Duration;
 
 use machine::pid::{HomePid, LocalPid};
 use machine::sys::lease;
+use rustix::fs::CWD;
 
 pub use self::held_files::HeldDescriptor;
 use self::held_files::HeldFiles;
 use self::identity::Identity;
+use self::inspect::Inode;
 use self::lists::Lists;
 use self::lookups::LookupThread;
 use self::session::{Session, SharedSession};
@@ -103,7 +105,7 @@ impl Promiser {
     pub fn refusal(&self) -> Option<String> {
         self.refusal.clone().or_else(|| {
             let reason = self.session.as_ref()?.0.lock().cwd_refusal?;
-            Some(format!("of the working directory's mount, and only there: {reason}"))
+            Some(format!("{reason} (only for the working directory)"))
         })
     }
 
@@ -118,6 +120,10 @@ impl Promiser {
         let identity = Identity::of_thread(tid)?;
         if identity.is_root() && !self.is_roots {
             return Err(io::Error::other("the program has become root"));
+        }
+        // A session keeps the thread's root busy, and root may unmount that as soon as the program has exited.
+        if self.is_roots && Inode::at(CWD, &format!("/proc/{tid}/root/.."))? != identity.root {
+            return Err(io::Error::other("the program was started by root, and runs in a chroot"));
         }
         let session = SharedSession::new(Session::open(tid, identity.credentials.uid)?);
         let (sender, lookups) = mpsc::sync_channel(QUEUED_LOOKUPS_MAX);
@@ -195,7 +201,7 @@ impl Promiser {
             && let Some(finished) = self.lookups_finished.take()
         {
             self.session.iter().for_each(|(session, _)| session.lock().end(Update::Reset));
-            self.refuse("the program has unmounted a file system".into());
+            self.refuse("the program has called umount since its migration".into());
             let _ = finished.recv_timeout(LAST_LOOKUP_TIMEOUT);
         }
         if changes_context(nr) {
@@ -210,6 +216,11 @@ impl Promiser {
         if has(libc::CLONE_FS | libc::CLONE_FILES) && !has(libc::CLONE_THREAD) && self.refusal.is_none() {
             self.refuse("two processes share their descriptors or working directory".into());
         }
+    }
+
+    /// Ends the session after a call has failed with EIO, because a file system shuts down without an event.
+    pub fn on_io_error(&mut self) {
+        self.session.iter().for_each(|(session, _)| session.lock().end(Update::Reset));
     }
 
     /// Withdraws the contexts that were promised while the thread's call, which has now ended, was changing them.

@@ -9,16 +9,15 @@ use machine::procfs::{self, MountLine};
 
 use crate::protocol::Name;
 
-/// The mounts on which inotify(7) reports every change of a name.
+/// The mounts that a thread sees. One is *supported* if inotify(7) reports every change of a name on it.
 #[derive(Debug, Default)]
 pub(super) struct Mounts {
-    by_id: HashMap<u64, Mount>,
+    /// Every mount, with the reason if it is not supported.
+    by_id: HashMap<u64, (Mount, Option<&'static str>)>,
     /// The last component of every mount point. A listing shows the file that such a mount covers.
     mount_point_names: HashSet<Name>,
-    /// The mount points of the mounts in `by_id`.
+    /// The mount points of the supported mounts.
     mount_points: Vec<Vec<u8>>,
-    /// The file system of every mount, supported or not.
-    file_systems: HashMap<u64, FileSystem>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,29 +41,29 @@ impl Mounts {
         // Opening a file in /dev/shm can bring the family that maps it home.
         let shm_devices: Vec<_> =
             lines.iter().filter(|line| line.mount_point == b"/dev/shm").map(|line| line.device).collect();
-        let supported = lines.iter().filter(|line| !shm_devices.contains(&line.device));
+        let refusal = |line: &MountLine<'_>| {
+            line.why_uncached().or(shm_devices.contains(&line.device).then_some("the mount is /dev/shm"))
+        };
+        let supported = lines.iter().filter(|line| refusal(line).is_none());
         let names = lines.iter().filter_map(|line| line.mount_point.rsplit(|byte| *byte == b'/').next());
-        let supported: Vec<_> = supported.filter_map(|line| Some((line, Mount::from_line(line)?))).collect();
         Mounts {
-            by_id: supported.iter().map(|(line, mount)| (line.id, *mount)).collect(),
-            mount_points: supported.iter().map(|(line, _)| unescape(line.mount_point)).collect(),
-            file_systems: lines.iter().map(|line| (line.id, line.file_system)).collect(),
+            by_id: lines.iter().map(|line| (line.id, (Mount::from_line(line), refusal(line)))).collect(),
+            mount_points: supported.map(|line| unescape(line.mount_point)).collect(),
             mount_point_names: names.map(unescape).collect(),
         }
     }
 
+    /// Returns a mount if it is supported.
     pub(super) fn get(&self, id: u64) -> Option<Mount> {
-        self.by_id.get(&id).copied()
+        self.by_id.get(&id).and_then(|(mount, refusal)| refusal.is_none().then_some(*mount))
     }
 
     pub(super) fn is_local(&self, id: u64) -> bool {
-        self.file_systems.get(&id).is_some_and(|kind| kind.has(Capability::LocalDirectories))
+        self.by_id.get(&id).is_some_and(|(mount, _)| mount.file_system.has(Capability::LocalDirectories))
     }
 
     pub(super) fn why_unsupported(&self, id: u64) -> Option<&'static str> {
-        let kind = self.file_systems.get(&id).filter(|_| self.get(id).is_none())?;
-        kind.why_not(Capability::WatchedNames)
-            .or(Some("it is /dev/shm, or has strictatime, nosymfollow or an ID mapping"))
+        self.by_id.get(&id)?.1
     }
 
     /// Returns whether there is a supported mount below the entry `name` of the directory with this path.
@@ -79,12 +78,12 @@ impl Mounts {
 }
 
 impl Mount {
-    fn from_line(line: &MountLine<'_>) -> Option<Mount> {
-        let updates_atime = !line.has_option("noatime") && !line.has_option("ro");
-        let is_strictatime = updates_atime && !line.has_option("relatime");
-        let is_usual = !is_strictatime && !line.has_option("nosymfollow") && !line.has_option("idmapped");
-        let mount = Mount { file_system: line.file_system, updates_atime, is_subtree: line.root != b"/" };
-        (is_usual && line.file_system.has(Capability::WatchedNames)).then_some(mount)
+    fn from_line(line: &MountLine<'_>) -> Mount {
+        Mount {
+            file_system: line.file_system,
+            updates_atime: line.updates_atime(),
+            is_subtree: line.root != b"/",
+        }
     }
 
     /// Returns whether attributes and content can be promised, besides names.
@@ -133,6 +132,7 @@ mod tests {
                 mount(FileSystem::Ext4, false, true)
             ]
         );
+        assert_eq!([1, 4].map(|id| mounts.why_unsupported(id)), [None, Some("the mount has strictatime")]);
         assert!(mounts.may_be_mount_point(b"a - ext4") && mounts.may_be_mount_point(b"net\xff"));
         assert!(!mounts.may_be_mount_point(b"dev"));
     }

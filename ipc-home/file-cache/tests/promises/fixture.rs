@@ -39,7 +39,7 @@ pub(crate) type Outcome = (i64, Vec<u8>);
 pub(crate) struct Fixture {
     /// The process's working directory, which belongs to its user.
     pub(crate) dir: PathBuf,
-    process: Child,
+    pub(crate) process: Child,
     promiser: Promiser,
     cache: Cache,
     /// The attachment that an unanswered call has requested since the last round trip.

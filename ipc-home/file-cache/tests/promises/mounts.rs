@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use rustix::mount::{MountFlags, mount};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 use crate::changes::{populated, run};
 use crate::fixture::Question::{Open, Stat};
@@ -26,6 +26,21 @@ fn a_mount_below_an_unsupported_file_system_gets_promises() {
         }
         run(&fixture, &format!("cd {}; mv above moved", outer.display()));
         assert_eq!(fixture.cached(Stat, &file), None);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn root_can_unmount_a_chroot_once_its_program_has_exited() {
+    on_tmpfs(|base| {
+        let root = base.join("root");
+        fs::create_dir(&root).unwrap();
+        mount("tmpfs", &root, "tmpfs", MountFlags::RELATIME, None).unwrap();
+        let cat = ["perl", "-e", "chroot '.' or die; syswrite STDOUT, $_ while sysread STDIN, $_, 1"];
+        let mut fixture = Fixture::of_command(root.clone(), 0, &cat);
+        fixture.wait_until_refused();
+        fixture.process.wait().unwrap();
+        unmount(&root, UnmountFlags::empty()).unwrap();
     });
 }
 

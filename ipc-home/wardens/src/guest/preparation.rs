@@ -58,9 +58,12 @@ impl FamilySetup {
         FamilySetup { context, waiter, events, home_vdso: None, permissions, pending_request: None, cgroups }
     }
 
-    pub(super) fn on_hello(&mut self, permissions: FamilyPermissions, vdso: vdso::Image) {
+    pub(super) fn on_hello(&mut self, permissions: FamilyPermissions, vdso: vdso::Image, home: &HomeLink) {
         self.home_vdso = Some(vdso).filter(vdso::Image::is_usable);
         let file_cache = permissions.file_cache.min(file_cache::Mode::of_own_environment());
+        if file_cache == file_cache::Mode::Off {
+            home.send(ToHome::FileCacheOff);
+        }
         self.permissions = FamilyPermissions { file_cache, ..permissions };
     }
 

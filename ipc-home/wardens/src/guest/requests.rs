@@ -30,7 +30,7 @@ impl GuestWarden {
         match message {
             ToGuest::Hello { version, terms, vdso } => {
                 tracing::debug!(%version, "connected to the home warden");
-                self.family_setup.on_hello(terms, vdso);
+                self.family_setup.on_hello(terms, vdso, &self.home);
             }
             ToGuest::DirectChannel(channel, command) => {
                 if let Some(guest) = self.stage.supervisor() {

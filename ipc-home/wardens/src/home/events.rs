@@ -167,6 +167,11 @@ impl HomeWarden {
                     guest.file_promises.look_up(lookup, deputy);
                 }
             }
+            ToHome::FileCacheOff => {
+                if let Some(guest) = self.guests.get_mut(incarnation) {
+                    guest.file_promises.mode = file_cache::Mode::Off;
+                }
+            }
             ToHome::ReleaseFiles(files) => {
                 if let Some(guest) = self.guests.get_mut(incarnation) {
                     guest.file_promises.release(files);

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Read};
 
-use crate::file_system::FileSystem;
+use crate::file_system::{Capability, FileSystem};
 
 /// Returns the mounts that a task sees. `task` may be `"self"`.
 ///
@@ -67,9 +67,24 @@ impl MountLine<'_> {
         })
     }
 
-    /// Returns whether the mount has an option such as `noatime`.
+    /// Returns whether a read can change a file's access time.
     #[must_use]
-    pub fn has_option(&self, wanted: &str) -> bool {
+    pub fn updates_atime(&self) -> bool {
+        !self.has_option("noatime") && !self.has_option("ro")
+    }
+
+    /// Returns why the file cache cannot answer for the names on this mount.
+    #[must_use]
+    pub fn why_uncached(&self) -> Option<&'static str> {
+        self.file_system.why_not(Capability::WatchedNames).or(match () {
+            () if self.updates_atime() && !self.has_option("relatime") => Some("the mount has strictatime"),
+            () if self.has_option("nosymfollow") => Some("the mount has nosymfollow"),
+            () => self.has_option("idmapped").then_some("the mount has an ID mapping"),
+        })
+    }
+
+    /// Returns whether the mount has an option such as `noatime`.
+    fn has_option(&self, wanted: &str) -> bool {
         self.options.split(|byte| *byte == b',').any(|option| option == wanted.as_bytes())
     }
 }

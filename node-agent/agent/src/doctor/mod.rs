@@ -61,6 +61,8 @@ pub struct NodeSetup {
     pub ports: UdpPortRange,
     /// Whether the node's agent is running, in which case its UDP port is expected to be in use.
     pub is_agent_running: bool,
+    /// Whether that agent has turned the file cache off.
+    pub is_file_cache_off: bool,
 }
 
 /// Checks this machine's kernel, hardware and network, without contacting other nodes.
@@ -69,7 +71,8 @@ pub fn run_checks(installation: &NodeSetup) -> Vec<Check> {
     [
         kernel::checks(),
         hardware::checks(&installation.dirs),
-        vec![logind::check_logout(), space::check_space(&installation.dirs), file_cache::check_file_cache()],
+        vec![logind::check_logout(), space::check_space(&installation.dirs)],
+        vec![file_cache::check_file_cache(installation.is_file_cache_off)],
         network::checks(installation),
     ]
     .concat()
@@ -103,7 +106,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dirs = NodeDirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
         let ports = "40000-40009".parse().unwrap();
-        let installation = NodeSetup { dirs, ip: None, agent_port: 40010, ports, is_agent_running: false };
+        let installation = NodeSetup {
+            dirs,
+            ip: None,
+            agent_port: 40010,
+            ports,
+            is_agent_running: false,
+            is_file_cache_off: false,
+        };
         let checks = run_checks(&installation);
         assert!(checks.len() >= 15, "{}", checks.len());
         for check in &checks {

@@ -63,7 +63,7 @@ fn check_warden_ports(ip: IpAddr, ports: &UdpPortRange) -> Check {
 /// Returns the checks of this node's advertised address and of its connectivity to the other nodes.
 #[must_use]
 pub fn connectivity_checks(report: &ConnectivityReport) -> Vec<Check> {
-    let ConnectivityReport { advertised, seen_at, ports, nodes } = report;
+    let ConnectivityReport { advertised, seen_at, ports, nodes, .. } = report;
     let agent_port = advertised.port();
     let advertises = format!("this node advertises {advertised}");
     let address = match seen_at {
@@ -151,6 +151,7 @@ mod tests {
             advertised: ([10, 0, 0, 1], 7749).into(),
             seen_at,
             ports: "7750-8749".into(),
+            is_file_cache_off: false,
             nodes: nodes
                 .iter()
                 .map(|(name, reachability)| ((*name).to_owned(), reachability.clone()))

@@ -48,8 +48,14 @@ impl Peers {
                 Some((name.clone(), foreign_addr.ip()))
             });
             let nodes = results.into_iter().map(|(name, (reachability, _))| (name, reachability)).collect();
-            let ports = supervisor.udp_ports.to_string();
-            Response::Connectivity(ConnectivityReport { advertised, seen_at, ports, nodes })
+            let (ports, is_file_cache_off) = (supervisor.udp_ports.to_string(), !supervisor.has_file_cache);
+            Response::Connectivity(ConnectivityReport {
+                advertised,
+                seen_at,
+                ports,
+                nodes,
+                is_file_cache_off,
+            })
         }
     }
 

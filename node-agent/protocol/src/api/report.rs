@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+use transport::wire::added;
 
 use crate::view::ConversationEnd;
 
@@ -18,6 +19,9 @@ pub struct ConnectivityReport {
     pub ports: String,
     /// The reachability of each other node, by node name.
     pub nodes: Vec<(String, Reachability)>,
+    /// Whether the agent runs with `--no-file-cache`.
+    #[serde(default, with = "added")]
+    pub is_file_cache_off: bool,
 }
 
 /// Whether this node can reach another node's agent and wardens.

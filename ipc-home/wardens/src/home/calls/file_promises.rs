@@ -21,7 +21,8 @@ use crate::messages::ToGuest;
 
 /// The promises to one guest warden. They are kept up to date for as long as it could run the family.
 pub(in crate::home) struct FilePromises {
-    mode: Mode,
+    /// The guest can turn the cache off too.
+    pub(crate) mode: Mode,
     promiser: Promiser,
     /// Number of the last withdrawal that was announced on each thread's stream.
     announced: HashMap<LocalPid, u64>,
@@ -48,7 +49,7 @@ impl FilePromises {
             _ if deputy.is_some_and(|deputy| deputy.policy.is_confined()) => {
                 Some("the program is confined".into())
             }
-            Mode::Off => Some("it is turned off for the program or its home".into()),
+            Mode::Off => Some("it is turned off for the program, its home or its guest".into()),
             Mode::Check | Mode::On => self.promiser.refusal(),
         }
     }
@@ -170,8 +171,11 @@ impl Guest {
 
     /// Keeps a thread from using outdated promises after `message`, which must be sent next.
     pub(crate) fn announce_withdrawals(&mut self, tid: LocalPid, message: &ToBody) {
-        if matches!(message, ToBody::CallResult { .. }) {
+        if let ToBody::CallResult { result, .. } = *message {
             self.file_promises.promiser.on_call_ended(tid.to_home_pid_at_home());
+            if result == -i64::from(libc::EIO) {
+                self.file_promises.promiser.on_io_error();
+            }
         }
         self.send_file_updates();
         let number = self.file_promises.promiser.last_withdrawal();
