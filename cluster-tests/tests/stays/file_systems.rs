@@ -1,7 +1,7 @@
 //! The file cache on other file systems than the tmpfs of a node.
 
 use cluster_tests::lab::{Backend, Lab, User};
-use cluster_tests::support::{call_counts, cluster, migrate, repetitions, wait_for};
+use cluster_tests::support::{call_counts, cluster, migrate, repetitions, restart_agents, wait_for};
 
 use super::file_cache::{finish, race_with_announcements, start_script};
 
@@ -27,6 +27,8 @@ pub(crate) fn subvolumes_are_distinguished(backend: Backend) {
 
 pub(crate) fn an_io_error_ends_the_promises(backend: Backend) {
     let lab = cluster_with_disk(backend, "xfs");
+    // Check mode would report the answers that precede the program's first EIO.
+    restart_agents(&lab, 1..=2, &[], &[("HOMING_FILE_CACHE", "on")]);
     shell(&lab, "echo content >/tmp/disk/file");
     let running = start_script(&lab, &[], READ_UNTIL_SHUTDOWN, &[]);
     migrate(&lab, running.pid(), "n2");
