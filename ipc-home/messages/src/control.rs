@@ -352,13 +352,13 @@ pub struct WardenStatus {
 impl WardenStatus {
     /// Returns the status of a guest warden on the node `at` that has not received anything from home yet.
     #[must_use]
-    pub fn of_new_guest(pid: u32, key: KeyHash, offer: &Offer, at: &str) -> WardenStatus {
+    pub fn new(pid: u32, key: KeyHash, process: ProcessId, home_name: &str, at: &str) -> WardenStatus {
         WardenStatus {
             pid,
             key,
             role: WardenRole::Guest,
-            process: offer.process,
-            home_name: offer.home_name.clone(),
+            process,
+            home_name: home_name.to_owned(),
             at: at.to_owned(),
             epoch: Epoch(0),
             moving: true,

@@ -70,11 +70,13 @@ fn parse_mappings(text: &str) -> Vec<(MapLine, Vec<&str>)> {
 
 /// Appends one mapping in the kernel's format.
 fn append_mapping(text: &mut String, map: &MapLine, details: &[&str]) {
-    let MapLine { start, end, offset, device, name, .. } = map;
+    let MapLine { start, end, offset, device: [major, minor], name, .. } = map;
     let [read, write, execute] = [(libc::PROT_READ, 'r'), (libc::PROT_WRITE, 'w'), (libc::PROT_EXEC, 'x')]
         .map(|(bit, letter)| if map.protection & bit.unsigned_abs() == 0 { '-' } else { letter });
     let (kind, inode) = (if map.shared { 's' } else { 'p' }, map.sysv_segment_id().unwrap_or(map.inode));
-    let head = format!("{start:08x}-{end:08x} {read}{write}{execute}{kind} {offset:08x} {device} {inode} ");
+    let head = format!(
+        "{start:08x}-{end:08x} {read}{write}{execute}{kind} {offset:08x} {major:02x}:{minor:02x} {inode} "
+    );
     // Writing to a `String` cannot fail.
     let _ = if name.is_empty() { writeln!(text, "{head}") } else { writeln!(text, "{head:72} {name}") };
     text.extend(details.iter().flat_map(|line| [line, "\n"]));

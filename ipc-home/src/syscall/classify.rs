@@ -34,25 +34,6 @@ pub fn classify(nr: u32, args: &[u64; 6]) -> Route {
     }
 }
 
-/// Returns whether a call of this class may be sent home and executed there unchanged.
-///
-/// Other special classes reach the deputy only through their handlers.
-#[must_use]
-pub fn is_forwardable(class: Route) -> bool {
-    match class {
-        Route::Home => true,
-        Route::Local | Route::ComesHome(_) | Route::Refuse(_) => false,
-        Route::Special(special) => matches!(
-            special,
-            Special::Exec
-                | Special::Exit
-                | Special::ExitGroup
-                | Special::SigSuspend
-                | Special::OnGuestAndHome
-        ),
-    }
-}
-
 /// Returns whether an `mbind` requests only the default or local NUMA node and moves no pages. Such a call means the
 /// same on every machine.
 fn is_local_numa_policy(&[_, _, mode, nodes, _, flags]: &[u64; 6]) -> bool {

@@ -247,7 +247,7 @@ mod tests {
             protection: 3,
             shared: true,
             offset: 0,
-            device: "00:01".to_owned(),
+            device: [0, 1],
             inode: 7,
             name: name.to_owned(),
         };

@@ -81,9 +81,7 @@ pub fn is_shared_memory_fd(pid: LocalPid, fd: u64) -> bool {
 fn shm_id_by_name(map: &MapLine) -> Option<u64> {
     let is_unnamed = map.name == ANONYMOUS_MAPPING_NAME || map.sysv_segment_id().is_some();
     let is_memory = map.shared && (is_unnamed || is_shared_memory_path(&map.name));
-    let (major, minor) = map.device.split_once(':').filter(|_| is_memory)?;
-    let [major, minor] = [major, minor].map(|number| u32::from_str_radix(number, 16).ok());
-    shm_id(major?, minor?, map.inode)
+    shm_id(map.device[0], map.device[1], map.inode).filter(|_| is_memory)
 }
 
 /// Returns the shared memory ID of an open file, or `None` if it cannot be shared memory.
@@ -200,7 +198,7 @@ mod tests {
     use super::*;
 
     fn map(name: &str, shared: bool) -> MapLine {
-        let (device, protection) = ("00:01".to_owned(), 3);
+        let (device, protection) = ([0, 1], 3);
         MapLine {
             start: 0x1000,
             end: 0x2000,
@@ -231,7 +229,7 @@ mod tests {
             None,
             "a private mapping is not shared memory"
         );
-        let on_disk = MapLine { device: "08:01".into(), ..map("/dev/shm/pool", true) };
+        let on_disk = MapLine { device: [8, 1], ..map("/dev/shm/pool", true) };
         assert_eq!(shm_id_by_name(&on_disk), None);
     }
 

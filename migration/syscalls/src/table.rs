@@ -143,27 +143,20 @@ const fn resumes_after_stop(row: &SyscallSpec) -> bool {
     }
 }
 
-/// Returns whether a call or command of this class can be forwarded to the deputy.
+/// Returns whether a call of this class may be sent home and executed there unchanged.
+///
+/// Other special classes reach the deputy only through their handlers.
+#[must_use]
+pub const fn is_forwardable(class: Route) -> bool {
+    use Special::{Exec, Exit, ExitGroup, OnGuestAndHome, SigSuspend};
+    matches!(class, Route::Home | Route::Special(Exec | Exit | ExitGroup | SigSuspend | OnGuestAndHome))
+}
+
+/// Returns whether a call or command of this class can be forwarded to the deputy, at least with some arguments.
 pub(super) const fn can_be_forwarded(class: Route) -> bool {
-    match class {
-        Route::Home => true,
-        Route::Local | Route::ComesHome(_) | Route::Refuse(_) => false,
-        Route::Special(special) => matches!(
-            special,
-            Special::Exec
-                | Special::Exit
-                | Special::ExitGroup
-                | Special::SigSuspend
-                | Special::Prctl
-                | Special::Ioctl
-                | Special::Fcntl
-                | Special::Semctl
-                | Special::Msgctl
-                | Special::Sleep
-                | Special::Rusage
-                | Special::OnGuestAndHome
-        ),
-    }
+    use Special::{Fcntl, Ioctl, Msgctl, Prctl, Rusage, Semctl, Sleep};
+    is_forwardable(class)
+        || matches!(class, Route::Special(Prctl | Ioctl | Fcntl | Semctl | Msgctl | Sleep | Rusage))
 }
 
 const fn check_length(row: &SyscallSpec, len: Len) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use itertools::Itertools;
 use machine::config::{AGENT_PORT, WARDEN_UDP_PORTS};
 use machine::exit::{ExitCode, Failure};
-use protocol::api::{ConnectivityReport, Request, Response, UserMismatch};
+use protocol::api::{Request, Response};
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -27,7 +27,10 @@ struct DoctorJson<'a> {
 
 pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure> {
     let mut installation = find_installation(common)?;
-    let connectivity = if installation.is_agent_running { fetch_connectivity(common)? } else { None };
+    let connectivity = match ask_agent(common, &Request::Connectivity)? {
+        Some(Response::Connectivity(report)) => Some(report),
+        _ => None,
+    };
     // No file records the agent's flags.
     if let Some(report) = &connectivity {
         installation.ports = report.ports.parse().unwrap_or(installation.ports);
@@ -44,7 +47,9 @@ pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure>
     {
         checks.extend(agent::doctor::servers_check(&view.nodes));
     }
-    checks.extend(fetch_user_mismatches(common)?.as_deref().map(check_user_names));
+    if let Some(Response::UserMismatches(mismatches)) = ask_agent(common, &Request::UserMismatches)? {
+        checks.push(check_user_names(&mismatches));
+    }
     if json {
         print_versioned(&DoctorJson { checks: &checks })?;
     } else {
@@ -65,23 +70,11 @@ pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure>
     Err(Failure { code: ExitCode::Failed, what, why: failing, next: None })
 }
 
-/// Asks the agent to probe the connectivity to the other nodes. Returns `None` if the agent does not reply, as
-/// happens if its version lacks this request.
-fn fetch_connectivity(common: &CommonArgs) -> Result<Option<ConnectivityReport>, Failure> {
+/// Sends the agent a request. Returns `None` if it does not reply, as happens if its version lacks this request.
+fn ask_agent(common: &CommonArgs, request: &Request) -> Result<Option<Response>, Failure> {
     block_on(async {
         let mut client = connect(common).await.ok()?;
-        let response = timeout(CONNECTIVITY_TIMEOUT, client.request(&Request::Connectivity, |_, _| {})).await;
-        if let Ok(Ok(Response::Connectivity(report))) = response { Some(report) } else { None }
-    })
-}
-
-/// Asks the agent to compare user names with the other nodes. Returns `None` if it does not reply.
-fn fetch_user_mismatches(common: &CommonArgs) -> Result<Option<Vec<UserMismatch>>, Failure> {
-    block_on(async {
-        let mut client = connect(common).await.ok()?;
-        let response =
-            timeout(CONNECTIVITY_TIMEOUT, client.request(&Request::UserMismatches, |_, _| {})).await;
-        if let Ok(Ok(Response::UserMismatches(mismatches))) = response { Some(mismatches) } else { None }
+        timeout(CONNECTIVITY_TIMEOUT, client.request(request, |_, _| {})).await.ok()?.ok()
     })
 }
 

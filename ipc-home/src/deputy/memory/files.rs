@@ -165,16 +165,11 @@ fn parse_file_mappings(pid: LocalPid, range: &Range<u64>) -> io::Result<Vec<File
     let convert = |map: MapLine| FileMapping {
         range: map.start..map.end,
         offset: map.offset,
-        device: parse_device(&map.device).unwrap_or_default(),
+        device: map.device,
         inode: map.inode,
         is_shared: map.shared,
     };
     Ok(overlapping.map(convert).collect())
-}
-
-fn parse_device(text: &str) -> Option<[u32; 2]> {
-    let (major, minor) = text.split_once(':')?;
-    Some([u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?])
 }
 
 #[cfg(test)]

@@ -16,8 +16,8 @@ use crate::guest::signals::masks::is_signal_ignored;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::{InFlightCall, InterruptedCall, NextState, StopWait, ThreadState};
 use crate::protocol::{CallAttempt, FromBody};
-use crate::syscall::classify::is_forwardable;
 use crate::syscall::marshal::{GatheredCall, Memory, gather_classified};
+use crate::syscall::table::is_forwardable;
 
 /// What a thread must wait for to learn the outcome of a call that a migration interrupted.
 enum OutcomeWait {

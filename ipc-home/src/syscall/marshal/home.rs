@@ -7,7 +7,8 @@
 use machine::remote_addr::RemoteAddr;
 
 use super::request::{FIXUPS_MAX, OUTPUTS_MAX, OutputBuf, OutputLength, PointerSite, Request, RestartBuffer};
-use crate::syscall::classify::{classify, is_forwardable};
+use crate::syscall::classify::classify;
+use crate::syscall::table::is_forwardable;
 
 /// A validated system call request whose pointers refer to the deputy's memory, ready to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]

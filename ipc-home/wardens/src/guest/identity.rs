@@ -26,7 +26,7 @@ impl WardenContext {
         let mut status = WardenStatus {
             epoch,
             moving,
-            ..WardenStatus::of_new_guest(pid, self.key.hash(), &self.offer, node)
+            ..WardenStatus::new(pid, self.key.hash(), self.offer.process, &self.offer.home_name, node)
         };
         if let Some(guest) = guest {
             (status.calls, status.call_bytes) = guest.bodies.uplink.calls_and_bytes();

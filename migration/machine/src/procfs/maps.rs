@@ -20,8 +20,8 @@ pub struct MapLine {
     pub shared: bool,
     /// Offset in the file.
     pub offset: u64,
-    /// Device number in the form `major:minor`.
-    pub device: String,
+    /// Major and minor device number.
+    pub device: [u32; 2],
     /// Inode number. It is 0 only for anonymous memory.
     pub inode: u64,
     /// File path, pseudo-name such as `[stack]`, or empty.
@@ -109,7 +109,7 @@ pub fn may_write_file_via(pid: impl KernelPid, map: &MapLine) -> io::Result<bool
 
 fn is_listed_as_writable(smaps: &str, map: &MapLine) -> bool {
     let is_same_mapping =
-        |line: MapLine| (line.start, &line.device, line.inode) == (map.start, &map.device, map.inode);
+        |line: MapLine| (line.start, line.device, line.inode) == (map.start, map.device, map.inode);
     let mut entry = smaps.lines().skip_while(|line| !parse_map_line(line).is_some_and(is_same_mapping));
     let flags = entry.find_map(|line| line.strip_prefix("VmFlags:")).unwrap_or_default();
     // `sh` is set only if the file was opened for writing, and a write seal clears `mw`.
@@ -122,7 +122,7 @@ pub fn parse_map_line(line: &str) -> Option<MapLine> {
     let mut words = line.splitn(6, ' ');
     let (start, end) = words.next()?.split_once('-')?;
     let letters = words.next()?.as_bytes();
-    let (offset, device, inode) = (words.next()?, words.next()?, words.next()?);
+    let (offset, (major, minor), inode) = (words.next()?, words.next()?.split_once(':')?, words.next()?);
     let name = words.next().unwrap_or("").trim_start();
     let bit = |at: usize, letter: u8, value: i32| {
         if letters.get(at) == Some(&letter) { value.unsigned_abs() } else { 0 }
@@ -133,7 +133,7 @@ pub fn parse_map_line(line: &str) -> Option<MapLine> {
         protection: bit(0, b'r', PROT_READ) | bit(1, b'w', PROT_WRITE) | bit(2, b'x', PROT_EXEC),
         shared: letters.get(3) == Some(&b's'),
         offset: u64::from_str_radix(offset, 16).ok()?,
-        device: device.to_owned(),
+        device: [u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?],
         inode: listed_inode(inode.parse().ok()?, name),
         name: name.to_owned(),
     })

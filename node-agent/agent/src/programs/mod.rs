@@ -209,26 +209,12 @@ impl ProcessRegistry {
         let first_process =
             ProcessStatus { pid: first.pid, local_pid: first.pid, command: command.to_owned(), threads: 1 };
         let status = WardenStatus {
-            // Placeholder until the warden reports its status: no process has PID 0.
-            pid: 0,
-            key: KeyHash([0; 32]),
             role: WardenRole::Home,
-            process: first,
-            home_name: self.supervisor.node_name.clone(),
-            at: report.at.clone(),
             epoch: report.epoch,
             moving: false,
             processes: vec![first_process],
-            calls: 0,
-            call_bytes: 0,
-            effects: 0,
-            refused_calls: Vec::new(),
-            is_in_contact: None,
-            guest_silence: None,
-            home_shared: Vec::new(),
-            remote_access_percent: 0,
-            cached_calls: 0,
-            file_cache_off: None,
+            // Placeholder until the warden reports its status: no process has PID 0.
+            ..WardenStatus::new(0, KeyHash([0; 32]), first, &self.supervisor.node_name, &report.at)
         };
         self.families.record_migration(&self.supervisor.home_socket(first.pid, first.start_ticks), status);
         self.managed.record_migration(pid, report.pause_us);

@@ -89,7 +89,8 @@ pub(crate) async fn start_guest_warden(
         Ok((mut accept, pid, socket)) => {
             accept.addr.set_ip(supervisor.ip_for_peer(home_ip));
             // Register the warden now, so that its exit is noticed even before it reports its first status.
-            let status = WardenStatus::of_new_guest(pid, accept.key, &offer, &supervisor.node_name);
+            let status =
+                WardenStatus::new(pid, accept.key, offer.process, &offer.home_name, &supervisor.node_name);
             let requested_at = Instant::now().into_std();
             Event::WardenStatusReceived { socket, requested_at, status: Ok(status) }.send_to(&events).await;
             PeerResponse::Accepted(accept)
