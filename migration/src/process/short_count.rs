@@ -80,11 +80,13 @@ pub(crate) fn is_receive_without_wait(pid: LocalPid, registers: &Registers) -> b
         let flags = procfs::FdInfo::read(pid, low_i32(transfer.fd)).ok()?.flags()?;
         let total = Buffers::read(pid, transfer.payload, &args)?.total_bytes();
         let socket = duplicate(pid, transfer)?;
+        // This fails for any other file, whose `poll` could wait for a user's FUSE server.
+        let socket_type = sockopt::socket_type(&socket).ok()?;
         let mut polled = [PollFd::new(&socket, PollFlags::IN | PollFlags::RDHUP)];
         poll(&mut polled, Some(&Timespec::default())).ok()?;
         let is_ready = !polled[0].revents().is_empty();
         let has_ended = !(polled[0].revents() - PollFlags::IN).is_empty();
-        let has_all = match sockopt::socket_type(&socket).ok()? {
+        let has_all = match socket_type {
             _ if transfer.payload == Payload::Messages && total > 1 => false,
             SocketType::STREAM => rustix::io::ioctl_fionread(&socket).ok()? >= total,
             _ => is_ready,
