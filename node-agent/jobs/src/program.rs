@@ -15,7 +15,7 @@ use cluster::queue::{AttemptEnd, JobOwner, OsBytes};
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use machine::procfs;
-use machine::sys::{confine, fds, signal, spawn};
+use machine::sys::{confine, fds, inherited, spawn};
 use rustix::fs::Mode;
 use transport::wire;
 
@@ -36,14 +36,14 @@ pub(super) const SCRIPT_CHANGED_MESSAGE: &[u8] = b"script changed";
 /// Executes the program, with the pipes `out` and `err` for its output. Returns only if that fails, after reporting the
 /// failure to the parent. It closes all other descriptors, so the process must then exit without dropping their owners.
 pub(crate) fn exec_when_permitted(launch: &Launch, parent: &OwnedFd, [out, err]: [OwnedFd; 2]) -> ExitCode {
-    // The parent has handlers, and an agent that was started in the background or by `nohup` ignores some signals.
-    signal::restore_default_actions();
+    // This comes first, because the parent's signal handlers use descriptors that are about to be closed.
+    let reset = inherited::reset().map_err(setup_failure("cannot drop what the agent has inherited"));
     let kept = [0, 1, 2, parent.as_raw_fd(), out.as_raw_fd(), err.as_raw_fd()];
     if spawn::close_fds_except(&kept).is_err() {
         // The parent's end of the socket may still be open here, so a wait might never end.
         return ExitCode::NotStarted;
     }
-    let prepared = prepare_process(launch);
+    let prepared = reset.and_then(|()| prepare_process(launch));
     if !wait_for_permit(parent) {
         return ExitCode::NotStarted;
     }
@@ -93,6 +93,7 @@ fn become_owner(launch: &Launch, out: OwnedFd, err: OwnedFd) -> Result<(), Failu
     confine::become_user(*uid, *gid, groups)
         .map_err(setup_failure(format!("cannot become uid {uid}, gid {gid}")))?;
     // From here on the process has only the owner's permissions.
+    inherited::link_user_keyring();
     let dir = Path::new(OsStr::from_bytes(&launch.setting.dir));
     std::env::set_current_dir(dir).map_err(setup_failure(format!("cannot enter {}", dir.display())))?;
     streams::redirect_standard_streams(launch, out, err)

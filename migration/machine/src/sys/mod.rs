@@ -9,6 +9,7 @@ pub mod confine;
 pub mod epoll;
 pub mod fanotify;
 pub mod fds;
+pub mod inherited;
 pub mod kcmp;
 pub mod kernel;
 pub mod lease;

@@ -139,14 +139,6 @@ pub fn ignore_sigchld() -> Result<(), Errno> {
     if previous == libc::SIG_ERR { Err(Errno::last()) } else { Ok(()) }
 }
 
-/// Restores the default action of every signal, because `exec` would keep those that are ignored.
-pub fn restore_default_actions() {
-    for number in 1..=libc::SIGRTMAX() {
-        // SAFETY: SIG_DFL is a valid disposition. The call fails without effect for signals that cannot be changed.
-        unsafe { libc::signal(number, libc::SIG_DFL) };
-    }
-}
-
 /// Kills every other process in the PID namespace and waits a limited time until all are gone; the caller must be
 /// its PID 1. The kernel kills any that the caller may not signal when the caller exits.
 pub fn kill_pid_namespace() {
