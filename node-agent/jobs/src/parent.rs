@@ -25,8 +25,6 @@ use machine::losses::LossReportFile;
 use machine::procfs::{self, Process};
 use rustix::fs::Mode;
 use rustix::stdio::dup2_stderr;
-use tokio::io::AsyncReadExt;
-use tokio::net::unix::pipe::Receiver;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
@@ -35,11 +33,13 @@ use crate::output::{self, OutputWriter};
 use crate::record::{FinalStatus, RecordLock, TaskRecord};
 use crate::script::AttemptScript;
 use crate::usage::HomeUsage;
+use copy::copy_output;
 use link::{DONE_MESSAGE, IDLE_MESSAGE, Link, RUNNING_MESSAGE};
 use signals::ParentSignals;
 use spawn::{RunningProgram, WaitingChild};
 use supervise::Supervisor;
 
+mod copy;
 mod link;
 mod pool;
 mod signals;
@@ -233,17 +233,6 @@ async fn run_attempt(
     Ok(None)
 }
 
-/// Stores one stream of the program until its end. Returns its length.
-async fn copy_output(mut output: Receiver, mut writer: OutputWriter, dropped: Arc<AtomicU64>) -> usize {
-    let (mut buffer, mut total) = (Vec::<u8>::with_capacity(OUTPUT_BUFFER_BYTES), 0);
-    while let Ok(length @ 1..) = output.read_buf(&mut buffer).await {
-        dropped.fetch_add(writer.write(&buffer), Ordering::Relaxed);
-        buffer.clear();
-        total += length;
-    }
-    total
-}
-
 /// Writes the final status so that it survives a power cut. The output is synced first, because the agent may report the
 /// status as soon as it exists.
 async fn write_status_durably(record: &TaskRecord, lock: &RecordLock, status: &FinalStatus) {
@@ -288,5 +277,3 @@ const NOTIFY_AGENT_TIMEOUT: Duration = Duration::from_secs(1);
 const STATUS_WRITE_RETRY_MIN: Duration = Duration::from_millis(100);
 
 const STATUS_WRITE_RETRY_MAX: Duration = Duration::from_secs(5);
-
-const OUTPUT_BUFFER_BYTES: usize = 64 << 10;

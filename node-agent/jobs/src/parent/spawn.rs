@@ -9,8 +9,8 @@ use cluster::queue::{AttemptEnd, JobOwner};
 use machine::exit::{ExitCode, Failure};
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
-use machine::sys::{fds, namespaces, signal};
-use tokio::net::unix::pipe::Receiver;
+use machine::sys::{fds, namespaces, readiness, signal};
+use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, timeout_at};
 
 use super::link::Link;
@@ -23,7 +23,7 @@ use crate::script::AttemptScript;
 /// A job's program that has just been executed, with the read ends of its output pipes.
 pub(super) struct RunningProgram {
     pub(super) started: StartedProcess,
-    pub(super) outputs: [(Receiver, Stream); 2],
+    pub(super) outputs: [(AsyncFd<OwnedFd>, Stream); 2],
     /// Deadline from the time limit, if there is one.
     pub(super) deadline: Option<Instant>,
 }
@@ -81,7 +81,7 @@ impl WaitingChild {
     ) -> Result<RunningProgram, AttemptEnd> {
         let WaitingChild { mut guard, started, socket, pipes: [out, err] } = self;
         let register = |pipe: OwnedFd| {
-            Receiver::from_owned_fd(pipe).map_err(not_started_because("cannot read the job's output"))
+            readiness::register_readable(pipe).map_err(not_started_because("cannot read the job's output"))
         };
         let outputs = [(register(out)?, Stream::Out), (register(err)?, Stream::Err)];
         record
