@@ -68,7 +68,8 @@ impl Lab {
         let [first, others @ ..] = self.nodes() else { return Ok(()) };
         // The tokens below choose the servers. The releases have no `--servers`, and always start with one.
         let mut init = vec!["init", "--name", first.name()];
-        let is_this_build = env::var_os("HOMING_BINARY").is_none() && first.homing_path()? == super::homing()?;
+        let is_this_build =
+            env::var_os("HOMING_BINARY").is_none() && first.homing_path()? == super::homing()?;
         if is_this_build || run_homing(first, &["init", "--help"])?.text().contains("--servers") {
             init.extend(["--servers", "1"]);
         }

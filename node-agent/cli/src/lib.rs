@@ -43,6 +43,7 @@ mod flows;
 mod fuzz;
 mod help;
 pub mod jobs;
+mod log_file;
 mod move_job;
 mod move_json;
 mod movement;
@@ -261,7 +262,7 @@ fn run_warden(side: WardenSubcommand) -> Result<(), Failure> {
         WardenKind::Home { pid } => format!("the home warden of process {pid} failed"),
         WardenKind::Guest => "the guest warden failed".to_owned(),
     };
-    start_logging(false, true);
+    output::start_bounded_logging();
     rustix::process::setsid().or_fail(&what)?;
     hardening::harden_warden().or_fail(&what)?;
     let _cgroup_guard =

@@ -10,8 +10,11 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+
+use crate::log_file::BoundedLog;
 use transport::escape;
 
 use super::OrFail;
@@ -138,6 +141,18 @@ pub(super) fn use_colour(color: Color) -> bool {
 }
 
 pub(super) fn start_logging(verbose: bool, quiet: bool) {
+    log_to(BoxMakeWriter::new(std::io::stderr), verbose, quiet);
+}
+
+/// Logs warnings to a standard error of bounded size, unless root has asked for a log with `HOMING_LOG`.
+pub(super) fn start_bounded_logging() {
+    match std::env::var_os("HOMING_LOG") {
+        Some(_) => start_logging(false, true),
+        None => log_to(BoxMakeWriter::new(|| BoundedLog(std::io::stderr().lock())), false, true),
+    }
+}
+
+fn log_to(writer: BoxMakeWriter, verbose: bool, quiet: bool) {
     let level = match (verbose, quiet) {
         (true, _) => "debug,quinn=info,rustls=info",
         (_, true) => "warn",
@@ -147,7 +162,7 @@ pub(super) fn start_logging(verbose: bool, quiet: bool) {
     let filter = env_filter.or_else(|| level.parse().ok()).unwrap_or_default();
     let lines = tracing_subscriber::fmt::layer()
         .fmt_fields(EscapingLogFormatter)
-        .with_writer(std::io::stderr)
+        .with_writer(writer)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(false)
         // Otherwise a failed write to the log, for instance on a full disk, would crash the process.

@@ -12,7 +12,8 @@ use protocol::api::Request;
 use serde::Serialize;
 
 use super::args::CommonArgs;
-use super::{OrFail, block_on, print_report, request_agent, run_verb, start_logging};
+use super::{OrFail, block_on, print_report, request_agent, run_verb};
+use crate::output::start_bounded_logging;
 use agent::hardening;
 use args::PortVerb;
 use publish::UserPort;
@@ -60,7 +61,7 @@ pub(super) fn run_port_verb(common: &CommonArgs, verb: PortVerb) -> Result<(), F
 
 /// Runs as the relay, in a separate session and cgroup so that it survives whatever terminates its agent.
 pub(super) fn run_relay(settings: &str) -> Result<(), Failure> {
-    start_logging(false, true);
+    start_bounded_logging();
     priority::reset();
     let run = || {
         let settings: RelaySettings = serde_json::from_str(settings)?;

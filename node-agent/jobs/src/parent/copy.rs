@@ -21,7 +21,11 @@ use crate::output::OutputWriter;
 
 /// Stores one stream of the program until its end, and returns its length. Bytes that cannot be stored are added to
 /// `dropped`.
-pub(super) async fn copy_output(pipe: AsyncFd<OwnedFd>, writer: OutputWriter, dropped: Arc<AtomicU64>) -> usize {
+pub(super) async fn copy_output(
+    pipe: AsyncFd<OwnedFd>,
+    writer: OutputWriter,
+    dropped: Arc<AtomicU64>,
+) -> usize {
     let mut copier = Copier { writer, dropped, buffer: Vec::new(), total: 0 };
     while let Ok(mut ready) = pipe.readable().await {
         let events = pending_events(pipe.get_ref());
