@@ -1,13 +1,15 @@
 //! Serves `GET /metrics`. Clients are not authenticated, so their number, their time and the size of their requests are
 //! limited, and the metrics are computed at most once a second.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Mutex, Semaphore, mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::Event;
@@ -22,19 +24,24 @@ struct MetricsCache {
 /// Answers one request on each connection, for as long as the agent runs.
 pub(crate) async fn serve(listener: TcpListener, events: mpsc::Sender<Event>) {
     let cache = Arc::new(MetricsCache { events, last: Mutex::new(None) });
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    // Further clients wait in the kernel's backlog.
-    while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
+    let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
+    loop {
         let Ok((stream, _)) = listener.accept().await else {
             sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
+        connections.retain(|connection| !connection.is_finished());
+        // A scrape takes milliseconds, so the oldest connection is idle. Waiting for it would delay all that follow.
+        if connections.len() >= CONNECTIONS_MAX
+            && let Some(oldest) = connections.pop_front()
+        {
+            oldest.abort();
+        }
         let cache = Arc::clone(&cache);
-        tokio::spawn(async move {
+        connections.push_back(tokio::spawn(async move {
             // A client that is too slow or has gone is simply disconnected.
             let _ = timeout(CONNECTION_TIMEOUT, answer(stream, &cache)).await;
-            drop(slot);
-        });
+        }));
     }
 }
 
@@ -86,7 +93,7 @@ impl MetricsCache {
 }
 
 /// Maximum number of connections that are served at the same time.
-const CONNECTIONS_MAX: usize = 16;
+const CONNECTIONS_MAX: usize = 64;
 
 /// Time that a client has for sending its request and reading the response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,3 +105,28 @@ const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Pause after a failed `accept`, for example when the agent has no descriptor left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_new_connection_replaces_the_oldest_idle_one() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(serve(listener, mpsc::channel(1).0));
+        let mut idle = Vec::new();
+        for _ in 0..CONNECTIONS_MAX {
+            idle.push(TcpStream::connect(address).await.unwrap());
+        }
+        let request = async |mut stream: TcpStream| {
+            let mut response = String::new();
+            let _ = stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await;
+            let _ = stream.read_to_string(&mut response).await;
+            response
+        };
+        assert!(request(TcpStream::connect(address).await.unwrap()).await.starts_with("HTTP/1.1 404"));
+        assert_eq!(request(idle.remove(0)).await, "");
+        assert!(request(idle.remove(0)).await.starts_with("HTTP/1.1 404"), "the scrape waited for a timeout");
+    }
+}

@@ -72,7 +72,8 @@ impl MetricsInput {
     }
 
     async fn add_queue(&self, page: &mut Page) {
-        let mut tasks_by_uid: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
+        // Root always has a sample, so that the sum over an empty queue is 0.
+        let mut tasks_by_uid: BTreeMap<u32, (u64, u64)> = BTreeMap::from([(0, (0, 0))]);
         for job in self.state.queue.unfinished_jobs() {
             let (waiting, running) = tasks_by_uid.entry(job.owner.uid).or_default();
             *waiting += u64::from(job.waiting_count());
