@@ -18,7 +18,18 @@ pub fn memory_bytes() -> u64 {
 /// # Errors
 /// Fails if `/proc/meminfo` cannot be read.
 pub fn available_memory_bytes() -> io::Result<u64> {
-    meminfo_bytes("MemAvailable")
+    let zfs_cache_bytes =
+        read_text("/proc/spl/kstat/zfs/arcstats").ok().and_then(|text| reclaimable_arc_bytes(&text));
+    Ok(meminfo_bytes("MemAvailable")? + zfs_cache_bytes.unwrap_or(0))
+}
+
+/// Returns the part of its cache that ZFS gives up under pressure, which the kernel does not count as available.
+fn reclaimable_arc_bytes(arcstats: &str) -> Option<u64> {
+    let value = |name| {
+        let line = arcstats.lines().find(|line| line.split(' ').next() == Some(name))?;
+        line.split_whitespace().nth(2)?.parse::<u64>().ok()
+    };
+    Some(value("size")?.saturating_sub(value("c_min")?))
 }
 
 /// Returns whether less than a sixteenth of the machine's memory is available, so that caches should give way.
@@ -74,4 +85,17 @@ fn pss_without_file_mappings(smaps: &str) -> u64 {
         }
     }
     total_bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_zfs_cache_is_reclaimable_above_its_minimum() {
+        let stats =
+            "name    type data\nc       4    900\nc_min   4    100\nsize    4    700\nl2_size 4    5\n";
+        assert_eq!(reclaimable_arc_bytes(stats), Some(600));
+        assert_eq!(reclaimable_arc_bytes(""), None);
+    }
 }

@@ -46,7 +46,7 @@ impl LoadSampler {
         NodeLoadSample {
             cpu_percent: self.system.global_cpu_usage(),
             cpus: u32::try_from(self.system.cpus().len()).unwrap_or(u32::MAX),
-            mem_used_bytes: total.saturating_sub(self.system.available_memory()),
+            mem_used_bytes: total.saturating_sub(procfs::available_memory_bytes().unwrap_or(0)),
             mem_total_bytes: total,
             closed: None,
             disk_fails: false,
