@@ -94,8 +94,10 @@ pub(super) enum Action {
     StartMigration { negotiation: Box<TargetNegotiation>, decision: Box<MigrationDecision> },
     /// Bring a family home, so that its processes can leave one by one.
     RecallToSeparate { process: ProcessId, reason: String },
-    /// Add an entry to the event log, about process `pid` if given and otherwise about this node.
-    LogEvent { pid: Option<u32>, text: String },
+    /// Add an entry about this node to the event log.
+    LogEvent(String),
+    /// Log that a process was not migrated.
+    LogFailure { pid: u32, failure: machine::exit::Failure },
 }
 
 /// Load-balancing state of a node: known loads, reservations and pending requests.
@@ -249,8 +251,8 @@ impl Balancer {
         std::mem::take(&mut self.pending_actions)
     }
 
-    fn log_event(&mut self, pid: Option<u32>, text: String) {
-        self.pending_actions.push(Action::LogEvent { pid, text });
+    fn log_event(&mut self, text: String) {
+        self.pending_actions.push(Action::LogEvent(text));
     }
 
     fn program_key_of(&self, process: &ProcessId) -> Option<&str> {

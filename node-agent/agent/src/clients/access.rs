@@ -23,6 +23,9 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
+    /// Root on this node, who can also read the agent's own log.
+    pub(crate) const ROOT: Caller = Caller { uid: 0, pid: None, via: None };
+
     /// Returns whether the caller may perform `action` on something that belongs to user `owner`.
     #[must_use]
     pub(crate) fn is_allowed(&self, action: Action, owner: u32) -> bool {
@@ -174,7 +177,7 @@ pub(crate) fn check_unprivileged(process: &Process, node: &str, allow_root: bool
 mod tests {
     use super::*;
 
-    const ROOT: Caller = Caller { uid: 0, pid: None, via: None };
+    const ROOT: Caller = Caller::ROOT;
     const OTHER_USER: Caller = Caller { uid: 64_123, pid: None, via: None };
 
     fn code(result: Result<Process, Failure>) -> ExitCode {

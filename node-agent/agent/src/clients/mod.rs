@@ -30,6 +30,7 @@ pub(super) mod access;
 mod client_process;
 mod pacer;
 pub(super) mod permissions;
+pub(crate) mod private;
 
 /// Binds the agent's Unix socket and makes it accessible to every user. Permissions are checked per request.
 ///

@@ -84,11 +84,16 @@ impl Agent {
             Action::RecallToSeparate { process, reason } => {
                 self.start_balancing_move(process, node_number(self.node.me.id), reason);
             }
-            Action::LogEvent { pid, text } => {
-                let name = &self.node.me.name;
-                let about =
-                    pid.map_or_else(|| EventSubject::node(name), |pid| EventSubject::process(name, pid));
-                self.log_events([(EventLevel::Info, about, text)]);
+            Action::LogEvent(text) => self.log.record_notices([(EventLevel::Info, text)]),
+            Action::LogFailure { pid, failure } => {
+                let owner = self.programs.managed.get(pid).map_or(0, |managed| managed.uid);
+                let subject = EventSubject::process(&self.node.me.name, pid);
+                let subject = subject.with_private_reason(owner, failure.why.join("; "));
+                self.log_events([(
+                    EventLevel::Info,
+                    subject,
+                    format!("{pid} was not migrated: {}", failure.what),
+                )]);
             }
         }
     }

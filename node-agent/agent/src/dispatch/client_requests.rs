@@ -109,7 +109,7 @@ impl Agent {
             }
             Request::Events { after } => {
                 self.log.record_job_ends(&self.consensus.state());
-                let (events, next) = self.log.events_after(after);
+                let (events, next) = self.log.events_after(after, caller);
                 Response::Events { events, next }
             }
             Request::TokenCreate { ttl, server, further_uses, may_become_server } => {

@@ -54,7 +54,7 @@ impl Agent {
     }
 
     fn view_without_processes(&self, nodes: &[NodeSnapshot<'_>], caller: Caller) -> View {
-        let events = self.log.latest(EVENTS_SHOWN_MAX);
+        let events = self.log.latest(EVENTS_SHOWN_MAX, caller);
         let mut view = view::view_without_processes(&self.node.cluster_name, unix_ms(), nodes, events);
         let state = self.consensus.state();
         for node in &mut view.nodes {

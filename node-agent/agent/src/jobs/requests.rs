@@ -11,11 +11,11 @@ use protocol::api::{Request, Response};
 
 use super::freshness::ReplicaFreshness;
 use super::output::{AttemptToRead, OutputPosition};
-use super::rows::JobRowBuilder;
+use super::rows::{JobRowBuilder, owner_name};
 use super::{Context, Jobs, intake, settings};
 use crate::Event;
 use crate::clients::access::Caller;
-use crate::clients::permissions::Action;
+use crate::clients::private::Owner;
 use crate::event::{ReplySender, send_response};
 
 impl Jobs {
@@ -142,10 +142,11 @@ impl Jobs {
     ) -> Result<(Arc<Job>, Option<u32>), Failure> {
         let (job, index) = self.find_job(caller, text)?;
         // Output can contain secrets, so it needs the same permission as the command line.
-        if caller.is_allowed(Action::ReadCommandLine, job.owner.uid) {
+        let owner = Owner::of_job(&job, self.me.id);
+        if owner.trusts(caller) {
             return Ok((job, index));
         }
-        let reason = format!("it belongs to {}", machine::accounts::user_name(job.owner.uid));
+        let reason = format!("it belongs to {}", owner_name(&job, owner));
         let hint = match caller.uid {
             // Root is refused only if the request was forwarded.
             0 => "run this on the node where the job was submitted, or on a Raft server: homing raft status",

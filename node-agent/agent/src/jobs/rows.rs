@@ -19,7 +19,7 @@ use super::requests::{JobResult, find_job_in};
 use super::waiting::WaitingNotes;
 use super::{Context, Jobs};
 use crate::clients::access::Caller;
-use crate::clients::permissions::Action;
+use crate::clients::private::Owner;
 use crate::metrics::usage_report::node_name;
 use crate::view;
 
@@ -110,7 +110,8 @@ impl<'a> JobRowBuilder<'a> {
         let nodes = usage.iter().flat_map(|usage| &usage.nodes);
         let nodes = nodes.filter(|node| seen.insert(**node)).take(NODES_PER_ROW_MAX);
         let nodes: Vec<String> = nodes.map(|node| peers.name_of_number(*node)).collect();
-        let may_read = self.caller.is_allowed(Action::ReadCommandLine, job.owner.uid);
+        let owner = Owner::of_job(job, self.jobs.me.id);
+        let may_read = owner.trusts(self.caller);
         let note = Some(self.status_note(subject, may_read)).filter(|note| !note.is_empty());
         // The reason can contain the owner's file names.
         let obstacle = self.migration_obstacle(job).filter(|_| may_read && end.is_none());
@@ -129,7 +130,7 @@ impl<'a> JobRowBuilder<'a> {
             id: job_or_task_label(job, index),
             name: job.spec.name.clone(),
             command: command_text(job, task_index, may_read),
-            user: user_name(job.owner.uid),
+            user: owner_name(job, owner),
             state: state_label(subject).into(),
             home: home.map(|home| peers.name_of(home)),
             at: home.zip(pid).map(location),
@@ -256,6 +257,14 @@ impl<'a> JobRowBuilder<'a> {
     }
 }
 
+/// Returns the name of a job's owner: that on this node, unless it belongs to another user.
+pub(super) fn owner_name(job: &Job, owner: Owner) -> String {
+    match (owner, &job.owner.name) {
+        (Owner::Foreign(_), Some(name)) => name.to_string(),
+        _ => user_name(job.owner.uid),
+    }
+}
+
 /// Returns the ID that users see for a whole job or, if `index` is given, for one of its tasks.
 pub(super) fn job_or_task_label(job: &Job, index: Option<u32>) -> String {
     index.map_or_else(|| job.id.to_string(), |index| job.task_label(index))
@@ -321,6 +330,9 @@ fn command_text(job: &Job, task_index: Option<u32>, in_full: bool) -> String {
     }
     // Show only the program name, because arguments can contain secrets.
     let first = words.first().and_then(|word| word.split_whitespace().next()).unwrap_or_default();
+    // A shell line can also start with an assignment, a redirection or a quotation.
+    let is_plain = first.chars().all(|letter| letter.is_alphanumeric() || "/._+-".contains(letter));
+    let first = if is_plain || matches!(job.spec.program, ProgramSpec::Command(_)) { first } else { "sh" };
     view::truncate_command(first.rsplit('/').next().unwrap_or(first))
 }
 

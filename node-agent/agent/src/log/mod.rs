@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use transport::NodeId;
 use transport::text::Text;
 
+use crate::clients::access::Caller;
+use crate::clients::private::{Owner, Private};
 use crate::node::saved::SavedFile;
 use crate::report::bounds::truncate_event;
 use job_ends::JobEndWatcher;
@@ -27,6 +29,8 @@ pub(super) struct EventLog {
     file: SavedFile,
     node_name: String,
     own_events: EventRing,
+    /// The private reasons of this node's events, by sequence number. They are neither saved nor sent to other nodes.
+    reasons: BTreeMap<u64, Private<String>>,
     last_own_sequence: u64,
     /// Index of the Raft log entry up to which the ends of jobs have been logged.
     checked_index: u64,
@@ -55,6 +59,7 @@ impl EventLog {
             file,
             node_name,
             own_events: EventRing::default(),
+            reasons: BTreeMap::new(),
             last_own_sequence: 0,
             checked_index: 0,
         }
@@ -78,13 +83,18 @@ impl EventLog {
         subject: EventSubject,
         text: impl Into<Text>,
     ) {
-        let EventSubject { process, node, user, kind } = subject;
+        let EventSubject { process, node, user, kind, reason } = subject;
         let text = String::from(text.into());
         let event = truncate_event(LoggedEvent { at_unix_ms, level, process, node, text, kind, user });
-        tracing::info!(target: "event", "{}", event.text);
+        tracing::info!(target: "event", "{}", with_reason(&event, reason.as_ref(), Caller::ROOT).text);
         self.last_own_sequence += 1;
         self.own_events.push(REPORTED_EVENTS_MAX, self.last_own_sequence, event.clone());
         self.append(event);
+        if let Some(reason) = reason {
+            let oldest_first = self.history.events.iter().map(|(sequence, _)| *sequence);
+            self.reasons = oldest_first.filter_map(|sequence| self.reasons.remove_entry(&sequence)).collect();
+            self.reasons.insert(self.history.last_sequence, reason);
+        }
     }
 
     /// Records notices about this node.
@@ -124,29 +134,31 @@ impl EventLog {
     /// Returns the events after sequence number `after` in the order of their times, and the number to pass in the next
     /// call. The oldest are left out if they would not fit in one message.
     #[must_use]
-    pub(super) fn events_after(&self, after: u64) -> (Vec<LoggedEvent>, u64) {
+    pub(super) fn events_after(&self, after: u64, caller: Caller) -> (Vec<LoggedEvent>, u64) {
         // A number from before a crash of the agent can be ahead of the log; return all events then.
         let after = if after > self.history.last_sequence { 0 } else { after };
-        let (events, mut bytes) = (self.ordered_after(after), 0);
-        let fitting = events.iter().rev().take_while(|event| {
+        let mut bytes = 0;
+        let fitting = self.newest_first(after, caller).take_while(|event| {
             // The kind can repeat most of the text.
             bytes += EVENT_OVERHEAD_BYTES + 2 * event.text.len();
             bytes <= REPLY_BYTES_MAX
         });
-        let count = fitting.count();
-        (last_events(&events, count), self.history.last_sequence)
+        (reversed(fitting), self.history.last_sequence)
     }
 
     #[must_use]
-    pub(super) fn latest(&self, count: usize) -> Vec<LoggedEvent> {
-        last_events(&self.ordered_after(0), count)
+    pub(super) fn latest(&self, count: usize, caller: Caller) -> Vec<LoggedEvent> {
+        reversed(self.newest_first(0, caller).take(count))
     }
 
-    fn ordered_after(&self, after: u64) -> Vec<&LoggedEvent> {
-        let newer = self.history.events.iter().filter(|(sequence, _)| *sequence > after);
-        let mut events: Vec<&LoggedEvent> = newer.map(|(_, event)| event).collect();
-        events.sort_by_key(|event| event.at_unix_ms);
+    fn newest_first(&self, after: u64, caller: Caller) -> impl Iterator<Item = LoggedEvent> {
+        let mut events: Vec<_> =
+            self.history.events.iter().filter(|(sequence, _)| *sequence > after).collect();
+        events.sort_by_key(|(_, event)| event.at_unix_ms);
         events
+            .into_iter()
+            .rev()
+            .map(move |(sequence, event)| with_reason(event, self.reasons.get(sequence), caller))
     }
 
     fn append(&mut self, event: LoggedEvent) {
@@ -156,8 +168,20 @@ impl EventLog {
     }
 }
 
-fn last_events(events: &[&LoggedEvent], count: usize) -> Vec<LoggedEvent> {
-    events[events.len().saturating_sub(count)..].iter().copied().cloned().collect()
+fn reversed(events: impl Iterator<Item = LoggedEvent>) -> Vec<LoggedEvent> {
+    let mut events: Vec<LoggedEvent> = events.collect();
+    events.reverse();
+    events
+}
+
+/// Returns an event as the caller may see it.
+fn with_reason(event: &LoggedEvent, reason: Option<&Private<String>>, caller: Caller) -> LoggedEvent {
+    match reason.and_then(|reason| reason.reveal(caller)) {
+        Some(reason) => {
+            truncate_event(LoggedEvent { text: format!("{}: {reason}", event.text), ..event.clone() })
+        }
+        None => event.clone(),
+    }
 }
 
 /// Severity and text of an entry for the event log that concerns this node.
@@ -173,6 +197,7 @@ pub(super) struct EventSubject {
     pub(super) node: Option<String>,
     pub(super) user: Option<String>,
     kind: EventKind,
+    reason: Option<Private<String>>,
 }
 
 impl EventSubject {
@@ -190,6 +215,12 @@ impl EventSubject {
     #[must_use]
     pub(super) fn with_kind(self, kind: EventKind) -> EventSubject {
         EventSubject { kind, ..self }
+    }
+
+    /// Adds a reason that follows the event's text for user `uid` and root on this node, since it can name files.
+    #[must_use]
+    pub(super) fn with_private_reason(self, uid: u32, reason: String) -> EventSubject {
+        EventSubject { reason: Some(Private::new(Owner::Local(uid), Text::from(reason).into())), ..self }
     }
 
     /// Names the user of a process, which cannot be looked up once it has exited.
@@ -220,7 +251,7 @@ mod tests {
     }
 
     fn texts(log: &EventLog, after: u64) -> Vec<String> {
-        log.events_after(after).0.into_iter().map(|event| event.text).collect()
+        log.events_after(after, Caller::ROOT).0.into_iter().map(|event| event.text).collect()
     }
 
     fn record(log: &mut EventLog, text: &str) {
@@ -231,7 +262,7 @@ mod tests {
     fn each_event_is_returned_once() {
         let mut log = empty_log();
         record(&mut log, "a");
-        let (_, next) = log.events_after(0);
+        let (_, next) = log.events_after(0, Caller::ROOT);
         assert_eq!(texts(&log, next), [""; 0]);
         record(&mut log, "b");
         assert_eq!(texts(&log, next), ["b"]);
@@ -240,6 +271,22 @@ mod tests {
             ["a", "b"],
             "a sequence number from before a restart must return all events"
         );
+    }
+
+    #[test]
+    fn a_reason_is_shown_only_to_its_owner_and_is_not_reported() {
+        let mut log = empty_log();
+        for reason in ["first", "second"] {
+            log.record(
+                0,
+                EventLevel::Info,
+                EventSubject::default().with_private_reason(1501, reason.into()),
+                "no",
+            );
+        }
+        let texts = |uid| log.latest(2, Caller { uid, ..Caller::ROOT }).into_iter().map(|event| event.text);
+        assert!(texts(1501).eq(["no: first", "no: second"]) && texts(1502).eq(["no", "no"]));
+        assert_eq!(log.own_events()[0].1.text, "no");
     }
 
     #[test]
@@ -262,8 +309,8 @@ mod tests {
     fn the_log_forgets_the_oldest() {
         let mut log = empty_log();
         (0..EVENTS_MAX + 5).for_each(|sequence| record(&mut log, &sequence.to_string()));
-        assert_eq!(log.latest(usize::MAX).len(), EVENTS_MAX);
-        assert_eq!(log.latest(1)[0].text, (EVENTS_MAX + 4).to_string());
+        assert_eq!(log.latest(usize::MAX, Caller::ROOT).len(), EVENTS_MAX);
+        assert_eq!(log.latest(1, Caller::ROOT)[0].text, (EVENTS_MAX + 4).to_string());
         assert_eq!(log.own_events().len(), REPORTED_EVENTS_MAX);
     }
 
@@ -291,7 +338,7 @@ mod tests {
         let mut restarted = open(1);
         restarted.merge(peer, 1, &there.own_events());
         assert_eq!(texts(&restarted, 0), ["earlier", "later"]);
-        assert_eq!(restarted.events_after(0), here.events_after(0));
-        assert!(open(3).latest(1).is_empty(), "the log of a former cluster must be ignored");
+        assert_eq!(restarted.events_after(0, Caller::ROOT), here.events_after(0, Caller::ROOT));
+        assert!(open(3).latest(1, Caller::ROOT).is_empty(), "the log of a former cluster must be ignored");
     }
 }

@@ -12,8 +12,7 @@ use tokio::sync::mpsc;
 use transport::ProcessId;
 
 use super::{
-    ActiveMove, ActiveMoves, MoveDetails, QUEUED_WARDEN_COMMANDS_MAX, format_failure_line, limits,
-    refuse_if_uid_changed,
+    ActiveMove, ActiveMoves, MoveDetails, QUEUED_WARDEN_COMMANDS_MAX, limits, refuse_if_uid_changed,
 };
 use crate::Event;
 use crate::event::send_response;
@@ -136,7 +135,8 @@ impl FinishedMove {
                 ))
             }
             MoveOutcome::Failed(failure) if reason.is_none() && !order.dry_run => {
-                let text = format!("{} {command}: {}", order.pid, format_failure_line(failure));
+                let subject = subject.with_private_reason(*uid, failure.why.join("; "));
+                let text = format!("{} {command}: {}", order.pid, failure.what);
                 Some((EventLevel::Warning, subject.with_kind(EventKind::MigrationFailed { from, to }), text))
             }
             MoveOutcome::Failed(_) | MoveOutcome::DryRunPassed(_) => None,

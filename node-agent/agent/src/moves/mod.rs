@@ -126,10 +126,6 @@ fn refuse_if_uid_changed(event: mover::Event, uid: u32) -> mover::Event {
     }
 }
 
-pub(super) fn format_failure_line(failure: &Failure) -> String {
-    format!("{}: {}", failure.what, failure.why.join("; "))
-}
-
 /// Capacity of the channel for commands to the home warden. A migration sends at most three.
 const QUEUED_WARDEN_COMMANDS_MAX: usize = 4;
 

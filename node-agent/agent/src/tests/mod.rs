@@ -264,7 +264,7 @@ async fn warden_refusal_is_reported_without_side_effects() {
     let failure = alpha.expect_failure(responses).await;
     assert_eq!(failure.code, ExitCode::Refused);
     assert!(failure.to_string().contains("rw-s"), "{failure}");
-    assert!(alpha.agent.log.latest(1).is_empty(), "a dry run should not log an event");
+    assert!(alpha.agent.log.latest(1, Caller::ROOT).is_empty(), "a dry run should not log an event");
 }
 
 #[tokio::test]
@@ -303,7 +303,7 @@ async fn a_move_that_a_sharers_move_includes_is_not_logged_as_failed() {
     let busy = format!("{} 7", protocol::control::ALREADY_MIGRATING_REASON);
     for (reason, is_logged) in [(busy.as_str(), false), ("device memory", true)] {
         alpha.agent.on_move_failed(process, &Failure::new(ExitCode::Refused, "cannot move", reason), None);
-        let events = alpha.agent.log.latest(usize::MAX);
+        let events = alpha.agent.log.latest(usize::MAX, Caller::ROOT);
         assert_eq!(events.iter().any(|event| event.text.contains("was not migrated")), is_logged, "{reason}");
     }
 }
@@ -317,7 +317,7 @@ async fn the_return_of_a_process_that_has_exited_names_its_user() {
     let socket = alpha.agent.programs.supervisor.home_socket(5_000_000, 1);
     std::fs::write(socket.with_extension(machine::config::CAME_HOME_EXTENSION), record.encode()).unwrap();
     alpha.agent.record_homecomings();
-    let event = alpha.agent.log.latest(1).remove(0);
+    let event = alpha.agent.log.latest(1, Caller::ROOT).remove(0);
     assert!(event.text.starts_with("5000000 sim: came home") && event.user.is_some(), "{event:?}");
 }
 

@@ -11,6 +11,7 @@ use protocol::view::{NodeState, Process, ProcessDetails, ProcessState, View};
 use super::{NodeSnapshot, VIEW_PROCESSES_MAX};
 use crate::clients::access::Caller;
 use crate::clients::permissions::Action;
+use crate::clients::private::Owner;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
 use crate::report::NodeStatusReporter;
@@ -83,7 +84,8 @@ impl ProcessRegistry {
             if managed.is_some() {
                 process.lineage = Some(self.lineage(process.pid));
             }
-            if !managed.is_some_and(|managed| caller.is_allowed(Action::ReadCommandLine, managed.uid))
+            let reading = managed.and(self.managed.last_reading(process.pid));
+            if !reading.is_some_and(|reading| Owner::of_process(&reading.process).trusts(caller))
                 && let Some(ProcessDetails { obstacle: Some(obstacle), .. }) = &mut process.lineage
             {
                 let (home, pid) = (&process.home, process.pid);

@@ -51,7 +51,7 @@ impl Balancer {
         let former = former.filter(|(previous_cause, _)| *previous_cause == cause);
         let mut eviction = former.map(|(_, eviction)| eviction).unwrap_or_else(|| {
             self.eviction_end_logged = false;
-            self.log_event(None, format!("{name} is being emptied: its processes are migrating away"));
+            self.log_event(format!("{name} is being emptied: its processes are migrating away"));
             Eviction::new(local_load.node)
         });
         let (usage, distance, tunables) = (self.family_usages(), self.rtt_estimates.clone(), self.tunables);
@@ -100,7 +100,7 @@ impl Balancer {
                 // Report only once: local processes that cannot leave are retried indefinitely.
                 evict::Action::ReportNodeEmpty if std::mem::replace(&mut self.eviction_end_logged, true) => {}
                 evict::Action::ReportNodeEmpty => {
-                    self.log_event(None, format!("{name} no longer hosts any guest processes"))
+                    self.log_event(format!("{name} no longer hosts any guest processes"))
                 }
             }
         }

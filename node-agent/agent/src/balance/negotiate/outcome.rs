@@ -9,8 +9,7 @@ use policy::balance::migration_history::MigrationHistory;
 use protocol::control::{ALREADY_MIGRATING_REASON, MoveReport};
 use transport::ProcessId;
 
-use crate::balance::{Balancer, Context, to_mib};
-use crate::moves::format_failure_line;
+use crate::balance::{Action, Balancer, Context, to_mib};
 
 impl Balancer {
     /// Handles the completed migration of a process of this home, whether automatic or requested by a user.
@@ -75,8 +74,7 @@ impl Balancer {
         let already_logged = is_unmovable && std::mem::replace(&mut tracked.was_move_refused, true);
         // Log nothing for a process that has exited.
         if !already_logged && failure.code != ExitCode::NotFound {
-            let text = format!("{} was not migrated: {}", process.pid, format_failure_line(failure));
-            self.log_event(Some(process.pid), text);
+            self.pending_actions.push(Action::LogFailure { pid: process.pid, failure: failure.clone() });
         }
     }
 
