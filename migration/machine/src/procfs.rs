@@ -27,7 +27,7 @@ pub(crate) use process::parse_process;
 pub use process::{
     Process, arguments, auxv_entry, children, command, command_line, first_argument, has_exited, has_thread,
     kernel_threads, namespace, network_namespace, pids, pids_with_inodes, process, process_from_stat,
-    processes, runs_own_executable, schedstat, threads,
+    processes, runs_executable, runs_own_executable, schedstat, threads,
 };
 pub use signals::{SignalSets, signals};
 #[cfg(test)]

@@ -79,8 +79,9 @@ fn may_signal(sender_uid: u32, process: &Process) -> bool {
 /// Returns whether a process is about to switch to the job's owner and execute the job's program. It is a
 /// fork of the job's parent.
 fn is_about_to_exec(pid: u32) -> bool {
-    procfs::first_argument(pid).is_some_and(|verb| verb == PARENT_SUBCOMMAND.as_bytes())
-        && procfs::runs_own_executable(pid)
+    // The arguments of any other program are behind a lock that it can hold.
+    procfs::runs_own_executable(pid)
+        && procfs::first_argument(pid).is_some_and(|verb| verb == PARENT_SUBCOMMAND.as_bytes())
 }
 
 /// Returns whether a process is in a user namespace of the sender, as in a rootless container, where that user has all

@@ -2,8 +2,10 @@
 
 use std::fmt::Display;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
+
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use super::stat::{
     CSTIME_FIELD, CUTIME_FIELD, NUM_THREADS_FIELD, PGRP_FIELD, PPID_FIELD, START_TIME_FIELD, STIME_FIELD,
@@ -246,8 +248,17 @@ fn read_cmdline(pid: u32) -> Vec<u8> {
 /// Returns whether a process runs the same executable file as the caller.
 #[must_use]
 pub fn runs_own_executable(pid: impl KernelPid) -> bool {
-    let file = |link: &str| fs::metadata(link).map(|file| (file.dev(), file.ino())).ok();
-    file(&format!("/proc/{pid}/exe")).is_some_and(|theirs| Some(theirs) == file("/proc/self/exe"))
+    runs_executable(pid, Path::new("/proc/self/exe"))
+}
+
+/// Returns whether a process runs this file. It uses only cached attributes, so it does not wait for a file server.
+#[must_use]
+pub fn runs_executable(pid: impl KernelPid, file: &Path) -> bool {
+    let identity = |path: &Path| {
+        let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
+        Some((found.stx_dev_major, found.stx_dev_minor, found.stx_ino))
+    };
+    identity(format!("/proc/{pid}/exe").as_ref()).is_some_and(|theirs| Some(theirs) == identity(file))
 }
 
 /// Returns the name of a namespace, such as `mnt:[4026531841]`, of `process`, which is a PID or `self`.

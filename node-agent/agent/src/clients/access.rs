@@ -1,7 +1,6 @@
 //! Access checks: which user may do what with which process.
 
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use machine::accounts::{is_in_group, load_user, user_name};
@@ -146,15 +145,11 @@ pub(crate) fn home_only_failure(pid: u32, node: &str, kind: &str) -> Failure {
 /// # Errors
 /// `Refused` if the process runs the `homing` executable.
 pub(crate) fn check_not_homing(process: &Process, homing: &Path, node: &str) -> Result<(), Failure> {
-    let file_id = |path: &Path| std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()));
-    match (file_id(Path::new(&format!("/proc/{}/exe", process.pid))), file_id(homing)) {
-        (Ok(process_exe), Ok(own)) if process_exe == own && process.comm != TESTLOAD_COMM => {
-            let summary = format!("cannot move {} ({}) from {node}", process.pid, process.comm);
-            let reason = "it is a part of homing itself, which cannot be migrated";
-            Err(Failure::new(ExitCode::Refused, summary, reason))
-        }
-        _ => Ok(()),
+    if !procfs::runs_executable(process.pid, homing) || process.comm == TESTLOAD_COMM {
+        return Ok(());
     }
+    let summary = format!("cannot move {} ({}) from {node}", process.pid, process.comm);
+    Err(Failure::new(ExitCode::Refused, summary, "it is a part of homing itself, which cannot be migrated"))
 }
 
 /// Command name (`comm`) of a `homing testload` process.

@@ -17,10 +17,11 @@ use transport::endpoint::Connection;
 
 use super::{send_forwarded, with_caller};
 use crate::clients::access::Caller;
-use crate::clients::permissions::Action;
+use crate::clients::private::Owner;
 use crate::event::{ReplySender, send_response};
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
+use crate::programs::arguments::command_lines;
 use crate::view::{VIEW_PROCESSES_MAX, truncate_command};
 
 impl ProcessRegistry {
@@ -52,15 +53,16 @@ impl ProcessRegistry {
     }
 
     fn own_private_details(&self, caller: Caller) -> Vec<PrivateDetails> {
-        let describe = |pid: u32| {
-            let managed = self.managed.get(pid)?;
-            caller.is_allowed(Action::ReadCommandLine, managed.uid).then(|| PrivateDetails {
-                process: ProcessRef { home: self.supervisor.node_name.clone(), pid },
-                command: truncate_command(&managed.command_line),
-                obstacle: self.migration_obstacle(pid).as_deref().map(truncate_command),
-            })
-        };
-        self.managed.pids().into_iter().filter_map(describe).take(VIEW_PROCESSES_MAX).collect()
+        let processes = self.managed.pids().into_iter().filter_map(|pid| self.managed.snapshot(pid));
+        let readable = processes.filter(|process| Owner::of_process(process).trusts(caller));
+        let processes: Vec<_> = readable.take(VIEW_PROCESSES_MAX).collect();
+        let mut lines = command_lines(&processes, caller);
+        let details = processes.into_iter().map(|process| PrivateDetails {
+            process: ProcessRef { home: self.supervisor.node_name.clone(), pid: process.pid },
+            obstacle: self.migration_obstacle(process.pid).as_deref().map(truncate_command),
+            command: lines.remove(&process.pid).unwrap_or(process.comm),
+        });
+        details.collect()
     }
 }
 

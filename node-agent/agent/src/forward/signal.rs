@@ -10,7 +10,7 @@ use crate::clients::access::Caller;
 use crate::clients::permissions::Action;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
-use crate::view::truncate_command;
+use crate::programs::arguments::command_lines;
 
 impl ProcessRegistry {
     /// Sends a signal to a process of this node for a caller at another node.
@@ -36,9 +36,9 @@ impl ProcessRegistry {
         let Some(signal) = Signal::from_named_raw(signal) else {
             return Err(Failure::new(ExitCode::Usage, summary, format!("there is no signal {signal}")));
         };
+        let line = command_lines(self.managed.get(pid).map(|_| &process), caller).remove(&pid);
         tree::signal_process(&process, signal)
             .map_err(|error| Failure::new(ExitCode::Failed, summary, error))?;
-        let command = self.managed.get(pid).map_or(&process.comm, |managed| &managed.command_line);
-        Ok(Response::Signalled { command: truncate_command(command) })
+        Ok(Response::Signalled { command: line.unwrap_or(process.comm) })
     }
 }

@@ -38,9 +38,6 @@ pub(crate) struct ManagedProcess {
     /// Start time, which distinguishes the process from a later one with the same PID.
     pub(crate) start_ticks: u64,
     pub(crate) uid: u32,
-    /// Full command line. It is never saved, because arguments can contain secrets.
-    #[serde(skip)]
-    pub(crate) command_line: String,
     /// Downtime of the last migration, in microseconds.
     pub(crate) last_pause_us: Option<u64>,
     /// Number of completed migrations.
@@ -105,10 +102,6 @@ impl ManagedProcesses {
         let mut managed =
             ManagedProcesses { state_file: file, processes, count_by_user, poll_count: 0, is_unsaved: false };
         managed.poll();
-        for (pid, entry) in &mut managed.processes {
-            entry.command_line =
-                procfs::process(*pid).map_or_else(String::new, |process| procfs::command_line(&process));
-        }
         Ok(managed)
     }
 
@@ -159,18 +152,24 @@ impl ManagedProcesses {
             self.processes.insert(process.pid, entry);
         }
         let entry = self.processes.get_mut(&process.pid)?;
-        (entry.uid, entry.command_line) = (uid, procfs::command_line(process));
+        entry.uid = uid;
         Some(entry)
     }
 
-    /// Rereads the command line of a process that is at home, since it may have executed another program.
-    pub(crate) fn refresh_command_line(&mut self, process: &Process) {
-        let Some(entry) = self.processes.get_mut(&process.pid) else { return };
-        let command_line = procfs::command_line(process);
-        if entry.command_line != command_line || entry.uid != process.uids[0] {
-            (entry.command_line, entry.uid) = (command_line, process.uids[0]);
+    /// Records the user of a process that is at home, since it may have changed its ID.
+    pub(crate) fn refresh_user(&mut self, process: &Process) {
+        if let Some(entry) = self.processes.get_mut(&process.pid).filter(|entry| entry.uid != process.uids[0])
+        {
+            entry.uid = process.uids[0];
             self.is_unsaved |= !entry.is_found_by_scan;
         }
+    }
+
+    /// Returns the last snapshot of a managed process, or a new one if it has not been polled yet.
+    pub(crate) fn snapshot(&self, pid: u32) -> Option<Process> {
+        let entry = self.get(pid)?;
+        let read = || procfs::process(pid).filter(|process| process.start_ticks == entry.start_ticks);
+        entry.reading.as_ref().map(|reading| reading.process.clone()).or_else(read)
     }
 
     pub(crate) fn record_migration(&mut self, pid: u32, pause_us: u64) {
@@ -310,11 +309,6 @@ impl ManagedProcess {
             Some(reading) => (reading.idle_polls + 1, Some(read_at)),
             None => (0, self.reading.as_ref().and_then(|reading| reading.last_idle_at)),
         };
-        if self.reading.as_ref().is_some_and(|reading| reading.process.comm != process.comm) {
-            // The process has executed another program, possibly while away, where `refresh_command_line` is not
-            // called.
-            self.command_line = procfs::command_line(&process);
-        }
         let before = self.reading.as_ref().map_or(0, |reading| reading.busy_polls);
         let busy_polls = if procfs::shows_runnable(&stat) { before.saturating_add(1) } else { 0 };
         self.reading =

@@ -28,6 +28,7 @@ use managed::ManagedProcesses;
 use runs::Runs;
 
 mod activity;
+pub(super) mod arguments;
 pub(super) mod away_usage;
 pub(super) mod background;
 mod bodies;

@@ -127,15 +127,12 @@ impl NodeStatusReporter {
         let calls = family.map(|family| (family.calls_per_s, family.call_bytes_per_s));
         let is_at_home = at == programs.supervisor.node_name;
         if state == ProcessState::Home && has_changed {
-            programs.managed.refresh_command_line(&process);
+            programs.managed.refresh_user(&process);
         }
         let managed = programs.managed.get(pid);
         Some(Process {
             pid,
-            command: match Action::ReadCommandLine.is_allowed(CallerRole::PeerNode) {
-                true => procfs::command_line(&process),
-                false => process.comm.clone(),
-            },
+            command: process.comm.clone(),
             user: user_name(process.uids[0]),
             home: programs.supervisor.node_name.clone(),
             state,

@@ -14,8 +14,8 @@ use crate::clients::permissions::Action;
 use crate::clients::private::Owner;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
+use crate::programs::arguments::command_lines;
 use crate::report::NodeStatusReporter;
-use crate::view;
 
 impl NodeStatusReporter {
     /// Returns what is known about this node, whose report is `own_report`, and then about each other member.
@@ -52,11 +52,16 @@ impl NodeStatusReporter {
 impl ProcessRegistry {
     /// Adds what only this node knows about its processes, as far as the caller may read it.
     pub(crate) fn add_own_details(&self, view: &mut View, caller: Caller) {
+        let is_own = |process: &Process| process.home == self.supervisor.node_name;
+        let own = view.processes.iter().filter(|process| is_own(process));
+        let own: Vec<_> = own.filter_map(|process| self.managed.snapshot(process.pid)).collect();
+        let mut lines = command_lines(&own, caller);
         view.processes.retain_mut(|process| {
-            let managed = self.managed.get(process.pid).filter(|_| process.home == self.supervisor.node_name);
-            let Some(managed) = managed else { return true };
-            if caller.is_allowed(Action::ReadCommandLine, managed.uid) {
-                process.command = view::truncate_command(&managed.command_line);
+            let Some(managed) = self.managed.get(process.pid).filter(|_| is_own(process)) else {
+                return true;
+            };
+            if let Some(line) = lines.remove(&process.pid) {
+                process.command = line;
             }
             caller.is_allowed(Action::List, managed.uid)
         });
@@ -84,8 +89,8 @@ impl ProcessRegistry {
             if managed.is_some() {
                 process.lineage = Some(self.lineage(process.pid));
             }
-            let reading = managed.and(self.managed.last_reading(process.pid));
-            if !reading.is_some_and(|reading| Owner::of_process(&reading.process).trusts(caller))
+            let own = managed.and_then(|_| self.managed.snapshot(process.pid));
+            if !own.is_some_and(|own| Owner::of_process(&own).trusts(caller))
                 && let Some(ProcessDetails { obstacle: Some(obstacle), .. }) = &mut process.lineage
             {
                 let (home, pid) = (&process.home, process.pid);
@@ -112,12 +117,11 @@ impl ProcessRegistry {
                 && *allowed.entry(process.uids[0]).or_insert_with(|| caller.may_migrate(process.uids[0]))
                 && procfs::network_namespace(process.pid).ok() == own_namespace
         });
-        view.processes.extend(others.take(free_rows).map(|process| Process {
+        let others: Vec<_> = others.take(free_rows).collect();
+        let mut lines = command_lines(&others, caller);
+        view.processes.extend(others.into_iter().map(|process| Process {
             pid: process.pid,
-            command: match caller.is_allowed(Action::ReadCommandLine, process.uids[0]) {
-                true => view::truncate_command(&procfs::command_line(&process)),
-                false => process.comm.clone(),
-            },
+            command: lines.remove(&process.pid).unwrap_or(process.comm),
             user: user_name(process.uids[0]),
             home: self.supervisor.node_name.clone(),
             at: self.supervisor.node_name.clone(),

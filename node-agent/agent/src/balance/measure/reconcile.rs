@@ -10,6 +10,7 @@ use transport::ProcessId;
 use super::history;
 use crate::balance::negotiate::target::reservation_key;
 use crate::balance::{Balancer, Context, TrackedFamily};
+use crate::programs::arguments::unless_blocked;
 
 impl Balancer {
     /// Releases the capacity that was reserved for families that have arrived or are overdue, and forgets the families
@@ -88,8 +89,10 @@ impl Balancer {
             let Some(tracked) = tracked_families.get_mut(&usage.process) else { continue };
             let command = managed.last_reading(usage.process.pid).map_or("", |reading| &reading.process.comm);
             if tracked.program_key.is_none() || tracked.command != command {
-                (tracked.program_key, tracked.command) =
-                    (history::program_key(usage.process.pid, homing), command.to_owned());
+                let (pid, homing) = (usage.process.pid, homing.clone());
+                let read = |uid| unless_blocked(uid, move || history::program_key(pid, &homing)).flatten();
+                tracked.program_key = managed.get(pid).map(|managed| managed.uid).and_then(read);
+                command.clone_into(&mut tracked.command);
             }
             tracked.shares_memory = sharers.groups.contains_key(&usage.process.pid);
             tracked.shared_pages = sharers.memory_by_pid.get(&usage.process.pid).map(|memory| memory.pages);

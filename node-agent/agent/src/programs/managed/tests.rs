@@ -17,7 +17,7 @@ fn reload_keeps_only_live_processes() {
     assert_eq!(reloaded.pids(), [own.pid]);
     assert_eq!(reloaded.get(own.pid).unwrap().last_pause_us, Some(12));
     assert_eq!(reloaded.get(own.pid).unwrap().moves, 1);
-    assert_eq!(reloaded.get(own.pid).unwrap().command_line, procfs::command_line(&own));
+    assert_eq!(reloaded.snapshot(own.pid).unwrap().comm, own.comm);
 }
 
 #[test]
