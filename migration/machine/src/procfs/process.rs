@@ -79,6 +79,19 @@ impl Process {
             _ => None,
         }
     }
+
+    /// Returns whether the kernel lets the process's user read its memory. It does not after a change of IDs, for an
+    /// unreadable executable, or at the process's own request; it then gives the files in `/proc/PID` to root.
+    #[must_use]
+    pub fn is_dumpable(&self) -> bool {
+        fs::metadata(format!("/proc/{}/status", self.pid)).map_or(true, |file| file.uid() == self.uids[1])
+    }
+
+    /// Returns whether the process got privileges from its executable, even if it has dropped them since.
+    #[must_use]
+    pub fn was_started_privileged(&self) -> bool {
+        auxv_entry(self.pid, libc::AT_SECURE).is_ok_and(|is_secure| is_secure != 0)
+    }
 }
 
 /// Reads a snapshot of a process from `/proc`. Returns `None` if there is no process with this PID.

@@ -157,11 +157,22 @@ pub const TESTLOAD_COMM: &str = "testload";
 
 /// Refuses to migrate privileged processes. A body's calls run at home with its privileges, so a guest that holds a
 /// root process could do anything at home, and a user who is root at the guest could abuse a setuid program.
+/// `is_users_own` is whether the process's user is known to have started it.
 ///
 /// # Errors
 /// `NotAllowed` if the process runs as root or has more privileges than its user, unless `allow_root` is set.
-pub(crate) fn check_unprivileged(process: &Process, node: &str, allow_root: bool) -> Result<(), Failure> {
-    let Some(privilege) = process.extra_privileges().filter(|_| !allow_root) else { return Ok(()) };
+pub(crate) fn check_unprivileged(
+    process: &Process,
+    is_users_own: bool,
+    node: &str,
+    allow_root: bool,
+) -> Result<(), Failure> {
+    // Like sshd's session process or ssh-agent, it may have kept secrets and descriptors from a privileged past.
+    let may_hold_secrets = || !process.is_dumpable() && (!is_users_own || process.was_started_privileged());
+    let hidden = || may_hold_secrets().then_some("the kernel hides its memory and descriptors from its user");
+    let Some(privilege) = process.extra_privileges().or_else(hidden).filter(|_| !allow_root) else {
+        return Ok(());
+    };
     let summary = format!("cannot move {} ({}) from {node}", process.pid, process.comm);
     let reason = format!("{privilege}, and a node that hosts it could abuse these privileges here");
     let hint = "run the program as an unprivileged user, or start the agents with --allow-root";
@@ -224,10 +235,13 @@ mod tests {
         let setgid = Process { gids: [1000, 42, 42], ..plain.clone() };
         let capable = Process { has_capabilities: true, ..plain.clone() };
         for privileged in [&setuid, &setgid, &capable] {
-            assert_eq!(check_unprivileged(privileged, "n1", false).unwrap_err().code, ExitCode::NotAllowed);
+            assert_eq!(
+                check_unprivileged(privileged, true, "n1", false).unwrap_err().code,
+                ExitCode::NotAllowed
+            );
         }
-        assert!(check_unprivileged(&setuid, "n1", true).is_ok());
-        assert!(check_unprivileged(&plain, "n1", false).is_ok());
+        assert!(check_unprivileged(&setuid, true, "n1", true).is_ok());
+        assert!(check_unprivileged(&plain, true, "n1", false).is_ok());
     }
 
     #[test]

@@ -43,7 +43,12 @@ impl ActiveMoves {
         }
         if to != home {
             access::check_not_homing(process, &supervisor.homing_exe, &home)?;
-            access::check_unprivileged(process, &home, supervisor.allow_root)?;
+            access::check_unprivileged(
+                process,
+                programs.is_users_own(process),
+                &home,
+                supervisor.allow_root,
+            )?;
             if !may_run_on(&to) {
                 let reason =
                     "its job was submitted with options that exclude that node, or holds devices of its home";

@@ -70,7 +70,7 @@ impl PlacementQuery {
         let nodes = nodes.collect();
         let checks = [
             access::check_not_homing(process, &supervisor.homing_exe, &home),
-            access::check_unprivileged(process, &home, supervisor.allow_root),
+            access::check_unprivileged(process, programs.is_users_own(process), &home, supervisor.allow_root),
         ];
         let reason = |failure: Failure| RefusalReason { text: failure.why.join("; "), fix: failure.next };
         let mut obstacles: Vec<RefusalReason> =

@@ -125,6 +125,12 @@ impl ProcessRegistry {
         self.managed.get(pid)?.run
     }
 
+    /// Returns whether a process belongs to a run of its own user, or has been allowed to leave home before.
+    pub(crate) fn is_users_own(&self, process: &Process) -> bool {
+        let run = self.run_of(process.pid).and_then(|mark| self.runs.get(mark));
+        run.is_some_and(|run| process.belongs_to(run.uid)) || self.families.by_home_pid(process.pid).is_some()
+    }
+
     /// Returns the job's attempt that a managed process belongs to.
     pub(crate) fn attempt_of(&self, pid: u32) -> Option<&Attempt> {
         Some(self.runs.attempt(self.run_of(pid)?)?.1)
