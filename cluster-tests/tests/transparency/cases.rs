@@ -149,6 +149,11 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("signal_ends_a_continued_transfer", Moves),
     ("blocked_receive_with_a_control_buffer", Refused("which a stop could cut short")),
     ("later_receive_with_a_control_buffer", ComesHome("recvmsg with MSG_WAITALL and a control buffer")),
+    // permissions.c
+    ("memory_of_a_child_that_becomes_undumpable", Moves),
+    ("memory_of_a_parent_outside_a_landlock_domain", Moves),
+    ("memory_deny_write_execute", Moves),
+    ("mapped_file_becomes_executable", Moves),
     // waits.c
     ("timeouts_through_a_return", Moves),
     ("timeouts_through_two_departures", Moves),

@@ -42,6 +42,10 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             "a_large_mapped_file_of_a_confined_program",
             settings::large_file_of_a_confined_program,
         )
+        .on_namespaces(
+            "a_file_on_a_noexec_mount_stays_unexecutable",
+            settings::a_file_on_a_noexec_mount_stays_unexecutable,
+        )
         .on_namespaces("a_full_dev_shm_loses_no_data", settings::a_full_dev_shm_loses_no_data)
         .on_namespaces(
             "a_thread_leaves_a_long_loop_in_the_vdso",

@@ -20,6 +20,16 @@ pub(crate) fn a_mapped_file_that_root_cannot_read_keeps_a_program_home() {
     compare_with_native(&lab, "private_file_mapped_away", ExpectedOutcome::ComesHome(reason));
 }
 
+pub(crate) fn a_file_on_a_noexec_mount_stays_unexecutable() {
+    for case in ["noexec_file_mapped_at_home", "noexec_file_mapped_away"] {
+        let lab = lab();
+        lab.node(1)
+            .run(&["mount", "--mkdir", "-t", "tmpfs", "-o", "noexec", "tmpfs", "/tmp/noexec"])
+            .unwrap();
+        compare_with_native(&lab, case, ExpectedOutcome::ComesHome("mprotect of a file on a noexec mount"));
+    }
+}
+
 /// The file system emulates NFS with `root_squash`.
 pub(crate) fn a_mapped_file_migrates_despite_root_squash() {
     let lab = lab();

@@ -21,6 +21,7 @@ use super::descriptors::{
 use super::effects::Effect;
 use super::home_shared::remote_access::message_bytes;
 use super::memory::{MappingKind, MmapPlan};
+use super::permissions::is_permission_query;
 use super::ptrace::{CLONE_THREAD, deputy_clone_flags};
 use super::threads::Thread;
 use super::{Deputy, TraceResult};
@@ -57,6 +58,9 @@ impl Deputy {
                 if process.actions.set(signal, action) {
                     shadow.set_sigaction(&process.memory, signal, action)?;
                 }
+            }
+            Work::Call { seq, request, .. } if is_permission_query(&request) => {
+                self.check_permission(thread, seq, &request)?;
             }
             Work::Call { seq, request, inputs, attempt } => {
                 if can_come_home

@@ -14,6 +14,7 @@ mod effects;
 mod execute;
 mod home_shared;
 mod memory;
+mod permissions;
 mod policy;
 mod process;
 mod ptrace;

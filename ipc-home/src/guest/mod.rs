@@ -121,6 +121,11 @@ impl GuestFamily {
         self.handlers.limits.set(pid, outer_pid, received);
     }
 
+    /// Returns the `PR_SET_MDWE` flags for the body of this image. The image of a new program lacks those that it inherits.
+    pub fn mdwe_flags(&mut self, image: &ProcessImage) -> u8 {
+        self.handlers.limits.mdwe_flags(image.pid, image.mdwe_flags)
+    }
+
     /// Adds a process that a migration has restored on this guest. It stays stopped until [`GuestFamily::resume_all`].
     pub fn add_restored_body(&mut self, body: Body, image: &ProcessImage) {
         let pid = body.process.pid;

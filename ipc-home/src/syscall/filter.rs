@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! architecture? ─other─> kill                  x32 bit? ─set─> kill (number -1: ENOSYS, as in the kernel)
-//! mprotect(PROT_WRITE) near a read-only file mapping? ─yes─> trace
+//! mprotect(PROT_EXEC), or mprotect(PROT_WRITE) near a read-only file mapping? ─yes─> trace
 //! allowed by its number? ─yes─> allow          depends only on the number, so the kernel caches the result
 //! by number: allow, notify or trace; a few calls check an argument as well
 //! ```
@@ -46,6 +46,7 @@ pub fn seccomp_filter() -> Vec<Instruction> {
 pub fn filter_guarding_ranges(read_only: &[Range<u64>]) -> Vec<Instruction> {
     static RULES_BY_NUMBER: LazyLock<Vec<Instruction>> = LazyLock::new(compile_table);
     let mut code = arch_check().to_vec();
+    code.extend(read_only::exec_rule());
     code.extend(read_only::mprotect_rule(read_only));
     code.extend_from_slice(&RULES_BY_NUMBER);
     code

@@ -52,6 +52,10 @@ impl ProcessRestorer<'_> {
         }
         advice::restore_madvise(&mut batch, &image.layout, self.reserved_region);
         mappings::restore_mlocks(&mut batch, &image.layout);
+        if image.mdwe_flags != 0 {
+            let args = [libc::PR_SET_MDWE as u64, image.mdwe_flags.into(), 0, 0, 0];
+            batch.push_required("restoring PR_SET_MDWE, which needs Linux 6.3", libc::SYS_prctl, args);
+        }
         batch.run(&mut self.remote)?;
         self.queue_signals(libc::SYS_rt_sigqueueinfo, &[image.pid.get().into()], &image.pending_signals)
     }

@@ -213,6 +213,9 @@ impl StateReader<'_> {
             self.image.may_use_amx = tiles::includes_amx(u64::from_le_bytes(self.read_scratch()?));
         }
         self.image.mm_fields.brk = remote.call_checked("reading the program break", libc::SYS_brk, [0; 6])?;
+        // The call fails before Linux 6.3, which has no such flags.
+        let mdwe_flags = remote.call(libc::SYS_prctl, [libc::PR_GET_MDWE as u64, 0, 0, 0, 0])?;
+        self.image.mdwe_flags = mdwe_flags.map_or(0, |flags| u8::try_from(flags).unwrap_or(0));
         // Before Linux 6.3 the registrations cannot be read. Assume all of them, which is harmless.
         self.image.membarrier_registrations = remote
             .call(libc::SYS_membarrier, [MEMBARRIER_GET_REGISTRATIONS, 0, 0])?

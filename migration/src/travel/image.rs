@@ -48,6 +48,8 @@ pub struct ProcessImage {
     pub resource_usage: PastUsage,
     /// Whether the process may use the AMX tile registers, a permission that it must request with arch_prctl(2).
     pub may_use_amx: bool,
+    /// The flags of `PR_SET_MDWE`, with which the kernel refuses to make memory executable.
+    pub mdwe_flags: u8,
     /// The limits that a guest enforces on the process. They are not encoded with the image, because home adds them
     /// after the source has computed the image's digest.
     #[serde(skip)]

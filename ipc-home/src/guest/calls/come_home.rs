@@ -25,8 +25,6 @@ use crate::syscall::{describe, name};
 pub struct FamilyPermissions {
     /// Home takes the family back on request.
     pub allows_coming_home: bool,
-    /// Home lets a program access the memory of other processes of its user.
-    pub allows_process_vm: bool,
     /// Whether the guest may answer file system calls from home's promises.
     pub file_cache: file_cache::Mode,
 }

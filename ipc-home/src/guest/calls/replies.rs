@@ -15,6 +15,7 @@ use crate::guest::GuestFamily;
 use crate::guest::handlers::FamilyEvent;
 use crate::guest::handlers::futex::result_of_recalled_wait;
 use crate::guest::memory::mapping::on_map_reply;
+use crate::guest::memory::read_only::on_exec_permission;
 use crate::guest::memory::unmapping::unmap_at_home;
 use crate::guest::signals::crashes::on_core_limit_reply;
 use crate::guest::signals::masks::request_pending_signals;
@@ -250,6 +251,7 @@ impl GuestFamily {
             }
             StopWait::FailedMmapCheck(_) if result == -i64::from(libc::EBADF) => trap.skip_call(result),
             StopWait::FailedMmapCheck(failure) => trap.skip_call(failure),
+            StopWait::ExecPermission => on_exec_permission(bodies, trap, result),
             StopWait::Unmap(mut parts) => {
                 // If a signal interrupted the request, keep the range and send it again.
                 parts.pop_if(|_| !is_restart(result));

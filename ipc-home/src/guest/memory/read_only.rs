@@ -3,11 +3,15 @@
 //! At a guest they are anonymous memory, so its kernel would allow that. It would refuse for a read-only descriptor,
 //! but userfaultfd does not serve such mappings. So the filter traces `mprotect(PROT_WRITE)` near them, and home's
 //! kernel answers the call.
+//!
+//! A mapping of a file on a `noexec` mount must not become executable either. Only home knows the mounts, so it is asked
+//! before `mprotect(PROT_EXEC)` on any mapping that it has too.
 
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use bytes::Bytes;
 use machine::pid::HomePid;
 use machine::sys::seccomp;
 use migration::process::remote::Injector;
@@ -20,8 +24,11 @@ use super::mapping::is_mapped_at_home;
 use crate::guest::calls::come_home::come_home_for_trap;
 use crate::guest::calls::trap::Trap;
 use crate::guest::tasks::bodies::Bodies;
-use crate::guest::tasks::state::{NextState, ThreadLost};
+use crate::guest::tasks::process::overlaps;
+use crate::guest::tasks::state::{NextState, StopWait, ThreadLost};
+use crate::protocol::CallAttempt;
 use crate::syscall::filter::{Instruction, filter_guarding_ranges, read_only_filter};
+use crate::syscall::marshal::Request;
 
 /// The shared file mappings of one process that `mprotect` must not make writable.
 #[derive(Clone, Debug, Default)]
@@ -105,23 +112,37 @@ pub(crate) fn add_filter(
         && matches!(remote.call(libc::SYS_seccomp, args), Ok(Ok(_)))
 }
 
-/// Handles a thread that is stopped on entry to an `mprotect(PROT_WRITE)` near a read-only mapping.
+/// Handles a thread that is stopped on entry to an `mprotect`.
 pub(crate) fn on_mprotect(bodies: &mut Bodies, trap: Trap) -> NextState {
     let (tid, start, length) = (trap.tid, trap.registers.rdi, trap.registers.rsi);
-    // The filter for home-shared memory traces other protections too.
-    if low_i32(trap.registers.rdx) & libc::PROT_WRITE == 0 {
-        return trap.resume();
-    }
-    let process = bodies.process_of(tid).ok_or(ThreadLost)?;
+    // The filter for home-shared memory traces all protections.
+    let protection = low_i32(trap.registers.rdx);
+    let mappings = &bodies.process_of(tid).ok_or(ThreadLost)?.home_mappings;
     // The kernel refuses an invalid range before it looks at any mapping.
     let end = start.checked_add(length).filter(|_| start.is_multiple_of(PAGE)).unwrap_or(start);
-    let parts = process.home_mappings.read_only.mapped_ranges.overlapping(start..end);
+    let may_be_noexec = protection & libc::PROT_EXEC != 0
+        && mappings.all_ranges().any(|range| overlaps(range, &(start..end)));
+    let parts = mappings.read_only.mapped_ranges.overlapping(start..end);
     let parts: Vec<_> = parts.map(|part| part.start.max(start)..part.end.min(end)).collect();
-    let mut parts = parts.iter().filter(|part| !part.is_empty());
+    let mut parts = parts.iter().filter(|part| !part.is_empty() && protection & libc::PROT_WRITE != 0);
     if parts.any(|part| is_mapped_at_home(bodies, tid, part.start, part.end - part.start)) {
         return come_home_for_trap(bodies, trap, ("mprotect of a shared file mapping", libc::EACCES));
     }
-    trap.resume()
+    if !may_be_noexec {
+        return trap.resume();
+    }
+    let query = Request::without_pointers(libc::SYS_mprotect, [start, length, 0, 0, 0, 0]);
+    bodies.send_call(tid, query, Bytes::new(), CallAttempt::First);
+    trap.wait_for(StopWait::ExecPermission)
+}
+
+/// Handles home's reply to the query of [`on_mprotect`]. A refused call may still change a part of its range, so it runs at
+/// home.
+pub(crate) fn on_exec_permission(bodies: &mut Bodies, trap: Trap, result: i64) -> NextState {
+    match result {
+        0 => trap.resume(),
+        _ => come_home_for_trap(bodies, trap, ("mprotect of a file on a noexec mount", libc::EACCES)),
+    }
 }
 
 /// Limit on the seccomp filters added for read-only mappings, each of which slows every trapped call a little. The

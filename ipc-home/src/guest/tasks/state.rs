@@ -241,6 +241,8 @@ pub(crate) enum StopWait {
     MmapReply(PendingMmap),
     /// Waits for home to check the descriptor of an `mmap` that failed on the guest with this result.
     FailedMmapCheck(i64),
+    /// Waits for home to check whether `mprotect` may make its mappings executable.
+    ExecPermission,
     /// Waits for home to unmap the last of these ranges in the deputy. The others are unmapped afterwards.
     Unmap(Vec<Range<u64>>),
     /// Waits for home to create the thread or process, and then its pidfd if requested.

@@ -1,4 +1,5 @@
-//! The rule that traces `mprotect(PROT_WRITE)` near given ranges, and leaves every other `mprotect` to the kernel.
+//! The rules that trace `mprotect(PROT_EXEC)`, and `mprotect(PROT_WRITE)` near given ranges. Every other `mprotect` is left
+//! to the kernel.
 //!
 //! Classic BPF computes with 32 bits, so addresses are compared in units of 64 KiB. A call that only comes close to a
 //! range is traced too; the warden has the exact ranges.
@@ -20,6 +21,18 @@ pub fn read_only_filter(ranges: &[Range<u64>]) -> Vec<Instruction> {
     code.extend(mprotect_rule(ranges));
     code.push(return_value(SECCOMP_RET_ALLOW));
     code
+}
+
+/// Builds the BPF code that traces `mprotect(PROT_EXEC)`. It uses the accumulator as [`mprotect_rule`] does.
+pub(super) fn exec_rule() -> [Instruction; 6] {
+    [
+        skip_unless_equal(MPROTECT_NR, 5),
+        load(arg_low_half_offset(2)),
+        and_mask(libc::PROT_EXEC.unsigned_abs()),
+        skip_if_equal(0, 1),
+        TRACE_MPROTECT,
+        load(SECCOMP_NR_OFFSET),
+    ]
 }
 
 /// Builds the BPF code that traces `mprotect(PROT_WRITE)` near `ranges`. It expects the system call number in the

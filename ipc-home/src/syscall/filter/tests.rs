@@ -62,6 +62,7 @@ fn run(code: &[Instruction], call: &Call) -> (u32, bool) {
 fn expected(nr: u32, args: &[u64; 6]) -> u32 {
     let class = row(nr).map_or(Route::Refuse(libc::ENOSYS), |row| row.runs_at);
     match filter_rule(class).evaluate(args) {
+        _ if nr == 10 && args[2] & 4 != 0 => SECCOMP_RET_TRACE | nr,
         SeccompAction::Allow => SECCOMP_RET_ALLOW,
         SeccompAction::Notify => SECCOMP_RET_USER_NOTIF,
         SeccompAction::Trace => SECCOMP_RET_TRACE | nr,
@@ -94,7 +95,8 @@ fn calls_allowed_by_number_read_nothing_else() {
     let code = seccomp_filter();
     for row in calls() {
         let (action, reads_args) = run(&code, &call(row.nr, [0; 6]));
-        assert_eq!(row.runs_at == Route::Local, action == SECCOMP_RET_ALLOW && !reads_args, "{}", row.name);
+        let is_unconditional = row.runs_at == Route::Local && row.name != "mprotect";
+        assert_eq!(is_unconditional, action == SECCOMP_RET_ALLOW && !reads_args, "{}", row.name);
     }
 }
 
@@ -154,6 +156,10 @@ fn classify_agrees_with_the_filter() {
                 Route::Local if row.runs_at == Route::Special(Special::Rusage) => {
                     assert_eq!(action, SECCOMP_RET_TRACE | row.nr)
                 }
+                // Home's kernel may forbid executable memory.
+                Route::Local if row.name == "mprotect" && args[2] & 4 != 0 => {
+                    assert_eq!(action, SECCOMP_RET_TRACE | row.nr)
+                }
                 Route::Local => {
                     // The warden either handles the local options of prctl and mbind itself or lets the call continue.
                     let handled_by_warden = row.runs_at == Route::Special(Special::Prctl)
@@ -202,7 +208,7 @@ fn mprotect_is_traced_only_near_read_only_ranges() {
                     let is_traced = action(start, length, 3) == SECCOMP_RET_TRACE | 10;
                     assert!(is_traced || !is_within(0), "{start:x}, {length:x}");
                     assert!(!is_traced || is_within(0x2_0000) || length == 1 << 47, "{start:x}, {length:x}");
-                    assert_eq!(action(start, length, 5), SECCOMP_RET_ALLOW);
+                    assert_eq!(action(start, length, 1), SECCOMP_RET_ALLOW);
                 }
             }
         }

@@ -1,5 +1,6 @@
 //! The family at this guest: its namespaces, its stub processes, and the bodies that they become.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -156,6 +157,12 @@ impl Family {
 
     /// Turns a stub process whose memory is complete into a body.
     fn complete_body(&mut self, stub: Stub, image: &ProcessImage) -> Result<(), StepError> {
+        let mut image = Cow::Borrowed(image);
+        let mdwe_flags = self.supervisor.mdwe_flags(&image);
+        if mdwe_flags != image.mdwe_flags {
+            image.to_mut().mdwe_flags = mdwe_flags;
+        }
+        let image = &*image;
         self.supervisor.set_limits(image.pid, stub.outer_pid, image.restrictions.limits);
         if let Some(size_address) = image.restrictions.xsave_size_address {
             linker::enlarge_xsave_area_at(&stub.memory, size_address).map_err(StepError::Io)?;

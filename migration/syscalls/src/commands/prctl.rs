@@ -39,6 +39,7 @@ commands! { COMMANDS:
     58         PR_GET_IO_FLUSHER        Home => Anything, Val;
     59         PR_SET_SYSCALL_USER_DISPATCH ComesHome(EINVAL), Val;
     65         PR_SET_MDWE              ComesHome(EINVAL), Val;
+    66         PR_GET_MDWE              Home => OwnState, Val;
     0x41555856 PR_GET_AUXV              Local, Val;
     0x53564d41 PR_SET_VMA               Local, Val;
     0x59616d61 PR_SET_PTRACER           Home => Anything, Val;

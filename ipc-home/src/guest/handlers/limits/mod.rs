@@ -1,6 +1,6 @@
 //! Applies the program's memory resource limits, which are set at home, to its bodies.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use machine::pid::{HomePid, LocalPid};
 use migration::process::limits::Limits;
@@ -15,6 +15,8 @@ use crate::syscall::vocabulary::{Route, Special};
 #[derive(Debug, Default)]
 pub(crate) struct MemoryLimits {
     by_pid: HashMap<HomePid, Limits>,
+    /// The processes whose children and next programs inherit `PR_SET_MDWE`.
+    passing_on_mdwe: HashSet<HomePid>,
 }
 
 impl Handler for MemoryLimits {
@@ -40,9 +42,13 @@ impl Handler for MemoryLimits {
             FamilyEvent::Forked { child } => {
                 let inherited = bodies.pid_of(tid).and_then(|parent| self.by_pid.get(&parent).copied());
                 self.by_pid.extend(inherited.map(|limits| (child, limits)));
+                if bodies.pid_of(tid).is_some_and(|parent| self.passing_on_mdwe.contains(&parent)) {
+                    self.passing_on_mdwe.insert(child);
+                }
             }
             FamilyEvent::ProcessEnding if let Some(pid) = bodies.pid_of(tid) => {
                 self.by_pid.remove(&pid);
+                self.passing_on_mdwe.remove(&pid);
             }
             _ => {}
         }
@@ -79,9 +85,20 @@ impl MemoryLimits {
         }
     }
 
+    /// See [`GuestFamily::mdwe_flags`](crate::guest::GuestFamily::mdwe_flags).
+    pub(crate) fn mdwe_flags(&mut self, pid: HomePid, received: u8) -> u8 {
+        if received == MDWE_INHERITED {
+            self.passing_on_mdwe.insert(pid);
+        }
+        if self.passing_on_mdwe.contains(&pid) { MDWE_INHERITED } else { received }
+    }
+
     /// See [`GuestFamily::set_limits`](crate::guest::GuestFamily::set_limits).
     pub(crate) fn set(&mut self, pid: HomePid, outer_pid: LocalPid, received: Option<Limits>) {
         self.by_pid.extend(received.map(|limits| (pid, limits)));
         self.impose_limits(pid, outer_pid);
     }
 }
+
+/// `PR_MDWE_REFUSE_EXEC_GAIN` without `PR_MDWE_NO_INHERIT`.
+const MDWE_INHERITED: u8 = 1;

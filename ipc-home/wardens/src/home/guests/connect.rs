@@ -52,7 +52,6 @@ impl HomeWarden {
             connected.inspect_err(|_| self.handoff_state.decide(HomeEvent::GuestGone(incarnation)))?;
         let terms = FamilyPermissions {
             allows_coming_home: self.family.may_come_home(),
-            allows_process_vm: is_ptrace_unrestricted(),
             file_cache: self.family.file_cache_mode(),
         };
         let last_sequence = Rc::clone(&self.calls.last_stream_number);
@@ -149,12 +148,6 @@ async fn open_control_stream(
     first_connection.close(CLOSE_NORMAL, "replaced by the guest's own connection");
     let (sender, receiver) = connection.open(StreamKind::Control).await?;
     Ok((connection, sender, receiver))
-}
-
-/// Returns whether the kernel lets a process inspect other processes of its user
-/// (Documentation/admin-guide/LSM/Yama.rst).
-fn is_ptrace_unrestricted() -> bool {
-    std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").map_or(true, |scope| scope.trim() == "0")
 }
 
 /// Accepts the connection that the guest warden with this key opens to home, as opposed to the one that home dials.
