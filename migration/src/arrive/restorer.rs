@@ -28,7 +28,7 @@ pub struct ProcessRestorer<'w> {
 
 impl ProcessRestorer<'_> {
     /// Restores the process-wide state; call it on the thread group leader. The actions of the signals in `kept` are
-    /// not changed, nor is the command name unless `name` is given.
+    /// not changed. A body is given its `name`, and hides its arguments from the users of its guest.
     pub(crate) fn restore_process(
         &mut self,
         image: &ProcessImage,
@@ -36,9 +36,11 @@ impl ProcessRestorer<'_> {
         kept: u64,
     ) -> Result<(), BuildError> {
         let mut batch = SyscallBatch::default();
-        self.restore_mm_fields(&mut batch, &image.mm_fields)?;
         if let Some(name) = name {
+            self.restore_mm_fields(&mut batch, &image.mm_fields.with_hidden_arguments())?;
             self.restore_name(&mut batch, name)?;
+        } else {
+            self.restore_mm_fields(&mut batch, &image.mm_fields)?;
         }
         self.restore_signal_actions(&mut batch, &image.actions, kept)?;
         // Registrations belong to the address space, which is new.

@@ -310,7 +310,7 @@ fn read_pending_signals(tid: LocalPid, queue: SignalQueue) -> Result<Vec<Vec<u8>
 
 fn read_mm_fields(pid: LocalPid, stat_numbers: &[u64]) -> io::Result<MmFields> {
     let field = |number: usize| stat_numbers.get(number - 4).copied().unwrap_or(0);
-    Ok(MmFields {
+    let fields = MmFields {
         start_code: field(26),
         end_code: field(27),
         start_stack: field(28),
@@ -323,7 +323,8 @@ fn read_mm_fields(pid: LocalPid, stat_numbers: &[u64]) -> io::Result<MmFields> {
         env_start: field(50),
         env_end: field(51),
         auxv: procfs::read_bytes(format!("/proc/{pid}/auxv"))?,
-    })
+    };
+    Ok(fields.with_visible_arguments())
 }
 
 /// Maximum pending signals per queue; they fill half of a message.

@@ -270,6 +270,24 @@ pub struct MmFields {
     pub auxv: Vec<u8>,
 }
 
+impl MmFields {
+    /// Returns the fields with an empty range of arguments, so that `/proc/PID/cmdline`, which all users can read, is empty.
+    /// [`MmFields::with_visible_arguments`] undoes that, since `execve` puts the environment right after the arguments.
+    #[must_use]
+    pub fn with_hidden_arguments(&self) -> MmFields {
+        let arg_end = if self.arg_end == self.env_start { self.arg_start } else { self.arg_end };
+        MmFields { arg_end, ..self.clone() }
+    }
+
+    /// Returns the fields as they were before [`MmFields::with_hidden_arguments`].
+    #[must_use]
+    pub fn with_visible_arguments(self) -> MmFields {
+        let arg_end =
+            if self.arg_end == self.arg_start { self.env_start.max(self.arg_end) } else { self.arg_end };
+        MmFields { arg_end, ..self }
+    }
+}
+
 /// The kernel's `struct sigaction` of x86_64.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignalAction {
