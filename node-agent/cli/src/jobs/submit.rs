@@ -114,6 +114,7 @@ async fn send_submission(
     mut job: Box<NewJob>,
     slurm: &SlurmUse,
 ) -> Result<(u64, Vec<String>), Failure> {
+    check_lengths(&job.spec)?;
     // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
     let encoded =
         transport::wire::check_round_trip(&*job).and_then(|()| transport::wire::extensible::encode(&job));
@@ -147,6 +148,23 @@ async fn send_submission(
     let has_old_nodes = !warnings.is_empty();
     warnings.extend(slurm.named_variables.warnings(&job.spec, slurm.is_requested, has_old_nodes));
     Ok((id, warnings))
+}
+
+/// Refuses an argument, batch line or variable that is too long for the queue, and names it.
+fn check_lengths(spec: &JobSpec) -> Result<(), Failure> {
+    let (kind, words) = match &spec.program {
+        ProgramSpec::Command(words) => ("argument", words),
+        ProgramSpec::Lines(lines) => ("the command of task", lines),
+    };
+    let is_too_long = |text: &OsBytes| text.len() > transport::wire::ITEMS_MAX;
+    let word = words.iter().enumerate().find(|(_, word)| is_too_long(word));
+    let word = word.map(|(number, word)| (format!("{kind} {number}"), word.len()));
+    let variable = spec.setting.env.iter().find(|(_, value)| is_too_long(value));
+    let variable = variable.map(|(name, value)| (format!("${}", String::from_utf8_lossy(name)), value.len()));
+    let Some((what, bytes)) = word.or(variable) else { return Ok(()) };
+    let why = format!("{what} has {bytes} bytes, and the limit is {}", transport::wire::ITEMS_MAX);
+    Err(Failure::new(ExitCode::Failed, "cannot submit the job: it is too long", why)
+        .with_advice("put it into a file"))
 }
 
 fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<(NewJob, SlurmUse), Failure> {
