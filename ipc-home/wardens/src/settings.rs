@@ -38,4 +38,6 @@ pub struct WardenSettings {
     pub lease: Duration,
     /// Memory limit for a family from another home, in bytes.
     pub family_memory_limit: u64,
+    /// Whether that limit also applies to all such families together.
+    pub is_memory_limit_shared: bool,
 }

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! the group that systemd delegates; without one, the nearest above the warden that may have limited subgroups
-//! └── homing-guest-NODE-WARDEN   one family: its memory limit, task limit and CPU weight
+//! └── homing-all-guests-NODE         only with `--guest-memory`: counts the memory of all families together
+//!     └── homing-guest-NODE-WARDEN   one family: its memory limit, task limit and CPU weight
 //! ```
 //! A family's first process enters the cgroups before it starts any other. It is also the last to exit, and then leaves
 //! and removes them, so they disappear with the family however its warden ended. Where no cgroup can be created, as in
@@ -41,6 +42,8 @@ pub struct FamilyCgroups {
     name: String,
     limits: Vec<(&'static str, String)>,
     nice: u8,
+    /// Name of the cgroup that contains all families of the node, if there is one.
+    total: Option<String>,
 }
 
 impl FamilyCgroups {
@@ -62,7 +65,27 @@ impl FamilyCgroups {
             ("cpu.weight.nice", nice.to_string()),
             ("cpu.shares", cpu_shares(nice).to_string()),
         ];
-        FamilyCgroups { hierarchies: hierarchies(), name, limits, nice }
+        FamilyCgroups { hierarchies: hierarchies(), name, limits, nice, total: None }
+    }
+
+    /// Puts the family into a cgroup that counts the memory of all families of the node.
+    #[must_use]
+    pub fn with_total(self, node: NodeId) -> FamilyCgroups {
+        FamilyCgroups { total: Some(total_cgroup_name(node)), ..self }
+    }
+
+    /// Returns the name of the cgroup for all families, if this hierarchy has one.
+    fn total_in(&self, hierarchy: &Hierarchy) -> Option<&String> {
+        self.total.as_ref().filter(|_| hierarchy.controllers.contains(&"memory"))
+    }
+
+    /// Returns the path of the family's cgroup, relative to the hierarchy's parent.
+    fn path_in(&self, hierarchy: &Hierarchy) -> PathBuf {
+        self.total_in(hierarchy).into_iter().chain([&self.name]).collect()
+    }
+
+    fn dir_in(&self, hierarchy: &Hierarchy) -> PathBuf {
+        hierarchy.parent.join(self.path_in(hierarchy))
     }
 
     /// Returns the initial nice value of the family's processes.
@@ -73,7 +96,7 @@ impl FamilyCgroups {
     /// Returns how many of the family's processes the OOM killer has killed.
     #[must_use]
     pub fn oom_kills(&self) -> u64 {
-        let dirs = self.hierarchies.iter().map(|hierarchy| hierarchy.parent.join(&self.name));
+        let dirs = self.hierarchies.iter().map(|hierarchy| self.dir_in(hierarchy));
         let files = dirs.flat_map(|dir| OOM_EVENT_FILES.map(|file| dir.join(file)));
         files.filter_map(|file| parse_oom_kills(&fs::read_to_string(file).ok()?)).sum()
     }
@@ -94,15 +117,18 @@ impl FamilyCgroups {
 
     fn enter_hierarchy(&self, hierarchy: &Hierarchy) -> io::Result<CgroupRemovalFds> {
         let Hierarchy { parent, exit_cgroup, .. } = hierarchy;
-        let dir = parent.join(&self.name);
+        let dir = self.dir_in(hierarchy);
         fs::create_dir_all(&dir)?;
         enable_controllers(parent);
+        if let Some(name) = self.total_in(hierarchy) {
+            enable_controllers(&parent.join(name));
+        }
         for (file, value) in &self.limits {
             write_if_exists(&dir.join(file), value)?;
         }
         let handle = CgroupRemovalFds {
             parent_dir: File::open(parent)?,
-            name: self.name.clone(),
+            path: self.path_in(hierarchy),
             exit_cgroup_procs: File::options().write(true).open(membership_file(exit_cgroup))?,
         };
         fs::write(membership_file(&dir), "0")?;
@@ -118,7 +144,7 @@ pub(crate) struct CgroupCleanup(Vec<CgroupRemovalFds>);
 #[derive(Debug)]
 struct CgroupRemovalFds {
     parent_dir: File,
-    name: String,
+    path: PathBuf,
     /// The membership file of the cgroup to which the process moves when it leaves the family's cgroup.
     exit_cgroup_procs: File,
 }
@@ -132,14 +158,16 @@ impl CgroupCleanup {
     /// Leaves the cgroups, and removes them as soon as the family's last process has exited.
     pub(crate) fn leave(self) {
         let deadline = Instant::now() + REMOVE_TIMEOUT;
-        for CgroupRemovalFds { parent_dir: parent, name, exit_cgroup_procs: mut original } in self.0 {
+        for CgroupRemovalFds { parent_dir: parent, path, exit_cgroup_procs: mut original } in self.0 {
             // If leaving fails, the cgroup remains until the next family cleans it up.
             let _ = original.write_all(b"0");
-            while unlinkat(&parent, &name, AtFlags::REMOVEDIR) == Err(Errno::BUSY)
+            while unlinkat(&parent, &path, AtFlags::REMOVEDIR) == Err(Errno::BUSY)
                 && Instant::now() < deadline
             {
                 thread::sleep(REMOVE_RETRY_INTERVAL);
             }
+            // This fails unless there is a cgroup for all families, and this was the last.
+            let _ = path.parent().map(|total| unlinkat(&parent, total, AtFlags::REMOVEDIR));
         }
     }
 }
@@ -150,9 +178,20 @@ pub fn remove_stale_cgroups() {
     let all =
         [Delegation::current(), Delegation::NoSystemd].into_iter().flat_map(|one| hierarchies_with(&one));
     let parents: BTreeSet<PathBuf> = all.map(|hierarchy| hierarchy.parent).collect();
-    let groups = parents.into_iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
-    // The kernel refuses to remove cgroups that still contain a process.
-    groups.filter(|group| is_family_cgroup(group)).for_each(|group| drop(fs::remove_dir(group)));
+    parents.iter().for_each(|parent| remove_empty_below(parent));
+}
+
+fn remove_empty_below(parent: &Path) {
+    for group in fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        let is_total = has_prefix(&group, TOTAL_CGROUP_PREFIX);
+        if is_total {
+            remove_empty_below(&group);
+        }
+        if is_total || is_family_cgroup(&group) {
+            // The kernel refuses to remove a cgroup that still contains a process.
+            let _ = fs::remove_dir(group);
+        }
+    }
 }
 
 /// Throttles the families of these bodies to almost no CPU time, or lifts the throttle. It takes effect immediately,
@@ -201,7 +240,15 @@ fn memory_left_in(group: &Path) -> Option<u64> {
 
 /// Returns whether a cgroup directory belongs to a family.
 fn is_family_cgroup(group: &Path) -> bool {
-    group.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(FAMILY_CGROUP_PREFIX.as_bytes()))
+    has_prefix(group, FAMILY_CGROUP_PREFIX)
+}
+
+fn has_prefix(group: &Path, prefix: &str) -> bool {
+    group.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(prefix.as_bytes()))
+}
+
+fn total_cgroup_name(node: NodeId) -> String {
+    format!("{TOTAL_CGROUP_PREFIX}{node}")
 }
 
 /// Converts a nice value to `cpu.shares`. Each step lowers the weight by a fifth, as in the kernel's own table.
@@ -234,6 +281,7 @@ const UNLIMITED_CPU_QUOTA: [&str; 2] = ["max 100000", "-1"];
 /// Maximum number of tasks in a family, the same as `RLIMIT_NPROC` of the family's user.
 pub(crate) const FAMILY_PIDS_MAX: u64 = 4096 + 256;
 const FAMILY_CGROUP_PREFIX: &str = "homing-guest-";
+const TOTAL_CGROUP_PREFIX: &str = "homing-all-guests-";
 /// The files that contain the OOM kill count, in cgroup v1 and v2.
 const OOM_EVENT_FILES: [&str; 2] = ["memory.oom_control", "memory.events"];
 const ENTER_ATTEMPTS_MAX: u32 = 5;

@@ -59,6 +59,9 @@ pub struct CommonWardenArgs {
     /// Memory limit for one guest family on this node
     #[arg(long, value_name = "BYTES", default_value_t = u64::MAX)]
     pub family_memory: u64,
+    /// Apply that limit to all guest families together too
+    #[arg(long)]
+    pub shared_memory_limit: bool,
 }
 
 impl WardenSubcommand {
@@ -86,6 +89,7 @@ impl WardenSubcommand {
             allow_root: common.allow_root,
             lease: Duration::from_secs(common.lease.into()),
             family_memory_limit: common.family_memory,
+            is_memory_limit_shared: common.shared_memory_limit,
         };
         (side, settings)
     }

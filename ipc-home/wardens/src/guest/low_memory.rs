@@ -9,6 +9,7 @@ use migration::arrive::cgroups::{FamilyCgroups, MemoryAlarm, MemoryPools};
 
 use super::home_link::HomeLink;
 use super::{Event, EventSender};
+use crate::WardenSettings;
 use crate::messages::ToHome;
 use crate::readiness::{DrainState, watch_readable};
 
@@ -34,7 +35,11 @@ enum State {
 
 impl MemoryWatch {
     /// Starts raising [`Event::MemoryAlarm`].
-    pub(super) fn start(cgroups: &FamilyCgroups, limit_bytes: u64, events: EventSender) -> MemoryWatch {
+    pub(super) fn start(
+        cgroups: &FamilyCgroups,
+        settings: &WardenSettings,
+        events: EventSender,
+    ) -> MemoryWatch {
         let on_alarm = move |_: &_| {
             drop(events.send(Event::MemoryAlarm));
             DrainState::Drained
@@ -42,8 +47,11 @@ impl MemoryWatch {
         let alarm =
             MemoryAlarm::new(cgroups).filter(|alarm| watch_readable(alarm.descriptor(), on_alarm).is_ok());
         MemoryWatch {
-            limit_bytes,
-            pools: MemoryPools::of_guests(),
+            limit_bytes: settings.family_memory_limit,
+            pools: MemoryPools::of_guests(
+                settings.node_id,
+                settings.is_memory_limit_shared.then_some(settings.family_memory_limit),
+            ),
             alarm,
             state: State::CheckAt(Instant::now()),
             next_freeze_at: Instant::now(),

@@ -110,7 +110,9 @@ impl FamilySetup {
         let offsets = clocks.time_namespace_offsets().ok_or(StepError::NoHomeClocks)?;
         // Create the namespaces first. That requires a single-threaded process, and the pages thread would be a second
         // thread.
-        self.cgroups = FamilyCgroups::for_family(settings.node_id, memory_limit, offer.needs.nice);
+        let cgroups = FamilyCgroups::for_family(settings.node_id, memory_limit, offer.needs.nice);
+        self.cgroups =
+            if settings.is_memory_limit_shared { cgroups.with_total(settings.node_id) } else { cgroups };
         let init = FamilyInitProcess::start(offsets, &self.cgroups, memory_limit)?;
         let progress = Arc::default();
         let ports = settings.udp_ports.clone();
@@ -147,7 +149,7 @@ impl FamilySetup {
             reserved_region,
             home_vdso: self.home_vdso.clone(),
             supervisor: guest,
-            memory_watch: MemoryWatch::start(&self.cgroups, memory_limit, self.events.clone()),
+            memory_watch: MemoryWatch::start(&self.cgroups, settings, self.events.clone()),
             stubs: HashMap::new(),
             waiter: Rc::clone(&self.waiter),
             is_from_home: sender_key.is_none(),

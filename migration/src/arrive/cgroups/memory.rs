@@ -10,26 +10,36 @@ use std::thread;
 
 use machine::procfs;
 use rustix::event::{EventfdFlags, eventfd};
+use transport::NodeId;
 
 use super::FamilyCgroups;
 use super::hierarchy::{cgroups_of, hierarchies};
 
 /// The memory that a process competes for with others: that of the machine, and of the cgroups above the process.
 #[derive(Debug)]
-pub struct MemoryPools(Vec<PathBuf>);
+pub struct MemoryPools {
+    groups: Vec<PathBuf>,
+    /// The cgroups that count the memory of all guest families, and what those may use together. The kernel does not
+    /// enforce that, because it would kill one user's program for the growth of another's.
+    guests: Option<(Vec<PathBuf>, u64)>,
+}
 
 impl MemoryPools {
-    /// Returns the pools of this node's guest families.
+    /// Returns the pools of this node's guest families, which may use `total_bytes` together.
     #[must_use]
-    pub fn of_guests() -> MemoryPools {
-        let parents: Vec<PathBuf> = hierarchies().into_iter().map(|hierarchy| hierarchy.parent).collect();
-        if parents.is_empty() { MemoryPools::of_process(std::process::id()) } else { MemoryPools(parents) }
+    pub fn of_guests(node: NodeId, total_bytes: Option<u64>) -> MemoryPools {
+        let groups: Vec<PathBuf> = hierarchies().into_iter().map(|hierarchy| hierarchy.parent).collect();
+        if groups.is_empty() {
+            return MemoryPools::of_process(std::process::id());
+        }
+        let totals = groups.iter().map(|parent| parent.join(super::total_cgroup_name(node))).collect();
+        MemoryPools { groups, guests: total_bytes.map(|bytes| (totals, bytes)) }
     }
 
     /// Returns the pools of a local process.
     #[must_use]
     pub fn of_process(pid: u32) -> MemoryPools {
-        MemoryPools(cgroups_of(pid))
+        MemoryPools { groups: cgroups_of(pid), guests: None }
     }
 
     /// Returns how many more bytes may be used until one of the pools has only its reserve left.
@@ -37,22 +47,30 @@ impl MemoryPools {
     pub fn spare_bytes(&self) -> u64 {
         let total = procfs::memory_bytes();
         let of_machine = procfs::available_memory_bytes().unwrap_or(total).saturating_sub(reserve(total));
-        let groups = self.0.iter().flat_map(|group| group.ancestors());
-        groups.filter_map(|group| spare_bytes_in(group, total)).fold(of_machine, u64::min)
+        let of_guests = self.guests.as_ref().and_then(|(groups, limit)| {
+            Some(limit.saturating_sub(groups.iter().find_map(|group| used_bytes_in(group))?))
+        });
+        let groups = self.groups.iter().flat_map(|group| group.ancestors());
+        groups.filter_map(|group| spare_bytes_in(group, total)).chain(of_guests).fold(of_machine, u64::min)
     }
 }
 
 /// Returns the spare memory of a cgroup, if its limit is below the machine's memory.
 fn spare_bytes_in(group: &Path, machine_bytes: u64) -> Option<u64> {
-    let versions = [("memory.max", USAGE_V2, ""), ("memory.limit_in_bytes", USAGE_V1, "total_")];
-    versions.into_iter().find_map(|(limit, usage, prefix)| {
-        let limit = read_number(&group.join(limit)).filter(|limit| *limit < machine_bytes)?;
+    let limit =
+        ["memory.max", "memory.limit_in_bytes"].into_iter().find_map(|file| read_number(&group.join(file)));
+    let limit = limit.filter(|limit| *limit < machine_bytes)?;
+    Some(limit.saturating_sub(used_bytes_in(group)? + reserve(limit)))
+}
+
+/// Returns the memory of a cgroup that the kernel cannot simply drop.
+fn used_bytes_in(group: &Path) -> Option<u64> {
+    [(USAGE_V2, ""), (USAGE_V1, "total_")].into_iter().find_map(|(usage, prefix)| {
+        let used = read_number(&group.join(usage))?;
         let statistics = fs::read_to_string(group.join("memory.stat")).ok()?;
         let fields = statistics.lines().filter_map(|line| line.strip_prefix(prefix)?.split_once(' '));
         let reclaimable = fields.filter(|(name, _)| RECLAIMABLE_FIELDS.contains(name));
-        let reclaimable: u64 = reclaimable.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum();
-        let used = read_number(&group.join(usage))?.saturating_sub(reclaimable);
-        Some(limit.saturating_sub(used + reserve(limit)))
+        Some(used.saturating_sub(reclaimable.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum()))
     })
 }
 
@@ -77,7 +95,7 @@ impl MemoryAlarm {
     #[must_use]
     pub fn new(cgroups: &FamilyCgroups) -> Option<MemoryAlarm> {
         cgroups.hierarchies.iter().find_map(|hierarchy| {
-            let group = hierarchy.parent.join(&cgroups.name);
+            let group = cgroups.dir_in(hierarchy);
             let (descriptor, thresholds) = if group.join(USAGE_V1).exists() {
                 (eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).ok()?, Some(BTreeSet::new()))
             } else {

@@ -35,7 +35,14 @@ impl MemoryShortage {
         if is_last_here && self.next_request_at.is_some_and(|due| now < due) {
             return;
         }
-        if self.pools.get_or_insert_with(MemoryPools::of_guests).spare_bytes() > 0 {
+        let total_bytes =
+            supervisor.withheld_resources.memory_limit_bytes.map(|_| supervisor.family_memory_limit);
+        if self
+            .pools
+            .get_or_insert_with(|| MemoryPools::of_guests(supervisor.node_id, total_bytes))
+            .spare_bytes()
+            > 0
+        {
             return self.asked.clear();
         }
         let mut sizes = BTreeMap::<ProcessId, u64>::new();

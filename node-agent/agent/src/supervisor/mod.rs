@@ -254,6 +254,9 @@ impl WardenSupervisor {
         command.args(["--node-name", &self.node_name, "--node-id", &self.node_id.to_hex()]);
         command.args(["--lease", &self.lease_s.to_string()]);
         command.args(["--family-memory", &self.family_memory_limit.to_string()]);
+        if self.withheld_resources.memory_limit_bytes.is_some() {
+            command.arg("--shared-memory-limit");
+        }
         if self.allow_root {
             command.arg("--allow-root");
         }
