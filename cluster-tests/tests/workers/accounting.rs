@@ -132,6 +132,8 @@ fn processes_that_exited_at_a_guest_are_counted(lab: &Lab) {
 fn file_pages_and_forks_away_do_not_count(lab: &Lab) {
     let shell = Shell::new(lab, "mapped-and-forked");
     shell.write("parent", MAPS_AND_FORKS);
+    // The directory is on tmpfs, where a file counts for the job that writes it.
+    shell.run("sh -c 'head -c 96M /dev/zero >data'");
     let id = shell.submit("--mem-limit 100M -- python3 parent");
     let parent = shell.pid("parent");
     shell.migrate(parent, "n2");
@@ -165,8 +167,6 @@ fn assert_memory_within(lab: &Lab, id: &str, bytes: Range<u64>) {
 const MAPS_AND_FORKS: &str = r"
 import mmap, os, pathlib, time
 def announce(name): pathlib.Path(name + '.pid').write_text(f'{os.getpid()}\n')
-with open('data', 'wb') as file:
-    for _ in range(96): file.write(b'x' * (1 << 20))
 data = mmap.mmap(os.open('data', os.O_RDONLY), 0, mmap.MAP_PRIVATE, mmap.PROT_READ)
 announce('parent')
 while not os.path.exists('go'): time.sleep(0.1)

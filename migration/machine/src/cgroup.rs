@@ -47,7 +47,7 @@ pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
         return CgroupGuard(Vec::new());
     }
     if is_systemd_booted() {
-        if let Err(error) = scope::enter_new_scope() {
+        if let Err(error) = scope::enter_new_scope(&[]) {
             tracing::warn!(%error, "cannot enter a systemd scope; stopping the agent's unit will kill this process too");
         }
         return CgroupGuard(Vec::new());
@@ -69,6 +69,27 @@ pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
         }
     }
     CgroupGuard(joined_cgroups)
+}
+
+/// Under systemd, moves this process into a new scope in which it may create memory cgroups for its descendants.
+///
+/// # Errors
+/// Fails if systemd cannot be reached or refuses.
+pub fn enter_scope_with_memory_controller() -> io::Result<()> {
+    scope::enter_new_scope(&["memory"])?;
+    let (mounts, groups) =
+        (fs::read_to_string("/proc/self/mountinfo")?, fs::read_to_string("/proc/self/cgroup")?);
+    let unified = mounts.lines().filter_map(CgroupMount::parse).find(|tree| tree.is_version_2);
+    let own =
+        unified.and_then(|tree| Some(tree.mount_point.join(tree.relative_path(&groups, str::is_empty)?)));
+    let is_new_scope = |own: &PathBuf| {
+        own.file_name()
+            .is_some_and(|name| name.as_encoded_bytes().starts_with(SURVIVOR_CGROUP_NAME.as_bytes()))
+    };
+    // In version 2, a cgroup with processes cannot enable controllers for its children.
+    let Some(leaf) = own.filter(is_new_scope).map(|own| own.join("parents")) else { return Ok(()) };
+    fs::create_dir(&leaf)?;
+    fs::write(membership_file(&leaf), "0")
 }
 
 /// Removes the empty ones among the cgroups that [`leave_agent_cgroup`] has recorded in the directory `records`.

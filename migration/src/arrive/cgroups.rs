@@ -15,6 +15,7 @@
 mod delegation;
 mod hierarchy;
 mod memory;
+mod task;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -33,6 +34,7 @@ pub use hierarchy::CONTROLLERS;
 use hierarchy::{Hierarchy, cgroups_of, hierarchies, hierarchies_with};
 use machine::cgroup::membership_file;
 pub use memory::{MemoryAlarm, MemoryPools};
+pub use task::{ChargedMemory, TaskCgroup, TaskCgroups};
 
 /// The cgroups of one family: one in each hierarchy that has a relevant controller.
 #[derive(Debug, Default)]
@@ -172,7 +174,7 @@ impl CgroupCleanup {
     }
 }
 
-/// Removes stale cgroups of families that were killed together with the process responsible for removing them.
+/// Removes stale cgroups of families and tasks that were killed together with the process responsible for removing them.
 pub fn remove_stale_cgroups() {
     // Wardens of versions that ignore systemd create their groups as if there were none.
     let all =
@@ -187,7 +189,7 @@ fn remove_empty_below(parent: &Path) {
         if is_total {
             remove_empty_below(&group);
         }
-        if is_total || is_family_cgroup(&group) {
+        if is_total || is_family_cgroup(&group) || has_prefix(&group, task::TASK_CGROUP_PREFIX) {
             // The kernel refuses to remove a cgroup that still contains a process.
             let _ = fs::remove_dir(group);
         }

@@ -294,6 +294,9 @@ pub enum Verb {
         /// Fork a parent for each attempt that the agent sends
         #[arg(long)]
         starter: bool,
+        /// Put each task into a memory cgroup
+        #[arg(long)]
+        count_memory: bool,
     },
     /// Supervise the nodes of `homing dev`; started by that command
     #[command(hide = true, name = DEV_DAEMON_VERB)]

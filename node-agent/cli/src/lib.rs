@@ -140,12 +140,12 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Cancel(args) => run_verb(common, jobs::cancel_jobs(common, args)),
         Verb::Rerun(args) => return run_verb(common, jobs::rerun_job(common, args)),
         Verb::Queue(verb) => run_verb(common, jobs::queue::run_queue_verb(common, verb)),
-        Verb::JobParent { dir, starter } => {
+        Verb::JobParent { dir, starter, count_memory } => {
             start_logging(false, true);
             priority::reset();
             rustix::process::setsid().or_fail("cannot create a new session (setsid)")?;
             if starter {
-                ::jobs::parent::starter::serve(&dir, run::notify_task_changed)
+                ::jobs::parent::starter::serve(&dir, count_memory, run::notify_task_changed)
                     .or_fail("cannot start the parents of jobs")
             } else {
                 ::jobs::parent::main(&dir, run::notify_task_changed)

@@ -23,6 +23,7 @@ use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
 use machine::losses::LossReportFile;
 use machine::procfs::{self, Process};
+use migration::arrive::cgroups::{ChargedMemory, TaskCgroup};
 use rustix::fs::Mode;
 use rustix::stdio::dup2_stderr;
 use tokio::signal::unix::{self, SignalKind, signal};
@@ -62,13 +63,14 @@ pub fn main(dir: &Path, notify: impl AsyncFn(&Path, TaskId)) -> Result<(), Failu
     };
     let record = TaskRecord::from_dir(dir.to_owned());
     let _cgroup_guard = cgroup::leave_agent_cgroup(&record.read_launch().map_err(failed)?.wardens);
-    run(record, None, &notify).map_err(failed)
+    run(record, None, None, &notify).map_err(failed)
 }
 
 /// Supervises the attempt in `record`, and then any others that `agent` sends. Without `agent`, it starts at once.
 fn run(
     mut record: TaskRecord,
     agent: Option<OwnedFd>,
+    cgroup: Option<&TaskCgroup>,
     notify: &impl AsyncFn(&Path, TaskId),
 ) -> io::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o077));
@@ -78,7 +80,7 @@ fn run(
     runtime.block_on(async {
         let agent = agent.map(Link::new).transpose()?;
         let mut parent = Parent { process, agent, signals: ParentSignals::install()? };
-        while let Some(next) = parent.serve(&record, notify).await? {
+        while let Some(next) = parent.serve(&record, cgroup, notify).await? {
             record = next;
         }
         Ok::<(), io::Error>(())
@@ -106,6 +108,7 @@ impl Parent {
     async fn serve(
         &mut self,
         record: &TaskRecord,
+        cgroup: Option<&TaskCgroup>,
         notify: &impl AsyncFn(&Path, TaskId),
     ) -> io::Result<Option<TaskRecord>> {
         let Parent { process, agent, signals } = self;
@@ -117,7 +120,8 @@ impl Parent {
         let losses = LossReportFile::create(&launch.wardens, process)?;
         // The handler must exist before the child, because the starter ignores SIGCHLD.
         let exits = signal(SignalKind::child())?;
-        let prepared = PreparedAttempt { child: WaitingChild::fork(&launch, process)?, losses, exits };
+        let prepared =
+            PreparedAttempt { child: WaitingChild::fork(&launch, process, cgroup)?, losses, exits };
         let notify_agent = async |message: &[u8]| {
             let is_sent = agent.is_some_and(|agent| agent.send(message, None).is_ok());
             if !is_sent {
@@ -189,6 +193,7 @@ async fn run_attempt(
             return Ok(None);
         }
     };
+    let cgroup = started.cgroup.clone();
     let mut supervisor = Supervisor::new(started, pinned_record.clone(), exits);
     let dropped = Arc::new(AtomicU64::new(0));
     let copies = outputs.map(|(output, stream)| {
@@ -211,7 +216,11 @@ async fn run_attempt(
     let drained = timeout(OUTPUT_DRAIN_TIMEOUT, &mut copies).await.ok();
     let (dropped_bytes, has_leftovers) = (dropped.load(Ordering::Relaxed), supervisor.has_processes());
     let leaves_nothing = !has_leftovers && matches!(drained.as_deref(), Some([Ok(0), Ok(0)]));
-    let is_reusable = !is_long && !has_leftovers && drained.is_some() && supervisor.has_reaped_all();
+    // Files that a task has left on tmpfs would count against the next one in its cgroup.
+    let has_left_memory =
+        || cgroup.as_deref().and_then(ChargedMemory::read).is_some_and(|left| left.shared_bytes > 0);
+    let is_reusable =
+        !is_long && !has_leftovers && drained.is_some() && supervisor.has_reaped_all() && !has_left_memory();
     let status = FinalStatus { end, dropped_bytes, has_leftovers, leaves_nothing, usage };
     if is_long {
         write_status_durably(&pinned_record, &lock, &status).await;

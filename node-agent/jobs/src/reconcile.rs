@@ -146,7 +146,7 @@ impl AttemptReconciler {
                     drop(state);
                     let Some(end) = self.reason_to_refuse().await? else {
                         // A resource shortage is temporary, so the task waits here and does not fail.
-                        let started = self.starter.prepare(task.job, &self.record).await;
+                        let started = self.starter.prepare(&self.job, &self.record).await;
                         let started = started.map_err(|error| classify_error("start it", &error))?;
                         started.start(None);
                         *parent = Some(started);

@@ -32,7 +32,11 @@ pub fn has_processes(started: &StartedProcess) -> bool {
 /// thread.
 #[must_use]
 pub fn task_processes(started: &StartedProcess, since: Instant) -> Vec<Process> {
-    tree_pids(started, since).into_iter().filter_map(procfs::process).filter(is_alive).collect()
+    tree_pids(started, since)
+        .into_iter()
+        .filter_map(procfs::process)
+        .filter(Process::has_live_thread)
+        .collect()
 }
 
 /// Sends SIGTERM and SIGCONT to the whole tree, and SIGKILL after [`SIGTERM_GRACE_PERIOD`]. Returns when no process is left.
@@ -103,11 +107,6 @@ pub fn signal_process(process: &Process, signal: Signal) -> Result<(), Errno> {
     }
 }
 
-/// Returns whether any thread of the process runs. A process whose first thread has exited looks like a zombie.
-fn is_alive(process: &Process) -> bool {
-    !process.zombie || process.thread_count > 1
-}
-
 fn with_descendants(mut pids: Vec<u32>, children: impl Fn(u32) -> Vec<u32>) -> Vec<u32> {
     let mut visited: HashSet<u32> = pids.iter().copied().collect();
     let mut next = 0;
@@ -149,7 +148,8 @@ fn all_processes(since: Instant) -> Arc<[Process]> {
     static LAST_PROC_SCAN: Mutex<Option<(Instant, Arc<[Process]>)>> = Mutex::new(None);
     let mut last = LAST_PROC_SCAN.lock();
     last.take_if(|(at, _)| *at < since);
-    let scan = || (Instant::now(), procfs::processes().into_iter().filter(is_alive).collect());
+    let scan =
+        || (Instant::now(), procfs::processes().into_iter().filter(Process::has_live_thread).collect());
     Arc::clone(&last.get_or_insert_with(scan).1)
 }
 

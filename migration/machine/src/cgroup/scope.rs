@@ -6,11 +6,12 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Asks systemd to move this process into a new scope, which it removes after the last process in it.
+/// Asks systemd to move this process into a new scope, which it removes after the last process in it. The
+/// scope may use `controllers` for cgroups of its own.
 ///
 /// # Errors
 /// When systemd cannot be reached, refuses, or does not do it in time.
-pub(super) fn enter_new_scope() -> io::Result<()> {
+pub(super) fn enter_new_scope(controllers: &[&str]) -> io::Result<()> {
     // In another PID namespace, as on a node of `homing dev`, this PID would name another process to systemd.
     if fs::read_to_string("/proc/1/comm")?.trim_end() != "systemd" {
         return Ok(());
@@ -28,7 +29,8 @@ pub(super) fn enter_new_scope() -> io::Result<()> {
         .args(["CollectMode", "s", "inactive-or-failed"])
         .args(["TasksMax", "t", &u64::MAX.to_string()])
         // A delegated scope survives an OOM kill. systemd 252 does not support `OOMPolicy` for scopes.
-        .args(["DelegateControllers", "as", "0"])
+        .args(["DelegateControllers", "as", &controllers.len().to_string()])
+        .args(controllers)
         // No auxiliary units.
         .arg("0")
         .stdin(Stdio::null())

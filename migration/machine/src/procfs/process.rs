@@ -60,6 +60,12 @@ impl Process {
         self.uids == [uid; 3]
     }
 
+    /// Returns whether any thread of the process runs. A process whose first thread has exited looks like a zombie.
+    #[must_use]
+    pub fn has_live_thread(&self) -> bool {
+        !self.zombie || self.thread_count > 1
+    }
+
     /// Returns the resident memory that is not a file's page cache, in bytes.
     #[must_use]
     pub fn non_file_bytes(&self) -> u64 {

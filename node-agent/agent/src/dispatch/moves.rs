@@ -68,7 +68,7 @@ impl Agent {
         let order = MoveCommand { is_automatic: reason.is_some(), ..order };
         if !order.dry_run {
             if !order.is_automatic {
-                self.programs.managed.manage(process);
+                self.programs.manage_for_move(process);
             }
             if let Some(reply) = &reply {
                 let (from, to) = (order.from.clone(), order.to.clone());

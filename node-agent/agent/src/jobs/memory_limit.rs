@@ -5,11 +5,12 @@ use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use cluster::State as ClusterState;
-use cluster::queue::{AttemptEnd, TaskId};
+use cluster::queue::AttemptEnd;
 use jobs::record::{StartedProcess, TaskRecord};
 use jobs::tree;
 use machine::mark::RunMark;
-use machine::procfs::{Process, ProcessMemory};
+use machine::procfs::{self, Process, ProcessMemory};
+use migration::arrive::cgroups::ChargedMemory;
 
 use super::Jobs;
 use super::usage::AwayUsage;
@@ -20,17 +21,24 @@ use crate::programs::background::BackgroundMeasurement;
 /// measurement exceeded their limit.
 #[derive(Debug, Default)]
 pub(super) struct MemoryEnforcer {
-    measurements_by_uid: HashMap<u32, BackgroundMeasurement<(MemoryLimitedAttempt, u64)>>,
+    measurements_by_uid: HashMap<u32, BackgroundMeasurement<Option<Measurement>>>,
     runs_over_limit: HashSet<RunMark>,
 }
 
-/// A running attempt with a memory limit.
+/// An attempt with a memory limit that still has processes.
 #[derive(Clone, Debug)]
 struct MemoryLimitedAttempt {
-    task: TaskId,
-    attempt: u32,
-    started: StartedProcess,
+    mark: RunMark,
+    label: String,
+    record: TaskRecord,
     limit_bytes: u64,
+}
+
+#[derive(Debug)]
+struct Measurement {
+    limited: MemoryLimitedAttempt,
+    started: StartedProcess,
+    used_bytes: u64,
 }
 
 impl Jobs {
@@ -42,33 +50,31 @@ impl Jobs {
         state: &ClusterState,
     ) -> Vec<(u32, String)> {
         let mut running: HashMap<u32, Vec<MemoryLimitedAttempt>> = HashMap::new();
-        for (task, local_task) in &self.local_tasks {
-            let Some(job) = state.queue.job(task.job) else { continue };
-            if let Some(limit_bytes) = job.spec.memory_limit_bytes()
-                && let Some(started) = &local_task.program
-                && let Some(attempt) =
-                    programs.attempt_of(started.pid).filter(|attempt| attempt.task == *task)
+        // A run lasts as long as any process of its attempt, so the limit also applies to those that outlive the program.
+        for (mark, run) in programs.runs.iter() {
+            if let Some(attempt) = &run.attempt
+                && let Some(job) = state.queue.job(attempt.task.job)
+                && let Some(limit_bytes) = job.spec.memory_limit_bytes()
             {
-                let (attempt, started) = (attempt.number, started.clone());
-                let limited = MemoryLimitedAttempt { task: *task, attempt, started, limit_bytes };
+                let record = TaskRecord::for_attempt(&self.records_dir, attempt.task, attempt.number);
+                let limited =
+                    MemoryLimitedAttempt { mark, label: attempt.label.clone(), record, limit_bytes };
                 running.entry(job.owner.uid).or_default().push(limited);
             }
         }
         let MemoryEnforcer { measurements_by_uid: by_user, runs_over_limit } = &mut self.memory_enforcer;
-        let marks: HashSet<RunMark> =
-            running.values().flatten().map(|limited| limited.started.run_mark()).collect();
+        let marks: HashSet<RunMark> = running.values().flatten().map(|limited| limited.mark).collect();
         runs_over_limit.retain(|mark| marks.contains(mark));
         let mut killed = Vec::new();
-        for (limited, used_bytes) in by_user.values_mut().flat_map(BackgroundMeasurement::take_results) {
-            let mark = limited.started.run_mark();
+        let measurements = by_user.values_mut().flat_map(BackgroundMeasurement::take_results);
+        for Measurement { limited, started, used_bytes } in measurements.flatten() {
+            let mark = limited.mark;
             if used_bytes <= limited.limit_bytes || !marks.contains(&mark) {
                 runs_over_limit.remove(&mark);
             } else if !runs_over_limit.insert(mark) {
                 let end = AttemptEnd::out_of_memory(used_bytes, limited.limit_bytes);
-                let label = state.queue.job(limited.task.job).map(|job| job.task_label(limited.task.index));
-                killed.push((limited.started.pid, format!("job {}: {end}", label.unwrap_or_default())));
-                let record = TaskRecord::for_attempt(&self.records_dir, limited.task, limited.attempt);
-                tokio::spawn(kill_over_limit(record, limited.started, end));
+                killed.push((started.pid, format!("job {}: {end}", limited.label)));
+                tokio::spawn(kill_over_limit(limited.record, started, end));
             }
         }
         by_user
@@ -77,7 +83,7 @@ impl Jobs {
             let background = by_user.entry(uid).or_default();
             if background.may_start(CPU_BUDGET_DIVISOR) {
                 let away = |mark| self.usage.away_by_run.get(&mark).cloned().unwrap_or_default();
-                let batch = tasks.into_iter().map(|limited| (away(limited.started.run_mark()), limited));
+                let batch = tasks.into_iter().map(|limited| (away(limited.mark), limited));
                 background.start(batch.collect(), measure_attempt_memory);
             }
         }
@@ -85,19 +91,39 @@ impl Jobs {
     }
 }
 
-/// Measures the memory that an attempt's processes use on all nodes. Returns the attempt and the total in bytes.
-fn measure_attempt_memory((away, limited): (AwayUsage, MemoryLimitedAttempt)) -> (MemoryLimitedAttempt, u64) {
+/// Measures the memory that an attempt's processes use on all nodes.
+fn measure_attempt_memory((away, limited): (AwayUsage, MemoryLimitedAttempt)) -> Option<Measurement> {
+    let started =
+        limited.record.read_started_process().ok()?.filter(|started| started.run_mark() == limited.mark)?;
+    // The cgroup is read first: a deputy that is coming home only grows afterwards.
+    let charged = started.cgroup.as_deref().and_then(ChargedMemory::read);
     // Walk the process tree instead of using the managed processes, which a task could escape with `run --alone`.
-    let mut at_home = tree::task_processes(&limited.started, Instant::now());
-    at_home.retain(|process| !away.pids.contains(&process.pid));
-    // Try resident sizes first: they are cheap to read and an upper bound.
-    let resident_bytes = at_home.iter().map(Process::non_file_bytes).sum();
-    let mut total_bytes = away.total_bytes_with_home(resident_bytes);
-    if total_bytes > limited.limit_bytes {
-        let measured = at_home.iter().filter_map(|process| ProcessMemory::measure(process.pid));
-        total_bytes = away.total_bytes_with_home(measured.map(|memory| memory.proportional_bytes).sum());
+    let processes = tree::task_processes(&started, Instant::now());
+    if processes.is_empty() {
+        return None;
     }
-    (limited, total_bytes)
+    let (deputies, at_home): (Vec<_>, Vec<_>) =
+        processes.iter().partition(|process| away.pids.contains(&process.pid));
+    let charged_bytes =
+        charged.map_or(0, |charged| charged.total_bytes.saturating_sub(bytes_at_guests(&deputies, charged)));
+    // The cgroup lacks what others have allocated, such as shared memory that a warden has brought home, so the mapped
+    // pages count too. Resident sizes are cheap to read and an upper bound, if the first thread is there to show them.
+    let mut mapped_bytes = at_home.iter().map(|process| process.non_file_bytes()).sum();
+    if away.total_bytes_with_home(mapped_bytes) > limited.limit_bytes
+        || at_home.iter().any(|process| process.zombie)
+    {
+        let measured = at_home.iter().filter_map(|process| ProcessMemory::measure(process.pid));
+        mapped_bytes = measured.map(|memory| memory.proportional_bytes).sum();
+    }
+    let used_bytes = away.total_bytes_with_home(mapped_bytes.max(charged_bytes));
+    Some(Measurement { limited, started, used_bytes })
+}
+
+/// Returns how much of the memory that is charged at home may be a stale copy of what guests report.
+fn bytes_at_guests(deputies: &[&Process], charged: ChargedMemory) -> u64 {
+    let mappings = deputies.iter().flat_map(|deputy| procfs::maps(deputy.pid).unwrap_or_default());
+    let shared_bytes: u64 = mappings.filter(|map| map.shared).map(|map| map.end - map.start).sum();
+    deputies.iter().map(|deputy| deputy.anon_bytes).sum::<u64>() + shared_bytes.min(charged.shared_bytes)
 }
 
 async fn kill_over_limit(record: TaskRecord, started: StartedProcess, end: AttemptEnd) {

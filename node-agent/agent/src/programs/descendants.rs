@@ -120,6 +120,20 @@ impl ProcessRegistry {
         }
     }
 
+    /// Manages a process that a user moves. Below `run --alone` in a job it joins that run, so that its memory and CPU time
+    /// at a guest still count for the job.
+    pub(crate) fn manage_for_move(&mut self, process: &Process) {
+        let parent =
+            |pid: &u32| procfs::parent_and_start(*pid).map(|(parent, _)| parent).filter(|parent| *parent > 1);
+        let mut ancestors = std::iter::successors(Some(process.pid), parent).take(ANCESTORS_MAX);
+        let run = ancestors.find_map(|pid| self.run_of(pid)).or_else(|| RunMark::read(process.pid));
+        let is_own_job = |mark: &RunMark| {
+            self.runs.attempt(*mark).is_some()
+                && self.runs.get(*mark).is_some_and(|run| process.belongs_to(run.uid))
+        };
+        self.managed.manage_in_run(process, run.filter(is_own_job));
+    }
+
     /// Returns the run of a managed process.
     pub(crate) fn run_of(&self, pid: u32) -> Option<RunMark> {
         self.managed.get(pid)?.run
@@ -166,7 +180,7 @@ impl ProcessRegistry {
                 continue;
             }
             let process = procfs::process(pid)
-                .filter(|process| !process.zombie && process.start_ticks == ancestry.start_ticks);
+                .filter(|process| process.has_live_thread() && process.start_ticks == ancestry.start_ticks);
             let run = process.as_ref().and_then(|process| {
                 let by_mark = by_mark.filter(|(_, run)| run.uid == process.uids[0]);
                 // Ancestry cannot be forged, so root's runs may contain the processes that they start as other users.
@@ -214,3 +228,6 @@ impl ProcessRegistry {
 
 /// How long a process counts as new: long enough to measure its load twice.
 const NEW_PROCESS_AGE_MAX: Duration = Duration::from_millis(800);
+
+/// Maximum number of ancestors of a process that are searched for a run.
+const ANCESTORS_MAX: usize = 64;

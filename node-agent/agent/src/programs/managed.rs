@@ -303,7 +303,7 @@ impl ManagedProcess {
             return true;
         }
         let process = procfs::process_from_stat(pid, &stat)
-            .filter(|process| !process.zombie && process.start_ticks == self.start_ticks);
+            .filter(|process| process.has_live_thread() && process.start_ticks == self.start_ticks);
         let Some(process) = process else { return false };
         let (idle_polls, last_idle_at) = match unchanged.filter(|reading| reading.process == process) {
             Some(reading) => (reading.idle_polls + 1, Some(read_at)),

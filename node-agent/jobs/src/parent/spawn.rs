@@ -10,6 +10,7 @@ use machine::exit::{ExitCode, Failure};
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
 use machine::sys::{fds, namespaces, readiness, signal};
+use migration::arrive::cgroups::TaskCgroup;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, timeout_at};
 
@@ -55,10 +56,19 @@ impl WaitingChild {
     ///
     /// # Errors
     /// Fails if the process cannot be created. Nothing has started then, and the agent retries.
-    pub(super) fn fork(launch: &Launch, parent: &Process) -> io::Result<WaitingChild> {
+    pub(super) fn fork(
+        launch: &Launch,
+        parent: &Process,
+        cgroup: Option<&TaskCgroup>,
+    ) -> io::Result<WaitingChild> {
         let (socket, child_socket) = fds::socket_pair()?;
         let ((out, out_end), (err, err_end)) = (pipe_owned_by(&launch.owner)?, pipe_owned_by(&launch.owner)?);
-        let child = move || program::exec_when_permitted(launch, &child_socket, [out_end, err_end]) as i32;
+        let child = move || {
+            if let Some(Err(error)) = cgroup.map(TaskCgroup::enter) {
+                tracing::warn!(%error, "cannot enter the task's cgroup; memory that it does not map is not counted");
+            }
+            program::exec_when_permitted(launch, &child_socket, [out_end, err_end]) as i32
+        };
         let pid = namespaces::fork_child(child).map_err(io::Error::other)?;
         let guard = ChildGuard(Some(pid));
         let process = procfs::process(pid).ok_or(io::ErrorKind::NotFound)?;
@@ -67,6 +77,7 @@ impl WaitingChild {
             subreaper,
             owner,
             earlier_reaped_ticks: parent.children_cpu_ticks,
+            cgroup: cgroup.map(|cgroup| cgroup.dir().to_owned()),
             ..StartedProcess::from_process(&process)
         };
         Ok(WaitingChild { guard, started, socket, pipes: [out, err] })

@@ -3,6 +3,9 @@
 //!
 //! The agent sends it the path of a record and one end of a socket, which links the new parent to the agent. The binary
 //! may be upgraded under a running agent, so this message never changes.
+//!
+//! Jobs with a memory limit have a second starter, whose parents put each task into a [cgroup](TaskCgroup). Other jobs do
+//! not pay for that.
 
 use std::ffi::OsStr;
 use std::io;
@@ -13,10 +16,11 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::queue::TaskId;
+use cluster::queue::{Job, TaskId};
 use machine::cgroup;
 use machine::exit::error_chain;
 use machine::sys::{Errno, fds, namespaces, readiness, signal};
+use migration::arrive::cgroups::{TaskCgroup, TaskCgroups};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{Shutdown, shutdown};
 use rustix::process::{WaitOptions, setpgid, wait};
@@ -37,7 +41,8 @@ use crate::record::{RecordLock, TaskRecord};
 pub struct ParentStarter {
     homing_binary: PathBuf,
     wardens_dir: PathBuf,
-    requests: Arc<Mutex<Option<AsyncFd<OwnedFd>>>>,
+    /// The sockets of the starters for jobs without and with a memory limit.
+    requests: Arc<[Mutex<Option<AsyncFd<OwnedFd>>>; 2]>,
     pool: ParentPool,
 }
 
@@ -66,33 +71,34 @@ impl ParentStarter {
     ///
     /// # Errors
     /// Fails if the starter cannot be spawned. If it cannot fork, the parent appears to have died.
-    pub(crate) async fn prepare(&self, job: u64, record: &TaskRecord) -> io::Result<JobParent> {
-        let (key, idle) = self.pool.take(job);
+    pub(crate) async fn prepare(&self, job: &Job, record: &TaskRecord) -> io::Result<JobParent> {
+        let (key, idle) = self.pool.take(job.id);
         let link = match idle.filter(|idle| idle.send(record.dir().as_os_str().as_bytes(), None).is_ok()) {
             Some(link) => link,
-            None => self.fork_parent(record).await?,
+            None => self.fork_parent(record, job.spec.memory_limit_bytes().is_some()).await?,
         };
         Ok(JobParent { link, pool: self.pool.clone(), key })
     }
 
-    async fn fork_parent(&self, record: &TaskRecord) -> io::Result<Link> {
+    async fn fork_parent(&self, record: &TaskRecord, counts_memory: bool) -> io::Result<Link> {
         let (own_end, parent_end) = fds::socket_pair()?;
-        let mut requests = self.requests.lock().await;
+        let mut requests = self.requests[usize::from(counts_memory)].lock().await;
         let is_sent = match requests.as_ref() {
             Some(socket) => send_request(socket, record, &parent_end).await.is_ok(),
             None => false,
         };
         if !is_sent {
-            let socket = requests.insert(self.spawn()?);
+            let socket = requests.insert(self.spawn(counts_memory)?);
             send_request(socket, record, &parent_end).await?;
         }
         Link::new(own_end)
     }
 
-    fn spawn(&self) -> io::Result<AsyncFd<OwnedFd>> {
+    fn spawn(&self, counts_memory: bool) -> io::Result<AsyncFd<OwnedFd>> {
         let (own_end, starter_end) = fds::socket_pair()?;
         let mut command = Command::new(&self.homing_binary);
         command.args([PARENT_SUBCOMMAND, "--starter"]).arg(&self.wardens_dir).current_dir("/");
+        command.args(counts_memory.then_some("--count-memory"));
         let mut child = command.stdin(Stdio::from(starter_end)).stdout(Stdio::null()).spawn()?;
         tokio::spawn(async move { child.wait().await });
         rustix::io::ioctl_fionbio(&own_end, true)?;
@@ -133,8 +139,15 @@ impl JobParent {
 ///
 /// # Errors
 /// Fails if the requests cannot be read.
-pub fn serve(wardens_dir: &Path, notify: impl AsyncFn(&Path, TaskId)) -> io::Result<()> {
-    let _cgroup_guard = cgroup::leave_agent_cgroup(wardens_dir);
+pub fn serve(wardens_dir: &Path, counts_memory: bool, notify: impl AsyncFn(&Path, TaskId)) -> io::Result<()> {
+    // Under systemd, only a delegated unit may have cgroups of its own, and the agent's unit cannot be one.
+    let scope =
+        (counts_memory && cgroup::is_systemd_booted()).then(cgroup::enter_scope_with_memory_controller);
+    if let Some(Err(error)) = &scope {
+        tracing::warn!(%error, "cannot create cgroups for tasks; memory that they do not map is not counted");
+    }
+    let _cgroup_guard = (!matches!(scope, Some(Ok(())))).then(|| cgroup::leave_agent_cgroup(wardens_dir));
+    let cgroups = (counts_memory && !matches!(scope, Some(Err(_)))).then(TaskCgroups::find).flatten();
     let requests = io::stdin();
     set_socket_timeout(&requests, Timeout::Recv, Some(IDLE_TIMEOUT))?;
     signal::ignore_sigchld()?;
@@ -145,8 +158,11 @@ pub fn serve(wardens_dir: &Path, notify: impl AsyncFn(&Path, TaskId)) -> io::Res
             Ok((length, Some(agent))) => {
                 let record = TaskRecord::from_dir(OsStr::from_bytes(&path[..length]).into());
                 let report = |error: String| tracing::warn!("{}: {error}", record.dir().display());
-                let parent =
-                    || run_as_parent(&record, agent, &notify).inspect_err(|error| report(error_chain(error)));
+                let parent = || {
+                    let cgroup = cgroups.as_ref().map(TaskCgroups::for_this_process);
+                    run_as_parent(&record, agent, cgroup, &notify)
+                        .inspect_err(|error| report(error_chain(error)))
+                };
                 if let Err(error) = namespaces::fork_child(|| i32::from(parent().is_err())) {
                     report(error_chain(&error));
                 }
@@ -165,13 +181,14 @@ pub fn serve(wardens_dir: &Path, notify: impl AsyncFn(&Path, TaskId)) -> io::Res
 fn run_as_parent(
     record: &TaskRecord,
     agent: OwnedFd,
+    cgroup: Option<TaskCgroup>,
     notify: &impl AsyncFn(&Path, TaskId),
 ) -> io::Result<()> {
     // Replace the socket of the requests with `/dev/null`, so that the agent notices when the starter dies.
     dup2_stdin(io::stdout())?;
     // The functions that signal a job's process groups recognise the parent's own by its PID.
     setpgid(None, None)?;
-    super::run(record.clone(), Some(agent), notify)
+    super::run(record.clone(), Some(agent), cgroup.as_ref(), notify)
 }
 
 /// Time without a request after which the starter exits if it has no children.

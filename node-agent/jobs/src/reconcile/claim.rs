@@ -111,6 +111,6 @@ impl AttemptReconciler {
             return None;
         }
         // After a failure, the start is tried again once the task is claimed.
-        self.starter.prepare(self.task.job, &self.record).await.ok()
+        self.starter.prepare(&self.job, &self.record).await.ok()
     }
 }

@@ -1,5 +1,7 @@
 //! Identifies the process that runs the program of an attempt.
 
+use std::path::PathBuf;
+
 use machine::mark::RunMark;
 use machine::procfs;
 use serde::{Deserialize, Serialize};
@@ -22,6 +24,9 @@ pub struct StartedProcess {
     /// CPU time of the earlier attempts that the job's parent has supervised, in clock ticks.
     #[serde(default)]
     pub earlier_reaped_ticks: u64,
+    /// The cgroup in which the kernel counts the task's memory, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cgroup: Option<PathBuf>,
 }
 
 impl StartedProcess {
@@ -35,13 +40,14 @@ impl StartedProcess {
             subreaper: None,
             owner: None,
             earlier_reaped_ticks: 0,
+            cgroup: None,
         }
     }
 
     /// Returns the process if it is still alive.
     #[must_use]
     pub fn process(&self) -> Option<procfs::Process> {
-        let process = procfs::process(self.pid).filter(|process| !process.zombie)?;
+        let process = procfs::process(self.pid).filter(procfs::Process::has_live_thread)?;
         (process.start_ticks == self.start_ticks && procfs::boot_id() == self.boot_id).then_some(process)
     }
 
