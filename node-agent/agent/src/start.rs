@@ -82,6 +82,8 @@ pub struct AgentOptions {
     pub settings: AgentSettings,
     /// The GPUs and other devices that this node offers to jobs.
     pub devices: cluster::queue::Devices,
+    /// Whether GPUs are added to those devices if their driver is loaded later.
+    pub detects_gpus: bool,
     /// TCP address at which the metrics are served over HTTP, if any.
     pub metrics_addr: Option<SocketAddr>,
 }

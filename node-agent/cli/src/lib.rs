@@ -199,6 +199,7 @@ fn run_agent(common: &CommonArgs) -> Result<(), Failure> {
     let homing_exe = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/proc/self/exe"));
     let options = agent::AgentOptions {
         devices: node_devices(&args.resource, args.balancing.part)?,
+        detects_gpus: !args.balancing.part && args.resource.iter().all(|(name, _)| name != GPU_RESOURCE),
         dirs: common.dirs(),
         agent_socket: common.agent_socket(),
         listen_addr: args.listen,
@@ -245,7 +246,9 @@ fn run_agent(common: &CommonArgs) -> Result<(), Failure> {
 fn node_devices(declared: &[(String, Vec<String>)], shares_machine: bool) -> Result<Devices, Failure> {
     let mut devices: Devices = declared.iter().cloned().collect();
     if !shares_machine {
-        devices.entry(GPU_RESOURCE.into()).or_insert_with(|| ::jobs::devices::detect_gpus(Path::new("/")));
+        devices
+            .entry(GPU_RESOURCE.into())
+            .or_insert_with(|| ::jobs::devices::Gpus::detect(Path::new("/")).ids());
     }
     devices.retain(|_, ids| !ids.is_empty());
     check_devices(&devices).map_err(|why| {

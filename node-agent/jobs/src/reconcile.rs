@@ -14,6 +14,7 @@ use rustix::io::Errno;
 use tokio::sync::oneshot;
 use transport::NodeId;
 
+use crate::devices::{self, Gpus};
 use crate::end_report::EndReport;
 use crate::launch::failure_to_attempt_end;
 use crate::parent::starter::{JobParent, ParentStarter};
@@ -254,8 +255,9 @@ impl AttemptReconciler {
         let task = state.queue.job(self.task.job).and_then(|job| job.stored_task(self.task.index));
         let assigned = task.filter(is_here).and_then(|_| state.queue.assigned_devices(self.task));
         let unknown = || ReconcileError::NotCommitted("this node has not received its devices yet".into());
-        let variables = crate::devices::environment(assigned.ok_or_else(unknown)?);
-        self.access_record("pass its devices to it", move |record| record.set_environment(variables)).await
+        let assigned = assigned.ok_or_else(unknown)?.clone();
+        let select = move |env: &mut _| devices::select(env, &assigned, || Gpus::detect("/".as_ref()));
+        self.access_record("pass its devices to it", move |record| record.change_environment(select)).await
     }
 
     fn is_cancelled(&self) -> bool {

@@ -300,14 +300,16 @@ impl TaskRecord {
         stored::decode(&fs::read(self.dir.join(LAUNCH_FILE))?).map_err(io::Error::other)
     }
 
-    /// Sets environment variables in the `launch` file, for a program that has not been started.
+    /// Changes the environment in the `launch` file, for a program that has not been started.
     ///
     /// # Errors
     /// Fails if the file cannot be read or replaced.
-    pub(crate) fn set_environment(&self, variables: Vec<(OsBytes, OsBytes)>) -> io::Result<()> {
+    pub(crate) fn change_environment(
+        &self,
+        change: impl FnOnce(&mut Vec<(OsBytes, OsBytes)>),
+    ) -> io::Result<()> {
         let mut launch = self.read_launch()?;
-        launch.setting.env.retain(|(key, _)| variables.iter().all(|(new, _)| new != key));
-        launch.setting.env.extend(variables);
+        change(&mut launch.setting.env);
         let bytes = launch.encode()?;
         let new = self.dir.join(LAUNCH_FILE).with_extension(TEMP_EXTENSION);
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;

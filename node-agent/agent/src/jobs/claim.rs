@@ -162,7 +162,7 @@ impl Jobs {
         for capacity in &mut idle_nodes {
             capacity.is_drained = state.drains.get(capacity.id).is_some();
             // After a restart with other devices, the queue would assign those of the previous agent.
-            if capacity.id != self.me.id || are_declared(state, self.me.id, &self.options.devices) {
+            if capacity.id != self.me.id || are_declared(state, self.me.id, &self.devices.borrow()) {
                 capacity.devices = state.queue.device_counts(capacity.id);
             }
             let usage = context.peers.reported_usage(capacity.id);

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use cluster::queue::{Command, Job, TaskId};
+use cluster::queue::{Command, Devices, Job, TaskId};
 use cluster::{ClusterHandle, State as ClusterState};
 use jobs::end_report::{self, EndReport};
 use jobs::parent::starter::ParentStarter;
@@ -68,6 +68,8 @@ pub(super) struct Jobs {
     /// Directory of the task records.
     records_dir: PathBuf,
     options: AgentOptions,
+    /// The devices that this node offers.
+    devices: watch::Receiver<Devices>,
     me: Member,
     names: Arc<HomeNames>,
     /// Handle for reading the replicated queue and proposing changes to it.
@@ -154,8 +156,10 @@ impl Jobs {
         cluster_name: &str,
         events: mpsc::Sender<Event>,
     ) -> Jobs {
-        settings::keep_devices_declared(handle.clone(), me.id, options.devices.clone(), events.clone());
+        let devices = settings::watch_devices(options);
+        settings::keep_devices_declared(handle.clone(), me.id, devices.clone(), events.clone());
         Jobs {
+            devices,
             records_dir: options.dirs.jobs_dir(),
             options: options.clone(),
             me: me.clone(),

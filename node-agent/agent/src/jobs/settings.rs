@@ -3,20 +3,22 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster::queue::{Command, Devices, SettingChange};
+use cluster::queue::{Command, Devices, GPU_RESOURCE, SettingChange};
 use cluster::{ClusterHandle, ProposeError, Refused, State as ClusterState};
+use jobs::devices::Gpus;
 use jobs::propose;
 use machine::clock::unix_ms;
 use machine::exit::error_chain;
 use protocol::api::jobs::JobResponse;
 use protocol::api::queue::{DeviceRow, QueueReport, UserRow};
-use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::sync::{mpsc, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 use transport::NodeId;
 
 use super::intake::proposal_failure;
 use super::requests::JobResult;
-use crate::Event;
+use crate::{AgentOptions, Event};
 
 /// The first line of the error when the settings cannot be changed.
 pub(super) const CANNOT_CONFIGURE: &str = "cannot change the queue's settings";
@@ -77,20 +79,36 @@ pub(super) fn are_declared(state: &ClusterState, node: NodeId, devices: &Devices
     state.queue.declared_devices(node).map_or(devices.is_empty(), |declared| declared == devices)
 }
 
+/// Returns the devices that this node offers. They gain its GPUs once their driver has been loaded.
+pub(super) fn watch_devices(options: &AgentOptions) -> watch::Receiver<Devices> {
+    let (sender, receiver) = watch::channel(options.devices.clone());
+    if options.detects_gpus && !options.devices.contains_key(GPU_RESOURCE) {
+        tokio::spawn(async move {
+            while timeout(GPU_DETECTION_INTERVAL, sender.closed()).await.is_err() {
+                let ids = spawn_blocking(|| Gpus::detect("/".as_ref()).ids()).await.unwrap_or_default();
+                if !ids.is_empty() {
+                    return sender.send_modify(|devices| drop(devices.insert(GPU_RESOURCE.into(), ids)));
+                }
+            }
+        });
+    }
+    receiver
+}
+
 /// Starts a task that keeps the queue's list of this node's devices up to date, until the agent's event loop ends.
 pub(super) fn keep_devices_declared(
     handle: ClusterHandle,
     node: NodeId,
-    devices: Devices,
+    mut offered: watch::Receiver<Devices>,
     events: mpsc::Sender<Event>,
 ) {
     let declare = async move {
         let (mut states, mut has_warned) = (handle.state(), false);
         loop {
-            let state = states.borrow_and_update().clone();
+            let (state, devices) = (states.borrow_and_update().clone(), offered.borrow_and_update().clone());
             if state.membership.nodes().contains_key(&node) && !are_declared(&state, node, &devices) {
                 drop(state);
-                let command = Command::DeclareDevices { node, devices: devices.clone() };
+                let command = Command::DeclareDevices { node, devices };
                 if let Err(error) = propose(&handle, command).await
                     && !std::mem::replace(&mut has_warned, true)
                 {
@@ -98,8 +116,9 @@ pub(super) fn keep_devices_declared(
                 }
             } else {
                 drop(state);
-                if states.changed().await.is_err() {
-                    return;
+                tokio::select! {
+                    changed = states.changed() => if changed.is_err() { return },
+                    Ok(()) = offered.changed() => {}
                 }
             }
             sleep(DEVICE_CHECK_INTERVAL).await;
@@ -115,3 +134,5 @@ pub(super) fn keep_devices_declared(
 
 /// Minimum time between two comparisons of this node's devices with the replicated state.
 const DEVICE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+const GPU_DETECTION_INTERVAL: Duration = Duration::from_secs(30);

@@ -82,6 +82,7 @@ impl Fixture {
             trusted_port_users: Vec::new(),
             homing_exe: "/bin/false".into(),
             devices: cluster::queue::Devices::new(),
+            detects_gpus: false,
         };
         let serving = tokio::spawn(serve(options));
         let any_port: SocketAddr = ([127, 0, 0, 1], 0).into();

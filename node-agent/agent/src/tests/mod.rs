@@ -93,6 +93,7 @@ fn alpha() -> TestAgent {
         trusted_port_users: Vec::new(),
         homing_exe: "/bin/false".into(),
         devices: cluster::queue::Devices::new(),
+        detects_gpus: false,
     };
     let node = node_at(listen);
     let (events, queue) = mpsc::channel(QUEUED_EVENTS_MAX);

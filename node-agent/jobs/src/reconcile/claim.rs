@@ -1,6 +1,7 @@
 //! Claims a task from the queue, either to start it at once or to [prefetch](crate::prefetch) it.
 
 use cluster::queue::Command;
+use cluster::queue::GPU_RESOURCE;
 use futures::future::join;
 use machine::accounts::fetch_allowed_groups;
 use machine::clock::unix_ms;
@@ -90,6 +91,12 @@ impl AttemptReconciler {
         launch.is_prefetched = is_prefetched;
         if launch.setting.has_slurm_variables {
             launch.setting.env.extend(slurm::variables(&self.job, index, attempt, &self.names));
+        }
+        let has_gpus =
+            self.cluster.state().borrow().queue.device_counts(self.node).contains_key(GPU_RESOURCE);
+        if has_gpus {
+            // A task that is assigned some gets their variables just before it starts.
+            crate::devices::hide_gpus(&mut launch.setting.env);
         }
         if self.is_remote_submission {
             launch.owner.groups = fetch_allowed_groups(launch.owner.uid, &launch.owner.groups).await?;
