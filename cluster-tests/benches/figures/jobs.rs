@@ -104,7 +104,7 @@ impl User {
             after_any: vec![],
         });
         match self.request_job(JobRequest::Submit { submission_id, job })? {
-            JobResponse::Submitted { job } => Ok(job),
+            JobResponse::Submitted { job, .. } => Ok(job),
             other => Err(format!("unexpected response from the agent: {other:?}").into()),
         }
     }

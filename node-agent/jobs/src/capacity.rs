@@ -102,15 +102,13 @@ impl NodeCapacity {
     }
 }
 
-/// Returns the default home of a job: the submitting node, because the job's files are there, unless that node is
-/// excluded or too small for the job.
-#[must_use]
-pub fn default_home(spec: &JobSpec, origin: &NodeCapacity) -> Home {
-    if spec.allows_node(&origin.name) && unmet_requirements(spec, origin).is_empty() {
-        Home::Node(origin.name.clone())
-    } else {
-        Home::Any
-    }
+/// Returns the default home of a job: the submitting node, because the job's files are there.
+///
+/// # Errors
+/// Returns why that node is excluded or too small for the job, which then gets any home.
+pub fn default_home(spec: &JobSpec, origin: &NodeCapacity) -> Result<Home, String> {
+    let reasons = unmet_requirements(spec, origin);
+    if reasons.is_empty() { Ok(Home::Node(origin.name.clone())) } else { Err(reasons.join(", ")) }
 }
 
 /// Reserves the capacity of a task at the home that [`find_home`] has chosen.

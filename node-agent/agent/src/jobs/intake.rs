@@ -16,13 +16,14 @@ use crate::consensus::OUTDATED_NODES_HINT;
 use crate::report::accounting::CAPABILITY_PROCESS_TREES;
 
 impl Jobs {
-    /// Validates a new job and completes it into a submission, resolving its dependencies and its home.
+    /// Validates a new job and completes it into a submission, resolving its dependencies and its home. Also
+    /// returns a warning if that home is not the default one.
     pub(super) fn prepare_submission(
         &self,
         context: &Context<'_>,
         caller: Caller,
         new_job: NewJob,
-    ) -> Result<Submission, Failure> {
+    ) -> Result<(Submission, Option<String>), Failure> {
         let NewJob { owner, mut spec, uses_default_home, memory_limit_bytes, after, after_any } = new_job;
         if let Some(bytes) = memory_limit_bytes {
             spec.limit_memory(bytes);
@@ -56,8 +57,15 @@ impl Jobs {
             return Err(submit_failure(ExitCode::Usage, reason).with_advice("put %a in the file name"));
         }
         let nodes = self.node_capacities(context, &state);
+        let mut warning = None;
         if uses_default_home && let Some(local_node) = nodes.first() {
-            spec.home = capacity::default_home(&spec, local_node);
+            spec.home = capacity::default_home(&spec, local_node).unwrap_or_else(|why| {
+                let me = &self.me.name;
+                warning = Some(format!(
+                    "the job will use the files of another node, as with --home any ({me}: {why})"
+                ));
+                Home::Any
+            });
         }
         let home = if let Home::Node(name) = &spec.home { Some(name) } else { None };
         for name in spec.nodes.iter().chain(&spec.not_nodes).chain(home) {
@@ -84,7 +92,7 @@ impl Jobs {
             let hint = "request fewer resources, or add a node that has them";
             return Err(Failure { why: obstacles, ..failure }.with_advice(hint));
         }
-        Ok(Submission { owner, origin: self.me.id, spec, at_unix_ms: unix_ms() })
+        Ok((Submission { owner, origin: self.me.id, spec, at_unix_ms: unix_ms() }, warning))
     }
 }
 
@@ -94,6 +102,7 @@ pub(super) async fn submit(
     pending_submissions: PendingSubmissions,
     proposal_id: ProposalId,
     submission: Submission,
+    warning: Option<String>,
 ) -> JobResult {
     let summary = "cannot submit";
     let cluster_state = handle.state().borrow().clone();
@@ -105,7 +114,7 @@ pub(super) async fn submit(
     }
     let command = cluster::Command::Queue(Command::Submit(Box::new(submission)));
     match handle.propose_and_wait_applied(proposal_id, command).await {
-        Ok(cluster::Reply::Queue(Reply::Submitted { job })) => Ok(JobResponse::Submitted { job }),
+        Ok(cluster::Reply::Queue(Reply::Submitted { job })) => Ok(JobResponse::Submitted { job, warning }),
         Ok(other) => {
             Err(submit_failure(ExitCode::Failed, format!("unexpected reply from the cluster: {other:?}")))
         }

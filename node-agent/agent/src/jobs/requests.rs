@@ -65,11 +65,11 @@ impl Jobs {
                 proposal_id.map_err(|error| intake::proposal_failure("cannot submit", &error))
             }),
             JobRequest::Submit { submission_id, job } => {
-                let submission = self.prepare_submission(context, caller, *job)?;
+                let (submission, warning) = self.prepare_submission(context, caller, *job)?;
                 let pending = self.pending_submissions.clone();
                 let checked = self.check_owner_name(context, submission);
                 respond_later(reply, async move {
-                    intake::submit(handle, pending, submission_id, checked.await?).await
+                    intake::submit(handle, pending, submission_id, checked.await?, warning).await
                 });
             }
             JobRequest::List { job, all } => {

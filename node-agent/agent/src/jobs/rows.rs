@@ -115,11 +115,15 @@ impl<'a> JobRowBuilder<'a> {
         let note = Some(self.status_note(subject, may_read)).filter(|note| !note.is_empty());
         // The reason can contain the owner's file names.
         let obstacle = self.migration_obstacle(job).filter(|_| may_read && end.is_none());
+        let other_home =
+            home.filter(|home| *home != job.origin && end.is_some_and(|end| end.cause() == "not_started"));
+        let other_home = other_home.map(|home| format!("that was at its home, {}", peers.name_of(home)));
         let silence = usage.iter().filter_map(|usage| usage.silent_guest).min();
         let silence = silence.map(|(silence, guest)| silence.describe(&peers.name_of_number(guest)));
         let notes = silence
             .into_iter()
             .chain(note)
+            .chain(other_home)
             .chain(stored_script_note(subject))
             .chain(obstacle)
             .chain(usage_notes(job, &usage));

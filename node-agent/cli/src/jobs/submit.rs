@@ -144,8 +144,11 @@ async fn send_submission(
             response => break response?,
         }
     };
-    let JobResponse::Submitted { job: id } = response else { return Err(super::unexpected_reply(&response)) };
+    let JobResponse::Submitted { job: id, warning } = response else {
+        return Err(super::unexpected_reply(&response));
+    };
     let has_old_nodes = !warnings.is_empty();
+    warnings.extend(warning);
     warnings.extend(slurm.named_variables.warnings(&job.spec, slurm.is_requested, has_old_nodes));
     Ok((id, warnings))
 }

@@ -71,10 +71,10 @@ fn home_any_picks_the_node_with_most_free_cores() {
 #[test]
 fn the_default_home_is_the_submitting_node_if_the_job_fits() {
     let here = capacity(1, 2, 100);
-    assert_eq!(default_home(&spec(2, 100, Home::Any), &here), home_at("n1"));
+    assert_eq!(default_home(&spec(2, 100, Home::Any), &here), Ok(home_at("n1")));
     let not_here = JobSpec { not_nodes: vec!["n1".into()], ..spec(1, 0, Home::Any) };
     for elsewhere in [not_here, spec(3, 0, Home::Any), spec(1, 101, Home::Any)] {
-        assert_eq!(default_home(&elsewhere, &here), Home::Any);
+        assert!(default_home(&elsewhere, &here).is_err());
     }
 }
 

@@ -137,6 +137,9 @@ pub enum JobResponse {
     Submitted {
         /// The job's number, which is never reused.
         job: u64,
+        /// A warning for the user, if the job's requests have changed its home.
+        #[serde(default, with = "added")]
+        warning: Option<String>,
     },
     /// A list of jobs or tasks.
     Rows {
