@@ -6,7 +6,7 @@ use cluster_tests::support::{WAIT_TIMEOUT, wait_for};
 use crate::jobs::session::{UserSession, start_at};
 
 /// Runs `homing` at a node, and returns its exit code and all that it has printed.
-fn homing_at(node: &LabNode, user: User, line: &str) -> (i32, String) {
+pub(crate) fn homing_at(node: &LabNode, user: User, line: &str) -> (i32, String) {
     let line = format!("{} {line}", homing().unwrap().display());
     let finished = start_at(node, user, &line).finish(WAIT_TIMEOUT).unwrap();
     (finished.code, finished.text() + &String::from_utf8_lossy(&finished.stderr))
@@ -28,6 +28,12 @@ pub(crate) fn a_job_never_runs_as_another_user_with_the_same_uid(backend: Backen
     for task in 0..4 {
         assert_eq!(session.homing_ok(&format!("logs {elsewhere}_{task}")), "worker\nn3");
     }
+    let waiting = session.submit("--cpus 0 -- sleep 4259");
+    let shown = || homing_at(other, User::Worker, &format!("jobs {waiting} --json")).1;
+    wait_for("n2 to list the job", || shown().contains("sleep"));
+    assert!(shown().contains("worker") && !shown().contains("4259"), "{}", shown());
+    let (code, text) = homing_at(other, User::Worker, &format!("cancel {waiting}"));
+    assert!(code == 4 && text.contains("belongs to worker"), "{text}");
     let colleague = session.for_user(User::Colleague);
     assert_eq!(colleague.wait(&colleague.submit("--home n2 -- true")), 0);
 

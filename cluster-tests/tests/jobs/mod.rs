@@ -13,6 +13,7 @@ mod any_node;
 mod deaths;
 mod files;
 mod guards;
+mod isolation;
 mod kill;
 mod plain;
 mod scheduling;
@@ -26,7 +27,24 @@ mod streams;
 mod termination;
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let table: [Test; 23] = [
+    let table: [Test; 28] = [
+        (
+            "a_job_inherits_no_secret_or_privilege_from_the_agent",
+            isolation::a_job_inherits_no_secret_or_privilege_from_the_agent,
+        ),
+        (
+            "a_time_limit_holds_while_the_output_pipe_is_locked",
+            isolation::a_time_limit_holds_while_the_output_pipe_is_locked,
+        ),
+        (
+            "a_stopped_file_server_affects_only_its_users",
+            isolation::a_stopped_file_server_affects_only_its_users,
+        ),
+        ("no_verb_shows_private_text_to_another_user", isolation::no_verb_shows_private_text_to_another_user),
+        (
+            "a_process_that_its_user_may_not_trace_stays_at_home",
+            isolation::a_process_that_its_user_may_not_trace_stays_at_home,
+        ),
         ("a_job_runs_as_if_its_owner_had_started_it", plain::a_job_runs_as_if_its_owner_had_started_it),
         ("job_output_is_stored_and_can_be_followed", plain::job_output_is_stored_and_can_be_followed),
         ("a_job_opens_its_standard_streams_by_name", streams::a_job_opens_its_standard_streams_by_name),

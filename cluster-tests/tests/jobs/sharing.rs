@@ -4,6 +4,7 @@ use cluster_tests::lab::{Backend, User};
 use cluster_tests::support::{restart_agents, wait_for};
 use serde_json::Value;
 
+use crate::jobs::admin::homing_at;
 use crate::jobs::session::UserSession;
 
 /// The node prefetches tasks while they are short. Once they block, those must neither start nor stay claimed.
@@ -73,6 +74,16 @@ pub(crate) fn each_task_has_its_own_gpus_across_agent_restarts(backend: Backend)
     restart();
     wait_for("n1 to declare its GPUs", || json(&session, "queue show")["devices"][0]["total"] == 4);
     assert!(session.homing_fails(6, "submit --gpus 5 -- true").contains("4 of resource gpu"));
+    let without =
+        session.submit("--env CUDA_VISIBLE_DEVICES=a -- sh -c 'echo [${CUDA_VISIBLE_DEVICES-all}]'");
+    assert_eq!((session.wait(&without), session.homing_ok(&format!("logs {without}"))), (0, "[]".into()));
+
+    wait_for("n2 to learn of the GPUs", || {
+        homing_at(session.lab.node(2), session.user, "queue show").1.contains("gpu")
+    });
+    let (_, text) =
+        homing_at(session.lab.node(2), session.user, "submit --wait --gpus 1 --workdir /missing -- true");
+    assert!(text.contains("--home any (n2: 0 of resource gpu") && text.contains("at its home, n1"), "{text}");
     session.write("task", GPU_TASK);
     let job = session.submit("--cpus 0 --gpus 2 --array 0-2 --env CUDA_VISIBLE_DEVICES=9 -- sh task");
     let gpus_of = |index: u32| {

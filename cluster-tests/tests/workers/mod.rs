@@ -15,6 +15,7 @@ mod increments;
 mod loss_reports;
 mod loss_table;
 mod lost_sharers;
+mod memory_limits;
 mod observe;
 mod old_kernel;
 mod owners;
@@ -37,7 +38,15 @@ use cluster_tests::support::is_full;
 type Test = (&'static str, fn());
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let short: [Test; 11] = [
+    let short: [Test; 13] = [
+        (
+            "no_way_leads_past_the_limit_of_a_task_in_a_cgroup",
+            memory_limits::no_way_leads_past_the_limit_of_a_task_in_a_cgroup,
+        ),
+        (
+            "guest_memory_limits_all_families_together_in_a_cgroup",
+            memory_limits::guest_memory_limits_all_families_together_in_a_cgroup,
+        ),
         ("descendants_of_a_run_are_managed", descendants::descendants_of_a_run_are_managed),
         (
             "kill_move_and_cancel_reach_all_processes_of_a_job",

@@ -1,0 +1,95 @@
+//! A limit on memory applies however the memory is held, and to the sum of it.
+
+use cluster_tests::support::home_return_reasons;
+
+use crate::workers::observe::{is_alive, report, wait_until};
+use crate::workers::shell::{NO_BALANCING, Shell, cluster};
+
+pub(crate) fn no_way_leads_past_the_limit_of_a_task_in_a_cgroup() {
+    let lab = cluster(2, NO_BALANCING);
+    let shell = Shell::new(&lab, "ways");
+    shell.write("use.py", USE_MEMORY);
+    shell.run("sh -c 'head -c 96M /dev/zero >table'");
+    let submit = |command: &str| shell.submit(&format!("--cpus 0 --mem-limit 64M -- sh -c '{command}'"));
+    let fitting = submit("python3 use.py lazy_free");
+    shell.pid("lazy_free");
+    submit("python3 use.py background &");
+    let over = [
+        "python3 use.py memfd",
+        "python3 use.py shm_file",
+        "exec python3 use.py thread",
+        "python3 use.py child_thread; true",
+        "python3 use.py file_away",
+        "homing run --alone -- sh -c \"python3 use.py alone_away; true\"",
+    ];
+    let jobs = over.map(submit);
+    for name in ["file_away", "alone_away"] {
+        shell.migrate(shell.pid(name), "n2");
+    }
+    shell.write("go", "");
+    for (job, command) in jobs.iter().zip(over) {
+        assert_eq!(shell.wait(job), 137, "{command}: {}", report(&lab));
+    }
+    let background = shell.pid("background");
+    wait_until(&lab, "the process that outlived its task to be killed", || !is_alive(&lab, background));
+    shell.stop();
+    assert_eq!(shell.wait(&fitting), 0, "{}", report(&lab));
+}
+
+const USE_MEMORY: &str = r"
+import ctypes, mmap, os, pathlib, sys, threading, time
+MIB, way = 1 << 20, sys.argv[1]
+def wait_for(name):
+    while not os.path.exists(name): time.sleep(0.2)
+def fill(memory):
+    for at in range(0, len(memory), 4096): memory[at] = 1
+    return memory
+def private(mib): return fill(mmap.mmap(-1, mib * MIB, mmap.MAP_PRIVATE))
+def in_thread():
+    time.sleep(0.5)
+    memory = private(96)
+    wait_for('stop')
+if way == 'lazy_free':
+    parts = []
+    for _ in range(8):
+        parts.append(private(16))
+        parts[-1].madvise(mmap.MADV_FREE)
+pathlib.Path(way + '.pid').write_text(f'{os.getpid()}\n')
+if way.endswith('away'): wait_for('go')
+if way in ('memfd', 'shm_file'):
+    file = os.memfd_create('data') if way == 'memfd' else os.open('/dev/shm', os.O_TMPFILE | os.O_RDWR)
+    for _ in range(96): os.write(file, bytes(MIB))
+if way.endswith('thread'):
+    threading.Thread(target=in_thread).start()
+    ctypes.CDLL(None).syscall(60, 0)
+if way == 'file_away': memory = fill(mmap.mmap(os.open('table', os.O_RDONLY), 0, access=mmap.ACCESS_COPY))
+if way in ('background', 'alone_away'): memory = private(96)
+wait_for('stop')
+";
+
+/// Each of three programs fits at `n2`, but not all of them.
+pub(crate) fn guest_memory_limits_all_families_together_in_a_cgroup() {
+    let lab = cluster(2, &["--no-balance", "--guest-memory", "100M"]);
+    let shell = Shell::new(&lab, "total");
+    shell.write("grow", GROW);
+    let names = ["1", "2", "3"];
+    let programs = names.map(|name| shell.start(&format!("homing run -- perl grow {name}")));
+    names.iter().for_each(|name| shell.migrate(shell.pid(name), "n2"));
+    for name in names {
+        shell.write(&format!("{name}.go"), "");
+        shell.pid(&format!("{name}.grown"));
+    }
+    wait_until(&lab, "a program to leave n2", || lab.node(2).bodies().unwrap().len() < 3);
+    programs.into_iter().for_each(|program| drop(shell.finish(program)));
+    assert!(home_return_reasons(&lab).iter().any(|reason| reason.contains("more memory than")));
+}
+
+const GROW: &str = r#"
+sub announce { open my $file, '>', "$_[0].pid" or die "$_[0]: $!"; print $file "$$\n" }
+announce $ARGV[0];
+select undef, undef, undef, 0.1 until -e "$ARGV[0].go";
+my @memory;
+for (1 .. 70) { push @memory, 'x' x (1 << 20 | $_); select undef, undef, undef, 0.005 }
+announce "$ARGV[0].grown";
+select undef, undef, undef, 0.2 until -e 'stop';
+"#;
