@@ -17,7 +17,7 @@ pub mod linker;
 mod registers;
 pub(crate) mod tiles;
 
-pub use features::summarize_features;
+pub use features::{feature_bits, summarize_features};
 pub(crate) use frames::resume_addresses;
 pub use level::{MicroarchLevel, TUNABLES};
 pub use registers::UnsupportedRegisters;

@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 
 use cluster_tests::lab::Lab;
+use cluster_tests::support::restart_agents;
 
 use crate::workers::observe::{job, note, report, wait_until};
 use crate::workers::shell::{Shell, cluster};
@@ -14,6 +15,24 @@ pub(crate) fn the_queue_admits_no_more_tasks_than_can_run() {
     // After one task per node, two cores are free, but at different nodes.
     check_cores_limit_an_array(&lab, 2, 2..=3);
     tasks_that_cannot_leave_fill_their_home(&lab);
+}
+
+/// `n2` lacks a CPU feature of `n1` that the baseline does not include.
+pub(crate) fn the_queue_counts_only_cores_that_tasks_can_reach() {
+    let lab = cluster(2, &["--part", "--cpus", "1", "--speed", "1"]);
+    restart_agents(&lab, 2..=2, &["--part", "--cpus", "3", "--without-cpu", "aes"], &[]);
+    for (flag, running, named) in [("", 1, true), ("--cpu-baseline v2", 4, false)] {
+        let shell = Shell::new(&lab, &format!("reach-{running}"));
+        let id = shell.submit(&format!("--array 1-6 {flag} -- sh -c 'idle $HOMING_TASK'"));
+        shell.pid(&running.to_string());
+        wait_until(&lab, "the reason for waiting", || {
+            note(&lab, &id).starts_with(&format!("0 of {running} cores"))
+        });
+        assert_eq!(job(&lab, &id)["running"], running);
+        assert_eq!(note(&lab, &id).contains("cannot migrate to n2: CPU features"), named, "{}", report(&lab));
+        shell.stop();
+        assert_eq!(shell.wait(&id), 0, "{}", report(&lab));
+    }
 }
 
 /// Each task counts the running tasks when it starts, so an excess between two polls is not missed.

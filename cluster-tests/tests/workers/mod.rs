@@ -38,7 +38,11 @@ use cluster_tests::support::is_full;
 type Test = (&'static str, fn());
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let short: [Test; 13] = [
+    let short: [Test; 14] = [
+        (
+            "the_queue_counts_only_cores_that_tasks_can_reach",
+            admission::the_queue_counts_only_cores_that_tasks_can_reach,
+        ),
         (
             "no_way_leads_past_the_limit_of_a_task_in_a_cgroup",
             memory_limits::no_way_leads_past_the_limit_of_a_task_in_a_cgroup,

@@ -189,6 +189,14 @@ pub(super) fn is_user_feature(name: &str) -> bool {
     FEATURE_TABLE.iter().flat_map(|entry| entry.features).any(|(_, known, _)| *known == name)
 }
 
+/// Returns the selected features as a bit for each row of the table. Nodes compare these sets, so a change of the table
+/// needs a new `FAMILY_PROTOCOL_VERSION`.
+#[must_use]
+pub fn feature_bits(is_selected: impl Fn(&str) -> bool) -> u128 {
+    let names = FEATURE_TABLE.iter().flat_map(|entry| entry.features).map(|(_, name, _)| name);
+    names.enumerate().map(|(index, name)| u128::from(is_selected(name)) << index).sum()
+}
+
 /// Formats a short summary of features: well-known ones first, omitting extensions of a feature that is already named.
 #[must_use]
 pub fn summarize_features(flags: &[String]) -> String {

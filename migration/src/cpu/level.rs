@@ -43,6 +43,19 @@ impl MicroarchLevel {
         }
     }
 
+    /// Returns a value of [`TUNABLES`] with this level's setting appended.
+    #[must_use]
+    pub fn added_to(self, tunables: &[u8]) -> Vec<u8> {
+        let separator: &[u8] = if tunables.is_empty() { b"" } else { b":" };
+        [tunables, separator, self.glibc_tunables().as_bytes()].concat()
+    }
+
+    /// Returns the level that a value of [`TUNABLES`] selects.
+    #[must_use]
+    pub fn from_tunables(tunables: &[u8]) -> Option<MicroarchLevel> {
+        MicroarchLevel::from_settings(tunables.split(|byte| *byte == b':'))
+    }
+
     /// Returns the level that a running program was started with, if its C library honours it.
     ///
     /// # Errors
@@ -98,6 +111,10 @@ impl MicroarchLevel {
         // variables.
         let others = variables.take_while(|variable| variable.starts_with(b"glibc."));
         let words = std::iter::once(first).chain(others).flat_map(|part| part.split(|byte| *byte == b':'));
+        MicroarchLevel::from_settings(words)
+    }
+
+    fn from_settings<'a>(words: impl Iterator<Item = &'a [u8]>) -> Option<MicroarchLevel> {
         // The last setting takes effect.
         let setting = words.filter(|word| word.starts_with(HWCAPS_PREFIX)).last()?;
         MicroarchLevel::ALL.into_iter().find(|level| level.glibc_tunables().as_bytes() == setting)

@@ -9,9 +9,11 @@ use transport::NodeId;
 
 mod cores;
 mod devices;
+mod reach;
 mod wait_reason;
 
 pub use cores::{CommandHash, subtract_running_tasks};
+use reach::Reach;
 pub use wait_reason::WaitReason;
 
 /// A node's resources, as last reported.
@@ -27,6 +29,14 @@ pub struct NodeResources {
     pub refuses_guests: bool,
     /// Whether writing a task record to the node's disk has failed recently. The node is then not chosen as a home.
     pub is_disk_failing: bool,
+    /// The [CPU features](migration::cpu::feature_bits) that the node's own programs use.
+    pub cpu_features: u128,
+    /// The CPU features that the node does not offer to guest processes.
+    pub lacking_cpu_features: u128,
+    /// Whether the node's self-test has shown that programs cannot leave it.
+    pub cannot_send: bool,
+    /// Whether the node's self-test has shown that it cannot host programs.
+    pub cannot_host: bool,
 }
 
 /// A node's capacity, as seen by the task scheduler.
@@ -119,12 +129,13 @@ pub(crate) fn reserve_at_home(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCap
 /// Returns whether a task that cannot be placed is only waiting for cores that other tasks use.
 #[must_use]
 pub fn waits_for_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> bool {
-    choose_home_ignoring_cores(spec, nodes).is_ok() && nodes.iter().any(|node| node.could_run_when_idle(spec))
+    let reach = choose_home_ignoring_cores(spec, nodes).map(|home| Reach::new(home, spec, nodes));
+    reach.is_ok_and(|reach| nodes.iter().any(|node| reach.includes(node) && node.could_run_when_idle(spec)))
 }
 
 /// Chooses the home of a task without reserving capacity.
 ///
-/// A task starts at its home and migrates from there, so its cores must be free on one of the nodes that it may use,
+/// A task starts at its home and migrates from there, so its cores must be free on one of the nodes that it can reach,
 /// and its memory at its home. Processes that homing did not start are not charged: they share the cores fairly, and
 /// migration spreads the load.
 ///
@@ -132,7 +143,7 @@ pub fn waits_for_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> bool {
 /// Returns the reason why the task has to wait.
 pub fn find_home(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason> {
     let home = choose_home_ignoring_cores(spec, nodes)?;
-    cores::check_free_cores(spec, nodes)?;
+    cores::check_free_cores(spec, Reach::new(home, spec, nodes), nodes)?;
     Ok(home)
 }
 

@@ -2,6 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io;
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -21,12 +22,8 @@ pub fn exec_program(
     };
     let mut command = Command::new(program);
     if let Some(level) = level {
-        let mut tunables = std::env::var_os(TUNABLES).unwrap_or_default();
-        if !tunables.is_empty() {
-            tunables.push(":");
-        }
-        tunables.push(level.glibc_tunables());
-        command.env(TUNABLES, tunables);
+        let tunables = std::env::var_os(TUNABLES).unwrap_or_default();
+        command.env(TUNABLES, OsString::from_vec(level.added_to(tunables.as_encoded_bytes())));
     }
     exec_failure(program, &command.args(arguments).envs(variable).exec())
 }

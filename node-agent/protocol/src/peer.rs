@@ -274,6 +274,22 @@ pub struct NodeLoadSample {
     /// Whether load balancing is turned off on the node. An older agent does not report it.
     #[serde(default, with = "added")]
     pub is_balancing_off: bool,
+    /// What decides which nodes can host the sender's programs. An older agent reports no restriction.
+    #[serde(default, with = "added")]
+    pub abilities: NodeAbilities,
+}
+
+/// The abilities of a node's machine to send programs away and to host them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeAbilities {
+    /// The CPU features that its own programs use, as the low and high half of a bit set.
+    pub cpu_features: [u64; 2],
+    /// The CPU features that it does not offer to guest processes, in the same form.
+    pub lacking_cpu_features: [u64; 2],
+    /// Whether its self-test has shown that programs cannot leave it.
+    pub cannot_send: bool,
+    /// Whether its self-test has shown that it cannot host programs.
+    pub cannot_host: bool,
 }
 
 /// The resources that a body uses on its guest.

@@ -124,6 +124,7 @@ fn a_status_can_gain_a_field() {
         closed: Option<ClosedReason>,
         disk_fails: bool,
         is_balancing_off: bool,
+        abilities: protocol::peer::NodeAbilities,
         #[serde(default, with = "added")]
         gpus: Vec<(String, u64)>,
     }

@@ -157,6 +157,7 @@ fn report() -> Report {
             closed: Some(model::ClosedReason::Drained),
             disk_fails: true,
             is_balancing_off: true,
+            abilities: Default::default(),
         },
         processes: vec![row],
         bodies: vec![BodySample {

@@ -218,6 +218,7 @@ impl Agent {
             self.reporter.build_report(&mut self.programs, &self.moves, closed, disk_fails, events);
         self.balancer.apply_capacity_limits(&mut report.sample);
         report.sample.is_balancing_off = !self.balancer.is_enabled();
+        report.sample.abilities = self.programs.abilities();
         report::estimate_call_waits(&mut report.processes, &self.peers);
         self.reporter.load_history.push(report.sample.cpu_percent);
         self.reporter.report = report;

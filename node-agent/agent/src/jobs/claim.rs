@@ -187,7 +187,12 @@ impl Jobs {
 
 /// Returns the resources that a node offers to jobs.
 fn node_resources(sample: &NodeLoadSample) -> NodeResources {
+    let bits = |[low, high]: [u64; 2]| u128::from(high) << 64 | u128::from(low);
     NodeResources {
+        cpu_features: bits(sample.abilities.cpu_features),
+        lacking_cpu_features: bits(sample.abilities.lacking_cpu_features),
+        cannot_send: sample.abilities.cannot_send,
+        cannot_host: sample.abilities.cannot_host,
         cores: sample.cpus,
         memory_bytes: sample.mem_total_bytes,
         memory_used_bytes: sample.mem_used_bytes,

@@ -1,12 +1,15 @@
 //! Handles the requests to start a run, to pin one, and to host a family.
 
+use std::sync::LazyLock;
+
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
 use machine::runs::LossPolicy;
 use migration::arrive::cgroups;
+use migration::cpu::{CpuFeatures, feature_bits};
 use protocol::api::{RefusalReason, Response};
 use protocol::control::Offer;
-use protocol::peer::BodySample;
+use protocol::peer::{BodySample, NodeAbilities};
 
 use super::ProcessRegistry;
 use crate::clients::access::Caller;
@@ -69,6 +72,23 @@ impl ProcessRegistry {
         Ok(Response::Pinned { at: self.current_node(pid), has_others_in_run })
     }
 
+    /// Returns what the queue must know to count only the cores that a task can reach.
+    pub(crate) fn abilities(&self) -> NodeAbilities {
+        static CPU: LazyLock<CpuFeatures> = LazyLock::new(CpuFeatures::detect);
+        let (self_test, hidden) =
+            (self.supervisor.self_test.get(), &self.supervisor.withheld_resources.hidden_cpu_flags);
+        let listed = |flags: &[String]| feature_bits(|name| flags.iter().any(|flag| flag == name));
+        #[expect(clippy::cast_possible_truncation, reason = "each half is taken separately")]
+        let halves = |bits: u128| [bits as u64, (bits >> 64) as u64];
+        let own = listed(&CPU.flags);
+        NodeAbilities {
+            cpu_features: halves(own),
+            lacking_cpu_features: halves(!own | listed(hidden)),
+            cannot_send: self_test.outgoing.is_some(),
+            cannot_host: self_test.incoming.is_some(),
+        }
+    }
+
     /// Returns why this node lacks the means to host a family besides its current `bodies`.
     pub(crate) fn hosting_refusals(&self, offer: &Offer, bodies: &[BodySample]) -> Vec<Refusal> {
         if let Some(RefusalReason { text, .. }) = self.supervisor.self_test.get().incoming {
@@ -85,7 +105,7 @@ impl ProcessRegistry {
             }
         };
         let node_capacity = HostingCapacity {
-            cpu_features: migration::cpu::CpuFeatures::detect(),
+            cpu_features: CpuFeatures::detect(),
             memory_free_bytes: available_bytes.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)),
             hosted_families: self.families.hosted().count(),
             allow_root: self.supervisor.allow_root,

@@ -51,6 +51,7 @@ impl LoadSampler {
             closed: None,
             disk_fails: false,
             is_balancing_off: false,
+            abilities: Default::default(),
         }
     }
 

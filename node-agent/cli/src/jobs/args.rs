@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Parser};
 use cluster::queue::{PRIORITY_MAX, RETRIES_MAX, Restart, TaskArray};
+use migration::cpu::MicroarchLevel;
 
 use super::filter::FilterArgs;
 use crate::args::{CliArgs, Verb};
@@ -90,6 +91,10 @@ pub struct SubmitArgs {
     /// Forward every file system call home while the program runs elsewhere, instead of answering it there where possible
     #[arg(long)]
     pub no_file_cache: bool,
+    /// Hide CPU features above this level, x86-64-v2 or x86-64-v3, so that the tasks can migrate to older machines, as
+    /// with `homing run`
+    #[arg(long, value_name = "LEVEL", value_parser = values::parse_cpu_level)]
+    pub cpu_baseline: Option<MicroarchLevel>,
     /// Run each line of this file with the shell, as one task of an array
     #[arg(long, value_name = "FILE", conflicts_with = "array")]
     pub batch: Option<PathBuf>,

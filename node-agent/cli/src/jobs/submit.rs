@@ -11,6 +11,7 @@ use cluster::queue::{
 };
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
+use migration::cpu::TUNABLES;
 use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
 use rustix::fs::Mode;
 use serde::Serialize;
@@ -216,6 +217,11 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<(NewJob, Slurm
         name
     });
     let path = |path: Option<PathBuf>| path.map(|path| path.into_os_string().into_vec());
+    let mut env = job_environment(args.env_all, script.is_for_slurm, file_env, &args.env)?;
+    if let Some(level) = args.cpu_baseline {
+        let earlier = env.extract_if(.., |(key, _)| key == TUNABLES.as_bytes()).last().unwrap_or_default();
+        env.push((TUNABLES.into(), level.added_to(&earlier.1)));
+    }
     let spec = JobSpec {
         name,
         program,
@@ -234,7 +240,7 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<(NewJob, Slurm
             stdin: path(args.stdin),
             stdout: path(stdout),
             stderr: path(stderr),
-            env: job_environment(args.env_all, script.is_for_slurm, file_env, &args.env)?,
+            env,
             umask: own_umask(),
             has_slurm_variables: script.is_for_slurm,
             ..defaults.setting

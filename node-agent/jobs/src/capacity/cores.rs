@@ -9,7 +9,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use cluster::queue::{JobSpec, ProgramSpec};
 use transport::NodeId;
 
-use super::{NodeCapacity, WaitReason};
+use super::{NodeCapacity, Reach, WaitReason};
 
 /// A hash of a job's command line and working directory, which identifies jobs that run the same program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,9 +53,14 @@ impl NodeCapacity {
 
 /// Checks that one node has enough cores for a task, and that the cluster still has them after subtracting
 /// overcommitted cores.
-pub(super) fn check_free_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<(), WaitReason> {
+pub(super) fn check_free_cores(
+    spec: &JobSpec,
+    reach: Reach,
+    nodes: &[NodeCapacity],
+) -> Result<(), WaitReason> {
     let needed = i64::from(spec.cpus);
-    let allowed = || nodes.iter().filter(|node| node.accepts_tasks(spec));
+    let accepting = || nodes.iter().filter(|node| node.accepts_tasks(spec));
+    let allowed = || accepting().filter(|node| reach.includes(node));
     let is_open =
         |node: &NodeCapacity| node.accepts_tasks(spec) || !node.resources.refuses_guests && !node.is_drained;
     let balance = |node: &NodeCapacity| if is_open(node) { node.cores_free } else { node.cores_free.min(0) };
@@ -63,10 +68,20 @@ pub(super) fn check_free_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result
     let free = allowed().map(|node| node.cores_free.max(0)).sum::<i64>().min(in_cluster).max(0);
     let cores: u64 = allowed().map(|node| u64::from(node.resources.cores)).sum();
     if free < needed {
-        return Err(WaitReason::TooFewFreeCores { free, cores, needed });
+        return Err(WaitReason::TooFewFreeCores {
+            free,
+            cores,
+            needed,
+            others: reach.describe_others(accepting()),
+        });
     }
     if needed > 0 && allowed().all(|node| node.cores_free < needed) {
-        return Err(WaitReason::TooFewCoresOnOneNode { free, cores, needed });
+        return Err(WaitReason::TooFewCoresOnOneNode {
+            free,
+            cores,
+            needed,
+            others: reach.describe_others(accepting()),
+        });
     }
     Ok(())
 }
@@ -77,21 +92,24 @@ pub fn subtract_running_tasks(mut running: Vec<(NodeId, &JobSpec)>, nodes: &mut 
     // Charge the tasks with the fewest possible nodes first, and large ones before small ones.
     running.sort_by_cached_key(|(home, spec)| {
         let is_immobile = nodes.iter().any(|node| node.id == *home && node.cannot_migrate_away(spec));
-        (!is_immobile, nodes.iter().filter(|node| node.could_run_when_idle(spec)).count(), Reverse(spec.cpus))
+        let reach = Reach::new(*home, spec, nodes);
+        let possible = nodes.iter().filter(|node| reach.includes(node) && node.could_run_when_idle(spec));
+        (!is_immobile, possible.count(), Reverse(spec.cpus))
     });
     let charged: Vec<_> =
-        running.iter().map(|(home, spec)| (subtract_task(*home, spec, nodes), *spec)).collect();
+        running.iter().map(|(home, spec)| (subtract_task(*home, spec, nodes), *home, *spec)).collect();
     // This greedy packing can fail although a valid one exists. Free cores are then unreliable on the nodes that the
     // unplaced task could use, and transitively on the nodes that tasks charged to those could use.
     let mut is_unreliable = vec![false; nodes.len()];
     loop {
         let previous = is_unreliable.clone();
-        for (charge, spec) in &charged {
+        for (charge, home, spec) in &charged {
             if matches!(charge, CoresTakenFrom::OvercommittedHome)
                 || matches!(charge, CoresTakenFrom::Node(index) if previous[*index])
             {
+                let reach = Reach::new(*home, spec, nodes);
                 for (flag, node) in is_unreliable.iter_mut().zip(&*nodes) {
-                    *flag |= node.could_run_when_idle(spec);
+                    *flag |= reach.includes(node) && node.could_run_when_idle(spec);
                 }
             }
         }
@@ -121,6 +139,7 @@ pub(super) fn subtract_task(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCapac
     let Some(home_index) = nodes.iter().position(|node| node.id == home) else {
         return CoresTakenFrom::NoNodeChosen;
     };
+    let reach = Reach::new(home, spec, nodes);
     let home = &mut nodes[home_index];
     home.memory_reserved_bytes = home.memory_reserved_bytes.saturating_add(spec.memory_bytes);
     home.tasks += 1;
@@ -136,8 +155,10 @@ pub(super) fn subtract_task(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCapac
     }
     let at_home = (home.cores_free >= needed).then_some(home_index);
     let preferred = at_home.filter(|_| home.can_run_tasks_locally(spec));
-    let others =
-        nodes.iter().enumerate().filter(|(_, node)| node.accepts_tasks(spec) && node.cores_free >= needed);
+    let others = nodes
+        .iter()
+        .enumerate()
+        .filter(|(_, node)| node.cores_free >= needed && reach.includes(node) && node.accepts_tasks(spec));
     let elsewhere = others.min_by_key(|(_, node)| (node.cores_free, node.id)).map(|(index, _)| index);
     let chosen = preferred.or(elsewhere).or(at_home);
     nodes[chosen.unwrap_or(home_index)].cores_free -= needed;

@@ -34,6 +34,29 @@ fn tasks_start_at_their_home_as_long_as_the_cluster_has_cores() {
 }
 
 #[test]
+fn only_the_cores_that_a_task_can_reach_count() {
+    use migration::cpu::{MicroarchLevel, TUNABLES, feature_bits};
+
+    let mut nodes = [capacity(1, 1, 100), capacity(2, 4, 100), capacity(3, 8, 100)];
+    nodes[0].resources.cpu_features = feature_bits(|name| ["sse2", "avx2"].contains(&name));
+    nodes[1].resources.lacking_cpu_features = feature_bits(|name| name == "avx2");
+    nodes[2].resources.cannot_host = true;
+    let admitted = |spec: &JobSpec, mut nodes: [NodeCapacity; 3]| {
+        let count = (0..20).filter(|_| reserve_for_task(spec, &mut nodes).is_ok()).count();
+        (count, find_home(spec, &nodes).unwrap_err().to_string())
+    };
+    let mut task = spec(1, 0, home_at("n1"));
+    let (count, why) = admitted(&task, nodes.clone());
+    assert!(count == 1 && why.starts_with("0 of 1 cores"), "{count}: {why}");
+    assert!(why.contains("to n2: CPU features") && why.contains("to n3: a self-test"), "{why}");
+    assert_eq!(admitted(&spec(1, 0, Home::Any), nodes.clone()).0, 13);
+    task.setting.env.push((TUNABLES.into(), MicroarchLevel::V2.added_to(b"glibc.malloc.check=0")));
+    assert_eq!(admitted(&task, nodes.clone()).0, 5);
+    nodes[0].resources.cannot_send = true;
+    assert_eq!(admitted(&task, nodes).0, 1);
+}
+
+#[test]
 fn a_task_that_cannot_be_placed_anyway_does_not_wait_for_cores() {
     let mut nodes = [capacity(1, 4, 100), capacity(2, 4, 100)];
     reserve_for_task(&spec(1, 0, home_at("n1")), &mut nodes).unwrap();

@@ -42,10 +42,10 @@ pub enum WaitReason {
     NoNodeWithDevices(String),
     #[error("it needs {0} free cores on the node that has its devices")]
     NoCoresBesideDevices(u32),
-    #[error("{free} of {cores} cores are free, it needs {needed}")]
-    TooFewFreeCores { free: i64, cores: u64, needed: i64 },
-    #[error("{free} of {cores} cores are free, it needs {needed} on one node")]
-    TooFewCoresOnOneNode { free: i64, cores: u64, needed: i64 },
+    #[error("{free} of {cores} cores are free, it needs {needed}{others}")]
+    TooFewFreeCores { free: i64, cores: u64, needed: i64, others: String },
+    #[error("{free} of {cores} cores are free, it needs {needed} on one node{others}")]
+    TooFewCoresOnOneNode { free: i64, cores: u64, needed: i64, others: String },
 }
 
 const HOME_ANY_HINT: &str = "submit with --home any to use the other nodes";
