@@ -6,7 +6,7 @@ use std::time::Duration;
 use quinn::{AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 
 use super::fragments;
-use super::low_delay::LowDelayControllerFactory;
+use super::low_delay::{LargePacketBan, LowDelayControllerFactory};
 use super::tasks::Executor;
 use crate::version::Versions;
 
@@ -115,19 +115,23 @@ pub(super) fn endpoint_config(packet_size: PacketSize) -> EndpointConfig {
 
 /// Returns the QUIC settings of an agent's connections, including those of joining nodes.
 pub(super) fn agent_transport() -> Arc<TransportConfig> {
-    transport_config(&Options::default(), FlowControlLimits::AGENT)
+    transport_config(&Options::default(), FlowControlLimits::AGENT, None)
 }
 
 /// Returns the QUIC settings of a warden's or relay's connections.
-pub(super) fn warden_transport(options: &Options) -> Arc<TransportConfig> {
+pub(super) fn warden_transport(options: &Options, ban: &LargePacketBan) -> Arc<TransportConfig> {
     let limits = match options.profile {
         TrafficProfile::LowLatency | TrafficProfile::Bulk => FlowControlLimits::WARDEN,
         TrafficProfile::Relay => FlowControlLimits::RELAY,
     };
-    transport_config(options, limits)
+    transport_config(options, limits, (options.packet_size == PacketSize::Large).then(|| ban.clone()))
 }
 
-fn transport_config(options: &Options, limits: FlowControlLimits) -> Arc<TransportConfig> {
+fn transport_config(
+    options: &Options,
+    limits: FlowControlLimits,
+    large_packet_ban: Option<LargePacketBan>,
+) -> Arc<TransportConfig> {
     let Options { profile, packet_size, liveness, .. } = *options;
     let (target_queue_delay, ack_threshold) = match profile {
         TrafficProfile::LowLatency => (LATENCY_QUEUE_DELAY_TARGET, 1),
@@ -152,7 +156,10 @@ fn transport_config(options: &Options, limits: FlowControlLimits) -> Arc<Transpo
         .keep_alive_interval(Some(liveness.keep_alive))
         .max_idle_timeout(Some(idle))
         .mtu_discovery_config(Some(mtu))
-        .congestion_controller_factory(Arc::new(LowDelayControllerFactory { target_queue_delay }))
+        .congestion_controller_factory(Arc::new(LowDelayControllerFactory {
+            target_queue_delay,
+            large_packet_ban,
+        }))
         .ack_frequency_config(Some(acks));
     if packet_size == PacketSize::Large {
         // Fragments pass every path, so there is nothing to discover until losses have lowered the size.

@@ -13,8 +13,8 @@
 //! not authenticated: a packet that is assembled wrongly fails QUIC's own authentication, and counts as lost. The
 //! connection ID keeps senders who cannot observe the connection out of the reassembly table.
 //!
-//! One lost fragment loses its whole packet. If that happens to most packets, QUIC detects a black hole and falls back
-//! to packets that need no fragments.
+//! One lost fragment loses its whole packet. If that happens often, the [congestion controller](super::low_delay) makes
+//! QUIC fall back to packets that need no fragments.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

@@ -7,6 +7,7 @@ use quinn::udp::{RecvMeta, Transmit};
 
 use super::datagrams::DatagramSocket;
 use super::fragments::{DATAGRAM_BYTES, Reassembler, append_fragments, is_fragment};
+use super::low_delay::LargePacketBan;
 
 /// Splits outgoing packets into datagrams.
 #[derive(derive_more::Debug, Default)]
@@ -19,11 +20,17 @@ pub(super) struct PacketSender {
 impl PacketSender {
     /// Sends a batch of packets without blocking. After `WouldBlock` QUIC repeats the whole batch, and the receiver drops
     /// the packets that it gets twice.
-    pub(super) fn try_send(&mut self, socket: &DatagramSocket, transmit: &Transmit<'_>) -> io::Result<()> {
+    pub(super) fn try_send(
+        &mut self,
+        socket: &DatagramSocket,
+        transmit: &Transmit<'_>,
+        ban: &LargePacketBan,
+    ) -> io::Result<()> {
         let packet_bytes = transmit.segment_size.unwrap_or(transmit.contents.len());
         if packet_bytes <= DATAGRAM_BYTES {
             return socket.try_send(transmit);
         }
+        let is_banned = ban.is_in_force();
         self.datagrams.clear();
         for packet in transmit.contents.chunks(packet_bytes) {
             // Only the last datagram of a segmented send may be short.
@@ -32,7 +39,7 @@ impl PacketSender {
             }
             if packet.len() <= DATAGRAM_BYTES {
                 self.datagrams.extend_from_slice(packet);
-            } else {
+            } else if !is_banned {
                 append_fragments(&mut self.datagrams, packet, self.next_packet_id);
                 self.next_packet_id = self.next_packet_id.wrapping_add(1);
             }

@@ -15,16 +15,26 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn_proto::RttEstimator;
 
+use super::fragments::DATAGRAM_BYTES;
+
+mod lossy;
+
+pub(super) use lossy::LargePacketBan;
+use lossy::LossMeter;
+
 /// Creates congestion controllers that aim for a given queueing delay.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct LowDelayControllerFactory {
     /// The target queueing delay.
     pub(super) target_queue_delay: Duration,
+    /// The ban that the endpoint's socket obeys, if the endpoint sends large packets.
+    pub(super) large_packet_ban: Option<LargePacketBan>,
 }
 
 impl ControllerFactory for LowDelayControllerFactory {
     fn build(self: Arc<Self>, now: Instant, mtu_bytes: u16) -> Box<dyn Controller> {
         let mut controller = LowDelayController::new(self.target_queue_delay, now);
+        controller.loss_meter = self.large_packet_ban.clone().map(LossMeter::new);
         controller.on_mtu_update(mtu_bytes);
         Box::new(controller)
     }
@@ -46,6 +56,10 @@ pub(super) struct LowDelayController {
     round_trip: RoundTripStats,
     /// Start of the last recovery. Losses of packets sent earlier do not shrink the window again.
     recovery_start: Instant,
+    /// Present if the endpoint sends large packets.
+    loss_meter: Option<LossMeter>,
+    /// Whether the current packet size is above that of one datagram on every path.
+    has_large_mtu: bool,
     /// Send time of the newest packet that the peer has acknowledged on this path. Packets received from the peer later
     /// do not prove that it still receives from this side.
     pub(super) last_acked_send_time: Option<Instant>,
@@ -74,12 +88,17 @@ impl LowDelayController {
             base_rtt: Duration::MAX,
             round_trip: RoundTripStats::new(now),
             recovery_start: now,
+            loss_meter: None,
+            has_large_mtu: false,
             last_acked_send_time: None,
         }
     }
 
     fn record_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool) {
         self.last_acked_send_time = self.last_acked_send_time.max(Some(sent));
+        if let Some(meter) = &mut self.loss_meter {
+            meter.record_ack(bytes);
+        }
         let round_trip = now.saturating_duration_since(sent);
         self.base_rtt = self.base_rtt.min(round_trip);
         self.round_trip.min_rtt = self.round_trip.min_rtt.min(round_trip);
@@ -138,7 +157,10 @@ impl Controller for LowDelayController {
         self.record_ack(now, sent, bytes, app_limited);
     }
 
-    fn on_congestion_event(&mut self, now: Instant, sent: Instant, persistent: bool, _lost_bytes: u64) {
+    fn on_congestion_event(&mut self, now: Instant, sent: Instant, persistent: bool, lost_bytes: u64) {
+        if let Some(meter) = self.loss_meter.as_mut().filter(|_| self.has_large_mtu) {
+            meter.record_loss(now, lost_bytes, sent > self.recovery_start);
+        }
         if persistent {
             self.window_bytes = self.window_bytes_min;
         } else if sent > self.recovery_start {
@@ -151,7 +173,12 @@ impl Controller for LowDelayController {
     }
 
     fn on_mtu_update(&mut self, mtu_bytes: u16) {
+        self.has_large_mtu = usize::from(mtu_bytes) > DATAGRAM_BYTES;
         self.window_bytes_min = WINDOW_BYTES_MIN.max(WINDOW_PACKETS_MIN * u64::from(mtu_bytes));
+        if let Some(meter) = self.loss_meter.as_mut().filter(|_| !self.has_large_mtu) {
+            meter.record_fallback();
+            self.window_bytes_min = LOSSY_WINDOW_BYTES_MIN;
+        }
         self.set_window(self.window_bytes);
     }
 
@@ -175,6 +202,9 @@ impl Controller for LowDelayController {
 /// Initial congestion window of a path, and the minimum that a connection keeps when it competes with flows that fill
 /// every buffer.
 const WINDOW_BYTES_MIN: u64 = 64 * 1024;
+
+/// Minimum window after a fallback to small packets, since the loss may come from a buffer that the usual one overruns.
+const LOSSY_WINDOW_BYTES_MIN: u64 = 32 * 1024;
 
 /// Minimum number of packets in the window. With fewer, a loss is often detected only by a timer.
 const WINDOW_PACKETS_MIN: u64 = 8;

@@ -19,6 +19,7 @@ use super::config::PacketSize;
 use super::datagrams::DatagramSocket;
 use super::fragments::LONG_HEADER_BIT;
 use super::large_packets::{PACKETS_PER_BATCH_MAX, PacketReceiver, PacketSender};
+use super::low_delay::LargePacketBan;
 use super::paths::PeerAddrTable;
 use super::socket;
 
@@ -29,12 +30,17 @@ pub(super) struct RoamingState {
     /// Key with which this endpoint recognises the connection IDs that it has issued.
     #[debug(skip)]
     connection_id_key: u64,
+    pub(super) large_packet_ban: LargePacketBan,
 }
 
 impl RoamingState {
     pub(super) fn new() -> RoamingState {
         // `RandomState` provides a random key.
-        RoamingState { paths: Arc::default(), connection_id_key: RandomState::new().hash_one(()) }
+        RoamingState {
+            paths: Arc::default(),
+            connection_id_key: RandomState::new().hash_one(()),
+            large_packet_ban: LargePacketBan::default(),
+        }
     }
 
     pub(super) fn paths(&self) -> MutexGuard<'_, PeerAddrTable> {
@@ -158,7 +164,7 @@ impl AsyncUdpSocket for RoamingSocket {
             let destination = self.to_address_family(destination);
             let transmit = Transmit { destination, ecn, contents, segment_size, src_ip };
             match self.large_packets() {
-                Some(mut large) => large.0.try_send(&self.socket, &transmit),
+                Some(mut large) => large.0.try_send(&self.socket, &transmit, &self.state.large_packet_ban),
                 None => self.socket.try_send(&transmit),
             }
         };

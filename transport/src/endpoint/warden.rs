@@ -54,7 +54,8 @@ impl WardenEndpoint {
     ) -> Result<WardenEndpoint, EndpointError> {
         let allowed_keys = Arc::new(PinnedKeys::new([]));
         let alpn_ids = options.versions.alpn_ids(&[Protocol::Warden]);
-        let transport = warden_transport(&options);
+        let roaming_state = RoamingState::new();
+        let transport = warden_transport(&options, &roaming_state.large_packet_ban);
         let server = tls::server_config(key.tls_credentials(), allowed_keys.clone(), alpn_ids, transport)?;
 
         // The key is random, so wardens that start at the same time try different UDP ports first.
@@ -62,7 +63,6 @@ impl WardenEndpoint {
         let socket = socket::bind_in_range(ip, ports, u16::from_be_bytes([high, low]))?;
         let addr = socket.local_addr().unwrap_or(SocketAddr::new(ip, 0));
         let bind_error = |source| EndpointError::Bind { addr, source };
-        let roaming_state = RoamingState::new();
         let socket = Arc::new(
             RoamingSocket::new(socket, roaming_state.clone(), options.packet_size).map_err(bind_error)?,
         );
@@ -176,7 +176,8 @@ impl WardenEndpoint {
     pub async fn connect(&self, addr: SocketAddr, key: KeyHash) -> Result<Connection, EndpointError> {
         let (credentials, verifier) = (Some(self.key.tls_credentials()), Arc::new(PinnedKeys::new([key])));
         let alpn_ids = self.options.versions.alpn_ids(&[Protocol::Warden]);
-        let client = tls::client_config(credentials, verifier, alpn_ids, warden_transport(&self.options))?;
+        let transport = warden_transport(&self.options, &self.roaming_state.large_packet_ban);
+        let client = tls::client_config(credentials, verifier, alpn_ids, transport)?;
         let (connection, version) = dial(&self.endpoint, client, addr, &self.options.versions).await?;
         Ok(self.apply_stream_policy(Connection::new(connection, Peer::Warden(key), version)))
     }

@@ -26,15 +26,15 @@ async fn forward(path: &UdpSocket, server: SocketAddr, drop_every: usize, fragme
     }
 }
 
-/// Sends a megabyte over a lossy path, checks that it arrives, and returns the number of fragments on the path.
-async fn transfer(drop_every: usize) -> usize {
+/// Sends data over a lossy path, checks that it arrives, and returns the number of fragments on the path.
+async fn transfer(drop_every: usize, mebibytes: u32) -> usize {
     let [sender, receiver] = [(); 2].map(|()| {
         let options = Options { packet_size: PacketSize::Large, ..Options::default() };
         WardenEndpoint::bind(&WardenKey::generate().unwrap(), LOOPBACK, 0..=0, options).unwrap()
     });
     receiver.allow_peer(sender.key_hash());
     let path = UdpSocket::bind((LOOPBACK, 0)).await.unwrap();
-    let data: Bytes = (0..1_u32 << 18).flat_map(u32::to_le_bytes).collect();
+    let data: Bytes = (0..mebibytes << 18).flat_map(u32::to_le_bytes).collect();
     let send = async {
         let connection = sender.connect(path.local_addr().unwrap(), receiver.key_hash()).await.unwrap();
         let (mut frames, _replies) = connection.open(StreamKind::Calls).await.unwrap();
@@ -64,10 +64,17 @@ async fn transfer(drop_every: usize) -> usize {
 
 #[tokio::test]
 async fn data_arrives_in_fragments_although_some_are_lost() {
-    assert!(transfer(200).await > 500);
+    assert!(transfer(200, 1).await > 500);
+}
+
+/// In large packets the data takes 3,500 fragments, and a quarter of the packets would be sent again.
+#[tokio::test]
+async fn packets_shrink_when_loss_persists() {
+    let fragments = transfer(50, 4).await;
+    assert!(fragments < 2500, "{fragments} fragments were sent");
 }
 
 #[tokio::test]
 async fn data_arrives_although_every_large_packet_is_lost() {
-    assert!(transfer(10).await > 0);
+    assert!(transfer(10, 1).await > 0);
 }

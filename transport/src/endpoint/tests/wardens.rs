@@ -301,7 +301,7 @@ async fn connect_raw(guest: &WardenEndpoint) -> (quinn::Connection, Connection) 
     let versions = Versions::default();
     let offers = versions.alpn_ids(&[Protocol::Warden]);
     let verifier = Arc::new(tls::PinnedKeys::new([guest.key_hash()]));
-    let transport = config::warden_transport(&Options::default());
+    let transport = config::warden_transport(&Options::default(), &Default::default());
     let client = tls::client_config(Some(key.tls_credentials()), verifier, offers, transport).unwrap();
     let endpoint = quinn::Endpoint::client(SocketAddr::new(LOOPBACK, 0)).unwrap();
     let (dialled, accepted) =
