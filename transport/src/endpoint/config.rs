@@ -158,6 +158,7 @@ fn transport_config(
         .mtu_discovery_config(Some(mtu))
         .congestion_controller_factory(Arc::new(LowDelayControllerFactory {
             target_queue_delay,
+            may_compete: profile == TrafficProfile::Bulk,
             large_packet_ban,
         }))
         .ack_frequency_config(Some(acks));

@@ -7,6 +7,8 @@
 //!
 //! `base` is the minimum RTT ever seen on the path. `queue` is estimated once per round trip from the minimum RTT
 //! within it, which filters out delayed acknowledgements and scheduling delays.
+//!
+//! If even the smallest window leaves a long queue, a bulk connection [competes](competition) for the link instead.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -17,8 +19,10 @@ use quinn_proto::RttEstimator;
 
 use super::fragments::DATAGRAM_BYTES;
 
+mod competition;
 mod lossy;
 
+use competition::{Competition, Step};
 pub(super) use lossy::LargePacketBan;
 use lossy::LossMeter;
 
@@ -27,6 +31,8 @@ use lossy::LossMeter;
 pub(super) struct LowDelayControllerFactory {
     /// The target queueing delay.
     pub(super) target_queue_delay: Duration,
+    /// Whether to keep a share of the link beside flows that fill its queue.
+    pub(super) may_compete: bool,
     /// The ban that the endpoint's socket obeys, if the endpoint sends large packets.
     pub(super) large_packet_ban: Option<LargePacketBan>,
 }
@@ -34,6 +40,7 @@ pub(super) struct LowDelayControllerFactory {
 impl ControllerFactory for LowDelayControllerFactory {
     fn build(self: Arc<Self>, now: Instant, mtu_bytes: u16) -> Box<dyn Controller> {
         let mut controller = LowDelayController::new(self.target_queue_delay, now);
+        controller.round_trips_until_competition = self.may_compete.then_some(CROWDED_ROUND_TRIPS);
         controller.loss_meter = self.large_packet_ban.clone().map(LossMeter::new);
         controller.on_mtu_update(mtu_bytes);
         Box::new(controller)
@@ -56,6 +63,9 @@ pub(super) struct LowDelayController {
     round_trip: RoundTripStats,
     /// Start of the last recovery. Losses of packets sent earlier do not shrink the window again.
     recovery_start: Instant,
+    /// How much longer the smallest window must leave a long queue. Absent if the connection never competes.
+    round_trips_until_competition: Option<u32>,
+    competition: Option<Competition>,
     /// Present if the endpoint sends large packets.
     loss_meter: Option<LossMeter>,
     /// Whether the current packet size is above that of one datagram on every path.
@@ -88,6 +98,8 @@ impl LowDelayController {
             base_rtt: Duration::MAX,
             round_trip: RoundTripStats::new(now),
             recovery_start: now,
+            round_trips_until_competition: None,
+            competition: None,
             loss_meter: None,
             has_large_mtu: false,
             last_acked_send_time: None,
@@ -117,6 +129,16 @@ impl LowDelayController {
     }
 
     fn end_round_trip(&mut self, now: Instant) {
+        if self.competition.is_some() {
+            self.steer_by_share();
+        } else {
+            self.steer_by_delay();
+            self.compete_if_crowded_out();
+        }
+        self.round_trip = RoundTripStats::new(now);
+    }
+
+    fn steer_by_delay(&mut self) {
         let queue_delay = self.queue_delay();
         let may_grow = !self.round_trip.app_limited && !self.is_slow_start;
         if queue_delay > self.target_queue_delay {
@@ -127,7 +149,46 @@ impl LowDelayController {
         if ratio < 1.0 || may_grow {
             self.scale_window(ratio.clamp(WINDOW_FACTOR_MIN, WINDOW_FACTOR_MAX));
         }
-        self.round_trip = RoundTripStats::new(now);
+    }
+
+    fn compete_if_crowded_out(&mut self) {
+        let is_crowded_out = self.window_bytes == self.window_bytes_min
+            && self.queue_delay() > self.target_queue_delay
+            && self.round_trip.min_rtt > self.crowded_rtt();
+        let Some(remaining) = &mut self.round_trips_until_competition else { return };
+        *remaining = if is_crowded_out { remaining.saturating_sub(1) } else { CROWDED_ROUND_TRIPS };
+        if *remaining == 0 {
+            self.competition = Some(Competition::default());
+        }
+    }
+
+    fn steer_by_share(&mut self) {
+        let RoundTripStats { min_rtt, app_limited, .. } = self.round_trip;
+        let has_queue = self.queue_delay() > self.target_queue_delay;
+        let Some(competition) = &mut self.competition else { return };
+        // A window that is not used has no effect on the round trip.
+        if app_limited {
+            competition.restart();
+            return;
+        }
+        let pause = match competition.end_round_trip(min_rtt, has_queue) {
+            Step::Keep => return,
+            Step::Scale(factor) if factor < 1.0 && self.window_bytes == self.window_bytes_min => {
+                SLOW_LINK_ROUND_TRIPS
+            }
+            Step::Scale(factor) => return self.scale_window(factor),
+            Step::End => {
+                // The shortest round trip so far may include this connection's own queue.
+                self.window_bytes = self.window_bytes_min;
+                CROWDED_ROUND_TRIPS
+            }
+        };
+        (self.competition, self.round_trips_until_competition) = (None, Some(pause));
+    }
+
+    /// Returns the round trip above which competing is worthwhile. The smallest windows of a few migrations stay below it.
+    fn crowded_rtt(&self) -> Duration {
+        2 * self.target_queue_delay
     }
 
     /// Returns the queueing delay in the current round trip: how far its lowest RTT exceeds the path's minimum.
@@ -164,7 +225,8 @@ impl Controller for LowDelayController {
         if persistent {
             self.window_bytes = self.window_bytes_min;
         } else if sent > self.recovery_start {
-            self.scale_window(WINDOW_FACTOR_ON_LOSS);
+            let was_doubled = self.competition.as_mut().is_some_and(Competition::restart);
+            self.scale_window(if was_doubled { WINDOW_FACTOR_ON_PROBE_LOSS } else { WINDOW_FACTOR_ON_LOSS });
         } else {
             return;
         }
@@ -183,7 +245,7 @@ impl Controller for LowDelayController {
     }
 
     fn window(&self) -> u64 {
-        self.window_bytes
+        self.competition.as_ref().map_or(self.window_bytes, |state| state.window_bytes(self.window_bytes))
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
@@ -199,8 +261,7 @@ impl Controller for LowDelayController {
     }
 }
 
-/// Initial congestion window of a path, and the minimum that a connection keeps when it competes with flows that fill
-/// every buffer.
+/// Initial congestion window of a path, and the minimum to which a queue shrinks it.
 const WINDOW_BYTES_MIN: u64 = 64 * 1024;
 
 /// Minimum window after a fallback to small packets, since the loss may come from a buffer that the usual one overruns.
@@ -216,6 +277,12 @@ const WINDOW_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Number of acknowledgements that must all indicate a queue before slow start ends early.
 const SLOW_START_EXIT_ACKS: u32 = 8;
 
+/// Number of round trips with the smallest window and a long queue after which a connection competes.
+const CROWDED_ROUND_TRIPS: u32 = 3;
+
+/// Number of round trips without another measurement, after one has shown that the smallest window has its share.
+const SLOW_LINK_ROUND_TRIPS: u32 = 48;
+
 /// Largest factor by which the congestion window grows in one round trip.
 const WINDOW_FACTOR_MAX: f64 = 1.25;
 
@@ -224,6 +291,10 @@ const WINDOW_FACTOR_MIN: f64 = 0.7;
 
 /// Factor by which the congestion window shrinks after a packet loss.
 const WINDOW_FACTOR_ON_LOSS: f64 = 0.7;
+
+/// The same while a competing connection has doubled its window. Without it, a window whose double always overruns the
+/// buffer would never be measured again.
+const WINDOW_FACTOR_ON_PROBE_LOSS: f64 = 0.9;
 
 #[cfg(test)]
 mod tests;

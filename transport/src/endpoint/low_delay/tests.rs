@@ -116,3 +116,92 @@ fn one_loss_event_shrinks_the_window_once() {
     controller.on_congestion_event(start + 9 * MS, start + 2 * MS, true, PACKET_BYTES);
     assert_eq!(controller.window(), WINDOW_BYTES_MIN);
 }
+
+/// A TCP flow with Cubic's window (RFC 9438), in packets.
+struct Cubic {
+    peak: f64,
+    last_loss: Instant,
+}
+
+impl Cubic {
+    fn window(&self, now: Instant) -> f64 {
+        let seconds_to_peak = (self.peak * 0.3 / 0.4).cbrt();
+        0.4 * ((now - self.last_loss).as_secs_f64() - seconds_to_peak).powi(3) + self.peak
+    }
+}
+
+/// Runs a controller that may compete for a minute, beside a Cubic flow that has filled the buffer and ends after
+/// `cubic_seconds`. Returns, for each second, the controller's share of the link and the longest queue.
+fn run_beside_cubic(link: &Link, cubic_seconds: u32) -> Vec<(f64, Duration)> {
+    let start = Instant::now();
+    let packet = Duration::from_secs_f64(PACKET_BYTES as f64 / link.bytes_per_s);
+    let factory =
+        LowDelayControllerFactory { target_queue_delay: 3 * MS, may_compete: true, large_packet_ban: None };
+    let mut controller =
+        Arc::new(factory).build(start, 15_444).into_any().downcast::<LowDelayController>().unwrap();
+    let mut cubic = Cubic { peak: (link.buffer + link.base_rtt).div_duration_f64(packet), last_loss: start };
+    // Packets in flight as (time of the acknowledgement or of noticing the loss, send time, flow, whether lost).
+    let (mut in_flight, mut counts) = (VecDeque::new(), [0_u32; 2]);
+    let (mut now, mut free) = (start, start);
+    let mut seconds = vec![(0.0, Duration::ZERO); 60];
+    while let Some((share, longest_queue)) =
+        seconds.get_mut(usize::try_from((now - start).as_secs()).unwrap())
+    {
+        let has_cubic = now < start + cubic_seconds * 1000 * MS;
+        let windows =
+            [if has_cubic { cubic.window(now) } else { 0.0 }, (controller.window() / PACKET_BYTES) as f64];
+        for (flow, window) in windows.into_iter().enumerate() {
+            while f64::from(counts[flow]) < window {
+                let queue_delay = free.saturating_duration_since(now);
+                *longest_queue = queue_delay.max(*longest_queue);
+                let is_lost = queue_delay > link.buffer;
+                if !is_lost {
+                    free = free.max(now) + packet;
+                }
+                in_flight.push_back((free + link.base_rtt, now, flow, is_lost));
+                counts[flow] += 1;
+            }
+        }
+        let (at, sent, flow, is_lost) = in_flight.pop_front().unwrap();
+        (now, counts[flow]) = (at, counts[flow] - 1);
+        match (flow, is_lost) {
+            (0, true) if sent > cubic.last_loss => cubic = Cubic { peak: cubic.window(now), last_loss: now },
+            (0, _) => {}
+            (_, true) => controller.on_congestion_event(now, sent, false, PACKET_BYTES),
+            (_, false) => {
+                controller.record_ack(now, sent, PACKET_BYTES, false);
+                *share += packet.as_secs_f64();
+            }
+        }
+    }
+    seconds
+}
+
+fn mean_share(seconds: &[(f64, Duration)]) -> f64 {
+    seconds.iter().map(|(share, _)| share).sum::<f64>() / seconds.len() as f64
+}
+
+#[test]
+fn a_link_is_shared_with_a_flow_that_fills_its_buffer_and_the_queue_is_short_afterwards() {
+    for (megabytes_per_s, base_us, buffer_ms) in
+        [(6.25, 200, 320), (12.5, 200, 160), (50.0, 200, 50), (25.0, 10_000, 100)]
+    {
+        let base_rtt = Duration::from_micros(base_us);
+        let link = Link { bytes_per_s: megabytes_per_s * 1e6, base_rtt, buffer: buffer_ms * MS };
+        let seconds = run_beside_cubic(&link, 40);
+        let share = mean_share(&seconds[..40]);
+        assert!((0.3..0.7).contains(&share), "a share of {share} at {megabytes_per_s} MB/s");
+        assert!(mean_share(&seconds[56..]) > 0.95, "{seconds:?}");
+        let smallest_window = Duration::from_secs_f64(8.0 * 15_444.0 / link.bytes_per_s);
+        let limit = 2 * smallest_window.max(3 * MS) + MS;
+        assert!(seconds[56..].iter().all(|(_, queue)| *queue < limit), "{seconds:?}");
+    }
+}
+
+#[test]
+fn a_slow_link_is_not_mistaken_for_a_crowded_one() {
+    let link = Link { bytes_per_s: 1.25e6, base_rtt: MS, buffer: 2000 * MS };
+    let seconds = run_beside_cubic(&link, 0);
+    // The smallest window alone queues for 100 ms, and a measurement doubles it.
+    assert!(seconds[5..].iter().all(|(_, queue)| *queue < 210 * MS), "{seconds:?}");
+}
