@@ -2,9 +2,9 @@
 //!
 //! As root, `cargo bench --profile dist -p cluster-tests` measures everything in about half an hour, and `-- --quick` a subset in about
 //! two minutes. `-- --json` prints the results as one JSON object. Other arguments select sections: `computing`, `calls`,
-//! `spawn`, `freezes`, `families`, `bulk`, `criu`, `link`, `delay`, `files`, `programs`, `failures`, `jobs`, `tasks`,
-//! `ports`, `ways` (direct channels), `dashboard`, `versions`. If a section fails, the others still run, and the exit code
-//! is 1.
+//! `spawn`, `freezes`, `families`, `bulk`, `criu`, `link`, `contention`, `delay`, `files`, `programs`, `failures`,
+//! `jobs`, `tasks`, `ports`, `ways` (direct channels), `dashboard`, `versions`. If a section fails, the others still run,
+//! and the exit code is 1.
 //!
 //! Two groups run only when they or their sections are named. `scale` needs 16 GiB of memory: `scale-memory`,
 //! `scale-idle`, `scale-tasks`. `workers` needs Docker and a quarter of an hour: `workers-xargs`, `workers-spread`,
@@ -14,6 +14,7 @@
 mod bulk;
 mod calls;
 mod computing;
+mod contention;
 mod criu;
 mod dashboard;
 mod delay;
@@ -139,7 +140,7 @@ fn load_averages() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 28] = [
+const SECTIONS: [(&str, Measure); 29] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("spawn", spawn::section),
@@ -148,6 +149,7 @@ const SECTIONS: [(&str, Measure); 28] = [
     ("bulk", bulk::section),
     ("criu", criu::section),
     ("link", link::section),
+    ("contention", contention::section),
     ("delay", delay::section),
     ("files", files::section),
     ("programs", programs::section),
