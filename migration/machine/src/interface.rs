@@ -71,6 +71,19 @@ pub fn external_addresses() -> Result<Vec<IpAddr>, InterfaceError> {
     Ok(addresses)
 }
 
+/// Returns the speed in Mbit/s of the interface that has the address `ip`, if it reports one.
+#[must_use]
+pub fn speed_mbit_s(ip: IpAddr) -> Option<u32> {
+    let has_ip =
+        |attribute: &AddressAttribute| matches!(attribute, AddressAttribute::Address(own) if *own == ip);
+    let messages = address_messages().ok()?;
+    let index = messages.iter().find(|message| message.attributes.iter().any(has_ip))?.header.index;
+    let number = |path: PathBuf| fs::read_to_string(path).ok()?.trim().parse::<u32>().ok();
+    let mut interfaces = fs::read_dir("/sys/class/net").ok()?.flatten().map(|entry| entry.path());
+    let interface = interfaces.find(|interface| number(interface.join("ifindex")) == Some(index))?;
+    number(interface.join("speed")).filter(|speed| *speed > 0)
+}
+
 /// Asks the kernel for all addresses of this network namespace.
 fn address_messages() -> Result<Vec<AddressMessage>, InterfaceError> {
     with_netlink(|handle| async move {

@@ -221,7 +221,12 @@ pub(super) fn build_agent(
         consensus: Consensus::new(participant.clone()),
         peers: Peers::new(&me, members, dirs.members_file(), swim, participant, events.clone()),
         programs: ProcessRegistry::load(supervisor, &dirs.run_dir)?,
-        balancer: Balancer::new(me.id, options.balancing.clone(), &dirs),
+        balancer: Balancer::new(
+            me.id,
+            machine::interface::speed_mbit_s(me.addr.ip()),
+            options.balancing.clone(),
+            &dirs,
+        ),
         moves: ActiveMoves::default(),
         memory_shortage: Default::default(),
         jobs,

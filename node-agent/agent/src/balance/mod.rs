@@ -183,13 +183,18 @@ struct ExpectedArrival {
 }
 
 impl Balancer {
-    pub(super) fn new(me: NodeId, options: BalancingOptions, dirs: &NodeDirs) -> Balancer {
+    pub(super) fn new(
+        me: NodeId,
+        link_mbit_s: Option<u32>,
+        options: BalancingOptions,
+        dirs: &NodeDirs,
+    ) -> Balancer {
         let seed = unix_ms() ^ u64::from(node_number(me).0) << 32;
         // If the clock was set back since the last start, peers keep the old entry until it expires after 30 s.
         let incarnation = u32::try_from(unix_ms() / 1000).unwrap_or(u32::MAX);
         Balancer {
             home: me,
-            tunables: Tunables::default(),
+            tunables: link_mbit_s.map_or_else(Tunables::default, Tunables::for_link),
             random: Random::new(seed),
             gossip: Gossip::new(gossip::GossipSettings::default(), node_number(me), incarnation, seed),
             meter: Meter::default(),

@@ -115,6 +115,14 @@ impl Default for Tunables {
 }
 
 impl Tunables {
+    /// Returns the defaults for a node whose network interface has this speed. Above 10 Gbit/s the CPU is the limit.
+    #[must_use]
+    pub fn for_link(mbit_s: u32) -> Tunables {
+        let defaults = Tunables::default();
+        let link_mib_s = f64::from(mbit_s) * 1e6 / 8.0 / f64::from(1 << 20);
+        Tunables { bandwidth_mib_s: link_mib_s.min(defaults.bandwidth_mib_s), ..defaults }
+    }
+
     /// Returns how much migrations of these sizes, in MiB, count against the limit on concurrent migrations. A large
     /// one counts as 1 (one *slot*). Small ones mostly wait for round trips, and count as less.
     pub(super) fn weighted_migration_count(&self, sizes_mib: impl Iterator<Item = f64>) -> f64 {

@@ -1,9 +1,11 @@
 //! Measures this node's capacity: cores and memory within its cgroup limits, and CPU speed.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::hint::black_box;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
@@ -11,19 +13,48 @@ use machine::clock::thread_cpu_time;
 use machine::procfs;
 use policy::balance::reference;
 use rustix::process::Pid;
-use rustix::thread::sched_getaffinity;
+use rustix::thread::{CpuSet, sched_getaffinity};
 
-/// Returns the number of cores in the CPU affinity of PID 1, or its cgroup CPU quota if that is lower.
+/// How many threads a node can run at once, and how much work they get done.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Cpus {
+    /// Number of hardware threads.
+    pub(super) threads: f64,
+    /// Their throughput together, in cores that run a single thread.
+    pub(super) cores: f64,
+}
+
+/// Returns the CPUs in the affinity of PID 1, or its cgroup CPU quota if that is lower.
 #[must_use]
-pub(super) fn usable_cores() -> f64 {
-    let cgroup_list = fs::read_to_string("/proc/1/cgroup").unwrap_or_default();
+pub(super) fn usable_cpus() -> Cpus {
+    static FIRST_SIBLINGS: LazyLock<BTreeMap<usize, usize>> =
+        LazyLock::new(|| first_siblings(Path::new(CPU_ROOT)));
     // The mask in /proc/1/status would also count CPUs that are offline or absent.
-    let usable = sched_getaffinity(Some(Pid::INIT)).map(|cpus| cpus.count());
-    // The call fails if there are more CPUs than fit in a CPU set.
-    let usable = usable
-        .or_else(|_| available_parallelism().map(|count| u32::try_from(count.get()).unwrap_or(u32::MAX)));
-    let usable = f64::from(usable.unwrap_or(1).max(1));
-    cpu_quota(Path::new(CGROUP_ROOT), &cgroup_list).map_or(usable, |cpu_quota| cpu_quota.min(usable))
+    let usable: Vec<usize> = match sched_getaffinity(Some(Pid::INIT)) {
+        Ok(set) => (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect(),
+        // There are more CPUs than fit in a CPU set.
+        Err(_) => (0..available_parallelism().map_or(1, usize::from)).collect(),
+    };
+    let Cpus { threads, cores } = count_cpus(&usable, &FIRST_SIBLINGS);
+    let cgroup_list = fs::read_to_string("/proc/1/cgroup").unwrap_or_default();
+    let quota = cpu_quota(Path::new(CGROUP_ROOT), &cgroup_list).unwrap_or(f64::INFINITY);
+    Cpus { threads: threads.min(quota), cores: cores.min(quota) }
+}
+
+/// Returns, for each CPU below `root`, the first hardware thread of its core.
+fn first_siblings(root: &Path) -> BTreeMap<usize, usize> {
+    let read = |entry: fs::DirEntry| {
+        let cpu = entry.file_name().to_str()?.strip_prefix("cpu")?.parse().ok()?;
+        let siblings = fs::read_to_string(entry.path().join("topology/thread_siblings_list")).ok()?;
+        Some((cpu, siblings.trim().split([',', '-']).next()?.parse().ok()?))
+    };
+    fs::read_dir(root).into_iter().flatten().flatten().filter_map(read).collect()
+}
+
+fn count_cpus(usable: &[usize], first_siblings: &BTreeMap<usize, usize>) -> Cpus {
+    let cores: BTreeSet<&usize> = usable.iter().map(|cpu| first_siblings.get(cpu).unwrap_or(cpu)).collect();
+    let [threads, cores] = [usable.len(), cores.len()].map(|count| count.max(1) as f64);
+    Cpus { threads, cores: cores + (threads - cores) * EXTRA_THREAD_GAIN }
 }
 
 /// Returns the lowest CPU quota, in cores, of the cgroups in `cgroup_list` (the text of /proc/PID/cgroup) and their
@@ -129,6 +160,10 @@ pub(super) fn measure_cpu_speed() -> f64 {
 const INIT_PID_NAMESPACE_INODE: u64 = 0xefff_fffc;
 
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
+const CPU_ROOT: &str = "/sys/devices/system/cpu";
+
+/// The throughput that a second hardware thread adds to a core. It depends on the program; this is a typical figure.
+const EXTRA_THREAD_GAIN: f64 = 0.25;
 
 /// cgroup v1 reports a limit of at least this size when memory is unlimited.
 const UNLIMITED_MEMORY_BYTES: u64 = 1 << 60;
@@ -139,6 +174,19 @@ const CPU_BENCHMARK_DURATION: Duration = Duration::from_millis(50);
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_second_hardware_thread_is_less_than_a_core() {
+        let root = tempfile::tempdir().unwrap();
+        for (cpu, siblings) in ["0,2\n", "1\n", "0,2\n", "3-4\n", "3-4\n"].into_iter().enumerate() {
+            let topology = root.path().join(format!("cpu{cpu}/topology"));
+            fs::create_dir_all(&topology).unwrap();
+            fs::write(topology.join("thread_siblings_list"), siblings).unwrap();
+        }
+        let siblings = first_siblings(root.path());
+        assert_eq!(count_cpus(&[0, 1, 2, 3, 4], &siblings), Cpus { threads: 5.0, cores: 3.5 });
+        assert_eq!(count_cpus(&[1, 2, 4, 9], &siblings), Cpus { threads: 4.0, cores: 4.0 });
+    }
 
     #[test]
     fn capacity_respects_cgroup_limits() {
@@ -175,7 +223,7 @@ mod tests {
 
     #[test]
     fn measured_cores_and_speed_are_plausible() {
-        assert!(usable_cores() > 0.0);
+        assert!(usable_cpus().cores > 0.0);
         let speed = measure_cpu_speed();
         assert!(speed > reference::CPU_SPEED_RANGE.0 && speed < reference::CPU_SPEED_RANGE.1, "{speed}");
     }

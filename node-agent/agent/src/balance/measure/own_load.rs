@@ -7,7 +7,7 @@ use policy::balance::memory_relief::MemoryPressure;
 use policy::balance::{NodeLoad, NodeNumber};
 use protocol::peer::NodeLoadSample;
 
-use super::capacity;
+use super::capacity::{self, Cpus};
 use super::pressure::MemoryPressureMeter;
 use crate::balance::{BalancingOptions, to_mib};
 
@@ -17,10 +17,10 @@ pub(crate) struct OwnLoad {
     /// CPU speed, set once the benchmark thread has finished.
     cpu_speed: Arc<OnceLock<f64>>,
     /// Configured number of cores, which overrides detection.
-    configured_cores: Option<f64>,
+    configured_cpus: Option<Cpus>,
     /// Whether the node shares its machine with other nodes, so that machine-wide load figures do not apply to it.
     shares_machine: bool,
-    pub(crate) cores: f64,
+    cpus: Cpus,
     /// CPU demand of unmanaged processes, in cores.
     unmanaged_demand: f64,
     /// Cores spent on executing forwarded calls. They are included in `unmanaged_demand` where that can be measured.
@@ -46,11 +46,12 @@ impl OwnLoad {
                 std::thread::spawn(move || speed.set(capacity::measure_cpu_speed()));
             }
         }
+        let configured_cpus = options.cores.map(|cores| Cpus { threads: cores, cores });
         OwnLoad {
             cpu_speed: speed,
-            configured_cores: options.cores,
+            configured_cpus,
             shares_machine: options.shares_machine,
-            cores: options.cores.unwrap_or_else(capacity::usable_cores),
+            cpus: configured_cpus.unwrap_or_else(capacity::usable_cpus),
             unmanaged_demand: 0.0,
             forwarded_call_cores: 0.0,
             cgroup_limit_and_usage: capacity::cgroup_memory(),
@@ -76,7 +77,7 @@ impl OwnLoad {
             }
         }
         self.cgroup_limit_and_usage = capacity::cgroup_memory();
-        self.cores = self.configured_cores.unwrap_or_else(capacity::usable_cores);
+        self.cpus = self.configured_cpus.unwrap_or_else(capacity::usable_cpus);
         self.measured_at = Some(now);
     }
 
@@ -85,20 +86,25 @@ impl OwnLoad {
         self.measured_at?;
         let (total_bytes, used_bytes) =
             self.cgroup_limit_and_usage.unwrap_or((sample.mem_total_bytes, sample.mem_used_bytes));
-        let load = NodeLoad::new(node, self.cores, *self.cpu_speed.get()?, to_mib(total_bytes)).ok()?;
+        let load = NodeLoad::new(node, self.cpus.cores, *self.cpu_speed.get()?, to_mib(total_bytes)).ok()?;
         load.with_load(demand + self.unmanaged_demand.max(self.forwarded_call_cores), to_mib(used_bytes)).ok()
     }
 
     /// Replaces the machine's cores and memory in `sample` by what this node's cgroup limits and options allow.
     pub(crate) fn apply_capacity_limits(&self, sample: &mut NodeLoadSample) {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "small and positive")]
-        let cores = self.cores.ceil() as u32;
+        let cores = self.threads().ceil() as u32;
         sample.cpus = cores;
         if let Some(memory) =
             self.cgroup_limit_and_usage.filter(|(total_bytes, _)| *total_bytes < sample.mem_total_bytes)
         {
             (sample.mem_total_bytes, sample.mem_used_bytes) = memory;
         }
+    }
+
+    /// Returns the number of hardware threads.
+    pub(crate) fn threads(&self) -> f64 {
+        self.cpus.threads
     }
 
     /// Returns the CPU speed, or 1 until it has been measured.

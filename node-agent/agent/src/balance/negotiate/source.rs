@@ -21,7 +21,7 @@ impl Balancer {
         // A request that is refused immediately also frees its slot immediately, so the loop needs a bound.
         for _ in 0..MOVE_REQUESTS_PER_PASS_MAX {
             let leaving_mib = self.leaving_since.keys().map(|process| self.mem_mib_of(process));
-            if !self.tunables.may_start_migration(self.own_load.cores, leaving_mib) {
+            if !self.tunables.may_start_migration(self.own_load.threads(), leaving_mib) {
                 return;
             }
             let best = self.most_beneficial_request(context);
