@@ -12,6 +12,7 @@ mod devices;
 mod reach;
 mod wait_reason;
 
+use cores::cores_together;
 pub use cores::{CommandHash, subtract_running_tasks};
 use reach::Reach;
 pub use wait_reason::WaitReason;
@@ -96,9 +97,9 @@ impl NodeCapacity {
         is_open && self.can_run_tasks_locally(spec)
     }
 
-    /// Returns whether the task would fit on this node if no other task were running.
-    fn could_run_when_idle(&self, spec: &JobSpec) -> bool {
-        self.accepts_tasks(spec) && self.resources.cores >= spec.cpus
+    /// Returns whether a task that needs `cores_together` on one node could use this one if it were idle.
+    fn could_run_when_idle(&self, spec: &JobSpec, cores_together: u32) -> bool {
+        self.accepts_tasks(spec) && self.resources.cores >= cores_together
     }
 
     /// Returns whether tasks of this job that start on this node may also run here, instead of having to migrate away.
@@ -116,8 +117,8 @@ impl NodeCapacity {
 ///
 /// # Errors
 /// Returns why that node is excluded or too small for the job, which then gets any home.
-pub fn default_home(spec: &JobSpec, origin: &NodeCapacity) -> Result<Home, String> {
-    let reasons = unmet_requirements(spec, origin);
+pub fn default_home(spec: &JobSpec, origin: &NodeCapacity, nodes: &[NodeCapacity]) -> Result<Home, String> {
+    let reasons = unmet_requirements(spec, cores_together(spec, nodes), origin);
     if reasons.is_empty() { Ok(Home::Node(origin.name.clone())) } else { Err(reasons.join(", ")) }
 }
 
@@ -130,12 +131,17 @@ pub(crate) fn reserve_at_home(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCap
 #[must_use]
 pub fn waits_for_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> bool {
     let reach = choose_home_ignoring_cores(spec, nodes).map(|home| Reach::new(home, spec, nodes));
-    reach.is_ok_and(|reach| nodes.iter().any(|node| reach.includes(node) && node.could_run_when_idle(spec)))
+    reach.is_ok_and(|reach| {
+        let together = cores_together(spec, nodes);
+        let usable =
+            nodes.iter().filter(|node| reach.includes(node) && node.could_run_when_idle(spec, together));
+        usable.map(|node| u64::from(node.resources.cores)).sum::<u64>() >= u64::from(spec.cpus.max(1))
+    })
 }
 
 /// Chooses the home of a task without reserving capacity.
 ///
-/// A task starts at its home and migrates from there, so its cores must be free on one of the nodes that it can reach,
+/// A task starts at its home and migrates from there, so its cores must be free on the nodes that it can reach,
 /// and its memory at its home. Processes that homing did not start are not charged: they share the cores fairly, and
 /// migration spreads the load.
 ///
@@ -151,14 +157,18 @@ pub fn find_home(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitR
 /// resources are unknown.
 #[must_use]
 pub fn reasons_job_cannot_run(spec: &JobSpec, nodes: &[NodeCapacity]) -> Vec<String> {
-    let mut all = Vec::new();
+    let (mut all, together) = (Vec::new(), cores_together(spec, nodes));
     for node in nodes {
-        let reasons = unmet_requirements(spec, node);
+        let reasons = unmet_requirements(spec, together, node);
         if reasons.is_empty() {
-            return home_shortfall(spec, nodes).into_iter().collect();
+            return cluster_shortfall(spec, nodes)
+                .or_else(|| home_shortfall(spec, nodes))
+                .into_iter()
+                .collect();
         }
         all.push(format!("{}: {}", node.name, reasons.join(", ")));
     }
+    all.extend(cluster_shortfall(spec, nodes));
     all
 }
 
@@ -199,7 +209,8 @@ fn choose_any_home(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<NodeId, Wai
     };
     let needed_bytes = spec.memory_bytes;
     require(&|node| node.accepts_tasks(spec) && node.tasks < TASKS_PER_HOME_MAX, WaitReason::NoOpenNode)?;
-    require(&|node| node.resources.cores >= spec.cpus, WaitReason::NoNodeWithCores(spec.cpus))?;
+    let together = cores_together(spec, nodes);
+    require(&|node| node.resources.cores >= together, WaitReason::NoNodeWithCores(spec.cpus))?;
     require(&|node| node.memory_free_bytes() >= needed_bytes, WaitReason::NoNodeWithMemory(needed_bytes))?;
     require(&|node| !node.resources.is_disk_failing, WaitReason::AllDisksFailing)?;
     if spec.needs_devices() {
@@ -215,6 +226,14 @@ fn choose_any_home(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<NodeId, Wai
     best.map(|node| node.id).ok_or(WaitReason::AllFullOfImmobileTasks)
 }
 
+/// Returns a message if the nodes that the job may use have too few cores together.
+fn cluster_shortfall(spec: &JobSpec, nodes: &[NodeCapacity]) -> Option<String> {
+    let allowed = nodes.iter().filter(|node| spec.allows_node(&node.name));
+    let known_cores = |node: &NodeCapacity| Some(u64::from(node.resources.cores)).filter(|cores| *cores > 0);
+    let (cores, needed) = (allowed.map(known_cores).sum::<Option<u64>>()?, spec.cpus);
+    (cores < needed.into()).then(|| format!("all nodes together: {cores} cores, it needs {needed}"))
+}
+
 /// Returns a message if the home that the job names has too little memory or too few devices.
 fn home_shortfall(spec: &JobSpec, nodes: &[NodeCapacity]) -> Option<String> {
     let Home::Node(name) = &spec.home else { return None };
@@ -224,10 +243,11 @@ fn home_shortfall(spec: &JobSpec, nodes: &[NodeCapacity]) -> Option<String> {
 }
 
 /// Returns the reasons why `node` could not run a task of the job even if it were idle.
-fn unmet_requirements(spec: &JobSpec, node: &NodeCapacity) -> Vec<String> {
+fn unmet_requirements(spec: &JobSpec, cores_together: u32, node: &NodeCapacity) -> Vec<String> {
     let excluded = (!spec.allows_node(&node.name)).then(|| "the job excludes this node".to_owned());
     let cores = node.resources.cores;
-    let too_few = (cores > 0 && cores < spec.cpus).then(|| format!("{cores} cores, it needs {}", spec.cpus));
+    let too_few =
+        (cores > 0 && cores < cores_together).then(|| format!("{cores} cores, it needs {}", spec.cpus));
     let reasons = [excluded, too_few, memory_shortfall(spec, node)].into_iter().flatten();
     reasons.chain(node.device_shortfalls(spec)).collect()
 }

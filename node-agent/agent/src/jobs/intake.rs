@@ -59,7 +59,7 @@ impl Jobs {
         let nodes = self.node_capacities(context, &state);
         let mut warning = None;
         if uses_default_home && let Some(local_node) = nodes.first() {
-            spec.home = capacity::default_home(&spec, local_node).unwrap_or_else(|why| {
+            spec.home = capacity::default_home(&spec, local_node, &nodes).unwrap_or_else(|why| {
                 let me = &self.me.name;
                 warning = Some(format!(
                     "the job will use the files of another node, as with --home any ({me}: {why})"

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use machine::clock::unix_ms;
-use machine::exit::Failure;
 use protocol::api::Response;
 use protocol::control::{FromWarden, ToWarden};
 use protocol::view::{MoveInProgress, ProcessRef};

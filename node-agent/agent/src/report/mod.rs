@@ -11,7 +11,6 @@ use protocol::view::{
     ClosedReason, Flow, FlowKind, GuestSilence, LoggedEvent, Process, ProcessRef, ProcessState,
 };
 
-use crate::clients::permissions::{Action, CallerRole};
 use crate::moves::ActiveMoves;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;

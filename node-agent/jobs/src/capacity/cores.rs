@@ -1,4 +1,4 @@
-//! Core accounting for the queue: all cores of a running task are charged to one node.
+//! Core accounting for the queue: all cores of a running task are charged to one node, unless no node is that large.
 //!
 //! The accounting is rebuilt from the running tasks for every decision. It shows that a valid placement exists, not
 //! where the balancer has put the processes.
@@ -51,6 +51,14 @@ impl NodeCapacity {
     }
 }
 
+/// Returns how many of a task's cores must be on one node: all of them, because it may be one process with threads. A task
+/// that is larger than every node must consist of workers that spread.
+pub(super) fn cores_together(spec: &JobSpec, nodes: &[NodeCapacity]) -> u32 {
+    let is_large_enough =
+        |node: &NodeCapacity| node.resources.cores >= spec.cpus && spec.allows_node(&node.name);
+    if spec.cpus <= 1 || spec.needs_devices() || nodes.iter().any(is_large_enough) { spec.cpus } else { 1 }
+}
+
 /// Checks that one node has enough cores for a task, and that the cluster still has them after subtracting
 /// overcommitted cores.
 pub(super) fn check_free_cores(
@@ -75,7 +83,8 @@ pub(super) fn check_free_cores(
             others: reach.describe_others(accepting()),
         });
     }
-    if needed > 0 && allowed().all(|node| node.cores_free < needed) {
+    let together = i64::from(cores_together(spec, nodes));
+    if needed > 0 && allowed().all(|node| node.cores_free < together) {
         return Err(WaitReason::TooFewCoresOnOneNode {
             free,
             cores,
@@ -89,12 +98,15 @@ pub(super) fn check_free_cores(
 /// Subtracts the cores and memory of the running tasks, each given with its home, from the free capacity of `nodes`,
 /// which must not count any task yet.
 pub fn subtract_running_tasks(mut running: Vec<(NodeId, &JobSpec)>, nodes: &mut [NodeCapacity]) {
-    // Charge the tasks with the fewest possible nodes first, and large ones before small ones.
+    // Charge the tasks with the fewest possible nodes first, and large ones before small ones. Those that
+    // spread fill the gaps.
     running.sort_by_cached_key(|(home, spec)| {
         let is_immobile = nodes.iter().any(|node| node.id == *home && node.cannot_migrate_away(spec));
         let reach = Reach::new(*home, spec, nodes);
-        let possible = nodes.iter().filter(|node| reach.includes(node) && node.could_run_when_idle(spec));
-        (!is_immobile, possible.count(), Reverse(spec.cpus))
+        let together = cores_together(spec, nodes);
+        let possible =
+            nodes.iter().filter(|node| reach.includes(node) && node.could_run_when_idle(spec, together));
+        (!is_immobile, together < spec.cpus, possible.count(), Reverse(spec.cpus))
     });
     let charged: Vec<_> =
         running.iter().map(|(home, spec)| (subtract_task(*home, spec, nodes), *home, *spec)).collect();
@@ -106,10 +118,11 @@ pub fn subtract_running_tasks(mut running: Vec<(NodeId, &JobSpec)>, nodes: &mut 
         for (charge, home, spec) in &charged {
             if matches!(charge, CoresTakenFrom::OvercommittedHome)
                 || matches!(charge, CoresTakenFrom::Node(index) if previous[*index])
+                || matches!(charge, CoresTakenFrom::Nodes(all) if all.iter().any(|index| previous[*index]))
             {
-                let reach = Reach::new(*home, spec, nodes);
+                let (reach, together) = (Reach::new(*home, spec, nodes), cores_together(spec, nodes));
                 for (flag, node) in is_unreliable.iter_mut().zip(&*nodes) {
-                    *flag |= reach.includes(node) && node.could_run_when_idle(spec);
+                    *flag |= reach.includes(node) && node.could_run_when_idle(spec, together);
                 }
             }
         }
@@ -126,6 +139,8 @@ pub fn subtract_running_tasks(mut running: Vec<(NodeId, &JobSpec)>, nodes: &mut 
 pub(super) enum CoresTakenFrom {
     /// The cores count against the node with this index, which had enough free ones.
     Node(usize),
+    /// The cores count against the nodes with these indices, because the task is larger than any node.
+    Nodes(Vec<usize>),
     /// The cores count against the task's home, because no node had enough free cores.
     OvercommittedHome,
     /// No node was chosen for the task's cores, because it needs none or has no choice of node.
@@ -153,6 +168,10 @@ pub(super) fn subtract_task(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCapac
         home.cores_free -= needed;
         return CoresTakenFrom::NoNodeChosen;
     }
+    if cores_together(spec, nodes) < spec.cpus {
+        return subtract_spread_task(home_index, spec, reach, nodes);
+    }
+    let home = &nodes[home_index];
     let at_home = (home.cores_free >= needed).then_some(home_index);
     let preferred = at_home.filter(|_| home.can_run_tasks_locally(spec));
     let others = nodes
@@ -163,6 +182,28 @@ pub(super) fn subtract_task(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCapac
     let chosen = preferred.or(elsewhere).or(at_home);
     nodes[chosen.unwrap_or(home_index)].cores_free -= needed;
     chosen.map_or(CoresTakenFrom::OvercommittedHome, CoresTakenFrom::Node)
+}
+
+/// Subtracts the cores of a task that is larger than any node, first at its home and then at the fullest nodes.
+fn subtract_spread_task(
+    home: usize,
+    spec: &JobSpec,
+    reach: Reach,
+    nodes: &mut [NodeCapacity],
+) -> CoresTakenFrom {
+    let is_usable =
+        |node: &NodeCapacity| node.cores_free > 0 && reach.includes(node) && node.accepts_tasks(spec);
+    let mut usable: Vec<usize> = (0..nodes.len()).filter(|index| is_usable(&nodes[*index])).collect();
+    usable.sort_by_key(|index| (*index != home, nodes[*index].cores_free, nodes[*index].id));
+    let mut missing = i64::from(spec.cpus);
+    usable.retain(|index| {
+        let taken = nodes[*index].cores_free.min(missing);
+        nodes[*index].cores_free -= taken;
+        missing -= taken;
+        taken > 0
+    });
+    nodes[home].cores_free -= missing;
+    if missing == 0 { CoresTakenFrom::Nodes(usable) } else { CoresTakenFrom::OvercommittedHome }
 }
 
 /// Number of leading arguments of a command line that go into its [`CommandHash`].

@@ -34,6 +34,21 @@ fn tasks_start_at_their_home_as_long_as_the_cluster_has_cores() {
 }
 
 #[test]
+fn a_task_that_is_larger_than_every_node_takes_cores_of_several() {
+    for home in [home_at("n1"), Home::Any] {
+        let mut nodes = [capacity(1, 4, 100), capacity(2, 4, 100), capacity(3, 2, 100)];
+        let (wide, narrow) = (spec(7, 0, home.clone()), spec(1, 0, home.clone()));
+        assert!(reasons_job_cannot_run(&wide, &nodes).is_empty());
+        let too_wide = reasons_job_cannot_run(&spec(11, 0, home), &nodes);
+        assert_eq!(too_wide, ["all nodes together: 10 cores, it needs 11"]);
+        reserve_for_task(&wide, &mut nodes).unwrap();
+        assert_eq!(find_home(&wide, &nodes).unwrap_err().to_string(), "3 of 10 cores are free, it needs 7");
+        assert!(waits_for_cores(&wide, &nodes));
+        assert_eq!((0..9).filter(|_| reserve_for_task(&narrow, &mut nodes).is_ok()).count(), 3);
+    }
+}
+
+#[test]
 fn only_the_cores_that_a_task_can_reach_count() {
     use migration::cpu::{MicroarchLevel, TUNABLES, feature_bits};
 
@@ -60,7 +75,7 @@ fn only_the_cores_that_a_task_can_reach_count() {
 fn a_task_that_cannot_be_placed_anyway_does_not_wait_for_cores() {
     let mut nodes = [capacity(1, 4, 100), capacity(2, 4, 100)];
     reserve_for_task(&spec(1, 0, home_at("n1")), &mut nodes).unwrap();
-    for unplaceable in [spec(5, 0, home_at("n1")), spec(4, 200, home_at("n1")), spec(4, 0, home_at("n3"))] {
+    for unplaceable in [spec(9, 0, home_at("n1")), spec(4, 200, home_at("n1")), spec(4, 0, home_at("n3"))] {
         assert!(!waits_for_cores(&unplaceable, &nodes));
     }
     assert!(waits_for_cores(&spec(4, 0, home_at("n1")), &nodes));
@@ -93,11 +108,13 @@ fn home_any_picks_the_node_with_most_free_cores() {
 
 #[test]
 fn the_default_home_is_the_submitting_node_if_the_job_fits() {
-    let here = capacity(1, 2, 100);
-    assert_eq!(default_home(&spec(2, 100, Home::Any), &here), Ok(home_at("n1")));
+    let nodes = [capacity(1, 2, 100), capacity(2, 4, 200)];
+    for cpus in [2, 6] {
+        assert_eq!(default_home(&spec(cpus, 100, Home::Any), &nodes[0], &nodes), Ok(home_at("n1")));
+    }
     let not_here = JobSpec { not_nodes: vec!["n1".into()], ..spec(1, 0, Home::Any) };
     for elsewhere in [not_here, spec(3, 0, Home::Any), spec(1, 101, Home::Any)] {
-        assert!(default_home(&elsewhere, &here).is_err());
+        assert!(default_home(&elsewhere, &nodes[0], &nodes).is_err());
     }
 }
 
@@ -152,7 +169,8 @@ fn a_node_with_a_failing_disk_is_not_chosen_as_home() {
     let why = |spec, nodes: &[NodeCapacity]| find_home(&spec, nodes).unwrap_err().to_string();
     assert!(why(spec(1, 0, home_at("n1")), &nodes).contains("disk of its home n1"));
     assert!(why(spec(4, 0, Home::Any), &nodes).contains("the disks of all nodes"));
-    assert!(why(spec(9, 0, Home::Any), &nodes).contains("has 9 cores"));
+    nodes[0].is_reachable = false;
+    assert!(why(spec(8, 0, Home::Any), &nodes).contains("has 8 cores"));
 }
 
 #[test]
@@ -284,12 +302,17 @@ proptest! {
                 Ok(home) => running.push((home, task)),
                 Err(why) => {
                     let is_home = |room: &NodeCapacity| task.allows_home(&room.name);
-                    let fits = |room: &NodeCapacity| is_home(room) && unmet_requirements(&task, room).is_empty();
+                    let fits = |room: &NodeCapacity| is_home(room) && unmet_requirements(&task, task.cpus, room).is_empty();
                     prop_assert!(!running.is_empty() || !empty.iter().any(fits), "an idle cluster refused a task that fits: {why}");
                     continue;
                 }
             }
-            let mut tasks: Vec<&JobSpec> = running.iter().map(|(_, spec)| spec).collect();
+            let parts = |spec: &JobSpec| {
+                let cpus = cores_together(spec, &empty);
+                vec![JobSpec { cpus, ..spec.clone() }; (spec.cpus / cpus) as usize]
+            };
+            let parts: Vec<JobSpec> = running.iter().flat_map(|(_, spec)| parts(spec)).collect();
+            let mut tasks: Vec<&JobSpec> = parts.iter().collect();
             tasks.sort_by_key(|spec| Reverse(spec.cpus));
             prop_assert!(tasks.iter().map(|spec| spec.cpus).sum::<u32>() <= sizes.iter().map(|size| size.0).sum());
             prop_assert!(can_be_placed(&tasks, &mut empty.clone()));
