@@ -3,10 +3,10 @@
 //! Every node computes the plan for the whole cluster, and claims the tasks whose home it is. A pass reads each
 //! unfinished job and each running task, and of an array only the tasks that it starts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cluster::queue::{CapKind, Job, JobSpec, Queue, QueueOrder, TaskId, TaskState};
+use cluster::queue::{CapKind, Job, JobSpec, Queue, QueueOrder, TaskId, TaskState, UserLoad};
 use transport::NodeId;
 
 use crate::capacity::{self, NodeCapacity};
@@ -32,6 +32,8 @@ pub struct Snapshot<'a> {
     pub claiming: BTreeSet<TaskId>,
     /// Waiting tasks that this node cannot claim now.
     pub skipped: BTreeSet<TaskId>,
+    /// Number of cores that running tasks keep busy, as far as their homes have reported it.
+    pub busy_cores: BTreeMap<TaskId, u32>,
     /// The current time.
     pub now_unix_ms: u64,
 }
@@ -85,6 +87,25 @@ impl<'a> Snapshot<'a> {
     #[must_use]
     pub fn capacities(&self) -> Vec<NodeCapacity> {
         subtract_tasks(self.idle_nodes.clone(), self.active_tasks())
+    }
+
+    /// Returns the load of each user who has active tasks, by user ID.
+    #[must_use]
+    pub fn loads(&self) -> BTreeMap<u32, UserLoad> {
+        self.loads_of(&self.active_tasks())
+    }
+
+    /// Sums the tasks of each user. A task counts with the greater of its reserved and its busy cores.
+    fn loads_of(&self, tasks: &[ActiveTask<'_>]) -> BTreeMap<u32, UserLoad> {
+        let mut loads: BTreeMap<u32, UserLoad> = BTreeMap::new();
+        for ActiveTask { id, job, .. } in tasks {
+            let load = loads.entry(job.owner.uid).or_default();
+            let unreserved =
+                self.busy_cores.get(id).map_or(0, |busy| busy.saturating_sub(job.spec.cpus.max(1)));
+            *load = load.with_task(&job.spec);
+            load.cpus = load.cpus.saturating_add(unreserved.into());
+        }
+        loads
     }
 
     /// Decides which tasks start. It stops once `own_starts_max` of them have this node as their home.

@@ -75,6 +75,7 @@ fn accounting() -> UsageReport {
     let (task, nodes) = (TaskId { job: 71, index: 3 }, vec![policy::balance::NodeNumber(2)]);
     UsageReport {
         tasks: vec![TaskUsage {
+            busy_cores: 2,
             task,
             attempt: 1,
             is_over: false,

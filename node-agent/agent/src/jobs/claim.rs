@@ -174,7 +174,9 @@ impl Jobs {
         let local_tasks = |is_selected: fn(&LocalTask) -> bool| -> BTreeSet<TaskId> {
             self.local_tasks.iter().filter(|(_, local)| is_selected(local)).map(|(id, _)| *id).collect()
         };
+        let busy = self.all_usage(context).filter(|(_, usage)| usage.busy_cores > 1 && !usage.is_over);
         Snapshot {
+            busy_cores: busy.map(|(_, usage)| (usage.task, usage.busy_cores)).collect(),
             queue: &state.queue,
             idle_nodes,
             me: self.me.id,

@@ -1,10 +1,12 @@
 //! Handles users' requests about jobs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cluster::ClusterHandle;
 use cluster::queue::{Command, Job, Queue, TaskId};
 use jobs::propose;
+use jobs::schedule::Snapshot;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobFilter, JobRequest, JobResponse};
 use protocol::api::{Request, Response};
@@ -112,7 +114,9 @@ impl Jobs {
                 respond_later(reply, self.cancel(context, caller.uid, job, index));
             }
             JobRequest::QueueStatus => {
-                let report = settings::queue_report(&self.state_for_counting());
+                let state = self.state_for_counting();
+                let snapshot = Snapshot { claiming: BTreeSet::new(), ..self.snapshot(context, &state) };
+                let report = settings::queue_report(&state, &snapshot.loads());
                 respond(&reply, Ok(JobResponse::Queue(Box::new(report))));
             }
             JobRequest::ConfigureQueue { changes } => {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster::queue::{Command, Devices, GPU_RESOURCE, SettingChange};
+use cluster::queue::{Command, Devices, GPU_RESOURCE, SettingChange, UserLoad, UserShare};
 use cluster::{ClusterHandle, ProposeError, Refused, State as ClusterState};
 use jobs::devices::Gpus;
 use jobs::propose;
@@ -24,11 +24,12 @@ use crate::{AgentOptions, Event};
 pub(super) const CANNOT_CONFIGURE: &str = "cannot change the queue's settings";
 
 /// Builds the report for `homing queue show`.
-pub(super) fn queue_report(state: &ClusterState) -> QueueReport {
+pub(super) fn queue_report(state: &ClusterState, loads: &BTreeMap<u32, UserLoad>) -> QueueReport {
     let queue = &state.queue;
     let mut users: BTreeMap<u32, UserRow> = BTreeMap::new();
     for (uid, share) in queue.shares(unix_ms()) {
-        users.entry(uid).or_default().share = share;
+        users.entry(uid).or_default().share =
+            UserShare { load: loads.get(&uid).copied().unwrap_or_default(), ..share };
     }
     for job in queue.unfinished_jobs() {
         let user = users.entry(job.owner.uid).or_default();

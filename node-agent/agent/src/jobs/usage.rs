@@ -1,7 +1,7 @@
 //! Sums the resource usage of this home's tasks over their process trees, and finds the jobs that cannot migrate.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cluster::State as ClusterState;
 use cluster::membership::node_number;
@@ -29,7 +29,29 @@ pub(crate) struct JobUsage {
     reaped_cpu_by_run: HashMap<RunMark, (usize, u64)>,
     /// For each job's run, the PIDs and memory of its processes that are away from home.
     pub(super) away_by_run: HashMap<RunMark, AwayUsage>,
+    busy_cores_by_run: HashMap<RunMark, BusyCores>,
     update_count: u32,
+}
+
+/// Derives the number of cores that a task keeps busy from its CPU time.
+#[derive(Debug)]
+struct BusyCores {
+    cores: u32,
+    /// The start of the current interval, and the task's CPU time then.
+    since: (Instant, u64),
+}
+
+impl BusyCores {
+    fn update(&mut self, now: Instant, cpu_ms: u64) -> u32 {
+        let elapsed = now.saturating_duration_since(self.since.0);
+        if elapsed >= BUSY_CORES_INTERVAL {
+            let (used_ms, elapsed_ms) =
+                (u128::from(cpu_ms.saturating_sub(self.since.1)), elapsed.as_millis());
+            self.cores = u32::try_from((used_ms + elapsed_ms / 2) / elapsed_ms).unwrap_or(u32::MAX);
+            self.since = (now, cpu_ms);
+        }
+        self.cores
+    }
 }
 
 impl JobUsage {
@@ -50,6 +72,7 @@ impl JobUsage {
             }
         }
         self.reaped_cpu_by_run.retain(|mark, _| trees.contains_key(mark));
+        self.busy_cores_by_run.retain(|mark, _| trees.contains_key(mark));
         self.tasks.clear();
         self.away_by_run.clear();
         let (mut immobile_jobs, mut mobile_jobs) = (BTreeMap::new(), HashSet::new());
@@ -65,12 +88,17 @@ impl JobUsage {
             let at_home = processes().filter(|process| !away.pids.contains(&process.pid));
             let home_bytes: Option<u64> = at_home.map(|process| pss_bytes(programs, process)).sum();
             let home_bytes = home_bytes.filter(|_| !away.lacks_guest_report);
+            let cpu_ms = home_ms.saturating_add(programs.runs.get(*mark).map_or(0, |run| run.away_cpu_ms));
+            let now = Instant::now();
+            let busy =
+                self.busy_cores_by_run.entry(*mark).or_insert(BusyCores { cores: 0, since: (now, cpu_ms) });
             self.tasks.push(TaskUsage {
+                busy_cores: busy.update(now, cpu_ms),
                 task: attempt.task,
                 attempt: attempt.number,
                 is_over: attempt.is_over,
                 processes: u32::try_from(pids.len()).unwrap_or(u32::MAX),
-                cpu_ms: home_ms.saturating_add(programs.runs.get(*mark).map_or(0, |run| run.away_cpu_ms)),
+                cpu_ms,
                 memory_bytes: home_bytes.map(|bytes| away.total_bytes_with_home(bytes)),
                 nodes: busiest_nodes(programs, peers, pids),
                 silent_guest: pids.iter().filter_map(|pid| silent_guest(programs, peers, *pid)).min(),
@@ -239,6 +267,9 @@ const MOVABLE_PROCESS_AGE_MIN: Duration = Duration::from_secs(10);
 /// A forked process that has not been inspected yet is counted with its whole resident size if that is below this many
 /// bytes.
 const UNINSPECTED_FORK_BYTES_MAX: u64 = 8 << 20;
+
+/// The interval over which busy cores are averaged. Guests report CPU time once a second.
+const BUSY_CORES_INTERVAL: Duration = Duration::from_secs(5);
 
 const BUSY_CPU_PERCENT: f32 = 2.0;
 

@@ -32,8 +32,7 @@ impl WaitingNotes {
         let blocked = plan.delays.iter().filter(|(_, delay)| *delay == Delay::NoCapacity);
         let mut blocked = blocked.filter_map(|(id, _)| snapshot.queue.job(*id));
         let first = blocked.find(|job| capacity::waits_for_cores(&job.spec, &nodes));
-        let shares = snapshot.queue.shares(snapshot.now_unix_ms).into_iter();
-        let mut loads: Vec<(u32, UserLoad)> = shares.map(|(uid, share)| (uid, share.load)).collect();
+        let mut loads: Vec<(u32, UserLoad)> = snapshot.loads().into_iter().collect();
         loads.sort_by_key(|(_, load)| Reverse(load.cpus));
         WaitingNotes {
             delays: plan.delays.iter().copied().collect(),

@@ -198,6 +198,7 @@ mod tests {
             (number, event)
         };
         let task = TaskUsage {
+            busy_cores: u32::MAX,
             task: TaskId { job: u64::MAX, index: u32::MAX },
             attempt: u32::MAX,
             is_over: true,

@@ -54,12 +54,14 @@ impl<'s, 'a> Line<'s, 'a> {
             users.entry(job.owner.uid).or_default().jobs.push_back((job, count));
         }
         let shares = snapshot.queue.shares(snapshot.now_unix_ms);
+        let loads = snapshot.loads_of(active);
         for (uid, user) in &mut users {
+            user.share.load = loads.get(uid).copied().unwrap_or_default();
             user.share.usage_core_ms = shares.get(uid).map_or(0, |share| share.usage_core_ms);
         }
         for task in active {
             if let Some(user) = users.get_mut(&task.job.owner.uid) {
-                user.add_task(&task.job.spec);
+                user.coreless_tasks += usize::from(task.job.spec.cpus == 0);
             }
         }
         let order = snapshot.queue.order();

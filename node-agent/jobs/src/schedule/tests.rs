@@ -27,6 +27,7 @@ struct Simulation {
     minute: u64,
     /// For each job, the number of minutes for which its tasks run.
     run_minutes: BTreeMap<u64, u64>,
+    busy_cores: BTreeMap<TaskId, u32>,
 }
 
 impl Simulation {
@@ -39,7 +40,13 @@ impl Simulation {
             let resources = NodeResources { cores: *cores, memory_bytes: 100, ..NodeResources::default() };
             NodeCapacity::new(NodeId([number; 32]), &format!("n{number}"), true, Some(resources))
         });
-        Simulation { queue: state.queue, nodes: nodes.collect(), minute: 0, run_minutes: BTreeMap::new() }
+        Simulation {
+            queue: state.queue,
+            nodes: nodes.collect(),
+            minute: 0,
+            run_minutes: BTreeMap::new(),
+            busy_cores: BTreeMap::new(),
+        }
     }
 
     fn configure(&mut self, change: SettingChange) {
@@ -79,6 +86,7 @@ impl Simulation {
             me: self.nodes[0].id,
             claiming: BTreeSet::new(),
             skipped: BTreeSet::new(),
+            busy_cores: self.busy_cores.clone(),
             now_unix_ms: self.now(),
         };
         snapshot.plan(usize::MAX)
@@ -198,6 +206,18 @@ fn caps_count_tasks_without_cores_and_bind_every_home() {
     cluster.configure(cap(Some(BO), Some(UNLIMITED)));
     cluster.schedule();
     assert_eq!([ana, bo].map(|job| cluster.running(job)), [3, 4]);
+}
+
+#[test]
+fn cores_that_are_used_without_a_reservation_count_against_the_cap_and_the_rank() {
+    let mut cluster = Simulation::new(&[4]);
+    let [ana, _] = [(ANA, 1), (BO, 2)].map(|(uid, count)| cluster.submit(uid, 9, tasks(count, 1)));
+    cluster.schedule();
+    cluster.busy_cores.insert(TaskId { job: ana, index: 0 }, 3);
+    let [ana, bo] = [ANA, BO].map(|uid| cluster.submit(uid, 9, tasks(1, 1)));
+    assert_eq!(cluster.plan().starts.iter().map(|start| start.task.job).collect::<Vec<_>>(), [bo]);
+    cluster.configure(SettingChange::Cap { uid: None, kind: CapKind::Cpus, value: Some(3) });
+    assert_eq!(cluster.schedule()[&ana], Delay::Cap(CapKind::Cpus, 3));
 }
 
 #[test]

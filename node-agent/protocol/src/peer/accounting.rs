@@ -39,6 +39,9 @@ pub struct TaskUsage {
     /// A guest of the task that does not answer.
     #[serde(default, with = "added")]
     pub silent_guest: Option<(GuestSilence, NodeNumber)>,
+    /// Number of cores that the task has kept busy during the last few seconds.
+    #[serde(default, with = "added")]
+    pub busy_cores: u32,
 }
 
 /// Resource usage of one family during one stay on a guest.
