@@ -127,8 +127,8 @@ impl ClusterHandle {
 
     /// Proposes a command with an idempotency key. However often this is called, the command is applied once.
     ///
-    /// The storage format is raised first if the command needs that. It is also raised to 2, if possible, before a job
-    /// is submitted, so that the job is accounted for.
+    /// The storage format is raised first if the command needs that. It is also raised as far as possible before a
+    /// job is submitted, so that the job is accounted for.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -136,9 +136,12 @@ impl ClusterHandle {
         if self.format() < StorageFormat::NEWEST {
             self.require_format(command.required_format()).await?;
             if matches!(command, Command::Queue(queue::Command::Submit(_))) {
-                match self.require_format(StorageFormat::V2).await {
-                    Ok(()) | Err(ProposeError::Refused(_)) => {}
-                    Err(error) => return Err(error),
+                for format in [StorageFormat::V2, StorageFormat::V3] {
+                    match self.require_format(format).await {
+                        Ok(()) => {}
+                        Err(ProposeError::Refused(_)) => break,
+                        Err(error) => return Err(error),
+                    }
                 }
             }
         }

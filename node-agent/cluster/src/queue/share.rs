@@ -1,6 +1,6 @@
 //! Each user's recent usage, by which fair share orders the users.
 //!
-//! Usage is reserved cores times milliseconds, and decays exponentially. A task is charged when it ends, from two
+//! Usage is cores times milliseconds, and decays exponentially. A task is charged when it ends, from two
 //! timestamps of its home, so clocks that differ between nodes do not change the amount. The arithmetic uses integers,
 //! because every replica must compute the same result.
 
@@ -64,18 +64,30 @@ impl Queue {
         let since_unix_ms =
             recorded.map_or(at_unix_ms, |recorded| recorded.usage.started_unix_ms.max(at_unix_ms));
         let half_life_ms = self.settings.half_life_ms;
-        let used = task_usage(&job.spec, end_unix_ms.saturating_sub(since_unix_ms), half_life_ms);
+        let run_ms = end_unix_ms.saturating_sub(since_unix_ms);
+        let reserved_ms = run_ms.saturating_mul(job.spec.cpus.max(1).into());
+        let cpu_ms =
+            recorded.filter(|_| self.format >= StorageFormat::V3).map_or(0, |last| last.usage.cpu_ms);
+        // CPU time beyond the reservation is assumed to be spread evenly over the run.
+        let unreserved =
+            u128::from(cpu_ms.saturating_sub(reserved_ms)) * u128::from(weighted_ms(run_ms, half_life_ms));
+        let unreserved = u64::try_from(unreserved / u128::from(run_ms.max(1))).unwrap_or(u64::MAX);
+        let used = task_usage(&job.spec, run_ms, half_life_ms).saturating_add(unreserved);
         let past = self.past_usage.entry(job.owner.uid).or_default();
         past.core_ms = past.core_ms_at(end_unix_ms, half_life_ms).saturating_add(used);
         past.at_unix_ms = past.at_unix_ms.max(end_unix_ms);
     }
 }
 
-/// Returns the usage of a task that has run for `run_ms` until now: the integral of the decay over that time.
+/// Returns the usage of the reservation of a task that has run for `run_ms` until now.
 fn task_usage(spec: &JobSpec, run_ms: u64, half_life_ms: u64) -> u64 {
+    weighted_ms(run_ms, half_life_ms).saturating_mul(UserLoad::default().with_task(spec).charged_cores())
+}
+
+/// Returns the integral of the decay over the last `run_ms`.
+fn weighted_ms(run_ms: u64, half_life_ms: u64) -> u64 {
     let decayed = ONE - decay_factor(run_ms, half_life_ms);
-    let weighted_ms = u64::try_from((decayed * u128::from(half_life_ms)).div_ceil(LN_2)).unwrap_or(u64::MAX);
-    weighted_ms.saturating_mul(UserLoad::default().with_task(spec).charged_cores())
+    u64::try_from((decayed * u128::from(half_life_ms)).div_ceil(LN_2)).unwrap_or(u64::MAX)
 }
 
 /// Returns 2 to the power of `-elapsed_ms / half_life_ms`, as a fraction of [`ONE`].

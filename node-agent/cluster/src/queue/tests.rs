@@ -113,6 +113,24 @@ fn a_claim_that_is_cancelled_before_its_start_leaves_no_usage() {
 }
 
 #[test]
+fn an_attempt_is_charged_the_greater_of_its_reserved_and_its_used_cores() {
+    use StorageFormat::{V2, V3};
+    for (format, home_cpu_ms, charged_ms) in [(V3, 500, 2000), (V3, 8000, 8000), (V2, 8000, 2000)] {
+        let mut queue = Queue::default();
+        queue.raise_format(format);
+        let job = submit(&mut queue, JobSpec { cpus: 2, ..spec() }).unwrap();
+        take(&mut queue, job, 0, 0).unwrap();
+        let (task, node, end) = (TaskId { job, index: 0 }, NODES[0], AttemptEnd::Exit(0));
+        let usage = AttemptUsage { started_unix_ms: Some(1000), home_cpu_ms, ..AttemptUsage::default() };
+        let ended =
+            Command::Ended { task, attempt: 0, node, end, at_unix_ms: 2000, usage, claimed_unix_ms: None };
+        queue.apply(ended).unwrap();
+        let (_, share) = queue.shares(2000).pop_first().unwrap();
+        assert!(share.usage_core_ms.abs_diff(charged_ms) < 10, "{share:?} at {format:?}");
+    }
+}
+
+#[test]
 fn a_delayed_end_does_not_end_a_later_claim() {
     let mut queue = Queue::default();
     let job = submit(&mut queue, JobSpec { restart: Restart::Always, ..spec() }).unwrap();
