@@ -1,5 +1,6 @@
 //! The lifecycle of a job: submission, completion and eviction from the queue.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -12,6 +13,7 @@ use super::{
     BYTES_MAX, BYTES_PER_UID_MAX, FINISHED_PER_UID_MAX, JOBS_MAX, QUEUED_PER_UID_MAX, Queue, SPEC_BYTES_MAX,
     UserJobs,
 };
+use crate::StorageFormat;
 
 impl Queue {
     /// Adds a valid job to the queue under the next job number, after evicting finished jobs to make room.
@@ -150,8 +152,8 @@ impl Queue {
         }
     }
 
-    /// Frees capacity for a new job by evicting finished jobs: first the same user's oldest, then the oldest of all
-    /// users.
+    /// Frees capacity for a new job by evicting finished jobs: first the same user's oldest, then those of the user
+    /// who has the most. Before format 3, the oldest of all users are next.
     fn evict_finished_jobs(&mut self, uid: u32, new_bytes: usize) {
         while let Some(user) = self.users.get(&uid)
             && (user.finished.len() >= FINISHED_PER_UID_MAX
@@ -161,11 +163,19 @@ impl Queue {
             self.evict_oldest_job(uid);
         }
         let bytes = |user: &UserJobs| user.unfinished_bytes + user.finished_bytes;
-        while (self.jobs.len() >= JOBS_MAX
-            || self.users.values().map(bytes).sum::<usize>() + new_bytes > BYTES_MAX)
-            && let Some((_, uid)) =
-                self.users.iter().filter_map(|(uid, user)| Some((*user.finished.first()?, *uid))).min()
-        {
+        loop {
+            let lacks_bytes = self.users.values().map(bytes).sum::<usize>() + new_bytes > BYTES_MAX;
+            if !lacks_bytes && self.jobs.len() < JOBS_MAX {
+                return;
+            }
+            let size = |user: &UserJobs| match self.format {
+                StorageFormat::V1 | StorageFormat::V2 => 0,
+                _ if lacks_bytes => user.finished_bytes,
+                _ => user.finished.len(),
+            };
+            let rank =
+                |(uid, user): (&u32, &UserJobs)| Some((Reverse(size(user)), *user.finished.first()?, *uid));
+            let Some((.., uid)) = self.users.iter().filter_map(rank).min() else { return };
             self.evict_oldest_job(uid);
         }
     }

@@ -421,6 +421,28 @@ fn finished_jobs_are_evicted_at_the_limit() {
 }
 
 #[test]
+fn a_full_queue_evicts_the_jobs_of_the_user_who_has_the_most() {
+    for (format, is_kept) in [(StorageFormat::V2, false), (StorageFormat::V3, true)] {
+        let mut queue = Queue::default();
+        queue.raise_format(format);
+        let large = JobSpec::new(vec![vec![b'x'; 60_000]], b"/".to_vec(), Home::Any);
+        for (uid, count) in [(1001, 1), (1002, 450), (1003, 450)] {
+            for _ in 0..count {
+                let owner = JobOwner { uid, gid: uid, groups: Vec::new(), name: None };
+                let submission = Submission { owner, origin: NODES[0], spec: large.clone(), at_unix_ms: 0 };
+                let reply = queue.apply(Command::Submit(Box::new(submission))).unwrap();
+                let Reply::Submitted { job } = reply else { panic!("expected a job number") };
+                let (task, attempt, node) = (TaskId { job, index: 0 }, 0, NODES[0]);
+                queue.apply(Command::Claim { task, attempt, node, at_unix_ms: 0 }).unwrap();
+                end(&mut queue, job, 0, 0, AttemptEnd::Exit(0)).unwrap();
+            }
+        }
+        assert!(queue.job(2).is_none());
+        assert_eq!(queue.job(1).is_some(), is_kept, "{format:?}");
+    }
+}
+
+#[test]
 fn a_stored_job_is_no_larger_than_its_estimate() {
     for count in [1, 90, 1200] {
         let mut queue = Queue::default();
