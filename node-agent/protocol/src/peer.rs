@@ -26,7 +26,7 @@ mod refusal;
 pub use accounting::{GuestUsage, TaskUsage, UsageReport};
 pub use ends::{EndId, OpenEnd};
 pub use error::PeerError;
-pub use refusal::{FAMILY_THREADS_MAX, GUEST_FAMILIES_MAX, Refusal};
+pub use refusal::{FAMILY_THREADS_MAX, GUEST_FAMILIES_MAX, NO_UDP_PORTS_HINT, Refusal};
 
 /// A request from one agent to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]

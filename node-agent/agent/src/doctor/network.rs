@@ -6,6 +6,7 @@ use std::net::{IpAddr, UdpSocket};
 use itertools::Itertools;
 use machine::config::UdpPortRange;
 use protocol::api::{ConnectivityReport, Reachability};
+use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
 
 use super::{Check, NodeSetup, read_trimmed};
 
@@ -16,7 +17,7 @@ pub(super) fn checks(installation: &NodeSetup) -> Vec<Check> {
         check_interfaces(&interface_mtus()),
         check_agent_port(ip, installation.agent_port, installation.is_agent_running),
         check_warden_ports(ip, &installation.ports),
-        check_socket_buffers(&buffer_limit("rmem_max"), &buffer_limit("wmem_max")),
+        check_socket_buffers(&buffer_limit("rmem_max"), &buffer_limit("wmem_max"), may_root_force_buffers()),
     ]
 }
 
@@ -109,8 +110,16 @@ pub fn connectivity_checks(report: &ConnectivityReport) -> Vec<Check> {
     vec![address, connectivity]
 }
 
-fn check_socket_buffers(rmem_max: &str, wmem_max: &str) -> Check {
+/// Returns whether root can exceed the system's maximum for socket buffers, which it cannot in most containers.
+fn may_root_force_buffers() -> bool {
+    let is_initial_namespace =
+        read_trimmed("/proc/self/uid_map").split_whitespace().eq(["0", "0", "4294967295"]);
+    is_initial_namespace && capability_is_in_bounding_set(CapabilitySet::NET_ADMIN).unwrap_or(false)
+}
+
+fn check_socket_buffers(rmem_max: &str, wmem_max: &str, may_force: bool) -> Check {
     let least = [rmem_max, wmem_max].iter().map(|text| text.parse().unwrap_or(0u64)).min().unwrap_or(0);
+    let least = if may_force { least.max(SOCKET_BUFFER_BYTES) } else { least };
     let detail = format!("up to {} KiB", least >> 10);
     if least >= SOCKET_BUFFER_BYTES {
         return Check::ok("socket buffers", detail);
@@ -185,7 +194,8 @@ mod tests {
     fn small_mtus_and_buffers_are_reported() {
         assert_eq!(check_interfaces(&[("eth0".into(), 1500)]).state, CheckStatus::Ok);
         assert_eq!(check_interfaces(&[("eth0".into(), 1500), ("tun0".into(), 576)]).state, CheckStatus::Note);
-        assert_eq!(check_socket_buffers("212992", "4194304").state, CheckStatus::Note);
-        assert_eq!(check_socket_buffers("4194304", "4194304").state, CheckStatus::Ok);
+        assert_eq!(check_socket_buffers("212992", "4194304", false).state, CheckStatus::Note);
+        assert_eq!(check_socket_buffers("212992", "212992", true).state, CheckStatus::Ok);
+        assert_eq!(check_socket_buffers("4194304", "4194304", false).state, CheckStatus::Ok);
     }
 }

@@ -10,7 +10,6 @@ use crate::clients::access;
 use crate::mover::MoveCommand;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
-use crate::supervisor::NoUdpPorts;
 
 impl ActiveMoves {
     /// Validates a move request and returns the mover's instructions, or `None` if the process is already on the
@@ -81,7 +80,8 @@ impl ActiveMoves {
             && let Err(error) = supervisor.udp_port_quota.claim(process.uids[0])
             && !supervisor.home_socket(first.pid, first.start_ticks).exists()
         {
-            return Err(Failure::new(ExitCode::Refused, summary(), error).with_advice(NoUdpPorts::HINT));
+            return Err(Failure::new(ExitCode::Refused, summary(), error)
+                .with_advice(protocol::peer::NO_UDP_PORTS_HINT));
         }
         if to == home {
             programs.check_may_return_home(process)?;

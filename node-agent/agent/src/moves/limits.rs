@@ -44,5 +44,10 @@ pub(crate) async fn hosting_refusals(
     if cached.check(needs, requirements).is_empty() {
         return Vec::new();
     }
-    NodeLimits::from_capabilities(&capabilities::fetch(connection).await).check(needs, requirements)
+    let current = capabilities::fetch(connection).await;
+    // A lost connection says nothing about the node's version. The request that follows reports it.
+    if connection.close_reason().is_some() {
+        return Vec::new();
+    }
+    NodeLimits::from_capabilities(&current).check(needs, requirements)
 }

@@ -19,12 +19,6 @@ pub(crate) struct NoUdpPorts {
     family_count: u64,
 }
 
-impl NoUdpPorts {
-    /// Advice that is shown to the user with this error.
-    pub(crate) const HINT: &str =
-        "wait until one of these families has exited, or give the agent a larger range with --ports";
-}
-
 impl UdpPortQuota {
     pub(crate) fn new(range: &UdpPortRange) -> UdpPortQuota {
         UdpPortQuota(Quotas::new(range.0.len() as u64, u64::MAX))

@@ -122,6 +122,8 @@ impl Refusal {
             Refusal::Version { .. } => Some(
                 "install the same version on both nodes; a program that left home before the upgrade must come home first, or finish if it is confined",
             ),
+            // Earlier releases send this text too, and could not decode a new variant.
+            Refusal::Warden { reason } if reason.to_string().contains("UDP ports") => Some(NO_UDP_PORTS_HINT),
             Refusal::Warden { .. } => Some("run `homing doctor` on that node"),
             Refusal::PidMax { .. } => Some("run on that node: sysctl -w kernel.pid_max=4194304"),
             Refusal::Rseq { .. } => Some(
@@ -154,3 +156,7 @@ pub const GUEST_FAMILIES_MAX: usize = 1024;
 
 /// Maximum number of threads per family.
 pub const FAMILY_THREADS_MAX: u32 = 4096;
+
+/// Advice for a user whose families occupy as many of a node's UDP ports as one user may.
+pub const NO_UDP_PORTS_HINT: &str =
+    "wait until one of these families has exited, or give that node's agent a larger range with --ports";
