@@ -62,6 +62,13 @@ build_deb() {
     local root=$work/debian/homing file=$output/homing_$version-${revision}_amd64.deb libraries control script
     local maintainer="${DEBFULLNAME:-Local administrator} <${DEBEMAIL:-root@localhost}>"
     stage "$root/usr" /usr vendor-completions
+    gzip -9n <<END | write "$root/usr/share/doc/homing/changelog.Debian.gz"
+homing ($version-$revision) unstable; urgency=medium
+
+  * Built from the upstream source. For upgrades, see docs/upgrading.md.
+
+ -- $maintainer  $(date -R -r "$source/Cargo.toml")
+END
     # dpkg-shlibdeps expects the layout of a source package.
     mkdir "$root/DEBIAN"
     write "$work/debian/control" </dev/null
