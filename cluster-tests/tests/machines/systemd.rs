@@ -29,7 +29,7 @@ pub(crate) fn delegation(ground: Backend) {
 
     // Simulates a cgroup left behind by a version that ignores systemd.
     shell(node, "mkdir /sys/fs/cgroup/system.slice/homing-guest-old");
-    install_units(node);
+    install_units(node, "");
     lab.wait_for_members().unwrap();
     assert!(doctor(node).contains("limited in memory, pids, cpu, below homing-guests.service"));
     let mut guest = Guest::start(&lab, "200 later");
@@ -73,6 +73,63 @@ pub(crate) fn delegation(ground: Backend) {
     wait_for("the end of the unit", || node.run(&["test", "-e", SUBTREE]).is_err());
 }
 
+/// The limits of jobs and of all guest processes hold under the shipped units, with only cgroup v2.
+pub(crate) fn limits(ground: Backend) {
+    let lab = lab(ground);
+    lab.start_cluster().unwrap();
+    let node = lab.node(2);
+    install_units(node, "--no-balance --guest-memory 100M");
+    lab.wait_for_members().unwrap();
+    assert_eq!(shell(node, "stat -fc %T /sys/fs/cgroup"), "cgroup2fs");
+
+    let as_user =
+        |args: &[&str]| node.start_homing_as(User::Worker, args).unwrap().finish(5 * WAIT_TIMEOUT).unwrap();
+    node.write_file("/tmp/use.pl", USE_MEMORY.as_bytes()).unwrap();
+    let submit = |way: &str| {
+        let flags = ["submit", "--cpus", "0", "--mem-limit", "32M", "--name", way];
+        let submitted = as_user(&[&flags[..], &["--", "perl", "/tmp/use.pl", way]].concat());
+        assert_eq!(submitted.code, 0, "{}", node.logs());
+        wait_for("the job to start", || node.run(&["test", "-e", &format!("/tmp/{way}.up")]).is_ok());
+    };
+    ["fits", "heap", "memfd"].into_iter().for_each(submit);
+    let groups = shell(node, TASKS);
+    assert_eq!(groups.lines().filter(|group| group.contains(".scope/homing-task-")).count(), 3, "{groups}");
+    shell(node, "systemctl daemon-reload && systemctl restart homing");
+    lab.wait_for_members().unwrap();
+    submit("shm_file");
+    shell(node, "touch /tmp/go");
+    for way in ["heap", "memfd", "shm_file"] {
+        assert_eq!(as_user(&["wait", way]).code, 137, "{way}: {}", node.logs());
+    }
+    shell(node, "touch /tmp/stop");
+    assert_eq!(as_user(&["wait", "fits"]).code, 0, "{}", node.logs());
+    assert_eq!(as_user(&["submit", "--wait", "--time-limit", "1s", "--", "sleep", "1000"]).code, 124);
+    wait_for("the removal of the tasks' groups", || shell(node, TASKS).is_empty());
+
+    let mut guests = [(); 3].map(|()| Guest::start(&lab, "70 later"));
+    guests.iter().for_each(|guest| guest.go_away(&lab));
+    for guest in &mut guests {
+        writeln!(guest.input, "grow").unwrap();
+        guest.running.wait_for_output(5 * WAIT_TIMEOUT, |output| output == b"ready\nready\n").unwrap();
+    }
+    wait_for("a program to come home for memory", || {
+        home_return_reasons(&lab).iter().any(|reason| reason.contains("more memory than"))
+    });
+    assert_eq!(guests.map(|mut guest| guest.ask("check")), ["ok"; 3]);
+}
+
+const USE_MEMORY: &str = r#"
+my $way = shift;
+sub wait_for { select undef, undef, undef, 0.5 until -e "/tmp/$_[0]" }
+open my $up, '>', "/tmp/$way.up" or die;
+wait_for 'go';
+my ($mebibyte, $name, $file, @heap) = ('x' x (1 << 20), 'data');
+open $file, '>&=', syscall 319, $name, 0 or die if $way eq 'memfd';
+open $file, '>', '/dev/shm/data' and unlink '/dev/shm/data' or die if $way eq 'shm_file';
+$file ? syswrite $file, $mebibyte : push @heap, "$mebibyte$_" for 1 .. ($way eq 'fits' ? 16 : 48);
+wait_for 'stop';
+"#;
+
 /// A guest that a version without delegation has placed in `system.slice` outlives the upgrade.
 pub(crate) fn upgrade(ground: Backend, released: &Path) {
     let lab = lab(ground);
@@ -85,7 +142,7 @@ pub(crate) fn upgrade(ground: Backend, released: &Path) {
     let mut guest = Guest::start(&lab, "1");
     guest.go_away(&lab);
 
-    install_units(node);
+    install_units(node, "");
     assert_eq!(guest.ask("check"), "ok");
     println!("after the upgrade: {}", shell(node, FAMILIES));
     migrate(&lab, guest.running.pid(), "home");
@@ -107,13 +164,14 @@ fn lab(ground: Backend) -> Lab {
     lab
 }
 
-/// Replaces the running agent by the service.
-fn install_units(node: &LabNode) {
+/// Replaces the running agent by the service, with further `flags`.
+fn install_units(node: &LabNode, flags: &str) {
     let log = format!("[Service]\nStandardOutput=append:{AGENT_LOG}\n");
     for (name, text) in [
         ("homing.service", include_str!("../../../node-agent/homing.service")),
         ("homing-guests.service", include_str!("../../../node-agent/homing-guests.service")),
     ] {
+        let text = text.replace("bin/homing agent", &format!("bin/homing agent {flags}"));
         node.write_file(&format!("{UNITS}/{name}"), format!("{text}{log}").as_bytes()).unwrap();
     }
     let program = homing().unwrap().display().to_string();
@@ -183,6 +241,8 @@ const SUBTREE: &str = "/sys/fs/cgroup/homing-guests.service";
 
 const ALL_GROUPS: &str =
     "find /sys/fs/cgroup -ignore_readdir_race -name 'homing-guest-*' -o -name 'homing-outlives*'";
+
+const TASKS: &str = "find /sys/fs/cgroup -ignore_readdir_race -name 'homing-task-*'";
 
 /// Lists the groups of families, except those of the agent's trial migrations, whose node ID is zero.
 const FAMILIES: &str =
