@@ -106,6 +106,14 @@ pub(crate) fn limits(ground: Backend) {
     assert_eq!(as_user(&["submit", "--wait", "--time-limit", "1s", "--", "sleep", "1000"]).code, 124);
     wait_for("the removal of the tasks' groups", || shell(node, TASKS).is_empty());
 
+    shell(node, "systemctl set-property --runtime homing TasksMax=5000 && systemctl restart homing");
+    lab.wait_for_members().unwrap();
+    let is_in_unit = ["grep", "-q", "/homing.service$", "/proc/self/cgroup"];
+    assert_eq!(
+        as_user(&[&["submit", "--wait", "--mem-limit", "1T", "--"], &is_in_unit[..]].concat()).code,
+        0
+    );
+
     let mut guests = [(); 3].map(|()| Guest::start(&lab, "70 later"));
     guests.iter().for_each(|guest| guest.go_away(&lab));
     for guest in &mut guests {

@@ -43,7 +43,7 @@ pub fn is_systemd_booted() -> bool {
 /// If that is not permitted, as in most containers, the process stays where it is.
 #[must_use]
 pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
-    if env::var_os(KILL_MODE_ENV_VAR).is_some_and(|mode| mode == KILL_MODE_AGENT_ONLY) {
+    if may_stay_in_agent_cgroup() {
         return CgroupGuard(Vec::new());
     }
     if is_systemd_booted() {
@@ -71,11 +71,20 @@ pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
     CgroupGuard(joined_cgroups)
 }
 
+fn may_stay_in_agent_cgroup() -> bool {
+    env::var_os(KILL_MODE_ENV_VAR).is_some_and(|mode| mode == KILL_MODE_AGENT_ONLY)
+}
+
 /// Under systemd, moves this process into a new scope in which it may create memory cgroups for its descendants.
 ///
 /// # Errors
-/// Fails if systemd cannot be reached or refuses.
+/// Fails if systemd cannot be reached or refuses, or if jobs would escape a restriction of the agent's unit there.
 pub fn enter_scope_with_memory_controller() -> io::Result<()> {
+    if may_stay_in_agent_cgroup()
+        && let Some(restriction) = scope::restriction_of_own_unit()?
+    {
+        return Err(io::Error::other(format!("they would escape {restriction} of the agent's unit")));
+    }
     scope::enter_new_scope(&["memory"])?;
     let (mounts, groups) =
         (fs::read_to_string("/proc/self/mountinfo")?, fs::read_to_string("/proc/self/cgroup")?);

@@ -49,14 +49,44 @@ pub(super) fn enter_new_scope(controllers: &[&str]) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the systemd slice that contains a process's system-level unit, given its `/proc/PID/cgroup`.
-fn parent_slice(groups: &str) -> &str {
+/// Returns a restriction of this process's unit that a process would escape in a new scope, as `NAME=value`.
+///
+/// # Errors
+/// When systemd cannot be asked.
+pub(super) fn restriction_of_own_unit() -> io::Result<Option<String>> {
+    let groups = fs::read_to_string("/proc/self/cgroup")?;
+    let Some(unit) = systemd_path(&groups).split('/').rfind(|part| part.ends_with(".service")) else {
+        return Ok(None);
+    };
+    let shown = Command::new("systemctl")
+        .args(["show", "--property", CGROUP_RESTRICTIONS, "--", unit])
+        .stdin(Stdio::null())
+        .output()?;
+    if !shown.status.success() {
+        return Err(io::Error::other(String::from_utf8_lossy(&shown.stderr).trim().to_owned()));
+    }
+    let is_set = |line: &&str| !["=", "=infinity", "=auto", "=~"].iter().any(|unset| line.ends_with(unset));
+    Ok(String::from_utf8_lossy(&shown.stdout).lines().find(is_set).map(str::to_owned))
+}
+
+/// Returns the path of a process in systemd's hierarchy, given its `/proc/PID/cgroup`.
+fn systemd_path(groups: &str) -> &str {
     let path = [":name=systemd:/", "0::/"]
         .into_iter()
         .find_map(|prefix| groups.lines().find_map(|line| Some(line.split_once(prefix)?.1)));
-    let parts = path.unwrap_or_default().split('/');
+    path.unwrap_or_default()
+}
+
+/// Returns the systemd slice that contains a process's system-level unit, given its `/proc/PID/cgroup`.
+fn parent_slice(groups: &str) -> &str {
+    let parts = systemd_path(groups).split('/');
     parts.take_while(|part| part.rsplit('.').next() == Some("slice")).last().unwrap_or("-.slice")
 }
+
+/// The properties of a unit that restrict its processes through their cgroup; see systemd.resource-control(5).
+const CGROUP_RESTRICTIONS: &str = "MemoryMax,MemoryHigh,MemorySwapMax,MemoryLimit,CPUQuotaPerSecUSec,AllowedCPUs,\
+    AllowedMemoryNodes,TasksMax,IOReadBandwidthMax,IOWriteBandwidthMax,IOReadIOPSMax,IOWriteIOPSMax,DevicePolicy,\
+    DeviceAllow,IPAddressDeny,IPIngressFilterPath,IPEgressFilterPath,BPFProgram,SocketBindDeny,RestrictNetworkInterfaces";
 
 /// Timeout for systemd. A migration waits for the scope, so an unresponsive systemd must not use up its time.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(2);
