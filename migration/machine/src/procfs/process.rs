@@ -93,9 +93,16 @@ impl Process {
         fs::metadata(format!("/proc/{}/status", self.pid)).map_or(true, |file| file.uid() == self.uids[1])
     }
 
-    /// Returns whether the process got privileges from its executable, even if it has dropped them since.
+    /// Describes a process that may have kept secrets and descriptors from a privileged past, like sshd's session process
+    /// or ssh-agent. One that its user has started may hide itself without being privileged.
     #[must_use]
-    pub fn was_started_privileged(&self) -> bool {
+    pub fn hidden_privileges(&self, is_started_by_user: impl FnOnce() -> bool) -> Option<&'static str> {
+        let is_hidden = !self.is_dumpable() && (!is_started_by_user() || self.was_started_privileged());
+        is_hidden.then_some("the kernel hides its memory and descriptors from its user")
+    }
+
+    /// Returns whether the process got privileges from its executable, even if it has dropped them since.
+    fn was_started_privileged(&self) -> bool {
         auxv_entry(self.pid, libc::AT_SECURE).is_ok_and(|is_secure| is_secure != 0)
     }
 }

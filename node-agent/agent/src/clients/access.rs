@@ -167,9 +167,7 @@ pub(crate) fn check_unprivileged(
     node: &str,
     allow_root: bool,
 ) -> Result<(), Failure> {
-    // Like sshd's session process or ssh-agent, it may have kept secrets and descriptors from a privileged past.
-    let may_hold_secrets = || !process.is_dumpable() && (!is_users_own || process.was_started_privileged());
-    let hidden = || may_hold_secrets().then_some("the kernel hides its memory and descriptors from its user");
+    let hidden = || process.hidden_privileges(|| is_users_own);
     let Some(privilege) = process.extra_privileges().or_else(hidden).filter(|_| !allow_root) else {
         return Ok(());
     };

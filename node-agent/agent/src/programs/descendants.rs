@@ -139,10 +139,23 @@ impl ProcessRegistry {
         self.managed.get(pid)?.run
     }
 
-    /// Returns whether a process belongs to a run of its own user, or has been allowed to leave home before.
+    /// Returns whether a process was started by its user in a run, or has been allowed to leave home before. The run's
+    /// mark does not show that, because the user can put it on any process with their IDs.
     pub(crate) fn is_users_own(&self, process: &Process) -> bool {
+        let uid = process.uids[0];
+        let is_start_of_run = |process: &Process| {
+            self.run_of(process.pid) == Some(RunMark::new(process.pid, process.start_ticks))
+                || self
+                    .attempt_of(process.pid)
+                    .and_then(|attempt| attempt.subreaper)
+                    .is_some_and(|(pid, _)| pid == process.parent)
+        };
         let run = self.run_of(process.pid).and_then(|mark| self.runs.get(mark));
-        run.is_some_and(|run| process.belongs_to(run.uid)) || self.families.by_home_pid(process.pid).is_some()
+        let ancestors = std::iter::successors(Some(process.clone()), |child| procfs::process(child.parent));
+        let mut own_ancestors = ancestors.take(ANCESTORS_MAX).take_while(|ancestor| ancestor.belongs_to(uid));
+        self.families.by_home_pid(process.pid).is_some()
+            || run.is_some_and(|run| run.uid == uid)
+                && own_ancestors.any(|ancestor| is_start_of_run(&ancestor) || ancestor.is_dumpable())
     }
 
     /// Returns the job's attempt that a managed process belongs to.

@@ -122,7 +122,8 @@ impl ProcessRegistry {
     /// Returns why a managed process cannot leave its home, if that is known.
     pub(super) fn migration_obstacle(&self, pid: u32) -> Option<String> {
         let process = &self.managed.last_reading(pid)?.process;
-        let privilege = process.extra_privileges().filter(|_| !self.supervisor.allow_root);
+        let hidden = || process.hidden_privileges(|| self.is_users_own(process));
+        let privilege = process.extra_privileges().or_else(hidden).filter(|_| !self.supervisor.allow_root);
         let inspected = || self.inspector.obstacle(pid, |tracer| self.families.is_home_warden(tracer));
         let of_node = || self.supervisor.self_test.get().outgoing.map(|reason| reason.text);
         let obstacle = privilege.map(str::to_owned).or_else(of_node).or_else(inspected);

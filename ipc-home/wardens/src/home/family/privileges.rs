@@ -74,6 +74,16 @@ impl Family {
             let info = procfs::process_from_stat(thread.task.tid(), &stat).ok_or(MoveError::ProcessExited)?;
             self.check_thread_privileges(pid, &info)?;
         }
+        // The agent has checked the first process, but not those that leave with it because they share its memory.
+        if pid != self.context.pid
+            && !self.context.settings.allow_root
+            && let Some(sharer) = procfs::process_from_stat(pid, &stat)
+            && let Some(privileges) = sharer.hidden_privileges(|| {
+                procfs::process(sharer.parent).is_some_and(|parent| parent.belongs_to(sharer.uids[0]))
+            })
+        {
+            return Err(MoveError::ExtraPrivileges(privileges));
+        }
         Ok(())
     }
 
