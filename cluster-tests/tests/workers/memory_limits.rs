@@ -14,6 +14,7 @@ pub(crate) fn no_way_leads_past_the_limit_of_a_task_in_a_cgroup() {
     let fitting = submit("python3 use.py lazy_free");
     shell.pid("lazy_free");
     submit("python3 use.py background &");
+    submit("homing run --alone -- sh -c \"python3 use.py alone_background &\"");
     let over = [
         "python3 use.py memfd",
         "python3 use.py shm_file",
@@ -30,8 +31,9 @@ pub(crate) fn no_way_leads_past_the_limit_of_a_task_in_a_cgroup() {
     for (job, command) in jobs.iter().zip(over) {
         assert_eq!(shell.wait(job), 137, "{command}: {}", report(&lab));
     }
-    let background = shell.pid("background");
-    wait_until(&lab, "the process that outlived its task to be killed", || !is_alive(&lab, background));
+    for background in ["background", "alone_background"].map(|name| shell.pid(name)) {
+        wait_until(&lab, "the process that outlived its task to be killed", || !is_alive(&lab, background));
+    }
     shell.stop();
     assert_eq!(shell.wait(&fitting), 0, "{}", report(&lab));
 }
@@ -63,7 +65,9 @@ if way.endswith('thread'):
     threading.Thread(target=in_thread).start()
     ctypes.CDLL(None).syscall(60, 0)
 if way == 'file_away': memory = fill(mmap.mmap(os.open('table', os.O_RDONLY), 0, access=mmap.ACCESS_COPY))
-if way in ('background', 'alone_away'): memory = private(96)
+# This is longer than the agent remembers a run without managed processes.
+if way == 'alone_background': time.sleep(6)
+if way.endswith('background') or way == 'alone_away': memory = private(96)
 wait_for('stop')
 ";
 

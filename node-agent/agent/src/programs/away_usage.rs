@@ -68,9 +68,11 @@ impl GuestUsageMeter {
         let hosted = families.hosted().filter(|family| !family.status.processes.is_empty());
         for Family { status, bodies, activity, .. } in hosted {
             let resident_bytes = bodies.resident_bytes();
-            // Among several processes, a write can turn a shared page into two without changing any resident size.
+            // A write can turn a shared page into two, or a file's page into a private one, without changing any resident
+            // size. The first is common, but only among several processes.
             let is_unchanged = |last: &MemorySample| {
-                (status.processes.len() == 1 || activity.is_idle_since(last.started_at))
+                (status.processes.len() == 1 && last.started_at.elapsed() < SAMPLE_AGE_MAX
+                    || activity.is_idle_since(last.started_at))
                     && last.resident_bytes.abs_diff(resident_bytes) <= resident_bytes / 100
             };
             if !self.memory_by_warden.get(&status.pid).is_some_and(is_unchanged) {
@@ -180,3 +182,6 @@ const AWAY_USAGE_TTL: Duration = Duration::from_secs(60);
 
 /// Maximum number of stays at guests, one for each guest warden, whose CPU time is recorded for one family.
 const STAYS_PER_FAMILY_MAX: usize = 4096;
+
+/// Time after which the memory of an active family is measured again, although its resident size is unchanged.
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(5);

@@ -120,7 +120,7 @@ impl ProcessRegistry {
         }
     }
 
-    /// Manages a process that a user moves. Below `run --alone` in a job it joins that run, so that its memory and CPU time
+    /// Manages a process that a user moves or pins. Below `run --alone` in a job it joins that run, so that its memory and CPU time
     /// at a guest still count for the job.
     pub(crate) fn manage_for_move(&mut self, process: &Process) {
         let parent =

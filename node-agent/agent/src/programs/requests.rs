@@ -56,7 +56,7 @@ impl ProcessRegistry {
         let first = self.first_process_of(process);
         if self.managed.get(first.pid).is_none() {
             // Only managed processes migrate automatically, so start managing this one.
-            self.managed.manage(process);
+            self.manage_for_move(process);
         }
         if self.managed_members(&first).is_empty()
             && let Some(limit) = self.managed.reached_limit(process.uids[0])

@@ -166,7 +166,10 @@ impl Runs {
             in_use.flat_map(|mark| self.enclosing_runs(mark)).map(|(mark, _)| mark).collect();
         let ended = self.runs.extract_if(.., |mark, run| {
             run.empty_since = (!alive.contains(mark)).then(|| run.empty_since.unwrap_or(now));
+            // A job's limits also apply to its unmanaged processes, which keep its supervising process alive.
+            let subreaper = run.attempt.as_ref().and_then(|attempt| attempt.subreaper);
             run.empty_since.is_some_and(|since| now.duration_since(since) >= EMPTY_RUN_TTL)
+                && !subreaper.is_some_and(|(pid, start_ticks)| machine::procfs::is_alive(pid, start_ticks))
         });
         for (mark, _) in ended {
             // The run of a job may never have had a file.
