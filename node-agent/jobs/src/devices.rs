@@ -15,6 +15,8 @@ pub enum Gpus {
         ids: Vec<String>,
         /// Whether a GPU is partitioned with MIG, so that CUDA's indices do not count whole GPUs.
         has_partitions: bool,
+        /// Whether the machine has AMD GPUs too, which declared IDs may mean.
+        has_amd: bool,
     },
     /// This number of AMD GPUs.
     Amd(usize),
@@ -26,6 +28,9 @@ impl Gpus {
     /// Finds the machine's NVIDIA GPUs or, if it has none, its AMD GPUs. `root` is normally `/`.
     #[must_use]
     pub fn detect(root: &Path) -> Gpus {
+        let amd = read_each(&root.join("sys/class/kfd/kfd/topology/nodes"), "properties");
+        let amd =
+            amd.iter().filter(|text| value_of(text, "simd_count ").is_some_and(|count| count != "0")).count();
         let mut nvidia = read_each(&root.join("proc/driver/nvidia/gpus"), "information");
         nvidia.retain(|text| value_of(text, "GPU Excluded:") != Some("Yes"));
         if !nvidia.is_empty() {
@@ -37,17 +42,13 @@ impl Gpus {
                 fs::read_dir(root.join("proc/driver/nvidia/capabilities")).into_iter().flatten().flatten();
             let has_partitions =
                 gpus.into_iter().any(|gpu| !read_each(&gpu.path().join("mig"), "access").is_empty());
-            return Gpus::Nvidia { ids: uuids.unwrap_or_else(|| indices(nvidia.len())), has_partitions };
+            return Gpus::Nvidia {
+                ids: uuids.unwrap_or_else(|| indices(nvidia.len())),
+                has_partitions,
+                has_amd: amd > 0,
+            };
         }
-        let amd = read_each(&root.join("sys/class/kfd/kfd/topology/nodes"), "properties");
-        match amd
-            .iter()
-            .filter(|text| value_of(text, "simd_count ").is_some_and(|count| count != "0"))
-            .count()
-        {
-            0 => Gpus::Unknown,
-            count => Gpus::Amd(count),
-        }
+        if amd == 0 { Gpus::Unknown } else { Gpus::Amd(amd) }
     }
 
     /// Returns the IDs under which the queue assigns these GPUs.
@@ -64,7 +65,9 @@ impl Gpus {
     fn variables(&self, assigned: &[String]) -> Vec<(&'static str, String)> {
         let list = assigned.join(",");
         match self {
-            Gpus::Nvidia { ids, has_partitions } => {
+            Gpus::Nvidia { ids, has_partitions, has_amd }
+                if !has_amd || assigned.iter().all(|id| ids.contains(id)) =>
+            {
                 // Some frameworks accept only numbers.
                 let index = |id| ids.iter().position(|known| known == id).map(|index| index.to_string());
                 let numbers: Option<Vec<String>> = assigned.iter().map(index).collect();
@@ -73,7 +76,7 @@ impl Gpus {
             }
             Gpus::Amd(_) => vec![(ROCR_DEVICES, list)],
             // Without the last one, HIP would apply CUDA's list to the devices that ROCr has selected and renumbered.
-            Gpus::Unknown => {
+            Gpus::Nvidia { .. } | Gpus::Unknown => {
                 vec![
                     (CUDA_DEVICES, list.clone()),
                     (ROCR_DEVICES, list),
@@ -165,6 +168,7 @@ mod tests {
             variables("GPU-b2"),
             "HOMING_RESOURCE_GPU=GPU-b2 CUDA_VISIBLE_DEVICES=1 CUDA_DEVICE_ORDER=PCI_BUS_ID"
         );
+        assert!(variables("1").contains(" ROCR_VISIBLE_DEVICES=1 "));
         assert!(variables("MIG-9").contains("CUDA_VISIBLE_DEVICES=MIG-9 "));
         write("proc/driver/nvidia/capabilities/gpu0/mig/gi1/access", "");
         assert!(variables("GPU-b2").contains("CUDA_VISIBLE_DEVICES=GPU-b2 "));

@@ -85,6 +85,7 @@ struct Options {
     name: Option<String>,
     tasks: Option<u32>,
     cpus_per_task: Option<u32>,
+    gpus_per_task: Option<u32>,
     mem_per_cpu_bytes: Option<u64>,
     input: Option<String>,
     output: Option<String>,
@@ -112,9 +113,10 @@ impl Options {
                 bytes => args.mem = Some(format!("{bytes}B").parse()?),
             },
             "--mem-per-cpu" => self.mem_per_cpu_bytes = Some(syntax::parse_memory(text()?)?),
-            "-G" | "--gpus" | "--gpus-per-node" => {
+            "-G" | "--gpus" | "--gpus-per-node" | "--gpus-per-task" => {
                 let (model, count) = text()?.rsplit_once(':').unwrap_or(("", text()?));
-                args.gpus = Some(count.parse().map_err(|_| OptionError::Count(count.to_owned()))?);
+                let gpus = if name == "--gpus-per-task" { &mut self.gpus_per_task } else { &mut args.gpus };
+                *gpus = Some(count.parse().map_err(|_| OptionError::Count(count.to_owned()))?);
                 self.ignored.extend((!model.is_empty()).then(|| format!("the model in {name}")));
             }
             "--gres" => {
@@ -169,6 +171,9 @@ impl Options {
         let tasks = self.tasks.unwrap_or(1);
         let cpus = args.cpus.unwrap_or_else(|| tasks.saturating_mul(self.cpus_per_task.unwrap_or(1)));
         self.args.cpus = Some(cpus);
+        let has_gres_gpus = self.args.resource.iter().any(|(name, _)| name == queue::GPU_RESOURCE);
+        let gpus = self.gpus_per_task.filter(|_| !has_gres_gpus).map(|count| count.saturating_mul(tasks));
+        self.args.gpus = self.args.gpus.or(gpus);
         let memory_bytes = self.mem_per_cpu_bytes.map(|bytes| bytes.saturating_mul(u64::from(cpus.max(1))));
         self.args.mem = self.args.mem.or_else(|| format!("{}B", memory_bytes?).parse().ok());
 

@@ -65,6 +65,8 @@ fn gpus_are_requested_without_their_model() {
     let (args, warnings) = submit("job.sh", "#SBATCH --gres=gpu:a100:2,fpga\n", with_sbatch()).unwrap();
     assert_eq!(args.resource, [("gpu".to_owned(), 2), ("fpga".to_owned(), 1)]);
     assert!(warnings.contains("the model in --gres"), "{warnings}");
+    let per_task = "#SBATCH --gpus-per-task=2\n#SBATCH -n 3\n";
+    assert_eq!(submit("job.sh", per_task, with_sbatch()).unwrap().0.gpus, Some(6));
     assert_eq!(submit("job.sh", "#SBATCH -G 3\n", with_sbatch()).unwrap().0.gpus, Some(3));
 }
 
