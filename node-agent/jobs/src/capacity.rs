@@ -49,6 +49,8 @@ pub struct NodeCapacity {
     pub name: String,
     /// Whether the node's agent responds.
     pub is_reachable: bool,
+    /// Whether the node runs a version of homing that exchanges no programs with this one.
+    pub runs_other_version: bool,
     /// Whether the node is being drained.
     pub is_drained: bool,
     /// The resources that the node last reported; all zero if it has reported none.
@@ -78,6 +80,7 @@ impl NodeCapacity {
             id,
             name: name.to_owned(),
             is_reachable: is_reachable && resources.cores > 0,
+            runs_other_version: false,
             is_drained: false,
             resources,
             cores_free: i64::from(resources.cores),

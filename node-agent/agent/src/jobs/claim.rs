@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use super::settings::are_declared;
 use super::{Context, Event, Jobs, LocalTask};
+use crate::moves::limits::runs_current_version;
 use jobs::capacity::{CommandHash, NodeCapacity, NodeResources};
 use jobs::prefetch::{prefetch_depth, unclaim_command};
 use jobs::schedule::Snapshot;
@@ -160,6 +161,7 @@ impl Jobs {
         });
         let mut idle_nodes: Vec<NodeCapacity> = std::iter::once(local).chain(others).collect();
         for capacity in &mut idle_nodes {
+            capacity.runs_other_version = runs_current_version(context.peers, capacity.id) == Some(false);
             capacity.is_drained = state.drains.get(capacity.id).is_some();
             // After a restart with other devices, the queue would assign those of the previous agent.
             if capacity.id != self.me.id || are_declared(state, self.me.id, &self.devices.borrow()) {

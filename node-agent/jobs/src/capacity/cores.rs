@@ -54,8 +54,9 @@ impl NodeCapacity {
 /// Returns how many of a task's cores must be on one node: all of them, because it may be one process with threads. A task
 /// that is larger than every node must consist of workers that spread.
 pub(super) fn cores_together(spec: &JobSpec, nodes: &[NodeCapacity]) -> u32 {
+    // A node that has not reported its cores may be large enough.
     let is_large_enough =
-        |node: &NodeCapacity| node.resources.cores >= spec.cpus && spec.allows_node(&node.name);
+        |node: &NodeCapacity| !(1..spec.cpus).contains(&node.resources.cores) && spec.allows_node(&node.name);
     if spec.cpus <= 1 || spec.needs_devices() || nodes.iter().any(is_large_enough) { spec.cpus } else { 1 }
 }
 

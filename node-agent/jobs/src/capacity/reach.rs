@@ -14,6 +14,7 @@ pub(super) struct Reach {
     home: NodeId,
     cpu_features: u128,
     cannot_leave: bool,
+    runs_other_version: bool,
 }
 
 impl Reach {
@@ -27,7 +28,12 @@ impl Reach {
         let baseline = tunables.and_then(|(_, value)| MicroarchLevel::from_tunables(value));
         let allowed =
             BY_LEVEL.iter().find(|(level, _)| Some(*level) == baseline).map_or(u128::MAX, |(_, bits)| *bits);
-        Reach { home, cpu_features: resources.cpu_features & allowed, cannot_leave: resources.cannot_send }
+        Reach {
+            home,
+            cpu_features: resources.cpu_features & allowed,
+            cannot_leave: resources.cannot_send,
+            runs_other_version: nodes.iter().any(|node| node.id == home && node.runs_other_version),
+        }
     }
 
     pub(super) fn includes(&self, node: &NodeCapacity) -> bool {
@@ -46,18 +52,20 @@ impl Reach {
             }
             (!names.is_empty()).then(|| format!("; it cannot migrate to {}: {obstacle}", names.join(", ")))
         };
-        [SELF_TEST, CPU_FEATURES].into_iter().filter_map(sentence).collect()
+        [VERSION, SELF_TEST, CPU_FEATURES].into_iter().filter_map(sentence).collect()
     }
 
     fn obstacle(&self, node: &NodeCapacity) -> Option<&'static str> {
         match node.resources {
             _ if node.id == self.home => None,
+            _ if node.runs_other_version != self.runs_other_version => Some(VERSION),
             resources if self.cannot_leave || resources.cannot_host => Some(SELF_TEST),
             resources => (self.cpu_features & resources.lacking_cpu_features != 0).then_some(CPU_FEATURES),
         }
     }
 }
 
+const VERSION: &str = "its home runs another version of homing";
 const SELF_TEST: &str = "a self-test has failed there or at its home, see homing doctor";
 const CPU_FEATURES: &str = "CPU features are missing, submit with --cpu-baseline or --home any";
 

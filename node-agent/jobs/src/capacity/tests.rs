@@ -67,6 +67,9 @@ fn only_the_cores_that_a_task_can_reach_count() {
     assert_eq!(admitted(&spec(1, 0, Home::Any), nodes.clone()).0, 13);
     task.setting.env.push((TUNABLES.into(), MicroarchLevel::V2.added_to(b"glibc.malloc.check=0")));
     assert_eq!(admitted(&task, nodes.clone()).0, 5);
+    let mut mixed = nodes.clone();
+    mixed[1].runs_other_version = true;
+    assert_eq!(admitted(&task, mixed).0, 1);
     nodes[0].resources.cannot_send = true;
     assert_eq!(admitted(&task, nodes).0, 1);
 }
