@@ -148,6 +148,36 @@ fn file_pages_and_forks_away_do_not_count(lab: &Lab) {
     assert_eq!(shell.wait(&id), 0, "{}", report(lab));
 }
 
+/// The link is slow, so that the process forks between the offer and the freeze.
+pub(crate) fn a_fork_during_a_migration_does_not_count_against_the_limit() {
+    let lab = cluster(2, NO_BALANCING);
+    let shell = Shell::new(&lab, "fork-while-leaving");
+    shell.write("parent", FORKS_ON_REQUEST);
+    let id = shell.submit("--mem-limit 80M -- python3 parent");
+    let parent = shell.pid("parent");
+    let shaper = "tc qdisc add dev eth0 root tbf rate 80mbit burst 256k latency 50ms";
+    lab.node(1).run(&["sh", "-c", shaper]).unwrap();
+    let moving = lab.node(1).start_homing(&["move", &parent.to_string(), "n2"]).unwrap();
+    wait_until(&lab, "pre-copy to start", || {
+        let counters = lab.node(1).run(&["tc", "-s", "-j", "qdisc", "show", "dev", "eth0"]).unwrap().text();
+        serde_json::from_str::<serde_json::Value>(&counters).unwrap()[0]["bytes"].as_u64() > Some(MIB)
+    });
+    shell.write("fork", "");
+    assert_eq!(moving.finish(cluster_tests::support::WAIT_TIMEOUT).unwrap().code, 0, "{}", report(&lab));
+    assert_memory_within(&lab, &id, 48 * MIB..80 * MIB);
+    shell.stop();
+    assert_eq!(shell.wait(&id), 0, "{}", report(&lab));
+}
+
+const FORKS_ON_REQUEST: &str = r"
+import os, pathlib, time
+memory = os.urandom(48 << 20)
+pathlib.Path('parent.pid').write_text(f'{os.getpid()}\n')
+while not os.path.exists('fork'): time.sleep(0.1)
+is_child = os.fork() == 0
+while not os.path.exists('stop'): time.sleep(0.2) if is_child else sum(range(1_000_000))
+";
+
 /// Checks that a job survives several samples and that its memory settles in a range. The job must compute, so that every
 /// change of its CPU time is a new sample.
 fn assert_memory_within(lab: &Lab, id: &str, bytes: Range<u64>) {

@@ -38,7 +38,7 @@ use cluster_tests::support::is_full;
 type Test = (&'static str, fn());
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let short: [Test; 14] = [
+    let short: [Test; 15] = [
         (
             "the_queue_counts_only_cores_that_tasks_can_reach",
             admission::the_queue_counts_only_cores_that_tasks_can_reach,
@@ -75,6 +75,10 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         (
             "cpu_time_and_memory_of_a_job_are_summed_across_nodes",
             accounting::cpu_time_and_memory_of_a_job_are_summed_across_nodes,
+        ),
+        (
+            "a_fork_during_a_migration_does_not_count_against_the_limit",
+            accounting::a_fork_during_a_migration_does_not_count_against_the_limit,
         ),
         (
             "usage_and_events_are_recorded_across_nodes_and_agent_restarts",

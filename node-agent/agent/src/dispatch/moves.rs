@@ -128,7 +128,10 @@ impl Agent {
                 let members = self.programs.families.member_pids(origin.first_process.pid);
                 self.programs.record_migration(order.pid, origin.first_process, &origin.command, report);
                 self.jobs.meter_migration(&self.programs, order.pid, Some(process));
-                if order.from != order.home {
+                if order.from == order.home {
+                    let members = [&members[..], &[order.pid]].concat();
+                    self.programs.discount_forks_during_departure(&members, report.bytes_resident);
+                } else {
                     self.programs.discount_forked_memory(&members, &order.from, &self.peers, &self.events);
                 }
                 self.on_move_completed(process, &order.from, report, origin.reason.is_none());

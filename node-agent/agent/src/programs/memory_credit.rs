@@ -68,6 +68,19 @@ impl ProcessRegistry {
         }
     }
 
+    /// Credits processes that have just left home with the memory of children that they forked during pre-copy, which the
+    /// measurement before their departure has missed. `moved_bytes` is the size of all of them together.
+    pub(crate) fn discount_forks_during_departure(&mut self, members: &[u32], moved_bytes: u64) {
+        if !members.iter().any(|pid| self.attempt_of(*pid).is_some()) {
+            return;
+        }
+        self.manage_new_descendants();
+        let children = self.managed.forked_children_with_copies(members).into_iter();
+        for child in children.filter(|pid| !members.contains(pid)).filter_map(procfs::process) {
+            self.managed.record_copied_bytes(child.parent, child.anon_bytes.min(moved_bytes));
+        }
+    }
+
     /// Estimates the memory that a job's processes shared with the children that they forked on guest `from`, which the
     /// family has just left. The copies that the migration made then do not count against the job's memory limit.
     pub(crate) fn discount_forked_memory(
