@@ -224,6 +224,9 @@ impl Agent {
         self.reporter.report = report;
         self.memory_shortage.relieve(&self.reporter.report.bodies, &self.programs.supervisor);
         self.with_jobs(Jobs::on_second);
+        for leaving in self.moves.leaving_home().filter_map(machine::procfs::process) {
+            self.programs.discount_forks_during_departure(&[leaving.pid], leaving.anon_bytes);
+        }
         let kills = self.jobs.update_usage(self.balancer.is_enabled(), &self.programs, &self.peers);
         self.log_events(kills);
         let usage = self.programs.usage_report(&self.jobs.usage, &self.peers);

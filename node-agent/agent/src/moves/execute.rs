@@ -29,6 +29,15 @@ impl ActiveMoves {
         self.active.keys().copied().collect()
     }
 
+    /// Returns the processes whose memory is being sent from their home.
+    pub(crate) fn leaving_home(&self) -> impl Iterator<Item = u32> {
+        let sending = self.active.values().filter(|active| active.progress.bytes_sent > 0);
+        sending
+            .map(|active| active.mover.command())
+            .filter(|order| order.from == order.home)
+            .map(|order| order.pid)
+    }
+
     /// Requests the first status of a move's home warden. Returns the family, unless the move is a dry run.
     pub(crate) fn on_warden_connected(
         &self,

@@ -68,8 +68,9 @@ impl ProcessRegistry {
         }
     }
 
-    /// Credits processes that have just left home with the memory of children that they forked during pre-copy, which the
-    /// measurement before their departure has missed. `moved_bytes` is the size of all of them together.
+    /// Credits processes that leave home with the memory of children that they have forked during pre-copy, which the
+    /// measurement before their departure has missed. The copies arise at home already, when pre-copy reads the pages.
+    /// `moved_bytes` is the size of all the processes together.
     pub(crate) fn discount_forks_during_departure(&mut self, members: &[u32], moved_bytes: u64) {
         if !members.iter().any(|pid| self.attempt_of(*pid).is_some()) {
             return;
