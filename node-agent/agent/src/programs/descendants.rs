@@ -120,8 +120,8 @@ impl ProcessRegistry {
         }
     }
 
-    /// Manages a process that a user moves or pins. Below `run --alone` in a job it joins that run, so that its memory and CPU time
-    /// at a guest still count for the job.
+    /// Manages a process that a user moves or pins. Below `run --alone` in a job it joins that run, so that its memory
+    /// and CPU time at a guest still count for the job.
     pub(crate) fn manage_for_move(&mut self, process: &Process) {
         let parent =
             |pid: &u32| procfs::parent_and_start(*pid).map(|(parent, _)| parent).filter(|parent| *parent > 1);

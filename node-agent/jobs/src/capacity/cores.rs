@@ -118,7 +118,6 @@ pub fn subtract_running_tasks(mut running: Vec<(NodeId, &JobSpec)>, nodes: &mut 
         let previous = is_unreliable.clone();
         for (charge, home, spec) in &charged {
             if matches!(charge, CoresTakenFrom::OvercommittedHome)
-                || matches!(charge, CoresTakenFrom::Node(index) if previous[*index])
                 || matches!(charge, CoresTakenFrom::Nodes(all) if all.iter().any(|index| previous[*index]))
             {
                 let (reach, together) = (Reach::new(*home, spec, nodes), cores_together(spec, nodes));
@@ -138,9 +137,7 @@ pub fn subtract_running_tasks(mut running: Vec<(NodeId, &JobSpec)>, nodes: &mut 
 
 /// The node from whose free cores the scheduler subtracted those of a task.
 pub(super) enum CoresTakenFrom {
-    /// The cores count against the node with this index, which had enough free ones.
-    Node(usize),
-    /// The cores count against the nodes with these indices, because the task is larger than any node.
+    /// The cores count against the nodes with these indices: one, unless the task is larger than any node.
     Nodes(Vec<usize>),
     /// The cores count against the task's home, because no node had enough free cores.
     OvercommittedHome,
@@ -182,7 +179,7 @@ pub(super) fn subtract_task(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCapac
     let elsewhere = others.min_by_key(|(_, node)| (node.cores_free, node.id)).map(|(index, _)| index);
     let chosen = preferred.or(elsewhere).or(at_home);
     nodes[chosen.unwrap_or(home_index)].cores_free -= needed;
-    chosen.map_or(CoresTakenFrom::OvercommittedHome, CoresTakenFrom::Node)
+    chosen.map_or(CoresTakenFrom::OvercommittedHome, |index| CoresTakenFrom::Nodes(vec![index]))
 }
 
 /// Subtracts the cores of a task that is larger than any node, first at its home and then at the fullest nodes.

@@ -22,8 +22,8 @@ impl Reach {
         static BY_LEVEL: LazyLock<[(MicroarchLevel, u128); 2]> = LazyLock::new(|| {
             MicroarchLevel::ALL.map(|level| (level, feature_bits(|name| level.includes(name))))
         });
-        let resources =
-            nodes.iter().find(|node| node.id == home).map(|node| node.resources).unwrap_or_default();
+        let home_node = nodes.iter().find(|node| node.id == home);
+        let resources = home_node.map(|node| node.resources).unwrap_or_default();
         let tunables = spec.setting.env.iter().rfind(|(key, _)| key == TUNABLES.as_bytes());
         let baseline = tunables.and_then(|(_, value)| MicroarchLevel::from_tunables(value));
         let allowed =
@@ -32,7 +32,7 @@ impl Reach {
             home,
             cpu_features: resources.cpu_features & allowed,
             cannot_leave: resources.cannot_send,
-            runs_other_version: nodes.iter().any(|node| node.id == home && node.runs_other_version),
+            runs_other_version: home_node.is_some_and(|node| node.runs_other_version),
         }
     }
 

@@ -13,8 +13,7 @@ impl ManagedProcesses {
     /// that are among `parents` themselves, or were forked since their parent last began to leave home.
     pub(crate) fn forked_children_with_copies(&self, parents: &[u32]) -> Vec<u32> {
         let with_copies = |(pid, entry): (u32, &ManagedProcess)| {
-            let last_read = entry.reading.as_ref().map(|reading| reading.process.parent);
-            let parent = last_read.or_else(|| Some(procfs::parent_and_start(pid)?.0))?;
+            let parent = self.snapshot(pid)?.parent;
             let departure_ticks = self.get(parent).filter(|_| parents.contains(&parent))?.departure_ticks;
             (parents.contains(&pid) || entry.start_ticks >= departure_ticks).then_some(pid)
         };
