@@ -1,4 +1,4 @@
-//! What one user must not learn from the agent or from another user, and must not be able to stop.
+//! Tests that a user can neither read the secrets of the agent or of another user, nor block their work.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

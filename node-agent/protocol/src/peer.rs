@@ -274,7 +274,7 @@ pub struct NodeLoadSample {
     /// Whether load balancing is turned off on the node. An older agent does not report it.
     #[serde(default, with = "added")]
     pub is_balancing_off: bool,
-    /// What decides which nodes can host the sender's programs. An older agent reports no restriction.
+    /// The sender's CPU features and self-test results. An older agent reports no restriction.
     #[serde(default, with = "added")]
     pub abilities: NodeAbilities,
 }

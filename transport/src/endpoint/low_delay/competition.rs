@@ -18,7 +18,7 @@ pub(super) struct Competition {
     without_queue: u32,
 }
 
-/// What the controller does with its plain window after a round trip.
+/// The change to the plain (not doubled) window after a round trip.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Step {
     Keep,
