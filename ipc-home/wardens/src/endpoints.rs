@@ -24,6 +24,13 @@ pub(super) fn monitored_connection_options(lease: Duration) -> Options {
     Options { liveness, ..options }
 }
 
+/// Returns home's options for that connection. Home's event loop accesses the program's files, pipes and memory, and can
+/// wait for them as long as the program would.
+#[must_use]
+pub(super) fn home_connection_options(lease: Duration) -> Options {
+    Options { standby_interval: Some(idle_probe_interval(lease)), ..monitored_connection_options(lease) }
+}
+
 /// Returns the options for a connection between wardens that QUIC keeps alive, with the lease as its idle timeout.
 #[must_use]
 pub(super) fn call_connection_options(lease: Duration) -> Options {

@@ -1,5 +1,7 @@
 //! Monitors whether the family's other warden still responds.
 
+mod stalls;
+
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -10,6 +12,7 @@ use machine::sys::clock;
 use tokio::sync::Notify;
 use transport::endpoint::{Connection, WardenEndpoint};
 
+use self::stalls::Stalls;
 use crate::timer::Timer;
 
 /// Handle to the task that checks the link to the other warden.
@@ -25,6 +28,8 @@ struct Link {
     endpoint: Rc<WardenEndpoint>,
     connection: Connection,
     heartbeat: Cell<Heartbeat>,
+    /// `None` at a guest, whose lease must expire before home gives up, whatever the reason for the silence.
+    stalls: Option<Cell<Stalls>>,
     recheck: Notify,
 }
 
@@ -41,13 +46,15 @@ impl LinkMonitor {
         let (now, uptime_ns) = (Instant::now(), clock::monotonic_ns().unwrap_or(0));
         let boot = now.checked_sub(Duration::from_nanos(uptime_ns.unsigned_abs())).unwrap_or(now);
         let heartbeat = Cell::new(Heartbeat::new(side, lease, boot, now));
-        let link = Rc::new(Link { endpoint, connection, heartbeat, recheck: Notify::new() });
+        let stalls = (side == Side::Home).then(|| Cell::new(Stalls::new(now)));
+        let link = Rc::new(Link { endpoint, connection, heartbeat, stalls, recheck: Notify::new() });
         tokio::task::spawn_local(check_until_closed(Rc::clone(&link), report));
         LinkMonitor { link, lease }
     }
 
     /// Triggers an immediate check, because a reply may have arrived.
     pub(super) fn check_now(&self) {
+        self.link.expect_check_in(Duration::ZERO);
         self.link.recheck.notify_one();
     }
 
@@ -74,12 +81,14 @@ impl LinkMonitor {
 
     /// Returns whether the peer answers its probes.
     pub(super) fn is_in_contact(&self) -> bool {
-        self.link.heartbeat.get().health(Instant::now()) < LinkHealth::Suspect
+        LinkHealth::from_silence(self.silence_duration(), self.lease) < LinkHealth::Suspect
     }
 
     /// Returns the peer's silence, as it counts against the lease.
     pub(super) fn silence_duration(&self) -> Duration {
-        self.link.heartbeat.get().silence(Instant::now())
+        let now = Instant::now();
+        let silence = self.link.heartbeat.get().silence(now);
+        self.link.stalls.as_ref().map_or(silence, |stalls| stalls.get().deduct_from(silence, now))
     }
 
     /// Returns the time since the peer last responded, for messages to the user.
@@ -93,6 +102,13 @@ impl Link {
         // A new network path has no acknowledgement yet.
         if let Some(sent) = self.endpoint.poll_last_acked_send_time(&self.connection) {
             self.update(|heartbeat| heartbeat.on_ack(sent));
+        }
+    }
+
+    fn expect_check_in(&self, wait: Duration) {
+        if let Some(stalls) = &self.stalls {
+            let now = Instant::now();
+            stalls.set(stalls.get().expect_check(now, wait, self.heartbeat.get().silence(now)));
         }
     }
 
@@ -110,6 +126,7 @@ async fn check_until_closed(link: Rc<Link>, report: impl Fn(LinkHealth)) {
     tokio::pin!(closed);
     loop {
         let wait = link.heartbeat.get().next_check_in(Instant::now());
+        link.expect_check_in(wait);
         tokio::select! {
             () = &mut closed => return,
             () = timer.sleep(wait) => {}

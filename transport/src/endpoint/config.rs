@@ -56,6 +56,8 @@ pub struct Options {
     pub executor: Executor,
     /// Timing for detecting a dead peer.
     pub liveness: Liveness,
+    /// If set, a thread checks this often whether the executor is blocked, and then keeps the connections alive.
+    pub standby_interval: Option<Duration>,
 }
 
 /// Timing with which one side of a connection detects a dead peer.

@@ -17,6 +17,8 @@ use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+use super::standby;
+
 /// A UDP socket registered with the running event loop.
 #[derive(Debug)]
 pub(super) struct DatagramSocket {
@@ -69,6 +71,10 @@ impl DatagramSocket {
         buffers: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
+        if standby::is_current_thread() {
+            let received = self.udp_state.recv(self.socket.get_ref().into(), buffers, metas);
+            return received.map_or(Poll::Pending, |received| Poll::Ready(Ok(received)));
+        }
         loop {
             let mut guard = ready!(self.socket.poll_read_ready(cx))?;
             match self.udp_state.recv(self.socket.get_ref().into(), buffers, metas) {
@@ -121,6 +127,12 @@ impl UdpPoller for WritablePoller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.writable_future.is_none() && !self.socket.is_send_buffer_full.load(Ordering::Relaxed) {
             return Poll::Ready(Ok(()));
+        }
+        if standby::is_current_thread() {
+            // Its next poll tries to send again.
+            self.writable_future = None;
+            self.socket.is_send_buffer_full.store(false, Ordering::Relaxed);
+            return Poll::Pending;
         }
         let socket = Arc::clone(&self.socket);
         let waiting =

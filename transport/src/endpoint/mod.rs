@@ -24,6 +24,7 @@ mod low_delay;
 mod paths;
 mod roaming;
 mod socket;
+mod standby;
 mod tasks;
 mod tls;
 mod warden;

@@ -125,6 +125,10 @@ impl RoamingSocket {
         Ok(if bound.is_unspecified() { reply_source.copied() } else { Some(bound) })
     }
 
+    pub(super) fn has_unread_datagram(&self) -> bool {
+        self.socket.socket().peek_from(&mut [0]).is_ok()
+    }
+
     /// Returns whether the socket is bound to the wildcard address.
     pub(super) fn is_wildcard(&self) -> io::Result<bool> {
         Ok(self.local_addr()?.ip().is_unspecified())

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex as SyncMutex;
-use quinn::Endpoint;
+use quinn::{Endpoint, Runtime};
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 
@@ -15,6 +15,7 @@ use super::connection::{Connection, Peer};
 use super::dial::{dial, negotiated_protocol};
 use super::listener::{ACCEPT_BACKLOG, IdentifiedPeer, IdentifyPeer, Rejection, spawn_listener};
 use super::roaming::{RoamingSocket, RoamingState};
+use super::standby::StandbyExecutor;
 use super::tls::{self, PinnedKeys};
 use super::{CLOSE_NO_CERTIFICATE, CLOSE_VERSION_MISMATCH, EndpointError, close_endpoint, socket};
 use crate::addr::KeyHash;
@@ -28,7 +29,7 @@ pub struct WardenEndpoint {
     endpoint: Endpoint,
     local_addr: SocketAddr,
     /// The current socket, which is replaced when the local address changes.
-    socket: SyncMutex<Arc<RoamingSocket>>,
+    socket: Arc<SyncMutex<Arc<RoamingSocket>>>,
     roaming_state: RoamingState,
     key: WardenKey,
     allowed_keys: Arc<PinnedKeys>,
@@ -69,7 +70,13 @@ impl WardenEndpoint {
         let mut settings = endpoint_config(options.packet_size);
         let id_source = roaming_state.clone();
         settings.cid_generator(move || Box::new(id_source.connection_id_generator()));
-        let (quic_socket, runtime) = (Arc::clone(&socket), Arc::new(options.executor));
+        let (quic_socket, socket) = (Arc::clone(&socket), Arc::new(SyncMutex::new(socket)));
+        let runtime: Arc<dyn Runtime> = match options.standby_interval {
+            Some(interval) => {
+                StandbyExecutor::start(options.executor, Arc::clone(&socket), interval).map_err(bind_error)?
+            }
+            None => Arc::new(options.executor),
+        };
         let endpoint = Endpoint::new_with_abstract_socket(settings, Some(server), quic_socket, runtime);
         let endpoint = endpoint.map_err(bind_error)?;
 
@@ -79,7 +86,7 @@ impl WardenEndpoint {
             _accept_task: spawn_listener(endpoint.clone(), options.executor, identify),
             endpoint,
             local_addr: addr,
-            socket: SyncMutex::new(socket),
+            socket,
             roaming_state,
             key: key.clone(),
             allowed_keys,

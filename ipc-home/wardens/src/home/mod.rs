@@ -67,7 +67,7 @@ use self::recall::AutoRecall;
 use self::recall::trips::LatestTrips;
 use self::schedule::NextAction;
 use crate::control_socket::listen;
-use crate::endpoints::monitored_connection_options;
+use crate::endpoints::home_connection_options;
 use crate::readiness::{DrainState, watch_readable};
 use crate::settings::WardenSettings;
 
@@ -105,7 +105,8 @@ pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), 
         return Err(HomeError::PidReused(pid));
     }
     let key = Arc::new(WardenKey::generate()?);
-    let (ports, options) = (settings.udp_ports.clone(), monitored_connection_options(settings.lease));
+    // The endpoint's standby thread must inherit the signal mask that the waiter has set.
+    let (ports, options) = (settings.udp_ports.clone(), home_connection_options(settings.lease));
     let endpoint = WardenEndpoint::bind(&key, settings.ip, ports, options)?;
     let inbox = Inbox::new();
     let events = inbox.sender.clone();

@@ -58,6 +58,44 @@ async fn wardens_exchange_frames_on_a_local_set() {
 }
 
 #[tokio::test]
+async fn a_standby_thread_acknowledges_data_while_the_event_loop_is_blocked() {
+    let home =
+        warden_with(Options { standby_interval: Some(Duration::from_millis(10)), ..Options::default() });
+    let (home_addr, home_key, key) = (home.local_addr(), home.key_hash(), WardenKey::generate().unwrap());
+    home.allow_peer(key.hash());
+    let (report_blocked, blocked) = tokio::sync::oneshot::channel();
+    let (unblock, unblocked) = std::sync::mpsc::channel();
+    let guest = async move {
+        let guest = WardenEndpoint::bind(&key, LOOPBACK, ANY_PORT, Options::default()).unwrap();
+        let connection = guest.connect(home_addr, home_key).await.unwrap();
+        let (mut sender, mut receiver) = connection.open(StreamKind::Calls).await.unwrap();
+        blocked.await.unwrap();
+        for number in 0..3 {
+            let sent_at = Instant::now();
+            sender.send_bytes(&Ping(number), Bytes::new()).await.unwrap();
+            while guest.poll_last_acked_send_time(&connection) < Some(sent_at) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        }
+        unblock.send(()).unwrap();
+        receiver.recv::<Ping>().await.unwrap().unwrap().0
+    };
+    let guest = tokio::task::spawn_blocking(|| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(with_timeout(guest))
+    });
+    let connection = with_timeout(home.accept()).await.unwrap();
+    let (_, mut sender, mut receiver) = with_timeout(connection.accept()).await.unwrap();
+    report_blocked.send(()).unwrap();
+    unblocked.recv().unwrap();
+    for number in 0..3 {
+        assert_eq!(with_timeout(receiver.recv::<Ping>()).await.unwrap().unwrap().0, Ping(number));
+    }
+    sender.send_bytes(&Ping(3), Bytes::new()).await.unwrap();
+    assert_eq!(guest.await.unwrap(), Ping(3));
+}
+
+#[tokio::test]
 async fn either_side_can_exceed_the_initial_stream_limit() {
     let (home, guest) = (warden(), warden());
     let (dialled, accepted) = connect_pair(&home, &guest).await;
