@@ -15,7 +15,7 @@ use machine::runs::LossPolicy;
 use wardens::confined;
 
 use super::ProcessRegistry;
-use super::managed::ManagementLimit;
+use super::managed::{ManagementLimit, exec_lock};
 use super::runs::{Attempt, Run};
 use crate::is_recent;
 
@@ -57,6 +57,11 @@ impl ProcScanner {
         let mut previous = std::mem::take(&mut self.entries_by_pid);
         for (pid, inode) in procfs::pids_with_inodes().into_iter().flatten() {
             let same = previous.remove(&pid).filter(|previous| previous.inode == inode);
+            if same.is_none() && exec_lock::may_be_held(pid) {
+                // The next scan must try again, even if no process is new.
+                self.last_allocated_pid = None;
+                continue;
+            }
             let read = || ProcEntry { inode, ancestry: Ancestry::read(pid) };
             self.entries_by_pid.insert(pid, same.unwrap_or_else(read));
         }
@@ -192,15 +197,21 @@ impl ProcessRegistry {
             if by_mark.or(by_parent).is_none_or(|(_, run)| !self.managed.has_capacity_for(run.uid)) {
                 continue;
             }
+            if exec_lock::may_be_held(pid) || by_mark.is_none() && exec_lock::may_be_held(ancestry.parent) {
+                continue;
+            }
             let process = procfs::process(pid)
                 .filter(|process| process.has_live_thread() && process.start_ticks == ancestry.start_ticks);
             let run = process.as_ref().and_then(|process| {
                 let by_mark = by_mark.filter(|(_, run)| run.uid == process.uids[0]);
                 // Ancestry cannot be forged, so root's runs may contain the processes that they start as other users.
-                let by_parent = by_parent.filter(|(_, run)| {
-                    [0, process.uids[0]].contains(&run.uid) && self.is_parent(ancestry.parent, process, run)
-                });
-                let (mark, run) = by_mark.or(by_parent)?;
+                let by_parent = || {
+                    by_parent.filter(|(_, run)| {
+                        [0, process.uids[0]].contains(&run.uid)
+                            && self.is_parent(ancestry.parent, process, run)
+                    })
+                };
+                let (mark, run) = by_mark.or_else(by_parent)?;
                 (!run.is_alone && process.start_ticks >= run.since_ticks).then_some(mark)
             });
             let is_managed =

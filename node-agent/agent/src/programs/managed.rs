@@ -11,6 +11,7 @@ use machine::sys::clock;
 use serde::{Deserialize, Serialize};
 
 mod copies;
+pub(crate) mod exec_lock;
 
 /// The managed processes of a node. They are saved in the run directory, so that a restarted agent knows them.
 #[derive(Debug)]
@@ -168,7 +169,8 @@ impl ManagedProcesses {
     /// Returns the last snapshot of a managed process, or a new one if it has not been polled yet.
     pub(crate) fn snapshot(&self, pid: u32) -> Option<Process> {
         let entry = self.get(pid)?;
-        let read = || procfs::process(pid).filter(|process| process.start_ticks == entry.start_ticks);
+        let read =
+            || exec_lock::unlocked_process(pid).filter(|process| process.start_ticks == entry.start_ticks);
         entry.reading.as_ref().map(|reading| reading.process.clone()).or_else(read)
     }
 
@@ -289,6 +291,14 @@ impl ManagedProcess {
         }) {
             (reading.idle_polls, reading.read_at, reading.last_idle_at) =
                 (reading.idle_polls + 1, read_at, Some(read_at));
+            return true;
+        }
+        if exec_lock::may_be_held(pid) {
+            // The load meter does not read the counters of an idle process.
+            if let Some(reading) = &mut self.reading {
+                (reading.idle_polls, reading.busy_polls) = (reading.idle_polls + 1, 0);
+                (reading.read_at, reading.last_idle_at) = (read_at, Some(read_at));
+            }
             return true;
         }
         let Some(stat) = procfs::stat(pid) else { return false };

@@ -4,7 +4,6 @@ use std::collections::{HashMap, HashSet};
 use std::time::Instant;
 
 use machine::accounts::user_name;
-use machine::procfs;
 use machine::sys::clock;
 use protocol::peer::{BodySample, NodeLoadSample, Report};
 use protocol::view::{
@@ -15,6 +14,7 @@ use crate::moves::ActiveMoves;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
 use crate::programs::families::Family;
+use crate::programs::managed::exec_lock;
 use crate::view;
 use history::LoadHistory;
 use sample::LoadSampler;
@@ -119,7 +119,8 @@ impl NodeStatusReporter {
     ) -> Option<Process> {
         let reading = programs.managed.last_reading(pid);
         let reading = reading.map(|last| (last.process.clone(), last.read_at, last.has_changed()));
-        let (process, read_at, has_changed) = reading.or_else(|| Some((procfs::process(pid)?, now, true)))?;
+        let (process, read_at, has_changed) =
+            reading.or_else(|| Some((exec_lock::unlocked_process(pid)?, now, true)))?;
         let ProcessLocation { node_name: at, state, epoch, is_in_contact, guest_silence } =
             locate_process(programs, moves, pid);
         let family = programs.families.by_home_pid(pid).filter(|family| family.status.process.pid == pid);

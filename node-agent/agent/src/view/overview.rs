@@ -15,6 +15,7 @@ use crate::clients::private::Owner;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
 use crate::programs::arguments::command_lines;
+use crate::programs::managed::exec_lock;
 use crate::report::NodeStatusReporter;
 
 impl NodeStatusReporter {
@@ -107,7 +108,7 @@ impl ProcessRegistry {
         let own_rows = view.processes.iter().take_while(|process| process.home == view.node).count();
         let other_homes = view.processes.split_off(own_rows);
         let free_rows = VIEW_PROCESSES_MAX.saturating_sub(own_rows);
-        let others = procfs::processes().into_iter().filter(|process| {
+        let others = exec_lock::unlocked_processes().into_iter().filter(|process| {
             let is_managed = self.managed.get(process.pid).is_some()
                 || self.families.by_home_pid(process.pid).is_some()
                 // A new deputy is listed with its family after the warden's next status.
