@@ -80,7 +80,11 @@ pub(crate) fn a_stopped_file_server_affects_only_its_users(backend: Backend) {
     programs
         .iter()
         .for_each(|program| program.wait_for_output(WAIT_TIMEOUT, |output| output == b"up\n").unwrap());
+    let gate = session.submit("--cpus 0 -- sleep 300");
+    let limited = ["-- /tmp/served", "--stdin /tmp/served -- cat", "-- cat /tmp/served"]
+        .map(|line| session.submit(&format!("--cpus 0 --time-limit 1s --after-any {gate} {line}")));
     suspend(server.outer_pid());
+    session.homing_ok(&format!("cancel {gate}"));
     let stopped_at = Instant::now();
     let pid = programs[1].pid();
     let _blocked =
@@ -101,6 +105,7 @@ pub(crate) fn a_stopped_file_server_affects_only_its_users(backend: Backend) {
             break;
         }
     }
+    assert_eq!(limited.map(|job| session.wait(&job)), [124; 3]);
     resume(server.outer_pid());
     for program in programs {
         assert_eq!(program.finish(WAIT_TIMEOUT).unwrap().code, 0, "{}", session.logs());
