@@ -80,9 +80,17 @@ enum PauseState {
 pub struct GuestMachine {
     handoff: GuestHandoff,
     pause_state: PauseState,
+    extra_start_time: Duration,
 }
 
 impl GuestMachine {
+    /// Creates the state for a large family. Neither warden handles probes while it captures or builds one, so the guest
+    /// tolerates this much more silence before the family has started.
+    #[must_use]
+    pub fn with_extra_start_time(extra_start_time: Duration) -> GuestMachine {
+        GuestMachine { extra_start_time, ..GuestMachine::default() }
+    }
+
     /// Returns how far this guest has got in the migration protocol.
     #[must_use]
     pub fn handoff(&self) -> &GuestHandoff {
@@ -146,7 +154,7 @@ impl GuestMachine {
         if contact == LinkHealth::Expired {
             return vec![GuestAction::Exit(ExitReason::LeaseExpired)];
         }
-        if has_start_timed_out(self.handoff.has_run(), silence) {
+        if has_start_timed_out(self.handoff.has_run(), silence.saturating_sub(self.extra_start_time)) {
             return vec![GuestAction::Exit(ExitReason::StartTimedOut)];
         }
         let mut actions = self.on_link_health(contact);

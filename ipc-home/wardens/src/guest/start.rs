@@ -22,6 +22,7 @@ use super::{
 use crate::control::{GuestWardenEndpoint, Offer};
 use crate::control_socket::{ActivityWatcher, listen};
 use crate::endpoints::monitored_connection_options;
+use crate::freezing;
 use crate::settings::WardenSettings;
 
 /// Runs the guest warden until its family has exited or migrated away.
@@ -45,6 +46,7 @@ pub(crate) async fn run(settings: &WardenSettings) -> Result<(), GuestError> {
     let home =
         timeout(CONNECT_TIMEOUT, HomeLink::establish(Rc::clone(&endpoint), offer.home_key, events.clone()));
     let home = home.await.ok().flatten().ok_or(GuestError::ConnectTimeout)?;
+    let extra_time = freezing::extra_time(offer.needs.processes as usize, offer.needs.threads as usize);
     let context = Rc::new(WardenContext { settings: settings.clone(), offer, key });
     let mut warden = GuestWarden {
         call_streams: CallStreams::new(&home, events.clone()),
@@ -56,7 +58,7 @@ pub(crate) async fn run(settings: &WardenSettings) -> Result<(), GuestError> {
         arrivals: Arrivals::default(),
         reported_counts: CountsSentHome::default(),
         activity_watcher: ActivityWatcher::default(),
-        state_machine: decide::GuestMachine::default(),
+        state_machine: decide::GuestMachine::with_extra_start_time(extra_time),
         step_error: None,
         exit_reason: None,
         context,

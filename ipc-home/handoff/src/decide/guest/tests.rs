@@ -153,3 +153,12 @@ fn family_stays_paused_until_home_responds() {
     );
     assert_eq!(guest.on_link_health(LinkHealth::Alive), [GuestAction::Unpause]);
 }
+
+#[test]
+fn a_large_family_gets_more_time_to_start() {
+    let mut guest = GuestMachine::with_extra_start_time(Duration::from_secs(40));
+    request(&mut guest, HandoffRequest::Prepare(E1));
+    let mut after = |seconds| guest.step(GuestEvent::HomeSilent(Duration::from_secs(seconds), LEASE));
+    assert_eq!(after(49), [GuestAction::PingHome]);
+    assert_eq!(after(50), [GuestAction::Exit(ExitReason::StartTimedOut)]);
+}

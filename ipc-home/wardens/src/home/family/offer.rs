@@ -91,6 +91,7 @@ impl Family {
         needs.cpu.flags.push(transport::version::PROTOCOL_PSEUDO_CPU_FLAG.to_owned());
         if let Some(deputy) = &self.deputy {
             needs.processes = u32::try_from(deputy.pids().count()).unwrap_or(u32::MAX);
+            needs.threads = u32::try_from(deputy.threads.count()).unwrap_or(u32::MAX);
             return Ok(needs);
         }
         let sharers = self.find_departing(sharing)?;
