@@ -37,9 +37,15 @@ impl Lab {
     /// # Errors
     /// See [`Lab::start_cluster`].
     pub fn start_balancing(&self, flags: &[&str]) -> Result<(), LabError> {
-        self.start_cluster_by(1, listen_args, |node| {
-            node.spawn_agent(&[&["--allow-root"], flags].concat(), &[])
-        })
+        self.start_cluster_with_flags(&[&["--allow-root"], flags].concat())
+    }
+
+    /// Like [`Lab::start_cluster`], but the agents get only these flags.
+    ///
+    /// # Errors
+    /// See [`Lab::start_cluster`].
+    pub fn start_cluster_with_flags(&self, flags: &[&str]) -> Result<(), LabError> {
+        self.start_cluster_by(1, listen_args, |node| node.spawn_agent(flags, &[]))
     }
 
     /// Like [`Lab::start_cluster`], but configured as for machines with different owners: processes of root do not
@@ -136,7 +142,11 @@ impl LabNode {
         self.spawn_agent(&[&["--allow-root", "--no-balance"], flags].concat(), env)
     }
 
-    fn spawn_agent(&self, flags: &[&str], env: &[(&str, &str)]) -> Result<(), LabError> {
+    /// Starts the agent with only these flags.
+    ///
+    /// # Errors
+    /// See [`LabNode::start_agent`].
+    pub fn spawn_agent(&self, flags: &[&str], env: &[(&str, &str)]) -> Result<(), LabError> {
         let start = format!("setsid \"$0\" agent \"$@\" </dev/null >>{AGENT_LOG} 2>&1 &");
         let start = Program::new("sh").args(&["-c", &start, &self.homing_path()?.to_string_lossy()]);
         let mut start = start.args(flags).user(User::Root);

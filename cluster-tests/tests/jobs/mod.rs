@@ -13,6 +13,7 @@ mod any_node;
 mod deaths;
 mod files;
 mod guards;
+mod guest_memory;
 mod isolation;
 mod kill;
 mod plain;
@@ -108,6 +109,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests = on_backends(tests, &[], name, admin::a_job_never_runs_as_another_user_with_the_same_uid);
     let name = "drain_waits_until_the_machine_can_be_rebooted";
     let tests = on_backends(tests, &[], name, admin::drain_waits_until_the_machine_can_be_rebooted);
+    let tests = guest_memory::add_tests(tests);
     let name = "scripts_run_with_their_directives";
     let tests = on_backends(tests, &[], name, scripts::scripts_run_with_their_directives);
     let name = "a_stopped_job_handles_its_sigterm";

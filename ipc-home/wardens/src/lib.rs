@@ -42,6 +42,7 @@ mod streams;
 mod timer;
 
 pub use files::EPOCH_FILE_EXTENSION;
+pub use guest::usable_family_bytes;
 pub use loss_record::LossRecord;
 pub use settings::{WardenKind, WardenSettings};
 

@@ -194,6 +194,12 @@ pub(super) enum ToGuest {
     /// Changes to what home promises about files.
     #[strum(serialize = "file updates")]
     FileUpdates(Vec<file_cache::Update>),
+    /// The family may not come home yet, so keep it frozen.
+    #[strum(serialize = "await recall")]
+    AwaitRecall {
+        /// Whether it may run again as soon as the guest has enough memory.
+        is_for_memory: bool,
+    },
 }
 
 /// A control message from a guest warden to the home warden.

@@ -3,6 +3,7 @@
 
 pub mod accounts;
 pub mod address;
+pub mod away_task;
 pub mod cgroup;
 pub mod client;
 pub mod clock;

@@ -18,6 +18,7 @@ use agent::self_test::SELF_TEST_VERB;
 use dev_cluster::daemon::DEV_DAEMON_VERB;
 use dev_cluster::spec::NODE_INIT_VERB;
 use jobs::parent::PARENT_SUBCOMMAND;
+use jobs::program::gate::GATE_SUBCOMMAND;
 
 mod cluster;
 mod nodes;
@@ -297,6 +298,12 @@ pub enum Verb {
         /// Put each task into a memory cgroup
         #[arg(long)]
         count_memory: bool,
+    },
+    /// Wait until a task is at the guest that has its memory; started by a job's parent
+    #[command(hide = true, name = GATE_SUBCOMMAND)]
+    JobGate {
+        /// Descriptor of the socket to the job's parent
+        parent_fd: i32,
     },
     /// Supervise the nodes of `homing dev`; started by that command
     #[command(hide = true, name = DEV_DAEMON_VERB)]

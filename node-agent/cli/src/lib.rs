@@ -140,6 +140,11 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Cancel(args) => run_verb(common, jobs::cancel_jobs(common, args)),
         Verb::Rerun(args) => return run_verb(common, jobs::rerun_job(common, args)),
         Verb::Queue(verb) => run_verb(common, jobs::queue::run_queue_verb(common, verb)),
+        Verb::JobGate { parent_fd } => {
+            return ::jobs::program::gate::main(parent_fd)
+                .map(|code| code as u8)
+                .or_fail("cannot start the job");
+        }
         Verb::JobParent { dir, starter, count_memory } => {
             start_logging(false, true);
             priority::reset();

@@ -81,7 +81,12 @@ impl Command {
     pub fn required_format(&self) -> StorageFormat {
         match self {
             Command::RaiseFormat(raise) => raise.format.max(StorageFormat::V2),
-            Command::Queue(queue::Command::UsedStoredScript { .. }) => StorageFormat::V3,
+            Command::Queue(
+                queue::Command::UsedStoredScript { .. }
+                | queue::Command::ClaimWithMemory { .. }
+                | queue::Command::MoveMemory { .. }
+                | queue::Command::AwaitHome { .. },
+            ) => StorageFormat::V3,
             Command::Queue(queue::Command::Submit(new)) if new.spec.script.is_some() => StorageFormat::V3,
             _ if has_format_1_variants(self) => StorageFormat::for_fields_of(self),
             _ => StorageFormat::V2,

@@ -222,9 +222,9 @@ impl State {
             }
             // A leader keeps running briefly after its removal. If it took a task then, the task's result would never
             // be reported.
-            Command::Queue(queue::Command::Claim { node, .. })
-                if self.membership.removed().contains(&node) =>
-            {
+            Command::Queue(
+                queue::Command::Claim { node, .. } | queue::Command::ClaimWithMemory { node, .. },
+            ) if self.membership.removed().contains(&node) => {
                 return Err(Refused::Membership(membership::Refused::UnknownNode));
             }
             Command::Queue(command) => {

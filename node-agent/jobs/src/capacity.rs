@@ -9,11 +9,14 @@ use transport::NodeId;
 
 mod cores;
 mod devices;
+mod memory;
 mod reach;
 mod wait_reason;
 
 use cores::cores_together;
 pub use cores::{CommandHash, subtract_running_tasks};
+pub use memory::{Place, TaskMemory, check_guest, find_place};
+pub(crate) use memory::{choose_guest, subtract_at_guest};
 use reach::Reach;
 pub use wait_reason::WaitReason;
 
@@ -38,6 +41,10 @@ pub struct NodeResources {
     pub cannot_send: bool,
     /// Whether the node's self-test has shown that it cannot host programs.
     pub cannot_host: bool,
+    /// Whether no process migrates to or from the node automatically.
+    pub is_balancing_off: bool,
+    /// Memory that the tasks of other homes may reserve on the node, in bytes.
+    pub guest_memory_bytes: u64,
 }
 
 /// A node's capacity, as seen by the task scheduler.
@@ -57,8 +64,8 @@ pub struct NodeCapacity {
     pub resources: NodeResources,
     /// Cores without a task; negative if the node is overcommitted.
     pub cores_free: i64,
-    /// Memory that the node's tasks have requested, whether or not they use it yet.
-    pub memory_reserved_bytes: u64,
+    /// The reservations of memory on the node.
+    pub memory: TaskMemory,
     /// Number of tasks whose home is this node.
     pub tasks: usize,
     /// Programs whose running tasks have turned out to be unable to migrate away from this node.
@@ -84,7 +91,7 @@ impl NodeCapacity {
             is_drained: false,
             resources,
             cores_free: i64::from(resources.cores),
-            memory_reserved_bytes: 0,
+            memory: TaskMemory::default(),
             tasks: 0,
             immobile_programs: Vec::new(),
             immobile_task_cores: 0,
@@ -108,11 +115,6 @@ impl NodeCapacity {
     /// Returns whether tasks of this job that start on this node may also run here, instead of having to migrate away.
     fn can_run_tasks_locally(&self, spec: &JobSpec) -> bool {
         self.is_reachable && !self.is_drained && spec.allows_node(&self.name)
-    }
-
-    fn memory_free_bytes(&self) -> u64 {
-        let NodeResources { memory_bytes, memory_used_bytes, .. } = self.resources;
-        memory_bytes.saturating_sub(memory_used_bytes.max(self.memory_reserved_bytes))
     }
 }
 
@@ -265,7 +267,7 @@ fn memory_shortfall(spec: &JobSpec, node: &NodeCapacity) -> Option<String> {
 
 /// Maximum number of running tasks with the same home. Without it, tasks that request no cores would be admitted
 /// without bound.
-const TASKS_PER_HOME_MAX: usize = 1000;
+pub(crate) const TASKS_PER_HOME_MAX: usize = 1000;
 
 #[cfg(test)]
 mod tests;

@@ -11,6 +11,7 @@
 use cluster::queue::Command;
 use cluster::{ClusterHandle, Command as ClusterCommand, ProposeError};
 
+pub mod away;
 pub mod capacity;
 pub mod devices;
 pub mod end_report;

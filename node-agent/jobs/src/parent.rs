@@ -38,7 +38,7 @@ use copy::copy_output;
 use link::{DONE_MESSAGE, IDLE_MESSAGE, Link, RUNNING_MESSAGE};
 use signals::ParentSignals;
 use spawn::{RunningProgram, WaitingChild};
-use supervise::Supervisor;
+use supervise::{Supervisor, TimeLimit};
 
 mod copy;
 mod link;
@@ -120,8 +120,11 @@ impl Parent {
         let losses = LossReportFile::create(&launch.wardens, process)?;
         // The handler must exist before the child, because the starter ignores SIGCHLD.
         let exits = signal(SignalKind::child())?;
-        let prepared =
-            PreparedAttempt { child: WaitingChild::fork(&launch, process, cgroup)?, losses, exits };
+        let prepared = PreparedAttempt {
+            child: WaitingChild::fork(&launch, record.starts_away()?, process, cgroup)?,
+            losses,
+            exits,
+        };
         let notify_agent = async |message: &[u8]| {
             let is_sent = agent.is_some_and(|agent| agent.send(message, None).is_ok());
             if !is_sent {
@@ -183,7 +186,7 @@ async fn run_attempt(
         sleep(delay).await;
     }
     let (started_unix_ms, started_at) = (unix_ms(), Instant::now());
-    let RunningProgram { started, outputs, deadline } = match child.exec(record, &lock, launch).await {
+    let RunningProgram { started, outputs, deadline, gate } = match child.exec(record, &lock, launch).await {
         Ok(program) => program,
         Err(end) => {
             let end = signals.shutdown_end().await.unwrap_or(end);
@@ -201,15 +204,23 @@ async fn run_attempt(
         tokio::spawn(copy_output(output, writer, Arc::clone(&dropped)))
     });
     let mut copies = join_all(copies);
+    let time_limit = TimeLimit::new(deadline, gate.as_ref().map(|gate| gate.mark.clone()));
+    let mut start_failure = None;
     let report_start = async {
         sleep(START_REPORT_DELAY).await;
         notify_agent(RUNNING_MESSAGE).await;
+        if let Some(gate) = gate {
+            start_failure = gate.open(&pinned_record, launch).await.err();
+        }
         pending::<AttemptEnd>().await
     };
     let end = tokio::select! {
-        end = supervisor.wait_for_program(deadline, losses, signals) => end,
+        // A gate sends its failure before it exits.
+        biased;
         never = report_start => never,
+        end = supervisor.wait_for_program(time_limit, losses, signals) => end,
     };
+    let end = start_failure.filter(|_| matches!(end, AttemptEnd::Exit(_))).unwrap_or(end);
     let is_long = started_at.elapsed() >= SYNCED_RUN_TIME_MIN;
     let usage = Some(HomeUsage::ending_now(started_unix_ms, supervisor.usage()));
     // The program's output is already in the pipes, but leftover processes may keep them open for a long time.

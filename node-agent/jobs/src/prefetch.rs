@@ -38,8 +38,9 @@ impl ShortTaskStreak {
     pub fn job_to_prefetch<'a>(self, queue: &Queue, plan: &Plan<'a>, me: NodeId) -> Option<&'a Arc<Job>> {
         let job = plan.starts.first()?.job;
         let is_short = job.id == self.job && self.length >= STREAK_LENGTH_MIN;
-        let is_alone = plan.starts.iter().all(|start| start.task.job == job.id && start.home == me)
-            && plan.delays == [(job.id, Delay::NoCapacity)];
+        let is_alone =
+            plan.starts.iter().all(|start| start.task.job == job.id && start.home == me && !start.is_away())
+                && plan.delays == [(job.id, Delay::NoCapacity)];
         // The queue and the other nodes count a prefetched task as running. It would use up a limit or a device, and
         // two homes of one job would each wait for the other's.
         let has_limit = job.spec.array.as_ref().is_none_or(|array| array.max_concurrent().is_some())

@@ -25,6 +25,7 @@ use crate::script::AttemptScript;
 use crate::slurm::TASK_PID_VARIABLE;
 use crate::start::exec_failure;
 
+pub mod gate;
 mod streams;
 
 /// Message from the job's parent that allows the program to start.
@@ -35,7 +36,12 @@ pub(super) const SCRIPT_CHANGED_MESSAGE: &[u8] = b"script changed";
 
 /// Executes the program, with the pipes `out` and `err` for its output. Returns only if that fails, after reporting the
 /// failure to the parent. It closes all other descriptors, so the process must then exit without dropping their owners.
-pub(crate) fn exec_when_permitted(launch: &Launch, parent: &OwnedFd, [out, err]: [OwnedFd; 2]) -> ExitCode {
+pub(crate) fn exec_when_permitted(
+    launch: &Launch,
+    starts_away: bool,
+    parent: &OwnedFd,
+    [out, err]: [OwnedFd; 2],
+) -> ExitCode {
     // This comes first, because the parent's signal handlers use descriptors that are about to be closed.
     let reset = inherited::reset().map_err(setup_failure("cannot drop what the agent has inherited"));
     let kept = [0, 1, 2, parent.as_raw_fd(), out.as_raw_fd(), err.as_raw_fd()];
@@ -47,16 +53,26 @@ pub(crate) fn exec_when_permitted(launch: &Launch, parent: &OwnedFd, [out, err]:
     if !wait_for_permit(parent) {
         return ExitCode::NotStarted;
     }
-    let failure = match prepared.and_then(|()| become_owner(launch, out, err)) {
-        Ok(()) => match AttemptScript::of(launch).filter(AttemptScript::has_changed) {
-            None => exec_program(launch, &launch.command),
-            Some(script) if request_script_copy(parent) => exec_program(launch, &script.command_for_copy()),
-            Some(_) => return ExitCode::NotStarted,
-        },
-        Err(failure) => failure,
+    match prepared.and_then(|()| become_owner(launch, out, err)) {
+        Ok(()) if starts_away => gate::enter(launch, parent),
+        Ok(()) => exec_command_or_script(launch, parent),
+        Err(failure) => report_failure(&failure, parent),
+    }
+}
+
+/// Executes the job's command, or the stored script if its file has changed. Returns only after a failure.
+fn exec_command_or_script(launch: &Launch, parent: &OwnedFd) -> ExitCode {
+    let failure = match AttemptScript::of(launch).filter(AttemptScript::has_changed) {
+        None => exec_program(launch, &launch.command),
+        Some(script) if request_script_copy(parent) => exec_program(launch, &script.command_for_copy()),
+        Some(_) => return ExitCode::NotStarted,
     };
+    report_failure(&failure, parent)
+}
+
+fn report_failure(failure: &Failure, parent: &OwnedFd) -> ExitCode {
     let mut bytes = Vec::new();
-    if wire::encode(&failure_to_attempt_end(&failure), &mut bytes).is_ok() {
+    if wire::encode(&failure_to_attempt_end(failure), &mut bytes).is_ok() {
         // Ignore the error if the parent has exited.
         let _ = fds::send(parent.as_fd(), &bytes, None);
     }
@@ -65,7 +81,9 @@ pub(crate) fn exec_when_permitted(launch: &Launch, parent: &OwnedFd, [out, err]:
 
 /// Decodes the failure report that the program's process sent to its parent.
 pub(super) fn decode_failure_report(bytes: &[u8]) -> AttemptEnd {
-    wire::decode(bytes).unwrap_or(AttemptEnd::NotStarted {
+    // A gate runs under its user's control, and must not report any other result.
+    let report = wire::decode(bytes).ok().filter(|end| matches!(end, AttemptEnd::NotStarted { .. }));
+    report.unwrap_or(AttemptEnd::NotStarted {
         code: 125,
         reason: "the program's process sent an invalid failure report".into(),
     })

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::queue::{AttemptEnd, AttemptUsage, Command, Job, Task, TaskId};
+use cluster::queue::{AttemptEnd, AttemptUsage, Command, Job, MemoryPlace, Task, TaskId};
 use cluster::{ClusterHandle, ProposeError, Refused, StorageFormat};
 use machine::accounts::NoAnswer;
 use machine::clock::unix_ms;
@@ -39,6 +39,8 @@ pub struct AttemptReconciler {
     pub attempt: u32,
     /// The state that the queue wants; `None` if this node has yet to claim the task.
     pub desired_state: Option<DesiredState>,
+    /// Where a claim reserves the task's memory, if the queue is to check that.
+    pub memory_place: Option<MemoryPlace>,
     /// The attempt's on-disk record.
     pub record: TaskRecord,
     /// This node's ID.
@@ -144,6 +146,7 @@ impl AttemptReconciler {
             match (next_action(desired, state.phase()), program) {
                 (AttemptAction::Start, _) => {
                     self.pass_devices().await?;
+                    self.pass_guest_reservation().await?;
                     drop(state);
                     let Some(end) = self.reason_to_refuse().await? else {
                         // A resource shortage is temporary, so the task waits here and does not fail.
@@ -258,6 +261,23 @@ impl AttemptReconciler {
         let assigned = assigned.ok_or_else(unknown)?.clone();
         let select = move |env: &mut _| devices::select(env, &assigned, || Gpus::detect("/".as_ref()));
         self.access_record("pass its devices to it", move |record| record.change_environment(select)).await
+    }
+
+    /// Records whether the task's memory is reserved at a guest. The caller holds the record's lock.
+    async fn pass_guest_reservation(&self) -> Result<(), ReconcileError> {
+        if self.cluster.state().borrow().queue.guest_reservation(self.task).is_some() {
+            return self.access_record("prepare it", TaskRecord::mark_start_away).await;
+        }
+        if self.desired_state.is_none() && self.claims_guest_memory() {
+            return Err(ReconcileError::NotCommitted(
+                "this node has not received its reservation yet".into(),
+            ));
+        }
+        Ok(())
+    }
+
+    fn claims_guest_memory(&self) -> bool {
+        self.memory_place.is_some_and(|place| place.node != self.node)
     }
 
     fn is_cancelled(&self) -> bool {

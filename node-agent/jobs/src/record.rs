@@ -8,6 +8,7 @@
 //! | `launch` | the agent, before it [claims the task](super::step) | what to start, and the boot in which the record was created |
 //! | `lock` | | only its holder may start the program or declare that it will never start |
 //! | `program` | the parent, before the program's first instruction | the program's PID |
+//! | `away` | the agent, if the task [starts at a guest](super::away) | nothing |
 //! | `stored-script` | the parent, if the [stored script](super::script) runs | nothing |
 //! | `unwanted` | the agent, before it kills the program | a request to kill all processes; empty, or the result to record |
 //! | `status` | the parent; the agent for a dead parent | the result |
@@ -342,6 +343,19 @@ impl TaskRecord {
         self.write_json(STARTED_PROCESS_FILE, started)
     }
 
+    /// Records that the attempt's memory is reserved at a guest, so that its program must not start here.
+    pub(crate) fn mark_start_away(&self) -> io::Result<()> {
+        if self.starts_away()? { Ok(()) } else { write_new_file(&self.dir.join(AWAY_FILE), &[]) }
+    }
+
+    pub(crate) fn starts_away(&self) -> io::Result<bool> {
+        self.dir.join(AWAY_FILE).try_exists()
+    }
+
+    pub(crate) fn open_launch(&self) -> io::Result<File> {
+        File::open(self.dir.join(LAUNCH_FILE))
+    }
+
     /// Records that the attempt runs the stored script instead of its file.
     pub(crate) fn mark_stored_script_used(&self) -> io::Result<()> {
         write_new_file(&self.dir.join(STORED_SCRIPT_FILE), &[])
@@ -457,6 +471,8 @@ const LOCK_FILE: &str = "lock";
 const STARTED_PROCESS_FILE: &str = "program";
 
 const STORED_SCRIPT_FILE: &str = "stored-script";
+
+const AWAY_FILE: &str = "away";
 
 const STATUS_FILE: &str = "status";
 

@@ -6,10 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cluster::queue::{CapKind, Job, JobSpec, Queue, QueueOrder, TaskId, TaskState, UserLoad};
+use cluster::StorageFormat;
+use cluster::queue::{
+    CapKind, GuestReservation, Job, JobSpec, MemoryPlace, Queue, QueueOrder, TaskId, TaskState, UserLoad,
+};
 use transport::NodeId;
 
-use crate::capacity::{self, NodeCapacity};
+use crate::capacity::{self, NodeCapacity, Place, TASKS_PER_HOME_MAX};
 
 mod backfill;
 mod order;
@@ -28,8 +31,9 @@ pub struct Snapshot<'a> {
     pub idle_nodes: Vec<NodeCapacity>,
     /// The node that makes the plan.
     pub me: NodeId,
-    /// Tasks whose claim this node has proposed. Those that the queue still lists as waiting count as running here.
-    pub claiming: BTreeSet<TaskId>,
+    /// Tasks whose claim this node has proposed, each with the guest for its memory. Those that the queue still lists as
+    /// waiting count as running.
+    pub claiming: BTreeMap<TaskId, Option<NodeId>>,
     /// Waiting tasks that this node cannot claim now.
     pub skipped: BTreeSet<TaskId>,
     /// Number of cores that running tasks keep busy, as far as their homes have reported it.
@@ -58,12 +62,22 @@ pub struct Start<'a> {
     pub attempt: u32,
     /// The node that should claim the task.
     pub home: NodeId,
+    /// Where its memory is reserved, if it has any and the queue can check that.
+    pub memory: Option<MemoryPlace>,
+}
+
+impl Start<'_> {
+    /// Returns whether the task's memory is reserved at a guest.
+    #[must_use]
+    pub fn is_away(&self) -> bool {
+        self.memory.is_some_and(|memory| memory.node != self.home)
+    }
 }
 
 /// Why the next task of a job does not start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delay {
-    /// The task does not fit. [`capacity::find_home`] gives the reason.
+    /// The task does not fit. [`capacity::find_place`] gives the reason.
     NoCapacity,
     /// The task would exceed its user's cap of this kind and value.
     Cap(CapKind, u64),
@@ -71,6 +85,8 @@ pub enum Delay {
     ReservedFor(u64),
     /// The task reserves no core, and its user runs enough such tasks while the job with this number waits for cores.
     CorelessBehind(u64),
+    /// The task reserves no core, and its home keeps its last places for users who run few such tasks.
+    LastPlaces,
 }
 
 /// A task that runs, or that this pass has decided to start.
@@ -79,7 +95,14 @@ struct ActiveTask<'a> {
     id: TaskId,
     job: &'a Job,
     home: NodeId,
+    away: Option<GuestReservation>,
     since_unix_ms: u64,
+}
+
+impl ActiveTask<'_> {
+    fn memory_node(&self) -> NodeId {
+        self.away.map_or(self.home, |away| away.guest)
+    }
 }
 
 impl<'a> Snapshot<'a> {
@@ -87,6 +110,29 @@ impl<'a> Snapshot<'a> {
     #[must_use]
     pub fn capacities(&self) -> Vec<NodeCapacity> {
         subtract_tasks(self.idle_nodes.clone(), self.active_tasks())
+    }
+
+    /// Returns the argument with which the queue moves the memory of a task of `home` to the node `to`.
+    #[must_use]
+    pub fn memory_for_move(&self, home: NodeId, to: NodeId) -> Option<MemoryPlace> {
+        let node = self.capacities().into_iter().find(|node| node.id == to)?;
+        let limit_bytes = if to == home { node.reservable_bytes() } else { node.limit_bytes_for_guests() };
+        Some(self.memory_place(to, limit_bytes, &self.active_tasks()))
+    }
+
+    fn memory_place(&self, node: NodeId, limit_bytes: u64, active: &[ActiveTask<'_>]) -> MemoryPlace {
+        // Unlike the scheduler, the queue also counts the tasks of unreachable homes.
+        let uncounted = active.iter().filter(|task| {
+            task.away.is_some_and(|away| away.guest == node)
+                && self.idle_node(task.home).is_none_or(|home| !home.is_reachable)
+        });
+        let limit_bytes =
+            uncounted.map(|task| task.job.spec.memory_bytes).fold(limit_bytes, u64::saturating_add);
+        MemoryPlace { node, limit_bytes }
+    }
+
+    fn idle_node(&self, id: NodeId) -> Option<&NodeCapacity> {
+        self.idle_nodes.iter().find(|node| node.id == id)
     }
 
     /// Returns the load of each user who has active tasks, by user ID.
@@ -127,8 +173,14 @@ impl<'a> Snapshot<'a> {
         {
             let Candidate { job, task, attempt, .. } = candidate;
             match pass.admit(&candidate) {
-                Ok(home) => {
-                    plan.starts.push(Start { job, task, attempt, home });
+                Ok(place @ Place { home, .. }) => {
+                    plan.starts.push(Start {
+                        job,
+                        task,
+                        attempt,
+                        home,
+                        memory: pass.memory_place(job, place),
+                    });
                     own_starts += usize::from(home == self.me);
                     line.on_started(job);
                 }
@@ -142,20 +194,29 @@ impl<'a> Snapshot<'a> {
         let queue = self.queue;
         let running = queue.running_tasks().filter_map(|(id, job, task)| {
             let TaskState::Running { node, at_unix_ms, .. } = task.state else { return None };
-            Some(ActiveTask { id, job, home: node, since_unix_ms: at_unix_ms })
+            Some(ActiveTask {
+                id,
+                job,
+                home: node,
+                away: queue.guest_reservation(id),
+                since_unix_ms: at_unix_ms,
+            })
         });
         let claiming = self.uncommitted_claims().map(|(id, job)| ActiveTask {
             id,
             job,
             home: self.me,
+            away: self.claiming[&id].map(new_reservation),
             since_unix_ms: self.now_unix_ms,
         });
-        running.chain(claiming).collect()
+        let mut tasks: Vec<_> = running.chain(claiming).collect();
+        backfill::ignore_distant_returns(self, &mut tasks);
+        tasks
     }
 
     fn uncommitted_claims(&self) -> impl Iterator<Item = (TaskId, &'a Job)> {
         let queue = self.queue;
-        self.claiming.iter().filter_map(move |id| {
+        self.claiming.keys().filter_map(move |id| {
             let job: &'a Job = queue.job(id.job)?;
             let is_waiting = job.stored_task(id.index).is_none_or(|task| task.state == TaskState::Waiting);
             is_waiting.then_some((*id, job))
@@ -174,14 +235,14 @@ struct Pass<'s, 'a> {
 }
 
 impl<'a> Pass<'_, 'a> {
-    /// Reserves capacity for a task and returns its home, if it may start.
-    fn admit(&mut self, candidate: &Candidate<'a>) -> Result<NodeId, Delay> {
+    /// Reserves capacity for a task and returns its place, if it may start.
+    fn admit(&mut self, candidate: &Candidate<'a>) -> Result<Place, Delay> {
         let job: &'a Job = candidate.job;
         let (queue, spec, uid) = (self.snapshot.queue, &job.spec, job.owner.uid);
         if let Some((kind, cap)) = queue.settings().exceeded_cap(uid, candidate.load, spec) {
             return Err(Delay::Cap(kind, cap));
         }
-        let Ok(home) = capacity::find_home(spec, &self.nodes) else {
+        let Ok(place @ Place { home, guest }) = capacity::find_place(queue, job, &self.nodes) else {
             self.backfill.on_blocked(job);
             if self.waits_for_cores.is_none() && capacity::waits_for_cores(spec, &self.nodes) {
                 self.waits_for_cores = Some(job);
@@ -197,14 +258,39 @@ impl<'a> Pass<'_, 'a> {
         {
             return Err(Delay::CorelessBehind(first.id));
         }
-        let task = ActiveTask { id: candidate.task, job, home, since_unix_ms: self.snapshot.now_unix_ms };
+        if spec.cpus == 0
+            && candidate.coreless_tasks >= CORELESS_TASKS_WHILE_OTHERS_WAIT
+            && self.nodes.iter().any(|node| node.id == home && node.tasks >= TASKS_PER_HOME_MAX - LAST_PLACES)
+        {
+            return Err(Delay::LastPlaces);
+        }
+        let away = guest.map(new_reservation);
+        let task =
+            ActiveTask { id: candidate.task, job, home, away, since_unix_ms: self.snapshot.now_unix_ms };
         if let Some(first) = self.backfill.job_delayed_by(self.snapshot, &self.active, task) {
             return Err(Delay::ReservedFor(first));
         }
-        capacity::reserve_at_home(home, spec, &mut self.nodes);
+        match away {
+            Some(away) => capacity::subtract_at_guest((task.id, spec), home, away, &mut self.nodes),
+            None => capacity::reserve_at_home(home, spec, &mut self.nodes),
+        }
         self.active.push(task);
-        Ok(home)
+        Ok(place)
     }
+
+    fn memory_place(&self, job: &Job, Place { home, guest }: Place) -> Option<MemoryPlace> {
+        if job.spec.memory_bytes == 0 || self.snapshot.queue.format() < StorageFormat::V3 {
+            return None;
+        }
+        let node = self.nodes.iter().find(|node| node.id == guest.unwrap_or(home))?;
+        let limit_bytes =
+            if guest.is_some() { node.limit_bytes_for_guests() } else { node.resources.memory_bytes };
+        Some(self.snapshot.memory_place(node.id, limit_bytes, &self.active))
+    }
+}
+
+fn new_reservation(guest: NodeId) -> GuestReservation {
+    GuestReservation { guest, awaits_home: false }
 }
 
 fn has_free_core(node: &NodeCapacity) -> bool {
@@ -214,10 +300,19 @@ fn has_free_core(node: &NodeCapacity) -> bool {
 /// Subtracts tasks from idle nodes. The packing depends on their order, so it is the same however they were collected.
 fn subtract_tasks(mut nodes: Vec<NodeCapacity>, mut tasks: Vec<ActiveTask<'_>>) -> Vec<NodeCapacity> {
     tasks.sort_by_key(|task| task.id);
-    let tasks: Vec<(NodeId, &JobSpec)> = tasks.iter().map(|task| (task.home, &task.job.spec)).collect();
-    capacity::subtract_running_tasks(tasks, &mut nodes);
+    let mut at_home: Vec<(NodeId, &JobSpec)> = Vec::new();
+    for ActiveTask { id, job, home, away, .. } in tasks {
+        match away {
+            Some(away) => capacity::subtract_at_guest((id, &job.spec), home, away, &mut nodes),
+            None => at_home.push((home, &job.spec)),
+        }
+    }
+    capacity::subtract_running_tasks(at_home, &mut nodes);
     nodes
 }
 
 /// Number of tasks with `--cpus 0` that a user may run while the cluster is full and a user who is ahead in line waits.
 const CORELESS_TASKS_WHILE_OTHERS_WAIT: usize = 4;
+
+/// Number of a home's places for tasks that one user cannot fill with `--cpus 0`.
+const LAST_PLACES: usize = 100;

@@ -290,6 +290,12 @@ pub struct NodeAbilities {
     pub cannot_send: bool,
     /// Whether its self-test has shown that it cannot host programs.
     pub cannot_host: bool,
+    /// Memory that the tasks of other homes may reserve there.
+    #[serde(default, with = "added")]
+    pub guest_memory_bytes: u64,
+    /// Whether the machine is shutting down, and will kill the guest processes that do not leave.
+    #[serde(default, with = "added")]
+    pub is_shutting_down: bool,
 }
 
 /// The resources that a body uses on its guest.

@@ -1,6 +1,7 @@
 //! Sends the family home before the kernel kills it for lack of memory, in its own cgroup or on the whole node.
 //!
 //! A program can fill memory faster than a migration copies it, so the family is frozen until the migration takes over.
+//! It is frozen in the same way while it needs its home and home has no memory for it.
 
 use std::time::{Duration, Instant};
 
@@ -29,8 +30,9 @@ enum State {
     Watching,
     /// The memory must be checked at this time.
     CheckAt(Instant),
-    /// Home has been asked to take the family, and must start to do so before the deadline.
-    Leaving { bytes: u64, next_request_at: Instant, deadline: Instant, has_frozen: bool },
+    /// Home has been asked to take the family, and must start to do so before the deadline. `bytes` is `None` if
+    /// the family does not leave for lack of memory, and then waits without a deadline.
+    Leaving { bytes: Option<u64>, next_request_at: Instant, deadline: Instant, has_frozen: bool },
 }
 
 impl MemoryWatch {
@@ -81,7 +83,7 @@ impl MemoryWatch {
                 tracing::debug!(bytes, "memory is running out; asking the home node to take the family");
                 let now = Instant::now();
                 self.state = State::Leaving {
-                    bytes,
+                    bytes: Some(bytes),
                     next_request_at: now,
                     deadline: now + RECALL_TIMEOUT,
                     has_frozen: false,
@@ -91,13 +93,15 @@ impl MemoryWatch {
         if let State::Leaving { bytes, next_request_at, deadline, has_frozen } = &mut self.state {
             let now = Instant::now();
             if *next_request_at <= now {
-                home.send(ToHome::LowOnMemory { bytes: *bytes });
+                if let Some(bytes) = *bytes {
+                    home.send(ToHome::LowOnMemory { bytes });
+                }
                 *next_request_at = now + REQUEST_INTERVAL;
             }
             if is_copying {
                 (*deadline, self.next_freeze_at) = (now + RECALL_TIMEOUT, now);
             }
-            if *deadline <= now {
+            if *deadline <= now && bytes.is_some() {
                 self.next_freeze_at = now + RETRY_INTERVAL;
                 self.release(guest);
             } else if self.next_freeze_at <= now
@@ -115,6 +119,31 @@ impl MemoryWatch {
             State::Watching => None,
             State::CheckAt(due) | State::Leaving { next_request_at: due, .. } => Some(due),
         }
+    }
+
+    /// Keeps the family frozen until home starts a migration. With `is_for_memory`, that applies only
+    /// while memory is short and home repeats the request.
+    pub(super) fn await_recall(&mut self, guest: &mut GuestFamily, is_for_memory: bool) {
+        let (was_for_memory, has_frozen) = match self.state {
+            State::Leaving { bytes, has_frozen, .. } => (bytes.is_some(), has_frozen),
+            State::Watching | State::CheckAt(_) => (false, false),
+        };
+        let bytes = match (is_for_memory, was_for_memory) {
+            (false, _) => None,
+            (true, false) => return,
+            (true, true) => match self.used_bytes_if_short(guest) {
+                None => return self.release(guest),
+                bytes => bytes,
+            },
+        };
+        let now = Instant::now();
+        self.next_freeze_at = now;
+        self.state = State::Leaving {
+            bytes,
+            next_request_at: now + REQUEST_INTERVAL,
+            deadline: now + RECALL_TIMEOUT,
+            has_frozen,
+        };
     }
 
     /// Lets the family run until the next check. A migration must call this first, because it freezes in its own way.
@@ -139,7 +168,7 @@ impl MemoryWatch {
             .as_ref()
             .and_then(MemoryAlarm::used_bytes)
             .unwrap_or_else(|| guest.bodies.resident_bytes());
-        let margin = (self.limit_bytes / 16).max(MARGIN_BYTES.min(self.limit_bytes / 4));
+        let margin = self.limit_bytes - usable_family_bytes(self.limit_bytes);
         // Pages of mapped files may use most of the margin, because the warden can drop them.
         let margin = margin - guest.pager.fetched_bytes().min(margin / 4 * 3);
         let (own_spare, node_spare) =
@@ -158,6 +187,12 @@ impl MemoryWatch {
         }
         is_short.then_some(used)
     }
+}
+
+/// Returns the memory that a family with this limit can use before it is sent home.
+#[must_use]
+pub fn usable_family_bytes(limit_bytes: u64) -> u64 {
+    limit_bytes - (limit_bytes / 16).max(MARGIN_BYTES.min(limit_bytes / 4))
 }
 
 /// The memory that a family may still fill between the alarm and its freeze, unless its limit is very small or large.

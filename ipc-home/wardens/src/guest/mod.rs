@@ -34,6 +34,7 @@ mod shared;
 mod start;
 mod wakeup;
 
+pub use low_memory::usable_family_bytes;
 pub(super) use start::run;
 
 use std::os::fd::{AsFd, OwnedFd};

@@ -48,6 +48,13 @@ impl GuestWarden {
                     family.release_shared_objects(numbers, &self.home);
                 }
             }
+            ToGuest::AwaitRecall { is_for_memory } => {
+                if !self.state_machine.is_migrating()
+                    && let Ok(family) = self.stage.active_family()
+                {
+                    family.memory_watch.await_recall(&mut family.supervisor, is_for_memory);
+                }
+            }
             ToGuest::ReadShared { memory, from } => {
                 self.departure.is_sending_shared_memory = true;
                 if let Ok(family) = self.stage.active_family() {

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use ipc_home::confinement::ConfinementPolicy;
+use machine::away_task::AwayMark;
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
 use migration::leave::sharers;
@@ -29,6 +30,11 @@ impl WardenContext {
     /// Returns the directory with the files of this node's wardens.
     pub(super) fn wardens_dir(&self) -> &Path {
         self.settings.control_socket.parent().unwrap_or(Path::new("/"))
+    }
+
+    /// Returns the mark that exists while the family is a task whose memory is not reserved at home.
+    pub(super) fn away_mark(&self) -> AwayMark {
+        AwayMark::new(self.wardens_dir(), (self.first_process.pid, self.first_process.start_ticks))
     }
 
     /// Returns the restrictions that the program was started with, if it is confined.

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use jobs::program::gate::GATE_SUBCOMMAND;
 use machine::accounts::{is_in_group, load_user, user_name};
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
@@ -145,7 +146,9 @@ pub(crate) fn home_only_failure(pid: u32, node: &str, kind: &str) -> Failure {
 /// # Errors
 /// `Refused` if the process runs the `homing` executable.
 pub(crate) fn check_not_homing(process: &Process, homing: &Path, node: &str) -> Result<(), Failure> {
-    if !procfs::runs_executable(process.pid, homing) || process.comm == TESTLOAD_COMM {
+    if !procfs::runs_executable(process.pid, homing)
+        || [TESTLOAD_COMM, GATE_SUBCOMMAND].contains(&&*process.comm)
+    {
         return Ok(());
     }
     let summary = format!("cannot move {} ({}) from {node}", process.pid, process.comm);

@@ -77,12 +77,12 @@ impl Agent {
             Action::StartMigration { negotiation, decision } => {
                 let reason = decision.describe(|number| self.peers.name_of_number(number));
                 let reason = with_cause_first(decision.cause, reason);
-                let started = self.start_balancing_move(negotiation.process(), decision.target.node, reason);
+                let started = self.start_automatic_move(negotiation.process(), decision.target.node, reason);
                 let to = started.then_some(decision.target.node);
                 self.balancer.finish_negotiation(*negotiation, to, self.started_at.elapsed());
             }
             Action::RecallToSeparate { process, reason } => {
-                self.start_balancing_move(process, node_number(self.node.me.id), reason);
+                self.start_automatic_move(process, node_number(self.node.me.id), reason);
             }
             Action::LogEvent(text) => self.log.record_notices([(EventLevel::Info, text)]),
             Action::LogFailure { pid, failure } => {
@@ -98,8 +98,13 @@ impl Agent {
         }
     }
 
-    /// Starts a load-balancing migration. Returns false if it is not allowed or not needed.
-    fn start_balancing_move(&mut self, process: ProcessId, to: NodeNumber, reason: String) -> bool {
+    /// Starts a migration that no user has requested. Returns false if it is not allowed or not needed.
+    pub(super) fn start_automatic_move(
+        &mut self,
+        process: ProcessId,
+        to: NodeNumber,
+        reason: String,
+    ) -> bool {
         let target = Target::Node(self.peers.name_of_number(to));
         let Some(pid) = self.programs.representative_pid(&process) else { return false };
         let request = MoveRequest { pid, to: target, dry_run: false, wait: false };

@@ -27,6 +27,7 @@ use crate::programs::managed::PROCESSES_PER_USER_MAX;
 use crate::programs::warden_events::notify_wardens;
 use crate::{Agent, AgentError, mover, report};
 
+mod away_tasks;
 mod balancer;
 mod client_requests;
 mod moves;
@@ -161,6 +162,9 @@ impl Agent {
                 self.execute_peer_actions();
                 self.consensus.publish_address(&self.node.me, &self.events);
                 self.follow_ca_rotation();
+                if !self.jobs.away_tasks.is_empty() {
+                    self.advance_away_tasks();
+                }
                 self.with_jobs(Jobs::reconcile);
             }
             Event::CertificateResult(result) => {
@@ -218,11 +222,13 @@ impl Agent {
             self.reporter.build_report(&mut self.programs, &self.moves, closed, disk_fails, events);
         self.balancer.apply_capacity_limits(&mut report.sample);
         report.sample.is_balancing_off = !self.balancer.is_enabled();
-        report.sample.abilities = self.programs.abilities();
+        report.sample.abilities = self.programs.abilities(self.jobs.is_shutting_down);
         report::estimate_call_waits(&mut report.processes, &self.peers);
         self.reporter.load_history.push(report.sample.cpu_percent);
         self.reporter.report = report;
         self.memory_shortage.relieve(&self.reporter.report.bodies, &self.programs.supervisor);
+        self.with_jobs(Jobs::check_waiting_away_tasks);
+        self.advance_away_tasks();
         self.with_jobs(Jobs::on_second);
         for leaving in self.moves.leaving_home().filter_map(machine::procfs::process) {
             self.programs.discount_forks_during_departure(&[leaving.pid], leaving.anon_bytes);
@@ -303,6 +309,7 @@ impl Agent {
         let entry =
             self.jobs.start_run((task, number), &started, is_over, self.started_at, &mut self.programs);
         self.log_events(entry);
+        self.advance_away_tasks();
     }
 
     /// Logs events, each with the user of the process that it concerns.

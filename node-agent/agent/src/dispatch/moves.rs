@@ -3,7 +3,7 @@
 use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::Process;
-use protocol::api::{MoveRequest, Response};
+use protocol::api::{MoveRequest, Request, Response};
 use protocol::control::{Sharing, WardenStatus};
 use protocol::view::{EventKind, EventLevel};
 
@@ -25,7 +25,14 @@ impl Agent {
     ) {
         self.record_homecomings();
         match self.check_move(caller, request, sharing) {
-            Ok(Some((process, order))) => self.start_move(&process, order, request.wait, Some(reply), None),
+            Ok(Some((process, order))) => match self.reservation_for_move(&process, &order) {
+                Ok(None) => self.start_move(&process, order, request.wait, Some(reply), None),
+                Ok(Some(command)) => {
+                    let kind = if sharing == Sharing::Alone { Request::MoveAlone } else { Request::Move };
+                    self.reserve_and_repeat(command, caller, kind(request.clone()), reply);
+                }
+                Err(failure) => send_response(&reply, Response::Failed(failure)),
+            },
             Ok(None) => {
                 // Like any manual move, this pins the process where the user wants it.
                 if !request.dry_run
@@ -157,5 +164,8 @@ impl Agent {
         // just split still lists it.
         let lists_it = |status: &WardenStatus| status.processes.iter().any(|one| one.pid == process.pid);
         self.poll_new_wardens_and(|status| status.process == process || lists_it(status));
+        if self.programs.is_reserved_away(&process) {
+            self.advance_away_tasks();
+        }
     }
 }

@@ -1,11 +1,13 @@
 //! Decides which waiting tasks this node claims.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::State as ClusterState;
+use cluster::membership::node_number;
 use cluster::queue::{Job, TaskId, TaskState};
+use policy::balance::NodeNumber;
 use protocol::peer::NodeLoadSample;
 use protocol::view::NodeState;
 use tokio::sync::{mpsc, oneshot};
@@ -35,9 +37,17 @@ impl Jobs {
                     && job.task_result(id.index).is_none()
             });
         }
-        let plan = self.snapshot(context, &state).plan(TASK_CLAIMS_PER_PASS_MAX);
-        for start in &plan.starts {
-            if start.home == self.me.id && !self.start_if_prefetched(start.task) {
+        let snapshot = self.snapshot(context, &state);
+        let plan = snapshot.plan(TASK_CLAIMS_PER_PASS_MAX);
+        for start in plan.starts.iter().filter(|start| start.home == snapshot.me) {
+            let local = self.local_tasks.entry(start.task).or_default();
+            let is_claimed = match start.is_away() {
+                // A prefetched task can start only at home.
+                true => local.is_prefetched(),
+                false => local.turn.take().is_some_and(|turn| turn.send(()).is_ok()),
+            };
+            if !is_claimed {
+                local.memory_place = start.memory;
                 self.reconcile_task(start.job, start.task, start.attempt, None, None);
             }
         }
@@ -121,12 +131,6 @@ impl Jobs {
         let _ = timeout(GIVE_BACK_TIMEOUT, given_back).await;
     }
 
-    /// Lets a prefetched task start. Returns false if it is not prefetched.
-    fn start_if_prefetched(&mut self, task: TaskId) -> bool {
-        let turn = self.local_tasks.get_mut(&task).and_then(|local| local.turn.take());
-        turn.is_some_and(|turn| turn.send(()).is_ok())
-    }
-
     /// Claims further tasks of `job` in advance, in proportion to its short tasks that are running here.
     fn prefetch_tasks(&mut self, job: &Arc<Job>) {
         let prefetched = self.local_tasks.values().filter(|local| local.is_prefetched()).count();
@@ -151,6 +155,24 @@ impl Jobs {
         self.snapshot(context, state).capacities()
     }
 
+    /// Returns how much of each node's used memory is known to lie within the reservations of tasks.
+    fn reserved_bytes_in_use(
+        &self,
+        context: &Context<'_>,
+        state: &ClusterState,
+    ) -> BTreeMap<NodeNumber, u64> {
+        let mut by_node = BTreeMap::<NodeNumber, u64>::new();
+        for (home, usage) in self.all_usage(context).filter(|(_, usage)| !usage.is_over) {
+            if let (&[node], Some(job)) = (&usage.nodes[..], state.queue.job(usage.task.job))
+                && (node == node_number(home) || state.queue.guest_reservation(usage.task).is_some())
+            {
+                let sum = by_node.entry(node).or_default();
+                *sum = sum.saturating_add(usage.memory_bytes.unwrap_or(0).min(job.spec.memory_bytes));
+            }
+        }
+        by_node
+    }
+
     /// Collects the input of the scheduler. This node is the first of its nodes.
     pub(super) fn snapshot<'a>(&self, context: &Context<'_>, state: &'a ClusterState) -> Snapshot<'a> {
         let local = NodeCapacity::new(self.me.id, &self.me.name, true, Some(node_resources(&context.load)));
@@ -160,7 +182,10 @@ impl Jobs {
             NodeCapacity::new(member.id, &member.name, is_up, resources)
         });
         let mut idle_nodes: Vec<NodeCapacity> = std::iter::once(local).chain(others).collect();
+        let used_by_tasks = self.reserved_bytes_in_use(context, state);
         for capacity in &mut idle_nodes {
+            let by_tasks = used_by_tasks.get(&node_number(capacity.id)).copied().unwrap_or(0);
+            capacity.memory.other_use_bytes = capacity.resources.memory_used_bytes.saturating_sub(by_tasks);
             capacity.runs_other_version = runs_current_version(context.peers, capacity.id) == Some(false);
             capacity.is_drained = state.drains.get(capacity.id).is_some();
             // After a restart with other devices, the queue would assign those of the previous agent.
@@ -173,17 +198,19 @@ impl Jobs {
             let jobs = reported.map(|(job, _)| job).chain(local).filter_map(|job| state.queue.job(*job));
             capacity.immobile_programs = jobs.map(|job| CommandHash::from_spec(&job.spec)).collect();
         }
-        let local_tasks = |is_selected: fn(&LocalTask) -> bool| -> BTreeSet<TaskId> {
-            self.local_tasks.iter().filter(|(_, local)| is_selected(local)).map(|(id, _)| *id).collect()
-        };
+        let claiming =
+            self.local_tasks.iter().filter(|(_, local)| local.is_reconciling && !local.is_prefetched());
+        let guest =
+            |local: &LocalTask| local.memory_place.map(|place| place.node).filter(|node| *node != self.me.id);
+        let skipped = self.local_tasks.iter().filter(|(_, local)| local.reconcile_error.is_some());
         let busy = self.all_usage(context).filter(|(_, usage)| usage.busy_cores > 1 && !usage.is_over);
         Snapshot {
             busy_cores: busy.map(|(_, usage)| (usage.task, usage.busy_cores)).collect(),
             queue: &state.queue,
             idle_nodes,
             me: self.me.id,
-            claiming: local_tasks(|local| local.is_reconciling && !local.is_prefetched()),
-            skipped: local_tasks(|local| local.reconcile_error.is_some()),
+            claiming: claiming.map(|(id, local)| (*id, guest(local))).collect(),
+            skipped: skipped.map(|(id, _)| *id).collect(),
             now_unix_ms: unix_ms(),
         }
     }
@@ -197,6 +224,8 @@ fn node_resources(sample: &NodeLoadSample) -> NodeResources {
         lacking_cpu_features: bits(sample.abilities.lacking_cpu_features),
         cannot_send: sample.abilities.cannot_send,
         cannot_host: sample.abilities.cannot_host,
+        is_balancing_off: sample.is_balancing_off,
+        guest_memory_bytes: sample.abilities.guest_memory_bytes,
         cores: sample.cpus,
         memory_bytes: sample.mem_total_bytes,
         memory_used_bytes: sample.mem_used_bytes,

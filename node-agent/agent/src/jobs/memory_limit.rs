@@ -74,7 +74,7 @@ impl Jobs {
             } else if !runs_over_limit.insert(mark) {
                 let end = AttemptEnd::out_of_memory(used_bytes, limited.limit_bytes);
                 killed.push((started.pid, format!("job {}: {end}", limited.label)));
-                tokio::spawn(kill_over_limit(limited.record, started, end));
+                tokio::spawn(kill_with_result(limited.record, started, end));
             }
         }
         by_user
@@ -126,10 +126,11 @@ fn bytes_at_guests(deputies: &[&Process], charged: ChargedMemory) -> u64 {
     deputies.iter().map(|deputy| deputy.anon_bytes).sum::<u64>() + shared_bytes.min(charged.shared_bytes)
 }
 
-async fn kill_over_limit(record: TaskRecord, started: StartedProcess, end: AttemptEnd) {
+/// Kills the processes of an attempt, which then has the result `end`.
+pub(super) async fn kill_with_result(record: TaskRecord, started: StartedProcess, end: AttemptEnd) {
     let written = tokio::task::spawn_blocking(move || record.request_stop_with_result(&end)).await;
     if let Ok(Err(error)) = written {
-        tracing::warn!(%error, "cannot record that process {} is being killed for exceeding its memory limit", started.pid);
+        tracing::warn!(%error, "cannot record why process {} is being killed", started.pid);
     }
     tree::kill_after(&started, Duration::ZERO).await;
 }

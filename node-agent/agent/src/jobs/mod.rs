@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use cluster::queue::{Command, Devices, Job, TaskId};
+use cluster::queue::{Command, Devices, Job, MemoryPlace, TaskId};
 use cluster::{ClusterHandle, State as ClusterState};
 use jobs::end_report::{self, EndReport};
 use jobs::parent::starter::ParentStarter;
@@ -43,6 +43,7 @@ use memory_limit::MemoryEnforcer;
 use meters::AttemptMeters;
 pub(super) use usage::JobUsage;
 
+pub(super) mod away;
 mod claim;
 mod error;
 mod freshness;
@@ -79,6 +80,7 @@ pub(super) struct Jobs {
     replica_freshness: watch::Receiver<ReplicaFreshness>,
     /// The tasks that this node runs or is about to claim.
     local_tasks: BTreeMap<TaskId, LocalTask>,
+    pub(super) away_tasks: away::AwayTasks,
     starter: ParentStarter,
     /// Results that wait to be proposed with a claim. It is empty between events.
     unsent_ends: Vec<EndReport>,
@@ -119,6 +121,8 @@ struct LocalTask {
     pending_end: Option<Command>,
     /// Starts a prefetched task. If it is dropped instead, the task is given back.
     turn: Option<oneshot::Sender<()>>,
+    /// Where the latest claim reserves the task's memory.
+    memory_place: Option<MemoryPlace>,
     program: Option<StartedProcess>,
     /// Error of the last try to bring this task in line with the job queue. It is retried later.
     reconcile_error: Option<ReconcileError>,
@@ -169,6 +173,7 @@ impl Jobs {
             replica_freshness: freshness::watch_freshness(handle.clone(), me.clone()),
             local_tasks: BTreeMap::new(),
             starter: ParentStarter::new(options.homing_exe.clone(), options.dirs.wardens_dir()),
+            away_tasks: away::AwayTasks::default(),
             unsent_ends: Vec::new(),
             short_tasks: ShortTaskStreak::default(),
             uptime_s: 0,
@@ -300,6 +305,7 @@ impl Jobs {
             task,
             attempt,
             desired_state: desired,
+            memory_place: local.memory_place,
             record: TaskRecord::for_attempt(&self.records_dir, task, attempt),
             node: self.me.id,
             names: Arc::clone(&self.names),

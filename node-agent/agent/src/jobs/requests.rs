@@ -1,6 +1,6 @@
 //! Handles users' requests about jobs.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cluster::ClusterHandle;
@@ -115,7 +115,7 @@ impl Jobs {
             }
             JobRequest::QueueStatus => {
                 let state = self.state_for_counting();
-                let snapshot = Snapshot { claiming: BTreeSet::new(), ..self.snapshot(context, &state) };
+                let snapshot = Snapshot { claiming: BTreeMap::new(), ..self.snapshot(context, &state) };
                 let report = settings::queue_report(&state, &snapshot.loads());
                 respond(&reply, Ok(JobResponse::Queue(Box::new(report))));
             }

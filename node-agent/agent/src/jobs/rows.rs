@@ -123,6 +123,7 @@ impl<'a> JobRowBuilder<'a> {
         let notes = silence
             .into_iter()
             .chain(note)
+            .chain(self.guest_memory_note(subject))
             .chain(other_home)
             .chain(stored_script_note(subject))
             .chain(obstacle)
@@ -161,6 +162,21 @@ impl<'a> JobRowBuilder<'a> {
             end_cause: end.map(|end| end.cause().to_owned()),
             nodes,
         }
+    }
+
+    /// Describes the reservations that a job or task has at guests.
+    fn guest_memory_note(&self, JobOrTask { job, task_index, .. }: JobOrTask<'_>) -> Option<String> {
+        let (queue, size) = (&self.cluster_state.queue, || format_mib(job.spec.memory_bytes));
+        let Some(index) = task_index else {
+            let waiting = queue.guest_reservations_of(job.id).filter(|(_, away)| away.awaits_home).count();
+            return (waiting > 0)
+                .then(|| format!("{waiting} of the running tasks must wait for {} at home", size()));
+        };
+        let away = queue.guest_reservation(TaskId { job: job.id, index })?;
+        Some(match away.awaits_home {
+            true => format!("must wait for {} at home, see homing events", size()),
+            false => format!("its memory is reserved at {}", self.context.peers.name_of(away.guest)),
+        })
     }
 
     /// Returns `job` with the results that this node is reporting.
@@ -247,7 +263,7 @@ impl<'a> JobRowBuilder<'a> {
             return format!("limited to {} tasks at a time", job.running_count());
         }
         let explain = || WaitingNotes::new(&self.jobs.snapshot(self.context, &self.cluster_state));
-        self.waiting_notes.get_or_init(explain).note(job)
+        self.waiting_notes.get_or_init(explain).note(&self.cluster_state.queue, job)
     }
 
     /// Returns the node on which a process runs, according to its home's last report.

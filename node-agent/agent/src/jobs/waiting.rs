@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use cluster::queue::{CapKind, Job, UserLoad};
+use cluster::queue::{CapKind, Job, Queue, UserLoad};
 use jobs::capacity::{self, NodeCapacity, WaitReason};
 use jobs::schedule::{Delay, Snapshot};
 use machine::accounts::user_name;
@@ -46,12 +46,12 @@ impl WaitingNotes {
     }
 
     /// Returns the note for a job that is allowed to start a task.
-    pub(super) fn note(&self, job: &Job) -> String {
-        self.notes.borrow_mut().entry(job.id).or_insert_with(|| self.explain(job)).clone()
+    pub(super) fn note(&self, queue: &Queue, job: &Job) -> String {
+        self.notes.borrow_mut().entry(job.id).or_insert_with(|| self.explain(queue, job)).clone()
     }
 
-    fn explain(&self, job: &Job) -> String {
-        match (self.delays.get(&job.id), capacity::find_home(&job.spec, &self.nodes)) {
+    fn explain(&self, queue: &Queue, job: &Job) -> String {
+        match (self.delays.get(&job.id), capacity::find_place(queue, job, &self.nodes)) {
             (Some(Delay::Cap(kind, cap)), _) => {
                 format!("it would exceed its user's cap of {}", describe_cap(*kind, *cap))
             }
@@ -61,6 +61,9 @@ impl WaitingNotes {
             }
             (Some(Delay::CorelessBehind(first)), _) => {
                 format!("its user runs enough tasks with --cpus 0 while job {first} waits for cores")
+            }
+            (Some(Delay::LastPlaces), _) => {
+                "its home is near its limit of tasks, and its user runs enough with --cpus 0".into()
             }
             (Some(Delay::NoCapacity), Err(reason)) => format!("{reason}{}", self.competitors(job, &reason)),
             (Some(Delay::NoCapacity), Ok(_)) if !self.homes.contains_key(&job.id) => {

@@ -58,6 +58,11 @@ impl ActiveMoves {
         self.active.values().any(|active| active.origin.first_process == first)
     }
 
+    /// Returns the first process of each family that is moving.
+    pub(super) fn families(&self) -> impl Iterator<Item = ProcessId> {
+        self.active.values().map(|active| active.origin.first_process)
+    }
+
     /// Returns whether a move in progress was requested for the process with this PID.
     pub(super) fn is_requested_for_pid(&self, pid: u32) -> bool {
         self.active.values().any(|active| active.progress.process.pid == pid)

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use machine::away_task::AwayMark;
 use machine::config::ConfigError;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::Process;
@@ -57,6 +58,8 @@ pub(super) struct ProcessRegistry {
     pub(super) guest_usage_meter: GuestUsageMeter,
     /// Users for whom the event log already says that they have reached the limit on managed processes.
     users_at_limit: HashSet<u32>,
+    /// PID and start time of the first process of each task that has an [`AwayMark`].
+    pub(super) away_tasks: HashSet<(u32, u64)>,
     /// The families that have a warden on this node.
     pub(super) families: Families,
     /// Starts wardens and finds their sockets.
@@ -74,6 +77,7 @@ impl ProcessRegistry {
             away_usage: AwayUsageLedger::default(),
             guest_usage_meter: GuestUsageMeter::default(),
             users_at_limit: HashSet::new(),
+            away_tasks: AwayMark::list(&supervisor.sockets_dir).collect(),
             families: Families::default(),
             supervisor: Arc::new(supervisor),
         })

@@ -59,7 +59,14 @@ impl ProcessRegistry {
 
     /// Returns whether a family's processes may separate, so that each is load-balanced on its own.
     pub(crate) fn may_members_migrate_apart(&self, first: &ProcessId) -> bool {
-        self.run_of_family(first).is_some_and(|mark| self.may_run_spread(mark)) && !self.is_pinned(first)
+        self.run_of_family(first).is_some_and(|mark| self.may_run_spread(mark))
+            && !self.is_pinned(first)
+            && !self.is_reserved_away(first)
+    }
+
+    /// Returns whether a family is a task whose memory is reserved at a guest. It migrates only with that reservation.
+    pub(crate) fn is_reserved_away(&self, first: &ProcessId) -> bool {
+        self.away_tasks.contains(&(first.pid, first.start_ticks))
     }
 
     /// Returns whether the processes of a run may migrate separately, unless they are pinned.

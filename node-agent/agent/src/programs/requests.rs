@@ -73,7 +73,7 @@ impl ProcessRegistry {
     }
 
     /// Returns what the queue must know to count only the cores that a task can reach.
-    pub(crate) fn abilities(&self) -> NodeAbilities {
+    pub(crate) fn abilities(&self, is_shutting_down: bool) -> NodeAbilities {
         static CPU: LazyLock<CpuFeatures> = LazyLock::new(CpuFeatures::detect);
         let (self_test, hidden) =
             (self.supervisor.self_test.get(), &self.supervisor.withheld_resources.hidden_cpu_flags);
@@ -86,6 +86,8 @@ impl ProcessRegistry {
             lacking_cpu_features: halves(!own | listed(hidden)),
             cannot_send: self_test.outgoing.is_some(),
             cannot_host: self_test.incoming.is_some(),
+            guest_memory_bytes: wardens::usable_family_bytes(self.supervisor.family_memory_limit),
+            is_shutting_down,
         }
     }
 

@@ -72,7 +72,13 @@ impl NodeStatusReporter {
             bodies: std::mem::take(&mut summary.bodies),
             guest_usage: std::mem::take(&mut usage.guest_usage),
         });
-        for (id, connection) in peers.next_report_recipients() {
+        // A shutdown does not wait for a whole cycle of reports, and homes must move their tasks' reservations first.
+        let recipients = if summary.sample.abilities.is_shutting_down {
+            peers.connections().map(|(id, connection)| (id, connection.clone())).collect()
+        } else {
+            peers.next_report_recipients()
+        };
+        for (id, connection) in recipients {
             let needs_rows = self.sent_rows.count_report(id, peers.connection_serial(id));
             let report = if needs_rows || !peers.supports(id, CAPABILITY_REPEATED_ROWS) {
                 let Rows { processes, bodies, guest_usage } = &self.sent_rows.rows;

@@ -9,7 +9,7 @@ use transport::wire::added;
 use super::job::{AttemptEnd, JobOwner, TaskId};
 use super::spec::JobSpec;
 use super::usage::AttemptUsage;
-use super::{BYTES_PER_UID_MAX, Devices, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX, SettingChange};
+use super::{BYTES_PER_UID_MAX, Devices, MemoryPlace, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX, SettingChange};
 
 /// A command that changes the queue. Timestamps come from the proposing node, in milliseconds since the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,6 +124,41 @@ pub enum Command {
         attempt: u32,
         /// The task's home node.
         node: NodeId,
+    },
+    /// Like [`Command::Claim`], and reserves the task's memory at its home or at a guest.
+    ClaimWithMemory {
+        /// The waiting task.
+        task: TaskId,
+        /// Attempt number.
+        attempt: u32,
+        /// The task's home node.
+        node: NodeId,
+        /// Time of the claim.
+        at_unix_ms: u64,
+        /// Where the memory is reserved.
+        place: MemoryPlace,
+    },
+    /// The home moves the reservation of a task's memory away from a guest.
+    MoveMemory {
+        /// The running task.
+        task: TaskId,
+        /// Attempt number.
+        attempt: u32,
+        /// The task's home node.
+        node: NodeId,
+        /// Where the memory is reserved from now on.
+        to: MemoryPlace,
+    },
+    /// The home reports whether a task whose memory is reserved at a guest waits for memory at home.
+    AwaitHome {
+        /// The running task.
+        task: TaskId,
+        /// Attempt number.
+        attempt: u32,
+        /// The task's home node.
+        node: NodeId,
+        /// Whether the wait begins or ends.
+        is_waiting: bool,
     },
 }
 

@@ -39,6 +39,7 @@ mod device;
 mod job;
 mod ledger;
 mod lifetime;
+mod memory;
 mod progress;
 mod reserve;
 mod resources;
@@ -59,6 +60,7 @@ pub use job::{
     AttemptEnd, CANCELLED_EXIT_CODE, Job, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskState,
 };
 pub use ledger::{Ledger, Totals, hour_start};
+pub use memory::{GuestReservation, MemoryPlace};
 pub use reserve::{QueueUsage, leaves_reserved_capacity};
 pub use resources::{DEVICES_MAX, Devices, GPU_RESOURCE, check_devices, check_resource_name};
 pub use script::{SCRIPT_BYTES_MAX, StoredScript};
@@ -101,6 +103,9 @@ pub struct Queue {
     /// The usage of all attempts that have ended.
     #[serde(default, with = "added")]
     ledger: Ledger,
+    /// The running tasks whose memory is reserved at a guest.
+    #[serde(default, with = "added", skip_serializing_if = "crate::format::is_default")]
+    guest_reservations: memory::GuestReservations,
 }
 
 /// Accounting of one user's jobs in the queue.
@@ -128,6 +133,13 @@ impl Queue {
             Command::Submit(submission) => return self.submit(*submission),
             Command::Claim { task, attempt, node, at_unix_ms } => {
                 self.claim_task(task, attempt, node, at_unix_ms)?
+            }
+            Command::ClaimWithMemory { task, attempt, node, at_unix_ms, place } => {
+                self.claim_with_memory(task, attempt, node, at_unix_ms, place)?
+            }
+            Command::MoveMemory { task, attempt, node, to } => self.move_memory(task, attempt, node, to)?,
+            Command::AwaitHome { task, attempt, node, is_waiting } => {
+                self.set_awaits_home(task, attempt, node, is_waiting)?
             }
             Command::Unclaim { task, attempt, node, claimed_unix_ms } => {
                 self.unclaim_task(task, attempt, node, claimed_unix_ms)?
@@ -236,11 +248,13 @@ impl Queue {
             Command::Submit(submission) => submission.origin == node,
             Command::Configure(_) => false,
             Command::DeclareDevices { node: owner, .. } => *owner == node,
-            Command::Claim { task, node: home, .. } => {
+            Command::Claim { task, node: home, .. } | Command::ClaimWithMemory { task, node: home, .. } => {
                 *home == node && self.job(task.job).is_none_or(|job| job.spec.allows_home(name))
             }
             Command::Started { node: home, .. }
             | Command::UsedStoredScript { node: home, .. }
+            | Command::MoveMemory { node: home, .. }
+            | Command::AwaitHome { node: home, .. }
             | Command::Unclaim { node: home, .. }
             | Command::Ended { node: home, .. }
             | Command::GuestCpu { node: home, .. } => *home == node,

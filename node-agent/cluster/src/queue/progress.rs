@@ -56,9 +56,14 @@ impl Queue {
         job.tasks.entry(id.index).or_default().state = TaskState::Waiting;
         job.retry_queue.insert(id.index);
         job.active_count -= 1;
-        self.devices.release(id);
+        self.release_resources(id);
         self.running.remove(&id);
         Ok(())
+    }
+
+    fn release_resources(&mut self, id: TaskId) {
+        self.devices.release(id);
+        self.guest_reservations.release(id);
     }
 
     /// Chooses the devices of a task that `node` claims. Refuses the claim if the node has too few, or if the task
@@ -110,7 +115,7 @@ impl Queue {
     /// Ends the current attempt of a running task, and queues a retry if `will_retry` is set.
     pub(super) fn end_attempt(&mut self, id: TaskId, end: AttemptEnd, will_retry: bool, at_unix_ms: u64) {
         self.charge_attempt(id, at_unix_ms);
-        self.devices.release(id);
+        self.release_resources(id);
         let Some(job) = self.job_mut(id.job) else { return };
         let Some(task) = job.tasks.get_mut(&id.index) else { return };
         job.active_count -= 1;
@@ -139,7 +144,7 @@ impl Queue {
         task.state = TaskState::Waiting;
         job.active_count -= 1;
         job.end_task(id.index, AttemptEnd::Cancelled { reason }, at_unix_ms);
-        self.devices.release(id);
+        self.release_resources(id);
         self.running.remove(&id);
         self.finish_job_if_done(id.job, at_unix_ms);
     }

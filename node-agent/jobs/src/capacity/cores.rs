@@ -29,7 +29,7 @@ impl CommandHash {
 
 impl NodeCapacity {
     /// Returns whether tasks of this job's program are known to be unable to migrate away from this node.
-    fn cannot_migrate_away(&self, spec: &JobSpec) -> bool {
+    pub(super) fn cannot_migrate_away(&self, spec: &JobSpec) -> bool {
         spec.needs_devices()
             || !self.immobile_programs.is_empty()
                 && self.immobile_programs.contains(&CommandHash::from_spec(spec))
@@ -97,7 +97,7 @@ pub(super) fn check_free_cores(
 }
 
 /// Subtracts the cores and memory of the running tasks, each given with its home, from the free capacity of `nodes`,
-/// which must not count any task yet.
+/// which may count only the tasks whose memory is at a guest so far.
 pub fn subtract_running_tasks(mut running: Vec<(NodeId, &JobSpec)>, nodes: &mut [NodeCapacity]) {
     // Charge the tasks with the fewest possible nodes first, and large ones before small ones. Those that
     // spread fill the gaps.
@@ -154,7 +154,7 @@ pub(super) fn subtract_task(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCapac
     };
     let reach = Reach::new(home, spec, nodes);
     let home = &mut nodes[home_index];
-    home.memory_reserved_bytes = home.memory_reserved_bytes.saturating_add(spec.memory_bytes);
+    home.memory.reserved_bytes = home.memory.reserved_bytes.saturating_add(spec.memory_bytes);
     home.tasks += 1;
     home.hold_devices(spec);
     let is_immobile = home.cannot_migrate_away(spec);

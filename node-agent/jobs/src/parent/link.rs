@@ -47,6 +47,16 @@ impl Link {
         self.0.async_io(Interest::READABLE, receive).await.ok().filter(|(message, _)| !message.is_empty())
     }
 
+    /// Receives a message from a user's process. The kernel discards its descriptors, because closing one can block.
+    pub(super) async fn receive_from_user(&self) -> Option<Vec<u8>> {
+        let receive = |socket: &OwnedFd| -> io::Result<Vec<u8>> {
+            let mut message = [0; MESSAGE_BYTES_MAX];
+            let length = rustix::io::read(socket, &mut message)?;
+            Ok(message[..length].to_vec())
+        };
+        self.0.async_io(Interest::READABLE, receive).await.ok().filter(|message| !message.is_empty())
+    }
+
     /// Waits for the agent's permit. Returns `None` if the agent has died or has not got the task.
     pub(super) async fn receive_permit(&self) -> Option<Permit> {
         let (message, fd) = self.receive().await?;

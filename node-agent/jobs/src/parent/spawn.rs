@@ -1,23 +1,25 @@
 //! Starts a job's program. Its identity is recorded before it executes its first instruction.
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::fchown;
 use std::time::Duration;
 
 use cluster::queue::{AttemptEnd, JobOwner};
+use machine::away_task::AwayMark;
 use machine::exit::{ExitCode, Failure};
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
 use machine::sys::{fds, namespaces, readiness, signal};
 use migration::arrive::cgroups::TaskCgroup;
 use tokio::io::unix::AsyncFd;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::link::Link;
+use crate::away::encode_attempt;
 use crate::launch::{Launch, failure_to_attempt_end};
 use crate::output::Stream;
-use crate::program;
+use crate::program::{self, gate::GATE_READY_MESSAGE};
 use crate::record::{RecordLock, StartedProcess, TaskRecord};
 use crate::script::AttemptScript;
 
@@ -27,6 +29,33 @@ pub(super) struct RunningProgram {
     pub(super) outputs: [(AsyncFd<OwnedFd>, Stream); 2],
     /// Deadline from the time limit, if there is one.
     pub(super) deadline: Option<Instant>,
+    /// Set if the process is still the [gate](program::gate).
+    pub(super) gate: Option<ClosedGate>,
+}
+
+/// The parent's end of a [gate](program::gate) that waits for its permit.
+pub(super) struct ClosedGate {
+    link: Link,
+    pub(super) mark: AwayMark,
+}
+
+impl ClosedGate {
+    /// Lets the program start once the agent allows it, and waits until it has been executed.
+    pub(super) async fn open(self, record: &TaskRecord, launch: &Launch) -> Result<(), AttemptEnd> {
+        let began = Instant::now();
+        while self.mark.is_gate_closed() {
+            sleep((began.elapsed() / 10).clamp(GATE_POLL_INTERVAL_MIN, GATE_POLL_INTERVAL_MAX)).await;
+        }
+        let file = record.open_launch().map_err(not_started_because("cannot read the job's description"))?;
+        permit_exec(&self.link, Some(file.as_fd()), record, launch).await.map(drop)
+    }
+}
+
+/// What the child has executed.
+#[derive(PartialEq, Eq)]
+enum Executed {
+    Program,
+    Gate,
 }
 
 /// The child that will execute a job's program, while it waits for the permit.
@@ -58,6 +87,7 @@ impl WaitingChild {
     /// Fails if the process cannot be created. Nothing has started then, and the agent retries.
     pub(super) fn fork(
         launch: &Launch,
+        starts_away: bool,
         parent: &Process,
         cgroup: Option<&TaskCgroup>,
     ) -> io::Result<WaitingChild> {
@@ -67,7 +97,7 @@ impl WaitingChild {
             if let Some(Err(error)) = cgroup.map(TaskCgroup::enter) {
                 tracing::warn!(%error, "cannot enter the task's cgroup; memory that it does not map is not counted");
             }
-            program::exec_when_permitted(launch, &child_socket, [out_end, err_end]) as i32
+            program::exec_when_permitted(launch, starts_away, &child_socket, [out_end, err_end]) as i32
         };
         let pid = namespaces::fork_child(child).map_err(io::Error::other)?;
         let guard = ChildGuard(Some(pid));
@@ -103,13 +133,21 @@ impl WaitingChild {
         // opens.
         let deadline =
             launch.time_limit_ms.and_then(|limit| Instant::now().checked_add(Duration::from_millis(limit)));
-        let executed = permit_exec(socket, record, launch);
-        match deadline {
+        let link = Link::new(socket).map_err(not_started_because(LINK_FAILURE))?;
+        let executed = permit_exec(&link, None, record, launch);
+        let executed = match deadline {
             Some(deadline) => timeout_at(deadline, executed).await.map_err(|_| AttemptEnd::TimeLimit)??,
             None => executed.await?,
+        };
+        let mut gate = None;
+        if executed == Executed::Gate {
+            let mark = AwayMark::new(&launch.wardens, (started.pid, started.start_ticks));
+            mark.create(&encode_attempt(launch.task, launch.attempt))
+                .map_err(not_started_because("cannot write to the node's run directory"))?;
+            gate = Some(ClosedGate { link, mark });
         }
         guard.0.take();
-        Ok(RunningProgram { started, outputs, deadline })
+        Ok(RunningProgram { started, outputs, deadline, gate })
     }
 }
 
@@ -118,14 +156,22 @@ fn not_started_because(what: &'static str) -> impl FnOnce(io::Error) -> AttemptE
     move |error| failure_to_attempt_end(&Failure::new(ExitCode::NotStarted, what, error))
 }
 
-/// Sends the child its permit, and a copy of the script if it needs one. Returns when the program has been executed.
-async fn permit_exec(socket: OwnedFd, record: &TaskRecord, launch: &Launch) -> Result<(), AttemptEnd> {
-    let failed = || not_started_because("cannot communicate with the program's process");
-    let link = Link::new(socket).map_err(failed())?;
+/// Sends the child its permit, and a copy of the script if it needs one. Returns after its `exec`.
+async fn permit_exec(
+    link: &Link,
+    mut launch_file: Option<BorrowedFd<'_>>,
+    record: &TaskRecord,
+    launch: &Launch,
+) -> Result<Executed, AttemptEnd> {
     let mut script = AttemptScript::of(launch);
     loop {
-        link.send(program::EXEC_PERMIT_MESSAGE, None).map_err(io::Error::from).map_err(failed())?;
-        let Some((reply, _)) = link.receive().await else { return Ok(()) };
+        link.send(program::EXEC_PERMIT_MESSAGE, launch_file.take())
+            .map_err(io::Error::from)
+            .map_err(not_started_because(LINK_FAILURE))?;
+        let Some(reply) = link.receive_from_user().await else { return Ok(Executed::Program) };
+        if reply == GATE_READY_MESSAGE {
+            return Ok(Executed::Gate);
+        }
         let Some(script) = script.take_if(|_| reply == program::SCRIPT_CHANGED_MESSAGE) else {
             return Err(program::decode_failure_report(&reply));
         };
@@ -142,3 +188,8 @@ fn pipe_owned_by(owner: &JobOwner) -> io::Result<(OwnedFd, OwnedFd)> {
     fchown(&writer, Some(owner.uid), Some(owner.gid))?;
     Ok((reader, writer))
 }
+
+const LINK_FAILURE: &str = "cannot communicate with the program's process";
+
+const GATE_POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const GATE_POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cluster::queue::AttemptEnd;
+use machine::away_task::AwayMark;
 use machine::losses::LossReportFile;
 use machine::sys::Errno;
 use machine::sys::wait::{Event, reap_with_usage};
@@ -26,6 +27,29 @@ pub(super) struct Supervisor {
     usage: watch::Receiver<ReapedUsage>,
 }
 
+/// The deadline of an attempt. Time in which the task waits for memory does not count.
+pub(super) struct TimeLimit {
+    deadline: Option<Instant>,
+    mark: Option<AwayMark>,
+    /// The time of the last update, if the task was waiting then.
+    waiting_at: Option<Instant>,
+}
+
+impl TimeLimit {
+    pub(super) fn new(deadline: Option<Instant>, mark: Option<AwayMark>) -> TimeLimit {
+        TimeLimit { deadline, mark, waiting_at: None }
+    }
+
+    /// Returns the deadline, unless there is none or the task is waiting.
+    fn update(&mut self) -> Option<Instant> {
+        let now = Instant::now();
+        self.deadline = self.deadline?.checked_add(now - self.waiting_at.unwrap_or(now));
+        let is_waiting = self.mark.as_ref().is_some_and(|mark| mark.is_gate_closed() || mark.needs_home());
+        self.waiting_at = is_waiting.then_some(now);
+        self.deadline.filter(|_| !is_waiting)
+    }
+}
+
 /// The reason why the whole process tree must be terminated.
 enum StopReason {
     /// The time limit has passed, a migrated process was lost, or the machine is shutting down.
@@ -47,11 +71,11 @@ impl Supervisor {
     /// by then.
     pub(super) async fn wait_for_program(
         &mut self,
-        deadline: Option<Instant>,
+        mut time_limit: TimeLimit,
         losses: LossReportFile,
         signals: &mut ParentSignals,
     ) -> AttemptEnd {
-        let mut exit = None;
+        let (mut exit, mut deadline) = (None, time_limit.update());
         let stop = loop {
             let poll_at = Instant::now() + STOP_POLL_INTERVAL;
             tokio::select! {
@@ -62,6 +86,7 @@ impl Supervisor {
                 () = sleep_until(deadline.map_or(poll_at, |deadline| deadline.min(poll_at))) => {}
             }
             let shutdown = signals.shutdown_end().await.map(StopReason::FoundByParent);
+            deadline = time_limit.update();
             let stop = self.reason_to_stop(deadline, &losses).or(shutdown);
             if stop.is_some() || exit.is_some() {
                 break stop;

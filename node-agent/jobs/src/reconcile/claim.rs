@@ -78,7 +78,11 @@ impl AttemptReconciler {
         is_ready: bool,
     ) -> Result<bool, ReconcileError> {
         let (task, attempt, node) = (self.task, self.attempt, self.node);
-        let command = Command::Claim { task, attempt, node, at_unix_ms: unix_ms() };
+        let at_unix_ms = unix_ms();
+        let command = match self.memory_place {
+            Some(place) => Command::ClaimWithMemory { task, attempt, node, at_unix_ms, place },
+            None => Command::Claim { task, attempt, node, at_unix_ms },
+        };
         let claim = async move { if is_ready { self.propose_update(command).await } else { Ok(false) } };
         join(end_report::propose_all(&self.cluster, ends), claim).await.1
     }
@@ -113,8 +117,11 @@ impl AttemptReconciler {
 
     /// If this node may start the task, requests the job's parent, which gets ready while the claim is committed.
     async fn prepare_parent(&self) -> Option<JobParent> {
-        // A parent reads the environment at once, but devices are added to it only after the claim.
-        if self.job.spec.needs_devices() || !matches!(self.reason_to_refuse().await, Ok(None)) {
+        // A parent reads the record at once, but devices and a guest are added to it only after the claim.
+        if self.claims_guest_memory()
+            || self.job.spec.needs_devices()
+            || !matches!(self.reason_to_refuse().await, Ok(None))
+        {
             return None;
         }
         // After a failure, the start is tried again once the task is claimed.

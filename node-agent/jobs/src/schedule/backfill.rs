@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use cluster::queue::{Job, TaskId};
+use cluster::queue::{GuestReservation, Job, TaskId};
 
 use super::{ActiveTask, Snapshot, subtract_tasks};
 use crate::capacity;
@@ -115,12 +115,35 @@ impl<'a> Reservation<'a> {
         for task in earlier {
             if expected_end(snapshot, task, self.job, self.forecast).is_none_or(|end| end > self.at) {
                 remaining.push(*task);
-            } else if let Some(home) = nodes.iter_mut().find(|node| node.id == task.home) {
-                let used = &mut home.resources.memory_used_bytes;
+            } else if let Some(node) = nodes.iter_mut().find(|node| node.id == task.memory_node()) {
+                let used = &mut node.resources.memory_used_bytes;
                 *used = used.saturating_sub(task.job.spec.memory_bytes);
             }
         }
-        capacity::find_home(&self.job.spec, &subtract_tasks(nodes, remaining)).is_ok()
+        capacity::find_place(snapshot.queue, self.job, &subtract_tasks(nodes, remaining)).is_ok()
+    }
+}
+
+/// Keeps no memory free for a task that waits for its home behind tasks that are not expected to end soon.
+pub(super) fn ignore_distant_returns(snapshot: &Snapshot<'_>, tasks: &mut [ActiveTask<'_>]) {
+    let mut is_near_by_job = BTreeMap::new();
+    for index in 0..tasks.len() {
+        let ActiveTask { job, home, away: Some(away @ GuestReservation { awaits_home: true, .. }), .. } =
+            tasks[index]
+        else {
+            continue;
+        };
+        let is_near = is_near_by_job.entry(job.id).or_insert_with(|| {
+            let staying = tasks.iter().filter(|task| {
+                task.memory_node() == home
+                    && expected_end(snapshot, task, job, Forecast::UnlimitedEndFirst).is_none()
+            });
+            let bytes = staying
+                .map(|task| task.job.spec.memory_bytes)
+                .fold(job.spec.memory_bytes, u64::saturating_add);
+            snapshot.idle_node(home).is_some_and(|home| bytes <= home.reservable_bytes())
+        });
+        tasks[index].away = Some(GuestReservation { awaits_home: *is_near, ..away });
     }
 }
 
@@ -168,10 +191,12 @@ fn expected_end(
     (is_young && forecast == Forecast::UnlimitedEndFirst).then_some(end)
 }
 
-/// Returns the time by which a task's time limit has ended it, if it has one.
+/// Returns the time by which a task's time limit has ended it, if it has one. That time is unknown for a task whose
+/// memory is at a guest, because a wait for its home does not count.
 fn deadline(task: &ActiveTask<'_>) -> Option<u64> {
+    let limit_ms = task.job.spec.time_limit_ms.filter(|_| task.away.is_none())?;
     let grace_ms = SIGTERM_GRACE_PERIOD.as_secs() * 1000;
-    Some(task.since_unix_ms.saturating_add(task.job.spec.time_limit_ms?).saturating_add(grace_ms))
+    Some(task.since_unix_ms.saturating_add(limit_ms).saturating_add(grace_ms))
 }
 
 /// How long a job keeps its reservation behind a task of the same user that has no time limit.

@@ -77,7 +77,7 @@ impl<'s, 'a> Line<'s, 'a> {
             let (job, count) = *user.jobs.front()?;
             let tasks = user.tasks.get_or_insert_with(|| Box::new(job.waiting_tasks().take(count as usize)));
             if let Some((task, attempt)) =
-                tasks.find(|(task, _)| !claiming.contains(task) && !skipped.contains(task))
+                tasks.find(|(task, _)| !claiming.contains_key(task) && !skipped.contains(task))
             {
                 let (load, coreless_tasks) = (user.share.load, user.coreless_tasks);
                 return Some(Candidate { job, task, attempt, load, coreless_tasks });

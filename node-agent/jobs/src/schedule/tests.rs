@@ -15,6 +15,8 @@ use super::*;
 use crate::capacity::NodeResources;
 use crate::prefetch::ShortTaskStreak;
 
+mod memory;
+
 const ANA: u32 = 1000;
 const BO: u32 = 1001;
 const MINUTE_MS: u64 = 60_000;
@@ -33,7 +35,7 @@ struct Simulation {
 impl Simulation {
     fn new(cores: &[u32]) -> Simulation {
         let mut state = State::default();
-        let raise = Raise { format: StorageFormat::V2, supported_by: BTreeSet::new() };
+        let raise = Raise { format: StorageFormat::V3, supported_by: BTreeSet::new() };
         let command = cluster::Command::RaiseFormat(raise);
         state.apply(1, Proposal { request: ProposalId::from_number(1, 0), command }).unwrap();
         let nodes = (1_u8..).zip(cores).map(|(number, cores)| {
@@ -75,28 +77,35 @@ impl Simulation {
         Command::Claim { task, attempt: 0, node, at_unix_ms: self.now() }
     }
 
-    fn plan(&self) -> Plan<'_> {
+    fn snapshot(&self) -> Snapshot<'_> {
         let mut idle_nodes = self.nodes.clone();
         for node in &mut idle_nodes {
             node.devices = self.queue.device_counts(node.id);
         }
-        let snapshot = Snapshot {
+        Snapshot {
             queue: &self.queue,
             idle_nodes,
             me: self.nodes[0].id,
-            claiming: BTreeSet::new(),
+            claiming: BTreeMap::new(),
             skipped: BTreeSet::new(),
             busy_cores: self.busy_cores.clone(),
             now_unix_ms: self.now(),
-        };
-        snapshot.plan(usize::MAX)
+        }
+    }
+
+    fn plan(&self) -> Plan<'_> {
+        self.snapshot().plan(usize::MAX)
+    }
+
+    fn claim_start(&self, start @ Start { task, attempt, home: node, .. }: Start<'_>) -> Command {
+        let Some(place) = start.memory else { return self.claim(task, node) };
+        Command::ClaimWithMemory { task, attempt, node, at_unix_ms: self.now(), place }
     }
 
     /// Starts the tasks of one pass. Returns why the other jobs wait.
     fn schedule(&mut self) -> BTreeMap<u64, Delay> {
         let Plan { starts, delays } = self.plan();
-        let claims: Vec<Command> =
-            starts.into_iter().map(|start| self.claim(start.task, start.home)).collect();
+        let claims: Vec<Command> = starts.into_iter().map(|start| self.claim_start(start)).collect();
         for claim in claims {
             self.queue.apply(claim).unwrap();
         }
@@ -368,4 +377,14 @@ fn tasks_are_prefetched_only_for_an_unlimited_array_of_short_tasks_that_waits_al
         let chosen = streak.job_to_prefetch(&simulation.queue, &simulation.plan(), simulation.nodes[0].id);
         assert_eq!(chosen.map(|job| job.id), is_prefetched.then_some(job), "{array} {ends:?} {has_rival}");
     }
+}
+
+#[test]
+fn one_user_cannot_take_all_places_of_a_home() {
+    let mut cluster = Simulation::new(&[2]);
+    let ana = cluster.submit(ANA, 60, tasks(2000, 0));
+    assert_eq!(cluster.schedule()[&ana], Delay::LastPlaces);
+    let bo = [cluster.submit(BO, 60, tasks(2, 1)), cluster.submit(BO, 60, tasks(2, 0))];
+    cluster.schedule();
+    assert_eq!((cluster.running(ana), bo.map(|job| cluster.running(job))), (900, [2, 2]));
 }

@@ -201,6 +201,11 @@ impl OffloadedEnds {
         self.ends.iter().filter(|(_, end)| predicate(end)).map(|(channel, _)| *channel).collect()
     }
 
+    /// Makes all channels fall back, without waiting for that.
+    pub(super) fn start_fallbacks(&mut self, guests: &Guests) {
+        self.fall_back_where(|_| true, guests);
+    }
+
     fn fall_back_where(&mut self, predicate: impl Fn(&OffloadedEnd) -> bool, guests: &Guests) {
         for channel in self.channels_where(predicate) {
             self.step_offload(channel, OffloadEvent::FallBack, guests);
@@ -264,7 +269,7 @@ impl OffloadedEnds {
 impl HomeWarden {
     /// Makes all direct channels fall back before a migration, and waits until they have.
     pub(super) async fn fall_back_all(&mut self) -> Result<(), MoveError> {
-        self.offloads.fall_back_where(|_| true, &self.guests);
+        self.offloads.start_fallbacks(&self.guests);
         let all_closed = |home: &mut HomeWarden| home.offloads.ends.is_empty().then_some(());
         if self.run_until_deadline(Instant::now() + STEP_TIMEOUT, all_closed).await.is_some() {
             return Ok(());
@@ -278,7 +283,7 @@ impl HomeWarden {
     /// guest.
     pub(super) async fn shut_down_channels(&mut self) {
         self.offloads.is_shutting_down = true;
-        self.offloads.fall_back_where(|_| true, &self.guests);
+        self.offloads.start_fallbacks(&self.guests);
         // No timeout is needed: each guest either responds or is given up when its lease expires.
         self.run_until(std::future::pending(), |home| home.offloads.ends.is_empty().then_some(())).await;
     }

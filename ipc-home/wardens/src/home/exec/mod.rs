@@ -222,6 +222,13 @@ impl HomeWarden {
             "the newly executed program cannot follow its family and continues at home"
         );
         let is_reaped = self.family.waiter.has_saved_event(pid);
+        let mark = self.context.away_mark();
+        if !is_reaped && mark.exists() {
+            // The task's time limit stands still from now on, so all of it must wait.
+            mark.stop_process(pid.get());
+            self.auto_recall
+                .request(RecallCause::Need("a program that can run only there".into()), &self.family);
+        }
         if !is_reaped && self.family.shared_memory().is_open_in_process(pid) {
             let need = "shared memory used by a program that stayed at home";
             self.auto_recall.request(RecallCause::Need(need.into()), &self.family);

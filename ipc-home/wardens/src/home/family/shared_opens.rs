@@ -115,6 +115,7 @@ impl Family {
     pub(in crate::home) fn on_shm_open(&mut self, is_away: bool, recall: &mut AutoRecall) {
         let family: Vec<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();
         if self.shared_memory().has_outside_opener(&family) && is_away {
+            self.context.away_mark().record_blocking();
             recall.request(RecallCause::Need("shared memory that others open".into()), self);
         }
     }

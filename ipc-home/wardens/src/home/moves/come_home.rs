@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use handoff::{Incarnation, StateDigest};
+use machine::procfs;
 use migration::cpu;
 use migration::travel::image::FamilyImage;
 
@@ -82,6 +83,18 @@ impl HomeWarden {
         self.wait_for_threads(MoveError::ThreadsNotStopped, |deputy| deputy.threads.unstopped()).await?;
         let deputy = self.family.deputy.as_ref().ok_or(MoveError::NoDeputies)?;
         Ok(deputy.check_signal_queue_space(family)?)
+    }
+
+    /// Lets the processes run. A task that comes home without a reservation here is stopped instead.
+    pub(super) fn start_at_home(&mut self) -> Result<(), MoveError> {
+        let (image, mark) = (std::mem::take(&mut self.current_move()?.image), self.context.away_mark());
+        let to_stop = if mark.exists() { &image.processes[..] } else { &[] };
+        let mut pids: Vec<u32> = to_stop.iter().map(|process| process.pid.to_local_at_home().get()).collect();
+        // Parents stop first, so that none finds its children stopped.
+        pids.sort_by_cached_key(|pid| (procfs::start_ticks(*pid).ok(), *pid));
+        self.family.restore_processes(image)?;
+        pids.into_iter().for_each(|pid| mark.stop_process(pid));
+        Ok(())
     }
 
     /// Drops the deputies, call streams and incoming transfers once the family runs natively at home.

@@ -33,10 +33,7 @@ impl HomeWarden {
                 return Ok(Some(HandoffReply::Taken(epoch, self.capture_and_send().await?)));
             }
             HandoffRequest::Accept(_, digest) => self.accept_at_home(digest).await?,
-            HandoffRequest::Start(_) => {
-                let image = std::mem::take(&mut self.current_move()?.image);
-                self.family.restore_processes(image)?;
-            }
+            HandoffRequest::Start(_) => self.start_at_home()?,
             HandoffRequest::Resume { .. } => self.resume_at_home(),
             // After an aborted migration home there is nothing to discard, and the deputies continue.
             HandoffRequest::Discard(_) if self.family.deputy.is_some() => {}

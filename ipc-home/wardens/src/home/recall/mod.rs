@@ -21,6 +21,7 @@ use crate::control::{CameHomeRecord, RecallCause, Sharing};
 use crate::cooldown::{self, ActiveCooldown, TripCost};
 use crate::describe;
 use crate::files::write_atomically;
+use crate::messages::ToGuest;
 
 /// The state of automatic recalls: the pending cause and the outcome of earlier attempts.
 #[derive(Debug, Default)]
@@ -94,13 +95,15 @@ impl HomeWarden {
     /// Requests a recall for a family of `bytes` whose guest is running out of memory, unless that would exhaust home's
     /// memory and so endanger other programs.
     pub(super) fn recall_for_memory(&mut self, bytes: u64) {
-        if self.auto_recall.is_pending() || self.current_move.is_some() {
+        if self.auto_recall.is_pending()
+            || self.current_move.is_some()
+            || self.pause_if_reserved_away(MEMORY_NEED, true)
+        {
             return;
         }
         match MemoryClaim::new(&self.context.settings.control_socket, bytes) {
             Ok((claim, total)) if total < MemoryPools::of_process(self.context.pid.get()).spare_bytes() => {
-                self.auto_recall
-                    .request(RecallCause::Need("more memory than its guest has left".into()), &self.family);
+                self.auto_recall.request(RecallCause::Need(MEMORY_NEED.into()), &self.family);
                 self.auto_recall.memory_claim = self.auto_recall.is_pending().then_some(claim);
             }
             // The guest repeats its request.
@@ -108,6 +111,30 @@ impl HomeWarden {
                 tracing::debug!(bytes, ?refused, "cannot reserve the home node's memory for the family")
             }
         }
+    }
+
+    /// Has the guest freeze a task whose memory is not reserved at home, and returns whether the family is one. All its
+    /// threads must wait, because a mapped file may have changed.
+    fn pause_if_reserved_away(&mut self, need: &str, is_for_memory: bool) -> bool {
+        let mark = self.context.away_mark();
+        if !mark.exists() {
+            return false;
+        }
+        mark.record_pause(need);
+        // A family with a direct channel cannot be frozen.
+        self.offloads.start_fallbacks(&self.guests);
+        if let Some(guest) = self.current_guest() {
+            guest.send(ToGuest::AwaitRecall { is_for_memory });
+        }
+        true
+    }
+
+    fn retry_recall_at(&self, due: Instant, cause: RecallCause) {
+        let events = self.inbox.sender.clone();
+        tokio::task::spawn_local(async move {
+            sleep_until(due).await;
+            drop(events.send(Event::RetryRecall(cause)));
+        });
     }
 
     /// Performs the pending recall, so that the blocked thread can make its call at home.
@@ -121,18 +148,19 @@ impl HomeWarden {
         let trips = self.auto_recall.costly_trips.as_ref();
         let trip_cost = trips.filter(|(for_trips, _)| *for_trips == cause).map(|(_, cost)| *cost);
         if self.handoff_state.is_away() {
+            if self.pause_if_reserved_away(&what, false) {
+                let due = Instant::now() + RESERVATION_POLL_INTERVAL;
+                self.auto_recall.retry_schedule = Some((due, RESERVATION_POLL_INTERVAL));
+                return self.retry_recall_at(due, cause);
+            }
             self.auto_recall.is_in_progress = true;
             let returned = self.migrate_family(None, Sharing::Together).await;
             self.auto_recall.is_in_progress = false;
             if let Err(reason) = returned {
                 let reason = describe(reason);
                 tracing::warn!(%what, reason, "the family needs to return home, but the migration failed; will retry");
-                let (due, events) = (self.auto_recall.record_failure(), self.inbox.sender.clone());
-                tokio::task::spawn_local(async move {
-                    sleep_until(due).await;
-                    drop(events.send(Event::RetryRecall(cause)));
-                });
-                return;
+                let due = self.auto_recall.record_failure();
+                return self.retry_recall_at(due, cause);
             }
         }
         let last_recall_epoch = Some(self.handoff_state.placement().epoch());
@@ -149,6 +177,11 @@ impl HomeWarden {
         }
     }
 }
+
+const MEMORY_NEED: &str = "more memory than its guest has left";
+
+/// Interval at which a paused task checks whether its memory has been reserved at home.
+const RESERVATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Initial backoff after a failed recall. It doubles with each failure.
 const RECALL_BACKOFF_MIN: Duration = Duration::from_secs(1);

@@ -199,6 +199,7 @@ impl Balancer {
         // A process that has exited is no longer managed, but its family may still be running away from home.
         (is_away || !context.programs.managed_members(process).is_empty())
             && (!is_pinned || !cause.is_load_balancing() && is_away)
+            && !context.programs.is_reserved_away(process)
             && !self.negotiations.contains_key(process)
             && !context.is_moving(process)
             && !is_cooling_down(context, process, cause)

@@ -1,0 +1,332 @@
+//! Keeps each task whose memory is reserved at a guest on that node, by performing the [steps](jobs::away) for it.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, HashSet};
+use std::time::{Duration, Instant};
+
+use cluster::State as ClusterState;
+use cluster::queue::{AttemptEnd, Command, GuestReservation, Job, TaskId};
+use jobs::away::{AwayTask, DEADLOCK_TIMEOUT, DeadlockWatch, Step, decode_attempt};
+use jobs::capacity::{WaitReason, check_guest};
+use jobs::record::TaskRecord;
+use machine::away_task::AwayMark;
+use machine::units::format_mib;
+use protocol::view::{ClosedReason, EventLevel, NodeState};
+use transport::{NodeId, ProcessId};
+
+use super::memory_limit::kill_with_result;
+use super::{Context, Jobs};
+use crate::log::{EventSubject, LogEntry};
+use crate::programs::ProcessRegistry;
+
+/// This home's tasks that have an [`AwayMark`], by their first process.
+#[derive(Debug, Default)]
+pub(crate) struct AwayTasks(BTreeMap<ProcessId, MarkedTask>);
+
+#[derive(Debug)]
+struct MarkedTask {
+    mark: AwayMark,
+    id: TaskId,
+    attempt: u32,
+    /// The latest step, and the time before which it is not repeated.
+    last_step: Option<(Step, Instant)>,
+    /// How often that step has been repeated.
+    repetitions: u32,
+    deadlock: DeadlockWatch,
+    /// Number of migrations that have been tried since the task was last at its reservation.
+    migrations: u32,
+    /// The reservation at which the task was running undisturbed. It is then inspected only once a second.
+    settled_at: Option<GuestReservation>,
+}
+
+/// What the rest of the agent must do for a task.
+pub(crate) enum AwayAction {
+    Migrate { process: ProcessId, to: NodeId, reason: String },
+    Log(LogEntry),
+}
+
+impl AwayTasks {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl MarkedTask {
+    fn reservation<'a>(&self, state: &'a ClusterState) -> Option<(&'a Job, GuestReservation)> {
+        let job = state.queue.job(self.id.job)?;
+        job.stored_task(self.id.index).filter(|task| task.attempt == self.attempt)?;
+        Some((job, state.queue.guest_reservation(self.id)?))
+    }
+
+    /// Records a step and returns true, unless it has just been tried.
+    fn begin(&mut self, step: Step, now: Instant) -> bool {
+        match self.last_step.filter(|(last, _)| *last == step) {
+            Some((_, retry_at)) if now < retry_at => return false,
+            Some(_) => self.repetitions += 1,
+            None => self.repetitions = 0,
+        }
+        let mut delay = RETRY_INTERVAL;
+        if step == Step::Migrate {
+            delay *= 1 << self.migrations.min(RETRY_DOUBLINGS_MAX);
+            self.migrations += 1;
+        }
+        self.last_step = Some((step, now + delay));
+        true
+    }
+}
+
+impl Jobs {
+    /// Finds new marks, and removes those of tasks that may run at home.
+    pub(crate) fn update_away_marks(&mut self, programs: &mut ProcessRegistry) {
+        let (state, dir) = (self.cluster_state(), self.options.dirs.wardens_dir());
+        let mut known = std::mem::take(&mut self.away_tasks.0);
+        programs.away_tasks = HashSet::new();
+        for first @ (pid, start_ticks) in AwayMark::list(&dir) {
+            let (process, mark) =
+                (ProcessId { home: self.me.id, pid, start_ticks }, AwayMark::new(&dir, first));
+            let task = known.remove(&process).or_else(|| {
+                let (id, attempt) = decode_attempt(&mark.attempt()?)?;
+                Some(MarkedTask {
+                    mark: mark.clone(),
+                    id,
+                    attempt,
+                    last_step: None,
+                    repetitions: 0,
+                    deadlock: DeadlockWatch::default(),
+                    migrations: 0,
+                    settled_at: None,
+                })
+            });
+            match task.filter(|task| task.reservation(&state).is_some()) {
+                Some(task) => drop(self.away_tasks.0.insert(process, task)),
+                None if self.is_cluster_state_current() && mark.remove().is_ok() => continue,
+                None => {}
+            }
+            programs.away_tasks.insert(first);
+        }
+    }
+
+    /// Takes the next step for each marked task, except those for which `is_moving` holds.
+    pub(crate) fn advance_away_tasks(
+        &mut self,
+        context: &Context<'_>,
+        is_moving: impl Fn(ProcessId) -> bool,
+    ) -> Vec<AwayAction> {
+        let (state, now, nodes) = (self.cluster_state(), Instant::now(), OnceCell::new());
+        let mut tasks = std::mem::take(&mut self.away_tasks.0);
+        let stopped = tasks.iter().filter(|(process, task)| match host_of(context, process) {
+            Some(_) => matches!(task.last_step, Some((Step::Rescue, _))) && is_moving(**process),
+            None => !task.mark.is_gate_closed(),
+        });
+        let mut stopped_bytes = stopped
+            .map(|(process, task)| self.used_bytes(context, process, task.id))
+            .fold(0, u64::saturating_add);
+        let mut actions = Vec::new();
+        for (process, task) in tasks.iter_mut().filter(|(process, _)| !is_moving(**process)) {
+            let Some((job, reservation)) = task.reservation(&state) else { continue };
+            if task.settled_at == Some(reservation) {
+                continue;
+            }
+            let seen = AwayTask { stopped_bytes, ..self.inspect(context, process, task, job, reservation) };
+            let step =
+                seen.next_step(|| nodes.get_or_init(|| self.node_capacities(context, &state)).as_slice());
+            task.settled_at = (step.is_none() && !reservation.awaits_home).then_some(reservation);
+            let Some(step) = step.filter(|step| task.begin(*step, now)) else { continue };
+            let (label, process) = (job.task_label(task.id.index), *process);
+            match step {
+                Step::OpenGate => task.mark.open_gate(),
+                Step::Migrate => {
+                    let reason = format!("the memory of job {label} is reserved there");
+                    actions.push(AwayAction::Migrate { process, to: reservation.guest, reason });
+                }
+                Step::Rescue => {
+                    stopped_bytes = stopped_bytes.saturating_add(seen.used_bytes);
+                    let reason = format!(
+                        "job {label} cannot wait at its guest, and is stopped until its memory is free"
+                    );
+                    actions.push(AwayAction::Migrate { process, to: self.me.id, reason });
+                }
+                Step::MoveMemory(to) => self.propose_in_background(self.move_command(context, task, to)),
+                Step::AwaitHome(is_waiting) => {
+                    let (attempt, node) = (task.attempt, self.me.id);
+                    self.propose_in_background(Some(Command::AwaitHome {
+                        task: task.id,
+                        attempt,
+                        node,
+                        is_waiting,
+                    }));
+                    actions.extend(
+                        is_waiting.then(|| AwayAction::Log(self.wait_event(process.pid, job, task, &seen))),
+                    );
+                }
+            }
+        }
+        self.away_tasks.0 = tasks;
+        actions
+    }
+
+    /// Keeps the stopped tasks stopped, and ends those that are deadlocked. Call it once a second.
+    pub(crate) fn check_waiting_away_tasks(&mut self, context: &Context<'_>) {
+        let (state, now, nodes) = (self.cluster_state(), Instant::now(), OnceCell::new());
+        let mut tasks = std::mem::take(&mut self.away_tasks.0);
+        for task in tasks.values_mut() {
+            task.settled_at = None;
+            // A cancelled task may run its handler for SIGTERM.
+            let is_wanted =
+                |job: &Job| job.stored_task(task.id.index).is_some_and(|task| task.cancel.is_none());
+            let waiting = task
+                .reservation(&state)
+                .filter(|(job, away)| away.awaits_home && is_wanted(job) && task.mark.needs_home());
+            let Some((job, _)) = waiting else {
+                task.deadlock = DeadlockWatch::default();
+                continue;
+            };
+            task.mark.stop_again();
+            let at_home = self
+                .usage
+                .tasks
+                .iter()
+                .filter(|usage| !usage.is_over && state.queue.guest_reservation(usage.task).is_none());
+            let of_user = at_home.filter_map(|usage| {
+                let other =
+                    state.queue.job(usage.task.job).filter(|other| other.owner.uid == job.owner.uid)?;
+                Some((usage.task, other.spec.memory_bytes, usage.cpu_ms))
+            });
+            let home = &nodes.get_or_init(|| self.snapshot(context, &state).idle_nodes)[0];
+            if task.deadlock.is_deadlocked(now, job.spec.memory_bytes, home, of_user) {
+                self.end_deadlocked(task);
+            }
+        }
+        self.away_tasks.0 = tasks;
+    }
+
+    fn end_deadlocked(&self, task: &MarkedTask) {
+        let (minutes, home) = (DEADLOCK_TIMEOUT.as_secs() / 60, &self.me.name);
+        let reason = format!(
+            "submit it with --node {home}: it waited {minutes} minutes for the memory of its user's idle tasks there, which may wait for it"
+        );
+        let record = TaskRecord::for_attempt(&self.records_dir, task.id, task.attempt);
+        if let Ok(Some(started)) = record.read_started_process() {
+            tokio::spawn(kill_with_result(record, started, AttemptEnd::Lost { reason }));
+        }
+    }
+
+    /// Returns the command that must be committed before a user moves a family to `to`, if its reservation has to follow.
+    ///
+    /// # Errors
+    /// Fails if that node lacks the memory.
+    pub(crate) fn reserve_for_move(
+        &mut self,
+        context: &Context<'_>,
+        process: &ProcessId,
+        to: NodeId,
+    ) -> Result<Option<Command>, WaitReason> {
+        let state = self.cluster_state();
+        let Some(task) = self.away_tasks.0.get(process) else { return Ok(None) };
+        let Some((job, _)) = task.reservation(&state).filter(|(_, away)| away.guest != to) else {
+            return Ok(None);
+        };
+        let (nodes, needed_bytes) = (self.node_capacities(context, &state), job.spec.memory_bytes);
+        let node = nodes.iter().find(|node| node.id == to).ok_or(WaitReason::NoOpenNode)?;
+        let free_bytes = node.free_bytes_for_return(Some(task.id));
+        if to != self.me.id {
+            check_guest(node, needed_bytes)?;
+        } else if free_bytes < needed_bytes {
+            return Err(WaitReason::NodeLacksMemory { node: node.name.clone(), free_bytes, needed_bytes });
+        }
+        let command = self.move_command(context, task, to);
+        // The user's request starts this migration, and reports on it.
+        self.away_tasks
+            .0
+            .entry(*process)
+            .and_modify(|task| task.last_step = Some((Step::Migrate, Instant::now() + USER_MOVE_DELAY)));
+        Ok(command)
+    }
+
+    fn inspect<'a>(
+        &self,
+        context: &Context<'_>,
+        process: &ProcessId,
+        task: &mut MarkedTask,
+        job: &'a Job,
+        reservation: GuestReservation,
+    ) -> AwayTask<'a> {
+        let (host, guest) = (host_of(context, process), reservation.guest);
+        let is_there = host == Some(guest);
+        if is_there {
+            task.migrations = 0;
+        }
+        let sample = |node| context.peers.report(node).map(|report| report.sample);
+        let is_evicted = match sample(guest).and_then(|sample| sample.closed) {
+            Some(ClosedReason::Drained | ClosedReason::Reclaimed) => true,
+            Some(ClosedReason::Blocked) => !is_there,
+            // After a restart of this agent, neither its peers nor its families are known at once.
+            None => task.migrations > 0 && context.peers.state_of(guest) != NodeState::Ok,
+        };
+        AwayTask {
+            id: task.id,
+            spec: &job.spec,
+            reservation,
+            host,
+            is_urgent: task.mark.is_blocking()
+                || host.and_then(sample).is_some_and(|sample| sample.abilities.is_shutting_down),
+            is_queue_stuck: matches!(task.last_step, Some((Step::MoveMemory(_), _)))
+                && task.repetitions >= STUCK_REPETITIONS,
+            is_gate_closed: task.mark.is_gate_closed(),
+            needs_home: task.mark.needs_home() || task.migrations >= FAILED_MIGRATIONS_MAX,
+            is_evicted,
+            used_bytes: self.used_bytes(context, process, task.id),
+            stopped_bytes: 0,
+        }
+    }
+
+    fn used_bytes(&self, context: &Context<'_>, process: &ProcessId, task: TaskId) -> u64 {
+        let measured =
+            self.usage.tasks.iter().find(|usage| usage.task == task).and_then(|usage| usage.memory_bytes);
+        measured.unwrap_or_else(|| context.programs.family_rss_bytes(process.pid, context.peers))
+    }
+
+    fn move_command(&self, context: &Context<'_>, task: &MarkedTask, to: NodeId) -> Option<Command> {
+        let to = self.snapshot(context, &self.cluster_state()).memory_for_move(self.me.id, to)?;
+        Some(Command::MoveMemory { task: task.id, attempt: task.attempt, node: self.me.id, to })
+    }
+
+    /// The outcome does not matter: a step that has had no effect is taken again.
+    fn propose_in_background(&self, command: Option<Command>) {
+        let (Some(command), raft) = (command, self.raft.clone()) else { return };
+        tokio::spawn(async move { jobs::propose(&raft, command).await });
+    }
+
+    fn wait_event(&self, pid: u32, job: &Job, task: &MarkedTask, seen: &AwayTask<'_>) -> LogEntry {
+        let reason = match task.mark.pause_reason() {
+            _ if !seen.needs_home => "it must leave its guest, and no other node has the memory".into(),
+            _ if task.migrations >= FAILED_MIGRATIONS_MAX => "it cannot migrate to its guest".into(),
+            Some(need) => format!("it is paused, and must come home for {need}"),
+            None => "a process that can run only there is stopped".into(),
+        };
+        let (label, size, home) =
+            (job.task_label(task.id.index), format_mib(job.spec.memory_bytes), &self.me.name);
+        let subject = EventSubject::process(home, pid).with_user(Some(job.owner.uid));
+        let text = format!("job {label} waits for {size} at its home {home}");
+        (EventLevel::Info, subject.with_private_reason(job.owner.uid, reason), text)
+    }
+}
+
+/// Returns the guest of a family of this home.
+fn host_of(context: &Context<'_>, process: &ProcessId) -> Option<NodeId> {
+    let status = &context.programs.families.by_first_process(process)?.status;
+    context.peers.id_of(&status.at).ok().filter(|node| *node != process.home)
+}
+
+/// Minimum time before a step is repeated. It doubles with each failed migration.
+const RETRY_INTERVAL: Duration = Duration::from_millis(900);
+const RETRY_DOUBLINGS_MAX: u32 = 7;
+
+/// Number of repeated proposals after which a task no longer relies on the queue. A shutdown waits 8 s.
+const STUCK_REPETITIONS: u32 = 2;
+
+/// Number of failed migrations after which a task also takes its home's memory, if that becomes free first.
+const FAILED_MIGRATIONS_MAX: u32 = 3;
+
+/// How long a task waits for a user's request to move it to its new reservation.
+const USER_MOVE_DELAY: Duration = Duration::from_secs(10);
