@@ -144,7 +144,8 @@ impl FamilyStore {
             return Ok(());
         }
         let added = key.is_public.then_some(self.added_count.as_path());
-        self.store.reserve(&self.home_dir, part, added, count + OVERHEAD_PAGES_PER_WRITE)?;
+        let least = if path.exists() { 0 } else { usize::try_from(self.store.entry_pages_min).unwrap_or(0) };
+        self.store.reserve(&self.home_dir, part, added, least.max(count + OVERHEAD_PAGES_PER_WRITE))?;
         let mut options = File::options();
         options.write(true).create(true).truncate(false).mode(0o600);
         let entry = options.open(path)?;

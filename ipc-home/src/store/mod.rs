@@ -38,6 +38,8 @@ use rustix::fs::{statfs, statvfs};
 pub struct PageStore {
     root: PathBuf,
     limit_pages: u64,
+    /// An entry counts as at least this many pages, so that the limit on pages also limits the inodes.
+    entry_pages_min: u64,
 }
 
 /// The reason why the store does not keep pages.
@@ -59,7 +61,7 @@ pub enum StoreError {
 
 impl PageStore {
     /// Opens the store in the directory of a node's wardens, and creates it if necessary. It may hold a tenth of the
-    /// machine's memory, and at most half of its file system.
+    /// machine's memory, and at most half of its file system. Its entries take at most an eighth of the inodes.
     ///
     /// # Errors
     /// Fails if the directory is not on tmpfs or cannot be written.
@@ -72,7 +74,12 @@ impl PageStore {
         let size = if space.f_blocks == 0 { u64::MAX } else { space.f_blocks.saturating_mul(space.f_frsize) };
         let root = wardens_dir.join(STORE_DIR);
         create_private_dir(&root)?;
-        Ok(PageStore { root, limit_pages: (procfs::memory_bytes() / 10).min(size / 2) / PAGE })
+        let inodes = if space.f_files == 0 { u64::MAX } else { space.f_files };
+        Ok(PageStore::with_limits(root, (procfs::memory_bytes() / 10).min(size / 2) / PAGE, inodes / 8))
+    }
+
+    fn with_limits(root: PathBuf, limit_pages: u64, limit_entries: u64) -> PageStore {
+        PageStore { root, limit_pages, entry_pages_min: limit_pages.div_ceil(limit_entries.max(1)).max(1) }
     }
 
     /// Returns how many pages a home may hold: two thirds of what the other homes leave, as in [`machine::shares`].

@@ -38,7 +38,8 @@ impl PageStore {
     /// # Errors
     /// Fails if a directory cannot be listed, or a file cannot be removed or written.
     pub fn sweep(&self, now: SystemTime) -> io::Result<()> {
-        let mut homes = subdirectories(&self.root)?.map(Home::list).collect::<io::Result<Vec<Home>>>()?;
+        let homes = subdirectories(&self.root)?.map(|dir| Home::list(dir, self.entry_pages_min));
+        let mut homes = homes.collect::<io::Result<Vec<Home>>>()?;
         let is_memory_short = procfs::is_memory_short();
         let is_expired = |entry: &Entry| {
             is_memory_short || now.duration_since(entry.used_at).is_ok_and(|age| age >= UNUSED_TIME_MAX)
@@ -68,8 +69,9 @@ impl PageStore {
 }
 
 impl Home {
-    fn list(dir: PathBuf) -> io::Result<Home> {
-        let parts = subdirectories(&dir)?.map(Part::list).collect::<io::Result<Vec<Part>>>()?;
+    fn list(dir: PathBuf, entry_pages_min: u64) -> io::Result<Home> {
+        let parts = subdirectories(&dir)?.map(|dir| Part::list(dir, entry_pages_min));
+        let parts = parts.collect::<io::Result<Vec<Part>>>()?;
         Ok(Home { dir, parts })
     }
 
@@ -88,7 +90,7 @@ impl Home {
 
 impl Part {
     /// Lists the entries of a part, and resets the counts of what its users have added.
-    fn list(dir: PathBuf) -> io::Result<Part> {
+    fn list(dir: PathBuf, entry_pages_min: u64) -> io::Result<Part> {
         let mut entries = Vec::new();
         for file in fs::read_dir(&dir)?.flatten().filter(|file| file.file_name() != USAGE_FILE) {
             if file.file_name().to_string_lossy().starts_with(ADDED_FILE_PREFIX) {
@@ -96,7 +98,7 @@ impl Part {
                 continue;
             }
             let metadata = file.metadata()?;
-            let pages = (metadata.blocks() * STAT_BLOCK_BYTES).div_ceil(PAGE).max(1);
+            let pages = (metadata.blocks() * STAT_BLOCK_BYTES).div_ceil(PAGE).max(entry_pages_min);
             entries.push(Entry { path: file.path(), used_at: metadata.modified()?, pages });
         }
         entries.sort_by_key(|entry| Reverse(entry.used_at));

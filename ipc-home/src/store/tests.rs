@@ -11,7 +11,7 @@ use super::*;
 
 fn store(limit_pages: u64) -> (TempDir, PageStore) {
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
-    let store = PageStore { limit_pages, ..PageStore::open(dir.path()).unwrap() };
+    let store = PageStore::with_limits(PageStore::open(dir.path()).unwrap().root, limit_pages, u64::MAX);
     (dir, store)
 }
 
@@ -140,6 +140,18 @@ fn a_home_with_many_users_leaves_room_for_other_homes() {
     store.sweep(SystemTime::now()).unwrap();
     assert!((0..7).all(|inode| has(&other, &key(inode))));
     assert!(fill(&other) > 7);
+}
+
+#[test]
+fn small_files_cannot_take_all_inodes() {
+    let (_dir, unlimited) = store(0);
+    let store = PageStore::with_limits(unlimited.root, 90_000, 90);
+    assert_eq!([7, 8].map(|uid| fill(&family(&store, 1, uid))), [40, 13]);
+    store.sweep(SystemTime::now()).unwrap();
+    let entries = (0..40).flat_map(|inode| [7, 8].map(|uid| entry_path(&store, uid, &key(inode))));
+    let left = entries.filter(|path| path.exists()).count() as u64;
+    assert!((30..53).contains(&left), "{left}");
+    assert_eq!(fs::metadata(store.root.join(USAGE_FILE)).unwrap().len(), left * 1000);
 }
 
 #[test]
