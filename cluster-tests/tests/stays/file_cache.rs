@@ -106,6 +106,29 @@ pub(crate) fn most_calls_of_test_runners_and_worker_threads_are_answered(backend
     }
 }
 
+/// A claim in the name of the node's first process stands for the user's other families.
+pub(crate) fn the_caches_of_one_user_leave_room_for_another(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let share_mib = (machine::procfs::memory_bytes() >> 24) * 2 / 3;
+    let claims = "/run/homing/wardens/file-claims";
+    let claim = format!("{claims}/{}-1-$(cut -d' ' -f22 /proc/1/stat)-0", User::Worker.id());
+    for node in lab.nodes() {
+        node.run(&["sh", "-ec", &format!("mkdir -p {claims}; truncate -s {share_mib} {claim}")]).unwrap();
+        let [greedy, modest] = User::UNPRIVILEGED.map(|user| {
+            let running = start_script_as(&lab, user, &[], FILE_CALLS, &["poll"]);
+            migrate(&lab, running.pid(), "n2");
+            running
+        });
+        wait_for("answers for the other user", || call_counts(&lab, modest.pid()).0 > 0);
+        finish(&lab, modest);
+        wait_for("forwarded calls", || call_counts(&lab, greedy.pid()).1 > 1000);
+        assert_eq!(call_counts(&lab, greedy.pid()).0, 0, "with a full share at {}", node.name());
+        node.run(&["sh", "-c", &format!("rm {claim}")]).unwrap();
+        wait_for("answers once there is room", || call_counts(&lab, greedy.pid()).0 > 0);
+        finish(&lab, greedy);
+    }
+}
+
 pub(crate) fn the_caches_give_way_while_memory_is_short(backend: Backend) {
     let lab = cluster(backend, 2);
     let shell = |script| lab.node(2).run(&["sh", "-ec", script]).unwrap().text();

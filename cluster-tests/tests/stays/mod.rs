@@ -73,6 +73,11 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         )
         .on(
             Backend::Namespaces,
+            "the_caches_of_one_user_leave_room_for_another",
+            file_cache::the_caches_of_one_user_leave_room_for_another,
+        )
+        .on(
+            Backend::Namespaces,
             "an_announced_change_is_never_missed",
             file_cache::an_announced_change_is_never_missed,
         )

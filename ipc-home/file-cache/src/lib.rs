@@ -20,6 +20,7 @@
 //! A thread must not see newer data too early either, namely before a signal that was sent ahead of the change. It
 //! therefore uses only the promises that the guest already had when the thread sent its last call.
 
+mod budget;
 mod call;
 mod guest;
 mod home;
@@ -28,6 +29,7 @@ mod protocol;
 mod reach;
 mod tree;
 
+pub use budget::{Budget, Claim};
 pub use call::{Answer, Call};
 pub use guest::{CONTACT_VALIDITY, Cache, Output, WriteLogs};
 pub use home::{HeldDescriptor, Promiser};

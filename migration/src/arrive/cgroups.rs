@@ -3,7 +3,9 @@
 //! ```text
 //! the group that systemd delegates; without one, the nearest above the warden that may have limited subgroups
 //! └── homing-all-guests-NODE         only with `--guest-memory`: counts the memory of all families together
-//!     └── homing-guest-NODE-WARDEN   one family: its memory limit, task limit and CPU weight
+//!     ├── homing-guest-NODE-WARDEN   one family: its memory limit, task limit and CPU weight
+//!     └── homing-confined-HOME-UID-BYTES   one memory limit for all confined families of a user
+//!         └── homing-guest-NODE-WARDEN
 //! ```
 //! A family's first process enters the cgroups before it starts any other. It is also the last to exit, and then leaves
 //! and removes them, so they disappear with the family however its warden ended. Where no cgroup can be created, as in
@@ -46,6 +48,8 @@ pub struct FamilyCgroups {
     nice: u8,
     /// Name of the cgroup that contains all families of the node, if there is one.
     total: Option<String>,
+    /// Name of the cgroup below that one, whose memory limit the family shares with others of its user.
+    user: Option<String>,
 }
 
 impl FamilyCgroups {
@@ -67,7 +71,7 @@ impl FamilyCgroups {
             ("cpu.weight.nice", nice.to_string()),
             ("cpu.shares", cpu_shares(nice).to_string()),
         ];
-        FamilyCgroups { hierarchies: hierarchies(), name, limits, nice, total: None }
+        FamilyCgroups { hierarchies: hierarchies(), name, limits, nice, total: None, user: None }
     }
 
     /// Puts the family into a cgroup that counts the memory of all families of the node.
@@ -76,14 +80,21 @@ impl FamilyCgroups {
         FamilyCgroups { total: Some(total_cgroup_name(node)), ..self }
     }
 
-    /// Returns the name of the cgroup for all families, if this hierarchy has one.
-    fn total_in(&self, hierarchy: &Hierarchy) -> Option<&String> {
-        self.total.as_ref().filter(|_| hierarchy.controllers.contains(&"memory"))
+    /// Applies the family's limit of `memory_bytes` to all of this user's families for which this is called. It is for
+    /// those that cannot be sent home. One limit for all users would kill a program for the growth of another user's.
+    pub fn share_limit_with_user(&mut self, home: NodeId, uid: u32, memory_bytes: u64) {
+        // The limit is part of the name, so that an agent with a lower one kills no running family.
+        self.user = Some(format!("{USER_CGROUP_PREFIX}{}-{uid}-{memory_bytes}", home.to_hex()));
+    }
+
+    /// Returns the names of the cgroups that the family shares with others in this hierarchy, outermost first.
+    fn shared_in(&self, hierarchy: &Hierarchy) -> impl Iterator<Item = &String> {
+        self.total.iter().chain(&self.user).filter(|_| hierarchy.controllers.contains(&"memory"))
     }
 
     /// Returns the path of the family's cgroup, relative to the hierarchy's parent.
     fn path_in(&self, hierarchy: &Hierarchy) -> PathBuf {
-        self.total_in(hierarchy).into_iter().chain([&self.name]).collect()
+        self.shared_in(hierarchy).chain([&self.name]).collect()
     }
 
     fn dir_in(&self, hierarchy: &Hierarchy) -> PathBuf {
@@ -122,8 +133,14 @@ impl FamilyCgroups {
         let dir = self.dir_in(hierarchy);
         fs::create_dir_all(&dir)?;
         enable_controllers(parent);
-        if let Some(name) = self.total_in(hierarchy) {
-            enable_controllers(&parent.join(name));
+        let mut shared = parent.clone();
+        for name in self.shared_in(hierarchy) {
+            shared.push(name);
+            enable_controllers(&shared);
+            if self.user.as_ref() == Some(name) {
+                let mut limits = self.limits.iter().filter(|(file, _)| file.starts_with("memory."));
+                limits.try_for_each(|(file, value)| write_if_exists(&shared.join(file), value))?;
+            }
         }
         for (file, value) in &self.limits {
             write_if_exists(&dir.join(file), value)?;
@@ -168,8 +185,9 @@ impl CgroupCleanup {
             {
                 thread::sleep(REMOVE_RETRY_INTERVAL);
             }
-            // This fails unless there is a cgroup for all families, and this was the last.
-            let _ = path.parent().map(|total| unlinkat(&parent, total, AtFlags::REMOVEDIR));
+            // This fails unless the family was the last in a shared cgroup.
+            let _ =
+                path.ancestors().skip(1).try_for_each(|shared| unlinkat(&parent, shared, AtFlags::REMOVEDIR));
         }
     }
 }
@@ -185,11 +203,11 @@ pub fn remove_stale_cgroups() {
 
 fn remove_empty_below(parent: &Path) {
     for group in fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path()) {
-        let is_total = has_prefix(&group, TOTAL_CGROUP_PREFIX);
-        if is_total {
+        let is_shared = has_prefix(&group, TOTAL_CGROUP_PREFIX) || has_prefix(&group, USER_CGROUP_PREFIX);
+        if is_shared {
             remove_empty_below(&group);
         }
-        if is_total || is_family_cgroup(&group) || has_prefix(&group, task::TASK_CGROUP_PREFIX) {
+        if is_shared || is_family_cgroup(&group) || has_prefix(&group, task::TASK_CGROUP_PREFIX) {
             // The kernel refuses to remove a cgroup that still contains a process.
             let _ = fs::remove_dir(group);
         }
@@ -283,6 +301,7 @@ const UNLIMITED_CPU_QUOTA: [&str; 2] = ["max 100000", "-1"];
 /// Maximum number of tasks in a family, the same as `RLIMIT_NPROC` of the family's user.
 pub(crate) const FAMILY_PIDS_MAX: u64 = 4096 + 256;
 const FAMILY_CGROUP_PREFIX: &str = "homing-guest-";
+const USER_CGROUP_PREFIX: &str = "homing-confined-";
 const TOTAL_CGROUP_PREFIX: &str = "homing-all-guests-";
 /// The files that contain the OOM kill count, in cgroup v1 and v2.
 const OOM_EVENT_FILES: [&str; 2] = ["memory.oom_control", "memory.events"];

@@ -57,6 +57,8 @@ pub struct Cache {
     /// Total size of the updates since the last reset.
     received_bytes: usize,
     is_refused: bool,
+    /// Whether the promises of home's current session are dropped.
+    is_discarding: bool,
     contacts: Contacts,
     threads: Threads,
     files: OpenFiles,
@@ -108,10 +110,33 @@ impl Cache {
         self.threads.has_others(pid)
     }
 
+    /// Returns the memory that the promises take, or can take by reading ahead.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.received_bytes + self.tree.held_bytes() + self.files.content_bytes_max()
+    }
+
+    /// Like [`Cache::apply`], but drops all promises until home starts afresh. It soon does, because it gets no lookups.
+    pub fn discard(&mut self, update: Update) {
+        self.is_discarding = true;
+        self.apply(update);
+    }
+
+    /// Returns whether [`Cache::discard`] is still in effect.
+    #[must_use]
+    pub fn is_discarding(&self) -> bool {
+        self.is_discarding
+    }
+
     /// Applies the next update from home.
     pub fn apply(&mut self, mut update: Update) {
         self.applied += 1;
         self.received_bytes += update.metadata_bytes();
+        self.is_discarding &= !matches!(update, Update::Reset | Update::Refuse);
+        if self.is_discarding {
+            self.releases.on_withdrawn(update.held_file().map(|held| held.id));
+            update = Update::Reset;
+        }
         // Home stops at half these sizes.
         if self.is_refused
             || self.received_bytes > 2 * PROMISED_BYTES_MAX
@@ -336,6 +361,9 @@ impl Cache {
 
     /// Returns the next message for home.
     pub fn next_output(&mut self) -> Option<Output> {
+        if self.is_discarding {
+            self.outputs.retain(|output| !matches!(output, Output::Lookup(_)));
+        }
         match self.outputs.pop_front() {
             Some(Output::Change(tid, change)) => Some(Output::Change(self.threads.leader(tid), change)),
             Some(Output::Open(tid, open)) => Some(Output::Open(self.threads.leader(tid), open)),

@@ -14,7 +14,7 @@ use machine::pid::HomePid;
 
 use super::Output;
 use super::open_file::{FILE_BYTES_MAX, LocalDescriptor, OpenFile};
-use super::window::Window;
+use super::window::{DISTANCE_BYTES_MAX, Window};
 use crate::call::{Answer, Operation};
 use crate::protocol::{
     Attributes, Chunk, DescriptorChange, FileId, LocalOpen, SNAPSHOT_BYTES_MAX, Snapshot, SnapshotKind,
@@ -245,6 +245,13 @@ impl OpenFiles {
             window.on_requested();
             outputs.push_back(Output::ReadAhead(tid, Chunk { fd, offset }));
         }
+    }
+
+    /// Returns about how much content the current snapshots can come to hold.
+    pub(super) fn content_bytes_max(&self) -> usize {
+        let snapshots = self.files.values().filter(|file| file.promised.is_some()).count();
+        let ahead = (snapshots as u64 * DISTANCE_BYTES_MAX).min(RESERVED_BYTES_MAX);
+        snapshots * SNAPSHOT_BYTES_MAX + usize::try_from(ahead).unwrap_or(0)
     }
 
     fn reserved_bytes(&self) -> u64 {

@@ -284,3 +284,24 @@ fn a_forwarded_read_without_a_result_gives_the_descriptor_back() {
     cache.on_completed(TID, &call(libc::SYS_read, [FD, 4096, 1], ""), 1);
     assert_eq!((read(&mut cache, 1, now), changes(&mut cache)), (None, Vec::new()));
 }
+
+#[test]
+fn a_discarded_session_takes_no_memory_and_the_next_one_is_used() {
+    let (mut cache, now) = warm_cache();
+    open_file(&mut cache, 2, b"data", 4);
+    assert!(cache.memory_bytes() > 1 << 20);
+    let promise_root = |cache: &mut Cache| {
+        cache.apply(Update::AddDirectory { id: ROOT, inode: None, parent: None, listing: Some(Vec::new()) });
+        cache.apply(Update::SetThread(TID, Some(Context { cwd: Some(ROOT), uid: 5, gid: 6 })));
+        round_trip(cache, now);
+    };
+    cache.discard(Update::SetEntry(ROOT, b"new".to_vec(), Entry::File(None)));
+    promise_root(&mut cache);
+    assert_eq!((cache.memory_bytes(), exists(&cache, "/new", now)), (0, None));
+    assert_eq!(read(&mut cache, 4, now), None);
+    (0..100).for_each(|_| assert_eq!(serve(&mut cache, libc::SYS_access, [0; 3], now), None));
+    assert!(!std::iter::from_fn(|| cache.next_output()).any(|output| matches!(output, Output::Lookup(_))));
+    cache.apply(Update::Reset);
+    promise_root(&mut cache);
+    assert_eq!(exists(&cache, "/new", now), Some(false));
+}

@@ -141,7 +141,7 @@ const OVERLAP_BYTES_MAX: u64 = 8 << 10;
 const READ_BYTES_MAX: u64 = 256 << 10;
 
 /// Maximum distance of the read-ahead. The replies to the thread's calls wait behind that many bytes.
-const DISTANCE_BYTES_MAX: u64 = 1 << 20;
+pub(super) const DISTANCE_BYTES_MAX: u64 = 1 << 20;
 
 /// The bytes that are read through home after it has lacked a chunk.
 const PAUSE_BYTES: u64 = 4 << 20;

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use rustix::fs::{Mode, OFlags, RawDir, fcntl_setfl};
 use rustix::process::{Resource, getrlimit};
 
+use crate::budget::{Budget, Claim};
 use crate::protocol::{FileId, HELD_BYTES_MAX, LOCAL_OPEN_FLAGS, LocalOpen};
 
 #[derive(Clone, Debug, Default)]
@@ -24,6 +25,7 @@ struct Table {
     queued: Vec<Weak<File>>,
     bytes: usize,
     last_id: u64,
+    claim: Option<Claim>,
 }
 
 /// A read-only descriptor of a held file, which was opened with the program's permissions.
@@ -39,8 +41,17 @@ impl HeldFiles {
         self.lock().files.is_empty()
     }
 
+    /// Counts the files for this user, unless they already count for one. Until then there is no room for any.
+    pub(super) fn count_against(&self, budget: &Budget, uid: u32) {
+        let mut table = self.lock();
+        table.claim = table.claim.take().or_else(|| budget.claim(uid).ok());
+    }
+
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.fits_in_fraction(bytes, 1)
+        let fits = self.fits_in_fraction(bytes, 1);
+        let mut table = self.lock();
+        let files = table.files.len() + table.queued.len() + 1;
+        fits && table.claim.as_mut().is_some_and(|claim| claim.grow_to(files * DESCRIPTOR_BYTES))
     }
 
     /// Returns whether less than a quarter of the room is taken.
@@ -76,6 +87,9 @@ impl HeldFiles {
         let Some((HeldDescriptor(file), bytes)) = table.files.remove(&id) else { return };
         table.bytes -= bytes;
         table.queued.extend((Arc::strong_count(&file) > 1).then(|| Arc::downgrade(&file)));
+        if table.files.is_empty() {
+            table.claim.iter_mut().for_each(Claim::release);
+        }
     }
 }
 
@@ -114,6 +128,10 @@ impl HeldDescriptor {
 
 /// Room for at least one directory entry.
 const FIRST_ENTRIES_BYTES: usize = 512;
+
+/// What a held file counts for in the node's budget: the kernel's open file, inode and watch. All held files thereby stay
+/// below a sixth of the kernel's default `fs.file-max`.
+const DESCRIPTOR_BYTES: usize = 4096;
 
 const FILES_MAX: u64 = 10_000;
 

@@ -18,10 +18,10 @@ mod watches;
 use std::collections::HashSet;
 use std::fs::File;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use machine::pid::{HomePid, LocalPid};
 use machine::sys::lease;
@@ -34,6 +34,7 @@ use self::inspect::Inode;
 use self::lists::Lists;
 use self::lookups::LookupThread;
 use self::session::{Session, SharedSession};
+use crate::budget::{Budget, Claim, RETRY_INTERVAL};
 use crate::protocol::{DescriptorTable, FileId, Lookup, PATH_BYTES_MAX, Snapshot, Update, Wanted};
 
 /// The promises that home has made to one guest warden. It needs the privileges of root.
@@ -50,6 +51,9 @@ pub struct Promiser {
     lookups_finished: Option<Receiver<()>>,
     held_files: HeldFiles,
     lists_dir: PathBuf,
+    budget: Budget,
+    /// When the latest session could not start for lack of room in the budget.
+    over_budget_at: Option<Instant>,
     /// Why the family gets no more promises.
     refusal: Option<String>,
     updates: Vec<Update>,
@@ -65,8 +69,9 @@ pub struct Promiser {
 impl Promiser {
     /// Creates a promiser without promises. Another thread calls `wake` when there are updates to take.
     ///
-    /// All promisers of a node share `lists_dir`, where they remember the files that programs have used.
-    pub fn new(lists_dir: PathBuf, is_roots: bool, wake: impl Fn() + Send + Sync + 'static) -> Promiser {
+    /// All promisers of a node share `wardens_dir`, where they count their memory and remember the files that programs
+    /// have used.
+    pub fn new(wardens_dir: &Path, is_roots: bool, wake: impl Fn() + Send + Sync + 'static) -> Promiser {
         if is_roots {
             lease::protect_roots_writers();
         }
@@ -75,7 +80,9 @@ impl Promiser {
             session: None,
             lookups_finished: None,
             held_files: HeldFiles::default(),
-            lists_dir,
+            lists_dir: wardens_dir.join("file-lists"),
+            budget: Budget::of_node(wardens_dir),
+            over_budget_at: None,
             refusal: None,
             updates: Vec::new(),
             last_update: 0,
@@ -91,6 +98,7 @@ impl Promiser {
             return;
         }
         if self.session.is_none()
+            && self.over_budget_at.is_none_or(|at| at.elapsed() >= RETRY_INTERVAL)
             && let Err(error) = self.start_session(lookup.tid.to_local_at_home())
         {
             self.refuse(error.to_string());
@@ -103,7 +111,9 @@ impl Promiser {
     /// Returns why the family gets no promises, or none in its working directory, if it has asked for one.
     #[must_use]
     pub fn refusal(&self) -> Option<String> {
-        self.refusal.clone().or_else(|| {
+        let over_budget =
+            self.over_budget_at.map(|_| "the user's share of home's memory for it is full".into());
+        self.refusal.clone().or(over_budget).or_else(|| {
             let reason = self.session.as_ref()?.0.lock().cwd_refusal?;
             Some(format!("{reason} (only for the working directory)"))
         })
@@ -125,7 +135,10 @@ impl Promiser {
         if self.is_roots && Inode::at(CWD, &format!("/proc/{tid}/root/.."))? != identity.root {
             return Err(io::Error::other("the program was started by root, and runs in a chroot"));
         }
-        let session = SharedSession::new(Session::open(tid, identity.credentials.uid)?);
+        let claim = self.claim_memory(identity.credentials.uid);
+        self.over_budget_at = claim.is_none().then(Instant::now);
+        let Some(claim) = claim else { return Ok(()) };
+        let session = SharedSession::new(Session::open(tid, identity.credentials.uid, claim)?);
         let (sender, lookups) = mpsc::sync_channel(QUEUED_LOOKUPS_MAX);
         let lists = Lists::open(&self.lists_dir, identity.credentials.uid);
         let finished = LookupThread::new(
@@ -140,6 +153,13 @@ impl Promiser {
         self.lookups_finished = Some(finished);
         self.session = Some((session, sender));
         Ok(())
+    }
+
+    /// Returns the claim for a new session, if the budget has room for one.
+    fn claim_memory(&self, uid: u32) -> Option<Claim> {
+        self.held_files.count_against(&self.budget, uid);
+        let mut claim = self.budget.claim(uid).ok()?;
+        claim.grow_to(1).then_some(claim)
     }
 
     /// Returns whether a snapshot of a file that this thread has opened could be promised.

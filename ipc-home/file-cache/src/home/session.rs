@@ -10,10 +10,11 @@ use machine::pid::{HomePid, LocalPid};
 use super::empty_files::EmptyFiles;
 use super::mounts::Mounts;
 use super::watches::{Change, Interest, Subject, WatchId, Watches};
+use crate::budget::Claim;
 use crate::protocol::{DirectoryId, Entry, PROMISED_BYTES_MAX, Update};
 use crate::tree::Tree;
 
-/// A session whose lock is never held during I/O.
+/// A session whose lock is never held during I/O on a user's file.
 #[derive(Clone, Debug)]
 pub(super) struct SharedSession(Arc<Mutex<Session>>);
 
@@ -30,6 +31,7 @@ pub(super) struct Session {
     outbox: Vec<Update>,
     has_withdrawal: bool,
     sent_bytes: usize,
+    claim: Claim,
     /// Why the family gets no more promises.
     pub(super) refusal: Option<String>,
     /// Why there are no promises on the mount of the working directory that was looked up last.
@@ -50,7 +52,7 @@ impl SharedSession {
 
 impl Session {
     /// Starts a session in the mount namespace of a thread of this user.
-    pub(super) fn open(tid: LocalPid, uid: u32) -> io::Result<Session> {
+    pub(super) fn open(tid: LocalPid, uid: u32, claim: Claim) -> io::Result<Session> {
         // Changes of the mounts must be noticed from before they are read.
         let watches = Watches::open(tid, uid)?;
         Ok(Session {
@@ -63,6 +65,7 @@ impl Session {
             outbox: Vec::new(),
             has_withdrawal: false,
             sent_bytes: 0,
+            claim,
             refusal: None,
             cwd_refusal: None,
             end: None,
@@ -117,7 +120,7 @@ impl Session {
     /// Sends an update, unless the session has ended.
     pub(super) fn promise(&mut self, update: Update) {
         self.sent_bytes += update.metadata_bytes();
-        if self.sent_bytes > PROMISED_BYTES_MAX {
+        if self.sent_bytes > PROMISED_BYTES_MAX || !self.claim.grow_to(self.sent_bytes) {
             self.end(Update::Reset);
         }
         if !self.has_ended() {

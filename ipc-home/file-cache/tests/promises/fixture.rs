@@ -69,7 +69,7 @@ fn on_file_systems(kinds: &[&str], test: impl Fn(&Path)) {
             command.args(["--exact", "--ignored", "--nocapture", thread::current().name().unwrap()]).status();
         return assert!(status.unwrap().success());
     };
-    fs::create_dir(lists_dir()).unwrap();
+    fs::create_dir(wardens_dir()).unwrap();
     let missing = env::var("HOMING_MISSING_FILE_SYSTEMS").unwrap_or_default();
     for &kind in kinds.iter().filter(|kind| !missing.contains(*kind)) {
         println!("on {kind}");
@@ -90,8 +90,8 @@ fn mount_image(path: &Path, kind: &str) {
     assert!(Command::new("sh").args(["-ec", script]).arg(path).arg(kind).status().unwrap().success());
 }
 
-fn lists_dir() -> PathBuf {
-    Path::new(&env::var_os(BASE_VARIABLE).unwrap()).join("lists")
+fn wardens_dir() -> PathBuf {
+    Path::new(&env::var_os(BASE_VARIABLE).unwrap()).join("wardens")
 }
 
 fn mount_tmpfs(path: &Path) {
@@ -124,7 +124,7 @@ impl Fixture {
         // Home reads the descriptor table as that of a stopped process, so `cat` must have finished opening files.
         process.stdin.as_mut().unwrap().write_all(b".").unwrap();
         process.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-        let (promiser, cache) = (Promiser::new(lists_dir(), uid == 0, || ()), Cache::default());
+        let (promiser, cache) = (Promiser::new(&wardens_dir(), uid == 0, || ()), Cache::default());
         Fixture { dir, process, promiser, cache, wants: None, at_home: HashMap::new(), now: Instant::now() }
     }
 

@@ -38,7 +38,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use bytes::Bytes;
-use file_cache::{Answer, Mode, Update, Want};
+use file_cache::{Answer, Budget, Mode, Update, Want};
 use machine::pid::HomePid;
 use migration::process::deadline::is_interruption;
 use transport::KeyHash;
@@ -338,7 +338,12 @@ impl Uplink {
 
     /// Applies changes to what home promises.
     pub fn on_file_updates(&mut self, updates: Vec<Update>) {
-        updates.into_iter().for_each(|update| self.descriptors.cache.apply(update));
+        self.descriptors.on_file_updates(updates);
+    }
+
+    /// Counts the file cache's memory for this user in the node's budget.
+    pub fn limit_file_cache(&mut self, budget: Budget, uid: u32) {
+        self.descriptors.budget = Some((budget, uid));
     }
 
     /// Records input that has not arrived on a call stream, and that can tell a program that a file has changed.

@@ -9,7 +9,9 @@
 
 use std::time::{Duration, Instant};
 
-use file_cache::{Answer, Cache, Call, DescriptorChange, Mode, Output, Want, WriteLogs};
+use file_cache::{
+    Answer, Budget, Cache, Call, Claim, DescriptorChange, Mode, Output, Update, Want, WriteLogs,
+};
 use foldhash::HashSet;
 use machine::pid::HomePid;
 use machine::procfs;
@@ -41,6 +43,9 @@ pub(crate) struct FdTable {
     replacing_pids: HashSet<HomePid>,
     /// When the guest's free memory was last checked, and whether it was short.
     memory_check: Option<(Instant, bool)>,
+    /// The budget and the user for which the cache's memory counts.
+    pub(super) budget: Option<(Budget, u32)>,
+    claim: Option<Claim>,
 }
 
 /// Something that the table needs to send.
@@ -74,6 +79,8 @@ impl FdTable {
             read_ahead: ReadAhead::default(),
             replacing_pids: HashSet::default(),
             memory_check: None,
+            budget: None,
+            claim: None,
         }
     }
 
@@ -317,6 +324,7 @@ impl FdTable {
             let is_new = is_plain_open(nr) && i64::from(fd) == result;
             let is_truncated = i64::from(nr) == libc::SYS_ftruncate && low_i32(args[0]) == fd;
             if (is_new || is_truncated || wants == Some(Want::Snapshot(fd)))
+                && self.has_room()
                 && self.cache.add_snapshot(tid, snapshot.clone(), content.to_vec(), is_new)
             {
                 self.read_ahead.on_snapshot(&self.cache, (tid, fd), *key);
@@ -328,7 +336,7 @@ impl FdTable {
         loop {
             return Some(match self.cache.next_output()? {
                 // Without requests home soon withdraws all promises, which frees their memory.
-                Output::Lookup(_) if self.is_memory_short() => continue,
+                Output::Lookup(_) if self.is_memory_short() || !self.has_room() => continue,
                 Output::ReadAhead(tid, chunk) => {
                     self.read_ahead.wanted.push_back((tid, chunk));
                     continue;
@@ -348,10 +356,29 @@ impl FdTable {
         self.read_ahead.next_request(&mut self.cache, store)
     }
 
+    pub(super) fn on_file_updates(&mut self, updates: Vec<Update>) {
+        for update in updates {
+            if self.has_room() { self.cache.apply(update) } else { self.cache.discard(update) }
+        }
+        if self.cache.memory_bytes() == 0 && !self.cache.is_discarding() {
+            self.claim = None;
+        }
+    }
+
+    /// Returns whether the node's budget has room for the cache with one more update or snapshot.
+    fn has_room(&mut self) -> bool {
+        let Some((budget, uid)) = &self.budget else { return true };
+        self.claim = self.claim.take().or_else(|| budget.claim(*uid).ok());
+        self.claim.as_mut().is_some_and(|claim| claim.grow_to(self.cache.memory_bytes() + NEXT_PROMISE_BYTES))
+    }
+
     fn is_memory_short(&mut self) -> bool {
         self.memory_check.take_if(|(checked_at, _)| checked_at.elapsed() > MEMORY_CHECK_INTERVAL);
         self.memory_check.get_or_insert_with(|| (Instant::now(), procfs::is_memory_short())).1
     }
 }
+
+/// Room for the largest update, or for a snapshot with its read-ahead.
+const NEXT_PROMISE_BYTES: usize = 1152 << 10;
 
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);

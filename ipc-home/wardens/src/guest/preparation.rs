@@ -113,6 +113,9 @@ impl FamilySetup {
         let cgroups = FamilyCgroups::for_family(settings.node_id, memory_limit, offer.needs.nice);
         self.cgroups =
             if settings.is_memory_limit_shared { cgroups.with_total(settings.node_id) } else { cgroups };
+        if settings.is_memory_limit_shared && !self.permissions.allows_coming_home {
+            self.cgroups.share_limit_with_user(offer.process.home, offer.needs.uid, memory_limit);
+        }
         let init = FamilyInitProcess::start(offsets, &self.cgroups, memory_limit)?;
         let progress = Arc::default();
         let ports = settings.udp_ports.clone();
@@ -132,6 +135,9 @@ impl FamilySetup {
             GuestFamily::new(reserved_region, Rc::clone(&self.waiter), self.permissions, key.hash());
         guest.set_monotonic_lead(clocks.monotonic_lead_ns().ok_or(StepError::NoHomeClocks)?);
         guest.pager.limit_memory(memory_limit.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)));
+        if let Some(dir) = settings.control_socket.parent() {
+            guest.bodies.uplink.limit_file_cache(file_cache::Budget::of_node(dir), offer.needs.uid);
+        }
         // The agent has checked that the offer comes from the node that it names as home.
         match settings.control_socket.parent().map(PageStore::open) {
             Some(Ok(store)) => {

@@ -38,8 +38,7 @@ impl FilePromises {
                 drop(events.send(Event::FilePromisesChanged));
             }
         });
-        let promiser =
-            Promiser::new(wardens_dir.join("file-lists"), is_roots, move || _ = sender.try_send(()));
+        let promiser = Promiser::new(wardens_dir, is_roots, move || _ = sender.try_send(()));
         FilePromises { mode, promiser, announced: HashMap::new(), holder_search: HolderSearch::default() }
     }
 
