@@ -40,7 +40,12 @@ pub(crate) fn temporary_mapping(vma: &Vma, Range { start, end }: Range<u64>) -> 
 /// Restores the protection and advice of a mapping that `mremap` has moved from a temporary to its final address.
 pub(crate) fn restore_vma_attributes(batch: &mut SyscallBatch, vma: &Vma) {
     let args = [vma.start, vma.len(), vma.protection.into()];
-    batch.push_required("setting memory protection", libc::SYS_mprotect, args);
+    if vma.is_executable() {
+        // `PR_SET_MDWE` refuses this, and `merge_split_mappings` then recreates the mapping.
+        batch.push_optional(libc::SYS_mprotect, args);
+    } else {
+        batch.push_required("setting memory protection", libc::SYS_mprotect, args);
+    }
     apply_madvise(batch, vma);
 }
 

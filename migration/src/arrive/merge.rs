@@ -21,7 +21,8 @@ use crate::process::remote::{Injector, mremap_args};
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages;
 
-/// Recreates each anonymous mapping of a stopped process that is one VMA in `layout` but several in the kernel.
+/// Recreates each anonymous mapping of a stopped process that is one VMA in `layout` but several in the kernel, or
+/// that could not be made executable.
 ///
 /// # Errors
 /// Fails if the process dies or runs out of memory.
@@ -30,18 +31,26 @@ pub(crate) fn merge_split_mappings(
     pid: LocalPid,
     layout: &Layout,
 ) -> Result<(), BuildError> {
-    let starts: Vec<u64> = procfs::maps(pid)?.into_iter().map(|map| map.start).collect();
-    let is_split = |vma: &&Vma| {
-        let next = starts.get(starts.partition_point(|start| *start <= vma.start));
-        vma.backing == Backing::Anonymous && next.is_some_and(|start| *start < vma.end)
+    let maps = procfs::maps(pid)?;
+    let differs = |vma: &&Vma| {
+        let (earlier, later) = maps.split_at(maps.partition_point(|map| map.start <= vma.start));
+        let is_split = later.first().is_some_and(|next| next.start < vma.end);
+        let lacks_exec =
+            vma.is_executable() && earlier.last().is_some_and(|map| map.protection != vma.protection);
+        vma.backing == Backing::Anonymous && (is_split || lacks_exec)
     };
-    layout.vmas.iter().filter(is_split).try_for_each(|vma| recreate_mapping(remote, pid, vma))
+    layout.vmas.iter().filter(differs).try_for_each(|vma| recreate_mapping(remote, pid, vma))
 }
 
 fn recreate_mapping(remote: &mut Injector<'_>, pid: LocalPid, vma: &Vma) -> Result<(), BuildError> {
     let temp_address = TEMP_MAPPING_BASE + vma.start % TEMP_MAPPING_ALIGNMENT;
     let mut map_batch = SyscallBatch::default();
-    map_anonymous(&mut map_batch, &temporary_mapping(vma, temp_address..temp_address + vma.len()));
+    let mut temporary = temporary_mapping(vma, temp_address..temp_address + vma.len());
+    if vma.is_executable() {
+        // With `PR_SET_MDWE` only a new mapping can be executable. Writes to `/proc/PID/mem` ignore the protection.
+        temporary.protection = vma.protection;
+    }
+    map_anonymous(&mut map_batch, &temporary);
     map_batch.run(remote)?;
     let memory = open_memory(pid)?;
     let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;

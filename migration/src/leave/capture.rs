@@ -36,6 +36,9 @@ pub enum CaptureError {
     /// The process has a CPU-time interval timer, which only home could keep accurate.
     #[error("it has a timer that counts its CPU time (setitimer)")]
     CpuTimerRunning,
+    /// Home's kernel would refuse to map this memory again when the process returns.
+    #[error("it has memory that is both writable and executable, and has since forbidden that (PR_SET_MDWE)")]
+    WritableCodeWithMdwe,
     /// More signals are pending than an image can hold.
     #[error("it has more than {PENDING_SIGNALS_MAX} pending signals; try again when it has handled them")]
     TooManySignals,
@@ -139,6 +142,13 @@ pub fn capture(
     }
     if reader.cpu_timer_on {
         return Err(CaptureError::CpuTimerRunning);
+    }
+    let mut code = image.layout.vmas.iter().filter(|vma| vma.is_executable() && !vma.is_file_backed());
+    if at_home
+        && image.mdwe_flags != 0
+        && code.any(|vma| vma.protection & libc::PROT_WRITE.unsigned_abs() != 0)
+    {
+        return Err(CaptureError::WritableCodeWithMdwe);
     }
     for (index, thread) in frozen.threads.iter().enumerate() {
         // A signal without a handler is left to home's kernel, which applies it to the deputy. It does not travel with

@@ -151,6 +151,10 @@ pub struct Vma {
 }
 
 impl Vma {
+    pub(crate) fn is_executable(&self) -> bool {
+        self.protection & libc::PROT_EXEC.unsigned_abs() != 0
+    }
+
     /// Returns the size in bytes.
     #[must_use]
     pub fn len(&self) -> u64 {
