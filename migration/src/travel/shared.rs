@@ -78,6 +78,14 @@ pub fn is_shared_memory_fd(pid: LocalPid, fd: u64) -> bool {
     file.is_ok_and(|file| file.name().is_ok_and(|name| is_shared_memory_path(&name)) && file.is_on_tmpfs())
 }
 
+/// Returns whether a descriptor of a process at home refers to a memfd with `MFD_HUGETLB`, the only kind outside tmpfs.
+#[must_use]
+pub fn is_huge_memfd(pid: LocalPid, fd: u64) -> bool {
+    let name = std::fs::read_link(format!("/proc/{pid}/fd/{fd}")).unwrap_or_default();
+    let name = name.to_string_lossy();
+    name.starts_with(MEMFD_PREFIX) && name.ends_with(DELETED_SUFFIX) && !is_shared_memory_fd(pid, fd)
+}
+
 fn shm_id_by_name(map: &MapLine) -> Option<u64> {
     let is_unnamed = map.name == ANONYMOUS_MAPPING_NAME || map.sysv_segment_id().is_some();
     let is_memory = map.shared && (is_unnamed || is_shared_memory_path(&map.name));

@@ -81,6 +81,10 @@ impl MappedObjects {
         }
         // The kernel takes the descriptor as an int.
         let fd = fd & u64::from(u32::MAX);
+        // The body's copy would have small pages.
+        if travel::shared::is_huge_memfd(pid, fd) {
+            return if is_confined { MmapPlan::Refuse } else { MmapPlan::ComeHome };
+        }
         if flags & MAP_SHARED == 0 {
             // The current content of the family's shared memory is at the guest.
             let is_stale = self.shared.has_openable_objects() && self.shared.is_object_fd(pid, fd);
