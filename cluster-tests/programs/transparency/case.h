@@ -37,7 +37,13 @@ struct test_case {
 
 enum { PAGE = 4096, MIB = 1 << 20, READ_WRITE = PROT_READ | PROT_WRITE };
 
+/* Options of prctl(2) since Linux 6.3. */
+enum { SET_MDWE = 65, GET_MDWE = 66 };
+
 void need(int condition, const char *text);
+
+/* Applies the restrictions that the test has selected. */
+void restrict_self(void);
 
 /* A pause point: waits while the test migrates the program to its next location. */
 void station(void);

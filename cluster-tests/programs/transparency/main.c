@@ -52,6 +52,7 @@ int main(int argc, char **argv)
 {
     setvbuf(stdout, NULL, _IOLBF, 0);
     NEED(chdir("/tmp") == 0);
+    restrict_self();
     for (const struct test_case *one = __start_cases; argc == 2 && one < __stop_cases; one++) {
         if (strcmp(one->name, argv[1]) == 0) {
             one->play();

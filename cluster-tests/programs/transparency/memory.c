@@ -186,6 +186,34 @@ CASE(advice_and_copies_at_fork)
     }
 }
 
+/* The C library keeps the state of getrandom(3) in such memory, so a child must never inherit its content. */
+CASE(droppable_memory)
+{
+    enum { DROPPABLE = 8 };
+    char *earlier = memory(PAGE, DROPPABLE);
+    pid_t child;
+
+    EVERYWHERE {
+        *earlier = 1;
+        if ((child = fork()) == 0)
+            _exit(*earlier);
+        reap(child);
+        *(earlier = memory(PAGE, DROPPABLE)) = 1;
+    }
+}
+
+/* The mapping is never touched, so the machine needs no pool of huge pages. */
+CASE(part_of_a_huge_page)
+{
+    int file = memfd_create("huge", MFD_HUGETLB);
+    char *start;
+
+    NEED(ftruncate(file, 2 * MIB) == 0);
+    station();
+    NEED((start = mmap(NULL, 2 * MIB, READ_WRITE, MAP_SHARED | MAP_NORESERVE, file, 0)) != MAP_FAILED);
+    SHOW(outcome(munmap(start + PAGE, PAGE)));
+}
+
 CASE(advice_given_and_withdrawn)
 {
     static const int given[] = {MADV_DONTFORK, MADV_DONTDUMP, MADV_SEQUENTIAL, MADV_RANDOM, MADV_MERGEABLE, MADV_NOHUGEPAGE};

@@ -5,8 +5,6 @@
 #include <sys/prctl.h>
 #include <sys/uio.h>
 
-enum { SET_MDWE = 65, GET_MDWE = 66 };
-
 static char word[] = "before";
 
 static void show_access(pid_t other)
@@ -84,6 +82,28 @@ CASE(memory_deny_write_execute)
             _exit(execl("transparency", "transparency", "show_executable_memory", NULL));
         reap(child);
     }
+}
+
+static void run_generated_code(int protection, int stations)
+{
+    /* mov $42, %eax; ret */
+    char *code = memcpy(memory(3 * PAGE, MAP_PRIVATE), "\xb8\x2a\0\0\0\xc3", 6);
+
+    NEED(mprotect(code, 2 * PAGE, protection) == 0 && prctl(SET_MDWE, 1L, 0L, 0L, 0L) == 0);
+    while (stations-- > 0) {
+        station();
+        SHOW(((int (*)(void))code)());
+    }
+}
+
+CASE(generated_code_before_mdwe)
+{
+    run_generated_code(PROT_READ | PROT_EXEC, 3);
+}
+
+CASE(writable_code_before_mdwe)
+{
+    run_generated_code(READ_WRITE | PROT_EXEC, 1);
 }
 
 static char *map_new_file(const char *path)

@@ -80,6 +80,8 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("guard_pages_in_files", Moves),
     ("private_pages_of_a_truncated_file", Moves),
     ("advice_and_copies_at_fork", Moves),
+    ("droppable_memory", Moves),
+    ("part_of_a_huge_page", ComesHome("mmap of a shared writable file")),
     ("advice_given_and_withdrawn", Moves),
     ("query_of_a_mapping", ComesHome("ioctl with PROCMAP_QUERY")),
     ("locked_memory", Moves),
@@ -154,6 +156,10 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("memory_of_a_parent_outside_a_landlock_domain", Moves),
     ("memory_deny_write_execute", Moves),
     ("mapped_file_becomes_executable", Moves),
+    ("generated_code_before_mdwe", Moves),
+    ("writable_code_before_mdwe", Refused("both writable and executable")),
+    // restrictions.c
+    ("restrictions_hold", Moves),
     // waits.c
     ("timeouts_through_a_return", Moves),
     ("timeouts_through_two_departures", Moves),

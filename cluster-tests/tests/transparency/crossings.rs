@@ -4,10 +4,10 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 
-use cluster_tests::lab::{Lab, Program, is_suspended, resume, suspend};
+use cluster_tests::lab::{Lab, is_suspended, resume, suspend};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, no_process_is_away, repetitions, wait_for};
 
-use super::{PROGRAM, lab};
+use super::{lab, program};
 
 /// Home receives the call and the acknowledgement of the signal together, before its thread can start the call.
 pub(crate) fn queued_call() {
@@ -28,7 +28,7 @@ pub(crate) fn unsent_call() {
 pub(crate) fn migrated_call() {
     let lab = lab();
     for _ in 0..repetitions(5, 100) {
-        let running = lab.node(1).exec(&Program::new(PROGRAM).args(&["pause_once"])).unwrap();
+        let running = lab.node(1).exec(&program("pause_once")).unwrap();
         wait_for("the call", || is_in_call(running.outer_pid(), PAUSE));
         let script = format!("\"$0\" move {0} n2 && kill -USR1 {0}", running.pid());
         let homing = lab.node(1).homing_path().unwrap();
@@ -48,7 +48,7 @@ fn cross(case: &str, call: &str, mask: &str) {
 /// Returns whether they did.
 fn try_to_cross(lab: &Lab, case: &str, call: &str, mask: &str) -> bool {
     wait_for("earlier wardens to exit", || no_process_is_away(lab) && lab.node(1).home_wardens().is_empty());
-    let mut running = lab.node(1).exec(&Program::new(PROGRAM).args(&[case])).unwrap();
+    let mut running = lab.node(1).exec(&program(case)).unwrap();
     let mut stdin = running.stdin().unwrap();
     running.wait_for_output(WAIT_TIMEOUT, |output| !output.is_empty()).unwrap();
     migrate(lab, running.pid(), "n2");

@@ -2,26 +2,28 @@
 
 mod cases;
 mod crossings;
+mod restrictions;
 mod settings;
 mod transfers;
 
 use std::io::Write;
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Backend, Lab, Program, RunningProgram};
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, homing};
 use cluster_tests::programs::transparency;
-use cluster_tests::support::{WAIT_TIMEOUT, cluster, home_return_reasons, try_to_migrate, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, home_return_reasons, try_to_migrate, wait_for};
 use tempfile::TempDir;
 
 use cases::ExpectedOutcome;
+use restrictions::{WithRestrictions, is_restricted};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let add = |tests: Tests, &(name, outcome)| {
+    let add = |tests: WithRestrictions, &(name, outcome)| {
         tests.on_namespaces(name, move || compare_with_native(&lab(), name, outcome))
     };
     cases::ALL
         .iter()
-        .fold(tests, add)
+        .fold(WithRestrictions(tests), add)
         .on_namespaces(
             "a_mapped_file_that_root_cannot_read_keeps_a_program_home",
             settings::a_mapped_file_that_root_cannot_read_keeps_a_program_home,
@@ -112,13 +114,26 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             "anonymous_memory_mapped_over_a_file_stays_zero",
             settings::anonymous_memory_mapped_over_a_file_stays_zero,
         )
+        .0
 }
 
 fn lab() -> Lab {
-    let lab = cluster(Backend::Namespaces, 3);
+    let lab = Lab::new(Backend::Namespaces, 3).unwrap();
+    // `--allow-root` would skip the checks of a process that its user may not trace.
+    if is_restricted() { lab.start_untrusted_cluster(&[]) } else { lab.start_cluster() }.unwrap();
     let directory = TempDir::new().unwrap();
     lab.node(1).install(&transparency(directory.path()).unwrap(), PROGRAM).unwrap();
+    restrictions::impose(lab.node(1));
     lab
+}
+
+/// Returns the command for a case. A process that its user may not trace migrates only as part of a run.
+fn program(case: &str) -> Program {
+    if is_restricted() {
+        Program::new(homing().unwrap()).args(&["run", "--", PROGRAM, case])
+    } else {
+        Program::new(PROGRAM).args(&[case])
+    }
 }
 
 fn compare_with_native(lab: &Lab, name: &str, outcome: ExpectedOutcome) {
@@ -150,7 +165,7 @@ fn run_case(lab: &Lab, name: &str, on_pause: impl Fn(u32, &str)) -> (i32, String
 }
 
 fn run_case_with(lab: &Lab, name: &str, on_pause: impl Fn(&RunningProgram, &str)) -> (i32, String) {
-    let program = Program::new(PROGRAM).args(&[name]).env("LARGE", &"x".repeat(ENVIRONMENT_BYTES));
+    let program = program(name).env("LARGE", &"x".repeat(ENVIRONMENT_BYTES));
     let mut running = lab.node(1).exec(&program).unwrap();
     let mut stdin = running.stdin().unwrap();
     for (passed, to) in ["n2", "n3", "home"].into_iter().cycle().enumerate() {

@@ -8,7 +8,7 @@ use cluster_tests::support::{
 };
 
 use super::cases::ExpectedOutcome;
-use super::{PROGRAM, compare_with_native, lab, run_case, run_case_with};
+use super::{PROGRAM, compare_with_native, lab, program, run_case, run_case_with};
 
 pub(crate) fn a_mapped_file_that_root_cannot_read_keeps_a_program_home() {
     let lab = lab();
@@ -136,7 +136,7 @@ pub(crate) fn a_crash_terminates_the_program_even_if_it_cannot_come_home() {
 /// A core dump of the deputy would have none of the program's memory, so the program must come home to dump core.
 pub(crate) fn core_before_first_call() {
     let lab = lab();
-    let running = lab.node(1).exec(&Program::new(PROGRAM).args(&["spin_with_core_files"])).unwrap();
+    let running = lab.node(1).exec(&program("spin_with_core_files")).unwrap();
     running.wait_for_output(WAIT_TIMEOUT, |output| !output.is_empty()).unwrap();
     migrate(&lab, running.pid(), "n2");
     lab.node(1).run(&["kill", "-QUIT", &running.pid().to_string()]).unwrap();
@@ -199,7 +199,7 @@ fn assert_on_time((code, output): (i32, String)) {
 pub(crate) fn a_sleep_is_not_restarted_by_failed_moves_home() {
     let lab = lab();
     restart_agents(&lab, 2..=2, &[], &[("HOMING_FAIL", "pages:damage 1")]);
-    let mut running = lab.node(1).exec(&Program::new(PROGRAM).args(&["long_sleep"])).unwrap();
+    let mut running = lab.node(1).exec(&program("long_sleep")).unwrap();
     running.wait_for_output(WAIT_TIMEOUT, |output| !output.is_empty()).unwrap();
     migrate(&lab, running.pid(), "n2");
     let mut input = running.stdin().unwrap();

@@ -3,10 +3,10 @@
 use std::cell::Cell;
 use std::io::Write;
 
-use cluster_tests::lab::{Program, is_suspended, resume};
+use cluster_tests::lab::{is_suspended, resume};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, restart_agents, try_to_migrate, wait_for};
 
-use super::{PROGRAM, lab, run_case};
+use super::{lab, program, run_case};
 
 /// `fault` makes a warden of `node` die during each departure.
 pub(crate) fn failed_departures(node: usize, fault: &str) {
@@ -25,8 +25,7 @@ pub(crate) fn failed_departures(node: usize, fault: &str) {
 pub(crate) fn signal_on_the_way_home(case: &str, result: i32) {
     let lab = lab();
     restart_agents(&lab, 1..=1, &[], &[("HOMING_FAIL", "home.to stop:stop 2")]);
-    let program = Program::new(PROGRAM).args(&[case]);
-    let mut running = lab.node(1).exec(&program).unwrap();
+    let mut running = lab.node(1).exec(&program(case)).unwrap();
     running.wait_for_output(WAIT_TIMEOUT, |output| !output.is_empty()).unwrap();
     migrate(&lab, running.pid(), "n2");
     writeln!(running.stdin().unwrap()).unwrap();
