@@ -15,6 +15,10 @@ pub(crate) fn prefetched_tasks_wait_again_when_tasks_become_long(backend: Backen
     let script = "echo $HOMING_TASK.$HOMING_ATTEMPT >>starts
         [ $HOMING_TASK -lt 40 ] || until [ -e go ]; do sleep 0.01; done";
     session.write("task", script);
+    let idle = session.homing_ok("metrics");
+    for state in ["waiting", "running"] {
+        assert!(idle.contains(&format!("homing_tasks_{state}{{user=\"root\"}} 0")), "{idle}");
+    }
     let job = session.submit("--array 0-59 -- sh task");
     let starts = || session.read_file("starts").lines().map(str::to_owned).collect::<Vec<_>>();
     // Only the metrics count the tasks that are still claimed.
