@@ -6,10 +6,12 @@ use std::env;
 
 use cluster_tests::harness::{BACKEND_VARIABLE, Tests};
 use cluster_tests::lab::Backend;
+use cluster_tests::lab::machines::{Kernel, Machine};
 use cluster_tests::support::{is_full, on_backends};
 
 mod admin;
 mod any_node;
+mod blocked;
 mod deaths;
 mod files;
 mod guards;
@@ -135,6 +137,22 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests = on_backends(tests, &[], name, sharing::each_task_has_its_own_gpus_across_agent_restarts);
     let name = "scripts_run_in_a_cluster_with_another_version";
     let tests = tests.with_another_version(Backend::Namespaces, name, stored_scripts::with_another_version);
+    let tests = tests.on_if_installed(
+        &["python3"],
+        Backend::Namespaces,
+        "a_family_waits_for_a_file_server_or_pipe_beyond_its_lease",
+        blocked::a_family_waits_for_a_file_server_or_pipe_beyond_its_lease,
+    );
+    let tests = tests.on_if_installed(
+        &["python3", "perl"],
+        if is_full() {
+            Backend::Machines(Machine::with_kernel(Kernel::Linux61))
+        } else {
+            Backend::Namespaces
+        },
+        "an_execve_that_waits_for_a_file_server_does_not_block_the_agent",
+        blocked::an_execve_that_waits_for_a_file_server_does_not_block_the_agent,
+    );
     // This test runs in containers by default, and on namespaces only in a full run or if `HOMING_LAB` selects them.
     let name = "five_raft_servers_stay_consistent_under_faults";
     let tests = tests.on_if_installed(
