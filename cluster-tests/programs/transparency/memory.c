@@ -210,7 +210,7 @@ CASE(part_of_a_huge_page)
 
     NEED(ftruncate(file, 2 * MIB) == 0);
     station();
-    NEED((start = mmap(NULL, 2 * MIB, READ_WRITE, MAP_SHARED | MAP_NORESERVE, file, 0)) != MAP_FAILED);
+    NEED((start = mmap(NULL, 2 * MIB, READ_WRITE, MAP_PRIVATE | MAP_NORESERVE, file, 0)) != MAP_FAILED);
     SHOW(outcome(munmap(start + PAGE, PAGE)));
 }
 

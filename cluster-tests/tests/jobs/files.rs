@@ -7,6 +7,8 @@ use crate::jobs::session::{LONG_SLEEP, UserSession};
 
 pub(crate) fn invalid_job_commands_are_refused_with_a_reason(backend: Backend) {
     let session = UserSession::new(backend, 1);
+    let too_long = session.homing_fails(1, &format!("submit -- echo {}", "x".repeat(70_000)));
+    assert!(too_long.contains("argument 1 has 70000 bytes"), "{too_long}");
     let write_job_file = |text: &str| session.node().write_file("/tmp/job.toml", text.as_bytes()).unwrap();
     for (text, position) in [
         ("command = [\"true\"]\nnmae = \"x\"\n", "line 2, column 1"),

@@ -81,7 +81,7 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("private_pages_of_a_truncated_file", Moves),
     ("advice_and_copies_at_fork", Moves),
     ("droppable_memory", Moves),
-    ("part_of_a_huge_page", ComesHome("mmap of a shared writable file")),
+    ("part_of_a_huge_page", ComesHome("a private mapping of a file that may change")),
     ("advice_given_and_withdrawn", Moves),
     ("query_of_a_mapping", ComesHome("ioctl with PROCMAP_QUERY")),
     ("locked_memory", Moves),
