@@ -5,9 +5,7 @@ use std::process::ChildStdin;
 use std::time::Instant;
 
 use cluster_tests::lab::{Backend, Group, Lab, Limit, Program, RunningProgram, User, tighten};
-use cluster_tests::support::{
-    WAIT_TIMEOUT, home_return_reasons, migrate, repetitions, restart_agents, wait_for,
-};
+use cluster_tests::support::{WAIT_TIMEOUT, migrate, repetitions, restart_agents, wait_for};
 
 use super::fixture::{Ledger, cluster};
 
@@ -45,24 +43,27 @@ pub(crate) fn an_oom_kill_at_the_guest_hits_only_the_offender(backend: Backend) 
     }
 }
 
-/// A pinned program comes home unharmed when it outgrows `--guest-memory`, and when others fill the node while it is idle.
+/// A pinned program comes home unharmed when it outgrows `--guest-memory`.
 pub(crate) fn a_guest_that_runs_out_of_memory_sends_programs_home(backend: Backend) {
     let lab = cluster(backend, 2);
-    let wait_for_returns = |count| {
-        wait_for("the program to come home for memory", || {
-            home_return_reasons(&lab).iter().filter(|reason| reason.contains("more memory than")).count()
-                == count
-        });
-    };
     restart_agents(&lab, 2..=2, &["--guest-memory", GUEST_MEMORY], &[]);
     ResourceHog::start_at_guest(&lab, MEMORY_EATER).run_to_success();
-    wait_for_returns(1);
+    wait_for_returns(&lab, 1);
+}
 
-    // With cgroup v2, families are not below the agent's cgroup, so that cannot stand in for the machine.
+/// Waits until this many programs have come home for memory. Others may still be away.
+pub(crate) fn wait_for_returns(lab: &Lab, count: usize) {
+    wait_for("the program to come home for memory", || {
+        let events = lab.node(1).homing(&["events"]).unwrap().text();
+        events.matches("came home by itself, for more memory than").count() == count
+    });
+}
+
+/// The agent's cgroup stands in for the machine, which needs cgroup v1.
+pub(crate) fn an_idle_program_comes_home_when_others_fill_its_guest(backend: Backend) {
+    let lab = cluster(backend, 2);
+    restart_agents(&lab, 2..=2, &["--guest-memory", GUEST_MEMORY], &[]);
     let node_memory = Group::new(Limit::Memory(256 << 20)).unwrap();
-    if node_memory.procs_file().with_file_name("memory.max").exists() {
-        return;
-    }
     node_memory.add_process(lab.node(2).agent_pid().unwrap()).unwrap();
     let idle = ResourceHog::start_at_guest(&lab, MEMORY_EATER);
     let script = "held = b'x' * int(input()); input()";
@@ -70,7 +71,7 @@ pub(crate) fn a_guest_that_runs_out_of_memory_sends_programs_home(backend: Backe
     node_memory.add_process(local.outer_pid()).unwrap();
     let mut input = local.stdin().unwrap();
     writeln!(input, "{}", 206 << 20).unwrap();
-    wait_for_returns(2);
+    wait_for_returns(&lab, 1);
     writeln!(input).unwrap();
     assert_eq!(local.finish(WAIT_TIMEOUT).unwrap().code, 0);
     idle.run_to_success();
@@ -87,23 +88,27 @@ pub(crate) fn a_fork_bomb_is_contained_at_the_guest(backend: Backend) {
         // Lower the limit: creating thousands of processes takes minutes and tests nothing more.
         tighten(bomb.body, Limit::Pids(TASKS_MAX)).unwrap();
         bomb.send_line("go");
-        let is_finished = |output: &[u8]| output.ends_with(b"child\n") || output.ends_with(b"left\n");
-        bomb.running.wait_for_output(WAIT_TIMEOUT, is_finished).unwrap();
-        let stdout = String::from_utf8(bomb.running.output_so_far()).unwrap();
-        println!("{}", stdout.lines().collect::<Vec<_>>().join(", "));
-        let fork_count =
-            stdout.lines().find_map(|line| line.strip_suffix(" made, then EAGAIN")?.parse::<u32>().ok());
-        assert!(stdout.ends_with("no other child\n"), "{stdout}");
-        assert!(
-            fork_count.is_some_and(|fork_count| (TASKS_MAX / 2..TASKS_MAX).contains(&fork_count)),
-            "{stdout}"
-        );
+        assert_forks_stop_at_the_limit(&bomb.running);
         other.wait_for_progress();
         migrate(&lab, bomb.running.pid(), "n3");
         bomb.send_line("end");
         assert_eq!(bomb.running.finish(WAIT_TIMEOUT).unwrap().code, 0);
         other.finish_and_verify();
     }
+}
+
+pub(crate) fn assert_forks_stop_at_the_limit(bomb: &RunningProgram) {
+    let is_finished = |output: &[u8]| output.ends_with(b"child\n") || output.ends_with(b"left\n");
+    bomb.wait_for_output(WAIT_TIMEOUT, is_finished).unwrap();
+    let stdout = String::from_utf8(bomb.output_so_far()).unwrap();
+    println!("{}", stdout.lines().collect::<Vec<_>>().join(", "));
+    let fork_count =
+        stdout.lines().find_map(|line| line.strip_suffix(" made, then EAGAIN")?.parse::<u32>().ok());
+    assert!(stdout.ends_with("no other child\n"), "{stdout}");
+    assert!(
+        fork_count.is_some_and(|fork_count| (TASKS_MAX / 2..TASKS_MAX).contains(&fork_count)),
+        "{stdout}"
+    );
 }
 
 /// A Python program at `n2` that waits for a line on standard input before it starts consuming resources.
@@ -152,7 +157,7 @@ assert all(block == b"x" * (1 << 20) for block in eaten)
 "#;
 
 /// A script that forks until that fails, kills its children, and checks that no other child exists.
-const FORK_BOMB: &str = r#"
+pub(crate) const FORK_BOMB: &str = r#"
 import errno, os, signal, sys
 print("ready", flush=True)
 sys.stdin.readline()
@@ -185,4 +190,4 @@ const GUEST_MEMORY: &str = "192M";
 const BODY_MEMORY_MAX: u64 = 48 << 20;
 
 /// Limit on the processes and threads of a family, including its init.
-const TASKS_MAX: u32 = 40;
+pub(crate) const TASKS_MAX: u32 = 40;

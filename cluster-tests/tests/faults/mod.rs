@@ -12,7 +12,7 @@ mod clocks;
 mod concurrent_commands;
 mod corruption;
 mod during_migration;
-mod exhaustion;
+pub(crate) mod exhaustion;
 mod fixture;
 mod guest_signals;
 mod identity;
@@ -38,6 +38,11 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         Backend::Namespaces,
         "a_guest_that_runs_out_of_memory_sends_programs_home",
         exhaustion::a_guest_that_runs_out_of_memory_sends_programs_home,
+    );
+    let tests = tests.on(
+        Backend::Namespaces,
+        "an_idle_program_comes_home_when_others_fill_its_guest",
+        exhaustion::an_idle_program_comes_home_when_others_fill_its_guest,
     );
     let tests = [
         (

@@ -13,8 +13,8 @@ mod systemd;
 mod tutorial;
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::Backend;
 use cluster_tests::lab::machines::{CpuModel, Kernel, Machine};
+use cluster_tests::lab::{Backend, Lab};
 use cluster_tests::programs::LinesProgram;
 use cluster_tests::support::is_full;
 
@@ -58,8 +58,17 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests =
         tests.on(with_systemd, "guests_stay_in_the_subtree_that_systemd_delegates", systemd::delegation);
     let tests = tests.on(with_systemd, "limits_hold_under_systemd_with_only_cgroup_v2", systemd::limits);
+    let tests =
+        tests.on(with_systemd, "guests_cannot_exhaust_a_node_under_systemd", systemd::exhaustion::of_guests);
     let name = "guests_of_another_version_outlive_an_upgrade_under_systemd";
     tests.with_another_version(with_systemd, name, move |release| systemd::upgrade(with_systemd, release))
+}
+
+/// Returns whether a migration has failed only because an emulator has missed the agent's deadline, as it may while it
+/// translates a warden's code for the first time.
+pub(crate) fn is_emulator_late(lab: &Lab, reason: &str) -> bool {
+    lab.nodes().iter().any(|node| matches!(node.backend(), Backend::Machines(_)))
+        && ["did not reply", "did not answer"].iter().any(|text| reason.contains(text))
 }
 
 /// The programs for [`one_pair`]. Python is the slowest to emulate, and the Go program has threads too.

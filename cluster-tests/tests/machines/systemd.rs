@@ -1,5 +1,7 @@
 //! The shipped units under a real systemd.
 
+pub(super) mod exhaustion;
+
 use std::fs;
 use std::io::Write;
 use std::path::Path;
@@ -212,8 +214,13 @@ struct Guest {
 
 impl Guest {
     fn start(lab: &Lab, arguments: &str) -> Guest {
+        Guest::of_command(lab, &format!("{PROGRAM} heap {arguments}"))
+    }
+
+    /// Starts another program that prints `ready`.
+    fn of_command(lab: &Lab, command: &str) -> Guest {
         // The machines have different CPUs.
-        let script = format!("exec \"$0\" run --cpu-baseline x86-64-v2 -- {PROGRAM} heap {arguments}");
+        let script = format!("exec \"$0\" run --cpu-baseline x86-64-v2 -- {command}");
         let program = Program::new("sh").args(&[
             "-c",
             &script,
@@ -224,14 +231,11 @@ impl Guest {
         Guest { input: running.stdin().unwrap(), running }
     }
 
-    /// Migrates the program to `n2`. The emulator may miss the agent's deadline while it translates a warden's code for
-    /// the first time.
+    /// Migrates the program to `n2`.
     fn go_away(&self, lab: &Lab) {
         wait_for("an answer from n2", || match try_to_migrate(lab, self.running.pid(), "n2") {
             Ok(()) => true,
-            Err(reason) if ["did not reply", "did not answer"].iter().any(|text| reason.contains(text)) => {
-                false
-            }
+            Err(reason) if super::is_emulator_late(lab, &reason) => false,
             Err(reason) => panic!("{reason}\n{}", lab.node(2).logs()),
         });
     }

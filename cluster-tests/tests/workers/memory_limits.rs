@@ -1,8 +1,11 @@
 //! A limit on memory applies however the memory is held, and to the sum of it.
 
+use std::io::Write;
+
+use cluster_tests::lab::{Lab, User};
 use cluster_tests::support::home_return_reasons;
 
-use crate::workers::observe::{is_alive, report, wait_until};
+use crate::workers::observe::{is_alive, report, wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
 pub(crate) fn no_way_leads_past_the_limit_of_a_task_in_a_cgroup() {
@@ -97,3 +100,35 @@ for (1 .. 70) { push @memory, 'x' x (1 << 20 | $_); select undef, undef, undef, 
 announce "$ARGV[0].grown";
 select undef, undef, undef, 0.2 until -e 'stop';
 "#;
+
+pub(crate) fn confined_families_of_a_user_share_one_limit_in_a_cgroup() {
+    confined_families_of_a_user_share_one_limit(&cluster(2, &["--no-balance", "--guest-memory", "100M"]));
+}
+
+/// `n2` has `--guest-memory 100M`. The other user's program is the largest, which the kernel would choose among all.
+pub(crate) fn confined_families_of_a_user_share_one_limit(lab: &Lab) {
+    let shell = Shell::new(lab, "confined");
+    let script = r#"$| = 1; print "."; my $memory = "x"; while (<STDIN>) { $memory x= $_ << 20; print "." }"#;
+    let line = format!("run --cpu-baseline x86-64-v2 --confine compute -- perl -e '{script}'");
+    let line = format!("{} {line}", lab.node(1).homing_path().unwrap().display());
+    shell.run("chmod go+x ..");
+    let programs = [(User::Colleague, 120), (User::Worker, 100), (User::Worker, 80)].map(|(user, mib)| {
+        let running = shell.start_as(user, &line);
+        running.wait_for_output(wait_timeout(), |output| output == b".").unwrap();
+        shell.migrate(running.pid(), "n2");
+        (running, mib)
+    });
+    let grown = programs.map(|(mut running, mib)| {
+        let mut input = running.stdin().unwrap();
+        writeln!(input, "{mib}").unwrap();
+        wait_until(lab, "the program to grow", || {
+            running.output_so_far() == b".." || running.has_exited().unwrap()
+        });
+        (running, input)
+    });
+    let codes = grown.map(|(running, input)| {
+        drop(input);
+        running.finish(wait_timeout()).unwrap().code
+    });
+    assert!(matches!(codes, [0, 75, 0 | 75] | [0, 0, 75]), "{codes:?}: {}", report(lab));
+}

@@ -11,11 +11,12 @@ mod cpu_numbers;
 mod descendants;
 mod families;
 mod futexes;
+mod hidden;
 mod increments;
 mod loss_reports;
 mod loss_table;
 mod lost_sharers;
-mod memory_limits;
+pub(crate) mod memory_limits;
 mod observe;
 mod old_kernel;
 mod owners;
@@ -38,7 +39,7 @@ use cluster_tests::support::is_full;
 type Test = (&'static str, fn());
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let short: [Test; 15] = [
+    let short: [Test; 18] = [
         (
             "the_queue_counts_only_cores_that_tasks_can_reach",
             admission::the_queue_counts_only_cores_that_tasks_can_reach,
@@ -50,6 +51,18 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         (
             "guest_memory_limits_all_families_together_in_a_cgroup",
             memory_limits::guest_memory_limits_all_families_together_in_a_cgroup,
+        ),
+        (
+            "confined_families_of_a_user_share_one_limit_in_a_cgroup",
+            memory_limits::confined_families_of_a_user_share_one_limit_in_a_cgroup,
+        ),
+        (
+            "a_forged_mark_does_not_let_a_hidden_process_leave",
+            hidden::a_forged_mark_does_not_let_a_hidden_process_leave,
+        ),
+        (
+            "a_hidden_process_does_not_leave_with_its_sharer",
+            hidden::a_hidden_process_does_not_leave_with_its_sharer,
         ),
         ("descendants_of_a_run_are_managed", descendants::descendants_of_a_run_are_managed),
         (

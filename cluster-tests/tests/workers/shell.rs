@@ -4,6 +4,7 @@ use cluster_tests::lab::{Backend, Lab, Program, ProgramOutput, RunningProgram, U
 use cluster_tests::support::{WAIT_TIMEOUT, no_process_is_away, try_to_migrate};
 use serde_json::Value;
 
+use crate::machines::is_emulator_late;
 use crate::workers::observe::{wait_until, wait_until_some};
 use crate::workers::programs;
 
@@ -82,6 +83,7 @@ impl<'a> Shell<'a> {
         wait_until(self.lab, "a manual migration", || match try_to_migrate(self.lab, pid, to) {
             Ok(()) => true,
             Err(reason) if reason.contains("busy: moving") => false,
+            Err(reason) if is_emulator_late(self.lab, &reason) => false,
             Err(reason) => panic!("{reason}"),
         });
     }
