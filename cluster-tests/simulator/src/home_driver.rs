@@ -207,7 +207,10 @@ impl Home {
                 }
                 HomeAction::NotMigrated(reason) => {
                     let reason = format!("{reason:?}").into();
-                    self.finish_request(ctx, FromWarden::Failed { reason, still_runs: true });
+                    self.finish_request(
+                        ctx,
+                        FromWarden::Failed { reason, still_runs: true, is_obstacle: false },
+                    );
                 }
                 HomeAction::FamilyLost(_) => self.on_family_lost(ctx),
                 // The requester has already been sent the refusal.

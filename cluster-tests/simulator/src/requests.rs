@@ -28,7 +28,11 @@ impl Home {
     ) {
         if self.original == OriginalProcess::Exited {
             let reason = "the program has exited".into();
-            return reply_to(ctx, requester, FromWarden::Failed { reason, still_runs: false });
+            return reply_to(
+                ctx,
+                requester,
+                FromWarden::Failed { reason, still_runs: false, is_obstacle: false },
+            );
         }
         let to = match message {
             ToWarden::Prepare | ToWarden::PrepareAlone => {
@@ -67,7 +71,9 @@ impl Home {
             Some(_) if ctx.has_bug(Bug::AskerIsForgotten) && self.requester.is_some() => {
                 self.requester = Some(requester)
             }
-            Some(reason) => reply_to(ctx, requester, FromWarden::Failed { reason, still_runs: true }),
+            Some(reason) => {
+                reply_to(ctx, requester, FromWarden::Failed { reason, still_runs: true, is_obstacle: false })
+            }
             None => self.requester = Some(requester),
         }
         self.execute_actions(ctx, actions);

@@ -90,7 +90,7 @@ impl Home {
             self.dismiss(ctx, incarnation, epoch);
         }
         let reason = format!("the program has exited: {job:?}").into();
-        self.finish_request(ctx, FromWarden::Failed { reason, still_runs: false });
+        self.finish_request(ctx, FromWarden::Failed { reason, still_runs: false, is_obstacle: false });
     }
 
     /// Discards all state because the home node has died.

@@ -9,6 +9,9 @@ pub(crate) fn timers(backend: Backend) {
     let lab = cluster(backend, 2);
     let profiled = start(&lab, &format!("{HANDLER}; signal.setitimer(signal.ITIMER_PROF, 100, 100)"));
     assert_refused(&lab, profiled.pid(), "setitimer");
+    // Without a handler, only the capture finds the timer.
+    let timed = start(&lab, "import signal; signal.setitimer(signal.ITIMER_PROF, 100)");
+    assert_eq!(lab.node(1).homing(&["move", &timed.pid().to_string(), "n2"]).unwrap().code, 6);
     let only_handler = start(&lab, HANDLER);
     migrate(&lab, only_handler.pid(), "n2");
 }

@@ -254,6 +254,9 @@ pub enum FromWarden {
         reason: Text,
         /// Whether the program keeps running where it was. If not, it has exited.
         still_runs: bool,
+        /// Whether the frozen program has turned out to be unable to migrate, so that trying again would not help.
+        #[serde(default, with = "added")]
+        is_obstacle: bool,
     },
     /// Reply to `Status`.
     Status(WardenStatus),

@@ -468,7 +468,7 @@ fn messages_between_agent_and_warden() {
             FromWarden::Refused(vec!["a reason".into()]),
             FromWarden::Progress { round: 1, bytes: 2, bytes_total: Some(3) },
             FromWarden::Moved(MoveReport::default()),
-            FromWarden::Failed { reason: "no".into(), still_runs: true },
+            FromWarden::Failed { reason: "no".into(), still_runs: true, is_obstacle: false },
             FromWarden::Status(status),
         ];
         [

@@ -380,6 +380,7 @@ impl GuestWarden {
             _ => FromWarden::Failed {
                 reason: "only a home warden can migrate a family".into(),
                 still_runs: true,
+                is_obstacle: false,
             },
         };
         // Ignore the error if the agent has disconnected.

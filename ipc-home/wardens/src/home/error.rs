@@ -198,3 +198,14 @@ pub(super) enum MoveError {
     #[error("the program has not been captured")]
     NotCaptured,
 }
+
+impl MoveError {
+    /// Returns whether the capture has found process state that prevents migration.
+    pub(super) fn is_lasting_obstacle(&self) -> bool {
+        match self {
+            MoveError::SharerCannotLeave { source, .. } => source.is_lasting_obstacle(),
+            MoveError::Capture(CaptureError::CpuTimerRunning | CaptureError::WritableCodeWithMdwe) => true,
+            _ => false,
+        }
+    }
+}

@@ -19,7 +19,11 @@ impl HomeWarden {
         let pid = self.family.representative_pid();
         // If the body is lost, the deputies at home are about to exit.
         let still_runs = describe_exit(pid).is_none() && !self.handoff_state.placement().is_lost();
-        FromWarden::Failed { still_runs, reason: explain_failure(pid, describe(error)).into() }
+        FromWarden::Failed {
+            still_runs,
+            is_obstacle: still_runs && error.is_lasting_obstacle(),
+            reason: explain_failure(pid, describe(error)).into(),
+        }
     }
 
     pub(super) fn status(&self) -> WardenStatus {

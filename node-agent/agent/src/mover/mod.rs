@@ -146,7 +146,10 @@ impl Mover {
                 vec![Action::ReportProgress { round, bytes_sent: bytes, bytes_total }]
             }
             (State::Moving, FromWarden::Moved(report)) => self.finish(MoveOutcome::Moved(report)),
-            (_, FromWarden::Failed { reason, still_runs }) => self.on_warden_failure(&reason, still_runs),
+            (_, FromWarden::Failed { reason, is_obstacle: true, .. }) => {
+                self.fail(ExitCode::Refused, [reason], "start the program without that feature")
+            }
+            (_, FromWarden::Failed { reason, still_runs, .. }) => self.on_warden_failure(&reason, still_runs),
             _ => Vec::new(),
         }
     }

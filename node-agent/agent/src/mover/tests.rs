@@ -253,7 +253,9 @@ fn late_and_duplicate_events_are_ignored() {
 
 #[test]
 fn a_warden_that_fails_early_names_the_phase() {
-    let failed = || from_warden(FromWarden::Failed { reason: "no memory".into(), still_runs: true });
+    let failed = || {
+        from_warden(FromWarden::Failed { reason: "no memory".into(), still_runs: true, is_obstacle: false })
+    };
     let actions = drive(recall_command("bravo", false), vec![Event::HomeWardenConnected, failed()]);
     assert_eq!(
         actions.last().unwrap(),
@@ -271,8 +273,11 @@ fn a_warden_that_fails_early_names_the_phase() {
 
 #[test]
 fn exited_program_is_not_reported_as_continuing() {
-    let ended =
-        from_warden(FromWarden::Failed { reason: "process 7 ended (exit 0)".into(), still_runs: false });
+    let ended = from_warden(FromWarden::Failed {
+        reason: "process 7 ended (exit 0)".into(),
+        still_runs: false,
+        is_obstacle: false,
+    });
     let actions = drive(recall_command("bravo", false), vec![Event::HomeWardenConnected, ended]);
     assert_eq!(actions.last().unwrap(), "Failed: while inspecting the process: process 7 ended (exit 0)");
 }
