@@ -5,8 +5,10 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, SystemTime};
 
-use machine::procfs::{self, Process, TICKS_PER_S};
+use machine::procfs::{Process, TICKS_PER_S};
 use policy::balance::owner::OwnerActivity;
+
+use crate::programs::managed::exec_lock;
 
 /// Monitors the terminal input and CPU use of the machine's owners.
 #[derive(Debug, Default)]
@@ -32,7 +34,7 @@ impl OwnerActivityMonitor {
         if self.owner_uids.is_empty() || since.is_some_and(|since| since < OWNER_POLL_INTERVAL) {
             return self.activity;
         }
-        let ticks = owner_cpu_ticks(&procfs::processes(), &self.owner_uids, is_excluded);
+        let ticks = owner_cpu_ticks(&exec_lock::unlocked_processes(), &self.owner_uids, is_excluded);
         let previous = |pid| self.cpu_ticks_by_pid.get(pid).copied().unwrap_or(0);
         let used = ticks.iter().map(|(pid, ticks)| ticks.saturating_sub(previous(pid)));
         let used = u32::try_from(used.sum::<u64>()).unwrap_or(u32::MAX);
@@ -94,7 +96,7 @@ mod tests {
 
     #[test]
     fn owner_processes_count_unless_excluded() {
-        let own = procfs::process(std::process::id()).unwrap();
+        let own = machine::procfs::process(std::process::id()).unwrap();
         let process = |pid, parent, uid, comm: &str| Process {
             pid,
             parent,

@@ -6,6 +6,7 @@ use std::fs;
 use machine::procfs::{self, TICKS_PER_S, read_small_file};
 
 use super::meter::FamilyToMeasure;
+use crate::programs::managed::exec_lock;
 
 /// Cumulative scheduler statistics of one thread. Times are in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -128,7 +129,7 @@ pub(super) fn read_counters(family: &FamilyToMeasure, last: &BTreeMap<u32, Sched
         if counters.threads.len() == previous_len {
             // There are too many threads, or the kernel has no schedstat: fall back to the CPU time of the whole
             // process.
-            let ticks = procfs::process(*pid).map_or(0, |process| process.cpu_ticks);
+            let ticks = exec_lock::unlocked_process(*pid).map_or(0, |process| process.cpu_ticks);
             let run_ns = ticks.saturating_mul(1_000_000_000 / TICKS_PER_S);
             let stats = SchedStats { run_ns, ..SchedStats::default() };
             counters.threads.insert(*pid | WHOLE_PROCESS_KEY_FLAG, stats);
@@ -168,6 +169,9 @@ fn resident_mib(pid: u32) -> Option<f64> {
 }
 
 fn read_io_calls(pid: u32) -> Option<IoCalls> {
+    if exec_lock::may_be_held(pid) {
+        return None;
+    }
     let text = read_small_file(&format!("/proc/{pid}/io"))?;
     let number = |key| procfs::parse_status(&text, key)?.parse().ok();
     Some(IoCalls { reads: number("syscr")?, writes: number("syscw")? })

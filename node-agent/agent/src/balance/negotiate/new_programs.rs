@@ -1,13 +1,13 @@
 //! Places programs that have just started on an overloaded home. They migrate to a faster node long before their age
 //! alone would justify it.
 
-use machine::procfs;
 use policy::balance::{Cause, NodeLoad, placement};
 use policy::gossip::LoadEntry;
 use protocol::balance::{FamilyUsage, RebalanceRequest};
 
 use crate::balance::{Balancer, Context};
 use crate::clients::access::check_not_homing;
+use crate::programs::managed::exec_lock;
 
 impl Balancer {
     /// Returns a rebalance request for the first new program that would run faster elsewhere.
@@ -69,7 +69,7 @@ impl Balancer {
 
     /// Returns whether the process has executed its program; `homing run` registers before the `exec`.
     fn has_execed(&self, context: &Context<'_>, pid: u32) -> bool {
-        procfs::process(pid).is_some_and(|process| {
+        exec_lock::unlocked_process(pid).is_some_and(|process| {
             check_not_homing(&process, &context.programs.supervisor.homing_exe, &context.me.name).is_ok()
         })
     }

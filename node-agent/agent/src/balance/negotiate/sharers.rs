@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use machine::mark::RunMark;
-use machine::procfs;
 use migration::leave::sharers::{HOME_SHARED_PAGES_MAX, WritableSharedMemory};
 
 use crate::programs::ProcessRegistry;
+use crate::programs::managed::exec_lock;
 
 /// How the processes at home that map writable shared memory migrate.
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ impl Sharers {
         // The inspector relies on the last reading, which may be from before the pool was created.
         let has_new_memory = |pid: u32| {
             last_read(pid).is_none_or(|process| process.shmem_bytes == 0)
-                && procfs::process(pid).is_some_and(|process| process.shmem_bytes > 0)
+                && exec_lock::unlocked_process(pid).is_some_and(|process| process.shmem_bytes > 0)
         };
         let parent_of = |pid: u32| last_read(pid).map(|process| process.parent);
         let possible = self.possible_sharers(pid, programs.pids_at_home(), parent_of);
