@@ -2,7 +2,7 @@
 //!
 //! Wardens are separate processes that work without an agent, so each claim is a sparse file `UID-PID-START-NUMBER`, whose
 //! length is its size in MiB. A warden enlarges its file before it adds up all of them, which needs no lock. The claim of a
-//! dead warden does not count.
+//! dead warden is removed by the next thread of root that reads it.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -96,9 +96,10 @@ impl Claim {
             let name = entry.file_name();
             let Some((uid, pid, start_ticks)) = parse_name(&name.to_string_lossy()) else { continue };
             if !procfs::is_alive(pid, start_ticks) {
-                // A thread with a user's IDs leaves this to the next one of root.
+                // This fails in a thread with a user's IDs, from which `hidepid` hides living wardens too.
                 let _ = unlinkat(&self.dir, name, AtFlags::empty());
-            } else if let Ok(file) = statat(&self.dir, name, AtFlags::empty()) {
+            }
+            if let Ok(file) = statat(&self.dir, name, AtFlags::empty()) {
                 *(if uid == self.uid { &mut own } else { &mut others }) += file.st_size.unsigned_abs();
             }
         }
