@@ -88,6 +88,7 @@ fn check_contents(machine: &SystemdContainer) {
     root(machine, "bash -ec '. /usr/share/bash-completion/completions/homing; complete -p homing'");
     let in_tarball = root(machine, &format!("tar -tf {SHARED_DIR}/1/homing-*.tar"));
     let installed = root(machine, "dpkg --listfiles homing");
+    assert!(installed.contains("/share/doc/homing/changelog"), "{installed}");
     for file in [
         "/bin/homing",
         "/lib/systemd/system/homing-guests.service",

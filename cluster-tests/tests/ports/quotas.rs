@@ -134,6 +134,7 @@ pub(crate) fn udp_port_quotas_leave_capacity_for_other_users() {
     }
     for (code, refusal) in [send(1000, 1, "n2"), send(1000, 2, "n1")] {
         assert!(code != 0 && refusal.contains("worker has 2 families"), "{refusal}");
+        assert!(refusal.contains("--ports"), "{refusal}");
     }
     assert_eq!(send(1001, 1, "n2").0, 0);
     for (uid, program) in [(1000, &programs[0]), (1001, &programs[4])] {

@@ -160,6 +160,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_first_estimate_of_bandwidth_follows_the_interface() {
+        assert_eq!(
+            [1000, 100_000].map(|mbit_s| Tunables::for_link(mbit_s).bandwidth_mib_s.round()),
+            [119.0, 1000.0]
+        );
+    }
+
+    #[test]
     fn a_node_has_a_slot_for_every_four_cores_from_2_to_64() {
         assert_eq!(
             [1.0, 11.0, 12.0, 255.0, 256.0, 260.0].map(incoming_migration_limit),
