@@ -59,6 +59,8 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         tests.on(with_systemd, "guests_stay_in_the_subtree_that_systemd_delegates", systemd::delegation);
     let tests = tests.on(with_systemd, "limits_hold_under_systemd_with_only_cgroup_v2", systemd::limits);
     let tests =
+        tests.on(with_systemd, "job_limits_hold_across_nodes_under_systemd", systemd::exhaustion::of_jobs);
+    let tests =
         tests.on(with_systemd, "guests_cannot_exhaust_a_node_under_systemd", systemd::exhaustion::of_guests);
     let name = "guests_of_another_version_outlive_an_upgrade_under_systemd";
     tests.with_another_version(with_systemd, name, move |release| systemd::upgrade(with_systemd, release))

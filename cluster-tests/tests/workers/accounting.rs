@@ -11,11 +11,16 @@ use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 pub(crate) fn cpu_time_and_memory_of_a_job_are_summed_across_nodes() {
     let lab = cluster(2, NO_BALANCING);
     usage_is_summed(&lab);
-    the_limit_is_enforced_across_nodes(&lab);
-    copies_of_shared_pages_do_not_count(&lab);
+    limits_hold_across_nodes(&lab);
     processes_that_exited_at_a_guest_are_counted(&lab);
-    copies_count_correctly_after_later_forks_and_an_exec(&lab);
     file_pages_and_forks_away_do_not_count(&lab);
+}
+
+/// The scenarios that need no traffic shaping, which the emulated machines lack.
+pub(super) fn limits_hold_across_nodes(lab: &Lab) {
+    the_limit_is_enforced_across_nodes(lab);
+    copies_of_shared_pages_do_not_count(lab);
+    copies_count_correctly_after_later_forks_and_an_exec(lab);
 }
 
 /// Each of two workers uses a second of CPU time and 64 MiB, one at home and one at `n2`.

@@ -7,10 +7,21 @@ use cluster_tests::support::home_return_reasons;
 
 use crate::workers::observe::{is_alive, report, wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
+use crate::workers::{accounting, programs};
 
 pub(crate) fn no_way_leads_past_the_limit_of_a_task_in_a_cgroup() {
-    let lab = cluster(2, NO_BALANCING);
-    let shell = Shell::new(&lab, "ways");
+    no_way_leads_past_the_limit(&cluster(2, NO_BALANCING));
+}
+
+/// Runs the scenarios for the memory of jobs on two nodes without load balancing.
+pub(crate) fn job_limits_hold(lab: &Lab) {
+    programs::install(lab.node(1));
+    no_way_leads_past_the_limit(lab);
+    accounting::limits_hold_across_nodes(lab);
+}
+
+fn no_way_leads_past_the_limit(lab: &Lab) {
+    let shell = Shell::new(lab, "ways");
     shell.write("use.py", USE_MEMORY);
     shell.run("sh -c 'head -c 96M /dev/zero >table'");
     let submit = |command: &str| shell.submit(&format!("--cpus 0 --mem-limit 64M -- sh -c '{command}'"));
@@ -32,13 +43,13 @@ pub(crate) fn no_way_leads_past_the_limit_of_a_task_in_a_cgroup() {
     }
     shell.write("go", "");
     for (job, command) in jobs.iter().zip(over) {
-        assert_eq!(shell.wait(job), 137, "{command}: {}", report(&lab));
+        assert_eq!(shell.wait(job), 137, "{command}: {}", report(lab));
     }
     for background in ["background", "alone_background"].map(|name| shell.pid(name)) {
-        wait_until(&lab, "the process that outlived its task to be killed", || !is_alive(&lab, background));
+        wait_until(lab, "the process that outlived its task to be killed", || !is_alive(lab, background));
     }
     shell.stop();
-    assert_eq!(shell.wait(&fitting), 0, "{}", report(&lab));
+    assert_eq!(shell.wait(&fitting), 0, "{}", report(lab));
 }
 
 const USE_MEMORY: &str = r"

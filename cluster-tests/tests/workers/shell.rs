@@ -1,11 +1,11 @@
 //! Runs commands as the user `worker` at `n1`, in a separate directory for each check.
 
 use cluster_tests::lab::{Backend, Lab, Program, ProgramOutput, RunningProgram, User};
-use cluster_tests::support::{WAIT_TIMEOUT, no_process_is_away, try_to_migrate};
+use cluster_tests::support::{no_process_is_away, try_to_migrate};
 use serde_json::Value;
 
 use crate::machines::is_emulator_late;
-use crate::workers::observe::{wait_until, wait_until_some};
+use crate::workers::observe::{wait_timeout, wait_until, wait_until_some};
 use crate::workers::programs;
 
 /// Starts a cluster on namespaces whose agents have these flags.
@@ -67,7 +67,7 @@ impl<'a> Shell<'a> {
     /// Runs a command that must succeed, and returns its output.
     #[track_caller]
     pub(crate) fn run(&self, line: &str) -> String {
-        succeeded(&self.start(line).finish(WAIT_TIMEOUT).unwrap())
+        succeeded(&self.start(line).finish(wait_timeout()).unwrap())
     }
 
     /// Waits until a process has written its PID to `NAME.pid`.
@@ -97,7 +97,7 @@ impl<'a> Shell<'a> {
     /// Waits for a job and returns its status.
     #[track_caller]
     pub(crate) fn wait(&self, job: &str) -> i32 {
-        let finished = self.start(&format!("homing wait {job}")).finish(WAIT_TIMEOUT).unwrap();
+        let finished = self.start(&format!("homing wait {job}")).finish(wait_timeout()).unwrap();
         print!("{}", String::from_utf8_lossy(&finished.stderr));
         finished.code
     }
@@ -117,7 +117,7 @@ impl<'a> Shell<'a> {
     #[track_caller]
     pub(crate) fn finish(&self, running: RunningProgram) -> String {
         self.stop();
-        succeeded(&running.finish(WAIT_TIMEOUT).unwrap())
+        succeeded(&running.finish(wait_timeout()).unwrap())
     }
 
     /// Waits until no guest has a body or a warden left.

@@ -1,13 +1,24 @@
-//! The scenarios of the namespace tests for the limits of guests, under the shipped units with only cgroup v2.
+//! The scenarios of the namespace tests for the limits of jobs and guests, under the shipped units with only cgroup v2.
 
 use std::io::Write;
 
+use cluster_tests::lab::machines::{Kernel, Machine};
 use cluster_tests::lab::{Backend, Lab};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, wait_for};
 
 use super::{FAMILIES, Guest, SUBTREE, install_units, lab, shell};
 use crate::faults::exhaustion::{FORK_BOMB, TASKS_MAX, assert_forks_stop_at_the_limit, wait_for_returns};
-use crate::workers::memory_limits::confined_families_of_a_user_share_one_limit;
+use crate::workers::memory_limits::{confined_families_of_a_user_share_one_limit, job_limits_hold};
+
+pub(crate) fn of_jobs(ground: Backend) {
+    // Before Linux 6.7 a guest cannot count the written pages of private file mappings.
+    let guest = Machine { has_systemd: true, ..Machine::with_kernel(Kernel::Linux612) };
+    let lab = Lab::mixed(&[ground, Backend::Machines(guest)]).unwrap();
+    lab.start_cluster().unwrap();
+    lab.nodes().iter().for_each(|node| install_units(node, "--no-balance"));
+    lab.wait_for_members().unwrap();
+    job_limits_hold(&lab);
+}
 
 pub(crate) fn of_guests(ground: Backend) {
     let lab = lab(ground);
