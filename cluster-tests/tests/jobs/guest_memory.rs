@@ -79,6 +79,8 @@ fn a_task_returns_only_when_its_home_has_the_memory(backend: Backend) {
     assert!(session.homing_ok("events").contains("must come home for shmget"));
     let refusal = session.homing_fails(6, &format!("move -j {paused} home"));
     assert!(refusal.contains("--mem cannot be reserved there"), "{refusal}");
+    let why = session.homing_ok(&format!("why {}", session.job_json(&paused)["pid"]));
+    assert!(why.contains("cannot move there (home)"), "{why}");
     stop_agent(session, 1, "KILL");
     session.node().spawn_agent(FLAGS, &[]).unwrap();
     session.lab.wait_for_members().unwrap();

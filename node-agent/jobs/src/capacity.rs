@@ -15,7 +15,7 @@ mod wait_reason;
 
 use cores::cores_together;
 pub use cores::{CommandHash, subtract_running_tasks};
-pub use memory::{Place, TaskMemory, check_guest, find_place};
+pub use memory::{Place, TaskMemory, find_place};
 pub(crate) use memory::{choose_guest, subtract_at_guest};
 use reach::Reach;
 pub use wait_reason::WaitReason;

@@ -48,12 +48,8 @@ impl Agent {
         let command =
             self.with_jobs(|jobs, context| jobs.reserve_for_move(context, &first, to)).map_err(|reason| {
                 let what = format!("cannot move {} ({}) to {}", process.pid, process.comm, order.to);
-                Failure::new(
-                    ExitCode::Refused,
-                    what,
-                    format!("its job's --mem cannot be reserved there: {reason}"),
-                )
-                .with_advice("choose another node, or try again when a task there has ended")
+                Failure::new(ExitCode::Refused, what, reason)
+                    .with_advice("choose another node, or try again when a task there has ended")
             })?;
         Ok(command.filter(|_| !order.dry_run))
     }

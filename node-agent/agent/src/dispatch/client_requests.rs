@@ -74,6 +74,8 @@ impl Agent {
                         balancer.explain_shared_memory(context, pid, &first),
                     )
                 });
+                let without_memory =
+                    self.with_jobs(|jobs, context| jobs.nodes_without_memory(context, &first));
                 let query = why::PlacementQuery::new(
                     &self.programs,
                     &self.peers,
@@ -81,6 +83,7 @@ impl Agent {
                     target,
                     gains,
                     shared_memory,
+                    without_memory,
                 );
                 let supervisor = Arc::clone(&self.programs.supervisor);
                 return reply_later(reply, async move { Ok(why::explain(&supervisor, query).await) });

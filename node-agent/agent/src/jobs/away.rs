@@ -5,19 +5,19 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
 use cluster::State as ClusterState;
-use cluster::queue::{AttemptEnd, Command, GuestReservation, Job, TaskId};
-use jobs::away::{AwayTask, DEADLOCK_TIMEOUT, DeadlockWatch, Step, decode_attempt};
-use jobs::capacity::{WaitReason, check_guest};
-use jobs::record::TaskRecord;
+use cluster::queue::{Command, GuestReservation, Job, TaskId};
+use jobs::away::{AwayTask, DeadlockWatch, Step, decode_attempt};
 use machine::away_task::AwayMark;
 use machine::units::format_mib;
 use protocol::view::{ClosedReason, EventLevel, NodeState};
 use transport::{NodeId, ProcessId};
 
-use super::memory_limit::kill_with_result;
 use super::{Context, Jobs};
 use crate::log::{EventSubject, LogEntry};
 use crate::programs::ProcessRegistry;
+
+mod user_moves;
+mod waiting;
 
 /// This home's tasks that have an [`AwayMark`], by their first process.
 #[derive(Debug, Default)]
@@ -165,84 +165,6 @@ impl Jobs {
         actions
     }
 
-    /// Keeps the stopped tasks stopped, and ends those that are deadlocked. Call it once a second.
-    pub(crate) fn check_waiting_away_tasks(&mut self, context: &Context<'_>) {
-        let (state, now, nodes) = (self.cluster_state(), Instant::now(), OnceCell::new());
-        let mut tasks = std::mem::take(&mut self.away_tasks.0);
-        for task in tasks.values_mut() {
-            task.settled_at = None;
-            // A cancelled task may run its handler for SIGTERM.
-            let is_wanted =
-                |job: &Job| job.stored_task(task.id.index).is_some_and(|task| task.cancel.is_none());
-            let waiting = task
-                .reservation(&state)
-                .filter(|(job, away)| away.awaits_home && is_wanted(job) && task.mark.needs_home());
-            let Some((job, _)) = waiting else {
-                task.deadlock = DeadlockWatch::default();
-                continue;
-            };
-            task.mark.stop_again();
-            let at_home = self
-                .usage
-                .tasks
-                .iter()
-                .filter(|usage| !usage.is_over && state.queue.guest_reservation(usage.task).is_none());
-            let of_user = at_home.filter_map(|usage| {
-                let other =
-                    state.queue.job(usage.task.job).filter(|other| other.owner.uid == job.owner.uid)?;
-                Some((usage.task, other.spec.memory_bytes, usage.cpu_ms))
-            });
-            let home = &nodes.get_or_init(|| self.snapshot(context, &state).idle_nodes)[0];
-            if task.deadlock.is_deadlocked(now, job.spec.memory_bytes, home, of_user) {
-                self.end_deadlocked(task);
-            }
-        }
-        self.away_tasks.0 = tasks;
-    }
-
-    fn end_deadlocked(&self, task: &MarkedTask) {
-        let (minutes, home) = (DEADLOCK_TIMEOUT.as_secs() / 60, &self.me.name);
-        let reason = format!(
-            "submit it with --node {home}: it waited {minutes} minutes for the memory of its user's idle tasks there, which may wait for it"
-        );
-        let record = TaskRecord::for_attempt(&self.records_dir, task.id, task.attempt);
-        if let Ok(Some(started)) = record.read_started_process() {
-            tokio::spawn(kill_with_result(record, started, AttemptEnd::Lost { reason }));
-        }
-    }
-
-    /// Returns the command that must be committed before a user moves a family to `to`, if its reservation has to follow.
-    ///
-    /// # Errors
-    /// Fails if that node lacks the memory.
-    pub(crate) fn reserve_for_move(
-        &mut self,
-        context: &Context<'_>,
-        process: &ProcessId,
-        to: NodeId,
-    ) -> Result<Option<Command>, WaitReason> {
-        let state = self.cluster_state();
-        let Some(task) = self.away_tasks.0.get(process) else { return Ok(None) };
-        let Some((job, _)) = task.reservation(&state).filter(|(_, away)| away.guest != to) else {
-            return Ok(None);
-        };
-        let (nodes, needed_bytes) = (self.node_capacities(context, &state), job.spec.memory_bytes);
-        let node = nodes.iter().find(|node| node.id == to).ok_or(WaitReason::NoOpenNode)?;
-        let free_bytes = node.free_bytes_for_return(Some(task.id));
-        if to != self.me.id {
-            check_guest(node, needed_bytes)?;
-        } else if free_bytes < needed_bytes {
-            return Err(WaitReason::NodeLacksMemory { node: node.name.clone(), free_bytes, needed_bytes });
-        }
-        let command = self.move_command(context, task, to);
-        // The user's request starts this migration, and reports on it.
-        self.away_tasks
-            .0
-            .entry(*process)
-            .and_modify(|task| task.last_step = Some((Step::Migrate, Instant::now() + USER_MOVE_DELAY)));
-        Ok(command)
-    }
-
     fn inspect<'a>(
         &self,
         context: &Context<'_>,
@@ -327,6 +249,3 @@ const STUCK_REPETITIONS: u32 = 2;
 
 /// Number of failed migrations after which a task also takes its home's memory, if that becomes free first.
 const FAILED_MIGRATIONS_MAX: u32 = 3;
-
-/// How long a task waits for a user's request to move it to its new reservation.
-const USER_MOVE_DELAY: Duration = Duration::from_secs(10);

@@ -1,6 +1,7 @@
 //! `homing why`: asks the home warden and every node whether a process could migrate. It changes nothing.
 
 use futures::future::join_all;
+use jobs::capacity::WaitReason;
 use machine::exit::{ExitCode, Failure, error_chain};
 use machine::procfs::{self, Process};
 use migration::leave::sharers::{self, HOME_SHARED_PAGES_MAX};
@@ -34,6 +35,8 @@ pub(crate) struct PlacementQuery {
     body_bytes: u64,
     nodes: Vec<CandidateNode>,
     gain_by_node: Vec<(String, Gain)>,
+    /// The nodes that lack the memory which its task has reserved at a guest.
+    without_memory: Vec<(String, WaitReason)>,
 }
 
 /// A node that is asked whether it would accept the program.
@@ -56,6 +59,7 @@ impl PlacementQuery {
         wanted: Option<NodeId>,
         gains: Vec<(String, Gain)>,
         shared_memory: Option<SharedMemoryReport>,
+        without_memory: Vec<(String, WaitReason)>,
     ) -> PlacementQuery {
         let (supervisor, pid) = (&programs.supervisor, process.pid);
         let (home, at) = (supervisor.node_name.clone(), programs.current_node(pid));
@@ -106,6 +110,7 @@ impl PlacementQuery {
             body_bytes,
             nodes,
             gain_by_node: gains,
+            without_memory,
         }
     }
 }
@@ -113,7 +118,14 @@ impl PlacementQuery {
 /// Answers `homing why`: asks the home warden whether the family can leave, then all nodes concurrently whether they
 /// would accept it.
 pub(crate) async fn explain(supervisor: &WardenSupervisor, query: PlacementQuery) -> Response {
-    let PlacementQuery { mut report, first_process: first, body_bytes, nodes, gain_by_node: gains } = query;
+    let PlacementQuery {
+        mut report,
+        first_process: first,
+        body_bytes,
+        nodes,
+        gain_by_node: gains,
+        without_memory,
+    } = query;
     let all_limits: Vec<NodeLimits> = nodes.iter().map(|node| node.limits).collect();
     let is_alone = report.shared_memory.is_some_and(|memory| {
         use SharedMemoryState::{Alone, BusyMemory, Returned, ShortTasks};
@@ -166,6 +178,8 @@ pub(crate) async fn explain(supervisor: &WardenSupervisor, query: PlacementQuery
     report.nodes.extend(join_all(verdicts).await);
     for node in &mut report.nodes {
         node.gain = gains.iter().find(|(name, _)| *name == node.node).map(|(_, gain)| *gain);
+        let lack = without_memory.iter().find(|(name, _)| *name == node.node);
+        node.reasons.extend(lack.map(|(_, reason)| RefusalReason { text: reason.to_string(), fix: None }));
     }
     Response::Why(report)
 }

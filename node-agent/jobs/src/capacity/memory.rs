@@ -67,7 +67,8 @@ impl NodeCapacity {
 
     /// Returns the memory that is free for a task of another home. The rule is stricter than for the node's own tasks,
     /// because a guest that runs short sends its families away.
-    fn free_bytes_for_guest(&self) -> u64 {
+    #[must_use]
+    pub fn free_bytes_for_guest(&self) -> u64 {
         let offered = self.resources.guest_memory_bytes.saturating_sub(self.memory.for_guests_bytes);
         offered.min(self.unreserved_bytes()).min(self.memory_free_bytes())
     }
@@ -106,16 +107,6 @@ pub(crate) fn choose_guest<'a>(
     let guests =
         possible_guests(home, spec, nodes).filter(|node| node.free_bytes_for_guest() >= spec.memory_bytes);
     guests.max_by_key(|node| (node.cores_free, Reverse(node.id)))
-}
-
-/// Checks that a guest that a user has chosen has a task's memory free.
-///
-/// # Errors
-/// Returns how much is free there.
-pub fn check_guest(guest: &NodeCapacity, needed_bytes: u64) -> Result<(), WaitReason> {
-    let free_bytes = guest.free_bytes_for_guest();
-    let lack = || WaitReason::NodeLacksMemory { node: guest.name.clone(), free_bytes, needed_bytes };
-    (free_bytes >= needed_bytes).then_some(()).ok_or_else(lack)
 }
 
 /// Subtracts the cores and memory of a task from its guest. Tasks return home in the order of these calls.

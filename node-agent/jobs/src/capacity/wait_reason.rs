@@ -22,8 +22,8 @@ pub enum WaitReason {
         format_mib(*needed_bytes)
     )]
     HomeLacksMemory { home: String, free_bytes: u64, needed_bytes: u64 },
-    #[error("{} are free at {node}, it needs {}", format_mib(*free_bytes), format_mib(*needed_bytes))]
-    NodeLacksMemory { node: String, free_bytes: u64, needed_bytes: u64 },
+    #[error("its job's --mem cannot be reserved there: {} are free, it needs {}", format_mib(*free_bytes), format_mib(*needed_bytes))]
+    TargetLacksMemory { free_bytes: u64, needed_bytes: u64 },
     #[error("the nodes that have {} free for it have too few free cores", format_mib(*.0))]
     NoCoresBesideMemory(u64),
     #[error("its tasks cannot leave {0}, whose cores are taken; {HOME_ANY_HINT}")]
