@@ -10,7 +10,11 @@ use cluster_tests::support::{is_full, wait_for};
 use super::session::UserSession;
 
 pub(super) fn add_tests(tests: Tests) -> Tests {
-    let table: [super::Test; 4] = [
+    let table: [super::Test; 5] = [
+        (
+            "only_the_task_that_exceeds_its_reservation_is_killed",
+            only_the_task_that_exceeds_its_reservation_is_killed,
+        ),
         ("a_paused_task_does_not_block_its_shared_memory", a_paused_task_does_not_block_its_shared_memory),
         ("an_array_uses_the_memory_of_all_nodes", an_array_uses_the_memory_of_all_nodes),
         (
@@ -98,7 +102,12 @@ fn reserved_memory_follows_moves_and_shutdowns(backend: Backend) {
     let SmallNodes { session, .. } = &SmallNodes::start(backend);
     let blocker = fill_node(session, "n1");
     session.run_as(session.user, "mkfifo input");
+    // The task waits while its mark cannot be created, as in a full run directory.
+    session.node().run(&["touch", MARKS_DIR]).unwrap();
     let job = session.submit("--mem 2G -- sh -c 'echo started; cat input; echo $?'");
+    wait_for("the gate to start", || session.count_processes("homing job-gate") == 1);
+    assert_eq!(session.job_json(&job)["code"], serde_json::Value::Null);
+    session.node().run(&["rm", MARKS_DIR]).unwrap();
     wait_for_output(session, &job, "started");
     let wait_until_at =
         |node: &str| wait_for(&format!("the task to be at {node}"), || session.job_json(&job)["at"] == node);
@@ -137,6 +146,26 @@ memory[:] = b"data"; print("written", flush=True); open("end").read()"#;
     assert_eq!([&reader, &writer].map(|job| session.wait(job)), [0, 0]);
 }
 
+fn only_the_task_that_exceeds_its_reservation_is_killed(backend: Backend) {
+    let SmallNodes { session, .. } =
+        &SmallNodes::with_flags(backend, &[FLAGS, &["--guest-memory", "200M"]].concat());
+    session.wait_for_state(&session.submit("--mem 2800M -- sleep 1000"), "running");
+    session.wait_for_state(&session.submit("--mem 250M -- sleep 1000"), "running");
+    let colleague = session.for_user(User::Colleague);
+    let hold = r#"$| = 1; $x = "x"; $x x= 100 << 20; print "full"; sleep 1 until -e "end""#;
+    let honest = colleague.submit(&format!("--mem 140M --not-node n3 -- perl -e '{hold}'"));
+    wait_for_output(&colleague, &honest, "full");
+    let score = format!("/proc/{}/oom_score_adj", session.lab.node(2).bodies().unwrap()[0]);
+    wait_for("the task to be protected from the OOM killer", || {
+        std::fs::read_to_string(&score).unwrap() == "0\n"
+    });
+    let grow = r#"push @all, "x" x (4 << 20) and select undef, undef, undef, 0.1 while 1"#;
+    let greedy = session.submit(&format!("--mem 40M --not-node n3 -- perl -e '{grow}'"));
+    assert_eq!(session.wait(&greedy), 137);
+    colleague.write("end", "");
+    assert_eq!(colleague.wait(&honest), 0);
+}
+
 /// A cluster whose nodes take their size from cgroups, which are removed after it.
 struct SmallNodes {
     session: UserSession,
@@ -145,10 +174,14 @@ struct SmallNodes {
 
 impl SmallNodes {
     fn start(backend: Backend) -> SmallNodes {
+        SmallNodes::with_flags(backend, FLAGS)
+    }
+
+    fn with_flags(backend: Backend, flags: &[&str]) -> SmallNodes {
         let groups: Vec<Group> = (0..3).map(|_| Group::new(Limit::Memory(NODE_BYTES)).unwrap()).collect();
         let lab = Lab::new(backend, 3).unwrap();
         lab.nodes().iter().zip(&groups).for_each(|(node, group)| group.add_process(node.init_pid()).unwrap());
-        lab.start_cluster_with_flags(FLAGS).unwrap();
+        lab.start_cluster_with_flags(flags).unwrap();
         lab.nodes()
             .iter()
             .zip(&groups)
@@ -193,5 +226,7 @@ const NODE_BYTES: u64 = 3 << 30;
 const FLAGS: &[&str] = &["--part", "--cpus", "64", "--speed", "1"];
 
 const TIME_LIMIT: Duration = Duration::from_secs(15);
+
+const MARKS_DIR: &str = "/run/homing/wardens/away";
 
 const SETUID_SLEEP: &str = "/tmp/bin/sleep";

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cluster::queue::{GuestReservation, JobSpec, TaskId};
+use cluster::queue::{GuestReservation, HomeWait, JobSpec, TaskId};
 use transport::NodeId;
 
 use crate::capacity::{NodeCapacity, choose_guest};
 
 /// The state of a task that is not migrating.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct AwayTask<'a> {
     /// ID of the task.
     pub id: TaskId,
@@ -28,8 +28,10 @@ pub struct AwayTask<'a> {
     pub is_queue_stuck: bool,
     /// Whether its program has yet to start.
     pub is_gate_closed: bool,
-    /// Whether it is paused until it may run at home, or has repeatedly failed to reach its reservation.
+    /// Whether it is paused until it may run at home.
     pub needs_home: bool,
+    /// The guests to which it has repeatedly failed to migrate.
+    pub failed_guests: Vec<NodeId>,
     /// Whether the node that has the reservation does not want the task.
     pub is_evicted: bool,
     /// The memory that it uses.
@@ -48,7 +50,7 @@ pub enum Step {
     /// Move the reservation to this node.
     MoveMemory(NodeId),
     /// Report whether the task waits for memory at home.
-    AwaitHome(bool),
+    AwaitHome(Option<HomeWait>),
     /// Bring the task home without a reservation. It is stopped there until it has one.
     Rescue,
 }
@@ -56,12 +58,14 @@ pub enum Step {
 impl AwayTask<'_> {
     /// Returns the next action. `nodes` returns the capacities with home's first, and is called only if they matter.
     pub fn next_step<'n>(&self, nodes: impl FnOnce() -> &'n [NodeCapacity]) -> Option<Step> {
-        let wants_home = self.needs_home || self.is_evicted;
+        let wants_home = self.needs_home || self.needs_other_guest();
         if wants_home && let Some(step) = self.leave_guest(nodes()) {
             return Some(step);
         }
-        if wants_home != self.reservation.awaits_home {
-            return Some(Step::AwaitHome(wants_home));
+        let is_stopped = self.needs_home && !self.can_migrate();
+        let wait = wants_home.then_some(if is_stopped { HomeWait::Stopped } else { HomeWait::AtGuest });
+        if wait != self.reservation.home_wait {
+            return Some(Step::AwaitHome(wait));
         }
         match self.host == Some(self.reservation.guest) {
             _ if self.is_evicted => None,
@@ -90,12 +94,17 @@ impl AwayTask<'_> {
             .filter(|_| self.host.is_none() && !self.is_gate_closed)
             .map_or(self.id, |(next, _)| next);
         if home.free_bytes_for_return(Some(in_line)).saturating_sub(others_stopped_bytes)
-            >= self.spec.memory_bytes
+            >= self.spec.memory_bytes.max(self.used_bytes)
         {
             return Some(Step::MoveMemory(home.id));
         }
-        let guest = (self.is_evicted && self.can_migrate()).then(|| choose_guest(home.id, self.spec, nodes));
+        let guest = (self.needs_other_guest() && self.can_migrate())
+            .then(|| choose_guest(home.id, self.spec, &self.failed_guests, nodes));
         guest.flatten().map(|guest| Step::MoveMemory(guest.id)).or(rescue)
+    }
+
+    fn needs_other_guest(&self) -> bool {
+        self.is_evicted || self.failed_guests.contains(&self.reservation.guest)
     }
 
     /// A program that is at home has been stopped there, and a stopped process cannot leave.

@@ -15,9 +15,10 @@ mod wait_reason;
 
 use cores::cores_together;
 pub use cores::{CommandHash, subtract_running_tasks};
+pub(crate) use memory::{GuestCharge, choose_guest, subtract_at_guest};
 pub use memory::{Place, TaskMemory, find_place};
-pub(crate) use memory::{choose_guest, subtract_at_guest};
 use reach::Reach;
+pub(crate) use reach::cpu_baseline;
 pub use wait_reason::WaitReason;
 
 /// A node's resources, as last reported.

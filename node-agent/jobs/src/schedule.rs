@@ -7,12 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cluster::StorageFormat;
-use cluster::queue::{
-    CapKind, GuestReservation, Job, JobSpec, MemoryPlace, Queue, QueueOrder, TaskId, TaskState, UserLoad,
-};
+use cluster::queue::{CapKind, Job, JobSpec, MemoryPlace, Queue, QueueOrder, TaskId, TaskState, UserLoad};
 use transport::NodeId;
 
-use crate::capacity::{self, NodeCapacity, Place, TASKS_PER_HOME_MAX};
+use crate::capacity::{self, GuestCharge, NodeCapacity, Place, TASKS_PER_HOME_MAX};
 
 mod backfill;
 mod order;
@@ -95,13 +93,13 @@ struct ActiveTask<'a> {
     id: TaskId,
     job: &'a Job,
     home: NodeId,
-    away: Option<GuestReservation>,
+    away: Option<GuestCharge>,
     since_unix_ms: u64,
 }
 
 impl ActiveTask<'_> {
-    fn memory_node(&self) -> NodeId {
-        self.away.map_or(self.home, |away| away.guest)
+    fn memory_node(&self) -> Option<NodeId> {
+        self.away.map_or(Some(self.home), |away| away.guest)
     }
 }
 
@@ -123,7 +121,7 @@ impl<'a> Snapshot<'a> {
     fn memory_place(&self, node: NodeId, limit_bytes: u64, active: &[ActiveTask<'_>]) -> MemoryPlace {
         // Unlike the scheduler, the queue also counts the tasks of unreachable homes.
         let uncounted = active.iter().filter(|task| {
-            task.away.is_some_and(|away| away.guest == node)
+            task.away.is_some_and(|away| away.guest == Some(node))
                 && self.idle_node(task.home).is_none_or(|home| !home.is_reachable)
         });
         let limit_bytes =
@@ -198,7 +196,10 @@ impl<'a> Snapshot<'a> {
                 id,
                 job,
                 home: node,
-                away: queue.guest_reservation(id),
+                away: queue.guest_reservation(id).map(|away| GuestCharge {
+                    guest: away.occupied_node(),
+                    keeps_home_free: away.home_wait.is_some(),
+                }),
                 since_unix_ms: at_unix_ms,
             })
         });
@@ -206,7 +207,7 @@ impl<'a> Snapshot<'a> {
             id,
             job,
             home: self.me,
-            away: self.claiming[&id].map(new_reservation),
+            away: self.claiming[&id].map(charge_at),
             since_unix_ms: self.now_unix_ms,
         });
         let mut tasks: Vec<_> = running.chain(claiming).collect();
@@ -264,7 +265,7 @@ impl<'a> Pass<'_, 'a> {
         {
             return Err(Delay::LastPlaces);
         }
-        let away = guest.map(new_reservation);
+        let away = guest.map(charge_at);
         let task =
             ActiveTask { id: candidate.task, job, home, away, since_unix_ms: self.snapshot.now_unix_ms };
         if let Some(first) = self.backfill.job_delayed_by(self.snapshot, &self.active, task) {
@@ -289,8 +290,8 @@ impl<'a> Pass<'_, 'a> {
     }
 }
 
-fn new_reservation(guest: NodeId) -> GuestReservation {
-    GuestReservation { guest, awaits_home: false }
+fn charge_at(guest: NodeId) -> GuestCharge {
+    GuestCharge { guest: Some(guest), keeps_home_free: false }
 }
 
 fn has_free_core(node: &NodeCapacity) -> bool {

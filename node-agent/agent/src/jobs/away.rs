@@ -33,8 +33,10 @@ struct MarkedTask {
     /// How often that step has been repeated.
     repetitions: u32,
     deadlock: DeadlockWatch,
-    /// Number of migrations that have been tried since the task was last at its reservation.
-    migrations: u32,
+    /// Number of migrations that have been tried to each guest since the task was last at its reservation.
+    migrations: BTreeMap<NodeId, u32>,
+    /// Since when the task has been paused for its guest's memory while it uses more than it has reserved.
+    overrun_since: Option<Instant>,
     /// The reservation at which the task was running undisturbed. It is then inspected only once a second.
     settled_at: Option<GuestReservation>,
 }
@@ -59,7 +61,7 @@ impl MarkedTask {
     }
 
     /// Records a step and returns true, unless it has just been tried.
-    fn begin(&mut self, step: Step, now: Instant) -> bool {
+    fn begin(&mut self, step: Step, guest: NodeId, now: Instant) -> bool {
         match self.last_step.filter(|(last, _)| *last == step) {
             Some((_, retry_at)) if now < retry_at => return false,
             Some(_) => self.repetitions += 1,
@@ -67,8 +69,9 @@ impl MarkedTask {
         }
         let mut delay = RETRY_INTERVAL;
         if step == Step::Migrate {
-            delay *= 1 << self.migrations.min(RETRY_DOUBLINGS_MAX);
-            self.migrations += 1;
+            let migrations = self.migrations.entry(guest).or_default();
+            delay *= 1 << RETRY_DOUBLINGS_MAX.min(*migrations);
+            *migrations += 1;
         }
         self.last_step = Some((step, now + delay));
         true
@@ -93,7 +96,8 @@ impl Jobs {
                     last_step: None,
                     repetitions: 0,
                     deadlock: DeadlockWatch::default(),
-                    migrations: 0,
+                    migrations: BTreeMap::new(),
+                    overrun_since: None,
                     settled_at: None,
                 })
             });
@@ -130,8 +134,8 @@ impl Jobs {
             let seen = AwayTask { stopped_bytes, ..self.inspect(context, process, task, job, reservation) };
             let step =
                 seen.next_step(|| nodes.get_or_init(|| self.node_capacities(context, &state)).as_slice());
-            task.settled_at = (step.is_none() && !reservation.awaits_home).then_some(reservation);
-            let Some(step) = step.filter(|step| task.begin(*step, now)) else { continue };
+            task.settled_at = (step.is_none() && reservation.home_wait.is_none()).then_some(reservation);
+            let Some(step) = step.filter(|step| task.begin(*step, reservation.guest, now)) else { continue };
             let (label, process) = (job.task_label(task.id.index), *process);
             match step {
                 Step::OpenGate => task.mark.open_gate(),
@@ -147,16 +151,16 @@ impl Jobs {
                     actions.push(AwayAction::Migrate { process, to: self.me.id, reason });
                 }
                 Step::MoveMemory(to) => self.propose_in_background(self.move_command(context, task, to)),
-                Step::AwaitHome(is_waiting) => {
+                Step::AwaitHome(wait) => {
                     let (attempt, node) = (task.attempt, self.me.id);
                     self.propose_in_background(Some(Command::AwaitHome {
                         task: task.id,
                         attempt,
                         node,
-                        is_waiting,
+                        wait,
                     }));
                     actions.extend(
-                        is_waiting.then(|| AwayAction::Log(self.wait_event(process.pid, job, task, &seen))),
+                        wait.map(|_| AwayAction::Log(self.wait_event(process.pid, job, task, &seen))),
                     );
                 }
             }
@@ -176,14 +180,14 @@ impl Jobs {
         let (host, guest) = (host_of(context, process), reservation.guest);
         let is_there = host == Some(guest);
         if is_there {
-            task.migrations = 0;
+            task.migrations.clear();
         }
         let sample = |node| context.peers.report(node).map(|report| report.sample);
         let is_evicted = match sample(guest).and_then(|sample| sample.closed) {
             Some(ClosedReason::Drained | ClosedReason::Reclaimed) => true,
             Some(ClosedReason::Blocked) => !is_there,
             // After a restart of this agent, neither its peers nor its families are known at once.
-            None => task.migrations > 0 && context.peers.state_of(guest) != NodeState::Ok,
+            None => task.migrations.contains_key(&guest) && context.peers.state_of(guest) != NodeState::Ok,
         };
         AwayTask {
             id: task.id,
@@ -195,7 +199,13 @@ impl Jobs {
             is_queue_stuck: matches!(task.last_step, Some((Step::MoveMemory(_), _)))
                 && task.repetitions >= STUCK_REPETITIONS,
             is_gate_closed: task.mark.is_gate_closed(),
-            needs_home: task.mark.needs_home() || task.migrations >= FAILED_MIGRATIONS_MAX,
+            needs_home: task.mark.needs_home(),
+            failed_guests: task
+                .migrations
+                .iter()
+                .filter(|(_, count)| **count >= FAILED_MIGRATIONS_MAX)
+                .map(|(guest, _)| *guest)
+                .collect(),
             is_evicted,
             used_bytes: self.used_bytes(context, process, task.id),
             stopped_bytes: 0,
@@ -221,10 +231,11 @@ impl Jobs {
 
     fn wait_event(&self, pid: u32, job: &Job, task: &MarkedTask, seen: &AwayTask<'_>) -> LogEntry {
         let reason = match task.mark.pause_reason() {
-            _ if !seen.needs_home => "it must leave its guest, and no other node has the memory".into(),
-            _ if task.migrations >= FAILED_MIGRATIONS_MAX => "it cannot migrate to its guest".into(),
-            Some(need) => format!("it is paused, and must come home for {need}"),
-            None => "a process that can run only there is stopped".into(),
+            _ if seen.needs_home && seen.host.is_none() => "it has had to come home, and is stopped".into(),
+            Some(need) if seen.needs_home => format!("it is paused, and must come home for {need}"),
+            _ if seen.needs_home => "it is paused, and must come home".into(),
+            _ if seen.is_evicted => "it must leave its guest, and no other node has the memory".into(),
+            _ => "it cannot migrate to its guest, and no other node has the memory".into(),
         };
         let (label, size, home) =
             (job.task_label(task.id.index), format_mib(job.spec.memory_bytes), &self.me.name);
@@ -247,5 +258,5 @@ const RETRY_DOUBLINGS_MAX: u32 = 7;
 /// Number of repeated proposals after which a task no longer relies on the queue. A shutdown waits 8 s.
 const STUCK_REPETITIONS: u32 = 2;
 
-/// Number of failed migrations after which a task also takes its home's memory, if that becomes free first.
+/// Number of failed migrations after which a task takes the memory of any other node that has it.
 const FAILED_MIGRATIONS_MAX: u32 = 3;

@@ -51,6 +51,7 @@ mod intake;
 mod leftovers;
 mod memory_limit;
 mod meters;
+mod oom_order;
 mod output;
 mod owner_name;
 mod requests;
@@ -81,6 +82,8 @@ pub(super) struct Jobs {
     /// The tasks that this node runs or is about to claim.
     local_tasks: BTreeMap<TaskId, LocalTask>,
     pub(super) away_tasks: away::AwayTasks,
+    /// Whether any guest process has a lower `oom_score_adj` than it arrived with.
+    has_protected_guests: bool,
     starter: ParentStarter,
     /// Results that wait to be proposed with a claim. It is empty between events.
     unsent_ends: Vec<EndReport>,
@@ -174,6 +177,7 @@ impl Jobs {
             local_tasks: BTreeMap::new(),
             starter: ParentStarter::new(options.homing_exe.clone(), options.dirs.wardens_dir()),
             away_tasks: away::AwayTasks::default(),
+            has_protected_guests: false,
             unsent_ends: Vec::new(),
             short_tasks: ShortTaskStreak::default(),
             uptime_s: 0,
@@ -248,6 +252,7 @@ impl Jobs {
         }
         self.recheck_task_records(unchanged);
         self.reconcile(context);
+        self.order_oom_victims(context);
         cgroup::remove_empty_cgroups(&self.options.dirs.wardens_dir());
         // The copy of a finished job no longer counts towards its user's share of the queue.
         jobs::script::remove_unused_copies(&self.options.dirs.wardens_dir(), &self.cluster_state().queue);

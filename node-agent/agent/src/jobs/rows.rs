@@ -168,14 +168,15 @@ impl<'a> JobRowBuilder<'a> {
     fn guest_memory_note(&self, JobOrTask { job, task_index, .. }: JobOrTask<'_>) -> Option<String> {
         let (queue, size) = (&self.cluster_state.queue, || format_mib(job.spec.memory_bytes));
         let Some(index) = task_index else {
-            let waiting = queue.guest_reservations_of(job.id).filter(|(_, away)| away.awaits_home).count();
+            let waiting =
+                queue.guest_reservations_of(job.id).filter(|(_, away)| away.home_wait.is_some()).count();
             return (waiting > 0)
                 .then(|| format!("{waiting} of the running tasks must wait for {} at home", size()));
         };
         let away = queue.guest_reservation(TaskId { job: job.id, index })?;
-        Some(match away.awaits_home {
-            true => format!("must wait for {} at home, see homing events", size()),
-            false => format!("its memory is reserved at {}", self.context.peers.name_of(away.guest)),
+        Some(match away.home_wait {
+            Some(_) => format!("must wait for {} at home, see homing events", size()),
+            None => format!("its memory is reserved at {}", self.context.peers.name_of(away.guest)),
         })
     }
 

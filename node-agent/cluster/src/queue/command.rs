@@ -9,7 +9,9 @@ use transport::wire::added;
 use super::job::{AttemptEnd, JobOwner, TaskId};
 use super::spec::JobSpec;
 use super::usage::AttemptUsage;
-use super::{BYTES_PER_UID_MAX, Devices, MemoryPlace, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX, SettingChange};
+use super::{
+    BYTES_PER_UID_MAX, Devices, HomeWait, MemoryPlace, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX, SettingChange,
+};
 
 /// A command that changes the queue. Timestamps come from the proposing node, in milliseconds since the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,8 +159,8 @@ pub enum Command {
         attempt: u32,
         /// The task's home node.
         node: NodeId,
-        /// Whether the wait begins or ends.
-        is_waiting: bool,
+        /// Where it waits, or `None` if the wait has ended.
+        wait: Option<HomeWait>,
     },
 }
 

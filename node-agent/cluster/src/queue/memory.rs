@@ -22,7 +22,24 @@ pub struct GuestReservation {
     /// The node that has the memory.
     pub guest: NodeId,
     /// Whether the task waits for memory at its home, where it then goes before new tasks.
-    pub awaits_home: bool,
+    pub home_wait: Option<HomeWait>,
+}
+
+/// Where a task waits for memory at its home.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HomeWait {
+    /// It is at its guest, or may still get there.
+    AtGuest,
+    /// It is stopped at home and cannot leave, so the guest's memory is free for others.
+    Stopped,
+}
+
+impl GuestReservation {
+    /// Returns the guest, unless the task has left it for good.
+    #[must_use]
+    pub fn occupied_node(self) -> Option<NodeId> {
+        (self.home_wait != Some(HomeWait::Stopped)).then_some(self.guest)
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,7 +93,7 @@ impl Queue {
     ) -> Result<(), Refused> {
         if self.job_of_task_mut(id)?.running_attempt(id, attempt, home).is_ok() {
             // The home must not take the reply to a repeated claim as the permission to use another node's memory.
-            let is_same = self.memory_node(id, home) == place.node;
+            let is_same = self.memory_node(id, home) == Some(place.node);
             return is_same.then_some(()).ok_or_else(|| refusal(id, attempt, "claimed with other memory"));
         }
         // A home counts its own tasks itself. It knows which of them are only prefetched.
@@ -86,7 +103,7 @@ impl Queue {
         self.claim_task(id, attempt, home, at_unix_ms)?;
         if place.node != home {
             let GuestReservations { by_task, by_job } = &mut self.guest_reservations;
-            by_task.insert(id, GuestReservation { guest: place.node, awaits_home: false });
+            by_task.insert(id, GuestReservation { guest: place.node, home_wait: None });
             by_job.retain(|job, _| self.unfinished.contains(job));
             let starts = by_job.entry(id.job).or_default();
             starts.started = starts.started.saturating_add(1);
@@ -110,17 +127,17 @@ impl Queue {
         Ok(())
     }
 
-    pub(super) fn set_awaits_home(
+    pub(super) fn set_home_wait(
         &mut self,
         id: TaskId,
         attempt: u32,
         home: NodeId,
-        awaits_home: bool,
+        wait: Option<HomeWait>,
     ) -> Result<(), Refused> {
-        let before =
-            std::mem::replace(&mut self.reservation_mut(id, attempt, home)?.awaits_home, awaits_home);
+        let before = std::mem::replace(&mut self.reservation_mut(id, attempt, home)?.home_wait, wait);
         let starts = self.guest_reservations.by_job.entry(id.job).or_default();
-        starts.waited = starts.waited.saturating_add(awaits_home.into()).saturating_sub(before.into());
+        starts.waited =
+            starts.waited.saturating_add(wait.is_some().into()).saturating_sub(before.is_some().into());
         Ok(())
     }
 
@@ -135,14 +152,15 @@ impl Queue {
         reservation.ok_or_else(|| refusal(id, attempt, "using the memory of its home"))
     }
 
-    fn memory_node(&self, id: TaskId, home: NodeId) -> NodeId {
-        self.guest_reservation(id).map_or(home, |reservation| reservation.guest)
+    fn memory_node(&self, id: TaskId, home: NodeId) -> Option<NodeId> {
+        self.guest_reservation(id).map_or(Some(home), GuestReservation::occupied_node)
     }
 
     fn check_free_memory(&self, id: TaskId, attempt: u32, place: MemoryPlace) -> Result<(), Refused> {
         let needed = self.job(id.job).ok_or(Refused::NoSuchJob { job: id.job })?.spec.memory_bytes;
         let others = self.running_tasks().filter(|(other, _, task)| {
-            *other != id && task.state.node().is_some_and(|home| self.memory_node(*other, home) == place.node)
+            *other != id
+                && task.state.node().is_some_and(|home| self.memory_node(*other, home) == Some(place.node))
         });
         let total = others.map(|(_, job, _)| job.spec.memory_bytes).fold(needed, u64::saturating_add);
         (total <= place.limit_bytes).then_some(()).ok_or_else(|| refusal(id, attempt, "waiting for memory"))

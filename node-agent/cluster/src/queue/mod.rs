@@ -60,7 +60,7 @@ pub use job::{
     AttemptEnd, CANCELLED_EXIT_CODE, Job, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskState,
 };
 pub use ledger::{Ledger, Totals, hour_start};
-pub use memory::{GuestReservation, MemoryPlace};
+pub use memory::{GuestReservation, HomeWait, MemoryPlace};
 pub use reserve::{QueueUsage, leaves_reserved_capacity};
 pub use resources::{DEVICES_MAX, Devices, GPU_RESOURCE, check_devices, check_resource_name};
 pub use script::{SCRIPT_BYTES_MAX, StoredScript};
@@ -138,8 +138,8 @@ impl Queue {
                 self.claim_with_memory(task, attempt, node, at_unix_ms, place)?
             }
             Command::MoveMemory { task, attempt, node, to } => self.move_memory(task, attempt, node, to)?,
-            Command::AwaitHome { task, attempt, node, is_waiting } => {
-                self.set_awaits_home(task, attempt, node, is_waiting)?
+            Command::AwaitHome { task, attempt, node, wait } => {
+                self.set_home_wait(task, attempt, node, wait)?
             }
             Command::Unclaim { task, attempt, node, claimed_unix_ms } => {
                 self.unclaim_task(task, attempt, node, claimed_unix_ms)?

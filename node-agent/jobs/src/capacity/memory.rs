@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use cluster::StorageFormat;
-use cluster::queue::{GuestReservation, Job, JobSpec, Queue, ResourceLimit, TaskId};
+use cluster::queue::{Job, JobSpec, Queue, ResourceLimit, TaskId};
 use transport::NodeId;
 
 use super::{NodeCapacity, Reach, WaitReason, cores, find_home};
@@ -28,6 +28,15 @@ pub struct Place {
     pub home: NodeId,
     /// The node that has the task's memory and cores, if its home lacks the memory.
     pub guest: Option<NodeId>,
+}
+
+/// What a task without a reservation at its home takes from the nodes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct GuestCharge {
+    /// The node that has its memory and cores, unless it is stopped at home.
+    pub(crate) guest: Option<NodeId>,
+    /// Whether memory that becomes free at its home is kept for it.
+    pub(crate) keeps_home_free: bool,
 }
 
 impl NodeCapacity {
@@ -88,7 +97,7 @@ pub fn find_place(queue: &Queue, job: &Job, nodes: &[NodeCapacity]) -> Result<Pl
         && possible_guests(home.id, spec, nodes).next().is_some()
     {
         let guest =
-            choose_guest(home.id, spec, nodes).ok_or(WaitReason::NoNodeWithMemory(spec.memory_bytes))?;
+            choose_guest(home.id, spec, &[], nodes).ok_or(WaitReason::NoNodeWithMemory(spec.memory_bytes))?;
         cores::check_free_cores(spec, Reach::new(home.id, spec, nodes), nodes)?;
         if !has_cores(guest, spec) {
             return Err(WaitReason::NoCoresBesideMemory(spec.memory_bytes));
@@ -102,27 +111,28 @@ pub fn find_place(queue: &Queue, job: &Job, nodes: &[NodeCapacity]) -> Result<Pl
 pub(crate) fn choose_guest<'a>(
     home: NodeId,
     spec: &JobSpec,
+    excluded: &[NodeId],
     nodes: &'a [NodeCapacity],
 ) -> Option<&'a NodeCapacity> {
     let guests =
         possible_guests(home, spec, nodes).filter(|node| node.free_bytes_for_guest() >= spec.memory_bytes);
-    guests.max_by_key(|node| (node.cores_free, Reverse(node.id)))
+    guests.filter(|node| !excluded.contains(&node.id)).max_by_key(|node| (node.cores_free, Reverse(node.id)))
 }
 
 /// Subtracts the cores and memory of a task from its guest. Tasks return home in the order of these calls.
 pub(crate) fn subtract_at_guest(
     (task, spec): (TaskId, &JobSpec),
     home: NodeId,
-    reservation: GuestReservation,
+    charge: GuestCharge,
     nodes: &mut [NodeCapacity],
 ) {
     // A task of an unreachable home uses nothing of the other nodes.
     let Some(home) = nodes.iter_mut().find(|node| node.id == home && node.is_reachable) else { return };
     home.tasks += 1;
-    if reservation.awaits_home {
+    if charge.keeps_home_free {
         home.memory.next_return.get_or_insert((task, spec.memory_bytes));
     }
-    if let Some(guest) = nodes.iter_mut().find(|node| node.id == reservation.guest) {
+    if let Some(guest) = nodes.iter_mut().find(|node| Some(node.id) == charge.guest) {
         guest.cores_free -= i64::from(spec.cpus);
         for bytes in [&mut guest.memory.reserved_bytes, &mut guest.memory.for_guests_bytes] {
             *bytes = bytes.saturating_add(spec.memory_bytes);

@@ -24,8 +24,7 @@ impl Reach {
         });
         let home_node = nodes.iter().find(|node| node.id == home);
         let resources = home_node.map(|node| node.resources).unwrap_or_default();
-        let tunables = spec.setting.env.iter().rfind(|(key, _)| key == TUNABLES.as_bytes());
-        let baseline = tunables.and_then(|(_, value)| MicroarchLevel::from_tunables(value));
+        let baseline = cpu_baseline(spec);
         let allowed =
             BY_LEVEL.iter().find(|(level, _)| Some(*level) == baseline).map_or(u128::MAX, |(_, bits)| *bits);
         Reach {
@@ -63,6 +62,12 @@ impl Reach {
             resources => (self.cpu_features & resources.lacking_cpu_features != 0).then_some(CPU_FEATURES),
         }
     }
+}
+
+/// Returns the level that a job was submitted for with `--cpu-baseline`.
+pub(crate) fn cpu_baseline(spec: &JobSpec) -> Option<MicroarchLevel> {
+    let (_, tunables) = spec.setting.env.iter().rfind(|(key, _)| key == TUNABLES.as_bytes())?;
+    MicroarchLevel::from_tunables(tunables)
 }
 
 const VERSION: &str = "its home runs another version of homing";

@@ -131,7 +131,7 @@ impl WaitingChild {
             .map_err(not_started_because("cannot record the started process"))?;
         // The time limit already applies, because the program may never start: its input can be a FIFO that no process
         // opens.
-        let deadline =
+        let mut deadline =
             launch.time_limit_ms.and_then(|limit| Instant::now().checked_add(Duration::from_millis(limit)));
         let link = Link::new(socket).map_err(not_started_because(LINK_FAILURE))?;
         let executed = permit_exec(&link, None, record, launch);
@@ -142,8 +142,12 @@ impl WaitingChild {
         let mut gate = None;
         if executed == Executed::Gate {
             let mark = AwayMark::new(&launch.wardens, (started.pid, started.start_ticks));
-            mark.create(&encode_attempt(launch.task, launch.attempt))
-                .map_err(not_started_because("cannot write to the node's run directory"))?;
+            let (attempt, began) = (encode_attempt(launch.task, launch.attempt), Instant::now());
+            // A full run directory is temporary, so the task waits and does not fail.
+            while mark.create(&attempt).is_err() && started.process().is_some() {
+                sleep(GATE_POLL_INTERVAL_MAX).await;
+            }
+            deadline = deadline.and_then(|deadline| deadline.checked_add(began.elapsed()));
             gate = Some(ClosedGate { link, mark });
         }
         guard.0.take();

@@ -9,10 +9,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use cluster::queue::{GuestReservation, Job, TaskId};
+use cluster::queue::{Job, TaskId};
 
 use super::{ActiveTask, Snapshot, subtract_tasks};
-use crate::capacity;
+use crate::capacity::{self, GuestCharge};
 use crate::tree::SIGTERM_GRACE_PERIOD;
 
 /// The reservations of one scheduling pass. They are computed only when a later task could start.
@@ -115,7 +115,7 @@ impl<'a> Reservation<'a> {
         for task in earlier {
             if expected_end(snapshot, task, self.job, self.forecast).is_none_or(|end| end > self.at) {
                 remaining.push(*task);
-            } else if let Some(node) = nodes.iter_mut().find(|node| node.id == task.memory_node()) {
+            } else if let Some(node) = nodes.iter_mut().find(|node| Some(node.id) == task.memory_node()) {
                 let used = &mut node.resources.memory_used_bytes;
                 *used = used.saturating_sub(task.job.spec.memory_bytes);
             }
@@ -128,14 +128,14 @@ impl<'a> Reservation<'a> {
 pub(super) fn ignore_distant_returns(snapshot: &Snapshot<'_>, tasks: &mut [ActiveTask<'_>]) {
     let mut is_near_by_job = BTreeMap::new();
     for index in 0..tasks.len() {
-        let ActiveTask { job, home, away: Some(away @ GuestReservation { awaits_home: true, .. }), .. } =
+        let ActiveTask { job, home, away: Some(away @ GuestCharge { keeps_home_free: true, .. }), .. } =
             tasks[index]
         else {
             continue;
         };
         let is_near = is_near_by_job.entry(job.id).or_insert_with(|| {
             let staying = tasks.iter().filter(|task| {
-                task.memory_node() == home
+                task.memory_node() == Some(home)
                     && expected_end(snapshot, task, job, Forecast::UnlimitedEndFirst).is_none()
             });
             let bytes = staying
@@ -143,7 +143,7 @@ pub(super) fn ignore_distant_returns(snapshot: &Snapshot<'_>, tasks: &mut [Activ
                 .fold(job.spec.memory_bytes, u64::saturating_add);
             snapshot.idle_node(home).is_some_and(|home| bytes <= home.reservable_bytes())
         });
-        tasks[index].away = Some(GuestReservation { awaits_home: *is_near, ..away });
+        tasks[index].away = Some(GuestCharge { keeps_home_free: *is_near, ..away });
     }
 }
 

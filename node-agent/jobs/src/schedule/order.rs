@@ -7,6 +7,7 @@ use std::sync::Arc;
 use cluster::queue::{DEFAULT_PRIORITY, Job, JobSpec, QueueOrder, TaskId, UserLoad, UserShare};
 
 use super::{ActiveTask, Snapshot};
+use crate::capacity::cpu_baseline;
 
 /// The next task in line.
 #[derive(Clone, Copy, Debug)]
@@ -138,6 +139,7 @@ fn has_same_needs(first: &Job, second: &Job) -> bool {
                 == (&b.home, &b.nodes, &b.not_nodes, &b.resources)
             // Whether a task can leave its home depends on its program.
             && (&a.program, &a.setting.dir) == (&b.program, &b.setting.dir)
+&& (cpu_baseline(a), &a.setting.limits) == (cpu_baseline(b), &b.setting.limits)
 }
 
 /// How much longer a running task is assumed to run when users are ranked. Without it, the user with slightly less

@@ -388,3 +388,17 @@ fn one_user_cannot_take_all_places_of_a_home() {
     cluster.schedule();
     assert_eq!((cluster.running(ana), bo.map(|job| cluster.running(job))), (900, [2, 2]));
 }
+
+#[test]
+fn a_job_with_a_cpu_baseline_does_not_wait_behind_the_same_one_without() {
+    use migration::cpu::{MicroarchLevel, TUNABLES, feature_bits};
+
+    let (mut cluster, avx2) = (Simulation::new(&[2, 2]), feature_bits(|name| name == "avx2"));
+    (cluster.nodes[0].resources.cpu_features, cluster.nodes[1].resources.lacking_cpu_features) = (avx2, avx2);
+    let mut spec = JobSpec { home: Home::Node("n1".into()), ..tasks(1, 3) };
+    let plain = cluster.submit(ANA, 1, spec.clone());
+    spec.setting.env.push((TUNABLES.into(), MicroarchLevel::V2.added_to(b"")));
+    let portable = cluster.submit(ANA, 1, spec);
+    cluster.schedule();
+    assert_eq!([plain, portable].map(|job| cluster.running(job)), [0, 1]);
+}

@@ -178,7 +178,8 @@ impl HomeWarden {
     }
 }
 
-const MEMORY_NEED: &str = "more memory than its guest has left";
+/// The cause of a recall from a guest that is short of memory.
+pub const MEMORY_NEED: &str = "more memory than its guest has left";
 
 /// Interval at which a paused task checks whether its memory has been reserved at home.
 const RESERVATION_POLL_INTERVAL: Duration = Duration::from_millis(500);

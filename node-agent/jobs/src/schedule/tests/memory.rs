@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use cluster::queue::HomeWait;
+
 use super::*;
 use crate::away::{AwayTask, DEADLOCK_TIMEOUT, DeadlockWatch, Step};
 
@@ -22,11 +24,15 @@ impl Simulation {
 
     /// Performs the next step for a task at a guest that needs its home.
     fn ask_for_home(&mut self, task: TaskId) -> Option<Step> {
+        self.step(task, |_| {})
+    }
+
+    fn step(&mut self, task: TaskId, change: impl Fn(&mut AwayTask<'_>)) -> Option<Step> {
         let (job, reservation) = (self.queue.job(task.job)?, self.queue.guest_reservation(task)?);
         let node = job.stored_task(task.index)?.state.node()?;
         let mut nodes = self.snapshot().capacities();
         nodes.sort_by_key(|other| other.id != node);
-        let away = AwayTask {
+        let mut away = AwayTask {
             id: task,
             spec: &job.spec,
             reservation,
@@ -35,13 +41,15 @@ impl Simulation {
             is_queue_stuck: false,
             is_gate_closed: false,
             needs_home: true,
+            failed_guests: Vec::new(),
             is_evicted: false,
             used_bytes: 0,
             stopped_bytes: 0,
         };
+        change(&mut away);
         let step = away.next_step(|| &nodes)?;
         let command = match step {
-            Step::AwaitHome(is_waiting) => Command::AwaitHome { task, attempt: 0, node, is_waiting },
+            Step::AwaitHome(wait) => Command::AwaitHome { task, attempt: 0, node, wait },
             Step::MoveMemory(to) => {
                 Command::MoveMemory { task, attempt: 0, node, to: self.snapshot().memory_for_move(node, to)? }
             }
@@ -97,7 +105,10 @@ fn returning_tasks_go_first_and_their_job_then_starts_only_at_home() {
     let job = cluster.submit(ANA, 60, needing(60, 6, 1));
     cluster.schedule();
     let away = [0, 1].map(|index| TaskId { job, index });
-    assert_eq!(away.map(|task| cluster.ask_for_home(task)), [Some(Step::AwaitHome(true)); 2]);
+    assert_eq!(
+        away.map(|task| cluster.ask_for_home(task)),
+        [Some(Step::AwaitHome(Some(HomeWait::AtGuest))); 2]
+    );
     cluster.advance(5);
     assert_eq!(cluster.reserved(), [0, 60, 60]);
     assert_eq!(
@@ -119,7 +130,10 @@ fn simultaneous_returns_leave_room_for_other_programs() {
     let to = cluster.snapshot().memory_for_move(node, node).unwrap();
     let moves = (0..6).map(|index| Command::MoveMemory { task: TaskId { job, index }, attempt: 0, node, to });
     assert_eq!(moves.flat_map(|command| cluster.queue.apply(command)).count(), 1);
-    assert_eq!(cluster.ask_for_home(TaskId { job, index: 1 }), Some(Step::AwaitHome(true)));
+    assert_eq!(
+        cluster.ask_for_home(TaskId { job, index: 1 }),
+        Some(Step::AwaitHome(Some(HomeWait::AtGuest)))
+    );
 }
 
 #[test]
@@ -128,7 +142,10 @@ fn a_return_behind_its_users_own_task_keeps_no_memory_idle_for_long() {
     cluster.submit(ANA, 1000, needing(30, 1, 1));
     let job = cluster.submit(ANA, 1000, needing(80, 1, 1));
     cluster.schedule();
-    assert_eq!(cluster.ask_for_home(TaskId { job, index: 0 }), Some(Step::AwaitHome(true)));
+    assert_eq!(
+        cluster.ask_for_home(TaskId { job, index: 0 }),
+        Some(Step::AwaitHome(Some(HomeWait::AtGuest)))
+    );
     let other = cluster.submit(BO, 5, JobSpec { nodes: vec!["n1".into()], ..needing(20, 1, 1) });
     assert_eq!(cluster.start_minute(other), 10);
 }
@@ -145,6 +162,38 @@ fn only_idle_tasks_that_are_in_the_way_make_a_deadlock() {
     assert!(!is_deadlocked(DEADLOCK_TIMEOUT / 2, 41, 1000));
     assert!(!is_deadlocked(DEADLOCK_TIMEOUT, 40, 1000));
     assert!(!is_deadlocked(DEADLOCK_TIMEOUT, 41, 60_000));
+}
+
+#[test]
+fn a_task_frees_a_guest_that_it_cannot_reach_or_has_left() {
+    let mut cluster = three_nodes();
+    let task = TaskId { job: cluster.submit(ANA, 60, needing(60, 2, 1)), index: 1 };
+    cluster.schedule();
+    cluster.step(task, |away| {
+        (away.host, away.is_gate_closed, away.needs_home) = (None, true, false);
+        away.failed_guests.push(away.reservation.guest);
+    });
+    assert_eq!(cluster.reserved(), [60, 0, 60]);
+    assert_eq!(cluster.step(task, |away| away.host = None), Some(Step::AwaitHome(Some(HomeWait::Stopped))));
+    let other = cluster.submit(BO, 60, needing(60, 2, 3));
+    cluster.schedule();
+    assert_eq!(cluster.running(other), 2);
+}
+
+#[test]
+fn a_task_that_exceeds_its_reservation_returns_only_if_all_of_it_fits() {
+    let mut cluster = three_nodes();
+    cluster.submit(BO, 60, needing(70, 1, 1));
+    cluster.submit(BO, 1, needing(30, 1, 1));
+    cluster.schedule();
+    let task = TaskId { job: cluster.submit(ANA, 60, needing(10, 1, 1)), index: 0 };
+    cluster.schedule();
+    cluster.advance(1);
+    assert_eq!(
+        cluster.step(task, |away| away.used_bytes = 31),
+        Some(Step::AwaitHome(Some(HomeWait::AtGuest)))
+    );
+    assert_eq!(cluster.step(task, |away| away.used_bytes = 30), Some(Step::MoveMemory(cluster.nodes[0].id)));
 }
 
 proptest! {
