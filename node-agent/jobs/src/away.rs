@@ -88,11 +88,8 @@ impl AwayTask<'_> {
             None => self.stopped_bytes.saturating_sub(self.used_bytes),
         };
         // A task that is here already goes first: the next in line may be waiting for the memory that it holds.
-        let in_line = home
-            .memory
-            .next_return
-            .filter(|_| self.host.is_none() && !self.is_gate_closed)
-            .map_or(self.id, |(next, _)| next);
+        let in_line =
+            home.memory.next_return.filter(|_| !self.can_migrate()).map_or(self.id, |(next, _)| next);
         if home.free_bytes_for_return(Some(in_line)).saturating_sub(others_stopped_bytes)
             >= self.spec.memory_bytes.max(self.used_bytes)
         {

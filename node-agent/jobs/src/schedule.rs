@@ -113,9 +113,11 @@ impl<'a> Snapshot<'a> {
     /// Returns the argument with which the queue moves the memory of a task of `home` to the node `to`.
     #[must_use]
     pub fn memory_for_move(&self, home: NodeId, to: NodeId) -> Option<MemoryPlace> {
-        let node = self.capacities().into_iter().find(|node| node.id == to)?;
+        let active = self.active_tasks();
+        let nodes = subtract_tasks(self.idle_nodes.clone(), active.clone());
+        let node = nodes.iter().find(|node| node.id == to)?;
         let limit_bytes = if to == home { node.reservable_bytes() } else { node.limit_bytes_for_guests() };
-        Some(self.memory_place(to, limit_bytes, &self.active_tasks()))
+        Some(self.memory_place(to, limit_bytes, &active))
     }
 
     fn memory_place(&self, node: NodeId, limit_bytes: u64, active: &[ActiveTask<'_>]) -> MemoryPlace {

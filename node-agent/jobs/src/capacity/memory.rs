@@ -30,7 +30,7 @@ pub struct Place {
     pub guest: Option<NodeId>,
 }
 
-/// What a task without a reservation at its home takes from the nodes.
+/// The capacity that a task without a reservation at its home takes from the nodes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GuestCharge {
     /// The node that has its memory and cores, unless it is stopped at home.
@@ -63,10 +63,16 @@ impl NodeCapacity {
         self.resources.memory_bytes.saturating_sub(self.memory.other_use_bytes)
     }
 
+    /// Returns the node's memory, less a tenth for its system and other programs.
+    fn usable_bytes(&self) -> u64 {
+        self.resources.memory_bytes / 10 * 9
+    }
+
     /// Returns the memory that stays free even if all tasks fill their reservations, less a tenth of the node's.
     pub(crate) fn unreserved_bytes(&self) -> u64 {
-        let usable = self.resources.memory_bytes / 10 * 9;
-        usable.saturating_sub(self.memory.reserved_bytes).saturating_sub(self.memory.other_use_bytes)
+        self.usable_bytes()
+            .saturating_sub(self.memory.reserved_bytes)
+            .saturating_sub(self.memory.other_use_bytes)
     }
 
     /// Returns the sum of reservations up to which the tasks of other homes can add theirs.
@@ -171,7 +177,7 @@ fn can_start_away(job: &Job, home: &NodeCapacity) -> bool {
     };
     job.owner.uid != 0
         && !home.resources.is_balancing_off
-        && home.reservable_bytes().max(home.resources.memory_bytes / 10 * 9) >= job.spec.memory_bytes
+        && home.reservable_bytes().max(home.usable_bytes()) >= job.spec.memory_bytes
         && !home.cannot_migrate_away(&job.spec)
         && !job.spec.setting.limits.iter().any(is_obstacle)
 }
