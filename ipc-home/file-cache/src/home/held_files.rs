@@ -129,7 +129,7 @@ impl HeldDescriptor {
 /// Room for at least one directory entry.
 const FIRST_ENTRIES_BYTES: usize = 512;
 
-/// What a held file counts for in the node's budget: the kernel's open file, inode and watch. All held files thereby stay
+/// The size of a held file in the node's budget: the kernel's open file, inode and watch. All held files thereby stay
 /// below a sixth of the kernel's default `fs.file-max`.
 const DESCRIPTOR_BYTES: usize = 4096;
 

@@ -1,7 +1,7 @@
 //! Sends the family home before the kernel kills it for lack of memory, in its own cgroup or on the whole node.
 //!
 //! A program can fill memory faster than a migration copies it, so the family is frozen until the migration takes over.
-//! It is frozen in the same way while it needs its home and home has no memory for it.
+//! A family is also frozen while it must return home and has no reservation of memory there.
 
 use std::time::{Duration, Instant};
 

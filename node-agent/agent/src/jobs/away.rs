@@ -41,7 +41,7 @@ struct MarkedTask {
     settled_at: Option<GuestReservation>,
 }
 
-/// What the rest of the agent must do for a task.
+/// An action that the rest of the agent must perform for a task.
 pub(crate) enum AwayAction {
     Migrate { process: ProcessId, to: NodeId, reason: String },
     Log(LogEntry),

@@ -28,9 +28,9 @@ pub struct GuestReservation {
 /// Where a task waits for memory at its home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HomeWait {
-    /// It is at its guest, or may still get there.
+    /// The task is at its guest, or may still get there.
     AtGuest,
-    /// It is stopped at home and cannot leave, so the guest's memory is free for others.
+    /// The task is stopped at home and cannot leave, so the guest's memory is free for others.
     Stopped,
 }
 

@@ -51,7 +51,7 @@ impl ClosedGate {
     }
 }
 
-/// What the child has executed.
+/// The executable that the child runs after its `exec`.
 #[derive(PartialEq, Eq)]
 enum Executed {
     Program,

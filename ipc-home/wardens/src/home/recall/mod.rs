@@ -113,7 +113,7 @@ impl HomeWarden {
         }
     }
 
-    /// Has the guest freeze a task whose memory is not reserved at home, and returns whether the family is one. All its
+    /// Asks the guest to freeze the family if it is a task without a reservation at home, and returns whether it is. All its
     /// threads must wait, because a mapped file may have changed.
     fn pause_if_reserved_away(&mut self, need: &str, is_for_memory: bool) -> bool {
         let mark = self.context.away_mark();
