@@ -43,7 +43,6 @@ mod timer;
 
 pub use files::EPOCH_FILE_EXTENSION;
 pub use guest::usable_family_bytes;
-pub use home::MEMORY_NEED;
 pub use loss_record::LossRecord;
 pub use settings::{WardenKind, WardenSettings};
 

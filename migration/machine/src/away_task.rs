@@ -8,6 +8,7 @@
 //! | `attempt` | the parent | a symbolic link whose text names the attempt |
 //! | `gate` | the parent | the program must not start yet |
 //! | `paused` | the warden, repeatedly | the family is frozen at its guest until it may come home; holds the reason |
+//! | `low-memory` | the warden, repeatedly | the family is frozen because its guest is short of memory |
 //! | `blocking` | the warden | another process waits until the family is home |
 //! | `PID-TICKS` | the warden | this process is at home, and has been stopped |
 
@@ -15,7 +16,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::procfs;
 use crate::sys::signal::kill;
@@ -76,9 +77,30 @@ impl AwayMark {
     }
 
     /// Records that the family is paused because it needs its home. This lapses unless it is repeated.
-    pub fn record_pause(&self, reason: &str) {
-        // A full file system loses only the reason.
-        let _ = fs::write(self.0.join(PAUSED_FILE), reason);
+    pub fn record_pause(&self, reason: &str, is_for_memory: bool) {
+        let path = self.0.join(PAUSED_FILE);
+        // Writing the same reason again would hide it from readers for a moment. A full file system loses only the reason.
+        let _ = if self.pause_reason().as_deref() == Some(reason) {
+            File::open(path).and_then(|file| file.set_modified(SystemTime::now()))
+        } else {
+            fs::write(path, reason)
+        };
+        if is_for_memory {
+            let _ = File::create(self.0.join(LOW_MEMORY_FILE))
+                .and_then(|file| file.set_modified(SystemTime::now()));
+        }
+    }
+
+    /// Returns whether the family is paused because its guest is short of memory.
+    #[must_use]
+    pub fn is_paused_for_memory(&self) -> bool {
+        self.is_current(LOW_MEMORY_FILE)
+    }
+
+    /// Returns whether an entry that the warden repeats has not lapsed.
+    fn is_current(&self, name: &str) -> bool {
+        let written_at = fs::metadata(self.0.join(name)).and_then(|file| file.modified());
+        written_at.is_ok_and(|at| at.elapsed().unwrap_or_else(|ahead| ahead.duration()) < PAUSE_LAPSES_AFTER)
     }
 
     /// Records that another process waits until the family is home. Does nothing without a mark.
@@ -122,8 +144,7 @@ impl AwayMark {
     /// Returns whether the task is paused or stopped until it may run at home.
     #[must_use]
     pub fn needs_home(&self) -> bool {
-        let paused_at = fs::metadata(self.0.join(PAUSED_FILE)).and_then(|file| file.modified());
-        paused_at.is_ok_and(|at| at.elapsed().unwrap_or_else(|ahead| ahead.duration()) < PAUSE_LAPSES_AFTER)
+        self.is_current(PAUSED_FILE)
             || processes_in(&self.0).any(|(pid, start_ticks)| procfs::is_alive(pid, start_ticks))
     }
 
@@ -141,7 +162,7 @@ impl AwayMark {
             }
             fs::remove_file(self.0.join(format!("{pid}-{start_ticks}")))?;
         }
-        for name in [GATE_FILE, PAUSED_FILE, BLOCKING_FILE, ATTEMPT_LINK] {
+        for name in [GATE_FILE, PAUSED_FILE, LOW_MEMORY_FILE, BLOCKING_FILE, ATTEMPT_LINK] {
             // An entry that remains makes the last step fail.
             let _ = fs::remove_file(self.0.join(name));
         }
@@ -163,6 +184,24 @@ const ATTEMPT_LINK: &str = "attempt";
 const GATE_FILE: &str = "gate";
 const BLOCKING_FILE: &str = "blocking";
 const PAUSED_FILE: &str = "paused";
+const LOW_MEMORY_FILE: &str = "low-memory";
 
 /// Several times the interval at which a warden repeats [`AwayMark::record_pause`].
 const PAUSE_LAPSES_AFTER: Duration = Duration::from_secs(3);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_for_memory_is_recognised_without_its_text() {
+        let dir = tempfile::tempdir().unwrap();
+        let mark = AwayMark::new(dir.path(), (1, 1));
+        mark.create("1.0.1").unwrap();
+        mark.record_pause("shmget", false);
+        assert!(mark.needs_home() && !mark.is_paused_for_memory());
+        mark.record_pause("", true);
+        assert!(mark.needs_home() && mark.is_paused_for_memory());
+        mark.remove().unwrap();
+    }
+}

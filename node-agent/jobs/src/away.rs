@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use cluster::queue::{GuestReservation, HomeWait, JobSpec, TaskId};
 use transport::NodeId;
 
-use crate::capacity::{NodeCapacity, choose_guest};
+use crate::capacity::{NodeCapacity, WaitReason, choose_guest};
 
 /// The state of a task that is not migrating.
 #[derive(Clone, Debug)]
@@ -81,6 +81,19 @@ impl AwayTask<'_> {
         if self.is_queue_stuck && rescue.is_some() {
             return rescue;
         }
+        if self.check_return(home).is_ok() {
+            return Some(Step::MoveMemory(home.id));
+        }
+        let guest = (self.needs_other_guest() && self.can_migrate())
+            .then(|| choose_guest(home.id, self.spec, &self.failed_guests, nodes));
+        guest.flatten().map(|guest| Step::MoveMemory(guest.id)).or(rescue)
+    }
+
+    /// Checks that the task fits at home, with the memory that it uses if that exceeds its reservation.
+    ///
+    /// # Errors
+    /// Fails if home lacks the memory.
+    pub fn check_return(&self, home: &NodeCapacity) -> Result<(), WaitReason> {
         let others_stopped_bytes = match self.host {
             Some(_) => self.stopped_bytes,
             // Stopped tasks would otherwise wait for each other's memory for ever.
@@ -90,14 +103,23 @@ impl AwayTask<'_> {
         // A task that is here already goes first: the next in line may be waiting for the memory that it holds.
         let in_line =
             home.memory.next_return.filter(|_| !self.can_migrate()).map_or(self.id, |(next, _)| next);
-        if home.free_bytes_for_return(Some(in_line)).saturating_sub(others_stopped_bytes)
-            >= self.spec.memory_bytes.max(self.used_bytes)
-        {
-            return Some(Step::MoveMemory(home.id));
-        }
-        let guest = (self.needs_other_guest() && self.can_migrate())
-            .then(|| choose_guest(home.id, self.spec, &self.failed_guests, nodes));
-        guest.flatten().map(|guest| Step::MoveMemory(guest.id)).or(rescue)
+        let free_bytes = home.free_bytes_for_return(Some(in_line)).saturating_sub(others_stopped_bytes);
+        self.check_fit(free_bytes)
+    }
+
+    /// Checks that the task fits at another guest, in the same way.
+    ///
+    /// # Errors
+    /// Fails if that node lacks the memory.
+    pub fn check_hop(&self, guest: &NodeCapacity) -> Result<(), WaitReason> {
+        self.check_fit(guest.free_bytes_for_guest())
+    }
+
+    fn check_fit(&self, free_bytes: u64) -> Result<(), WaitReason> {
+        let needed_bytes = self.spec.memory_bytes.max(self.used_bytes);
+        (free_bytes >= needed_bytes)
+            .then_some(())
+            .ok_or(WaitReason::TargetLacksMemory { free_bytes, needed_bytes })
     }
 
     fn needs_other_guest(&self) -> bool {

@@ -64,7 +64,6 @@ use self::moves::staging::StagingMappings;
 use self::moves::transfers::Transfers;
 use self::ownership::HandoffState;
 use self::recall::AutoRecall;
-pub use self::recall::MEMORY_NEED;
 use self::recall::trips::LatestTrips;
 use self::schedule::NextAction;
 use crate::control_socket::listen;

@@ -117,19 +117,16 @@ impl Jobs {
         is_moving: impl Fn(ProcessId) -> bool,
     ) -> Vec<AwayAction> {
         let (state, now, nodes) = (self.cluster_state(), Instant::now(), OnceCell::new());
+        let mut stopped_bytes = self.stopped_bytes(context, &is_moving);
         let mut tasks = std::mem::take(&mut self.away_tasks.0);
-        let stopped = tasks.iter().filter(|(process, task)| match host_of(context, process) {
-            Some(_) => matches!(task.last_step, Some((Step::Rescue, _))) && is_moving(**process),
-            None => !task.mark.is_gate_closed(),
-        });
-        let mut stopped_bytes = stopped
-            .map(|(process, task)| self.used_bytes(context, process, task.id))
-            .fold(0, u64::saturating_add);
         let mut actions = Vec::new();
         for (process, task) in tasks.iter_mut().filter(|(process, _)| !is_moving(**process)) {
             let Some((job, reservation)) = task.reservation(&state) else { continue };
             if task.settled_at == Some(reservation) {
                 continue;
+            }
+            if host_of(context, process) == Some(reservation.guest) {
+                task.migrations.clear();
             }
             let seen = AwayTask { stopped_bytes, ..self.inspect(context, process, task, job, reservation) };
             let step =
@@ -169,19 +166,25 @@ impl Jobs {
         actions
     }
 
+    /// Returns the memory of the tasks that are stopped at this home or on their way here.
+    fn stopped_bytes(&self, context: &Context<'_>, is_moving: impl Fn(ProcessId) -> bool) -> u64 {
+        let stopped = self.away_tasks.0.iter().filter(|(process, task)| match host_of(context, process) {
+            Some(_) => matches!(task.last_step, Some((Step::Rescue, _))) && is_moving(**process),
+            None => !task.mark.is_gate_closed(),
+        });
+        stopped.map(|(process, task)| self.used_bytes(context, process, task.id)).fold(0, u64::saturating_add)
+    }
+
     fn inspect<'a>(
         &self,
         context: &Context<'_>,
         process: &ProcessId,
-        task: &mut MarkedTask,
+        task: &MarkedTask,
         job: &'a Job,
         reservation: GuestReservation,
     ) -> AwayTask<'a> {
         let (host, guest) = (host_of(context, process), reservation.guest);
         let is_there = host == Some(guest);
-        if is_there {
-            task.migrations.clear();
-        }
         let sample = |node| context.peers.report(node).map(|report| report.sample);
         let is_evicted = match sample(guest).and_then(|sample| sample.closed) {
             Some(ClosedReason::Drained | ClosedReason::Reclaimed) => true,

@@ -120,7 +120,7 @@ impl HomeWarden {
         if !mark.exists() {
             return false;
         }
-        mark.record_pause(need);
+        mark.record_pause(need, is_for_memory);
         // A family with a direct channel cannot be frozen.
         self.offloads.start_fallbacks(&self.guests);
         if let Some(guest) = self.current_guest() {
@@ -179,7 +179,7 @@ impl HomeWarden {
 }
 
 /// The cause of a recall from a guest that is short of memory.
-pub const MEMORY_NEED: &str = "more memory than its guest has left";
+const MEMORY_NEED: &str = "more memory than its guest has left";
 
 /// Interval at which a paused task checks whether its memory has been reserved at home.
 const RESERVATION_POLL_INTERVAL: Duration = Duration::from_millis(500);

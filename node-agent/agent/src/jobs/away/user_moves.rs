@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use cluster::queue::{Command, Job};
-use jobs::away::Step;
+use cluster::queue::Command;
+use jobs::away::{AwayTask, Step};
 use jobs::capacity::{NodeCapacity, WaitReason};
 use transport::{NodeId, ProcessId};
 
-use super::{Context, Jobs, MarkedTask};
+use super::{Context, Jobs};
 
 impl Jobs {
     /// Returns the command that must be committed before a user moves a family to `to`, if its reservation has to follow.
@@ -22,11 +22,13 @@ impl Jobs {
     ) -> Result<Option<Command>, WaitReason> {
         let state = self.cluster_state();
         let Some(task) = self.away_tasks.0.get(process) else { return Ok(None) };
-        let Some((job, _)) = task.reservation(&state).filter(|(_, away)| away.guest != to) else {
+        let Some((job, away)) = task.reservation(&state).filter(|(_, away)| away.guest != to) else {
             return Ok(None);
         };
         let nodes = self.node_capacities(context, &state);
-        self.check_target(task, job, nodes.iter().find(|node| node.id == to).ok_or(WaitReason::NoOpenNode)?)?;
+        let stopped_bytes = self.stopped_bytes(context, |_| true);
+        let seen = AwayTask { stopped_bytes, ..self.inspect(context, process, task, job, away) };
+        self.check_target(&seen, nodes.iter().find(|node| node.id == to).ok_or(WaitReason::NoOpenNode)?)?;
         let command = self.move_command(context, task, to);
         // The user's request starts this migration, and reports on it.
         self.away_tasks
@@ -45,22 +47,16 @@ impl Jobs {
         let state = self.cluster_state();
         let Some(task) = self.away_tasks.0.get(process) else { return Vec::new() };
         let Some((job, away)) = task.reservation(&state) else { return Vec::new() };
+        let stopped_bytes = self.stopped_bytes(context, |_| true);
+        let seen = AwayTask { stopped_bytes, ..self.inspect(context, process, task, job, away) };
         let others = self.node_capacities(context, &state).into_iter().filter(|node| node.id != away.guest);
         others
-            .filter_map(|node| self.check_target(task, job, &node).err().map(|reason| (node.name, reason)))
+            .filter_map(|node| self.check_target(&seen, &node).err().map(|reason| (node.name, reason)))
             .collect()
     }
 
-    fn check_target(&self, task: &MarkedTask, job: &Job, node: &NodeCapacity) -> Result<(), WaitReason> {
-        let free_bytes = if node.id == self.me.id {
-            node.free_bytes_for_return(Some(task.id))
-        } else {
-            node.free_bytes_for_guest()
-        };
-        let needed_bytes = job.spec.memory_bytes;
-        (free_bytes >= needed_bytes)
-            .then_some(())
-            .ok_or(WaitReason::TargetLacksMemory { free_bytes, needed_bytes })
+    fn check_target(&self, task: &AwayTask<'_>, node: &NodeCapacity) -> Result<(), WaitReason> {
+        if node.id == self.me.id { task.check_return(node) } else { task.check_hop(node) }
     }
 }
 

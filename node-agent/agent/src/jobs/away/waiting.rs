@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use cluster::queue::{AttemptEnd, Job};
 use jobs::away::{DEADLOCK_TIMEOUT, DeadlockWatch};
 use jobs::record::TaskRecord;
-use wardens::MEMORY_NEED;
 
 use super::{Context, Jobs, MarkedTask};
 use crate::jobs::memory_limit::kill_with_result;
@@ -32,8 +31,7 @@ impl Jobs {
             // The shortage also pauses the guest's other tasks, and lasts as long as this one stays.
             let (used_bytes, reserved_bytes) =
                 (self.used_bytes(context, process, task.id), job.spec.memory_bytes);
-            let is_overrun =
-                used_bytes > reserved_bytes && task.mark.pause_reason().as_deref() == Some(MEMORY_NEED);
+            let is_overrun = used_bytes > reserved_bytes && task.mark.is_paused_for_memory();
             task.overrun_since = is_overrun.then(|| task.overrun_since.unwrap_or(now));
             if task.overrun_since.is_some_and(|since| now - since >= OVERRUN_TIMEOUT) {
                 self.end_attempt(task, AttemptEnd::out_of_memory(used_bytes, reserved_bytes));
