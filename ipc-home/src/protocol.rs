@@ -282,4 +282,6 @@ pub enum FileClass {
     HomeShared,
     /// Any file on which a ptrace stop has cut the transfer short. The guest requests the remaining bytes.
     CutShort,
+    /// Shared memory of the family, in the reply to [`FromBody::MapFile`]. The tail is a [`SharedMapping`].
+    SharedMemory,
 }

@@ -11,6 +11,7 @@ mod home_view;
 mod hostile;
 mod loading;
 mod many_threads;
+mod mapped_data;
 mod openers;
 mod read_only;
 mod recall;
@@ -318,6 +319,11 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             Backend::Namespaces,
             "a_data_file_is_sent_once_until_it_changes",
             stored_pages::a_data_file_is_sent_once_until_it_changes,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_mapped_file_is_sent_once_for_each_content",
+            mapped_data::a_mapped_file_is_sent_once_for_each_content,
         )
         .on(
             Backend::Namespaces,

@@ -12,7 +12,7 @@ use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, restart_agents, wai
 use crate::stays::file_streams::has_snapshots_and_grants;
 
 pub(crate) fn a_library_is_fetched_once_until_it_changes(backend: Backend) {
-    // The nodes' own files are on tmpfs, whose pages are never stored.
+    // The nodes' own files are on tmpfs, whose libraries are never stored.
     let dir = tempfile::tempdir_in(programs_dir().unwrap()).unwrap();
     fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
     let [rewritten, replaced, successor] =
@@ -103,7 +103,7 @@ fn run_away(lab: &Lab, program: &Program) -> (String, usize) {
     (text.lines().last().unwrap().to_owned(), received_bytes(lab) - before)
 }
 
-fn received_bytes(lab: &Lab) -> usize {
+pub(super) fn received_bytes(lab: &Lab) -> usize {
     let table = fs::read_to_string(format!("/proc/{}/net/dev", lab.node(2).init_pid())).unwrap();
     let counters = table.lines().filter_map(|line| line.split_once(':')?.1.split_whitespace().next());
     counters.map(|received| received.parse::<usize>().unwrap()).sum()

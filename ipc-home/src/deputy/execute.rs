@@ -271,7 +271,7 @@ impl Deputy {
             return;
         };
         let (file, tail) = match mapped {
-            MappingKind::Shared(mapping) => (FileClass::Other, mapping.encode()),
+            MappingKind::Shared(mapping) => (FileClass::SharedMemory, mapping.encode()),
             MappingKind::HomeShared => {
                 if let Some(process) = self.processes.get_mut(&pid) {
                     process.home_shared.record(pid, result.cast_unsigned());

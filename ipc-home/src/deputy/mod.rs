@@ -26,6 +26,7 @@ pub use calls::{Attachable, CallCounts};
 pub use effects::Effect;
 pub use home_shared::RemoteAccessCount;
 pub use memory::files;
+pub use memory::generations::share_file_generations;
 pub use memory::leases::{FileLeases, OpenForWriting};
 pub use memory::private_files::changing_file_obstacle;
 pub use memory::shared::{ProtectError, SharedMemory};

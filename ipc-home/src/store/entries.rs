@@ -6,18 +6,21 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime};
 
+use machine::sys::{Errno, range_lock};
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use rustix::buffer::spare_capacity;
 use rustix::io::pread;
 use transport::NodeId;
 
+use super::sweep::STAT_BLOCK_BYTES;
 use super::{ADDED_FILE_PREFIX, ContentKey, PageStore, StoreError};
 
 /// The parts of the page store that one family uses.
@@ -38,6 +41,17 @@ struct OpenEntry {
     key: ContentKey,
     file: Rc<File>,
     close_at: Instant,
+}
+
+/// The result of [`FamilyStore::claim_fetch`].
+#[derive(Debug)]
+pub enum FetchClaim {
+    /// The claim lasts until this file is closed.
+    Granted(File),
+    /// Another process is fetching the block, and will store it.
+    Taken,
+    /// The store has no entry for the file.
+    Unavailable,
 }
 
 impl FamilyStore {
@@ -143,6 +157,10 @@ impl FamilyStore {
         {
             return Ok(());
         }
+        let is_at_limit = |entry: Metadata| entry.blocks() * STAT_BLOCK_BYTES / PAGE >= self.data_pages_max();
+        if key.is_mapped_data && path.metadata().is_ok_and(is_at_limit) {
+            return Err(StoreError::Full);
+        }
         let added = key.is_public.then_some(self.added_count.as_path());
         let least = if path.exists() { 0 } else { usize::try_from(self.store.entry_pages_min).unwrap_or(0) };
         self.store.reserve(&self.home_dir, part, added, least.max(count + OVERHEAD_PAGES_PER_WRITE))?;
@@ -153,10 +171,29 @@ impl FamilyStore {
         Ok(entry.write_all_at(&vec![PRESENT; count], first)?)
     }
 
-    /// Returns whether a file that is read is worth storing. A larger one would push itself and the libraries out.
+    /// Announces to the other families that the block that starts at `offset` is about to be fetched and stored.
+    #[must_use]
+    pub fn claim_fetch(&self, key: &ContentKey, offset: u64) -> FetchClaim {
+        let entry = File::options().write(true).open(self.part(key).join(key.entry_name()));
+        let Some(entry) = entry.ok().filter(|_| offset / PAGE < storable_pages(key)) else {
+            return FetchClaim::Unavailable;
+        };
+        match range_lock::try_lock_byte(entry.as_fd(), offset / PAGE) {
+            Ok(()) => FetchClaim::Granted(entry),
+            Err(Errno(libc::EAGAIN)) => FetchClaim::Taken,
+            Err(_) => FetchClaim::Unavailable,
+        }
+    }
+
+    /// Returns whether a file that is read is worth storing.
     #[must_use]
     pub fn suits_file(&self, key: &ContentKey) -> bool {
-        key.version.bytes / PAGE <= self.store.limit_pages / 4
+        key.version.bytes / PAGE <= self.data_pages_max()
+    }
+
+    /// Returns how many pages of one data file are stored. More would push the file itself and the libraries out.
+    fn data_pages_max(&self) -> u64 {
+        self.store.limit_pages / 4
     }
 
     fn part(&self, key: &ContentKey) -> &Path {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FileVersion {
     /// Identifies the boot of home's kernel, since a disk can change while the machine is off. On overlayfs it also
-    /// identifies the mount.
+    /// identifies the mount, and for a data file whose ctime is not enough, the period without writers.
     pub boot: u64,
     /// The device number of the file system.
     pub device: u64,
@@ -30,6 +30,8 @@ pub struct ContentKey {
     pub version: FileVersion,
     /// Only root can write the file and all users may read it, so they share one copy.
     pub is_public: bool,
+    /// The file is mapped data, which can be very large and which many workers may read at the same time.
+    pub is_mapped_data: bool,
 }
 
 impl ContentKey {

@@ -1,6 +1,6 @@
-//! The page store, in which a guest keeps the pages of programs and libraries, so that they cross the network once.
+//! The page store, in which a guest keeps the pages of programs, libraries and data, so that they cross the network once.
 //!
-//! It is a directory on tmpfs that all guest wardens of a node use at the same time, without locks:
+//! It is a directory on tmpfs that all guest wardens of a node use at the same time, without blocking:
 //!
 //! ```text
 //! usage                  the length of this file is the number of pages that the store holds
@@ -21,7 +21,7 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 
-pub use entries::FamilyStore;
+pub use entries::{FamilyStore, FetchClaim};
 pub use key::{ContentKey, DESCRIBED_MAPPINGS_MAX, FetchedContents, FileVersion, MappedContent};
 
 use std::fs::{self, DirBuilder, File};

@@ -133,4 +133,4 @@ fn save_usage(dir: &Path, pages: u64) -> io::Result<()> {
 const UNUSED_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// The unit of `st_blocks`.
-const STAT_BLOCK_BYTES: u64 = 512;
+pub(super) const STAT_BLOCK_BYTES: u64 = 512;

@@ -22,7 +22,7 @@ fn family(store: &PageStore, home: u8, uid: u32) -> FamilyStore {
 /// Returns the key of a file that ends in its tenth page.
 fn key(inode: u64) -> ContentKey {
     let version = FileVersion { boot: 1, device: 2, inode, born_ns: 3, changed_ns: 4, bytes: 9 * PAGE + 1 };
-    ContentKey { version, is_public: false }
+    ContentKey { version, is_public: false, is_mapped_data: false }
 }
 
 fn pages(fills: &[u8]) -> Vec<u8> {
@@ -206,4 +206,15 @@ fn malformed_ranges_from_home_are_invalid() {
     assert!(is_valid(PAGE, 3 * PAGE, PAGE));
     assert!(!is_valid(PAGE, PAGE, 0) && !is_valid(2 * PAGE, PAGE, 0) && !is_valid(0, PAGE, 1));
     assert!(!is_valid(0, 2 * PAGE, u64::MAX - PAGE + 1));
+}
+
+#[test]
+fn one_mapped_data_file_takes_at_most_a_quarter() {
+    let (_dir, store) = store(400);
+    let version = FileVersion { bytes: 1000 * PAGE, ..key(1).version };
+    let (family, data) = (family(&store, 1, 7), ContentKey { version, is_mapped_data: true, ..key(1) });
+    let refused = (0..100).find(|index| family.write(&data, index * 10 * PAGE, &pages(&[1; 10])).is_err());
+    assert_eq!(refused, Some(10));
+    store.sweep(SystemTime::now()).unwrap();
+    assert!(has(&family, &data) && fill(&family) > 0);
 }

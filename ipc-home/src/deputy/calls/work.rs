@@ -53,8 +53,8 @@ pub(crate) struct Call {
     pub is_cut_short: bool,
     /// The call is an `mmap` with `MAP_SHARED`.
     pub creates_shared_mapping: bool,
-    /// The part of the file that an `mmap` with `MAP_PRIVATE` maps, in bytes.
-    pub private_file_part: Option<Range<u64>>,
+    /// The part of the file that an `mmap` maps, in bytes.
+    pub mapped_part: Option<Range<u64>>,
     /// The call removes a mapping whose file may be monitored.
     pub removes_monitored_mapping: bool,
     /// The outcome of a call that the warden has already executed. The shadow thread then runs only to receive signals.
@@ -81,7 +81,7 @@ impl Call {
             is_past_deadline: false,
             is_cut_short: false,
             creates_shared_mapping: false,
-            private_file_part: None,
+            mapped_part: None,
             removes_monitored_mapping: false,
             answer: None,
         }
@@ -91,7 +91,7 @@ impl Call {
     pub(crate) fn mmap(seq: u64, [_, length, _, flags, fd, offset]: [u64; 6]) -> Call {
         Call {
             creates_shared_mapping: flags & MAP_SHARED != 0,
-            private_file_part: (flags & MAP_SHARED == 0).then(|| offset..offset.saturating_add(length)),
+            mapped_part: Some(offset..offset.saturating_add(length)),
             ..Call::without_buffers(seq, MMAP_NR, fd)
         }
     }

@@ -6,6 +6,9 @@
 //!
 //! On NFS, writers cannot be found. The client's kernel keeps its own copy of a file for as long as an `open` finds the
 //! same attributes, so a key gives the same close-to-open consistency.
+//!
+//! A mapped data file has a key only while the warden holds a lease on it, so that no writer can overtake a stored page.
+//! Where the ctime is not enough, that key also contains the file's [generation](super::generations).
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -26,7 +29,10 @@ use migration::travel::pages::PAGE;
 use rustix::fs::{StatVfsMountFlags, fstatvfs, major, minor};
 
 use super::files::file_mappings;
+use super::generations::Generations;
+use super::leases::{FileLeases, file_id};
 use super::mounts::Mounts;
+use super::name_caches::NssCache;
 use crate::store::{ContentKey, DESCRIBED_MAPPINGS_MAX, FileVersion, MappedContent};
 
 /// Gives keys to the files that a family maps.
@@ -57,20 +63,26 @@ impl ContentKeys {
         ContentKeys { boot: boot.finish(), mounts: Mounts::default(), examined: RefCell::default() }
     }
 
-    /// Returns the private mappings of a process that overlap `range` and whose files have a key.
-    pub(crate) fn describe(&self, pid: LocalPid, range: Range<u64>) -> Vec<MappedContent> {
-        let private = file_mappings(pid, range).unwrap_or_default().into_iter().filter(|map| !map.is_shared);
+    /// Returns the mappings of a process that overlap `range` and whose files have a key.
+    pub(crate) fn describe(
+        &self,
+        pid: LocalPid,
+        range: Range<u64>,
+        leases: &FileLeases,
+    ) -> Vec<MappedContent> {
+        let mut maps = file_mappings(pid, range).unwrap_or_default();
+        maps.retain(|map| !map.is_shared || leases.has_leases());
         let mut previous: Option<ContentKey> = None;
-        let described = private.take(DESCRIBED_MAPPINGS_MAX).filter_map(|map| {
+        let described = maps.into_iter().take(DESCRIBED_MAPPINGS_MAX).filter_map(|map| {
             // The segments of a file are neighbours. The listed numbers are not unique among the subvolumes of btrfs,
             // but there they also differ from those in the key. NFS can repeat both, and has no public keys.
             let is_same_file = |key: &ContentKey| {
                 let FileVersion { device, inode, .. } = key.version;
-                [major(device), minor(device)] == map.device && inode == map.inode
+                [major(device), minor(device)] == map.device && inode == map.inode && !map.is_shared
             };
             let key = previous.filter(is_same_file).or_else(|| {
                 let inode = PinnedFile::from_mapping(pid, map.range.clone()).ok()?;
-                self.key_of(pid, &inode, SystemTime::now())
+                self.key_of_mapping(pid, &inode, map.is_shared, leases)
             })?;
             previous = key.is_public.then_some(key);
             Some(MappedContent { range: map.range, key, offset: map.offset })
@@ -84,20 +96,74 @@ impl ContentKeys {
     pub(super) fn describe_new(
         &self,
         pid: LocalPid,
-        address: u64,
-        part: &Range<u64>,
+        (address, part): (u64, &Range<u64>),
+        is_shared: bool,
+        leases: &FileLeases,
     ) -> Option<MappedContent> {
         let range = address..address.checked_add(part.end - part.start)?.checked_next_multiple_of(PAGE)?;
         let Ok(inode) = PinnedFile::from_mapping(pid, range.clone()) else {
             // The kernel has merged the mapping with a neighbour.
-            return self.describe(pid, address..address + PAGE).pop();
+            return self.describe(pid, address..address + PAGE, leases).pop();
         };
-        let key = self.key_of(pid, &inode, SystemTime::now())?;
+        let key = self.key_of_mapping(pid, &inode, is_shared, leases)?;
         Some(MappedContent { range, key, offset: part.start })
     }
 
     /// Returns the key of the current version of a file that the process maps, if it may be stored.
-    pub(super) fn key_of(&self, pid: LocalPid, inode: &PinnedFile, now: SystemTime) -> Option<ContentKey> {
+    pub(super) fn key_of_mapping(
+        &self,
+        pid: LocalPid,
+        inode: &PinnedFile,
+        is_shared: bool,
+        leases: &FileLeases,
+    ) -> Option<ContentKey> {
+        let key = if is_shared { None } else { self.key_of(pid, inode, SystemTime::now()) };
+        key.or_else(|| self.key_of_leased_file(pid, inode, leases))
+    }
+
+    /// Returns whether the file of a mapping still has this key.
+    pub(super) fn is_current(
+        &self,
+        pid: LocalPid,
+        inode: &PinnedFile,
+        key: &ContentKey,
+        leases: &FileLeases,
+    ) -> bool {
+        if key.is_mapped_data {
+            self.key_of_leased_file(pid, inode, leases) == Some(*key)
+        } else {
+            has_version(inode.metadata(), key)
+        }
+    }
+
+    fn key_of_leased_file(
+        &self,
+        pid: LocalPid,
+        inode: &PinnedFile,
+        leases: &FileLeases,
+    ) -> Option<ContentKey> {
+        leases.has_leases().then_some(())?;
+        // This also excludes a memfd, whose lease misses writers, because no process sees its mount.
+        let file_system =
+            self.mounts.kind_of(pid, inode).filter(|kind| kind.has(Capability::WatchedFiles))?;
+        let file = leases.leased_file(file_id(&inode.metadata().ok()?))?;
+        (lease::is_intact(file.as_fd()) && NssCache::from_path(&inode.name().ok()?).is_none())
+            .then_some(())?;
+        let mut version = Self::version(self.boot, &file.metadata().ok()?)?;
+        (version.bytes >= MAPPED_DATA_BYTES_MIN).then_some(())?;
+        let generations = Generations::of_warden(pid)?;
+        // Measured at a fixed time, the age does not give a new file a second key when it has settled.
+        let reference_time = generations.created_at().min(SystemTime::now());
+        if !(file_system.has(Capability::ReliableChangeTime) && is_settled(version, reference_time)) {
+            let mut hasher = DefaultHasher::new();
+            (self.boot, generations.created_at(), generations.current(&file)?).hash(&mut hasher);
+            version.boot = hasher.finish();
+        }
+        Some(ContentKey { version, is_public: false, is_mapped_data: true })
+    }
+
+    /// Returns the key of a program, a library or a file that only root can write.
+    fn key_of(&self, pid: LocalPid, inode: &PinnedFile, now: SystemTime) -> Option<ContentKey> {
         // This comes first, because all other calls could wait for a user's FUSE server.
         let file_system = self.mounts.kind_of(pid, inode)?;
         // Only a disk has a device number of its own. The next overlay can get the same one, with other images as its
@@ -122,10 +188,10 @@ impl ContentKeys {
             if traits.only_root_writes() || file.read_exact_at(&mut magic, 0).is_ok() && magic == *b"\x7fELF"
             {
                 (file_system.is_network() || lease::has_writers(file.as_fd()) == Ok(false)).then_some(())?;
-                key = Some(ContentKey { version, is_public: traits.is_public() });
+                key = Some(ContentKey { version, is_public: traits.is_public(), is_mapped_data: false });
             }
         }
-        if key.is_some_and(|key| !self.is_current(inode, &key)) {
+        if key.is_some_and(|key| !has_version(inode.metadata(), &key)) {
             return None;
         }
         let mut examined = self.examined.borrow_mut();
@@ -147,14 +213,9 @@ impl ContentKeys {
         let version = Self::version(self.boot, &metadata)?;
         let traits = FileTraits::of_settled(file.as_fd(), file_system, &metadata, version, now)?;
         // Data files are never shared, so that no user can tell from a guest's speed what another has read.
-        let key = ContentKey { version, is_public: false };
+        let key = ContentKey { version, is_public: false, is_mapped_data: false };
         let is_stable = traits.has_reliable_ctime() && lease::is_known_unwritten(file.as_fd());
         (is_stable && has_version(file.metadata(), &key)).then_some(key)
-    }
-
-    /// Returns whether a file still has this key.
-    pub(super) fn is_current(&self, inode: &PinnedFile, key: &ContentKey) -> bool {
-        has_version(inode.metadata(), key)
     }
 
     /// Returns the version of a regular file.
@@ -177,6 +238,11 @@ pub(crate) fn has_version(metadata: io::Result<Metadata>, key: &ContentKey) -> b
     metadata.is_ok_and(|metadata| ContentKeys::version(key.version.boot, &metadata) == Some(key.version))
 }
 
+/// Returns whether any change after `now` gives the file another ctime.
+fn is_settled(version: FileVersion, now: SystemTime) -> bool {
+    UNIX_EPOCH + Duration::from_nanos(version.changed_ns) + UNCHANGED_TIME_MIN <= now
+}
+
 impl FileTraits {
     /// Returns the traits of a file, unless it has changed too recently.
     fn of_settled(
@@ -186,8 +252,7 @@ impl FileTraits {
         version: FileVersion,
         now: SystemTime,
     ) -> Option<FileTraits> {
-        let age = now.duration_since(UNIX_EPOCH + Duration::from_nanos(version.changed_ns)).ok()?;
-        (age >= UNCHANGED_TIME_MIN).then_some(())?;
+        is_settled(version, now).then_some(())?;
         Some(FileTraits {
             file_system,
             is_nosuid: file_system.is_network()
@@ -229,6 +294,9 @@ impl FileTraits {
 
 /// Minimum time since the last change of a file that gets a key. Some file systems count whole seconds.
 const UNCHANGED_TIME_MIN: Duration = Duration::from_secs(2);
+
+/// Minimum size of a mapped data file that gets a key. A smaller one takes only a fetch or two.
+const MAPPED_DATA_BYTES_MIN: u64 = 64 << 10;
 
 /// Maximum number of file versions that a warden remembers.
 const EXAMINED_VERSIONS_MAX: usize = 4096;
@@ -304,9 +372,9 @@ mod tests {
         let is_on_known_mount = keys.mounts.kind_of(LocalPid::own(), &inode).is_some();
         assert_eq!(key.is_some(), is_on_known_mount && traits.has_reliable_ctime());
         if let Some(key) = key {
-            assert!(keys.is_current(&inode, &key));
+            assert!(has_version(inode.metadata(), &key));
             fs::write(&path, b"\x7fELF, second edition").unwrap();
-            assert!(!keys.is_current(&inode, &key));
+            assert!(!has_version(inode.metadata(), &key));
         }
     }
 }

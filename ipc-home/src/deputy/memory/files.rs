@@ -5,7 +5,6 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
@@ -39,11 +38,18 @@ pub enum PageSource<'a> {
     },
 }
 
-impl PageSource<'_> {
+impl<'a> PageSource<'a> {
     /// Returns those mappings of a process of the family whose files have a key for the page store.
     #[must_use]
     pub fn describe_mappings(self, pid: LocalPid) -> Vec<MappedContent> {
-        self.with_keys(|keys| describe_all(keys, pid))
+        self.with_keys(|keys| describe_all(keys, pid, self.leases()))
+    }
+
+    fn leases(self) -> &'a FileLeases {
+        match self {
+            PageSource::Deputy(deputy) => &deputy.mapped_objects.leases,
+            PageSource::Leaving { leases, .. } => leases,
+        }
     }
 
     /// Calls `work` with the source of the family's keys, or with `None` if it is confined.
@@ -55,8 +61,8 @@ impl PageSource<'_> {
     }
 }
 
-fn describe_all(keys: Option<&ContentKeys>, pid: LocalPid) -> Vec<MappedContent> {
-    keys.map(|keys| keys.describe(pid, 0..u64::MAX)).unwrap_or_default()
+fn describe_all(keys: Option<&ContentKeys>, pid: LocalPid, leases: &FileLeases) -> Vec<MappedContent> {
+    keys.map(|keys| keys.describe(pid, 0..u64::MAX, leases)).unwrap_or_default()
 }
 
 /// Returns whether this warden traces the process. This is the slow way to tell that it belongs to the family, for the
@@ -80,10 +86,7 @@ pub fn read_mapped_pages(
     describe: Option<u64>,
     source: PageSource<'_>,
 ) -> io::Result<(Vec<u8>, FetchedContents)> {
-    let leases = match source {
-        PageSource::Deputy(deputy) => &deputy.mapped_objects.leases,
-        PageSource::Leaving { leases, .. } => leases,
-    };
+    let leases = source.leases();
     source.with_keys(|keys| {
         // Another thread's `mmap` or `munmap` can split a mapping between listing and opening it.
         let mut attempts = (0..PAGE_READ_ATTEMPTS_MAX).map(|_| try_read_pages(pid, pages, leases, keys));
@@ -91,7 +94,7 @@ pub fn read_mapped_pages(
             |read: &io::Result<_>| !read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         let (data, verified) =
             attempts.find(is_final).unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))?;
-        let description = describe.map(|number| (number, describe_all(keys, pid)));
+        let description = describe.map(|number| (number, describe_all(keys, pid, leases)));
         Ok((data, FetchedContents { verified, description }))
     })
 }
@@ -113,10 +116,10 @@ fn try_read_pages(
             (&mut data[to_usize(from - start)..to_usize(to - start)], map.offset + (from - map.range.start));
         match leases.leased_file(file_id(&metadata)).map_or_else(|| inode.open(false).map(Arc::new), Ok) {
             Ok(file) => {
-                let keys = keys.filter(|_| !map.is_shared);
-                let key = keys.and_then(|keys| keys.key_of(pid, &inode, SystemTime::now()));
+                let key = keys.and_then(|keys| keys.key_of_mapping(pid, &inode, map.is_shared, leases));
                 shared::read(&file, offset, part)?;
-                let key = key.filter(|key| keys.is_some_and(|keys| keys.is_current(&inode, key)));
+                let key =
+                    key.filter(|key| keys.is_some_and(|keys| keys.is_current(pid, &inode, key, leases)));
                 verified.extend(key.map(|key| MappedContent { range: from..to, key, offset }));
             }
             // This happens on NFS with `root_squash`. A page fault instead reads with the credentials of the process

@@ -2,6 +2,7 @@
 
 pub(super) mod content_keys;
 pub mod files;
+pub(super) mod generations;
 mod guard;
 pub(super) mod leases;
 mod mounts;
@@ -150,8 +151,9 @@ impl MappedObjects {
     ) -> Vec<u8> {
         let mut tail = Vec::new();
         if let (Some(keys), Ok(address)) = (self.content_keys(policy), u64::try_from(result))
-            && let Some(part) = &call.private_file_part
-            && let Some(content) = keys.describe_new(pid, address, part)
+            && let Some(part) = &call.mapped_part
+            && let Some(content) =
+                keys.describe_new(pid, (address, part), call.creates_shared_mapping, &self.leases)
         {
             // After an error the tail is still empty, and the guest fetches the pages.
             let _ = wire::encode(&content, &mut tail);

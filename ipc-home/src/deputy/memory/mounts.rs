@@ -57,8 +57,8 @@ fn find_kind(table: &[u8], id: u64) -> Option<FileSystem> {
     // The next image on a loop device can repeat all attributes of a file. Loop devices have the major number 7, but
     // their partitions and btrfs show other numbers.
     let is_loop = mount.device.starts_with(b"7:") || mount.source.starts_with(b"/dev/loop");
-    let has_keys =
-        mount.file_system == FileSystem::Overlay || mount.file_system.has(Capability::ChangeTimeAtOpen);
+    let has_keys = matches!(mount.file_system, FileSystem::Overlay | FileSystem::Tmpfs)
+        || mount.file_system.has(Capability::ChangeTimeAtOpen);
     (has_keys && !is_loop).then_some(mount.file_system)
 }
 
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_file_systems_with_change_times_have_a_kind() {
+    fn only_file_systems_that_reveal_changes_have_a_kind() {
         let table: &[u8] = b"10 1 0:40 / /net\xff rw - nfs4 server:/ rw\n\
             1 1 254:0 / / rw shared:1 - ext4 /dev/vda rw\n\
             2 1 0:41 / /merged rw - overlay overlay rw\n\

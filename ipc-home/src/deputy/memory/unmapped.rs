@@ -32,7 +32,7 @@ impl MappedObjects {
         let mut files = self.shared.file_ids()?;
         for thread in threads.iter() {
             match thread.shadow.current_call() {
-                Some(call) if call.creates_shared_mapping || call.private_file_part.is_some() => {
+                Some(call) if call.mapped_part.is_some() => {
                     // Anonymous memory has no descriptor.
                     let file = PinnedFile::from_descriptor(thread.pid, call.first_arg & u64::from(u32::MAX));
                     files.extend(file.and_then(|file| file.metadata()).map(|file| file_id(&file)));

@@ -106,7 +106,7 @@ mod tests {
 
     fn content(range: Range<u64>, inode: u64, offset: u64) -> MappedContent {
         let version = FileVersion { boot: 1, device: 2, inode, born_ns: 3, changed_ns: 4, bytes: 1 << 20 };
-        MappedContent { range, key: ContentKey { version, is_public: false }, offset }
+        MappedContent { range, key: ContentKey { version, is_public: false, is_mapped_data: false }, offset }
     }
 
     #[test]

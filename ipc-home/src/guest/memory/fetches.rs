@@ -42,6 +42,11 @@ impl PendingPageFetches {
         }
     }
 
+    /// Returns whether a request is pending at this address.
+    pub(crate) fn contains(&self, start: u64) -> bool {
+        self.0.contains_key(&start)
+    }
+
     /// Returns whether a request is pending at this address and is not outdated.
     pub(crate) fn is_current(&self, start: u64) -> bool {
         self.0.get(&start).is_some_and(|fetch| !fetch.is_outdated)

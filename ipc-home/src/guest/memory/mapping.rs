@@ -160,12 +160,13 @@ pub(crate) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMmap, re
     if reply.file == FileClass::HomeShared && !is_refused {
         return map_home_shared_memory(bodies, trap, map);
     }
+    let is_memory = reply.file == FileClass::SharedMemory;
     if !is_refused {
-        // Only the tail for a private mapping describes the content of a file.
-        let tail: &[u8] = if is_shared { &[] } else { reply.tail };
+        let tail: &[u8] = if is_memory { &[] } else { reply.tail };
         record_content(bodies, trap.tid, &(map.addr..map.addr.saturating_add(map.length)), tail);
     }
-    if let Some(shared) = SharedMapping::decode(reply.tail).filter(|_| is_shared && !is_refused) {
+    if let Some(shared) = SharedMapping::decode(reply.tail).filter(|_| is_memory && is_shared && !is_refused)
+    {
         return map_shared_memory(bodies, Trap::new(trap.tid, trap.task)?, map, shared);
     }
     if is_refused && !map.is_reserved {

@@ -7,6 +7,7 @@ pub(super) mod mapping;
 pub(super) mod pressure;
 pub(super) mod protection;
 pub(super) mod read_only;
+mod shared_fetches;
 pub(super) mod stored_pages;
 pub(super) mod unmapping;
 pub(super) mod used_pages;
@@ -15,6 +16,7 @@ use std::cell::Cell;
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::time::Instant;
 
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
@@ -23,6 +25,7 @@ use migration::travel::pages::{PAGE, PAGE_BYTES};
 
 use self::pressure::MemoryPressure;
 use self::protection::Access;
+use self::shared_fetches::SharedFetches;
 use self::stored_pages::StoredPages;
 use crate::guest::GuestFamily;
 use crate::guest::home_shared::remote_access::HomeSharedFaults;
@@ -37,6 +40,7 @@ pub struct Pager {
     pub(crate) pressure: MemoryPressure,
     pub(crate) home_shared_faults: HomeSharedFaults,
     stored_pages: Option<StoredPages>,
+    shared_fetches: SharedFetches,
 }
 
 /// A page that a process lacks, and that has yet to be looked up in the page store or requested from home.
@@ -46,6 +50,8 @@ pub(crate) struct MissingPage {
     pub(crate) page: u64,
     /// The pages around it that a fetch would bring. They are recorded as a pending fetch.
     pub(crate) block: Range<u64>,
+    /// The time at which it was found missing.
+    pub(crate) since: Instant,
 }
 
 /// An accessor for a body's memory that records the first page that must be fetched.
@@ -317,10 +323,13 @@ pub(crate) fn request_page(bodies: &mut Bodies, pid: HomePid, addr: RemoteAddr) 
     };
     // Fetch the surrounding pages too. They are likely to be needed soon, and a round trip costs more than 15 extra
     // pages.
-    let start = (page & !(FAULT_AROUND_BYTES - 1)).max(range.start);
-    let end = ((page & !(FAULT_AROUND_BYTES - 1)) + FAULT_AROUND_BYTES).min(range.end);
+    let data = process.home_mappings.contents.at(page).filter(|content| content.key.is_mapped_data);
+    // The blocks of data are aligned in the file, so that they are the same for all workers that share fetches.
+    let position = data.map_or(page, |data| data.offset.wrapping_add(page - data.range.start));
+    let block_start = page.saturating_sub(position % FAULT_AROUND_BYTES);
+    let (start, end) = (block_start.max(range.start), (block_start + FAULT_AROUND_BYTES).min(range.end));
     if process.home_mappings.page_fetches.record_waiting_range(start..end) {
-        bodies.missing_pages.push_back(MissingPage { pid, page, block: start..end });
+        bodies.missing_pages.push_back(MissingPage { pid, page, block: start..end, since: Instant::now() });
     }
 }
 

@@ -64,6 +64,12 @@ impl Pager {
         self.stored_pages.as_ref()?.store.close_due_entries(now)
     }
 
+    /// Returns when [`GuestFamily::next_effect`] must be called for pages that other families are fetching.
+    #[must_use]
+    pub fn shared_fetches_due(&self) -> Option<Instant> {
+        self.shared_fetches.next_due()
+    }
+
     /// Records the content of the mappings of a new program, and fills them ahead. Its body must not have run yet.
     pub fn describe_new_program(&mut self, bodies: &mut Bodies, pid: HomePid, contents: &[MappedContent]) {
         let Some(process) = bodies.processes.get_mut(&pid) else { return };
@@ -74,8 +80,8 @@ impl Pager {
     }
 
     /// Stores those of the fetched pages whose content home has verified.
-    fn store_verified(&self, Range { start, end }: Range<u64>, data: &[u8], contents: &FetchedContents) {
-        let Some(store) = self.store() else { return };
+    fn store_verified(&mut self, Range { start, end }: Range<u64>, data: &[u8], contents: &FetchedContents) {
+        let Some(StoredPages { store, .. }) = &self.stored_pages else { return };
         let mut stored_end = start;
         for MappedContent { range, key, offset } in contents.verified.iter().filter(|part| part.is_valid()) {
             let index = |addr: u64| usize::try_from(addr - start).unwrap_or(usize::MAX);
@@ -83,7 +89,9 @@ impl Pager {
                 return;
             }
             stored_end = range.end;
-            if let Err(error) = store.write(key, *offset, &data[index(range.start)..index(range.end)]) {
+            let stored = store.write(key, *offset, &data[index(range.start)..index(range.end)]);
+            self.shared_fetches.is_store_full = stored.is_err();
+            if let Err(error) = stored {
                 tracing::debug!(%error, "cannot keep fetched pages in the page store");
             }
         }
@@ -94,7 +102,7 @@ impl Pager {
     fn install_from_store(
         &mut self,
         bodies: &mut Bodies,
-        MissingPage { pid, page, block }: &MissingPage,
+        MissingPage { pid, page, block, .. }: &MissingPage,
     ) -> Option<(Range<u64>, u64)> {
         if !is_fetch_current(bodies, *pid, block.start) {
             return None;
@@ -214,7 +222,37 @@ impl Pager {
         supplied
     }
 
-    fn fetch_from_home(&mut self, bodies: &mut Bodies, MissingPage { pid, page, block }: MissingPage) {
+    /// Returns the next page to look up: a new one, or one that has waited for another family's fetch.
+    fn next_missing_page(&mut self, bodies: &mut Bodies) -> Option<MissingPage> {
+        if let Some(missing) = bodies.missing_pages.pop_front() {
+            // The process's previous program may have waited at the same address.
+            self.shared_fetches.forget(missing.pid, missing.block.start);
+            return Some(missing);
+        }
+        let now = self.shared_fetches.next_due().map(|_| Instant::now())?;
+        std::iter::from_fn(|| self.shared_fetches.take_due(now)).find(|MissingPage { pid, block, .. }| {
+            bodies
+                .processes
+                .get(pid)
+                .is_some_and(|process| process.home_mappings.page_fetches.contains(block.start))
+        })
+    }
+
+    /// Returns a page that the store lacks, unless it now waits for another family's fetch.
+    fn claim_or_wait(&mut self, bodies: &Bodies, missing: MissingPage) -> Option<MissingPage> {
+        let process = bodies.processes.get(&missing.pid);
+        match (
+            &self.stored_pages,
+            process.and_then(|process| process.home_mappings.contents.at(missing.page)),
+        ) {
+            (Some(stored), Some(content)) if content.key.is_mapped_data => {
+                self.shared_fetches.claim_or_wait(&stored.store, &content, missing, Instant::now())
+            }
+            _ => Some(missing),
+        }
+    }
+
+    fn fetch_from_home(&mut self, bodies: &mut Bodies, MissingPage { pid, page, block, .. }: MissingPage) {
         let mut describe = None;
         if let Some(stored) = &mut self.stored_pages
             && !is_cloning(bodies, pid)
@@ -249,18 +287,21 @@ impl GuestFamily {
         let awaited = self.pager.finish_fetch(&mut self.bodies, pid, start, start..end, installed);
         self.retry_calls_in_range(pid, awaited);
         self.pager.store_verified(start..end, data, contents);
+        self.pager.shared_fetches.forget(pid, start);
     }
 
     /// Serves the pages that were found missing while the last event was handled. By now the calls that need them are
     /// waiting, so they can be retried.
     pub(crate) fn serve_missing_pages(&mut self) {
-        while let Some(missing) = self.bodies.missing_pages.pop_front() {
+        while let Some(missing) = self.pager.next_missing_page(&mut self.bodies) {
             let Some((supplied, installed)) = self.pager.install_from_store(&mut self.bodies, &missing)
             else {
-                self.pager.fetch_from_home(&mut self.bodies, missing);
+                if let Some(missing) = self.pager.claim_or_wait(&self.bodies, missing) {
+                    self.pager.fetch_from_home(&mut self.bodies, missing);
+                }
                 continue;
             };
-            let MissingPage { pid, page, block } = missing;
+            let MissingPage { pid, page, block, .. } = missing;
             let awaited =
                 self.pager.finish_fetch(&mut self.bodies, pid, block.start, supplied.clone(), installed);
             self.retry_calls_in_range(pid, awaited);

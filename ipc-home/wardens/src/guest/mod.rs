@@ -276,7 +276,8 @@ impl GuestWarden {
         while let Some(effect) = guest.next_effect() {
             self.call_streams.perform_body_io(effect, epoch, &self.home);
         }
-        let timers = [channels_due, writes_due, guest.pager.close_due_store_entries(now)];
+        let fetches_due = guest.pager.shared_fetches_due();
+        let timers = [channels_due, writes_due, fetches_due, guest.pager.close_due_store_entries(now)];
         timers.into_iter().flatten().min().into_iter().for_each(|due| self.wakeup.request(due));
         if let Some(trips) = guest.take_trip_summary() {
             self.home.send(ToHome::Trips(trips));

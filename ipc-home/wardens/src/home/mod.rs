@@ -104,6 +104,7 @@ pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), 
     if settings.control_socket != home_warden_file(wardens_dir, pid.get(), start_ticks, "sock") {
         return Err(HomeError::PidReused(pid));
     }
+    ipc_home::deputy::share_file_generations(wardens_dir);
     let key = Arc::new(WardenKey::generate()?);
     // The endpoint's standby thread must inherit the signal mask that the waiter has set.
     let (ports, options) = (settings.udp_ports.clone(), home_connection_options(settings.lease));

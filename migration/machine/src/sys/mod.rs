@@ -21,6 +21,7 @@ pub mod pidfd;
 pub mod procmap;
 pub mod procvm;
 pub mod ptrace;
+pub mod range_lock;
 pub mod readiness;
 pub mod seccomp;
 pub mod signal;
