@@ -246,6 +246,8 @@ pub enum WorkerProgram {
     Futexes,
     /// Checks the numbers of the CPUs that it runs on.
     PerCpu,
+    /// A short task that checks its own state, and logs where it has run.
+    ShortTask,
 }
 
 impl WorkerProgram {
@@ -259,6 +261,7 @@ impl WorkerProgram {
             WorkerProgram::Accesses => "accesses",
             WorkerProgram::Futexes => "futexes",
             WorkerProgram::PerCpu => "per_cpu",
+            WorkerProgram::ShortTask => "short_task",
         }
     }
 

@@ -4,6 +4,7 @@
 //! The workloads are the scripts in `programs/soak`. They all run concurrently and repeatedly, which also loads the
 //! machine. `docs/contributing.md` lists the variables that select workloads and the duration.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,11 +12,25 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Backend, LabNode, Program, ProgramOutput, RunningProgram, User, kill};
+use cluster_tests::lab::{
+    Backend, Lab, LabNode, Program, ProgramOutput, RunningProgram, User, homing, kill, resume, suspend,
+};
 use cluster_tests::migrator::{Cluster, Tally, number_from_env};
-use cluster_tests::support::{Rng, WAIT_TIMEOUT, no_process_is_away, repetitions, wait_for};
+use cluster_tests::support::{Rng, WAIT_TIMEOUT, is_full, no_process_is_away, repetitions, wait_for};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
+    let name = "real_work_is_unchanged_by_adoption";
+    let tests = match is_full() {
+        true => tests
+            .on_if_installed(
+                &REQUIRED_PROGRAMS,
+                Backend::Namespaces,
+                name,
+                real_work_is_unchanged_by_adoption,
+            )
+            .repeat_in_check_mode(name),
+        false => tests,
+    };
     let name = "real_work_is_unchanged_by_constant_migration";
     tests
         .on_if_installed(
@@ -54,7 +69,11 @@ fn real_work_is_unchanged_by_constant_migration(backend: Backend) {
         let mut shutdowns = 0;
         while Instant::now() < deadline && !has_failed.load(Ordering::Relaxed) {
             thread::sleep(SHUTDOWN_INTERVAL);
-            shut_down_and_start(&cluster, cluster.lab.node(2 + shutdowns % 2));
+            shut_down_and_start(
+                &cluster,
+                cluster.lab.node(2 + shutdowns % 2),
+                &["--allow-root", "--no-balance"],
+            );
             shutdowns += 1;
         }
         println!("{shutdowns} shutdowns of guests");
@@ -62,13 +81,60 @@ fn real_work_is_unchanged_by_constant_migration(backend: Backend) {
     wait_for("all bodies and guest wardens to exit", || no_process_is_away(&cluster.lab));
 }
 
+/// Load balancing places the compilers of a build. Meanwhile a user moves some, home's wardens stall, and the guests shut down.
+fn real_work_is_unchanged_by_adoption(backend: Backend) {
+    let cluster = Cluster { lab: Lab::new(backend, 3).unwrap() };
+    cluster.lab.start_cluster_with_flags(BALANCING).unwrap();
+    let (home, Workload { name, native, .. }) =
+        (cluster.lab.node(1), Workload::prepare(&cluster, "compiles"));
+    let seconds = number_from_env("HOMING_SECONDS").unwrap_or(FULL_SECONDS);
+    let deadline = Instant::now() + Duration::from_secs(seconds as u64);
+    let (mut rng, mut tally, mut totals) = (Rng::new(), Tally::default(), BTreeSet::new());
+    while Instant::now() < deadline {
+        let run = Program::new(homing().unwrap()).args(&["run", "--", "bash"]);
+        let (mut running, started) = (start_with(home, run, name, "run"), Instant::now());
+        while !running.has_exited().unwrap() {
+            assert!(started.elapsed() < 3 * SILENCE_MAX, "{name} hangs\n{}", cluster.diagnosis());
+            thread::sleep(DISTURBANCE_INTERVAL);
+            let is_compiler =
+                |pid: &u32| home.read_file(&format!("/proc/{pid}/comm")).is_ok_and(|comm| comm == b"cc1\n");
+            match rng.below(30) {
+                0 => shut_down_and_start(&cluster, cluster.lab.node(2 + rng.below(2)), BALANCING),
+                1..=3 if let Some(pid) = processes(home, name).into_iter().find(is_compiler) => {
+                    cluster.migrate(pid, NODES[rng.below(NODES.len())], &mut tally);
+                }
+                _ => {
+                    let wardens = home.home_wardens();
+                    wardens.iter().copied().for_each(suspend);
+                    thread::sleep(STALL_TIME);
+                    wardens.into_iter().for_each(resume);
+                }
+            }
+        }
+        let finished = running.finish(WAIT_TIMEOUT).unwrap();
+        assert!(
+            finished == native,
+            "native: {}\nadopted: {}\n{}",
+            describe(&native),
+            describe(&finished),
+            cluster.diagnosis()
+        );
+        wait_for("all bodies and guest wardens to exit", || no_process_is_away(&cluster.lab));
+        totals.extend(home.homing(&["events"]).unwrap().text().lines().map(str::to_owned));
+    }
+    let count = |line: &String| line.split_once("has adopted ")?.1.split(' ').next()?.parse::<usize>().ok();
+    let adoptions: usize = totals.iter().filter_map(count).sum();
+    println!("{adoptions} adoptions, {tally}");
+    assert!(adoptions > 0, "{totals:#?}");
+}
+
 /// Stops a guest's agent as a shutdown does, kills the families that are still there, and starts the agent again.
-fn shut_down_and_start(cluster: &Cluster, guest: &LabNode) {
+fn shut_down_and_start(cluster: &Cluster, guest: &LabNode, flags: &[&str]) {
     let agent = guest.agent_pid().unwrap().to_string();
     assert!(Command::new("kill").args(["-PWR", &agent]).status().unwrap().success());
     wait_for("the agent to exit", || guest.agent_pid().is_none());
     guest.guest_wardens().into_iter().for_each(kill);
-    guest.start_agent().unwrap();
+    guest.spawn_agent(flags, &[]).unwrap();
     cluster.lab.wait_for_members().unwrap();
 }
 
@@ -155,8 +221,12 @@ impl<'a> Workload<'a> {
 
 /// Calls a function of a workload's script in the workload's directory.
 fn start(home: &LabNode, name: &str, function: &str) -> RunningProgram {
+    start_with(home, Program::new("bash"), name, function)
+}
+
+fn start_with(home: &LabNode, bash: Program, name: &str, function: &str) -> RunningProgram {
     let script = format!("mkdir -p {0}; cd {0}; . /tmp/{name}.sh; {function}", directory(name));
-    home.exec(&Program::new("bash").args(&["-euo", "pipefail", "-c", &script])).unwrap()
+    home.exec(&bash.args(&["-euo", "pipefail", "-c", &script])).unwrap()
 }
 
 fn directory(name: &str) -> String {
@@ -187,3 +257,7 @@ const FULL_SECONDS: usize = 30 * 60;
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 const SHUTDOWN_INTERVAL: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+const BALANCING: &[&str] = &["--part", "--cpus", "1", "--speed", "1"];
+const DISTURBANCE_INTERVAL: Duration = Duration::from_millis(500);
+const STALL_TIME: Duration = Duration::from_millis(100);

@@ -52,6 +52,8 @@ impl Home {
             | ToWarden::Traffic
             | ToWarden::CheckMemory
             | ToWarden::MustLeave
+            | ToWarden::Linger(_)
+            | ToWarden::Adopt { .. }
             | ToWarden::SharerLost { .. }
             | ToWarden::Split(_)
             | ToWarden::Requirements { .. }

@@ -6,6 +6,7 @@
 mod accesses;
 mod accounting;
 mod admission;
+mod adoption;
 mod alone;
 mod cpu_numbers;
 mod descendants;
@@ -17,13 +18,16 @@ mod loss_reports;
 mod loss_table;
 mod lost_sharers;
 pub(crate) mod memory_limits;
+mod never_slower;
 mod observe;
 mod old_kernel;
 mod owners;
+mod polls;
 mod pools;
 mod private_files;
 mod programs;
 mod recorded_usage;
+mod run_reports;
 mod shell;
 mod shm_space;
 mod spread;
@@ -122,6 +126,11 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             spread::a_series_of_short_workers_spreads,
         )
         .on_namespaces(
+            "by_load::a_program_that_costs_more_than_it_computes_returns_and_is_remembered",
+            never_slower::a_program_that_costs_more_than_it_computes_returns_and_is_remembered,
+        )
+        .on_namespaces("by_load::threads_stay_at_home", never_slower::threads_stay_at_home)
+        .on_namespaces(
             "by_load::workers_with_short_tasks_stay_at_home",
             trips::workers_with_short_tasks_stay_at_home,
         )
@@ -152,6 +161,12 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             trips::a_loop_over_a_shared_array_comes_back_unless_moved_manually,
         );
     tests = alone::ALL.into_iter().fold(tests, |tests, (name, run)| tests.on_namespaces(name, run));
+    tests = run_reports::ALL.into_iter().fold(tests, |tests, (name, run)| tests.on_namespaces(name, run));
+    tests = tests.on_namespaces(
+        "empty_polls_make_few_trips_and_miss_no_event",
+        polls::make_few_trips_and_miss_no_event,
+    );
+    tests = adoption::add_tests(tests);
     let losses: [Test; 3] = [
         ("a_pool_ends_when_a_guest_is_lost", lost_sharers::a_pool_ends_when_a_guest_is_lost),
         ("a_pool_ends_when_a_warden_is_killed", lost_sharers::a_pool_ends_when_a_warden_is_killed),

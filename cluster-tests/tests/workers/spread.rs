@@ -39,7 +39,8 @@ pub(crate) fn a_series_of_short_workers_spreads() {
         "script",
         "seq 6 | xargs -P 6 -n 1 sh -c 'until [ -e stop ]; do perl brief.pl || exit; done'\n",
     );
-    let running = shell.start("homing run -- sh script");
+    // No family adopts a process with this flag, so each worker must migrate by itself.
+    let running = shell.start("homing run -- setpriv --no-new-privs sh script");
     wait_until(&lab, "four workers to have moved to each guest", || {
         let events = homing_output(&lab, &["events"]);
         ["n2", "n3"].iter().all(|guest| events.matches(&format!("perl: moved n1 -> {guest}")).count() >= 4)

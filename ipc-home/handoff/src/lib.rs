@@ -31,6 +31,7 @@
 //! ([`placement`], which also explains the design), and the guest warden by [`GuestHandoff`].
 #![forbid(unsafe_code)]
 
+pub mod adoption;
 pub mod decide;
 #[cfg(test)]
 mod fixtures;

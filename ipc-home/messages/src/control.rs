@@ -136,6 +136,17 @@ pub enum ToWarden {
     /// Notifies a guest warden that its family is being evicted, and must migrate however long it is frozen. The reply is
     /// `Status`. Older wardens close the connection.
     MustLeave,
+    /// Sets whether a home warden keeps its family's wardens for a few seconds after the last process has exited. It
+    /// applies until the next migration. The reply is `Status`, or `Refused` if the family can adopt nothing.
+    Linger(bool),
+    /// Asks a home warden to add a process at home to its family at the guest. The replies are `Adopted` if that
+    /// succeeds, and in any case `AdoptionEnded`.
+    Adopt {
+        /// The process to adopt.
+        process: ProcessId,
+        /// The epoch of the family's stay at the guest that the agent has chosen.
+        epoch: Epoch,
+    },
 }
 
 impl ToWarden {
@@ -271,7 +282,42 @@ pub enum FromWarden {
     Traffic(FamilyTraffic),
     /// Reply to `SharerLost`: the family is given up, and none of its calls is executed any more.
     Held,
+    /// First reply to `Adopt`: the process runs at the guest.
+    Adopted,
+    /// Last reply to `Adopt`.
+    AdoptionEnded(AdoptionOutcome),
 }
+
+/// What has become of a process that a family was asked to adopt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AdoptionOutcome {
+    /// The process has stayed at home, because it cannot join the family.
+    Refused,
+    /// The process has stayed at home, and the family adopts no others at this guest.
+    FamilyClosed,
+    /// The process's program has ended at the guest.
+    Finished(AdoptedUsage),
+    /// The family has had to come home.
+    Recalled,
+    /// The outcome shows nothing about the program: the family was busy or has moved, or the process was killed.
+    Inconclusive,
+}
+
+/// The resources that an adopted process has used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdoptedUsage {
+    /// The program's CPU time on both nodes, in microseconds.
+    pub cpu_us: u64,
+    /// The program's peak resident memory.
+    pub peak_bytes: u64,
+    /// The process's share of the home warden's CPU time, in microseconds.
+    pub home_cpu_us: u64,
+    /// The number of calls that were forwarded home.
+    pub calls: u32,
+}
+
+/// The number of processes from which a family adopts no more. A warden's one thread keeps about that many compilers busy.
+pub const FAMILY_SLOTS_MAX: u8 = 4;
 
 /// Statistics of one completed migration.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -79,6 +79,8 @@ pub struct Deputy {
     pub policy: Policy,
     /// The family is coming home, so no more calls are executed.
     is_recalled: bool,
+    /// Whether a process is about to join, so that the leases of files that no deputy maps must be kept.
+    pub has_joining_process: bool,
     held_signals: HeldSignals,
     mapped_objects: MappedObjects,
 }
@@ -103,6 +105,7 @@ impl Deputy {
             counts: CallCounts::default(),
             policy: Policy::new(reserved_region),
             is_recalled: false,
+            has_joining_process: false,
             held_signals: HeldSignals::default(),
         }
     }
@@ -300,7 +303,9 @@ impl Deputy {
     /// Releases the leases of files that no process of the family has mapped any more. If that cannot be determined,
     /// all are kept.
     pub fn release_unmapped_files(&mut self) {
-        if let Ok(mapped) = self.mapped_objects.files_in_use(&self.threads, &self.processes) {
+        if !self.has_joining_process
+            && let Ok(mapped) = self.mapped_objects.files_in_use(&self.threads, &self.processes)
+        {
             self.mapped_objects.leases.retain(&mapped);
         }
     }

@@ -200,6 +200,27 @@ pub(super) enum ToGuest {
         /// Whether it may run again as soon as the guest has enough memory.
         is_for_memory: bool,
     },
+    /// The frame's tail is a part of the page content of the next `Adopt`.
+    #[strum(serialize = "adopted pages")]
+    AdoptedPages {
+        /// Whether the content starts here.
+        is_first: bool,
+    },
+    /// A process at home joins the family. The replies are those to `NewProgram`.
+    Adopt {
+        /// The number by which the reply refers to this message.
+        id: u64,
+        /// The captured state of the process. Its page content travels in `AdoptedPages`.
+        program: Box<ProgramImage>,
+        /// Expected digest of the image and its memory.
+        digest: StateDigest,
+        /// The process's mappings whose pages the guest's page store may have.
+        contents: Vec<MappedContent>,
+        /// The restrictions of the process.
+        restrictions: Box<BodyRestrictions>,
+        /// Home's clocks when the process was frozen.
+        frozen_at: Clocks,
+    },
 }
 
 /// A control message from a guest warden to the home warden.
@@ -329,6 +350,14 @@ pub(super) enum ToHome {
     /// The guest's agent has turned the file cache off.
     #[strum(serialize = "file cache off")]
     FileCacheOff,
+    /// The first body of an adopted process has exited.
+    #[strum(serialize = "adopted ended")]
+    AdoptedEnded {
+        /// PID of the process.
+        pid: HomePid,
+        /// The CPU time in microseconds and the peak memory in KiB, unless the body has crashed.
+        usage: Option<(u64, u64)>,
+    },
 }
 
 /// How a guest machine has ended a family.

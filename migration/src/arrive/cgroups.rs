@@ -106,6 +106,19 @@ impl FamilyCgroups {
         self.nice.into()
     }
 
+    /// Gives the family the CPU weight of `count` families with its nice value.
+    ///
+    /// # Errors
+    /// Fails if a cgroup file cannot be written.
+    pub fn multiply_cpu_weight(&self, count: u64) -> io::Result<()> {
+        let shares = cpu_shares(self.nice) * count;
+        self.hierarchies.iter().map(|hierarchy| self.dir_in(hierarchy)).try_for_each(|dir| {
+            // The default weight is 1024 in cgroup v1, and 100 in v2.
+            write_if_exists(&dir.join("cpu.weight"), &((shares * 100 + 512) / 1024).to_string())?;
+            write_if_exists(&dir.join("cpu.shares"), &shares.to_string())
+        })
+    }
+
     /// Returns how many of the family's processes the OOM killer has killed.
     #[must_use]
     pub fn oom_kills(&self) -> u64 {

@@ -9,6 +9,7 @@ use cluster::swim::Datagram;
 use jobs::end_report::EndReport;
 use jobs::reconcile::ReconcileResult;
 use machine::exit::Failure;
+use machine::mark::RunMark;
 use protocol::api::{ForwardedRequest, Request, Response};
 use protocol::control::WardenStatus;
 use protocol::peer::{Hello, PeerRequest, PeerResponse};
@@ -18,12 +19,15 @@ use transport::text::Text;
 use transport::{Capabilities, NodeId};
 
 use crate::balance::BalancerMessage;
+use crate::balance::adopt::AdoptionMessage;
 use crate::clients::access::Caller;
 use crate::credentials::certificate::RenewalResult;
 use crate::forward::PendingResponses;
 use crate::mover;
 use crate::peers::DialError;
 use crate::peers::newcomers::IdentityCheckResult;
+use crate::run_report::EndedRun;
+use crate::run_report::guest_times::GuestTimes;
 use crate::supervisor::WardenError;
 
 /// An input to the agent's event loop.
@@ -77,6 +81,8 @@ pub(super) enum Event {
     Mover { move_id: u64, event: mover::Event },
     /// A message for the load balancer.
     Balance(BalancerMessage),
+    /// An event that concerns the adoption of a run's processes.
+    Adoption(RunMark, AdoptionMessage),
     /// A SWIM failure detector datagram from a member.
     SwimDatagram(Datagram),
     /// The replicated state has changed.
@@ -90,6 +96,8 @@ pub(super) enum Event {
     TaskEnding(Box<EndReport>),
     /// A task of this node has started or ended.
     TaskChanged { task: TaskId },
+    /// The guests of a run that has ended have sent their CPU times, or have timed out.
+    GuestTimesFetched { run: EndedRun, times: GuestTimes, reply: ReplySender },
     /// An HTTP client has asked for the metrics.
     MetricsRequested { reply: oneshot::Sender<super::metrics::MetricsInput> },
     /// The agent must shut down.

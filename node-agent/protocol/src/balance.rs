@@ -81,6 +81,24 @@ pub struct CapacityReply {
     pub result: Result<Estimate, Refusal>,
 }
 
+/// A request from home to a guest for slots, in which the families of one run there may adopt processes.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SlotRequest {
+    /// The first process of each family, and the number of processes that it has now.
+    pub families: Vec<(ProcessId, u8)>,
+}
+
+/// The guest's reply to a [`SlotRequest`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct SlotGrant {
+    /// The number of processes that the families may have together.
+    pub slots: u32,
+    /// The memory that they may use together, in MiB.
+    pub allowance_mib: f64,
+    /// The guest's load without those processes.
+    pub load: LoadEntry,
+}
+
 impl FamilyUsage {
     /// Returns whether all figures are finite and non-negative. They come from another node, and a NaN would poison
     /// every later average.
@@ -122,6 +140,7 @@ impl FamilyUsage {
             affinity: self.affinity(),
             history,
             movable,
+            has_node_to_itself: false,
         }
     }
 }

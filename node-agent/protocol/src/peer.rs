@@ -13,7 +13,7 @@ use transport::wire::added;
 use transport::{Capabilities, KeyHash, NodeId, ProcessId};
 
 use crate::api::ForwardedRequest;
-use crate::balance::{CapacityReply, CapacityRequest, RebalanceRequest};
+use crate::balance::{CapacityReply, CapacityRequest, RebalanceRequest, SlotGrant, SlotRequest};
 use crate::control::{GuestWardenEndpoint, Offer};
 use crate::rates::NodeRates;
 use crate::view::{ClosedReason, Flow, LoggedEvent, MoveInProgress, Process};
@@ -120,6 +120,12 @@ pub enum PeerRequest {
     /// Requests the transfer rates that the receiver measures. Reply: `Rates`. Sent only to nodes that advertise this
     /// capability.
     Rates,
+    /// Requests the current CPU times of the sender's families. Reply: `GuestUsage`. Sent only to nodes that have hosted
+    /// a family of this version.
+    GuestUsage,
+    /// Asks how many processes the sender's families at the receiver may adopt. Reply: `Slots`. Sent only to nodes that
+    /// advertise this capability.
+    Slots(SlotRequest),
 }
 
 /// The response to a [`PeerRequest`].
@@ -159,6 +165,10 @@ pub enum PeerResponse {
     UserNames(Vec<(u32, Text)>),
     /// Reply to the `Rates` request.
     Rates(Box<NodeRates>),
+    /// Reply to the `GuestUsage` request.
+    GuestUsage(Vec<GuestUsage>),
+    /// Reply to the `Slots` request; `None` if the node does not know its load or those families yet.
+    Slots(Option<SlotGrant>),
 }
 
 /// A private key in PEM format, which debug output omits.

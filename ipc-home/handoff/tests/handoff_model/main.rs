@@ -6,6 +6,7 @@
 //! body runs before its memory has arrived), and driver operations that take time.
 #![allow(clippy::unwrap_used, reason = "test code may unwrap")]
 
+mod adoption;
 mod body;
 mod check;
 mod coverage;

@@ -141,6 +141,14 @@ impl CpuAccounts {
 }
 
 impl Bodies {
+    /// Returns the CPU time in microseconds and the peak memory in KiB of a process whose body has just exited.
+    #[must_use]
+    pub fn final_usage(&self, pid: HomePid) -> Option<(u64, u64)> {
+        let usage = self.cpu_accounts.unreaped.get(&pid)?;
+        let CpuUsage { user, system } = usage.cpu_at_home + usage.away;
+        Some((user.saturating_add(system), usage.peaks.own))
+    }
+
     /// Returns the CPU time of all bodies that the family has had here.
     pub fn cpu_time(&mut self) -> Duration {
         for process in self.processes.values() {

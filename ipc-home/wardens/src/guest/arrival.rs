@@ -4,12 +4,14 @@ use handoff::StateDigest;
 use ipc_home::store::MappedContent;
 use machine::pid::HomePid;
 use migration::arrive::blank::BlankProcess;
+use migration::arrive::cgroups::FamilyCgroups;
 use migration::arrive::stub::BuildError;
 use migration::travel::digest::Transfer;
 use migration::travel::image::FamilyImage;
 use migration::travel::program::ProgramImage;
 use transport::Epoch;
 
+use super::adoption::AdoptedBodies;
 use super::error::StepError;
 use super::family::FamilyStage;
 use super::home_link::HomeLink;
@@ -30,6 +32,8 @@ pub(super) struct ArrivingProgram {
     pub(super) id: u64,
     pub(super) image: Box<ProgramImage>,
     pub(super) contents: Vec<MappedContent>,
+    /// Whether the process is new to the family.
+    pub(super) is_adopted: bool,
 }
 
 /// Starts the programs that the family has executed.
@@ -39,6 +43,7 @@ pub(super) struct Arrivals {
     programs: Vec<ArrivingProgram>,
     /// The program that home has announced, until it is built or given up.
     expected: Option<ExpectedProgram>,
+    adopted: AdoptedBodies,
 }
 
 /// A process whose body was killed before its new program arrived.
@@ -87,8 +92,14 @@ impl Arrivals {
     }
 
     /// Starts the programs whose previous body has exited, and reports the results to home.
-    pub(super) async fn start_programs(&mut self, stage: &mut FamilyStage, home: &HomeLink) {
+    pub(super) async fn start_programs(
+        &mut self,
+        stage: &mut FamilyStage,
+        home: &HomeLink,
+        cgroups: &FamilyCgroups,
+    ) {
         let Ok(family) = stage.active_family() else { return };
+        self.adopted.report_ended(&family.supervisor.bodies, home);
         if let Some(ExpectedProgram { pid, blank }) = &mut self.expected
             && blank.is_none()
             && !family.supervisor.bodies.processes.contains_key(&*pid)
@@ -109,9 +120,13 @@ impl Arrivals {
                 blank.map_err(StepError::Build).and_then(|blank| family.build_program(blank, &program.image));
             if result.is_ok() {
                 built.push((pid, program.contents));
+                if program.is_adopted {
+                    self.adopted.add(pid);
+                }
             }
             home.send(program_reply(program.id, result));
         }
+        self.adopted.update_cpu_weight(&family.supervisor.bodies, cgroups);
         if built.is_empty() {
             return;
         }

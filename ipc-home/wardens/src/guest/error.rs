@@ -71,6 +71,10 @@ pub(super) enum StepError {
     Build(#[from] BuildError),
     #[error("too many new programs are waiting to start")]
     TooManyPrograms,
+    #[error("the family is paused or must leave this guest")]
+    FamilyLeaving,
+    #[error("the family's clocks have fallen behind the home node's")]
+    ClocksBehind,
     #[error("received memory although no family is arriving")]
     UnexpectedMemory,
     #[error("received a family's image before home's request to prepare for that family")]

@@ -20,6 +20,7 @@ use handoff::heartbeat::Side;
 use transport::KeyHash;
 use transport::channel::StreamKind;
 use transport::endpoint::{Connection, WardenEndpoint};
+use transport::wire::LARGE_VALUE_BYTES_MAX;
 
 use super::{Event, EventSender};
 use crate::backlog::Backlog;
@@ -57,15 +58,25 @@ impl HomeLink {
         let (StreamKind::Control, sender, receiver) = connection.accept().await? else { return None };
         let backlog = Backlog::for_connection(&connection);
         let control_backlog = backlog.add_stream();
-        let mut reassembler = Reassembler::default();
+        let (mut reassembler, mut pages) = (Reassembler::default(), Vec::new());
         spawn_reader(receiver, Arc::clone(&control_backlog), move |frame| {
-            let message = match frame {
+            let mut message = match frame {
+                Some((ToGuest::AdoptedPages { is_first }, tail, _)) => {
+                    // Content that is too large fails the check of its digest.
+                    if is_first || pages.len() > LARGE_VALUE_BYTES_MAX {
+                        pages.clear();
+                    }
+                    return pages.extend_from_slice(&tail);
+                }
                 Some((ToGuest::Part(part), _, charge)) => {
                     let Some(message) = reassembler.add(&part) else { return };
                     Some((message, charge))
                 }
                 frame => frame.map(|(message, _, charge)| (message, charge)),
             };
+            if let Some((ToGuest::Adopt { program, .. }, _)) = &mut message {
+                program.content = std::mem::take(&mut pages);
+            }
             drop(events.send(Event::FromHome(message)));
         });
         let control_outbox = Outbox::new(sender, control_backlog);

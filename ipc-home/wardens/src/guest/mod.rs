@@ -15,6 +15,7 @@
 //! 6. [`Departure`] advances the pending handoff step.
 //! 7. Step 4 is repeated, because freezing produces messages for home.
 
+mod adoption;
 mod arrival;
 mod call_streams;
 mod channels;
@@ -201,7 +202,7 @@ impl GuestWarden {
                 Some(ExitReason::StartTimedOut) => return Err(GuestError::HomeLostBeforeStart),
                 Some(ExitReason::HomeWardenExited) => return Err(GuestError::ConnectionClosed),
             }
-            self.arrivals.start_programs(&mut self.stage, &self.home).await;
+            self.arrivals.start_programs(&mut self.stage, &self.home, &self.family_setup.cgroups).await;
             self.perform_body_io();
             self.pause_if_home_silent();
             self.leave_if_low_on_memory();

@@ -69,8 +69,15 @@ impl GuestWarden {
             }
             ToGuest::ExpectProgram { pid } => self.arrivals.expect_program(&mut self.stage, pid),
             ToGuest::NewProgram { id, program, digest, contents } => {
-                let program = ArrivingProgram { id, image: program, contents };
+                let program = ArrivingProgram { id, image: program, contents, is_adopted: false };
                 if let Err(error) = self.arrivals.add_program(&mut self.stage, program, digest) {
+                    self.home.send(program_reply(id, Err(error)));
+                }
+            }
+            ToGuest::Adopt { id, program: mut image, digest, contents, restrictions, frozen_at } => {
+                image.process.restrictions = *restrictions;
+                let program = ArrivingProgram { id, image, contents, is_adopted: true };
+                if let Err(error) = self.adopt(program, digest, frozen_at) {
                     self.home.send(program_reply(id, Err(error)));
                 }
             }

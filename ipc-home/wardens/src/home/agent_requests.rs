@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::HomeWarden;
+use super::adoption::AdoptionRequest;
 use super::error::MoveError;
 use crate::bulk::TransferStats;
 use crate::control::{FromWarden, GuestWardenEndpoint, Sharing, ToWarden};
@@ -57,6 +58,14 @@ impl HomeWarden {
                 FromWarden::Status(self.status())
             }
             ToWarden::SharerLost { reason } => self.on_sharer_lost(reason),
+            ToWarden::Linger(lingers) => self.set_lingering(*lingers),
+            ToWarden::Adopt { process, epoch } => {
+                return self.on_adoption_request(AdoptionRequest::new(
+                    *process,
+                    *epoch,
+                    agent_request.replies,
+                ));
+            }
             request => self.apply_agent_update(request),
         };
         // Ignore the error if the agent has disconnected.
@@ -79,6 +88,8 @@ impl HomeWarden {
             | ToWarden::Traffic
             | ToWarden::CheckMemory
             | ToWarden::MustLeave
+            | ToWarden::Linger(_)
+            | ToWarden::Adopt { .. }
             | ToWarden::SharerLost { .. }
             | ToWarden::Prepare
             | ToWarden::PrepareAlone

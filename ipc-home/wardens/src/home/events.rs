@@ -182,6 +182,7 @@ impl HomeWarden {
                 // This is not queued, because the guest's next reply may describe a family without processes.
                 self.handle(Event::FromGuest(incarnation, None));
             }
+            ToHome::AdoptedEnded { pid, usage } => self.adoptions.meter.end(pid.to_local_at_home(), usage),
             ToHome::Refused(counts) => self.guests.refused_calls.update(incarnation, counts),
             ToHome::RequestChannel(descriptor) => {
                 let pid = LocalPid::new(descriptor.pid);
@@ -282,7 +283,10 @@ impl HomeWarden {
                     self.auto_recall.request(RecallCause::Fork(pid.get()), &self.family)
                 }
                 Effect::LateFailure { pid, call, errno } => self.on_late_failure(pid, &call, errno),
-                Effect::ThreadExited { tid } => self.calls.on_thread_exit(tid, &mut self.guests),
+                Effect::ThreadExited { tid } => {
+                    self.adoptions.gate.retire(tid.get());
+                    self.calls.on_thread_exit(tid, &mut self.guests)
+                }
                 Effect::ProcessExited { pid } => self.on_process_exit(pid),
                 Effect::OtherTraceeExited { tid } if self.execs.contains(tid) => {
                     self.calls.on_thread_exit(tid, &mut self.guests);
@@ -301,8 +305,9 @@ impl HomeWarden {
         }
         self.staging.remove_process(pid);
         self.last_exit.on_process_reaped(pid);
-        self.family.release_file_leases();
+        self.update_joining_leases();
         self.family.update_sharer_record();
+        self.check_vacancy();
         self.calls.exited_pids.push(pid);
         self.calls.kill_exited_bodies(self.guests.where_family_runs(&self.handoff_state));
     }
@@ -310,6 +315,7 @@ impl HomeWarden {
     fn on_call(&mut self, stream: StreamId, frame: Frame<FromBody>) {
         let Some(frame) = self.hold_last_exit(stream, frame) else { return };
         let pid = self.family.deputy.as_ref().and_then(|deputy| deputy.threads.process_of(stream.tid));
+        self.adoptions.meter.count_message(pid, matches!(frame.0, FromBody::Call { .. }));
         let conditions = CallHandlingFlags {
             // After a failed recall a fork no longer waits for one, since it also works at the guest.
             recalls_on_fork: self.family.detaches_new_processes && !self.auto_recall.has_failed(),

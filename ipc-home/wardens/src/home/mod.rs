@@ -13,6 +13,7 @@
 //! 4. An event that affects the placement goes to [`HandoffState::decide`], which only queues actions. `run_move`
 //!    performs them in order, and calls `replay_deferred_calls` once it is known which body is valid.
 
+mod adoption;
 mod agent_requests;
 mod calls;
 mod channels;
@@ -47,6 +48,7 @@ use transport::endpoint::WardenEndpoint;
 use transport::identity::WardenKey;
 use transport::text::Text;
 
+use self::adoption::Adoptions;
 use self::agent_requests::Agents;
 use self::calls::CallStreams;
 use self::channels::OffloadedEnds;
@@ -82,6 +84,7 @@ struct HomeWarden {
     staging: StagingMappings,
     calls: CallStreams,
     execs: PendingExecs,
+    adoptions: Adoptions,
     last_exit: LastExit,
     auto_recall: AutoRecall,
     latest_trips: LatestTrips,
@@ -139,6 +142,7 @@ pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), 
         staging: StagingMappings::default(),
         calls: CallStreams::default(),
         execs: PendingExecs::default(),
+        adoptions: Adoptions::default(),
         last_exit: LastExit::default(),
         auto_recall: AutoRecall::default(),
         latest_trips: LatestTrips::default(),
@@ -183,10 +187,18 @@ impl HomeWarden {
                     return Err(error);
                 }
                 NextAction::ServeRequest => self.serve_next_request().await,
+                NextAction::Exit if let Some(deadline) = self.linger_deadline() => {
+                    self.linger(deadline).await
+                }
                 NextAction::Exit => {
+                    self.adoptions.gate.close();
+                    // An empty family whose guest is lost has nobody to dismiss.
+                    let is_lost = self.handoff_state.placement().is_lost();
                     self.family.update_sharer_record();
                     self.shut_down_channels().await;
-                    if let Some(incarnation) = self.current_incarnation() {
+                    if let Some(incarnation) = self.current_incarnation()
+                        && !is_lost
+                    {
                         self.fetch_surviving_shared_memory(incarnation).await;
                         self.guests.dismiss(incarnation, self.handoff_state.placement().issued_epoch_max());
                     }
@@ -215,6 +227,7 @@ impl HomeWarden {
             needs_recall: self.auto_recall.is_pending() && !self.last_exit.has_begun,
             has_agent_requests: !self.agents.queued_requests.is_empty(),
             is_away: self.current_guest().is_some(),
+            is_vacant: self.adoptions.vacant_since.is_some(),
             has_family_exited: self.family.deputy.as_ref().is_some_and(Deputy::is_empty),
             // An agent that has just connected may still be in the inbox, uncounted.
             agents_disconnected: self.agents.have_all_disconnected() && self.inbox.is_empty(),

@@ -17,6 +17,8 @@ pub(crate) struct WardenState {
     pub(crate) is_away: bool,
     /// Every process of the family has exited.
     pub(crate) has_family_exited: bool,
+    /// The family has outlived its processes in order to adopt others.
+    pub(crate) is_vacant: bool,
     /// All agents have disconnected.
     pub(crate) agents_disconnected: bool,
 }
@@ -47,6 +49,8 @@ pub(crate) fn choose_action(state: WardenState) -> Option<NextAction> {
         // A process that has just called `execve` has its program at home, where it can continue even if the body is
         // lost.
         () if state.has_pending_exec && !defers_programs => Some(NextAction::SendNewPrograms),
+        // Such a family has nothing to lose or to move.
+        () if state.is_vacant => Some(NextAction::Exit),
         () if state.is_lost => Some(NextAction::TerminateFamily),
         () if state.is_last_exit_held => Some(NextAction::FinishLastExit),
         // A thread of the family is blocked until the recall.
@@ -71,10 +75,12 @@ mod tests {
             has_agent_requests: true,
             is_away: true,
             has_family_exited: true,
+            is_vacant: false,
             agents_disconnected: true,
         };
         assert_eq!(choose_action(all), Some(NextAction::SendNewPrograms));
         all.has_pending_exec = false;
+        assert_eq!(choose_action(WardenState { is_vacant: true, ..all }), Some(NextAction::Exit));
         assert_eq!(choose_action(all), Some(NextAction::TerminateFamily));
         all.is_lost = false;
         assert_eq!(choose_action(all), Some(NextAction::FinishLastExit));

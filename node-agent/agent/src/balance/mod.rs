@@ -12,10 +12,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use adopt::{Adopter, AdoptionAction, HostedSlots};
 use cluster::membership::node_number;
 use machine::clock::unix_ms;
 use machine::config::NodeDirs;
+use machine::mark::RunMark;
 use policy::balance::brake::MigrationDamper;
+use policy::balance::contention::Contention;
 use policy::balance::decision::MigrationDecision;
 use policy::balance::evict::Eviction;
 use policy::balance::home_shared::MemoryLoads;
@@ -33,14 +36,19 @@ use measure::distance::RttEstimates;
 use measure::history::ProfileStore;
 use measure::meter::{Measurement, Meter};
 use measure::own_load::OwnLoad;
+use negotiate::home_cost::HomeCosts;
 use negotiate::home_shared::ExpectedAccesses;
 use negotiate::negotiation::TargetNegotiation;
 use negotiate::sharers::Sharers;
 use polling::PollSchedule;
 
+pub(super) use capacity_for_runs::RunConditions;
 pub(super) use context::Context;
+pub(super) use negotiate::explain::Explanation;
 pub(super) use negotiate::outcome::is_superseded;
 
+pub(super) mod adopt;
+mod capacity_for_runs;
 mod context;
 mod evict;
 mod measure;
@@ -92,8 +100,10 @@ pub(super) enum Action {
     RequestCapacity { node: NodeId, request: Box<CapacityRequest> },
     /// Migrate a family if that is allowed, and report the result to [`Balancer::finish_negotiation`].
     StartMigration { negotiation: Box<TargetNegotiation>, decision: Box<MigrationDecision> },
-    /// Bring a family home, so that its processes can leave one by one.
-    RecallToSeparate { process: ProcessId, reason: String },
+    /// Bring a family home.
+    Recall { process: ProcessId, reason: String },
+    /// Perform a step of adoption for this run.
+    Adoption(RunMark, AdoptionAction),
     /// Add an entry about this node to the event log.
     LogEvent(String),
     /// Log that a process was not migrated.
@@ -135,6 +145,9 @@ pub(super) struct Balancer {
     /// Whether the event log already says that the current eviction has left this node without guest processes.
     eviction_end_logged: bool,
     profiles: ProfileStore,
+    adopter: Adopter,
+    hosted_slots: HostedSlots,
+    home_costs: HomeCosts,
     rtt_estimates: RttEstimates,
     /// Actions that the agent has not collected yet.
     pending_actions: Vec<Action>,
@@ -169,6 +182,7 @@ struct TrackedFamily {
     expected_accesses: Option<ExpectedAccesses>,
     /// Earliest time at which the family may again be brought home so that its processes can migrate separately.
     next_separation_at: Duration,
+    contention: Contention,
 }
 
 /// A family for which this node has reserved capacity.
@@ -213,9 +227,12 @@ impl Balancer {
             direct_channel_peers: BTreeMap::new(),
             negotiations: BTreeMap::new(),
             eviction: None,
+            adopter: Adopter::default(),
+            hosted_slots: HostedSlots::default(),
             guests_throttled: None,
             eviction_end_logged: false,
             profiles: ProfileStore::load(dirs.profiles_file()),
+            home_costs: HomeCosts::default(),
             rtt_estimates: RttEstimates::new(node_number(me)),
             pending_actions: Vec::new(),
         }

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use cluster::membership::node_number;
 use machine::procfs;
+use policy::balance::role::Descendants;
 use policy::balance::{MessagePeer, NodeLoad, NodeNumber, payback};
 use transport::ProcessId;
 
 use super::measure::meter::{FamilyToMeasure, Measurement};
+use super::measure::tree;
 use super::{Balancer, BalancerMessage, Context};
 use crate::programs::families::Family;
 
@@ -24,6 +26,7 @@ impl Balancer {
             let have_groups_changed = self.update_sharers(context);
             if have_groups_changed
                 || self.own_load.is_measurement_due(now)
+                || self.is_enabled() && self.meter.has_loading_process()
                 || context.programs.proc_scanner.has_new_processes()
             {
                 self.measure(context);
@@ -33,8 +36,10 @@ impl Balancer {
         if is_poll_due {
             // A drain or reclaim evicts processes regardless of load.
             self.run_eviction(context);
+            self.update_warm_families(context);
             self.request_migrations(context);
             self.recall_overloading_family(context);
+            self.recall_costly_families(context);
         }
         // A gossip round that could not be sent waits for the next poll.
         let round = self.gossip.next_round_at().filter(|round| *round > now);
@@ -84,9 +89,16 @@ impl Balancer {
             let calls_per_s: f32 =
                 context.programs.families.away_or_moving().map(|family| family.calls_per_s).sum();
             let forwarded_call_cores = f64::from(calls_per_s) * payback::FORWARDED_CALL_CPU_S;
-            self.own_load.measure(now, self.meter.total_demand(), forwarded_call_cores);
+            let runnable = self.meter.runnable_threads_max(self.own_load.threads());
+            self.own_load.measure(now, runnable.max(self.demand_with_slots(now)), forwarded_call_cores);
         }
         self.update_arrivals_and_departures(context);
+        if let Some(load) = self.measured_load(context) {
+            for (process, measurement) in self.meter.iter() {
+                let tracked = self.tracked_families.entry(*process).or_default();
+                tracked.contention.observe(measurement.demand, &load, now);
+            }
+        }
         self.profiles.save_if_due(now);
     }
 
@@ -98,6 +110,7 @@ impl Balancer {
             self.sharers.groups.values().flat_map(|group| &group[1..]).copied().collect();
         let at_home =
             context.programs.pids_at_home().into_iter().filter(|pid| !non_leading_sharers.contains(pid));
+        let descendants = tree::descendants(context.programs, &self.meter, context.me.id);
         let local_families = at_home.filter_map(|pid| {
             let start_ticks = context.programs.managed.get(pid)?.start_ticks;
             let process = ProcessId { home: context.me.id, pid, start_ticks };
@@ -115,6 +128,7 @@ impl Balancer {
                 previous_node_usage: reported,
                 process_age: lifetime,
                 is_idle,
+                descendants: descendants.get(&pid).copied().unwrap_or_default(),
                 idle_ended_at: idle_until.map(|until| until.saturating_duration_since(context.started_at)),
             })
         });
@@ -125,6 +139,7 @@ impl Balancer {
             calls_per_s: Some(f64::from(family.calls_per_s)),
             previous_node_usage: reported(&family.status.process),
             process_age: None,
+            descendants: Descendants::default(),
             is_idle: family.activity.is_idle(),
             idle_ended_at: family
                 .activity
@@ -136,8 +151,11 @@ impl Balancer {
 
     /// Returns this node's current load without reservations, or `None` until everything has been measured once.
     pub(super) fn measured_load(&self, context: &Context<'_>) -> Option<NodeLoad> {
-        let load =
-            self.own_load.load(node_number(context.me.id), self.meter.total_demand(), context.own_sample)?;
+        let load = self.own_load.load(
+            node_number(context.me.id),
+            self.demand_with_slots(context.now),
+            context.own_sample,
+        )?;
         Some(load.with_admission(self.admission_state(context)))
     }
 

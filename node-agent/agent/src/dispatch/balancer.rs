@@ -81,9 +81,10 @@ impl Agent {
                 let to = started.then_some(decision.target.node);
                 self.balancer.finish_negotiation(*negotiation, to, self.started_at.elapsed());
             }
-            Action::RecallToSeparate { process, reason } => {
+            Action::Recall { process, reason } => {
                 self.start_automatic_move(process, node_number(self.node.me.id), reason);
             }
+            Action::Adoption(run, action) => self.execute_adoption_action(run, action),
             Action::LogEvent(text) => self.log.record_notices([(EventLevel::Info, text)]),
             Action::LogFailure { pid, failure } => {
                 let owner = self.programs.managed.get(pid).map_or(0, |managed| managed.uid);
@@ -139,6 +140,8 @@ impl Agent {
         });
         if is_manual {
             self.programs.pin(&process, true);
+        } else {
+            self.with_balancer(Balancer::update_warm_families);
         }
     }
 

@@ -27,11 +27,13 @@ use crate::programs::managed::PROCESSES_PER_USER_MAX;
 use crate::programs::warden_events::notify_wardens;
 use crate::{Agent, AgentError, mover, report};
 
+mod adoption;
 mod away_tasks;
 mod balancer;
 mod client_requests;
 mod moves;
 mod peer_requests;
+mod run_reports;
 mod views;
 mod warden_reports;
 
@@ -151,6 +153,7 @@ impl Agent {
                 }
             }
             Event::Mover { move_id, event } => self.on_mover_event(move_id, event),
+            Event::Adoption(run, message) => self.on_adoption_message(run, message),
             Event::Balance(message) => {
                 self.with_balancer(|balancer, context| balancer.handle_message(context, message))
             }
@@ -176,6 +179,7 @@ impl Agent {
                 self.with_jobs(|jobs, context| jobs.on_task_ending(context, *report))
             }
             Event::TaskChanged { task } => self.jobs.on_task_changed(task),
+            Event::GuestTimesFetched { run, times, reply } => self.finish_run_report(&run, times, &reply),
             Event::MetricsRequested { reply } => {
                 // Sending fails only if the client's time is over.
                 let _ = reply.send(self.reporter.metrics_input(&self.jobs, &self.peers));
@@ -233,6 +237,7 @@ impl Agent {
         for leaving in self.moves.leaving_home().filter_map(machine::procfs::process) {
             self.programs.discount_forks_during_departure(&[leaving.pid], leaving.anon_bytes);
         }
+        self.sample_runs();
         let kills = self.jobs.update_usage(self.balancer.is_enabled(), &self.programs, &self.peers);
         self.log_events(kills);
         let usage = self.programs.usage_report(&self.jobs.usage, &self.peers);

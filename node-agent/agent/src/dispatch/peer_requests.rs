@@ -16,6 +16,7 @@ use crate::jobs::OutputPosition;
 use crate::mover::Refusal;
 use crate::peers::users::answer_user_names;
 use crate::report::bounds::truncate_report;
+use crate::run_report::guest_times;
 use crate::supervisor::tasks::{peer_warden_ip, start_guest_warden};
 
 impl Agent {
@@ -71,6 +72,10 @@ impl Agent {
                     self.sample_flows().map(|own| PeerResponse::OffloadedEnds(own.offloaded_inodes.clone()));
                 return reply_later(reply, response);
             }
+            PeerRequest::GuestUsage => {
+                let known = self.programs.usage_report(&self.jobs.usage, &self.peers).guest_usage;
+                return reply_later(reply, guest_times::answer(id, known, &self.programs.families));
+            }
             PeerRequest::UserNames { uids } => return reply_later(reply, answer_user_names(uids)),
             PeerRequest::WardenGone { process, key } => {
                 self.log_events(self.programs.on_peer_warden_gone(id, process, key, &self.peers));
@@ -103,6 +108,9 @@ impl Agent {
                     balancer.start_negotiation(context, id, *proposal, Some(reply))
                 });
             }
+            PeerRequest::Slots(request) => PeerResponse::Slots(
+                self.with_balancer(|balancer, context| balancer.grant_slots(context, id, &request)),
+            ),
             PeerRequest::Capacity(request) => {
                 let capacity = self
                     .with_balancer(|balancer, context| balancer.on_capacity_request(context, id, &request));

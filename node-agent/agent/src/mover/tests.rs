@@ -72,6 +72,7 @@ fn describe(action: &Action) -> String {
         Action::SendToWarden(ToWarden::Traffic) => "traffic".into(),
         Action::SendToWarden(ToWarden::CheckMemory) => "memory".into(),
         Action::SendToWarden(ToWarden::MustLeave) => "leave".into(),
+        Action::SendToWarden(ToWarden::Linger(_) | ToWarden::Adopt { .. }) => "adopt".into(),
         Action::SendToWarden(ToWarden::Requirements { .. }) => "requirements".into(),
         Action::SendToWarden(
             ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. } | ToWarden::SharerLost { .. },

@@ -16,6 +16,7 @@ use super::probe::ECHO_CAPABILITY;
 use super::users::CAPABILITY_USER_NAMES;
 use super::{NODE_REMOVED_REASON, Peer, PeerAction, Peers, capabilities, send_request};
 use crate::Event;
+use crate::balance::adopt::CAPABILITY_SLOTS;
 use crate::consensus::committed_members;
 use crate::flows::{CAPABILITY_OFFLOADED_ENDS, CAPABILITY_OPEN_ENDS, CAPABILITY_RATES};
 use crate::mover::limits::NodeLimits;
@@ -227,6 +228,7 @@ impl LocalNode {
             .with(CAPABILITY_OPEN_ENDS, &true)
             .with(CAPABILITY_OFFLOADED_ENDS, &true)
             .with(CAPABILITY_RATES, &true)
+            .with(CAPABILITY_SLOTS, &true)
             .with(CAPABILITY_PROCESS_TREES, &true)
             .with(CAPABILITY_REPEATED_ROWS, &true)
     }

@@ -66,7 +66,7 @@ pub(super) struct Peers {
     refused_clones: Vec<NodeBoot>,
     /// Raft sends its messages over the same connections.
     participant: Participant,
-    events: mpsc::Sender<Event>,
+    pub(crate) events: mpsc::Sender<Event>,
     /// Actions that the agent has not collected yet.
     pub(super) actions: Vec<PeerAction>,
 }

@@ -186,6 +186,11 @@ impl ManagedProcesses {
         }
     }
 
+    /// Counts an adoption as a migration. The process is too short-lived to be saved for that.
+    pub(crate) fn count_adoption(&mut self, pid: u32) {
+        self.processes.entry(pid).and_modify(|entry| entry.moves += 1);
+    }
+
     pub(crate) fn pin(&mut self, pid: u32, pinned: bool) {
         if let Some(entry) = self.processes.get_mut(&pid).filter(|entry| entry.pinned != pinned) {
             (entry.pinned, entry.pinned_ticks, entry.is_found_by_scan) = (pinned, procfs::now_ticks(), false);

@@ -59,7 +59,7 @@ impl ProcessRegistry {
 
     /// Returns whether a family's processes may separate, so that each is load-balanced on its own.
     pub(crate) fn may_members_migrate_apart(&self, first: &ProcessId) -> bool {
-        self.run_of_family(first).is_some_and(|mark| self.may_run_spread(mark))
+        self.run_of_family(first).is_some_and(|mark| self.may_run_spread(mark) && !self.runs.is_pinned(mark))
             && !self.is_pinned(first)
             && !self.is_reserved_away(first)
     }
@@ -76,7 +76,11 @@ impl ProcessRegistry {
     }
 
     fn run_of_family(&self, first: &ProcessId) -> Option<RunMark> {
-        self.managed_members(first).into_iter().find_map(|pid| self.run_of(pid))
+        // A family that adopts processes may have none at the moment.
+        self.managed_members(first)
+            .into_iter()
+            .find_map(|pid| self.run_of(pid))
+            .or_else(|| self.away_usage.run_of(first))
     }
 
     fn pinning_ancestors(&self, pid: u32) -> impl Iterator<Item = u32> {

@@ -120,6 +120,7 @@ impl ProcessRegistry {
                     && status.epoch.0 > 0
                     && self.managed.get(status.process.pid).is_none()
                     && let Some(process) = procfs::process(status.process.pid)
+                    && process.start_ticks == status.process.start_ticks
                 {
                     self.managed.manage(&process);
                 }
@@ -162,11 +163,14 @@ impl ProcessRegistry {
         self.terminate_sharers_of_dead_wardens();
         let lease_expired = fs::remove_file(socket.with_extension(HOME_UNREACHABLE_EXTENSION)).is_ok();
         self.supervisor.remove_dead_warden_files(socket);
-        let WardenStatus { role, process, key, home_name, at, .. } = status;
+        let WardenStatus { role, process, key, home_name, at, processes, .. } = status;
         let pid = process.pid;
         let text = match role {
             WardenRole::Home if at == home_name => {
                 format!("{pid}: its home warden was killed; the process continues at home")
+            }
+            WardenRole::Home if processes.iter().all(|member| member.pid != pid) => {
+                format!("{pid}: its home warden was killed, with any processes left in its family")
             }
             WardenRole::Home => format!("{pid}: its home warden was killed, and so was the process"),
             WardenRole::Guest if lease_expired => format!(
@@ -206,10 +210,13 @@ impl ProcessRegistry {
         }
         let entry = (process.home == self.supervisor.node_id).then(|| {
             let node = peers.members.get(from).map_or("a node", |member| &member.name).to_owned();
-            let family = self.families.by_home_pid(process.pid);
-            let outcome = match family.is_some_and(|family| family.status.at == node) {
-                true => format!("was running there, so it exits with status {JOB_LOST_STATUS}"),
-                false => "had not migrated there yet".to_owned(),
+            let family = self.families.by_first_process(&process).filter(|family| family.status.at == node);
+            let outcome = match family.map(|family| family.pids().any(|pid| pid == process.pid)) {
+                Some(true) => format!("was running there, so it exits with status {JOB_LOST_STATUS}"),
+                Some(false) => {
+                    format!("has exited, and any others in its family get status {JOB_LOST_STATUS}")
+                }
+                None => "had not migrated there yet".to_owned(),
             };
             let text = format!("{}: its guest warden at {node} is gone; the process {outcome}", process.pid);
             (EventLevel::Warning, self.event_subject(process.pid, EventKind::WardenDied), text)

@@ -109,6 +109,15 @@ pub(crate) async fn fetch_requirements(socket: &Path, with_rseq: bool) -> Kernel
     }
 }
 
+/// Sets whether a home warden's family outlives its processes. Returns whether the warden has accepted that, which an older
+/// one never does, or `None` if it is busy.
+pub(crate) async fn set_lingering(socket: &Path, lingers: bool) -> Option<bool> {
+    match send_request(socket, &ToWarden::Linger(lingers)).await {
+        Err(WardenError::Timeout) => None,
+        reply => Some(matches!(reply, Ok(FromWarden::Status(_)))),
+    }
+}
+
 /// Notifies a warden of an event that happened elsewhere.
 ///
 /// # Errors

@@ -36,7 +36,7 @@ mod warden_files;
 
 pub(super) use client::{
     WardenConnection, WardenError, fetch_direct_channel_nodes, fetch_requirements, fetch_status,
-    fetch_traffic, is_listening, notify, start_watching,
+    fetch_traffic, is_listening, notify, set_lingering, start_watching,
 };
 pub(super) use listing::DirListing;
 pub(super) use udp_ports::{NoUdpPorts, UdpPortQuota};

@@ -140,6 +140,8 @@ impl TestAgent {
                             | ToWarden::Traffic
                             | ToWarden::CheckMemory
                             | ToWarden::MustLeave
+                            | ToWarden::Linger(_)
+                            | ToWarden::Adopt { .. }
                             | ToWarden::SharerLost { .. }
                             | ToWarden::Partners => return,
                         };

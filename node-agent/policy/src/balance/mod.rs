@@ -33,6 +33,10 @@
 //!   - A syscall-heavy program migrates to an idle node and spends its time there waiting.
 //! - Accesses to [shared memory that stays at home](home_shared) count as calls, and are estimated before a process leaves.
 //!   - A worker with short tasks holds its pool's locks across round trips, which slows down every other worker.
+//! - Coordinators and loading workers [stay at home](role), and so does [work that cannot be split](contention).
+//!   - The first process to look busy leaves, and the run gets slower than on one node.
+//! - A family whose [measured cost](home_cost) exceeds its work comes home.
+//!   - Calls that are invisible at home keep it busier than the program itself would.
 //! - The nodes of home and of peers are always considered, along with a sample of the others.
 //!   - The best nodes for such a program are rarely in the sample.
 //! - A program stays for [a minimum time](Tunables::min_stay), and does not return for
@@ -63,10 +67,13 @@
 //! - A syscall-heavy program ends up at home, unless home is overloaded.
 //! - On simulated nodes, programs run nearly as fast as on one shared machine.
 
+pub mod adoption;
 pub mod affinity;
 pub mod brake;
+pub mod contention;
 pub mod decision;
 pub mod evict;
+pub mod home_cost;
 pub mod home_shared;
 pub mod load;
 pub mod memory_relief;
@@ -79,6 +86,7 @@ pub mod profile;
 pub mod random;
 pub mod reference;
 pub mod reservations;
+pub mod role;
 pub mod search;
 pub mod sent_load;
 pub mod tunables;

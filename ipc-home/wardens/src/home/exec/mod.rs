@@ -4,6 +4,7 @@
 //! The process at home stays unchanged until the guest reports that the program runs, and the calls of the new body
 //! wait for that report. Until then the program can therefore still start at home instead.
 
+mod adoption;
 mod loading;
 mod pending;
 
@@ -43,6 +44,7 @@ impl HomeWarden {
             && !self.family.detaches_after_exec(pid)
             && self.family.may_load_at_home(pid);
         self.execs.add(pid, task, should_load);
+        self.adoptions.gate.retire(pid.get());
     }
 
     /// Lets the programs that are loading their libraries continue at home, after the family's bodies were lost.
@@ -62,7 +64,12 @@ impl HomeWarden {
         loop {
             while may_send(self) {
                 self.announce_next_program().await;
-                let Some((pid, program)) = self.execs.awaiting_send.pop_front() else { break };
+                let Some((pid, program)) = self.execs.awaiting_send.pop_front() else {
+                    self.start_next_adoption();
+                    // The connection sends only when this task yields.
+                    tokio::task::yield_now().await;
+                    continue;
+                };
                 if let Err(reason) = self.send_new_program(pid, program) {
                     self.on_program_not_at_guest(pid, &reason);
                 }
@@ -178,13 +185,16 @@ impl HomeWarden {
         failpoints::trigger_if_set("home", "send program");
         guest.send_large(ToGuest::NewProgram { id, program, digest, contents })?;
         let (guest, sent_at) = (guest.incarnation, Instant::now());
-        Ok(SentProgram { id, guest, image, recovery_area, reserved_region, bytes, sent_at })
+        Ok(SentProgram { id, guest, image, recovery_area, reserved_region, bytes, sent_at, adoption: None })
     }
 
     /// Turns the process of a program in flight into a deputy if the program runs at the guest. Otherwise starts the
     /// program at home.
     fn settle_program(&mut self, index: usize, outcome: Result<(), MoveError>) {
-        let (frozen, sent) = self.execs.in_flight.remove(index);
+        let (frozen, mut sent) = self.execs.in_flight.remove(index);
+        if let Some((request, _locks)) = sent.adoption.take() {
+            return self.settle_adoption(frozen, &sent, request, outcome);
+        }
         let pid = frozen.pid;
         let deputized = match outcome {
             Ok(()) => self.deputize_program(frozen, &sent),
@@ -221,6 +231,10 @@ impl HomeWarden {
             reason = describe(reason),
             "the newly executed program cannot follow its family and continues at home"
         );
+        if pid == self.context.pid {
+            // This warden has the socket that the process needs for its next migration.
+            self.adoptions.gate.close();
+        }
         let is_reaped = self.family.waiter.has_saved_event(pid);
         let mark = self.context.away_mark();
         if !is_reaped && mark.exists() {

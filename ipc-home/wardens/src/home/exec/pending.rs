@@ -15,7 +15,9 @@ use migration::travel::image::ProcessImage;
 use tokio::time::Instant;
 
 use super::loading::LoadingPrograms;
+use crate::home::adoption::AdoptionRequest;
 use crate::home::error::MoveError;
+use crate::home::family::claims::MigrationLocks;
 use crate::home::guests::replies::{ReplyQueue, STEP_TIMEOUT};
 use crate::home::ownership::HandoffState;
 use crate::messages::{PROGRAMS_IN_FLIGHT_MAX, ToHome};
@@ -28,6 +30,8 @@ pub(in crate::home) struct PendingExecs {
     /// The processes whose program has been sent to the guest, which has not replied yet.
     pub(super) in_flight: Vec<(FrozenProcess, SentProgram)>,
     pub(super) last_id: u64,
+    /// The processes outside the family that wait to join it.
+    pub(super) adoption_requests: VecDeque<AdoptionRequest>,
 }
 
 /// A new program that waits to be sent.
@@ -48,12 +52,15 @@ pub(super) struct SentProgram {
     /// Size of the pages that were sent.
     pub(super) bytes: usize,
     pub(super) sent_at: Instant,
+    /// The request and the lock of a process that is new to the family.
+    pub(super) adoption: Option<(AdoptionRequest, MigrationLocks)>,
 }
 
 impl SentProgram {
     /// Returns how long the guest may take to reply. The time grows with the size, because the link may be slow.
     pub(super) fn timeout(&self) -> Duration {
-        STEP_TIMEOUT * u32::try_from(1 + self.bytes / PROGRAM_BYTES_IN_FLIGHT_MAX).unwrap_or(1)
+        let unit = if self.adoption.is_some() { ADOPTION_TIMEOUT } else { STEP_TIMEOUT };
+        unit * u32::try_from(1 + self.bytes / PROGRAM_BYTES_IN_FLIGHT_MAX).unwrap_or(1)
     }
 
     /// Returns the outcome that a message reports, if it is the reply about this program.
@@ -85,12 +92,17 @@ impl PendingExecs {
     }
 
     pub(crate) fn has_waiting(&self) -> bool {
-        !self.awaiting_send.is_empty()
+        !self.awaiting_send.is_empty() || !self.adoption_requests.is_empty()
     }
 
     /// Returns whether a process is no deputy for the moment, because the guest is starting its new program.
     pub(crate) fn has_in_flight(&self) -> bool {
         !self.in_flight.is_empty()
+    }
+
+    /// Returns whether the guest is starting the new program of a process that already belongs to the family.
+    pub(crate) fn has_member_in_flight(&self) -> bool {
+        self.in_flight.iter().any(|(_, sent)| sent.adoption.is_none())
     }
 
     /// Returns whether this process has a new program that has not started yet.
@@ -155,6 +167,9 @@ pub(super) enum Progress {
     /// The process of the oldest program has exited, so its deadline no longer applies.
     OldestExited,
 }
+
+/// How long a small process waits for its adoption. It could be running at home meanwhile.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// No further program is sent while the pages of those in flight have this size.
 const PROGRAM_BYTES_IN_FLIGHT_MAX: usize = 1 << 20;

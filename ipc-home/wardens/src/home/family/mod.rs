@@ -1,9 +1,11 @@
 //! The family's processes at home: the program before it leaves, and its deputies while it is away.
 
+mod adoptee;
 pub(super) mod claims;
 mod failed_process;
 mod footprint;
 mod freezing;
+mod kinship;
 pub(super) mod last_exit;
 pub(super) mod loss;
 mod mapped_files;
@@ -32,6 +34,7 @@ use migration::travel::image::{FamilyImage, ProcessImage};
 use self::claims::AloneMark;
 use self::failed_process::FailedProcess;
 use self::freezing::spawn_deadline_helper;
+use self::kinship::Kinship;
 use self::shared_opens::ShmOpenWatcher;
 use self::sharer_record::SharerRecord;
 use super::error::MoveError;
@@ -78,6 +81,10 @@ pub(super) struct Family {
     are_private_mappings_guarded: bool,
     /// Whether a guest that the family runs at, or may be about to run at, has CPU numbers that home lacks.
     has_larger_guest: bool,
+    /// What a process must have in common with the family to be adopted, if any can be.
+    kinship: Option<Kinship>,
+    /// The processes that are still traced after a failed adoption.
+    strays: HashSet<LocalPid>,
 }
 
 impl Family {
@@ -103,6 +110,8 @@ impl Family {
             was_moved_automatically: false,
             are_private_mappings_guarded: false,
             has_larger_guest: false,
+            kinship: None,
+            strays: HashSet::new(),
         }
     }
 
@@ -190,7 +199,9 @@ impl Family {
     /// Collects all pending wait statuses of the family and passes them to the deputy.
     pub(super) fn collect_wait_statuses(&mut self) {
         while let Ok(Some((tid, event))) = self.waiter.poll_any() {
-            if let Some(deputy) = &mut self.deputy {
+            if self.strays.remove(&tid) {
+                adoptee::release_stray(tid, event);
+            } else if let Some(deputy) = &mut self.deputy {
                 deputy.on_wait_event(tid, event);
             }
         }

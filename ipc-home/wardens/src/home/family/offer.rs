@@ -193,7 +193,7 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const VFORK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns the nice value of a program's first thread, clamped so that a guest never raises its priority.
-fn guest_nice_value(pid: LocalPid) -> u8 {
+pub(super) fn guest_nice_value(pid: LocalPid) -> u8 {
     let process = i32::try_from(pid.get()).ok().and_then(Pid::from_raw);
     let nice = process.and_then(|process| getpriority_process(Some(process)).ok());
     nice.and_then(|nice| u8::try_from(nice).ok()).unwrap_or(0).min(GUEST_NICE_MAX)

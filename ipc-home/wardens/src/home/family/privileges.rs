@@ -25,7 +25,10 @@ impl Family {
             reasons.extend(changing_file_obstacle(frozen.pid));
         }
         reasons.extend(self.cpu_number_obstacle(frozen.pid, self.has_larger_guest));
-        if let Some(policy) = self.context.confinement()? {
+        // A family that adopts is not confined, and its first process may be gone.
+        if self.deputy.is_none()
+            && let Some(policy) = self.context.confinement()?
+        {
             reasons.extend(policy.obstacles(frozen.pid)?);
         }
         reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))

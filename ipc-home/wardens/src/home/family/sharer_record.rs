@@ -53,6 +53,13 @@ impl Family {
             .map(|warden| WardenMark::create(self.context.wardens_dir(), &warden, &processes));
     }
 
+    /// Marks the job of a process that joins the family, unless its other processes have done so.
+    pub(in crate::home) fn ensure_job_mark(&mut self, pid: LocalPid) {
+        if self.sharer_record.job_mark.is_none() {
+            self.mark_jobs(&[pid]);
+        }
+    }
+
     /// Reports a loss to the jobs that [`Family::mark_jobs`] has found, also after the deputies have exited.
     pub(in crate::home) fn report_to_marked_jobs(&self, reason: &str) {
         self.sharer_record.job_mark.iter().for_each(|mark| mark.report(reason));

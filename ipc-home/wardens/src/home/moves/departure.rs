@@ -157,6 +157,7 @@ impl Departure {
         // The pages thread reads memory while this one reads registers.
         let final_pass = transfers.ensure_thread()?.send_final_round(transfer, memory);
         family.record_cpu_level()?;
+        family.record_kinship();
         for (process, layout) in self.processes.iter_mut().zip(layouts) {
             let stopped = process.frozen.as_mut().zip(process.recovery_area.as_ref());
             let (frozen, area) = stopped.ok_or(MoveError::NotFrozen)?;

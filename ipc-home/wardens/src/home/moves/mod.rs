@@ -5,7 +5,7 @@ mod come_home;
 pub(super) mod departure;
 pub(super) mod leave;
 pub(super) mod staging;
-mod steps;
+pub(super) mod steps;
 pub(super) mod transfers;
 
 use std::net::SocketAddr;
@@ -64,6 +64,7 @@ impl HomeWarden {
         sharing: Sharing,
     ) -> Result<MoveReport, MoveError> {
         self.release_last_exit();
+        self.adoptions.on_migration(self.auto_recall.is_in_progress);
         let _priority_boost = PriorityBoost::start();
         let (started, transfer) = (Instant::now(), self.transfers.next_id());
         self.current_move = Some(Migration {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use handoff::{HandoffReply, HandoffRequest, Incarnation, StateDigest};
 use ipc_home::deputy::Deputy;
+use machine::pid::LocalPid;
 use migration::cpu::linker;
 use migration::process::limits::Limits;
 use migration::travel::image::{BodyRestrictions, FamilyImage};
@@ -234,12 +235,7 @@ impl HomeWarden {
         let is_member = |pid: &_| self.family.deputy.as_ref().is_none_or(|deputy| deputy.is_alive(*pid));
         let pids =
             family.processes.iter().map(|process| Some(process.pid.to_local_at_home()).filter(is_member));
-        let restrictions = pids.map(|pid| BodyRestrictions {
-            limits: pid.and_then(|pid| Limits::read(pid).ok()),
-            read_only_ranges: pid.map(layout::read_only_ranges).unwrap_or_default(),
-            xsave_size_address: pid.and_then(|pid| linker::xsave_size_address(pid).ok().flatten()),
-        });
-        let restrictions = restrictions.collect();
+        let restrictions = pids.map(|pid| pid.map(read_restrictions).unwrap_or_default()).collect();
         let accept = ToGuest::Accept { epoch, digest, family, restrictions, transfer };
         self.guests.get(guest).ok_or(MoveError::GuestGone)?.send_large(accept)?;
         self.wait_for_reply(guest, HandoffRequest::Accept(epoch, digest)).await?;
@@ -289,6 +285,15 @@ impl HomeWarden {
         let remaining = |home: &HomeWarden| home.family.deputy.as_ref().map_or_else(Vec::new, &threads);
         let result = self.run_until_deadline(deadline, |home| remaining(home).is_empty().then_some(())).await;
         result.ok_or_else(|| error(remaining(self)))
+    }
+}
+
+/// Reads the restrictions that a guest must enforce for a process at home.
+pub(in crate::home) fn read_restrictions(pid: LocalPid) -> BodyRestrictions {
+    BodyRestrictions {
+        limits: Limits::read(pid).ok(),
+        read_only_ranges: layout::read_only_ranges(pid),
+        xsave_size_address: linker::xsave_size_address(pid).ok().flatten(),
     }
 }
 

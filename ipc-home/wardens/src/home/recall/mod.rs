@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use machine::config::CAME_HOME_EXTENSION;
 use machine::pid::LocalPid;
+use machine::procfs;
 use migration::arrive::cgroups::MemoryPools;
 use tokio::time::{Instant, sleep_until};
 use transport::Epoch;
@@ -170,7 +171,13 @@ impl HomeWarden {
         let record = CameHomeRecord { command: command.unwrap_or_default(), cause, uid };
         let report = self.context.settings.control_socket.with_extension(CAME_HOME_EXTENSION);
         // The balancer must find the cooldown as soon as the agent has read the report.
-        let started = cooldown::start(self.context.wardens_dir(), cooldown_pid, &what, trip_cost);
+        let is_gone = cooldown_pid == self.context.pid
+            && !procfs::is_alive(cooldown_pid, self.context.first_process.start_ticks);
+        let started = if is_gone {
+            Ok(())
+        } else {
+            cooldown::start(self.context.wardens_dir(), cooldown_pid, &what, trip_cost)
+        };
         let written = write_atomically(&report, record.encode());
         if let Err(error) = started.and(written) {
             tracing::warn!(%error, "cannot record why the program came home");

@@ -32,11 +32,19 @@ impl ProfileStore {
     /// Records a finished run of `program` with its last observed usage.
     pub(super) fn record_run(&mut self, program: &str, last: &FamilyUsage) {
         let FamilyUsage { age_s, calls_per_cpu_s, mem_mib, .. } = *last;
-        if mem_mib > PLAUSIBLE_MEMORY_MAX_MIB {
-            return;
+        self.record(program, Run { cpu_s: age_s, calls_per_cpu_s, mem_mib });
+    }
+
+    pub(crate) fn record(&mut self, program: &str, run: Run) {
+        if run.mem_mib <= PLAUSIBLE_MEMORY_MAX_MIB {
+            self.profiles.record_run(program, run);
+            self.is_dirty = true;
         }
-        self.profiles.record_run(program, Run { cpu_s: age_s, calls_per_cpu_s, mem_mib });
-        self.is_dirty = true;
+    }
+
+    /// Returns the peak memory of a program's next run in MiB, if enough runs are known.
+    pub(crate) fn predict_mem_mib(&self, program: &str) -> Option<f64> {
+        self.profiles.predict(program).map(|prediction| prediction.mem_mib)
     }
 
     /// Returns the usage of a new program, with the call rate and memory predicted from its earlier runs.

@@ -84,7 +84,7 @@ impl Balancer {
         let (me, managed, homing) =
             (context.me.id, &context.programs.managed, &context.programs.supervisor.homing_exe);
         let present = self.family_usages();
-        let Balancer { tracked_families, meter, profiles, sharers, .. } = self;
+        let Balancer { tracked_families, meter, profiles, sharers, adopter, .. } = self;
         for usage in present.into_iter().filter(|usage| usage.process.home == me) {
             let Some(tracked) = tracked_families.get_mut(&usage.process) else { continue };
             let command = managed.last_reading(usage.process.pid).map_or("", |reading| &reading.process.comm);
@@ -113,6 +113,7 @@ impl Balancer {
                     tracked.cpu_s_at_home + context.programs.away_usage.cpu_time(process).as_secs_f64();
                 // Guests of older versions report no CPU time, which would make the run look short.
                 if !tracked.migration_history.has_moved() || age_s > tracked.cpu_s_at_home {
+                    adopter.short_runs.on_exit(program, process, age_s);
                     profiles.record_run(program, &FamilyUsage { age_s, ..last.clone() });
                 }
             }

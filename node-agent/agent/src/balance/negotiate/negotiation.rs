@@ -37,7 +37,7 @@ impl TargetNegotiation {
     }
 
     /// Returns the family's usage if `node` is currently being asked for capacity.
-    pub(super) fn usage_if_asking_node(&self, node: NodeNumber) -> Option<&FamilyUsage> {
+    pub(crate) fn usage_if_asking_node(&self, node: NodeNumber) -> Option<&FamilyUsage> {
         self.pending_query.filter(|query| query.node.node == node.0).map(|_| &self.request.usage)
     }
 }
@@ -78,6 +78,8 @@ impl Balancer {
             history.may_leave(cause, now, &tunables)
                 && history.may_go_to(node, cause, now, &tunables)
                 && context.may_run_on(&process, node)
+                && !(matches!(cause, Cause::Start | Cause::Benefit)
+                    && self.has_family_for(context, &process, node))
                 && may_be_same_version(wardens_are_current, context.runs_current_version(node))
         };
         let mut spare_nodes = if cause.is_load_balancing() { Vec::new() } else { self.gossiped_loads(now) };
@@ -203,6 +205,8 @@ impl Balancer {
             && !self.negotiations.contains_key(process)
             && !context.is_moving(process)
             && !is_cooling_down(context, process, cause)
+            && !(matches!(cause, Cause::Start | Cause::Benefit)
+                && self.is_placed_by_adoption(context, process))
     }
 }
 

@@ -1,0 +1,312 @@
+//! Finds the new processes of one run within milliseconds.
+//!
+//! Each watcher is a thread, because a process can block those who read its `/proc` files. Until it knows that a process
+//! belongs to its run's user, it reads none. What it reports is only a hint, which the agent and the warden check.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use machine::clock::thread_cpu_time;
+use machine::mark::RunMark;
+use machine::procfs::{self, LoadAvg};
+use machine::shares::QuotaClaim;
+use machine::sys::clock;
+use tokio::sync::mpsc;
+use transport::{NodeId, ProcessId};
+
+use super::AdoptionMessage;
+use crate::Event;
+use crate::balance::Context;
+use crate::balance::measure::history::program_key;
+use crate::programs::managed::PROCESSES_PER_USER_MAX;
+
+/// The state of a run after one of its processes has started to compute or has ended.
+#[derive(Debug, Default)]
+pub(crate) struct Sighting {
+    /// The runnable processes, ordered by their CPU time.
+    pub(super) computing: Vec<Computing>,
+    /// The programs of the processes that have ended since the last sighting.
+    pub(super) ended_programs: Vec<String>,
+
+    pub(super) has_run_ended: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Computing {
+    pub(super) process: ProcessId,
+    pub(super) cpu: Duration,
+    /// The key of its program, unless it is still starting, is a mere fork, or has threads or too much memory.
+    pub(super) program: Option<String>,
+}
+
+/// The handle of a watcher thread, which ends after this is dropped.
+#[derive(Debug)]
+pub(super) struct Watcher {
+    is_eager: Arc<AtomicBool>,
+}
+
+impl Watcher {
+    pub(super) fn start(
+        mark: RunMark,
+        uid: u32,
+        claim: QuotaClaim,
+        context: &Context<'_>,
+    ) -> Option<Watcher> {
+        let known = context
+            .programs
+            .managed
+            .iter()
+            .filter(|(_, managed)| managed.run == Some(mark) && managed.uid == uid);
+        let last_pid = LoadAvg::read()?.last_pid;
+        let scan = Scan {
+            mark,
+            uid,
+            home: context.me.id,
+            homing: context.programs.supervisor.homing_exe.clone(),
+            members: known.map(|(pid, _)| (pid, Member::default())).collect(),
+            unconfirmed: new_pids(0, last_pid).collect(),
+            last_pid,
+            changed_at: Instant::now(),
+            reported_at: Instant::now(),
+        };
+        let (is_eager, events) = (Arc::default(), context.peers.events.clone());
+        let handle = Arc::downgrade(&is_eager);
+        let watch = move || {
+            // A thread that is blocked keeps counting against its user's limit.
+            let _claim = claim;
+            WATCHERS.fetch_add(1, Ordering::Relaxed);
+            scan.run(&handle, &events);
+            WATCHERS.fetch_sub(1, Ordering::Relaxed);
+        };
+        thread::Builder::new().name("run watcher".into()).spawn(watch).ok().map(|_| Watcher { is_eager })
+    }
+
+    /// Sets whether a slot is free, so that a new process is worth finding at once.
+    pub(super) fn set_eager(&self, is_eager: bool) {
+        self.is_eager.store(is_eager, Ordering::Relaxed);
+    }
+}
+
+struct Scan {
+    mark: RunMark,
+    uid: u32,
+    home: NodeId,
+    homing: PathBuf,
+    members: BTreeMap<u32, Member>,
+    /// The PIDs that are examined once more, because the kernel allocates a PID before its process appears.
+    unconfirmed: Vec<u32>,
+    last_pid: u32,
+    /// When a process last started or ended.
+    changed_at: Instant,
+    reported_at: Instant,
+}
+
+#[derive(Default)]
+struct Member {
+    cpu: Duration,
+    /// The CPU time at the last inspection.
+    inspected_cpu: Duration,
+    was_runnable: bool,
+    /// The CPU time and the number of read calls at the last check of the program's start.
+    last_reads: Option<(Duration, u64)>,
+    has_started_up: bool,
+    /// The command name and the start of the stack, which `execve` changes, and the key of that program.
+    program: Option<((String, Option<u64>), String)>,
+}
+
+impl Scan {
+    fn run(mut self, handle: &Weak<AtomicBool>, events: &mpsc::Sender<Event>) {
+        // The time until which the CPU time so far is within this thread's budget.
+        let (mut repaid_at, mut cpu_before) = (Instant::now(), Duration::ZERO);
+        while let Some(is_eager) = handle.upgrade().map(|is_eager| is_eager.load(Ordering::Relaxed)) {
+            if let Some(sighting) = self.poll()
+                && events
+                    .blocking_send(Event::Adoption(self.mark, AdoptionMessage::Sighted(sighting)))
+                    .is_err()
+            {
+                return;
+            }
+            let interval = match self.changed_at.elapsed() {
+                quiet if is_eager && quiet < EAGER_TIME => EAGER_INTERVAL,
+                quiet if quiet < IDLE_AFTER => INTERVAL,
+                _ => IDLE_INTERVAL,
+            };
+            let (now, cpu) = (Instant::now(), thread_cpu_time());
+            let cost = cpu.saturating_sub(std::mem::replace(&mut cpu_before, cpu));
+            repaid_at = repaid_at.max(now) + cost * CPU_BUDGET_DIVISOR * WATCHERS.load(Ordering::Relaxed);
+            thread::sleep(interval.max(repaid_at.saturating_duration_since(now + BUDGET_BURST)));
+        }
+    }
+
+    /// Returns a sighting if one is due.
+    fn poll(&mut self) -> Option<Sighting> {
+        self.find_new_members();
+        let (mut ended_programs, mut has_new_worker) = (Vec::new(), false);
+        self.members.retain(|pid, member| {
+            let Ok(cpu_ns) = clock::cpu_time_ns(*pid) else {
+                self.changed_at = Instant::now();
+                ended_programs.extend(member.program.take().map(|(_, key)| key));
+                return false;
+            };
+            member.cpu = Duration::from_nanos(cpu_ns.unsigned_abs());
+            has_new_worker |=
+                member.is_startup_check_due() && is_owned_by(*pid, self.uid) && member.check_startup(*pid);
+
+            true
+        });
+        let has_run_ended = self.members.is_empty();
+        if !has_new_worker
+            && ended_programs.is_empty()
+            && !has_run_ended
+            && self.reported_at.elapsed() < SIGHTING_INTERVAL
+        {
+            return None;
+        }
+        self.reported_at = Instant::now();
+        // A PID may have been reused between two polls.
+        let members = self
+            .members
+            .iter_mut()
+            .filter(|(pid, member)| member.may_compute() && is_owned_by(**pid, self.uid));
+        let mut computing: Vec<Computing> =
+            members.filter_map(|(pid, member)| member.inspect(*pid, self.home, &self.homing)).collect();
+        self.members.values_mut().for_each(|member| member.inspected_cpu = member.cpu);
+        computing.sort_by_key(|process| process.cpu);
+        Some(Sighting { computing, ended_programs, has_run_ended })
+    }
+
+    fn find_new_members(&mut self) {
+        let last_pid = LoadAvg::read().map_or(self.last_pid, |counts| counts.last_pid);
+        // Only a process has a CPU clock of this kind, and no other thread.
+        let is_process = |pid: &u32| clock::cpu_time_ns(*pid).is_ok();
+        let (new, missing): (Vec<u32>, Vec<u32>) =
+            new_pids(std::mem::replace(&mut self.last_pid, last_pid), last_pid).partition(is_process);
+        for pid in std::mem::replace(&mut self.unconfirmed, missing).into_iter().filter(is_process).chain(new)
+        {
+            if self.members.len() < PROCESSES_PER_USER_MAX
+                && is_owned_by(pid, self.uid)
+                && RunMark::read(pid) == Some(self.mark)
+            {
+                self.members.insert(pid, Member::default());
+                self.changed_at = Instant::now();
+            }
+        }
+    }
+}
+
+impl Member {
+    fn is_startup_check_due(&self) -> bool {
+        !self.has_started_up
+            && self.cpu >= self.last_reads.map_or(STARTUP_CPU.start, |(cpu, _)| cpu + READ_PAUSE_CPU)
+    }
+
+    /// Returns whether the process has stopped reading. Its libraries, modules and headers would cost home more as
+    /// forwarded calls than they do here.
+    fn check_startup(&mut self, pid: u32) -> bool {
+        let counters = procfs::read_small_file(&format!("/proc/{pid}/io")).unwrap_or_default();
+        let reads =
+            procfs::parse_status(&counters, "syscr").and_then(|count| count.parse().ok()).unwrap_or(0);
+        let has_paused =
+            self.last_reads.replace((self.cpu, reads)).is_some_and(|(_, before)| before == reads);
+        self.has_started_up = has_paused || self.cpu >= STARTUP_CPU.end;
+        self.has_started_up
+    }
+
+    fn may_compute(&self) -> bool {
+        self.cpu >= COMPUTING_CPU_MIN && (self.was_runnable || self.cpu != self.inspected_cpu)
+    }
+
+    /// Identifies the process's program, and describes the process if it is runnable.
+    fn inspect(&mut self, pid: u32, home: NodeId, homing: &Path) -> Option<Computing> {
+        let stat = procfs::stat(pid)?;
+        let field = |number| procfs::parse_stat_field::<u64>(&stat, number);
+        self.was_runnable = procfs::shows_runnable(&stat);
+        let image = (stat.rsplit_once(')')?.0.to_owned(), procfs::stack_start(&stat));
+        if self.has_started_up
+            && self.program.as_ref().is_none_or(|(known, _)| *known != image)
+            && !procfs::is_forked_without_exec(pid)
+        {
+            // An exiting process has no program any more, and keeps its last one.
+            self.program = program_key(pid, homing).map(|key| (image, key)).or(self.program.take());
+        }
+        self.was_runnable.then_some(())?;
+        let is_small =
+            field(STAT_THREADS_FIELD)? == 1 && (1..=PRIVATE_PAGES_MAX).contains(&private_pages(pid)?);
+        let program = self.program.as_ref().filter(|_| is_small).map(|(_, key)| key.clone());
+        Some(Computing {
+            process: ProcessId { home, pid, start_ticks: field(STAT_START_TIME_FIELD)? },
+            cpu: self.cpu,
+            program,
+        })
+    }
+}
+
+/// Returns the latest of the PIDs that the kernel has allocated after `previous`, up to `last`.
+fn new_pids(previous: u32, last: u32) -> Range<u32> {
+    let after = if last < previous { 0 } else { previous };
+    after.max(last.saturating_sub(NEW_PIDS_PER_POLL_MAX)) + 1..last + 1
+}
+
+fn is_owned_by(pid: u32, uid: u32) -> bool {
+    fs::metadata(format!("/proc/{pid}")).is_ok_and(|directory| directory.uid() == uid)
+}
+
+fn private_pages(pid: u32) -> Option<u64> {
+    let statm = procfs::read_small_file(&format!("/proc/{pid}/statm"))?;
+    let mut pages = statm.split_whitespace().skip(1).map_while(|count| count.parse::<u64>().ok());
+    Some(pages.next()?.saturating_sub(pages.next()?))
+}
+
+/// The number of watcher threads, which share one budget.
+static WATCHERS: AtomicU32 = AtomicU32::new(0);
+
+/// All watchers together take at most one part in this many of a core, averaged over [`BUDGET_BURST`].
+const CPU_BUDGET_DIVISOR: u32 = 10;
+const BUDGET_BURST: Duration = Duration::from_millis(100);
+
+/// The CPU times between which a program's start ends, with the first pause in its reads.
+const STARTUP_CPU: Range<Duration> = Duration::from_millis(15)..Duration::from_millis(60);
+const READ_PAUSE_CPU: Duration = Duration::from_millis(4);
+
+/// The CPU time from which a runnable process counts as load. Most shells and compiler drivers use less.
+const COMPUTING_CPU_MIN: Duration = Duration::from_millis(3);
+
+/// The interval between polls while a slot is free, and for how long after the start or end of a process it applies.
+const EAGER_INTERVAL: Duration = Duration::from_millis(5);
+const EAGER_TIME: Duration = Duration::from_millis(100);
+
+const INTERVAL: Duration = Duration::from_millis(20);
+const IDLE_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_AFTER: Duration = Duration::from_secs(3);
+
+/// The longest time between two sightings.
+const SIGHTING_INTERVAL: Duration = Duration::from_millis(250);
+
+const NEW_PIDS_PER_POLL_MAX: u32 = 256;
+
+const PRIVATE_PAGES_MAX: u64 = super::PRIVATE_BYTES_MAX >> 12;
+
+/// Fields of `/proc/PID/stat`, see proc_pid_stat(5).
+const STAT_THREADS_FIELD: usize = 20;
+const STAT_START_TIME_FIELD: usize = 22;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_search_follows_wrapped_pids_and_is_bounded() {
+        assert!(new_pids(500, 500).is_empty());
+        assert_eq!(
+            [new_pids(500, 502), new_pids(32_767, 301), new_pids(500, 9000)],
+            [501..503, 46..302, 8745..9001]
+        );
+    }
+}
