@@ -1,0 +1,1 @@
+"""Measures how much faster real programs get under `homing run` on four nodes."""

@@ -1,0 +1,129 @@
+"""Runs real programs natively on one node and under homing on four, and compares results and times.
+
+The exit status is 0 if every result equals the native one. docs/workloads.md explains the columns.
+"""
+
+import argparse
+import json
+import os
+import signal
+import subprocess
+import sys
+from dataclasses import asdict
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from . import cgroup, install, table
+from .cluster import NODES
+from .measure import Runner, Settings
+from .system import REPOSITORY, BenchmarkError
+from .workload import Workload, builtin_names
+
+FAILURES = (BenchmarkError, OSError, subprocess.SubprocessError)
+
+
+def parse_arguments() -> argparse.Namespace:
+    def path(text: str) -> Path:
+        return Path(text).resolve()
+
+    parser = argparse.ArgumentParser(prog="cluster-tests/workloads/run", description=__doc__)
+    add = parser.add_argument
+    names = builtin_names()
+    add("workloads", nargs="*", default=names, help=f"paths with a slash, or: {', '.join(names)}")
+    add("--rounds", type=int, metavar="N", help="take medians of N rounds (3, or 1 with --quick)")
+    add("--quick", action="store_true", help="estimate the native time, and never turn balancing off")
+    add("--scale", type=int, default=1, metavar="N", help="do N times the work")
+    add("--delay", type=float, default=0, metavar="MS", help="lengthen the round trips to home")
+    add("--check", action="store_true", help="use the check mode of the file cache")
+    add("--cores", type=float, default=0.4, metavar="N", help="CPU quota of each node (0.4)")
+    add("--binary", type=path, metavar="FILE", help="measure this homing instead of building one")
+    add("--python-env", type=path, metavar="DIR", help="use this environment, without installing")
+    add("--cache", type=path, metavar="DIR", help="keep inputs here (target/workloads)")
+    add("--logs", type=path, metavar="DIR", help="keep each run's output, events, load and figures")
+    args = parser.parse_args()
+    if args.rounds is None:
+        args.rounds = 1 if args.quick else 3
+    if min(args.rounds, args.scale, args.cores) <= 0 or not 0 <= args.delay < 1000:
+        parser.error("--rounds, --scale and --cores must be positive, and --delay from 0 to 999")
+    if NODES * args.cores > len(os.sched_getaffinity(0)):
+        parser.error(f"this machine has too few cores for {NODES} nodes of {args.cores}")
+    if os.geteuid() != 0:
+        parser.error("namespaces and cgroups need root")
+    return args
+
+
+def set_up(args: argparse.Namespace, workloads: list[Workload], scratch: Path) -> Settings:
+    def needed(variable: str) -> set[str]:
+        return {word for workload in workloads for word in workload.words(variable)}
+
+    cache = args.cache or REPOSITORY / "target/workloads"
+    install.debian_packages(install.HARNESS_PACKAGES | needed("debian_packages"))
+    if not args.python_env:
+        install.python_packages(cache / "python", needed("python_packages"))
+    tools = install.Tools(
+        homing=args.binary or install.build_homing(),
+        python_env=args.python_env or cache / "python",
+        awake=install.compile_helper("awake", scratch),
+        delay_line=install.compile_helper("delay", scratch),
+    )
+    return Settings(tools, args.cores, 1000 * args.delay, args.check, cache)
+
+
+def measure_round(runner: Runner, args: argparse.Namespace, number: int, logs: Path) -> table.Round:
+    if args.quick:
+        native = runner.estimated_native(logs / "native")
+        order = ["balanced"]
+    else:
+        native = runner.native(args.cores, logs / "native")
+        order = ["balanced", "unbalanced"] if number % 2 else ["unbalanced", "balanced"]
+    runs = {mode: runner.managed(native, mode == "balanced", logs / mode) for mode in order}
+    result = table.Round(native, runs["balanced"], runs.get("unbalanced"))
+    (logs / "figures.json").write_text(json.dumps(asdict(result)))
+    return result
+
+
+def measure(workload: Workload, settings: Settings, args: argparse.Namespace) -> table.Row:
+    with TemporaryDirectory(prefix="homing-workload.") as work:
+        logs = (args.logs or Path(work, "logs")) / workload.name
+        runner = Runner(workload, settings, Path(work))
+        runner.prepare(logs / "prepare")
+        numbers = range(1, args.rounds + 1)
+        return table.Row(workload.name, [measure_round(runner, args, n, logs / str(n)) for n in numbers])
+
+
+def exit_with_cleanup(number: int, _frame: object) -> None:
+    # timeout(1) sends its signal twice, and the second must not interrupt the cleanup.
+    signal.signal(number, signal.SIG_IGN)
+    sys.exit(128 + number)
+
+
+def main() -> int:
+    args = parse_arguments()
+    os.umask(0o022)
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, exit_with_cleanup)
+    workloads = [Workload.find(name, args.scale) for name in args.workloads]
+    rows = []
+    with TemporaryDirectory(prefix="homing-workloads.") as scratch:
+        settings = set_up(args, workloads, Path(scratch))
+        version, load = 2 if cgroup.IS_V2 else 1, os.getloadavg()[0]
+        print(f"{NODES} nodes of {args.cores} cores, cgroup v{version}, load at the start {load:.1f}")
+        print(table.HEADER, flush=True)
+        with cgroup.own_priority(), cgroup.cores_awake(settings.tools.awake):
+            for workload in workloads:
+                try:
+                    rows.append(measure(workload, settings, args))
+                    print(rows[-1].text(args.cores), flush=True)
+                except FAILURES as error:
+                    print(f"{workload.name:15} FAILED   {' '.join(str(error).split())}", flush=True)
+    right = sum(row.verdict == "right" for row in rows)
+    print(f"\nright results: {right} of {len(workloads)}", *table.summary(rows), sep="\n")
+    return 0 if right == len(workloads) else 1
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except FAILURES as failure:
+        sys.exit(f"cannot run the benchmark: {failure}")
