@@ -24,6 +24,7 @@ use self::open_calls::request_call_outcome;
 use self::replies::{Reply, is_call_interrupted};
 use self::trap::Trap;
 use crate::guest::GuestFamily;
+use crate::guest::handlers::empty_polls::sleeps;
 use crate::guest::handlers::futex::alias;
 use crate::guest::handlers::{Verdict, answer_vdso_clock_call};
 use crate::guest::home_shared::calls::{
@@ -142,7 +143,10 @@ impl GuestFamily {
                     None => self.forward(task, call),
                 }
             }
-            Verdict::Return(result) => bodies.return_from_call(task, &call, result),
+            Verdict::Return(result) => {
+                self.handlers.empty_polls.on_result(call.tid, result);
+                bodies.return_from_call(task, &call, result)
+            }
             Verdict::RunLocally => bodies.respond_to_call(task, &call, NotificationReply::Continue),
             Verdict::StayBlocked => Ok(ThreadState::Waiting(task, call)),
             Verdict::FetchPage(page) if is_home_shared_page(bodies, call.pid, page) => {
@@ -291,7 +295,7 @@ pub(crate) fn must_yield_to_signal(bodies: &Bodies, call: &PendingCall) -> bool 
 
 /// Forces a restart of a call that a signal interrupted before its notification was read, regardless of
 /// `SA_RESTART`. Nothing was executed, and calls that never block must not fail with EINTR. A futex call also gets
-/// its real number back, and a `getrandom` that the warden's own stop has cut short is repeated.
+/// its real number back, and a local sleep or a `getrandom` that the warden's own stop has cut short is repeated.
 pub(crate) fn restart_unread_call(
     bodies: &Bodies,
     tid: HomePid,
@@ -299,7 +303,7 @@ pub(crate) fn restart_unread_call(
     is_own_stop: bool,
 ) -> Result<(), TraceError> {
     let registers = task.registers()?;
-    let mut adjusted = alias::without_alias(bodies, tid, registers);
+    let mut adjusted = sleeps::without_restart_block(alias::without_alias(bodies, tid, registers));
     if is_call_interrupted(&registers)
         && bodies.threads.get(&tid).is_some_and(|thread| !thread.interrupted_at_home)
         && u32::try_from(registers.orig_rax)

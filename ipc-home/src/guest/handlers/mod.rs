@@ -4,6 +4,7 @@
 
 mod clocks;
 mod direct;
+pub(crate) mod empty_polls;
 mod files;
 pub(crate) mod futex;
 mod home_shared_payloads;
@@ -48,6 +49,7 @@ macro_rules! register {
 }
 
 register! {
+    empty_polls: empty_polls::EmptyPollHandler,
     home_shared_payloads: home_shared_payloads::HomeSharedPayloads,
     clocks: clocks::CpuClockHandler,
     signal_calls: signal_calls::SignalCallHandler,

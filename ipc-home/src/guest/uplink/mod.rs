@@ -61,6 +61,8 @@ pub struct Uplink {
     pub(crate) statistics: CallStatistics,
     /// A request to come home has been sent since the family last started running.
     pub(crate) has_requested_recall: bool,
+    /// The number of inputs that have not arrived on a call stream.
+    pub(crate) outside_inputs: u64,
     /// Selects the barriers that a test leaves out.
     #[cfg(test)]
     is_barrier_missing: Option<fn(Barrier<'_>) -> bool>,
@@ -88,6 +90,7 @@ impl Uplink {
             log: DeferredLog::new(),
             statistics: CallStatistics::default(),
             has_requested_recall: false,
+            outside_inputs: 0,
             #[cfg(test)]
             is_barrier_missing: None,
         }
@@ -348,6 +351,7 @@ impl Uplink {
 
     /// Records input that has not arrived on a call stream, and that can tell a program that a file has changed.
     pub fn on_outside_input(&mut self) {
+        self.outside_inputs += 1;
         self.descriptors.cache.on_outside_input();
     }
 
