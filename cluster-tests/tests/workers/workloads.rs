@@ -155,11 +155,10 @@ work <- function(seed) {
 writeLines(unlist(parallel::mclapply(1:8, work, mc.cores = 8)))
 ";
 
-/// Open MPI and PMIx use shared memory by default, which would keep the ranks at home, so it is disabled.
+/// Without `--cores`, Open MPI and PMIx use shared memory, which would keep the ranks at home.
 const MPI_SCRIPT: &str = "\
 mpicc -O2 -o rounds rounds.c || exit
-PMIX_MCA_gds=hash mpirun --oversubscribe --bind-to none \
---mca pml ob1 --mca btl tcp,self --mca btl_tcp_if_include lo -n 8 ./rounds
+env $(homing run --cores 8 -- env | grep _MCA_) mpirun ./rounds
 ";
 
 /// The ranks exchange their results after every round. Rounds are long, because a rank that waits polls its sockets.

@@ -42,6 +42,7 @@ mod peers;
 mod ports;
 mod programs;
 mod report;
+mod run_report;
 mod start;
 mod supervisor;
 pub mod view;

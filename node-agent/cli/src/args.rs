@@ -27,7 +27,7 @@ mod report;
 
 pub use cluster::{CaVerb, InitArgs, JoinArgs, NodeVerb, RaftVerb, TokenRole, TokenVerb};
 pub use nodes::{AgentArgs, ConfigVerb, DevArgs};
-pub use programs::{MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
+pub use programs::{CoreCount, MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
 pub(super) use report::parse_point_in_time;
 pub use report::{ReportArgs, ReportKey};
 
@@ -115,6 +115,8 @@ pub enum Verb {
     Config(ConfigVerb),
     /// Start a program that can migrate; it keeps the terminal, PID and exit code
     Run(RunArgs),
+    /// Print the number of cores that a run could use now, on all nodes together
+    Nproc(JsonFlag),
     /// List managed processes
     Ps(PsArgs),
     /// List the cluster's nodes

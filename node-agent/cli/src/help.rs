@@ -18,7 +18,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
         "Jobs",
         &["submit", "jobs", "logs", "attach", "wait", "cancel", "kill", "hold", "resume", "rerun", "queue"],
     ),
-    ("Running programs", &["run", "ps", "move", "why", "pin", "unpin", "best", "port"]),
+    ("Running programs", &["run", "nproc", "ps", "move", "why", "pin", "unpin", "best", "port"]),
     ("Monitoring", &["top", "nodes", "flows", "events", "report", "metrics"]),
     ("Freeing a machine", &["drain", "undrain", "reclaim", "block", "unblock", "bring"]),
     (

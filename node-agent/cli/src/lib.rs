@@ -105,12 +105,8 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Agent(_) if systemd::is_agent_running(common) => systemd::report_running_agent(common),
         Verb::Agent(_) => run_agent(common),
         Verb::Config(ConfigVerb::Show(args)) => run_verb(common, config::show_config(common, args.json)),
-        Verb::Run(args) => {
-            let registered = run_verb(common, run::register_run(common, &args));
-            registered.map_err(|failure| Failure { code: ExitCode::NotStarted, ..failure })?;
-            let variable = args.no_file_cache.then_some((file_cache::MODE_VARIABLE, file_cache::MODE_OFF));
-            Err(::jobs::start::exec_program(&args.command, args.cpu_baseline, variable))
-        }
+        Verb::Run(args) => return run::run_program(common, &args),
+        Verb::Nproc(args) => run_verb(common, run::cores::print_usable_cores(common, args.json)),
         Verb::Ps(args) => show::list_processes(common, &args),
         Verb::Nodes(args) => run_verb(common, show::list_nodes(common, args.json)),
         Verb::Move(args) => run_verb(common, movement::migrate(common, &args)),

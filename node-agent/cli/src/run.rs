@@ -1,22 +1,81 @@
 //! `homing run`: registers with the agent, then executes the program under the same PID. No parent process, library or
 //! descriptor of homing remains, so the terminal, directory, environment, signals and exit code are the program's own.
+//! Only `--report` needs processes that [outlive](wrapper) the program.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use cluster::queue::TaskId;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
+use machine::procfs;
 use machine::runs::FileId;
 use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::jobs::JobRequest;
 use protocol::api::{Request, Response};
 
 use super::args::{CommonArgs, RunArgs};
-use super::output::warn;
+use super::output::{print_failure, print_status, warn};
+use super::{request_agent, run_verb};
+
+pub(super) mod cores;
+mod wrapper;
+
+/// Runs the program. Without `--report` it returns only if that fails.
+pub(super) fn run_program(common: &CommonArgs, args: &RunArgs) -> Result<u8, Failure> {
+    if !args.report {
+        return Err(become_program(common, args));
+    }
+    let started_at = Instant::now();
+    let program = || {
+        let failure = become_program(common, args);
+        print_failure(&failure);
+        failure.code as i32
+    };
+    let epilogue = |code: Option<i32>| {
+        let start_failures = ExitCode::NotStarted as i32..=ExitCode::CommandNotFound as i32;
+        if code.is_none_or(|code| !start_failures.contains(&code)) || started_at.elapsed() > START_TIME_MAX {
+            print_run_report(common).unwrap_or_else(|failure| warn(common, &failure));
+        }
+    };
+    wrapper::run(program, epilogue)
+        .map_err(|error| Failure::new(ExitCode::NotStarted, "cannot start a run with --report", error))
+}
+
+fn become_program(common: &CommonArgs, args: &RunArgs) -> Failure {
+    let prepared = run_verb(common, async {
+        let mut variables = cores::variables(common, args.cores).await?;
+        variables
+            .extend(args.no_file_cache.then(|| (file_cache::MODE_VARIABLE, file_cache::MODE_OFF.to_owned())));
+        register_run(common, args).await?;
+        Ok(variables)
+    });
+    match prepared {
+        Ok(variables) => jobs::start::exec_program(&args.command, args.cpu_baseline, variables),
+        Err(failure) => Failure { code: ExitCode::NotStarted, ..failure },
+    }
+}
+
+/// Prints the report of the run whose first process this one has reaped.
+fn print_run_report(common: &CommonArgs) -> Result<(), Failure> {
+    let ticks = procfs::process(std::process::id()).map_or(0, |own| own.children_cpu_ticks);
+    let request = Request::RunReport { reaped_cpu_ms: ticks * (1000 / procfs::TICKS_PER_S) };
+    let reply = super::block_on(async {
+        tokio::time::timeout(REPORT_TIMEOUT, request_agent(common, &request)).await
+    })?;
+    let timed_out =
+        |_| Failure::new(ExitCode::NoAgent, "cannot report on the run", "the agent does not answer");
+    let response = reply.map_err(timed_out)??;
+    let Response::RunReport { report, detail } = response else { return Err(unexpected_reply(&response)) };
+    for (index, line) in report.lines(detail.as_deref()).iter().enumerate() {
+        print_status(common, &format!("{} {line}", if index == 0 { "homing:" } else { " " }));
+    }
+    Ok(())
+}
 
 /// Registers this process with the agent, which then manages it and its descendants, and confines it if `--confine` is
 /// given.
-pub(super) async fn register_run(common: &CommonArgs, args: &RunArgs) -> Result<(), Failure> {
+async fn register_run(common: &CommonArgs, args: &RunArgs) -> Result<(), Failure> {
     let mut client = super::connect(common).await?;
     let fail_fast = (args.fail_fast || args.no_fail_fast).then_some(args.fail_fast);
     let request =
@@ -51,3 +110,9 @@ pub(super) async fn notify_task_changed(socket: &Path, task: TaskId) {
     let notification = async { Client::connect(socket).await?.request(&request, |_, _| {}).await };
     let _ = notification.await;
 }
+
+/// The time after which the status of a failed start is taken to be the program's own.
+const START_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// The longest time by which an agent can delay the end of a run.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);

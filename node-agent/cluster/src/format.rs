@@ -88,6 +88,9 @@ impl Command {
                 | queue::Command::AwaitHome { .. },
             ) => StorageFormat::V3,
             Command::Queue(queue::Command::Submit(new)) if new.spec.script.is_some() => StorageFormat::V3,
+            Command::Queue(queue::Command::Ended { usage, .. }) if usage.gain_basis.is_some() => {
+                StorageFormat::V3
+            }
             _ if has_format_1_variants(self) => StorageFormat::for_fields_of(self),
             _ => StorageFormat::V2,
         }

@@ -234,11 +234,12 @@ impl AttemptReconciler {
     fn end_report(&self, state: &RecordState, end: AttemptEnd) -> Command {
         let at_home = if let RecordState::Ended(status) = state { status.usage } else { None };
         let is_format_1 = self.cluster.format() < StorageFormat::V2;
-        let usage = match at_home {
+        let mut usage = match at_home {
             _ if is_format_1 => AttemptUsage::default(),
             Some(at_home) => at_home.added_to(self.sampled_usage.clone()),
             None => self.sampled_usage.clone(),
         };
+        usage.gain_basis.take_if(|_| self.cluster.format() < StorageFormat::V3);
         let at_unix_ms = at_home.map_or_else(unix_ms, |at_home| at_home.ended_unix_ms);
         // `self.job` predates the inspection of the record, so it cannot show a later claim than the result belongs to.
         // It shows none if this reconciler has made the claim, which is then an ordinary one and is never given back.

@@ -9,13 +9,13 @@ use std::process::Command;
 use machine::exit::{ExitCode, Failure};
 use migration::cpu::{MicroarchLevel, TUNABLES};
 
-/// Executes the program, restricted to the CPU features of `level` and with an added environment `variable`, if these are
+/// Executes the program, restricted to the CPU features of `level` and with added environment `variables`, if these are
 /// given. Returns only if that fails.
 #[must_use]
 pub fn exec_program(
     command: &[OsString],
     level: Option<MicroarchLevel>,
-    variable: Option<(&str, &str)>,
+    variables: Vec<(&str, String)>,
 ) -> Failure {
     let Some((program, arguments)) = command.split_first() else {
         return Failure::new(ExitCode::NotStarted, "cannot run", "no program was given");
@@ -25,7 +25,7 @@ pub fn exec_program(
         let tunables = std::env::var_os(TUNABLES).unwrap_or_default();
         command.env(TUNABLES, OsString::from_vec(level.added_to(tunables.as_encoded_bytes())));
     }
-    exec_failure(program, &command.args(arguments).envs(variable).exec())
+    exec_failure(program, &command.args(arguments).envs(variables).exec())
 }
 
 /// Converts an `exec` error into a user-facing failure.

@@ -26,6 +26,7 @@ pub mod jobs;
 pub mod pages;
 pub mod queue;
 mod report;
+pub mod runs;
 pub mod usage;
 
 pub use admin::{AgentSettings, NodeWork, Setting, SettingSource, UserMismatch};
@@ -226,6 +227,13 @@ pub enum Request {
     Rates,
     /// Like `Move`, but the process leaves home without those that share its memory, and that memory stays at home.
     MoveAlone(MoveRequest),
+    /// Asks how many cores a run of the caller could use now. Reply: `UsableCores`.
+    UsableCores,
+    /// Requests and logs the report of the run whose first process the caller has just reaped. Reply: `RunReport`.
+    RunReport {
+        /// The CPU time at home of that process and the descendants that it has waited for.
+        reaped_cpu_ms: u64,
+    },
 }
 
 impl Request {
@@ -321,7 +329,7 @@ pub enum Response {
         to: String,
     },
     /// Reply to `Why`.
-    Why(WhyReport),
+    Why(Box<WhyReport>),
     /// Reply to `Events`.
     Events {
         /// The events, oldest first.
@@ -390,4 +398,13 @@ pub enum Response {
     ViewPage(Box<pages::ViewPage>),
     /// Reply to the `Rates` request. It omits the nodes that do not reply in time.
     Rates(ClusterRates),
+    /// Reply to the `UsableCores` request.
+    UsableCores(runs::UsableCores),
+    /// Reply to the `RunReport` request.
+    RunReport {
+        /// The part that every user may see.
+        report: runs::RunReport,
+        /// An example of the obstacle, which can name the user's files.
+        detail: Option<String>,
+    },
 }

@@ -76,6 +76,7 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
         Request::Job(JobRequest::Select(_) | JobRequest::Describe { .. }) => StorageFormat::V2,
         Request::Job(JobRequest::QueueStatus | JobRequest::ConfigureQueue { .. }) => StorageFormat::V2,
         Request::UsageReport(_) | Request::Metrics | Request::ViewPage(_) => StorageFormat::V2,
+        Request::UsableCores | Request::RunReport { .. } => StorageFormat::V3,
         Request::Job(JobRequest::Submit { job, .. }) => {
             StorageFormat::for_fields_of(request).max(job.spec.required_format())
         }
@@ -100,6 +101,8 @@ pub(crate) fn unsupported_option(request: &Request) -> &'static str {
         Request::Settings => "homing config show",
         Request::NodeWork { .. } => "drain --wait",
         Request::UsageReport(_) | Request::Metrics => "reports and metrics",
+        Request::UsableCores => "homing nproc and --cores all",
+        Request::RunReport { .. } => "--report",
         _ => "an option of this command",
     }
 }

@@ -54,7 +54,7 @@ fn variants_keep_their_names_and_order() {
         "View Register Move Why Events TokenCreate TokenList TokenRevoke NodeRevoke RaftStatus Leave Pin Job \
          Confine Drain Reclaim BestNodes Block CaStatus RotateCa Connectivity Connections OffloadedEnds \
          AtNode Signal PrivateDetails SetRole Settings UserMismatches NodeWork UsageReport Metrics ViewPage Rates \
-         MoveAlone",
+         MoveAlone UsableCores RunReport",
     );
     assert_variants::<api::Response>(
         "View Registered Progress Moved AlreadyThere Plan Started Why Events Token Tokens Revoked RaftStatus \
@@ -85,11 +85,11 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<control::RecallCause>("Need Fork");
     assert_variants::<peer::PeerRequest>(
         "Hello Report Check Place WardenGone Certify ProposeMove Capacity Output Signal Capabilities Echo \
-         Ports OpenEnds OffloadedEnds KillLeftovers Forwarded CaKey UserNames Rates",
+         Ports OpenEnds OffloadedEnds KillLeftovers Forwarded CaKey UserNames Rates GuestUsage",
     );
     assert_variants::<peer::PeerResponse>(
         "Hello Ack Accepted Refused Certified Decided Capacity Output Signalled Capabilities Echo OpenEnds \
-         OffloadedEnds LeftoversKilled CaKey UserNames Rates",
+         OffloadedEnds LeftoversKilled CaKey UserNames Rates GuestUsage",
     );
     assert_variants::<peer::Refusal>(
         "NotHome Root CpuFlags CpuState CpuStateSize Memory Families Threads Unreachable Version Warden \
@@ -98,7 +98,8 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<peer::EndId>("Pipe Unix Tcp");
     assert_variants::<view::EventKind>(
         "Other MigrationStarted Migrated MigrationFailed CameHome ProcessLost WardenDied NodeJoined \
-         NodeConnected NodeDisconnected NodeUnreachable NodeRestarted NodeRemoved JobStarted JobEnded",
+         NodeConnected NodeDisconnected NodeUnreachable NodeRestarted NodeRemoved JobStarted JobEnded \
+         RunEnded",
     );
     assert_variants::<machine::exit::ExitCode>(
         "Done Failed Usage NotFound NotAllowed NoAgent Refused UnderWay Version NotStarted NotExecutable \

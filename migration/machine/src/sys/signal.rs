@@ -139,6 +139,27 @@ pub fn ignore_sigchld() -> Result<(), Errno> {
     if previous == libc::SIG_ERR { Err(Errno::last()) } else { Ok(()) }
 }
 
+/// Restores the default action of a signal, if it can have another. Returns whether it was ignored.
+pub fn set_default_action(number: i32) -> bool {
+    // SAFETY: SIG_DFL is a valid disposition. The call fails without effect for signals that cannot be changed.
+    unsafe { libc::signal(number, libc::SIG_DFL) == libc::SIG_IGN }
+}
+
+/// Stops or kills this process with a signal, even if that is blocked, handled or ignored.
+pub fn raise_with_default_action(number: i32) {
+    if !is_valid(number) {
+        return;
+    }
+    set_default_action(number);
+    let mut mask = 0_u64;
+    // SAFETY: the kernel reads and writes eight bytes of each local.
+    unsafe {
+        libc::raise(number);
+        libc::syscall(libc::SYS_rt_sigprocmask, libc::SIG_UNBLOCK, &bit(number), &raw mut mask, 8_usize);
+        libc::syscall(libc::SYS_rt_sigprocmask, libc::SIG_SETMASK, &raw const mask, 0_usize, 8_usize);
+    }
+}
+
 /// Kills every other process in the PID namespace and waits a limited time until all are gone; the caller must be
 /// its PID 1. The kernel kills any that the caller may not signal when the caller exits.
 pub fn kill_pid_namespace() {

@@ -27,6 +27,7 @@ impl Agent {
         | Request::Move(_)
         | Request::MoveAlone(_)
         | Request::Why { .. }
+        | Request::UsableCores
         | Request::Pin { .. } = request
         {
             self.programs.manage_new_descendants();
@@ -68,12 +69,8 @@ impl Agent {
                 let process = self.programs.find_process(pid, caller, &self.peers)?;
                 let target = node.map(|name| self.peers.id_of(&name)).transpose()?;
                 let first = self.programs.first_process_of(&process);
-                let (gains, shared_memory) = self.with_balancer(|balancer, context| {
-                    (
-                        balancer.estimate_gains(context, &first),
-                        balancer.explain_shared_memory(context, pid, &first),
-                    )
-                });
+                let explanation =
+                    self.with_balancer(|balancer, context| balancer.explain(context, pid, &first));
                 let without_memory =
                     self.with_jobs(|jobs, context| jobs.nodes_without_memory(context, &first));
                 let query = why::PlacementQuery::new(
@@ -81,8 +78,7 @@ impl Agent {
                     &self.peers,
                     &process,
                     target,
-                    gains,
-                    shared_memory,
+                    explanation,
                     without_memory,
                 );
                 let supervisor = Arc::clone(&self.programs.supervisor);
@@ -95,6 +91,12 @@ impl Agent {
                 let on_loss = LossPolicy { fails_fast, stderr };
                 let on_found = || self.balancer.expect_new_workers(self.started_at.elapsed());
                 self.programs.register_run(caller, alone, on_loss, on_found, &self.peers)?
+            }
+            Request::UsableCores => Response::UsableCores(
+                self.with_balancer(|balancer, context| balancer.usable_cores(context, caller)),
+            ),
+            Request::RunReport { reaped_cpu_ms } => {
+                return self.start_run_report(caller, reaped_cpu_ms, reply);
             }
             Request::Confine(profile) => {
                 let process =

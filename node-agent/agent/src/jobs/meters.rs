@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use cluster::State as ClusterState;
 use cluster::membership::node_number;
-use cluster::queue::{AttemptUsage, Command, TaskId};
+use cluster::queue::{AttemptUsage, Command, GainBasis, TaskId};
 use policy::balance::NodeNumber;
 use protocol::peer::GuestUsage;
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,9 @@ struct Meter {
     families: HashMap<ProcessId, MeteredFamily>,
     #[serde(skip)]
     seconds_since_end: u32,
+    /// It is not saved, because a restarted agent has missed samples.
+    #[serde(skip)]
+    gain_basis: Option<GainBasis>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -65,6 +68,7 @@ impl AttemptMeters {
             guest_cpu_ms: meter.guest_cpu_ms(),
             peak_memory_bytes: meter.peak_memory_bytes,
             migrations: meter.migrations,
+            gain_basis: meter.gain_basis.map(Box::new),
             ..AttemptUsage::default()
         })
     }
@@ -186,6 +190,17 @@ impl Jobs {
     pub(super) fn update_meters(&mut self, programs: &ProcessRegistry, state: &ClusterState) {
         for usage in self.usage.tasks.iter().filter(|usage| !usage.is_over) {
             self.meters.add_memory_sample((usage.task, usage.attempt), usage.memory_bytes.unwrap_or(0));
+        }
+        for (mark, run_meter) in programs.observed_runs.meters() {
+            let attempt = programs.runs.get(mark).and_then(|run| run.attempt.as_ref());
+            let attempt = attempt.filter(|attempt| {
+                state.queue.job(attempt.task.job).is_some_and(|job| job.spec.array.is_none())
+            });
+            if let Some(meter) =
+                attempt.and_then(|attempt| self.meters.meters.get_mut(&(attempt.task, attempt.number)))
+            {
+                meter.gain_basis = Some(run_meter.basis());
+            }
         }
         self.meters.age_families(|family| programs.families.by_first_process(family).is_some());
         // In a state that is out of date, a running attempt would look ended.

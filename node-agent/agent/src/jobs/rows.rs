@@ -10,6 +10,7 @@ use cluster::queue::{AttemptEnd, Job, ProgramSpec, Task, TaskId, TaskState, Usag
 use machine::accounts::user_name;
 use machine::units::format_mib;
 use protocol::api::jobs::{JobResponse, JobRow};
+use protocol::api::runs::RunReport;
 use protocol::api::usage::RecordedUsage;
 use protocol::peer::TaskUsage;
 use protocol::view::NodeState;
@@ -99,6 +100,8 @@ impl<'a> JobRowBuilder<'a> {
             _ => (None, None, job.finished_at_unix_ms.filter(|_| task_index.is_none())),
         };
         let recorded = job.recorded_usage(task_index);
+        let report =
+            task_index.and_then(|index| RunReport::of_attempt(job.stored_task(index)?.recorded.as_ref()?));
         // A task that waits for a retry has not started its current attempt.
         let recorded_start = recorded.filter(|_| task_index.is_none() || end.is_some());
         let started_unix_ms = started_unix_ms.or(recorded_start.map(|record| record.started_unix_ms));
@@ -158,7 +161,7 @@ impl<'a> JobRowBuilder<'a> {
             processes: usage.iter().fold(0, |sum, usage| usage.processes.saturating_add(sum)),
             cpu_time_ms: sum(|usage| Some(usage.cpu_ms)),
             memory_used_bytes: sum(|usage| usage.memory_bytes),
-            usage: recorded.map(|record| Box::new(self.describe_usage(record))),
+            usage: recorded.map(|record| Box::new(self.describe_usage(record, report))),
             end_cause: end.map(|end| end.cause().to_owned()),
             nodes,
         }
@@ -186,7 +189,7 @@ impl<'a> JobRowBuilder<'a> {
         state.queue.job(job.id).map_or(job, Arc::as_ref)
     }
 
-    fn describe_usage(&self, record: &UsageRecord) -> RecordedUsage {
+    fn describe_usage(&self, record: &UsageRecord, report: Option<RunReport>) -> RecordedUsage {
         let mut by_node = record.cpu_ms_by_node.clone();
         by_node.sort_by_key(|(_, ms)| std::cmp::Reverse(*ms));
         let busiest = by_node.into_iter().take(NODES_PER_ROW_MAX);
@@ -199,6 +202,7 @@ impl<'a> JobRowBuilder<'a> {
             cpu_ms_by_node: busiest.map(|(node, ms)| (node_name(&self.cluster_state, node), ms)).collect(),
             peak_memory_bytes: record.peak_memory_bytes,
             migrations: record.migrations,
+            report,
         }
     }
 

@@ -39,6 +39,13 @@ impl Jobs {
                 format!("job {label} runs as {home}/{pid}"),
             )
         });
+        // Each task of an array is meant to use only a part of the cluster, so its gain would say nothing.
+        if entry.is_some()
+            && job.spec.array.is_none()
+            && let Some(process) = started.process()
+        {
+            programs.observed_runs.start(&process);
+        }
         let (subreaper, earlier_reaped_ticks) = (started.subreaper, started.earlier_reaped_ticks);
         let attempt = Attempt { task, number, label, subreaper, earlier_reaped_ticks, is_over };
         programs.start_job_run(started, job.owner.uid, attempt);

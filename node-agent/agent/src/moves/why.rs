@@ -19,12 +19,14 @@ use transport::{NodeId, ProcessId};
 use wardens::cooldown;
 
 use super::limits;
+use crate::balance::Explanation;
 use crate::clients::access;
 use crate::mover::limits::NodeLimits;
 use crate::mover::{INSPECTION_TIMEOUT, Refusal};
 use crate::peers::probe::{self, probe_node};
 use crate::peers::{self, Peers};
 use crate::programs::ProcessRegistry;
+use crate::run_report::remedy_for;
 use crate::supervisor::{WardenError, WardenSupervisor};
 
 #[derive(Debug)]
@@ -57,8 +59,7 @@ impl PlacementQuery {
         peers: &Peers,
         process: &Process,
         wanted: Option<NodeId>,
-        gains: Vec<(String, Gain)>,
-        shared_memory: Option<SharedMemoryReport>,
+        Explanation { gains, shared_memory, stays_home }: Explanation,
         without_memory: Vec<(String, WaitReason)>,
     ) -> PlacementQuery {
         let (supervisor, pid) = (&programs.supervisor, process.pid);
@@ -92,6 +93,7 @@ impl PlacementQuery {
             refused_calls: family.map(|family| family.status.refused_calls.clone()).unwrap_or_default(),
             memory_bytes: None,
             shared_memory,
+            stays_home,
             forwarded_calls: family.map_or(0, |family| family.status.calls),
             cached_calls: family.map_or(0, |family| family.status.cached_calls),
             file_cache_off: family
@@ -149,13 +151,11 @@ pub(crate) async fn explain(supervisor: &WardenSupervisor, query: PlacementQuery
                 let reason = RefusalReason { text, fix: None };
                 report.nodes.iter_mut().for_each(|node| node.reasons.push(reason.clone()));
             }
-            report.holds.extend(
-                reasons
-                    .into_iter()
-                    .map(String::from)
-                    .map(|text| RefusalReason { fix: cooldown::advice_for(&text).map(str::to_owned), text }),
-            );
-            return Response::Why(report);
+            report.holds.extend(reasons.into_iter().map(String::from).map(|text| RefusalReason {
+                fix: cooldown::advice_for(&text).or_else(|| remedy_for(&text)).map(str::to_owned),
+                text,
+            }));
+            return Response::Why(Box::new(report));
         }
     };
     offer.needs.memory_bytes = offer.needs.memory_bytes.max(body_bytes);
@@ -181,7 +181,7 @@ pub(crate) async fn explain(supervisor: &WardenSupervisor, query: PlacementQuery
         let lack = without_memory.iter().find(|(name, _)| *name == node.node);
         node.reasons.extend(lack.map(|(_, reason)| RefusalReason { text: reason.to_string(), fix: None }));
     }
-    Response::Why(report)
+    Response::Why(Box::new(report))
 }
 
 /// Asks a node why it would refuse the family that `offer` describes. The list is empty if it would accept it.

@@ -170,6 +170,7 @@ impl ProcessRegistry {
             *counted_ms += added_ms;
             if let Some(run) = account.run {
                 self.runs.add_away_cpu(run, added_ms);
+                self.observed_runs.add_guest_cpu(&self.runs, run, name, added_ms);
             }
         }
     }

@@ -104,6 +104,7 @@ impl ProcessRegistry {
                 run.on_loss.stderr = on_loss.stderr;
             });
             self.managed.manage_in_run(process, Some(mark));
+            self.observed_runs.start(process);
         } else if self.runs.get(mark).is_none() {
             self.managed.manage(process);
         }

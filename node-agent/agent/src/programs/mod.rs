@@ -20,6 +20,7 @@ use wardens::cooldown::ActiveCooldown;
 use crate::clients::access::{self, Caller};
 use crate::log::EventSubject;
 use crate::peers::Peers;
+use crate::run_report::ObservedRuns;
 use crate::supervisor::WardenSupervisor;
 use away_usage::{AwayUsageLedger, GuestUsageMeter};
 use descendants::ProcScanner;
@@ -52,6 +53,7 @@ pub(super) mod warden_events;
 pub(super) struct ProcessRegistry {
     pub(super) managed: ManagedProcesses,
     pub(super) runs: Runs,
+    pub(super) observed_runs: ObservedRuns,
     pub(super) proc_scanner: ProcScanner,
     pub(super) inspector: ProcessInspector,
     pub(super) away_usage: AwayUsageLedger,
@@ -72,6 +74,7 @@ impl ProcessRegistry {
         Ok(ProcessRegistry {
             managed: ManagedProcesses::load(run_dir.join("care.json"))?,
             runs: Runs::load(run_dir.join(RUNS_DIR_NAME))?,
+            observed_runs: ObservedRuns::default(),
             proc_scanner: ProcScanner::default(),
             inspector: ProcessInspector::default(),
             away_usage: AwayUsageLedger::default(),
@@ -225,6 +228,9 @@ impl ProcessRegistry {
         self.families.record_migration(&self.supervisor.home_socket(first.pid, first.start_ticks), status);
         self.managed.record_migration(pid, report.pause_us);
         self.away_usage.track_family(first, self.run_of(pid));
+        if let Some(run) = self.run_of(pid).filter(|_| report.at != self.supervisor.node_name) {
+            self.observed_runs.add_guest_cpu(&self.runs, run, &report.at, 0);
+        }
     }
 
     /// Returns the subject of an event about a process of this home.

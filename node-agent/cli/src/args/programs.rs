@@ -13,6 +13,14 @@ use crate::values;
 /// Arguments of `homing run`.
 #[derive(Debug, Args)]
 pub struct RunArgs {
+    /// Tell make, Python, R, MPI and others to start this many processes; `all` is the number that `homing nproc`
+    /// prints. Your own settings take precedence
+    #[arg(long, value_name = "N|all", value_parser = parse_core_count)]
+    pub cores: Option<CoreCount>,
+    /// When the program ends, print the nodes used, the CPU time away, the estimated gain and the main obstacle. As
+    /// under time(1), the program gets a PID of its own
+    #[arg(long)]
+    pub report: bool,
     /// Limit what the program can do on this machine while it runs elsewhere, even if root on that node is hostile.
     /// `compute` allows only descriptors that are already open; `files` also allows files below the starting directory,
     /// and reading /usr, /etc and /opt. Both forbid new connections, signals to other processes and executing other
@@ -39,6 +47,23 @@ pub struct RunArgs {
     /// The program and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "CMD")]
     pub command: Vec<OsString>,
+}
+
+/// The value of `homing run --cores`.
+#[derive(Clone, Copy, Debug)]
+pub enum CoreCount {
+    /// All cores that the run could use at its start.
+    All,
+    /// This number, which is not 0.
+    Exactly(u16),
+}
+
+fn parse_core_count(text: &str) -> Result<CoreCount, &'static str> {
+    match text.parse() {
+        Ok(count @ 1..) => Ok(CoreCount::Exactly(count)),
+        _ if text == "all" => Ok(CoreCount::All),
+        _ => Err("expected a number from 1 to 65535, or `all`"),
+    }
 }
 
 /// Arguments of `homing ps`.

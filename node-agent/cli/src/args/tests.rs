@@ -37,6 +37,8 @@ fn valid_command_lines_parse_and_invalid_ones_fail() {
         "homing why bravo/71 alpha",
         "homing pin bravo/71",
         "homing best --mem 2G",
+        "homing nproc --json",
+        "homing run --cores all --report -- make",
         "homing drain bravo --no-wait",
         "homing expel bravo",
         "homing undrain bravo",

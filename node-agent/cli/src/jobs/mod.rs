@@ -59,6 +59,10 @@ pub(super) fn list_jobs(common: &CommonArgs, args: &JobsArgs) -> Result<(), Fail
         } else {
             let render = if args.usage { usage::render_usage } else { render_jobs };
             print_table(common, args.watch, &render(&rows, use_colour(common.color)))?;
+            // Scripts rely on a table that has one line for each row, so this goes to stderr.
+            if args.usage && args.job.is_some() {
+                usage::report_lines(&rows).iter().flatten().for_each(|line| print_status(common, line));
+            }
             if more > 0 {
                 print_status(common, &format!("and {more} more, not shown"));
             }

@@ -15,6 +15,12 @@ pub(super) fn render_usage(rows: &[JobRow], colourful: bool) -> table::RenderedT
     table::render(COLUMNS, rows.iter().map(|row| usage_row(row, offset)), colourful).with_narrowing(NARROWING)
 }
 
+/// Returns the lines that follow the table of a single job.
+pub(super) fn report_lines(rows: &[JobRow]) -> Option<Vec<String>> {
+    let [row] = rows else { return None };
+    Some(row.usage.as_ref()?.report?.lines(None))
+}
+
 fn usage_row(row: &JobRow, offset: UtcOffset) -> Vec<String> {
     let usage = row.usage.as_deref();
     let measured = usage.filter(|usage| usage.is_measured());

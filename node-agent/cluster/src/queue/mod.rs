@@ -36,6 +36,7 @@ use crate::StorageFormat;
 mod array;
 mod command;
 mod device;
+mod gain;
 mod job;
 mod ledger;
 mod lifetime;
@@ -56,6 +57,7 @@ mod usage;
 pub use array::{ARRAY_TASKS_MAX, ArrayError, TaskArray};
 pub use command::{Command, Refused, Reply, Submission};
 pub use device::SHAREABLE_OUTPUT_PATHS;
+pub use gain::{GainBasis, RunObstacle};
 pub use job::{
     AttemptEnd, CANCELLED_EXIT_CODE, Job, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskState,
 };

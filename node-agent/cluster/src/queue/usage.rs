@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
 use super::ledger::{Ledger, Totals};
-use super::{AttemptEnd, Job, Queue, Refused, TaskId, TaskState};
+use super::{AttemptEnd, GainBasis, Job, Queue, Refused, TaskId, TaskState};
 use crate::StorageFormat;
 use crate::membership::{NODES_MAX, node_number};
 
@@ -24,6 +24,9 @@ pub struct AttemptUsage {
     pub peak_memory_bytes: u64,
     /// Number of completed migrations.
     pub migrations: u32,
+    /// The observations for the job's report. They need storage format 3.
+    #[serde(default, with = "transport::wire::added", skip_serializing_if = "crate::format::is_default")]
+    pub gain_basis: Option<Box<GainBasis>>,
 }
 
 /// The usage of one attempt that has ended, or the sum over all ended attempts of an array.
@@ -56,6 +59,9 @@ pub struct RecordedAttempt {
     pub home: NodeNumber,
     /// The times and resources of the attempt.
     pub usage: UsageRecord,
+    /// The observations for the job's report.
+    #[serde(default, with = "transport::wire::added", skip_serializing_if = "crate::format::is_default")]
+    pub gain_basis: Option<Box<GainBasis>>,
 }
 
 impl UsageRecord {
@@ -160,7 +166,12 @@ impl Queue {
             let first = || Box::new(UsageRecord { started_unix_ms, ..UsageRecord::default() });
             job.array_usage.get_or_insert_with(first).add_attempt(&record);
         }
-        task.recorded = Some(Box::new(RecordedAttempt { attempt: task.attempt, home, usage: record }));
+        task.recorded = Some(Box::new(RecordedAttempt {
+            attempt: task.attempt,
+            home,
+            usage: record,
+            gain_basis: usage.gain_basis,
+        }));
         self.ledger.add(at_unix_ms, uid, home, &totals);
         let mut cpu_ms = usage.guest_cpu_ms;
         cpu_ms.truncate(NODES_MAX);

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use cluster::queue::Totals;
 use serde::{Deserialize, Serialize};
 
+use super::runs::RunReport;
+
 /// The usage of a task's last attempt that has ended, or of all ended attempts of an array.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedUsage {
@@ -24,6 +26,9 @@ pub struct RecordedUsage {
     pub peak_memory_bytes: u64,
     /// Number of completed migrations.
     pub migrations: u32,
+    /// How well the job has used the cluster; `None` for arrays, and if its home has not observed it throughout.
+    #[serde(default, with = "transport::wire::added")]
+    pub report: Option<RunReport>,
 }
 
 impl RecordedUsage {

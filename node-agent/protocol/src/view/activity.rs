@@ -6,6 +6,7 @@ use transport::text::Text;
 use transport::wire::added;
 
 use super::ProcessRef;
+use crate::api::runs::RunReport;
 use crate::control::RecallCause;
 
 /// An entry in the event log.
@@ -100,6 +101,8 @@ pub enum EventKind {
         /// Number of tasks that have ended without status 0.
         failed: u32,
     },
+    /// The first process of a run with `--report` has ended.
+    RunEnded(RunReport),
 }
 
 /// Describes an automatic migration home, for the event log and `homing ps`. The wording must not change, because

@@ -26,7 +26,8 @@ fn row_bytes_max(row: &JobRow) -> usize {
     let recorded_nodes = row.usage.iter().flat_map(|usage| usage.cpu_ms_by_node.keys());
     let texts =
         required.into_iter().chain(optional.into_iter().flatten()).chain(&row.nodes).chain(recorded_nodes);
-    ROW_OVERHEAD_BYTES + texts.map(|text| text.len() + TEXT_OVERHEAD_BYTES).sum::<usize>()
+    let report_bytes = row.usage.as_ref().and_then(|usage| usage.report).map_or(0, |_| REPORT_BYTES_MAX);
+    ROW_OVERHEAD_BYTES + report_bytes + texts.map(|text| text.len() + TEXT_OVERHEAD_BYTES).sum::<usize>()
 }
 
 /// Maximum size of the rows of a reply. The rest of the message is left for what encloses them.
@@ -34,6 +35,9 @@ const ROWS_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 4096;
 
 /// Bytes for the numbers of a row and the lengths of its lists, at up to nine each.
 const ROW_OVERHEAD_BYTES: usize = 512;
+
+/// Bytes for the numbers of a job's report, and the name of its obstacle.
+const REPORT_BYTES_MAX: usize = 96;
 
 /// Bytes for the length of a text, and for the number that a map pairs it with.
 const TEXT_OVERHEAD_BYTES: usize = 32;

@@ -1,0 +1,127 @@
+//! `homing nproc`, `homing run --cores`, and the reports of runs and jobs.
+
+use serde_json::{Value, json};
+
+use super::Test;
+use crate::workers::observe::{job, lineage, wait_timeout, wait_until, wait_until_some};
+use crate::workers::shell::{NO_BALANCING, Shell, cluster};
+
+pub(super) const ALL: [Test; 3] = [
+    ("a_run_sees_the_free_cores_of_open_nodes", a_run_sees_the_free_cores_of_open_nodes),
+    ("a_report_changes_no_signal_or_status", a_report_changes_no_signal_or_status),
+    ("runs_and_jobs_report_their_work_away", runs_and_jobs_report_their_work_away),
+];
+
+fn a_run_sees_the_free_cores_of_open_nodes() {
+    let lab = cluster(2, &["--part", "--cpus", "3", "--speed", "1"]);
+    let shell = Shell::new(&lab, "cores");
+    let wait_for_output = |line: &str, expected: &str| wait_until(&lab, line, || shell.run(line) == expected);
+    wait_for_output("homing nproc", "6");
+    wait_for_output("homing run --cores all -- printenv MAKEFLAGS", "-j6");
+
+    shell.run("mkdir .cargo");
+    shell.write(".cargo/config.toml", "[build]\njobs = 2\n");
+    let environment = shell.run("env MC_CORES=2 MAKEFLAGS=-j3 homing run --cores 9 -- env");
+    let value = |name: &str| environment.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+    assert_eq!(["PYTHON_CPU_COUNT", "MC_CORES", "MAKEFLAGS"].map(value), ["9", "2", "-j3"].map(Some));
+    assert_eq!(["CARGO_BUILD_JOBS", "CMAKE_BUILD_PARALLEL_LEVEL", "OMP_NUM_THREADS"].map(value), [None; 3]);
+
+    lab.node(2).homing(&["block"]).unwrap();
+    shell.write("held.py", HELD);
+    let running = shell.start("homing run --report -- python3 held.py");
+    let pid = shell.pid("held");
+    wait_for_output("homing nproc", "2");
+    wait_until(&lab, "the obstacle to be found", || {
+        lineage(&lab, pid).is_some_and(|entry| entry["hold"].is_string())
+    });
+    let why = shell.why(pid);
+    assert!(why["holds"][0]["fix"].as_str().is_some_and(|fix| fix.contains("--cores")), "{why}");
+    shell.stop();
+    let report = String::from_utf8(running.finish(wait_timeout()).unwrap().stderr).unwrap();
+    for part in ["on 1 node,", "gain: 1.0 ", "mapped a file for writing", "secret", "homing run --cores"] {
+        assert!(report.contains(part), "{part}: {report}");
+    }
+    let event = run_ended_event(&shell);
+    assert!(event["data"]["obstacle"] == "shared_file" && !event.to_string().contains("secret"), "{event}");
+}
+
+fn a_report_changes_no_signal_or_status() {
+    let lab = cluster(1, NO_BALANCING);
+    let shell = Shell::new(&lab, "signals");
+    shell.write("job_control.py", include_str!("../../programs/job_control.py"));
+    let [plain, reported] =
+        ["", "--report"].map(|flag| shell.run(&format!("python3 job_control.py homing run {flag} --")));
+    assert!(plain.contains("SigIgn"), "{plain}");
+    assert_eq!(plain, reported);
+}
+
+fn runs_and_jobs_report_their_work_away() {
+    let lab = cluster(2, NO_BALANCING);
+    let shell = Shell::new(&lab, "reports");
+    shell.write("work.py", WORK);
+    let running = shell.start("homing run --report -- python3 work.py run");
+    let id = shell.submit("-- python3 work.py job");
+    ["run", "job"].into_iter().for_each(|name| shell.migrate(shell.pid(name), "n2"));
+    wait_until(&lab, "the job to be sampled", || job(&lab, &id)["cpu_time_ms"].is_u64());
+    shell.write("go", "");
+    let finished = running.finish(wait_timeout()).unwrap();
+    let text = String::from_utf8_lossy(&finished.stderr);
+    assert!(finished.code == 3 && finished.output.is_empty() && text.contains("on 2 nodes"), "{text}");
+
+    assert_eq!(shell.wait(&id), 3);
+    let of_job = wait_until_some(&lab, "the job's last CPU time", || {
+        Some(job(&lab, &id)["usage"]["report"].take())
+            .filter(|report| report["away_cpu_ms"].as_u64() >= Some(480))
+    });
+    for report in [&run_ended_event(&shell)["data"], &of_job] {
+        let [all_ms, away_ms] = ["cpu_ms", "away_cpu_ms"].map(|field| report[field].as_u64().unwrap());
+        assert!(
+            (480..960).contains(&away_ms) && all_ms - away_ms >= 280 && report["nodes"] == json!(2),
+            "{report}"
+        );
+    }
+    assert!(shell.run(&format!("homing jobs {id} --usage 2>&1")).contains("on 2 nodes"));
+}
+
+#[track_caller]
+fn run_ended_event(shell: &Shell<'_>) -> Value {
+    let lines = shell.run("homing events --json");
+    let events = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let mut ends: Vec<Value> = events.filter(|event| event["type"] == "run_ended").collect();
+    assert_eq!(ends.len(), 1, "{lines}");
+    ends.remove(0)
+}
+
+/// Computes with a file mapped. Its obstacle is known when `stop` exists, and then applies for most of its time.
+const HELD: &str = r"
+import mmap, os, time
+started = time.monotonic()
+file = open('secret', 'w+b')
+file.truncate(4096)
+memory = mmap.mmap(file.fileno(), 4096)
+open('held.pid', 'w').write(f'{os.getpid()}\n')
+while not os.path.exists('stop'):
+    sum(range(100_000))
+end = 2 * time.monotonic() - started + 1.5
+while time.monotonic() < end:
+    pass
+";
+
+/// Uses 0.3 CPU seconds in children that are too short to be sampled and, after `go`, 0.5 just before it exits.
+const WORK: &str = r"
+import os, sys, time
+def compute(seconds):
+    end = time.process_time() + seconds
+    while time.process_time() < end:
+        sum(range(20_000))
+for _ in range(30):
+    if os.fork() == 0:
+        compute(0.01)
+        os._exit(0)
+    os.wait()
+open(sys.argv[1] + '.pid', 'w').write(f'{os.getpid()}\n')
+while not os.path.exists('go'):
+    time.sleep(0.05)
+compute(0.5)
+sys.exit(3)
+";

@@ -1,0 +1,146 @@
+//! Observes runs and jobs once a second, to report at their end what they have gained from the cluster.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use cluster::State as ClusterState;
+use machine::exit::{ExitCode, Failure};
+use machine::mark::RunMark;
+use machine::procfs::Process;
+use protocol::api::Response;
+use protocol::view::{EventKind, EventLevel};
+
+use crate::balance::RunConditions;
+use crate::clients::access::Caller;
+use crate::log::LogEntry;
+use crate::peers::Peers;
+use crate::programs::ProcessRegistry;
+use crate::programs::runs::Runs;
+use meter::RunMeter;
+use sample::{Readings, Sampler};
+
+pub(crate) use obstacle::remedy_for;
+
+pub(crate) mod guest_times;
+mod meter;
+mod obstacle;
+mod sample;
+
+/// The runs that this agent has observed since their start.
+#[derive(Debug, Default)]
+pub(crate) struct ObservedRuns(BTreeMap<RunMark, ObservedRun>);
+
+#[derive(Debug)]
+struct ObservedRun {
+    first_pid: u32,
+    /// The PID and user of the process that may request the report, until it has.
+    recipient: Option<(u32, u32)>,
+    started_at: Instant,
+    meter: RunMeter,
+}
+
+/// A run whose report waits for the last CPU times of its guests.
+#[derive(Debug)]
+pub(crate) struct EndedRun {
+    mark: RunMark,
+    uid: u32,
+    run_ms: u64,
+    reaped_cpu_ms: u64,
+    pub(crate) guests: Vec<String>,
+}
+
+impl ObservedRuns {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Starts observing the run of `first`, whose parent may request the report.
+    pub(crate) fn start(&mut self, first: &Process) {
+        self.0.entry(RunMark::new(first.pid, first.start_ticks)).or_insert_with(|| ObservedRun {
+            first_pid: first.pid,
+            recipient: Some((first.parent, first.uids[0])),
+            started_at: Instant::now(),
+            meter: RunMeter::default(),
+        });
+    }
+
+    pub(crate) fn meters(&self) -> impl Iterator<Item = (RunMark, &RunMeter)> {
+        self.0.iter().map(|(mark, run)| (*mark, &run.meter))
+    }
+
+    /// Adds a guest and CPU time there to a run, and to the runs that enclose it.
+    pub(crate) fn add_guest_cpu(&mut self, runs: &Runs, mark: RunMark, guest: &str, cpu_ms: u64) {
+        for (mark, _) in runs.enclosing_runs(mark) {
+            if let Some(run) = self.0.get_mut(&mark) {
+                run.meter.add_guest_cpu(guest, cpu_ms);
+            }
+        }
+    }
+
+    /// Records the end of the latest run that a child of the caller has started.
+    pub(crate) fn end(&mut self, caller: Caller, reaped_cpu_ms: u64) -> Result<EndedRun, Failure> {
+        let recipient = (caller.pid.ok_or_else(not_observed)?, caller.uid);
+        let own = self.0.iter_mut().filter(|(_, run)| run.recipient == Some(recipient));
+        let (&mark, run) = own.max_by_key(|(_, run)| run.started_at).ok_or_else(not_observed)?;
+        run.recipient = None;
+        let run_ms = u64::try_from(run.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Ok(EndedRun {
+            mark,
+            uid: caller.uid,
+            run_ms,
+            reaped_cpu_ms,
+            guests: run.meter.guests().cloned().collect(),
+        })
+    }
+}
+
+impl ProcessRegistry {
+    pub(crate) fn sample_runs(
+        &mut self,
+        conditions: &RunConditions,
+        peers: &Peers,
+        cluster_state: &ClusterState,
+    ) {
+        let mut observed = std::mem::take(&mut self.observed_runs);
+        observed.0.retain(|mark, _| self.runs.get(*mark).is_some());
+        let mut readings: BTreeMap<RunMark, Readings<'_>> = BTreeMap::new();
+        for (pid, managed) in self.managed.iter() {
+            let Some((run, reading)) = managed.run.zip(self.managed.last_reading(pid)) else { continue };
+            for (mark, _) in self.runs.enclosing_runs(run).filter(|(mark, _)| observed.0.contains_key(mark)) {
+                readings.entry(mark).or_default().insert(pid, reading);
+            }
+        }
+        let sampler = Sampler { programs: self, peers, cluster_state, conditions };
+        for (mark, run) in &mut observed.0 {
+            match readings.get(mark) {
+                Some(readings) => {
+                    let sample =
+                        sampler.sample(run.started_at.elapsed(), run.meter.recent_away_cores(), readings);
+                    run.meter.add_sample(sample, conditions);
+                }
+                None => run.meter.set_conditions(conditions),
+            }
+        }
+        self.observed_runs = observed;
+    }
+
+    /// Returns the report of a run as a reply and as an event.
+    pub(crate) fn finish_report(
+        &mut self,
+        ended: &EndedRun,
+        conditions: &RunConditions,
+    ) -> Result<(Response, LogEntry), Failure> {
+        let ObservedRun { first_pid, mut meter, .. } =
+            self.observed_runs.0.remove(&ended.mark).ok_or_else(not_observed)?;
+        meter.set_conditions(conditions);
+        let (report, detail) = meter.finish(ended.run_ms, ended.reaped_cpu_ms);
+        let subject = self.event_subject(first_pid, EventKind::RunEnded(report)).with_user(Some(ended.uid));
+        let text = format!("{first_pid} {}", report.lines(None).join("; "));
+        Ok((Response::RunReport { report, detail }, (EventLevel::Info, subject, text)))
+    }
+}
+
+fn not_observed() -> Failure {
+    let why = "the agent has restarted since the run began, or has not managed it";
+    Failure::new(ExitCode::NotFound, "cannot report on the run", why)
+}

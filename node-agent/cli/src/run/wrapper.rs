@@ -1,0 +1,140 @@
+//! Runs a program and then an epilogue, while the caller sees the program's signals, stops and exit status.
+//!
+//! ```text
+//! front        the process that the caller has started; it stops and ends as the program does
+//! └── monitor  passes signals on, and runs the epilogue
+//!     └── program
+//! ```
+//! All three are in the caller's process group, so the terminal treats the program as usual. A single parent could not
+//! tell a signal for itself from one for the group, which the program has already received, nor pass on SIGSTOP. The
+//! monitor can: it receives only the group's signals, and it sees the front stop.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+
+use machine::pid::LocalPid;
+use machine::sys::namespaces::{fork_child, wait_child};
+use machine::sys::{confine, signal, spawn};
+use nix::sys::signal::{SigSet, SigmaskHow};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{self, set_parent_process_death_signal};
+
+use monitor::Monitor;
+
+mod monitor;
+
+/// Calls `program` in a new process, and `epilogue` with its exit code in its parent. Returns that code, or dies of the
+/// program's signal.
+pub(super) fn run(program: impl FnOnce() -> i32, epilogue: impl FnOnce(Option<i32>)) -> io::Result<u8> {
+    let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
+    let ignores_sigchld = signal::set_default_action(libc::SIGCHLD);
+    let restored_program = || {
+        // These fail only for invalid arguments.
+        let _ = set_parent_process_death_signal(Some(process::Signal::KILL));
+        let _ = ignores_sigchld.then(signal::ignore_sigchld);
+        let _ = mask.thread_set_mask();
+        program()
+    };
+    let (front, (to_monitor, to_front)) = (LocalPid::own(), UnixStream::pair()?);
+    let monitor =
+        fork_child(|| match Monitor::start(front, to_front, restored_program).and_then(Monitor::wait) {
+            Ok(status) => {
+                epilogue(status.code());
+                end_like(status).into()
+            }
+            Err(error) => {
+                let _ = writeln!(io::stderr(), "homing: cannot supervise the program: {error}");
+                machine::exit::ExitCode::NotStarted as i32
+            }
+        });
+    let monitor = monitor.map_err(io::Error::other)?;
+    // The link fails when the monitor ends.
+    let _ = act_as_front(&mut Link::new(to_monitor)?, monitor);
+    Ok(end_like(wait_child(monitor).map_err(io::Error::other)?))
+}
+
+fn act_as_front(link: &mut Link, monitor: LocalPid) -> io::Result<()> {
+    loop {
+        let message = link.wait(None)?;
+        for sent in link.take_signals()?.into_iter().filter(|sent| sent.sender != monitor.get()) {
+            link.send(sent)?;
+        }
+        if let Some(stop) = message {
+            signal::raise_with_default_action(stop.number);
+            link.send(SentSignal::RESUMED)?;
+        }
+    }
+}
+
+/// Dies of the signal in `status`, or returns the code to exit with.
+fn end_like(status: ExitStatus) -> u8 {
+    if let Some(number) = status.signal() {
+        // A core dump of this process would replace the program's.
+        let _ = confine::set_not_dumpable();
+        signal::raise_with_default_action(number);
+    }
+    let code = status.code().or(status.signal().map(|number| 128 + number));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)
+}
+
+/// A message on the link: a signal that the front has received, or one with which it must stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct SentSignal {
+    number: i32,
+    sender: u32,
+}
+
+impl SentSignal {
+    /// The front's message that a stop which the monitor has requested is over.
+    const RESUMED: SentSignal = SentSignal { number: 0, sender: 0 };
+}
+
+/// The inputs of the front or the monitor: its own signals, and the messages of the other.
+struct Link {
+    socket: UnixStream,
+    signals: SignalFd,
+}
+
+impl Link {
+    /// Also gives up all inherited files but stderr, so that a pipe closes when the program closes it.
+    fn new(socket: UnixStream) -> io::Result<Link> {
+        spawn::close_fds_except(&[0, 1, 2, socket.as_raw_fd()])?;
+        let null = File::open("/dev/null")?;
+        rustix::stdio::dup2_stdin(&null)?;
+        rustix::stdio::dup2_stdout(&null)?;
+        Ok(Link { socket, signals: SignalFd::with_flags(&SigSet::all(), SfdFlags::SFD_NONBLOCK)? })
+    }
+
+    /// Waits for a message, a signal or the timeout. Fails if the other process has ended.
+    fn wait(&mut self, timeout: Option<&Timespec>) -> io::Result<Option<SentSignal>> {
+        let mut fds = [PollFd::new(&self.socket, PollFlags::IN), PollFd::new(&self.signals, PollFlags::IN)];
+        rustix::io::retry_on_intr(|| poll(&mut fds, timeout))?;
+        if fds[0].revents().is_empty() {
+            return Ok(None);
+        }
+        let mut words = [[0; 4]; 2];
+        self.socket.read_exact(words.as_flattened_mut())?;
+        Ok(Some(SentSignal { number: i32::from_ne_bytes(words[0]), sender: u32::from_ne_bytes(words[1]) }))
+    }
+
+    fn send(&mut self, message: SentSignal) -> io::Result<()> {
+        self.socket.write_all([message.number.to_ne_bytes(), message.sender.to_ne_bytes()].as_flattened())
+    }
+
+    /// Returns the pending signals, except for the kernel's reports about children.
+    fn take_signals(&mut self) -> io::Result<Vec<SentSignal>> {
+        let mut signals = Vec::new();
+        while let Some(info) = self.signals.read_signal()? {
+            let number = info.ssi_signo.cast_signed();
+            if number != libc::SIGCHLD || info.ssi_code <= 0 {
+                signals.push(SentSignal { number, sender: info.ssi_pid });
+            }
+        }
+        Ok(signals)
+    }
+}

@@ -1,0 +1,88 @@
+//! The cores that a run could use, and the report on what it has gained.
+
+use std::collections::BTreeMap;
+
+use cluster::queue::{GainBasis, RecordedAttempt, RunObstacle};
+use serde::{Deserialize, Serialize};
+
+/// Printed by `homing nproc`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsableCores {
+    /// The cores that a run could use now; at least 1.
+    pub cores: u32,
+    /// The free cores of home, and of each node to which the run could migrate.
+    pub nodes: BTreeMap<String, u32>,
+}
+
+/// How well a run or a job has used the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunReport {
+    /// Time from start to end.
+    pub run_ms: u64,
+    /// Number of nodes used, including home.
+    pub nodes: u32,
+    /// CPU time on all nodes, without that of homing's own processes.
+    pub cpu_ms: u64,
+    /// The part of that CPU time that was used at guests.
+    pub away_cpu_ms: u64,
+    /// The estimated time at home alone, as a percentage of `run_ms`.
+    pub gain_percent: u32,
+    /// What has mainly kept it from using more of the cluster.
+    pub obstacle: Option<RunObstacle>,
+}
+
+impl RunReport {
+    /// Combines home's observations with the final times.
+    #[must_use]
+    pub fn new(
+        basis: &GainBasis,
+        run_ms: u64,
+        home_cpu_ms: u64,
+        away_cpu_ms: u64,
+        guests: usize,
+    ) -> RunReport {
+        RunReport {
+            run_ms,
+            nodes: u32::try_from(guests + 1).unwrap_or(u32::MAX),
+            cpu_ms: home_cpu_ms.saturating_add(away_cpu_ms),
+            away_cpu_ms,
+            gain_percent: basis.gain_percent(run_ms, home_cpu_ms, away_cpu_ms),
+            obstacle: basis.obstacle,
+        }
+    }
+
+    /// Returns the report of a job's attempt, if its home has observed it.
+    #[must_use]
+    pub fn of_attempt(attempt: &RecordedAttempt) -> Option<RunReport> {
+        let RecordedAttempt { home, usage, gain_basis, .. } = attempt;
+        let at_home = usage.cpu_ms_by_node.iter().find(|(node, _)| node == home);
+        let guests = usage.cpu_ms_by_node.len() - usize::from(at_home.is_some());
+        let home_ms = at_home.map_or(0, |(_, ms)| *ms);
+        Some(RunReport::new(
+            gain_basis.as_ref()?,
+            usage.run_ms,
+            home_ms,
+            usage.cpu_ms.saturating_sub(home_ms),
+            guests,
+        ))
+    }
+
+    /// Returns the report as lines of text. `detail` follows the obstacle.
+    #[must_use]
+    pub fn lines(&self, detail: Option<&str>) -> Vec<String> {
+        let [run_s, cpu_s, away_s] =
+            [self.run_ms, self.cpu_ms, self.away_cpu_ms].map(|ms| ms as f64 / 1000.0);
+        let nodes = if self.nodes == 1 { "1 node".to_owned() } else { format!("{} nodes", self.nodes) };
+        let gain = f64::from(self.gain_percent) / 100.0;
+        let mut lines = vec![
+            format!("ran {run_s:.1} s on {nodes}, with {away_s:.1} of {cpu_s:.1} CPU seconds away from home"),
+            format!("estimated gain: {gain:.1} times as fast as at home alone"),
+        ];
+        if let Some(obstacle) = self.obstacle {
+            let detail = detail.map(|detail| format!(" ({detail})")).unwrap_or_default();
+            lines.push(format!("main obstacle: {}{detail}", obstacle.description()));
+            lines.push(format!("next: {}", obstacle.remedy()));
+        }
+        lines
+    }
+}
