@@ -22,7 +22,7 @@ pub(crate) fn xargs(bench: &Bench) -> Result<Section> {
     let cores = f64::from(NODES) * f64::from(QUOTA_THOUSANDTHS) / 1000.0;
     let (mut times, mut ideal) = (Sample::default(), Sample::default());
     for _ in 0..bench.pick(1, 3) {
-        let cluster = Containers::new(Some(QUOTA_THOUSANDTHS))?;
+        let cluster = Containers::new(bench, Some(QUOTA_THOUSANDTHS))?;
         cluster.write("worker", WORKER)?;
         times.push(cluster.time_ms(StartMode::Managed, &xargs_command(workers, seconds))?);
         ideal.push(f64::from(workers * seconds) * 1000.0 / cores);
@@ -42,7 +42,7 @@ pub(crate) fn spread(bench: &Bench) -> Result<Section> {
 fn spread_with(bench: &Bench, quota_thousandths: u32) -> Result<Row> {
     let mut times = Sample::default();
     for _ in 0..bench.pick(1, 5) {
-        let cluster = Containers::new(Some(quota_thousandths))?;
+        let cluster = Containers::new(bench, Some(quota_thousandths))?;
         cluster.write("worker", WORKER)?;
         // The workers outlast the measurement and end with the containers. `xargs` would wait for the `exec` of each, which
         // under the quota takes longer than spreading them.
@@ -71,7 +71,7 @@ fn spread_with(bench: &Bench, quota_thousandths: u32) -> Result<Row> {
 
 /// Measures a build whose compilations are too short to be worth migrating.
 pub(crate) fn make(bench: &Bench) -> Result<Section> {
-    let cluster = Containers::new(Some(QUOTA_THOUSANDTHS))?;
+    let cluster = Containers::new(bench, Some(QUOTA_THOUSANDTHS))?;
     cluster.write("Makefile", MAKEFILE)?;
     cluster.write("unit.c", SMALL_SOURCE)?;
     let command = "make -s -B -j8";
@@ -84,7 +84,7 @@ pub(crate) fn make(bench: &Bench) -> Result<Section> {
 
 /// Measures a run that keeps starting short processes. It is paced by computation, since sleeps would hide a slowdown.
 pub(crate) fn forks(bench: &Bench) -> Result<Section> {
-    let cluster = Containers::new(None)?;
+    let cluster = Containers::new(bench, None)?;
     cluster.write("forks.c", FORKS)?;
     cluster.time_ms(StartMode::Native, "gcc -O2 -o forks forks.c")?;
     let steps = steps_between_forks(&cluster)?;

@@ -1,11 +1,14 @@
 //! A load-balancing cluster of containers, and timed commands on its first node.
 
+use std::fs;
 use std::time::Duration;
 
 use cluster_tests::lab::{Lab, LabNode, Limit, Program, RunningProgram, User, homing, tighten};
+use cluster_tests::programs::BenchProgram;
 use serde_json::Value;
 
-use crate::fixture::{Result, WAIT_TIMEOUT};
+use crate::fixture::{Bench, Result, WAIT_TIMEOUT};
+use crate::helper::Helper;
 
 /// Whether a command is started natively or under homing.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -18,17 +21,21 @@ pub(super) enum StartMode {
 /// A cluster of [`NODES`] identical containers with their agents.
 pub(super) struct Containers {
     lab: Lab,
+    /// A virtual core that often halts needs up to 1.6 times the CPU time for the same work. One node under a quota
+    /// halts more than four, which would inflate every speed-up.
+    _awake: Option<Helper>,
 }
 
 impl Containers {
     /// Starts the cluster. The CPU quota of each node is in thousandths of a core.
-    pub(super) fn new(quota: Option<u32>) -> Result<Containers> {
+    pub(super) fn new(bench: &Bench, quota: Option<u32>) -> Result<Containers> {
         let lab = Lab::containers_on_tmpfs(NODES)?;
         if let Some(thousandths) = quota {
             lab.nodes().iter().try_for_each(|node| tighten(node.init_pid(), Limit::Cpu(thousandths)))?;
         }
         lab.start_balancing(&["--speed", "1"])?;
-        Ok(Containers { lab })
+        let awake = quota.map(|_| Helper::start(bench, BenchProgram::Awake, &[])).transpose()?;
+        Ok(Containers { lab, _awake: awake })
     }
 
     pub(super) fn nodes(&self) -> &[LabNode] {
@@ -64,6 +71,20 @@ impl Containers {
         let output = self.lab.node(1).homing(&["events", "--json"])?.output;
         let events = serde_json::Deserializer::from_slice(&output).into_iter::<Value>();
         Ok(events.collect::<serde_json::Result<Vec<Value>>>()?)
+    }
+
+    /// Returns the CPU time that the first node's container has used.
+    pub(super) fn home_cpu_ms(&self) -> Result<f64> {
+        let groups = fs::read_to_string(format!("/proc/{}/cgroup", self.lab.node(1).init_pid()))?;
+        let path_after = |marker| groups.lines().find_map(|line| Some(line.split_once(marker)?.1));
+        if let Some(path) = path_after("cpuacct:") {
+            let usage_ns = fs::read_to_string(format!("/sys/fs/cgroup/cpuacct{path}/cpuacct.usage"))?;
+            return Ok(usage_ns.trim().parse::<f64>()? / 1e6);
+        }
+        let path = path_after("0::").ok_or("the container has no cgroup")?;
+        let stat = fs::read_to_string(format!("/sys/fs/cgroup{path}/cpu.stat"))?;
+        let usage_us = stat.lines().find_map(|line| line.strip_prefix("usage_usec "));
+        Ok(usage_us.ok_or("cpu.stat has no usage")?.parse::<f64>()? / 1e3)
     }
 
     /// Returns the host PID of the first node's agent.

@@ -17,7 +17,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         remote_access(bench, &format!("  with {ROUND_TRIP_US} us added to the round trip"))
     })?);
 
-    let cluster = Containers::new(Some(QUOTA_THOUSANDTHS))?;
+    let cluster = Containers::new(bench, Some(QUOTA_THOUSANDTHS))?;
     rows.extend(delay::with_delay(bench, cluster.nodes(), delay_us, |_| {
         let steps_per_ms = measure_steps_per_ms(&cluster)?;
         // Short tasks come first, so that the balancer has no profile of a pool that gained from migrating.
