@@ -26,8 +26,9 @@ pub struct ShortTask {
 pub struct ProgramRecord {
     /// Whether processes of the program are known to end soon. Otherwise they may be the workers of a pool.
     pub has_ended: bool,
-    /// Whether load balancing has migrated a process of the program.
-    pub has_migrated: bool,
+    /// The PID and the CPU-seconds so far of the last processes that load balancing has migrated.
+    migrated: VecDeque<(u32, f64)>,
+
     recent: VecDeque<ShortTask>,
     refusals_in_a_row: u32,
     pauses: u32,
@@ -42,8 +43,9 @@ impl ProgramRecord {
             return None;
         }
         let assumed = || {
-            let cpu_s =
-                mean(earlier_s.iter().copied()).max(if self.has_migrated { MIGRATED_CPU_S_MIN } else { 0.0 });
+            let migrated_s = self.migrated.iter().map(|(_, cpu_s)| cpu_s.max(MIGRATED_CPU_S_MIN));
+            let cpu_s = mean(earlier_s.iter().copied()).max(mean(migrated_s));
+
             let mem_mib = self.recent.iter().map(|task| task.mem_mib).fold(mem_mib, f64::max);
             let task = ShortTask { cpu_s, home_s: ASSUMED_HOME_S, calls: ASSUMED_CALLS, mem_mib };
             (cpu_s >= STARTING_WORK_PER_COST_MIN * task.home_s).then_some(task)
@@ -51,7 +53,20 @@ impl ProgramRecord {
         self.measured().or_else(assumed).filter(|task| task.cpu_s <= SHORT_TASK_CPU_S_MAX)
     }
 
-    /// Records a task that has ended at a guest, and pauses the program if its tasks do not pay.
+    /// Records the CPU time so far of a process that has migrated as a family of its own.
+    pub fn observe_migrated(&mut self, pid: u32, cpu_s: f64) {
+        self.migrated.retain(|(other, _)| *other != pid);
+        self.migrated.push_front((pid, cpu_s));
+        self.migrated.truncate(RECENT_TASKS_MAX);
+    }
+
+    /// Returns whether load balancing has migrated a process of the program.
+    #[must_use]
+    pub fn has_migrated(&self) -> bool {
+        !self.migrated.is_empty()
+    }
+
+    /// Records a task that has ended at a guest, and pauses the program if its tasks do not pay or are long.
     pub fn record(&mut self, task: ShortTask, now: Duration) {
         if self.recent.len() == RECENT_TASKS_MAX {
             self.recent.pop_front();
@@ -59,7 +74,9 @@ impl ProgramRecord {
         }
         self.recent.push_back(task);
         self.refusals_in_a_row = 0;
-        if self.measured().is_some_and(|task| task.cpu_s < WORK_PER_COST_MIN * task.home_s) {
+        if self.measured().is_some_and(|task| {
+            !(WORK_PER_COST_MIN * task.home_s..=SHORT_TASK_CPU_S_MAX).contains(&task.cpu_s)
+        }) {
             self.pause(now);
         }
     }
@@ -169,8 +186,9 @@ const WORK_PER_COST_MIN: f64 = 2.0;
 /// The CPU-seconds that load balancing expects at least of a process that it migrates.
 const MIGRATED_CPU_S_MIN: f64 = 0.2;
 
-/// Longer tasks repay a family of their own, with which they can migrate and be lost separately.
-const SHORT_TASK_CPU_S_MAX: f64 = 10.0;
+/// The mean CPU-seconds of a short task at most. Longer ones repay a family of their own, with which they
+/// can migrate and be lost separately.
+pub const SHORT_TASK_CPU_S_MAX: f64 = 1.0;
 
 /// The load that serving a task puts on home, as a multiple of its warden's. The agent, the deputy and the task's start add to it.
 const SERVICE_LOAD_FACTOR: f64 = 2.0;
@@ -233,21 +251,21 @@ mod tests {
 
     #[test]
     fn only_a_series_of_tasks_of_medium_length_is_adopted() {
-        let adopts = |has_ended, has_migrated, earlier_s: &[f64]| {
-            ProgramRecord { has_ended, has_migrated, ..ProgramRecord::default() }
-                .predict(earlier_s, 0.0, Duration::ZERO)
-                .is_some()
+        let adopts = |has_ended, migrated_s: &[f64], earlier_s: &[f64]| {
+            let mut record = ProgramRecord { has_ended, ..ProgramRecord::default() };
+            migrated_s.iter().for_each(|cpu_s| record.observe_migrated(7, *cpu_s));
+            record.predict(earlier_s, 0.0, Duration::ZERO).is_some()
         };
-        assert!(adopts(true, true, &[]) && adopts(true, false, &[0.3]));
-        assert!(!adopts(false, true, &[0.3]) && !adopts(true, false, &[]));
-        assert!(!adopts(true, false, &[0.05]) && !adopts(true, true, &[60.0]));
+        assert!(adopts(true, &[0.0], &[]) && adopts(true, &[], &[0.3]));
+        assert!(!adopts(false, &[0.3], &[0.3]) && !adopts(true, &[], &[]) && !adopts(true, &[], &[0.05]));
+        assert!(!adopts(true, &[0.3], &[3.0]) && !adopts(true, &[0.1, 1.5], &[]));
     }
 
     #[test]
     fn a_program_that_fails_or_does_not_pay_is_tried_ever_more_rarely() {
         let attempts_in_an_hour = |outcome: fn(&mut ProgramRecord, Duration)| {
-            let mut record =
-                ProgramRecord { has_ended: true, has_migrated: true, ..ProgramRecord::default() };
+            let mut record = ProgramRecord { has_ended: true, ..ProgramRecord::default() };
+            record.observe_migrated(7, 0.3);
             let seconds = (0..3600).map(Duration::from_secs);
             seconds.filter_map(|now| record.predict(&[], 0.0, now).map(|_| outcome(&mut record, now))).count()
         };

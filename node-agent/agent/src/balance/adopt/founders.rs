@@ -6,6 +6,7 @@ use cluster::membership::node_number;
 use machine::mark::RunMark;
 use machine::procfs;
 use policy::balance::NodeNumber;
+use policy::balance::adoption::SHORT_TASK_CPU_S_MAX;
 use protocol::control::FAMILY_SLOTS_MAX;
 use transport::ProcessId;
 
@@ -24,7 +25,7 @@ impl ShortRuns {
         if self.0.len() >= PROGRAMS_MAX {
             self.0.clear();
         }
-        if cpu_s < SHORT_CPU_S {
+        if cpu_s < SHORT_TASK_CPU_S_MAX {
             self.0.insert(program.to_owned(), process.start_ticks);
         }
     }
@@ -38,7 +39,7 @@ impl ShortRuns {
         program: &str,
     ) -> bool {
         let earlier_s = profiles.recent_cpu_s(program);
-        earlier_s.iter().sum::<f64>() < SHORT_CPU_S * earlier_s.len() as f64
+        earlier_s.iter().sum::<f64>() < SHORT_TASK_CPU_S_MAX * earlier_s.len() as f64
             || self
                 .0
                 .get(program)
@@ -113,9 +114,6 @@ impl Balancer {
         Some(is_adoptable && founders.count() as f64 * f64::from(FAMILY_SLOTS_MAX) >= cores)
     }
 }
-
-/// The CPU-seconds below which a task suffers from the cost of a family of its own.
-const SHORT_CPU_S: f64 = 2.0;
 
 /// The age from which a process that no family has adopted migrates like any other.
 const WAITING_AGE_MAX_S: u64 = 10;

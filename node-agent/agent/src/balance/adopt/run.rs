@@ -59,7 +59,7 @@ impl AdoptingRun {
     /// Returns the record of a program, unless the run has too many others.
     pub(super) fn program(&mut self, key: &str) -> Option<&mut ProgramRecord> {
         if self.programs.len() >= PROGRAMS_PER_RUN_MAX && !self.programs.contains_key(key) {
-            self.programs.retain(|_, record| record.has_migrated);
+            self.programs.retain(|_, record| record.has_migrated());
         }
         if self.programs.len() < PROGRAMS_PER_RUN_MAX {
             self.programs.entry(key.to_owned()).or_default();
@@ -95,9 +95,9 @@ impl WarmFamily {
         }
     }
 
-    /// Returns whether the family has been offered a process, or has finished one, lately.
+    /// Returns whether the family has an adopted process, or has had one lately.
     pub(super) fn is_in_use(&self, now: Duration) -> bool {
-        self.last_used_at.is_some_and(|at| now < at + IN_USE_TIME)
+        !self.tasks.is_empty() || self.last_used_at.is_some_and(|at| now < at + IN_USE_TIME)
     }
 }
 
@@ -126,7 +126,7 @@ pub(super) fn exists(pid: u32) -> bool {
 pub(super) const GRANT_LIFETIME: Duration = Duration::from_secs(2);
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(700);
 
-/// How long after an adoption load balancing leaves a family where it is.
+/// How long after its last adopted process load balancing leaves a family where it is.
 const IN_USE_TIME: Duration = Duration::from_secs(5);
 
 const PROGRAMS_PER_RUN_MAX: usize = 256;

@@ -75,7 +75,6 @@ impl Balancer {
     }
 
     fn add_warm_family(&mut self, context: &Context<'_>, mark: RunMark, first: ProcessId, warm: WarmFamily) {
-        let program = self.program_key_of(&first).map(str::to_owned);
         let Some(run) = self.adopter.runs.get_mut(&mark).filter(|run| !run.families.contains_key(&first))
         else {
             return;
@@ -85,9 +84,6 @@ impl Balancer {
             run.watcher = claim.and_then(|claim| Watcher::start(mark, run.uid, claim, context));
         }
         if run.watcher.is_some() {
-            if let Some(record) = program.and_then(|program| run.program(&program)) {
-                record.has_migrated = true;
-            }
             run.families.insert(first, warm);
             self.pending_actions
                 .push(Action::Adoption(mark, AdoptionAction::Linger { family: first, lingers: true }));
@@ -121,6 +117,15 @@ impl Balancer {
         if run.families.values().all(|warm| warm.state == FamilyState::Closed) {
             (run.watcher, run.sighting) = Default::default();
             return;
+        }
+        // A family loses the key of its program with its first adoption.
+        for first in run.families.keys().copied().collect::<Vec<_>>() {
+            if let Some(tracked) = self.tracked_families.get(&first)
+                && let Some(record) = tracked.program_key.as_ref().and_then(|program| run.program(program))
+            {
+                let away_s = context.programs.away_usage.cpu_time(&first).as_secs_f64();
+                record.observe_migrated(first.pid, tracked.cpu_s_at_home + away_s);
+            }
         }
         for (program, record) in &mut run.programs {
             record.has_ended |= self.adopter.short_runs.is_series(context, &self.profiles, mark, program);

@@ -8,8 +8,8 @@ use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -81,9 +81,12 @@ impl Watcher {
         let watch = move || {
             // A thread that is blocked keeps counting against its user's limit.
             let _claim = claim;
-            WATCHERS.fetch_add(1, Ordering::Relaxed);
+            *watchers_by_user().entry(uid).or_default() += 1;
             scan.run(&handle, &events);
-            WATCHERS.fetch_sub(1, Ordering::Relaxed);
+            watchers_by_user().retain(|user, count| {
+                *count -= u32::from(*user == uid);
+                *count > 0
+            });
         };
         thread::Builder::new().name("run watcher".into()).spawn(watch).ok().map(|_| Watcher { is_eager })
     }
@@ -140,7 +143,8 @@ impl Scan {
             };
             let (now, cpu) = (Instant::now(), thread_cpu_time());
             let cost = cpu.saturating_sub(std::mem::replace(&mut cpu_before, cpu));
-            repaid_at = repaid_at.max(now) + cost * CPU_BUDGET_DIVISOR * WATCHERS.load(Ordering::Relaxed);
+            repaid_at =
+                repaid_at.max(now) + cost * CPU_BUDGET_DIVISOR * budget_parts(&watchers_by_user(), self.uid);
             thread::sleep(interval.max(repaid_at.saturating_duration_since(now + BUDGET_BURST)));
         }
     }
@@ -264,8 +268,16 @@ fn private_pages(pid: u32) -> Option<u64> {
     Some(pages.next()?.saturating_sub(pages.next()?))
 }
 
-/// The number of watcher threads, which share one budget.
-static WATCHERS: AtomicU32 = AtomicU32::new(0);
+/// Locks the number of each user's watcher threads.
+fn watchers_by_user() -> MutexGuard<'static, BTreeMap<u32, u32>> {
+    static WATCHERS: Mutex<BTreeMap<u32, u32>> = Mutex::new(BTreeMap::new());
+    WATCHERS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns N if a watcher of this user gets 1/N of the budget. Users get equal parts.
+fn budget_parts(watchers: &BTreeMap<u32, u32>, uid: u32) -> u32 {
+    u32::try_from(watchers.len()).unwrap_or(1) * watchers.get(&uid).unwrap_or(&1)
+}
 
 /// All watchers together take at most one part in this many of a core, averaged over [`BUDGET_BURST`].
 const CPU_BUDGET_DIVISOR: u32 = 10;
@@ -300,6 +312,12 @@ const STAT_START_TIME_FIELD: usize = 22;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn many_runs_of_one_user_leave_another_half_of_the_budget() {
+        let watchers = BTreeMap::from([(1, 16), (2, 1)]);
+        assert_eq!([1, 2].map(|uid| budget_parts(&watchers, uid)), [32, 2]);
+    }
 
     #[test]
     fn the_search_follows_wrapped_pids_and_is_bounded() {
