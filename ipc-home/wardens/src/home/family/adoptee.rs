@@ -1,5 +1,7 @@
 //! Checks, freezes and captures a process that is to join a family that is away.
 
+use std::os::unix::fs::MetadataExt;
+
 use file_cache::Mode;
 use machine::pid::LocalPid;
 use machine::procfs;
@@ -62,7 +64,12 @@ impl Family {
         require(Mode::of_process(pid) >= self.file_cache, "it has restricted the file cache")?;
         require(confined::policy_of(wardens, pid.get())?.is_none(), "it is confined")?;
         require(ActiveCooldown::of_process(wardens, pid).is_none(), "it has just come home")?;
-        let mut others = procfs::pids()?.map(LocalPid::new).filter(|other| *other != pid);
+        // `kcmp` can wait for another process's `execve`, which no other user may exploit. Without privileges, processes
+        // that share an address space have the same owner.
+        let owner = |pid| std::fs::metadata(format!("/proc/{pid}")).ok().map(|directory| directory.uid());
+        let own = owner(pid);
+        let mut others =
+            procfs::pids()?.map(LocalPid::new).filter(|other| *other != pid && owner(*other) == own);
         require(!others.any(|other| kcmp::have_same_memory(pid, other)), "it shares its address space")?;
 
         let layout = require_movable(layout::read(pid, &InspectedAt::Home)?)?;

@@ -103,7 +103,9 @@ impl HomeWarden {
             return;
         }
         match MemoryClaim::new(&self.context.settings.control_socket, bytes) {
-            Ok((claim, total)) if total < MemoryPools::of_process(self.context.pid.get()).spare_bytes() => {
+            Ok((claim, total))
+                if total < MemoryPools::of_process(self.family.representative_pid().get()).spare_bytes() =>
+            {
                 self.auto_recall.request(RecallCause::Need(MEMORY_NEED.into()), &self.family);
                 self.auto_recall.memory_claim = self.auto_recall.is_pending().then_some(claim);
             }
@@ -142,9 +144,14 @@ impl HomeWarden {
     pub(super) async fn perform_recall(&mut self) {
         let Some(cause) = self.auto_recall.pending_cause.take() else { return };
         let _memory_claim = self.auto_recall.memory_claim.take();
-        let (what, cooldown_pid) = match &cause {
-            RecallCause::Need(what) => (what.to_string(), self.context.pid),
-            RecallCause::Fork(parent) => (cause.to_string(), LocalPid::new(*parent)),
+        let first = self.context.pid;
+        let (what, mut cooldown_pids) = match &cause {
+            RecallCause::Need(what) if self.family.representative_pid() == first => {
+                (what.to_string(), vec![first])
+            }
+            // The first process has ended, and any of the others may have the need.
+            RecallCause::Need(what) => (what.to_string(), self.family.pids()),
+            RecallCause::Fork(parent) => (cause.to_string(), vec![LocalPid::new(*parent)]),
         };
         let trips = self.auto_recall.costly_trips.as_ref();
         let trip_cost = trips.filter(|(for_trips, _)| *for_trips == cause).map(|(_, cost)| *cost);
@@ -171,13 +178,10 @@ impl HomeWarden {
         let record = CameHomeRecord { command: command.unwrap_or_default(), cause, uid };
         let report = self.context.settings.control_socket.with_extension(CAME_HOME_EXTENSION);
         // The balancer must find the cooldown as soon as the agent has read the report.
-        let is_gone = cooldown_pid == self.context.pid
-            && !procfs::is_alive(cooldown_pid, self.context.first_process.start_ticks);
-        let started = if is_gone {
-            Ok(())
-        } else {
-            cooldown::start(self.context.wardens_dir(), cooldown_pid, &what, trip_cost)
-        };
+        cooldown_pids
+            .retain(|pid| *pid != first || procfs::is_alive(first, self.context.first_process.start_ticks));
+        let start = |pid| cooldown::start(self.context.wardens_dir(), pid, &what, trip_cost);
+        let started = cooldown_pids.into_iter().try_for_each(start);
         let written = write_atomically(&report, record.encode());
         if let Err(error) = started.and(written) {
             tracing::warn!(%error, "cannot record why the program came home");
