@@ -25,6 +25,7 @@ pub mod outcome;
 pub mod place;
 pub mod plot;
 pub mod policy;
+pub mod replay;
 pub mod run;
 pub mod workload;
 pub mod world;

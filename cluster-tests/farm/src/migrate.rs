@@ -133,6 +133,7 @@ fn process<'w>(world: &'w World<'_>, job: usize) -> Process<'w> {
         affinity: world.ties(job),
         history: &state.journey,
         movable: state.stage == Stage::Running && !peer_moves,
+        has_node_to_itself: false,
     }
 }
 

@@ -3,6 +3,9 @@
 
 use farm::{Options, Policy, Scenario, Summary, gossip, run};
 
+#[path = "farm/recorded.rs"]
+mod recorded;
+
 fn is_full() -> bool {
     std::env::var_os("HOMING_FULL").is_some_and(|value| value == "1")
 }

@@ -157,14 +157,14 @@ fn a_worker_returns_to_an_idle_home(lab: &Lab) {
 }
 
 /// A run that keeps `n1` busy. It is pinned before its workers start.
-struct BackgroundLoad<'a> {
+pub(crate) struct BackgroundLoad<'a> {
     shell: Shell<'a>,
     run: RunningProgram,
     workers: [u32; 3],
 }
 
 impl<'a> BackgroundLoad<'a> {
-    fn start(lab: &'a Lab, name: &str) -> BackgroundLoad<'a> {
+    pub(crate) fn start(lab: &'a Lab, name: &str) -> BackgroundLoad<'a> {
         let shell = Shell::new(lab, name);
         shell.write("crowd", BACKGROUND_LOAD_SCRIPT);
         let run = shell.start("homing run -- sh crowd");
@@ -174,7 +174,7 @@ impl<'a> BackgroundLoad<'a> {
         BackgroundLoad { shell, run, workers }
     }
 
-    fn finish(self) {
+    pub(crate) fn finish(self) {
         self.shell.finish(self.run);
     }
 }

@@ -123,7 +123,7 @@ pub(super) async fn fetch_why_report(
     node: Option<String>,
 ) -> Result<WhyReport, Failure> {
     match request_home(common, process, &Request::Why { pid: process.pid, node }).await? {
-        Response::Why(report) => Ok(report),
+        Response::Why(report) => Ok(*report),
         other => Err(unexpected_reply(&other)),
     }
 }
@@ -141,6 +141,9 @@ fn format_why_report(report: &WhyReport, unbalanced_node: Option<&str>) -> Strin
         text.push_str(&format!(
             "  stays: it is pinned, or was moved by hand; fix: homing unpin {home}/{pid}\n"
         ));
+    }
+    if let Some(reason) = report.stays_home.as_ref().filter(|_| !report.pinned) {
+        text.push_str(&format!("  stays: {}\n", escape::line(reason)));
     }
     if let Some(memory) = &report.shared_memory {
         text.push_str(&why_shared::describe(memory, report.pinned, unbalanced_node.is_none()));
@@ -291,6 +294,7 @@ mod tests {
             forwarded_calls: 0,
             cached_calls: 0,
             file_cache_off: None,
+            stays_home: None,
         };
         assert_eq!(
             format_why_report(&report, None),

@@ -371,6 +371,7 @@ fn messages_of_users_and_answers_to_them() {
             forwarded_calls: 7,
             cached_calls: 9,
             file_cache_off: None,
+            stays_home: None,
             shared_memory: Some(protocol::api::SharedMemoryReport {
                 state: protocol::api::SharedMemoryState::Away,
                 cooldown_s: None,
@@ -386,7 +387,7 @@ fn messages_of_users_and_answers_to_them() {
             Response::View(Box::default()),
             Response::Progress { round: 1, bytes_sent: 2, bytes_total: Some(3) },
             Response::Moved { from: "alpha".into(), report: MoveReport::default() },
-            Response::Why(why),
+            Response::Why(Box::new(why)),
             Response::Failed(Failure::new(ExitCode::Failed, "cannot", "because").with_advice("try")),
             Response::CaStatus(CaReport {
                 authorities: vec![("5f3c".into(), 7), ("91aa".into(), 8)],

@@ -37,6 +37,7 @@ fn process<'a>(number: u64, affinity: Affinity<'a>, history: &'a MigrationHistor
         affinity,
         history,
         movable: true,
+        has_node_to_itself: false,
     }
 }
 

@@ -33,6 +33,8 @@ pub struct Process<'a> {
     pub history: &'a MigrationHistory,
     /// False if the process is pinned, frozen, already migrating, or cannot migrate.
     pub movable: bool,
+    /// Whether the rest of the source's load [does not count](super::contention) for this process.
+    pub has_node_to_itself: bool,
 }
 
 /// A candidate migration, which the target still has to accept.
@@ -78,6 +80,8 @@ pub fn estimate(
     tunables: &Tunables,
 ) -> Estimate {
     let Process { demand, mem_mib, ref affinity, .. } = *process;
+    let ignored_demand = if process.has_node_to_itself { (source.demand() - demand).max(0.0) } else { 0.0 };
+    let source = &source.plus_load(-ignored_demand, 0.0);
     let remaining_s = predict_remaining_cpu_s(process.cpu_age_s, tunables);
     let after = target.plus_load(demand, mem_mib);
     let here_s = remaining_s * source.slowdown() * affinity.network_slowdown_at(source.node, distance);

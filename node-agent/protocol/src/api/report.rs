@@ -110,6 +110,9 @@ pub struct WhyReport {
     /// Why home gives the family's guest no promises for its file cache, or none in its working directory.
     #[serde(default, with = "transport::wire::added")]
     pub file_cache_off: Option<String>,
+    /// Why load balancing keeps the process at home for now, if its behaviour is the reason.
+    #[serde(default, with = "transport::wire::added")]
+    pub stays_home: Option<String>,
 }
 
 /// The writable memory that a process shares with others, and the cost of leaving it at home.

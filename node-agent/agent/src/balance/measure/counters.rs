@@ -56,6 +56,12 @@ pub(crate) struct IoCalls {
     writes: u64,
 }
 
+impl IoCalls {
+    pub(super) fn reads(self) -> f64 {
+        to_f64(self.reads)
+    }
+}
+
 pub(crate) struct FamilyCounters {
     pub(crate) threads: BTreeMap<u32, SchedStats>,
     pub(super) io_calls: IoCalls,
@@ -166,6 +172,12 @@ fn resident_mib(pid: u32) -> Option<f64> {
     let statm = read_small_file(&format!("/proc/{pid}/statm"))?;
     let pages: u32 = statm.split_whitespace().nth(1)?.parse().ok()?;
     Some(f64::from(pages) / PAGES_PER_MIB)
+}
+
+/// Returns the size of the executable mappings of a process's libraries, in KiB.
+pub(super) fn read_code_kib(pid: u32) -> Option<u64> {
+    let status = procfs::read_text(format!("/proc/{pid}/status")).ok()?;
+    Some(procfs::status_bytes(&status, "VmLib")? >> 10)
 }
 
 fn read_io_calls(pid: u32) -> Option<IoCalls> {

@@ -10,3 +10,4 @@ pub(super) mod own_load;
 mod pressure;
 mod recent_calls;
 mod reconcile;
+pub(super) mod tree;

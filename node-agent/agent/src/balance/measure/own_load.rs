@@ -65,12 +65,12 @@ impl OwnLoad {
         self.measured_at.is_none_or(|last| now.saturating_sub(last) >= MEASURE_INTERVAL)
     }
 
-    /// Measures this node's cores, memory and load. `demand` is the CPU demand of the families that run here, and
-    /// `forwarded_call_cores` the CPU spent on the forwarded calls of those that are away, both in cores.
-    pub(crate) fn measure(&mut self, now: Duration, demand: f64, forwarded_call_cores: f64) {
+    /// Measures this node's cores, memory and load. `managed_threads` are the runnable threads of its families, and
+    /// `forwarded_call_cores` the CPU spent on the forwarded calls of those that are away.
+    pub(crate) fn measure(&mut self, now: Duration, managed_threads: f64, forwarded_call_cores: f64) {
         self.forwarded_call_cores = forwarded_call_cores;
         if !self.shares_machine {
-            let others = capacity::runnable_threads().map_or(0.0, |all| (all - demand).max(0.0));
+            let others = capacity::runnable_threads().map_or(0.0, |all| (all - managed_threads).max(0.0));
             self.unmanaged_demand += UNMANAGED_DEMAND_EWMA_WEIGHT * (others - self.unmanaged_demand);
             if capacity::is_in_host_pid_namespace() {
                 self.pressure = self.pressure_meter.read_pressure(now);

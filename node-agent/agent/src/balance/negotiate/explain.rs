@@ -1,15 +1,34 @@
 //! Answers users' queries about load: the benefit of migrating a process, and the best nodes for a new program.
 
 use cluster::membership::node_number;
+use policy::balance::home_cost::Probation;
 use policy::balance::placement::{self, Program};
+use policy::balance::role::{BUSY_DEMAND_MIN, Role};
 use policy::balance::{Affinity, NodeLoad, NodeNumber, migration};
-use protocol::api::Gain;
+use protocol::api::{Gain, SharedMemoryReport};
 use protocol::balance::FamilyUsage;
 use transport::ProcessId;
 
+use super::home_cost::describe_cost;
 use crate::balance::{Balancer, Context};
 
+/// The balancer's part of the answer to `homing why`.
+pub(crate) struct Explanation {
+    pub(crate) gains: Vec<(String, Gain)>,
+    pub(crate) shared_memory: Option<SharedMemoryReport>,
+    pub(crate) stays_home: Option<String>,
+}
+
 impl Balancer {
+    /// Explains the treatment of a process of this home. `first` is the first process of its family.
+    pub(crate) fn explain(&self, context: &Context<'_>, pid: u32, first: &ProcessId) -> Explanation {
+        Explanation {
+            gains: self.estimate_gains(context, first),
+            shared_memory: self.explain_shared_memory(context, pid, first),
+            stays_home: self.explain_stay(context, first),
+        }
+    }
+
     /// Returns the estimated benefit of migrating a process of this home to each other node, based on the loads known
     /// here.
     pub(crate) fn estimate_gains(&self, context: &Context<'_>, process: &ProcessId) -> Vec<(String, Gain)> {
@@ -20,7 +39,9 @@ impl Balancer {
             return Vec::new();
         };
         let Balancer { tunables, rtt_estimates: round_trips, .. } = self;
-        let family = usage.as_migration_input(0, &tracked.migration_history, true);
+        let mut family = usage.as_migration_input(0, &tracked.migration_history, true);
+        family.has_node_to_itself =
+            !context.is_away(process) && self.has_node_to_itself(&usage, &source, context.now);
         let members =
             context.peers.members.iter().map(|member| member.id).chain([context.me.id]).map(node_number);
         let others = members.filter(|node| *node != source.node);
@@ -32,6 +53,32 @@ impl Balancer {
             Some((context.peers.name_of_number(node), gain))
         };
         others.filter_map(gain).collect()
+    }
+
+    /// Returns why load balancing keeps a process at home for now, if its behaviour is the reason.
+    pub(crate) fn explain_stay(&self, context: &Context<'_>, process: &ProcessId) -> Option<String> {
+        let measurement =
+            self.meter.get(process).filter(|_| self.is_enabled() && !context.is_away(process))?;
+        if let Some(Probation { cost, wait_cpu_s }) = self.probation(context, process) {
+            let (cost, wait_s) = (describe_cost(cost), wait_cpu_s.ceil());
+            return Some(format!(
+                "away from home this program {cost}; it may try again after {wait_s} CPU seconds"
+            ));
+        }
+        let (load, usage) = (self.load_with_reservations(context)?, self.usage_of(process)?);
+        let is_too_wide = usage.demand > load.cores().max(1.0) + 0.5;
+        let reason = match measurement.role {
+            Role::Coordinator => "it starts or serves other processes, which migrate instead",
+            Role::Loading if usage.demand >= BUSY_DEMAND_MIN => "it is still loading its libraries",
+            _ if self.is_run_at_limit(context, process) => {
+                "its home has no CPU time to serve more processes of its run"
+            }
+            _ if is_too_wide && self.has_node_to_itself(&usage, &load, context.now) => {
+                "its threads or sharers cannot be split, so only a larger or faster node would help; fix: use processes that share little memory"
+            }
+            _ => return None,
+        };
+        Some(reason.to_owned())
     }
 
     /// Returns the nodes on which a single-threaded program would run fastest, best first. This node may be among them.

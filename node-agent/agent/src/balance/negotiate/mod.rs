@@ -1,6 +1,7 @@
 //! Decides which family migrates where: its source proposes, its home chooses, and the target reserves capacity.
 
-mod explain;
+pub(super) mod explain;
+pub(super) mod home_cost;
 pub(super) mod home_shared;
 pub(super) mod negotiation;
 mod new_programs;

@@ -20,7 +20,11 @@ impl Balancer {
             return None;
         }
         let candidates = self.candidate_loads(&local_load, now);
-        new_programs.into_iter().find_map(|usage| self.placement_request(&local_load, &candidates, usage))
+        new_programs.into_iter().find_map(|usage| {
+            let others = (local_load.demand() - usage.demand).max(0.0);
+            let ignored = if self.has_node_to_itself(&usage, &local_load, now) { others } else { 0.0 };
+            self.placement_request(&local_load.plus_load(-ignored, 0.0), &candidates, usage)
+        })
     }
 
     /// Returns a rebalance request for a new program if it would run faster on any node in `candidates` than here.

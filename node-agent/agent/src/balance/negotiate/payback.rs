@@ -7,16 +7,15 @@ use crate::balance::{Balancer, Context};
 
 impl Balancer {
     /// Returns whether migrating a family is worth the CPU time that it costs its home, and the trips to its shared
-    /// memory. Always true for a guest family.
+    /// memory. A guest family only has to be active.
     pub(super) fn is_worth_migrating(&self, context: &Context<'_>, usage: &FamilyUsage) -> bool {
         if usage.process.home != context.me.id {
-            return true;
+            return usage.demand >= GUEST_DEMAND_MIN;
         }
-        // A shell or `make` that waits for its workers would only slow them down from another node.
-        let Some(measurement) = self.meter.get(&usage.process).filter(|_| usage.demand >= CPU_DEMAND_MIN)
-        else {
+        let Some(measurement) = self.meter.get(&usage.process) else { return false };
+        if !measurement.role.may_leave(usage.demand) {
             return false;
-        };
+        }
         let program = self.program_key_of(&usage.process);
         let earlier_s = program.map(|program| self.profiles.recent_cpu_s(program)).unwrap_or_default();
         let candidate = CandidateUsage {
@@ -27,8 +26,10 @@ impl Balancer {
         };
         payback::repays_migration_cost(&candidate, &earlier_s, &self.tunables)
             && self.shared_memory_allows_leaving(context, &usage.process)
+            && self.probation(context, &usage.process).is_none()
+            && !self.is_run_at_limit(context, &usage.process)
     }
 }
 
-/// Minimum CPU demand, in cores, for a process to be migrated away from home to balance CPU load.
-const CPU_DEMAND_MIN: f64 = 0.2;
+/// CPU demand, in cores, below which a guest family is idle, so that no node would run it faster.
+const GUEST_DEMAND_MIN: f64 = 0.02;

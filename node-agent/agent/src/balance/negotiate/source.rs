@@ -89,7 +89,11 @@ impl Balancer {
             .filter_map(|(number, usage)| {
                 let tracked = self.tracked_families.get(&usage.process)?;
                 let movable = self.may_request_migration(context, &usage.process, Cause::Benefit);
-                Some(usage.as_migration_input(number, &tracked.migration_history, movable))
+                let has_node_to_itself = self.has_node_to_itself(usage, &local_load, now);
+                Some(Process {
+                    has_node_to_itself,
+                    ..usage.as_migration_input(number, &tracked.migration_history, movable)
+                })
             })
             .collect();
         let affine_numbers =
@@ -121,6 +125,17 @@ impl Balancer {
         let usage = usage.get(usize::try_from(best.process).ok()?)?.clone();
         let source = LoadEntry::from_load(&local_load);
         Some(RebalanceRequest { usage, cause: best.cause, source, benefit_min_s, targets })
+    }
+
+    /// Returns whether the rest of this node's load is no reason for a family to leave.
+    pub(super) fn has_node_to_itself(
+        &self,
+        usage: &FamilyUsage,
+        local_load: &NodeLoad,
+        now: Duration,
+    ) -> bool {
+        let tracked = self.tracked_families.get(&usage.process);
+        tracked.is_some_and(|tracked| tracked.contention.has_node_to_itself(usage.demand, local_load, now))
     }
 
     /// Returns the load of every other node, as it was gossiped.

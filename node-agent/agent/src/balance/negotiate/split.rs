@@ -18,7 +18,7 @@ impl Balancer {
             multi_process.find_map(|status| Some((status.process, self.reason_to_recall(context, status)?)));
         if let Some((process, reason)) = candidate {
             self.tracked_family(process).next_separation_at = context.now + OVERLOAD_RECALL_BACKOFF;
-            self.pending_actions.push(Action::RecallToSeparate { process, reason });
+            self.pending_actions.push(Action::Recall { process, reason });
         }
     }
 

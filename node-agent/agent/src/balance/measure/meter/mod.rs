@@ -8,10 +8,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use machine::procfs;
+use policy::balance::role::{
+    BUSY_DEMAND_MIN, Descendants, LOADING_CPU_S_MAX, Observation, Role, RoleTracker,
+};
 use transport::ProcessId;
 
 use super::counters::{
-    FamilyActivity, FamilyCounters, IoCalls, SchedStats, WHOLE_PROCESS_KEY_FLAG, ns_to_seconds, read_counters,
+    FamilyActivity, FamilyCounters, IoCalls, SchedStats, WHOLE_PROCESS_KEY_FLAG, ns_to_seconds,
+    read_code_kib, read_counters,
 };
 use super::recent_calls::{CallRates, RecentCalls};
 
@@ -31,6 +35,7 @@ pub(crate) struct Measurement {
     calls_per_s: f64,
     /// The latest call rates, without smoothing. `None` until the family has computed here for a moment.
     pub(crate) recent: Option<CallRates>,
+    pub(crate) role: Role,
 }
 
 impl Measurement {
@@ -66,6 +71,8 @@ pub(crate) struct FamilyToMeasure {
     /// When the family was last known to be idle, relative to the agent's start. CPU time that it has used since its
     /// counters were last read is attributed to the time after this.
     pub(crate) idle_ended_at: Option<Duration>,
+    /// The descendants of a process at home.
+    pub(crate) descendants: Descendants,
 }
 
 impl FamilyToMeasure {
@@ -77,13 +84,11 @@ impl FamilyToMeasure {
             && self.pids.iter().all(|pid| procfs::has_exited(*pid))
     }
 
-    /// Returns whether this is a young process at home that has started children, and will probably wait for them.
-    ///
-    /// Its start and its helper threads make it look busy on an overloaded node. It would then leave instead of a worker,
-    /// or drive the last worker from a home that soon falls idle. So only the CPU time that it gets counts as its demand.
-    fn is_starting_parent(&self, cpu_age_s: f64) -> bool {
-        let is_young_at_home = self.calls_per_s.is_none() && cpu_age_s < STARTING_PARENT_CPU_S;
-        is_young_at_home && matches!(self.pids[..], [pid] if !procfs::children(pid).is_empty())
+    /// Returns the current role of a single process at home. Sharers and guest families include their own workers.
+    fn role(&self, tracker: &mut RoleTracker, seen: Observation, has_run: bool) -> Role {
+        let (&[pid], None) = (&self.pids[..], self.calls_per_s) else { return Role::Worker };
+        let code_kib = (has_run && seen.cpu_s < LOADING_CPU_S_MAX).then(|| read_code_kib(pid)).flatten();
+        tracker.observe(&Observation { code_kib, descendants: self.descendants, ..seen })
     }
 }
 
@@ -105,6 +110,9 @@ struct FamilySample {
     /// CPU demand of the family, in cores, as reported by the node from which it migrated here.
     previous_node_demand: f64,
     recent_calls: RecentCalls,
+    role_tracker: RoleTracker,
+    /// CPU-seconds per second since the previous sample.
+    latest_cores_used: f64,
     measurement: Measurement,
 }
 
@@ -135,6 +143,27 @@ impl Meter {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&ProcessId, &Measurement)> {
         self.0.iter().map(|(process, sample)| (process, &sample.measurement))
+    }
+
+    /// Returns whether a busy process is about to finish loading, and should then leave without delay.
+    pub(crate) fn has_loading_process(&self) -> bool {
+        self.iter().any(|(_, measurement)| {
+            measurement.role == Role::Loading && measurement.demand >= BUSY_DEMAND_MIN
+        })
+    }
+
+    /// Returns how many of the machine's runnable threads may belong to these families, on a node with this many hardware
+    /// threads. The smoothed demand lags behind, so a family's new threads would otherwise count as its competitors.
+    pub(crate) fn runnable_threads_max(&self, node_threads: f64) -> f64 {
+        let of_family = |FamilySample { threads, measurement, latest_cores_used, .. }: &FamilySample| {
+            let has_unmeasured_threads = threads.keys().any(|key| key & WHOLE_PROCESS_KEY_FLAG != 0);
+            if has_unmeasured_threads && *latest_cores_used >= SATURATING_SHARE * node_threads {
+                return f64::INFINITY;
+            }
+            let runnable: f64 = threads.values().map(|thread| f64::from(thread.is_runnable)).sum();
+            runnable.max(measurement.demand).max(*latest_cores_used)
+        };
+        self.0.values().map(of_family).sum()
     }
 
     /// Returns the total CPU demand of all families, in cores.
@@ -169,7 +198,11 @@ impl FamilySample {
         let cpu_s_here: f64 = threads.values().map(|times| ns_to_seconds(times.run_ns)).sum();
         let mut measurement =
             Measurement { cpu_age_s: reported.cpu_age_s + cpu_s_here, mem_mib, ..measurement };
-        if measurement.demand > 0.0 && family.is_starting_parent(measurement.cpu_age_s) {
+        let (cpu_s, demand, mut role_tracker) =
+            (measurement.cpu_age_s, measurement.demand, RoleTracker::default());
+        let seen = Observation { cpu_s, demand, reads: io_calls.reads(), ..Observation::default() };
+        measurement.role = family.role(&mut role_tracker, seen, true);
+        if measurement.role == Role::Coordinator {
             // Its CPU time so far went into its start.
             (measurement.demand, measurement.cpu_demanded_s) = (0.0, cpu_s_here);
         }
@@ -182,6 +215,8 @@ impl FamilySample {
             has_baseline: family.previous_node_usage.is_some(),
             previous_node_demand: reported.demand,
             recent_calls,
+            role_tracker,
+            latest_cores_used: measurement.cores_used,
             measurement,
         }
     }
@@ -226,26 +261,29 @@ impl FamilySample {
                 demand = demand.max(self.previous_node_demand);
             }
         }
-        let is_starting_parent = demand.max(self.measurement.demand) > 0.0
-            && family.is_starting_parent(self.measurement.cpu_age_s + ran_s);
-        if is_starting_parent {
-            demand = demand.min(ran_s / elapsed_s);
-        }
+        let cpu_s = self.measurement.cpu_age_s + ran_s;
+        let seen = Observation { cpu_s, demand, reads: io_calls.reads(), ..Observation::default() };
+        let role = family.role(&mut self.role_tracker, seen, ran_s > 0.0);
+        self.latest_cores_used = ran_s / elapsed_s;
+        demand = role.counted_demand(demand, self.latest_cores_used);
         // Take the first sample as it is, and smooth later ones. Also discard the history of a program's startup, with
         // its burst of calls.
-        let has_started = self.measurement.cpu_age_s >= STARTUP_PHASE_CPU_S || family.calls_per_s.is_some();
+        let has_started = self.measurement.cpu_age_s >= STARTUP_PHASE_CPU_S
+            && self.measurement.role != Role::Loading
+            || family.calls_per_s.is_some();
         let weight =
             if self.has_baseline && has_started { 1.0 - (-elapsed_s / SMOOTHING_TIME_S).exp() } else { 1.0 };
         let smooth = |old: f64, new: f64| old + weight * (new - old);
         let old = self.measurement;
         self.measurement = Measurement {
-            demand: if is_starting_parent { demand } else { smooth(old.demand, demand) },
-            cpu_age_s: old.cpu_age_s + ran_s,
+            demand: if role == Role::Coordinator { demand } else { smooth(old.demand, demand) },
+            cpu_age_s: cpu_s,
             cpu_demanded_s: old.cpu_demanded_s + demand * elapsed_s,
             mem_mib,
             cores_used: smooth(old.cores_used, ran_s / elapsed_s),
             calls_per_s: smooth(old.calls_per_s, calls_per_s),
             recent: self.recent_calls.add(calls_per_s * elapsed_s, writes, ran_s),
+            role,
         };
         (self.sampled_at, self.threads, self.io_calls, self.has_baseline) = (now, threads, io_calls, true);
     }
@@ -261,8 +299,8 @@ const MEASURABLE_AGE_MIN_S: f64 = 0.1;
 /// left out of its moving averages.
 const STARTUP_PHASE_CPU_S: f64 = 0.1;
 
-/// CPU-seconds after which a process that has children is measured like any other.
-const STARTING_PARENT_CPU_S: f64 = 0.5;
+/// A family that gets this share of its node's CPU time has no competitors that matter.
+const SATURATING_SHARE: f64 = 0.8;
 
 /// Time after its arrival during which a guest process is assumed to demand at least what its previous node reported.
 const TRUST_REPORTED_DEMAND_FOR: Duration = Duration::from_secs(5);

@@ -17,6 +17,7 @@ fn metered_family(pids: Vec<u32>) -> FamilyToMeasure {
         process_age: None,
         is_idle: false,
         idle_ended_at: None,
+        descendants: Descendants::default(),
     }
 }
 
@@ -118,12 +119,32 @@ fn the_start_of_a_waiting_parent_is_no_load() {
     programs.iter().for_each(wait_until_reading);
     let families = programs.each_ref().map(|program| FamilyToMeasure {
         process_age: Some(Duration::from_millis(100)),
+        descendants: Descendants {
+            youngest_child: procfs::children(program.0.id()).pop().map(|pid| (1, pid)),
+            busy: 0,
+        },
         ..metered_family(vec![program.0.id()])
     });
     let mut meter = Meter::default();
     meter.measure(Duration::from_secs(1), &families);
     let [parent, childless] = families.map(|family| meter.get(&family.process).unwrap().demand);
     assert!(parent == 0.0 && childless > 0.0, "{parent} {childless}");
+}
+
+#[test]
+fn a_thread_that_starts_to_compute_is_not_taken_for_other_load() {
+    let busy = shell("read x; while :; do :; done");
+    wait_until_reading(&busy);
+    let previous_node_usage = Some(Measurement::from_report(0.0, 30.0));
+    let families = [FamilyToMeasure { previous_node_usage, ..metered_family(vec![busy.0.id()]) }];
+    let mut meter = Meter::default();
+    meter.measure(Duration::ZERO, &families);
+    assert_eq!(meter.runnable_threads_max(2.0), 0.0);
+    busy.0.stdin.as_ref().unwrap().write_all(b"\n").unwrap();
+    wait_for_cpu_ticks(&busy, 2);
+    meter.measure(Duration::from_millis(500), &families);
+    assert!(meter.total_demand() < 0.5);
+    assert_eq!(meter.runnable_threads_max(2.0), 1.0);
 }
 
 #[test]

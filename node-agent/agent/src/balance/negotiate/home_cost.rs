@@ -1,0 +1,249 @@
+//! Measures what each family that is away [costs this home](policy::balance::home_cost), and recalls those that do not
+//! pay.
+
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
+
+use machine::mark::RunMark;
+use machine::sys::clock;
+use policy::balance::Cause;
+use policy::balance::home_cost::{AwayCost, CostWatch, Probation, ProgramCosts};
+use policy::balance::saturation::{SETTLING_TIME, Saturation};
+use protocol::control::WardenStatus;
+use transport::{Epoch, ProcessId};
+
+use crate::balance::measure::tree;
+use crate::balance::{Action, Balancer, Context, to_mib};
+
+/// The costs of this home's families and programs.
+#[derive(Debug, Default)]
+pub(crate) struct HomeCosts {
+    absences: BTreeMap<ProcessId, Absence>,
+    programs: ProgramCosts<ProgramOfUser>,
+    recalled: BTreeMap<ProcessId, Recalled>,
+    runs: HashMap<RunMark, Saturation>,
+}
+
+/// A UID, and a hash of the programs of a process and its ancestors. The workers of all Python pools run the same program,
+/// and differ only in who started them.
+type ProgramOfUser = (u32, u64);
+
+/// The time of a family away from home.
+#[derive(Debug)]
+struct Absence {
+    warden: u32,
+    epoch: Epoch,
+    /// `None` if the cost says nothing about the program, or has been recorded.
+    program: Option<ProgramOfUser>,
+    cpu_s_at_home: f64,
+    total: AwayCost,
+    /// The totals at the guest's latest report of work.
+    reported: AwayCost,
+    watch: CostWatch,
+    arrived_at: Duration,
+    last_seen_at: Duration,
+}
+
+/// A process that has been brought home for its cost.
+#[derive(Debug)]
+struct Recalled {
+    probation: Probation,
+    count: u8,
+    /// The CPU time of the process when it was first measured at home again.
+    returned_at_cpu_s: Option<f64>,
+}
+
+impl Balancer {
+    /// Updates the cost of each family that is away, and brings home those that cost more than they compute.
+    pub(crate) fn recall_costly_families(&mut self, context: &Context<'_>) {
+        if !self.is_enabled() {
+            return;
+        }
+        let mut returning_mib = self.returning_mib(context);
+        for family in context.programs.families.running_away() {
+            let Some(cost) = self.measure_cost(context, &family.status, family.activity.is_idle()) else {
+                continue;
+            };
+            let process = family.status.process;
+            let with_it_mib = returning_mib + size_mib(context, &process);
+            if self.may_recall(context, &process, with_it_mib) {
+                returning_mib = with_it_mib;
+                self.home_costs.record_recall(process, cost, context.now);
+                self.pending_actions
+                    .push(Action::Recall { process, reason: format!("it {}", describe_cost(cost)) });
+            }
+        }
+        self.relieve_home(context, returning_mib);
+        self.home_costs.settle_absences(context);
+        self.home_costs.recalled.retain(|process, recalled| {
+            let cpu_s = self.meter.get(process).map(|measurement| measurement.cpu_age_s);
+            recalled.returned_at_cpu_s = recalled.returned_at_cpu_s.or(cpu_s);
+            self.tracked_families.contains_key(process) || context.is_away(process)
+        });
+    }
+
+    /// Brings home the smallest family of a run that [saturates](policy::balance::saturation) this home. A run's only
+    /// family is judged by its own cost.
+    fn relieve_home(&mut self, context: &Context<'_>, returning_mib: f64) {
+        let (cores, now, runs) = (self.own_load.threads(), context.now, &mut self.home_costs.runs);
+        runs.retain(|run, _| context.programs.runs.get(*run).is_some());
+        let saturating = runs.iter_mut().find_map(|(run, load)| Some((*run, load.check(cores, now)?)));
+        let Some((run, share)) = saturating else { return };
+        let families: Vec<_> =
+            families_away(context, run).map(|first| (first, size_mib(context, &first))).collect();
+        let recallable =
+            families.iter().filter(|(first, mib)| self.may_recall(context, first, returning_mib + mib));
+        let smallest = recallable.min_by(|one, other| one.1.total_cmp(&other.1));
+        if let (Some(&(process, _)), count @ 2..) = (smallest, families.len()) {
+            self.home_costs.runs.entry(run).or_default().record_recall(count - 1, now);
+            let reason = format!(
+                "serving {count} families of its run took {:.0} % of its home's CPU time",
+                100.0 * share.min(1.0)
+            );
+            self.pending_actions.push(Action::Recall { process, reason });
+        }
+    }
+
+    /// Returns whether the run of a process has as many families away as this home can serve.
+    pub(super) fn is_run_at_limit(&self, context: &Context<'_>, process: &ProcessId) -> bool {
+        let Some(run) = context.programs.run_of(process.pid) else { return false };
+        let leaving = self
+            .leaving_since
+            .keys()
+            .filter(|first| first.home == self.home && context.programs.run_of(first.pid) == Some(run));
+        let limit = self.home_costs.runs.get(&run).and_then(|load| load.limit(context.now));
+        limit.is_some_and(|limit| families_away(context, run).count() + leaving.count() >= limit)
+    }
+
+    /// Returns the rest of the probation of a process at home, if its own migration or those of its program have not paid.
+    pub(crate) fn probation(&self, context: &Context<'_>, process: &ProcessId) -> Option<Probation> {
+        let cpu_s = self.meter.get(process)?.cpu_age_s;
+        let (probation, since_s) = match self.home_costs.recalled.get(process) {
+            Some(recalled) => (recalled.probation, recalled.returned_at_cpu_s.unwrap_or(cpu_s)),
+            None => (
+                self.home_costs.programs.probation(&self.program_of_user(context, process)?, context.now)?,
+                0.0,
+            ),
+        };
+        let wait_cpu_s = since_s + probation.wait_cpu_s - cpu_s;
+        (wait_cpu_s > 0.0).then_some(Probation { wait_cpu_s, ..probation })
+    }
+
+    /// Returns the cost of a family's latest period if it should come home.
+    fn measure_cost(
+        &mut self,
+        context: &Context<'_>,
+        status: &WardenStatus,
+        is_idle: bool,
+    ) -> Option<AwayCost> {
+        // A warden's PID is unknown until its first status.
+        let (process, warden) = (status.process, Some(status.pid).filter(|pid| *pid != 0)?);
+        if self.home_costs.absences.get(&process).is_none_or(|absence| absence.warden != warden) {
+            let balanced =
+                self.tracked_families.get(&process).filter(|tracked| tracked.migration_history.has_moved());
+            let absence = Absence {
+                warden,
+                epoch: status.epoch,
+                program: balanced.and_then(|_| self.program_of_user(context, &process)),
+                cpu_s_at_home: balanced.map_or(0.0, |tracked| tracked.cpu_s_at_home),
+                total: AwayCost::default(),
+                reported: AwayCost::default(),
+                watch: CostWatch::default(),
+                arrived_at: context.now,
+                last_seen_at: context.now,
+            };
+            self.home_costs.absences.insert(process, absence);
+        }
+        let absence = self.home_costs.absences.get_mut(&process)?;
+        absence.last_seen_at = context.now;
+        if status.moving || std::mem::replace(&mut absence.epoch, status.epoch) != status.epoch {
+            (absence.watch, absence.arrived_at) = (CostWatch::default(), context.now);
+        }
+        if status.moving || is_idle {
+            return None;
+        }
+        let home_s = Duration::from_nanos(clock::cpu_time_ns(warden).ok()?.unsigned_abs()).as_secs_f64();
+        absence.total =
+            AwayCost { home_s, work_s: context.programs.away_usage.cpu_time(&process).as_secs_f64() };
+        if absence.total.work_s > absence.reported.work_s {
+            let before = std::mem::replace(&mut absence.reported, absence.total);
+            let has_settled = before.work_s > 0.0 && context.now >= absence.arrived_at + SETTLING_TIME;
+            if let Some(run) = context.programs.away_usage.run_of(&process).filter(|_| has_settled) {
+                self.home_costs.runs.entry(run).or_default().add(absence.total - before);
+            }
+        }
+        absence.watch.observe(absence.total, context.now)
+    }
+
+    /// Returns the memory of the families that are on their way home for their cost.
+    fn returning_mib(&self, context: &Context<'_>) -> f64 {
+        let returning = self.home_costs.recalled.keys().filter(|process| context.is_moving(process));
+        returning.map(|process| size_mib(context, process)).sum()
+    }
+
+    fn may_recall(&self, context: &Context<'_>, process: &ProcessId, memory_mib: f64) -> bool {
+        let Some(home) = self.load_with_reservations(context) else { return false };
+        home.plus_load(0.0, memory_mib).memory_used_fraction() <= self.tunables.avoid_memory_fraction
+            && self.can_rebalance_from_home(context.jobs)
+            && context.may_run_on(process, home.node)
+            && self.may_migrate(context, process, Cause::Benefit)
+    }
+
+    fn program_of_user(&self, context: &Context<'_>, process: &ProcessId) -> Option<ProgramOfUser> {
+        let (managed, mut hasher) = (&context.programs.managed, DefaultHasher::new());
+        self.program_key_of(process)?.hash(&mut hasher);
+        for pid in tree::ancestors(context.programs, process.pid) {
+            let ancestor = ProcessId { pid, start_ticks: managed.get(pid)?.start_ticks, ..*process };
+            self.program_key_of(&ancestor).hash(&mut hasher);
+        }
+        Some((managed.get(process.pid)?.uid, hasher.finish()))
+    }
+}
+
+impl HomeCosts {
+    fn record_recall(&mut self, process: ProcessId, cost: AwayCost, now: Duration) {
+        let Some(absence) = self.absences.get_mut(&process) else { return };
+        let cpu_s = absence.cpu_s_at_home + absence.total.work_s;
+        // The total may still be a gain, if only the last phase of the program makes many calls.
+        if let Some(program) = absence.program.take() {
+            self.programs.record(program, absence.total, cpu_s, now);
+        }
+        let earlier = self.recalled.get(&process).map_or(0, |recalled| recalled.count);
+        let probation = Probation::after_recall(cost, earlier);
+        self.recalled.insert(
+            process,
+            Recalled { probation, count: earlier.saturating_add(1), returned_at_cpu_s: None },
+        );
+    }
+
+    /// Records the families that have ended or come home, once their guests have reported the last of their work.
+    fn settle_absences(&mut self, context: &Context<'_>) {
+        let is_over =
+            |absence: &Absence| context.now.saturating_sub(absence.last_seen_at) > FINAL_REPORT_DELAY;
+        for (process, absence) in self.absences.extract_if(.., |_, absence| is_over(absence)) {
+            let work_s = context.programs.away_usage.cpu_time(&process).as_secs_f64();
+            if let Some(program) = absence.program.filter(|_| work_s > 0.0) {
+                let cost = AwayCost { work_s, ..absence.total };
+                self.programs.record(program, cost, absence.cpu_s_at_home + work_s, context.now);
+            }
+        }
+    }
+}
+
+fn families_away(context: &Context<'_>, run: RunMark) -> impl Iterator<Item = ProcessId> {
+    let (programs, away) = (context.programs, context.programs.families.running_away());
+    let run_of = |first: &ProcessId| programs.away_usage.run_of(first).or_else(|| programs.run_of(first.pid));
+    away.map(|family| family.status.process).filter(move |first| run_of(first) == Some(run))
+}
+
+fn size_mib(context: &Context<'_>, process: &ProcessId) -> f64 {
+    let pid = context.programs.representative_pid(process).unwrap_or(process.pid);
+    to_mib(context.programs.family_rss_bytes(pid, context.peers))
+}
+
+pub(super) fn describe_cost(AwayCost { home_s, work_s }: AwayCost) -> String {
+    format!("cost its home {home_s:.2} CPU seconds for {work_s:.2} of work")
+}
+
+const FINAL_REPORT_DELAY: Duration = Duration::from_secs(3);

@@ -1,0 +1,223 @@
+//! Compares the CPU time that a family costs its home with the work that it does away, and remembers the programs that
+//! do not pay.
+//!
+//! [Estimates](super::payback) see only reads, writes and sleeps. A process that mostly creates, renames or maps files looks
+//! CPU-bound at home, and only its migration shows what it costs.
+
+use std::collections::BTreeMap;
+use std::ops::{Add, Sub};
+use std::time::Duration;
+
+/// The CPU-seconds of a family that is away.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct AwayCost {
+    /// Those of its home warden. The deputy's do not count, because its calls would take as long in a program at home.
+    pub home_s: f64,
+    /// Those of its bodies.
+    pub work_s: f64,
+}
+
+impl Add for AwayCost {
+    type Output = AwayCost;
+
+    fn add(self, other: AwayCost) -> AwayCost {
+        AwayCost { home_s: self.home_s + other.home_s, work_s: self.work_s + other.work_s }
+    }
+}
+
+impl Sub for AwayCost {
+    type Output = AwayCost;
+
+    fn sub(self, other: AwayCost) -> AwayCost {
+        AwayCost { home_s: self.home_s - other.home_s, work_s: self.work_s - other.work_s }
+    }
+}
+
+impl AwayCost {
+    fn is_loss(self) -> bool {
+        self.home_s > COST_PER_WORK_MAX * self.work_s
+    }
+
+    /// Returns whether these figures are large enough to show that home would rather do the work itself.
+    fn is_proven_loss(self) -> bool {
+        self.home_s >= EVIDENCE_CPU_S && self.is_loss()
+    }
+}
+
+/// Watches one family while it stays at one guest.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CostWatch {
+    period_start: Option<(Duration, AwayCost)>,
+    last_work_s: f64,
+    /// The sum of the latest periods, as far as each was a loss.
+    losses: AwayCost,
+}
+
+impl CostWatch {
+    /// Takes the totals so far. Returns the cost of the latest periods if the family should come home.
+    pub fn observe(&mut self, total: AwayCost, now: Duration) -> Option<AwayCost> {
+        // Periods end only at reports, because a guest that is silent would seem to do no work.
+        if total.work_s <= std::mem::replace(&mut self.last_work_s, total.work_s) {
+            return None;
+        }
+        let (started_at, start) = *self.period_start.get_or_insert((now, total));
+        let period = total - start;
+        let is_expired = now.saturating_sub(started_at) > PERIOD_MAX;
+        if period.home_s < PERIOD_CPU_S && !is_expired {
+            return None;
+        }
+        self.period_start = Some((now, total));
+        let earlier = std::mem::take(&mut self.losses);
+        if period.is_loss() && !is_expired {
+            self.losses = earlier + period;
+        }
+        // A single period may have ended at a late report.
+        (earlier.is_loss() && self.losses.is_proven_loss()).then_some(self.losses)
+    }
+}
+
+/// The results of the recent migrations of each program.
+#[derive(Clone, Debug)]
+pub struct ProgramCosts<K>(BTreeMap<K, ProgramCost>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct ProgramCost {
+    /// Sums over the recent families, of which older ones count less.
+    recent: AwayCost,
+    /// The most CPU time that one of those had used when it ended or came home at a loss.
+    longest_cpu_s: f64,
+    recorded_at: Duration,
+}
+
+/// The reason why the processes of a program stay at home for now.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Probation {
+    /// The cost of the program's recent migrations.
+    pub cost: AwayCost,
+    /// The CPU time at home after which a process may leave anyway, because it may behave differently by then.
+    pub wait_cpu_s: f64,
+}
+
+impl<K> Default for ProgramCosts<K> {
+    fn default() -> Self {
+        ProgramCosts(BTreeMap::new())
+    }
+}
+
+impl<K: Ord + Clone> ProgramCosts<K> {
+    /// Records the cost of a family that has ended or come home after `cpu_s` CPU-seconds on all nodes.
+    pub fn record(&mut self, program: K, cost: AwayCost, cpu_s: f64, now: Duration) {
+        let mut entry = self.0.remove(&program).filter(|entry| entry.is_current(now)).unwrap_or_default();
+        if self.0.len() >= PROGRAMS_MAX {
+            let oldest = self.0.iter().min_by_key(|(_, entry)| entry.recorded_at).map(|(key, _)| key.clone());
+            oldest.and_then(|key| self.0.remove(&key));
+        }
+        entry.recent.home_s = OLDER_WEIGHT * entry.recent.home_s + cost.home_s;
+        entry.recent.work_s = OLDER_WEIGHT * entry.recent.work_s + cost.work_s;
+        entry.longest_cpu_s = if entry.recent.is_loss() { entry.longest_cpu_s.max(cpu_s) } else { 0.0 };
+        self.0.insert(program, ProgramCost { recorded_at: now, ..entry });
+    }
+
+    /// Returns the probation of a program whose recent migrations have not paid.
+    pub fn probation(&self, program: &K, now: Duration) -> Option<Probation> {
+        let entry =
+            self.0.get(program).filter(|entry| entry.is_current(now) && entry.recent.is_proven_loss())?;
+        Some(Probation {
+            cost: entry.recent,
+            wait_cpu_s: (WAIT_PER_CPU_S * entry.longest_cpu_s).min(WAIT_CPU_S_MAX),
+        })
+    }
+}
+
+impl Probation {
+    /// Returns the probation of a process that is brought home. It doubles with each earlier recall.
+    #[must_use]
+    pub fn after_recall(cost: AwayCost, earlier_recalls: u8) -> Probation {
+        Probation { cost, wait_cpu_s: FIRST_WAIT_CPU_S * f64::from(1 << earlier_recalls.min(DOUBLINGS_MAX)) }
+    }
+}
+
+impl ProgramCost {
+    fn is_current(&self, now: Duration) -> bool {
+        now.saturating_sub(self.recorded_at) < MEMORY_TIME
+    }
+}
+
+/// Home's CPU time for each CPU-second of work above which a family does not pay. It is below 1, because traps make the
+/// same work take longer at a guest.
+const COST_PER_WORK_MAX: f64 = 0.8;
+
+/// CPU-seconds that home must have spent before a family or a program is judged. Fetching large libraries costs up to half
+/// as much, and a wrong verdict idles the guests.
+const EVIDENCE_CPU_S: f64 = 2.0;
+
+/// Home's CPU-seconds in one period of a [`CostWatch`].
+const PERIOD_CPU_S: f64 = 0.5;
+
+/// A family whose period lasts longer is no burden, however little it computes.
+const PERIOD_MAX: Duration = Duration::from_secs(30);
+
+/// Weight that a program's earlier families keep when another is recorded.
+const OLDER_WEIGHT: f64 = 0.97;
+
+/// A program's processes stay at home for this multiple of the CPU time of those that did not pay.
+const WAIT_PER_CPU_S: f64 = 3.0;
+const WAIT_CPU_S_MAX: f64 = 60.0;
+
+/// CPU-seconds for which a process stays at home after its first recall.
+const FIRST_WAIT_CPU_S: f64 = 20.0;
+const DOUBLINGS_MAX: u8 = 7;
+
+/// Time after which a program is tried again, because it or its input may have changed.
+const MEMORY_TIME: Duration = Duration::from_secs(3600);
+
+const PROGRAMS_MAX: usize = 4096;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Takes home's CPU time and the reported work of each second, and returns the second of the recall.
+    fn recalled_at(rates: impl Fn(u64) -> (f64, f64)) -> Option<u64> {
+        let (mut watch, mut total) = (CostWatch::default(), AwayCost { home_s: 9.0, work_s: 0.0 });
+        (0..1000).find(|second| {
+            let (home_s, work_s) = rates(*second);
+            total = AwayCost { home_s: total.home_s + home_s, work_s: total.work_s + work_s };
+            watch.observe(total, Duration::from_secs(*second)).is_some()
+        })
+    }
+
+    #[test]
+    fn only_a_lasting_loss_brings_a_family_home() {
+        assert_eq!(recalled_at(|_| (0.5, 0.2)), Some(4));
+        assert_eq!(recalled_at(|second| if second < 600 { (0.0, 1.0) } else { (0.5, 0.2) }), Some(604));
+        assert_eq!(recalled_at(|_| (0.5, 1.0)), None);
+        assert_eq!(recalled_at(|second| if second == 1 { (3.0, 0.1) } else { (0.1, 1.0) }), None, "a burst");
+        assert_eq!(recalled_at(|_| (0.01, 0.001)), None, "an idle family");
+        assert_eq!(
+            recalled_at(|second| (0.5, if second % 9 == 0 { 9.0 } else { 0.0 })),
+            None,
+            "rare reports"
+        );
+    }
+
+    #[test]
+    fn a_program_is_judged_by_several_short_tasks_and_forgiven() {
+        let (mut costs, now) = (ProgramCosts::default(), Duration::ZERO);
+        for _ in 0..12 {
+            assert_eq!(costs.probation(&"cc", now), None);
+            costs.record("cc", AwayCost { home_s: 0.2, work_s: 0.1 }, 0.25, now);
+        }
+        assert_eq!(costs.probation(&"cc", now).unwrap().wait_cpu_s, 0.75);
+        assert_eq!([costs.probation(&"ld", now), costs.probation(&"cc", MEMORY_TIME)], [None, None]);
+        costs.record("cc", AwayCost { home_s: 0.2, work_s: 5.0 }, 7.5, now);
+        assert_eq!(costs.probation(&"cc", now), None);
+    }
+
+    #[test]
+    fn the_number_of_programs_is_limited() {
+        let mut costs = ProgramCosts::default();
+        (0..PROGRAMS_MAX + 9).for_each(|key| costs.record(key, AwayCost::default(), 0.0, Duration::ZERO));
+        assert_eq!(costs.0.len(), PROGRAMS_MAX);
+    }
+}
