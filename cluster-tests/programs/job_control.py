@@ -66,6 +66,10 @@ def check_signals_and_stops() -> None:
     for target in (job.pid, -job.pid) * 20:
         os.kill(target, signal.SIGRTMIN)
         assert read_number() == signal.SIGRTMIN
+    # Some supervisors signal the children of a process first.
+    for target in (*map(int, Path(f"/proc/{job.pid}/task/{job.pid}/children").read_text().split()), job.pid):
+        os.kill(target, signal.SIGRTMIN)
+    assert read_number() == signal.SIGRTMIN
     os.write(keyboard, b"\x03")
     assert read_number() == signal.SIGINT
     expect_no_further_signal()

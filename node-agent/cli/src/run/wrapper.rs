@@ -1,17 +1,18 @@
 //! Runs a program and then an epilogue, while the caller sees the program's signals, stops and exit status.
 //!
 //! ```text
-//! front        the process that the caller has started; it stops and ends as the program does
-//! └── monitor  passes signals on, and runs the epilogue
-//!     └── program
+//! front            the process that the caller has started; it stops and ends as the program does
+//! └── spacer       discards the signals for the front's children, which the monitor would take for the group's
+//!     └── monitor  passes signals on, and runs the epilogue
+//!         └── program
 //! ```
-//! All three are in the caller's process group, so the terminal treats the program as usual. A single parent could not
+//! All four are in the caller's process group, so the terminal treats the program as usual. A single parent could not
 //! tell a signal for itself from one for the group, which the program has already received, nor pass on SIGSTOP. The
 //! monitor can: it receives only the group's signals, and it sees the front stop.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -22,7 +23,7 @@ use machine::sys::{confine, signal, spawn};
 use nix::sys::signal::{SigSet, SigmaskHow};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{self, set_parent_process_death_signal};
+use rustix::process::{self, WaitOptions, set_parent_process_death_signal};
 
 use monitor::Monitor;
 
@@ -41,27 +42,58 @@ pub(super) fn run(program: impl FnOnce() -> i32, epilogue: impl FnOnce(Option<i3
         program()
     };
     let (front, (to_monitor, to_front)) = (LocalPid::own(), UnixStream::pair()?);
-    let monitor =
-        fork_child(|| match Monitor::start(front, to_front, restored_program).and_then(Monitor::wait) {
+    let monitor = || {
+        let _ = set_parent_process_death_signal(Some(process::Signal::KILL));
+        match Monitor::start(front, to_front, restored_program).and_then(Monitor::wait) {
             Ok(status) => {
                 epilogue(status.code());
                 end_like(status).into()
             }
-            Err(error) => {
-                let _ = writeln!(io::stderr(), "homing: cannot supervise the program: {error}");
-                machine::exit::ExitCode::NotStarted as i32
-            }
-        });
-    let monitor = monitor.map_err(io::Error::other)?;
+            Err(error) => report_failure(&error),
+        }
+    };
+    let spacer = || {
+        act_as_spacer(monitor).map_or_else(|error| report_failure(&error), |status| end_like(status).into())
+    };
+    let spacer = fork_child(spacer).map_err(io::Error::other)?;
     // The link fails when the monitor ends.
-    let _ = act_as_front(&mut Link::new(to_monitor)?, monitor);
-    Ok(end_like(wait_child(monitor).map_err(io::Error::other)?))
+    let _ = act_as_front(&mut Link::new(to_monitor)?);
+    Ok(end_like(wait_child(spacer).map_err(io::Error::other)?))
 }
 
-fn act_as_front(link: &mut Link, monitor: LocalPid) -> io::Result<()> {
+fn report_failure(error: &io::Error) -> i32 {
+    let _ = writeln!(io::stderr(), "homing: cannot supervise the program: {error}");
+    machine::exit::ExitCode::NotStarted as i32
+}
+
+/// Starts the monitor, and returns its status.
+fn act_as_spacer(monitor: impl FnOnce() -> i32) -> io::Result<ExitStatus> {
+    fork_child(monitor).map_err(io::Error::other)?;
+    release_inherited_files(&[])?;
+    let signals = SignalFd::new(&SigSet::all())?;
+    loop {
+        if let Some((_, status)) = process::wait(WaitOptions::NOHANG)? {
+            return Ok(ExitStatus::from_raw(status.as_raw()));
+        }
+        signals.read_signal()?;
+    }
+}
+
+/// Gives up all files but stderr and `kept`, so that a pipe closes when the program closes it.
+fn release_inherited_files(kept: &[RawFd]) -> io::Result<()> {
+    spawn::close_fds_except(&[&[0, 1, 2], kept].concat())?;
+    let null = File::open("/dev/null")?;
+    rustix::stdio::dup2_stdin(&null)?;
+    Ok(rustix::stdio::dup2_stdout(&null)?)
+}
+
+fn act_as_front(link: &mut Link) -> io::Result<()> {
+    // The monitor signals this process only to end a stop that it has requested.
+    let mut monitor = None;
     loop {
         let message = link.wait(None)?;
-        for sent in link.take_signals()?.into_iter().filter(|sent| sent.sender != monitor.get()) {
+        monitor = message.map(|stop| stop.sender).or(monitor);
+        for sent in link.take_signals()?.into_iter().filter(|sent| Some(sent.sender) != monitor) {
             link.send(sent)?;
         }
         if let Some(stop) = message {
@@ -101,12 +133,8 @@ struct Link {
 }
 
 impl Link {
-    /// Also gives up all inherited files but stderr, so that a pipe closes when the program closes it.
     fn new(socket: UnixStream) -> io::Result<Link> {
-        spawn::close_fds_except(&[0, 1, 2, socket.as_raw_fd()])?;
-        let null = File::open("/dev/null")?;
-        rustix::stdio::dup2_stdin(&null)?;
-        rustix::stdio::dup2_stdout(&null)?;
+        release_inherited_files(&[socket.as_raw_fd()])?;
         Ok(Link { socket, signals: SignalFd::with_flags(&SigSet::all(), SfdFlags::SFD_NONBLOCK)? })
     }
 

@@ -121,7 +121,7 @@ impl Monitor {
         {
             self.stop_origin = Some(StopOrigin::Program);
             // The next `receive` notices if the front is gone.
-            let _ = self.link.send(SentSignal { number, sender: 0 });
+            let _ = self.link.send(SentSignal { number, sender: std::process::id() });
         }
         Ok(None)
     }
