@@ -87,7 +87,6 @@ pub mod random;
 pub mod reference;
 pub mod reservations;
 pub mod role;
-pub mod saturation;
 pub mod search;
 pub mod sent_load;
 pub mod tunables;

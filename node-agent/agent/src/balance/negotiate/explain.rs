@@ -70,9 +70,6 @@ impl Balancer {
         let reason = match measurement.role {
             Role::Coordinator => "it starts or serves other processes, which migrate instead",
             Role::Loading if usage.demand >= BUSY_DEMAND_MIN => "it is still loading its libraries",
-            _ if self.is_run_at_limit(context, process) => {
-                "its home has no CPU time to serve more processes of its run"
-            }
             _ if is_too_wide && self.has_node_to_itself(&usage, &load, context.now) => {
                 "its threads or sharers cannot be split, so only a larger or faster node would help; fix: use processes that share little memory"
             }

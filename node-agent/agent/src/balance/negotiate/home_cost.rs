@@ -1,15 +1,13 @@
 //! Measures what each family that is away [costs this home](policy::balance::home_cost), and recalls those that do not
 //! pay.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use machine::mark::RunMark;
 use machine::sys::clock;
 use policy::balance::Cause;
 use policy::balance::home_cost::{AwayCost, CostWatch, Probation, ProgramCosts};
-use policy::balance::saturation::{SETTLING_TIME, Saturation};
 use protocol::control::WardenStatus;
 use transport::{Epoch, ProcessId};
 
@@ -22,7 +20,6 @@ pub(crate) struct HomeCosts {
     absences: BTreeMap<ProcessId, Absence>,
     programs: ProgramCosts<ProgramOfUser>,
     recalled: BTreeMap<ProcessId, Recalled>,
-    runs: HashMap<RunMark, Saturation>,
 }
 
 /// A UID, and a hash of the programs of a process and its ancestors. The workers of all Python pools run the same program,
@@ -38,10 +35,7 @@ struct Absence {
     program: Option<ProgramOfUser>,
     cpu_s_at_home: f64,
     total: AwayCost,
-    /// The totals at the guest's latest report of work.
-    reported: AwayCost,
     watch: CostWatch,
-    arrived_at: Duration,
     last_seen_at: Duration,
 }
 
@@ -74,46 +68,12 @@ impl Balancer {
                     .push(Action::Recall { process, reason: format!("it {}", describe_cost(cost)) });
             }
         }
-        self.relieve_home(context, returning_mib);
         self.home_costs.settle_absences(context);
         self.home_costs.recalled.retain(|process, recalled| {
             let cpu_s = self.meter.get(process).map(|measurement| measurement.cpu_age_s);
             recalled.returned_at_cpu_s = recalled.returned_at_cpu_s.or(cpu_s);
             self.tracked_families.contains_key(process) || context.is_away(process)
         });
-    }
-
-    /// Brings home the smallest family of a run that [saturates](policy::balance::saturation) this home. A run's only
-    /// family is judged by its own cost.
-    fn relieve_home(&mut self, context: &Context<'_>, returning_mib: f64) {
-        let (cores, now, runs) = (self.own_load.threads(), context.now, &mut self.home_costs.runs);
-        runs.retain(|run, _| context.programs.runs.get(*run).is_some());
-        let saturating = runs.iter_mut().find_map(|(run, load)| Some((*run, load.check(cores, now)?)));
-        let Some((run, share)) = saturating else { return };
-        let families: Vec<_> =
-            families_away(context, run).map(|first| (first, size_mib(context, &first))).collect();
-        let recallable =
-            families.iter().filter(|(first, mib)| self.may_recall(context, first, returning_mib + mib));
-        let smallest = recallable.min_by(|one, other| one.1.total_cmp(&other.1));
-        if let (Some(&(process, _)), count @ 2..) = (smallest, families.len()) {
-            self.home_costs.runs.entry(run).or_default().record_recall(count - 1, now);
-            let reason = format!(
-                "serving {count} families of its run took {:.0} % of its home's CPU time",
-                100.0 * share.min(1.0)
-            );
-            self.pending_actions.push(Action::Recall { process, reason });
-        }
-    }
-
-    /// Returns whether the run of a process has as many families away as this home can serve.
-    pub(super) fn is_run_at_limit(&self, context: &Context<'_>, process: &ProcessId) -> bool {
-        let Some(run) = context.programs.run_of(process.pid) else { return false };
-        let leaving = self
-            .leaving_since
-            .keys()
-            .filter(|first| first.home == self.home && context.programs.run_of(first.pid) == Some(run));
-        let limit = self.home_costs.runs.get(&run).and_then(|load| load.limit(context.now));
-        limit.is_some_and(|limit| families_away(context, run).count() + leaving.count() >= limit)
     }
 
     /// Returns the rest of the probation of a process at home, if its own migration or those of its program have not paid.
@@ -148,9 +108,7 @@ impl Balancer {
                 program: balanced.and_then(|_| self.program_of_user(context, &process)),
                 cpu_s_at_home: balanced.map_or(0.0, |tracked| tracked.cpu_s_at_home),
                 total: AwayCost::default(),
-                reported: AwayCost::default(),
                 watch: CostWatch::default(),
-                arrived_at: context.now,
                 last_seen_at: context.now,
             };
             self.home_costs.absences.insert(process, absence);
@@ -158,7 +116,7 @@ impl Balancer {
         let absence = self.home_costs.absences.get_mut(&process)?;
         absence.last_seen_at = context.now;
         if status.moving || std::mem::replace(&mut absence.epoch, status.epoch) != status.epoch {
-            (absence.watch, absence.arrived_at) = (CostWatch::default(), context.now);
+            absence.watch = CostWatch::default();
         }
         if status.moving || is_idle {
             return None;
@@ -166,13 +124,6 @@ impl Balancer {
         let home_s = Duration::from_nanos(clock::cpu_time_ns(warden).ok()?.unsigned_abs()).as_secs_f64();
         absence.total =
             AwayCost { home_s, work_s: context.programs.away_usage.cpu_time(&process).as_secs_f64() };
-        if absence.total.work_s > absence.reported.work_s {
-            let before = std::mem::replace(&mut absence.reported, absence.total);
-            let has_settled = before.work_s > 0.0 && context.now >= absence.arrived_at + SETTLING_TIME;
-            if let Some(run) = context.programs.away_usage.run_of(&process).filter(|_| has_settled) {
-                self.home_costs.runs.entry(run).or_default().add(absence.total - before);
-            }
-        }
         absence.watch.observe(absence.total, context.now)
     }
 
@@ -229,12 +180,6 @@ impl HomeCosts {
             }
         }
     }
-}
-
-fn families_away(context: &Context<'_>, run: RunMark) -> impl Iterator<Item = ProcessId> {
-    let (programs, away) = (context.programs, context.programs.families.running_away());
-    let run_of = |first: &ProcessId| programs.away_usage.run_of(first).or_else(|| programs.run_of(first.pid));
-    away.map(|family| family.status.process).filter(move |first| run_of(first) == Some(run))
 }
 
 fn size_mib(context: &Context<'_>, process: &ProcessId) -> f64 {

@@ -27,7 +27,6 @@ impl Balancer {
         payback::repays_migration_cost(&candidate, &earlier_s, &self.tunables)
             && self.shared_memory_allows_leaving(context, &usage.process)
             && self.probation(context, &usage.process).is_none()
-            && !self.is_run_at_limit(context, &usage.process)
     }
 }
 
