@@ -77,6 +77,8 @@ struct Coordination {
     youngest_child: Option<(u64, u32)>,
     /// The CPU time at which the process last started a child or waited beside busy descendants.
     last_seen_at_s: f64,
+    /// The CPU time at which it first did so.
+    first_seen_at_s: Option<f64>,
 }
 
 impl Coordination {
@@ -84,9 +86,14 @@ impl Coordination {
         let Descendants { youngest_child, busy } = seen.descendants;
         if youngest_child > self.youngest_child || busy >= WORKERS_MIN && seen.demand < CPU_BOUND_DEMAND {
             self.last_seen_at_s = seen.cpu_s;
+            self.first_seen_at_s.get_or_insert(seen.cpu_s);
         }
         self.youngest_child = self.youngest_child.max(youngest_child);
-        youngest_child.is_some() && seen.cpu_s - self.last_seen_at_s < OWN_WORK_CPU_S
+        // A coordinator that gets too little CPU time has a backlog, and looks CPU-bound for a while.
+        let serving_since_s = self.first_seen_at_s.filter(|_| busy >= WORKERS_MIN);
+        let backlog_s =
+            serving_since_s.map_or(0.0, |since_s| (self.last_seen_at_s - since_s).min(BACKLOG_CPU_S_MAX));
+        youngest_child.is_some() && seen.cpu_s - self.last_seen_at_s < OWN_WORK_CPU_S + backlog_s
     }
 }
 
@@ -128,6 +135,9 @@ pub const BUSY_DEMAND_MIN: f64 = 0.2;
 
 /// CPU-seconds that a parent must compute on its own before it counts as a worker.
 const OWN_WORK_CPU_S: f64 = 0.5;
+
+/// Limit on the further CPU-seconds for a parent that has already served its workers for that long.
+const BACKLOG_CPU_S_MAX: f64 = 5.0;
 
 /// Number of busy descendants that make a waiting process their coordinator. One may be a stage of a pipeline.
 const WORKERS_MIN: u32 = 2;
@@ -189,6 +199,15 @@ mod tests {
         assert_eq!(worker_from_s(|step, seen| seen.reads = 1000.0 * f64::from(step)), 0.5);
         assert_eq!(worker_from_s(|step, seen| seen.code_kib = Some((step % 2).into())), 0.0);
         assert_eq!(worker_from_s(|step, seen| seen.code_kib = Some(step.into())), LOADING_CPU_S_MAX);
+    }
+
+    #[test]
+    fn a_coordinator_stays_while_it_works_off_a_backlog() {
+        let cpu_s = worker_from_s(|step, seen| {
+            seen.demand = if step <= 17 { 0.3 } else { 1.0 };
+            seen.descendants = Descendants { youngest_child: Some((1, 1)), busy: 4 };
+        });
+        assert_eq!(cpu_s, 2.125 + 2.0 + OWN_WORK_CPU_S);
     }
 
     #[test]
