@@ -39,7 +39,7 @@ struct Meter {
     families: HashMap<ProcessId, MeteredFamily>,
     #[serde(skip)]
     seconds_since_end: u32,
-    /// It is not saved, because a restarted agent has missed samples.
+    /// This state is not saved, because a restarted agent has missed samples.
     #[serde(skip)]
     gain_basis: Option<GainBasis>,
 }

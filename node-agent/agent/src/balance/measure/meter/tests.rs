@@ -2,7 +2,6 @@ use std::io::Write;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-use machine::clock::thread_cpu_time;
 use transport::NodeId;
 
 use super::*;
@@ -202,20 +201,21 @@ fn activity_after_idling_is_counted_from_the_wakeup() {
     assert!((0.6..1.4).contains(&(measured.cpu_demanded_s / awake.as_secs_f64())), "{awake:?}: {measured:?}");
 }
 
-/// Prints the cost of one measurement, which is taken once a second.
+/// Reading `/proc` is the cost of a measurement, which is taken once a second.
 #[test]
-fn measuring_100_families_costs_under_one_percent_of_a_core() {
+fn measuring_a_sleeping_process_takes_at_most_four_reads() {
     let programs: Vec<ChildGuard> = (0..100).map(|_| shell("read x")).collect();
+    programs.iter().for_each(wait_until_reading);
     let families: Vec<FamilyToMeasure> =
         programs.iter().map(|program| metered_family(vec![program.0.id()])).collect();
+    let reads = || -> usize {
+        let counters = procfs::read_small_file("/proc/thread-self/io").unwrap();
+        procfs::parse_status(&counters, "syscr").unwrap().parse().unwrap()
+    };
     let mut meter = Meter::default();
-    let mut costs = Vec::new();
-    for second in 0..10 {
-        let before = thread_cpu_time();
-        meter.measure(Duration::from_secs(second), &families);
-        costs.push(thread_cpu_time() - before);
-    }
-    costs.sort_unstable();
-    println!("measuring 100 families takes {:.1?}", costs[5]);
-    assert!(costs[5] < Duration::from_millis(10), "{costs:.1?}");
+    meter.measure(Duration::ZERO, &families);
+    let before = reads();
+    meter.measure(Duration::from_secs(1), &families);
+    let per_family = (reads() - before) / families.len();
+    assert!((1..=4).contains(&per_family), "{per_family}");
 }
