@@ -288,7 +288,7 @@ pub enum FromWarden {
     AdoptionEnded(AdoptionOutcome),
 }
 
-/// What has become of a process that a family was asked to adopt.
+/// The outcome for a process that a family was asked to adopt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdoptionOutcome {
     /// The process has stayed at home, because it cannot join the family.

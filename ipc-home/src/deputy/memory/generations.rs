@@ -26,7 +26,7 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
 static DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
 
-/// It is never closed, so that its listed number cannot come to mean another descriptor.
+/// This descriptor is never closed, so that its listed number cannot come to mean another descriptor.
 static INSTANCE: OnceLock<Option<Generations>> = OnceLock::new();
 
 /// Lets this process number the contents of files together with the other wardens in this directory.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What home has observed of a run. The gain is derived later, because guests can report CPU time after the end.
+/// Home's observations of a run. The gain is derived later, because guests can report CPU time after the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GainBasis {
     /// Home's CPUs, in thousandths.

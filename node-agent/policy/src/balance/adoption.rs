@@ -21,7 +21,7 @@ pub struct ShortTask {
     pub mem_mib: f64,
 }
 
-/// What one run has shown about one of its programs.
+/// The measurements of one program during one run.
 #[derive(Clone, Debug, Default)]
 pub struct ProgramRecord {
     /// Whether processes of the program are known to end soon. Otherwise they may be the workers of a pool.

@@ -81,7 +81,7 @@ pub(super) struct Family {
     are_private_mappings_guarded: bool,
     /// Whether a guest that the family runs at, or may be about to run at, has CPU numbers that home lacks.
     has_larger_guest: bool,
-    /// What a process must have in common with the family to be adopted, if any can be.
+    /// The attributes that a process must share with the family to be adopted, if any can be.
     kinship: Option<Kinship>,
     /// The processes that are still traced after a failed adoption.
     strays: HashSet<LocalPid>,
