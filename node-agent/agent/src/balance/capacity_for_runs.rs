@@ -1,4 +1,4 @@
-//! What the balancer's measurements say about the cores that runs can use.
+//! Derives the cores that runs can use from the balancer's measurements.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 

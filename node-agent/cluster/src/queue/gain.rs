@@ -13,11 +13,11 @@ pub struct GainBasis {
     pub slack_ms: u64,
     /// The time that the run has lost by waiting for forwarded calls.
     pub call_wait_ms: u64,
-    /// What has limited the run for the longest time.
+    /// The obstacle that has limited the run for the longest time.
     pub obstacle: Option<RunObstacle>,
 }
 
-/// What has kept a run from using more of the cluster. It contains nothing private.
+/// A reason why a run has not used more of the cluster. It contains nothing private.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RunObstacle {

@@ -27,7 +27,7 @@ pub struct RunReport {
     pub away_cpu_ms: u64,
     /// The estimated time at home alone, as a percentage of `run_ms`.
     pub gain_percent: u32,
-    /// What has mainly kept it from using more of the cluster.
+    /// The main reason why the run has not used more of the cluster.
     pub obstacle: Option<RunObstacle>,
 }
 

@@ -118,6 +118,7 @@ impl GuestSlots {
     }
 }
 
+/// Returns whether an ID is that of a process. Its other threads have no CPU clock of this kind.
 pub(super) fn exists(pid: u32) -> bool {
     clock::cpu_time_ns(pid).is_ok()
 }

@@ -188,8 +188,7 @@ impl Scan {
 
     fn find_new_members(&mut self) {
         let last_pid = LoadAvg::read().map_or(self.last_pid, |counts| counts.last_pid);
-        // Only a process has a CPU clock of this kind, and no other thread.
-        let is_process = |pid: &u32| clock::cpu_time_ns(*pid).is_ok();
+        let is_process = |pid: &u32| super::run::exists(*pid);
         let (new, missing): (Vec<u32>, Vec<u32>) =
             new_pids(std::mem::replace(&mut self.last_pid, last_pid), last_pid).partition(is_process);
         for pid in std::mem::replace(&mut self.unconfirmed, missing).into_iter().filter(is_process).chain(new)

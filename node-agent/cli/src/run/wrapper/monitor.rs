@@ -84,7 +84,7 @@ impl Monitor {
             if message.is_none() && signals.is_empty() {
                 self.check_front();
                 if self.stop_origin.is_none() {
-                    self.lend_terminal();
+                    self.foreground_split_group();
                 }
             }
         }
@@ -117,7 +117,7 @@ impl Monitor {
                 status.stopping_signal().filter(|_| self.stop_origin != Some(StopOrigin::Front));
         }
         if let Some(number) = self.unreported_stop.take_if(|_| self.stop_origin.is_none())
-            && !(matches!(number, libc::SIGTTIN | libc::SIGTTOU) && self.lend_terminal())
+            && !(matches!(number, libc::SIGTTIN | libc::SIGTTOU) && self.foreground_split_group())
         {
             self.stop_origin = Some(StopOrigin::Program);
             // The next `receive` notices if the front is gone.
@@ -164,7 +164,7 @@ impl Monitor {
     }
 
     /// Puts such a group into the foreground if the front is there. Returns whether it has done so.
-    fn lend_terminal(&self) -> bool {
+    fn foreground_split_group(&self) -> bool {
         let Some(group) = self.split_group().filter(|_| !self.is_in_pipeline) else { return false };
         File::open("/dev/tty")
             .is_ok_and(|tty| tcgetpgrp(&tty) == Ok(getpgrp()) && tcsetpgrp(&tty, group).is_ok())
@@ -177,13 +177,13 @@ impl Monitor {
     }
 }
 
-/// Parses a field of `/proc/PID/stat`, counted from the end of the command name.
-fn stat_field<T: FromStr>(pid: LocalPid, index: usize) -> Option<T> {
-    procfs::stat(pid.get())?.rsplit_once(") ")?.1.split(' ').nth(index)?.parse().ok()
+fn stat_field<T: FromStr>(pid: LocalPid, number: usize) -> Option<T> {
+    procfs::parse_stat_field(&procfs::stat(pid)?, number)
 }
 
-const STATE_FIELD: usize = 0;
-const GROUP_FIELD: usize = 2;
+/// Fields of `/proc/PID/stat`, see proc_pid_stat(5).
+const STATE_FIELD: usize = 3;
+const GROUP_FIELD: usize = 5;
 
 /// The interval at which the front's state is read. The kernel reports its stops only to its parent.
 const CHECK_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
