@@ -15,11 +15,13 @@ from tempfile import TemporaryDirectory
 
 from . import cgroup, install, table
 from .cluster import NODES
-from .measure import Runner, Settings
+from .measure import WORK_PREFIX, Runner, Settings
 from .system import REPOSITORY, BenchmarkError
 from .workload import Workload, builtin_names
 
 FAILURES = (BenchmarkError, OSError, subprocess.SubprocessError)
+# Without balancing no run is faster than natively, so a run with this speed-up needs no comparison.
+CLEAR_SPEEDUP = 1.25
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -69,26 +71,26 @@ def set_up(args: argparse.Namespace, workloads: list[Workload], scratch: Path) -
     return Settings(tools, args.cores, 1000 * args.delay, args.check, cache)
 
 
-def measure_round(runner: Runner, args: argparse.Namespace, number: int, logs: Path) -> table.Round:
+def measure_round(runner: Runner, args: argparse.Namespace, logs: Path) -> table.Round:
     if args.quick:
         native = runner.estimated_native(logs / "native")
-        order = ["balanced"]
     else:
         native = runner.native(args.cores, logs / "native")
-        order = ["balanced", "unbalanced"] if number % 2 else ["unbalanced", "balanced"]
-    runs = {mode: runner.managed(native, mode == "balanced", logs / mode) for mode in order}
-    result = table.Round(native, runs["balanced"], runs.get("unbalanced"))
+    balanced = runner.managed(native, True, logs / "balanced")
+    may_be_slower = not args.quick and native.elapsed_s < CLEAR_SPEEDUP * balanced.elapsed_s
+    on_and_off = runner.with_and_without_balancing(native, logs) if may_be_slower else None
+    result = table.Round(native, balanced, on_and_off)
     (logs / "figures.json").write_text(json.dumps(asdict(result)))
     return result
 
 
 def measure(workload: Workload, settings: Settings, args: argparse.Namespace) -> table.Row:
-    with TemporaryDirectory(prefix="homing-workload.") as work:
+    with TemporaryDirectory(prefix=WORK_PREFIX) as work:
         logs = (args.logs or Path(work, "logs")) / workload.name
         runner = Runner(workload, settings, Path(work))
         runner.prepare(logs / "prepare")
         numbers = range(1, args.rounds + 1)
-        return table.Row(workload.name, [measure_round(runner, args, n, logs / str(n)) for n in numbers])
+        return table.Row(workload.name, [measure_round(runner, args, logs / str(n)) for n in numbers])
 
 
 def exit_with_cleanup(number: int, _frame: object) -> None:

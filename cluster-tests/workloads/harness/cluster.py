@@ -28,7 +28,7 @@ class Cluster(ExitStack):
         self._work = work
         self.guests: list[Node] = []
         with ExitStack() as cleanup:
-            self._group = cleanup.enter_context(closing(Group.top_level("nodes")))
+            self._group = cleanup.enter_context(closing(Group.top_level(f"nodes-{work.name}")))
             self._group.prioritize()
             self._group.control_children()
             self.home = Node(self._group, 1, tools, work)

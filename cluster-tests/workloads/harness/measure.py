@@ -7,8 +7,10 @@ import select
 import shutil
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from .cluster import NODES, Cluster, HomeThrottle
 from .install import Tools
@@ -16,6 +18,7 @@ from .node import USER_ID, Node
 from .system import BenchmarkError, output_of, read_or_empty
 from .workload import Workload
 
+WORK_PREFIX = "homing-workload."
 TICK_S = 0.05
 NATIVE_TIMEOUT_S = 900
 
@@ -55,6 +58,7 @@ class Runner:
         self._workload = workload
         self._settings = settings
         self._work = work
+        self._is_cancelled = False
         self._cache = settings.cache / workload.cache_key(settings.tools.python_env)
         self._env = {"SCALE": str(workload.scale)}
         if settings.checks_file_cache:
@@ -135,6 +139,16 @@ class Runner:
             gain = _save_logs_and_read_gain(cluster, meter.started_unix_s, logs)
         return ManagedRun(verdict, elapsed_s, cpu_s, overhead_s, received_bytes, gain, added_delay_us)
 
+    def with_and_without_balancing(self, native: NativeRun, logs: Path) -> tuple[ManagedRun, ManagedRun]:
+        """Uses two clusters at once, because a machine's speed can drift by more than 5 % between runs."""
+        with TemporaryDirectory(prefix=WORK_PREFIX) as work, ThreadPoolExecutor(1) as thread:
+            other = Runner(self._workload, self._settings, Path(work))
+            unbalanced = thread.submit(other.managed, native, False, logs / "off")
+            try:
+                return self.managed(native, True, logs / "on"), unbalanced.result()
+            finally:
+                other._is_cancelled = True
+
     def _cluster(self, logs: Path) -> Cluster:
         shutil.rmtree(logs, ignore_errors=True)
         logs.mkdir(parents=True)
@@ -157,6 +171,8 @@ class Runner:
         process = home.start_as_user(script, self._env, logs)
         with open(os.pidfd_open(process.pid), "rb", buffering=0) as exited:
             while not select.select([exited], [], [], TICK_S)[0] and time.monotonic() < deadline:
+                if self._is_cancelled:
+                    raise BenchmarkError("the run was cancelled")
                 tick()
         return process.poll()
 

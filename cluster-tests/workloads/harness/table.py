@@ -21,7 +21,7 @@ HEADER = LAYOUT.format(
 class Round:
     native: NativeRun
     balanced: ManagedRun
-    unbalanced: ManagedRun | None
+    on_and_off: tuple[ManagedRun, ManagedRun] | None
 
 
 class Row:
@@ -30,14 +30,13 @@ class Row:
     def __init__(self, name: str, rounds: list[Round]) -> None:
         self.name = name
         self.rounds = rounds
-        verdicts = (run.verdict for r in rounds for run in (r.balanced, r.unbalanced) if run)
+        verdicts = (run.verdict for r in rounds for run in (r.balanced, *(r.on_and_off or ())))
         self.verdict = next((verdict for verdict in verdicts if verdict != "right"), "right")
         self.speedups = [r.native.elapsed_s / r.balanced.elapsed_s for r in rounds]
         self.speedup = median(self.speedups)
         self.estimate = _median_if_any(r.balanced.estimated_gain for r in rounds)
-        self.slowdown = _median_if_any(
-            r.balanced.elapsed_s / r.unbalanced.elapsed_s for r in rounds if r.unbalanced
-        )
+        pairs = (r.on_and_off for r in rounds if r.on_and_off)
+        self.slowdown = _median_if_any(on.elapsed_s / off.elapsed_s for on, off in pairs)
 
     def text(self, cores: float) -> str:
         if self.verdict != "right":
