@@ -14,7 +14,7 @@ mod stopped;
 #[cfg(test)]
 mod tests;
 
-pub use fdinfo::{FdInfo, descriptors, fd_path, try_descriptors};
+pub use fdinfo::{FdInfo, descriptors, fd_path, may_have_posix_lock, try_descriptors};
 pub use limits::{RESOURCES, ResourceLimits, resource_limit};
 pub use loadavg::LoadAvg;
 pub use maps::{MapLine, listed_inode, maps, maps_with_flags, may_write_file_via, parse_map_line};

@@ -283,7 +283,12 @@ fn capture_thread(
         }
         area => area.unwrap_or_default(),
     };
+    let interrupted_at = registers.rip;
     abort_rseq_section(&mut registers, rseq, memory);
+    if registers.rip != interrupted_at {
+        // The thread may resume here, and after an injected call the kernel no longer knows of the sequence.
+        task.set_registers(&registers)?;
+    }
     let pending = signal.filter(|info| !info.is_fault()).map(|info| info.0.to_vec()).into_iter().collect();
     Ok(ThreadImage {
         tid: home_tid,

@@ -7,7 +7,28 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::kcmp;
 
+use super::freeze::{FrozenProcess, FrozenThread};
 use super::sharers::all_pids;
+use crate::process::call_site::RecoveryArea;
+use crate::process::remote::Injector;
+use crate::process::tracee::{TraceError, Waiter};
+
+/// Returns whether a frozen process has neither other threads nor CLONE_VM siblings, without visiting other processes.
+/// `unshare(CLONE_VM)` succeeds only then, and has no effect.
+///
+/// # Errors
+/// Fails if the call cannot be injected. The thread is then no longer in `frozen`.
+pub fn is_alone_in_memory(
+    frozen: &mut FrozenProcess,
+    area: &RecoveryArea,
+    waiter: &Waiter,
+) -> Result<bool, TraceError> {
+    let FrozenThread { task, signal } = frozen.threads.pop().ok_or(TraceError::Died(frozen.pid))?;
+    let mut remote = Injector::with_recovery(waiter, task, area)?;
+    let result = remote.call(libc::SYS_unshare, [libc::CLONE_VM as u64])?;
+    frozen.threads.push(FrozenThread { task: remote.restore()?, signal });
+    Ok(result.is_ok())
+}
 
 /// Searches all processes for a CLONE_VM sibling of `pid`.
 ///

@@ -6,7 +6,7 @@ pub mod cpu_number;
 pub mod deputize;
 pub mod freeze;
 
-mod clone_vm;
+pub mod clone_vm;
 pub mod loading;
 pub mod obstacles;
 pub mod robust_lists;

@@ -26,6 +26,12 @@ pub fn of_page(content: &[u8]) -> u64 {
     XxHash3_64::oneshot(content).max(1)
 }
 
+/// Returns the digest of one page of a process, which covers its address too.
+#[must_use]
+pub fn of_page_at(pid: HomePid, start: u64, content: &[u8]) -> u64 {
+    batch(pid, &[PageRun { start, pages: 1 }], content)
+}
+
 /// Order-dependent running digest of a transfer. Sender and receiver compute the same value unless something was lost,
 /// duplicated or changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -123,7 +123,7 @@ impl DirtyTracker {
         let mut scanned_ahead = std::mem::take(&mut self.scanned_ahead);
         self.update_layout(layout);
         if phase == ScanPhase::Running {
-            self.register_new_vmas(layout);
+            self.register_new_vmas(layout, &remapped);
             self.reset_untrusted(layout, &remapped);
         }
         let mut changes = PageChanges::default();

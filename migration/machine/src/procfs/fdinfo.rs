@@ -31,6 +31,12 @@ impl FdInfo {
         self.0.lines().filter(move |line| line.strip_prefix(key).is_some_and(|rest| rest.starts_with(':')))
     }
 
+    /// Returns whether the process has taken a POSIX lock through this descriptor.
+    #[must_use]
+    pub fn has_posix_lock(&self) -> bool {
+        self.lines("lock").any(|lock| lock.contains(" POSIX "))
+    }
+
     /// Returns the `O_*` flags.
     #[must_use]
     pub fn flags(&self) -> Option<i32> {
@@ -42,6 +48,11 @@ impl FdInfo {
     pub fn offset(&self) -> Option<u64> {
         self.value("pos")?.parse().ok()
     }
+}
+
+/// Returns whether a process has taken a POSIX lock through a descriptor, or that descriptor cannot be inspected.
+pub fn may_have_posix_lock(pid: impl Display, fd: i32) -> bool {
+    FdInfo::read(pid, fd).map_or(true, |info| info.has_posix_lock())
 }
 
 /// Returns the `/proc/self/fd` path of a descriptor.

@@ -4,6 +4,7 @@
 //! Constants and layouts that libc lacks come from the kernel's uapi headers, whose names are given next to them.
 #![allow(unsafe_code)]
 
+pub mod caller_state;
 pub mod clock;
 pub mod confine;
 pub mod epoll;

@@ -25,18 +25,24 @@ impl DirtyTracker {
     ///
     /// It registers large ranges, never a single mapping: the program may have resized it, and a partly registered mapping
     /// is split in two, which makes `mremap` fail. The ranges end only at mappings that must not be registered, and at
-    /// registered ones with synced pages.
-    pub(super) fn register_new_vmas(&mut self, layout: &Layout) {
+    /// registered ones with synced pages. `remapped` is as for [`DirtyTracker::reset_untrusted`].
+    pub(super) fn register_new_vmas(&mut self, layout: &Layout, remapped: &RangeSet<u64>) {
         let Some(uffd) = self.uffd_events.as_deref().map(UffdEvents::uffd) else { return };
-        let is_registered = |page| is_uffd_registered(&self.pagemap, uffd, page..page + PAGE);
+        // Registered memory accepts pages from home, so hold the lock: see `SharedWriteHistory::install_pages`.
+        let mut history = self.write_history.lock();
+        let remapped = remapped | &history.remapped_ranges;
+        // On an old kernel the check would make a file's page count as written, and return home as a private copy. A
+        // mapping that is wrongly taken to be registered waits for the next scan.
+        let is_registered = |page| {
+            (!kernel::has_async_write_tracking() && may_hold_file(layout, &remapped, page))
+                || is_uffd_registered(&self.pagemap, uffd, page..page + PAGE)
+        };
         let private = layout.vmas.iter().filter(|vma| !vma.is_shared()).map(|vma| vma.start..vma.end);
         let (mut kept, new): (Vec<_>, Vec<_>) = private.partition(|vma| is_registered(vma.start));
         if new.is_empty() {
             return;
         }
         kept.retain(|vma| self.synced_pages.overlaps(vma));
-        // Registered memory accepts pages from home, so hold the lock: see `SharedWriteHistory::install_pages`.
-        let mut history = self.write_history.lock();
         let excluded = excluded_ranges(layout, self.dirty_criterion, &mut history);
         let mut registered = 0..0;
         for allowed in excluded.gaps(&(0..USER_SPACE_END)) {
@@ -85,6 +91,11 @@ impl DirtyTracker {
     }
 }
 
+/// Returns whether a file is mapped at `page` in `layout`, or may have been mapped there since.
+fn may_hold_file(layout: &Layout, remapped: &RangeSet<u64>, page: u64) -> bool {
+    remapped.contains(&page) || layout.vmas_in(page..page + PAGE).any(|vma| vma.backing == Backing::HomeFile)
+}
+
 /// Extends a range in both directions, within `allowed`, up to the nearest of the sorted `kept` mappings whose facing page
 /// is still registered.
 fn widen(
@@ -120,6 +131,7 @@ fn excluded_ranges(layout: &Layout, criterion: DirtyCriterion, history: &mut Wri
 }
 
 /// Returns whether the mappings in a range are registered with the userfaultfd. The check does not protect any page.
+/// Before Linux 6.7 it removes the protection of the range.
 pub(super) fn is_uffd_registered(
     pagemap: &File,
     uffd: BorrowedFd<'_>,
