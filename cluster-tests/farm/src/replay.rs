@@ -85,6 +85,7 @@ struct Process<'a> {
     node: NodeNumber,
     demand: f64,
     calls_per_cpu_s: f64,
+    writes_per_cpu_s: f64,
     role: Role,
     role_tracker: RoleTracker,
     contention: Contention,
@@ -137,6 +138,7 @@ impl<'a> Replay<'a> {
             cpu_demanded_s: last.runnable_s,
             mem_mib,
             calls_per_cpu_s,
+            writes_per_cpu_s: process.writes_per_cpu_s,
         };
         let candidate = migration::Process {
             id: 0,
@@ -181,6 +183,7 @@ impl<'a> Process<'a> {
         self.demand = self.role.counted_demand(demand, ran_s / elapsed_s);
         if ran_s > 0.0 {
             self.calls_per_cpu_s = (row.reads + row.writes - last.reads - last.writes) / ran_s;
+            self.writes_per_cpu_s = (row.writes - last.writes) / ran_s;
         }
     }
 }

@@ -4,7 +4,7 @@ use crate::workers::families::{BackgroundLoad, EVALUATED_TICKS};
 use crate::workers::observe::{guest_of, home_ticks, homing_output, process, report, wait_until};
 use crate::workers::shell::{ONE_CORE, Shell, cluster};
 
-fn stays_because(shell: &Shell<'_>, pid: u32, reason: &str) -> bool {
+pub(super) fn stays_because(shell: &Shell<'_>, pid: u32, reason: &str) -> bool {
     shell.why(pid)["stays_home"].as_str().is_some_and(|text| text.contains(reason))
 }
 

@@ -34,7 +34,7 @@ impl Context<'_> {
     pub(super) fn may_run_on(&self, process: &ProcessId, node: NodeNumber) -> bool {
         let pid = self.programs.representative_pid(process).unwrap_or(process.pid);
         match self.peers.name_of_number(node) {
-            name if name == self.me.name => self.programs.confinement_of(process.pid).is_none(),
+            name if name == self.me.name => self.programs.confinement_of(pid).is_none(),
             // A family that is away may have older wardens. The negotiation checks their version.
             _ if !self.is_away(process) && self.runs_another_version(node) => false,
             name => self.programs.job_allows_node(self.cluster_state, pid, &name),

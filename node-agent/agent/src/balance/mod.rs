@@ -161,6 +161,8 @@ struct TrackedFamily {
     retry_after: Duration,
     /// Whether a migration of the family has been refused outright. Only the first refusal is logged.
     was_move_refused: bool,
+    /// Why the last migration failed, if no inspection of the family or its target would show that.
+    last_failure: Option<String>,
     /// Whether the family's wardens have this build's version, according to their last offer. They may be older,
     /// because wardens keep running across upgrades. `None` until this agent has seen an offer.
     wardens_match_version: Option<bool>,

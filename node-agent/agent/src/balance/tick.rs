@@ -90,7 +90,7 @@ impl Balancer {
                 context.programs.families.away_or_moving().map(|family| family.calls_per_s).sum();
             let forwarded_call_cores = f64::from(calls_per_s) * payback::FORWARDED_CALL_CPU_S;
             let runnable = self.meter.runnable_threads_max(self.own_load.threads());
-            self.own_load.measure(now, runnable.max(self.demand_with_slots(now)), forwarded_call_cores);
+            self.own_load.measure(now, runnable.max(self.demand_with_slots(context)), forwarded_call_cores);
         }
         self.update_arrivals_and_departures(context);
         if let Some(load) = self.measured_load(context) {
@@ -153,7 +153,7 @@ impl Balancer {
     pub(super) fn measured_load(&self, context: &Context<'_>) -> Option<NodeLoad> {
         let load = self.own_load.load(
             node_number(context.me.id),
-            self.demand_with_slots(context.now),
+            self.demand_with_slots(context),
             context.own_sample,
         )?;
         Some(load.with_admission(self.admission_state(context)))

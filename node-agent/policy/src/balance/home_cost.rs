@@ -8,6 +8,10 @@ use std::collections::BTreeMap;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
+use super::fair_share::key_to_evict;
+use super::payback::first_migration_cpu_s;
+use super::tunables::Tunables;
+
 /// The CPU-seconds of a family that is away.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct AwayCost {
@@ -39,8 +43,23 @@ impl AwayCost {
     }
 
     /// Returns whether these figures are large enough to show that home would rather do the work itself.
-    fn is_proven_loss(self) -> bool {
-        self.home_s >= EVIDENCE_CPU_S && self.is_loss()
+    fn is_proven_loss(self, evidence: Evidence) -> bool {
+        self.home_s >= evidence.0 && self.is_loss()
+    }
+}
+
+/// The CPU-seconds that home must have spent before a family or a program is judged.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Evidence(f64);
+
+impl Evidence {
+    /// The amount for large families, and for many short ones. Fetching large libraries costs up to half as much.
+    pub const FULL: Evidence = Evidence(2.0);
+
+    /// Returns the amount for a family of this size. A small one needs less, because a wrong verdict is cheap to undo.
+    #[must_use]
+    pub fn for_family(mem_mib: f64, tunables: &Tunables) -> Evidence {
+        Evidence((EVIDENCE_IN_MIGRATIONS * first_migration_cpu_s(mem_mib, tunables)).min(Evidence::FULL.0))
     }
 }
 
@@ -55,15 +74,16 @@ pub struct CostWatch {
 
 impl CostWatch {
     /// Takes the totals so far. Returns the cost of the latest periods if the family should come home.
-    pub fn observe(&mut self, total: AwayCost, now: Duration) -> Option<AwayCost> {
+    pub fn observe(&mut self, total: AwayCost, evidence: Evidence, now: Duration) -> Option<AwayCost> {
         // Periods end only at reports, because a guest that is silent would seem to do no work.
         if total.work_s <= std::mem::replace(&mut self.last_work_s, total.work_s) {
             return None;
         }
         let (started_at, start) = *self.period_start.get_or_insert((now, total));
         let period = total - start;
-        let is_expired = now.saturating_sub(started_at) > PERIOD_MAX;
-        if period.home_s < PERIOD_CPU_S && !is_expired {
+        let period_cpu_s = evidence.0 / PERIODS_PER_EVIDENCE;
+        let is_expired = now.saturating_sub(started_at).as_secs_f64() > period_cpu_s / BURDEN_CORES_MIN;
+        if period.home_s < period_cpu_s && !is_expired {
             return None;
         }
         self.period_start = Some((now, total));
@@ -72,13 +92,17 @@ impl CostWatch {
             self.losses = earlier + period;
         }
         // A single period may have ended at a late report.
-        (earlier.is_loss() && self.losses.is_proven_loss()).then_some(self.losses)
+        (earlier.is_loss() && self.losses.is_proven_loss(evidence)).then_some(self.losses)
     }
 }
 
 /// The results of the recent migrations of each program.
-#[derive(Clone, Debug)]
-pub struct ProgramCosts<K>(BTreeMap<K, ProgramCost>);
+#[derive(Clone, Debug, Default)]
+pub struct ProgramCosts(BTreeMap<ProgramOfUser, ProgramCost>);
+
+/// A UID, and a hash of the programs of a process and its ancestors. The workers of all Python pools run the same program,
+/// and differ only in who started them.
+pub type ProgramOfUser = (u32, u64);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct ProgramCost {
@@ -86,6 +110,8 @@ struct ProgramCost {
     recent: AwayCost,
     /// The most CPU time that one of those had used when it ended or came home at a loss.
     longest_cpu_s: f64,
+    /// Whether `recent` has been a loss ever since it was a proven one.
+    is_on_probation: bool,
     recorded_at: Duration,
 }
 
@@ -98,30 +124,32 @@ pub struct Probation {
     pub wait_cpu_s: f64,
 }
 
-impl<K> Default for ProgramCosts<K> {
-    fn default() -> Self {
-        ProgramCosts(BTreeMap::new())
-    }
-}
-
-impl<K: Ord + Clone> ProgramCosts<K> {
+impl ProgramCosts {
     /// Records the cost of a family that has ended or come home after `cpu_s` CPU-seconds on all nodes.
-    pub fn record(&mut self, program: K, cost: AwayCost, cpu_s: f64, now: Duration) {
+    pub fn record(
+        &mut self,
+        program: ProgramOfUser,
+        cost: AwayCost,
+        cpu_s: f64,
+        evidence: Evidence,
+        now: Duration,
+    ) {
         let mut entry = self.0.remove(&program).filter(|entry| entry.is_current(now)).unwrap_or_default();
         if self.0.len() >= PROGRAMS_MAX {
-            let oldest = self.0.iter().min_by_key(|(_, entry)| entry.recorded_at).map(|(key, _)| key.clone());
-            oldest.and_then(|key| self.0.remove(&key));
+            let entries = self.0.iter().map(|(key, entry)| (*key, key.0, entry.recorded_at));
+            key_to_evict(entries).and_then(|key| self.0.remove(&key));
         }
         entry.recent.home_s = OLDER_WEIGHT * entry.recent.home_s + cost.home_s;
         entry.recent.work_s = OLDER_WEIGHT * entry.recent.work_s + cost.work_s;
         entry.longest_cpu_s = if entry.recent.is_loss() { entry.longest_cpu_s.max(cpu_s) } else { 0.0 };
+        entry.is_on_probation =
+            entry.is_on_probation && entry.recent.is_loss() || entry.recent.is_proven_loss(evidence);
         self.0.insert(program, ProgramCost { recorded_at: now, ..entry });
     }
 
     /// Returns the probation of a program whose recent migrations have not paid.
-    pub fn probation(&self, program: &K, now: Duration) -> Option<Probation> {
-        let entry =
-            self.0.get(program).filter(|entry| entry.is_current(now) && entry.recent.is_proven_loss())?;
+    pub fn probation(&self, program: &ProgramOfUser, now: Duration) -> Option<Probation> {
+        let entry = self.0.get(program).filter(|entry| entry.is_current(now) && entry.is_on_probation)?;
         Some(Probation {
             cost: entry.recent,
             wait_cpu_s: (WAIT_PER_CPU_S * entry.longest_cpu_s).min(WAIT_CPU_S_MAX),
@@ -132,8 +160,9 @@ impl<K: Ord + Clone> ProgramCosts<K> {
 impl Probation {
     /// Returns the probation of a process that is brought home. It doubles with each earlier recall.
     #[must_use]
-    pub fn after_recall(cost: AwayCost, earlier_recalls: u8) -> Probation {
-        Probation { cost, wait_cpu_s: FIRST_WAIT_CPU_S * f64::from(1 << earlier_recalls.min(DOUBLINGS_MAX)) }
+    pub fn after_recall(cost: AwayCost, evidence: Evidence, earlier_recalls: u8) -> Probation {
+        let first_wait_s = WAIT_PER_EVIDENCE * evidence.0;
+        Probation { cost, wait_cpu_s: first_wait_s * f64::from(1 << earlier_recalls.min(DOUBLINGS_MAX)) }
     }
 }
 
@@ -147,15 +176,14 @@ impl ProgramCost {
 /// same work take longer at a guest.
 const COST_PER_WORK_MAX: f64 = 0.8;
 
-/// CPU-seconds that home must have spent before a family or a program is judged. Fetching large libraries costs up to half
-/// as much, and a wrong verdict idles the guests.
-const EVIDENCE_CPU_S: f64 = 2.0;
+/// A family's [`Evidence`], as a multiple of the cost of its migration.
+const EVIDENCE_IN_MIGRATIONS: f64 = 8.0;
 
-/// Home's CPU-seconds in one period of a [`CostWatch`].
-const PERIOD_CPU_S: f64 = 0.5;
+/// Number of periods into which a [`CostWatch`] divides the evidence.
+const PERIODS_PER_EVIDENCE: f64 = 4.0;
 
-/// A family whose period lasts longer is no burden, however little it computes.
-const PERIOD_MAX: Duration = Duration::from_secs(30);
+/// A family that takes less of home's CPU is no burden, however little it computes.
+const BURDEN_CORES_MIN: f64 = 1.0 / 60.0;
 
 /// Weight that a program's earlier families keep when another is recorded.
 const OLDER_WEIGHT: f64 = 0.97;
@@ -164,8 +192,8 @@ const OLDER_WEIGHT: f64 = 0.97;
 const WAIT_PER_CPU_S: f64 = 3.0;
 const WAIT_CPU_S_MAX: f64 = 60.0;
 
-/// CPU-seconds for which a process stays at home after its first recall.
-const FIRST_WAIT_CPU_S: f64 = 20.0;
+/// After its first recall, a process stays at home for this multiple of the evidence.
+const WAIT_PER_EVIDENCE: f64 = 10.0;
 const DOUBLINGS_MAX: u8 = 7;
 
 /// Time after which a program is tried again, because it or its input may have changed.
@@ -177,13 +205,19 @@ const PROGRAMS_MAX: usize = 4096;
 mod tests {
     use super::*;
 
+    const PROGRAM: ProgramOfUser = (1000, 1);
+
     /// Takes home's CPU time and the reported work of each second, and returns the second of the recall.
     fn recalled_at(rates: impl Fn(u64) -> (f64, f64)) -> Option<u64> {
+        recalled_with(Evidence::FULL, rates)
+    }
+
+    fn recalled_with(evidence: Evidence, rates: impl Fn(u64) -> (f64, f64)) -> Option<u64> {
         let (mut watch, mut total) = (CostWatch::default(), AwayCost { home_s: 9.0, work_s: 0.0 });
         (0..1000).find(|second| {
             let (home_s, work_s) = rates(*second);
             total = AwayCost { home_s: total.home_s + home_s, work_s: total.work_s + work_s };
-            watch.observe(total, Duration::from_secs(*second)).is_some()
+            watch.observe(total, evidence, Duration::from_secs(*second)).is_some()
         })
     }
 
@@ -202,22 +236,40 @@ mod tests {
     }
 
     #[test]
+    fn a_small_family_is_judged_sooner_and_holds_back_its_siblings() {
+        let [small, large] = [7.0, 500.0].map(|mem_mib| Evidence::for_family(mem_mib, &Tunables::default()));
+        assert_eq!(
+            [small, large].map(|evidence| recalled_with(evidence, |_| (0.25, 0.1))),
+            [Some(2), Some(8)]
+        );
+        assert_eq!(recalled_with(small, |_| (0.01, 0.001)), None, "an idle family");
+
+        let (mut costs, now) = (ProgramCosts::default(), Duration::ZERO);
+        costs.record(PROGRAM, AwayCost { home_s: 0.5, work_s: 0.2 }, 0.5, small, now);
+        costs.record(PROGRAM, AwayCost { home_s: 0.1, work_s: 0.1 }, 0.2, Evidence::FULL, now);
+        assert_eq!(costs.probation(&PROGRAM, now).unwrap().wait_cpu_s, 1.5);
+    }
+
+    #[test]
     fn a_program_is_judged_by_several_short_tasks_and_forgiven() {
         let (mut costs, now) = (ProgramCosts::default(), Duration::ZERO);
         for _ in 0..12 {
-            assert_eq!(costs.probation(&"cc", now), None);
-            costs.record("cc", AwayCost { home_s: 0.2, work_s: 0.1 }, 0.25, now);
+            assert_eq!(costs.probation(&PROGRAM, now), None);
+            costs.record(PROGRAM, AwayCost { home_s: 0.2, work_s: 0.1 }, 0.25, Evidence::FULL, now);
         }
-        assert_eq!(costs.probation(&"cc", now).unwrap().wait_cpu_s, 0.75);
-        assert_eq!([costs.probation(&"ld", now), costs.probation(&"cc", MEMORY_TIME)], [None, None]);
-        costs.record("cc", AwayCost { home_s: 0.2, work_s: 5.0 }, 7.5, now);
-        assert_eq!(costs.probation(&"cc", now), None);
+        assert_eq!(costs.probation(&PROGRAM, now).unwrap().wait_cpu_s, 0.75);
+        assert_eq!([costs.probation(&(1000, 2), now), costs.probation(&PROGRAM, MEMORY_TIME)], [None, None]);
+        costs.record(PROGRAM, AwayCost { home_s: 0.2, work_s: 5.0 }, 7.5, Evidence::FULL, now);
+        assert_eq!(costs.probation(&PROGRAM, now), None);
     }
 
     #[test]
     fn the_number_of_programs_is_limited() {
         let mut costs = ProgramCosts::default();
-        (0..PROGRAMS_MAX + 9).for_each(|key| costs.record(key, AwayCost::default(), 0.0, Duration::ZERO));
+        for program in [PROGRAM].into_iter().chain((0..).map(|hash| (1001, hash)).take(PROGRAMS_MAX + 9)) {
+            costs.record(program, AwayCost::default(), 0.0, Evidence::FULL, Duration::ZERO);
+        }
+        assert!(costs.0.contains_key(&PROGRAM), "another user's program must stay");
         assert_eq!(costs.0.len(), PROGRAMS_MAX);
     }
 }

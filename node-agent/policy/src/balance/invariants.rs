@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+mod eviction;
 mod properties;
+mod reservations;
 
 use super::Random;
 use super::affinity::{Affinity, MessagePeer, UniformRtt};
@@ -238,130 +240,6 @@ fn constant_load_converges() {
 }
 
 #[test]
-fn only_the_target_reserves_capacity() {
-    let tunables = Tunables::default();
-    let target = node(1, 64.0, 1.0).with_load(0.0, 6000.0).unwrap();
-    let mut reservations = Reservations::default();
-    let request = |number, now_s| ReservationRequest {
-        key: (NodeNumber(7), number),
-        demand: 1.0,
-        mem_mib: 400.0,
-        now: seconds(now_s),
-    };
-    let mut reserve = |number, now_s| {
-        reservations.admit(&request(number, now_s), &target, tunables.memory_admit_max, &tunables, |_| true)
-    };
-    assert_eq!([reserve(1, 0.0), reserve(2, 0.0), reserve(3, 0.0)], [Ok(()), Ok(()), Ok(())]);
-    assert_eq!(reserve(4, 0.0), Err(Refusal::Memory), "7600 of 8192 MiB would exceed the 90 % limit");
-    assert_eq!(reserve(5, 5.0), Ok(()), "the earlier reservations must have expired");
-    assert_eq!(reservations.total_cores_and_mib(seconds(5.0)), (1.0, 400.0));
-    assert_eq!(reservations.total_cores_and_mib(seconds(10.0)), (0.0, 0.0), "the reservation has expired");
-    let admission = AdmissionState { draining: true, ..AdmissionState::default() };
-    let closed = target.with_admission(admission);
-    let refused =
-        reservations.admit(&request(6, 20.0), &closed, tunables.memory_admit_max, &tunables, |_| true);
-    assert_eq!(refused, Err(Refusal::Closed));
-}
-
-#[test]
-fn thundering_herd_is_limited_by_slots() {
-    let tunables = Tunables::default();
-    let idle = node(1, 4.0, 1.0);
-    let mut reservations = Reservations::default();
-    let program =
-        |home| Program { demand: 1.0, mem_mib: 256.0, affinity: Affinity::home_only(NodeNumber(home)) };
-    let accepted = (100..164).filter(|home| {
-        let home_load = node(*home, 4.0, 1.0).with_load(12.0, 100.0).unwrap();
-        let mut random = Random::new(u64::from(*home));
-        let offers =
-            placement::rank(&program(*home), &home_load, &[idle], &LAN_DISTANCE, &mut random, &tunables);
-        let request = ReservationRequest {
-            key: (NodeNumber(*home), 1),
-            demand: 1.0,
-            mem_mib: 256.0,
-            now: seconds(1.0),
-        };
-        let cost_max = placement::acceptable_cost_max(offers[0].home_cost, 0.0);
-        placement::admit(
-            &mut reservations,
-            &request,
-            &idle,
-            cost_max,
-            &program(*home),
-            &LAN_DISTANCE,
-            &tunables,
-        )
-        .is_ok()
-    });
-    assert_eq!(accepted.count() as f64, tunables::incoming_migration_limit(4.0));
-}
-
-#[test]
-fn eviction_empties_the_node() {
-    let tunables = Tunables::default();
-    let home = node(1, 4.0, 1.0);
-    let nodes = [home, node(2, 4.0, 1.0), node(3, 4.0, 1.0)];
-    let body = |number| Evictee {
-        id: number,
-        demand: 1.0,
-        mem_mib: 1000.0 - 10.0 * number as f64,
-        affinity: Affinity::home_only(NodeNumber(1)),
-    };
-    let mut here: Vec<Evictee<'_>> = (0..10).map(body).collect();
-    let mut eviction = Eviction::new(NodeNumber(9));
-    let mut steps = 0;
-    while !here.is_empty() {
-        let actions = eviction.start_migrations(&here, &nodes, &LAN_DISTANCE, &tunables);
-        let moved: Vec<u64> = actions
-            .iter()
-            .filter_map(|action| match action {
-                Action::Move { number, to } => {
-                    assert_ne!(*to, NodeNumber(9));
-                    Some(*number)
-                }
-                Action::ReportNodeEmpty => None,
-            })
-            .collect();
-        assert!(moved.len() <= CONCURRENT_EVICTIONS_MAX && !moved.is_empty());
-        let smallest = here.iter().map(|body| body.mem_mib).fold(f64::INFINITY, f64::min);
-        assert!(here.iter().any(|body| body.id == moved[0] && body.mem_mib == smallest));
-        for number in moved {
-            eviction.record_departure(number);
-            here.retain(|body| body.id != number);
-        }
-        steps += 1;
-    }
-    assert_eq!(steps, 3, "four bodies must leave per step");
-    let rest = eviction.start_migrations(&[], &nodes, &LAN_DISTANCE, &tunables);
-    assert_eq!(rest, [Action::ReportNodeEmpty]);
-}
-
-#[test]
-fn without_capacity_bodies_go_home_or_wait() {
-    let tunables = Tunables::default();
-    let full = |number| node(number, 4.0, 1.0).with_load(4.0, 8000.0).unwrap();
-    let body = Evictee { id: 1, demand: 1.0, mem_mib: 500.0, affinity: Affinity::home_only(NodeNumber(1)) };
-    let mut eviction = Eviction::new(NodeNumber(9));
-    let nodes = [full(2)];
-    let actions = eviction.start_migrations(&[body], &nodes, &LAN_DISTANCE, &tunables);
-    assert_eq!(actions, [], "the body must stay while home is unreachable");
-    let nodes = [full(1), full(2)];
-    let actions = eviction.start_migrations(&[body], &nodes, &LAN_DISTANCE, &tunables);
-    assert_eq!(
-        actions,
-        [Action::Move { number: 1, to: NodeNumber(1) }],
-        "home must accept its own process even when full"
-    );
-    eviction.record_failure(1);
-    let actions = eviction.start_migrations(&[body], &nodes, &LAN_DISTANCE, &tunables);
-    assert_eq!(
-        actions,
-        [Action::Move { number: 1, to: NodeNumber(1) }],
-        "a failed migration must be retried"
-    );
-}
-
-#[test]
 fn invalid_loads_are_rejected() {
     for bad in [0.0, -1.0, f64::NAN, f64::INFINITY] {
         assert!(NodeLoad::new(NodeNumber(1), bad, 1.0, 1.0).is_err());
@@ -408,53 +286,4 @@ fn communicating_peers_end_up_on_one_node() {
     let (home, target) = (node(1, 4.0, 1.0).with_load(2.0, 600.0).unwrap(), node(2, 4.0, 1.0));
     let target = target.with_load(1.0, 300.0).unwrap();
     assert_eq!(best_target(&home, process(1, affinity, &history), &[], &[target], seconds(9.0)), Some(2));
-}
-
-#[test]
-fn processes_leave_above_97_percent_of_the_memory_and_arrive_up_to_90() {
-    let tunables = Tunables::default();
-    let using = |mib| NodeLoad::new(NodeNumber(1), 4.0, 1.0, 10_000.0).unwrap().with_load(0.0, mib).unwrap();
-    let sheds = |mib| memory_relief::is_low_on_memory(&using(mib), MemoryPressure::default(), &tunables);
-    assert!(!sheds(9699.0) && sheds(9701.0));
-    let admit = |mem_mib| {
-        let request = ReservationRequest { key: (NodeNumber(7), 1), demand: 1.0, mem_mib, now: seconds(0.0) };
-        Reservations::default()
-            .admit(&request, &using(8000.0), tunables.memory_admit_max, &tunables, |_| true)
-    };
-    assert_eq!([admit(999.0), admit(1001.0)], [Ok(()), Err(Refusal::Memory)]);
-}
-
-#[test]
-fn memory_pressure_evicts_the_smallest_sufficient_process() {
-    let tunables = Tunables::default();
-    let history = MigrationHistory::default();
-    let affinity = Affinity::home_only(NodeNumber(1));
-    let sized = |number, mem_mib| Process { cpu_age_s: 0.0, mem_mib, ..process(number, affinity, &history) };
-    let processes = [sized(1, 100.0), sized(2, 400.0), sized(3, 900.0), sized(4, 6800.0)];
-    let here = node(1, 4.0, 1.0).with_load(4.0, 8200.0).unwrap();
-    assert!(memory_relief::is_low_on_memory(&here, MemoryPressure::default(), &tunables));
-    let window =
-        [node(2, 4.0, 1.0).with_load(3.0, 6000.0).unwrap(), node(3, 4.0, 1.0).with_load(9.0, 0.0).unwrap()];
-    let proposals =
-        memory_relief::rank(&here, &processes, &rank_context(&window, &[], seconds(9.0), &tunables));
-    let order: Vec<_> = proposals.iter().map(|one| (one.process, one.target.node.0)).collect();
-    assert_eq!(order[0], (2, 2), "400 MiB cover the excess of 254 MiB, and node 3 is too busy");
-    assert!(order.iter().all(|(_, to)| *to == 2));
-    let mut refused = MigrationHistory::default();
-    refused.record_refusal(NodeNumber(2), seconds(8.0));
-    let other = [window[0], node(4, 4.0, 1.0).with_load(7.0, 6000.0).unwrap()];
-    let stuck = [Process { history: &refused, ..sized(2, 400.0) }];
-    let targets = |processes: &[Process<'_>]| -> Vec<u32> {
-        let proposals =
-            memory_relief::rank(&here, processes, &rank_context(&other, &[], seconds(9.0), &tunables));
-        proposals.iter().map(|one| one.target.node.0).collect()
-    };
-    assert_eq!((targets(&processes[1..2]), targets(&stuck)), (vec![2, 4], vec![4]));
-    let calm = here.with_load(4.0, 7900.0).unwrap();
-    assert!(!memory_relief::is_low_on_memory(&calm, MemoryPressure::default(), &tunables));
-    assert!(memory_relief::is_low_on_memory(
-        &calm,
-        MemoryPressure { swap_in_mib_s: 2.0, ..MemoryPressure::default() },
-        &tunables
-    ));
 }

@@ -73,6 +73,7 @@ pub mod brake;
 pub mod contention;
 pub mod decision;
 pub mod evict;
+mod fair_share;
 pub mod home_cost;
 pub mod home_shared;
 pub mod load;

@@ -16,6 +16,8 @@ pub struct CandidateUsage {
     pub mem_mib: f64,
     /// Calls that would be forwarded, per CPU-second.
     pub calls_per_cpu_s: f64,
+    /// The writes among them. They count twice, because the file cache answers many of the other calls without home.
+    pub writes_per_cpu_s: f64,
 }
 
 /// Returns whether the candidate's predicted remaining CPU time is several times the CPU time that its migration would
@@ -25,14 +27,24 @@ pub struct CandidateUsage {
 #[must_use]
 pub fn repays_migration_cost(candidate: &CandidateUsage, earlier_s: &[f64], tunables: &Tunables) -> bool {
     let remaining_s = predict_remaining_cpu_s(candidate, earlier_s);
-    let mem_mib = candidate.mem_mib;
     // Each guest keeps the libraries of a program that runs repeatedly, so all its runs share the cost of sending them.
     let cpu_s_per_mib =
         if earlier_s.is_empty() { LIBRARY_SEND_CPU_S_PER_MIB } else { KNOWN_PROGRAM_CPU_S_PER_MIB };
-    let memory_s = cpu_s_per_mib * mem_mib.min(ASSUMED_LIBRARY_MIB)
-        + (mem_mib - ASSUMED_LIBRARY_MIB).max(0.0) / tunables.bandwidth_mib_s;
-    let calls_s = FORWARDED_CALL_CPU_S * candidate.calls_per_cpu_s * remaining_s;
-    remaining_s >= WORK_TO_COST_RATIO_MIN * (MIGRATION_FIXED_COST_S + memory_s + calls_s)
+    let migration_s = migration_cpu_s(candidate.mem_mib, cpu_s_per_mib, tunables);
+    let calls_s =
+        FORWARDED_CALL_CPU_S * (candidate.calls_per_cpu_s + candidate.writes_per_cpu_s) * remaining_s;
+    remaining_s >= WORK_TO_COST_RATIO_MIN * (migration_s + calls_s)
+}
+
+/// Returns the CPU-seconds of a migration to a guest that lacks the program's libraries.
+pub(super) fn first_migration_cpu_s(mem_mib: f64, tunables: &Tunables) -> f64 {
+    migration_cpu_s(mem_mib, LIBRARY_SEND_CPU_S_PER_MIB, tunables)
+}
+
+fn migration_cpu_s(mem_mib: f64, library_cpu_s_per_mib: f64, tunables: &Tunables) -> f64 {
+    MIGRATION_FIXED_COST_S
+        + library_cpu_s_per_mib * mem_mib.min(ASSUMED_LIBRARY_MIB)
+        + (mem_mib - ASSUMED_LIBRARY_MIB).max(0.0) / tunables.bandwidth_mib_s
 }
 
 fn predict_remaining_cpu_s(candidate: &CandidateUsage, earlier_s: &[f64]) -> f64 {
@@ -75,8 +87,13 @@ const WORK_TO_COST_RATIO_MIN: f64 = 3.0;
 mod tests {
     use super::*;
 
-    const COMPILER: CandidateUsage =
-        CandidateUsage { cpu_used_s: 0.05, cpu_demanded_s: 1.0, mem_mib: 30.0, calls_per_cpu_s: 500.0 };
+    const COMPILER: CandidateUsage = CandidateUsage {
+        cpu_used_s: 0.05,
+        cpu_demanded_s: 1.0,
+        mem_mib: 30.0,
+        calls_per_cpu_s: 500.0,
+        writes_per_cpu_s: 0.0,
+    };
 
     fn migrates(candidate: CandidateUsage, earlier_s: &[f64]) -> bool {
         repays_migration_cost(&candidate, earlier_s, &Tunables::default())
@@ -115,5 +132,8 @@ mod tests {
     #[test]
     fn a_process_whose_calls_would_keep_home_busy_stays() {
         assert!(!migrates(CandidateUsage { cpu_used_s: 100.0, calls_per_cpu_s: 10_000.0, ..COMPILER }, &[]));
+        let reader = CandidateUsage { cpu_used_s: 100.0, calls_per_cpu_s: 4000.0, ..COMPILER };
+        assert!(migrates(reader, &[]));
+        assert!(!migrates(CandidateUsage { writes_per_cpu_s: 4000.0, ..reader }, &[]));
     }
 }

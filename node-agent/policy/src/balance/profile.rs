@@ -4,6 +4,8 @@ use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::fair_share::key_to_evict;
+
 /// Resource usage of one finished run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Run {
@@ -35,7 +37,7 @@ struct Profile {
     used: u64,
 }
 
-/// Profiles of the programs run on this home, keyed by executable and name. Serialized as part of the agent's state.
+/// Profiles of the programs run on this home, keyed by program and user. Serialized as part of the agent's state.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Profiles {
     programs: HashMap<String, Profile>,
@@ -52,7 +54,7 @@ impl Profiles {
         }
         self.clock += 1;
         if self.programs.len() >= PROFILED_PROGRAMS_MAX && !self.programs.contains_key(key) {
-            self.remove_least_recently_run();
+            self.make_room();
         }
         let profile = self.programs.entry(key.to_owned()).or_default();
         profile.used = self.clock;
@@ -69,7 +71,7 @@ impl Profiles {
     /// Predicts the next run of a program. Returns `None` until enough runs are known.
     #[must_use]
     pub fn predict(&self, key: &str) -> Option<PredictedUsage> {
-        let profile = self.programs.get(key).filter(|profile| profile.runs >= PREDICTION_RUNS_MIN)?;
+        let profile = self.usable_profile(key)?;
         // A short run shows only the program's startup, not its steady state.
         let runs = || profile.recent.iter().filter(|run| run.cpu_s >= TYPICAL_RUN_MIN_CPU_S);
         let mut calls: Vec<f64> = runs().map(|run| run.calls_per_cpu_s).collect();
@@ -83,13 +85,21 @@ impl Profiles {
     /// Returns the CPU-seconds of this program's recent runs, or nothing until enough of them are known.
     #[must_use]
     pub fn recent_cpu_s(&self, key: &str) -> Vec<f64> {
-        let profile = self.programs.get(key).filter(|profile| profile.runs >= PREDICTION_RUNS_MIN);
-        profile.iter().flat_map(|profile| &profile.recent).map(|run| run.cpu_s).collect()
+        self.usable_profile(key).iter().flat_map(|profile| &profile.recent).map(|run| run.cpu_s).collect()
     }
 
-    fn remove_least_recently_run(&mut self) {
-        let oldest = self.programs.iter().min_by_key(|(_, profile)| profile.used);
-        if let Some(key) = oldest.map(|(key, _)| key.clone()) {
+    /// Releases up to 0.2.0 have saved one profile for all users, which serves a user until their own is usable.
+    fn usable_profile(&self, key: &str) -> Option<&Profile> {
+        let usable = |key| self.programs.get(key).filter(|profile| profile.runs >= PREDICTION_RUNS_MIN);
+        usable(key).or_else(|| usable(key.split_once(USER_SEPARATOR)?.0))
+    }
+
+    fn make_room(&mut self) {
+        let entries = self
+            .programs
+            .iter()
+            .map(|(key, profile)| (key, key.split_once(USER_SEPARATOR).map(|(_, user)| user), profile.used));
+        if let Some(key) = key_to_evict(entries).cloned() {
             self.programs.remove(&key);
         }
     }
@@ -100,6 +110,9 @@ fn lifetime_bucket(cpu_s: f64) -> usize {
     let bounds_s = std::iter::successors(Some(FIRST_LIFETIME_BUCKET_END_S), |bound_s| Some(2.0 * bound_s));
     bounds_s.take(LIFETIME_BUCKETS - 1).take_while(|bound_s| cpu_s >= *bound_s).count()
 }
+
+/// Separates the program from the user in a key.
+pub const USER_SEPARATOR: char = '/';
 
 /// Minimum number of runs before a profile is used.
 const PREDICTION_RUNS_MIN: u64 = 3;
@@ -116,7 +129,7 @@ const LIFETIME_BUCKETS: usize = 24;
 /// Upper bound of the first bucket in a profile's histogram of CPU-seconds per run.
 const FIRST_LIFETIME_BUCKET_END_S: f64 = 0.0625;
 
-/// Maximum number of profiles. The least recently run program is evicted first.
+/// Maximum number of profiles, for all users together.
 pub const PROFILED_PROGRAMS_MAX: usize = 4096;
 
 /// Maximum length of the key that identifies a program's profile, in bytes.
@@ -130,6 +143,15 @@ mod tests {
         fn lifetimes(&self, key: &str) -> &[u32] {
             self.programs.get(key).map_or(&[], |profile| &profile.lifetimes)
         }
+    }
+
+    #[test]
+    fn users_share_only_the_profile_of_an_earlier_release() {
+        let mut profiles = Profiles::default();
+        for (key, cpu_s) in [("cc", 0.5), ("cc/1000", 30.0)].repeat(3) {
+            profiles.record_run(key, Run { cpu_s, calls_per_cpu_s: 0.0, mem_mib: 1.0 });
+        }
+        assert_eq!(["cc/1000", "cc/1001"].map(|key| profiles.recent_cpu_s(key)), [[30.0; 3], [0.5; 3]]);
     }
 
     #[test]
@@ -160,11 +182,13 @@ mod tests {
     #[test]
     fn the_store_is_bounded() {
         let mut profiles = Profiles::default();
+        profiles.record_run("cc/1000", Run { cpu_s: 1.0, calls_per_cpu_s: 1.0, mem_mib: 1.0 });
         for program in 0..PROFILED_PROGRAMS_MAX + 10 {
             profiles.record_run(&program.to_string(), Run { cpu_s: 1.0, calls_per_cpu_s: 1.0, mem_mib: 1.0 });
         }
         assert_eq!(profiles.programs.len(), PROFILED_PROGRAMS_MAX);
         assert!(profiles.lifetimes("0").is_empty());
+        assert!(!profiles.lifetimes("cc/1000").is_empty(), "another user's profile must stay");
     }
 
     #[test]

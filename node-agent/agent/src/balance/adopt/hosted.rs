@@ -54,9 +54,20 @@ impl Balancer {
     }
 
     /// Returns the CPU demand of all families here, in cores. Adopted processes often end before they are measured, so
-    /// each occupied slot counts as one.
-    pub(crate) fn demand_with_slots(&self, now: Duration) -> f64 {
-        let current = self.hosted_slots.0.iter().filter(|(_, (_, at))| now < *at + GRANT_LIFETIME);
+    /// each occupied slot counts as one, unless its family is idle.
+    pub(crate) fn demand_with_slots(&self, context: &Context<'_>) -> f64 {
+        let is_idle = |first: &ProcessId| {
+            context
+                .programs
+                .families
+                .hosted_by_first_process(first)
+                .is_some_and(|family| family.activity.is_idle())
+        };
+        let current = self
+            .hosted_slots
+            .0
+            .iter()
+            .filter(|(first, (_, at))| context.now < *at + GRANT_LIFETIME && !is_idle(first));
         let measured = |first| self.meter.get(first).map_or(0.0, |family| family.demand);
         let unmeasured = current.map(|(first, (count, _))| (f64::from(*count) - measured(first)).max(0.0));
         self.meter.total_demand() + unmeasured.sum::<f64>()

@@ -9,6 +9,7 @@
 
 mod founders;
 mod hosted;
+mod member;
 mod place;
 mod run;
 mod warm;

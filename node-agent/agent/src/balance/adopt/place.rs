@@ -10,8 +10,8 @@ use policy::balance::profile::Run;
 use protocol::control::{AdoptedUsage, AdoptionOutcome, FAMILY_SLOTS_MAX};
 use transport::ProcessId;
 
+use super::member::Computing;
 use super::run::{AdoptingRun, FamilyState};
-use super::watcher::Computing;
 use super::{Adoption, AdoptionAction, AdoptionMessage};
 use crate::balance::{Action, Balancer, Context, to_mib};
 
@@ -56,6 +56,7 @@ impl Balancer {
                 self.tracked_families.remove(&process);
                 // The family's CPU time is no longer that of its first program.
                 self.tracked_family(family).program_key = None;
+                self.home_costs.on_adoption(&family);
                 return;
             }
             AdoptionMessage::Ended(adoption, outcome) => {
@@ -102,6 +103,10 @@ impl Balancer {
             AdoptionOutcome::Refused => record.record_refusal(now),
             AdoptionOutcome::Recalled => record.pause(now),
             AdoptionOutcome::FamilyClosed => drop(run.offered.remove(&adoption.process.pid)),
+            // The warden cannot tell a recall for cost from any other move.
+            AdoptionOutcome::Inconclusive if self.home_costs.has_recalled(&adoption.process) => {
+                record.pause(now)
+            }
             AdoptionOutcome::Inconclusive => {}
         }
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
@@ -15,16 +15,16 @@ use std::time::{Duration, Instant};
 
 use machine::clock::thread_cpu_time;
 use machine::mark::RunMark;
-use machine::procfs::{self, LoadAvg};
+use machine::procfs::LoadAvg;
 use machine::shares::QuotaClaim;
 use machine::sys::clock;
 use tokio::sync::mpsc;
-use transport::{NodeId, ProcessId};
+use transport::NodeId;
 
 use super::AdoptionMessage;
+use super::member::{Computing, Member};
 use crate::Event;
 use crate::balance::Context;
-use crate::balance::measure::history::program_key;
 use crate::programs::managed::PROCESSES_PER_USER_MAX;
 
 /// The state of a run after one of its processes has started to compute or has ended.
@@ -34,16 +34,7 @@ pub(crate) struct Sighting {
     pub(super) computing: Vec<Computing>,
     /// The programs of the processes that have ended since the last sighting.
     pub(super) ended_programs: Vec<String>,
-
     pub(super) has_run_ended: bool,
-}
-
-#[derive(Debug)]
-pub(super) struct Computing {
-    pub(super) process: ProcessId,
-    pub(super) cpu: Duration,
-    /// The key of its program, unless it is still starting, is a mere fork, or has threads or too much memory.
-    pub(super) program: Option<String>,
 }
 
 /// The handle of a watcher thread, which ends after this is dropped.
@@ -111,19 +102,6 @@ struct Scan {
     reported_at: Instant,
 }
 
-#[derive(Default)]
-struct Member {
-    cpu: Duration,
-    /// The CPU time at the last inspection.
-    inspected_cpu: Duration,
-    was_runnable: bool,
-    /// The CPU time and the number of read calls at the last check of the program's start.
-    last_reads: Option<(Duration, u64)>,
-    has_started_up: bool,
-    /// The command name and the start of the stack, which `execve` changes, and the key of that program.
-    program: Option<((String, Option<u64>), String)>,
-}
-
 impl Scan {
     fn run(mut self, handle: &Weak<AtomicBool>, events: &mpsc::Sender<Event>) {
         // The time until which the CPU time so far is within this thread's budget.
@@ -156,13 +134,12 @@ impl Scan {
         self.members.retain(|pid, member| {
             let Ok(cpu_ns) = clock::cpu_time_ns(*pid) else {
                 self.changed_at = Instant::now();
-                ended_programs.extend(member.program.take().map(|(_, key)| key));
+                ended_programs.extend(member.take_program());
                 return false;
             };
             member.cpu = Duration::from_nanos(cpu_ns.unsigned_abs());
             has_new_worker |=
                 member.is_startup_check_due() && is_owned_by(*pid, self.uid) && member.check_startup(*pid);
-
             true
         });
         let has_run_ended = self.members.is_empty();
@@ -204,53 +181,6 @@ impl Scan {
     }
 }
 
-impl Member {
-    fn is_startup_check_due(&self) -> bool {
-        !self.has_started_up
-            && self.cpu >= self.last_reads.map_or(STARTUP_CPU.start, |(cpu, _)| cpu + READ_PAUSE_CPU)
-    }
-
-    /// Returns whether the process has stopped reading. Its libraries, modules and headers would cost home more as
-    /// forwarded calls than they do here.
-    fn check_startup(&mut self, pid: u32) -> bool {
-        let counters = procfs::read_small_file(&format!("/proc/{pid}/io")).unwrap_or_default();
-        let reads =
-            procfs::parse_status(&counters, "syscr").and_then(|count| count.parse().ok()).unwrap_or(0);
-        let has_paused =
-            self.last_reads.replace((self.cpu, reads)).is_some_and(|(_, before)| before == reads);
-        self.has_started_up = has_paused || self.cpu >= STARTUP_CPU.end;
-        self.has_started_up
-    }
-
-    fn may_compute(&self) -> bool {
-        self.cpu >= COMPUTING_CPU_MIN && (self.was_runnable || self.cpu != self.inspected_cpu)
-    }
-
-    /// Identifies the process's program, and describes the process if it is runnable.
-    fn inspect(&mut self, pid: u32, home: NodeId, homing: &Path) -> Option<Computing> {
-        let stat = procfs::stat(pid)?;
-        let field = |number| procfs::parse_stat_field::<u64>(&stat, number);
-        self.was_runnable = procfs::shows_runnable(&stat);
-        let image = (stat.rsplit_once(')')?.0.to_owned(), procfs::stack_start(&stat));
-        if self.has_started_up
-            && self.program.as_ref().is_none_or(|(known, _)| *known != image)
-            && !procfs::is_forked_without_exec(pid)
-        {
-            // An exiting process has no program any more, and keeps its last one.
-            self.program = program_key(pid, homing).map(|key| (image, key)).or(self.program.take());
-        }
-        self.was_runnable.then_some(())?;
-        let is_small =
-            field(STAT_THREADS_FIELD)? == 1 && (1..=PRIVATE_PAGES_MAX).contains(&private_pages(pid)?);
-        let program = self.program.as_ref().filter(|_| is_small).map(|(_, key)| key.clone());
-        Some(Computing {
-            process: ProcessId { home, pid, start_ticks: field(STAT_START_TIME_FIELD)? },
-            cpu: self.cpu,
-            program,
-        })
-    }
-}
-
 /// Returns the latest of the PIDs that the kernel has allocated after `previous`, up to `last`.
 fn new_pids(previous: u32, last: u32) -> Range<u32> {
     let after = if last < previous { 0 } else { previous };
@@ -259,12 +189,6 @@ fn new_pids(previous: u32, last: u32) -> Range<u32> {
 
 fn is_owned_by(pid: u32, uid: u32) -> bool {
     fs::metadata(format!("/proc/{pid}")).is_ok_and(|directory| directory.uid() == uid)
-}
-
-fn private_pages(pid: u32) -> Option<u64> {
-    let statm = procfs::read_small_file(&format!("/proc/{pid}/statm"))?;
-    let mut pages = statm.split_whitespace().skip(1).map_while(|count| count.parse::<u64>().ok());
-    Some(pages.next()?.saturating_sub(pages.next()?))
 }
 
 /// Locks the number of each user's watcher threads.
@@ -282,13 +206,6 @@ fn budget_parts(watchers: &BTreeMap<u32, u32>, uid: u32) -> u32 {
 const CPU_BUDGET_DIVISOR: u32 = 10;
 const BUDGET_BURST: Duration = Duration::from_millis(100);
 
-/// The CPU times between which a program's start ends, with the first pause in its reads.
-const STARTUP_CPU: Range<Duration> = Duration::from_millis(15)..Duration::from_millis(60);
-const READ_PAUSE_CPU: Duration = Duration::from_millis(4);
-
-/// The CPU time from which a runnable process counts as load. Most shells and compiler drivers use less.
-const COMPUTING_CPU_MIN: Duration = Duration::from_millis(3);
-
 /// The interval between polls while a slot is free, and for how long after the start or end of a process it applies.
 const EAGER_INTERVAL: Duration = Duration::from_millis(5);
 const EAGER_TIME: Duration = Duration::from_millis(100);
@@ -301,12 +218,6 @@ const IDLE_AFTER: Duration = Duration::from_secs(3);
 const SIGHTING_INTERVAL: Duration = Duration::from_millis(250);
 
 const NEW_PIDS_PER_POLL_MAX: u32 = 256;
-
-const PRIVATE_PAGES_MAX: u64 = super::PRIVATE_BYTES_MAX >> 12;
-
-/// Fields of `/proc/PID/stat`, see proc_pid_stat(5).
-const STAT_THREADS_FIELD: usize = 20;
-const STAT_START_TIME_FIELD: usize = 22;
 
 #[cfg(test)]
 mod tests {

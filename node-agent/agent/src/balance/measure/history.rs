@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use machine::config::{read_json, write_json};
-use policy::balance::profile::{Profiles, Run};
+use policy::balance::profile::{Profiles, Run, USER_SEPARATOR};
 use protocol::balance::FamilyUsage;
 
 /// The CPU time, memory and call rate of each program's recent runs, and the file in which they are saved.
@@ -79,8 +79,8 @@ impl ProfileStore {
 }
 
 /// Returns a key for the program that a process runs: a hash of its executable path and, for an interpreter, its
-/// script. It is hashed because arguments can contain secrets. Returns `None` while the process is still `homing`
-/// itself. Paths are compared but never accessed, because a file system chosen by the user could hang.
+/// script, followed by its user. It is hashed because arguments can contain secrets. Returns `None` while the process is
+/// still `homing` itself. Paths are compared but never accessed, because a file system chosen by the user could hang.
 pub(crate) fn program_key(pid: u32, homing: &Path) -> Option<String> {
     let file = fs::read_link(format!("/proc/{pid}/exe")).ok().filter(|file| file != homing)?;
     // During `exec`, the command line is briefly empty.
@@ -88,7 +88,7 @@ pub(crate) fn program_key(pid: u32, homing: &Path) -> Option<String> {
     let script = arguments.get(1).map(Vec::as_slice).filter(|argument| looks_like_a_file(argument));
     let mut hasher = DefaultHasher::new();
     (file, script).hash(&mut hasher);
-    Some(format!("{:016x}", hasher.finish()))
+    Some(format!("{:016x}{USER_SEPARATOR}{}", hasher.finish(), machine::procfs::real_uid(pid).ok()?))
 }
 
 fn looks_like_a_file(argument: &[u8]) -> bool {
@@ -128,6 +128,7 @@ mod tests {
         };
         let (plain, one, other) = (key(None), key(Some("one.sh")), key(Some("other.sh")));
         assert_eq!((&plain, &one), (&key(None), &key(Some("one.sh"))));
+        assert!(plain.ends_with(&format!("/{}", machine::procfs::real_uid(std::process::id()).unwrap())));
         assert!(plain != one && one != other);
         assert_eq!(program_key(std::process::id(), &std::env::current_exe().unwrap()), None);
     }

@@ -55,7 +55,7 @@ impl Balancer {
         others.filter_map(gain).collect()
     }
 
-    /// Returns why load balancing keeps a process at home for now, if its behaviour is the reason.
+    /// Returns why load balancing keeps a process at home for now, if its behaviour or a failure is the reason.
     pub(crate) fn explain_stay(&self, context: &Context<'_>, process: &ProcessId) -> Option<String> {
         let measurement =
             self.meter.get(process).filter(|_| self.is_enabled() && !context.is_away(process))?;
@@ -73,7 +73,10 @@ impl Balancer {
             _ if is_too_wide && self.has_node_to_itself(&usage, &load, context.now) => {
                 "its threads or sharers cannot be split, so only a larger or faster node would help; fix: use processes that share little memory"
             }
-            _ => return None,
+            _ => {
+                let failure = self.tracked_families.get(process)?.last_failure.as_ref()?;
+                return Some(format!("its last migration failed: {failure}"));
+            }
         };
         Some(reason.to_owned())
     }

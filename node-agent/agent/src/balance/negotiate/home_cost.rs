@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use machine::sys::clock;
 use policy::balance::Cause;
-use policy::balance::home_cost::{AwayCost, CostWatch, Probation, ProgramCosts};
+use policy::balance::home_cost::{AwayCost, CostWatch, Evidence, Probation, ProgramCosts, ProgramOfUser};
 use protocol::control::WardenStatus;
 use transport::{Epoch, ProcessId};
 
@@ -18,13 +18,9 @@ use crate::balance::{Action, Balancer, Context, to_mib};
 #[derive(Debug, Default)]
 pub(crate) struct HomeCosts {
     absences: BTreeMap<ProcessId, Absence>,
-    programs: ProgramCosts<ProgramOfUser>,
+    programs: ProgramCosts,
     recalled: BTreeMap<ProcessId, Recalled>,
 }
-
-/// A UID, and a hash of the programs of a process and its ancestors. The workers of all Python pools run the same program,
-/// and differ only in who started them.
-type ProgramOfUser = (u32, u64);
 
 /// The time of a family away from home.
 #[derive(Debug)]
@@ -36,6 +32,8 @@ struct Absence {
     cpu_s_at_home: f64,
     total: AwayCost,
     watch: CostWatch,
+    /// Whether the family has adopted processes, so that its size does not tell what a recall would discard.
+    has_adopted: bool,
     last_seen_at: Duration,
 }
 
@@ -56,14 +54,21 @@ impl Balancer {
         }
         let mut returning_mib = self.returning_mib(context);
         for family in context.programs.families.running_away() {
-            let Some(cost) = self.measure_cost(context, &family.status, family.activity.is_idle()) else {
+            let Some((cost, evidence)) =
+                self.measure_cost(context, &family.status, family.activity.is_idle())
+            else {
                 continue;
             };
             let process = family.status.process;
             let with_it_mib = returning_mib + size_mib(context, &process);
             if self.may_recall(context, &process, with_it_mib) {
                 returning_mib = with_it_mib;
-                self.home_costs.record_recall(process, cost, context.now);
+                self.home_costs.record_recall(process, evidence, context.now);
+                let members = family.pids().filter_map(|pid| managed_process(context, pid));
+                let others = members.filter(|other| *other != process);
+                others
+                    .chain([process])
+                    .for_each(|member| self.home_costs.start_probation(member, cost, evidence));
                 self.pending_actions
                     .push(Action::Recall { process, reason: format!("it {}", describe_cost(cost)) });
             }
@@ -72,7 +77,9 @@ impl Balancer {
         self.home_costs.recalled.retain(|process, recalled| {
             let cpu_s = self.meter.get(process).map(|measurement| measurement.cpu_age_s);
             recalled.returned_at_cpu_s = recalled.returned_at_cpu_s.or(cpu_s);
-            self.tracked_families.contains_key(process) || context.is_away(process)
+            let managed = context.programs.managed.get(process.pid);
+            managed.is_some_and(|managed| managed.start_ticks == process.start_ticks)
+                || context.is_away(process)
         });
     }
 
@@ -90,13 +97,13 @@ impl Balancer {
         (wait_cpu_s > 0.0).then_some(Probation { wait_cpu_s, ..probation })
     }
 
-    /// Returns the cost of a family's latest period if it should come home.
+    /// Returns the cost of a family's latest periods, and the evidence that it exceeds, if the family should come home.
     fn measure_cost(
         &mut self,
         context: &Context<'_>,
         status: &WardenStatus,
         is_idle: bool,
-    ) -> Option<AwayCost> {
+    ) -> Option<(AwayCost, Evidence)> {
         // A warden's PID is unknown until its first status.
         let (process, warden) = (status.process, Some(status.pid).filter(|pid| *pid != 0)?);
         if self.home_costs.absences.get(&process).is_none_or(|absence| absence.warden != warden) {
@@ -109,6 +116,7 @@ impl Balancer {
                 cpu_s_at_home: balanced.map_or(0.0, |tracked| tracked.cpu_s_at_home),
                 total: AwayCost::default(),
                 watch: CostWatch::default(),
+                has_adopted: false,
                 last_seen_at: context.now,
             };
             self.home_costs.absences.insert(process, absence);
@@ -124,12 +132,20 @@ impl Balancer {
         let home_s = Duration::from_nanos(clock::cpu_time_ns(warden).ok()?.unsigned_abs()).as_secs_f64();
         absence.total =
             AwayCost { home_s, work_s: context.programs.away_usage.cpu_time(&process).as_secs_f64() };
-        absence.watch.observe(absence.total, context.now)
+        let size_mib = size_mib(context, &process);
+        let is_size_telling = size_mib > 0.0 && !absence.has_adopted;
+        let evidence =
+            if is_size_telling { Evidence::for_family(size_mib, &self.tunables) } else { Evidence::FULL };
+        Some((absence.watch.observe(absence.total, evidence, context.now)?, evidence))
     }
 
     /// Returns the memory of the families that are on their way home for their cost.
     fn returning_mib(&self, context: &Context<'_>) -> f64 {
-        let returning = self.home_costs.recalled.keys().filter(|process| context.is_moving(process));
+        let returning = self
+            .home_costs
+            .recalled
+            .keys()
+            .filter(|first| self.home_costs.absences.contains_key(first) && context.is_moving(first));
         returning.map(|process| size_mib(context, process)).sum()
     }
 
@@ -138,30 +154,44 @@ impl Balancer {
         home.plus_load(0.0, memory_mib).memory_used_fraction() <= self.tunables.avoid_memory_fraction
             && self.can_rebalance_from_home(context.jobs)
             && context.may_run_on(process, home.node)
-            && self.may_migrate(context, process, Cause::Benefit)
+            && self.is_free_to_migrate(context, process, Cause::Benefit)
     }
 
     fn program_of_user(&self, context: &Context<'_>, process: &ProcessId) -> Option<ProgramOfUser> {
-        let (managed, mut hasher) = (&context.programs.managed, DefaultHasher::new());
+        let mut hasher = DefaultHasher::new();
         self.program_key_of(process)?.hash(&mut hasher);
         for pid in tree::ancestors(context.programs, process.pid) {
-            let ancestor = ProcessId { pid, start_ticks: managed.get(pid)?.start_ticks, ..*process };
-            self.program_key_of(&ancestor).hash(&mut hasher);
+            self.program_key_of(&managed_process(context, pid)?).hash(&mut hasher);
         }
-        Some((managed.get(process.pid)?.uid, hasher.finish()))
+        Some((context.programs.managed.get(process.pid)?.uid, hasher.finish()))
     }
 }
 
 impl HomeCosts {
-    fn record_recall(&mut self, process: ProcessId, cost: AwayCost, now: Duration) {
+    /// Records that a family has adopted a process. Its cost then no longer counts against its first program.
+    pub(crate) fn on_adoption(&mut self, family: &ProcessId) {
+        self.absences
+            .entry(*family)
+            .and_modify(|absence| (absence.program, absence.has_adopted) = (None, true));
+    }
+
+    /// Returns whether a process has been brought home for the cost of its family, or is on its way.
+    pub(crate) fn has_recalled(&self, process: &ProcessId) -> bool {
+        self.recalled.contains_key(process)
+    }
+
+    fn record_recall(&mut self, process: ProcessId, evidence: Evidence, now: Duration) {
         let Some(absence) = self.absences.get_mut(&process) else { return };
         let cpu_s = absence.cpu_s_at_home + absence.total.work_s;
         // The total may still be a gain, if only the last phase of the program makes many calls.
         if let Some(program) = absence.program.take() {
-            self.programs.record(program, absence.total, cpu_s, now);
+            self.programs.record(program, absence.total, cpu_s, evidence, now);
         }
+    }
+
+    fn start_probation(&mut self, process: ProcessId, cost: AwayCost, evidence: Evidence) {
         let earlier = self.recalled.get(&process).map_or(0, |recalled| recalled.count);
-        let probation = Probation::after_recall(cost, earlier);
+        let probation = Probation::after_recall(cost, evidence, earlier);
         self.recalled.insert(
             process,
             Recalled { probation, count: earlier.saturating_add(1), returned_at_cpu_s: None },
@@ -176,10 +206,20 @@ impl HomeCosts {
             let work_s = context.programs.away_usage.cpu_time(&process).as_secs_f64();
             if let Some(program) = absence.program.filter(|_| work_s > 0.0) {
                 let cost = AwayCost { work_s, ..absence.total };
-                self.programs.record(program, cost, absence.cpu_s_at_home + work_s, context.now);
+                self.programs.record(
+                    program,
+                    cost,
+                    absence.cpu_s_at_home + work_s,
+                    Evidence::FULL,
+                    context.now,
+                );
             }
         }
     }
+}
+
+fn managed_process(context: &Context<'_>, pid: u32) -> Option<ProcessId> {
+    Some(ProcessId { home: context.me.id, pid, start_ticks: context.programs.managed.get(pid)?.start_ticks })
 }
 
 fn size_mib(context: &Context<'_>, process: &ProcessId) -> f64 {

@@ -191,9 +191,21 @@ impl Balancer {
         }
     }
 
+    /// Like [`Balancer::is_free_to_migrate`], but leaves the load of a family that adopts to the choice of slots.
+    pub(crate) fn may_migrate(&self, context: &Context<'_>, process: &ProcessId, cause: Cause) -> bool {
+        self.is_free_to_migrate(context, process, cause)
+            && !(matches!(cause, Cause::Start | Cause::Benefit)
+                && self.is_placed_by_adoption(context, process))
+    }
+
     /// Returns whether a process of this home may migrate for this cause now: it is managed, not pinned, and not
     /// already being negotiated for or migrated. Eviction from a guest overrides a pin.
-    pub(crate) fn may_migrate(&self, context: &Context<'_>, process: &ProcessId, cause: Cause) -> bool {
+    pub(super) fn is_free_to_migrate(
+        &self,
+        context: &Context<'_>,
+        process: &ProcessId,
+        cause: Cause,
+    ) -> bool {
         let is_away = context.is_away(process);
         let mut sharers = self.sharers.groups.get(&process.pid).into_iter().flatten();
         let is_pinned = context.programs.is_pinned(process)
@@ -205,8 +217,6 @@ impl Balancer {
             && !self.negotiations.contains_key(process)
             && !context.is_moving(process)
             && !is_cooling_down(context, process, cause)
-            && !(matches!(cause, Cause::Start | Cause::Benefit)
-                && self.is_placed_by_adoption(context, process))
     }
 }
 

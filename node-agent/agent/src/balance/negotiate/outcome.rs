@@ -24,6 +24,7 @@ impl Balancer {
         let now = context.now;
         self.update_cost_model(report);
         self.leaving_since.remove(&process);
+        self.tracked_family(process).last_failure = None;
         if report.rounds > 0 {
             self.tracked_family(process).dirty_mib_s = to_mib(report.dirty_rate);
         }
@@ -70,6 +71,7 @@ impl Balancer {
             tracked.retry_after = now + UNMOVABLE_RETRY_DELAY;
         } else {
             tracked.migration_history.record_failure(now, &tunables);
+            tracked.last_failure = failure.why.first().cloned();
         }
         let already_logged = is_unmovable && std::mem::replace(&mut tracked.was_move_refused, true);
         // Log nothing for a process that has exited.

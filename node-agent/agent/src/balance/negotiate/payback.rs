@@ -23,6 +23,7 @@ impl Balancer {
             cpu_demanded_s: measurement.cpu_demanded_s,
             mem_mib: usage.mem_mib,
             calls_per_cpu_s: usage.calls_per_cpu_s,
+            writes_per_cpu_s: measurement.recent.map_or(0.0, |recent| recent.writes_per_cpu_s),
         };
         payback::repays_migration_cost(&candidate, &earlier_s, &self.tunables)
             && self.shared_memory_allows_leaving(context, &usage.process)
