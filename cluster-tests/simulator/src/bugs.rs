@@ -69,11 +69,17 @@ pub enum Bug {
     EndsAreNotReported,
     /// A client that retries a request gives it a new ID.
     RepeatsAreNew,
+    /// A family stays covered after an effect.
+    RecoveryIgnoresEffects,
+    /// A recovered family runs in the epoch of its lost body.
+    RecoveryKeepsEpoch,
+    /// An image becomes the recovery point although it lacks the result of a call that home has executed.
+    PointOmitsCall,
 }
 
 impl Bug {
     /// All injectable bugs.
-    pub const ALL: [Bug; 33] = [
+    pub const ALL: [Bug; 36] = [
         Bug::NobodyIsFenced,
         Bug::EpochsAreReused,
         Bug::EpochIsNotRecorded,
@@ -107,5 +113,8 @@ impl Bug {
         Bug::RecordsDieWithAgent,
         Bug::EndsAreNotReported,
         Bug::RepeatsAreNew,
+        Bug::RecoveryIgnoresEffects,
+        Bug::RecoveryKeepsEpoch,
+        Bug::PointOmitsCall,
     ];
 }

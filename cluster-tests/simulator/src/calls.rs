@@ -60,6 +60,7 @@ impl Home {
         let reply = ctx.checker.execute(self.family, &call);
         let reply_slot = if ctx.has_bug(Bug::RepliesAreShared) { 0 } else { thread };
         self.replies[reply_slot].store(seq, reply);
+        self.on_effect(ctx);
         match (self.warden.placement().call_reply_target(), &mut self.original) {
             (_, OriginalProcess::Running(body)) => {
                 let before = body.threads[thread];

@@ -42,6 +42,7 @@ pub(super) struct InvariantChecker {
     pub(super) is_stopping: bool,
     pub(super) calls: u64,
     pub(super) moves: u64,
+    pub(super) recoveries: u64,
 }
 
 impl InvariantChecker {
@@ -125,6 +126,16 @@ impl InvariantChecker {
         };
         if !body.threads.iter().zip(threads).all(matches_ledger) {
             let violation = format!("the current body {body:?} does not match its ledger {threads:?}");
+            self.report_violation(|| violation);
+        }
+    }
+
+    /// Checks that a recovery from this point would repeat no call.
+    pub(super) fn check_point(&mut self, family: usize, point: &Body) {
+        let ledgers = &self.families[family].threads;
+        if !point.threads.iter().map(|thread| thread.history).eq(ledgers.iter().map(|ledger| ledger.history))
+        {
+            let violation = format!("the recovery point {point:?} does not match its ledger {ledgers:?}");
             self.report_violation(|| violation);
         }
     }

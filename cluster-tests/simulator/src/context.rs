@@ -54,6 +54,7 @@ pub(super) struct SimContext {
     pub(super) network: Network,
     pub(super) checker: InvariantChecker,
     pub(super) lease: Duration,
+    pub(super) has_recovery: bool,
     pub(super) effects: Vec<Effect>,
     /// Clock speed of the current actor's node, in thousandths of real time.
     pub(super) clock_rate: u64,
@@ -77,6 +78,7 @@ impl SimContext {
             network,
             checker: InvariantChecker::default(),
             lease: LEASE,
+            has_recovery: false,
             effects: Vec::new(),
             clock_rate: 1000,
             incarnations: 0,

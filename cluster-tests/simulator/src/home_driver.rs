@@ -46,6 +46,12 @@ pub(super) struct Home {
     /// Incremented whenever the original process stops or resumes, to invalidate its pending timers.
     pub(super) run_id: u64,
     pub(super) received_body: Option<Body>,
+    /// The recovery point, while the family is covered.
+    pub(super) point: Option<Body>,
+    /// The point from which the family continues once its epoch is recorded.
+    pub(super) restored_point: Option<Body>,
+    /// The epoch whose record is awaited. The write for an abandoned attempt can end later.
+    awaited_record: Epoch,
     /// The epoch recorded on disk, which survives the warden.
     pub(super) persisted_epoch: Epoch,
     /// The latest process image that any location has sent.
@@ -74,6 +80,9 @@ impl Home {
             calls_in_progress: vec![None; threads],
             run_id: 0,
             received_body: None,
+            point: None,
+            restored_point: None,
+            awaited_record: Epoch(0),
             persisted_epoch: Epoch(0),
             image: None,
             peers: BTreeMap::new(),
@@ -108,6 +117,7 @@ impl Home {
             }
             SimMessage::HandoffReply(reply, image) => {
                 let Address::Guest(incarnation) = from else { return };
+                self.accept_point(ctx, Location::Guest(Incarnation(incarnation)), reply, image.as_ref());
                 self.image = image.or(self.image.take());
                 self.decide(ctx, HomeEvent::Replied(Location::Guest(Incarnation(incarnation)), reply));
             }
@@ -130,10 +140,12 @@ impl Home {
                 if is_written && !ctx.has_bug(Bug::EpochIsNotRecorded) {
                     self.persisted_epoch = self.persisted_epoch.max(epoch);
                 }
-                self.decide(
-                    ctx,
-                    if is_written { HomeEvent::EpochRecorded } else { HomeEvent::EpochNotRecorded },
-                );
+                if epoch == self.awaited_record {
+                    self.decide(
+                        ctx,
+                        if is_written { HomeEvent::EpochRecorded } else { HomeEvent::EpochNotRecorded },
+                    );
+                }
             }
             Timer::StepTimeout(step) if step == self.step => {
                 if let Some((location, request)) = self.warden.placement().pending_request() {
@@ -159,6 +171,7 @@ impl Home {
                     self.decide(ctx, HomeEvent::Replied(Location::Home, reply));
                 }
             }
+            Timer::PointDue if self.point.is_none() => self.decide(ctx, HomeEvent::PointRequested),
             Timer::Heartbeat => self.heartbeat(ctx),
             Timer::Compute { thread, run_id } if run_id == self.run_id => self.call_natively(ctx, thread),
             Timer::CallDone { thread, seq } => self.complete_call(ctx, thread, seq),
@@ -183,6 +196,7 @@ impl Home {
         for action in actions {
             match action {
                 HomeAction::RecordEpoch(epoch) => {
+                    self.awaited_record = epoch;
                     let is_slow = ctx.should_fail(FailPoint::RecordIsSlow);
                     let time = if is_slow {
                         ctx.random_duration_ms(4_000, 9_000)
@@ -213,6 +227,8 @@ impl Home {
                     );
                 }
                 HomeAction::FamilyLost(_) => self.on_family_lost(ctx),
+                HomeAction::Recovered => self.run_from_point(ctx),
+                HomeAction::PointFinished => self.step += 1,
                 // The requester has already been sent the refusal.
                 HomeAction::MigrationRefused(_) => {}
             }

@@ -77,6 +77,7 @@ impl World {
                 });
             }
         }
+        home.point.iter().for_each(|point| ctx.checker.check_point(family, point));
         if current_bodies > 1 {
             ctx.checker.report_violation(|| format!("{current_bodies} bodies are current in epoch {epoch}"));
         }

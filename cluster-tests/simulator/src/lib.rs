@@ -7,13 +7,13 @@
 //! [fail points](FailPoint).
 //!
 //! In one run out of 32 the programs are tasks of the real [queue](cluster::queue), which the nodes' real [Raft
-//! servers](cluster::raft::RaftCore) replicate over the same network.
+//! servers](cluster::raft::RaftCore) replicate over the same network. In one run out of four, homes keep recovery points.
 //!
 //! After every step the invariant checker looks for these violations:
 //!
 //! - a call executed twice, out of order, not at all, or for a stale body; a reply delivered to the wrong call
 //! - an epoch granted twice; two current bodies; a body that keeps computing without contact to home
-//! - a family declared lost although nothing died; a job that ends twice
+//! - a family declared lost although nothing died; a job that ends twice; a recovery point that lacks an effect
 //! - a task started twice, or on two homes at once; two Raft leaders, or two diverging logs
 //!
 //! In [`Mode::Liveness`] all faults are eventually healed. After that, one more migration must succeed, every program
@@ -39,6 +39,7 @@ mod network;
 mod original;
 mod plan;
 mod random;
+mod recovery;
 mod requests;
 mod servers;
 mod tasks;
@@ -70,6 +71,8 @@ pub struct Outcome {
     pub calls: u64,
     /// Number of migrations completed.
     pub moves: u64,
+    /// Number of lost families that have continued from a recovery point.
+    pub recoveries: u64,
     /// Number of tasks started, in a run with a cluster.
     pub tasks: u64,
     /// Number of times that each fail point was triggered.

@@ -127,6 +127,8 @@ pub(super) enum Timer {
     StepTimeout(u64),
     /// The request of this handoff step may have been lost and should be resent.
     Retry(u64),
+    /// A recovery point is due.
+    PointDue,
     /// Time to send heartbeats and check the peers' liveness.
     Heartbeat,
     /// A system call completes now.

@@ -48,6 +48,7 @@ impl Home {
                 (OriginalProcess::Deputy, Some(reply))
             }
             (HandoffRequest::Start(epoch), OriginalProcess::Deputy) => {
+                self.point = None;
                 let body = self.received_body.take();
                 let reply = body.is_some().then_some(HandoffReply::Running(epoch));
                 (body.map_or(OriginalProcess::Deputy, OriginalProcess::Running), reply)
@@ -60,7 +61,8 @@ impl Home {
                 self.received_body = None;
                 (OriginalProcess::Deputy, None)
             }
-            (HandoffRequest::Discard(_), OriginalProcess::Running(_) | OriginalProcess::Stopped(_)) => {
+            (HandoffRequest::Discard(_), OriginalProcess::Running(body) | OriginalProcess::Stopped(body)) => {
+                self.point = ctx.has_recovery.then_some(body);
                 (OriginalProcess::Deputy, None)
             }
             (_, OriginalProcess::Exited) => (OriginalProcess::Exited, None),

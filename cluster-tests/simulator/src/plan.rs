@@ -124,7 +124,7 @@ pub(super) fn generate_job_events(random: &mut Random) -> Vec<(Time, Fault)> {
 const SECOND: Time = 1_000_000;
 
 /// Migration requests and faults start before this time.
-const FAULT_WINDOW_END: Time = 25 * SECOND;
+pub(super) const FAULT_WINDOW_END: Time = 25 * SECOND;
 
 /// Time at which all faults are healed in a liveness run.
 const HEAL_TIME: Time = 30 * SECOND;

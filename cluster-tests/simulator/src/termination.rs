@@ -67,7 +67,7 @@ impl Home {
     }
 
     pub(super) fn on_family_lost(&mut self, ctx: &mut SimContext) {
-        if ctx.has_bug(Bug::LossIsSilent) {
+        if self.start_recovery(ctx) || ctx.has_bug(Bug::LossIsSilent) {
             return;
         }
         if ctx.has_bug(Bug::SecondBody) {

@@ -56,6 +56,7 @@ impl World {
         let threads: Vec<usize> =
             (0..size.families).map(|_| usize::try_from(random.in_range(1, 4)).unwrap_or(1)).collect();
         let mut ctx = SimContext::new(random, points, network, bug);
+        ctx.has_recovery = seed / 2 % 4 == 1;
         for (time, fault) in faults {
             ctx.schedule(time, SimEvent::Fault(fault));
         }
@@ -135,6 +136,7 @@ impl World {
             hash: self.trace.0,
             calls: self.ctx.checker.calls,
             moves: self.ctx.checker.moves,
+            recoveries: self.ctx.checker.recoveries,
             tasks: self.cluster.map_or(0, |cluster| cluster.families.len() as u64),
             hits: self.ctx.points.hits,
         }

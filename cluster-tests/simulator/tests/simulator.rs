@@ -26,6 +26,7 @@ struct Totals {
     events: u64,
     calls: u64,
     moves: u64,
+    recoveries: u64,
     tasks: u64,
     hits: Vec<u64>,
 }
@@ -35,6 +36,7 @@ impl Totals {
         self.events += other.events;
         self.calls += other.calls;
         self.moves += other.moves;
+        self.recoveries += other.recoveries;
         self.tasks += other.tasks;
         self.hits.resize(FailPoint::COUNT, 0);
         self.hits.iter_mut().zip(&other.hits).for_each(|(sum, hits)| *sum += hits);
@@ -58,23 +60,25 @@ fn no_seed_violates_an_invariant() {
     let parts = on_all_cpus(|part, count| {
         let mut sum = Totals::default();
         for seed in (part as u64..total_seeds).step_by(count) {
-            let Outcome { violation, events, calls, moves, tasks, hits, .. } = run(seed, None);
+            let Outcome { violation, events, calls, moves, recoveries, tasks, hits, .. } = run(seed, None);
             if let Some(violation) = violation {
                 panic!("{:?}: {violation}\n{}", mode(seed), replay_command(seed, None));
             }
-            sum.add(&Totals { events, calls, moves, tasks, hits: hits.to_vec() });
+            sum.add(&Totals { events, calls, moves, recoveries, tasks, hits: hits.to_vec() });
         }
         sum
     });
     let mut sum = Totals::default();
     parts.iter().for_each(|part| sum.add(part));
-    let Totals { events, calls, moves, tasks, hits } = sum;
+    let Totals { events, calls, moves, recoveries, tasks, hits } = sum;
     let took = started.elapsed();
     println!(
-        "{total_seeds} seeds, {events} events, {calls} calls, {moves} migrations, {tasks} job tasks in {took:.1?}"
+        "{total_seeds} seeds, {events} events, {calls} calls, {moves} migrations, {recoveries} recoveries, \
+         {tasks} job tasks in {took:.1?}"
     );
     println!("coverage points hit: {hits:?}");
     assert!(hits.iter().all(|hits| *hits > 0), "a coverage point was never hit: {hits:?}");
+    assert!(recoveries > 0, "no family was recovered");
     assert!(tasks > 0, "no job was started");
 }
 

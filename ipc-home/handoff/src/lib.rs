@@ -39,6 +39,7 @@ mod guest_side;
 pub mod heartbeat;
 pub mod lease;
 pub mod placement;
+pub mod point_schedule;
 pub mod replies;
 
 use serde::{Deserialize, Serialize};

@@ -22,6 +22,8 @@ pub enum HomeEvent {
     GuestJoined(Incarnation),
     /// A migration to this location was requested.
     MigrationRequested(Location),
+    /// A new recovery point is due. This is ignored unless the family is settled.
+    PointRequested,
     /// The epoch of [`HomeAction::RecordEpoch`] has been written to disk.
     EpochRecorded,
     /// The epoch of [`HomeAction::RecordEpoch`] could not be written to disk.
@@ -32,6 +34,8 @@ pub enum HomeEvent {
     RequestFailed(Location, HandoffRequest),
     /// A guest warden has exited, and its bodies died with it.
     GuestGone(Incarnation),
+    /// Home has restored a lost family from its recovery point, since which it has had no effect. It does not run yet.
+    PointRestored,
 }
 
 /// An action for the home warden to perform. Actions are performed in the order returned.
@@ -49,8 +53,12 @@ pub enum HomeAction {
     Migrated,
     /// The migration failed, and the family continues at its source.
     NotMigrated(Reason),
-    /// The body is lost, so every process of the family must exit.
+    /// The body is lost, so every process of the family must exit unless it is recovered.
     FamilyLost(Reason),
+    /// The attempt to take a recovery point has ended, and the family continues where it was.
+    PointFinished,
+    /// Let the family run at home from its recovery point.
+    Recovered,
 }
 
 /// The state machine of one home warden.
@@ -97,6 +105,8 @@ impl HomeMachine {
             HomeEvent::MigrationRequested(to) => return self.start_move(to),
             HomeEvent::GuestGone(guest) if !self.active_guests.remove(&guest) => return Vec::new(),
             HomeEvent::GuestGone(guest) => placement::Event::LocationGone(Location::Guest(guest)),
+            HomeEvent::PointRequested => placement::Event::PointRequested,
+            HomeEvent::PointRestored => placement::Event::PointRestored,
             HomeEvent::EpochRecorded => placement::Event::EpochRecorded,
             HomeEvent::EpochNotRecorded => placement::Event::EpochNotRecorded,
             HomeEvent::Replied(Location::Guest(guest), _) if !self.is_active(guest) => return Vec::new(),
@@ -147,6 +157,8 @@ impl HomeMachine {
             placement::Action::Send(Location::Guest(_), HandoffRequest::Discard(_)) => None,
             placement::Action::Send(location, request) => Some(HomeAction::Send(location, request)),
             placement::Action::RecordEpoch(epoch) => Some(HomeAction::RecordEpoch(epoch)),
+            placement::Action::PointFinished => Some(HomeAction::PointFinished),
+            placement::Action::Recovered => Some(HomeAction::Recovered),
             placement::Action::Migrated => Some(HomeAction::Migrated),
             placement::Action::NotMigrated(reason) => Some(HomeAction::NotMigrated(reason)),
             placement::Action::FamilyLost(reason) => Some(HomeAction::FamilyLost(reason)),

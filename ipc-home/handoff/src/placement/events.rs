@@ -9,6 +9,8 @@ use crate::{HandoffReply, HandoffRequest, Location};
 pub enum Event {
     /// A migration to this location was requested.
     MigrationRequested(Location),
+    /// A new recovery point is due. This is ignored unless the family is settled.
+    PointRequested,
     /// The epoch of [`Action::RecordEpoch`] has been written to disk.
     EpochRecorded,
     /// The epoch of [`Action::RecordEpoch`] could not be written to disk.
@@ -19,6 +21,8 @@ pub enum Event {
     StepTimedOut,
     /// The warden of this location has exited, and its bodies died with it.
     LocationGone(Location),
+    /// Home has restored a lost family from its recovery point, since which it has had no effect. It does not run yet.
+    PointRestored,
 }
 
 /// An action that the placement state machine asks its driver to perform.
@@ -32,8 +36,12 @@ pub enum Action {
     Migrated,
     /// The migration failed, and the family continues at its source.
     NotMigrated(Reason),
-    /// The family is lost, and its job terminates with this [`Reason`].
+    /// The family is lost. Unless it is recovered, its job terminates with this [`Reason`].
     FamilyLost(Reason),
+    /// The attempt to take a recovery point has ended, and the family continues where it was.
+    PointFinished,
+    /// Let the family run at home from its recovery point.
+    Recovered,
 }
 
 /// The reason why a migration failed or a family was lost.
@@ -91,4 +99,6 @@ pub enum PlacementPhase {
     Resuming,
     /// The family has been lost.
     Lost,
+    /// The epoch in which a lost family will continue at home is being written to disk.
+    Recovering,
 }

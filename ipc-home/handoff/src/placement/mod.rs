@@ -46,14 +46,20 @@
 //! | R7 | A message for one guest warden is never delivered to another. | A restarted node obeys messages meant for its previous incarnation. |
 //! | R8 | A thread's pending call migrates with it and is retried under the same sequence number. | The call is made twice, or never. |
 //! | R9 | A body is killed when its warden exits. | It keeps running with zeroed pages and failing calls. |
+//! | R10 | A lost family is recovered only if it has had no effect since its recovery point. | The effect occurs twice. |
+//! | R11 | A recovered family runs in a new epoch. | A guest that was only cut off has a second valid body. |
+//! | R12 | An image becomes the recovery point only if it includes the result of every call that has had an effect. | A call whose reply was still in flight takes effect twice. |
 
 mod events;
 mod moving;
+mod points;
+mod recovering;
 
 pub use events::{Action, CallVerdict, Event, PlacementPhase, Reason};
 
 use transport::Epoch;
 
+use self::points::PointStep;
 use crate::{HandoffReply, HandoffRequest, Location, StateDigest};
 
 /// State machine that tracks a family's location, its epoch and any migration in progress.
@@ -72,12 +78,15 @@ pub struct Placement {
 enum State {
     Settled,
     Migrating(Move),
-    /// A migration was aborted, and the family is resuming at its source.
+    TakingPoint(PointStep),
+    /// The family is resuming at its source, after an aborted migration or a recovery point.
     Resuming {
         former: Epoch,
-        reason: Reason,
+        outcome: Action,
     },
     Lost,
+    /// The family stays lost until this epoch is on disk.
+    Recovering(Epoch),
 }
 
 /// A migration in progress.
@@ -148,11 +157,14 @@ impl Placement {
         }
     }
 
-    /// Returns where the family is running, or `None` while it is frozen for a migration.
+    /// Returns where the family is running, or `None` while it is frozen for a migration or a recovery point.
     #[must_use]
     pub fn running_location(&self) -> Option<Location> {
-        let State::Migrating(Move { step, .. }) = self.state else { return Some(self.location) };
-        let is_frozen = matches!(step, Step::Capturing | Step::Restoring(_) | Step::Starting { .. });
+        let is_frozen = matches!(
+            self.state,
+            State::Migrating(Move { step: Step::Capturing | Step::Restoring(_) | Step::Starting { .. }, .. })
+                | State::TakingPoint(PointStep::Capturing)
+        );
         (!is_frozen).then_some(self.location)
     }
 
@@ -164,7 +176,8 @@ impl Placement {
         match self.state {
             State::Migrating(Move {
                 to: Location::Home, step: Step::Capturing | Step::Restoring(_), ..
-            }) => Some(self.location),
+            })
+            | State::TakingPoint(_) => Some(self.location),
             _ => self.running_location(),
         }
     }
@@ -174,10 +187,11 @@ impl Placement {
     pub fn pending_request(&self) -> Option<(Location, HandoffRequest)> {
         match self.state {
             State::Migrating(moving) => self.step_request(moving),
+            State::TakingPoint(step) => Some((self.location, self.point_request(step)?)),
             State::Resuming { former, .. } => {
                 Some((self.location, HandoffRequest::Resume { former, epoch: self.epoch }))
             }
-            State::Settled | State::Lost => None,
+            State::Settled | State::Lost | State::Recovering(_) => None,
         }
     }
 
@@ -187,13 +201,21 @@ impl Placement {
         self.state == State::Settled
     }
 
+    /// Returns whether the family's state is being sent for a recovery point.
+    #[must_use]
+    pub fn is_taking_point(&self) -> bool {
+        matches!(self.state, State::TakingPoint(_))
+    }
+
     /// Returns the phase of the current migration.
     #[must_use]
     pub fn phase(&self) -> PlacementPhase {
         let step = match self.state {
             State::Settled => return PlacementPhase::Settled,
             State::Resuming { .. } => return PlacementPhase::Resuming,
+            State::TakingPoint(step) => return step.phase(),
             State::Lost => return PlacementPhase::Lost,
+            State::Recovering(_) => return PlacementPhase::Recovering,
             State::Migrating(Move { step, .. }) => step,
         };
         match step {
@@ -208,10 +230,10 @@ impl Placement {
         }
     }
 
-    /// Returns whether the family has been lost.
+    /// Returns whether the family has been lost, and not recovered.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.state == State::Lost
+        matches!(self.state, State::Lost | State::Recovering(_))
     }
 
     /// Returns the highest epoch that has been sent to any location.
@@ -223,17 +245,18 @@ impl Placement {
     /// Handles one event and returns the actions to perform, in order.
     pub fn step(&mut self, event: Event) -> Vec<Action> {
         match (event, self.state) {
-            (Event::MigrationRequested(_), State::Lost) => vec![Action::NotMigrated(Reason::AlreadyLost)],
+            (event, State::Lost | State::Recovering(_)) => self.on_event_after_loss(event),
             (Event::MigrationRequested(to), State::Settled) => self.start_move(to),
             (Event::MigrationRequested(_), _) => vec![Action::NotMigrated(Reason::AlreadyMigrating)],
-            (_, State::Lost) => Vec::new(),
+            (Event::PointRequested, State::Settled) => self.start_point(),
             (Event::LocationGone(location), _) => self.on_location_gone(location),
             (_, State::Settled) => Vec::new(),
             (event, State::Migrating(moving)) => self.on_move_event(event, moving),
-            (Event::Replied(location, HandoffReply::Running(epoch)), State::Resuming { reason, .. })
+            (event, State::TakingPoint(step)) => self.on_point_event(event, step),
+            (Event::Replied(location, HandoffReply::Running(epoch)), State::Resuming { outcome, .. })
                 if location == self.location && epoch == self.epoch =>
             {
-                self.finish_move(Action::NotMigrated(reason))
+                self.finish_move(outcome)
             }
             (Event::StepTimedOut, State::Resuming { former, .. }) => {
                 vec![Action::Send(self.location, HandoffRequest::Resume { former, epoch: self.epoch })]
@@ -255,19 +278,17 @@ impl Placement {
                 return (CallVerdict::Defer, Vec::new());
             }
         }
-        if location != self.location || epoch > self.epoch || self.state == State::Lost {
+        if location != self.location || epoch > self.epoch || self.is_lost() {
             return (CallVerdict::RejectStale, Vec::new());
         }
         let actions = match self.state {
-            State::Resuming { reason, .. } if epoch == self.epoch => {
-                self.finish_move(Action::NotMigrated(reason))
-            }
+            State::Resuming { outcome, .. } if epoch == self.epoch => self.finish_move(outcome),
             _ => Vec::new(),
         };
         (CallVerdict::Execute, actions)
     }
 
-    /// Ends the migration in progress with this outcome.
+    /// Ends the migration or recovery point in progress with this outcome.
     fn finish_move(&mut self, outcome: Action) -> Vec<Action> {
         self.state = State::Settled;
         vec![outcome]

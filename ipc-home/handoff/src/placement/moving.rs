@@ -1,5 +1,7 @@
 //! The steps of a migration and their rollback.
 
+use transport::Epoch;
+
 use super::{Action, Event, Move, Placement, Reason, State, Step};
 use crate::{HandoffReply, HandoffRequest, Location};
 
@@ -129,11 +131,16 @@ impl Placement {
                 return vec![Action::Send(to, HandoffRequest::Start(new_epoch))];
             }
         };
+        vec![self.resume_at(location, former, Action::NotMigrated(reason)), discard_destination]
+    }
+
+    /// Grants a new epoch to the location that has the family in epoch `former`, and returns the request to resume.
+    pub(super) fn resume_at(&mut self, location: Location, former: Epoch, outcome: Action) -> Action {
         let epoch = self.issued_epoch_max.next();
         assert!(epoch <= self.recorded_epoch_max, "epoch {epoch} is not reserved on disk: {self:?}");
         self.issued_epoch_max = epoch;
         (self.location, self.epoch) = (location, epoch);
-        self.state = State::Resuming { former, reason };
-        vec![Action::Send(location, HandoffRequest::Resume { former, epoch }), discard_destination]
+        self.state = State::Resuming { former, outcome };
+        Action::Send(location, HandoffRequest::Resume { former, epoch })
     }
 }

@@ -25,7 +25,11 @@ fn move_until(
                         next.extend(placement.step(Event::Replied(location, reply)));
                     }
                 }
-                Action::Migrated | Action::NotMigrated(_) | Action::FamilyLost(_) => {}
+                Action::Migrated
+                | Action::Recovered
+                | Action::PointFinished
+                | Action::NotMigrated(_)
+                | Action::FamilyLost(_) => {}
             }
         }
         actions = next;

@@ -47,6 +47,7 @@ fn phase_name(phase: PlacementPhase) -> &'static str {
         PlacementPhase::StartingWithoutSource => "Bound",
         PlacementPhase::Resuming => "Resuming",
         PlacementPhase::Lost => "Lost",
+        PlacementPhase::Recovering => "Recovering",
     }
 }
 
@@ -73,6 +74,8 @@ fn input_name(input: HomeInput) -> &'static str {
         // This event alone changes no state.
         HomeInput::Event(HomeEvent::GuestJoined(_)) => "joined",
         HomeInput::Event(HomeEvent::GuestGone(_)) => "gone",
+        HomeInput::Event(HomeEvent::PointRequested) => "point",
+        HomeInput::Event(HomeEvent::PointRestored) => "restored",
         HomeInput::Event(HomeEvent::Replied(_, reply)) => match reply {
             HandoffReply::Prepared(_) => "Prepared",
             HandoffReply::Copied(_) => "Copied",

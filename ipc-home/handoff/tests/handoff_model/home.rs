@@ -39,7 +39,11 @@ impl World {
                 HomeAction::DismissGuest(guest, epoch) => {
                     self.send_request(guest, HandoffRequest::Discard(epoch))
                 }
+                HomeAction::Recovered => {
+                    self.original = OriginalProcess::Running(self.recovery_point.take().unwrap());
+                }
                 HomeAction::Migrated
+                | HomeAction::PointFinished
                 | HomeAction::MigrationRefused(_)
                 | HomeAction::NotMigrated(_)
                 | HomeAction::FamilyLost(_) => {}
@@ -116,6 +120,7 @@ impl World {
             }
             (HandoffRequest::Start(epoch), OriginalProcess::Deputy) => {
                 let mut content = self.arrived.take()?;
+                self.recovery_point = None;
                 // A call that was already executed returns now; any other is made natively.
                 for (thread, log) in content.threads.iter_mut().zip(self.log) {
                     if let Some(choice) = log.choice(thread.seq()) {
@@ -139,7 +144,11 @@ impl World {
                 self.arrived = None;
                 return None;
             }
-            (HandoffRequest::Discard(_), _) => {
+            (
+                HandoffRequest::Discard(_),
+                OriginalProcess::Frozen(content) | OriginalProcess::Running(content),
+            ) => {
+                self.recovery_point = self.remaining.has_recovery.then_some(content);
                 self.original = OriginalProcess::Deputy;
                 if self.weakening == Some(Weakening::MemoryIsDroppedEarly) {
                     self.retained_memory =
@@ -207,6 +216,9 @@ impl World {
                     ));
                 }
                 log.push(choice);
+                if self.weakening != Some(Weakening::RecoveryIgnoresEffects) {
+                    self.recovery_point = None;
+                }
                 self.replies[cache_index].store(u64::from(seq), choice);
                 choice
             }
@@ -232,6 +244,27 @@ impl World {
         caller.complete_call(choice);
         self.original = OriginalProcess::Running(content);
         Ok(())
+    }
+
+    /// Makes the image in a reply the recovery point, if home has asked for one and the image includes all effects.
+    pub(crate) fn accept_point(&mut self, from: Incarnation, reply: HandoffReply) {
+        let HandoffReply::Taken(epoch, digest) = reply else { return };
+        let image = BodyState::from_digest(digest);
+        let is_complete = image.threads.iter().map(|thread| thread.history).eq(self.log);
+        if self.home.placement().is_taking_point()
+            && self.home.awaits_reply(Location::Guest(from), HandoffRequest::Take(epoch))
+            && (is_complete || self.weakening == Some(Weakening::PointOmitsCall))
+        {
+            self.recovery_point = Some(image);
+        }
+    }
+
+    pub(crate) fn recover(&mut self) {
+        let lost_epoch = self.home.placement().epoch();
+        self.handle_home_event(HomeEvent::PointRestored);
+        if self.weakening == Some(Weakening::RecoveryKeepsEpoch) {
+            self.home = decide::HomeMachine::new(lost_epoch);
+        }
     }
 
     /// Crashes the home warden. A process that still has its memory recovers and continues; a deputy dies with the

@@ -30,6 +30,8 @@ const FULL: Budget = Budget {
     corruptions: 0,
     failures: None,
     is_postcopy: false,
+    has_recovery: false,
+    points: 0,
 };
 
 /// A budget small enough for the liveness check that every family terminates.
@@ -38,6 +40,10 @@ const SMALL: Budget = Budget { epochs: 2, corruptions: 1, ..FULL };
 const THREADS: Budget = Budget { threads: 2, epochs: 2, false_suspicions: 0, ..FULL };
 
 const POSTCOPY: Budget = Budget { calls: 2, epochs: 2, is_postcopy: true, ..FULL };
+
+const RECOVERY: Budget = Budget { epochs: 2, has_recovery: true, ..FULL };
+
+const POINTS: Budget = Budget { epochs: 1, home_crashes: 0, points: 2, ..RECOVERY };
 
 /// A budget in which driver operations and disk writes take time, and one of them fails.
 const SLOW: Budget =
@@ -191,4 +197,32 @@ fn only_a_complete_body_migrates_again() {
 #[test]
 fn memory_of_a_resumed_process_is_not_served() {
     assert_weakening_is_detected(POSTCOPY, Weakening::MemoryIsServedAfterResume, SAFETY);
+}
+
+#[test]
+fn a_covered_family_is_recovered_safely() {
+    assert_no_violation(RECOVERY, LIVENESS);
+    assert_no_violation_in_scope(Budget { has_recovery: true, ..SLOW_CALL }, BOUNDED);
+}
+
+#[test]
+fn no_recovery_after_an_effect() {
+    assert_weakening_is_detected(RECOVERY, Weakening::RecoveryIgnoresEffects, SAFETY);
+}
+
+#[test]
+fn recovery_needs_a_new_epoch() {
+    assert_weakening_is_detected(RECOVERY, Weakening::RecoveryKeepsEpoch, SAFETY);
+}
+
+#[test]
+fn later_recovery_points_are_safe() {
+    assert_no_violation(POINTS, LIVENESS);
+    assert_no_violation_in_scope(Budget { epochs: 3, points: 1, ..POINTS }, BOUNDED);
+    assert_no_violation_in_scope(Budget { has_recovery: true, points: 1, ..SLOW_CALL }, BOUNDED);
+}
+
+#[test]
+fn a_point_includes_every_effect() {
+    assert_weakening_is_detected(POINTS, Weakening::PointOmitsCall, SAFETY);
 }

@@ -46,6 +46,11 @@ impl World {
                 self.warden(incarnation).is_alive = false;
             }
             Step::CrashHome => self.crash_home(),
+            Step::TakePoint => {
+                self.remaining.points -= 1;
+                self.handle_home_event(HomeEvent::PointRequested);
+            }
+            Step::Recover => self.recover(),
             Step::DeclareDead(incarnation) => {
                 if self.warden(incarnation).is_alive {
                     self.remaining.false_suspicions -= 1;
@@ -93,6 +98,7 @@ impl World {
             Packet::Fenced(to, epoch) => self.handle_guest_event(to, GuestEvent::EpochFenced(epoch), false),
             Packet::Return(to, thread, seq, choice) => return self.deliver_reply(to, thread, seq, choice),
             Packet::Reply(from, reply) => {
+                self.accept_point(from, reply);
                 self.handle_home_event(HomeEvent::Replied(Location::Guest(from), reply))
             }
             Packet::Call(from, epoch, thread, caller) => return self.serve_call(from, epoch, thread, caller),

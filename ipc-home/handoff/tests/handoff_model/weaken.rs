@@ -38,6 +38,12 @@ pub(crate) enum Weakening {
     PendingCallsAreLost,
     /// R9: a body outlives its warden.
     BodyOutlivesWarden,
+    /// R10: a family is recovered although home has executed a call since its recovery point.
+    RecoveryIgnoresEffects,
+    /// R11: a recovered family runs in the epoch of its lost body.
+    RecoveryKeepsEpoch,
+    /// R12: an image becomes the recovery point although it lacks the result of a call that home has executed.
+    PointOmitsCall,
     /// Post-copy: home frees the memory as soon as the body runs, before all of it is transferred.
     MemoryIsDroppedEarly,
     /// Post-copy: a body migrates again before all its memory has arrived.

@@ -34,6 +34,10 @@ pub(crate) struct Budget {
     pub(crate) failures: Option<u8>,
     /// Whether a family that leaves home runs before its memory has arrived.
     pub(crate) is_postcopy: bool,
+    /// Whether home keeps a recovery point of a family that leaves.
+    pub(crate) has_recovery: bool,
+    /// Number of later recovery points that home may try to take.
+    pub(crate) points: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -89,6 +93,8 @@ pub(crate) struct World {
     pub(crate) arrived: Option<BodyState>,
     /// In post-copy: the memory that home retains, and the guest that it is for.
     pub(crate) retained_memory: Option<(Incarnation, BodyState)>,
+    /// The family as it left home or was at a later point, for as long as it has had no effect since.
+    pub(crate) recovery_point: Option<BodyState>,
     /// The guest wardens; the n-th one is incarnation n.
     pub(crate) wardens: Vec<Warden>,
     pub(crate) network: Vec<Packet>,
@@ -119,6 +125,9 @@ pub(crate) enum Step {
     TouchMemory(Incarnation),
     Crash(Incarnation),
     CrashHome,
+    TakePoint,
+    /// Home restores a lost family from its recovery point.
+    Recover,
     /// Home is notified that a warden is dead, rightly or wrongly.
     DeclareDead(Incarnation),
     /// A driver finishes its request, successfully or not.
@@ -139,6 +148,7 @@ impl World {
             pending_request: None,
             arrived: None,
             retained_memory: None,
+            recovery_point: None,
             wardens: Vec::new(),
             network: Vec::new(),
             home_is_dead: false,
@@ -241,6 +251,15 @@ impl World {
                 self.threads_with_calls_left(content)
                     .flat_map(|thread| [false, true].map(|choice| Step::CallAtHome(thread, choice))),
             );
+        }
+        if self.remaining.points > 0
+            && self.original == OriginalProcess::Deputy
+            && self.home.placement().is_settled()
+        {
+            steps.push(Step::TakePoint);
+        }
+        if self.home.placement().is_lost() && self.recovery_point.is_some() {
+            steps.push(Step::Recover);
         }
         if self.remaining.home_crashes > 0 {
             steps.push(Step::CrashHome);
@@ -347,7 +366,7 @@ impl crate::explore::Model for World {
             _ => false,
         };
         self.home_is_dead
-            || self.home.placement().is_lost()
+            || self.home.placement().is_lost() && self.recovery_point.is_none()
             || self.home.placement().is_settled() && is_finished
     }
 }

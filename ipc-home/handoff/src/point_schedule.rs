@@ -1,0 +1,232 @@
+//! Decides when home takes a recovery point of a family that is away.
+//!
+//! A point is most useful right after a burst of effects, because it then covers the computation until the next burst.
+//! Points together may take a twentieth of the time away.
+
+use std::time::{Duration, Instant};
+
+/// The reason to take a point.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PointNeed {
+    /// The family is not covered.
+    Uncovered,
+    /// The family has appended to a file, which cannot be undone once another process uses that file.
+    HasAppended,
+    /// The family is covered by a point from this time, and a newer one would only save work.
+    Refresh(Instant),
+}
+
+/// A family's memory and CPU time, as measured by its guest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FamilySize {
+    /// The resident memory.
+    pub bytes: u64,
+    /// The CPU time at that guest.
+    pub cpu_time: Duration,
+}
+
+/// The schedule of one family's recovery points.
+#[derive(Clone, Debug)]
+pub struct PointSchedule {
+    /// The time at which the budget was, or will be, exactly used up.
+    spent_until: Instant,
+    not_before: Instant,
+    last_change_at: Instant,
+    /// The time without effects after which a burst counts as over.
+    quiet_time: Duration,
+    /// The family at the latest attempt, and how long that took.
+    last_attempt: Option<(FamilySize, Duration)>,
+    /// When the point in use was complete, if it has not been judged yet.
+    covered_since: Option<Instant>,
+    consecutive_failures: u32,
+}
+
+impl PointSchedule {
+    /// Creates the schedule of a family that has just left home.
+    #[must_use]
+    pub fn new(now: Instant) -> PointSchedule {
+        PointSchedule {
+            spent_until: now.checked_sub(INITIAL_BUDGET * BUDGET_DIVISOR).unwrap_or(now),
+            not_before: now,
+            last_change_at: now,
+            quiet_time: QUIET_TIME_MIN,
+            last_attempt: None,
+            covered_since: None,
+            consecutive_failures: 0,
+        }
+    }
+
+    /// Records an effect or an append.
+    pub fn on_change(&mut self, now: Instant) {
+        self.last_change_at = now;
+    }
+
+    /// Records that the family is no longer covered. If its point did not last, the pause was probably part of a burst.
+    pub fn on_coverage_ended(&mut self, now: Instant) {
+        let Some((since, (_, cost))) = self.covered_since.take().zip(self.last_attempt) else { return };
+        let has_paid = now.saturating_duration_since(since) >= cost * USEFUL_LIFE_FACTOR;
+        let quiet_time = if has_paid { self.quiet_time / 2 } else { self.quiet_time * 2 };
+        self.quiet_time = quiet_time.clamp(QUIET_TIME_MIN, QUIET_TIME_MAX);
+    }
+
+    /// Returns when to measure the family for its next point.
+    #[must_use]
+    pub fn due_at(&self, need: PointNeed) -> Instant {
+        self.not_before.max(match need {
+            PointNeed::Uncovered => self.last_change_at + self.quiet_time,
+            PointNeed::HasAppended => self.last_change_at + self.quiet_time.max(APPEND_QUIET_TIME),
+            PointNeed::Refresh(taken_at) => taken_at + REFRESH_INTERVAL,
+        })
+    }
+
+    /// Returns whether to take the point now. Otherwise it is postponed.
+    pub fn admit(&mut self, now: Instant, need: PointNeed, size: FamilySize) -> bool {
+        let last_cpu_time = self.last_attempt.map_or(Duration::ZERO, |(last, _)| last.cpu_time);
+        let is_idle = size.cpu_time.abs_diff(last_cpu_time) < REFRESH_CPU_TIME_MIN;
+        if matches!(need, PointNeed::Refresh(_)) && is_idle || assumed_cost(size.bytes) > POINT_TIME_MAX {
+            self.postpone(now);
+            return false;
+        }
+        self.not_before = self.spent_until + self.expected_cost(size.bytes) * BUDGET_DIVISOR;
+        self.not_before <= now
+    }
+
+    /// Postpones the next point by a minute, because the family cannot have one now.
+    pub fn postpone(&mut self, now: Instant) {
+        self.not_before = now + REFRESH_INTERVAL;
+    }
+
+    /// Records an attempt that has taken `cost`, and has ended now.
+    pub fn on_attempt(&mut self, now: Instant, size: FamilySize, cost: Duration, has_succeeded: bool) {
+        // A long time without points does not justify a long series of them.
+        let earliest = now.checked_sub((POINT_TIME_MAX + cost) * BUDGET_DIVISOR).unwrap_or(self.spent_until);
+        self.spent_until = self.spent_until.max(earliest) + cost * BUDGET_DIVISOR;
+        self.last_attempt = Some((size, cost));
+        self.covered_since = has_succeeded.then_some(now);
+        // A link that is too slow for this family stays so, but the node may also just have stalled once.
+        let failures = if cost >= POINT_TIME_MAX { BACKOFF_DOUBLINGS_MAX / 2 } else { 1 };
+        self.consecutive_failures = if has_succeeded { 0 } else { self.consecutive_failures + failures };
+        let backoff = cost * ((1 << self.consecutive_failures.min(BACKOFF_DOUBLINGS_MAX)) - 1);
+        self.not_before = self.spent_until.max(now + backoff);
+    }
+
+    fn expected_cost(&self, bytes: u64) -> Duration {
+        let Some((last, cost)) = self.last_attempt else { return assumed_cost(bytes) };
+        let growth = assumed_cost(bytes).div_duration_f64(assumed_cost(last.bytes));
+        cost.mul_f64(growth).min(POINT_TIME_MAX)
+    }
+}
+
+/// Returns the time that a point takes if all pages must be sent.
+fn assumed_cost(bytes: u64) -> Duration {
+    FIXED_COST + COST_PER_MIB * u32::try_from(bytes >> 20).unwrap_or(u32::MAX)
+}
+
+/// The longest time for which a point may stop a family.
+pub const POINT_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Points may take this fraction of the time away, plus [`INITIAL_BUDGET`].
+const BUDGET_DIVISOR: u32 = 20;
+const INITIAL_BUDGET: Duration = Duration::from_millis(100);
+
+const QUIET_TIME_MIN: Duration = Duration::from_millis(10);
+const QUIET_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// A program that appends more often than this is a filter, whose output nobody usually reads yet.
+const APPEND_QUIET_TIME: Duration = Duration::from_secs(1);
+
+/// A point has paid if it has covered this multiple of its cost.
+const USEFUL_LIFE_FACTOR: u32 = 10;
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The CPU time since its point below which a covered family gets no new one.
+const REFRESH_CPU_TIME_MIN: Duration = Duration::from_secs(1);
+
+const BACKOFF_DOUBLINGS_MAX: u32 = 10;
+
+const FIXED_COST: Duration = Duration::from_millis(10);
+const COST_PER_MIB: Duration = Duration::from_millis(2);
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const SMALL: FamilySize = FamilySize { bytes: 8 << 20, cpu_time: Duration::ZERO };
+
+    fn ms(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    /// Returns a time that is far enough from the clock's origin.
+    fn start() -> Instant {
+        Instant::now() + Duration::from_secs(3600)
+    }
+
+    proptest! {
+        #[test]
+        fn points_stay_within_their_budget(
+            attempts in prop::collection::vec((0..3000_u64, 1..400_u64, any::<bool>()), 1..200),
+        ) {
+            let (began, mut spent) = (start(), Duration::ZERO);
+            let (mut schedule, mut now) = (PointSchedule::new(began), began);
+            for (gap, cost, has_succeeded) in attempts {
+                now += ms(gap);
+                schedule.on_change(now);
+                schedule.on_coverage_ended(now);
+                now = schedule.due_at(PointNeed::Uncovered);
+                if !schedule.admit(now, PointNeed::Uncovered, SMALL) {
+                    now = schedule.due_at(PointNeed::Uncovered);
+                    prop_assert!(schedule.admit(now, PointNeed::Uncovered, SMALL));
+                }
+                prop_assert!(spent < (now - began) / 20 + ms(100));
+                (now, spent) = (now + ms(cost), spent + ms(cost));
+                schedule.on_attempt(now, SMALL, ms(cost), has_succeeded);
+            }
+        }
+    }
+
+    #[test]
+    fn the_wait_after_an_effect_grows_while_points_do_not_last() {
+        let mut now = start();
+        let mut schedule = PointSchedule::new(now);
+        let waits = [9, 9, 9, 10, 10, 10, 10].map(|life| {
+            now += ms(1000);
+            schedule.on_attempt(now, SMALL, ms(1), true);
+            now += ms(life);
+            schedule.on_change(now);
+            schedule.on_coverage_ended(now);
+            (schedule.due_at(PointNeed::Uncovered) - now).as_millis()
+        });
+        assert_eq!(waits, [20, 40, 80, 40, 20, 10, 10]);
+    }
+
+    #[test]
+    fn only_a_family_that_computes_gets_a_new_point_each_minute() {
+        let began = start();
+        let (mut schedule, need) = (PointSchedule::new(began), PointNeed::Refresh(began));
+        assert!(!schedule.admit(schedule.due_at(need), need, SMALL));
+        assert_eq!(schedule.due_at(need), began + ms(120_000));
+        assert!(schedule.admit(schedule.due_at(need), need, FamilySize { cpu_time: ms(1000), ..SMALL }));
+    }
+
+    #[test]
+    fn a_point_that_has_timed_out_twice_is_not_tried_for_an_hour() {
+        let now = start();
+        let mut schedule = PointSchedule::new(now);
+        (0..2).for_each(|_| schedule.on_attempt(now, SMALL, POINT_TIME_MAX, false));
+        assert!(schedule.due_at(PointNeed::Uncovered) > now + Duration::from_secs(3600));
+    }
+
+    #[test]
+    fn a_family_that_would_pause_too_long_gets_no_point() {
+        let began = start();
+        let admits = |bytes| {
+            let size = FamilySize { bytes, ..SMALL };
+            PointSchedule::new(began).admit(began + ms(1_000_000), PointNeed::Uncovered, size)
+        };
+        assert_eq!([2 << 30, 3 << 30, u64::MAX].map(admits), [true, false, false]);
+    }
+}
