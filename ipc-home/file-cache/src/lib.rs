@@ -32,7 +32,7 @@ mod tree;
 pub use budget::{Budget, Claim};
 pub use call::{Answer, Call};
 pub use guest::{CONTACT_VALIDITY, Cache, Output, WriteLogs};
-pub use home::{HeldDescriptor, Promiser};
+pub use home::{HeldDescriptor, Promiser, open_inotify};
 pub use mode::{MODE_OFF, MODE_VARIABLE, Mode};
 pub use protocol::{
     BATCH_BYTES_MAX, CHUNK_BYTES, Chunk, DescriptorChange, DescriptorTable, FileId, LocalOpen, Lookup,

@@ -48,6 +48,7 @@ impl Deputy {
             thread.calls.queue.push_front(work);
             return self.apply_changes_of_leader(thread);
         }
+        self.coverage.on_work(pid, tid, &work, &mut self.coverage_files);
         let process = self.processes.get_mut(&pid).ok_or(TraceError::Died(tid))?;
         let (can_come_home, region) = (process.can_come_home(&self.policy), self.tracer.reserved_region);
         let is_job_stopped = thread.signals.is_job_stopped() && !self.is_recalled;
@@ -210,6 +211,7 @@ impl Deputy {
             && (is_repeatable || !shadow.has_pending_signal())
             && let Some(answer) = process.in_warden.execute(pid, nr, &placed, base)
         {
+            self.coverage.on_result(calls.tid, answer.result, &mut self.coverage_files);
             if !shadow.has_pending_signal() {
                 calls.on_started(&mut self.counts, Some(nr.into()));
                 calls.reply_answer(&mut self.effects, seq, answer);
@@ -236,6 +238,7 @@ impl Deputy {
         if let Some(answer) = call.answer {
             return calls.reply_answer(&mut self.effects, seq, answer);
         }
+        self.coverage.on_result(tid, result, &mut self.coverage_files);
         if call.removes_monitored_mapping {
             self.release_unmapped_files();
         }

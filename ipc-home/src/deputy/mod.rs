@@ -9,6 +9,7 @@
 //! No method blocks. Each does what is possible now and queues its outputs for [`Deputy::next_effect`].
 
 mod calls;
+mod coverage;
 mod descriptors;
 mod effects;
 mod execute;
@@ -23,6 +24,7 @@ mod signals;
 mod threads;
 
 pub use calls::{Attachable, CallCounts};
+pub use coverage::{Coverage, Uncovered};
 pub use effects::Effect;
 pub use home_shared::RemoteAccessCount;
 pub use memory::files;
@@ -49,6 +51,7 @@ use migration::process::tracee::{TraceError, Waiter};
 use migration::travel::image::{ProcessImage, SignalAction};
 
 use self::calls::work::Work;
+use self::coverage::HomeFiles;
 use self::effects::Effects;
 use self::memory::MappedObjects;
 use self::policy::ProcessAfterExec;
@@ -75,12 +78,15 @@ pub struct Deputy {
     effects: Effects,
     /// The calls executed so far.
     pub counts: CallCounts,
+    /// Whether the family could continue from its recovery point.
+    pub coverage: Coverage,
+    coverage_files: HomeFiles,
     /// The restrictions on the family's calls.
     pub policy: Policy,
     /// The family is coming home, so no more calls are executed.
     is_recalled: bool,
-    /// Whether a process is about to join, so that the leases of files that no deputy maps must be kept.
-    pub has_joining_process: bool,
+    /// The frozen processes that are about to join, whose mapped files are already monitored.
+    pub joining_pids: Vec<LocalPid>,
     held_signals: HeldSignals,
     mapped_objects: MappedObjects,
 }
@@ -103,9 +109,11 @@ impl Deputy {
             executed: HashSet::new(),
             effects: VecDeque::new(),
             counts: CallCounts::default(),
+            coverage: Coverage::default(),
+            coverage_files: HomeFiles::default(),
             policy: Policy::new(reserved_region),
             is_recalled: false,
-            has_joining_process: false,
+            joining_pids: Vec::new(),
             held_signals: HeldSignals::default(),
         }
     }
@@ -120,6 +128,7 @@ impl Deputy {
         (shadows, unused): (Vec<ShadowThread>, DeferredUnmaps),
     ) -> io::Result<()> {
         let pid = image.pid.to_local_at_home();
+        self.coverage.end("a new program");
         let mut process = Process::adopt(image, shadows.len(), unused)?;
         for (slot, ShadowThread { tid, task }) in (0..).zip(shadows) {
             let thread_image = image.threads.iter().find(|thread| thread.tid == tid.to_home_pid_at_home());
@@ -139,7 +148,8 @@ impl Deputy {
     pub fn remove_process(&mut self, pid: LocalPid) {
         self.executed.remove(&pid);
         self.processes.remove(&pid);
-        self.threads.take_where(|thread| thread.pid == pid).for_each(drop);
+        let threads = self.threads.take_where(|thread| thread.pid == pid);
+        threads.for_each(|(tid, _)| self.coverage.on_thread_gone(tid));
     }
 
     /// Returns the next queued message for the body or event for the warden.
@@ -211,7 +221,10 @@ impl Deputy {
                 thread.body_maps_text = Some((pid.to_local_at_home(), tail));
                 return;
             }
-            FromBody::SignalAck(number) => return thread.acknowledge_signals(number),
+            FromBody::SignalAck(number) => {
+                self.coverage.end(coverage::RECEIVED_SIGNAL);
+                return thread.acknowledge_signals(number);
+            }
             FromBody::Call { seq, .. } if self.is_recalled => {
                 return thread.calls.reply_restart(&mut self.effects, seq);
             }
@@ -303,9 +316,8 @@ impl Deputy {
     /// Releases the leases of files that no process of the family has mapped any more. If that cannot be determined,
     /// all are kept.
     pub fn release_unmapped_files(&mut self) {
-        if !self.has_joining_process
-            && let Ok(mapped) = self.mapped_objects.files_in_use(&self.threads, &self.processes)
-        {
+        let pids = self.processes.keys().chain(&self.joining_pids).copied();
+        if let Ok(mapped) = self.mapped_objects.files_in_use(&self.threads, pids) {
             self.mapped_objects.leases.retain(&mapped);
         }
     }

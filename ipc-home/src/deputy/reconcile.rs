@@ -10,6 +10,7 @@ use migration::travel::image::{FamilyImage, ProcessImage};
 
 use super::Deputy;
 use super::calls::work::Work;
+use super::coverage::RECEIVED_SIGNAL;
 use super::threads::Thread;
 
 /// The error for a family whose pending signals do not fit into its user's signal queue at home.
@@ -50,6 +51,17 @@ impl Deputy {
         let bodies = bodies.iter().filter(|tid| !self.threads.contains(**tid));
         let unknown = bodies.map(|tid| format!("thread {tid}: no shadow thread at home"));
         shadows.map(Thread::describe).chain(unknown).collect()
+    }
+
+    /// Drops the forwarded signals that the captured image shows the body to have received.
+    pub fn acknowledge_signals(&mut self, family: &FamilyImage) {
+        for thread_image in family.threads() {
+            if let Some(thread) = self.threads.get_mut(thread_image.tid.to_local_at_home())
+                && thread.signals.acknowledge(thread_image.signals_forwarded)
+            {
+                self.coverage.end(RECEIVED_SIGNAL);
+            }
+        }
     }
 
     /// Updates the deputies' signal masks and actions to match the captured family. The latest updates may have been

@@ -7,7 +7,7 @@ use file_cache::{DescriptorChange, Reach};
 use machine::pid::LocalPid;
 use machine::sys::kcmp;
 use migration::leave::deputize::ShadowThread;
-use migration::travel::image::{FamilyImage, ProcessImage};
+use migration::travel::image::ProcessImage;
 
 use super::TraceResult;
 use super::calls::work::{Call, Work};
@@ -199,15 +199,6 @@ impl Threads {
     #[must_use]
     pub fn awaiting_signal(&self, signal: i32) -> BTreeSet<LocalPid> {
         self.iter().filter(|thread| thread.signals.is_in_flight(signal)).map(|thread| thread.pid).collect()
-    }
-
-    /// Drops the forwarded signals that the captured image shows the body to have received.
-    pub fn acknowledge_signals(&mut self, family: &FamilyImage) {
-        for thread_image in family.processes.iter().flat_map(|process| &process.threads) {
-            if let Some(thread) = self.get_mut(thread_image.tid.to_local_at_home()) {
-                thread.signals.acknowledge(thread_image.signals_forwarded);
-            }
-        }
     }
 
     /// Returns whether a stopped thread may have a signal that has not been forwarded yet.

@@ -33,7 +33,8 @@ pub(super) fn read(pid: LocalPid, mounts: &Mounts) -> Option<DescriptorTable> {
                 table.directories.push((fd, inode.id()));
             }
             Ok(inode) if inode.file_type != FileType::RegularFile => {}
-            _ => table.allows_local_opens &= !may_have_posix_lock(pid, fd),
+            // Closing any descriptor of a file releases such a lock, so home would have to see that.
+            _ => table.allows_local_opens &= !procfs::may_have_posix_lock(pid, fd),
         }
     }
     Some(table)
@@ -49,9 +50,4 @@ fn can_receive_descriptors(pid: LocalPid) -> bool {
     let limit = procfs::resource_limit(pid, Resource::Nofile).and_then(|limit| limit.current);
     limit.is_some_and(|limit| limit >= u64::from(4 * TRACKED_DESCRIPTORS))
         && filters(&pid.to_string()) == filters("self")
-}
-
-/// Closing any descriptor of a file releases such a lock, so home would have to see that.
-fn may_have_posix_lock(pid: LocalPid, fd: i32) -> bool {
-    procfs::FdInfo::read(pid, fd).map_or(true, |info| info.lines("lock").any(|lock| lock.contains(" POSIX ")))
 }

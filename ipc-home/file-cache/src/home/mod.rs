@@ -34,6 +34,7 @@ use self::inspect::Inode;
 use self::lists::Lists;
 use self::lookups::LookupThread;
 use self::session::{Session, SharedSession};
+pub use self::watches::open_inotify;
 use crate::budget::{Budget, Claim, RETRY_INTERVAL};
 use crate::protocol::{DescriptorTable, FileId, Lookup, PATH_BYTES_MAX, Snapshot, Update, Wanted};
 

@@ -112,15 +112,7 @@ impl Probe {
 impl Watches {
     /// Creates an inotify instance for this user, and starts to watch the mounts of one of their threads.
     pub(super) fn open(tid: LocalPid, uid: u32) -> io::Result<Watches> {
-        // The kernel limits instances and watches by the creator's effective ID. These IDs give each user a quota for
-        // promises that is separate from those of the user's programs, of root and of other users.
-        let create = |index: u32| {
-            let owner = QUOTA_UID_BASE | index << QUOTA_UID_BITS | uid & ((1 << QUOTA_UID_BITS) - 1);
-            Credentials { uid: owner, gid: owner, groups: Vec::new() }
-                .run_as(|| Ok(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?))
-        };
-        let inotify =
-            (1..QUOTA_UIDS_PER_USER).fold(create(0), |created, index| created.or_else(|_| create(index)))?;
+        let inotify = open_inotify(uid)?;
         let mount_table = File::open(format!("/proc/{tid}/mountinfo"))?;
         Ok(Watches { inotify, mount_table, watches: HashMap::new(), subject_count: 0, used: HashSet::new() })
     }
@@ -265,6 +257,21 @@ impl Watches {
         }
         None
     }
+}
+
+/// Creates a non-blocking inotify instance for the watches that homing sets on this user's behalf.
+///
+/// # Errors
+/// Fails if the user has too many.
+pub fn open_inotify(uid: u32) -> io::Result<OwnedFd> {
+    // The kernel limits instances and watches by the creator's effective ID. These IDs give each user a quota that is
+    // separate from those of the user's programs, of root and of other users.
+    let create = |index: u32| {
+        let owner = QUOTA_UID_BASE | index << QUOTA_UID_BITS | uid & ((1 << QUOTA_UID_BITS) - 1);
+        Credentials { uid: owner, gid: owner, groups: Vec::new() }
+            .run_as(|| Ok(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?))
+    };
+    (1..QUOTA_UIDS_PER_USER).fold(create(0), |created, index| created.or_else(|_| create(index)))
 }
 
 /// A range of user IDs that systemd and the distributions leave unused.

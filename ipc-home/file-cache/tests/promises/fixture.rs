@@ -69,6 +69,7 @@ fn on_file_systems(kinds: &[&str], test: impl Fn(&Path)) {
             command.args(["--exact", "--ignored", "--nocapture", thread::current().name().unwrap()]).status();
         return assert!(status.unwrap().success());
     };
+    detach_mounts_of_containers();
     fs::create_dir(wardens_dir()).unwrap();
     let missing = env::var("HOMING_MISSING_FILE_SYSTEMS").unwrap_or_default();
     for &kind in kinds.iter().filter(|kind| !missing.contains(*kind)) {
@@ -82,6 +83,17 @@ fn on_file_systems(kinds: &[&str], test: impl Fn(&Path)) {
         }
         test(&dir);
         unmount(&dir, UnmountFlags::DETACH).unwrap();
+    }
+}
+
+/// Detaches this namespace's copies of Docker's mounts. When another test's container ends, the removal of its mount
+/// points changes every mount table that has them, which withdraws all promises.
+fn detach_mounts_of_containers() {
+    let table = fs::read_to_string("/proc/self/mounts").unwrap();
+    let points = table.lines().rev().filter_map(|line| line.split(' ').nth(1));
+    for point in points.filter(|point| point.contains("/docker/")) {
+        // The container may have ended already.
+        let _ = unmount(point, UnmountFlags::DETACH);
     }
 }
 

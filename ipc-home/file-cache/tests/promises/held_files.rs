@@ -181,8 +181,8 @@ fn remembered_files_leave_room_for_those_that_the_family_asks_for() {
         let dir = fixture.dir.join("dir");
         let held_files = || open_paths().filter(|link| link.parent() == Some(&dir)).count();
         wait_for("the files to be closed", || (held_files() == 0).then_some(()));
-        fixture.wait_until_cached(Content, "dir/00");
-        wait_for("16 MiB of files", || (held_files() >= 128).then_some(()));
+        // Home may end a session at any time, and only a call starts the next.
+        wait_for("16 MiB of files", || fixture.cached(Content, "dir/00").filter(|_| held_files() >= 128));
         fixture.wait_until_cached(Content, "other");
         assert_eq!(fixture.cached(Content, "dir/159"), None);
         fixture.wait_until_cached(Content, "dir/159");

@@ -5,7 +5,7 @@ pub mod files;
 pub(super) mod generations;
 mod guard;
 pub(super) mod leases;
-mod mounts;
+pub(super) mod mounts;
 mod name_caches;
 pub(super) mod private_files;
 pub(super) mod shared;

@@ -1,4 +1,4 @@
-//! Finds the kind of file system that holds a mapped file, without asking that file system.
+//! Finds the kind of file system that holds a file, without asking that file system.
 //!
 //! fstat(2) and statfs(2) wait for the server of a FUSE mount, with which a user could stop the warden's event loop.
 
@@ -11,12 +11,12 @@ use machine::file_system::{Capability, FileSystem};
 use machine::pid::LocalPid;
 use machine::procfs::{self, MountLine};
 use migration::pinned::PinnedFile;
-use rustix::fs::{AtFlags, StatxFlags, statx};
+use rustix::fs::{AtFlags, Statx, StatxFlags, statx};
 
 /// The mounts that were looked up recently.
 #[derive(Debug, Default)]
 pub(crate) struct Mounts {
-    known: RefCell<HashMap<MountKey, (Instant, Option<FileSystem>)>>,
+    known: RefCell<HashMap<MountKey, (Instant, Option<Mount>)>>,
 }
 
 /// The kernel reuses mount IDs. The device number tells most successors apart.
@@ -26,11 +26,26 @@ struct MountKey {
     device: [u32; 2],
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Mount {
+    file_system: FileSystem,
+    allows_keys: bool,
+}
+
 impl Mounts {
     /// Returns the file system of a file, or `None` if its mount allows no keys or the process does not see it.
     pub(super) fn kind_of(&self, pid: LocalPid, inode: &PinnedFile) -> Option<FileSystem> {
         let stat =
             statx(inode, c"", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).ok()?;
+        self.mount_of(pid, &stat)?.kind_for_keys()
+    }
+
+    /// Returns the file system of a file that the process has open, or `None` if it does not see that mount.
+    pub(crate) fn file_system_of(&self, pid: LocalPid, stat: &Statx) -> Option<FileSystem> {
+        Some(self.mount_of(pid, stat)?.file_system)
+    }
+
+    fn mount_of(&self, pid: LocalPid, stat: &Statx) -> Option<Mount> {
         let key = MountKey { id: stat.stx_mnt_id, device: [stat.stx_dev_major, stat.stx_dev_minor] };
         let (mut known, now) = (self.known.borrow_mut(), Instant::now());
         if let Some((read_at, kind)) = known.get(&key)
@@ -38,10 +53,10 @@ impl Mounts {
         {
             return *kind;
         }
-        // The pinned file keeps its mount's ID from being reused meanwhile.
+        // The open file keeps its mount's ID from being reused meanwhile.
         let kind = match procfs::mount_table(pid) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
-            table => find_kind(&table.unwrap_or_default(), key.id),
+            table => find_mount(&table.unwrap_or_default(), key.id),
         };
         if known.len() >= KNOWN_MOUNTS_MAX {
             known.clear();
@@ -51,15 +66,21 @@ impl Mounts {
     }
 }
 
-/// Returns the kind of the mount with this ID in a mount table.
-fn find_kind(table: &[u8], id: u64) -> Option<FileSystem> {
+impl Mount {
+    fn kind_for_keys(self) -> Option<FileSystem> {
+        self.allows_keys.then_some(self.file_system)
+    }
+}
+
+/// Returns the mount with this ID in a mount table.
+fn find_mount(table: &[u8], id: u64) -> Option<Mount> {
     let mount = MountLine::all(table).find(|mount| mount.id == id)?;
     // The next image on a loop device can repeat all attributes of a file. Loop devices have the major number 7, but
     // their partitions and btrfs show other numbers.
     let is_loop = mount.device.starts_with(b"7:") || mount.source.starts_with(b"/dev/loop");
     let has_keys = matches!(mount.file_system, FileSystem::Overlay | FileSystem::Tmpfs)
         || mount.file_system.has(Capability::ChangeTimeAtOpen);
-    (has_keys && !is_loop).then_some(mount.file_system)
+    Some(Mount { file_system: mount.file_system, allows_keys: has_keys && !is_loop })
 }
 
 /// Time after which a mount is looked up again, because another one may have both its ID and its device number.
@@ -71,6 +92,10 @@ const KNOWN_MOUNTS_MAX: usize = 256;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn find_kind(table: &[u8], id: u64) -> Option<FileSystem> {
+        find_mount(table, id)?.kind_for_keys()
+    }
 
     #[test]
     fn only_file_systems_that_reveal_changes_have_a_kind() {

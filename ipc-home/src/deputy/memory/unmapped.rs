@@ -12,7 +12,6 @@ use migration::pinned::PinnedFile;
 use super::MappedObjects;
 use super::leases::{FileId, file_id};
 use crate::deputy::calls::work::CLONE_NR;
-use crate::deputy::process::Processes;
 use crate::deputy::ptrace::CLONE_THREAD;
 use crate::deputy::threads::Threads;
 
@@ -26,7 +25,7 @@ impl MappedObjects {
     pub(crate) fn files_in_use(
         &self,
         threads: &Threads,
-        processes: &Processes,
+        pids: impl Iterator<Item = LocalPid>,
     ) -> io::Result<HashSet<FileId>> {
         // Keep shared memory objects, because the guest retains its copy even while they are not mapped.
         let mut files = self.shared.file_ids()?;
@@ -44,7 +43,7 @@ impl MappedObjects {
                 _ => {}
             }
         }
-        for &pid in processes.keys() {
+        for pid in pids {
             for map in procfs::maps(pid)?.into_iter().filter(|map| self.leases.may_monitor(map)) {
                 files.insert(file_id(&PinnedFile::from_mapping(pid, map.start..map.end)?.metadata()?));
             }

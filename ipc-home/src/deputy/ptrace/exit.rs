@@ -63,6 +63,7 @@ impl Deputy {
         }
         let has_exited = |thread: &Thread| thread.shadow.tid == tid || is_process && thread.pid == tid;
         for (tid, thread) in self.threads.take_where(has_exited) {
+            self.coverage.on_thread_gone(tid);
             if let Some(process) = self.processes.get_mut(&thread.pid) {
                 process.memory.slots.release(thread.shadow.slot);
             }

@@ -127,6 +127,8 @@ impl Deputy {
 
     /// Records that all of this deputy's memory except file mappings has been unmapped.
     pub fn mark_memory_unmapped(&mut self, pid: LocalPid) {
+        // Pages that are newer than the recovery point may be written to its addresses from now on.
+        self.coverage.end("an unfinished migration home");
         if let Some(process) = self.processes.get_mut(&pid) {
             process.memory.freeing = MemoryFreeProgress::new(DeferredUnmaps::default());
             process.memory.list_head_pages.clear();

@@ -114,6 +114,10 @@ impl Shadow {
         matches!(self.state, ShadowState::Parked(_))
     }
 
+    pub(crate) fn is_without_work(&self) -> bool {
+        matches!(self.state, ShadowState::Parked(_) | ShadowState::Idle(_))
+    }
+
     pub(crate) fn is_exiting(&self) -> bool {
         matches!(self.state, ShadowState::Exiting)
     }

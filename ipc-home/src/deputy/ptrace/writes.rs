@@ -21,6 +21,8 @@ pub(super) struct PendingWrite {
     batch: WriteBatch,
     address: u64,
     bytes: u64,
+    /// The size of the whole batch.
+    batch_bytes: i64,
 }
 
 impl Shadow {
@@ -29,7 +31,8 @@ impl Shadow {
         let slot = self.prepare_buffer()?;
         let task = self.take_parked()?;
         procvm::write(self.tid, slot, data).map_err(|_| TraceError::Died(self.tid))?;
-        let write = PendingWrite { batch, address: slot.get(), bytes: data.len() as u64 };
+        let bytes = data.len() as u64;
+        let write = PendingWrite { batch, address: slot.get(), bytes, batch_bytes: bytes.cast_signed() };
         self.state = self.resume_into_write(task, write)?;
         Ok(())
     }
@@ -97,18 +100,20 @@ impl Deputy {
         write: PendingWrite,
         result: i64,
     ) -> TraceResult<ShadowState> {
-        let PendingWrite { batch, address, bytes } = write;
+        let PendingWrite { batch, address, bytes, batch_bytes } = write;
         // The trap unblocks SIGTRAP, and a flood of signals has all of them blocked.
         task.set_signal_mask(thread.shadow.signal_mask)?;
         let outcome = match u64::try_from(result) {
             Ok(0) => Err(Errno(libc::EIO)),
             Ok(written) if written < bytes => {
-                let rest = PendingWrite { batch, address: address + written, bytes: bytes - written };
+                let rest = PendingWrite { address: address + written, bytes: bytes - written, ..write };
                 return thread.shadow.resume_into_write(task, rest);
             }
             Ok(_) => Ok(()),
             Err(_) => Err(Errno(i32::try_from(-result).unwrap_or(libc::EIO))),
         };
+        let result = outcome.map_or_else(|errno| -i64::from(errno.0), |()| batch_bytes);
+        self.coverage.on_result(thread.calls.tid, result, &mut self.coverage_files);
         self.finish_batch(thread, batch, outcome);
         Ok(park_after_uninterruptible_work(thread, task))
     }

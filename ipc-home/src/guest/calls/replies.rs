@@ -57,6 +57,10 @@ impl GuestFamily {
             return tracing::debug!(?tid, seq, "ignoring a reply with a stale sequence number");
         }
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::ReplyArrived);
+        if self.bodies.freeze.is_image_captured {
+            // Its outputs would reach the memory that is being sent, although the image has the call still pending.
+            return tracing::debug!(?tid, seq, "ignoring a reply that the thread will ask for again");
+        }
         let next = self.deliver_reply(tid, reply);
         self.bodies.set_state(tid, next);
     }

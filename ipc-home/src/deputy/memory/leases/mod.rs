@@ -79,6 +79,18 @@ impl FileLeases {
         Ok(written.map_or(Ok(()), |map| Err(OpenForWriting { path: map.name })))
     }
 
+    /// Starts monitoring the files that a process has mapped since the last check. Returns false if one could change
+    /// undetected. It skips the known files, because each probe for writers delays others who open the file.
+    #[must_use]
+    pub fn monitor_new_mappings(&mut self, pid: LocalPid) -> bool {
+        // The deputy has already leased a read-only file in `/dev/shm`.
+        shared_file_mappings(pid, &BTreeSet::new()).into_iter().flatten().all(|map| {
+            let inode = PinnedFile::from_mapping(pid, map.start..map.end);
+            let metadata = inode.as_ref().ok().and_then(|inode| inode.metadata().ok());
+            metadata.is_some_and(|file| self.contains(file_id(&file))) || self.try_monitor_file(pid, inode)
+        })
+    }
+
     /// Starts monitoring the file that a process is about to map. Returns false if it could change undetected.
     pub(super) fn monitor_descriptor(&mut self, pid: LocalPid, fd: u64) -> bool {
         !is_open_for_writing(pid, fd)
@@ -106,8 +118,14 @@ impl FileLeases {
 
     /// Returns whether the warden holds a file lease on any mapped file, which would block writers.
     #[must_use]
-    pub fn has_leases(&self) -> bool {
+    pub(super) fn has_leases(&self) -> bool {
         !self.leased.is_empty()
+    }
+
+    /// Returns whether any monitored file can change, so that it must be released as soon as it is unmapped.
+    #[must_use]
+    pub fn has_changeable_files(&self) -> bool {
+        self.has_leases() || self.polled.polls_any()
     }
 
     /// Returns whether the file of this mapping may be monitored on its behalf.
@@ -149,6 +167,10 @@ impl FileLeases {
         let metadata = inode.metadata()?;
         let id = file_id(&metadata);
         let has_content = metadata.is_file() || metadata.file_type().is_block_device();
+        // Nothing has kept writers from opening a polled file since it was first mapped.
+        if self.polled.is_polled(id) && is_written(&inode) {
+            return Err(io::Error::from_raw_os_error(libc::EAGAIN));
+        }
         if !has_content || self.contains(id) {
             return Ok(());
         }
@@ -235,6 +257,10 @@ fn send_sigio_to_warden() {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+    use std::os::unix::process::CommandExt;
+    use std::process::{Command, Stdio};
+
     use super::*;
 
     #[test]
@@ -243,5 +269,26 @@ mod tests {
         assert!(is_roots_gconv_cache(cache, 0, 0o644));
         assert!(!is_roots_gconv_cache(cache, 1000, 0o644) && !is_roots_gconv_cache(cache, 0, 0o664));
         assert!(!is_roots_gconv_cache("/usr/share/data.cache", 0, 0o644));
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn only_a_new_mapping_is_probed_for_writers() {
+        let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        fs::write(&file, "x").unwrap();
+        let script =
+            "import mmap, os; m = mmap.mmap(2, 1, prot=mmap.PROT_READ); os.write(1, b'.'); os.read(0, 1)";
+        let mut python = Command::new("/usr/bin/python3");
+        python.args(["-c", script]).uid(65_534).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = python.stderr(fs::File::open(&file).unwrap()).spawn().unwrap();
+        child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let (pid, mut leases) = (LocalPid::new(child.id()), FileLeases::default());
+        assert!(leases.monitor_new_mappings(pid));
+
+        let _writer = fs::File::options().write(true).open(&file).unwrap();
+        assert!(leases.monitor_new_mappings(pid));
+        assert!(!FileLeases::default().monitor_new_mappings(pid));
+        assert!(leases.monitor_mappings(pid, &BTreeSet::new()).unwrap().is_err());
+        child.wait().unwrap();
     }
 }

@@ -61,12 +61,19 @@ impl PolledFiles {
     }
 
     pub(super) fn contains(&self, id: FileId) -> bool {
-        self.constant.contains_key(&id)
-            || self.table.as_ref().is_some_and(|table| table.lock().contains_key(&id))
+        self.constant.contains_key(&id) || self.is_polled(id)
+    }
+
+    pub(super) fn is_polled(&self, id: FileId) -> bool {
+        self.table.as_ref().is_some_and(|table| table.lock().contains_key(&id))
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.constant.is_empty() && self.table.as_ref().is_none_or(|table| table.lock().is_empty())
+        self.constant.is_empty() && !self.polls_any()
+    }
+
+    pub(super) fn polls_any(&self) -> bool {
+        self.table.as_ref().is_some_and(|table| !table.lock().is_empty())
     }
 
     /// Stops polling the files for which `keeps` returns false.

@@ -1,0 +1,188 @@
+//! Starts the coverage of a family at a recovery point, and returns its deputies to that point.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, OwnedFd};
+
+use machine::pid::LocalPid;
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS, Registers};
+use machine::sys::{lease, pidfd};
+use migration::travel::image::{FamilyImage, ThreadImage};
+
+use super::Uncovered;
+use super::operation::Operation;
+use super::undo_log::{Description, Descriptor};
+use crate::channels::protocol::ProcessFd;
+use crate::deputy::Deputy;
+use crate::deputy::calls::restart::restart_code_for_signal;
+use crate::deputy::descriptors::file_class;
+use crate::deputy::threads::Thread;
+use crate::protocol::CallAttempt;
+use crate::syscall::futex::FutexOperation;
+
+impl Deputy {
+    /// Covers the family from this point on. It must have left home with that image, or [fit it](Deputy::fit_point).
+    pub fn start_coverage(&mut self, point: &FamilyImage) {
+        self.coverage_files.unwatch_all();
+        self.coverage.restart(point);
+    }
+
+    /// Ends the coverage if another process has used a file that the family has read or written.
+    pub fn check_covered_files(&mut self) {
+        self.coverage.check_files(&mut self.coverage_files);
+    }
+
+    /// Returns whether no thread has work or a signal in flight that would keep an image from becoming a point.
+    #[must_use]
+    pub fn is_ready_for_point(&self) -> bool {
+        let is_ready = |thread: &Thread| {
+            thread.calls.queue.iter().all(|work| Operation::of_work(work) == Operation::Query)
+                && thread.signals.unacked().next().is_none()
+                && self.can_continue_after(thread, u64::MAX)
+        };
+        self.executed.is_empty() && self.threads.iter().all(is_ready)
+    }
+
+    /// Returns whether home has handled every message that the bodies have sent before this image was captured.
+    #[must_use]
+    pub fn has_caught_up_with(&self, image: &FamilyImage) -> bool {
+        self.is_ready_for_point() && self.unmatched_threads(image).is_empty()
+    }
+
+    /// Adapts the image of a family that stays frozen at its guest for a recovery at home. Returns false if home has
+    /// changed anything that the image does not include.
+    #[must_use]
+    pub fn fit_point(&self, image: &mut FamilyImage) -> bool {
+        if !self.has_caught_up_with(image) {
+            return false;
+        }
+        image.processes.iter_mut().flat_map(|process| &mut process.threads).all(|thread_image| {
+            let Some(thread) = self.threads.get(thread_image.tid.to_local_at_home()) else { return true };
+            let ThreadImage { registers, last_call_seq, transfer, .. } = thread_image;
+            if let Some(call) = thread.shadow.current_call()
+                && call.seq > *last_call_seq
+                && registers.rax.cast_signed() == ERESTARTNOINTR
+            {
+                // The call is blocked, so a signal that arrives before the recovery must interrupt it.
+                registers.rax = restart_code_of_blocked_call(thread.pid, call.nr, registers).cast_unsigned();
+            }
+            transfer.bytes == 0 && self.can_continue_after(thread, *last_call_seq)
+        })
+    }
+
+    fn can_continue_after(&self, thread: &Thread, seq: u64) -> bool {
+        let is_in_call = thread.shadow.current_call().is_some();
+        (is_in_call || thread.shadow.is_without_work())
+            && self.coverage.can_continue_after(thread.calls.tid, seq, is_in_call)
+    }
+
+    /// Makes the coverage of a [recalled](Deputy::recall) family final, and gives its threads the deadlines of their calls
+    /// in the point.
+    ///
+    /// # Errors
+    /// Returns why the family is not covered.
+    pub fn rewind_to_point(&mut self, point: &FamilyImage) -> Result<(), Uncovered> {
+        let deadlines: HashMap<_, _> = point
+            .threads()
+            .filter_map(|thread| Some((thread.tid.to_local_at_home(), thread.deadline?)))
+            .collect();
+        for thread in self.threads.iter_mut() {
+            self.coverage.end_without_result(thread.calls.tid);
+            thread.calls.deadline = deadlines.get(&thread.calls.tid).copied();
+        }
+        self.check_covered_files();
+        self.coverage.check()
+    }
+
+    /// Takes back what a [rewound](Deputy::rewind_to_point) family has done to files. Its own threads make the changes, so
+    /// they need no more rights than it has.
+    ///
+    /// # Errors
+    /// Fails if another process has used one of the files, or if a call fails.
+    pub fn undo_file_changes(&mut self) -> Result<(), Uncovered> {
+        let _leases = self.lease_appended_files()?;
+        let log = std::mem::take(&mut self.coverage.log);
+        for Description { descriptor, before, offset, appended_size } in log.descriptions {
+            if appended_size.is_some_and(|size| size != before.size) {
+                self.call_on(descriptor, libc::SYS_ftruncate, [before.size, 0])
+                    .ok_or(Uncovered::UndoFailed)?;
+            }
+            // A relative seek shows whether another process has moved the offset since the check.
+            let target = match before.is_directory {
+                true => [before.offset, libc::SEEK_SET as u64],
+                false => [before.offset.wrapping_sub(offset), libc::SEEK_CUR as u64],
+            };
+            if offset != before.offset
+                && self.call_on(descriptor, libc::SYS_lseek, target) != Some(before.offset)
+            {
+                return Err(Uncovered::UndoFailed);
+            }
+        }
+        for descriptor in log.opened {
+            // The family may have closed it itself. A thread that has died fails its restoration.
+            self.call_on(descriptor, libc::SYS_close, [0, 0]);
+        }
+        Ok(())
+    }
+
+    /// Returns the descriptors whose offset or size a recovery would change.
+    #[must_use]
+    pub fn descriptors_to_undo(&self) -> Vec<ProcessFd> {
+        let changed = self.coverage.log.descriptions.iter().filter(|file| file.offset != file.before.offset);
+        changed.map(|file| ProcessFd { pid: file.descriptor.pid.get(), fd: file.descriptor.fd }).collect()
+    }
+
+    /// Returns whether [`Deputy::undo_file_changes`] would succeed now. The family is no longer covered if not.
+    pub fn can_undo_file_changes(&mut self) -> bool {
+        self.lease_appended_files().is_ok()
+    }
+
+    /// Checks that no other process has used the family's files, and keeps others from opening those that it has written.
+    fn lease_appended_files(&mut self) -> Result<Vec<SoleAccess>, Uncovered> {
+        let appended = self.coverage.log.descriptions.iter().filter(|file| file.appended_size.is_some());
+        let leases: Option<Vec<_>> = appended.map(|file| SoleAccess::take(file.descriptor)).collect();
+        match leases {
+            Some(_) => self.check_covered_files(),
+            None => self.coverage.end_for(Uncovered::SharedFile),
+        }
+        self.coverage.check().map(|()| leases.unwrap_or_default())
+    }
+
+    /// Makes the parked leader of a descriptor's process execute a call on it. Returns the result unless the call fails.
+    fn call_on(
+        &mut self,
+        Descriptor { pid, fd }: Descriptor,
+        nr: i64,
+        [second, third]: [u64; 2],
+    ) -> Option<u64> {
+        let args = [fd.cast_unsigned().into(), second, third];
+        let shadow = &mut self.threads.get_mut(pid)?.shadow;
+        shadow.inject_keeping_stop(false, |injector| injector.call(nr, args)).ok()?.ok()
+    }
+}
+
+fn restart_code_of_blocked_call(pid: LocalPid, nr: u32, registers: &Registers) -> i64 {
+    let args = registers.arguments();
+    match FutexOperation::decode(nr, &args) {
+        // The table does not say which futex operations block.
+        Some(wait) if wait.timeout(&args).is_some() => ERESTARTNOHAND,
+        Some(_) => ERESTARTSYS,
+        None => restart_code_for_signal(nr, CallAttempt::Retry, || file_class(pid, args[0])),
+    }
+}
+
+/// A write lease, which proves that a file has only one open file description, and makes others wait to open it.
+struct SoleAccess(OwnedFd);
+
+impl SoleAccess {
+    fn take(Descriptor { pid, fd }: Descriptor) -> Option<SoleAccess> {
+        let file = pidfd::duplicate_fd(pid, fd).ok()?;
+        lease::take_write_lease(file.as_fd()).ok().map(|()| SoleAccess(file))
+    }
+}
+
+impl Drop for SoleAccess {
+    fn drop(&mut self) {
+        // The program keeps the open file description, and with it the lease.
+        lease::release(self.0.as_fd());
+    }
+}

@@ -1,0 +1,151 @@
+//! Records what a family has done to files since its recovery point, as far as home can take it back: moved offsets, new
+//! descriptors for reading, and appends.
+//!
+//! The log follows the results of the family's own calls. If a file differs from what that predicts, another process has
+//! used it too, and nothing is undone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use machine::pid::LocalPid;
+
+/// A descriptor of a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Descriptor {
+    pub(super) pid: LocalPid,
+    pub(super) fd: i32,
+}
+
+/// A regular file or directory whose reads consume nothing, as seen through one descriptor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FileState {
+    pub(super) is_directory: bool,
+    pub(super) offset: u64,
+    pub(super) size: u64,
+    /// Whether the descriptor has `O_APPEND`.
+    pub(super) always_appends: bool,
+    /// Whether home can tell if any process reads what is written through this descriptor.
+    pub(super) reveals_readers: bool,
+}
+
+/// The log's view of the kernel.
+pub(crate) trait Files {
+    /// Returns `None` for any other kind of file, and for a descriptor that is not open.
+    fn inspect(&mut self, descriptor: Descriptor) -> Option<FileState>;
+    /// Returns whether two descriptors share their offset.
+    fn is_same(&mut self, one: Descriptor, other: Descriptor) -> bool;
+    /// Returns whether a thread uses the descriptors of its process.
+    fn shares_table(&mut self, pid: LocalPid, tid: LocalPid) -> bool;
+    fn may_have_posix_lock(&mut self, pid: LocalPid) -> bool;
+    /// Starts to watch for any open, read or close of a file. Returns false if that fails.
+    fn watch(&mut self, descriptor: Descriptor) -> bool;
+    /// Returns whether a watch has seen any of those.
+    fn has_seen_use(&mut self) -> bool;
+}
+
+/// The changes to files since a point.
+#[derive(Debug, Default)]
+pub(super) struct UndoLog {
+    /// The point's open file descriptions that the family has used.
+    pub(super) descriptions: Vec<Description>,
+    /// Their indices by descriptor.
+    indices: BTreeMap<Descriptor, usize>,
+    /// The descriptors that the family has opened, even if it has closed them again. None was open at the point, because
+    /// closing such a one is an effect.
+    pub(super) opened: BTreeSet<Descriptor>,
+    /// The processes that are known to have no POSIX lock. Taking one is an effect.
+    unlocked: BTreeSet<LocalPid>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Description {
+    pub(super) descriptor: Descriptor,
+    /// Its state before the family's first use.
+    pub(super) before: FileState,
+    /// The offset at which the family has left it.
+    pub(super) offset: u64,
+    /// The size to which the family has appended, if it has.
+    pub(super) appended_size: Option<u64>,
+}
+
+impl UndoLog {
+    /// Returns the index of a descriptor of the point, or `None` if its use cannot be undone.
+    pub(super) fn find(&mut self, descriptor: Descriptor, files: &mut impl Files) -> Option<usize> {
+        if let Some(index) = self.indices.get(&descriptor) {
+            return Some(*index);
+        }
+        let before = files.inspect(descriptor).filter(|_| self.indices.len() < DESCRIPTORS_MAX)?;
+        let known = self.descriptions.iter().position(|known| files.is_same(known.descriptor, descriptor));
+        let index = known.unwrap_or_else(|| {
+            self.descriptions.push(Description {
+                descriptor,
+                before,
+                offset: before.offset,
+                appended_size: None,
+            });
+            self.descriptions.len() - 1
+        });
+        self.indices.insert(descriptor, index);
+        Some(index)
+    }
+
+    /// Like [`UndoLog::find`], before a call that would hide another process's change of the offset.
+    pub(super) fn find_unmoved(&mut self, descriptor: Descriptor, files: &mut impl Files) -> Option<usize> {
+        self.find(descriptor, files).filter(|index| self.descriptions[*index].is_as_left(files))
+    }
+
+    /// Like [`UndoLog::find`], before a write.
+    pub(super) fn find_appendable(
+        &mut self,
+        descriptor: Descriptor,
+        files: &mut impl Files,
+    ) -> Option<usize> {
+        let index = self.find(descriptor, files)?;
+        let Description { before, offset, appended_size, .. } = &mut self.descriptions[index];
+        let size = appended_size.unwrap_or(before.size);
+        if !before.reveals_readers || !before.always_appends && *offset != size {
+            return None;
+        }
+        if appended_size.is_none() && !files.watch(descriptor) {
+            return None;
+        }
+        *appended_size = Some(size);
+        Some(index)
+    }
+
+    /// Records a new descriptor, and returns whether closing it would have no effect of its own.
+    pub(super) fn add_opened(&mut self, descriptor: Descriptor, files: &mut impl Files) -> bool {
+        // Closing any descriptor of a file releases the process's locks on it.
+        if !self.unlocked.contains(&descriptor.pid) && files.may_have_posix_lock(descriptor.pid) {
+            return false;
+        }
+        self.unlocked.insert(descriptor.pid);
+        self.opened.insert(descriptor);
+        self.opened.len() <= OPENED_MAX
+    }
+
+    pub(super) fn has_appends(&self) -> bool {
+        self.descriptions.iter().any(|description| description.appended_size.is_some())
+    }
+}
+
+impl Description {
+    pub(super) fn on_appended(&mut self, bytes: u64) {
+        if let Some(size) = self.appended_size.as_mut().filter(|_| bytes > 0) {
+            *size += bytes;
+            self.offset = *size;
+        }
+    }
+
+    /// Returns whether the file is as the family has left it.
+    pub(super) fn is_as_left(&self, files: &mut impl Files) -> bool {
+        files.inspect(self.descriptor).is_some_and(|now| {
+            now.offset == self.offset && self.appended_size.is_none_or(|size| size == now.size)
+        })
+    }
+}
+
+/// Maximum number of the point's descriptors that a covered family can use. They are all checked repeatedly.
+const DESCRIPTORS_MAX: usize = 64;
+
+/// Maximum number of different descriptors that a covered family can open.
+const OPENED_MAX: usize = 1024;
