@@ -282,8 +282,9 @@ fn concat_args<'a>(words: &[&'a str], more: &'a [String]) -> Vec<&'a str> {
 /// Path of the agent's log on every node.
 pub const AGENT_LOG: &str = "/var/log/homing.log";
 
-/// The variables that agents and wardens get from the test's environment: the log level and the mode of the file cache.
-const INHERITED_VARIABLES: [&str; 2] = ["HOMING_LOG", "HOMING_FILE_CACHE"];
+/// The variables that agents and wardens get from the test's environment.
+const INHERITED_VARIABLES: [&str; 4] =
+    ["HOMING_LOG", "HOMING_FILE_CACHE", "HOMING_RECOVERY_DIR", "HOMING_FAIL"];
 
 /// Directory of a node's warden sockets and logs.
 pub(super) const WARDENS_DIR: &str = "/run/homing/wardens";

@@ -23,6 +23,7 @@ mod network;
 mod paths;
 mod power_loss;
 mod pressure;
+mod recovery;
 mod service;
 mod shutdown;
 mod storm;
@@ -34,6 +35,7 @@ use cluster_tests::lab::Backend;
 use cluster_tests::support::{is_full, on_backends};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
+    let tests = recovery::add_tests(tests);
     let tests = tests.on(
         Backend::Namespaces,
         "a_guest_that_runs_out_of_memory_sends_programs_home",

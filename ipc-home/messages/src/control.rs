@@ -212,6 +212,9 @@ pub struct CameHomeRecord {
     /// The program's real user ID, which the agent cannot look up once the program has exited.
     #[serde(default)]
     pub uid: Option<u32>,
+    /// Whether the program has continued from its recovery point, because its guest was lost.
+    #[serde(default)]
+    pub is_recovery: bool,
 }
 
 impl CameHomeRecord {
@@ -231,7 +234,12 @@ impl CameHomeRecord {
 /// Parses the file that a legacy warden writes after an automatic migration home: the command, then the reason.
 fn parse_legacy_came_home_file(bytes: &[u8]) -> Option<CameHomeRecord> {
     let (command, reason) = str::from_utf8(bytes).ok()?.split_once('\n')?;
-    Some(CameHomeRecord { command: command.into(), cause: RecallCause::Need(reason.into()), uid: None })
+    Some(CameHomeRecord {
+        command: command.into(),
+        cause: RecallCause::Need(reason.into()),
+        uid: None,
+        is_recovery: false,
+    })
 }
 
 /// The start of the reason for refusing a move because another move includes the same process.
@@ -396,6 +404,18 @@ pub struct WardenStatus {
     /// Why home gives the family's guest no promises for its file cache. Only home wardens report it.
     #[serde(default, with = "added")]
     pub file_cache_off: Option<Text>,
+    /// Whether the family would survive the loss of its guest. Only home wardens report it, and only if recovery is on.
+    #[serde(default, with = "added")]
+    pub recovery: Option<RecoveryStatus>,
+}
+
+/// Whether a family that is away could continue from its recovery point.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RecoveryStatus {
+    /// Covered by the point that was taken at this time, in milliseconds since the Unix epoch.
+    CoveredSince(u64),
+    /// Not covered, for this reason.
+    Uncovered(Text),
 }
 
 impl WardenStatus {
@@ -422,6 +442,7 @@ impl WardenStatus {
             remote_access_percent: 0,
             cached_calls: 0,
             file_cache_off: None,
+            recovery: None,
         }
     }
 }

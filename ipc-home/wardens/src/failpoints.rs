@@ -8,6 +8,7 @@
 //! - `pages:damage 50` flips a bit in every fiftieth batch of pages that the wardens send.
 //! - `pages:connections 2` has no effect. It is accepted because 0.2.0 does.
 //! - `kernel:old` disables the kernel's write tracking, as on kernels before Linux 6.7.
+//! - `points:every 50` takes a recovery point 50 ms after each, whatever the family does and the points cost.
 //! - `restore:fail` makes the last step of a return home fail, and `deputize:fail` that of a departure.
 //! - `clocks:ahead 3` makes home report its clocks three seconds ahead, as if it were suspended for that long
 //!   afterwards.
@@ -22,6 +23,7 @@
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 use std::{env, io};
 
 use machine::sys::kernel;
@@ -74,6 +76,12 @@ pub(super) fn skew_clocks(clocks: Clocks) -> Clocks {
     Clocks { monotonic_ns: clocks.monotonic_ns + i64::from(*seconds) * 1_000_000_000, ..clocks }
 }
 
+/// Returns the interval of the `points:every` fault, if that is enabled.
+pub(super) fn point_interval() -> Option<Duration> {
+    let Some(InjectedFault::FrequentPoints(interval)) = ENABLED_FAULT.get() else { return None };
+    Some(*interval)
+}
+
 /// Fails if the `STEP:fail` fault is enabled.
 pub(super) fn check_last_step(step: &str) -> io::Result<()> {
     match ENABLED_FAULT.get() {
@@ -103,6 +111,8 @@ enum InjectedFault {
     ClocksAhead(u16),
     /// Behave as on a kernel older than Linux 6.7.
     OldKernel,
+    /// Home takes recovery points at this interval.
+    FrequentPoints(Duration),
     /// This last step of a migration fails at home.
     FailedLastStep(String),
 }
@@ -113,6 +123,9 @@ fn parse_fault(text: &str) -> Option<InjectedFault> {
     }
     if let Some(count) = text.strip_prefix("pages:connections ") {
         return matches!(count.parse(), Ok(0..=4_u8)).then_some(InjectedFault::Obsolete);
+    }
+    if let Some(ms) = text.strip_prefix("points:every ") {
+        return ms.parse().ok().map(Duration::from_millis).map(InjectedFault::FrequentPoints);
     }
     if let Some(seconds) = text.strip_prefix("clocks:ahead ") {
         return seconds.parse().ok().map(InjectedFault::ClocksAhead);

@@ -117,7 +117,7 @@ fn fuzz_migration_messages() {
                 restrictions: vec![Default::default()],
                 transfer: 1,
             },
-            ToGuest::Copy { epoch, pages, key: KeyHash([1; 32]), transfer: 2, rounds: true },
+            ToGuest::Copy { epoch, pages, key: KeyHash([1; 32]), transfer: 2, rounds: true, point: None },
             ToGuest::Stop { epoch, to_home: true },
             ToGuest::Resume { former: Epoch(1), epoch },
             ToGuest::NewProgram { id: 3, program: Box::new(program()), digest, contents: Vec::new() },

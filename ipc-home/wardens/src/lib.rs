@@ -34,10 +34,12 @@ mod loss_record;
 mod memory;
 mod messages;
 mod parts;
+mod point_store;
 mod privileges;
 mod readiness;
 mod settings;
 pub mod sharer_loss;
+mod size_claim;
 mod streams;
 mod timer;
 

@@ -2,16 +2,16 @@
 //! only after the process is gone, so the report names the process's user and command.
 
 use std::fs::File;
-use std::io;
 use std::path::Path;
 
+use machine::config::{LOST_EXTENSION, home_warden_file};
 use machine::losses::UNRECORDED_REASON;
 use machine::procfs::Process;
 use transport::text::Text;
 
 use crate::files::write_atomically;
 
-/// The content of a file with the [`LOST_EXTENSION`](machine::config::LOST_EXTENSION).
+/// The content of a file with the [`LOST_EXTENSION`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LossRecord {
     /// The description of the loss.
@@ -26,10 +26,19 @@ impl LossRecord {
         LossRecord { reason: reason.into(), owner }
     }
 
+    /// Reports the loss of a process to the agent.
+    pub(crate) fn write_for(wardens_dir: &Path, process: &Process, reason: &str) {
+        let path = home_warden_file(wardens_dir, process.pid, process.start_ticks, LOST_EXTENSION);
+        LossRecord::new(Some(process), reason).write(&path);
+    }
+
     /// Writes the record to a file. If there is no space, an empty file still reports the loss.
-    pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
-        write_atomically(path, self.encode())
-            .or_else(|_| File::options().append(true).create(true).open(path).map(drop))
+    pub(crate) fn write(&self, path: &Path) {
+        let written = write_atomically(path, self.encode())
+            .or_else(|_| File::options().append(true).create(true).open(path).map(drop));
+        if let Err(error) = written {
+            tracing::warn!(path = %path.display(), %error, "cannot write the report on why a process was terminated");
+        }
     }
 
     /// Encodes the record as text that starts with the reason, because agents of earlier releases log the whole file.

@@ -81,6 +81,17 @@ pub(super) enum MemoryMessage {
         /// The piece of the encoded message.
         part: MessagePart,
     },
+    /// Pages of a recovery point that are the same as in the previous one.
+    UnchangedPages {
+        /// ID of the memory transfer that the message belongs to.
+        transfer: u64,
+        /// Home PID of the process.
+        pid: HomePid,
+        /// The page ranges.
+        runs: Vec<PageRun>,
+        /// The sum of the pages' digests.
+        digest: u64,
+    },
 }
 
 impl MemoryMessage {
@@ -90,6 +101,7 @@ impl MemoryMessage {
         match self {
             MemoryMessage::Layout { transfer, .. }
             | MemoryMessage::PageBatch { transfer, .. }
+            | MemoryMessage::UnchangedPages { transfer, .. }
             | MemoryMessage::Barrier { transfer, .. }
             | MemoryMessage::Fragment { transfer, .. }
             | MemoryMessage::FinalBarrier { transfer, .. } => *transfer,

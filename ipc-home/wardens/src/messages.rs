@@ -30,6 +30,8 @@
 //! Resume(a new epoch)        ───────────▶  resumes
 //!                            ◀───────────  Runs
 //! ```
+//! A recovery point takes the steps `Copy`, `Stop`, `Take` and `Resume`.
+//!
 //! The steps have the same names as in [`handoff`]. `handoff::placement` decides when home sends
 //! each request, and `handoff::GuestHandoff` decides how a guest handles it. Every request and reply
 //! carries its epoch.
@@ -104,6 +106,8 @@ pub(super) enum ToGuest {
         transfer: u64,
         /// Whether to send pre-copy rounds. If false, only connect, because the receiver cannot accept pages yet.
         rounds: bool,
+        /// Set if the memory becomes a recovery point, after which the family resumes here.
+        point: Option<PointRequest>,
     },
     /// Stop every thread.
     Stop {
@@ -221,6 +225,8 @@ pub(super) enum ToGuest {
         /// Home's clocks when the process was frozen.
         frozen_at: Clocks,
     },
+    /// Asks for the figures with which home decides whether to take a recovery point.
+    Measure,
 }
 
 /// A control message from a guest warden to the home warden.
@@ -358,6 +364,22 @@ pub(super) enum ToHome {
         /// The CPU time in microseconds and the peak memory in KiB, unless the body has crashed.
         usage: Option<(u64, u64)>,
     },
+    /// The reply to `Measure`.
+    Measured {
+        /// The resident memory of the family.
+        bytes: u64,
+        /// Its CPU time at this guest.
+        cpu_time: Duration,
+        /// Whether the content of shared memory is here, which a recovery point cannot hold.
+        has_shared_memory: bool,
+    },
+}
+
+/// The parameters of a request for a recovery point.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct PointRequest {
+    /// The transfer of an earlier point whose pages home still has.
+    pub(super) accepted_transfer: Option<u64>,
 }
 
 /// How a guest machine has ended a family.

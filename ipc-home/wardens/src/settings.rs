@@ -40,4 +40,6 @@ pub struct WardenSettings {
     pub family_memory_limit: u64,
     /// Whether that limit also applies to all such families together.
     pub is_memory_limit_shared: bool,
+    /// The directory for recovery points, if home keeps any.
+    pub recovery_dir: Option<PathBuf>,
 }

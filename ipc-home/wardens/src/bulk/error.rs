@@ -75,6 +75,8 @@ pub(crate) enum ReceiveError {
     WritePages { pid: HomePid, source: io::Error },
     #[error("received a malformed memory message: a fragmented message contains another fragment")]
     NestedMessagePart,
+    #[error("received memory that belongs to no recovery point")]
+    NotPartOfPoint,
     #[error("more than {0} batches of memory pages arrived corrupted")]
     TooManyCorruptBatches(usize),
     #[error("memory pages arrived corrupted {0} times in a row")]

@@ -21,11 +21,13 @@ use transport::frame::{FrameReceiver, FrameSender};
 
 use super::error::{PageStreamError, ReceiveError};
 use super::place::{decompress_tail, fill_pages, write_pages};
+use super::point_sink::PointSink;
 use super::protected::Tracer;
 use super::transfers::IncomingTransfers;
 use super::{MappingSetupRequest, TransferError, TransferProgress, is_valid_batch};
 use crate::describe;
 use crate::memory::{BarrierAck, MemoryMessage};
+use crate::point_store::Update;
 
 /// Receives memory pages from other wardens and writes them to their processes. Holds all incoming transfers.
 pub(super) struct MemoryReceiver {
@@ -33,6 +35,8 @@ pub(super) struct MemoryReceiver {
     pub(super) progress: Arc<TransferProgress>,
     pub(super) tracer: Tracer,
     state: RefCell<IncomingTransfers>,
+    /// The receiver of the transfer that becomes a recovery point, if one is expected.
+    point: RefCell<Option<Rc<PointSink>>>,
     /// Notified when a connection arrives, and when a transfer completes or fails.
     state_changed: Notify,
     /// The latest incoming connection from each peer.
@@ -50,6 +54,7 @@ impl MemoryReceiver {
             progress,
             tracer,
             state: RefCell::default(),
+            point: RefCell::default(),
             state_changed: Notify::new(),
             connections: RefCell::default(),
         }
@@ -57,6 +62,11 @@ impl MemoryReceiver {
 
     pub(super) fn ignore_transfers_before(&self, transfer: u64) {
         *self.state.borrow_mut() = IncomingTransfers::starting_at(transfer);
+        self.point.take();
+    }
+
+    pub(super) fn expect_point(&self, sink: PointSink) {
+        self.point.replace(Some(Rc::new(sink)));
     }
 
     /// Returns the incoming connection from this peer, waiting briefly if it has not been accepted yet.
@@ -102,10 +112,18 @@ impl MemoryReceiver {
         if matches!(frame, MemoryMessage::Barrier { .. } | MemoryMessage::FinalBarrier { .. }) {
             self.state.borrow_mut().fillers.clear();
         }
+        let is_point = self.point_sink(transfer).is_some();
         match frame {
-            MemoryMessage::Layout { .. } | MemoryMessage::PageBatch { .. } if self.has_failed(transfer) => {}
+            MemoryMessage::Layout { .. }
+            | MemoryMessage::PageBatch { .. }
+            | MemoryMessage::UnchangedPages { .. }
+                if self.has_failed(transfer) => {}
             MemoryMessage::Layout { pid, plan, .. } => {
                 self.update_digest(transfer, |running_digest| running_digest.add_mapping_update(pid, &plan))?;
+                if is_point {
+                    self.store(transfer, Update::Layout(pid, plan)).await;
+                    return Ok(());
+                }
                 self.state.borrow_mut().fillers.remove(&pid);
                 let (done, reply) = oneshot::channel();
                 let requested = self.mapping_requests.send(MappingSetupRequest { pid, plan, done });
@@ -116,8 +134,14 @@ impl MemoryReceiver {
                     Err(source) => self.fail_transfer(transfer, ReceiveError::SetUpMappings { pid, source }),
                 }
             }
-            MemoryMessage::PageBatch { runs, .. } if !is_valid_batch(&runs) => {
+            MemoryMessage::PageBatch { runs, .. } | MemoryMessage::UnchangedPages { runs, .. }
+                if !is_valid_batch(&runs) =>
+            {
                 self.fail_transfer(transfer, ReceiveError::BatchTooLarge);
+            }
+            MemoryMessage::UnchangedPages { pid, runs, digest, .. } => {
+                self.update_digest(transfer, |running_digest| running_digest.add_batch(digest));
+                self.store(transfer, Update::UnchangedPages(pid, runs, digest)).await;
             }
             MemoryMessage::PageBatch { pid, runs, unpacked_bytes, digest, is_resend, .. } => {
                 if !is_resend {
@@ -129,7 +153,9 @@ impl MemoryReceiver {
                     return Ok(());
                 };
                 self.progress.add_bytes(data.len());
-                if let Err(source) = self.write_batch(pid, runs, data).await {
+                if is_point {
+                    self.store(transfer, Update::Pages(pid, runs, data)).await;
+                } else if let Err(source) = self.write_batch(pid, runs, data).await {
                     self.fail_transfer(transfer, ReceiveError::WritePages { pid, source });
                 }
             }
@@ -137,6 +163,9 @@ impl MemoryReceiver {
             MemoryMessage::Barrier { number, .. } => self.acknowledge(transfer, number, acks).await?,
             MemoryMessage::FinalBarrier { number, .. } => {
                 if !self.state.borrow().corrupted_batches.contains_key(&transfer) {
+                    if is_point {
+                        self.store(transfer, Update::End).await;
+                    }
                     self.state.borrow_mut().completed_ids.insert(transfer);
                     self.state_changed.notify_waiters();
                 }
@@ -144,6 +173,19 @@ impl MemoryReceiver {
             }
         }
         Ok(())
+    }
+
+    fn point_sink(&self, transfer: u64) -> Option<Rc<PointSink>> {
+        self.point.borrow().clone().filter(|sink| sink.transfer == transfer)
+    }
+
+    /// Adds an update to the recovery point that this transfer carries.
+    async fn store(&self, transfer: u64, update: Update) {
+        let stored = match self.point_sink(transfer) {
+            Some(sink) => sink.push(update).await,
+            None => Err(ReceiveError::NotPartOfPoint),
+        };
+        stored.unwrap_or_else(|error| self.fail_transfer(transfer, error));
     }
 
     fn update_digest<T>(&self, transfer: u64, add: impl FnOnce(&mut digest::Transfer) -> T) -> T {

@@ -7,7 +7,9 @@ mod error;
 mod frames;
 mod inflow;
 mod outflow;
+mod page_digests;
 mod place;
+mod point_sink;
 mod process;
 mod progress;
 mod protected;
@@ -17,6 +19,7 @@ mod source;
 mod transfers;
 mod waiting;
 
+use std::cell::RefCell;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -42,6 +45,8 @@ use transport::identity::WardenKey;
 pub(super) use error::{MappingError, TransferError};
 use inflow::{MemoryReceiver, accept_connections};
 use outflow::{ReplySender, SendJob, SendTask};
+use page_digests::PageDigests;
+pub(super) use point_sink::PointSink;
 pub(super) use progress::{ProgressSnapshot, TransferProgress};
 use protected::Tracer;
 pub(super) use source::{FinalRoundSummary, Source, TransferStats};
@@ -49,6 +54,7 @@ pub(super) use waiting::{await_reply, timeout_unless_progressing};
 
 use super::memory::LayoutPlan;
 use crate::endpoints::{call_connection_options, rebind_if_ip_changed};
+use crate::point_store::PointWriter;
 
 /// A request to set up the mappings that a process needs before more of its pages can be written. Only the main thread
 /// may change mappings.
@@ -80,7 +86,7 @@ pub(super) struct PageSink {
 
 impl PageSink {
     /// Returns whether the sender may write these pages.
-    fn accepts(&self, runs: &[PageRun]) -> bool {
+    pub(super) fn accepts(&self, runs: &[PageRun]) -> bool {
         let is_written =
             |range: &Range<u64>| runs.iter().any(|run| run.start < range.end && range.start < run.end());
         !self.forbidden.iter().any(is_written)
@@ -135,7 +141,8 @@ impl PagesThreadHandle {
                 let _ = addr_sender.send(Ok(endpoint.local_addr()));
                 let inflow = Rc::new(MemoryReceiver::new(request_sender, progress, tracer));
                 spawn_local(accept_connections(Rc::clone(&endpoint), Rc::clone(&inflow)));
-                let mut thread = PagesThread { send_task: None, receiver: inflow, endpoint };
+                let mut thread =
+                    PagesThread { send_task: None, receiver: inflow, endpoint, point_digests: Rc::default() };
                 while let Some(command) = inbox.recv().await {
                     command(&mut thread);
                 }
@@ -160,6 +167,24 @@ impl PagesThreadHandle {
     /// Connects to the receiver of the pages.
     pub(super) fn dial(&self, to: SocketAddr, key: KeyHash) -> PendingReply<()> {
         self.request(move |thread, done| thread.dial(to, key, done))
+    }
+
+    /// Copies the next transfer to the current receiver into a recovery point.
+    pub(super) fn copy_to(&self, writer: PointWriter) {
+        self.send_command(move |thread| thread.submit(SendJob::CopyTo(writer)));
+    }
+
+    /// Makes a transfer to the current receiver a recovery point, which omits the unchanged pages of transfer `accepted`.
+    pub(super) fn send_as_point(&self, transfer: u64, accepted: Option<u64>) {
+        self.send_command(move |thread| {
+            thread.point_digests.borrow_mut().begin(transfer, accepted);
+            thread.submit(SendJob::OmitUnchanged(Rc::clone(&thread.point_digests)));
+        });
+    }
+
+    /// Passes an incoming transfer to the store, until [`PagesThreadHandle::ignore_transfers_before`].
+    pub(super) fn expect_point(&self, sink: PointSink) {
+        self.send_command(move |thread| thread.receiver.expect_point(sink));
     }
 
     /// Sends pre-copy rounds while the processes run, for as long as the remaining dirty memory shrinks.
@@ -237,6 +262,7 @@ struct PagesThread {
     send_task: Option<SendTask>,
     receiver: Rc<MemoryReceiver>,
     endpoint: Rc<WardenEndpoint>,
+    point_digests: Rc<RefCell<PageDigests>>,
 }
 
 impl PagesThread {

@@ -1,5 +1,6 @@
 //! Sends memory to one receiver. Jobs run in order until the receiver is replaced.
 
+use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
@@ -11,15 +12,19 @@ use transport::KeyHash;
 use transport::endpoint::WardenEndpoint;
 
 use super::inflow::{MemoryReceiver, receive_streams};
+use super::page_digests::PageDigests;
 use super::recipient::MemorySender;
 use super::{FinalRoundSummary, Source, TransferError, TransferStats, USE_HOME_CONNECTION_ADDR};
 use crate::describe;
+use crate::point_store::PointWriter;
 
 /// Delivers the result of an operation of the pages thread to the main thread.
 pub(super) type ReplySender<T> = oneshot::Sender<Result<T, TransferError>>;
 
 /// An operation that sends memory to the current receiver. Jobs run in the order in which they were submitted.
 pub(super) enum SendJob {
+    CopyTo(PointWriter),
+    OmitUnchanged(Rc<RefCell<PageDigests>>),
     PrecopyRounds { transfer: u64, sources: Vec<Source>, done: ReplySender<TransferStats> },
     SendAhead { transfer: u64 },
     FinalRound { transfer: u64, sources: Vec<(Source, Layout)>, done: ReplySender<FinalRoundSummary> },
@@ -32,7 +37,10 @@ impl SendJob {
         match self {
             SendJob::PrecopyRounds { done, .. } => drop(done.send(Err(error))),
             SendJob::FinalRound { done, .. } => drop(done.send(Err(error))),
-            SendJob::SendAhead { .. } | SendJob::StopDirtyTracking => {}
+            SendJob::CopyTo(_)
+            | SendJob::OmitUnchanged(_)
+            | SendJob::SendAhead { .. }
+            | SendJob::StopDirtyTracking => {}
         }
     }
 }
@@ -72,6 +80,8 @@ impl SendTask {
             let mut sent_ahead = Ok(());
             while let Some(job) = inbox.recv().await {
                 match job {
+                    SendJob::CopyTo(writer) => sender.point_writer = writer,
+                    SendJob::OmitUnchanged(digests) => sender.point_digests = Some(digests),
                     SendJob::PrecopyRounds { transfer, sources, done } => {
                         let _ = done.send(sender.send_rounds(transfer, sources).await);
                     }

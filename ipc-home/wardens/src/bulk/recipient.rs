@@ -1,6 +1,8 @@
 //! Sends memory to one receiver: pre-copy rounds while the program runs, then the remainder once it is frozen.
 
+use std::cell::RefCell;
 use std::collections::HashMap;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -17,16 +19,22 @@ use transport::wire::{ITEMS_MAX, MESSAGE_BYTES_MAX};
 
 use super::frames::PageStream;
 use super::inflow::MemoryReceiver;
+use super::page_digests::{PageDigests, UnchangedPages};
 use super::process::{PageSource, TrackedProcess};
 use super::protected::Tracer;
 use super::shared::SharedMemory;
 use super::{FinalRoundSummary, PAGES_PER_BATCH, Source, TransferError, TransferProgress, TransferStats};
 use crate::memory::{LayoutPlan, MemoryMessage};
+use crate::point_store::{PointWriter, Update};
 use crate::{failpoints, parts};
 
 /// Sends memory to one receiver, and records which mappings and pages that receiver already has.
 pub(super) struct MemorySender {
     pub(super) page_stream: PageStream,
+    /// At home, takes a copy of all that is sent.
+    pub(super) point_writer: PointWriter,
+    /// At a guest that sends a recovery point, tells which pages home already has.
+    pub(super) point_digests: Option<Rc<RefCell<PageDigests>>>,
     progress: Arc<TransferProgress>,
     tracer: Tracer,
     /// ID of the current transfer.
@@ -57,6 +65,8 @@ impl MemorySender {
     ) -> Result<MemorySender, TransferError> {
         Ok(MemorySender {
             page_stream: PageStream::open(connection).await?,
+            point_writer: PointWriter::default(),
+            point_digests: None,
             progress: Arc::clone(&inflow.progress),
             tracer: inflow.tracer.clone(),
             transfer: 0,
@@ -186,6 +196,7 @@ impl MemorySender {
             sent += self.send_pages(pid, &changes.send, SendAttempt::First).await?;
         }
         self.page_stream.send_barrier(self.transfer).await?;
+        std::mem::take(&mut self.point_writer).push(|| Update::End).await;
         Ok((sent, self.running_digest))
     }
 
@@ -233,6 +244,7 @@ impl MemorySender {
 
     async fn send_layout(&mut self, pid: HomePid, plan: LayoutPlan) -> Result<(), TransferError> {
         self.running_digest.add_mapping_update(pid, &plan)?;
+        self.point_writer.push(|| Update::Layout(pid, plan.clone())).await;
         let (transfer, count) = (self.transfer, plan.layout.vmas.len());
         let too_many = || TransferError::TooManyMappings { pid, count };
         if count > ITEMS_MAX {
@@ -256,7 +268,7 @@ impl MemorySender {
         let (transfer, is_resend) = (self.transfer, attempt == SendAttempt::Resend);
         let is_frozen = self.page_stream.is_program_frozen;
         let mut sent = TransferStats::default();
-        for runs in pages::batches(changed, PAGES_PER_BATCH) {
+        for mut runs in pages::batches(changed, PAGES_PER_BATCH) {
             let Some(page_source) = self.page_source(pid) else { return Ok(sent) };
             let mut read = page_source.read(&runs);
             if read.is_err()
@@ -275,6 +287,15 @@ impl MemorySender {
                 continue;
             }
             page_source.mark_sent(&runs, &data);
+            self.point_writer.push(|| Update::Pages(pid, runs.clone(), data.clone().into())).await;
+            if !is_resend {
+                self.omit_unchanged(pid, &mut runs, &mut data).await?;
+            }
+            if runs.is_empty() {
+                // The request to resume must be able to end a point that takes too long.
+                tokio::task::yield_now().await;
+                continue;
+            }
             sent.raw_bytes += data.len() as u64;
             self.progress.add_bytes(data.len());
             let digest = digest::batch(pid, &runs, &data);
@@ -290,6 +311,23 @@ impl MemorySender {
             tokio::task::yield_now().await;
         }
         Ok(sent)
+    }
+
+    /// Removes the pages that home already has from a batch of a recovery point, and sends their addresses instead.
+    async fn omit_unchanged(
+        &mut self,
+        pid: HomePid,
+        runs: &mut Vec<PageRun>,
+        data: &mut Vec<u8>,
+    ) -> Result<(), TransferError> {
+        let Some(digests) = &self.point_digests else { return Ok(()) };
+        let UnchangedPages { runs, digest } = digests.borrow_mut().remove_unchanged(pid, runs, data);
+        if runs.is_empty() {
+            return Ok(());
+        }
+        self.running_digest.add_batch(digest);
+        let message = MemoryMessage::UnchangedPages { transfer: self.transfer, pid, runs, digest };
+        self.page_stream.send(&message, Bytes::new()).await
     }
 
     /// Waits until the receiver has written everything sent so far.

@@ -26,9 +26,22 @@ pub(super) enum PendingStep {
     Capture { epoch: Epoch, transfer: u64 },
 }
 
+/// The reason why the family's state is sent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Purpose {
+    #[default]
+    MigrationToGuest,
+    /// Pending calls must complete first.
+    MigrationHome,
+    /// The family stays, and its pending calls continue at home.
+    RecoveryPoint,
+}
+
 /// The state of the family's migration away from this guest.
 #[derive(Default)]
 pub(super) struct Departure {
+    /// The purpose of home's latest `Copy`.
+    pub(super) purpose: Purpose,
     /// The migration step that waits until the family can be frozen or captured, and when the wait or the freeze began.
     pending_step: Option<(PendingStep, Instant)>,
     /// The epoch, transfer ID and image of the frozen family while its memory is being sent.
@@ -87,7 +100,7 @@ impl Departure {
     /// Captures the frozen family unless it must still wait for forwarded calls or an exiting process. Returns whether
     /// it did.
     fn try_capture(&mut self, family: &mut Family, epoch: Epoch, transfer: u64) -> Result<bool, StepError> {
-        let (guest, to_home) = (&mut family.supervisor, family.is_leaving_for_home);
+        let (guest, to_home) = (&mut family.supervisor, self.purpose == Purpose::MigrationHome);
         if !guest.bodies.is_frozen() {
             return Err(StepError::NotFrozen);
         }
@@ -108,7 +121,11 @@ impl Departure {
         }
         family.transfer_thread.begin_final_round(transfer);
         let mut memory = Vec::new();
-        for source in family.memory_sources() {
+        for mut source in family.memory_sources() {
+            if self.purpose == Purpose::RecoveryPoint {
+                // Protecting the pages would cost the program a fault for each.
+                source.uffd_events = None;
+            }
             let (layout, obstacles) = layout::read(source.local_pid, &source.site)?;
             if let Some(obstacle) = obstacles.into_iter().next() {
                 return Err(StepError::UnmovableMapping { pid: source.pid, obstacle });

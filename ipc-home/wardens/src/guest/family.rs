@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use ipc_home::guest::{GuestFamily, HomeSharedFilters, ReadOnlyMappings};
 use machine::pid::HomePid;
+use machine::procfs;
 use migration::arrive::blank::BlankProcess;
 use migration::arrive::body::Body;
 use migration::arrive::filler::MemoryFiller;
@@ -27,6 +28,7 @@ use super::error::StepError;
 use super::low_memory::MemoryWatch;
 use crate::bulk::{PageSink, PagesThreadHandle, Source, TransferProgress};
 use crate::memory::LayoutPlan;
+use crate::messages::ToHome;
 
 /// The lifecycle stage of the family at this guest.
 pub(super) enum FamilyStage {
@@ -100,8 +102,6 @@ pub(super) struct Family {
     pub(super) waiter: Rc<Waiter>,
     /// Whether the family came from home rather than from another guest.
     pub(super) is_from_home: bool,
-    /// Whether the latest pre-copy that home requested goes to home rather than to another guest.
-    pub(super) is_leaving_for_home: bool,
 }
 
 impl Family {
@@ -188,6 +188,17 @@ impl Family {
             reader_uid: None,
         });
         sources.collect()
+    }
+
+    /// Returns the reply to [`ToGuest::Measure`](crate::messages::ToGuest::Measure).
+    pub(super) fn measure(&mut self) -> ToHome {
+        let bodies = &mut self.supervisor.bodies;
+        let processes = bodies.processes.values().filter_map(|process| procfs::process(process.outer_pid));
+        ToHome::Measured {
+            bytes: processes.map(|process| process.rss_bytes).sum(),
+            cpu_time: bodies.cpu_time(),
+            has_shared_memory: !self.init.shared().object_ids().is_empty(),
+        }
     }
 
     /// Captures the registers and the other state of one frozen process.

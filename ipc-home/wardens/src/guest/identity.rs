@@ -1,5 +1,7 @@
 //! The identity of this warden and its family, and the status that it publishes under that identity.
 
+use std::fs::File;
+use std::io::Write;
 use std::sync::Arc;
 
 use ipc_home::guest::GuestFamily;
@@ -48,9 +50,12 @@ impl WardenContext {
         let cpu_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let cpu_time = GuestCpuTime { family: self.offer.process, warden: std::process::id(), cpu_ms };
         let mut bytes = Vec::new();
+        let path = self.settings.control_socket.with_extension(CPU_TIME_EXTENSION);
+        // On a full file system, only the block that the agent has allocated can be written.
         if wire::encode(&cpu_time, &mut bytes).is_ok()
+            && write_atomically(&path, &bytes).is_err()
             && let Err(error) =
-                write_atomically(&self.settings.control_socket.with_extension(CPU_TIME_EXTENSION), &bytes)
+                File::options().write(true).open(&path).and_then(|mut file| file.write_all(&bytes))
         {
             tracing::debug!(%error, "cannot write the family's CPU time file");
         }

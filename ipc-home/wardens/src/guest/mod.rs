@@ -112,7 +112,9 @@ impl Event {
     /// Returns whether the event also occurs while the family is idle.
     fn is_routine(&self) -> bool {
         match self {
-            Event::LinkHealthChanged | Event::MemoryAlarm | Event::FromHome(Some((ToGuest::Pong, _))) => true,
+            Event::LinkHealthChanged
+            | Event::MemoryAlarm
+            | Event::FromHome(Some((ToGuest::Pong | ToGuest::Measure, _))) => true,
             Event::AgentRequest(request) => request.is_query(),
             _ => false,
         }
@@ -365,12 +367,10 @@ impl GuestWarden {
             | ToWarden::MustLeave
             | ToWarden::PeerGone { .. }
             | ToWarden::NodeGone { .. } => {
-                let (epoch, is_moving) = (
-                    self.epoch(),
-                    self.state_machine.is_migrating()
-                        || self.is_copying()
-                        || self.departure.is_sending_shared_memory,
-                );
+                let is_migrating = (self.state_machine.is_migrating() || self.is_copying())
+                    && self.departure.purpose != departure::Purpose::RecoveryPoint;
+                let (epoch, is_moving) =
+                    (self.epoch(), is_migrating || self.departure.is_sending_shared_memory);
                 FromWarden::Status(self.context.status(epoch, is_moving, self.stage.supervisor()))
             }
             ToWarden::Traffic => FromWarden::Traffic(

@@ -159,7 +159,6 @@ impl FamilySetup {
             stubs: HashMap::new(),
             waiter: Rc::clone(&self.waiter),
             is_from_home: sender_key.is_none(),
-            is_leaving_for_home: false,
         })
     }
 }

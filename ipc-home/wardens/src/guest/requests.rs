@@ -9,7 +9,7 @@ use migration::travel::image::FamilyImage;
 
 use super::arrival::{ArrivingImage, ArrivingProgram, combined_digest, program_reply};
 use super::clocks::OffsetEstimate;
-use super::departure::PendingStep;
+use super::departure::{PendingStep, Purpose};
 use super::error::StepError;
 use super::family::FamilyStage;
 use super::preparation::PrepareRequest;
@@ -88,6 +88,11 @@ impl GuestWarden {
                 }
                 self.arrivals.kill_body(&mut self.stage, pid);
             }
+            ToGuest::Measure => {
+                if let Ok(family) = self.stage.active_family() {
+                    self.home.send(family.measure());
+                }
+            }
             // Home may send this even though it receives nothing from here, so only its acknowledgements prove that the
             // link works.
             ToGuest::Pong => self.home.monitor.iter().for_each(|monitor| monitor.check_now()),
@@ -144,10 +149,17 @@ impl GuestWarden {
                     guest.resume_all();
                 }
             }
-            ToGuest::Copy { epoch, pages, key, transfer, rounds } => {
+            ToGuest::Copy { epoch, pages, key, transfer, rounds, point } => {
                 let family = self.stage.active_family()?;
-                family.is_leaving_for_home = key == self.context.offer.home_key;
+                self.departure.purpose = match point {
+                    Some(_) => Purpose::RecoveryPoint,
+                    None if key == self.context.offer.home_key => Purpose::MigrationHome,
+                    None => Purpose::MigrationToGuest,
+                };
                 family.start_precopy(epoch, (pages, key), transfer, rounds);
+                if let Some(point) = point {
+                    family.transfer_thread.send_as_point(transfer, point.accepted_transfer);
+                }
             }
             ToGuest::Stop { epoch, to_home } => {
                 priority::raise();

@@ -48,7 +48,7 @@ impl HomeWarden {
             | ToWarden::Requirements { .. }
             | ToWarden::Move { .. }
             | ToWarden::Recall => {
-                if self.current_move.is_none() {
+                if !self.is_migrating() {
                     return self.agents.queued_requests.push_back(agent_request);
                 }
                 self.failure_reply(MoveError::MigrationInProgress)

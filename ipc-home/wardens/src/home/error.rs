@@ -26,6 +26,7 @@ use super::family::claims::AlreadyMigrating;
 use super::family::loss::LossCause;
 use super::guests::replies::{PRECOPY_TIMEOUT, STEP_TIMEOUT};
 use crate::bulk::TransferError;
+use crate::point_store::StoreError;
 
 /// Why a home warden exited abnormally.
 #[derive(Debug, thiserror::Error)]
@@ -48,9 +49,13 @@ pub(crate) enum HomeError {
     Errno(#[from] Errno),
 }
 
-/// Why a migration, one of its steps, or the sending of a new program failed.
+/// Why a migration, one of its steps, a recovery point or the sending of a new program failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MoveError {
+    #[error("the family has had an effect that its new recovery point does not include")]
+    PointOutdated,
+    #[error(transparent)]
+    Store(#[from] StoreError),
     #[error("busy: moving")]
     MigrationInProgress,
     #[error("the family is already on that node")]

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use handoff::Incarnation;
 use handoff::decide::HomeEvent;
 use handoff::lease::LinkHealth;
+use handoff::point_schedule::FamilySize;
 use ipc_home::deputy::{Attachable, Deputy, Effect, files};
 use ipc_home::protocol::{FromBody, ToBody};
 use machine::pid::LocalPid;
@@ -49,6 +50,8 @@ pub(super) enum Event {
     DirectChannel(ChannelEvent),
     /// There are updates of the promises about files.
     FilePromisesChanged,
+    /// A recovery point may be due.
+    PointTimer,
 }
 
 impl Event {
@@ -57,7 +60,8 @@ impl Event {
         match self {
             Event::LinkState(..)
             | Event::AgentConnection(_)
-            | Event::FromGuest(_, Some((ToHome::Ping, _))) => true,
+            | Event::PointTimer
+            | Event::FromGuest(_, Some((ToHome::Ping | ToHome::Measured { .. }, _))) => true,
             Event::AgentRequest(request) => request.is_query(),
             _ => false,
         }
@@ -101,6 +105,7 @@ impl HomeWarden {
                 }
                 self.guests.on_link_state(guest, health, &self.transfers);
                 self.check_guest_silence();
+                self.give_up_silent_guest_if_covered();
             }
             Event::MappingRequest(request) => {
                 let is_coming_home = self.handoff_state.is_coming_home();
@@ -117,10 +122,13 @@ impl HomeWarden {
             }
             // The family has already come home for another reason.
             Event::RetryRecall(_) => {}
+            // Recovery is updated after every event.
+            Event::PointTimer => {}
             Event::AgentRequest(agent_request) => self.on_agent_request(agent_request),
         }
         self.apply_deputy_effects();
         self.rescale_backlog_limits();
+        self.update_recovery();
         // A family at home is never watched, because the agent's connection would keep this warden from exiting.
         if !is_routine || self.current_move.is_some() || !self.handoff_state.is_away() {
             self.agents.activity_watcher.notify();
@@ -158,8 +166,14 @@ impl HomeWarden {
             ToHome::Released(objects) if is_current => self.family.shared_memory().close_objects(&objects),
             ToHome::Trips(trips) if is_current => self.on_trip_summary(trips),
             ToHome::LowOnMemory { bytes } if is_current => self.recall_for_memory(bytes),
-            ToHome::ComeHome { .. } | ToHome::LowOnMemory { .. } | ToHome::Released(_) | ToHome::Trips(_) => {
+            ToHome::Measured { bytes, cpu_time, has_shared_memory } if is_current => {
+                self.on_family_measured(FamilySize { bytes, cpu_time }, has_shared_memory)
             }
+            ToHome::ComeHome { .. }
+            | ToHome::LowOnMemory { .. }
+            | ToHome::Released(_)
+            | ToHome::Trips(_)
+            | ToHome::Measured { .. } => {}
             ToHome::LookUpFile(lookup) => {
                 if let (Some(guest), Some(deputy)) = (self.guests.get_mut(incarnation), &self.family.deputy)
                     && is_current

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use ipc_home::confinement::ConfinementPolicy;
 use machine::away_task::AwayMark;
+use machine::config::LOST_EXTENSION;
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
 use migration::leave::sharers;
@@ -83,13 +84,17 @@ impl WardenContext {
         current.or_else(|| self.first_at_start.clone())
     }
 
-    /// Writes a report for the agent next to the control socket. `kind` is the extension of the file.
+    /// Writes a report on the first process for the agent. `kind` is the extension of the file.
     pub(super) fn write_report_file(&self, kind: &str, text: &str) {
-        let notice_path = self.settings.control_socket.with_extension(kind);
-        let record = LossRecord::new(self.last_known_first_process().as_ref(), text);
-        if let Err(error) = record.write(&notice_path) {
-            let path = notice_path.display();
-            tracing::warn!(%path, %error, "cannot write the report on why this family was terminated");
+        let path = self.settings.control_socket.with_extension(kind);
+        LossRecord::new(self.last_known_first_process().as_ref(), text).write(&path);
+    }
+
+    /// Reports the loss of these members to the agent. If they are all gone, the first process stands for the family.
+    pub(super) fn write_loss_of(&self, lost: &[Process], text: &str) {
+        if lost.is_empty() {
+            self.write_report_file(LOST_EXTENSION, text);
         }
+        lost.iter().for_each(|process| LossRecord::write_for(self.wardens_dir(), process, text));
     }
 }

@@ -5,12 +5,12 @@
 //!
 //! # Calling order
 //!
-//! 1. `serve` runs one task at a time, in the order of [`schedule::choose_action`]: it sends new programs, ends a lost
-//!    family, recalls the family, or serves an agent's request.
+//! 1. `serve` runs one task at a time, in the order of [`schedule::choose_action`]: it sends new programs, recovers or
+//!    ends a lost family, recalls the family, serves an agent's request, or takes a recovery point.
 //! 2. A task waits in `run_until`, the only event loop. Any state may have changed when that returns.
 //! 3. `handle` passes each event to its part without waiting. It then calls `apply_deputy_effects`, which must follow
 //!    everything that drives the deputies, and `rescale_backlog_limits`.
-//! 4. An event that affects the placement goes to [`HandoffState::decide`], which only queues actions. `run_move`
+//! 4. An event that affects the placement goes to [`HandoffState::decide`], which only queues actions. `run_handoff`
 //!    performs them in order, and calls `replay_deferred_calls` once it is known which body is valid.
 
 mod adoption;
@@ -27,6 +27,7 @@ mod identity;
 mod moves;
 mod ownership;
 mod recall;
+mod recovery;
 mod schedule;
 mod status;
 
@@ -67,6 +68,7 @@ use self::moves::transfers::Transfers;
 use self::ownership::HandoffState;
 use self::recall::AutoRecall;
 use self::recall::trips::LatestTrips;
+use self::recovery::Recovery;
 use self::schedule::NextAction;
 use crate::control_socket::listen;
 use crate::endpoints::home_connection_options;
@@ -87,6 +89,7 @@ struct HomeWarden {
     adoptions: Adoptions,
     last_exit: LastExit,
     auto_recall: AutoRecall,
+    recovery: Recovery,
     latest_trips: LatestTrips,
     agents: Agents,
     offloads: OffloadedEnds,
@@ -145,6 +148,7 @@ pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), 
         adoptions: Adoptions::default(),
         last_exit: LastExit::default(),
         auto_recall: AutoRecall::default(),
+        recovery: Recovery::default(),
         latest_trips: LatestTrips::default(),
         agents: Agents::default(),
         silent_guest: None,
@@ -180,6 +184,9 @@ impl HomeWarden {
                 NextAction::Recall => self.perform_recall().await,
                 NextAction::TerminateFamily => {
                     self.release_loading_programs().await;
+                    if self.recover().await {
+                        continue;
+                    }
                     let error = self.terminate_family().await;
                     self.family.record_sharers(&[]);
                     self.family.close_shared_memory();
@@ -187,6 +194,7 @@ impl HomeWarden {
                     return Err(error);
                 }
                 NextAction::ServeRequest => self.serve_next_request().await,
+                NextAction::TakePoint => self.take_point().await,
                 NextAction::Exit if let Some(deadline) = self.linger_deadline() => {
                     self.linger(deadline).await
                 }
@@ -226,6 +234,7 @@ impl HomeWarden {
             is_last_exit_held: self.last_exit.is_held(),
             needs_recall: self.auto_recall.is_pending() && !self.last_exit.has_begun,
             has_agent_requests: !self.agents.queued_requests.is_empty(),
+            is_point_due: self.is_point_due(),
             is_away: self.current_guest().is_some(),
             is_vacant: self.adoptions.vacant_since.is_some(),
             has_family_exited: self.family.deputy.as_ref().is_some_and(Deputy::is_empty),

@@ -24,6 +24,8 @@ pub(super) struct HandoffState {
     committed_epoch: Epoch,
     /// Upper bound on every epoch that has been used, as recorded in the epoch file.
     highest_epoch: Epoch,
+    /// The epoch before the recovery points that were taken since the last attempt to migrate.
+    epoch_before_points: Option<Epoch>,
 }
 
 impl HandoffState {
@@ -38,7 +40,14 @@ impl HandoffState {
         let (state_machine, control_socket) =
             (decide::HomeMachine::new(highest_epoch), control_socket.to_owned());
         let pending_actions = VecDeque::new();
-        HandoffState { state_machine, pending_actions, control_socket, committed_epoch, highest_epoch }
+        HandoffState {
+            state_machine,
+            pending_actions,
+            control_socket,
+            committed_epoch,
+            highest_epoch,
+            epoch_before_points: None,
+        }
     }
 
     pub(super) fn placement(&self) -> &Placement {
@@ -47,8 +56,18 @@ impl HandoffState {
 
     /// Feeds an event to the placement state machine and queues the resulting actions.
     pub(super) fn decide(&mut self, event: HomeEvent) {
+        match event {
+            HomeEvent::PointRequested => self.epoch_before_points = Some(self.epoch_of_stay()),
+            HomeEvent::MigrationRequested(_) => self.epoch_before_points = None,
+            _ => {}
+        }
         let actions = self.state_machine.step(event);
         self.pending_actions.extend(actions);
+    }
+
+    /// Returns the epoch by which agents know the family's stay. Recovery points do not change it.
+    pub(super) fn epoch_of_stay(&self) -> Epoch {
+        self.epoch_before_points.filter(|_| self.is_away()).unwrap_or(self.placement().epoch())
     }
 
     pub(super) fn is_away(&self) -> bool {
@@ -83,6 +102,27 @@ impl HandoffState {
             .map_err(|source| MoveError::EpochFile { control_socket: self.control_socket.clone(), source })?;
         failpoints::trigger_if_set("home", "recorded");
         Ok(())
+    }
+
+    /// Makes home the location of a lost family that it has restored, in a new epoch.
+    pub(super) fn commit_recovery(&mut self) -> Result<(), MoveError> {
+        // The next migration must not find the report of the loss.
+        self.pending_actions.clear();
+        for action in self.state_machine.step(HomeEvent::PointRestored) {
+            if let HomeAction::RecordEpoch(epoch) = action {
+                let written = self.write_epoch_file(epoch, epoch.max(self.highest_epoch));
+                self.state_machine.step(if written.is_ok() {
+                    HomeEvent::EpochRecorded
+                } else {
+                    HomeEvent::EpochNotRecorded
+                });
+                return written.map_err(|source| MoveError::EpochFile {
+                    control_socket: self.control_socket.clone(),
+                    source,
+                });
+            }
+        }
+        Err(MoveError::StepFailed)
     }
 
     /// Writes the committed epoch to the epoch file. Safety does not depend on this number.

@@ -13,6 +13,8 @@ pub(crate) struct WardenState {
     pub(crate) needs_recall: bool,
     /// An agent has sent a long-running request.
     pub(crate) has_agent_requests: bool,
+    /// A new recovery point is due.
+    pub(crate) is_point_due: bool,
     /// The family is at a guest.
     pub(crate) is_away: bool,
     /// Every process of the family has exited.
@@ -28,7 +30,7 @@ pub(crate) struct WardenState {
 pub(crate) enum NextAction {
     /// Send newly executed programs to their family's guest.
     SendNewPrograms,
-    /// Terminate every process of the family.
+    /// Terminate every process of the family, unless it can be recovered.
     TerminateFamily,
     /// Fetch the family's shared memory, and let its last process exit.
     FinishLastExit,
@@ -36,6 +38,8 @@ pub(crate) enum NextAction {
     Recall,
     /// Serve an agent's request.
     ServeRequest,
+    /// Take a new recovery point.
+    TakePoint,
     /// Exit the warden, since nothing is left to do.
     Exit,
 }
@@ -56,6 +60,7 @@ pub(crate) fn choose_action(state: WardenState) -> Option<NextAction> {
         // A thread of the family is blocked until the recall.
         () if must_recall => Some(NextAction::Recall),
         () if state.has_agent_requests => Some(NextAction::ServeRequest),
+        () if state.is_point_due => Some(NextAction::TakePoint),
         () if state.is_away => state.has_family_exited.then_some(NextAction::Exit),
         () => state.agents_disconnected.then_some(NextAction::Exit),
     }
@@ -73,6 +78,7 @@ mod tests {
             is_last_exit_held: true,
             needs_recall: true,
             has_agent_requests: true,
+            is_point_due: true,
             is_away: true,
             has_family_exited: true,
             is_vacant: false,
@@ -94,6 +100,8 @@ mod tests {
         all.needs_recall = false;
         assert_eq!(choose_action(all), Some(NextAction::ServeRequest));
         all.has_agent_requests = false;
+        assert_eq!(choose_action(all), Some(NextAction::TakePoint));
+        all.is_point_due = false;
         assert_eq!(choose_action(all), Some(NextAction::Exit));
     }
 

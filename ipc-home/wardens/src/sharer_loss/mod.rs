@@ -22,7 +22,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
 
-use machine::config::{LOST_EXTENSION, home_warden_file};
 use machine::exit::JOB_LOST_STATUS;
 use machine::losses;
 use machine::procfs::{self, Process};
@@ -207,11 +206,8 @@ fn report(wardens: &Path, sharers: &[Sharer], reason: &str) {
             losses::report_to_ancestors(wardens, process, &format!("process {} {text}", process.pid));
         }
         // A warden writes this file for its own family.
-        let path = home_warden_file(wardens, process.pid, process.start_ticks, LOST_EXTENSION);
-        if sharer.hold != Hold::ByWarden
-            && let Err(error) = LossRecord::new(Some(process), &text).write(&path)
-        {
-            tracing::warn!(%error, "cannot write the report on why process {} was terminated", process.pid);
+        if sharer.hold != Hold::ByWarden {
+            LossRecord::write_for(wardens, process, &text);
         }
     }
 }

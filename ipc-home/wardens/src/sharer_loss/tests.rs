@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::thread;
 
+use machine::config::{LOST_EXTENSION, home_warden_file};
 use machine::pid::LocalPid;
 use machine::sys::{signal, wait};
 use migration::process::tracee::Running;

@@ -50,7 +50,7 @@ impl HomeWarden {
     pub(super) fn is_warm(&mut self) -> bool {
         self.adoptions.warm_since.is_some_and(|since| since.elapsed() < WARM_TIME_MAX)
             && self.adoptions.gate.is_open()
-            && self.current_move.is_none()
+            && !self.is_migrating()
             && !self.handoff_state.placement().is_lost()
             && !self.auto_recall.is_pending()
             && !self.auto_recall.has_failed()

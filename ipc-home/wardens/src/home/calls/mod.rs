@@ -1,7 +1,7 @@
 //! Routes messages between body threads and their deputies, and filters out those of stale bodies.
 
 pub(super) mod file_promises;
-mod sole_holder;
+pub(super) mod sole_holder;
 
 use std::cell::Cell;
 use std::collections::HashMap;

@@ -159,7 +159,7 @@ fn answer(mut queries: Vec<Query>) {
 }
 
 /// A process that the warden may not inspect, such as an `init` with more capabilities, is taken to share nothing.
-fn may_share(descriptor: ProcessFd, other: ProcessFd) -> bool {
+pub(in crate::home) fn may_share(descriptor: ProcessFd, other: ProcessFd) -> bool {
     other != descriptor
         && kcmp::may_be_same_file((descriptor.pid, descriptor.fd), (other.pid, other.fd))
         && fs::read_link(format!("/proc/{}/fd/{}", other.pid, other.fd)).is_ok()

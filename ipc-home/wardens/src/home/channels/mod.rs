@@ -17,7 +17,6 @@ use std::rc::Rc;
 use handoff::Incarnation;
 use ipc_home::channels::protocol::{ChannelId, ChannelReport, EpollWatch, PartnerMessage, ProcessFd};
 use ipc_home::channels::{Channels, Offload, OffloadAction, OffloadEvent, partner};
-use machine::config::LOST_EXTENSION;
 use rustix::event::{Timespec, epoll};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
@@ -197,6 +196,11 @@ impl OffloadedEnds {
         self.channels_where(|end| end.state_machine.awaits_guest_fallback())
     }
 
+    /// Returns whether a channel is open, or is being opened or closed.
+    pub(super) fn is_in_use(&self) -> bool {
+        !self.ends.is_empty()
+    }
+
     fn channels_where(&self, predicate: impl Fn(&OffloadedEnd) -> bool) -> Vec<ChannelId> {
         self.ends.iter().filter(|(_, end)| predicate(end)).map(|(channel, _)| *channel).collect()
     }
@@ -261,7 +265,7 @@ impl OffloadedEnds {
     fn kill_for_lost_data(&self, object: &HeldPipeOrSocket, error: impl Display) {
         tracing::error!(%error, "cannot restore the unread data of a direct channel");
         let what = "killed, because a direct channel's unread data could not be restored at home";
-        self.context.write_report_file(LOST_EXTENSION, &format!("{what}: {error}"));
+        self.context.write_loss_of(&object.holders(), &format!("{what}: {error}"));
         object.kill_holders();
     }
 }

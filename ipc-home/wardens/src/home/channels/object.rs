@@ -135,6 +135,16 @@ impl HeldPipeOrSocket {
         }
     }
 
+    /// Returns the processes that hold this end and still exist.
+    pub(super) fn holders(&self) -> Vec<procfs::Process> {
+        let with_pidfd = self.candidate.holders().filter_map(|holder| self.pidfds.get_key_value(&holder.pid));
+        // The PID of a process that has been reaped may belong to another by now.
+        let existing = |(pid, process): (&u32, &OwnedFd)| {
+            procfs::process(*pid).filter(|_| pidfd::send_signal(process.as_fd(), 0).is_ok())
+        };
+        with_pidfd.filter_map(existing).collect()
+    }
+
     /// Kills the processes that hold this end of the pipe or socket, because its unread data could not be written back.
     pub(super) fn kill_holders(&self) {
         for process in self.candidate.holders().filter_map(|holder| self.pidfds.get(&holder.pid)) {

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use handoff::StateDigest;
+use ipc_home::deputy::files::is_traced_by_warden;
 use machine::priority::PriorityBoost;
 use migration::leave::freeze::FrozenProcess;
 use migration::process::call_site::RecoveryArea;
@@ -30,14 +31,15 @@ impl HomeWarden {
     }
 
     fn adoption_refusal(&mut self, request: &AdoptionRequest) -> Option<AdoptionOutcome> {
-        if !self.is_warm() || request.epoch != self.handoff_state.placement().epoch() {
+        if !self.is_warm() || request.epoch != self.handoff_state.epoch_of_stay() {
             return Some(AdoptionOutcome::FamilyClosed);
         }
-        let members = self.family.pids();
-        let occupied = members.len() + self.execs.in_flight.len() + self.execs.adoption_requests.len();
-        let is_member = members.contains(&request.pid) || self.execs.contains(request.pid);
+        let occupied =
+            self.family.pids().len() + self.execs.in_flight.len() + self.execs.adoption_requests.len();
+        // The ID may have been reused for one of the family's threads, which a refusal must not detach.
+        let is_member = is_traced_by_warden(request.pid) || self.execs.contains(request.pid);
         let is_silent = self.current_guest().is_none_or(|guest| guest.silence().is_some());
-        (occupied >= FAMILY_SLOTS_MAX.into() || is_member || is_silent)
+        (occupied >= FAMILY_SLOTS_MAX.into() || is_member || is_silent || self.is_taking_point())
             .then_some(AdoptionOutcome::Inconclusive)
     }
 
@@ -147,10 +149,11 @@ impl HomeWarden {
         self.replay_deferred_calls();
     }
 
-    /// Keeps all file leases while a process is joining, and releases the unneeded ones otherwise.
+    /// Releases the file leases that neither a member nor a joining process needs.
     pub(in crate::home) fn update_joining_leases(&mut self) {
         if let Some(deputy) = &mut self.family.deputy {
-            deputy.has_joining_process = self.execs.in_flight.iter().any(|(_, sent)| sent.adoption.is_some());
+            let joining = self.execs.in_flight.iter().filter(|(_, sent)| sent.adoption.is_some());
+            deputy.joining_pids = joining.map(|(frozen, _)| frozen.pid).collect();
         }
         self.family.release_file_leases();
     }

@@ -1,12 +1,11 @@
 //! Checks, freezes and captures a process that is to join a family that is away.
 
-use std::os::unix::fs::MetadataExt;
-
 use file_cache::Mode;
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::{kcmp, wait};
+use machine::sys::wait;
 use migration::leave::capture::{InjectionMethod, capture};
+use migration::leave::clone_vm::is_alone_in_memory;
 use migration::leave::freeze::FrozenProcess;
 use migration::process::call_site::RecoveryArea;
 use migration::process::tracee::Running;
@@ -49,6 +48,7 @@ impl Family {
         let process = process.ok_or(MoveError::ProcessExited)?;
         require(self.program_uid.is_some_and(|uid| process.belongs_to(uid)), "it belongs to another user")?;
         require([0, std::process::id()].contains(&process.tracer), "it is traced")?;
+        require(procfs::state_letter(&pid.to_string())? != 'D', "it is in an uninterruptible wait")?;
         require(process.thread_count == 1 && procfs::children(pid).is_empty(), "it has threads or children")
     }
 
@@ -64,13 +64,6 @@ impl Family {
         require(Mode::of_process(pid) >= self.file_cache, "it has restricted the file cache")?;
         require(confined::policy_of(wardens, pid.get())?.is_none(), "it is confined")?;
         require(ActiveCooldown::of_process(wardens, pid).is_none(), "it has just come home")?;
-        // `kcmp` can wait for another process's `execve`, which no other user may exploit. Without privileges, processes
-        // that share an address space have the same owner.
-        let owner = |pid| std::fs::metadata(format!("/proc/{pid}")).ok().map(|directory| directory.uid());
-        let own = owner(pid);
-        let mut others =
-            procfs::pids()?.map(LocalPid::new).filter(|other| *other != pid && owner(*other) == own);
-        require(!others.any(|other| kcmp::have_same_memory(pid, other)), "it shares its address space")?;
 
         let layout = require_movable(layout::read(pid, &InspectedAt::Home)?)?;
         let is_private = |backing| matches!(backing, Backing::Anonymous | Backing::Stack | Backing::HomeFile);
@@ -83,12 +76,14 @@ impl Family {
         self.file_leases().monitor_mappings(pid, &Default::default())??;
         self.file_leases().monitor_private_mappings(pid)?;
 
-        let image = capture(frozen, layout, InjectionMethod::Recoverable(area), &self.waiter);
+        let captured = capture(frozen, layout, InjectionMethod::Recoverable(area), &self.waiter)
+            .and_then(|image| Ok((image, is_alone_in_memory(frozen, area, &self.waiter)?)));
         // After a failed injection the thread is no longer listed, and needs the code to recover.
         if !frozen.threads.is_empty() {
             area.erase()?;
         }
-        let image = image?;
+        let (image, is_alone) = captured?;
+        require(is_alone, "it shares its address space")?;
         self.check_cpu_level(&image)?;
         self.rseq_bytes = image.threads.iter().map(|thread| thread.rseq.size).fold(self.rseq_bytes, u32::max);
         Ok(ProgramImage::read(pid, image, area.dirtied_pages().collect())?)

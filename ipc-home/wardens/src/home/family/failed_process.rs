@@ -3,7 +3,6 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
-use machine::config::LOST_EXTENSION;
 use machine::pid::LocalPid;
 use machine::sys::{pidfd, signal};
 use machine::{losses, procfs};
@@ -69,7 +68,7 @@ impl Family {
         let lost = [procfs::process(pid)?];
         let reason = describe_failed_step(step, error);
         let with_pid = format!("{reason} (process {pid})");
-        self.context.write_report_file(LOST_EXTENSION, &with_pid);
+        self.context.write_loss_of(&lost[..1], &with_pid);
         let reports = losses::report_to_ancestors(self.context.wardens_dir(), &lost[0], &with_pid);
         let runs = self.runs_of(&lost);
         runs.print_loss(&lost, &format!("{pid} {}: {reason}", lost[0].comm));

@@ -40,6 +40,8 @@ pub(crate) enum LossCause {
     GuestOutOfMemory { node: String },
     #[error("lost with {node}: it got SIGINT while {node} had been silent for {} s", .silence.as_secs())]
     Interrupted { node: String, silence: Duration },
+    #[error("{cause}; not recovered: {reason}")]
+    NotRecovered { cause: Box<LossCause>, reason: String },
     #[error("lost at its exit: {0}")]
     SharedMemoryNotCopied(String),
     #[error("{GUEST_EXITED_MESSAGE}")]
@@ -107,7 +109,11 @@ impl HomeWarden {
 
     fn print_outcome(&self, lost: &[Process], outcome: &str) -> bool {
         let Some(Process { pid, comm, .. }) = lost.first() else { return false };
-        self.family.runs_of(lost).print_loss(lost, &format!("{pid} {comm}: {outcome}"))
+        let others = match tree_roots(lost).count() {
+            0 | 1 => String::new(),
+            roots => format!(", like {} more of its family", roots - 1),
+        };
+        self.family.runs_of(lost).print_loss(lost, &format!("{pid} {comm}: {outcome}{others}"))
     }
 
     /// Gives up the family because it shares memory with a lost one. A migration in progress is rolled back or fails; if
@@ -128,17 +134,24 @@ impl HomeWarden {
     /// only start later.
     fn record_loss(&self, loss: &LossCause) {
         // Without deputies, it was the program at home that exited, so there is no loss to report.
-        if self.family.deputy.is_none() {
-            return;
-        }
+        let Some(deputy) = &self.family.deputy else { return };
         let is_known = self.current_incarnation().is_some_and(|id| Some(id) == self.guests.reported_dead);
-        let kind = if is_known { LOSS_REPORTED_EXTENSION } else { LOST_EXTENSION };
+        let kind = if is_known && self.recovery.failure.is_none() {
+            LOSS_REPORTED_EXTENSION
+        } else {
+            LOST_EXTENSION
+        };
         let text = loss.describe_outcome();
-        self.context.write_report_file(kind, &text);
         let lost = self.family.live_deputies();
+        if lost.is_empty() || deputy.pids().any(|pid| pid == self.context.pid) {
+            self.context.write_report_file(kind, &text);
+        }
         // Processes that share memory can belong to several jobs.
         let mut reports = Vec::new();
-        for process in lost.iter().filter(|process| lost.iter().all(|other| other.pid != process.parent)) {
+        for process in tree_roots(&lost) {
+            if process.pid != self.context.pid.get() {
+                self.context.write_loss_of(std::slice::from_ref(process), &text);
+            }
             let text = match loss {
                 LossCause::SharerLost(_) => format!("process {} {text}", process.pid),
                 _ => format!("{text} (process {})", process.pid),
@@ -156,8 +169,9 @@ impl HomeWarden {
             std::io::Error::from_raw_os_error(errno.0)
         );
         tracing::warn!(%pid, "{text}");
-        self.context.write_report_file(LOST_EXTENSION, &text);
-        if let Some(process) = procfs::process(pid) {
+        let process = procfs::process(pid);
+        self.context.write_loss_of(process.as_slice(), &text);
+        if let Some(process) = process {
             self.print_outcome(std::slice::from_ref(&process), &text);
             losses::report_to_ancestors(
                 self.context.wardens_dir(),
@@ -189,13 +203,15 @@ impl HomeWarden {
         let Some(guest) = self.current_guest() else { return LossCause::GuestDismissed };
         let (node, calls) =
             (guest.node.clone(), self.family.deputy.as_ref().map_or(0, |deputy| deputy.counts.executed));
-        if let Some((_, kill)) = self.guests.last_killed.filter(|(killed, _)| *killed == guest.incarnation) {
+        let cause = if let Some((_, kill)) =
+            self.guests.last_killed.filter(|(killed, _)| *killed == guest.incarnation)
+        {
             match kill {
                 GuestKill::Signal(signal) => LossCause::GuestSignal { node, signal },
                 GuestKill::OutOfMemory => LossCause::GuestOutOfMemory { node },
             }
         } else if self.is_wait_interrupted() {
-            LossCause::Interrupted { node, silence: guest.link.time_since_ack() }
+            return LossCause::Interrupted { node, silence: guest.link.time_since_ack() };
         } else if self.guests.last_timed_out == Some(guest.incarnation)
             || guest.connection.close_reason() == Some(Closed::TimedOut)
         {
@@ -203,8 +219,17 @@ impl HomeWarden {
             LossCause::LeaseExpired { node, calls, silence, lease }
         } else {
             LossCause::GuestExited { node, calls }
+        };
+        match self.recovery.failure.clone() {
+            Some(reason) => LossCause::NotRecovered { cause: Box::new(cause), reason },
+            None => cause,
         }
     }
+}
+
+/// Iterates over the processes whose parents are not among them, such as adopted tasks.
+fn tree_roots(processes: &[Process]) -> impl Iterator<Item = &Process> {
+    processes.iter().filter(|process| processes.iter().all(|other| other.pid != process.parent))
 }
 
 /// Formats a number with thousands separators, such as 381,204.

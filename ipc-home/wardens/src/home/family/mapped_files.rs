@@ -1,7 +1,7 @@
 //! Handles mapped files that other processes may write. At a guest the mapped pages are copies, so the program comes
 //! home when such a file is about to change or has changed. [`FileLeases`] decides which writers block until then.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::io;
 
 use ipc_home::deputy::files::PageSource;
@@ -108,8 +108,7 @@ impl Family {
         stays_at_home: bool,
         recall: &mut AutoRecall,
     ) {
-        // The deputy has already leased a read-only file in `/dev/shm`.
-        if let Ok(Err(_)) = self.file_leases().monitor_mappings(pid, &BTreeSet::new()) {
+        if !self.file_leases().monitor_new_mappings(pid) {
             self.on_mapped_file_write(stays_at_home, recall);
         }
     }
@@ -125,7 +124,7 @@ impl Family {
 
     /// Releases the file leases that are no longer needed after a process has exited or called `exec`.
     pub(in crate::home) fn release_file_leases(&mut self) {
-        if self.file_leases().has_leases()
+        if self.file_leases().has_changeable_files()
             && let Some(deputy) = &mut self.deputy
         {
             deputy.release_unmapped_files();

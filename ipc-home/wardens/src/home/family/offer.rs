@@ -61,7 +61,7 @@ impl Family {
             Ok(needs) => FromWarden::Offer(Offer {
                 process: self.context.first_process,
                 home_name: self.context.settings.node_name.clone(),
-                command: procfs::command(self.context.pid).unwrap_or_default(),
+                command: procfs::command(self.representative_pid()).unwrap_or_default(),
                 epoch,
                 home_key: self.context.key.hash(),
                 needs,

@@ -14,11 +14,12 @@ use crate::endpoints::reachable_address;
 use crate::home::HomeWarden;
 use crate::home::error::MoveError;
 use crate::home::guests::replies::STEP_TIMEOUT;
+use crate::home::recovery::Recovery;
 use crate::messages::ToGuest;
 
 impl HomeWarden {
     /// Prepares to receive memory. Home opens the connection itself, because it may not be reachable from outside.
-    pub(super) async fn prepare_to_receive_memory(&mut self) -> Result<(), MoveError> {
+    pub(in crate::home) async fn prepare_to_receive_memory(&mut self) -> Result<(), MoveError> {
         let transfer = self.current_move()?.transfer;
         let current_guest = self.current_guest().ok_or(MoveError::AlreadyHome)?;
         let (guest, guest_address) = (current_guest.key_hash, current_guest.reachable_transfer_address());
@@ -104,6 +105,7 @@ impl HomeWarden {
         self.transfers.stop_receiving();
         self.staging = StagingMappings::default();
         self.calls.clear();
+        self.recovery = Recovery::default();
     }
 
     /// Aborts a migration home, so that the deputies execute calls again.

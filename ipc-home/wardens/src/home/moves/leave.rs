@@ -22,6 +22,10 @@ impl HomeWarden {
         let moving = self.current_move.as_mut().ok_or(MoveError::NoMigration)?;
         let sources = moving.departure.start_write_tracking(&self.family).await?;
         self.wait_for_transfer(dialled).await?;
+        if let Some((writer, memory)) = self.start_departure_point(transfer) {
+            self.transfers.ensure_thread()?.copy_to(writer);
+            self.current_move()?.point_memory = Some(memory);
+        }
         let copied = self.transfers.ensure_thread()?.send_precopy_rounds(transfer, sources);
         let sent = timeout(PRECOPY_TIMEOUT, self.wait_for_transfer(copied)).await;
         self.current_move()?.transfer_stats += sent.map_err(|_| MoveError::CopyTimeout)??;
@@ -87,6 +91,10 @@ impl HomeWarden {
                 self.guests.dismiss(incarnation, self.handoff_state.placement().issued_epoch_max());
             }
             return Err(error);
+        }
+        if self.context.settings.recovery_dir.is_some() {
+            let (image, memory) = (moving.image.clone(), moving.point_memory.take());
+            self.start_recovery(image, memory);
         }
         self.family.shared_memory().free_stale_content();
         // A process may already be blocked opening the shared memory.

@@ -21,15 +21,19 @@ use transport::Epoch;
 use self::departure::Departure;
 use super::HomeWarden;
 use super::error::MoveError;
+use super::recovery::PointAttempt;
 use crate::bulk::TransferStats;
 use crate::control::{GuestWardenEndpoint, MoveReport, Sharing};
+use crate::point_store::PendingMemory;
 use crate::{describe, failpoints};
 
-/// The data of a migration in progress. Which step comes next is kept in the placement.
+/// The data of a migration or recovery point in progress. Which step comes next is kept in the placement.
 #[derive(Default)]
 pub(super) struct Migration {
     /// Whether the destination is home. Unlike the placement's destination, this stays set during a rollback.
     pub(super) is_to_home: bool,
+    /// Set if the family only sends a recovery point, and stays where it is.
+    pub(super) point: Option<PointAttempt>,
     /// Transfer ID, included in every memory frame.
     pub(super) transfer: u64,
     /// Address of the memory receiver.
@@ -38,6 +42,8 @@ pub(super) struct Migration {
     pub(super) transfer_stats: TransferStats,
     /// The processes that are leaving home, if home is the source.
     pub(super) departure: Departure,
+    /// The copy of their memory that becomes the recovery point.
+    point_memory: Option<PendingMemory>,
     /// The captured image of the family.
     pub(super) image: FamilyImage,
     /// Whether the source guest had no process left to capture. The handoff still completes, with an empty family.
@@ -85,6 +91,7 @@ impl HomeWarden {
         }
         let done = self.current_move.take();
         self.replay_deferred_calls();
+        self.update_recovery();
         moved?;
         let Migration { frozen_at, resumed_at, transfer_stats: sent, has_family_ended, .. } =
             done.ok_or(MoveError::NoMigration)?;
@@ -116,11 +123,12 @@ impl HomeWarden {
             None => Location::Home,
             Some((node, accept)) => self.dial_guest(node, accept).await?,
         };
-        self.run_move(location).await
+        self.run_handoff(HomeEvent::MigrationRequested(location)).await
     }
 
-    async fn run_move(&mut self, to: Location) -> Result<(), MoveError> {
-        self.handoff_state.decide(HomeEvent::MigrationRequested(to));
+    /// Performs the steps that follow from a request for a migration or a recovery point.
+    pub(super) async fn run_handoff(&mut self, request: HomeEvent) -> Result<(), MoveError> {
+        self.handoff_state.decide(request);
         let mut outcome = None;
         loop {
             let Some(action) = self.handoff_state.pending_actions.pop_front() else {
@@ -151,7 +159,10 @@ impl HomeWarden {
                         self.clear_migration_state();
                     }
                 }
-                HomeAction::Migrated => outcome = Some(self.finish_move()),
+                HomeAction::Migrated | HomeAction::Recovered => outcome = Some(self.finish_move()),
+                HomeAction::PointFinished => {
+                    outcome = Some(self.current_move()?.error.take().map_or(Ok(()), Err))
+                }
                 HomeAction::MigrationRefused(reason)
                 | HomeAction::NotMigrated(reason)
                 | HomeAction::FamilyLost(reason) => {
@@ -179,6 +190,9 @@ impl HomeWarden {
         }
         let done = match location {
             Location::Home => self.step_at_home(request).await,
+            Location::Guest(incarnation) if self.is_taking_point() => {
+                self.step_of_point(incarnation, request).await
+            }
             Location::Guest(incarnation) => self.step_at_guest(incarnation, request).await,
         };
         self.current_move()?.awaited_step = None;
@@ -196,7 +210,10 @@ impl HomeWarden {
                 tracing::debug!(?location, ?request, reason, "the migration step was superseded");
             }
             Err(error) => {
-                tracing::info!(?location, ?request, reason = describe(&error), "a migration step failed");
+                // Points often fail, and the log is not rotated.
+                if !self.is_taking_point() {
+                    tracing::info!(?location, ?request, reason = describe(&error), "a migration step failed");
+                }
                 self.current_move()?.error = Some(error);
                 self.handoff_state.decide(HomeEvent::RequestFailed(location, request));
             }
@@ -204,11 +221,16 @@ impl HomeWarden {
         Ok(())
     }
 
-    /// Returns whether the current operation is cancelled, because the body is lost or the migration step was
-    /// superseded.
+    /// Returns whether the current operation is cancelled, because the body is lost, the migration step was superseded, or a
+    /// recovery point takes too long.
     pub(super) fn is_cancelled(&self) -> bool {
         let step = self.current_move.as_ref().and_then(|moving| moving.awaited_step);
         self.handoff_state.placement().is_lost()
+            || self
+                .current_move
+                .as_ref()
+                .and_then(|moving| moving.point.as_ref())
+                .is_some_and(PointAttempt::is_overdue)
             || step.is_some_and(|(location, request)| !self.handoff_state.awaits_reply(location, request))
     }
 
@@ -235,6 +257,14 @@ impl HomeWarden {
         Ok(())
     }
 
+    pub(super) fn is_taking_point(&self) -> bool {
+        self.current_move.as_ref().is_some_and(|moving| moving.point.is_some())
+    }
+
+    pub(super) fn is_migrating(&self) -> bool {
+        self.current_move.as_ref().is_some_and(|moving| moving.point.is_none())
+    }
+
     /// Returns the migration in progress.
     pub(super) fn current_move(&mut self) -> Result<&mut Migration, MoveError> {
         self.current_move.as_mut().ok_or(MoveError::NoMigration)
@@ -242,6 +272,10 @@ impl HomeWarden {
 }
 
 impl Migration {
+    pub(super) fn for_point(transfer: u64, point: PointAttempt) -> Migration {
+        Migration { transfer, point: Some(point), ..Migration::default() }
+    }
+
     /// Returns the error for a migration that has failed. `earlier` is the error that a previous call returned, if any.
     fn take_error(&mut self, reason: Reason, earlier: Option<MoveError>) -> MoveError {
         match reason {

@@ -70,7 +70,7 @@ impl StagingMappings {
         let _ = done.send(target.map_err(Into::into));
     }
 
-    fn prepare_page_target(
+    pub(in crate::home) fn prepare_page_target(
         &mut self,
         pid: LocalPid,
         plan: &LayoutPlan,
@@ -114,7 +114,7 @@ impl StagingMappings {
     }
 
     /// Frees the memory that the deputies have received for a migration home that was aborted.
-    pub(super) fn free_all(&mut self, family: &mut Family, transfers: &Transfers) {
+    pub(in crate::home) fn free_all(&mut self, family: &mut Family, transfers: &Transfers) {
         let Some(reserved_region) = family.reserved_region else { return };
         transfers.stop_receiving();
         family.shared_memory().restore_original_sizes();

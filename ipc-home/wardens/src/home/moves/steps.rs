@@ -44,7 +44,7 @@ impl HomeWarden {
     }
 
     /// Requests a migration step from this guest warden. Returns `None` if the step has no reply.
-    pub(super) async fn step_at_guest(
+    pub(in crate::home) async fn step_at_guest(
         &mut self,
         guest: Incarnation,
         request: HandoffRequest,
@@ -146,7 +146,7 @@ impl HomeWarden {
         let key = next.map_or_else(|| self.context.key.hash(), |next| next.key_hash);
         let moving = self.current_move()?;
         let (pages, transfer) = (moving.receiver_address.ok_or(MoveError::NotPrepared)?, moving.transfer);
-        self.guests.send(guest, ToGuest::Copy { epoch, pages, key, transfer, rounds })?;
+        self.guests.send(guest, ToGuest::Copy { epoch, pages, key, transfer, rounds, point: None })?;
         match self.wait_for_reply(guest, HandoffRequest::Copy(epoch)).await? {
             ToHome::Copied { transfer: copied, sent, is_evicted, .. } if copied == transfer => {
                 self.current_move()?.transfer_stats += sent;
@@ -181,7 +181,7 @@ impl HomeWarden {
             family.processes.iter().try_for_each(|image| self.family.check_cpu_level(image))?;
         }
         if let Some(deputy) = &mut self.family.deputy {
-            deputy.threads.acknowledge_signals(&family);
+            deputy.acknowledge_signals(&family);
             if stays_away {
                 deputy.sync_signal_state(&family);
             }
@@ -316,7 +316,7 @@ const DOWNTIME_MAX: Duration = Duration::from_secs(5);
 
 /// The longest time that a family is kept frozen for home's clocks to catch up, so that its monotonic clocks do not
 /// step backwards.
-const CLOCK_CATCH_UP_MAX: Duration = Duration::from_secs(120);
+pub(in crate::home) const CLOCK_CATCH_UP_MAX: Duration = Duration::from_secs(120);
 
 /// The most by which a guest's wall clock may differ from home's. A program reads the guest's, but its timers and the
 /// times of its files follow home's.

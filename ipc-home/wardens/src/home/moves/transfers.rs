@@ -40,7 +40,7 @@ impl Transfers {
     }
 
     /// Returns the memory transfer thread, and starts it if necessary.
-    pub(super) fn ensure_thread(&mut self) -> io::Result<&PagesThreadHandle> {
+    pub(crate) fn ensure_thread(&mut self) -> io::Result<&PagesThreadHandle> {
         let bulk = match self.pages_thread.take() {
             Some(bulk) => bulk,
             None => self.start_thread()?,
@@ -62,13 +62,13 @@ impl Transfers {
         Ok(bulk)
     }
 
-    pub(super) fn next_id(&mut self) -> u64 {
+    pub(crate) fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
     }
 
     /// Stops receiving all memory transfers that have begun so far, and closes the files that they write to.
-    pub(super) fn stop_receiving(&self) {
+    pub(crate) fn stop_receiving(&self) {
         if let Some(bulk) = &self.pages_thread {
             bulk.ignore_transfers_before(self.last_id + 1);
         }

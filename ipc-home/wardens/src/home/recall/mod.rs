@@ -1,7 +1,6 @@
 //! Automatic recall: when a migrated program needs something that only works at home, its family is brought home and
 //! stays for a cooldown.
 
-mod memory_claim;
 pub(super) mod trips;
 
 use std::time::Duration;
@@ -13,7 +12,6 @@ use migration::arrive::cgroups::MemoryPools;
 use tokio::time::{Instant, sleep_until};
 use transport::Epoch;
 
-use self::memory_claim::MemoryClaim;
 use super::HomeWarden;
 use super::events::Event;
 use super::family::Family;
@@ -23,6 +21,7 @@ use crate::cooldown::{self, ActiveCooldown, TripCost};
 use crate::describe;
 use crate::files::write_atomically;
 use crate::messages::ToGuest;
+use crate::size_claim::SizeClaim;
 
 /// The state of automatic recalls: the pending cause and the outcome of earlier attempts.
 #[derive(Debug, Default)]
@@ -38,7 +37,7 @@ pub(super) struct AutoRecall {
     /// After a failed recall, the time of the next attempt and the current backoff.
     retry_schedule: Option<(Instant, Duration)>,
     /// Home's memory that is reserved for the pending recall.
-    memory_claim: Option<MemoryClaim>,
+    memory_claim: Option<SizeClaim>,
 }
 
 impl AutoRecall {
@@ -102,18 +101,22 @@ impl HomeWarden {
         {
             return;
         }
-        match MemoryClaim::new(&self.context.settings.control_socket, bytes) {
-            Ok((claim, total))
-                if total < MemoryPools::of_process(self.family.representative_pid().get()).spare_bytes() =>
-            {
-                self.auto_recall.request(RecallCause::Need(MEMORY_NEED.into()), &self.family);
-                self.auto_recall.memory_claim = self.auto_recall.is_pending().then_some(claim);
-            }
+        let Some(claim) = self.claim_home_memory("recall", bytes) else {
             // The guest repeats its request.
-            refused => {
-                tracing::debug!(bytes, ?refused, "cannot reserve the home node's memory for the family")
-            }
-        }
+            return tracing::debug!(bytes, "cannot reserve the home node's memory for the family");
+        };
+        self.auto_recall.request(RecallCause::Need(MEMORY_NEED.into()), &self.family);
+        self.auto_recall.memory_claim = self.auto_recall.is_pending().then_some(claim);
+    }
+
+    /// Reserves memory for the family's return if home can spare it. The workers of a pool ask at the same time.
+    /// A warden may hold one claim for each purpose.
+    pub(super) fn claim_home_memory(&self, purpose: &str, bytes: u64) -> Option<SizeClaim> {
+        let path = self.context.settings.control_socket.with_extension(format!("{purpose}.returning"));
+        let claim = SizeClaim::create(path).ok()?;
+        let total = claim.resize(bytes).ok()?;
+        (total < MemoryPools::of_process(self.family.representative_pid().get()).spare_bytes())
+            .then_some(claim)
     }
 
     /// Asks the guest to freeze the family if it is a task without a reservation at home, and returns whether it is. All its
@@ -171,19 +174,25 @@ impl HomeWarden {
                 return self.retry_recall_at(due, cause);
             }
         }
-        let last_recall_epoch = Some(self.handoff_state.placement().epoch());
-        self.auto_recall = AutoRecall { last_recall_epoch, ..AutoRecall::default() };
-        let (uid, command) =
-            self.context.last_known_first_process().map(|first| (first.uids[0], first.comm)).unzip();
-        let record = CameHomeRecord { command: command.unwrap_or_default(), cause, uid };
-        let report = self.context.settings.control_socket.with_extension(CAME_HOME_EXTENSION);
         // The balancer must find the cooldown as soon as the agent has read the report.
         cooldown_pids
             .retain(|pid| *pid != first || procfs::is_alive(first, self.context.first_process.start_ticks));
         let start = |pid| cooldown::start(self.context.wardens_dir(), pid, &what, trip_cost);
-        let started = cooldown_pids.into_iter().try_for_each(start);
-        let written = write_atomically(&report, record.encode());
-        if let Err(error) = started.and(written) {
+        if let Err(error) = cooldown_pids.into_iter().try_for_each(start) {
+            tracing::warn!(%error, "cannot record the program's cooldown");
+        }
+        self.report_automatic_return(cause, false);
+    }
+
+    /// Drops any pending recall, and tells the agent why the family has come home without its request.
+    pub(super) fn report_automatic_return(&mut self, cause: RecallCause, is_recovery: bool) {
+        let last_recall_epoch = Some(self.handoff_state.placement().epoch());
+        self.auto_recall = AutoRecall { last_recall_epoch, ..AutoRecall::default() };
+        let (uid, command) =
+            self.context.last_known_first_process().map(|first| (first.uids[0], first.comm)).unzip();
+        let record = CameHomeRecord { command: command.unwrap_or_default(), cause, uid, is_recovery };
+        let report = self.context.settings.control_socket.with_extension(CAME_HOME_EXTENSION);
+        if let Err(error) = write_atomically(&report, record.encode()) {
             tracing::warn!(%error, "cannot record why the program came home");
         }
     }

@@ -1,0 +1,86 @@
+//! Recovery from points that are taken while a program is away.
+
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, suspend};
+use cluster_tests::support::{WAIT_TIMEOUT, call_counts, migrate, restart_agents, wait_for};
+
+use super::{
+    RECOVERED, cluster_with_recovery, finish, kill_guest_wardens, send_away, shell, start_worker,
+    wait_for_events,
+};
+
+/// Each effect needs a new point, which inherits most of its pages. The last is taken at another guest than the first.
+pub(super) fn after_effects(backend: Backend) {
+    let lab = cluster_with_recovery(backend, 3, &[]);
+    let worker = start_worker(&lab);
+    send_away(&lab, &worker, "n3");
+    shell(&lab, "touch /tmp/print");
+    worker.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"printed\n")).unwrap();
+    wait_until_covered(&lab, &worker);
+    send_away(&lab, &worker, "n2");
+    for _ in 0..2 {
+        shell(&lab, &format!("kill -USR1 {}", worker.pid()));
+        wait_until_covered(&lab, &worker);
+    }
+    assert!(lab.node(1).homing(&["ps"]).unwrap().text().contains("moved 2 times"), "a point is no migration");
+    kill_guest_wardens(&lab);
+    wait_for_events(&lab, RECOVERED, 1);
+    assert!(lab.node(1).homing(&["events", "--json"]).unwrap().text().contains(r#""recovered""#));
+    assert_eq!(finish(&lab, worker), "ready\nprinted\nx 2 True");
+}
+
+/// Waits until the worker has completed its latest effect, which precedes its next calls, and has a point again.
+fn wait_until_covered(lab: &Lab, worker: &RunningProgram) {
+    let calls = || call_counts(lab, worker.pid()).1;
+    for _ in 0..2 {
+        let before = calls();
+        wait_for("further calls", || calls() > before + 2);
+    }
+    let why = || lab.node(1).homing(&["why", &worker.pid().to_string()]).unwrap().text();
+    wait_for("a new point", || why().contains("recovery: covered, a loss would repeat"));
+}
+
+/// The guest warden dies in its second point. The first one or the second must cover the program.
+pub(super) fn at_each_step(backend: Backend) {
+    let lab = cluster_with_recovery(backend, 2, FREQUENT_POINTS);
+    let worker = start_worker(&lab);
+    for (round, step) in (1..).zip(["copy", "stop", "take", "go on"]) {
+        restart_agents(&lab, 2..=2, &[], &[("HOMING_FAIL", &format!("guest.{step}:kill 2"))]);
+        migrate(&lab, worker.pid(), "n2");
+        wait_for_events(&lab, RECOVERED, round);
+    }
+    shell(&lab, "touch /tmp/print");
+    assert_eq!(finish(&lab, worker), "ready\nprinted\nx 0 True");
+}
+
+/// The signal never reaches the guest, so the call that home restarts must be interrupted by it.
+pub(super) fn with_a_blocked_call(backend: Backend) {
+    let lab = cluster_with_recovery(backend, 2, FREQUENT_POINTS);
+    let waiter = lab.node(1).exec(&Program::new("python3").args(&["-c", WAITER]).user(User::Worker)).unwrap();
+    waiter.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
+    migrate(&lab, waiter.pid(), "n2");
+    shell(&lab, "touch /tmp/moved");
+    let call = || lab.node(1).read_file(&format!("/proc/{}/syscall", waiter.pid())).unwrap();
+    wait_for("the sleep", || call().starts_with(format!("{} ", libc::SYS_clock_nanosleep).as_bytes()));
+    let epoch = || lab.node(1).run(&["sh", "-c", "cat /run/homing/wardens/home-*.epoch"]).unwrap().text();
+    for _ in 0..3 {
+        let before = epoch();
+        wait_for("another point to begin", || epoch() != before);
+    }
+    lab.node(2).guest_wardens().into_iter().for_each(suspend);
+    shell(&lab, &format!("kill -USR1 {}", waiter.pid()));
+    kill_guest_wardens(&lab);
+    let finished = waiter.finish(WAIT_TIMEOUT).unwrap();
+    assert_eq!((finished.code, finished.text().as_str()), (0, "ready\n-1 True"));
+}
+
+const FREQUENT_POINTS: &[(&str, &str)] = &[("HOMING_FAIL", "points:every 200")];
+
+const WAITER: &str = r#"
+import ctypes, os, signal
+signal.signal(signal.SIGUSR1, lambda *_: None)
+libc, duration, left = ctypes.CDLL(None), (ctypes.c_long * 2)(1000, 0), (ctypes.c_long * 2)()
+os.write(1, b"ready\n")
+while not os.path.exists("/tmp/moved"):
+    os.sched_yield()
+print(libc.nanosleep(duration, left), 900 < left[0] <= 1000)
+"#;

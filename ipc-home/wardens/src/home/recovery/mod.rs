@@ -1,0 +1,176 @@
+//! Keeps a *recovery point* of a family that is away, from which it [continues at home](restore) if its guest is lost
+//! while it is [covered](ipc_home::deputy::Coverage). The first point is the state in which it left, and
+//! [later ones](later_points) replace it.
+
+mod holders;
+mod later_points;
+mod restore;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipc_home::deputy::Uncovered;
+use machine::procfs;
+use migration::travel::image::FamilyImage;
+
+use self::later_points::LaterPoints;
+pub(super) use self::later_points::PointAttempt;
+use super::HomeWarden;
+use super::error::MoveError;
+use crate::clocks::Clocks;
+use crate::control::RecoveryStatus;
+use crate::describe;
+use crate::point_store::{Destination, DiskQuota, PendingMemory, PointWriter, StoreError, StoredMemory};
+use crate::size_claim::SizeClaim;
+
+/// The state of recovery since the family left home.
+#[derive(Default)]
+pub(super) struct Recovery {
+    point: Option<Point>,
+    /// Why the family has no point, if it should have one.
+    uncovered_for: Option<RecoveryError>,
+    /// This is `None` if recovery is off.
+    later_points: Option<LaterPoints>,
+    /// Home's memory for the point, from the decision to recover.
+    memory_claim: Option<SizeClaim>,
+    /// Why a lost family has not been recovered.
+    pub(super) failure: Option<String>,
+}
+
+struct Point {
+    image: FamilyImage,
+    taken_at: Instant,
+    taken_unix_ms: u64,
+    /// The latest time that the family can have seen at its guest.
+    clocks: Option<Clocks>,
+    memory: PointMemory,
+    /// When the files that the family has used since then were last checked.
+    files_checked_at: Instant,
+}
+
+enum PointMemory {
+    Pending(PendingMemory),
+    Written(Arc<StoredMemory>),
+}
+
+#[derive(Debug, thiserror::Error)]
+enum RecoveryError {
+    #[error(transparent)]
+    Uncovered(#[from] Uncovered),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Restore(#[from] MoveError),
+    #[error("it is confined, or its memory is reserved only at its guest")]
+    MayNotRunAtHome,
+    #[error("the home node has too little memory for it")]
+    NoMemory,
+    #[error("the home node's clocks are behind its own")]
+    ClocksBehind,
+}
+
+impl Point {
+    fn new(image: FamilyImage, clocks: Option<Clocks>, memory: PointMemory) -> Point {
+        let (now, taken_unix_ms) = (Instant::now(), machine::clock::unix_ms());
+        Point { image, taken_at: now, taken_unix_ms, clocks, memory, files_checked_at: now }
+    }
+
+    fn poll_memory(&mut self) -> Result<(), StoreError> {
+        if let PointMemory::Pending(pending) = &mut self.memory
+            && let Ok(written) = pending.try_recv()
+        {
+            self.memory = PointMemory::Written(Arc::new(written?));
+        }
+        Ok(())
+    }
+
+    fn written_memory(&self) -> Result<&StoredMemory, StoreError> {
+        match &self.memory {
+            PointMemory::Written(memory) => Ok(memory),
+            PointMemory::Pending(_) => Err(StoreError::Incomplete),
+        }
+    }
+}
+
+impl Recovery {
+    /// Returns what users see of the family's coverage, or `None` if recovery is off.
+    pub(super) fn status(&self) -> Option<RecoveryStatus> {
+        let uncovered = || Some(RecoveryStatus::Uncovered(describe(self.uncovered_for.as_ref()?).into()));
+        self.point.as_ref().map(|point| RecoveryStatus::CoveredSince(point.taken_unix_ms)).or_else(uncovered)
+    }
+}
+
+impl HomeWarden {
+    /// Starts to store the memory of a departure, unless recovery is off or the family could not run at home.
+    pub(super) fn start_departure_point(&self, transfer: u64) -> Option<(PointWriter, PendingMemory)> {
+        self.context.settings.recovery_dir.as_ref().filter(|_| self.may_run_at_home())?;
+        self.new_point_file(transfer)
+            .and_then(|destination| Ok(PointWriter::start(destination)?))
+            .inspect_err(|error| tracing::info!(%error, "the family leaves without a recovery point"))
+            .ok()
+    }
+
+    fn new_point_file(&self, transfer: u64) -> Result<Destination, StoreError> {
+        let settings = &self.context.settings;
+        let dir = settings.recovery_dir.as_ref().ok_or(StoreError::NoSpace)?;
+        let uid = procfs::real_uid(self.family.representative_pid())?;
+        Ok(Destination::NewFile(DiskQuota::new(dir, uid, &settings.control_socket, transfer)?))
+    }
+
+    /// Starts recovery for a family whose processes have just become deputies.
+    pub(super) fn start_recovery(&mut self, image: FamilyImage, memory: Option<PendingMemory>) {
+        // The program may have been confined during pre-copy.
+        let may_run_at_home = self.may_run_at_home();
+        let Some(deputy) = &mut self.family.deputy else { return };
+        deputy.start_coverage(&image);
+        self.recovery = Recovery { later_points: Some(LaterPoints::new()), ..Recovery::default() };
+        match memory.filter(|_| may_run_at_home) {
+            Some(memory) => self.recovery.point = Some(Point::new(image, None, PointMemory::Pending(memory))),
+            None if may_run_at_home => self.drop_point(Uncovered::NoPoint.into()),
+            None => self.drop_point(RecoveryError::MayNotRunAtHome),
+        }
+        self.update_recovery();
+    }
+
+    fn may_run_at_home(&self) -> bool {
+        self.family.may_come_home() && !self.context.away_mark().exists()
+    }
+
+    /// Frees the point once it is useless, and schedules the next. This must follow every event, so that no direct
+    /// channel is missed.
+    pub(super) fn update_recovery(&mut self) {
+        let Some(deputy) = self.family.deputy.as_mut().filter(|_| self.recovery.later_points.is_some())
+        else {
+            return;
+        };
+        if self.offloads.is_in_use() && deputy.coverage.check().is_ok() {
+            deputy.coverage.end("a direct channel");
+        }
+        if let Some(point) = &mut self.recovery.point {
+            if point.files_checked_at.elapsed() >= FILE_CHECK_INTERVAL {
+                point.files_checked_at = Instant::now();
+                deputy.check_covered_files();
+            }
+            let stored = point.poll_memory().map_err(RecoveryError::from);
+            if let Err(error) = stored.and(deputy.coverage.check().map_err(RecoveryError::from)) {
+                self.drop_point(error);
+            }
+        }
+        self.schedule_next_point();
+    }
+
+    fn drop_point(&mut self, reason: RecoveryError) {
+        tracing::debug!(reason = describe(&reason), "the family is not covered");
+        if let Some(deputy) = &mut self.family.deputy {
+            deputy.coverage.end_for(Uncovered::NoPoint);
+        }
+        if let Some(later_points) = &mut self.recovery.later_points {
+            later_points.on_coverage_ended();
+        }
+        (self.recovery.point, self.recovery.uncovered_for) = (None, Some(reason));
+    }
+}
+
+/// The shortest interval between two checks of the files that a covered family has used. Only the check at a recovery is
+/// needed for safety; the others lead to a new point sooner.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,0 +1,113 @@
+//! The file of a recovery point and its index. Each *slot* of the file holds a digest and a page.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use machine::pid::HomePid;
+use migration::travel::digest;
+use migration::travel::pages::{PAGE, PAGE_BYTES, PageRun, append_range};
+use parking_lot::Mutex;
+use rangemap::RangeMap;
+
+use super::{DiskQuota, StoreError};
+use crate::memory::LayoutPlan;
+
+/// The layouts and private pages of a family.
+pub(crate) struct StoredMemory {
+    pub(super) file: Arc<PointFile>,
+    pub(super) processes: HashMap<HomePid, StoredProcess>,
+    /// The pages of all writes up to this one are inherited from an earlier point.
+    pub(super) last_inherited_write: u64,
+}
+
+/// A file that successive points share, so that they store only the pages that have changed.
+pub(super) struct PointFile {
+    pub(super) slots: File,
+    /// This is taken out while a point is being written.
+    pub(super) write_access: Mutex<Option<WriteAccess>>,
+}
+
+/// The right to write a [`PointFile`].
+pub(super) struct WriteAccess {
+    pub(super) quota: DiskQuota,
+    pub(super) write_count: u64,
+}
+
+#[derive(Default)]
+pub(super) struct StoredProcess {
+    /// The stored pages, by address.
+    pub(super) extents: RangeMap<u64, Extent>,
+    /// The sum of the inherited pages' digests, as the guest has computed it.
+    pub(super) inherited_digest: u64,
+    pub(super) final_plan: Option<LayoutPlan>,
+}
+
+/// Consecutive pages in consecutive slots, from one write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Extent {
+    pub(super) first_address: u64,
+    pub(super) first_slot: u64,
+    /// The write's sequence number. It is mixed into the stored digests, so that a lost write is detected.
+    pub(super) write_number: u64,
+}
+
+impl Extent {
+    pub(super) fn slots(self, addresses: &Range<u64>) -> Range<u64> {
+        let slot = |address| self.first_slot + (address - self.first_address) / PAGE;
+        slot(addresses.start)..slot(addresses.end)
+    }
+
+    pub(super) fn stored_digest(self, page_digest: u64) -> [u8; DIGEST_BYTES] {
+        (page_digest ^ self.write_number).to_le_bytes()
+    }
+}
+
+impl StoredMemory {
+    /// Returns the size of all pages.
+    pub(crate) fn bytes(&self) -> u64 {
+        let extents = self.processes.values().flat_map(|process| process.extents.iter());
+        extents.map(|(range, _)| range.end - range.start).sum()
+    }
+
+    /// Returns the mappings that a process needs before its pages are written.
+    pub(crate) fn plan(&self, pid: HomePid) -> Result<&LayoutPlan, StoreError> {
+        self.processes.get(&pid).and_then(|process| process.final_plan.as_ref()).ok_or(StoreError::Incomplete)
+    }
+
+    /// Passes the pages of a process to `consume`, at most one batch at a time. They are valid only if this succeeds.
+    pub(crate) fn read(
+        &self,
+        pid: HomePid,
+        mut consume: impl FnMut(&[PageRun], &[u8]) -> io::Result<()>,
+    ) -> Result<(), StoreError> {
+        let process = self.processes.get(&pid).ok_or(StoreError::Incomplete)?;
+        let mut inherited_digest = 0_u64;
+        for (range, extent) in process.extents.iter() {
+            let addresses = range.clone().step_by(PAGE_BYTES);
+            let mut slots = vec![0; addresses.clone().count() * SLOT_BYTES];
+            self.file.slots.read_exact_at(&mut slots, extent.slots(range).start * SLOT_BYTES as u64)?;
+            let (mut runs, mut data) = (Vec::new(), Vec::with_capacity(slots.len()));
+            for (address, slot) in addresses.zip(slots.chunks(SLOT_BYTES)) {
+                let (stored, page) = slot.split_at(DIGEST_BYTES);
+                let page_digest = digest::of_page_at(pid, address, page);
+                if stored != extent.stored_digest(page_digest) {
+                    return Err(StoreError::Damaged);
+                }
+                if extent.write_number <= self.last_inherited_write {
+                    inherited_digest = inherited_digest.wrapping_add(page_digest);
+                }
+                data.extend_from_slice(page);
+            }
+            append_range(&mut runs, range.start, range.end);
+            consume(&runs, &data)?;
+        }
+        if inherited_digest == process.inherited_digest { Ok(()) } else { Err(StoreError::Damaged) }
+    }
+}
+
+const DIGEST_BYTES: usize = size_of::<u64>();
+pub(super) const SLOT_BYTES: usize = DIGEST_BYTES + PAGE_BYTES;

@@ -1,0 +1,56 @@
+//! Limits the disk space of recovery points. Those of one user take at most as much as they leave free for others.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use super::StoreError;
+use crate::size_claim::SizeClaim;
+
+/// The disk space of one recovery point.
+pub(crate) struct DiskQuota {
+    dir: PathBuf,
+    claim: SizeClaim,
+    granted_bytes: u64,
+}
+
+impl DiskQuota {
+    /// Creates the quota for a user's point in `dir`. The warden's socket and transfer identify the point.
+    pub(crate) fn new(dir: &Path, uid: u32, socket: &Path, transfer: u64) -> io::Result<DiskQuota> {
+        let claim = SizeClaim::create(socket.with_extension(format!("{transfer}.point-of-{uid}")))?;
+        Ok(DiskQuota { dir: dir.to_owned(), claim, granted_bytes: 0 })
+    }
+
+    pub(super) fn create_file(&self) -> io::Result<File> {
+        File::options()
+            .read(true)
+            .write(true)
+            .mode(0o600)
+            .custom_flags(libc::O_TMPFILE | libc::O_EXCL)
+            .open(&self.dir)
+    }
+
+    /// Checks that the file may have this size.
+    pub(super) fn allow(&mut self, bytes: u64) -> Result<(), StoreError> {
+        if bytes <= self.granted_bytes {
+            return Ok(());
+        }
+        let wanted = bytes + bytes.min(GROWTH_BYTES_MAX);
+        let of_user = self.claim.resize(wanted)?;
+        let disk = rustix::fs::statvfs(&self.dir).map_err(io::Error::from)?;
+        let reserve = (disk.f_blocks.saturating_mul(disk.f_frsize) / 10).min(RESERVE_BYTES_MAX);
+        let needed = of_user.saturating_add(reserve + (wanted - self.granted_bytes));
+        if needed > disk.f_bavail.saturating_mul(disk.f_frsize) {
+            return Err(StoreError::NoSpace);
+        }
+        self.granted_bytes = wanted;
+        Ok(())
+    }
+}
+
+/// The most that a file grows between two checks of the free space.
+const GROWTH_BYTES_MAX: u64 = 32 << 20;
+
+/// A tenth of the file system stays free for the node's other state, up to this size.
+const RESERVE_BYTES_MAX: u64 = 4 << 30;
