@@ -88,6 +88,24 @@ def check_signals_and_stops() -> None:
     wait_for_state(program, "Z")
 
 
+def check_signal_of_timeout() -> None:
+    """timeout(1) signals its child and then its group. The pause lets a wrapper see the two apart."""
+    job = Job(sys.executable, "-c", PRINT_SIGNALS)
+    read_number()
+    gap = 1.0
+    while gap >= 0.01:
+        started = time.monotonic()
+        os.kill(job.pid, signal.SIGINT)
+        time.sleep(0.002)
+        os.kill(-job.pid, signal.SIGINT)
+        gap = time.monotonic() - started
+        os.kill(job.pid, signal.SIGRTMIN + 1)
+        received = list(iter(read_number, signal.SIGRTMIN + 1))
+    assert received == [signal.SIGINT], received
+    os.kill(job.pid, signal.SIGKILL)
+    job.expect(os.CLD_KILLED, signal.SIGKILL)
+
+
 def check_statuses() -> None:
     Job("sh", "-c", "exit 42").expect(os.CLD_EXITED, 42)
     Job("/no/such/program").expect(os.CLD_EXITED, 127)
@@ -112,14 +130,19 @@ def check_pipes() -> None:
 
 
 def print_inherited_state() -> None:
-    start = ["env", "--ignore-signal=CHLD,HUP", "--block-signal=USR1", *sys.argv[1:]]
+    start = ["env", "--ignore-signal=CHLD,HUP,PIPE", "--block-signal=USR1", *sys.argv[1:]]
     subprocess.run([*start, "grep", "-E", "Sig(Blk|Ign)", "/proc/self/status"], check=True)
     subprocess.run([*start, "ls", "/proc/self/fd"], check=True)
+    subprocess.run([*start, "sh", "-c", "kill -PIPE $$"], check=True)
+    closed = ["sh", "-c", 'exec "$@" <&- >&-', "sh", *start]
+    subprocess.run([*closed, "test", "!", "-e", "/dev/stdin", "-a", "!", "-e", "/dev/stdout"], check=True)
 
 
 if session := os.fork():
     sys.exit(os.waitstatus_to_exitcode(os.waitpid(session, 0)[1]))
 os.setsid()
+# Python ignores this signal, which the jobs would inherit.
+signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 keyboard, terminal = pty.openpty()
 fcntl.ioctl(terminal, termios.TIOCSCTTY, 0)
 modes = termios.tcgetattr(terminal)
@@ -128,6 +151,8 @@ termios.tcsetattr(terminal, termios.TCSANOW, modes)
 signal.signal(signal.SIGTTOU, signal.SIG_IGN)
 with open(keyboard, "rb", closefd=False) as screen:
     check_signals_and_stops()
+    if "--report" in sys.argv:
+        check_signal_of_timeout()
     check_statuses()
     check_terminal_input()
 check_pipes()

@@ -3,10 +3,16 @@
 use serde_json::{Value, json};
 
 use super::Test;
+use super::never_slower::stays_because;
 use crate::workers::observe::{job, lineage, wait_timeout, wait_until, wait_until_some};
-use crate::workers::shell::{NO_BALANCING, Shell, cluster};
+use crate::workers::shell::{NO_BALANCING, ONE_CORE, Shell, cluster};
 
-pub(super) const ALL: [Test; 3] = [
+pub(super) const ALL: [Test; 5] = [
+    ("by_load::failed_migrations_are_the_reported_obstacle", failed_migrations_are_the_reported_obstacle),
+    (
+        "a_guest_with_a_full_run_directory_loses_no_cpu_time",
+        a_guest_with_a_full_run_directory_loses_no_cpu_time,
+    ),
     ("a_run_sees_the_free_cores_of_open_nodes", a_run_sees_the_free_cores_of_open_nodes),
     ("a_report_changes_no_signal_or_status", a_report_changes_no_signal_or_status),
     ("runs_and_jobs_report_their_work_away", runs_and_jobs_report_their_work_away),
@@ -25,6 +31,10 @@ fn a_run_sees_the_free_cores_of_open_nodes() {
     let value = |name: &str| environment.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
     assert_eq!(["PYTHON_CPU_COUNT", "MC_CORES", "MAKEFLAGS"].map(value), ["9", "2", "-j3"].map(Some));
     assert_eq!(["CARGO_BUILD_JOBS", "CMAKE_BUILD_PARALLEL_LEVEL", "OMP_NUM_THREADS"].map(value), [None; 3]);
+
+    assert!(shell.run("env MC_CORES=2 homing run --cores 9 -- true 2>&1").ends_with("already set: MC_CORES"));
+    let flags = shell.run("env MAKEFLAGS='s -- A=b' homing run --cores 9 -- printenv MAKEFLAGS");
+    assert_eq!(flags.split_whitespace().collect::<Vec<_>>(), ["s", "-j9", "--", "A=b"]);
 
     lab.node(2).homing(&["block"]).unwrap();
     shell.write("held.py", HELD);
@@ -53,6 +63,9 @@ fn a_report_changes_no_signal_or_status() {
         ["", "--report"].map(|flag| shell.run(&format!("python3 job_control.py homing run {flag} --")));
     assert!(plain.contains("SigIgn"), "{plain}");
     assert_eq!(plain, reported);
+
+    shell.write("locked.py", LOCKED);
+    assert_eq!(shell.run("python3 locked.py homing run --report -- grep -c POSIX /proc/self/fdinfo/9"), "1");
 }
 
 fn runs_and_jobs_report_their_work_away() {
@@ -83,6 +96,47 @@ fn runs_and_jobs_report_their_work_away() {
     assert!(shell.run(&format!("homing jobs {id} --usage 2>&1")).contains("on 2 nodes"));
 }
 
+fn failed_migrations_are_the_reported_obstacle() {
+    let lab = cluster(2, ONE_CORE);
+    lab.node(1).run(&["sh", "-c", &format!("{MOUNT_SMALL_DIRECTORY} && {FILL_DIRECTORY}")]).unwrap();
+    let shell = Shell::new(&lab, "failing");
+    // The failure applies for most of the run's time.
+    shell.write(
+        "busy",
+        "echo $$ >$1.pid; until [ -e stop ]; do for ((i = 0; i < 9999; i++)); do :; done; done\n\
+                         end=$((2 * SECONDS + 3)); while ((SECONDS < end)); do :; done",
+    );
+    let running = shell.start("homing run --report -- sh -c 'seq 3 | xargs -P3 -n1 bash busy'");
+    let pids = ["1", "2", "3"].map(|name| shell.pid(name));
+    wait_until(&lab, "a migration to fail", || {
+        pids.iter().any(|pid| stays_because(&shell, *pid, "No space left"))
+    });
+    shell.stop();
+    let report = String::from_utf8(running.finish(wait_timeout()).unwrap().stderr).unwrap();
+    assert!(report.contains("No space left"), "{report}");
+}
+
+fn a_guest_with_a_full_run_directory_loses_no_cpu_time() {
+    let lab = cluster(2, NO_BALANCING);
+    let shell = Shell::new(&lab, "full-guest");
+    shell.write("work.py", WORK);
+    lab.node(2).run(&["sh", "-c", MOUNT_SMALL_DIRECTORY]).unwrap();
+    let running = shell.start("homing run --report -- python3 work.py early");
+    shell.migrate(shell.pid("early"), "n2");
+    lab.node(2).run(&["sh", "-c", FILL_DIRECTORY]).unwrap();
+    shell.write("go", "");
+    assert_eq!(running.finish(wait_timeout()).unwrap().code, 3);
+    let event = run_ended_event(&shell);
+    assert!(event["data"]["away_cpu_ms"].as_u64() >= Some(480), "{event}");
+
+    // The first warden's files may still free blocks of the old file system.
+    lab.node(2).run(&["sh", "-c", &format!("{MOUNT_SMALL_DIRECTORY} && {FILL_DIRECTORY}")]).unwrap();
+    let late = shell.start("homing run -- idle late");
+    let refusal = shell.run(&format!("sh -c '! homing move {} n2 2>&1'", shell.pid("late")));
+    assert!(refusal.contains("cannot write to the run directory"), "{refusal}");
+    shell.finish(late);
+}
+
 #[track_caller]
 fn run_ended_event(shell: &Shell<'_>) -> Value {
     let lines = shell.run("homing events --json");
@@ -91,6 +145,9 @@ fn run_ended_event(shell: &Shell<'_>) -> Value {
     assert_eq!(ends.len(), 1, "{lines}");
     ends.remove(0)
 }
+
+const MOUNT_SMALL_DIRECTORY: &str = "mount -t tmpfs -o size=1m,mode=700 small /run/homing/wardens";
+const FILL_DIRECTORY: &str = "! cat /dev/zero >/run/homing/wardens/filler";
 
 /// Computes with a file mapped. Its obstacle is known when `stop` exists, and then applies for most of its time.
 const HELD: &str = r"
@@ -125,3 +182,12 @@ while not os.path.exists('go'):
 compute(0.5)
 sys.exit(3)
 ";
+
+/// Executes its arguments with a POSIX lock on descriptor 9.
+const LOCKED: &str = r#"import fcntl, os, sys
+opened = os.open("lock", os.O_CREAT | os.O_WRONLY)
+os.dup2(opened, 9)
+os.close(opened)
+fcntl.lockf(9, fcntl.LOCK_EX)
+os.execvp(sys.argv[1], sys.argv[1:])
+"#;

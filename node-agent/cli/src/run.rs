@@ -26,6 +26,13 @@ pub(super) fn run_program(common: &CommonArgs, args: &RunArgs) -> Result<u8, Fai
     if !args.report {
         return Err(become_program(common, args));
     }
+    let own_pid = std::process::id();
+    if procfs::descriptors(own_pid).any(|(fd, _)| has_posix_lock(own_pid, fd)) {
+        let why = "the program inherits a POSIX lock, which it keeps only if it replaces this process";
+        let failure = Failure::new(ExitCode::NotStarted, "this run gets no report", why);
+        warn(common, &failure.with_advice("take the lock inside the run, or use flock(1)"));
+        return Err(become_program(common, args));
+    }
     let started_at = Instant::now();
     let program = || {
         let failure = become_program(common, args);
@@ -40,6 +47,10 @@ pub(super) fn run_program(common: &CommonArgs, args: &RunArgs) -> Result<u8, Fai
     };
     wrapper::run(program, epilogue)
         .map_err(|error| Failure::new(ExitCode::NotStarted, "cannot start a run with --report", error))
+}
+
+fn has_posix_lock(pid: u32, fd: i32) -> bool {
+    procfs::FdInfo::read(pid, fd).is_ok_and(|info| info.has_posix_lock())
 }
 
 fn become_program(common: &CommonArgs, args: &RunArgs) -> Failure {

@@ -1,7 +1,7 @@
 //! Observes runs and jobs once a second, to report at their end what they have gained from the cluster.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cluster::State as ClusterState;
 use machine::exit::{ExitCode, Failure};
@@ -37,6 +37,16 @@ struct ObservedRun {
     recipient: Option<(u32, u32)>,
     started_at: Instant,
     meter: RunMeter,
+    last_failure: Option<FailedMigration>,
+}
+
+/// A migration that load balancing has tried. A short process ends before any sample shows its obstacle.
+#[derive(Debug)]
+struct FailedMigration {
+    pid: u32,
+    at: Instant,
+    /// The name of the process, and the reason.
+    text: String,
 }
 
 /// A run whose report waits for the last CPU times of its guests.
@@ -61,6 +71,7 @@ impl ObservedRuns {
             recipient: Some((first.parent, first.uids[0])),
             started_at: Instant::now(),
             meter: RunMeter::default(),
+            last_failure: None,
         });
     }
 
@@ -95,6 +106,17 @@ impl ObservedRuns {
 }
 
 impl ProcessRegistry {
+    /// Records a failed migration for the reports of the process's runs.
+    pub(crate) fn report_failed_migration(&mut self, process: &Process, reason: &str) {
+        let Some(mark) = self.run_of(process.pid) else { return };
+        for (mark, _) in self.runs.enclosing_runs(mark) {
+            if let Some(run) = self.observed_runs.0.get_mut(&mark) {
+                let text = format!("{}: {reason}", process.comm);
+                run.last_failure = Some(FailedMigration { pid: process.pid, at: Instant::now(), text });
+            }
+        }
+    }
+
     pub(crate) fn sample_runs(
         &mut self,
         conditions: &RunConditions,
@@ -114,8 +136,13 @@ impl ProcessRegistry {
         for (mark, run) in &mut observed.0 {
             match readings.get(mark) {
                 Some(readings) => {
-                    let sample =
-                        sampler.sample(run.started_at.elapsed(), run.meter.recent_away_cores(), readings);
+                    let away_cores = run.meter.recent_away_cores();
+                    run.last_failure.take_if(|failure| {
+                        away_cores > 0.0
+                            || failure.at.elapsed() > FAILURE_MEMORY && !readings.contains_key(&failure.pid)
+                    });
+                    let failure = run.last_failure.as_ref().map(|failure| failure.text.clone());
+                    let sample = sampler.sample(run.started_at.elapsed(), away_cores, readings, failure);
                     run.meter.add_sample(sample, conditions);
                 }
                 None => run.meter.set_conditions(conditions),
@@ -144,3 +171,6 @@ fn not_observed() -> Failure {
     let why = "the agent has restarted since the run began, or has not managed it";
     Failure::new(ExitCode::NotFound, "cannot report on the run", why)
 }
+
+/// How long a failed migration explains a run that stays at home, once its process has ended.
+const FAILURE_MEMORY: Duration = Duration::from_secs(10);

@@ -14,9 +14,13 @@ pub(super) struct RunLoad {
     /// The CPU seconds at home of the processes that have ended. Without any, a young process need not be short.
     pub(super) reaped_cpu_s: f64,
     pub(super) has_work_away: bool,
+    /// Whether any process is at a guest. Its load shows there before its CPU time is reported.
+    pub(super) has_process_away: bool,
     /// The fraction of their time that the busy processes wait for forwarded calls.
     pub(super) call_wait: f64,
     pub(super) has_free_guest_core: bool,
+    /// Why a recent migration has failed, after the name of its process.
+    pub(super) last_failure: Option<String>,
 }
 
 /// A process that computes at home.
@@ -43,8 +47,11 @@ impl RunLoad {
             Some(BusyProcess { refusal: Some(refusal), .. }) if is_crowded || !self.has_work_away => {
                 return Some((obstacle_of_refusal(&refusal), Some(refusal)));
             }
-            _ if !self.has_free_guest_core && self.has_work_away => return None,
+            _ if !self.has_free_guest_core && (self.has_work_away || self.has_process_away) => return None,
             Some(process) if process.is_pinned => RunObstacle::Pinned,
+            _ if let Some(failure) = self.last_failure.clone().filter(|_| is_crowded) => {
+                return Some((obstacle_of_refusal(&failure), Some(failure)));
+            }
             Some(process) if process.is_grouped => RunObstacle::SharedMemory,
             Some(process) if process.demand > (1.0 + DEMAND_NOISE).max(self.home_demand * DOMINANT_SHARE) => {
                 RunObstacle::Threads
@@ -107,6 +114,7 @@ mod tests {
         assert_eq!(obstacle(|_, _| {}), Some(NoGainExpected));
         assert_eq!(obstacle(|run, _| run.home_demand = 0.0), None);
         assert_eq!(obstacle(|run, _| (run.has_work_away, run.has_free_guest_core) = (true, false)), None);
+        assert_eq!(obstacle(|run, _| (run.has_process_away, run.has_free_guest_core) = (true, false)), None);
         assert_eq!(obstacle(|run, _| run.has_free_guest_core = false), Some(NoFreeNode));
         assert_eq!(obstacle(|run, _| run.home_demand = 4.0), Some(FewProcesses));
         assert_eq!(obstacle(|run, _| run.call_wait = 0.5), Some(Calls));
@@ -116,5 +124,10 @@ mod tests {
         assert_eq!(obstacle(|_, one| one.is_loading = true), Some(Loading));
         assert_eq!(obstacle(|_, one| one.is_pinned = true), Some(Pinned));
         assert_eq!(obstacle(|_, one| one.refusal = Some("device memory".into())), Some(CannotMigrate));
+        let after_failure = obstacle(|run, _| {
+            run.has_free_guest_core = false;
+            run.last_failure = Some("sqlite3: writable memory shared with a file".into());
+        });
+        assert_eq!(after_failure, Some(SharedFile));
     }
 }

@@ -27,7 +27,13 @@ pub(super) struct Sampler<'a> {
 
 impl Sampler<'_> {
     /// `away_cores` is the recent rate of CPU time at guests, which includes processes that are too short to be listed.
-    pub(super) fn sample(&self, age: Duration, away_cores: f64, readings: &Readings<'_>) -> Sample {
+    pub(super) fn sample(
+        &self,
+        age: Duration,
+        away_cores: f64,
+        readings: &Readings<'_>,
+        last_failure: Option<String>,
+    ) -> Sample {
         let at_home = readings.iter().filter(|(pid, _)| self.programs.families.by_home_pid(**pid).is_none());
         let mut demands: Vec<_> =
             at_home.map(|(_, reading)| (self.demand(reading), &reading.process)).collect();
@@ -48,7 +54,9 @@ impl Sampler<'_> {
         let load = RunLoad {
             reaped_cpu_s: reaped_ticks as f64 / procfs::TICKS_PER_S as f64,
             home_demand,
+            last_failure,
             busiest: busiest.map(|(demand, process)| self.describe(demand, process)),
+            has_process_away: readings.keys().any(|pid| self.programs.families.by_home_pid(*pid).is_some()),
             has_work_away: computing >= BUSY_CORES_MIN,
             call_wait,
             has_free_guest_core: guests.any(|(node, cores)| *cores > 0 && is_allowed(node)),

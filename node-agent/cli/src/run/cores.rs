@@ -1,5 +1,9 @@
 //! `homing nproc`, and the environment variables of `homing run --cores`.
 
+use std::env::VarError;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
@@ -9,7 +13,7 @@ use protocol::api::runs::UsableCores;
 use protocol::api::{Request, Response};
 
 use crate::args::{CommonArgs, CoreCount};
-use crate::output::print_report;
+use crate::output::{print_report, print_status};
 use crate::request_agent;
 
 pub(crate) async fn print_usable_cores(common: &CommonArgs, json: bool) -> Result<(), Failure> {
@@ -30,8 +34,43 @@ pub(super) async fn variables(
     // Open MPI avoids the loopback interface, and fails if no other has IPv4.
     let lacks_ipv4 = fs::read_to_string("/proc/net/route").is_ok_and(|table| table.lines().count() <= 1);
     let all = VARIABLES.iter().chain(lacks_ipv4.then_some(&("OMPI_MCA_btl_tcp_if_include", "lo")));
-    let unset = all.filter(|(name, _)| env::var_os(name).is_none() && !is_configured(name));
-    Ok(unset.map(|(name, value)| (*name, value.replace("{}", &count))).collect())
+    let (mut added, mut kept) = (Vec::new(), Vec::new());
+    for (name, template) in all {
+        let value = template.replace("{}", &count);
+        match env::var(name) {
+            Err(VarError::NotPresent) => added.extend((!is_configured(name)).then_some((*name, value))),
+            Ok(flags) if *name == "MAKEFLAGS" && !is_configured(name) => {
+                added.push((name, with_make_option(&flags, &value)))
+            }
+            own => kept.extend((own != Ok(value)).then_some(*name)),
+        }
+    }
+    if !kept.is_empty() {
+        print_status(
+            common,
+            &format!("homing: --cores keeps the variables that are already set: {}", kept.join(", ")),
+        );
+    }
+    Ok(added)
+}
+
+/// Splits `MAKEFLAGS` into the options, of which the first may lack its dash, and the variables after `--`.
+fn split_make_flags(flags: &str) -> (&str, &str) {
+    flags.split_at(flags.find("-- ").unwrap_or(flags.len()))
+}
+
+fn with_make_option(flags: &str, option: &str) -> String {
+    let (options, variables) = split_make_flags(flags);
+    format!("{options} {option} {variables}")
+}
+
+fn has_jobs_option(flags: &str) -> bool {
+    split_make_flags(flags).0.split_whitespace().enumerate().any(|(index, word)| {
+        let letters = word.strip_prefix('-').or((index == 0 && !word.contains('=')).then_some(word));
+        let first_with_value =
+            letters.and_then(|letters| letters.chars().find(|letter| !MAKE_SWITCHES.contains(*letter)));
+        first_with_value == Some('j') || word.starts_with("--jobs")
+    })
 }
 
 async fn fetch_usable_cores(common: &CommonArgs) -> Result<UsableCores, Failure> {
@@ -45,7 +84,7 @@ async fn fetch_usable_cores(common: &CommonArgs) -> Result<UsableCores, Failure>
 fn is_configured(variable: &str) -> bool {
     let path = |name| env::var_os(name).map(PathBuf::from);
     let home = path("HOME").unwrap_or_default();
-    let has_make_jobs = |name| env::var(name).is_ok_and(|flags| flags.contains('j'));
+    let has_make_jobs = |name| env::var(name).is_ok_and(|flags| has_jobs_option(&flags));
     if let Some((project, parameter)) = variable.split_once("_MCA_") {
         let directory =
             if project == "OMPI" { ".openmpi".to_owned() } else { format!(".{}", project.to_lowercase()) };
@@ -73,13 +112,21 @@ fn is_configured(variable: &str) -> bool {
 
 /// Returns whether a file has a line of the form `KEY = VALUE`.
 fn sets_key(file: &Path, key: &str) -> bool {
-    // Another user can create a FIFO in a parent directory such as /tmp.
-    let is_plain = fs::metadata(file).is_ok_and(|file| file.is_file() && file.len() <= CONFIG_BYTES_MAX);
     let has_key = |text: String| {
         text.lines().filter_map(|line| line.split_once('=')).any(|(name, _)| name.trim() == key)
     };
-    is_plain && fs::read_to_string(file).is_ok_and(has_key)
+    read_config(file).is_some_and(has_key)
 }
+
+/// Reads a regular file. Another user can put a FIFO, or a link to a device, in a parent directory such as /tmp.
+fn read_config(path: &Path) -> Option<String> {
+    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path).ok()?;
+    file.metadata().ok().filter(fs::Metadata::is_file)?;
+    io::read_to_string(file.take(CONFIG_BYTES_MAX)).ok()
+}
+
+/// The short options of GNU make that take no value.
+const MAKE_SWITCHES: &str = "bBdehikLmnpqrRsStvw";
 
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
@@ -109,3 +156,28 @@ const VARIABLES: &[(&str, &str)] = &[
     // One-sided communication over TCP needs the component `pt2pt`, which Debian's configuration excludes.
     ("OMPI_MCA_osc", "^ucx"),
 ];
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn only_the_jobs_option_counts_in_make_flags() {
+        for flags in ["-j", "kj4", "s -kj 4", "--jobs=2", " --jobserver-auth=3,4 -- A=b"] {
+            assert!(has_jobs_option(flags), "{flags}");
+        }
+        for flags in ["", " -- O=obj", "-I/home/joe", "-I jobs", "jar=1", "--just-print"] {
+            assert!(!has_jobs_option(flags), "{flags}");
+        }
+    }
+
+    #[test]
+    fn a_fifo_or_device_is_no_configuration() {
+        let dir = tempfile::tempdir().unwrap();
+        let fifo = dir.path().join("config");
+        assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+        assert_eq!([&fifo, Path::new("/dev/zero")].map(read_config), [None, None]);
+    }
+}

@@ -16,6 +16,7 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
+use std::time::{Duration, Instant};
 
 use machine::pid::LocalPid;
 use machine::sys::namespaces::{fork_child, wait_child};
@@ -93,7 +94,7 @@ fn act_as_front(link: &mut Link) -> io::Result<()> {
     loop {
         let message = link.wait(None)?;
         monitor = message.map(|stop| stop.sender).or(monitor);
-        for sent in link.take_signals()?.into_iter().filter(|sent| Some(sent.sender) != monitor) {
+        for sent in take_merged_signals(link)?.into_iter().filter(|sent| Some(sent.sender) != monitor) {
             link.send(sent)?;
         }
         if let Some(stop) = message {
@@ -102,6 +103,28 @@ fn act_as_front(link: &mut Link) -> io::Result<()> {
         }
     }
 }
+
+/// Returns the pending signals. A request to terminate stays pending for a moment and absorbs its repetition: timeout(1)
+/// signals its child and then the group, which the kernel would merge in the program.
+fn take_merged_signals(link: &mut Link) -> io::Result<Vec<SentSignal>> {
+    let mut signals = link.take_signals()?;
+    if !signals.iter().any(|sent| sent.asks_to_terminate()) {
+        return Ok(signals);
+    }
+    let started = Instant::now();
+    // The monitor would take a sleeping front for one that has reported all of its signals.
+    while started.elapsed() < MERGE_TIME {
+        std::thread::yield_now();
+    }
+    for sent in link.take_signals()? {
+        if !(sent.asks_to_terminate() && signals.contains(&sent)) {
+            signals.push(sent);
+        }
+    }
+    Ok(signals)
+}
+
+const MERGE_TIME: Duration = Duration::from_millis(10);
 
 /// Dies of the signal in `status`, or returns the code to exit with.
 fn end_like(status: ExitStatus) -> u8 {
@@ -124,6 +147,10 @@ struct SentSignal {
 impl SentSignal {
     /// The front's message that a stop which the monitor has requested is over.
     const RESUMED: SentSignal = SentSignal { number: 0, sender: 0 };
+
+    fn asks_to_terminate(self) -> bool {
+        matches!(self.number, libc::SIGHUP | libc::SIGINT | libc::SIGQUIT | libc::SIGTERM)
+    }
 }
 
 /// The inputs of the front or the monitor: its own signals, and the messages of the other.
