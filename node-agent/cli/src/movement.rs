@@ -170,6 +170,9 @@ fn format_why_report(report: &WhyReport, unbalanced_node: Option<&str>) -> Strin
     if let Some(reason) = &report.file_cache_off {
         text.push_str(&format!("  file cache: off, because {}\n", escape::line(reason)));
     }
+    if let Some(recovery) = &report.recovery {
+        text.push_str(&format!("  recovery: {}\n", escape::line(recovery)));
+    }
     if let Some(confinement) = &report.confined {
         text.push_str(&format!("  confined away from home to {}\n", escape::line(confinement)));
     }
@@ -294,6 +297,7 @@ mod tests {
             forwarded_calls: 0,
             cached_calls: 0,
             file_cache_off: None,
+            recovery: None,
             stays_home: None,
         };
         assert_eq!(

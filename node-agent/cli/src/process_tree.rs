@@ -61,6 +61,7 @@ mod tests {
                 call_wait_percent: None,
                 is_in_contact: false,
                 guest_silence: None,
+                coverage: None,
                 cached_calls: 0,
             };
             view.processes.push(process);

@@ -73,9 +73,11 @@ fn process_row(view: &View, process: &Process, depth: usize) -> Vec<String> {
     let at = active_move.map_or_else(|| process.at.clone(), |moving| format!(">{}", moving.to));
     let progress =
         active_move.map(|moving| format!("round {}, {}", moving.round, format_bytes(moving.bytes_sent)));
-    let last_move = process.last_pause_us.map(Duration::from_micros).map(|pause| {
-        format!("moved {}, last pause {}", format_count(process.moves, "time", "s"), format_duration(pause))
-    });
+    let moved = format!("moved {}", format_count(process.moves, "time", "s"));
+    let last_move = match process.last_pause_us.map(Duration::from_micros) {
+        Some(pause) => Some(format!("{moved}, last pause {}", format_duration(pause))),
+        None => (process.moves > 0).then_some(moved),
+    };
     let confined =
         process.confinement.as_ref().map(|Confinement { profile, refused_calls }| match refused_calls {
             0 => format!("confined to {profile}"),
@@ -91,7 +93,8 @@ fn process_row(view: &View, process: &Process, depth: usize) -> Vec<String> {
     let obstacle =
         lineage.and_then(|lineage| lineage.obstacle.as_ref()).map(|why| format!("cannot migrate: {why}"));
     let silence = process.guest_silence.map(|silence| silence.describe(&process.at));
-    let notes = [silence, progress.or(last_move), returned, confined, pinned, obstacle];
+    let coverage = process.coverage.map(|coverage| coverage.describe(view.taken_at_unix_ms));
+    let notes = [silence, progress.or(last_move), coverage, returned, confined, pinned, obstacle];
     let indent = "  ".repeat(depth.min(TREE_DEPTH_MAX));
     let away = process.state != ProcessState::Home;
     vec![

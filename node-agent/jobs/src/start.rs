@@ -7,6 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use machine::exit::{ExitCode, Failure};
+use machine::sys::caller_state;
 use migration::cpu::{MicroarchLevel, TUNABLES};
 
 /// Executes the program, restricted to the CPU features of `level` and with added environment `variables`, if these are
@@ -21,6 +22,7 @@ pub fn exec_program(
         return Failure::new(ExitCode::NotStarted, "cannot run", "no program was given");
     };
     let mut command = Command::new(program);
+    caller_state::pass_on(&mut command);
     if let Some(level) = level {
         let tunables = std::env::var_os(TUNABLES).unwrap_or_default();
         command.env(TUNABLES, OsString::from_vec(level.added_to(tunables.as_encoded_bytes())));

@@ -4,6 +4,7 @@
 //! output, so they must not change.
 
 pub use ipc_messages::control::GuestSilence;
+use ipc_messages::control::RecoveryStatus;
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
 use transport::wire::added;
@@ -229,6 +230,43 @@ pub struct Process {
     /// Set while home waits for a guest that does not answer.
     #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
     pub guest_silence: Option<GuestSilence>,
+    /// Whether a process that is away would survive the loss of its guest; `None` if recovery is off.
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub coverage: Option<Coverage>,
+}
+
+/// Whether a process could continue at home from its recovery point.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Coverage {
+    /// Covered by the point that was taken at this time, in milliseconds since the Unix epoch.
+    Since(u64),
+    /// The loss of the guest would end the process with status 75.
+    Uncovered,
+}
+
+impl Coverage {
+    /// Describes what the loss of the guest would cost at this time.
+    #[must_use]
+    pub fn describe(self, now_unix_ms: u64) -> String {
+        match self {
+            Coverage::Since(unix_ms) => {
+                format!(
+                    "covered, a loss would repeat {} s",
+                    now_unix_ms.saturating_sub(unix_ms).div_ceil(1000)
+                )
+            }
+            Coverage::Uncovered => "not covered".to_owned(),
+        }
+    }
+}
+
+impl From<&RecoveryStatus> for Coverage {
+    fn from(status: &RecoveryStatus) -> Coverage {
+        match status {
+            RecoveryStatus::CoveredSince(unix_ms) => Coverage::Since(*unix_ms),
+            RecoveryStatus::Uncovered(_) => Coverage::Uncovered,
+        }
+    }
 }
 
 /// The parent and job of a process, and what prevents its migration.

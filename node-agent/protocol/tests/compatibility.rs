@@ -59,7 +59,7 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<api::Response>(
         "View Registered Progress Moved AlreadyThere Plan Started Why Events Token Tokens Revoked RaftStatus \
          Pinned Failed Job Ack BestNodes CaStatus Connectivity Connections OffloadedEnds Signalled \
-         PrivateDetails Settings UserMismatches NodeWork UsageReport Metrics ViewPage Rates",
+         PrivateDetails Settings UserMismatches NodeWork UsageReport Metrics ViewPage Rates UsableCores RunReport",
     );
     assert_variants::<api::SharedMemoryState>(
         "together alone short_tasks busy_memory sharer_away away returned unevaluated",
@@ -76,20 +76,22 @@ fn variants_keep_their_names_and_order() {
     );
     assert_variants::<control::ToWarden>(
         "Prepare Move Recall Status PeerGone NodeGone NodeAt Partners Split Requirements Watch Traffic \
-         PrepareAlone",
+         PrepareAlone SharerLost CheckMemory MustLeave Linger Adopt",
     );
     assert_variants::<control::FromWarden>(
-        "Offer Refused Progress Moved Failed Status Partners Requirements Active Traffic",
+        "Offer Refused Progress Moved Failed Status Partners Requirements Active Traffic Held Adopted \
+         AdoptionEnded",
     );
+    assert_variants::<control::AdoptionOutcome>("Refused FamilyClosed Finished Recalled Inconclusive");
     assert_variants::<control::WardenRole>("Home Guest");
     assert_variants::<control::RecallCause>("Need Fork");
     assert_variants::<peer::PeerRequest>(
         "Hello Report Check Place WardenGone Certify ProposeMove Capacity Output Signal Capabilities Echo \
-         Ports OpenEnds OffloadedEnds KillLeftovers Forwarded CaKey UserNames Rates GuestUsage",
+         Ports OpenEnds OffloadedEnds KillLeftovers Forwarded CaKey UserNames Rates GuestUsage Slots",
     );
     assert_variants::<peer::PeerResponse>(
         "Hello Ack Accepted Refused Certified Decided Capacity Output Signalled Capabilities Echo OpenEnds \
-         OffloadedEnds LeftoversKilled CaKey UserNames Rates GuestUsage",
+         OffloadedEnds LeftoversKilled CaKey UserNames Rates GuestUsage Slots",
     );
     assert_variants::<peer::Refusal>(
         "NotHome Root CpuFlags CpuState CpuStateSize Memory Families Threads Unreachable Version Warden \
@@ -99,7 +101,7 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<view::EventKind>(
         "Other MigrationStarted Migrated MigrationFailed CameHome ProcessLost WardenDied NodeJoined \
          NodeConnected NodeDisconnected NodeUnreachable NodeRestarted NodeRemoved JobStarted JobEnded \
-         RunEnded",
+         RunEnded Recovered",
     );
     assert_variants::<machine::exit::ExitCode>(
         "Done Failed Usage NotFound NotAllowed NoAgent Refused UnderWay Version NotStarted NotExecutable \
@@ -219,7 +221,7 @@ fn json_lists_confinement_and_lineage_beside_the_processes_and_omits_the_kind_of
 
 #[test]
 fn a_return_home_is_read_from_wardens_of_any_version() {
-    let homecoming = |cause| CameHomeRecord { command: "sim".into(), cause, uid: None };
+    let homecoming = |cause| CameHomeRecord { command: "sim".into(), cause, uid: None, is_recovery: false };
     let without_uid = transport::wire::extensible::encode(&("sim", RecallCause::Fork(4711))).unwrap();
     assert_eq!(CameHomeRecord::decode(&without_uid), Some(homecoming(RecallCause::Fork(4711))));
     let fork = CameHomeRecord { uid: Some(1000), ..homecoming(RecallCause::Fork(4711)) };
@@ -270,6 +272,7 @@ fn view() -> View {
         call_wait_percent: None,
         is_in_contact: false,
         guest_silence: None,
+        coverage: None,
         cached_calls: 0,
     };
     let kind = EventKind::CameHome { cause: RecallCause::Need("shmget".into()) };

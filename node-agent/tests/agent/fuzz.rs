@@ -117,6 +117,7 @@ fn report() -> Report {
         call_wait_percent: None,
         is_in_contact: false,
         guest_silence: None,
+        coverage: None,
         cached_calls: 0,
     };
     let process_ref = ProcessRef { home: "alpha".into(), pid: 77 };
@@ -371,6 +372,7 @@ fn messages_of_users_and_answers_to_them() {
             forwarded_calls: 7,
             cached_calls: 9,
             file_cache_off: None,
+            recovery: None,
             stays_home: None,
             shared_memory: Some(protocol::api::SharedMemoryReport {
                 state: protocol::api::SharedMemoryState::Away,
@@ -450,6 +452,7 @@ fn messages_between_agent_and_warden() {
             remote_access_percent: 3,
             cached_calls: 0,
             file_cache_off: None,
+            recovery: None,
         };
         let requests = [
             ToWarden::Prepare,
@@ -482,7 +485,12 @@ fn messages_between_agent_and_warden() {
             extensible_inputs(
                 6,
                 "homecoming",
-                &[CameHomeRecord { command: "sim".into(), cause: RecallCause::Fork(77), uid: Some(1000) }],
+                &[CameHomeRecord {
+                    is_recovery: false,
+                    command: "sim".into(),
+                    cause: RecallCause::Fork(77),
+                    uid: Some(1000),
+                }],
             ),
         ]
         .concat()

@@ -124,6 +124,9 @@ impl Sheet<'_> {
             let effects = counted(process.effects, "call");
             self.field("to home", &format!("{rate}{waits}; {effects} with side effects"));
         }
+        if let Some(coverage) = process.coverage {
+            self.field("recovery", &coverage.describe(data.view.taken_at_unix_ms));
+        }
         if process.cached_calls > 0 {
             self.field(
                 "cache",

@@ -65,7 +65,8 @@ fn topic(event: &LoggedEvent) -> &'static str {
         EventKind::MigrationStarted { .. }
         | EventKind::Migrated { .. }
         | EventKind::MigrationFailed { .. }
-        | EventKind::CameHome { .. } => "move",
+        | EventKind::CameHome { .. }
+        | EventKind::Recovered => "move",
         EventKind::JobStarted { .. } | EventKind::JobEnded { .. } => "job",
         _ if event.process.is_some() => "program",
         _ if event.node.is_some() => "node",

@@ -85,7 +85,7 @@ impl Agent {
             return Some(AdoptionOutcome::FamilyClosed);
         }
         if self.programs.managed.get(pid).is_none() {
-            self.programs.manage_new_descendants();
+            self.programs.manage_marked_process(pid);
         }
         let request = MoveRequest {
             pid,

@@ -152,16 +152,18 @@ impl Agent {
         failure: &Failure,
         refused_by: Option<NodeNumber>,
     ) {
-        if self.programs.representative_pid(&process).is_none_or(procfs::has_exited) {
+        let Some(pid) = self.programs.representative_pid(&process).filter(|pid| !procfs::has_exited(*pid))
+        else {
             // Short workers often end during their migration, which is no failure.
             return self.balancer.cancel_departure(process, self.started_at.elapsed());
-        }
-        let is_unmovable = refused_by.is_none()
-            && matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed)
-            && !is_superseded(failure);
-        if let Some(reading) = self.programs.managed.last_reading(process.pid).filter(|_| is_unmovable) {
-            let reason = failure.why.first().cloned().unwrap_or_default();
-            self.programs.inspector.record_migration_refusal(reading.process.clone(), reason);
+        };
+        if let Some(reading) = self.programs.managed.last_reading(pid).filter(|_| !is_superseded(failure)) {
+            let (failed, reason) =
+                (reading.process.clone(), failure.why.first().cloned().unwrap_or_default());
+            self.programs.report_failed_migration(&failed, &reason);
+            if refused_by.is_none() && matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed) {
+                self.programs.inspector.record_migration_refusal(failed, reason);
+            }
         }
         self.with_balancer(|balancer, context| {
             balancer.on_move_failed(process, failure, refused_by, context.now)

@@ -132,7 +132,7 @@ impl Agent {
         let process = origin.first_process;
         match outcome {
             MoveOutcome::Moved(report) => {
-                let members = self.programs.families.member_pids(origin.first_process.pid);
+                let members = self.programs.families.member_pids(&process);
                 self.programs.record_migration(order.pid, origin.first_process, &origin.command, report);
                 self.jobs.meter_migration(&self.programs, order.pid, Some(process));
                 if order.from == order.home {

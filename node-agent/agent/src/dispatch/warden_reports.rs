@@ -36,14 +36,22 @@ impl Agent {
     /// Records the families that came home without a request from this agent, overriding the last status of their
     /// wardens.
     pub(crate) fn record_homecomings(&mut self) {
-        for (pid, CameHomeRecord { command, cause, uid }) in self.programs.supervisor.take_homecomings() {
-            let (members, from) = (self.programs.families.member_pids(pid), self.programs.current_node(pid));
-            self.programs.families.record_homecoming(pid);
-            self.jobs.meter_migration(&self.programs, pid, None);
+        for (first, CameHomeRecord { command, cause, uid, is_recovery }) in
+            self.programs.supervisor.take_homecomings()
+        {
+            let (pid, members) = (first.pid, self.programs.families.member_pids(&first));
+            // The first process may have ended, and its PID may be another user's by now.
+            let member = self.programs.representative_pid(&first).unwrap_or(pid);
+            let from = self.programs.current_node(member);
+            self.programs.families.record_homecoming(&first);
+            self.jobs.meter_migration(&self.programs, member, None);
             self.programs.discount_forked_memory(&members, &from, &self.peers, &self.events);
             let text = format!("{pid} {command}: {}", came_home_text(&cause));
-            let subject = self.programs.event_subject(pid, EventKind::CameHome { cause }).with_user(uid);
-            self.log_events([(EventLevel::Info, subject, text)]);
+            let (level, kind) = match is_recovery {
+                true => (EventLevel::Warning, EventKind::Recovered),
+                false => (EventLevel::Info, EventKind::CameHome { cause }),
+            };
+            self.log_events([(level, self.programs.event_subject(pid, kind).with_user(uid), text)]);
         }
     }
 

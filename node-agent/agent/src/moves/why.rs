@@ -9,8 +9,10 @@ use protocol::api::{
     Gain, NodeEligibility, Reachability, RefusalReason, Response, SharedMemoryReport, SharedMemoryState,
     WhyReport,
 };
+use protocol::control::RecoveryStatus;
 use protocol::control::{FromWarden, KernelRequirements, Offer, SILENT_GUEST_REASON, Sharing, ToWarden};
 use protocol::peer::PeerRequest;
+use protocol::view::Coverage;
 use tokio::join;
 use tokio::time::{Instant, timeout_at};
 use transport::endpoint::Connection;
@@ -98,6 +100,7 @@ impl PlacementQuery {
             cached_calls: family.map_or(0, |family| family.status.cached_calls),
             file_cache_off: family
                 .and_then(|family| family.status.file_cache_off.as_deref().map(String::from)),
+            recovery: family.and_then(|family| family.status.recovery.as_ref()).map(describe_recovery),
             at,
         };
         if report.at != report.home && wanted.is_none_or(|id| id == supervisor.node_id) {
@@ -266,4 +269,12 @@ fn inspection_failure(report: &WhyReport, reason: &str) -> Response {
     }
     let why = format!("its home warden is not available: {reason}");
     Response::Failed(Failure::new(ExitCode::Failed, what, why).with_advice("homing doctor"))
+}
+
+fn describe_recovery(status: &RecoveryStatus) -> String {
+    let summary = Coverage::from(status).describe(machine::clock::unix_ms());
+    match status {
+        RecoveryStatus::CoveredSince(_) => summary,
+        RecoveryStatus::Uncovered(reason) => format!("{summary}, because {reason}"),
+    }
 }

@@ -42,8 +42,9 @@ impl ProcessRegistry {
     /// Returns the confinement that applies to a process of this node while it is away.
     pub(crate) fn confinement_of(&self, pid: u32) -> Option<ConfinementPolicy> {
         // An error, such as for an exited process, is reported as no confinement. Wardens do not rely on this result.
-        let first_pid = self.families.by_home_pid(pid).map_or(pid, |family| family.status.process.pid);
-        confined::policy_of(&self.supervisor.sockets_dir, first_pid).unwrap_or_default()
+        let family = self.families.by_home_pid(pid);
+        let member = family.and_then(|family| self.representative_pid(&family.status.process)).unwrap_or(pid);
+        confined::policy_of(&self.supervisor.sockets_dir, member).unwrap_or_default()
     }
 
     /// Checks that a process may come home. A confined one may not, because it would run unrestricted there.

@@ -191,35 +191,46 @@ impl ProcessRegistry {
         // Parents first: a child without the mark is found through its parent.
         unclaimed.sort_unstable_by_key(|(pid, ancestry)| (ancestry.start_ticks, *pid));
         for (pid, ancestry) in unclaimed {
-            let by_mark = ancestry.run_mark.and_then(|mark| Some((mark, self.runs.get(mark)?)));
-            let by_parent =
+            let parents_run =
                 self.run_of(ancestry.parent).or_else(|| subreapers.get(&ancestry.parent).copied());
-            let by_parent = by_parent.and_then(|mark| Some((mark, self.runs.get(mark)?)));
-            if by_mark.or(by_parent).is_none_or(|(_, run)| !self.managed.has_capacity_for(run.uid)) {
-                continue;
-            }
-            if exec_lock::may_be_held(pid) || by_mark.is_none() && exec_lock::may_be_held(ancestry.parent) {
-                continue;
-            }
-            let process = procfs::process(pid)
-                .filter(|process| process.has_live_thread() && process.start_ticks == ancestry.start_ticks);
-            let run = process.as_ref().and_then(|process| {
-                let by_mark = by_mark.filter(|(_, run)| run.uid == process.uids[0]);
-                // Ancestry cannot be forged, so root's runs may contain the processes that they start as other users.
-                let by_parent = || {
-                    by_parent.filter(|(_, run)| {
-                        [0, process.uids[0]].contains(&run.uid)
-                            && self.is_parent(ancestry.parent, process, run)
-                    })
-                };
-                let (mark, run) = by_mark.or_else(by_parent)?;
-                (!run.is_alone && process.start_ticks >= run.since_ticks).then_some(mark)
-            });
-            let is_managed =
-                process.zip(run).is_some_and(|(process, run)| self.manage_descendant(&process, run));
-            if let Some(entry) = self.proc_scanner.entries_by_pid.get_mut(&pid).filter(|_| !is_managed) {
-                entry.ancestry = None;
-            }
+            self.manage_if_descendant(pid, ancestry, parents_run);
+        }
+    }
+
+    /// Starts managing one process that has the mark of a run, without a scan.
+    pub(crate) fn manage_marked_process(&mut self, pid: u32) {
+        if !exec_lock::may_be_held(pid)
+            && let Some(ancestry) = Ancestry::read(pid)
+        {
+            self.manage_if_descendant(pid, ancestry, self.run_of(ancestry.parent));
+        }
+    }
+
+    fn manage_if_descendant(&mut self, pid: u32, ancestry: Ancestry, parents_run: Option<RunMark>) {
+        let by_mark = ancestry.run_mark.and_then(|mark| Some((mark, self.runs.get(mark)?)));
+        let by_parent = parents_run.and_then(|mark| Some((mark, self.runs.get(mark)?)));
+        if by_mark.or(by_parent).is_none_or(|(_, run)| !self.managed.has_capacity_for(run.uid)) {
+            return;
+        }
+        if exec_lock::may_be_held(pid) || by_mark.is_none() && exec_lock::may_be_held(ancestry.parent) {
+            return;
+        }
+        let process = procfs::process(pid)
+            .filter(|process| process.has_live_thread() && process.start_ticks == ancestry.start_ticks);
+        let run = process.as_ref().and_then(|process| {
+            let by_mark = by_mark.filter(|(_, run)| run.uid == process.uids[0]);
+            // Ancestry cannot be forged, so root's runs may contain the processes that they start as other users.
+            let by_parent = || {
+                by_parent.filter(|(_, run)| {
+                    [0, process.uids[0]].contains(&run.uid) && self.is_parent(ancestry.parent, process, run)
+                })
+            };
+            let (mark, run) = by_mark.or_else(by_parent)?;
+            (!run.is_alone && process.start_ticks >= run.since_ticks).then_some(mark)
+        });
+        let is_managed = process.zip(run).is_some_and(|(process, run)| self.manage_descendant(&process, run));
+        if let Some(entry) = self.proc_scanner.entries_by_pid.get_mut(&pid).filter(|_| !is_managed) {
+            entry.ancestry = None;
         }
     }
 

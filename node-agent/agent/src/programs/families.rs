@@ -186,8 +186,8 @@ impl Families {
     }
 
     /// Records that the family whose first process is `first` came home without a request from this agent.
-    pub(crate) fn record_homecoming(&mut self, first: u32) {
-        let families = self.with_home_warden_mut().filter(|family| family.status.process.pid == first);
+    pub(crate) fn record_homecoming(&mut self, first: &ProcessId) {
+        let families = self.with_home_warden_mut().filter(|family| family.status.process == *first);
         for family in families {
             (family.status.at, family.status.moving) = (family.status.home_name.clone(), false);
             family.on_migration_ended(Instant::now());
@@ -262,9 +262,8 @@ impl Families {
 
     /// Returns the PIDs in the family of this node whose first process is `first`, or only `first` if there is no such
     /// family.
-    pub(crate) fn member_pids(&self, first: u32) -> Vec<u32> {
-        let family = self.away_or_moving().find(|family| family.status.process.pid == first);
-        family.map_or(vec![first], |family| family.pids().collect())
+    pub(crate) fn member_pids(&self, first: &ProcessId) -> Vec<u32> {
+        self.by_first_process(first).map_or(vec![first.pid], |family| family.pids().collect())
     }
 
     /// Returns the family of another home that has a body with this local PID.

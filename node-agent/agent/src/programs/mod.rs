@@ -9,7 +9,7 @@ use std::time::Instant;
 use machine::away_task::AwayMark;
 use machine::config::ConfigError;
 use machine::exit::{ExitCode, Failure};
-use machine::procfs::Process;
+use machine::procfs::{self, Process};
 use machine::runs::RUNS_DIR_NAME;
 use ports::users::is_human_uid;
 use protocol::control::{MoveReport, ProcessStatus, WardenRole, WardenStatus};
@@ -193,7 +193,9 @@ impl ProcessRegistry {
     /// first has exited.
     pub(super) fn representative_pid(&self, first: &ProcessId) -> Option<u32> {
         let Some(family) = self.families.by_first_process(first) else { return Some(first.pid) };
-        family.pids().find(|pid| *pid == first.pid).or_else(|| family.pids().next())
+        // The list of members is as old as the last status, so the PID may be another process's by now.
+        let is_first_alive = procfs::start_ticks(first.pid).is_ok_and(|ticks| ticks == first.start_ticks);
+        family.pids().find(|pid| (*pid == first.pid) == is_first_alive).or_else(|| family.pids().next())
     }
 
     /// Returns the managed processes in a family of this node. The first process may have exited before the others.

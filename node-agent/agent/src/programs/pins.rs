@@ -41,7 +41,8 @@ impl ProcessRegistry {
             self.runs.pin(run, pinned);
         }
         if !pinned {
-            let ancestors: Vec<u32> = self.pinning_ancestors(first.pid).collect();
+            let members = self.managed_members(first).into_iter();
+            let ancestors: Vec<u32> = members.flat_map(|pid| self.pinning_ancestors(pid)).collect();
             ancestors.into_iter().for_each(|pid| self.managed.pin(pid, false));
         }
         if !pinned || run.is_none() {

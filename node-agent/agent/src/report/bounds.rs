@@ -161,6 +161,7 @@ mod tests {
             is_in_contact: true,
             guest_silence: Some(silence),
             cached_calls: u64::MAX,
+            coverage: Some(protocol::view::Coverage::Since(u64::MAX)),
         };
         let family = ProcessId { home: NodeId([255; 32]), pid: u32::MAX, start_ticks: u64::MAX };
         let body =

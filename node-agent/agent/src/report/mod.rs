@@ -7,7 +7,7 @@ use machine::accounts::user_name;
 use machine::sys::clock;
 use protocol::peer::{BodySample, NodeLoadSample, Report};
 use protocol::view::{
-    ClosedReason, Flow, FlowKind, GuestSilence, LoggedEvent, Process, ProcessRef, ProcessState,
+    ClosedReason, Coverage, Flow, FlowKind, GuestSilence, LoggedEvent, Process, ProcessRef, ProcessState,
 };
 
 use crate::moves::ActiveMoves;
@@ -97,6 +97,7 @@ impl NodeStatusReporter {
                 epoch: process.epoch,
                 is_in_contact: process.is_in_contact,
                 guest_silence: process.guest_silence,
+                coverage: process.coverage,
             } = locate_process(programs, moves, process.pid);
         }
         let (now, old) =
@@ -121,7 +122,7 @@ impl NodeStatusReporter {
         let reading = reading.map(|last| (last.process.clone(), last.read_at, last.has_changed()));
         let (process, read_at, has_changed) =
             reading.or_else(|| Some((exec_lock::unlocked_process(pid)?, now, true)))?;
-        let ProcessLocation { node_name: at, state, epoch, is_in_contact, guest_silence } =
+        let ProcessLocation { node_name: at, state, epoch, is_in_contact, guest_silence, coverage } =
             locate_process(programs, moves, pid);
         let family = programs.families.by_home_pid(pid).filter(|family| family.status.process.pid == pid);
         let calls = family.map(|family| (family.calls_per_s, family.call_bytes_per_s));
@@ -152,6 +153,7 @@ impl NodeStatusReporter {
             call_wait_percent: None,
             is_in_contact,
             guest_silence,
+            coverage,
         })
     }
 
@@ -232,6 +234,10 @@ fn locate_process(programs: &ProcessRegistry, moves: &ActiveMoves, pid: u32) -> 
         epoch: family.map_or(0, |family| family.status.epoch.0),
         is_in_contact,
         guest_silence: family.and_then(|family| family.status.guest_silence),
+        coverage: family
+            .filter(|_| state != ProcessState::Home)
+            .and_then(|family| family.status.recovery.as_ref())
+            .map(Coverage::from),
     }
 }
 
@@ -253,4 +259,5 @@ struct ProcessLocation {
     epoch: u64,
     is_in_contact: bool,
     guest_silence: Option<GuestSilence>,
+    coverage: Option<Coverage>,
 }

@@ -154,6 +154,8 @@ pub(crate) enum WardenError {
     /// The warden was not started because the user's quota of UDP ports is used up.
     #[error(transparent)]
     NoUdpPorts(#[from] super::NoUdpPorts),
+    #[error("cannot write to the run directory")]
+    RunDirectory(#[source] io::Error),
     /// The warden exited prematurely, with this message.
     #[error("the warden exited: {0}")]
     Exited(String),

@@ -46,6 +46,10 @@ fn is_obsolete(path: &Path, now: SystemTime) -> Option<bool> {
             let retention = if log.len() == 0 { EMPTY_LOG_RETENTION } else { LOG_RETENTION };
             Some(now.duration_since(log.modified().ok()?).ok()? > retention)
         }
+        // A claim on memory or disk space has one more extension than its warden's socket.
+        kind if name.starts_with("home-") && (kind == "returning" || kind.starts_with("point-of-")) => {
+            Some(!path.with_extension("").with_extension("sock").exists())
+        }
         _ => None,
     }
 }
@@ -67,11 +71,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let own = procfs::process(std::process::id()).unwrap();
         let own_epoch = format!("home-{}-{}.epoch", own.pid, own.start_ticks);
-        let needed =
-            [&own_epoch, "home-7-5.sock", "home-7-5.log", "home-7-5.epoch", "home-8-5.lost", "relay.log"];
+        let needed = [
+            &own_epoch,
+            "home-7-5.sock",
+            "home-7-5.log",
+            "home-7-5.epoch",
+            "home-7-5.1.point-of-9",
+            "home-8-5.lost",
+            "relay.log",
+        ];
         // Each file's content, and the first sweep that removes it.
         let obsolete = [
             (format!("home-{}-{}.epoch", own.pid, own.start_ticks + 1), "1 1", 0),
+            ("home-8-5.1.point-of-9".to_owned(), "", 0),
+            ("home-8-5.recall.returning".to_owned(), "", 0),
             ("home-8-5.log".to_owned(), "", 120),
             ("guest-ab-8-5-1.1.log".to_owned(), "an error", 7200),
         ];

@@ -11,7 +11,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::config::{HOME_UNREACHABLE_EXTENSION, UdpPortRange, home_warden_file};
+use machine::config::{CPU_TIME_EXTENSION, HOME_UNREACHABLE_EXTENSION, UdpPortRange, home_warden_file};
 use machine::shares::QuotaClaim;
 use machine::{address, procfs};
 use protocol::control::{GuestWardenEndpoint, Offer};
@@ -202,6 +202,7 @@ impl WardenSupervisor {
             reply.map(|(accept, _)| accept).ok_or_else(|| exit_error(&socket))
         };
         let error = match timeout_at(deadline, exchange).await {
+            Ok(Ok(_)) if let Err(error) = reserve_cpu_time_file(&socket) => WardenError::RunDirectory(error),
             Ok(Ok(accept)) => {
                 reap_on_exit(child, ports);
                 return Ok((accept, pid, socket));
@@ -295,6 +296,12 @@ fn remove_stale_files(socket: &Path) {
     let _ = fs::remove_file(socket);
     let _ = fs::remove_file(log_file(socket));
     let _ = fs::remove_file(socket.with_extension(HOME_UNREACHABLE_EXTENSION));
+}
+
+/// Allocates a guest warden's CPU time file, so that its family is accounted for even if the file system fills up. The
+/// single byte is no valid record.
+fn reserve_cpu_time_file(socket: &Path) -> io::Result<()> {
+    fs::write(socket.with_extension(CPU_TIME_EXTENSION), [0])
 }
 
 fn log_file(socket: &Path) -> PathBuf {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use machine::config::{CAME_HOME_EXTENSION, CPU_TIME_EXTENSION, LOSS_REPORTED_EXTENSION, LOST_EXTENSION};
 use machine::procfs;
 use protocol::control::{CameHomeRecord, GuestCpuTime};
+use transport::ProcessId;
 use transport::wire;
 use wardens::LossRecord;
 
@@ -48,14 +49,15 @@ impl WardenSupervisor {
         self.files_with_extension(CPU_TIME_EXTENSION).iter().filter_map(read).collect()
     }
 
-    /// Returns the families that came home without a request from the agent since the last call, by PID. Each is
+    /// Returns the families that came home without a request from the agent since the last call, by first process. Each is
     /// returned once, even if no agent was running at the time.
     #[must_use]
-    pub(crate) fn take_homecomings(&self) -> Vec<(u32, CameHomeRecord)> {
+    pub(crate) fn take_homecomings(&self) -> Vec<(ProcessId, CameHomeRecord)> {
         let take = |path: &PathBuf| {
             let bytes = fs::read(path).ok()?;
             fs::remove_file(path).ok()?;
-            Some((parse_file_name(path)?.0, CameHomeRecord::decode(&bytes)?))
+            let (pid, start_ticks) = parse_file_name(path)?;
+            Some((ProcessId { home: self.node_id, pid, start_ticks }, CameHomeRecord::decode(&bytes)?))
         };
         self.files_with_extension(CAME_HOME_EXTENSION).iter().filter_map(take).collect()
     }

@@ -187,6 +187,7 @@ impl TestAgent {
             remote_access_percent: 0,
             cached_calls: 0,
             file_cache_off: None,
+            recovery: None,
         }
     }
 
@@ -316,7 +317,12 @@ async fn the_return_of_a_process_that_has_exited_names_its_user() {
     use protocol::control::{CameHomeRecord, RecallCause};
 
     let mut alpha = alpha();
-    let record = CameHomeRecord { command: "sim".into(), cause: RecallCause::Fork(7), uid: Some(0) };
+    let record = CameHomeRecord {
+        is_recovery: false,
+        command: "sim".into(),
+        cause: RecallCause::Fork(7),
+        uid: Some(0),
+    };
     let socket = alpha.agent.programs.supervisor.home_socket(5_000_000, 1);
     std::fs::write(socket.with_extension(machine::config::CAME_HOME_EXTENSION), record.encode()).unwrap();
     alpha.agent.record_homecomings();

@@ -207,6 +207,7 @@ mod tests {
             forwarded_calls: 0,
             cached_calls: 0,
             file_cache_off: None,
+            recovery: None,
             stays_home: None,
             memory_bytes: None,
         };

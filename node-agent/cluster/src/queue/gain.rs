@@ -70,7 +70,7 @@ impl RunObstacle {
         match self {
             Self::FewProcesses => "it had too few busy processes for the free cores",
             Self::Threads => "it computed in the threads of one process, which stay on one node",
-            Self::ShortProcesses => "its processes were too short to migrate",
+            Self::ShortProcesses => "the processes that stayed at home were too short to migrate",
             Self::Loading => "its processes spent much of the time loading libraries, which they do at home",
             Self::Calls => "its processes made many system calls, which are slower away from home",
             Self::SharedMemory => "its processes shared writable memory, which kept them together",
@@ -88,7 +88,7 @@ impl RunObstacle {
     pub fn remedy(self) -> &'static str {
         match self {
             Self::FewProcesses => {
-                "use `homing run --cores all`, or start as many workers as `homing nproc` prints"
+                "start as many workers as `homing nproc` prints, as `--cores all` does, and split long tasks"
             }
             Self::Threads => "use worker processes instead of threads",
             Self::ShortProcesses => "give each process more work, for example several files at once",

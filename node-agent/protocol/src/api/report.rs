@@ -113,6 +113,9 @@ pub struct WhyReport {
     /// Why load balancing keeps the process at home for now, if its behaviour is the reason.
     #[serde(default, with = "transport::wire::added")]
     pub stays_home: Option<String>,
+    /// What the loss of its guest would mean for a process that is away; `None` if recovery is off.
+    #[serde(default, with = "transport::wire::added")]
+    pub recovery: Option<String>,
 }
 
 /// The writable memory that a process shares with others, and the cost of leaving it at home.

@@ -103,6 +103,8 @@ pub enum EventKind {
     },
     /// The first process of a run with `--report` has ended.
     RunEnded(RunReport),
+    /// The process was lost with its guest, and continues at home from its recovery point.
+    Recovered,
 }
 
 /// Describes an automatic migration home, for the event log and `homing ps`. The wording must not change, because

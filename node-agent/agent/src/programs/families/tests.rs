@@ -25,6 +25,7 @@ fn status(role: WardenRole, calls: u64) -> WardenStatus {
         remote_access_percent: 0,
         cached_calls: 0,
         file_cache_off: None,
+        recovery: None,
     }
 }
 
@@ -72,7 +73,7 @@ fn a_status_requested_before_the_end_of_a_migration_is_outdated() {
     let ends: [fn(&mut Families, &Path); 3] = [
         |families, socket| families.record_migration(socket, status(WardenRole::Home, 0)),
         |families, _| families.record_failed_migration(7),
-        |families, _| families.record_homecoming(7),
+        |families, _| families.record_homecoming(&status(WardenRole::Home, 0).process),
     ];
     for end in ends {
         families.remove(socket);
@@ -83,6 +84,16 @@ fn a_status_requested_before_the_end_of_a_migration_is_outdated() {
         assert!(families.has_migration_ended_since(socket, before));
         assert!(!families.has_migration_ended_since(socket, Instant::now()));
     }
+}
+
+#[test]
+fn a_later_process_with_the_pid_of_the_first_is_another_family() {
+    let (mut families, away) =
+        (Families::default(), WardenStatus { at: "bravo".into(), ..status(WardenRole::Home, 0) });
+    let later = ProcessId { start_ticks: away.process.start_ticks + 1, ..away.process };
+    families.update(Path::new("/r/home-7-1.sock"), away, Instant::now());
+    families.record_homecoming(&later);
+    assert_eq!(families.running_away().count(), 1);
 }
 
 #[test]
