@@ -235,6 +235,20 @@ static void restartable_sequence(void)
                  : "=m"(area->rseq_cs) : "r"(shared), "i"(RSEQ_SIG) : "rax", "memory", "cc");
 }
 
+/* The kernel forgets a sequence when it sees the thread outside of it, so the thread must never continue inside. */
+static void spin_in_sequences(void)
+{
+    struct rseq *area = (struct rseq *)((char *)__builtin_thread_pointer() + __rseq_offset);
+    while (access("stop", F_OK) != 0) {
+        long rounds = 10000000, was_forgotten = 0;
+        asm volatile(".pushsection .data; .balign 32; 3: .long 0, 0; .quad 1f, 2f - 1f, 4f; .popsection;"
+                     "jmp 4f; .long %c3; 4: lea 3b(%%rip), %%rax; mov %%rax, %0;"
+                     "1: cmpq $0, %0; sete %b2; je 2f; dec %1; jg 1b; 2:"
+                     : "+m"(area->rseq_cs), "+r"(rounds), "+q"(was_forgotten) : "i"(RSEQ_SIG) : "rax", "cc");
+        CHECK(!was_forgotten);
+    }
+}
+
 static void vfork_child(void)
 {
     pid_t child = vfork();
@@ -262,7 +276,7 @@ static const struct { const char *name; void (*run)(void); } CASES[] = {
     {"rep_movsb", copy_with_rep_movsb}, {"memcpy", copy_with_memcpy}, {"read", read_into},
     {"large_write", large_write}, {"execve", exec_path}, {"mremap", remap}, {"process_vm", process_vm},
     {"alignment_check", alignment_check}, {"rseq", restartable_sequence}, {"vfork", vfork_child},
-    {"signal_frame", signal_frame}, {"stream", stream},
+    {"signal_frame", signal_frame}, {"stream", stream}, {"sequences", spin_in_sequences},
 };
 
 static void write_pid_and_wait(const char *pid_file, const char *awaited)

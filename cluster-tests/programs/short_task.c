@@ -5,12 +5,16 @@
  *   spin      computes until it is away, before it waits
  *   exec      executes itself again and again instead of waiting
  *   mapped    maps NAME.data, and finally waits until its first byte is "2"
+ *   reading   has a shared, read-only mapping of NAME.data
  *   shared, thread, hidden   has shared memory, has a second thread, or is not dumpable
+ *   sibling   shares its address space with a process that is not its child
+ *   changing  see change_once_adopted()
  *   a number  computes instead of waiting, and then expects that number in NAME.data
  */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <pthread.h>
+#include <sched.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -18,6 +22,7 @@
 #include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/resource.h>
+#include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -88,6 +93,29 @@ static void *sleep_forever(void *unused)
     return unused;
 }
 
+static int wait_for_go(void *file)
+{
+    while (access(file, F_OK) != 0)
+        usleep(50000);
+    return 0;
+}
+
+/* Computes until any task is adopted. All then sleep until the FIFO "call" is opened,
+ * and adopted ones make calls until "stop" exists. */
+static void change_once_adopted(void)
+{
+    compute(0.45);
+    int is_adopted = !strcmp(place(), "adopted");
+
+    if (is_adopted)
+        dprintf(open("adopted.pid", O_WRONLY | O_CREAT | O_EXCL, 0666), "%d\n", getpid());
+    if (access("adopted.pid", F_OK) != 0)
+        return;
+    close(open("call", O_RDONLY));
+    while (access("stop", F_OK) != 0)
+        CHECK((is_adopted ? utimensat(AT_FDCWD, "adopted.pid", NULL, 0) : usleep(200000)) == 0);
+}
+
 int main(int argc, char **argv)
 {
     const char *mode = argc > 2 ? argv[2] : "";
@@ -99,6 +127,10 @@ int main(int argc, char **argv)
     char token;
 
     name = argv[1];
+    if (!strcmp(mode, "changing")) {
+        change_once_adopted();
+        return 0;
+    }
     for (unsigned i = 0; i < 1 << 16; i += 64)
         pattern[i] = ~i;
     signal(SIGINT, on_interrupt);
@@ -106,10 +138,14 @@ int main(int argc, char **argv)
     CHECK(pipe2(tokens, O_CLOEXEC) == 0 && write(tokens[1], "+", 1) == 1 && setrlimit(RLIMIT_DATA, &limit) == 0);
     if (!strcmp(mode, "mapped"))
         mapped = mmap(NULL, 1, PROT_READ, MAP_PRIVATE, open(path("data"), O_RDONLY), 0);
+    if (!strcmp(mode, "reading"))
+        CHECK(mmap(NULL, 1, PROT_READ, MAP_SHARED, open(path("data"), O_RDONLY), 0) != MAP_FAILED);
     if (!strcmp(mode, "shared"))
         CHECK(mmap(NULL, 1, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0) != MAP_FAILED);
     if (!strcmp(mode, "thread"))
         CHECK(pthread_create(&thread, NULL, sleep_forever, NULL) == 0);
+    if (!strcmp(mode, "sibling"))
+        CHECK(clone(wait_for_go, (char *)malloc(1 << 16) + (1 << 16), CLONE_VM | CLONE_PARENT, strdup(path("go"))) > 0);
     if (!strcmp(mode, "hidden"))
         CHECK(prctl(PR_SET_DUMPABLE, 0) == 0);
     dprintf(open(path("pid"), O_WRONLY | O_CREAT | O_CLOEXEC, 0666), "%d\n", getpid());

@@ -14,6 +14,7 @@ use cluster_tests::harness::Tests;
 use cluster_tests::lab::Backend;
 use cluster_tests::support::{cluster, repetitions};
 
+pub(crate) use rare::RARE_OPERATIONS;
 use runs::{BatchRunner, MigrationMode};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
@@ -106,7 +107,7 @@ const FULL_COUNT: usize = 10_400;
 /// Number of programs that one process runs in sequence.
 const BATCH: usize = 100;
 
-const NATIVE_RUNS: usize = 3;
+pub(crate) const NATIVE_RUNS: usize = 3;
 
 /// Minimum average number of comparable log lines per program.
 const LINES_MIN: usize = 50;

@@ -10,7 +10,8 @@ use crate::workers::observe::{guest_of, report, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 use crate::workers::{Test, programs};
 
-pub(crate) const TESTS: [Test; 4] = [
+pub(crate) const TESTS: [Test; 5] = [
+    ("a_failed_migration_aborts_a_restartable_sequence", a_failed_migration_aborts_a_restartable_sequence),
     ("a_stream_of_accesses_holds_up_no_migration", a_stream_of_accesses_holds_up_no_migration),
     ("accesses_to_shared_memory_are_executed_at_home", accesses_are_executed_at_home),
     ("other_uses_of_shared_memory_bring_the_process_home", other_uses_bring_the_process_home),
@@ -54,6 +55,19 @@ fn a_stream_of_accesses_holds_up_no_migration() {
     }
     shell.finish(run);
     shell.wait_for_empty_guests();
+}
+
+fn a_failed_migration_aborts_a_restartable_sequence() {
+    let lab = start_cluster();
+    restart_agents(&lab, 2..=2, &[], &[("HOMING_FAIL", "guest.accept:kill")]);
+    let shell = Shell::new(&lab, "sequences");
+    let run = shell.start("accesses sequences");
+    let child = shell.pid("child");
+    shell.write("go", "");
+    for _ in 0..3 {
+        assert!(try_to_migrate_alone(&lab, child, "n2").is_err());
+    }
+    assert!(shell.finish(run).starts_with("status 0,"));
 }
 
 fn other_uses_bring_the_process_home() {

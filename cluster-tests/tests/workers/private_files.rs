@@ -1,6 +1,7 @@
 //! Workers that see the changes of a file through a mapping stay at home, or come back.
 
 use cluster_tests::lab::{Backend, Lab};
+use cluster_tests::support::restart_agents;
 
 use crate::workers::observe::{guest_of, homing_output, wait_until};
 use crate::workers::programs;
@@ -55,14 +56,20 @@ pub(crate) fn a_writer_waits_for_the_reader_of_a_mapping(backend: Backend) {
 /// A manual move accepts stale pages in a private mapping, but only until the user leaves the family to load balancing.
 pub(crate) fn an_unpinned_reader_sees_the_changes_of_its_private_mapping() {
     let lab = cluster(2, ONE_CORE);
-    let shell = Shell::new(&lab, "unpinned");
+    change_the_file_of_an_unpinned_reader(&lab, "unpinned");
+    restart_agents(&lab, 2..=2, &[], &[("HOMING_FAIL", "kernel:old")]);
+    change_the_file_of_an_unpinned_reader(&lab, "old-kernel");
+}
+
+fn change_the_file_of_an_unpinned_reader(lab: &Lab, name: &str) {
+    let shell = Shell::new(lab, name);
     shell.write("reader.py", &READER.replace("ACCESS_READ", "ACCESS_COPY"));
     let run = shell.start("homing run -- python3 reader.py");
     shell.migrate(shell.pid("reader"), "n2");
     shell.write("moved", "");
     shell.run(&format!("homing unpin {}", shell.pid("fetched")));
     let locks = r#"sh -c 'grep "LEASE.*:$(stat -c %i data) " /proc/locks; true'"#;
-    wait_until(&lab, "a lease on the file", || !shell.run(locks).is_empty());
+    wait_until(lab, "a lease on the file", || !shell.run(locks).is_empty());
     shell.run("sh -c 'printf b 1<>data'");
     assert_eq!(shell.finish(run), "a b");
 }

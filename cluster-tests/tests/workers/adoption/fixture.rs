@@ -125,7 +125,7 @@ impl WarmFamily {
             22,
         )
         .unwrap();
-        let tick_offset = u64::wrapping_sub(start_ticks, host_start_ticks(&root, pid));
+        let tick_offset = u64::wrapping_sub(start_ticks, host_start_ticks(&root, pid).unwrap());
         let FromWarden::Status(status) = request(&root, (pid, start_ticks), &ToWarden::Status) else {
             panic!("no status")
         };
@@ -155,7 +155,9 @@ impl WarmFamily {
     pub(super) fn adopt(&self, pid: u32) -> Result<(), AdoptionOutcome> {
         let process = ProcessId {
             pid,
-            start_ticks: host_start_ticks(&self.root, pid).wrapping_add(self.tick_offset),
+            start_ticks: host_start_ticks(&self.root, pid)
+                .ok_or(AdoptionOutcome::Inconclusive)?
+                .wrapping_add(self.tick_offset),
             ..self.status.process
         };
         self.request(&ToWarden::Linger(true));
@@ -167,12 +169,23 @@ impl WarmFamily {
     }
 
     pub(super) fn is_traced(&self, pid: u32) -> bool {
-        !fs::read_to_string(format!("{}/proc/{pid}/status", self.root)).unwrap().contains("TracerPid:\t0\n")
+        !self.read_proc(&format!("{pid}/status")).unwrap().contains("TracerPid:\t0\n")
+    }
+
+    /// Returns whether the home warden has a descriptor of a file with this name.
+    pub(super) fn has_open(&self, name: &str) -> bool {
+        let mut descriptors = fs::read_dir(format!("/proc/{}/fd", self.home_warden)).unwrap().flatten();
+        descriptors.any(|entry| fs::read_link(entry.path()).is_ok_and(|file| file.ends_with(name)))
+    }
+
+    /// Reads a file in home's `/proc`.
+    pub(super) fn read_proc(&self, path: &str) -> Option<String> {
+        fs::read_to_string(format!("{}/proc/{path}", self.root)).ok()
     }
 }
 
-fn host_start_ticks(root: &str, pid: u32) -> u64 {
-    procfs::parse_stat_field(&fs::read_to_string(format!("{root}/proc/{pid}/stat")).unwrap(), 22).unwrap()
+fn host_start_ticks(root: &str, pid: u32) -> Option<u64> {
+    procfs::parse_stat_field(&fs::read_to_string(format!("{root}/proc/{pid}/stat")).ok()?, 22)
 }
 
 /// Returns the first reply of a home warden. Like the agent, it takes a warden that has died for a closed family.
