@@ -37,13 +37,14 @@ fn an_array_uses_the_memory_of_all_nodes(backend: Backend) {
     session.write("task.sh", &format!("#!/bin/sh\necho task $HOMING_TASK\nperl -e '{hold}'\necho $?\n"));
     let job = session.submit("--array 1-6 --mem 2G task.sh");
     for round in [[1, 2, 3], [4, 5, 6]] {
-        let mut nodes = round.map(|index| {
-            let task = format!("{job}_{index}");
-            wait_for_output(session, &task, &format!("task {index}\n{mib}"));
-            session.job_json(&task)["at"].as_str().unwrap().to_owned()
+        for index in round {
+            wait_for_output(session, &format!("{job}_{index}"), &format!("task {index}\n{mib}"));
+        }
+        // The node of a task with several processes is sampled once a second, so its output can come first.
+        wait_for("one task at each node", || {
+            let nodes = round.map(|index| session.job_json(&format!("{job}_{index}"))["at"].clone());
+            ["n1", "n2", "n3"].iter().all(|node| nodes.iter().any(|at| at == node))
         });
-        nodes.sort();
-        assert_eq!(nodes, ["n1", "n2", "n3"]);
         assert_eq!(session.job_json(&job)["running"], 3);
         // The tasks that wait must run the submitted text, also at a guest.
         session.run_as(User::Root, &format!("rm -f {}/task.sh", session.user.home()));
