@@ -1,5 +1,7 @@
 //! Reads `/proc`: processes, their threads and mappings, and the machine's memory.
 
+mod blocked_call;
+mod environment;
 mod fdinfo;
 mod limits;
 mod loadavg;
@@ -14,6 +16,8 @@ mod stopped;
 #[cfg(test)]
 mod tests;
 
+pub use blocked_call::BlockedCall;
+pub use environment::Environment;
 pub use fdinfo::{FdInfo, descriptors, fd_path, may_have_posix_lock, try_descriptors};
 pub use limits::{RESOURCES, ResourceLimits, resource_limit};
 pub use loadavg::LoadAvg;

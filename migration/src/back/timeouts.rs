@@ -15,7 +15,6 @@ use machine::sys::Errno;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTSYS, NO_CALL, Registers};
 use machine::sys::wait::Event;
 
-use crate::leave::waits::BlockedCall;
 use crate::process::call_site::restart_spurious_eintr;
 use crate::process::deadline::{CallExpiry, is_interruption};
 use crate::process::tracee::{Running, TraceError, Waiter};
@@ -91,7 +90,7 @@ impl TimedCall {
             return !CallExpiry { at_ms: deadline.at_ms + deadline.timeout_ms, ..deadline }.left().is_zero();
         }
         let is_in_call =
-            state == 'S' && BlockedCall::read(pid, tid).is_some_and(|call| call.nr == deadline.nr);
+            state == 'S' && procfs::BlockedCall::read(pid, tid).is_some_and(|call| call.nr == deadline.nr);
         if !is_in_call || *sleeps.get_or_insert(count) != count {
             return false;
         }

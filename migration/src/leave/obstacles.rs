@@ -12,7 +12,6 @@ use rustix::process::Resource;
 use syscalls::vocabulary::{CloneFlags, Route, Special};
 
 use super::clone_vm;
-use super::waits::BlockedCall;
 use crate::process::memory::read_words;
 use crate::process::reserved_region::{SLOT_BYTES, SLOTS_MAX};
 
@@ -235,7 +234,7 @@ pub(crate) fn is_32_bit(pid: LocalPid) -> bool {
 }
 
 fn waits_for_vfork(pid: LocalPid, tid: LocalPid) -> bool {
-    let Some(call) = BlockedCall::read(pid, tid) else { return false };
+    let Some(call) = procfs::BlockedCall::read(pid, tid) else { return false };
     let row = u32::try_from(call.nr).ok().and_then(syscalls::row);
     let Some(Route::Special(Special::Clone(flags))) = row.map(|row| row.runs_at) else { return false };
     let flags = match flags {
@@ -342,7 +341,7 @@ mod tests {
     fn a_process_without_room_for_a_page_is_not_frozen() {
         let mut sleeper = Command::new("sleep").arg("60").spawn().expect("sleep");
         let pid = LocalPid::new(sleeper.id());
-        while BlockedCall::read(pid, pid)
+        while procfs::BlockedCall::read(pid, pid)
             .is_none_or(|call| call.nr.cast_signed() != libc::SYS_clock_nanosleep)
         {
             std::thread::yield_now();

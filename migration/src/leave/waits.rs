@@ -8,7 +8,7 @@ use std::fs;
 use std::time::Duration;
 
 use machine::pid::LocalPid;
-use machine::procfs;
+use machine::procfs::{self, BlockedCall};
 use machine::sys::ptrace::{ERESTARTNOHAND, NO_CALL, RESTART_BLOCK, Registers};
 use syscalls::at_home::may_fail_with_eintr_on_stop;
 use syscalls::timeouts::{self, RESTART_SYSCALL_NR, identify_restarted_call};
@@ -188,7 +188,7 @@ fn inspect_blocked_thread(pid: LocalPid, tid: LocalPid) -> Option<BlockedThread>
     let call = BlockedCall::read(pid, tid)?;
     if call.nr == RESTART_SYSCALL_NR {
         let wchan = fs::read_to_string(format!("/proc/{pid}/task/{tid}/wchan")).unwrap_or_default();
-        let original_nr = call.original_nr(&wchan);
+        let original_nr = identify_restarted_call(&wchan, call.args[0]);
         return Some(BlockedThread { original_nr, rip: call.rip, ..BlockedThread::default() });
     }
     if must_not_be_stopped(pid, call.nr, &call.args) {
@@ -200,38 +200,6 @@ fn inspect_blocked_thread(pid: LocalPid, tid: LocalPid) -> Option<BlockedThread>
         off_cpu_ns(pid, tid).map(Duration::from_nanos)
     })?;
     Some(BlockedThread { rip: call.rip, deadline: Some(deadline), sleep_count, ..BlockedThread::default() })
-}
-
-/// A system call in which a thread is blocked.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct BlockedCall {
-    pub(crate) nr: u64,
-    pub(super) args: [u64; 6],
-    rip: u64,
-}
-
-impl BlockedCall {
-    pub(crate) fn read(pid: LocalPid, tid: LocalPid) -> Option<BlockedCall> {
-        // For a thread that is not blocked, the file contains "running".
-        BlockedCall::parse(&fs::read_to_string(format!("/proc/{pid}/task/{tid}/syscall")).ok()?)
-    }
-
-    fn parse(line: &str) -> Option<BlockedCall> {
-        let mut words = line.split_whitespace();
-        let nr = words.next()?.parse().ok()?;
-        let mut numbers = words.map(|word| u64::from_str_radix(word.trim_start_matches("0x"), 16));
-        let mut args = [0; 6];
-        for arg in &mut args {
-            *arg = numbers.next()?.ok()?;
-        }
-        let rip = numbers.nth(1)?.ok()?;
-        Some(BlockedCall { nr, args, rip })
-    }
-
-    /// Infers the original call of a `restart_syscall` from the kernel function in which the thread sleeps.
-    fn original_nr(&self, wchan: &str) -> Option<u64> {
-        identify_restarted_call(wchan, self.args[0])
-    }
 }
 
 /// Returns how long a sleeping thread has been off its CPU, by that CPU's scheduler clock. This is a lower bound,
@@ -267,21 +235,12 @@ mod tests {
 
     #[test]
     fn a_restarted_call_is_identified_by_its_wchan() {
-        let call = |args| BlockedCall { nr: 219, args, rip: 1 };
         let pointer = 0x7ffc_0000_0000;
-        assert_eq!(call([pointer, 1, 30, 0, 0, 0]).original_nr("poll_schedule_timeout.constprop.0"), Some(7));
-        assert_eq!(call([pointer, 0x89, 0, 0, 0, 0]).original_nr("futex_do_wait"), Some(202));
-        assert_eq!(call([0, 0, pointer, pointer, 0, 0]).original_nr("do_syscall_64"), Some(230));
-        assert_eq!(call([pointer, 0, 0, 0, 0, 0]).original_nr("hrtimer_nanosleep"), Some(35));
-        assert_eq!(call([pointer, 0, 0, 0, 0, 0]).original_nr("0"), None);
-    }
-
-    #[test]
-    fn the_proc_syscall_line_is_parsed() {
-        let line = "232 0x3 0x5652b7f4a040 0x3ff 0x7530 0x0 0x0 0x7fff7634e2f8 0x7f249e526ef3\n";
-        let call = BlockedCall::parse(line).expect("cannot parse the line");
-        assert_eq!((call.nr, call.args[3], call.rip), (232, 0x7530, 0x7f24_9e52_6ef3));
-        assert_eq!(BlockedCall::parse("running\n"), None);
+        assert_eq!(identify_restarted_call("poll_schedule_timeout.constprop.0", pointer), Some(7));
+        assert_eq!(identify_restarted_call("futex_do_wait", pointer), Some(202));
+        assert_eq!(identify_restarted_call("do_syscall_64", 0), Some(230));
+        assert_eq!(identify_restarted_call("hrtimer_nanosleep", pointer), Some(35));
+        assert_eq!(identify_restarted_call("0", pointer), None);
     }
 
     #[test]

@@ -26,8 +26,7 @@ pub(super) fn has_active_holder(deputy: &Deputy) -> bool {
 /// Returns whether a process cannot go on before a process of the family exits, like the shell that has started it.
 fn only_waits_for_family(mut pid: LocalPid, deputy: &Deputy) -> bool {
     while !deputy.threads.contains(pid) {
-        let call = std::fs::read_to_string(format!("/proc/{pid}/syscall")).unwrap_or_default();
-        let nr = call.split(' ').next().and_then(|nr| nr.parse().ok());
+        let nr = procfs::BlockedCall::read(pid, pid).map(|call| call.nr.cast_signed());
         let is_waiting = matches!(nr, Some(libc::SYS_wait4 | libc::SYS_waitid))
             && procfs::threads(pid).is_ok_and(|threads| threads.len() == 1);
         let ([child], true) = (&procfs::children(pid)[..], is_waiting) else { return false };
