@@ -68,6 +68,8 @@ struct Pending {
 /// The meaning of a result. Numbers are indices in the [`UndoLog`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
+    /// The operation can be undone whatever its result.
+    Irrelevant,
     /// The system call with this number has had an effect if it has received anything.
     Receives(u32),
     Advances(usize),
@@ -148,7 +150,7 @@ impl Coverage {
                 .then(|| self.log_operation(pid, &operation, files))
                 .flatten();
         let outcome = match (undoable, &operation) {
-            (Some(outcome), _) => outcome,
+            (Some(outcome), _) => Some(outcome).filter(|outcome| *outcome != Outcome::Irrelevant),
             (None, Operation::Query) => None,
             (None, Operation::Receive | Operation::Read(_) | Operation::ReadAt(_)) => {
                 Some(Outcome::Receives(nr))
@@ -165,13 +167,13 @@ impl Coverage {
         }
     }
 
-    /// Logs an operation of a covered family if it can be undone, and returns the meaning of its result, if it has one.
+    /// Logs an operation of a covered family if it can be undone, and returns the meaning of its result.
     fn log_operation(
         &mut self,
         pid: LocalPid,
         operation: &Operation,
         files: &mut impl Files,
-    ) -> Option<Option<Outcome>> {
+    ) -> Option<Outcome> {
         let (log, descriptor) = (&mut self.log, |fd| Descriptor { pid, fd });
         match *operation {
             // The undo closes the descriptor.
@@ -183,25 +185,23 @@ impl Coverage {
             | Operation::ChangeDescriptor(fd)
                 if log.opened.contains(&descriptor(fd)) =>
             {
-                Some(None)
+                Some(Outcome::Irrelevant)
             }
-            Operation::Read(fd) => log.find(descriptor(fd), files).map(Outcome::Advances).map(Some),
-            Operation::ReadAt(fd) => log.find(descriptor(fd), files).map(|_| None),
-            Operation::List(fd) => log.find_unmoved(descriptor(fd), files).map(Outcome::Lists).map(Some),
-            Operation::Seek(fd) => log.find_unmoved(descriptor(fd), files).map(Outcome::Seeks).map(Some),
+            Operation::Read(fd) => log.find(descriptor(fd), files).map(Outcome::Advances),
+            Operation::ReadAt(fd) => log.find(descriptor(fd), files).map(|_| Outcome::Irrelevant),
+            Operation::List(fd) => log.find_unmoved(descriptor(fd), files).map(Outcome::Lists),
+            Operation::Seek(fd) => log.find_unmoved(descriptor(fd), files).map(Outcome::Seeks),
             Operation::SetOffset(fd, offset) => {
                 let index = log.find_unmoved(descriptor(fd), files)?;
                 log.descriptions[index].offset = offset;
-                Some(None)
+                Some(Outcome::Irrelevant)
             }
-            Operation::Write(fd) => {
-                log.find_appendable(descriptor(fd), files).map(Outcome::Appends).map(Some)
-            }
-            Operation::Open => Some(Some(Outcome::Opens(pid))),
-            Operation::Install(fd) => log.add_opened(descriptor(fd), files).then_some(None),
+            Operation::Write(fd) => log.find_appendable(descriptor(fd), files).map(Outcome::Appends),
+            Operation::Open => Some(Outcome::Opens(pid)),
+            Operation::Install(fd) => log.add_opened(descriptor(fd), files).then_some(Outcome::Irrelevant),
             Operation::Remap(ref range) => {
                 let files = self.file_ranges.get(&pid)?;
-                (!range.is_empty() && !files.overlaps(range)).then_some(None)
+                (!range.is_empty() && !files.overlaps(range)).then_some(Outcome::Irrelevant)
             }
             Operation::Query | Operation::Receive | Operation::ChangeDescriptor(_) | Operation::Effect => {
                 None
@@ -222,7 +222,7 @@ impl Coverage {
             }
             // A write that fails can raise SIGXFSZ.
             (Outcome::Appends(_), Err(_)) => is_undoable = is_interruption(result),
-            (_, Err(_)) => {}
+            (Outcome::Irrelevant, _) | (_, Err(_)) => {}
             (Outcome::Advances(index), Ok(bytes)) => descriptions[index].offset += bytes,
             (Outcome::Seeks(index), Ok(offset)) => descriptions[index].offset = offset,
             (Outcome::Lists(index), Ok(_)) => match files.inspect(descriptions[index].descriptor) {
@@ -272,7 +272,7 @@ impl Coverage {
                 | Outcome::Seeks(used)
                 | Outcome::Lists(used)
                 | Outcome::Appends(used) => used == index,
-                Outcome::Receives(_) | Outcome::Opens(_) => false,
+                Outcome::Irrelevant | Outcome::Receives(_) | Outcome::Opens(_) => false,
             })
         };
         let mut idle = self.log.descriptions.iter().enumerate().filter(|(index, _)| !is_in_use(*index));

@@ -9,6 +9,7 @@ use syscalls::abi::low_i32;
 use crate::deputy::calls::work::{MAP_SHARED, Work};
 use crate::syscall::at_home::{Repeatability, call_properties};
 use crate::syscall::commands::ioctl_name;
+use crate::syscall::marshal::PointerSite;
 
 /// The kind of change that a work item can make at home.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +43,11 @@ pub(super) enum Operation {
 impl Operation {
     pub(super) fn of_work(work: &Work) -> Operation {
         match work {
+            // The argument for the new limit is zero here, like every pointer.
+            Work::Call { request, .. } if i64::from(request.nr) == libc::SYS_prlimit64 => {
+                let sets_limit = request.fixups.iter().any(|fixup| fixup.place == PointerSite::Arg(2));
+                if sets_limit { Operation::Effect } else { Operation::Query }
+            }
             Work::Call { request, .. } => Operation::of_call(request.nr, &request.args),
             Work::MapFile { args: [start, length, _, flags, ..], .. } if flags & MAP_SHARED == 0 => {
                 Operation::Remap(*start..start.saturating_add(*length))
@@ -66,7 +72,7 @@ impl Operation {
         }
     }
 
-    pub(super) fn of_call(nr: u32, args: &[u64; 6]) -> Operation {
+    fn of_call(nr: u32, args: &[u64; 6]) -> Operation {
         let [fd, second, third] = [args[0], args[1], args[2]].map(low_i32);
         let open = |flags| {
             let is_read_only = flags & (libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC) == 0;
@@ -92,7 +98,6 @@ impl Operation {
                 libc::F_SETFD => Operation::ChangeDescriptor(fd),
                 _ => Operation::Effect,
             },
-            libc::SYS_prlimit64 if args[2] == 0 => Operation::Query,
             libc::SYS_fadvise64 => Operation::Query,
             libc::SYS_futex
                 if matches!(second & libc::FUTEX_CMD_MASK, libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET) =>

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::undo_log::FileState;
 use super::*;
 use crate::protocol::CallAttempt;
-use crate::syscall::marshal::Request;
+use crate::syscall::marshal::{Fixup, PointerSite, Request};
 
 const PIPE: i32 = 0;
 const OUTPUT: i32 = 1;
@@ -114,6 +114,17 @@ impl Process {
     fn verdict(&mut self) -> Result<(), Uncovered> {
         self.coverage.check_files(&mut self.files);
         self.coverage.check()
+    }
+}
+
+#[test]
+fn setting_a_resource_limit_is_an_effect_and_reading_it_is_none() {
+    for (pointer, is_covered) in [(2, false), (3, true)] {
+        let (mut process, mut request) =
+            (Process::new(), Request::without_pointers(libc::SYS_prlimit64, [0; 6]));
+        request.fixups.push(Fixup { place: PointerSite::Arg(pointer), points_to: 0 });
+        process.work(&Work::Call { seq: 1, request, inputs: Bytes::new(), attempt: CallAttempt::First });
+        assert_eq!(process.verdict().is_ok(), is_covered);
     }
 }
 
