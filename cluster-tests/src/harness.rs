@@ -138,6 +138,7 @@ impl Tests {
         let trial = Trial::test(name, move || match missing {
             Some(prerequisite) => Err(format!("this test needs {prerequisite}").into()),
             None => {
+                crate::lab::reset_test_settings();
                 run();
                 Ok(())
             }

@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User};
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User, turn_off_recovery};
 use cluster_tests::support::{WAIT_TIMEOUT, wait_for};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
@@ -20,6 +20,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
 }
 
 fn killing_the_guest_warden_terminates_the_job_with_exit_code_75(backend: Backend) {
+    turn_off_recovery();
     let lab = Lab::new(backend, 2).unwrap();
     let away = sleeper_at_n2(&lab);
     let killed = Instant::now();

@@ -68,7 +68,8 @@ fn roll_back(bench: &Bench) -> Result<Row> {
 fn lost_guest(bench: &Bench) -> Result<Row> {
     let mut exit_delays = Sample::default();
     for _ in 0..bench.pick(3, 15) {
-        let job = start_on_guest(bench, &Program::new("sleep").args(&["1000"]))?;
+        let job =
+            start_on_guest(bench, &Program::new("sleep").args(&["1000"]).env("HOMING_RECOVERY", "off"))?;
         kill(bench.lab.node(2).guest_wardens().into_iter().min().ok_or("no guest warden is running on n2")?);
         let killed = Instant::now();
         let finished = job.finish(WAIT_TIMEOUT)?;
@@ -123,7 +124,7 @@ fn start_on_guest(bench: &Bench, program: &Program) -> Result<RunningProgram> {
     }
 }
 
-fn kill_agent(node: &LabNode) -> Result<()> {
+pub(crate) fn kill_agent(node: &LabNode) -> Result<()> {
     kill(node.agent_pid().ok_or("the node has no running agent")?);
     let killed = Instant::now();
     while node.agent_pid().is_some() {

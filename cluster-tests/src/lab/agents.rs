@@ -1,15 +1,30 @@
 //! Forms a cluster from the lab's nodes, using the real `homing init` and the `homing join` line that is printed.
 
+use std::cell::Cell;
 use std::env;
 use std::fs;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use machine::config::CAME_HOME_EXTENSION;
+use machine::config::{CAME_HOME_EXTENSION, RECOVERY_VARIABLE};
 
 use super::exec::{Program, ProgramOutput, User};
 use super::node::ExecMethod;
 use super::{Lab, LabError, LabNode, process};
+
+/// Turns recovery off in all agents that this test starts from now on, so that the loss of a guest ends its programs.
+pub fn turn_off_recovery() {
+    IS_RECOVERY_OFF.set(true);
+}
+
+/// Restores the defaults for the next test on this thread.
+pub(crate) fn reset_test_settings() {
+    IS_RECOVERY_OFF.set(false);
+}
+
+thread_local! {
+    static IS_RECOVERY_OFF: Cell<bool> = const { Cell::new(false) };
+}
 
 impl Lab {
     /// Forms a cluster of all nodes and waits until each node sees all of them.
@@ -155,6 +170,9 @@ impl LabNode {
                 start = start.env(name, &value);
             }
         }
+        if IS_RECOVERY_OFF.get() {
+            start = start.env(RECOVERY_VARIABLE, "off");
+        }
         start = env.iter().fold(start, |start, (key, value)| start.env(key, value));
         self.exec(&start)?.finish(START_TIMEOUT)?;
         let deadline = Instant::now() + START_TIMEOUT;
@@ -283,8 +301,7 @@ fn concat_args<'a>(words: &[&'a str], more: &'a [String]) -> Vec<&'a str> {
 pub const AGENT_LOG: &str = "/var/log/homing.log";
 
 /// The variables that agents and wardens get from the test's environment.
-const INHERITED_VARIABLES: [&str; 4] =
-    ["HOMING_LOG", "HOMING_FILE_CACHE", "HOMING_RECOVERY_DIR", "HOMING_FAIL"];
+const INHERITED_VARIABLES: [&str; 4] = ["HOMING_LOG", "HOMING_FILE_CACHE", RECOVERY_VARIABLE, "HOMING_FAIL"];
 
 /// Directory of a node's warden sockets and logs.
 pub(super) const WARDENS_DIR: &str = "/run/homing/wardens";

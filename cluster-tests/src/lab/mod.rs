@@ -31,7 +31,8 @@ use dev_cluster::switch::VirtualSwitch;
 use dev_cluster::uplink::HostUplink;
 use tempfile::TempDir;
 
-pub use agents::AGENT_LOG;
+pub(crate) use agents::reset_test_settings;
+pub use agents::{AGENT_LOG, turn_off_recovery};
 pub use binary::homing;
 use containers::{ContainerRoot, Image};
 pub use error::LabError;

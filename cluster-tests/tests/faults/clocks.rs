@@ -8,7 +8,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, kill, usage};
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, kill, turn_off_recovery, usage};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, repetitions, restart_agents, try_to_migrate, wait_for};
 use machine::procfs;
 use machine::sys::signal;
@@ -120,6 +120,7 @@ fn assert_no_node_is_lost(lab: &Lab) {
 
 /// Even if one clock is off by 10 %, the body freezes before home declares it lost.
 pub(crate) fn leases_are_safe_despite_clock_drift(backend: Backend) {
+    turn_off_recovery();
     let lab = cluster(backend, 3);
     install_clock_library(&lab);
     let cases = [("1000", "900"), ("1100", "1000"), ("900", "1000"), ("1000", "1100")];

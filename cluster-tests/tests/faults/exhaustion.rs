@@ -4,13 +4,16 @@ use std::io::Write;
 use std::process::ChildStdin;
 use std::time::Instant;
 
-use cluster_tests::lab::{Backend, Group, Lab, Limit, Program, RunningProgram, User, tighten};
+use cluster_tests::lab::{
+    Backend, Group, Lab, Limit, Program, RunningProgram, User, tighten, turn_off_recovery,
+};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, repetitions, restart_agents, wait_for};
 
 use super::fixture::{Ledger, cluster};
 
 /// When the OOM killer kills a body, its program is lost, and no other program is affected.
 pub(crate) fn an_oom_kill_at_the_guest_hits_only_the_offender(backend: Backend) {
+    turn_off_recovery();
     let lab = cluster(backend, 3);
     restart_agents(&lab, 2..=2, &["--guest-memory", GUEST_MEMORY], &[]);
     // Containers cannot create cgroups, so a cgroup of this machine stands in for their memory limit.

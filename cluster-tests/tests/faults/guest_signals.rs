@@ -3,13 +3,14 @@
 use std::io::Write;
 use std::process::Command;
 
-use cluster_tests::lab::{Backend, Lab, Program, RunningProgram};
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, turn_off_recovery};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, try_to_migrate, wait_for};
 
 use super::fixture::cluster;
 
 /// The guest's signal never looks like the program's own end, whether it has a handler or is pending in a migration.
 pub(crate) fn a_signal_from_the_guest_machine_is_a_loss(backend: Backend) {
+    turn_off_recovery();
     let lab = cluster(backend, 2);
     for (setup, signal, to) in
         [("", 15, None), ("", 9, None), ("", 6, None), (HANDLE, 15, None), (BLOCK, 15, Some("home"))]

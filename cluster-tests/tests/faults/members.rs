@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Backend, Lab, LabNode, Program, User, kill};
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, User, kill, turn_off_recovery};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, repetitions, try_to_migrate, wait_for};
 
 use super::fixture::{Ledger, cluster_with};
@@ -119,6 +119,7 @@ pub(crate) fn programs_survive_a_full_disk_at_home(backend: Backend) {
 
 /// The bodies at a revoked node become invalid. Their jobs exit within seconds and the event log gives the reason.
 pub(crate) fn revoking_a_node_terminates_the_jobs_running_there(backend: Backend) {
+    turn_off_recovery();
     let count = u8::try_from(repetitions(4, 13)).unwrap();
     let lab = cluster_with(backend, count, |lab| lab.start_cluster().unwrap());
     for number in (4..=usize::from(count)).rev() {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use cluster_tests::lab::{Backend, LabNode, Program, User, usage};
+use cluster_tests::lab::{Backend, LabNode, Program, User, turn_off_recovery, usage};
 use cluster_tests::support::{
     WAIT_TIMEOUT, call_counts, is_full, migrate, repetitions, restart_agents, try_to_migrate, wait_for,
 };
@@ -58,6 +58,7 @@ pub(crate) fn a_loop_that_polls_a_file_waits_out_a_link_outage(backend: Backend)
 
 /// Home declares the job lost when its lease expires; the body is frozen shortly before that.
 pub(crate) fn an_outage_longer_than_the_lease_terminates_the_job(backend: Backend) {
+    turn_off_recovery();
     let lab = cluster(backend, 3);
     restart_agents(&lab, 1..=1, &["--lease", "20"], &[]);
     // The link returns before the lease expires: the body is only frozen for a while.

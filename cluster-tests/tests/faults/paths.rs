@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Backend, Lab, LabNode, Program, User};
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, User, turn_off_recovery};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, restart_agents, try_to_migrate, wait_for};
 
 use super::fixture::{Ledger, cluster_with};
@@ -80,6 +80,7 @@ pub(crate) fn a_family_survives_nat_rebinding_at_home(backend: Backend) {
 /// The wardens' traffic is lost in one direction. Half a lease of that terminates no program, and `move` promptly
 /// reports why it cannot proceed. Once the lease has expired, home does not keep waiting for the body.
 pub(crate) fn wardens_tolerate_one_way_loss_within_the_lease(backend: Backend) {
+    turn_off_recovery();
     let lab = cluster_with_short_lease(backend);
     let ledger = start_ledger_at_n2(&lab);
     for direction in [Direction::In, Direction::Out] {

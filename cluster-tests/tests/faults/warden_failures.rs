@@ -3,13 +3,16 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, kill, programs_dir};
+use cluster_tests::lab::{
+    Backend, Lab, Program, RunningProgram, User, kill, programs_dir, turn_off_recovery,
+};
 use cluster_tests::support::{Rng, WAIT_TIMEOUT, migrate, no_process_is_away, repetitions, wait_for};
 
 use super::fixture::{Ledger, cluster};
 
 /// The body dies with its warden before it can see a wrong page or system call result.
 pub(crate) fn a_job_fails_promptly_when_its_guest_warden_dies(backend: Backend) {
+    turn_off_recovery();
     let lab = cluster(backend, 3);
     let mut rng = Rng::new();
     for round in 0..repetitions(6, 200) {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use cluster_tests::lab::{Backend, User, homing, kill};
+use cluster_tests::lab::{Backend, User, homing, kill, turn_off_recovery};
 use cluster_tests::support::{WAIT_TIMEOUT, location_and_state, repetitions, wait_for};
 
 use crate::jobs::session::{UserSession, start_at};
@@ -129,6 +129,7 @@ pub(crate) fn killing_a_jobs_parent_process_kills_its_program(backend: Backend) 
 }
 
 pub(crate) fn a_job_whose_body_is_lost_reports_the_reason(backend: Backend) {
+    turn_off_recovery();
     let session = UserSession::new(backend, 2);
     let bystander = session.start_bystander();
     let job = session.submit("-- sleep 4245");

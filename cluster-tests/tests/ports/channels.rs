@@ -6,7 +6,7 @@ use std::process::ChildStdin;
 use std::thread;
 use std::time::Duration;
 
-use cluster_tests::lab::{Lab, LabNode, RunningProgram, kill, resume, suspend};
+use cluster_tests::lab::{Lab, LabNode, RunningProgram, kill, resume, suspend, turn_off_recovery};
 use cluster_tests::support::{
     WAIT_TIMEOUT, migrate, no_process_is_away, repetitions, try_to_migrate, wait_for,
 };
@@ -99,6 +99,7 @@ pub(crate) fn direct_channels_let_a_pipeline_bypass_home() {
 }
 
 pub(crate) fn direct_channels_lose_no_data_on_outages_kills_or_outside_writes() {
+    turn_off_recovery();
     let lab = lab(4);
     let mut pipeline = Pipeline::start(&lab);
     drop_packets(lab.node(3), &format!("ip saddr {}", lab.node(2).address()));

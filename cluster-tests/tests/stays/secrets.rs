@@ -3,10 +3,11 @@
 
 use std::fmt::Write as _;
 
-use cluster_tests::lab::{Backend, Lab, LabNode, Program, User, homing, kill};
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, User, homing, kill, turn_off_recovery};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, restart_agents, wait_for};
 
 pub(crate) fn a_programs_secrets_appear_in_no_log_or_output(backend: Backend) {
+    turn_off_recovery();
     let lab = cluster(backend, 3);
     // Enable the most verbose logging in agents and wardens.
     restart_agents(&lab, 1..=3, &[], &[("HOMING_LOG", "debug")]);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{RunningProgram, User, is_suspended, kill, resume, suspend};
+use cluster_tests::lab::{RunningProgram, User, is_suspended, kill, resume, suspend, turn_off_recovery};
 use cluster_tests::support::{WAIT_TIMEOUT, restart_agents};
 use machine::mark::RunMark;
 
@@ -26,6 +26,7 @@ pub(crate) const ALL: [Test; 7] = [
 ];
 
 fn a_loss_is_written_to_the_stderr_of_the_run() {
+    turn_off_recovery();
     let lab = cluster(2, NO_BALANCING);
     // While the worker runs, the shell's own stderr is redirected too.
     let run = "homing run -- sh -c 'echo before >&2; { idle worker; } 2>data; echo after >&2' 2>errors";
@@ -174,6 +175,7 @@ memory[:] = b"new"
 "#;
 
 fn fail_fast_ends_the_whole_run_and_no_other() {
+    turn_off_recovery();
     let lab = cluster(3, NO_BALANCING);
     restart_agents(&lab, 1..=1, &["--fail-fast"], &[]);
     let others = Shell::new(&lab, "others");
@@ -228,6 +230,7 @@ fn start_confined_with_mark_of(shell: &Shell<'_>, other: &RunningProgram) -> Run
 }
 
 fn the_wait_for_a_silent_guest_is_shown_and_can_be_interrupted() {
+    turn_off_recovery();
     let lab = cluster(2, NO_BALANCING);
     let shell = Shell::new(&lab, "silent");
     shell.write("handler.py", HANDLER);

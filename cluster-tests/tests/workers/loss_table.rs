@@ -1,6 +1,6 @@
 //! Each kind of program under each kind of failure: it gives its native output, or it reports the loss. It never hangs.
 
-use cluster_tests::lab::{Lab, Limit, RunningProgram, tighten};
+use cluster_tests::lab::{Lab, Limit, RunningProgram, tighten, turn_off_recovery};
 use cluster_tests::support::{WAIT_TIMEOUT, is_full, migrate_alone, wait_for};
 use machine::sys::signal;
 
@@ -55,6 +55,7 @@ enum Started {
 
 /// Runs all programs side by side, each with one worker at `n2`, and lets `event` happen.
 pub(crate) fn check_row(event: Event) {
+    turn_off_recovery();
     let mut lab = cluster(2, &[&["--no-balance"], agent_flags(event)].concat());
     let started = PROGRAMS.map(|(name, arguments, _)| {
         let (shell, line) = (prepare(&lab, name), format!("homing {arguments}"));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use cluster_tests::lab::{Lab, RunningProgram, User, kill};
+use cluster_tests::lab::{Lab, RunningProgram, User, kill, turn_off_recovery};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate_alone, wait_for};
 use serde_json::Value;
 
@@ -13,6 +13,7 @@ use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
 /// No agent runs at home when the lease expires. The bystanders map a file that the pool maps too.
 pub(crate) fn a_pool_ends_when_a_guest_is_lost() {
+    turn_off_recovery();
     let lab = cluster(3, &["--no-balance", "--lease", "5"]);
     let (pool, running) = SpreadPool::run(&lab, "guest", "Pool");
     pool.wait_for_flows();
@@ -33,6 +34,7 @@ pub(crate) fn a_pool_ends_when_a_guest_is_lost() {
 }
 
 pub(crate) fn a_pool_ends_when_a_warden_is_killed() {
+    turn_off_recovery();
     let lab = cluster(3, NO_BALANCING);
 
     // An executor would report the exit of a worker as its own error, whether it runs at home or is away.

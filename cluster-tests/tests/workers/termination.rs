@@ -1,6 +1,6 @@
 //! A job is its whole process tree: signals, migrations and termination reach every descendant.
 
-use cluster_tests::lab::{Backend, Lab, kill};
+use cluster_tests::lab::{Backend, Lab, kill, turn_off_recovery};
 use cluster_tests::support::restart_agents;
 
 use crate::workers::lost_sharers::{home_warden_of, kill_home_agent};
@@ -51,6 +51,7 @@ pub(crate) fn no_process_of_an_attempt_survives_into_the_retry() {
 }
 
 pub(crate) fn a_job_is_lost_when_one_of_its_workers_is_lost() {
+    turn_off_recovery();
     let lab = cluster(2, NO_BALANCING);
     let shell = Shell::new(&lab, "lost");
     // One script exits with status 0 as soon as its worker is gone; the other would go on with incomplete data.
@@ -77,6 +78,7 @@ pub(crate) fn a_job_is_lost_when_one_of_its_workers_is_lost() {
 }
 
 pub(crate) fn a_loss_is_reported_although_the_run_directory_is_full() {
+    turn_off_recovery();
     let lab = cluster(2, NO_BALANCING);
     let shell = Shell::new(&lab, "full");
     let as_root = |script| lab.node(1).run(&["sh", "-c", script]).unwrap();

@@ -31,6 +31,10 @@ pub struct PointSchedule {
     /// The time at which the budget was, or will be, exactly used up.
     spent_until: Instant,
     not_before: Instant,
+    /// When the family was last found to have computed nothing since its point.
+    idle_at: Instant,
+    /// The latest wait for the point of another family.
+    turn_wait: Duration,
     last_change_at: Instant,
     /// The time without effects after which a burst counts as over.
     quiet_time: Duration,
@@ -48,6 +52,8 @@ impl PointSchedule {
         PointSchedule {
             spent_until: now.checked_sub(INITIAL_BUDGET * BUDGET_DIVISOR).unwrap_or(now),
             not_before: now,
+            idle_at: now,
+            turn_wait: Duration::ZERO,
             last_change_at: now,
             quiet_time: QUIET_TIME_MIN,
             last_attempt: None,
@@ -75,7 +81,7 @@ impl PointSchedule {
         self.not_before.max(match need {
             PointNeed::Uncovered => self.last_change_at + self.quiet_time,
             PointNeed::HasAppended => self.last_change_at + self.quiet_time.max(APPEND_QUIET_TIME),
-            PointNeed::Refresh(taken_at) => taken_at + REFRESH_INTERVAL,
+            PointNeed::Refresh(taken_at) => taken_at.max(self.idle_at) + REFRESH_INTERVAL,
         })
     }
 
@@ -83,7 +89,11 @@ impl PointSchedule {
     pub fn admit(&mut self, now: Instant, need: PointNeed, size: FamilySize) -> bool {
         let last_cpu_time = self.last_attempt.map_or(Duration::ZERO, |(last, _)| last.cpu_time);
         let is_idle = size.cpu_time.abs_diff(last_cpu_time) < REFRESH_CPU_TIME_MIN;
-        if matches!(need, PointNeed::Refresh(_)) && is_idle || assumed_cost(size.bytes) > POINT_TIME_MAX {
+        if matches!(need, PointNeed::Refresh(_)) && is_idle {
+            self.idle_at = now;
+            return false;
+        }
+        if assumed_cost(size.bytes) > POINT_TIME_MAX {
             self.postpone(now);
             return false;
         }
@@ -96,12 +106,18 @@ impl PointSchedule {
         self.not_before = now + REFRESH_INTERVAL;
     }
 
+    /// Postpones a point because another family's is in progress. Many waiting families ask less and less often.
+    pub fn wait_for_turn(&mut self, now: Instant) {
+        self.turn_wait = (self.turn_wait * 2).clamp(TURN_WAIT_MIN, TURN_WAIT_MAX);
+        self.not_before = now + self.turn_wait;
+    }
+
     /// Records an attempt that has taken `cost`, and has ended now.
     pub fn on_attempt(&mut self, now: Instant, size: FamilySize, cost: Duration, has_succeeded: bool) {
         // A long time without points does not justify a long series of them.
         let earliest = now.checked_sub((POINT_TIME_MAX + cost) * BUDGET_DIVISOR).unwrap_or(self.spent_until);
         self.spent_until = self.spent_until.max(earliest) + cost * BUDGET_DIVISOR;
-        self.last_attempt = Some((size, cost));
+        (self.last_attempt, self.turn_wait) = (Some((size, cost)), Duration::ZERO);
         self.covered_since = has_succeeded.then_some(now);
         // A link that is too slow for this family stays so, but the node may also just have stalled once.
         let failures = if cost >= POINT_TIME_MAX { BACKOFF_DOUBLINGS_MAX / 2 } else { 1 };
@@ -113,7 +129,8 @@ impl PointSchedule {
     fn expected_cost(&self, bytes: u64) -> Duration {
         let Some((last, cost)) = self.last_attempt else { return assumed_cost(bytes) };
         let growth = assumed_cost(bytes).div_duration_f64(assumed_cost(last.bytes));
-        cost.mul_f64(growth).min(POINT_TIME_MAX)
+        // The last point may have been the first, which sends all pages. An excess is repaid before the next one.
+        cost.mul_f64(growth).min(assumed_cost(bytes))
     }
 }
 
@@ -131,6 +148,9 @@ const INITIAL_BUDGET: Duration = Duration::from_millis(100);
 
 const QUIET_TIME_MIN: Duration = Duration::from_millis(10);
 const QUIET_TIME_MAX: Duration = Duration::from_secs(5);
+
+const TURN_WAIT_MIN: Duration = Duration::from_millis(10);
+const TURN_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A program that appends more often than this is a filter, whose output nobody usually reads yet.
 const APPEND_QUIET_TIME: Duration = Duration::from_secs(1);
@@ -210,6 +230,16 @@ mod tests {
         assert!(!schedule.admit(schedule.due_at(need), need, SMALL));
         assert_eq!(schedule.due_at(need), began + ms(120_000));
         assert!(schedule.admit(schedule.due_at(need), need, FamilySize { cpu_time: ms(1000), ..SMALL }));
+    }
+
+    #[test]
+    fn an_idle_family_gets_a_point_right_after_its_next_effect() {
+        let began = start();
+        let (mut schedule, need) = (PointSchedule::new(began), PointNeed::Refresh(began));
+        let now = schedule.due_at(need);
+        assert!(!schedule.admit(now, need, SMALL));
+        schedule.on_change(now);
+        assert_eq!(schedule.due_at(PointNeed::Uncovered), now + ms(10));
     }
 
     #[test]

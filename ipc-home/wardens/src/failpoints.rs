@@ -20,7 +20,10 @@
 //! - `home.to STEP`, before home sends a [`handoff::HandoffRequest`] to a location;
 //! - `home.send program`, before home sends a newly executed program to its family's guest;
 //! - `home.recorded` and `home.committed`, after an epoch has been recorded and committed.
+//!
+//! During a recovery point, the sides are named `home-point` and `guest-point`, so that points do not count as migrations.
 
+use std::cell::Cell;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -50,12 +53,17 @@ pub(super) fn enable_from_env() -> Result<(), RunError> {
 /// Kills or stops this process if this is the configured failpoint.
 pub(super) fn trigger_if_set(side: &str, step: &str) {
     if let Some(InjectedFault::Signal { failpoint, occurrence, signal }) = ENABLED_FAULT.get()
-        && failpoint.split_once('.') == Some((side, step))
+        && *failpoint == format!("{side}{}.{step}", if IS_IN_POINT.get() { "-point" } else { "" })
         && FAILPOINT_HITS.fetch_add(1, Ordering::Relaxed) + 1 == *occurrence
     {
         // Signalling the own process cannot fail.
         let _ = kill_process(getpid(), *signal);
     }
+}
+
+/// Records whether the calling thread's next failpoints belong to a recovery point.
+pub(super) fn set_in_point(is_in_point: bool) {
+    IS_IN_POINT.set(is_in_point);
 }
 
 /// Flips one bit in a batch of pages if that batch is due to be corrupted. The batch must not be compressed yet, because
@@ -145,7 +153,7 @@ fn parse_fault(text: &str) -> Option<InjectedFault> {
     };
     let occurrence = occurrence.parse().ok().filter(|occurrence| *occurrence > 0)?;
     let (side, step) = failpoint.split_once('.')?;
-    let is_failpoint = ["home", "guest"].contains(&side) && !step.is_empty();
+    let is_failpoint = ["home", "guest"].contains(&side.trim_end_matches("-point")) && !step.is_empty();
     let step = FORMER_STEP_NAMES.iter().find(|(former, _)| *former == step).map_or(step, |(_, name)| *name);
     is_failpoint.then(|| InjectedFault::Signal { failpoint: format!("{side}.{step}"), occurrence, signal })
 }
@@ -169,6 +177,10 @@ const FORMER_STEP_NAMES: [(&str, &str); 13] = [
 
 /// The fault that [`enable_from_env`] has enabled.
 static ENABLED_FAULT: OnceLock<InjectedFault> = OnceLock::new();
+
+thread_local! {
+    static IS_IN_POINT: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Number of times that the failpoint has been reached.
 static FAILPOINT_HITS: AtomicUsize = AtomicUsize::new(0);

@@ -318,6 +318,13 @@ pub const CPU_TIME_EXTENSION: &str = "cpu-time";
 /// Default lease of a family that is away, in seconds.
 pub const DEFAULT_LEASE_S: u32 = 120;
 
+/// The variable that turns recovery off for a program and its descendants, with any value but `on`.
+pub const RECOVERY_VARIABLE: &str = "HOMING_RECOVERY";
+
+/// The variable in which an agent gives its wardens the directory for recovery points. The warden of an older release
+/// would reject a flag.
+pub const RECOVERY_DIR_VARIABLE: &str = "HOMING_RECOVERY_DIR";
+
 /// Default UDP port range of the wardens.
 pub const WARDEN_UDP_PORTS: &str = "7750-8749";
 

@@ -64,6 +64,8 @@ pub struct AgentOptions {
     pub allow_root: bool,
     /// Whether guests may answer file system calls, for families from this node and on it.
     pub has_file_cache: bool,
+    /// Whether this node keeps recovery points of its families that are away.
+    pub has_recovery: bool,
     /// Whether `homing run` implies `--fail-fast`.
     pub runs_fail_fast: bool,
     /// The users on whose behalf other nodes may connect to this node's ports.
@@ -198,6 +200,7 @@ pub(super) fn build_agent(
         node_id: me.id,
         allow_root: options.allow_root,
         has_file_cache: options.has_file_cache,
+        recovery_dir: std::path::absolute(&dirs.state_dir).ok().filter(|_| options.has_recovery),
         runs_fail_fast: options.runs_fail_fast,
         lease_s: options.lease_s,
         withheld_resources: options.withheld_resources.clone(),

@@ -208,6 +208,7 @@ fn run_agent(common: &CommonArgs) -> Result<(), Failure> {
         udp_ports: args.ports,
         allow_root: args.allow_root,
         has_file_cache: !args.no_file_cache,
+        has_recovery: !args.no_recovery,
         runs_fail_fast: args.fail_fast,
         trusted_port_users: args.port_users,
         lease_s: args.lease,

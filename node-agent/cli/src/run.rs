@@ -53,11 +53,23 @@ fn has_posix_lock(pid: u32, fd: i32) -> bool {
     procfs::FdInfo::read(pid, fd).is_ok_and(|info| info.has_posix_lock())
 }
 
+/// Returns the variables that `--no-file-cache` and `--no-recovery` set.
+pub(crate) fn switch_variables(
+    no_file_cache: bool,
+    no_recovery: bool,
+) -> impl Iterator<Item = (&'static str, String)> {
+    let switches =
+        [(no_file_cache, file_cache::MODE_VARIABLE), (no_recovery, machine::config::RECOVERY_VARIABLE)];
+    switches
+        .into_iter()
+        .filter(|(is_off, _)| *is_off)
+        .map(|(_, name)| (name, file_cache::MODE_OFF.to_owned()))
+}
+
 fn become_program(common: &CommonArgs, args: &RunArgs) -> Failure {
     let prepared = run_verb(common, async {
         let mut variables = cores::variables(common, args.cores).await?;
-        variables
-            .extend(args.no_file_cache.then(|| (file_cache::MODE_VARIABLE, file_cache::MODE_OFF.to_owned())));
+        variables.extend(switch_variables(args.no_file_cache, args.no_recovery));
         register_run(common, args).await?;
         Ok(variables)
     });

@@ -90,7 +90,7 @@ impl WardenSubcommand {
             lease: Duration::from_secs(common.lease.into()),
             family_memory_limit: common.family_memory,
             is_memory_limit_shared: common.shared_memory_limit,
-            recovery_dir: std::env::var_os("HOMING_RECOVERY_DIR").map(PathBuf::from),
+            recovery_dir: std::env::var_os(config::RECOVERY_DIR_VARIABLE).map(PathBuf::from),
         };
         (side, settings)
     }

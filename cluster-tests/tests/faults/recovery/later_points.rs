@@ -1,6 +1,6 @@
 //! Recovery from points that are taken while a program is away.
 
-use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, suspend};
+use cluster_tests::lab::{Backend, Lab, Program, User, suspend};
 use cluster_tests::support::{WAIT_TIMEOUT, call_counts, migrate, restart_agents, wait_for};
 
 use super::{
@@ -15,11 +15,11 @@ pub(super) fn after_effects(backend: Backend) {
     send_away(&lab, &worker, "n3");
     shell(&lab, "touch /tmp/print");
     worker.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"printed\n")).unwrap();
-    wait_until_covered(&lab, &worker);
+    wait_until_covered(&lab, worker.pid());
     send_away(&lab, &worker, "n2");
     for _ in 0..2 {
         shell(&lab, &format!("kill -USR1 {}", worker.pid()));
-        wait_until_covered(&lab, &worker);
+        wait_until_covered(&lab, worker.pid());
     }
     assert!(lab.node(1).homing(&["ps"]).unwrap().text().contains("moved 2 times"), "a point is no migration");
     kill_guest_wardens(&lab);
@@ -29,13 +29,13 @@ pub(super) fn after_effects(backend: Backend) {
 }
 
 /// Waits until the worker has completed its latest effect, which precedes its next calls, and has a point again.
-fn wait_until_covered(lab: &Lab, worker: &RunningProgram) {
-    let calls = || call_counts(lab, worker.pid()).1;
+fn wait_until_covered(lab: &Lab, pid: u32) {
+    let calls = || call_counts(lab, pid).1;
     for _ in 0..2 {
         let before = calls();
         wait_for("further calls", || calls() > before + 2);
     }
-    let why = || lab.node(1).homing(&["why", &worker.pid().to_string()]).unwrap().text();
+    let why = || lab.node(1).homing(&["why", &pid.to_string()]).unwrap().text();
     wait_for("a new point", || why().contains("recovery: covered, a loss would repeat"));
 }
 
@@ -44,7 +44,7 @@ pub(super) fn at_each_step(backend: Backend) {
     let lab = cluster_with_recovery(backend, 2, FREQUENT_POINTS);
     let worker = start_worker(&lab);
     for (round, step) in (1..).zip(["copy", "stop", "take", "go on"]) {
-        restart_agents(&lab, 2..=2, &[], &[("HOMING_FAIL", &format!("guest.{step}:kill 2"))]);
+        restart_agents(&lab, 2..=2, &[], &[("HOMING_FAIL", &format!("guest-point.{step}:kill 2"))]);
         migrate(&lab, worker.pid(), "n2");
         wait_for_events(&lab, RECOVERED, round);
     }
@@ -72,6 +72,47 @@ pub(super) fn with_a_blocked_call(backend: Backend) {
     let finished = waiter.finish(WAIT_TIMEOUT).unwrap();
     assert_eq!((finished.code, finished.text().as_str()), (0, "ready\n-1 True"));
 }
+
+/// Each worker has taken the pool's locks at its guest, so its state at departure is useless.
+pub(super) fn of_a_pool(backend: Backend) {
+    let lab = cluster_with_recovery(backend, 3, &[]);
+    let pool = lab.node(1).exec(&Program::new("python3").args(&["-c", POOL]).user(User::Worker)).unwrap();
+    let wait_for_three = |name: &str| {
+        let read =
+            || String::from_utf8(lab.node(1).read_file(&format!("/tmp/{name}")).unwrap_or_default()).unwrap();
+        wait_for(name, || read().lines().count() == 3);
+        read()
+    };
+    let pids = wait_for_three("first");
+    for (pid, guest) in pids.lines().zip(["n2", "n2", "n3"]) {
+        assert_eq!(lab.node(1).homing(&["move", "--alone", pid, guest]).unwrap().code, 0);
+    }
+    shell(&lab, "touch /tmp/first.end");
+    wait_for_three("second");
+    for pid in pids.lines() {
+        wait_until_covered(&lab, pid.parse().unwrap());
+    }
+    kill_guest_wardens(&lab);
+    wait_for_events(&lab, RECOVERED, 2);
+    shell(&lab, "touch /tmp/second.end");
+    let finished = pool.finish(WAIT_TIMEOUT).unwrap();
+    assert_eq!((finished.code, finished.text().as_str()), (0, "[0, 1, 4, 9, 16, 25, 36, 49, 64]"));
+    assert_eq!(wait_for_three("second").len(), pids.len());
+}
+
+const POOL: &str = r#"
+import multiprocessing, os, time
+def task(number):
+    if name := {0: "/tmp/first", 1: "/tmp/second"}.get(number // 3):
+        with open(name, "a") as pids:
+            print(os.getpid(), file=pids)
+        while not os.path.exists(name + ".end"):
+            os.getppid()
+            time.sleep(0.02)
+    return number * number
+with multiprocessing.Pool(3) as pool:
+    print(pool.map(task, range(9), 1))
+"#;
 
 const FREQUENT_POINTS: &[(&str, &str)] = &[("HOMING_FAIL", "points:every 200")];
 

@@ -2,6 +2,7 @@
 
 mod files;
 mod later_points;
+mod users;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -27,6 +28,10 @@ pub(super) fn add_tests(tests: Tests) -> Tests {
         ("a_blocked_call_in_a_point_is_interrupted_by_a_signal", later_points::with_a_blocked_call),
         ("a_recovery_takes_back_reads_and_appends", files::are_taken_back),
         ("no_program_is_recovered_if_another_has_used_its_files", files::of_other_processes),
+        ("a_run_a_job_or_an_agent_can_turn_recovery_off", users::turn_it_off),
+        ("the_report_and_the_metrics_count_a_recovery", users::see_a_recovery),
+        ("a_full_disk_only_ends_coverage", users::fill_the_disk),
+        ("a_pool_outlives_the_guest_of_its_workers", later_points::of_a_pool),
     ]
     .into_iter()
     .fold(tests, |tests, (name, run)| super::add(tests, &["nft", "python3"], name, run))
@@ -101,7 +106,7 @@ fn with_a_damaged_point(backend: Backend) {
 fn cluster_with_recovery(backend: Backend, nodes: u8, env: &[(&str, &str)]) -> LeakCheckedLab {
     let lab = cluster(backend, nodes);
     // A guest that misses its dismissal kills the stale body when the lease expires.
-    restart_agents(&lab, 1..=1, &["--lease", "40"], &[&[("HOMING_RECOVERY_DIR", POINTS_DIR)], env].concat());
+    restart_agents(&lab, 1..=1, &["--lease", "40"], env);
     shell(&lab, "mkfifo /tmp/input");
     lab
 }

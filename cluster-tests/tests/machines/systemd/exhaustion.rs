@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use cluster_tests::lab::machines::{Kernel, Machine};
-use cluster_tests::lab::{Backend, Lab};
+use cluster_tests::lab::{Backend, Lab, turn_off_recovery};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, wait_for};
 
 use super::{FAMILIES, Guest, SUBTREE, install_units, lab, shell};
@@ -21,6 +21,7 @@ pub(crate) fn of_jobs(ground: Backend) {
 }
 
 pub(crate) fn of_guests(ground: Backend) {
+    turn_off_recovery();
     let lab = lab(ground);
     lab.start_cluster().unwrap();
     install_units(lab.node(2), "--no-balance --guest-memory 100M");

@@ -6,7 +6,7 @@ mod generated;
 use std::thread;
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Backend, User, kill, resume, suspend};
+use cluster_tests::lab::{Backend, User, kill, resume, suspend, turn_off_recovery};
 use cluster_tests::support::{is_full, repetitions, wait_for};
 
 use protocol::control::AdoptionOutcome::{FamilyClosed, Inconclusive, Refused};
@@ -188,6 +188,7 @@ fn a_reused_pid_does_not_stand_for_a_family() {
 }
 
 fn no_failure_repeats_or_hides_an_adopted_task() {
+    turn_off_recovery();
     let lab = start_lab(2);
     let tasks = Dispatcher::new(&lab, "failures");
     let _run = tasks.shell.start("homing run -- sh lines");

@@ -69,6 +69,14 @@ impl Bodies {
         })
     }
 
+    /// Returns whether a call waits for the family to come home. Only home can restart such a call exactly.
+    #[must_use]
+    pub fn has_call_for_home(&self) -> bool {
+        self.threads.values().any(|thread| {
+            matches!(&thread.state, ThreadState::Waiting(_, call) if matches!(call.wait_state, CallWait::ComingHome))
+        })
+    }
+
     /// Starts stopping every thread; [`Bodies::is_frozen`] reports when all have stopped. It does not wait, because a
     /// thread may be blocked in the kernel on a page that must still be fetched.
     ///

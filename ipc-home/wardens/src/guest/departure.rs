@@ -77,7 +77,14 @@ impl Departure {
         match *step {
             PendingStep::Freeze { epoch, to_home } => {
                 let family = stage.active_family();
-                let stopped = family.and_then(|family| family.try_freeze(to_home, is_mid_exec, since));
+                let is_point = self.purpose == Purpose::RecoveryPoint;
+                let stopped = family.and_then(|family| {
+                    let bodies = &family.supervisor.bodies;
+                    if is_point && !bodies.is_freezing() && bodies.has_call_for_home() {
+                        return Err(StepError::MustComeHome);
+                    }
+                    family.try_freeze(to_home, is_mid_exec, since)
+                });
                 match stopped {
                     Ok(false) => return None,
                     Ok(true) => self.pending_step = None,

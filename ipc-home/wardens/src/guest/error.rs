@@ -89,6 +89,8 @@ pub(super) enum StepError {
     Freeze(#[from] TraceError),
     #[error("a thread did not stop within {FREEZE_TIMEOUT:?}")]
     FreezeTimeout,
+    #[error("a thread waits for the family to come home")]
+    MustComeHome,
     #[error("process {pid:?}: {obstacle}")]
     UnmovableMapping { pid: HomePid, obstacle: MappingObstacle },
     #[error("cannot capture the family because it is not frozen")]

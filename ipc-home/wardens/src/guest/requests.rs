@@ -23,6 +23,13 @@ use crate::{describe, failpoints};
 impl GuestWarden {
     pub(super) fn on_control_message(&mut self, message: ToGuest) {
         tracing::debug!(step = message.name(), "received a control message from the home warden");
+        failpoints::set_in_point(match message {
+            ToGuest::Copy { point, .. } => point.is_some(),
+            ToGuest::Stop { .. } | ToGuest::Take { .. } | ToGuest::Resume { .. } => {
+                self.departure.purpose == Purpose::RecoveryPoint
+            }
+            _ => false,
+        });
         failpoints::trigger_if_set("guest", message.name());
         if let Some(request) = message.handoff_request() {
             return self.feed_handoff(GuestEvent::Requested(request), Some(message));

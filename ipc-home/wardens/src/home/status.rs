@@ -8,7 +8,6 @@ use machine::procfs;
 
 use super::HomeWarden;
 use super::error::MoveError;
-use super::guests::Guest;
 use crate::bulk::TransferStats;
 use crate::control::{FromWarden, HomeSharedUsage, MoveReport, ProcessStatus, WardenRole, WardenStatus};
 use crate::describe;
@@ -50,7 +49,7 @@ impl HomeWarden {
                 .and_then(|guest| guest.file_promises.why_off(self.family.deputy.as_ref()))
                 .map(|reason| reason.as_str().into()),
             is_in_contact: self.current_guest().map(|guest| guest.link.is_in_contact()),
-            guest_silence: self.current_guest().and_then(Guest::silence),
+            guest_silence: self.guest_silence(),
             home_shared: self
                 .family
                 .deputy

@@ -12,7 +12,7 @@ use migration::travel::pages::{PAGE, PAGE_BYTES, PageRun, append_range};
 use parking_lot::Mutex;
 use rangemap::RangeSet;
 
-use super::pages::{Extent, PointFile, SLOT_BYTES, StoredMemory, StoredProcess, WriteAccess};
+use super::pages::{Extent, PointFile, SLOT_BYTES, StoredMemory, StoredProcess, UnnamedFile, WriteAccess};
 use super::{Destination, StoreError};
 use crate::memory::LayoutPlan;
 
@@ -33,7 +33,7 @@ impl MemoryBuilder {
     pub(super) fn new(destination: Destination) -> Result<MemoryBuilder, StoreError> {
         let (file, previous) = match destination {
             Destination::NewFile(quota) => {
-                let slots = quota.create_file()?;
+                let slots = UnnamedFile(Some(quota.create_file()?));
                 let write_access = Mutex::new(Some(WriteAccess { quota, write_count: 0 }));
                 (Arc::new(PointFile { slots, write_access }), None)
             }

@@ -2,10 +2,10 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io;
-use std::ops::Range;
+use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::{io, thread};
 
 use machine::pid::HomePid;
 use migration::travel::digest;
@@ -13,6 +13,7 @@ use migration::travel::pages::{PAGE, PAGE_BYTES, PageRun, append_range};
 use parking_lot::Mutex;
 use rangemap::RangeMap;
 
+use super::quota::spare_bytes;
 use super::{DiskQuota, StoreError};
 use crate::memory::LayoutPlan;
 
@@ -26,9 +27,28 @@ pub(crate) struct StoredMemory {
 
 /// A file that successive points share, so that they store only the pages that have changed.
 pub(super) struct PointFile {
-    pub(super) slots: File,
+    pub(super) slots: UnnamedFile,
     /// This is taken out while a point is being written.
     pub(super) write_access: Mutex<Option<WriteAccess>>,
+}
+
+/// A file that is closed on another thread, because that frees its pages and waits for those that are being written.
+pub(super) struct UnnamedFile(pub(super) Option<File>);
+
+impl Deref for UnnamedFile {
+    type Target = File;
+
+    fn deref(&self) -> &File {
+        self.0.as_ref().expect("the file is only taken on drop")
+    }
+}
+
+impl Drop for UnnamedFile {
+    fn drop(&mut self) {
+        let file = self.0.take();
+        // If the thread cannot start, the file is closed here.
+        drop(thread::Builder::new().name("close-point".to_owned()).spawn(move || drop(file)));
+    }
 }
 
 /// The right to write a [`PointFile`].
@@ -71,6 +91,11 @@ impl StoredMemory {
     pub(crate) fn bytes(&self) -> u64 {
         let extents = self.processes.values().flat_map(|process| process.extents.iter());
         extents.map(|(range, _)| range.end - range.start).sum()
+    }
+
+    /// Returns whether the file system has become so full that the point must give its space back.
+    pub(crate) fn is_disk_short(&self) -> bool {
+        rustix::fs::fstatvfs(&*self.file.slots).is_ok_and(|disk| spare_bytes(&disk) == 0)
     }
 
     /// Returns the mappings that a process needs before its pages are written.

@@ -5,6 +5,8 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{StatVfs, statvfs};
+
 use super::StoreError;
 use crate::size_claim::SizeClaim;
 
@@ -38,15 +40,19 @@ impl DiskQuota {
         }
         let wanted = bytes + bytes.min(GROWTH_BYTES_MAX);
         let of_user = self.claim.resize(wanted)?;
-        let disk = rustix::fs::statvfs(&self.dir).map_err(io::Error::from)?;
-        let reserve = (disk.f_blocks.saturating_mul(disk.f_frsize) / 10).min(RESERVE_BYTES_MAX);
-        let needed = of_user.saturating_add(reserve + (wanted - self.granted_bytes));
-        if needed > disk.f_bavail.saturating_mul(disk.f_frsize) {
+        let disk = statvfs(&self.dir).map_err(io::Error::from)?;
+        if of_user.saturating_add(wanted - self.granted_bytes) > spare_bytes(&disk) {
             return Err(StoreError::NoSpace);
         }
         self.granted_bytes = wanted;
         Ok(())
     }
+}
+
+/// Returns the free space of a file system beyond its reserve.
+pub(super) fn spare_bytes(disk: &StatVfs) -> u64 {
+    let reserve = (disk.f_blocks.saturating_mul(disk.f_frsize) / 10).min(RESERVE_BYTES_MAX);
+    disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(reserve)
 }
 
 /// The most that a file grows between two checks of the free space.

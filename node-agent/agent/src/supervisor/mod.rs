@@ -64,6 +64,8 @@ pub(super) struct WardenSupervisor {
     /// Whether processes of UID 0 may migrate.
     pub(super) allow_root: bool,
     pub(super) has_file_cache: bool,
+    /// Directory for the recovery points of this home's families, unless recovery is off.
+    pub(super) recovery_dir: Option<PathBuf>,
     /// Whether wardens terminate a run that loses a process, unless the run has chosen otherwise.
     pub(super) runs_fail_fast: bool,
     /// Lease duration for this home's families while they are away, in seconds.
@@ -264,6 +266,10 @@ impl WardenSupervisor {
         if !self.has_file_cache {
             command.env(file_cache::MODE_VARIABLE, file_cache::MODE_OFF);
         }
+        match &self.recovery_dir {
+            Some(dir) => command.env(machine::config::RECOVERY_DIR_VARIABLE, dir),
+            None => command.env_remove(machine::config::RECOVERY_DIR_VARIABLE),
+        };
         command.current_dir("/").stderr(log);
         Ok(command)
     }

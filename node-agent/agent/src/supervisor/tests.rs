@@ -27,6 +27,7 @@ fn supervisor_with_script(dir: &Path, script: &str) -> WardenSupervisor {
         node_id: NodeId([1; 32]),
         allow_root: false,
         has_file_cache: true,
+        recovery_dir: None,
         runs_fail_fast: false,
         lease_s: 120,
         withheld_resources: WithheldResources::default(),

@@ -88,6 +88,7 @@ fn alpha() -> TestAgent {
         udp_ports: "7750-7760".parse().unwrap(),
         allow_root: true,
         has_file_cache: true,
+        has_recovery: true,
         runs_fail_fast: false,
         lease_s: machine::config::DEFAULT_LEASE_S,
         trusted_port_users: Vec::new(),

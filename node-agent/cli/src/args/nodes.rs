@@ -38,6 +38,9 @@ pub struct AgentArgs {
     /// Forward every file system call of this node's migrated processes, and of its guest processes
     #[arg(long)]
     pub no_file_cache: bool,
+    /// Keep no recovery points of this node's migrated processes, so that they exit with status 75 if their guest is lost
+    #[arg(long)]
+    pub no_recovery: bool,
     /// Users on whose behalf other nodes, or only NODE, may connect to this node's ports: a user, a UID range
     /// FIRST-LAST, or `people` for everyone except root and system users
     #[arg(long, value_name = "[NODE:]USERS", value_delimiter = ',', default_value = "people")]
@@ -113,7 +116,7 @@ pub struct DevArgs {
     /// Show the dashboard; implied by --demo on a terminal
     #[arg(long)]
     pub tui: bool,
-    /// Exit after this time, such as 30s or 2m [default: 20s with --demo, otherwise never]
+    /// Exit after this time, such as 30s or 2m [default: 30s with --demo, otherwise never]
     #[arg(long = "for", value_name = "TIME", value_parser = values::parse_duration)]
     pub limit: Option<Duration>,
 }

@@ -35,6 +35,9 @@ pub struct RunArgs {
     /// Forward every file system call home while the program runs elsewhere, instead of answering it there where possible
     #[arg(long)]
     pub no_file_cache: bool,
+    /// Keep no recovery points at home, so that a process exits with status 75 if the node where it runs is lost
+    #[arg(long)]
+    pub no_recovery: bool,
     /// Manage this one process only, not the processes that it starts
     #[arg(long)]
     pub alone: bool,

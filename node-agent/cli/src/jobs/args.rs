@@ -91,6 +91,9 @@ pub struct SubmitArgs {
     /// Forward every file system call home while the program runs elsewhere, instead of answering it there where possible
     #[arg(long)]
     pub no_file_cache: bool,
+    /// Keep no recovery points at home, so that a process exits with status 75 if the node where it runs is lost
+    #[arg(long)]
+    pub no_recovery: bool,
     /// Hide CPU features above this level, x86-64-v2 or x86-64-v3, so that the tasks can migrate to older machines, as
     /// with `homing run`
     #[arg(long, value_name = "LEVEL", value_parser = values::parse_cpu_level)]

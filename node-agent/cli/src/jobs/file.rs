@@ -55,6 +55,8 @@ pub(super) struct JobFile {
     pub(super) env_all: bool,
     #[serde(default)]
     pub(super) no_file_cache: bool,
+    #[serde(default)]
+    pub(super) no_recovery: bool,
 }
 
 /// An error in a job file, with its position.

@@ -193,9 +193,8 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<(NewJob, Slurm
             (ProgramSpec::Command(args.command.drain(..).map(OsString::into_vec).collect()), Vec::new())
         }
     };
-    if args.no_file_cache {
-        file_env.push((file_cache::MODE_VARIABLE.into(), file_cache::MODE_OFF.into()));
-    }
+    let switches = crate::run::switch_variables(args.no_file_cache, args.no_recovery);
+    file_env.extend(switches.map(|(name, value)| (name.into(), value.into())));
     if let Some(warning) = args.array.as_ref().and_then(single_index_warning) {
         print_status(common, &warning);
     }
@@ -297,6 +296,7 @@ fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, EnvVars
     args.stderr = args.stderr.take().or(file.stderr.map(|path| path.into_inner().0.into()));
     args.env_all |= file.env_all;
     args.no_file_cache |= file.no_file_cache;
+    args.no_recovery |= file.no_recovery;
     let fill_if_empty = |flags: &mut Vec<String>, names: Vec<String>| {
         if flags.is_empty() {
             *flags = names;

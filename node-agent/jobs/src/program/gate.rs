@@ -66,4 +66,4 @@ pub const GATE_SUBCOMMAND: &str = "job-gate";
 pub(crate) const GATE_READY_MESSAGE: &[u8] = b"gate ready";
 
 /// The variables that a warden reads from a migrating process. Others, such as `LD_PRELOAD`, are only for the program.
-const MIGRATION_VARIABLES: [&str; 2] = [TUNABLES, "HOMING_FILE_CACHE"];
+const MIGRATION_VARIABLES: [&str; 3] = [TUNABLES, "HOMING_FILE_CACHE", machine::config::RECOVERY_VARIABLE];

@@ -38,7 +38,7 @@ impl HomeWarden {
             self.family.pids().len() + self.execs.in_flight.len() + self.execs.adoption_requests.len();
         // The ID may have been reused for one of the family's threads, which a refusal must not detach.
         let is_member = is_traced_by_warden(request.pid) || self.execs.contains(request.pid);
-        let is_silent = self.current_guest().is_none_or(|guest| guest.silence().is_some());
+        let is_silent = self.current_guest().is_none_or(|guest| !guest.link.is_in_contact());
         (occupied >= FAMILY_SLOTS_MAX.into() || is_member || is_silent || self.is_taking_point())
             .then_some(AdoptionOutcome::Inconclusive)
     }

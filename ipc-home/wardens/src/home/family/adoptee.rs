@@ -1,6 +1,5 @@
 //! Checks, freezes and captures a process that is to join a family that is away.
 
-use file_cache::Mode;
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::wait;
@@ -16,6 +15,7 @@ use migration::travel::program::ProgramImage;
 use super::Family;
 use super::kinship::Kinship;
 use super::mapped_files::mapped_file_obstacle;
+use super::switches::Switches;
 use crate::confined;
 use crate::cooldown::ActiveCooldown;
 use crate::home::error::MoveError;
@@ -61,7 +61,10 @@ impl Family {
         let (pid, wardens) = (frozen.pid, self.context.wardens_dir());
         let is_kin = self.kinship.is_some() && Kinship::read(pid) == self.kinship;
         require(is_kin, "its run, credentials, namespaces, priority or CPU level differ from the family's")?;
-        require(Mode::of_process(pid) >= self.file_cache, "it has restricted the file cache")?;
+        require(
+            Switches::read([pid]).includes(self.switches),
+            "it has turned off the file cache or recovery",
+        )?;
         require(confined::policy_of(wardens, pid.get())?.is_none(), "it is confined")?;
         require(ActiveCooldown::of_process(wardens, pid).is_none(), "it has just come home")?;
 

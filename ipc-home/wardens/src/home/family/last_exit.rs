@@ -20,6 +20,7 @@ use crate::home::HomeWarden;
 use crate::home::calls::StreamId;
 use crate::home::error::MoveError;
 use crate::home::guests::replies::STEP_TIMEOUT;
+use crate::home::recovery::PointAttempt;
 use crate::messages::{SharedMemoryChunk, ToGuest, ToHome};
 use crate::sharer_loss::{LossLock, terminate_sharers};
 use crate::streams::Frame;
@@ -55,8 +56,7 @@ impl HomeWarden {
         frame: Frame<FromBody>,
     ) -> Option<Frame<FromBody>> {
         let is_exit = matches!(frame.0, FromBody::ProcessExit(_) | FromBody::ProcessKilled(_));
-        let is_valid =
-            is_exit && self.current_move.is_none() && self.current_incarnation() == Some(stream.guest);
+        let is_valid = is_exit && !self.is_migrating() && self.current_incarnation() == Some(stream.guest);
         let Some(deputy) = self.family.deputy.as_ref().filter(|_| is_valid) else { return Some(frame) };
         let is_last =
             deputy.threads.process_of(stream.tid).is_some_and(|pid| self.last_exit.exiting.insert(pid))
@@ -65,6 +65,8 @@ impl HomeWarden {
             return Some(frame);
         }
         self.last_exit.held = Some((stream, frame));
+        // A point would wait for this exit.
+        self.current_move.iter_mut().flat_map(|moving| &mut moving.point).for_each(PointAttempt::abandon);
         None
     }
 

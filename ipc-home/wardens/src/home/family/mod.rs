@@ -14,9 +14,11 @@ mod privileges;
 mod probes;
 mod shared_opens;
 mod sharer_record;
+mod switches;
 
 use std::collections::HashSet;
 use std::io;
+use std::path::Path;
 use std::rc::Rc;
 
 use file_cache::Mode;
@@ -37,6 +39,7 @@ use self::freezing::spawn_deadline_helper;
 use self::kinship::Kinship;
 use self::shared_opens::ShmOpenWatcher;
 use self::sharer_record::SharerRecord;
+use self::switches::Switches;
 use super::error::MoveError;
 use super::event_loop::EventSender;
 use super::identity::WardenContext;
@@ -67,8 +70,8 @@ pub(super) struct Family {
     sharer_record: SharerRecord,
     /// The CPU feature level that the migrated program is limited to, if it was started with one.
     cpu_level: Option<MicroarchLevel>,
-    /// The mode of the file cache as of the last departure, because a deputy has no environment.
-    file_cache: Mode,
+    /// The switches as of the last departure, because a deputy has no environment.
+    switches: Switches,
     /// Size of the largest rseq(2) area among the family's threads when it left home.
     pub(super) rseq_bytes: u32,
     /// Number of calls with lasting side effects that were executed before the last migration.
@@ -103,7 +106,7 @@ impl Family {
             shm_open_watcher: None,
             sharer_record: SharerRecord::default(),
             cpu_level: None,
-            file_cache: Mode::Off,
+            switches: Switches::default(),
             rseq_bytes: 0,
             effectful_calls_at_move: 0,
             detaches_new_processes: false,
@@ -187,13 +190,21 @@ impl Family {
             && self.has_movable_privileges(pid)
     }
 
-    /// Returns whether a guest may answer the family's file system calls. Home must see all calls of a confined family.
-    pub(super) fn file_cache_mode(&mut self) -> Mode {
+    /// Reads which features the program's environment turns off, if it is about to leave home.
+    pub(super) fn read_switches(&mut self) {
         if self.deputy.is_none() {
-            let modes = self.pids().into_iter().map(Mode::of_process);
-            self.file_cache = modes.fold(Mode::of_own_environment(), Mode::min);
+            self.switches = Switches::read(self.pids());
         }
-        if self.may_come_home() { self.file_cache } else { Mode::Off }
+    }
+
+    /// Returns whether a guest may answer the family's file system calls. Home must see all calls of a confined family.
+    pub(super) fn file_cache_mode(&self) -> Mode {
+        if self.may_come_home() { self.switches.file_cache } else { Mode::Off }
+    }
+
+    /// Returns the directory for the family's recovery points, unless recovery is off for it.
+    pub(super) fn recovery_dir(&self) -> Option<&Path> {
+        self.context.settings.recovery_dir.as_deref().filter(|_| self.switches.has_recovery)
     }
 
     /// Collects all pending wait statuses of the family and passes them to the deputy.

@@ -50,6 +50,7 @@ impl HomeWarden {
             self.run_until(open_control_stream(Rc::clone(&self.guests.endpoint), accept), is_gone).await;
         let connected =
             connected.inspect_err(|_| self.handoff_state.decide(HomeEvent::GuestGone(incarnation)))?;
+        self.family.read_switches();
         let terms = FamilyPermissions {
             allows_coming_home: self.family.may_come_home(),
             file_cache: self.family.file_cache_mode(),

@@ -1,7 +1,5 @@
 //! Tells the user that home is waiting for a guest that does not answer, and lets SIGINT end the wait.
 
-use std::fs::{self, File};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use handoff::Incarnation;
@@ -9,55 +7,41 @@ use handoff::heartbeat::give_up_timeout;
 use ipc_messages::control::GuestSilence;
 use machine::procfs::Process;
 
-use super::Guest;
+use crate::files::TransientLock;
 use crate::home::HomeWarden;
 
 /// A wait that has lasted long enough to concern the user.
 pub(in crate::home) struct SilentGuestWait {
     guest: Incarnation,
-    /// Set if this warden has announced the wait on a terminal.
-    announcement: Option<AnnouncementLock>,
+    /// Set if this warden has announced the wait on a terminal. Only one does so for a process group.
+    announcement: Option<TransientLock>,
     is_interrupted: bool,
 }
 
-/// The right to announce a silent guest to a process group, so that a pool gets one line.
-struct AnnouncementLock {
-    path: PathBuf,
-    _file: File,
-}
-
-impl AnnouncementLock {
-    fn try_take(path: PathBuf) -> Option<AnnouncementLock> {
-        let file = File::create(&path).ok()?;
-        file.try_lock().ok()?;
-        Some(AnnouncementLock { path, _file: file })
-    }
-}
-
-impl Drop for AnnouncementLock {
-    fn drop(&mut self) {
-        // A file that remains is not locked, and so has no effect.
-        let _ = fs::remove_file(&self.path);
-    }
-}
-
-impl Guest {
-    /// Returns how long this guest warden has been silent, unless it answers its probes.
-    pub(crate) fn silence(&self) -> Option<GuestSilence> {
-        let link = &self.link;
-        (!link.is_in_contact()).then(|| GuestSilence {
-            remaining_s: give_up_timeout(link.lease).saturating_sub(link.silence_duration()).as_secs(),
+impl HomeWarden {
+    /// Returns how long the family's guest warden has been silent, unless it answers its probes.
+    pub(crate) fn guest_silence(&self) -> Option<GuestSilence> {
+        let link = &self.current_guest().filter(|guest| !guest.link.is_in_contact())?.link;
+        let (silence, lease_timeout) = (link.silence_duration(), give_up_timeout(link.lease));
+        let timeout = self.recovery.patience(silence).map_or(lease_timeout, |time| time.min(lease_timeout));
+        Some(GuestSilence {
+            remaining_s: timeout.saturating_sub(silence).as_secs(),
             silent_s: link.time_since_ack().as_secs(),
         })
     }
-}
 
-impl HomeWarden {
+    /// Tells the terminal that has seen the wait how it has ended.
+    pub(in crate::home) fn end_wait_for_guest(&self, wait: Option<SilentGuestWait>, text: &str) {
+        if wait.is_some_and(|wait| wait.announcement.is_some()) {
+            self.print_on_terminal(&self.family.live_deputies(), text);
+        }
+    }
+
     /// Begins, interrupts or ends the wait for the family's guest. It is called after each check of an unhealthy link.
     pub(crate) fn check_guest_silence(&mut self) {
         let is_given_up = self.handoff_state.placement().is_lost() || self.is_wait_interrupted();
         let Some(guest) = self.current_guest().filter(|_| !is_given_up) else { return };
-        let (incarnation, node, silence) = (guest.incarnation, guest.node.clone(), guest.silence());
+        let (incarnation, node, silence) = (guest.incarnation, guest.node.clone(), self.guest_silence());
         let is_long = guest.link.silence_duration() >= ANNOUNCE_AFTER;
         let wait = self.silent_guest.take().filter(|wait| wait.guest == incarnation);
         self.silent_guest = match (silence, wait) {
@@ -73,10 +57,8 @@ impl HomeWarden {
                 }
                 Some(SilentGuestWait { guest: incarnation, announcement, is_interrupted })
             }
-            (None, Some(wait)) => {
-                if wait.announcement.is_some() {
-                    self.print_on_terminal(&self.family.live_deputies(), &format!("{node} answers again"));
-                }
+            (None, wait) => {
+                self.end_wait_for_guest(wait, &format!("{node} answers again"));
                 None
             }
             (_, wait) => wait,
@@ -89,11 +71,16 @@ impl HomeWarden {
         wait.is_some_and(|wait| wait.is_interrupted && Some(wait.guest) == self.current_incarnation())
     }
 
-    fn announce_wait(&self, node: &str, silence: GuestSilence) -> Option<AnnouncementLock> {
+    fn announce_wait(&self, node: &str, silence: GuestSilence) -> Option<TransientLock> {
         let waiting = self.family.live_deputies();
         let name = format!("group-{}-{}.waiting", waiting.first()?.pgid, node.replace('/', "_"));
-        let lock = AnnouncementLock::try_take(self.context.wardens_dir().join(name))?;
-        let text = format!("{}; Ctrl-C ends the program now", silence.describe(node));
+        let lock = TransientLock::try_take(self.context.wardens_dir().join(name)).ok()??;
+        let next = if self.recovery.has_point() {
+            "it then continues at home"
+        } else {
+            "Ctrl-C ends the program now"
+        };
+        let text = format!("{}; {next}", silence.describe(node));
         self.print_on_terminal(&waiting, &text).then_some(lock)
     }
 

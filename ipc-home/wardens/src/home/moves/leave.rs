@@ -92,7 +92,7 @@ impl HomeWarden {
             }
             return Err(error);
         }
-        if self.context.settings.recovery_dir.is_some() {
+        if self.family.recovery_dir().is_some() {
             let (image, memory) = (moving.image.clone(), moving.point_memory.take());
             self.start_recovery(image, memory);
         }

@@ -4,6 +4,7 @@
 
 mod holders;
 mod later_points;
+mod point_steps;
 mod restore;
 
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use machine::procfs;
 use migration::travel::image::FamilyImage;
 
 use self::later_points::LaterPoints;
-pub(super) use self::later_points::PointAttempt;
+pub(super) use self::point_steps::PointAttempt;
 use super::HomeWarden;
 use super::error::MoveError;
 use crate::clocks::Clocks;
@@ -33,6 +34,8 @@ pub(super) struct Recovery {
     later_points: Option<LaterPoints>,
     /// Home's memory for the point, from the decision to recover.
     memory_claim: Option<SizeClaim>,
+    /// When the disk, and the files that the family has used, were last checked.
+    checked_at: Option<Instant>,
     /// Why a lost family has not been recovered.
     pub(super) failure: Option<String>,
 }
@@ -44,8 +47,6 @@ struct Point {
     /// The latest time that the family can have seen at its guest.
     clocks: Option<Clocks>,
     memory: PointMemory,
-    /// When the files that the family has used since then were last checked.
-    files_checked_at: Instant,
 }
 
 enum PointMemory {
@@ -72,7 +73,7 @@ enum RecoveryError {
 impl Point {
     fn new(image: FamilyImage, clocks: Option<Clocks>, memory: PointMemory) -> Point {
         let (now, taken_unix_ms) = (Instant::now(), machine::clock::unix_ms());
-        Point { image, taken_at: now, taken_unix_ms, clocks, memory, files_checked_at: now }
+        Point { image, taken_at: now, taken_unix_ms, clocks, memory }
     }
 
     fn poll_memory(&mut self) -> Result<(), StoreError> {
@@ -93,6 +94,16 @@ impl Point {
 }
 
 impl Recovery {
+    pub(super) fn has_point(&self) -> bool {
+        self.point.is_some()
+    }
+
+    /// Returns how long a covered family waits in all for a guest that has been silent for `silence`: as long as the work
+    /// that a recovery would repeat. A short outage therefore never discards hours of work.
+    pub(super) fn patience(&self, silence: Duration) -> Option<Duration> {
+        Some(self.point.as_ref()?.taken_at.elapsed().saturating_sub(silence).max(PATIENCE_MIN))
+    }
+
     /// Returns what users see of the family's coverage, or `None` if recovery is off.
     pub(super) fn status(&self) -> Option<RecoveryStatus> {
         let uncovered = || Some(RecoveryStatus::Uncovered(describe(self.uncovered_for.as_ref()?).into()));
@@ -103,7 +114,7 @@ impl Recovery {
 impl HomeWarden {
     /// Starts to store the memory of a departure, unless recovery is off or the family could not run at home.
     pub(super) fn start_departure_point(&self, transfer: u64) -> Option<(PointWriter, PendingMemory)> {
-        self.context.settings.recovery_dir.as_ref().filter(|_| self.may_run_at_home())?;
+        self.family.recovery_dir().filter(|_| self.may_run_at_home())?;
         self.new_point_file(transfer)
             .and_then(|destination| Ok(PointWriter::start(destination)?))
             .inspect_err(|error| tracing::info!(%error, "the family leaves without a recovery point"))
@@ -112,7 +123,7 @@ impl HomeWarden {
 
     fn new_point_file(&self, transfer: u64) -> Result<Destination, StoreError> {
         let settings = &self.context.settings;
-        let dir = settings.recovery_dir.as_ref().ok_or(StoreError::NoSpace)?;
+        let dir = self.family.recovery_dir().ok_or(StoreError::NoSpace)?;
         let uid = procfs::real_uid(self.family.representative_pid())?;
         Ok(Destination::NewFile(DiskQuota::new(dir, uid, &settings.control_socket, transfer)?))
     }
@@ -146,9 +157,9 @@ impl HomeWarden {
         if self.offloads.is_in_use() && deputy.coverage.check().is_ok() {
             deputy.coverage.end("a direct channel");
         }
+        let is_check_due = self.recovery.checked_at.is_none_or(|at| at.elapsed() >= FILE_CHECK_INTERVAL);
         if let Some(point) = &mut self.recovery.point {
-            if point.files_checked_at.elapsed() >= FILE_CHECK_INTERVAL {
-                point.files_checked_at = Instant::now();
+            if is_check_due {
                 deputy.check_covered_files();
             }
             let stored = point.poll_memory().map_err(RecoveryError::from);
@@ -156,7 +167,25 @@ impl HomeWarden {
                 self.drop_point(error);
             }
         }
+        if is_check_due {
+            self.recovery.checked_at = Some(Instant::now());
+            self.free_disk_if_short();
+        }
         self.schedule_next_point();
+    }
+
+    /// Gives up the family's stored pages before the disk is full, unless they are about to be needed.
+    fn free_disk_if_short(&mut self) {
+        let is_needed = self.handoff_state.placement().is_lost() || self.guest_silence().is_some();
+        let Some(points) = self.recovery.later_points.as_mut().filter(|_| !is_needed) else { return };
+        let current = self.recovery.point.as_ref().and_then(|point| point.written_memory().ok());
+        if current
+            .or(points.accepted.as_ref().map(|(_, memory)| &**memory))
+            .is_some_and(StoredMemory::is_disk_short)
+        {
+            points.accepted = None;
+            self.drop_point(StoreError::NoSpace.into());
+        }
     }
 
     fn drop_point(&mut self, reason: RecoveryError) {
@@ -167,10 +196,14 @@ impl HomeWarden {
         if let Some(later_points) = &mut self.recovery.later_points {
             later_points.on_coverage_ended();
         }
-        (self.recovery.point, self.recovery.uncovered_for) = (None, Some(reason));
+        (self.recovery.point, self.recovery.memory_claim) = (None, None);
+        self.recovery.uncovered_for = Some(reason);
     }
 }
 
 /// The shortest interval between two checks of the files that a covered family has used. Only the check at a recovery is
 /// needed for safety; the others lead to a new point sooner.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The shortest silence after which a covered family's guest is given up.
+const PATIENCE_MIN: Duration = Duration::from_secs(10);

@@ -22,12 +22,11 @@ use crate::home::recall::AutoRecall;
 use crate::{cooldown, describe};
 
 impl HomeWarden {
-    /// Gives up a guest that has been silent for as long as the work that a recovery would repeat. A short outage
-    /// therefore never discards hours of work.
+    /// Gives up a silent guest before its lease expires, if the family could be recovered.
     pub(in crate::home) fn give_up_silent_guest_if_covered(&mut self) {
-        let (Some(point), Some(guest)) = (&self.recovery.point, self.current_guest()) else { return };
+        let Some(guest) = self.current_guest() else { return };
         let (incarnation, silence) = (guest.incarnation, guest.link.silence_duration());
-        if silence < point.taken_at.elapsed().saturating_sub(silence).max(SILENCE_MIN)
+        if self.recovery.patience(silence).is_none_or(|patience| silence < patience)
             || self.handoff_state.placement().destination().is_some()
         {
             return;
@@ -51,9 +50,10 @@ impl HomeWarden {
             }
         };
         self.guests.dismiss(incarnation, self.handoff_state.placement().issued_epoch_max());
-        self.silent_guest = None;
-        self.finish_homecoming();
         let cause = format!("recovery from the loss of {node}, which has set it back by {age_s} s");
+        let wait = self.silent_guest.take();
+        self.end_wait_for_guest(wait, &format!("continues at home, after {cause}"));
+        self.finish_homecoming();
         // A guest that has killed the family may do so again.
         if self.guests.last_killed.is_some_and(|(killer, _)| killer == incarnation)
             && let Err(error) = cooldown::start(self.context.wardens_dir(), self.context.pid, &cause, None)
@@ -186,9 +186,6 @@ fn stop_deputies(deputy: &mut Deputy, image: &FamilyImage) -> Result<(), MoveErr
     }
     Ok(deputy.check_signal_queue_space(image)?)
 }
-
-/// The shortest silence after which a covered family's guest is given up.
-const SILENCE_MIN: Duration = Duration::from_secs(10);
 
 /// How long a lost family waits for home's memory or disk.
 const WAIT_MAX: Duration = Duration::from_secs(600);

@@ -83,6 +83,7 @@ pub(super) fn fill_unset(args: &mut SubmitArgs, defaults: SubmitArgs) {
         mut env,
         env_all,
         no_file_cache,
+        no_recovery,
         cpu_baseline,
         sbatch,
         time: _,
@@ -111,6 +112,7 @@ pub(super) fn fill_unset(args: &mut SubmitArgs, defaults: SubmitArgs) {
     args.stderr = args.stderr.take().or(stderr);
     args.env_all |= env_all;
     args.no_file_cache |= no_file_cache;
+    args.no_recovery |= no_recovery;
     args.cpu_baseline = args.cpu_baseline.or(cpu_baseline);
     args.sbatch |= sbatch;
     for (list, default) in [
