@@ -2,19 +2,23 @@
 
 use crate::dev::support::{DevEnv, eventually};
 
-/// The workers spread to all nodes automatically and make progress there. Ctrl-C ends the demo, which prints their
-/// output.
+/// The workers spread to all nodes automatically and make progress there, and outlive one of them. Ctrl-C ends the
+/// demo, which prints their output.
 pub(crate) fn workers_spread() {
     let dev_env = DevEnv::new();
     let mut dev = dev_env.start_dev_and_wait(&["--nodes", "3", "--demo", "--for", "10m"]);
     let interface = dev_env.interface();
     let has_progressed = || results_on_all_nodes(&dev.output()).windows(2).any(|pair| pair[0] < pair[1]);
     assert!(eventually(has_progressed), "{}", dev.output());
+    for text in ["cutting the power of n3", "recovery from the loss of n3"] {
+        assert!(eventually(|| dev.output().contains(text)), "{}", dev.output());
+    }
     dev.interrupt();
     assert_eq!(dev.finish(), 0, "{}", dev.output());
     let output = dev.output();
     let moves: Vec<&str> = output.lines().filter(|line| line.contains(": moved ")).collect();
     assert!(moves.len() >= 2 && moves.iter().all(|line| line.contains("by itself")), "{output}");
+    assert!(output.trim_end().ends_with(" and a power cut at n3"), "{output}");
     assert_ends_with_correct_totals(&output);
     dev_env.assert_nothing_left(&interface);
 }

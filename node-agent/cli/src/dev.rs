@@ -10,7 +10,7 @@ use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::{Request, Response};
 use time::{OffsetDateTime, UtcOffset};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use super::args::{CommonArgs, DevArgs};
@@ -18,7 +18,7 @@ use super::show::event_line;
 use super::table::{format_count, format_time_of_day};
 use super::{OrFail, block_on, print, top};
 use dev_cluster::daemon::protocol::FromDaemon;
-use dev_cluster::daemon_client::{DaemonClient, daemon_died_failure};
+use dev_cluster::daemon_client::{DaemonClient, PowerCutRequest, daemon_died_failure};
 use dev_cluster::demo::{self, Summary};
 use dev_cluster::paths::{DevPaths, node_name};
 
@@ -74,9 +74,10 @@ impl DevSession<'_> {
             });
         }
         let mut deferred = Vec::new();
+        let (power_switch, power_cuts) = mpsc::channel(1);
         let outcome = tokio::select! {
-            outcome = self.run_foreground(&stop) => outcome,
-            () = forward_notices(&mut daemon, |message| match self.has_dashboard() {
+            outcome = self.run_foreground(&stop, power_switch) => outcome,
+            () = daemon.relay(power_cuts, |message| match self.has_dashboard() {
                 // The dashboard owns the screen, so print these messages after it has closed.
                 true => deferred.push(message),
                 false => self.log(&message),
@@ -111,7 +112,11 @@ impl DevSession<'_> {
 
     /// Runs the demo, dashboard or event log until the user or a signal stops it. Returns the outcome of the demo, if
     /// there was one.
-    async fn run_foreground(&self, stop: &watch::Sender<bool>) -> Result<Option<Summary>, Failure> {
+    async fn run_foreground(
+        &self,
+        stop: &watch::Sender<bool>,
+        power_switch: mpsc::Sender<PowerCutRequest>,
+    ) -> Result<Option<Summary>, Failure> {
         if !self.args.demo {
             let shown =
                 if self.args.tui { self.show_dashboard(stop).await } else { self.print_events(stop).await };
@@ -123,8 +128,15 @@ impl DevSession<'_> {
             }
         };
         let demo = async {
-            let result =
-                demo::run(&self.homing_exe, &self.paths, self.args.nodes, stop.subscribe(), report).await;
+            let result = demo::run(
+                &self.homing_exe,
+                &self.paths,
+                self.args.nodes,
+                power_switch,
+                stop.subscribe(),
+                report,
+            )
+            .await;
             stop.send_replace(true);
             result
         };
@@ -151,12 +163,14 @@ impl DevSession<'_> {
     }
 
     fn print_summary(&self, summary: &Summary) {
-        let Summary { output, primes, searched_below: below, results, moves } = summary;
+        let Summary { output, primes, searched_below: below, results, moves, lost_node } = summary;
+        let power_cut =
+            lost_node.as_ref().map(|node| format!(" and a power cut at {node}")).unwrap_or_default();
         self.log("the workers have finished with this output:");
         // As in `log`, a closed standard output does not make the demo fail.
         let _ = print(&format!("{}\n", output.join("\n")));
         self.log(&format!(
-            "{primes} primes below {below}, as a sieve confirms; {results} results came by pipe and by TCP, across {}",
+            "{primes} primes below {below}, as a sieve confirms; {results} results came by pipe and by TCP, across {}{power_cut}",
             format_count(*moves, "migration", "s")
         ));
     }
@@ -206,14 +220,6 @@ impl DevSession<'_> {
         // Ignore a closed standard output: the nodes must still be shut down.
         let time = format_time_of_day(OffsetDateTime::now_utc(), self.utc_offset);
         let _ = print(&format!("{time}  {message}\n"));
-    }
-}
-
-async fn forward_notices(daemon: &mut DaemonClient, mut on_message: impl FnMut(String)) {
-    while let Some(update) = daemon.recv().await {
-        if let FromDaemon::Notice(message) = update {
-            on_message(message);
-        }
     }
 }
 

@@ -125,6 +125,11 @@ impl Cluster {
         connected
     }
 
+    /// Kills all processes of a node at once, and waits until they are gone. The first node is not affected.
+    pub fn cut_power(&mut self, node: &str) {
+        self.other_nodes.retain(|(name, _)| name != node);
+    }
+
     /// Returns a message for each agent that has exited since the last call.
     pub fn take_agent_exit_messages(&mut self) -> Vec<String> {
         let first = self.first_agent.take_exit_status().map(|status| exit_message(FIRST_NODE, status));

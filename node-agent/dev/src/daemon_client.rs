@@ -10,7 +10,7 @@ use std::time::Duration;
 use machine::exit::{ExitCode, Failure};
 use tokio::net::UnixStream;
 use tokio::net::unix::OwnedWriteHalf;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use transport::frame::Writer;
 
@@ -27,6 +27,14 @@ pub struct DaemonClient {
     writer: Writer<OwnedWriteHalf>,
     /// The daemon process, if this process started it.
     child: Option<Child>,
+}
+
+/// A request to cut the power of a node.
+#[derive(Debug)]
+pub struct PowerCutRequest {
+    pub(crate) node: String,
+    /// Is notified when the node is gone.
+    pub(crate) done: oneshot::Sender<()>,
 }
 
 impl DaemonClient {
@@ -77,6 +85,31 @@ impl DaemonClient {
     /// Receives the daemon's next message, or `None` once it has exited. This method is cancel safe.
     pub async fn recv(&mut self) -> Option<FromDaemon> {
         self.messages.recv().await
+    }
+
+    /// Passes the daemon's notices to `on_notice`, and has it execute `power_cuts`. Returns only if the daemon exits.
+    pub async fn relay(
+        &mut self,
+        mut power_cuts: mpsc::Receiver<PowerCutRequest>,
+        mut on_notice: impl FnMut(String),
+    ) {
+        let mut awaited = None;
+        loop {
+            tokio::select! {
+                message = self.messages.recv() => match message {
+                    Some(FromDaemon::Notice(text)) => on_notice(text),
+                    // The requester may have given up.
+                    Some(FromDaemon::PowerCut) => drop(awaited.take().map(|done: oneshot::Sender<()>| done.send(()))),
+                    Some(_) => {}
+                    None => return,
+                },
+                Some(PowerCutRequest { node, done }) = power_cuts.recv() => {
+                    awaited = Some(done);
+                    // If the daemon is gone, its messages end.
+                    let _ = self.writer.send(&ToDaemon::CutPower(node), &[]).await;
+                }
+            }
+        }
     }
 
     /// Asks the daemon to bring every process home and stop all nodes. Its progress messages are passed to

@@ -24,3 +24,4 @@ pub mod root;
 pub mod spec;
 pub mod switch;
 pub mod uplink;
+mod wardens;

@@ -81,6 +81,10 @@ impl DevClusterDaemon {
             tokio::select! {
                 request = next_request(frontend.as_mut()) => match request {
                     Some(ToDaemon::Stop) => break,
+                    Some(ToDaemon::CutPower(node)) => {
+                        self.cluster.cut_power(&node);
+                        frontend.iter().for_each(|frontend| frontend.send(FromDaemon::PowerCut));
+                    }
                     None => frontend = None,
                 },
                 Ok((stream, _)) = self.listener.accept() => {

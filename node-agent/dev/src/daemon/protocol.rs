@@ -26,13 +26,17 @@ pub enum FromDaemon {
     Notice(String),
     /// All nodes have stopped, and everything was cleaned up.
     Stopped,
+    /// Reply to [`ToDaemon::CutPower`]: all processes of that node are gone.
+    PowerCut,
 }
 
 /// A request from the `homing dev` command to the daemon that owns the dev nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToDaemon {
     /// Bring every process home, then stop the nodes and exit.
     Stop,
+    /// Kill the node with this name without warning.
+    CutPower(String),
 }
 
 /// Reads messages in a separate task, so that receiving them from the returned channel is cancel-safe.

@@ -10,13 +10,10 @@ use itertools::Itertools;
 use machine::exit::error_chain;
 use machine::procfs;
 use protocol::control::{FromWarden, ToWarden, WardenRole, WardenStatus};
-use protocol::exchange;
-use thiserror::Error;
-use tokio::net::UnixStream;
-use tokio::time::{Instant, sleep, timeout_at};
-use transport::frame::{FrameError, Reader, Writer};
+use tokio::time::{Instant, sleep};
 
-use super::super::cleanup;
+use crate::cleanup;
+use crate::wardens::{WardenError, fetch_status, send_request};
 
 /// Brings home the families whose home wardens have their sockets in `wardens`. Each success or failure is passed to
 /// `report`.
@@ -26,7 +23,7 @@ pub(super) async fn recall_all_families(wardens: &Path, report: impl Fn(String))
         let status = match fetch_status(&socket, deadline).await {
             Ok(status) if status.role == WardenRole::Home => status,
             // A warden exits when its process has come home or exited.
-            Ok(_) | Err(RecallError::Connect(_) | RecallError::WardenExited) => continue,
+            Ok(_) | Err(WardenError::Connect(_) | WardenError::WardenExited) => continue,
             Err(error) => {
                 report(format!("cannot bring a process home: {}: {}", socket.display(), error_chain(&error)));
                 continue;
@@ -49,7 +46,7 @@ pub(super) async fn recall_all_families(wardens: &Path, report: impl Fn(String))
 }
 
 /// Brings one family home. Returns false if it was already there.
-async fn bring_home(socket: &Path, mut status: WardenStatus, deadline: Instant) -> Result<bool, RecallError> {
+async fn bring_home(socket: &Path, mut status: WardenStatus, deadline: Instant) -> Result<bool, WardenError> {
     loop {
         if status.at == status.home_name && !status.moving {
             return Ok(false);
@@ -58,57 +55,14 @@ async fn bring_home(socket: &Path, mut status: WardenStatus, deadline: Instant) 
             FromWarden::Moved(_) => return Ok(true),
             // The family may be migrating, and can come home once that has finished.
             FromWarden::Failed { .. } if Instant::now() + RETRY_DELAY < deadline => sleep(RETRY_DELAY).await,
-            FromWarden::Failed { reason, .. } => return Err(RecallError::Refused(reason.into())),
+            FromWarden::Failed { reason, .. } => return Err(WardenError::Refused(reason.into())),
             FromWarden::Refused(reasons) => {
-                return Err(RecallError::Refused(reasons.into_iter().map(String::from).join("; ")));
+                return Err(WardenError::Refused(reasons.into_iter().map(String::from).join("; ")));
             }
-            _ => return Err(RecallError::UnexpectedReply),
+            _ => return Err(WardenError::UnexpectedReply),
         }
         status = fetch_status(socket, deadline).await?;
     }
-}
-
-/// Sends a request to a warden and returns its final reply, skipping progress messages.
-async fn send_request(socket: &Path, request: ToWarden, until: Instant) -> Result<FromWarden, RecallError> {
-    let exchange = async {
-        let stream = UnixStream::connect(socket).await.map_err(RecallError::Connect)?;
-        let (reader, writer) = stream.into_split();
-        // Keep both halves open until the reply has arrived.
-        let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
-        exchange::send_to_warden(&mut writer, &request).await?;
-        loop {
-            match exchange::recv_reply(&mut reader).await? {
-                Some(FromWarden::Progress { .. }) => {}
-                Some(reply) => return Ok(reply),
-                None => return Err(RecallError::WardenExited),
-            }
-        }
-    };
-    timeout_at(until, exchange).await.unwrap_or(Err(RecallError::Timeout))
-}
-
-async fn fetch_status(socket: &Path, deadline: Instant) -> Result<WardenStatus, RecallError> {
-    match send_request(socket, ToWarden::Status, deadline).await? {
-        FromWarden::Status(status) => Ok(status),
-        _ => Err(RecallError::UnexpectedReply),
-    }
-}
-
-/// A failure to bring a family home.
-#[derive(Debug, Error)]
-enum RecallError {
-    #[error("cannot connect to the family's warden")]
-    Connect(#[source] std::io::Error),
-    #[error("cannot communicate with the family's warden")]
-    Transport(#[from] FrameError),
-    #[error("the family's warden has exited")]
-    WardenExited,
-    #[error("the family's warden refused: {0}")]
-    Refused(String),
-    #[error("the family's warden sent an unexpected reply")]
-    UnexpectedReply,
-    #[error("the family's warden did not finish within {} s", RECALL_TIMEOUT.as_secs())]
-    Timeout,
 }
 
 /// Total time allowed for recalling all families.

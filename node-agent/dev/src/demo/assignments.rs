@@ -38,8 +38,10 @@ pub(super) struct PrimeSearch {
 
 impl WorkAssignments {
     /// Assigns the next range of numbers to the worker with this PID, which searches it for primes.
-    pub(super) fn assign_range(&mut self, pid: u32) -> PrimeSearch {
-        let (from, to) = (self.first_unassigned, self.first_unassigned + NUMBERS_PER_SEARCH - 1);
+    pub(super) fn assign_range(&mut self, pid: u32, is_long: bool) -> PrimeSearch {
+        let (count, mark) =
+            if is_long { (NUMBERS_PER_LONG_SEARCH, " long") } else { (NUMBERS_PER_SEARCH, "") };
+        let (from, to) = (self.first_unassigned, self.first_unassigned + count - 1);
         self.first_unassigned = to + 1;
         let primes = sieve(from..self.first_unassigned);
         let expected = format!("worker {pid}: {} primes from {from} to {to}", primes.len());
@@ -48,7 +50,7 @@ impl WorkAssignments {
         worker.primes += primes.len();
         worker.largest_prime = primes.last().copied().unwrap_or(worker.largest_prime);
         worker.expected_lines.push_back(expected.clone());
-        PrimeSearch { request_line: format!("{from} {to}\n"), expected_reply: expected }
+        PrimeSearch { request_line: format!("{from} {to}{mark}\n"), expected_reply: expected }
     }
 
     /// Records that a worker gets no more ranges of numbers, so that it must write its totals after its last result.
@@ -89,11 +91,18 @@ impl WorkAssignments {
     }
 
     /// Returns the demo's summary, once all workers have finished. `moves` is the number of completed migrations.
-    pub(super) fn into_summary(mut self, moves: u32) -> Summary {
+    pub(super) fn into_summary(mut self, moves: u32, lost_node: Option<String>) -> Summary {
         self.worker_total_lines.sort();
         let primes = self.workers.values().map(|worker| worker.primes).sum();
         let searched_below = self.first_unassigned;
-        Summary { output: self.worker_total_lines, primes, searched_below, results: self.result_count, moves }
+        Summary {
+            output: self.worker_total_lines,
+            primes,
+            searched_below,
+            results: self.result_count,
+            moves,
+            lost_node,
+        }
     }
 }
 
@@ -113,6 +122,9 @@ fn sieve(range: Range<u64>) -> Vec<u64> {
 /// a worker makes too few system calls for the balancer to keep it at home, and still stops promptly.
 const NUMBERS_PER_SEARCH: u64 = 10_000;
 
+/// Size of the range during which a node loses its power.
+const NUMBERS_PER_LONG_SEARCH: u64 = 20 * NUMBERS_PER_SEARCH;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -128,8 +140,10 @@ mod tests {
     #[test]
     fn only_the_next_line_of_a_worker_is_accepted() {
         let mut assignments = WorkAssignments::default();
-        let (first, second) =
-            (assignments.assign_range(7).expected_reply, assignments.assign_range(7).expected_reply);
+        let (first, second) = (
+            assignments.assign_range(7, false).expected_reply,
+            assignments.assign_range(7, false).expected_reply,
+        );
         assert_eq!(first, "worker 7: 1229 primes from 0 to 9999");
         assert!(!assignments.check_output_line(&second), "a lost line should be rejected");
         assert!(
@@ -146,8 +160,8 @@ mod tests {
         assert!(assignments.check_output_line(totals));
         let output = vec![totals.to_owned()];
         assert_eq!(
-            assignments.into_summary(1),
-            Summary { output, primes: 2262, searched_below: 20_000, results: 2, moves: 1 }
+            assignments.into_summary(1, None),
+            Summary { output, primes: 2262, searched_below: 20_000, results: 2, moves: 1, lost_node: None }
         );
     }
 }

@@ -1,7 +1,7 @@
 //! `homing dev --demo`: a shell script starts workers, and the load balancer spreads them over the nodes.
 //!
 //! The demo migrates nothing itself. `script` starts the workers and serves their pipe and TCP connections,
-//! `assignments` computes their expected output, and this module reports where they run.
+//! `assignments` computes their expected output, `power_cut` kills one of their nodes, and this module reports where they run.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -10,15 +10,18 @@ use std::time::Duration;
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::{Request, Response};
-use tokio::sync::watch;
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::agents::query_agent;
-use super::paths::DevPaths;
+use super::daemon_client::PowerCutRequest;
+use super::paths::{DevPaths, FIRST_NODE};
 use assignments::WorkAssignments;
+use power_cut::PowerCut;
 use script::{Script, ScriptError};
 
 mod assignments;
+mod power_cut;
 mod script;
 
 /// The outcome of a demo in which all output was correct.
@@ -34,6 +37,8 @@ pub struct Summary {
     pub results: u64,
     /// Number of completed migrations.
     pub moves: u32,
+    /// The node whose power was cut, unless the demo ended before that.
+    pub lost_node: Option<String>,
 }
 
 /// Runs the demo until `stop` becomes true and each worker has finished its current range of numbers. Lines about
@@ -45,6 +50,7 @@ pub async fn run(
     homing: &Path,
     paths: &DevPaths,
     nodes: u8,
+    power_switch: mpsc::Sender<PowerCutRequest>,
     stop: watch::Receiver<bool>,
     report: impl Fn(&str),
 ) -> Result<Summary, Failure> {
@@ -58,11 +64,24 @@ pub async fn run(
         "a shell script starts {workers} workers at n1; each has a TCP connection and writes to a pipe"
     ));
     let (assignments, moves) = (RefCell::new(WorkAssignments::default()), Cell::new(0));
+    let (power_cut, has_spread, mut spread_count) = (PowerCut::default(), Notify::new(), 0);
+    let on_status = |used_nodes| {
+        spread_count += u32::from(used_nodes >= usize::from(nodes.min(SPREAD_NODES)));
+        if spread_count == STATUSES_BEFORE_POWER_CUT {
+            has_spread.notify_one();
+        }
+    };
+    let cut_power = async {
+        has_spread.notified().await;
+        let wardens = paths.node_dirs(FIRST_NODE).wardens_dir();
+        power_cut.run((&wardens, workers), power_switch, stop.clone(), &report).await;
+    };
+    let progress = report_progress(&paths.first_agent_socket, &assignments, &moves, on_status, &report);
     tokio::select! {
-        served = script.serve(&assignments, &stop) => served.map_err(failed)?,
-        () = report_progress(&paths.first_agent_socket, &assignments, &moves, report) => {}
+        served = script.serve(&assignments, &power_cut, &stop) => served.map_err(failed)?,
+        _ = async { tokio::join!(progress, cut_power) } => {}
     }
-    Ok(assignments.into_inner().into_summary(moves.get()))
+    Ok(assignments.take().into_summary(moves.get(), power_cut.lost_node()))
 }
 
 /// Returns the number of workers to start. The nodes divide this machine's cores, so `n1` is overloaded only by more
@@ -72,12 +91,13 @@ fn worker_count(nodes: u8) -> usize {
     cores.max(2 * usize::from(nodes))
 }
 
-/// Prints the demo's progress through `report`: the agent's events and the node of each worker. It never returns, even
-/// if the agent does not reply.
+/// Prints the demo's progress through `report`: the agent's events and the node of each worker. `on_status` gets the
+/// number of nodes in use. It never returns, even if the agent does not reply.
 async fn report_progress(
     socket: &Path,
     assignments: &RefCell<WorkAssignments>,
     moves: &Cell<u32>,
+    mut on_status: impl FnMut(usize),
     report: impl Fn(&str),
 ) {
     let (mut after, mut last_status) = (0, Instant::now());
@@ -97,8 +117,9 @@ async fn report_progress(
             last_status = Instant::now();
             let assignments = assignments.borrow();
             let workers = view.processes.iter().filter(|process| assignments.has_worker(process.pid));
-            let counts = workers.map(|worker| &worker.at).sorted().dedup_with_count();
-            let nodes = counts.map(|(count, node)| format!("{count} at {node}")).join(", ");
+            let counts = workers.map(|worker| &worker.at).sorted().dedup_with_count().collect_vec();
+            on_status(counts.len());
+            let nodes = counts.iter().map(|(count, node)| format!("{count} at {node}")).join(", ");
             let nodes = if nodes.is_empty() { "starting" } else { &nodes };
             report(&format!("workers: {nodes}; {} results checked", assignments.result_count()));
         }
@@ -106,7 +127,11 @@ async fn report_progress(
 }
 
 /// How long the demo runs without `--for`.
-pub const DEFAULT_DEMO_DURATION: Duration = Duration::from_secs(20);
+pub const DEFAULT_DEMO_DURATION: Duration = Duration::from_secs(30);
+
+/// The power is cut when this many status lines have shown workers at that many nodes, or at all.
+const STATUSES_BEFORE_POWER_CUT: u32 = 2;
+const SPREAD_NODES: u8 = 3;
 
 const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);

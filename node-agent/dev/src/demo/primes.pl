@@ -1,5 +1,6 @@
 # Reads ranges of numbers from a TCP server and counts their primes by trial division. Each result goes to the standard
-# output and to the server. When the server has no more ranges, it prints its totals.
+# output and to the server; that of a long range only when the server asks for it. When the server has no more ranges, it
+# prints its totals.
 use strict;
 
 # On a slow machine, modules such as IO::Socket::INET take so long to compile that workers would migrate before they start
@@ -12,7 +13,8 @@ print $server "$$\n";
 
 my ($ranges, $total, $largest) = (0, 0, 0);
 while (defined(my $range = <$server>)) {
-    my ($from, $to) = split ' ', $range;
+    my ($from, $to, $is_long) = split ' ', $range;
+    print $server "started\n" if $is_long;
     my $count = 0;
     NUMBER: for my $number ($from .. $to) {
         next if $number < 2;
@@ -20,6 +22,7 @@ while (defined(my $range = <$server>)) {
         $count++;
         $largest = $number;
     }
+    readline $server if $is_long;
     $ranges++;
     $total += $count;
     my $result = "worker $$: $count primes from $from to $to\n";

@@ -11,13 +11,15 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use rustix::process::{Pid, Signal, kill_process_group};
 use thiserror::Error;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::TcpListener;
+use tokio::net::tcp::OwnedReadHalf;
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::assignments::WorkAssignments;
+use super::power_cut::PowerCut;
 use crate::paths::DevPaths;
 
 /// The demo's running shell script, which starts the worker processes. Dropping it kills the script and its workers.
@@ -50,11 +52,13 @@ impl Script {
     pub(super) async fn serve(
         mut self,
         assignments: &RefCell<WorkAssignments>,
+        power_cut: &PowerCut,
         stop: &watch::Receiver<bool>,
     ) -> Result<(), ScriptError> {
         let pipe = self.child.stdout.take().ok_or(ScriptError::WorkerExited)?;
-        let connections =
-            try_join_all((0..self.worker_count).map(|_| serve_worker(&self.listener, assignments, stop)));
+        let connections = try_join_all(
+            (0..self.worker_count).map(|_| serve_worker(&self.listener, assignments, power_cut, stop)),
+        );
         tokio::try_join!(connections, check_worker_output(pipe, assignments, self.worker_count))?;
         match with_timeout(self.child.wait()).await? {
             status if status.success() => Ok(()),
@@ -95,6 +99,7 @@ pub(super) enum ScriptError {
 async fn serve_worker(
     listener: &TcpListener,
     assignments: &RefCell<WorkAssignments>,
+    power_cut: &PowerCut,
     stop: &watch::Receiver<bool>,
 ) -> Result<(), ScriptError> {
     let (connection, _) = with_timeout(listener.accept()).await?;
@@ -105,17 +110,28 @@ async fn serve_worker(
         return Err(ScriptError::WrongReply { expected: "a PID".into(), received });
     };
     loop {
-        let search = assignments.borrow_mut().assign_range(pid);
+        let is_long = power_cut.is_imminent();
+        let search = assignments.borrow_mut().assign_range(pid, is_long);
         with_timeout(requests.write_all(search.request_line.as_bytes())).await?;
-        let received = with_timeout(replies.next_line()).await?.ok_or(ScriptError::WorkerExited)?;
-        if received != search.expected_reply {
-            return Err(ScriptError::WrongReply { expected: search.expected_reply, received });
+        if is_long {
+            expect_reply(&mut replies, "started".to_owned()).await?;
+            power_cut.hold(pid).await;
+            with_timeout(requests.write_all(b"report\n")).await?;
         }
+        expect_reply(&mut replies, search.expected_reply).await?;
         if *stop.borrow() {
             assignments.borrow_mut().stop_assigning(pid);
             return Ok(());
         }
     }
+}
+
+async fn expect_reply(
+    replies: &mut Lines<BufReader<OwnedReadHalf>>,
+    expected: String,
+) -> Result<(), ScriptError> {
+    let received = with_timeout(replies.next_line()).await?.ok_or(ScriptError::WorkerExited)?;
+    if received == expected { Ok(()) } else { Err(ScriptError::WrongReply { expected, received }) }
 }
 
 /// Reads and checks the workers' shared standard output until EOF.
