@@ -287,6 +287,9 @@ pub struct NodeLoadSample {
     /// The sender's CPU features and self-test results. An older agent reports no restriction.
     #[serde(default, with = "added")]
     pub abilities: NodeAbilities,
+    /// Number of the node's families that have been recovered since its agent started.
+    #[serde(default, with = "added")]
+    pub recoveries: u64,
 }
 
 /// The abilities of a node's machine to send programs away and to host them.

@@ -128,6 +128,7 @@ fn a_status_can_gain_a_field() {
         disk_fails: bool,
         is_balancing_off: bool,
         abilities: protocol::peer::NodeAbilities,
+        recoveries: u64,
         #[serde(default, with = "added")]
         gpus: Vec<(String, u64)>,
     }

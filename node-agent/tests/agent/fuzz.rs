@@ -160,6 +160,7 @@ fn report() -> Report {
             disk_fails: true,
             is_balancing_off: true,
             abilities: Default::default(),
+            recoveries: 3,
         },
         processes: vec![row],
         bodies: vec![BodySample {

@@ -43,6 +43,9 @@ impl Agent {
             // The first process may have ended, and its PID may be another user's by now.
             let member = self.programs.representative_pid(&first).unwrap_or(pid);
             let from = self.programs.current_node(member);
+            if is_recovery {
+                self.programs.count_recovery(&first, member);
+            }
             self.programs.families.record_homecoming(&first);
             self.jobs.meter_migration(&self.programs, member, None);
             self.programs.discount_forked_memory(&members, &from, &self.peers, &self.events);

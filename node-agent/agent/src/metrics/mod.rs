@@ -69,6 +69,13 @@ impl MetricsInput {
         page.add("node_memory_bytes", "Total memory.", "node", total);
         let closed = loads().map(|(name, load)| (name, u8::from(load.closed.is_some())));
         page.add("node_closed", "Whether the node is drained, reclaimed or blocked.", "node", closed);
+        let recoveries = loads().map(|(name, load)| (name, load.recoveries));
+        page.add(
+            "node_recoveries_total",
+            "Families of this home that have outlived their guest.",
+            "node",
+            recoveries,
+        );
     }
 
     async fn add_queue(&self, page: &mut Page) {

@@ -29,7 +29,7 @@ use crate::peers::probe::{self, probe_node};
 use crate::peers::{self, Peers};
 use crate::programs::ProcessRegistry;
 use crate::run_report::remedy_for;
-use crate::supervisor::{WardenError, WardenSupervisor};
+use crate::supervisor::{WardenError, WardenSupervisor, fetch_status};
 
 #[derive(Debug)]
 pub(crate) struct PlacementQuery {
@@ -131,6 +131,12 @@ pub(crate) async fn explain(supervisor: &WardenSupervisor, query: PlacementQuery
         gain_by_node: gains,
         without_memory,
     } = query;
+    // Coverage can end with any call, so the agent's last status is too old.
+    if report.at != report.home
+        && let Ok(status) = fetch_status(&supervisor.home_socket(first.pid, first.start_ticks)).await
+    {
+        report.recovery = status.recovery.as_ref().map(describe_recovery);
+    }
     let all_limits: Vec<NodeLimits> = nodes.iter().map(|node| node.limits).collect();
     let is_alone = report.shared_memory.is_some_and(|memory| {
         use SharedMemoryState::{Alone, BusyMemory, Returned, ShortTasks};

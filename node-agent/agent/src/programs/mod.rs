@@ -62,6 +62,8 @@ pub(super) struct ProcessRegistry {
     users_at_limit: HashSet<u32>,
     /// PID and start time of the first process of each task that has an [`AwayMark`].
     pub(super) away_tasks: HashSet<(u32, u64)>,
+    /// Number of families that have been recovered since this agent started.
+    pub(super) recovery_count: u64,
     /// The families that have a warden on this node.
     pub(super) families: Families,
     /// Starts wardens and finds their sockets.
@@ -81,6 +83,7 @@ impl ProcessRegistry {
             guest_usage_meter: GuestUsageMeter::default(),
             users_at_limit: HashSet::new(),
             away_tasks: AwayMark::list(&supervisor.sockets_dir).collect(),
+            recovery_count: 0,
             families: Families::default(),
             supervisor: Arc::new(supervisor),
         })

@@ -61,7 +61,8 @@ impl NodeStatusReporter {
         events: Vec<(u64, LoggedEvent)>,
     ) -> Report {
         let now = Instant::now();
-        let sample = NodeLoadSample { closed, disk_fails, ..self.sampler.sample_node() };
+        let recoveries = programs.recovery_count;
+        let sample = NodeLoadSample { closed, disk_fails, recoveries, ..self.sampler.sample_node() };
         let pids = pids_to_report(programs).into_iter();
         let processes = pids.filter_map(|pid| self.home_process_row(programs, moves, pid, now)).collect();
         let flows = programs.families.running_away();

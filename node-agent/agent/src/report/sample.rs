@@ -52,6 +52,7 @@ impl LoadSampler {
             disk_fails: false,
             is_balancing_off: false,
             abilities: Default::default(),
+            recoveries: 0,
         }
     }
 

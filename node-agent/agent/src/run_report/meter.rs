@@ -9,6 +9,7 @@ use std::time::Duration;
 use cluster::queue::{GainBasis, RunObstacle};
 use protocol::api::runs::RunReport;
 
+use super::coverage::CoverageMeter;
 use crate::balance::RunConditions;
 
 /// The observations of one run so far.
@@ -27,6 +28,7 @@ pub(crate) struct RunMeter {
     window_start_s: (f64, f64),
     /// For each obstacle, the seconds for which it has applied, and its latest example.
     obstacles: BTreeMap<RunObstacle, (f64, Option<String>)>,
+    pub(super) coverage: CoverageMeter,
 }
 
 /// The state of a run at one instant.
@@ -39,6 +41,8 @@ pub(super) struct Sample {
     /// The fraction of their time that the busy processes wait for forwarded calls.
     pub(super) call_wait: f64,
     pub(super) obstacle: Option<(RunObstacle, Option<String>)>,
+    /// For each family that is away with recovery on, the age of its point if it is covered.
+    pub(super) point_ages_ms: Vec<Option<u64>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -99,6 +103,7 @@ impl RunMeter {
         self.earlier_away_ms = [self.earlier_away_ms[1], self.away_cpu_ms()];
         self.call_wait_s += interval_s * sample.call_wait;
         self.home_cpu.update(sample.cpu_ms_by_tree);
+        sample.point_ages_ms.into_iter().for_each(|age| self.coverage.add_sample(age));
         if let Some((obstacle, example)) = sample.obstacle {
             let entry = self.obstacles.entry(obstacle).or_default();
             *entry = (entry.0 + interval_s, example);
@@ -122,6 +127,7 @@ impl RunMeter {
             slack_ms: (self.slack_s * 1000.0) as u64,
             call_wait_ms: (self.call_wait_s * 1000.0) as u64,
             obstacle: self.main_obstacle(),
+            coverage: self.coverage.summary(),
         }
     }
 
@@ -174,7 +180,7 @@ mod tests {
                 meter.add_guest_cpu("n2", 1000 * away);
             }
             let (age, cpu_ms_by_tree) = (Duration::from_millis(age_ms), [((1, 1), home_ms)].into());
-            meter.add_sample(Sample { age, cpu_ms_by_tree, call_wait, obstacle: None }, &conditions);
+            meter.add_sample(Sample { age, cpu_ms_by_tree, call_wait, ..Sample::default() }, &conditions);
         }
         meter.finish(age_ms, 0).0.gain_percent
     }

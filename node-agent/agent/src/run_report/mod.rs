@@ -9,6 +9,7 @@ use machine::mark::RunMark;
 use machine::procfs::Process;
 use protocol::api::Response;
 use protocol::view::{EventKind, EventLevel};
+use transport::ProcessId;
 
 use crate::balance::RunConditions;
 use crate::clients::access::Caller;
@@ -21,6 +22,7 @@ use sample::{Readings, Sampler};
 
 pub(crate) use obstacle::remedy_for;
 
+mod coverage;
 pub(crate) mod guest_times;
 mod meter;
 mod obstacle;
@@ -113,6 +115,17 @@ impl ProcessRegistry {
             if let Some(run) = self.observed_runs.0.get_mut(&mark) {
                 let text = format!("{}: {reason}", process.comm);
                 run.last_failure = Some(FailedMigration { pid: process.pid, at: Instant::now(), text });
+            }
+        }
+    }
+
+    /// Counts the recovery of a family, for the metrics and for the reports of its runs. `member` may have exited by now.
+    pub(crate) fn count_recovery(&mut self, family: &ProcessId, member: u32) {
+        self.recovery_count += 1;
+        let Some(mark) = self.away_usage.run_of(family).or_else(|| self.run_of(member)) else { return };
+        for (mark, _) in self.runs.enclosing_runs(mark) {
+            if let Some(run) = self.observed_runs.0.get_mut(&mark) {
+                run.meter.coverage.count_recovery();
             }
         }
     }

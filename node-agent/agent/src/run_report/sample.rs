@@ -6,12 +6,15 @@ use std::time::Duration;
 use cluster::State as ClusterState;
 use machine::procfs::{self, Process};
 use policy::balance::role::Role;
+use protocol::control::RecoveryStatus;
+use transport::ProcessId;
 
 use super::meter::Sample;
 use super::obstacle::{BusyProcess, RunLoad};
 use crate::balance::RunConditions;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
+use crate::programs::families::Family;
 use crate::programs::managed::ProcReading;
 
 /// The latest readings of a run's processes, by PID.
@@ -66,7 +69,22 @@ impl Sampler<'_> {
             cpu_ms_by_tree: cpu_ms_by_tree(readings),
             call_wait,
             obstacle: load.obstacle(self.conditions),
+            point_ages_ms: self.point_ages_ms(readings),
         }
+    }
+
+    fn families_away(&self, readings: &Readings<'_>) -> BTreeMap<ProcessId, &Family> {
+        let families = readings.keys().filter_map(|pid| self.programs.families.by_home_pid(*pid));
+        families.map(|family| (family.status.process, family)).collect()
+    }
+
+    fn point_ages_ms(&self, readings: &Readings<'_>) -> Vec<Option<u64>> {
+        let statuses = self.families_away(readings).into_values().flat_map(|family| &family.status.recovery);
+        let age = |status: &RecoveryStatus| match status {
+            RecoveryStatus::CoveredSince(unix_ms) => Some(machine::clock::unix_ms().saturating_sub(*unix_ms)),
+            RecoveryStatus::Uncovered(_) => None,
+        };
+        statuses.map(age).collect()
     }
 
     /// Returns the cores that a process at home demands. The balancer has not measured one that is new.
@@ -77,10 +95,8 @@ impl Sampler<'_> {
 
     /// Returns the mean numbers of threads that compute at guests, and that wait there for the network.
     fn threads_away(&self, readings: &Readings<'_>) -> (f64, f64) {
-        let families = readings.keys().filter_map(|pid| self.programs.families.by_home_pid(*pid));
-        let families: BTreeMap<_, _> = families.map(|family| (family.status.process, family)).collect();
         let (mut computing, mut waiting) = (0.0, 0.0);
-        for (id, family) in families {
+        for (id, family) in self.families_away(readings) {
             let bodies = self.peers.bodies_at(&family.status.at).iter().filter(|body| body.family == id);
             computing += bodies.map(|body| body.cpu_percent / 100.0).sum::<f32>();
             let guest = self.peers.members.by_name(&family.status.at);

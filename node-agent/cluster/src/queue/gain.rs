@@ -15,6 +15,20 @@ pub struct GainBasis {
     pub call_wait_ms: u64,
     /// The obstacle that has limited the run for the longest time.
     pub obstacle: Option<RunObstacle>,
+    /// The coverage of the run's processes, if any was away with recovery on.
+    #[serde(default, with = "transport::wire::added", skip_serializing_if = "crate::format::is_default")]
+    pub coverage: Option<RunCoverage>,
+}
+
+/// How well recovery has protected a run against the loss of a guest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunCoverage {
+    /// The share of their time away in which its processes were covered.
+    pub covered_percent: u32,
+    /// The most work that the loss of a guest would have repeated at any time.
+    pub point_age_max_ms: u64,
+    /// Number of recoveries.
+    pub recoveries: u32,
 }
 
 /// A reason why a run has not used more of the cluster. It contains nothing private.

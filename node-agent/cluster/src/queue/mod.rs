@@ -57,7 +57,7 @@ mod usage;
 pub use array::{ARRAY_TASKS_MAX, ArrayError, TaskArray};
 pub use command::{Command, Refused, Reply, Submission};
 pub use device::SHAREABLE_OUTPUT_PATHS;
-pub use gain::{GainBasis, RunObstacle};
+pub use gain::{GainBasis, RunCoverage, RunObstacle};
 pub use job::{
     AttemptEnd, CANCELLED_EXIT_CODE, Job, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskState,
 };

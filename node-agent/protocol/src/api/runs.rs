@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::queue::{GainBasis, RecordedAttempt, RunObstacle};
+use cluster::queue::{GainBasis, RecordedAttempt, RunCoverage, RunObstacle};
 use serde::{Deserialize, Serialize};
 
 /// Printed by `homing nproc`.
@@ -29,6 +29,9 @@ pub struct RunReport {
     pub gain_percent: u32,
     /// The main reason why the run has not used more of the cluster.
     pub obstacle: Option<RunObstacle>,
+    /// The coverage of its processes; `None` if none was away with recovery on.
+    #[serde(default, with = "transport::wire::added")]
+    pub coverage: Option<RunCoverage>,
 }
 
 impl RunReport {
@@ -48,6 +51,7 @@ impl RunReport {
             away_cpu_ms,
             gain_percent: basis.gain_percent(run_ms, home_cpu_ms, away_cpu_ms),
             obstacle: basis.obstacle,
+            coverage: basis.coverage,
         }
     }
 
@@ -78,6 +82,7 @@ impl RunReport {
             format!("ran {run_s:.1} s on {nodes}, with {away_s:.1} of {cpu_s:.1} CPU seconds away from home"),
             format!("estimated gain: {gain:.1} times as fast as at home alone"),
         ];
+        lines.extend(self.coverage.map(describe_coverage));
         if let Some(obstacle) = self.obstacle {
             let detail = detail.map(|detail| format!(" ({detail})")).unwrap_or_default();
             lines.push(format!("main obstacle: {}{detail}", obstacle.description()));
@@ -85,4 +90,18 @@ impl RunReport {
         }
         lines
     }
+}
+
+fn describe_coverage(RunCoverage { covered_percent, point_age_max_ms, recoveries }: RunCoverage) -> String {
+    let age_s = point_age_max_ms.div_ceil(1000);
+    let cost = match covered_percent {
+        0 => String::new(),
+        _ => format!(", in which a loss would have repeated up to {age_s} s"),
+    };
+    let count = match recoveries {
+        0 => String::new(),
+        1 => "; recovered once".to_owned(),
+        _ => format!("; recovered {recoveries} times"),
+    };
+    format!("recovery: covered for {covered_percent} % of the time away{cost}{count}")
 }
