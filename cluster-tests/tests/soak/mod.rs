@@ -4,6 +4,8 @@
 //! The workloads are the scripts in `programs/soak`. They all run concurrently and repeatedly, which also loads the
 //! machine. `docs/contributing.md` lists the variables that select workloads and the duration.
 
+mod power_cuts;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
@@ -33,6 +35,12 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     };
     let name = "real_work_is_unchanged_by_constant_migration";
     tests
+        .on_if_installed(
+            &REQUIRED_PROGRAMS,
+            Backend::Namespaces,
+            "real_work_is_exact_or_lost_after_a_power_cut",
+            power_cuts::at_random_instants,
+        )
         .on_if_installed(
             &REQUIRED_PROGRAMS,
             Backend::Namespaces,
