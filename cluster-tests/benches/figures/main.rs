@@ -3,8 +3,8 @@
 //! As root, `cargo bench --profile dist -p cluster-tests` measures everything in about half an hour, and `-- --quick` a subset in about
 //! two minutes. `-- --json` prints the results as one JSON object. Other arguments select sections: `computing`, `calls`,
 //! `spawn`, `freezes`, `families`, `bulk`, `criu`, `link`, `contention`, `delay`, `files`, `programs`, `failures`,
-//! `jobs`, `tasks`, `ports`, `ways` (direct channels), `dashboard`, `versions`. If a section fails, the others still run,
-//! and the exit code is 1.
+//! `recovery`, `jobs`, `tasks`, `ports`, `ways` (direct channels), `dashboard`, `versions`. If a section fails, the others
+//! still run, and the exit code is 1.
 //!
 //! Two groups run only when they or their sections are named. `scale` needs 16 GiB of memory: `scale-memory`,
 //! `scale-idle`, `scale-tasks`. `workers` needs Docker and a quarter of an hour: `workers-xargs`, `workers-spread`,
@@ -30,6 +30,7 @@ mod lua;
 mod peers;
 mod ports;
 mod programs;
+mod recovery;
 mod sample;
 mod scale;
 mod spawn;
@@ -140,7 +141,7 @@ fn load_averages() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 29] = [
+const SECTIONS: [(&str, Measure); 30] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("spawn", spawn::section),
@@ -154,6 +155,7 @@ const SECTIONS: [(&str, Measure); 29] = [
     ("files", files::section),
     ("programs", programs::section),
     ("failures", failures::section),
+    ("recovery", recovery::section),
     ("jobs", jobs::section),
     ("tasks", tasks::in_memory),
     ("ports", ports::section),

@@ -37,6 +37,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--scale", type=int, default=1, metavar="N", help="do N times the work")
     add("--delay", type=float, default=0, metavar="MS", help="lengthen the round trips to home")
     add("--check", action="store_true", help="use the check mode of the file cache")
+    add("--recovery-cost", action="store_true", help="repeat each run with --no-recovery")
     add("--cores", type=float, default=0.4, metavar="N", help="CPU quota of each node (0.4)")
     add("--binary", type=path, metavar="FILE", help="measure this homing instead of building one")
     add("--python-env", type=path, metavar="DIR", help="use this environment, without installing")
@@ -79,7 +80,10 @@ def measure_round(runner: Runner, args: argparse.Namespace, logs: Path) -> table
     balanced = runner.managed(native, True, logs / "balanced")
     may_be_slower = not args.quick and native.elapsed_s < CLEAR_SPEEDUP * balanced.elapsed_s
     on_and_off = runner.with_and_without_balancing(native, logs) if may_be_slower else None
-    result = table.Round(native, balanced, on_and_off)
+    uncovered = None
+    if args.recovery_cost:
+        uncovered = runner.managed(native, True, logs / "no-recovery", "--no-recovery")
+    result = table.Round(native, balanced, on_and_off, uncovered)
     (logs / "figures.json").write_text(json.dumps(asdict(result)))
     return result
 

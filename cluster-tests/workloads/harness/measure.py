@@ -110,9 +110,9 @@ class Runner:
             file.write_text(json.dumps(asdict(run) | {"elapsed_s": run.cpu_s / cores}))
         return NativeRun(**json.loads(file.read_text()))
 
-    def managed(self, native: NativeRun, is_balancing: bool, logs: Path) -> ManagedRun:
+    def managed(self, native: NativeRun, is_balancing: bool, logs: Path, flags: str = "") -> ManagedRun:
         settings = self._settings
-        flags = "--report $run_flags" if settings.tools.has_report() else ""
+        flags += " --report $run_flags" if settings.tools.has_report() else ""
         script = f'eval "homing run {flags} -- $command"'
         self._copy_input()
         with self._cluster(logs) as cluster:

@@ -22,6 +22,7 @@ class Round:
     native: NativeRun
     balanced: ManagedRun
     on_and_off: tuple[ManagedRun, ManagedRun] | None
+    without_recovery: ManagedRun | None
 
 
 class Row:
@@ -30,13 +31,17 @@ class Row:
     def __init__(self, name: str, rounds: list[Round]) -> None:
         self.name = name
         self.rounds = rounds
-        verdicts = (run.verdict for r in rounds for run in (r.balanced, *(r.on_and_off or ())))
+        runs = (run for r in rounds for run in (r.balanced, r.without_recovery, *(r.on_and_off or ())))
+        verdicts = (run.verdict for run in runs if run)
         self.verdict = next((verdict for verdict in verdicts if verdict != "right"), "right")
         self.speedups = [r.native.elapsed_s / r.balanced.elapsed_s for r in rounds]
         self.speedup = median(self.speedups)
         self.estimate = _median_if_any(r.balanced.estimated_gain for r in rounds)
         pairs = (r.on_and_off for r in rounds if r.on_and_off)
         self.slowdown = _median_if_any(on.elapsed_s / off.elapsed_s for on, off in pairs)
+        self.recovery_cost = _median_if_any(
+            r.balanced.elapsed_s / r.without_recovery.elapsed_s for r in rounds if r.without_recovery
+        )
 
     def text(self, cores: float) -> str:
         if self.verdict != "right":
@@ -65,6 +70,9 @@ def summary(rows: list[Row]) -> Iterable[str]:
     if any(row.slowdown for row in real):
         slower = [row.name for row in real if row.slowdown and row.slowdown > SLOWDOWN_MAX]
         yield f"over 5 % slower than with balancing off: {', '.join(slower) or 'none'}"
+    if costs := {row.name: row.recovery_cost for row in real if row.recovery_cost}:
+        each = ", ".join(f"{name} {cost:.2f}" for name, cost in costs.items())
+        yield f"time divided by that with --no-recovery: median {median(costs.values()):.2f}; {each}"
     if errors := [abs(row.estimate / row.speedup - 1) for row in real if row.estimate]:
         close = sum(error <= ESTIMATE_ERROR_MAX for error in errors)
         yield f"estimates within a quarter of the speed-up: {close} of {len(real)}"
