@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use cluster_tests::lab::{Backend, LabNode, Program, Stay, Work};
+use cluster_tests::lab::{Backend, LabNode, Program, Stay, Work, turn_off_recovery};
 use cluster_tests::programs::GuestProgram;
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, is_full, migrate, wait_for};
 use ring::digest::{Context, SHA256};
@@ -131,6 +131,8 @@ impl EchoClient {
 
 /// Pages go directly from guest to guest; home only coordinates the migration.
 pub(crate) fn pages_bypass_home_in_a_migration_between_guests() {
+    // Recovery points do go to home.
+    turn_off_recovery();
     let (lab, directory) = (cluster(Backend::Namespaces, 3), TempDir::new().unwrap());
     let program = GuestProgram::Memhash.build(directory.path()).unwrap();
     lab.node(1).install(&program, "/tmp/memhash").unwrap();

@@ -26,6 +26,10 @@ impl HomeWarden {
     pub(in crate::home) fn on_adoption_request(&mut self, request: AdoptionRequest) {
         match self.adoption_refusal(&request) {
             Some(outcome) => request.end(outcome),
+            // A frozen family can take no new process.
+            None if let Some(point) = self.current_move.as_mut().and_then(|moving| moving.point.as_mut()) => {
+                point.deferred_adoptions.push(request);
+            }
             None => self.execs.adoption_requests.push_back(request),
         }
     }
@@ -39,7 +43,7 @@ impl HomeWarden {
         // The ID may have been reused for one of the family's threads, which a refusal must not detach.
         let is_member = is_traced_by_warden(request.pid) || self.execs.contains(request.pid);
         let is_silent = self.current_guest().is_none_or(|guest| !guest.link.is_in_contact());
-        (occupied >= FAMILY_SLOTS_MAX.into() || is_member || is_silent || self.is_taking_point())
+        (occupied >= FAMILY_SLOTS_MAX.into() || is_member || is_silent)
             .then_some(AdoptionOutcome::Inconclusive)
     }
 

@@ -20,6 +20,7 @@ use super::{Point, PointMemory};
 use crate::bulk::{PointSink, TransferError};
 use crate::failpoints;
 use crate::home::HomeWarden;
+use crate::home::adoption::AdoptionRequest;
 use crate::home::error::MoveError;
 use crate::home::moves::Migration;
 use crate::messages::{PointRequest, ToGuest, ToHome};
@@ -30,6 +31,7 @@ pub(in crate::home) struct PointAttempt {
     /// When the family must resume without it. That step itself has no deadline.
     deadline: Option<Instant>,
     memory: Option<PendingMemory>,
+    pub(in crate::home) deferred_adoptions: Vec<AdoptionRequest>,
 }
 
 impl PointAttempt {
@@ -46,7 +48,7 @@ impl HomeWarden {
     /// Takes a point, and returns the number of bytes that the guest has sent.
     pub(super) async fn run_point(&mut self, deadline: Instant) -> Result<u64, MoveError> {
         let _priority_boost = PriorityBoost::start();
-        let point = PointAttempt { deadline: Some(deadline), memory: None };
+        let point = PointAttempt { deadline: Some(deadline), memory: None, deferred_adoptions: Vec::new() };
         self.current_move = Some(Migration::for_point(self.transfers.next_id(), point));
         failpoints::set_in_point(true);
         let outcome = self.run_handoff(HomeEvent::PointRequested).await;
@@ -56,6 +58,8 @@ impl HomeWarden {
         self.transfers.pages_thread.iter().for_each(|bulk| bulk.stop_sending());
         let done = self.current_move.take().ok_or(MoveError::NoMigration)?;
         self.replay_deferred_calls();
+        let adoptions = done.point.into_iter().flat_map(|point| point.deferred_adoptions);
+        adoptions.for_each(|request| self.on_adoption_request(request));
         outcome.map(|()| done.transfer_stats.wire_bytes)
     }
 
