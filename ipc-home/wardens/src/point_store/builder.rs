@@ -26,6 +26,8 @@ pub(super) struct MemoryBuilder {
     processes: HashMap<HomePid, StoredProcess>,
     /// The empty pages of all layouts so far, which keep sparse memory from becoming huge pages.
     holes: HashMap<HomePid, RangeSet<u64>>,
+    /// The locked mappings of the latest layouts.
+    locked: HashMap<HomePid, RangeSet<u64>>,
     free_slots: RangeSet<u64>,
 }
 
@@ -35,7 +37,7 @@ impl MemoryBuilder {
             Destination::NewFile(quota) => {
                 let slots = UnnamedFile(Some(quota.create_file()?));
                 let write_access = Mutex::new(Some(WriteAccess { quota, write_count: 0 }));
-                (Arc::new(PointFile { slots, write_access }), None)
+                (Arc::new(PointFile { slots, locked_pages: Mutex::default(), write_access }), None)
             }
             Destination::Beside(previous) => (Arc::clone(&previous.file), Some(previous)),
         };
@@ -52,6 +54,7 @@ impl MemoryBuilder {
             previous,
             processes: HashMap::new(),
             holes: HashMap::new(),
+            locked: HashMap::new(),
             free_slots,
         })
     }
@@ -59,11 +62,16 @@ impl MemoryBuilder {
     /// Applies a layout. Only the final one needs to drop unmapped pages, because the sender replaces or lists all
     /// outdated pages within that one's mappings.
     pub(super) fn set_layout(&mut self, pid: HomePid, mut plan: LayoutPlan) -> Result<(), StoreError> {
-        // A deputy cannot drop the pages that later calls write in a locked mapping.
-        let is_unsupported = |vma: &Vma| vma.advice.locked || matches!(vma.backing, Backing::Shared { .. });
+        // A deputy cannot drop the pages that later calls write in a locked mapping of a file.
+        let is_unsupported = |vma: &Vma| {
+            vma.advice.locked && vma.backing == Backing::HomeFile
+                || matches!(vma.backing, Backing::Shared { .. })
+        };
         if plan.layout.vmas.iter().any(is_unsupported) {
             return Err(StoreError::UnsupportedMemory);
         }
+        let locked = plan.layout.vmas.iter().filter(|vma| vma.advice.locked);
+        self.locked.insert(pid, locked.map(|vma| vma.start..vma.end).collect());
         if plan.is_new_program {
             self.discard(pid, EVERYTHING);
         }
@@ -104,10 +112,24 @@ impl MemoryBuilder {
                     Extent { first_address: start, first_slot: free.start, write_number: access.write_count };
                 access.quota.allow(extent.slots(&range).end * SLOT_BYTES as u64)?;
                 content.clear();
-                for (address, page) in range.clone().step_by(PAGE_BYTES).zip(&mut pages) {
+                let mut locked_pages = self.file.locked_pages.lock();
+                for ((address, page), slot) in
+                    range.clone().step_by(PAGE_BYTES).zip(&mut pages).zip(extent.slots(&range))
+                {
                     content.extend_from_slice(&extent.stored_digest(digest::of_page_at(pid, address, page)));
-                    content.extend_from_slice(page);
+                    if self.locked.get(&pid).is_some_and(|locked| locked.contains(&address)) {
+                        locked_pages.insert(slot, page.into());
+                        content.extend_from_slice(&[0; PAGE_BYTES]);
+                    } else {
+                        locked_pages.remove(&slot);
+                        content.extend_from_slice(page);
+                    }
                 }
+                if locked_pages.len() > LOCKED_PAGES_MAX {
+                    locked_pages.retain(|slot, _| !self.free_slots.contains(slot));
+                    return Err(StoreError::UnsupportedMemory);
+                }
+                drop(locked_pages);
                 self.file.slots.write_all_at(&content, extent.first_slot * SLOT_BYTES as u64)?;
                 self.free_slots.remove(extent.slots(&range));
                 start = range.end;
@@ -162,5 +184,8 @@ impl Drop for MemoryBuilder {
 fn intersect(one: &Range<u64>, other: &Range<u64>) -> Range<u64> {
     one.start.max(other.start)..one.end.min(other.end)
 }
+
+/// Maximum number of locked pages that a warden keeps in its own memory, for two successive points.
+const LOCKED_PAGES_MAX: usize = 512;
 
 const EVERYTHING: Range<u64> = 0..u64::MAX;

@@ -31,7 +31,9 @@ pub(crate) enum StoreError {
     Incomplete,
     #[error("its user's share of the disk has no room for a recovery point")]
     NoSpace,
-    #[error("a recovery point cannot hold shared or locked memory")]
+    #[error(
+        "a recovery point cannot hold shared memory, a locked file mapping, or over 1 MiB of locked memory"
+    )]
     UnsupportedMemory,
     #[error("its recovery point is damaged")]
     Damaged,

@@ -28,6 +28,8 @@ pub(crate) struct StoredMemory {
 /// A file that successive points share, so that they store only the pages that have changed.
 pub(super) struct PointFile {
     pub(super) slots: UnnamedFile,
+    /// The pages of locked mappings, by slot. They often hold keys, so the file has zeros in their place.
+    pub(super) locked_pages: Mutex<HashMap<u64, Box<[u8]>>>,
     /// This is taken out while a point is being written.
     pub(super) write_access: Mutex<Option<WriteAccess>>,
 }
@@ -116,8 +118,11 @@ impl StoredMemory {
             let mut slots = vec![0; addresses.clone().count() * SLOT_BYTES];
             self.file.slots.read_exact_at(&mut slots, extent.slots(range).start * SLOT_BYTES as u64)?;
             let (mut runs, mut data) = (Vec::new(), Vec::with_capacity(slots.len()));
-            for (address, slot) in addresses.zip(slots.chunks(SLOT_BYTES)) {
+            let locked_pages = self.file.locked_pages.lock();
+            for ((address, slot), number) in addresses.zip(slots.chunks(SLOT_BYTES)).zip(extent.slots(range))
+            {
                 let (stored, page) = slot.split_at(DIGEST_BYTES);
+                let page = locked_pages.get(&number).map_or(page, |page| page);
                 let page_digest = digest::of_page_at(pid, address, page);
                 if stored != extent.stored_digest(page_digest) {
                     return Err(StoreError::Damaged);

@@ -132,6 +132,27 @@ fn a_write_that_the_disk_has_lost_is_detected() {
 }
 
 #[test]
+fn locked_pages_are_limited_and_stay_off_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut memory = MemoryBuilder::new(new_file(dir.path(), 1)).unwrap();
+    let locked_plan = || {
+        let mut plan = final_plan(1, 1000, 1);
+        plan.layout.vmas.iter_mut().for_each(|vma| vma.advice.locked = true);
+        plan
+    };
+    memory.set_layout(HomePid::default(), locked_plan()).unwrap();
+    fill(&mut memory, 2, 1, 7).unwrap();
+    let point = Arc::new(memory.finish());
+    let mut on_disk = [1; PAGE_BYTES];
+    point.file.slots.read_exact_at(&mut on_disk, (SLOT_BYTES - PAGE_BYTES) as u64).unwrap();
+    assert_eq!(on_disk, [0; PAGE_BYTES]);
+    let mut next = beside(&point).unwrap();
+    next.set_layout(HomePid::default(), locked_plan()).unwrap();
+    assert!(matches!(fill(&mut next, 2, 600, 8), Err(StoreError::UnsupportedMemory)));
+    assert_eq!(content(&point).unwrap(), [(2, 7)].into());
+}
+
+#[test]
 fn a_user_without_room_does_not_affect_another_and_no_file_remains() {
     let dir = tempfile::tempdir().unwrap();
     let disk = rustix::fs::statvfs(dir.path()).unwrap();
