@@ -9,11 +9,11 @@ use super::{
 
 pub(super) fn are_taken_back(backend: Backend) {
     let lab = cluster_with_input(backend);
-    let variants = [("on", ">"), ("off", ">"), ("on", ">>")];
-    for (round, (file_cache, redirection)) in (1..).zip(variants) {
+    let variants = [("on", ">", ""), ("off", ">", ""), ("on", ">>", "timeout 1000")];
+    for (round, (file_cache, redirection, wrapper)) in (1..).zip(variants) {
         // The shell waits with the same descriptors.
         let line = format!(
-            "exec <input {redirection}output 2>&1; HOMING_FILE_CACHE={file_cache} python3 -c \"$0\"; exit"
+            "exec <input {redirection}output 2>&1; HOMING_FILE_CACHE={file_cache} {wrapper} python3 -c \"$0\"; exit"
         );
         let filter = start_filter(&lab, &line);
         work_at_guest(&lab);
@@ -55,6 +55,22 @@ pub(super) fn of_other_processes(backend: Backend) {
     }
 }
 
+/// The undo would be refused, so the filter must not be shown as covered.
+pub(super) fn of_a_busy_parent(backend: Backend) {
+    let lab = cluster_with_input(backend);
+    let filter = start_filter(
+        &lab,
+        "exec >output; python3 -c \"$0\" <input & until [ -e stop ]; do sleep 0.05; done; wait",
+    );
+    work_at_guest(&lab);
+    let pid = String::from_utf8(lab.node(1).read_file("/tmp/pid").unwrap()).unwrap();
+    wait_for("the coverage to end", || {
+        lab.node(1).homing(&["why", &pid]).unwrap().text().contains("another process uses a file")
+    });
+    shell(&lab, "touch /tmp/stop");
+    assert_eq!(filter.finish(WAIT_TIMEOUT).unwrap().code, 0);
+}
+
 fn cluster_with_input(backend: Backend) -> super::LeakCheckedLab {
     let lab = cluster_with_recovery(backend, 2, ONLY_DEPARTURE_POINT);
     shell(&lab, "cd /tmp; rm input; seq 300000 >input; echo salt >salt; touch go stop");
@@ -89,9 +105,12 @@ fn output_bytes(lab: &Lab) -> u64 {
 const BYTES_AT_GUEST: u64 = 200 * 32;
 
 /// Writes a digest for each block of its input, alternately to stdout and stderr, and at last its open descriptors. It
-/// waits after the first block and after the 200th, there with another file open.
+/// waits after the first block and after the 200th, there with another file open. Like ffmpeg, it has a locked page.
 const FILTER: &str = r#"
-import hashlib, os, time
+import ctypes, hashlib, mmap, os, time
+locked = mmap.mmap(-1, 4096, mmap.MAP_PRIVATE)
+locked.write(b"key")
+assert ctypes.CDLL(None).mlock(ctypes.byref(ctypes.c_char.from_buffer(locked)), 4096) == 0
 def wait_for(path):
     while not os.path.exists(path):
         time.sleep(0.02)
@@ -100,7 +119,7 @@ with open("pid", "w") as pid:
 digest, count = b"", 0
 while block := os.read(0, 4096):
     with open("salt", "rb") as salt:
-        digest = hashlib.sha256(digest + block + salt.read()).digest()
+        digest = hashlib.sha256(digest + block + salt.read() + locked[:3]).digest()
         count += 1
         os.write(1 + count % 2 * os.path.sameopenfile(1, 2), digest)
         if count == 200:

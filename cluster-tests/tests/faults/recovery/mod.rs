@@ -28,6 +28,7 @@ pub(super) fn add_tests(tests: Tests) -> Tests {
         ("a_blocked_call_in_a_point_is_interrupted_by_a_signal", later_points::with_a_blocked_call),
         ("a_recovery_takes_back_reads_and_appends", files::are_taken_back),
         ("no_program_is_recovered_if_another_has_used_its_files", files::of_other_processes),
+        ("a_busy_parent_with_the_same_output_ends_coverage", files::of_a_busy_parent),
         ("a_run_a_job_or_an_agent_can_turn_recovery_off", users::turn_it_off),
         ("the_report_and_the_metrics_count_a_recovery", users::see_a_recovery),
         ("a_full_disk_only_ends_coverage", users::fill_the_disk),

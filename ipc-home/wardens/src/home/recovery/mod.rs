@@ -161,6 +161,9 @@ impl HomeWarden {
         if let Some(point) = &mut self.recovery.point {
             if is_check_due {
                 deputy.check_covered_files();
+                if holders::has_active_parent(deputy) {
+                    deputy.coverage.end_for(Uncovered::SharedFile);
+                }
             }
             let stored = point.poll_memory().map_err(RecoveryError::from);
             if let Err(error) = stored.and(deputy.coverage.check().map_err(RecoveryError::from)) {
