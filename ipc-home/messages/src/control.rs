@@ -390,17 +390,21 @@ impl WardenStatus {
 /// How long home has waited for a guest that does not answer. The most urgent value is the smallest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct GuestSilence {
-    /// Seconds until home gives up, and the process is lost.
+    /// Seconds until home gives up the guest.
     pub remaining_s: u64,
     /// Seconds since the guest last answered.
     pub silent_s: u64,
+    /// Whether the process will then be recovered, as far as home knows now.
+    #[serde(default, with = "added")]
+    pub is_covered: bool,
 }
 
 impl GuestSilence {
     /// Describes the wait for the guest with this name.
     #[must_use]
     pub fn describe(self, guest: &str) -> String {
-        format!("{guest} silent for {} s, giving up in {} s", self.silent_s, self.remaining_s)
+        let next = if self.is_covered { "recovering" } else { "giving up" };
+        format!("{guest} silent for {} s, {next} in {} s", self.silent_s, self.remaining_s)
     }
 }
 

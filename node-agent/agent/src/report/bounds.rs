@@ -133,7 +133,7 @@ mod tests {
     fn largest_possible_report_fits_the_wire_limits() {
         let long = || "€".repeat(20_000);
         let first = || ProcessRef { home: long(), pid: u32::MAX };
-        let silence = GuestSilence { remaining_s: u64::MAX, silent_s: u64::MAX };
+        let silence = GuestSilence { remaining_s: u64::MAX, silent_s: u64::MAX, is_covered: true };
         let process = Process {
             pid: u32::MAX,
             command: long(),

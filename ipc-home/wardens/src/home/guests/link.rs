@@ -99,6 +99,13 @@ impl HomeWarden {
             return None;
         }
         let link = &self.guests.get(incarnation)?.link;
+        if self.recovery.has_point() {
+            let silent_s = link.time_since_ack().as_secs();
+            return Some(format!(
+                "its warden at {node} {SILENT_GUEST_REASON} {silent_s} s; unless it responds, the program continues at \
+                 home from its recovery point"
+            ));
+        }
         let seconds_until = |limit: Duration| limit.saturating_sub(link.silence_duration()).as_secs();
         Some(format!(
             "its warden at {node} {SILENT_GUEST_REASON} {} s; unless it responds within {} s, the program is \

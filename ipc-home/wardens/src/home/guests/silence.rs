@@ -27,6 +27,7 @@ impl HomeWarden {
         Some(GuestSilence {
             remaining_s: timeout.saturating_sub(silence).as_secs(),
             silent_s: link.time_since_ack().as_secs(),
+            is_covered: self.recovery.has_point(),
         })
     }
 
@@ -75,8 +76,8 @@ impl HomeWarden {
         let waiting = self.family.live_deputies();
         let name = format!("group-{}-{}.waiting", waiting.first()?.pgid, node.replace('/', "_"));
         let lock = TransientLock::try_take(self.context.wardens_dir().join(name)).ok()??;
-        let next = if self.recovery.has_point() {
-            "it then continues at home"
+        let next = if silence.is_covered {
+            "do not open its output files until then"
         } else {
             "Ctrl-C ends the program now"
         };
