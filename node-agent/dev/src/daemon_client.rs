@@ -33,7 +33,7 @@ pub struct DaemonClient {
 #[derive(Debug)]
 pub struct PowerCutRequest {
     pub(crate) node: String,
-    /// Is notified when the node is gone.
+    /// The channel that reports that the node is gone.
     pub(crate) done: oneshot::Sender<()>,
 }
 

@@ -1,4 +1,4 @@
-//! What users and administrators see and control of recovery.
+//! The switches, reports and disk space of recovery.
 
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, homing};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, restart_agents, wait_for};

@@ -113,7 +113,7 @@ pub struct WhyReport {
     /// Why load balancing keeps the process at home for now, if its behaviour is the reason.
     #[serde(default, with = "transport::wire::added")]
     pub stays_home: Option<String>,
-    /// What the loss of its guest would mean for a process that is away; `None` if recovery is off.
+    /// The coverage of a process that is away, as a sentence; `None` if recovery is off.
     #[serde(default, with = "transport::wire::added")]
     pub recovery: Option<String>,
 }
