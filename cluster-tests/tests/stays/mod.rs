@@ -211,6 +211,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             "a_thousand_refusal_reasons_break_no_connection",
             refused::a_thousand_refusal_reasons_break_no_connection,
         )
+        .on(Backend::Namespaces, "why_answers_during_a_migration", refused::why_answers_during_a_migration)
         .on(
             Backend::Namespaces,
             "a_setuid_exec_during_migration_aborts_the_move",

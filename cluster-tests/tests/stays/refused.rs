@@ -65,6 +65,21 @@ pub(crate) fn executing_a_setuid_program_brings_a_process_home(backend: Backend)
     assert_eq!(refused.code, NOT_ALLOWED, "{}", String::from_utf8_lossy(&refused.stderr));
 }
 
+pub(crate) fn why_answers_during_a_migration(backend: Backend) {
+    let lab = Lab::new(backend, 2).unwrap();
+    lab.start_untrusted_cluster(&[("HOMING_FAIL", "guest.accept:stop")]).unwrap();
+    let (home, sleep) = (lab.node(1), Program::new("sleep").args(&["1000"]).user(User::Worker));
+    let running = home.exec(&sleep).unwrap();
+    let pid = running.pid().to_string();
+    let move_command = home.start_homing(&["move", &pid, "n2"]).unwrap();
+    let stopped = || lab.node(2).guest_wardens().into_iter().find(|warden| is_suspended(*warden));
+    wait_for("the guest warden to pause", || stopped().is_some());
+    let why = home.homing(&["why", &pid]).unwrap();
+    assert!(why.code == 0 && why.text().contains("it is migrating"), "{why:?}");
+    resume(stopped().unwrap());
+    assert_eq!(move_command.finish(WAIT_TIMEOUT).unwrap().code, 0);
+}
+
 /// Credentials are checked when the program is frozen, because it may exec a setuid program after the move was
 /// requested.
 pub(crate) fn a_setuid_exec_during_migration_aborts_the_move(backend: Backend) {

@@ -37,7 +37,7 @@ impl ActiveMoves {
         let first = programs.first_process_of(process);
         let family = programs.families.by_home_pid(pid);
         if self.is_moving(first) || family.is_some_and(|family| family.status.moving) {
-            let failure = Failure::new(ExitCode::Refused, summary(), "busy: moving");
+            let failure = Failure::new(ExitCode::Refused, summary(), super::MIGRATING_REASON);
             return Err(failure.with_advice("wait until the current move has finished: homing ps -w"));
         }
         if to != home {

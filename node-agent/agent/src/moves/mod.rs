@@ -133,6 +133,9 @@ fn refuse_if_uid_changed(event: mover::Event, uid: u32) -> mover::Event {
 /// Capacity of the channel for commands to the home warden. A migration sends at most three.
 const QUEUED_WARDEN_COMMANDS_MAX: usize = 4;
 
+/// The reason with which an agent or a home warden refuses a request during the family's migration.
+const MIGRATING_REASON: &str = "busy: moving";
+
 #[cfg(test)]
 mod tests {
     use super::*;

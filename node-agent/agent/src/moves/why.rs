@@ -247,6 +247,9 @@ async fn inspect(
                 FromWarden::Progress { .. } => {}
                 FromWarden::Offer(offer) => break Ok(offer),
                 FromWarden::Refused(reasons) => break Err(reasons),
+                FromWarden::Failed { reason, .. } if reason.contains(super::MIGRATING_REASON) => {
+                    break Err(vec!["it is migrating at this moment".into()]);
+                }
                 FromWarden::Failed { reason, .. } => return Err(WardenError::Exited(reason.into())),
                 _ => return Err(WardenError::UnexpectedReply),
             }
