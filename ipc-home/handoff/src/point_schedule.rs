@@ -97,7 +97,10 @@ impl PointSchedule {
             self.postpone(now);
             return false;
         }
-        self.not_before = self.spent_until + self.expected_cost(size.bytes) * BUDGET_DIVISOR;
+        let cost = self.expected_cost(size.bytes);
+        // An expensive point is worth more certainty that the burst is over.
+        let quiet_until = self.last_change_at + cost / COST_PER_QUIET_TIME;
+        self.not_before = (self.spent_until + cost * BUDGET_DIVISOR).max(quiet_until);
         self.not_before <= now
     }
 
@@ -148,6 +151,9 @@ const INITIAL_BUDGET: Duration = Duration::from_millis(100);
 
 const QUIET_TIME_MIN: Duration = Duration::from_millis(10);
 const QUIET_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The time without effects is also at least this fraction of a point's expected cost.
+const COST_PER_QUIET_TIME: u32 = 4;
 
 const TURN_WAIT_MIN: Duration = Duration::from_millis(10);
 const TURN_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -221,6 +227,20 @@ mod tests {
             (schedule.due_at(PointNeed::Uncovered) - now).as_millis()
         });
         assert_eq!(waits, [20, 40, 80, 40, 20, 10, 10]);
+    }
+
+    #[test]
+    fn a_large_family_waits_longer_for_the_end_of_a_burst() {
+        let began = start();
+        let (mut schedule, now) = (PointSchedule::new(began), began + ms(100_000));
+        schedule.on_change(now);
+        assert!(schedule.clone().admit(now + ms(10), PointNeed::Uncovered, SMALL));
+        assert!(!schedule.admit(
+            now + ms(10),
+            PointNeed::Uncovered,
+            FamilySize { bytes: 195 << 20, ..SMALL }
+        ));
+        assert_eq!(schedule.due_at(PointNeed::Uncovered), now + ms(100));
     }
 
     #[test]

@@ -109,6 +109,7 @@ fn fuzz_migration_messages() {
                 transfer: 1,
                 pages_from: Some(KeyHash([1; 32])),
                 lease,
+                is_point: true,
             },
             ToGuest::Accept {
                 epoch,

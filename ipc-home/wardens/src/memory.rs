@@ -2,10 +2,13 @@
 //!
 //! Mappings and pages share one stream, so that a page always arrives after the mapping that contains it.
 
+use std::ops::Range;
+
 use ipc_home::store::FetchedContents;
 use machine::pid::HomePid;
 use migration::travel::image::{Backing, Layout, Vma};
 use migration::travel::pages::PageRun;
+use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
 
@@ -123,7 +126,33 @@ pub(super) struct LayoutPlan {
     pub is_frozen: bool,
 }
 
+/// All addresses.
+const ADDRESS_SPACE: Range<u64> = 0..u64::MAX;
+
 impl LayoutPlan {
+    /// Returns the mappings whose pages a transfer carries.
+    #[must_use]
+    pub(super) fn transferred_ranges(&self) -> RangeSet<u64> {
+        let vmas = self.layout.vmas.iter().filter(|vma| vma.backing != Backing::HomeShared);
+        vmas.map(|vma| vma.start..vma.end).filter(|range| !range.is_empty()).collect()
+    }
+
+    /// Returns where this layout removes earlier pages from a recovery point. Only the final one needs to remove unmapped
+    /// pages, because the sender replaces or lists all outdated pages within that one's mappings.
+    #[must_use]
+    pub(super) fn emptied_ranges(&self) -> RangeSet<u64> {
+        if self.is_new_program {
+            return std::iter::once(ADDRESS_SPACE).collect();
+        }
+        let runs = self.empty_pages.iter().chain(&self.layout.guards);
+        let mut ranges: RangeSet<_> =
+            runs.map(|run| run.start..run.end()).filter(|range| !range.is_empty()).collect();
+        if self.is_frozen {
+            ranges.extend(self.transferred_ranges().gaps(&ADDRESS_SPACE));
+        }
+        ranges
+    }
+
     /// Returns the ID and size of the shared memory object, if this layout announces one.
     #[must_use]
     pub(super) fn announced_shared_object(&self) -> Option<(u64, u64)> {

@@ -75,6 +75,8 @@ pub(super) enum ToGuest {
         pages_from: Option<KeyHash>,
         /// How long the family may live without contact with home.
         lease: Duration,
+        /// Whether home keeps this transfer as a recovery point, whose unchanged pages the next one can omit.
+        is_point: bool,
     },
     /// Complete the bodies from this image, which holds all state except memory.
     Accept {

@@ -127,7 +127,10 @@ impl Deputy {
     /// Returns the descriptors whose offset or size a recovery would change.
     #[must_use]
     pub fn descriptors_to_undo(&self) -> Vec<ProcessFd> {
-        let changed = self.coverage.log.descriptions.iter().filter(|file| file.offset != file.before.offset);
+        let changed = self.coverage.log.descriptions.iter().filter(|file| {
+            file.offset != file.before.offset
+                || file.appended_size.is_some_and(|size| size != file.before.size)
+        });
         changed.map(|file| ProcessFd { pid: file.descriptor.pid.get(), fd: file.descriptor.fd }).collect()
     }
 

@@ -20,6 +20,7 @@ use transport::endpoint::{Connection, Peer, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
 
 use super::error::{PageStreamError, ReceiveError};
+use super::page_digests::PageDigests;
 use super::place::{decompress_tail, fill_pages, write_pages};
 use super::point_sink::PointSink;
 use super::protected::Tracer;
@@ -37,6 +38,8 @@ pub(super) struct MemoryReceiver {
     state: RefCell<IncomingTransfers>,
     /// The receiver of the transfer that becomes a recovery point, if one is expected.
     point: RefCell<Option<Rc<PointSink>>>,
+    /// At a guest, the pages that home has in its recovery point.
+    pub(super) point_digests: Rc<RefCell<PageDigests>>,
     /// Notified when a connection arrives, and when a transfer completes or fails.
     state_changed: Notify,
     /// The latest incoming connection from each peer.
@@ -55,6 +58,7 @@ impl MemoryReceiver {
             tracer,
             state: RefCell::default(),
             point: RefCell::default(),
+            point_digests: Rc::default(),
             state_changed: Notify::new(),
             connections: RefCell::default(),
         }
@@ -124,6 +128,7 @@ impl MemoryReceiver {
                     self.store(transfer, Update::Layout(pid, plan)).await;
                     return Ok(());
                 }
+                self.point_digests.borrow_mut().on_layout_received(transfer, pid, &plan);
                 self.state.borrow_mut().fillers.remove(&pid);
                 let (done, reply) = oneshot::channel();
                 let requested = self.mapping_requests.send(MappingSetupRequest { pid, plan, done });
@@ -153,6 +158,7 @@ impl MemoryReceiver {
                     return Ok(());
                 };
                 self.progress.add_bytes(data.len());
+                self.point_digests.borrow_mut().on_pages_received(transfer, pid, &runs, &data);
                 if is_point {
                     self.store(transfer, Update::Pages(pid, runs, data)).await;
                 } else if let Err(source) = self.write_batch(pid, runs, data).await {

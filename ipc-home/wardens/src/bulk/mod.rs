@@ -19,7 +19,6 @@ mod source;
 mod transfers;
 mod waiting;
 
-use std::cell::RefCell;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -45,7 +44,6 @@ use transport::identity::WardenKey;
 pub(super) use error::{MappingError, TransferError};
 use inflow::{MemoryReceiver, accept_connections};
 use outflow::{ReplySender, SendJob, SendTask};
-use page_digests::PageDigests;
 pub(super) use point_sink::PointSink;
 pub(super) use progress::{ProgressSnapshot, TransferProgress};
 use protected::Tracer;
@@ -141,8 +139,7 @@ impl PagesThreadHandle {
                 let _ = addr_sender.send(Ok(endpoint.local_addr()));
                 let inflow = Rc::new(MemoryReceiver::new(request_sender, progress, tracer));
                 spawn_local(accept_connections(Rc::clone(&endpoint), Rc::clone(&inflow)));
-                let mut thread =
-                    PagesThread { send_task: None, receiver: inflow, endpoint, point_digests: Rc::default() };
+                let mut thread = PagesThread { send_task: None, receiver: inflow, endpoint };
                 while let Some(command) = inbox.recv().await {
                     command(&mut thread);
                 }
@@ -177,9 +174,14 @@ impl PagesThreadHandle {
     /// Makes a transfer to the current receiver a recovery point, which omits the unchanged pages of transfer `accepted`.
     pub(super) fn send_as_point(&self, transfer: u64, accepted: Option<u64>) {
         self.send_command(move |thread| {
-            thread.point_digests.borrow_mut().begin(transfer, accepted);
-            thread.submit(SendJob::OmitUnchanged(Rc::clone(&thread.point_digests)));
+            thread.receiver.point_digests.borrow_mut().begin(transfer, accepted);
+            thread.submit(SendJob::OmitUnchanged(Rc::clone(&thread.receiver.point_digests)));
         });
+    }
+
+    /// Records the pages of an incoming transfer that home keeps as a recovery point.
+    pub(super) fn remember_as_point(&self, transfer: u64) {
+        self.send_command(move |thread| thread.receiver.point_digests.borrow_mut().begin(transfer, None));
     }
 
     /// Passes an incoming transfer to the store, until [`PagesThreadHandle::ignore_transfers_before`].
@@ -262,7 +264,6 @@ struct PagesThread {
     send_task: Option<SendTask>,
     receiver: Rc<MemoryReceiver>,
     endpoint: Rc<WardenEndpoint>,
-    point_digests: Rc<RefCell<PageDigests>>,
 }
 
 impl PagesThread {

@@ -2,13 +2,16 @@
 //!
 //! Comparing digests reads all memory, but unlike write tracking it costs the program nothing between two points.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
+use std::ops::Range;
 
 use machine::pid::HomePid;
 use migration::travel::digest;
 use migration::travel::pages::{PAGE, PAGE_BYTES, PageRun, append_range};
 
-/// The digests of the point that home has, and of the one that is being sent.
+use crate::memory::LayoutPlan;
+
+/// The digests of the point that home has, and of the one that is being transferred.
 #[derive(Default)]
 pub(super) struct PageDigests {
     accepted: DigestTable,
@@ -19,7 +22,39 @@ pub(super) struct PageDigests {
 struct DigestTable {
     transfer: Option<u64>,
     /// The digests by process and block of pages. A page that is not in the point has 0.
-    blocks: HashMap<(HomePid, u64), Box<[u64; BLOCK_PAGES]>>,
+    blocks: BTreeMap<(HomePid, u64), Box<[u64; BLOCK_PAGES]>>,
+}
+
+impl DigestTable {
+    fn get(&self, pid: HomePid, address: u64) -> u64 {
+        let (block, index) = position(address);
+        self.blocks.get(&(pid, block)).map_or(0, |digests| digests[index])
+    }
+
+    /// Records a page if there is room, and returns its digest.
+    fn insert(&mut self, pid: HomePid, address: u64, page: &[u8]) -> u64 {
+        let ((block, index), digest) = (position(address), digest::of_page_at(pid, address, page));
+        if self.blocks.len() < BLOCKS_MAX || self.blocks.contains_key(&(pid, block)) {
+            self.blocks.entry((pid, block)).or_insert_with(|| Box::new([0; BLOCK_PAGES]))[index] = digest;
+        }
+        digest
+    }
+
+    fn remove(&mut self, pid: HomePid, addresses: &Range<u64>) {
+        let blocks = (pid, position(addresses.start).0)..=(pid, position(addresses.end).0);
+        for ((_, block), digests) in self.blocks.range_mut(blocks) {
+            for (digest, page) in digests.iter_mut().zip(block * BLOCK_PAGES as u64..) {
+                if addresses.contains(&(page * PAGE)) {
+                    *digest = 0;
+                }
+            }
+        }
+    }
+}
+
+/// Returns the block of a page, and its index there.
+fn position(address: u64) -> (u64, usize) {
+    (address / PAGE / BLOCK_PAGES as u64, (address / PAGE % BLOCK_PAGES as u64) as usize)
 }
 
 /// The pages of a batch that home already has.
@@ -39,6 +74,23 @@ impl PageDigests {
         self.latest.transfer = Some(transfer);
     }
 
+    /// Records a batch from home, if it belongs to the point that has begun.
+    pub(super) fn on_pages_received(&mut self, transfer: u64, pid: HomePid, runs: &[PageRun], data: &[u8]) {
+        if self.latest.transfer == Some(transfer) {
+            let addresses = runs.iter().flat_map(|run| (run.start..run.end()).step_by(PAGE_BYTES));
+            for (address, page) in addresses.zip(data.chunks(PAGE_BYTES)) {
+                self.latest.insert(pid, address, page);
+            }
+        }
+    }
+
+    /// Forgets the pages that home drops from that point when it sends this layout.
+    pub(super) fn on_layout_received(&mut self, transfer: u64, pid: HomePid, plan: &LayoutPlan) {
+        if self.latest.transfer == Some(transfer) {
+            plan.emptied_ranges().iter().for_each(|range| self.latest.remove(pid, range));
+        }
+    }
+
     /// Records a batch of the point, and removes the pages from it that home already has.
     pub(super) fn remove_unchanged(
         &mut self,
@@ -50,12 +102,8 @@ impl PageDigests {
         let addresses =
             std::mem::take(runs).into_iter().flat_map(|run| (run.start..run.end()).step_by(PAGE_BYTES));
         for (address, at) in addresses.zip((0..data.len()).step_by(PAGE_BYTES)) {
-            let digest = digest::of_page_at(pid, address, &data[at..at + PAGE_BYTES]);
-            let block = (pid, address / PAGE / BLOCK_PAGES as u64);
-            let index = (address / PAGE % BLOCK_PAGES as u64) as usize;
-            self.latest.blocks.entry(block).or_insert_with(|| Box::new([0; BLOCK_PAGES]))[index] = digest;
-            if digest != 0 && self.accepted.blocks.get(&block).is_some_and(|digests| digests[index] == digest)
-            {
+            let digest = self.latest.insert(pid, address, &data[at..at + PAGE_BYTES]);
+            if digest != 0 && self.accepted.get(pid, address) == digest {
                 append_range(&mut unchanged.runs, address, address + PAGE);
                 unchanged.digest = unchanged.digest.wrapping_add(digest);
             } else {
@@ -72,6 +120,9 @@ impl PageDigests {
 }
 
 const BLOCK_PAGES: usize = 64;
+
+/// Limits a table to 8 MiB, which is enough for 4 GiB of dense memory. Further pages are sent with every point.
+const BLOCKS_MAX: usize = 16_384;
 
 #[cfg(test)]
 mod tests {
@@ -94,5 +145,32 @@ mod tests {
         assert_eq!(send(3, Some(1), [1, 4, 5]), [4, 5], "home has refused the second point");
         assert_eq!(send(4, Some(3), [4, 4, 5]), [4]);
         assert_eq!(send(5, Some(2), [4, 4, 5]), [4, 4, 5], "another guest has sent that point");
+    }
+
+    #[test]
+    fn scattered_pages_do_not_make_a_table_grow_without_limit() {
+        let mut table = DigestTable::default();
+        for block in 0..=BLOCKS_MAX {
+            table.insert(HomePid::new(7), (block * BLOCK_PAGES * PAGE_BYTES) as u64, &[1]);
+        }
+        assert_eq!(table.blocks.len(), BLOCKS_MAX);
+    }
+
+    #[test]
+    fn the_first_point_omits_the_pages_that_home_has_kept_from_the_departure() {
+        let (mut digests, pid) = (PageDigests::default(), HomePid::new(7));
+        let pages = |bytes: &[u8]| bytes.iter().flat_map(|byte| [*byte; PAGE_BYTES]).collect::<Vec<_>>();
+        let mut runs = vec![PageRun { start: 62 * PAGE, pages: 4 }];
+        digests.begin(1, None);
+        digests.on_pages_received(1, pid, &runs, &pages(&[1, 2, 3, 4]));
+        digests.on_pages_received(2, pid, &runs, &pages(&[1, 2, 3, 5]));
+        let empty_pages = vec![PageRun { start: 63 * PAGE, pages: 1 }];
+        let plan =
+            LayoutPlan { layout: Default::default(), is_new_program: false, empty_pages, is_frozen: false };
+        digests.on_layout_received(1, pid, &plan);
+        digests.begin(3, Some(1));
+        let mut data = pages(&[1, 2, 3, 5]);
+        digests.remove_unchanged(pid, &mut runs, &mut data);
+        assert_eq!(data, pages(&[2, 5]));
     }
 }

@@ -34,6 +34,7 @@ pub(super) struct PrepareRequest {
     pub(super) transfer: u64,
     pub(super) sender_key: Option<KeyHash>,
     pub(super) lease: Duration,
+    pub(super) is_point: bool,
 }
 
 /// Collects what is needed to create an empty family on this guest, and then creates it.
@@ -104,7 +105,7 @@ impl FamilySetup {
         clocks: OffsetEstimate,
         home: &mut HomeLink,
     ) -> Result<Family, StepError> {
-        let PrepareRequest { reserved_region, transfer, sender_key, lease, epoch: _ } = *request;
+        let PrepareRequest { reserved_region, transfer, sender_key, lease, is_point, epoch: _ } = *request;
         let WardenContext { settings, offer, key } = &*self.context;
         let memory_limit = settings.family_memory_limit;
         let offsets = clocks.time_namespace_offsets().ok_or(StepError::NoHomeClocks)?;
@@ -128,6 +129,9 @@ impl FamilySetup {
             }
         });
         bulk.ignore_transfers_before(transfer);
+        if is_point {
+            bulk.remember_as_point(transfer);
+        }
         bulk.allow_peer(sender_key.unwrap_or(offer.home_key));
         bulk.allow_peer(offer.home_key);
         home.start_monitor(lease, self.events.clone());

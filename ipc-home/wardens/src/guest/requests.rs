@@ -140,8 +140,16 @@ impl GuestWarden {
 
     fn start_step(&mut self, message: ToGuest) -> Result<(), StepError> {
         match message {
-            ToGuest::Prepare { epoch, reserved_region, transfer, pages_from: sender_key, lease } => {
-                let request = PrepareRequest { epoch, reserved_region, transfer, sender_key, lease };
+            ToGuest::Prepare {
+                epoch,
+                reserved_region,
+                transfer,
+                pages_from: sender_key,
+                lease,
+                is_point,
+            } => {
+                let request =
+                    PrepareRequest { epoch, reserved_region, transfer, sender_key, lease, is_point };
                 self.family_setup.query_clocks(request, OffsetEstimate::default(), &self.home)?;
             }
             ToGuest::Accept { epoch, digest, family: mut image, restrictions, transfer } => {

@@ -29,6 +29,8 @@ pub(super) struct MemoryBuilder {
     /// The locked mappings of the latest layouts.
     locked: HashMap<HomePid, RangeSet<u64>>,
     free_slots: RangeSet<u64>,
+    /// The size to which the file returns if this point is not finished.
+    previous_bytes: Option<u64>,
 }
 
 impl MemoryBuilder {
@@ -43,11 +45,13 @@ impl MemoryBuilder {
         };
         // The disk may still hold up the writer of an abandoned point.
         let access = file.write_access.lock().take().ok_or(StoreError::Incomplete)?;
-        let mut free_slots: RangeSet<u64> = std::iter::once(EVERYTHING).collect();
+        let mut free_slots: RangeSet<u64> = std::iter::once(0..u64::MAX).collect();
         for process in previous.iter().flat_map(|previous| previous.processes.values()) {
             process.extents.iter().for_each(|(range, extent)| free_slots.remove(extent.slots(range)));
         }
+        file.locked_pages.lock().retain(|slot, _| !free_slots.contains(slot));
         Ok(MemoryBuilder {
+            previous_bytes: free_slots.last().map(|rest| rest.start * SLOT_BYTES as u64),
             file,
             last_inherited_write: access.write_count,
             access: Some(access),
@@ -59,8 +63,7 @@ impl MemoryBuilder {
         })
     }
 
-    /// Applies a layout. Only the final one needs to drop unmapped pages, because the sender replaces or lists all
-    /// outdated pages within that one's mappings.
+    /// Applies a layout.
     pub(super) fn set_layout(&mut self, pid: HomePid, mut plan: LayoutPlan) -> Result<(), StoreError> {
         // A deputy cannot drop the pages that later calls write in a locked mapping of a file.
         let is_unsupported = |vma: &Vma| {
@@ -72,22 +75,14 @@ impl MemoryBuilder {
         }
         let locked = plan.layout.vmas.iter().filter(|vma| vma.advice.locked);
         self.locked.insert(pid, locked.map(|vma| vma.start..vma.end).collect());
-        if plan.is_new_program {
-            self.discard(pid, EVERYTHING);
-        }
-        for run in plan.empty_pages.iter().chain(&plan.layout.guards) {
-            self.discard(pid, run.start..run.end());
-        }
+        plan.emptied_ranges().into_iter().for_each(|range| self.discard(pid, range));
         let mut holes = self.holes.remove(&pid).unwrap_or_default();
         holes.extend(plan.empty_pages.drain(..).map(|run| run.start..run.end()));
         if !plan.is_frozen {
             self.holes.insert(pid, holes);
             return Ok(());
         }
-        let private = plan.layout.vmas.iter().filter(|vma| vma.backing != Backing::HomeShared);
-        let private: RangeSet<u64> = private.map(|vma| vma.start..vma.end).collect();
-        private.gaps(&EVERYTHING).for_each(|gap| self.discard(pid, gap));
-        for hole in holes.intersection(&private) {
+        for hole in holes.intersection(&plan.transferred_ranges()) {
             append_range(&mut plan.empty_pages, hole.start, hole.end);
         }
         self.processes.entry(pid).or_default().final_plan = Some(LayoutPlan { is_new_program: true, ..plan });
@@ -126,7 +121,6 @@ impl MemoryBuilder {
                     }
                 }
                 if locked_pages.len() > LOCKED_PAGES_MAX {
-                    locked_pages.retain(|slot, _| !self.free_slots.contains(slot));
                     return Err(StoreError::UnsupportedMemory);
                 }
                 drop(locked_pages);
@@ -157,6 +151,7 @@ impl MemoryBuilder {
     }
 
     pub(super) fn finish(mut self) -> StoredMemory {
+        self.previous_bytes = None;
         StoredMemory {
             file: Arc::clone(&self.file),
             processes: std::mem::take(&mut self.processes),
@@ -177,6 +172,11 @@ impl MemoryBuilder {
 
 impl Drop for MemoryBuilder {
     fn drop(&mut self) {
+        if let Some((bytes, access)) = self.previous_bytes.zip(self.access.as_mut())
+            && let Err(error) = self.file.slots.set_len(bytes).and_then(|()| access.quota.shrink(bytes))
+        {
+            tracing::debug!(%error, "cannot free the space of an abandoned recovery point");
+        }
         *self.file.write_access.lock() = self.access.take();
     }
 }
@@ -187,5 +187,3 @@ fn intersect(one: &Range<u64>, other: &Range<u64>) -> Range<u64> {
 
 /// Maximum number of locked pages that a warden keeps in its own memory, for two successive points.
 const LOCKED_PAGES_MAX: usize = 512;
-
-const EVERYTHING: Range<u64> = 0..u64::MAX;

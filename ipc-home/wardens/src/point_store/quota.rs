@@ -47,6 +47,12 @@ impl DiskQuota {
         self.granted_bytes = wanted;
         Ok(())
     }
+
+    /// Gives back all space beyond `bytes`, including any that was refused.
+    pub(super) fn shrink(&mut self, bytes: u64) -> io::Result<()> {
+        self.granted_bytes = self.granted_bytes.min(bytes);
+        self.claim.resize(self.granted_bytes).map(drop)
+    }
 }
 
 /// Returns the free space of a file system beyond its reserve.

@@ -122,13 +122,25 @@ fn a_write_that_the_disk_has_lost_is_detected() {
     let first = Arc::new(memory.finish());
     let mut abandoned = beside(&first).unwrap();
     fill(&mut abandoned, 1, 1, 2).unwrap();
-    drop(abandoned);
     first.file.slots.read_exact_at(&mut old, SLOT_BYTES as u64).unwrap();
+    drop(abandoned);
     let mut memory = beside(&first).unwrap();
     fill(&mut memory, 1, 1, 3).unwrap();
     let memory = memory.finish();
     memory.file.slots.write_all_at(&old, SLOT_BYTES as u64).unwrap();
     assert!(matches!(content(&memory), Err(StoreError::Damaged)));
+}
+
+#[test]
+fn an_abandoned_point_gives_its_space_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut memory = MemoryBuilder::new(new_file(dir.path(), 1)).unwrap();
+    fill(&mut memory, 1, 1, 1).unwrap();
+    let first = Arc::new(memory.finish());
+    fill(&mut beside(&first).unwrap(), 1, 60, 2).unwrap();
+    let claimed = SizeClaim::create(dir.path().join("other.1.point-of-1")).unwrap().resize(0).unwrap();
+    assert_eq!([claimed, first.file.slots.metadata().unwrap().len()], [SLOT_BYTES as u64; 2]);
+    assert_eq!(content(&first).unwrap(), [(1, 1)].into());
 }
 
 #[test]

@@ -93,8 +93,9 @@ impl HomeWarden {
             return Err(error);
         }
         if self.family.recovery_dir().is_some() {
-            let (image, memory) = (moving.image.clone(), moving.point_memory.take());
-            self.start_recovery(image, memory);
+            let (image, transfer, memory) =
+                (moving.image.clone(), moving.transfer, moving.point_memory.take());
+            self.start_recovery(image, transfer, memory);
         }
         self.family.shared_memory().free_stale_content();
         // A process may already be blocked opening the shared memory.

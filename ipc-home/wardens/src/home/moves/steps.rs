@@ -84,6 +84,7 @@ impl HomeWarden {
             transfer: self.current_move()?.transfer,
             pages_from: self.current_guest().map(|guest| guest.key_hash),
             lease: self.context.settings.lease,
+            is_point: self.departs_with_point(),
         };
         let sent_unix_ms = machine::clock::unix_ms();
         self.guests.send(guest, prepare)?;

@@ -3,7 +3,6 @@
 //! When the [schedule](handoff::point_schedule) has one due, home asks the guest for the family's size, and
 //! [takes the point](super::point_steps) if it is worth its cost.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use handoff::Incarnation;
@@ -14,12 +13,13 @@ use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
 use super::RecoveryError;
+use super::kept_pages::KeptPages;
 use crate::files::TransientLock;
 use crate::home::HomeWarden;
 use crate::home::error::MoveError;
 use crate::home::events::Event;
 use crate::messages::ToGuest;
-use crate::point_store::{StoreError, StoredMemory};
+use crate::point_store::StoreError;
 use crate::{describe, failpoints};
 
 /// The state that outlasts a single point.
@@ -30,8 +30,6 @@ pub(super) struct LaterPoints {
     stage: Stage,
     /// When the latest point was taken or found to be impossible.
     attempted_at: Instant,
-    /// The transfer and memory of the latest point from a guest. The next one inherits its pages even if it covers nothing.
-    pub(super) accepted: Option<(u64, Arc<StoredMemory>)>,
 }
 
 /// How far the next point has come.
@@ -48,13 +46,7 @@ impl LaterPoints {
     pub(super) fn new() -> LaterPoints {
         let now = Instant::now();
         let schedule = PointSchedule::new(now);
-        LaterPoints {
-            schedule,
-            change_count: 0,
-            stage: Stage::Unscheduled,
-            attempted_at: now,
-            accepted: None,
-        }
+        LaterPoints { schedule, change_count: 0, stage: Stage::Unscheduled, attempted_at: now }
     }
 
     pub(super) fn on_coverage_ended(&mut self) {
@@ -181,10 +173,10 @@ impl HomeWarden {
         let Some(points) = &mut self.recovery.later_points else { return };
         let Stage::Due(size) = std::mem::replace(&mut points.stage, Stage::Unscheduled) else { return };
         if self.is_ready_for_point()
-            && let Some(_turn) = self.take_turn()
+            && let Some(turn) = self.take_turn()
         {
             let started = Instant::now();
-            let outcome = self.run_point(started + POINT_TIME_MAX).await;
+            let outcome = self.run_point(started + POINT_TIME_MAX, turn).await;
             let (cost, has_succeeded) = (started.elapsed(), outcome.is_ok());
             if let Some(points) = &mut self.recovery.later_points {
                 points.attempted_at = Instant::now();
@@ -192,7 +184,14 @@ impl HomeWarden {
             }
             match outcome {
                 Ok(sent_bytes) => tracing::debug!(?cost, size.bytes, sent_bytes, "took a recovery point"),
-                Err(MoveError::Store(error)) => self.explain_missing_point(error.into()),
+                Err(MoveError::Store(StoreError::Damaged)) => self.recovery.pages.stop_inheriting(),
+                Err(MoveError::Store(error)) => {
+                    // The useless pages may be what takes the room.
+                    if matches!(error, StoreError::NoSpace) && self.recovery.point.is_none() {
+                        self.recovery.pages = KeptPages::default();
+                    }
+                    self.explain_missing_point(error.into());
+                }
                 Err(error) => {
                     tracing::debug!(?cost, reason = describe(error), "cannot take a recovery point")
                 }

@@ -3,17 +3,18 @@
 //! [later ones](later_points) replace it.
 
 mod holders;
+mod kept_pages;
 mod later_points;
 mod point_steps;
 mod restore;
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipc_home::deputy::Uncovered;
 use machine::procfs;
 use migration::travel::image::FamilyImage;
 
+use self::kept_pages::KeptPages;
 use self::later_points::LaterPoints;
 pub(super) use self::point_steps::PointAttempt;
 use super::HomeWarden;
@@ -21,13 +22,15 @@ use super::error::MoveError;
 use crate::clocks::Clocks;
 use crate::control::RecoveryStatus;
 use crate::describe;
-use crate::point_store::{Destination, DiskQuota, PendingMemory, PointWriter, StoreError, StoredMemory};
+use crate::point_store::{Destination, DiskQuota, PendingMemory, PointWriter, StoreError};
 use crate::size_claim::SizeClaim;
 
 /// The state of recovery since the family left home.
 #[derive(Default)]
 pub(super) struct Recovery {
     point: Option<Point>,
+    /// The memory of `point`, or of the last one.
+    pages: KeptPages,
     /// Why the family has no point, if it should have one.
     uncovered_for: Option<RecoveryError>,
     /// This is `None` if recovery is off.
@@ -46,12 +49,6 @@ struct Point {
     taken_unix_ms: u64,
     /// The latest time that the family can have seen at its guest.
     clocks: Option<Clocks>,
-    memory: PointMemory,
-}
-
-enum PointMemory {
-    Pending(PendingMemory),
-    Written(Arc<StoredMemory>),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -71,25 +68,8 @@ enum RecoveryError {
 }
 
 impl Point {
-    fn new(image: FamilyImage, clocks: Option<Clocks>, memory: PointMemory) -> Point {
-        let (now, taken_unix_ms) = (Instant::now(), machine::clock::unix_ms());
-        Point { image, taken_at: now, taken_unix_ms, clocks, memory }
-    }
-
-    fn poll_memory(&mut self) -> Result<(), StoreError> {
-        if let PointMemory::Pending(pending) = &mut self.memory
-            && let Ok(written) = pending.try_recv()
-        {
-            self.memory = PointMemory::Written(Arc::new(written?));
-        }
-        Ok(())
-    }
-
-    fn written_memory(&self) -> Result<&StoredMemory, StoreError> {
-        match &self.memory {
-            PointMemory::Written(memory) => Ok(memory),
-            PointMemory::Pending(_) => Err(StoreError::Incomplete),
-        }
+    fn new(image: FamilyImage, clocks: Option<Clocks>) -> Point {
+        Point { image, taken_at: Instant::now(), taken_unix_ms: machine::clock::unix_ms(), clocks }
     }
 }
 
@@ -112,9 +92,16 @@ impl Recovery {
 }
 
 impl HomeWarden {
+    /// Returns whether the memory that home is about to send becomes a recovery point.
+    pub(super) fn departs_with_point(&self) -> bool {
+        self.family.deputy.is_none() && self.family.recovery_dir().is_some() && self.may_run_at_home()
+    }
+
     /// Starts to store the memory of a departure, unless recovery is off or the family could not run at home.
     pub(super) fn start_departure_point(&self, transfer: u64) -> Option<(PointWriter, PendingMemory)> {
-        self.family.recovery_dir().filter(|_| self.may_run_at_home())?;
+        if !self.departs_with_point() {
+            return None;
+        }
         self.new_point_file(transfer)
             .and_then(|destination| Ok(PointWriter::start(destination)?))
             .inspect_err(|error| tracing::info!(%error, "the family leaves without a recovery point"))
@@ -129,14 +116,22 @@ impl HomeWarden {
     }
 
     /// Starts recovery for a family whose processes have just become deputies.
-    pub(super) fn start_recovery(&mut self, image: FamilyImage, memory: Option<PendingMemory>) {
+    pub(super) fn start_recovery(
+        &mut self,
+        image: FamilyImage,
+        transfer: u64,
+        memory: Option<PendingMemory>,
+    ) {
         // The program may have been confined during pre-copy.
         let may_run_at_home = self.may_run_at_home();
         let Some(deputy) = &mut self.family.deputy else { return };
         deputy.start_coverage(&image);
         self.recovery = Recovery { later_points: Some(LaterPoints::new()), ..Recovery::default() };
         match memory.filter(|_| may_run_at_home) {
-            Some(memory) => self.recovery.point = Some(Point::new(image, None, PointMemory::Pending(memory))),
+            Some(memory) => {
+                self.recovery.point = Some(Point::new(image, None));
+                self.recovery.pages = KeptPages::of_departure(transfer, memory);
+            }
             None if may_run_at_home => self.drop_point(Uncovered::NoPoint.into()),
             None => self.drop_point(RecoveryError::MayNotRunAtHome),
         }
@@ -158,14 +153,14 @@ impl HomeWarden {
             deputy.coverage.end("a direct channel");
         }
         let is_check_due = self.recovery.checked_at.is_none_or(|at| at.elapsed() >= FILE_CHECK_INTERVAL);
-        if let Some(point) = &mut self.recovery.point {
+        let stored = self.recovery.pages.poll().map_err(RecoveryError::from);
+        if self.recovery.point.is_some() {
             if is_check_due {
                 deputy.check_covered_files();
                 if holders::has_active_parent(deputy) {
                     deputy.coverage.end_for(Uncovered::SharedFile);
                 }
             }
-            let stored = point.poll_memory().map_err(RecoveryError::from);
             if let Err(error) = stored.and(deputy.coverage.check().map_err(RecoveryError::from)) {
                 self.drop_point(error);
             }
@@ -180,13 +175,8 @@ impl HomeWarden {
     /// Gives up the family's stored pages before the disk is full, unless they are about to be needed.
     fn free_disk_if_short(&mut self) {
         let is_needed = self.handoff_state.placement().is_lost() || self.guest_silence().is_some();
-        let Some(points) = self.recovery.later_points.as_mut().filter(|_| !is_needed) else { return };
-        let current = self.recovery.point.as_ref().and_then(|point| point.written_memory().ok());
-        if current
-            .or(points.accepted.as_ref().map(|(_, memory)| &**memory))
-            .is_some_and(StoredMemory::is_disk_short)
-        {
-            points.accepted = None;
+        if !is_needed && self.recovery.pages.written().is_ok_and(|memory| memory.is_disk_short()) {
+            self.recovery.pages = KeptPages::default();
             self.drop_point(StoreError::NoSpace.into());
         }
     }
@@ -199,6 +189,7 @@ impl HomeWarden {
         if let Some(later_points) = &mut self.recovery.later_points {
             later_points.on_coverage_ended();
         }
+        self.recovery.pages.on_coverage_ended();
         (self.recovery.point, self.recovery.memory_claim) = (None, None);
         self.recovery.uncovered_for = Some(reason);
     }

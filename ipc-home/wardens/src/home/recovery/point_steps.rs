@@ -16,9 +16,11 @@ use migration::travel::image::FamilyImage;
 use tokio::time::timeout_at;
 use transport::Epoch;
 
-use super::{Point, PointMemory};
+use super::Point;
+use super::kept_pages::KeptPages;
 use crate::bulk::{PointSink, TransferError};
 use crate::failpoints;
+use crate::files::TransientLock;
 use crate::home::HomeWarden;
 use crate::home::adoption::AdoptionRequest;
 use crate::home::error::MoveError;
@@ -30,6 +32,8 @@ use crate::point_store::{Destination, PendingMemory, PointWriter, StoreError, St
 pub(in crate::home) struct PointAttempt {
     /// When the family must resume without it. That step itself has no deadline.
     deadline: Option<Instant>,
+    /// The user's turn. It ends with the deadline, so that a silent guest does not keep it.
+    turn: Option<TransientLock>,
     memory: Option<PendingMemory>,
     pub(in crate::home) deferred_adoptions: Vec<AdoptionRequest>,
 }
@@ -46,9 +50,18 @@ impl PointAttempt {
 
 impl HomeWarden {
     /// Takes a point, and returns the number of bytes that the guest has sent.
-    pub(super) async fn run_point(&mut self, deadline: Instant) -> Result<u64, MoveError> {
+    pub(super) async fn run_point(
+        &mut self,
+        deadline: Instant,
+        turn: TransientLock,
+    ) -> Result<u64, MoveError> {
         let _priority_boost = PriorityBoost::start();
-        let point = PointAttempt { deadline: Some(deadline), memory: None, deferred_adoptions: Vec::new() };
+        let point = PointAttempt {
+            deadline: Some(deadline),
+            turn: Some(turn),
+            memory: None,
+            deferred_adoptions: Vec::new(),
+        };
         self.current_move = Some(Migration::for_point(self.transfers.next_id(), point));
         failpoints::set_in_point(true);
         let outcome = self.run_handoff(HomeEvent::PointRequested).await;
@@ -79,7 +92,9 @@ impl HomeWarden {
                 self.receive_point(guest, epoch).await.map(|digest| Some(HandoffReply::Taken(epoch, digest)))
             }
             _ => {
-                self.current_point()?.deadline = None;
+                let point = self.current_point()?;
+                point.deadline = None;
+                drop(point.turn.take());
                 return self.step_at_guest(guest, request).await;
             }
         };
@@ -93,12 +108,10 @@ impl HomeWarden {
 
     async fn connect_for_point(&mut self, guest: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
         let transfer = self.current_move()?.transfer;
-        let accepted = self.recovery.later_points.as_ref().and_then(|points| points.accepted.clone());
-        let point =
-            Some(PointRequest { accepted_transfer: accepted.as_ref().map(|(transfer, _)| *transfer) });
-        let destination = match accepted {
-            Some((_, memory)) => Destination::Beside(memory),
-            None => self.new_point_file(transfer)?,
+        let point = Some(PointRequest { accepted_transfer: self.recovery.pages.inheritable_transfer() });
+        let destination = match self.recovery.pages.written() {
+            Ok(memory) => Destination::Beside(Arc::clone(memory)),
+            Err(_) => self.new_point_file(transfer)?,
         };
         let (writer, memory) = PointWriter::start(destination)?;
         self.current_point()?.memory = Some(memory);
@@ -123,7 +136,7 @@ impl HomeWarden {
         cpu::check_registers(&image)?;
         let deadline = self.current_point()?.deadline.ok_or(MoveError::NoMigration)?;
         let memory = timeout_at(deadline.into(), self.wait_for_point_memory(&image, digest)).await;
-        let memory = Arc::new(memory.map_err(|_| StoreError::Incomplete)??);
+        let memory = memory.map_err(|_| StoreError::Incomplete)??;
         let has_caught_up =
             |home: &mut HomeWarden| home.family.deputy.as_ref()?.has_caught_up_with(&image).then_some(());
         self.run_until_deadline((Instant::now() + CATCH_UP_TIME_MAX).into(), has_caught_up).await;
@@ -136,10 +149,8 @@ impl HomeWarden {
         }
         deputy.start_coverage(&image);
         let clocks = self.guests.get_mut(guest).and_then(|guest| guest.clocks_at_freeze.take());
-        if let Some(points) = &mut self.recovery.later_points {
-            points.accepted = Some((transfer, Arc::clone(&memory)));
-        }
-        self.recovery.point = Some(Point::new(image, clocks, PointMemory::Written(memory)));
+        self.recovery.point = Some(Point::new(image, clocks));
+        self.recovery.pages = KeptPages::of_later_point(transfer, memory);
         (self.recovery.uncovered_for, self.recovery.memory_claim) = (None, None);
         Ok(digest)
     }

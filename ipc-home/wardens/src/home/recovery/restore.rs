@@ -1,6 +1,7 @@
 //! Continues a covered family at home after its guest has been lost.
 
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipc_home::deputy::{Deputy, Uncovered};
@@ -13,6 +14,7 @@ use migration::travel::image::{FamilyImage, ThreadImage};
 
 use super::RecoveryError;
 use super::holders::has_active_holder;
+use crate::bulk::PageSink;
 use crate::clocks::Clocks;
 use crate::control::RecallCause;
 use crate::home::HomeWarden;
@@ -76,7 +78,7 @@ impl HomeWarden {
         // A process may have been killed at home since the point.
         let pids = point.image.processes.iter().map(|process| process.pid);
         let pids: Vec<_> = pids.filter(|pid| deputy.is_alive(pid.to_local_at_home())).collect();
-        let memory = point.written_memory()?;
+        let memory = Arc::clone(self.recovery.pages.written()?);
         for home_pid in pids {
             let pid = home_pid.to_local_at_home();
             let sink = self.staging.prepare_page_target(pid, memory.plan(home_pid)?, &mut self.family)?;
@@ -85,7 +87,9 @@ impl HomeWarden {
                 false => Err(io::ErrorKind::PermissionDenied.into()),
             })?;
             let threads = point.image.processes.iter().filter(|process| process.pid == home_pid);
-            threads.flat_map(|process| &process.threads).for_each(|thread| reset_time_left(pid, thread));
+            threads
+                .flat_map(|process| &process.threads)
+                .for_each(|thread| reset_time_left(pid, thread, &sink));
         }
         // This comes last, so that a recovery which fails leaves the files as they were.
         let deputy = self.family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
@@ -99,7 +103,8 @@ impl HomeWarden {
     }
 
     fn claim_memory_for_point(&mut self) -> Result<(), RecoveryError> {
-        let bytes = self.recovery.point.as_ref().ok_or(Uncovered::NoPoint)?.written_memory()?.bytes();
+        self.recovery.point.as_ref().ok_or(Uncovered::NoPoint)?;
+        let bytes = self.recovery.pages.written()?.bytes();
         let claim = self.recovery.memory_claim.take().or_else(|| self.claim_home_memory("point", bytes));
         self.recovery.memory_claim = Some(claim.ok_or(RecoveryError::NoMemory)?);
         Ok(())
@@ -157,7 +162,7 @@ fn can_undo(deputy: &mut Deputy) -> bool {
 }
 
 /// Stores the whole duration as the remainder of a relative sleep that starts again, in case a signal interrupts it first.
-fn reset_time_left(pid: LocalPid, ThreadImage { registers, .. }: &ThreadImage) {
+fn reset_time_left(pid: LocalPid, ThreadImage { registers, .. }: &ThreadImage, sink: &PageSink) {
     let (duration, remainder) = match (registers.orig_rax.cast_signed(), registers.arguments()) {
         _ if registers.rax.cast_signed() != ERESTARTNOHAND => return,
         (libc::SYS_nanosleep, [duration, remainder, ..]) => (duration, remainder),
@@ -169,6 +174,10 @@ fn reset_time_left(pid: LocalPid, ThreadImage { registers, .. }: &ThreadImage) {
         _ => return,
     };
     let mut time = [0; size_of::<libc::timespec>()];
+    let end = remainder.saturating_add(time.len() as u64);
+    if sink.forbidden.iter().any(|range| remainder < range.end && range.start < end) {
+        return;
+    }
     // The remainder is optional, and a bad pointer is the program's own error.
     let _ = procvm::read(pid, RemoteAddr::new(duration), &mut time)
         .and_then(|()| procvm::write(pid, RemoteAddr::new(remainder), &time));
