@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 
-use cluster_tests::lab::{Lab, is_suspended, resume, suspend};
+use cluster_tests::lab::{Lab, is_suspended, resume, suspend, turn_off_recovery};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, no_process_is_away, repetitions, wait_for};
 
 use super::{lab, program};
@@ -40,6 +40,8 @@ pub(crate) fn migrated_call() {
 /// The guest may find the signal first although the call has waited longer. The result must be the same, but the test
 /// needs the other order too. `mask` is the line of the program's status before its handler runs.
 fn cross(case: &str, call: &str, mask: &str) {
+    // A suspended warden would keep the program frozen for a recovery point.
+    turn_off_recovery();
     let lab = lab();
     wait_for("the call and the signal to cross", || try_to_cross(&lab, case, call, mask));
 }
