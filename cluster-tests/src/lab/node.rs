@@ -133,6 +133,25 @@ impl LabNode {
         self.node.init_pid()
     }
 
+    /// Returns the bytes that the node has received from the network, and those that it has sent.
+    ///
+    /// # Panics
+    /// Panics if the node is powered off.
+    #[must_use]
+    pub fn network_bytes(&self) -> (usize, usize) {
+        let table =
+            fs::read_to_string(format!("/proc/{}/net/dev", self.init_pid())).expect("the node is running");
+        let interfaces = table.lines().filter_map(|line| line.split_once(':'));
+        let links = interfaces.filter(|(name, _)| name.trim() != "lo");
+        let sum = |column| -> usize {
+            links
+                .clone()
+                .filter_map(|(_, counters)| counters.split_whitespace().nth(column)?.parse::<usize>().ok())
+                .sum()
+        };
+        (sum(0), sum(8))
+    }
+
     /// Starts `program` on the node, with pipes for stdin, stdout and stderr.
     ///
     /// # Errors

@@ -158,14 +158,8 @@ pub(crate) fn pages_bypass_home_in_a_migration_between_guests() {
 
 /// Returns the bytes that a node has sent and received so far, according to its kernel.
 fn traffic(node: &LabNode) -> u64 {
-    let table = std::fs::read_to_string(format!("/proc/{}/net/dev", node.init_pid())).unwrap();
-    let interfaces = table.lines().filter_map(|line| line.split_once(':'));
-    let others = interfaces.filter(|(name, _)| name.trim() != "lo");
-    let counted = others.map(|(_, counters)| {
-        let numbers: Vec<u64> = counters.split_whitespace().map(|number| number.parse().unwrap()).collect();
-        numbers[0] + numbers[8]
-    });
-    counted.sum()
+    let (received, sent) = node.network_bytes();
+    (received + sent) as u64
 }
 
 fn next_random_word(noise: &mut u64) -> [u8; 8] {

@@ -1,10 +1,9 @@
 //! Port clients from distribution packages, and the client libraries that ship with homing.
 
-use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use cluster_tests::lab::{Lab, LabNode, kill};
+use cluster_tests::lab::{Lab, kill};
 use cluster_tests::support::{repetitions, wait_for};
 
 use crate::ports::helpers::{
@@ -43,8 +42,8 @@ pub(crate) fn assert_full_reply_or_error(
         // Drop everything after 5 MB, so that the reply stalls partway.
         let quota = "table inet quota5 { chain in { type filter hook input priority 0; udp dport 7750-8749 quota over 5 mbytes drop; }; }";
         other.run(&["nft", quota]).unwrap();
-        let (before, client) = (received_bytes(other), start(other, &format!("{large} > /dev/null")));
-        wait_for("part of the reply to arrive", || received_bytes(other) > before + 4_000_000);
+        let (before, client) = (other.network_bytes().0, start(other, &format!("{large} > /dev/null")));
+        wait_for("part of the reply to arrive", || other.network_bytes().0 > before + 4_000_000);
         kill(victim.relay_pid().unwrap());
         other.run(&["nft", "delete table inet quota5"]).unwrap();
         let (code, text) = finish(client);
@@ -52,14 +51,6 @@ pub(crate) fn assert_full_reply_or_error(
         println!("{code}: {}", text.lines().next().unwrap_or_default());
         wait_for("the relay to restart", is_served);
     }
-}
-
-fn received_bytes(node: &LabNode) -> u64 {
-    let interfaces = fs::read_to_string(format!("/proc/{}/net/dev", node.init_pid())).unwrap();
-    interfaces
-        .lines()
-        .filter_map(|line| line.split_once(':')?.1.split_whitespace().next()?.parse::<u64>().ok())
-        .sum()
 }
 
 pub(crate) fn calls_work_across_languages_with_a_low_descriptor_limit() {

@@ -8,8 +8,6 @@ use cluster_tests::lab::{Backend, Program, User, programs_dir};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate};
 use machine::file_system::{Capability, FileSystem};
 
-use crate::stays::stored_pages::received_bytes;
-
 pub(crate) fn a_mapped_file_is_sent_once_for_each_content(backend: Backend) {
     let lab = cluster(backend, 2);
     let python = |script: &str, args: &[&str]| {
@@ -31,7 +29,7 @@ pub(crate) fn a_mapped_file_is_sent_once_for_each_content(backend: Backend) {
     // Gives all workers a task at once, and returns how often the file was sent for that, rounded.
     let mut copies_sent = |task: &str, checksum: &str| {
         round += 1;
-        let before = received_bytes(&lab);
+        let before = lab.node(2).network_bytes().0;
         workers.iter_mut().for_each(|(stdin, _)| writeln!(stdin, "{round} {task}").unwrap());
         for (_, worker) in &workers {
             let (end, expected) = (format!(" {round}\n"), format!("\n{checksum} {round}\n"));
@@ -46,7 +44,7 @@ pub(crate) fn a_mapped_file_is_sent_once_for_each_content(backend: Backend) {
             };
             worker.wait_for_output(WAIT_TIMEOUT, has_finished).unwrap();
         }
-        (received_bytes(&lab) - before + DATA_BYTES / 2) / DATA_BYTES
+        (lab.node(2).network_bytes().0 - before + DATA_BYTES / 2) / DATA_BYTES
     };
     // The first task also fetches code.
     copies_sent("map /dev/shm/first", &change("/dev/shm/first", "replace"));

@@ -97,16 +97,10 @@ fn run_away(lab: &Lab, program: &Program) -> (String, usize) {
     let mut stdin = running.stdin().unwrap();
     running.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
     migrate(lab, running.pid(), "n2");
-    let before = received_bytes(lab);
+    let before = lab.node(2).network_bytes().0;
     writeln!(stdin).unwrap();
     let text = running.finish(WAIT_TIMEOUT).unwrap().text();
-    (text.lines().last().unwrap().to_owned(), received_bytes(lab) - before)
-}
-
-pub(super) fn received_bytes(lab: &Lab) -> usize {
-    let table = fs::read_to_string(format!("/proc/{}/net/dev", lab.node(2).init_pid())).unwrap();
-    let counters = table.lines().filter_map(|line| line.split_once(':')?.1.split_whitespace().next());
-    counters.map(|received| received.parse::<usize>().unwrap()).sum()
+    (text.lines().last().unwrap().to_owned(), lab.node(2).network_bytes().0 - before)
 }
 
 const LIBRARY_BYTES: usize = 2 << 20;

@@ -5,7 +5,7 @@ use cluster_tests::support::{WAIT_TIMEOUT, call_counts, migrate, restart_agents,
 
 use super::{
     RECOVERED, cluster_with_recovery, finish, kill_guest_wardens, send_away, shell, start_worker,
-    wait_for_events,
+    wait_for_events, why,
 };
 
 /// Each effect needs a new point, which inherits most of its pages. The last is taken at another guest than the first.
@@ -28,6 +28,24 @@ pub(super) fn after_effects(backend: Backend) {
     assert_eq!(finish(&lab, worker), "ready\nprinted\nx 2 True");
 }
 
+/// The program has 16 MiB of random bytes, and changes one page of them at its guest.
+pub(super) fn after_the_departure(backend: Backend) {
+    let lab = cluster_with_recovery(backend, 2, &[]);
+    let holder = lab.node(1).exec(&Program::new("python3").args(&["-c", HOLDER]).user(User::Worker)).unwrap();
+    holder.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
+    send_away(&lab, &holder, "n2");
+    let (_, sent_before) = lab.node(2).network_bytes();
+    shell(&lab, "touch /tmp/print");
+    holder.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"changed\n")).unwrap();
+    wait_until_covered(&lab, holder.pid());
+    let sent = lab.node(2).network_bytes().1 - sent_before;
+    assert!(sent < 4 << 20, "{sent}");
+    kill_guest_wardens(&lab);
+    wait_for_events(&lab, RECOVERED, 1);
+    shell(&lab, "touch /tmp/stop");
+    assert_eq!(holder.finish(WAIT_TIMEOUT).unwrap().text(), "ready\nchanged\nTrue");
+}
+
 /// Waits until the worker has completed its latest effect, which precedes its next calls, and has a point again.
 fn wait_until_covered(lab: &Lab, pid: u32) {
     let calls = || call_counts(lab, pid).1;
@@ -35,8 +53,7 @@ fn wait_until_covered(lab: &Lab, pid: u32) {
         let before = calls();
         wait_for("further calls", || calls() > before + 2);
     }
-    let why = || lab.node(1).homing(&["why", &pid.to_string()]).unwrap().text();
-    wait_for("a new point", || why().contains("recovery: covered, a loss would repeat"));
+    wait_for("a new point", || why(lab, pid).contains("recovery: covered, a loss would repeat"));
 }
 
 /// The guest warden dies in its second point. The first one or the second must cover the program.
@@ -99,6 +116,21 @@ pub(super) fn of_a_pool(backend: Backend) {
     assert_eq!((finished.code, finished.text().as_str()), (0, "[0, 1, 4, 9, 16, 25, 36, 49, 64]"));
     assert_eq!(wait_for_three("second").len(), pids.len());
 }
+
+const HOLDER: &str = r#"
+import hashlib, os, time
+def wait_for(path):
+    while not os.path.exists(path):
+        time.sleep(0.02)
+data = bytearray(os.urandom(16 << 20))
+os.write(1, b"ready\n")
+wait_for("/tmp/print")
+data[8 << 20] ^= 1
+digest = hashlib.sha256(data).digest()
+os.write(1, b"changed\n")
+wait_for("/tmp/stop")
+print(digest == hashlib.sha256(data).digest())
+"#;
 
 const POOL: &str = r#"
 import multiprocessing, os, time

@@ -24,6 +24,8 @@ pub(super) fn add_tests(tests: Tests) -> Tests {
         ("no_program_is_recovered_after_an_effect", after_an_effect),
         ("no_program_is_recovered_from_a_damaged_point", with_a_damaged_point),
         ("a_later_point_covers_a_program_after_its_effects", later_points::after_effects),
+        ("the_first_point_at_a_guest_omits_unchanged_pages", later_points::after_the_departure),
+        ("the_pages_of_a_useless_departure_are_freed", without_a_later_point),
         ("a_guest_can_be_lost_at_each_step_of_a_point", later_points::at_each_step),
         ("a_blocked_call_in_a_point_is_interrupted_by_a_signal", later_points::with_a_blocked_call),
         ("a_recovery_takes_back_reads_and_appends", files::are_taken_back),
@@ -76,12 +78,22 @@ fn after_an_effect(backend: Backend) {
     for effect in ["printf x >/tmp/input", "kill -USR1 PID", "touch /tmp/print"] {
         let worker = start_worker(&lab);
         send_away(&lab, &worker, "n2");
-        wait_for("the point's file", || point_file(&lab).is_some());
+        wait_for("the point", || why(&lab, worker.pid()).contains("recovery: covered"));
         shell(&lab, &effect.replace("PID", &worker.pid().to_string()));
-        wait_for("the point to be freed", || point_file(&lab).is_none());
+        wait_for("the effect", || why(&lab, worker.pid()).contains("recovery: not covered"));
         kill_guest_wardens(&lab);
         assert_eq!(worker.finish(WAIT_TIMEOUT).unwrap().code, 75, "{effect}");
     }
+}
+
+fn without_a_later_point(backend: Backend) {
+    let lab = cluster_with_recovery(backend, 2, ONLY_DEPARTURE_POINT);
+    let worker = start_worker(&lab);
+    send_away(&lab, &worker, "n2");
+    wait_for("the point's file", || point_file(&lab).is_some());
+    shell(&lab, "touch /tmp/print");
+    wait_for("the file to be closed", || point_file(&lab).is_none());
+    assert_eq!(finish(&lab, worker), "ready\nprinted\nx 0 True");
 }
 
 fn with_a_damaged_point(backend: Backend) {
@@ -142,6 +154,10 @@ fn kill_guest_wardens(lab: &Lab) {
 
 fn wait_for_events(lab: &Lab, text: &str, count: usize) {
     wait_for(text, || lab.node(1).homing(&["events"]).unwrap().text().matches(text).count() >= count);
+}
+
+fn why(lab: &Lab, pid: u32) -> String {
+    lab.node(1).homing(&["why", &pid.to_string()]).unwrap().text()
 }
 
 /// Returns the descriptor by which a home warden holds a point.

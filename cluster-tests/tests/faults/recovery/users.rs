@@ -4,7 +4,7 @@ use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, homing};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, restart_agents, wait_for};
 
 use super::{
-    POINTS_DIR, RECOVERED, cluster_with_recovery, kill_guest_wardens, point_file, shell, wait_for_events,
+    POINTS_DIR, RECOVERED, cluster_with_recovery, kill_guest_wardens, point_file, shell, wait_for_events, why,
 };
 
 pub(super) fn turn_it_off(backend: Backend) {
@@ -73,10 +73,6 @@ fn start_away(lab: &Lab, command: &[&str]) -> (RunningProgram, u32) {
     let pid = read_pid().unwrap();
     migrate(lab, pid, "n2");
     (running, pid)
-}
-
-fn why(lab: &Lab, pid: u32) -> String {
-    lab.node(1).homing(&["why", &pid.to_string()]).unwrap().text()
 }
 
 /// Holds 32 MiB, and has no effect after it has written its PID.
