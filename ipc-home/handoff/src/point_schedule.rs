@@ -36,6 +36,8 @@ pub struct PointSchedule {
     /// The latest wait for the point of another family.
     turn_wait: Duration,
     last_change_at: Instant,
+    /// When the coverage has ended, or the latest attempt if that was later.
+    waiting_since: Instant,
     /// The time without effects after which a burst counts as over.
     quiet_time: Duration,
     /// The family at the latest attempt, and how long that took.
@@ -55,6 +57,7 @@ impl PointSchedule {
             idle_at: now,
             turn_wait: Duration::ZERO,
             last_change_at: now,
+            waiting_since: now,
             quiet_time: QUIET_TIME_MIN,
             last_attempt: None,
             covered_since: None,
@@ -69,6 +72,7 @@ impl PointSchedule {
 
     /// Records that the family is no longer covered. If its point did not last, the pause was probably part of a burst.
     pub fn on_coverage_ended(&mut self, now: Instant) {
+        self.waiting_since = now;
         let Some((since, (_, cost))) = self.covered_since.take().zip(self.last_attempt) else { return };
         let has_paid = now.saturating_duration_since(since) >= cost * USEFUL_LIFE_FACTOR;
         let quiet_time = if has_paid { self.quiet_time / 2 } else { self.quiet_time * 2 };
@@ -79,7 +83,7 @@ impl PointSchedule {
     #[must_use]
     pub fn due_at(&self, need: PointNeed) -> Instant {
         self.not_before.max(match need {
-            PointNeed::Uncovered => self.last_change_at + self.quiet_time,
+            PointNeed::Uncovered => self.end_of_burst(self.quiet_time),
             PointNeed::HasAppended => self.last_change_at + self.quiet_time.max(APPEND_QUIET_TIME),
             PointNeed::Refresh(taken_at) => taken_at.max(self.idle_at) + REFRESH_INTERVAL,
         })
@@ -99,7 +103,7 @@ impl PointSchedule {
         }
         let cost = self.expected_cost(size.bytes);
         // An expensive point is worth more certainty that the burst is over.
-        let quiet_until = self.last_change_at + cost / COST_PER_QUIET_TIME;
+        let quiet_until = self.end_of_burst(cost / COST_PER_QUIET_TIME);
         self.not_before = (self.spent_until + cost * BUDGET_DIVISOR).max(quiet_until);
         self.not_before <= now
     }
@@ -121,12 +125,19 @@ impl PointSchedule {
         let earliest = now.checked_sub((POINT_TIME_MAX + cost) * BUDGET_DIVISOR).unwrap_or(self.spent_until);
         self.spent_until = self.spent_until.max(earliest) + cost * BUDGET_DIVISOR;
         (self.last_attempt, self.turn_wait) = (Some((size, cost)), Duration::ZERO);
+        self.waiting_since = now;
         self.covered_since = has_succeeded.then_some(now);
         // A link that is too slow for this family stays so, but the node may also just have stalled once.
         let failures = if cost >= POINT_TIME_MAX { BACKOFF_DOUBLINGS_MAX / 2 } else { 1 };
         self.consecutive_failures = if has_succeeded { 0 } else { self.consecutive_failures + failures };
         let backoff = cost * ((1 << self.consecutive_failures.min(BACKOFF_DOUBLINGS_MAX)) - 1);
         self.not_before = self.spent_until.max(now + backoff);
+    }
+
+    /// Returns when the family will have been quiet for `quiet_time`, or has been busy for much longer. Without a point,
+    /// reads and appends count as effects, so a filter would never be quiet.
+    fn end_of_burst(&self, quiet_time: Duration) -> Instant {
+        (self.last_change_at + quiet_time).min(self.waiting_since + quiet_time * BUSY_TIME_FACTOR)
     }
 
     fn expected_cost(&self, bytes: u64) -> Duration {
@@ -154,6 +165,9 @@ const QUIET_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The time without effects is also at least this fraction of a point's expected cost.
 const COST_PER_QUIET_TIME: u32 = 4;
+
+/// A family that is never quiet gets a point after this multiple of its quiet time.
+const BUSY_TIME_FACTOR: u32 = 100;
 
 const TURN_WAIT_MIN: Duration = Duration::from_millis(10);
 const TURN_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -230,10 +244,28 @@ mod tests {
     }
 
     #[test]
+    fn a_family_that_is_never_quiet_gets_points_at_growing_intervals() {
+        let began = start();
+        let (mut schedule, mut taken) = (PointSchedule::new(began), Vec::new());
+        for now in (0..16_000).map(|count| began + ms(count)) {
+            schedule.on_change(now);
+            if schedule.due_at(PointNeed::Uncovered) <= now
+                && schedule.admit(now, PointNeed::Uncovered, SMALL)
+            {
+                schedule.on_attempt(now, SMALL, ms(20), true);
+                schedule.on_coverage_ended(now);
+                taken.push((now - began).as_secs());
+            }
+        }
+        assert_eq!(taken, [1, 3, 7, 15]);
+    }
+
+    #[test]
     fn a_large_family_waits_longer_for_the_end_of_a_burst() {
         let began = start();
         let (mut schedule, now) = (PointSchedule::new(began), began + ms(100_000));
         schedule.on_change(now);
+        schedule.on_coverage_ended(now);
         assert!(schedule.clone().admit(now + ms(10), PointNeed::Uncovered, SMALL));
         assert!(!schedule.admit(
             now + ms(10),
@@ -259,6 +291,7 @@ mod tests {
         let now = schedule.due_at(need);
         assert!(!schedule.admit(now, need, SMALL));
         schedule.on_change(now);
+        schedule.on_coverage_ended(now);
         assert_eq!(schedule.due_at(PointNeed::Uncovered), now + ms(10));
     }
 

@@ -46,6 +46,21 @@ pub(super) fn after_the_departure(backend: Backend) {
     assert_eq!(holder.finish(WAIT_TIMEOUT).unwrap().text(), "ready\nchanged\nTrue");
 }
 
+/// The program opens its output at the guest, which is an effect, and from then on appends all the time.
+pub(super) fn of_a_busy_filter(backend: Backend) {
+    let lab = cluster_with_recovery(backend, 2, &[]);
+    let filter = lab.node(1).exec(&Program::new("python3").args(&["-c", FILTER]).user(User::Worker)).unwrap();
+    filter.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
+    send_away(&lab, &filter, "n2");
+    shell(&lab, "touch /tmp/open");
+    filter.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"opened\n")).unwrap();
+    wait_until_covered(&lab, filter.pid());
+    kill_guest_wardens(&lab);
+    wait_for_events(&lab, RECOVERED, 1);
+    shell(&lab, "touch /tmp/stop");
+    assert_eq!(filter.finish(WAIT_TIMEOUT).unwrap().text(), "ready\nopened\nTrue");
+}
+
 /// Waits until the worker has completed its latest effect, which precedes its next calls, and has a point again.
 fn wait_until_covered(lab: &Lab, pid: u32) {
     let calls = || call_counts(lab, pid).1;
@@ -130,6 +145,20 @@ digest = hashlib.sha256(data).digest()
 os.write(1, b"changed\n")
 wait_for("/tmp/stop")
 print(digest == hashlib.sha256(data).digest())
+"#;
+
+const FILTER: &str = r#"
+import os, time
+os.write(1, b"ready\n")
+while not os.path.exists("/tmp/open"):
+    time.sleep(0.02)
+output, count = open("/tmp/numbers", "wb", 0), 0
+os.write(1, b"opened\n")
+while not os.path.exists("/tmp/stop"):
+    output.write(b"%d\n" % count)
+    count += 1
+    time.sleep(0.001)
+print([int(line) for line in open("/tmp/numbers")] == list(range(count)))
 "#;
 
 const POOL: &str = r#"

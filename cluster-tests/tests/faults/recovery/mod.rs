@@ -25,6 +25,7 @@ pub(super) fn add_tests(tests: Tests) -> Tests {
         ("no_program_is_recovered_from_a_damaged_point", with_a_damaged_point),
         ("a_later_point_covers_a_program_after_its_effects", later_points::after_effects),
         ("the_first_point_at_a_guest_omits_unchanged_pages", later_points::after_the_departure),
+        ("a_filter_that_is_never_quiet_gets_a_point", later_points::of_a_busy_filter),
         ("the_pages_of_a_useless_departure_are_freed", without_a_later_point),
         ("a_guest_can_be_lost_at_each_step_of_a_point", later_points::at_each_step),
         ("a_blocked_call_in_a_point_is_interrupted_by_a_signal", later_points::with_a_blocked_call),
