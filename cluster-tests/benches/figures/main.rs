@@ -8,7 +8,7 @@
 //!
 //! Two groups run only when they or their sections are named. `scale` needs 16 GiB of memory: `scale-memory`,
 //! `scale-idle`, `scale-tasks`. `workers` needs Docker and a quarter of an hour: `workers-xargs`, `workers-spread`,
-//! `workers-make`, `workers-build`, `workers-forks`, `workers-tasks`. So does `pools`, which needs Docker and four minutes.
+//! `workers-make`, `workers-build`, `workers-forks`, `workers-tasks`. So does `pools`, which needs Docker and seven minutes.
 #![allow(clippy::cast_precision_loss, reason = "all values are far below 2^52")]
 
 mod bulk;

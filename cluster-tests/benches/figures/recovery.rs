@@ -34,7 +34,6 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
 
 #[derive(Default)]
 struct PointCost {
-    /// The first point sends all pages.
     first: Sample,
     later: Sample,
     wardens_mib: Sample,
@@ -66,7 +65,7 @@ fn restart_home_agent(bench: &Bench, env: &[(&str, &str)]) -> Result<()> {
     Ok(bench.lab.wait_for_members()?)
 }
 
-const HEAPS_MIB: [usize; 2] = [32, 320];
+const HEAPS_MIB: [usize; 2] = [100, 1000];
 const TENTH: &str = "a tenth";
 
 /// Long enough for a whole point of the larger heap.

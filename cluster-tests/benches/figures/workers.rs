@@ -77,9 +77,15 @@ pub(crate) fn make(bench: &Bench) -> Result<Section> {
     let command = "make -s -B -j8";
     // The first build fills the page cache.
     cluster.time_ms(StartMode::Native, command)?;
-    let (managed, native) = in_pairs(bench.pick(3, 11), |start| cluster.time_ms(start, command))?;
-    let row = Row::new("make -j8 of 100 small C files", Unit::Millis, managed).against("native", &native);
-    Ok(Section { name: "Workers: a build that stays at home", rows: vec![row.goal(Goal::AtMost(1.03))] })
+    let modes = [StartMode::Managed, StartMode::Native, StartMode::WithoutRecovery];
+    let [managed, native, uncovered] =
+        in_turns(modes, bench.pick(3, 11), |start| cluster.time_ms(start, command))?;
+    let row = || Row::new("make -j8 of 100 small C files", Unit::Millis, managed.clone());
+    let rows = vec![
+        row().against("native", &native).goal(Goal::AtMost(1.03)),
+        row().against("--no-recovery", &uncovered).goal(Goal::AtMost(1.05)),
+    ];
+    Ok(Section { name: "Workers: a build that stays at home", rows })
 }
 
 /// Measures a run that keeps starting short processes. It is paced by computation, since sleeps would hide a slowdown.
@@ -111,17 +117,23 @@ pub(crate) fn forks(bench: &Bench) -> Result<Section> {
 }
 
 /// Measures with and without homing, and alternates which comes first. Returns the managed and the native times.
-fn in_pairs(pairs: usize, mut measure: impl FnMut(StartMode) -> Result<f64>) -> Result<(Sample, Sample)> {
-    let (mut managed, mut native) = (Sample::default(), Sample::default());
-    let mut order = [StartMode::Managed, StartMode::Native];
-    for _ in 0..pairs {
-        for start in order {
-            let sample = if start == StartMode::Managed { &mut managed } else { &mut native };
-            sample.push(measure(start)?);
+fn in_pairs(pairs: usize, measure: impl FnMut(StartMode) -> Result<f64>) -> Result<(Sample, Sample)> {
+    Ok(in_turns([StartMode::Managed, StartMode::Native], pairs, measure)?.into())
+}
+
+/// Measures each mode once in every round, and rotates which comes first.
+fn in_turns<const N: usize>(
+    modes: [StartMode; N],
+    rounds: usize,
+    mut measure: impl FnMut(StartMode) -> Result<f64>,
+) -> Result<[Sample; N]> {
+    let mut samples = modes.map(|_| Sample::default());
+    for round in 0..rounds {
+        for index in (0..N).map(|turn| (round + turn) % N) {
+            samples[index].push(measure(modes[index])?);
         }
-        order.reverse();
     }
-    Ok((managed, native))
+    Ok(samples)
 }
 
 /// Returns the computation steps that slow the fork loop to [`FORKS_PER_S`]; 0 on a machine that cannot reach that

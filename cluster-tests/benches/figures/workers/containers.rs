@@ -16,6 +16,8 @@ pub(super) enum StartMode {
     Native,
     /// Started with `homing run`.
     Managed,
+    /// Started with `homing run --no-recovery`.
+    WithoutRecovery,
 }
 
 /// A cluster of [`NODES`] identical containers with their agents.
@@ -97,6 +99,7 @@ fn start_on(node: &LabNode, start: StartMode, command: &str) -> Result<(RunningP
     let prefix = match start {
         StartMode::Native => String::new(),
         StartMode::Managed => format!("{} run --", homing()?.display()),
+        StartMode::WithoutRecovery => format!("{} run --no-recovery --", homing()?.display()),
     };
     let script = format!("cd && echo $EPOCHREALTIME && {prefix} {command} >&2 && echo $EPOCHREALTIME");
     let running = node.exec(&Program::new("bash").args(&["-c", &script]))?;

@@ -3,7 +3,7 @@
 use cluster_tests::support::{location_and_state, try_to_migrate_alone};
 
 use super::containers::{Containers, NODES, StartMode};
-use super::{QUOTA_THOUSANDTHS, in_pairs};
+use super::{QUOTA_THOUSANDTHS, in_pairs, in_turns};
 use crate::calls::{self, ACCESS};
 use crate::delay;
 use crate::fixture::{Bench, Result, WAIT_TIMEOUT};
@@ -22,23 +22,31 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         let steps_per_ms = measure_steps_per_ms(&cluster)?;
         // Short tasks come first, so that the balancer has no profile of a pool that gained from migrating.
         let short = short_tasks(bench, &cluster, steps_per_ms)?;
-        Ok([long_tasks(bench, &cluster, steps_per_ms)?, short])
+        let [long, cost_of_recovery] = long_tasks(bench, &cluster, steps_per_ms)?;
+        Ok([long, cost_of_recovery, short])
     })?);
     Ok(Section { name: "Pools: shared memory that stays at home", rows })
 }
 
-/// Compares one pool under homing, from its start to its end, with a native pool on each node at the same time.
-fn long_tasks(bench: &Bench, cluster: &Containers, steps_per_ms: f64) -> Result<Row> {
+/// Compares one pool under homing, from its start to its end, with a native pool on each node at the same time,
+/// and with itself without recovery.
+fn long_tasks(bench: &Bench, cluster: &Containers, steps_per_ms: f64) -> Result<[Row; 2]> {
     let steps = steps_per_ms * LONG_TASK_MS;
     let tasks_per_node = bench.pick(12, 32);
     let native_command = pool_command(WORKERS / u32::from(NODES), tasks_per_node, steps);
     let native_times_ms = cluster.time_on_all_ms(&native_command)?;
     let together: f64 = native_times_ms.iter().map(|ms| f64::from(tasks_per_node) * 1000.0 / ms).sum();
     let tasks = bench.pick(120, 480);
-    let managed_ms = cluster.time_ms(StartMode::Managed, &pool_command(WORKERS, tasks, steps))?;
-    let rate = Sample::from_iter([f64::from(tasks) * 1000.0 / managed_ms]);
-    let row = Row::new(format!("Pool({WORKERS}), {tasks} tasks of {LONG_TASK_MS} ms"), Unit::PerSecond, rate);
-    Ok(row.against("four nodes together", &Sample::from_iter([together])).goal(Goal::AtLeast(0.85)))
+    let command = pool_command(WORKERS, tasks, steps);
+    let measure_rate = |start| Ok(f64::from(tasks) * 1000.0 / cluster.time_ms(start, &command)?);
+    let [managed, uncovered] =
+        in_turns([StartMode::Managed, StartMode::WithoutRecovery], bench.pick(1, 2), measure_rate)?;
+    let name = format!("Pool({WORKERS}), {tasks} tasks of {LONG_TASK_MS} ms");
+    let row = || Row::new(&name, Unit::PerSecond, managed.clone());
+    Ok([
+        row().against("four nodes together", &Sample::from_iter([together])).goal(Goal::AtLeast(0.85)),
+        row().against("--no-recovery", &uncovered).goal(Goal::AtLeast(0.94)),
+    ])
 }
 
 fn short_tasks(bench: &Bench, cluster: &Containers, steps_per_ms: f64) -> Result<Row> {
