@@ -45,6 +45,8 @@ pub struct PointSchedule {
     /// When the point in use was complete, if it has not been judged yet.
     covered_since: Option<Instant>,
     consecutive_failures: u32,
+    /// Number of consecutive attempts that have failed or have not paid.
+    wasted_attempts: u32,
 }
 
 impl PointSchedule {
@@ -62,6 +64,7 @@ impl PointSchedule {
             last_attempt: None,
             covered_since: None,
             consecutive_failures: 0,
+            wasted_attempts: 0,
         }
     }
 
@@ -74,9 +77,18 @@ impl PointSchedule {
     pub fn on_coverage_ended(&mut self, now: Instant) {
         self.waiting_since = now;
         let Some((since, (_, cost))) = self.covered_since.take().zip(self.last_attempt) else { return };
-        let has_paid = now.saturating_duration_since(since) >= cost * USEFUL_LIFE_FACTOR;
-        let quiet_time = if has_paid { self.quiet_time / 2 } else { self.quiet_time * 2 };
-        self.quiet_time = quiet_time.clamp(QUIET_TIME_MIN, QUIET_TIME_MAX);
+        if now.saturating_duration_since(since) >= cost * USEFUL_LIFE_FACTOR {
+            (self.quiet_time, self.wasted_attempts) = (QUIET_TIME_MIN.max(self.quiet_time / 2), 0);
+        } else {
+            self.on_wasted_attempt();
+        }
+    }
+
+    /// Lengthens the quiet time by a growing factor. The pause of one process can hold up all others of its run, so the budget
+    /// alone would let useless points cost a run much more than its share.
+    fn on_wasted_attempt(&mut self) {
+        self.wasted_attempts = BACKOFF_DOUBLINGS_MAX.min(self.wasted_attempts + 1);
+        self.quiet_time = QUIET_TIME_MAX.min(self.quiet_time * (1 << self.wasted_attempts));
     }
 
     /// Returns when to measure the family for its next point.
@@ -127,6 +139,9 @@ impl PointSchedule {
         (self.last_attempt, self.turn_wait) = (Some((size, cost)), Duration::ZERO);
         self.waiting_since = now;
         self.covered_since = has_succeeded.then_some(now);
+        if !has_succeeded {
+            self.on_wasted_attempt();
+        }
         // A link that is too slow for this family stays so, but the node may also just have stalled once.
         let failures = if cost >= POINT_TIME_MAX { BACKOFF_DOUBLINGS_MAX / 2 } else { 1 };
         self.consecutive_failures = if has_succeeded { 0 } else { self.consecutive_failures + failures };
@@ -240,7 +255,7 @@ mod tests {
             schedule.on_coverage_ended(now);
             (schedule.due_at(PointNeed::Uncovered) - now).as_millis()
         });
-        assert_eq!(waits, [20, 40, 80, 40, 20, 10, 10]);
+        assert_eq!(waits, [20, 80, 640, 320, 160, 80, 40]);
     }
 
     #[test]
@@ -257,7 +272,7 @@ mod tests {
                 taken.push((now - began).as_secs());
             }
         }
-        assert_eq!(taken, [1, 3, 7, 15]);
+        assert_eq!(taken, [1, 3, 11]);
     }
 
     #[test]
