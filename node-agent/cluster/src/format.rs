@@ -85,9 +85,16 @@ impl Command {
                 queue::Command::UsedStoredScript { .. }
                 | queue::Command::ClaimWithMemory { .. }
                 | queue::Command::MoveMemory { .. }
-                | queue::Command::AwaitHome { .. },
+                | queue::Command::AwaitHome { .. }
+                | queue::Command::Update { .. }
+                | queue::Command::CancelWaiting { .. },
             ) => StorageFormat::V3,
-            Command::Queue(queue::Command::Submit(new)) if new.spec.script.is_some() => StorageFormat::V3,
+            Command::Queue(queue::Command::Submit(new)) if !is_default(&new.spec.options) => {
+                StorageFormat::V3
+            }
+            Command::Queue(queue::Command::Configure(changes)) => {
+                changes.iter().map(queue::SettingChange::required_format).fold(StorageFormat::V2, Ord::max)
+            }
             Command::Queue(queue::Command::Ended { usage, .. }) if usage.gain_basis.is_some() => {
                 StorageFormat::V3
             }
@@ -101,7 +108,7 @@ impl JobSpec {
     /// Returns the oldest storage format that can express this description.
     #[must_use]
     pub fn required_format(&self) -> StorageFormat {
-        if self.script.is_some() {
+        if !is_default(&self.options) {
             return StorageFormat::V3;
         }
         if is_format_1_spec(self) { StorageFormat::for_fields_of(self) } else { StorageFormat::V2 }

@@ -114,6 +114,21 @@ impl TaskArray {
         steps.checked_mul(self.step)?.checked_add(self.first).filter(|index| *index <= self.last)
     }
 
+    /// Returns the index that follows `position` others.
+    #[must_use]
+    pub fn nth(&self, mut position: u32) -> Option<u32> {
+        if !self.is_list() {
+            return (position < self.task_count()).then(|| self.first + position * self.step);
+        }
+        for &(first, last) in &self.runs {
+            if position <= last - first {
+                return Some(first + position);
+            }
+            position -= last - first + 1;
+        }
+        None
+    }
+
     /// Returns an upper bound for the indices.
     #[must_use]
     pub fn upper_bound(&self) -> u32 {

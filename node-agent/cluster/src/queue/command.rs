@@ -10,7 +10,8 @@ use super::job::{AttemptEnd, JobOwner, TaskId};
 use super::spec::JobSpec;
 use super::usage::AttemptUsage;
 use super::{
-    BYTES_PER_UID_MAX, Devices, HomeWait, MemoryPlace, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX, SettingChange,
+    BYTES_PER_UID_MAX, Devices, HomeWait, JobChange, MemoryPlace, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX,
+    SettingChange,
 };
 
 /// A command that changes the queue. Timestamps come from the proposing node, in milliseconds since the Unix epoch.
@@ -162,6 +163,24 @@ pub enum Command {
         /// Where it waits, or `None` if the wait has ended.
         wait: Option<HomeWait>,
     },
+    /// A user changes an unfinished job.
+    Update {
+        /// Job number.
+        job: u64,
+        /// User ID of the requester.
+        by: u32,
+        /// The changes, which are applied together.
+        changes: Vec<JobChange>,
+    },
+    /// Cancels the tasks of a job that are waiting at this instant.
+    CancelWaiting {
+        /// Job number.
+        job: u64,
+        /// User ID of the requester.
+        by: u32,
+        /// Time of the request.
+        at_unix_ms: u64,
+    },
 }
 
 /// A job submission.
@@ -268,5 +287,16 @@ pub enum Refused {
         attempt: u32,
         /// Short description of the task's actual state.
         state: String,
+    },
+    /// The change cannot be made.
+    #[error("{0}")]
+    InvalidChange(String),
+    /// The owner of the job may not make the change.
+    #[error("only root can {what} job {job}")]
+    OnlyRoot {
+        /// Job number.
+        job: u64,
+        /// The change, as a phrase that precedes the job.
+        what: String,
     },
 }

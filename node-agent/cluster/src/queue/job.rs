@@ -84,9 +84,18 @@ pub struct Job {
     /// For an array, the usage of all its attempts that have ended.
     #[serde(default, with = "added")]
     pub(super) array_usage: Option<Box<UsageRecord>>,
-    /// Number of tasks that have run the stored script.
+    /// The state that needs storage format 3.
     #[serde(default, with = "added", skip_serializing_if = "crate::format::is_default")]
+    pub(super) marks: JobMarks,
+}
+
+/// The part of a job's state that release 0.2.0 lacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct JobMarks {
+    /// Number of tasks that have run the stored script.
     pub(super) stored_script_tasks: u32,
+    pub(super) is_held_by_root: bool,
+    pub(super) has_new_time_limit: bool,
 }
 
 /// The state of one task of a job.
@@ -107,9 +116,20 @@ pub struct Task {
     /// The usage of the last attempt that has ended.
     #[serde(default, with = "added")]
     pub recorded: Option<Box<RecordedAttempt>>,
-    /// Whether any attempt has run the stored script instead of its file.
+    /// The state that needs storage format 3.
     #[serde(default, with = "added", skip_serializing_if = "crate::format::is_default")]
+    pub marks: TaskMarks,
+}
+
+/// The part of a task's state that release 0.2.0 lacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskMarks {
+    /// Whether any attempt has run the stored script instead of its file.
     pub has_used_stored_script: bool,
+    /// Whether the current attempt is to be stopped and followed by another.
+    pub is_requeue_requested: bool,
+    /// Number of attempts that have ended in that way. They do not count as retries.
+    pub requeues: u32,
 }
 
 /// The lifecycle state of a task.

@@ -34,9 +34,9 @@ impl Queue {
             id,
             owner,
             origin,
+            held: spec.options.starts_held,
             spec,
             at_unix_ms,
-            held: false,
             waits_for,
             finished_at_unix_ms: None,
             tasks: OrdMap::new(),
@@ -48,7 +48,7 @@ impl Queue {
             failed_count: 0,
             spec_bytes,
             array_usage: None,
-            stored_script_tasks: 0,
+            marks: super::job::JobMarks::default(),
         };
         let user = self.users.entry(job.owner.uid).or_default();
         user.unfinished_count += 1;
@@ -195,7 +195,8 @@ impl Submission {
     pub(super) fn spec_and_job_bytes(&self) -> Result<(usize, usize), Refused> {
         let mut bytes = Vec::new();
         let encoded = wire::encode(&(&self.spec, &self.owner.groups), &mut bytes);
-        let size_max = SPEC_BYTES_MAX + self.spec.script.as_ref().map_or(0, |script| script.text.len());
+        let size_max =
+            SPEC_BYTES_MAX + self.spec.options.script.as_ref().map_or(0, |script| script.text.len());
         // A description without added fields has the same size in every format, and for every release.
         match encoded.and_then(|()| wire::stored::added_bytes(&self.spec)).map(|added| bytes.len() + added) {
             Ok(size) if size <= size_max => Ok((size, job_bytes_max(size, self.spec.task_count()))),

@@ -41,9 +41,12 @@ mod job;
 mod ledger;
 mod lifetime;
 mod memory;
+mod names;
+mod options;
 mod progress;
 mod reserve;
 mod resources;
+mod rules;
 mod script;
 mod settings;
 mod share;
@@ -52,6 +55,7 @@ mod spec_error;
 mod task_number;
 #[cfg(test)]
 mod tests;
+mod update;
 mod usage;
 
 pub use array::{ARRAY_TASKS_MAX, ArrayError, TaskArray};
@@ -59,18 +63,21 @@ pub use command::{Command, Refused, Reply, Submission};
 pub use device::SHAREABLE_OUTPUT_PATHS;
 pub use gain::{GainBasis, RunCoverage, RunObstacle};
 pub use job::{
-    AttemptEnd, CANCELLED_EXIT_CODE, Job, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskState,
+    AttemptEnd, CANCELLED_EXIT_CODE, Job, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskMarks, TaskState,
 };
 pub use ledger::{Ledger, Totals, hour_start};
 pub use memory::{GuestReservation, HomeWait, MemoryPlace};
+pub use options::{EarlySignal, JobOptions, SignalTarget};
 pub use reserve::{QueueUsage, leaves_reserved_capacity};
 pub use resources::{DEVICES_MAX, Devices, GPU_RESOURCE, check_devices, check_resource_name};
+pub use rules::{RuleViolation, SubmissionRules, WHOLE_CLUSTER_PARTITION, check_label};
 pub use script::{SCRIPT_BYTES_MAX, StoredScript};
 pub use settings::{CapKind, QueueOrder, QueueSettings, SettingChange, UNLIMITED, UserLoad};
 pub use share::UserShare;
 pub use spec::check_name;
 pub use spec::{Dependency, ExecEnvironment, Home, JobSpec, OsBytes, ProgramSpec, ResourceLimit, Restart};
 pub use spec_error::SpecError;
+pub use update::JobChange;
 pub use usage::{AttemptUsage, RecordedAttempt, UsageRecord};
 
 /// All jobs that are stored in the replicated state.
@@ -166,6 +173,10 @@ impl Queue {
             Command::UsedStoredScript { task, attempt, node } => {
                 self.mark_stored_script_used(task, attempt, node)?
             }
+            Command::CancelWaiting { job, by, at_unix_ms } => {
+                self.cancel_only_waiting(job, by, at_unix_ms)?
+            }
+            Command::Update { job, by, changes } => self.update(job, by, &changes)?,
             Command::Hold { job, by } => self.set_held(job, by, true)?,
             Command::Resume { job, by } => self.set_held(job, by, false)?,
             Command::Cancel { job, index, by, at_unix_ms } => self.cancel(job, index, by, at_unix_ms)?,
@@ -207,14 +218,6 @@ impl Queue {
         self.unfinished.iter().filter_map(|id| self.job(*id))
     }
 
-    /// Returns the latest job of user `uid` with this name. An unfinished job takes precedence.
-    #[must_use]
-    pub fn job_by_name(&self, name: &str, uid: u32) -> Option<&Arc<Job>> {
-        let is_match = |job: &&Arc<Job>| job.spec.name.as_deref() == Some(name) && job.owner.uid == uid;
-        let live = self.users.get(&uid).and_then(|user| self.job(*user.job_by_name.get(name)?));
-        live.or_else(|| self.jobs().rev().find(is_match))
-    }
-
     /// Returns whether this job number was ever issued. If the job is no longer stored, it finished long ago.
     #[must_use]
     pub fn was_job_id_issued(&self, id: u64) -> bool {
@@ -229,13 +232,16 @@ impl Queue {
         })
     }
 
-    /// Returns the jobs that may start tasks now, ordered by priority and then by age.
+    /// Returns the jobs that may start tasks once they [have begun](Job::has_begun), ordered by priority and then by age.
     ///
     /// Each job comes with the maximum number of its tasks that may start. [`Job::waiting_tasks`] iterates over those
     /// tasks.
     #[must_use]
     pub fn startable_jobs(&self) -> Vec<(&Arc<Job>, u32)> {
-        let released = self.unfinished_jobs().filter(|job| !job.held && job.waits_for.is_empty());
+        let singletons = self.waiting_singletons();
+        let released = self
+            .unfinished_jobs()
+            .filter(|job| !job.held && job.waits_for.is_empty() && !singletons.contains_key(&job.id));
         let mut ready: Vec<_> = released.map(|job| (job, job.startable_task_count())).collect();
         ready.retain(|(_, count)| *count > 0);
         ready.sort_by_key(|(job, _)| job.sort_key());
@@ -260,7 +266,11 @@ impl Queue {
             | Command::Unclaim { node: home, .. }
             | Command::Ended { node: home, .. }
             | Command::GuestCpu { node: home, .. } => *home == node,
-            Command::Hold { job, .. } | Command::Resume { job, .. } | Command::Cancel { job, .. } => {
+            Command::CancelWaiting { job, .. }
+            | Command::Update { job, .. }
+            | Command::Hold { job, .. }
+            | Command::Resume { job, .. }
+            | Command::Cancel { job, .. } => {
                 let runs_there =
                     |(id, _, task): (TaskId, _, &Task)| id.job == *job && task.state.node() == Some(node);
                 self.job(*job).is_none_or(|job| job.origin == node) || self.running_tasks().any(runs_there)
@@ -286,8 +296,12 @@ impl Queue {
         if held && job.waiting_count() == 0 {
             return Err(Refused::NoWaitingTasks { job: id });
         }
+        if !held && uid != 0 && job.is_held_by_root() {
+            return Err(Refused::OnlyRoot { job: id, what: "lift its hold of".to_owned() });
+        }
         if let Some(job) = self.job_mut(id) {
             job.held = held;
+            job.marks.is_held_by_root &= held;
         }
         Ok(())
     }

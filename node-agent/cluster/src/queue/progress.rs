@@ -17,6 +17,8 @@ impl Queue {
         node: NodeId,
         at_unix_ms: u64,
     ) -> Result<(), Refused> {
+        let is_singleton = self.job(id.job).is_some_and(|job| job.spec.options.is_singleton);
+        let has_namesake = is_singleton && self.waiting_singletons().contains_key(&id.job);
         let job = self.job_of_task_mut(id)?;
         if job.running_attempt(id, attempt, node).is_ok() {
             return Ok(());
@@ -24,7 +26,8 @@ impl Queue {
         let task = job.tasks.get(&id.index);
         let is_next = job.retry_queue.contains(&id.index) || task.is_none() && job.next_unstarted.is_some();
         let current_attempt = task.map_or(0, |task| task.attempt);
-        let may_start = !job.held && job.waits_for.is_empty() && job.startable_task_count() > 0;
+        let is_released = !job.held && job.waits_for.is_empty() && !has_namesake && job.has_begun(at_unix_ms);
+        let may_start = is_released && job.startable_task_count() > 0;
         if !is_next || current_attempt != attempt || !may_start {
             return Err(stale_error(job, id, attempt));
         }
@@ -39,7 +42,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Undoes a claim. A cancelled task is refused, because its home must report its end.
+    /// Undoes a claim. A cancelled or requeued task is refused, because its home must report its end.
     pub(super) fn unclaim_task(
         &mut self,
         id: TaskId,
@@ -50,7 +53,7 @@ impl Queue {
         let job = self.job_of_task_mut(id)?;
         let task = job.running_attempt(id, attempt, node)?;
         let claim = TaskState::Running { node, pid: None, at_unix_ms: claimed_unix_ms };
-        if task.state != claim || task.cancel.is_some() {
+        if task.state != claim || task.must_stop() {
             return Err(stale_error(job, id, attempt));
         }
         job.tasks.entry(id.index).or_default().state = TaskState::Waiting;
@@ -121,7 +124,11 @@ impl Queue {
         job.active_count -= 1;
         if will_retry {
             task.attempt += 1;
-            task.losses += u32::from(matches!(end, AttemptEnd::Lost { .. }));
+            if std::mem::take(&mut task.marks.is_requeue_requested) {
+                task.marks.requeues += 1;
+            } else {
+                task.losses += u32::from(matches!(end, AttemptEnd::Lost { .. }));
+            }
             task.node_before = task.state.node();
             task.state = TaskState::Waiting;
             task.last_end = Some(end);
@@ -165,7 +172,7 @@ impl Queue {
         if job.is_finished() || index.is_some_and(|index| job.task_result(index).is_some()) {
             return Err(Refused::AlreadyFinished { job: id });
         }
-        let reason = format!("by {}", if uid == job.owner.uid { "its owner" } else { "root" });
+        let reason = job.cancellation_reason(uid);
         let Some(job) = self.job_mut(id) else { return Err(Refused::NoSuchJob { job: id }) };
         let active = job.stored_tasks().filter(|(_, task)| task.state.node().is_some()).map(|(at, _)| at);
         let selected: Vec<u32> = active.filter(|at| index.is_none_or(|index| index == *at)).collect();
@@ -183,6 +190,18 @@ impl Queue {
             }
             Some(_) => {}
         }
+        self.finish_job_if_done(id, at_unix_ms);
+        Ok(())
+    }
+
+    /// Cancels the waiting tasks of job `id`, and lets the others run.
+    pub(super) fn cancel_only_waiting(&mut self, id: u64, uid: u32, at_unix_ms: u64) -> Result<(), Refused> {
+        let job = self.job_if_owner_or_root(id, uid)?;
+        if job.waiting_count() == 0 {
+            return Err(Refused::NoWaitingTasks { job: id });
+        }
+        let reason = job.cancellation_reason(uid);
+        self.cancel_waiting_tasks(id, &reason, at_unix_ms);
         self.finish_job_if_done(id, at_unix_ms);
         Ok(())
     }
@@ -231,6 +250,10 @@ impl Job {
         Ok(task)
     }
 
+    fn cancellation_reason(&self, uid: u32) -> String {
+        format!("by {}", if uid == self.owner.uid { "its owner" } else { "root" })
+    }
+
     /// Records the final result of a waiting or running task.
     pub(super) fn end_task(&mut self, index: u32, end: AttemptEnd, at_unix_ms: u64) {
         self.ended_count += 1;
@@ -245,9 +268,10 @@ impl Job {
     pub fn will_retry(&self, task: &Task, end: &AttemptEnd) -> bool {
         match end {
             _ if task.cancel.is_some() => false,
+            _ if task.marks.is_requeue_requested => true,
             AttemptEnd::Exit(0) | AttemptEnd::Cancelled { .. } => false,
             AttemptEnd::Lost { .. } => self.spec.restart == Restart::Always && task.losses < RETRIES_MAX,
-            _ => task.attempt - task.losses < self.spec.retries,
+            _ => task.attempt - task.losses - task.marks.requeues < self.spec.retries,
         }
     }
 

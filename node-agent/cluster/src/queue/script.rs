@@ -19,6 +19,8 @@ pub struct StoredScript {
     /// Whether the file was written just before the submission, so that the submitter may be about to rewrite or
     /// remove it.
     pub may_be_temporary: bool,
+    /// Whether the text always runs, because the path in the command is only its name.
+    pub has_no_file: bool,
 }
 
 impl JobSpec {
@@ -26,11 +28,11 @@ impl JobSpec {
     #[must_use]
     pub fn script_path(&self) -> Option<&OsBytes> {
         let ProgramSpec::Command(words) = &self.program else { return None };
-        words.get(self.script.as_ref()?.path_index)
+        words.get(self.options.script.as_ref()?.path_index)
     }
 
     pub(super) fn check_script(&self) -> Result<(), SpecError> {
-        match &self.script {
+        match &self.options.script {
             Some(script) if script.text.len() > SCRIPT_BYTES_MAX => Err(SpecError::ScriptTooLong),
             Some(script) if script.interpreter.is_empty() || self.script_path().is_none() => {
                 Err(SpecError::NoProgram)
@@ -44,7 +46,7 @@ impl Job {
     /// Returns the number of tasks that have run the stored script instead of its file.
     #[must_use]
     pub fn stored_script_task_count(&self) -> u32 {
-        self.stored_script_tasks
+        self.marks.stored_script_tasks
     }
 }
 
@@ -57,9 +59,9 @@ impl Queue {
         node: NodeId,
     ) -> Result<(), Refused> {
         let job = self.job_of_task_mut(id)?;
-        if !job.running_attempt(id, attempt, node)?.has_used_stored_script {
-            job.tasks.entry(id.index).or_default().has_used_stored_script = true;
-            job.stored_script_tasks += 1;
+        if !job.running_attempt(id, attempt, node)?.marks.has_used_stored_script {
+            job.tasks.entry(id.index).or_default().marks.has_used_stored_script = true;
+            job.marks.stored_script_tasks += 1;
         }
         Ok(())
     }

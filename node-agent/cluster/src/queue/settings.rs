@@ -1,10 +1,10 @@
 //! The cluster-wide settings of the queue, which root changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{GPU_RESOURCE, JobSpec, Queue};
+use super::{GPU_RESOURCE, JobSpec, Queue, SubmissionRules};
 use crate::StorageFormat;
 
 /// The settings of the queue.
@@ -24,6 +24,9 @@ pub struct QueueSettings {
     pub default_caps: BTreeMap<CapKind, u64>,
     /// The caps of individual users, by user ID.
     pub user_caps: BTreeMap<u32, BTreeMap<CapKind, u64>>,
+    /// The time limits and node labels.
+    #[serde(default, with = "transport::wire::added", skip_serializing_if = "crate::format::is_default")]
+    pub rules: SubmissionRules,
 }
 
 /// The order in which waiting jobs start.
@@ -47,7 +50,7 @@ pub enum CapKind {
 }
 
 /// A change to one setting.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SettingChange {
     /// Sets [`QueueSettings::order`].
     Order(QueueOrder),
@@ -68,6 +71,25 @@ pub enum SettingChange {
         /// The cap, which may be [`UNLIMITED`]. `None` removes it.
         value: Option<u64>,
     },
+    /// Sets [`SubmissionRules::default_time_limit_ms`].
+    DefaultTimeLimit(Option<u64>),
+    /// Sets [`SubmissionRules::longest_time_limit_ms`].
+    LongestTimeLimit(Option<u64>),
+    /// Gives a label to exactly these nodes.
+    Label(String, BTreeSet<String>),
+}
+
+impl SettingChange {
+    /// Returns the oldest storage format that has this setting.
+    #[must_use]
+    pub fn required_format(&self) -> StorageFormat {
+        match self {
+            SettingChange::DefaultTimeLimit(_)
+            | SettingChange::LongestTimeLimit(_)
+            | SettingChange::Label(..) => StorageFormat::V3,
+            _ => StorageFormat::V2,
+        }
+    }
 }
 
 /// The amounts that count against a user's caps.
@@ -125,6 +147,7 @@ impl Default for QueueSettings {
             default_memory_bytes: 0,
             default_caps: BTreeMap::new(),
             user_caps: BTreeMap::new(),
+            rules: SubmissionRules::default(),
         }
     }
 }
@@ -165,6 +188,10 @@ impl QueueSettings {
             SettingChange::Reservation(ms) => self.reservation_ms = ms,
             SettingChange::MemoryIsLimit(is_limit) => self.is_memory_a_limit = is_limit,
             SettingChange::DefaultMemory(bytes) => self.default_memory_bytes = bytes,
+            SettingChange::DefaultTimeLimit(ms) => self.rules.default_time_limit_ms = ms,
+            SettingChange::LongestTimeLimit(ms) => self.rules.longest_time_limit_ms = ms,
+            SettingChange::Label(label, nodes) if nodes.is_empty() => drop(self.rules.labels.remove(&label)),
+            SettingChange::Label(label, nodes) => drop(self.rules.labels.insert(label, nodes)),
             SettingChange::Cap { uid, kind, value } => {
                 let caps = match uid {
                     Some(uid) => self.user_caps.entry(uid).or_default(),

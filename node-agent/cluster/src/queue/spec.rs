@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::array::TaskArray;
-use super::script::StoredScript;
+use super::options::JobOptions;
 use super::spec_error::SpecError;
 use super::{DEFAULT_PRIORITY, DEPENDENCIES_MAX, JOB_NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
 
@@ -47,9 +47,9 @@ pub struct JobSpec {
     /// Number of devices that one task needs at its home, by the name of their resource.
     #[serde(default, with = "transport::wire::added")]
     pub resources: BTreeMap<String, u32>,
-    /// The submitted text, if the program is a script.
+    /// The settings that need storage format 3.
     #[serde(default, with = "transport::wire::added", skip_serializing_if = "crate::format::is_default")]
-    pub script: Option<Box<StoredScript>>,
+    pub options: JobOptions,
 }
 
 /// The execution environment in which a job's program starts.
@@ -177,7 +177,7 @@ impl JobSpec {
             restart: Restart::Never,
             setting: ExecEnvironment::in_dir(dir),
             resources: BTreeMap::new(),
-            script: None,
+            options: JobOptions::default(),
         }
     }
 
@@ -189,6 +189,7 @@ impl JobSpec {
         self.name.as_deref().map_or(Ok(()), check_name)?;
         self.check_program()?;
         self.check_script()?;
+        self.options.check()?;
         if self.priority > PRIORITY_MAX {
             return Err(SpecError::PriorityTooHigh(self.priority));
         }
@@ -264,7 +265,10 @@ impl JobSpec {
             return Err(SpecError::InvalidEnvName(String::from_utf8_lossy(key).into_owned()));
         }
         let is_shared = |path: &&OsBytes| !path.windows(2).any(|two| two == b"%a");
-        if self.array.is_some() && [stdout, stderr].into_iter().flatten().any(|path| is_shared(&path)) {
+        // An agent checks Slurm's placeholders before it submits the job.
+        let needs_index =
+            self.array.is_some() && !self.options.appends_output && !self.options.has_slurm_patterns;
+        if needs_index && [stdout, stderr].into_iter().flatten().any(|path| is_shared(&path)) {
             return Err(SpecError::TasksShareOutputFile);
         }
         Ok(())

@@ -1,7 +1,9 @@
 //! The reasons why a job description is invalid.
 
 use super::array::ArrayError;
+use super::options::TEXT_BYTES_MAX;
 use super::resources::{DEVICE_ID_BYTES_MAX, DEVICES_MAX, RESOURCE_NAME_BYTES_MAX, RESOURCES_MAX};
+use super::rules::LABEL_BYTES_MAX;
 use super::{DEPENDENCIES_MAX, JOB_NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX, SCRIPT_BYTES_MAX};
 
 /// Why a [`JobSpec`](super::JobSpec), or a part of one, is invalid.
@@ -61,4 +63,12 @@ pub enum SpecError {
     InvalidDeviceId(String),
     #[error("a stored script can have at most {SCRIPT_BYTES_MAX} bytes")]
     ScriptTooLong,
+    #[error("a job's {0} can have at most {TEXT_BYTES_MAX} bytes, and no control characters")]
+    InvalidText(&'static str),
+    #[error("there is no signal {0}")]
+    InvalidSignal(i32),
+    #[error(
+        "a label must have 1 to {LABEL_BYTES_MAX} of a-z, A-Z, 0-9, `-`, `_` and `.`, and must not be `main`, unlike `{0}`"
+    )]
+    InvalidLabel(String),
 }

@@ -8,7 +8,8 @@ use super::{ARRAY_TASKS_MAX, Job, JobSpec, Queue, TaskId};
 impl JobSpec {
     /// Returns how many job numbers the tasks take.
     pub(super) fn reserved_task_numbers(&self) -> u32 {
-        let reserves = self.script.is_some() && self.setting.has_slurm_variables && self.array.is_some();
+        let reserves =
+            self.options.script.is_some() && self.setting.has_slurm_variables && self.array.is_some();
         if reserves { self.task_count() } else { 0 }
     }
 }
@@ -37,8 +38,8 @@ impl Queue {
             Some(offset) => self.job(offset / u64::from(ARRAY_TASKS_MAX))?,
             None => self.jobs.get_prev(&number)?.1,
         };
-        let position = usize::try_from(number.checked_sub(job.first_task_number())?).ok()?;
-        Some(TaskId { job: job.id, index: job.spec.array.as_ref()?.indices().nth(position)? })
+        let position = u32::try_from(number.checked_sub(job.first_task_number())?).ok()?;
+        Some(TaskId { job: job.id, index: job.spec.array.as_ref()?.nth(position)? })
     }
 }
 

@@ -277,8 +277,8 @@ fn a_name_is_free_again_when_its_job_is_over() {
     assert_eq!(taken, Refused::NameTaken { name: "render".into(), job });
     cancel(&mut queue, job, None).unwrap();
     let next = submit(&mut queue, named()).unwrap();
-    assert_eq!(queue.job_by_name("render", ANA).unwrap().id, next);
-    assert!(queue.job_by_name("render", 7).is_none());
+    assert_eq!(queue.jobs_by_name("render", ANA)[0].id, next);
+    assert!(queue.jobs_by_name("render", 7).is_empty());
 }
 
 #[test]

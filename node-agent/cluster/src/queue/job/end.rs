@@ -64,6 +64,12 @@ impl AttemptEnd {
         self
     }
 
+    /// Returns whether the attempt has exceeded its memory limit.
+    #[must_use]
+    pub fn is_out_of_memory(&self) -> bool {
+        matches!(self, AttemptEnd::NotStarted { code: OOM_EXIT_CODE, .. })
+    }
+
     /// Returns whether the program exited with status 0.
     #[must_use]
     pub fn is_success(&self) -> bool {

@@ -12,6 +12,16 @@ impl Job {
         }
     }
 
+    /// Returns when a task has ended, if it has.
+    #[must_use]
+    pub fn task_end_unix_ms(&self, index: u32) -> Option<u64> {
+        match self.tasks.get(&index).map(|task| &task.state) {
+            Some(super::TaskState::Ended { at_unix_ms, .. }) => Some(*at_unix_ms),
+            Some(_) => None,
+            None => self.unstarted_end.as_ref().map(|(_, at_unix_ms)| *at_unix_ms),
+        }
+    }
+
     /// Returns the task with this index, unless it was never claimed or cancelled individually and so is not stored.
     #[must_use]
     pub fn stored_task(&self, index: u32) -> Option<&Task> {

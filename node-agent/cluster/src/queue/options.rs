@@ -1,0 +1,93 @@
+//! The settings of a job that need storage format 3.
+
+use serde::{Deserialize, Serialize};
+
+use super::{JobSpec, SpecError, StoredScript, check_label};
+
+/// The part of a job's description that release 0.2.0 lacks. It is one field, because only a struct's last field can be
+/// omitted from its encoding.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobOptions {
+    /// The submitted text, if the program is a script.
+    pub script: Option<Box<StoredScript>>,
+    /// A name that other jobs may have too.
+    pub name: Option<String>,
+    /// Free text that only the owner and root can read.
+    pub comment: Option<String>,
+    /// The account that a Slurm script has named. It has no effect.
+    pub account: Option<String>,
+    /// Node labels, separated by commas, of which a node must have one. They are ignored if the cluster has no labels.
+    pub partition: Option<String>,
+    /// The labels that a node must have.
+    pub labels: Vec<String>,
+    /// Whether the job is held from its submission.
+    pub starts_held: bool,
+    /// The earliest time at which a task may start.
+    pub begin_unix_ms: Option<u64>,
+    /// Whether the job waits for its owner's earlier jobs of the same name.
+    pub is_singleton: bool,
+    /// Whether the job must not be requeued.
+    pub forbids_requeue: bool,
+    /// The signal that announces the time limit.
+    pub early_signal: Option<EarlySignal>,
+    /// Whether output files are opened with `O_APPEND`, and never truncated.
+    pub appends_output: bool,
+    /// Whether the processes that outlive a task's program are terminated.
+    pub ends_leftovers: bool,
+    /// Whether the names of the standard streams have Slurm's placeholders instead of homing's.
+    pub has_slurm_patterns: bool,
+}
+
+/// A signal that a task gets before its time limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlySignal {
+    /// Signal number, as in signal(7).
+    pub signal: i32,
+    /// Time from the signal to the limit.
+    pub before_ms: u64,
+    /// The processes that get it.
+    pub target: SignalTarget,
+}
+
+/// The processes of a task that get a signal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SignalTarget {
+    /// The whole process tree.
+    All,
+    /// The task's program, which is usually a shell.
+    Shell,
+    /// All processes except that program.
+    Children,
+    /// The programs that `srun` has started.
+    Steps,
+}
+
+impl JobOptions {
+    pub(super) fn check(&self) -> Result<(), SpecError> {
+        let texts = [("name", &self.name), ("comment", &self.comment), ("account", &self.account)];
+        for (what, text) in texts.into_iter().chain([("partition", &self.partition)]) {
+            let is_invalid = |text: &String| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control);
+            if text.as_ref().is_some_and(is_invalid) {
+                return Err(SpecError::InvalidText(what));
+            }
+        }
+        if let Some(early) = self.early_signal.filter(|early| !(1..=SIGNAL_MAX).contains(&early.signal)) {
+            return Err(SpecError::InvalidSignal(early.signal));
+        }
+        self.labels.iter().try_for_each(|label| check_label(label))
+    }
+}
+
+impl JobSpec {
+    /// Returns the job's name, whether or not it is unique.
+    #[must_use]
+    pub fn any_name(&self) -> Option<&str> {
+        self.name.as_deref().or(self.options.name.as_deref())
+    }
+}
+
+/// Maximum length of a name that may repeat, a comment, an account or a partition.
+pub(super) const TEXT_BYTES_MAX: usize = 1024;
+
+const SIGNAL_MAX: i32 = 31;

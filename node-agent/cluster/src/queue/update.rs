@@ -1,0 +1,120 @@
+//! Changes to a job after its submission. They need storage format 3.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Job, PRIORITY_MAX, Queue, Refused, SpecError, Task};
+
+/// A change to an unfinished job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobChange {
+    /// Sets or removes the time limit of all tasks, including the running ones.
+    TimeLimit(Option<u64>),
+    /// Sets the priority.
+    Priority(u8),
+    /// Sets the earliest time at which a task may start.
+    Begin(u64),
+    /// Holds the job until root releases it.
+    HoldAsRoot,
+    /// Stops the running tasks, or the one with this index, and lets them wait for another attempt.
+    Requeue(Option<u32>),
+}
+
+impl Queue {
+    /// Applies all changes on behalf of user `uid`, or none.
+    pub(super) fn update(&mut self, id: u64, uid: u32, changes: &[JobChange]) -> Result<(), Refused> {
+        let mut job = Job::clone(self.job_if_owner_or_root(id, uid)?);
+        if job.is_finished() {
+            return Err(Refused::AlreadyFinished { job: id });
+        }
+        if changes.len() > CHANGES_MAX {
+            return Err(Refused::InvalidChange(format!("at most {CHANGES_MAX} changes can be made at once")));
+        }
+        changes.iter().try_for_each(|change| self.change(&mut job, uid, *change))?;
+        if let Some(stored) = self.job_mut(id) {
+            *stored = job;
+        }
+        Ok(())
+    }
+
+    fn change(&self, job: &mut Job, uid: u32, change: JobChange) -> Result<(), Refused> {
+        let id = job.id;
+        let only_root = |what: &str| Refused::OnlyRoot { job: id, what: what.to_owned() };
+        match change {
+            JobChange::TimeLimit(Some(0)) => return Err(invalid(SpecError::ZeroTimeLimit)),
+            JobChange::TimeLimit(limit_ms) => {
+                let is_longer = limit_ms.unwrap_or(u64::MAX) > job.spec.time_limit_ms.unwrap_or(u64::MAX);
+                if is_longer {
+                    // The tasks may have started ahead of other jobs because of their limit.
+                    if uid != 0 && job.running_count() > 0 {
+                        return Err(only_root("extend the time limit of the running"));
+                    }
+                    self.settings.rules.check_time_limit(uid, limit_ms).map_err(invalid)?;
+                }
+                job.spec.time_limit_ms = limit_ms;
+                job.marks.has_new_time_limit = true;
+            }
+            JobChange::Priority(priority) if priority > PRIORITY_MAX => {
+                return Err(invalid(SpecError::PriorityTooHigh(priority)));
+            }
+            JobChange::Priority(priority) => job.spec.priority = priority,
+            JobChange::HoldAsRoot if uid != 0 => return Err(only_root("place such a hold on")),
+            JobChange::Begin(_) | JobChange::HoldAsRoot if job.waiting_count() == 0 => {
+                return Err(Refused::NoWaitingTasks { job: id });
+            }
+            JobChange::Begin(unix_ms) => job.spec.options.begin_unix_ms = Some(unix_ms),
+            JobChange::HoldAsRoot => (job.held, job.marks.is_held_by_root) = (true, true),
+            JobChange::Requeue(_) if job.spec.options.forbids_requeue => {
+                return Err(invalid("it was submitted with --no-requeue"));
+            }
+            JobChange::Requeue(index) => {
+                let running = job.stored_tasks().filter(|(_, task)| task.state.node().is_some());
+                let selected: Vec<u32> =
+                    running.map(|(at, _)| at).filter(|at| index.is_none_or(|index| index == *at)).collect();
+                if selected.is_empty() {
+                    return Err(invalid("only a running task can be requeued"));
+                }
+                for at in selected {
+                    job.tasks.entry(at).or_default().marks.is_requeue_requested = true;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn invalid(why: impl ToString) -> Refused {
+    Refused::InvalidChange(why.to_string())
+}
+
+impl Job {
+    /// Returns whether only root may release the job's hold.
+    #[must_use]
+    pub fn is_held_by_root(&self) -> bool {
+        self.marks.is_held_by_root
+    }
+
+    /// Returns whether the time limit has changed since the submission.
+    #[must_use]
+    pub fn has_new_time_limit(&self) -> bool {
+        self.marks.has_new_time_limit
+    }
+
+    /// Returns whether the job's tasks may start at this time.
+    #[must_use]
+    pub fn has_begun(&self, unix_ms: u64) -> bool {
+        self.spec.options.begin_unix_ms.is_none_or(|begin| begin <= unix_ms)
+    }
+}
+
+impl Task {
+    /// Returns whether the task's home must stop the current attempt, because it is cancelled or requeued.
+    #[must_use]
+    pub fn must_stop(&self) -> bool {
+        self.cancel.is_some() || self.marks.is_requeue_requested
+    }
+}
+
+const CHANGES_MAX: usize = 8;
+
+#[cfg(test)]
+mod tests;

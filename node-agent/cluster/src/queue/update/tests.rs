@@ -1,0 +1,109 @@
+use transport::NodeId;
+
+use super::*;
+use crate::queue::{
+    AttemptEnd, AttemptUsage, Command, Home, JobOptions, JobOwner, JobSpec, Reply, Submission, TaskId,
+    TaskState,
+};
+
+const ANA: u32 = 1000;
+const NODE: NodeId = NodeId([1; 32]);
+
+fn submit(queue: &mut Queue, options: JobOptions) -> u64 {
+    let defaults = JobSpec::new(vec![b"true".to_vec()], b"/".to_vec(), Home::Any);
+    let spec = JobSpec { options, retries: 1, time_limit_ms: Some(1000), ..defaults };
+    let owner = JobOwner { uid: ANA, gid: ANA, groups: Vec::new(), name: None };
+    match queue.apply(Command::Submit(Box::new(Submission { owner, origin: NODE, spec, at_unix_ms: 1 }))) {
+        Ok(Reply::Submitted { job }) => job,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn claim(queue: &mut Queue, job: u64, attempt: u32, at_unix_ms: u64) -> bool {
+    queue.apply(Command::Claim { task: TaskId { job, index: 0 }, attempt, node: NODE, at_unix_ms }).is_ok()
+}
+
+fn end(queue: &mut Queue, job: u64, attempt: u32, code: u8) {
+    let (task, end, usage) = (TaskId { job, index: 0 }, AttemptEnd::Exit(code), AttemptUsage::default());
+    let ended =
+        Command::Ended { task, attempt, node: NODE, end, at_unix_ms: 9, usage, claimed_unix_ms: None };
+    queue.apply(ended).unwrap();
+}
+
+#[test]
+fn a_requeued_task_runs_again_whatever_its_status_and_keeps_its_retries() {
+    let mut queue = Queue::default();
+    let job = submit(&mut queue, JobOptions::default());
+    assert!(queue.update(job, ANA, &[JobChange::Requeue(None)]).is_err());
+    for (attempt, code) in [(0, 0), (1, 1)] {
+        assert!(claim(&mut queue, job, attempt, 2));
+        queue.update(job, ANA, &[JobChange::Requeue(None)]).unwrap();
+        assert!(!claim(&mut queue, job, attempt + 1, 2), "the attempt has not ended");
+        end(&mut queue, job, attempt, code);
+    }
+    for attempt in [2, 3] {
+        assert!(claim(&mut queue, job, attempt, 2));
+        assert!(!queue.job(job).unwrap().stored_task(0).unwrap().must_stop());
+        end(&mut queue, job, attempt, 1);
+    }
+    assert_eq!(queue.job(job).unwrap().result(), Some(&AttemptEnd::Exit(1)));
+}
+
+#[test]
+fn a_cancellation_overrides_a_requeue() {
+    let mut queue = Queue::default();
+    let job = submit(&mut queue, JobOptions::default());
+    assert!(claim(&mut queue, job, 0, 2));
+    queue.update(job, ANA, &[JobChange::Requeue(Some(0))]).unwrap();
+    queue.apply(Command::Cancel { job, index: None, by: ANA, at_unix_ms: 3 }).unwrap();
+    end(&mut queue, job, 0, 1);
+    assert!(matches!(queue.job(job).unwrap().stored_task(0).unwrap().state, TaskState::Ended { .. }));
+}
+
+#[test]
+fn cancelling_the_waiting_tasks_spares_a_running_one() {
+    let mut queue = Queue::default();
+    let [running, waiting] =
+        [(); 2].map(|()| submit(&mut queue, JobOptions { forbids_requeue: true, ..JobOptions::default() }));
+    assert!(claim(&mut queue, running, 0, 2));
+    assert!(queue.update(running, 0, &[JobChange::Requeue(None)]).is_err());
+    let is_cancelled = [running, waiting]
+        .map(|job| queue.apply(Command::CancelWaiting { job, by: ANA, at_unix_ms: 3 }).is_ok());
+    assert_eq!(is_cancelled, [false, true]);
+    assert!(
+        queue.job(waiting).unwrap().is_finished()
+            && !queue.job(running).unwrap().stored_task(0).unwrap().must_stop()
+    );
+}
+
+#[test]
+fn only_root_lifts_its_hold_or_extends_a_running_task() {
+    let mut queue = Queue::default();
+    let job = submit(&mut queue, JobOptions { starts_held: true, ..JobOptions::default() });
+    assert!(!claim(&mut queue, job, 0, 2));
+    assert!(queue.update(job, ANA, &[JobChange::HoldAsRoot]).is_err());
+    queue.update(job, 0, &[JobChange::HoldAsRoot]).unwrap();
+    queue.apply(Command::Hold { job, by: ANA }).unwrap();
+    assert!(matches!(queue.apply(Command::Resume { job, by: ANA }), Err(Refused::OnlyRoot { .. })));
+    queue.apply(Command::Resume { job, by: 0 }).unwrap();
+    queue.update(job, ANA, &[JobChange::TimeLimit(Some(2000))]).unwrap();
+    assert!(claim(&mut queue, job, 0, 2));
+    let before = queue.clone();
+    assert!(queue.update(job, ANA, &[JobChange::Priority(1), JobChange::TimeLimit(None)]).is_err());
+    assert_eq!(queue, before);
+    queue.update(job, ANA, &[JobChange::TimeLimit(Some(500))]).unwrap();
+    queue.update(job, 0, &[JobChange::TimeLimit(None)]).unwrap();
+}
+
+#[test]
+fn a_job_waits_for_its_time_and_a_singleton_for_its_namesakes() {
+    let mut queue = Queue::default();
+    let named = || JobOptions { name: Some("chain".to_owned()), ..JobOptions::default() };
+    let first = submit(&mut queue, JobOptions { begin_unix_ms: Some(5), ..named() });
+    let [second, third] = [(); 2].map(|()| submit(&mut queue, JobOptions { is_singleton: true, ..named() }));
+    assert!(!claim(&mut queue, first, 0, 4) && claim(&mut queue, first, 0, 5));
+    queue.apply(Command::Cancel { job: second, index: None, by: ANA, at_unix_ms: 6 }).unwrap();
+    assert!(queue.startable_jobs().is_empty() && !claim(&mut queue, third, 0, 7));
+    end(&mut queue, first, 0, 0);
+    assert!(queue.startable_jobs().len() == 1 && claim(&mut queue, third, 0, 10));
+}
