@@ -3,14 +3,14 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use cluster::queue::{
-    AttemptEnd, ExecEnvironment, Job, JobOwner, OsBytes, ProgramSpec, StoredScript, TaskId,
-};
+use cluster::queue::{AttemptEnd, ExecEnvironment, Job, JobOptions, JobOwner, OsBytes, ProgramSpec, TaskId};
 use machine::exit::{ExitCode, Failure};
 use machine::procfs;
 use serde::{Deserialize, Serialize};
 use transport::wire::added;
 use transport::wire::stored::{self, StorageFormat};
+
+use crate::file_pattern::PatternValues;
 
 /// Everything that a home node needs to start one attempt of one task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,14 +40,25 @@ pub struct Launch {
     /// Whether the task is [prefetched](crate::prefetch), so that only a permit with the record's lock can start it.
     #[serde(default, with = "added")]
     pub is_prefetched: bool,
-    /// The submitted text, if the program is a script.
-    #[serde(default, with = "added", skip_serializing_if = "Option::is_none")]
-    pub script: Option<Box<StoredScript>>,
+    /// The settings that need storage format 3.
+    #[serde(default, with = "added", skip_serializing_if = "has_no_options")]
+    pub options: JobOptions,
+}
+
+fn has_no_options(options: &JobOptions) -> bool {
+    *options == JobOptions::default()
 }
 
 impl Launch {
-    /// Builds the launch description for attempt `attempt` of task `index` of `job`.
-    pub(crate) fn for_attempt(job: &Job, index: u32, attempt: u32, agent: &Path, wardens: &Path) -> Launch {
+    /// Builds the launch description for attempt `attempt` of task `index` of `job`, whose home is called `node`.
+    pub(crate) fn for_attempt(
+        job: &Job,
+        index: u32,
+        attempt: u32,
+        node: &str,
+        agent: &Path,
+        wardens: &Path,
+    ) -> Launch {
         let spec = &job.spec;
         let task = TaskId { job: job.id, index };
         let command = match &spec.program {
@@ -58,7 +69,7 @@ impl Launch {
             }
         };
         let mut setting = spec.setting.clone();
-        [setting.stdout, setting.stderr] = spec.output_paths();
+        [setting.stdin, setting.stdout, setting.stderr] = stream_paths(job, index, node);
         let env = &mut setting.env;
         env.push((JOB_ID_ENV.into(), job.id.to_string().into()));
         env.push((ATTEMPT_ENV.into(), attempt.to_string().into()));
@@ -67,9 +78,7 @@ impl Launch {
         if spec.array.is_some() {
             env.push((TASK_INDEX_ENV.into(), index.to_string().into()));
         }
-        for path in [&mut setting.stdin, &mut setting.stdout, &mut setting.stderr].into_iter().flatten() {
-            *path = expand_placeholders(path, task);
-        }
+
         Launch {
             task,
             attempt,
@@ -83,13 +92,13 @@ impl Launch {
             wardens: wardens.to_owned(),
             boot_id: Some(procfs::boot_id()),
             is_prefetched: false,
-            script: spec.script.clone(),
+            options: spec.options.clone(),
         }
     }
 
     /// Encodes the description for a record's `launch` file.
     pub(crate) fn encode(&self) -> io::Result<Vec<u8>> {
-        let format = if self.script.is_some() { StorageFormat::V3 } else { StorageFormat::V2 };
+        let format = if has_no_options(&self.options) { StorageFormat::V2 } else { StorageFormat::V3 };
         stored::encode(self, format).map_err(io::Error::other)
     }
 }
@@ -109,6 +118,17 @@ pub(crate) fn failure_to_attempt_end(failure: &Failure) -> AttemptEnd {
     };
     let reason = format!("{}: {}", failure.what, failure.why.join("; "));
     AttemptEnd::NotStarted { code, reason: reason.chars().take(FAILURE_REASON_CHARS_MAX).collect() }
+}
+
+/// Returns the files for the standard input, output and error of a task whose home is called `node`.
+#[must_use]
+pub fn stream_paths(job: &Job, index: u32, node: &str) -> [Option<OsBytes>; 3] {
+    let [stdout, stderr] = job.spec.output_paths();
+    let expand = |pattern: OsBytes| match job.spec.options.has_slurm_patterns {
+        true => PatternValues::of_task(job, index, node).expand(&pattern),
+        false => expand_placeholders(&pattern, TaskId { job: job.id, index }),
+    };
+    [job.spec.setting.stdin.clone(), stdout, stderr].map(|pattern| pattern.map(expand))
 }
 
 /// Returns whether a file name with placeholders expands to a different name for each task of an array.

@@ -15,6 +15,7 @@ pub mod away;
 pub mod capacity;
 pub mod devices;
 pub mod end_report;
+pub mod file_pattern;
 pub mod launch;
 pub mod limits;
 pub mod output;

@@ -38,7 +38,8 @@ use copy::copy_output;
 use link::{DONE_MESSAGE, IDLE_MESSAGE, Link, RUNNING_MESSAGE};
 use signals::ParentSignals;
 use spawn::{RunningProgram, WaitingChild};
-use supervise::{Supervisor, TimeLimit};
+use supervise::Supervisor;
+use time_limit::TimeLimit;
 
 mod copy;
 mod link;
@@ -47,6 +48,7 @@ mod signals;
 mod spawn;
 pub mod starter;
 mod supervise;
+mod time_limit;
 
 /// Runs the parent process of the attempt whose record is in `dir`, until the attempt ends. Agents up to
 /// 162d9ef execute this directly, also when the binary has been upgraded under them.
@@ -204,7 +206,7 @@ async fn run_attempt(
         tokio::spawn(copy_output(output, writer, Arc::clone(&dropped)))
     });
     let mut copies = join_all(copies);
-    let time_limit = TimeLimit::new(deadline, gate.as_ref().map(|gate| gate.mark.clone()));
+    let time_limit = TimeLimit::new(launch, deadline, gate.as_ref().map(|gate| gate.mark.clone()));
     let mut start_failure = None;
     let report_start = async {
         sleep(START_REPORT_DELAY).await;

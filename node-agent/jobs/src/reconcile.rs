@@ -139,6 +139,7 @@ impl AttemptReconciler {
         loop {
             let state = self.inspect_record().await?;
             self.report_stored_script().await?;
+            self.pass_time_limit(&state).await?;
             let program = match &state {
                 RecordState::ParentAlive(started) => started.clone(),
                 _ => None,
@@ -175,8 +176,8 @@ impl AttemptReconciler {
                 (AttemptAction::ReportEnd(end), _) => {
                     *leftovers = self.stop_unwanted_descendants(&state, desired).await?;
                     self.report_end(self.end_report(&state, end), &state, end_reports).await?;
-                    // A cancellation may have been committed just before, while the task still counted as running.
-                    if let Some(started) = leftovers.take_if(|_| self.is_cancelled()) {
+                    // A cancellation or requeue may have been committed just before, while the task still counted as running.
+                    if let Some(started) = leftovers.take_if(|_| self.is_unwanted()) {
                         stop_attempt(&self.record, &started).await;
                     }
                     return Ok(None);
@@ -201,8 +202,8 @@ impl AttemptReconciler {
     /// Reports that the attempt runs the stored script, if it does and the queue does not know that yet.
     async fn report_stored_script(&self) -> Result<(), ReconcileError> {
         let (task, attempt, node) = (self.task, self.attempt, self.node);
-        let is_known = self.job.stored_task(task.index).is_some_and(|task| task.has_used_stored_script);
-        if self.job.spec.script.is_some()
+        let is_known = self.job.stored_task(task.index).is_some_and(|task| task.marks.has_used_stored_script);
+        if self.job.spec.options.script.as_ref().is_some_and(|script| !script.has_no_file)
             && !is_known
             && self.access_record("read its record", TaskRecord::is_stored_script_used).await?
         {
@@ -211,8 +212,17 @@ impl AttemptReconciler {
         Ok(())
     }
 
-    /// Terminates the processes that outlive the program if the task is cancelled, will be retried, or holds devices
-    /// that the next task gets. Returns the program if they may keep running.
+    /// Records a changed time limit for the job's parent, which reads it each second.
+    async fn pass_time_limit(&self, state: &RecordState) -> Result<(), ReconcileError> {
+        if !self.job.has_new_time_limit() || matches!(state, RecordState::Absent | RecordState::Ended(_)) {
+            return Ok(());
+        }
+        let limit_ms = self.job.spec.time_limit_ms;
+        self.access_record("change its time limit", move |record| record.change_time_limit(limit_ms)).await
+    }
+
+    /// Terminates the processes that outlive the program if the job requests that, or if the task is cancelled, will be
+    /// retried, or holds devices that the next task gets. Returns the program if they may keep running.
     async fn stop_unwanted_descendants(
         &self,
         state: &RecordState,
@@ -223,7 +233,12 @@ impl AttemptReconciler {
         let Some(started) = started else { return Ok(None) };
         let will_retry =
             self.job.stored_task(self.task.index).is_some_and(|task| self.job.will_retry(task, end));
-        if desired == DesiredState::Cancelled || will_retry || self.job.spec.needs_devices() {
+        let spec = &self.job.spec;
+        if desired == DesiredState::Cancelled
+            || will_retry
+            || spec.needs_devices()
+            || spec.options.ends_leftovers
+        {
             stop_attempt(&self.record, &started).await;
             return Ok(None);
         }
@@ -281,10 +296,11 @@ impl AttemptReconciler {
         self.memory_place.is_some_and(|place| place.node != self.node)
     }
 
-    fn is_cancelled(&self) -> bool {
+    /// Returns whether the attempt is cancelled or requeued, or has been followed by another.
+    fn is_unwanted(&self) -> bool {
         let state = self.cluster.state().borrow().clone();
         let task = state.queue.job(self.task.job).and_then(|job| job.stored_task(self.task.index));
-        task.is_some_and(|task| task.cancel.is_some())
+        task.is_some_and(|task| task.must_stop() || task.attempt > self.attempt)
     }
 
     /// Passes the result to the agent and waits for its commit. Then removes the record if that holds nothing else.

@@ -11,6 +11,7 @@
 //! | `away` | the agent, if the task [starts at a guest](super::away) | nothing |
 //! | `stored-script` | the parent, if the [stored script](super::script) runs | nothing |
 //! | `unwanted` | the agent, before it kills the program | a request to kill all processes; empty, or the result to record |
+//! | `time-limit` | the agent, if the job is changed | the new time limit |
 //! | `status` | the parent; the agent for a dead parent | the result |
 //! | `stdout.N`, `stderr.N` | the parent | [output](super::output) |
 //! | `stdout.first`, `stderr.first` | the agent, for the [quota](super::quota) | offset of the first valid output |
@@ -416,6 +417,16 @@ impl TaskRecord {
         self.read_json(STOP_REQUEST_FILE).ok().flatten()
     }
 
+    /// Replaces the time limit in the `launch` file, which the job's parent may have read already.
+    pub(crate) fn change_time_limit(&self, limit_ms: Option<u64>) -> io::Result<()> {
+        self.write_json(TIME_LIMIT_FILE, &limit_ms)
+    }
+
+    /// Returns the time limit, which may be none, if it has been changed.
+    pub(crate) fn new_time_limit_ms(&self) -> Option<Option<u64>> {
+        self.read_json(TIME_LIMIT_FILE).ok().flatten()
+    }
+
     /// Returns whether termination of the attempt was requested.
     pub(crate) fn is_stop_requested(&self) -> bool {
         self.dir.join(STOP_REQUEST_FILE).exists()
@@ -478,6 +489,7 @@ const STATUS_FILE: &str = "status";
 
 const STOP_REQUEST_FILE: &str = "unwanted";
 
+const TIME_LIMIT_FILE: &str = "time-limit";
 const TEMP_EXTENSION: &str = "new";
 
 const REMOVED_EXTENSION: &str = "old";

@@ -158,7 +158,8 @@ impl<'a> Snapshot<'a> {
     #[must_use]
     pub fn plan(&self, own_starts_max: usize) -> Plan<'a> {
         let mut plan = Plan::default();
-        let ready = self.queue.startable_jobs();
+        let mut ready = self.queue.startable_jobs();
+        ready.retain(|(job, _)| job.has_begun(self.now_unix_ms));
         if ready.is_empty() {
             return plan;
         }

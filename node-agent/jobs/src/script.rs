@@ -42,7 +42,7 @@ pub(crate) struct AttemptScript<'a> {
 impl<'a> AttemptScript<'a> {
     /// Returns `None` if the job has no stored script.
     pub(crate) fn of(launch: &'a Launch) -> Option<AttemptScript<'a>> {
-        let stored = launch.script.as_deref()?;
+        let stored = launch.options.script.as_deref()?;
         let (file, arguments) = launch.command.get(stored.path_index..)?.split_first()?;
         Some(AttemptScript { launch, stored, file: Path::new(OsStr::from_bytes(file)), arguments })
     }
@@ -56,7 +56,7 @@ impl<'a> AttemptScript<'a> {
 
     /// Compares the file. The caller must have the owner's credentials and the job's working directory.
     pub(crate) fn has_changed(&self) -> bool {
-        !is_unchanged(self.stored, self.file)
+        self.stored.has_no_file || !is_unchanged(self.stored, self.file)
     }
 
     /// Returns the command that runs the copy. It names the interpreter, because `/run` is often mounted `noexec`.
@@ -137,15 +137,22 @@ const TEMPORARY_SCRIPT_DELAY: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
-    use cluster::queue::{Command, Home, JobOwner, JobSpec, SCRIPT_BYTES_MAX, Submission};
+    use cluster::queue::{Command, Home, JobOptions, JobOwner, JobSpec, SCRIPT_BYTES_MAX, Submission};
     use transport::NodeId;
 
     use super::*;
 
     fn submit(bytes: usize, path_index: usize) -> Command {
         let (text, interpreter) = (vec![b'#'; bytes], vec![b"/bin/sh".to_vec()]);
-        let script = Some(Box::new(StoredScript { text, interpreter, path_index, may_be_temporary: false }));
-        let spec = JobSpec { script, ..JobSpec::new(vec![b"../job.sh".to_vec()], b"/".to_vec(), Home::Any) };
+        let script = Some(Box::new(StoredScript {
+            text,
+            interpreter,
+            path_index,
+            may_be_temporary: false,
+            has_no_file: false,
+        }));
+        let options = JobOptions { script, ..JobOptions::default() };
+        let spec = JobSpec { options, ..JobSpec::new(vec![b"../job.sh".to_vec()], b"/".to_vec(), Home::Any) };
         let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![], name: None };
         Command::Submit(Box::new(Submission { owner, origin: NodeId([1; 32]), spec, at_unix_ms: 7 }))
     }
@@ -164,7 +171,7 @@ mod tests {
         let (dir, mut queue) = (tempfile::tempdir().unwrap(), Queue::default());
         let (wardens, copy) = (dir.path().join("wardens"), dir.path().join("scripts/1-7/job.sh"));
         queue.apply(submit(2, 0)).unwrap();
-        let launch = Launch::for_attempt(queue.job(1).unwrap(), 0, 0, &wardens, &wardens);
+        let launch = Launch::for_attempt(queue.job(1).unwrap(), 0, 0, "n1", &wardens, &wardens);
         AttemptScript::of(&launch).unwrap().write_copy().unwrap();
         // A restarted agent may not know the job yet.
         remove_unused_copies(&wardens, &Queue::default());

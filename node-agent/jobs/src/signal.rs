@@ -7,6 +7,7 @@ use std::collections::HashSet;
 use std::fs;
 use std::time::Instant;
 
+use cluster::queue::SignalTarget;
 use machine::procfs::{self, Process};
 use machine::sys::Errno;
 use rustix::process::Signal;
@@ -68,6 +69,43 @@ pub fn send(
     }
     Ok(())
 }
+
+/// Like [`send`], for some of the attempt's processes. It is no error if there are none.
+///
+/// # Errors
+/// Fails if the user may signal none of those processes, or the kernel refuses.
+pub fn send_to(
+    started: &StartedProcess,
+    target: SignalTarget,
+    signal: Signal,
+    sender_uid: u32,
+    since: Instant,
+) -> Result<(), SignalError> {
+    if target == SignalTarget::All {
+        return send(started, signal, sender_uid, since);
+    }
+    let all = tree::task_processes(started, since);
+    let launchers: HashSet<u32> =
+        all.iter().filter(|process| process.comm == STEP_LAUNCHER_NAME).map(|process| process.pid).collect();
+    let selected = all.iter().filter(|process| match target {
+        // A launcher passes on no signal from homing, and after `exec srun` it is the program.
+        SignalTarget::Shell => {
+            started.is_same_process(process)
+                || process.parent == started.pid && launchers.contains(&started.pid)
+        }
+        SignalTarget::Steps => launchers.contains(&process.parent),
+        SignalTarget::Children | SignalTarget::All => !started.is_same_process(process),
+    });
+    let (allowed, refused): (Vec<_>, Vec<_>) =
+        selected.partition(|process| sender_uid == 0 || may_signal(sender_uid, process));
+    if allowed.is_empty() && !refused.is_empty() {
+        return Err(SignalError::OwnedByOtherUsers);
+    }
+    Ok(allowed.into_iter().try_for_each(|process| tree::signal_process(process, signal))?)
+}
+
+/// The command name (`comm`) of the process whose children are the steps of a task.
+pub const STEP_LAUNCHER_NAME: &str = "srun";
 
 /// Applies the kill(2) rule for unprivileged senders: the target's real or saved uid must be the sender's.
 fn may_signal(sender_uid: u32, process: &Process) -> bool {

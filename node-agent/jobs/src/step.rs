@@ -23,7 +23,7 @@ pub enum DesiredState {
         /// Whether the queue already knows the PID.
         is_pid_reported: bool,
     },
-    /// The attempt was cancelled.
+    /// The attempt was cancelled or requeued.
     Cancelled,
 }
 
@@ -70,11 +70,7 @@ impl DesiredState {
     #[must_use]
     pub fn from_task(task: &Task) -> DesiredState {
         let is_pid_reported = matches!(task.state, TaskState::Running { pid: Some(_), .. });
-        if task.cancel.is_some() {
-            DesiredState::Cancelled
-        } else {
-            DesiredState::Running { is_pid_reported }
-        }
+        if task.must_stop() { DesiredState::Cancelled } else { DesiredState::Running { is_pid_reported } }
     }
 }
 

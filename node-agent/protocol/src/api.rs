@@ -21,7 +21,9 @@ use jobs::{JobRequest, JobResponse};
 
 mod admin;
 pub mod client;
+pub mod details;
 mod forward;
+pub mod job_client;
 pub mod jobs;
 pub mod pages;
 pub mod queue;

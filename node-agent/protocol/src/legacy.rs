@@ -74,7 +74,19 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
         Request::Settings | Request::UserMismatches | Request::NodeWork { .. } => StorageFormat::V2,
         Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => StorageFormat::V2,
         Request::Job(JobRequest::Select(_) | JobRequest::Describe { .. }) => StorageFormat::V2,
-        Request::Job(JobRequest::QueueStatus | JobRequest::ConfigureQueue { .. }) => StorageFormat::V2,
+        Request::Job(JobRequest::QueueStatus) => StorageFormat::V2,
+        Request::Job(JobRequest::ConfigureQueue { changes }) => changes
+            .iter()
+            .map(cluster::queue::SettingChange::required_format)
+            .fold(StorageFormat::V2, Ord::max),
+        Request::Job(
+            JobRequest::Details(_)
+            | JobRequest::Capacity
+            | JobRequest::Update { .. }
+            | JobRequest::Requeue { .. }
+            | JobRequest::CancelWaiting { .. }
+            | JobRequest::KillPart { .. },
+        ) => StorageFormat::V3,
         Request::UsageReport(_) | Request::Metrics | Request::ViewPage(_) => StorageFormat::V2,
         Request::UsableCores | Request::RunReport { .. } => StorageFormat::V3,
         Request::Job(JobRequest::Submit { job, .. }) => {

@@ -126,6 +126,19 @@ pub enum PeerRequest {
     /// Asks how many processes the sender's families at the receiver may adopt. Reply: `Slots`. Sent only to nodes that
     /// advertise this capability.
     Slots(SlotRequest),
+    /// Like `Signal`, for some of the task's processes. An earlier release refuses it.
+    SignalPart {
+        /// The task to signal.
+        task: TaskId,
+        /// Number of the attempt.
+        attempt: u32,
+        /// Signal number, as in signal(7).
+        signal: i32,
+        /// User ID of the requester.
+        uid: u32,
+        /// The processes that get the signal.
+        target: cluster::queue::SignalTarget,
+    },
 }
 
 /// The response to a [`PeerRequest`].

@@ -36,7 +36,7 @@ impl ListingPacer {
     pub(super) async fn wait_for_turn(&self, uid: u32, request: &Request) -> Option<Turn> {
         let (lane, may_wait_for_nodes) = match request {
             Request::ViewPage(_) => (Arc::clone(&self.views), false),
-            Request::Job(JobRequest::Select(_)) => (Arc::clone(&self.jobs), false),
+            Request::Job(JobRequest::Select(_) | JobRequest::Details(_)) => (Arc::clone(&self.jobs), false),
             _ if is_report(request) => (self.report_lane(uid).await, true),
             _ => return None,
         };
@@ -85,7 +85,12 @@ fn is_report(request: &Request) -> bool {
             | Request::NodeWork { .. }
             | Request::UsageReport(_)
             | Request::Metrics
-            | Request::Job(JobRequest::List { .. } | JobRequest::Describe { .. } | JobRequest::QueueStatus)
+            | Request::Job(
+                JobRequest::List { .. }
+                    | JobRequest::Describe { .. }
+                    | JobRequest::QueueStatus
+                    | JobRequest::Capacity
+            )
     ) || matches!(request, Request::AtNode { request, .. } if is_report(request))
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use cluster::queue::SignalTarget;
 use futures::FutureExt;
 use machine::clock::unix_ms;
 use machine::exit::error_chain;
@@ -12,7 +13,7 @@ use tokio::sync::oneshot;
 use transport::NodeId;
 
 use crate::Agent;
-use crate::jobs::OutputPosition;
+use crate::jobs::{OutputPosition, SignalOrder};
 use crate::mover::Refusal;
 use crate::peers::users::answer_user_names;
 use crate::report::bounds::truncate_report;
@@ -122,12 +123,12 @@ impl Agent {
                 return self.jobs.on_peer_output(id, (task, attempt), wanted, uid, reply);
             }
             PeerRequest::Signal { task, attempt, signal, uid } => {
-                let allowed = self.jobs.check_peer_may_act(id, task);
-                let signalled = self.jobs.signal_local_task((task, attempt), signal, uid, Instant::now());
-                return reply_later(reply, async move {
-                    let result = if allowed.is_ok() { signalled.await } else { allowed };
-                    PeerResponse::Signalled(result.map_err(|error| error.to_string().into()))
-                });
+                let order = SignalOrder { signal, target: SignalTarget::All, uid };
+                return reply_later(reply, self.jobs.signal_for_peer(id, (task, attempt), order));
+            }
+            PeerRequest::SignalPart { task, attempt, signal, uid, target } => {
+                let order = SignalOrder { signal, target, uid };
+                return reply_later(reply, self.jobs.signal_for_peer(id, (task, attempt), order));
             }
         };
         // Sending fails only if the peer has disconnected and no longer waits for the reply.

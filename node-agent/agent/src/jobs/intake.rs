@@ -3,7 +3,7 @@
 use cluster::queue::{Command, Dependency, Home, Refused, Reply, Submission, UserLoad};
 use cluster::{ClusterHandle, ProposalId, ProposeError};
 use jobs::pending_submissions::PendingSubmissions;
-use jobs::{capacity, launch};
+use jobs::{capacity, file_pattern, launch};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
 use protocol::api::jobs::{JobResponse, NewJob};
@@ -30,6 +30,9 @@ impl Jobs {
         }
         let state = self.cluster_state();
         state.queue.settings().apply_memory_rules(&mut spec);
+        state.queue.settings().rules.apply(owner.uid, &mut spec).map_err(|why| {
+            submit_failure(ExitCode::Refused, why).with_advice("see the limits and labels: homing queue show")
+        })?;
         if let Some((kind, cap)) = state.queue.settings().exceeded_cap(owner.uid, UserLoad::default(), &spec)
         {
             let reason = format!("one task would exceed your cap of {}", describe_cap(kind, cap));
@@ -52,9 +55,21 @@ impl Jobs {
         // The queue's own check mistakes `%%a` for an index. That check is replicated and must stay the same in all
         // versions, so check here.
         let files = [&spec.setting.stdout, &spec.setting.stderr];
-        if spec.array.is_some() && !files.into_iter().flatten().all(|path| launch::differs_by_task(path)) {
-            let reason = "the tasks of the array would overwrite each other's output, because %% stands for a literal %";
-            return Err(submit_failure(ExitCode::Usage, reason).with_advice("put %a in the file name"));
+        let differs_by_task = match spec.options.has_slurm_patterns {
+            true => file_pattern::differs_by_task,
+            false => launch::differs_by_task,
+        };
+        let needs_own_files = spec.array.is_some() && !spec.options.appends_output;
+        if needs_own_files && !files.into_iter().flatten().all(|path| differs_by_task(path)) {
+            let reason = "the tasks of the array would overwrite each other's output";
+            return Err(match spec.options.has_slurm_patterns {
+                true => submit_failure(ExitCode::Usage, reason)
+                    .with_advice("put %a in the file name, or add --open-mode=append"),
+                false => {
+                    submit_failure(ExitCode::Usage, format!("{reason}, because %% stands for a literal %"))
+                        .with_advice("put %a in the file name")
+                }
+            });
         }
         let nodes = self.node_capacities(context, &state);
         let mut warning = None;
@@ -130,7 +145,13 @@ pub(super) fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
                 (ExitCode::NotFound, "list the jobs: homing jobs --all")
             }
             Refused::NotOwner { .. } => (ExitCode::NotAllowed, "ask its owner or root"),
-            Refused::NameTaken { .. } => (ExitCode::Failed, "choose another name, or cancel that job first"),
+            Refused::OnlyRoot { .. } => (ExitCode::NotAllowed, "ask root"),
+            Refused::InvalidChange(_) | Refused::AlreadyFinished { .. } => {
+                (ExitCode::Refused, "see homing jobs --all")
+            }
+            Refused::NameTaken { .. } => {
+                (ExitCode::Failed, "choose another name, or use --job-name, whose names may repeat")
+            }
             Refused::TooMany | Refused::Full => {
                 (ExitCode::Failed, "wait until some jobs have finished, or use a job array")
             }

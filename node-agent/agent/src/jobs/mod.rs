@@ -45,6 +45,7 @@ pub(super) use usage::JobUsage;
 
 pub(super) mod away;
 mod claim;
+mod details;
 mod error;
 mod freshness;
 mod intake;
@@ -63,7 +64,7 @@ mod settings;
 mod usage;
 mod waiting;
 
-pub(super) use output::OutputPosition;
+pub(super) use output::{OutputPosition, SignalOrder};
 
 #[derive(Debug)]
 pub(super) struct Jobs {
@@ -124,6 +125,8 @@ struct LocalTask {
     pending_end: Option<Command>,
     /// Starts a prefetched task. If it is dropped instead, the task is given back.
     turn: Option<oneshot::Sender<()>>,
+    /// The time limit when the task was last reconciled.
+    time_limit_ms: Option<u64>,
     /// Where the latest claim reserves the task's memory.
     memory_place: Option<MemoryPlace>,
     program: Option<StartedProcess>,
@@ -293,6 +296,8 @@ impl Jobs {
         turn: Option<oneshot::Receiver<()>>,
     ) {
         let local = self.local_tasks.entry(task).or_default();
+        let earlier_limit_ms = std::mem::replace(&mut local.time_limit_ms, job.spec.time_limit_ms);
+        local.needs_reconciling |= job.has_new_time_limit() && earlier_limit_ms != job.spec.time_limit_ms;
         let current = Some((attempt, desired.unwrap_or(DesiredState::Running { is_pid_reported: false })));
         if local.is_reconciling {
             local.needs_reconciling |= local.last_reconciled != current;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use cluster::queue::{Job, TaskId, TaskState};
+use cluster::queue::{Job, SignalTarget, TaskId, TaskState};
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobResponse, TaskOutput};
@@ -18,7 +18,7 @@ use super::requests::JobResult;
 use super::rows::job_or_task_label;
 use super::{Context, Jobs, TaskRecord, peers};
 use crate::mover::Refusal;
-use jobs::launch::expand_placeholders;
+use jobs::launch::stream_paths;
 use jobs::output::{self, OutputChunk, Stream};
 use jobs::signal;
 
@@ -60,6 +60,15 @@ pub(crate) struct OutputPosition {
     pub(crate) offset: u64,
 }
 
+/// A user's request for a signal.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SignalOrder {
+    pub(crate) signal: i32,
+    pub(crate) target: SignalTarget,
+    /// The user with whose permissions the signal is sent.
+    pub(crate) uid: u32,
+}
+
 impl Jobs {
     /// Reads a chunk of an attempt's output for user `uid`, from this node's disk or from the attempt's home.
     pub(super) fn fetch_output(
@@ -73,12 +82,13 @@ impl Jobs {
         let AttemptToRead { task, number: attempt, home, is_over: is_finished, has_next_attempt } = attempt;
         let OutputPosition { stream, offset } = position;
         let summary = format!("cannot read the output of {}", job.task_label(task.index));
-        let [stdout, stderr] = job.spec.output_paths();
+        let node = home.map_or_else(|| "%N".to_owned(), |home| context.peers.name_of(home));
+        let [_, stdout, stderr] = stream_paths(job, task.index, &node);
         let file = match stream {
             Stream::Out => stdout,
             Stream::Err => stderr,
         };
-        let file = file.map(|pattern| expand_placeholders(&pattern, task));
+
         let record = TaskRecord::for_attempt(&self.records_dir, task, attempt);
         let remote = home.filter(|home| *home != self.me.id);
         let remote = remote.map(|home| (context.peers.connection(home), context.peers.name_of(home)));
@@ -135,10 +145,9 @@ impl Jobs {
     pub(super) fn signal_tasks(
         &self,
         context: &Context<'_>,
-        uid: u32,
         job: &Job,
         index: Option<u32>,
-        signal: i32,
+        order: SignalOrder,
     ) -> Result<impl Future<Output = JobResult> + use<>, Failure> {
         let summary = format!("cannot send a signal to {}", job_or_task_label(job, index));
         let (mut local, mut remote, since) = (Vec::new(), Vec::new(), Instant::now());
@@ -146,9 +155,13 @@ impl Jobs {
             let TaskState::Running { node, .. } = task.state else { continue };
             let (task, attempt) = (TaskId { job: job.id, index }, task.attempt);
             if node == self.me.id {
-                local.push(self.signal_local_task((task, attempt), signal, uid, since));
+                local.push(self.signal_local_task((task, attempt), order, since));
             } else {
-                let request = PeerRequest::Signal { task, attempt, signal, uid };
+                let SignalOrder { signal, target, uid } = order;
+                let request = match target {
+                    SignalTarget::All => PeerRequest::Signal { task, attempt, signal, uid },
+                    _ => PeerRequest::SignalPart { task, attempt, signal, uid, target },
+                };
                 remote.push((context.peers.connection(node), context.peers.name_of(node), request));
             }
         }
@@ -181,12 +194,11 @@ impl Jobs {
         })
     }
 
-    /// Sends a signal to a task whose home is this node, with the permissions of user `uid`.
-    pub(crate) fn signal_local_task(
+    /// Sends a signal to a task whose home is this node, with the permissions of the user.
+    fn signal_local_task(
         &self,
         (task, attempt): (TaskId, u32),
-        signal: i32,
-        uid: u32,
+        SignalOrder { signal, target, uid }: SignalOrder,
         since: Instant,
     ) -> impl Future<Output = Result<(), TaskError>> + use<> {
         let (allowed, record) =
@@ -200,9 +212,24 @@ impl Jobs {
             let started = record.read_started_process().map_err(TaskError::UnreadableRecord)?;
             let started =
                 started.filter(|started| started.process().is_some()).ok_or(TaskError::NotRunning)?;
-            Ok(signal::send(&started, signal, uid, since)?)
+            Ok(signal::send_to(&started, target, signal, uid, since)?)
         };
         async move { spawn_blocking(send).await? }
+    }
+
+    /// Sends a signal to a task whose home is this node, at the request of peer `from`.
+    pub(crate) fn signal_for_peer(
+        &self,
+        from: NodeId,
+        (task, attempt): (TaskId, u32),
+        order: SignalOrder,
+    ) -> impl Future<Output = PeerResponse> + use<> {
+        let allowed = self.check_peer_may_act(from, task);
+        let signalled = allowed.map(|()| self.signal_local_task((task, attempt), order, Instant::now()));
+        async move {
+            let result = async { signalled?.await }.await;
+            PeerResponse::Signalled(result.map_err(|error| error.to_string().into()))
+        }
     }
 
     /// Checks that a peer may act for a user on a task: it must be the node where the job was submitted, or a Raft

@@ -26,7 +26,7 @@ impl Jobs {
         let homes: Vec<String> = members.filter(|name| submission.spec.allows_home(name)).cloned().collect();
         let comparison = NameComparison::with_nodes(context.peers, |node| submission.spec.allows_home(node));
         let starts_here = matches!(&submission.spec.home, Home::Node(home) if *home == self.me.name);
-        let may_store_name = self.raft.format() >= StorageFormat::V2;
+        let may_store_name = self.raft.format().max(submission.spec.required_format()) >= StorageFormat::V2;
         async move {
             let uid = submission.owner.uid;
             let name = match fetch_user_name(uid).await {

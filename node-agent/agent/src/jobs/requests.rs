@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cluster::ClusterHandle;
-use cluster::queue::{Command, Job, Queue, TaskId};
+use cluster::queue::{Command, Job, JobChange, Queue, SignalTarget, TaskId};
 use jobs::propose;
 use jobs::schedule::Snapshot;
+use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobFilter, JobRequest, JobResponse};
 use protocol::api::{Request, Response};
 
 use super::freshness::ReplicaFreshness;
-use super::output::{AttemptToRead, OutputPosition};
+use super::output::{AttemptToRead, OutputPosition, SignalOrder};
 use super::rows::{JobRowBuilder, owner_name};
 use super::{Context, Jobs, intake, settings};
 use crate::Event;
@@ -94,15 +95,42 @@ impl Jobs {
                 let position = OutputPosition { stream, offset };
                 respond_later(reply, self.fetch_output(context, caller.uid, &job, attempt, position));
             }
+            JobRequest::Details(query) => respond(&reply, Ok(self.details(context, caller, &query))),
+            JobRequest::Capacity => {
+                respond(&reply, Ok(JobResponse::Capacity(Box::new(self.cluster_capacity(context)))));
+            }
             JobRequest::Kill { job, signal } => {
+                let request = JobRequest::KillPart { job, signal, target: SignalTarget::All };
+                return self.try_handle_request(context, caller, request, reply);
+            }
+            JobRequest::KillPart { job, signal, target } => {
                 let (job, index) = self.find_accessible_job(caller, &job)?;
-                let uid = caller.signalling_uid(job.owner.uid);
-                respond_later(reply, self.signal_tasks(context, uid, &job, index, signal)?);
+                let order = SignalOrder { signal, target, uid: caller.signalling_uid(job.owner.uid) };
+                respond_later(reply, self.signal_tasks(context, &job, index, order)?);
+            }
+            JobRequest::Update { job, changes } => {
+                let summary = format!("cannot change {job}");
+                let (job, by) = (self.find_whole_job(caller, &job, &summary)?, caller.uid);
+                respond_later(reply, propose_command(handle, Command::Update { job, by, changes }, summary));
+            }
+            JobRequest::CancelWaiting { job } => {
+                let summary = format!("cannot cancel {job}");
+                let job = self.find_whole_job(caller, &job, &summary)?;
+                let command = Command::CancelWaiting { job, by: caller.uid, at_unix_ms: unix_ms() };
+                respond_later(reply, propose_command(handle, command, summary));
+            }
+            JobRequest::Requeue { job } => {
+                let summary = format!("cannot requeue {job}");
+                let (job, index) = self.find_accessible_job(caller, &job)?;
+                let command =
+                    Command::Update { job: job.id, by: caller.uid, changes: vec![JobChange::Requeue(index)] };
+                respond_later(reply, propose_command(handle, command, summary));
             }
             JobRequest::Hold { job } => {
                 let summary = format!("cannot hold {job}");
                 let (job, by) = (self.find_whole_job(caller, &job, &summary)?, caller.uid);
-                respond_later(reply, propose_command(handle, Command::Hold { job, by }, summary));
+                let is_own = self.cluster_state().queue.job(job).is_some_and(|job| job.owner.uid == by);
+                respond_later(reply, hold(handle, job, by, by == 0 && !is_own, summary));
             }
             JobRequest::Resume { job } => {
                 let summary = format!("cannot resume {job}");
@@ -204,7 +232,18 @@ pub(super) fn find_job_in(
             (queue.job(id), "it ended long ago, and its record has been removed")
         }
         Some(id) => (queue.job(id), "no job has this number"),
-        None => (queue.job_by_name(text, caller.uid), "none of your jobs has this name"),
+        None => match queue.jobs_by_name(text, caller.uid)[..] {
+            [first, .., last] => {
+                let reason = format!(
+                    "several of your unfinished jobs have this name, from {} to {}",
+                    first.id, last.id
+                );
+                let failure =
+                    Failure::new(ExitCode::Usage, format!("cannot determine which job {text} is"), reason);
+                return Err(failure.with_advice("use its number: homing jobs"));
+            }
+            ref found => (found.first().copied(), "none of your jobs has this name"),
+        },
     };
     let job = job.ok_or_else(|| missing(reason_if_missing))?;
     if let Some(index) = index.filter(|index| job.spec.array.is_none() || !job.has_task(*index)) {
@@ -220,6 +259,18 @@ pub(super) type JobResult = Result<JobResponse, Failure>;
 async fn propose_command(handle: ClusterHandle, command: Command, summary: String) -> JobResult {
     propose(&handle, command).await.map_err(|error| intake::proposal_failure(&summary, &error))?;
     Ok(JobResponse::Done)
+}
+
+/// Holds a job. Root's hold of another user's job is an ordinary one in a cluster that has nodes of earlier releases.
+async fn hold(handle: ClusterHandle, job: u64, by: u32, is_binding: bool, summary: String) -> JobResult {
+    if is_binding {
+        let command = Command::Update { job, by, changes: vec![JobChange::HoldAsRoot] };
+        match propose_command(handle.clone(), command, summary.clone()).await {
+            Err(failure) if failure.code == ExitCode::Version => {}
+            result => return result,
+        }
+    }
+    propose_command(handle, Command::Hold { job, by }, summary).await
 }
 
 /// Replies to a client from a background task, once `response` has completed.

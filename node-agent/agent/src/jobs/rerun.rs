@@ -53,13 +53,14 @@ pub(super) fn describe(job: &Job, index: Option<u32>, only_failed: bool) -> Resu
         };
         spec.array = Some(subset.map_err(|error| refuse(&error))?);
     }
-    if let Some(script) = &mut spec.script {
+    if let Some(script) = &mut spec.options.script {
         script.may_be_temporary = false;
     }
     // Two unfinished jobs cannot share a name.
     spec.name.take_if(|_| !job.is_finished());
     // The dependencies may have failed or been evicted since, and either would refuse the new job.
     spec.after.clear();
+    (spec.options.starts_held, spec.options.begin_unix_ms) = (false, None);
     // A submission replaces all limits, including those that encode these settings.
     [spec.setting.stdout, spec.setting.stderr] = job.spec.output_paths();
     spec.setting.limits.clear();

@@ -59,7 +59,9 @@ impl Jobs {
                 *attempt = Some(selected.number);
                 Subject::Homes(selected.home.filter(|_| is_stored(&job, *stream)).into_iter().collect())
             }
-            JobRequest::Kill { .. } => Subject::Homes(running_homes(&job, index)),
+            JobRequest::Kill { .. } | JobRequest::KillPart { .. } => {
+                Subject::Homes(running_homes(&job, index))
+            }
             _ => {
                 let runs_here = running_homes(&job, None).contains(&me);
                 // An array outlives its tasks here, and this node's permission may end before a server checks it. So

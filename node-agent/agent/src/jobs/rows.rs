@@ -1,13 +1,14 @@
 //! Builds the rows that `homing jobs` displays.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use cluster::State as ClusterState;
 use cluster::queue::{AttemptEnd, Job, ProgramSpec, Task, TaskId, TaskState, UsageRecord};
 use machine::accounts::user_name;
+use machine::clock::unix_ms;
 use machine::units::format_mib;
 use protocol::api::jobs::{JobResponse, JobRow};
 use protocol::api::runs::RunReport;
@@ -38,6 +39,7 @@ pub(super) struct JobRowBuilder<'a> {
     counted_state: OnceCell<Arc<ClusterState>>,
     /// Computed for the first row that needs it, because it takes a scheduling pass.
     waiting_notes: OnceCell<WaitingNotes>,
+    waiting_singletons: OnceCell<HashMap<u64, u64>>,
     /// The reported resource usage of each task. A report is included only if it comes from the task's home, is for its
     /// latest attempt, and agrees with the job queue on whether that attempt has ended.
     usage: BTreeMap<TaskId, &'a TaskUsage>,
@@ -79,7 +81,16 @@ impl<'a> JobRowBuilder<'a> {
         });
         let usage = current.collect();
         let (counted_state, waiting_notes) = (OnceCell::new(), OnceCell::new());
-        JobRowBuilder { jobs, context, caller, cluster_state, counted_state, waiting_notes, usage }
+        JobRowBuilder {
+            jobs,
+            context,
+            caller,
+            cluster_state,
+            counted_state,
+            waiting_notes,
+            waiting_singletons: OnceCell::new(),
+            usage,
+        }
     }
 
     /// Returns the row of the job or task that the user has named.
@@ -136,7 +147,7 @@ impl<'a> JobRowBuilder<'a> {
         let counted = if task_index.is_none() && end.is_none() { self.job_for_counting(job) } else { job };
         JobRow {
             id: job_or_task_label(job, index),
-            name: job.spec.name.clone(),
+            name: job.spec.any_name().map(str::to_owned),
             command: command_text(job, task_index, may_read),
             user: owner_name(job, owner),
             state: state_label(subject).into(),
@@ -240,8 +251,9 @@ impl<'a> JobRowBuilder<'a> {
             let unreachable =
                 peers.members.iter().find(|node| node.id == home && peers.state_of(home) != NodeState::Ok);
             let unreachable = unreachable.map(|node| format!("its home {} does not answer", node.name));
-            let cancelling =
-                task.filter(|task| task.cancel.is_some()).map(|_| "it is being cancelled".to_owned());
+            let cancelling = task.filter(|task| task.must_stop()).map(|task| {
+                format!("it is being {}", if task.cancel.is_some() { "cancelled" } else { "requeued" })
+            });
             let notes: Vec<String> = [cancelling, unreachable, obstacle].into_iter().flatten().collect();
             return notes.join("; ");
         }
@@ -257,7 +269,15 @@ impl<'a> JobRowBuilder<'a> {
             return String::new();
         }
         if job.held {
-            return "held".into();
+            return if job.is_held_by_root() { "held by root" } else { "held" }.into();
+        }
+        let singletons =
+            || self.waiting_singletons.get_or_init(|| self.cluster_state.queue.waiting_singletons());
+        if let Some(first) = job.spec.options.is_singleton.then(|| singletons().get(&job.id)).flatten() {
+            return format!("waits for job {first}, which has the same name");
+        }
+        if let Some(wait_ms) = job.spec.options.begin_unix_ms.and_then(|begin| begin.checked_sub(unix_ms())) {
+            return format!("may begin in {} s", wait_ms.div_ceil(1000));
         }
         if !job.waits_for.is_empty() {
             let jobs: Vec<String> =
@@ -304,7 +324,7 @@ fn task_range(job: &Job, task_index: Option<u32>) -> RangeInclusive<TaskId> {
 fn stored_script_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>) -> Option<String> {
     let note = "started from the stored script, because its file was changed or missing";
     match (task_index, job.stored_script_task_count()) {
-        (Some(_), _) => task?.has_used_stored_script.then(|| note.to_owned()),
+        (Some(_), _) => task?.marks.has_used_stored_script.then(|| note.to_owned()),
         (None, 0) => None,
         (None, count) => Some(format!("{count} of {} tasks {note}", job.task_count())),
     }
@@ -334,7 +354,7 @@ fn state_label(JobOrTask { job, task_index, task, attempt_end: end }: JobOrTask<
     }
 }
 
-fn command_text(job: &Job, task_index: Option<u32>, in_full: bool) -> String {
+pub(super) fn command_text(job: &Job, task_index: Option<u32>, in_full: bool) -> String {
     let words: &[Vec<u8>] = match &job.spec.program {
         ProgramSpec::Command(words) => words,
         ProgramSpec::Lines(lines) => {

@@ -2,17 +2,19 @@
 
 use std::time::Duration;
 
-use cluster::queue::AttemptEnd;
-use machine::away_task::AwayMark;
+use cluster::queue::{AttemptEnd, EarlySignal};
+
 use machine::losses::LossReportFile;
 use machine::sys::Errno;
 use machine::sys::wait::{Event, reap_with_usage};
+use rustix::process::Signal;
 use tokio::signal::unix;
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::signals::ParentSignals;
+use super::time_limit::TimeLimit;
 use crate::record::{StartedProcess, TaskRecord};
 use crate::tree::{self, SIGTERM_GRACE_PERIOD};
 use crate::usage::ReapedUsage;
@@ -25,29 +27,6 @@ pub(super) struct Supervisor {
     /// The reaper task, which finishes when the parent has no children left.
     reaper: JoinHandle<()>,
     usage: watch::Receiver<ReapedUsage>,
-}
-
-/// The deadline of an attempt. Time in which the task waits for memory does not count.
-pub(super) struct TimeLimit {
-    deadline: Option<Instant>,
-    mark: Option<AwayMark>,
-    /// The time of the last update, if the task was waiting then.
-    waiting_at: Option<Instant>,
-}
-
-impl TimeLimit {
-    pub(super) fn new(deadline: Option<Instant>, mark: Option<AwayMark>) -> TimeLimit {
-        TimeLimit { deadline, mark, waiting_at: None }
-    }
-
-    /// Returns the deadline, unless there is none or the task is waiting.
-    fn update(&mut self) -> Option<Instant> {
-        let now = Instant::now();
-        self.deadline = self.deadline?.checked_add(now - self.waiting_at.unwrap_or(now));
-        let is_waiting = self.mark.as_ref().is_some_and(|mark| mark.is_gate_closed() || mark.needs_home());
-        self.waiting_at = is_waiting.then_some(now);
-        self.deadline.filter(|_| !is_waiting)
-    }
 }
 
 /// The reason why the whole process tree must be terminated.
@@ -75,7 +54,8 @@ impl Supervisor {
         losses: LossReportFile,
         signals: &mut ParentSignals,
     ) -> AttemptEnd {
-        let (mut exit, mut deadline) = (None, time_limit.update());
+        let mut exit = None;
+        time_limit.update(&self.record);
         let stop = loop {
             let poll_at = Instant::now() + STOP_POLL_INTERVAL;
             tokio::select! {
@@ -83,13 +63,16 @@ impl Supervisor {
                 signal = signals.recv() => if let Some(signal) = signal {
                     tree::signal_as_root(&self.program, signal).await;
                 },
-                () = sleep_until(deadline.map_or(poll_at, |deadline| deadline.min(poll_at))) => {}
+                () = sleep_until(time_limit.next_event().map_or(poll_at, |at| at.min(poll_at))) => {}
             }
             let shutdown = signals.shutdown_end().await.map(StopReason::FoundByParent);
-            deadline = time_limit.update();
-            let stop = self.reason_to_stop(deadline, &losses).or(shutdown);
+            time_limit.update(&self.record);
+            let stop = self.reason_to_stop(&time_limit, &losses).or(shutdown);
             if stop.is_some() || exit.is_some() {
                 break stop;
+            }
+            if let Some(early) = time_limit.take_due_signal() {
+                self.announce_time_limit(early).await;
             }
         };
         if let Some(StopReason::FoundByParent(_)) = stop {
@@ -142,13 +125,22 @@ impl Supervisor {
         }
     }
 
-    fn reason_to_stop(&self, deadline: Option<Instant>, losses: &LossReportFile) -> Option<StopReason> {
+    /// Sends the signal that the job has requested, with its owner's permissions.
+    async fn announce_time_limit(&self, EarlySignal { signal, target, .. }: EarlySignal) {
+        let (program, now) = (self.program.clone(), Instant::now().into_std());
+        let Some((signal, uid)) = Signal::from_named_raw(signal).zip(program.owner) else { return };
+        let sent = spawn_blocking(move || crate::signal::send_to(&program, target, signal, uid, now)).await;
+        if let Ok(Err(error)) = sent {
+            tracing::warn!(%error, "cannot send the signal before the time limit");
+        }
+    }
+
+    fn reason_to_stop(&self, time_limit: &TimeLimit, losses: &LossReportFile) -> Option<StopReason> {
         if self.record.is_stop_requested() {
             return Some(StopReason::RequestedByAgent);
         }
         let lost = losses.first_reason().map(|reason| AttemptEnd::Lost { reason });
-        let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
-        lost.or(is_late.then_some(AttemptEnd::TimeLimit)).map(StopReason::FoundByParent)
+        lost.or(time_limit.has_expired().then_some(AttemptEnd::TimeLimit)).map(StopReason::FoundByParent)
     }
 }
 

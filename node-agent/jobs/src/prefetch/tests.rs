@@ -121,7 +121,7 @@ impl HomeModel {
             return;
         }
         let (job, path) = (self.queue.job(TASK.job).unwrap(), self.dir.path());
-        let launch = Launch { is_prefetched, ..Launch::for_attempt(job, TASK.index, 0, path, path) };
+        let launch = Launch { is_prefetched, ..Launch::for_attempt(job, TASK.index, 0, "n1", path, path) };
         self.record().create(&launch).unwrap();
         let lock = match self.record().inspect().unwrap() {
             RecordState::Prefetched(lock) if is_prefetched => Some(lock),

@@ -53,6 +53,9 @@ fn open_output(path: &Path, launch: &Launch, stream: impl AsFd) -> Result<File, 
         |file: fs::Metadata| file.is_file() && file.modified().is_ok_and(|at| at >= submitted);
     let continues = launch.attempt > 0 && fs::metadata(path).is_ok_and(is_written_by_job);
     let open = || -> io::Result<File> {
+        if launch.options.appends_output {
+            return File::options().append(true).create(true).open(path);
+        }
         let mut file = File::options().write(true).create(true).truncate(!continues).open(path)?;
         // Avoid `O_APPEND`, which would keep a program from seeking back to rewrite a header.
         if continues {

@@ -54,7 +54,7 @@ impl AttemptReconciler {
         let is_claimed = self.propose_ends_and_claim(earlier_ends, prepared.is_some()).await;
         let (Some(lock), Some(parent), true) = (lock?, prepared, is_claimed?) else { return Ok(None) };
         let has_turn = matches!(timeout(PREFETCH_TIMEOUT, turn).await, Ok(Ok(())));
-        if has_turn && !self.is_cancelled() {
+        if has_turn && !self.is_unwanted() {
             parent.start(Some(lock));
             return Ok(Some(parent));
         }
@@ -90,8 +90,14 @@ impl AttemptReconciler {
     /// Creates the record. Returns its lock if the task is to be prefetched, unless an existing record prevents that.
     async fn create_record(&self, is_prefetched: bool) -> Result<Option<RecordLock>, ReconcileError> {
         let (index, attempt) = (self.task.index, self.attempt);
-        let mut launch =
-            Launch::for_attempt(&self.job, index, attempt, &self.agent_socket, &self.wardens_dir);
+        let mut launch = Launch::for_attempt(
+            &self.job,
+            index,
+            attempt,
+            &self.names.node,
+            &self.agent_socket,
+            &self.wardens_dir,
+        );
         launch.is_prefetched = is_prefetched;
         if launch.setting.has_slurm_variables {
             launch.setting.env.extend(slurm::variables(&self.job, index, attempt, &self.names));

@@ -75,7 +75,7 @@ fn assert_records_match_queue(dir: &Path, state: &State) {
     assert_eq!(records.len(), 7);
     for (task, record) in records.into_iter().filter(|(_, record)| !record.is_empty_marker()) {
         let (launch, job) = (record.read_launch().unwrap(), state.queue.job(task.job).unwrap());
-        let expected = Launch::for_attempt(job, task.index, 0, &launch.agent, &launch.wardens);
+        let expected = Launch::for_attempt(job, task.index, 0, "n1", &launch.agent, &launch.wardens);
         assert_eq!((launch.task, launch.submitted_unix_ms), (task, job.at_unix_ms));
         assert_eq!((&launch.command, &launch.setting.dir), (&expected.command, &expected.setting.dir));
         assert!(record.read_started_process().unwrap().is_some());

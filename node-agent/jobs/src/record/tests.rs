@@ -17,7 +17,7 @@ fn launch() -> Launch {
         wardens: "/run/none".into(),
         boot_id: Some(procfs::boot_id()),
         is_prefetched: false,
-        script: None,
+        options: cluster::queue::JobOptions::default(),
     }
 }
 

@@ -56,6 +56,10 @@ impl JobRequest {
         match self {
             JobRequest::Output { job, .. }
             | JobRequest::Kill { job, .. }
+            | JobRequest::KillPart { job, .. }
+            | JobRequest::Update { job, .. }
+            | JobRequest::Requeue { job }
+            | JobRequest::CancelWaiting { job }
             | JobRequest::Hold { job, .. }
             | JobRequest::Resume { job, .. }
             | JobRequest::Cancel { job, .. } => Some(job),

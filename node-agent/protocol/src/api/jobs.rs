@@ -1,9 +1,11 @@
 //! Requests and responses about submitted jobs.
 
-use cluster::queue::{JobOwner, JobSpec, OsBytes, TaskId};
+use cluster::queue::{JobChange, JobOwner, JobSpec, OsBytes, SignalTarget, TaskId};
 use jobs::output::{OutputChunk, Stream};
 use serde::{Deserialize, Serialize};
 use transport::wire::added;
+
+use super::details::{ClusterCapacity, DetailsCursor, DetailsQuery, TaskDetails};
 
 /// A query or command about jobs. A job is identified by its number, by `JOB_INDEX` or by its name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +85,36 @@ pub enum JobRequest {
         /// The changes, which are applied together.
         changes: Vec<cluster::queue::SettingChange>,
     },
+    /// Lists tasks with all that the queue knows of them. Reply: `Details`.
+    Details(DetailsQuery),
+    /// Requests the capacity of the nodes. Reply: `Capacity`.
+    Capacity,
+    /// Changes an unfinished job. Reply: `Done`.
+    Update {
+        /// The job, as the user names it.
+        job: String,
+        /// The changes, which are applied together.
+        changes: Vec<JobChange>,
+    },
+    /// Stops the running tasks of a job, and lets them wait for another attempt. Reply: `Done`.
+    Requeue {
+        /// The job or task, as the user names it.
+        job: String,
+    },
+    /// Cancels the waiting tasks of a job. Reply: `Done`.
+    CancelWaiting {
+        /// The job, as the user names it.
+        job: String,
+    },
+    /// Like `Kill`, for some of the processes of each task.
+    KillPart {
+        /// The job or task, as the user names it.
+        job: String,
+        /// Signal number, as in signal(7).
+        signal: i32,
+        /// The processes that get the signal.
+        target: SignalTarget,
+    },
 }
 
 /// Selects jobs, or the tasks of one job. A row must meet every condition, and the default selects all jobs.
@@ -159,6 +191,15 @@ pub enum JobResponse {
     Description(Box<NewJob>),
     /// The queue's settings, users and devices.
     Queue(Box<super::queue::QueueReport>),
+    /// A list of tasks.
+    Details {
+        /// The tasks, by job and index.
+        rows: Vec<TaskDetails>,
+        /// Where the next reply starts, if further tasks match.
+        next: Option<DetailsCursor>,
+    },
+    /// The capacity of the nodes.
+    Capacity(Box<ClusterCapacity>),
 }
 
 /// A chunk of a task's output.

@@ -18,8 +18,7 @@ impl Jobs {
         for (process, task) in &mut tasks {
             task.settled_at = None;
             // A cancelled task may run its handler for SIGTERM.
-            let is_wanted =
-                |job: &Job| job.stored_task(task.id.index).is_some_and(|task| task.cancel.is_none());
+            let is_wanted = |job: &Job| job.stored_task(task.id.index).is_some_and(|task| !task.must_stop());
             let waiting = task
                 .reservation(&state)
                 .filter(|(job, away)| away.home_wait.is_some() && is_wanted(job) && task.mark.needs_home());

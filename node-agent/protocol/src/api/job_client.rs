@@ -1,0 +1,173 @@
+//! A client for requests about jobs that outlasts restarts of its agent.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use cluster::ProposalId;
+use machine::exit::{ExitCode, Failure};
+use tokio::time::{Instant, sleep};
+use transport::wire;
+
+use super::client::{self, Client};
+use super::details::{DetailsQuery, QUERIED_JOBS_MAX, TaskDetails};
+use super::jobs::{JobRequest, JobResponse, JobRow, NewJob};
+use super::{Request, Response};
+
+/// A connection to the agent that is reopened if the agent restarts within a minute.
+#[derive(Debug)]
+pub struct JobClient {
+    socket: PathBuf,
+    client: Option<Client>,
+}
+
+impl JobClient {
+    /// Connects to the agent.
+    ///
+    /// # Errors
+    /// Fails like [`Client::connect`], unless an agent has been killed and may be restarted.
+    pub async fn connect(socket: &Path) -> Result<JobClient, Failure> {
+        let client = match Client::connect(socket).await {
+            Err(failure) if failure.code == ExitCode::NoAgent && socket.exists() => None,
+            client => Some(client?),
+        };
+        Ok(JobClient { socket: socket.to_owned(), client })
+    }
+
+    /// Sends a request, and repeats it if the agent dies before it replies.
+    ///
+    /// # Errors
+    /// Fails like [`Client::request`].
+    pub async fn request(&mut self, request: &JobRequest) -> Result<JobResponse, Failure> {
+        let deadline = Instant::now() + AGENT_RESTART_TIMEOUT;
+        loop {
+            let result = self.request_once(request).await;
+            let is_agent_gone = result.as_ref().is_err_and(|failure| failure.code == ExitCode::NoAgent);
+            if self.client.is_some() || !is_agent_gone || Instant::now() >= deadline {
+                return result;
+            }
+            sleep(RECONNECT_INTERVAL).await;
+        }
+    }
+
+    /// Sends a request that must not take effect twice.
+    ///
+    /// # Errors
+    /// Fails like [`Client::request`].
+    pub async fn request_once(&mut self, request: &JobRequest) -> Result<JobResponse, Failure> {
+        let client = match &mut self.client {
+            Some(client) => client,
+            none => none.insert(Client::connect(&self.socket).await?),
+        };
+        let result = send(client, request.clone()).await;
+        self.client.take_if(|client| client.is_disconnected());
+        result
+    }
+
+    /// Checks the size of a job, and returns the ID with which any number of requests submit it once.
+    ///
+    /// # Errors
+    /// Fails if the job is too long for a message, and like [`Client::request`].
+    pub async fn prepare_submission(&mut self, job: &NewJob) -> Result<ProposalId, Failure> {
+        // An agent closes the connection on an oversized request, which looks like a killed agent.
+        let encoded = wire::check_round_trip(job).and_then(|()| wire::extensible::encode(job));
+        encoded.map_err(|error| {
+            Failure::from_error(ExitCode::Failed, "cannot submit the job: it is too long", &error)
+                .with_advice("put long arguments into a file, or split the job")
+        })?;
+        match self.request(&JobRequest::SubmissionId).await? {
+            JobResponse::SubmissionId(id) => Ok(id),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    /// Returns the row of a job or task.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no such job.
+    pub async fn find_job(&mut self, job: &str) -> Result<JobRow, Failure> {
+        match self.request(&JobRequest::Find { job: job.to_owned() }).await? {
+            JobResponse::Row(row) => Ok(*row),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    /// Returns all tasks that match a query, which may name any number of jobs.
+    ///
+    /// # Errors
+    /// Fails like [`Client::request`].
+    pub async fn details(&mut self, query: &DetailsQuery) -> Result<Vec<TaskDetails>, Failure> {
+        let (mut tasks, mut jobs) = (Vec::new(), query.jobs.clone());
+        jobs.sort_unstable();
+        jobs.dedup();
+        for jobs in jobs.chunks(QUERIED_JOBS_MAX).chain(jobs.is_empty().then_some(&[][..])) {
+            let mut cursor = Some(query.start);
+            while let Some(start) = cursor {
+                let request =
+                    JobRequest::Details(DetailsQuery { jobs: jobs.to_vec(), start, ..query.clone() });
+                let response = self.request(&request).await?;
+                let JobResponse::Details { rows, next } = response else {
+                    return Err(unexpected_reply(&response));
+                };
+                tasks.extend(rows);
+                cursor = next;
+            }
+        }
+        Ok(tasks)
+    }
+
+    /// Looks up a job, passes it to `on_found`, and waits for it to finish.
+    ///
+    /// # Errors
+    /// Fails like [`JobClient::find_job`].
+    pub async fn wait_for_job(
+        &mut self,
+        job: &str,
+        on_found: impl FnOnce(&JobRow),
+    ) -> Result<JobRow, Failure> {
+        let mut pause = JOB_POLL_INTERVAL_MIN;
+        let mut row = self.find_job(job).await?;
+        on_found(&row);
+        let mut last_reply = Instant::now();
+        while row.code.is_none() {
+            // A user's connections are limited, and a workflow manager runs one waiting command for each job.
+            self.client.take_if(|_| pause == JOB_POLL_INTERVAL_MAX);
+            sleep(pause).await;
+            pause = (pause * 2).min(JOB_POLL_INTERVAL_MAX);
+            // Poll by ID, since the name may have been reused by another job.
+            match self.find_job(&row.id).await {
+                Ok(now) => (row, last_reply) = (now, Instant::now()),
+                // A restarted agent may not know the queue until it has reached a Raft server.
+                Err(failure)
+                    if failure.code == ExitCode::NoAgent && last_reply.elapsed() < AGENT_RESTART_TIMEOUT => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(row)
+    }
+}
+
+/// Sends one request about jobs on an open connection.
+///
+/// # Errors
+/// Fails like [`Client::request`].
+pub async fn send(client: &mut Client, request: JobRequest) -> Result<JobResponse, Failure> {
+    match client.request(&Request::Job(request), |_, _| {}).await? {
+        Response::Job(response) => Ok(response),
+        other => Err(client::unexpected_reply(&other)),
+    }
+}
+
+/// Returns the failure for a response that does not match its request.
+#[must_use]
+pub fn unexpected_reply(response: &JobResponse) -> Failure {
+    client::unexpected_reply(&Response::Job(response.clone()))
+}
+
+/// Initial interval for polling a job. It is short, so that short jobs are noticed quickly.
+const JOB_POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const JOB_POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
+
+/// How long to wait for an agent that has gone away to come back.
+const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
