@@ -1,0 +1,117 @@
+//! The environment of a job. Of Slurm's variables, a task's home sets [some more](jobs::slurm).
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+
+use cluster::queue::{TaskArray, WHOLE_CLUSTER_PARTITION};
+use jobs::slurm::host_name;
+use machine::accounts::look_up_user_name;
+
+/// What a job has requested, as its script learns it from variables.
+#[derive(Clone, Debug)]
+pub struct Allocation<'a> {
+    /// The job's name.
+    pub name: String,
+    /// The cores of the whole job.
+    pub cpus: u32,
+    /// The number of Slurm's tasks, if it is to be set.
+    pub tasks: Option<u32>,
+    /// The cores of each such task, if they are to be set.
+    pub cpus_per_task: Option<u32>,
+    /// The memory of the whole job, if it is to be set.
+    pub memory_bytes: Option<u64>,
+    /// The number of GPUs.
+    pub gpus: Option<u32>,
+    /// The indices of the tasks.
+    pub array: Option<&'a TaskArray>,
+    /// Variables that repeat the value of one option.
+    pub echoed: BTreeMap<&'static str, String>,
+    /// Whether the job inherits the whole environment of this process.
+    pub inherits_all: bool,
+}
+
+impl Allocation<'_> {
+    /// Returns Slurm's variables for a job that is submitted from `submit_dir`.
+    #[must_use]
+    pub fn variables(self, submit_dir: &Path) -> Vec<(&'static str, OsString)> {
+        let mut variables: BTreeMap<&str, String> =
+            FIXED.iter().map(|(name, value)| (*name, (*value).into())).collect();
+        for (name, default) in [("TMPDIR", "/tmp"), ("SLURM_CONF", "/etc/slurm/slurm.conf")] {
+            if !self.inherits_all || std::env::var_os(name).is_none_or(|value| value.is_empty()) {
+                variables.insert(name, default.into());
+            }
+        }
+        variables.extend([
+            ("SLURM_JOB_NAME", self.name),
+            ("SLURM_JOB_USER", look_up_user_name(rustix::process::geteuid().as_raw())),
+            ("SLURM_SUBMIT_HOST", host_name()),
+        ]);
+        let of_array = |number: fn(&TaskArray) -> u32| self.array.map(number);
+        let numbers = [
+            ("SLURM_CPUS_ON_NODE", Some(self.cpus)),
+            ("SLURM_JOB_CPUS_PER_NODE", Some(self.cpus)),
+            ("SLURM_CPUS_PER_TASK", self.cpus_per_task),
+            ("SLURM_NTASKS", self.tasks),
+            ("SLURM_NPROCS", self.tasks),
+            ("SLURM_GPUS_ON_NODE", self.gpus),
+            ("SLURM_ARRAY_TASK_COUNT", of_array(TaskArray::task_count)),
+            ("SLURM_ARRAY_TASK_MIN", of_array(TaskArray::first)),
+            ("SLURM_ARRAY_TASK_MAX", of_array(|array| array.indices().last().unwrap_or_default())),
+            ("SLURM_ARRAY_TASK_STEP", of_array(TaskArray::step)),
+        ];
+        variables.extend(numbers.into_iter().filter_map(|(name, number)| Some((name, number?.to_string()))));
+        variables.extend(self.memory_bytes.map(|bytes| ("SLURM_MEM_PER_NODE", (bytes >> 20).to_string())));
+        variables.extend(self.echoed);
+        let variables = variables.into_iter().map(|(name, value)| (name, value.into()));
+        variables.chain([("SLURM_SUBMIT_DIR", submit_dir.into())]).collect()
+    }
+}
+
+/// Iterates over the variables that a job inherits from this process: the basic ones, or `all` but those that describe
+/// a task, because this process may itself be one.
+pub fn inherited(all: bool, is_for_slurm: bool) -> impl Iterator<Item = (OsString, OsString)> {
+    let is_basic = |name: &OsStr| {
+        name.to_str().is_some_and(|name| BASIC_VARIABLES.contains(&name) || name.starts_with("LC_"))
+    };
+    let describes_submitter = move |name: &OsStr| {
+        name.to_str()
+            .is_some_and(|name| jobs::launch::is_task_variable(name) || is_for_slurm && is_optional(name))
+    };
+    std::env::vars_os().filter(move |(name, _)| all && !describes_submitter(name) || is_basic(name))
+}
+
+/// Returns whether only some Slurm scripts get this variable. A script must not inherit it from a job that submits it.
+#[must_use]
+pub fn is_optional(name: &str) -> bool {
+    let prefixes =
+        ["ARRAY_", "NTASKS", "NPROCS", "MEM_PER_", "CPUS_PER_", "GPUS", "JOB_ACCOUNT", "OPEN_MODE", "STEP"];
+    name.strip_prefix("SLURM_").is_some_and(|rest| prefixes.iter().any(|prefix| rest.starts_with(prefix)))
+}
+
+/// Returns this process's umask, which can be read only by setting it.
+#[must_use]
+pub fn own_umask() -> u32 {
+    let mask = rustix::process::umask(rustix::fs::Mode::empty());
+    rustix::process::umask(mask);
+    mask.as_raw_mode()
+}
+
+/// Variables that every job inherits from the submitter, besides `LC_*`.
+const BASIC_VARIABLES: [&str; 10] =
+    ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE", "TZ", "VIRTUAL_ENV", "CONDA_PREFIX"];
+
+/// The values for a script that runs once on one node, and the defaults for options that it has not given.
+const FIXED: [(&str, &str); 11] = [
+    ("SLURM_JOB_NUM_NODES", "1"),
+    ("SLURM_NNODES", "1"),
+    ("SLURM_NODEID", "0"),
+    ("SLURM_PROCID", "0"),
+    ("SLURM_LOCALID", "0"),
+    ("SLURM_GTIDS", "0"),
+    ("SLURM_PRIO_PROCESS", "0"),
+    ("SLURM_NODE_ALIASES", "(null)"),
+    ("SLURM_TOPOLOGY_ADDR_PATTERN", "node"),
+    ("SLURM_JOB_PARTITION", WHOLE_CLUSTER_PARTITION),
+    ("SLURM_JOB_QOS", "normal"),
+];

@@ -1,0 +1,215 @@
+//! Splits a command line as getopt_long(3) does, with abbreviations and groups of short options.
+//!
+//! The same rules apply to `#SBATCH` lines, and `homing submit --sbatch` must continue after an unknown option. clap can do
+//! neither.
+
+use std::collections::VecDeque;
+use std::ffi::OsString;
+
+/// Why an option cannot be applied.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum OptionError {
+    #[error("unrecognized or unsupported option '{0}'")]
+    Unknown(String),
+    #[error("`{0}` is not an option")]
+    NotAnOption(String),
+    #[error("{option}: {why}")]
+    Invalid { option: String, why: String },
+    #[error("{option} is not supported: {why}")]
+    Unsupported { option: String, why: &'static str },
+}
+
+/// The options of a command, separated by spaces. Each is `LONG[:LETTER]`, followed by `=` if it needs a value, or by `?`
+/// if it can have one.
+pub(crate) type OptionTable = &'static str;
+
+/// An option on a command line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Given {
+    /// The long name in the table.
+    pub(crate) name: &'static str,
+    /// The name as the user has written it.
+    pub(crate) written: String,
+    pub(crate) value: Option<String>,
+}
+
+impl Given {
+    /// Returns the value, which must not be empty.
+    pub(crate) fn text(&self) -> Result<&str, OptionError> {
+        self.value
+            .as_deref()
+            .filter(|text| !text.is_empty())
+            .ok_or_else(|| self.invalid("the value is missing"))
+    }
+
+    /// Converts the value. `expected` completes the sentence "it is not".
+    pub(crate) fn parse<T>(
+        &self,
+        expected: &str,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<T, OptionError> {
+        let text = self.text()?;
+        parse(text).ok_or_else(|| self.invalid(format!("`{text}` is not {expected}")))
+    }
+
+    pub(crate) fn count(&self) -> Result<u32, OptionError> {
+        self.parse("a number above 0", |text| text.parse().ok().filter(|count| *count > 0))
+    }
+
+    /// Returns the items of a list that commas separate.
+    pub(crate) fn items(&self) -> Result<impl Iterator<Item = &str>, OptionError> {
+        let items = self.text()?.split(',').filter(|item| !item.is_empty());
+        // An empty list would select everything.
+        if items.clone().next().is_some() { Ok(items) } else { Err(self.invalid("the list is empty")) }
+    }
+
+    pub(crate) fn invalid(&self, why: impl ToString) -> OptionError {
+        OptionError::Invalid { option: self.written.clone(), why: why.to_string() }
+    }
+
+    pub(crate) fn unsupported(&self, why: &'static str) -> OptionError {
+        OptionError::Unsupported { option: self.written.clone(), why }
+    }
+}
+
+/// The words of a command line that have not been read yet.
+#[derive(Debug)]
+pub(crate) struct Arguments {
+    table: OptionTable,
+    words: VecDeque<OsString>,
+}
+
+#[derive(Clone, Copy)]
+struct Entry {
+    name: &'static str,
+    letter: Option<char>,
+    needs_value: bool,
+    takes_value: bool,
+}
+
+impl Arguments {
+    pub(crate) fn new(table: OptionTable, words: impl IntoIterator<Item = OsString>) -> Arguments {
+        Arguments { table, words: words.into_iter().collect() }
+    }
+
+    /// Returns the next option. Returns `None` at the end, at an operand, and at `--`.
+    pub(crate) fn next_option(&mut self) -> Option<Result<Given, OptionError>> {
+        let word = self.words.pop_front_if(|word| is_option(word) && *word != "--")?;
+        Some(match word.into_string() {
+            Ok(word) if word.starts_with("--") => self.long_option(&word),
+            Ok(word) => self.short_option(&word),
+            Err(word) => Err(OptionError::NotAnOption(word.to_string_lossy().into_owned())),
+        })
+    }
+
+    /// Removes the next word, unless it is an option.
+    pub(crate) fn next_operand(&mut self) -> Option<String> {
+        let word = self.words.pop_front_if(|word| !is_option(word) || *word == "--")?;
+        Some(word.to_string_lossy().into_owned())
+    }
+
+    /// Returns all remaining words, without a leading `--`.
+    pub(crate) fn into_rest(mut self) -> Vec<OsString> {
+        self.words.pop_front_if(|word| *word == "--");
+        self.words.into()
+    }
+
+    /// Returns all options and all operands, which may be mixed.
+    pub(crate) fn split(mut self) -> Result<(Vec<Given>, Vec<String>), OptionError> {
+        let (mut options, mut operands) = (Vec::new(), Vec::new());
+        while !self.words.is_empty() {
+            options.extend(self.next_option().transpose()?);
+            operands.extend(self.next_operand().filter(|word| word != "--"));
+        }
+        Ok((options, operands))
+    }
+
+    /// Like [`Arguments::split`], for a command without operands.
+    pub(crate) fn only_options(self) -> Result<Vec<Given>, OptionError> {
+        let (options, operands) = self.split()?;
+        operands.into_iter().next().map_or(Ok(options), |word| Err(OptionError::NotAnOption(word)))
+    }
+
+    fn long_option(&mut self, word: &str) -> Result<Given, OptionError> {
+        let (written, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
+        let exact = self.entries().find(|entry| entry.name == &written[2..]);
+        let candidates: Vec<_> =
+            self.entries().filter(|entry| entry.name.starts_with(&written[2..])).collect();
+        let entry = exact.or(candidates.first().copied().filter(|_| candidates.len() == 1));
+        let entry = entry.ok_or_else(|| OptionError::Unknown(written.to_owned()))?;
+        self.with_value(entry, written, value)
+    }
+
+    fn short_option(&mut self, word: &str) -> Result<Given, OptionError> {
+        let mut letters = word[1..].chars();
+        let (letter, rest) = (letters.next(), letters.as_str());
+        let written = &word[..word.len() - rest.len()];
+        let entry = self.entries().find(|entry| entry.letter == letter);
+        let entry = entry.ok_or_else(|| OptionError::Unknown(written.to_owned()))?;
+        if !entry.takes_value && !rest.is_empty() {
+            self.words.push_front(format!("-{rest}").into());
+        }
+        self.with_value(entry, written, Some(rest).filter(|rest| entry.takes_value && !rest.is_empty()))
+    }
+
+    fn with_value(
+        &mut self,
+        entry: Entry,
+        written: &str,
+        attached: Option<&str>,
+    ) -> Result<Given, OptionError> {
+        let mut given =
+            Given { name: entry.name, written: written.to_owned(), value: attached.map(str::to_owned) };
+        if attached.is_some() && !entry.takes_value {
+            return Err(given.invalid("it takes no value"));
+        }
+        if attached.is_none() && entry.needs_value {
+            let word = self.words.pop_front().ok_or_else(|| given.invalid("the value is missing"))?;
+            given.value =
+                Some(word.into_string().map_err(|_| given.invalid("the value is not valid UTF-8"))?);
+        }
+        Ok(given)
+    }
+
+    fn entries(&self) -> impl Iterator<Item = Entry> + use<> {
+        self.table.split_whitespace().map(|text| {
+            let names = text.trim_end_matches(['=', '?']);
+            let (name, letter) = names.split_once(':').unwrap_or((names, ""));
+            let (needs_value, takes_value) = (text.ends_with('='), names.len() < text.len());
+            Entry { name, letter: letter.chars().next(), needs_value, takes_value }
+        })
+    }
+}
+
+fn is_option(word: &OsString) -> bool {
+    word.len() > 1 && word.as_encoded_bytes().starts_with(b"-")
+}
+
+#[cfg(test)]
+mod tests {
+    use itertools::Itertools;
+
+    use super::*;
+
+    fn split(line: &str) -> Result<String, OptionError> {
+        let words = line.split(' ').map(OsString::from);
+        let (options, operands) =
+            Arguments::new("noheader:n user:u= mem= mem-per-cpu= nice?", words).split()?;
+        let options =
+            options.iter().map(|given| format!("{}={}", given.name, given.value.as_deref().unwrap_or("")));
+        Ok(options.chain(operands).join(" "))
+    }
+
+    #[test]
+    fn options_are_abbreviated_grouped_and_mixed_with_operands() {
+        assert_eq!(
+            split("-nu bo 7 -ux --mem 1 --mem-p=2").unwrap(),
+            "noheader= user=bo user=x mem=1 mem-per-cpu=2 7"
+        );
+        assert_eq!(split("--nice 5 --nice=6 --user -n").unwrap(), "nice= nice=6 user=-n 5");
+        assert_eq!(split("--me=1"), Err(OptionError::Unknown("--me".to_owned())));
+        assert_eq!(split("-nä"), Err(OptionError::Unknown("-ä".to_owned())));
+        assert!(split("--user").is_err() && split("--noheader=1").is_err());
+    }
+}

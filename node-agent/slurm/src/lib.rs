@@ -1,0 +1,104 @@
+//! Slurm's commands, as clients of the agent. They follow Slurm 22.05.
+//!
+//! A command implements an option, accepts it because it cannot change a result, or refuses it by name.
+
+#![forbid(unsafe_code)]
+
+pub mod batch;
+pub mod clock;
+mod columns;
+mod getopt;
+mod sacct;
+mod sbatch;
+mod scancel;
+mod scontrol;
+mod selection;
+mod sinfo;
+mod squeue;
+mod srun;
+mod task_text;
+pub mod values;
+
+use std::ffi::OsString;
+use std::io::{ErrorKind, Write};
+use std::path::Path;
+
+pub use getopt::OptionError;
+use machine::exit::{ExitCode, Failure, OrFail};
+use nix::sys::signal::{SigSet, Signal};
+use transport::escape;
+
+/// The names of the commands.
+pub const COMMANDS: [&str; 7] = ["sacct", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun"];
+
+/// Runs one of the [`COMMANDS`] with the agent at `socket`, and returns its exit status.
+pub async fn run(command: &str, args: Vec<OsString>, socket: &Path) -> u8 {
+    let result = match (command, args.first().and_then(|first| first.to_str())) {
+        (_, Some("-V" | "--version")) => print(&format!("slurm {INTERFACE_VERSION}\n")).map(|()| 0),
+        (_, Some("--help" | "--usage")) => print(&help(command)).map(|()| 0),
+        ("sbatch", _) => sbatch::run(args, socket).await,
+        ("srun", _) => srun::run(args, socket).await,
+        ("squeue", _) => squeue::run(args, socket).await.map(|()| 0),
+        ("sacct", _) => sacct::run(args, socket).await.map(|()| 0),
+        ("sinfo", _) => sinfo::run(args, socket).await.map(|()| 0),
+        ("scancel", _) => scancel::run(args, socket).await,
+        ("scontrol", _) => scontrol::run(args, socket).await.map(|()| 0),
+        _ => Err(refusal(format!("there is no such command; homing has {}", COMMANDS.join(", ")))),
+    };
+    result.unwrap_or_else(|failure| {
+        report(command, &failure);
+        if failure.code == ExitCode::Usage && matches!(command, "sbatch" | "srun") {
+            BAD_OPTION_STATUS
+        } else {
+            1
+        }
+    })
+}
+
+fn help(command: &str) -> String {
+    format!("{command} is a part of homing. docs/slurm.md, in homing's manual, lists its options.\n")
+}
+
+/// Prints text whose values are escaped already. A reader that has closed the pipe is no error.
+fn print(text: &str) -> Result<(), Failure> {
+    match std::io::stdout().write_all(text.as_bytes()).and_then(|()| std::io::stdout().flush()) {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        written => written.or_fail("cannot write to standard output"),
+    }
+}
+
+/// Prints a line to standard error, after the command's name.
+fn print_message(command: &str, text: &str) {
+    // There is no way to report a failure to write to standard error.
+    let _ = writeln!(std::io::stderr(), "{}", escape::line(&format!("{command}: {text}")));
+}
+
+fn report(command: &str, failure: &Failure) {
+    let reasons = failure.why.iter().fold(failure.what.clone(), |text, why| format!("{text}: {why}"));
+    let advice = failure.next.as_ref().map(|next| format!("; {next}")).unwrap_or_default();
+    print_message(command, &format!("error: {reasons}{advice}"));
+}
+
+/// Blocks SIGTERM inside a job, which this command may be about to terminate. Its caller needs its exit status.
+fn outlast_own_job() {
+    if std::env::var_os("HOMING_JOB").is_some() {
+        // This fails only for an invalid argument.
+        let _ = SigSet::from(Signal::SIGTERM).thread_block();
+    }
+}
+
+/// Returns a failure that is only a message.
+fn refusal(message: impl Into<String>) -> Failure {
+    Failure { code: ExitCode::Refused, what: message.into(), why: Vec::new(), next: None }
+}
+
+impl From<OptionError> for Failure {
+    fn from(error: OptionError) -> Failure {
+        Failure { code: ExitCode::Usage, ..refusal(error.to_string()) }
+    }
+}
+
+/// The release of Slurm whose interface the commands have.
+const INTERFACE_VERSION: &str = "22.05.8";
+
+const BAD_OPTION_STATUS: u8 = 255;

@@ -1,0 +1,221 @@
+//! `sacct`: lists the jobs of a period, including the finished ones.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use itertools::Itertools;
+use machine::clock::unix_ms;
+use machine::exit::Failure;
+use protocol::api::details::{DetailedState, TaskDetails};
+use protocol::api::job_client::JobClient;
+
+use crate::columns::{WIDTH_MAX, one_field};
+use crate::getopt::{Arguments, Given, OptionError, OptionTable};
+use crate::selection::Selection;
+use crate::task_text::{self as text, private};
+use crate::values::{format_long_time, format_memory};
+use crate::{clock, print};
+
+/// A line of the output: a task, or the step that is its script.
+#[derive(Clone, Copy)]
+struct Row<'a> {
+    task: &'a TaskDetails,
+    is_step: bool,
+}
+
+/// A field's name, its width, which is negative if it is aligned to the left, and its value.
+type Field = (&'static str, isize, fn(Row<'_>) -> String);
+
+/// How the lines are printed.
+struct Style {
+    columns: Vec<Field>,
+    /// The separator of parsable output, and whether a line ends with it.
+    delimiter: Option<(String, bool)>,
+}
+
+pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
+    let options = Arguments::new(OPTIONS, args).only_options()?;
+    let find = |name: &str| options.iter().rfind(|given| given.name == name);
+    let mut selection = Selection::default();
+    options.iter().try_for_each(|given| selection.set(given))?;
+    let now = unix_ms();
+    let time = |name| {
+        find(name)
+            .map(|given| given.parse(clock::EXAMPLES, |text| clock::parse(text, now, false)))
+            .transpose()
+    };
+    let (query, uid) = (&mut selection.query, rustix::process::geteuid().as_raw());
+    let default_start = match (query.jobs.is_empty(), selection.states.is_empty()) {
+        (false, _) => 0,
+        (true, true) => clock::parse("today", now, false).unwrap_or(0),
+        (true, false) => now,
+    };
+    query.finished_since_unix_ms = Some(time("starttime")?.unwrap_or(default_start));
+    // Slurm's times have whole seconds, and `now` must include a job that another node's clock has just stamped.
+    let end = time("endtime")?.filter(|end| *end < now).unwrap_or(u64::MAX);
+    if query.uids.is_empty() && query.jobs.is_empty() && uid != 0 && find("allusers").is_none() {
+        query.uids.push(uid);
+    }
+    let delimiter = find("delimiter").map_or(Ok("|"), Given::text)?;
+    let is_parsable = find("parsable").or(find("parsable2")).is_some();
+    let style = Style {
+        columns: parse_columns(&options)?,
+        delimiter: is_parsable.then(|| (delimiter.to_owned(), find("parsable2").is_none())),
+    };
+    query.wants_request |= style.columns.iter().any(|(name, ..)| PRIVATE_FIELDS.contains(name));
+    let tasks = selection.fetch(&mut JobClient::connect(socket).await?).await?;
+
+    let mut output = if find("noheader").is_none() { style.header() } else { String::new() };
+    for task in tasks.iter().filter(|task| task.submitted_unix_ms / 1000 <= end / 1000) {
+        output += &style.line(Row { task, is_step: false });
+        if task.home.is_some() && find("allocations").is_none() {
+            output += &style.line(Row { task, is_step: true });
+        }
+    }
+    print(&output)
+}
+
+fn parse_columns(options: &[Given]) -> Result<Vec<Field>, OptionError> {
+    let default = match options.iter().any(|given| given.name == "brief") {
+        true => BRIEF_FORMAT.to_owned(),
+        false => std::env::var("SACCT_FORMAT").unwrap_or_else(|_| DEFAULT_FORMAT.to_owned()),
+    };
+    let default = Given { name: "format", written: "SACCT_FORMAT".to_owned(), value: Some(default) };
+    let given: Vec<_> = options.iter().filter(|given| matches!(given.name, "format" | "fields")).collect();
+    let mut columns = Vec::new();
+    for given in if given.is_empty() { vec![&default] } else { given } {
+        for item in given.items()? {
+            columns.push(
+                parse_column(item)
+                    .ok_or_else(|| given.invalid(format!("the field `{item}` is not supported")))?,
+            );
+        }
+    }
+    Ok(columns)
+}
+
+/// Parses `NAME[%WIDTH]`. The name may be abbreviated.
+fn parse_column(item: &str) -> Option<Field> {
+    let (name, width) = item.split_once('%').map_or((item, None), |(name, width)| (name, Some(width)));
+    let starts_with =
+        |field: &&Field| field.0.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name));
+    let &(name, default_width, value) =
+        FIELDS.iter().filter(starts_with).min_by_key(|field| field.0.len())?;
+    Some((name, width.map_or(Some(default_width), |width| width.parse().ok())?, value))
+}
+
+impl Style {
+    fn header(&self) -> String {
+        let titles = self.join(self.columns.iter().map(|(name, ..)| (*name).to_owned()));
+        let rules = self.columns.iter().map(|(_, width, _)| "-".repeat(width.unsigned_abs().min(WIDTH_MAX)));
+        if self.delimiter.is_some() { titles } else { titles + &self.join(rules) }
+    }
+
+    fn line(&self, row: Row<'_>) -> String {
+        let separators: Vec<char> =
+            self.delimiter.as_ref().map_or(" ", |(delimiter, _)| delimiter).chars().collect();
+        let separators = if self.columns.len() > 1 { &separators[..] } else { &[] };
+        self.join(self.columns.iter().map(|(name, _, value)| {
+            let is_text = PRIVATE_FIELDS.contains(name) || matches!(*name, "JobName" | "Partition" | "User");
+            if is_text { one_field(&value(row), separators) } else { value(row) }
+        }))
+    }
+
+    fn join(&self, mut values: impl Iterator<Item = String>) -> String {
+        if let Some((delimiter, ends_line)) = &self.delimiter {
+            return format!(
+                "{}{}\n",
+                values.join(delimiter),
+                if *ends_line { delimiter.as_str() } else { "" }
+            );
+        }
+        let cells = values.zip(&self.columns).map(|(value, (_, signed_width, _))| {
+            let width = signed_width.unsigned_abs().clamp(1, WIDTH_MAX);
+            let value =
+                if value.chars().count() > width { format!("{value:.0$}+", width - 1) } else { value };
+            if *signed_width < 0 { format!("{value:width$} ") } else { format!("{value:>width$} ") }
+        });
+        cells.chain(["\n".to_owned()]).collect()
+    }
+}
+
+impl Row<'_> {
+    /// Returns a value that only the task has, and not its step.
+    fn of_task(self, value: Option<String>) -> String {
+        value.filter(|_| !self.is_step).unwrap_or_default()
+    }
+
+    fn with_step(self, id: String) -> String {
+        if self.is_step { id + ".batch" } else { id }
+    }
+
+    /// Returns the state. A task whose processes are being terminated still runs, as far as accounting goes.
+    fn state(self) -> String {
+        match self.task.state {
+            DetailedState::Stopping => "RUNNING",
+            DetailedState::TimeLimit if self.is_step => "CANCELLED",
+            _ => text::state(self.task).0,
+        }
+        .to_owned()
+    }
+}
+
+fn time_or_unknown(unix_ms: Option<u64>) -> String {
+    unix_ms.map_or_else(|| "Unknown".to_owned(), clock::format)
+}
+
+/// Formats CPU time as `MM:SS.mmm`, or from an hour on like any duration.
+fn cpu_time(ms: u64) -> String {
+    match ms {
+        1..3_600_000 => format!("{:02}:{:02}.{:03}", ms / 60_000, ms / 1000 % 60, ms % 1000),
+        _ => format_long_time(ms),
+    }
+}
+
+const FIELDS: &[Field] = &[
+    ("JobID", -12, |row| row.with_step(text::id(row.task))),
+    ("JobIDRaw", -12, |row| row.with_step(row.task.number.to_string())),
+    ("JobName", 10, |row| if row.is_step { "batch".to_owned() } else { row.task.name.clone() }),
+    ("User", 9, |row| row.of_task(Some(row.task.user.clone()))),
+    ("UID", 6, |row| row.of_task(Some(row.task.uid.to_string()))),
+    ("Partition", 10, |row| row.of_task(Some(text::partition(row.task).to_owned()))),
+    ("QOS", 10, |row| row.of_task(Some("normal".to_owned()))),
+    ("State", 10, |row| row.state()),
+    ("ExitCode", 8, |row| text::exit_code(row.task)),
+    ("Reason", 22, |row| row.of_task(Some(text::reason(row.task).to_owned()))),
+    ("NodeList", 15, |row| row.task.home.as_deref().unwrap_or("None assigned").to_owned()),
+    ("NNodes", 8, |_| "1".to_owned()),
+    ("NCPUS", 10, |row| row.task.cpus.to_string()),
+    ("AllocCPUS", 10, |row| row.task.cpus.to_string()),
+    ("ReqCPUS", 8, |row| row.task.cpus.to_string()),
+    ("ReqMem", 10, |row| row.of_task(Some(format_memory(row.task.memory_bytes)))),
+    ("ReqTRES", 10, |row| row.of_task(Some(text::trackable_resources(row.task)))),
+    ("AllocTRES", 10, |row| {
+        row.task.home.as_ref().map(|_| text::trackable_resources(row.task)).unwrap_or_default()
+    }),
+    ("MaxRSS", 10, |row| {
+        if row.is_step { format!("{}K", row.task.peak_memory_bytes >> 10) } else { String::new() }
+    }),
+    ("Submit", 19, |row| clock::format(row.task.submitted_unix_ms)),
+    ("Start", 19, |row| time_or_unknown(row.task.started_unix_ms)),
+    ("End", 19, |row| time_or_unknown(row.task.ended_unix_ms)),
+    ("Elapsed", 10, |row| format_long_time(text::elapsed_ms(row.task))),
+    ("ElapsedRaw", 10, |row| (text::elapsed_ms(row.task) / 1000).to_string()),
+    ("CPUTime", 10, |row| format_long_time(text::elapsed_ms(row.task).saturating_mul(row.task.cpus.into()))),
+    ("TotalCPU", 10, |row| cpu_time(row.task.cpu_ms)),
+    ("Timelimit", 10, |row| {
+        row.of_task(Some(row.task.time_limit_ms.map_or("UNLIMITED".to_owned(), format_long_time)))
+    }),
+    ("Account", 10, |row| private(row.task, |job| job.account.as_ref()).unwrap_or_default()),
+    ("Comment", 14, |row| row.of_task(private(row.task, |job| job.comment.as_ref()))),
+    ("WorkDir", 20, |row| row.of_task(private(row.task, |job| Some(&job.workdir)))),
+];
+
+const PRIVATE_FIELDS: [&str; 3] = ["Account", "Comment", "WorkDir"];
+
+const OPTIONS: OptionTable = "accounts:A= allclusters:L allocations:X allusers:a brief:b clusters:M= delimiter= endtime:E=
+    fields= format:o= jobs:j= local name= noconvert nodelist:N= noheader:n parsable:p parsable2:P partition:r= starttime:S=
+    state:s= uid= user:u=";
+
+const DEFAULT_FORMAT: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
+const BRIEF_FORMAT: &str = "JobID,State,ExitCode";

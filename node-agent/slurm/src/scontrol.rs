@@ -1,0 +1,188 @@
+//! `scontrol`: shows and changes jobs, and shows the configuration.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use cluster::queue::{ARRAY_TASKS_MAX, JOBS_MAX, JobChange};
+use itertools::Itertools;
+use machine::clock::unix_ms;
+use machine::exit::Failure;
+use protocol::api::details::{DetailsQuery, RequestDetails, TaskDetails};
+use protocol::api::job_client::JobClient;
+use protocol::api::jobs::JobRequest;
+use transport::escape;
+
+use crate::columns::one_field;
+use crate::getopt::{Arguments, OptionTable};
+use crate::selection::{LISTED_AFTER_END_MS, fetch_capacity, parse_job_ids};
+use crate::task_text::{self as text, private};
+use crate::values::{self, format_long_time};
+use crate::{INTERFACE_VERSION, clock, outlast_own_job, print, refusal};
+
+pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
+    let (options, operands) = Arguments::new(OPTIONS, args).split()?;
+    let is_one_line = options.iter().any(|given| given.name == "oneliner");
+    let words: Vec<&str> = operands.iter().map(String::as_str).collect();
+    if let ["show", "hostnames" | "hostname", list @ ..] = &words[..] {
+        return show_host_names(list.first().copied());
+    }
+    let agent = &mut JobClient::connect(socket).await?;
+    match &words[..] {
+        ["show", "config"] => show_config(agent).await,
+        ["show", "job" | "jobs" | "jobid", ids @ ..] => show_jobs(agent, ids, is_one_line).await,
+        ["hold" | "uhold", ids @ ..] => for_each(agent, ids, |job| JobRequest::Hold { job }).await,
+        ["release", ids @ ..] => for_each(agent, ids, |job| JobRequest::Resume { job }).await,
+        ["requeue", ids @ ..] => {
+            outlast_own_job();
+            for_each(agent, ids, |job| JobRequest::Requeue { job }).await
+        }
+        ["update", "job", job, settings @ ..] => update(agent, job, settings).await,
+        ["update", settings @ ..] => {
+            let is_id = |setting: &&str| matches!(split_setting(setting).0.as_str(), "jobid" | "job");
+            let (ids, settings): (Vec<&str>, Vec<&str>) = settings.iter().copied().partition(is_id);
+            let [id] = ids[..] else { return Err(refusal("only a job can be updated, with JobId=NUMBER")) };
+            update(agent, split_setting(id).1, &settings).await
+        }
+        _ => Err(refusal(format!("`{}` is not supported; the commands are {COMMANDS}", words.join(" ")))),
+    }
+}
+
+async fn for_each(
+    agent: &mut JobClient,
+    ids: &[&str],
+    request: fn(String) -> JobRequest,
+) -> Result<(), Failure> {
+    for (job, index) in parse_job_ids(&ids.join(",")).ok_or_else(|| refusal(INVALID_JOB))? {
+        let id = index.map_or_else(|| job.to_string(), |index| format!("{job}_{index}"));
+        agent.request_once(&request(id)).await?;
+    }
+    Ok(())
+}
+
+/// Splits `NAME=VALUE`, and converts the name to lower case.
+fn split_setting(setting: &str) -> (String, &str) {
+    let (name, value) = setting.split_once('=').unwrap_or((setting, ""));
+    (name.to_ascii_lowercase(), value)
+}
+
+async fn update(agent: &mut JobClient, job: &str, settings: &[&str]) -> Result<(), Failure> {
+    let mut changes = Vec::new();
+    for setting in settings {
+        let (name, value) = split_setting(setting);
+        let invalid = |expected| refusal(format!("{setting}: `{value}` is not {expected}"));
+        changes.push(match name.as_str() {
+            // The standard library would take `+5` for 5, and Slurm adds it to the limit.
+            "timelimit" | "time" => {
+                let limit = values::parse_time(value).filter(|_| !value.starts_with('+'));
+                let limit_ms = limit.ok_or_else(|| invalid(values::TIME_EXAMPLES))?.as_secs() * 1000;
+                JobChange::TimeLimit(Some(limit_ms).filter(|ms| *ms > 0))
+            }
+            "starttime" => JobChange::Begin(
+                clock::parse(value, unix_ms(), true).ok_or_else(|| invalid(clock::EXAMPLES))?,
+            ),
+            _ => {
+                return Err(refusal(format!(
+                    "{setting} is not supported; TimeLimit and StartTime can be changed"
+                )));
+            }
+        });
+    }
+    if changes.is_empty() {
+        return Err(refusal("No changes specified"));
+    }
+    agent.request(&JobRequest::Update { job: job.to_owned(), changes }).await.map(drop)
+}
+
+fn show_host_names(list: Option<&str>) -> Result<(), Failure> {
+    let list = list.map(str::to_owned).or_else(|| std::env::var("SLURM_JOB_NODELIST").ok());
+    let names = list.and_then(|list| values::expand_host_list(&list));
+    let names = names.ok_or_else(|| refusal("the host list is empty or invalid"))?;
+    print(&names.iter().map(|name| escape::line(name) + "\n").collect::<String>())
+}
+
+async fn show_config(agent: &mut JobClient) -> Result<(), Failure> {
+    let settings = [
+        ("AccountingStorageType", "accounting_storage/slurmdbd".to_owned()),
+        ("ClusterName", escape::line(&fetch_capacity(agent).await?.name)),
+        ("KillWait", format!("{} sec", jobs::tree::SIGTERM_GRACE_PERIOD.as_secs())),
+        ("MaxArraySize", ARRAY_TASKS_MAX.to_string()),
+        ("MaxJobCount", JOBS_MAX.to_string()),
+        ("MinJobAge", format!("{} sec", LISTED_AFTER_END_MS / 1000)),
+        ("SLURM_VERSION", INTERFACE_VERSION.to_owned()),
+    ];
+    let lines = settings.iter().map(|(name, value)| format!("{name:23} = {value}")).join("\n");
+    print(&format!("Configuration data as of {}\n{lines}\n", clock::format(unix_ms())))
+}
+
+async fn show_jobs(agent: &mut JobClient, ids: &[&str], is_one_line: bool) -> Result<(), Failure> {
+    let since = unix_ms().saturating_sub(LISTED_AFTER_END_MS);
+    let mut query =
+        DetailsQuery { finished_since_unix_ms: Some(since), wants_request: true, ..Default::default() };
+    if !ids.is_empty() {
+        query.jobs = parse_job_ids(&ids.join(",")).ok_or_else(|| refusal(INVALID_JOB))?;
+    }
+    let tasks = agent.details(&query).await?;
+    match (tasks.is_empty(), ids.is_empty()) {
+        (true, true) => print("No jobs in the system\n"),
+        (true, false) => Err(refusal(INVALID_JOB)),
+        (false, _) if is_one_line => {
+            print(&tasks.iter().map(|task| describe(task, &[' ']).join(" ") + "\n").join(""))
+        }
+        (false, _) => print(&tasks.iter().map(|task| describe(task, &[]).join("\n   ") + "\n\n").join("")),
+    }
+}
+
+/// Returns the lines that describe a task. `separators` must not occur in a text that has a line of its own.
+fn describe(task: &TaskDetails, separators: &[char]) -> Vec<String> {
+    let word = |text: Option<&str>| one_field(text.unwrap_or("(null)"), &[' ']);
+    let time = |unix_ms: Option<u64>| unix_ms.map_or("Unknown".to_owned(), clock::format);
+    let array = text::indices(task).map(|indices| format!("ArrayJobId={} ArrayTaskId={indices} ", task.job));
+    let account = private(task, |job| job.account.as_ref());
+    let limit = task.time_limit_ms.map_or("UNLIMITED".to_owned(), format_long_time);
+    let (state, reason) = (text::state(task).0, text::reason(task));
+    let mut lines = vec![
+        format!("JobId={} {}JobName={}", task.number, array.unwrap_or_default(), word(Some(&task.name))),
+        format!("UserId={}({})", word(Some(&task.user)), task.uid),
+        format!("Priority={} Account={} QOS=normal", task.priority, word(account.as_deref())),
+        format!("JobState={state} Reason={reason} Dependency={}", word(text::dependencies(task).as_deref())),
+        format!("Restarts={} BatchFlag=1 ExitCode={}", task.attempt, text::exit_code(task)),
+        format!("RunTime={} TimeLimit={limit}", format_long_time(text::elapsed_ms(task))),
+        format!("SubmitTime={}", clock::format(task.submitted_unix_ms)),
+        format!(
+            "StartTime={} EndTime={}",
+            time(task.started_unix_ms.or(task.begin_unix_ms)),
+            time(text::expected_end_unix_ms(task))
+        ),
+        format!("Partition={}", word(Some(text::partition(task)))),
+        format!("NodeList={0} BatchHost={0}", word(task.home.as_deref())),
+        format!("NumNodes=1 NumCPUs={}", task.cpus),
+        format!("TRES={}", text::trackable_resources(task)),
+        format!("MinMemoryNode={}", values::format_memory(task.memory_bytes)),
+    ];
+    if let Some(RequestDetails { command, workdir, comment, stdin, stdout, stderr, .. }) =
+        task.request.as_deref()
+    {
+        let path = |file: &Option<String>| {
+            file.as_ref().map(|file| Path::new(workdir).join(file).display().to_string())
+        };
+        let texts = [
+            ("Command", Some(command.clone())),
+            ("WorkDir", Some(workdir.clone())),
+            ("Comment", comment.clone()),
+            ("StdErr", path(stderr)),
+            ("StdIn", path(stdin).or(Some("/dev/null".to_owned()))),
+            ("StdOut", path(stdout)),
+        ];
+        lines.extend(
+            texts
+                .into_iter()
+                .filter_map(|(name, text)| Some(format!("{name}={}", one_field(&text?, separators)))),
+        );
+    }
+    lines
+}
+
+const OPTIONS: OptionTable = "all:a clusters:M= details:d local oneliner:o quiet:Q";
+
+const COMMANDS: &str = "show job, show config, show hostnames, hold, release, requeue and update";
+const INVALID_JOB: &str = "Invalid job id specified";

@@ -1,0 +1,156 @@
+//! `sinfo`: lists the nodes. Each node label is a partition, and so is the whole cluster.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use cluster::queue::WHOLE_CLUSTER_PARTITION;
+use itertools::Itertools;
+use machine::exit::Failure;
+use protocol::api::details::{ClusterCapacity, NodeDetails};
+use protocol::api::job_client::JobClient;
+
+use crate::columns::FieldKind::{Plain, Sum};
+use crate::columns::{Field, Layout};
+use crate::getopt::{Arguments, Given, OptionTable};
+use crate::selection::fetch_capacity;
+use crate::{print, values};
+
+/// Nodes of one partition that are equal in all printed fields.
+struct Group {
+    partition: String,
+    time_limit_ms: Option<u64>,
+    labels: String,
+    first: NodeDetails,
+    others: Vec<NodeDetails>,
+}
+
+pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
+    let options = Arguments::new(OPTIONS, args).only_options()?;
+    let find = |name: &str| options.iter().rfind(|given| given.name == name);
+    let default = match (find("Node"), find("summarize")) {
+        (Some(_), _) => NODE_FORMAT,
+        (None, Some(_)) => SUMMARY_FORMAT,
+        (None, None) => DEFAULT_FORMAT,
+    };
+    let default = Given { name: "format", written: "--format".to_owned(), value: Some(default.to_owned()) };
+    let layout = Layout::of_option(FIELDS, find("format").or(find("Format")).unwrap_or(&default))?;
+    let list =
+        |name| find(name).map(|given| given.parse("a list of names", values::expand_host_list)).transpose();
+    let (partitions, nodes) = (list("partition")?, list("nodes")?);
+    let is_listed =
+        |list: &Option<Vec<String>>, name: &String| list.as_ref().is_none_or(|list| list.contains(name));
+
+    let capacity = fetch_capacity(&mut JobClient::connect(socket).await?).await?;
+    let mut groups: Vec<Group> = Vec::new();
+    for single in single_nodes(&capacity) {
+        if !is_listed(&partitions, &single.partition) || !is_listed(&nodes, &single.first.name) {
+            continue;
+        }
+        let keys = || layout.fields().filter(|field| field.kind == Plain);
+        let is_equal =
+            |group: &&mut Group| keys().all(|field| (field.value)(group) == (field.value)(&single));
+        match groups.iter_mut().find(is_equal).filter(|_| find("Node").is_none()) {
+            Some(group) if group.nodes().any(|node| node.name == single.first.name) => {}
+            Some(group) => group.others.push(single.first),
+            None => groups.push(single),
+        }
+    }
+    let mut output = String::new();
+    if find("noheader").is_none() {
+        layout.push_header(&mut output);
+    }
+    groups.iter().for_each(|group| layout.push_row(&mut output, group));
+    print(&output)
+}
+
+/// Returns a group for each node in each of its partitions.
+fn single_nodes(capacity: &ClusterCapacity) -> Vec<Group> {
+    let labels = &capacity.rules.labels;
+    let partitions = [WHOLE_CLUSTER_PARTITION].into_iter().chain(labels.keys().map(String::as_str));
+    let pairs = partitions.cartesian_product(capacity.nodes.iter().sorted_by_key(|node| &node.name));
+    let pairs = pairs
+        .filter(|(partition, node)| labels.get(*partition).is_none_or(|nodes| nodes.contains(&node.name)));
+    let group = |(partition, node): (&str, &NodeDetails)| Group {
+        partition: partition.to_owned(),
+        time_limit_ms: capacity.rules.longest_time_limit_ms,
+        labels: labels
+            .iter()
+            .filter(|(_, nodes)| nodes.contains(&node.name))
+            .map(|(label, _)| label)
+            .join(","),
+        first: node.clone(),
+        others: Vec::new(),
+    };
+    pairs.map(group).collect()
+}
+
+impl Group {
+    fn nodes(&self) -> impl Iterator<Item = &NodeDetails> {
+        std::iter::once(&self.first).chain(&self.others)
+    }
+
+    fn marked_partition(&self) -> String {
+        format!("{}{}", self.partition, if self.partition == WHOLE_CLUSTER_PARTITION { "*" } else { "" })
+    }
+
+    /// Returns the long and the short name of the state.
+    fn state(&self) -> (&'static str, &'static str) {
+        match self.first {
+            NodeDetails { is_reachable: false, .. } => ("down*", "down*"),
+            NodeDetails { is_drained: true, cores, free_cores, .. } if free_cores < cores => {
+                ("draining", "drng")
+            }
+            NodeDetails { is_drained: true, .. } => ("drained", "drain"),
+            NodeDetails { free_cores: 0, .. } => ("allocated", "alloc"),
+            NodeDetails { cores, free_cores, .. } if free_cores < cores => ("mixed", "mix"),
+            _ => ("idle", "idle"),
+        }
+    }
+
+    /// Returns `ALLOCATED/IDLE/OTHER/TOTAL`, given the allocated and the total amount of a node.
+    fn counts(&self, amounts: fn(&NodeDetails) -> (u32, u32)) -> String {
+        let [mut allocated, mut idle, mut other] = [0; 3];
+        for node in self.nodes() {
+            let (used, total) = amounts(node);
+            allocated += used;
+            *if node.is_reachable && !node.is_drained { &mut idle } else { &mut other } += total - used;
+        }
+        format!("{allocated}/{idle}/{other}/{}", allocated + idle + other)
+    }
+}
+
+fn or_null(text: String) -> String {
+    if text.is_empty() { "(null)".to_owned() } else { text }
+}
+
+const FIELDS: &[Field<Group>] = &[
+    Field::new('P', "Partition", "PARTITION", Plain, Group::marked_partition),
+    Field::new('R', "PartitionName", "PARTITION", Plain, |group| group.partition.clone()),
+    Field::new('a', "Available", "AVAIL", Plain, |_| "up".to_owned()),
+    Field::new('l', "Time", "TIMELIMIT", Plain, |group| {
+        group.time_limit_ms.map_or("infinite".to_owned(), values::format_short_time)
+    }),
+    Field::new('t', "StateCompact", "STATE", Plain, |group| group.state().1.to_owned()),
+    Field::new('T', "StateLong", "STATE", Plain, |group| group.state().0.to_owned()),
+    Field::new('n', "NodeHost", "HOSTNAMES", Plain, |group| group.first.name.clone()),
+    Field::new('c', "CPUs", "CPUS", Plain, |group| group.first.cores.to_string()),
+    Field::new('m', "Memory", "MEMORY", Plain, |group| (group.first.memory_bytes >> 20).to_string()),
+    Field::new('f', "Features", "AVAIL_FEATURES", Plain, |group| or_null(group.labels.clone())),
+    Field::new('G', "Gres", "GRES", Plain, |group| {
+        or_null(group.first.devices.iter().map(|(name, count)| format!("{name}:{count}")).join(","))
+    }),
+    Field::new('D', "Nodes", "NODES", Sum, |group| group.nodes().count().to_string()),
+    Field::new('N', "NodeList", "NODELIST", Sum, |group| group.nodes().map(|node| &node.name).join(",")),
+    Field::new('C', "CPUsState", "CPUS(A/I/O/T)", Sum, |group| {
+        group.counts(|node| (node.cores.saturating_sub(node.free_cores), node.cores))
+    }),
+    Field::new('F', "NodeAIOT", "NODES(A/I/O/T)", Sum, |group| {
+        group.counts(|node| (u32::from(node.free_cores < node.cores), 1))
+    }),
+];
+
+const OPTIONS: OptionTable = "all:a clusters:M= exact:e format:o= Format:O= local noconvert Node:N nodes:n= noheader:h partition:p= summarize:s";
+
+const DEFAULT_FORMAT: &str = "%9P %.5a %.10l %.6D %.6t %N";
+const SUMMARY_FORMAT: &str = "%9P %.5a %.10l %.16F %N";
+const NODE_FORMAT: &str = "%16N %.6D %.9P %6t";

@@ -1,0 +1,145 @@
+//! `squeue`: lists the unfinished jobs.
+
+use std::cmp::Reverse;
+use std::ffi::OsString;
+use std::path::Path;
+
+use machine::clock::unix_ms;
+use machine::exit::Failure;
+use protocol::api::details::{DetailedState, TaskDetails};
+use protocol::api::job_client::JobClient;
+
+use crate::columns::FieldKind::{Plain, PrivateText, Text};
+use crate::columns::{Field, Layout};
+use crate::getopt::{Arguments, Given, OptionTable};
+use crate::selection::{LISTED_AFTER_END_MS, Selection};
+use crate::task_text::{self as text, PENDING, private};
+use crate::values::{format_memory, format_short_time};
+use crate::{clock, print, refusal};
+
+pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
+    let (mut selection, mut has_header, mut sorts_by_id) = (Selection::default(), true, false);
+    let built_in =
+        |format: &str| Given { name: "format", written: "SQUEUE_FORMAT".into(), value: Some(format.into()) };
+    let mut format = built_in(std::env::var("SQUEUE_FORMAT").as_deref().unwrap_or(DEFAULT_FORMAT));
+    for given in Arguments::new(OPTIONS, args).only_options()? {
+        match given.name {
+            "noheader" => has_header = false,
+            "array" => selection.query.expands_arrays = true,
+            "long" => format = built_in(LONG_FORMAT),
+            "format" | "Format" => format = given,
+            "sort" if matches!(given.text()?, "i" | "+i") => sorts_by_id = true,
+            "sort" => return Err(given.unsupported("the only other order is by ID, with `i`").into()),
+            _ => selection.set(&given)?,
+        }
+    }
+    let layout = Layout::of_option(FIELDS, &format)?;
+    let query = &mut selection.query;
+    query.wants_request |= layout.fields().any(|field| field.kind == PrivateText);
+    if !selection.states.is_empty() || !query.jobs.is_empty() {
+        query.finished_since_unix_ms = Some(unix_ms().saturating_sub(LISTED_AFTER_END_MS));
+    }
+    let mut tasks = JobClient::connect(socket).await?.details(query).await?;
+    if tasks.is_empty() && query.jobs.len() == 1 && query.uids.is_empty() && query.names.is_empty() {
+        return Err(refusal("Invalid job id specified"));
+    }
+    tasks.retain(|task| selection.is_match(task) && (task.code.is_none() || !selection.states.is_empty()));
+    if !sorts_by_id {
+        tasks.sort_by_key(|task| (text::state(task).1, Reverse(task.priority)));
+    }
+    let mut output = String::new();
+    if has_header {
+        layout.push_header(&mut output);
+    }
+    tasks.iter().for_each(|task| layout.push_row(&mut output, task));
+    print(&output)
+}
+
+fn time_left(task: &TaskDetails) -> String {
+    time_or_unlimited(task.time_limit_ms.map(|limit_ms| limit_ms.saturating_sub(text::elapsed_ms(task))))
+}
+
+fn time_or_unlimited(ms: Option<u64>) -> String {
+    ms.map_or_else(|| "UNLIMITED".to_owned(), format_short_time)
+}
+
+fn nodes_or_reason(task: &TaskDetails) -> String {
+    match task.state {
+        _ if text::state(task) == PENDING => format!("({})", text::reason(task)),
+        DetailedState::Failed | DetailedState::TimeLimit => format!("({})", text::reason(task)),
+        _ => task.home.clone().unwrap_or_default(),
+    }
+}
+
+fn or_null(value: Option<String>) -> String {
+    value.unwrap_or_else(|| "(null)".to_owned())
+}
+
+fn or_not_available(value: Option<String>) -> String {
+    value.unwrap_or_else(|| "N/A".to_owned())
+}
+
+fn start_time(task: &TaskDetails) -> String {
+    or_not_available(task.started_unix_ms.or(task.begin_unix_ms).map(clock::format))
+}
+
+const FIELDS: &[Field<TaskDetails>] = &[
+    Field::new('i', "JobArrayID", "JOBID", Plain, text::id),
+    Field::new('A', "JobID", "JOBID", Plain, |task| task.number.to_string()),
+    Field::new('F', "ArrayJobID", "ARRAY_JOB_ID", Plain, |task| task.job.to_string()),
+    Field::new('K', "ArrayTaskID", "ARRAY_TASK_ID", Plain, |task| or_not_available(text::indices(task))),
+    Field::new('j', "Name", "NAME", Text, |task| task.name.clone()),
+    Field::new('u', "UserName", "USER", Text, |task| task.user.clone()),
+    Field::new('U', "UserID", "UID", Plain, |task| task.uid.to_string()),
+    Field::new('P', "Partition", "PARTITION", Text, |task| text::partition(task).to_owned()),
+    Field::new('t', "StateCompact", "ST", Plain, |task| text::state(task).1.to_owned()),
+    Field::new('T', "State", "STATE", Plain, |task| text::state(task).0.to_owned()),
+    Field::new('r', "Reason", "REASON", Plain, |task| text::reason(task).to_owned()),
+    Field::new('R', "ReasonList", "NODELIST(REASON)", Plain, nodes_or_reason),
+    Field::new('N', "NodeList", "NODELIST", Plain, |task| task.home.clone().unwrap_or_default()),
+    Field::new('B', "BatchHost", "EXEC_HOST", Plain, |task| task.home.as_deref().unwrap_or("n/a").to_owned()),
+    Field::new('D', "NumNodes", "NODES", Plain, |_| "1".to_owned()),
+    Field::new('C', "NumCPUs", "CPUS", Plain, |task| task.cpus.to_string()),
+    Field::new('m', "MinMemory", "MIN_MEMORY", Plain, |task| format_memory(task.memory_bytes)),
+    Field::new('b', "tres-per-node", "TRES_PER_NODE", Plain, |task| {
+        or_not_available(text::generic_resources(task))
+    }),
+    Field::new(' ', "tres-alloc", "TRES_ALLOC", Plain, text::trackable_resources),
+    Field::new('Q', "PriorityLong", "PRIORITY", Plain, |task| task.priority.to_string()),
+    Field::new('q', "QOS", "QOS", Plain, |_| "normal".to_owned()),
+    Field::new('M', "TimeUsed", "TIME", Plain, |task| format_short_time(text::elapsed_ms(task))),
+    Field::new('l', "TimeLimit", "TIME_LIMIT", Plain, |task| time_or_unlimited(task.time_limit_ms)),
+    Field::new('L', "TimeLeft", "TIME_LEFT", Plain, time_left),
+    Field::new('V', "SubmitTime", "SUBMIT_TIME", Plain, |task| clock::format(task.submitted_unix_ms)),
+    Field::new('S', "StartTime", "START_TIME", Plain, start_time),
+    Field::new('e', "EndTime", "END_TIME", Plain, |task| {
+        or_not_available(text::expected_end_unix_ms(task).map(clock::format))
+    }),
+    Field::new(' ', "RestartCnt", "RESTART_COUNT", Plain, |task| task.attempt.to_string()),
+    Field::new('a', "Account", "ACCOUNT", PrivateText, |task| {
+        or_null(private(task, |job| job.account.as_ref()))
+    }),
+    Field::new('k', "Comment", "COMMENT", PrivateText, |task| {
+        or_null(private(task, |job| job.comment.as_ref()))
+    }),
+    Field::new('o', "Command", "COMMAND", PrivateText, |task| {
+        or_null(private(task, |job| Some(&job.command)))
+    }),
+    Field::new('Z', "WorkDir", "WORK_DIR", PrivateText, |task| {
+        or_null(private(task, |job| Some(&job.workdir)))
+    }),
+    Field::new('E', "Dependency", "DEPENDENCY", PrivateText, |task| or_null(text::dependencies(task))),
+    Field::new(' ', "STDOUT", "STDOUT", PrivateText, |task| {
+        or_null(private(task, |job| job.stdout.as_ref()))
+    }),
+    Field::new(' ', "STDERR", "STDERR", PrivateText, |task| {
+        or_null(private(task, |job| job.stderr.as_ref()))
+    }),
+];
+
+const OPTIONS: OptionTable =
+    "account:A= all:a array:r clusters:M= format:o= Format:O= jobs:j= local long:l me name:n=
+    noconvert nodelist:w= noheader:h only-job-state partition:p= sort:S= states:t= user:u=";
+
+const DEFAULT_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
+const LONG_FORMAT: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";

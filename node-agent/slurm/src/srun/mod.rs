@@ -1,0 +1,158 @@
+//! `srun`: runs a *step* inside a job, which is one or more copies of a program. Each copy has a *rank*.
+//!
+//! The copies are children of this process, so they belong to the job and migrate like its other processes.
+
+mod options;
+mod supervise;
+
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::fs::File;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use cluster::queue::GPU_RESOURCE;
+use itertools::Itertools;
+use jobs::file_pattern::PatternValues;
+use jobs::signal::STEP_LAUNCHER_NAME;
+use machine::exit::{Failure, OrFail};
+use protocol::api::details::DetailsQuery;
+use protocol::api::job_client::JobClient;
+
+use self::options::Step;
+use crate::batch::variables;
+
+pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<u8, Failure> {
+    if number::<u32>("SLURM_CPUS_ON_NODE").is_none()
+        && let Some(variables) = variables_of_own_job(socket).await?
+    {
+        let program = std::env::current_exe().or_fail("cannot find homing")?;
+        let error = Command::new(program).arg0("srun").args(args).envs(variables).exec();
+        return Err(error).or_fail("cannot run homing");
+    }
+    let step = Step::parse(args)?;
+    let name = std::ffi::CString::new(STEP_LAUNCHER_NAME).or_fail("cannot name this process")?;
+    rustix::thread::set_name(&name).or_fail("cannot name this process")?;
+    let mut opened = HashSet::new();
+    let commands = (0..step.ranks).map(|rank| command_for(&step, rank, &mut opened));
+    supervise::run(commands.collect::<Result<_, _>>()?, &step)
+}
+
+/// Requests the variables that describe the job of this process, if it has one. Snakemake removes them.
+async fn variables_of_own_job(socket: &Path) -> Result<Option<Vec<(&'static str, String)>>, Failure> {
+    let Some(job) = number("HOMING_JOB") else { return Ok(None) };
+    let query = DetailsQuery { jobs: vec![(job, number("HOMING_TASK"))], ..DetailsQuery::default() };
+    let task = JobClient::connect(socket).await?.details(&query).await?.pop();
+    Ok(task.map(|task| {
+        vec![
+            ("SLURM_CPUS_ON_NODE", task.cpus.max(1).to_string()),
+            ("SLURM_GPUS_ON_NODE", task.resources.get(GPU_RESOURCE).copied().unwrap_or(0).to_string()),
+            ("SLURM_JOB_ID", task.number.to_string()),
+            ("SLURM_JOB_NAME", task.name),
+            ("SLURM_JOB_USER", task.user),
+            ("SLURM_JOB_NODELIST", jobs::slurm::host_name()),
+            ("SLURM_NODEID", "0".to_owned()),
+            ("SLURMD_NODENAME", task.home.unwrap_or_default()),
+        ]
+    }))
+}
+
+/// Prepares one copy. `opened` has the output files that earlier copies have truncated.
+fn command_for(step: &Step, rank: u32, opened: &mut HashSet<PathBuf>) -> Result<Command, Failure> {
+    let mut command = Command::new(&step.program);
+    command.args(&step.arguments);
+    if step.job.limits_environment {
+        let is_of_job = |name: &OsString| {
+            ["SLURM", "HOMING_", "CUDA_", "ROCR_", "HIP_"]
+                .iter()
+                .any(|start| name.to_string_lossy().starts_with(start))
+        };
+        let of_job = std::env::vars_os().filter(|(name, _)| is_of_job(name));
+        command.env_clear().envs(variables::inherited(false, false)).envs(of_job);
+    }
+    command.envs(step.job.exported_variables()).envs(step_variables(step, rank));
+    if let Some(dir) = &step.job.workdir {
+        command.current_dir(dir);
+    }
+    let path = |pattern: &String| {
+        PathBuf::from(step.job.workdir.as_deref().unwrap_or("")).join(expand(pattern, rank))
+    };
+    if let Some(path) = step.job.input.as_ref().map(path) {
+        command.stdin(File::open(&path).or_fail(format!("cannot read {}", path.display()))?);
+    }
+    let mut open = |path: PathBuf| {
+        let what = format!("cannot write {}", path.display());
+        let file = File::options().append(true).create(true).open(&path).or_fail(&what)?;
+        if !step.job.job.appends_output && path.is_file() && opened.insert(path) {
+            file.set_len(0).or_fail(what)?;
+        }
+        Ok::<_, Failure>(Stdio::from(file))
+    };
+    let [stdout, stderr] = [step.job.output.as_ref(), step.job.error.as_ref().or(step.job.output.as_ref())]
+        .map(|pattern| pattern.map(path).map(&mut open).transpose());
+    let unnamed = || if step.has_labels { Stdio::piped() } else { Stdio::inherit() };
+    command.stdout(stdout?.unwrap_or_else(unnamed)).stderr(stderr?.unwrap_or_else(unnamed));
+    Ok(command)
+}
+
+fn expand(pattern: &str, rank: u32) -> OsString {
+    if pattern == "none" {
+        return "/dev/null".into();
+    }
+    let [name, user, node] = ["SLURM_JOB_NAME", "SLURM_JOB_USER", "SLURMD_NODENAME"].map(variable);
+    let number = number("SLURM_JOB_ID").unwrap_or(0);
+    let values = PatternValues {
+        job: self::number("SLURM_ARRAY_JOB_ID").unwrap_or(number),
+        index: self::number("SLURM_ARRAY_TASK_ID"),
+        number,
+        name: &name,
+        user: &user,
+        node: &node,
+        step: Some(step_number()),
+        rank,
+    };
+    OsString::from_vec(values.expand(pattern.as_bytes()))
+}
+
+fn step_variables(step: &Step, rank: u32) -> Vec<(&'static str, String)> {
+    let counts = [
+        "SLURM_NTASKS",
+        "SLURM_NPROCS",
+        "SLURM_TASKS_PER_NODE",
+        "SLURM_STEP_NUM_TASKS",
+        "SLURM_STEP_TASKS_PER_NODE",
+    ];
+    let mut numbers = counts.map(|name| (name, step.ranks)).to_vec();
+    numbers.extend([("SLURM_PROCID", rank), ("SLURM_LOCALID", rank), ("SLURM_STEP_NUM_NODES", 1)]);
+    numbers.extend([("SLURM_STEP_ID", step_number()), ("SLURM_STEPID", step_number())]);
+    numbers.extend(step.job.cpus_per_task.map(|cpus| ("SLURM_CPUS_PER_TASK", cpus)));
+    let mut variables: Vec<_> =
+        numbers.into_iter().map(|(name, number)| (name, number.to_string())).collect();
+    variables.push(("SLURM_GTIDS", (0..step.ranks).join(",")));
+    variables.push(("SLURM_STEP_NODELIST", variable("SLURM_JOB_NODELIST")));
+    if let Some(count) = step.gpus_per_rank.map(|count| count as usize) {
+        // HIP numbers the devices that ROCr has left.
+        for (name, skipped) in
+            [("CUDA_VISIBLE_DEVICES", rank), ("ROCR_VISIBLE_DEVICES", rank), ("HIP_VISIBLE_DEVICES", 0)]
+        {
+            let own = |list: String| list.split(',').skip(skipped as usize * count).take(count).join(",");
+            variables.extend(std::env::var(name).ok().map(|list| (name, own(list))));
+        }
+    }
+    variables
+}
+
+/// Returns a number that no other running step of the job has. Nothing counts a job's steps.
+fn step_number() -> u32 {
+    std::process::id()
+}
+
+fn variable(name: &str) -> String {
+    std::env::var(name).unwrap_or_default()
+}
+
+fn number<T: std::str::FromStr>(name: &str) -> Option<T> {
+    variable(name).parse().ok()
+}

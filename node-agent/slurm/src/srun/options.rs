@@ -1,0 +1,103 @@
+//! The options of srun(1).
+
+use std::ffi::OsString;
+
+use machine::exit::Failure;
+use rustix::fs::{FileType, fstat};
+
+use super::{number, variable};
+use crate::batch::BatchOptions;
+use crate::getopt::{Arguments, OptionTable};
+use crate::refusal;
+
+/// What a step runs, and how.
+pub(super) struct Step {
+    pub(super) program: OsString,
+    pub(super) arguments: Vec<OsString>,
+    /// The options that mean the same as for a job.
+    pub(super) job: BatchOptions,
+    pub(super) ranks: u32,
+    pub(super) gpus_per_rank: Option<u32>,
+    pub(super) has_labels: bool,
+    pub(super) kills_on_failure: bool,
+}
+
+impl Step {
+    pub(super) fn parse(args: Vec<OsString>) -> Result<Step, Failure> {
+        let (mut words, mut job) = (Arguments::new(OPTIONS, args), BatchOptions::default());
+        job.job.appends_output = variable("SLURM_OPEN_MODE") == "a";
+        let [mut has_labels, mut kills_on_failure, mut overcommits] = [false; 3];
+        let mut gpus_per_rank = number("SLURM_GPUS_PER_TASK");
+        while let Some(given) = words.next_option().transpose()? {
+            match given.name {
+                "label" => has_labels = true,
+                "overcommit" => overcommits = true,
+                "kill-on-bad-exit" => kills_on_failure = given.value.as_deref() != Some("0"),
+                "gpus-per-task" => gpus_per_rank = Some(given.count()?),
+                "mpi" if given.text()? == "none" => {}
+                "mpi" => {
+                    return Err(given.unsupported("srun has no PMI; start MPI programs with mpirun").into());
+                }
+                "pty" => {
+                    return Err(given.unsupported("for an interactive program, use `homing run`").into());
+                }
+                "exclusive" => {}
+                _ => drop(job.set(&given)?),
+            }
+        }
+        let Some(cpus) = number::<u32>("SLURM_CPUS_ON_NODE") else {
+            return Err(refusal(
+                "srun works only inside a job; use sbatch, or `homing run` to start a program now",
+            ));
+        };
+        let mut command = words.into_rest().into_iter();
+        let program = command.next().ok_or_else(|| refusal("No command given to execute."))?;
+        let ranks = job.task_count().or(number("SLURM_NTASKS")).unwrap_or(1);
+        if !overcommits && ranks.saturating_mul(job.cpus_per_task.unwrap_or(1)) > cpus || ranks > RANKS_MAX {
+            return Err(refusal("Unable to create step: More processors requested than permitted"));
+        }
+        let step = Step {
+            program,
+            arguments: command.collect(),
+            job,
+            ranks,
+            gpus_per_rank,
+            has_labels,
+            kills_on_failure,
+        };
+        step.check_streams_and_gpus()?;
+        Ok(step)
+    }
+
+    fn check_streams_and_gpus(&self) -> Result<(), Failure> {
+        let is_device =
+            |file: rustix::fs::Stat| FileType::from_raw_mode(file.st_mode) == FileType::CharacterDevice;
+        if self.ranks > 1 && self.job.input.is_none() && !fstat(std::io::stdin()).is_ok_and(is_device) {
+            return Err(refusal(
+                "standard input is not copied to several tasks; pass --input=FILE or --input=none",
+            ));
+        }
+        if self.has_labels && (self.job.output.is_some() || self.job.error.is_some()) {
+            return Err(refusal(
+                "--label is not supported with --output or --error; redirect srun's output instead",
+            ));
+        }
+        let of_job = number::<u32>("SLURM_GPUS_ON_NODE").unwrap_or(0);
+        let requested = self.gpus_per_rank.map(|count| count.saturating_mul(self.ranks));
+        match requested.or(Some(self.job.all_gpus()).filter(|count| *count > 0)) {
+            Some(count) if count != of_job => Err(refusal(format!(
+                "a step gets all {of_job} GPUs of its job, and this one requests {count}; submit a job for each step"
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The options of srun. Those after `pty` cannot change a result.
+const OPTIONS: OptionTable = "chdir:D= cpus-per-task:c= error:e= export= gpus:G= gpus-per-node= gpus-per-task= gres= input:i=
+    kill-on-bad-exit:K? label:l mpi= nodes:N= ntasks:n= ntasks-per-node= open-mode= output:o= overcommit:O pty
+    account:A= comment= cpu-bind= cpu_bind= cpus-per-gpu= distribution:m= exact exclusive? hint= job-name:J= mem= mem-bind=
+    mem-per-cpu= mem-per-gpu= nodelist:w= overlap oversubscribe:s partition:p= qos:q= quiet:Q threads-per-core= unbuffered:u
+    verbose:v whole";
+
+const RANKS_MAX: u32 = 4096;

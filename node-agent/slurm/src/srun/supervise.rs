@@ -1,0 +1,130 @@
+//! Starts the copies of a step, passes signals on to them, and waits for all.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Command, ExitStatus};
+use std::thread;
+
+use machine::exit::{Failure, OrFail};
+use machine::procfs;
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::sys::signalfd::SignalFd;
+use nix::unistd::Pid;
+
+use super::options::Step;
+use super::variable;
+use crate::print_message;
+
+/// Runs the commands, and returns the highest exit status.
+pub(super) fn run(commands: Vec<Command>, step: &Step) -> Result<u8, Failure> {
+    let mut running = Vec::new();
+    for (rank, mut command) in (0..).zip(commands) {
+        match command.spawn() {
+            Ok(child) => running.push((rank, child)),
+            Err(error) => {
+                signal_all(&running, Signal::SIGKILL);
+                print_message("srun", &format!("error: execve(): {}: {error}", step.program.display()));
+                return Ok(error.raw_os_error().and_then(|errno| u8::try_from(errno).ok()).unwrap_or(1));
+            }
+        }
+    }
+    // The children must not inherit this mask, and the threads must.
+    let mask: SigSet = FORWARDED.into_iter().chain([Signal::SIGCHLD]).collect();
+    let signals =
+        mask.thread_block().and_then(|()| SignalFd::new(&mask)).or_fail("cannot receive signals")?;
+    thread::scope(|scope| {
+        let width = (step.ranks - 1).to_string().len();
+        for (rank, child) in &mut running {
+            let label = format!("{rank:width$}: ");
+            if let Some((stdout, stderr)) = child.stdout.take().zip(child.stderr.take()) {
+                let same_label = label.clone();
+                scope.spawn(move || copy_lines(stdout, std::io::stdout(), &label));
+                scope.spawn(move || copy_lines(stderr, std::io::stderr(), &same_label));
+            }
+        }
+        wait_for_all(running, &signals, step.kills_on_failure)
+    })
+}
+
+fn wait_for_all(
+    mut running: Vec<(u32, Child)>,
+    signals: &SignalFd,
+    kills_on_failure: bool,
+) -> Result<u8, Failure> {
+    let mut highest = 0;
+    loop {
+        running.retain_mut(|(rank, child)| {
+            let code = match child.try_wait() {
+                Ok(None) => return true,
+                Ok(Some(status)) => report_end(*rank, status),
+                Err(_) => 1,
+            };
+            highest = highest.max(code);
+            false
+        });
+        if running.is_empty() {
+            return Ok(highest);
+        }
+        if kills_on_failure && highest > 0 {
+            signal_all(&running, Signal::SIGKILL);
+        }
+        let Ok(Some(received)) = signals.read_signal() else { continue };
+        let signal = Signal::try_from(received.ssi_signo.cast_signed()).or_fail("cannot receive signals")?;
+        if signal != Signal::SIGCHLD && !is_for_whole_job(received.ssi_pid) {
+            signal_all(&running, signal);
+        }
+    }
+}
+
+/// Returns whether the sender is homing itself, which signals the copies too.
+fn is_for_whole_job(sender: u32) -> bool {
+    let own_group = rustix::process::getpgrp().as_raw_nonzero().get().cast_unsigned();
+    procfs::process(sender).is_some_and(|process| process.uids[0] == 0 && process.pgid != own_group)
+}
+
+fn signal_all(running: &[(u32, Child)], signal: Signal) {
+    for (_, child) in running {
+        // The child may have become another user.
+        let _ = kill(Pid::from_raw(child.id().cast_signed()), signal);
+    }
+}
+
+/// Reports a copy that has failed, and returns its status as a shell would.
+fn report_end(rank: u32, status: ExitStatus) -> u8 {
+    let (code, how) = match (status.code(), status.signal().unwrap_or(0)) {
+        (Some(0), _) => return 0,
+        (Some(code), _) => (code, format!("Exited with exit code {code}")),
+        (None, signal) => (128 + signal, format!("Ended by signal {signal}")),
+    };
+    print_message("srun", &format!("error: {}: task {rank}: {how}", variable("SLURMD_NODENAME")));
+    u8::try_from(code).unwrap_or(u8::MAX)
+}
+
+/// Copies a stream with a label before each line, until either end is closed.
+fn copy_lines(pipe: impl Read, mut output: impl Write, label: &str) {
+    let mut pipe = BufReader::new(pipe);
+    loop {
+        let mut line = label.as_bytes().to_vec();
+        let is_read =
+            pipe.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|bytes| bytes > 0);
+        if !line.ends_with(b"\n") {
+            line.push(b'\n');
+        }
+        if !is_read || output.write_all(&line).is_err() {
+            return;
+        }
+    }
+}
+
+const FORWARDED: [Signal; 8] = [
+    Signal::SIGHUP,
+    Signal::SIGINT,
+    Signal::SIGQUIT,
+    Signal::SIGTERM,
+    Signal::SIGUSR1,
+    Signal::SIGUSR2,
+    Signal::SIGALRM,
+    Signal::SIGURG,
+];
+
+const LINE_BYTES_MAX: u64 = 1 << 20;

@@ -1,0 +1,149 @@
+//! Describes a task in Slurm's words.
+
+use cluster::queue::WHOLE_CLUSTER_PARTITION;
+use itertools::Itertools;
+use machine::clock::unix_ms;
+use protocol::api::details::{DetailedState, RequestDetails, TaskDetails};
+
+/// One of Slurm's job states, with its long and its short name.
+pub(crate) type State = (&'static str, &'static str);
+
+pub(crate) const PENDING: State = ("PENDING", "PD");
+
+/// The states that a task can have, followed by those that a client may still ask for.
+pub(crate) const STATES: [State; 24] = [
+    PENDING,
+    ("RUNNING", "R"),
+    ("COMPLETING", "CG"),
+    ("COMPLETED", "CD"),
+    ("FAILED", "F"),
+    ("TIMEOUT", "TO"),
+    ("OUT_OF_MEMORY", "OOM"),
+    ("CANCELLED", "CA"),
+    ("NODE_FAIL", "NF"),
+    ("BOOT_FAIL", "BF"),
+    ("CONFIGURING", "CF"),
+    ("DEADLINE", "DL"),
+    ("PREEMPTED", "PR"),
+    ("REQUEUED", "RQ"),
+    ("REQUEUE_FED", "RF"),
+    ("REQUEUE_HOLD", "RH"),
+    ("RESIZING", "RS"),
+    ("RESV_DEL_HOLD", "RD"),
+    ("REVOKED", "RV"),
+    ("SIGNALING", "SI"),
+    ("SPECIAL_EXIT", "SE"),
+    ("STAGE_OUT", "SO"),
+    ("STOPPED", "ST"),
+    ("SUSPENDED", "S"),
+];
+
+pub(crate) fn state(task: &TaskDetails) -> State {
+    use DetailedState::{
+        Cancelled, Deferred, Dependent, Done, Failed, Held, HeldByRoot, Lost, OutOfMemory, Queued, Running,
+        Stopping, Throttled, TimeLimit,
+    };
+    let [pending, running, completing, completed, failed, timeout, out_of_memory, cancelled, node_fail, ..] =
+        STATES;
+    match task.state {
+        Queued | Held | HeldByRoot | Dependent | Deferred | Throttled => pending,
+        Running => running,
+        Stopping => completing,
+        Done => completed,
+        Failed => failed,
+        TimeLimit => timeout,
+        OutOfMemory => out_of_memory,
+        Cancelled => cancelled,
+        Lost => node_fail,
+    }
+}
+
+pub(crate) fn reason(task: &TaskDetails) -> &'static str {
+    match task.state {
+        DetailedState::Queued => "Resources",
+        DetailedState::Held => "JobHeldUser",
+        DetailedState::HeldByRoot => "JobHeldAdmin",
+        DetailedState::Dependent => "Dependency",
+        DetailedState::Deferred => "BeginTime",
+        DetailedState::Throttled => "JobArrayTaskLimit",
+        DetailedState::Failed => "NonZeroExitCode",
+        DetailedState::TimeLimit => "TimeLimit",
+        DetailedState::OutOfMemory => "OutOfMemory",
+        DetailedState::Lost => "NodeDown",
+        DetailedState::Running | DetailedState::Stopping | DetailedState::Done | DetailedState::Cancelled => {
+            "None"
+        }
+    }
+}
+
+/// Returns `7`, `7_1` or `7_[2-9%4]`.
+pub(crate) fn id(task: &TaskDetails) -> String {
+    match (task.index, &task.indices) {
+        (Some(index), _) => format!("{}_{index}", task.job),
+        (None, Some(indices)) => format!("{}_[{indices}]", task.job),
+        (None, None) => task.job.to_string(),
+    }
+}
+
+/// Returns the index or the indices of an array's row.
+pub(crate) fn indices(task: &TaskDetails) -> Option<String> {
+    task.index.map(|index| index.to_string()).or_else(|| task.indices.clone())
+}
+
+pub(crate) fn partition(task: &TaskDetails) -> &str {
+    task.partition.as_deref().unwrap_or(WHOLE_CLUSTER_PARTITION)
+}
+
+pub(crate) fn elapsed_ms(task: &TaskDetails) -> u64 {
+    task.started_unix_ms
+        .map_or(0, |started| task.ended_unix_ms.unwrap_or_else(unix_ms).saturating_sub(started))
+}
+
+/// Returns the time of the end or, for a running task, of its limit.
+pub(crate) fn expected_end_unix_ms(task: &TaskDetails) -> Option<u64> {
+    task.ended_unix_ms.or_else(|| task.started_unix_ms?.checked_add(task.time_limit_ms?))
+}
+
+/// Returns `STATUS:SIGNAL`.
+pub(crate) fn exit_code(task: &TaskDetails) -> String {
+    match (task.state, task.signal) {
+        (_, Some(signal)) => format!("0:{signal}"),
+        (DetailedState::Failed | DetailedState::Lost, _) => format!("{}:0", task.code.unwrap_or(1)),
+        (DetailedState::OutOfMemory, _) => "0:125".to_owned(),
+        _ => "0:0".to_owned(),
+    }
+}
+
+/// Returns a list such as `gres:gpu:2`, if the task needs devices.
+pub(crate) fn generic_resources(task: &TaskDetails) -> Option<String> {
+    let list = task.resources.iter().map(|(name, count)| format!("gres:{name}:{count}")).join(",");
+    Some(list).filter(|list| !list.is_empty())
+}
+
+/// Returns a list such as `cpu=2,mem=4G,node=1,gres/gpu=1`.
+pub(crate) fn trackable_resources(task: &TaskDetails) -> String {
+    let memory =
+        (task.memory_bytes > 0).then(|| format!("mem={}", crate::values::format_memory(task.memory_bytes)));
+    let devices = task.resources.iter().map(|(name, count)| format!("gres/{name}={count}"));
+    [format!("cpu={}", task.cpus)]
+        .into_iter()
+        .chain(memory)
+        .chain(["node=1".to_owned()])
+        .chain(devices)
+        .join(",")
+}
+
+/// Returns a part of the job's description, if it has that part and the caller may read it.
+pub(crate) fn private(
+    task: &TaskDetails,
+    part: impl Fn(&RequestDetails) -> Option<&String>,
+) -> Option<String> {
+    part(task.request.as_deref()?).cloned()
+}
+
+pub(crate) fn dependencies(task: &TaskDetails) -> Option<String> {
+    let request = task.request.as_deref().filter(|_| task.state == DetailedState::Dependent)?;
+    let after = request.after.iter().map(|job| format!("afterok:{job}"));
+    let after_any = request.after_any.iter().map(|job| format!("afterany:{job}"));
+    Some(after.chain(after_any).chain(request.is_singleton.then(|| "singleton".to_owned())).join(","))
+}
