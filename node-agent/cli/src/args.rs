@@ -181,6 +181,15 @@ pub enum Verb {
     Submit(Box<SubmitArgs>),
     /// List submitted jobs, and why they are waiting
     Jobs(JobsArgs),
+    /// Show all that a job has requested and holds
+    Show {
+        /// The job, or one of its tasks, such as 71_3
+        #[arg(value_parser = values::parse_job)]
+        job: String,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// Print a job's output
     Logs(LogsArgs),
     /// Follow a job's new output, and forward Ctrl-C to the job
@@ -206,6 +215,16 @@ pub enum Verb {
     Resume(JobListArgs),
     /// Cancel jobs: waiting tasks never start, and running ones are terminated
     Cancel(CancelArgs),
+    /// Stop a job's running tasks, and let them start again under the same number
+    Requeue(JobListArgs),
+    /// Change the time limit, priority or earliest start of unfinished jobs
+    Update(super::jobs::args::UpdateArgs),
+    /// Run one of Slurm's commands; a link to `homing` with the command's name does the same
+    Slurm {
+        /// sbatch, squeue, sacct, scancel, sinfo, scontrol or srun, and its arguments
+        #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
+        command: Vec<std::ffi::OsString>,
+    },
     /// Submit a finished job again, or only its failed tasks, and print the new job number
     Rerun(RerunArgs),
     /// Show or change how the queue shares the cluster between users

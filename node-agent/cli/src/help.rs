@@ -16,7 +16,10 @@ use machine::exit::OrFail;
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     (
         "Jobs",
-        &["submit", "jobs", "logs", "attach", "wait", "cancel", "kill", "hold", "resume", "rerun", "queue"],
+        &[
+            "submit", "jobs", "show", "logs", "attach", "wait", "cancel", "kill", "hold", "resume", "update",
+            "requeue", "rerun", "queue", "slurm",
+        ],
     ),
     ("Running programs", &["run", "nproc", "ps", "move", "why", "pin", "unpin", "best", "port"]),
     ("Monitoring", &["top", "nodes", "flows", "events", "report", "metrics"]),

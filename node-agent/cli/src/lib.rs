@@ -2,7 +2,7 @@
 //! output, and messages go to standard error.
 #![forbid(unsafe_code)]
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process;
 use std::time::Duration;
@@ -75,7 +75,7 @@ mod why_shared;
 /// Runs `homing` with these arguments, starting with the program name, and returns the exit code. `version`
 /// is what `--version` prints.
 pub fn main(args: impl IntoIterator<Item = OsString>, version: &'static str) -> process::ExitCode {
-    let args: Vec<OsString> = args.into_iter().collect();
+    let args = with_slurm_verb(args.into_iter().collect());
     if args.get(1).is_some_and(|verb| verb == "agent") {
         // Parsing may look up users, after which NSS modules hold descriptors. `run_agent` reports a failure.
         let _ = hardening::close_inherited_fds();
@@ -93,6 +93,19 @@ pub fn main(args: impl IntoIterator<Item = OsString>, version: &'static str) -> 
         },
     };
     status.inspect_err(output::print_failure).unwrap_or_else(|failure| failure.code as u8).into()
+}
+
+/// Rewrites the arguments of a link such as `sbatch` as those of `homing slurm`, so that none is taken for homing's.
+fn with_slurm_verb(mut args: Vec<OsString>) -> Vec<OsString> {
+    let command = |word: &OsStr| slurm::COMMANDS.into_iter().find(|command| word == *command);
+    let linked = args.first().and_then(|program| command(Path::new(program).file_name()?));
+    let named = args.get(2).filter(|_| args[1] == "slurm").and_then(|word| command(word));
+    if let Some((command, replaced)) =
+        linked.map(|command| (command, 1)).or(named.map(|command| (command, 3)))
+    {
+        args.splice(..replaced, ["homing", "slurm", "--", command].map(OsString::from));
+    }
+    args
 }
 
 /// Runs a verb and returns the exit status. That is a number because it may be a job's, which `ExitCode` cannot
@@ -134,6 +147,13 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Hold(args) => run_verb(common, jobs::hold_jobs(common, args)),
         Verb::Resume(args) => run_verb(common, jobs::resume_jobs(common, args)),
         Verb::Cancel(args) => run_verb(common, jobs::cancel_jobs(common, args)),
+        Verb::Show { job, json } => run_verb(common, jobs::show_job(common, &job, json)),
+        Verb::Requeue(args) => run_verb(common, jobs::requeue_jobs(common, args)),
+        Verb::Update(args) => run_verb(common, jobs::update_jobs(common, args)),
+        Verb::Slurm { mut command } => {
+            let name = command.remove(0);
+            return block_on(slurm::run(&name.to_string_lossy(), command, &common.agent_socket()));
+        }
         Verb::Rerun(args) => return run_verb(common, jobs::rerun_job(common, args)),
         Verb::Queue(verb) => run_verb(common, jobs::queue::run_queue_verb(common, verb)),
         Verb::JobGate { parent_fd } => {

@@ -61,6 +61,12 @@ pub enum ValueError {
     Resource(#[from] SpecError),
     #[error("`{0}` is not a valid cap; use an amount, `none` or `default`")]
     Cap(String),
+    #[error(
+        "`{0}` is not a valid start; use a delay such as 2h, or a local time such as 18:00 or 2027-03-01T18:00"
+    )]
+    Begin(String),
+    #[error("`{0}` lacks the time before the limit; use a form such as USR1@2m")]
+    EarlySignal(String),
 }
 
 /// Parses an address at which other nodes can reach this machine. The UDP port defaults to the agent's.

@@ -9,6 +9,7 @@ use cluster::queue::{PRIORITY_MAX, RETRIES_MAX, Restart, TaskArray};
 use migration::cpu::MicroarchLevel;
 
 use super::filter::FilterArgs;
+use super::options::{self, Limit, OptionArgs, Recipients};
 use crate::args::{CliArgs, Verb};
 use crate::values::{self, MemorySize, ValueError};
 
@@ -32,7 +33,7 @@ pub struct SubmitArgs {
     #[arg(long, value_name = "JOB", value_delimiter = ',', value_parser = values::parse_job)]
     pub after_any: Vec<String>,
     /// Number of cores that each task keeps busy, or 0 if it mostly waits; passed to it in HOMING_CPUS [default: 1]
-    #[arg(long, value_name = "N")]
+    #[arg(short, long, value_name = "N")]
     pub cpus: Option<u32>,
     /// Memory to reserve for each task, such as 512M or 2G
     #[arg(long, value_name = "SIZE")]
@@ -104,6 +105,9 @@ pub struct SubmitArgs {
     /// Maximum number of --batch lines to run at a time
     #[arg(long, value_name = "N", requires = "batch", conflicts_with = "command", value_parser = clap::value_parser!(u32).range(1..))]
     pub at_most: Option<u32>,
+    /// The flags that need storage format 3.
+    #[command(flatten)]
+    pub options: OptionArgs,
     /// Apply the script's #SBATCH lines, and give it the environment and output file that Slurm would
     #[arg(long)]
     pub sbatch: bool,
@@ -113,7 +117,7 @@ pub struct SubmitArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
-    /// The program or script and its arguments, or a job file whose name ends in .toml
+    /// The program or script and its arguments, `-` for a script on standard input, or a job file whose name ends in .toml
     #[arg(trailing_var_arg = true, value_name = "CMD|FILE.toml")]
     pub command: Vec<OsString>,
 }
@@ -199,12 +203,33 @@ pub struct RerunArgs {
     pub json: bool,
 }
 
+/// Arguments of `homing update`.
+#[derive(Clone, Debug, Args)]
+#[command(group = ArgGroup::new("change").required(true).multiple(true).args(["time_limit", "priority", "begin"]))]
+pub struct UpdateArgs {
+    /// Numbers or names of the jobs
+    #[arg(required = true, value_parser = values::parse_job)]
+    pub jobs: Vec<String>,
+    /// The time limit of each task, or `none`; only root can extend it while a task runs
+    #[arg(long, value_name = "TIME", value_parser = options::parse_limit)]
+    pub time_limit: Option<Limit>,
+    /// The priority among your own jobs
+    #[arg(long, value_name = "0-100", value_parser = clap::value_parser!(u8).range(0..=i64::from(PRIORITY_MAX)))]
+    pub priority: Option<u8>,
+    /// The earliest start of the waiting tasks: `now`, a delay such as 2h, or a local time such as 18:00
+    #[arg(long, value_name = "WHEN", value_parser = options::parse_begin)]
+    pub begin: Option<u64>,
+}
+
 /// Arguments of `homing kill`.
 #[derive(Clone, Debug, Args)]
 pub struct KillArgs {
     /// Signal to send, by name or number; the forms `-9` and `-KILL` also work
     #[arg(short, long, value_name = "SIGNAL", default_value = "TERM", value_parser = parse_signal)]
     pub signal: i32,
+    /// Signal only these processes of each task
+    #[arg(long, value_name = "WHOM", value_enum, conflicts_with = "pid")]
+    pub only: Option<Recipients>,
     /// Treat the arguments as processes, as `homing ps` names them; HOME/PID is always a process
     #[arg(long)]
     pub pid: bool,

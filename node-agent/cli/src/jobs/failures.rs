@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use protocol::api::client::Client;
+use protocol::api::job_client::JobClient;
 use protocol::api::jobs::{JobFilter, JobRequest, JobResponse};
 
 use super::filter::unix_ms_ago;
-use super::{RetryingClient, send_job_request};
+use super::send_job_request;
 use crate::args::CommonArgs;
 use crate::print_status;
 
@@ -32,7 +33,7 @@ pub(super) async fn mention_recent(common: &CommonArgs, client: &mut Client) {
 }
 
 /// Names the tasks of a finished array that did not succeed.
-pub(super) async fn name_failed_tasks(common: &CommonArgs, agent: &mut RetryingClient<'_>, job: &str) {
+pub(super) async fn name_failed_tasks(common: &CommonArgs, agent: &mut JobClient, job: &str) {
     let filter = JobFilter {
         job: Some(job.to_owned()),
         states: ["failed", "lost", "cancelled"].map(String::from).to_vec(),

@@ -5,11 +5,12 @@ use std::time::Duration;
 use clap::Args;
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
+use protocol::api::job_client::JobClient;
 use protocol::api::jobs::{JobFilter, JobRequest, JobResponse, JobRow};
 
 use super::args::JobsArgs;
 use super::targets::print_and_replace_failure;
-use super::{RetryingClient, describe_job, unexpected_reply};
+use super::{describe_job, unexpected_reply};
 use crate::args::{CommonArgs, parse_point_in_time};
 use crate::{print_status, values};
 
@@ -69,7 +70,7 @@ pub(super) async fn cancel_matching(common: &CommonArgs, args: &FilterArgs) -> R
         let failure = Failure::new(ExitCode::NotAllowed, "cannot cancel these jobs", "they are not yours");
         return Err(failure.with_advice("ask their owner or root"));
     }
-    let mut agent = RetryingClient::new(common).await?;
+    let mut agent = JobClient::connect(&common.agent_socket()).await?;
     let mut pages = Pages::new(JobFilter { uid: Some(uid), only_active: true, ..args.to_filter() });
     // Select all jobs first, so that those submitted during the cancellations are not affected.
     let mut rows = Vec::new();
@@ -108,10 +109,7 @@ impl Pages {
     }
 
     /// Returns the next rows, or `None` after the last ones.
-    pub(super) async fn fetch(
-        &mut self,
-        agent: &mut RetryingClient<'_>,
-    ) -> Result<Option<Vec<JobRow>>, Failure> {
+    pub(super) async fn fetch(&mut self, agent: &mut JobClient) -> Result<Option<Vec<JobRow>>, Failure> {
         let Some(filter) = self.next.take() else { return Ok(None) };
         let response = agent.request(&JobRequest::Select(filter.clone())).await?;
         let JobResponse::Rows { rows, more } = response else { return Err(unexpected_reply(&response)) };

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use machine::accounts::look_up_user_name;
 use machine::exit::{ExitCode, Failure};
+use protocol::api::job_client::JobClient;
 use protocol::api::jobs::{JobFilter, JobRequest, JobResponse, JobRow, TaskOutput};
 use tokio::time::sleep;
 use transport::escape;
 
 use super::args::LogsArgs;
 use super::filter::Pages;
-use super::{RetryingClient, describe_job, unexpected_reply};
+use super::{describe_job, unexpected_reply};
 use crate::args::CommonArgs;
 use crate::output::{check_written, print_status, warn};
 use jobs::output::{OutputChunk, Stream};
@@ -20,7 +21,7 @@ use jobs::output::{OutputChunk, Stream};
 mod tail;
 
 pub(crate) async fn print_job_output(common: &CommonArgs, args: LogsArgs) -> Result<(), Failure> {
-    let mut agent = RetryingClient::new(common).await?;
+    let mut agent = JobClient::connect(&common.agent_socket()).await?;
     let row = agent.find_job(&args.job).await?;
     // If standard error is redirected, it should contain only the job's own output.
     if std::io::stderr().is_terminal() {
@@ -50,7 +51,7 @@ pub(crate) async fn print_job_output(common: &CommonArgs, args: LogsArgs) -> Res
 
 async fn show_task(
     common: &CommonArgs,
-    agent: &mut RetryingClient<'_>,
+    agent: &mut JobClient,
     row: &JobRow,
     args: &LogsArgs,
 ) -> Result<(), Failure> {
@@ -77,7 +78,7 @@ async fn show_task(
 
 /// Shows what a task writes from now on.
 pub(super) async fn follow_new_output(common: &CommonArgs, row: &JobRow) -> Result<(), Failure> {
-    let mut agent = RetryingClient::new(common).await?;
+    let mut agent = JobClient::connect(&common.agent_socket()).await?;
     let last = last_attempt(&mut agent, row).await?;
     let incomplete = show_attempts(common, &mut agent, row, last..=last, [u64::MAX; 2], true).await?;
     if let Some(failure) = incomplete {
@@ -87,7 +88,7 @@ pub(super) async fn follow_new_output(common: &CommonArgs, row: &JobRow) -> Resu
 }
 
 /// Returns the number of a task's last attempt that has started. Each retry of a task is a new attempt.
-async fn last_attempt(agent: &mut RetryingClient<'_>, row: &JobRow) -> Result<u32, Failure> {
+async fn last_attempt(agent: &mut JobClient, row: &JobRow) -> Result<u32, Failure> {
     Ok(OutputReader::new(row, Stream::Out, 0).fetch(agent, None, u64::MAX).await?.attempt)
 }
 
@@ -96,7 +97,7 @@ async fn last_attempt(agent: &mut RetryingClient<'_>, row: &JobRow) -> Result<u3
 /// incomplete, if the home could not store all of it.
 async fn show_attempts(
     common: &CommonArgs,
-    agent: &mut RetryingClient<'_>,
+    agent: &mut JobClient,
     row: &JobRow,
     attempts: RangeInclusive<u32>,
     mut offsets: [u64; 2],
@@ -142,7 +143,7 @@ async fn show_attempts(
 /// Shows the output of one attempt. Returns whether another attempt follows.
 async fn show_attempt(
     common: &CommonArgs,
-    agent: &mut RetryingClient<'_>,
+    agent: &mut JobClient,
     readers: &mut [OutputReader<'_>; 2],
     attempt: u32,
     follow: bool,
@@ -209,7 +210,7 @@ impl<'a> OutputReader<'a> {
 
     async fn fetch(
         &self,
-        agent: &mut RetryingClient<'_>,
+        agent: &mut JobClient,
         attempt: Option<u32>,
         offset: u64,
     ) -> Result<TaskOutput, Failure> {

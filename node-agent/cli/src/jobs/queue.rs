@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use cluster::queue::{CapKind, QueueOrder, SettingChange, UNLIMITED};
-use machine::exit::Failure;
+use cluster::queue::{CapKind, QueueOrder, SettingChange, SpecError, UNLIMITED, check_label};
+use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse};
 
+use super::options::{Limit, parse_limit, to_ms};
 use super::{send_job_request, unexpected_reply};
 use crate::args::{CommonArgs, JsonFlag};
 use crate::connect;
@@ -25,12 +26,21 @@ pub enum QueueVerb {
     Set(SetArgs),
     /// Limit what the running tasks of a user may reserve together; only for root
     Cap(CapArgs),
+    /// Give a label to nodes, by which jobs can choose them; only for root
+    Label {
+        /// The label, which is also a partition for Slurm's commands
+        #[arg(value_parser = parse_label)]
+        label: String,
+        /// All nodes that have the label from now on; none removes it
+        #[arg(value_name = "NODE", value_delimiter = ',', value_parser = values::parse_valid_node)]
+        nodes: Vec<String>,
+    },
 }
 
 /// Arguments of `homing queue set`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("setting").required(true).multiple(true)
-    .args(["order", "half_life", "reservation", "mem_is_limit", "default_mem"]))]
+    .args(["order", "half_life", "reservation", "mem_is_limit", "default_mem", "default_time", "max_time"]))]
 pub struct SetArgs {
     /// The order in which waiting jobs start; initially fair-share
     #[arg(long, value_enum)]
@@ -47,6 +57,12 @@ pub struct SetArgs {
     /// The --mem of a new job that gives none; initially 0
     #[arg(long, value_name = "SIZE")]
     default_mem: Option<MemorySize>,
+    /// The time limit of a new job that gives none; initially `none`
+    #[arg(long, value_name = "TIME", value_parser = parse_limit)]
+    default_time: Option<Limit>,
+    /// The longest time limit of a new job, except root's; initially `none`
+    #[arg(long, value_name = "TIME", value_parser = parse_limit)]
+    max_time: Option<Limit>,
 }
 
 /// Arguments of `homing queue cap`.
@@ -82,6 +98,10 @@ struct Cap(Option<u64>);
 pub(crate) async fn run_queue_verb(common: &CommonArgs, verb: QueueVerb) -> Result<(), Failure> {
     let changes = match verb {
         QueueVerb::Show(args) => return show::show_queue(common, args.json).await,
+        QueueVerb::Label { label, nodes } => {
+            check_nodes_exist(common, &nodes).await?;
+            vec![SettingChange::Label(label, nodes.into_iter().collect())]
+        }
         QueueVerb::Set(args) => setting_changes(common, &args),
         QueueVerb::Cap(CapArgs { user: uid, cpus, gpus, mem }) => {
             let caps = [(CapKind::Cpus, cpus), (CapKind::Gpus, gpus), (CapKind::Memory, mem)].into_iter();
@@ -96,19 +116,35 @@ pub(crate) async fn run_queue_verb(common: &CommonArgs, verb: QueueVerb) -> Resu
 }
 
 fn setting_changes(common: &CommonArgs, args: &SetArgs) -> Vec<SettingChange> {
-    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let order = args.order.map(|order| match order {
         Order::FairShare => QueueOrder::FairShare,
         Order::Priority => QueueOrder::Priority,
     });
     let changes = [
         order.map(SettingChange::Order),
-        args.half_life.map(ms).map(SettingChange::HalfLife),
-        args.reservation.map(ms).map(SettingChange::Reservation),
+        args.half_life.map(to_ms).map(SettingChange::HalfLife),
+        args.reservation.map(to_ms).map(SettingChange::Reservation),
         args.mem_is_limit.map(SettingChange::MemoryIsLimit),
         args.default_mem.map(|size| SettingChange::DefaultMemory(size.bytes_with_warning(common))),
+        args.default_time.map(|limit| SettingChange::DefaultTimeLimit(limit.0)),
+        args.max_time.map(|limit| SettingChange::LongestTimeLimit(limit.0)),
     ];
     changes.into_iter().flatten().collect()
+}
+
+async fn check_nodes_exist(common: &CommonArgs, nodes: &[String]) -> Result<(), Failure> {
+    let response = send_job_request(&mut connect(common).await?, JobRequest::Capacity).await?;
+    let JobResponse::Capacity(capacity) = response else { return Err(unexpected_reply(&response)) };
+    let unknown = nodes.iter().find(|name| capacity.nodes.iter().all(|node| node.name != **name));
+    unknown.map_or(Ok(()), |name| {
+        let failure =
+            Failure::new(ExitCode::NotFound, "cannot set the label", format!("there is no node {name}"));
+        Err(failure.with_advice("list the nodes: homing nodes"))
+    })
+}
+
+fn parse_label(text: &str) -> Result<String, SpecError> {
+    check_label(text).map(|()| text.to_owned())
 }
 
 fn parse_count_cap(text: &str) -> Result<Cap, ValueError> {

@@ -6,8 +6,9 @@ use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
-use cluster::queue::StoredScript;
+use cluster::queue::{JobOptions, StoredScript};
 use machine::exit::Failure;
+use slurm::batch::{DirectiveError, script};
 
 use super::args::SubmitArgs;
 use super::preflight::{find_in_path, has_slash, is_executable};
@@ -25,19 +26,13 @@ pub(super) mod stored;
 mod tests;
 pub(super) mod variables;
 
-/// An error in a line of a script's header.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: {message}")]
-struct DirectiveError {
-    line: usize,
-    message: String,
-}
-
 /// The properties that a job gets from its script, besides flags.
 #[derive(Debug, Default)]
 pub(super) struct AppliedScript {
     pub(super) warnings: Vec<String>,
     pub(super) stored: Option<Box<StoredScript>>,
+    /// The settings from `#SBATCH` lines that have no flag.
+    pub(super) options: JobOptions,
     /// Whether the job gets Slurm's variables.
     pub(super) is_for_slurm: bool,
     pub(super) named_variables: NamedVariables,
@@ -49,8 +44,13 @@ pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<Applied
     let (name, workdir) = (Path::new(&name), args.workdir.clone());
     let dir = workdir.as_ref().map_or_else(|| current_dir.to_owned(), |dir| current_dir.join(dir));
     let (file, mut warnings) = (dir.join(name), Vec::new());
-    let mut text = read_start(&file).filter(|text| is_script(&file, text));
+    let is_stdin = name == Path::new("-");
+    let mut text = match is_stdin {
+        true => Some(script::read(std::io::stdin(), "standard input")?),
+        false => read_start(&file).filter(|text| is_script(&file, text)),
+    };
     if text.is_some()
+        && !is_stdin
         && !has_slash(name)
         && let Some(program) = find_in_path(name, search_path(args).as_deref(), &dir)
         && program.canonicalize().ok() != file.canonicalize().ok()
@@ -71,13 +71,16 @@ pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<Applied
     if let Some((script, _, header)) = &argument {
         warnings.extend(hints::for_interpreted_script(args, name, script, header));
     }
-    flags::apply(args, &header.homing).map_err(invalid)?;
-    let given_name = args.name.clone();
-    if args.sbatch {
-        warnings.extend(sbatch::apply(args, &header.sbatch, name).map_err(invalid)?);
-    }
+    flags::apply(args, &header.homing.lines).map_err(invalid)?;
+    let given_name = args.name.clone().or_else(|| args.options.job_name.clone());
+    let applied = args.sbatch.then(|| sbatch::apply(args, &header.sbatch.lines, name));
+    let (options, ignored) = applied.transpose().map_err(invalid)?.unwrap_or_default();
+    warnings.extend(ignored);
     warnings.extend(header.warnings(args.sbatch).iter().map(|text| format!("{}: {text}", name.display())));
-    let mut stored = text.as_ref().and_then(|text| stored::capture(&file, text, &header));
+    let mut stored = match is_stdin {
+        true => text.clone().map(script::without_file),
+        false => text.as_ref().and_then(|text| stored::capture(&file, text, &header)),
+    };
     let (script_name, source, header) = match (&stored, argument) {
         (Some(stored), _) => (name, stored.text.as_slice(), header),
         (None, Some((name, text, header))) => (name, text.as_slice(), header),
@@ -86,24 +89,26 @@ pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<Applied
     let (named_variables, is_for_slurm) =
         (NamedVariables::find(source), args.sbatch || header.is_for_slurm());
     if is_for_slurm {
-        let mut requested = sbatch::requested(&header.sbatch);
+        let mut requested = sbatch::requested(&header.sbatch.lines);
         let file_name = script_name.file_name().map(|name| name.to_string_lossy().into_owned());
-        requested.name = given_name.or(requested.name).or(file_name);
+        requested.job.name = given_name.or(requested.job.name).or(file_name);
         variables::add(args, requested, &named_variables, current_dir);
     }
-    if text.is_some() {
+    if is_stdin {
+        args.command[0] = "stdin".into();
+    } else if text.is_some() {
         args.command[0] = path_in_command(name, &file, args.workdir != workdir);
     } else if args.sbatch {
         let why = "is not a script in the working directory";
         warnings.push(format!("no #SBATCH lines were read, because {} {why}", name.display()));
     }
-    if let Some(stored) = &mut stored {
+    if let Some(stored) = stored.as_mut().filter(|_| !is_stdin) {
         stored.may_be_temporary = !args.wait && stored::is_new(&file);
         let interpreter = stored.interpreter[..stored.path_index].iter().cloned().map(OsString::from_vec);
         args.command = interpreter.chain(std::mem::take(&mut args.command)).collect();
     }
     warnings.extend(stored::drop_if_too_long(&mut stored));
-    Ok(AppliedScript { warnings, stored, is_for_slurm, named_variables })
+    Ok(AppliedScript { warnings, stored, options, is_for_slurm, named_variables })
 }
 
 /// Returns the path by which a job finds `file`, which the user has called `name`.

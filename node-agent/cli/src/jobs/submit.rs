@@ -2,25 +2,27 @@
 //! submits the description of an earlier job.
 
 use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use cluster::queue::{
-    ExecEnvironment, GPU_RESOURCE, Home, JobOwner, JobSpec, OsBytes, ProgramSpec, TaskArray,
+    ExecEnvironment, GPU_RESOURCE, Home, JobOptions, JobOwner, JobSpec, OsBytes, ProgramSpec, TaskArray,
 };
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use migration::cpu::TUNABLES;
+use protocol::api::job_client::JobClient;
 use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
-use rustix::fs::Mode;
+
 use serde::Serialize;
+use slurm::batch::variables;
 
 use super::args::{RerunArgs, SubmitArgs};
 use super::file::{self, CommandLine, JobFile};
-use super::script::variables::{self, NamedVariables};
+use super::script::variables::NamedVariables;
 use super::script::{AppliedScript, stored};
-use super::{RetryingClient, batch, outputs, preflight, script};
+use super::{batch, outputs, preflight, script};
 use crate::args::CommonArgs;
 use crate::{OrFail, print_report, print_status, values};
 
@@ -45,7 +47,7 @@ pub(crate) async fn submit_job(common: &CommonArgs, mut args: SubmitArgs) -> Res
         print_status(common, warning);
     }
     if slurm.is_requested && !is_named_by_flag {
-        drop_name_if_taken(common, &mut job.spec).await?;
+        let_name_repeat(common, &mut job.spec).await?;
     }
     queue_job(common, Box::new(job), &slurm, is_json, waits).await
 }
@@ -70,20 +72,22 @@ async fn fetch_description(
     job: String,
     only_failed: bool,
 ) -> Result<Box<NewJob>, Failure> {
-    match RetryingClient::new(common).await?.request(&JobRequest::Describe { job, only_failed }).await? {
+    match JobClient::connect(&common.agent_socket())
+        .await?
+        .request(&JobRequest::Describe { job, only_failed })
+        .await?
+    {
         JobResponse::Description(job) => Ok(job),
         other => Err(super::unexpected_reply(&other)),
     }
 }
 
-/// Removes a job's name if an unfinished job has it. Slurm's names need not be unique, so its users submit one script
-/// many times.
-async fn drop_name_if_taken(common: &CommonArgs, spec: &mut JobSpec) -> Result<(), Failure> {
-    let Some(name) = spec.name.clone() else { return Ok(()) };
-    let found = RetryingClient::new(common).await?.find_job(&name).await;
-    if let Some(other) = found.ok().filter(|other| other.code.is_none()) {
-        print_status(common, &format!("the job gets no name, because job {} is named {name}", other.id));
-        spec.name = None;
+/// Makes a job's name one that may repeat, if an unfinished job has it. Slurm's users submit one script many times.
+async fn let_name_repeat(common: &CommonArgs, spec: &mut JobSpec) -> Result<(), Failure> {
+    let Some(name) = &spec.name else { return Ok(()) };
+    let found = JobClient::connect(&common.agent_socket()).await?.find_job(name).await;
+    if found.map_or_else(|failure| failure.code == ExitCode::Usage, |other| other.code.is_none()) {
+        spec.options.name = spec.name.take();
     }
     Ok(())
 }
@@ -116,18 +120,8 @@ async fn send_submission(
     slurm: &SlurmUse,
 ) -> Result<(u64, Vec<String>), Failure> {
     check_lengths(&job.spec)?;
-    // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
-    let encoded =
-        transport::wire::check_round_trip(&*job).and_then(|()| transport::wire::extensible::encode(&job));
-    encoded.map_err(|error| {
-        Failure::from_error(ExitCode::Failed, "cannot submit the job: it is too long", &error)
-            .with_advice("put long arguments into a file, or split the job")
-    })?;
-    let mut agent = RetryingClient::new(common).await?;
-    let response = agent.request(&JobRequest::SubmissionId).await?;
-    let JobResponse::SubmissionId(submission_id) = response else {
-        return Err(super::unexpected_reply(&response));
-    };
+    let mut agent = JobClient::connect(&common.agent_socket()).await?;
+    let submission_id = agent.prepare_submission(&job).await?;
     let mut warnings = Vec::new();
     let response = loop {
         // An agent that is killed before it replies may have queued the job. Each retry uses the same submission ID, so
@@ -135,9 +129,11 @@ async fn send_submission(
         match agent.request(&JobRequest::Submit { submission_id, job: job.clone() }).await {
             // A script must also run in a cluster that has nodes of earlier releases.
             Err(failure) if failure.code == ExitCode::Version => {
+                let options = &mut job.spec.options;
                 let has_slurm_variables = &mut job.spec.setting.has_slurm_variables;
-                if job.spec.script.take().is_some() {
-                    warnings.push(stored::not_stored_warning(&failure.why.join("; ")));
+                if let Some(lacking) = drop_dispensable(options, slurm.is_requested, &failure.why.join("; "))
+                {
+                    warnings.extend(lacking);
                 } else if slurm.is_requested || !std::mem::take(has_slurm_variables) {
                     return Err(failure);
                 }
@@ -152,6 +148,18 @@ async fn send_submission(
     warnings.extend(warning);
     warnings.extend(slurm.named_variables.warnings(&job.spec, slurm.is_requested, has_old_nodes));
     Ok((id, warnings))
+}
+
+/// Removes the options without which a job gives the same result. Returns warnings, or `None` if it has no such option.
+fn drop_dispensable(options: &mut JobOptions, is_sbatch: bool, why: &str) -> Option<Vec<String>> {
+    let before = options.clone();
+    let script = options.script.take_if(|script| !script.has_no_file);
+    let name = options.name.take_if(|_| is_sbatch && !options.is_singleton);
+    (options.comment, options.account) = (None, None);
+    (options.ends_leftovers, options.forbids_requeue) = (false, false);
+    let name_warning = name.map(|name| format!("the job is not named {name}: {why}"));
+    let warnings = script.map(|_| stored::not_stored_warning(why)).into_iter().chain(name_warning);
+    (*options != before).then(|| warnings.collect())
 }
 
 /// Refuses an argument, batch line or variable that is too long for the queue, and names it.
@@ -202,7 +210,7 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<(NewJob, Slurm
         args.home.as_deref().filter(|name| *name != "any").map_or(Home::Any, |name| Home::Node(name.into()));
     let dir = args.workdir.map_or_else(|| current_dir.clone(), |dir| current_dir.join(dir));
     let files = outputs::resolve_output_paths(&dir, [args.stdout, args.stderr])?;
-    if let Some(array) = &args.array {
+    if let Some(array) = args.array.as_ref().filter(|_| !args.options.append) {
         outputs::check_no_output_clash(&dir, array, &files)?;
     }
     let [stdout, stderr] = files;
@@ -224,7 +232,7 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<(NewJob, Slurm
     let spec = JobSpec {
         name,
         program,
-        script: script.stored,
+        options: args.options.applied_to(JobOptions { script: script.stored, ..script.options }),
         array: args.array,
         priority: args.priority.unwrap_or(defaults.priority),
         cpus: args.cpus.unwrap_or(defaults.cpus),
@@ -240,7 +248,7 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<(NewJob, Slurm
             stdout: path(stdout),
             stderr: path(stderr),
             env,
-            umask: own_umask(),
+            umask: variables::own_umask(),
             has_slurm_variables: script.is_for_slurm,
             ..defaults.setting
         },
@@ -318,17 +326,7 @@ fn job_environment(
     file_env: EnvVars,
     flags: &[OsString],
 ) -> Result<EnvVars, Failure> {
-    let is_basic = |key: &OsStr| {
-        let key = key.to_string_lossy();
-        INHERITED_VARIABLES.contains(&key.as_ref()) || key.starts_with("LC_")
-    };
-    // The submitter may itself be a task.
-    let describes_submitter = |key: &OsStr| {
-        key.to_str().is_some_and(|key| {
-            jobs::launch::is_task_variable(key) || is_for_slurm && variables::is_optional(key)
-        })
-    };
-    let own = std::env::vars_os().filter(|(key, _)| all && !describes_submitter(key) || is_basic(key));
+    let own = variables::inherited(all, is_for_slurm);
     let mut env = own.map(|(key, value)| (key.into_vec(), value.into_vec())).chain(file_env).collect_vec();
     for flag in flags {
         let text = flag.as_bytes();
@@ -345,17 +343,6 @@ fn job_environment(
     let is_last = |at: &usize| !env[at + 1..].iter().any(|(later, _)| *later == env[*at].0);
     Ok((0..env.len()).filter(is_last).map(|at| env[at].clone()).collect())
 }
-
-/// Returns this process's umask, which can be read only by setting it.
-fn own_umask() -> u32 {
-    let mask = rustix::process::umask(Mode::empty());
-    rustix::process::umask(mask);
-    mask.as_raw_mode()
-}
-
-/// Variables that a job inherits from the submitter by default, besides `LC_*`.
-const INHERITED_VARIABLES: [&str; 10] =
-    ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE", "TZ", "VIRTUAL_ENV", "CONDA_PREFIX"];
 
 #[cfg(test)]
 mod tests {

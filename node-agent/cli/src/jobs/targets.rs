@@ -90,9 +90,23 @@ async fn apply_to_job(
         return Err(failure.with_advice(format!("for the process: homing kill --pid {job}")));
     }
     // Use the ID, since the name may have been reused by another job.
-    send_job_request(client, request(row.id)).await?;
-    print_status(common, &description);
+    let request = request(row.id);
+    let action = past_tense(&request);
+    send_job_request(client, request).await?;
+    print_status(common, &format!("{action} {description}"));
     Ok(())
+}
+
+/// Names what a request has done to its job.
+fn past_tense(request: &JobRequest) -> &'static str {
+    match request {
+        JobRequest::Cancel { .. } => "cancelled",
+        JobRequest::Hold { .. } => "held",
+        JobRequest::Resume { .. } => "resumed",
+        JobRequest::Requeue { .. } => "requeued",
+        JobRequest::Kill { .. } | JobRequest::KillPart { .. } => "signalled",
+        _ => "changed",
+    }
 }
 
 /// Describes the managed process of this node whose PID equals the job number, if there is one.

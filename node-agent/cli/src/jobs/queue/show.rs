@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use cluster::queue::{CapKind, QueueOrder, UNLIMITED, UserLoad};
+use cluster::queue::{CapKind, QueueOrder, SubmissionRules, UNLIMITED, UserLoad};
+use itertools::Itertools;
 use machine::accounts::look_up_user_name;
 use machine::exit::Failure;
 use protocol::api::jobs::{JobRequest, JobResponse};
@@ -22,7 +23,7 @@ pub(super) async fn show_queue(common: &CommonArgs, is_json: bool) -> Result<(),
         return print_versioned(&report_json(&report));
     }
     let is_bold = use_colour(common.color);
-    print(&settings_text(&report))?;
+    print(&(settings_text(&report) + &rules_text(&report.settings.rules)))?;
     if !report.users.is_empty() {
         let rows = report.users.iter().map(|(uid, user)| user_cells(&report, *uid, user));
         print(&table::render(&USER_COLUMNS, rows, is_bold).with_heading(""))?;
@@ -52,6 +53,18 @@ fn settings_text(report: &QueueReport) -> String {
         format_bytes(settings.default_memory_bytes),
         caps_text(default_caps(report)),
     )
+}
+
+/// Returns a line for each rule that is set.
+fn rules_text(rules: &SubmissionRules) -> String {
+    let time = |ms: u64| humantime::format_duration(Duration::from_millis(ms));
+    let default = rules.default_time_limit_ms.map(|ms| format!("default-time  {}\n", time(ms)));
+    let longest = rules.longest_time_limit_ms.map(|ms| format!("max-time      {}\n", time(ms)));
+    let labels = rules
+        .labels
+        .iter()
+        .map(|(label, nodes)| format!("label         {label}: {}\n", nodes.iter().join(",")));
+    default.into_iter().chain(longest).chain(labels).collect()
 }
 
 fn user_cells(report: &QueueReport, uid: u32, user: &UserRow) -> Vec<String> {
@@ -87,6 +100,8 @@ struct QueueJson<'a> {
     users: Vec<QueueUserJson>,
     /// The resources of all nodes.
     devices: &'a [DeviceRow],
+    /// The time limits and node labels.
+    rules: &'a SubmissionRules,
 }
 
 /// One user's part of the queue.
@@ -139,6 +154,7 @@ fn report_json(report: &QueueReport) -> QueueJson<'_> {
         default_caps: caps(default_caps(report)),
         users: report.users.iter().map(user).collect(),
         devices: &report.devices,
+        rules: &report.settings.rules,
     }
 }
 

@@ -1,13 +1,11 @@
 //! `#HOMING` lines, which hold flags of `homing submit`.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 
 use clap::{Args, Command, FromArgMatches};
 use cluster::queue::GPU_RESOURCE;
+use slurm::batch::{Directive, DirectiveError};
 
-use super::DirectiveError;
-use super::header::Directive;
 use crate::jobs::args::SubmitArgs;
 use crate::tilde;
 
@@ -33,7 +31,7 @@ pub(super) fn apply(args: &mut SubmitArgs, directives: &[Directive]) -> Result<(
 }
 
 fn parse_line(parser: &mut Command, directive: &Directive) -> Result<SubmitArgs, DirectiveError> {
-    let words = directive.words()?.into_iter().map(OsString::from_vec);
+    let words = directive.words()?.into_iter();
     // The parser requires a command.
     let matches = parser.try_get_matches_from_mut(words.chain(["--", "script"].map(OsString::from)));
     let mut line = matches.and_then(|matches| SubmitArgs::from_arg_matches(&matches)).map_err(|error| {
@@ -85,6 +83,7 @@ pub(super) fn fill_unset(args: &mut SubmitArgs, defaults: SubmitArgs) {
         no_file_cache,
         no_recovery,
         cpu_baseline,
+        options,
         sbatch,
         time: _,
         batch: _,
@@ -115,6 +114,7 @@ pub(super) fn fill_unset(args: &mut SubmitArgs, defaults: SubmitArgs) {
     args.no_recovery |= no_recovery;
     args.cpu_baseline = args.cpu_baseline.or(cpu_baseline);
     args.sbatch |= sbatch;
+    args.options.fill_unset(options);
     for (list, default) in [
         (&mut args.after, after),
         (&mut args.after_any, after_any),

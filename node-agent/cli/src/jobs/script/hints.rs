@@ -30,10 +30,10 @@ pub(super) fn for_interpreted_script(
 ) -> Vec<String> {
     let program = program.file_name().unwrap_or_default().display();
     let mut warnings = Vec::new();
-    for (keyword, lines, flag) in
+    for (keyword, directives, flag) in
         [("#HOMING", &header.homing, ""), ("#SBATCH", &header.sbatch, " with --sbatch")]
     {
-        if !lines.is_empty() {
+        if !directives.lines.is_empty() {
             warnings.push(format!(
                 "{}: its {keyword} lines are ignored, because it is an argument of {program}; to apply them, start it \
                  with a `#!` line and submit the script itself{flag}",

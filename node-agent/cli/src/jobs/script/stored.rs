@@ -20,7 +20,13 @@ pub(super) fn capture(file: &Path, text: &[u8], header: &Header) -> Option<Box<S
         words => words.to_vec(),
     };
     let path_index = if is_executable { 0 } else { interpreter.len() };
-    Some(Box::new(StoredScript { text: text.to_vec(), interpreter, path_index, may_be_temporary: false }))
+    Some(Box::new(StoredScript {
+        text: text.to_vec(),
+        interpreter,
+        path_index,
+        may_be_temporary: false,
+        has_no_file: false,
+    }))
 }
 
 /// Returns whether a file was written so recently that a program may have generated it for this submission.
@@ -44,9 +50,9 @@ pub(in crate::jobs) fn prepare_rerun(
     spec: &mut JobSpec,
     uses_current: bool,
 ) -> Result<Option<String>, Failure> {
-    let (Some(old), Some(name)) = (&spec.script, spec.script_path()) else { return Ok(None) };
+    let (Some(old), Some(name)) = (&spec.options.script, spec.script_path()) else { return Ok(None) };
     let file = Path::new(OsStr::from_bytes(&spec.setting.dir)).join(OsStr::from_bytes(name));
-    if jobs::script::is_unchanged(old, &file) {
+    if old.has_no_file && !uses_current || jobs::script::is_unchanged(old, &file) {
         return Ok(None);
     }
     if !uses_current {
@@ -63,8 +69,8 @@ pub(in crate::jobs) fn prepare_rerun(
     if let ProgramSpec::Command(words) = &mut spec.program {
         *words = [&new.interpreter[..new.path_index], &words[old.path_index..]].concat();
     }
-    spec.script = Some(new);
-    Ok(drop_if_too_long(&mut spec.script))
+    spec.options.script = Some(new);
+    Ok(drop_if_too_long(&mut spec.options.script))
 }
 
 const NEW_FILE_AGE_MAX: Duration = Duration::from_secs(5);

@@ -52,8 +52,8 @@ fn an_invalid_line_is_named() {
         ("#SBATCH --time=soon", "--time"),
         ("#SBATCH -c 0", "above 0"),
         ("#SBATCH --output", "missing"),
-        ("#SBATCH -d singleton", "afterok"),
-        ("#SBATCH --open-mode=append -o all.log", "overwrite"),
+        ("#SBATCH -d afternotok:1", "afterok"),
+        ("#SBATCH --test-only", "not supported"),
     ] {
         let failure = submit("job.sh", &format!("#!/bin/sh\n{line}\n"), with_sbatch()).unwrap_err();
         assert!(failure.why[0].starts_with("line 2: ") && failure.why[0].contains(expected), "{failure}");
@@ -86,6 +86,18 @@ fn sbatch_lines_apply_only_on_request() {
     for variable in ["SLURM_CPUS_PER_TASK=3", "SLURM_MEM_PER_NODE=600", "SLURM_ARRAY_TASK_MAX=5"] {
         assert!(args.env.contains(&OsString::from(variable)), "{variable}");
     }
+}
+
+#[test]
+fn sbatch_lines_that_homing_lacks_only_give_a_warning() {
+    let text =
+        "#SBATCH -N 2 --bb x --signal=soon --exclusive user -A\n#SBATCH--hold --job=a --signal B:USR1@5\n";
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("job.sh"), text).unwrap();
+    let mut args = SubmitArgs { command: vec!["job.sh".into()], ..with_sbatch() };
+    let AppliedScript { warnings, options, .. } = apply(&mut args, dir.path()).unwrap();
+    assert_eq!(warnings, ["job.sh: homing ignores #SBATCH -N, --bb, --signal, --exclusive, -A"]);
+    assert!(options.starts_held && options.early_signal.is_some() && args.name.as_deref() == Some("a"));
 }
 
 #[test]

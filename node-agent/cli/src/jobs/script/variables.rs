@@ -2,73 +2,44 @@
 //! A task's home sets the [others](jobs::slurm).
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use cluster::queue::{GPU_RESOURCE, JobSpec};
-use jobs::slurm::{host_name, is_set_at_home};
-use machine::accounts::look_up_user_name;
+use jobs::slurm::is_set_at_home;
 use machine::clock::unix_ms;
+use slurm::batch::BatchOptions;
+use slurm::batch::variables::{Allocation, is_optional};
 
 use crate::jobs::args::SubmitArgs;
 
-/// The values of `#SBATCH` options that a script gets back in variables.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Requested {
-    pub(super) name: Option<String>,
-    pub(super) tasks: Option<u32>,
-    /// Variables that repeat the value of one option.
-    pub(super) echoed: BTreeMap<&'static str, String>,
-}
-
 /// Puts Slurm's variables before those of `args`, whose other settings must be final.
-pub(super) fn add(args: &mut SubmitArgs, requested: Requested, named: &NamedVariables, current_dir: &Path) {
-    let cpus = args.cpus.unwrap_or(1).max(1);
-    let mut variables: BTreeMap<&str, String> =
-        FIXED.iter().map(|(name, value)| (*name, (*value).into())).collect();
-    for (name, default) in [("TMPDIR", "/tmp"), ("SLURM_CONF", "/etc/slurm/slurm.conf")] {
-        if !args.env_all || std::env::var_os(name).is_none_or(|value| value.is_empty()) {
-            variables.insert(name, default.into());
-        }
-    }
-    variables.extend([
-        // The task's home replaces this. One of release 0.2.0 does not, and `rm -r scratch/$SLURM_JOBID` needs a value.
-        (LEGACY_JOB_ID, format!("{}{:05}", unix_ms(), std::process::id() % 100_000)),
-        ("SLURM_JOB_NAME", requested.name.unwrap_or_default()),
-        ("SLURM_JOB_USER", look_up_user_name(rustix::process::geteuid().as_raw())),
-        ("SLURM_SUBMIT_HOST", host_name()),
-        ("SLURM_CPUS_PER_TASK", (cpus / requested.tasks.unwrap_or(1)).max(1).to_string()),
-        ("SLURM_CPUS_ON_NODE", cpus.to_string()),
-        ("SLURM_JOB_CPUS_PER_NODE", cpus.to_string()),
-    ]);
-    // Libraries such as PyTorch Lightning conclude from SLURM_NTASKS that srun has started their workers. But
-    // `--sbatch` has always set it, and programs may rely on that.
-    if let Some(tasks) = requested.tasks.or((args.sbatch || named.needs_task_count).then_some(1)) {
-        variables.extend(["SLURM_NTASKS", "SLURM_NPROCS"].map(|name| (name, tasks.to_string())));
-    }
-    variables.extend(args.mem.map(|memory| ("SLURM_MEM_PER_NODE", (memory.bytes() >> 20).to_string())));
-    let gpus = args.gpus.or_else(|| Some(args.resource.iter().rfind(|(name, _)| name == GPU_RESOURCE)?.1));
-    variables.extend(gpus.map(|count| ("SLURM_GPUS_ON_NODE", count.to_string())));
-    if let Some(array) = &args.array {
-        let numbers = [
-            ("SLURM_ARRAY_TASK_COUNT", array.task_count()),
-            ("SLURM_ARRAY_TASK_MIN", array.first()),
-            ("SLURM_ARRAY_TASK_MAX", array.indices().last().unwrap_or_default()),
-            ("SLURM_ARRAY_TASK_STEP", array.step()),
-        ];
-        variables.extend(numbers.map(|(name, number)| (name, number.to_string())));
-    }
-    variables.extend(requested.echoed);
-    let mut submit_dir = OsString::from("SLURM_SUBMIT_DIR=");
-    submit_dir.push(current_dir);
-    let definitions = variables.into_iter().map(|(name, value)| OsString::from(format!("{name}={value}")));
-    args.env = definitions.chain([submit_dir]).chain(std::mem::take(&mut args.env)).collect();
-}
-
-/// Returns whether only some Slurm scripts get this variable. A script must not inherit it from a job that submits it.
-pub(in crate::jobs) fn is_optional(name: &str) -> bool {
-    let prefixes = ["ARRAY_", "NTASKS", "NPROCS", "MEM_PER_", "GPUS", "JOB_ACCOUNT"];
-    name.strip_prefix("SLURM_").is_some_and(|rest| prefixes.iter().any(|prefix| rest.starts_with(prefix)))
+pub(super) fn add(
+    args: &mut SubmitArgs,
+    requested: BatchOptions,
+    named: &NamedVariables,
+    current_dir: &Path,
+) {
+    let (cpus, tasks) = (args.cpus.unwrap_or(1).max(1), requested.task_count());
+    let allocation = Allocation {
+        name: requested.job.name.unwrap_or_default(),
+        cpus,
+        // Libraries such as PyTorch Lightning conclude from SLURM_NTASKS that srun has started their workers. But
+        // `--sbatch` has always set it, and programs may rely on that.
+        tasks: tasks.or((args.sbatch || named.needs_task_count).then_some(1)),
+        cpus_per_task: Some((cpus / tasks.unwrap_or(1)).max(1)),
+        memory_bytes: args.mem.map(|memory| memory.bytes()),
+        gpus: args.gpus.or_else(|| Some(args.resource.iter().rfind(|(name, _)| name == GPU_RESOURCE)?.1)),
+        array: args.array.as_ref(),
+        echoed: requested.echoed,
+        inherits_all: args.env_all,
+    };
+    let mut variables = allocation.variables(current_dir);
+    // The task's home replaces this. One of release 0.2.0 does not, and `rm -r scratch/$SLURM_JOBID` needs a value.
+    variables.push((LEGACY_JOB_ID, format!("{}{:05}", unix_ms(), std::process::id() % 100_000).into()));
+    let definitions =
+        variables.into_iter().map(|(name, value)| [OsString::from(name), value].join(OsStr::new("=")));
+    args.env = definitions.chain(std::mem::take(&mut args.env)).collect();
 }
 
 /// The Slurm variables that a script names outside comment lines, before it assigns them.
@@ -137,21 +108,6 @@ impl NamedVariables {
         lists.into_iter().filter(|(names, _)| !names.is_empty()).map(warn).collect()
     }
 }
-
-/// The values for a script that runs once on one node, and the defaults for options that homing ignores.
-const FIXED: [(&str, &str); 11] = [
-    ("SLURM_JOB_NUM_NODES", "1"),
-    ("SLURM_NNODES", "1"),
-    ("SLURM_NODEID", "0"),
-    ("SLURM_PROCID", "0"),
-    ("SLURM_LOCALID", "0"),
-    ("SLURM_GTIDS", "0"),
-    ("SLURM_PRIO_PROCESS", "0"),
-    ("SLURM_NODE_ALIASES", "(null)"),
-    ("SLURM_TOPOLOGY_ADDR_PATTERN", "node"),
-    ("SLURM_JOB_PARTITION", "main"),
-    ("SLURM_JOB_QOS", "normal"),
-];
 
 const LEGACY_JOB_ID: &str = "SLURM_JOBID";
 
