@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Builds the Debian package and the tarball, and prints their paths.
+# Builds the Debian package, the tarball and the package of Slurm's commands, and prints their paths.
 #
-# Both are made from the same staged files. cargo-deb would make only the first, and would have to be compiled first.
+# The first two are made from the same staged files. cargo-deb would make only the first, and would have to be compiled first.
 set -euo pipefail
 umask 022
 
@@ -60,7 +60,6 @@ write() {
 
 build_deb() {
     local root=$work/debian/homing file=$output/homing_$version-${revision}_amd64.deb libraries control script
-    local maintainer="${DEBFULLNAME:-Local administrator} <${DEBEMAIL:-root@localhost}>"
     stage "$root/usr" /usr vendor-completions
     gzip -9n <<END | write "$root/usr/share/doc/homing/changelog.Debian.gz"
 homing ($version-$revision) unstable; urgency=medium
@@ -84,6 +83,20 @@ END
     echo "$file"
 }
 
+# The links have a package of their own, because workflow managers use Slurm as soon as they find its commands.
+build_slurm_deb() {
+    local root=$work/debian/homing-slurm file=$output/homing-slurm_$version-${revision}_all.deb control command
+    mkdir -p "$root/usr/bin" "$root/usr/share/doc"
+    for command in sacct sbatch scancel scontrol sinfo squeue srun; do
+        ln -s homing "$root/usr/bin/$command"
+    done
+    ln -s homing "$root/usr/share/doc/homing-slurm"
+    control=$(sed "s/@VERSION@/$version-$revision/" "$source/packaging/debian/control-slurm")
+    write "$root/DEBIAN/control" <<<"${control/@MAINTAINER@/"$maintainer"}"
+    dpkg-deb --root-owner-group "-Z$deb_compression" --build "$root" "$file" >/dev/null
+    echo "$file"
+}
+
 # The tarball has no entries for directories, so unpacking it does not change the modes of those in /usr/local.
 build_tarball() {
     local name=homing-$version-x86_64-linux
@@ -95,6 +108,7 @@ build_tarball() {
 
 source=$(realpath "$(dirname "$0")/..")
 target=${CARGO_TARGET_DIR:-$source/target}
+maintainer="${DEBFULLNAME:-Local administrator} <${DEBEMAIL:-root@localhost}>"
 binary='' output=$target/packages revision=1 deb_compression=xz tar_suffix=tar.gz
 while (($#)); do
     case $1 in
@@ -132,3 +146,4 @@ read -r name version _ < <("$work/homing" --version) || true
 
 build_deb
 build_tarball
+build_slurm_deb

@@ -32,7 +32,7 @@ pub(crate) fn kill_distinguishes_a_job_id_from_an_equal_pid(backend: Backend) {
         (0, ""),
         "standard output should stay empty for scripts"
     );
-    assert_eq!(String::from_utf8_lossy(&killed.stderr).trim(), job);
+    assert_eq!(String::from_utf8_lossy(&killed.stderr).trim(), format!("signalled {job}"));
     let mut terminal = session.node().terminal(session.user).unwrap();
     for (answer, reply, remaining) in [("n", "nothing was done", 1), ("y", job.as_str(), 0)] {
         terminal.type_line(&format!("{homing} kill {number}"));

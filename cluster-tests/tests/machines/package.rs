@@ -111,6 +111,13 @@ fn check_contents(machine: &SystemdContainer) {
     {
         assert!(notices.contains(text), "the notices lack {text}");
     }
+    check_slurm_links(machine);
+}
+
+fn check_slurm_links(machine: &SystemdContainer) {
+    let install = format!("dpkg --install {SHARED_DIR}/1/homing-slurm_*.deb >/dev/null");
+    assert_eq!(root(machine, &format!("{install}; sbatch --version")).trim(), "slurm 22.05.8");
+    root(machine, "dpkg --purge homing-slurm");
 }
 
 /// Installs the second revision, which must restart the agent but not the unit of the guest processes.
