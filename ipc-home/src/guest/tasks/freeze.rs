@@ -70,8 +70,7 @@ impl Bodies {
     }
 
     /// Returns whether a call waits for the family to come home. Only home can restart such a call exactly.
-    #[must_use]
-    pub fn has_call_for_home(&self) -> bool {
+    fn has_call_for_home(&self) -> bool {
         self.threads.values().any(|thread| {
             matches!(&thread.state, ThreadState::Waiting(_, call) if matches!(call.wait_state, CallWait::ComingHome))
         })
@@ -233,14 +232,25 @@ impl GuestFamily {
         }
     }
 
-    /// Resumes a frozen family here after an aborted migration. Calls in flight are reissued with their sequence
-    /// numbers.
+    /// Returns whether a call or a core dump waits for the family to come home. A thaw here cannot continue either.
+    #[must_use]
+    pub fn must_come_home(&self) -> bool {
+        self.bodies.has_call_for_home() || !self.signals.crashes.by_pid.is_empty()
+    }
+
+    /// Resumes a frozen family here after an aborted migration. A process that waits to dump core at home is killed.
     pub fn thaw(&mut self) {
+        self.signals.crashes.kill_crashed(&mut self.bodies);
+        self.thaw_after_point();
+    }
+
+    /// Resumes the family after a recovery point, which may have ended before its freeze. Calls in flight are reissued
+    /// with their sequence numbers. A process that waits to dump core keeps waiting for its migration home.
+    pub fn thaw_after_point(&mut self) {
         self.bodies.freeze.is_active = false;
         self.pager.pressure.on_thaw();
         let was_captured = std::mem::take(&mut self.bodies.freeze.is_image_captured);
         self.bodies.uplink.has_requested_recall = false;
-        self.signals.crashes.kill_crashed(&mut self.bodies);
         for thread in self.bodies.threads.values_mut() {
             if was_captured {
                 // Home may have adopted the mask in the image, which can be that of a signal handler.

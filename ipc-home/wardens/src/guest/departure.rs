@@ -79,8 +79,8 @@ impl Departure {
                 let family = stage.active_family();
                 let is_point = self.purpose == Purpose::RecoveryPoint;
                 let stopped = family.and_then(|family| {
-                    let bodies = &family.supervisor.bodies;
-                    if is_point && !bodies.is_freezing() && bodies.has_call_for_home() {
+                    let guest = &family.supervisor;
+                    if is_point && !guest.bodies.is_freezing() && guest.must_come_home() {
                         return Err(StepError::MustComeHome);
                     }
                     family.try_freeze(to_home, is_mid_exec, since)
@@ -177,7 +177,10 @@ impl Departure {
         self.capture_reply_frames = Vec::new();
         if let Ok(family) = stage.active_family() {
             family.transfer_thread.stop_sending();
-            family.supervisor.thaw();
+            match self.purpose {
+                Purpose::RecoveryPoint => family.supervisor.thaw_after_point(),
+                Purpose::MigrationHome | Purpose::MigrationToGuest => family.supervisor.thaw(),
+            }
         }
     }
 }
