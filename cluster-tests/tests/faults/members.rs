@@ -77,6 +77,8 @@ pub(crate) fn programs_run_and_migrate_without_a_quorum(backend: Backend) {
 /// While home's disks are full, operations that write to them fail with a clear error and running programs are
 /// unaffected. Everything recovers once space is freed.
 pub(crate) fn programs_survive_a_full_disk_at_home(backend: Backend) {
+    // Recovery frees the file of a departure after a while, and the disk would no longer be full.
+    turn_off_recovery();
     let lab = cluster_with(backend, 3, |lab| {
         for (path, size) in DISKS {
             let mount_command = format!("mkdir -p {path} && mount -t tmpfs -o size={size} tmpfs {path}");
