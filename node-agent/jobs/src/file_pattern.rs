@@ -92,7 +92,7 @@ pub fn differs_by_task(pattern: &[u8]) -> bool {
     name(0) != name(1)
 }
 
-/// What Slurm writes for `%a` outside an array.
+/// Slurm's value for `%a` outside an array.
 const NO_INDEX: u32 = 4_294_967_294;
 
 const WIDTH_MAX: usize = 10;

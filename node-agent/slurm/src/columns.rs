@@ -23,7 +23,7 @@ pub(crate) enum FieldKind {
     Text,
     /// A user has chosen it, and only that user and root may read it.
     PrivateText,
-    /// It is computed from all the nodes in a row of `sinfo`.
+    /// The value is computed from all the nodes in a row of `sinfo`.
     Sum,
 }
 

@@ -19,7 +19,7 @@ use super::{Context, Jobs};
 use crate::clients::access::Caller;
 use crate::clients::private::Owner;
 
-/// What a row describes.
+/// The tasks that a row describes.
 enum Subject {
     Task(u32),
     /// The tasks that have never started: the first index, and all indices as text.

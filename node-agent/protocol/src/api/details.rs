@@ -50,7 +50,7 @@ pub struct TaskDetails {
     pub uid: u32,
     /// The owner's name.
     pub user: String,
-    /// What the task waits for, or how it has ended.
+    /// The task's state, with the cause of its wait or end.
     pub state: DetailedState,
     /// The exit status, once the task has ended.
     pub code: Option<u8>,
@@ -86,7 +86,7 @@ pub struct TaskDetails {
     pub cpu_ms: u64,
     /// Peak memory, once the task has ended.
     pub peak_memory_bytes: u64,
-    /// What only the owner and root may read.
+    /// The details that only the owner and root may read.
     pub request: Option<Box<RequestDetails>>,
 }
 
@@ -94,34 +94,34 @@ pub struct TaskDetails {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DetailedState {
-    /// It waits for its turn, or for capacity.
+    /// The task waits for its turn, or for capacity.
     #[default]
     Queued,
-    /// It is held.
+    /// The task is held.
     Held,
-    /// It is held, and only root can release it.
+    /// The task is held, and only root can release it.
     HeldByRoot,
-    /// It waits for other jobs.
+    /// The task waits for other jobs.
     Dependent,
-    /// Its earliest start has not come.
+    /// The task's earliest start has not come.
     Deferred,
-    /// Its array runs as many tasks as it may.
+    /// The task's array runs as many tasks as it may.
     Throttled,
-    /// It runs.
+    /// The task runs.
     Running,
-    /// It is being cancelled or requeued.
+    /// The task is being cancelled or requeued.
     Stopping,
-    /// It has exited with status 0.
+    /// The task has exited with status 0.
     Done,
-    /// It has failed in no other way listed here.
+    /// The task has failed in no other way listed here.
     Failed,
-    /// It has exceeded its time limit.
+    /// The task has exceeded its time limit.
     TimeLimit,
-    /// It has exceeded its memory limit.
+    /// The task has exceeded its memory limit.
     OutOfMemory,
-    /// It was cancelled.
+    /// The task was cancelled.
     Cancelled,
-    /// It was lost with a node.
+    /// The task was lost with a node.
     Lost,
 }
 

@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStringExt;
 pub struct DirectiveError {
     /// The line's number, starting at 1.
     pub line: usize,
-    /// What is wrong with it.
+    /// The description of the error.
     pub message: String,
 }
 

@@ -53,6 +53,6 @@ pub fn lacks_srun(text: &[u8]) -> bool {
         && !std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(is_program)
 }
 
-/// What to do if the script [lacks `srun`](lacks_srun).
+/// The advice for a script that [lacks `srun`](lacks_srun).
 pub const SRUN_ADVICE: &str =
     "it calls srun, which is not in PATH; install homing-slurm, or link srun to homing";

@@ -8,7 +8,7 @@ use cluster::queue::{TaskArray, WHOLE_CLUSTER_PARTITION};
 use jobs::slurm::host_name;
 use machine::accounts::look_up_user_name;
 
-/// What a job has requested, as its script learns it from variables.
+/// A job's requests, as its script learns them from variables.
 #[derive(Clone, Debug)]
 pub struct Allocation<'a> {
     /// The job's name.

@@ -10,7 +10,7 @@ use crate::batch::BatchOptions;
 use crate::getopt::{Arguments, OptionTable};
 use crate::refusal;
 
-/// What a step runs, and how.
+/// The program and the options of a step.
 pub(super) struct Step {
     pub(super) program: OsString,
     pub(super) arguments: Vec<OsString>,
