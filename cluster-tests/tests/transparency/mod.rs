@@ -11,7 +11,9 @@ use std::io::Write;
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, homing};
 use cluster_tests::programs::transparency;
-use cluster_tests::support::{WAIT_TIMEOUT, home_return_reasons, try_to_migrate, wait_for};
+use cluster_tests::support::{
+    WAIT_TIMEOUT, home_return_reasons, migrate, restart_agents, try_to_migrate, wait_for,
+};
 use tempfile::TempDir;
 
 use cases::ExpectedOutcome;
@@ -115,6 +117,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             settings::anonymous_memory_mapped_over_a_file_stays_zero,
         )
         .0
+        .on_namespaces("a_core_dump_survives_a_recovery_point", a_core_dump_survives_a_recovery_point)
 }
 
 fn lab() -> Lab {
@@ -157,6 +160,19 @@ fn compare_with_native(lab: &Lab, name: &str, outcome: ExpectedOutcome) {
     );
     let expected = if let ExpectedOutcome::ComesHome(cause) = outcome { vec![cause] } else { Vec::new() };
     assert_eq!(home_return_reasons(lab), expected);
+}
+
+/// Points follow each other so closely that some of these crashes fall into one.
+fn a_core_dump_survives_a_recovery_point() {
+    let lab = lab();
+    restart_agents(&lab, 1..=1, &[], &[("HOMING_FAIL", "points:every 1")]);
+    let native = run_case(&lab, "core_of_a_fault", |_, _| ());
+    for _ in 0..20 {
+        let moved = run_case(&lab, "core_of_a_fault", |pid, to| {
+            migrate(&lab, pid, to);
+        });
+        assert_eq!(moved, native);
+    }
 }
 
 /// Runs a case to completion, and calls `on_pause` with its PID and the next target at each pause point.
