@@ -31,7 +31,7 @@ mod streams;
 mod termination;
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let table: [Test; 28] = [
+    let table: [Test; 31] = [
         (
             "a_job_inherits_no_secret_or_privilege_from_the_agent",
             isolation::a_job_inherits_no_secret_or_privilege_from_the_agent,
@@ -102,6 +102,15 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             "without_a_quorum_submit_fails_and_running_jobs_continue",
             deaths::without_a_quorum_submit_fails_and_running_jobs_continue,
         ),
+        ("slurms_commands_submit_and_report_jobs", slurm_commands::slurms_commands_submit_and_report_jobs),
+        (
+            "srun_runs_steps_that_save_their_work_and_requeue",
+            slurm_commands::srun_runs_steps_that_save_their_work_and_requeue,
+        ),
+        (
+            "a_job_is_deferred_changed_and_warned_of_its_limit",
+            slurm_commands::a_job_is_deferred_changed_and_warned_of_its_limit,
+        ),
     ];
     let tests = table.into_iter().fold(tests, |all, (name, run)| on_backends(all, &[], name, run));
     let name = "short_tasks_run_once_across_agent_deaths";
@@ -124,18 +133,6 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests = on_backends(tests, &[], name, stored_scripts::a_job_runs_the_script_that_was_submitted);
     let name = "a_slurm_script_gets_slurms_variables";
     let tests = on_backends(tests, &[], name, slurm::a_slurm_script_gets_slurms_variables);
-    let slurm_tests: [Test; 3] = [
-        ("slurms_commands_submit_and_report_jobs", slurm_commands::slurms_commands_submit_and_report_jobs),
-        (
-            "srun_runs_steps_that_save_their_work_and_requeue",
-            slurm_commands::srun_runs_steps_that_save_their_work_and_requeue,
-        ),
-        (
-            "a_job_is_deferred_changed_and_warned_of_its_limit",
-            slurm_commands::a_job_is_deferred_changed_and_warned_of_its_limit,
-        ),
-    ];
-    let tests = slurm_tests.into_iter().fold(tests, |all, (name, run)| on_backends(all, &[], name, run));
     let name = "failed_tasks_are_found_and_run_again";
     let mut tests = on_backends(tests, &[], name, scripts::failed_tasks_are_found_and_run_again);
     if is_full() {

@@ -93,7 +93,7 @@ impl Command {
                 StorageFormat::V3
             }
             Command::Queue(queue::Command::Configure(changes)) => {
-                changes.iter().map(queue::SettingChange::required_format).fold(StorageFormat::V2, Ord::max)
+                queue::SettingChange::required_format(changes)
             }
             Command::Queue(queue::Command::Ended { usage, .. }) if usage.gain_basis.is_some() => {
                 StorageFormat::V3
@@ -116,7 +116,8 @@ impl JobSpec {
 }
 
 /// Returns whether to omit a field of format 3. Release 0.2.0 rejects a snapshot with a field that it does not know.
-pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+#[must_use]
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 

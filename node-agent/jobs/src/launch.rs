@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use cluster::format::is_default;
 use cluster::queue::{AttemptEnd, ExecEnvironment, Job, JobOptions, JobOwner, OsBytes, ProgramSpec, TaskId};
 use machine::exit::{ExitCode, Failure};
 use machine::procfs;
@@ -41,12 +42,8 @@ pub struct Launch {
     #[serde(default, with = "added")]
     pub is_prefetched: bool,
     /// The settings that need storage format 3.
-    #[serde(default, with = "added", skip_serializing_if = "has_no_options")]
+    #[serde(default, with = "added", skip_serializing_if = "is_default")]
     pub options: JobOptions,
-}
-
-fn has_no_options(options: &JobOptions) -> bool {
-    *options == JobOptions::default()
 }
 
 impl Launch {
@@ -98,7 +95,7 @@ impl Launch {
 
     /// Encodes the description for a record's `launch` file.
     pub(crate) fn encode(&self) -> io::Result<Vec<u8>> {
-        let format = if has_no_options(&self.options) { StorageFormat::V2 } else { StorageFormat::V3 };
+        let format = if is_default(&self.options) { StorageFormat::V2 } else { StorageFormat::V3 };
         stored::encode(self, format).map_err(io::Error::other)
     }
 }

@@ -75,10 +75,9 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
         Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => StorageFormat::V2,
         Request::Job(JobRequest::Select(_) | JobRequest::Describe { .. }) => StorageFormat::V2,
         Request::Job(JobRequest::QueueStatus) => StorageFormat::V2,
-        Request::Job(JobRequest::ConfigureQueue { changes }) => changes
-            .iter()
-            .map(cluster::queue::SettingChange::required_format)
-            .fold(StorageFormat::V2, Ord::max),
+        Request::Job(JobRequest::ConfigureQueue { changes }) => {
+            cluster::queue::SettingChange::required_format(changes)
+        }
         Request::Job(
             JobRequest::Details(_)
             | JobRequest::Capacity

@@ -80,15 +80,16 @@ pub enum SettingChange {
 }
 
 impl SettingChange {
-    /// Returns the oldest storage format that has this setting.
+    /// Returns the oldest storage format that has all these settings.
     #[must_use]
-    pub fn required_format(&self) -> StorageFormat {
-        match self {
+    pub fn required_format(changes: &[SettingChange]) -> StorageFormat {
+        let formats = changes.iter().map(|change| match change {
             SettingChange::DefaultTimeLimit(_)
             | SettingChange::LongestTimeLimit(_)
             | SettingChange::Label(..) => StorageFormat::V3,
             _ => StorageFormat::V2,
-        }
+        });
+        formats.fold(StorageFormat::V2, Ord::max)
     }
 }
 
