@@ -10,18 +10,20 @@ import signal
 import subprocess
 import sys
 from dataclasses import asdict
+from itertools import cycle
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from . import cgroup, install, table
 from .cluster import NODES
-from .measure import WORK_PREFIX, Runner, Settings
+from .measure import WORK_PREFIX, ManagedRun, Runner, Settings
 from .system import REPOSITORY, BenchmarkError
 from .workload import Workload, builtin_names
 
 FAILURES = (BenchmarkError, OSError, subprocess.SubprocessError)
 # Without balancing no run is faster than natively, so a run with this speed-up needs no comparison.
 CLEAR_SPEEDUP = 1.25
+IS_RECOVERY_FIRST = cycle((True, False))
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -73,16 +75,24 @@ def set_up(args: argparse.Namespace, workloads: list[Workload], scratch: Path) -
 
 
 def measure_round(runner: Runner, args: argparse.Namespace, logs: Path) -> table.Round:
+    def without_recovery() -> ManagedRun | None:
+        if not args.recovery_cost:
+            return None
+        return runner.managed(native, True, logs / "no-recovery", "--no-recovery")
+
     if args.quick:
         native = runner.estimated_native(logs / "native")
     else:
         native = runner.native(args.cores, logs / "native")
-    balanced = runner.managed(native, True, logs / "balanced")
+    # The first run of a pair finds colder caches, so the order alternates.
+    if next(IS_RECOVERY_FIRST):
+        balanced = runner.managed(native, True, logs / "balanced")
+        uncovered = without_recovery()
+    else:
+        uncovered = without_recovery()
+        balanced = runner.managed(native, True, logs / "balanced")
     may_be_slower = not args.quick and native.elapsed_s < CLEAR_SPEEDUP * balanced.elapsed_s
     on_and_off = runner.with_and_without_balancing(native, logs) if may_be_slower else None
-    uncovered = None
-    if args.recovery_cost:
-        uncovered = runner.managed(native, True, logs / "no-recovery", "--no-recovery")
     result = table.Round(native, balanced, on_and_off, uncovered)
     (logs / "figures.json").write_text(json.dumps(asdict(result)))
     return result

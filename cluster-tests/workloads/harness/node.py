@@ -1,5 +1,6 @@
 """A node in namespaces of this machine."""
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -57,8 +58,9 @@ class Node:
 
     def start_agent(self, flags: Command, logs: Path) -> None:
         command = [*self.group.child("system").launcher(), *self._enter, "homing", "agent", *flags]
+        env = ROOT_ENV | {name: value for name, value in os.environ.items() if name == "HOMING_LOG"}
         with open(logs / f"{self.name}.log", "w") as log:
-            subprocess.Popen(command, env=ROOT_ENV, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def start_as_user(self, script: str, env: dict[str, str], logs: Path) -> subprocess.Popen[bytes]:
         """Starts a script that can use the workload's definitions, and logs its output."""
