@@ -25,14 +25,14 @@ use crate::sharer_loss::{
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LossCause {
     #[error(
-        "lost with {node} after {} calls forwarded to the home node: no sign of life from {node} for {} s, so its \
+        "lost with {node} after {} forwarded to the home node: no sign of life from {node} for {} s, so its \
          lease of {} s has expired and the process is killed there",
-        with_thousands_separators(*.calls),
+        describe_calls(*.calls),
         .silence.as_secs(),
         .lease.as_secs()
     )]
     LeaseExpired { node: String, calls: u64, silence: Duration, lease: Duration },
-    #[error("lost with {node} after {} calls forwarded to the home node: {GUEST_EXITED_MESSAGE}", with_thousands_separators(*.calls))]
+    #[error("lost with {node} after {} forwarded to the home node: {GUEST_EXITED_MESSAGE}", describe_calls(*.calls))]
     GuestExited { node: String, calls: u64 },
     #[error("lost with {node}: that machine has sent signal {signal} to the migrated process")]
     GuestSignal { node: String, signal: i32 },
@@ -230,6 +230,10 @@ impl HomeWarden {
 /// Iterates over the processes whose parents are not among them, such as adopted tasks.
 fn tree_roots(processes: &[Process]) -> impl Iterator<Item = &Process> {
     processes.iter().filter(|process| processes.iter().all(|other| other.pid != process.parent))
+}
+
+fn describe_calls(count: u64) -> String {
+    format!("{} call{}", with_thousands_separators(count), if count == 1 { "" } else { "s" })
 }
 
 /// Formats a number with thousands separators, such as 381,204.
