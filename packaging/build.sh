@@ -87,7 +87,7 @@ END
 build_slurm_deb() {
     local root=$work/debian/homing-slurm file=$output/homing-slurm_$version-${revision}_all.deb control command
     mkdir -p "$root/usr/bin" "$root/usr/share/doc"
-    for command in sacct sbatch scancel scontrol sinfo squeue srun; do
+    for command in sacct sacctmgr sbatch scancel scontrol sinfo squeue srun sshare; do
         ln -s homing "$root/usr/bin/$command"
     done
     ln -s homing "$root/usr/share/doc/homing-slurm"

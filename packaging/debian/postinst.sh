@@ -17,6 +17,14 @@ create_group_and_directories() {
     fi
 }
 
+# It is no conffile, because dpkg would ask about a file that the administrator has written for an earlier version.
+write_sample_configuration() {
+    if [ ! -e /etc/homing ]; then
+        install -d -m 755 /etc/homing
+        (umask 022 && /usr/bin/homing config sample >/etc/homing/agent.toml)
+    fi
+}
+
 warn_of_manual_installation() {
     for file in /usr/local/bin/homing /etc/systemd/system/homing.service /etc/systemd/system/homing-guests.service \
         /usr/local/lib/systemd/system/homing.service /usr/local/lib/systemd/system/homing-guests.service; do
@@ -49,6 +57,7 @@ restart_agent() {
 
 if [ "$1" = configure ]; then
     create_group_and_directories
+    write_sample_configuration
     warn_of_manual_installation
     reload_logind
     restart_agent

@@ -77,7 +77,7 @@ pub(crate) fn each_task_has_its_own_gpus_across_agent_restarts(backend: Backend)
     let restart = || restart_agents(&session.lab, 1..=1, &["--resource", "gpu=[a,b,c,d]"], &[]);
     restart();
     wait_for("n1 to declare its GPUs", || json(&session, "queue show")["devices"][0]["total"] == 4);
-    assert!(session.homing_fails(6, "submit --gpus 5 -- true").contains("4 of resource gpu"));
+    assert!(session.homing_fails(6, "submit --gpus 5 -- true").contains("4 GPUs, it needs 5"));
     let without =
         session.submit("--env CUDA_VISIBLE_DEVICES=a -- sh -c 'echo [${CUDA_VISIBLE_DEVICES-all}]'");
     assert_eq!((session.wait(&without), session.homing_ok(&format!("logs {without}"))), (0, "[]".into()));
@@ -87,7 +87,7 @@ pub(crate) fn each_task_has_its_own_gpus_across_agent_restarts(backend: Backend)
     });
     let (_, text) =
         homing_at(session.lab.node(2), session.user, "submit --wait --gpus 1 --workdir /missing -- true");
-    assert!(text.contains("--home any (n2: 0 of resource gpu") && text.contains("at its home, n1"), "{text}");
+    assert!(text.contains("--home any (n2: 0 GPUs") && text.contains("at its home, n1"), "{text}");
     session.write("task", GPU_TASK);
     let job = session.submit("--cpus 0 --gpus 2 --array 0-2 --env CUDA_VISIBLE_DEVICES=9 -- sh task");
     let gpus_of = |index: u32| {
@@ -101,7 +101,7 @@ pub(crate) fn each_task_has_its_own_gpus_across_agent_restarts(backend: Backend)
     assert_eq!(sorted, ["a,b a,b\n", "c,d c,d\n"]);
 
     restart();
-    assert!(note(&session, &job).contains("0 of resource gpu are free"), "{}", note(&session, &job));
+    assert!(note(&session, &job).contains("n1 has 0 GPUs free"), "{}", note(&session, &job));
     assert_eq!(counts(&session, &job), (2, 1));
     let task = format!("{job}_0");
     session.wait_for_state(&task, "running");
@@ -113,11 +113,26 @@ pub(crate) fn each_task_has_its_own_gpus_across_agent_restarts(backend: Backend)
     let reason = String::from_utf8_lossy(&refused.stderr);
     assert!(refused.code != 0 && reason.contains("devices"), "{reason}");
 
+    let why = session.homing(&format!("why {}", session.job_json(&task)["pid"])).text();
+    assert!(why.contains("its job holds 2 GPUs"), "{why}");
+    assert!(session.homing_ok("nodes").contains("4 of 4 in use"));
+    wait_for("the metrics", || {
+        session.homing_ok("metrics").contains("homing_node_gpus_in_use{node=\"n1\"} 4")
+    });
+
     session.write("go1", "");
     assert_eq!(gpus_of(2), before[1]);
     session.write("go0", "");
     session.write("go2", "");
     assert_eq!(session.wait(&job), 0, "no two processes should hold the same GPUs: {}", session.logs());
+    let run_ms = json(&session, "jobs --all")["jobs"].as_array().unwrap().last().unwrap()["usage"]["run_ms"]
+        .as_u64()
+        .unwrap();
+    let total = &json(&session, "report")["total"];
+    assert!(
+        (2 * run_ms..=2 * total["run_ms"].as_u64().unwrap()).contains(&total["gpu_ms"].as_u64().unwrap()),
+        "{total}"
+    );
 }
 
 /// Locks its GPUs, and leaves a process running that has inherited the lock. It fails if they are locked already.

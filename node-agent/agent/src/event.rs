@@ -100,6 +100,8 @@ pub(super) enum Event {
     GuestTimesFetched { run: EndedRun, times: GuestTimes, reply: ReplySender },
     /// An HTTP client has asked for the metrics.
     MetricsRequested { reply: oneshot::Sender<super::metrics::MetricsInput> },
+    /// A user's request has succeeded. `action` is a phrase that follows the user's name.
+    ActionDone { uid: u32, action: String },
     /// The agent must shut down.
     Shutdown,
     /// The machine is shutting down, so the agent must evict the guest processes and then exit.
@@ -129,4 +131,23 @@ pub(super) fn reply_later(
 ) -> Result<(), Failure> {
     tokio::spawn(async move { send_response(&reply, operation.await.unwrap_or_else(Response::Failed)) });
     Ok(())
+}
+
+/// Returns a channel for the one response to a request. It passes that on to `reply`, and has `action` logged if it is no
+/// failure.
+pub(super) fn log_success(
+    reply: ReplySender,
+    events: &mpsc::Sender<Event>,
+    caller: Caller,
+    action: String,
+) -> ReplySender {
+    let (events, (sender, mut receiver)) = (events.clone(), mpsc::channel(1));
+    tokio::spawn(async move {
+        let Some(response) = receiver.recv().await else { return };
+        if !matches!(response, Response::Failed(_)) {
+            Event::ActionDone { uid: caller.uid, action }.send_to(&events).await;
+        }
+        send_response(&reply, response);
+    });
+    sender
 }

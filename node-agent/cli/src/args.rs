@@ -28,7 +28,6 @@ mod report;
 pub use cluster::{CaVerb, InitArgs, JoinArgs, NodeVerb, RaftVerb, TokenRole, TokenVerb};
 pub use nodes::{AgentArgs, ConfigVerb, DevArgs};
 pub use programs::{CoreCount, MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
-pub(super) use report::parse_point_in_time;
 pub use report::{ReportArgs, ReportKey};
 
 /// Migrates running programs between machines, keeping their PIDs, files and connections
@@ -217,11 +216,11 @@ pub enum Verb {
     Cancel(CancelArgs),
     /// Stop a job's running tasks, and let them start again under the same number
     Requeue(JobListArgs),
-    /// Change the time limit, priority or earliest start of unfinished jobs
+    /// Change the time limit, priority, earliest start, cores or memory of unfinished jobs
     Update(super::jobs::args::UpdateArgs),
     /// Run one of Slurm's commands; a link to `homing` with the command's name does the same
     Slurm {
-        /// sbatch, squeue, sacct, scancel, sinfo, scontrol or srun, and its arguments
+        /// sbatch, squeue, sacct, scancel, sinfo, scontrol, srun, sacctmgr or sshare, and its arguments
         #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
         command: Vec<std::ffi::OsString>,
     },
@@ -325,6 +324,14 @@ pub enum Verb {
     JobGate {
         /// Descriptor of the socket to the job's parent
         parent_fd: i32,
+    },
+    /// Start the program of an interactive job and relay its streams; started by a job's parent
+    #[command(hide = true, name = jobs::program::CONSOLE_SUBCOMMAND)]
+    JobConsole {
+        /// Path of the submitting command's port
+        port: PathBuf,
+        /// The program and its arguments
+        command: Vec<std::ffi::OsString>,
     },
     /// Supervise the nodes of `homing dev`; started by that command
     #[command(hide = true, name = DEV_DAEMON_VERB)]

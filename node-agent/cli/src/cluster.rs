@@ -270,7 +270,15 @@ fn raft_table(report: &RaftReport, colourful: bool) -> table::RenderedTable {
     let heading = format!("term {}, led by {leader}, committed up to entry {}", status.term, status.commit);
     let rows = status.conf.voters.iter().chain(&status.conf.learners).map(|id| {
         let votes = if status.conf.voters.contains(id) { "votes" } else { "follows" };
-        let is_alive = if status.alive.contains(id) { "yes" } else { "no" };
+        // A follower receives messages only from the leader.
+        let is_known = !status.matched.is_empty() || status.leader == 0 || *id == status.leader;
+        let is_alive = if status.alive.contains(id) {
+            "yes"
+        } else if is_known {
+            "no"
+        } else {
+            "-"
+        };
         vec![name(id), votes.into(), is_alive.into(), table::cell(status.matched.get(id))]
     });
     table::render(RAFT_COLUMNS, rows, colourful).with_heading(&heading)
@@ -280,6 +288,13 @@ fn raft_table(report: &RaftReport, colourful: bool) -> table::RenderedTable {
 fn require_no_membership(common: &CommonArgs, what: &str) -> Result<(), Failure> {
     let dirs = common.dirs();
     let state = dirs.state_dir.display();
+    let nearest = dirs.state_dir.ancestors().find(|dir| dir.exists());
+    if nearest.is_some_and(|dir| {
+        rustix::fs::access(dir, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ACCESS)
+    }) {
+        let why = format!("you may not write to {state}");
+        return Err(Failure::new(ExitCode::NotAllowed, what, why).with_advice("use sudo"));
+    }
     if let Some(node) = read_node_file(common)? {
         let why = format!("this machine is already node {} of cluster {}", node.name, node.cluster);
         let next = format!("use that cluster, or remove {state} to start over");

@@ -19,6 +19,9 @@ use file::Entry;
 
 mod file;
 mod permissions;
+mod sample;
+
+pub(super) use sample::print_sample;
 
 /// Returns the arguments of the agent that `command_line` starts, completed from its configuration file, and where each
 /// of them comes from.
@@ -153,8 +156,11 @@ fn print_settings(
     if json {
         return print_versioned(&ConfigJson { running: is_running, file, settings: &shown.settings });
     }
+    let command = agent_command();
     let rows = shown.settings.iter().map(|setting| {
-        let value = table::cell(Some(setting.values.join(",")).filter(|value| !value.is_empty()));
+        let value = Some(setting.values.join(",")).filter(|value| !value.is_empty());
+        let value =
+            table::cell(value.or_else(|| Some(format!("({})", described_default(&command, &setting.name)?))));
         let place = file.as_ref().zip(setting.line).map(|(file, line)| format!("{file}:{line}"));
         vec![setting.name.clone(), value, place.unwrap_or_else(|| setting.source.to_string())]
     });
@@ -163,6 +169,12 @@ fn print_settings(
         print_status(common, "no agent is running; one that is started without flags gets these settings");
     }
     Ok(())
+}
+
+/// Returns what the help of a flag says about a default that is no fixed value.
+fn described_default(command: &Command, name: &str) -> Option<String> {
+    let (_, flag) = configurable_flags(command).find(|(known, _)| *known == name)?;
+    Some(flag.get_help()?.to_string().split_once("[default: ")?.1.strip_suffix(']')?.to_owned())
 }
 
 const DEFAULT_FILE: &str = "/etc/homing/agent.toml";

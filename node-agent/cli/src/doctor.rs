@@ -54,7 +54,7 @@ pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure>
         print_versioned(&DoctorJson { checks: &checks })?;
     } else {
         let rows = checks.iter().flat_map(|check| {
-            let result = vec![check.name.into(), check.state.to_string(), check.detail.clone()];
+            let result = vec![title(check.name).into(), check.state.to_string(), check.detail.clone()];
             let fix = check.fix.as_ref().map(|fix| vec![String::new(), String::new(), format!("fix: {fix}")]);
             std::iter::once(result).chain(fix)
         });
@@ -115,7 +115,17 @@ pub(super) fn find_installation(common: &CommonArgs) -> Result<NodeSetup, Failur
 
 fn describe_failure(check: &Check) -> String {
     let fix = check.fix.as_deref().unwrap_or("unknown");
-    format!("{}: {}; fix: {fix}", check.name, check.detail)
+    format!("{}: {}; fix: {fix}", title(check.name), check.detail)
+}
+
+/// Returns the name of a check for people. JSON has the names of earlier releases.
+fn title(name: &str) -> &str {
+    match name {
+        "ways" => "routes",
+        "leaving" => "sending",
+        "coming" => "hosting",
+        other => other,
+    }
 }
 
 /// Timeout for the connectivity probe. An agent that lacks this request never replies.

@@ -118,6 +118,7 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Agent(_) if systemd::is_agent_running(common) => systemd::report_running_agent(common),
         Verb::Agent(_) => run_agent(common),
         Verb::Config(ConfigVerb::Show(args)) => run_verb(common, config::show_config(common, args.json)),
+        Verb::Config(ConfigVerb::Sample) => config::print_sample(),
         Verb::Run(args) => return run::run_program(common, &args),
         Verb::Nproc(args) => run_verb(common, run::cores::print_usable_cores(common, args.json)),
         Verb::Ps(args) => show::list_processes(common, &args),
@@ -152,7 +153,8 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Update(args) => run_verb(common, jobs::update_jobs(common, args)),
         Verb::Slurm { mut command } => {
             let name = command.remove(0);
-            return block_on(slurm::run(&name.to_string_lossy(), command, &common.agent_socket()));
+            let (socket, ports_root) = (common.agent_socket(), port::ports_root(common));
+            return block_on(slurm::run(&name.to_string_lossy(), command, &socket, &ports_root));
         }
         Verb::Rerun(args) => return run_verb(common, jobs::rerun_job(common, args)),
         Verb::Queue(verb) => run_verb(common, jobs::queue::run_queue_verb(common, verb)),
@@ -161,6 +163,7 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
                 .map(|code| code as u8)
                 .or_fail("cannot start the job");
         }
+        Verb::JobConsole { port, command } => return console::host::main(&port, &command),
         Verb::JobParent { dir, starter, count_memory } => {
             start_logging(false, true);
             priority::reset();

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::Client;
-use protocol::api::{MoveRequest, Request, Target};
+use protocol::api::{MoveRequest, PART_OF_HOMING_REASON, Request, Target};
 use protocol::view::{Process, ProcessState, View};
 use tokio::time::sleep;
 
@@ -52,7 +52,7 @@ async fn migrate_tasks(
 ) -> Result<(), Failure> {
     // The views come from the home too: its status reports are too old to show a migration that has just ended.
     let mut client = connect_to_home(common, home).await?;
-    let (mut result, mut handled) = (Ok(()), HashSet::new());
+    let (mut result, mut handled, mut stayed) = (Ok(()), HashSet::new(), Vec::new());
     // Migrate each task's main process first, so that its next children are forked at the target.
     let mut pids: Vec<u32> = tasks.iter().map(|(_, pid)| *pid).collect();
     for pass in 1..=JOB_MIGRATION_PASSES {
@@ -63,14 +63,17 @@ async fn migrate_tasks(
             let common = CommonArgs { quiet: common.quiet || is_there, ..common.clone() };
             let process = ProcessName { home: home.map(str::to_owned), pid };
             let moved = migrate(&common, &mut client, &process).await;
-            if moved.is_err() && !is_there && (pass == 1 || !has_ended(&mut client, pid).await) {
+            // `srun` and the relay of an interactive job stay at home.
+            if moved.as_ref().is_err_and(|failure| failure.why == [PART_OF_HOMING_REASON]) {
+                stayed.push(moved);
+            } else if moved.is_err() && !is_there && (pass == 1 || !has_ended(&mut client, pid).await) {
                 result = result.and(moved);
             }
         }
         pids = task_pids_by_cpu_usage(&show::request_view(&mut client, false).await?, tasks);
         pids.retain(|pid| !handled.contains(pid));
     }
-    result
+    if stayed.len() == handled.len() { stayed.into_iter().collect() } else { result }
 }
 
 /// Returns the PIDs of all processes of these tasks, highest CPU usage first. Each task is its ID and its main PID.

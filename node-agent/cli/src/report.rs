@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::queue::{Totals, hour_start};
+use cluster::queue::{ReservedTime, Totals, hour_start};
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::unexpected_reply;
@@ -13,10 +13,12 @@ use transport::escape;
 
 use super::args::{CommonArgs, ReportArgs, ReportKey};
 use super::table::{self, Align, Column, Narrowing, format_bytes, format_duration};
+use super::values::PointInTime;
 use super::{print, print_status, print_versioned, request_agent, use_colour};
 
 pub(super) async fn print_usage_report(common: &CommonArgs, args: ReportArgs) -> Result<(), Failure> {
-    let (since, until) = (args.since.map(hour_start), args.until.map(hour_start));
+    PointInTime::warn_of_zone(common, [args.since, args.until]);
+    let [since, until] = [args.since, args.until].map(|point| point.map(|point| hour_start(point.unix_ms)));
     if since.zip(until).is_some_and(|(since, until)| since >= until) {
         let why = "--until must be in a later hour than --since, because both are rounded down to the hour";
         return Err(Failure::new(ExitCode::Usage, "the period is empty", why));
@@ -40,12 +42,19 @@ pub(super) async fn print_usage_report(common: &CommonArgs, args: ReportArgs) ->
     rows.iter().for_each(|row| total.merge(&row.totals));
     if args.json {
         let rows: Vec<_> = rows.iter().map(UsageRowJson::new).collect();
-        return print_versioned(&ReportJson { since_unix_ms: since, until_unix_ms: until, rows, total });
+        return print_versioned(&ReportJson {
+            since_unix_ms: since,
+            until_unix_ms: until,
+            rows,
+            total: (&total).into(),
+        });
     }
     if args.csv {
         return print(&to_csv(&rows));
     }
-    let lines = rows.iter().map(UsageRowJson::new).map(|row| table_row(row.user, row.node, row.totals));
+    let lines = rows.iter().map(|row| {
+        table_row(row.user.as_ref().map(|(_, name)| name.as_str()), row.node.as_deref(), &row.totals)
+    });
     let lines = lines.chain((rows.len() > 1).then(|| table_row(Some("(total)"), None, &total)));
     print(&table::render(COLUMNS, lines, use_colour(common.color)).with_narrowing(NARROWING))
 }
@@ -76,7 +85,7 @@ struct ReportJson<'a> {
     /// The rows, with the columns of `--csv`.
     rows: Vec<UsageRowJson<'a>>,
     /// The sum of all rows.
-    total: Totals,
+    total: TotalsJson,
 }
 
 /// A row of the report, as `--json` prints it.
@@ -89,13 +98,31 @@ struct UsageRowJson<'a> {
     /// Node name, if the report is by node.
     node: Option<&'a str>,
     #[serde(flatten)]
-    totals: &'a Totals,
+    totals: TotalsJson,
+}
+
+/// Sums over attempts. CPU time counts at the node that did the work, and everything else at the attempt's home.
+#[derive(Serialize)]
+struct TotalsJson {
+    #[serde(flatten)]
+    used: Totals,
+    /// Reserved cores times the run time.
+    reserved_core_ms: u64,
+    /// GPUs times the run time.
+    gpu_ms: u64,
+}
+
+impl From<&Totals> for TotalsJson {
+    fn from(totals: &Totals) -> TotalsJson {
+        let used = Totals { reserved: ReservedTime::default(), ..*totals };
+        TotalsJson { used, reserved_core_ms: totals.reserved.core_ms, gpu_ms: totals.reserved.gpu_ms }
+    }
 }
 
 impl<'a> UsageRowJson<'a> {
     fn new(row: &'a UsageRow) -> UsageRowJson<'a> {
         let (uid, user) = row.user.as_ref().map(|(uid, name)| (*uid, name.as_str())).unzip();
-        UsageRowJson { user, uid, node: row.node.as_deref(), totals: &row.totals }
+        UsageRowJson { user, uid, node: row.node.as_deref(), totals: (&row.totals).into() }
     }
 }
 
@@ -111,13 +138,26 @@ fn table_row(user: Option<&str>, node: Option<&str>, totals: &Totals) -> Vec<Str
         time(totals.cpu_ms),
         table::cell((totals.peak_memory_bytes > 0).then(|| format_bytes(totals.peak_memory_bytes))),
         totals.migrations.to_string(),
+        time(totals.reserved.core_ms),
+        time(totals.reserved.gpu_ms),
     ]
 }
 
 fn to_csv(rows: &[UsageRow]) -> String {
     let lines = rows.iter().map(UsageRowJson::new).map(|UsageRowJson { user, uid, node, totals }| {
-        let Totals { attempts, failed, wait_ms, run_ms, cpu_ms, peak_memory_bytes, migrations } = *totals;
-        let numbers = [attempts, failed, wait_ms, run_ms, cpu_ms, peak_memory_bytes, migrations];
+        let Totals { attempts, failed, wait_ms, run_ms, cpu_ms, peak_memory_bytes, migrations, .. } =
+            totals.used;
+        let numbers = [
+            attempts,
+            failed,
+            wait_ms,
+            run_ms,
+            cpu_ms,
+            peak_memory_bytes,
+            migrations,
+            totals.reserved_core_ms,
+            totals.gpu_ms,
+        ];
         let [user, node] = [user, node].map(|text| text.map(csv_text).unwrap_or_default());
         let uid = uid.map(|uid| uid.to_string()).unwrap_or_default();
         format!("{user},{uid},{node},{}\n", numbers.iter().join(","))
@@ -141,7 +181,7 @@ fn csv_text(text: &str) -> String {
     if cell.contains([',', ';', '"']) { format!("\"{}\"", cell.replace('"', "\"\"")) } else { cell }
 }
 
-const CSV_HEADER: &str = "user,uid,node,attempts,failed,wait_ms,run_ms,cpu_ms,peak_memory_bytes,migrations\n";
+const CSV_HEADER: &str = "user,uid,node,attempts,failed,wait_ms,run_ms,cpu_ms,peak_memory_bytes,migrations,reserved_core_ms,gpu_ms\n";
 
 const COLUMNS: &[Column] = &[
     ("USER", Align::Left),
@@ -153,9 +193,16 @@ const COLUMNS: &[Column] = &[
     ("CPU", Align::Right),
     ("PEAK", Align::Right),
     ("MOVES", Align::Right),
+    ("RESERVED", Align::Right),
+    ("GPU", Align::Right),
 ];
 
-const NARROWING: &[Narrowing] = &[Narrowing::Hide("MOVES"), Narrowing::Hide("PEAK"), Narrowing::Hide("WAIT")];
+const NARROWING: &[Narrowing] = &[
+    Narrowing::Hide("MOVES"),
+    Narrowing::Hide("PEAK"),
+    Narrowing::Hide("WAIT"),
+    Narrowing::Hide("RESERVED"),
+];
 
 #[cfg(test)]
 mod tests {
@@ -180,6 +227,6 @@ mod tests {
         }
         let totals = Totals { attempts: 2, cpu_ms: 7, ..Totals::default() };
         let row = UsageRow { user: Some((1000, "=x".into())), node: None, totals };
-        assert_eq!(to_csv(&[row]), format!("{CSV_HEADER}'=x,1000,,2,0,0,0,7,0,0\n"));
+        assert_eq!(to_csv(&[row]), format!("{CSV_HEADER}'=x,1000,,2,0,0,0,7,0,0,0,0\n"));
     }
 }

@@ -46,7 +46,12 @@ pub(super) async fn list_nodes(common: &CommonArgs, json: bool) -> Result<(), Fa
         return print_json(&view.as_json());
     }
     let rows = view.nodes.iter().sorted_by_key(|node| name_order(&node.name)).map(node_row);
-    print(&table::render(NODE_COLUMNS, rows, use_colour(common.color)).with_narrowing(NODE_NARROWING))
+    let has_gpus = view.nodes.iter().any(|node| node.gpus > 0);
+    let count = NODE_COLUMNS.len() - usize::from(!has_gpus);
+    let rows = rows.map(|row| row[..count].to_vec());
+    print(
+        &table::render(&NODE_COLUMNS[..count], rows, use_colour(common.color)).with_narrowing(NODE_NARROWING),
+    )
 }
 
 /// Returns a sort key under which numbers in names compare by value, so that `n2` comes before `n10`.
@@ -126,6 +131,7 @@ fn node_row(node: &Node) -> Vec<String> {
         node.away.to_string(),
         node.rtt_ms.map_or("-".into(), |rtt| format!("{rtt:.1} ms")),
         node.server.map_or("-", |server| if server { "server" } else { "node" }).into(),
+        table::cell((node.gpus > 0).then(|| format!("{} of {} in use", node.gpus_in_use, node.gpus))),
     ]
 }
 
@@ -161,6 +167,7 @@ const NODE_COLUMNS: &[Column] = &[
     ("AWAY", Align::Right),
     ("RTT", Align::Right),
     ("ROLE", Align::Left),
+    ("GPUS", Align::Left),
 ];
 
 const PROCESS_NARROWING: &[Narrowing] = &[

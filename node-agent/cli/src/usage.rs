@@ -5,7 +5,7 @@ use std::io::Write;
 
 use clap::CommandFactory;
 use clap::builder::Styles;
-use clap::error::ContextValue;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use machine::exit::ExitCode;
 use transport::escape;
 
@@ -15,7 +15,9 @@ use super::args::CliArgs;
 pub(super) fn report_parse_error(error: &clap::Error, args: &[OsString]) -> ExitCode {
     let is_safe = args.iter().map(|arg| arg.to_string_lossy()).all(|arg| escape::line(&arg) == arg);
     // If standard error is closed, the error cannot be reported.
-    let _ = if is_safe || !error.use_stderr() {
+    let _ = if let Some(hint) = hint_for_slurm_user(error).filter(|_| is_safe) {
+        writeln!(std::io::stderr(), "error: {hint}")
+    } else if is_safe || !error.use_stderr() {
         error.print()
     } else {
         std::io::stderr().write_all(escaped_error(args).as_bytes())
@@ -27,6 +29,45 @@ pub(super) fn report_parse_error(error: &clap::Error, args: &[OsString]) -> Exit
         _ => ExitCode::Usage,
     }
 }
+
+/// Translates a verb or flag of Slurm, for which clap would suggest one that is merely spelt alike.
+fn hint_for_slurm_user(error: &clap::Error) -> Option<String> {
+    let unknown = match error.kind() {
+        ErrorKind::InvalidSubcommand => error.get(ContextKind::InvalidSubcommand),
+        ErrorKind::UnknownArgument => error.get(ContextKind::InvalidArg),
+        _ => None,
+    };
+    let word = unknown?.to_string();
+    let (_, own) = SLURM_WORDS.iter().find(|(slurm, _)| *slurm == word)?;
+    let command = slurm::COMMANDS
+        .contains(&word.as_str())
+        .then(|| format!(", or Slurm's own with `homing slurm {word}`"));
+    Some(format!("unexpected argument '{word}'; use `{own}`{}", command.unwrap_or_default()))
+}
+
+/// Slurm's words, and what homing has instead.
+const SLURM_WORDS: [(&str, &str); 20] = [
+    ("sbatch", "homing submit"),
+    ("srun", "homing submit --interactive"),
+    ("salloc", "homing submit --interactive"),
+    ("squeue", "homing jobs"),
+    ("sacct", "homing jobs --all"),
+    ("scancel", "homing cancel"),
+    ("sinfo", "homing nodes"),
+    ("scontrol", "homing show"),
+    ("release", "homing resume"),
+    ("--gres", "submit --gpus N"),
+    ("--cpus-per-task", "submit --cpus N"),
+    ("--ntasks", "submit --cpus N"),
+    ("--partition", "submit --label LABEL"),
+    ("--output", "submit --stdout FILE"),
+    ("--error", "submit --stderr FILE"),
+    ("--dependency", "submit --after JOB"),
+    ("--chdir", "submit --workdir DIR"),
+    ("--nodelist", "submit --node NODE"),
+    ("--wrap", "submit -- sh -c COMMAND"),
+    ("--pty", "submit --interactive"),
+];
 
 /// Returns the escaped error for these arguments. They are parsed without styles, so that every escape sequence in the
 /// text comes from an argument.

@@ -4,15 +4,17 @@ use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use cluster::queue::{DEVICES_MAX, SpecError};
+use cluster::queue::{DEVICES_MAX, SpecError, TaskArray};
 use machine::accounts::look_up_user_id;
 use machine::config::{self, NodeNameError};
 use migration::cpu::MicroarchLevel;
 
 mod amounts;
+mod point_in_time;
 mod resources;
 
-pub(super) use amounts::{MemorySize, parse_byte_size, parse_duration};
+pub(super) use amounts::{MemorySize, TimeLimit, parse_byte_size, parse_duration};
+pub(super) use point_in_time::PointInTime;
 pub(super) use resources::{parse_resource_offer, parse_resource_request};
 
 /// Why a value on the command line or in a job file is invalid.
@@ -105,6 +107,15 @@ pub(super) fn parse_job(text: &str) -> Result<String, Infallible> {
     Ok(if is_name { normalize_job_name(text) } else { text.to_owned() })
 }
 
+/// Replaces each range of tasks, such as `71_[1-3,7]`, with its tasks.
+pub(super) fn expand_task_ranges(jobs: Vec<String>) -> Vec<String> {
+    let tasks = |text: &str| {
+        let (job, indices) = text.strip_suffix(']')?.split_once("_[")?;
+        Some(indices.parse::<TaskArray>().ok()?.indices().map(|index| format!("{job}_{index}")).collect())
+    };
+    jobs.into_iter().flat_map(|text| tasks(&text).unwrap_or_else(|| vec![text])).collect()
+}
+
 /// Normalizes a job name. As in node names, `_` becomes `-`, because `_` separates the task index.
 pub(super) fn normalize_job_name(text: &str) -> String {
     text.replace('_', "-")
@@ -155,6 +166,12 @@ mod tests {
         for (text, name) in [("my_job", "my-job"), ("render", "render"), ("71_3", "71_3"), ("71", "71")] {
             assert_eq!(parse_job(text).as_deref(), Ok(name));
         }
+    }
+
+    #[test]
+    fn a_range_of_tasks_is_expanded() {
+        let jobs = ["7_[1-2,5]", "8", "9_[x]"].map(String::from).to_vec();
+        assert_eq!(expand_task_ranges(jobs), ["7_1", "7_2", "7_5", "8", "9_[x]"]);
     }
 
     #[test]

@@ -12,9 +12,13 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+pub mod redirected;
 mod segment;
+mod turns;
 
 pub(crate) use segment::OutputSegment;
+pub use turns::Turn;
+use turns::TurnWriter;
 
 /// One of a job's two output streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -54,12 +58,20 @@ pub(crate) struct OutputWriter {
     /// Offset in the stream at which the next byte is written.
     end_offset: u64,
     file: Option<File>,
+    turns: TurnWriter,
 }
 
 impl OutputWriter {
-    /// Creates a writer for a job that has no output yet.
-    pub(crate) fn new(dir: &Path, stream: Stream) -> OutputWriter {
-        OutputWriter { dir: dir.to_owned(), stream, end_offset: 0, file: None }
+    /// Creates a writer for each of [`Stream::ALL`], for a job that has no output yet.
+    pub(crate) fn pair(dir: &Path) -> [OutputWriter; 2] {
+        let [out, err] = TurnWriter::pair();
+        [(Stream::Out, out), (Stream::Err, err)].map(|(stream, turns)| OutputWriter {
+            dir: dir.to_owned(),
+            stream,
+            end_offset: 0,
+            file: None,
+            turns,
+        })
     }
 
     /// Appends output of the job. It never waits for a full disk: data that cannot be written is dropped. Returns
@@ -79,6 +91,7 @@ impl OutputWriter {
             }
             bytes = rest;
         }
+        self.turns.after_write(self.end_offset);
         dropped_bytes
     }
 
@@ -100,6 +113,7 @@ impl OutputWriter {
         if is_disk_nearly_full(file)? {
             return Err(io::ErrorKind::StorageFull.into());
         }
+        self.turns.before_write(&self.dir, self.end_offset);
         file.write_all_at(bytes, file_offset).inspect_err(|_| {
             // Truncate a partial write, so that readers do not mistake it for output.
             let _ = file.set_len(file_offset);
@@ -139,6 +153,9 @@ pub struct OutputChunk {
     /// The data; empty if there is no more output yet.
     #[serde(with = "transport::wire::bytes")]
     pub bytes: Vec<u8>,
+    /// The places in `bytes` before which the other stream has got new output.
+    #[serde(default, with = "transport::wire::added")]
+    pub turns: Vec<Turn>,
 }
 
 /// Reads a chunk starting at `offset`, or at the end of the output if `offset` is beyond it.
@@ -166,14 +183,14 @@ fn read_segment_files(dir: &Path, stream: Stream, offset: u64) -> io::Result<Out
             None => 0,
             Some(last) => last * SEGMENT_BYTES + stream.file_path(dir, *last).metadata()?.len(),
         };
-        return Ok(OutputChunk { offset: offset.min(end), bytes: Vec::new() });
+        return Ok(OutputChunk { offset: offset.min(end), ..OutputChunk::default() });
     };
     let start = if number == wanted { offset } else { number * SEGMENT_BYTES };
     let mut file = File::open(stream.file_path(dir, number))?;
     file.seek(SeekFrom::Start(start % SEGMENT_BYTES))?;
     let mut bytes = Vec::new();
     file.take(CHUNK_BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(OutputChunk { offset: start, bytes })
+    Ok(OutputChunk { offset: start, turns: turns::read(dir, stream, start, bytes.len()), bytes })
 }
 
 /// Returns the sorted numbers of a stream's existing files.
@@ -211,7 +228,12 @@ mod tests {
     #[test]
     fn the_largest_chunk_fits_in_a_message() {
         let bytes = vec![7; usize::try_from(CHUNK_BYTES_MAX).unwrap()];
-        transport::wire::check_round_trip(&OutputChunk { offset: 0, bytes }).unwrap();
+        transport::wire::check_round_trip(&OutputChunk {
+            bytes,
+            turns: vec![Turn { offset: u64::MAX, other_length: u64::MAX }; 4096],
+            offset: 0,
+        })
+        .unwrap();
     }
 
     fn read_all(dir: &Path, mut offset: u64) -> (u64, Vec<u8>) {
@@ -231,7 +253,7 @@ mod tests {
     fn output_is_kept_as_it_was_written() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read_all(dir.path(), 0), (0, vec![]));
-        let mut writer = OutputWriter::new(dir.path(), Stream::Out);
+        let [mut writer, _] = OutputWriter::pair(dir.path());
         let mut expected = Vec::new();
         for number in 0..50_000_u32 {
             let line = format!("line {number}\n").into_bytes();
@@ -245,14 +267,14 @@ mod tests {
         let end = expected.len() as u64;
         assert_eq!(
             read(dir.path(), Stream::Out, u64::MAX).unwrap(),
-            OutputChunk { offset: end, bytes: vec![] }
+            OutputChunk { offset: end, ..OutputChunk::default() }
         );
     }
 
     #[test]
     fn output_is_discarded_while_it_is_written() {
         let dir = tempfile::tempdir().unwrap();
-        let mut writer = OutputWriter::new(dir.path(), Stream::Out);
+        let [mut writer, _] = OutputWriter::pair(dir.path());
         let mut end = 0;
         // Discard in the middle of a file, at its end, and across two files.
         for length in [100_001, SEGMENT_BYTES - 100_005, SEGMENT_BYTES + 50_000] {
@@ -272,7 +294,7 @@ mod tests {
     #[test]
     fn the_oldest_file_is_removed_and_readers_see_the_gap() {
         let dir = tempfile::tempdir().unwrap();
-        let mut writer = OutputWriter::new(dir.path(), Stream::Out);
+        let [mut writer, _] = OutputWriter::pair(dir.path());
         let block = vec![b'x'; usize::try_from(SEGMENT_BYTES).unwrap() / 2 + 1];
         (0..2 * (SEGMENTS_KEPT + 2)).for_each(|_| _ = writer.write(&block));
         let kept: u64 =
@@ -287,7 +309,7 @@ mod tests {
     fn a_stream_keeps_32_mib_and_then_drops_its_oldest_8() {
         let dir = tempfile::tempdir().unwrap();
         let first_kept_offset = || read(dir.path(), Stream::Out, 0).unwrap().offset;
-        let mut writer = OutputWriter::new(dir.path(), Stream::Out);
+        let [mut writer, _] = OutputWriter::pair(dir.path());
         let dropped_bytes = writer.write(&vec![b'x'; 32 << 20]);
         assert_eq!((first_kept_offset(), dropped_bytes), (0, 0));
         writer.write(b"x");

@@ -201,10 +201,9 @@ async fn run_attempt(
     let cgroup = started.cgroup.clone();
     let mut supervisor = Supervisor::new(started, pinned_record.clone(), exits);
     let dropped = Arc::new(AtomicU64::new(0));
-    let copies = outputs.map(|(output, stream)| {
-        let writer = OutputWriter::new(pinned_record.dir(), stream);
-        tokio::spawn(copy_output(output, writer, Arc::clone(&dropped)))
-    });
+    let copies = outputs.into_iter().zip(OutputWriter::pair(pinned_record.dir()));
+    let copies =
+        copies.map(|(output, writer)| tokio::spawn(copy_output(output, writer, Arc::clone(&dropped))));
     let mut copies = join_all(copies);
     let time_limit = TimeLimit::new(launch, deadline, gate.as_ref().map(|gate| gate.mark.clone()));
     let mut start_failure = None;
@@ -223,6 +222,9 @@ async fn run_attempt(
         end = supervisor.wait_for_program(time_limit, losses, signals) => end,
     };
     let end = start_failure.filter(|_| matches!(end, AttemptEnd::Exit(_))).unwrap_or(end);
+    if end == AttemptEnd::TimeLimit && launch.setting.has_slurm_variables {
+        output::redirected::report_time_limit(launch).await;
+    }
     let is_long = started_at.elapsed() >= SYNCED_RUN_TIME_MIN;
     let usage = Some(HomeUsage::ending_now(started_unix_ms, supervisor.usage()));
     // The program's output is already in the pipes, but leftover processes may keep them open for a long time.

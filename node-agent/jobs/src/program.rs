@@ -28,6 +28,10 @@ use crate::start::exec_failure;
 pub mod gate;
 mod streams;
 
+/// The hidden subcommand that starts the program of an interactive job and relays its streams. It is also the command name
+/// (`comm`) of that process.
+pub const CONSOLE_SUBCOMMAND: &str = "job-console";
+
 /// Message from the job's parent that allows the program to start.
 pub(super) const EXEC_PERMIT_MESSAGE: &[u8] = b"go";
 
@@ -142,5 +146,19 @@ fn exec_program(launch: &Launch, command: &[OsBytes]) -> Failure {
     let text = |bytes: &[u8]| OsStr::from_bytes(bytes).to_owned();
     let env = launch.setting.env.iter().map(|(key, value)| (text(key), text(value)));
     let pid = launch.setting.has_slurm_variables.then(|| (TASK_PID_VARIABLE, std::process::id().to_string()));
-    exec_failure(program, &Command::new(program).args(argv).env_clear().envs(env).envs(pid).exec())
+    let mut command = match &launch.options.console_port {
+        Some(port) => {
+            let mut relay = Command::new("/proc/self/exe");
+            let port = launch.wardens.with_file_name("port").join(port);
+            relay.arg0("homing").args([
+                OsStr::new(CONSOLE_SUBCOMMAND),
+                "--".as_ref(),
+                port.as_ref(),
+                program,
+            ]);
+            relay
+        }
+        None => Command::new(program),
+    };
+    exec_failure(program, &command.args(argv).env_clear().envs(env).envs(pid).exec())
 }

@@ -14,6 +14,7 @@
 //! | `time-limit` | the agent, if the job is changed | the new time limit |
 //! | `status` | the parent; the agent for a dead parent | the result |
 //! | `stdout.N`, `stderr.N` | the parent | [output](super::output) |
+//! | `stdout.turns`, `stderr.turns` | the parent | the [order](super::output) of the two streams |
 //! | `stdout.first`, `stderr.first` | the agent, for the [quota](super::quota) | offset of the first valid output |
 //!
 //! Space for `program` and `status` is reserved before anything is started, so that a full disk cannot lose either.
@@ -188,7 +189,7 @@ impl TaskRecord {
 
     /// Creates the record atomically, unless it exists. A record from another cluster's job with the same number is
     /// replaced. So is one from an earlier boot: the caller must know that the attempt was not claimed in that boot.
-    /// An ordinary record also replaces one that was prefetched and never started.
+    /// A record that was never started is also replaced if it was prefetched and this one is not, or the job has changed.
     ///
     /// # Errors
     /// Fails if the record cannot be written.
@@ -200,7 +201,10 @@ impl TaskRecord {
                 let is_given_back = existing.is_prefetched
                     && !launch.is_prefetched
                     && matches!(self.inspect()?, RecordState::Prefetched(_));
-                if !is_given_back {
+                let is_outdated = (&existing.setting, existing.time_limit_ms)
+                    != (&launch.setting, launch.time_limit_ms)
+                    && matches!(self.inspect()?, RecordState::NoParent(None, _) | RecordState::Prefetched(_));
+                if !is_given_back && !is_outdated {
                     return Ok(());
                 }
             }
@@ -490,6 +494,7 @@ const STATUS_FILE: &str = "status";
 const STOP_REQUEST_FILE: &str = "unwanted";
 
 const TIME_LIMIT_FILE: &str = "time-limit";
+
 const TEMP_EXTENSION: &str = "new";
 
 const REMOVED_EXTENSION: &str = "old";

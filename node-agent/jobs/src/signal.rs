@@ -13,6 +13,7 @@ use machine::sys::Errno;
 use rustix::process::Signal;
 
 use crate::parent::PARENT_SUBCOMMAND;
+use crate::program::CONSOLE_SUBCOMMAND;
 use crate::record::StartedProcess;
 use crate::tree;
 
@@ -87,14 +88,22 @@ pub fn send_to(
     let all = tree::task_processes(started, since);
     let launchers: HashSet<u32> =
         all.iter().filter(|process| process.comm == STEP_LAUNCHER_NAME).map(|process| process.pid).collect();
+    let first = all.iter().find(|process| started.is_same_process(process));
+    let program = match first.filter(|first| first.comm == CONSOLE_SUBCOMMAND) {
+        Some(console) => all.iter().find(|process| process.parent == console.pid),
+        None => first,
+    };
+    let program = program.map(|process| process.pid);
     let selected = all.iter().filter(|process| match target {
         // A launcher passes on no signal from homing, and after `exec srun` it is the program.
         SignalTarget::Shell => {
-            started.is_same_process(process)
-                || process.parent == started.pid && launchers.contains(&started.pid)
+            Some(process.pid) == program
+                || Some(process.parent) == program && launchers.contains(&process.parent)
         }
         SignalTarget::Steps => launchers.contains(&process.parent),
-        SignalTarget::Children | SignalTarget::All => !started.is_same_process(process),
+        SignalTarget::Children | SignalTarget::All => {
+            Some(process.pid) != program && !started.is_same_process(process)
+        }
     });
     let (allowed, refused): (Vec<_>, Vec<_>) =
         selected.partition(|process| sender_uid == 0 || may_signal(sender_uid, process));

@@ -3,11 +3,11 @@
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::process::CommandExt;
-use std::process::Command;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, ExitStatus};
 
 use machine::exit::{ExitCode, Failure};
-use machine::sys::caller_state;
+use machine::sys::{caller_state, confine, signal};
 use migration::cpu::{MicroarchLevel, TUNABLES};
 
 /// Executes the program, restricted to the CPU features of `level` and with added environment `variables`, if these are
@@ -31,7 +31,8 @@ pub fn exec_program(
 }
 
 /// Converts an `exec` error into a user-facing failure.
-pub(crate) fn exec_failure(program: &OsStr, error: &io::Error) -> Failure {
+#[must_use]
+pub fn exec_failure(program: &OsStr, error: &io::Error) -> Failure {
     let what = format!("cannot run {}", program.to_string_lossy());
     match error.kind() {
         io::ErrorKind::NotFound => {
@@ -41,4 +42,16 @@ pub(crate) fn exec_failure(program: &OsStr, error: &io::Error) -> Failure {
         _ => Failure::new(ExitCode::NotExecutable, what, error)
             .with_advice("check that the file is executable"),
     }
+}
+
+/// Dies of the signal in `status`, or returns the code to exit with.
+#[must_use]
+pub fn end_like(status: ExitStatus) -> u8 {
+    if let Some(number) = status.signal() {
+        // A core dump of this process would replace the program's.
+        let _ = confine::set_not_dumpable();
+        signal::raise_with_default_action(number);
+    }
+    let code = status.code().or(status.signal().map(|number| 128 + number));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)
 }

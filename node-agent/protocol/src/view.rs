@@ -127,6 +127,12 @@ pub struct Node {
     /// Whether the node has reported that its load balancing is turned off.
     #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
     pub is_balancing_off: bool,
+    /// Number of GPUs that the node offers to jobs.
+    #[serde(default, with = "added")]
+    pub gpus: u32,
+    /// Number of GPUs that tasks hold.
+    #[serde(default, with = "added")]
+    pub gpus_in_use: u32,
 }
 
 impl Node {

@@ -43,6 +43,16 @@ pub fn format(unix_ms: u64) -> String {
     local_time(unix_ms).map_or_else(|| "Unknown".to_owned(), text)
 }
 
+/// Formats milliseconds since 1970 as ctime(3) does, but with a day of two digits.
+pub(crate) fn format_with_names(unix_ms: u64) -> String {
+    let text = |time: OffsetDateTime| {
+        let (weekday, month) = (time.weekday().to_string(), time.month().to_string());
+        let (hour, minute, second) = time.to_hms();
+        format!("{weekday:.3} {month:.3} {:02} {hour:02}:{minute:02}:{second:02} {}", time.day(), time.year())
+    };
+    local_time(unix_ms).map_or_else(|| "Unknown".to_owned(), text)
+}
+
 fn parse_offset_ms(text: &str) -> Option<i64> {
     if text.is_empty() {
         return Some(0);

@@ -1,5 +1,8 @@
 //! The format strings of `squeue` and `sinfo`.
 
+use std::fmt::Write;
+
+use itertools::Itertools;
 use transport::escape;
 
 use crate::getopt::{Given, OptionError};
@@ -98,8 +101,16 @@ impl<R> Layout<R> {
     fn new(prefix: String, columns: Vec<Column<R>>) -> Layout<R> {
         let literals =
             columns.iter().flat_map(|column| column.suffix.chars().chain((column.width > 0).then_some(' ')));
-        let separators = literals.filter(|c| columns.len() > 1 && !c.is_alphanumeric()).collect();
+        let separators = literals.filter(|c| columns.len() > 1 && !c.is_alphanumeric()).unique().collect();
         Layout { prefix, columns, separators }
+    }
+
+    /// Uses these fields in place of those that have the same names.
+    pub(crate) fn replace_fields(&mut self, fields: &'static [Field<R>]) {
+        for column in &mut self.columns {
+            column.field =
+                fields.iter().find(|field| field.name == column.field.name).unwrap_or(column.field);
+        }
     }
 
     pub(crate) fn fields(&self) -> impl Iterator<Item = &'static Field<R>> {
@@ -121,11 +132,12 @@ impl<R> Layout<R> {
         output.push_str(&self.prefix);
         for &Column { field, width, is_right_aligned, ref suffix } in &self.columns {
             let text = value(field);
-            output.push_str(&match (width, is_right_aligned) {
-                (0, _) => text,
-                (_, true) => format!("{text:>width$.width$}"),
-                (_, false) => format!("{text:width$.width$}"),
-            });
+            // Writing to a string cannot fail.
+            let _ = match (width, is_right_aligned) {
+                (0, _) => output.write_str(&text),
+                (_, true) => write!(output, "{text:>width$.width$}"),
+                (_, false) => write!(output, "{text:width$.width$}"),
+            };
             output.push_str(suffix);
         }
         output.push('\n');

@@ -35,6 +35,12 @@ pub(crate) struct Given {
 }
 
 impl Given {
+    /// Returns the option `name` with the value of a variable, unless that is unset or empty.
+    pub(crate) fn from_environment(variable: &str, name: &'static str) -> Option<Given> {
+        let value = std::env::var(variable).ok().filter(|value| !value.is_empty())?;
+        Some(Given { name, written: variable.to_owned(), value: Some(value) })
+    }
+
     /// Returns the value, which must not be empty.
     pub(crate) fn text(&self) -> Result<&str, OptionError> {
         self.value

@@ -4,6 +4,7 @@
 
 #![forbid(unsafe_code)]
 
+mod accounts;
 pub mod batch;
 pub mod clock;
 mod columns;
@@ -29,15 +30,18 @@ use nix::sys::signal::{SigSet, Signal};
 use transport::escape;
 
 /// The names of the commands.
-pub const COMMANDS: [&str; 7] = ["sacct", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun"];
+pub const COMMANDS: [&str; 9] =
+    ["sacct", "sacctmgr", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun", "sshare"];
 
-/// Runs one of the [`COMMANDS`] with the agent at `socket`, and returns its exit status.
-pub async fn run(command: &str, args: Vec<OsString>, socket: &Path) -> u8 {
+/// Runs one of the [`COMMANDS`] with the agent at `socket` and its ports below `ports_root`, and returns its exit status.
+pub async fn run(command: &str, args: Vec<OsString>, socket: &Path, ports_root: &Path) -> u8 {
     let result = match (command, args.first().and_then(|first| first.to_str())) {
         (_, Some("-V" | "--version")) => print(&format!("slurm {INTERFACE_VERSION}\n")).map(|()| 0),
         (_, Some("--help" | "--usage")) => print(&help(command)).map(|()| 0),
         ("sbatch", _) => sbatch::run(args, socket).await,
-        ("srun", _) => srun::run(args, socket).await,
+        ("srun", _) => srun::run(args, socket, ports_root).await,
+        ("sacctmgr", _) => accounts::run_sacctmgr(&args).map(|()| 0),
+        ("sshare", _) => accounts::run_sshare(args).map(|()| 0),
         ("squeue", _) => squeue::run(args, socket).await.map(|()| 0),
         ("sacct", _) => sacct::run(args, socket).await.map(|()| 0),
         ("sinfo", _) => sinfo::run(args, socket).await.map(|()| 0),

@@ -1,5 +1,6 @@
 //! `sacct`: lists the jobs of a period, including the finished ones.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::path::Path;
 
@@ -13,7 +14,7 @@ use crate::columns::{WIDTH_MAX, one_field};
 use crate::getopt::{Arguments, Given, OptionError, OptionTable};
 use crate::selection::Selection;
 use crate::task_text::{self as text, private};
-use crate::values::{format_long_time, format_memory};
+use crate::values::{MemoryFormat, format_long_time, format_mebibytes, format_memory};
 use crate::{clock, print};
 
 /// A line of the output: a task, or the step that is its script.
@@ -21,6 +22,8 @@ use crate::{clock, print};
 struct Row<'a> {
     task: &'a TaskDetails,
     is_step: bool,
+    /// Whether sizes get the largest unit that suits them.
+    converts_units: bool,
 }
 
 /// A field's name, its width, which is negative if it is aligned to the left, and its value.
@@ -65,14 +68,27 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failur
     query.wants_request |= style.columns.iter().any(|(name, ..)| PRIVATE_FIELDS.contains(name));
     let tasks = selection.fetch(&mut JobClient::connect(socket).await?).await?;
 
+    let lists =
+        options.iter().filter(|given| given.name == "jobs").filter_map(|given| given.value.as_deref());
+    let ids: HashSet<&str> = lists.flat_map(|list| list.split(',')).collect();
     let mut output = if find("noheader").is_none() { style.header() } else { String::new() };
     for task in tasks.iter().filter(|task| task.submitted_unix_ms / 1000 <= end / 1000) {
-        output += &style.line(Row { task, is_step: false });
+        let row = Row { task, is_step: false, converts_units: find("noconvert").is_none() };
+        if !names_only_step(&ids, task) {
+            output += &style.line(row);
+        }
         if task.home.is_some() && find("allocations").is_none() {
-            output += &style.line(Row { task, is_step: true });
+            output += &style.line(Row { is_step: true, ..row });
         }
     }
     print(&output)
+}
+
+/// Returns whether the IDs of `--jobs` name the step of a task, but not the task itself.
+fn names_only_step(ids: &HashSet<&str>, task: &TaskDetails) -> bool {
+    let names = [task.job.to_string(), task.number.to_string(), text::id(task)];
+    names.iter().any(|name| ids.contains(&*format!("{name}.batch")))
+        && !names.iter().any(|name| ids.contains(&**name))
 }
 
 fn parse_columns(options: &[Given]) -> Result<Vec<Field>, OptionError> {
@@ -106,22 +122,27 @@ fn parse_column(item: &str) -> Option<Field> {
 
 impl Style {
     fn header(&self) -> String {
-        let titles = self.join(self.columns.iter().map(|(name, ..)| (*name).to_owned()));
+        let titles = self.join(true, self.columns.iter().map(|(name, ..)| (*name).to_owned()));
         let rules = self.columns.iter().map(|(_, width, _)| "-".repeat(width.unsigned_abs().min(WIDTH_MAX)));
-        if self.delimiter.is_some() { titles } else { titles + &self.join(rules) }
+        if self.delimiter.is_some() { titles } else { titles + &self.join(true, rules) }
     }
 
     fn line(&self, row: Row<'_>) -> String {
         let separators: Vec<char> =
             self.delimiter.as_ref().map_or(" ", |(delimiter, _)| delimiter).chars().collect();
         let separators = if self.columns.len() > 1 { &separators[..] } else { &[] };
-        self.join(self.columns.iter().map(|(name, _, value)| {
-            let is_text = PRIVATE_FIELDS.contains(name) || matches!(*name, "JobName" | "Partition" | "User");
-            if is_text { one_field(&value(row), separators) } else { value(row) }
-        }))
+        self.join(
+            false,
+            self.columns.iter().map(|(name, _, value)| {
+                let is_text =
+                    PRIVATE_FIELDS.contains(name) || matches!(*name, "JobName" | "Partition" | "User");
+                if is_text { one_field(&value(row), separators) } else { value(row) }
+            }),
+        )
     }
 
-    fn join(&self, mut values: impl Iterator<Item = String>) -> String {
+    /// Builds a line. A value that is too long is cut, and then ends with `+` unless it is a title.
+    fn join(&self, is_header: bool, mut values: impl Iterator<Item = String>) -> String {
         if let Some((delimiter, ends_line)) = &self.delimiter {
             return format!(
                 "{}{}\n",
@@ -131,9 +152,15 @@ impl Style {
         }
         let cells = values.zip(&self.columns).map(|(value, (_, signed_width, _))| {
             let width = signed_width.unsigned_abs().clamp(1, WIDTH_MAX);
-            let value =
-                if value.chars().count() > width { format!("{value:.0$}+", width - 1) } else { value };
-            if *signed_width < 0 { format!("{value:width$} ") } else { format!("{value:>width$} ") }
+            let value = match value.chars().count() > width {
+                true if !is_header => format!("{value:.0$}+", width - 1),
+                _ => value,
+            };
+            if *signed_width < 0 {
+                format!("{value:width$.width$} ")
+            } else {
+                format!("{value:>width$.width$} ")
+            }
         });
         cells.chain(["\n".to_owned()]).collect()
     }
@@ -153,10 +180,53 @@ impl Row<'_> {
     fn state(self) -> String {
         match self.task.state {
             DetailedState::Stopping => "RUNNING",
-            DetailedState::TimeLimit if self.is_step => "CANCELLED",
+            _ if self.is_step && self.signal_of_step().is_some() => "CANCELLED",
             _ => text::state(self.task).0,
         }
         .to_owned()
+    }
+
+    /// Returns the signal that has ended the script. The queue does not record whether a script has handled `SIGTERM`.
+    fn signal_of_step(self) -> Option<i32> {
+        let is_terminated = matches!(self.task.state, DetailedState::TimeLimit | DetailedState::Cancelled);
+        self.task.signal.or(is_terminated.then_some(libc::SIGTERM))
+    }
+
+    fn exit_code(self) -> String {
+        let signal = self.signal_of_step().filter(|_| self.is_step);
+        signal.map_or_else(|| text::exit_code(self.task), |signal| format!("0:{signal}"))
+    }
+
+    /// Returns why the task waits. Unlike `squeue`, Slurm's accounts do not have the reason for an end.
+    fn reason(self) -> String {
+        let is_waiting = text::state(self.task) == text::PENDING;
+        self.of_task(Some(if is_waiting { text::reason(self.task) } else { "None" }.to_owned()))
+    }
+
+    fn memory_format(self) -> MemoryFormat {
+        if self.converts_units { format_memory } else { format_mebibytes }
+    }
+
+    fn trackable_resources(self) -> String {
+        let amounts = text::trackable_amounts(self.task, self.memory_format());
+        amounts.filter(|amount| !(self.is_step && amount.starts_with("billing="))).sorted().join(",")
+    }
+
+    fn peak_memory(self) -> String {
+        match (self.is_step, self.converts_units) {
+            (false, _) => String::new(),
+            (true, true) => format!("{}K", self.task.peak_memory_bytes >> 10),
+            (true, false) => self.task.peak_memory_bytes.to_string(),
+        }
+    }
+
+    /// Returns the elapsed time multiplied by the number of cores.
+    fn reserved_cpu_ms(self) -> u64 {
+        (text::elapsed_ms(self.task) / 1000 * 1000).saturating_mul(self.task.cpus.into())
+    }
+
+    fn time_limit(self, format: fn(u64) -> String) -> String {
+        self.of_task(Some(self.task.time_limit_ms.map_or("UNLIMITED".to_owned(), format)))
     }
 }
 
@@ -181,31 +251,28 @@ const FIELDS: &[Field] = &[
     ("Partition", 10, |row| row.of_task(Some(text::partition(row.task).to_owned()))),
     ("QOS", 10, |row| row.of_task(Some("normal".to_owned()))),
     ("State", 10, |row| row.state()),
-    ("ExitCode", 8, |row| text::exit_code(row.task)),
-    ("Reason", 22, |row| row.of_task(Some(text::reason(row.task).to_owned()))),
+    ("ExitCode", 8, |row| row.exit_code()),
+    ("Reason", 22, |row| row.reason()),
     ("NodeList", 15, |row| row.task.home.as_deref().unwrap_or("None assigned").to_owned()),
     ("NNodes", 8, |_| "1".to_owned()),
+    ("NTasks", 8, |row| if row.is_step { "1" } else { "" }.to_owned()),
     ("NCPUS", 10, |row| row.task.cpus.to_string()),
     ("AllocCPUS", 10, |row| row.task.cpus.to_string()),
     ("ReqCPUS", 8, |row| row.task.cpus.to_string()),
-    ("ReqMem", 10, |row| row.of_task(Some(format_memory(row.task.memory_bytes)))),
-    ("ReqTRES", 10, |row| row.of_task(Some(text::trackable_resources(row.task)))),
-    ("AllocTRES", 10, |row| {
-        row.task.home.as_ref().map(|_| text::trackable_resources(row.task)).unwrap_or_default()
-    }),
-    ("MaxRSS", 10, |row| {
-        if row.is_step { format!("{}K", row.task.peak_memory_bytes >> 10) } else { String::new() }
-    }),
+    ("ReqMem", 10, |row| row.of_task(Some(row.memory_format()(row.task.memory_bytes)))),
+    ("ReqTRES", 10, |row| row.of_task(Some(row.trackable_resources()))),
+    ("AllocTRES", 10, |row| row.task.home.as_ref().map(|_| row.trackable_resources()).unwrap_or_default()),
+    ("MaxRSS", 10, |row| row.peak_memory()),
     ("Submit", 19, |row| clock::format(row.task.submitted_unix_ms)),
-    ("Start", 19, |row| time_or_unknown(row.task.started_unix_ms)),
+    ("Start", 19, |row| time_or_unknown(row.task.started_unix_ms.or(row.task.ended_unix_ms))),
     ("End", 19, |row| time_or_unknown(row.task.ended_unix_ms)),
     ("Elapsed", 10, |row| format_long_time(text::elapsed_ms(row.task))),
     ("ElapsedRaw", 10, |row| (text::elapsed_ms(row.task) / 1000).to_string()),
-    ("CPUTime", 10, |row| format_long_time(text::elapsed_ms(row.task).saturating_mul(row.task.cpus.into()))),
+    ("CPUTime", 10, |row| format_long_time(row.reserved_cpu_ms())),
+    ("CPUTimeRAW", 10, |row| (row.reserved_cpu_ms() / 1000).to_string()),
     ("TotalCPU", 10, |row| cpu_time(row.task.cpu_ms)),
-    ("Timelimit", 10, |row| {
-        row.of_task(Some(row.task.time_limit_ms.map_or("UNLIMITED".to_owned(), format_long_time)))
-    }),
+    ("Timelimit", 10, |row| row.time_limit(format_long_time)),
+    ("TimelimitRaw", 10, |row| row.time_limit(|ms| ms.div_ceil(60_000).to_string())),
     ("Account", 10, |row| private(row.task, |job| job.account.as_ref()).unwrap_or_default()),
     ("Comment", 14, |row| row.of_task(private(row.task, |job| job.comment.as_ref()))),
     ("WorkDir", 20, |row| row.of_task(private(row.task, |job| Some(&job.workdir)))),

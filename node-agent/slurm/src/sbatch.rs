@@ -1,20 +1,18 @@
 //! `sbatch`: submits a script.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
-use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
-use cluster::queue::{ExecEnvironment, GPU_RESOURCE, Home, JobOptions, JobOwner, JobSpec, OsBytes};
+use itertools::Itertools;
 use machine::exit::{ExitCode, Failure, OrFail};
-use protocol::api::job_client::{JobClient, unexpected_reply};
-use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
+use protocol::api::details::{DetailedState, DetailsQuery};
+use protocol::api::job_client::JobClient;
+use protocol::api::jobs::NewJob;
 
-use crate::batch::variables::{self, Allocation};
-use crate::batch::{BatchOptions, Directives, OPTIONS, script};
+use crate::batch::{BatchOptions, DirectiveError, Directives, OPTIONS, job, script};
 use crate::getopt::{Arguments, Given};
-use crate::selection::fetch_capacity;
+use crate::task_text::{PIPED, WRAPPED};
 use crate::{print, print_message, refusal};
 
 /// The options from all sources.
@@ -41,17 +39,14 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<u8, Failur
     let indented = directives.remove_indented();
     let mut request = Request::default();
     request.apply_directives(&directives)?;
-    options_from_environment().chain(flags).try_for_each(|given| request.set(&given))?;
+    request.apply(&options_from_environment().collect::<Vec<_>>())?;
+    request.apply(&flags)?;
 
     let mut agent = JobClient::connect(socket).await?;
-    let mut cpus = request.options.cpus();
-    if request.options.is_exclusive {
-        cpus = cpus.max(reserve_whole_node(&mut agent, &mut request.options).await?);
-    }
-    let models =
-        request.options.options_with_model.iter().map(|option| format!("the model in {option} is ignored"));
-    let warnings: Vec<String> = directives.warnings().chain(indented).chain(models).collect();
-    let (job, warning) = submit(&mut agent, build_job(request.options, cpus, script)?).await?;
+    let warnings: Vec<String> =
+        directives.warnings().chain(indented).chain(request.options.model_warnings()).collect();
+    let new_job = build_job(&mut agent, request.options, script).await?;
+    let (job, warning) = job::submit(&mut agent, new_job, "Batch job submission failed").await?;
     if !request.is_quiet {
         print(&if request.is_parsable {
             format!("{job}\n")
@@ -64,39 +59,75 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<u8, Failur
     if !request.waits {
         return Ok(0);
     }
+    wait_for_status(&mut agent, job).await
+}
+
+/// Waits for a job, and returns the highest status of its tasks. That of a task that has not exited by itself is 1.
+async fn wait_for_status(agent: &mut JobClient, job: u64) -> Result<u8, Failure> {
     let finished = agent.wait_for_job(&job.to_string(), |_| {}).await?;
-    Ok(if finished.end_cause.as_deref() == Some("exit") { finished.code.unwrap_or(1) } else { 1 })
+    let status = if finished.end_cause.as_deref() == Some("exit") { finished.code.unwrap_or(1) } else { 1 };
+    if status == 0 {
+        return Ok(0);
+    }
+    // The row of an array has the result of only one failed task.
+    let query =
+        DetailsQuery { jobs: vec![(job, None)], finished_since_unix_ms: Some(0), ..DetailsQuery::default() };
+    let tasks = agent.details(&query).await?;
+    let exited = tasks
+        .iter()
+        .filter(|task| task.index.is_some() && task.state == DetailedState::Failed && task.signal.is_none());
+    Ok(exited.filter_map(|task| task.code).fold(status, u8::max))
 }
 
 impl Request {
     fn apply_directives(&mut self, directives: &Directives) -> Result<(), Failure> {
-        let applied = directives.lines.iter().try_for_each(|directive| {
-            let options = Arguments::new(OPTIONS, directive.words()?).only_options();
-            let applied = options.and_then(|options| {
-                options.iter().try_for_each(|given| match given.name {
-                    "wrap" => Err(given.invalid("it belongs on the command line")),
-                    _ => self.set(given),
-                })
-            });
-            applied.map_err(|error| directive.error(error))
-        });
-        applied.map_err(|error| Failure { code: ExitCode::Usage, ..refusal(error.to_string()) })
+        let mut all = Vec::new();
+        for directive in &directives.lines {
+            let usage =
+                |error: DirectiveError| Failure { code: ExitCode::Usage, ..refusal(error.to_string()) };
+            let in_line =
+                |failure: Failure| Failure { what: directive.error(&failure.what).to_string(), ..failure };
+            let options = Arguments::new(OPTIONS, directive.words().map_err(usage)?).only_options();
+            for given in options.map_err(|error| in_line(error.into()))? {
+                if given.name == "wrap" {
+                    return Err(in_line(given.invalid("it belongs on the command line").into()));
+                }
+                self.set(&given).map_err(in_line)?;
+                all.push(given);
+            }
+        }
+        check_one_kind_of_memory(&all)
     }
 
-    fn set(&mut self, given: &Given) -> Result<(), crate::OptionError> {
+    /// Applies the options of one source, which override those of earlier ones.
+    fn apply(&mut self, options: &[Given]) -> Result<(), Failure> {
+        options.iter().try_for_each(|given| self.set(given))?;
+        check_one_kind_of_memory(options)
+    }
+
+    fn set(&mut self, given: &Given) -> Result<(), Failure> {
         self.is_parsable |= given.name == "parsable";
         self.is_quiet |= given.name == "quiet";
         self.waits |= given.name == "wait";
-        self.options.set(given).map(drop)
+        self.options.set(given).map(drop).map_err(|error| match given.name {
+            // For these, Slurm exits with 1 instead of the status of a bad option.
+            "array" | "cpus-per-task" | "ntasks" => refusal(error.to_string()),
+            _ => error.into(),
+        })
+    }
+}
+
+fn check_one_kind_of_memory(options: &[Given]) -> Result<(), Failure> {
+    let names = options.iter().map(|given| given.name);
+    match names.filter(|name| matches!(*name, "mem" | "mem-per-cpu" | "mem-per-gpu")).all_equal() {
+        true => Ok(()),
+        false => Err(refusal("--mem, --mem-per-cpu, and --mem-per-gpu are mutually exclusive")),
     }
 }
 
 /// Returns the options that variables give. They override the script, and the command line overrides them.
 fn options_from_environment() -> impl Iterator<Item = Given> {
-    OPTION_VARIABLES.into_iter().filter_map(|(variable, name)| {
-        let value = std::env::var(variable).ok().filter(|value| !value.is_empty())?;
-        Some(Given { name, written: variable.to_owned(), value: Some(value) })
-    })
+    OPTION_VARIABLES.into_iter().filter_map(|(variable, name)| Given::from_environment(variable, name))
 }
 
 impl Script {
@@ -107,16 +138,18 @@ impl Script {
                 let text = format!("#!/bin/sh\n# This script was created by sbatch --wrap.\n\n{line}\n");
                 Script {
                     text: script::read(text.as_bytes(), "the command of --wrap")?,
-                    command: vec!["wrap".into()],
+                    command: vec![WRAPPED.into()],
                 }
             }
             (None, None) => Script {
                 text: script::read(std::io::stdin(), "standard input")?,
-                command: vec!["sbatch".into()],
+                command: vec![PIPED.into()],
             },
             (None, Some(path)) => {
-                let file = File::open(path).or_fail(format!("Unable to open file {}", path.display()))?;
-                Script { text: script::read(file, &path.to_string_lossy())?, command }
+                let what = format!("Unable to open file {}", path.display());
+                let text = script::read(File::open(path).or_fail(&what)?, &path.to_string_lossy())?;
+                let path = std::path::absolute(path).or_fail(what)?.into_os_string();
+                Script { text, command: [path].into_iter().chain(command.into_iter().skip(1)).collect() }
             }
         };
         if !script.text.starts_with(b"#!") {
@@ -134,102 +167,18 @@ impl Script {
     }
 }
 
-/// Restricts a job to one node, which is this one if the job may use it, and returns the number of its cores.
-async fn reserve_whole_node(agent: &mut JobClient, options: &mut BatchOptions) -> Result<u32, Failure> {
-    let capacity = fetch_capacity(agent).await?;
-    let mut spec = JobSpec::new(Vec::new(), Vec::new(), Home::Any);
-    (spec.nodes, spec.not_nodes, spec.options) =
-        (options.nodes.clone(), options.not_nodes.clone(), options.job.clone());
-    capacity.rules.apply(0, &mut spec).or_fail("cannot submit")?;
-    let (cpus, gpus) = (options.cpus(), options.all_gpus());
-    let mut nodes = capacity.nodes.into_iter().filter(|node| spec.allows_node(&node.name));
-    let node =
-        nodes.find(|node| node.cores >= cpus && node.devices.get(GPU_RESOURCE).copied().unwrap_or(0) >= gpus);
-    let node =
-        node.ok_or_else(|| refusal("--exclusive: no node that the job may use is large enough for it"))?;
-    options.nodes = vec![node.name];
-    Ok(node.cores)
-}
-
-fn build_job(options: BatchOptions, cpus: u32, script: Script) -> Result<NewJob, Failure> {
-    let submit_dir = std::env::current_dir().or_fail("cannot determine the working directory")?;
+async fn build_job(
+    agent: &mut JobClient,
+    mut options: BatchOptions,
+    script: Script,
+) -> Result<NewJob, Failure> {
     let file_name = script.command.first().and_then(|path| Path::new(path).file_name()).unwrap_or_default();
-    let name = options.job.name.clone().unwrap_or_else(|| file_name.to_string_lossy().into_owned());
-    let mut resources: BTreeMap<String, u32> = options.resources.iter().cloned().collect();
-    resources.insert(GPU_RESOURCE.to_owned(), options.all_gpus());
-    resources.retain(|_, count| *count > 0);
+    options.job.name.get_or_insert_with(|| file_name.to_string_lossy().into_owned());
     let default_output = if options.array.is_some() { "slurm-%A_%a.out" } else { "slurm-%j.out" };
-    let stdout = options.output.clone().unwrap_or_else(|| default_output.to_owned());
-    let dir = options.workdir.as_ref().map_or_else(|| submit_dir.clone(), |dir| submit_dir.join(dir));
-    let command = script.command.into_iter().map(OsString::into_vec).collect();
-    let defaults = JobSpec::new(command, dir.into_os_string().into_vec(), Home::Any);
-    let spec = JobSpec {
-        cpus,
-        memory_bytes: options.memory_bytes(cpus).unwrap_or(0),
-        resources,
-        time_limit_ms: options.time_limit.map(|limit| limit.as_secs() * 1000),
-        restart: options.restart.unwrap_or_default(),
-        setting: ExecEnvironment {
-            env: environment(&options, name.clone(), cpus, &submit_dir),
-            stdin: options.input.map(String::into_bytes),
-            stderr: Some(options.error.unwrap_or_else(|| stdout.clone()).into_bytes()),
-            stdout: Some(stdout.into_bytes()),
-            umask: variables::own_umask(),
-            has_slurm_variables: true,
-            ..defaults.setting
-        },
-        array: options.array,
-        nodes: options.nodes,
-        not_nodes: options.not_nodes,
-        options: JobOptions {
-            script: Some(script::without_file(script.text)),
-            name: Some(name),
-            ends_leftovers: true,
-            has_slurm_patterns: true,
-            ..options.job
-        },
-        ..defaults
-    };
-    // The agent replaces the owner with the credentials that the kernel reports for this process.
-    let owner = JobOwner { uid: 0, gid: 0, groups: Vec::new(), name: None };
-    let (after, after_any) = (options.after, options.after_any);
-    Ok(NewJob { owner, spec, uses_default_home: true, memory_limit_bytes: None, after, after_any })
-}
-
-fn environment(
-    options: &BatchOptions,
-    name: String,
-    cpus: u32,
-    submit_dir: &Path,
-) -> Vec<(OsBytes, OsBytes)> {
-    let inherits_all = !options.limits_environment;
-    let mut env: BTreeMap<OsString, OsString> = variables::inherited(inherits_all, true).collect();
-    let allocation = Allocation {
-        name,
-        cpus,
-        tasks: options.task_count(),
-        cpus_per_task: options.cpus_per_task,
-        memory_bytes: options.memory_bytes,
-        gpus: Some(options.all_gpus()).filter(|count| *count > 0),
-        array: options.array.as_ref(),
-        echoed: options.echoed.clone(),
-        inherits_all,
-    };
-    env.extend(allocation.variables(submit_dir).into_iter().map(|(name, value)| (name.into(), value)));
-    env.extend(options.exported_variables());
-    env.into_iter().map(|(name, value)| (name.into_vec(), value.into_vec())).collect()
-}
-
-/// Submits a job exactly once. Returns its number and the agent's warning.
-async fn submit(agent: &mut JobClient, job: NewJob) -> Result<(u64, Option<String>), Failure> {
-    let submission_id = agent.prepare_submission(&job).await?;
-    match agent.request(&JobRequest::Submit { submission_id, job: Box::new(job) }).await {
-        Ok(JobResponse::Submitted { job, warning }) => Ok((job, warning)),
-        Ok(other) => Err(unexpected_reply(&other)),
-        Err(failure) => {
-            Err(Failure { code: ExitCode::Failed, what: "Batch job submission failed".into(), ..failure })
-        }
-    }
+    let stdout = options.output.get_or_insert_with(|| default_output.to_owned());
+    options.error.get_or_insert_with(|| stdout.clone());
+    options.job.script = Some(script::without_file(script.text));
+    job::describe(agent, options, script.command).await
 }
 
 const OPTION_VARIABLES: [(&str, &str); 16] = [

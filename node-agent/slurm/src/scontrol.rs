@@ -14,7 +14,7 @@ use transport::escape;
 
 use crate::columns::one_field;
 use crate::getopt::{Arguments, OptionTable};
-use crate::selection::{LISTED_AFTER_END_MS, fetch_capacity, parse_job_ids};
+use crate::selection::{LISTED_AFTER_END_MS, parse_job_ids};
 use crate::task_text::{self as text, private};
 use crate::values::{self, format_long_time};
 use crate::{INTERFACE_VERSION, clock, outlast_own_job, print, refusal};
@@ -80,9 +80,11 @@ async fn update(agent: &mut JobClient, job: &str, settings: &[&str]) -> Result<(
             "starttime" => JobChange::Begin(
                 clock::parse(value, unix_ms(), true).ok_or_else(|| invalid(clock::EXAMPLES))?,
             ),
+            "numcpus" => JobChange::Cpus(value.parse().ok().filter(|cpus| *cpus > 0).ok_or_else(|| invalid("a number above 0"))?),
+            "minmemorynode" => JobChange::Memory(values::parse_memory(value).ok_or_else(|| invalid("a size such as 500M"))?),
             _ => {
                 return Err(refusal(format!(
-                    "{setting} is not supported; TimeLimit and StartTime can be changed"
+                    "{setting} is not supported; TimeLimit, StartTime, NumCPUs and MinMemoryNode can be changed"
                 )));
             }
         });
@@ -103,7 +105,7 @@ fn show_host_names(list: Option<&str>) -> Result<(), Failure> {
 async fn show_config(agent: &mut JobClient) -> Result<(), Failure> {
     let settings = [
         ("AccountingStorageType", "accounting_storage/slurmdbd".to_owned()),
-        ("ClusterName", escape::line(&fetch_capacity(agent).await?.name)),
+        ("ClusterName", escape::line(&agent.capacity().await?.name)),
         ("KillWait", format!("{} sec", jobs::tree::SIGTERM_GRACE_PERIOD.as_secs())),
         ("MaxArraySize", ARRAY_TASKS_MAX.to_string()),
         ("MaxJobCount", JOBS_MAX.to_string()),

@@ -1,11 +1,12 @@
 //! Selects tasks by the options that `squeue`, `sacct` and `scancel` have in common.
 
+use std::collections::HashSet;
+
 use cluster::queue::TaskArray;
 use machine::accounts::look_up_user_id;
 use machine::exit::Failure;
-use protocol::api::details::{ClusterCapacity, DetailsQuery, TaskDetails};
-use protocol::api::job_client::{JobClient, unexpected_reply};
-use protocol::api::jobs::{JobRequest, JobResponse};
+use protocol::api::details::{DetailedState, DetailsQuery, TaskDetails};
+use protocol::api::job_client::JobClient;
 
 use crate::getopt::{Given, OptionError};
 use crate::task_text::{self, STATES, State};
@@ -70,7 +71,8 @@ impl Selection {
             list.is_empty() || list.iter().any(|item| Some(&**item) == value)
         };
         (self.states.is_empty() || self.states.contains(&task_text::state(task)))
-            && task_text::partition(task).split(',').any(|name| has(&self.partitions, Some(name)))
+            && (self.partitions.is_empty()
+                || task_text::partition(task).split(',').any(|name| has(&self.partitions, Some(name))))
             && has(&self.nodes, task.home.as_deref())
             && has(&self.accounts, task.request.as_ref().and_then(|request| request.account.as_deref()))
     }
@@ -102,11 +104,21 @@ pub(crate) fn parse_job_ids(list: &str) -> Option<Vec<(u64, Option<u32>)>> {
     Some(ids).filter(|ids| !ids.is_empty())
 }
 
-pub(crate) async fn fetch_capacity(agent: &mut JobClient) -> Result<ClusterCapacity, Failure> {
-    match agent.request(&JobRequest::Capacity).await? {
-        JobResponse::Capacity(capacity) => Ok(*capacity),
-        other => Err(unexpected_reply(&other)),
+/// Removes the jobs that have finished from the dependencies of waiting tasks, as Slurm does.
+pub(crate) async fn remove_fulfilled_dependencies(
+    agent: &mut JobClient,
+    tasks: &mut [TaskDetails],
+) -> Result<(), Failure> {
+    let waiting = tasks.iter_mut().filter(|task| task.state == DetailedState::Dependent);
+    let requests = waiting.filter_map(|task| task.request.as_deref_mut());
+    let lists: Vec<_> = requests.flat_map(|request| [&mut request.after, &mut request.after_any]).collect();
+    let jobs: Vec<_> = lists.iter().flat_map(|list| list.iter().map(|job| (*job, None))).collect();
+    if !jobs.is_empty() {
+        let unfinished = agent.details(&DetailsQuery { jobs, ..DetailsQuery::default() }).await?;
+        let unfinished: HashSet<u64> = unfinished.iter().map(|task| task.job).collect();
+        lists.into_iter().for_each(|list| list.retain(|job| unfinished.contains(job)));
     }
+    Ok(())
 }
 
 /// A number that no job has.

@@ -11,8 +11,7 @@ use protocol::api::job_client::JobClient;
 
 use crate::columns::FieldKind::{Plain, Sum};
 use crate::columns::{Field, Layout};
-use crate::getopt::{Arguments, Given, OptionTable};
-use crate::selection::fetch_capacity;
+use crate::getopt::{Arguments, Given, OptionError, OptionTable};
 use crate::{print, values};
 
 /// Nodes of one partition that are equal in all printed fields.
@@ -27,25 +26,25 @@ struct Group {
 pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
     let options = Arguments::new(OPTIONS, args).only_options()?;
     let find = |name: &str| options.iter().rfind(|given| given.name == name);
-    let default = match (find("Node"), find("summarize")) {
-        (Some(_), _) => NODE_FORMAT,
-        (None, Some(_)) => SUMMARY_FORMAT,
-        (None, None) => DEFAULT_FORMAT,
-    };
-    let default = Given { name: "format", written: "--format".to_owned(), value: Some(default.to_owned()) };
-    let layout = Layout::of_option(FIELDS, find("format").or(find("Format")).unwrap_or(&default))?;
+    let states = find("states").map(parse_states).transpose()?;
     let list =
         |name| find(name).map(|given| given.parse("a list of names", values::expand_host_list)).transpose();
     let (partitions, nodes) = (list("partition")?, list("nodes")?);
     let is_listed =
         |list: &Option<Vec<String>>, name: &String| list.as_ref().is_none_or(|list| list.contains(name));
 
-    let capacity = fetch_capacity(&mut JobClient::connect(socket).await?).await?;
+    let capacity = JobClient::connect(socket).await?.capacity().await?;
+    let mut singles = single_nodes(&capacity);
+    singles.retain(|single| {
+        is_listed(&partitions, &single.partition)
+            && is_listed(&nodes, &single.first.name)
+            && states.as_ref().is_none_or(|states| states.iter().any(|has_state| has_state(single)))
+    });
+    let default = default_format(&singles, find("Node").is_some(), find("summarize").is_some());
+    let default = Given { name: "format", written: "--format".to_owned(), value: Some(default) };
+    let layout = Layout::of_option(FIELDS, find("format").or(find("Format")).unwrap_or(&default))?;
     let mut groups: Vec<Group> = Vec::new();
-    for single in single_nodes(&capacity) {
-        if !is_listed(&partitions, &single.partition) || !is_listed(&nodes, &single.first.name) {
-            continue;
-        }
+    for single in singles {
         let keys = || layout.fields().filter(|field| field.kind == Plain);
         let is_equal =
             |group: &&mut Group| keys().all(|field| (field.value)(group) == (field.value)(&single));
@@ -62,6 +61,46 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failur
     groups.iter().for_each(|group| layout.push_row(&mut output, group));
     print(&output)
 }
+
+/// Returns a format whose columns are wide enough for the names of the partitions and nodes.
+fn default_format(singles: &[Group], is_by_node: bool, is_summary: bool) -> String {
+    let width =
+        |title: &str, length: fn(&Group) -> usize| singles.iter().map(length).fold(title.len(), usize::max);
+    let partition = width("PARTITION", |single| single.marked_partition().len());
+    let node = width("NODELIST", |single| single.first.name.len()) + 1;
+    match (is_by_node, is_summary) {
+        (true, _) => format!("%{node}N %.6D %.{partition}P %6t"),
+        (false, true) => format!("%{partition}P %.5a %.10l %.16F %N"),
+        (false, false) => format!("%{partition}P %.5a %.10l %.6D %.6t %N"),
+    }
+}
+
+/// Returns whether the first node of a group has a certain state.
+type StateTest = fn(&Group) -> bool;
+
+fn parse_states(given: &Given) -> Result<Vec<StateTest>, OptionError> {
+    let tests = given.items()?.map(|item| {
+        let state = STATES.iter().find(|(names, _)| names.iter().any(|name| name.eq_ignore_ascii_case(item)));
+        state
+            .map(|(_, test)| *test)
+            .ok_or_else(|| given.invalid(format!("the state `{item}` is not supported")))
+    });
+    tests.collect()
+}
+
+/// The states that `--states` selects. As in Slurm, a drained node is also idle, and a mixed one is also allocated.
+const STATES: &[(&[&str], StateTest)] = &[
+    (&["all"], |_| true),
+    (&["idle"], |group| group.first.is_reachable && group.first.free_cores >= group.first.cores),
+    (&["alloc", "allocated"], |group| group.first.is_reachable && group.first.free_cores < group.first.cores),
+    (&["mix", "mixed"], |group| {
+        group.first.is_reachable && (1..group.first.cores).contains(&group.first.free_cores)
+    }),
+    (&["down"], |group| !group.first.is_reachable),
+    (&["drain"], |group| group.first.is_drained),
+    (&["drained"], |group| group.state().0 == "drained"),
+    (&["drng", "draining"], |group| group.state().0 == "draining"),
+];
 
 /// Returns a group for each node in each of its partitions.
 fn single_nodes(capacity: &ClusterCapacity) -> Vec<Group> {
@@ -149,8 +188,6 @@ const FIELDS: &[Field<Group>] = &[
     }),
 ];
 
-const OPTIONS: OptionTable = "all:a clusters:M= exact:e format:o= Format:O= local noconvert Node:N nodes:n= noheader:h partition:p= summarize:s";
-
-const DEFAULT_FORMAT: &str = "%9P %.5a %.10l %.6D %.6t %N";
-const SUMMARY_FORMAT: &str = "%9P %.5a %.10l %.16F %N";
-const NODE_FORMAT: &str = "%16N %.6D %.9P %6t";
+const OPTIONS: OptionTable =
+    "all:a clusters:M= exact:e format:o= Format:O= local noconvert Node:N nodes:n= noheader:h
+    partition:p= states:t= summarize:s";

@@ -1,9 +1,10 @@
 //! `squeue`: lists the unfinished jobs.
 
-use std::cmp::Reverse;
+use std::cmp::Ordering;
 use std::ffi::OsString;
 use std::path::Path;
 
+use itertools::Itertools;
 use machine::clock::unix_ms;
 use machine::exit::Failure;
 use protocol::api::details::{DetailedState, TaskDetails};
@@ -11,49 +12,104 @@ use protocol::api::job_client::JobClient;
 
 use crate::columns::FieldKind::{Plain, PrivateText, Text};
 use crate::columns::{Field, Layout};
-use crate::getopt::{Arguments, Given, OptionTable};
-use crate::selection::{LISTED_AFTER_END_MS, Selection};
+use crate::getopt::{Arguments, Given, OptionError, OptionTable};
+use crate::selection::{LISTED_AFTER_END_MS, Selection, remove_fulfilled_dependencies};
 use crate::task_text::{self as text, PENDING, private};
-use crate::values::{format_memory, format_short_time};
+use crate::values::{format_mebibytes, format_memory, format_short_time};
 use crate::{clock, print, refusal};
 
 pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
-    let (mut selection, mut has_header, mut sorts_by_id) = (Selection::default(), true, false);
-    let built_in =
-        |format: &str| Given { name: "format", written: "SQUEUE_FORMAT".into(), value: Some(format.into()) };
-    let mut format = built_in(std::env::var("SQUEUE_FORMAT").as_deref().unwrap_or(DEFAULT_FORMAT));
-    for given in Arguments::new(OPTIONS, args).only_options()? {
-        match given.name {
-            "noheader" => has_header = false,
-            "array" => selection.query.expands_arrays = true,
-            "long" => format = built_in(LONG_FORMAT),
-            "format" | "Format" => format = given,
-            "sort" if matches!(given.text()?, "i" | "+i") => sorts_by_id = true,
-            "sort" => return Err(given.unsupported("the only other order is by ID, with `i`").into()),
-            _ => selection.set(&given)?,
-        }
+    let options = Arguments::new(OPTIONS, args).only_options()?;
+    let find = |name: &str| options.iter().rfind(|given| given.name == name);
+    let mut selection = Selection::default();
+    options.iter().try_for_each(|given| selection.set(given))?;
+    let mut layout = Layout::of_option(FIELDS, &format_option(&options))?;
+    if find("noconvert").is_some() {
+        layout.replace_fields(UNCONVERTED_FIELDS);
     }
-    let layout = Layout::of_option(FIELDS, &format)?;
+    let default_order =
+        Given::from_environment("SQUEUE_SORT", "sort").unwrap_or_else(|| built_in("sort", DEFAULT_ORDER));
+    let order = Order::parse(find("sort").unwrap_or(&default_order))?;
     let query = &mut selection.query;
+    query.expands_arrays = find("array").is_some();
     query.wants_request |= layout.fields().any(|field| field.kind == PrivateText);
     if !selection.states.is_empty() || !query.jobs.is_empty() {
         query.finished_since_unix_ms = Some(unix_ms().saturating_sub(LISTED_AFTER_END_MS));
     }
-    let mut tasks = JobClient::connect(socket).await?.details(query).await?;
+    let mut agent = JobClient::connect(socket).await?;
+    let mut tasks = agent.details(query).await?;
     if tasks.is_empty() && query.jobs.len() == 1 && query.uids.is_empty() && query.names.is_empty() {
         return Err(refusal("Invalid job id specified"));
     }
     tasks.retain(|task| selection.is_match(task) && (task.code.is_none() || !selection.states.is_empty()));
-    if !sorts_by_id {
-        tasks.sort_by_key(|task| (text::state(task).1, Reverse(task.priority)));
+    if layout.fields().any(|field| field.name == "Dependency") {
+        remove_fulfilled_dependencies(&mut agent, &mut tasks).await?;
     }
+    tasks.sort_by(|first, second| order.compare(first, second));
     let mut output = String::new();
-    if has_header {
+    if find("noheader").is_none() {
+        if find("long").is_some() {
+            output = clock::format_with_names(unix_ms()) + "\n";
+        }
         layout.push_header(&mut output);
     }
     tasks.iter().for_each(|task| layout.push_row(&mut output, task));
     print(&output)
 }
+
+/// Returns the last option that gives a format, or else the variable that does, or else the default.
+fn format_option(options: &[Given]) -> Given {
+    match options.iter().rfind(|given| matches!(given.name, "format" | "Format" | "long")) {
+        Some(given) if given.name == "long" => built_in("format", LONG_FORMAT),
+        Some(given) => given.clone(),
+        None => Given::from_environment("SQUEUE_FORMAT", "format")
+            .or_else(|| Given::from_environment("SQUEUE_FORMAT2", "Format"))
+            .unwrap_or_else(|| built_in("format", DEFAULT_FORMAT)),
+    }
+}
+
+fn built_in(name: &'static str, value: &str) -> Given {
+    Given { name, written: format!("--{name}"), value: Some(value.to_owned()) }
+}
+
+type Comparison = fn(&TaskDetails, &TaskDetails) -> Ordering;
+
+/// The keys of `--sort`, each with whether it is descending. Tasks that are equal in all stay in the order of their IDs.
+struct Order(Vec<(Comparison, bool)>);
+
+impl Order {
+    fn parse(given: &Given) -> Result<Order, OptionError> {
+        let keys = given.items()?.map(|item| {
+            let letter = item.strip_prefix(['+', '-']).unwrap_or(item);
+            let key = SORT_KEYS.iter().find(|(letters, _)| letters.contains(&letter));
+            let key = key.ok_or_else(|| given.invalid(format!("sorting by `{letter}` is not supported")))?;
+            Ok((key.1, item.starts_with('-')))
+        });
+        keys.collect::<Result<_, _>>().map(Order)
+    }
+
+    fn compare(&self, first: &TaskDetails, second: &TaskDetails) -> Ordering {
+        for &(compare, is_descending) in &self.0 {
+            let order = if is_descending { compare(second, first) } else { compare(first, second) };
+            if order.is_ne() {
+                return order;
+            }
+        }
+        Ordering::Equal
+    }
+}
+
+const SORT_KEYS: &[(&[&str], Comparison)] = &[
+    (&["i"], |a, b| (a.job, a.index).cmp(&(b.job, b.index))),
+    (&["j"], |a, b| a.name.cmp(&b.name)),
+    (&["u"], |a, b| a.user.cmp(&b.user)),
+    (&["P"], |a, b| text::partition(a).cmp(text::partition(b))),
+    (&["t"], |a, b| text::state(a).1.cmp(text::state(b).1)),
+    (&["T"], |a, b| text::state(a).0.cmp(text::state(b).0)),
+    (&["p", "Q"], |a, b| a.priority.cmp(&b.priority)),
+    (&["C"], |a, b| a.cpus.cmp(&b.cpus)),
+    (&["V"], |a, b| a.submitted_unix_ms.cmp(&b.submitted_unix_ms)),
+];
 
 fn time_left(task: &TaskDetails) -> String {
     time_or_unlimited(task.time_limit_ms.map(|limit_ms| limit_ms.saturating_sub(text::elapsed_ms(task))))
@@ -122,18 +178,24 @@ const FIELDS: &[Field<TaskDetails>] = &[
     Field::new('k', "Comment", "COMMENT", PrivateText, |task| {
         or_null(private(task, |job| job.comment.as_ref()))
     }),
-    Field::new('o', "Command", "COMMAND", PrivateText, |task| {
-        or_null(private(task, |job| Some(&job.command)))
-    }),
+    Field::new('o', "Command", "COMMAND", PrivateText, |task| or_null(text::command(task))),
     Field::new('Z', "WorkDir", "WORK_DIR", PrivateText, |task| {
         or_null(private(task, |job| Some(&job.workdir)))
     }),
     Field::new('E', "Dependency", "DEPENDENCY", PrivateText, |task| or_null(text::dependencies(task))),
     Field::new(' ', "STDOUT", "STDOUT", PrivateText, |task| {
-        or_null(private(task, |job| job.stdout.as_ref()))
+        or_null(text::stream_path(task, |job| job.stdout.as_ref()))
     }),
     Field::new(' ', "STDERR", "STDERR", PrivateText, |task| {
-        or_null(private(task, |job| job.stderr.as_ref()))
+        or_null(text::stream_path(task, |job| job.stderr.as_ref()))
+    }),
+];
+
+/// The fields that `--noconvert` changes.
+const UNCONVERTED_FIELDS: &[Field<TaskDetails>] = &[
+    Field::new('m', "MinMemory", "MIN_MEMORY", Plain, |task| format_mebibytes(task.memory_bytes)),
+    Field::new(' ', "tres-alloc", "TRES_ALLOC", Plain, |task| {
+        text::trackable_amounts(task, format_mebibytes).join(",")
     }),
 ];
 
@@ -141,5 +203,6 @@ const OPTIONS: OptionTable =
     "account:A= all:a array:r clusters:M= format:o= Format:O= jobs:j= local long:l me name:n=
     noconvert nodelist:w= noheader:h only-job-state partition:p= sort:S= states:t= user:u=";
 
+const DEFAULT_ORDER: &str = "P,t,-p";
 const DEFAULT_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const LONG_FORMAT: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";

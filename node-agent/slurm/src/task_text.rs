@@ -1,9 +1,13 @@
 //! Describes a task in Slurm's words.
 
+use std::path::Path;
+
 use cluster::queue::WHOLE_CLUSTER_PARTITION;
 use itertools::Itertools;
 use machine::clock::unix_ms;
 use protocol::api::details::{DetailedState, RequestDetails, TaskDetails};
+
+use crate::values::{MemoryFormat, format_memory};
 
 /// One of Slurm's job states, with its long and its short name.
 pub(crate) type State = (&'static str, &'static str);
@@ -66,6 +70,8 @@ pub(crate) fn reason(task: &TaskDetails) -> &'static str {
         DetailedState::Dependent => "Dependency",
         DetailedState::Deferred => "BeginTime",
         DetailedState::Throttled => "JobArrayTaskLimit",
+        // Slurm 22.05 gives this reason for any signal.
+        DetailedState::Failed if task.signal.is_some() => "JobLaunchFailure",
         DetailedState::Failed => "NonZeroExitCode",
         DetailedState::TimeLimit => "TimeLimit",
         DetailedState::OutOfMemory => "OutOfMemory",
@@ -120,17 +126,37 @@ pub(crate) fn generic_resources(task: &TaskDetails) -> Option<String> {
     Some(list).filter(|list| !list.is_empty())
 }
 
-/// Returns a list such as `cpu=2,mem=4G,node=1,gres/gpu=1`.
+/// Returns a list such as `cpu=2,mem=4G,node=1,billing=2,gres/gpu=1`.
 pub(crate) fn trackable_resources(task: &TaskDetails) -> String {
-    let memory =
-        (task.memory_bytes > 0).then(|| format!("mem={}", crate::values::format_memory(task.memory_bytes)));
+    trackable_amounts(task, format_memory).join(",")
+}
+
+/// Iterates over the items of [`trackable_resources`].
+pub(crate) fn trackable_amounts(task: &TaskDetails, format: MemoryFormat) -> impl Iterator<Item = String> {
+    let memory = (task.memory_bytes > 0).then(|| format!("mem={}", format(task.memory_bytes)));
     let devices = task.resources.iter().map(|(name, count)| format!("gres/{name}={count}"));
-    [format!("cpu={}", task.cpus)]
-        .into_iter()
-        .chain(memory)
-        .chain(["node=1".to_owned()])
-        .chain(devices)
-        .join(",")
+    let others = ["node=1".to_owned(), format!("billing={}", task.cpus)];
+    [format!("cpu={}", task.cpus)].into_iter().chain(memory).chain(others).chain(devices)
+}
+
+/// Returns the script and its arguments. `sbatch` gives a script without a file a command that is no path.
+pub(crate) fn command(task: &TaskDetails) -> Option<String> {
+    private(task, |job| Some(&job.command)).filter(|command| ![WRAPPED, PIPED].contains(&command.as_str()))
+}
+
+/// The command and default name of a job whose script is the value of `--wrap`.
+pub(crate) const WRAPPED: &str = "wrap";
+
+/// The command and default name of a job whose script is standard input.
+pub(crate) const PIPED: &str = "sbatch";
+
+/// Returns the absolute path of one of the job's streams.
+pub(crate) fn stream_path(
+    task: &TaskDetails,
+    stream: fn(&RequestDetails) -> Option<&String>,
+) -> Option<String> {
+    let request = task.request.as_deref()?;
+    Some(Path::new(&request.workdir).join(stream(request)?).display().to_string())
 }
 
 /// Returns a part of the job's description, if it has that part and the caller may read it.
@@ -145,5 +171,6 @@ pub(crate) fn dependencies(task: &TaskDetails) -> Option<String> {
     let request = task.request.as_deref().filter(|_| task.state == DetailedState::Dependent)?;
     let after = request.after.iter().map(|job| format!("afterok:{job}"));
     let after_any = request.after_any.iter().map(|job| format!("afterany:{job}"));
-    Some(after.chain(after_any).chain(request.is_singleton.then(|| "singleton".to_owned())).join(","))
+    let conditions = after.chain(after_any).chain(request.is_singleton.then(|| "singleton".to_owned()));
+    Some(conditions.map(|condition| condition + "(unfulfilled)").join(","))
 }

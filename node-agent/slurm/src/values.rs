@@ -15,14 +15,24 @@ pub(crate) fn parse_memory(text: &str) -> Option<u64> {
     parse_size::Config::new().with_binary().parse_size(format!("{number}{unit}")).ok().filter(|_| is_plain)
 }
 
-/// Formats a size in the largest unit in which it is whole, from MiB on.
+/// Formats a size in the largest unit of which it is a multiple of a half, from MiB on.
 pub(crate) fn format_memory(bytes: u64) -> String {
-    match bytes.div_ceil(1 << 20) {
-        0 => "0".to_owned(),
-        mib if mib.is_multiple_of(1024) => format!("{}G", mib / 1024),
-        mib => format!("{mib}M"),
+    let mib = bytes.div_ceil(1 << 20);
+    let mut units = [(1 << 20, 'T'), (1 << 10, 'G')].into_iter();
+    match units.find(|(size, _)| mib >= *size && mib.is_multiple_of(size / 2)) {
+        Some((size, unit)) if mib.is_multiple_of(size) => format!("{}{unit}", mib / size),
+        Some((size, unit)) => format!("{}.50{unit}", mib / size),
+        None => format_mebibytes(bytes),
     }
 }
+
+/// Formats a size as `--noconvert` requests.
+pub(crate) fn format_mebibytes(bytes: u64) -> String {
+    if bytes == 0 { "0".to_owned() } else { format!("{}M", bytes.div_ceil(1 << 20)) }
+}
+
+/// [`format_memory`] or [`format_mebibytes`].
+pub(crate) type MemoryFormat = fn(u64) -> String;
 
 /// Parses `MINUTES[:SECONDS]`, `HOURS:MINUTES:SECONDS` or `DAYS-HOURS[:MINUTES[:SECONDS]]`. Zero means no limit.
 pub(crate) fn parse_time(text: &str) -> Option<Duration> {

@@ -79,6 +79,9 @@ impl Sheet<'_> {
             self.field("home of", &format!("tasks that reserve {}, on any nodes", counted(cpus, "core")));
         }
         self.field("memory", &nodes::memory_text(node));
+        if node.gpus > 0 {
+            self.field("GPUs", &format!("{} of {} in use", node.gpus_in_use, node.gpus));
+        }
         self.field("programs", &format!("{} here as guests, {} of its own away", node.guests, node.away));
         self.field("role", if node.server == Some(true) { "Raft server" } else { "" });
         self.field("rtt", &node.rtt_ms.map(|ms| format!("{ms:.1}ms")).unwrap_or_default());
@@ -159,7 +162,12 @@ impl Sheet<'_> {
         } else {
             String::new()
         };
-        self.field("asks", &format!("{}{memory}, priority {}", counted(job.cpus, "core"), job.priority));
+        let gpus = if job.gpus > 0 { format!(", {}", counted(job.gpus, "GPU")) } else { String::new() };
+        let limit = job.time_limit_ms.map(|ms| format!(", at most {}", format_age(ms))).unwrap_or_default();
+        self.field(
+            "asks",
+            &format!("{}{gpus}{memory}{limit}, priority {}", counted(job.cpus, "core"), job.priority),
+        );
         self.field("command", &job.command);
         self.field("queued", &format!("at {} by {}", data.time(job.submitted_unix_ms), job.user));
         if !may_read_log {

@@ -83,6 +83,12 @@ pub(super) static JOBS: TableSpec = TableSpec {
         Column::number("CORES", 8, "cores requested for each task", |data, index| {
             Value::Whole(data.jobs.row(index).cpus.into())
         }),
+        Column::number("GPUS", 5, "GPUs requested for each task", |data, index| {
+            match data.jobs.row(index).gpus {
+                0 => Value::None,
+                count => Value::Whole(count.into()),
+            }
+        }),
         Column::number(
             "PEAK MEM",
             7,

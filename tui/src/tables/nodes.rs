@@ -52,6 +52,11 @@ pub(super) static NODES: TableSpec = TableSpec {
             node(data, index).mem_used_bytes.map_or(Value::None, Value::Bytes)
         })
         .shown_as(|cell| Text::plain(memory_text(node(cell.data, cell.index)))),
+        Column::number("GPUS", 2, "GPUs that tasks hold, of all GPUs", |data, index| {
+            let node = node(data, index);
+            if node.gpus > 0 { Value::Whole(node.gpus_in_use.into()) } else { Value::None }
+        })
+        .shown_as(|cell| Text::plain(gpu_text(node(cell.data, cell.index)))),
         Column::number("OUT", 7, "its own processes that run elsewhere", |data, index| {
             Value::Whole(node(data, index).away.into())
         }),
@@ -129,6 +134,11 @@ pub(crate) fn node_state(node: &Node) -> Text {
 pub(crate) fn memory_text(node: &Node) -> String {
     let memory = node.mem_used_bytes.zip(node.mem_total_bytes);
     memory.map(|(used, total)| format!("{}/{}", format_bytes(used), format_bytes(total))).unwrap_or_default()
+}
+
+/// Returns how many of a node's GPUs tasks hold, such as `1/4`, if it has any.
+fn gpu_text(node: &Node) -> String {
+    if node.gpus > 0 { format!("{}/{}", node.gpus_in_use, node.gpus) } else { String::new() }
 }
 
 fn node(data: &Data, index: usize) -> &Node {

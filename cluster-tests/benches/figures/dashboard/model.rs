@@ -252,9 +252,20 @@ impl Model {
             0 => b'\n',
             column => b'a' + u8::try_from((at / LINE_BYTES + column) % 26).unwrap_or(0),
         };
-        let chunk =
-            OutputChunk { offset, bytes: (offset..end.min(offset + CHUNK_BYTES_MAX)).map(byte).collect() };
-        TaskOutput { chunk, attempt: 0, is_finished: false, will_retry: false, file: None, dropped_bytes: 0 }
+        let chunk = OutputChunk {
+            offset,
+            bytes: (offset..end.min(offset + CHUNK_BYTES_MAX)).map(byte).collect(),
+            turns: Vec::new(),
+        };
+        TaskOutput {
+            chunk,
+            attempt: 0,
+            is_finished: false,
+            will_retry: false,
+            file: None,
+            dropped_bytes: 0,
+            file_error: None,
+        }
     }
 }
 

@@ -152,7 +152,7 @@ pub(crate) fn check_not_homing(process: &Process, homing: &Path, node: &str) -> 
         return Ok(());
     }
     let summary = format!("cannot move {} ({}) from {node}", process.pid, process.comm);
-    Err(Failure::new(ExitCode::Refused, summary, "it is a part of homing itself, which cannot be migrated")
+    Err(Failure::new(ExitCode::Refused, summary, protocol::api::PART_OF_HOMING_REASON)
         .with_advice("find the PID of the program: homing ps"))
 }
 

@@ -156,6 +156,8 @@ impl Agent {
             Request::Drain { node, drains } => {
                 caller.require_root("cannot drain or undrain a node")?;
                 let handle = self.consensus.participant.handle().clone();
+                let action = format!("has {} {node}", if drains { "drained" } else { "undrained" });
+                let reply = crate::event::log_success(reply, &self.events, caller, action);
                 return reply_later(reply, async move { consensus::drain(&handle, &node, drains).await });
             }
             Request::Reclaim => {

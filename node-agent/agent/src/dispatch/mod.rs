@@ -19,7 +19,7 @@ use crate::balance::Balancer;
 use crate::credentials::join_log_entry;
 use crate::event::Event;
 use crate::jobs::{Context, Jobs};
-use crate::log::LogEntry;
+use crate::log::{EventSubject, LogEntry};
 use crate::node::cloned::probe_original;
 use crate::node::shutdown::Evacuation;
 use crate::peers::PeerAction;
@@ -177,6 +177,10 @@ impl Agent {
             Event::TaskReconciled { task, attempt, result } => self.on_task_reconciled(task, attempt, result),
             Event::TaskEnding(report) => {
                 self.with_jobs(|jobs, context| jobs.on_task_ending(context, *report))
+            }
+            Event::ActionDone { uid, action } => {
+                let subject = EventSubject::node(&self.node.me.name).with_user(Some(uid));
+                self.log_events([(EventLevel::Info, subject, format!("{} {action}", user_name(uid)))]);
             }
             Event::TaskChanged { task } => self.jobs.on_task_changed(task),
             Event::GuestTimesFetched { run, times, reply } => self.finish_run_report(&run, times, &reply),

@@ -120,7 +120,7 @@ impl Agent {
             }
             PeerRequest::Output { task, attempt, stream, offset, uid } => {
                 let wanted = OutputPosition { stream, offset };
-                return self.jobs.on_peer_output(id, (task, attempt), wanted, uid, reply);
+                return reply_later(reply, self.jobs.read_output_for_peer(id, (task, attempt), wanted, uid));
             }
             PeerRequest::Signal { task, attempt, signal, uid } => {
                 let order = SignalOrder { signal, target: SignalTarget::All, uid };

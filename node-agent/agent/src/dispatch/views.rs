@@ -58,7 +58,9 @@ impl Agent {
         let mut view = view::view_without_processes(&self.node.cluster_name, unix_ms(), nodes, events);
         let state = self.consensus.state();
         for node in &mut view.nodes {
-            node.server = state.membership.by_name(&node.name).map(|(id, _)| state.membership.is_server(id));
+            let Some((id, _)) = state.membership.by_name(&node.name) else { continue };
+            node.server = Some(state.membership.is_server(id));
+            (node.gpus, node.gpus_in_use) = state.queue.gpu_counts(id);
         }
         view.viewer = Some(Viewer {
             uid: caller.uid,

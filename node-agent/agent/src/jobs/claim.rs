@@ -24,8 +24,8 @@ use machine::clock::unix_ms;
 impl Jobs {
     /// Asks the queue to assign to this node every waiting task that the scheduler starts here. If two nodes claim the
     /// same task, the queue assigns it to the first.
-    pub(super) fn claim_tasks(&mut self, context: &Context<'_>, state: Arc<ClusterState>) {
-        let state = self.state_for_scheduling(state);
+    pub(super) fn claim_tasks(&mut self, context: &Context<'_>, committed: Arc<ClusterState>) {
+        let state = self.state_for_scheduling(Arc::clone(&committed));
         if self.is_shutting_down || state.queue.unfinished_jobs().all(|job| job.waiting_count() == 0) {
             return;
         }
@@ -39,7 +39,11 @@ impl Jobs {
         }
         let snapshot = self.snapshot(context, &state);
         let plan = snapshot.plan(TASK_CLAIMS_PER_PASS_MAX);
-        for start in plan.starts.iter().filter(|start| start.home == snapshot.me) {
+        // The hook of an end that is not committed has a number that another job may get.
+        let is_committed = |job: u64| committed.queue.was_job_id_issued(job);
+        for start in
+            plan.starts.iter().filter(|start| start.home == snapshot.me && is_committed(start.task.job))
+        {
             let local = self.local_tasks.entry(start.task).or_default();
             let is_claimed = match start.is_away() {
                 // A prefetched task can start only at home.

@@ -249,6 +249,8 @@ fn request_details(job: &Job, index: u32, home: Option<&str>) -> RequestDetails 
         retries: spec.retries,
         restarts: spec.restart == Restart::Always,
         early_signal: spec.options.early_signal,
+        end_hook: spec.options.end_hook.as_ref().map(|command| text(command.as_bytes())),
+        is_interactive: spec.options.console_port.is_some(),
     }
 }
 
@@ -257,7 +259,7 @@ fn request_details(job: &Job, index: u32, home: Option<&str>) -> RequestDetails 
 fn size_max(row: &TaskDetails) -> usize {
     let nodes = row.request.as_ref().map_or(0, |request| 16 + request.nodes.len() + request.not_nodes.len());
     let devices: usize = row.devices.values().map(|ids| 2 + ids.len()).sum();
-    let items = 12 + row.resources.len() + devices + nodes;
+    let items = 13 + row.resources.len() + devices + nodes;
     extensible::encode(row).map_or(MESSAGE_BYTES_MAX, |bytes| bytes.len()) + 8 * items
 }
 

@@ -1,7 +1,11 @@
 //! Job submission: validates a job against the cluster before it is proposed to the queue.
 
-use cluster::queue::{Command, Dependency, Home, Refused, Reply, Submission, UserLoad};
+use cluster::queue::{
+    CHANGES_MAX, Command, Dependency, Home, JobChange, JobSpec, Queue, Refused, Reply, Restart, Submission,
+    UserLoad,
+};
 use cluster::{ClusterHandle, ProposalId, ProposeError};
+use jobs::capacity::NodeCapacity;
 use jobs::pending_submissions::PendingSubmissions;
 use jobs::{capacity, file_pattern, launch};
 use machine::clock::unix_ms;
@@ -33,13 +37,7 @@ impl Jobs {
         state.queue.settings().rules.apply(owner.uid, &mut spec).map_err(|why| {
             submit_failure(ExitCode::Refused, why).with_advice("see the limits and labels: homing queue show")
         })?;
-        if let Some((kind, cap)) = state.queue.settings().exceeded_cap(owner.uid, UserLoad::default(), &spec)
-        {
-            let reason = format!("one task would exceed your cap of {}", describe_cap(kind, cap));
-            return Err(
-                submit_failure(ExitCode::Refused, reason).with_advice("see the caps: homing queue show")
-            );
-        }
+        check_caps(&state.queue, owner.uid, &spec, "cannot submit")?;
         for (list, any_end) in [(after, false), (after_any, true)] {
             for job in list {
                 let (job, index) = self.find_job(caller, &job)?;
@@ -49,6 +47,11 @@ impl Jobs {
                 }
                 spec.after.push(Dependency { job: job.id, any_end });
             }
+        }
+        let may_repeat = spec.array.is_some() || spec.retries > 0 || spec.restart == Restart::Always;
+        if spec.options.console_port.is_some() && may_repeat {
+            let reason = "an interactive job runs once, so it can have no array, retries or restart";
+            return Err(submit_failure(ExitCode::Usage, reason));
         }
         spec.encode_devices_as_rlimits();
         spec.check().map_err(|reason| submit_failure(ExitCode::Usage, reason))?;
@@ -101,14 +104,53 @@ impl Jobs {
             let hint = format!("upgrade {0}, or exclude it: --not-node {0}", outdated.name);
             return Err(submit_failure(ExitCode::Version, reason).with_advice(hint));
         }
-        let obstacles = capacity::reasons_job_cannot_run(&spec, &nodes);
-        if !obstacles.is_empty() {
-            let failure = Failure::new(ExitCode::Refused, "cannot submit: no node can ever run the job", "");
-            let hint = "request fewer resources, or add a node that has them";
-            return Err(Failure { why: obstacles, ..failure }.with_advice(hint));
-        }
+        check_fits_a_node(&spec, &nodes, "cannot submit")?;
         Ok((Submission { owner, origin: self.me.id, spec, at_unix_ms: unix_ms() }, warning))
     }
+
+    /// Fails if a job could never run after these changes.
+    pub(super) fn check_new_size(
+        &self,
+        context: &Context<'_>,
+        job: u64,
+        changes: &[JobChange],
+        summary: &str,
+    ) -> Result<(), Failure> {
+        let state = self.cluster_state();
+        let Some(job) = state.queue.job(job) else { return Ok(()) };
+        let mut spec = job.spec.clone();
+        if changes
+            .iter()
+            .take(CHANGES_MAX)
+            .filter(|change| change.resize(&mut spec, state.queue.settings()))
+            .count()
+            == 0
+        {
+            return Ok(());
+        }
+        check_caps(&state.queue, job.owner.uid, &spec, summary)?;
+        check_fits_a_node(&spec, &self.node_capacities(context, &state), summary)
+    }
+}
+
+fn check_caps(queue: &Queue, uid: u32, spec: &JobSpec, summary: &str) -> Result<(), Failure> {
+    if let Some((kind, cap)) = queue.settings().exceeded_cap(uid, UserLoad::default(), spec) {
+        let reason = format!("one task would exceed your cap of {}", describe_cap(kind, cap));
+        return Err(
+            Failure::new(ExitCode::Refused, summary, reason).with_advice("see the caps: homing queue show")
+        );
+    }
+    Ok(())
+}
+
+fn check_fits_a_node(spec: &JobSpec, nodes: &[NodeCapacity], summary: &str) -> Result<(), Failure> {
+    let obstacles = capacity::reasons_job_cannot_run(spec, nodes);
+    if !obstacles.is_empty() {
+        let failure = Failure::new(ExitCode::Refused, format!("{summary}: no node can ever run the job"), "");
+        let hint = "request fewer resources, or add a node that has them";
+        return Err(Failure { why: obstacles, ..failure }.with_advice(hint));
+    }
+    Ok(())
 }
 
 /// Proposes a submission to the queue, and returns the response with the job's ID.

@@ -43,6 +43,7 @@ use memory_limit::MemoryEnforcer;
 use meters::AttemptMeters;
 pub(super) use usage::JobUsage;
 
+mod audit;
 pub(super) mod away;
 mod claim;
 mod details;
@@ -61,10 +62,12 @@ mod route;
 mod rows;
 mod runs;
 mod settings;
+mod signals;
 mod usage;
 mod waiting;
 
-pub(super) use output::{OutputPosition, SignalOrder};
+pub(super) use output::OutputPosition;
+pub(super) use signals::SignalOrder;
 
 #[derive(Debug)]
 pub(super) struct Jobs {

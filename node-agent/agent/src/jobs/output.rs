@@ -1,26 +1,24 @@
-//! Reads the output of tasks and sends signals to them, locally or through their home node.
+//! Reads the output of tasks, locally or through their home node.
 
-use std::time::Instant;
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
 
-use cluster::queue::{Job, SignalTarget, TaskId, TaskState};
-use itertools::Itertools;
+use cluster::queue::{Job, TaskId, TaskState};
+use jobs::launch::stream_paths;
+use jobs::output::redirected::{RedirectedOutput, absolute_path};
+use jobs::output::{self, OutputChunk, Stream};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobResponse, TaskOutput};
 use protocol::peer::{PeerError, PeerRequest, PeerResponse};
-use rustix::process::Signal;
-use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use transport::NodeId;
 use transport::endpoint::Connection;
 
 use super::error::TaskError;
 use super::requests::JobResult;
-use super::rows::job_or_task_label;
 use super::{Context, Jobs, TaskRecord, peers};
 use crate::mover::Refusal;
-use jobs::launch::stream_paths;
-use jobs::output::{self, OutputChunk, Stream};
-use jobs::signal;
 
 /// The attempt of a task whose output is being read.
 pub(super) struct AttemptToRead {
@@ -60,15 +58,6 @@ pub(crate) struct OutputPosition {
     pub(crate) offset: u64,
 }
 
-/// A user's request for a signal.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SignalOrder {
-    pub(crate) signal: i32,
-    pub(crate) target: SignalTarget,
-    /// The user with whose permissions the signal is sent.
-    pub(crate) uid: u32,
-}
-
 impl Jobs {
     /// Reads a chunk of an attempt's output for user `uid`, from this node's disk or from the attempt's home.
     pub(super) fn fetch_output(
@@ -83,25 +72,25 @@ impl Jobs {
         let OutputPosition { stream, offset } = position;
         let summary = format!("cannot read the output of {}", job.task_label(task.index));
         let node = home.map_or_else(|| "%N".to_owned(), |home| context.peers.name_of(home));
-        let [_, stdout, stderr] = stream_paths(job, task.index, &node);
-        let file = match stream {
-            Stream::Out => stdout,
-            Stream::Err => stderr,
-        };
-
-        let record = TaskRecord::for_attempt(&self.records_dir, task, attempt);
+        let file = output_files(job, task.index, &node).into_iter().nth(stream as usize).flatten();
+        let local = self.read_local_output(job, (task, attempt), position);
         let remote = home.filter(|home| *home != self.me.id);
         let remote = remote.map(|home| (context.peers.connection(home), context.peers.name_of(home)));
         async move {
             let read = match &remote {
-                _ if home.is_none() || file.is_some() => Ok((OutputChunk::default(), 0)),
-                None => spawn_blocking(move || read_output(&record, position))
-                    .await
-                    .unwrap_or_else(|panic| Err(panic.into())),
+                _ if home.is_none() => Ok((OutputChunk::default(), 0)),
+                None => local.await,
                 Some((connection, _)) => {
                     let request = PeerRequest::Output { task, attempt, stream, offset, uid };
                     read_remote_output(connection.clone(), &request).await
                 }
+            };
+            let (read, file_error) = match read {
+                // A home of release 0.2.0 or older looks for a file's output in its own records.
+                Err(TaskError::OutputGone) if file.is_some() => (Ok(Default::default()), None),
+                // This must not hide the other stream.
+                Err(error) if file.is_some() => (Ok(Default::default()), Some(format!("at {node}: {error}"))),
+                read => (read, None),
             };
             let (chunk, dropped_bytes) = read.map_err(|error| match (error, remote) {
                 (error @ TaskError::OutputGone, _) => {
@@ -119,116 +108,67 @@ impl Jobs {
             let will_retry = is_finished && has_next_attempt;
             // Report the end only with an empty chunk: more output may remain after this one.
             let is_finished = is_finished && chunk.bytes.is_empty();
-            let output = TaskOutput { chunk, attempt, is_finished, will_retry, file, dropped_bytes };
+            let file = file.map(|path| path.into_os_string().into_vec());
+            let output =
+                TaskOutput { chunk, attempt, is_finished, will_retry, file, dropped_bytes, file_error };
             Ok(JobResponse::Output(Box::new(output)))
         }
     }
 
-    pub(crate) fn on_peer_output(
+    /// Reads a chunk of the output of a task whose home is this node, at the request of peer `from`.
+    pub(crate) fn read_output_for_peer(
         &self,
         from: NodeId,
         (task, attempt): (TaskId, u32),
         position: OutputPosition,
         uid: u32,
-        reply: oneshot::Sender<PeerResponse>,
-    ) {
-        let allowed = self.check_peer_may_act(from, task).and_then(|()| self.check_owner(task, uid));
-        let record = TaskRecord::for_attempt(&self.records_dir, task, attempt);
-        spawn_blocking(move || {
-            let read = allowed.and_then(|()| read_output(&record, position));
-            // The peer may have disconnected.
-            let _ = reply.send(PeerResponse::Output(read.map_err(|error| error.to_string().into())));
-        });
-    }
-
-    /// Sends a signal to all running tasks of a job, or to one task.
-    pub(super) fn signal_tasks(
-        &self,
-        context: &Context<'_>,
-        job: &Job,
-        index: Option<u32>,
-        order: SignalOrder,
-    ) -> Result<impl Future<Output = JobResult> + use<>, Failure> {
-        let summary = format!("cannot send a signal to {}", job_or_task_label(job, index));
-        let (mut local, mut remote, since) = (Vec::new(), Vec::new(), Instant::now());
-        for (index, task) in job.stored_tasks().filter(|(own, _)| index.is_none_or(|index| index == *own)) {
-            let TaskState::Running { node, .. } = task.state else { continue };
-            let (task, attempt) = (TaskId { job: job.id, index }, task.attempt);
-            if node == self.me.id {
-                local.push(self.signal_local_task((task, attempt), order, since));
-            } else {
-                let SignalOrder { signal, target, uid } = order;
-                let request = match target {
-                    SignalTarget::All => PeerRequest::Signal { task, attempt, signal, uid },
-                    _ => PeerRequest::SignalPart { task, attempt, signal, uid, target },
-                };
-                remote.push((context.peers.connection(node), context.peers.name_of(node), request));
-            }
-        }
-        if local.is_empty() && remote.is_empty() {
-            let (reason, hint) = if job.is_finished() {
-                let hint =
-                    "see homing jobs --all; homing cancel kills any processes that it has left running";
-                ("it has already finished", hint)
-            } else {
-                ("none of its tasks is running", "to cancel waiting tasks: homing cancel")
-            };
-            return Err(Failure::new(ExitCode::Refused, summary, reason).with_advice(hint));
-        }
-        let whole_array = (job.spec.array.is_some() && index.is_none()).then_some(job.id);
-        Ok(async move {
-            let mut results = Vec::new();
-            for signalled in local {
-                let result = signalled.await;
-                results.push((None, result));
-            }
-            for (connection, name, request) in remote {
-                let result = match peers::send_if_connected(connection, &request).await {
-                    Ok(PeerResponse::Signalled(result)) => result.map_err(TaskError::FromPeer),
-                    Ok(_) => Err(TaskError::UnexpectedReply),
-                    Err(refusal) => Err(refusal.into()),
-                };
-                results.push((Some(name), result));
-            }
-            signal_outcome(summary, whole_array, &results)
-        })
-    }
-
-    /// Sends a signal to a task whose home is this node, with the permissions of the user.
-    fn signal_local_task(
-        &self,
-        (task, attempt): (TaskId, u32),
-        SignalOrder { signal, target, uid }: SignalOrder,
-        since: Instant,
-    ) -> impl Future<Output = Result<(), TaskError>> + use<> {
-        let (allowed, record) =
-            (self.check_owner(task, uid), TaskRecord::for_attempt(&self.records_dir, task, attempt));
-        if allowed.is_ok() {
-            self.starter.retire_parents(task.job);
-        }
-        let send = move || {
-            allowed?;
-            let signal = Signal::from_named_raw(signal).ok_or(TaskError::UnknownSignal(signal))?;
-            let started = record.read_started_process().map_err(TaskError::UnreadableRecord)?;
-            let started =
-                started.filter(|started| started.process().is_some()).ok_or(TaskError::NotRunning)?;
-            Ok(signal::send_to(&started, target, signal, uid, since)?)
-        };
-        async move { spawn_blocking(send).await? }
-    }
-
-    /// Sends a signal to a task whose home is this node, at the request of peer `from`.
-    pub(crate) fn signal_for_peer(
-        &self,
-        from: NodeId,
-        (task, attempt): (TaskId, u32),
-        order: SignalOrder,
     ) -> impl Future<Output = PeerResponse> + use<> {
-        let allowed = self.check_peer_may_act(from, task);
-        let signalled = allowed.map(|()| self.signal_local_task((task, attempt), order, Instant::now()));
+        let read =
+            self.check_peer_may_act(from, task).and_then(|()| self.check_owner(task, uid)).and_then(|()| {
+                let state = self.cluster_state();
+                let job = state.queue.job(task.job).ok_or(TaskError::UnknownJob)?;
+                Ok(self.read_local_output(job, (task, attempt), position))
+            });
+        async move { PeerResponse::Output(async { read?.await }.await.map_err(|error| error.to_string().into())) }
+    }
+
+    /// Reads a chunk from an attempt's record, or from the file that the job has named. Also returns the number of bytes that
+    /// could not be stored.
+    fn read_local_output(
+        &self,
+        job: &Job,
+        (task, attempt): (TaskId, u32),
+        position: OutputPosition,
+    ) -> impl Future<Output = Result<(OutputChunk, u64), TaskError>> + use<> {
+        let record = TaskRecord::for_attempt(&self.records_dir, task, attempt);
+        let [stdout, stderr] = output_files(job, task.index, &self.me.name);
+        let (path, shown_as_stdout) =
+            if position.stream == Stream::Out { (stdout, None) } else { (stderr, stdout) };
+        let is_origin = job.origin == self.me.id;
+        let is_restricted = !is_origin && !self.options.allow_root;
+        let file = path.map(|path| RedirectedOutput {
+            owner: job.owner.clone(),
+            is_origin,
+            is_restricted,
+            path,
+            shown_as_stdout,
+        });
+        let selected = AttemptToRead::select(job, task, Some(attempt));
+        // A file that the task has not opened may be left from another job.
+        let has_opened_file = selected.home == Some(self.me.id) && has_started(job, task.index, attempt);
         async move {
-            let result = async { signalled?.await }.await;
-            PeerResponse::Signalled(result.map_err(|error| error.to_string().into()))
+            let Some(file) = file else {
+                return spawn_blocking(move || read_output(&record, position)).await?;
+            };
+            if !has_opened_file {
+                return Ok(Default::default());
+            }
+            match file.read(position.offset).await {
+                Err(error) if error.kind() == io::ErrorKind::NotFound && !selected.is_over => {
+                    Ok(Default::default())
+                }
+                read => Ok((read.map_err(TaskError::UnreadableOutput)?, 0)),
+            }
         }
     }
 
@@ -250,38 +190,19 @@ impl Jobs {
     }
 }
 
-/// The name of a task's home if that is another node, and the result of signalling the task.
-type SignalResult = (Option<String>, Result<(), TaskError>);
-
-/// Returns the reply to a request for a signal. `whole_array` is the job's number if the user has named an array.
-fn signal_outcome(summary: String, whole_array: Option<u64>, results: &[SignalResult]) -> JobResult {
-    let is_between_tasks = results.iter().all(|(_, result)| result.as_ref().is_err_and(is_not_running));
-    if let Some(job) = whole_array.filter(|_| is_between_tasks) {
-        let failure =
-            Failure::new(ExitCode::Refused, summary, "none of its tasks is running at this instant");
-        return Err(failure.with_advice(format!("to stop the whole job: homing cancel {job}")));
-    }
-    let failures = signal_failures(results);
-    if failures.is_empty() {
-        return Ok(JobResponse::Done);
-    }
-    Err(Failure { why: failures, ..Failure::new(ExitCode::Failed, summary, "") })
+/// Returns the absolute paths of the files for a task's standard output and error, if its home is called `node`.
+fn output_files(job: &Job, index: u32, node: &str) -> [Option<PathBuf>; 2] {
+    let [_, stdout, stderr] = stream_paths(job, index, node);
+    [stdout, stderr].map(|name| Some(absolute_path(&job.spec.setting.dir, &name?)))
 }
 
-fn is_not_running(error: &TaskError) -> bool {
-    matches!(error, TaskError::NotRunning | TaskError::FromPeer(PeerError::TaskNotRunning))
-}
-
-/// Returns why signalling a job has failed.
-/// Like a waiting task, one that is prefetched, starting or has just ended is skipped if another has received the signal.
-fn signal_failures(results: &[SignalResult]) -> Vec<String> {
-    let is_delivered = results.iter().any(|(_, result)| result.is_ok());
-    let failures = results.iter().filter_map(|(home, result)| match (result.as_ref().err()?, home) {
-        (error, _) if is_delivered && is_not_running(error) => None,
-        (error, Some(home)) => Some(format!("{home}: {error}")),
-        (error, None) => Some(error.to_string()),
-    });
-    failures.unique().collect()
+/// Returns whether the queue knows that the program of an attempt has been executed, or that a later attempt exists.
+fn has_started(job: &Job, index: u32, attempt: u32) -> bool {
+    job.stored_task(index).is_some_and(|task| match &task.state {
+        _ if task.attempt > attempt => true,
+        TaskState::Running { pid, .. } => pid.is_some(),
+        state => state.result().is_some_and(|end| end.cause() != "not_started"),
+    })
 }
 
 /// Sends an `Output` request to a task's home. Returns a chunk of the task's output and the number of output bytes that
@@ -307,35 +228,4 @@ fn read_output(record: &TaskRecord, position: OutputPosition) -> Result<(OutputC
         return Err(TaskError::OutputGone);
     }
     Ok((chunk, dropped_bytes))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_signal_to_an_array_between_tasks_is_refused_with_advice() {
-        let mut results = vec![(None, Err(TaskError::NotRunning))];
-        let refusal = signal_outcome(String::new(), Some(7), &results).unwrap_err();
-        assert_eq!(refusal.code, ExitCode::Refused);
-        assert!(refusal.next.unwrap().ends_with("homing cancel 7"));
-        assert_eq!(signal_outcome(String::new(), None, &results).unwrap_err().code, ExitCode::Failed);
-        results.push((Some("n2".to_owned()), Err(TaskError::NotConnected)));
-        assert_eq!(signal_outcome(String::new(), Some(7), &results).unwrap_err().code, ExitCode::Failed);
-    }
-
-    #[test]
-    fn tasks_that_are_not_running_fail_a_signal_only_if_no_task_has_received_it() {
-        let from_peer = TaskError::FromPeer(TaskError::NotRunning.to_string().into());
-        let mut results = vec![
-            (None, Err(TaskError::NotRunning)),
-            (None, Err(TaskError::NotRunning)),
-            (Some("n2".to_owned()), Err(from_peer)),
-        ];
-        assert_eq!(signal_failures(&results), ["the task is not running", "n2: the task is not running"]);
-        results.push((None, Ok(())));
-        assert!(signal_failures(&results).is_empty());
-        results.push((Some("n3".to_owned()), Err(TaskError::NotConnected)));
-        assert_eq!(signal_failures(&results), ["n3: the node is not connected"]);
-    }
 }

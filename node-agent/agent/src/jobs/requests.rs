@@ -13,13 +13,14 @@ use protocol::api::jobs::{JobFilter, JobRequest, JobResponse};
 use protocol::api::{Request, Response};
 
 use super::freshness::ReplicaFreshness;
-use super::output::{AttemptToRead, OutputPosition, SignalOrder};
+use super::output::{AttemptToRead, OutputPosition};
 use super::rows::{JobRowBuilder, owner_name};
+use super::signals::SignalOrder;
 use super::{Context, Jobs, intake, settings};
 use crate::Event;
 use crate::clients::access::Caller;
 use crate::clients::private::Owner;
-use crate::event::{ReplySender, send_response};
+use crate::event::{ReplySender, log_success, send_response};
 
 impl Jobs {
     pub(crate) fn handle_request(
@@ -62,6 +63,10 @@ impl Jobs {
         reply: ReplySender,
     ) -> Result<(), Failure> {
         let handle = self.raft.clone();
+        let reply = match self.describe_action(caller, &request) {
+            Some(action) => log_success(reply, &self.events, caller, action),
+            None => reply,
+        };
         match request {
             JobRequest::SubmissionId => respond_later(reply, async move {
                 let proposal_id = handle.new_proposal_id().await.map(JobResponse::SubmissionId);
@@ -111,6 +116,7 @@ impl Jobs {
             JobRequest::Update { job, changes } => {
                 let summary = format!("cannot change {job}");
                 let (job, by) = (self.find_whole_job(caller, &job, &summary)?, caller.uid);
+                self.check_new_size(context, job, &changes, &summary)?;
                 respond_later(reply, propose_command(handle, Command::Update { job, by, changes }, summary));
             }
             JobRequest::CancelWaiting { job } => {

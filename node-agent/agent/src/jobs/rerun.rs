@@ -35,6 +35,9 @@ pub(super) fn describe(job: &Job, index: Option<u32>, only_failed: bool) -> Resu
         let advice = format!("wait for it first: homing wait {label}");
         return Err(refuse(&"it has not finished").with_advice(advice));
     }
+    if job.spec.options.console_port.is_some() {
+        return Err(refuse(&"it was interactive").with_advice("submit it again"));
+    }
     let mut indices: Vec<u32> = match (index, &job.spec.array) {
         (None, Some(array)) => array.indices().collect(),
         _ => vec![index.unwrap_or(0)],

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use cluster::queue::{Job, TaskId};
 use itertools::Itertools;
-use jobs::output::Stream;
 use protocol::api::jobs::JobRequest;
 use transport::NodeId;
 
@@ -31,7 +30,7 @@ impl JobRoute {
 /// The target of a job request.
 #[derive(Debug)]
 enum Subject {
-    /// The processes or the stored output at these homes.
+    /// The processes or the output at these homes.
     Homes(BTreeSet<NodeId>),
     /// The job's entry in the queue, which a node may also change while it runs one of the job's tasks.
     Queue { runs_here: bool },
@@ -53,11 +52,11 @@ impl Jobs {
             return JobRoute::HERE;
         }
         let subject = match request {
-            JobRequest::Output { attempt, stream, .. } => {
+            JobRequest::Output { attempt, .. } => {
                 let task = TaskId { job: job.id, index: index.unwrap_or(0) };
                 let selected = AttemptToRead::select(&job, task, *attempt);
                 *attempt = Some(selected.number);
-                Subject::Homes(selected.home.filter(|_| is_stored(&job, *stream)).into_iter().collect())
+                Subject::Homes(selected.home.into_iter().collect())
             }
             JobRequest::Kill { .. } | JobRequest::KillPart { .. } => {
                 Subject::Homes(running_homes(&job, index))
@@ -73,15 +72,6 @@ impl Jobs {
             }
         };
         choose_route(&subject, me, job.origin, &servers)
-    }
-}
-
-/// Returns whether a task's home stores this stream, which it does unless the user has named a file for it.
-fn is_stored(job: &Job, stream: Stream) -> bool {
-    let [stdout, stderr] = job.spec.output_paths();
-    match stream {
-        Stream::Out => stdout.is_none(),
-        Stream::Err => stderr.is_none(),
     }
 }
 

@@ -174,6 +174,8 @@ impl<'a> JobRowBuilder<'a> {
             memory_used_bytes: sum(|usage| usage.memory_bytes),
             usage: recorded.map(|record| Box::new(self.describe_usage(record, report))),
             end_cause: end.map(|end| end.cause().to_owned()),
+            gpus: job.spec.gpu_count(),
+            time_limit_ms: job.spec.time_limit_ms,
             nodes,
         }
     }

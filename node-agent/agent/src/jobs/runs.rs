@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use cluster::queue::TaskId;
+use cluster::queue::{TaskId, describe_devices};
 use jobs::record::StartedProcess;
 use machine::procfs;
 use protocol::view::{EventKind, EventLevel};
@@ -47,7 +47,9 @@ impl Jobs {
             programs.observed_runs.start(&process);
         }
         let (subreaper, earlier_reaped_ticks) = (started.subreaper, started.earlier_reaped_ticks);
-        let attempt = Attempt { task, number, label, subreaper, earlier_reaped_ticks, is_over };
+        let devices = job.spec.resources.iter().map(|(name, count)| describe_devices(name, *count));
+        let devices = devices.reduce(|list, next| format!("{list} and {next}"));
+        let attempt = Attempt { task, number, label, subreaper, earlier_reaped_ticks, is_over, devices };
         programs.start_job_run(started, job.owner.uid, attempt);
         entry
     }

@@ -28,18 +28,26 @@ pub(super) struct MetricsInput {
     is_state_current: bool,
     /// Each node's name, and its load if it responds.
     nodes: Vec<(String, Option<NodeLoadSample>)>,
+    /// The name of each node that responds, and the number of its guest processes.
+    guests: Vec<(String, usize)>,
 }
 
 impl NodeStatusReporter {
     pub(crate) fn metrics_input(&self, jobs: &Jobs, peers: &Peers) -> MetricsInput {
-        let own = (peers.own_name.clone(), Some(self.report.sample));
+        let own = (peers.own_name.clone(), Some(&self.report));
         let others = peers.members.iter().map(|member| {
-            let report = peers.report(member.id).filter(|_| peers.state_of(member.id) == NodeState::Ok);
-            (member.name.clone(), report.map(|report| report.sample))
+            (
+                member.name.clone(),
+                peers.report(member.id).filter(|_| peers.state_of(member.id) == NodeState::Ok),
+            )
         });
-        let nodes = std::iter::once(own).chain(others).collect();
+        let reports: Vec<_> = std::iter::once(own).chain(others).collect();
+        let nodes =
+            reports.iter().map(|(name, report)| (name.clone(), report.map(|report| report.sample))).collect();
+        let guests =
+            reports.into_iter().filter_map(|(name, report)| Some((name, report?.bodies.len()))).collect();
         let is_state_current = jobs.is_cluster_state_current();
-        MetricsInput { state: jobs.cluster_state(), is_state_current, nodes }
+        MetricsInput { state: jobs.cluster_state(), is_state_current, nodes, guests }
     }
 }
 
@@ -50,6 +58,7 @@ impl MetricsInput {
         self.add_nodes(&mut page);
         // In an older state the counters are lower, which Prometheus would take for a reset.
         if self.is_state_current {
+            self.add_reservations(&mut page);
             self.add_queue(&mut page).await;
             self.add_usage(&mut page).await?;
         }
@@ -75,6 +84,30 @@ impl MetricsInput {
             "Families of this home that have outlived their guest.",
             "node",
             recoveries,
+        );
+        let guests = self.guests.iter().map(|(name, count)| (name, count));
+        page.add("node_guests", "Processes of other homes that run on the node.", "node", guests);
+        let is_up = |name: &str| self.nodes.iter().any(|(known, load)| known == name && load.is_some());
+        let servers =
+            self.state.membership.servers().map(|(_, node)| (&node.name, u8::from(is_up(&node.name))));
+        page.add("raft_server_up", "Whether the Raft server reports to this agent.", "node", servers);
+    }
+
+    fn add_reservations(&self, page: &mut Page) {
+        let (queue, nodes) = (&self.state.queue, self.state.membership.nodes());
+        let mut cores: BTreeMap<_, u64> = BTreeMap::new();
+        for (_, job, task) in queue.running_tasks() {
+            *cores.entry(task.state.node()).or_default() += u64::from(job.spec.cpus);
+        }
+        let cores = nodes.iter().map(|(id, node)| (&node.name, cores.get(&Some(*id)).copied().unwrap_or(0)));
+        page.add("node_reserved_cpus", "Cores that the running tasks of this home reserve.", "node", cores);
+        let gpus = || nodes.iter().map(|(id, node)| (&node.name, queue.gpu_counts(*id)));
+        page.add("node_gpus", "Number of GPUs.", "node", gpus().map(|(name, (total, _))| (name, total)));
+        page.add(
+            "node_gpus_in_use",
+            "GPUs that tasks hold.",
+            "node",
+            gpus().map(|(name, (_, held))| (name, held)),
         );
     }
 
@@ -122,13 +155,17 @@ impl MetricsInput {
 /// A counter's name, its help text, and the function that formats its value.
 type Counter = (&'static str, &'static str, fn(&Totals) -> String);
 
-const COUNTERS: [Counter; 6] = [
+const COUNTERS: [Counter; 8] = [
     ("attempts", "Attempts that have ended.", |totals| totals.attempts.to_string()),
     ("failed_attempts", "Attempts that have ended without status 0.", |totals| totals.failed.to_string()),
     ("wait_seconds", "Time that ended attempts waited in the queue.", |totals| seconds(totals.wait_ms)),
     ("run_seconds", "Time from start to end of ended attempts.", |totals| seconds(totals.run_ms)),
     ("cpu_seconds", "CPU time of ended attempts.", |totals| seconds(totals.cpu_ms)),
     ("migrations", "Migrations of ended attempts.", |totals| totals.migrations.to_string()),
+    ("reserved_cpu_seconds", "Reserved cores times run time of ended attempts.", |totals| {
+        seconds(totals.reserved.core_ms)
+    }),
+    ("gpu_seconds", "GPUs times run time of ended attempts.", |totals| seconds(totals.reserved.gpu_ms)),
 ];
 
 fn seconds(ms: u64) -> String {

@@ -82,6 +82,7 @@ impl PlacementQuery {
         let reason = |failure: Failure| RefusalReason { text: failure.why.join("; "), fix: failure.next };
         let mut obstacles: Vec<RefusalReason> =
             checks.into_iter().filter_map(Result::err).map(reason).collect();
+        obstacles.extend(programs.device_obstacle(pid).map(|text| RefusalReason { text, fix: None }));
         obstacles.extend(supervisor.self_test.get().outgoing.filter(|_| at == home));
         let family = programs.families.by_home_pid(pid);
         let mut report = WhyReport {

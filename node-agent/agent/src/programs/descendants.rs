@@ -169,6 +169,11 @@ impl ProcessRegistry {
         Some(self.runs.attempt(self.run_of(pid)?)?.1)
     }
 
+    /// Returns why a process stays at home, if its job holds devices.
+    pub(crate) fn device_obstacle(&self, pid: u32) -> Option<String> {
+        Some(format!("its job holds {} of its home", self.attempt_of(pid)?.devices.as_ref()?))
+    }
+
     /// Returns whether a process may run at `node`: either it has no job, or its job's node constraints allow it.
     pub(crate) fn job_allows_node(&self, state: &cluster::State, pid: u32, node: &str) -> bool {
         let job = self.attempt_of(pid).and_then(|attempt| state.queue.job(attempt.task.job));

@@ -136,7 +136,11 @@ impl ProcessRegistry {
         let privilege = process.extra_privileges().or_else(hidden).filter(|_| !self.supervisor.allow_root);
         let inspected = || self.inspector.obstacle(pid, |tracer| self.families.is_home_warden(tracer));
         let of_node = || self.supervisor.self_test.get().outgoing.map(|reason| reason.text);
-        let obstacle = privilege.map(str::to_owned).or_else(of_node).or_else(inspected);
+        let obstacle = privilege
+            .map(str::to_owned)
+            .or_else(|| self.device_obstacle(pid))
+            .or_else(of_node)
+            .or_else(inspected);
         obstacle.filter(|_| self.families.by_home_pid(pid).is_none())
     }
 

@@ -58,6 +58,9 @@ pub(crate) struct Attempt {
     pub(crate) earlier_reaped_ticks: u64,
     /// Whether the task's program has exited, so that the run consists only of the processes that it has left running.
     pub(crate) is_over: bool,
+    /// The devices of its home that the task holds, such as `2 GPUs`.
+    #[serde(default)]
+    pub(crate) devices: Option<String>,
 }
 
 impl Run {

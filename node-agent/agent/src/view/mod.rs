@@ -179,6 +179,8 @@ fn node_row(node: &NodeSnapshot<'_>) -> Node {
         server: None,
         requested_cpus: None,
         is_balancing_off: node.report.is_some_and(|report| report.sample.is_balancing_off),
+        gpus: 0,
+        gpus_in_use: 0,
     }
 }
 

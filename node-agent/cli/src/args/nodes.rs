@@ -99,6 +99,8 @@ pub struct BalancingArgs {
 pub enum ConfigVerb {
     /// Show each of the agent's settings, and whether it comes from a flag, the configuration file or a default
     Show(JsonFlag),
+    /// Print a configuration file in which every setting is explained and commented out
+    Sample,
 }
 
 /// Arguments of `homing dev`.

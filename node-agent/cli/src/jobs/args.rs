@@ -4,18 +4,21 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{ArgGroup, Args, Parser};
+use clap::{ArgGroup, Args};
 use cluster::queue::{PRIORITY_MAX, RETRIES_MAX, Restart, TaskArray};
 use migration::cpu::MicroarchLevel;
 
 use super::filter::FilterArgs;
-use super::options::{self, Limit, OptionArgs, Recipients};
-use crate::args::{CliArgs, Verb};
-use crate::values::{self, MemorySize, ValueError};
+use super::options::{self, Limit, OptionArgs};
+use crate::values::{self, MemorySize, TimeLimit, ValueError};
+
+mod kill;
+
+pub use kill::KillArgs;
 
 /// Arguments of `homing submit`.
 #[derive(Clone, Debug, Default, Args)]
-#[command(group = ArgGroup::new("what").required(true).args(["command", "batch"]))]
+#[command(group = ArgGroup::new("what").required(true).multiple(true).args(["command", "batch", "interactive"]))]
 pub struct SubmitArgs {
     /// Name of the job, usable instead of its number until it finishes; `_` is replaced by `-`
     #[arg(long)]
@@ -57,8 +60,8 @@ pub struct SubmitArgs {
     #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = values::parse_valid_node)]
     pub not_node: Vec<String>,
     /// Terminate a task after this time, such as 30s, 10m, 1h30m or 1:30:00
-    #[arg(long, value_name = "TIME", value_parser = values::parse_duration)]
-    pub time_limit: Option<Duration>,
+    #[arg(long, value_name = "TIME")]
+    pub time_limit: Option<TimeLimit>,
     /// The same as --time-limit, except that a number needs a unit
     #[arg(long, value_name = "TIME", conflicts_with = "time_limit", value_parser = parse_duration_with_unit)]
     pub time: Option<Duration>,
@@ -100,7 +103,7 @@ pub struct SubmitArgs {
     #[arg(long, value_name = "LEVEL", value_parser = values::parse_cpu_level)]
     pub cpu_baseline: Option<MicroarchLevel>,
     /// Run each line of this file with the shell, as one task of an array
-    #[arg(long, value_name = "FILE", conflicts_with = "array")]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["array", "command"])]
     pub batch: Option<PathBuf>,
     /// Maximum number of --batch lines to run at a time
     #[arg(long, value_name = "N", requires = "batch", conflicts_with = "command", value_parser = clap::value_parser!(u32).range(1..))]
@@ -111,6 +114,10 @@ pub struct SubmitArgs {
     /// Apply the script's #SBATCH lines, and give it the environment and output file that Slurm would
     #[arg(long)]
     pub sbatch: bool,
+    /// Connect the job to this terminal, or to this command's input and output, and exit with its status [default command:
+    /// your shell]
+    #[arg(short = 'I', long, conflicts_with_all = ["array", "batch", "retries", "restart", "stdin", "stdout", "stderr", "sbatch", "json"])]
+    pub interactive: bool,
     /// Wait for the job to finish, and exit with its status
     #[arg(long)]
     pub wait: bool,
@@ -125,9 +132,9 @@ pub struct SubmitArgs {
 /// Arguments of `homing jobs`.
 #[derive(Clone, Debug, Args)]
 pub struct JobsArgs {
-    /// List the tasks of this job
-    #[arg(value_parser = values::parse_job)]
-    pub job: Option<String>,
+    /// List the tasks of these jobs
+    #[arg(value_name = "JOB", value_parser = values::parse_job)]
+    pub jobs: Vec<String>,
     /// Include finished jobs
     #[arg(long)]
     pub all: bool,
@@ -192,6 +199,9 @@ pub struct RerunArgs {
     /// Run only the tasks that failed, were lost or were cancelled
     #[arg(long)]
     pub failed: bool,
+    /// Start after these jobs have succeeded; the earlier job's dependencies are not kept
+    #[arg(long, value_name = "JOB", value_delimiter = ',', value_parser = values::parse_job)]
+    pub after: Vec<String>,
     /// Run the job's script as it is now, instead of the text that was submitted
     #[arg(long)]
     pub current_script: bool,
@@ -205,7 +215,7 @@ pub struct RerunArgs {
 
 /// Arguments of `homing update`.
 #[derive(Clone, Debug, Args)]
-#[command(group = ArgGroup::new("change").required(true).multiple(true).args(["time_limit", "priority", "begin"]))]
+#[command(group = ArgGroup::new("change").required(true).multiple(true).args(["time_limit", "priority", "begin", "cpus", "mem"]))]
 pub struct UpdateArgs {
     /// Numbers or names of the jobs
     #[arg(required = true, value_parser = values::parse_job)]
@@ -219,52 +229,12 @@ pub struct UpdateArgs {
     /// The earliest start of the waiting tasks: `now`, a delay such as 2h, or a local time such as 18:00
     #[arg(long, value_name = "WHEN", value_parser = options::parse_begin)]
     pub begin: Option<u64>,
-}
-
-/// Arguments of `homing kill`.
-#[derive(Clone, Debug, Args)]
-pub struct KillArgs {
-    /// Signal to send, by name or number; the forms `-9` and `-KILL` also work
-    #[arg(short, long, value_name = "SIGNAL", default_value = "TERM", value_parser = parse_signal)]
-    pub signal: i32,
-    /// Signal only these processes of each task
-    #[arg(long, value_name = "WHOM", value_enum, conflicts_with = "pid")]
-    pub only: Option<Recipients>,
-    /// Treat the arguments as processes, as `homing ps` names them; HOME/PID is always a process
-    #[arg(long)]
-    pub pid: bool,
-    /// The jobs or tasks to signal, or with --pid the processes
-    #[arg(required = true, value_name = "JOB|[HOME/]PID", value_parser = values::parse_job, allow_negative_numbers = true)]
-    pub jobs: Vec<String>,
-}
-
-impl KillArgs {
-    /// Parses a command line such as `homing kill -TERM 8`, whose signal clap takes for a group of short flags. Returns
-    /// `None` for any other command line.
-    pub(crate) fn parse_with_signal_name(words: &[OsString]) -> Option<CliArgs> {
-        let (at, signal) = words.iter().enumerate().find_map(|(at, word)| {
-            parse_signal(word.to_str()?.strip_prefix('-')?).ok().map(|signal| (at, signal))
-        })?;
-        let mut words = words.to_vec();
-        words[at] = format!("-{signal}").into();
-        CliArgs::try_parse_from(words).ok().filter(|cli| matches!(cli.verb, Verb::Kill(_)))
-    }
-
-    /// Handles the kill(1) syntax: a first argument such as `-9` selects the signal.
-    ///
-    /// # Errors
-    /// Fails if the signal is unknown, a later argument starts with `-`, or no job is given.
-    pub fn with_leading_signal(mut self) -> Result<KillArgs, ValueError> {
-        if let Some(number) = self.jobs.first().and_then(|first| first.strip_prefix('-')) {
-            self.signal = parse_signal(number)?;
-            self.jobs.remove(0);
-        }
-        match self.jobs.iter().find(|job| job.starts_with('-')) {
-            Some(job) => Err(ValueError::MisplacedSignal(job.clone())),
-            None if self.jobs.is_empty() => Err(ValueError::MissingJob),
-            None => Ok(self),
-        }
-    }
+    /// The number of cores of each task, while none runs
+    #[arg(short, long, value_name = "N")]
+    pub cpus: Option<u32>,
+    /// The memory of each task, while none runs
+    #[arg(long, value_name = "SIZE")]
+    pub mem: Option<MemorySize>,
 }
 
 /// Arguments of a verb that takes a list of jobs.
@@ -275,97 +245,9 @@ pub struct JobListArgs {
     pub jobs: Vec<String>,
 }
 
-fn parse_duration_with_unit(text: &str) -> Result<Duration, ValueError> {
+pub(super) fn parse_duration_with_unit(text: &str) -> Result<Duration, ValueError> {
     if text.trim().parse::<u64>().is_ok() {
         return Err(ValueError::DurationWithoutUnit(text.trim().to_owned()));
     }
     values::parse_duration(text)
-}
-
-fn parse_signal(text: &str) -> Result<i32, ValueError> {
-    let name = text.to_ascii_uppercase();
-    let name = name.strip_prefix("SIG").unwrap_or(&name);
-    let named = SIGNALS.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
-    let known = |number: &i32| SIGNALS.iter().any(|(_, known)| known == number);
-    let number = named.or_else(|| text.parse().ok().filter(known));
-    number.ok_or_else(|| ValueError::Signal(text.to_owned()))
-}
-
-const SIGNALS: [(&str, i32); 20] = [
-    ("HUP", libc::SIGHUP),
-    ("INT", libc::SIGINT),
-    ("QUIT", libc::SIGQUIT),
-    ("ILL", libc::SIGILL),
-    ("TRAP", libc::SIGTRAP),
-    ("ABRT", libc::SIGABRT),
-    ("BUS", libc::SIGBUS),
-    ("FPE", libc::SIGFPE),
-    ("KILL", libc::SIGKILL),
-    ("USR1", libc::SIGUSR1),
-    ("SEGV", libc::SIGSEGV),
-    ("USR2", libc::SIGUSR2),
-    ("PIPE", libc::SIGPIPE),
-    ("ALRM", libc::SIGALRM),
-    ("TERM", libc::SIGTERM),
-    ("CHLD", libc::SIGCHLD),
-    ("CONT", libc::SIGCONT),
-    ("STOP", libc::SIGSTOP),
-    ("TSTP", libc::SIGTSTP),
-    ("WINCH", libc::SIGWINCH),
-];
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[derive(Parser)]
-    struct Kill {
-        #[command(flatten)]
-        args: KillArgs,
-    }
-
-    #[test]
-    fn leading_signal_argument_works_as_in_kill() {
-        let parse = |line: &str| {
-            let args = Kill::try_parse_from(line.split(' ')).map_err(|error| error.to_string())?.args;
-            args.with_leading_signal()
-                .map(|args| (args.signal, args.jobs.join(" ")))
-                .map_err(|error| error.to_string())
-        };
-        for (line, signal, jobs) in
-            [("kill 131", 15, "131"), ("kill -9 131 render", 9, "131 render"), ("kill -s int 7_3", 2, "7_3")]
-        {
-            assert_eq!(parse(line), Ok((signal, jobs.to_owned())), "{line}");
-        }
-        for bad in ["kill -9", "kill -99 131", "kill 131 -9", "kill -x 131"] {
-            assert!(parse(bad).is_err(), "{bad}");
-        }
-    }
-
-    #[test]
-    fn a_leading_signal_may_be_a_name() {
-        let parse = |line: &str| {
-            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            let Verb::Kill(args) = KillArgs::parse_with_signal_name(&words)?.verb else { return None };
-            args.with_leading_signal().ok().map(|args| args.signal)
-        };
-        for (name, signal) in [("TERM", 15), ("KILL", 9), ("SIGSTOP", 19), ("hup", 1)] {
-            assert_eq!(parse(&format!("homing kill -{name} 8")), Some(signal), "{name}");
-        }
-        for bad in ["homing kill -NOPE 8", "homing kill 8 -TERM", "homing cancel -TERM 8"] {
-            assert_eq!(parse(bad), None, "{bad}");
-        }
-    }
-
-    #[test]
-    fn signals_have_names_and_numbers() {
-        for (text, number) in
-            [("TERM", 15), ("SIGKILL", 9), ("10", 10), ("CONT", 18), ("kill", 9), ("sigusr1", 10)]
-        {
-            assert_eq!(parse_signal(text), Ok(number));
-        }
-        for bad in ["", "0", "-9", "99", "SIGSIGTERM"] {
-            assert!(parse_signal(bad).is_err(), "{bad}");
-        }
-    }
 }

@@ -14,10 +14,14 @@ use serde::{Deserialize, Deserializer};
 use toml::Spanned;
 use toml::de::DeTable;
 
+use super::options::{self, Recipients};
 use crate::text_file::{self, Position};
 use crate::values::{self, MemorySize, ValueError};
 
+mod merge;
 mod spelling;
+
+pub(super) use merge::merge_job_file;
 
 /// The contents of a job file. [`spelling`] lists the other ways to write its keys and values.
 #[derive(Clone, Debug, Deserialize)]
@@ -57,6 +61,18 @@ pub(super) struct JobFile {
     pub(super) no_file_cache: bool,
     #[serde(default)]
     pub(super) no_recovery: bool,
+    time: Option<TimeWithUnit>,
+    job_name: Option<String>,
+    #[serde(default)]
+    hold: bool,
+    begin: Option<Begin>,
+    signal: Option<EarlySignal>,
+    signal_to: Option<Recipients>,
+    #[serde(default)]
+    append: bool,
+    #[serde(default)]
+    label: Vec<String>,
+    on_end: Option<NulFreeString>,
 }
 
 /// An error in a job file, with its position.
@@ -84,7 +100,11 @@ pub(super) fn parse(text: &str) -> Result<JobFile, JobFileError> {
     let file = JobFile::deserialize(toml::de::Deserializer::from(table)).map_err(locate)?;
     for output in [&file.stdout, &file.stderr].into_iter().flatten() {
         let path = &output.get_ref().0;
-        if file.array.is_some() && !path.contains("%a") && !super::outputs::is_shared_device(path.as_ref()) {
+        if file.array.is_some()
+            && !file.append
+            && !path.contains("%a")
+            && !super::outputs::is_shared_device(path.as_ref())
+        {
             let message =
                 "the tasks of an array would overwrite each other's output: put %a in the file name";
             return Err(error_at_offset(text, output.span().start, message));
@@ -176,6 +196,9 @@ macro_rules! checked {
 checked!(JobName, String, String, |text| queue::check_name(&values::normalize_job_name(&text))
     .map(|()| text));
 checked!(TimeLimit, Duration, String, |text| values::parse_duration(&text));
+checked!(TimeWithUnit, Duration, String, |text| super::args::parse_duration_with_unit(&text));
+checked!(Begin, u64, String, |text| options::parse_begin(&text));
+checked!(EarlySignal, (i32, Duration), String, |text| options::parse_early_signal(&text));
 checked!(NodeName, String, String, |text| config::parse_node_name(&text));
 checked!(ResourceRequest, (String, u32), String, |text| values::parse_resource_request(&text));
 checked!(NulFreeString, String, String, reject_nul);
@@ -262,6 +285,8 @@ mod tests {
             ("command = \"a\"\nretries = 9999", 2, 11, "at most 1000"),
             ("command = \"a\"\nrestart = \"safe\"", 2, 11, "never or always"),
             ("command = \"a\"\ntime-limit = \"soon\"", 2, 14, "time"),
+            ("command = \"a\"\ntime = 10", 2, 8, "10m"),
+            ("command = \"a\"\nsignal = \"USR1\"", 2, 10, "USR1@2m"),
             ("command = \"a\"\nhome = \"A B\"", 2, 8, "node name"),
             ("command = \"a\"\nnode = [\"n1\", \"N2\"]", 2, 8, "node name"),
             ("command = \"a\"\nname = \"größe\"", 2, 8, "a-z, A-Z, 0-9"),

@@ -11,8 +11,9 @@ use protocol::api::jobs::{JobFilter, JobRequest, JobResponse, JobRow};
 use super::args::JobsArgs;
 use super::targets::print_and_replace_failure;
 use super::{describe_job, unexpected_reply};
-use crate::args::{CommonArgs, parse_point_in_time};
-use crate::{print_status, values};
+use crate::args::CommonArgs;
+use crate::print_status;
+use crate::values::{self, PointInTime};
 
 /// The flags that select jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
@@ -23,12 +24,13 @@ pub struct FilterArgs {
     /// Only the jobs in these states
     #[arg(long, value_name = "STATE", value_delimiter = ',', value_parser = STATES)]
     pub state: Vec<String>,
-    /// Only the jobs that were submitted since this time: a time ago such as 2d, or a time in UTC such as 2026-03-01
-    #[arg(long, value_name = "WHEN", value_parser = parse_point_in_time)]
-    pub since: Option<u64>,
+    /// Only the jobs that were submitted since this time: a time ago such as 2d, a date in UTC such as 2026-03-01, or
+    /// 2026-03-01T14:00+09:00
+    #[arg(long, value_name = "WHEN")]
+    pub since: Option<PointInTime>,
     /// Only the jobs that were submitted before this time, in the same forms
-    #[arg(long, value_name = "WHEN", value_parser = parse_point_in_time)]
-    pub before: Option<u64>,
+    #[arg(long, value_name = "WHEN")]
+    pub before: Option<PointInTime>,
 }
 
 impl FilterArgs {
@@ -44,26 +46,27 @@ impl FilterArgs {
         JobFilter {
             uid: self.user,
             states,
-            submitted_since_unix_ms: self.since,
-            submitted_before_unix_ms: self.before,
+            submitted_since_unix_ms: self.since.map(|point| point.unix_ms),
+            submitted_before_unix_ms: self.before.map(|point| point.unix_ms),
             ..JobFilter::default()
         }
     }
 }
 
 /// Returns the request for `homing jobs`. Without a filter it is one that agents of every release understand.
-pub(super) fn list_request(args: &JobsArgs) -> JobRequest {
+pub(super) fn list_request(args: &JobsArgs, job: Option<String>) -> JobRequest {
     if args.filter.is_empty() {
-        return JobRequest::List { job: args.job.clone(), all: args.all || args.usage };
+        return JobRequest::List { job, all: args.all || args.usage };
     }
     let FilterArgs { state, since, before, .. } = &args.filter;
     let only_active =
-        !(args.all || args.usage) && args.job.is_none() && state.is_empty() && since.or(*before).is_none();
-    JobRequest::Select(JobFilter { job: args.job.clone(), only_active, ..args.filter.to_filter() })
+        !(args.all || args.usage) && job.is_none() && state.is_empty() && since.or(*before).is_none();
+    JobRequest::Select(JobFilter { job, only_active, ..args.filter.to_filter() })
 }
 
 /// Cancels the unfinished jobs that match. They are the caller's own unless the filter names a user.
 pub(super) async fn cancel_matching(common: &CommonArgs, args: &FilterArgs) -> Result<(), Failure> {
+    PointInTime::warn_of_zone(common, [args.since, args.before]);
     let caller = rustix::process::geteuid().as_raw();
     let uid = args.user.unwrap_or(caller);
     if caller != 0 && uid != caller {
@@ -84,7 +87,7 @@ pub(super) async fn cancel_matching(common: &CommonArgs, args: &FilterArgs) -> R
     // Newest first: the end of a job can start a later one that waits for it, or for its cores.
     for row in rows.iter().rev() {
         match agent.request(&JobRequest::Cancel { job: row.id.clone() }).await {
-            Ok(_) => print_status(common, &describe_job(row)),
+            Ok(_) => print_status(common, &format!("cancelled {}", describe_job(row))),
             Err(failure) if failure.code == ExitCode::NoAgent => return Err(failure),
             Err(failure) => {
                 let has_finished = agent.find_job(&row.id).await.is_ok_and(|now| now.code.is_some());

@@ -1,24 +1,29 @@
 //! `homing logs`: copies a job's standard output to standard output, and its standard error to standard error.
 
-use std::io::{IsTerminal, Write};
+use std::collections::HashMap;
+use std::io::IsTerminal;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use machine::accounts::look_up_user_name;
+use cluster::queue::OsBytes;
+use jobs::output::{OutputChunk, Stream};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::job_client::JobClient;
-use protocol::api::jobs::{JobFilter, JobRequest, JobResponse, JobRow, TaskOutput};
+use protocol::api::jobs::{JobFilter, JobRow};
 use tokio::time::sleep;
-use transport::escape;
 
 use super::args::LogsArgs;
+use super::describe_job;
 use super::filter::Pages;
-use super::{describe_job, unexpected_reply};
 use crate::args::CommonArgs;
-use crate::output::{check_written, print_status, warn};
-use jobs::output::{OutputChunk, Stream};
+use crate::output::{print_status, warn};
+use reader::OutputReader;
 
+mod reader;
 mod tail;
+
+/// How much of each file has been shown, by its node and path. The attempts of a task share their files, and so can tasks.
+type ShownFiles = HashMap<(Option<String>, OsBytes), u64>;
 
 pub(crate) async fn print_job_output(common: &CommonArgs, args: LogsArgs) -> Result<(), Failure> {
     let mut agent = JobClient::connect(&common.agent_socket()).await?;
@@ -27,8 +32,9 @@ pub(crate) async fn print_job_output(common: &CommonArgs, args: LogsArgs) -> Res
     if std::io::stderr().is_terminal() {
         print_status(common, &describe_job(&row));
     }
+    let mut files = ShownFiles::new();
     if row.array.is_none() {
-        return show_task(common, &mut agent, &row, &args).await;
+        return show_task(common, &mut agent, &row, &args, &mut files).await;
     }
     let mut pages = Pages::new(JobFilter { job: Some(row.id), ..JobFilter::default() });
     let mut result = Ok(());
@@ -37,7 +43,7 @@ pub(crate) async fn print_job_output(common: &CommonArgs, args: LogsArgs) -> Res
             |task: &&JobRow| task.home.is_some() || task.attempt > 0 || (args.follow && task.code.is_none());
         for task in tasks.iter().filter(has_output) {
             print_status(common, &format!("==> {} <==", task.id));
-            match show_task(common, &mut agent, task, &args).await {
+            match show_task(common, &mut agent, task, &args, &mut files).await {
                 // Output that is gone, or a home that is down, must not hide the other tasks.
                 Err(failure) if matches!(failure.code, ExitCode::NotFound | ExitCode::NoAgent) => {
                     super::targets::print_and_replace_failure(common, &mut result, failure);
@@ -54,6 +60,7 @@ async fn show_task(
     agent: &mut JobClient,
     row: &JobRow,
     args: &LogsArgs,
+    files: &mut ShownFiles,
 ) -> Result<(), Failure> {
     let last = last_attempt(agent, row).await?;
     let mut offsets = [0; 2];
@@ -67,7 +74,7 @@ async fn show_task(
         }
     }
     let first = if args.last || args.tail.is_some() { last } else { 0 };
-    let incomplete = show_attempts(common, agent, row, first..=last, offsets, args.follow).await?;
+    let incomplete = show_attempts(common, agent, row, first..=last, offsets, args.follow, files).await?;
     let latest = if args.follow && row.code.is_none() { agent.find_job(&row.id).await.ok() } else { None };
     let JobRow { id, state, note, .. } = latest.as_ref().unwrap_or(row);
     if state == "lost" {
@@ -80,7 +87,9 @@ async fn show_task(
 pub(super) async fn follow_new_output(common: &CommonArgs, row: &JobRow) -> Result<(), Failure> {
     let mut agent = JobClient::connect(&common.agent_socket()).await?;
     let last = last_attempt(&mut agent, row).await?;
-    let incomplete = show_attempts(common, &mut agent, row, last..=last, [u64::MAX; 2], true).await?;
+    let incomplete =
+        show_attempts(common, &mut agent, row, last..=last, [u64::MAX; 2], true, &mut ShownFiles::new())
+            .await?;
     if let Some(failure) = incomplete {
         warn(common, &failure);
     }
@@ -94,7 +103,7 @@ async fn last_attempt(agent: &mut JobClient, row: &JobRow) -> Result<u32, Failur
 
 /// Prints the output of `attempts`, starting at `offsets` in the streams of the first one. With `follow`, also
 /// prints what the last attempt still writes, and the output of later attempts. Returns why the output is
-/// incomplete, if the home could not store all of it.
+/// incomplete, if the home could not store or read all of it.
 async fn show_attempts(
     common: &CommonArgs,
     agent: &mut JobClient,
@@ -102,15 +111,37 @@ async fn show_attempts(
     attempts: RangeInclusive<u32>,
     mut offsets: [u64; 2],
     follow: bool,
+    files: &mut ShownFiles,
 ) -> Result<Option<Failure>, Failure> {
     let (mut attempt, last) = attempts.into_inner();
     let (mut missing, mut dropped_bytes) = (None, 0);
     loop {
-        let should_note_redirect = attempt == last;
-        let reader =
-            |stream, offset| OutputReader { should_note_redirect, ..OutputReader::new(row, stream, offset) };
-        let mut readers = [reader(Stream::Out, offsets[0]), reader(Stream::Err, offsets[1])];
-        let is_retried = match show_attempt(common, agent, &mut readers, attempt, follow).await {
+        let mut readers = [0, 1].map(|at| OutputReader::new(row, Stream::ALL[at], offsets[at]));
+        let shown = async {
+            for reader in &mut readers {
+                let end = reader.fetch(agent, Some(attempt), u64::MAX).await?;
+                // Stop at the current end of the output, since the job could keep writing forever.
+                reader.stop_offset = (!follow).then_some(end.chunk.offset);
+                let Some(path) = end.file else { continue };
+                let shown = files.get(&(row.home.clone(), path.clone())).copied();
+                reader.offset = shown.unwrap_or(reader.offset.min(end.chunk.offset));
+                // A file has the output of all attempts, and is shown with the last one.
+                (reader.file, reader.is_done) = (Some(path), attempt < last);
+                // After an error the file's end is unknown, which only a reader that follows it from its start can do without.
+                reader.is_done |= end.file_error.is_some() && (!follow || offsets != [0; 2]);
+                reader.file_error = end.file_error;
+                if shown.is_none() && attempt == last {
+                    reader.mention_file(common);
+                }
+            }
+            show_attempt(common, agent, &mut readers, attempt).await
+        };
+        let shown = shown.await;
+        // If both streams have one file, standard output shows it.
+        for reader in readers.iter().rev().filter(|_| attempt >= last) {
+            files.extend(reader.file.clone().map(|path| ((row.home.clone(), path), reader.offset)));
+        }
+        let is_retried = match shown {
             // The output or the home of an earlier attempt may be gone, which must not hide the later ones.
             Err(failure) if matches!(failure.code, ExitCode::NotFound | ExitCode::NoAgent) => {
                 if attempt >= last && !last_attempt(agent, row).await.is_ok_and(|last| attempt < last) {
@@ -131,6 +162,7 @@ async fn show_attempts(
                 Failure::new(ExitCode::NotFound, format!("the output of job {} is incomplete", row.id), why)
                     .with_advice("free space at that node, and submit the job again")
             });
+            let incomplete = incomplete.or_else(|| readers.iter().find_map(OutputReader::file_failure));
             let Some(missing) = missing else { return Ok(incomplete) };
             incomplete.inspect(|failure| warn(common, failure));
             return Err(missing);
@@ -146,114 +178,29 @@ async fn show_attempt(
     agent: &mut JobClient,
     readers: &mut [OutputReader<'_>; 2],
     attempt: u32,
-    follow: bool,
 ) -> Result<bool, Failure> {
-    if !follow {
-        // Stop at the current end of the output, since the job could keep writing forever.
-        for reader in &mut *readers {
-            reader.stop_offset = Some(reader.fetch(agent, Some(attempt), u64::MAX).await?.chunk.offset);
-        }
-    }
+    let mut will_retry = false;
     loop {
         let mut has_new_output = false;
-        let mut will_retry = false;
-        for reader in readers.iter_mut().filter(|reader| !reader.is_done) {
+        for reader in readers.iter_mut().filter(|reader| reader.needs_chunk()) {
             let output = reader.fetch(agent, Some(attempt), reader.offset).await?;
             will_retry |= output.will_retry;
-            has_new_output |= reader.print_chunk(common, output)?;
+            reader.receive(common, output);
+            has_new_output |= reader.has_pending();
         }
-        if readers.iter().all(|reader| reader.is_done) {
+        let [out, err] = &mut *readers;
+        while out.print_due(err)? | err.print_due(out)? {
+            has_new_output = true;
+        }
+        // The order is lost with output that was dropped.
+        if !has_new_output && (out.print_next()? || err.print_next()?) {
+            continue;
+        }
+        if readers.iter().all(|reader| reader.is_done && !reader.has_pending()) {
             return Ok(will_retry);
         }
         if !has_new_output {
             sleep(OUTPUT_POLL_INTERVAL).await;
-        }
-    }
-}
-
-/// One output stream of one attempt to run a task, with the current read position.
-struct OutputReader<'a> {
-    /// The task's ID in numeric form. The job's name is not used, since another job could take it before all output is
-    /// shown.
-    job: &'a str,
-    stream: Stream,
-    offset: u64,
-    /// Offset at which to stop, even if there is more output.
-    stop_offset: Option<u64>,
-    is_done: bool,
-    /// Bytes of the attempt's output that did not fit on the home's disk.
-    dropped_bytes: u64,
-    /// Whether the user has yet to be told if the job's output goes to a file, where `homing logs` cannot show it.
-    should_note_redirect: bool,
-    /// Whether to escape control characters: another user's job must not control the reader's terminal.
-    escapes_controls: bool,
-}
-
-impl<'a> OutputReader<'a> {
-    fn new(row: &'a JobRow, stream: Stream, offset: u64) -> OutputReader<'a> {
-        let is_terminal = match stream {
-            Stream::Out => std::io::stdout().is_terminal(),
-            Stream::Err => std::io::stderr().is_terminal(),
-        };
-        OutputReader {
-            job: &row.id,
-            stream,
-            offset,
-            stop_offset: None,
-            is_done: false,
-            dropped_bytes: 0,
-            should_note_redirect: true,
-            escapes_controls: is_terminal
-                && row.user != look_up_user_name(rustix::process::geteuid().as_raw()),
-        }
-    }
-
-    async fn fetch(
-        &self,
-        agent: &mut JobClient,
-        attempt: Option<u32>,
-        offset: u64,
-    ) -> Result<TaskOutput, Failure> {
-        let request = JobRequest::Output { job: self.job.to_owned(), attempt, stream: self.stream, offset };
-        match agent.request(&request).await? {
-            JobResponse::Output(output) => Ok(*output),
-            other => Err(unexpected_reply(&other)),
-        }
-    }
-
-    /// Prints the next chunk of the job's output. Returns whether it contained any bytes.
-    fn print_chunk(&mut self, common: &CommonArgs, output: TaskOutput) -> Result<bool, Failure> {
-        let TaskOutput { chunk, is_finished, file, dropped_bytes, .. } = output;
-        if let Some(path) = file.filter(|_| self.should_note_redirect) {
-            let path = String::from_utf8_lossy(&path);
-            print_status(common, &format!("{} goes to {path}", self.stream_name()));
-            self.should_note_redirect = false;
-        }
-        if chunk.offset > self.offset {
-            let (gap, name) = (chunk.offset - self.offset, self.stream_name());
-            print_status(common, &format!("{gap} bytes of {name} were dropped: only the end is kept"));
-        }
-        self.dropped_bytes = dropped_bytes;
-        self.is_done = is_finished || self.stop_offset.is_some_and(|until| self.offset >= until);
-        self.offset = chunk.offset + chunk.bytes.len() as u64;
-        self.write(&chunk.bytes)?;
-        Ok(!chunk.bytes.is_empty())
-    }
-
-    fn write(&self, bytes: &[u8]) -> Result<(), Failure> {
-        let escaped = self.escapes_controls.then(|| escape::sanitize_lines(&String::from_utf8_lossy(bytes)));
-        let bytes = escaped.as_ref().map_or(bytes, String::as_bytes);
-        let written = match self.stream {
-            Stream::Out => std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush()),
-            Stream::Err => std::io::stderr().write_all(bytes),
-        };
-        check_written(written, "cannot write the output")
-    }
-
-    fn stream_name(&self) -> &'static str {
-        match self.stream {
-            Stream::Out => "standard output",
-            Stream::Err => "standard error",
         }
     }
 }

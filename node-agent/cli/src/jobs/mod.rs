@@ -17,11 +17,13 @@ use super::{
     OrFail, WATCH_INTERVAL, connect, print_status, print_table, print_versioned, run_or_repeat_verb,
     use_colour,
 };
+use crate::values::{self, PointInTime};
 use args::{CancelArgs, JobListArgs, JobsArgs, KillArgs, UpdateArgs};
 use render::render_jobs;
 
 pub mod args;
 mod batch;
+mod environment;
 mod failures;
 mod file;
 pub mod filter;
@@ -54,24 +56,33 @@ struct JobsJson<'a> {
 }
 
 pub(super) fn list_jobs(common: &CommonArgs, args: &JobsArgs) -> Result<(), Failure> {
+    PointInTime::warn_of_zone(common, [args.filter.since, args.filter.before]);
+    let jobs = values::expand_task_ranges(args.jobs.clone());
     run_or_repeat_verb(common, args.watch.then_some(WATCH_INTERVAL), async || {
         let mut client = connect(common).await?;
-        let response = send_job_request(&mut client, filter::list_request(args)).await?;
-        let JobResponse::Rows { rows, more } = response else { return Err(unexpected_reply(&response)) };
+        let (mut rows, mut more) = (Vec::new(), 0);
+        for job in jobs.iter().cloned().map(Some).chain(jobs.is_empty().then_some(None)) {
+            let response = send_job_request(&mut client, filter::list_request(args, job)).await?;
+            let JobResponse::Rows { rows: page, more: omitted } = response else {
+                return Err(unexpected_reply(&response));
+            };
+            rows.extend(page);
+            more = omitted.saturating_add(more);
+        }
         if args.json {
             print_versioned(&JobsJson { jobs: &rows, more })?;
         } else {
             let render = if args.usage { usage::render_usage } else { render_jobs };
             print_table(common, args.watch, &render(&rows, use_colour(common.color)))?;
             // Scripts rely on a table that has one line for each row, so this goes to stderr.
-            if args.usage && args.job.is_some() {
+            if args.usage && !jobs.is_empty() {
                 usage::report_lines(&rows).iter().flatten().for_each(|line| print_status(common, line));
             }
             if more > 0 {
                 print_status(common, &format!("and {more} more, not shown"));
             }
         }
-        if args.job.is_none() && !args.all && !args.usage && !args.json && args.filter.is_empty() {
+        if jobs.is_empty() && !args.all && !args.usage && !args.json && args.filter.is_empty() {
             failures::mention_recent(common, &mut client).await;
         }
         Ok(())
@@ -115,7 +126,9 @@ pub(super) async fn requeue_jobs(common: &CommonArgs, args: JobListArgs) -> Resu
 
 pub(super) async fn update_jobs(common: &CommonArgs, args: UpdateArgs) -> Result<(), Failure> {
     let time_limit = args.time_limit.map(|limit| JobChange::TimeLimit(limit.0));
-    let changes = [time_limit, args.priority.map(JobChange::Priority), args.begin.map(JobChange::Begin)];
+    let memory = args.mem.map(|size| JobChange::Memory(size.bytes_with_warning(common)));
+    let (priority, begin) = (args.priority.map(JobChange::Priority), args.begin.map(JobChange::Begin));
+    let changes = [time_limit, priority, begin, args.cpus.map(JobChange::Cpus), memory];
     let request = |job| JobRequest::Update { job, changes: changes.into_iter().flatten().collect() };
     apply_to_jobs(common, args.jobs, VerbReversibility::Reversible, request).await
 }
@@ -168,8 +181,9 @@ struct WaitJson<'a> {
 pub(super) async fn wait_for_jobs(common: &CommonArgs, jobs: Vec<String>, json: bool) -> Result<u8, Failure> {
     let mut agent = JobClient::connect(&common.agent_socket()).await?;
     let mut status = 0;
-    for job in jobs {
-        let finished = agent.wait_for_job(&job, |row| print_status(common, &describe_job(row))).await;
+    for job in values::expand_task_ranges(jobs) {
+        let announce = |row: &JobRow| print_status(common, &format!("waiting for {}", describe_job(row)));
+        let finished = agent.wait_for_job(&job, announce).await;
         if json && let Ok(row) = &finished {
             print_versioned(&WaitJson { job: row })?;
         }

@@ -32,10 +32,15 @@ pub struct OptionArgs {
     /// Run the job only on nodes that have these labels
     #[arg(long, value_name = "LABEL", value_delimiter = ',')]
     pub label: Vec<String>,
+    /// Run this shell command as a job of its own when the job has finished, however it has ended; it gets
+    /// HOMING_ENDED_JOB, HOMING_ENDED_STATE, HOMING_ENDED_CAUSE and HOMING_ENDED_CODE
+    #[arg(long, value_name = "COMMAND")]
+    pub on_end: Option<String>,
 }
 
 /// The processes of a task that get a signal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Recipients {
     /// The job's own program, which is usually a shell
     Shell,
@@ -58,7 +63,8 @@ impl From<Recipients> for SignalTarget {
 impl OptionArgs {
     /// Copies from `defaults` each setting that these flags lack.
     pub(super) fn fill_unset(&mut self, defaults: OptionArgs) {
-        let OptionArgs { job_name, hold, begin, signal, signal_to, append, label } = defaults;
+        let OptionArgs { job_name, hold, begin, signal, signal_to, append, label, on_end } = defaults;
+        self.on_end = self.on_end.take().or(on_end);
         self.job_name = self.job_name.take().or(job_name);
         (self.hold, self.append) = (self.hold || hold, self.append || append);
         self.begin = self.begin.or(begin);
@@ -79,6 +85,7 @@ impl OptionArgs {
             early_signal: self.signal.map(early).or(defaults.early_signal),
             appends_output: self.append || defaults.appends_output,
             labels: self.label,
+            end_hook: self.on_end,
             ..defaults
         }
     }
@@ -96,7 +103,7 @@ pub(super) fn parse_begin(text: &str) -> Result<u64, ValueError> {
     begin.ok_or_else(|| ValueError::Begin(text.to_owned()))
 }
 
-fn parse_early_signal(text: &str) -> Result<(i32, Duration), ValueError> {
+pub(super) fn parse_early_signal(text: &str) -> Result<(i32, Duration), ValueError> {
     let (signal, before) = text.split_once('@').ok_or_else(|| ValueError::EarlySignal(text.to_owned()))?;
     let signal = slurm::values::parse_signal(signal).ok_or_else(|| ValueError::Signal(signal.to_owned()))?;
     Ok((signal, values::parse_duration(before)?))

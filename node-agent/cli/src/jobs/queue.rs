@@ -133,8 +133,8 @@ fn setting_changes(common: &CommonArgs, args: &SetArgs) -> Vec<SettingChange> {
 }
 
 async fn check_nodes_exist(common: &CommonArgs, nodes: &[String]) -> Result<(), Failure> {
-    let response = send_job_request(&mut connect(common).await?, JobRequest::Capacity).await?;
-    let JobResponse::Capacity(capacity) = response else { return Err(unexpected_reply(&response)) };
+    let capacity =
+        protocol::api::job_client::JobClient::connect(&common.agent_socket()).await?.capacity().await?;
     let unknown = nodes.iter().find(|name| capacity.nodes.iter().all(|node| node.name != **name));
     unknown.map_or(Ok(()), |name| {
         let failure =

@@ -103,6 +103,8 @@ fn private_lines(job: &RequestDetails) -> Vec<Line> {
         ("stdin", job.stdin.clone()),
         ("stdout", job.stdout.clone()),
         ("stderr", job.stderr.clone()),
+        ("on-end", job.end_hook.clone()),
+        ("interactive", job.is_interactive.then(|| "yes".to_owned())),
         ("account", job.account.clone()),
         ("comment", job.comment.clone()),
     ]

@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::io::IsTerminal;
+use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use cluster::queue::{
     ExecEnvironment, GPU_RESOURCE, Home, JobOptions, JobOwner, JobSpec, OsBytes, ProgramSpec, TaskArray,
 };
-use itertools::Itertools;
+use console::Console;
 use machine::exit::{ExitCode, Failure};
 use migration::cpu::TUNABLES;
 use protocol::api::job_client::JobClient;
@@ -19,15 +20,13 @@ use serde::Serialize;
 use slurm::batch::variables;
 
 use super::args::{RerunArgs, SubmitArgs};
-use super::file::{self, CommandLine, JobFile};
+use super::environment::{dropped_variables_warning, job_environment};
+use super::file::{self, merge_job_file};
 use super::script::variables::NamedVariables;
 use super::script::{AppliedScript, stored};
 use super::{batch, outputs, preflight, script};
 use crate::args::CommonArgs;
 use crate::{OrFail, print_report, print_status, values};
-
-/// Environment variables, as names and values.
-type EnvVars = Vec<(OsBytes, OsBytes)>;
 
 /// How a job depends on Slurm's variables.
 #[derive(Default)]
@@ -39,9 +38,15 @@ struct SlurmUse {
 
 pub(crate) async fn submit_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<u8, Failure> {
     let (is_json, waits, is_named_by_flag) = (args.json, args.wait, args.name.is_some());
-    args.time_limit = args.time_limit.or(args.time);
+    args.time_limit = args.time_limit.or(args.time.map(Into::into));
+    let is_interactive = args.interactive;
+    if is_interactive && args.command.is_empty() {
+        args.command
+            .push(std::env::var_os("SHELL").filter(|shell| !shell.is_empty()).unwrap_or("/bin/sh".into()));
+    }
     let (mut job, slurm) = build_job(common, args)?;
     preflight::warnings(&job.spec).iter().for_each(|warning| print_status(common, warning));
+    dropped_variables_warning(&job.spec.setting.env).inspect(|warning| print_status(common, warning));
     if common.timeout.is_some() && job.spec.time_limit_ms.is_none() {
         let warning = "--timeout limits only how long this command waits; to limit the job, use --time-limit";
         print_status(common, warning);
@@ -49,12 +54,30 @@ pub(crate) async fn submit_job(common: &CommonArgs, mut args: SubmitArgs) -> Res
     if slurm.is_requested && !is_named_by_flag {
         let_name_repeat(common, &mut job.spec).await?;
     }
+    if is_interactive {
+        return run_interactively(common, Box::new(job), &slurm).await;
+    }
     queue_job(common, Box::new(job), &slurm, is_json, waits).await
+}
+
+/// Submits a job whose streams are those of this command, and returns its exit status.
+async fn run_interactively(
+    common: &CommonArgs,
+    mut job: Box<NewJob>,
+    slurm: &SlurmUse,
+) -> Result<u8, Failure> {
+    let console = Console::open(&common.agent_socket(), &crate::port::ports_root(common)).await?;
+    console.assign_to(&mut job.spec);
+    let (job, warnings) = send_submission(common, job, slurm).await?;
+    warnings.iter().for_each(|warning| print_status(common, warning));
+    let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
+    console.attach(job, has_terminal, |text| print_status(common, text)).await
 }
 
 /// Submits an earlier job again. It is an ordinary submission, so it gets the caller's current groups and limits.
 pub(crate) async fn rerun_job(common: &CommonArgs, args: RerunArgs) -> Result<u8, Failure> {
     let mut job = fetch_description(common, args.job, args.failed).await?;
+    job.after = args.after;
     if let Some(warning) = stored::prepare_rerun(&mut job.spec, args.current_script)? {
         print_status(common, &warning);
     }
@@ -240,7 +263,7 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<(NewJob, Slurm
         resources: requested_resources(args.gpus, args.resource),
         nodes: args.node,
         not_nodes: args.not_node,
-        time_limit_ms: args.time_limit.map(|limit| u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)),
+        time_limit_ms: args.time_limit.map(|limit| super::options::to_ms(limit.time_with_warning(common))),
         retries: args.retries.unwrap_or(defaults.retries),
         restart: args.restart.unwrap_or(defaults.restart),
         setting: ExecEnvironment {
@@ -276,72 +299,6 @@ fn requested_resources(gpus: Option<u32>, others: Vec<(String, u32)>) -> BTreeMa
     resources.extend(others.into_iter().chain(gpus.map(|count| (GPU_RESOURCE.to_owned(), count))));
     resources.retain(|_, count| *count > 0);
     resources
-}
-
-/// Fills in the settings that no flag has set from a job file. Returns its program and environment variables.
-fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, EnvVars) {
-    let command = match file.command {
-        CommandLine::Words(words) => words.into_iter().map(String::into_bytes).collect(),
-        CommandLine::Line(line) => vec![b"/bin/sh".to_vec(), b"-c".to_vec(), line.into_bytes()],
-    };
-    args.name = args.name.take().or(file.name.map(|name| name.0));
-    args.array = args.array.take().or(file.array.map(|array| array.0));
-    args.priority = args.priority.or(file.priority.and_then(|priority| u8::try_from(priority.0).ok()));
-    args.cpus = args.cpus.or(file.cpus);
-    // The last request for a resource applies, so those of the flags go after those of the file.
-    let in_file = file.resource.into_iter().map(|request| request.0);
-    let in_file = in_file.chain(file.gpus.map(|count| (GPU_RESOURCE.to_owned(), count)));
-    args.resource = in_file.chain(std::mem::take(&mut args.resource)).collect();
-    args.mem = args.mem.or(file.mem.map(|mem| mem.0));
-    args.mem_limit = args.mem_limit.or(file.mem_limit.map(|limit| limit.0));
-    args.home = args.home.take().or(file.home.map(|home| home.0));
-    args.time_limit = args.time_limit.or(file.time_limit.map(|limit| limit.0));
-    args.retries = args.retries.or(file.retries.map(|retries| retries.0));
-    args.restart = args.restart.or(file.restart.map(|restart| restart.0));
-    args.workdir = args.workdir.take().or(file.workdir.map(|path| path.0.into()));
-    args.stdin = args.stdin.take().or(file.stdin.map(|path| path.0.into()));
-    args.stdout = args.stdout.take().or(file.stdout.map(|path| path.into_inner().0.into()));
-    args.stderr = args.stderr.take().or(file.stderr.map(|path| path.into_inner().0.into()));
-    args.env_all |= file.env_all;
-    args.no_file_cache |= file.no_file_cache;
-    args.no_recovery |= file.no_recovery;
-    let fill_if_empty = |flags: &mut Vec<String>, names: Vec<String>| {
-        if flags.is_empty() {
-            *flags = names;
-        }
-    };
-    fill_if_empty(&mut args.after, file.after.into_iter().map(|job| job.0).collect());
-    fill_if_empty(&mut args.after_any, file.after_any.into_iter().map(|job| job.0).collect());
-    fill_if_empty(&mut args.node, file.node.into_iter().map(|name| name.0).collect());
-    fill_if_empty(&mut args.not_node, file.not_node.into_iter().map(|name| name.into_inner().0).collect());
-    let env = file.env.into_iter().map(|(key, value)| (key.0.into(), value.0.into())).collect();
-    (ProgramSpec::Command(command), env)
-}
-
-/// Builds the job's environment. It has this process's basic variables (or `all` of them), those of the job file and
-/// those of the `--env` flags. Later definitions of a variable replace earlier ones.
-fn job_environment(
-    all: bool,
-    is_for_slurm: bool,
-    file_env: EnvVars,
-    flags: &[OsString],
-) -> Result<EnvVars, Failure> {
-    let own = variables::inherited(all, is_for_slurm);
-    let mut env = own.map(|(key, value)| (key.into_vec(), value.into_vec())).chain(file_env).collect_vec();
-    for flag in flags {
-        let text = flag.as_bytes();
-        if let Some(at) = text.iter().position(|byte| *byte == b'=') {
-            env.push((text[..at].to_vec(), text[at + 1..].to_vec()));
-        } else if let Some(value) = std::env::var_os(flag) {
-            env.push((text.to_vec(), value.into_vec()));
-        } else {
-            let what = format!("cannot copy the environment variable {}", flag.display());
-            let failure = Failure::new(ExitCode::Usage, what, "the variable is not set");
-            return Err(failure.with_advice("give it as KEY=VALUE"));
-        }
-    }
-    let is_last = |at: &usize| !env[at + 1..].iter().any(|(later, _)| *later == env[*at].0);
-    Ok((0..env.len()).filter(is_last).map(|at| env[at].clone()).collect())
 }
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ pub(super) async fn apply_to_jobs(
 ) -> Result<(), Failure> {
     let mut client = connect(common).await?;
     let mut result = Ok(());
-    for job in jobs {
+    for job in crate::values::expand_task_ranges(jobs) {
         let applied = apply_to_job(common, &mut client, &job, effect, &request).await;
         applied.unwrap_or_else(|failure| print_and_replace_failure(common, &mut result, failure));
     }

@@ -8,11 +8,11 @@ use machine::exit::{ExitCode, Failure};
 use machine::{cgroup, priority};
 use ports::relay::RelaySettings;
 use ports::servers::{self, queue::QueueLimits};
-use protocol::api::Request;
+use protocol::api::port_directory;
 use serde::Serialize;
 
 use super::args::CommonArgs;
-use super::{OrFail, block_on, print_report, request_agent, run_verb};
+use super::{OrFail, block_on, print_report, run_verb};
 use crate::output::start_bounded_logging;
 use agent::hardening;
 use args::PortVerb;
@@ -74,28 +74,15 @@ pub(super) fn run_relay(settings: &str) -> Result<(), Failure> {
 }
 
 /// Returns the root directory of all ports, which has a subdirectory for each home.
-fn ports_root(common: &CommonArgs) -> PathBuf {
+pub(crate) fn ports_root(common: &CommonArgs) -> PathBuf {
     let root = common.dirs().ports_root();
     std::path::absolute(&root).unwrap_or(root)
 }
 
 /// Returns the caller's port directory relative to the root: `HOME/USER`, or `HOME` for root.
 fn own_ports_dir(common: &CommonArgs) -> Result<PathBuf, Failure> {
-    let link = ports_root(common).join(homing_port::user_link(rustix::process::geteuid().as_raw()));
-    if !link.exists() {
-        // The agent creates a user's directory on their first request of any kind.
-        block_on(request_agent(common, &Request::Events { after: u64::MAX }))??;
-    }
-    let relative_to_root = || {
-        let (directory, root) = (link.canonicalize()?, ports_root(common).canonicalize()?);
-        Ok(directory.strip_prefix(root).map_err(io::Error::other)?.to_owned())
-    };
-    relative_to_root().map_err(|error: io::Error| {
-        let what = format!("cannot find your port directory in {}", ports_root(common).display());
-        Failure::new(ExitCode::Failed, what, error).with_advice(
-            "use the same --run-dir as the agent, or restart the agent if it is older than this command",
-        )
-    })
+    let uid = rustix::process::geteuid().as_raw();
+    block_on(port_directory::find(&common.agent_socket(), &ports_root(common), uid))?
 }
 
 /// Converts an I/O error on a port into a failure with a suggested next step.

@@ -18,9 +18,10 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
+use jobs::start::end_like;
 use machine::pid::LocalPid;
 use machine::sys::namespaces::{fork_child, wait_child};
-use machine::sys::{confine, signal, spawn};
+use machine::sys::{signal, spawn};
 use nix::sys::signal::{SigSet, SigmaskHow};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -125,17 +126,6 @@ fn take_merged_signals(link: &mut Link) -> io::Result<Vec<SentSignal>> {
 }
 
 const MERGE_TIME: Duration = Duration::from_millis(10);
-
-/// Dies of the signal in `status`, or returns the code to exit with.
-fn end_like(status: ExitStatus) -> u8 {
-    if let Some(number) = status.signal() {
-        // A core dump of this process would replace the program's.
-        let _ = confine::set_not_dumpable();
-        signal::raise_with_default_action(number);
-    }
-    let code = status.code().or(status.signal().map(|number| 128 + number));
-    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)
-}
 
 /// A message on the link: a signal that the front has received, or one with which it must stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -62,7 +62,7 @@ struct StreamTail {
     /// The offset in the stream that follows `bytes`.
     end: u64,
     is_finished: bool,
-    /// Why some or all of the stream is not stored.
+    /// The stream's file, or why a part of it is not stored.
     note: Option<String>,
 }
 
@@ -82,6 +82,10 @@ impl StreamTail {
             *self = StreamTail { attempt: latest.attempt, ..StreamTail::new(self.stream) };
         }
         let stream_end = latest.chunk.offset;
+        // A file can be truncated.
+        if stream_end < self.end && latest.file_error.is_none() {
+            (self.bytes, self.end) = (Vec::new(), 0);
+        }
         while self.end < stream_end {
             let start = self.end.max(stream_end.saturating_sub(STREAM_BYTES_MAX as u64));
             let chunk = read(Some(self.attempt), start).await?.chunk;
@@ -102,7 +106,11 @@ impl StreamTail {
             Stream::Err => "standard error",
         };
         self.note = match (latest.file, latest.dropped_bytes) {
-            (Some(path), _) => Some(format!("{name} goes to {}", String::from_utf8_lossy(&path))),
+            (Some(path), _) => {
+                let error =
+                    latest.file_error.map(|why| format!(", which cannot be read {why}")).unwrap_or_default();
+                Some(format!("{name} goes to {}{error}", String::from_utf8_lossy(&path)))
+            }
             // The count is for both streams.
             (None, dropped @ 1..) if self.stream == Stream::Out => Some(format!(
                 "{dropped} bytes of output could not be kept: the disk of the job's home was full"
@@ -173,7 +181,7 @@ mod tests {
             let start = usize::try_from(offset).unwrap().min(text.len());
             let bytes = text.as_bytes()[start..text.len().min(start + 50_000)].to_vec();
             total += bytes.len();
-            let chunk = OutputChunk { offset: start as u64, bytes };
+            let chunk = OutputChunk { offset: start as u64, bytes, turns: Vec::new() };
             Ok(TaskOutput {
                 chunk,
                 attempt,
@@ -181,6 +189,7 @@ mod tests {
                 will_retry: false,
                 file: None,
                 dropped_bytes: 0,
+                file_error: None,
             })
         };
         tail.update(read).await.unwrap();

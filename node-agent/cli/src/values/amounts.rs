@@ -82,11 +82,49 @@ impl FromStr for MemorySize {
     }
 }
 
+/// A time limit from the command line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimeLimit {
+    time: Duration,
+    has_unit: bool,
+}
+
+impl TimeLimit {
+    /// Returns the time, and prints a warning if the user may mean minutes, as in Slurm.
+    pub(crate) fn time_with_warning(self, common: &CommonArgs) -> Duration {
+        let seconds = self.time.as_secs();
+        if !self.has_unit && seconds <= PLAUSIBLE_MINUTES_MAX {
+            print_status(
+                common,
+                &format!("the time limit is {seconds} seconds; for minutes, write {seconds}m"),
+            );
+        }
+        self.time
+    }
+}
+
+impl From<Duration> for TimeLimit {
+    fn from(time: Duration) -> TimeLimit {
+        TimeLimit { time, has_unit: true }
+    }
+}
+
+impl FromStr for TimeLimit {
+    type Err = ValueError;
+
+    fn from_str(text: &str) -> Result<TimeLimit, ValueError> {
+        Ok(TimeLimit { time: parse_duration(text)?, has_unit: !is_number(text.trim()) })
+    }
+}
+
 fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 const DURATION_MAX: Duration = Duration::from_secs(366 * 86_400);
+
+/// A time limit up to this number that has no unit causes a warning.
+const PLAUSIBLE_MINUTES_MAX: u64 = 240;
 
 /// A memory size below this many bytes that has no unit causes a warning, since the user probably meant MiB.
 const PLAUSIBLE_MEMORY_BYTES_MIN: u64 = 1 << 20;

@@ -39,6 +39,18 @@ pub struct Totals {
     pub peak_memory_bytes: u64,
     /// Number of migrations.
     pub migrations: u64,
+    /// The reservations, which are recorded from storage format 3 on. `homing report` prints them as separate fields.
+    #[serde(default, with = "transport::wire::added", skip_serializing_if = "crate::format::is_default")]
+    pub reserved: ReservedTime,
+}
+
+/// The sums of reservations, each multiplied by the run time of its attempt.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReservedTime {
+    /// Cores times milliseconds.
+    pub core_ms: u64,
+    /// GPUs times milliseconds.
+    pub gpu_ms: u64,
 }
 
 impl Totals {
@@ -51,6 +63,8 @@ impl Totals {
         self.cpu_ms = self.cpu_ms.saturating_add(other.cpu_ms);
         self.peak_memory_bytes = self.peak_memory_bytes.max(other.peak_memory_bytes);
         self.migrations = self.migrations.saturating_add(other.migrations);
+        self.reserved.core_ms = self.reserved.core_ms.saturating_add(other.reserved.core_ms);
+        self.reserved.gpu_ms = self.reserved.gpu_ms.saturating_add(other.reserved.gpu_ms);
     }
 }
 

@@ -16,9 +16,14 @@ use super::{
 use crate::StorageFormat;
 
 impl Queue {
-    /// Adds a valid job to the queue under the next job number, after evicting finished jobs to make room.
+    /// Adds a job to the queue if it is valid and there is room.
     pub(super) fn submit(&mut self, submission: Submission) -> Result<Reply, Refused> {
         let spec_bytes = self.check_submission(&submission)?;
+        Ok(Reply::Submitted { job: self.add_job(submission, spec_bytes) })
+    }
+
+    /// Adds a job under the next job number, which it returns, after evicting finished jobs to make room.
+    pub(super) fn add_job(&mut self, submission: Submission, spec_bytes: usize) -> u64 {
         let Submission { owner, origin, spec, at_unix_ms } = submission;
         self.evict_finished_jobs(owner.uid, job_bytes_max(spec_bytes, spec.task_count()));
         self.last_job_id += 1;
@@ -58,7 +63,7 @@ impl Queue {
         }
         self.jobs.insert(id, Arc::new(job));
         self.unfinished.insert(id);
-        Ok(Reply::Submitted { job: id })
+        id
     }
 
     /// Validates a submission and returns the encoded size of its description.
@@ -97,9 +102,9 @@ impl Queue {
     }
 
     /// Updates a job after one of its tasks has ended. If the job has finished, its dependents are released or
-    /// cancelled.
+    /// cancelled, and its hook is submitted.
     pub(super) fn finish_job_if_done(&mut self, id: u64, at_unix_ms: u64) {
-        let mut to_check = vec![id];
+        let (mut to_check, mut with_hooks) = (vec![id], Vec::new());
         while let Some(id) = to_check.pop() {
             let has_just_finished = |job: &&mut Job| job.is_finished() && job.finished_at_unix_ms.is_none();
             let Some(job) = self.job_mut(id).filter(has_just_finished) else { continue };
@@ -108,6 +113,7 @@ impl Queue {
             let (uid, name, unfinished_bytes, bytes) =
                 (job.owner.uid, job.spec.name.clone(), job.reserved_bytes(), job.stored_bytes());
             self.unfinished.remove(&id);
+            with_hooks.extend(self.job(id).filter(|job| job.spec.options.end_hook.is_some()).cloned());
             if let Some(user) = self.users.get_mut(&uid) {
                 user.unfinished_count -= 1;
                 user.unfinished_bytes = user.unfinished_bytes.saturating_sub(unfinished_bytes);
@@ -129,6 +135,7 @@ impl Queue {
                 }
             }
         }
+        with_hooks.iter().for_each(|job| self.submit_end_hook(job, at_unix_ms));
     }
 
     /// Cancels all waiting tasks of a job.
@@ -198,7 +205,8 @@ impl Submission {
         let size_max =
             SPEC_BYTES_MAX + self.spec.options.script.as_ref().map_or(0, |script| script.text.len());
         // A description without added fields has the same size in every format, and for every release.
-        match encoded.and_then(|()| wire::stored::added_bytes(&self.spec)).map(|added| bytes.len() + added) {
+        let added = encoded.and_then(|()| wire::stored::added_bytes(&self.spec));
+        match added.map(|added| bytes.len() + added + self.spec.end_hook_extra_bytes()) {
             Ok(size) if size <= size_max => Ok((size, job_bytes_max(size, self.spec.task_count()))),
             size => Err(Refused::TooLong { bytes: size.unwrap_or(bytes.len()) }),
         }

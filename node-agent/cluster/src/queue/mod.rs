@@ -36,6 +36,7 @@ use crate::StorageFormat;
 mod array;
 mod command;
 mod device;
+mod end_hook;
 mod gain;
 mod job;
 mod ledger;
@@ -61,15 +62,18 @@ mod usage;
 pub use array::{ARRAY_TASKS_MAX, ArrayError, TaskArray};
 pub use command::{Command, Refused, Reply, Submission};
 pub use device::SHAREABLE_OUTPUT_PATHS;
+pub use end_hook::END_HOOK_TIME_LIMIT_MS;
 pub use gain::{GainBasis, RunCoverage, RunObstacle};
 pub use job::{
     AttemptEnd, CANCELLED_EXIT_CODE, Job, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskMarks, TaskState,
 };
-pub use ledger::{Ledger, Totals, hour_start};
+pub use ledger::{Ledger, ReservedTime, Totals, hour_start};
 pub use memory::{GuestReservation, HomeWait, MemoryPlace};
 pub use options::{EarlySignal, JobOptions, SignalTarget};
 pub use reserve::{QueueUsage, leaves_reserved_capacity};
-pub use resources::{DEVICES_MAX, Devices, GPU_RESOURCE, check_devices, check_resource_name};
+pub use resources::{
+    DEVICES_MAX, Devices, GPU_RESOURCE, check_devices, check_resource_name, describe_devices,
+};
 pub use rules::{RuleViolation, SubmissionRules, WHOLE_CLUSTER_PARTITION, check_label};
 pub use script::{SCRIPT_BYTES_MAX, StoredScript};
 pub use settings::{CapKind, QueueOrder, QueueSettings, SettingChange, UNLIMITED, UserLoad};
@@ -77,7 +81,7 @@ pub use share::UserShare;
 pub use spec::check_name;
 pub use spec::{Dependency, ExecEnvironment, Home, JobSpec, OsBytes, ProgramSpec, ResourceLimit, Restart};
 pub use spec_error::SpecError;
-pub use update::JobChange;
+pub use update::{CHANGES_MAX, JobChange};
 pub use usage::{AttemptUsage, RecordedAttempt, UsageRecord};
 
 /// All jobs that are stored in the replicated state.

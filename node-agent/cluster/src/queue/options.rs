@@ -36,6 +36,10 @@ pub struct JobOptions {
     pub ends_leftovers: bool,
     /// Whether the names of the standard streams have Slurm's placeholders instead of homing's.
     pub has_slurm_patterns: bool,
+    /// For an interactive job, the port of the submitting command, which has its standard streams.
+    pub console_port: Option<String>,
+    /// A shell command that is submitted as a job of its own when this one has finished.
+    pub end_hook: Option<String>,
 }
 
 /// A signal that a task gets before its time limit.
@@ -66,7 +70,9 @@ pub enum SignalTarget {
 impl JobOptions {
     pub(super) fn check(&self) -> Result<(), SpecError> {
         let texts = [("name", &self.name), ("comment", &self.comment), ("account", &self.account)];
-        for (what, text) in texts.into_iter().chain([("partition", &self.partition)]) {
+        for (what, text) in
+            texts.into_iter().chain([("partition", &self.partition), ("port", &self.console_port)])
+        {
             let is_invalid = |text: &String| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control);
             if text.as_ref().is_some_and(is_invalid) {
                 return Err(SpecError::InvalidText(what));
@@ -74,6 +80,9 @@ impl JobOptions {
         }
         if let Some(early) = self.early_signal.filter(|early| !(1..=SIGNAL_MAX).contains(&early.signal)) {
             return Err(SpecError::InvalidSignal(early.signal));
+        }
+        if self.end_hook.as_ref().is_some_and(|command| command.trim().is_empty() || command.contains('\0')) {
+            return Err(SpecError::InvalidEndHook);
         }
         self.labels.iter().try_for_each(|label| check_label(label))
     }

@@ -111,7 +111,9 @@ impl Queue {
         for (id, since_unix_ms) in tasks_on_node {
             let end = AttemptEnd::Lost { reason: "its home node has left the cluster".into() };
             self.record_usage(id, &end, AttemptUsage::default(), since_unix_ms);
+            let (home, last_job_id) = (self.job(id.job).map(|job| job.spec.home.clone()), self.last_job_id);
             self.end_attempt(id, end, false, since_unix_ms);
+            self.rehome_end_hooks(last_job_id, home.as_ref());
         }
     }
 

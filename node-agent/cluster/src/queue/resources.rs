@@ -79,6 +79,16 @@ impl Queue {
         names.map(|name| (name.clone(), count(name))).collect()
     }
 
+    /// Returns the number of GPUs that a node has declared, and how many of them tasks hold.
+    #[must_use]
+    pub fn gpu_counts(&self, node: NodeId) -> (u32, u32) {
+        let Some(ids) = self.declared_devices(node).and_then(|devices| devices.get(GPU_RESOURCE)) else {
+            return (0, 0);
+        };
+        let count = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
+        (count(ids.len()), count(self.devices.held(node, GPU_RESOURCE).len()))
+    }
+
     /// Returns the devices that a running task holds, if any.
     #[must_use]
     pub fn assigned_devices(&self, task: TaskId) -> Option<&Devices> {
@@ -93,11 +103,27 @@ impl JobSpec {
         !self.resources.is_empty()
     }
 
+    /// Returns the number of GPUs of each task.
+    #[must_use]
+    pub fn gpu_count(&self) -> u32 {
+        self.resources.get(GPU_RESOURCE).copied().unwrap_or(0)
+    }
+
     pub(super) fn check_resources(&self) -> Result<(), SpecError> {
         if self.resources.len() > RESOURCES_MAX {
             return Err(SpecError::TooManyResources);
         }
         self.resources.iter().try_for_each(|(name, count)| check_resource(name, *count as usize))
+    }
+}
+
+/// Formats a number of devices, such as `2 GPUs` or `1 fpga device`.
+#[must_use]
+pub fn describe_devices(resource: &str, count: u32) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    match resource {
+        GPU_RESOURCE => format!("{count} GPU{plural}"),
+        _ => format!("{count} {resource} device{plural}"),
     }
 }
 

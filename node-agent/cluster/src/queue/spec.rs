@@ -138,6 +138,13 @@ pub struct ResourceLimit {
 /// and every release skips rlimit numbers that the kernel does not have.
 const TASK_MEMORY_PSEUDO_RLIMIT: u32 = 1 << 16;
 
+impl ResourceLimit {
+    /// Returns whether this encodes a setting of the job, under a number that the kernel does not have.
+    pub(super) fn is_pseudo(&self) -> bool {
+        self.resource >= TASK_MEMORY_PSEUDO_RLIMIT
+    }
+}
+
 impl JobSpec {
     /// Returns the number of tasks in the job.
     #[must_use]
@@ -154,8 +161,12 @@ impl JobSpec {
     /// Sets the limit that [`JobSpec::memory_limit_bytes`] returns.
     pub fn limit_memory(&mut self, bytes: u64) {
         let resource = TASK_MEMORY_PSEUDO_RLIMIT;
-        self.setting.limits.retain(|limit| limit.resource != resource);
+        self.remove_memory_limit();
         self.setting.limits.push(ResourceLimit { resource, soft: Some(bytes), hard: Some(bytes) });
+    }
+
+    pub(super) fn remove_memory_limit(&mut self) {
+        self.setting.limits.retain(|limit| limit.resource != TASK_MEMORY_PSEUDO_RLIMIT);
     }
 
     /// Creates a description that runs `command` in `dir` at `home`, with defaults for everything else.

@@ -71,4 +71,6 @@ pub enum SpecError {
         "a label must have 1 to {LABEL_BYTES_MAX} of a-z, A-Z, 0-9, `-`, `_` and `.`, and must not be `main`, unlike `{0}`"
     )]
     InvalidLabel(String),
+    #[error("the command of --on-end must not be empty or contain a NUL byte")]
+    InvalidEndHook,
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Job, PRIORITY_MAX, Queue, Refused, SpecError, Task};
+use super::{Job, JobSpec, PRIORITY_MAX, Queue, QueueSettings, Refused, SpecError, Task};
 
 /// A change to an unfinished job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +17,46 @@ pub enum JobChange {
     HoldAsRoot,
     /// Stops the running tasks, or the one with this index, and lets them wait for another attempt.
     Requeue(Option<u32>),
+    /// Sets the cores of each task, while none runs.
+    Cpus(u32),
+    /// Sets the memory of each task, while none runs.
+    Memory(u64),
+}
+
+impl JobChange {
+    /// Applies this to a description if it changes the size of a task. Returns whether it does.
+    pub fn resize(self, spec: &mut JobSpec, settings: &QueueSettings) -> bool {
+        match self {
+            JobChange::Cpus(cpus) => {
+                spec.cpus = cpus;
+                let tasks = spec.setting.env.iter().find(|(name, _)| name == b"SLURM_NTASKS");
+                let tasks = tasks.and_then(|(_, count)| str::from_utf8(count).ok()?.parse::<u32>().ok());
+                let per_task = cpus.checked_div(tasks.unwrap_or(1)).unwrap_or(cpus);
+                replace_variable(spec, "SLURM_CPUS_ON_NODE", cpus.max(1).into());
+                replace_variable(spec, "SLURM_JOB_CPUS_PER_NODE", cpus.max(1).into());
+                replace_variable(spec, "SLURM_CPUS_PER_TASK", per_task.max(1).into());
+            }
+            JobChange::Memory(bytes) => {
+                if settings.is_memory_a_limit && spec.memory_limit_bytes() == Some(spec.memory_bytes) {
+                    spec.remove_memory_limit();
+                }
+                spec.memory_bytes = bytes;
+                settings.apply_memory_rules(spec);
+                replace_variable(spec, "SLURM_MEM_PER_NODE", spec.memory_bytes >> 20);
+            }
+            _ => return false,
+        }
+        replace_variable(spec, "SLURM_MEM_PER_CPU", (spec.memory_bytes >> 20) / u64::from(spec.cpus.max(1)));
+        true
+    }
+}
+
+/// Changes a variable that repeats a request of a Slurm script, if the job has it.
+fn replace_variable(spec: &mut JobSpec, name: &str, number: u64) {
+    let variable = spec.setting.env.iter_mut().rfind(|(known, _)| known == name.as_bytes());
+    if let Some((_, value)) = variable.filter(|_| spec.setting.has_slurm_variables) {
+        *value = number.to_string().into_bytes();
+    }
 }
 
 impl Queue {
@@ -63,6 +103,13 @@ impl Queue {
             }
             JobChange::Begin(unix_ms) => job.spec.options.begin_unix_ms = Some(unix_ms),
             JobChange::HoldAsRoot => (job.held, job.marks.is_held_by_root) = (true, true),
+            JobChange::Cpus(_) | JobChange::Memory(_) if job.running_count() > 0 => {
+                return Err(invalid("its cores and memory can be changed only while none of its tasks runs"));
+            }
+            JobChange::Cpus(_) | JobChange::Memory(_) => drop(change.resize(&mut job.spec, &self.settings)),
+            JobChange::Requeue(_) if job.spec.options.console_port.is_some() => {
+                return Err(invalid("it is interactive"));
+            }
             JobChange::Requeue(_) if job.spec.options.forbids_requeue => {
                 return Err(invalid("it was submitted with --no-requeue"));
             }
@@ -114,7 +161,8 @@ impl Task {
     }
 }
 
-const CHANGES_MAX: usize = 8;
+/// Maximum number of changes in one update.
+pub const CHANGES_MAX: usize = 8;
 
 #[cfg(test)]
 mod tests;

@@ -137,7 +137,9 @@ impl Queue {
         if self.format < StorageFormat::V2 {
             return;
         }
+        let has_reservations = self.format >= StorageFormat::V3;
         let Some(job) = self.job_mut(id.job) else { return };
+        let (cores, gpus) = if has_reservations { (job.spec.cpus, job.spec.gpu_count()) } else { (0, 0) };
         let (uid, submitted_unix_ms, is_array) = (job.owner.uid, job.at_unix_ms, job.spec.array.is_some());
         let Some(task) = job.tasks.get_mut(&id.index) else { return };
         let TaskState::Running { node, at_unix_ms: claimed_unix_ms, .. } = task.state else { return };
@@ -161,6 +163,10 @@ impl Queue {
             cpu_ms: 0,
             peak_memory_bytes: record.peak_memory_bytes,
             migrations: record.migrations.into(),
+            reserved: super::ReservedTime {
+                core_ms: record.run_ms.saturating_mul(cores.into()),
+                gpu_ms: record.run_ms.saturating_mul(gpus.into()),
+            },
         };
         if is_array {
             let first = || Box::new(UsageRecord { started_unix_ms, ..UsageRecord::default() });

@@ -1,6 +1,6 @@
 //! Device accounting for the queue. A task with devices stays at its home, so its cores must be free there too.
 
-use cluster::queue::JobSpec;
+use cluster::queue::{JobSpec, describe_devices};
 
 use super::{NodeCapacity, WaitReason};
 
@@ -9,7 +9,7 @@ impl NodeCapacity {
     pub(super) fn device_shortfalls(&self, spec: &JobSpec) -> Vec<String> {
         let shortfall = |(name, needed): (&String, &u32)| {
             let total = self.devices.get(name).copied().unwrap_or(0);
-            (total < *needed).then(|| format!("{total} of resource {name}, it needs {needed}"))
+            (total < *needed).then(|| format!("{}, it needs {needed}", describe_devices(name, total)))
         };
         spec.resources.iter().filter_map(shortfall).collect()
     }

@@ -176,6 +176,8 @@ fn can_start_away(job: &Job, home: &NodeCapacity) -> bool {
         _ => false,
     };
     job.owner.uid != 0
+        // The process that relays the streams of an interactive job cannot migrate.
+        && job.spec.options.console_port.is_none()
         && !home.resources.is_balancing_off
         && home.reservable_bytes().max(home.usable_bytes()) >= job.spec.memory_bytes
         && !home.cannot_migrate_away(&job.spec)

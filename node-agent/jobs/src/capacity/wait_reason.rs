@@ -1,5 +1,6 @@
 //! The reasons why a task cannot start yet, as `homing jobs` shows them.
 
+use cluster::queue::describe_devices;
 use machine::units::format_mib;
 
 /// Why a task has to wait.
@@ -40,7 +41,7 @@ pub enum WaitReason {
     NoNodeWithCores(u32),
     #[error("no reachable node that the task may use has {} free", format_mib(*.0))]
     NoNodeWithMemory(u64),
-    #[error("{free} of resource {name} are free at {home}, it needs {needed}")]
+    #[error("{home} has {} free, it needs {needed}", describe_devices(name, *free))]
     HomeLacksDevices { home: String, name: String, free: u32, needed: u32 },
     #[error("no reachable node that the task may use has {0} free")]
     NoNodeWithDevices(String),

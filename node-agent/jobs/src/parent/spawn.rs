@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::link::Link;
 use crate::away::encode_attempt;
 use crate::launch::{Launch, failure_to_attempt_end};
-use crate::output::Stream;
 use crate::program::{self, gate::GATE_READY_MESSAGE};
 use crate::record::{RecordLock, StartedProcess, TaskRecord};
 use crate::script::AttemptScript;
@@ -26,7 +25,7 @@ use crate::script::AttemptScript;
 /// A job's program that has just been executed, with the read ends of its output pipes.
 pub(super) struct RunningProgram {
     pub(super) started: StartedProcess,
-    pub(super) outputs: [(AsyncFd<OwnedFd>, Stream); 2],
+    pub(super) outputs: [AsyncFd<OwnedFd>; 2],
     /// Deadline from the time limit, if there is one.
     pub(super) deadline: Option<Instant>,
     /// Set if the process is still the [gate](program::gate).
@@ -124,7 +123,7 @@ impl WaitingChild {
         let register = |pipe: OwnedFd| {
             readiness::register_readable(pipe).map_err(not_started_because("cannot read the job's output"))
         };
-        let outputs = [(register(out)?, Stream::Out), (register(err)?, Stream::Err)];
+        let outputs = [register(out)?, register(err)?];
         record
             .write_started(lock, &started)
             .and_then(|()| if launch.boot_id.is_none() { record.sync_started() } else { Ok(()) })

@@ -1,7 +1,6 @@
 //! Claims a task from the queue, either to start it at once or to [prefetch](crate::prefetch) it.
 
-use cluster::queue::Command;
-use cluster::queue::GPU_RESOURCE;
+use cluster::queue::{Command, GPU_RESOURCE, Job};
 use futures::future::join;
 use machine::accounts::fetch_allowed_groups;
 use machine::clock::unix_ms;
@@ -39,6 +38,10 @@ impl AttemptReconciler {
         if !is_claimed? {
             return Ok(false);
         }
+        if self.is_resized() {
+            drop(prepared);
+            return self.unclaim_task().await.map(|()| false);
+        }
         *parent = prepared.inspect(|prepared| prepared.start(None));
         Ok(true)
     }
@@ -54,12 +57,19 @@ impl AttemptReconciler {
         let is_claimed = self.propose_ends_and_claim(earlier_ends, prepared.is_some()).await;
         let (Some(lock), Some(parent), true) = (lock?, prepared, is_claimed?) else { return Ok(None) };
         let has_turn = matches!(timeout(PREFETCH_TIMEOUT, turn).await, Ok(Ok(())));
-        if has_turn && !self.is_unwanted() {
+        if has_turn && !self.is_unwanted() && !self.is_resized() {
             parent.start(Some(lock));
             return Ok(Some(parent));
         }
         drop(parent);
         self.unclaim_task().await.map(|()| None)
+    }
+
+    /// Returns whether the job's cores or memory were changed just before the claim, so that its record is outdated.
+    fn is_resized(&self) -> bool {
+        let (state, size) =
+            (self.cluster.state().borrow().clone(), |job: &Job| (job.spec.cpus, job.spec.memory_bytes));
+        state.queue.job(self.task.job).is_some_and(|job| size(job) != size(&self.job))
     }
 
     /// Gives the task back. The queue refuses that if the task is cancelled, which causes another reconciliation.

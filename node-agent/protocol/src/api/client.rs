@@ -196,8 +196,8 @@ fn no_agent_failure(socket: &Path, error: &io::Error) -> Failure {
     Failure::new(ExitCode::NoAgent, what, why).with_advice(NO_AGENT_HINT)
 }
 
-const NO_AGENT_HINT: &str =
-    "start the agent (`homing agent`), or specify its socket with --socket or HOMING_SOCKET";
+const NO_AGENT_HINT: &str = "start the agent (`homing agent`; on a new machine, `homing init` or `homing join`), or specify its socket with \
+     --socket or HOMING_SOCKET";
 
 /// How long to keep retrying while the agent is overloaded.
 const AGENT_BUSY_TIMEOUT: Duration = Duration::from_secs(10);

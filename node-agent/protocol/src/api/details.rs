@@ -158,6 +158,10 @@ pub struct RequestDetails {
     pub restarts: bool,
     /// The signal that announces the time limit.
     pub early_signal: Option<EarlySignal>,
+    /// The start of the command that runs when the job has finished.
+    pub end_hook: Option<String>,
+    /// Whether its standard streams are those of the command that has submitted it.
+    pub is_interactive: bool,
 }
 
 /// The capacity of the cluster, as the scheduler of one node sees it.

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use transport::wire;
 
 use super::client::{self, Client};
-use super::details::{DetailsQuery, QUERIED_JOBS_MAX, TaskDetails};
+use super::details::{ClusterCapacity, DetailsQuery, QUERIED_JOBS_MAX, TaskDetails};
 use super::jobs::{JobRequest, JobResponse, JobRow, NewJob};
 use super::{Request, Response};
 
@@ -76,6 +76,17 @@ impl JobClient {
         })?;
         match self.request(&JobRequest::SubmissionId).await? {
             JobResponse::SubmissionId(id) => Ok(id),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    /// Returns the capacity of the nodes.
+    ///
+    /// # Errors
+    /// Fails like [`Client::request`].
+    pub async fn capacity(&mut self) -> Result<ClusterCapacity, Failure> {
+        match self.request(&JobRequest::Capacity).await? {
+            JobResponse::Capacity(capacity) => Ok(*capacity),
             other => Err(unexpected_reply(&other)),
         }
     }

@@ -213,10 +213,14 @@ pub struct TaskOutput {
     pub is_finished: bool,
     /// Whether another attempt follows.
     pub will_retry: bool,
-    /// Path of the user's own output file, if one was given. In that case homing stores no output.
+    /// Path of the user's own output file, if one was given. The chunk is then a part of that file, whichever attempt
+    /// has written it. Release 0.2.0 and earlier ones send no chunk.
     pub file: Option<OsBytes>,
     /// Number of output bytes that could not be written to disk.
     pub dropped_bytes: u64,
+    /// Where and why the file cannot be read.
+    #[serde(default, with = "added")]
+    pub file_error: Option<String>,
 }
 
 /// A job or one of its tasks, as shown in tables and by `--json`.
@@ -287,6 +291,12 @@ pub struct JobRow {
     /// Why the job or task has ended, as a keyword such as `exit` or `time_limit`.
     #[serde(default, with = "added")]
     pub end_cause: Option<String>,
+    /// GPUs that a task needs.
+    #[serde(default, with = "added")]
+    pub gpus: u32,
+    /// The time limit of each task.
+    #[serde(default, with = "added")]
+    pub time_limit_ms: Option<u64>,
 }
 
 /// Maximum number of rows per response. Long rows can fill a message sooner.

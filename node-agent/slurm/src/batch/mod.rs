@@ -1,6 +1,7 @@
 //! The options and the environment of a batch script, which `sbatch` and `homing submit --sbatch` share.
 
 mod directives;
+pub(crate) mod job;
 mod options;
 pub mod script;
 pub mod variables;
@@ -101,6 +102,10 @@ impl BatchOptions {
             Some((name, value)) => Some((name.into(), value.into())),
             None => Some((item.into(), std::env::var_os(item)?)),
         })
+    }
+
+    pub(crate) fn model_warnings(&self) -> impl Iterator<Item = String> {
+        self.options_with_model.iter().map(|option| format!("the model in {option} is ignored"))
     }
 
     pub(crate) fn all_gpus(&self) -> u32 {

@@ -125,6 +125,7 @@ impl BatchOptions {
         let (name, value) = match given.name {
             "partition" => ("SLURM_JOB_PARTITION", self.job.partition.clone()),
             "account" => ("SLURM_JOB_ACCOUNT", self.job.account.clone()),
+            "export" => ("SLURM_EXPORT_ENV", given.value.clone()),
             "qos" => ("SLURM_JOB_QOS", given.value.clone()),
             "gpus" => ("SLURM_GPUS", given.value.clone()),
             "gpus-per-node" => ("SLURM_GPUS_PER_NODE", given.value.clone()),

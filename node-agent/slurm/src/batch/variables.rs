@@ -84,8 +84,18 @@ pub fn inherited(all: bool, is_for_slurm: bool) -> impl Iterator<Item = (OsStrin
 /// Returns whether only some Slurm scripts get this variable. A script must not inherit it from a job that submits it.
 #[must_use]
 pub fn is_optional(name: &str) -> bool {
-    let prefixes =
-        ["ARRAY_", "NTASKS", "NPROCS", "MEM_PER_", "CPUS_PER_", "GPUS", "JOB_ACCOUNT", "OPEN_MODE", "STEP"];
+    let prefixes = [
+        "ARRAY_",
+        "NTASKS",
+        "NPROCS",
+        "MEM_PER_",
+        "CPUS_PER_",
+        "EXPORT_ENV",
+        "GPUS",
+        "JOB_ACCOUNT",
+        "OPEN_MODE",
+        "STEP",
+    ];
     name.strip_prefix("SLURM_").is_some_and(|rest| prefixes.iter().any(|prefix| rest.starts_with(prefix)))
 }
 

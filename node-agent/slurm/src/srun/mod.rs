@@ -1,7 +1,10 @@
 //! `srun`: runs a *step* inside a job, which is one or more copies of a program. Each copy has a *rank*.
 //!
-//! The copies are children of this process, so they belong to the job and migrate like its other processes.
+//! The copies are children of this process, so they belong to the job and migrate like its other processes. Outside a job,
+//! `srun` submits an interactive one that runs the step.
 
+mod allocate;
+mod cores;
 mod options;
 mod supervise;
 
@@ -24,17 +27,19 @@ use protocol::api::job_client::JobClient;
 use self::options::Step;
 use crate::batch::variables;
 
-pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<u8, Failure> {
-    if number::<u32>("SLURM_CPUS_ON_NODE").is_none()
-        && let Some(variables) = variables_of_own_job(socket).await?
-    {
+pub(crate) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -> Result<u8, Failure> {
+    let Some(cpus) = number("SLURM_CPUS_ON_NODE") else {
+        let Some(variables) = variables_of_own_job(socket).await? else {
+            return allocate::run(args, socket, ports_root).await;
+        };
         let program = std::env::current_exe().or_fail("cannot find homing")?;
         let error = Command::new(program).arg0("srun").args(args).envs(variables).exec();
         return Err(error).or_fail("cannot run homing");
-    }
-    let step = Step::parse(args)?;
+    };
+    let step = Step::parse(args, cpus)?;
     let name = std::ffi::CString::new(STEP_LAUNCHER_NAME).or_fail("cannot name this process")?;
     rustix::thread::set_name(&name).or_fail("cannot name this process")?;
+    let _cores = step.exclusive_cores.and_then(|count| cores::wait_for(count, cpus));
     let mut opened = HashSet::new();
     let commands = (0..step.ranks).map(|rank| command_for(&step, rank, &mut opened));
     supervise::run(commands.collect::<Result<_, _>>()?, &step)
@@ -81,6 +86,10 @@ fn command_for(step: &Step, rank: u32, opened: &mut HashSet<PathBuf>) -> Result<
     };
     if let Some(path) = step.job.input.as_ref().map(path) {
         command.stdin(File::open(&path).or_fail(format!("cannot read {}", path.display()))?);
+    } else if step.copies_input {
+        command.stdin(Stdio::piped());
+    } else if step.has_terminal && rank > 0 {
+        command.stdin(Stdio::null());
     }
     let mut open = |path: PathBuf| {
         let what = format!("cannot write {}", path.display());

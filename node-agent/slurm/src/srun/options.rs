@@ -7,7 +7,7 @@ use rustix::fs::{FileType, fstat};
 
 use super::{number, variable};
 use crate::batch::BatchOptions;
-use crate::getopt::{Arguments, OptionTable};
+use crate::getopt::{Arguments, Given, OptionError, OptionTable};
 use crate::refusal;
 
 /// The program and the options of a step.
@@ -20,13 +20,22 @@ pub(super) struct Step {
     pub(super) gpus_per_rank: Option<u32>,
     pub(super) has_labels: bool,
     pub(super) kills_on_failure: bool,
+    /// Whether the first rank uses the terminal.
+    pub(super) has_terminal: bool,
+    /// Whether each rank gets a copy of standard input.
+    pub(super) copies_input: bool,
+    /// The cores for which the step waits, unless it may share them with other steps.
+    pub(super) exclusive_cores: Option<u32>,
 }
 
 impl Step {
-    pub(super) fn parse(args: Vec<OsString>) -> Result<Step, Failure> {
+    /// Parses the command line of a step in a job that has `cpus` cores.
+    pub(super) fn parse(args: Vec<OsString>, cpus: u32) -> Result<Step, Failure> {
         let (mut words, mut job) = (Arguments::new(OPTIONS, args), BatchOptions::default());
         job.job.appends_output = variable("SLURM_OPEN_MODE") == "a";
-        let [mut has_labels, mut kills_on_failure, mut overcommits] = [false; 3];
+        let [mut has_labels, mut kills_on_failure, mut overcommits, mut has_terminal] = [false; 4];
+        // A step that another one starts would wait for its own cores.
+        let mut overlaps = !variable("SLURM_STEP_ID").is_empty();
         let mut gpus_per_rank = number("SLURM_GPUS_PER_TASK");
         while let Some(given) = words.next_option().transpose()? {
             match given.name {
@@ -34,29 +43,31 @@ impl Step {
                 "overcommit" => overcommits = true,
                 "kill-on-bad-exit" => kills_on_failure = given.value.as_deref() != Some("0"),
                 "gpus-per-task" => gpus_per_rank = Some(given.count()?),
-                "mpi" if given.text()? == "none" => {}
-                "mpi" => {
-                    return Err(given.unsupported("srun has no PMI; start MPI programs with mpirun").into());
-                }
-                "pty" => {
-                    return Err(given.unsupported("for an interactive program, use `homing run`").into());
+                "mpi" => check_mpi(&given)?,
+                "pty" => has_terminal = true,
+                "overlap" | "oversubscribe" => overlaps = true,
+                name if JOB_ONLY_OPTIONS.contains(&name) => {
+                    return Err(given
+                        .unsupported("it applies to a whole job, and this is a step of one")
+                        .into());
                 }
                 "exclusive" => {}
                 _ => drop(job.set(&given)?),
             }
         }
-        let Some(cpus) = number::<u32>("SLURM_CPUS_ON_NODE") else {
-            return Err(refusal(
-                "srun works only inside a job; use sbatch, or `homing run` to start a program now",
-            ));
-        };
         let mut command = words.into_rest().into_iter();
         let program = command.next().ok_or_else(|| refusal("No command given to execute."))?;
         let ranks = job.task_count().or(number("SLURM_NTASKS")).unwrap_or(1);
-        if !overcommits && ranks.saturating_mul(job.cpus_per_task.unwrap_or(1)) > cpus || ranks > RANKS_MAX {
+        let cores = ranks.saturating_mul(job.cpus_per_task.unwrap_or(1));
+        if !overcommits && cores > cpus || ranks > RANKS_MAX {
             return Err(refusal("Unable to create step: More processors requested than permitted"));
         }
+        let is_device =
+            |file: rustix::fs::Stat| FileType::from_raw_mode(file.st_mode) == FileType::CharacterDevice;
         let step = Step {
+            has_terminal,
+            copies_input: ranks > 1 && !fstat(std::io::stdin()).is_ok_and(is_device),
+            exclusive_cores: (!overcommits && !overlaps).then_some(cores),
             program,
             arguments: command.collect(),
             job,
@@ -70,13 +81,6 @@ impl Step {
     }
 
     fn check_streams_and_gpus(&self) -> Result<(), Failure> {
-        let is_device =
-            |file: rustix::fs::Stat| FileType::from_raw_mode(file.st_mode) == FileType::CharacterDevice;
-        if self.ranks > 1 && self.job.input.is_none() && !fstat(std::io::stdin()).is_ok_and(is_device) {
-            return Err(refusal(
-                "standard input is not copied to several tasks; pass --input=FILE or --input=none",
-            ));
-        }
         if self.has_labels && (self.job.output.is_some() || self.job.error.is_some()) {
             return Err(refusal(
                 "--label is not supported with --output or --error; redirect srun's output instead",
@@ -93,11 +97,22 @@ impl Step {
     }
 }
 
-/// The options of srun. Those after `pty` cannot change a result.
-const OPTIONS: OptionTable = "chdir:D= cpus-per-task:c= error:e= export= gpus:G= gpus-per-node= gpus-per-task= gres= input:i=
-    kill-on-bad-exit:K? label:l mpi= nodes:N= ntasks:n= ntasks-per-node= open-mode= output:o= overcommit:O pty
+pub(super) fn check_mpi(given: &Given) -> Result<(), OptionError> {
+    if given.name == "mpi" && given.text()? != "none" {
+        return Err(given.unsupported("srun has no PMI; start MPI programs with mpirun"));
+    }
+    Ok(())
+}
+
+/// The options that `srun` has only outside a job.
+pub(super) const JOB_ONLY_OPTIONS: [&str; 6] =
+    ["begin", "constraint", "dependency", "exclude", "signal", "time"];
+
+/// The options of srun. Those after `pty` cannot change the result of a step.
+pub(super) const OPTIONS: OptionTable = "begin:b= constraint:C= dependency:d= exclude:x= signal= time:t= chdir:D= cpus-per-task:c= error:e= export= gpus:G= gpus-per-node= gpus-per-task= gres= input:i=
+    kill-on-bad-exit:K? label:l mpi= nodes:N= ntasks:n= ntasks-per-node= open-mode= output:o= overcommit:O overlap oversubscribe:s pty
     account:A= comment= cpu-bind= cpu_bind= cpus-per-gpu= distribution:m= exact exclusive? hint= job-name:J= mem= mem-bind=
-    mem-per-cpu= mem-per-gpu= nodelist:w= overlap oversubscribe:s partition:p= qos:q= quiet:Q threads-per-core= unbuffered:u
+    mem-per-cpu= mem-per-gpu= nodelist:w= partition:p= qos:q= quiet:Q threads-per-core= unbuffered:u
     verbose:v whole";
 
 const RANKS_MAX: u32 = 4096;

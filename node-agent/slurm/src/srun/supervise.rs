@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::process::ExitStatusExt;
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Child, ChildStdin, Command, ExitStatus};
 use std::thread;
 
 use machine::exit::{Failure, OrFail};
@@ -32,6 +32,10 @@ pub(super) fn run(commands: Vec<Command>, step: &Step) -> Result<u8, Failure> {
     let mask: SigSet = FORWARDED.into_iter().chain([Signal::SIGCHLD]).collect();
     let signals =
         mask.thread_block().and_then(|()| SignalFd::new(&mask)).or_fail("cannot receive signals")?;
+    let inputs: Vec<ChildStdin> = running.iter_mut().filter_map(|(_, child)| child.stdin.take()).collect();
+    if !inputs.is_empty() {
+        thread::spawn(move || copy_input(inputs));
+    }
     thread::scope(|scope| {
         let width = (step.ranks - 1).to_string().len();
         for (rank, child) in &mut running {
@@ -76,10 +80,11 @@ fn wait_for_all(
     }
 }
 
-/// Returns whether the sender is homing itself, which signals the copies too.
+/// Returns whether the sender is a terminal or homing itself, which signal the copies too.
 fn is_for_whole_job(sender: u32) -> bool {
     let own_group = rustix::process::getpgrp().as_raw_nonzero().get().cast_unsigned();
-    procfs::process(sender).is_some_and(|process| process.uids[0] == 0 && process.pgid != own_group)
+    sender == 0
+        || procfs::process(sender).is_some_and(|process| process.uids[0] == 0 && process.pgid != own_group)
 }
 
 fn signal_all(running: &[(u32, Child)], signal: Signal) {
@@ -98,6 +103,16 @@ fn report_end(rank: u32, status: ExitStatus) -> u8 {
     };
     print_message("srun", &format!("error: {}: task {rank}: {how}", variable("SLURMD_NODENAME")));
     u8::try_from(code).unwrap_or(u8::MAX)
+}
+
+/// Copies standard input to each rank that still reads it.
+fn copy_input(mut inputs: Vec<ChildStdin>) {
+    let mut buffer = vec![0; INPUT_CHUNK_BYTES];
+    while !inputs.is_empty()
+        && let Ok(length @ 1..) = std::io::stdin().read(&mut buffer)
+    {
+        inputs.retain_mut(|input| input.write_all(&buffer[..length]).is_ok());
+    }
 }
 
 /// Copies a stream with a label before each line, until either end is closed.
@@ -127,4 +142,5 @@ const FORWARDED: [Signal; 8] = [
     Signal::SIGURG,
 ];
 
+const INPUT_CHUNK_BYTES: usize = 4096;
 const LINE_BYTES_MAX: u64 = 1 << 20;

@@ -17,7 +17,11 @@ pub(super) fn normalize<'t>(text: &'t str, table: DeTable<'t>) -> Result<DeTable
     let mut normalized = DeTable::new();
     for (key, mut value) in entries {
         let name = key.get_ref().to_ascii_lowercase().replace('_', "-");
-        if normalized.contains_key(name.as_str()) {
+        let is_limit = |name: &str| ["time", "time-limit"].contains(&name);
+        if normalized
+            .keys()
+            .any(|known| *known.get_ref() == name || is_limit(known.get_ref()) && is_limit(&name))
+        {
             return Err(error_at_offset(text, key.span().start, &format!("`{name}` is set twice")));
         }
         normalize_value(text, &name, &mut value)?;
@@ -40,17 +44,17 @@ fn normalize_value<'t>(text: &'t str, key: &str, value: &mut Value<'t>) -> Resul
                 variables.iter_mut().for_each(|(_, variable)| quote(text, variable));
             }
         }
-        "time-limit" | "mem" | "mem-limit" if !value.get_ref().is_str() => {
+        "begin" | "job-name" => quote(text, value),
+        "time" | "time-limit" | "mem" | "mem-limit" if !value.get_ref().is_str() => {
             quote(text, value);
             if let DeValue::String(amount) = value.get_mut() {
                 amount.to_mut().retain(|character| character != '_');
             }
         }
         "array" => join_indices(text, value)?,
-        "cpus" | "gpus" | "priority" | "retries" | "env-all" | "no-file-cache" | "no-recovery" => {
-            unquote(text, value)
-        }
-        "after" | "after-any" | "node" | "not-node" | "resource" => make_list(value),
+        "cpus" | "gpus" | "priority" | "retries" | "env-all" | "no-file-cache" | "no-recovery" | "hold"
+        | "append" => unquote(text, value),
+        "after" | "after-any" | "node" | "not-node" | "resource" | "label" => make_list(value),
         "workdir" | "stdin" | "stdout" | "stderr" => expand_tilde(text, value)?,
         _ => {}
     }

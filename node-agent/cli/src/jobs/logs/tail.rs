@@ -51,7 +51,7 @@ mod tests {
         let read = async |offset: u64| -> Result<OutputChunk, Failure> {
             let start = usize::try_from(offset).unwrap().clamp(dropped, text.len());
             let bytes = text.as_bytes()[start..text.len().min(start + 5000)].to_vec();
-            Ok(OutputChunk { offset: start as u64, bytes })
+            Ok(OutputChunk { offset: start as u64, bytes, turns: Vec::new() })
         };
         find_start(lines, read).await.unwrap()
     }

@@ -41,10 +41,10 @@ fn parse_line(parser: &mut Command, directive: &Directive) -> Result<SubmitArgs,
     if let [word, _, ..] = line.command.as_slice() {
         return Err(directive.error(format!("`{}` is not a flag of homing submit", word.display())));
     }
-    if line.json || line.wait {
-        return Err(directive.error("--json and --wait belong on the command line"));
+    if line.json || line.wait || line.interactive {
+        return Err(directive.error("--interactive, --json and --wait belong on the command line"));
     }
-    line.time_limit = line.time_limit.or(line.time);
+    line.time_limit = line.time_limit.or(line.time.map(Into::into));
     for path in [&mut line.workdir, &mut line.stdin, &mut line.stdout, &mut line.stderr].into_iter().flatten()
     {
         if let Some(text) = path.to_str() {
@@ -88,6 +88,7 @@ pub(super) fn fill_unset(args: &mut SubmitArgs, defaults: SubmitArgs) {
         time: _,
         batch: _,
         at_most: _,
+        interactive: _,
         wait: _,
         json: _,
         command: _,

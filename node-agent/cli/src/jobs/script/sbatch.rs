@@ -55,7 +55,7 @@ pub(super) fn apply(
         resource: options.resources,
         node: options.nodes,
         not_node: options.not_nodes,
-        time_limit: options.time_limit,
+        time_limit: options.time_limit.map(Into::into),
         restart: options.restart,
         workdir: options.workdir.map(Into::into),
         stdin,

@@ -35,7 +35,7 @@ fn the_command_line_overrides_the_header_and_later_lines_earlier_ones() {
     let flags = SubmitArgs { cpus: Some(4), env: vec!["A=d".into()], ..SubmitArgs::default() };
     let (args, warnings) = submit("job.sh", text, flags).unwrap();
     assert_eq!((args.cpus, args.retries, args.name), (Some(4), Some(3), None));
-    assert_eq!((args.after.len(), args.time_limit), (2, Some(Duration::from_secs(3600))));
+    assert_eq!((args.after.len(), args.time_limit), (2, Some(Duration::from_secs(3600).into())));
     assert_eq!(args.env, ["A=b c", "A=d"]);
     assert!(Path::new(&args.command[1]).is_absolute(), "the script is not in the new working directory");
     assert!(warnings.contains("line 8 is ignored"), "{warnings}");

@@ -80,6 +80,9 @@ impl AttemptEnd {
     /// `may_read_command` is set.
     #[must_use]
     pub fn describe(&self, may_read_command: bool) -> String {
+        if *self == AttemptEnd::TimeLimit {
+            return "it exceeded its time limit".to_owned();
+        }
         let text = self.to_string();
         // The reason why a job was cancelled quotes the result of its dependency in parentheses.
         match text.split_once("could not be started: ").filter(|_| !may_read_command) {

@@ -107,3 +107,49 @@ fn a_job_waits_for_its_time_and_a_singleton_for_its_namesakes() {
     end(&mut queue, first, 0, 0);
     assert!(queue.startable_jobs().len() == 1 && claim(&mut queue, third, 0, 10));
 }
+
+#[test]
+fn a_hook_is_submitted_once_when_its_job_has_finished() {
+    let mut queue = Queue::default();
+    let options = JobOptions { end_hook: Some("notify".into()), ..JobOptions::default() };
+    let [retried, cancelled] = [(); 2].map(|()| submit(&mut queue, options.clone()));
+    for attempt in [0, 1] {
+        assert_eq!(queue.jobs().count(), 2);
+        assert!(claim(&mut queue, retried, attempt, 2));
+        end(&mut queue, retried, attempt, 7);
+    }
+    queue.apply(Command::Cancel { job: cancelled, index: None, by: ANA, at_unix_ms: 3 }).unwrap();
+    for (hook, expected) in [(3, ["1", "failed", "exit", "7"]), (4, ["2", "cancelled", "cancelled", "143"])] {
+        let job = queue.job(hook).unwrap().clone();
+        let values: Vec<_> = job.spec.setting.env.iter().map(|(_, value)| value.as_slice()).collect();
+        assert_eq!((values, job.owner.uid), (expected.map(str::as_bytes).to_vec(), ANA));
+        assert!(job.reserved_bytes() <= queue.job(hook - 2).unwrap().reserved_bytes());
+        assert!(claim(&mut queue, hook, 0, 2));
+        end(&mut queue, hook, 0, 1);
+    }
+    assert_eq!((queue.jobs().count(), queue.unfinished_jobs().count()), (4, 0));
+}
+
+#[test]
+fn only_a_job_without_running_tasks_is_resized_and_roots_limit_follows() {
+    let mut queue = Queue::default();
+    queue.apply(Command::Configure(vec![crate::queue::SettingChange::MemoryIsLimit(true)])).unwrap();
+    let job = submit(&mut queue, JobOptions::default());
+    for bytes in [1 << 30, 2 << 30] {
+        queue.update(job, ANA, &[JobChange::Cpus(3), JobChange::Memory(bytes)]).unwrap();
+        let spec = &queue.job(job).unwrap().spec;
+        assert_eq!((spec.cpus, spec.memory_bytes, spec.memory_limit_bytes()), (3, bytes, Some(bytes)));
+    }
+    assert!(claim(&mut queue, job, 0, 2));
+    assert!(queue.update(job, 0, &[JobChange::Cpus(1)]).is_err());
+}
+
+#[test]
+fn the_hook_of_a_job_whose_home_has_left_can_start_elsewhere() {
+    let mut queue = Queue::default();
+    let job = submit(&mut queue, JobOptions { end_hook: Some("notify".into()), ..JobOptions::default() });
+    queue.job_mut(job).unwrap().spec.home = Home::Node("gone".into());
+    assert!(claim(&mut queue, job, 0, 2));
+    queue.mark_tasks_lost(NODE);
+    assert!(queue.job(job + 1).unwrap().spec.allows_home("other"));
+}

@@ -1,0 +1,69 @@
+//! The job that runs a user's command when another job has finished.
+//!
+//! The queue adds it in the same step in which the other job finishes, so it runs once, whichever agents fail.
+
+use super::{Home, Job, JobSpec, ProgramSpec, Queue, Submission};
+
+impl Queue {
+    /// Submits the hook of a job that has just finished, if it has one.
+    pub(super) fn submit_end_hook(&mut self, finished: &Job, at_unix_ms: u64) {
+        let Some(mut spec) = hook_spec(finished) else { return };
+        self.settings.apply_memory_rules(&mut spec);
+        let submission =
+            Submission { owner: finished.owner.clone(), origin: finished.origin, spec, at_unix_ms };
+        // The finished job has freed a place and at least these bytes, so the limits of the queue hold.
+        let spec_bytes = submission.spec_and_job_bytes().map_or(finished.spec_bytes, |(bytes, _)| bytes);
+        self.add_job(submission, spec_bytes);
+    }
+
+    /// Lets the hooks after job `last_job_id` start at any node if they have this home, which has left the cluster.
+    pub(super) fn rehome_end_hooks(&mut self, last_job_id: u64, home: Option<&Home>) {
+        for id in last_job_id + 1..=self.last_job_id {
+            if let Some(job) = self.job_mut(id).filter(|job| Some(&job.spec.home) == home) {
+                (job.spec.home, job.spec.nodes, job.spec.setting.dir) =
+                    (Home::Any, Vec::new(), b"/".to_vec());
+            }
+        }
+    }
+}
+
+impl JobSpec {
+    /// Returns the bytes by which the description of the job's hook can exceed its own.
+    pub(super) fn end_hook_extra_bytes(&self) -> usize {
+        if self.options.end_hook.is_some() { EXTRA_BYTES_MAX } else { 0 }
+    }
+}
+
+fn hook_spec(job: &Job) -> Option<JobSpec> {
+    let (command, end) = (job.spec.options.end_hook.as_ref()?, job.result()?);
+    let words = ["/bin/sh", "-c", command].map(|word| word.as_bytes().to_vec()).to_vec();
+    let mut spec = JobSpec {
+        program: ProgramSpec::Command(words),
+        cpus: 0,
+        priority: job.spec.priority,
+        home: job.spec.home.clone(),
+        nodes: job.spec.nodes.clone(),
+        not_nodes: job.spec.not_nodes.clone(),
+        time_limit_ms: Some(END_HOOK_TIME_LIMIT_MS),
+        ..JobSpec::new(Vec::new(), job.spec.setting.dir.clone(), Home::Any)
+    };
+    spec.options.name = Some(format!("end-of-{}", job.id));
+    let (setting, original) = (&mut spec.setting, &job.spec.setting);
+    setting.umask = original.umask;
+    setting.limits.extend(original.limits.iter().filter(|limit| !limit.is_pseudo()));
+    let variables = [
+        ("HOMING_ENDED_JOB", job.id.to_string()),
+        ("HOMING_ENDED_STATE", end.name().to_owned()),
+        ("HOMING_ENDED_CAUSE", end.cause().to_owned()),
+        ("HOMING_ENDED_CODE", end.exit_code().to_string()),
+    ];
+    setting.env.extend(original.env.iter().filter(|(name, _)| !name.starts_with(b"HOMING_ENDED_")).cloned());
+    setting.env.extend(variables.map(|(name, value)| (name.into(), value.into_bytes())));
+    Some(spec)
+}
+
+/// The time limit of a hook. It reserves no core, so it must not do a job's work.
+pub const END_HOOK_TIME_LIMIT_MS: u64 = 600_000;
+
+/// A bound for the hook's variables, name, shell and memory limit.
+const EXTRA_BYTES_MAX: usize = 512;

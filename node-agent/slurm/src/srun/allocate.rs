@@ -1,0 +1,58 @@
+//! `srun` outside a job: submits an interactive job, in which another `srun` runs the step.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use console::Console;
+use jobs::signal::STEP_LAUNCHER_NAME;
+use machine::exit::Failure;
+use protocol::api::job_client::JobClient;
+
+use super::options::{JOB_ONLY_OPTIONS, OPTIONS};
+use crate::batch::{BatchOptions, job};
+use crate::getopt::Arguments;
+use crate::{print_message, refusal};
+
+pub(super) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -> Result<u8, Failure> {
+    let (mut words, mut options) = (Arguments::new(OPTIONS, args), BatchOptions::default());
+    let (mut command, mut has_terminal, mut is_quiet) =
+        (vec![OsString::from(STEP_LAUNCHER_NAME)], false, false);
+    let mut overcommits = false;
+    while let Some(given) = words.next_option().transpose()? {
+        has_terminal |= given.name == "pty";
+        is_quiet |= given.name == "quiet";
+        overcommits |= given.name == "overcommit";
+        super::options::check_mpi(&given)?;
+        if !["input", "output", "error"].contains(&given.name) {
+            options.set(&given)?;
+        }
+        // The job starts in that directory.
+        if given.name != "chdir" && !JOB_ONLY_OPTIONS.contains(&given.name) {
+            let value = given.value.map(|value| format!("={value}")).unwrap_or_default();
+            command.push(format!("--{}{value}", given.name).into());
+        }
+    }
+    let rest = words.into_rest();
+    let program = rest.first().ok_or_else(|| refusal("No command given to execute."))?;
+    let name = Path::new(program).file_name().unwrap_or(program).to_string_lossy().into_owned();
+    options.job.name.get_or_insert(name);
+    command.extend(std::iter::once("--".into()).chain(rest));
+
+    let mut agent = JobClient::connect(socket).await?;
+    let warnings: Vec<String> = options.model_warnings().collect();
+    let mut job = job::describe(&mut agent, options, command).await?;
+    if overcommits {
+        job.spec.cpus = 1;
+    }
+    let console = Console::open(socket, ports_root).await?;
+    console.assign_to(&mut job.spec);
+    let (job, warning) = job::submit(&mut agent, job, "Unable to allocate resources").await?;
+    drop(agent);
+    let report = |text: &str| {
+        if !is_quiet {
+            print_message("srun", text);
+        }
+    };
+    warnings.iter().chain(&warning).for_each(|text| report(&format!("warning: {text}")));
+    console.attach(job, has_terminal, report).await
+}
