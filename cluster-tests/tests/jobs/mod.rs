@@ -16,6 +16,7 @@ mod deaths;
 mod files;
 mod guards;
 mod guest_memory;
+mod interactive;
 mod isolation;
 mod kill;
 mod plain;
@@ -29,6 +30,7 @@ mod slurm_commands;
 mod stored_scripts;
 mod streams;
 mod termination;
+mod whole_job;
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
     let table: [Test; 31] = [
@@ -122,6 +124,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     let name = "drain_waits_until_the_machine_can_be_rebooted";
     let tests = on_backends(tests, &[], name, admin::drain_waits_until_the_machine_can_be_rebooted);
     let tests = guest_memory::add_tests(tests);
+    let tests = slurm_commands::clients::add_tests(tests);
     let name = "scripts_run_with_their_directives";
     let tests = on_backends(tests, &[], name, scripts::scripts_run_with_their_directives);
     let name = "a_stopped_job_handles_its_sigterm";
@@ -145,6 +148,15 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests = on_backends(tests, &[], name, sharing::prefetched_tasks_wait_again_when_tasks_become_long);
     let name = "each_task_has_its_own_gpus_across_agent_restarts";
     let tests = on_backends(tests, &[], name, sharing::each_task_has_its_own_gpus_across_agent_restarts);
+    let name = "an_interactive_job_has_its_commands_streams_and_ends_with_it";
+    let tests = on_backends(
+        tests,
+        &[],
+        name,
+        interactive::an_interactive_job_has_its_commands_streams_and_ends_with_it,
+    );
+    let name = "a_jobs_files_hook_and_changes_can_be_seen";
+    let tests = on_backends(tests, &[], name, whole_job::a_jobs_files_hook_and_changes_can_be_seen);
     let name = "scripts_run_in_a_cluster_with_another_version";
     let tests = tests.with_another_version(Backend::Namespaces, name, stored_scripts::with_another_version);
     let tests = tests.on_if_installed(

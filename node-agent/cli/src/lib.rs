@@ -61,6 +61,7 @@ mod run;
 mod show;
 mod systemd;
 mod table;
+mod terminal;
 mod testload;
 mod text_file;
 mod tilde;
@@ -139,6 +140,8 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Bring { home, json } => run_verb(common, drain::bring_all_home(common, home.as_deref(), json)),
         Verb::Best { mem, json } => run_verb(common, drain::print_best_node(common, mem, json)),
         Verb::Why(args) => run_verb(common, movement::explain_placement(common, &args)),
+        // It applies --timeout itself, because it must cancel the job.
+        Verb::Submit(args) if args.interactive => return block_on(jobs::submit_job(common, *args))?,
         Verb::Submit(args) => return run_verb(common, jobs::submit_job(common, *args)),
         Verb::Jobs(args) => jobs::list_jobs(common, &args),
         Verb::Logs(args) => run_verb(common, jobs::print_job_output(common, args)),

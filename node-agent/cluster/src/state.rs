@@ -213,6 +213,7 @@ impl State {
                 }
                 self.drains.apply(drain::Command::Stop { node: id });
                 self.queue.mark_tasks_lost(id);
+                self.queue.place_end_hooks(&self.membership);
             }
             Command::Membership(command) => self.membership.apply(command).map_err(Refused::Membership)?,
             Command::Drain(command) => self.drains.apply(command),
@@ -228,7 +229,9 @@ impl State {
                 return Err(Refused::Membership(membership::Refused::UnknownNode));
             }
             Command::Queue(command) => {
-                return self.queue.apply(command).map(Reply::Queue).map_err(Refused::Queue);
+                let reply = self.queue.apply(command);
+                self.queue.place_end_hooks(&self.membership);
+                return reply.map(Reply::Queue).map_err(Refused::Queue);
             }
         }
         Ok(Reply::Done)

@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use cluster::queue::JobSpec;
 use futures::future::select_all;
-use machine::exit::{ExitCode, Failure, JOB_LOST_STATUS, OrFail};
-use protocol::api::job_client::JobClient;
-use protocol::api::jobs::{JobRequest, JobRow};
+use machine::exit::{ExitCode, Failure, OrFail};
+use protocol::api::jobs::JobRow;
 use protocol::api::port_directory;
 use rustix::process::{Pid, geteuid, test_kill_process};
 use rustix::rand::{GetRandomFlags, getrandom};
@@ -19,7 +18,8 @@ use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;
 
-use crate::local_streams::{LocalStreams, StreamError};
+use crate::job::Job;
+use crate::local_streams::LocalStreams;
 
 /// The port to which an interactive job connects.
 #[derive(Debug)]
@@ -31,6 +31,17 @@ pub struct Console {
     port: String,
     /// The signals that end or interrupt the job. They are caught from before its submission.
     signals: Vec<(i32, Signal)>,
+}
+
+/// How a job is connected to this command.
+#[derive(Clone, Copy, Debug)]
+pub struct Attachment {
+    /// Whether the program gets a terminal, to which this one passes all keys.
+    pub has_terminal: bool,
+    /// Whether the program gets this command's standard input, or an empty one.
+    pub reads_input: bool,
+    /// How long to wait for the job's start.
+    pub start_timeout: Option<Duration>,
 }
 
 impl Console {
@@ -75,25 +86,32 @@ impl Console {
     /// Waits for a job to start, relays its streams, and returns its exit status. `report` prints a message.
     ///
     /// # Errors
-    /// Fails if the agent does not answer, or the output cannot be written. The job is cancelled then.
+    /// Fails if the agent does not answer, a stream fails, or the job does not start in time. The job is cancelled then.
     pub async fn attach(
         mut self,
         job: u64,
-        has_terminal: bool,
+        attachment: Attachment,
         report: impl Fn(&str),
     ) -> Result<u8, Failure> {
         let job = Job { id: job.to_string(), agent_socket: self.agent_socket.clone() };
-        let result = self.follow(&job, has_terminal, &report).await;
+        let result = self.follow(&job, attachment, &report).await;
         if result.is_err() {
             job.cancel().await;
         }
         result
     }
 
-    async fn follow(&mut self, job: &Job, has_terminal: bool, report: &impl Fn(&str)) -> Result<u8, Failure> {
+    async fn follow(
+        &mut self,
+        job: &Job,
+        attachment: Attachment,
+        report: &impl Fn(&str),
+    ) -> Result<u8, Failure> {
+        let accepted =
+            timeout(attachment.start_timeout.unwrap_or(Duration::MAX), accept_own_user(&self.listener));
         let socket = tokio::select! {
             biased;
-            socket = accept_own_user(&self.listener) => socket.or_fail("cannot accept the job's connection")?,
+            socket = accepted => socket.map_err(|_| job.not_started_in_time())?.or_fail("cannot accept the job's connection")?,
             number = next_signal(&mut self.signals) => return Ok(job.cancel_for_signal(number, report).await),
             row = job.wait_for_start(report) => {
                 let JobRow { id, state, note, code, .. } = row?;
@@ -103,14 +121,22 @@ impl Console {
         };
         let mut resizes = signal(SignalKind::window_change()).or_fail("cannot install signal handlers")?;
         let mut streams =
-            LocalStreams::start(socket, has_terminal).or_fail("cannot connect the job's streams")?;
+            LocalStreams::start(socket, attachment).or_fail("cannot connect the job's streams")?;
+        let mut is_home_silent = false;
         let end = loop {
             tokio::select! {
-                end = &mut streams.end => break end.or_fail("cannot copy the job's output")?,
+                Some(end) = streams.end.recv() => break end,
                 _ = resizes.recv() => streams.on_resize(),
+                () = job.wait_for_home_silence(!is_home_silent) => {
+                    is_home_silent = !is_home_silent;
+                    streams.pass_all_keys(!is_home_silent);
+                    if is_home_silent {
+                        report(&format!("the home of job {} does not answer; wait for it, or cancel with Ctrl-C", job.id));
+                    }
+                }
                 number = next_signal(&mut self.signals) => {
                     // A job that is still starting cannot be signalled.
-                    if number != libc::SIGINT || job.interrupt().await.is_err() {
+                    if number != libc::SIGINT || is_home_silent || job.interrupt().await.is_err() {
                         drop(streams);
                         return Ok(job.cancel_for_signal(number, report).await);
                     }
@@ -129,75 +155,6 @@ impl Drop for Console {
     fn drop(&mut self) {
         // The user may have removed it.
         let _ = fs::remove_file(&self.path);
-    }
-}
-
-/// The submitted job. Each request has a connection of its own, because it may be abandoned.
-struct Job {
-    id: String,
-    agent_socket: PathBuf,
-}
-
-impl Job {
-    async fn wait(&self) -> Result<JobRow, Failure> {
-        JobClient::connect(&self.agent_socket).await?.wait_for_job(&self.id, |_| {}).await
-    }
-
-    /// Reports why the job does not start at once. Returns only if it ends.
-    async fn wait_for_start(&self, report: &impl Fn(&str)) -> Result<JobRow, Failure> {
-        if let Ok(ended) = timeout(SILENT_WAIT, self.wait()).await {
-            return ended;
-        }
-        let row = JobClient::connect(&self.agent_socket).await?.find_job(&self.id).await?;
-        if row.home.is_none() && row.code.is_none() {
-            report(&format!("job {} is waiting: {}; Ctrl-C cancels it", row.id, row.note));
-        }
-        self.wait().await
-    }
-
-    /// Returns the exit status once the streams have ended.
-    async fn conclude(&self, end: Result<(), StreamError>, report: &impl Fn(&str)) -> Result<u8, Failure> {
-        let row = match end {
-            Ok(()) => self.wait().await?,
-            Err(StreamError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
-                return Ok(self.cancel_for_signal(libc::SIGPIPE, &|_: &str| {}).await);
-            }
-            Err(StreamError::Output(error)) => return Err(error).or_fail("cannot write the job's output"),
-            Err(StreamError::Connection(error)) => match timeout(END_REPORT_TIMEOUT, self.wait()).await {
-                Ok(Ok(row)) if row.code != Some(0) => row,
-                _ => {
-                    self.cancel().await;
-                    report(&format!(
-                        "the connection to job {} was lost, so output may be missing: {error}",
-                        self.id
-                    ));
-                    return Ok(u8::try_from(JOB_LOST_STATUS).unwrap_or(1));
-                }
-            },
-        };
-        if row.end_cause.as_deref() != Some("exit") {
-            report(&format!("job {} {}: {}", row.id, row.state, row.note));
-        }
-        Ok(row.code.unwrap_or(1))
-    }
-
-    async fn interrupt(&self) -> Result<(), Failure> {
-        let request = JobRequest::Kill { job: self.id.clone(), signal: libc::SIGINT };
-        JobClient::connect(&self.agent_socket).await?.request_once(&request).await.map(drop)
-    }
-
-    /// Cancels the job if that is possible. Otherwise it ends when it finds this command gone.
-    async fn cancel(&self) {
-        let request = JobRequest::Cancel { job: self.id.clone() };
-        let cancel = async { JobClient::connect(&self.agent_socket).await?.request_once(&request).await };
-        let _ = timeout(CANCEL_TIMEOUT, cancel).await;
-    }
-
-    /// Cancels the job, and returns the status of a command that this signal has ended.
-    async fn cancel_for_signal(&self, number: i32, report: &impl Fn(&str)) -> u8 {
-        self.cancel().await;
-        report(&format!("cancelled job {}", self.id));
-        u8::try_from(128 + number).unwrap_or(u8::MAX)
     }
 }
 
@@ -235,11 +192,3 @@ fn remove_stale_ports(directory: &Path) {
 }
 
 const PORT_PREFIX: &str = "console-";
-
-/// How long a job may take to start before the user learns why it waits.
-const SILENT_WAIT: Duration = Duration::from_secs(1);
-
-/// How long the queue may take to learn why a job's connection has ended.
-const END_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
-
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
 use std::thread;
@@ -73,15 +73,24 @@ pub fn main(port: &Path, command: &[OsString]) -> Result<u8, Failure> {
         }
     };
     let relay = Relay { socket, child, outputs, has_terminal: size.is_some() };
-    relay.run(input).map(end_like).or_fail("the interactive job has lost the command that submitted it")
+    let hung_up = |error| {
+        // This goes to the job's stored output.
+        let _ = writeln!(io::stderr(), "homing: the job has lost the command that submitted it: {error}");
+        ExitStatus::from_raw(libc::SIGHUP)
+    };
+    Ok(end_like(relay.run(input).unwrap_or_else(hung_up)))
 }
 
 /// A new port takes a moment to appear on other nodes.
 fn connect(port: &Path) -> io::Result<UnixStream> {
-    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    let started = Instant::now();
     loop {
+        // The port of a client that was killed refuses.
+        let limit = |error: &io::Error| {
+            if error.kind() == io::ErrorKind::ConnectionRefused { REFUSED_TIMEOUT } else { CONNECT_TIMEOUT }
+        };
         match UnixStream::connect(port) {
-            Err(_) if Instant::now() < deadline => thread::sleep(CONNECT_INTERVAL),
+            Err(error) if started.elapsed() < limit(&error) => thread::sleep(CONNECT_INTERVAL),
             result => return result,
         }
     }
@@ -208,6 +217,7 @@ fn copy_input(socket: &UnixStream, input: File, has_terminal: bool) {
 const END_OF_FILE_KEY: &[u8] = b"\x04";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const REFUSED_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Enough reads to empty the largest pipe, or a terminal.

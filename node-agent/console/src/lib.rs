@@ -11,6 +11,7 @@
 mod client;
 mod frame;
 pub mod host;
+mod job;
 mod local_streams;
 
-pub use client::Console;
+pub use client::{Attachment, Console};

@@ -11,43 +11,58 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::termios::{self, OptionalActions, Termios};
-use tokio::sync::oneshot;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
+use crate::client::Attachment;
 use crate::frame::{CHUNK_BYTES_MAX, Frame};
 
 /// The copying between the standard streams and a host.
 pub(crate) struct LocalStreams {
     to_host: SyncSender<Frame>,
-    /// The terminal's modes, if they have been changed.
+    /// The terminal's original modes, if the job gets all keys.
     saved_modes: Option<Termios>,
-    pub(crate) end: oneshot::Receiver<Result<(), StreamError>>,
+    /// Receives the end of the output, or the first failure.
+    pub(crate) end: UnboundedReceiver<Result<(), StreamError>>,
 }
 
-/// Why the output is incomplete.
+/// Why a stream is incomplete.
 #[derive(Debug)]
 pub(crate) enum StreamError {
     Connection(io::Error),
+    Input(io::Error),
     Output(io::Error),
 }
 
 impl LocalStreams {
-    /// Lets the host start the program. With `has_terminal`, that gets a terminal, to which this one passes all keys.
-    pub(crate) fn start(socket: UnixStream, has_terminal: bool) -> io::Result<LocalStreams> {
-        let ((to_host, frames), (done, end)) = (sync_channel(QUEUED_FRAMES_MAX), oneshot::channel());
-        let mut streams = LocalStreams { to_host: to_host.clone(), saved_modes: None, end };
-        if has_terminal && io::stdin().is_terminal() {
-            let mut modes = termios::tcgetattr(io::stdin())?;
-            streams.saved_modes = Some(modes.clone());
-            modes.make_raw();
-            termios::tcsetattr(io::stdin(), OptionalActions::Drain, &modes)?;
-        }
+    /// Lets the host start the program.
+    pub(crate) fn start(socket: UnixStream, attachment: Attachment) -> io::Result<LocalStreams> {
+        let Attachment { has_terminal, reads_input, .. } = attachment;
+        let ((to_host, frames), (done, end)) = (sync_channel(QUEUED_FRAMES_MAX), unbounded_channel());
+        let saved_modes = termios::tcgetattr(io::stdin()).ok().filter(|_| has_terminal && reads_input);
+        let streams = LocalStreams { to_host: to_host.clone(), saved_modes, end };
+        streams.pass_all_keys(true);
         Frame::Start(has_terminal.then(terminal_size)).send(&socket)?;
-        let writer = socket.try_clone()?;
+        let (writer, failed) = (socket.try_clone()?, done.clone());
         thread::Builder::new()
             .spawn(move || frames.iter().try_for_each(|frame: Frame| frame.send(&writer)))?;
-        thread::Builder::new().spawn(move || copy_input(&to_host))?;
+        thread::Builder::new().spawn(move || {
+            match if reads_input { copy_input(&to_host) } else { Ok(()) } {
+                Ok(()) => drop(to_host.send(Frame::Input(Vec::new()))),
+                Err(error) => drop(failed.send(Err(StreamError::Input(error)))),
+            }
+        })?;
         thread::Builder::new().spawn(move || drop(done.send(copy_output(&socket))))?;
         Ok(streams)
+    }
+
+    /// Sets whether keys such as Ctrl-C go to the job's terminal, or act on this command.
+    pub(crate) fn pass_all_keys(&self, passes: bool) {
+        let Some(mut modes) = self.saved_modes.clone() else { return };
+        if passes {
+            modes.make_raw();
+        }
+        // The terminal may have hung up.
+        let _ = termios::tcsetattr(io::stdin(), OptionalActions::Now, &modes);
     }
 
     pub(crate) fn on_resize(&self) {
@@ -58,10 +73,7 @@ impl LocalStreams {
 
 impl Drop for LocalStreams {
     fn drop(&mut self) {
-        if let Some(modes) = &self.saved_modes {
-            // The terminal may have hung up.
-            let _ = termios::tcsetattr(io::stdin(), OptionalActions::Now, modes);
-        }
+        self.pass_all_keys(false);
     }
 }
 
@@ -70,7 +82,8 @@ fn terminal_size() -> [u16; 2] {
     size.map_or([24, 80], |size| [size.ws_row, size.ws_col])
 }
 
-fn copy_input(to_host: &SyncSender<Frame>) {
+/// Returns at the end of the input, or of the connection.
+fn copy_input(to_host: &SyncSender<Frame>) -> io::Result<()> {
     // In the background of a shell, a read must fail instead of stopping the command.
     let _ = SigSet::from(Signal::SIGTTIN).thread_block();
     let mut buffer = vec![0; CHUNK_BYTES_MAX];
@@ -81,10 +94,12 @@ fn copy_input(to_host: &SyncSender<Frame>) {
                 thread::sleep(INPUT_POLL_INTERVAL);
                 continue;
             }
-            read => read.unwrap_or(0),
+            // nohup(1) opens standard input only for writing.
+            Err(Errno::BADF) => 0,
+            read => read?,
         };
-        if to_host.send(Frame::Input(buffer[..length].to_vec())).is_err() || length == 0 {
-            return;
+        if length == 0 || to_host.send(Frame::Input(buffer[..length].to_vec())).is_err() {
+            return Ok(());
         }
     }
 }

@@ -174,6 +174,7 @@ impl<'a> JobRowBuilder<'a> {
             memory_used_bytes: sum(|usage| usage.memory_bytes),
             usage: recorded.map(|record| Box::new(self.describe_usage(record, report))),
             end_cause: end.map(|end| end.cause().to_owned()),
+            is_home_silent: task.and_then(|task| task.state.node()).is_some_and(|home| self.is_silent(home)),
             gpus: job.spec.gpu_count(),
             time_limit_ms: job.spec.time_limit_ms,
             nodes,
@@ -249,10 +250,9 @@ impl<'a> JobRowBuilder<'a> {
             self.jobs.local_tasks.range(task_range(job, task_index)).filter(|(id, _)| is_here(id));
         let obstacle = local.find_map(|(_, local)| local.reconcile_error.as_ref()).map(ToString::to_string);
         if let Some(home) = task.and_then(|task| task.state.node()) {
-            let peers = self.context.peers;
-            let unreachable =
-                peers.members.iter().find(|node| node.id == home && peers.state_of(home) != NodeState::Ok);
-            let unreachable = unreachable.map(|node| format!("its home {} does not answer", node.name));
+            let unreachable = self
+                .is_silent(home)
+                .then(|| format!("its home {} does not answer", self.context.peers.name_of(home)));
             let cancelling = task.filter(|task| task.must_stop()).map(|task| {
                 format!("it is being {}", if task.cancel.is_some() { "cancelled" } else { "requeued" })
             });
@@ -264,6 +264,11 @@ impl<'a> JobRowBuilder<'a> {
             .map(|end| format!("; the last attempt: {}", end.describe(may_read_command)))
             .unwrap_or_default();
         obstacle.unwrap_or_else(|| self.waiting_reason(job)) + &previous_attempt
+    }
+
+    fn is_silent(&self, node: NodeId) -> bool {
+        let peers = self.context.peers;
+        peers.members.iter().any(|member| member.id == node) && peers.state_of(node) != NodeState::Ok
     }
 
     fn waiting_reason(&self, job: &Job) -> String {

@@ -221,7 +221,7 @@ pub struct UpdateArgs {
     #[arg(required = true, value_parser = values::parse_job)]
     pub jobs: Vec<String>,
     /// The time limit of each task, or `none`; only root can extend it while a task runs
-    #[arg(long, value_name = "TIME", value_parser = options::parse_limit)]
+    #[arg(long, alias = "time", value_name = "TIME", value_parser = options::parse_limit)]
     pub time_limit: Option<Limit>,
     /// The priority among your own jobs
     #[arg(long, value_name = "0-100", value_parser = clap::value_parser!(u8).range(0..=i64::from(PRIORITY_MAX)))]

@@ -76,7 +76,10 @@ async fn show_task(
     let first = if args.last || args.tail.is_some() { last } else { 0 };
     let incomplete = show_attempts(common, agent, row, first..=last, offsets, args.follow, files).await?;
     let latest = if args.follow && row.code.is_none() { agent.find_job(&row.id).await.ok() } else { None };
-    let JobRow { id, state, note, .. } = latest.as_ref().unwrap_or(row);
+    let JobRow { id, state, note, end_cause, .. } = latest.as_ref().unwrap_or(row);
+    if end_cause.as_deref() == Some("not_started") {
+        print_status(common, &format!("job {id} {note}"));
+    }
     if state == "lost" {
         print_status(common, &format!("job {id} was lost, so output may be missing: {note}"));
     }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use cluster::queue::{
     ExecEnvironment, GPU_RESOURCE, Home, JobOptions, JobOwner, JobSpec, OsBytes, ProgramSpec, TaskArray,
 };
-use console::Console;
+use console::{Attachment, Console};
 use machine::exit::{ExitCode, Failure};
 use migration::cpu::TUNABLES;
 use protocol::api::job_client::JobClient;
@@ -70,8 +70,10 @@ async fn run_interactively(
     console.assign_to(&mut job.spec);
     let (job, warnings) = send_submission(common, job, slurm).await?;
     warnings.iter().for_each(|warning| print_status(common, warning));
-    let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
-    console.attach(job, has_terminal, |text| print_status(common, text)).await
+    let is_in_foreground = crate::terminal::is_in_foreground(std::io::stdin()) == Some(true);
+    let has_terminal = is_in_foreground && std::io::stdout().is_terminal();
+    let attachment = Attachment { has_terminal, reads_input: true, start_timeout: common.timeout };
+    console.attach(job, attachment, |text| print_status(common, text)).await
 }
 
 /// Submits an earlier job again. It is an ordinary submission, so it gets the caller's current groups and limits.

@@ -5,8 +5,7 @@ use std::io::{self, Write};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::getpgrp;
-use rustix::termios::{tcgetpgrp, tcgetwinsize};
+use rustix::termios::tcgetwinsize;
 
 use crate::output::DEFAULT_TERMINAL_WIDTH;
 
@@ -55,7 +54,7 @@ impl Drop for StatusLine {
 
 /// Returns whether another job has the terminal, whose output the line would overwrite.
 pub(super) fn is_in_background() -> bool {
-    tcgetpgrp(io::stderr()).is_ok_and(|foreground| foreground != getpgrp())
+    crate::terminal::is_in_foreground(io::stderr()) == Some(false)
 }
 
 /// Returns the maximum width of the line. It leaves room for the cursor and the echo `^C`, because a line that has

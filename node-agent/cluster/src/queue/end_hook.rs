@@ -3,6 +3,7 @@
 //! The queue adds it in the same step in which the other job finishes, so it runs once, whichever agents fail.
 
 use super::{Home, Job, JobSpec, ProgramSpec, Queue, Submission};
+use crate::membership::Membership;
 
 impl Queue {
     /// Submits the hook of a job that has just finished, if it has one.
@@ -13,15 +14,23 @@ impl Queue {
             Submission { owner: finished.owner.clone(), origin: finished.origin, spec, at_unix_ms };
         // The finished job has freed a place and at least these bytes, so the limits of the queue hold.
         let spec_bytes = submission.spec_and_job_bytes().map_or(finished.spec_bytes, |(bytes, _)| bytes);
-        self.add_job(submission, spec_bytes);
+        let hook = self.add_job(submission, spec_bytes);
+        let task = finished.stored_task(0).filter(|_| finished.spec.array.is_none());
+        self.unplaced_hooks.push((hook, task.and_then(|task| task.state.last_home())));
     }
 
-    /// Lets the hooks after job `last_job_id` start at any node if they have this home, which has left the cluster.
-    pub(super) fn rehome_end_hooks(&mut self, last_job_id: u64, home: Option<&Home>) {
-        for id in last_job_id + 1..=self.last_job_id {
-            if let Some(job) = self.job_mut(id).filter(|job| Some(&job.spec.home) == home) {
-                (job.spec.home, job.spec.nodes, job.spec.setting.dir) =
-                    (Home::Any, Vec::new(), b"/".to_vec());
+    /// Gives the hooks that the last command has added the home of their job. The queue itself knows no names of nodes.
+    pub(crate) fn place_end_hooks(&mut self, membership: &Membership) {
+        for (hook, ran_at) in std::mem::take(&mut self.unplaced_hooks) {
+            let Some(Job { spec, .. }) = self.job_mut(hook) else { continue };
+            let member = match (ran_at, &spec.home) {
+                (Some(node), _) => membership.nodes().get(&node),
+                (None, Home::Node(name)) => membership.by_name(name).map(|(_, node)| node),
+                (None, Home::Any) => continue,
+            };
+            match member {
+                Some(node) => spec.home = Home::Node(node.name.clone()),
+                None => (spec.home, spec.nodes, spec.setting.dir) = (Home::Any, Vec::new(), b"/".to_vec()),
             }
         }
     }

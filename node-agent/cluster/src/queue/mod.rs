@@ -119,6 +119,9 @@ pub struct Queue {
     /// The running tasks whose memory is reserved at a guest.
     #[serde(default, with = "added", skip_serializing_if = "crate::format::is_default")]
     guest_reservations: memory::GuestReservations,
+    /// The hooks that the current command has added, each with the home at which its job has run.
+    #[serde(skip)]
+    unplaced_hooks: Vec<(u64, Option<NodeId>)>,
 }
 
 /// Accounting of one user's jobs in the queue.

@@ -111,9 +111,7 @@ impl Queue {
         for (id, since_unix_ms) in tasks_on_node {
             let end = AttemptEnd::Lost { reason: "its home node has left the cluster".into() };
             self.record_usage(id, &end, AttemptUsage::default(), since_unix_ms);
-            let (home, last_job_id) = (self.job(id.job).map(|job| job.spec.home.clone()), self.last_job_id);
             self.end_attempt(id, end, false, since_unix_ms);
-            self.rehome_end_hooks(last_job_id, home.as_ref());
         }
     }
 
@@ -254,6 +252,13 @@ impl Job {
 
     fn cancellation_reason(&self, uid: u32) -> String {
         format!("by {}", if uid == self.owner.uid { "its owner" } else { "root" })
+    }
+
+    /// Returns the ID of the user who has cancelled a task, unless it has ended in another way.
+    #[must_use]
+    pub fn cancelled_by(&self, index: u32) -> Option<u32> {
+        let AttemptEnd::Cancelled { reason } = self.task_result(index)? else { return None };
+        [self.owner.uid, 0].into_iter().find(|uid| *reason == self.cancellation_reason(*uid))
     }
 
     /// Records the final result of a waiting or running task.

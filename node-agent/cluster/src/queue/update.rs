@@ -29,9 +29,8 @@ impl JobChange {
         match self {
             JobChange::Cpus(cpus) => {
                 spec.cpus = cpus;
-                let tasks = spec.setting.env.iter().find(|(name, _)| name == b"SLURM_NTASKS");
-                let tasks = tasks.and_then(|(_, count)| str::from_utf8(count).ok()?.parse::<u32>().ok());
-                let per_task = cpus.checked_div(tasks.unwrap_or(1)).unwrap_or(cpus);
+                let per_task =
+                    cpus.checked_div(spec.slurm_number("SLURM_NTASKS").unwrap_or(0)).unwrap_or(cpus);
                 replace_variable(spec, "SLURM_CPUS_ON_NODE", cpus.max(1).into());
                 replace_variable(spec, "SLURM_JOB_CPUS_PER_NODE", cpus.max(1).into());
                 replace_variable(spec, "SLURM_CPUS_PER_TASK", per_task.max(1).into());
@@ -48,6 +47,16 @@ impl JobChange {
         }
         replace_variable(spec, "SLURM_MEM_PER_CPU", (spec.memory_bytes >> 20) / u64::from(spec.cpus.max(1)));
         true
+    }
+}
+
+impl JobSpec {
+    /// Returns the value of a variable that repeats a request of a Slurm script, if the job has it.
+    #[must_use]
+    pub fn slurm_number(&self, name: &str) -> Option<u32> {
+        let env = self.setting.has_slurm_variables.then_some(&self.setting.env)?;
+        let (_, value) = env.iter().rfind(|(known, _)| known == name.as_bytes())?;
+        str::from_utf8(value).ok()?.parse().ok()
     }
 }
 
@@ -105,6 +114,9 @@ impl Queue {
             JobChange::HoldAsRoot => (job.held, job.marks.is_held_by_root) = (true, true),
             JobChange::Cpus(_) | JobChange::Memory(_) if job.running_count() > 0 => {
                 return Err(invalid("its cores and memory can be changed only while none of its tasks runs"));
+            }
+            JobChange::Cpus(cpus) if cpus.max(1) < job.spec.slurm_number("SLURM_NTASKS").unwrap_or(0) => {
+                return Err(invalid("it needs a core for each of its --ntasks"));
             }
             JobChange::Cpus(_) | JobChange::Memory(_) => drop(change.resize(&mut job.spec, &self.settings)),
             JobChange::Requeue(_) if job.spec.options.console_port.is_some() => {

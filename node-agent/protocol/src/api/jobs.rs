@@ -297,6 +297,9 @@ pub struct JobRow {
     /// The time limit of each task.
     #[serde(default, with = "added")]
     pub time_limit_ms: Option<u64>,
+    /// Whether the task is running, and its home does not answer.
+    #[serde(default, with = "added")]
+    pub is_home_silent: bool,
 }
 
 /// Maximum number of rows per response. Long rows can fill a message sooner.

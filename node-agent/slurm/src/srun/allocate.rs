@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use console::Console;
+use console::{Attachment, Console};
 use jobs::signal::STEP_LAUNCHER_NAME;
 use machine::exit::Failure;
 use protocol::api::job_client::JobClient;
@@ -17,11 +17,12 @@ pub(super) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
     let (mut words, mut options) = (Arguments::new(OPTIONS, args), BatchOptions::default());
     let (mut command, mut has_terminal, mut is_quiet) =
         (vec![OsString::from(STEP_LAUNCHER_NAME)], false, false);
-    let mut overcommits = false;
+    let (mut overcommits, mut reads_input) = (false, true);
     while let Some(given) = words.next_option().transpose()? {
         has_terminal |= given.name == "pty";
         is_quiet |= given.name == "quiet";
         overcommits |= given.name == "overcommit";
+        reads_input &= given.name != "input";
         super::options::check_mpi(&given)?;
         if !["input", "output", "error"].contains(&given.name) {
             options.set(&given)?;
@@ -54,5 +55,5 @@ pub(super) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
         }
     };
     warnings.iter().chain(&warning).for_each(|text| report(&format!("warning: {text}")));
-    console.attach(job, has_terminal, report).await
+    console.attach(job, Attachment { has_terminal, reads_input, start_timeout: None }, report).await
 }

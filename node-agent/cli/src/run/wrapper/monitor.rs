@@ -13,8 +13,8 @@ use machine::sys::namespaces::fork_child;
 use machine::sys::signal;
 use rustix::event::Timespec;
 use rustix::fs::{FileType, fstat};
-use rustix::process::{Pid, Signal, WaitOptions, getpgrp, kill_process_group, wait};
-use rustix::termios::{tcgetpgrp, tcsetpgrp};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, wait};
+use rustix::termios::tcsetpgrp;
 
 use super::{Link, SentSignal};
 
@@ -166,9 +166,9 @@ impl Monitor {
     /// Puts such a group into the foreground if the front is there. Returns whether it has done so.
     fn foreground_split_group(&self) -> bool {
         let Some(group) = self.split_group().filter(|_| !self.is_in_pipeline) else { return false };
-        File::open("/dev/tty")
-            .is_ok_and(|tty| tcgetpgrp(&tty) == Ok(getpgrp()) && tcsetpgrp(&tty, group).is_ok())
-            && kill_process_group(group, Signal::CONT).is_ok()
+        File::open("/dev/tty").is_ok_and(|tty| {
+            crate::terminal::is_in_foreground(&tty) == Some(true) && tcsetpgrp(&tty, group).is_ok()
+        }) && kill_process_group(group, Signal::CONT).is_ok()
     }
 
     /// Returns the letter with which ps(1) shows the front's state.

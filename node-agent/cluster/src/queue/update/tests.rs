@@ -151,5 +151,6 @@ fn the_hook_of_a_job_whose_home_has_left_can_start_elsewhere() {
     queue.job_mut(job).unwrap().spec.home = Home::Node("gone".into());
     assert!(claim(&mut queue, job, 0, 2));
     queue.mark_tasks_lost(NODE);
+    queue.place_end_hooks(&crate::membership::Membership::default());
     assert!(queue.job(job + 1).unwrap().spec.allows_home("other"));
 }
