@@ -6,13 +6,14 @@ use cluster_tests::support::wait_for;
 use crate::jobs::scripts::stderr;
 use crate::jobs::session::UserSession;
 
+pub(crate) mod clients;
+
 /// A user whose `PATH` has the links.
 struct SlurmUser(UserSession);
 
 impl SlurmUser {
     fn new(session: UserSession) -> SlurmUser {
-        let links =
-            "for name in sbatch squeue sacct scancel sinfo scontrol srun homing; do ln -s $0 bin/$name; done";
+        let links = "for name in sbatch squeue sacct scancel sinfo scontrol srun sacctmgr sshare homing; do ln -s $0 bin/$name; done";
         let line = format!("sh -ec 'mkdir -p bin; {links}' {}", homing().unwrap().display());
         assert_eq!(session.run_as(session.user, &line).code, 0);
         SlurmUser(session)
@@ -77,7 +78,7 @@ pub(crate) fn slurms_commands_submit_and_report_jobs(backend: Backend) {
     user.ok(&format!("scancel {array}_2; scontrol release {array}"));
     user.wait_for_state(&last, "COMPLETED");
     assert_eq!(user.0.read_file(&format!("slurm-{last}.out")), "0\n1\n3\n");
-    let expected = "JobID|JobIDRaw|State|ExitCode\n2_0|3|COMPLETED|0:0\n2_1|4|FAILED|1:0\n2_2|5|CANCELLED|0:0\n2_3|6|FAILED|1:0";
+    let expected = "JobID|JobIDRaw|State|ExitCode\n2_0|3|COMPLETED|0:0\n2_1|4|FAILED|1:0\n2_2|5|CANCELLED by 1000|0:0\n2_3|6|FAILED|1:0";
     assert_eq!(
         user.ok(&format!("sacct -X --parsable2 -o JobID,JobIdRaw,State,ExitCode -j {array}")),
         expected
@@ -97,7 +98,7 @@ pub(crate) fn slurms_commands_submit_and_report_jobs(backend: Backend) {
         ("sbatch -J $'a\\nb' --wrap true", "control characters"),
         ("printf '#!/bin/sh\\n#SBATCH -t soon\\n' | sbatch", "line 2"),
         ("echo true | sbatch", "#!"),
-        ("srun true", "inside a job"),
+        ("srun -N 2 true", "one node"),
     ] {
         assert!(user.fails(line).contains(reason), "{line}");
     }
@@ -119,7 +120,7 @@ fn check_privacy(user: &SlurmUser) {
     colleague.ok("scancel --name 'x|y z'");
     user.wait_for_state(&job, "PENDING");
     user.ok("scancel --me -t PENDING");
-    user.wait_for_state(&job, "CANCELLED");
+    user.wait_for_state(&job, "CANCELLED by 1000");
 }
 
 fn check_partitions(user: &SlurmUser) {
@@ -146,14 +147,15 @@ pub(crate) fn srun_runs_steps_that_save_their_work_and_requeue(backend: Backend)
     assert_eq!(user.0.read_file("steps"), "0: 0/2\n1: 1/2\n3 0 1\nprocessors\npassed on\n");
 
     // As with submitit, only the step gets the signal, and it requeues its own job.
-    let step = "if [ $SLURM_RESTART_COUNT = 1 ]; then echo resumed; exit; fi\n\
+    let step = "if [ x$SLURM_RESTART_COUNT = x1 ]; then echo resumed; exit; fi\n\
                 trap 'echo saved; scontrol requeue $SLURM_JOB_ID; exit 1' USR2\n\
                 echo started; while :; do sleep 0.1; done\n";
     user.0.write("step.sh", step);
     let job =
         user.submit("-t 10 --signal=USR2@120 -o requeued -e /dev/null --open-mode=append", "srun sh step.sh");
     wait_for("the step", || user.0.read_file("requeued") == "started\n");
-    user.ok(&format!("scontrol update JobId={job} TimeLimit=2:01"));
+    // `scontrol update` would round this up to minutes.
+    user.ok(&format!("homing update {job} --time 121s"));
     user.wait_for_state(&job, "COMPLETED");
     assert_eq!(user.0.read_file("requeued"), "started\nsaved\nresumed\n");
 }

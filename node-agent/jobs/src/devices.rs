@@ -61,7 +61,8 @@ impl Gpus {
         }
     }
 
-    /// Returns the variables that select the `assigned` GPUs. Frameworks refuse those of two vendors side by side.
+    /// Returns the variables that select the `assigned` GPUs, of which the first lists them. Frameworks refuse those of
+    /// two vendors side by side.
     fn variables(&self, assigned: &[String]) -> Vec<(&'static str, String)> {
         let list = assigned.join(",");
         match self {
@@ -111,7 +112,13 @@ pub(crate) fn select(env: &mut Vec<(OsBytes, OsBytes)>, devices: &Devices, gpus:
             env.retain(|(key, _)| {
                 [CUDA_DEVICES, ROCR_DEVICES, HIP_DEVICES].iter().all(|name| name.as_bytes() != key)
             });
-            gpus().variables(ids).iter().for_each(|(name, value)| set(env, name, value));
+            let variables = gpus().variables(ids);
+            variables.iter().for_each(|(name, value)| set(env, name, value));
+            if env.iter().any(|(key, _)| key == b"SLURM_JOB_ID")
+                && let Some((_, list)) = variables.first()
+            {
+                set(env, "SLURM_JOB_GPUS", list);
+            }
         }
     }
 }

@@ -26,7 +26,12 @@ type Variable = (&'static str, fn(&Attempt<'_>) -> String);
 /// Returns the variables of attempt `number` of a task, except [`TASK_PID_VARIABLE`].
 pub(crate) fn variables(job: &Job, index: u32, number: u32, home: &HomeNames) -> Vec<(OsBytes, OsBytes)> {
     let attempt = Attempt { job, index, number, home, host: host_name() };
-    table(job.spec.array.is_some()).map(|(name, value)| ((*name).into(), value(&attempt).into())).collect()
+    // Release 0.2.0 sets the count to 0 for `homing submit`, where Slurm has none.
+    let lacks_count = number == 0 && job.spec.options.has_slurm_patterns;
+    table(job.spec.array.is_some())
+        .filter(|(name, _)| !(lacks_count && *name == RESTART_COUNT))
+        .map(|(name, value)| ((*name).into(), value(&attempt).into()))
+        .collect()
 }
 
 /// Returns whether a task's home sets this variable for a Slurm script.
@@ -47,19 +52,23 @@ fn table(is_array: bool) -> impl Iterator<Item = &'static Variable> {
 
 /// Open MPI needs this together with the node list, also in a job that an earlier release has submitted.
 fn tasks_per_node(attempt: &Attempt<'_>) -> String {
-    let requested = attempt.job.spec.setting.env.iter().find(|(name, _)| name == b"SLURM_NTASKS");
-    requested.map_or_else(|| "1".into(), |(_, count)| String::from_utf8_lossy(count).into_owned())
+    let spec = &attempt.job.spec;
+    let fitting = spec.cpus.checked_div(spec.slurm_number("SLURM_CPUS_PER_TASK").unwrap_or(1));
+    let default = fitting.filter(|_| spec.options.has_slurm_patterns);
+    spec.slurm_number("SLURM_NTASKS").or(default).unwrap_or(1).max(1).to_string()
 }
 
-/// The variable that holds the PID of the script.
-pub(crate) const TASK_PID_VARIABLE: &str = "SLURM_TASK_PID";
+/// The variable that holds the PID of the script, or of a step's copy.
+pub const TASK_PID_VARIABLE: &str = "SLURM_TASK_PID";
+
+const RESTART_COUNT: &str = "SLURM_RESTART_COUNT";
 
 const VARIABLES: &[Variable] = &[
     ("SLURM_JOB_ID", |attempt| attempt.job.task_number(attempt.index).to_string()),
     ("SLURM_JOBID", |attempt| attempt.job.task_number(attempt.index).to_string()),
     ("SLURM_ARRAY_JOB_ID", |attempt| attempt.job.id.to_string()),
     ("SLURM_ARRAY_TASK_ID", |attempt| attempt.index.to_string()),
-    ("SLURM_RESTART_COUNT", |attempt| attempt.number.to_string()),
+    (RESTART_COUNT, |attempt| attempt.number.to_string()),
     ("SLURM_JOB_UID", |attempt| attempt.job.owner.uid.to_string()),
     ("SLURM_JOB_GID", |attempt| attempt.job.owner.gid.to_string()),
     ("SLURM_JOB_NODELIST", |attempt| attempt.host.clone()),

@@ -110,9 +110,12 @@ fn parse_columns(options: &[Given]) -> Result<Vec<Field>, OptionError> {
     Ok(columns)
 }
 
-/// Parses `NAME[%WIDTH]`. The name may be abbreviated.
+/// Parses `NAME[%WIDTH]`. The name may be abbreviated, but `ALL` means all of Slurm's fields.
 fn parse_column(item: &str) -> Option<Field> {
     let (name, width) = item.split_once('%').map_or((item, None), |(name, width)| (name, Some(width)));
+    if name.eq_ignore_ascii_case("all") {
+        return None;
+    }
     let starts_with =
         |field: &&Field| field.0.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name));
     let &(name, default_width, value) =
@@ -178,12 +181,12 @@ impl Row<'_> {
 
     /// Returns the state. A task whose processes are being terminated still runs, as far as accounting goes.
     fn state(self) -> String {
-        match self.task.state {
-            DetailedState::Stopping => "RUNNING",
-            _ if self.is_step && self.signal_of_step().is_some() => "CANCELLED",
-            _ => text::state(self.task).0,
+        match (self.task.state, self.task.cancelled_by) {
+            (DetailedState::Stopping, _) => "RUNNING".to_owned(),
+            _ if self.is_step && self.signal_of_step().is_some() => "CANCELLED".to_owned(),
+            (_, Some(uid)) => format!("CANCELLED by {uid}"),
+            _ => text::state(self.task).0.to_owned(),
         }
-        .to_owned()
     }
 
     /// Returns the signal that has ended the script. The queue does not record whether a script has handled `SIGTERM`.

@@ -43,8 +43,16 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<u8, Failur
     request.apply(&flags)?;
 
     let mut agent = JobClient::connect(socket).await?;
-    let warnings: Vec<String> =
-        directives.warnings().chain(indented).chain(request.options.model_warnings()).collect();
+    let foreign = Directives::find(&script.text, "#HOMING").lines.into_iter().next();
+    let foreign = foreign.map(|first| {
+        format!("line {} is ignored, because only `homing submit` reads #HOMING lines", first.line)
+    });
+    let warnings: Vec<String> = directives
+        .warnings()
+        .chain(indented)
+        .chain(foreign)
+        .chain(request.options.model_warnings())
+        .collect();
     let new_job = build_job(&mut agent, request.options, script).await?;
     let (job, warning) = job::submit(&mut agent, new_job, "Batch job submission failed").await?;
     if !request.is_quiet {

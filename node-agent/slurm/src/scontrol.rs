@@ -74,7 +74,7 @@ async fn update(agent: &mut JobClient, job: &str, settings: &[&str]) -> Result<(
             // The standard library would take `+5` for 5, and Slurm adds it to the limit.
             "timelimit" | "time" => {
                 let limit = values::parse_time(value).filter(|_| !value.starts_with('+'));
-                let limit_ms = limit.ok_or_else(|| invalid(values::TIME_EXAMPLES))?.as_secs() * 1000;
+                let limit_ms = values::limit_ms(limit.ok_or_else(|| invalid(values::TIME_EXAMPLES))?);
                 JobChange::TimeLimit(Some(limit_ms).filter(|ms| *ms > 0))
             }
             "starttime" => JobChange::Begin(
@@ -142,6 +142,7 @@ fn describe(task: &TaskDetails, separators: &[char]) -> Vec<String> {
     let account = private(task, |job| job.account.as_ref());
     let limit = task.time_limit_ms.map_or("UNLIMITED".to_owned(), format_long_time);
     let (state, reason) = (text::state(task).0, text::reason(task));
+    let memory_holder = if task.is_memory_per_cpu { "CPU" } else { "Node" };
     let mut lines = vec![
         format!("JobId={} {}JobName={}", task.number, array.unwrap_or_default(), word(Some(&task.name))),
         format!("UserId={}({})", word(Some(&task.user)), task.uid),
@@ -156,10 +157,12 @@ fn describe(task: &TaskDetails, separators: &[char]) -> Vec<String> {
             time(text::expected_end_unix_ms(task))
         ),
         format!("Partition={}", word(Some(text::partition(task)))),
-        format!("NodeList={0} BatchHost={0}", word(task.home.as_deref())),
+        task.home
+            .as_deref()
+            .map_or("NodeList=".to_owned(), |home| format!("NodeList={0} BatchHost={0}", word(Some(home)))),
         format!("NumNodes=1 NumCPUs={}", task.cpus),
         format!("TRES={}", text::trackable_resources(task)),
-        format!("MinMemoryNode={}", values::format_memory(task.memory_bytes)),
+        format!("MinMemory{memory_holder}={}", values::format_memory(text::requested_memory_bytes(task))),
     ];
     if let Some(RequestDetails { command, workdir, comment, stdin, stdout, stderr, .. }) =
         task.request.as_deref()

@@ -156,7 +156,9 @@ const FIELDS: &[Field<TaskDetails>] = &[
     Field::new('B', "BatchHost", "EXEC_HOST", Plain, |task| task.home.as_deref().unwrap_or("n/a").to_owned()),
     Field::new('D', "NumNodes", "NODES", Plain, |_| "1".to_owned()),
     Field::new('C', "NumCPUs", "CPUS", Plain, |task| task.cpus.to_string()),
-    Field::new('m', "MinMemory", "MIN_MEMORY", Plain, |task| format_memory(task.memory_bytes)),
+    Field::new('m', "MinMemory", "MIN_MEMORY", Plain, |task| {
+        format_memory(text::requested_memory_bytes(task))
+    }),
     Field::new('b', "tres-per-node", "TRES_PER_NODE", Plain, |task| {
         or_not_available(text::generic_resources(task))
     }),
@@ -193,7 +195,9 @@ const FIELDS: &[Field<TaskDetails>] = &[
 
 /// The fields that `--noconvert` changes.
 const UNCONVERTED_FIELDS: &[Field<TaskDetails>] = &[
-    Field::new('m', "MinMemory", "MIN_MEMORY", Plain, |task| format_mebibytes(task.memory_bytes)),
+    Field::new('m', "MinMemory", "MIN_MEMORY", Plain, |task| {
+        format_mebibytes(text::requested_memory_bytes(task))
+    }),
     Field::new(' ', "tres-alloc", "TRES_ALLOC", Plain, |task| {
         text::trackable_amounts(task, format_mebibytes).join(",")
     }),

@@ -114,10 +114,17 @@ pub(crate) fn expected_end_unix_ms(task: &TaskDetails) -> Option<u64> {
 pub(crate) fn exit_code(task: &TaskDetails) -> String {
     match (task.state, task.signal) {
         (_, Some(signal)) => format!("0:{signal}"),
+        // Slurm's mark for a failed launch is this signal.
+        _ if task.setup_failed => "0:53".to_owned(),
         (DetailedState::Failed | DetailedState::Lost, _) => format!("{}:0", task.code.unwrap_or(1)),
         (DetailedState::OutOfMemory, _) => "0:125".to_owned(),
         _ => "0:0".to_owned(),
     }
+}
+
+/// Returns the memory as it was requested: for one core, or for the whole task.
+pub(crate) fn requested_memory_bytes(task: &TaskDetails) -> u64 {
+    task.memory_bytes / if task.is_memory_per_cpu { task.cpus.max(1).into() } else { 1 }
 }
 
 /// Returns a list such as `gres:gpu:2`, if the task needs devices.

@@ -52,6 +52,11 @@ pub(crate) fn parse_time(text: &str) -> Option<Duration> {
     parts.sum::<Option<u64>>().map(Duration::from_secs)
 }
 
+/// Converts a time limit, which Slurm rounds up to whole minutes.
+pub(crate) fn limit_ms(limit: Duration) -> u64 {
+    limit.as_secs().div_ceil(60) * 60_000
+}
+
 pub(crate) const TIME_EXAMPLES: &str = "a time such as 30 (minutes), 1:30:00 or 2-12";
 
 /// Formats a duration as `[DAYS-]HH:MM:SS`.

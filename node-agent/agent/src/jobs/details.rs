@@ -7,6 +7,7 @@ use cluster::queue::{AttemptEnd, Job, Queue, Restart, TaskId, TaskState};
 use itertools::{Either, Itertools};
 use jobs::launch;
 use machine::clock::unix_ms;
+use machine::exit::ExitCode;
 use protocol::api::details::{
     ClusterCapacity, DetailedState, DetailsCursor, DetailsQuery, NodeDetails, QUERIED_JOBS_MAX,
     RequestDetails, TaskDetails,
@@ -157,11 +158,16 @@ impl<'a> DetailsBuilder<'a> {
             state: self.state(job, index),
             code: end.map(AttemptEnd::exit_code),
             signal: if let Some(AttemptEnd::Signal(signal)) = end { Some(*signal) } else { None },
+            cancelled_by: job.cancelled_by(index),
+            setup_failed: matches!(end, Some(AttemptEnd::NotStarted { code, .. }) if *code == ExitCode::NotStarted as u8),
             attempt: task.map_or(0, |task| task.attempt),
             partition: spec.options.partition.clone(),
             priority: spec.priority,
             cpus: spec.cpus,
             memory_bytes: spec.memory_bytes,
+            is_memory_per_cpu: spec.slurm_number("SLURM_MEM_PER_CPU").is_some_and(|mebibytes| {
+                (u64::from(mebibytes) << 20).checked_mul(spec.cpus.into()) == Some(spec.memory_bytes)
+            }),
             resources: spec.resources.clone(),
             devices: self.queue.assigned_devices(TaskId { job: job.id, index }).cloned().unwrap_or_default(),
             time_limit_ms: spec.time_limit_ms,

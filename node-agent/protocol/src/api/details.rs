@@ -56,6 +56,10 @@ pub struct TaskDetails {
     pub code: Option<u8>,
     /// The signal that has ended the task.
     pub signal: Option<i32>,
+    /// The ID of the user who has cancelled the task.
+    pub cancelled_by: Option<u32>,
+    /// Whether the task has failed because its streams, directory or environment could not be set up.
+    pub setup_failed: bool,
     /// Number of the attempt, starting at 0.
     pub attempt: u32,
     /// The home node, once the task has started.
@@ -68,6 +72,8 @@ pub struct TaskDetails {
     pub cpus: u32,
     /// Memory that a task reserves.
     pub memory_bytes: u64,
+    /// Whether a Slurm script has requested that memory for each core.
+    pub is_memory_per_cpu: bool,
     /// Number of devices that a task needs, by resource.
     pub resources: BTreeMap<String, u32>,
     /// The IDs of the devices that the task holds, by resource.

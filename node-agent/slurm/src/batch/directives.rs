@@ -27,7 +27,7 @@ pub struct Directives {
 /// One line with options.
 #[derive(Debug)]
 pub struct Directive {
-    line: usize,
+    pub(crate) line: usize,
     /// The text after the keyword.
     text: Vec<u8>,
     is_indented: bool,

@@ -12,7 +12,7 @@ use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
 
 use super::BatchOptions;
 use super::variables::{self, Allocation};
-use crate::refusal;
+use crate::{refusal, values};
 
 /// Returns the job that runs `command` with these options.
 pub(crate) async fn describe(
@@ -35,8 +35,7 @@ pub(crate) async fn describe(
         cpus,
         memory_bytes: options.memory_bytes(cpus).unwrap_or(0),
         resources,
-        // Slurm rounds a limit up to whole minutes.
-        time_limit_ms: options.time_limit.map(|limit| limit.as_secs().div_ceil(60) * 60_000),
+        time_limit_ms: options.time_limit.map(values::limit_ms),
         restart: options.restart.unwrap_or_default(),
         setting: ExecEnvironment {
             env: environment(&options, options.job.name.clone().unwrap_or_default(), cpus, &submit_dir),

@@ -93,7 +93,9 @@ pub fn is_optional(name: &str) -> bool {
         "EXPORT_ENV",
         "GPUS",
         "JOB_ACCOUNT",
+        "JOB_GPUS",
         "OPEN_MODE",
+        "RESTART_COUNT",
         "STEP",
     ];
     name.strip_prefix("SLURM_").is_some_and(|rest| prefixes.iter().any(|prefix| rest.starts_with(prefix)))

@@ -9,7 +9,7 @@ mod options;
 mod supervise;
 
 use std::collections::HashSet;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::process::CommandExt;
@@ -20,14 +20,21 @@ use cluster::queue::GPU_RESOURCE;
 use itertools::Itertools;
 use jobs::file_pattern::PatternValues;
 use jobs::signal::STEP_LAUNCHER_NAME;
+use jobs::slurm::TASK_PID_VARIABLE;
 use machine::exit::{Failure, OrFail};
 use protocol::api::details::DetailsQuery;
 use protocol::api::job_client::JobClient;
 
 use self::options::Step;
 use crate::batch::variables;
+use crate::print_message;
 
 pub(crate) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -> Result<u8, Failure> {
+    if let [first, program, arguments @ ..] = &args[..]
+        && first == COPY_ARGUMENT
+    {
+        return Ok(become_copy(program, arguments));
+    }
     let Some(cpus) = number("SLURM_CPUS_ON_NODE") else {
         let Some(variables) = variables_of_own_job(socket).await? else {
             return allocate::run(args, socket, ports_root).await;
@@ -43,6 +50,14 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
     let mut opened = HashSet::new();
     let commands = (0..step.ranks).map(|rank| command_for(&step, rank, &mut opened));
     supervise::run(commands.collect::<Result<_, _>>()?, &step)
+}
+
+/// Executes the program of a copy, whose environment names its own PID. Returns the error number if that fails.
+fn become_copy(program: &OsStr, arguments: &[OsString]) -> u8 {
+    let error =
+        Command::new(program).args(arguments).env(TASK_PID_VARIABLE, std::process::id().to_string()).exec();
+    print_message("srun", &format!("error: execve(): {}: {error}", program.display()));
+    error.raw_os_error().and_then(|errno| u8::try_from(errno).ok()).unwrap_or(1)
 }
 
 /// Requests the variables that describe the job of this process, if it has one. Snakemake removes them.
@@ -66,8 +81,8 @@ async fn variables_of_own_job(socket: &Path) -> Result<Option<Vec<(&'static str,
 
 /// Prepares one copy. `opened` has the output files that earlier copies have truncated.
 fn command_for(step: &Step, rank: u32, opened: &mut HashSet<PathBuf>) -> Result<Command, Failure> {
-    let mut command = Command::new(&step.program);
-    command.args(&step.arguments);
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("srun").arg(COPY_ARGUMENT).arg(&step.program).args(&step.arguments);
     if step.job.limits_environment {
         let is_of_job = |name: &OsString| {
             ["SLURM", "HOMING_", "CUDA_", "ROCR_", "HIP_"]
@@ -165,3 +180,6 @@ fn variable(name: &str) -> String {
 fn number<T: std::str::FromStr>(name: &str) -> Option<T> {
     variable(name).parse().ok()
 }
+
+/// The first argument with which `srun` starts itself as a copy.
+const COPY_ARGUMENT: &str = "--become-copy";

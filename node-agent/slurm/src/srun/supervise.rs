@@ -1,15 +1,19 @@
 //! Starts the copies of a step, passes signals on to them, and waits for all.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, ChildStdin, Command, ExitStatus};
 use std::thread;
+use std::time::Instant;
 
+use jobs::tree::SIGTERM_GRACE_PERIOD;
 use machine::exit::{Failure, OrFail};
 use machine::procfs;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::SignalFd;
-use nix::unistd::Pid;
+use nix::unistd::{Pid, getpgrp};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::retry_on_intr;
 
 use super::options::Step;
 use super::variable;
@@ -23,8 +27,7 @@ pub(super) fn run(commands: Vec<Command>, step: &Step) -> Result<u8, Failure> {
             Ok(child) => running.push((rank, child)),
             Err(error) => {
                 signal_all(&running, Signal::SIGKILL);
-                print_message("srun", &format!("error: execve(): {}: {error}", step.program.display()));
-                return Ok(error.raw_os_error().and_then(|errno| u8::try_from(errno).ok()).unwrap_or(1));
+                return Err(error).or_fail(format!("cannot start {}", step.program.display()));
             }
         }
     }
@@ -38,15 +41,22 @@ pub(super) fn run(commands: Vec<Command>, step: &Step) -> Result<u8, Failure> {
     }
     thread::scope(|scope| {
         let width = (step.ranks - 1).to_string().len();
+        let mut copies = Vec::new();
         for (rank, child) in &mut running {
             let label = format!("{rank:width$}: ");
             if let Some((stdout, stderr)) = child.stdout.take().zip(child.stderr.take()) {
                 let same_label = label.clone();
-                scope.spawn(move || copy_lines(stdout, std::io::stdout(), &label));
-                scope.spawn(move || copy_lines(stderr, std::io::stderr(), &same_label));
+                copies.push(scope.spawn(move || copy_lines(stdout, std::io::stdout(), &label)));
+                copies.push(scope.spawn(move || copy_lines(stderr, std::io::stderr(), &same_label)));
             }
         }
-        wait_for_all(running, &signals, step.kills_on_failure)
+        let status = wait_for_all(running, &signals, step.kills_on_failure)?;
+        let failure = copies.into_iter().find_map(|copy| copy.join().ok()?.err());
+        // After a closed pipe, a rank that has more to write reports that itself.
+        failure
+            .filter(|error| error.kind() != ErrorKind::BrokenPipe)
+            .map_or(Ok(status), Err)
+            .or_fail("cannot write the output")
     })
 }
 
@@ -55,7 +65,7 @@ fn wait_for_all(
     signals: &SignalFd,
     kills_on_failure: bool,
 ) -> Result<u8, Failure> {
-    let mut highest = 0;
+    let (mut highest, mut kill_at) = (0, None);
     loop {
         running.retain_mut(|(rank, child)| {
             let code = match child.try_wait() {
@@ -69,7 +79,11 @@ fn wait_for_all(
         if running.is_empty() {
             return Ok(highest);
         }
-        if kills_on_failure && highest > 0 {
+        if kills_on_failure && highest > 0 && kill_at.is_none() {
+            signal_all(&running, Signal::SIGTERM);
+            kill_at = Some(Instant::now() + SIGTERM_GRACE_PERIOD);
+        }
+        if kill_at.is_some_and(|deadline| !has_signal_before(signals, deadline)) {
             signal_all(&running, Signal::SIGKILL);
         }
         let Ok(Some(received)) = signals.read_signal() else { continue };
@@ -80,9 +94,15 @@ fn wait_for_all(
     }
 }
 
+fn has_signal_before(signals: &SignalFd, deadline: Instant) -> bool {
+    let timeout = deadline.saturating_duration_since(Instant::now()).try_into().unwrap_or_default();
+    retry_on_intr(|| poll(&mut [PollFd::new(signals, PollFlags::IN)], Some(&timeout)))
+        .is_ok_and(|ready| ready > 0)
+}
+
 /// Returns whether the sender is a terminal or homing itself, which signal the copies too.
 fn is_for_whole_job(sender: u32) -> bool {
-    let own_group = rustix::process::getpgrp().as_raw_nonzero().get().cast_unsigned();
+    let own_group = getpgrp().as_raw().cast_unsigned();
     sender == 0
         || procfs::process(sender).is_some_and(|process| process.uids[0] == 0 && process.pgid != own_group)
 }
@@ -116,7 +136,7 @@ fn copy_input(mut inputs: Vec<ChildStdin>) {
 }
 
 /// Copies a stream with a label before each line, until either end is closed.
-fn copy_lines(pipe: impl Read, mut output: impl Write, label: &str) {
+fn copy_lines(pipe: impl Read, mut output: impl Write, label: &str) -> std::io::Result<()> {
     let mut pipe = BufReader::new(pipe);
     loop {
         let mut line = label.as_bytes().to_vec();
@@ -125,9 +145,10 @@ fn copy_lines(pipe: impl Read, mut output: impl Write, label: &str) {
         if !line.ends_with(b"\n") {
             line.push(b'\n');
         }
-        if !is_read || output.write_all(&line).is_err() {
-            return;
+        if !is_read {
+            return output.flush();
         }
+        output.write_all(&line)?;
     }
 }
 
