@@ -12,5 +12,6 @@ pub mod lab;
 pub mod migrator;
 pub mod programs;
 pub mod screen;
+pub mod slurm;
 pub mod support;
 pub mod upgrade;
