@@ -8,6 +8,7 @@ mod control;
 mod deaths;
 mod dev;
 mod dev_nodes;
+mod differential;
 mod faults;
 mod generated;
 mod ground;
@@ -40,6 +41,7 @@ fn main() -> ExitCode {
         .group("deaths", deaths::add_tests)
         .group("dev", dev::add_tests)
         .group("dev_nodes", dev_nodes::add_tests)
+        .group("differential", differential::add_tests)
         .group("faults", faults::add_tests)
         .group("generated", generated::add_tests)
         .group("ground", ground::add_tests)
