@@ -6,9 +6,10 @@
 //! `recovery`, `jobs`, `tasks`, `ports`, `ways` (direct channels), `dashboard`, `versions`. If a section fails, the others
 //! still run, and the exit code is 1.
 //!
-//! Two groups run only when they or their sections are named. `scale` needs 16 GiB of memory: `scale-memory`,
+//! Some groups run only when they or their sections are named. `scale` needs 16 GiB of memory: `scale-memory`,
 //! `scale-idle`, `scale-tasks`. `workers` needs Docker and a quarter of an hour: `workers-xargs`, `workers-spread`,
-//! `workers-make`, `workers-build`, `workers-forks`, `workers-tasks`. So does `pools`, which needs Docker and seven minutes.
+//! `workers-make`, `workers-build`, `workers-forks`, `workers-tasks`. So does `pools`, which needs Docker and seven minutes,
+//! and `slurm`, which needs Docker, Debian's packages and seven minutes: `slurm-sbatch`, `slurm-squeue`.
 #![allow(clippy::cast_precision_loss, reason = "all values are far below 2^52")]
 
 mod bulk;
@@ -33,6 +34,7 @@ mod programs;
 mod recovery;
 mod sample;
 mod scale;
+mod slurm;
 mod spawn;
 mod table;
 mod tasks;
@@ -80,8 +82,8 @@ fn measure(args: &[String]) -> Result<()> {
         println!("{}\n\n{}", report.about.join("\n"), table::header());
     }
     for (name, section) in SECTIONS {
-        let is_default =
-            named.is_empty() && !["workers", "scale", "pools"].iter().any(|word| selects(word, name));
+        let is_default = named.is_empty()
+            && !["workers", "scale", "pools", "slurm"].iter().any(|word| selects(word, name));
         if is_default || named.iter().any(|word| selects(word, name)) {
             let section_started = Instant::now();
             let outcome = panic::catch_unwind(AssertUnwindSafe(|| section(&bench)));
@@ -141,7 +143,7 @@ fn load_averages() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 30] = [
+const SECTIONS: [(&str, Measure); 32] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("spawn", spawn::section),
@@ -172,4 +174,6 @@ const SECTIONS: [(&str, Measure); 30] = [
     ("workers-forks", workers::forks),
     ("workers-tasks", tasks::on_disk),
     ("pools", workers::pools::section),
+    ("slurm-sbatch", slurm::sbatch),
+    ("slurm-squeue", slurm::squeue),
 ];
