@@ -14,7 +14,7 @@ use transport::escape;
 
 use crate::columns::one_field;
 use crate::getopt::{Arguments, OptionTable};
-use crate::selection::{LISTED_AFTER_END_MS, parse_job_ids};
+use crate::selection::{LISTED_AFTER_END_MS, parse_job_ids, remove_fulfilled_dependencies};
 use crate::task_text::{self as text, private};
 use crate::values::{self, format_long_time};
 use crate::{INTERFACE_VERSION, clock, outlast_own_job, print, refusal};
@@ -123,7 +123,8 @@ async fn show_jobs(agent: &mut JobClient, ids: &[&str], is_one_line: bool) -> Re
     if !ids.is_empty() {
         query.jobs = parse_job_ids(&ids.join(",")).ok_or_else(|| refusal(INVALID_JOB))?;
     }
-    let tasks = agent.details(&query).await?;
+    let mut tasks = agent.details(&query).await?;
+    remove_fulfilled_dependencies(agent, &mut tasks).await?;
     match (tasks.is_empty(), ids.is_empty()) {
         (true, true) => print("No jobs in the system\n"),
         (true, false) => Err(refusal(INVALID_JOB)),
