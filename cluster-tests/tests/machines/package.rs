@@ -55,7 +55,7 @@ pub(crate) fn install_upgrade_and_purge(_: Backend) {
     assert!(failure(alpha, "dpkg --remove homing").contains("jobs that have their home here are running"));
     root(alpha, "systemctl is-active homing");
     root(charlie, "dpkg --remove homing");
-    assert_eq!(root(charlie, LEFTOVERS), "/var/lib/homing");
+    assert_eq!(root(charlie, LEFTOVERS), "/etc/homing\n/var/lib/homing");
 
     user(alpha, &format!("touch stop; homing wait {job}"));
     check_rounds(&user(alpha, &format!("homing logs {job}")));
