@@ -40,8 +40,6 @@ pub struct PointSchedule {
     waiting_since: Instant,
     /// The time without effects after which a burst counts as over.
     quiet_time: Duration,
-    /// How long the family's memory took to leave home.
-    departure_time: Duration,
     /// The family at the latest attempt, and how long that took.
     last_attempt: Option<(FamilySize, Duration)>,
     /// When the point in use was complete, if it has not been judged yet.
@@ -52,9 +50,9 @@ pub struct PointSchedule {
 }
 
 impl PointSchedule {
-    /// Creates the schedule of a family that has just left home, which took `departure_time`.
+    /// Creates the schedule of a family that has just left home.
     #[must_use]
-    pub fn new(now: Instant, departure_time: Duration) -> PointSchedule {
+    pub fn new(now: Instant) -> PointSchedule {
         PointSchedule {
             spent_until: now.checked_sub(INITIAL_BUDGET * BUDGET_DIVISOR).unwrap_or(now),
             not_before: now,
@@ -63,7 +61,6 @@ impl PointSchedule {
             last_change_at: now,
             waiting_since: now,
             quiet_time: QUIET_TIME_MIN,
-            departure_time,
             last_attempt: None,
             covered_since: None,
             consecutive_failures: 0,
@@ -159,10 +156,7 @@ impl PointSchedule {
     }
 
     fn expected_cost(&self, bytes: u64) -> Duration {
-        // On slow or busy nodes a point costs many times what is assumed, and a short stay could never repay that.
-        let Some((last, cost)) = self.last_attempt else {
-            return assumed_cost(bytes).max(self.departure_time.min(POINT_TIME_MAX));
-        };
+        let Some((last, cost)) = self.last_attempt else { return assumed_cost(bytes) };
         let growth = assumed_cost(bytes).div_duration_f64(assumed_cost(last.bytes));
         // The last point may have been the first, which sends all pages. An excess is repaid before the next one.
         cost.mul_f64(growth).min(assumed_cost(bytes))
@@ -232,7 +226,7 @@ mod tests {
             attempts in prop::collection::vec((0..3000_u64, 1..400_u64, any::<bool>()), 1..200),
         ) {
             let (began, mut spent) = (start(), Duration::ZERO);
-            let (mut schedule, mut now) = (PointSchedule::new(began, Duration::ZERO), began);
+            let (mut schedule, mut now) = (PointSchedule::new(began), began);
             for (gap, cost, has_succeeded) in attempts {
                 now += ms(gap);
                 schedule.on_change(now);
@@ -252,7 +246,7 @@ mod tests {
     #[test]
     fn the_wait_after_an_effect_grows_while_points_do_not_last() {
         let mut now = start();
-        let mut schedule = PointSchedule::new(now, Duration::ZERO);
+        let mut schedule = PointSchedule::new(now);
         let waits = [9, 9, 9, 10, 10, 10, 10].map(|life| {
             now += ms(1000);
             schedule.on_attempt(now, SMALL, ms(1), true);
@@ -267,7 +261,7 @@ mod tests {
     #[test]
     fn a_family_that_is_never_quiet_gets_points_at_growing_intervals() {
         let began = start();
-        let (mut schedule, mut taken) = (PointSchedule::new(began, Duration::ZERO), Vec::new());
+        let (mut schedule, mut taken) = (PointSchedule::new(began), Vec::new());
         for now in (0..16_000).map(|count| began + ms(count)) {
             schedule.on_change(now);
             if schedule.due_at(PointNeed::Uncovered) <= now
@@ -284,7 +278,7 @@ mod tests {
     #[test]
     fn a_large_family_waits_longer_for_the_end_of_a_burst() {
         let began = start();
-        let (mut schedule, now) = (PointSchedule::new(began, Duration::ZERO), began + ms(100_000));
+        let (mut schedule, now) = (PointSchedule::new(began), began + ms(100_000));
         schedule.on_change(now);
         schedule.on_coverage_ended(now);
         assert!(schedule.clone().admit(now + ms(10), PointNeed::Uncovered, SMALL));
@@ -297,18 +291,9 @@ mod tests {
     }
 
     #[test]
-    fn after_a_slow_departure_the_first_point_waits_until_it_is_in_the_budget() {
-        let began = start();
-        let admits = |departure, at| {
-            PointSchedule::new(began, ms(departure)).admit(began + ms(at), PointNeed::Uncovered, SMALL)
-        };
-        assert_eq!([admits(100, 30), admits(500, 7900), admits(500, 8000)], [true, false, true]);
-    }
-
-    #[test]
     fn only_a_family_that_computes_gets_a_new_point_each_minute() {
         let began = start();
-        let (mut schedule, need) = (PointSchedule::new(began, Duration::ZERO), PointNeed::Refresh(began));
+        let (mut schedule, need) = (PointSchedule::new(began), PointNeed::Refresh(began));
         assert!(!schedule.admit(schedule.due_at(need), need, SMALL));
         assert_eq!(schedule.due_at(need), began + ms(120_000));
         assert!(schedule.admit(schedule.due_at(need), need, FamilySize { cpu_time: ms(1000), ..SMALL }));
@@ -317,7 +302,7 @@ mod tests {
     #[test]
     fn an_idle_family_gets_a_point_right_after_its_next_effect() {
         let began = start();
-        let (mut schedule, need) = (PointSchedule::new(began, Duration::ZERO), PointNeed::Refresh(began));
+        let (mut schedule, need) = (PointSchedule::new(began), PointNeed::Refresh(began));
         let now = schedule.due_at(need);
         assert!(!schedule.admit(now, need, SMALL));
         schedule.on_change(now);
@@ -328,7 +313,7 @@ mod tests {
     #[test]
     fn a_point_that_has_timed_out_twice_is_not_tried_for_an_hour() {
         let now = start();
-        let mut schedule = PointSchedule::new(now, Duration::ZERO);
+        let mut schedule = PointSchedule::new(now);
         (0..2).for_each(|_| schedule.on_attempt(now, SMALL, POINT_TIME_MAX, false));
         assert!(schedule.due_at(PointNeed::Uncovered) > now + Duration::from_secs(3600));
     }
@@ -338,7 +323,7 @@ mod tests {
         let began = start();
         let admits = |bytes| {
             let size = FamilySize { bytes, ..SMALL };
-            PointSchedule::new(began, Duration::ZERO).admit(began + ms(1_000_000), PointNeed::Uncovered, size)
+            PointSchedule::new(began).admit(began + ms(1_000_000), PointNeed::Uncovered, size)
         };
         assert_eq!([2 << 30, 3 << 30, u64::MAX].map(admits), [true, false, false]);
     }

@@ -26,7 +26,6 @@ impl HomeWarden {
             self.transfers.ensure_thread()?.copy_to(writer);
             self.current_move()?.point_memory = Some(memory);
         }
-        self.current_move()?.copy_started_at = Some(std::time::Instant::now());
         let copied = self.transfers.ensure_thread()?.send_precopy_rounds(transfer, sources);
         let sent = timeout(PRECOPY_TIMEOUT, self.wait_for_transfer(copied)).await;
         self.current_move()?.transfer_stats += sent.map_err(|_| MoveError::CopyTimeout)??;
@@ -96,8 +95,7 @@ impl HomeWarden {
         if self.family.recovery_dir().is_some() {
             let (image, transfer, memory) =
                 (moving.image.clone(), moving.transfer, moving.point_memory.take());
-            let copy_time = moving.copy_started_at.map(|start| start.elapsed()).unwrap_or_default();
-            self.start_recovery(image, transfer, memory, copy_time);
+            self.start_recovery(image, transfer, memory);
         }
         self.family.shared_memory().free_stale_content();
         // A process may already be blocked opening the shared memory.

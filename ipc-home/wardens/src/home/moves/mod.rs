@@ -44,8 +44,6 @@ pub(super) struct Migration {
     pub(super) departure: Departure,
     /// The copy of their memory that becomes the recovery point.
     point_memory: Option<PendingMemory>,
-    /// When home began to send their memory.
-    copy_started_at: Option<Instant>,
     /// The captured image of the family.
     pub(super) image: FamilyImage,
     /// Whether the source guest had no process left to capture. The handoff still completes, with an empty family.

@@ -3,7 +3,7 @@
 //! When the [schedule](handoff::point_schedule) has one due, home asks the guest for the family's size, and
 //! [takes the point](super::point_steps) if it is worth its cost.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use handoff::Incarnation;
 use handoff::point_schedule::{FamilySize, POINT_TIME_MAX, PointNeed, PointSchedule};
@@ -43,9 +43,9 @@ enum Stage {
 }
 
 impl LaterPoints {
-    pub(super) fn new(departure_time: Duration) -> LaterPoints {
+    pub(super) fn new() -> LaterPoints {
         let now = Instant::now();
-        let schedule = PointSchedule::new(now, departure_time);
+        let schedule = PointSchedule::new(now);
         LaterPoints { schedule, change_count: 0, stage: Stage::Unscheduled, attempted_at: now }
     }
 

@@ -115,19 +115,18 @@ impl HomeWarden {
         Ok(Destination::NewFile(DiskQuota::new(dir, uid, &settings.control_socket, transfer)?))
     }
 
-    /// Starts recovery for a family whose processes have just become deputies, after their memory took `copy_time` to send.
+    /// Starts recovery for a family whose processes have just become deputies.
     pub(super) fn start_recovery(
         &mut self,
         image: FamilyImage,
         transfer: u64,
         memory: Option<PendingMemory>,
-        copy_time: Duration,
     ) {
         // The program may have been confined during pre-copy.
         let may_run_at_home = self.may_run_at_home();
         let Some(deputy) = &mut self.family.deputy else { return };
         deputy.start_coverage(&image);
-        self.recovery = Recovery { later_points: Some(LaterPoints::new(copy_time)), ..Recovery::default() };
+        self.recovery = Recovery { later_points: Some(LaterPoints::new()), ..Recovery::default() };
         match memory.filter(|_| may_run_at_home) {
             Some(memory) => {
                 self.recovery.point = Some(Point::new(image, None));
