@@ -165,19 +165,14 @@ fn describe(task: &TaskDetails, separators: &[char]) -> Vec<String> {
         format!("TRES={}", text::trackable_resources(task)),
         format!("MinMemory{memory_holder}={}", values::format_memory(text::requested_memory_bytes(task))),
     ];
-    if let Some(RequestDetails { command, workdir, comment, stdin, stdout, stderr, .. }) =
-        task.request.as_deref()
-    {
-        let path = |file: &Option<String>| {
-            file.as_ref().map(|file| Path::new(workdir).join(file).display().to_string())
-        };
+    if let Some(RequestDetails { command, workdir, comment, .. }) = task.request.as_deref() {
         let texts = [
             ("Command", Some(command.clone())),
             ("WorkDir", Some(workdir.clone())),
             ("Comment", comment.clone()),
-            ("StdErr", path(stderr)),
-            ("StdIn", path(stdin).or(Some("/dev/null".to_owned()))),
-            ("StdOut", path(stdout)),
+            ("StdErr", text::stream_path(task, |job| job.stderr.as_ref())),
+            ("StdIn", text::stream_path(task, |job| job.stdin.as_ref()).or(Some("/dev/null".to_owned()))),
+            ("StdOut", text::stream_path(task, |job| job.stdout.as_ref())),
         ];
         lines.extend(
             texts

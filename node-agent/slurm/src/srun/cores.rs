@@ -7,6 +7,7 @@ use std::fs::File;
 use std::thread::sleep;
 use std::time::Duration;
 
+use jobs::slurm::TASK_PID_VARIABLE;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 
@@ -15,7 +16,7 @@ use crate::print_message;
 
 /// Waits until `count` of the job's `total` cores are free. They are held until the returned file is closed.
 pub(super) fn wait_for(count: u32, total: u32) -> Option<File> {
-    let path = format!("/proc/{}/clear_refs", number::<u32>("SLURM_TASK_PID")?);
+    let path = format!("/proc/{}/clear_refs", number::<u32>(TASK_PID_VARIABLE)?);
     let file = File::options().write(true).open(path).ok()?;
     // Only one step collects cores at a time, or two could each wait with a part of theirs.
     fcntl(&file, FcntlArg::F_OFD_SETLKW(&byte_lock(total, libc::F_WRLCK))).ok()?;
