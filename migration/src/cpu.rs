@@ -18,7 +18,7 @@ mod registers;
 pub(crate) mod tiles;
 
 pub use features::{feature_bits, summarize_features};
-pub(crate) use frames::resume_addresses;
+pub use frames::resume_addresses;
 pub use level::{MicroarchLevel, TUNABLES};
 pub use registers::UnsupportedRegisters;
 use registers::convert_xsave_area;

@@ -15,7 +15,7 @@ use machine::sys::{Errno, spawn};
 
 use crate::arrive::body::{Body, BpfInstruction};
 use crate::arrive::cgroups::FamilyCgroups;
-use crate::arrive::init::{ClockOffsets, FamilyInitProcess, InitError};
+use crate::arrive::init::{FamilyInitProcess, InitError};
 use crate::arrive::stub::{BuildError, Stub};
 use crate::back::return_home;
 use crate::back::staging::StagingMap;
@@ -28,6 +28,7 @@ use crate::process::tracee::{TraceError, Waiter};
 use crate::travel::image::{Backing, Layout, ProcessImage};
 use crate::travel::layout::{self, InspectedAt};
 use crate::travel::pages::PageRun;
+use machine::time_namespace::ClockOffsets;
 
 /// The results of the self-test, with the reasons for failures.
 #[derive(Debug)]

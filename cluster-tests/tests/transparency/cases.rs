@@ -108,8 +108,8 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     // process.c
     ("first_thread_ends", ComesHome("the end of its first thread")),
     ("own_process_numbers", Refused("first process of a container")),
-    ("own_time_namespace", Refused("its own time namespace")),
-    ("time_namespace_for_children", Refused("its own time namespace")),
+    ("own_time_namespace", Moves),
+    ("time_namespace_for_children", Refused("a time namespace for its children")),
     ("limit_on_addresses", Moves),
     ("limit_on_processor_time", Refused("ulimit -t")),
     ("large_stack", Moves),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use machine::sys::{Errno, clock};
+use machine::time_namespace::ClockOffsets;
 use serde::{Deserialize, Serialize};
 
 /// Readings of `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` at one instant, in nanoseconds.
@@ -18,6 +19,14 @@ impl Clocks {
     /// Reads this machine's clocks.
     pub(super) fn now() -> Result<Clocks, Errno> {
         Ok(Clocks { monotonic_ns: clock::monotonic_ns()?, boottime_ns: clock::boottime_ns()? })
+    }
+
+    /// Returns the readings of clocks that are ahead of these.
+    pub(super) fn shifted(self, ahead: ClockOffsets) -> Clocks {
+        Clocks {
+            monotonic_ns: self.monotonic_ns.saturating_add(ahead.monotonic_ns),
+            boottime_ns: self.boottime_ns.saturating_add(ahead.boottime_ns),
+        }
     }
 
     /// Returns the largest amount by which either clock is ahead of its counterpart in `other`.

@@ -28,6 +28,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use crate::config::files_with_extension;
+use crate::pid::LocalPid;
+use crate::procfs;
 
 pub use mount::{CgroupMount, membership_file};
 
@@ -69,6 +71,26 @@ pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
         }
     }
     CgroupGuard(joined_cgroups)
+}
+
+/// Moves this process, which must have one thread, into the cgroups of another in every hierarchy.
+///
+/// # Errors
+/// Fails if one of them differs from this process's and cannot be entered.
+pub fn enter_cgroups_of(pid: LocalPid) -> io::Result<()> {
+    let (mounts, own) = (procfs::read_text("/proc/self/mountinfo")?, procfs::read_text("/proc/self/cgroup")?);
+    let wanted = procfs::read_text(format!("/proc/{pid}/cgroup"))?;
+    for line in wanted.lines().filter(|line| !own.lines().any(|same| same == *line)) {
+        let controller = line.split([':', ',']).nth(1).unwrap_or_default();
+        let has_controller = |tree: &CgroupMount<'_>| match tree.is_version_2 {
+            true => controller.is_empty(),
+            false => tree.options.split(',').any(|option| option == controller),
+        };
+        let mut trees = mounts.lines().filter_map(CgroupMount::parse).filter(has_controller);
+        let group = trees.find_map(|tree| Some(tree.mount_point.join(tree.relative_path(line, |_| true)?)));
+        fs::write(membership_file(&group.ok_or(io::ErrorKind::NotFound)?), "0")?;
+    }
+    Ok(())
 }
 
 fn may_stay_in_agent_cgroup() -> bool {

@@ -25,5 +25,6 @@ pub mod shares;
 pub mod sockets;
 pub mod spin;
 pub mod sys;
+pub mod time_namespace;
 pub mod units;
 pub mod user_files;

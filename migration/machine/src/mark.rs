@@ -7,9 +7,10 @@
 use std::io;
 
 use derive_more::Display;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, Rlimit, getrlimit, prlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
+use crate::pid::LocalPid;
 use crate::procfs;
 
 /// Identifies a run by the PID and start time of its first process.
@@ -37,6 +38,16 @@ impl RunMark {
     pub fn mark_this_process(self) -> io::Result<()> {
         let limit = Rlimit { current: Some(self.0), ..getrlimit(Resource::Locks) };
         Ok(setrlimit(Resource::Locks, limit)?)
+    }
+
+    /// Like [`RunMark::mark_this_process`], for another process of the same user.
+    ///
+    /// # Errors
+    /// Also if the process has exited.
+    pub fn mark_process(self, pid: LocalPid) -> io::Result<()> {
+        let limit = procfs::resource_limit(pid, Resource::Locks).ok_or(io::ErrorKind::NotFound)?;
+        prlimit(Some(pid.to_rustix()), Resource::Locks, Rlimit { current: Some(self.0), ..limit })?;
+        Ok(())
     }
 }
 

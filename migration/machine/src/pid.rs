@@ -104,3 +104,12 @@ impl FromStr for LocalPid {
         text.parse().map(LocalPid)
     }
 }
+
+impl LocalPid {
+    /// Returns the PID in rustix's type. That cannot hold 0, for which this returns a number that no process has.
+    #[must_use]
+    pub fn to_rustix(self) -> rustix::process::Pid {
+        let number = i32::try_from(self.0).ok().filter(|number| *number > 0).unwrap_or(i32::MAX);
+        rustix::process::Pid::from_raw(number).expect("the number is positive")
+    }
+}

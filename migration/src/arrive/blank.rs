@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 
 use machine::pid::{HomePid, LocalPid};
@@ -46,19 +46,33 @@ impl BlankProcess {
     ) -> Result<BlankProcess, BuildError> {
         let pidfd = init.spawn_stub(pid).map_err(|errno| BuildError::Spawn { pid, errno })?;
         let pidfd = KillGuard::new(pidfd);
-        let outer_pid = pid_of_pidfd(&pidfd)?;
-        let task = Running::seize(outer_pid, BASE_PTRACE_OPTIONS | EXIT_KILL)?;
-        task.interrupt()?;
-        let task = wait_for_interrupt_stop(waiter, task)?.task;
-        let memory = open_memory(outer_pid)?;
-        let (task, batch) = bootstrap_reserved_region(waiter, task, &memory, reserved_region)?;
+        let (outer_pid, memory, task, batch) = take_over_stub(pidfd.as_fd(), waiter, reserved_region)?;
         Ok(BlankProcess { pid, outer_pid, pidfd, memory, reserved_region, task, batch })
     }
 }
 
+/// Attaches to a new stub process and maps the reserved region in it. Returns its PID, its memory, its thread, and the
+/// start of the batch that must run next.
+///
+/// # Errors
+/// Fails if the process dies.
+pub fn take_over_stub(
+    pidfd: BorrowedFd<'_>,
+    waiter: &Waiter,
+    reserved_region: ReservedRegion,
+) -> Result<(LocalPid, File, Stopped, SyscallBatch), BuildError> {
+    let pid = pid_of_pidfd(pidfd)?;
+    let task = Running::seize(pid, BASE_PTRACE_OPTIONS | EXIT_KILL)?;
+    task.interrupt()?;
+    let task = wait_for_interrupt_stop(waiter, task)?.task;
+    let memory = open_memory(pid)?;
+    let (task, batch) = bootstrap_reserved_region(waiter, task, &memory, reserved_region)?;
+    Ok((pid, memory, task, batch))
+}
+
 /// Returns the PID that a pidfd refers to, in this process's namespace.
-fn pid_of_pidfd(pidfd: &KillGuard) -> io::Result<LocalPid> {
-    let info = machine::procfs::FdInfo::read("self", pidfd.as_fd().as_raw_fd())?;
+fn pid_of_pidfd(pidfd: BorrowedFd<'_>) -> io::Result<LocalPid> {
+    let info = machine::procfs::FdInfo::read("self", pidfd.as_raw_fd())?;
     info.value("Pid")
         .and_then(|pid| pid.parse().ok())
         .ok_or_else(|| io::Error::other("the fdinfo of the pidfd has no Pid field"))

@@ -138,7 +138,7 @@ impl Body {
 }
 
 /// Restores a thread's registers and signal mask. This must be the last step for the thread.
-pub(crate) fn finish_thread_restore(
+pub fn finish_thread_restore(
     restorer: ProcessRestorer<'_>,
     thread: &ThreadImage,
 ) -> Result<(Stopped, fs::File), BuildError> {
@@ -220,8 +220,11 @@ impl BpfInstruction {
     }
 }
 
-/// Maps the thread IDs of a process in the family's namespace to those in the warden's.
-fn local_tids(outer_pid: LocalPid) -> Result<HashMap<HomePid, LocalPid>, BuildError> {
+/// Maps the thread IDs that a process sees to those in this process's PID namespace.
+///
+/// # Errors
+/// Fails if the process has exited.
+pub fn local_tids(outer_pid: LocalPid) -> Result<HashMap<HomePid, LocalPid>, BuildError> {
     let mut tids = HashMap::new();
     for outer_tid in procfs::threads(outer_pid)? {
         let line = procfs::status_value(&format!("{outer_pid}/task/{outer_tid}"), "NSpid")?;

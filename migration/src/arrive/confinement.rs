@@ -5,6 +5,7 @@
 //! there, because the body's new threads must get the same IDs as at home.
 
 use std::fs::File;
+use std::io;
 use std::os::fd::RawFd;
 use std::os::unix::fs::FileExt;
 
@@ -41,18 +42,34 @@ pub(crate) fn drop_privileges(
         // EINVAL means that this kernel has no such capability.
         batch.push_tolerating(libc::EINVAL, "reducing the capability bounding set", libc::SYS_prctl, args);
     }
-    // `struct __user_cap_header_struct`, followed by two data structs (effective, permitted, inheritable): one for
-    // capabilities 0 to 31 and one for the rest.
-    let high: u32 = 1 << (CAP_CHECKPOINT_RESTORE - 32);
-    let words = [CAPABILITY_VERSION, 0, 0, 0, 0, high, high, 0];
-    let scratch = reserved_region.scratch_address();
-    memory.write_all_at(&words.map(u32::to_le_bytes).concat(), scratch)?;
-    let args = [scratch, scratch + CAPABILITY_HEADER_BYTES];
-    batch.push_required("dropping capabilities", libc::SYS_capset, args);
+    set_capabilities(&mut batch, (memory, reserved_region.scratch_address()), 1 << CAP_CHECKPOINT_RESTORE)?;
     // This must follow the change of user, which resets the dumpable flag.
     let args = [libc::PR_SET_DUMPABLE as u64, 0];
     batch.push_required("clearing the dumpable flag", libc::SYS_prctl, args);
     Ok(batch.run(remote)?)
+}
+
+/// Adds the call that leaves a thread only these capabilities, and writes its arguments at `scratch`.
+///
+/// # Errors
+/// Fails if the process has died.
+pub fn set_capabilities(
+    batch: &mut SyscallBatch,
+    (memory, scratch): (&File, u64),
+    set: u64,
+) -> io::Result<()> {
+    // `struct __user_cap_header_struct`, followed by two data structs (effective, permitted, inheritable): one for
+    // capabilities 0 to 31 and one for the rest.
+    #[expect(clippy::cast_possible_truncation, reason = "each half is taken separately")]
+    let (low, high) = (set as u32, (set >> 32) as u32);
+    let words = [CAPABILITY_VERSION, 0, low, low, 0, high, high, 0];
+    memory.write_all_at(&words.map(u32::to_le_bytes).concat(), scratch)?;
+    batch.push_required(
+        "dropping capabilities",
+        libc::SYS_capset,
+        [scratch, scratch + CAPABILITY_HEADER_BYTES],
+    );
+    Ok(())
 }
 
 /// `CAP_CHECKPOINT_RESTORE` from `linux/capability.h`.

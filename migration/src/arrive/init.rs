@@ -23,19 +23,11 @@ use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::sys::namespaces::{self, NamespaceError};
 use machine::sys::{Errno, fds, signal, spawn};
+use machine::time_namespace::ClockOffsets;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::arrive::cgroups::FamilyCgroups;
 use crate::arrive::sharing::SharedMemory;
-
-/// How far the family's clocks are ahead of the machine's own, in nanoseconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ClockOffsets {
-    /// Offset of CLOCK_MONOTONIC.
-    pub monotonic_ns: i64,
-    /// Offset of CLOCK_BOOTTIME.
-    pub boottime_ns: i64,
-}
 
 /// An error from starting a family's init.
 #[derive(Debug, thiserror::Error)]

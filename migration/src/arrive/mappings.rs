@@ -12,7 +12,7 @@ use crate::travel::image::{Advice, Backing, Layout, Vma};
 use crate::travel::pages::PageRun;
 
 /// Maps one VMA as private anonymous memory, whatever it is at home.
-pub(crate) fn map_anonymous(batch: &mut SyscallBatch, vma: &Vma) {
+pub fn map_anonymous(batch: &mut SyscallBatch, vma: &Vma) {
     let mut flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
     if vma.backing == Backing::Stack {
         flags |= libc::MAP_GROWSDOWN | libc::MAP_STACK;
@@ -50,7 +50,7 @@ pub(crate) fn restore_vma_attributes(batch: &mut SyscallBatch, vma: &Vma) {
 }
 
 /// Reapplies the `madvise` advice that the program has given.
-pub(crate) fn apply_madvise(batch: &mut SyscallBatch, vma: &Vma) {
+pub fn apply_madvise(batch: &mut SyscallBatch, vma: &Vma) {
     let Advice { dont_fork, wipe_on_fork, dont_dump, huge, no_huge, no_reserve: _, locked: _, hints: _ } =
         vma.advice;
     let wanted = [
@@ -92,7 +92,7 @@ pub(crate) fn discard_pages(
 
 /// Reinstalls guard pages, but only if this kernel's pagemap can report them; otherwise the program could not migrate
 /// again. The program also runs without them.
-pub(crate) fn install_guard_pages(remote: &mut Injector<'_>, layout: &Layout) -> Result<(), TraceError> {
+pub fn install_guard_pages(remote: &mut Injector<'_>, layout: &Layout) -> Result<(), TraceError> {
     if pagemap::guard_category() == 0 {
         return Ok(());
     }

@@ -29,7 +29,7 @@ pub struct ProcessRestorer<'w> {
 impl ProcessRestorer<'_> {
     /// Restores the process-wide state; call it on the thread group leader. The actions of the signals in `kept` are
     /// not changed. A body is given its `name`, and hides its arguments from the users of its guest.
-    pub(crate) fn restore_process(
+    pub fn restore_process(
         &mut self,
         image: &ProcessImage,
         name: Option<&str>,
@@ -152,7 +152,7 @@ impl ProcessRestorer<'_> {
 
     /// Restores a thread's kernel registrations and pending signals. The thread must have no registrations, like a new
     /// thread or a shadow thread.
-    pub(crate) fn restore_thread(&mut self, pid: HomePid, thread: &ThreadImage) -> Result<(), BuildError> {
+    pub fn restore_thread(&mut self, pid: HomePid, thread: &ThreadImage) -> Result<(), BuildError> {
         let mut batch = SyscallBatch::default();
         let (head, length) = thread.robust_list;
         if head != 0 {
@@ -183,12 +183,12 @@ impl ProcessRestorer<'_> {
     }
 
     /// Writes 64-bit words to the start of the scratch area, as the argument of an injected call.
-    pub(crate) fn write_scratch_words(&self, words: &[u64]) -> Result<(), BuildError> {
+    pub fn write_scratch_words(&self, words: &[u64]) -> Result<(), BuildError> {
         Ok(write_words(&self.memory, self.reserved_region.scratch_address(), words)?)
     }
 
     /// Writes bytes at `offset` in the scratch area, as the argument of an injected call.
-    pub(crate) fn write_scratch(&self, offset: u64, data: &[u8]) -> Result<(), BuildError> {
+    pub fn write_scratch(&self, offset: u64, data: &[u8]) -> Result<(), BuildError> {
         Ok(self.memory.write_all_at(data, self.reserved_region.scratch_address() + offset)?)
     }
 }

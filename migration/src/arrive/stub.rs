@@ -295,7 +295,7 @@ fn clear_address_space(
         let args = [map.start, map.end - map.start];
         batch.push_required("emptying the stub process's memory", libc::SYS_munmap, args);
     }
-    place_kernel_mappings(remote, batch, maps, memory, kept, special, home)
+    place_kernel_mappings(remote, batch, maps, memory, kept.guest_vdso_address(), special, home)
 }
 
 /// Moves a descriptor out of the traced process: duplicates it into this process, and adds the call that closes it

@@ -180,13 +180,16 @@ fn continue_transfer(pid: LocalPid, remote: &mut Injector<'_>, thread: &mut Thre
 }
 
 /// Unmaps the reserved region with a `syscall` instruction outside it, because the code page cannot unmap itself.
-fn unmap_reserved_region(
+///
+/// # Errors
+/// Fails if the process dies.
+pub fn unmap_reserved_region(
     image: &ProcessImage,
     leader: Stopped,
     reserved_region: ReservedRegion,
     waiter: &Waiter,
 ) -> Result<Stopped, BuildError> {
-    let (pid, range) = (image.pid.to_local_at_home(), reserved_region.range());
+    let (pid, range) = (leader.tid(), reserved_region.range());
     let missing = || io::Error::other("cannot find a syscall instruction in the program");
     let at = match Vdso::read(pid)?.syscall_address() {
         Some(at) => at,

@@ -31,7 +31,7 @@ pub(crate) fn convert_signal_frames(memory: &File, mut rsp: u64, local_area: &[u
 }
 
 /// Returns the addresses at which code interrupted by signals will resume, innermost first.
-pub(crate) fn resume_addresses(memory: &File, rsp: u64) -> Vec<u64> {
+pub fn resume_addresses(memory: &File, rsp: u64) -> Vec<u64> {
     let next = |frame: &SignalFrame| SignalFrame::find(memory, frame.interrupted_rsp);
     let frames = iter::successors(SignalFrame::find(memory, rsp), next);
     frames.take(NESTED_HANDLERS_MAX).map(|frame| frame.interrupted_rip).collect()

@@ -67,6 +67,21 @@ impl MicroarchLevel {
         Ok(if requested.is_some() && uses_glibc()? { requested } else { None })
     }
 
+    /// Returns the level that the processes were started with, if it is the same for all.
+    ///
+    /// # Errors
+    /// Fails if one of them has exited.
+    pub fn common_to(pids: &[LocalPid]) -> io::Result<Option<MicroarchLevel>> {
+        let mut levels = pids.iter().map(|pid| MicroarchLevel::for_process(*pid));
+        let first = levels.next().transpose()?.flatten();
+        for level in levels {
+            if level? != first {
+                return Ok(None);
+            }
+        }
+        Ok(first)
+    }
+
     /// Returns the level that the environment of a process asks glibc to keep to.
     ///
     /// # Errors

@@ -314,7 +314,11 @@ pub fn abort_rseq_section(registers: &mut Registers, rseq: RseqArea, memory: &Fi
     }
 }
 
-fn read_pending_signals(tid: LocalPid, queue: SignalQueue) -> Result<Vec<Vec<u8>>, CaptureError> {
+/// Returns the signals in a queue of a stopped thread, each a `siginfo_t`.
+///
+/// # Errors
+/// Fails if the thread has died, or there are too many.
+pub fn read_pending_signals(tid: LocalPid, queue: SignalQueue) -> Result<Vec<Vec<u8>>, CaptureError> {
     let signals = ptrace::pending_signals(tid, queue, PENDING_SIGNALS_MAX + 1)
         .map_err(|errno| TraceError::Kernel { what: "reading pending signals", tid, errno })?;
     if signals.len() > PENDING_SIGNALS_MAX {

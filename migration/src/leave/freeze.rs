@@ -136,7 +136,7 @@ impl FrozenProcess {
 
     /// Lets `inject` make system calls in the leader thread, and then restores that thread. If `inject` fails, the code
     /// in `area` restores the thread's registers when it resumes.
-    pub(super) fn inject_in_leader<T>(
+    pub fn inject_in_leader<T>(
         &mut self,
         area: &RecoveryArea,
         waiter: &Waiter,

@@ -30,6 +30,7 @@ pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
         reasons.push(format!("it is stopped; continue it first: kill -CONT {pid}"));
     }
     reasons.extend(self_imposed_obstacles(pid)?);
+    reasons.extend(namespace_obstacles(pid, &read_status(pid)?)?.into_iter().map(str::to_owned));
     for tid in procfs::threads(pid)? {
         if waits_for_vfork(pid, tid) {
             reasons.push(format!("its thread {tid} {VFORK_REASON}"));
@@ -47,7 +48,7 @@ pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
 /// could not be continued. It may have arisen during the pre-copy.
 #[must_use]
 pub fn find_before_freeze(pid: LocalPid) -> Option<&'static str> {
-    let status = procfs::read_text(format!("/proc/{pid}/status")).ok()?;
+    let status = read_status(pid).ok()?;
     let has_no_room = is_near_memory_limit(&ResourceLimits::read(pid).ok()?, &status);
     thread_obstacles(&status).first().copied().or(has_no_room.then_some(MEMORY_LIMIT_REASON))
 }
@@ -58,6 +59,16 @@ pub fn find_before_freeze(pid: LocalPid) -> Option<&'static str> {
 /// See [`find`].
 pub fn find_while_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
     let pid = pid.local();
+    let mut reasons = find_for_checkpoint(pid)?;
+    reasons.extend(namespace_obstacles(pid, &read_status(pid)?)?.into_iter().map(str::to_owned));
+    Ok(reasons)
+}
+
+/// Like [`find_while_frozen`], without the obstacles that namespaces are.
+///
+/// # Errors
+/// See [`find`].
+pub fn find_for_checkpoint(pid: LocalPid) -> io::Result<Vec<String>> {
     let mut reasons = self_imposed_obstacles(pid)?;
     reasons.extend(clone_vm::find_child_vm_sharer(pid).map(clone_vm_reason));
     Ok(reasons)
@@ -75,8 +86,14 @@ pub fn find_while_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
 pub fn find_after_exec(pid: LocalPid, state: &StoppedProcess) -> io::Result<Vec<String>> {
     let StoppedProcess { status, limits, .. } = state;
     let mut reasons: Vec<String> = thread_obstacles(status).into_iter().map(str::to_owned).collect();
-    reasons.extend(process_obstacles(pid, status, limits)?.into_iter().map(str::to_owned));
+    let of_process =
+        process_obstacles(pid, status, limits).into_iter().chain(namespace_obstacles(pid, status)?);
+    reasons.extend(of_process.map(str::to_owned));
     Ok(reasons)
+}
+
+fn read_status(pid: LocalPid) -> io::Result<String> {
+    procfs::read_text(format!("/proc/{pid}/status"))
 }
 
 fn clone_vm_reason(sibling: LocalPid) -> String {
@@ -87,7 +104,7 @@ fn clone_vm_reason(sibling: LocalPid) -> String {
 fn self_imposed_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
-    let status = procfs::read_text(format!("/proc/{pid}/status"))?;
+    let status = read_status(pid)?;
     let threads = procfs::threads(pid)?;
     // Skip threads that have exited.
     let statuses =
@@ -95,7 +112,7 @@ fn self_imposed_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
     let thread_reasons: BTreeSet<&str> = statuses.flat_map(|status| thread_obstacles(&status)).collect();
     reasons.extend(thread_reasons.into_iter().map(str::to_owned));
     reasons
-        .extend(process_obstacles(pid, &status, &ResourceLimits::read(pid)?)?.into_iter().map(str::to_owned));
+        .extend(process_obstacles(pid, &status, &ResourceLimits::read(pid)?).into_iter().map(str::to_owned));
     if has_cpu_time_timer(pid) {
         reasons.push("it has a timer that counts its CPU time (timer_create)".to_owned());
     }
@@ -123,21 +140,10 @@ fn self_imposed_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
 }
 
 /// Returns the process-wide obstacles that `execve` keeps or creates, given the process's `status` file.
-fn process_obstacles(pid: LocalPid, status: &str, limits: &ResourceLimits) -> io::Result<Vec<&'static str>> {
+fn process_obstacles(pid: LocalPid, status: &str, limits: &ResourceLimits) -> Vec<&'static str> {
     let mut reasons = Vec::new();
     if is_32_bit(pid) {
         reasons.push("it is a 32-bit program; only 64-bit ones can be moved");
-    }
-    let pids = procfs::parse_status(status, "NSpid").ok_or(io::ErrorKind::InvalidData)?;
-    if pids.split_whitespace().count() > 1 {
-        reasons.push("it runs in a container with its own PID namespace; start it outside");
-    } else if has_new_pid_namespace_for_children(pid) {
-        reasons.push(
-            "its next child will be the first process of a container (a new PID namespace); start it outside",
-        );
-    }
-    if has_own_time_namespace(pid) {
-        reasons.push("it has its own time namespace, for itself or for its children; start it outside");
     }
     // RLIMIT_CPU cannot be enforced, because each node counts only the time spent there.
     if limits.soft(Resource::Cpu).is_some() {
@@ -145,6 +151,23 @@ fn process_obstacles(pid: LocalPid, status: &str, limits: &ResourceLimits) -> io
     }
     if is_near_memory_limit(limits, status) {
         reasons.push(MEMORY_LIMIT_REASON);
+    }
+    reasons
+}
+
+/// Returns the namespaces that keep a process at home, given its `status` file.
+fn namespace_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<&'static str>> {
+    let mut reasons = Vec::new();
+    let pids = procfs::parse_status(status, "NSpid").ok_or(io::ErrorKind::InvalidData)?;
+    if pids.split_whitespace().count() > 1 {
+        reasons.push("it has its own PID namespace, as in a container or after a restore; start it outside");
+    } else if has_new_pid_namespace_for_children(pid) {
+        reasons.push(
+            "its next child will be the first process of a container (a new PID namespace); start it outside",
+        );
+    }
+    if has_new_time_namespace_for_children(pid) {
+        reasons.push("it has created a time namespace for its children; move those instead");
     }
     Ok(reasons)
 }
@@ -174,17 +197,11 @@ fn has_new_pid_namespace_for_children(pid: LocalPid) -> bool {
     namespace("pid_for_children") != namespace("pid") && namespace("mnt").is_some()
 }
 
-/// Returns whether the process or its future children may have other clocks than this node, which bodies get.
-fn has_own_time_namespace(pid: LocalPid) -> bool {
+/// Returns whether the process's future children may have other clocks than it has. A family has one set of clocks.
+fn has_new_time_namespace_for_children(pid: LocalPid) -> bool {
     let namespace = |name| procfs::namespace(pid, name);
-    // The offsets are those for children. An exiting process has neither namespaces nor offsets.
-    let offsets = |path: &str| fs::read(path).ok().filter(|offsets| !offsets.is_empty());
-    let both_offsets =
-        offsets(&format!("/proc/{pid}/timens_offsets")).zip(offsets("/proc/self/timens_offsets"));
-    both_offsets.is_some_and(|(process, node)| process != node)
-        || namespace("time")
-            .zip(namespace("time_for_children"))
-            .is_some_and(|(own, children)| own != children)
+    // An exiting process has no namespaces.
+    namespace("time").zip(namespace("time_for_children")).is_some_and(|(own, children)| own != children)
 }
 
 fn has_cpu_time_timer(pid: LocalPid) -> bool {

@@ -14,7 +14,7 @@ use crate::process::tracee::TraceError;
 
 /// A list of calls to inject, whose arguments do not depend on each other's results.
 #[derive(Debug, Default)]
-pub(crate) struct SyscallBatch(Vec<InjectedCall>);
+pub struct SyscallBatch(Vec<InjectedCall>);
 
 #[derive(Debug)]
 struct InjectedCall {
@@ -28,7 +28,7 @@ struct InjectedCall {
 
 impl SyscallBatch {
     /// Adds a call that must succeed. Later calls are executed even if it fails.
-    pub(crate) fn push_required<const N: usize>(&mut self, what: &'static str, nr: i64, args: [u64; N]) {
+    pub fn push_required<const N: usize>(&mut self, what: &'static str, nr: i64, args: [u64; N]) {
         self.0.push(InjectedCall {
             error_context: Some(what),
             tolerated_error: None,
@@ -50,13 +50,13 @@ impl SyscallBatch {
     }
 
     /// Adds a system call whose failure does not fail the batch.
-    pub(crate) fn push_optional<const N: usize>(&mut self, nr: i64, args: [u64; N]) {
+    pub fn push_optional<const N: usize>(&mut self, nr: i64, args: [u64; N]) {
         self.0.push(InjectedCall { error_context: None, tolerated_error: None, nr, args: pad_args(args) });
     }
 
     /// Injects the system calls into a thread, using the `syscall` instruction in the reserved region. For all but the
     /// smallest batches, no program code may be running in that address space.
-    pub(crate) fn run(self, remote: &mut Injector<'_>) -> Result<(), TraceError> {
+    pub fn run(self, remote: &mut Injector<'_>) -> Result<(), TraceError> {
         self.run_reporting(remote, |_| ())
     }
 

@@ -267,7 +267,7 @@ fn push_rip_relative(code: &mut Vec<u8>, opcode: &[u8], target: usize) {
 }
 
 /// Machine code of the `syscall` instruction.
-pub(crate) const SYSCALL_OPCODE: [u8; 2] = [0x0f, 0x05];
+pub const SYSCALL_OPCODE: [u8; 2] = [0x0f, 0x05];
 const EINTR_RESULT: i64 = -(libc::EINTR as i64);
 const CODE_AREA_BYTES: u64 = CODE_AREA_LEN as u64;
 const CODE_AREA_LEN: usize = 512;

@@ -1,7 +1,7 @@
 //! Control of a traced process: stopping and modifying its threads, injecting system calls, and the memory that homing
 //! maps into it.
 
-pub(crate) mod batch;
+pub mod batch;
 pub(crate) mod breakpoints;
 pub mod call_site;
 pub(crate) mod continuation;
@@ -12,6 +12,6 @@ pub mod limits;
 pub mod memory;
 pub mod remote;
 pub mod reserved_region;
-pub(crate) mod scratch;
+pub mod scratch;
 pub mod short_count;
 pub mod tracee;

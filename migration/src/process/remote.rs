@@ -15,7 +15,7 @@ use machine::sys::wait::Event;
 use crate::process::call_site::{
     InjectionSite, RecoveryArea, SYSCALL_INT3_BYTES, SYSCALL_INT3_CODE, SYSCALL_OPCODE,
 };
-use crate::process::tracee::{Stopped, TraceError, Waiter};
+use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 
 /// A stopped thread into which system calls can be injected.
 ///
@@ -179,13 +179,7 @@ impl<'w> Injector<'w> {
         nr: i64,
         args: [u64; N],
     ) -> Result<Result<u64, Errno>, TraceError> {
-        let Some(task) = self.task.take() else { return Err(TraceError::Died(UNKNOWN_TID)) };
-        let [rdi, rsi, rdx, r10, r8, r9] = pad_args(args);
-        let rip = self.call_site_address();
-        let rax = nr.cast_unsigned();
-        let entered = Registers { rax, rdi, rsi, rdx, r10, r8, r9, rip, orig_rax: NO_CALL, ..self.registers };
-        task.set_registers(&entered)?;
-        let calls = [SyscallEntry { is_x86_64: true, nr: rax, args: entered.arguments() }];
+        let (task, calls) = self.prepare_call(nr, pad_args(args))?;
         let task = match self.call_site {
             _ if self.checks_calls() => self.run_only(task, &calls)?,
             InjectionSite::BareSyscall(_) => {
@@ -197,6 +191,39 @@ impl<'w> Injector<'w> {
         let result = task.registers()?.rax.cast_signed();
         self.task = Some(task);
         Ok(syscall_result(result))
+    }
+
+    /// Begins a blocking call and interrupts it at once, so that the thread has its restart block. Returns the raw
+    /// result. The thread must have been seized.
+    ///
+    /// # Errors
+    /// [`TraceError`] if the thread did not stop again after the call.
+    pub fn call_interrupted(&mut self, nr: i64, args: [u64; 6]) -> Result<i64, TraceError> {
+        let (task, calls) = self.prepare_call(nr, args)?;
+        let task = self.resume_until(task, ResumeMode::Syscall, Event::Syscall, &calls)?;
+        Running::attached(task.tid()).interrupt()?;
+        let task = self.resume_until(task, ResumeMode::Syscall, Event::Syscall, &calls)?;
+        let result = task.registers()?.rax.cast_signed();
+        self.task = Some(task);
+        Ok(result)
+    }
+
+    fn prepare_call(&mut self, nr: i64, args: [u64; 6]) -> Result<(Stopped, [SyscallEntry; 1]), TraceError> {
+        let Some(task) = self.task.take() else { return Err(TraceError::Died(UNKNOWN_TID)) };
+        let ([rdi, rsi, rdx, r10, r8, r9], rip, rax) = (args, self.call_site_address(), nr.cast_unsigned());
+        task.set_registers(&Registers {
+            rax,
+            rdi,
+            rsi,
+            rdx,
+            r10,
+            r8,
+            r9,
+            rip,
+            orig_rax: NO_CALL,
+            ..self.registers
+        })?;
+        Ok((task, [SyscallEntry { is_x86_64: true, nr: rax, args }]))
     }
 
     /// Runs the thread to the end of its next system call. Kills it instead if that is not one of `calls`.
@@ -424,7 +451,6 @@ mod tests {
     use super::*;
     use crate::arrive::stub::wait_for_interrupt_stop;
     use crate::process::memory::open_memory;
-    use crate::process::tracee::Running;
 
     #[test]
     fn a_checked_thread_is_killed_if_it_makes_another_call() {

@@ -45,6 +45,17 @@ impl ReservedRegion {
         layout::free_range(layout, REGION_BYTES).map(|base| ReservedRegion { base })
     }
 
+    /// Like [`ReservedRegion::find`], for addresses that are free in several processes.
+    #[must_use]
+    pub fn find_for_all<'a>(layouts: impl Iterator<Item = &'a Layout>) -> Option<ReservedRegion> {
+        let mut all = Layout::default();
+        for layout in layouts {
+            all.vmas.extend_from_slice(&layout.vmas);
+            all.special_vmas.extend_from_slice(&layout.special_vmas);
+        }
+        ReservedRegion::find(&all)
+    }
+
     /// Returns the address of the page that contains [`crate::process::call_site::SYSCALL_INT3_CODE`].
     #[must_use]
     pub fn code_address(self) -> u64 {

@@ -19,7 +19,7 @@ use crate::travel::pages::{PAGE, PAGE_BYTES};
 ///
 /// # Errors
 /// Fails if the thread dies or the kernel is out of memory.
-pub(crate) fn map(remote: &mut Injector<'_>, memory: &File) -> Result<u64, TraceError> {
+pub fn map(remote: &mut Injector<'_>, memory: &File) -> Result<u64, TraceError> {
     let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
     let anonymous = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
     let fixed = (anonymous | libc::MAP_FIXED_NOREPLACE) as u64;
@@ -44,7 +44,7 @@ fn write_marker(memory: &File, addr: u64, remote: &Injector<'_>) -> Result<u64, 
 ///
 /// # Errors
 /// Fails if the thread dies.
-pub(crate) fn unmap(remote: &mut Injector<'_>, addr: u64) -> Result<(), TraceError> {
+pub fn unmap(remote: &mut Injector<'_>, addr: u64) -> Result<(), TraceError> {
     remote.call_checked("unmapping scratch memory", libc::SYS_munmap, [addr, PAGE]).map(drop)
 }
 

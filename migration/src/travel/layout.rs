@@ -157,7 +157,7 @@ fn classify_mapping(
     if has("ht") {
         add_obstacle("huge pages from a hugetlb pool");
     } else if has("sh") && memory.is_none() && !is_jvm_perf_data(&map.name) {
-        add_obstacle("writable memory shared with a file");
+        add_obstacle(SHARED_FILE_REASON);
     } else if has("io") || has("pf") {
         add_obstacle("device memory");
     } else if has("ss") {
@@ -226,6 +226,9 @@ pub(crate) fn free_range_excluding(layout: &Layout, taken: &Range<u64>, bytes: u
             && layout.special_vmas.iter().all(|vma| is_free(vma.start, vma.end))
     })
 }
+
+/// The reason of a mapping through which a process can write to a file.
+pub const SHARED_FILE_REASON: &str = "writable memory shared with a file";
 
 const OWN_USERFAULTFD_REASON: &str = "watched by the program's own userfaultfd";
 const FOREIGN_USERFAULTFD_REASON: &str =

@@ -69,7 +69,7 @@ pub enum DirtyCriterion {
 }
 
 /// Returns the pagemap query for pages that are present or swapped out, except those in `category`.
-pub(crate) fn populated_except(category: u64) -> Query<'static> {
+pub fn populated_except(category: u64) -> Query<'static> {
     let any_of = pagemap::PRESENT | pagemap::SWAPPED;
     Query { inverted: category, all_of: category, any_of, ..Query::default() }
 }

@@ -38,6 +38,7 @@ use bridge::PatchedVdso;
 
 pub use data::VvarField;
 pub use image::Image;
+pub use place::place_for_good;
 pub(crate) use place::place_kernel_mappings;
 
 /// The locations of vDSO code in a process.
@@ -100,6 +101,12 @@ impl Vdso {
         let at =
             Image::local().bytes().windows(SYSCALL_OPCODE.len()).position(|bytes| bytes == SYSCALL_OPCODE)?;
         (!self.program_range.is_empty()).then_some(self.program_range.start + at as u64)
+    }
+
+    /// Returns whether an address lies in the vDSO that the program knows.
+    #[must_use]
+    pub fn contains(&self, address: u64) -> bool {
+        self.program_range.contains(&address)
     }
 
     /// Returns whether a thread with these registers is executing vDSO code. If the vDSO is not patched, a thread in a

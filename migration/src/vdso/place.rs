@@ -9,14 +9,15 @@ use super::bridge::PatchedVdso;
 use super::data::VVAR_NAME as DATA_NAME;
 use super::{Image, NAME, Vdso};
 use crate::addresses::VDSO_TEMP_ADDRESS;
+use crate::arrive::restorer::ProcessRestorer;
 use crate::arrive::stub::BuildError;
 use crate::process::batch::SyscallBatch;
 use crate::process::remote::{Injector, mremap_args};
-use crate::process::reserved_region::ReservedRegion;
-use crate::travel::image::SpecialVma;
+use crate::travel::image::{Layout, SpecialVma};
+use crate::travel::layout;
 
 /// Moves this kernel's special mappings to home's addresses if both kernels are the same build. Otherwise moves them
-/// into the reserved region and installs a copy of home's vDSO that is patched to jump there. `home_image` is `None` if
+/// to `spare_address` and installs a copy of home's vDSO that is patched to jump there. `home_image` is `None` if
 /// home did not send its vDSO; then only the sizes are compared. `local_maps` are the mappings of the process. The
 /// calls that are already in `batch` are executed first. The caller must run those that remain in it.
 ///
@@ -27,7 +28,7 @@ pub(crate) fn place_kernel_mappings(
     batch: &mut SyscallBatch,
     mut local_maps: Vec<MapLine>,
     memory: &File,
-    reserved_region: ReservedRegion,
+    spare_address: u64,
     special: &[SpecialVma],
     home_image: Option<&Image>,
 ) -> Result<Vdso, BuildError> {
@@ -43,7 +44,7 @@ pub(crate) fn place_kernel_mappings(
         move_mappings(batch, moves.collect());
         return Ok(Vdso::from_mappings(special));
     }
-    let own = move_to_reserved_region(batch, reserved_region, &local_maps);
+    let own = move_together(batch, spare_address, &local_maps);
     let Some(home_vdso) = special.iter().find(|vma| vma.name == NAME) else {
         return Ok(Vdso { local_vdso_range: Some(own), ..Vdso::default() });
     };
@@ -64,15 +65,39 @@ pub(crate) fn place_kernel_mappings(
     Ok(Vdso::patched((home_vdso.start, data.map_or(0, |vma| vma.start)), home_image, bridge, own))
 }
 
-/// Moves this kernel's special mappings into the reserved region and returns the range of the vDSO. Their relative
+/// Like [`place_kernel_mappings`], for an empty process that will run without a reserved region. If the kernels differ,
+/// this one's mappings become the process's own, and `old` becomes ordinary memory. Returns the address of this
+/// kernel's vDSO.
+///
+/// # Errors
+/// Fails if the process dies.
+pub fn place_for_good(
+    restorer: &mut ProcessRestorer<'_>,
+    local_maps: Vec<MapLine>,
+    layout: &Layout,
+    old: &Image,
+) -> Result<u64, BuildError> {
+    let ProcessRestorer { remote, memory, reserved_region } = restorer;
+    let spare = layout::free_range_excluding(layout, &reserved_region.range(), KERNEL_MAPPINGS_BYTES_MAX);
+    let (spare, mut batch) = (spare.ok_or(BuildError::InReservedRegion)?, SyscallBatch::default());
+    let placed = place_kernel_mappings(
+        remote,
+        &mut batch,
+        local_maps,
+        memory,
+        spare,
+        &layout.special_vmas,
+        Some(old),
+    )?;
+    batch.run(remote)?;
+    Ok(placed.local_vdso_range.unwrap_or(placed.program_range).start)
+}
+
+/// Moves this kernel's special mappings to `address` and returns the range of the vDSO. Their relative
 /// positions are kept, because the vDSO addresses its data relative to its code.
-fn move_to_reserved_region(
-    batch: &mut SyscallBatch,
-    reserved_region: ReservedRegion,
-    local_maps: &[MapLine],
-) -> std::ops::Range<u64> {
+fn move_together(batch: &mut SyscallBatch, address: u64, local_maps: &[MapLine]) -> std::ops::Range<u64> {
     let first = local_maps.iter().map(|map| map.start).min().unwrap_or(0);
-    let new_address = |map: &MapLine| reserved_region.guest_vdso_address() + (map.start - first);
+    let new_address = |map: &MapLine| address + (map.start - first);
     move_mappings(batch, local_maps.iter().map(|map| (map, new_address(map))).collect());
     let code = local_maps.iter().find(|map| map.name == NAME);
     code.map_or(0..0, |map| new_address(map)..new_address(map) + (map.end - map.start))
@@ -100,3 +125,6 @@ fn move_mappings(batch: &mut SyscallBatch, moves: Vec<(&MapLine, u64)>) {
 
 /// The `[vsyscall]` page is at a kernel address and cannot be moved.
 const VSYSCALL: &str = "[vsyscall]";
+
+/// A generous bound for the size of a kernel's special mappings together.
+const KERNEL_MAPPINGS_BYTES_MAX: u64 = 1 << 20;

@@ -20,11 +20,13 @@ use dev_cluster::spec::NODE_INIT_VERB;
 use jobs::parent::PARENT_SUBCOMMAND;
 use jobs::program::gate::GATE_SUBCOMMAND;
 
+mod checkpoints;
 mod cluster;
 mod nodes;
 mod programs;
 mod report;
 
+pub use checkpoints::{CheckpointArgs, HelperCaller, HelperTask, RestoreArgs};
 pub use cluster::{CaVerb, InitArgs, JoinArgs, NodeVerb, RaftVerb, TokenRole, TokenVerb};
 pub use nodes::{AgentArgs, ConfigVerb, DevArgs};
 pub use programs::{CoreCount, MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
@@ -114,6 +116,10 @@ pub enum Verb {
     Config(ConfigVerb),
     /// Start a program that can migrate; it keeps the terminal, PID and exit code
     Run(RunArgs),
+    /// Save a running program with all its descendants to a file, or show what such a file holds
+    Checkpoint(CheckpointArgs),
+    /// Continue a program from its checkpoint, and exit with its status
+    Restore(RestoreArgs),
     /// Print the number of cores that a run could use now, on all nodes together
     Nproc(JsonFlag),
     /// List managed processes
@@ -282,6 +288,9 @@ pub enum Verb {
     /// Run the warden of one family on this node; started by an agent
     #[command(hide = true, subcommand)]
     Warden(WardenSubcommand),
+    /// Save or restore a process tree on behalf of a user; started by an agent or a job's parent
+    #[command(hide = true, subcommand, name = checkpoint::caller::HELPER_SUBCOMMAND)]
+    CheckpointHelper(HelperTask),
     /// Connect programs to the ports of other nodes; started by an agent
     #[command(hide = true, name = RELAY_SUBCOMMAND)]
     Relay {

@@ -21,7 +21,10 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "requeue", "rerun", "queue", "slurm",
         ],
     ),
-    ("Running programs", &["run", "nproc", "ps", "move", "why", "pin", "unpin", "best", "port"]),
+    (
+        "Running programs",
+        &["run", "nproc", "ps", "move", "why", "pin", "unpin", "best", "checkpoint", "restore", "port"],
+    ),
     ("Monitoring", &["top", "nodes", "flows", "events", "report", "metrics"]),
     ("Freeing a machine", &["drain", "undrain", "reclaim", "block", "unblock", "bring"]),
     (

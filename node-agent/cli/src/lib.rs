@@ -32,6 +32,7 @@ use warden_args::WardenSubcommand;
 
 pub mod args;
 mod ca;
+mod checkpoints;
 mod cluster;
 mod config;
 mod dev;
@@ -121,6 +122,9 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Config(ConfigVerb::Show(args)) => run_verb(common, config::show_config(common, args.json)),
         Verb::Config(ConfigVerb::Sample) => config::print_sample(),
         Verb::Run(args) => return run::run_program(common, &args),
+        Verb::Checkpoint(args) => checkpoints::run_checkpoint_verb(common, &args),
+        Verb::Restore(args) => return checkpoints::restore::restore_program(common, &args),
+        Verb::CheckpointHelper(task) => checkpoints::helper::run_helper(common, task),
         Verb::Nproc(args) => run_verb(common, run::cores::print_usable_cores(common, args.json)),
         Verb::Ps(args) => show::list_processes(common, &args),
         Verb::Nodes(args) => run_verb(common, show::list_nodes(common, args.json)),

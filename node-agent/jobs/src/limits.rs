@@ -4,6 +4,7 @@ use std::io;
 
 use cluster::queue::ResourceLimit;
 use machine::procfs::{RESOURCES, ResourceLimits};
+use machine::sys::confine;
 use rustix::process::Rlimit;
 
 /// Reads the resource limits of a process from `/proc/PID/limits`, omitting any that cannot be read.
@@ -23,15 +24,8 @@ fn list_limits(limits: &ResourceLimits) -> Vec<ResourceLimit> {
 /// allows.
 pub(super) fn set_limit(limit: &ResourceLimit) -> io::Result<()> {
     let Some((resource, _)) = RESOURCES.get(limit.resource as usize) else { return Ok(()) };
-    match rustix::process::setrlimit(*resource, Rlimit { current: limit.soft, maximum: limit.hard }) {
-        Err(rustix::io::Errno::PERM) => {
-            let hard_limit = rustix::process::getrlimit(*resource).maximum;
-            // `None` means unlimited.
-            let current = limit.soft.into_iter().chain(hard_limit).min();
-            Ok(rustix::process::setrlimit(*resource, Rlimit { current, maximum: hard_limit })?)
-        }
-        result => Ok(result?),
-    }
+    let limit = Rlimit { current: limit.soft, maximum: limit.hard };
+    Ok(confine::set_limit_within_hard(None, *resource, limit)?)
 }
 
 #[cfg(test)]

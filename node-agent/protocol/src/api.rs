@@ -240,6 +240,26 @@ pub enum Request {
         /// The CPU time at home of that process and the descendants that it has waited for.
         reaped_cpu_ms: u64,
     },
+    /// Starts a helper that saves or restores a process tree for the caller. Reply: `Ack`.
+    StartCheckpointHelper {
+        /// The name of the socket on which the caller waits for the helper.
+        token: u64,
+        /// Whether the helper restores.
+        restores: bool,
+    },
+    /// Keeps processes at home while the calling helper runs. Reply: `Ack` if all are there. Otherwise one family is
+    /// brought home, the reply is that of `Move`, and the request must be repeated.
+    HoldAtHome {
+        /// PIDs at home.
+        pids: Vec<u32>,
+    },
+    /// Registers a tree that the caller has restored, and still traces, as a new run. Reply: `Registered`.
+    RegisterRestored {
+        /// The PIDs, starting with the program's.
+        pids: Vec<u32>,
+        /// The caller's stderr, to which losses are reported.
+        stderr: Option<FileId>,
+    },
 }
 
 impl Request {

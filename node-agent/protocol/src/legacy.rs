@@ -88,6 +88,9 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
         ) => StorageFormat::V3,
         Request::UsageReport(_) | Request::Metrics | Request::ViewPage(_) => StorageFormat::V2,
         Request::UsableCores | Request::RunReport { .. } => StorageFormat::V3,
+        Request::StartCheckpointHelper { .. }
+        | Request::HoldAtHome { .. }
+        | Request::RegisterRestored { .. } => StorageFormat::V3,
         Request::Job(JobRequest::Submit { job, .. }) => {
             StorageFormat::for_fields_of(request).max(job.spec.required_format())
         }
@@ -114,6 +117,7 @@ pub(crate) fn unsupported_option(request: &Request) -> &'static str {
         Request::UsageReport(_) | Request::Metrics => "reports and metrics",
         Request::UsableCores => "homing nproc and --cores all",
         Request::RunReport { .. } => "--report",
+        Request::StartCheckpointHelper { .. } | Request::HoldAtHome { .. } => "checkpoints",
         _ => "an option of this command",
     }
 }

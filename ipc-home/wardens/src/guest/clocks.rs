@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use migration::arrive::init::ClockOffsets;
+use machine::time_namespace::ClockOffsets;
 
 use crate::clocks::Clocks;
 
@@ -65,11 +65,7 @@ impl OffsetEstimate {
 
     /// Converts a reading of this node's clocks into the family's clocks.
     pub(super) fn to_family_clocks(&self, now: Clocks) -> Option<Clocks> {
-        let ahead = self.fastest_sample?.home_ahead_by;
-        Some(Clocks {
-            monotonic_ns: now.monotonic_ns.saturating_add(ahead.monotonic_ns),
-            boottime_ns: now.boottime_ns.saturating_add(ahead.boottime_ns),
-        })
+        Some(now.shifted(self.fastest_sample?.home_ahead_by))
     }
 
     /// Returns how far the family's `CLOCK_MONOTONIC` is ahead of this node's, in nanoseconds.
@@ -88,23 +84,8 @@ impl OffsetEstimate {
             exchanges = self.query_count,
             "measured the offset of the home node's clocks"
         );
-        Some(ClockOffsets {
-            monotonic_ns: namespace_offset_ns("monotonic") + ahead.monotonic_ns,
-            boottime_ns: namespace_offset_ns("boottime") + ahead.boottime_ns,
-        })
+        Some(ClockOffsets::of("self") + ahead)
     }
-}
-
-/// Returns the offset of this process's time namespace for the named clock, in nanoseconds.
-fn namespace_offset_ns(clock: &str) -> i64 {
-    let text = std::fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default();
-    let shift = text.lines().find_map(|line| {
-        let mut fields = line.split_whitespace();
-        (fields.next()? == clock).then_some(())?;
-        let seconds: i64 = fields.next()?.parse().ok()?;
-        Some(seconds * 1_000_000_000 + fields.next()?.parse::<i64>().ok()?)
-    });
-    shift.unwrap_or(0)
 }
 
 /// Minimum number of queries for home's clocks, so that at least one is likely to be undelayed.

@@ -17,7 +17,6 @@ use super::channels::ChannelEvent;
 use super::guests::Guest;
 use crate::backlog::BacklogReservation;
 use crate::bulk::MappingSetupRequest;
-use crate::clocks::Clocks;
 use crate::control::RecallCause;
 use crate::control_socket::{AgentConnection, AgentRequest};
 use crate::failpoints;
@@ -220,7 +219,7 @@ impl HomeWarden {
             ToHome::Ping => self.guests.answer_probe(incarnation),
             ToHome::AskClocks(query_id) => {
                 failpoints::trigger_if_set("home", "ask clocks");
-                match Clocks::now() {
+                match self.family.context.family_clocks() {
                     // Ignore the error if the guest warden has been dismissed.
                     Ok(clocks) => {
                         let reply = ToGuest::Clocks { query_id, clocks: failpoints::skew_clocks(clocks) };

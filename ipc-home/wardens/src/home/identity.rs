@@ -9,11 +9,14 @@ use machine::away_task::AwayMark;
 use machine::config::LOST_EXTENSION;
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
+use machine::sys::Errno;
+use machine::time_namespace::ClockOffsets;
 use migration::leave::sharers;
 use transport::ProcessId;
 use transport::identity::WardenKey;
 
 use super::error::MoveError;
+use crate::clocks::Clocks;
 use crate::settings::WardenSettings;
 use crate::{LossRecord, confined, describe};
 
@@ -23,6 +26,10 @@ pub(super) struct WardenContext {
     pub(super) first_process: ProcessId,
     /// The first process when this warden started.
     pub(super) first_at_start: Option<Process>,
+    /// The offsets of the family's time namespace, such as that of a program that was restored after a reboot.
+    pub(super) clock_offsets: ClockOffsets,
+    /// How far the family's clocks are ahead of this warden's.
+    pub(super) clock_lead: ClockOffsets,
     pub(super) settings: WardenSettings,
     pub(super) key: Arc<WardenKey>,
 }
@@ -31,6 +38,11 @@ impl WardenContext {
     /// Returns the directory with the files of this node's wardens.
     pub(super) fn wardens_dir(&self) -> &Path {
         self.settings.control_socket.parent().unwrap_or(Path::new("/"))
+    }
+
+    /// Reads the clocks that the family has at home.
+    pub(super) fn family_clocks(&self) -> Result<Clocks, Errno> {
+        Ok(Clocks::now()?.shifted(self.clock_lead))
     }
 
     /// Returns the mark that exists while the family is a task whose memory is not reserved at home.
@@ -46,6 +58,10 @@ impl WardenContext {
     /// Returns the reasons why a process cannot be in the same family as the first process.
     pub(super) fn obstacles_to_joining_family(&self, pid: LocalPid) -> io::Result<Vec<String>> {
         let mut reasons = Vec::new();
+        // The offsets of an exiting process read as zero, so its namespace is checked afterwards.
+        if ClockOffsets::of(pid) != self.clock_offsets && procfs::namespace(pid, "time").is_some() {
+            reasons.push("its time namespace differs from the family's".to_owned());
+        }
         if pid != self.pid {
             if procfs::real_uid(pid)? != procfs::real_uid(self.pid)? {
                 reasons.push("it belongs to another user".to_owned());

@@ -43,6 +43,7 @@ use ipc_home::deputy::Deputy;
 use machine::config::home_warden_file;
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::time_namespace::ClockOffsets;
 use migration::process::tracee::Waiter;
 use transport::ProcessId;
 use transport::endpoint::WardenEndpoint;
@@ -128,8 +129,11 @@ pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), 
     let _ = std::io::stdout().write_all(b"\n");
     let process = ProcessId { home: settings.node_id, pid: pid.get(), start_ticks };
     let first_at_start = procfs::process(pid);
+    let clock_offsets = ClockOffsets::of(pid);
     let context = Rc::new(WardenContext {
         pid,
+        clock_offsets,
+        clock_lead: clock_offsets - ClockOffsets::of("self"),
         first_process: process,
         first_at_start,
         settings: settings.clone(),

@@ -22,10 +22,7 @@ pub fn share_files(one: LocalPid, other: LocalPid) -> bool {
 /// kernel cannot compare them.
 #[must_use]
 pub fn share_files_or_cwd(one: LocalPid, other: LocalPid) -> bool {
-    const KCMP_FS: i32 = 3;
-    // SAFETY: no memory is passed.
-    share_files(one, other)
-        || unsafe { libc::syscall(libc::SYS_kcmp, one.raw(), other.raw(), KCMP_FS, 0, 0) == 0 }
+    share_files(one, other) || share_cwd(one, other)
 }
 
 /// Returns whether two descriptors, each given as (PID, fd), may refer to the same open file. Returns true if the
@@ -39,4 +36,30 @@ pub fn may_be_same_file((one, fd): (u32, i32), (other, other_fd): (u32, i32)) ->
         libc::syscall(libc::SYS_kcmp, one.cast_signed(), other.cast_signed(), KCMP_FILE, fd, other_fd)
     };
     !matches!(super::check(order), Ok(1..) | Err(super::Errno(libc::ESRCH | libc::EBADF)))
+}
+
+/// Returns whether two tasks share their descriptor table, and their root and working directory too.
+#[must_use]
+pub fn share_files_and_cwd(one: LocalPid, other: LocalPid) -> bool {
+    share_files(one, other) && share_cwd(one, other)
+}
+
+fn share_cwd(one: LocalPid, other: LocalPid) -> bool {
+    const KCMP_FS: i32 = 3;
+    // SAFETY: no memory is passed.
+    unsafe { libc::syscall(libc::SYS_kcmp, one.raw(), other.raw(), KCMP_FS, 0, 0) == 0 }
+}
+
+/// Returns whether the only entry that an epoll instance has under the number `fd` is the file that is open there now.
+#[must_use]
+pub fn is_only_epoll_target(pid: LocalPid, epoll: i32, fd: u32) -> bool {
+    const KCMP_EPOLL_TFD: i32 = 7;
+    let compare = |position: u32| {
+        let slot = [epoll.cast_unsigned(), fd, position];
+        // SAFETY: the kernel reads a `struct kcmp_epoll_slot`, which consists of these three integers.
+        super::check(unsafe {
+            libc::syscall(libc::SYS_kcmp, pid.raw(), pid.raw(), KCMP_EPOLL_TFD, u64::from(fd), slot.as_ptr())
+        })
+    };
+    compare(0) == Ok(0) && compare(1).is_err()
 }

@@ -108,7 +108,7 @@ fn create_namespaces(
     wait_for_spawner(spawner)?;
     let all = Flags::PID | Flags::TIME | Flags::NET | Flags::MOUNT | Flags::IPC | Flags::UTS | Flags::CGROUP;
     namespaces::unshare(all)?;
-    write_clock_offsets(offsets).map_err(setup_error("setting the family's clock offsets"))?;
+    offsets.set_for_children().map_err(setup_error("setting the family's clock offsets"))?;
     namespaces::sethostname("homing-family")?;
     // Switch users only now, because the files under /proc that are written above belong to root.
     confine::become_user(user, user, &[]).map_err(setup_error("switching to the family's user ID"))?;
@@ -180,12 +180,6 @@ fn isolate_from_node() -> Result<(), InitError> {
     Ok(())
 }
 
-fn write_clock_offsets(offsets: ClockOffsets) -> io::Result<()> {
-    let line = |clock, ns: i64| format!("{clock} {} {}\n", ns.div_euclid(NS_PER_S), ns.rem_euclid(NS_PER_S));
-    let text = line("monotonic", offsets.monotonic_ns) + &line("boottime", offsets.boottime_ns);
-    fs::write("/proc/self/timens_offsets", text)
-}
-
 /// Waits for the parent process, which will spawn the stub processes, to send the byte that lets namespace setup
 /// continue. Fails if it has exited.
 fn wait_for_spawner(spawner: BorrowedFd<'_>) -> Result<(), InitError> {
@@ -222,4 +216,3 @@ const PROCESS_TITLE: &[u8] = b"homing-family";
 /// Numbers of the `arg_start` and `arg_end` fields in `/proc/PID/stat`; see proc_pid_stat(5).
 const STAT_ARG_START_FIELD: usize = 48;
 const STAT_ARG_END_FIELD: usize = 49;
-const NS_PER_S: i64 = 1_000_000_000;

@@ -70,7 +70,8 @@ fn run_out_of_vdso(
     vdso: &Vdso,
     waiter: &Waiter,
 ) -> Result<(Stopped, Event), TraceError> {
-    let has_offsets = fs::metadata("/proc/self/ns/time").is_ok_and(|own| own.ino() != INITIAL_TIME_NAMESPACE);
+    let namespace = fs::metadata(format!("/proc/{}/ns/time", task.tid()));
+    let has_offsets = namespace.is_ok_and(|namespace| namespace.ino() != INITIAL_TIME_NAMESPACE);
     let mut mask_before_handler = None;
     for tries in 0..LEAVE_TIME_TRIES_MAX {
         let (registers, is_late) = (task.registers()?, tries >= RESUME_AND_STOP_TRIES_MAX);

@@ -28,6 +28,7 @@ impl Agent {
         | Request::MoveAlone(_)
         | Request::Why { .. }
         | Request::UsableCores
+        | Request::HoldAtHome { .. }
         | Request::Pin { .. } = request
         {
             self.programs.manage_new_descendants();
@@ -91,6 +92,15 @@ impl Agent {
                 let on_loss = LossPolicy { fails_fast, stderr };
                 let on_found = || self.balancer.expect_new_workers(self.started_at.elapsed());
                 self.programs.register_run(caller, alone, on_loss, on_found, &self.peers)?
+            }
+            Request::StartCheckpointHelper { token, restores } => {
+                return self.start_checkpoint_helper(caller, token, restores, reply);
+            }
+            Request::HoldAtHome { pids } => return self.hold_at_home(caller, &pids, reply),
+            Request::RegisterRestored { pids, stderr } => {
+                let on_loss = LossPolicy { fails_fast: self.programs.supervisor.runs_fail_fast, stderr };
+                self.balancer.expect_new_workers(self.started_at.elapsed());
+                self.programs.register_restored(caller, &pids, on_loss, &self.peers)?
             }
             Request::UsableCores => Response::UsableCores(
                 self.with_balancer(|balancer, context| balancer.usable_cores(context, caller)),

@@ -30,6 +30,7 @@ use crate::{Agent, AgentError, mover, report};
 mod adoption;
 mod away_tasks;
 mod balancer;
+mod checkpoints;
 mod client_requests;
 mod moves;
 mod peer_requests;
@@ -200,6 +201,9 @@ impl Agent {
                 "no more processes of {user} can be managed (at most {limit} per user): further ones stay at home"
             );
             self.log.record_notices([(EventLevel::Warning, text)]);
+        }
+        if self.programs.holds.remove_ended() {
+            self.programs.send_may_migrate_apart_to_all(self.balancer.can_rebalance_from_home(&self.jobs));
         }
         self.peers.sync_swim_members();
         self.check_own_address();

@@ -196,6 +196,10 @@ impl Jobs {
         }
     }
 
+    pub(super) fn agent_socket(&self) -> &std::path::Path {
+        &self.options.agent_socket
+    }
+
     pub(super) fn cluster_state(&self) -> Arc<ClusterState> {
         self.raft.state().borrow().clone()
     }

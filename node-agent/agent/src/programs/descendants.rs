@@ -256,7 +256,7 @@ impl ProcessRegistry {
         confined::save_policy(&self.supervisor.sockets_dir, process.pid, &policy)
     }
 
-    fn manage_descendant(&mut self, process: &Process, run: RunMark) -> bool {
+    pub(super) fn manage_descendant(&mut self, process: &Process, run: RunMark) -> bool {
         if let Err(error) = self.inherit_confinement(process, run) {
             tracing::debug!(%error, "process {} is not managed: cannot confine it", process.pid);
             return false;

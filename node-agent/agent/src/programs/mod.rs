@@ -11,6 +11,7 @@ use machine::config::ConfigError;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
 use machine::runs::RUNS_DIR_NAME;
+use machine::shares::Quotas;
 use ports::users::is_human_uid;
 use protocol::control::{MoveReport, ProcessStatus, WardenRole, WardenStatus};
 use protocol::view::EventKind;
@@ -25,6 +26,7 @@ use crate::supervisor::WardenSupervisor;
 use away_usage::{AwayUsageLedger, GuestUsageMeter};
 use descendants::ProcScanner;
 use families::{Families, Family};
+use holds::Holds;
 use inspection::ProcessInspector;
 use managed::ManagedProcesses;
 use runs::Runs;
@@ -38,6 +40,7 @@ pub(super) mod confine;
 pub(super) mod descendants;
 pub(super) mod families;
 mod family_table;
+mod holds;
 pub(super) mod inspection;
 pub(super) mod low_memory;
 pub(super) mod managed;
@@ -53,6 +56,9 @@ pub(super) mod warden_events;
 pub(super) struct ProcessRegistry {
     pub(super) managed: ManagedProcesses,
     pub(super) runs: Runs,
+    pub(super) holds: Holds,
+    /// Counts the helpers of checkpoints and restored programs.
+    pub(super) checkpoint_helpers: Quotas,
     pub(super) observed_runs: ObservedRuns,
     pub(super) proc_scanner: ProcScanner,
     pub(super) inspector: ProcessInspector,
@@ -76,6 +82,8 @@ impl ProcessRegistry {
         Ok(ProcessRegistry {
             managed: ManagedProcesses::load(run_dir.join("care.json"))?,
             runs: Runs::load(run_dir.join(RUNS_DIR_NAME))?,
+            holds: Holds::default(),
+            checkpoint_helpers: Quotas::new(CHECKPOINT_HELPERS_MAX, CHECKPOINT_HELPERS_PER_USER_MAX),
             observed_runs: ObservedRuns::default(),
             proc_scanner: ProcScanner::default(),
             inspector: ProcessInspector::default(),
@@ -247,3 +255,6 @@ impl ProcessRegistry {
         EventSubject::process(&self.supervisor.node_name, pid).with_kind(kind)
     }
 }
+
+const CHECKPOINT_HELPERS_MAX: u64 = 4096;
+const CHECKPOINT_HELPERS_PER_USER_MAX: u64 = 256;

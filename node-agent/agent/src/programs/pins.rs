@@ -17,7 +17,8 @@ impl ProcessRegistry {
     pub(crate) fn is_process_pinned(&self, pid: u32) -> bool {
         let Some(own) = self.managed.get(pid) else { return false };
         own.pinned
-            || own.run.is_some_and(|run| self.runs.is_pinned(run))
+            || self.holds.has_process(pid)
+            || own.run.is_some_and(|run| self.is_run_pinned(run))
             || self.pinning_ancestors(pid).next().is_some()
     }
 
@@ -60,7 +61,7 @@ impl ProcessRegistry {
 
     /// Returns whether a family's processes may separate, so that each is load-balanced on its own.
     pub(crate) fn may_members_migrate_apart(&self, first: &ProcessId) -> bool {
-        self.run_of_family(first).is_some_and(|mark| self.may_run_spread(mark) && !self.runs.is_pinned(mark))
+        self.run_of_family(first).is_some_and(|mark| self.may_run_spread(mark) && !self.is_run_pinned(mark))
             && !self.is_pinned(first)
             && !self.is_reserved_away(first)
     }
@@ -74,6 +75,10 @@ impl ProcessRegistry {
     pub(crate) fn may_run_spread(&self, mark: RunMark) -> bool {
         // A confined process never comes home, and splitting goes through home.
         self.runs.get(mark).is_some_and(|run| !run.is_alone) && self.runs.confinement_policy(mark).is_none()
+    }
+
+    fn is_run_pinned(&self, mark: RunMark) -> bool {
+        self.runs.is_pinned(mark) || self.runs.enclosing_runs(mark).any(|(mark, _)| self.holds.has_run(mark))
     }
 
     fn run_of_family(&self, first: &ProcessId) -> Option<RunMark> {

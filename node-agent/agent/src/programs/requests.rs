@@ -3,6 +3,7 @@
 use std::sync::LazyLock;
 
 use machine::exit::{ExitCode, Failure};
+use machine::mark::RunMark;
 use machine::procfs::{self, Process};
 use machine::runs::LossPolicy;
 use migration::arrive::cgroups;
@@ -12,6 +13,7 @@ use protocol::control::Offer;
 use protocol::peer::{BodySample, NodeAbilities};
 
 use super::ProcessRegistry;
+use super::managed::ManagementLimit;
 use crate::clients::access::Caller;
 use crate::mover::Refusal;
 use crate::mover::place::{HostingCapacity, check_admission};
@@ -38,11 +40,34 @@ impl ProcessRegistry {
         on_found();
         let started = self.start_run(&process, is_alone, on_loss);
         let (mark, limit) = started.map_err(|error| Failure::new(ExitCode::NotStarted, summary, error))?;
-        Ok(Response::Registered {
-            mark: Some(mark),
-            unmanaged: limit.map(|limit| limit.to_string()),
-            fails_fast: on_loss.fails_fast && limit.is_none(),
-        })
+        Ok(registered(mark, limit, on_loss))
+    }
+
+    /// Starts a run for a tree that the caller has restored.
+    pub(crate) fn register_restored(
+        &mut self,
+        caller: Caller,
+        pids: &[u32],
+        on_loss: LossPolicy,
+        peers: &Peers,
+    ) -> Result<Response, Failure> {
+        let failed =
+            |why: String| Failure::new(ExitCode::NotStarted, "cannot register the restored program", why);
+        // Being the start of a run lets a process migrate. The caller can do anything with one that it traces anyway.
+        let find = |pid: &u32| {
+            self.find_process(*pid, caller, peers).ok().filter(|one| Some(one.tracer) == caller.pid)
+        };
+        let processes: Vec<Process> = pids.iter().take(checkpoint::PROCESSES_MAX).filter_map(find).collect();
+        let Some((program, others)) = processes.split_first().filter(|(first, _)| first.pid == pids[0])
+        else {
+            return Err(failed("it has been killed".into()));
+        };
+        let (mark, limit) =
+            self.start_run(program, false, on_loss).map_err(|error| failed(error.to_string()))?;
+        for process in others.iter().filter(|_| limit.is_none()) {
+            self.manage_descendant(process, mark);
+        }
+        Ok(registered(mark, limit, on_loss))
     }
 
     /// Excludes the run that contains a process from load balancing, or includes it again.
@@ -117,5 +142,13 @@ impl ProcessRegistry {
         let guests_bytes = bodies.iter().filter(is_here).map(|body| body.rss_bytes).sum();
         let capacity = self.supervisor.withheld_resources.capacity_for_guests(node_capacity, guests_bytes);
         check_admission(&offer.needs, &capacity)
+    }
+}
+
+fn registered(mark: RunMark, limit: Option<ManagementLimit>, on_loss: LossPolicy) -> Response {
+    Response::Registered {
+        mark: Some(mark),
+        unmanaged: limit.map(|limit| limit.to_string()),
+        fails_fast: on_loss.fails_fast && limit.is_none(),
     }
 }

@@ -31,8 +31,18 @@ const VERBS_WITHOUT_A_REPORT: &[&str] = &[
 ];
 
 /// Verbs that pass on the bytes of a program unchanged, or print a script.
-const VERBS_WITH_RAW_OUTPUT: &[&str] =
-    &["run", "logs", "attach", "port call", "port recv", "completions", "config sample", "metrics", "slurm"];
+const VERBS_WITH_RAW_OUTPUT: &[&str] = &[
+    "run",
+    "restore",
+    "logs",
+    "attach",
+    "port call",
+    "port recv",
+    "completions",
+    "config sample",
+    "metrics",
+    "slurm",
+];
 
 /// Verbs that run until they are stopped, and show a log or the dashboard.
 const FOREGROUND_VERBS: &[&str] = &["agent", "dev", "top"];

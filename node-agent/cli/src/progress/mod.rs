@@ -1,4 +1,4 @@
-//! The progress bar that a verb shows on a terminal while it waits for migrations.
+//! The progress bar that a verb shows on a terminal while it waits for a transfer.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -15,20 +15,22 @@ use super::args::CommonArgs;
 use rate::RateEstimate;
 use status_line::StatusLine;
 
+mod deferred_signals;
 mod drain;
 mod rate;
 mod render;
 mod status_line;
 
+pub(super) use deferred_signals::DeferredSignals;
 pub(super) use drain::DrainProgress;
 
 /// The state that a progress bar shows.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
     /// The activity that the verb waits for. It is ASCII, and contains no text of users.
-    label: String,
-    bytes_sent: u64,
-    bytes_total: Option<u64>,
+    pub(super) label: String,
+    pub(super) bytes_sent: u64,
+    pub(super) bytes_total: Option<u64>,
 }
 
 /// Requests a migration, and shows its progress until the final response.
@@ -58,33 +60,62 @@ pub(super) async fn show_during<T>(
     progress: &RefCell<Option<Progress>>,
     work: impl Future<Output = T>,
 ) -> T {
-    let is_dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-    if common.quiet || is_dumb || !io::stderr().is_terminal() {
+    let mut bar = ProgressBar::new(common);
+    if !bar.is_wanted {
         return work.await;
     }
     tokio::select! {
         biased;
         result = work => result,
-        never = keep_drawing(progress) => match never {},
+        never = keep_drawing(&mut bar, progress) => match never {},
     }
 }
 
-async fn keep_drawing(progress: &RefCell<Option<Progress>>) -> Infallible {
-    sleep(FIRST_DRAW_DELAY).await;
-    let (started, mut rate) = (Instant::now(), RateEstimate::default());
-    let mut line: Option<StatusLine> = None;
+async fn keep_drawing(bar: &mut ProgressBar, progress: &RefCell<Option<Progress>>) -> Infallible {
     loop {
-        // Dropping the line erases it, and then lets the signal take effect.
-        drop(line.take_if(|line| line.has_pending_signal()));
-        match progress.borrow().as_ref().filter(|_| !status_line::is_in_background()) {
-            Some(progress) => {
-                let bytes_per_s = rate.update(started.elapsed(), progress.bytes_sent);
-                let text = render::render(progress, bytes_per_s, status_line::usable_columns());
-                line.get_or_insert_with(StatusLine::open).draw(text);
-            }
-            None => line = None,
+        sleep(bar.due_at.saturating_duration_since(Instant::now())).await;
+        bar.show(progress.borrow().as_ref());
+    }
+}
+
+/// A progress bar, which is erased when it is dropped.
+pub(super) struct ProgressBar {
+    is_wanted: bool,
+    started: Instant,
+    due_at: Instant,
+    rate: RateEstimate,
+    line: Option<StatusLine>,
+}
+
+impl ProgressBar {
+    pub(super) fn new(common: &CommonArgs) -> ProgressBar {
+        let is_dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+        let (is_wanted, started) = (!common.quiet && !is_dumb && io::stderr().is_terminal(), Instant::now());
+        ProgressBar {
+            is_wanted,
+            started,
+            due_at: started + FIRST_DRAW_DELAY,
+            rate: RateEstimate::default(),
+            line: None,
         }
-        sleep(REDRAW_INTERVAL).await;
+    }
+
+    /// Redraws the bar if that is due. It must be called several times a second, because signals wait for it.
+    pub(super) fn show(&mut self, progress: Option<&Progress>) {
+        if !self.is_wanted || Instant::now() < self.due_at {
+            return;
+        }
+        self.due_at = Instant::now() + REDRAW_INTERVAL;
+        // Dropping the line erases it, and then lets the signal take effect.
+        drop(self.line.take_if(|line| line.has_pending_signal()));
+        match progress.filter(|_| !status_line::is_in_background()) {
+            Some(progress) => {
+                let bytes_per_s = self.rate.update(self.started.elapsed(), progress.bytes_sent);
+                let text = render::render(progress, bytes_per_s, status_line::usable_columns());
+                self.line.get_or_insert_with(StatusLine::open).draw(text);
+            }
+            None => self.line = None,
+        }
     }
 }
 

@@ -2,29 +2,24 @@
 
 use std::io::{self, Write};
 
-use nix::sys::signal::{SigSet, SigmaskHow, Signal};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use nix::sys::signal::Signal;
 use rustix::termios::tcgetwinsize;
 
+use super::DeferredSignals;
 use crate::output::DEFAULT_TERMINAL_WIDTH;
 
 /// A line that is erased when it is dropped. Until then it blocks the signals that end or stop the command, so its
-/// owner must poll [`StatusLine::has_pending_signal`]. Unlike a handler, this leaves the signals' actions unchanged.
+/// owner must poll [`StatusLine::has_pending_signal`].
 pub(super) struct StatusLine {
     text: String,
-    /// A descriptor that is readable while one of the blocked signals is pending, and the signal mask to restore.
-    blocked: Option<(SignalFd, SigSet)>,
+    signals: DeferredSignals,
 }
 
 impl StatusLine {
     pub(super) fn open() -> StatusLine {
-        let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGTSTP]);
-        // After a failure the signals take effect immediately, and the line stays on the screen.
-        let blocked = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC)
-            .ok()
-            .and_then(|pending| Some((pending, signals.thread_swap_mask(SigmaskHow::SIG_BLOCK).ok()?)));
-        StatusLine { text: String::new(), blocked }
+        let signals =
+            DeferredSignals::block([Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGTSTP]);
+        StatusLine { text: String::new(), signals }
     }
 
     /// Replaces the line with `text`, which must fit in [`usable_columns`].
@@ -36,19 +31,13 @@ impl StatusLine {
     }
 
     pub(super) fn has_pending_signal(&self) -> bool {
-        self.blocked.as_ref().is_some_and(|(pending, _)| {
-            poll(&mut [PollFd::new(pending, PollFlags::IN)], Some(&Timespec::default())) != Ok(0)
-        })
+        self.signals.is_pending()
     }
 }
 
 impl Drop for StatusLine {
     fn drop(&mut self) {
         overwrite_line("");
-        if let Some((_, former_mask)) = &self.blocked {
-            // Setting a valid mask cannot fail.
-            let _ = former_mask.thread_set_mask();
-        }
     }
 }
 

@@ -10,7 +10,6 @@ use migration::process::call_site::RecoveryArea;
 use tokio::time::Instant;
 
 use super::pending::SentProgram;
-use crate::clocks::Clocks;
 use crate::control::{AdoptionOutcome, FAMILY_SLOTS_MAX};
 use crate::home::HomeWarden;
 use crate::home::adoption::AdoptionRequest;
@@ -93,7 +92,7 @@ impl HomeWarden {
         frozen: &mut FrozenProcess,
         area: RecoveryArea,
     ) -> Result<SentProgram, MoveError> {
-        let frozen_at = failpoints::skew_clocks(Clocks::now()?);
+        let frozen_at = failpoints::skew_clocks(self.family.context.family_clocks()?);
         let reserved_region = self.family.reserved_region.ok_or(MoveError::NoReservedRegion)?;
         let mut program = Box::new(self.family.capture_adoptee(frozen, &area)?);
         let (image, digest, bytes) =

@@ -46,5 +46,5 @@ impl Kinship {
 
 const CREDENTIAL_KEYS: [&str; 5] = ["Uid", "Gid", "Groups", "CapPrm", "CapEff"];
 
-/// Another PID or time namespace is an obstacle to any migration.
-const NAMESPACES: [&str; 6] = ["user", "mnt", "net", "ipc", "uts", "cgroup"];
+/// Another PID namespace is an obstacle to any migration.
+const NAMESPACES: [&str; 7] = ["user", "mnt", "net", "ipc", "uts", "cgroup", "time"];

@@ -220,7 +220,7 @@ impl Family {
 
     /// Records the CPU feature level of the processes that are leaving home.
     pub(super) fn record_cpu_level(&mut self) -> io::Result<()> {
-        self.cpu_level = common_cpu_level(&self.memory_sharers.pids)?;
+        self.cpu_level = MicroarchLevel::common_to(&self.memory_sharers.pids)?;
         Ok(())
     }
 
@@ -309,16 +309,4 @@ impl Family {
         self.alone_mark = None;
         self.shm_open_watcher = None;
     }
-}
-
-/// Returns the CPU level that the processes were started with, if it is the same for all.
-fn common_cpu_level(pids: &[LocalPid]) -> io::Result<Option<MicroarchLevel>> {
-    let mut levels = pids.iter().map(|pid| MicroarchLevel::for_process(*pid));
-    let first = levels.next().transpose()?.flatten();
-    for level in levels {
-        if level? != first {
-            return Ok(None);
-        }
-    }
-    Ok(first)
 }

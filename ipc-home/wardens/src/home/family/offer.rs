@@ -7,6 +7,7 @@ use ipc_home::deputy::changing_file_obstacle;
 use machine::pid::LocalPid;
 use machine::procfs;
 use migration::cpu::CpuFeatures;
+use migration::cpu::MicroarchLevel;
 use migration::leave::sharers::MemorySharers;
 use migration::leave::{cpu_number, obstacles};
 use migration::travel::home_shared;
@@ -16,11 +17,11 @@ use rustix::process::{Pid, getpriority_process};
 use transport::Epoch;
 use transport::text::truncate_reasons;
 
+use super::Family;
 use super::claims;
 use super::footprint::Footprint;
 use super::mapped_files::mapped_file_obstacle;
 use super::shared_opens::confined_shm_obstacle;
-use super::{Family, common_cpu_level};
 use crate::control::{FromWarden, Offer, ResourceNeeds, Sharing};
 use crate::home::error::MoveError;
 use crate::home::status::explain_failure;
@@ -164,7 +165,7 @@ impl Family {
     fn required_cpu_features(&self) -> CpuFeatures {
         let all = CpuFeatures::detect().only_listed_in_cpuinfo();
         // If the level is unknown, the program needs all of home's features.
-        let level_at_home = || common_cpu_level(&self.pids()).unwrap_or_default();
+        let level_at_home = || MicroarchLevel::common_to(&self.pids()).unwrap_or_default();
         let level = if self.deputy.is_some() { self.cpu_level } else { level_at_home() };
         if let Some(level) = level { level.restrict(all) } else { all }
     }

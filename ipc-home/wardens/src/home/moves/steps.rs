@@ -11,7 +11,6 @@ use migration::travel::image::{BodyRestrictions, FamilyImage};
 use migration::travel::layout;
 use transport::Epoch;
 
-use crate::clocks::Clocks;
 use crate::describe;
 use crate::home::HomeWarden;
 use crate::home::error::MoveError;
@@ -203,7 +202,7 @@ impl HomeWarden {
         let source = self.current_incarnation();
         let clocks_at_freeze = source.and_then(|guest| self.guests.get_mut(guest)?.clocks_at_freeze.take());
         let Some(clocks_at_freeze) = clocks_at_freeze else { return Ok(false) };
-        let lead = clocks_at_freeze.max_lead_over(Clocks::now()?);
+        let lead = clocks_at_freeze.max_lead_over(self.family.context.family_clocks()?);
         if lead > CLOCK_CATCH_UP_MAX {
             tracing::warn!(
                 ?lead,

@@ -15,7 +15,6 @@ use migration::travel::image::{FamilyImage, ThreadImage};
 use super::RecoveryError;
 use super::holders::has_active_holder;
 use crate::bulk::PageSink;
-use crate::clocks::Clocks;
 use crate::control::RecallCause;
 use crate::home::HomeWarden;
 use crate::home::error::MoveError;
@@ -111,7 +110,12 @@ impl HomeWarden {
     }
 
     fn check_clocks_of_point(&self) -> Result<(), RecoveryError> {
-        let clocks = self.recovery.point.as_ref().and_then(|point| point.clocks).zip(Clocks::now().ok());
+        let clocks = self
+            .recovery
+            .point
+            .as_ref()
+            .and_then(|point| point.clocks)
+            .zip(self.family.context.family_clocks().ok());
         let lead = clocks.map_or(Duration::ZERO, |(of_point, own)| of_point.max_lead_over(own));
         if lead.is_zero() || lead > CLOCK_CATCH_UP_MAX { Ok(()) } else { Err(RecoveryError::ClocksBehind) }
     }

@@ -53,7 +53,7 @@ fn entry_categories(entry: u64, zero_frame: u64) -> u64 {
 }
 
 /// Returns the frame number of the kernel's shared zero page, or 0 if this process may not read frame numbers.
-fn zero_page_pfn() -> u64 {
+pub(super) fn zero_page_pfn() -> u64 {
     static ZERO_PAGE_PFN: OnceLock<u64> = OnceLock::new();
     *ZERO_PAGE_PFN.get_or_init(|| probe_zero_page_pfn().unwrap_or(0))
 }

@@ -39,6 +39,12 @@ pub fn guard_category() -> u64 {
     if is_supported && kernel::has_async_write_tracking() { PAGE_IS_GUARD } else { 0 }
 }
 
+/// Runs the probes on which scans depend. They read this process's own pagemap, which it cannot open once it has changed
+/// its user.
+pub fn probe_kernel() {
+    let _ = (guard_category(), entries::zero_page_pfn());
+}
+
 /// Returns the query changed to exclude guard pages.
 #[must_use]
 pub fn without_guard_pages(query: Query<'_>) -> Query<'_> {

@@ -1,0 +1,414 @@
+//! All that a checkpoint holds besides the content of memory.
+//!
+//! These types are stored data, and so are those of [`ProcessImage`]. Fields are stored by name: never rename one, and
+//! give a new one a default.
+
+use std::ffi::OsStr;
+use std::fmt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use machine::pid::HomePid;
+use migration::cpu::CpuFeatures;
+use migration::travel::image::ProcessImage;
+use migration::vdso;
+use serde::{Deserialize, Serialize};
+
+mod check;
+
+pub use check::InvalidDescription;
+pub(crate) use check::TIMER_ID_MAX;
+
+/// A saved process tree.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Description {
+    /// Where and when the tree was saved.
+    pub origin: Origin,
+    /// The CPU features that the programs may use.
+    pub cpu: CpuFeatures,
+    pub(crate) vdso: vdso::Image,
+    pub(crate) clocks: Clocks,
+    /// The processes. The first is the program, and parents precede their children.
+    pub processes: Vec<Process>,
+    /// The files that are open, mapped or executed.
+    pub files: Vec<SavedFile>,
+    pub(crate) pipes: Vec<Pipe>,
+    pub(crate) socket_pairs: Vec<SocketPair>,
+    pub(crate) open_files: Vec<OpenFile>,
+    pub(crate) temporary: Vec<TemporaryEntry>,
+    /// What the file's content consists of, in order.
+    pub(crate) areas: Vec<Area>,
+    /// The digest of each block of the content.
+    pub(crate) digests: Vec<u64>,
+}
+
+/// Where and when a tree was saved.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The user of all processes.
+    pub uid: u32,
+    /// The command line of the first process.
+    pub command: String,
+    /// The host name.
+    pub host: String,
+    /// The release of the kernel.
+    pub kernel: String,
+    /// The time of the checkpoint.
+    pub unix_ms: u64,
+    pub(crate) boot_id: String,
+    /// The PID and start time of the first process, as its node saw them.
+    pub(crate) program: (u32, u64),
+}
+
+/// The programs' `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` when they were frozen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Clocks {
+    pub(crate) monotonic_ns: i64,
+    pub(crate) boottime_ns: i64,
+}
+
+/// A process and its position in the tree.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Process {
+    pub(crate) position: Position,
+    /// The command name.
+    pub name: String,
+    pub(crate) life: Life,
+}
+
+/// The IDs of a process, as it sees them itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Position {
+    pub(crate) pid: HomePid,
+    /// The index of the parent, unless that is outside the tree.
+    pub(crate) parent: Option<usize>,
+    /// Whether it leads a session. Otherwise it is in that of its parent, or of the first process.
+    pub(crate) leads_session: bool,
+    /// The process group, unless its leader is outside the tree.
+    pub(crate) group: Option<HomePid>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Life {
+    Running(Box<RunningProcess>),
+    /// The process has exited with this wait status, which its parent has yet to collect.
+    Zombie(i32),
+}
+
+/// The image of a process, and the state that a deputy would have kept.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RunningProcess {
+    pub(crate) image: ProcessImage,
+    /// An index of [`Description::files`].
+    pub(crate) executable: usize,
+    pub(crate) mappings: Vec<FileMapping>,
+    /// Sorted by number.
+    pub(crate) descriptors: Vec<Descriptor>,
+    pub(crate) settings: ProcessSettings,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ProcessSettings {
+    pub(crate) directory: SavedPath,
+    pub(crate) umask: u32,
+    pub(crate) personality: u32,
+    /// The soft and hard limits, in the order of [`machine::procfs::RESOURCES`].
+    pub(crate) limits: Vec<(Option<u64>, Option<u64>)>,
+    pub(crate) is_subreaper: bool,
+    pub(crate) parent_death_signal: u32,
+    pub(crate) disables_huge_pages: bool,
+    /// `ITIMER_REAL` as a `struct itimerval`.
+    pub(crate) alarm: [u64; 4],
+    /// Sorted by ID.
+    pub(crate) timers: Vec<Timer>,
+    /// In the order of the image's threads.
+    pub(crate) threads: Vec<ThreadSettings>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ThreadSettings {
+    #[serde(with = "transport::wire::bytes")]
+    pub(crate) name: Vec<u8>,
+    pub(crate) nice: i32,
+    pub(crate) no_new_privs: bool,
+}
+
+/// A timer of timer_create(2).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Timer {
+    pub(crate) id: u32,
+    pub(crate) clock: u32,
+    pub(crate) signal: u32,
+    pub(crate) value: u64,
+    /// The value of `sigev_notify`.
+    pub(crate) notify: u32,
+    /// The thread that gets the signal, with `SIGEV_THREAD_ID`.
+    pub(crate) thread: u32,
+    /// A `struct itimerspec`.
+    pub(crate) times: [u64; 4],
+}
+
+/// The file behind a mapping of the image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FileMapping {
+    pub(crate) start: u64,
+    /// An index of [`Description::files`].
+    pub(crate) file: usize,
+    pub(crate) offset: u64,
+    pub(crate) is_shared: bool,
+    /// Whether the process can write to the file through the mapping, now or after `mprotect`.
+    pub(crate) may_write: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Descriptor {
+    pub(crate) number: u32,
+    /// An index of [`Description::open_files`].
+    pub(crate) open_file: usize,
+    pub(crate) closes_on_exec: bool,
+}
+
+/// An open file description, which any number of descriptors can share.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OpenFile {
+    /// The `O_*` flags.
+    pub(crate) flags: i32,
+    pub(crate) object: Object,
+}
+
+/// What an open file description refers to. Indices are those of the lists in [`Description`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Object {
+    /// The standard stream with this number of whatever restores the tree.
+    Stream(usize),
+    File {
+        file: usize,
+        offset: u64,
+    },
+    Pipe(usize),
+    Socket {
+        pair: usize,
+        end: usize,
+    },
+    Event {
+        count: u64,
+        is_semaphore: bool,
+    },
+    /// The entries name descriptors of the first process that has the instance.
+    Epoll(Vec<EpollEntry>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EpollEntry {
+    pub(crate) fd: u32,
+    pub(crate) events: u32,
+    pub(crate) data: u64,
+}
+
+/// A pipe or FIFO that no other process uses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Pipe {
+    pub(crate) path: Option<SavedPath>,
+    pub(crate) capacity: usize,
+    #[serde(with = "transport::wire::bytes")]
+    pub(crate) content: Vec<u8>,
+}
+
+/// Two connected Unix sockets without names. An end that no descriptor refers to is closed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SocketPair {
+    /// The `SOCK_*` type.
+    pub(crate) kind: u32,
+    pub(crate) ends: [SocketEnd; 2],
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SocketEnd {
+    #[serde(with = "transport::wire::bytes")]
+    pub(crate) unread: Vec<u8>,
+    pub(crate) is_shut_for_reading: bool,
+    pub(crate) send_buffer_bytes: usize,
+}
+
+/// A file that the tree uses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedFile {
+    /// The path, or the one that the file had before it was deleted.
+    pub path: SavedPath,
+    pub(crate) kind: FileKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum FileKind {
+    Regular {
+        fingerprint: Fingerprint,
+        writes: Writes,
+    },
+    Directory,
+    /// `/dev/null` and its kin, and the files of `/proc` and `/sys`, which have no content to compare.
+    Special,
+    /// A deleted file or shared memory, whose content is in the checkpoint.
+    Unlinked {
+        size: u64,
+        mode: u32,
+        is_memory: bool,
+    },
+}
+
+/// How a tree writes to a file. A later variant includes the earlier ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Writes {
+    #[default]
+    Never,
+    /// Only with `O_APPEND`.
+    Appended,
+    /// Through write-only descriptors that were at its end.
+    AtEnd,
+    Anywhere,
+    /// Through a shared mapping, which need not change its modification time.
+    Mapped,
+}
+
+/// The properties by which a restore recognises that a file has changed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Fingerprint {
+    pub(crate) size: u64,
+    pub(crate) modified: (i64, i64),
+    /// `None` if the user cannot read the file.
+    pub(crate) digest: Option<u64>,
+    /// Whether the digest covers all bytes, and not only the first and the last MiB.
+    pub(crate) is_whole: bool,
+}
+
+/// A file or directory in `/tmp` or `/dev/shm`, which a reboot may delete.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TemporaryEntry {
+    pub(crate) path: SavedPath,
+    /// The entry itself and all below it, parents first. Empty if that was too much.
+    pub(crate) items: Vec<TemporaryItem>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TemporaryItem {
+    /// Relative to the directory that contains the entry.
+    pub(crate) path: SavedPath,
+    /// The type and the permissions, as in `st_mode`.
+    pub(crate) mode: u32,
+    pub(crate) modified: (i64, i64),
+    /// The bytes of a file, or the target of a symbolic link.
+    #[serde(with = "transport::wire::bytes")]
+    pub(crate) content: Vec<u8>,
+}
+
+/// The part of the content that belongs to one process or file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Area {
+    pub(crate) owner: AreaOwner,
+    /// The address or offset, and the length, of each range.
+    pub(crate) ranges: Vec<(u64, u64)>,
+}
+
+/// An index of [`Description::processes`] or [`Description::files`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) enum AreaOwner {
+    Process(usize),
+    File(usize),
+}
+
+/// A path, which need not be UTF-8.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct SavedPath(#[serde(with = "transport::wire::bytes")] Vec<u8>);
+
+impl SavedPath {
+    /// Returns the path in the type of the standard library.
+    #[must_use]
+    pub fn as_path(&self) -> &Path {
+        Path::new(OsStr::from_bytes(&self.0))
+    }
+}
+
+impl From<PathBuf> for SavedPath {
+    fn from(path: PathBuf) -> SavedPath {
+        SavedPath(path.into_os_string().into_vec())
+    }
+}
+
+impl fmt::Display for SavedPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.as_path().display().fmt(f)
+    }
+}
+
+impl Description {
+    /// Returns the size of the saved memory and of the deleted files.
+    #[must_use]
+    pub fn content_bytes(&self) -> u64 {
+        self.areas.iter().map(Area::bytes).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the size of the saved private memory of the process with this index.
+    #[must_use]
+    pub fn process_bytes(&self, index: usize) -> u64 {
+        self.areas.iter().filter(|area| area.owner == AreaOwner::Process(index)).map(Area::bytes).sum()
+    }
+
+    /// Returns the memory that the restored tree occupies.
+    #[must_use]
+    pub fn memory_bytes(&self) -> u64 {
+        let is_in_memory = |area: &&Area| match area.owner {
+            AreaOwner::Process(_) => true,
+            AreaOwner::File(file) => {
+                matches!(self.files[file].kind, FileKind::Unlinked { is_memory: true, .. })
+            }
+        };
+        self.areas.iter().filter(is_in_memory).map(Area::bytes).sum()
+    }
+
+    /// Returns the PID of a process's parent, if that is in the tree.
+    #[must_use]
+    pub fn parent_pid(&self, process: &Process) -> Option<u32> {
+        Some(self.processes[process.position.parent?].pid())
+    }
+}
+
+impl Area {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.ranges.iter().map(|(_, length)| *length).fold(0, u64::saturating_add)
+    }
+}
+
+impl Process {
+    /// Returns the PID by which the process knows itself.
+    #[must_use]
+    pub fn pid(&self) -> u32 {
+        self.position.pid.get()
+    }
+
+    /// Returns the number of threads, which is 0 for a zombie.
+    #[must_use]
+    pub fn thread_count(&self) -> usize {
+        self.running().map_or(0, |running| running.image.threads.len())
+    }
+
+    pub(crate) fn running(&self) -> Option<&RunningProcess> {
+        match &self.life {
+            Life::Running(running) => Some(running),
+            Life::Zombie(_) => None,
+        }
+    }
+}
+
+impl SavedFile {
+    /// Returns whether a restore opens the file by its path.
+    #[must_use]
+    pub fn is_needed(&self) -> bool {
+        !matches!(self.kind, FileKind::Unlinked { .. })
+    }
+
+    /// Returns whether the tree can write to the file.
+    #[must_use]
+    pub fn is_output(&self) -> bool {
+        matches!(self.kind, FileKind::Regular { writes, .. } if writes != Writes::Never)
+    }
+}

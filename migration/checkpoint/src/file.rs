@@ -1,0 +1,165 @@
+//! The layout of a checkpoint file. Numbers are little-endian, and a digest covers every byte.
+//!
+//! | bytes | contents |
+//! |---|---|
+//! | 4096 | the header: [`MAGIC`], then the version, the content's size, the description's size and its digest as 64-bit words, zeros, and in the last word the header's digest |
+//! | any | the content: pages and deleted files, with a digest in the description for each block |
+//! | any | the [`Description`], in MessagePack with named fields |
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use machine::units::to_usize;
+
+use crate::content::{self, BLOCK_BYTES, Progress};
+use crate::description::{Description, InvalidDescription};
+
+#[cfg(test)]
+mod tests;
+
+/// Why a file cannot be used as a checkpoint.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum FormatError {
+    #[error("it cannot be read")]
+    Read(#[from] io::Error),
+    #[error("it is not a checkpoint")]
+    NotACheckpoint,
+    #[error("it has format {0}, and this version of homing reads up to format {VERSION}")]
+    TooNew(u64),
+    #[error("it is cut short: it has {found} of {expected} bytes")]
+    Truncated { found: u64, expected: u64 },
+    #[error("it is damaged: {0}")]
+    Damaged(&'static str),
+    #[error("it is damaged: the block at byte {0} does not match its digest")]
+    DamagedBlock(u64),
+    #[error("it is damaged")]
+    Invalid(#[from] InvalidDescription),
+}
+
+/// An open checkpoint whose header and description are intact.
+#[derive(Debug)]
+pub struct CheckpointFile {
+    pub(crate) file: File,
+    /// The format of the file.
+    pub version: u64,
+    /// The size of the file.
+    pub bytes: u64,
+    /// The saved tree.
+    pub description: Description,
+}
+
+impl CheckpointFile {
+    /// Reads and checks all but the content.
+    ///
+    /// # Errors
+    /// Fails if the file is not an intact checkpoint of a known format.
+    pub fn open(file: File) -> Result<CheckpointFile, FormatError> {
+        let found = file.metadata()?.len();
+        if !has_magic(&file) {
+            return Err(FormatError::NotACheckpoint);
+        }
+        let mut header = [[0; 8]; HEADER_WORDS];
+        if found < CONTENT_OFFSET {
+            return Err(FormatError::Truncated { found, expected: CONTENT_OFFSET });
+        }
+        file.read_exact_at(header.as_flattened_mut(), 0)?;
+        let [_, version, content_bytes, description_bytes, description_digest, .., header_digest] =
+            header.map(u64::from_le_bytes);
+        if header_digest != digest_of_header(&header) {
+            return Err(FormatError::Damaged("its header does not match its digest"));
+        }
+        if version > VERSION {
+            return Err(FormatError::TooNew(version));
+        }
+        let expected = CONTENT_OFFSET.saturating_add(content_bytes).saturating_add(description_bytes);
+        if found < expected {
+            return Err(FormatError::Truncated { found, expected });
+        }
+        if found > expected || description_bytes > DESCRIPTION_BYTES_MAX {
+            return Err(FormatError::Damaged("it is longer than it should be"));
+        }
+        let (mut encoded, offset) = (vec![0; to_usize(description_bytes)], CONTENT_OFFSET + content_bytes);
+        file.read_exact_at(&mut encoded, offset)?;
+        if description_digest != content::digest(offset, &encoded) {
+            return Err(FormatError::Damaged("its description does not match its digest"));
+        }
+        let description = decode(&encoded)?;
+        if description.content_bytes() != content_bytes {
+            return Err(FormatError::Damaged("its content has another size than its description gives"));
+        }
+        Ok(CheckpointFile { file, version, bytes: found, description })
+    }
+
+    /// Reads the whole content, and compares it with its digests.
+    ///
+    /// # Errors
+    /// Fails if a block is unreadable or damaged.
+    pub fn verify(&self, mut report: impl FnMut(Progress)) -> Result<(), FormatError> {
+        let report = |progress| {
+            report(progress);
+            Ok(())
+        };
+        content::for_each_block(
+            self.description.content_bytes(),
+            |at, block| self.read_block(at, block),
+            report,
+        )
+    }
+
+    /// Reads and verifies the block at this offset of the content.
+    pub(crate) fn read_block(&self, offset: u64, block: &mut [u8]) -> Result<(), FormatError> {
+        self.file.read_exact_at(block, CONTENT_OFFSET + offset)?;
+        let is_intact =
+            content::digest(offset, block) == self.description.digests[to_usize(offset / BLOCK_BYTES)];
+        is_intact.then_some(()).ok_or(FormatError::DamagedBlock(CONTENT_OFFSET + offset))
+    }
+}
+
+/// Returns whether a file starts like a checkpoint.
+#[must_use]
+pub fn has_magic(file: &File) -> bool {
+    let mut start = [0; MAGIC.len()];
+    file.read_exact_at(&mut start, 0).is_ok() && start == MAGIC
+}
+
+fn decode(encoded: &[u8]) -> Result<Description, FormatError> {
+    let description: Description = rmp_serde::from_slice(encoded)
+        .map_err(|_| FormatError::Damaged("its description cannot be decoded"))?;
+    description.check()?;
+    Ok(description)
+}
+
+/// Encodes a description, unless it is too large.
+pub(crate) fn encode(description: &Description) -> Option<Vec<u8>> {
+    rmp_serde::to_vec_named(description).ok().filter(|encoded| encoded.len() as u64 <= DESCRIPTION_BYTES_MAX)
+}
+
+/// Completes a file whose content has been written.
+pub(crate) fn finish(file: &File, content_bytes: u64, description: &[u8]) -> io::Result<()> {
+    let offset = CONTENT_OFFSET + content_bytes;
+    file.write_all_at(description, offset)?;
+    let words = [VERSION, content_bytes, description.len() as u64, content::digest(offset, description)];
+    let mut header = [[0; 8]; HEADER_WORDS];
+    header[0] = MAGIC;
+    header[1..=words.len()].copy_from_slice(&words.map(u64::to_le_bytes));
+    header[HEADER_WORDS - 1] = digest_of_header(&header).to_le_bytes();
+    file.write_all_at(header.as_flattened(), 0)
+}
+
+fn digest_of_header(header: &[[u8; 8]; HEADER_WORDS]) -> u64 {
+    content::digest(0, header[..HEADER_WORDS - 1].as_flattened())
+}
+
+/// The first bytes of a checkpoint.
+pub const MAGIC: [u8; 8] = *b"\x89HOMING\n";
+
+/// The format that this release writes.
+pub const VERSION: u64 = 1;
+
+pub(crate) const CONTENT_OFFSET: u64 = 8 * HEADER_WORDS as u64;
+const HEADER_WORDS: usize = 512;
+
+/// Maximum size of a description, which suffices for ten million separate ranges of pages.
+pub(crate) const DESCRIPTION_BYTES_MAX: u64 = 256 << 20;

@@ -1,0 +1,84 @@
+//! The parent of a tree that a command has restored. It reports the program's exit status to that command.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use machine::pid::LocalPid;
+use machine::sys::wait::poll_any;
+use machine::sys::{confine, signal};
+use nix::sys::signal::SigSet;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::net::{Shutdown, shutdown};
+use rustix::process::{WaitOptions, wait};
+use serde::{Deserialize, Serialize};
+
+use crate::caller::Caller;
+use crate::link::Link;
+use crate::skeleton;
+
+/// The command's reply to the status: processes that outlive the program may continue.
+#[derive(Debug, Serialize, Deserialize)]
+struct Released;
+
+/// Builds a skeleton for the caller, and waits for its program. Kills the tree if the caller closes the link first.
+///
+/// # Errors
+/// Fails if the restore does, or if the caller has gone.
+pub fn keep(caller: &Caller) -> io::Result<()> {
+    // The tree shares this process's group.
+    SigSet::all().thread_block()?;
+    let status = skeleton::build(&caller.link, &caller.user).and_then(|program| {
+        confine::become_user(caller.user.uid, caller.user.gid, &caller.user.groups)?;
+        confine::set_not_dumpable()?;
+        wait_for_program(program, &caller.link)
+    });
+    let sent = status.and_then(|status| caller.link.send(&status, None));
+    // A program that dies with its restorer may leave the rest of an unfinished skeleton behind.
+    sent.and_then(|()| caller.link.receive::<Released>())
+        .map(drop)
+        .inspect_err(|_| skeleton::kill_descendants())
+}
+
+fn wait_for_program(program: LocalPid, link: &Link) -> io::Result<i32> {
+    let sigchld = signal::sigchld_fd()?;
+    loop {
+        signal::drain_signalfd(sigchld.as_fd());
+        while let Some((child, status)) = wait(WaitOptions::NOHANG)? {
+            if child == program.to_rustix() {
+                return Ok(status.as_raw());
+            }
+        }
+        let mut fds = [PollFd::new(link, PollFlags::IN), PollFd::new(&sigchld, PollFlags::IN)];
+        rustix::io::retry_on_intr(|| poll(&mut fds, None))?;
+        if !fds[0].revents().is_empty() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+}
+
+/// Waits until the keeper at the other end of `link` reports the end of the program.
+///
+/// # Errors
+/// Fails if the keeper has been killed.
+pub fn receive_status(link: &Link) -> io::Result<ExitStatus> {
+    let status = link.receive().map(ExitStatus::from_raw)?;
+    // A keeper that has died since then kills nothing either.
+    let _ = link.send(&Released, None);
+    Ok(status)
+}
+
+/// Has the keeper at the other end of `link` kill its tree, and waits for that, so that the PIDs are free again.
+pub fn abandon(link: &Link) {
+    if shutdown(link, Shutdown::Write).is_err() {
+        return;
+    }
+    // The keeper can reap a process only after its tracer has.
+    while !link.is_readable_within(ABANDON_POLL_INTERVAL) || link.receive::<i32>().is_ok() {
+        while let Ok(Some(_)) = poll_any() {}
+    }
+}
+
+const ABANDON_POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -1,0 +1,30 @@
+//! Saves a process tree to a file, and restores it.
+//!
+//! ```text
+//!  save:     client ──▶ helper (the user's permissions, and ptrace) ──▶ freezes the tree, writes the file
+//!  restore:  restorer (the user) ──plan──▶ builder (root) ──▶ skeleton: empty processes with the old IDs
+//!               └──────────── traces the skeleton, and fills it from the file ──────────┘
+//! ```
+//! Root never reads a checkpoint. It sees only the [plan](skeleton::Plan), and the skeleton has no privilege left when
+//! the restorer takes it over.
+#![forbid(unsafe_code)]
+
+pub mod caller;
+mod content;
+pub mod description;
+pub mod file;
+mod fingerprint;
+pub mod keeper;
+pub mod link;
+pub mod restore;
+pub mod save;
+pub mod skeleton;
+mod temporary;
+
+pub use content::Progress;
+
+/// Maximum number of processes in a checkpoint.
+pub const PROCESSES_MAX: usize = 1024;
+
+/// Maximum number of threads of all processes in a checkpoint.
+pub const THREADS_MAX: usize = 16_384;

@@ -1,0 +1,69 @@
+//! Gives an empty process the mappings of a saved one, still without their pages.
+
+use std::collections::{BTreeMap, HashSet};
+
+use machine::procfs;
+use migration::arrive::mappings::{apply_madvise, map_anonymous};
+use migration::process::batch::SyscallBatch;
+use migration::travel::image::Vma;
+use migration::vdso;
+
+use super::RestoreError;
+use super::files::Files;
+use super::process::EmptyProcess;
+use crate::description::{FileMapping, RunningProcess};
+
+/// Returns the address of this kernel's vDSO in the process.
+pub(super) fn map(
+    process: &mut EmptyProcess<'_>,
+    saved: &RunningProcess,
+    old_vdso: &vdso::Image,
+    files: &Files<'_>,
+) -> Result<u64, RestoreError> {
+    let (layout, restorer, mut batch) = (&saved.image.layout, &mut process.leader, SyscallBatch::default());
+    let maps = procfs::maps(process.pid)?;
+    for map in maps
+        .iter()
+        .filter(|map| !map.is_vdso_related() && !restorer.reserved_region.range().contains(&map.start))
+    {
+        batch.push_required("emptying the process", libc::SYS_munmap, [map.start, map.end - map.start]);
+    }
+    batch.run(&mut restorer.remote)?;
+    let own_vdso = vdso::place_for_good(restorer, maps, layout, old_vdso)?;
+
+    let mut by_file: BTreeMap<(usize, bool), Vec<(&Vma, &FileMapping)>> = BTreeMap::new();
+    let mut with_files = HashSet::new();
+    for mapping in &saved.mappings {
+        if let Ok(index) = layout.vmas.binary_search_by_key(&mapping.start, |vma| vma.start) {
+            by_file
+                .entry((mapping.file, mapping.may_write))
+                .or_default()
+                .push((&layout.vmas[index], mapping));
+            with_files.insert(mapping.start);
+        }
+    }
+    let mut batch = SyscallBatch::default();
+    layout
+        .vmas
+        .iter()
+        .filter(|vma| !with_files.contains(&vma.start))
+        .for_each(|vma| map_anonymous(&mut batch, vma));
+    batch.run(&mut restorer.remote)?;
+    for ((file, may_write), mappings) in by_file {
+        let fd = process.receive(files.open(file, if may_write { libc::O_RDWR } else { libc::O_RDONLY })?)?;
+        let mut batch = SyscallBatch::default();
+        for (vma, FileMapping { offset, is_shared, .. }) in mappings {
+            let sharing = if *is_shared { libc::MAP_SHARED } else { libc::MAP_PRIVATE };
+            let flags = sharing
+                | libc::MAP_FIXED_NOREPLACE
+                | if vma.advice.no_reserve { libc::MAP_NORESERVE } else { 0 };
+            let args =
+                [vma.start, vma.len(), vma.protection.into(), flags.unsigned_abs().into(), fd, *offset];
+            batch.push_required("mapping a file", libc::SYS_mmap, args);
+            apply_madvise(&mut batch, vma);
+        }
+        batch.push_required("closing a mapped file", libc::SYS_close, [fd]);
+        batch.run(&mut process.leader.remote)?;
+    }
+    Ok(own_vdso)
+}

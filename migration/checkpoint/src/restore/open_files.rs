@@ -1,0 +1,170 @@
+//! Creates the open file descriptions of a tree, and installs them in its processes.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom, Write};
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+
+use machine::pid::LocalPid;
+use machine::procfs;
+use rustix::event::{EventfdFlags, epoll, eventfd};
+use rustix::net::{self, AddressFamily, Shutdown, SocketFlags, SocketType, sockopt};
+use rustix::pipe::fcntl_setpipe_size;
+
+use super::RestoreError;
+use super::files::{Files, file_error, open_with_flags};
+use super::process::EmptyProcess;
+use crate::description::{Description, Descriptor, EpollEntry, FileKind, Object, OpenFile, Pipe, SocketPair};
+
+/// The open files, by their index in the description. They must be closed here before the tree runs.
+#[derive(Debug)]
+pub(super) struct OpenFiles<'a> {
+    tree: &'a Description,
+    opened: Vec<OwnedFd>,
+    /// The epoll instances that have got their entries.
+    filled: HashSet<usize>,
+}
+
+impl<'a> OpenFiles<'a> {
+    /// Opens all of them. `isolated` is a process of the tree, if that has a mount namespace of its own.
+    pub(super) fn open(
+        tree: &'a Description,
+        files: &Files<'_>,
+        streams: [BorrowedFd<'_>; 3],
+        isolated: Option<LocalPid>,
+    ) -> Result<OpenFiles<'a>, RestoreError> {
+        let pipes = tree.pipes.iter().map(create_pipe).collect::<Result<Vec<_>, _>>()?;
+        let pairs = tree.socket_pairs.iter().map(create_socket_pair).collect::<io::Result<Vec<_>>>()?;
+        let open = |OpenFile { flags, object }: &OpenFile| -> Result<OwnedFd, RestoreError> {
+            let created = match *object {
+                Object::Stream(number) => return Ok(streams[number].try_clone_to_owned()?),
+                Object::Pipe(index) => {
+                    return Ok(open_with_flags(&procfs::fd_path(&pipes[index]), *flags)?.into());
+                }
+                Object::File { file, offset } => {
+                    let saved = &tree.files[file];
+                    let mut opened = match isolated.filter(|_| saved.kind == FileKind::Directory) {
+                        // `fchdir` must not lead out of the namespace.
+                        Some(pid) => {
+                            let relative = saved.path.as_path().strip_prefix("/").unwrap_or(Path::new(""));
+                            let path = Path::new(&format!("/proc/{pid}/root/.")).join(relative);
+                            open_with_flags(&path, *flags).map_err(file_error("open", &saved.path))?
+                        }
+                        None => files.open(file, *flags)?,
+                    };
+                    if offset != 0 {
+                        opened.seek(SeekFrom::Start(offset)).map_err(file_error("seek in", &saved.path))?;
+                    }
+                    return Ok(opened.into());
+                }
+                Object::Socket { pair, end } => pairs[pair][end].try_clone()?.into(),
+                Object::Event { count, is_semaphore } => create_event(count, is_semaphore)?,
+                Object::Epoll(_) => epoll::create(epoll::CreateFlags::CLOEXEC)?,
+            };
+            rustix::io::ioctl_fionbio(&created, flags & libc::O_NONBLOCK != 0)?;
+            Ok(created)
+        };
+        let opened = tree.open_files.iter().map(open).collect::<Result<_, _>>()?;
+        Ok(OpenFiles { tree, opened, filled: HashSet::new() })
+    }
+
+    /// Gives a process its descriptors. The processes must come in the order of the description.
+    pub(super) fn install(
+        &mut self,
+        process: &mut EmptyProcess<'_>,
+        descriptors: &[Descriptor],
+    ) -> Result<(), RestoreError> {
+        let is_free =
+            |number: &u32| descriptors.binary_search_by_key(number, |descriptor| descriptor.number).is_err();
+        process.move_socket((0..).find(is_free).unwrap_or(u32::MAX))?;
+        for Descriptor { number, open_file, closes_on_exec } in descriptors {
+            // The kernel chooses the lowest free number, and all lower ones of the list are in place.
+            let (received, wanted) = (process.receive(&self.opened[*open_file])?, u64::from(*number));
+            let remote = &mut process.leader.remote;
+            if received != wanted {
+                remote.call_checked("placing a descriptor", libc::SYS_dup2, [received, wanted])?;
+                remote.call_checked("closing a descriptor", libc::SYS_close, [received])?;
+            }
+            if *closes_on_exec {
+                let args = [wanted, libc::F_SETFD as u64, libc::FD_CLOEXEC as u64];
+                remote.call_checked("setting close-on-exec", libc::SYS_fcntl, args)?;
+            }
+        }
+        for Descriptor { number, open_file, .. } in descriptors {
+            if let Object::Epoll(entries) = &self.tree.open_files[*open_file].object
+                && self.filled.insert(*open_file)
+            {
+                entries.iter().try_for_each(|entry| add_to_epoll(process, *number, entry))?;
+            }
+        }
+        process.close_socket()
+    }
+}
+
+fn add_to_epoll(
+    process: &mut EmptyProcess<'_>,
+    instance: u32,
+    entry: &EpollEntry,
+) -> Result<(), RestoreError> {
+    let restorer = &mut process.leader;
+    restorer.write_scratch(0, &[&entry.events.to_le_bytes()[..], &entry.data.to_le_bytes()].concat())?;
+    let args = [
+        instance.into(),
+        libc::EPOLL_CTL_ADD as u64,
+        entry.fd.into(),
+        restorer.reserved_region.scratch_address(),
+    ];
+    restorer.remote.call_checked(
+        "watching a descriptor with epoll, which needs a pipe or terminal",
+        libc::SYS_epoll_ctl,
+        args,
+    )?;
+    Ok(())
+}
+
+/// Returns a pipe with its content, open for reading and writing, so that no other `open` of it fails or waits.
+fn create_pipe(saved: &Pipe) -> Result<File, RestoreError> {
+    let flags = libc::O_RDWR | libc::O_NONBLOCK;
+    let mut pipe = match &saved.path {
+        Some(path) => open_with_flags(path.as_path(), flags).map_err(file_error("open", path))?,
+        None => open_with_flags(&procfs::fd_path(&io::pipe()?.0), flags)?,
+    };
+    if let Some(path) =
+        saved.path.as_ref().filter(|_| !pipe.metadata().is_ok_and(|found| found.file_type().is_fifo()))
+    {
+        return Err(RestoreError::ChangedFiles(vec![format!("{path} is no longer a FIFO")]));
+    }
+    fcntl_setpipe_size(&pipe, saved.capacity)?;
+    pipe.write_all(&saved.content)?;
+    Ok(pipe)
+}
+
+fn create_socket_pair(saved: &SocketPair) -> io::Result<[File; 2]> {
+    let (kind, flags) = (SocketType::from_raw(saved.kind), SocketFlags::CLOEXEC | SocketFlags::NONBLOCK);
+    let (first, second) = net::socketpair(AddressFamily::UNIX, kind, flags, None)?;
+    let sockets = [File::from(first), File::from(second)];
+    for (end, (own, mut peer)) in saved.ends.iter().zip(sockets.iter().zip(sockets.iter().rev())) {
+        sockopt::set_socket_send_buffer_size(
+            peer,
+            end.unread.len().max(sockopt::socket_send_buffer_size(peer)?),
+        )?;
+        peer.write_all(&end.unread)?;
+        if end.is_shut_for_reading {
+            net::shutdown(own, Shutdown::Read)?;
+        }
+    }
+    for (end, socket) in saved.ends.iter().zip(&sockets) {
+        // The kernel reports twice the size that is set.
+        sockopt::set_socket_send_buffer_size(socket, end.send_buffer_bytes / 2)?;
+    }
+    Ok(sockets)
+}
+
+fn create_event(count: u64, is_semaphore: bool) -> io::Result<OwnedFd> {
+    let mode = if is_semaphore { EventfdFlags::SEMAPHORE } else { EventfdFlags::empty() };
+    let mut event = File::from(eventfd(0, EventfdFlags::CLOEXEC | mode)?);
+    event.write_all(&count.to_ne_bytes())?;
+    Ok(event.into())
+}

@@ -1,0 +1,210 @@
+//! Saves the pipes, socket pairs, event counters and epoll instances that only a tree uses.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+
+use machine::sockets;
+use machine::sys::{kcmp, pidfd};
+use machine::units::to_usize;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::{self, AddressFamily, RecvFlags, SocketAddrUnix, SocketType, sockopt};
+use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, tee};
+
+use super::SaveError;
+use super::descriptors::Opened;
+use super::outsiders::Outsiders;
+use crate::description::{EpollEntry, Object, Pipe, SocketEnd, SocketPair};
+
+/// The pipes and socket pairs that have been saved so far.
+#[derive(Debug)]
+pub(super) struct Channels<'a> {
+    opened: &'a [Opened],
+    outsiders: &'a Outsiders,
+    objects_by_inode: HashMap<(u64, u64), Object>,
+    pipes: Vec<Pipe>,
+    socket_pairs: Vec<SocketPair>,
+}
+
+impl<'a> Channels<'a> {
+    pub(super) fn new(opened: &'a [Opened], outsiders: &'a Outsiders) -> Channels<'a> {
+        Channels {
+            opened,
+            outsiders,
+            objects_by_inode: HashMap::new(),
+            pipes: Vec::new(),
+            socket_pairs: Vec::new(),
+        }
+    }
+
+    pub(super) fn into_saved(self) -> (Vec<Pipe>, Vec<SocketPair>) {
+        (self.pipes, self.socket_pairs)
+    }
+
+    /// Saves a pipe or FIFO with its content, unless a process outside the tree could still use it.
+    pub(super) fn save_pipe(&mut self, opened: &Opened) -> Result<Object, SaveError> {
+        if opened.flags & (libc::O_DIRECT | libc::O_PATH) != 0 {
+            return Err(opened.obstacle("which is in packet mode or opened with O_PATH"));
+        }
+        if let Some(saved) = self.objects_by_inode.get(&opened.inode()) {
+            return Ok(saved.clone());
+        }
+        let ends = || self.opened.iter().filter(|other| other.inode() == opened.inode());
+        let reader = ends().find(|end| end.reads());
+        let (own, is_named) = (duplicate(reader.unwrap_or(opened))?, opened.link_text.is_absolute());
+        let has_both_ends = reader.is_some() && ends().any(Opened::writes);
+        if !has_both_ends && !events(&own).intersects(PollFlags::HUP | PollFlags::ERR) {
+            return Err(opened.obstacle("whose other end is outside the tree"));
+        }
+        if (has_both_ends || is_named)
+            && let Some(other) = self.outsiders.holder_of(&opened.link_text, &opened.metadata)
+        {
+            return Err(opened.obstacle(format_args!("which {other} has open too")));
+        }
+        let capacity = fcntl_getpipe_size(&own)?;
+        let content = if reader.is_some() { copy_of_pipe(&own, capacity)? } else { Vec::new() };
+        let path = (is_named && opened.metadata.nlink() > 0).then(|| opened.link_text.clone().into());
+        self.pipes.push(Pipe { path, capacity, content });
+        let object = Object::Pipe(self.pipes.len() - 1);
+        Ok(self.objects_by_inode.entry(opened.inode()).or_insert(object).clone())
+    }
+
+    /// Saves a socket of socketpair(2) whose peer is in the tree or closed.
+    pub(super) fn save_socket(&mut self, opened: &Opened) -> Result<Object, SaveError> {
+        if let Some(saved) = self.objects_by_inode.get(&opened.inode()) {
+            return Ok(saved.clone());
+        }
+        let own = duplicate(opened)?;
+        if sockopt::socket_domain(&own).ok() != Some(AddressFamily::UNIX) {
+            return Err(opened.obstacle("which is a network socket"));
+        }
+        let is_unnamed = |address: Option<net::SocketAddrAny>| {
+            address.and_then(|any| SocketAddrUnix::try_from(any).ok()).is_some_and(|unix| unix.is_unnamed())
+        };
+        if !is_unnamed(net::getsockname(&own).ok()) || !is_unnamed(net::getpeername(&own).ok().flatten()) {
+            return Err(opened.obstacle("which is a Unix socket with a name, or connected to one"));
+        }
+        let found = u32::try_from(opened.metadata.ino()).ok().and_then(sockets::unix_socket_by_inode);
+        let found =
+            found.ok_or_else(|| opened.obstacle("which this kernel does not describe (unix_diag)"))?;
+        let peer = found.peer_inode.map(|inode| {
+            let peer =
+                self.opened.iter().find(|other| other.inode() == (opened.metadata.dev(), inode.into()));
+            peer.ok_or_else(|| opened.obstacle("whose other end is outside the tree"))
+        });
+        let mut pair = SocketPair { kind: sockopt::socket_type(&own)?.as_raw(), ..SocketPair::default() };
+        let ends: Vec<&Opened> = [opened].into_iter().chain(peer.transpose()?).collect();
+        for (end, saved) in ends.iter().zip(&mut pair.ends) {
+            *saved = self.save_socket_end(end)?;
+        }
+        for (end, socket) in ends.iter().enumerate() {
+            self.objects_by_inode
+                .insert(socket.inode(), Object::Socket { pair: self.socket_pairs.len(), end });
+        }
+        self.socket_pairs.push(pair);
+        Ok(Object::Socket { pair: self.socket_pairs.len() - 1, end: 0 })
+    }
+
+    fn save_socket_end(&self, end: &Opened) -> Result<SocketEnd, SaveError> {
+        if let Some(other) = self.outsiders.holder_of(&end.link_text, &end.metadata) {
+            return Err(end.obstacle(format_args!("which {other} has open too")));
+        }
+        let own = duplicate(end)?;
+        let has_timeout =
+            |direction| sockopt::socket_timeout(&own, direction).is_ok_and(|timeout| timeout.is_some());
+        if sockopt::socket_passcred(&own)?
+            || [sockopt::Timeout::Recv, sockopt::Timeout::Send].into_iter().any(has_timeout)
+        {
+            return Err(end.obstacle("which has a timeout, or passes credentials"));
+        }
+        let (mut unread, events) = (vec![0; to_usize(rustix::io::ioctl_fionread(&own)?)], events(&own));
+        let is_shut_for_reading = events.contains(PollFlags::RDHUP);
+        let has_messages = !unread.is_empty() || events.contains(PollFlags::IN) && !is_shut_for_reading;
+        let is_plain =
+            sockopt::socket_type(&own)? == SocketType::STREAM && end.info.value("scm_fds") == Some("0");
+        if has_messages
+            && (!is_plain
+                || net::recv(&own, &mut unread[..], RecvFlags::PEEK | RecvFlags::DONTWAIT)?.0 != unread.len())
+        {
+            return Err(end.obstacle("which has unread messages or descriptors"));
+        }
+        Ok(SocketEnd {
+            unread,
+            is_shut_for_reading,
+            send_buffer_bytes: sockopt::socket_send_buffer_size(&own)?,
+        })
+    }
+}
+
+pub(super) fn save_event(opened: &Opened, outsiders: &Outsiders) -> Result<Object, SaveError> {
+    check_unshared(opened, outsiders)?;
+    let count = opened.info.value("eventfd-count").and_then(|count| u64::from_str_radix(count, 16).ok());
+    let count = count
+        .filter(|count| *count < u64::MAX / 2)
+        .ok_or_else(|| opened.obstacle("whose count is too high"))?;
+    let is_semaphore = match opened.info.value("eventfd-semaphore") {
+        Some(flag) => flag != "0",
+        None => probe_semaphore(duplicate(opened)?.into(), count)?,
+    };
+    Ok(Object::Event { count, is_semaphore })
+}
+
+/// Finds out whether an eventfd is a semaphore, which Linux shows only since 6.5. Its count is the same afterwards.
+fn probe_semaphore(mut event: File, count: u64) -> io::Result<bool> {
+    let mut taken = [0; 8];
+    event.write_all(&2_u64.to_ne_bytes())?;
+    event.read_exact(&mut taken)?;
+    let is_semaphore = u64::from_ne_bytes(taken) == 1;
+    if is_semaphore { event.read_exact(&mut taken) } else { event.write_all(&count.to_ne_bytes()) }?;
+    Ok(is_semaphore)
+}
+
+pub(super) fn save_epoll(opened: &Opened, outsiders: &Outsiders) -> Result<Object, SaveError> {
+    check_unshared(opened, outsiders)?;
+    // A line is `tfd: FD events: HEX data: HEX ...`.
+    let parse = |line: &str| {
+        let ["tfd:", fd, "events:", events, "data:", data, ..] =
+            line.split_whitespace().collect::<Vec<_>>()[..]
+        else {
+            return None;
+        };
+        let (events, data) = (u32::from_str_radix(events, 16).ok()?, u64::from_str_radix(data, 16).ok()?);
+        let entry = EpollEntry { fd: fd.parse().ok()?, events, data };
+        kcmp::is_only_epoll_target(opened.pid, opened.fd, entry.fd).then_some(entry)
+    };
+    let entries: Option<Vec<EpollEntry>> = opened.info.lines("tfd").map(parse).collect();
+    entries
+        .map(Object::Epoll)
+        .ok_or_else(|| opened.obstacle("which watches a descriptor that has been closed"))
+}
+
+fn check_unshared(opened: &Opened, outsiders: &Outsiders) -> Result<(), SaveError> {
+    let sharer = outsiders.sharer_of(&opened.link_text, (opened.pid.get(), opened.fd));
+    sharer.map_or(Ok(()), |other| Err(opened.obstacle(format_args!("which {other} has open too"))))
+}
+
+fn duplicate(opened: &Opened) -> Result<OwnedFd, SaveError> {
+    Ok(pidfd::duplicate_fd(opened.pid, opened.fd)?)
+}
+
+fn events(fd: &OwnedFd) -> PollFlags {
+    let mut polled = [PollFd::new(fd, PollFlags::IN | PollFlags::RDHUP)];
+    while poll(&mut polled, Some(&Timespec::default())) == Err(rustix::io::Errno::INTR) {}
+    polled[0].revents()
+}
+
+/// Returns the unread bytes of a pipe, which keeps them.
+fn copy_of_pipe(pipe: &OwnedFd, capacity: usize) -> io::Result<Vec<u8>> {
+    let mut content = vec![0; to_usize(rustix::io::ioctl_fionread(pipe)?)];
+    if !content.is_empty() {
+        let (mut reader, writer) = io::pipe()?;
+        fcntl_setpipe_size(&writer, capacity)?;
+        if tee(pipe, &writer, content.len(), SpliceFlags::NONBLOCK)? != content.len() {
+            return Err(io::Error::other("cannot copy the content of a pipe"));
+        }
+        reader.read_exact(&mut content)?;
+    }
+    Ok(content)
+}

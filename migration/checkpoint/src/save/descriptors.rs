@@ -1,0 +1,261 @@
+//! Saves the descriptor tables of a tree, and decides which descriptors become the standard streams of its restore.
+
+use std::collections::HashMap;
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::PathBuf;
+
+use machine::pid::LocalPid;
+use machine::procfs::{self, FdInfo};
+use machine::runs::FileId;
+use machine::sys::kcmp;
+use rustix::fs::{Access, major, minor};
+
+use super::channels::{self, Channels};
+use super::files::FileTable;
+use super::outsiders::Outsiders;
+use super::{Order, SaveError};
+use crate::description::{Description, Descriptor, Object, OpenFile, Writes};
+
+/// An open file description of the tree, through the first descriptor that refers to it.
+#[derive(Debug)]
+pub(super) struct Opened {
+    pub(super) pid: LocalPid,
+    pub(super) fd: i32,
+    /// The target of the link in `/proc/PID/fd`.
+    pub(super) link_text: PathBuf,
+    pub(super) metadata: Metadata,
+    pub(super) info: FdInfo,
+    pub(super) flags: i32,
+}
+
+impl Opened {
+    pub(super) fn inode(&self) -> (u64, u64) {
+        (self.metadata.dev(), self.metadata.ino())
+    }
+
+    pub(super) fn reads(&self) -> bool {
+        self.flags & libc::O_ACCMODE != libc::O_WRONLY
+    }
+
+    pub(super) fn writes(&self) -> bool {
+        self.flags & libc::O_ACCMODE != libc::O_RDONLY
+    }
+
+    /// Returns the obstacle that consists of this descriptor's name and a relative clause.
+    pub(super) fn obstacle(&self, clause: impl std::fmt::Display) -> SaveError {
+        SaveError::obstacle(format!("{}, {clause}", self.link_text.display()))
+    }
+
+    fn link(&self) -> PathBuf {
+        format!("/proc/{}/fd/{}", self.pid, self.fd).into()
+    }
+}
+
+/// The descriptors of all processes.
+#[derive(Debug)]
+pub(super) struct DescriptorTables<'a> {
+    order: &'a Order,
+    outsiders: &'a Outsiders,
+    opened: Vec<Opened>,
+    tables: HashMap<LocalPid, Vec<Descriptor>>,
+}
+
+impl<'a> DescriptorTables<'a> {
+    /// Reads the descriptors of `pids`, which start with the program.
+    pub(super) fn read(
+        pids: &[LocalPid],
+        order: &'a Order,
+        outsiders: &'a Outsiders,
+    ) -> Result<Self, SaveError> {
+        let mut all = DescriptorTables { order, outsiders, opened: Vec::new(), tables: HashMap::new() };
+        let mut by_link_text: HashMap<PathBuf, Vec<usize>> = HashMap::new();
+        for &pid in pids {
+            let mut listed = procfs::try_descriptors(pid)?.collect::<io::Result<Vec<_>>>()?;
+            listed.sort_unstable();
+            for (fd, link) in listed {
+                let (link_text, info) = (fs::read_link(&link)?, FdInfo::read(pid, fd)?);
+                let flags = info.flags().ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
+                // Another process could take the lock, and change what it protects, before the restore.
+                if info.lines("lock").next().is_some() {
+                    return Err(SaveError::obstacle(format!("it holds a lock on {}", link_text.display()))
+                        .in_process(pid));
+                }
+                let is_same = |index: &usize| {
+                    let other = &all.opened[*index];
+                    kcmp::may_be_same_file((pid.get(), fd), (other.pid.get(), other.fd))
+                };
+                let namesakes = by_link_text.entry(link_text.clone()).or_default();
+                let open_file = namesakes.iter().copied().find(is_same).unwrap_or(all.opened.len());
+                if open_file == all.opened.len() {
+                    namesakes.push(open_file);
+                    let (metadata, flags) = (fs::metadata(&link)?, flags & !libc::O_CLOEXEC);
+                    all.opened.push(Opened { pid, fd, link_text, metadata, info, flags });
+                }
+                let closes_on_exec = flags & libc::O_CLOEXEC != 0;
+                all.tables.entry(pid).or_default().push(Descriptor {
+                    number: fd.unsigned_abs(),
+                    open_file,
+                    closes_on_exec,
+                });
+            }
+        }
+        Ok(all)
+    }
+
+    /// Adds the open files and their pipes and sockets to a description. Returns the table of each process.
+    pub(super) fn save(
+        self,
+        files: &mut FileTable,
+        description: &mut Description,
+    ) -> Result<HashMap<LocalPid, Vec<Descriptor>>, SaveError> {
+        let (mut channels, mut reasons) = (Channels::new(&self.opened, self.outsiders), Vec::new());
+        let mut objects: Vec<_> =
+            self.opened.iter().map(|opened| self.save_object(opened, files, &mut channels)).collect();
+        let streams = self.standard_streams(&objects);
+        for (index, (opened, object)) in self.opened.iter().zip(&mut objects).enumerate() {
+            let stream = || {
+                let stream_with =
+                    |is_it: &dyn Fn(usize) -> bool| streams.iter().position(|it| it.is_some_and(is_it));
+                // A stream may have been opened again, as through `/dev/stdout`.
+                let is_same_way = |other: &Opened| {
+                    other.inode() == opened.inode()
+                        && (opened.writes(), opened.reads()) != (!other.writes(), !other.reads())
+                };
+                stream_with(&|other| other == index)
+                    .or_else(|| stream_with(&|other| is_same_way(&self.opened[other])))
+            };
+            if object.is_err()
+                && let Some(number) = self.job_stream(opened).or_else(stream)
+            {
+                *object = Ok(Object::Stream(number));
+            }
+        }
+        for (opened, object) in self.opened.iter().zip(objects) {
+            match object
+                .map_err(|error| error.about(format_args!("descriptor {}", opened.fd)).in_process(opened.pid))
+            {
+                Ok(object) => description.open_files.push(OpenFile { flags: opened.flags, object }),
+                Err(SaveError::Obstacles(more)) => reasons.extend(more),
+                Err(error) => return Err(error),
+            }
+        }
+        if !reasons.is_empty() {
+            return Err(SaveError::Obstacles(reasons));
+        }
+        (description.pipes, description.socket_pairs) = channels.into_saved();
+        Ok(self.separate_streams(description))
+    }
+
+    /// Gives descriptors 0 to 2 streams of their own where they have shared one terminal or socket.
+    fn separate_streams(mut self, description: &mut Description) -> HashMap<LocalPid, Vec<Descriptor>> {
+        let of_program = self.tables.get(&self.order.program).cloned().unwrap_or_default();
+        for own in of_program.iter().filter(|descriptor| descriptor.number < 3 && self.order.job.is_none()) {
+            let OpenFile { flags, object: Object::Stream(number) } = description.open_files[own.open_file]
+            else {
+                continue;
+            };
+            if number != own.number as usize {
+                let same = self
+                    .tables
+                    .values_mut()
+                    .flatten()
+                    .filter(|one| (one.number, one.open_file) == (own.number, own.open_file));
+                same.for_each(|descriptor| descriptor.open_file = description.open_files.len());
+                description.open_files.push(OpenFile { flags, object: Object::Stream(own.number as usize) });
+            }
+        }
+        self.tables
+    }
+
+    fn job_stream(&self, opened: &Opened) -> Option<usize> {
+        let (job, id) = (self.order.job.as_ref()?, FileId::of_link(opened.link())?);
+        Some(1 + job.pipes.iter().position(|pipe| *pipe == Some(id))?)
+    }
+
+    /// Returns the open file that was each standard stream of the program, among those that cannot be saved.
+    fn standard_streams(&self, objects: &[Result<Object, SaveError>]) -> [Option<usize>; 3] {
+        let (mut streams, program) = ([None; 3], self.order.program);
+        let can_be_replaced = |descriptor: &&Descriptor| {
+            let opened = &self.opened[descriptor.open_file];
+            // The input of a restore would not continue where a file has stopped.
+            let is_input_file = opened.metadata.is_file() && !opened.writes();
+            matches!(objects[descriptor.open_file], Err(SaveError::Obstacles(_)))
+                && !is_input_file
+                && self.order.job.is_none()
+        };
+        let is_shell = fs::read_link(format!("/proc/{program}/exe"))
+            .is_ok_and(|path| SHELLS.iter().any(|name| path.ends_with(name)));
+        for &Descriptor { number, open_file, closes_on_exec } in
+            self.tables.get(&program).into_iter().flatten().filter(can_be_replaced)
+        {
+            let opened = &self.opened[open_file];
+            let stream = match number {
+                0..3 => Some(number as usize),
+                // A shell keeps its streams there while it redirects those of a built-in command or a loop.
+                SHELL_FD_MIN.. if is_shell && closes_on_exec && !streams.contains(&Some(open_file)) => {
+                    let fits = [opened.reads(), opened.writes(), opened.writes()];
+                    (0..3).find(|number| fits[*number] && streams[*number].is_none())
+                }
+                _ => None,
+            };
+            if let Some(number) = stream {
+                streams[number] = Some(open_file);
+            }
+        }
+        streams
+    }
+
+    fn save_object(
+        &self,
+        opened: &Opened,
+        files: &mut FileTable,
+        channels: &mut Channels<'_>,
+    ) -> Result<Object, SaveError> {
+        let (kind, name) = (opened.metadata.file_type(), opened.link_text.to_string_lossy());
+        let is_plain_device = kind.is_char_device()
+            && PLAIN_DEVICES.contains(&(major(opened.metadata.rdev()), minor(opened.metadata.rdev())));
+        match name.strip_prefix("anon_inode:") {
+            _ if opened.flags & libc::O_ASYNC != 0 => Err(opened.obstacle("which sends signals (O_ASYNC)")),
+            Some("[eventfd]") => channels::save_event(opened, self.outsiders),
+            Some("[eventpoll]") => channels::save_epoll(opened, self.outsiders),
+            Some(_) => Err(opened.obstacle("which cannot be saved")),
+            None if kind.is_fifo() => channels.save_pipe(opened),
+            None if kind.is_socket() => channels.save_socket(opened),
+            None if opened.link_text.is_absolute()
+                && (kind.is_file() || kind.is_dir() || is_plain_device) =>
+            {
+                self.save_file(opened, files)
+            }
+            None => Err(opened.obstacle("which is a terminal, a device or another special file")),
+        }
+    }
+
+    fn save_file(&self, opened: &Opened, files: &mut FileTable) -> Result<Object, SaveError> {
+        let (offset, is_path) = (opened.info.offset().unwrap_or(0), opened.flags & libc::O_PATH != 0);
+        let writes = match () {
+            () if !opened.writes() => Writes::Never,
+            () if opened.flags & libc::O_APPEND != 0 => Writes::Appended,
+            () if !opened.reads() && offset == opened.metadata.len() => Writes::AtEnd,
+            () => Writes::Anywhere,
+        };
+        // Such a file is how a test runner or an editor captures a standard stream.
+        if opened.metadata.nlink() == 0
+            && opened.writes()
+            && let Some(other) = self.outsiders.holder_of(&opened.link_text, &opened.metadata)
+        {
+            return Err(opened.obstacle(format_args!("which {other} has open too")));
+        }
+        let mut access = Access::EXISTS;
+        access.set(Access::READ_OK, opened.reads() && !is_path);
+        access.set(Access::WRITE_OK, opened.writes());
+        Ok(Object::File { file: files.add(&opened.link(), access, writes)?, offset })
+    }
+}
+
+/// `/dev/null`, `zero`, `full`, `random` and `urandom`, which have no state.
+const PLAIN_DEVICES: [(u32, u32); 5] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9)];
+
+const SHELLS: [&str; 5] = ["bash", "dash", "zsh", "ksh93", "busybox"];
+const SHELL_FD_MIN: u32 = 10;

@@ -1,0 +1,212 @@
+//! Collects the files of a tree: by path if the user can open them again, and with their content if they are deleted.
+
+use std::collections::HashMap;
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::{DirEntryExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use machine::pid::LocalPid;
+use machine::procfs;
+use migration::travel::layout::is_jvm_perf_data;
+use rustix::fs::{Access, AtFlags, CWD, SealFlags, SeekFrom, accessat, fcntl_get_seals, fstatfs, seek};
+
+use super::SaveError;
+use super::outsiders::Outsiders;
+use crate::content::{Store, Stores};
+use crate::description::{Area, AreaOwner, Description, FileKind, Fingerprint, SavedFile, Writes};
+
+/// The files that have been found so far. Their indices are those of [`Description::files`].
+#[derive(Debug, Default)]
+pub(super) struct FileTable {
+    entries: Vec<Entry>,
+    index_by_inode: HashMap<(u64, u64), usize>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    /// Opened with `O_PATH`.
+    handle: File,
+    metadata: Metadata,
+    /// The target of the link in `/proc`.
+    link_text: PathBuf,
+    /// The path by which the user can open it, unless it is deleted.
+    path: Option<PathBuf>,
+    writes: Writes,
+}
+
+impl FileTable {
+    /// Adds the file behind a link in `/proc`, which the user must be able to open with `access`.
+    pub(super) fn add(&mut self, link: &Path, access: Access, writes: Writes) -> Result<usize, SaveError> {
+        let handle = File::options().read(true).custom_flags(libc::O_PATH).open(link)?;
+        let metadata = handle.metadata()?;
+        let inode = (metadata.dev(), metadata.ino());
+        let known = self.index_by_inode.get(&inode).copied();
+        let link_text = fs::read_link(link)?;
+        let path = match known {
+            Some(index) => self.entries[index].path.clone(),
+            None => find_path(&link_text, &metadata)?,
+        };
+        // The content of a deleted file is read instead.
+        let (checked, access) = path.as_deref().map_or((link, Access::READ_OK), |path| (path, access));
+        if let Err(errno) = accessat(CWD, checked, access, AtFlags::EACCESS) {
+            let why = io::Error::from(errno);
+            return Err(SaveError::obstacle(format!(
+                "{}, which its user cannot open: {why}",
+                link_text.display()
+            )));
+        }
+        let index = known.unwrap_or_else(|| {
+            self.index_by_inode.insert(inode, self.entries.len());
+            self.entries.push(Entry { handle, metadata, link_text, path, writes });
+            self.entries.len() - 1
+        });
+        self.entries[index].writes = self.entries[index].writes.max(writes);
+        Ok(index)
+    }
+
+    pub(super) fn add_mapped(&mut self, link: &Path, writes: Writes) -> Result<usize, SaveError> {
+        if !fs::metadata(link)?.is_file() {
+            return Err(SaveError::obstacle(format!(
+                "{}, which is no regular file",
+                fs::read_link(link)?.display()
+            )));
+        }
+        let access =
+            if writes == Writes::Never { Access::READ_OK } else { Access::READ_OK | Access::WRITE_OK };
+        self.add(link, access, writes)
+    }
+
+    pub(super) fn add_executable(&mut self, pid: LocalPid) -> Result<usize, SaveError> {
+        let added = self.add(
+            Path::new(&format!("/proc/{pid}/exe")),
+            Access::READ_OK | Access::EXEC_OK,
+            Writes::Never,
+        );
+        added.map_err(|error| error.about("it runs"))
+    }
+
+    /// Adds the files to a description, and the content of deleted ones to its areas. Returns the outputs.
+    pub(super) fn save(
+        self,
+        description: &mut Description,
+        stores: &mut Stores,
+        outsiders: &Outsiders,
+    ) -> Result<Vec<File>, SaveError> {
+        let mut outputs = Vec::new();
+        for (index, entry) in self.entries.into_iter().enumerate() {
+            let Entry { handle, metadata, link_text, path, writes } = &entry;
+            // Its owner may hold a lease, which must not make this wait.
+            let open =
+                || File::options().read(true).custom_flags(libc::O_NONBLOCK).open(procfs::fd_path(handle));
+            let kind = if path.is_none() {
+                let file = open()?;
+                entry.check_unlinked(&file, outsiders)?;
+                description.areas.push(Area { owner: AreaOwner::File(index), ranges: data_ranges(&file)? });
+                let is_memory = fstatfs(&file)?.f_type == libc::TMPFS_MAGIC || entry.is_jvm_perf_data();
+                stores.insert(AreaOwner::File(index), Store::File(file));
+                FileKind::Unlinked { size: metadata.len(), mode: metadata.mode() & 0o777, is_memory }
+            } else if metadata.is_dir() {
+                FileKind::Directory
+            } else if !metadata.is_file() || KERNEL_FILE_SYSTEMS.contains(&fstatfs(handle)?.f_type) {
+                FileKind::Special
+            } else {
+                let file = open().ok();
+                if let Some(file) =
+                    file.as_ref().filter(|file| *writes != Writes::Never && is_on_network(file))
+                {
+                    // The server sets the modification time when it gets the data.
+                    file.sync_all().map_err(SaveError::Write)?;
+                }
+                let fingerprint = Fingerprint::take(&handle.metadata()?, file.as_ref(), *writes)?;
+                outputs.extend(file.filter(|_| *writes != Writes::Never));
+                FileKind::Regular { fingerprint, writes: *writes }
+            };
+            let path = path.clone().unwrap_or_else(|| without_deleted_suffix(link_text));
+            description.files.push(SavedFile { path: path.into(), kind });
+        }
+        Ok(outputs)
+    }
+}
+
+impl Entry {
+    fn is_jvm_perf_data(&self) -> bool {
+        is_jvm_perf_data(&self.link_text.to_string_lossy())
+    }
+
+    /// Checks that a copy can replace a deleted file.
+    fn check_unlinked(&self, file: &File, outsiders: &Outsiders) -> Result<(), SaveError> {
+        let name = self.link_text.display();
+        let seals = fcntl_get_seals(file).unwrap_or(SealFlags::empty());
+        if seals.intersects(SealFlags::SHRINK | SealFlags::GROW | SealFlags::WRITE | SealFlags::FUTURE_WRITE)
+        {
+            return Err(SaveError::obstacle(format!("it uses {name}, which is sealed")));
+        }
+        let is_mutable = self.writes != Writes::Never && !self.is_jvm_perf_data();
+        match is_mutable.then(|| outsiders.user_of(&self.link_text, &self.metadata)).flatten() {
+            Some(other) => Err(SaveError::obstacle(format!("it shares {name} with {other}"))),
+            None => Ok(()),
+        }
+    }
+}
+
+fn is_on_network(file: &File) -> bool {
+    machine::file_system::FileSystem::of_file(file).is_network()
+}
+
+/// Returns the path of a file, or `None` if it has none that will outlast the tree.
+fn find_path(link_text: &Path, metadata: &Metadata) -> Result<Option<PathBuf>, SaveError> {
+    let is_same = |path: &PathBuf| {
+        fs::metadata(path).is_ok_and(|found| (found.dev(), found.ino()) == (metadata.dev(), metadata.ino()))
+    };
+    let name = link_text.file_name().unwrap_or_default().as_bytes();
+    let is_deleted = metadata.nlink() == 0 || name.starts_with(NFS_DELETED_PREFIX);
+    // The memory of a shared anonymous mapping has a link count, but no directory.
+    let is_anonymous = link_text == Path::new("/dev/zero (deleted)");
+    if metadata.is_file() && (is_deleted || is_anonymous || is_jvm_perf_data(&link_text.to_string_lossy())) {
+        return Ok(None);
+    }
+    let mut after_proc = link_text.strip_prefix("/proc").into_iter().flatten();
+    if after_proc.next().is_some_and(|first| first.as_bytes().iter().all(u8::is_ascii_digit)) {
+        return Err(SaveError::obstacle(format!(
+            "{}, which describes a running process",
+            link_text.display()
+        )));
+    }
+    // sem_open(3) maps a file under a temporary name, links it to the real one, and removes the first.
+    let siblings = || fs::read_dir(link_text.parent()?).ok();
+    let sibling =
+        || siblings()?.flatten().find(|entry| entry.ino() == metadata.ino()).map(|entry| entry.path());
+    match Some(link_text.to_owned()).filter(is_same).or_else(|| sibling().filter(is_same)) {
+        Some(path) => Ok(Some(path)),
+        None => Err(SaveError::obstacle(format!(
+            "{}, which its user cannot reach by that path",
+            link_text.display()
+        ))),
+    }
+}
+
+fn without_deleted_suffix(link_text: &Path) -> PathBuf {
+    let text = link_text.as_os_str().as_bytes();
+    std::ffi::OsString::from_vec(text.strip_suffix(b" (deleted)").unwrap_or(text).to_vec()).into()
+}
+
+/// Returns the offset and length of each part of a file that is no hole.
+fn data_ranges(file: &File) -> io::Result<Vec<(u64, u64)>> {
+    let (mut ranges, mut end) = (Vec::new(), 0);
+    loop {
+        let start = match seek(file, SeekFrom::Data(end)) {
+            Err(rustix::io::Errno::NXIO) => return Ok(ranges),
+            start => start?,
+        };
+        end = seek(file, SeekFrom::Hole(start))?;
+        ranges.push((start, end - start));
+    }
+}
+
+/// How the names start under which NFS keeps a deleted file until it is closed.
+const NFS_DELETED_PREFIX: &[u8] = b".nfs";
+
+const KERNEL_FILE_SYSTEMS: [i64; 4] =
+    [libc::PROC_SUPER_MAGIC, libc::SYSFS_MAGIC, libc::CGROUP_SUPER_MAGIC, libc::CGROUP2_SUPER_MAGIC];

@@ -1,0 +1,144 @@
+//! Describes a frozen tree, or finds out why it cannot be saved.
+
+use std::fs::File;
+
+use machine::clock::unix_ms;
+use machine::pid::LocalPid;
+use machine::procfs;
+use machine::sys::{clock, kcmp};
+use machine::time_namespace::ClockOffsets;
+use machine::user_files::Credentials;
+use migration::cpu::{CpuFeatures, MicroarchLevel};
+use migration::leave::obstacles;
+use migration::process::memory::open_memory;
+use migration::process::tracee::Waiter;
+use migration::vdso;
+
+use super::descriptors::DescriptorTables;
+use super::files::FileTable;
+use super::outsiders::Outsiders;
+use super::tree::{FrozenTree, Member};
+use super::{Order, SaveError, memory, process};
+use crate::THREADS_MAX;
+use crate::caller::has_own_root;
+use crate::content::{Store, Stores};
+use crate::description::{Area, AreaOwner, Clocks, Description, Life, Origin, Process, RunningProcess};
+use crate::skeleton::is_in_restored_namespace;
+
+/// All that is needed to write a checkpoint of a frozen tree.
+#[derive(Debug)]
+pub(super) struct Inspection {
+    /// The description, still without digests and temporary files.
+    pub(super) description: Description,
+    pub(super) stores: Stores,
+    /// The files that the tree has open for writing.
+    pub(super) outputs: Vec<File>,
+}
+
+pub(super) fn inspect(
+    tree: &mut FrozenTree,
+    order: &Order,
+    user: &Credentials,
+    waiter: &Waiter,
+) -> Result<Inspection, SaveError> {
+    let live: Vec<LocalPid> =
+        tree.members.iter().map(|one| one.pid).filter(|pid| tree.frozen.contains_key(pid)).collect();
+    for pid in &live {
+        check_process(*pid, order.program).map_err(|error| error.in_process(*pid))?;
+    }
+    if tree.frozen.values().map(|process| process.threads.len()).sum::<usize>() + tree.members.len()
+        > THREADS_MAX
+    {
+        return Err(SaveError::Refused(format!("it has more than {THREADS_MAX} threads")));
+    }
+    let (positions, outsiders) = (tree.positions()?, Outsiders::of(&live));
+    let (mut files, mut stores) = (FileTable::default(), Stores::default());
+    let mut description = describe_surroundings(order.program, &live, user.uid)?;
+    let mut descriptors =
+        DescriptorTables::read(&live, order, &outsiders)?.save(&mut files, &mut description)?;
+    for (index, (&Member { pid, .. }, position)) in tree.members.iter().zip(positions).enumerate() {
+        let life = match tree.frozen.get_mut(&pid) {
+            None => Life::Zombie(i32::try_from(procfs::stat_field(pid, EXIT_CODE_FIELD)?).unwrap_or(0)),
+            Some(frozen) => {
+                let mut capture = || {
+                    let (layout, mappings, droppable) = memory::read_layout(pid, &mut files)?;
+                    let executable = files.add_executable(pid)?;
+                    let (mut image, settings) = process::capture(frozen, layout, waiter)?;
+                    let ranges = memory::private_pages(pid, &mut image.layout, &mappings, &droppable)?;
+                    description.areas.push(Area { owner: AreaOwner::Process(index), ranges });
+                    let descriptors = descriptors.remove(&pid).unwrap_or_default();
+                    Ok(RunningProcess { image, executable, mappings, descriptors, settings })
+                };
+                let running = capture().map_err(|error: SaveError| error.in_process(pid))?;
+                stores.insert(AreaOwner::Process(index), Store::Process(pid, open_memory(pid)?));
+                Life::Running(Box::new(running))
+            }
+        };
+        description.processes.push(Process { position, name: procfs::command(pid)?, life });
+    }
+    let outputs = files.save(&mut description, &mut stores, &outsiders)?;
+    Ok(Inspection { description, stores, outputs })
+}
+
+fn describe_surroundings(program: LocalPid, live: &[LocalPid], uid: u32) -> Result<Description, SaveError> {
+    let (system, first) = (rustix::system::uname(), procfs::process(program));
+    let first = first.ok_or_else(|| SaveError::Refused("it has exited".into()))?;
+    let origin = Origin {
+        uid,
+        command: procfs::command_line(&first),
+        host: system.nodename().to_string_lossy().into_owned(),
+        kernel: system.release().to_string_lossy().into_owned(),
+        unix_ms: unix_ms(),
+        boot_id: procfs::boot_id(),
+        program: (first.pid, first.start_ticks),
+    };
+    let ahead = ClockOffsets::of(program) - ClockOffsets::of("self");
+    let clocks = Clocks {
+        monotonic_ns: clock::monotonic_ns()? + ahead.monotonic_ns,
+        boottime_ns: clock::boottime_ns()? + ahead.boottime_ns,
+    };
+    let all = CpuFeatures::detect().only_listed_in_cpuinfo();
+    let cpu = match MicroarchLevel::common_to(live).ok().flatten() {
+        Some(level) => level.restrict(all),
+        None => all,
+    };
+    Ok(Description { origin, clocks, cpu, vdso: vdso::Image::local().clone(), ..Description::default() })
+}
+
+/// Finds the state of a frozen process that a restore could not give it again.
+fn check_process(pid: LocalPid, program: LocalPid) -> Result<(), SaveError> {
+    let mut reasons = obstacles::find_for_checkpoint(pid)?;
+    let mut require = |is_met: bool, reason: &str| reasons.extend((!is_met).then(|| reason.to_owned()));
+    let namespace = |kind| procfs::namespace(pid, kind);
+    let is_as_here = |kind| namespace(kind) == procfs::namespace("self", kind);
+    let has_own_pids = is_as_here("pid") && is_as_here("mnt") || is_in_restored_namespace(pid);
+    require(
+        has_own_pids && ["user", "net", "ipc", "uts"].into_iter().all(is_as_here) && has_own_root(pid),
+        "it has other namespaces or another root directory than this command, as in a container",
+    );
+    require(
+        [namespace("pid_for_children"), procfs::namespace(program, "pid")]
+            .iter()
+            .all(|other| *other == namespace("pid"))
+            && namespace("time") == namespace("time_for_children")
+            && ClockOffsets::of(pid) == ClockOffsets::of(program),
+        "it has created or entered a PID or time namespace",
+    );
+    let (parent, _) = procfs::parent_and_start(pid).unwrap_or((program, 0));
+    let is_separate = !kcmp::have_same_memory(pid, parent) && !kcmp::share_files_or_cwd(pid, parent);
+    require(is_separate, "it shares its memory, descriptors or working directory with its parent (clone)");
+    require(
+        procfs::threads(pid)?.into_iter().all(|tid| kcmp::share_files_and_cwd(pid, tid)),
+        "one of its threads has descriptors or a working directory of its own (unshare)",
+    );
+    let exit_signal = procfs::stat_field(pid, EXIT_SIGNAL_FIELD)?;
+    require(
+        exit_signal == libc::SIGCHLD as u64,
+        "its parent gets another signal than SIGCHLD when it exits (clone)",
+    );
+    if reasons.is_empty() { Ok(()) } else { Err(SaveError::Obstacles(reasons)) }
+}
+
+/// Fields of `/proc/PID/stat`; see proc_pid_stat(5).
+const EXIT_SIGNAL_FIELD: usize = 38;
+const EXIT_CODE_FIELD: usize = 52;

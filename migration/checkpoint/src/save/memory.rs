@@ -1,0 +1,81 @@
+//! Reads the mappings of a frozen process, and selects the pages that exist nowhere else.
+
+use std::fs::File;
+use std::path::Path;
+
+use machine::pid::LocalPid;
+use machine::procfs;
+use machine::sys::pagemap::{self, Query};
+use migration::travel::image::Layout;
+use migration::travel::layout::{self, InspectedAt};
+use migration::travel::pages::{append_range, populated_except};
+
+use super::SaveError;
+use super::files::FileTable;
+use crate::description::{FileMapping, Writes};
+
+/// Returns the layout, the files behind it, and the starts of the mappings whose content the kernel may drop.
+pub(super) fn read_layout(
+    pid: LocalPid,
+    files: &mut FileTable,
+) -> Result<(Layout, Vec<FileMapping>, Vec<u64>), SaveError> {
+    let listed = procfs::maps_with_flags(pid)?;
+    let (layout, obstacles) = layout::from_mappings(pid, listed.clone(), &InspectedAt::Home)?;
+    let obstacles = obstacles.into_iter().filter(|obstacle| obstacle.reason != layout::SHARED_FILE_REASON);
+    let mut reasons: Vec<String> = obstacles.map(|obstacle| obstacle.to_string()).collect();
+    if listed.iter().any(|(map, _)| map.sysv_segment_id().is_some()) {
+        reasons = vec!["it has System V shared memory attached".into()];
+    }
+    if !reasons.is_empty() {
+        return Err(SaveError::Obstacles(reasons));
+    }
+    let (mut mappings, mut droppable) = (Vec::new(), Vec::new());
+    for (map, flags) in &listed {
+        let has = |flag: &str| flags.iter().any(|found| found == flag);
+        droppable.extend(has("dp").then_some(map.start));
+        if map.inode == 0 || map.name == "/dev/zero" {
+            continue;
+        }
+        let link = format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end);
+        let (may_write, is_shared) = (has("sh") && has("mw"), map.shared);
+        let writes = if may_write { Writes::Mapped } else { Writes::Never };
+        let file =
+            files.add_mapped(Path::new(&link), writes).map_err(|error| error.about("it has mapped"))?;
+        mappings.push(FileMapping { start: map.start, file, offset: map.offset, is_shared, may_write });
+    }
+    Ok((layout, mappings, droppable))
+}
+
+/// Returns the ranges of the private pages that have been written, and adds the guard pages to the layout.
+pub(super) fn private_pages(
+    pid: LocalPid,
+    layout: &mut Layout,
+    mappings: &[FileMapping],
+    droppable: &[u64],
+) -> Result<Vec<(u64, u64)>, SaveError> {
+    let (table, mut ranges) = (File::open(format!("/proc/{pid}/pagemap"))?, Vec::new());
+    for vma in &layout.vmas {
+        let mut guards = Vec::new();
+        if pagemap::guard_category() != 0 {
+            let query = Query { any_of: pagemap::guard_category(), ..Query::default() };
+            for region in pagemap::scan(&table, vma.start, vma.end, query)? {
+                append_range(&mut guards, region.start, region.end);
+            }
+        }
+        layout.guards.extend(guards);
+        let file =
+            mappings.binary_search_by_key(&vma.start, |mapping| mapping.start).ok().map(|at| mappings[at]);
+        if file.is_some_and(|file| file.is_shared) || droppable.contains(&vma.start) {
+            continue;
+        }
+        let elsewhere = if file.is_some() { pagemap::FILE } else { pagemap::ZERO };
+        let regions = pagemap::scan(
+            &table,
+            vma.start,
+            vma.end,
+            pagemap::without_guard_pages(populated_except(elsewhere)),
+        )?;
+        ranges.extend(regions.iter().map(|region| (region.start, region.end - region.start)));
+    }
+    Ok(ranges)
+}

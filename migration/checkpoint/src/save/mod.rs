@@ -1,0 +1,215 @@
+//! Saves a tree. A [helper](helper) does the work, for a client that provides the file and decides when it is complete.
+//!
+//! ```text
+//! client                          helper
+//!   Order, with the file  ──▶     brings the tree home, freezes and inspects it
+//!                         ◀──     Reserve
+//!   Proceed               ──▶     writes the file
+//!                         ◀──     Progress ..., Saved
+//!   Proceed               ──▶     kills the tree, if it is to stop
+//!                         ◀──     Done
+//! ```
+//! If the client closes the link, or the helper dies, before the last `Proceed`, the tree continues.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use machine::exit::{ExitCode, Failure};
+use machine::pid::LocalPid;
+use machine::runs::FileId;
+use migration::leave::capture::CaptureError;
+use migration::leave::freeze::FreezeError;
+use migration::process::tracee::TraceError;
+use serde::{Deserialize, Serialize};
+
+use crate::content::Progress;
+use crate::link::Link;
+
+mod channels;
+mod descriptors;
+mod files;
+pub mod helper;
+mod inspect;
+mod memory;
+mod outsiders;
+mod process;
+mod tree;
+
+/// What a helper is to save.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Order {
+    /// The first process.
+    #[serde(with = "crate::link::local_pid")]
+    pub program: LocalPid,
+    /// Whether the tree is killed once the checkpoint is complete.
+    pub stops: bool,
+    /// Set if the tree is a job's.
+    pub job: Option<JobScope>,
+}
+
+/// What only the parent of a job knows about its tree.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct JobScope {
+    /// The job's parent. All its children belong to the tree, except the helper.
+    #[serde(with = "crate::link::local_pid")]
+    pub parent: LocalPid,
+    /// The pipes of standard output and standard error.
+    pub pipes: [Option<FileId>; 2],
+}
+
+/// What a checkpoint holds.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Summary {
+    /// The number of processes.
+    pub processes: usize,
+    /// The size of the file.
+    pub bytes: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Report {
+    /// The file will grow to this size.
+    Reserve(u64),
+    Progress(Progress),
+    Saved(Summary),
+    Done,
+    Failed {
+        is_refusal: bool,
+        why: Vec<String>,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Proceed;
+
+/// The owner of the file that a checkpoint is written to.
+pub trait Destination {
+    /// Returns the file, which is empty at first.
+    fn file(&self) -> &File;
+
+    /// Allocates space for a file of this size.
+    ///
+    /// # Errors
+    /// An error ends the checkpoint.
+    fn reserve(&mut self, bytes: u64) -> io::Result<()> {
+        allocate(self.file(), bytes)
+    }
+
+    /// Is called several times a second, with the progress if there is any.
+    ///
+    /// # Errors
+    /// An error ends the checkpoint.
+    fn poll(&mut self, progress: Option<Progress>) -> io::Result<()>;
+
+    /// Gives the complete, synced file its name.
+    ///
+    /// # Errors
+    /// An error lets the tree continue.
+    fn commit(&mut self) -> io::Result<()>;
+}
+
+/// Allocates a file's blocks, if its file system can.
+///
+/// # Errors
+/// Fails if they are not available.
+pub fn allocate(file: &File, bytes: u64) -> io::Result<()> {
+    match rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, bytes) {
+        Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => Ok(()),
+        allocated => Ok(allocated?),
+    }
+}
+
+/// Has the helper at the other end of `link` carry out an order. `what` starts the message of a failure.
+///
+/// # Errors
+/// `Refused` if the tree cannot be saved. It continues after any error before [`Destination::commit`] has succeeded.
+pub fn save(
+    link: &Link,
+    order: &Order,
+    destination: &mut dyn Destination,
+    what: &str,
+) -> Result<Summary, Failure> {
+    let failed = |error: io::Error| Failure::new(ExitCode::Failed, what, error);
+    let lost = |error| Failure::new(ExitCode::Failed, what, format!("the helper has failed: {error}"));
+    // A helper that refuses its caller may have exited already, and its reason is read below.
+    let _ = link.send(order, Some(destination.file().as_fd()));
+    let (mut progress, mut saved) = (None, None);
+    loop {
+        if saved.is_none() {
+            destination.poll(progress).map_err(failed)?;
+        }
+        if !link.is_readable_within(POLL_INTERVAL) {
+            continue;
+        }
+        match link.receive().map_err(lost)? {
+            Report::Progress(latest) => progress = Some(latest),
+            Report::Reserve(bytes) => {
+                destination.reserve(bytes).map_err(failed)?;
+                link.send(&Proceed, None).map_err(lost)?;
+            }
+            Report::Saved(summary) => {
+                destination.commit().map_err(failed)?;
+                saved = Some(summary);
+                link.send(&Proceed, None).map_err(lost)?;
+            }
+            Report::Done => return saved.ok_or_else(|| lost(io::ErrorKind::InvalidData.into())),
+            Report::Failed { is_refusal, why } => {
+                let code = if is_refusal { ExitCode::Refused } else { ExitCode::Failed };
+                return Err(Failure { code, what: what.to_owned(), why, next: None });
+            }
+        }
+    }
+}
+
+/// Why one try to save a tree has failed.
+#[derive(Debug, thiserror::Error)]
+enum SaveError {
+    /// The tree has state that cannot be saved, which may be gone a moment later.
+    #[error("{}", .0.join("; "))]
+    Obstacles(Vec<String>),
+    #[error("{0}")]
+    Refused(String),
+    #[error("cannot write the checkpoint")]
+    Write(#[source] io::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Freeze(#[from] FreezeError),
+    #[error(transparent)]
+    Trace(#[from] TraceError),
+    #[error(transparent)]
+    Capture(#[from] CaptureError),
+}
+
+impl From<machine::sys::Errno> for SaveError {
+    fn from(errno: machine::sys::Errno) -> SaveError {
+        SaveError::Io(errno.into())
+    }
+}
+
+impl From<rustix::io::Errno> for SaveError {
+    fn from(errno: rustix::io::Errno) -> SaveError {
+        SaveError::Io(errno.into())
+    }
+}
+
+impl SaveError {
+    fn obstacle(reason: impl Into<String>) -> SaveError {
+        SaveError::Obstacles(vec![reason.into()])
+    }
+
+    /// Puts `subject` before each obstacle.
+    fn about(self, subject: impl std::fmt::Display) -> SaveError {
+        let SaveError::Obstacles(reasons) = self else { return self };
+        SaveError::Obstacles(reasons.iter().map(|reason| format!("{subject}: {reason}")).collect())
+    }
+
+    /// Names the process that the obstacles belong to.
+    fn in_process(self, pid: LocalPid) -> SaveError {
+        self.about(format_args!("process {pid} ({})", machine::procfs::command(pid).unwrap_or_default()))
+    }
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);

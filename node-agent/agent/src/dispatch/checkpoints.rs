@@ -1,0 +1,122 @@
+//! Starts the helpers of `homing checkpoint` and `homing restore`, and brings a tree home for them.
+
+use std::process::Stdio;
+
+use checkpoint::PROCESSES_MAX;
+use checkpoint::caller::HELPER_SUBCOMMAND;
+use machine::exit::{ExitCode, Failure};
+use machine::procfs::{self, Process};
+use machine::units::format_mib;
+use protocol::api::{MoveRequest, Response, Target};
+use protocol::control::Sharing;
+use tokio::process::Command;
+
+use crate::Agent;
+use crate::clients::access::Caller;
+use crate::event::{ReplySender, reply_later, send_response};
+
+impl Agent {
+    pub(super) fn start_checkpoint_helper(
+        &self,
+        caller: Caller,
+        token: u64,
+        restores: bool,
+        reply: ReplySender,
+    ) -> Result<(), Failure> {
+        let what = if restores { "cannot restore" } else { "cannot take a checkpoint" };
+        let unseen =
+            || Failure::new(ExitCode::Refused, what, "the agent cannot see this command's PID namespace");
+        let pid = caller.pid.ok_or_else(unseen)?;
+        let claim = self.programs.checkpoint_helpers.claim(caller.uid, 1).map_err(|exceeded| {
+            let why =
+                format!("you have {} checkpoints and restored programs here already", exceeded.held_units);
+            Failure::new(ExitCode::Refused, what, why).with_advice("try again when one has ended")
+        })?;
+        let mut command = Command::new(&self.programs.supervisor.homing_exe);
+        command.arg("--socket").arg(self.jobs.agent_socket()).arg(HELPER_SUBCOMMAND);
+        command.arg(if restores { "restore" } else { "save" });
+        command.args([token, pid.into(), caller.uid.into()].map(|number| number.to_string()));
+        command.env_clear().current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        reply_later(reply, async move {
+            let spawned =
+                tokio::task::spawn_blocking(move || command.spawn()).await.map_err(std::io::Error::other);
+            let mut helper =
+                spawned.flatten().map_err(|error| Failure::new(ExitCode::Failed, what, error))?;
+            tokio::spawn(async move { drop((helper.wait().await, claim)) });
+            Ok(Response::Ack)
+        })
+    }
+
+    /// Keeps processes at home for a helper, and starts to bring home the first that is away.
+    pub(super) fn hold_at_home(
+        &mut self,
+        caller: Caller,
+        pids: &[u32],
+        reply: ReplySender,
+    ) -> Result<(), Failure> {
+        // Only a helper has root's real ID. That bounds the number of holds.
+        let helper = caller.pid.and_then(procfs::process).filter(|helper| helper.uids[0] == 0);
+        let Some(helper) = helper.filter(|_| pids.len() <= PROCESSES_MAX) else {
+            return Err(Failure::new(ExitCode::NotAllowed, WHAT, "only homing's helper may ask for that"));
+        };
+        self.record_homecomings();
+        let mut processes = Vec::new();
+        for pid in pids {
+            match self.programs.find_process(*pid, caller, &self.peers) {
+                Ok(process) => processes.push(process),
+                // The helper finds out for itself what has become of it.
+                Err(failure) if matches!(failure.code, ExitCode::NotFound | ExitCode::NotAllowed) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+        processes.iter().try_for_each(|process| self.check_may_be_saved(process))?;
+        if self.programs.hold(&helper, &processes) {
+            let may_send = self.balancer.can_rebalance_from_home(&self.jobs);
+            self.programs.send_may_migrate_apart_to_all(may_send);
+        }
+        let (home, mut response) = (self.node.me.name.clone(), Response::Ack);
+        for process in &processes {
+            let (family, from) =
+                (self.programs.families.by_home_pid(process.pid), self.programs.current_node(process.pid));
+            if family.is_some_and(|family| family.status.moving)
+                || self.moves.is_moving(self.programs.first_process_of(process))
+            {
+                response = Response::Started { from, to: home.clone() };
+            } else if from != home {
+                self.check_fits_at_home(process)?;
+                let request = MoveRequest { pid: process.pid, to: Target::Home, dry_run: false, wait: true };
+                if let Some((process, order)) = self.check_move(caller, &request, Sharing::Together)? {
+                    self.start_move(&process, order, true, Some(reply), Some("for a checkpoint".into()));
+                    return Ok(());
+                }
+            }
+        }
+        send_response(&reply, response);
+        Ok(())
+    }
+
+    fn check_may_be_saved(&self, process: &Process) -> Result<(), Failure> {
+        let why = if self.programs.confinement_of(process.pid).is_some() {
+            "it is confined, and a restored program would not be"
+        } else if self.programs.is_reserved_away(&self.programs.first_process_of(process)) {
+            "its memory is reserved at another node, so it cannot come home"
+        } else {
+            return Ok(());
+        };
+        Err(Failure::new(ExitCode::Refused, WHAT, why))
+    }
+
+    fn check_fits_at_home(&self, process: &Process) -> Result<(), Failure> {
+        let needed = self.programs.family_rss_bytes(process.pid, &self.peers);
+        let Some(available) = procfs::available_memory_bytes().ok().filter(|available| *available < needed)
+        else {
+            return Ok(());
+        };
+        let (pid, needed, available) = (process.pid, format_mib(needed), format_mib(available));
+        let why =
+            format!("process {pid} must come home with {needed} of memory, and {available} are available");
+        Err(Failure::new(ExitCode::Refused, WHAT, why))
+    }
+}
+
+const WHAT: &str = "cannot bring the program home";

@@ -1,0 +1,64 @@
+//! Arguments of the verbs that save and restore programs.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+
+/// Arguments of `homing checkpoint`.
+#[derive(Debug, Args)]
+pub struct CheckpointArgs {
+    /// Kill the program once its checkpoint is safely on the disk
+    #[arg(long)]
+    pub stop: bool,
+    /// Verify a checkpoint, and list its processes and the files that it needs
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["stop", "pid", "file"])]
+    pub show: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+    /// The program, whose home must be this node, or a `homing restore` command
+    #[arg(required_unless_present = "show")]
+    pub pid: Option<u32>,
+    /// The file to write; only another checkpoint is replaced
+    #[arg(required_unless_present = "show")]
+    pub file: Option<PathBuf>,
+}
+
+/// Arguments of `homing restore`.
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// Discard what has been added to the program's output files since the checkpoint
+    #[arg(long)]
+    pub truncate: bool,
+    /// The checkpoint
+    pub file: PathBuf,
+}
+
+/// What a checkpoint helper does.
+#[derive(Debug, Subcommand)]
+pub enum HelperTask {
+    /// Save a tree for a command
+    Save(HelperCaller),
+    /// Create the processes of a tree for a command, and wait for them
+    Restore(HelperCaller),
+    /// Save a job for its parent, which is connected to standard input
+    Suspend {
+        /// The job's user
+        uid: u32,
+        /// Its primary group
+        gid: u32,
+        /// Its other groups
+        groups: Vec<u32>,
+    },
+}
+
+/// The command that a helper works for.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct HelperCaller {
+    /// The name of the command's socket
+    pub token: u64,
+    /// The command's PID
+    pub pid: u32,
+    /// The command's user
+    pub uid: u32,
+}

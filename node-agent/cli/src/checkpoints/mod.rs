@@ -1,0 +1,55 @@
+//! `homing checkpoint` and `homing restore`. A helper that the agent starts does what needs privileges.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use checkpoint::caller::Rendezvous;
+use checkpoint::file::{CheckpointFile, FormatError};
+use checkpoint::link::Link;
+use machine::exit::{Failure, OrFail};
+use protocol::api::Request;
+use rustix::rand::{GetRandomFlags, getrandom};
+
+use crate::args::{CheckpointArgs, CommonArgs};
+use crate::progress::Progress;
+use crate::{request_ack, run_verb};
+
+pub(super) mod helper;
+mod new_file;
+pub(super) mod restore;
+mod save;
+mod show;
+
+pub(super) fn run_checkpoint_verb(common: &CommonArgs, args: &CheckpointArgs) -> Result<(), Failure> {
+    match (&args.show, args.pid, &args.file) {
+        (Some(file), ..) => show::show_checkpoint(common, file, args.json),
+        (None, Some(pid), Some(file)) => save::save_program(common, pid, file, args),
+        _ => unreachable!("clap requires --show or both operands"),
+    }
+}
+
+/// Has the agent start a helper, and returns the connection to it.
+fn start_helper(common: &CommonArgs, restores: bool) -> Result<Link, Failure> {
+    let (what, mut token) = ("cannot start homing's helper", [0; 8]);
+    getrandom(&mut token, GetRandomFlags::empty()).or_fail(what)?;
+    let token = u64::from_ne_bytes(token);
+    let rendezvous = Rendezvous::listen(token).or_fail(what)?;
+    run_verb(common, request_ack(common, &Request::StartCheckpointHelper { token, restores }))?;
+    rendezvous.accept().or_fail(what)
+}
+
+/// Opens a regular file for reading. It does not wait for the writer of a FIFO.
+fn open_regular(path: &Path) -> io::Result<File> {
+    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)?;
+    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
+}
+
+fn open_checkpoint(path: &Path) -> Result<CheckpointFile, FormatError> {
+    CheckpointFile::open(open_regular(path)?)
+}
+
+fn labelled(label: &str, progress: checkpoint::Progress) -> Progress {
+    Progress { label: label.into(), bytes_sent: progress.done_bytes, bytes_total: Some(progress.total_bytes) }
+}

@@ -1,0 +1,164 @@
+//! `homing restore`. The command stands in for the restored program, whose parent is a [keeper].
+
+use std::fs::{File, TryLockError};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+
+use checkpoint::file::{CheckpointFile, FormatError};
+use checkpoint::keeper;
+use checkpoint::link::Link;
+use checkpoint::restore::{GrownOutput, RestoreError, Restorer};
+use jobs::start::end_like;
+use machine::accounts::user_name;
+use machine::exit::{ExitCode, Failure};
+use machine::pid::LocalPid;
+use machine::procfs::{self, FdInfo};
+use machine::runs::FileId;
+use machine::sys::{pidfd, signal};
+use nix::sys::signal::SigSet;
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use protocol::api::client::unexpected_reply;
+use protocol::api::{Request, Response};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::process::{Pid, Signal, getpgid, kill_process_group};
+
+use super::{labelled, open_regular, start_helper};
+use crate::args::{CommonArgs, RestoreArgs};
+use crate::output::warn;
+use crate::progress::ProgressBar;
+use crate::{request_agent, run_verb};
+
+/// Restores the program and waits for it. Returns its exit code, or dies of its signal.
+pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result<u8, Failure> {
+    let what = format!("cannot restore {}", args.file.display());
+    let not_started = |failure| Failure { code: ExitCode::NotStarted, ..failure };
+    let file = open_regular(&args.file).map_err(FormatError::Read).map_err(RestoreError::from);
+    let file = file.map_err(|error| error.to_failure(&what))?;
+    claim(&file).map_err(|why| Failure::new(ExitCode::NotStarted, &what, why))?;
+    let checkpoint =
+        CheckpointFile::open(file).map_err(|error| RestoreError::from(error).to_failure(&what))?;
+    let grown = if args.truncate { GrownOutput::Truncate } else { GrownOutput::Refuse };
+    let restorer = Restorer::new(&checkpoint, grown).map_err(|error| error.to_failure(&what))?;
+    let link = start_helper(common, true).map_err(not_started)?;
+    let program =
+        start(common, restorer, &link, &what).inspect_err(|_| keeper::abandon(&link)).map_err(not_started)?;
+    let lost = |error| Failure::new(ExitCode::Failed, "cannot wait for the restored program", error);
+    program.wait(&link).map(end_like).map_err(lost)
+}
+
+/// Checks that the user can trust a file, and keeps other commands from restoring it while this one runs.
+fn claim(file: &File) -> Result<(), String> {
+    let metadata = file.metadata().map_err(|error| error.to_string())?;
+    if ![0, rustix::process::geteuid().as_raw()].contains(&metadata.uid()) {
+        return Err(format!(
+            "it belongs to {}, and would run with your permissions",
+            user_name(metadata.uid())
+        ));
+    }
+    match file.try_lock() {
+        Err(TryLockError::WouldBlock) => Err("another `homing restore` is running its program".into()),
+        // NFS has no exclusive lock for a reader.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(()),
+    }
+}
+
+fn start(common: &CommonArgs, restorer: Restorer<'_>, link: &Link, what: &str) -> Result<Program, Failure> {
+    let (stdin, stdout, stderr, mut bar) =
+        (io::stdin(), io::stdout(), io::stderr(), ProgressBar::new(common));
+    let streams = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
+    let restored =
+        restorer.restore(link, streams, |progress| bar.show(Some(&labelled("restoring", progress))));
+    drop(bar);
+    let restored = restored.map_err(|error| error.to_failure(what))?;
+    let request =
+        Request::RegisterRestored { pids: restored.pids.clone(), stderr: FileId::of_link("/proc/self/fd/2") };
+    let response = run_verb(common, request_agent(common, &request))?;
+    let Response::Registered { mark, unmanaged, .. } = response else {
+        return Err(unexpected_reply(&response));
+    };
+    let isolated =
+        restored.taken_id.map(|id| format!("PID {id} is in use, so it has a PID namespace of its own"));
+    if let Some(why) = isolated.or(unmanaged) {
+        warn(common, &Failure::new(ExitCode::Done, "the program continues, but will not migrate", why));
+    }
+    let program =
+        Program::open(restored.program).map_err(|error| RestoreError::from(error).to_failure(what))?;
+    restored.resume(mark).map_err(|error| error.to_failure(what))?;
+    Ok(program)
+}
+
+/// A restored program, and the signals that this command receives for it.
+struct Program {
+    pid: LocalPid,
+    pidfd: OwnedFd,
+    group: Pid,
+    signals: SignalFd,
+}
+
+impl Program {
+    fn open(pid: LocalPid) -> io::Result<Program> {
+        rustix::thread::set_name(COMMAND_NAME)?;
+        SigSet::all().thread_block()?;
+        let signals = SignalFd::with_flags(&SigSet::all(), SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+        // A pipe must close when the program closes it.
+        let null = File::open("/dev/null")?;
+        rustix::stdio::dup2_stdin(&null)?;
+        rustix::stdio::dup2_stdout(&null)?;
+        Ok(Program { pid, pidfd: pidfd::open(pid)?, group: getpgid(Some(pid.to_rustix()))?, signals })
+    }
+
+    fn wait(mut self, keeper: &Link) -> io::Result<ExitStatus> {
+        let mut is_terminated = false;
+        loop {
+            let mut fds = [PollFd::new(keeper, PollFlags::IN), PollFd::new(&self.signals, PollFlags::IN)];
+            rustix::io::retry_on_intr(|| poll(&mut fds, None))?;
+            if !fds[0].revents().is_empty() {
+                let status = keeper::receive_status(keeper)?;
+                // Whoever has signalled this command's group, as timeout(1) does, has meant all of the program's.
+                if is_terminated && status.signal() == Some(libc::SIGTERM) {
+                    self.signal_group(Signal::TERM);
+                }
+                return Ok(status);
+            }
+            while let Some(info) = self.signals.read_signal()? {
+                is_terminated |= info.ssi_signo.cast_signed() == libc::SIGTERM;
+                self.pass_on(info.ssi_signo.cast_signed());
+            }
+        }
+    }
+
+    /// Sends the signals of a terminal to the program's group, and all others to the program.
+    fn pass_on(&mut self, number: i32) {
+        self.group = getpgid(Some(self.pid.to_rustix())).unwrap_or(self.group);
+        match Signal::from_named_raw(number) {
+            Some(Signal::CHILD) => {}
+            // The kernel ignores these in a group that no shell controls.
+            Some(Signal::TSTP | Signal::TTIN | Signal::TTOU) => {
+                self.signal_group(Signal::STOP);
+                signal::raise_with_default_action(number);
+                self.signal_group(Signal::CONT);
+            }
+            Some(named @ (Signal::HUP | Signal::INT | Signal::QUIT | Signal::WINCH | Signal::CONT)) => {
+                self.signal_group(named)
+            }
+            // The keeper is about to report a program that has exited.
+            _ => drop(pidfd::send_signal(self.pidfd.as_fd(), number)),
+        }
+    }
+
+    fn signal_group(&self, signal: Signal) {
+        // The group may be empty by now.
+        let _ = kill_process_group(self.group, signal);
+    }
+}
+
+/// Returns the program that a process stands in for, if it is a `homing restore`.
+pub(super) fn restored_by(pid: u32) -> Option<u32> {
+    procfs::command(pid).ok().filter(|name| name.as_bytes() == COMMAND_NAME.to_bytes())?;
+    procfs::descriptors(pid).find_map(|(fd, _)| FdInfo::read(pid, fd).ok()?.value("Pid")?.parse().ok())
+}
+
+const COMMAND_NAME: &std::ffi::CStr = c"homing-restore";

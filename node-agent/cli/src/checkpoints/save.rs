@@ -1,0 +1,102 @@
+//! `homing checkpoint PID FILE`.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::fchown;
+use std::path::Path;
+use std::time::Instant;
+
+use checkpoint::save::{Destination, Order, Summary, save};
+use machine::accounts::user_name;
+use machine::exit::{ExitCode, Failure};
+use machine::pid::LocalPid;
+use machine::procfs::{self, Process};
+use nix::sys::signal::{SigSet, Signal};
+
+use super::new_file::NewFile;
+use super::restore::restored_by;
+use super::{labelled, show, start_helper};
+use crate::args::{CheckpointArgs, CommonArgs};
+use crate::output::print_status;
+use crate::progress::{DeferredSignals, ProgressBar};
+use crate::table::{format_bytes, format_count};
+
+pub(super) fn save_program(
+    common: &CommonArgs,
+    pid: u32,
+    path: &Path,
+    args: &CheckpointArgs,
+) -> Result<(), Failure> {
+    let program = find_program(pid)?;
+    let what = format!("cannot save {pid} ({}) to {}", program.comm, path.display());
+    let failed = |error| Failure::new(ExitCode::Failed, &what, error);
+    SigSet::from(Signal::SIGXFSZ).thread_block().map_err(|errno| failed(errno.into()))?;
+    // An interrupted command first removes its temporary file.
+    let signals = DeferredSignals::block([Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM]);
+    let file = NewFile::create(path).map_err(failed)?;
+    if rustix::process::geteuid().is_root() {
+        fchown(&file.file, Some(program.uids[0]), Some(program.gids[0])).map_err(failed)?;
+    }
+    let link = start_helper(common, false)?;
+    let order = Order { program: LocalPid::new(program.pid), stops: args.stop, job: None };
+    let deadline = common.timeout.and_then(|limit| Instant::now().checked_add(limit));
+    let mut destination = UsersFile { file, bar: ProgressBar::new(common), deadline, signals: &signals };
+    let Summary { processes, bytes } = save(&link, &order, &mut destination, &what)?;
+    drop(destination);
+    if args.json {
+        return show::print_saved(path);
+    }
+    let done = if args.stop { "saved and stopped" } else { "saved" };
+    let processes = format_count(processes as u64, "process", "es");
+    print_status(common, &format!("{done} {processes}: {} in {}", format_bytes(bytes), path.display()));
+    Ok(())
+}
+
+/// Checks what needs no helper, so that each of these errors has its own exit code.
+fn find_program(pid: u32) -> Result<Process, Failure> {
+    let failure = |code, why: &str| Failure::new(code, format!("cannot save process {pid}"), why);
+    let Some(program) = procfs::process(restored_by(pid).unwrap_or(pid)).filter(Process::has_live_thread)
+    else {
+        let failure = failure(ExitCode::NotFound, "this node has no such process");
+        return Err(failure.with_advice("run this command at the program's home; see homing ps"));
+    };
+    let user = rustix::process::geteuid();
+    if !user.is_root() && program.uids[0] != user.as_raw() {
+        return Err(failure(ExitCode::NotAllowed, &format!("it belongs to {}", user_name(program.uids[0]))));
+    }
+    let parent =
+        |pid: &u32| procfs::parent_and_start(*pid).map(|(parent, _)| parent).filter(|parent| *parent > 0);
+    if std::iter::successors(Some(std::process::id()), parent).any(|ancestor| ancestor == program.pid) {
+        let failure = failure(ExitCode::Refused, "this command is one of its descendants");
+        return Err(failure.with_advice("run the command from another shell"));
+    }
+    Ok(program)
+}
+
+struct UsersFile<'a> {
+    file: NewFile,
+    bar: ProgressBar,
+    deadline: Option<Instant>,
+    signals: &'a DeferredSignals,
+}
+
+impl Destination for UsersFile<'_> {
+    fn file(&self) -> &File {
+        &self.file.file
+    }
+
+    fn poll(&mut self, progress: Option<checkpoint::Progress>) -> io::Result<()> {
+        if self.signals.is_pending() {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+        if self.deadline.is_some_and(|deadline| Instant::now() > deadline) {
+            return Err(io::Error::other("--timeout has expired, and the program continues"));
+        }
+        self.bar.show(progress.map(|progress| labelled("saving", progress)).as_ref());
+        Ok(())
+    }
+
+    fn commit(&mut self) -> io::Result<()> {
+        self.file.commit()
+    }
+}

@@ -1,0 +1,170 @@
+//! `homing checkpoint --show FILE`.
+
+use std::path::Path;
+
+use checkpoint::description::{Description, Process, SavedFile};
+use checkpoint::file::{CheckpointFile, FormatError};
+use checkpoint::restore::FileState;
+use itertools::Itertools;
+use machine::accounts::user_name;
+use machine::exit::{ExitCode, Failure};
+use serde::Serialize;
+use time::UtcOffset;
+use transport::escape;
+
+use super::{labelled, open_checkpoint};
+use crate::args::CommonArgs;
+use crate::output::{print, print_versioned, use_colour};
+use crate::progress::ProgressBar;
+use crate::table::{self, Align, Column, cell, format_bytes, format_date_and_time};
+
+/// Printed by `homing checkpoint`.
+#[derive(Serialize)]
+struct CheckpointJson<'a> {
+    /// The version of the file's format.
+    format: u64,
+    /// The size of the file.
+    bytes: u64,
+    /// The command line of the first process.
+    command: &'a str,
+    /// The user who can restore it.
+    uid: u32,
+    /// The machine on which it was saved.
+    host: &'a str,
+    /// The release of that machine's kernel.
+    kernel: &'a str,
+    /// When it was saved, in milliseconds since 1970.
+    saved_unix_ms: u64,
+    /// The memory that a restore needs.
+    memory_bytes: u64,
+    /// The CPU features that a restore needs.
+    cpu_flags: &'a [String],
+    /// The processes, parents first.
+    processes: Vec<SavedProcessJson<'a>>,
+    /// The files that a restore needs.
+    files: Vec<NeededFileJson>,
+}
+
+/// A process in a checkpoint.
+#[derive(Serialize)]
+struct SavedProcessJson<'a> {
+    /// Its PID, which a restore keeps.
+    pid: u32,
+    /// The PID of its parent, if that is in the checkpoint.
+    parent: Option<u32>,
+    /// The command name.
+    name: &'a str,
+    /// The number of threads; 0 for a zombie.
+    threads: usize,
+    /// The size of its saved private memory.
+    bytes: u64,
+}
+
+/// A file that a restore needs.
+#[derive(Serialize)]
+struct NeededFileJson {
+    /// The absolute path.
+    path: String,
+    /// Whether the program can write to it.
+    is_output: bool,
+    /// `unchanged`, `grown`, `changed`, `missing` or `unreadable`.
+    state: &'static str,
+}
+
+pub(super) fn show_checkpoint(common: &CommonArgs, path: &Path, is_json: bool) -> Result<(), Failure> {
+    let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
+    let checkpoint = open_checkpoint(path).map_err(|error| unusable(path, &error))?;
+    let mut bar = ProgressBar::new(common);
+    let verified = checkpoint.verify(|progress| bar.show(Some(&labelled("verifying", progress))));
+    drop(bar);
+    verified.map_err(|error| unusable(path, &error))?;
+    let json = describe(&checkpoint);
+    if is_json {
+        return print_versioned(&json);
+    }
+    let when = format_date_and_time(json.saved_unix_ms, offset);
+    let lines = [
+        format!("command  {}", json.command),
+        format!("user     {}", user_name(json.uid)),
+        format!("saved    {when} on {}, Linux {}", json.host, json.kernel),
+        format!("file     {}, format {}, intact", format_bytes(json.bytes), json.format),
+        format!("memory   {}", format_bytes(json.memory_bytes)),
+    ];
+    print(&(lines.iter().map(|line| escape::line(line)).join("\n") + "\n\n"))?;
+    let is_bold = use_colour(common.color);
+    let processes = json.processes.iter().map(|process| {
+        let SavedProcessJson { pid, parent, name, threads, bytes } = *process;
+        vec![pid.to_string(), cell(parent), threads.to_string(), format_bytes(bytes), name.to_owned()]
+    });
+    print(&table::render(&PROCESS_COLUMNS, processes, is_bold))?;
+    let files = json.files.into_iter().map(|NeededFileJson { path, is_output, state }| {
+        vec![state.into(), if is_output { "output" } else { "input" }.into(), path]
+    });
+    print(&"\n".to_owned())?;
+    print(&table::render(&FILE_COLUMNS, files, is_bold))
+}
+
+/// Prints the JSON of a checkpoint that has just been written.
+pub(super) fn print_saved(path: &Path) -> Result<(), Failure> {
+    print_versioned(&describe(&open_checkpoint(path).map_err(|error| unusable(path, &error))?))
+}
+
+fn unusable(path: &Path, error: &FormatError) -> Failure {
+    let is_missing =
+        matches!(error, FormatError::Read(error) if error.kind() == std::io::ErrorKind::NotFound);
+    let code = if is_missing { ExitCode::NotFound } else { ExitCode::Failed };
+    Failure::from_error(code, format!("cannot use {}", path.display()), error)
+}
+
+fn describe(checkpoint: &CheckpointFile) -> CheckpointJson<'_> {
+    let tree = &checkpoint.description;
+    CheckpointJson {
+        format: checkpoint.version,
+        bytes: checkpoint.bytes,
+        command: &tree.origin.command,
+        uid: tree.origin.uid,
+        host: &tree.origin.host,
+        kernel: &tree.origin.kernel,
+        saved_unix_ms: tree.origin.unix_ms,
+        memory_bytes: tree.memory_bytes(),
+        cpu_flags: &tree.cpu.flags,
+        processes: tree
+            .processes
+            .iter()
+            .enumerate()
+            .map(|(index, one)| describe_process(tree, index, one))
+            .collect(),
+        files: tree.files.iter().filter(|file| file.is_needed()).map(describe_file).collect(),
+    }
+}
+
+fn describe_process<'a>(tree: &Description, index: usize, process: &'a Process) -> SavedProcessJson<'a> {
+    SavedProcessJson {
+        pid: process.pid(),
+        parent: tree.parent_pid(process),
+        name: &process.name,
+        threads: process.thread_count(),
+        bytes: tree.process_bytes(index),
+    }
+}
+
+fn describe_file(file: &SavedFile) -> NeededFileJson {
+    let state = match file.state() {
+        FileState::Unchanged => "unchanged",
+        FileState::Grown(_) => "grown",
+        FileState::Changed => "changed",
+        FileState::Unreadable(error) if error.kind() == std::io::ErrorKind::NotFound => "missing",
+        FileState::Unreadable(_) => "unreadable",
+    };
+    NeededFileJson { path: file.path.to_string(), is_output: file.is_output(), state }
+}
+
+const PROCESS_COLUMNS: [Column; 5] = [
+    ("PID", Align::Right),
+    ("PARENT", Align::Right),
+    ("THREADS", Align::Right),
+    ("MEMORY", Align::Right),
+    ("COMMAND", Align::Left),
+];
+
+const FILE_COLUMNS: [Column; 3] = [("STATE", Align::Left), ("USE", Align::Left), ("FILE", Align::Left)];
