@@ -89,6 +89,8 @@ mod tests {
 
     use super::*;
 
+    type Change = fn(&File, u64);
+
     #[test]
     fn only_an_unchanged_or_extended_file_is_accepted() {
         let large = WHOLE_BYTES_MAX + 1;
@@ -96,7 +98,7 @@ mod tests {
         let extend = |file: &File, size| file.write_all_at(b"x", size).unwrap();
         let shorten = |file: &File, size| file.set_len(size - 1).unwrap();
         let touch = |file: &File, _| file.set_modified(SystemTime::now()).unwrap();
-        let cases: [(u64, Writes, fn(&File, u64), Difference); 10] = [
+        let cases: [(u64, Writes, Change, Difference); 10] = [
             (100, Writes::Never, touch, Difference::None),
             (100, Writes::Never, rewrite, Difference::Changed),
             (100, Writes::Never, extend, Difference::Changed),

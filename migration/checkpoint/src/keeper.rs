@@ -7,12 +7,13 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use machine::pid::LocalPid;
+use machine::sys::namespaces::{fork_child, wait_child};
 use machine::sys::wait::poll_any;
 use machine::sys::{confine, signal};
 use nix::sys::signal::SigSet;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{Shutdown, shutdown};
-use rustix::process::{WaitOptions, wait};
+use rustix::process::{WaitOptions, getpid, set_child_subreaper, wait};
 use serde::{Deserialize, Serialize};
 
 use crate::caller::Caller;
@@ -30,7 +31,7 @@ struct Released;
 pub fn keep(caller: &Caller) -> io::Result<()> {
     // The tree shares this process's group.
     SigSet::all().thread_block()?;
-    let status = skeleton::build(&caller.link, &caller.user).and_then(|program| {
+    let status = build_in_child(caller).and_then(|program| {
         confine::become_user(caller.user.uid, caller.user.gid, &caller.user.groups)?;
         confine::set_not_dumpable()?;
         wait_for_program(program, &caller.link)
@@ -40,6 +41,18 @@ pub fn keep(caller: &Caller) -> io::Result<()> {
     sent.and_then(|()| caller.link.receive::<Released>())
         .map(drop)
         .inspect_err(|_| skeleton::kill_descendants())
+}
+
+fn build_in_child(caller: &Caller) -> io::Result<LocalPid> {
+    set_child_subreaper(Some(getpid()))?;
+    let (from_builder, to_keeper) = Link::pair()?;
+    let builder = fork_child(|| {
+        let built = skeleton::build(&caller.link, &caller.user);
+        i32::from(!built.is_ok_and(|program| to_keeper.send(&program.get(), None).is_ok()))
+    });
+    drop(to_keeper);
+    wait_child(builder.map_err(io::Error::other)?).map_err(io::Error::other)?;
+    from_builder.receive().map(LocalPid::new)
 }
 
 fn wait_for_program(program: LocalPid, link: &Link) -> io::Result<i32> {

@@ -10,7 +10,7 @@ use machine::sockets;
 use machine::sys::{kcmp, pidfd};
 use machine::units::to_usize;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::{self, AddressFamily, RecvFlags, SocketAddrUnix, SocketType, sockopt};
+use rustix::net::{self, AddressFamily, RecvFlags, SocketType, sockopt};
 use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, tee};
 
 use super::SaveError;
@@ -81,7 +81,7 @@ impl<'a> Channels<'a> {
             return Err(opened.obstacle("which is a network socket"));
         }
         let is_unnamed = |address: Option<net::SocketAddrAny>| {
-            address.and_then(|any| SocketAddrUnix::try_from(any).ok()).is_some_and(|unix| unix.is_unnamed())
+            address.is_some_and(|any| any.addr_len() as usize == size_of::<libc::sa_family_t>())
         };
         if !is_unnamed(net::getsockname(&own).ok()) || !is_unnamed(net::getpeername(&own).ok().flatten()) {
             return Err(opened.obstacle("which is a Unix socket with a name, or connected to one"));

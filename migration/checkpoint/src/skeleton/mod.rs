@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use machine::exit::error_chain;
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
-use machine::sys::namespaces::{NamespaceError, fork_child, wait_child};
+use machine::sys::namespaces::NamespaceError;
 use machine::sys::{Errno, confine, signal, wait};
 use machine::user_files::Credentials;
 use migration::arrive::stub::BuildError;
@@ -70,26 +70,12 @@ struct Inheritance {
 
 /// Builds the skeleton that the restorer at the other end of `link` plans, and returns the PID of its first process.
 ///
-/// The caller must be root, and have one thread and no children. It becomes a subreaper and adopts the skeleton, which it
-/// must [kill](kill_descendants) unless the restore succeeds.
+/// The caller must be root, have one thread, and exit afterwards. Its parent must be a subreaper, which then adopts the
+/// skeleton, and must [kill](kill_descendants) it unless the restore succeeds.
 ///
 /// # Errors
-/// The restorer is sent the reason.
-pub fn build(link: &Link, user: &Credentials) -> io::Result<LocalPid> {
-    set_child_subreaper(Some(getpid()))?;
-    let (from_builder, to_parent) = Link::pair()?;
-    // The builder enters namespaces that this process must stay out of.
-    let builder = fork_child(|| {
-        i32::from(
-            !build_and_reply(link, user).is_ok_and(|program| to_parent.send(&program.get(), None).is_ok()),
-        )
-    });
-    drop(to_parent);
-    wait_child(builder.map_err(io::Error::other)?).map_err(io::Error::other)?;
-    from_builder.receive().map(LocalPid::new)
-}
-
-fn build_and_reply(link: &Link, user: &Credentials) -> Result<LocalPid, SkeletonError> {
+/// The restorer is sent the error too.
+pub fn build(link: &Link, user: &Credentials) -> Result<LocalPid, SkeletonError> {
     let built = receive_and_build(link, user);
     link.send(&built.as_ref().map_err(|error| error_chain(error)), None)?;
     built?.pids.first().copied().map(LocalPid::new).ok_or(SkeletonError::InvalidPlan)

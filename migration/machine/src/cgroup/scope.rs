@@ -23,9 +23,11 @@ pub(super) fn enter_new_scope(controllers: &[&str]) -> io::Result<()> {
     let request = Command::new("busctl")
         .args([&format!("--timeout={}", SYSTEMD_TIMEOUT.as_secs()), "call", "--"])
         .args(["org.freedesktop.systemd1", "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"])
-        .args(["StartTransientUnit", "ssa(sv)a(sa(sv))", &name, "fail", "5"])
+        .args(["StartTransientUnit", "ssa(sv)a(sa(sv))", &name, "fail", "6"])
         .args(["PIDs", "au", "1", &pid.to_string()])
         .args(["Slice", "s", parent_slice(&groups()?)])
+        // Units stop in reverse order, so the agent can suspend jobs and evict guests before they get SIGTERM.
+        .args(["Before", "as", "1", "homing.service"])
         .args(["CollectMode", "s", "inactive-or-failed"])
         .args(["TasksMax", "t", &u64::MAX.to_string()])
         // A delegated scope survives an OOM kill. systemd 252 does not support `OOMPolicy` for scopes.
