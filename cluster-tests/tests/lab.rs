@@ -4,6 +4,7 @@
 mod address_space;
 mod balance;
 mod check;
+mod checkpoints;
 mod control;
 mod deaths;
 mod dev;
@@ -33,10 +34,13 @@ fn main() -> ExitCode {
     if env::var_os(ground::HOLD_LAB_VARIABLE).is_some() {
         return ground::hold_a_lab();
     }
+    // The nodes' programs would inherit these, and a checkpoint refuses a descriptor that leads outside.
+    machine::sys::spawn::close_fds_except(&[0, 1, 2]).unwrap();
     Tests::default()
         .group("address_space", address_space::add_tests)
         .group("balance", balance::add_tests)
         .group("check", check::add_tests)
+        .group("checkpoints", checkpoints::add_tests)
         .group("control", control::add_tests)
         .group("deaths", deaths::add_tests)
         .group("dev", dev::add_tests)

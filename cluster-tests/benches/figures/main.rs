@@ -14,6 +14,7 @@
 
 mod bulk;
 mod calls;
+mod checkpoints;
 mod computing;
 mod contention;
 mod criu;
@@ -143,7 +144,7 @@ fn load_averages() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 32] = [
+const SECTIONS: [(&str, Measure); 33] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("spawn", spawn::section),
@@ -158,6 +159,7 @@ const SECTIONS: [(&str, Measure); 32] = [
     ("programs", programs::section),
     ("failures", failures::section),
     ("recovery", recovery::section),
+    ("checkpoints", checkpoints::section),
     ("jobs", jobs::section),
     ("tasks", tasks::in_memory),
     ("ports", ports::section),

@@ -154,7 +154,9 @@ impl Cluster {
                 return family;
             }
             AttemptAction::Wait => return None,
-            AttemptAction::Unclaim => unreachable!("a cluster at storage format 1 prefetches no tasks"),
+            AttemptAction::Unclaim | AttemptAction::ReportSuspension => {
+                unreachable!("a cluster at storage format 1 neither prefetches nor suspends tasks")
+            }
             AttemptAction::ReportStart => queue::Command::Started { task, attempt: number, node, pid: 7 },
             AttemptAction::ReportEnd(_) if ctx.has_bug(Bug::EndsAreNotReported) => return None,
             AttemptAction::ReportEnd(end) => queue::Command::Ended {

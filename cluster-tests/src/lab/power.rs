@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use migration::arrive::cgroups;
 
-use super::{Lab, LabError, LabNode, kill, process};
+use super::{Backend, Lab, LabError, LabNode, kill, process};
 
 impl Lab {
     /// Kills node `n<number>` and all its processes at once, so that none can notify a peer.
@@ -50,6 +50,27 @@ impl Lab {
         let disk = self.saved_disk_path(&node);
         copy(&node, disk, &node.host_path(PERSISTENT_DIR))?;
         self.nodes[usize::from(number) - 1] = node;
+        Ok(())
+    }
+
+    /// Replaces an emulated machine by another, which gets its address and disk. The caller must start its agent.
+    ///
+    /// # Errors
+    /// Fails like [`Lab::new`], or if the disk cannot be copied.
+    ///
+    /// # Panics
+    /// Panics if the lab has no such node.
+    pub fn reboot_machine_into(&mut self, number: u8, backend: Backend) -> Result<(), LabError> {
+        let index = usize::from(number) - 1;
+        let old = self.nodes.remove(index);
+        let disk = old.run(&["tar", "-cSC", PERSISTENT_DIR, "."])?.output;
+        let directory = self.directory.path().join(old.name());
+        drop(old);
+        fs::remove_dir_all(directory).map_err(LabError::Directory)?;
+        let node = self.start(number, backend)?;
+        node.write_file("/run/disk.tar", &disk)?;
+        node.run(&["tar", "-xpC", PERSISTENT_DIR, "-f", "/run/disk.tar"])?;
+        self.nodes.insert(index, node);
         Ok(())
     }
 

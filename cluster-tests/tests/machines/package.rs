@@ -43,6 +43,7 @@ pub(crate) fn install_upgrade_and_purge(_: Backend) {
     });
 
     reboot::workers_survive(alpha, bravo);
+    reboot::a_job_survives(bravo);
     logout::semaphores_survive(charlie);
 
     let job = user(alpha, &format!("homing submit -- perl {SHARED_DIR}/workers.pl {WORKERS}"));

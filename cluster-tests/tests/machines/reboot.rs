@@ -1,4 +1,4 @@
-//! An orderly reboot of a guest with systemd, while it hosts the workers of ordinary programs.
+//! An orderly reboot of a node with systemd, while it hosts the workers of ordinary programs or is the home of jobs.
 
 use std::time::Duration;
 
@@ -39,6 +39,21 @@ pub(crate) fn workers_survive(home: &SystemdContainer, guest: &SystemdContainer)
                 run(&format!("until [ -s {name}.status ]; do sleep 0.1; done; cat {name}.out {name}.status"));
             assert_eq!(output, run(&format!("cat {name}.native; echo 0")), "{name} in round {round}");
         }
+    }
+}
+
+/// Reboots the home of a job, which must then continue in the same attempt.
+pub(crate) fn a_job_survives(home: &SystemdContainer) {
+    let run = |script: &str| user(home, &format!("mkdir -p /var/tmp/job; cd /var/tmp/job; {script}"));
+    // A task with a memory limit has a scope of its own.
+    let jobs = ["", "--mem-limit 200M"].map(|flags| {
+        let script = "echo begun; touch $HOMING_JOB; until [ -e go ]; do sleep 0.1; done; echo ended in attempt $HOMING_ATTEMPT";
+        run(&format!("job=$(homing submit --cpus 0 {flags} -- sh -c '{script}'); until [ -e $job ]; do sleep 0.1; done; echo $job"))
+    });
+    reboot(home);
+    run("touch go");
+    for job in jobs {
+        assert_eq!(run(&format!("homing wait {job}; homing logs {job}")), "begun\nended in attempt 0");
     }
 }
 

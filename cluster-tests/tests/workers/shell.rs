@@ -42,6 +42,13 @@ impl<'a> Shell<'a> {
         Shell { lab, directory: format!("{}/{name}", User::Worker.home()) }
     }
 
+    /// Uses a directory that survives a reboot of the node, and creates it if necessary.
+    pub(crate) fn on_disk(lab: &'a Lab, name: &str) -> Shell<'a> {
+        let directory = format!("/var/lib/{name}");
+        lab.node(1).run(&["mkdir", "-p", "-m", "777", &directory]).unwrap();
+        Shell { lab, directory }
+    }
+
     pub(crate) fn write(&self, name: &str, text: &str) {
         self.lab.node(1).write_file(&format!("{}/{name}", self.directory), text.as_bytes()).unwrap();
     }

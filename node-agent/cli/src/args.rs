@@ -143,6 +143,9 @@ pub enum Verb {
         /// Also wait until no job or program has its home there, so that the machine can be rebooted
         #[arg(long, conflicts_with = "no_wait")]
         wait: bool,
+        /// Suspend the jobs that have their home there instead of waiting for their end; `undrain` resumes them
+        #[arg(long, requires = "wait")]
+        suspend: bool,
         /// Do not wait until the node has no guest processes
         #[arg(long)]
         no_wait: bool,
@@ -216,7 +219,9 @@ pub enum Verb {
     Kill(KillArgs),
     /// Keep a job's waiting tasks from starting
     Hold(JobListArgs),
-    /// Let a held job's tasks start again
+    /// Hold a job, and save its running tasks at their homes, which frees their cores and memory
+    Suspend(JobListArgs),
+    /// Let a held or suspended job continue
     Resume(JobListArgs),
     /// Cancel jobs: waiting tasks never start, and running ones are terminated
     Cancel(CancelArgs),

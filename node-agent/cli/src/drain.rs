@@ -40,7 +40,15 @@ pub(super) async fn drain_node(
 }
 
 /// Drains a node, and waits until it can be rebooted.
-pub(super) async fn drain_for_reboot(common: &CommonArgs, name: &str, json: bool) -> Result<(), Failure> {
+pub(super) async fn drain_for_reboot(
+    common: &CommonArgs,
+    name: &str,
+    suspends: bool,
+    json: bool,
+) -> Result<(), Failure> {
+    if suspends {
+        request_ack(common, &Request::DrainAndSuspend { node: name.to_owned() }).await?;
+    }
     start_drain(common, name).await?;
     let (view, loses_quorum) = super::reboot::wait_until_rebootable(common, name).await?;
     let report = DrainJson { loses_quorum: Some(loses_quorum), ..drain_json(&view, name) };

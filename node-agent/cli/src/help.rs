@@ -17,8 +17,8 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     (
         "Jobs",
         &[
-            "submit", "jobs", "show", "logs", "attach", "wait", "cancel", "kill", "hold", "resume", "update",
-            "requeue", "rerun", "queue", "slurm",
+            "submit", "jobs", "show", "logs", "attach", "wait", "cancel", "kill", "hold", "suspend",
+            "resume", "update", "requeue", "rerun", "queue", "slurm",
         ],
     ),
     (

@@ -131,8 +131,8 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Move(args) => run_verb(common, movement::migrate(common, &args)),
         Verb::Pin(args) => run_verb(common, movement::set_pinned(common, &args.process, true)),
         Verb::Unpin(args) => run_verb(common, movement::set_pinned(common, &args.process, false)),
-        Verb::Drain { node, wait: true, json, .. } => {
-            run_verb(common, drain::drain_for_reboot(common, &node, json))
+        Verb::Drain { node, wait: true, suspend, json, .. } => {
+            run_verb(common, drain::drain_for_reboot(common, &node, suspend, json))
         }
         Verb::Drain { node, no_wait, json, .. } => {
             run_verb(common, drain::drain_node(common, &node, no_wait, json))
@@ -153,6 +153,7 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Wait { jobs, json } => return run_verb(common, jobs::wait_for_jobs(common, jobs, json)),
         Verb::Kill(args) => run_verb(common, jobs::signal_jobs(common, args)),
         Verb::Hold(args) => run_verb(common, jobs::hold_jobs(common, args)),
+        Verb::Suspend(args) => run_verb(common, jobs::suspend_jobs(common, args)),
         Verb::Resume(args) => run_verb(common, jobs::resume_jobs(common, args)),
         Verb::Cancel(args) => run_verb(common, jobs::cancel_jobs(common, args)),
         Verb::Show { job, json } => run_verb(common, jobs::show_job(common, &job, json)),

@@ -16,6 +16,9 @@ pub struct Drain {
     pub since_unix_s: u64,
     /// Time by which the node should be empty, if the user set one.
     pub deadline_unix_s: Option<u64>,
+    /// Whether the node suspends the tasks whose home it is. This needs storage format 3.
+    #[serde(default, with = "transport::wire::added", skip_serializing_if = "crate::format::is_default")]
+    pub suspends_jobs: bool,
 }
 
 /// A command that starts or stops a drain.

@@ -87,8 +87,11 @@ impl Command {
                 | queue::Command::MoveMemory { .. }
                 | queue::Command::AwaitHome { .. }
                 | queue::Command::Update { .. }
+                | queue::Command::Suspended { .. }
+                | queue::Command::SuspendRefused { .. }
                 | queue::Command::CancelWaiting { .. },
             ) => StorageFormat::V3,
+            Command::Drain(drain::Command::Start { drain, .. }) if drain.suspends_jobs => StorageFormat::V3,
             Command::Queue(queue::Command::Submit(new)) if !is_default(&new.spec.options) => {
                 StorageFormat::V3
             }

@@ -41,7 +41,7 @@ mod tests {
     async fn a_proposal_is_visible_through_every_handle() {
         let handle = spawn(State::default());
         let node = NodeId([1; 32]);
-        let drain = Drain { since_unix_s: 1, deadline_unix_s: None };
+        let drain = Drain { since_unix_s: 1, deadline_unix_s: None, suspends_jobs: false };
         let request = handle.new_proposal_id().await.unwrap();
         for _ in 0..2 {
             let command = Command::Drain(DrainCommand::Start { node, drain: drain.clone() });

@@ -16,7 +16,7 @@ mod wait_reason;
 use cores::cores_together;
 pub use cores::{CommandHash, subtract_running_tasks};
 pub(crate) use memory::{GuestCharge, choose_guest, subtract_at_guest};
-pub use memory::{Place, TaskMemory, find_place};
+pub use memory::{Place, TaskMemory, find_place, find_task_place};
 use reach::Reach;
 pub(crate) use reach::cpu_baseline;
 pub use wait_reason::WaitReason;

@@ -64,11 +64,22 @@ pub(crate) struct OutputWriter {
 impl OutputWriter {
     /// Creates a writer for each of [`Stream::ALL`], for a job that has no output yet.
     pub(crate) fn pair(dir: &Path) -> [OutputWriter; 2] {
-        let [out, err] = TurnWriter::pair();
+        OutputWriter::pair_at(dir, [0; 2], [0; 2])
+    }
+
+    /// Creates writers that continue the output in `dir`.
+    pub(crate) fn continuing_pair(dir: &Path) -> io::Result<[OutputWriter; 2]> {
+        let length = |stream: Stream| Ok::<_, io::Error>(read(dir, stream, u64::MAX)?.offset);
+        let turn_counts = Stream::ALL.map(|stream| turns::read(dir, stream, 0, usize::MAX).len());
+        Ok(OutputWriter::pair_at(dir, [length(Stream::Out)?, length(Stream::Err)?], turn_counts))
+    }
+
+    fn pair_at(dir: &Path, lengths: [u64; 2], turn_counts: [usize; 2]) -> [OutputWriter; 2] {
+        let [out, err] = TurnWriter::pair(lengths, turn_counts);
         [(Stream::Out, out), (Stream::Err, err)].map(|(stream, turns)| OutputWriter {
             dir: dir.to_owned(),
             stream,
-            end_offset: 0,
+            end_offset: lengths[stream as usize],
             file: None,
             turns,
         })
@@ -141,7 +152,7 @@ fn is_disk_nearly_full(file: &File) -> io::Result<bool> {
     Ok(disk.f_bavail < blocks_to_leave_free(disk.f_blocks, disk.f_frsize))
 }
 
-fn blocks_to_leave_free(blocks: u64, block_bytes: u64) -> u64 {
+pub(crate) fn blocks_to_leave_free(blocks: u64, block_bytes: u64) -> u64 {
     (blocks / FREE_DISK_RESERVE_DIVISOR).min(DISK_RESERVE_BYTES_MAX / block_bytes.max(1))
 }
 

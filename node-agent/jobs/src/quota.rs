@@ -1,7 +1,7 @@
 //! Limits the disk space that the [records](crate::record) of each user's jobs use on one node, including their output.
 //!
 //! A user who exceeds the quota loses the oldest data first: the whole record of a finished attempt, or an output file
-//! of one that is still running.
+//! of one that is still running. Checkpoints are never removed for that; a new one must fit in the user's share.
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
@@ -10,8 +10,9 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io, mem};
 
 use cluster::queue::Queue;
+use machine::units::format_mib;
 
-use crate::output::OutputSegment;
+use crate::output::{OutputSegment, blocks_to_leave_free};
 use crate::record::TaskRecord;
 use crate::tree;
 
@@ -36,6 +37,8 @@ struct RecordSize {
 #[derive(Debug, Default)]
 struct UserDiskUsage {
     bytes: u64,
+    /// The size of the checkpoints, which `bytes` omits.
+    checkpoint_bytes: u64,
     finished_records: Vec<(TaskRecord, RecordSize)>,
     running_records: Vec<TaskRecord>,
 }
@@ -59,7 +62,8 @@ impl DiskQuota {
     /// often. It blocks on disk I/O.
     pub fn enforce(&mut self, queue: &Queue, must_scan: bool) {
         let Ok(disk) = rustix::fs::statvfs(&self.records_dir) else { return };
-        let quota_bytes = user_quota_bytes(disk.f_blocks.saturating_mul(disk.f_frsize));
+        let disk_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
+        let quota_bytes = user_quota_bytes(disk_bytes, 0);
         let free_bytes = disk.f_bfree.saturating_mul(disk.f_frsize);
         self.growth_since_scan_bytes +=
             mem::replace(&mut self.free_bytes, free_bytes).saturating_sub(free_bytes);
@@ -68,7 +72,11 @@ impl DiskQuota {
         }
         self.growth_since_scan_bytes = 0;
         let users = self.usage_by_user(queue);
-        for (uid, usage) in users.into_iter().filter(|(_, usage)| usage.bytes > quota_bytes) {
+        for (uid, usage) in users {
+            let quota_bytes = user_quota_bytes(disk_bytes, usage.checkpoint_bytes);
+            if usage.bytes <= quota_bytes {
+                continue;
+            }
             let mib = quota_bytes >> 20;
             tracing::info!(
                 "the jobs of uid {uid} use more than {mib} MiB of disk: removing the oldest output"
@@ -96,9 +104,16 @@ impl DiskQuota {
                 || job.stored_task(task.index).is_some_and(|task| attempt < task.attempt);
             let cached = cache.get(record.dir()).copied();
             let is_finished = cached.is_some() || (is_over && has_no_process(&record));
+            if is_finished && cached.is_none() {
+                // The queue ends a suspended task without its home.
+                record.remove_checkpoint();
+            }
             let size = cached.unwrap_or_else(|| measure_record(record.dir()));
+            let checkpoint_bytes =
+                (!is_finished).then(|| record.checkpoint_usage()).flatten().map_or(0, |(_, bytes)| bytes);
             let usage = users.entry(job.owner.uid).or_default();
-            usage.bytes += size.bytes;
+            usage.bytes += size.bytes.saturating_sub(checkpoint_bytes);
+            usage.checkpoint_bytes += checkpoint_bytes;
             if is_finished {
                 self.finished_sizes.insert(record.dir().to_owned(), size);
                 usage.finished_records.push((record, size));
@@ -162,9 +177,38 @@ fn measure_record(dir: &Path) -> RecordSize {
     })
 }
 
-/// Returns the disk space that each user's job records and output may use on a disk of this size.
-fn user_quota_bytes(disk_bytes: u64) -> u64 {
-    (disk_bytes / 10).clamp(USER_QUOTA_BYTES_MIN, USER_QUOTA_BYTES_MAX)
+/// Checks that the checkpoint of `record`, which belongs to user `uid`, may have this size.
+pub(crate) fn check_checkpoint_size(record: &TaskRecord, uid: u32, bytes: u64) -> io::Result<()> {
+    let (disk, dir) = (rustix::fs::statvfs(record.dir())?, record.dir().parent().unwrap_or(Path::new("/")));
+    let others =
+        TaskRecord::list(dir).into_iter().filter(|(_, other)| other != record && !other.is_empty_marker());
+    let others = others.filter_map(|(_, other)| other.checkpoint_usage()).filter(|(owner, _)| *owner == uid);
+    let share = user_share_bytes(disk.f_blocks.saturating_mul(disk.f_frsize));
+    let in_share = share.saturating_sub(others.map(|(_, bytes)| bytes).sum());
+    let free_blocks = disk.f_bavail.saturating_sub(blocks_to_leave_free(disk.f_blocks, disk.f_frsize));
+    let on_disk =
+        free_blocks.saturating_mul(disk.f_frsize) + record.checkpoint_usage().map_or(0, |(_, own)| own);
+    let (left, place) =
+        if in_share < on_disk { (in_share, "in its user's share of") } else { (on_disk, "on") };
+    if bytes <= left {
+        return Ok(());
+    }
+    let (needed, left) = (format_mib(bytes), format_mib(left));
+    Err(io::Error::other(format!(
+        "its checkpoint needs {needed}, and {left} are left {place} its home's disk"
+    )))
+}
+
+/// Returns the disk space that all of one user's jobs may use on a disk of this size.
+fn user_share_bytes(disk_bytes: u64) -> u64 {
+    (disk_bytes / 10).max(USER_QUOTA_BYTES_MIN)
+}
+
+/// Returns the part of that share which is left for records and output.
+fn user_quota_bytes(disk_bytes: u64, checkpoint_bytes: u64) -> u64 {
+    user_share_bytes(disk_bytes)
+        .saturating_sub(checkpoint_bytes)
+        .clamp(USER_QUOTA_BYTES_MIN, USER_QUOTA_BYTES_MAX)
 }
 
 /// Lower bound on a user's disk quota for job records and output. It holds all the output that is kept for one task.
@@ -185,14 +229,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn checkpoints_leave_less_of_a_share_for_output() {
+        let quota_gib = |checkpoint_gib: u64| user_quota_bytes(100 << 30, checkpoint_gib << 30) >> 30;
+        assert_eq!([0, 6, 7, 10].map(quota_gib), [4, 4, 3, 0]);
+    }
+
+    #[test]
     fn a_share_is_a_tenth_of_the_disk_from_100_mib_to_4_gib() {
         let (least, most) = (100 << 20, 4 << 30);
         assert_eq!(
-            [least - 1, least, least + 1].map(|tenth| user_quota_bytes(10 * tenth)),
+            [least - 1, least, least + 1].map(|tenth| user_quota_bytes(10 * tenth, 0)),
             [least, least, least + 1]
         );
         assert_eq!(
-            [most - 1, most, most + 1].map(|tenth| user_quota_bytes(10 * tenth)),
+            [most - 1, most, most + 1].map(|tenth| user_quota_bytes(10 * tenth, 0)),
             [most - 1, most, most]
         );
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::queue::{AttemptEnd, AttemptUsage, Command, Job, MemoryPlace, Task, TaskId};
+use cluster::queue::{AttemptEnd, AttemptUsage, Command, Job, MemoryPlace, SuspendCause, Task, TaskId};
 use cluster::{ClusterHandle, ProposeError, Refused, StorageFormat};
 use machine::accounts::NoAnswer;
 use machine::clock::unix_ms;
@@ -24,6 +24,7 @@ use crate::step::{AttemptAction, DesiredState, next_action};
 use crate::{owner, propose, tree};
 
 mod claim;
+mod suspension;
 
 pub use claim::ClaimRequest;
 
@@ -39,6 +40,8 @@ pub struct AttemptReconciler {
     pub attempt: u32,
     /// The state that the queue wants; `None` if this node has yet to claim the task.
     pub desired_state: Option<DesiredState>,
+    /// Why the attempt is to be suspended, if it is.
+    pub suspend_cause: Option<SuspendCause>,
     /// Where a claim reserves the task's memory, if the queue is to check that.
     pub memory_place: Option<MemoryPlace>,
     /// The attempt's on-disk record.
@@ -138,13 +141,14 @@ impl AttemptReconciler {
         let (task, attempt, node) = (self.task, self.attempt, self.node);
         loop {
             let state = self.inspect_record().await?;
+            self.pass_suspend_request(&state, desired).await?;
             self.report_stored_script().await?;
             self.pass_time_limit(&state).await?;
             let program = match &state {
                 RecordState::ParentAlive(started) => started.clone(),
                 _ => None,
             };
-            match (next_action(desired, state.phase()), program) {
+            match (next_action(desired, state.phase(self.reported_suspensions())), program) {
                 (AttemptAction::Start, _) => {
                     self.pass_devices().await?;
                     self.pass_guest_reservation().await?;
@@ -163,6 +167,11 @@ impl AttemptReconciler {
                 (AttemptAction::Unclaim, _) => {
                     self.unclaim_task().await?;
                     return Ok(None);
+                }
+                (AttemptAction::ReportSuspension, _) => {
+                    if self.report_suspension(state).await? {
+                        return Ok(None);
+                    }
                 }
                 (AttemptAction::ReportStart, Some(started)) => {
                     self.propose_update(Command::Started { task, attempt, node, pid: started.pid }).await?;
@@ -336,7 +345,12 @@ impl AttemptReconciler {
 
     /// Kills any remaining processes and records the result, for an attempt that no parent process supervises.
     async fn record_end(&self, state: RecordState, end: AttemptEnd) -> Result<(), ReconcileError> {
+        let mut status = FinalStatus::from_end(end);
         let (started, lock) = match state {
+            RecordState::Suspended(suspended, lock) => {
+                status = suspended.ended(status.end);
+                (None, lock)
+            }
             RecordState::NoParent(started, lock) => (started, lock),
             RecordState::Interrupted(lock) | RecordState::Prefetched(lock) => (None, lock),
             // If a parent holds the lock, it records the result itself.
@@ -345,7 +359,6 @@ impl AttemptReconciler {
         if let Some(started) = &started {
             tree::kill_after(started, Duration::ZERO).await;
         }
-        let status = FinalStatus::from_end(end);
         self.access_record("record its result", move |record| record.write_status(&lock, &status)).await
     }
 

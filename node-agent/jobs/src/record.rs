@@ -12,6 +12,10 @@
 //! | `stored-script` | the parent, if the [stored script](super::script) runs | nothing |
 //! | `unwanted` | the agent, before it kills the program | a request to kill all processes; empty, or the result to record |
 //! | `time-limit` | the agent, if the job is changed | the new time limit |
+//! | `suspend` | the agent | a request to suspend the program, with its cause |
+//! | `not-suspended` | the parent | why it has refused that request |
+//! | `checkpoint` | the parent | the saved program |
+//! | `suspended` | the parent, while the checkpoint is valid | the times and usage so far |
 //! | `status` | the parent; the agent for a dead parent | the result |
 //! | `stdout.N`, `stderr.N` | the parent | [output](super::output) |
 //! | `stdout.turns`, `stderr.turns` | the parent | the [order](super::output) of the two streams |
@@ -44,8 +48,10 @@ use crate::step::RecordPhase;
 use crate::usage::HomeUsage;
 
 mod started;
+mod suspension;
 
 pub use started::StartedProcess;
+pub use suspension::SuspendedAttempt;
 
 /// A task record: the directory at a task's home that holds the state and output of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +96,8 @@ pub enum RecordState {
     /// No parent process supervises the attempt, and none can start while this lock is held. Includes the program's
     /// identity if one was started.
     NoParent(Option<StartedProcess>, RecordLock),
+    /// The attempt is saved in a checkpoint. Only the holder of this lock can have it resumed.
+    Suspended(SuspendedAttempt, RecordLock),
     /// The attempt was prefetched and has not been started. Only the holder of this lock can have it started.
     Prefetched(RecordLock),
     /// The record is from an earlier boot, and may have lost the fact that the program was started.
@@ -98,9 +106,13 @@ pub enum RecordState {
 
 impl RecordState {
     /// Returns the state without the process identity and the lock, as input for [`crate::step::next_action`].
+    /// `reported_suspensions` is the number that the queue knows of.
     #[must_use]
-    pub fn phase(&self) -> RecordPhase {
+    pub fn phase(&self, reported_suspensions: u32) -> RecordPhase {
         match self {
+            RecordState::Suspended(suspended, _) => {
+                RecordPhase::Suspended { is_reported: suspended.number <= reported_suspensions }
+            }
             RecordState::Absent => RecordPhase::Missing,
             RecordState::Ended(status) => RecordPhase::Ended(status.end.clone()),
             RecordState::ParentAlive(None) => RecordPhase::Starting,
@@ -261,11 +273,16 @@ impl TaskRecord {
             return Ok(RecordState::Ended(status));
         }
         let Some(lock) = self.lock()? else {
-            return Ok(RecordState::ParentAlive(self.read_started_process()?));
+            // The parent records a resumed program before it withdraws the suspension.
+            let started = if self.suspended()?.is_none() { self.read_started_process()? } else { None };
+            return Ok(RecordState::ParentAlive(started));
         };
         // The parent may have exited since the first check.
         if let Some(status) = self.status()? {
             return Ok(RecordState::Ended(status));
+        }
+        if let Some(suspended) = self.suspended()? {
+            return Ok(RecordState::Suspended(suspended, lock));
         }
         if let Some(started) = self.read_started_process()? {
             return Ok(RecordState::NoParent(Some(started), lock));
@@ -397,7 +414,9 @@ impl TaskRecord {
     /// # Errors
     /// Fails if the file cannot be written.
     pub(crate) fn write_status(&self, _lock: &RecordLock, status: &FinalStatus) -> io::Result<()> {
-        self.write_json(STATUS_FILE, status)
+        self.write_json(STATUS_FILE, status)?;
+        self.remove_checkpoint();
+        Ok(())
     }
 
     /// Notifies the job's parent process that the program and all its descendants are being terminated.
@@ -448,12 +467,16 @@ impl TaskRecord {
     /// Writes `value` into the preallocated temporary file and renames that to `name`, so that the file is either
     /// complete or absent, even if this process dies.
     fn write_json<T: Serialize>(&self, name: &str, value: &T) -> io::Result<()> {
+        fs::rename(self.write_temporary(name, value)?, self.dir.join(name))
+    }
+
+    /// Writes the temporary file of `name`, and returns its path.
+    fn write_temporary<T: Serialize>(&self, name: &str, value: &T) -> io::Result<PathBuf> {
         let mut text = serde_json::to_vec(value)?;
         text.resize(text.len().max(PREALLOCATED_BYTES), b' ');
         let new = self.dir.join(name).with_extension(TEMP_EXTENSION);
         let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&new)?;
-        file.write_all(&text)?;
-        fs::rename(&new, self.dir.join(name))
+        file.write_all(&text).map(|()| new)
     }
 }
 

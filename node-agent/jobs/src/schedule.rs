@@ -14,6 +14,7 @@ use crate::capacity::{self, GuestCharge, NodeCapacity, Place, TASKS_PER_HOME_MAX
 
 mod backfill;
 mod order;
+mod preempt;
 #[cfg(test)]
 mod tests;
 
@@ -47,6 +48,8 @@ pub struct Plan<'a> {
     pub starts: Vec<Start<'a>>,
     /// The jobs that have further tasks to start, in the order of the queue, each with the reason why it waits.
     pub delays: Vec<(u64, Delay)>,
+    /// The running tasks to suspend, each with the job that needs its place.
+    pub preemptions: Vec<(TaskId, u64)>,
 }
 
 /// A task that should start now.
@@ -85,6 +88,8 @@ pub enum Delay {
     CorelessBehind(u64),
     /// The task reserves no core, and its home keeps its last places for users who run few such tasks.
     LastPlaces,
+    /// The job is preemptible, and tasks are being suspended for the job with this number.
+    YieldsTo(u64),
 }
 
 /// A task that runs, or that this pass has decided to start.
@@ -94,6 +99,7 @@ struct ActiveTask<'a> {
     job: &'a Job,
     home: NodeId,
     away: Option<GuestCharge>,
+    /// The start, moved by the time for which the task was suspended.
     since_unix_ms: u64,
 }
 
@@ -164,28 +170,23 @@ impl<'a> Snapshot<'a> {
             return plan;
         }
         let active = self.active_tasks();
-        let mut line = Line::new(self, ready, &active);
         let nodes = subtract_tasks(self.idle_nodes.clone(), active.clone());
         let mut pass =
             Pass { snapshot: self, nodes, active, backfill: Backfill::default(), waits_for_cores: None };
-        let mut own_starts = 0;
-        while own_starts < own_starts_max
-            && let Some(candidate) = line.next_candidate()
-        {
-            let Candidate { job, task, attempt, .. } = candidate;
-            match pass.admit(&candidate) {
-                Ok(place @ Place { home, .. }) => {
-                    plan.starts.push(Start {
-                        job,
-                        task,
-                        attempt,
-                        home,
-                        memory: pass.memory_place(job, place),
-                    });
-                    own_starts += usize::from(home == self.me);
-                    line.on_started(job);
-                }
-                Err(delay) => line.on_delayed(job, |id| plan.delays.push((id, delay))),
+        let mut own_starts_left = own_starts_max;
+        // A preemptible job comes after all jobs of higher priority, whatever the usage of their users.
+        while let Some(top) = ready.iter().map(|(job, _)| job.spec.priority).max() {
+            let round;
+            (round, ready) = ready
+                .into_iter()
+                .partition(|(job, _)| job.spec.priority == top || !job.spec.options.is_preemptible);
+            let blocked = pass.start_tasks(round, &mut plan, &mut own_starts_left);
+            if plan.preemptions.is_empty()
+                && let Some((job, victims)) = preempt::choose_victims(self, &pass.active, blocked)
+            {
+                plan.preemptions.extend(victims.into_iter().map(|victim| (victim, job.id)));
+                let yielding = ready.extract_if(.., |(other, _)| other.spec.priority < job.spec.priority);
+                plan.delays.extend(yielding.map(|(other, _)| (other.id, Delay::YieldsTo(job.id))));
             }
         }
         plan
@@ -203,7 +204,7 @@ impl<'a> Snapshot<'a> {
                     guest: away.occupied_node(),
                     keeps_home_free: away.home_wait.is_some(),
                 }),
-                since_unix_ms: at_unix_ms,
+                since_unix_ms: at_unix_ms.saturating_sub(task.earlier_run_ms()),
             })
         });
         let claiming = self.uncommitted_claims().map(|(id, job)| ActiveTask {
@@ -239,6 +240,39 @@ struct Pass<'s, 'a> {
 }
 
 impl<'a> Pass<'_, 'a> {
+    /// Adds the tasks of the `ready` jobs to the plan. Returns the tasks that wait for capacity, in order.
+    fn start_tasks(
+        &mut self,
+        ready: Vec<(&'a Arc<Job>, u32)>,
+        plan: &mut Plan<'a>,
+        own_starts_left: &mut usize,
+    ) -> Vec<Candidate<'a>> {
+        let (mut line, mut blocked) = (Line::new(self.snapshot, ready, &self.active), Vec::new());
+        while *own_starts_left > 0
+            && let Some(candidate) = line.next_candidate()
+        {
+            let Candidate { job, task, attempt, .. } = candidate;
+            match self.admit(&candidate) {
+                Ok(place @ Place { home, .. }) => {
+                    plan.starts.push(Start {
+                        job,
+                        task,
+                        attempt,
+                        home,
+                        memory: self.memory_place(job, place),
+                    });
+                    *own_starts_left -= usize::from(home == self.snapshot.me);
+                    line.on_started(job);
+                }
+                Err(delay) => {
+                    blocked.extend((delay == Delay::NoCapacity).then_some(candidate));
+                    line.on_delayed(&candidate, |id| plan.delays.push((id, delay)));
+                }
+            }
+        }
+        blocked
+    }
+
     /// Reserves capacity for a task and returns its place, if it may start.
     fn admit(&mut self, candidate: &Candidate<'a>) -> Result<Place, Delay> {
         let job: &'a Job = candidate.job;
@@ -246,7 +280,9 @@ impl<'a> Pass<'_, 'a> {
         if let Some((kind, cap)) = queue.settings().exceeded_cap(uid, candidate.load, spec) {
             return Err(Delay::Cap(kind, cap));
         }
-        let Ok(place @ Place { home, guest }) = capacity::find_place(queue, job, &self.nodes) else {
+        let Ok(place @ Place { home, guest }) =
+            capacity::find_task_place(queue, job, candidate.suspended_at, &self.nodes)
+        else {
             self.backfill.on_blocked(job);
             if self.waits_for_cores.is_none() && capacity::waits_for_cores(spec, &self.nodes) {
                 self.waits_for_cores = Some(job);
@@ -299,6 +335,22 @@ fn charge_at(guest: NodeId) -> GuestCharge {
 
 fn has_free_core(node: &NodeCapacity) -> bool {
     node.is_reachable && !node.is_drained && !node.resources.refuses_guests && node.cores_free > 0
+}
+
+/// Returns the capacities that the nodes would have if the `gone` tasks had freed their memory, and `remaining` ran.
+fn capacities_without(
+    snapshot: &Snapshot<'_>,
+    gone: &[ActiveTask<'_>],
+    remaining: Vec<ActiveTask<'_>>,
+) -> Vec<NodeCapacity> {
+    let mut nodes = snapshot.idle_nodes.clone();
+    for task in gone {
+        if let Some(node) = nodes.iter_mut().find(|node| Some(node.id) == task.memory_node()) {
+            let used = &mut node.resources.memory_used_bytes;
+            *used = used.saturating_sub(task.job.spec.memory_bytes);
+        }
+    }
+    subtract_tasks(nodes, remaining)
 }
 
 /// Subtracts tasks from idle nodes. The packing depends on their order, so it is the same however they were collected.

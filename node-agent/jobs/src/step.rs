@@ -12,6 +12,8 @@
 //! 3. A result is recorded before it is reported. So the same result is reported again until the queue has it.
 //! 4. A [prefetched](crate::prefetch) task is started only by passing on a lock that the agent has held since before
 //!    the claim. So if its lock is free and it has not started, it never will under this claim, and can be given back.
+//! 5. A record says "suspended", durably, only from the death of all processes until just before they run again. So a
+//!    checkpoint is restored at most once, and never beside its original.
 
 use cluster::queue::{AttemptEnd, Task, TaskState};
 
@@ -42,6 +44,11 @@ pub enum RecordPhase {
     Running,
     /// The job's parent has died after it started the program, or may have started it before a reboot.
     ParentDied,
+    /// The attempt is saved in a checkpoint, and has no process.
+    Suspended {
+        /// Whether the queue knows of this suspension, so that the task has been claimed again since.
+        is_reported: bool,
+    },
     /// The attempt has ended.
     Ended(AttemptEnd),
 }
@@ -49,12 +56,14 @@ pub enum RecordPhase {
 /// The next action for an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AttemptAction {
-    /// Start the job's parent process, which starts the program.
+    /// Start the job's parent process, which starts or resumes the program.
     Start,
     /// Give the task back to the job queue.
     Unclaim,
     /// Report the program's PID to the job queue.
     ReportStart,
+    /// Report the suspension to the job queue.
+    ReportSuspension,
     /// Terminate the program. Its parent will record the result.
     Stop,
     /// Make sure that no process of the attempt is running, and record this result.
@@ -90,7 +99,16 @@ pub fn next_action(desired: DesiredState, phase: RecordPhase) -> AttemptAction {
             AttemptAction::RecordEnd(AttemptEnd::Cancelled { reason: "before it was started".into() })
         }
         (DesiredState::Cancelled, RecordPhase::Running) => AttemptAction::Stop,
-        (DesiredState::Running { .. }, RecordPhase::NotStarted) => AttemptAction::Start,
+        (DesiredState::Cancelled, RecordPhase::Suspended { .. }) => {
+            AttemptAction::RecordEnd(AttemptEnd::Signal(libc::SIGKILL))
+        }
+        (DesiredState::Running { .. }, RecordPhase::Suspended { is_reported: false }) => {
+            AttemptAction::ReportSuspension
+        }
+        (
+            DesiredState::Running { .. },
+            RecordPhase::NotStarted | RecordPhase::Suspended { is_reported: true },
+        ) => AttemptAction::Start,
         (DesiredState::Running { .. }, RecordPhase::Prefetched) => AttemptAction::Unclaim,
         (DesiredState::Running { is_pid_reported: false }, RecordPhase::Running) => {
             AttemptAction::ReportStart

@@ -44,6 +44,16 @@ impl HomeUsage {
         }
     }
 
+    /// Adds the usage of the same attempt before its suspension.
+    pub(crate) fn continuing(self, earlier: HomeUsage) -> HomeUsage {
+        HomeUsage {
+            started_unix_ms: earlier.started_unix_ms,
+            ended_unix_ms: self.ended_unix_ms,
+            cpu_ms: self.cpu_ms.saturating_add(earlier.cpu_ms),
+            peak_memory_bytes: self.peak_memory_bytes.max(earlier.peak_memory_bytes),
+        }
+    }
+
     /// Adds these figures to those that the agent has collected from its samples and from guests.
     #[must_use]
     pub fn added_to(&self, sampled: AttemptUsage) -> AttemptUsage {

@@ -260,6 +260,11 @@ pub enum Request {
         /// The caller's stderr, to which losses are reported.
         stderr: Option<FileId>,
     },
+    /// Drains a node, which also suspends the tasks whose home it is. Reply: `Ack`.
+    DrainAndSuspend {
+        /// Name of the node.
+        node: String,
+    },
 }
 
 impl Request {

@@ -83,11 +83,14 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
             | JobRequest::Capacity
             | JobRequest::Update { .. }
             | JobRequest::Requeue { .. }
+            | JobRequest::Suspend { .. }
             | JobRequest::CancelWaiting { .. }
             | JobRequest::KillPart { .. },
         ) => StorageFormat::V3,
         Request::UsageReport(_) | Request::Metrics | Request::ViewPage(_) => StorageFormat::V2,
-        Request::UsableCores | Request::RunReport { .. } => StorageFormat::V3,
+        Request::UsableCores | Request::RunReport { .. } | Request::DrainAndSuspend { .. } => {
+            StorageFormat::V3
+        }
         Request::StartCheckpointHelper { .. }
         | Request::HoldAtHome { .. }
         | Request::RegisterRestored { .. } => StorageFormat::V3,

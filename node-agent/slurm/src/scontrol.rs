@@ -31,7 +31,13 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failur
         ["show", "config"] => show_config(agent).await,
         ["show", "job" | "jobs" | "jobid", ids @ ..] => show_jobs(agent, ids, is_one_line).await,
         ["hold" | "uhold", ids @ ..] => for_each(agent, ids, |job| JobRequest::Hold { job }).await,
-        ["release", ids @ ..] => for_each(agent, ids, |job| JobRequest::Resume { job }).await,
+        ["suspend", ids @ ..] => {
+            for job in job_names(ids)? {
+                agent.suspend(&job).await?;
+            }
+            Ok(())
+        }
+        ["release" | "resume", ids @ ..] => for_each(agent, ids, |job| JobRequest::Resume { job }).await,
         ["requeue", ids @ ..] => {
             outlast_own_job();
             for_each(agent, ids, |job| JobRequest::Requeue { job }).await
@@ -52,11 +58,17 @@ async fn for_each(
     ids: &[&str],
     request: fn(String) -> JobRequest,
 ) -> Result<(), Failure> {
-    for (job, index) in parse_job_ids(&ids.join(",")).ok_or_else(|| refusal(INVALID_JOB))? {
-        let id = index.map_or_else(|| job.to_string(), |index| format!("{job}_{index}"));
-        agent.request_once(&request(id)).await?;
+    for job in job_names(ids)? {
+        agent.request_once(&request(job)).await?;
     }
     Ok(())
+}
+
+fn job_names(ids: &[&str]) -> Result<Vec<String>, Failure> {
+    let ids = parse_job_ids(&ids.join(",")).ok_or_else(|| refusal(INVALID_JOB))?.into_iter();
+    Ok(ids
+        .map(|(job, index)| index.map_or_else(|| job.to_string(), |index| format!("{job}_{index}")))
+        .collect())
 }
 
 /// Splits `NAME=VALUE`, and converts the name to lower case.
@@ -185,5 +197,6 @@ fn describe(task: &TaskDetails, separators: &[char]) -> Vec<String> {
 
 const OPTIONS: OptionTable = "all:a clusters:M= details:d local oneliner:o quiet:Q";
 
-const COMMANDS: &str = "show job, show config, show hostnames, hold, release, requeue and update";
+const COMMANDS: &str =
+    "show job, show config, show hostnames, hold, release, suspend, resume, requeue and update";
 const INVALID_JOB: &str = "Invalid job id specified";

@@ -25,6 +25,7 @@ pub(crate) const STATES: [State; 24] = [
     ("OUT_OF_MEMORY", "OOM"),
     ("CANCELLED", "CA"),
     ("NODE_FAIL", "NF"),
+    ("SUSPENDED", "S"),
     ("BOOT_FAIL", "BF"),
     ("CONFIGURING", "CF"),
     ("DEADLINE", "DL"),
@@ -39,19 +40,30 @@ pub(crate) const STATES: [State; 24] = [
     ("SPECIAL_EXIT", "SE"),
     ("STAGE_OUT", "SO"),
     ("STOPPED", "ST"),
-    ("SUSPENDED", "S"),
 ];
 
 pub(crate) fn state(task: &TaskDetails) -> State {
     use DetailedState::{
         Cancelled, Deferred, Dependent, Done, Failed, Held, HeldByRoot, Lost, OutOfMemory, Queued, Running,
-        Stopping, Throttled, TimeLimit,
+        Stopping, Suspended, Throttled, TimeLimit,
     };
-    let [pending, running, completing, completed, failed, timeout, out_of_memory, cancelled, node_fail, ..] =
-        STATES;
+    let [
+        pending,
+        running,
+        completing,
+        completed,
+        failed,
+        timeout,
+        out_of_memory,
+        cancelled,
+        node_fail,
+        suspended,
+        ..,
+    ] = STATES;
     match task.state {
         Queued | Held | HeldByRoot | Dependent | Deferred | Throttled => pending,
         Running => running,
+        Suspended => suspended,
         Stopping => completing,
         Done => completed,
         Failed => failed,
@@ -76,9 +88,11 @@ pub(crate) fn reason(task: &TaskDetails) -> &'static str {
         DetailedState::TimeLimit => "TimeLimit",
         DetailedState::OutOfMemory => "OutOfMemory",
         DetailedState::Lost => "NodeDown",
-        DetailedState::Running | DetailedState::Stopping | DetailedState::Done | DetailedState::Cancelled => {
-            "None"
-        }
+        DetailedState::Running
+        | DetailedState::Suspended
+        | DetailedState::Stopping
+        | DetailedState::Done
+        | DetailedState::Cancelled => "None",
     }
 }
 
@@ -103,11 +117,13 @@ pub(crate) fn partition(task: &TaskDetails) -> &str {
 pub(crate) fn elapsed_ms(task: &TaskDetails) -> u64 {
     task.started_unix_ms
         .map_or(0, |started| task.ended_unix_ms.unwrap_or_else(unix_ms).saturating_sub(started))
+        .saturating_sub(task.suspended_ms)
 }
 
 /// Returns the time of the end or, for a running task, of its limit.
 pub(crate) fn expected_end_unix_ms(task: &TaskDetails) -> Option<u64> {
-    task.ended_unix_ms.or_else(|| task.started_unix_ms?.checked_add(task.time_limit_ms?))
+    task.ended_unix_ms
+        .or_else(|| task.started_unix_ms?.checked_add(task.time_limit_ms?)?.checked_add(task.suspended_ms))
 }
 
 /// Returns `STATUS:SIGNAL`.

@@ -31,7 +31,7 @@ impl Jobs {
             let rank = match task.state.as_str() {
                 _ if has_failed(task) => 0,
                 "starting" | "running" => 1,
-                "waiting" | "held" => 2,
+                "waiting" | "held" | "suspended" => 2,
                 _ => 3,
             };
             (rank, task.id.rsplit('_').next().and_then(|index| index.parse::<u32>().ok()))
@@ -59,7 +59,7 @@ pub(crate) fn job_number(id: &str) -> &str {
 }
 
 pub(crate) fn has_ended(row: &JobRow) -> bool {
-    !matches!(row.state.as_str(), "waiting" | "held" | "starting" | "running")
+    !matches!(row.state.as_str(), "waiting" | "held" | "suspended" | "starting" | "running")
 }
 
 pub(crate) fn has_failed(row: &JobRow) -> bool {

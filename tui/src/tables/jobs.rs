@@ -71,7 +71,8 @@ pub(super) static JOBS: TableSpec = TableSpec {
         ),
         Column::number("RAN", 4, "time since its start, or from start to end", |data, index| {
             let job = data.jobs.row(index);
-            match (job.started_unix_ms, job.ended_unix_ms) {
+            match (job.started_unix_ms.map(|start| start.saturating_add(job.suspended_ms)), job.ended_unix_ms)
+            {
                 (Some(start), Some(end)) => Value::Milliseconds(end.saturating_sub(start)),
                 (Some(start), None) => Value::ElapsedMs(data.ms_since(start)),
                 (None, _) => Value::None,
@@ -112,7 +113,7 @@ pub(crate) fn job_state(job: &JobRow) -> Text {
     match job.state.as_str() {
         state if has_failed(job) => Text::new(state.to_uppercase(), Tone::Bad),
         state @ ("starting" | "running") => Text::new(state, Tone::Good),
-        state @ ("waiting" | "held") => Text::new(state, Tone::Warning),
+        state @ ("waiting" | "held" | "suspended") => Text::new(state, Tone::Warning),
         state => Text::new(state, Tone::Dim),
     }
 }
@@ -123,6 +124,7 @@ fn state_words(job: &JobRow) -> &str {
         state if !has_failures(job) => state,
         "waiting" => "waiting failed",
         "held" => "held failed",
+        "suspended" => "suspended failed",
         "starting" => "starting failed",
         "running" => "running failed",
         "lost" => "lost failed",

@@ -96,6 +96,7 @@ impl LeaveCheck<'_> {
     fn active_tasks_at(&self, node: NodeId) -> usize {
         let running = self.cluster_state.queue.running_tasks();
         running.filter(|(_, _, task)| task.state.node() == Some(node)).count()
+            + self.cluster_state.queue.tasks_suspended_at(node).count()
     }
 
     fn is_ca_rotating(&self) -> bool {

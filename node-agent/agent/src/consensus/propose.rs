@@ -51,13 +51,23 @@ pub(crate) async fn revoke(
     remove_node(handle, id, &summary).await
 }
 
-/// Starts or ends the drain of a node.
-pub(crate) async fn drain(handle: &ClusterHandle, name: &str, draining: bool) -> Result<Response, Failure> {
+/// Starts or ends the drain of a node. A node that suspends its tasks keeps doing so until the drain ends.
+pub(crate) async fn drain(
+    handle: &ClusterHandle,
+    name: &str,
+    draining: bool,
+    suspends: bool,
+) -> Result<Response, Failure> {
     let summary = format!("cannot {} {name}", if draining { "drain" } else { "undrain" });
     let node = node_id_by_name(handle, name, &summary)?;
     let since_unix_s = unix_ms() / 1000;
+    let suspends_jobs =
+        suspends || handle.state().borrow().drains.get(node).is_some_and(|drain| drain.suspends_jobs);
     let command = match draining {
-        true => drain::Command::Start { node, drain: Drain { since_unix_s, deadline_unix_s: None } },
+        true => drain::Command::Start {
+            node,
+            drain: Drain { since_unix_s, deadline_unix_s: None, suspends_jobs },
+        },
         false => drain::Command::Stop { node },
     };
     handle.propose(Command::Drain(command)).await.map_err(|error| proposal_failure(&summary, &error))?;
@@ -69,7 +79,11 @@ pub(crate) fn node_work(handle: &ClusterHandle, peers: &Peers, name: &str) -> Re
     let node = node_id_by_name(handle, name, &format!("cannot determine whether {name} is idle"))?;
     let state = handle.state().borrow().clone();
     let running = || state.queue.running_tasks().filter(|(_, _, task)| task.state.node() == Some(node));
-    let tasks = running().take(LISTED_TASKS_MAX).map(|(id, job, _)| job.task_label(id.index)).collect();
+    let tasks = running().take(LISTED_TASKS_MAX).map(|(id, job, task)| {
+        job.task_label(id.index)
+            + task.suspend_refusal().map_or("", |_| " (cannot be suspended; see homing jobs)")
+    });
+    let tasks = tasks.collect();
     let (is_drained, task_count) = (state.drains.get(node).is_some(), running().count());
     let reported_processes = peers.report(node).map_or(0, |report| report.processes.len());
     Ok(Response::NodeWork(NodeWork { is_drained, task_count, tasks, reported_processes }))

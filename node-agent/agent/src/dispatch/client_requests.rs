@@ -163,13 +163,8 @@ impl Agent {
                 self.consensus.leave_cluster(reply, &self.node, &self.events);
                 return Ok(());
             }
-            Request::Drain { node, drains } => {
-                caller.require_root("cannot drain or undrain a node")?;
-                let handle = self.consensus.participant.handle().clone();
-                let action = format!("has {} {node}", if drains { "drained" } else { "undrained" });
-                let reply = crate::event::log_success(reply, &self.events, caller, action);
-                return reply_later(reply, async move { consensus::drain(&handle, &node, drains).await });
-            }
+            Request::Drain { node, drains } => return self.set_drained(caller, node, (drains, false), reply),
+            Request::DrainAndSuspend { node } => return self.set_drained(caller, node, (true, true), reply),
             Request::Reclaim => {
                 if !self.node.owner_uids.contains(&caller.uid) {
                     let advice =
@@ -233,6 +228,20 @@ impl Agent {
         };
         send_response(&reply, response);
         Ok(())
+    }
+
+    fn set_drained(
+        &self,
+        caller: Caller,
+        node: String,
+        (drains, suspends): (bool, bool),
+        reply: ReplySender,
+    ) -> Result<(), Failure> {
+        caller.require_root("cannot drain or undrain a node")?;
+        let handle = self.consensus.participant.handle().clone();
+        let action = format!("has {} {node}", if drains { "drained" } else { "undrained" });
+        let reply = crate::event::log_success(reply, &self.events, caller, action);
+        reply_later(reply, async move { consensus::drain(&handle, &node, drains, suspends).await })
     }
 
     /// Forwards a local caller's request to the named node. If it returns an error, no reply has been sent.

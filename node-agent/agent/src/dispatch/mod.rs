@@ -61,7 +61,7 @@ impl Agent {
                 Event::MachineShutdown if evacuation.is_none() => {
                     let text = format!("{} is shutting down", self.node.me.name);
                     self.log.record_notices([(EventLevel::Info, text)]);
-                    self.jobs.is_shutting_down = true;
+                    self.jobs.begin_shutdown();
                     self.with_balancer(Balancer::close_for_shutdown);
                     evacuation = Some(Evacuation::start());
                 }
@@ -70,7 +70,10 @@ impl Agent {
                 }
                 event => self.handle(event),
             }
-            if evacuation.as_mut().is_some_and(|wait| wait.has_ended(&self.programs, &mut self.log)) {
+            if evacuation
+                .as_mut()
+                .is_some_and(|wait| wait.has_ended(&self.programs, &self.jobs, &mut self.log))
+            {
                 break;
             }
             if self.peers.has_queued_identity_checks() {
@@ -234,7 +237,7 @@ impl Agent {
             self.reporter.build_report(&mut self.programs, &self.moves, closed, disk_fails, events);
         self.balancer.apply_capacity_limits(&mut report.sample);
         report.sample.is_balancing_off = !self.balancer.is_enabled();
-        report.sample.abilities = self.programs.abilities(self.jobs.is_shutting_down);
+        report.sample.abilities = self.programs.abilities(self.jobs.is_shutting_down());
         report::estimate_call_waits(&mut report.processes, &self.peers);
         self.reporter.load_history.push(report.sample.cpu_percent);
         self.reporter.report = report;

@@ -20,6 +20,7 @@ impl Jobs {
         Some(match request {
             JobRequest::Hold { job } => format!("has held job {}", label(job)?),
             JobRequest::Resume { job } => format!("has resumed job {}", label(job)?),
+            JobRequest::Suspend { job, is_repeated: false } => format!("has suspended job {}", label(job)?),
             JobRequest::Requeue { job } => format!("has requeued job {}", label(job)?),
             JobRequest::Update { job, changes } => {
                 format!(
@@ -43,6 +44,7 @@ fn describe_change(change: &JobChange) -> String {
         JobChange::Begin(_) => "earliest start".to_owned(),
         JobChange::HoldAsRoot => "held".to_owned(),
         JobChange::Requeue(_) => "requeued".to_owned(),
+        JobChange::Suspend => "suspended".to_owned(),
         JobChange::Cpus(cpus) => format!("cores {cpus}"),
         JobChange::Memory(bytes) => format!("memory {}", format_mib(bytes)),
     }

@@ -26,7 +26,8 @@ impl Jobs {
     /// same task, the queue assigns it to the first.
     pub(super) fn claim_tasks(&mut self, context: &Context<'_>, committed: Arc<ClusterState>) {
         let state = self.state_for_scheduling(Arc::clone(&committed));
-        if self.is_shutting_down || state.queue.unfinished_jobs().all(|job| job.waiting_count() == 0) {
+        let earlier_preemptions = std::mem::take(&mut self.preemptions);
+        if self.is_shutting_down() || state.queue.unfinished_jobs().all(|job| job.waiting_count() == 0) {
             return;
         }
         let is_unavailable = |local: &LocalTask| local.is_busy_or_failed() && !local.is_prefetched();
@@ -57,6 +58,10 @@ impl Jobs {
         }
         if let Some(job) = self.short_tasks.job_to_prefetch(&state.queue, &plan, self.me.id) {
             self.prefetch_tasks(job);
+        }
+        self.preemptions = plan.preemptions.into_iter().collect();
+        if self.preemptions != earlier_preemptions {
+            self.reconcile_own_tasks();
         }
     }
 
@@ -145,7 +150,10 @@ impl Jobs {
                 && local.pending_end.is_none()
         });
         let missing = prefetch_depth(running.count()).saturating_sub(prefetched);
-        let unclaimed = job.waiting_tasks().filter(|(id, _)| !self.local_tasks.contains_key(id));
+        let is_suspended =
+            |id: &TaskId| job.stored_task(id.index).is_some_and(|task| task.suspension().is_some());
+        let unclaimed =
+            job.waiting_tasks().filter(|(id, _)| !self.local_tasks.contains_key(id) && !is_suspended(id));
         let next: Vec<(TaskId, u32)> = unclaimed.take(missing).collect();
         for (task, attempt) in next {
             let (sender, turn) = oneshot::channel();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use cluster::queue::{AttemptEnd, Job, Queue, Restart, TaskId, TaskState};
+use cluster::queue::{AttemptEnd, Job, Queue, Restart, Task, TaskId, TaskState};
 use itertools::{Either, Itertools};
 use jobs::launch;
 use machine::clock::unix_ms;
@@ -142,9 +142,9 @@ impl<'a> DetailsBuilder<'a> {
             Subject::Unstarted(index, text) => (index, Some(text)),
         };
         let (spec, task, end) = (&job.spec, job.stored_task(index), job.task_result(index));
-        let home = task.and_then(|task| task.state.last_home()).map(|home| self.context.peers.name_of(home));
+        let home = task.and_then(Task::home).map(|home| self.context.peers.name_of(home));
         let recorded = job.recorded_usage(Some(index)).filter(|_| end.is_some() && home.is_some());
-        let claimed_unix_ms = task.and_then(|task| task.state.claimed_unix_ms());
+        let started_unix_ms = task.and_then(Task::started_unix_ms);
         let owner = Owner::of_job(job, self.jobs.me.id);
         let may_read = self.query.wants_request && owner.trusts(self.caller);
         TaskDetails {
@@ -173,7 +173,8 @@ impl<'a> DetailsBuilder<'a> {
             time_limit_ms: spec.time_limit_ms,
             submitted_unix_ms: job.at_unix_ms,
             begin_unix_ms: spec.options.begin_unix_ms,
-            started_unix_ms: claimed_unix_ms.or(recorded.map(|usage| usage.started_unix_ms)),
+            suspended_ms: task.map_or(0, |task| task.suspended_ms(self.now_unix_ms)),
+            started_unix_ms: started_unix_ms.or(recorded.map(|usage| usage.started_unix_ms)),
             ended_unix_ms: job.task_end_unix_ms(index),
             cpu_ms: recorded.map_or(0, |usage| usage.cpu_ms),
             peak_memory_bytes: recorded.map_or(0, |usage| usage.peak_memory_bytes),
@@ -193,6 +194,7 @@ impl<'a> DetailsBuilder<'a> {
             (Some(_), _) => DetailedState::Failed,
             (None, Some(task)) if task.must_stop() => DetailedState::Stopping,
             (None, Some(_)) => DetailedState::Running,
+            _ if job.stored_task(index).and_then(Task::suspension).is_some() => DetailedState::Suspended,
             _ if job.is_held_by_root() => DetailedState::HeldByRoot,
             _ if job.held => DetailedState::Held,
             _ if !job.waits_for.is_empty() || self.waiting_singletons.contains_key(&job.id) => {
@@ -253,6 +255,7 @@ fn request_details(job: &Job, index: u32, home: Option<&str>) -> RequestDetails 
         nodes: first_nodes(&spec.nodes),
         not_nodes: first_nodes(&spec.not_nodes),
         retries: spec.retries,
+        is_preemptible: spec.options.is_preemptible,
         restarts: spec.restart == Restart::Always,
         early_signal: spec.options.early_signal,
         end_hook: spec.options.end_hook.as_ref().map(|command| text(command.as_bytes())),

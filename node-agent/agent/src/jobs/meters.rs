@@ -73,6 +73,17 @@ impl AttemptMeters {
         })
     }
 
+    /// Raises a meter to the usage at the attempt's suspension, which a reboot has made it forget.
+    pub(super) fn continue_from(&mut self, id: AttemptId, earlier: &AttemptUsage) {
+        let meter = self.meters.entry(id).or_default();
+        meter.peak_memory_bytes = meter.peak_memory_bytes.max(earlier.peak_memory_bytes);
+        meter.migrations = meter.migrations.max(earlier.migrations);
+        for (guest, earlier_ms) in &earlier.guest_cpu_ms {
+            let ms = meter.cpu_ms_by_guest.entry(*guest).or_default();
+            *ms = (*ms).max(*earlier_ms);
+        }
+    }
+
     fn add_family(&mut self, id: AttemptId, family: ProcessId) {
         self.attempt_by_family.insert(family, id);
         self.meters.entry(id).or_default().families.entry(family).or_default();

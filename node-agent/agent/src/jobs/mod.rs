@@ -14,13 +14,13 @@
 //! | the program has started or exited | the parent's status file | reports that to the queue |
 //!
 //! An unreachable home keeps running its tasks, and reports when it is reachable again. After a reboot, the tasks that
-//! it had claimed and that have no recorded result are lost.
+//! it had claimed and that have neither a recorded result nor a suspension are lost.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use cluster::queue::{Command, Devices, Job, MemoryPlace, TaskId};
+use cluster::queue::{Command, Devices, Job, MemoryPlace, SuspendCause, TaskId};
 use cluster::{ClusterHandle, State as ClusterState};
 use jobs::end_report::{self, EndReport};
 use jobs::parent::starter::ParentStarter;
@@ -63,6 +63,7 @@ mod rows;
 mod runs;
 mod settings;
 mod signals;
+mod suspension;
 mod usage;
 mod waiting;
 
@@ -93,8 +94,10 @@ pub(super) struct Jobs {
     unsent_ends: Vec<EndReport>,
     short_tasks: ShortTaskStreak,
     uptime_s: u64,
-    /// Whether the machine is shutting down, so that no further task may start here.
-    pub(super) is_shutting_down: bool,
+    /// When the machine has begun to shut down. No further task starts here then.
+    shutdown_unix_ms: Option<u64>,
+    /// The tasks that the last plan has preempted, each with the job that needs its place.
+    preemptions: BTreeMap<TaskId, u64>,
     pending_submissions: PendingSubmissions,
     pub(super) usage: JobUsage,
     meters: AttemptMeters,
@@ -130,6 +133,8 @@ struct LocalTask {
     turn: Option<oneshot::Sender<()>>,
     /// The time limit when the task was last reconciled.
     time_limit_ms: Option<u64>,
+    /// Why the task was to be suspended when it was last reconciled.
+    suspend_cause: Option<SuspendCause>,
     /// Where the latest claim reserves the task's memory.
     memory_place: Option<MemoryPlace>,
     program: Option<StartedProcess>,
@@ -187,7 +192,8 @@ impl Jobs {
             unsent_ends: Vec::new(),
             short_tasks: ShortTaskStreak::default(),
             uptime_s: 0,
-            is_shutting_down: false,
+            shutdown_unix_ms: None,
+            preemptions: BTreeMap::new(),
             pending_submissions: PendingSubmissions::default(),
             usage: JobUsage::default(),
             meters: AttemptMeters::load(options.dirs.run_dir.join("job-usage")),
@@ -221,6 +227,10 @@ impl Jobs {
         let assigned: BTreeMap<TaskId, _> = assigned.map(|(id, job, task)| (id, (job, task))).collect();
         self.local_tasks.retain(|id, local| assigned.contains_key(id) || local.is_busy_or_failed());
         for (id, (job, task)) in assigned {
+            let (cause, local) =
+                (self.suspend_cause(&cluster_state, id, task), self.local_tasks.entry(id).or_default());
+            local.needs_reconciling |=
+                std::mem::replace(&mut local.suspend_cause, cause) != cause && cause.is_some();
             self.reconcile_task(job, id, task.attempt, Some(DesiredState::from_task(task)), None);
         }
         cluster_state
@@ -282,8 +292,8 @@ impl Jobs {
         let events = self.events.clone();
         tokio::task::spawn_blocking(move || {
             for (task, record, desired) in tasks {
-                let action = record.inspect().map(|state| next_action(desired, state.phase()));
-                if !matches!(action, Ok(AttemptAction::Wait))
+                let action = record.inspect().map(|state| next_action(desired, state.phase(0)));
+                if (!matches!(action, Ok(AttemptAction::Wait)) || record.suspend_refusal().is_some())
                     && events.blocking_send(Event::TaskChanged { task }).is_err()
                 {
                     return;
@@ -317,11 +327,15 @@ impl Jobs {
             return;
         }
         (local.is_reconciling, local.needs_reconciling, local.last_reconciled) = (true, false, current);
+        if let Some(last) = job.stored_task(task.index).and_then(|task| task.marks.last_suspension.as_ref()) {
+            self.meters.continue_from((task, attempt), &last.usage);
+        }
         let reconciler = AttemptReconciler {
             job: Arc::clone(job),
             task,
             attempt,
             desired_state: desired,
+            suspend_cause: local.suspend_cause,
             memory_place: local.memory_place,
             record: TaskRecord::for_attempt(&self.records_dir, task, attempt),
             node: self.me.id,

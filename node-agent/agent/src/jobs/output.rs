@@ -37,7 +37,7 @@ impl AttemptToRead {
             let is_over = job.task_result(id.index).is_some();
             return AttemptToRead { task: id, number: 0, home: None, is_over, has_next_attempt: false };
         };
-        let (current, home) = (task.attempt, task.state.last_home());
+        let (current, home) = (task.attempt, task.home());
         let last_started = if home.is_none() { current.saturating_sub(1) } else { current };
         let number = requested.unwrap_or(last_started).min(current);
         if number == current {
@@ -199,7 +199,7 @@ fn output_files(job: &Job, index: u32, node: &str) -> [Option<PathBuf>; 2] {
 /// Returns whether the queue knows that the program of an attempt has been executed, or that a later attempt exists.
 fn has_started(job: &Job, index: u32, attempt: u32) -> bool {
     job.stored_task(index).is_some_and(|task| match &task.state {
-        _ if task.attempt > attempt => true,
+        _ if task.attempt > attempt || task.suspension_count() > 0 => true,
         TaskState::Running { pid, .. } => pid.is_some(),
         state => state.result().is_some_and(|end| end.cause() != "not_started"),
     })

@@ -16,7 +16,7 @@ use super::freshness::ReplicaFreshness;
 use super::output::{AttemptToRead, OutputPosition};
 use super::rows::{JobRowBuilder, owner_name};
 use super::signals::SignalOrder;
-use super::{Context, Jobs, intake, settings};
+use super::{Context, Jobs, intake, settings, suspension};
 use crate::Event;
 use crate::clients::access::Caller;
 use crate::clients::private::Owner;
@@ -131,6 +131,14 @@ impl Jobs {
                 let command =
                     Command::Update { job: job.id, by: caller.uid, changes: vec![JobChange::Requeue(index)] };
                 respond_later(reply, propose_command(handle, command, summary));
+            }
+            JobRequest::Suspend { job, is_repeated } => {
+                let summary = format!("cannot suspend {job}");
+                let job = self.find_whole_job(caller, &job, &summary)?;
+                respond_later(
+                    reply,
+                    suspension::suspend(handle, job, (!is_repeated).then_some(caller.uid), summary),
+                );
             }
             JobRequest::Hold { job } => {
                 let summary = format!("cannot hold {job}");

@@ -19,7 +19,7 @@ use transport::NodeId;
 
 use super::requests::{JobResult, find_job_in};
 use super::waiting::WaitingNotes;
-use super::{Context, Jobs};
+use super::{Context, Jobs, suspension};
 use crate::clients::access::Caller;
 use crate::clients::private::Owner;
 use crate::metrics::usage_report::node_name;
@@ -104,11 +104,12 @@ impl<'a> JobRowBuilder<'a> {
         let peers = self.context.peers;
         let subject = JobOrTask::new(job, index);
         let JobOrTask { task_index, task, attempt_end: end, .. } = subject;
-        let home = task.and_then(|task| task.state.last_home());
-        let (pid, started_unix_ms, ended_unix_ms) = match task.map(|task| &task.state) {
-            Some(TaskState::Running { pid, at_unix_ms, .. }) => (*pid, Some(*at_unix_ms), None),
-            Some(TaskState::Ended { at_unix_ms, .. }) => (None, None, Some(*at_unix_ms)),
-            _ => (None, None, job.finished_at_unix_ms.filter(|_| task_index.is_none())),
+        let home = task.and_then(Task::home);
+        let started_unix_ms = task.and_then(Task::started_unix_ms);
+        let (pid, ended_unix_ms) = match task.map(|task| &task.state) {
+            Some(TaskState::Running { pid, .. }) => (*pid, None),
+            Some(TaskState::Ended { at_unix_ms, .. }) => (None, Some(*at_unix_ms)),
+            _ => (None, job.finished_at_unix_ms.filter(|_| task_index.is_none())),
         };
         let recorded = job.recorded_usage(task_index);
         let report =
@@ -137,6 +138,7 @@ impl<'a> JobRowBuilder<'a> {
         let notes = silence
             .into_iter()
             .chain(note)
+            .chain(suspension_note(subject, may_read))
             .chain(self.guest_memory_note(subject))
             .chain(other_home)
             .chain(stored_script_note(subject))
@@ -175,6 +177,7 @@ impl<'a> JobRowBuilder<'a> {
             usage: recorded.map(|record| Box::new(self.describe_usage(record, report))),
             end_cause: end.map(|end| end.cause().to_owned()),
             is_home_silent: task.and_then(|task| task.state.node()).is_some_and(|home| self.is_silent(home)),
+            suspended_ms: task.map_or(0, |task| task.suspended_ms(unix_ms())),
             gpus: job.spec.gpu_count(),
             time_limit_ms: job.spec.time_limit_ms,
             nodes,
@@ -328,6 +331,16 @@ fn task_range(job: &Job, task_index: Option<u32>) -> RangeInclusive<TaskId> {
     task(task_index.unwrap_or(0))..=task(task_index.unwrap_or(u32::MAX))
 }
 
+fn suspension_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>, may_read: bool) -> Option<String> {
+    if task_index.is_some() {
+        return suspension::describe(task?, may_read);
+    }
+    let count = job.suspended_tasks().count();
+    let failed = job.suspended_tasks().find(|(_, suspension)| suspension.resume_error.is_some());
+    let failed = failed.map(|(id, _)| format!("; {id} could not be resumed")).unwrap_or_default();
+    (count > 0).then(|| format!("{count} suspended{failed}"))
+}
+
 fn stored_script_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>) -> Option<String> {
     let note = "started from the stored script, because its file was changed or missing";
     match (task_index, job.stored_script_task_count()) {
@@ -356,6 +369,8 @@ fn state_label(JobOrTask { job, task_index, task, attempt_end: end }: JobOrTask<
         (Some(end), _) => end.name(),
         (None, Some(state @ TaskState::Running { .. })) => state.name(),
         (None, _) if task_index.is_none() && job.running_count() > 0 => "running",
+        (None, _) if task.and_then(Task::suspension).is_some() => "suspended",
+        (None, _) if task_index.is_none() && job.suspended_tasks().next().is_some() => "suspended",
         (None, _) if job.held => "held",
         (None, _) => "waiting",
     }

@@ -16,6 +16,8 @@ pub(super) struct WaitingNotes {
     delays: BTreeMap<u64, Delay>,
     /// For each job with a task that is about to start, the home of that task.
     homes: BTreeMap<u64, NodeId>,
+    /// The job for which tasks are being suspended.
+    preempting: Option<u64>,
     /// The number and owner of the first job that waits for capacity.
     first: Option<(u64, u32)>,
     /// The load of each user, with the user who has the most cores first.
@@ -37,6 +39,7 @@ impl WaitingNotes {
         WaitingNotes {
             delays: plan.delays.iter().copied().collect(),
             homes: plan.starts.iter().map(|start| (start.task.job, start.home)).collect(),
+            preempting: plan.preemptions.first().map(|(_, job)| *job),
             first: first.map(|job| (job.id, job.owner.uid)),
             loads,
             nodes,
@@ -51,7 +54,10 @@ impl WaitingNotes {
     }
 
     fn explain(&self, queue: &Queue, job: &Job) -> String {
-        match (self.delays.get(&job.id), capacity::find_place(queue, job, &self.nodes)) {
+        let suspended_at = job.suspended_tasks().next().map(|(_, suspension)| suspension.node);
+        match (self.delays.get(&job.id), capacity::find_task_place(queue, job, suspended_at, &self.nodes)) {
+            _ if self.preempting == Some(job.id) => "preemptible tasks are being suspended for it".into(),
+            (Some(Delay::YieldsTo(first)), _) => format!("job {first} has a higher priority"),
             (Some(Delay::Cap(kind, cap)), _) => {
                 format!("it would exceed its user's cap of {}", describe_cap(*kind, *cap))
             }

@@ -1,4 +1,4 @@
-//! Evicts the guest processes before the agent exits, when the whole machine is shutting down.
+//! Evicts the guest processes and suspends the tasks before the agent exits, when the whole machine is shutting down.
 //!
 //! The state is only in memory, so the node accepts guest processes again after the boot.
 
@@ -6,15 +6,18 @@ use std::time::{Duration, Instant};
 
 use protocol::view::EventLevel;
 
+use crate::jobs::Jobs;
 use crate::log::EventLog;
 use crate::programs::ProcessRegistry;
 
-/// The agent's wait for its guest families to leave.
+/// The agent's wait for its guest families to leave, and for its tasks to be saved.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Evacuation {
     started_at: Instant,
     last_progress_at: Instant,
     families: usize,
+    /// When the records of the tasks were last read, if some were still being saved then.
+    suspending_at: Option<Instant>,
 }
 
 impl Evacuation {
@@ -28,11 +31,31 @@ impl Evacuation {
 
     pub(crate) fn start() -> Evacuation {
         let now = Instant::now();
-        Evacuation { started_at: now, last_progress_at: now, families: 0 }
+        Evacuation { started_at: now, last_progress_at: now, families: 0, suspending_at: None }
     }
 
-    /// Returns whether the agent should exit, because all guest families have left or their time is over.
-    pub(crate) fn has_ended(&mut self, programs: &ProcessRegistry, log: &mut EventLog) -> bool {
+    /// Returns whether the agent should exit, because all is done or the time is over.
+    pub(crate) fn has_ended(&mut self, programs: &ProcessRegistry, jobs: &Jobs, log: &mut EventLog) -> bool {
+        self.are_tasks_saved(jobs, log) && self.have_guests_left(programs, log)
+    }
+
+    fn are_tasks_saved(&mut self, jobs: &Jobs, log: &mut EventLog) -> bool {
+        if self.suspending_at.is_some_and(|at| at.elapsed() < RECORD_POLL_INTERVAL) {
+            return false;
+        }
+        let (count, has_timed_out) =
+            (jobs.suspending_count(), self.started_at.elapsed() >= EVACUATION_TIMEOUT);
+        if count > 0 && has_timed_out {
+            log.record_notices([(
+                EventLevel::Warning,
+                format!("{count} tasks could not be suspended in time"),
+            )]);
+        }
+        self.suspending_at = (count > 0 && !has_timed_out).then(Instant::now);
+        self.suspending_at.is_none()
+    }
+
+    fn have_guests_left(&mut self, programs: &ProcessRegistry, log: &mut EventLog) -> bool {
         // The sockets include those of wardens that have not reported their status yet.
         let sockets = programs.supervisor.sockets();
         let names = sockets.iter().filter_map(|socket| socket.file_name()?.to_str());
@@ -55,6 +78,8 @@ impl Evacuation {
 
 /// How long a shutdown waits while no family is migrating.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(8);
+
+const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Limit for the whole eviction. It is below `TimeoutStopSec=` of `homing.service`.
 const EVACUATION_TIMEOUT: Duration = Duration::from_secs(80);

@@ -118,6 +118,10 @@ impl ProcessRegistry {
         // The job parent of releases up to 162d9ef would neither notice a lost worker nor kill it.
         run.is_alone |= started.subreaper.is_none();
         run.attempt = Some(attempt);
+        if started.is_resumed {
+            // A scan may have seen the processes before they had their parents and their mark.
+            self.proc_scanner = ProcScanner::default();
+        }
         if is_over {
             // While the program runs, the next agent finds it in the job's record.
             self.runs.update(mark, |_| {});

@@ -15,6 +15,7 @@ const VERBS_WITHOUT_A_REPORT: &[&str] = &[
     "unblock",
     "kill",
     "hold",
+    "suspend",
     "resume",
     "cancel",
     "requeue",

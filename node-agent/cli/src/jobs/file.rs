@@ -71,6 +71,8 @@ pub(super) struct JobFile {
     #[serde(default)]
     append: bool,
     #[serde(default)]
+    preemptible: bool,
+    #[serde(default)]
     label: Vec<String>,
     on_end: Option<NulFreeString>,
 }

@@ -133,4 +133,4 @@ pub(crate) fn unix_ms_ago(age: Duration) -> u64 {
     unix_ms().saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
 }
 
-const STATES: [&str; 7] = ["waiting", "held", "running", "done", "failed", "cancelled", "lost"];
+const STATES: [&str; 8] = ["waiting", "held", "running", "suspended", "done", "failed", "cancelled", "lost"];

@@ -116,6 +116,23 @@ pub(super) async fn hold_jobs(common: &CommonArgs, args: JobListArgs) -> Result<
     apply_to_jobs(common, args.jobs, VerbReversibility::Reversible, |job| JobRequest::Hold { job }).await
 }
 
+pub(super) async fn suspend_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {
+    let suspend = async |job: &String| {
+        let mut agent = JobClient::connect(&common.agent_socket()).await?;
+        let row = agent.find_job(job).await?;
+        agent.suspend(&row.id).await?;
+        print_status(common, &format!("suspended {}", describe_job(&row)));
+        Ok(())
+    };
+    let mut result = Ok(());
+    for job in values::expand_task_ranges(args.jobs) {
+        suspend(&job)
+            .await
+            .unwrap_or_else(|failure| targets::print_and_replace_failure(common, &mut result, failure));
+    }
+    result
+}
+
 pub(super) async fn resume_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {
     apply_to_jobs(common, args.jobs, VerbReversibility::Reversible, |job| JobRequest::Resume { job }).await
 }

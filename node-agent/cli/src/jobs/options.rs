@@ -29,6 +29,9 @@ pub struct OptionArgs {
     /// Append to the output files instead of truncating them; the tasks of an array may then share them
     #[arg(long)]
     pub append: bool,
+    /// Let a waiting job of higher priority take the job's place; it is suspended meanwhile, and loses no work
+    #[arg(long)]
+    pub preemptible: bool,
     /// Run the job only on nodes that have these labels
     #[arg(long, value_name = "LABEL", value_delimiter = ',')]
     pub label: Vec<String>,
@@ -63,7 +66,9 @@ impl From<Recipients> for SignalTarget {
 impl OptionArgs {
     /// Copies from `defaults` each setting that these flags lack.
     pub(super) fn fill_unset(&mut self, defaults: OptionArgs) {
-        let OptionArgs { job_name, hold, begin, signal, signal_to, append, label, on_end } = defaults;
+        let OptionArgs { job_name, hold, begin, signal, signal_to, append, preemptible, label, on_end } =
+            defaults;
+        self.preemptible |= preemptible;
         self.on_end = self.on_end.take().or(on_end);
         self.job_name = self.job_name.take().or(job_name);
         (self.hold, self.append) = (self.hold || hold, self.append || append);
@@ -84,6 +89,7 @@ impl OptionArgs {
             begin_unix_ms: self.begin.or(defaults.begin_unix_ms),
             early_signal: self.signal.map(early).or(defaults.early_signal),
             appends_output: self.append || defaults.appends_output,
+            is_preemptible: self.preemptible,
             labels: self.label,
             end_hook: self.on_end,
             ..defaults

@@ -21,7 +21,8 @@ fn job_row(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
     let total = row.waiting + running + finished;
     let tasks = row.array.as_ref().map(|_| format!("{finished} of {total} finished, {running} running"));
     let since = row.started_unix_ms.or(row.ended_unix_ms).unwrap_or(row.submitted_unix_ms);
-    let duration_ms = row.ended_unix_ms.unwrap_or(now_unix_ms).saturating_sub(since);
+    let duration_ms =
+        row.ended_unix_ms.unwrap_or(now_unix_ms).saturating_sub(since).saturating_sub(row.suspended_ms);
     let never_started = row.ended_unix_ms.is_some() && row.started_unix_ms.is_none();
     let recorded = row.usage.as_deref().filter(|usage| row.ended_unix_ms.is_some() && usage.is_measured());
     let cpu_ms = recorded.map(|usage| usage.cpu_ms).or(row.cpu_time_ms);

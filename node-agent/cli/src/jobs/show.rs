@@ -99,6 +99,7 @@ fn private_lines(job: &RequestDetails) -> Vec<Line> {
         ("not-node", Some(job.not_nodes.join(","))),
         ("retries", (job.retries > 0).then(|| job.retries.to_string())),
         ("restart", job.restarts.then(|| "always".to_owned())),
+        ("preemptible", job.is_preemptible.then(|| "yes".to_owned())),
         ("workdir", Some(job.workdir.clone())),
         ("stdin", job.stdin.clone()),
         ("stdout", job.stdout.clone()),

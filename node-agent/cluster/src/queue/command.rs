@@ -11,7 +11,7 @@ use super::spec::JobSpec;
 use super::usage::AttemptUsage;
 use super::{
     BYTES_PER_UID_MAX, Devices, HomeWait, JobChange, MemoryPlace, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX,
-    SettingChange,
+    SettingChange, Suspension,
 };
 
 /// A command that changes the queue. Timestamps come from the proposing node, in milliseconds since the Unix epoch.
@@ -179,6 +179,28 @@ pub enum Command {
         /// User ID of the requester.
         by: u32,
         /// Time of the request.
+        at_unix_ms: u64,
+    },
+    /// The home reports that it has saved a task and stopped it, or has failed to resume it.
+    Suspended {
+        /// The task, which the queue lists as running.
+        task: TaskId,
+        /// Attempt number.
+        attempt: u32,
+        /// The new state. A repeated report is recognised by its number.
+        suspension: Box<Suspension>,
+    },
+    /// The home reports that it cannot save a task, which continues.
+    SuspendRefused {
+        /// The running task.
+        task: TaskId,
+        /// Attempt number.
+        attempt: u32,
+        /// The task's home node.
+        node: NodeId,
+        /// The obstacle.
+        reason: String,
+        /// Time of the refusal.
         at_unix_ms: u64,
     },
 }

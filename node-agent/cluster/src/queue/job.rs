@@ -12,6 +12,7 @@ use transport::text::Text;
 use transport::wire::added;
 
 use super::spec::JobSpec;
+use super::suspension::{SuspendRequest, Suspension};
 use super::usage::{RecordedAttempt, UsageRecord};
 
 mod end;
@@ -130,6 +131,12 @@ pub struct TaskMarks {
     pub is_requeue_requested: bool,
     /// Number of attempts that have ended in that way. They do not count as retries.
     pub requeues: u32,
+    /// The latest suspension of the current attempt.
+    #[serde(default)]
+    pub last_suspension: Option<Box<Suspension>>,
+    /// Whether the running task is to be suspended, or could not be.
+    #[serde(default)]
+    pub suspend_request: Option<Box<SuspendRequest>>,
 }
 
 /// The lifecycle state of a task.
@@ -214,6 +221,12 @@ impl Job {
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.ended_count == self.task_count()
+    }
+
+    /// Shortens a text that is stored with one of the tasks.
+    pub(super) fn truncated_reason(&self, mut reason: String) -> String {
+        reason.truncate(reason.floor_char_boundary(end_reason_bytes_max(self.task_count())));
+        reason
     }
 
     /// Returns an upper bound for the job's current size in the replicated state.

@@ -138,14 +138,15 @@ impl Queue {
         with_hooks.iter().for_each(|job| self.submit_end_hook(job, at_unix_ms));
     }
 
-    /// Cancels all waiting tasks of a job.
+    /// Cancels all waiting tasks of a job, except the suspended ones.
     pub(super) fn cancel_waiting_tasks(&mut self, id: u64, reason: &str, at_unix_ms: u64) {
         let Some(job) = self.job_mut(id) else { return };
         let end = AttemptEnd::Cancelled { reason: reason.into() }.with_truncated_reason(job.task_count());
-        for index in std::mem::take(&mut job.retry_queue) {
-            job.end_task(index, end.clone(), at_unix_ms);
+        let suspended: BTreeSet<u32> = job.suspended_tasks().map(|(id, _)| id.index).collect();
+        for index in std::mem::replace(&mut job.retry_queue, suspended.clone()).difference(&suspended) {
+            job.end_task(*index, end.clone(), at_unix_ms);
         }
-        let unstarted = job.waiting_count();
+        let unstarted = job.waiting_count() - u32::try_from(suspended.len()).unwrap_or(0);
         if unstarted > 0 {
             job.unstarted_end = Some((end, at_unix_ms));
             job.next_unstarted = None;

@@ -16,7 +16,7 @@
 //! A node claims a task for itself and becomes its home; tasks are never assigned. Each claim has an attempt number,
 //! and only that home can report the end of the attempt. So a task runs on one node at a time, and its next attempt
 //! starts only after the last has ended. The number is reused only after [`Command::Unclaim`], by which the home gives
-//! back a task that it has not started. A home that has permanently left the cluster cannot report: its tasks are lost,
+//! back a task that it has not started, and after [`Command::Suspended`]. A home that has permanently left the cluster cannot report: its tasks are lost,
 //! and are not restarted regardless of the restart policy, because they may still be running there.
 //!
 //! A proposal that has timed out may be committed at any later time. So `Unclaim` and [`Command::Ended`] name their
@@ -53,6 +53,7 @@ mod settings;
 mod share;
 mod spec;
 mod spec_error;
+mod suspension;
 mod task_number;
 #[cfg(test)]
 mod tests;
@@ -81,6 +82,7 @@ pub use share::UserShare;
 pub use spec::check_name;
 pub use spec::{Dependency, ExecEnvironment, Home, JobSpec, OsBytes, ProgramSpec, ResourceLimit, Restart};
 pub use spec_error::SpecError;
+pub use suspension::{SUSPEND_RETRY_MS, SuspendCause, SuspendRequest, Suspension};
 pub use update::{CHANGES_MAX, JobChange};
 pub use usage::{AttemptUsage, RecordedAttempt, UsageRecord};
 
@@ -180,6 +182,12 @@ impl Queue {
             Command::UsedStoredScript { task, attempt, node } => {
                 self.mark_stored_script_used(task, attempt, node)?
             }
+            Command::Suspended { task, attempt, suspension } => {
+                self.suspend_task(task, attempt, *suspension)?
+            }
+            Command::SuspendRefused { task, attempt, node, reason, at_unix_ms } => {
+                self.refuse_suspension((task, attempt, node), reason, at_unix_ms)?
+            }
             Command::CancelWaiting { job, by, at_unix_ms } => {
                 self.cancel_only_waiting(job, by, at_unix_ms)?
             }
@@ -266,7 +274,9 @@ impl Queue {
             Command::Claim { task, node: home, .. } | Command::ClaimWithMemory { task, node: home, .. } => {
                 *home == node && self.job(task.job).is_none_or(|job| job.spec.allows_home(name))
             }
+            Command::Suspended { suspension, .. } => suspension.node == node,
             Command::Started { node: home, .. }
+            | Command::SuspendRefused { node: home, .. }
             | Command::UsedStoredScript { node: home, .. }
             | Command::MoveMemory { node: home, .. }
             | Command::AwaitHome { node: home, .. }
@@ -309,6 +319,9 @@ impl Queue {
         if let Some(job) = self.job_mut(id) {
             job.held = held;
             job.marks.is_held_by_root &= held;
+            if !held {
+                job.withdraw_suspend_requests();
+            }
         }
         Ok(())
     }

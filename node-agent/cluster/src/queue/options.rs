@@ -40,6 +40,9 @@ pub struct JobOptions {
     pub console_port: Option<String>,
     /// A shell command that is submitted as a job of its own when this one has finished.
     pub end_hook: Option<String>,
+    /// Whether a running task is suspended for a job of higher priority.
+    #[serde(default)]
+    pub is_preemptible: bool,
 }
 
 /// A signal that a task gets before its time limit.

@@ -28,7 +28,8 @@ impl Queue {
         let current_attempt = task.map_or(0, |task| task.attempt);
         let is_released = !job.held && job.waits_for.is_empty() && !has_namesake && job.has_begun(at_unix_ms);
         let may_start = is_released && job.startable_task_count() > 0;
-        if !is_next || current_attempt != attempt || !may_start {
+        let is_elsewhere = task.and_then(Task::suspension).is_some_and(|suspension| suspension.node != node);
+        if !is_next || current_attempt != attempt || !may_start || is_elsewhere {
             return Err(stale_error(job, id, attempt));
         }
         let devices = self.devices_for_claim(id, attempt, node)?;
@@ -56,7 +57,14 @@ impl Queue {
         if task.state != claim || task.must_stop() {
             return Err(stale_error(job, id, attempt));
         }
-        job.tasks.entry(id.index).or_default().state = TaskState::Waiting;
+        self.let_task_wait(id)
+    }
+
+    /// Lets a running task wait again in the same attempt.
+    pub(super) fn let_task_wait(&mut self, id: TaskId) -> Result<(), Refused> {
+        let job = self.job_of_task_mut(id)?;
+        let task = job.tasks.entry(id.index).or_default();
+        (task.state, task.marks.suspend_request) = (TaskState::Waiting, None);
         job.retry_queue.insert(id.index);
         job.active_count -= 1;
         self.release_resources(id);
@@ -108,10 +116,13 @@ impl Queue {
                 _ => None,
             })
             .collect();
+        let end = AttemptEnd::Lost { reason: "its home node has left the cluster".into() };
         for (id, since_unix_ms) in tasks_on_node {
-            let end = AttemptEnd::Lost { reason: "its home node has left the cluster".into() };
             self.record_usage(id, &end, AttemptUsage::default(), since_unix_ms);
-            self.end_attempt(id, end, false, since_unix_ms);
+            self.end_attempt(id, end.clone(), false, since_unix_ms);
+        }
+        for id in self.tasks_suspended_at(node).collect::<Vec<_>>() {
+            self.end_suspended_task(id, end.clone(), false, None);
         }
     }
 
@@ -122,6 +133,7 @@ impl Queue {
         let Some(job) = self.job_mut(id.job) else { return };
         let Some(task) = job.tasks.get_mut(&id.index) else { return };
         job.active_count -= 1;
+        (task.marks.last_suspension, task.marks.suspend_request) = (None, None);
         if will_retry {
             task.attempt += 1;
             if std::mem::take(&mut task.marks.is_requeue_requested) {
@@ -174,13 +186,15 @@ impl Queue {
         }
         let reason = job.cancellation_reason(uid);
         let Some(job) = self.job_mut(id) else { return Err(Refused::NoSuchJob { job: id }) };
-        let active = job.stored_tasks().filter(|(_, task)| task.state.node().is_some()).map(|(at, _)| at);
+        let active = job.stored_tasks().filter(|(_, task)| task.is_in_progress()).map(|(at, _)| at);
         let selected: Vec<u32> = active.filter(|at| index.is_none_or(|index| index == *at)).collect();
         for at in selected {
             if let Some(task) = job.tasks.get_mut(&at) {
                 task.cancel.get_or_insert_with(|| reason.clone());
             }
         }
+        self.end_unwanted_suspensions(id, Some(at_unix_ms));
+        let Some(job) = self.job_mut(id) else { return Ok(()) };
         match index {
             None => self.cancel_waiting_tasks(id, &reason, at_unix_ms),
             Some(index) if job.tasks.get(&index).is_none_or(|task| task.state == TaskState::Waiting) => {
@@ -197,7 +211,7 @@ impl Queue {
     /// Cancels the waiting tasks of job `id`, and lets the others run.
     pub(super) fn cancel_only_waiting(&mut self, id: u64, uid: u32, at_unix_ms: u64) -> Result<(), Refused> {
         let job = self.job_if_owner_or_root(id, uid)?;
-        if job.waiting_count() == 0 {
+        if job.waiting_count() as usize == job.suspended_tasks().count() {
             return Err(Refused::NoWaitingTasks { job: id });
         }
         let reason = job.cancellation_reason(uid);
@@ -217,6 +231,12 @@ impl Queue {
 }
 
 impl Task {
+    /// Returns whether the task is running or suspended.
+    #[must_use]
+    pub fn is_in_progress(&self) -> bool {
+        self.state.node().is_some() || self.suspension().is_some()
+    }
+
     /// Returns why the task was cancelled, if its home's report `end` means that the program was never started. For a
     /// program that it has stopped, a home reports the exit status or signal.
     pub(super) fn reason_if_cancelled_unstarted(&self, end: &AttemptEnd) -> Option<String> {
@@ -292,7 +312,7 @@ impl Job {
 }
 
 /// Builds the refusal for a claim or report that does not fit the task's current attempt and state.
-fn stale_error(job: &Job, task: TaskId, attempt: u32) -> Refused {
+pub(super) fn stale_error(job: &Job, task: TaskId, attempt: u32) -> Refused {
     let state = match job.tasks.get(&task.index) {
         Some(stored) => format!("{} in attempt {}", stored.state.name(), stored.attempt),
         None if job.unstarted_end.is_some() => "cancelled".into(),

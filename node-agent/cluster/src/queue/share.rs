@@ -65,7 +65,8 @@ impl Queue {
             recorded.map_or(at_unix_ms, |recorded| recorded.usage.started_unix_ms.max(at_unix_ms));
         let half_life_ms = self.settings.half_life_ms;
         let run_ms = end_unix_ms.saturating_sub(since_unix_ms);
-        let reserved_ms = run_ms.saturating_mul(job.spec.cpus.max(1).into());
+        let reserved_ms =
+            run_ms.saturating_add(task.earlier_run_ms()).saturating_mul(job.spec.cpus.max(1).into());
         let cpu_ms =
             recorded.filter(|_| self.format >= StorageFormat::V3).map_or(0, |last| last.usage.cpu_ms);
         // CPU time beyond the reservation is assumed to be spread evenly over the run.

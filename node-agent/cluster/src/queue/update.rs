@@ -21,6 +21,8 @@ pub enum JobChange {
     Cpus(u32),
     /// Sets the memory of each task, while none runs.
     Memory(u64),
+    /// Holds the job, and suspends its running tasks.
+    Suspend,
 }
 
 impl JobChange {
@@ -82,6 +84,7 @@ impl Queue {
         if let Some(stored) = self.job_mut(id) {
             *stored = job;
         }
+        self.end_unwanted_suspensions(id, None);
         Ok(())
     }
 
@@ -112,21 +115,24 @@ impl Queue {
             }
             JobChange::Begin(unix_ms) => job.spec.options.begin_unix_ms = Some(unix_ms),
             JobChange::HoldAsRoot => (job.held, job.marks.is_held_by_root) = (true, true),
-            JobChange::Cpus(_) | JobChange::Memory(_) if job.running_count() > 0 => {
-                return Err(invalid("its cores and memory can be changed only while none of its tasks runs"));
+            JobChange::Cpus(_) | JobChange::Memory(_) if job.tasks.values().any(Task::is_in_progress) => {
+                return Err(invalid(
+                    "its cores and memory can be changed only while none of its tasks runs or is suspended",
+                ));
             }
             JobChange::Cpus(cpus) if cpus.max(1) < job.spec.slurm_number("SLURM_NTASKS").unwrap_or(0) => {
                 return Err(invalid("it needs a core for each of its --ntasks"));
             }
             JobChange::Cpus(_) | JobChange::Memory(_) => drop(change.resize(&mut job.spec, &self.settings)),
-            JobChange::Requeue(_) if job.spec.options.console_port.is_some() => {
+            JobChange::Requeue(_) | JobChange::Suspend if job.spec.options.console_port.is_some() => {
                 return Err(invalid("it is interactive"));
             }
+            JobChange::Suspend => job.request_suspension(uid),
             JobChange::Requeue(_) if job.spec.options.forbids_requeue => {
                 return Err(invalid("it was submitted with --no-requeue"));
             }
             JobChange::Requeue(index) => {
-                let running = job.stored_tasks().filter(|(_, task)| task.state.node().is_some());
+                let running = job.stored_tasks().filter(|(_, task)| task.is_in_progress());
                 let selected: Vec<u32> =
                     running.map(|(at, _)| at).filter(|at| index.is_none_or(|index| index == *at)).collect();
                 if selected.is_empty() {

@@ -150,7 +150,10 @@ impl Queue {
             started_unix_ms,
             ended_unix_ms: at_unix_ms,
             wait_ms: started_unix_ms.saturating_sub(queued_unix_ms),
-            run_ms: at_unix_ms.saturating_sub(started_unix_ms),
+            run_ms: match &task.marks.last_suspension {
+                Some(last) => last.run_ms.saturating_add(at_unix_ms.saturating_sub(claimed_unix_ms)),
+                None => at_unix_ms.saturating_sub(started_unix_ms),
+            },
             peak_memory_bytes: usage.peak_memory_bytes,
             migrations: usage.migrations,
             ..UsageRecord::default()

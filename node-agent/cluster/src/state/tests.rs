@@ -6,7 +6,7 @@ use crate::queue::{Home, JobOwner, JobSpec, Submission, TaskId};
 use crate::request::DEDUP_WINDOW_ENTRIES;
 
 fn drain(node: u8) -> Command {
-    let drain = Drain { since_unix_s: 1, deadline_unix_s: None };
+    let drain = Drain { since_unix_s: 1, deadline_unix_s: None, suspends_jobs: false };
     Command::Drain(drain::Command::Start { node: NodeId([node; 32]), drain })
 }
 

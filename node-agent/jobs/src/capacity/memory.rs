@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use cluster::StorageFormat;
-use cluster::queue::{Job, JobSpec, Queue, ResourceLimit, TaskId};
+use cluster::queue::{Home, Job, JobSpec, Queue, ResourceLimit, TaskId};
 use transport::NodeId;
 
 use super::{NodeCapacity, Reach, WaitReason, cores, find_home};
@@ -87,6 +87,22 @@ impl NodeCapacity {
         let offered = self.resources.guest_memory_bytes.saturating_sub(self.memory.for_guests_bytes);
         offered.min(self.unreserved_bytes()).min(self.memory_free_bytes())
     }
+}
+
+/// Like [`find_place`]. A task that is suspended at a node can only continue there.
+///
+/// # Errors
+/// Returns the reason why the task has to wait.
+pub fn find_task_place(
+    queue: &Queue,
+    job: &Job,
+    suspended_at: Option<NodeId>,
+    nodes: &[NodeCapacity],
+) -> Result<Place, WaitReason> {
+    let Some(home) = suspended_at else { return find_place(queue, job, nodes) };
+    let name = nodes.iter().find(|node| node.id == home).map(|node| node.name.clone());
+    let spec = JobSpec { home: Home::Node(name.unwrap_or_default()), ..job.spec.clone() };
+    find_home(&spec, nodes).map(|home| Place { home, guest: None })
 }
 
 /// Chooses the home of a task and, if that lacks the memory, a guest. Reserves nothing.

@@ -31,14 +31,14 @@ pub(super) struct TurnWriter {
 }
 
 impl TurnWriter {
-    /// Returns a writer for each of [`Stream::ALL`].
-    pub(super) fn pair() -> [TurnWriter; 2] {
-        let lengths = Arc::default();
+    /// Returns a writer for each of [`Stream::ALL`], which have these lengths and numbers of turns so far.
+    pub(super) fn pair(lengths: [u64; 2], counts: [usize; 2]) -> [TurnWriter; 2] {
+        let lengths = Arc::new(lengths.map(AtomicU64::new));
         Stream::ALL.map(|stream| TurnWriter {
             stream,
             lengths: Arc::clone(&lengths),
             recorded_other_length: 0,
-            count: 0,
+            count: counts[stream as usize],
         })
     }
 

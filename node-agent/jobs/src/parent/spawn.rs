@@ -93,22 +93,13 @@ impl WaitingChild {
         let (socket, child_socket) = fds::socket_pair()?;
         let ((out, out_end), (err, err_end)) = (pipe_owned_by(&launch.owner)?, pipe_owned_by(&launch.owner)?);
         let child = move || {
-            if let Some(Err(error)) = cgroup.map(TaskCgroup::enter) {
-                tracing::warn!(%error, "cannot enter the task's cgroup; memory that it does not map is not counted");
-            }
+            enter_cgroup(cgroup);
             program::exec_when_permitted(launch, starts_away, &child_socket, [out_end, err_end]) as i32
         };
         let pid = namespaces::fork_child(child).map_err(io::Error::other)?;
         let guard = ChildGuard(Some(pid));
         let process = procfs::process(pid).ok_or(io::ErrorKind::NotFound)?;
-        let (subreaper, owner) = (Some((parent.pid, parent.start_ticks)), Some(launch.owner.uid));
-        let started = StartedProcess {
-            subreaper,
-            owner,
-            earlier_reaped_ticks: parent.children_cpu_ticks,
-            cgroup: cgroup.map(|cgroup| cgroup.dir().to_owned()),
-            ..StartedProcess::from_process(&process)
-        };
+        let started = StartedProcess::below(parent, &process, launch.owner.uid, cgroup);
         Ok(WaitingChild { guard, started, socket, pipes: [out, err] })
     }
 
@@ -119,11 +110,8 @@ impl WaitingChild {
         lock: &RecordLock,
         launch: &Launch,
     ) -> Result<RunningProgram, AttemptEnd> {
-        let WaitingChild { mut guard, started, socket, pipes: [out, err] } = self;
-        let register = |pipe: OwnedFd| {
-            readiness::register_readable(pipe).map_err(not_started_because("cannot read the job's output"))
-        };
-        let outputs = [register(out)?, register(err)?];
+        let WaitingChild { mut guard, started, socket, pipes } = self;
+        let outputs = register_outputs(pipes).map_err(not_started_because("cannot read the job's output"))?;
         record
             .write_started(lock, &started)
             .and_then(|()| if launch.boot_id.is_none() { record.sync_started() } else { Ok(()) })
@@ -151,6 +139,12 @@ impl WaitingChild {
         }
         guard.0.take();
         Ok(RunningProgram { started, outputs, deadline, gate })
+    }
+}
+
+pub(super) fn enter_cgroup(cgroup: Option<&TaskCgroup>) {
+    if let Some(Err(error)) = cgroup.map(TaskCgroup::enter) {
+        tracing::warn!(%error, "cannot enter the task's cgroup; memory that it does not map is not counted");
     }
 }
 
@@ -185,8 +179,12 @@ async fn permit_exec(
     }
 }
 
+pub(super) fn register_outputs([out, err]: [OwnedFd; 2]) -> io::Result<[AsyncFd<OwnedFd>; 2]> {
+    Ok([readiness::register_readable(out)?, readiness::register_readable(err)?])
+}
+
 /// Creates a pipe that belongs to `owner`, because opening `/dev/stdout` checks the permissions of the pipe.
-fn pipe_owned_by(owner: &JobOwner) -> io::Result<(OwnedFd, OwnedFd)> {
+pub(super) fn pipe_owned_by(owner: &JobOwner) -> io::Result<(OwnedFd, OwnedFd)> {
     let (reader, writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
     fchown(&writer, Some(owner.uid), Some(owner.gid))?;
     Ok((reader, writer))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::queue::{AttemptEnd, EarlySignal};
+use cluster::queue::{AttemptEnd, EarlySignal, SuspendCause};
 
 use machine::losses::LossReportFile;
 use machine::sys::Errno;
@@ -14,6 +14,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::signals::ParentSignals;
+use super::suspend::{SuspendError, Suspender};
 use super::time_limit::TimeLimit;
 use crate::record::{StartedProcess, TaskRecord};
 use crate::tree::{self, SIGTERM_GRACE_PERIOD};
@@ -27,6 +28,13 @@ pub(super) struct Supervisor {
     /// The reaper task, which finishes when the parent has no children left.
     reaper: JoinHandle<()>,
     usage: watch::Receiver<ReapedUsage>,
+}
+
+/// Why an attempt has stopped running.
+pub(super) enum Outcome {
+    Ended(AttemptEnd),
+    /// Its checkpoint is complete, and its processes are gone.
+    Suspended(SuspendCause),
 }
 
 /// The reason why the whole process tree must be terminated.
@@ -46,14 +54,16 @@ impl Supervisor {
         Supervisor { program: started, record, program_end, reaper, usage }
     }
 
-    /// Waits for the attempt to end and returns its result. Unless the program exited by itself, its whole tree is gone
-    /// by then.
+    /// Waits for the attempt to end or to be suspended. Unless the program exited by itself, its whole tree is gone by
+    /// then. `on_refusal` is called when a suspension has been refused.
     pub(super) async fn wait_for_program(
         &mut self,
-        mut time_limit: TimeLimit,
+        time_limit: &mut TimeLimit,
         losses: LossReportFile,
         signals: &mut ParentSignals,
-    ) -> AttemptEnd {
+        suspender: impl Fn() -> Suspender,
+        on_refusal: impl AsyncFn(),
+    ) -> Outcome {
         let mut exit = None;
         time_limit.update(&self.record);
         let stop = loop {
@@ -67,14 +77,46 @@ impl Supervisor {
             }
             let shutdown = signals.shutdown_end().await.map(StopReason::FoundByParent);
             time_limit.update(&self.record);
-            let stop = self.reason_to_stop(&time_limit, &losses).or(shutdown);
+            let stop = self.reason_to_stop(time_limit, &losses).or(shutdown);
             if stop.is_some() || exit.is_some() {
                 break stop;
             }
             if let Some(early) = time_limit.take_due_signal() {
                 self.announce_time_limit(early).await;
             }
+            let Some(cause) = self.record.suspend_request() else { continue };
+            let began = Instant::now();
+            match (suspender().suspend(&self.program).await, losses.first_reason()) {
+                (_, Some(reason)) => break Some(StopReason::FoundByParent(AttemptEnd::Lost { reason })),
+                (Ok(()), _) => {
+                    time_limit.discount(began.elapsed());
+                    // Only the helper, and the init of a PID namespace, are left.
+                    tree::kill_after(&self.program, SIGTERM_GRACE_PERIOD).await;
+                    let _ = timeout(STOP_POLL_INTERVAL, &mut self.reaper).await;
+                    return Outcome::Suspended(cause);
+                }
+                (Err(SuspendError::Interrupted), _) => {
+                    let reason = "the process that was suspending it has died".into();
+                    break Some(StopReason::FoundByParent(AttemptEnd::Lost { reason }));
+                }
+                (Err(SuspendError::Refused(reason)), _) => {
+                    if let Err(error) = self.record.refuse_suspension(&reason) {
+                        tracing::warn!(%error, "cannot record that the job is not suspended: {reason}");
+                    }
+                    on_refusal().await;
+                }
+            }
         };
+        Outcome::Ended(self.finish(stop, exit.and_then(Result::ok), losses).await)
+    }
+
+    /// Terminates the tree if there is a reason to stop, and returns the attempt's result.
+    async fn finish(
+        &self,
+        stop: Option<StopReason>,
+        exit: Option<AttemptEnd>,
+        losses: LossReportFile,
+    ) -> AttemptEnd {
         if let Some(StopReason::FoundByParent(_)) = stop {
             tree::ask_to_terminate(&self.program).await;
         }
@@ -96,7 +138,7 @@ impl Supervisor {
             }
             None => {}
         }
-        exit.and_then(Result::ok).unwrap_or_else(|| AttemptEnd::Lost {
+        exit.unwrap_or_else(|| AttemptEnd::Lost {
             reason: "the job's parent could not wait for the program".into(),
         })
     }

@@ -1,4 +1,4 @@
-//! Keeps the time of an attempt. Time in which the task waits for memory does not count.
+//! Keeps the time of an attempt. Time in which the task is suspended, or waits for memory, does not count.
 
 use std::time::Duration;
 
@@ -7,12 +7,14 @@ use machine::away_task::AwayMark;
 use tokio::time::Instant;
 
 use crate::launch::Launch;
-use crate::record::TaskRecord;
+use crate::record::{SuspendedAttempt, TaskRecord};
 
 /// The time limit of an attempt, and the signal that announces it.
 pub(super) struct TimeLimit {
     /// The start, moved by the time that does not count.
     origin: Instant,
+    /// The time that the attempt has run before it was resumed.
+    used_earlier: Duration,
     limit: Option<Duration>,
     early_signal: Option<EarlySignal>,
     is_signal_sent: bool,
@@ -27,7 +29,36 @@ impl TimeLimit {
         let limit = launch.time_limit_ms.map(Duration::from_millis);
         let origin = deadline.zip(limit).and_then(|(deadline, limit)| deadline.checked_sub(limit));
         let (origin, early_signal) = (origin.unwrap_or_else(Instant::now), launch.options.early_signal);
-        TimeLimit { origin, limit, early_signal, is_signal_sent: false, mark, waiting_at: None }
+        TimeLimit {
+            origin,
+            used_earlier: Duration::ZERO,
+            limit,
+            early_signal,
+            is_signal_sent: false,
+            mark,
+            waiting_at: None,
+        }
+    }
+
+    /// Continues the time of an attempt that has been suspended.
+    pub(super) fn resumed(launch: &Launch, earlier: &SuspendedAttempt) -> TimeLimit {
+        let used = Duration::from_millis(earlier.run_ms);
+        TimeLimit {
+            used_earlier: used,
+            is_signal_sent: earlier.is_warned,
+            ..TimeLimit::new(launch, None, None)
+        }
+    }
+
+    /// Keeps a time that has just passed from counting.
+    pub(super) fn discount(&mut self, time: Duration) {
+        self.origin += time;
+    }
+
+    /// Returns the time that counts so far, and whether the signal has been sent.
+    pub(super) fn progress(&self) -> (u64, bool) {
+        let used = self.used_earlier + self.origin.elapsed();
+        (u64::try_from(used.as_millis()).unwrap_or(u64::MAX), self.is_signal_sent)
     }
 
     /// Reads whether the task is waiting, and whether its limit has been changed.
@@ -60,14 +91,19 @@ impl TimeLimit {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        self.origin.checked_add(self.limit.filter(|_| self.waiting_at.is_none())?)
+        self.instant_after(self.limit.filter(|_| self.waiting_at.is_none())?)
     }
 
     fn signal_at(&self) -> Option<Instant> {
         let limit = self.limit.filter(|_| self.waiting_at.is_none())?;
         let delay = limit.checked_sub(Duration::from_millis(self.early_signal?.before_ms));
         // A signal at the very start would arrive before its handler exists.
-        self.origin.checked_add(delay.filter(|delay| !delay.is_zero()).unwrap_or(STARTUP_TIME.min(limit / 2)))
+        self.instant_after(delay.filter(|delay| !delay.is_zero()).unwrap_or(STARTUP_TIME.min(limit / 2)))
+    }
+
+    /// Returns when the attempt will have run for this time.
+    fn instant_after(&self, run_time: Duration) -> Option<Instant> {
+        self.origin.checked_add(run_time.saturating_sub(self.used_earlier))
     }
 }
 

@@ -145,7 +145,7 @@ impl HomeModel {
             return;
         }
         let state = self.record().inspect().unwrap();
-        let action = next_action(DesiredState::from_task(&task), state.phase());
+        let action = next_action(DesiredState::from_task(&task), state.phase(0));
         drop(state);
         let command = match action {
             AttemptAction::Unclaim => unclaim_command(&self.queue, TASK, 0, NODE).unwrap(),
@@ -164,6 +164,7 @@ impl HomeModel {
                 self.record().write_status(&lock, &FinalStatus::from_end(end)).unwrap();
                 return;
             }
+            AttemptAction::ReportSuspension => unreachable!("nothing suspends the task"),
             AttemptAction::Wait | AttemptAction::ReportStart | AttemptAction::Stop => return,
         };
         self.propose(command, commit);

@@ -31,6 +31,10 @@ impl AttemptReconciler {
         earlier_ends: Vec<EndReport>,
         parent: &mut Option<JobParent>,
     ) -> Result<bool, ReconcileError> {
+        if self.reported_suspensions() > 0 {
+            // The record exists, and must be inspected before anything is started.
+            return self.propose_ends_and_claim(earlier_ends, true).await;
+        }
         let created = self.create_record(false).await;
         let prepared = if created.is_ok() { self.prepare_parent().await } else { None };
         let is_claimed = self.propose_ends_and_claim(earlier_ends, created.is_ok()).await;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use machine::mark::RunMark;
 use machine::procfs;
+use migration::arrive::cgroups::TaskCgroup;
 use serde::{Deserialize, Serialize};
 
 /// The identity of the process that runs a job's program, which stays unique when its PID is reused.
@@ -27,6 +28,12 @@ pub struct StartedProcess {
     /// The cgroup in which the kernel counts the task's memory, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cgroup: Option<PathBuf>,
+    /// Whether the job's parent answers requests to suspend the program. Those of release 0.2.0 do not.
+    #[serde(default)]
+    pub can_be_suspended: bool,
+    /// Whether the program has been restored from a checkpoint.
+    #[serde(default)]
+    pub is_resumed: bool,
 }
 
 impl StartedProcess {
@@ -41,6 +48,25 @@ impl StartedProcess {
             owner: None,
             earlier_reaped_ticks: 0,
             cgroup: None,
+            can_be_suspended: false,
+            is_resumed: false,
+        }
+    }
+
+    /// Describes the program of user `owner` below the job's `parent`.
+    pub(crate) fn below(
+        parent: &procfs::Process,
+        program: &procfs::Process,
+        owner: u32,
+        cgroup: Option<&TaskCgroup>,
+    ) -> StartedProcess {
+        StartedProcess {
+            subreaper: Some((parent.pid, parent.start_ticks)),
+            owner: Some(owner),
+            earlier_reaped_ticks: parent.children_cpu_ticks,
+            cgroup: cgroup.map(|cgroup| cgroup.dir().to_owned()),
+            can_be_suspended: true,
+            ..StartedProcess::from_process(program)
         }
     }
 

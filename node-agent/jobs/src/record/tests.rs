@@ -84,7 +84,7 @@ fn no_remains_of_a_power_cut_let_the_program_start_again() {
         }
         let expected =
             if fate(3) == 0 { RecordPhase::Ended(AttemptEnd::Exit(3)) } else { RecordPhase::ParentDied };
-        assert_eq!(record.inspect().unwrap().phase(), expected, "{fates}");
+        assert_eq!(record.inspect().unwrap().phase(0), expected, "{fates}");
     }
 }
 
@@ -96,7 +96,7 @@ fn an_unclaimed_attempt_and_one_of_a_release_can_start_after_a_reboot() {
     unclaimed.create(&launch()).unwrap();
     released.create(&Launch { attempt: 2, boot_id: None, ..launch() }).unwrap();
     for record in [unclaimed, released] {
-        assert_eq!(record.inspect().unwrap().phase(), RecordPhase::NotStarted);
+        assert_eq!(record.inspect().unwrap().phase(0), RecordPhase::NotStarted);
     }
 }
 
@@ -118,7 +118,7 @@ fn a_prefetched_record_is_replaced_only_if_it_can_never_start() {
     drop((lock, agent));
     started.create(&launch()).unwrap();
     assert_eq!(
-        started.inspect().unwrap().phase(),
+        started.inspect().unwrap().phase(0),
         RecordPhase::Starting,
         "a permit in flight holds the lock"
     );
@@ -129,7 +129,7 @@ fn a_prefetched_record_is_replaced_only_if_it_can_never_start() {
     assert_eq!(started.read_started_process().unwrap(), Some(own));
 
     interrupted.create(&Launch { boot_id: Some("earlier".into()), ..prefetched }).unwrap();
-    assert_eq!(interrupted.inspect().unwrap().phase(), RecordPhase::ParentDied);
+    assert_eq!(interrupted.inspect().unwrap().phase(0), RecordPhase::ParentDied);
 }
 
 #[test]
@@ -181,4 +181,32 @@ fn a_cancellation_does_not_erase_an_imposed_end() {
         (end.exit_code(), end.to_string().as_str()),
         (137, "out of memory: 608 MiB used, limit 20 MiB")
     );
+}
+
+#[test]
+fn a_record_is_suspended_only_until_its_program_may_run_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let record = TaskRecord::for_attempt(dir.path(), TASK, 1);
+    record.create(&Launch { boot_id: Some("earlier".into()), ..launch() }).unwrap();
+    let (lock, cause) = (record.lock().unwrap().unwrap(), cluster::queue::SuspendCause::Shutdown);
+    record
+        .write_started(&lock, &StartedProcess::from_process(&procfs::process(std::process::id()).unwrap()))
+        .unwrap();
+    let usage = HomeUsage { started_unix_ms: 1, ended_unix_ms: 2, cpu_ms: 0, peak_memory_bytes: 0 };
+    let suspended = SuspendedAttempt {
+        number: 2,
+        cause,
+        resume_error: None,
+        run_ms: 1,
+        is_warned: false,
+        dropped_bytes: 0,
+        usage,
+    };
+    record.write_suspended(&lock, &suspended).unwrap();
+    assert_eq!(record.inspect().unwrap().phase(2), RecordPhase::Starting, "the recorded program is gone");
+    drop(lock);
+    let phases = [1, 2].map(|reported| record.inspect().unwrap().phase(reported));
+    assert_eq!(phases, [false, true].map(|is_reported| RecordPhase::Suspended { is_reported }));
+    record.clear_suspended(&record.lock().unwrap().unwrap()).unwrap();
+    assert_eq!(record.inspect().unwrap().phase(2), RecordPhase::ParentDied);
 }

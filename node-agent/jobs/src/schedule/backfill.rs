@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use cluster::queue::{Job, TaskId};
 
-use super::{ActiveTask, Snapshot, subtract_tasks};
+use super::{ActiveTask, Snapshot, capacities_without};
 use crate::capacity::{self, GuestCharge};
 use crate::tree::SIGTERM_GRACE_PERIOD;
 
@@ -111,16 +111,12 @@ impl<'a> Reservation<'a> {
         earlier: &[ActiveTask<'a>],
         mut remaining: Vec<ActiveTask<'a>>,
     ) -> bool {
-        let mut nodes = snapshot.idle_nodes.clone();
-        for task in earlier {
-            if expected_end(snapshot, task, self.job, self.forecast).is_none_or(|end| end > self.at) {
-                remaining.push(*task);
-            } else if let Some(node) = nodes.iter_mut().find(|node| Some(node.id) == task.memory_node()) {
-                let used = &mut node.resources.memory_used_bytes;
-                *used = used.saturating_sub(task.job.spec.memory_bytes);
-            }
-        }
-        capacity::find_place(snapshot.queue, self.job, &subtract_tasks(nodes, remaining)).is_ok()
+        let (gone, staying): (Vec<_>, Vec<_>) = earlier.iter().partition(|task| {
+            expected_end(snapshot, task, self.job, self.forecast).is_some_and(|end| end <= self.at)
+        });
+        remaining.extend(staying);
+        capacity::find_place(snapshot.queue, self.job, &capacities_without(snapshot, &gone, remaining))
+            .is_ok()
     }
 }
 

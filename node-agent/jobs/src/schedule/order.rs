@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use cluster::queue::{DEFAULT_PRIORITY, Job, JobSpec, QueueOrder, TaskId, UserLoad, UserShare};
+use cluster::queue::{DEFAULT_PRIORITY, Job, JobSpec, QueueOrder, Task, TaskId, UserLoad, UserShare};
+use transport::NodeId;
 
 use super::{ActiveTask, Snapshot};
 use crate::capacity::cpu_baseline;
@@ -15,6 +16,8 @@ pub(super) struct Candidate<'a> {
     pub(super) job: &'a Arc<Job>,
     pub(super) task: TaskId,
     pub(super) attempt: u32,
+    /// The home of a suspended task.
+    pub(super) suspended_at: Option<NodeId>,
     /// The current load of the job's owner.
     pub(super) load: UserLoad,
     /// Number of the owner's running tasks that reserve no core.
@@ -41,6 +44,8 @@ struct UserLine<'a> {
     jobs: VecDeque<(&'a Arc<Job>, u32)>,
     /// The remaining tasks of the first job, once it has been considered.
     tasks: Option<Box<dyn Iterator<Item = (TaskId, u32)> + 'a>>,
+    /// The homes at which a suspended task of the first job has had to wait.
+    full_homes: BTreeSet<NodeId>,
 }
 
 impl<'s, 'a> Line<'s, 'a> {
@@ -75,15 +80,24 @@ impl<'s, 'a> Line<'s, 'a> {
         loop {
             let (_, uid) = self.ranking.pop_first()?;
             let user = self.users.get_mut(&uid)?;
-            let (job, count) = *user.jobs.front()?;
-            let tasks = user.tasks.get_or_insert_with(|| Box::new(job.waiting_tasks().take(count as usize)));
-            if let Some((task, attempt)) =
-                tasks.find(|(task, _)| !claiming.contains_key(task) && !skipped.contains(task))
+            let (job, count) = user.jobs.front_mut()?;
+            let job: &'a Arc<Job> = job;
+            let tasks = user.tasks.get_or_insert_with(|| Box::new(job.waiting_tasks()));
+            while *count > 0
+                && let Some((task, attempt)) = tasks.next()
             {
-                let (load, coreless_tasks) = (user.share.load, user.coreless_tasks);
-                return Some(Candidate { job, task, attempt, load, coreless_tasks });
+                let suspension = job.stored_task(task.index).and_then(Task::suspension);
+                let suspended_at = suspension.map(|suspension| suspension.node);
+                if suspended_at.is_some_and(|home| user.full_homes.contains(&home)) {
+                    continue;
+                }
+                *count -= 1;
+                if !claiming.contains_key(&task) && !skipped.contains(&task) {
+                    let (load, coreless_tasks) = (user.share.load, user.coreless_tasks);
+                    return Some(Candidate { job, task, attempt, suspended_at, load, coreless_tasks });
+                }
             }
-            user.tasks = None;
+            (user.tasks, user.full_homes) = (None, BTreeSet::new());
             user.jobs.pop_front();
             self.requeue(uid);
         }
@@ -97,10 +111,16 @@ impl<'s, 'a> Line<'s, 'a> {
     }
 
     /// Removes the job from the line, and with it the user's next jobs that have the same needs and would therefore
-    /// wait for the same reason. Calls `report` with the number of each.
-    pub(super) fn on_delayed(&mut self, job: &Job, mut report: impl FnMut(u64)) {
-        if let Some(user) = self.users.get_mut(&job.owner.uid) {
-            user.tasks = None;
+    /// wait for the same reason. Calls `report` with the number of each. A suspended task only speaks for its home.
+    pub(super) fn on_delayed(&mut self, candidate: &Candidate<'a>, mut report: impl FnMut(u64)) {
+        let job = candidate.job;
+        let Some(user) = self.users.get_mut(&job.owner.uid) else { return };
+        if let Some((home, (_, count))) = candidate.suspended_at.zip(user.jobs.front_mut()) {
+            *count += 1;
+            user.full_homes.insert(home);
+            report(job.id);
+        } else {
+            (user.tasks, user.full_homes) = (None, BTreeSet::new());
             while let Some((next, _)) = user.jobs.pop_front_if(|(next, _)| has_same_needs(job, next)) {
                 report(next.id);
             }

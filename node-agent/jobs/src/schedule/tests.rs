@@ -16,6 +16,7 @@ use crate::capacity::NodeResources;
 use crate::prefetch::ShortTaskStreak;
 
 mod memory;
+mod preemption;
 
 const ANA: u32 = 1000;
 const BO: u32 = 1001;
@@ -104,7 +105,7 @@ impl Simulation {
 
     /// Starts the tasks of one pass. Returns why the other jobs wait.
     fn schedule(&mut self) -> BTreeMap<u64, Delay> {
-        let Plan { starts, delays } = self.plan();
+        let Plan { starts, delays, .. } = self.plan();
         let claims: Vec<Command> = starts.into_iter().map(|start| self.claim_start(start)).collect();
         for claim in claims {
             self.queue.apply(claim).unwrap();

@@ -88,6 +88,8 @@ pub struct TaskDetails {
     pub started_unix_ms: Option<u64>,
     /// End time, in the same unit.
     pub ended_unix_ms: Option<u64>,
+    /// How long it has been suspended since its start.
+    pub suspended_ms: u64,
     /// CPU time on all nodes, once the task has ended.
     pub cpu_ms: u64,
     /// Peak memory, once the task has ended.
@@ -115,6 +117,8 @@ pub enum DetailedState {
     Throttled,
     /// The task runs.
     Running,
+    /// The task is saved in a checkpoint at its home.
+    Suspended,
     /// The task is being cancelled or requeued.
     Stopping,
     /// The task has exited with status 0.
@@ -168,6 +172,8 @@ pub struct RequestDetails {
     pub end_hook: Option<String>,
     /// Whether its standard streams are those of the command that has submitted it.
     pub is_interactive: bool,
+    /// Whether it is suspended for jobs of higher priority.
+    pub is_preemptible: bool,
 }
 
 /// The capacity of the cluster, as the scheduler of one node sees it.

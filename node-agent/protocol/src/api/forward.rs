@@ -59,6 +59,7 @@ impl JobRequest {
             | JobRequest::KillPart { job, .. }
             | JobRequest::Update { job, .. }
             | JobRequest::Requeue { job }
+            | JobRequest::Suspend { job, .. }
             | JobRequest::CancelWaiting { job }
             | JobRequest::Hold { job, .. }
             | JobRequest::Resume { job, .. }

@@ -63,6 +63,20 @@ impl JobClient {
         result
     }
 
+    /// Suspends a job, and waits until none of its tasks runs.
+    ///
+    /// # Errors
+    /// `Refused` if a task cannot be saved. Otherwise it fails like [`Client::request`].
+    pub async fn suspend(&mut self, job: &str) -> Result<(), Failure> {
+        let mut is_repeated = false;
+        loop {
+            match self.request(&JobRequest::Suspend { job: job.to_owned(), is_repeated }).await {
+                Ok(JobResponse::Pending) => is_repeated = true,
+                result => return result.map(drop),
+            }
+        }
+    }
+
     /// Checks the size of a job, and returns the ID with which any number of requests submit it once.
     ///
     /// # Errors

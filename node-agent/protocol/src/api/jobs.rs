@@ -115,6 +115,13 @@ pub enum JobRequest {
         /// The processes that get the signal.
         target: SignalTarget,
     },
+    /// Holds a job, and suspends its running tasks. Reply: `Done`, or `Pending` after a few seconds.
+    Suspend {
+        /// The job, as the user names it.
+        job: String,
+        /// Whether this only continues the wait of an earlier request.
+        is_repeated: bool,
+    },
 }
 
 /// Selects jobs, or the tasks of one job. A row must meet every condition, and the default selects all jobs.
@@ -200,6 +207,8 @@ pub enum JobResponse {
     },
     /// The capacity of the nodes.
     Capacity(Box<ClusterCapacity>),
+    /// The command is accepted, and has not taken full effect yet.
+    Pending,
 }
 
 /// A chunk of a task's output.
@@ -244,7 +253,7 @@ pub struct JobRow {
     pub pid: Option<u32>,
     /// The task indices of an array job, with `...` for the middle of a long list.
     pub array: Option<String>,
-    /// Number of waiting tasks.
+    /// Number of waiting or suspended tasks.
     pub waiting: u32,
     /// Number of starting or running tasks.
     pub running: u32,
@@ -300,6 +309,9 @@ pub struct JobRow {
     /// Whether the task is running, and its home does not answer.
     #[serde(default, with = "added")]
     pub is_home_silent: bool,
+    /// How long the task has been suspended since its start.
+    #[serde(default, with = "added")]
+    pub suspended_ms: u64,
 }
 
 /// Maximum number of rows per response. Long rows can fill a message sooner.

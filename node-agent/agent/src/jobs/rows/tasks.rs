@@ -53,7 +53,10 @@ pub(super) fn select_tasks(
     if states.accepts_all() {
         return (array.indices_from(start).take(indices_max).collect(), array.count_from(start) as usize);
     }
-    let waiting = states.count_among(&[if job.held { "held" } else { "waiting" }], job.waiting_count());
+    let suspended = job.suspended_tasks().next().map(|_| "suspended");
+    let labels: Vec<&str> =
+        suspended.into_iter().chain([if job.held { "held" } else { "waiting" }]).collect();
+    let waiting = states.count_among(&labels, job.waiting_count());
     let running = states.count_among(&["starting", "running"], job.running_count());
     let done = states.count_among(&["done"], job.ended_count() - job.failed_count());
     let failed = states.count_among(&["failed", "cancelled", "lost"], job.failed_count());

@@ -42,6 +42,7 @@ pub(in crate::jobs) fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (
         signal: file.signal.map(|signal| signal.0),
         signal_to: file.signal_to,
         append: file.append,
+        preemptible: file.preemptible,
         label: file.label,
         on_end: file.on_end.map(|command| command.0),
     });

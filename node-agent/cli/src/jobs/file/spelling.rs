@@ -53,7 +53,7 @@ fn normalize_value<'t>(text: &'t str, key: &str, value: &mut Value<'t>) -> Resul
         }
         "array" => join_indices(text, value)?,
         "cpus" | "gpus" | "priority" | "retries" | "env-all" | "no-file-cache" | "no-recovery" | "hold"
-        | "append" => unquote(text, value),
+        | "append" | "preemptible" => unquote(text, value),
         "after" | "after-any" | "node" | "not-node" | "resource" | "label" => make_list(value),
         "workdir" | "stdin" | "stdout" | "stderr" => expand_tilde(text, value)?,
         _ => {}

@@ -1,0 +1,143 @@
+//! `homing suspend` and `resume`, `drain --suspend`, and preemption.
+
+use cluster_tests::lab::{Lab, User};
+
+use super::{assert_fails, attempt};
+use crate::workers::observe::{job, wait_timeout, wait_until};
+use crate::workers::shell::{NO_BALANCING, ONE_CORE, Shell, cluster, succeeded};
+
+pub(super) fn by_its_owner() {
+    let lab = cluster(2, NO_BALANCING);
+    output_and_time_continue(&Shell::new(&lab, "output"));
+    a_refused_job_continues(&Shell::new(&lab, "refused"));
+    a_job_waits_for_its_changed_input(&Shell::new(&lab, "changed"));
+    an_array_is_suspended_and_cancelled(&Shell::new(&lab, "array"));
+}
+
+fn output_and_time_continue(shell: &Shell<'_>) {
+    let id =
+        shell.submit("--time 1h -- sh -c 'echo first; echo note >&2; idle worker 4; echo second; exit 3'");
+    let worker = shell.pid("worker");
+    shell.migrate(worker, "n2");
+    let denied =
+        shell.start_as(User::Colleague, &format!("homing suspend {id}")).finish(wait_timeout()).unwrap();
+    assert_eq!(denied.code, 4);
+    shell.run(&format!("homing suspend {id}"));
+    assert_ne!(attempt(shell, &format!("kill -0 {worker}")).code, 0);
+    assert_eq!(shell.run(&format!("homing slurm squeue -h -o %T -j {id}")), "SUSPENDED");
+    assert_eq!(shell.run(&format!("homing logs {id}")), "first");
+
+    // The new limit is longer than the job has run, and shorter than its age.
+    let ran_s = || {
+        let row = job(shell.lab, &id);
+        (machine::clock::unix_ms()
+            - row["started_unix_ms"].as_u64().unwrap()
+            - row["suspended_ms"].as_u64().unwrap())
+            / 1000
+    };
+    let limit_s = ran_s() + 6;
+    shell.run(&format!("homing update {id} --time {limit_s}s"));
+    wait_until(shell.lab, "the pause", || {
+        job(shell.lab, &id)["suspended_ms"].as_u64() > Some(limit_s * 1000)
+    });
+    shell.stop();
+    shell.run(&format!("homing resume {id}"));
+    assert_eq!(shell.wait(&id), 3);
+    let logs = attempt(shell, &format!("homing logs {id}"));
+    assert_eq!((logs.text().as_str(), &logs.stderr[..]), ("first\nsecond", &b"note\n"[..]));
+    let row = job(shell.lab, &id);
+    assert!(row["attempt"] == 0 && row["usage"]["migrations"].as_u64() >= Some(1), "{row}");
+    assert_eq!(checkpoint_count(shell.lab), 0);
+}
+
+fn a_refused_job_continues(shell: &Shell<'_>) {
+    let id = shell.submit("-- bash -c 'exec 3<>/dev/udp/127.0.0.1/9; exec idle connected 1'");
+    shell.pid("connected");
+    assert_fails(shell, &format!("homing suspend {id}"), 6, "descriptor 3");
+    let others_view =
+        succeeded(&shell.start_as(User::Colleague, "homing jobs").finish(wait_timeout()).unwrap());
+    assert!(
+        others_view.contains("could not be suspended") && !others_view.contains("descriptor"),
+        "{others_view}"
+    );
+    shell.stop();
+    assert_eq!((shell.wait(&id), checkpoint_count(shell.lab)), (0, 0));
+}
+
+fn a_job_waits_for_its_changed_input(shell: &Shell<'_>) {
+    shell.write("input", "first");
+    let ids = ["never", "always"].map(|restart| {
+        let id = shell
+            .submit(&format!("--cpus 0 --restart {restart} --stdin input -- sh -c 'idle {restart} 1; cat'"));
+        shell.pid(restart);
+        shell.run(&format!("homing suspend {id}"));
+        id
+    });
+    shell.write("input", "other");
+    shell.stop();
+    shell.run(&format!("homing resume {}", ids.join(" ")));
+    let [waiting, restarted] = &ids;
+    assert_eq!((shell.wait(restarted), shell.run(&format!("homing logs {restarted}"))), (0, "other".into()));
+    wait_for_note(shell.lab, waiting, "input has changed");
+    shell.write("input", "first");
+    shell.run(&format!("homing resume {waiting}"));
+    assert_eq!((shell.wait(waiting), shell.run(&format!("homing logs {waiting}"))), (0, "first".into()));
+}
+
+fn an_array_is_suspended_and_cancelled(shell: &Shell<'_>) {
+    let id = shell.submit("--cpus 0 --array 0-2%2 -- sh -c 'idle $HOMING_TASK 1'");
+    let _ = ["0", "1"].map(|task| shell.pid(task));
+    shell.run(&format!("homing suspend {id}"));
+    let row = job(shell.lab, &id);
+    assert!(row["state"] == "suspended" && row["waiting"] == 3 && checkpoint_count(shell.lab) == 2, "{row}");
+    shell.run(&format!("homing cancel {id}"));
+    assert_eq!(shell.wait(&id), 143);
+    wait_until(shell.lab, "the checkpoints to be removed", || checkpoint_count(shell.lab) == 0);
+}
+
+pub(super) fn by_the_cluster() {
+    let lab = cluster(1, ONE_CORE);
+    let (shell, home) = (Shell::new(&lab, "cluster"), lab.node(1));
+    let long = shell.submit("--preemptible --priority 10 -- sh -c 'echo begun; idle long 4; echo ended'");
+    shell.pid("long");
+    let urgent =
+        shell.start_as(User::Colleague, "homing submit -- sh -c 'until [ -e go ]; do sleep 0.1; done'");
+    let urgent = succeeded(&urgent.finish(wait_timeout()).unwrap());
+    wait_for_note(&lab, &long, &format!("suspended for job {urgent}"));
+    wait_for_state(&lab, &urgent, "running");
+
+    succeeded(&home.homing(&["drain", "n1", "--wait", "--suspend"]).unwrap());
+    wait_for_note(&lab, &urgent, "suspended for a drain");
+    succeeded(&home.homing(&["undrain", "n1"]).unwrap());
+    wait_for_state(&lab, &urgent, "running");
+    assert_eq!(job(&lab, &long)["state"], "suspended");
+    shell.write("go", "");
+    wait_for_state(&lab, &long, "running");
+    assert_eq!(job(&lab, &urgent)["state"], "done");
+
+    // A user's share is a tenth of the disk, and at least 100 MiB.
+    home.run(&["mount", "-o", "remount,size=900M", "/"]).unwrap();
+    let large = shell.submit("--cpus 0 -- idle large 110");
+    shell.pid("large");
+    assert_fails(&shell, &format!("homing suspend {large}"), 6, "share of its home's disk");
+    shell.stop();
+    assert_eq!((shell.wait(&long), shell.wait(&large)), (0, 0));
+    assert_eq!(shell.run(&format!("homing logs {long}")), "begun\nended");
+}
+
+pub(super) fn wait_for_state(lab: &Lab, id: &str, state: &str) {
+    wait_until(lab, state, || job(lab, id)["state"] == state);
+}
+
+fn wait_for_note(lab: &Lab, id: &str, part: &str) {
+    wait_until(lab, part, || job(lab, id)["note"].as_str().is_some_and(|note| note.contains(part)));
+}
+
+fn checkpoint_count(lab: &Lab) -> usize {
+    lab.node(1)
+        .run(&["find", "/var/lib/homing", "-ignore_readdir_race", "-name", "checkpoint"])
+        .unwrap()
+        .text()
+        .lines()
+        .count()
+}

@@ -1,0 +1,304 @@
+//! Runs one attempt from its start or resumption until it has ended or is suspended, and records that.
+
+use std::fs::File;
+use std::future::pending;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use cluster::queue::AttemptEnd;
+use futures::future::join_all;
+use machine::clock::unix_ms;
+use machine::losses::LossReportFile;
+use machine::procfs::{self, Process};
+use machine::runs::FileId;
+use migration::arrive::cgroups::{ChargedMemory, TaskCgroup};
+use tokio::signal::unix;
+use tokio::time::{sleep, timeout};
+
+use super::copy::copy_output;
+use super::link::{DONE_MESSAGE, IDLE_MESSAGE, RUNNING_MESSAGE};
+use super::resume::{ResumeError, Resumption};
+use super::signals::ParentSignals;
+use super::spawn::{RunningProgram, WaitingChild};
+use super::supervise::{Outcome, Supervisor};
+use super::suspend::Suspender;
+use super::time_limit::TimeLimit;
+use crate::launch::Launch;
+use crate::output::{self, OutputWriter};
+use crate::record::{FinalStatus, RecordLock, SuspendedAttempt, TaskRecord};
+use crate::script::AttemptScript;
+use crate::usage::HomeUsage;
+
+/// How an attempt gets its program.
+pub(super) enum Beginning {
+    Start(WaitingChild),
+    Resume(SuspendedAttempt),
+}
+
+/// An attempt that this parent may run. `N` sends a message to the agent.
+pub(super) struct Attempt<'a, N> {
+    record: &'a TaskRecord,
+    /// The record, accessed through `_dir`: once it is removed, a job of another cluster may reuse its name.
+    pinned_record: TaskRecord,
+    _dir: File,
+    launch: &'a Launch,
+    parent: &'a Process,
+    cgroup: Option<&'a TaskCgroup>,
+    notify_agent: N,
+}
+
+/// A program that has begun to run under this parent.
+struct Stretch {
+    program: RunningProgram,
+    writers: [OutputWriter; 2],
+    time_limit: TimeLimit,
+    started: (u64, Instant),
+    /// The state that the program has been resumed from.
+    earlier: Option<SuspendedAttempt>,
+}
+
+impl<'a, N: AsyncFn(&[u8])> Attempt<'a, N> {
+    pub(super) fn new(
+        record: &'a TaskRecord,
+        launch: &'a Launch,
+        parent: &'a Process,
+        cgroup: Option<&'a TaskCgroup>,
+        notify_agent: N,
+    ) -> io::Result<Attempt<'a, N>> {
+        let dir = File::open(record.dir())?;
+        let pinned_record = TaskRecord::from_dir(procfs::fd_path(&dir));
+        Ok(Attempt { record, pinned_record, _dir: dir, launch, parent, cgroup, notify_agent })
+    }
+
+    /// Runs the attempt until its last process has exited. `exits` receives SIGCHLD. Returns this process if it has
+    /// offered to be reused.
+    pub(super) async fn run(
+        &self,
+        lock: RecordLock,
+        beginning: Beginning,
+        losses: LossReportFile,
+        exits: unix::Signal,
+        signals: &mut ParentSignals,
+    ) -> Option<Process> {
+        let stretch = match beginning {
+            Beginning::Start(child) => self.start(&lock, child, signals).await,
+            Beginning::Resume(earlier) => self.resume(&lock, earlier, signals).await,
+        };
+        if let Some(stretch) = stretch {
+            return self.supervise(lock, stretch, losses, exits, signals).await;
+        }
+        drop(lock);
+        (self.notify_agent)(DONE_MESSAGE).await;
+        None
+    }
+
+    /// Starts the program, or records why that has failed.
+    async fn start(
+        &self,
+        lock: &RecordLock,
+        child: WaitingChild,
+        signals: &mut ParentSignals,
+    ) -> Option<Stretch> {
+        if let Some(delay) = AttemptScript::of(self.launch).and_then(|script| script.start_delay()) {
+            sleep(delay).await;
+        }
+        let started = (unix_ms(), Instant::now());
+        match child.exec(self.record, lock, self.launch).await {
+            Ok(program) => {
+                let mark = program.gate.as_ref().map(|gate| gate.mark.clone());
+                let time_limit = TimeLimit::new(self.launch, program.deadline, mark);
+                let writers = OutputWriter::pair(self.pinned_record.dir());
+                Some(Stretch { program, writers, time_limit, started, earlier: None })
+            }
+            Err(end) => {
+                let end = signals.shutdown_end().await.unwrap_or(end);
+                self.write_status(lock, &FinalStatus { leaves_nothing: true, ..FinalStatus::from_end(end) })
+                    .await;
+                None
+            }
+        }
+    }
+
+    /// Restores the program, or records why that has failed.
+    async fn resume(
+        &self,
+        lock: &RecordLock,
+        earlier: SuspendedAttempt,
+        signals: &mut ParentSignals,
+    ) -> Option<Stretch> {
+        let Attempt { record, launch, parent, cgroup, .. } = *self;
+        let resumed = async {
+            let writers = OutputWriter::continuing_pair(self.pinned_record.dir())?;
+            Ok((Resumption { record, lock, launch, parent, cgroup }.resume(signals).await?, writers))
+        };
+        match resumed.await {
+            Ok((program, writers)) => {
+                let (time_limit, started) =
+                    (TimeLimit::resumed(launch, &earlier), (unix_ms(), Instant::now()));
+                return Some(Stretch { program, writers, time_limit, started, earlier: Some(earlier) });
+            }
+            Err(ResumeError::Interrupted) => {}
+            Err(ResumeError::Failed(reason)) => {
+                let failed =
+                    SuspendedAttempt { number: earlier.number + 1, resume_error: Some(reason), ..earlier };
+                self.write_with_retry(|record| record.write_suspended(lock, &failed)).await;
+            }
+            Err(ResumeError::Ended(end)) => self.write_status_durably(lock, &earlier.ended(end)).await,
+        }
+        None
+    }
+
+    async fn supervise(
+        &self,
+        lock: RecordLock,
+        stretch: Stretch,
+        losses: LossReportFile,
+        exits: unix::Signal,
+        signals: &mut ParentSignals,
+    ) -> Option<Process> {
+        let Stretch { program, writers, mut time_limit, started: (started_unix_ms, started_at), earlier } =
+            stretch;
+        let (RunningProgram { started, outputs, gate, .. }, launch) = (program, self.launch);
+        let pipes = outputs.each_ref().map(|pipe| FileId::of_link(procfs::fd_path(pipe)));
+        let cgroup = started.cgroup.clone();
+        let mut supervisor = Supervisor::new(started, self.pinned_record.clone(), exits);
+        let dropped = Arc::new(AtomicU64::new(earlier.as_ref().map_or(0, |earlier| earlier.dropped_bytes)));
+        let copies = outputs.into_iter().zip(writers);
+        let mut copies = join_all(
+            copies.map(|(output, writer)| tokio::spawn(copy_output(output, writer, Arc::clone(&dropped)))),
+        );
+        let mut start_failure = None;
+        let report = async || (self.notify_agent)(RUNNING_MESSAGE).await;
+        let report_start = async {
+            sleep(START_REPORT_DELAY).await;
+            report().await;
+            if let Some(gate) = gate {
+                start_failure = gate.open(&self.pinned_record, launch).await.err();
+            }
+            pending::<Outcome>().await
+        };
+        let suspender = || Suspender { record: self.record.clone(), launch: launch.clone(), pipes };
+        let outcome = tokio::select! {
+            // A gate sends its failure before it exits.
+            biased;
+            never = report_start => never,
+            outcome = supervisor.wait_for_program(&mut time_limit, losses, signals, suspender, &report) => outcome,
+        };
+        let usage = HomeUsage::ending_now(started_unix_ms, supervisor.usage());
+        let usage = earlier.as_ref().map_or(usage, |earlier| usage.continuing(earlier.usage));
+        let end = match outcome {
+            Outcome::Ended(end) => {
+                start_failure.filter(|_| matches!(end, AttemptEnd::Exit(_))).unwrap_or(end)
+            }
+            Outcome::Suspended(cause) => {
+                let ((run_ms, is_warned), number) =
+                    (time_limit.progress(), earlier.map_or(1, |earlier| earlier.number + 1));
+                // Only a process outside the job can still have the pipes.
+                let _ = timeout(SUSPENDED_DRAIN_TIMEOUT, copies).await;
+                let dropped_bytes = dropped.load(Ordering::Relaxed);
+                let suspended = SuspendedAttempt {
+                    number,
+                    cause,
+                    resume_error: None,
+                    run_ms,
+                    is_warned,
+                    dropped_bytes,
+                    usage,
+                };
+                self.write_with_retry(|record| {
+                    output::sync(record.dir()).and_then(|()| record.write_suspended(&lock, &suspended))
+                })
+                .await;
+                drop(lock);
+                (self.notify_agent)(DONE_MESSAGE).await;
+                return None;
+            }
+        };
+        if end == AttemptEnd::TimeLimit && launch.setting.has_slurm_variables {
+            output::redirected::report_time_limit(launch).await;
+        }
+        let is_long = started_at.elapsed() >= SYNCED_RUN_TIME_MIN || earlier.is_some();
+        // The program's output is already in the pipes, but leftover processes may keep them open for a long time.
+        let drained = timeout(OUTPUT_DRAIN_TIMEOUT, &mut copies).await.ok();
+        let (dropped_bytes, has_leftovers) = (dropped.load(Ordering::Relaxed), supervisor.has_processes());
+        let leaves_nothing =
+            !has_leftovers && earlier.is_none() && matches!(drained.as_deref(), Some([Ok(0), Ok(0)]));
+        // Files that a task has left on tmpfs would count against the next one in its cgroup.
+        let has_left_memory =
+            || cgroup.as_deref().and_then(ChargedMemory::read).is_some_and(|left| left.shared_bytes > 0);
+        let is_reusable = !is_long
+            && !has_leftovers
+            && drained.is_some()
+            && supervisor.has_reaped_all()
+            && !has_left_memory();
+        let status = FinalStatus { end, dropped_bytes, has_leftovers, leaves_nothing, usage: Some(usage) };
+        if is_long {
+            self.write_status_durably(&lock, &status).await;
+        } else {
+            self.write_status(&lock, &status).await;
+        }
+        // Signalling the tree starts a thread, and a process with threads cannot fork.
+        if is_reusable
+            && let Some(own) = procfs::process(std::process::id()).filter(|own| own.thread_count == 1)
+        {
+            drop(lock);
+            (self.notify_agent)(IDLE_MESSAGE).await;
+            return Some(own);
+        }
+        (self.notify_agent)(DONE_MESSAGE).await;
+        supervisor.wait_for_descendants().await;
+        if drained.is_none() {
+            copies.await;
+        }
+        None
+    }
+
+    /// Writes the final status so that it survives a power cut. The output is synced first, because the agent may report
+    /// the status as soon as it exists.
+    async fn write_status_durably(&self, lock: &RecordLock, status: &FinalStatus) {
+        let synced_output = output::sync(self.pinned_record.dir());
+        self.write_status(lock, status).await;
+        if let Err(error) = synced_output.and(self.pinned_record.sync_status()) {
+            tracing::warn!("cannot sync the job's output and status to disk: {error}");
+        }
+    }
+
+    async fn write_status(&self, lock: &RecordLock, status: &FinalStatus) {
+        self.write_with_retry(|record| record.write_status(lock, status)).await;
+    }
+
+    /// Writes the attempt's state to its record, retrying indefinitely, because only this process knows it.
+    async fn write_with_retry(&self, write: impl Fn(&TaskRecord) -> io::Result<()>) {
+        let mut pause = STATUS_WRITE_RETRY_MIN;
+        while let Err(error) = write(&self.pinned_record) {
+            tracing::error!(
+                "{}: cannot write the job's status, will retry: {error}",
+                self.record.dir().display()
+            );
+            // The record was removed with the job, or with the whole cluster.
+            if error.kind() == io::ErrorKind::NotFound {
+                return;
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(STATUS_WRITE_RETRY_MAX);
+        }
+    }
+}
+
+/// How long a program runs before the agent is notified. A shorter one is never managed, and costs no commit of its PID.
+const START_REPORT_DELAY: Duration = Duration::from_millis(20);
+
+/// Run time from which an attempt's output and status are synced to disk before its end is reported.
+const SYNCED_RUN_TIME_MIN: Duration = Duration::from_secs(1);
+
+/// Time allowed for draining the output pipes after the program has exited.
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The same after a suspension, which would lose what is left in them.
+const SUSPENDED_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+const STATUS_WRITE_RETRY_MIN: Duration = Duration::from_millis(100);
+
+const STATUS_WRITE_RETRY_MAX: Duration = Duration::from_secs(5);

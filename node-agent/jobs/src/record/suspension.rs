@@ -1,0 +1,133 @@
+//! The files of a record that concern its suspension.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+
+use cluster::queue::{AttemptEnd, SuspendCause};
+use machine::clock::unix_ms;
+use serde::{Deserialize, Serialize};
+
+use super::{FinalStatus, LAUNCH_FILE, RecordLock, STARTED_PROCESS_FILE, TEMP_EXTENSION, TaskRecord};
+use crate::usage::HomeUsage;
+
+/// An attempt that is saved in its record's checkpoint. This is stored data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SuspendedAttempt {
+    /// The number of the suspension in its attempt, from 1.
+    pub number: u32,
+    /// Why it was suspended.
+    pub cause: SuspendCause,
+    /// Why the last try to resume it has failed.
+    pub resume_error: Option<String>,
+    /// The part of its time limit that it has used.
+    pub run_ms: u64,
+    /// Whether it has got the signal that announces the time limit.
+    pub is_warned: bool,
+    /// Number of output bytes that could not be stored.
+    pub dropped_bytes: u64,
+    /// Its usage, from its start to the suspension.
+    pub usage: HomeUsage,
+}
+
+impl SuspendedAttempt {
+    /// Returns the status of this attempt if it ends without running again.
+    pub(crate) fn ended(&self, end: AttemptEnd) -> FinalStatus {
+        let usage = Some(HomeUsage { ended_unix_ms: unix_ms(), ..self.usage });
+        FinalStatus { dropped_bytes: self.dropped_bytes, usage, ..FinalStatus::from_end(end) }
+    }
+}
+
+impl TaskRecord {
+    /// Asks the job's parent to suspend the program, unless an earlier request is unanswered.
+    pub(crate) fn request_suspension(&self, cause: SuspendCause) -> io::Result<()> {
+        if self.suspend_request().is_some() { Ok(()) } else { self.write_json(REQUEST_FILE, &cause) }
+    }
+
+    pub(crate) fn suspend_request(&self) -> Option<SuspendCause> {
+        self.read_json(REQUEST_FILE).ok().flatten()
+    }
+
+    /// Turns the request into a refusal, which therefore needs no free space.
+    pub(crate) fn refuse_suspension(&self, reason: &str) -> io::Result<()> {
+        fs::rename(self.dir.join(REQUEST_FILE), self.dir.join(REFUSAL_FILE).with_extension(TEMP_EXTENSION))?;
+        self.write_json(REFUSAL_FILE, &reason)
+    }
+
+    /// Returns why the job's parent has not suspended the program, until that is [cleared](Self::clear_refusal).
+    #[must_use]
+    pub fn suspend_refusal(&self) -> Option<String> {
+        self.read_json(REFUSAL_FILE).ok().flatten()
+    }
+
+    pub(crate) fn clear_refusal(&self) -> io::Result<()> {
+        self.remove_if_exists(REFUSAL_FILE)
+    }
+
+    /// Creates an empty checkpoint that counts towards the share of user `uid`, and reserves the space for the rest.
+    pub(crate) fn create_checkpoint(&self, uid: u32) -> io::Result<File> {
+        self.remove_if_exists(CHECKPOINT_FILE)?;
+        for name in [SUSPENDED_FILE, STARTED_PROCESS_FILE] {
+            self.write_temporary(name, &())?;
+        }
+        let file =
+            File::options().write(true).create_new(true).mode(0o600).open(self.dir.join(CHECKPOINT_FILE))?;
+        fchown(&file, Some(uid), None)?;
+        Ok(file)
+    }
+
+    pub(crate) fn open_checkpoint(&self) -> io::Result<File> {
+        File::open(self.dir.join(CHECKPOINT_FILE))
+    }
+
+    /// Returns the user of the checkpoint and the space that it takes, if there is one.
+    pub(crate) fn checkpoint_usage(&self) -> Option<(u32, u64)> {
+        fs::metadata(self.dir.join(CHECKPOINT_FILE)).ok().map(|file| (file.uid(), file.blocks() * 512))
+    }
+
+    pub(crate) fn remove_checkpoint(&self) {
+        if let Err(error) = self.remove_if_exists(CHECKPOINT_FILE) {
+            tracing::warn!(%error, "{}: cannot remove the checkpoint", self.dir.display());
+        }
+    }
+
+    /// Makes all that a resumption needs survive a power cut, except the checkpoint's content.
+    pub(crate) fn sync_launch(&self) -> io::Result<()> {
+        self.sync_file(LAUNCH_FILE)
+    }
+
+    pub(crate) fn suspended(&self) -> io::Result<Option<SuspendedAttempt>> {
+        self.read_json(SUSPENDED_FILE)
+    }
+
+    /// Records, durably, that the checkpoint is all that exists of the program.
+    pub(crate) fn write_suspended(&self, _lock: &RecordLock, suspended: &SuspendedAttempt) -> io::Result<()> {
+        self.remove_if_exists(REQUEST_FILE)?;
+        let new = self.write_temporary(SUSPENDED_FILE, suspended)?;
+        File::open(&new)?.sync_all()?;
+        fs::rename(new, self.dir.join(SUSPENDED_FILE))?;
+        self.sync_file(SUSPENDED_FILE)
+    }
+
+    /// Records, durably, that the checkpoint must never be restored again.
+    pub(crate) fn clear_suspended(&self, _lock: &RecordLock) -> io::Result<()> {
+        // The space is kept for a failure.
+        fs::rename(
+            self.dir.join(SUSPENDED_FILE),
+            self.dir.join(SUSPENDED_FILE).with_extension(TEMP_EXTENSION),
+        )?;
+        File::open(&self.dir)?.sync_all()
+    }
+
+    fn remove_if_exists(&self, name: &str) -> io::Result<()> {
+        match fs::remove_file(self.dir.join(name)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+const REQUEST_FILE: &str = "suspend";
+const REFUSAL_FILE: &str = "not-suspended";
+const CHECKPOINT_FILE: &str = "checkpoint";
+const SUSPENDED_FILE: &str = "suspended";
