@@ -125,9 +125,10 @@ impl PointSchedule {
         self.not_before = now + REFRESH_INTERVAL;
     }
 
-    /// Postpones a point because another family's is in progress. Many waiting families ask less and less often.
+    /// Postpones a point because another family's is in progress. Many waiting families ask less and less often, but
+    /// the few of a pool must not leave the turn unused while they are uncovered.
     pub fn wait_for_turn(&mut self, now: Instant) {
-        self.turn_wait = (self.turn_wait * 2).clamp(TURN_WAIT_MIN, TURN_WAIT_MAX);
+        self.turn_wait = (self.turn_wait * 5 / 4).clamp(TURN_WAIT_MIN, TURN_WAIT_MAX);
         self.not_before = now + self.turn_wait;
     }
 
@@ -273,6 +274,21 @@ mod tests {
             }
         }
         assert_eq!(taken, [1, 3, 11]);
+    }
+
+    #[test]
+    fn a_pool_worker_is_covered_soon_after_each_task() {
+        let began = start();
+        let mut schedule = PointSchedule::new(began);
+        for task_end in [200, 3200, 6200, 9200].map(|time| began + ms(time)) {
+            schedule.on_change(task_end);
+            schedule.on_coverage_ended(task_end);
+            // Three others have their turn first.
+            (0..3).for_each(|_| schedule.wait_for_turn(schedule.due_at(PointNeed::Uncovered)));
+            let now = schedule.due_at(PointNeed::Uncovered);
+            assert!(now - task_end < ms(50) && schedule.admit(now, PointNeed::Uncovered, SMALL));
+            schedule.on_attempt(now + ms(60), SMALL, ms(60), true);
+        }
     }
 
     #[test]

@@ -151,11 +151,16 @@ impl HomeWarden {
     }
 
     /// Returns the right to take a point now, or postpones it. A user's points take turns, so that many families cannot
-    /// fill home's link and disk with them.
-    fn take_turn(&mut self) -> Option<TransientLock> {
+    /// fill home's link and disk with them. Small families have more turns, because the workers of a pool all need one
+    /// at the same time.
+    fn take_turn(&mut self, size: FamilySize) -> Option<TransientLock> {
         let uid = procfs::real_uid(self.family.representative_pid());
         let turn = uid.and_then(|uid| {
-            TransientLock::try_take(self.context.wardens_dir().join(format!("{uid}.point-turn")))
+            let count = if size.bytes <= SMALL_FAMILY_BYTES { SMALL_FAMILY_TURNS } else { 1 };
+            let take = |turn| {
+                TransientLock::try_take(self.context.wardens_dir().join(format!("{uid}-{turn}.point-turn")))
+            };
+            (0..count).rev().find_map(|turn| take(turn).transpose()).transpose()
         });
         let points = self.recovery.later_points.as_mut()?;
         let now = Instant::now();
@@ -173,7 +178,7 @@ impl HomeWarden {
         let Some(points) = &mut self.recovery.later_points else { return };
         let Stage::Due(size) = std::mem::replace(&mut points.stage, Stage::Unscheduled) else { return };
         if self.is_ready_for_point()
-            && let Some(turn) = self.take_turn()
+            && let Some(turn) = self.take_turn(size)
         {
             let started = Instant::now();
             let outcome = self.run_point(started + POINT_TIME_MAX, turn).await;
@@ -200,3 +205,6 @@ impl HomeWarden {
         self.update_recovery();
     }
 }
+
+const SMALL_FAMILY_BYTES: u64 = 32 << 20;
+const SMALL_FAMILY_TURNS: u32 = 3;
