@@ -1,4 +1,4 @@
-/* Messages, descriptor passing and calls over homing ports. docs/port-clients.md describes the format.
+/* Messages, descriptor passing and calls over homing ports. docs/reference/port-clients.md describes the format.
  * A port is a file descriptor. On failure, every function returns -1 and sets errno. */
 #ifndef HOMING_PORT_H
 #define HOMING_PORT_H

@@ -1,4 +1,4 @@
-"""Messages, rights and calls over the ports of homing; docs/port-clients.md has the format.
+"""Messages, rights and calls over the ports of homing; docs/reference/port-clients.md has the format.
 
 A port is a socket.socket; a right that is received is a descriptor: socket.socket(fileno=right), or open(right).
 """

@@ -1,7 +1,7 @@
 //! Programs generated from seeds change their address space while they are migrated continuously.
 //!
 //! Each program checks its memory and its files against a model, and logs the result of every call. The log must equal that of
-//! a native run, which also shows that the model is right. `docs/contributing.md` lists the variables that select programs.
+//! a native run, which also shows that the model is right. `docs/internals/contributing.md` lists the variables that select programs.
 
 use std::env;
 use std::ops::Range;

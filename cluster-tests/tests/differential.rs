@@ -7,7 +7,7 @@
 //! - `refused: PHRASE => TEXT`: homing refuses the last command with an error that contains `TEXT`.
 //! - `differs: PHRASE`: homing is known to answer the last command differently.
 //!
-//! `docs/slurm.md` must list each `PHRASE`. The full suite checks that Slurm still gives the recorded answers, or rewrites
+//! `docs/reference/slurm.md` must list each `PHRASE`. The full suite checks that Slurm still gives the recorded answers, or rewrites
 //! them if `HOMING_WRITE_ANSWERS` is set.
 
 use std::path::PathBuf;
@@ -36,7 +36,8 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
 }
 
 fn slurm_refusals_are_few_and_documented() {
-    let manual = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/slurm.md")).unwrap();
+    let manual =
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/slurm.md")).unwrap();
     let is_listed = |table: &str, phrase: &str| {
         let rows =
             manual.lines().skip_while(|line| !line.starts_with(table)).take_while(|line| !line.is_empty());
@@ -49,7 +50,10 @@ fn slurm_refusals_are_few_and_documented() {
             Expectation::Refused { phrase, .. } => ("| refused |", phrase),
             Expectation::Differs { phrase } => ("| difference |", phrase),
         };
-        assert!(is_listed(table, phrase), "{name}: the table `{table}` of docs/slurm.md lacks: {phrase}");
+        assert!(
+            is_listed(table, phrase),
+            "{name}: the table `{table}` of docs/reference/slurm.md lacks: {phrase}"
+        );
     }
     let is_same = |case: &&Case| case.expectation == Expectation::Same;
     assert!(cases.iter().filter(is_same).count() >= SAME_CASES_MIN);

@@ -13,8 +13,8 @@ use jobs::quota::{USER_QUOTA_BYTES_MAX, USER_QUOTA_BYTES_MIN};
 use machine::config::{AGENT_PORT, WARDEN_UDP_PORTS};
 
 const README: &str = include_str!("../../README.md");
-const SYSCALLS_PAGE: &str = include_str!("../../docs/what-moves.md");
-const LIMITS_PAGE: &str = include_str!("../../docs/limits.md");
+const SYSCALLS_PAGE: &str = include_str!("../../docs/reference/what-moves.md");
+const LIMITS_PAGE: &str = include_str!("../../docs/reference/limits.md");
 
 /// Returns a Markdown table with the number and names of the calls in each class.
 fn coverage_table() -> String {
@@ -54,7 +54,7 @@ fn the_system_call_table_is_up_to_date() {
     let table = coverage_table();
     assert!(
         SYSCALLS_PAGE.contains(&table),
-        "replace the table of system calls in docs/what-moves.md with:\n{table}"
+        "replace the table of system calls in docs/reference/what-moves.md with:\n{table}"
     );
 }
 
@@ -76,7 +76,7 @@ fn the_documented_limits_match_the_code() {
         ),
         format!("| UDP ports: agent, wardens and relay | {AGENT_PORT}, {WARDEN_UDP_PORTS} |"),
     ] {
-        assert!(LIMITS_PAGE.contains(&row), "docs/limits.md does not contain: {row}");
+        assert!(LIMITS_PAGE.contains(&row), "docs/reference/limits.md does not contain: {row}");
     }
 }
 

@@ -29,7 +29,7 @@ warn_of_manual_installation() {
     for file in /usr/local/bin/homing /etc/systemd/system/homing.service /etc/systemd/system/homing-guests.service \
         /usr/local/lib/systemd/system/homing.service /usr/local/lib/systemd/system/homing-guests.service; do
         if [ -f "$file" ]; then
-            echo "homing: $file overrides the file of this package; see /usr/share/doc/homing/docs/install.md" >&2
+            echo "homing: $file overrides the file of this package; see /usr/share/doc/homing/docs/reference/install.md" >&2
         fi
     done
 }

@@ -16,7 +16,7 @@
 //! [bounds](endpoint::TrafficProfile) its data in flight. One stream per thread keeps each thread's calls in order
 //! without head-of-line blocking between threads.
 //!
-//! TCP with TLS would transfer memory faster (`docs/performance.md` compares them). QUIC is used anyway, because its
+//! TCP with TLS would transfer memory faster (`docs/reference/performance.md` compares them). QUIC is used anyway, because its
 //! connections survive an address change at either end, its streams do not block each other, and it has datagrams.
 //!
 //! # Address changes

@@ -1,4 +1,4 @@
-//! Client library for homing's ports: messages, descriptor passing and request/reply calls. `docs/port-clients.md` describes
+//! Client library for homing's ports: messages, descriptor passing and request/reply calls. `docs/reference/port-clients.md` describes
 //! the format.
 //!
 //! ```no_run

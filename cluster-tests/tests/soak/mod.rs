@@ -2,7 +2,7 @@
 //! migrated continuously, alone or together with those that share their memory, and while the guests shut down in turn.
 //!
 //! The workloads are the scripts in `programs/soak`. They all run concurrently and repeatedly, which also loads the
-//! machine. `docs/contributing.md` lists the variables that select workloads and the duration.
+//! machine. `docs/internals/contributing.md` lists the variables that select workloads and the duration.
 
 mod power_cuts;
 

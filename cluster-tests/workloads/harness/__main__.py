@@ -1,6 +1,6 @@
 """Runs real programs natively on one node and under homing on four, and compares results and times.
 
-The exit status is 0 if every result equals the native one. docs/workloads.md explains the columns.
+The exit status is 0 if every result equals the native one. docs/reference/workloads.md explains the columns.
 """
 
 import argparse

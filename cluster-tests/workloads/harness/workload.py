@@ -1,4 +1,4 @@
-"""The bash files that describe workloads; docs/workloads.md has their format."""
+"""The bash files that describe workloads; docs/reference/workloads.md has their format."""
 
 import hashlib
 from dataclasses import dataclass

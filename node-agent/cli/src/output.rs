@@ -71,7 +71,7 @@ pub(super) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
 }
 
 /// Prints a verb's result as JSON. Its type needs a doc comment that starts with "Printed by" and names the verbs, from
-/// which `docs/json.md` is generated.
+/// which `docs/reference/json.md` is generated.
 pub(super) fn print_versioned(result: &impl serde::Serialize) -> Result<(), Failure> {
     let mut object = serde_json::to_value(result).or_fail("cannot print JSON")?;
     object["v"] = JSON_VERSION.into();

@@ -60,7 +60,9 @@ pub async fn run(command: &str, args: Vec<OsString>, socket: &Path, ports_root: 
 }
 
 fn help(command: &str) -> String {
-    format!("{command} is a part of homing. docs/slurm.md, in homing's manual, lists its options.\n")
+    format!(
+        "{command} is a part of homing. docs/reference/slurm.md, in homing's manual, lists its options.\n"
+    )
 }
 
 /// Prints text whose values are escaped already. A reader that has closed the pipe is no error.

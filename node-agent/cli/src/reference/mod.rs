@@ -14,12 +14,12 @@ mod verbs;
 
 #[test]
 fn the_verb_reference_is_up_to_date() {
-    check_page("docs/verbs.md", &verbs::render(&built_command()));
+    check_page("docs/reference/verbs.md", &verbs::render(&built_command()));
 }
 
 #[test]
 fn the_json_reference_is_up_to_date() {
-    check_page("docs/json.md", &json::render(&built_command()));
+    check_page("docs/reference/json.md", &json::render(&built_command()));
 }
 
 fn check_page(page: &str, generated: &str) {

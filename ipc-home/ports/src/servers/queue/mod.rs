@@ -1,4 +1,4 @@
-//! `homing port queue`: a message queue server. `docs/port-clients.md` describes its protocol.
+//! `homing port queue`: a message queue server. `docs/reference/port-clients.md` describes its protocol.
 //!
 //! Sockets limit data in flight by bytes, and the limit differs across nodes. Here a sender has one message in flight
 //! until it gets a reply, so the bound is exact wherever the sender runs.
