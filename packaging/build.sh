@@ -41,6 +41,7 @@ stage() {
     gzip -9n "$root"/share/man/man1/*.1
     install -D -m 644 -t "$root/share/doc/homing" "$source/README.md"
     install -D -m 644 -t "$root/share/doc/homing/docs" "$source"/docs/*.md
+    install -D -m 644 -t "$root/share/doc/homing/docs/reference" "$source"/docs/reference/*.md
     install -D -m 644 -t "$root/share/doc/homing/docs/images" "$source"/docs/images/*.svg
     cat "$source/LICENSE-MIT" "$source/LICENSE-APACHE" - <<END | write "$root/share/doc/homing/copyright"
 
@@ -64,7 +65,7 @@ build_deb() {
     gzip -9n <<END | write "$root/usr/share/doc/homing/changelog.Debian.gz"
 homing ($version-$revision) unstable; urgency=medium
 
-  * Built from the upstream source. For upgrades, see docs/upgrading.md.
+  * Built from the upstream source. For upgrades, see docs/operation.md.
 
  -- $maintainer  $(date -R -r "$source/Cargo.toml")
 END

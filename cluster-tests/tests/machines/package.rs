@@ -100,6 +100,7 @@ fn check_contents(machine: &SystemdContainer) {
         "/share/doc/homing/copyright",
         "/share/doc/homing/third-party-licenses",
         "/share/doc/homing/docs/images/home-and-guest.svg",
+        "/share/doc/homing/docs/reference/verbs.md",
     ] {
         for listing in [&in_tarball, &installed] {
             assert!(listing.lines().any(|line| line.ends_with(file)), "{file} is not in:\n{listing}");
