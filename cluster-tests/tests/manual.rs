@@ -16,6 +16,18 @@ const README: &str = include_str!("../../README.md");
 const SYSCALLS_PAGE: &str = include_str!("../../docs/reference/what-moves.md");
 const LIMITS_PAGE: &str = include_str!("../../docs/reference/limits.md");
 
+/// The most words that `README.md` and the pages directly in `docs/` may have together: about an hour of reading.
+const TASK_WORDS_MAX: usize = 15_000;
+
+const RELEASE_COMMITS: [&str; 3] = ["8a4a5a0", "162d9ef", "9cd4b85"];
+
+/// The page and the start of the header of each table that may contain [`RELEASE_COMMITS`].
+const COMMIT_TABLES: [(&str, &str); 3] = [
+    ("docs/operation.md", "| release | commit |"),
+    ("docs/internals/contributing.md", "| storage format | first commit |"),
+    ("docs/internals/contributing.md", "| format | first commit |"),
+];
+
 /// Returns a Markdown table with the number and names of the calls in each class.
 fn coverage_table() -> String {
     let mut text = String::from("| calls | number | which |\n|---|---:|---|\n");
@@ -70,7 +82,7 @@ fn the_documented_limits_match_the_code() {
         format!("| tasks of an array | {ARRAY_TASKS_MAX} |"),
         format!("| description of a job | {} KiB |", SPEC_BYTES_MAX >> 10),
         format!(
-            "| a tenth of the disk, from {} MiB to {} GiB |",
+            "| a tenth of the disk less their suspended jobs, from {} MiB to {} GiB |",
             USER_QUOTA_BYTES_MIN >> 20,
             USER_QUOTA_BYTES_MAX >> 30
         ),
@@ -91,15 +103,11 @@ fn the_readme_contains_the_trust_warning() {
 #[test]
 fn every_relative_link_resolves() {
     let mut broken = Vec::new();
-    for page in pages().chain([workspace_root().join("README.md")]) {
-        let text = fs::read_to_string(&page).unwrap();
-        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-        for link in links.filter(|link| !link.contains("://")) {
-            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
-            let has_anchor = || fs::read_to_string(&target).is_ok_and(|text| has_heading(&text, anchor));
+    for page in pages() {
+        for (target, anchor) in relative_links(&page) {
+            let has_anchor = || fs::read_to_string(&target).is_ok_and(|text| has_heading(&text, &anchor));
             if !target.exists() || (!anchor.is_empty() && !has_anchor()) {
-                broken.push(format!("{}: {link}", page.display()));
+                broken.push(format!("{}: {}#{anchor}", page.display(), target.display()));
             }
         }
     }
@@ -107,12 +115,85 @@ fn every_relative_link_resolves() {
 }
 
 #[test]
-fn the_index_lists_every_page() {
-    let index = fs::read_to_string(workspace_root().join("docs/README.md")).unwrap();
-    for page in pages().filter(|page| !page.ends_with("README.md")) {
-        let link = format!("]({})", page.file_name().unwrap().display());
-        assert!(index.contains(&link), "add {} to docs/README.md", page.display());
+fn packaged_pages_link_only_to_packaged_files() {
+    let mut broken = Vec::new();
+    for page in pages().into_iter().filter(|page| is_packaged(page)) {
+        for (target, _) in relative_links(&page) {
+            if !target.canonicalize().is_ok_and(|path| is_packaged(&path)) {
+                broken.push(format!("{}: {}", page.display(), target.display()));
+            }
+        }
     }
+    assert!(broken.is_empty(), "not in the package, so name the path in plain text: {broken:#?}");
+}
+
+#[test]
+fn the_indexes_list_every_page() {
+    for page in pages().into_iter().filter(|page| !page.ends_with("README.md")) {
+        let index = if is_packaged(&page) { "docs/README.md" } else { "docs/internals/README.md" };
+        let links = relative_links(&workspace_root().join(index));
+        assert!(links.iter().any(|(target, _)| *target == page), "add {} to {index}", page.display());
+    }
+}
+
+#[test]
+fn the_task_pages_fit_the_word_budget() {
+    let root = workspace_root();
+    let docs = root.join("docs");
+    let words: usize = pages()
+        .iter()
+        .filter(|page| page.parent().is_some_and(|dir| dir == root.as_path() || dir == docs.as_path()))
+        .map(|page| fs::read_to_string(page).unwrap().split_whitespace().count())
+        .sum();
+    assert!(
+        words <= TASK_WORDS_MAX,
+        "README.md and docs/*.md have {words} words; move details to docs/reference/"
+    );
+}
+
+#[test]
+fn release_commits_occur_only_in_their_tables() {
+    let mut misplaced = Vec::new();
+    for page in pages() {
+        let text = fs::read_to_string(&page).unwrap();
+        let mut is_allowed = false;
+        for line in text.lines() {
+            let is_header =
+                COMMIT_TABLES.iter().any(|&(path, header)| page.ends_with(path) && line.starts_with(header));
+            is_allowed = is_header || (is_allowed && line.starts_with('|'));
+            if !is_allowed && RELEASE_COMMITS.iter().any(|&commit| line.contains(commit)) {
+                misplaced.push(format!("{}: {line}", page.display()));
+            }
+        }
+    }
+    assert!(misplaced.is_empty(), "use the release's name from docs/operation.md: {misplaced:#?}");
+}
+
+/// Returns the file and the anchor, which may be empty, of each relative link on a page.
+fn relative_links(page: &Path) -> Vec<(PathBuf, String)> {
+    let text = fs::read_to_string(page).unwrap();
+    let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+    links
+        .filter(|link| !link.contains("://"))
+        .map(|link| {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { page.to_path_buf() } else { page.with_file_name(file) };
+            (target, anchor.to_owned())
+        })
+        .collect()
+}
+
+/// Returns whether `packaging/build.sh` installs the file with this canonical path.
+fn is_packaged(path: &Path) -> bool {
+    let root = workspace_root();
+    let is_in = |dir: &str, extension: &str| {
+        path.parent() == Some(root.join(dir).as_path())
+            && path.extension().is_some_and(|found| found == extension)
+    };
+    path == root.join("README.md").as_path()
+        || is_in("docs", "md")
+        || is_in("docs/reference", "md")
+        || is_in("docs/images", "svg")
 }
 
 /// Returns whether a page has a heading for which GitHub makes this anchor.
@@ -124,11 +205,23 @@ fn has_heading(page: &str, anchor: &str) -> bool {
     })
 }
 
-fn pages() -> impl Iterator<Item = PathBuf> {
-    let entries = fs::read_dir(workspace_root().join("docs")).expect("the manual exists");
-    entries.flatten().map(|entry| entry.path()).filter(|path| path.is_file())
+/// Returns the README and every page below `docs/`.
+fn pages() -> Vec<PathBuf> {
+    let mut pages = vec![workspace_root().join("README.md")];
+    let mut dirs = vec![workspace_root().join("docs")];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir).expect("the manual exists") {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                dirs.push(path);
+            } else if path.extension().is_some_and(|extension| extension == "md") {
+                pages.push(path);
+            }
+        }
+    }
+    pages
 }
 
 fn workspace_root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().expect("the workspace exists")
 }
