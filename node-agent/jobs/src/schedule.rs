@@ -283,8 +283,11 @@ impl<'a> Pass<'_, 'a> {
         let Ok(place @ Place { home, guest }) =
             capacity::find_task_place(queue, job, candidate.suspended_at, &self.nodes)
         else {
-            self.backfill.on_blocked(job);
-            if self.waits_for_cores.is_none() && capacity::waits_for_cores(spec, &self.nodes) {
+            self.backfill.on_blocked(job, candidate.suspended_at);
+            if self.waits_for_cores.is_none()
+                && candidate.suspended_at.is_none()
+                && capacity::waits_for_cores(spec, &self.nodes)
+            {
                 self.waits_for_cores = Some(job);
             }
             return Err(Delay::NoCapacity);

@@ -16,6 +16,7 @@ pub(crate) struct Evacuation {
     started_at: Instant,
     last_progress_at: Instant,
     families: usize,
+    is_done_with_guests: bool,
     /// When the records of the tasks were last read, if some were still being saved then.
     suspending_at: Option<Instant>,
 }
@@ -31,12 +32,19 @@ impl Evacuation {
 
     pub(crate) fn start() -> Evacuation {
         let now = Instant::now();
-        Evacuation { started_at: now, last_progress_at: now, families: 0, suspending_at: None }
+        Evacuation {
+            started_at: now,
+            last_progress_at: now,
+            families: 0,
+            is_done_with_guests: false,
+            suspending_at: None,
+        }
     }
 
     /// Returns whether the agent should exit, because all is done or the time is over.
     pub(crate) fn has_ended(&mut self, programs: &ProcessRegistry, jobs: &Jobs, log: &mut EventLog) -> bool {
-        self.are_tasks_saved(jobs, log) && self.have_guests_left(programs, log)
+        self.is_done_with_guests = self.is_done_with_guests || self.have_guests_left(programs, log);
+        self.are_tasks_saved(jobs, log) && self.is_done_with_guests
     }
 
     fn are_tasks_saved(&mut self, jobs: &Jobs, log: &mut EventLog) -> bool {

@@ -239,7 +239,13 @@ impl Job {
         job_bytes_max(self.spec_bytes, self.task_count())
     }
 
-    /// Returns how many tasks may start now under the array's concurrency limit.
+    /// Returns whether the array's concurrency limit, which also counts the suspended tasks, lets another task begin.
+    pub(super) fn has_room_for_new_task(&self) -> bool {
+        let has_limit = self.spec.array.as_ref().is_some_and(|array| array.max_concurrent().is_some());
+        self.startable_task_count() as usize > if has_limit { self.suspended_tasks().count() } else { 0 }
+    }
+
+    /// Returns how many tasks may start or be resumed now under the array's concurrency limit.
     #[must_use]
     pub fn startable_task_count(&self) -> u32 {
         let max_concurrent =

@@ -27,9 +27,11 @@ impl Queue {
         let is_next = job.retry_queue.contains(&id.index) || task.is_none() && job.next_unstarted.is_some();
         let current_attempt = task.map_or(0, |task| task.attempt);
         let is_released = !job.held && job.waits_for.is_empty() && !has_namesake && job.has_begun(at_unix_ms);
-        let may_start = is_released && job.startable_task_count() > 0;
-        let is_elsewhere = task.and_then(Task::suspension).is_some_and(|suspension| suspension.node != node);
-        if !is_next || current_attempt != attempt || !may_start || is_elsewhere {
+        let has_place = match task.and_then(Task::suspension) {
+            Some(suspension) => suspension.node == node,
+            None => job.has_room_for_new_task(),
+        };
+        if !is_next || current_attempt != attempt || !is_released || !has_place {
             return Err(stale_error(job, id, attempt));
         }
         let devices = self.devices_for_claim(id, attempt, node)?;
@@ -127,12 +129,17 @@ impl Queue {
     }
 
     /// Ends the current attempt of a running task, and queues a retry if `will_retry` is set.
-    pub(super) fn end_attempt(&mut self, id: TaskId, end: AttemptEnd, will_retry: bool, at_unix_ms: u64) {
+    pub(super) fn end_attempt(&mut self, id: TaskId, mut end: AttemptEnd, will_retry: bool, at_unix_ms: u64) {
         self.charge_attempt(id, at_unix_ms);
         self.release_resources(id);
         let Some(job) = self.job_mut(id.job) else { return };
+        let count = job.task_count();
         let Some(task) = job.tasks.get_mut(&id.index) else { return };
         job.active_count -= 1;
+        if let (AttemptEnd::Lost { reason }, Some(_)) = (&mut end, task.suspend_refusal()) {
+            reason.insert_str(0, "it could not be suspended (see its home's log); ");
+            end = end.with_truncated_reason(count);
+        }
         (task.marks.last_suspension, task.marks.suspend_request) = (None, None);
         if will_retry {
             task.attempt += 1;

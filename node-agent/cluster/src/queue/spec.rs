@@ -155,7 +155,7 @@ impl JobSpec {
     /// Returns the memory that all processes of one task may use together, if that is limited.
     #[must_use]
     pub fn memory_limit_bytes(&self) -> Option<u64> {
-        self.setting.limits.iter().find(|limit| limit.resource == TASK_MEMORY_PSEUDO_RLIMIT)?.hard
+        self.setting.memory_limit_bytes()
     }
 
     /// Sets the limit that [`JobSpec::memory_limit_bytes`] returns.
@@ -287,6 +287,12 @@ impl JobSpec {
 }
 
 impl ExecEnvironment {
+    /// Returns the memory that all processes of a task may use together.
+    #[must_use]
+    pub fn memory_limit_bytes(&self) -> Option<u64> {
+        self.limits.iter().find(|limit| limit.resource == TASK_MEMORY_PSEUDO_RLIMIT)?.hard
+    }
+
     /// Creates an environment in `dir` with no input, no variables, and output that homing stores.
     #[must_use]
     pub fn in_dir(dir: OsBytes) -> ExecEnvironment {

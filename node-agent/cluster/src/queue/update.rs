@@ -127,6 +127,9 @@ impl Queue {
             JobChange::Requeue(_) | JobChange::Suspend if job.spec.options.console_port.is_some() => {
                 return Err(invalid("it is interactive"));
             }
+            JobChange::Suspend if uid != 0 && job.is_held_by_root() => {
+                return Err(only_root("change its hold of"));
+            }
             JobChange::Suspend => job.request_suspension(uid),
             JobChange::Requeue(_) if job.spec.options.forbids_requeue => {
                 return Err(invalid("it was submitted with --no-requeue"));

@@ -46,6 +46,7 @@ impl AttemptReconciler {
                 }
             },
         };
+        tracing::info!("job {} cannot be suspended: {}", self.task, transport::escape::line(&reason));
         let (task, attempt, node) = (self.task, self.attempt, self.node);
         self.propose_update(Command::SuspendRefused { task, attempt, node, reason, at_unix_ms: unix_ms() })
             .await?;

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use cluster::queue::{Job, TaskId};
+use transport::NodeId;
 
 use super::{ActiveTask, Snapshot, capacities_without};
 use crate::capacity::{self, GuestCharge};
@@ -18,8 +19,9 @@ use crate::tree::SIGTERM_GRACE_PERIOD;
 /// The reservations of one scheduling pass. They are computed only when a later task could start.
 #[derive(Default)]
 pub(super) struct Backfill<'a> {
-    /// Jobs that do not fit and have not been considered for the reservation, in the order of the queue.
-    blocked: VecDeque<&'a Job>,
+    /// Jobs that do not fit and have not been considered for the reservation, in the order of the queue. Each has
+    /// the home of its next task, if that is suspended.
+    blocked: VecDeque<(&'a Job, Option<NodeId>)>,
     blocked_count_by_uid: BTreeMap<u32, usize>,
     /// The reservations of the first job that has any.
     reservations: Vec<Reservation<'a>>,
@@ -29,6 +31,7 @@ pub(super) struct Backfill<'a> {
 
 struct Reservation<'a> {
     job: &'a Job,
+    suspended_at: Option<NodeId>,
     forecast: Forecast,
     /// The last end for which the job has to wait.
     at: End,
@@ -56,11 +59,11 @@ enum End {
 
 impl<'a> Backfill<'a> {
     /// Records that a job does not fit now.
-    pub(super) fn on_blocked(&mut self, job: &'a Job) {
+    pub(super) fn on_blocked(&mut self, job: &'a Job, suspended_at: Option<NodeId>) {
         let count = self.blocked_count_by_uid.entry(job.owner.uid).or_default();
         if *count < BLOCKED_JOBS_PER_USER_MAX {
             *count += 1;
-            self.blocked.push_back(job);
+            self.blocked.push_back((job, suspended_at));
         }
     }
 
@@ -115,8 +118,13 @@ impl<'a> Reservation<'a> {
             expected_end(snapshot, task, self.job, self.forecast).is_some_and(|end| end <= self.at)
         });
         remaining.extend(staying);
-        capacity::find_place(snapshot.queue, self.job, &capacities_without(snapshot, &gone, remaining))
-            .is_ok()
+        capacity::find_task_place(
+            snapshot.queue,
+            self.job,
+            self.suspended_at,
+            &capacities_without(snapshot, &gone, remaining),
+        )
+        .is_ok()
     }
 }
 
@@ -147,7 +155,7 @@ pub(super) fn ignore_distant_returns(snapshot: &Snapshot<'_>, tasks: &mut [Activ
 fn reserve<'a>(
     snapshot: &Snapshot<'a>,
     active: &[ActiveTask<'a>],
-    job: &'a Job,
+    (job, suspended_at): (&'a Job, Option<NodeId>),
     forecast: Forecast,
 ) -> Option<Reservation<'a>> {
     let mut ends: Vec<End> =
@@ -158,7 +166,7 @@ fn reserve<'a>(
     if forecast == Forecast::UnlimitedEndFirst && !matches!(ends.first(), Some(End::AnyMoment { .. })) {
         return None;
     }
-    let reservation_at = |at: End| Reservation { job, forecast, at, task_count: active.len() };
+    let reservation_at = |at: End| Reservation { job, suspended_at, forecast, at, task_count: active.len() };
     let fits = |end: &End| reservation_at(*end).fits(snapshot, active, Vec::new());
     ends.last().copied().filter(fits)?;
     // Greedy packing is not strictly monotonic, so the nearest ends are tried one by one.

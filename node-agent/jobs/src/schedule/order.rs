@@ -43,7 +43,7 @@ struct UserLine<'a> {
     /// The user's jobs by priority and age, each with the number of tasks that it may start.
     jobs: VecDeque<(&'a Arc<Job>, u32)>,
     /// The remaining tasks of the first job, once it has been considered.
-    tasks: Option<Box<dyn Iterator<Item = (TaskId, u32)> + 'a>>,
+    tasks: Option<Box<dyn Iterator<Item = StartableTask> + 'a>>,
     /// The homes at which a suspended task of the first job has had to wait.
     full_homes: BTreeSet<NodeId>,
 }
@@ -80,22 +80,16 @@ impl<'s, 'a> Line<'s, 'a> {
         loop {
             let (_, uid) = self.ranking.pop_first()?;
             let user = self.users.get_mut(&uid)?;
-            let (job, count) = user.jobs.front_mut()?;
-            let job: &'a Arc<Job> = job;
-            let tasks = user.tasks.get_or_insert_with(|| Box::new(job.waiting_tasks()));
-            while *count > 0
-                && let Some((task, attempt)) = tasks.next()
-            {
-                let suspension = job.stored_task(task.index).and_then(Task::suspension);
-                let suspended_at = suspension.map(|suspension| suspension.node);
-                if suspended_at.is_some_and(|home| user.full_homes.contains(&home)) {
-                    continue;
-                }
-                *count -= 1;
-                if !claiming.contains_key(&task) && !skipped.contains(&task) {
-                    let (load, coreless_tasks) = (user.share.load, user.coreless_tasks);
-                    return Some(Candidate { job, task, attempt, suspended_at, load, coreless_tasks });
-                }
+            let (job, count) = *user.jobs.front()?;
+            let tasks = user.tasks.get_or_insert_with(|| Box::new(startable_tasks(job, count)));
+            let is_available = |(task, _, suspended_at): &StartableTask| {
+                !claiming.contains_key(task)
+                    && !skipped.contains(task)
+                    && suspended_at.is_none_or(|home| !user.full_homes.contains(&home))
+            };
+            if let Some((task, attempt, suspended_at)) = tasks.find(is_available) {
+                let (load, coreless_tasks) = (user.share.load, user.coreless_tasks);
+                return Some(Candidate { job, task, attempt, suspended_at, load, coreless_tasks });
             }
             (user.tasks, user.full_homes) = (None, BTreeSet::new());
             user.jobs.pop_front();
@@ -115,8 +109,7 @@ impl<'s, 'a> Line<'s, 'a> {
     pub(super) fn on_delayed(&mut self, candidate: &Candidate<'a>, mut report: impl FnMut(u64)) {
         let job = candidate.job;
         let Some(user) = self.users.get_mut(&job.owner.uid) else { return };
-        if let Some((home, (_, count))) = candidate.suspended_at.zip(user.jobs.front_mut()) {
-            *count += 1;
+        if let Some(home) = candidate.suspended_at {
             user.full_homes.insert(home);
             report(job.id);
         } else {
@@ -149,6 +142,19 @@ impl UserLine<'_> {
         let expected = self.share.load.charged_cores().saturating_mul(EXPECTED_RUN_MS);
         Some((Reverse(priority), self.share.usage_core_ms.saturating_add(expected), job.id))
     }
+}
+
+/// A task, the number of its attempt, and its home if it is suspended.
+type StartableTask = (TaskId, u32, Option<NodeId>);
+
+/// Iterates over the first `count` waiting tasks of a job. The suspended ones come first.
+fn startable_tasks(job: &Job, count: u32) -> impl Iterator<Item = StartableTask> {
+    let stored = |id: TaskId| job.stored_task(id.index);
+    let suspended = job
+        .suspended_tasks()
+        .map(move |(id, suspension)| (id, stored(id).map_or(0, |task| task.attempt), Some(suspension.node)));
+    let others = job.waiting_tasks().filter(move |(id, _)| stored(*id).and_then(Task::suspension).is_none());
+    suspended.chain(others.map(|(id, attempt)| (id, attempt, None))).take(count as usize)
 }
 
 fn has_same_needs(first: &Job, second: &Job) -> bool {

@@ -91,6 +91,7 @@ fn a_refusal_lifts_the_hold_and_a_failed_resumption_places_one() {
     let mut queue = running();
     queue.update(1, 0, &[JobChange::Suspend]).unwrap();
     assert!(queue.apply(Command::Resume { job: 1, by: ANA }).is_err(), "root has suspended it");
+    assert!(queue.update(1, ANA, &[JobChange::Suspend]).is_err(), "a refusal would lift root's hold");
     queue.refuse_suspension((TASK, 0, HOME), "a socket".into(), 120).unwrap();
     assert_eq!(
         (job(&queue).held, job(&queue).stored_task(0).unwrap().suspend_refusal()),

@@ -107,3 +107,20 @@ fn a_suspended_task_waits_for_its_home_and_delays_no_other() {
     let starts: Vec<_> = cluster.plan().starts.iter().map(|start| (start.task, Some(start.home))).collect();
     assert_eq!(starts, [(task, home)]);
 }
+
+#[test]
+fn a_task_that_is_suspended_at_a_drained_home_reserves_nothing_and_keeps_its_place_in_a_limit() {
+    let mut cluster = Simulation::new(&[2, 2]);
+    let job = cluster.submit(ANA, 9, JobSpec { array: TaskArray::with_count(2, Some(1)), ..tasks(2, 2) });
+    cluster.schedule();
+    let (task, home) =
+        cluster.queue.running_tasks().map(|(id, _, task)| (id, task.state.node())).next().unwrap();
+    cluster.nodes.iter_mut().find(|node| Some(node.id) == home).unwrap().is_drained = true;
+    cluster.suspend(task);
+    for _ in 0..2 {
+        let other = cluster.submit(BO, 9, tasks(1, 1));
+        cluster.schedule();
+        assert_eq!((cluster.running(job), cluster.running(other)), (0, 1));
+    }
+    assert!(cluster.queue.apply(cluster.claim(TaskId { job, index: 1 }, home.unwrap())).is_err());
+}
