@@ -171,7 +171,7 @@ fn release_commits_occur_only_in_their_tables() {
 
 /// Returns the file and the anchor, which may be empty, of each relative link on a page.
 fn relative_links(page: &Path) -> Vec<(PathBuf, String)> {
-    let text = fs::read_to_string(page).unwrap();
+    let text = fs::read_to_string(page).expect("the page is readable");
     let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
     links
         .filter(|link| !link.contains("://"))
@@ -211,7 +211,7 @@ fn pages() -> Vec<PathBuf> {
     let mut dirs = vec![workspace_root().join("docs")];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).expect("the manual exists") {
-            let path = entry.unwrap().path();
+            let path = entry.expect("the directory is readable").path();
             if path.is_dir() {
                 dirs.push(path);
             } else if path.extension().is_some_and(|extension| extension == "md") {

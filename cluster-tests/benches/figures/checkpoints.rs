@@ -22,7 +22,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     home.run(&["sh", "-c", &mount])?;
     let (sizes_mib, mut costs) =
         (bench.pick([128, 1280], [1024, 10_240]), [Cost::default(), Cost::default()]);
-    let measured = (0..bench.pick(1, 5)).try_for_each(|_| {
+    let measured = (0..bench.pick(1, 3)).try_for_each(|_| {
         sizes_mib.into_iter().zip(&mut costs).try_for_each(|(size, cost)| cost.measure(bench, size))
     });
     home.run(&["sh", "-c", "umount /disk && rmdir /disk"])?;
@@ -72,7 +72,7 @@ impl Cost {
             Ok(started.elapsed().as_secs_f64() * 1e3)
         };
         let start_cold = || {
-            prefault_memory(mebibytes * 2);
+            prefault_memory(mebibytes);
             timed("sync; [ ! -e /disk/file ] || dd if=/disk/file iflag=nocache count=0")
         };
         start_cold()?;
@@ -95,7 +95,7 @@ impl Cost {
                 true => Err(restoring.stderr_so_far().into()),
                 false => Ok(!restoring.output_so_far().is_empty()),
             })?;
-        timed("rm /disk/file; while pkill -x ticks; do sleep 0.1; done")?;
+        timed("rm /disk/file; while pgrep -x ticks; do sleep 0.1; done")?;
         self.save.push(save_ms);
         self.restore.push(restore_ms);
         self.own_mib.push(saver_bytes.max(restorer_bytes) as f64 / f64::from(1 << 20));

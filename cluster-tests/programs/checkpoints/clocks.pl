@@ -1,15 +1,14 @@
 # Reads its clocks through the vDSO until the file `stop` exists. Then it prints the kernel's version and the content of
-# a temporary file, as they were before and are now.
+# a temporary file whose name it does not know, as they were before and are now.
 use strict;
 use POSIX 'uname';
 use Time::HiRes qw(clock_gettime CLOCK_MONOTONIC time sleep);
 
 my ($name) = @ARGV;
-my $temporary = "/tmp/clocks-$name";
 sub write_file { open my $file, '>', $_[0] or die "$_[0]: $!"; print $file $_[1] }
-sub report { open my $file, '<', $temporary or die "$temporary: $!"; join(' ', (uname)[2] =~ /^(\d+\.\d+)/, <$file>) . "\n" }
+sub report { join ' ', (uname)[2] =~ /^(\d+\.\d+)/, `cd /tmp && cat $name-*` }
 
-write_file $temporary, 'kept';
+system "cd /tmp && echo kept >$name-\$\$";
 my $report = report;
 my $last = clock_gettime(CLOCK_MONOTONIC);
 write_file "$name.pid", "$$\n";

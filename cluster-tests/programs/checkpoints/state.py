@@ -28,6 +28,11 @@ if child == 0:
     os.setsid()
     shared[:5] = os.read(reader, 5)
     os._exit(os.getsid(0) != os.getpid())
+listener = socket.create_server(os.path.abspath("socket"), family=socket.AF_UNIX)
+client = socket.socket(socket.AF_UNIX)
+client.connect("socket")
+accepted = listener.accept()[0]
+client.send(b"named")
 before = (os.getpid(), time.monotonic())
 signal.setitimer(signal.ITIMER_REAL, 1000)
 with open("state.pid", "w") as file:
@@ -39,4 +44,6 @@ print([os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in (zombie, chil
 print(len(poller.poll(0)), os.eventfd_read(event), os.pread(deleted.fileno(), 9, 0), oct(os.umask(0)))
 print(os.getpid() == before[0], time.monotonic() > before[1], 900 < signal.getitimer(signal.ITIMER_REAL)[0] < 1000)
 print([number.name for number in signal.sigpending() if number != signal.SIGCHLD], input())
+socket.socket(socket.AF_UNIX).connect("socket")
+print(accepted.recv(9), listener.accept()[0].recv(9))
 sys.exit(9)

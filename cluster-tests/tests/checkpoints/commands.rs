@@ -66,6 +66,7 @@ pub(super) fn restores() {
     let lab = cluster(2, NO_BALANCING);
     state_is_kept(&Shell::new(&lab, "state"));
     a_restored_program_is_a_run(&Shell::new(&lab, "run"));
+    timers_continue(&Shell::new(&lab, "timers"));
     a_sleep_continues(&Shell::new(&lab, "sleep"));
 }
 
@@ -104,9 +105,12 @@ fn a_restored_program_is_a_run(shell: &Shell<'_>) {
     let restored = restore(shell, "saved");
     assert!(shell.run("homing ps").contains(&worker.to_string()));
     assert_fails(shell, "homing restore saved", 125, "another `homing restore`");
+    shell.run("cp saved copy");
+    assert_fails(shell, "homing restore copy", 125, "the same program runs");
     migrate(shell.lab, worker, "n2");
     stop(shell, restored, "again");
 
+    assert_fails(shell, "prlimit --nproc=1 homing restore again", 125, "limit of processes");
     for signal in ["KILL", "TERM"] {
         let restored = restore(shell, "again");
         shell.run(&format!("kill -{signal} {}", restored.pid()));
@@ -114,6 +118,28 @@ fn a_restored_program_is_a_run(shell: &Shell<'_>) {
         wait_until(shell.lab, "the worker's end", || attempt(shell, &format!("kill -0 {worker}")).code != 0);
     }
     assert_eq!(shell.finish(restore(shell, "again")), "ended");
+}
+
+fn timers_continue(shell: &Shell<'_>) {
+    let script = "import os, signal\nsignal.signal(signal.SIGALRM, lambda *_: None)\n\
+        signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)\nprint(os.getpid(), file=open('ticks.pid', 'w'))\n\
+        while not os.path.exists('stop'): signal.pause()\nfor _ in range(9): signal.pause()\n\
+        signal.setitimer(signal.ITIMER_REAL, 0)";
+    shell.write("ticks.py", script);
+    let original = shell.start("python3 ticks.py");
+    shell.pid("ticks");
+    stop(shell, original, "saved");
+    shell.finish(restore(shell, "saved"));
+
+    // The wait would never end if each refusal started it again.
+    let script = "import select, socket\nsocket = socket.socket()\nprint(1, file=open('waits.pid', 'w'))\nselect.epoll().poll(3)";
+    shell.write("waits.py", script);
+    let mut waiting = shell.start("python3 waits.py");
+    shell.pid("waits");
+    wait_until(shell.lab, "the timeout", || {
+        assert_ne!(attempt(shell, &format!("homing checkpoint {} never", waiting.pid())).code, 0);
+        waiting.has_exited().unwrap()
+    });
 }
 
 /// A call that started again would have its own number instead of that of `restart_syscall`.
@@ -154,4 +180,5 @@ fn restore(shell: &Shell<'_>, arguments: &str) -> RunningProgram {
     restoring
 }
 
-const STATE: &str = "[5, 0] b'child' b'unread'\n1 7 b'deleted' 0o27\nTrue True True\n['SIGUSR2'] typed";
+const STATE: &str =
+    "[5, 0] b'child' b'unread'\n1 7 b'deleted' 0o27\nTrue True True\n['SIGUSR2'] typed\nb'named' b''";

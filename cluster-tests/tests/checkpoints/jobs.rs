@@ -10,6 +10,8 @@ pub(super) fn by_its_owner() {
     let lab = cluster(2, NO_BALANCING);
     output_and_time_continue(&Shell::new(&lab, "output"));
     a_refused_job_continues(&Shell::new(&lab, "refused"));
+    steps_and_fork_servers_continue(&Shell::new(&lab, "steps"));
+    a_signal_is_never_lost(&Shell::new(&lab, "signal"));
     a_job_waits_for_its_changed_input(&Shell::new(&lab, "changed"));
     an_array_is_suspended_and_cancelled(&Shell::new(&lab, "array"));
 }
@@ -54,6 +56,13 @@ fn a_refused_job_continues(shell: &Shell<'_>) {
     let id = shell.submit("-- bash -c 'exec 3<>/dev/udp/127.0.0.1/9; exec idle connected 1'");
     shell.pid("connected");
     assert_fails(shell, &format!("homing suspend {id}"), 6, "descriptor 3");
+    shell.write(
+        "forks.pl",
+        "$x = 1; $x x= 2e7; fork or sleep 999, exit for 1 .. 5; system 'idle forks 0'; kill 9, 0",
+    );
+    let limited = shell.submit("--cpus 0 --mem-limit 80M -- perl forks.pl");
+    shell.pid("forks");
+    assert_fails(shell, &format!("homing suspend {limited}"), 6, "its limit is 80 MiB");
     let others_view =
         succeeded(&shell.start_as(User::Colleague, "homing jobs").finish(wait_timeout()).unwrap());
     assert!(
@@ -62,6 +71,35 @@ fn a_refused_job_continues(shell: &Shell<'_>) {
     );
     shell.stop();
     assert_eq!((shell.wait(&id), checkpoint_count(shell.lab)), (0, 0));
+}
+
+fn steps_and_fork_servers_continue(shell: &Shell<'_>) {
+    let pool = "import multiprocessing, os\nif __name__ == '__main__':\n    multiprocessing.set_start_method('forkserver')\n    \
+        for command in 'idle first 0', 'true':\n        with multiprocessing.Pool(1) as pool: print(pool.map(os.system, [command]))";
+    shell.write("pool.py", pool);
+    let steps = "homing slurm srun python3 pool.py & until [ -e first.pid ]; do sleep 0.1; done; echo $$ >waits.pid; homing slurm srun ls stop; wait";
+    shell.write("script", &format!("#!/bin/sh\n{steps}\n"));
+    let id = shell.run("homing slurm sbatch --parsable -o out -e /dev/null script");
+    shell.pid("waits");
+    shell.run(&format!("homing suspend {id}"));
+    shell.run(&format!("homing resume {id}"));
+    wait_for_state(shell.lab, &id, "running");
+    shell.stop();
+    assert_eq!((shell.wait(&id), shell.read("out")), (0, "[0]\n[0]\nstop\n".into()));
+}
+
+/// Either the signal arrives too late and is refused, or it ends the job, before or after a resumption.
+fn a_signal_is_never_lost(shell: &Shell<'_>) {
+    let id = shell.submit("-- idle large 90");
+    let pid = shell.pid("large");
+    let suspending = shell.start(&format!("homing suspend {id}"));
+    let record = format!("/var/lib/homing/jobs/{id}_0.0");
+    let signal = format!("until [ -s {record}/checkpoint ]; do :; done; kill {pid}");
+    let is_sent = shell.lab.node(1).run(&["sh", "-c", &signal]).is_ok();
+    suspending.finish(wait_timeout()).unwrap();
+    attempt(shell, &format!("homing {} {id}", if is_sent { "resume" } else { "cancel" }));
+    assert_eq!(shell.wait(&id), 143);
+    wait_until(shell.lab, "the checkpoint to be removed", || checkpoint_count(shell.lab) == 0);
 }
 
 fn a_job_waits_for_its_changed_input(shell: &Shell<'_>) {
@@ -120,7 +158,12 @@ pub(super) fn by_the_cluster() {
     let large = shell.submit("--cpus 0 -- idle large 110");
     shell.pid("large");
     assert_fails(&shell, &format!("homing suspend {large}"), 6, "share of its home's disk");
+
+    shell.run("truncate -s 40M /tmp/scratch");
+    let draining = home.start_homing(&["drain", "n1", "--wait", "--suspend"]).unwrap();
+    wait_for_note(&lab, &long, "/tmp/scratch is too large");
     shell.stop();
+    succeeded(&draining.finish(wait_timeout()).unwrap());
     assert_eq!((shell.wait(&long), shell.wait(&large)), (0, 0));
     assert_eq!(shell.run(&format!("homing logs {long}")), "begun\nended");
 }

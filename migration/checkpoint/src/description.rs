@@ -55,6 +55,8 @@ pub struct Origin {
     pub kernel: String,
     /// The time of the checkpoint.
     pub unix_ms: u64,
+    /// When the program was first started, before any restore.
+    pub started_unix_ms: u64,
     pub(crate) boot_id: String,
     /// The PID and start time of the first process, as its node saw them.
     pub(crate) program: (u32, u64),
@@ -196,6 +198,23 @@ pub(crate) enum Object {
     },
     /// The entries name descriptors of the first process that has the instance.
     Epoll(Vec<EpollEntry>),
+    /// A signalfd with this mask.
+    Signals(u64),
+    /// A Unix socket that listens, and has no connection to accept.
+    Listener {
+        /// The `SOCK_*` type.
+        kind: u32,
+        /// The path, or a NUL and the abstract name.
+        address: SavedPath,
+        /// The permissions of that path.
+        mode: u32,
+    },
+    /// `clear_refs` in `/proc` of a process of the tree, with the first and last byte of each of its write locks. The
+    /// steps of `srun` use it. No other process can take these locks while the tree is saved.
+    ProcessLocks {
+        pid: HomePid,
+        ranges: Vec<(u32, u32)>,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -295,6 +314,8 @@ pub(crate) struct TemporaryItem {
     /// The type and the permissions, as in `st_mode`.
     pub(crate) mode: u32,
     pub(crate) modified: (i64, i64),
+    /// The path of an earlier item of which this one is a hard link.
+    pub(crate) original: Option<SavedPath>,
     /// The bytes of a file, or the target of a symbolic link.
     #[serde(with = "transport::wire::bytes")]
     pub(crate) content: Vec<u8>,
@@ -316,7 +337,7 @@ pub(crate) enum AreaOwner {
 }
 
 /// A path, which need not be UTF-8.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SavedPath(#[serde(with = "transport::wire::bytes")] Vec<u8>);
 
@@ -363,6 +384,14 @@ impl Description {
             }
         };
         self.areas.iter().filter(is_in_memory).map(Area::bytes).sum()
+    }
+
+    /// Returns whether two checkpoints are of the same program, at any points of its life.
+    #[must_use]
+    pub fn is_same_program(&self, other: &Description) -> bool {
+        let pid = |tree: &Description| tree.processes.first().map(Process::pid);
+        // The start is computed from two clocks, which are not read at the same instant.
+        pid(self) == pid(other) && self.origin.started_unix_ms.abs_diff(other.origin.started_unix_ms) < 1000
     }
 
     /// Returns the PID of a process's parent, if that is in the tree.

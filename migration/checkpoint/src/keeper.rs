@@ -10,6 +10,7 @@ use machine::pid::LocalPid;
 use machine::sys::namespaces::{fork_child, wait_child};
 use machine::sys::wait::poll_any;
 use machine::sys::{confine, signal};
+use machine::user_files::Credentials;
 use nix::sys::signal::SigSet;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{Shutdown, shutdown};
@@ -31,6 +32,12 @@ struct Released;
 pub fn keep(caller: &Caller) -> io::Result<()> {
     // The tree shares this process's group.
     SigSet::all().thread_block()?;
+    if !may_fork(&caller.user)? {
+        return skeleton::refuse(
+            &caller.link,
+            &io::Error::other("you have reached your limit of processes (ulimit -u)"),
+        );
+    }
     let status = build_in_child(caller).and_then(|program| {
         confine::become_user(caller.user.uid, caller.user.gid, &caller.user.groups)?;
         confine::set_not_dumpable()?;
@@ -41,6 +48,17 @@ pub fn keep(caller: &Caller) -> io::Result<()> {
     sent.and_then(|()| caller.link.receive::<Released>())
         .map(drop)
         .inspect_err(|_| skeleton::kill_descendants())
+}
+
+/// Returns whether the user's limit allows a keeper and a program. The kernel checks neither, because root creates both.
+fn may_fork(user: &Credentials) -> io::Result<bool> {
+    let succeeds = |child: &dyn Fn() -> bool| {
+        fork_child(|| i32::from(!child()))
+            .and_then(wait_child)
+            .map(|status| status.success())
+            .map_err(io::Error::other)
+    };
+    succeeds(&|| confine::become_user(user.uid, user.gid, &user.groups).is_ok() && succeeds(&|| true).is_ok())
 }
 
 fn build_in_child(caller: &Caller) -> io::Result<LocalPid> {

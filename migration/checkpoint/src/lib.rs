@@ -19,7 +19,6 @@ pub mod link;
 pub mod restore;
 pub mod save;
 pub mod skeleton;
-mod temporary;
 
 pub use content::Progress;
 

@@ -57,7 +57,10 @@ impl Description {
             Object::File { file, .. } => file < self.files.len(),
             Object::Pipe(index) => index < self.pipes.len(),
             Object::Socket { pair, end } => pair < self.socket_pairs.len() && end < 2,
-            Object::Event { .. } | Object::Epoll(_) => true,
+            Object::ProcessLocks { pid, .. } => {
+                self.processes.iter().any(|process| process.position.pid == pid)
+            }
+            Object::Event { .. } | Object::Epoll(_) | Object::Signals(_) | Object::Listener { .. } => true,
         }
     }
 }

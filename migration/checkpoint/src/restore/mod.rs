@@ -33,8 +33,10 @@ mod memory;
 mod open_files;
 mod process;
 mod settings;
+mod temporary;
 
 pub use files::{FileState, GrownOutput};
+pub(crate) use temporary::JOURNAL_PREFIX;
 
 /// Why a tree cannot be restored.
 #[derive(Debug, thiserror::Error)]
@@ -83,7 +85,9 @@ impl RestoreError {
             RestoreError::StillRunning(_) => "end that process first",
             RestoreError::Cpu(_) | RestoreError::Memory { .. } => "restore it on a machine that has this",
             RestoreError::ChangedFiles(_) => "put the files back as they were at the checkpoint",
-            RestoreError::GrownFiles(_) => "discard what was written after the checkpoint with --truncate",
+            RestoreError::GrownFiles(_) => {
+                "if the program itself has written those bytes, discard them with --truncate"
+            }
             RestoreError::Format(FormatError::TooNew(_)) => "upgrade homing",
             _ => "",
         };
@@ -130,11 +134,7 @@ impl<'a> Restorer<'a> {
         let tree = &checkpoint.description;
         check_machine(tree)?;
         if tree.origin.boot_id != procfs::boot_id() {
-            for entry in &tree.temporary {
-                entry
-                    .create_if_missing()
-                    .map_err(files::file_error("restore the temporary file", &entry.path))?;
-            }
+            temporary::restore(tree)?;
         }
         Ok(Restorer { checkpoint, files: Files::check(tree, grown)? })
     }
@@ -172,7 +172,7 @@ impl<'a> Restorer<'a> {
         fill(checkpoint, &stores, &mut report)?;
         let program =
             LocalPid::new(*skeleton.pids.first().ok_or(io::Error::from(io::ErrorKind::InvalidData))?);
-        let mut open_files = OpenFiles::open(tree, &files, streams, skeleton.taken_id.map(|_| program))?;
+        let mut open_files = OpenFiles::open(tree, &files, streams, (program, skeleton.taken_id.is_some()))?;
         let mut threads = Vec::new();
         for (mut process, running, position, vdso) in processes {
             open_files.install(&mut process, &running.descriptors)?;

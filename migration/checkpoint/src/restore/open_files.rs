@@ -1,16 +1,19 @@
 //! Creates the open file descriptions of a tree, and installs them in its processes.
 
 use std::collections::HashSet;
-use std::fs::File;
+use std::fs::{self, File, Permissions};
 use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::sys::signal;
+use nix::fcntl::{FcntlArg, fcntl};
 use rustix::event::{EventfdFlags, epoll, eventfd};
-use rustix::net::{self, AddressFamily, Shutdown, SocketFlags, SocketType, sockopt};
+use rustix::net::{self, AddressFamily, Shutdown, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 use rustix::pipe::fcntl_setpipe_size;
 
 use super::RestoreError;
@@ -28,12 +31,12 @@ pub(super) struct OpenFiles<'a> {
 }
 
 impl<'a> OpenFiles<'a> {
-    /// Opens all of them. `isolated` is a process of the tree, if that has a mount namespace of its own.
+    /// Opens all of them for the tree of `program`, which has a mount namespace of its own if it `is_isolated`.
     pub(super) fn open(
         tree: &'a Description,
         files: &Files<'_>,
         streams: [BorrowedFd<'_>; 3],
-        isolated: Option<LocalPid>,
+        (program, is_isolated): (LocalPid, bool),
     ) -> Result<OpenFiles<'a>, RestoreError> {
         let pipes = tree.pipes.iter().map(create_pipe).collect::<Result<Vec<_>, _>>()?;
         let pairs = tree.socket_pairs.iter().map(create_socket_pair).collect::<io::Result<Vec<_>>>()?;
@@ -45,7 +48,9 @@ impl<'a> OpenFiles<'a> {
                 }
                 Object::File { file, offset } => {
                     let saved = &tree.files[file];
-                    let mut opened = match isolated.filter(|_| saved.kind == FileKind::Directory) {
+                    let mut opened = match (is_isolated && saved.kind == FileKind::Directory)
+                        .then_some(program)
+                    {
                         // `fchdir` must not lead out of the namespace.
                         Some(pid) => {
                             let relative = saved.path.as_path().strip_prefix("/").unwrap_or(Path::new(""));
@@ -61,6 +66,15 @@ impl<'a> OpenFiles<'a> {
                 }
                 Object::Socket { pair, end } => pairs[pair][end].try_clone()?.into(),
                 Object::Event { count, is_semaphore } => create_event(count, is_semaphore)?,
+                Object::Signals(mask) => signal::signalfd(mask).map_err(io::Error::from)?,
+                Object::Listener { kind, ref address, mode } => {
+                    create_listener(kind, address.as_path(), mode)
+                        .map_err(file_error("listen on", address))?
+                }
+                Object::ProcessLocks { pid, ref ranges } => {
+                    let path = format!("/proc/{program}/root/proc/{}/clear_refs", pid.get());
+                    return Ok(lock_ranges(open_with_flags(path.as_ref(), *flags)?, ranges)?);
+                }
                 Object::Epoll(_) => epoll::create(epoll::CreateFlags::CLOEXEC)?,
             };
             rustix::io::ioctl_fionbio(&created, flags & libc::O_NONBLOCK != 0)?;
@@ -160,6 +174,35 @@ fn create_socket_pair(saved: &SocketPair) -> io::Result<[File; 2]> {
         sockopt::set_socket_send_buffer_size(socket, end.send_buffer_bytes / 2)?;
     }
     Ok(sockets)
+}
+
+fn create_listener(kind: u32, address: &Path, mode: u32) -> io::Result<OwnedFd> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let new_socket = || net::socket_with(AddressFamily::UNIX, SocketType::from_raw(kind), flags, None);
+    let socket = new_socket()?;
+    if let Some(name) = address.as_os_str().as_bytes().strip_prefix(&[0]) {
+        net::bind(&socket, &SocketAddrUnix::new_abstract_name(name)?)?;
+    } else {
+        let unix = SocketAddrUnix::new(address)?;
+        let is_socket = fs::symlink_metadata(address).is_ok_and(|file| file.file_type().is_socket());
+        if is_socket && net::connect(new_socket()?, &unix) == Err(rustix::io::Errno::CONNREFUSED) {
+            fs::remove_file(address)?;
+        }
+        net::bind(&socket, &unix)?;
+        fs::set_permissions(address, Permissions::from_mode(mode))?;
+    }
+    net::listen(&socket, libc::SOMAXCONN)?;
+    Ok(socket)
+}
+
+fn lock_ranges(file: File, ranges: &[(u32, u32)]) -> io::Result<OwnedFd> {
+    for &(first, last) in ranges {
+        #[expect(clippy::cast_possible_truncation, reason = "the constants are below 4")]
+        let (l_type, l_whence) = (libc::F_WRLCK as i16, libc::SEEK_SET as i16);
+        let (l_start, l_len) = (first.into(), i64::from(last) - i64::from(first) + 1);
+        fcntl(&file, FcntlArg::F_OFD_SETLK(&libc::flock { l_type, l_whence, l_start, l_len, l_pid: 0 }))?;
+    }
+    Ok(file.into())
 }
 
 fn create_event(count: u64, is_semaphore: bool) -> io::Result<OwnedFd> {

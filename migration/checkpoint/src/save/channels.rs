@@ -1,22 +1,27 @@
 //! Saves the pipes, socket pairs, event counters and epoll instances that only a tree uses.
 
 use std::collections::HashMap;
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::FileTypeExt;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 
 use machine::sockets;
 use machine::sys::{kcmp, pidfd};
 use machine::units::to_usize;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{self, AddressFamily, RecvFlags, SocketType, sockopt};
+use rustix::net::{SocketAddrAny, SocketAddrUnix};
 use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, tee};
 
 use super::SaveError;
 use super::descriptors::Opened;
 use super::outsiders::Outsiders;
-use crate::description::{EpollEntry, Object, Pipe, SocketEnd, SocketPair};
+use crate::description::{EpollEntry, Object, Pipe, SavedPath, SocketEnd, SocketPair};
 
 /// The pipes and socket pairs that have been saved so far.
 #[derive(Debug)]
@@ -71,7 +76,7 @@ impl<'a> Channels<'a> {
         Ok(self.objects_by_inode.entry(opened.inode()).or_insert(object).clone())
     }
 
-    /// Saves a socket of socketpair(2) whose peer is in the tree or closed.
+    /// Saves a Unix socket that listens, or whose peer is in the tree or closed. A connection loses its names.
     pub(super) fn save_socket(&mut self, opened: &Opened) -> Result<Object, SaveError> {
         if let Some(saved) = self.objects_by_inode.get(&opened.inode()) {
             return Ok(saved.clone());
@@ -80,20 +85,31 @@ impl<'a> Channels<'a> {
         if sockopt::socket_domain(&own).ok() != Some(AddressFamily::UNIX) {
             return Err(opened.obstacle("which is a network socket"));
         }
-        let is_unnamed = |address: Option<net::SocketAddrAny>| {
-            address.is_some_and(|any| any.addr_len() as usize == size_of::<libc::sa_family_t>())
-        };
-        if !is_unnamed(net::getsockname(&own).ok()) || !is_unnamed(net::getpeername(&own).ok().flatten()) {
-            return Err(opened.obstacle("which is a Unix socket with a name, or connected to one"));
+        if sockopt::socket_acceptconn(&own)? {
+            return self.save_listener(opened, &own);
         }
+        let is_datagram = sockopt::socket_type(&own)? == SocketType::DGRAM;
+        let (name, Ok(Some(peer_name))) = (socket_name(net::getsockname(&own)?), net::getpeername(&own))
+        else {
+            return Err(opened.obstacle("which is a Unix socket without a connection"));
+        };
+        let name = name.or(socket_name(peer_name));
+        let leaves_tree = || match &name {
+            Some(name) => opened.obstacle(format_args!("a connection through {name} that leaves the tree")),
+            None => opened.obstacle("whose other end is outside the tree"),
+        };
         let found = u32::try_from(opened.metadata.ino()).ok().and_then(sockets::unix_socket_by_inode);
         let found =
             found.ok_or_else(|| opened.obstacle("which this kernel does not describe (unix_diag)"))?;
         let peer = found.peer_inode.map(|inode| {
             let peer =
                 self.opened.iter().find(|other| other.inode() == (opened.metadata.dev(), inode.into()));
-            peer.ok_or_else(|| opened.obstacle("whose other end is outside the tree"))
+            peer.ok_or_else(leaves_tree)
         });
+        // A connection that has not been accepted has no peer either, and anybody can send to a named datagram socket.
+        if name.is_some() && (is_datagram || peer.is_none() && !events(&own).contains(PollFlags::RDHUP)) {
+            return Err(leaves_tree());
+        }
         let mut pair = SocketPair { kind: sockopt::socket_type(&own)?.as_raw(), ..SocketPair::default() };
         let ends: Vec<&Opened> = [opened].into_iter().chain(peer.transpose()?).collect();
         for (end, saved) in ends.iter().zip(&mut pair.ends) {
@@ -105,6 +121,23 @@ impl<'a> Channels<'a> {
         }
         self.socket_pairs.push(pair);
         Ok(Object::Socket { pair: self.socket_pairs.len() - 1, end: 0 })
+    }
+
+    fn save_listener(&self, opened: &Opened, own: &OwnedFd) -> Result<Object, SaveError> {
+        let address = socket_name(net::getsockname(own)?).unwrap_or_default();
+        let obstacle = |why: &str| opened.obstacle(format_args!("which listens on {address}{why}"));
+        if !events(own).is_empty() {
+            return Err(obstacle(", and has a connection to accept"));
+        }
+        if let Some(other) = self.outsiders.holder_of(&opened.link_text, &opened.metadata) {
+            return Err(obstacle(&format!(", and which {other} has open too")));
+        }
+        let is_abstract = address.as_path().as_os_str().as_bytes().starts_with(&[0]);
+        let file = std::fs::metadata(address.as_path()).ok().filter(|file| file.file_type().is_socket());
+        let mode = file.filter(|_| address.as_path().is_absolute()).map(|file| file.mode() & 0o777);
+        let mode =
+            mode.or(is_abstract.then_some(0)).ok_or_else(|| obstacle(", a path that is relative or gone"))?;
+        Ok(Object::Listener { kind: sockopt::socket_type(own)?.as_raw(), address, mode })
     }
 
     fn save_socket_end(&self, end: &Opened) -> Result<SocketEnd, SaveError> {
@@ -183,6 +216,17 @@ pub(super) fn save_epoll(opened: &Opened, outsiders: &Outsiders) -> Result<Objec
 fn check_unshared(opened: &Opened, outsiders: &Outsiders) -> Result<(), SaveError> {
     let sharer = outsiders.sharer_of(&opened.link_text, (opened.pid.get(), opened.fd));
     sharer.map_or(Ok(()), |other| Err(opened.obstacle(format_args!("which {other} has open too"))))
+}
+
+/// Returns the path of a Unix socket, or a NUL and its abstract name.
+fn socket_name(address: SocketAddrAny) -> Option<SavedPath> {
+    let is_named = address.addr_len() as usize > size_of::<libc::sa_family_t>();
+    let address = SocketAddrUnix::try_from(address).ok().filter(|_| is_named)?;
+    let name = address
+        .path_bytes()
+        .map(<[u8]>::to_vec)
+        .or_else(|| Some([&[0], address.abstract_name()?].concat()))?;
+    Some(PathBuf::from(OsString::from_vec(name)).into())
 }
 
 fn duplicate(opened: &Opened) -> Result<OwnedFd, SaveError> {

@@ -1,12 +1,13 @@
 //! Saves the descriptor tables of a tree, and decides which descriptors become the standard streams of its restore.
 
+use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use machine::pid::LocalPid;
+use machine::pid::{HomePid, LocalPid};
 use machine::procfs::{self, FdInfo};
 use machine::runs::FileId;
 use machine::sys::kcmp;
@@ -15,6 +16,7 @@ use rustix::fs::{Access, major, minor};
 use super::channels::{self, Channels};
 use super::files::FileTable;
 use super::outsiders::Outsiders;
+use super::tree::inner_id;
 use super::{Order, SaveError};
 use crate::description::{Description, Descriptor, Object, OpenFile, Writes};
 
@@ -78,18 +80,23 @@ impl<'a> DescriptorTables<'a> {
                 let (link_text, info) = (fs::read_link(&link)?, FdInfo::read(pid, fd)?);
                 let flags = info.flags().ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
                 // Another process could take the lock, and change what it protects, before the restore.
-                if info.lines("lock").next().is_some() {
+                if info.lines("lock").next().is_some() && locked_process(&link_text).is_none() {
                     return Err(SaveError::obstacle(format!("it holds a lock on {}", link_text.display()))
                         .in_process(pid));
                 }
-                let is_same = |index: &usize| {
-                    let other = &all.opened[*index];
-                    kcmp::may_be_same_file((pid.get(), fd), (other.pid.get(), other.fd))
-                };
+                let mut compared = Ok(());
                 let namesakes = by_link_text.entry(link_text.clone()).or_default();
-                let open_file = namesakes.iter().copied().find(is_same).unwrap_or(all.opened.len());
-                if open_file == all.opened.len() {
-                    namesakes.push(open_file);
+                let position = namesakes.binary_search_by(|index| {
+                    let order = kcmp::compare_files(
+                        (all.opened[*index].pid.get(), all.opened[*index].fd),
+                        (pid.get(), fd),
+                    );
+                    order.inspect_err(|errno| compared = Err(*errno)).unwrap_or(Ordering::Equal)
+                });
+                compared?;
+                let open_file = position.map_or(all.opened.len(), |at| namesakes[at]);
+                if let Err(at) = position {
+                    namesakes.insert(at, open_file);
                     let (metadata, flags) = (fs::metadata(&link)?, flags & !libc::O_CLOEXEC);
                     all.opened.push(Opened { pid, fd, link_text, metadata, info, flags });
                 }
@@ -220,7 +227,12 @@ impl<'a> DescriptorTables<'a> {
             _ if opened.flags & libc::O_ASYNC != 0 => Err(opened.obstacle("which sends signals (O_ASYNC)")),
             Some("[eventfd]") => channels::save_event(opened, self.outsiders),
             Some("[eventpoll]") => channels::save_epoll(opened, self.outsiders),
+            Some("[signalfd]") => {
+                let mask = opened.info.value("sigmask").and_then(|mask| u64::from_str_radix(mask, 16).ok());
+                mask.map(Object::Signals).ok_or_else(|| opened.obstacle("whose signals are unknown"))
+            }
             Some(_) => Err(opened.obstacle("which cannot be saved")),
+            None if let Some(pid) = locked_process(&opened.link_text) => self.save_process_locks(opened, pid),
             None if kind.is_fifo() => channels.save_pipe(opened),
             None if kind.is_socket() => channels.save_socket(opened),
             None if opened.link_text.is_absolute()
@@ -230,6 +242,19 @@ impl<'a> DescriptorTables<'a> {
             }
             None => Err(opened.obstacle("which is a terminal, a device or another special file")),
         }
+    }
+
+    fn save_process_locks(&self, opened: &Opened, pid: u32) -> Result<Object, SaveError> {
+        let parse = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [_, _, "OFDLCK", _, "WRITE", _, _, first, last] => first.parse().ok().zip(last.parse().ok()),
+            _ => None,
+        };
+        let is_member = self.tables.keys().any(|member| inner_id(*member, "NSpid") == Some(pid));
+        let ranges: Option<Vec<(u32, u32)>> = opened.info.lines("lock").map(parse).collect();
+        let ranges = ranges
+            .filter(|_| is_member)
+            .ok_or_else(|| opened.obstacle("which belongs to a process outside the tree"))?;
+        Ok(Object::ProcessLocks { pid: HomePid::new(pid), ranges })
     }
 
     fn save_file(&self, opened: &Opened, files: &mut FileTable) -> Result<Object, SaveError> {
@@ -252,6 +277,11 @@ impl<'a> DescriptorTables<'a> {
         access.set(Access::WRITE_OK, opened.writes());
         Ok(Object::File { file: files.add(&opened.link(), access, writes)?, offset })
     }
+}
+
+/// Returns the PID in the path of an [`Object::ProcessLocks`].
+fn locked_process(link_text: &Path) -> Option<u32> {
+    link_text.to_str()?.strip_prefix("/proc/")?.strip_suffix("/clear_refs")?.parse().ok()
 }
 
 /// `/dev/null`, `zero`, `full`, `random` and `urandom`, which have no state.

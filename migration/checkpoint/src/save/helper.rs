@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use machine::exit::error_chain;
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::{confine, namespaces, pagemap};
+use machine::sys::{confine, namespaces, pagemap, signal};
 use machine::units::{format_mib, to_usize};
 use machine::user_files::Credentials;
 use migration::back::timeouts::{TimedCall, enforce_deadlines};
@@ -22,12 +22,13 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::thread::CapabilitySet;
 
 use super::inspect::{Inspection, inspect};
+use super::temporary::Candidates;
 use super::tree::{self, FrozenTree};
-use super::{Order, Proceed, Report, SaveError, Summary};
+use super::{Order, Proceed, Report, SaveError, Summary, disks};
 use crate::content::{self, BLOCK_BYTES, ContentIndex};
+use crate::description::Object;
 use crate::file::{self, CONTENT_OFFSET};
 use crate::link::Link;
-use crate::temporary::Candidates;
 
 /// Where the processes of a tree are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,12 +43,13 @@ pub enum Whereabouts {
 pub type BringHome<'a> = &'a mut dyn FnMut(&[LocalPid]) -> Result<Whereabouts, String>;
 
 /// Receives an order on `link` and carries it out for `user`. For root, it acts as the owner of the program.
+/// Only the parent of a job, for which `is_job` is set, may name a job.
 ///
 /// # Errors
 /// Fails if the client has gone. Other errors are sent to the client.
-pub fn serve(link: &Link, user: &Credentials, bring_home: BringHome<'_>) -> io::Result<()> {
+pub fn serve(link: &Link, user: &Credentials, is_job: bool, bring_home: BringHome<'_>) -> io::Result<()> {
     let (order, file) = link.receive_with_fd::<Order>()?;
-    let file = File::from(file.ok_or(io::ErrorKind::InvalidInput)?);
+    let file = File::from(file.filter(|_| order.job.is_some() == is_job).ok_or(io::ErrorKind::InvalidInput)?);
     let mut late_calls = Vec::new();
     let report = match carry_out(link, &order, &file, user, bring_home, &mut late_calls) {
         Ok(()) => Report::Done,
@@ -92,36 +94,72 @@ fn carry_out(
     bring_home: BringHome<'_>,
     late_calls: &mut Vec<TimedCall>,
 ) -> Result<(), SaveError> {
-    let user = match order.job {
-        None if caller.uid == 0 => Credentials::of_process(order.program)?,
-        Some(_) if order.job.as_ref().is_some_and(|job| Some(job.parent) != parent_pid()) => {
-            return Err(SaveError::Refused("only its parent can save a job".into()));
-        }
-        _ => caller.clone(),
-    };
+    let is_for_owner = order.job.is_none() && caller.uid == 0;
+    let user = if is_for_owner { Credentials::of_process(order.program)? } else { caller.clone() };
     act_as(&user)?;
-    let waiter = Waiter::new()?;
-    let (mut frozen, mut inspection) = freeze_when_possible(link, order, &user, bring_home, &waiter)?;
-    let written = write(link, file, &mut inspection, order.stops);
-    let Inspection { description, outputs, .. } = inspection;
-    if written.is_err() || !order.stops {
-        *late_calls = frozen.thaw();
+    let (waiter, mut tree) = (Waiter::new()?, FrozenTree::default());
+    let mut thaw = |tree: &mut FrozenTree| {
+        let new: Vec<TimedCall> = tree.thaw().into_iter().filter(|call| !late_calls.contains(call)).collect();
+        late_calls.extend(new);
+    };
+    let mut try_freeze = |tree: &mut FrozenTree| {
+        let inspected =
+            tree.freeze(order, &user, &waiter).and_then(|()| inspect(tree, order, &user, &waiter));
+        inspected.inspect_err(|_| thaw(tree))
+    };
+    let mut inspection = when_possible(link, order, &user, bring_home, || try_freeze(&mut tree))?;
+    let written = write(link, file, &mut inspection, order);
+    if !order.stops {
+        thaw(&mut tree);
     }
-    let summary = Summary { processes: description.processes.len(), bytes: written? };
-    // The files that the tree has written and closed are unknown, and must be no older than the checkpoint.
-    rustix::fs::sync();
-    outputs.iter().try_for_each(File::sync_all).map_err(SaveError::Write)?;
-    file.sync_all().map_err(SaveError::Write)?;
-    link.send(&Report::Saved(summary), None)?;
-    link.receive::<Proceed>()?;
-    frozen.kill(&waiter)
+    written
+        .and_then(|bytes| commit(link, file, inspection, bytes, &tree))
+        .inspect_err(|_| thaw(&mut tree))?;
+    tree.kill(&waiter)
 }
 
-fn parent_pid() -> Option<LocalPid> {
-    procfs::parent_and_start(LocalPid::own()).map(|(parent, _)| parent)
+/// Syncs the file and the tree's outputs, and has the client give the file its name.
+fn commit(
+    link: &Link,
+    file: &File,
+    inspection: Inspection,
+    bytes: u64,
+    tree: &FrozenTree,
+) -> Result<(), SaveError> {
+    let Inspection { description, outputs, .. } = inspection;
+    disks::sync_local()?;
+    outputs.iter().chain([file]).try_for_each(File::sync_all).map_err(SaveError::Write)?;
+    // The saved timers raise their signals again.
+    let timers = description
+        .processes
+        .iter()
+        .filter_map(|process| process.running())
+        .flat_map(|one| &one.settings.timers);
+    let repeated = timers
+        .filter_map(|timer| i32::try_from(timer.signal).ok())
+        .filter(|number| (1..=64).contains(number));
+    if tree.has_new_signal(repeated.chain(HARMLESS_SIGNALS).fold(0, |set, number| set | signal::bit(number)))
+    {
+        return Err(SaveError::Refused("it has received a signal while it was being saved".into()));
+    }
+    let is_replaced =
+        |number| description.open_files.iter().any(|open| open.object == Object::Stream(number));
+    let summary = Summary {
+        processes: description.processes.len(),
+        bytes,
+        replaced_streams: [0, 1, 2].map(is_replaced),
+    };
+    link.send(&Report::Saved(summary), None)?;
+    Ok(link.receive::<Proceed>().map(drop)?)
 }
 
 fn act_as(user: &Credentials) -> Result<(), SaveError> {
+    let scope = procfs::read_text("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
+    if user.uid != 0 && scope.trim().parse().is_ok_and(|scope: u8| scope > 1) {
+        let why =
+            "its user may not trace processes, as a restore must; see the sysctl kernel.yama.ptrace_scope";
+        return Err(SaveError::Refused(why.into()));
+    }
     // These read this process's own memory through `/proc`, which only root can.
     let _ = migration::vdso::Image::local();
     pagemap::probe_kernel();
@@ -135,22 +173,19 @@ fn act_as(user: &Credentials) -> Result<(), SaveError> {
     Ok(())
 }
 
-/// Freezes the tree at an instant at which it can be saved. Many obstacles last only for a moment.
-fn freeze_when_possible(
+/// Brings the tree home, and calls `freeze` until it finds an instant without obstacles. Many last only for a moment.
+fn when_possible(
     link: &Link,
     order: &Order,
     user: &Credentials,
     bring_home: BringHome<'_>,
-    waiter: &Waiter,
-) -> Result<(FrozenTree, Inspection), SaveError> {
+    mut freeze: impl FnMut() -> Result<Inspection, SaveError>,
+) -> Result<Inspection, SaveError> {
     let (started_at, mut pause) = (Instant::now(), RETRY_PAUSE_MIN);
     let mut deadline = started_at + OBSTACLE_TIMEOUT;
     loop {
         let tried = match bring_home(&tree::list_own(order, user)?) {
-            Ok(Whereabouts::Home) => FrozenTree::freeze(order, user, waiter).and_then(|mut frozen| {
-                let inspection = inspect(&mut frozen, order, user, waiter)?;
-                Ok((frozen, inspection))
-            }),
+            Ok(Whereabouts::Home) => freeze(),
             Ok(Whereabouts::Coming) => {
                 (deadline, pause) = (
                     started_at + HOMECOMING_TIMEOUT.min(started_at.elapsed() + OBSTACLE_TIMEOUT),
@@ -172,15 +207,18 @@ fn freeze_when_possible(
 }
 
 /// Writes the whole file, and returns its size.
-fn write(link: &Link, file: &File, inspection: &mut Inspection, stops: bool) -> Result<u64, SaveError> {
+fn write(link: &Link, file: &File, inspection: &mut Inspection, order: &Order) -> Result<u64, SaveError> {
     let Inspection { description, stores, .. } = inspection;
-    let (content_bytes, needed, present) =
-        (description.content_bytes(), description.memory_bytes(), procfs::memory_bytes());
-    if stops && needed > present {
-        let (needed, present) = (format_mib(needed), format_mib(present));
-        return Err(SaveError::Refused(format!(
-            "a restore would need {needed} of memory, and this node has {present}"
-        )));
+    let (content_bytes, needed) = (description.content_bytes(), description.memory_bytes());
+    let limit = order.job.as_ref().and_then(|job| job.memory_limit_bytes);
+    for (bytes, what) in [(limit, "its limit is"), (order.stops.then(procfs::memory_bytes), "this node has")]
+    {
+        if let Some(bytes) = bytes.filter(|bytes| needed > *bytes) {
+            let (needed, bytes) = (format_mib(needed), format_mib(bytes));
+            return Err(SaveError::Refused(format!(
+                "a restore would need {needed} of memory, and {what} {bytes}"
+            )));
+        }
     }
     let reserve = |bytes| link.send(&Report::Reserve(bytes), None).and_then(|()| link.receive::<Proceed>());
     reserve(CONTENT_OFFSET + content_bytes)?;
@@ -213,7 +251,15 @@ fn write(link: &Link, file: &File, inspection: &mut Inspection, stops: bool) -> 
     for path in needed_files.chain(directories).chain(description.pipes.iter().flat_map(|pipe| &pipe.path)) {
         temporary.search(path.as_path().as_os_str().as_bytes());
     }
-    description.temporary = confine::without_capabilities(|| temporary.save())?;
+    description.temporary =
+        confine::without_capabilities(|| temporary.save(description.origin.started_unix_ms))?;
+    let omitted = description.temporary.iter().find(|entry| entry.items.is_empty());
+    if let Some(entry) = omitted.filter(|_| order.job.as_ref().is_some_and(|job| job.precedes_reboot)) {
+        return Err(SaveError::Refused(format!(
+            "{} is too large to be saved, and a reboot may delete it",
+            entry.path
+        )));
+    }
     let too_large = || SaveError::Refused("its memory consists of too many separate ranges".into());
     let encoded = file::encode(description).ok_or_else(too_large)?;
     let bytes = CONTENT_OFFSET + content_bytes + encoded.len() as u64;
@@ -221,6 +267,9 @@ fn write(link: &Link, file: &File, inspection: &mut Inspection, stops: bool) -> 
     file::finish(file, content_bytes, &encoded).map_err(SaveError::Write)?;
     Ok(bytes)
 }
+
+/// The signals that a checkpoint may miss: that of the saved alarm, and those that only report a state.
+const HARMLESS_SIGNALS: [i32; 4] = [libc::SIGALRM, libc::SIGCHLD, libc::SIGWINCH, libc::SIGCONT];
 
 /// How long an obstacle may last before the checkpoint is refused.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -53,7 +53,7 @@ pub(super) fn inspect(
     }
     let (positions, outsiders) = (tree.positions()?, Outsiders::of(&live));
     let (mut files, mut stores) = (FileTable::default(), Stores::default());
-    let mut description = describe_surroundings(order.program, &live, user.uid)?;
+    let mut description = describe_surroundings(order, &live, user.uid)?;
     let mut descriptors =
         DescriptorTables::read(&live, order, &outsiders)?.save(&mut files, &mut description)?;
     for (index, (&Member { pid, .. }, position)) in tree.members.iter().zip(positions).enumerate() {
@@ -80,7 +80,8 @@ pub(super) fn inspect(
     Ok(Inspection { description, stores, outputs })
 }
 
-fn describe_surroundings(program: LocalPid, live: &[LocalPid], uid: u32) -> Result<Description, SaveError> {
+fn describe_surroundings(order: &Order, live: &[LocalPid], uid: u32) -> Result<Description, SaveError> {
+    let program = order.program;
     let (system, first) = (rustix::system::uname(), procfs::process(program));
     let first = first.ok_or_else(|| SaveError::Refused("it has exited".into()))?;
     let origin = Origin {
@@ -89,6 +90,10 @@ fn describe_surroundings(program: LocalPid, live: &[LocalPid], uid: u32) -> Resu
         host: system.nodename().to_string_lossy().into_owned(),
         kernel: system.release().to_string_lossy().into_owned(),
         unix_ms: unix_ms(),
+        started_unix_ms: order.started_unix_ms.unwrap_or_else(|| {
+            let age_ms = procfs::process_age(first.start_ticks).map_or(0, |age| age.as_millis());
+            unix_ms().saturating_sub(u64::try_from(age_ms).unwrap_or(u64::MAX))
+        }),
         boot_id: procfs::boot_id(),
         program: (first.pid, first.start_ticks),
     };

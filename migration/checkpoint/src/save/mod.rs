@@ -29,12 +29,14 @@ use crate::link::Link;
 
 mod channels;
 mod descriptors;
+mod disks;
 mod files;
 pub mod helper;
 mod inspect;
 mod memory;
 mod outsiders;
 mod process;
+mod temporary;
 mod tree;
 
 /// What a helper is to save.
@@ -45,6 +47,8 @@ pub struct Order {
     pub program: LocalPid,
     /// Whether the tree is killed once the checkpoint is complete.
     pub stops: bool,
+    /// When the program was first started, if it has been restored since.
+    pub started_unix_ms: Option<u64>,
     /// Set if the tree is a job's.
     pub job: Option<JobScope>,
 }
@@ -57,6 +61,10 @@ pub struct JobScope {
     pub parent: LocalPid,
     /// The pipes of standard output and standard error.
     pub pipes: [Option<FileId>; 2],
+    /// The memory beyond which the restored job would be killed.
+    pub memory_limit_bytes: Option<u64>,
+    /// Whether a reboot follows, so that all temporary files must be saved.
+    pub precedes_reboot: bool,
 }
 
 /// What a checkpoint holds.
@@ -66,6 +74,8 @@ pub struct Summary {
     pub processes: usize,
     /// The size of the file.
     pub bytes: u64,
+    /// For each standard stream, whether a restore replaces it.
+    pub replaced_streams: [bool; 3],
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -177,6 +177,10 @@ fn query_settings(
     settings.is_subreaper = int(query(libc::SYS_prctl, libc::PR_GET_CHILD_SUBREAPER as u64)?) != 0;
     settings.parent_death_signal = int(query(libc::SYS_prctl, libc::PR_GET_PDEATHSIG as u64)?);
     settings.alarm = query(libc::SYS_getitimer, libc::ITIMER_REAL as u64)?;
+    // The kernel starts a periodic timer again only when its signal is taken, and a value of zero would stop it.
+    if let [seconds, microseconds, 0, 0] = settings.alarm {
+        settings.alarm = [seconds, microseconds, seconds, microseconds];
+    }
     for timer in &mut settings.timers {
         timer.times = query(libc::SYS_timer_gettime, timer.id.into())?;
     }

@@ -26,6 +26,7 @@ pub(super) struct FrozenTree {
     pub(super) members: Vec<Member>,
     /// All members but the zombies.
     pub(super) frozen: HashMap<LocalPid, FrozenProcess>,
+    signals_at_freeze: HashMap<LocalPid, u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,24 +97,25 @@ fn foreign_reason(process: &Process, user: &Credentials) -> Option<&'static str>
 impl FrozenTree {
     /// Freezes parents before their children, until no process is left that could create another.
     pub(super) fn freeze(
+        &mut self,
         order: &Order,
         user: &Credentials,
         waiter: &Waiter,
-    ) -> Result<FrozenTree, SaveError> {
-        let mut tree = FrozenTree::default();
+    ) -> Result<(), SaveError> {
         for _ in 0..PASSES_MAX {
             let (members, mut was_running) = (list(order)?, false);
             for Member { pid, .. } in &members {
-                if !tree.frozen.contains_key(pid) {
+                if !self.frozen.contains_key(pid) {
                     was_running |=
-                        tree.freeze_process(*pid, user, waiter).map_err(|error| error.in_process(*pid))?;
+                        self.freeze_process(*pid, user, waiter).map_err(|error| error.in_process(*pid))?;
                 }
             }
             // A process that has exited during a pass may have left children to another, or may be gone.
-            if !was_running && members == tree.members {
-                return Ok(tree);
+            if !was_running && members == self.members {
+                self.signals_at_freeze = self.pending_signals();
+                return Ok(());
             }
-            tree.members = members;
+            self.members = members;
         }
         Err(SaveError::obstacle("its processes start and exit faster than they can be stopped"))
     }
@@ -183,6 +185,24 @@ impl FrozenTree {
             })
         };
         self.members.iter().zip(&ids).map(position).collect()
+    }
+
+    /// Returns the pending signals of each thread. All are pending for one that has died.
+    fn pending_signals(&self) -> HashMap<LocalPid, u64> {
+        let tids = self.frozen.values().flat_map(|process| &process.threads).map(|thread| thread.task.tid());
+        let pending = |tid| {
+            procfs::signals(tid)
+                .ok()
+                .filter(|_| !procfs::has_exited(tid))
+                .map_or(u64::MAX, |sets| sets.pending())
+        };
+        tids.map(|tid| (tid, pending(tid))).collect()
+    }
+
+    /// Returns whether a signal that is not in the set `ignored` has arrived since the tree was frozen.
+    pub(super) fn has_new_signal(&self, ignored: u64) -> bool {
+        let known = |tid| self.signals_at_freeze.get(&tid).copied().unwrap_or(0) | ignored;
+        self.pending_signals().into_iter().any(|(tid, pending)| pending & !known(tid) != 0)
     }
 
     /// Lets the processes continue. Returns the calls that now time out late.

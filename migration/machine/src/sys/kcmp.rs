@@ -1,5 +1,8 @@
 //! Checks whether two processes share a kernel resource (kcmp(2)).
 
+use std::cmp::Ordering;
+
+use super::Errno;
 use crate::pid::LocalPid;
 
 /// Returns whether two processes share one address space, or false if the kernel cannot compare them.
@@ -28,14 +31,29 @@ pub fn share_files_or_cwd(one: LocalPid, other: LocalPid) -> bool {
 /// Returns whether two descriptors, each given as (PID, fd), may refer to the same open file. Returns true if the
 /// kernel cannot compare them.
 #[must_use]
-pub fn may_be_same_file((one, fd): (u32, i32), (other, other_fd): (u32, i32)) -> bool {
+pub fn may_be_same_file(one: (u32, i32), other: (u32, i32)) -> bool {
+    !matches!(
+        compare_files(one, other),
+        Ok(Ordering::Less | Ordering::Greater) | Err(Errno(libc::ESRCH | libc::EBADF))
+    )
+}
+
+/// Compares the open files of two descriptors in an arbitrary order that lasts while they are open.
+///
+/// # Errors
+/// Fails if one is closed, or if the kernel cannot compare them.
+pub fn compare_files((one, fd): (u32, i32), (other, other_fd): (u32, i32)) -> Result<Ordering, Errno> {
     const KCMP_FILE: i32 = 0;
     let (fd, other_fd) = (i64::from(fd), i64::from(other_fd));
     // SAFETY: no memory is passed.
     let order = unsafe {
         libc::syscall(libc::SYS_kcmp, one.cast_signed(), other.cast_signed(), KCMP_FILE, fd, other_fd)
     };
-    !matches!(super::check(order), Ok(1..) | Err(super::Errno(libc::ESRCH | libc::EBADF)))
+    Ok(match super::check(order)? {
+        0 => Ordering::Equal,
+        1 => Ordering::Less,
+        _ => Ordering::Greater,
+    })
 }
 
 /// Returns whether two tasks share their descriptor table, and their root and working directory too.

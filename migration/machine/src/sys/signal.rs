@@ -65,8 +65,17 @@ pub fn sigchld_fd() -> Result<OwnedFd, Errno> {
     if blocked != 0 {
         return Err(Errno(blocked));
     }
-    // SAFETY: `set` is a live local.
-    check_new_fd(unsafe { libc::signalfd(-1, &raw const set, libc::SFD_NONBLOCK | libc::SFD_CLOEXEC) })
+    signalfd(bit(libc::SIGCHLD))
+}
+
+/// Returns a non-blocking signalfd for the signals in `set`.
+///
+/// # Errors
+/// The errno of signalfd(2).
+pub fn signalfd(set: u64) -> Result<OwnedFd, Errno> {
+    let flags = libc::SFD_NONBLOCK | libc::SFD_CLOEXEC;
+    // SAFETY: `set` is a live local of the size given, which is that of the kernel's signal set.
+    check_new_fd(unsafe { libc::syscall(libc::SYS_signalfd4, -1, &raw const set, size_of::<u64>(), flags) })
 }
 
 /// Empties a signalfd.

@@ -27,7 +27,7 @@ fn carry_out(common: &CommonArgs, task: HelperTask) -> io::Result<()> {
         HelperTask::Save(command) => {
             let caller = connect(command)?;
             match caller.join() {
-                Ok(()) => helper::serve(&caller.link, &caller.user, &mut bring_home),
+                Ok(()) => helper::serve(&caller.link, &caller.user, false, &mut bring_home),
                 Err(error) => helper::refuse(&caller.link, &error),
             }
         }
@@ -39,7 +39,7 @@ fn carry_out(common: &CommonArgs, task: HelperTask) -> io::Result<()> {
         }
         HelperTask::Suspend { uid, gid, groups } => {
             let link = Link::from(io::stdin().as_fd().try_clone_to_owned()?);
-            helper::serve(&link, &Credentials { uid, gid, groups }, &mut bring_home)
+            helper::serve(&link, &Credentials { uid, gid, groups }, true, &mut bring_home)
         }
     }
 }

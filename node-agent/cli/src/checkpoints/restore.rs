@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
+use checkpoint::description::Description;
 use checkpoint::file::{CheckpointFile, FormatError};
 use checkpoint::keeper;
 use checkpoint::link::Link;
@@ -25,7 +26,7 @@ use protocol::api::{Request, Response};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, Signal, getpgid, kill_process_group};
 
-use super::{labelled, open_regular, start_helper};
+use super::{labelled, open_checkpoint, open_regular, start_helper};
 use crate::args::{CommonArgs, RestoreArgs};
 use crate::output::warn;
 use crate::progress::ProgressBar;
@@ -40,6 +41,12 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
     claim(&file).map_err(|why| Failure::new(ExitCode::NotStarted, &what, why))?;
     let checkpoint =
         CheckpointFile::open(file).map_err(|error| RestoreError::from(error).to_failure(&what))?;
+    if let Some((command, _)) =
+        running_restores().find(|(_, other)| other.is_same_program(&checkpoint.description))
+    {
+        let why = format!("the same program runs from another checkpoint, under process {command}");
+        return Err(Failure::new(ExitCode::NotStarted, what, why).with_advice("end that process first"));
+    }
     let grown = if args.truncate { GrownOutput::Truncate } else { GrownOutput::Refuse };
     let restorer = Restorer::new(&checkpoint, grown).map_err(|error| error.to_failure(&what))?;
     let link = start_helper(common, true).map_err(not_started)?;
@@ -159,6 +166,18 @@ impl Program {
 pub(super) fn restored_by(pid: u32) -> Option<u32> {
     procfs::command(pid).ok().filter(|name| name.as_bytes() == COMMAND_NAME.to_bytes())?;
     procfs::descriptors(pid).find_map(|(fd, _)| FdInfo::read(pid, fd).ok()?.value("Pid")?.parse().ok())
+}
+
+/// Iterates over the `homing restore` commands that this user can inspect, each with its checkpoint.
+pub(super) fn running_restores() -> impl Iterator<Item = (u32, Description)> {
+    let commands = procfs::pids().into_iter().flatten().filter(|pid| restored_by(*pid).is_some());
+    // Root must not read the checkpoint of another user.
+    let own = commands
+        .filter(|pid| procfs::real_uid(*pid).is_ok_and(|uid| uid == rustix::process::geteuid().as_raw()));
+    own.filter_map(|pid| {
+        let mut files = procfs::descriptors(pid).filter(|(fd, link)| *fd > 2 && link.is_file());
+        Some((pid, files.find_map(|(_, link)| open_checkpoint(&link).ok())?.description))
+    })
 }
 
 const COMMAND_NAME: &std::ffi::CStr = c"homing-restore";

@@ -2,11 +2,12 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::fchown;
+use std::os::unix::fs::{FileTypeExt, fchown};
 use std::path::Path;
 use std::time::Instant;
 
 use checkpoint::save::{Destination, Order, Summary, save};
+use itertools::Itertools;
 use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
 use machine::pid::LocalPid;
@@ -14,10 +15,10 @@ use machine::procfs::{self, Process};
 use nix::sys::signal::{SigSet, Signal};
 
 use super::new_file::NewFile;
-use super::restore::restored_by;
+use super::restore::{restored_by, running_restores};
 use super::{labelled, show, start_helper};
 use crate::args::{CheckpointArgs, CommonArgs};
-use crate::output::print_status;
+use crate::output::{print_status, warn};
 use crate::progress::{DeferredSignals, ProgressBar};
 use crate::table::{format_bytes, format_count};
 
@@ -38,11 +39,40 @@ pub(super) fn save_program(
         fchown(&file.file, Some(program.uids[0]), Some(program.gids[0])).map_err(failed)?;
     }
     let link = start_helper(common, false)?;
-    let order = Order { program: LocalPid::new(program.pid), stops: args.stop, job: None };
+    let restored = running_restores().find(|(command, _)| restored_by(*command) == Some(program.pid));
+    let started_unix_ms = restored.map(|(_, earlier)| earlier.origin.started_unix_ms);
+    let order = Order { program: LocalPid::new(program.pid), stops: args.stop, started_unix_ms, job: None };
+    let is_pipe = |fd| {
+        std::fs::metadata(format!("/proc/{}/fd/{fd}", program.pid))
+            .is_ok_and(|file| file.file_type().is_fifo())
+    };
+    let pipes = [0, 1, 2].map(is_pipe);
     let deadline = common.timeout.and_then(|limit| Instant::now().checked_add(limit));
     let mut destination = UsersFile { file, bar: ProgressBar::new(common), deadline, signals: &signals };
-    let Summary { processes, bytes } = save(&link, &order, &mut destination, &what)?;
+    let saved = save(&link, &order, &mut destination, &what);
     drop(destination);
+    let Summary { processes, bytes, replaced_streams } = saved.map_err(|failure| match failure.code {
+        ExitCode::Refused => failure
+            .with_advice("the program continues; the manual's page on checkpoints lists what can be saved"),
+        _ => failure,
+    })?;
+    let cut = (0..3)
+        .filter(|fd| args.stop && pipes[*fd] && replaced_streams[*fd])
+        .map(|fd| STREAM_NAMES[fd])
+        .join(" and ");
+    if !cut.is_empty() {
+        let failure = Failure::new(
+            ExitCode::Done,
+            format!("the program's pipe for {cut} is cut"),
+            "its other end was not saved",
+        );
+        warn(
+            common,
+            &failure.with_advice(
+                "connect `homing restore` instead, or save the shell that runs a whole pipeline",
+            ),
+        );
+    }
     if args.json {
         return show::print_saved(path);
     }
@@ -100,3 +130,5 @@ impl Destination for UsersFile<'_> {
         self.file.commit()
     }
 }
+
+const STREAM_NAMES: [&str; 3] = ["standard input", "standard output", "standard error"];

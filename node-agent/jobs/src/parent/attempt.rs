@@ -179,7 +179,13 @@ impl<'a, N: AsyncFn(&[u8])> Attempt<'a, N> {
             }
             pending::<Outcome>().await
         };
-        let suspender = || Suspender { record: self.record.clone(), launch: launch.clone(), pipes };
+        let first_start = earlier.as_ref().map_or(started_unix_ms, |earlier| earlier.usage.started_unix_ms);
+        let suspender = || Suspender {
+            record: self.record.clone(),
+            launch: launch.clone(),
+            pipes,
+            started_unix_ms: first_start,
+        };
         let outcome = tokio::select! {
             // A gate sends its failure before it exits.
             biased;

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 use super::link::Link;
 use super::signals::ParentSignals;
 use super::spawn::{RunningProgram, enter_cgroup, pipe_owned_by, register_outputs};
-use super::suspend::REASON_CHARS_MAX;
+use super::suspend::{REASON_CHARS_MAX, transfer_timeout};
 use crate::launch::Launch;
 use crate::limits;
 use crate::record::{RecordLock, StartedProcess, TaskRecord};
@@ -34,9 +34,9 @@ use crate::script::AttemptScript;
 pub(super) enum ResumeError {
     /// The program has not run, so its checkpoint is still valid.
     Failed(String),
-    /// The attempt is to be stopped, or the machine is shutting down. The checkpoint is still valid.
+    /// The machine is shutting down. The checkpoint is still valid.
     Interrupted,
-    /// A part of the program may have run.
+    /// The attempt is to be stopped, or a part of the program may have run.
     Ended(AttemptEnd),
 }
 
@@ -84,11 +84,14 @@ impl Resumption<'_> {
         }
     }
 
-    /// Waits for a reason to give up. The owner can stop the restorer, and a file server can block it.
+    /// Waits for a reason to give up.
     async fn interruption(&self, signals: &mut ParentSignals) -> ResumeError {
-        let limit = self.launch.time_limit_ms.map(|ms| Duration::from_millis(ms).max(RESTORE_TIMEOUT_MIN));
-        let began = Instant::now();
-        while !self.record.is_stop_requested() && signals.shutdown_end().await.is_none() {
+        let (limit, began) = (transfer_timeout(self.launch), Instant::now());
+        while signals.shutdown_end().await.is_none() {
+            if self.record.is_stop_requested() {
+                let end = self.record.requested_attempt_end();
+                return ResumeError::Ended(end.unwrap_or(AttemptEnd::Signal(libc::SIGKILL)));
+            }
             if limit.is_some_and(|limit| began.elapsed() > limit) {
                 return ResumeError::Failed("restoring it has taken longer than its time limit".into());
             }
@@ -206,6 +209,3 @@ const SUCCESS_MESSAGE: &str = "\0";
 const RUN_MESSAGE: &[u8] = b"go";
 
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The time that a restore may take even if the job's time limit is shorter.
-const RESTORE_TIMEOUT_MIN: Duration = Duration::from_secs(600);

@@ -86,7 +86,7 @@ impl Supervisor {
             }
             let Some(cause) = self.record.suspend_request() else { continue };
             let began = Instant::now();
-            match (suspender().suspend(&self.program).await, losses.first_reason()) {
+            match (suspender().suspend(&self.program, cause).await, losses.first_reason()) {
                 (_, Some(reason)) => break Some(StopReason::FoundByParent(AttemptEnd::Lost { reason })),
                 (Ok(()), _) => {
                     time_limit.discount(began.elapsed());

@@ -2,16 +2,19 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use checkpoint::Progress;
 use checkpoint::caller::HELPER_SUBCOMMAND;
 use checkpoint::link::Link;
 use checkpoint::save::{self, Destination, JobScope, Order};
+use cluster::queue::SuspendCause;
 use machine::pid::LocalPid;
 use machine::runs::FileId;
+use machine::sys::pidfd;
 use tokio::task::spawn_blocking;
 
 use crate::launch::Launch;
@@ -25,6 +28,8 @@ pub(super) struct Suspender {
     pub(super) launch: Launch,
     /// The pipes of standard output and standard error.
     pub(super) pipes: [Option<FileId>; 2],
+    /// When the attempt was first started.
+    pub(super) started_unix_ms: u64,
 }
 
 /// Why a program has not been suspended.
@@ -37,20 +42,33 @@ pub(super) enum SuspendError {
 
 impl Suspender {
     /// Writes the checkpoint, and kills the processes once it is safely on the disk.
-    pub(super) async fn suspend(&self, program: &StartedProcess) -> Result<(), SuspendError> {
+    pub(super) async fn suspend(
+        &self,
+        program: &StartedProcess,
+        cause: SuspendCause,
+    ) -> Result<(), SuspendError> {
         let (suspender, program) = (self.clone(), LocalPid::new(program.pid));
-        let saved =
-            spawn_blocking(move || suspender.save(program)).await.unwrap_or(Err(SuspendError::Interrupted));
+        let saved = spawn_blocking(move || suspender.save(program, cause))
+            .await
+            .unwrap_or(Err(SuspendError::Interrupted));
         saved.inspect_err(|_| self.record.remove_checkpoint())
     }
 
-    fn save(&self, program: LocalPid) -> Result<(), SuspendError> {
+    fn save(&self, program: LocalPid, cause: SuspendCause) -> Result<(), SuspendError> {
         let refused = |error: io::Error| SuspendError::Refused(format!("its home cannot save it: {error}"));
         let file = self.record.create_checkpoint(self.launch.owner.uid).map_err(refused)?;
-        let link = self.start_helper().map_err(refused)?;
-        let job = Some(JobScope { parent: LocalPid::own(), pipes: self.pipes });
-        let mut destination = RecordFile { suspender: self, file, is_committed: false };
-        match save::save(&link, &Order { program, stops: true, job }, &mut destination, "") {
+        let (link, helper) = self.start_helper().map_err(refused)?;
+        let job = JobScope {
+            parent: LocalPid::own(),
+            pipes: self.pipes,
+            memory_limit_bytes: self.launch.setting.memory_limit_bytes(),
+            precedes_reboot: cause == SuspendCause::Drain,
+        };
+        let order =
+            Order { program, stops: true, started_unix_ms: Some(self.started_unix_ms), job: Some(job) };
+        let mut destination =
+            RecordFile { suspender: self, file, helper, began: Instant::now(), is_committed: false };
+        match save::save(&link, &order, &mut destination, "") {
             Ok(_) => Ok(()),
             Err(_) if destination.is_committed => Err(SuspendError::Interrupted),
             Err(failure) => {
@@ -59,20 +77,23 @@ impl Suspender {
         }
     }
 
-    fn start_helper(&self) -> io::Result<Link> {
+    /// Returns the link to a new helper, and its pidfd.
+    fn start_helper(&self) -> io::Result<(Link, OwnedFd)> {
         let ((link, helpers_end), owner) = (Link::pair()?, &self.launch.owner);
         let mut command = Command::new("/proc/self/exe");
         command.arg0("homing").arg("--socket").arg(&self.launch.agent).args([HELPER_SUBCOMMAND, "suspend"]);
         command.args([owner.uid, owner.gid].iter().chain(&owner.groups).map(u32::to_string));
         // The parent reaps it like any other child.
-        command.env_clear().stdin(OwnedFd::from(helpers_end)).stdout(Stdio::null()).spawn()?;
-        Ok(link)
+        let helper = command.env_clear().stdin(OwnedFd::from(helpers_end)).stdout(Stdio::null()).spawn()?;
+        Ok((link, pidfd::open(helper.id())?))
     }
 }
 
 struct RecordFile<'a> {
     suspender: &'a Suspender,
     file: File,
+    helper: OwnedFd,
+    began: Instant,
     is_committed: bool,
 }
 
@@ -88,6 +109,10 @@ impl Destination for RecordFile<'_> {
     }
 
     fn poll(&mut self, _: Option<Progress>) -> io::Result<()> {
+        if transfer_timeout(&self.suspender.launch).is_some_and(|timeout| self.began.elapsed() > timeout) {
+            pidfd::send_signal(self.helper.as_fd(), libc::SIGKILL)?;
+            return Err(io::Error::other("saving it has taken longer than its time limit"));
+        }
         if self.suspender.record.is_stop_requested() {
             Err(io::Error::other("it is being stopped"))
         } else {
@@ -101,5 +126,13 @@ impl Destination for RecordFile<'_> {
         Ok(())
     }
 }
+
+/// Returns how long a job may take to be saved or restored. Its owner can block either, as with a FUSE server, and must not
+/// escape the time limit in that way.
+pub(super) fn transfer_timeout(launch: &Launch) -> Option<Duration> {
+    launch.time_limit_ms.map(|ms| Duration::from_millis(ms).max(TRANSFER_TIMEOUT_MIN))
+}
+
+const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_secs(600);
 
 pub(super) const REASON_CHARS_MAX: usize = 1000;
