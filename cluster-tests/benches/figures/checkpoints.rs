@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Program, RunningProgram, homing, programs_dir};
+use cluster_tests::lab::{Program, RunningProgram, User, homing, programs_dir};
 use cluster_tests::programs::BenchProgram;
 use machine::procfs;
 use tempfile::TempDir;
@@ -22,9 +22,9 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     home.run(&["sh", "-c", &mount])?;
     let (sizes_mib, mut costs) =
         (bench.pick([128, 1280], [1024, 10_240]), [Cost::default(), Cost::default()]);
-    let measured = (0..bench.pick(1, 3)).try_for_each(|_| {
-        sizes_mib.into_iter().zip(&mut costs).try_for_each(|(size, cost)| cost.measure(bench, size))
-    });
+    // The large size takes minutes, so it is measured once, next to the first run of the small one.
+    let order = bench.pick(&[0, 1][..], &[0, 1, 0, 0, 0, 0]);
+    let measured = order.iter().try_for_each(|index: &usize| costs[*index].measure(bench, sizes_mib[*index]));
     home.run(&["sh", "-c", "umount /disk && rmdir /disk"])?;
     measured?;
     let [small, large] = costs;
@@ -63,7 +63,7 @@ impl Cost {
         let home = bench.lab.node(1);
         let timed = |script: &str| -> Result<f64> {
             let started = Instant::now();
-            home.exec(&Program::new("sh").args(&["-ec", script]))?
+            home.exec(&Program::new("sh").user(User::Root).args(&["-ec", script]))?
                 .finish(TIMEOUT)?
                 .code
                 .eq(&0)
@@ -84,14 +84,20 @@ impl Cost {
         start_cold()?;
         let program = bench.start_managed(BenchProgram::Ticks, &[&mebibytes.to_string(), "0"])?;
         let command = |args: &[&str]| {
-            Ok::<_, Box<dyn std::error::Error>>(home.exec(&Program::new(homing()?).args(args))?)
+            Ok::<_, Box<dyn std::error::Error>>(
+                home.exec(&Program::new(homing()?).user(User::Root).args(args))?,
+            )
         };
-        let saving = command(&["checkpoint", "--stop", &program.pid().to_string(), "/disk/file"])?;
-        let (save_ms, saver_bytes) = watch(saving, |saving| Ok(saving.has_exited()?))?;
+        let mut saving = command(&["checkpoint", "--stop", &program.pid().to_string(), "/disk/file"])?;
+        let (save_ms, saver_bytes) = watch(&mut saving, |saving| Ok(saving.has_exited()?))?;
+        let saved = saving.finish(TIMEOUT)?;
+        if saved.code != 0 {
+            return Err(String::from_utf8_lossy(&saved.stderr).into());
+        }
         start_cold()?;
         // The program reports the pause as soon as it runs.
         let (restore_ms, restorer_bytes) =
-            watch(command(&["restore", "/disk/file"])?, |restoring| match restoring.has_exited()? {
+            watch(&mut command(&["restore", "/disk/file"])?, |restoring| match restoring.has_exited()? {
                 true => Err(restoring.stderr_so_far().into()),
                 false => Ok(!restoring.output_so_far().is_empty()),
             })?;
@@ -107,7 +113,7 @@ impl Cost {
 fn time_read(bench: &Bench, mebibytes: usize) -> Result<f64> {
     let script =
         format!("dd if=/disk/file bs={mebibytes}M count=1 iflag=fullblock | {{ head -c1; cat >/dev/null; }}");
-    let reading = bench.lab.node(1).exec(&Program::new("sh").args(&["-c", &script]))?;
+    let reading = bench.lab.node(1).exec(&Program::new("sh").user(User::Root).args(&["-c", &script]))?;
     let started = Instant::now();
     reading.wait_for_output(TIMEOUT, |output| !output.is_empty())?;
     let elapsed = started.elapsed();
@@ -117,12 +123,12 @@ fn time_read(bench: &Bench, mebibytes: usize) -> Result<f64> {
 
 /// Returns the milliseconds until a command `is_done`, and the largest private memory that it or a helper has had.
 fn watch(
-    mut command: RunningProgram,
+    command: &mut RunningProgram,
     is_done: impl Fn(&mut RunningProgram) -> Result<bool>,
 ) -> Result<(f64, u64)> {
     let (started, mut peak_bytes) = (Instant::now(), 0);
     for poll in 0.. {
-        if is_done(&mut command)? {
+        if is_done(command)? {
             break;
         }
         if poll % POLLS_PER_SCAN == 0 {
@@ -133,7 +139,7 @@ fn watch(
             };
             let own = procfs::processes()
                 .into_iter()
-                .filter(|process| process.comm.starts_with("homing") && is_own(process.pid));
+                .filter(|process| process.comm.contains("homing") && is_own(process.pid));
             peak_bytes = own.map(|process| process.anon_bytes).fold(peak_bytes, u64::max);
         }
         thread::sleep(POLL_INTERVAL);

@@ -70,6 +70,8 @@ fn main() -> ExitCode {
 }
 
 fn measure(args: &[String]) -> Result<()> {
+    // The nodes' programs would inherit these, and a checkpoint refuses a descriptor that leads outside.
+    machine::sys::spawn::close_fds_except(&[0, 1, 2]).map_err(std::io::Error::from)?;
     let has = |flag: &str| args.iter().any(|arg| arg == flag);
     let (is_quick, is_json) = (has("--quick"), has("--json"));
     let named: Vec<&String> = args.iter().filter(|arg| !arg.starts_with("--")).collect();
