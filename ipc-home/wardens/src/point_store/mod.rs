@@ -31,6 +31,8 @@ pub(crate) enum StoreError {
     Incomplete,
     #[error("its user's share of the disk has no room for a recovery point")]
     NoSpace,
+    #[error("its home has too little memory to write a recovery point")]
+    NoMemory,
     #[error(
         "a recovery point cannot hold shared memory, a locked file mapping, or over 1 MiB of locked memory"
     )]
@@ -105,6 +107,7 @@ fn store(destination: Destination, mut inbox: mpsc::Receiver<Update>) -> Result<
 
 /// Maximum number of updates that wait for the disk, each with up to 256 KiB of pages.
 const QUEUED_UPDATES_MAX: usize = 64;
+const QUEUED_BYTES_MAX: u64 = QUEUED_UPDATES_MAX as u64 * (256 << 10);
 
 /// The longest time for which the disk may hold up a transfer at once.
 const WAIT_MAX: Duration = Duration::from_millis(500);

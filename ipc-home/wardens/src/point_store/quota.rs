@@ -1,13 +1,16 @@
 //! Limits the disk space of recovery points. Those of one user take at most as much as they leave free for others.
+//!
+//! Pages take memory on their way to the disk, so a point also grows only while the node can spare that.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use migration::arrive::cgroups::MemoryPools;
 use rustix::fs::{StatVfs, statvfs};
 
-use super::StoreError;
+use super::{QUEUED_BYTES_MAX, StoreError};
 use crate::size_claim::SizeClaim;
 
 /// The disk space of one recovery point.
@@ -15,13 +18,15 @@ pub(crate) struct DiskQuota {
     dir: PathBuf,
     claim: SizeClaim,
     granted_bytes: u64,
+    pub(super) spare_memory_bytes: fn() -> u64,
 }
 
 impl DiskQuota {
     /// Creates the quota for a user's point in `dir`. The warden's socket and transfer identify the point.
     pub(crate) fn new(dir: &Path, uid: u32, socket: &Path, transfer: u64) -> io::Result<DiskQuota> {
         let claim = SizeClaim::create(socket.with_extension(format!("{transfer}.point-of-{uid}")))?;
-        Ok(DiskQuota { dir: dir.to_owned(), claim, granted_bytes: 0 })
+        let spare_memory_bytes = || MemoryPools::of_process(std::process::id()).spare_bytes();
+        Ok(DiskQuota { dir: dir.to_owned(), claim, granted_bytes: 0, spare_memory_bytes })
     }
 
     pub(super) fn create_file(&self) -> io::Result<File> {
@@ -39,6 +44,9 @@ impl DiskQuota {
             return Ok(());
         }
         let wanted = bytes + bytes.min(GROWTH_BYTES_MAX);
+        if (self.spare_memory_bytes)() < wanted - self.granted_bytes + QUEUED_BYTES_MAX {
+            return Err(StoreError::NoMemory);
+        }
         let of_user = self.claim.resize(wanted)?;
         let disk = statvfs(&self.dir).map_err(io::Error::from)?;
         if of_user.saturating_add(wanted - self.granted_bytes) > spare_bytes(&disk) {

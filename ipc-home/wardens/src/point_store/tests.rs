@@ -178,6 +178,16 @@ fn a_user_without_room_does_not_affect_another_and_no_file_remains() {
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
 }
 
+#[test]
+fn a_point_grows_only_while_the_node_has_memory_to_spare() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut quota = DiskQuota::new(dir.path(), 1, &dir.path().join("home.sock"), 1).unwrap();
+    quota.spare_memory_bytes = || QUEUED_BYTES_MAX + 8 * PAGE;
+    let mut memory = MemoryBuilder::new(Destination::NewFile(quota)).unwrap();
+    fill(&mut memory, 0, 1, 1).unwrap();
+    assert!(matches!(fill(&mut memory, 1, 16, 1), Err(StoreError::NoMemory)));
+}
+
 #[tokio::test]
 async fn a_stalled_disk_abandons_the_point_and_lets_the_transfer_continue() {
     let (dir, (updates, inbox)) = (tempfile::tempdir().unwrap(), mpsc::channel(1));
