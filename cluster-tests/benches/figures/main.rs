@@ -10,6 +10,7 @@
 //! `scale-idle`, `scale-tasks`. `workers` needs Docker and a quarter of an hour: `workers-xargs`, `workers-spread`,
 //! `workers-make`, `workers-build`, `workers-forks`, `workers-tasks`. So does `pools`, which needs Docker and seven minutes,
 //! and `slurm`, which needs Docker, Debian's packages and seven minutes: `slurm-sbatch`, `slurm-squeue`.
+//! `checkpoints` needs 16 GiB of memory and four minutes.
 #![allow(clippy::cast_precision_loss, reason = "all values are far below 2^52")]
 
 mod bulk;
@@ -86,7 +87,7 @@ fn measure(args: &[String]) -> Result<()> {
     }
     for (name, section) in SECTIONS {
         let is_default = named.is_empty()
-            && !["workers", "scale", "pools", "slurm"].iter().any(|word| selects(word, name));
+            && !["workers", "scale", "pools", "slurm", "checkpoints"].iter().any(|word| selects(word, name));
         if is_default || named.iter().any(|word| selects(word, name)) {
             let section_started = Instant::now();
             let outcome = panic::catch_unwind(AssertUnwindSafe(|| section(&bench)));

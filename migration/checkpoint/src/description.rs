@@ -36,7 +36,7 @@ pub struct Description {
     pub(crate) socket_pairs: Vec<SocketPair>,
     pub(crate) open_files: Vec<OpenFile>,
     pub(crate) temporary: Vec<TemporaryEntry>,
-    /// What the file's content consists of, in order.
+    /// The parts of the file's content, in order.
     pub(crate) areas: Vec<Area>,
     /// The digest of each block of the content.
     pub(crate) digests: Vec<u64>,
@@ -178,7 +178,7 @@ pub(crate) struct OpenFile {
     pub(crate) object: Object,
 }
 
-/// What an open file description refers to. Indices are those of the lists in [`Description`].
+/// The object of an open file description. Indices are those of the lists in [`Description`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Object {
     /// The standard stream with this number of whatever restores the tree.

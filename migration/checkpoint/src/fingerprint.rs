@@ -16,7 +16,7 @@ use crate::description::{Fingerprint, Writes};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Difference {
     None,
-    /// It is an output, and has only gained bytes at its end.
+    /// The file is an output, and has only gained bytes at its end.
     Grown,
     Changed,
 }

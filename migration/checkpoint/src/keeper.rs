@@ -101,7 +101,7 @@ pub fn receive_status(link: &Link) -> io::Result<ExitStatus> {
     Ok(status)
 }
 
-/// Has the keeper at the other end of `link` kill its tree, and waits for that, so that the PIDs are free again.
+/// Asks the keeper at the other end of `link` to kill its tree, and waits for that, so that the PIDs are free again.
 pub fn abandon(link: &Link) {
     if shutdown(link, Shutdown::Write).is_err() {
         return;

@@ -15,27 +15,27 @@ use crate::content::{Store, Stores};
 use crate::description::{AreaOwner, Description, FileKind, SavedFile, SavedPath, Writes};
 use crate::fingerprint::Difference;
 
-/// What a restore does about an output that has grown since the checkpoint.
+/// The policy for an output that has grown since the checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GrownOutput {
-    /// It refuses.
+    /// Refuse the restore.
     Refuse,
-    /// It discards the new bytes.
+    /// Discard the new bytes.
     Truncate,
-    /// It refuses, unless the tree only appends. This is for a tree that cannot have written those bytes itself.
+    /// Refuse, unless the tree only appends. This is for a tree that cannot have written those bytes itself.
     KeepAppended,
 }
 
 /// How a file that a checkpoint needs has changed.
 #[derive(Debug)]
 pub enum FileState {
-    /// It is as it was.
+    /// The file is unchanged.
     Unchanged,
-    /// It is an output, and has this many more bytes.
+    /// The file is an output, and has this many more bytes.
     Grown(u64),
-    /// It has other content, or another type.
+    /// The file has other content, or another type.
     Changed,
-    /// It is missing or inaccessible.
+    /// The file is missing or inaccessible.
     Unreadable(io::Error),
 }
 

@@ -139,7 +139,7 @@ impl<'a> Restorer<'a> {
         Ok(Restorer { checkpoint, files: Files::check(tree, grown)? })
     }
 
-    /// Has the builder at the other end of `link` create the processes, and fills them. `streams` replace the standard
+    /// Asks the builder at the other end of `link` to create the processes, and fills them. `streams` replace the standard
     /// streams that led out of the tree.
     ///
     /// # Errors

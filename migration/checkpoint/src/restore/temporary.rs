@@ -19,7 +19,7 @@ use super::files::file_error;
 use crate::description::{Description, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::fingerprint::modified;
 
-/// What the restores of one user have done in this boot.
+/// The files that one user's restores have created in this boot.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Journal {
     snapshots: Vec<Snapshot>,

@@ -39,7 +39,7 @@ mod process;
 mod temporary;
 mod tree;
 
-/// What a helper is to save.
+/// A request to a helper to save a tree.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Order {
     /// The first process.
@@ -53,7 +53,7 @@ pub struct Order {
     pub job: Option<JobScope>,
 }
 
-/// What only the parent of a job knows about its tree.
+/// The facts about a job's tree that only its parent knows.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JobScope {
     /// The job's parent. All its children belong to the tree, except the helper.
@@ -67,7 +67,7 @@ pub struct JobScope {
     pub precedes_reboot: bool,
 }
 
-/// What a checkpoint holds.
+/// A summary of a finished checkpoint.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Summary {
     /// The number of processes.
@@ -131,7 +131,7 @@ pub fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// Has the helper at the other end of `link` carry out an order. `what` starts the message of a failure.
+/// Asks the helper at the other end of `link` to carry out an order. `what` starts the message of a failure.
 ///
 /// # Errors
 /// `Refused` if the tree cannot be saved. It continues after any error before [`Destination::commit`] has succeeded.

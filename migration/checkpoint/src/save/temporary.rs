@@ -116,7 +116,7 @@ fn has_changed_since(path: &Path, since_unix_ms: u64) -> bool {
     visited.by_ref().take(LISTED_ENTRIES_MAX).flatten().any(|metadata| metadata.ctime() >= since_s)
 }
 
-/// What may still be saved.
+/// The size and number of the files that may still be saved.
 #[derive(Clone, Copy)]
 struct Budget {
     bytes: u64,

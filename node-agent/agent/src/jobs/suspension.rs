@@ -120,7 +120,7 @@ pub(super) fn describe(task: &Task, may_read: bool) -> Option<String> {
     })
 }
 
-/// It is well below the time for which another node waits for a reply.
+/// This wait is well below the time for which another node waits for a reply.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
 
 const LISTED_REFUSALS_MAX: usize = 8;

@@ -34,7 +34,7 @@ pub struct RestoreArgs {
     pub file: PathBuf,
 }
 
-/// What a checkpoint helper does.
+/// The task of a checkpoint helper.
 #[derive(Debug, Subcommand)]
 pub enum HelperTask {
     /// Save a tree for a command

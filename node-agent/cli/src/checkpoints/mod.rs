@@ -30,7 +30,7 @@ pub(super) fn run_checkpoint_verb(common: &CommonArgs, args: &CheckpointArgs) ->
     }
 }
 
-/// Has the agent start a helper, and returns the connection to it.
+/// Asks the agent to start a helper, and returns the connection to it.
 fn start_helper(common: &CommonArgs, restores: bool) -> Result<Link, Failure> {
     let (what, mut token) = ("cannot start homing's helper", [0; 8]);
     getrandom(&mut token, GetRandomFlags::empty()).or_fail(what)?;

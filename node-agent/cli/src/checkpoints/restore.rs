@@ -124,7 +124,7 @@ impl Program {
             rustix::io::retry_on_intr(|| poll(&mut fds, None))?;
             if !fds[0].revents().is_empty() {
                 let status = keeper::receive_status(keeper)?;
-                // Whoever has signalled this command's group, as timeout(1) does, has meant all of the program's.
+                // A signal to this command's group, as from timeout(1), is meant for the program's whole group.
                 if is_terminated && status.signal() == Some(libc::SIGTERM) {
                     self.signal_group(Signal::TERM);
                 }

@@ -37,11 +37,11 @@ pub struct Suspension {
     pub at_unix_ms: u64,
     /// How long the attempt has run until then.
     pub run_ms: u64,
-    /// What the attempt has used until then.
+    /// The attempt's usage until then.
     pub usage: AttemptUsage,
 }
 
-/// What has become of the wish to suspend a running task.
+/// The state of a request to suspend a running task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SuspendRequest {
     /// A user has asked for it, and the home has not answered.

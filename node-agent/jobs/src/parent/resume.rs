@@ -46,7 +46,7 @@ impl From<io::Error> for ResumeError {
     }
 }
 
-/// What a job's parent needs to resume an attempt. It must have no other threads.
+/// The context in which a job's parent resumes an attempt. The parent must have no other threads.
 pub(super) struct Resumption<'a> {
     pub(super) record: &'a TaskRecord,
     pub(super) lock: &'a RecordLock,

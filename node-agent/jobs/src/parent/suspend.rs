@@ -34,7 +34,7 @@ pub(super) struct Suspender {
 
 /// Why a program has not been suspended.
 pub(super) enum SuspendError {
-    /// It continues.
+    /// The program continues.
     Refused(String),
     /// The helper has died while it was killing the processes.
     Interrupted,

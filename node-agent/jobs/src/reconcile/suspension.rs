@@ -1,4 +1,4 @@
-//! Passes the wish to suspend an attempt to its parent, and the outcome to the queue.
+//! Passes a request to suspend an attempt to its parent, and the outcome to the queue.
 
 use cluster::StorageFormat;
 use cluster::queue::{AttemptEnd, AttemptUsage, Command, Restart, Suspension, Task};
