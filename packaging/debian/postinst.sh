@@ -1,5 +1,6 @@
 #!/bin/sh
 # Runs after an installation or an upgrade. It never enables the service: `homing init` and `homing join` do that.
+# The RPM runs this script too.
 set -eu
 
 has_systemd() {
@@ -41,13 +42,22 @@ reload_logind() {
     fi
 }
 
+# Debian's wrapper respects the administrator's policy-rc.d. Other distributions have neither.
+try_restart() {
+    if command -v deb-systemd-invoke >/dev/null; then
+        deb-systemd-invoke try-restart "$1"
+    else
+        systemctl try-restart "$1"
+    fi
+}
+
 # Restarts only the agent. Wardens, job parents and the relay outlive it, and homing-guests.service must keep running.
 restart_agent() {
     if has_systemd; then
         systemctl daemon-reload
     fi
     if has_systemd && ! systemctl show --value --property=ActiveState homing.service | grep -qx -e inactive -e failed; then
-        deb-systemd-invoke try-restart homing.service || echo "homing: the agent did not restart; see: journalctl -u homing" >&2
+        try_restart homing.service || echo "homing: the agent did not restart; see: journalctl -u homing" >&2
     elif [ -S /run/homing/agent.sock ]; then
         echo "homing: if you have started the agent manually, restart it now" >&2
     elif has_systemd && [ -e /var/lib/homing/node.json ]; then

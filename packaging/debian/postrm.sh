@@ -1,5 +1,6 @@
 #!/bin/sh
 # A removal keeps the node's state and configuration, so that a later installation continues as the same node. A purge deletes them.
+# The RPM runs this script too, but has no purge.
 set -eu
 
 case $1 in

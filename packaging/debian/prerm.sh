@@ -1,5 +1,6 @@
 #!/bin/sh
 # Before a removal, ends homing's processes without harming a program, or refuses the removal. An upgrade stops nothing.
+# The RPM runs this script too.
 set -eu
 [ "$1" = remove ] || exit 0
 unset HOMING_SOCKET HOMING_RUN_DIR HOMING_STATE_DIR
