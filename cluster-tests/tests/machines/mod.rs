@@ -46,9 +46,14 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         "the_package_is_installed_upgraded_under_load_and_purged",
         package::install_upgrade_and_purge,
     );
+    let tests = tests.plain("the_tarball_is_built_without_dpkg", || package::check("tarball"));
     if !is_full() {
         return tests;
     }
+    let name = "the_rpm_is_installed_upgraded_and_removed";
+    let tests = tests.on_if_installed(&["rpmbuild"], Backend::Namespaces, name, |_| package::check("rpm"));
+    let name = "lintian_reports_no_error";
+    let tests = tests.on_if_installed(&["lintian"], Backend::Namespaces, name, |_| package::check("lintian"));
     let tests = tests.on_if_installed(
         &["exportfs"],
         Backend::Machines(Machine { has_nfs: true, ..Machine::with_kernel(Kernel::Linux612) }),

@@ -1,5 +1,5 @@
 //! The life of the Debian package on three machines with systemd: the tutorial, which installs it, then a reboot,
-//! a logout, upgrade, removal and purge.
+//! a logout, upgrade, removal and purge. `packaging/check.sh` checks the other formats.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -67,11 +67,19 @@ pub(crate) fn install_upgrade_and_purge(_: Backend) {
     });
 }
 
+/// Runs one check of `packaging/check.sh` with the binary under test.
+pub(crate) fn check(name: &str) {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/check.sh");
+    let status = Command::new(script).arg(name).arg(homing().unwrap()).status().unwrap();
+    assert!(status.success(), "packaging/check.sh {name}: {status}");
+}
+
 /// Builds two revisions of the packages from the binary under test, and adds the job's program.
 fn prepare_files(shared: &Path) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/build.sh");
     let builds = ["1", "2"].map(|revision| {
         let mut command = Command::new(&script);
+        command.args(["--formats", "deb,tar"]);
         command.args(["--uncompressed", "--revision", revision, "--output"]).arg(shared.join(revision));
         command.arg("--binary").arg(homing().unwrap()).spawn().unwrap()
     });
