@@ -11,7 +11,9 @@ pub(super) fn by_its_owner() {
     output_and_time_continue(&Shell::new(&lab, "output"));
     a_refused_job_continues(&Shell::new(&lab, "refused"));
     steps_and_fork_servers_continue(&Shell::new(&lab, "steps"));
-    a_signal_is_never_lost(&Shell::new(&lab, "signal"));
+    a_signal_is_never_lost(&Shell::new(&lab, "signal"), libc::SIGTERM);
+    // Only the alarm of the program's own timer is raised again after a restore.
+    a_signal_is_never_lost(&Shell::new(&lab, "alarm"), libc::SIGALRM);
     a_job_waits_for_its_changed_input(&Shell::new(&lab, "changed"));
     an_array_is_suspended_and_cancelled(&Shell::new(&lab, "array"));
 }
@@ -89,16 +91,16 @@ fn steps_and_fork_servers_continue(shell: &Shell<'_>) {
 }
 
 /// Either the signal arrives too late and is refused, or it ends the job, before or after a resumption.
-fn a_signal_is_never_lost(shell: &Shell<'_>) {
+fn a_signal_is_never_lost(shell: &Shell<'_>, number: i32) {
     let id = shell.submit("-- idle large 90");
     let pid = shell.pid("large");
     let suspending = shell.start(&format!("homing suspend {id}"));
     let record = format!("/var/lib/homing/jobs/{id}_0.0");
-    let signal = format!("until [ -s {record}/checkpoint ]; do :; done; kill {pid}");
+    let signal = format!("until [ -s {record}/checkpoint ]; do :; done; kill -{number} {pid}");
     let is_sent = shell.lab.node(1).run(&["sh", "-c", &signal]).is_ok();
     suspending.finish(wait_timeout()).unwrap();
     attempt(shell, &format!("homing {} {id}", if is_sent { "resume" } else { "cancel" }));
-    assert_eq!(shell.wait(&id), 143);
+    assert_eq!(shell.wait(&id), 128 + if is_sent { number } else { libc::SIGTERM });
     wait_until(shell.lab, "the checkpoint to be removed", || checkpoint_count(shell.lab) == 0);
 }
 

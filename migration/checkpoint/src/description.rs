@@ -394,6 +394,13 @@ impl Description {
         pid(self) == pid(other) && self.origin.started_unix_ms.abs_diff(other.origin.started_unix_ms) < 1000
     }
 
+    /// Iterates over the working directories and FIFOs, which must exist at a restore, whatever they contain.
+    pub(crate) fn directories_and_fifos(&self) -> impl Iterator<Item = &SavedPath> {
+        let directories =
+            self.processes.iter().filter_map(|process| Some(&process.running()?.settings.directory));
+        directories.chain(self.pipes.iter().flat_map(|pipe| &pipe.path))
+    }
+
     /// Returns the PID of a process's parent, if that is in the tree.
     #[must_use]
     pub fn parent_pid(&self, process: &Process) -> Option<u32> {

@@ -104,13 +104,8 @@ pub(crate) mod local_pid {
     }
 }
 
-fn retry_on_interrupt<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
-    loop {
-        match call() {
-            Err(Errno(libc::EINTR)) => {}
-            result => return result,
-        }
-    }
+fn retry_on_interrupt<T>(mut call: impl FnMut() -> Result<T, Errno>) -> rustix::io::Result<T> {
+    rustix::io::retry_on_intr(|| call().map_err(|Errno(number)| rustix::io::Errno::from_raw_os_error(number)))
 }
 
 /// Maximum size of a message. It holds the plan of the largest tree, and fits the kernel's default socket buffer.

@@ -86,6 +86,13 @@ impl FileSystem {
         }
     }
 
+    /// Returns whether the file system with this name in a mount table is known to write to a disk of this machine.
+    pub(crate) fn is_local_disk(name: &[u8]) -> bool {
+        use FileSystem::{Btrfs, Ext4, Xfs, Zfs};
+        matches!(FileSystem::from_name(name), Ext4 | Xfs | Btrfs | Zfs)
+            || matches!(name, b"f2fs" | b"bcachefs" | b"vfat" | b"exfat" | b"ntfs3")
+    }
+
     /// Returns the file system of a file. This can wait for a file server.
     pub fn of_file(file: impl AsFd) -> FileSystem {
         rustix::fs::fstatfs(file).map_or(FileSystem::Other, |system| FileSystem::from_magic(system.f_type))

@@ -347,7 +347,7 @@ fn read_mm_fields(pid: LocalPid, stat_numbers: &[u64]) -> io::Result<MmFields> {
 }
 
 /// Maximum pending signals per queue; they fill half of a message.
-const PENDING_SIGNALS_MAX: usize = 4096;
+pub const PENDING_SIGNALS_MAX: usize = 4096;
 
 const SIGNAL_COUNT: u64 = 64;
 const MEMBARRIER_GET_REGISTRATIONS: u64 = 512;

@@ -29,8 +29,9 @@ pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
     if procfs::state_letter(&task)? == 'T' {
         reasons.push(format!("it is stopped; continue it first: kill -CONT {pid}"));
     }
-    reasons.extend(self_imposed_obstacles(pid)?);
-    reasons.extend(namespace_obstacles(pid, &read_status(pid)?)?.into_iter().map(str::to_owned));
+    let status = read_status(pid)?;
+    reasons.extend(self_imposed_obstacles(pid, &status)?);
+    reasons.extend(namespace_obstacles(pid, &status)?.into_iter().map(str::to_owned));
     for tid in procfs::threads(pid)? {
         if waits_for_vfork(pid, tid) {
             reasons.push(format!("its thread {tid} {VFORK_REASON}"));
@@ -59,8 +60,9 @@ pub fn find_before_freeze(pid: LocalPid) -> Option<&'static str> {
 /// See [`find`].
 pub fn find_while_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
     let pid = pid.local();
-    let mut reasons = find_for_checkpoint(pid)?;
-    reasons.extend(namespace_obstacles(pid, &read_status(pid)?)?.into_iter().map(str::to_owned));
+    let status = read_status(pid)?;
+    let mut reasons = frozen_obstacles(pid, &status)?;
+    reasons.extend(namespace_obstacles(pid, &status)?.into_iter().map(str::to_owned));
     Ok(reasons)
 }
 
@@ -69,7 +71,11 @@ pub fn find_while_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
 /// # Errors
 /// See [`find`].
 pub fn find_for_checkpoint(pid: LocalPid) -> io::Result<Vec<String>> {
-    let mut reasons = self_imposed_obstacles(pid)?;
+    frozen_obstacles(pid, &read_status(pid)?)
+}
+
+fn frozen_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<String>> {
+    let mut reasons = self_imposed_obstacles(pid, status)?;
     reasons.extend(clone_vm::find_child_vm_sharer(pid).map(clone_vm_reason));
     Ok(reasons)
 }
@@ -101,10 +107,9 @@ fn clone_vm_reason(sibling: LocalPid) -> String {
 }
 
 /// Returns the obstacles that a program can create by itself at any time.
-fn self_imposed_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
+fn self_imposed_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<String>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
-    let status = read_status(pid)?;
     let threads = procfs::threads(pid)?;
     // Skip threads that have exited.
     let statuses =
@@ -112,7 +117,7 @@ fn self_imposed_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
     let thread_reasons: BTreeSet<&str> = statuses.flat_map(|status| thread_obstacles(&status)).collect();
     reasons.extend(thread_reasons.into_iter().map(str::to_owned));
     reasons
-        .extend(process_obstacles(pid, &status, &ResourceLimits::read(pid)?).into_iter().map(str::to_owned));
+        .extend(process_obstacles(pid, status, &ResourceLimits::read(pid)?).into_iter().map(str::to_owned));
     if has_cpu_time_timer(pid) {
         reasons.push("it has a timer that counts its CPU time (timer_create)".to_owned());
     }

@@ -1,6 +1,6 @@
 //! The parent process of an attempt of a job, which the node's [starter] forks.
 //!
-//! It starts the program, stores its output, kills its process tree at the time limit, forwards signals, suspends and
+//! The parent starts the program, stores its output, kills its process tree at the time limit, forwards signals, suspends and
 //! resumes it, and records the exit status. None of this needs an agent: a restarted agent reads the [record](super::record).
 //!
 //! Forking a parent costs more than a short task, so the agent may reuse it for another attempt of the same job. The

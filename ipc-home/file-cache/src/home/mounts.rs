@@ -45,11 +45,13 @@ impl Mounts {
             line.why_uncached().or(shm_devices.contains(&line.device).then_some("the mount is /dev/shm"))
         };
         let supported = lines.iter().filter(|line| refusal(line).is_none());
-        let names = lines.iter().filter_map(|line| line.mount_point.rsplit(|byte| *byte == b'/').next());
+        let names = lines.iter().filter_map(|line| {
+            Some(line.unescaped_mount_point().rsplit(|byte| *byte == b'/').next()?.to_vec())
+        });
         Mounts {
             by_id: lines.iter().map(|line| (line.id, (Mount::from_line(line), refusal(line)))).collect(),
-            mount_points: supported.map(|line| unescape(line.mount_point)).collect(),
-            mount_point_names: names.map(unescape).collect(),
+            mount_points: supported.map(MountLine::unescaped_mount_point).collect(),
+            mount_point_names: names.collect(),
         }
     }
 
@@ -90,18 +92,6 @@ impl Mount {
     pub(super) fn has_stable_files(self) -> bool {
         self.file_system.has(Capability::WatchedFiles)
     }
-}
-
-/// Replaces the kernel's octal escapes.
-fn unescape(mut text: &[u8]) -> Name {
-    let mut name = Vec::new();
-    while let Some((&first, rest)) = text.split_first() {
-        let digits = rest.get(..3).filter(|_| first == b'\\');
-        let escaped = digits.and_then(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok());
-        name.push(escaped.unwrap_or(first));
-        text = if escaped.is_some() { &rest[3..] } else { rest };
-    }
-    name
 }
 
 #[cfg(test)]

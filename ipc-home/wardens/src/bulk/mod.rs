@@ -34,7 +34,7 @@ use migration::arrive::filler::MemoryFiller;
 use migration::back::staging::StagedRange;
 use migration::travel::digest;
 use migration::travel::image::Layout;
-use migration::travel::pages::PageRun;
+use migration::travel::pages::{PAGE_BYTES, PageRun};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{LocalSet, spawn_local};
 use transport::KeyHash;
@@ -296,3 +296,4 @@ fn is_valid_batch(runs: &[PageRun]) -> bool {
 /// Pages per batch (256 KiB): small enough to compress and encrypt within the CPU cache, and to write while the next
 /// batches arrive.
 const PAGES_PER_BATCH: u32 = 64;
+pub(crate) const BATCH_BYTES: usize = PAGES_PER_BATCH as usize * PAGE_BYTES;

@@ -11,7 +11,7 @@ use migration::back::truncated;
 use migration::travel::compression;
 use migration::travel::pages::{self, PageRun};
 
-use super::{PAGES_PER_BATCH, PageSink};
+use super::{BATCH_BYTES, PageSink};
 
 /// Writes pages into the target process.
 ///
@@ -86,8 +86,7 @@ pub(super) fn decompress_tail(tail: &Bytes, unpacked_bytes: u32) -> io::Result<B
     if unpacked_bytes == 0 {
         return Ok(tail.clone());
     }
-    compression::decompress(tail, unpacked_bytes, PAGES_PER_BATCH as usize * pages::PAGE_BYTES)
-        .map(Bytes::from)
+    compression::decompress(tail, unpacked_bytes, BATCH_BYTES).map(Bytes::from)
 }
 
 #[cfg(test)]

@@ -105,9 +105,9 @@ fn store(destination: Destination, mut inbox: mpsc::Receiver<Update>) -> Result<
     }
 }
 
-/// Maximum number of updates that wait for the disk, each with up to 256 KiB of pages.
+/// Maximum number of updates that wait for the disk, each with up to one batch of pages.
 const QUEUED_UPDATES_MAX: usize = 64;
-const QUEUED_BYTES_MAX: u64 = QUEUED_UPDATES_MAX as u64 * (256 << 10);
+const QUEUED_BYTES_MAX: u64 = (QUEUED_UPDATES_MAX * crate::bulk::BATCH_BYTES) as u64;
 
 /// The longest time for which the disk may hold up a transfer at once.
 const WAIT_MAX: Duration = Duration::from_millis(500);

@@ -1,6 +1,7 @@
 //! Checks that the parts of a description fit together, so that no index or size in it can cause a panic.
 
 use machine::sys::ptrace::SigInfo;
+use machine::sys::signal;
 use migration::travel::image::ProcessImage;
 
 use super::{AreaOwner, Description, FileKind, Object, Process, RunningProcess};
@@ -70,7 +71,7 @@ fn is_valid_image(image: &ProcessImage) -> bool {
         image.threads.iter().flat_map(|thread| &thread.pending_signals).chain(&image.pending_signals);
     image.threads.first().is_some_and(|leader| leader.tid == image.pid)
         && pending.all(|raw| SigInfo::from_bytes(raw).is_some())
-        && image.actions.iter().all(|(signal, _)| (1..=64).contains(signal))
+        && image.actions.iter().all(|(number, _)| signal::is_valid(*number))
         && image.mm_fields.auxv.len() <= AUXV_BYTES_MAX
 }
 

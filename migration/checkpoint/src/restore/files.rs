@@ -101,9 +101,7 @@ impl<'a> Files<'a> {
                 (FileState::Unreadable(error), ..) => changed.push(format!("{}: {error}", file.path)),
             }
         }
-        let directories =
-            tree.processes.iter().filter_map(|process| Some(&process.running()?.settings.directory));
-        for path in directories.chain(tree.pipes.iter().flat_map(|pipe| &pipe.path)) {
+        for path in tree.directories_and_fifos() {
             changed.extend(fs::metadata(path.as_path()).err().map(|error| format!("{path}: {error}")));
         }
         changed.dedup();

@@ -48,16 +48,13 @@ impl<'a> OpenFiles<'a> {
                 }
                 Object::File { file, offset } => {
                     let saved = &tree.files[file];
-                    let mut opened = match (is_isolated && saved.kind == FileKind::Directory)
-                        .then_some(program)
-                    {
+                    let mut opened = if is_isolated && saved.kind == FileKind::Directory {
                         // `fchdir` must not lead out of the namespace.
-                        Some(pid) => {
-                            let relative = saved.path.as_path().strip_prefix("/").unwrap_or(Path::new(""));
-                            let path = Path::new(&format!("/proc/{pid}/root/.")).join(relative);
-                            open_with_flags(&path, *flags).map_err(file_error("open", &saved.path))?
-                        }
-                        None => files.open(file, *flags)?,
+                        let relative = saved.path.as_path().strip_prefix("/").unwrap_or(Path::new(""));
+                        let path = Path::new(&format!("/proc/{program}/root/.")).join(relative);
+                        open_with_flags(&path, *flags).map_err(file_error("open", &saved.path))?
+                    } else {
+                        files.open(file, *flags)?
                     };
                     if offset != 0 {
                         opened.seek(SeekFrom::Start(offset)).map_err(file_error("seek in", &saved.path))?;

@@ -1,38 +1,26 @@
 //! Makes the files that a tree has written and closed, which are unknown, as durable as its checkpoint.
 
 use std::collections::HashSet;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 
-use machine::procfs;
+use machine::procfs::{self, MountLine};
 
 /// Syncs the local file systems. A file server has got a file's data when it was closed, and may not answer.
 pub(super) fn sync_local() -> io::Result<()> {
-    let (mounts, mut synced) = (procfs::read_text("/proc/self/mountinfo")?, HashSet::new());
-    let disks: Vec<(&str, &str)> = mounts.lines().filter_map(parse_disk).collect();
-    for (device, mount_point) in &disks {
-        if !synced.contains(device)
-            && File::open(mount_point).is_ok_and(|root| rustix::fs::syncfs(root).is_ok())
-        {
-            synced.insert(device);
+    let (table, mut synced) = (procfs::mount_table("self")?, HashSet::new());
+    let disks: Vec<MountLine<'_>> = MountLine::all(&table).filter(MountLine::is_writable_disk).collect();
+    for disk in &disks {
+        let open = || File::open(OsStr::from_bytes(&disk.unescaped_mount_point()));
+        if !synced.contains(disk.device) && open().is_ok_and(|root| rustix::fs::syncfs(root).is_ok()) {
+            synced.insert(disk.device);
         }
     }
     // The user cannot open every mount point.
-    if disks.iter().any(|(device, _)| !synced.contains(device)) {
+    if disks.iter().any(|disk| !synced.contains(disk.device)) {
         rustix::fs::sync();
     }
     Ok(())
 }
-
-/// Returns the device and the mount point in a line of `mountinfo`, if that is a writable local disk.
-fn parse_disk(line: &str) -> Option<(&str, &str)> {
-    let (mount, file_system) = line.split_once(" - ")?;
-    let [_, _, device, _, mount_point, options, ..] = mount.split(' ').collect::<Vec<_>>()[..] else {
-        return None;
-    };
-    (options.starts_with("rw") && LOCAL_TYPES.contains(&file_system.split(' ').next()?))
-        .then_some((device, mount_point))
-}
-
-const LOCAL_TYPES: [&str; 11] =
-    ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "vfat", "exfat", "ntfs3"];

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use machine::exit::error_chain;
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::{confine, namespaces, pagemap, signal};
+use machine::sys::{confine, namespaces, pagemap};
 use machine::units::{format_mib, to_usize};
 use machine::user_files::Credentials;
 use migration::back::timeouts::{TimedCall, enforce_deadlines};
@@ -129,17 +129,7 @@ fn commit(
     let Inspection { description, outputs, .. } = inspection;
     disks::sync_local()?;
     outputs.iter().chain([file]).try_for_each(File::sync_all).map_err(SaveError::Write)?;
-    // The saved timers raise their signals again.
-    let timers = description
-        .processes
-        .iter()
-        .filter_map(|process| process.running())
-        .flat_map(|one| &one.settings.timers);
-    let repeated = timers
-        .filter_map(|timer| i32::try_from(timer.signal).ok())
-        .filter(|number| (1..=64).contains(number));
-    if tree.has_new_signal(repeated.chain(HARMLESS_SIGNALS).fold(0, |set, number| set | signal::bit(number)))
-    {
+    if tree.has_new_signal() {
         return Err(SaveError::Refused("it has received a signal while it was being saved".into()));
     }
     let is_replaced =
@@ -245,10 +235,8 @@ fn write(link: &Link, file: &File, inspection: &mut Inspection, order: &Order) -
         Ok(())
     })?;
     description.digests = digests.into_iter().map(AtomicU64::into_inner).collect();
-    let directories =
-        description.processes.iter().filter_map(|process| Some(&process.running()?.settings.directory));
     let needed_files = description.files.iter().filter(|file| file.is_needed()).map(|file| &file.path);
-    for path in needed_files.chain(directories).chain(description.pipes.iter().flat_map(|pipe| &pipe.path)) {
+    for path in needed_files.chain(description.directories_and_fifos()) {
         temporary.search(path.as_path().as_os_str().as_bytes());
     }
     description.temporary =
@@ -267,9 +255,6 @@ fn write(link: &Link, file: &File, inspection: &mut Inspection, order: &Order) -
     file::finish(file, content_bytes, &encoded).map_err(SaveError::Write)?;
     Ok(bytes)
 }
-
-/// The signals that a checkpoint may miss: that of the saved alarm, and those that only report a state.
-const HARMLESS_SIGNALS: [i32; 4] = [libc::SIGALRM, libc::SIGCHLD, libc::SIGWINCH, libc::SIGCONT];
 
 /// How long an obstacle may last before the checkpoint is refused.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -36,6 +36,7 @@ mod inspect;
 mod memory;
 mod outsiders;
 mod process;
+mod signals;
 mod temporary;
 mod tree;
 

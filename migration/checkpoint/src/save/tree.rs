@@ -14,6 +14,7 @@ use migration::leave::freeze::{FreezeError, FrozenProcess};
 use migration::process::call_site::RecoveryArea;
 use migration::process::tracee::{Running, TraceError, Waiter};
 
+use super::signals::PendingSignals;
 use super::{Order, SaveError};
 use crate::PROCESSES_MAX;
 use crate::description::Position;
@@ -26,7 +27,7 @@ pub(super) struct FrozenTree {
     pub(super) members: Vec<Member>,
     /// All members but the zombies.
     pub(super) frozen: HashMap<LocalPid, FrozenProcess>,
-    signals_at_freeze: HashMap<LocalPid, u64>,
+    signals_at_freeze: PendingSignals,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,7 +113,7 @@ impl FrozenTree {
             }
             // A process that has exited during a pass may have left children to another, or may be gone.
             if !was_running && members == self.members {
-                self.signals_at_freeze = self.pending_signals();
+                self.signals_at_freeze = PendingSignals::read(self.frozen.values());
                 return Ok(());
             }
             self.members = members;
@@ -187,22 +188,9 @@ impl FrozenTree {
         self.members.iter().zip(&ids).map(position).collect()
     }
 
-    /// Returns the pending signals of each thread. All are pending for one that has died.
-    fn pending_signals(&self) -> HashMap<LocalPid, u64> {
-        let tids = self.frozen.values().flat_map(|process| &process.threads).map(|thread| thread.task.tid());
-        let pending = |tid| {
-            procfs::signals(tid)
-                .ok()
-                .filter(|_| !procfs::has_exited(tid))
-                .map_or(u64::MAX, |sets| sets.pending())
-        };
-        tids.map(|tid| (tid, pending(tid))).collect()
-    }
-
-    /// Returns whether a signal that is not in the set `ignored` has arrived since the tree was frozen.
-    pub(super) fn has_new_signal(&self, ignored: u64) -> bool {
-        let known = |tid| self.signals_at_freeze.get(&tid).copied().unwrap_or(0) | ignored;
-        self.pending_signals().into_iter().any(|(tid, pending)| pending & !known(tid) != 0)
+    /// Returns whether a signal that a restore would lose has arrived since the tree was frozen.
+    pub(super) fn has_new_signal(&self) -> bool {
+        PendingSignals::read(self.frozen.values()).has_more_than(&self.signals_at_freeze)
     }
 
     /// Lets the processes continue. Returns the calls that now time out late.

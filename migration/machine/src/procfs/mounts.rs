@@ -67,6 +67,25 @@ impl MountLine<'_> {
         })
     }
 
+    /// Returns the path of the mount without escapes.
+    #[must_use]
+    pub fn unescaped_mount_point(&self) -> Vec<u8> {
+        let (mut text, mut path) = (self.mount_point, Vec::new());
+        while let Some((&first, rest)) = text.split_first() {
+            let digits = rest.get(..3).filter(|_| first == b'\\');
+            let escaped = digits.and_then(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok());
+            path.push(escaped.unwrap_or(first));
+            text = if escaped.is_some() { &rest[3..] } else { rest };
+        }
+        path
+    }
+
+    /// Returns whether a crash of this machine can lose data that was written here.
+    #[must_use]
+    pub fn is_writable_disk(&self) -> bool {
+        !self.has_option("ro") && FileSystem::is_local_disk(self.type_name)
+    }
+
     /// Returns whether a read can change a file's access time.
     #[must_use]
     pub fn updates_atime(&self) -> bool {

@@ -33,7 +33,8 @@ pub const CORE_DUMP_SIGNALS: u64 = bit(libc::SIGQUIT)
     | bit(libc::SIGSYS);
 
 /// Returns whether a signal with this number exists.
-pub(super) fn is_valid(number: i32) -> bool {
+#[must_use]
+pub fn is_valid(number: i32) -> bool {
     (1..=64).contains(&number)
 }
 
