@@ -8,11 +8,9 @@
 
 use std::fs::File;
 use std::io;
-use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 
 use machine::units::to_usize;
-use rustix::fs::{Advice, fadvise};
 
 use crate::content::{self, BLOCK_BYTES, Progress};
 use crate::description::{Description, InvalidDescription};
@@ -112,9 +110,6 @@ impl CheckpointFile {
 
     /// Reads and verifies the block at this offset of the content.
     pub(crate) fn read_block(&self, offset: u64, block: &mut [u8]) -> Result<(), FormatError> {
-        // The kernel's own readahead does not follow threads that read in turns.
-        let ahead = CONTENT_OFFSET + offset + READAHEAD_BYTES;
-        let _ = fadvise(&self.file, ahead, NonZeroU64::new(BLOCK_BYTES), Advice::WillNeed);
         self.file.read_exact_at(block, CONTENT_OFFSET + offset)?;
         let is_intact =
             content::digest(offset, block) == self.description.digests[to_usize(offset / BLOCK_BYTES)];
@@ -165,8 +160,6 @@ pub const VERSION: u64 = 1;
 
 pub(crate) const CONTENT_OFFSET: u64 = 8 * HEADER_WORDS as u64;
 const HEADER_WORDS: usize = 512;
-
-const READAHEAD_BYTES: u64 = 16 * BLOCK_BYTES;
 
 /// Maximum size of a description, which suffices for ten million separate ranges of pages.
 pub(crate) const DESCRIPTION_BYTES_MAX: u64 = 256 << 20;
