@@ -11,6 +11,7 @@ use cluster_tests::support::{is_full, on_backends};
 
 mod admin;
 mod any_node;
+mod backup;
 mod blocked;
 mod deaths;
 mod files;
@@ -33,7 +34,7 @@ mod termination;
 mod whole_job;
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let table: [Test; 31] = [
+    let table: [Test; 32] = [
         (
             "a_job_inherits_no_secret_or_privilege_from_the_agent",
             isolation::a_job_inherits_no_secret_or_privilege_from_the_agent,
@@ -45,6 +46,10 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         (
             "a_stopped_file_server_affects_only_its_users",
             isolation::a_stopped_file_server_affects_only_its_users,
+        ),
+        (
+            "a_cluster_is_restored_after_the_loss_of_its_servers",
+            backup::a_cluster_is_restored_after_the_loss_of_its_servers,
         ),
         ("no_verb_shows_private_text_to_another_user", isolation::no_verb_shows_private_text_to_another_user),
         (

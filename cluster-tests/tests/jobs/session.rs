@@ -21,16 +21,20 @@ impl UserSession {
     pub(crate) fn new(backend: Backend, nodes: u8) -> UserSession {
         let lab = Lab::new(backend, nodes).unwrap();
         lab.start_cluster().unwrap();
-        UserSession { lab: Arc::new(lab), user: User::Worker }
+        UserSession::in_lab(lab)
     }
 
     /// Starts a cluster in which every node is a Raft voter.
     pub(crate) fn with_raft_servers(backend: Backend, nodes: u8) -> UserSession {
         let lab = Lab::new(backend, nodes).unwrap();
         lab.start_cluster_with_servers(usize::from(nodes)).unwrap();
-        let session = UserSession { lab: Arc::new(lab), user: User::Worker };
+        let session = UserSession::in_lab(lab);
         session.wait_for_voters();
         session
+    }
+
+    pub(crate) fn in_lab(lab: Lab) -> UserSession {
+        UserSession { lab: Arc::new(lab), user: User::Worker }
     }
 
     /// Returns a session of another user in the same cluster.

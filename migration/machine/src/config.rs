@@ -90,6 +90,12 @@ impl NodeDirs {
         self.state_dir.join("events")
     }
 
+    /// Returns the path of the file in which the agent hands the replicated state to `homing backup create`.
+    #[must_use]
+    pub fn exported_state_file(&self) -> PathBuf {
+        self.state_dir.join("exported-state")
+    }
+
     /// Returns the path of a flag file, which exists while the named condition applies to the node.
     #[must_use]
     pub fn node_flag_file(&self, name: &str) -> PathBuf {

@@ -27,7 +27,7 @@ mod programs;
 mod report;
 
 pub use checkpoints::{CheckpointArgs, HelperCaller, HelperTask, RestoreArgs};
-pub use cluster::{CaVerb, InitArgs, JoinArgs, NodeVerb, RaftVerb, TokenRole, TokenVerb};
+pub use cluster::{BackupVerb, CaVerb, InitArgs, JoinArgs, NodeVerb, RaftVerb, TokenRole, TokenVerb};
 pub use nodes::{AgentArgs, ConfigVerb, DevArgs};
 pub use programs::{CoreCount, MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
 pub use report::{ReportArgs, ReportKey};
@@ -275,6 +275,9 @@ pub enum Verb {
     /// Show or rotate the cluster's certificate authority (CA)
     #[command(subcommand)]
     Ca(CaVerb),
+    /// Save the members, the queue and the CA to a file, or restore a cluster that has lost its Raft servers
+    #[command(subcommand)]
+    Backup(BackupVerb),
     /// Show the status of Raft, which replicates the cluster's state
     #[command(subcommand)]
     Raft(RaftVerb),

@@ -29,7 +29,20 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Freeing a machine", &["drain", "undrain", "reclaim", "block", "unblock", "bring"]),
     (
         "Setup and administration",
-        &["init", "join", "leave", "agent", "config", "doctor", "token", "node", "ca", "raft", "completions"],
+        &[
+            "init",
+            "join",
+            "leave",
+            "agent",
+            "config",
+            "doctor",
+            "token",
+            "node",
+            "ca",
+            "raft",
+            "backup",
+            "completions",
+        ],
     ),
     ("Trying it out", &["dev", "testload"]),
 ];

@@ -21,7 +21,7 @@ use wardens::WardenKind;
 
 use agent::mover::place::WithheldResources;
 use agent::{AgentError, hardening, self_test, service};
-use args::{CaVerb, CliArgs, CommonArgs, ConfigVerb, RaftVerb, Verb};
+use args::{BackupVerb, CaVerb, CliArgs, CommonArgs, ConfigVerb, RaftVerb, Verb};
 use dev_cluster::{daemon, init};
 use machine::exit::OrFail;
 use output::{
@@ -31,6 +31,7 @@ use table::format_duration;
 use warden_args::WardenSubcommand;
 
 pub mod args;
+mod backup;
 mod ca;
 mod checkpoints;
 mod cluster;
@@ -48,6 +49,7 @@ mod log_file;
 mod move_job;
 mod move_json;
 mod movement;
+mod new_file;
 mod output;
 pub mod port;
 pub mod process_name;
@@ -193,6 +195,12 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Testload(args) => testload::run_testload(&args),
         Verb::Token(verb) => run_verb(common, cluster::run_token_verb(common, verb)),
         Verb::Node(verb) => run_verb(common, cluster::run_node_verb(common, verb)),
+        Verb::Backup(BackupVerb::Create { file, json }) => {
+            run_verb(common, backup::create(common, &file, json))
+        }
+        Verb::Backup(BackupVerb::Restore { file, json }) => {
+            run_verb(common, backup::restore(common, &file, json))
+        }
         Verb::Ca(CaVerb::Show(args)) => run_verb(common, ca::show_ca(common, args.json)),
         Verb::Ca(CaVerb::Rotate { no_wait, json }) => run_verb(common, ca::rotate_ca(common, no_wait, json)),
         Verb::Raft(RaftVerb::Status(args)) => run_verb(common, cluster::show_raft_status(common, args.json)),

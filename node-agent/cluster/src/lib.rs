@@ -25,6 +25,7 @@ pub mod queue;
 pub mod raft;
 pub mod raft_types;
 pub mod request;
+pub mod restore;
 mod send;
 mod serve;
 mod shared_map;

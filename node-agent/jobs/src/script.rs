@@ -87,7 +87,7 @@ impl<'a> AttemptScript<'a> {
     }
 
     fn copy_dir(&self) -> PathBuf {
-        // Job numbers are used again after a backup was restored.
+        // Job numbers are used again after a copy of the state directory was restored.
         let name = format!("{}-{}", self.launch.task.job, self.launch.submitted_unix_ms);
         copies_dir(&self.launch.wardens).join(name)
     }

@@ -265,6 +265,8 @@ pub enum Request {
         /// Name of the node.
         node: String,
     },
+    /// Makes a Raft server write the replicated state to a file in its state directory. Reply: `StateExported`.
+    ExportState,
 }
 
 impl Request {
@@ -437,5 +439,12 @@ pub enum Response {
         report: runs::RunReport,
         /// An example of the obstacle, which can name the user's files.
         detail: Option<String>,
+    },
+    /// Reply to `ExportState`.
+    StateExported {
+        /// The index of the last log entry in the state.
+        index: u64,
+        /// Whether the Raft servers have a quorum. Without one, the state may lack the latest changes.
+        has_quorum: bool,
     },
 }

@@ -93,6 +93,7 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
         }
         Request::StartCheckpointHelper { .. }
         | Request::HoldAtHome { .. }
+        | Request::ExportState
         | Request::RegisterRestored { .. } => StorageFormat::V3,
         Request::Job(JobRequest::Submit { job, .. }) => {
             StorageFormat::for_fields_of(request).max(job.spec.required_format())
@@ -121,6 +122,7 @@ pub(crate) fn unsupported_option(request: &Request) -> &'static str {
         Request::UsableCores => "homing nproc and --cores all",
         Request::RunReport { .. } => "--report",
         Request::StartCheckpointHelper { .. } | Request::HoldAtHome { .. } => "checkpoints",
+        Request::ExportState => "backups",
         _ => "an option of this command",
     }
 }

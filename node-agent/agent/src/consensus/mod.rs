@@ -19,6 +19,7 @@ use crate::peers::Peers;
 use quorum::QuorumProbe;
 use role::RoleChange;
 
+mod export;
 mod leave;
 mod propose;
 mod quorum;

@@ -221,6 +221,7 @@ impl Agent {
             Request::NodeWork { node } => {
                 consensus::node_work(self.consensus.participant.handle(), &self.peers, &node)?
             }
+            Request::ExportState => return self.consensus.export_state(caller, &self.node, reply),
             Request::RaftStatus => {
                 let participant = self.consensus.participant.clone();
                 return reply_later(reply, async move { consensus::raft_status(&participant).await });

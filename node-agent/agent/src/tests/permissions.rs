@@ -33,6 +33,7 @@ async fn every_request_follows_the_permission_table() {
             (Action::Migrate, Request::Confine(ipc_home::confinement::Profile::Compute)),
             (Action::Migrate, Request::Pin { pid, pinned: true }),
             (Action::Administer, Request::Leave),
+            (Action::Administer, Request::ExportState),
             (Action::Administer, Request::TokenList),
             (
                 Action::Administer,

@@ -153,6 +153,28 @@ pub enum CaVerb {
     },
 }
 
+/// Subcommands of `homing backup`.
+#[derive(Debug, Subcommand)]
+pub enum BackupVerb {
+    /// Write a backup, on a Raft server whose agent runs. The cluster keeps working
+    Create {
+        /// The file to write, which may be an earlier backup
+        file: PathBuf,
+        /// Print a summary as JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Make this machine the server that has written a backup, and the cluster's only one. The other Raft servers are
+    /// revoked, and waiting jobs are held
+    Restore {
+        /// The backup
+        file: PathBuf,
+        /// Print the revoked servers and the held jobs as JSON
+        #[arg(long)]
+        json: bool,
+    },
+}
+
 /// Subcommands of `homing raft`.
 #[derive(Debug, Subcommand)]
 pub enum RaftVerb {

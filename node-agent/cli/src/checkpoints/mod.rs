@@ -1,8 +1,5 @@
 //! `homing checkpoint` and `homing restore`. A helper that the agent starts does what needs privileges.
 
-use std::fs::File;
-use std::io;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use checkpoint::caller::Rendezvous;
@@ -13,11 +10,11 @@ use protocol::api::Request;
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use crate::args::{CheckpointArgs, CommonArgs};
+use crate::new_file::open_regular;
 use crate::progress::Progress;
 use crate::{request_ack, run_verb};
 
 pub(super) mod helper;
-mod new_file;
 pub(super) mod restore;
 mod save;
 mod show;
@@ -38,12 +35,6 @@ fn start_helper(common: &CommonArgs, restores: bool) -> Result<Link, Failure> {
     let rendezvous = Rendezvous::listen(token).or_fail(what)?;
     run_verb(common, request_ack(common, &Request::StartCheckpointHelper { token, restores }))?;
     rendezvous.accept().or_fail(what)
-}
-
-/// Opens a regular file for reading. It does not wait for the writer of a FIFO.
-fn open_regular(path: &Path) -> io::Result<File> {
-    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)?;
-    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
 }
 
 fn open_checkpoint(path: &Path) -> Result<CheckpointFile, FormatError> {

@@ -42,7 +42,7 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
     let checkpoint =
         CheckpointFile::open(file).map_err(|error| RestoreError::from(error).to_failure(&what))?;
     if let Some((command, _)) =
-        running_restores().find(|(_, other)| other.is_same_program(&checkpoint.description))
+        running_restores(|_| true).find(|(_, other)| other.is_same_program(&checkpoint.description))
     {
         let why = format!("the same program runs from another checkpoint, under process {command}");
         return Err(Failure::new(ExitCode::NotStarted, what, why).with_advice("end that process first"));
@@ -168,9 +168,11 @@ pub(super) fn restored_by(pid: u32) -> Option<u32> {
     procfs::descriptors(pid).find_map(|(fd, _)| FdInfo::read(pid, fd).ok()?.value("Pid")?.parse().ok())
 }
 
-/// Iterates over the `homing restore` commands that this user can inspect, each with its checkpoint.
-pub(super) fn running_restores() -> impl Iterator<Item = (u32, Description)> {
-    let commands = procfs::pids().into_iter().flatten().filter(|pid| restored_by(*pid).is_some());
+/// Iterates over the `homing restore` commands that this user can inspect and whose program `is_wanted`, each with its
+/// checkpoint.
+pub(super) fn running_restores(is_wanted: impl Fn(u32) -> bool) -> impl Iterator<Item = (u32, Description)> {
+    let commands =
+        procfs::pids().into_iter().flatten().filter(move |pid| restored_by(*pid).is_some_and(&is_wanted));
     // Root must not read the checkpoint of another user.
     let own = commands
         .filter(|pid| procfs::real_uid(*pid).is_ok_and(|uid| uid == rustix::process::geteuid().as_raw()));

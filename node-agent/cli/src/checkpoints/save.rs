@@ -14,10 +14,10 @@ use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
 use nix::sys::signal::{SigSet, Signal};
 
-use super::new_file::NewFile;
 use super::restore::{restored_by, running_restores};
 use super::{labelled, show, start_helper};
 use crate::args::{CheckpointArgs, CommonArgs};
+use crate::new_file::{FileKind, NewFile};
 use crate::output::{print_status, warn};
 use crate::progress::{DeferredSignals, ProgressBar};
 use crate::table::{format_bytes, format_count};
@@ -34,12 +34,12 @@ pub(super) fn save_program(
     SigSet::from(Signal::SIGXFSZ).thread_block().map_err(|errno| failed(errno.into()))?;
     // An interrupted command first removes its temporary file.
     let signals = DeferredSignals::block([Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM]);
-    let file = NewFile::create(path).map_err(failed)?;
+    let file = NewFile::create(path, CHECKPOINT).map_err(failed)?;
     if rustix::process::geteuid().is_root() {
         fchown(&file.file, Some(program.uids[0]), Some(program.gids[0])).map_err(failed)?;
     }
     let link = start_helper(common, false)?;
-    let restored = running_restores().find(|(command, _)| restored_by(*command) == Some(program.pid));
+    let restored = running_restores(|pid| pid == program.pid).next();
     let started_unix_ms = restored.map(|(_, earlier)| earlier.origin.started_unix_ms);
     let order = Order { program: LocalPid::new(program.pid), stops: args.stop, started_unix_ms, job: None };
     let is_pipe = |fd| {
@@ -130,5 +130,7 @@ impl Destination for UsersFile<'_> {
         self.file.commit()
     }
 }
+
+const CHECKPOINT: FileKind = FileKind { name: "checkpoint", has_magic: checkpoint::file::has_magic };
 
 const STREAM_NAMES: [&str; 3] = ["standard input", "standard output", "standard error"];

@@ -217,6 +217,23 @@ impl Queue {
         self.format = self.format.max(format);
     }
 
+    /// Prepares a restored queue, which does not know what has happened since its backup. Skips the job numbers that may
+    /// have been used, and holds the jobs that could start a task. Returns those that were not held before.
+    pub(crate) fn resume_after_gap(&mut self) -> Vec<u64> {
+        self.last_job_id = (self.last_job_id / SKIPPED_JOB_NUMBERS_MIN + 2) * SKIPPED_JOB_NUMBERS_MIN;
+        // A home may give back a claim whose start it has not reported.
+        let is_unstarted = |task: &Task| matches!(task.state, TaskState::Running { pid: None, .. });
+        let may_start = |job: &&Arc<Job>| {
+            let may_retry = job.spec.retries > 0 || job.spec.restart == Restart::Always;
+            !job.held && (job.waiting_count() > 0 || may_retry || job.tasks.values().any(is_unstarted))
+        };
+        let ids: Vec<u64> = self.unfinished_jobs().filter(may_start).map(|job| job.id).collect();
+        for id in &ids {
+            self.job_mut(*id).into_iter().for_each(|job| job.held = true);
+        }
+        ids
+    }
+
     /// Looks up a job by number.
     #[must_use]
     pub fn job(&self, id: u64) -> Option<&Arc<Job>> {
@@ -330,6 +347,9 @@ impl Queue {
         self.jobs.get_mut(&id).map(Arc::make_mut)
     }
 }
+
+/// Minimum number of job numbers that the restore of a backup skips.
+const SKIPPED_JOB_NUMBERS_MIN: u64 = 1_000_000;
 
 /// Maximum number of unfinished jobs of one user.
 pub const QUEUED_PER_UID_MAX: usize = 10_000;

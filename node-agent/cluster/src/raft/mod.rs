@@ -63,6 +63,7 @@ mod voters;
 
 pub use output::{CommittedEntry, FatalError, RaftOutput};
 pub use plan::voter_count;
+pub(crate) use snapshot::first_batch;
 pub use snapshot::{bootstrap_batch, decode_state};
 pub use voters::{CAUGHT_UP_LAG_ENTRIES, ServerStatus};
 

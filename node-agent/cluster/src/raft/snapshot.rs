@@ -68,7 +68,12 @@ pub(super) fn compaction_after(index: u64, snapshot: Option<&Snapshot>) -> u64 {
 /// # Errors
 /// Fails if the state cannot be encoded.
 pub fn bootstrap_batch(id: u64, state: &State) -> Result<WriteBatch, FatalError> {
-    let (index, term) = (state.applied(), 1);
+    first_batch(id, state, 1)
+}
+
+/// Like [`bootstrap_batch`], for a log that starts in this term.
+pub(crate) fn first_batch(id: u64, state: &State, term: u64) -> Result<WriteBatch, FatalError> {
+    let index = state.applied();
     let encoded = state.encode().map_err(|error| FatalError::Disk(error.to_string()))?;
     let conf = VoterConfig { voters: vec![id], ..VoterConfig::default() };
     let hard_state = Some(StoredHardState { term, vote: 0, commit: index });

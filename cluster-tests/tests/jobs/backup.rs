@@ -1,0 +1,62 @@
+//! `homing backup`.
+
+use cluster_tests::lab::{Backend, Lab, User, kill};
+use cluster_tests::support::wait_for;
+use serde_json::Value;
+
+use super::session::UserSession;
+
+/// n1 to n3 are the Raft servers. The agent of n4 runs throughout, and has seen a later state than the backup's.
+pub(super) fn a_cluster_is_restored_after_the_loss_of_its_servers(backend: Backend) {
+    let lab = Lab::new(backend, 4).unwrap();
+    lab.start_cluster_with_servers(3).unwrap();
+    let session = UserSession::in_lab(lab);
+    let (lab, root) = (&session.lab, session.for_user(User::Root));
+    let on_n4 = |line: &str| lab.node(4).homing(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    let running =
+        session.submit("--home n4 -- sh -c 'until [ -e /tmp/stop ]; do sleep 0.1; done; echo survived'");
+    let waiting = session.submit(&format!("--home n4 --after {running} -- echo once"));
+    wait_for("the first job", || session.job_json(&running)["pid"].is_u64());
+
+    assert!(session.homing_fails(4, "backup create /tmp/backup").contains("sudo"));
+    assert_eq!(on_n4("backup create /tmp/backup").code, 6);
+    assert!(root.homing_fails(1, "backup create /var/lib/homing/node.json").contains("is not a backup"));
+    root.homing_ok("backup create /tmp/backup");
+    let later = session.submit("--home n4 -- true");
+    assert_eq!(session.wait(&later), 0);
+
+    assert!(root.homing_fails(6, "backup restore /tmp/backup").contains("agent is running"));
+    stop_agent(lab, 1);
+    assert!(root.homing_fails(6, "backup restore /tmp/backup").contains("on the Raft server"));
+    [2, 3].into_iter().for_each(|number| stop_agent(lab, number));
+    lab.node(1).run(&["sh", "-c", "rm -r /var/lib/homing/* && head -c -1 /tmp/backup >/tmp/cut"]).unwrap();
+    assert!(root.homing_fails(1, "backup restore /tmp/cut").contains("cut short"));
+    let restored: Value = serde_json::from_str(&root.homing_ok("backup restore /tmp/backup --json")).unwrap();
+    assert_eq!(restored["held_jobs"].to_string(), format!("[{waiting}]"));
+    lab.node(1).start_agent().unwrap();
+
+    wait_for("n4 to follow the restored server", || on_n4(&format!("jobs {later}")).code == 3);
+    assert!(!root.homing_ok("nodes").contains("n2"));
+    lab.node(4).run(&["touch", "/tmp/stop"]).unwrap();
+    assert_eq!(
+        (session.wait(&running), session.homing_ok(&format!("logs {running}"))),
+        (0, "survived".into())
+    );
+    assert_eq!(session.job_json(&waiting)["state"], "held");
+    session.homing_ok(&format!("resume {waiting}"));
+    assert_eq!((session.wait(&waiting), session.homing_ok(&format!("logs {waiting}"))), (0, "once".into()));
+    assert_eq!(session.submit("-- true"), "2000001");
+
+    assert_eq!(lab.node(2).homing(&["leave", "--force"]).unwrap().code, 0);
+    let (line, listen) =
+        (root.homing_ok("token create --role server"), format!("{}:7749", lab.node(2).address()));
+    let join: Vec<&str> = line.split(' ').skip(1).chain(["--name", "n2", "--listen", &listen]).collect();
+    assert_eq!(lab.node(2).homing(&join).unwrap().code, 0);
+    lab.node(2).start_agent().unwrap();
+    wait_for("n2 to have the queue", || lab.node(2).homing(&["jobs", "2000001"]).unwrap().code == 0);
+}
+
+fn stop_agent(lab: &Lab, number: usize) {
+    kill(lab.node(number).agent_pid().unwrap());
+    wait_for("the agent to exit", || lab.node(number).agent_pid().is_none());
+}
