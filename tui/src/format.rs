@@ -52,6 +52,11 @@ pub(crate) fn format_elapsed(milliseconds: u64) -> String {
     }
 }
 
+/// Formats a speed-up that is given in percent, such as `2.5x`.
+pub(crate) fn format_gain(percent: u32) -> String {
+    format!("{:.1}x", f64::from(percent) / 100.0)
+}
+
 /// Formats a number of cores: whole, except for a fraction of one.
 pub(crate) fn format_cores(cores: f32) -> String {
     if (0.05..0.95).contains(&cores) { format!("{cores:.1}") } else { format!("{:.0}", cores.max(0.0).abs()) }

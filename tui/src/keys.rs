@@ -28,6 +28,10 @@ pub(crate) enum Action {
     ToggleMine,
     NextMatrixFigure,
     EditFilter,
+    Search,
+    NextMatch {
+        is_forward: bool,
+    },
     NextSortColumn,
     ReverseSort,
     TogglePause,
@@ -88,8 +92,10 @@ pub(crate) const NAVIGATION_HELP: [(&str, &str); 3] = [
 /// All key bindings, in the order of the hints. A key has the first action that applies to the selected row.
 pub(crate) const KEY_BINDINGS: &[KeyBinding] = &[
     bind(Key::Enter, Action::Open, "open the row; also a second click"),
-    bind(Key::Esc, Action::Back, "go back, or else clear the filter"),
+    bind(Key::Esc, Action::Back, "end a search, go back, or else clear the filter"),
     letter('n', Action::NextFailure, "go to the next failed job or task"),
+    letter('n', Action::NextMatch { is_forward: true }, "go to the next line with a match"),
+    letter('N', Action::NextMatch { is_forward: false }, "go to the previous line with a match"),
     letter('a', Action::DismissFailures, "dismiss the alarm about your failed jobs"),
     letter('c', Action::Change(Change::Cancel), "cancel the job or task"),
     letter('H', Action::Change(Change::Hold), "hold or resume the job"),
@@ -105,6 +111,7 @@ pub(crate) const KEY_BINDINGS: &[KeyBinding] = &[
     letter('w', Action::Why, "explain where the process can move"),
     letter('w', Action::ToggleWarnings, "show only warnings and errors, or everything"),
     letter('/', Action::EditFilter, "filter by a word, or as in user=ana at=n2,n3"),
+    letter('/', Action::Search, "search; a text without capitals ignores case"),
     letter('u', Action::ToggleMine, "show only your own rows, or everyone's"),
     letter('s', Action::NextSortColumn, "sort by the next column; also a click on its title"),
     letter('r', Action::ReverseSort, "reverse the order"),
@@ -159,7 +166,7 @@ mod tests {
     fn only_keys_of_different_views_are_bound_twice() {
         let keys: Vec<Key> = KEY_BINDINGS.iter().map(|binding| binding.key).collect();
         let repeated = keys.iter().enumerate().filter(|(index, key)| keys[..*index].contains(key));
-        assert_eq!(repeated.map(|(_, key)| *key).collect::<Vec<_>>(), [Key::Char('b'), Key::Char('w')]);
+        assert_eq!(repeated.map(|(_, key)| *key).collect::<Vec<_>>(), ['n', 'b', 'w', '/'].map(Key::Char));
         assert!(keys.iter().all(|key| step_for_key(*key).is_none()));
     }
 }

@@ -50,6 +50,16 @@ impl Scroll {
         self.follows = self.top == last_top && (self.follows || last_top > 0);
     }
 
+    /// Makes a line the first visible one, or at least visible if the text ends soon after it.
+    pub(crate) fn jump_to(&mut self, line: usize) {
+        (self.top, self.follows) = (line, false);
+    }
+
+    /// Returns the first line of the last frame.
+    pub(crate) fn last_top_line(&self) -> usize {
+        self.top_line(self.last_top.get(), self.page_rows.get())
+    }
+
     /// Returns the first line to draw, given the one with which the end of the text is visible.
     pub(crate) fn top_line(&self, last_top: usize, page_rows: usize) -> usize {
         self.last_top.set(last_top);

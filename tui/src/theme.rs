@@ -7,12 +7,16 @@ use ratatui::style::{Color, Modifier, Style};
 pub(crate) enum Tone {
     Plain,
     Dim,
+    /// The title of a column. Its underline shows where one column ends and the next begins.
+    Title,
     Strong,
     Heading,
     Accent,
     Good,
     Warning,
     Bad,
+    /// The text that a search has found.
+    Found,
 }
 
 /// A colour scheme of the dashboard.
@@ -54,6 +58,8 @@ impl Theme {
         let style = Style::new().add_modifier(if is_bold { Modifier::BOLD } else { Modifier::empty() });
         let (own, dark, light) = match tone {
             Tone::Plain | Tone::Strong => return style,
+            Tone::Title => return self.style(Tone::Dim).add_modifier(Modifier::UNDERLINED),
+            Tone::Found => return style.add_modifier(Modifier::REVERSED),
             // Bright black is the background of some palettes.
             Tone::Dim if self == Theme::Default => return style.add_modifier(Modifier::DIM),
             Tone::Dim => (Color::Reset, 245, 242),

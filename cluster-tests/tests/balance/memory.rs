@@ -35,7 +35,7 @@ pub(crate) fn a_node_low_on_memory_migrates_a_program_away() {
     wait_for("memory usage to drop", || group.memory_bytes().unwrap() < FULL_BYTES);
     wait_for("the migration to be logged", || events(&lab).contains(": moved n1 -> n2"));
     println!("{}", events(&lab));
-    assert!(events(&lab).contains("the node is low on memory"), "{}", events(&lab));
+    assert!(events(&lab).contains("because n1 is low on memory"), "{}", events(&lab));
     for mut program in running {
         assert!(!program.has_exited().unwrap(), "a program was killed");
     }

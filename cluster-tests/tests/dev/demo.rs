@@ -17,7 +17,10 @@ pub(crate) fn workers_spread() {
     assert_eq!(dev.finish(), 0, "{}", dev.output());
     let output = dev.output();
     let moves: Vec<&str> = output.lines().filter(|line| line.contains(": moved ")).collect();
-    assert!(moves.len() >= 2 && moves.iter().all(|line| line.contains("by itself")), "{output}");
+    assert!(
+        moves.len() >= 2 && moves.iter().all(|line| line.contains(", because ") && line.len() < 120),
+        "{output}"
+    );
     assert!(output.trim_end().ends_with(" and a power cut at n3"), "{output}");
     assert_ends_with_correct_totals(&output);
     dev_env.assert_nothing_left(&interface);

@@ -82,7 +82,8 @@ fn a_manually_moved_family_keeps_its_children(lab: &Lab) {
     shell.write("go", "");
     let workers = ["1", "2", "3", "4"].map(|name| shell.pid(name));
     wait_until(lab, "the balancer to have evaluated the workers at n2", || {
-        assert!(!homing_output(lab, &["events"]).contains("by itself"), "{}", report(lab));
+        let events = homing_output(lab, &["events"]);
+        assert!(!events.contains("by itself") && !events.contains(" ms, because "), "{}", report(lab));
         ticks(lab, 2).values().filter(|&&ticks| ticks >= EVALUATED_TICKS).count() >= workers.len()
     });
     assert_eq!(
@@ -133,7 +134,7 @@ fn a_family_that_overloads_its_guest_splits(lab: &Lab) {
             workers.map(|pid| process(lab, pid).filter(|process| process["state"] != "moving"));
         one.zip(other).is_some_and(|(one, other)| one["at"] != other["at"])
     });
-    assert!(homing_output(lab, &["events"]).contains("2 of its processes are busy at"), "{}", report(lab));
+    assert!(homing_output(lab, &["events", "--json"]).contains("2 of them are busy at"), "{}", report(lab));
     assert_eq!(shell.finish(run), shell.run(command));
     shell.wait_for_empty_guests();
 }

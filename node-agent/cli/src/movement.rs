@@ -200,12 +200,12 @@ fn reason_line(reason: &RefusalReason) -> String {
 }
 
 fn format_move_report(process: &ProcessName, from: &str, report: &MoveReport) -> String {
-    let MoveReport { at, epoch, .. } = report;
+    let at = &report.at;
     let sent = format_bytes(report.bytes_sent);
     let [total, pause] =
         [report.total_us, report.pause_us].map(|us| format_duration(Duration::from_micros(us)));
     let family = describe_family(report).map(|family| format!("  {family}")).unwrap_or_default();
-    format!("moved {process} {from} -> {at}  epoch {epoch}  sent {sent} in {total}  pause {pause}{family}\n")
+    format!("moved {process} {from} -> {at}  sent {sent} in {total}  pause {pause}{family}\n")
 }
 
 /// Describes which processes have migrated, unless it was a single one without sharers.
@@ -247,7 +247,7 @@ mod tests {
             ..MoveReport::default()
         };
         let line = format_move_report(&ProcessName { home: None, pid: 71 }, "alpha", &report);
-        assert_eq!(line, "moved 71 alpha -> bravo  epoch 1  sent 212 MiB in 1.9 s  pause 12 ms\n");
+        assert_eq!(line, "moved 71 alpha -> bravo  sent 212 MiB in 1.9 s  pause 12 ms\n");
         for (count, is_alone, end) in [
             (1, false, "12 ms\n"),
             (1, true, "12 ms  alone\n"),

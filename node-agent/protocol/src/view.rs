@@ -3,11 +3,14 @@
 //! The agent fills them in. Field names include the unit, and unknown values are `None`. The names appear in the JSON
 //! output, so they must not change.
 
+use cluster::queue::RunObstacle;
 pub use ipc_messages::control::GuestSilence;
 use ipc_messages::control::RecoveryStatus;
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
 use transport::wire::added;
+
+use crate::api::runs::RunReport;
 
 mod activity;
 mod conversation;
@@ -15,7 +18,7 @@ mod json;
 mod summary;
 mod traffic;
 
-pub use activity::{EventKind, EventLevel, LoggedEvent, MoveInProgress, came_home_text};
+pub use activity::{EventKind, EventLevel, LoggedEvent, MoveInProgress, came_home_text, reason_in_brief};
 pub use conversation::{Conversation, ConversationEnd, ConversationPath};
 pub use summary::{CoreUsage, QueueSummary, RECENT_JOBS_MS, ServerCount, TaskCounts, Viewer};
 pub use traffic::{FlowSnapshot, NodeTraffic, PortStatus, QueueDepth};
@@ -288,6 +291,30 @@ pub struct ProcessDetails {
     pub obstacle: Option<String>,
     /// Whether the process is pinned or was moved manually, so that load balancing leaves it alone.
     pub pinned: bool,
+    /// For the first process of a run or job, how that has done so far.
+    #[serde(default, with = "added", skip_serializing_if = "Option::is_none")]
+    pub run: Option<RunOutlook>,
+}
+
+/// The main figures of a run's report. They are rounded, so that they rarely change while the run is steady.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunOutlook {
+    /// The estimated time at home alone, as a percentage of the time so far.
+    pub gain_percent: u32,
+    /// The share of their time away in which its processes were covered, if any was away with recovery on.
+    pub covered_percent: Option<u32>,
+    /// The main reason why the run has not used more of the cluster.
+    pub obstacle: Option<RunObstacle>,
+}
+
+impl From<RunReport> for RunOutlook {
+    fn from(report: RunReport) -> RunOutlook {
+        RunOutlook {
+            gain_percent: report.gain_percent.saturating_add(5) / 10 * 10,
+            covered_percent: report.coverage.map(|coverage| coverage.covered_percent),
+            obstacle: report.obstacle,
+        }
+    }
 }
 
 /// How a process is confined while it is away.

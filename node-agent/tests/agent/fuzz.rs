@@ -112,6 +112,7 @@ fn report() -> Report {
             job: Some("71_3".into()),
             obstacle: Some(String::new()),
             pinned: false,
+            run: Some(model::RunOutlook { gain_percent: 250, covered_percent: Some(80), obstacle: None }),
         }),
         confinement: None,
         call_wait_percent: None,

@@ -3,6 +3,7 @@
 use strum::VariantArray;
 
 use super::dialog::Dialog;
+use super::navigate::Page;
 use super::{App, REFRESH_RATES_HZ, cycle};
 use crate::data::alarms::dismiss_failures;
 use crate::event::Key;
@@ -80,6 +81,13 @@ impl App {
             Action::EditFilter => {
                 let previous = self.table(self.focus).settings().filter.clone();
                 self.dialog = Some(Dialog::Filter { text: previous.text.clone(), previous, error: None });
+            }
+            Action::Search | Action::NextMatch { .. } => {
+                let Some(Page::Log(page)) = &mut self.page else { return None };
+                match action {
+                    Action::NextMatch { is_forward } => page.show_next_match(&self.data.log, is_forward),
+                    _ => self.dialog = Some(Dialog::Search { text: String::new(), previous: page.clone() }),
+                }
             }
             Action::NextSortColumn => self.focused_table().sort_by_next_column(),
             Action::ReverseSort => self.focused_table().change().is_reversed ^= true,

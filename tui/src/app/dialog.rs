@@ -5,6 +5,8 @@ use std::time::Duration;
 use protocol::view::ProcessRef;
 
 use super::App;
+use super::log_page::LogPage;
+use super::navigate::Page;
 use crate::event::Key;
 use crate::keys::step_for_key;
 use crate::request::Request;
@@ -15,8 +17,8 @@ use crate::text::Text;
 /// How long a new confirmation ignores keys, because the user typed them before seeing it.
 const CONFIRM_IGNORES_KEYS_FOR: Duration = Duration::from_millis(300);
 
-/// Maximum length of a filter, in characters.
-const FILTER_CHARACTERS_MAX: usize = 200;
+/// Maximum length of a filter or a search, in characters.
+const TYPED_CHARACTERS_MAX: usize = 200;
 
 /// Number of rows that PageUp and PageDown move in a menu.
 const MENU_PAGE_ROWS: usize = 10;
@@ -52,6 +54,11 @@ pub(crate) enum Dialog {
         text: String,
         previous: Filter,
         error: Option<String>,
+    },
+    /// The search in a log, which applies while it is typed. Esc restores `previous`.
+    Search {
+        text: String,
+        previous: LogPage,
     },
 }
 
@@ -92,6 +99,15 @@ impl App {
             }
             (Dialog::Filter { error: None, .. }, Key::Enter) => return None,
             (Dialog::Filter { text, error, .. }, _) => *error = self.edit_filter(text, key),
+            (Dialog::Search { previous, .. }, Key::Esc | Key::Interrupt) => {
+                self.page = Some(Page::Log(previous.clone()));
+                return None;
+            }
+            (Dialog::Search { .. }, Key::Enter) => return None,
+            (Dialog::Search { text, previous }, _) => {
+                edit(text, key);
+                self.page = Some(Page::Log(previous.searched_for(text, &self.data.log)));
+            }
             (_, Key::Esc | Key::Interrupt | Key::Char('q')) => return None,
             (Dialog::Help { .. } | Dialog::Reply { .. }, Key::Enter | Key::Char('?' | 'w')) => return None,
             (Dialog::Help { scroll } | Dialog::Reply { scroll, .. }, _) => {
@@ -127,11 +143,7 @@ impl App {
 
     /// Applies a key to the text of a filter and the result to the table. Returns the error if it is invalid.
     fn edit_filter(&mut self, text: &mut String, key: Key) -> Option<String> {
-        match key {
-            Key::Backspace => _ = text.pop(),
-            Key::Char(character) if text.chars().count() < FILTER_CHARACTERS_MAX => text.push(character),
-            _ => {}
-        }
+        edit(text, key);
         let table = self.focused_table();
         match Filter::parse(text, table.spec.columns) {
             Ok(filter) => {
@@ -151,6 +163,14 @@ impl App {
         }
         self.show_notice(format!("requested: {request}"));
         Some(request)
+    }
+}
+
+fn edit(text: &mut String, key: Key) {
+    match key {
+        Key::Backspace => _ = text.pop(),
+        Key::Char(character) if text.chars().count() < TYPED_CHARACTERS_MAX => text.push(character),
+        _ => {}
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod actions;
 pub(crate) mod dialog;
+pub(crate) mod log_page;
 pub(crate) mod mouse;
 pub(crate) mod navigate;
 mod offers;
@@ -120,7 +121,7 @@ impl App {
     pub fn subscription(&self) -> Subscription {
         let tab = self.focus.tab();
         let log_of = match &self.page {
-            Some(Page::Log { task, .. }) => Some(task.as_str()),
+            Some(Page::Log(page)) => Some(page.task.as_str()),
             _ => self.readable_log().filter(|_| tab == Tab::Jobs),
         };
         Subscription {

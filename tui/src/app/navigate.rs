@@ -3,6 +3,7 @@
 use protocol::view::{EventKind, LoggedEvent};
 use strum::VariantArray;
 
+use super::log_page::LogPage;
 use super::{App, cycle};
 use crate::data::jobs::has_failures;
 use crate::data::{Subject, process_key};
@@ -25,10 +26,7 @@ pub(crate) enum Page {
         key: u64,
         scroll: Scroll,
     },
-    Log {
-        task: String,
-        scroll: Scroll,
-    },
+    Log(LogPage),
 }
 
 /// Where the user was before a jump to another table.
@@ -50,7 +48,11 @@ impl App {
             return;
         }
         match &mut self.page {
-            Some(Page::Details { scroll, .. } | Page::Log { scroll, .. }) => scroll.step(step),
+            Some(Page::Details { scroll, .. }) => scroll.step(step),
+            Some(Page::Log(page)) => {
+                page.scroll.step(step);
+                page.forget_match();
+            }
             None => self.focused_table().step(step),
         }
     }
@@ -87,7 +89,7 @@ impl App {
 
     pub(super) fn focus_next_pane(&mut self, steps: isize) {
         let mut next = cycle(Pane::VARIANTS, self.focus, steps);
-        if next == Pane::Moves && self.table(next).total == 0 {
+        while next.is_optional() && self.table(next).total == 0 {
             next = cycle(Pane::VARIANTS, next, steps);
         }
         self.focus_on(next);
@@ -103,6 +105,11 @@ impl App {
             Subject::User(user) => {
                 let filter = format!("user={user}");
                 self.jump(Pane::Jobs, &filter);
+            }
+            Subject::Job(job) if self.focus == Pane::ActiveJobs => {
+                let key = row_key(&job.id);
+                self.jump(Pane::Jobs, "");
+                self.focused_table().select(key);
             }
             Subject::Job(job) if job.array.is_some() => self.focused_table().unfold(),
             Subject::FoldedEvents => self.focused_table().unfold(),
@@ -151,8 +158,8 @@ impl App {
     }
 
     pub(super) fn open_log(&mut self) {
-        let Some(task) = self.readable_log().map(str::to_owned) else { return };
-        self.page = Some(Page::Log { task, scroll: Scroll::following() });
+        let Some(task) = self.readable_log() else { return };
+        self.page = Some(Page::Log(LogPage::new(task)));
     }
 
     pub(super) fn open_flows(&mut self) {
@@ -187,6 +194,11 @@ impl App {
     }
 
     pub(super) fn go_back(&mut self) {
+        if let Some(Page::Log(page)) = &mut self.page
+            && !std::mem::take(&mut page.pattern).is_empty()
+        {
+            return;
+        }
         if self.page.take().is_some() {
             return;
         }

@@ -19,6 +19,7 @@ impl App {
         let tab = self.focus.tab();
         let table = self.table(self.focus);
         let shows_table = self.page.is_none();
+        let is_searching = matches!(&self.page, Some(Page::Log(page)) if !page.pattern.is_empty());
         let (applies, hint) = match action {
             Action::NextTab(_)
             | Action::ShowTab(_)
@@ -28,10 +29,13 @@ impl App {
             | Action::ShowHelp
             | Action::Quit => (true, ""),
             Action::DismissFailures => (new_failures(&self.data).next().is_some(), ""),
+            Action::Search => (matches!(self.page, Some(Page::Log(_))), "search"),
+            Action::NextMatch { is_forward } => (is_searching, if is_forward { "next" } else { "previous" }),
+            Action::Back if is_searching => (true, "end search"),
             Action::Back if self.can_go_back() => (true, "back"),
             Action::Back => (true, if table.settings().filter.is_empty() { "" } else { "clear filter" }),
             // The log stays on the screen whatever happens to the selection behind it.
-            _ if matches!(self.page, Some(Page::Log { .. })) => (false, ""),
+            _ if matches!(self.page, Some(Page::Log(_))) => (false, ""),
             Action::NextPane(steps) => {
                 (shows_table, if steps > 0 && tab.panes().count() > 1 { "next table" } else { "" })
             }
@@ -243,6 +247,7 @@ impl App {
             Subject::Nothing => return None,
             Subject::Node(_) => "its processes",
             Subject::User(_) => "their jobs",
+            Subject::Job(_) if self.focus == Pane::ActiveJobs => "go to it",
             Subject::Job(job) if job.array.is_some() => "tasks",
             Subject::Job(_) if self.readable_log().is_some() => "whole log",
             Subject::Job(_) | Subject::Process(_) => "details",

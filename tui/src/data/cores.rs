@@ -1,4 +1,4 @@
-//! The cluster's cores. They are *free* or *reserved* by the queue's account, and *idle* or *busy* by measurement.
+//! The cluster's cores. They are *reserved* by the queue's account, and *idle* or *busy* by measurement.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -24,8 +24,8 @@ pub(crate) struct Cores {
     pub(crate) busy: f32,
     /// Cores of the nodes that accept work.
     open: u64,
-    /// Those of them that no running task has reserved; `None` if the agent does not report the queue.
-    free: Option<u64>,
+    /// Those of them that running tasks have reserved; `None` if the agent does not report the queue.
+    reserved: Option<u64>,
 }
 
 /// One user's part of the cluster.
@@ -66,15 +66,17 @@ impl Cores {
         }
         cores.users =
             users.into_iter().map(|(name, load)| UserLoad { name: name.to_owned(), ..load }).collect();
-        let reserved = view.queue.as_ref().map(|queue| queue.total.cores.saturating_sub(reserved_on_closed));
-        cores.free = reserved.map(|reserved| cores.open.saturating_sub(reserved));
+        cores.reserved = view
+            .queue
+            .as_ref()
+            .map(|queue| queue.total.cores.saturating_sub(reserved_on_closed).min(cores.open));
         cores.nodes = usages;
         cores
     }
 
-    /// Returns a summary such as `9 of 24 cores free; reserved by jobs: ana 12, bob 3`.
+    /// Returns a summary such as `jobs reserve 15 of 24 cores: ana 12, bob 3`.
     pub(crate) fn summary(&self) -> String {
-        let Some(free) = self.free else {
+        let Some(reserved) = self.reserved else {
             return format!(
                 "{} of {} cores idle",
                 format_cores(self.total - self.busy),
@@ -88,8 +90,8 @@ impl Cores {
             .sorted_by_key(|user| Reverse(user.tasks.cores))
             .map(|user| format!("{} {}", user.name, user.tasks.cores))
             .join(", ");
-        let holders = if holders.is_empty() { "none" } else { holders.as_str() };
-        format!("{free} of {} cores free; reserved by jobs: {holders}", self.open)
+        let separator = if holders.is_empty() { "" } else { ": " };
+        format!("jobs reserve {reserved} of {} cores{separator}{holders}", self.open)
     }
 }
 

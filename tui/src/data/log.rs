@@ -34,9 +34,9 @@ impl Log {
         }
         self.lines.extend(tail.stdout.lines().map(|line| (as_displayed(line), Tone::Plain)));
         if !tail.stderr.is_empty() {
-            self.lines.push(("(standard error)".to_owned(), Tone::Dim));
+            self.lines.push(("(standard error)".to_owned(), Tone::Strong));
         }
-        self.lines.extend(tail.stderr.lines().map(|line| (as_displayed(line), Tone::Warning)));
+        self.lines.extend(tail.stderr.lines().map(|line| (as_displayed(line), Tone::Plain)));
         self.lines
             .extend(tail.note.iter().flat_map(|note| note.lines()).map(|line| (line.to_owned(), Tone::Dim)));
         if self.lines.is_empty() {

@@ -10,7 +10,9 @@ pub(crate) mod log;
 use std::collections::HashMap;
 
 use protocol::api::jobs::JobRow;
-use protocol::view::{FlowSnapshot, LoggedEvent, MoveInProgress, Process, ProcessRef, View, Viewer};
+use protocol::view::{
+    FlowSnapshot, LoggedEvent, MoveInProgress, Process, ProcessRef, RunOutlook, View, Viewer,
+};
 
 use self::cores::Cores;
 use self::flows::{FlowRow, Flows};
@@ -20,6 +22,8 @@ use self::log::Log;
 use crate::event::{JobList, UserUsage};
 use crate::format::format_time;
 use crate::table::spec::row_key;
+
+const ANCESTORS_MAX: usize = 64;
 
 /// The data behind all screens.
 #[derive(Debug, Default)]
@@ -120,6 +124,23 @@ impl Data {
             job_of(process).is_some_and(|id| id == job.id || job_number(id) == job.id)
                 && process.user == job.user
         })
+    }
+
+    /// Returns how the innermost observed run of a process has done so far.
+    pub(crate) fn run_of(&self, process: &Process) -> Option<RunOutlook> {
+        let parent = |child: &&Process| self.process(&child.home, child.lineage.as_ref()?.parent?);
+        // Reused PIDs can make a cycle of parents.
+        let mut ancestors = std::iter::successors(Some(process), parent).take(ANCESTORS_MAX);
+        ancestors.find_map(|ancestor| ancestor.lineage.as_ref()?.run)
+    }
+
+    /// Returns how a job has done, or has done so far.
+    pub(crate) fn run_of_job(&self, job: &JobRow) -> Option<RunOutlook> {
+        if jobs::has_ended(job) {
+            return job.usage.as_ref()?.report.map(RunOutlook::from);
+        }
+        let first = self.process(job.home.as_deref()?, job.pid?).filter(|first| first.user == job.user)?;
+        first.lineage.as_ref()?.run
     }
 
     /// Returns the migration that is moving a process.

@@ -1,7 +1,7 @@
 //! Describes the selected row in full, the most useful facts first.
 
 use protocol::api::jobs::JobRow;
-use protocol::view::{LoggedEvent, Process};
+use protocol::view::{EventKind, LoggedEvent, Process, RunOutlook};
 
 use crate::app::App;
 use crate::data::cores::node_holders;
@@ -10,7 +10,7 @@ use crate::data::jobs::has_ended;
 use crate::data::{Data, Subject, job_of, process_key};
 use crate::format::{
     counted, format_age, format_byte_rate, format_bytes, format_cores, format_count, format_downtime,
-    short_command,
+    format_gain, short_command,
 };
 use crate::graph::{area_graph, peak, sparkline};
 use crate::tables::jobs::{self, job_name, job_state};
@@ -50,6 +50,9 @@ pub(super) fn describe(app: &App, width: usize, height: usize) -> (Text, Vec<Tex
         Subject::Flow(flow) => sheet.describe_flow(flow),
         Subject::Event(event) => {
             sheet.field(&app.data.time(event.at_unix_ms), &event.text);
+            if let EventKind::Migrated { reason: Some(reason), .. } = &event.kind {
+                sheet.field("why", reason);
+            }
             Text::new("Event", Tone::Strong)
         }
         Subject::Nothing | Subject::User(_) | Subject::FoldedEvents => Text::new("Details", Tone::Strong),
@@ -116,6 +119,7 @@ impl Sheet<'_> {
             Some(obstacle) => self.field("moves?", &format!("no: {obstacle}")),
             None => self.field("moves?", mobility(data, process)),
         }
+        self.describe_run(data.run_of(process));
         let job = job_of(process).map(|job| format!(", job {job}")).unwrap_or_default();
         let memory =
             process.rss_bytes.map(|bytes| format!(", {} of memory", format_bytes(bytes))).unwrap_or_default();
@@ -157,6 +161,7 @@ impl Sheet<'_> {
             );
         }
         self.describe_processes_of(job);
+        self.describe_run(data.run_of_job(job));
         let memory = if job.memory_bytes > 0 {
             format!(", {}", format_bytes(job.memory_bytes))
         } else {
@@ -182,6 +187,14 @@ impl Sheet<'_> {
         titled(&format!("Job {} {}", job.id, job_name(job)), job_state(job))
     }
 
+    fn describe_run(&mut self, run: Option<RunOutlook>) {
+        let Some(RunOutlook { gain_percent, covered_percent, obstacle }) = run else { return };
+        let covered = covered_percent.map(|percent| format!("; covered for {percent}% of its time away"));
+        let gain = format_gain(gain_percent);
+        self.field("run", &format!("{gain} as fast as at home alone{}", covered.unwrap_or_default()));
+        self.field("obstacle", obstacle.map_or("", |obstacle| obstacle.description()));
+    }
+
     fn describe_processes_of(&mut self, job: &JobRow) {
         let data = self.data;
         let processes: Vec<&Process> = data.processes_of(job).collect();
@@ -190,8 +203,9 @@ impl Sheet<'_> {
         }
         let cpu_percent =
             processes.iter().filter_map(|process| process.cpu_percent).fold(0.0_f32, |sum, one| sum + one);
-        let memory = processes.iter().filter_map(|process| process.rss_bytes).fold(0, u64::saturating_add);
-        self.field("uses", &format!("{cpu_percent:.0}% CPU, {} of memory", format_bytes(memory)));
+        // The sum of the processes' resident memory would count shared pages several times.
+        let memory = job.memory_used_bytes.map(|bytes| format!(", {} of memory", format_bytes(bytes)));
+        self.field("uses", &format!("{cpu_percent:.0}% CPU{}", memory.unwrap_or_default()));
         let mut names: Vec<String> = processes
             .iter()
             .take(LISTED_MAX)

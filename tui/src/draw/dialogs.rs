@@ -33,7 +33,7 @@ pub(super) fn draw_dialog(canvas: &mut Canvas<'_>, body: Rect, hints: Rect, app:
     match dialog {
         Dialog::Help { scroll } => {
             let title = match app.page {
-                Some(Page::Log { .. }) => "Help: Log".to_owned(),
+                Some(Page::Log(_)) => "Help: Log".to_owned(),
                 _ => format!("Help: {}", app.focus.tab()),
             };
             let lines = help_lines(app, width.saturating_sub(2));
@@ -69,8 +69,13 @@ pub(super) fn draw_dialog(canvas: &mut Canvas<'_>, body: Rect, hints: Rect, app:
                 Some(error) => Text::new(format!(" ! {error}"), Tone::Bad),
                 None => Text::new(format!(" a word, or FIELD=VALUE with {fields}"), Tone::Dim),
             };
-            draw_filter(canvas, body, hints, text, &advice);
+            let mut body = body;
+            let line = take_bottom(&mut body, 1);
+            canvas.clear(line);
+            canvas.put(line, &advice);
+            draw_typed(canvas, hints, text);
         }
+        Dialog::Search { text, .. } => draw_typed(canvas, hints, text),
     }
 }
 
@@ -100,11 +105,8 @@ fn draw_confirmation(canvas: &mut Canvas<'_>, body: Rect, hints: Rect, lines: &[
     );
 }
 
-fn draw_filter(canvas: &mut Canvas<'_>, mut body: Rect, hints: Rect, text: &str, advice: &Text) {
-    let line = take_bottom(&mut body, 1);
-    canvas.clear(line);
-    canvas.put(line, advice);
-    // Show the end of a filter that is longer than the line.
+fn draw_typed(canvas: &mut Canvas<'_>, hints: Rect, text: &str) {
+    // Show the end of a text that is longer than the line.
     let hidden = (text.chars().count() + " /_ ".len()).saturating_sub(usize::from(hints.width));
     let typed: String = text.chars().skip(hidden).collect();
     let rest =

@@ -97,7 +97,7 @@ pub(super) fn draw_tabs(canvas: &mut Canvas<'_>, mut area: Rect, app: &App) {
     let user = view.viewer.as_ref().map_or("", |viewer| viewer.user.as_str());
     let mut state = Text::new(if app.paused.is_some() { "PAUSED  " } else { "" }, Tone::Bad);
     if app.table(app.focus).settings().only_mine {
-        state = state.and("only mine  ", Tone::Warning);
+        state = state.and("only mine  ", Tone::Accent);
     }
     if app.data.has_view() {
         state = state.and(format!("{user}@{} ", view.node), Tone::Dim);

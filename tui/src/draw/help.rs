@@ -13,7 +13,7 @@ const TERM_WIDTH: usize = 11;
 
 /// Returns the lines of the help page, wrapped to `width`.
 pub(super) fn help_lines(app: &App, width: usize) -> Vec<Text> {
-    let shows_log = matches!(app.page, Some(Page::Log { .. }));
+    let shows_log = matches!(app.page, Some(Page::Log(_)));
     let heading = if shows_log {
         "Keys for the log, which shows standard output and then standard error"
     } else {

@@ -5,6 +5,7 @@ mod details;
 mod dialogs;
 mod frame;
 mod help;
+mod log;
 mod panels;
 mod table;
 mod views;
@@ -31,7 +32,7 @@ pub fn draw_dashboard(app: &mut App, buffer: &mut Buffer) {
     }
     match &app.page {
         Some(Page::Details { scroll, .. }) => panels::draw_details(&mut canvas, body, app, scroll),
-        Some(Page::Log { task, scroll }) => panels::draw_log(&mut canvas, body, app, task, scroll),
+        Some(Page::Log(page)) => log::draw_log(&mut canvas, body, app, page),
         None if app.data.has_view() => views::draw_view(&mut canvas, body, app),
         None => {}
     }

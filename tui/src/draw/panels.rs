@@ -1,4 +1,4 @@
-//! Draws the panels beside the tables: details, a log, the cluster's load and the node matrix.
+//! Draws the panels beside the tables: details, the cluster's load and the node matrix.
 
 use std::collections::HashMap;
 
@@ -14,8 +14,7 @@ use crate::graph::area_graph;
 use crate::scroll::Scroll;
 use crate::table::spec::{Value, natural_key};
 use crate::tables::flows::matrix_figure;
-use crate::tables::jobs::job_state;
-use crate::text::{Text, wrap};
+use crate::text::Text;
 use crate::theme::Tone;
 
 /// Width of a column of the node matrix, including the gap.
@@ -39,47 +38,6 @@ pub(super) fn draw_scrolled(canvas: &mut Canvas<'_>, mut area: Rect, lines: &[Te
     let top = scroll.top_line(lines.len().saturating_sub(height), height);
     draw_scrollbar(canvas, take_right(&mut area, 1), top, lines.len());
     canvas.put_lines(area, &lines[top..]);
-}
-
-/// Draws the log of a task, with long lines wrapped.
-pub(super) fn draw_log(canvas: &mut Canvas<'_>, mut area: Rect, app: &App, task: &str, scroll: &Scroll) {
-    let (log, jobs) = (&app.data.log, &app.data.jobs);
-    let mut title = Text::new(format!("Log of {task}"), Tone::Strong);
-    if let Some(row) = jobs.tasks.rows.iter().chain(&jobs.list.rows).find(|row| row.id == task) {
-        let separator = if row.note.is_empty() { "" } else { ", " };
-        title = title
-            .and("  ", Tone::Plain)
-            .then(job_state(row))
-            .and(format!("{separator}{}", row.note), Tone::Plain);
-    }
-    let is_loaded = log.tail.task == task;
-    let note = match (scroll.follows(), log.tail.is_finished) {
-        _ if !is_loaded => "loading…",
-        (true, true) => "",
-        (true, false) => "following",
-        (false, _) => "End goes to the end",
-    };
-    canvas.put_heading(&mut area, title, note);
-    take_left(&mut area, 1);
-    if !is_loaded || area.is_empty() {
-        return;
-    }
-    let (width, height) = (usize::from(area.width), usize::from(area.height));
-    let mut used = 0;
-    let fitting = log.lines.iter().rev().take_while(|(line, _)| {
-        used += wrap(line, width).len();
-        used <= height
-    });
-    let last_top = log.lines.len() - fitting.count();
-    let top = scroll.top_line(last_top, height);
-    // At the end of the log, the rest of the line that does not fit fills the rows above those that do.
-    let is_at_end = top == last_top;
-    let wrapped = log.lines[top.saturating_sub(usize::from(is_at_end))..]
-        .iter()
-        .flat_map(|(line, tone)| wrap(line, width).into_iter().map(move |part| Text::new(part, *tone)));
-    let mut lines: Vec<Text> = wrapped.take(if is_at_end { usize::MAX } else { height }).collect();
-    lines.drain(..lines.len().saturating_sub(height));
-    canvas.put_lines(area, &lines);
 }
 
 /// Draws the history of the cluster's busy cores.

@@ -15,6 +15,9 @@ use crate::theme::Tone;
 /// Width of the selection marker and the space after it.
 const MARKER_WIDTH: usize = 2;
 
+/// From this width of a table, two spaces separate its columns.
+const WIDE_GAP_COLUMNS_MIN: usize = 96;
+
 /// Draws the column titles and as many rows as fit, always including the selected row.
 pub(super) fn draw_table(canvas: &mut Canvas<'_>, mut area: Rect, app: &App, pane: Pane) {
     let table = app.table(pane);
@@ -40,11 +43,17 @@ pub(super) fn draw_table(canvas: &mut Canvas<'_>, mut area: Rect, app: &App, pan
     let widths = steady_widths(table, natural_widths(table, &app.data, rows), available);
     let shown: Vec<(usize, usize)> = widths.into_iter().enumerate().filter(|(_, width)| *width > 0).collect();
 
+    let gap = gap_within(available);
     take_left(&mut titles, MARKER_WIDTH);
     for &(index, width) in &shown {
-        let tone = if table.settings().sort_column == Some(index) { Tone::Heading } else { Tone::Dim };
-        let cell =
-            put_cell(canvas, &mut titles, &columns[index], width, &Text::new(columns[index].title, tone));
+        let tone = if table.settings().sort_column == Some(index) { Tone::Heading } else { Tone::Title };
+        let cell = put_cell(
+            canvas,
+            &mut titles,
+            &columns[index],
+            (width, gap),
+            &Text::new(columns[index].title, tone),
+        );
         canvas.hits.push((cell, Hit::Title(pane, index)));
     }
     for ((line, row), position) in area.rows().zip(rows).zip(top..) {
@@ -59,7 +68,7 @@ pub(super) fn draw_table(canvas: &mut Canvas<'_>, mut area: Rect, app: &App, pan
                 canvas,
                 &mut rest,
                 &columns[index],
-                width,
+                (width, gap),
                 &cell_text(table, &app.data, row, index, width),
             );
         }
@@ -93,9 +102,15 @@ fn scroll_to_selection(table: &Table, height: usize) -> usize {
 }
 
 /// Writes a cell at the left of `line`, removes it and the gap after it from `line`, and returns its area.
-fn put_cell(canvas: &mut Canvas<'_>, line: &mut Rect, column: &Column, width: usize, text: &Text) -> Rect {
+fn put_cell(
+    canvas: &mut Canvas<'_>,
+    line: &mut Rect,
+    column: &Column,
+    (width, gap): (usize, usize),
+    text: &Text,
+) -> Rect {
     let area = take_left(line, width);
-    take_left(line, 1);
+    take_left(line, gap);
     if column.is_right_aligned {
         canvas.put_right(area, text);
     } else {
@@ -155,7 +170,8 @@ fn steady_widths(table: &Table, natural: Vec<usize>, available: usize) -> Vec<us
 
 /// Hides columns, by giving them the width 0, until the rest fit. The flexible ones share what is left over.
 fn fit_columns(columns: &[Column], mut widths: Vec<usize>, available: usize) -> Vec<usize> {
-    while total_width(&widths) > available {
+    let gap = gap_within(available);
+    while total_width(&widths, gap) > available {
         let optional = (0..columns.len()).filter(|&index| widths[index] > 0 && columns[index].hide_rank > 0);
         let Some(hidden) = optional.max_by_key(|&index| columns[index].hide_rank) else { break };
         widths[hidden] = 0;
@@ -163,7 +179,7 @@ fn fit_columns(columns: &[Column], mut widths: Vec<usize>, available: usize) -> 
     let is_flexible =
         |&index: &usize| widths[index] > 0 && matches!(columns[index].width, Width::Flexible(_));
     let flexible: Vec<usize> = (0..columns.len()).filter(is_flexible).collect();
-    let total = total_width(&widths);
+    let total = total_width(&widths, gap);
     let (spare, missing) = (available.saturating_sub(total), total.saturating_sub(available));
     for &index in &flexible {
         widths[index] = (widths[index] + spare / flexible.len()).saturating_sub(missing).max(1);
@@ -171,8 +187,12 @@ fn fit_columns(columns: &[Column], mut widths: Vec<usize>, available: usize) -> 
     widths
 }
 
-fn total_width(widths: &[usize]) -> usize {
-    widths.iter().filter(|width| **width > 0).map(|width| width + 1).sum::<usize>().saturating_sub(1)
+fn total_width(widths: &[usize], gap: usize) -> usize {
+    widths.iter().filter(|width| **width > 0).map(|width| width + gap).sum::<usize>().saturating_sub(gap)
+}
+
+fn gap_within(available: usize) -> usize {
+    if available >= WIDE_GAP_COLUMNS_MIN { 2 } else { 1 }
 }
 
 #[cfg(test)]

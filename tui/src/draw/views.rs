@@ -1,16 +1,20 @@
 //! Lays out a view: its tables one below the other, and a panel about the selected row beside or below them.
 
+use itertools::Itertools;
 use protocol::api::jobs::JobRow;
 use protocol::view::NodeState;
 use ratatui::layout::Rect;
 
-use super::canvas::{Canvas, take_bottom, take_right, take_top};
+use super::canvas::{Canvas, take_bottom, take_left, take_right, take_top};
 use super::details::LABEL_WIDTH;
-use super::panels::{DETAILS_MARGINS, draw_cluster_load, draw_details, draw_log, draw_matrix};
+use super::log::draw_log;
+use super::panels::{DETAILS_MARGINS, draw_cluster_load, draw_details, draw_matrix};
 use super::table::draw_table;
 use crate::app::App;
+use crate::app::log_page::LogPage;
 use crate::app::mouse::Hit;
 use crate::data::Subject;
+use crate::data::flows::FlowRow;
 use crate::data::jobs::has_ended;
 use crate::event::PROCESSES_MAX;
 use crate::graph::block;
@@ -29,6 +33,10 @@ const LOWER_PANEL_ROWS_MIN: usize = 12;
 /// A lower view shows its least important table only while that has the focus.
 const ALL_TABLES_ROWS_MIN: u16 = 22;
 
+/// A low Cluster view shows flows if one is this fast, or if the other tables have at most [`FEW_ROWS`] rows together.
+const NOTABLE_BYTES_PER_S: f32 = 3e3;
+const FEW_ROWS: usize = 12;
+
 /// A heading, the column titles and one row.
 const PANE_ROWS_MIN: usize = 3;
 
@@ -39,7 +47,13 @@ pub(super) fn draw_view(canvas: &mut Canvas<'_>, mut area: Rect, app: &App) {
     let tab = app.focus.tab();
     let (width, height) = (usize::from(area.width), usize::from(area.height));
     let is_wide = area.width >= SIDE_PANEL_COLUMNS_MIN;
-    let panel = if is_wide {
+    let panel = if is_wide && tab == Tab::Jobs {
+        // Both the reasons in the table and the lines of a log need the width.
+        take_bottom(
+            &mut area,
+            height - (app.table(Pane::Jobs).rows().len() + 3).clamp(height / 3, height * 3 / 5),
+        )
+    } else if is_wide {
         let panel = take_right(&mut area, width / 3);
         take_right(&mut area, 1);
         panel
@@ -55,17 +69,19 @@ pub(super) fn draw_view(canvas: &mut Canvas<'_>, mut area: Rect, app: &App) {
     };
     let is_shown = |&pane: &Pane| match pane {
         _ if pane == app.focus => true,
-        Pane::Moves => app.table(pane).total > 0,
+        _ if pane.is_optional() => app.table(pane).total > 0,
+        Pane::BusyFlows if area.height < ALL_TABLES_ROWS_MIN => has_notable_flow(app),
         Pane::Users | Pane::Callers => area.height >= ALL_TABLES_ROWS_MIN,
         _ => true,
     };
     let panes: Vec<Pane> = tab.panes().filter(is_shown).collect();
-    let hides_users = !panes.contains(&Pane::Users);
+    let hidden = [Pane::BusyFlows, Pane::Users].into_iter().filter(|pane| !panes.contains(pane));
+    let hidden = hidden.map(|pane| app.table(pane).spec.title).join(" and ");
     let heights = pane_heights(app, &panes, usize::from(area.height));
     for (pane, rows) in panes.into_iter().zip(heights) {
         let note = match pane_note(app, pane) {
-            note if note.is_empty() && pane == Pane::BusyPrograms && hides_users => {
-                "Tab also leads to Users".to_owned()
+            note if note.is_empty() && pane == Pane::BusyPrograms && !hidden.is_empty() => {
+                format!("Tab also leads to {hidden}")
             }
             note => note,
         };
@@ -76,6 +92,14 @@ pub(super) fn draw_view(canvas: &mut Canvas<'_>, mut area: Rect, app: &App) {
     }
 }
 
+/// Returns whether the flows deserve rows that jobs and processes could use.
+fn has_notable_flow(app: &App) -> bool {
+    let is_busy = |flow: &FlowRow| flow.port.is_some() || flow.bytes_per_s >= Some(NOTABLE_BYTES_PER_S);
+    let others = [Pane::Nodes, Pane::Moves, Pane::ActiveJobs, Pane::BusyPrograms];
+    let has_room = others.iter().map(|pane| app.table(*pane).rows().len()).sum::<usize>() <= FEW_ROWS;
+    app.data.flows.rows.iter().any(|flow| has_room || is_busy(flow))
+}
+
 fn draw_panel(canvas: &mut Canvas<'_>, mut area: Rect, app: &App, is_wide: bool) {
     let height = usize::from(area.height);
     match (app.focus.tab(), app.readable_log()) {
@@ -84,14 +108,18 @@ fn draw_panel(canvas: &mut Canvas<'_>, mut area: Rect, app: &App, is_wide: bool)
             let rows = if is_wide { (height / 2).min(app.data.view.nodes.len() + 3) } else { height };
             draw_matrix(canvas, take_top(&mut area, rows), app);
         }
+        (Tab::Jobs, Some(task)) if is_wide => {
+            let columns = usize::from(area.width) * 2 / 3;
+            draw_log(canvas, take_left(&mut area, columns), app, &LogPage::new(task));
+            take_left(&mut area, 1);
+        }
         (Tab::Jobs, Some(task)) => {
             let rows = match app.subject() {
-                _ if is_wide => height / 3 + 1,
                 Subject::Job(job) => reason_rows(job, usize::from(area.width)),
                 _ => 0,
             };
             draw_details(canvas, take_top(&mut area, rows), app, &Scroll::default());
-            draw_log(canvas, take_top(&mut area, height), app, task, &Scroll::following());
+            draw_log(canvas, take_top(&mut area, height), app, &LogPage::new(task));
         }
         _ => {}
     }
@@ -109,6 +137,7 @@ fn reason_rows(job: &JobRow, width: usize) -> usize {
 }
 
 /// Divides the rows: a minimum for each pane, then equal shares up to what each needs, and the rest for the main one.
+/// The nodes get a double share.
 fn pane_heights(app: &App, panes: &[Pane], mut left: usize) -> Vec<usize> {
     let needs = |&pane: &Pane| 2 + app.table(pane).rows().len() + usize::from(has_strip(app, pane));
     let needs: Vec<usize> = panes.iter().map(needs).collect();
@@ -124,7 +153,8 @@ fn pane_heights(app: &App, panes: &[Pane], mut left: usize) -> Vec<usize> {
     }
     while left > 0 {
         let growing = (0..panes.len()).filter(|&index| (1..needs[index]).contains(&heights[index]));
-        let Some(lowest) = growing.min_by_key(|&index| heights[index]) else { break };
+        let share = |&index: &usize| heights[index] / if panes[index] == Pane::Nodes { 2 } else { 1 };
+        let Some(lowest) = growing.min_by_key(share) else { break };
         heights[lowest] += 1;
         left -= 1;
     }
@@ -154,13 +184,19 @@ fn draw_pane(canvas: &mut Canvas<'_>, mut area: Rect, app: &App, pane: Pane, not
 fn pane_title(app: &App, pane: Pane) -> Text {
     let table = app.table(pane);
     let settings = table.settings();
-    let shown = table.rows().len();
-    let count =
-        if shown == table.total { format!(" {shown}") } else { format!(" {shown} of {}", table.total) };
+    let (shown, total) = match pane {
+        // The tasks of the unfolded array are no further jobs.
+        Pane::Jobs => {
+            let jobs = app.data.jobs.list.rows.len();
+            (table.rows().iter().filter(|row| row.index < jobs).count(), jobs)
+        }
+        _ => (table.rows().len(), table.total),
+    };
+    let count = if shown == total { format!(" {shown}") } else { format!(" {shown} of {total}") };
     let tone = if pane == app.focus { Tone::Heading } else { Tone::Strong };
     let mut title = Text::new(table.spec.title, tone).and(count, Tone::Dim);
     if !settings.filter.is_empty() {
-        title = title.and(format!("  /{}", settings.filter.text), Tone::Warning);
+        title = title.and(format!("  /{}", settings.filter.text), Tone::Accent);
     }
     match settings.sort_column {
         Some(column) => {
@@ -183,7 +219,7 @@ fn pane_note(app: &App, pane: Pane) -> String {
         Pane::BusyPrograms | Pane::Programs if app.data.view.processes.len() >= PROCESSES_MAX => {
             format!("no more than {PROCESSES_MAX} are listed")
         }
-        Pane::Jobs => {
+        Pane::Jobs | Pane::ActiveJobs => {
             let shows_tasks = app.table(pane).settings().unfolded.is_some();
             let (list, noun) = if shows_tasks { (&jobs.tasks, "tasks") } else { (&jobs.list, "jobs") };
             match jobs.list.error.as_ref().or(list.error.as_ref()) {

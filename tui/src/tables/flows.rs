@@ -227,7 +227,7 @@ fn port_text(port: &PortStatus, characters: usize) -> Text {
 fn arrow(tail: &str, path: ConversationPath, label: &str, head: &str) -> Text {
     let (shaft, tone) = match path {
         ConversationPath::Direct => ("==", Tone::Good),
-        ConversationPath::ThroughHome => ("--", Tone::Warning),
+        ConversationPath::ThroughHome => ("--", Tone::Plain),
         ConversationPath::Local => ("..", Tone::Dim),
     };
     Text::new(format!("{tail}{shaft}{label}{shaft}{head}"), tone)

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use itertools::Itertools;
 use protocol::api::jobs::JobRow;
 
+use super::runs;
 use crate::data::jobs::{has_ended, has_failed, has_failures, is_held, task_count};
 use crate::data::{Data, Subject};
 use crate::format::{format_bytes, short_command};
@@ -16,7 +17,12 @@ use crate::theme::Tone;
 
 const TASK_BAR_WIDTH_MAX: usize = 8;
 
-pub(super) static JOBS: TableSpec = TableSpec {
+pub(super) static JOBS: TableSpec = ALL_JOBS;
+
+pub(super) static ACTIVE_JOBS: TableSpec =
+    TableSpec { title: "Active jobs", placeholder: "no job runs or waits", rows: active_rows, ..ALL_JOBS };
+
+const ALL_JOBS: TableSpec = TableSpec {
     title: "Jobs",
     placeholder: "no jobs in the last hour: queue one with  homing submit -- COMMAND",
     tree_column: 0,
@@ -78,9 +84,23 @@ pub(super) static JOBS: TableSpec = TableSpec {
                 (None, _) => Value::None,
             }
         }),
-        Column::number("LEFT", 6, "estimate from the mean time of the array's ended tasks", |data, index| {
-            time_left_ms(data, data.jobs.row(index)).map_or(Value::None, Value::ElapsedMs)
+        Column::number("LEFT", 5, "time until a running task reaches its time limit", |data, index| {
+            time_to_limit_ms(data, data.jobs.row(index)).map_or(Value::None, Value::ElapsedMs)
         }),
+        Column::number(
+            "ETA",
+            6,
+            "time until an array ends, from the mean time of its ended tasks",
+            |data, index| time_to_end_ms(data, data.jobs.row(index)).map_or(Value::None, Value::ElapsedMs),
+        ),
+        Column::number("GAIN", 6, runs::GAIN_HELP, |data, index| {
+            runs::gain(data.run_of_job(data.jobs.row(index)))
+        })
+        .shown_as(runs::show_gain),
+        Column::number("COVERED", 9, runs::COVERED_HELP, |data, index| {
+            runs::covered(data.run_of_job(data.jobs.row(index)))
+        })
+        .shown_as(runs::show_covered),
         Column::number("CORES", 8, "cores requested for each task", |data, index| {
             Value::Whole(data.jobs.row(index).cpus.into())
         }),
@@ -113,7 +133,8 @@ pub(crate) fn job_state(job: &JobRow) -> Text {
     match job.state.as_str() {
         state if has_failed(job) => Text::new(state.to_uppercase(), Tone::Bad),
         state @ ("starting" | "running") => Text::new(state, Tone::Good),
-        state @ ("waiting" | "held" | "suspended") => Text::new(state, Tone::Warning),
+        state @ ("held" | "suspended") => Text::new(state, Tone::Warning),
+        state @ "waiting" => Text::plain(state),
         state => Text::new(state, Tone::Dim),
     }
 }
@@ -144,7 +165,12 @@ fn peak_memory(job: &JobRow) -> Option<u64> {
     job.usage.as_ref().filter(|usage| usage.is_measured()).map(|usage| usage.peak_memory_bytes).max(current)
 }
 
-fn time_left_ms(data: &Data, job: &JobRow) -> Option<u64> {
+fn time_to_limit_ms(data: &Data, job: &JobRow) -> Option<u64> {
+    let start = job.started_unix_ms.filter(|_| job.array.is_none() && job.state == "running")?;
+    Some(job.time_limit_ms?.saturating_sub(data.ms_since(start.saturating_add(job.suspended_ms))))
+}
+
+fn time_to_end_ms(data: &Data, job: &JobRow) -> Option<u64> {
     let usage = job.usage.as_ref().filter(|_| job.array.is_some())?;
     let mean_ms = usage.run_ms.checked_div(u64::from(job.done) + u64::from(job.failed))?;
     // If no task has ended for this long, the mean says nothing about those that run.
@@ -179,6 +205,12 @@ fn show_note(cell: &CellInput<'_>) -> Text {
     }
     let separator = if note.is_empty() { "" } else { "; " };
     Text::new(format!("{} failed", job.failed), Tone::Bad).and(separator, Tone::Plain).and(note, Tone::Plain)
+}
+
+fn active_rows(data: &Data, _: RowOptions) -> Vec<Row> {
+    let mut rows = rows(data, RowOptions::default());
+    rows.retain(|row| !has_ended(data.jobs.row(row.index)));
+    rows
 }
 
 fn rows(data: &Data, options: RowOptions) -> Vec<Row> {

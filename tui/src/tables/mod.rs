@@ -6,6 +6,7 @@ pub(crate) mod jobs;
 mod moves;
 pub(crate) mod nodes;
 pub(crate) mod programs;
+mod runs;
 
 use strum::VariantArray;
 
@@ -44,6 +45,7 @@ impl Tab {
 pub(crate) enum Pane {
     Nodes,
     Moves,
+    ActiveJobs,
     BusyPrograms,
     BusyFlows,
     Users,
@@ -58,12 +60,22 @@ pub(crate) enum Pane {
 impl Pane {
     pub(crate) fn tab(self) -> Tab {
         match self {
-            Pane::Nodes | Pane::Moves | Pane::BusyPrograms | Pane::BusyFlows | Pane::Users => Tab::Cluster,
+            Pane::Nodes
+            | Pane::Moves
+            | Pane::ActiveJobs
+            | Pane::BusyPrograms
+            | Pane::BusyFlows
+            | Pane::Users => Tab::Cluster,
             Pane::Jobs => Tab::Jobs,
             Pane::Programs => Tab::Processes,
             Pane::Flows | Pane::Traffic | Pane::Callers => Tab::Flows,
             Pane::Events => Tab::Events,
         }
+    }
+
+    /// Returns whether the table is left out while it has no rows.
+    pub(crate) fn is_optional(self) -> bool {
+        matches!(self, Pane::Moves | Pane::ActiveJobs)
     }
 
     pub(crate) fn new_table(self) -> Table {
@@ -73,6 +85,7 @@ impl Pane {
             Pane::BusyPrograms | Pane::Programs => &programs::PROGRAMS,
             Pane::BusyFlows | Pane::Flows => &flows::FLOWS,
             Pane::Users => &nodes::USERS,
+            Pane::ActiveJobs => &jobs::ACTIVE_JOBS,
             Pane::Jobs => &jobs::JOBS,
             Pane::Traffic => &flows::TRAFFIC,
             Pane::Callers => &programs::CALLERS,

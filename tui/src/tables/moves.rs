@@ -1,7 +1,7 @@
 //! The table of the migrations in progress and of the last completed ones. An index counts the migrations in progress
 //! first and then the events.
 
-use protocol::view::{EventKind, MoveInProgress, Process, ProcessRef};
+use protocol::view::{EventKind, MoveInProgress, Process, ProcessRef, reason_in_brief};
 
 use crate::data::{Data, Subject};
 use crate::format::{format_age, format_bytes, format_downtime, short_command};
@@ -56,7 +56,9 @@ pub(super) static MOVES: TableSpec = TableSpec {
         Column::text("WHY", Flexible(12), 2, "the load balancer's reason, or manual", |data, index| {
             // A home that is too old to report details reports no reasons either.
             let reports_reasons = process(data, index).is_some_and(|process| process.lineage.is_some());
-            Value::optional_text(entry(data, index).reason.or(reports_reasons.then_some("manual")))
+            Value::optional_text(
+                entry(data, index).reason.map(reason_in_brief).or(reports_reasons.then_some("manual")),
+            )
         }),
     ],
 };

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use protocol::view::{MoveInProgress, Process, ProcessState};
 
+use super::runs;
 use crate::data::{Data, Subject, job_of};
 use crate::format::short_command;
 use crate::table::spec::Width::{Fit, Flexible};
@@ -69,6 +70,14 @@ pub(super) static PROGRAMS: TableSpec = TableSpec {
         Column::number("MEM", 4, "resident memory", |data, index| {
             process(data, index).rss_bytes.map_or(Value::None, Value::Bytes)
         }),
+        Column::number("GAIN", 3, runs::GAIN_HELP, |data, index| {
+            runs::gain(data.run_of(process(data, index)))
+        })
+        .shown_as(runs::show_gain),
+        Column::number("COVERED", 7, runs::COVERED_HELP, |data, index| {
+            runs::covered(data.run_of(process(data, index)))
+        })
+        .shown_as(runs::show_covered),
         Column::number("CALLS/s", 5, "system calls forwarded to its home", calls),
         Column::number("THREADS", 9, "number of threads", |data, index| {
             Value::Whole(process(data, index).threads.into())
@@ -113,8 +122,8 @@ pub(crate) fn process_state(data: &Data, process: &Process) -> Text {
         ProcessState::Away => Text::new("away", Tone::Accent),
         ProcessState::Frozen => Text::new("FROZEN", Tone::Bad),
         ProcessState::Moving => match data.migration_of(process).and_then(MoveInProgress::percent_sent) {
-            Some(percent) => Text::new(format!("moving {percent}%"), Tone::Warning),
-            None => Text::new("moving", Tone::Warning),
+            Some(percent) => Text::new(format!("moving {percent}%"), Tone::Accent),
+            None => Text::new("moving", Tone::Accent),
         },
     }
 }

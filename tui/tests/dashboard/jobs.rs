@@ -84,3 +84,57 @@ fn a_column_returns_when_there_is_room_again() {
     dashboard.feed();
     dashboard.assert_line(&["JOB", "RAN"]);
 }
+
+#[test]
+fn a_search_in_a_log_takes_the_keys_and_visits_each_match() {
+    let mut dashboard = Dashboard::new();
+    let line = |number| format!("{} {number}\n", if number % 40 == 5 { "Header" } else { "row" });
+    dashboard.sample.stdout = (0..100).map(line).collect();
+    dashboard.press("2⏎↓lg/head⏎");
+    dashboard.assert_line(&["! your job 88"]);
+    for (keys, found, status) in
+        [("", "Header 5", "1 of 3"), ("n", "Header 45", "2 of 3"), ("NN", "Header 85", "3 of 3")]
+    {
+        dashboard.press(keys);
+        dashboard.assert_line(&[found]);
+        dashboard.assert_line(&["Log of 88_31", "/head", status]);
+    }
+    dashboard.press("/HEAD");
+    dashboard.assert_line(&["/HEAD: not found"]);
+    dashboard.press("⎋");
+    dashboard.assert_line(&["/head: 3 of 3 lines"]);
+    dashboard.press("⎋");
+    dashboard.assert_absent("/head");
+    dashboard.assert_line(&["Header 85"]);
+}
+
+#[test]
+fn a_wide_terminal_gives_the_log_and_the_reasons_room() {
+    let mut dashboard = Dashboard::new();
+    (dashboard.size, dashboard.sample.stdout) = ((160, 45), "x".repeat(100));
+    dashboard.press("2⏎↓");
+    dashboard.assert_line(&[&"x".repeat(100)]);
+    dashboard.assert_line(&["90", "fit", "no node has 40G of memory free; alpha has the most, 11G"]);
+}
+
+#[test]
+fn a_running_task_shows_its_time_to_the_limit_its_gain_and_its_coverage() {
+    let mut dashboard = Dashboard::new();
+    dashboard.size = (160, 45);
+    let task = &mut dashboard.sample.tasks[2];
+    let ran_ms = dashboard.sample.view.taken_at_unix_ms - task.started_unix_ms.unwrap();
+    (task.time_limit_ms, task.suspended_ms) = (Some(ran_ms + 17 * 60_000), 60_000);
+    dashboard.press("2⏎");
+    dashboard.assert_line(&["Jobs 4 "]);
+    dashboard.assert_line(&["88_31", "18m", "2.5x", "80%"]);
+    dashboard.press("3");
+    dashboard.assert_line(&["alpha/4410", "2.5x"]);
+}
+
+#[test]
+fn a_job_of_the_first_view_leads_to_the_jobs_view() {
+    let mut dashboard = Dashboard::new();
+    dashboard.press("⇤↓⏎");
+    dashboard.assert_line(&["[2 Jobs]"]);
+    dashboard.assert_selected("report");
+}

@@ -6,7 +6,7 @@ use protocol::view::{EventLevel, NodeState, ProcessState, View};
 use ratatui::style::Color;
 use tui::{App, Charset, Event, Theme};
 
-const SIZES: [(u16, u16); 3] = [(80, 24), (120, 35), (200, 50)];
+const SIZES: [(u16, u16); 3] = [(80, 24), (120, 35), (160, 45)];
 
 const VIEWS: [(&str, &str); 5] =
     [("cluster", "1"), ("jobs", "2⏎"), ("programs", "3"), ("flows", "4"), ("events", "5")];
@@ -35,21 +35,22 @@ fn dialogs_and_pages() {
 }
 
 #[test]
-fn the_first_screen_shows_nodes_processes_and_flows() {
+fn the_first_screen_shows_nodes_jobs_processes_and_flows() {
     for size in SIZES {
         let mut dashboard = Dashboard::new();
         dashboard.size = size;
         dashboard.assert_line(&["! delta lost for 4m", "! your job 88: 1 task failed"]);
         dashboard.assert_line(&["charlie", "ok", "2 of 8", "ana 5, bob 1"]);
         dashboard.assert_line(&["gmx mdrun", "alpha", "bravo", "512M/1.0G 6s left"]);
+        dashboard.assert_line(&["88", "render", "running", "32/100"]);
         dashboard.assert_line(&["alpha/4410", "render --frame 31", "88_31", "charlie"]);
         dashboard.assert_line(&["tar @alpha ==41M/s==> xz @charlie --3.0M/s--> ssh @bravo"]);
     }
 }
 
 #[test]
-fn how_many_cores_are_free_and_who_has_the_rest() {
-    Dashboard::new().assert_line(&["20 of 24 cores free; reserved by jobs: ana 4"]);
+fn how_many_cores_are_reserved_and_by_whom() {
+    Dashboard::new().assert_line(&["jobs reserve 4 of 24 cores: ana 4"]);
     Dashboard::new().assert_line(&["alpha", "4 of 8", "bob 2, unmanaged 2"]);
 }
 

@@ -32,8 +32,8 @@ fn every_change_shows_its_command_line_first() {
         (false, "2⏎↓m", "⏎", "homing move -j 88_31 alpha"),
         (false, "2⏎↓h", "⏎", "homing move -j 88_31 home"),
         (true, "4T", "y", "homing move bravo/5121 charlie"),
-        (true, "⇤⇤↓↓d", "y", "homing drain bravo"),
-        (true, "⇤⇤↓b", "y", "homing block"),
+        (true, "⇤⇤⇤↓↓d", "y", "homing drain bravo"),
+        (true, "⇤⇤⇤↓b", "y", "homing block"),
     ] {
         let mut dashboard = if is_root { as_root() } else { Dashboard::new() };
         assert_eq!(dashboard.press(keys).and_then(|request| request.command_line()), None, "{keys}");
@@ -65,7 +65,8 @@ fn a_confirmation_ignores_keys_that_were_typed_ahead() {
 
 #[test]
 fn keys_that_the_user_may_not_use_are_not_offered() {
-    for (keys, key, hint) in [("/mdrun⏎", "m", "m move"), ("2/fit⏎", "c", "c cancel"), ("⇤⇤", "d", "d drain")]
+    for (keys, key, hint) in
+        [("/mdrun⏎", "m", "m move"), ("2/fit⏎", "c", "c cancel"), ("⇤⇤⇤", "d", "d drain")]
     {
         let mut root = as_root();
         root.press(keys);
@@ -100,7 +101,7 @@ fn only_what_is_shown_is_subscribed_to() {
 #[test]
 fn enter_drills_down_and_escape_goes_back() {
     let mut dashboard = Dashboard::new();
-    dashboard.press("⇤⇤G⏎");
+    dashboard.press("⇤⇤⇤G⏎");
     dashboard.assert_line(&["Processes 3 of 8", "/at=charlie"]);
     dashboard.press("⎋");
     dashboard.assert_selected("2 of 8");

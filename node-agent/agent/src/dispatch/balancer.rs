@@ -4,7 +4,7 @@ use cluster::membership::node_number;
 use machine::clock::thread_cpu_time;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs;
-use policy::balance::{Cause, NodeNumber};
+use policy::balance::NodeNumber;
 use protocol::api::{MoveRequest, Target};
 use protocol::control::MoveReport;
 use protocol::peer::{PeerRequest, PeerResponse};
@@ -76,7 +76,6 @@ impl Agent {
             }
             Action::StartMigration { negotiation, decision } => {
                 let reason = decision.describe(|number| self.peers.name_of_number(number));
-                let reason = with_cause_first(decision.cause, reason);
                 let started = self.start_automatic_move(negotiation.process(), decision.target.node, reason);
                 let to = started.then_some(decision.target.node);
                 self.balancer.finish_negotiation(*negotiation, to, self.started_at.elapsed());
@@ -168,24 +167,5 @@ impl Agent {
         self.with_balancer(|balancer, context| {
             balancer.on_move_failed(process, failure, refused_by, context.now)
         });
-    }
-}
-
-/// Puts the cause of a forced migration before the load figures of its description, which would read as the cause.
-fn with_cause_first(cause: Cause, description: String) -> String {
-    match description.split_once("; ") {
-        Some((figures, why)) if !cause.is_load_balancing() => format!("{why}; {figures}"),
-        _ => description,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_drain_is_named_before_the_loads() {
-        let reason = |cause| with_cause_first(cause, "loads; cause".into());
-        assert_eq!([Cause::Drain, Cause::Benefit].map(reason), ["cause; loads", "loads; cause"]);
     }
 }

@@ -7,7 +7,7 @@ use machine::procfs;
 use protocol::api::Response;
 use protocol::control::{FromWarden, MoveReport, Offer};
 use protocol::peer::{PeerRequest, PeerResponse};
-use protocol::view::{EventKind, EventLevel};
+use protocol::view::{EventKind, EventLevel, reason_in_brief};
 use tokio::sync::mpsc;
 use transport::ProcessId;
 
@@ -207,12 +207,7 @@ fn send_offer(
 
 fn move_event_text(order: &MoveCommand, command: &str, report: &MoveReport, reason: Option<&str>) -> String {
     let MoveCommand { pid, from, to, .. } = order;
-    #[expect(clippy::cast_precision_loss, reason = "shown with one decimal")]
-    let pause_ms = report.pause_us as f64 / 1000.0;
-    let text =
-        format!("{pid} {command}: moved {from} -> {to}, epoch {}, pause {pause_ms:.1} ms", report.epoch);
-    match reason {
-        Some(reason) => format!("{text}, by itself: {reason}"),
-        None => text,
-    }
+    let pause_ms = report.pause_us.div_ceil(1000);
+    let because = reason.map(|reason| format!(", because {}", reason_in_brief(reason))).unwrap_or_default();
+    format!("{pid} {command}: moved {from} -> {to}, paused {pause_ms} ms{because}")
 }

@@ -155,6 +155,11 @@ mod tests {
                 job: Some(long()),
                 obstacle: Some(long()),
                 pinned: true,
+                run: Some(protocol::view::RunOutlook {
+                    gain_percent: u32::MAX,
+                    covered_percent: Some(u32::MAX),
+                    obstacle: Some(cluster::queue::RunObstacle::NoGainExpected),
+                }),
             }),
             confinement: None,
             call_wait_percent: Some(1.0),

@@ -131,6 +131,14 @@ impl RunMeter {
         }
     }
 
+    /// Returns the report up to the last sample, unless the run is too young for one.
+    #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
+    pub(super) fn so_far(&self) -> Option<RunReport> {
+        let (age_ms, home_ms) = ((self.age_s * 1000.0) as u64, self.home_cpu.total_ms);
+        (self.age_s >= WINDOW_MIN_S)
+            .then(|| RunReport::new(&self.basis(), age_ms, home_ms, self.away_cpu_ms(), self.guests.len()))
+    }
+
     /// Returns the report, and an example of its obstacle.
     pub(super) fn finish(mut self, run_ms: u64, reaped_cpu_ms: u64) -> (RunReport, Option<String>) {
         let home_cpu_ms = reaped_cpu_ms.max(self.home_cpu.total_ms);

@@ -8,7 +8,7 @@ use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use machine::procfs::Process;
 use protocol::api::Response;
-use protocol::view::{EventKind, EventLevel};
+use protocol::view::{EventKind, EventLevel, RunOutlook};
 use transport::ProcessId;
 
 use crate::balance::RunConditions;
@@ -108,6 +108,12 @@ impl ObservedRuns {
 }
 
 impl ProcessRegistry {
+    /// Returns how the run that this process has started has done so far.
+    pub(crate) fn outlook_of_run(&self, first_pid: u32) -> Option<RunOutlook> {
+        let run = self.observed_runs.0.get(&self.managed.get(first_pid)?.run?)?;
+        (run.first_pid == first_pid).then(|| run.meter.so_far())?.map(RunOutlook::from)
+    }
+
     /// Records a failed migration for the reports of the process's runs.
     pub(crate) fn report_failed_migration(&mut self, process: &Process, reason: &str) {
         let Some(mark) = self.run_of(process.pid) else { return };
@@ -175,7 +181,7 @@ impl ProcessRegistry {
         meter.set_conditions(conditions);
         let (report, detail) = meter.finish(ended.run_ms, ended.reaped_cpu_ms);
         let subject = self.event_subject(first_pid, EventKind::RunEnded(report)).with_user(Some(ended.uid));
-        let text = format!("{first_pid} {}", report.lines(None).join("; "));
+        let text = format!("{first_pid} {}", report.summary());
         Ok((Response::RunReport { report, detail }, (EventLevel::Info, subject, text)))
     }
 }

@@ -79,6 +79,7 @@ impl ProcessRegistry {
             job: self.attempt_of(pid).map(|attempt| attempt.label.clone()),
             obstacle: self.migration_obstacle(pid),
             pinned: self.is_process_pinned(pid),
+            run: self.outlook_of_run(pid),
         }
     }
 

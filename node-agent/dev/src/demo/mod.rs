@@ -10,6 +10,7 @@ use std::time::Duration;
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::{Request, Response};
+use protocol::view::EventKind;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -107,7 +108,7 @@ async fn report_progress(
         {
             after = next;
             for event in events.into_iter().filter(|event| event.process.is_some()) {
-                moves.set(moves.get() + u32::from(event.text.contains(": moved ")));
+                moves.set(moves.get() + u32::from(matches!(event.kind, EventKind::Migrated { .. })));
                 report(&transport::escape::line(&event.text));
             }
         }

@@ -155,10 +155,13 @@ async fn with_timeout<T>(operation: impl Future<Output = io::Result<T>>) -> Resu
     result.map_err(ScriptError::WorkerIo)
 }
 
-const LAUNCHER_SCRIPT: &str = r#"for _ in $(seq "$WORKERS"); do
-    perl primes.pl &
-done
-wait
+/// The dashboard shows only pipes whose reader is managed too, as `cat` is.
+const LAUNCHER_SCRIPT: &str = r#"{
+    for _ in $(seq "$WORKERS"); do
+        perl primes.pl &
+    done
+    wait
+} | cat
 "#;
 
 const WORKER_PROGRAM: &str = include_str!("primes.pl");

@@ -109,7 +109,7 @@ pub struct MigrationDecision {
 }
 
 impl MigrationDecision {
-    /// Returns a one-line description with the figures of both nodes. `name` maps a node number to its name.
+    /// Returns the cause in a few words, then `; ` and the figures of both nodes. `name` maps a node number to its name.
     #[must_use]
     pub fn describe(&self, name: impl Fn(NodeNumber) -> String) -> String {
         let target = &self.target_reported_load;
@@ -132,22 +132,31 @@ impl MigrationDecision {
                 let Estimate { benefit_s, threshold_s, .. } = self.source_estimate;
                 let target_benefit_s = self.target_estimate.benefit_s;
                 format!(
-                    "saves {benefit_s:.1} s as estimated by {source_name}, {target_benefit_s:.1} s as estimated by \
+                    "; saves {benefit_s:.1} s as estimated by {source_name}, {target_benefit_s:.1} s as estimated by \
                      {target_name}, threshold {threshold_s:.1} s"
                 )
             }
-            Cause::Memory => "the node is low on memory".to_owned(),
-            Cause::Owner => "the owner is using the machine".to_owned(),
-            Cause::Drain => "the node is being drained".to_owned(),
-            Cause::Recall => "recalled by its home node".to_owned(),
             Cause::Start => {
                 let Estimate { here_s, there_s, .. } = self.target_estimate;
                 format!(
-                    "it has just started; each CPU-second costs it and other processes {here_s:.1} s here, {there_s:.1} s there"
+                    "; each CPU-second costs it and other processes {here_s:.1} s here, {there_s:.1} s there"
                 )
             }
+            Cause::Memory | Cause::Owner | Cause::Drain | Cause::Recall => String::new(),
         };
-        format!("{numbers}; {gain}")
+        format!("{}; {numbers}{gain}", self.cause_in_words(&source_name))
+    }
+
+    fn cause_in_words(&self, source: &str) -> String {
+        match self.cause {
+            Cause::Benefit if self.source.demand > self.source.cores => format!("{source} is overloaded"),
+            Cause::Benefit => "it runs faster there".to_owned(),
+            Cause::Start => format!("it has just started, and {source} is busy"),
+            Cause::Memory => format!("{source} is low on memory"),
+            Cause::Owner => format!("the owner is using {source}"),
+            Cause::Drain => format!("{source} is being drained"),
+            Cause::Recall => "its home has recalled it".to_owned(),
+        }
     }
 }
 
@@ -164,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn description_is_one_line_with_figures_of_both_nodes() {
+    fn the_cause_precedes_the_figures_of_both_nodes() {
         let node = |number| NodeLoad::new(NodeNumber(number), 2.0, 1.0, 1000.0).unwrap();
         let load = |number, demand| LoadSummary::from(&node(number).with_load(demand, 100.0).unwrap());
         let estimate = |benefit_s| Estimate { benefit_s, threshold_s: 0.56, ..Estimate::default() };
@@ -179,13 +188,10 @@ mod tests {
         let name = |number: NodeNumber| format!("n{}", number.0);
         assert_eq!(
             decision.describe(name),
-            "load 6.0 on 2 cores at n1, 1.5 on 2 cores with it at n2; saves 35.1 s as estimated by \
+            "n1 is overloaded; load 6.0 on 2 cores at n1, 1.5 on 2 cores with it at n2; saves 35.1 s as estimated by \
              n1, 34.0 s as estimated by n2, threshold 0.6 s"
         );
         let memory = MigrationDecision { cause: Cause::Memory, ..decision };
-        assert_eq!(
-            memory.describe(name),
-            "memory 10 % full at n1, 10 % with it at n2; the node is low on memory"
-        );
+        assert_eq!(memory.describe(name), "n1 is low on memory; memory 10 % full at n1, 10 % with it at n2");
     }
 }

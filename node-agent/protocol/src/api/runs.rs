@@ -71,12 +71,23 @@ impl RunReport {
         ))
     }
 
+    /// Returns the time and the gain in a few words.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let (run_s, gain) = (self.run_ms as f64 / 1000.0, f64::from(self.gain_percent) / 100.0);
+        format!("ran {run_s:.1} s on {}, about {gain:.1} times as fast as at home alone", self.nodes_text())
+    }
+
+    fn nodes_text(&self) -> String {
+        if self.nodes == 1 { "1 node".to_owned() } else { format!("{} nodes", self.nodes) }
+    }
+
     /// Returns the report as lines of text. `detail` follows the obstacle.
     #[must_use]
     pub fn lines(&self, detail: Option<&str>) -> Vec<String> {
         let [run_s, cpu_s, away_s] =
             [self.run_ms, self.cpu_ms, self.away_cpu_ms].map(|ms| ms as f64 / 1000.0);
-        let nodes = if self.nodes == 1 { "1 node".to_owned() } else { format!("{} nodes", self.nodes) };
+        let nodes = self.nodes_text();
         let gain = f64::from(self.gain_percent) / 100.0;
         let mut lines = vec![
             format!("ran {run_s:.1} s on {nodes}, with {away_s:.1} of {cpu_s:.1} CPU seconds away from home"),

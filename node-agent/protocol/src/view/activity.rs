@@ -114,6 +114,12 @@ pub fn came_home_text(cause: &RecallCause) -> String {
     format!("came home by itself, for {cause}")
 }
 
+/// Returns the load balancer's reason for a migration without its figures, which follow the first `; `.
+#[must_use]
+pub fn reason_in_brief(reason: &str) -> &str {
+    reason.split_once("; ").map_or(reason, |(cause, _)| cause)
+}
+
 /// Severity of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -4,7 +4,7 @@ use protocol::api::jobs::JobRow;
 use protocol::view::{
     Conversation, ConversationEnd, ConversationPath, EventKind, EventLevel, FlowSnapshot, LoggedEvent,
     MoveInProgress, Node, NodeState, NodeTraffic, PortStatus, Process, ProcessDetails, ProcessRef,
-    ProcessState, QueueDepth, QueueSummary, TaskCounts, View, Viewer,
+    ProcessState, QueueDepth, QueueSummary, RunOutlook, TaskCounts, View, Viewer,
 };
 use tui::{Event, JobList, LogTail, MoveOption, Subscription, UserUsage};
 
@@ -117,6 +117,7 @@ fn view() -> View {
             job: job.map(Into::into),
             obstacle: obstacle.map(Into::into),
             pinned: false,
+            run: job.map(|_| RunOutlook { gain_percent: 250, covered_percent: Some(80), obstacle: None }),
         })
     };
     let child = || details(Some(5120), None, None);

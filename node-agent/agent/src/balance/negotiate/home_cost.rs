@@ -69,8 +69,10 @@ impl Balancer {
                 others
                     .chain([process])
                     .for_each(|member| self.home_costs.start_probation(member, cost, evidence));
-                self.pending_actions
-                    .push(Action::Recall { process, reason: format!("it {}", describe_cost(cost)) });
+                self.pending_actions.push(Action::Recall {
+                    process,
+                    reason: format!("its calls overload its home; it {}", describe_cost(cost)),
+                });
             }
         }
         self.home_costs.settle_absences(context);

@@ -58,8 +58,8 @@ impl Balancer {
         (is_worth_it && has_memory && self.may_migrate(context, &process, Cause::Benefit)).then(|| {
             let (demand, cores, at) = (guest.demand(), guest.cores(), &status.at);
             format!(
-                "{busy_count} of its processes are busy at {at}, whose load is {demand:.1} on {cores:.1} \
-             cores; from home they can migrate one by one"
+                "its processes can spread only from home; {busy_count} of them are busy at {at}, whose load is \
+                 {demand:.1} on {cores:.1} cores"
             )
         })
     }
