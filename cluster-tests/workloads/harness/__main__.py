@@ -14,7 +14,7 @@ from itertools import cycle
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from . import cgroup, install, table
+from . import cgroup, install, plot, table
 from .cluster import NODES
 from .measure import WORK_PREFIX, ManagedRun, Runner, Settings
 from .system import REPOSITORY, BenchmarkError
@@ -45,7 +45,10 @@ def parse_arguments() -> argparse.Namespace:
     add("--python-env", type=path, metavar="DIR", help="use this environment, without installing")
     add("--cache", type=path, metavar="DIR", help="keep inputs here (target/workloads)")
     add("--logs", type=path, metavar="DIR", help="keep each run's output, events, load and figures")
+    add("--plot", type=path, metavar="FILE", help="draw the speed-ups as an .svg or .png file")
     args = parser.parse_args()
+    if args.plot and (args.plot.suffix not in (".svg", ".png") or not args.plot.parent.is_dir()):
+        parser.error("--plot needs the name of an .svg or .png file in an existing directory")
     if args.rounds is None:
         args.rounds = 1 if args.quick else 3
     if min(args.rounds, args.scale, args.cores) <= 0 or not 0 <= args.delay < 1000:
@@ -62,7 +65,8 @@ def set_up(args: argparse.Namespace, workloads: list[Workload], scratch: Path) -
         return {word for workload in workloads for word in workload.words(variable)}
 
     cache = args.cache or REPOSITORY / "target/workloads"
-    install.debian_packages(install.HARNESS_PACKAGES | needed("debian_packages"))
+    for_plot = {plot.DEBIAN_PACKAGE} if args.plot else set()
+    install.debian_packages(install.HARNESS_PACKAGES | needed("debian_packages") | for_plot)
     if not args.python_env:
         install.python_packages(cache / "python", needed("python_packages"))
     tools = install.Tools(
@@ -135,6 +139,8 @@ def main() -> int:
                     print(f"{workload.name:15} FAILED   {' '.join(str(error).split())}", flush=True)
     right = sum(row.verdict == "right" for row in rows)
     print(f"\nright results: {right} of {len(workloads)}", *table.summary(rows), sep="\n")
+    if args.plot and right:
+        plot.draw(rows, args.plot)
     return 0 if right == len(workloads) else 1
 
 
