@@ -14,6 +14,7 @@ pub(super) fn by_its_owner() {
     a_signal_is_never_lost(&Shell::new(&lab, "signal"), libc::SIGTERM);
     // Only the alarm of the program's own timer is raised again after a restore.
     a_signal_is_never_lost(&Shell::new(&lab, "alarm"), libc::SIGALRM);
+    a_connection_is_never_lost(&Shell::new(&lab, "listener"));
     a_job_waits_for_its_changed_input(&Shell::new(&lab, "changed"));
     an_array_is_suspended_and_cancelled(&Shell::new(&lab, "array"));
 }
@@ -102,6 +103,28 @@ fn a_signal_is_never_lost(shell: &Shell<'_>, number: i32) {
     attempt(shell, &format!("homing {} {id}", if is_sent { "resume" } else { "cancel" }));
     assert_eq!(shell.wait(&id), 128 + if is_sent { number } else { libc::SIGTERM });
     wait_until(shell.lab, "the checkpoint to be removed", || checkpoint_count(shell.lab) == 0);
+}
+
+/// Either the client finds no listener, or the job gets its message.
+fn a_connection_is_never_lost(shell: &Shell<'_>) {
+    let server = "import os, socket\nheap = os.urandom(90 << 20)\n\
+        listener = socket.create_server('\\0listener', family=socket.AF_UNIX)\n\
+        print(os.getpid(), file=open('server.pid', 'w'))\nexit(listener.accept()[0].recv(1)[0])";
+    shell.write("server.py", server);
+    let id = shell.submit("-- python3 server.py");
+    shell.pid("server");
+    let client = format!(
+        "import glob, os, socket\nprint('ready', flush=True)\n\
+         while not any(map(os.path.getsize, glob.glob('/var/lib/homing/jobs/{id}_0.0/checkpoint'))): pass\n\
+         client = socket.socket(socket.AF_UNIX)\nclient.connect('\\0listener')\nclient.send(b'*')"
+    );
+    shell.write("client.py", &client);
+    let sending = shell.start_as(User::Root, "python3 client.py");
+    sending.wait_for_output(wait_timeout(), |output| !output.is_empty()).unwrap();
+    attempt(shell, &format!("homing suspend {id}"));
+    let is_sent = sending.finish(wait_timeout()).unwrap().code == 0;
+    attempt(shell, &format!("homing {} {id}", if is_sent { "resume" } else { "cancel" }));
+    assert_eq!(shell.wait(&id), if is_sent { i32::from(b'*') } else { 143 });
 }
 
 fn a_job_waits_for_its_changed_input(shell: &Shell<'_>) {

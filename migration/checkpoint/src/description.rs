@@ -208,6 +208,9 @@ pub(crate) enum Object {
         address: SavedPath,
         /// The permissions of that path.
         mode: u32,
+        /// The group to which those apply, if it is known.
+        #[serde(default)]
+        group: Option<u32>,
     },
     /// `clear_refs` in `/proc` of a process of the tree, with the first and last byte of each of its write locks. The
     /// steps of `srun` use it. No other process can take these locks while the tree is saved.
@@ -313,6 +316,9 @@ pub(crate) struct TemporaryItem {
     pub(crate) path: SavedPath,
     /// The type and the permissions, as in `st_mode`.
     pub(crate) mode: u32,
+    /// The group to which the permissions apply, if it is known.
+    #[serde(default)]
+    pub(crate) group: Option<u32>,
     pub(crate) modified: (i64, i64),
     /// The path of an earlier item of which this one is a hard link.
     pub(crate) original: Option<SavedPath>,

@@ -14,6 +14,7 @@ mod content;
 pub mod description;
 pub mod file;
 mod fingerprint;
+mod group;
 pub mod keeper;
 pub mod link;
 pub mod restore;

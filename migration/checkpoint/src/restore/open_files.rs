@@ -1,11 +1,11 @@
 //! Creates the open file descriptions of a tree, and installs them in its processes.
 
 use std::collections::HashSet;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
 use machine::pid::LocalPid;
@@ -64,8 +64,8 @@ impl<'a> OpenFiles<'a> {
                 Object::Socket { pair, end } => pairs[pair][end].try_clone()?.into(),
                 Object::Event { count, is_semaphore } => create_event(count, is_semaphore)?,
                 Object::Signals(mask) => signal::signalfd(mask).map_err(io::Error::from)?,
-                Object::Listener { kind, ref address, mode } => {
-                    create_listener(kind, address.as_path(), mode)
+                Object::Listener { kind, ref address, mode, group } => {
+                    create_listener(kind, address.as_path(), mode, group)
                         .map_err(file_error("listen on", address))?
                 }
                 Object::ProcessLocks { pid, ref ranges } => {
@@ -173,7 +173,7 @@ fn create_socket_pair(saved: &SocketPair) -> io::Result<[File; 2]> {
     Ok(sockets)
 }
 
-fn create_listener(kind: u32, address: &Path, mode: u32) -> io::Result<OwnedFd> {
+fn create_listener(kind: u32, address: &Path, mode: u32, group: Option<u32>) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let new_socket = || net::socket_with(AddressFamily::UNIX, SocketType::from_raw(kind), flags, None);
     let socket = new_socket()?;
@@ -186,7 +186,7 @@ fn create_listener(kind: u32, address: &Path, mode: u32) -> io::Result<OwnedFd> 
             fs::remove_file(address)?;
         }
         net::bind(&socket, &unix)?;
-        fs::set_permissions(address, Permissions::from_mode(mode))?;
+        crate::group::set_with_mode(address, group, mode)?;
     }
     net::listen(&socket, libc::SOMAXCONN)?;
     Ok(socket)

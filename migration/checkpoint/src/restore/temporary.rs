@@ -5,19 +5,21 @@
 //! has created. Any other file, and one that has been changed since, is left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Component, Path};
+use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, mknodat, utimensat};
 use serde::{Deserialize, Serialize};
 
 use super::RestoreError;
 use super::files::file_error;
-use crate::description::{Description, SavedPath, TemporaryEntry, TemporaryItem};
+use crate::description::{Description, Origin, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::fingerprint::modified;
+use crate::group;
 
 /// The files that one user's restores have created in this boot.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -30,6 +32,7 @@ struct Journal {
 /// The extent of the temporary files in one checkpoint.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Snapshot {
+    boot_id: String,
     since_unix_ms: u64,
     unix_ms: u64,
     entries: BTreeSet<SavedPath>,
@@ -38,48 +41,61 @@ struct Snapshot {
 }
 
 pub(super) fn restore(tree: &Description) -> Result<(), RestoreError> {
-    // Another user can take the name. A single checkpoint needs no journal.
-    let file = open_journal().ok();
+    // `/dev/shm` may be missing or full. A single checkpoint needs no journal.
+    let file = open_journal(Path::new("/dev/shm")).ok();
     let mut bytes = Vec::new();
     file.iter().try_for_each(|mut file| file.read_to_end(&mut bytes).map(drop))?;
     let mut journal: Journal = rmp_serde::from_slice(&bytes).unwrap_or_default();
-    let restored = journal.restore(&tree.temporary, tree.origin.started_unix_ms, tree.origin.unix_ms);
+    let restored = journal.restore(&tree.temporary, &tree.origin);
     if let Some(file) = file {
         file.write_all_at(&rmp_serde::to_vec(&journal).map_err(io::Error::other)?, 0)?;
     }
     restored
 }
 
-fn open_journal() -> io::Result<File> {
-    let uid = rustix::process::geteuid().as_raw();
+/// Opens and locks the user's journal. Other users can take any name, so it has the first one that was free.
+fn open_journal(directory: &Path) -> io::Result<File> {
+    let prefix = format!("{JOURNAL_PREFIX}{}-", rustix::process::geteuid().as_raw());
+    let is_journal =
+        |metadata: &fs::Metadata| is_own(metadata) && metadata.is_file() && metadata.nlink() == 1;
+    let entries = fs::read_dir(directory)?.flatten();
+    let named = entries.filter(|entry| entry.file_name().as_bytes().starts_with(prefix.as_bytes()));
+    let existing = named.filter(|entry| entry.metadata().is_ok_and(|found| is_journal(&found)));
+    let candidates = (0_u32..).map(|number| directory.join(format!("{prefix}{number}")));
     let mut options = File::options();
     options.read(true).write(true).create(true).mode(0o600).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
-    let file = options.open(format!("/dev/shm/{JOURNAL_PREFIX}{uid}"))?;
-    let metadata = file.metadata()?;
-    if metadata.uid() != uid || metadata.nlink() != 1 || !metadata.is_file() {
-        return Err(io::ErrorKind::PermissionDenied.into());
+    for path in existing.map(|entry| entry.path()).min().into_iter().chain(candidates) {
+        let is_taken = || fs::symlink_metadata(&path).is_ok_and(|found| !is_journal(&found));
+        if is_taken() {
+            continue;
+        }
+        match options.open(&path) {
+            Ok(file) if is_journal(&file.metadata()?) => return file.lock().map(|()| file),
+            Err(error) if !is_taken() => return Err(error),
+            _ => {}
+        }
     }
-    file.lock().map(|()| file)
+    Err(io::ErrorKind::AlreadyExists.into())
+}
+
+fn is_own(metadata: &fs::Metadata) -> bool {
+    metadata.uid() == rustix::process::geteuid().as_raw()
 }
 
 impl Snapshot {
-    /// Returns whether the checkpoint has a file with this path and modification time, if that existed.
-    fn covers(&self, path: &Path, (modified_s, _): (i64, i64)) -> bool {
+    /// Returns whether the checkpoint has a file with this path and modification time, if that existed in this boot.
+    fn covers(&self, path: &Path, (modified_s, _): (i64, i64), boot_id: &str) -> bool {
         let is_below = |entries: &BTreeSet<SavedPath>| {
             path.ancestors().any(|path| entries.contains(&path.to_owned().into()))
         };
         !is_below(&self.omitted)
-            && (is_below(&self.entries) || modified_s >= (self.since_unix_ms / 1000).cast_signed())
+            && (is_below(&self.entries)
+                || boot_id == self.boot_id && modified_s >= (self.since_unix_ms / 1000).cast_signed())
     }
 }
 
 impl Journal {
-    fn restore(
-        &mut self,
-        entries: &[TemporaryEntry],
-        since_unix_ms: u64,
-        unix_ms: u64,
-    ) -> Result<(), RestoreError> {
+    fn restore(&mut self, entries: &[TemporaryEntry], origin: &Origin) -> Result<(), RestoreError> {
         let paths = |is_omitted| {
             entries
                 .iter()
@@ -87,8 +103,9 @@ impl Journal {
                 .map(|entry| entry.path.clone())
         };
         let snapshot = Snapshot {
-            since_unix_ms,
-            unix_ms,
+            boot_id: origin.boot_id.clone(),
+            since_unix_ms: origin.started_unix_ms,
+            unix_ms: origin.unix_ms,
             entries: paths(false).collect(),
             omitted: paths(true).collect(),
         };
@@ -96,7 +113,7 @@ impl Journal {
         if !self.snapshots.contains(&snapshot) {
             self.snapshots.push(snapshot);
         }
-        let mut restore = |entry: &TemporaryEntry| self.restore_entry(entry, unix_ms);
+        let mut restore = |entry: &TemporaryEntry| self.restore_entry(entry, origin);
         entries.iter().try_for_each(|entry| {
             restore(entry).map_err(file_error("restore the temporary file", &entry.path))
         })
@@ -108,7 +125,10 @@ impl Journal {
             entries.iter().flat_map(|entry| entry.items.iter().map(|item| (entry.path_of(&item.path), item)));
         let saved: BTreeMap<SavedPath, &TemporaryItem> = items.collect();
         let is_removed = |path: &SavedPath, (unix_ms, time): (u64, (i64, i64))| {
-            let is_candidate = unix_ms < snapshot.unix_ms && snapshot.covers(path.as_path(), time);
+            let is_older = |other: &Snapshot| {
+                other.unix_ms == unix_ms && snapshot.covers(path.as_path(), time, &other.boot_id)
+            };
+            let is_candidate = unix_ms < snapshot.unix_ms && self.snapshots.iter().any(is_older);
             match (fs::symlink_metadata(path.as_path()).ok().filter(|_| is_candidate), saved.get(path)) {
                 (Some(found), item) if found.is_dir() => {
                     item.is_none() && fs::remove_dir(path.as_path()).is_ok()
@@ -130,13 +150,19 @@ impl Journal {
         }
     }
 
-    fn restore_entry(&mut self, entry: &TemporaryEntry, unix_ms: u64) -> io::Result<()> {
+    fn restore_entry(&mut self, entry: &TemporaryEntry, origin: &Origin) -> io::Result<()> {
+        let (unix_ms, foreign) = (origin.unix_ms, || io::Error::other("it now belongs to another user"));
+        // A login or another job may have created the directory again, as with `mkdir -p /tmp/$USER`.
+        let is_new_directory = |found: &fs::Metadata| {
+            let saved_at = UNIX_EPOCH + Duration::from_millis(unix_ms);
+            found.is_dir() && !entry.items.is_empty() && found.created().is_ok_and(|birth| birth > saved_at)
+        };
         match fs::symlink_metadata(entry.path.as_path()) {
-            Ok(found) if found.uid() != rustix::process::geteuid().as_raw() => {
-                return Err(io::Error::other("it now belongs to another user"));
-            }
+            Ok(found) if !is_own(&found) => return Err(foreign()),
             // It has survived the reboot.
-            Ok(_) if !self.created.contains_key(&entry.path) => return Ok(()),
+            Ok(found) if !self.created.contains_key(&entry.path) && !is_new_directory(&found) => {
+                return Ok(());
+            }
             _ if entry.items.is_empty() => {
                 let why = "it is gone, and was too large to be saved; put it back, or an empty file if the program does not need it";
                 return Err(io::Error::other(why));
@@ -147,10 +173,9 @@ impl Journal {
         for item in &entry.items {
             let path = entry.path_of(&item.path);
             let is_deleted = self.created.get(&path).is_some_and(|(creator, _)| *creator != unix_ms)
-                || self
-                    .snapshots
-                    .iter()
-                    .any(|other| other.unix_ms > unix_ms && other.covers(path.as_path(), item.modified));
+                || self.snapshots.iter().any(|other| {
+                    other.unix_ms > unix_ms && other.covers(path.as_path(), item.modified, &origin.boot_id)
+                });
             if is_deleted
                 || !item.path.as_path().components().all(|part| matches!(part, Component::Normal(_)))
             {
@@ -160,6 +185,9 @@ impl Journal {
                 Err(error)
                     if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) =>
                 {
+                    if fs::symlink_metadata(path.as_path()).is_ok_and(|found| !is_own(&found)) {
+                        return Err(foreign());
+                    }
                     continue;
                 }
                 created => created?,
@@ -204,7 +232,7 @@ impl TemporaryItem {
 
     fn restore_attributes(&self, path: &Path) -> io::Result<()> {
         if FileType::from_raw_mode(self.mode) != FileType::Symlink {
-            fs::set_permissions(path, Permissions::from_mode(self.mode & 0o1777))?;
+            group::set_with_mode(path, self.group, self.mode & 0o1777)?;
         }
         let time = Timespec { tv_sec: self.modified.0, tv_nsec: self.modified.1 };
         Ok(utimensat(
@@ -229,13 +257,59 @@ mod tests {
     fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
         let item = |path: PathBuf, mode, second: i64| {
             let content = second.to_string().into_bytes();
-            TemporaryItem { path: path.into(), mode, modified: (second, 0), original: None, content }
+            TemporaryItem {
+                path: path.into(),
+                mode,
+                group: None,
+                modified: (second, 0),
+                original: None,
+                content,
+            }
         };
         let files = files
             .iter()
             .map(|(name, second)| item(Path::new("work").join(name), libc::S_IFREG | 0o600, *second));
         let items = [item("work".into(), libc::S_IFDIR | 0o700, 1)].into_iter().chain(files).collect();
         [TemporaryEntry { path: root.join("work").into(), items }]
+    }
+
+    fn saved_at(unix_ms: u64) -> Origin {
+        Origin { started_unix_ms: 1000, unix_ms, ..Origin::default() }
+    }
+
+    #[test]
+    fn a_directory_is_filled_only_if_it_has_been_created_again() {
+        let later = machine::clock::unix_ms() + 1_000_000;
+        for (unix_ms, expected) in [(3000, &["file 2"][..]), (later, &[])] {
+            // Not every file system has birth times.
+            let root = tempfile::tempdir_in("/dev/shm").unwrap();
+            fs::create_dir(root.path().join("work")).unwrap();
+            Journal::default().restore(&work(root.path(), &[("file", 2)]), &saved_at(unix_ms)).unwrap();
+            assert_eq!(listing(root.path()), expected);
+        }
+    }
+
+    #[test]
+    fn a_checkpoint_of_another_boot_deletes_nothing() {
+        for order in [[0, 1], [1, 0]] {
+            let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
+            let other = Origin { boot_id: "other".into(), ..saved_at(6000) };
+            let checkpoints = [(&work(root.path(), &[("file", 2)])[..], saved_at(3000)), (&[], other)];
+            for (entries, origin) in order.map(|index| &checkpoints[index]) {
+                journal.restore(entries, origin).unwrap();
+            }
+            assert_eq!(listing(root.path()), ["file 2"], "{order:?}");
+        }
+    }
+
+    #[test]
+    fn the_journal_is_found_again_beside_a_name_that_was_taken() {
+        let root = tempfile::tempdir().unwrap();
+        let taken = root.path().join(format!("{JOURNAL_PREFIX}{}-0", rustix::process::geteuid().as_raw()));
+        symlink("elsewhere", &taken).unwrap();
+        open_journal(root.path()).unwrap().write_all(b"kept").unwrap();
+        fs::remove_file(taken).unwrap();
+        assert_eq!(io::read_to_string(open_journal(root.path()).unwrap()).unwrap(), "kept");
     }
 
     fn listing(root: &Path) -> Vec<String> {
@@ -256,7 +330,7 @@ mod tests {
                 (work(root.path(), &[("changed", 5), ("new", 5), ("same", 2)]), 6000),
             ];
             for (entries, unix_ms) in order.map(|index| &checkpoints[index]) {
-                journal.restore(entries, 1000, *unix_ms).unwrap();
+                journal.restore(entries, &saved_at(*unix_ms)).unwrap();
             }
             assert_eq!(listing(root.path()), ["changed 5", "new 5", "same 2"], "{order:?}");
         }
@@ -265,10 +339,10 @@ mod tests {
     #[test]
     fn what_a_restored_program_has_done_since_is_kept() {
         let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
-        journal.restore(&work(root.path(), &[("changed", 2), ("deleted", 2)]), 1000, 3000).unwrap();
+        journal.restore(&work(root.path(), &[("changed", 2), ("deleted", 2)]), &saved_at(3000)).unwrap();
         fs::write(root.path().join("work/changed"), "since").unwrap();
         fs::remove_file(root.path().join("work/deleted")).unwrap();
-        journal.restore(&work(root.path(), &[("changed", 2), ("deleted", 2)]), 1000, 6000).unwrap();
+        journal.restore(&work(root.path(), &[("changed", 2), ("deleted", 2)]), &saved_at(6000)).unwrap();
         assert_eq!(listing(root.path()), ["changed since"]);
     }
 }

@@ -21,7 +21,9 @@ use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, tee};
 use super::SaveError;
 use super::descriptors::Opened;
 use super::outsiders::Outsiders;
-use crate::description::{EpollEntry, Object, Pipe, SavedPath, SocketEnd, SocketPair};
+use super::tree::FrozenTree;
+use crate::description::{Description, EpollEntry, Object, Pipe, SavedPath, SocketEnd, SocketPair};
+use crate::group;
 
 /// The pipes and socket pairs that have been saved so far.
 #[derive(Debug)]
@@ -134,10 +136,13 @@ impl<'a> Channels<'a> {
         }
         let is_abstract = address.as_path().as_os_str().as_bytes().starts_with(&[0]);
         let file = std::fs::metadata(address.as_path()).ok().filter(|file| file.file_type().is_socket());
-        let mode = file.filter(|_| address.as_path().is_absolute()).map(|file| file.mode() & 0o777);
-        let mode =
-            mode.or(is_abstract.then_some(0)).ok_or_else(|| obstacle(", a path that is relative or gone"))?;
-        Ok(Object::Listener { kind: sockopt::socket_type(own)?.as_raw(), address, mode })
+        let file = file.filter(|_| address.as_path().is_absolute());
+        let group = file.as_ref().and_then(|file| group::of_file(address.as_path(), file));
+        let mode = file
+            .map(|file| file.mode() & 0o777)
+            .or(is_abstract.then_some(0))
+            .ok_or_else(|| obstacle(", a path that is relative or gone"))?;
+        Ok(Object::Listener { kind: sockopt::socket_type(own)?.as_raw(), address, mode, group })
     }
 
     fn save_socket_end(&self, end: &Opened) -> Result<SocketEnd, SaveError> {
@@ -169,6 +174,34 @@ impl<'a> Channels<'a> {
             send_buffer_bytes: sockopt::socket_send_buffer_size(&own)?,
         })
     }
+}
+
+/// Returns the name of a listening socket or FIFO at which input has arrived since a frozen tree was described.
+pub(super) fn find_new_input<'a>(
+    tree: &FrozenTree,
+    description: &'a Description,
+) -> Result<Option<&'a SavedPath>, SaveError> {
+    let frozen =
+        tree.members.iter().zip(&description.processes).filter(|(one, _)| tree.frozen.contains_key(&one.pid));
+    for (member, process) in frozen {
+        for descriptor in process.running().iter().flat_map(|running| &running.descriptors) {
+            let own = || pidfd::duplicate_fd(member.pid, descriptor.number.cast_signed());
+            let open = &description.open_files[descriptor.open_file];
+            match open.object {
+                Object::Listener { ref address, .. } if !events(&own()?).is_empty() => {
+                    return Ok(Some(address));
+                }
+                Object::Pipe(index) if open.flags & libc::O_ACCMODE != libc::O_WRONLY => {
+                    let Pipe { path: Some(path), content, .. } = &description.pipes[index] else { continue };
+                    if to_usize(rustix::io::ioctl_fionread(own()?)?) != content.len() {
+                        return Ok(Some(path));
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(None)
 }
 
 pub(super) fn save_event(opened: &Opened, outsiders: &Outsiders) -> Result<Object, SaveError> {

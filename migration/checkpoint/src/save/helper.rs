@@ -24,7 +24,7 @@ use rustix::thread::CapabilitySet;
 use super::inspect::{Inspection, inspect};
 use super::temporary::Candidates;
 use super::tree::{self, FrozenTree};
-use super::{Order, Proceed, Report, SaveError, Summary, disks};
+use super::{Order, Proceed, Report, SaveError, Summary, channels, disks};
 use crate::content::{self, BLOCK_BYTES, ContentIndex};
 use crate::description::Object;
 use crate::file::{self, CONTENT_OFFSET};
@@ -131,6 +131,9 @@ fn commit(
     outputs.iter().chain([file]).try_for_each(File::sync_all).map_err(SaveError::Write)?;
     if tree.has_new_signal() {
         return Err(SaveError::Refused("it has received a signal while it was being saved".into()));
+    }
+    if let Some(name) = channels::find_new_input(tree, &description)? {
+        return Err(SaveError::Refused(format!("another program has used {name} while it was being saved")));
     }
     let is_replaced =
         |number| description.open_files.iter().any(|open| open.object == Object::Stream(number));

@@ -16,7 +16,7 @@ use rustix::fs::FileType;
 
 use crate::description::{TemporaryEntry, TemporaryItem};
 use crate::restore::JOURNAL_PREFIX;
-use crate::{file, fingerprint};
+use crate::{file, fingerprint, group};
 
 /// The entries that may be a tree's, and whether each has been seen.
 #[derive(Debug)]
@@ -100,7 +100,7 @@ fn has_changed_since(path: &Path, since_unix_ms: u64) -> bool {
     let mut remaining = vec![path.to_owned()];
     let mut visited = std::iter::from_fn(|| {
         let path = remaining.pop()?;
-        let metadata = fs::symlink_metadata(&path).ok();
+        let metadata = fs::symlink_metadata(&path).ok().filter(is_own);
         if metadata.as_ref().is_some_and(fs::Metadata::is_dir) {
             remaining.extend(
                 fs::read_dir(path)
@@ -116,6 +116,11 @@ fn has_changed_since(path: &Path, since_unix_ms: u64) -> bool {
     visited.by_ref().take(LISTED_ENTRIES_MAX).flatten().any(|metadata| metadata.ctime() >= since_s)
 }
 
+/// Other users can put files into a directory of this one, and must not decide what is saved.
+fn is_own(metadata: &fs::Metadata) -> bool {
+    metadata.uid() == rustix::process::geteuid().as_raw()
+}
+
 /// The size and number of the files that may still be saved.
 #[derive(Clone, Copy)]
 struct Budget {
@@ -123,7 +128,7 @@ struct Budget {
     items: usize,
 }
 
-/// Reads an entry and all below it, except sockets and checkpoints. Fails if that exceeds the budget.
+/// Reads an entry and all below it, except sockets, checkpoints and the files of other users. Fails if that exceeds the budget.
 fn read_items(directory: &Path, name: PathBuf, budget: &mut Budget) -> io::Result<Vec<TemporaryItem>> {
     let (mut items, mut remaining, mut paths_by_inode) = (Vec::new(), vec![name], HashMap::new());
     while let Some(relative) = remaining.pop() {
@@ -132,6 +137,9 @@ fn read_items(directory: &Path, name: PathBuf, budget: &mut Budget) -> io::Resul
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             metadata => metadata?,
         };
+        if !is_own(&metadata) {
+            continue;
+        }
         let first_path =
             paths_by_inode.entry((metadata.dev(), metadata.ino())).or_insert_with(|| relative.clone());
         let original = (metadata.is_file() && *first_path != relative).then(|| first_path.clone().into());
@@ -139,8 +147,11 @@ fn read_items(directory: &Path, name: PathBuf, budget: &mut Budget) -> io::Resul
             FileType::RegularFile if original.is_some() => {}
             FileType::Directory => {
                 for entry in fs::read_dir(&path)? {
-                    budget.items = budget.items.checked_sub(1).ok_or(io::ErrorKind::FileTooLarge)?;
-                    remaining.push(relative.join(entry?.file_name()));
+                    let entry = entry?;
+                    if entry.metadata().ok().is_none_or(|found| is_own(&found)) {
+                        budget.items = budget.items.checked_sub(1).ok_or(io::ErrorKind::FileTooLarge)?;
+                        remaining.push(relative.join(entry.file_name()));
+                    }
                 }
             }
             FileType::RegularFile => {
@@ -161,6 +172,7 @@ fn read_items(directory: &Path, name: PathBuf, budget: &mut Budget) -> io::Resul
         items.push(TemporaryItem {
             path: relative.into(),
             mode: metadata.mode(),
+            group: group::of_file(&path, &metadata),
             modified,
             original,
             content,
@@ -196,5 +208,17 @@ mod tests {
         assert_eq!(saved.path.as_path(), named.path());
         assert_eq!(saved.items.last().unwrap().content, b"so far");
         assert!(has_changed_since(other.path(), 0) && !has_changed_since(other.path(), u64::MAX / 2));
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn the_files_of_other_users_are_not_saved() {
+        let shared = tempfile::tempdir().unwrap();
+        let foreign = File::create(shared.path().join("foreign")).unwrap();
+        foreign.set_len(2 * SAVED_BYTES_MAX).unwrap();
+        std::os::unix::fs::fchown(&foreign, Some(65534), None).unwrap();
+        let (parent, name) = (shared.path().parent().unwrap(), shared.path().file_name().unwrap());
+        let items = read_items(parent, name.into(), &mut Budget { bytes: 0, items: 0 }).unwrap();
+        assert_eq!(items.len(), 1);
     }
 }

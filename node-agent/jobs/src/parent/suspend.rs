@@ -57,6 +57,8 @@ impl Suspender {
     fn save(&self, program: LocalPid, cause: SuspendCause) -> Result<(), SuspendError> {
         let refused = |error: io::Error| SuspendError::Refused(format!("its home cannot save it: {error}"));
         let file = self.record.create_checkpoint(self.launch.owner.uid).map_err(refused)?;
+        // A signal that arrives during the commit is lost, so nothing slow is left for it.
+        self.record.sync_launch().map_err(refused)?;
         let (link, helper) = self.start_helper().map_err(refused)?;
         let job = JobScope {
             parent: LocalPid::own(),
@@ -121,7 +123,6 @@ impl Destination for RecordFile<'_> {
     }
 
     fn commit(&mut self) -> io::Result<()> {
-        self.suspender.record.sync_launch()?;
         self.is_committed = true;
         Ok(())
     }
