@@ -13,8 +13,9 @@ pub(super) fn a_cluster_is_restored_after_the_loss_of_its_servers(backend: Backe
     let session = UserSession::in_lab(lab);
     let (lab, root) = (&session.lab, session.for_user(User::Root));
     let on_n4 = |line: &str| lab.node(4).homing(&line.split(' ').collect::<Vec<_>>()).unwrap();
-    let running =
-        session.submit("--home n4 -- sh -c 'until [ -e /tmp/stop ]; do sleep 0.1; done; echo survived'");
+    let until_stopped = "sh -c 'until [ -e /tmp/stop ]; do sleep 0.1; done; echo survived'";
+    let running = session.submit(&format!("--home n4 -- {until_stopped}"));
+    let started_later = session.submit(&format!("--home n4 --cpus 0 --hold -- {until_stopped}"));
     let waiting = session.submit(&format!("--home n4 --after {running} -- echo once"));
     wait_for("the first job", || session.job_json(&running)["pid"].is_u64());
 
@@ -22,8 +23,11 @@ pub(super) fn a_cluster_is_restored_after_the_loss_of_its_servers(backend: Backe
     assert_eq!(on_n4("backup create /tmp/backup").code, 6);
     assert!(root.homing_fails(1, "backup create /var/lib/homing/node.json").contains("is not a backup"));
     root.homing_ok("backup create /tmp/backup");
-    let later = session.submit("--home n4 -- true");
-    assert_eq!(session.wait(&later), 0);
+    let later = session.submit(&format!("--home n4 --cpus 0 -- {until_stopped}"));
+    session.homing_ok(&format!("resume {started_later}"));
+    for job in [&later, &started_later] {
+        wait_for("the later jobs", || session.job_json(job)["pid"].is_u64());
+    }
 
     assert!(root.homing_fails(6, "backup restore /tmp/backup").contains("agent is running"));
     stop_agent(lab, 1);
@@ -37,6 +41,11 @@ pub(super) fn a_cluster_is_restored_after_the_loss_of_its_servers(backend: Backe
 
     wait_for("n4 to follow the restored server", || on_n4(&format!("jobs {later}")).code == 3);
     assert!(!root.homing_ok("nodes").contains("n2"));
+    for job in [&later, &started_later] {
+        wait_for("the warning", || {
+            root.homing_ok("events").contains(&format!("job {job} still runs as n4/"))
+        });
+    }
     lab.node(4).run(&["touch", "/tmp/stop"]).unwrap();
     assert_eq!(
         (session.wait(&running), session.homing_ok(&format!("logs {running}"))),

@@ -76,6 +76,9 @@ fn runs_and_jobs_report_their_work_away() {
     let id = shell.submit("-- python3 work.py job");
     ["run", "job"].into_iter().for_each(|name| shell.migrate(shell.pid(name), "n2"));
     wait_until(&lab, "the job to be sampled", || job(&lab, &id)["cpu_time_ms"].is_u64());
+    wait_until(&lab, "the gain so far", || {
+        lineage(&lab, shell.pid("run")).is_some_and(|entry| entry["run"]["gain_percent"].is_u64())
+    });
     shell.write("go", "");
     let finished = running.finish(wait_timeout()).unwrap();
     let text = String::from_utf8_lossy(&finished.stderr);

@@ -128,6 +128,7 @@ impl NodeDirs {
             self.raft_log_file(),
             self.role_file(),
             self.events_file(),
+            self.exported_state_file(),
         ];
         let removed = files.into_iter().map(|path| (fs::remove_file(&path), path));
         let dirs = [self.identity_dir(), self.ca_dir()];

@@ -100,6 +100,8 @@ pub(super) enum Event {
     GuestTimesFetched { run: EndedRun, times: GuestTimes, reply: ReplySender },
     /// An HTTP client has asked for the metrics.
     MetricsRequested { reply: oneshot::Sender<super::metrics::MetricsInput> },
+    /// A task runs at this home, although a restored queue does not list it as running.
+    UnlistedTaskRuns { label: String, pid: u32 },
     /// A user's request has succeeded. `action` is a phrase that follows the user's name.
     ActionDone { uid: u32, action: String },
     /// The agent must shut down.

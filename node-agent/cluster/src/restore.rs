@@ -34,12 +34,14 @@ impl RestoredState {
         state.membership.is_server(server).then_some(())?;
         let others = state.membership.servers().filter(|(id, _)| *id != server);
         let others: Vec<(NodeId, String)> = others.map(|(id, node)| (id, node.name.clone())).collect();
+        // The removals can add the hooks of lost jobs.
+        state.queue.skip_job_numbers();
         for (id, _) in &others {
             let command = Command::Membership(membership::Command::Remove { id: *id });
             let proposal = Proposal { request: ProposalId::new(state.applied()), command };
             state.apply(state.applied() + 1, proposal).ok()?;
         }
-        let held_jobs = state.queue.resume_after_gap();
+        let held_jobs = state.queue.hold_startable_jobs();
         state.set_applied_index((state.applied() + 1).max(now_unix_ms.saturating_mul(ENTRIES_PER_MS_MAX)));
         let removed_servers = others.into_iter().map(|(_, name)| name).collect();
         Some(RestoredState { state, server, term: now_unix_ms / 1000, removed_servers, held_jobs })

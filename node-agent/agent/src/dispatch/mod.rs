@@ -182,6 +182,12 @@ impl Agent {
             Event::TaskEnding(report) => {
                 self.with_jobs(|jobs, context| jobs.on_task_ending(context, *report))
             }
+            Event::UnlistedTaskRuns { label, pid } => {
+                let home = &self.node.me.name;
+                let text =
+                    format!("job {label} still runs as {home}/{pid}, which the restored queue does not know");
+                self.log_events([(EventLevel::Warning, EventSubject::process(home, pid), text)]);
+            }
             Event::ActionDone { uid, action } => {
                 let subject = EventSubject::node(&self.node.me.name).with_user(Some(uid));
                 self.log_events([(EventLevel::Info, subject, format!("{} {action}", user_name(uid)))]);

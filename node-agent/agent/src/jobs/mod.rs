@@ -41,6 +41,7 @@ use crate::{AgentOptions, Event};
 use freshness::ReplicaFreshness;
 use memory_limit::MemoryEnforcer;
 use meters::AttemptMeters;
+use stale_records::StaleRecords;
 pub(super) use usage::JobUsage;
 
 mod audit;
@@ -63,6 +64,7 @@ mod rows;
 mod runs;
 mod settings;
 mod signals;
+mod stale_records;
 mod suspension;
 mod usage;
 mod waiting;
@@ -103,6 +105,7 @@ pub(super) struct Jobs {
     meters: AttemptMeters,
     memory_enforcer: MemoryEnforcer,
     disk_quota: Arc<Mutex<DiskQuota>>,
+    stale_records: StaleRecords,
 }
 
 /// The job manager's read-only view of the rest of the agent.
@@ -199,6 +202,7 @@ impl Jobs {
             meters: AttemptMeters::load(options.dirs.run_dir.join("job-usage")),
             memory_enforcer: MemoryEnforcer::default(),
             disk_quota: Arc::new(Mutex::new(DiskQuota::new(options.dirs.jobs_dir()))),
+            stale_records: StaleRecords::default(),
         }
     }
 
@@ -279,8 +283,9 @@ impl Jobs {
         self.enforce_disk_quota(turn == 0);
         if turn == 0 {
             losses::remove_stale(&self.options.dirs.wardens_dir());
-            self.delete_stale_records();
         }
+        let (dir, state) = (self.records_dir.clone(), self.cluster_state());
+        self.stale_records.check(turn == 0, dir, state, self.events.clone());
     }
 
     /// Checks the records of tasks that are expected to be running, in one blocking task, and sends an event for each
@@ -408,21 +413,6 @@ impl Jobs {
         let Ok(mut quota) = Arc::clone(&self.disk_quota).try_lock_owned() else { return };
         let cluster_state = self.cluster_state();
         tokio::task::spawn_blocking(move || quota.enforce(&cluster_state.queue, must_scan));
-    }
-
-    /// Deletes the records of jobs that have been dropped from the queue.
-    fn delete_stale_records(&self) {
-        let (dir, cluster_state) = (self.records_dir.clone(), self.cluster_state());
-        tokio::task::spawn_blocking(move || {
-            let is_stale = |(task, _): &(TaskId, TaskRecord)| {
-                cluster_state.queue.job(task.job).is_none() && cluster_state.queue.was_job_id_issued(task.job)
-            };
-            for (_, record) in TaskRecord::list(&dir).into_iter().filter(is_stale) {
-                if let Err(error) = record.remove() {
-                    tracing::warn!("cannot delete the task record {}: {error}", record.dir().display());
-                }
-            }
-        });
     }
 }
 

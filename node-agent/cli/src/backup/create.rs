@@ -13,7 +13,7 @@ use protocol::api::{Request, Response};
 use serde::Serialize;
 
 use super::file::{self, Header};
-use super::{lock_state_dir, node_paths, require_root, state_dir_failure};
+use super::{lock_state_dir, missing_ca_key, node_paths, require_root, state_dir_failure};
 use crate::args::CommonArgs;
 use crate::new_file::{FileKind, NewFile};
 use crate::output::{print_status, print_versioned, warn};
@@ -25,6 +25,8 @@ use crate::table::{format_bytes, format_count};
 struct BackupJson {
     /// The size of the file.
     bytes: u64,
+    /// The last entry of the Raft log that it includes. Of two backups, the one with the higher number is later.
+    entry: u64,
     /// Number of members.
     nodes: usize,
     /// Number of jobs, including finished ones.
@@ -47,6 +49,13 @@ pub(crate) async fn create(common: &CommonArgs, path: &Path, json: bool) -> Resu
     let state = fs::read(dirs.exported_state_file()).map_err(failed)?;
     fs::remove_file(dirs.exported_state_file()).map_err(failed)?;
     let header = Header { created_unix_ms: unix_ms(), index, files: read_node_files(&dirs).map_err(failed)? };
+    if let Some(warning) = missing_ca_key(&header, &dirs) {
+        let warning = warning.with_advice("make the backup on the node that has created the cluster");
+        if has_quorum {
+            return Err(Failure { code: ExitCode::Refused, what, ..warning });
+        }
+        warn(common, &warning);
+    }
     let bytes = file::encode(&header, &state).or_fail(&what)?;
     let (_, state) = file::decode(&bytes).or_fail(&what)?;
     new.file
@@ -60,7 +69,7 @@ pub(crate) async fn create(common: &CommonArgs, path: &Path, json: bool) -> Resu
         warn(common, &Failure::new(ExitCode::Done, "the backup may lack the latest changes", why));
     }
     let (nodes, jobs) = (state.membership.nodes().len(), state.queue.jobs().count());
-    let summary = BackupJson { bytes: bytes.len() as u64, nodes, jobs, has_quorum };
+    let summary = BackupJson { bytes: bytes.len() as u64, entry: index, nodes, jobs, has_quorum };
     if json {
         return print_versioned(&summary);
     }
@@ -69,7 +78,10 @@ pub(crate) async fn create(common: &CommonArgs, path: &Path, json: bool) -> Resu
     let size = format_bytes(summary.bytes);
     print_status(
         common,
-        &format!("saved {nodes}, {jobs} and this server's keys: {size} in {}", path.display()),
+        &format!(
+            "saved {nodes}, {jobs} and this server's keys, up to log entry {index}: {size} in {}",
+            path.display()
+        ),
     );
     Ok(())
 }

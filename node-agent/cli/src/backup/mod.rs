@@ -20,6 +20,14 @@ fn node_paths(dirs: &NodeDirs) -> [PathBuf; 5] {
     [dirs.identity_dir(), dirs.ca_dir(), dirs.members_file(), dirs.role_file(), dirs.node_file()]
 }
 
+/// Returns a warning if a backup cannot admit nodes after its restore.
+fn missing_ca_key(header: &file::Header, dirs: &NodeDirs) -> Option<Failure> {
+    let has_key = header.files.keys().any(|name| dirs.state_dir.join(name).starts_with(dirs.ca_dir()));
+    let why =
+        "this server has no copy of the CA key, without which no node can join and no certificate be renewed";
+    (!has_key).then(|| Failure::new(ExitCode::Done, "the backup is incomplete", why))
+}
+
 /// Locks the state directory against other `backup` commands.
 fn lock_state_dir(dirs: &NodeDirs, what: &str) -> Result<File, Failure> {
     let locked = File::open(&dirs.state_dir).and_then(|dir| dir.lock().map(|()| dir));

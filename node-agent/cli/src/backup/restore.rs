@@ -22,10 +22,10 @@ use transport::identity::{CertificateAuthority, NodeIdentity};
 use transport::version::Versions;
 
 use super::file::{self, Header};
-use super::{lock_state_dir, node_paths, require_root, state_dir_failure};
+use super::{lock_state_dir, missing_ca_key, node_paths, require_root, state_dir_failure};
 use crate::args::CommonArgs;
 use crate::new_file::open_regular;
-use crate::output::{print_status, print_versioned};
+use crate::output::{print_status, print_versioned, warn};
 use crate::table::format_duration;
 
 /// Printed by `homing backup restore`.
@@ -76,6 +76,11 @@ pub(crate) async fn restore(common: &CommonArgs, path: &Path, json: bool) -> Res
         held_jobs: &restored.held_jobs,
         replaced_dir: replaced_dir.map(|dir| dir.display().to_string()),
     };
+    if let Some(warning) = missing_ca_key(&header, &dirs) {
+        let advice =
+            format!("copy {} from the node that has it before you start the agent", dirs.ca_dir().display());
+        warn(common, &warning.with_advice(advice));
+    }
     describe(&summary).iter().for_each(|line| print_status(common, line));
     if json { print_versioned(&summary) } else { Ok(()) }
 }
@@ -164,9 +169,11 @@ fn describe(summary: &RestoredJson<'_>) -> Vec<String> {
     if !held_jobs.is_empty() {
         let more = if held_jobs.len() > LISTED_JOBS_MAX { " ... (see `homing jobs`)" } else { "" };
         let ids = held_jobs.iter().take(LISTED_JOBS_MAX).join(" ");
-        lines.push(format!(
-            "held the jobs that may have run since; to let them run: homing resume {ids}{more}"
-        ));
+        lines.push(format!("held the jobs that may have run since: {ids}{more}"));
+        lines.push(
+            "`homing events` will name those that still run; check the others, then `homing resume` them"
+                .to_owned(),
+        );
     }
     lines.extend(replaced_dir.iter().map(|dir| format!("the replaced files, with their keys, are in {dir}")));
     lines.push(

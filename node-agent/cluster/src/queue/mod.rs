@@ -217,15 +217,21 @@ impl Queue {
         self.format = self.format.max(format);
     }
 
-    /// Prepares a restored queue, which does not know what has happened since its backup. Skips the job numbers that may
-    /// have been used, and holds the jobs that could start a task. Returns those that were not held before.
-    pub(crate) fn resume_after_gap(&mut self) -> Vec<u64> {
+    /// Skips the job numbers that may have been used since this queue's backup.
+    pub(crate) fn skip_job_numbers(&mut self) {
         self.last_job_id = (self.last_job_id / SKIPPED_JOB_NUMBERS_MIN + 2) * SKIPPED_JOB_NUMBERS_MIN;
+    }
+
+    /// Holds the jobs that could start a task, and returns those that were not held before.
+    pub(crate) fn hold_startable_jobs(&mut self) -> Vec<u64> {
         // A home may give back a claim whose start it has not reported.
-        let is_unstarted = |task: &Task| matches!(task.state, TaskState::Running { pid: None, .. });
+        let may_wait_again = |task: &Task| match task.state {
+            TaskState::Running { pid, .. } => pid.is_none() || task.marks.is_requeue_requested,
+            _ => false,
+        };
         let may_start = |job: &&Arc<Job>| {
             let may_retry = job.spec.retries > 0 || job.spec.restart == Restart::Always;
-            !job.held && (job.waiting_count() > 0 || may_retry || job.tasks.values().any(is_unstarted))
+            !job.held && (job.waiting_count() > 0 || may_retry || job.tasks.values().any(may_wait_again))
         };
         let ids: Vec<u64> = self.unfinished_jobs().filter(may_start).map(|job| job.id).collect();
         for id in &ids {
