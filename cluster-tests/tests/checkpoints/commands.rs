@@ -68,6 +68,7 @@ pub(super) fn restores() {
     a_restored_program_is_a_run(&Shell::new(&lab, "run"));
     timers_continue(&Shell::new(&lab, "timers"));
     a_sleep_continues(&Shell::new(&lab, "sleep"));
+    a_cleaned_temporary_directory_returns(&Shell::new(&lab, "cleaned"));
 }
 
 /// The program is restored with its own PIDs, then in a PID namespace, and then from a checkpoint of that.
@@ -140,6 +141,17 @@ fn timers_continue(shell: &Shell<'_>) {
         assert_ne!(attempt(shell, &format!("homing checkpoint {} never", waiting.pid())).code, 0);
         waiting.has_exited().unwrap()
     });
+}
+
+fn a_cleaned_temporary_directory_returns(shell: &Shell<'_>) {
+    let original =
+        shell.start("sh -c 'mkdir /tmp/own; echo kept >/tmp/own/part; idle waiting 1; cat /tmp/own/part'");
+    shell.pid("waiting");
+    shell.run("touch /tmp/unrelated");
+    stop(shell, original, "saved");
+    shell.run("rm -r /tmp/own /tmp/unrelated");
+    assert_eq!(shell.finish(restore(shell, "saved")), "kept");
+    shell.run("test ! -e /tmp/unrelated");
 }
 
 /// A call that started again would have its own number instead of that of `restart_syscall`.

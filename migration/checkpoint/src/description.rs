@@ -9,6 +9,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use machine::pid::HomePid;
+use machine::procfs;
 use migration::cpu::CpuFeatures;
 use migration::travel::image::ProcessImage;
 use migration::vdso;
@@ -58,6 +59,9 @@ pub struct Origin {
     /// When the program was first started, before any restore.
     pub started_unix_ms: u64,
     pub(crate) boot_id: String,
+    /// The start time of the node's init, if it is known. A container keeps its boot ID when it reboots.
+    #[serde(default)]
+    pub(crate) init_start_ticks: Option<u64>,
     /// The PID and start time of the first process, as its node saw them.
     pub(crate) program: (u32, u64),
 }
@@ -308,6 +312,9 @@ pub(crate) struct TemporaryEntry {
     pub(crate) path: SavedPath,
     /// The entry itself and all below it, parents first. Empty if that was too much.
     pub(crate) items: Vec<TemporaryItem>,
+    /// Whether the tree has its path, so that it is not just something that has changed meanwhile.
+    #[serde(default)]
+    pub(crate) is_named: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -346,6 +353,18 @@ pub(crate) enum AreaOwner {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SavedPath(#[serde(with = "transport::wire::bytes")] Vec<u8>);
+
+impl Origin {
+    pub(crate) fn own_init_start_ticks() -> Option<u64> {
+        procfs::process(1_u32).map(|init| init.start_ticks)
+    }
+
+    /// Returns whether this node, which may be a container, is the one of the checkpoint and has not rebooted since.
+    pub(crate) fn is_this_boot(&self) -> bool {
+        let inits = self.init_start_ticks.zip(Origin::own_init_start_ticks());
+        self.boot_id == procfs::boot_id() && inits.is_none_or(|(saved, own)| saved == own)
+    }
+}
 
 impl SavedPath {
     /// Returns the path in the type of the standard library.

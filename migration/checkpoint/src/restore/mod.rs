@@ -133,9 +133,7 @@ impl<'a> Restorer<'a> {
     pub fn new(checkpoint: &'a CheckpointFile, grown: GrownOutput) -> Result<Restorer<'a>, RestoreError> {
         let tree = &checkpoint.description;
         check_machine(tree)?;
-        if tree.origin.boot_id != procfs::boot_id() {
-            temporary::restore(tree)?;
-        }
+        temporary::restore(tree)?;
         Ok(Restorer { checkpoint, files: Files::check(tree, grown)? })
     }
 

@@ -1,4 +1,4 @@
-//! Creates the temporary files of a checkpoint again after a reboot.
+//! Creates the temporary files of a checkpoint again, after a reboot or a cleaner has deleted them.
 //!
 //! A user's checkpoints from different times overlap, and may be restored in any order. The newest one that would have
 //! saved a file decides whether it exists and what it holds. So a journal, which lasts for one boot, lists what each restore
@@ -41,6 +41,12 @@ struct Snapshot {
 }
 
 pub(super) fn restore(tree: &Description) -> Result<(), RestoreError> {
+    if tree.origin.is_this_boot() {
+        // A cleaner may have deleted the tree's own files. The deletion of any other was meant.
+        let named: Vec<TemporaryEntry> =
+            tree.temporary.iter().filter(|entry| entry.is_named).cloned().collect();
+        return Journal::default().restore(&named, &tree.origin);
+    }
     // `/dev/shm` may be missing or full. A single checkpoint needs no journal.
     let file = open_journal(Path::new("/dev/shm")).ok();
     let mut bytes = Vec::new();
@@ -270,7 +276,7 @@ mod tests {
             .iter()
             .map(|(name, second)| item(Path::new("work").join(name), libc::S_IFREG | 0o600, *second));
         let items = [item("work".into(), libc::S_IFDIR | 0o700, 1)].into_iter().chain(files).collect();
-        [TemporaryEntry { path: root.join("work").into(), items }]
+        [TemporaryEntry { path: root.join("work").into(), items, is_named: true }]
     }
 
     fn saved_at(unix_ms: u64) -> Origin {

@@ -95,6 +95,7 @@ fn describe_surroundings(order: &Order, live: &[LocalPid], uid: u32) -> Result<D
             unix_ms().saturating_sub(u64::try_from(age_ms).unwrap_or(u64::MAX))
         }),
         boot_id: procfs::boot_id(),
+        init_start_ticks: Origin::own_init_start_ticks(),
         program: (first.pid, first.start_ticks),
     };
     let ahead = ClockOffsets::of(program) - ClockOffsets::of("self");

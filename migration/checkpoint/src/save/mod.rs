@@ -1,4 +1,4 @@
-//! Saves a tree. A [helper](helper) does the work, for a client that provides the file and decides when it is complete.
+//! Saves a tree. A [helper] does the work, for a client that provides the file and decides when it is complete.
 //!
 //! ```text
 //! client                          helper

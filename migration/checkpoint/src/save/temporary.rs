@@ -70,14 +70,14 @@ impl Candidates {
             for (name, is_seen) in entries {
                 let path = directory.join(std::ffi::OsString::from_vec(name));
                 if is_seen.into_inner() {
-                    seen.push(path);
+                    seen.push((path, true));
                 } else if has_changed_since(&path, since_unix_ms) {
-                    changed.push(path);
+                    changed.push((path, false));
                 }
             }
         }
         let mut budget = Budget { bytes: SAVED_BYTES_MAX, items: SAVED_ITEMS_MAX };
-        let read = |path: PathBuf| {
+        let read = |(path, is_named): (PathBuf, bool)| {
             let mut rest = budget;
             let items = match read_items(path.parent()?, path.file_name()?.into(), &mut rest) {
                 Ok(items) if items.is_empty() => return None,
@@ -87,7 +87,7 @@ impl Candidates {
                 }
                 Err(_) => Vec::new(),
             };
-            Some(TemporaryEntry { path: path.into(), items })
+            Some(TemporaryEntry { path: path.into(), items, is_named })
         };
         seen.into_iter().chain(changed).filter_map(read).collect()
     }

@@ -38,6 +38,8 @@ pub enum SkeletonError {
     InvalidPlan,
     #[error("cannot create a process or thread with the ID {}", .0.get())]
     Create(HomePid, #[source] Errno),
+    #[error("cannot let its clocks continue, for which the agent needs CAP_SYS_TIME")]
+    Clocks(#[source] io::Error),
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]

@@ -30,7 +30,7 @@ pub(super) fn create_time_namespace(plan: &Plan) -> Result<Option<OwnedFd>, Skel
     }
     let (own, offsets) = (File::open("/proc/self/ns/time")?, ClockOffsets::of("self") + ahead);
     namespaces::unshare(Flags::TIME)?;
-    offsets.set_for_children()?;
+    offsets.set_for_children().map_err(SkeletonError::Clocks)?;
     let new = File::open("/proc/self/ns/time_for_children")?;
     namespaces::setns(own.as_fd(), Flags::TIME)?;
     Ok(Some(new.into()))
