@@ -4,7 +4,6 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use migration::arrive::cgroups::MemoryPools;
@@ -30,12 +29,7 @@ impl DiskQuota {
     }
 
     pub(super) fn create_file(&self) -> io::Result<File> {
-        File::options()
-            .read(true)
-            .write(true)
-            .mode(0o600)
-            .custom_flags(libc::O_TMPFILE | libc::O_EXCL)
-            .open(&self.dir)
+        tempfile::tempfile_in(&self.dir)
     }
 
     /// Checks that the file may have this size.
