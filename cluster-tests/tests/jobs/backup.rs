@@ -54,7 +54,8 @@ pub(super) fn a_cluster_is_restored_after_the_loss_of_its_servers(backend: Backe
     assert_eq!(session.job_json(&waiting)["state"], "held");
     session.homing_ok(&format!("resume {waiting}"));
     assert_eq!((session.wait(&waiting), session.homing_ok(&format!("logs {waiting}"))), (0, "once".into()));
-    assert_eq!(session.submit("-- true"), "2000001");
+    let new = session.submit("-- true");
+    assert!(new.parse::<u64>().unwrap() > 1_000_000, "{new}");
 
     assert_eq!(lab.node(2).homing(&["leave", "--force"]).unwrap().code, 0);
     let (line, listen) =
@@ -62,7 +63,7 @@ pub(super) fn a_cluster_is_restored_after_the_loss_of_its_servers(backend: Backe
     let join: Vec<&str> = line.split(' ').skip(1).chain(["--name", "n2", "--listen", &listen]).collect();
     assert_eq!(lab.node(2).homing(&join).unwrap().code, 0);
     lab.node(2).start_agent().unwrap();
-    wait_for("n2 to have the queue", || lab.node(2).homing(&["jobs", "2000001"]).unwrap().code == 0);
+    wait_for("n2 to have the queue", || lab.node(2).homing(&["jobs", &new]).unwrap().code == 0);
 }
 
 fn stop_agent(lab: &Lab, number: usize) {

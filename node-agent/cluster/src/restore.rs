@@ -30,12 +30,17 @@ pub struct RestoredState {
 impl RestoredState {
     /// Makes `server` the only Raft server. Returns `None` if it is not a server in this state.
     #[must_use]
-    pub fn new(mut state: State, server: NodeId, now_unix_ms: u64) -> Option<RestoredState> {
+    pub fn new(
+        mut state: State,
+        server: NodeId,
+        saved_unix_ms: u64,
+        now_unix_ms: u64,
+    ) -> Option<RestoredState> {
         state.membership.is_server(server).then_some(())?;
         let others = state.membership.servers().filter(|(id, _)| *id != server);
         let others: Vec<(NodeId, String)> = others.map(|(id, node)| (id, node.name.clone())).collect();
         // The removals can add the hooks of lost jobs.
-        state.queue.skip_job_numbers();
+        state.queue.skip_job_numbers(now_unix_ms.saturating_sub(saved_unix_ms) / 1000);
         for (id, _) in &others {
             let command = Command::Membership(membership::Command::Remove { id: *id });
             let proposal = Proposal { request: ProposalId::new(state.applied()), command };
@@ -59,3 +64,26 @@ impl RestoredState {
 
 /// More entries than any cluster commits in a millisecond.
 const ENTRIES_PER_MS_MAX: u64 = 100;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::{Node, Role};
+
+    #[test]
+    fn a_second_restore_follows_all_that_the_first_has_done() {
+        let node = |number| {
+            (NodeId([number; 32]), Node { name: format!("n{number}"), addr: None, role: Role::Server })
+        };
+        let (state, saved_unix_ms) =
+            (State::bootstrap(vec![node(1), node(2)], Vec::new()), 1_800_000_000_000);
+        let restore = |age_ms| {
+            RestoredState::new(state.clone(), NodeId([1; 32]), saved_unix_ms, saved_unix_ms + age_ms)
+        };
+        let [first, second] = [10_000, 20_000].map(|age_ms| restore(age_ms).unwrap());
+        assert_eq!(first.removed_servers, ["n2"]);
+        assert!(second.term > first.term && second.state.applied() > first.state.applied() + 100_000);
+        let first_job = (1..).find(|id| !first.state.queue.was_job_id_issued(*id)).unwrap();
+        assert!(first_job > 1_000_000 && second.state.queue.was_job_id_issued(first_job + 999));
+    }
+}

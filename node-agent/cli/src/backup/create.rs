@@ -38,6 +38,10 @@ struct BackupJson {
 pub(crate) async fn create(common: &CommonArgs, path: &Path, json: bool) -> Result<(), Failure> {
     let (what, dirs) = (format!("cannot write a backup to {}", path.display()), common.dirs());
     require_root(&what)?;
+    if path == Path::new("-") {
+        let failure = Failure::new(ExitCode::Usage, what, "a backup cannot go to standard output");
+        return Err(failure.with_advice("name a file"));
+    }
     let mut new =
         NewFile::create(path, FileKind { name: "backup", has_magic: file::has_magic }).or_fail(&what)?;
     let _lock = lock_state_dir(&dirs, &what)?;

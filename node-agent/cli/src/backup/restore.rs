@@ -63,7 +63,7 @@ pub(crate) async fn restore(common: &CommonArgs, path: &Path, json: bool) -> Res
     write_node_files(&header, &draft, &what)?;
     let identity = NodeIdentity::load(&draft.identity_dir()).or_fail(&what)?;
     require_no_other_node(&dirs, &identity, &what)?;
-    let restored = RestoredState::new(state, identity.id(), unix_ms())
+    let restored = RestoredState::new(state, identity.id(), header.created_unix_ms, unix_ms())
         .ok_or_else(|| Failure::new(ExitCode::Failed, &what, "its node is not one of its Raft servers"))?;
     restored.create_log(&draft.raft_log_file()).or_fail(&what)?;
     require_no_agent()?;

@@ -217,9 +217,9 @@ impl Queue {
         self.format = self.format.max(format);
     }
 
-    /// Skips the job numbers that may have been used since this queue's backup.
-    pub(crate) fn skip_job_numbers(&mut self) {
-        self.last_job_id = (self.last_job_id / SKIPPED_JOB_NUMBERS_MIN + 2) * SKIPPED_JOB_NUMBERS_MIN;
+    /// Skips the job numbers that may have been used since this queue's backup, also after an earlier restore of it.
+    pub(crate) fn skip_job_numbers(&mut self, backup_age_s: u64) {
+        self.last_job_id += SKIPPED_JOB_NUMBERS_MIN + backup_age_s * SKIPPED_JOB_NUMBERS_PER_S;
     }
 
     /// Holds the jobs that could start a task, and returns those that were not held before.
@@ -354,8 +354,9 @@ impl Queue {
     }
 }
 
-/// Minimum number of job numbers that the restore of a backup skips.
+/// The job numbers that a restore skips: at least, and for each second of the backup's age.
 const SKIPPED_JOB_NUMBERS_MIN: u64 = 1_000_000;
+const SKIPPED_JOB_NUMBERS_PER_S: u64 = 100;
 
 /// Maximum number of unfinished jobs of one user.
 pub const QUEUED_PER_UID_MAX: usize = 10_000;
