@@ -1,7 +1,7 @@
 //! Deterministic simulation of homing's real state machines: one thread, virtual time, and all randomness from a seed.
 //!
 //! The simulation runs product code: the state machines of the [wardens](handoff::decide), home's
-//! [`ReplyCache`](handoff::replies::ReplyCache) and the agents' [`Mover`](agent::mover::Mover). It surrounds them
+//! [`ReplyCache`](handoff::replies::ReplyCache) and the agents' `Mover`. It surrounds them
 //! with simulated bodies whose threads make calls, drivers and disks that are slow or fail, clocks that drift, and a
 //! network that loses, duplicates, delays and partitions. Agents, wardens and nodes die at random times and at named
 //! [fail points](FailPoint).

@@ -126,7 +126,7 @@ impl Queue {
         StreamChunk { position: self.position, bytes: self.unread().to_vec() }
     }
 
-    /// Appends written data to the queue: stream bytes, or whole [packets](packet).
+    /// Appends written data to the queue: stream bytes, or whole packets.
     pub fn push(&mut self, bytes: &[u8]) {
         if let Capacity::Packets(_) = self.capacity {
             let mut end = self.position + self.unread().len() as u64;

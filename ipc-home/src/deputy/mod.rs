@@ -1,7 +1,7 @@
 //! The deputies of a family. Each shadow thread executes the system calls of its body thread, one at a time.
 //!
-//! [`Deputy`] connects the [`Threads`], their [processes](process), the family's [`Policy`] and its mapped [`memory`]. It
-//! dispatches three kinds of events to them: a body's messages here, queued work in [`execute`], and stops in [`ptrace`],
+//! [`Deputy`] connects the [`Threads`], their processes, the family's [`Policy`] and its mapped memory. It
+//! dispatches three kinds of events to them: a body's messages here, queued work in `execute`, and stops in `ptrace`,
 //! which holds everything that concerns registers.
 //!
 //! A *recall* brings the family home. From its start, no call is executed and no signal is forwarded.

@@ -1,7 +1,7 @@
 //! The users and groups of this machine, from all sources of nsswitch.conf(5).
 //!
 //! A lookup may wait for a directory server indefinitely, so it runs on a thread of its own and its answer is
-//! [cached](cache). The functions differ in how they wait for it:
+//! cached. The functions differ in how they wait for it:
 //!
 //! | function | waits | for |
 //! |---|---|---|

@@ -90,7 +90,7 @@ fn check_advertised(advertised: SocketAddr, peer_ip: Option<IpAddr>) -> Result<(
 /// Returns the best address for reaching this machine, from `peer_ip` if that is given.
 ///
 /// # Errors
-/// [`AddressError::None`].
+/// [`AddressError::NoReachableAddress`].
 pub fn best_local_address(peer_ip: Option<IpAddr>) -> Result<IpAddr, AddressError> {
     let found = peer_ip.into_iter().chain(ROUTE_PROBE_ADDRESSES).find_map(source_address_for);
     found.or_else(|| external_addresses().first().copied()).ok_or(AddressError::NoReachableAddress)

@@ -12,7 +12,7 @@
 //! vDSO. It is not single-stepped there, because the trap flag outlives the tracer: if the warden were killed after a
 //! step, the program would die of SIGTRAP.
 //!
-//! On a node with a different kernel, the program's vDSO forwards to that node's, see [`bridge`]. Neither that code nor
+//! On a node with a different kernel, the program's vDSO forwards to that node's, see `bridge`. Neither that code nor
 //! the result of a system call made in it is meaningful on the next node, so a body always leaves both vDSOs before it
 //! migrates.
 

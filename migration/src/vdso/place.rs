@@ -65,7 +65,7 @@ pub(crate) fn place_kernel_mappings(
     Ok(Vdso::patched((home_vdso.start, data.map_or(0, |vma| vma.start)), home_image, bridge, own))
 }
 
-/// Like [`place_kernel_mappings`], for an empty process that will run without a reserved region. If the kernels differ,
+/// Like `place_kernel_mappings`, for an empty process that will run without a reserved region. If the kernels differ,
 /// this one's mappings become the process's own, and `old` becomes ordinary memory. Returns the address of this
 /// kernel's vDSO.
 ///

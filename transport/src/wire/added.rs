@@ -2,7 +2,7 @@
 //! `#[serde(default, with = "transport::wire::added")]`.
 //!
 //! In bincode the field takes no bytes and is read as its default, so the message keeps its released layout. The
-//! [extensible](super::extensible) encoding and JSON contain it.
+//! [extensible] encoding and JSON contain it.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

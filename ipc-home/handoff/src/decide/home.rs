@@ -28,7 +28,7 @@ pub enum HomeEvent {
     EpochRecorded,
     /// The epoch of [`HomeAction::RecordEpoch`] could not be written to disk.
     EpochNotRecorded,
-    /// A location replied. Steps that home performs itself reply as [`Location::HomeMachine`].
+    /// A location replied. Steps that home performs itself reply as [`Location::Home`].
     Replied(Location, HandoffReply),
     /// A location failed to carry out this request, or did not reply in time.
     RequestFailed(Location, HandoffRequest),

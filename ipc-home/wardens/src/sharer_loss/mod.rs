@@ -6,7 +6,7 @@
 //! sharer at home is held with ptrace, and one that is away by its home warden. The lost family's warden does this
 //! before its deputies exit. If that warden was killed, the agent does it from the warden's record.
 //!
-//! Only the holder of the user's [`LossLock`] terminates sharers, because two tracers would exclude each other. A warden
+//! Only the holder of the user's `LossLock` terminates sharers, because two tracers would exclude each other. A warden
 //! that holds its family for another waits for that lock too, and thereby until all sharers are held.
 
 mod away;

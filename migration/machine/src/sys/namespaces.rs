@@ -119,7 +119,7 @@ pub fn mount(kind: &str, at: &Path, options: &str) -> Result<(), NamespaceError>
     mount_with_flags(kind, at, MountFlags::NOSUID, options)
 }
 
-/// Like [`mount`] for a tmpfs on which no program can be executed and no device opened.
+/// Like [`mount()`] for a tmpfs on which no program can be executed and no device opened.
 ///
 /// # Errors
 /// [`NamespaceError::Mount`].

@@ -63,6 +63,7 @@ pub struct AgentArgs {
     pub balancing: BalancingArgs,
     /// Devices that jobs can request, as a count or a list of IDs: gpu=2, 'gpu=[0,3]' or matlab=5. Can be given several
     /// times [default: the detected GPUs]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "this is the text of --help")]
     #[arg(long, value_name = "NAME=COUNT|[IDS]", value_parser = values::parse_resource_offer)]
     pub resource: Vec<(String, Vec<String>)>,
     /// Serve the metrics over HTTP at this TCP address, without authentication [default: off]

@@ -54,7 +54,7 @@ impl TaskRecord {
         self.write_json(REFUSAL_FILE, &reason)
     }
 
-    /// Returns why the job's parent has not suspended the program, until that is [cleared](Self::clear_refusal).
+    /// Returns why the job's parent has not suspended the program, until that is cleared.
     #[must_use]
     pub fn suspend_refusal(&self) -> Option<String> {
         self.read_json(REFUSAL_FILE).ok().flatten()

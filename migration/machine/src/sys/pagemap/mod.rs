@@ -1,5 +1,5 @@
 //! Queries the state of a process's pages with `PAGEMAP_SCAN` on `/proc/PID/pagemap` (Linux 6.7,
-//! admin-guide/mm/pagemap.rst), or from the file's plain [entries] on older kernels.
+//! admin-guide/mm/pagemap.rst), or from the file's plain entries on older kernels.
 
 mod entries;
 
