@@ -83,7 +83,7 @@ fn a_manually_moved_family_keeps_its_children(lab: &Lab) {
     let workers = ["1", "2", "3", "4"].map(|name| shell.pid(name));
     wait_until(lab, "the balancer to have evaluated the workers at n2", || {
         let events = homing_output(lab, &["events"]);
-        assert!(!events.contains("by itself") && !events.contains(" ms, because "), "{}", report(lab));
+        assert!(!events.contains("by itself") && !events.contains(", because "), "{}", report(lab));
         ticks(lab, 2).values().filter(|&&ticks| ticks >= EVALUATED_TICKS).count() >= workers.len()
     });
     assert_eq!(

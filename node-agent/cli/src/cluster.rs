@@ -59,7 +59,8 @@ pub(super) fn init_cluster(common: &CommonArgs, args: InitArgs) -> Result<(), Fa
     addresses.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
     // The cluster exists even if the agent does not start, so its token is printed in any case.
     let started = systemd::start_agent(common, args.no_service);
-    print_status(common, &doctor::format_summary(&run_checks(&doctor::find_installation(common)?)));
+    let checks = doctor::format_summary(&run_checks(&doctor::find_installation(common)?));
+    print_status(common, &format!("{checks}; `homing doctor` lists them"));
     block_on(doctor::warn_of_obstacles(common))?;
     if may_become_server {
         let count = args.servers - 1;
@@ -163,8 +164,9 @@ pub(super) async fn leave_cluster(common: &CommonArgs, force: bool) -> Result<()
             return Err(failure.with_advice("stop the agent first"));
         }
         common.dirs().remove_node_files().or_fail(what)?;
-        let next =
-            format!("if other nodes still list this one, run on one of them: homing node revoke {name}");
+        let next = format!(
+            "unless it is revoked already, or was restored on another machine, run on a Raft server: homing node revoke {name}"
+        );
         print_status(common, &format!("this machine has deleted its membership in {cluster}; {next}"));
         return Ok(());
     }
@@ -297,7 +299,8 @@ fn require_no_membership(common: &CommonArgs, what: &str) -> Result<(), Failure>
     }
     if let Some(node) = read_node_file(common)? {
         let why = format!("this machine is already node {} of cluster {}", node.name, node.cluster);
-        let next = format!("use that cluster, or remove {state} to start over");
+        let next =
+            "use that cluster, or run `homing leave`; if it was revoked, stop its agent and add --force";
         return Err(Failure::new(ExitCode::Failed, what, why).with_advice(next));
     }
     // Never overwrite an existing CA key or Raft log without an explicit deletion.

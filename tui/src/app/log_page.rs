@@ -66,17 +66,17 @@ impl LogPage {
         Some(start..start + self.pattern.len())
     }
 
-    /// Returns a summary such as `/error: 2 of 5 lines`.
+    /// Returns a summary such as `/error, match 2 of 5`.
     pub(crate) fn search_status(&self, log: &Log) -> String {
         let lines = self.matching_lines(log);
-        let count = counted(lines.len() as u64, "line");
+        let count = lines.len();
         let result = match lines.iter().position(|line| Some(*line) == self.found_line) {
-            Some(index) => format!("{} of {count}", index + 1),
+            Some(index) => format!("match {} of {count}", index + 1),
             None if lines.is_empty() => "not found".to_owned(),
-            None => count,
+            None => format!("found in {}", counted(count as u64, "line")),
         };
         let scope = if log.tail.is_truncated { " in the end of the log" } else { "" };
-        format!("/{}: {result}{scope}", self.pattern)
+        format!("/{}, {result}{scope}", self.pattern)
     }
 
     fn matching_lines(&self, log: &Log) -> Vec<usize> {

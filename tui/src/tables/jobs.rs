@@ -64,7 +64,7 @@ const ALL_JOBS: TableSpec = TableSpec {
             "AT",
             Fit(12),
             5,
-            "the node where it or one of its tasks runs, or the home where it ended",
+            "its busiest node and the number of others, or the home where it ended",
             |data, index| {
                 let job = data.jobs.row(index);
                 let of_a_task = || {
@@ -74,7 +74,8 @@ const ALL_JOBS: TableSpec = TableSpec {
                 let at = job.at.as_ref().or(job.nodes.first()).or(job.home.as_ref()).or_else(of_a_task);
                 Value::optional_text(at.map(String::as_str))
             },
-        ),
+        )
+        .shown_as(show_location),
         Column::number("RAN", 4, "time since its start, or from start to end", |data, index| {
             let job = data.jobs.row(index);
             match (job.started_unix_ms.map(|start| start.saturating_add(job.suspended_ms)), job.ended_unix_ms)
@@ -178,6 +179,13 @@ fn time_to_end_ms(data: &Data, job: &JobRow) -> Option<u64> {
         return None;
     }
     mean_ms.saturating_mul(u64::from(job.waiting) + u64::from(job.running)).checked_div(job.running.into())
+}
+
+fn show_location(cell: &CellInput<'_>) -> Text {
+    match cell.data.jobs.row(cell.index).nodes.len() {
+        0 | 1 => Text::plain(cell.value.format()),
+        count => Text::plain(cell.value.format()).and(format!("+{}", count - 1), Tone::Dim),
+    }
 }
 
 fn show_tasks(cell: &CellInput<'_>) -> Text {

@@ -100,9 +100,9 @@ fn a_search_in_a_log_takes_the_keys_and_visits_each_match() {
         dashboard.assert_line(&["Log of 88_31", "/head", status]);
     }
     dashboard.press("/HEAD");
-    dashboard.assert_line(&["/HEAD: not found"]);
+    dashboard.assert_line(&["/HEAD, not found"]);
     dashboard.press("⎋");
-    dashboard.assert_line(&["/head: 3 of 3 lines"]);
+    dashboard.assert_line(&["/head, match 3 of 3"]);
     dashboard.press("⎋");
     dashboard.assert_absent("/head");
     dashboard.assert_line(&["Header 85"]);

@@ -20,6 +20,7 @@ struct Style {
     foreground: Option<u8>,
     background: Option<u8>,
     is_bold: bool,
+    is_underlined: bool,
 }
 
 /// Renders the output of `tmux capture-pane -e`.
@@ -63,6 +64,7 @@ impl Style {
             match (*code, later) {
                 (0, _) => *self = Style::default(),
                 (1, _) => self.is_bold = true,
+                (4, _) => self.is_underlined = true,
                 (38, [5, index, later @ ..]) => (self.foreground, rest) = (Some(*index), later),
                 (48, [5, index, later @ ..]) => (self.background, rest) = (Some(*index), later),
                 (39, _) => self.foreground = None,
@@ -91,6 +93,9 @@ fn draw_row(cells: &[(char, Style)], top: usize) -> Vec<String> {
     {
         let (first, style) = run[0];
         let fill = style.foreground.map_or_else(|| FOREGROUND.to_owned(), colour);
+        if style.is_underlined {
+            elements.push(rectangle([left, top + CELL_HEIGHT - 2, run.len() * CELL_WIDTH, 1], &fill, 0.6));
+        }
         if let Some(Shape { width, height, bottom, opacity }) = shape(first) {
             elements.push(rectangle(
                 [left, top + bottom - height, width * run.len(), height],

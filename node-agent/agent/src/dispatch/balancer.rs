@@ -88,12 +88,11 @@ impl Agent {
             Action::LogFailure { pid, failure } => {
                 let owner = self.programs.managed.get(pid).map_or(0, |managed| managed.uid);
                 let subject = EventSubject::process(&self.node.me.name, pid);
+                let command =
+                    self.programs.managed.last_reading(pid).map_or("", |reading| &reading.process.comm);
+                let text = format!("{pid} {command} was not migrated");
                 let subject = subject.with_private_reason(owner, failure.why.join("; "));
-                self.log_events([(
-                    EventLevel::Info,
-                    subject,
-                    format!("{pid} was not migrated: {}", failure.what),
-                )]);
+                self.log_events([(EventLevel::Info, subject, text)]);
             }
         }
     }

@@ -295,7 +295,7 @@ impl<'a> JobRowBuilder<'a> {
             return format!("waits for job {}", jobs.join(", "));
         }
         if job.startable_task_count() == 0 {
-            return format!("limited to {} tasks at a time", job.running_count());
+            return format!("limited to {} at a time", job.running_count());
         }
         let explain = || WaitingNotes::new(&self.jobs.snapshot(self.context, &self.cluster_state));
         self.waiting_notes.get_or_init(explain).note(&self.cluster_state.queue, job)

@@ -36,7 +36,10 @@ impl Jobs {
             (
                 EventLevel::Info,
                 subject.with_user(Some(job.owner.uid)),
-                format!("job {label} runs as {home}/{pid}"),
+                format!(
+                    "job {label} {} as {home}/{pid}",
+                    if started.is_resumed { "continues" } else { "runs" }
+                ),
             )
         });
         // Each task of an array is meant to use only a part of the cluster, so its gain would say nothing.

@@ -207,7 +207,7 @@ fn send_offer(
 
 fn move_event_text(order: &MoveCommand, command: &str, report: &MoveReport, reason: Option<&str>) -> String {
     let MoveCommand { pid, from, to, .. } = order;
-    let pause_ms = report.pause_us.div_ceil(1000);
+    let pause_ms = (report.pause_us / 1000).max(1);
     let because = reason.map(|reason| format!(", because {}", reason_in_brief(reason))).unwrap_or_default();
-    format!("{pid} {command}: moved {from} -> {to}, paused {pause_ms} ms{because}")
+    format!("{pid} {command}: moved {from} -> {to}{because}, with a pause of {pause_ms} ms")
 }

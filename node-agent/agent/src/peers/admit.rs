@@ -158,9 +158,7 @@ impl Peers {
     /// Handles a node that is back after losing power or otherwise losing all its processes. Nothing that ran there
     /// survived, and its wardens could not notify their peers.
     fn on_node_restarted(&mut self, name: &str) {
-        let text = format!(
-            "{name} has restarted: its own programs are lost, and its guest processes unless their homes recover them"
-        );
+        let text = format!("{name} has rebooted");
         self.log_node_event(EventLevel::Warning, EventKind::NodeRestarted, name, text);
         self.actions.push(PeerAction::NotifyWardens(ToWarden::NodeGone { node: name.to_owned() }));
     }

@@ -40,10 +40,8 @@ impl Peers {
                 "{name} reports that {me} was removed from the cluster; to join again, first \
                  run: homing leave --force"
             ),
-            "" => format!("{name} is no longer connected to {me}; wardens on both nodes keep running"),
-            reason => format!(
-                "{name} is no longer connected to {me} ({reason}); wardens on both nodes keep running"
-            ),
+            "" => format!("{name} is no longer connected to {me}"),
+            reason => format!("{name} is no longer connected to {me} ({reason})"),
         };
         self.log_node_event(EventLevel::Warning, EventKind::NodeDisconnected, &name, text);
     }

@@ -181,7 +181,7 @@ impl ProcessRegistry {
         meter.set_conditions(conditions);
         let (report, detail) = meter.finish(ended.run_ms, ended.reaped_cpu_ms);
         let subject = self.event_subject(first_pid, EventKind::RunEnded(report)).with_user(Some(ended.uid));
-        let text = format!("{first_pid} {}", report.summary());
+        let text = format!("process {first_pid} {}", report.summary());
         Ok((Response::RunReport { report, detail }, (EventLevel::Info, subject, text)))
     }
 }

@@ -199,7 +199,12 @@ pub(super) async fn wait_for_jobs(common: &CommonArgs, jobs: Vec<String>, json: 
     let mut agent = JobClient::connect(&common.agent_socket()).await?;
     let mut status = 0;
     for job in values::expand_task_ranges(jobs) {
-        let announce = |row: &JobRow| print_status(common, &format!("waiting for {}", describe_job(row)));
+        let announce = |row: &JobRow| {
+            print_status(common, &format!("waiting for {}", describe_job(row)));
+            if matches!(row.state.as_str(), "held" | "suspended") {
+                print_status(common, &format!("it is {}; `homing jobs {}` says why", row.state, row.id));
+            }
+        };
         let finished = agent.wait_for_job(&job, announce).await;
         if json && let Ok(row) = &finished {
             print_versioned(&WaitJson { job: row })?;

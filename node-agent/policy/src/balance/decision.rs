@@ -151,7 +151,7 @@ impl MigrationDecision {
         match self.cause {
             Cause::Benefit if self.source.demand > self.source.cores => format!("{source} is overloaded"),
             Cause::Benefit => "it runs faster there".to_owned(),
-            Cause::Start => format!("it has just started, and {source} is busy"),
+            Cause::Start => format!("{source} is busy"),
             Cause::Memory => format!("{source} is low on memory"),
             Cause::Owner => format!("the owner is using {source}"),
             Cause::Drain => format!("{source} is being drained"),
