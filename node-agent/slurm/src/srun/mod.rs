@@ -6,6 +6,7 @@
 mod allocate;
 mod cores;
 mod options;
+mod shared_output;
 mod supervise;
 
 use std::collections::HashSet;
@@ -26,6 +27,7 @@ use protocol::api::details::DetailsQuery;
 use protocol::api::job_client::JobClient;
 
 use self::options::Step;
+use self::shared_output::Appending;
 use crate::batch::variables;
 use crate::print_message;
 
@@ -47,6 +49,8 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
     let name = std::ffi::CString::new(STEP_LAUNCHER_NAME).or_fail("cannot name this process")?;
     rustix::thread::set_name(&name).or_fail("cannot name this process")?;
     let _cores = step.exclusive_cores.and_then(|count| cores::wait_for(count, cpus));
+    let streams = [rustix::stdio::stdout(), rustix::stdio::stderr()];
+    let _appending = (step.ranks > 1).then(|| streams.map(Appending::start));
     let mut opened = HashSet::new();
     let commands = (0..step.ranks).map(|rank| command_for(&step, rank, &mut opened));
     supervise::run(commands.collect::<Result<_, _>>()?, &step)
