@@ -60,7 +60,7 @@ pub struct Origin {
     pub started_unix_ms: u64,
     pub(crate) boot_id: String,
     /// The start time of the node's init, if it is known. A container keeps its boot ID when it reboots.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) init_start_ticks: Option<u64>,
     /// The PID and start time of the first process, as its node saw them.
     pub(crate) program: (u32, u64),
@@ -213,7 +213,7 @@ pub(crate) enum Object {
         /// The permissions of that path.
         mode: u32,
         /// The group to which those apply, if it is known.
-        #[serde(default)]
+        #[serde(default, skip_serializing_if = "Option::is_none")]
         group: Option<u32>,
     },
     /// `clear_refs` in `/proc` of a process of the tree, with the first and last byte of each of its write locks. The
@@ -313,7 +313,7 @@ pub(crate) struct TemporaryEntry {
     /// The entry itself and all below it, parents first. Empty if that was too much.
     pub(crate) items: Vec<TemporaryItem>,
     /// Whether the tree has its path, so that it is not just something that has changed meanwhile.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_named: bool,
 }
 
@@ -324,7 +324,7 @@ pub(crate) struct TemporaryItem {
     /// The type and the permissions, as in `st_mode`.
     pub(crate) mode: u32,
     /// The group to which the permissions apply, if it is known.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) group: Option<u32>,
     pub(crate) modified: (i64, i64),
     /// The path of an earlier item of which this one is a hard link.

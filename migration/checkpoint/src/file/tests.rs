@@ -29,7 +29,7 @@ fn format_1_opens_whole() {
     let description = read_whole(&file_with(FORMAT_1)).unwrap();
     let names: Vec<&str> = description.processes.iter().map(|process| process.name.as_str()).collect();
     assert_eq!(names, ["sh", "sleep", "cat"]);
-    // A field that has been renamed or removed would be missing here. Extend this when a field is added.
+    // A field that has been renamed or removed would be missing here. An added one is omitted at its default.
     assert!(encode(&description).unwrap() == encoded_description());
 }
 
