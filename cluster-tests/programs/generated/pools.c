@@ -129,8 +129,14 @@ static long operate(uint64_t *state, int operation)
     case 4:
         cell->real = (double)value;
         return (long)(cell->real / 4096);
-    case 5:
-        return call(SYS_futex, cell, FUTEX_WAIT, cell->u32 + kind % 2, &soon);
+    case 5: {
+        /* No process wakes this cell, so 0 is the spurious wake-up that futex(2) allows and a migration causes. */
+        long result;
+        do
+            result = call(SYS_futex, cell, FUTEX_WAIT, cell->u32 + kind % 2, &soon);
+        while (result == 0);
+        return result;
+    }
     case 6:
         return call(SYS_futex, (char *)cell + kind % 2, FUTEX_WAKE, 1);
     case 7:
