@@ -36,8 +36,6 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         let name = format!("programs_migrate_from_{}_to_{}", backend_name(home), backend_name(guest));
         tests.on(new, &name, move |_| round_trip::migrate_between(home, guest, programs))
     });
-    let name = "a_job_continues_after_a_reboot_into_a_new_kernel";
-    let tests = tests.on(new, name, |_| crate::checkpoints::reboots::into_a_new_kernel());
     let name = "migrations_to_and_from_another_version_are_refused";
     let tests = tests.with_another_version(Backend::Namespaces, name, round_trip::with_another_version);
     let tests = tests.on_if_installed(
@@ -50,6 +48,8 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     if !is_full() {
         return tests;
     }
+    let name = "a_job_continues_after_a_reboot_into_a_new_kernel";
+    let tests = tests.on(new, name, |_| crate::checkpoints::reboots::into_a_new_kernel());
     let name = "the_rpm_is_installed_upgraded_and_removed";
     let tests = tests.on_if_installed(&["rpmbuild"], Backend::Namespaces, name, |_| package::check("rpm"));
     let name = "lintian_reports_no_error";
