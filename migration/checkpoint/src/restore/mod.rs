@@ -29,6 +29,7 @@ use open_files::OpenFiles;
 use process::EmptyProcess;
 
 mod files;
+mod journal_file;
 mod memory;
 mod open_files;
 mod process;
@@ -36,7 +37,7 @@ mod settings;
 mod temporary;
 
 pub use files::{FileState, GrownOutput};
-pub(crate) use temporary::JOURNAL_PREFIX;
+pub(crate) use journal_file::JOURNAL_PREFIX;
 
 /// Why a tree cannot be restored.
 #[derive(Debug, thiserror::Error)]

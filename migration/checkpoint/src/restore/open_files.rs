@@ -186,7 +186,7 @@ fn create_listener(kind: u32, address: &Path, mode: u32, group: Option<u32>) -> 
             fs::remove_file(address)?;
         }
         net::bind(&socket, &unix)?;
-        crate::group::set_with_mode(address, group, mode)?;
+        crate::ownership::set_group_and_mode(address, group, mode)?;
     }
     net::listen(&socket, libc::SOMAXCONN)?;
     Ok(socket)

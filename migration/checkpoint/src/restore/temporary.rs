@@ -5,10 +5,10 @@
 //! has created. Any other file, and one that has been changed since, is left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, FileExt, symlink};
 use std::path::{Component, Path};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,9 +17,10 @@ use serde::{Deserialize, Serialize};
 
 use super::RestoreError;
 use super::files::file_error;
+use super::journal_file::{JOURNAL_PREFIX, open_journal};
 use crate::description::{Description, Origin, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::fingerprint::modified;
-use crate::group;
+use crate::ownership::{self, is_own};
 
 /// The files that one user's restores have created in this boot.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -43,9 +44,8 @@ struct Snapshot {
 pub(super) fn restore(tree: &Description) -> Result<(), RestoreError> {
     if tree.origin.is_this_boot() {
         // A cleaner may have deleted the tree's own files. The deletion of any other was meant.
-        let named: Vec<TemporaryEntry> =
-            tree.temporary.iter().filter(|entry| entry.is_named).cloned().collect();
-        return Journal::default().restore(&named, &tree.origin);
+        let named = tree.temporary.iter().filter(|entry| entry.is_named);
+        return Journal::default().restore(named, &tree.origin);
     }
     // `/dev/shm` may be missing or full. A single checkpoint needs no journal.
     let file = open_journal(Path::new("/dev/shm")).ok();
@@ -57,35 +57,6 @@ pub(super) fn restore(tree: &Description) -> Result<(), RestoreError> {
         file.write_all_at(&rmp_serde::to_vec(&journal).map_err(io::Error::other)?, 0)?;
     }
     restored
-}
-
-/// Opens and locks the user's journal. Other users can take any name, so it has the first one that was free.
-fn open_journal(directory: &Path) -> io::Result<File> {
-    let prefix = format!("{JOURNAL_PREFIX}{}-", rustix::process::geteuid().as_raw());
-    let is_journal =
-        |metadata: &fs::Metadata| is_own(metadata) && metadata.is_file() && metadata.nlink() == 1;
-    let entries = fs::read_dir(directory)?.flatten();
-    let named = entries.filter(|entry| entry.file_name().as_bytes().starts_with(prefix.as_bytes()));
-    let existing = named.filter(|entry| entry.metadata().is_ok_and(|found| is_journal(&found)));
-    let candidates = (0_u32..).map(|number| directory.join(format!("{prefix}{number}")));
-    let mut options = File::options();
-    options.read(true).write(true).create(true).mode(0o600).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
-    for path in existing.map(|entry| entry.path()).min().into_iter().chain(candidates) {
-        let is_taken = || fs::symlink_metadata(&path).is_ok_and(|found| !is_journal(&found));
-        if is_taken() {
-            continue;
-        }
-        match options.open(&path) {
-            Ok(file) if is_journal(&file.metadata()?) => return file.lock().map(|()| file),
-            Err(error) if !is_taken() => return Err(error),
-            _ => {}
-        }
-    }
-    Err(io::ErrorKind::AlreadyExists.into())
-}
-
-fn is_own(metadata: &fs::Metadata) -> bool {
-    metadata.uid() == rustix::process::geteuid().as_raw()
 }
 
 impl Snapshot {
@@ -101,7 +72,12 @@ impl Snapshot {
 }
 
 impl Journal {
-    fn restore(&mut self, entries: &[TemporaryEntry], origin: &Origin) -> Result<(), RestoreError> {
+    fn restore<'a>(
+        &mut self,
+        entries: impl IntoIterator<Item = &'a TemporaryEntry>,
+        origin: &Origin,
+    ) -> Result<(), RestoreError> {
+        let entries: Vec<&TemporaryEntry> = entries.into_iter().collect();
         let paths = |is_omitted| {
             entries
                 .iter()
@@ -115,7 +91,7 @@ impl Journal {
             entries: paths(false).collect(),
             omitted: paths(true).collect(),
         };
-        self.remove_outdated(&snapshot, entries);
+        self.remove_outdated(&snapshot, &entries);
         if !self.snapshots.contains(&snapshot) {
             self.snapshots.push(snapshot);
         }
@@ -126,7 +102,7 @@ impl Journal {
     }
 
     /// Removes what older checkpoints have created, if it had been changed or deleted by the time of this one.
-    fn remove_outdated(&mut self, snapshot: &Snapshot, entries: &[TemporaryEntry]) {
+    fn remove_outdated(&mut self, snapshot: &Snapshot, entries: &[&TemporaryEntry]) {
         let items =
             entries.iter().flat_map(|entry| entry.items.iter().map(|item| (entry.path_of(&item.path), item)));
         let saved: BTreeMap<SavedPath, &TemporaryItem> = items.collect();
@@ -238,7 +214,7 @@ impl TemporaryItem {
 
     fn restore_attributes(&self, path: &Path) -> io::Result<()> {
         if FileType::from_raw_mode(self.mode) != FileType::Symlink {
-            group::set_with_mode(path, self.group, self.mode & 0o1777)?;
+            ownership::set_group_and_mode(path, self.group, self.mode & 0o1777)?;
         }
         let time = Timespec { tv_sec: self.modified.0, tv_nsec: self.modified.1 };
         Ok(utimensat(
@@ -249,9 +225,6 @@ impl TemporaryItem {
         )?)
     }
 }
-
-/// How the names of the journals start, and those of files that are still being written.
-pub(crate) const JOURNAL_PREFIX: &str = ".homing-restored-";
 
 #[cfg(test)]
 mod tests {
@@ -302,20 +275,10 @@ mod tests {
             let other = Origin { boot_id: "other".into(), ..saved_at(6000) };
             let checkpoints = [(&work(root.path(), &[("file", 2)])[..], saved_at(3000)), (&[], other)];
             for (entries, origin) in order.map(|index| &checkpoints[index]) {
-                journal.restore(entries, origin).unwrap();
+                journal.restore(*entries, origin).unwrap();
             }
             assert_eq!(listing(root.path()), ["file 2"], "{order:?}");
         }
-    }
-
-    #[test]
-    fn the_journal_is_found_again_beside_a_name_that_was_taken() {
-        let root = tempfile::tempdir().unwrap();
-        let taken = root.path().join(format!("{JOURNAL_PREFIX}{}-0", rustix::process::geteuid().as_raw()));
-        symlink("elsewhere", &taken).unwrap();
-        open_journal(root.path()).unwrap().write_all(b"kept").unwrap();
-        fs::remove_file(taken).unwrap();
-        assert_eq!(io::read_to_string(open_journal(root.path()).unwrap()).unwrap(), "kept");
     }
 
     fn listing(root: &Path) -> Vec<String> {

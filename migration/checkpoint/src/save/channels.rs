@@ -23,7 +23,7 @@ use super::descriptors::Opened;
 use super::outsiders::Outsiders;
 use super::tree::FrozenTree;
 use crate::description::{Description, EpollEntry, Object, Pipe, SavedPath, SocketEnd, SocketPair};
-use crate::group;
+use crate::ownership::group_of;
 
 /// The pipes and socket pairs that have been saved so far.
 #[derive(Debug)]
@@ -137,7 +137,7 @@ impl<'a> Channels<'a> {
         let is_abstract = address.as_path().as_os_str().as_bytes().starts_with(&[0]);
         let file = std::fs::metadata(address.as_path()).ok().filter(|file| file.file_type().is_socket());
         let file = file.filter(|_| address.as_path().is_absolute());
-        let group = file.as_ref().and_then(|file| group::of_file(address.as_path(), file));
+        let group = file.as_ref().and_then(|file| group_of(address.as_path(), file));
         let mode = file
             .map(|file| file.mode() & 0o777)
             .or(is_abstract.then_some(0))

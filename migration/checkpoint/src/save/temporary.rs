@@ -15,8 +15,9 @@ use memchr::memmem::Finder;
 use rustix::fs::FileType;
 
 use crate::description::{TemporaryEntry, TemporaryItem};
+use crate::ownership::{group_of, is_own};
 use crate::restore::JOURNAL_PREFIX;
-use crate::{file, fingerprint, group};
+use crate::{file, fingerprint};
 
 /// The entries that may be a tree's, and whether each has been seen.
 #[derive(Debug)]
@@ -116,11 +117,6 @@ fn has_changed_since(path: &Path, since_unix_ms: u64) -> bool {
     visited.by_ref().take(LISTED_ENTRIES_MAX).flatten().any(|metadata| metadata.ctime() >= since_s)
 }
 
-/// Other users can put files into a directory of this one, and must not decide what is saved.
-fn is_own(metadata: &fs::Metadata) -> bool {
-    metadata.uid() == rustix::process::geteuid().as_raw()
-}
-
 /// The size and number of the files that may still be saved.
 #[derive(Clone, Copy)]
 struct Budget {
@@ -172,7 +168,7 @@ fn read_items(directory: &Path, name: PathBuf, budget: &mut Budget) -> io::Resul
         items.push(TemporaryItem {
             path: relative.into(),
             mode: metadata.mode(),
-            group: group::of_file(&path, &metadata),
+            group: group_of(&path, &metadata),
             modified,
             original,
             content,
