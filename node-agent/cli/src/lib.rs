@@ -55,6 +55,7 @@ pub mod port;
 pub mod process_name;
 mod process_tree;
 mod progress;
+mod raft;
 mod reboot;
 #[cfg(test)]
 mod reference;
@@ -203,7 +204,7 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         }
         Verb::Ca(CaVerb::Show(args)) => run_verb(common, ca::show_ca(common, args.json)),
         Verb::Ca(CaVerb::Rotate { no_wait, json }) => run_verb(common, ca::rotate_ca(common, no_wait, json)),
-        Verb::Raft(RaftVerb::Status(args)) => run_verb(common, cluster::show_raft_status(common, args.json)),
+        Verb::Raft(RaftVerb::Status(args)) => run_verb(common, raft::show_raft_status(common, args.json)),
         Verb::Port(verb) => port::run_port_verb(common, verb),
         Verb::Completions { shell } => help::print_completions(shell),
         Verb::ManPages { directory } => help::write_man_pages(&directory),
