@@ -71,6 +71,12 @@ pub enum SignalTarget {
 }
 
 impl JobOptions {
+    /// Returns whether the job is a Slurm script or is interactive, the two kinds that have no leftover processes.
+    #[must_use]
+    pub fn follows_slurm(&self) -> bool {
+        self.ends_leftovers
+    }
+
     pub(super) fn check(&self) -> Result<(), SpecError> {
         let texts = [("name", &self.name), ("comment", &self.comment), ("account", &self.account)];
         for (what, text) in

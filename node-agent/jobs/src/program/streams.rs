@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -56,8 +57,10 @@ fn open_output(path: &Path, launch: &Launch, stream: impl AsFd) -> Result<File, 
         if launch.options.appends_output {
             return File::options().append(true).create(true).open(path);
         }
-        let mut file = File::options().write(true).create(true).truncate(!continues).open(path)?;
-        // Avoid `O_APPEND`, which would keep a program from seeking back to rewrite a header.
+        // `O_APPEND` keeps a program from seeking back to rewrite a header. Slurm uses it, so its scripts may count on it.
+        let flags = if launch.options.follows_slurm() { libc::O_APPEND } else { 0 };
+        let mut file =
+            File::options().write(true).create(true).truncate(!continues).custom_flags(flags).open(path)?;
         if continues {
             file.seek(SeekFrom::End(0))?;
         }

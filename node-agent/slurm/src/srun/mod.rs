@@ -27,7 +27,7 @@ use protocol::api::details::DetailsQuery;
 use protocol::api::job_client::JobClient;
 
 use self::options::Step;
-use self::shared_output::Appending;
+use self::shared_output::SharedOutput;
 use crate::batch::variables;
 use crate::print_message;
 
@@ -50,10 +50,10 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
     rustix::thread::set_name(&name).or_fail("cannot name this process")?;
     let _cores = step.exclusive_cores.and_then(|count| cores::wait_for(count, cpus));
     let streams = [rustix::stdio::stdout(), rustix::stdio::stderr()];
-    let _appending = (step.ranks > 1).then(|| streams.map(Appending::start));
+    let output = SharedOutput::new(streams, step.ranks).or_fail("cannot create a pipe")?;
     let mut opened = HashSet::new();
-    let commands = (0..step.ranks).map(|rank| command_for(&step, rank, &mut opened));
-    supervise::run(commands.collect::<Result<_, _>>()?, &step)
+    let commands = (0..step.ranks).map(|rank| command_for(&step, rank, &output, &mut opened));
+    supervise::run(commands.collect::<Result<_, _>>()?, output.into_copiers(), &step)
 }
 
 /// Executes the program of a copy, whose environment names its own PID. Returns the error number if that fails.
@@ -84,7 +84,12 @@ async fn variables_of_own_job(socket: &Path) -> Result<Option<Vec<(&'static str,
 }
 
 /// Prepares one copy. `opened` has the output files that earlier copies have truncated.
-fn command_for(step: &Step, rank: u32, opened: &mut HashSet<PathBuf>) -> Result<Command, Failure> {
+fn command_for(
+    step: &Step,
+    rank: u32,
+    output: &SharedOutput,
+    opened: &mut HashSet<PathBuf>,
+) -> Result<Command, Failure> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("srun").arg(COPY_ARGUMENT).arg(&step.program).args(&step.arguments);
     if step.job.limits_environment {
@@ -120,8 +125,11 @@ fn command_for(step: &Step, rank: u32, opened: &mut HashSet<PathBuf>) -> Result<
     };
     let [stdout, stderr] = [step.job.output.as_ref(), step.job.error.as_ref().or(step.job.output.as_ref())]
         .map(|pattern| pattern.map(path).map(&mut open).transpose());
-    let unnamed = || if step.has_labels { Stdio::piped() } else { Stdio::inherit() };
-    command.stdout(stdout?.unwrap_or_else(unnamed)).stderr(stderr?.unwrap_or_else(unnamed));
+    let [unnamed_stdout, unnamed_stderr] = match step.has_labels {
+        true => [Stdio::piped(), Stdio::piped()],
+        false => output.streams().or_fail("cannot duplicate a pipe")?,
+    };
+    command.stdout(stdout?.unwrap_or(unnamed_stdout)).stderr(stderr?.unwrap_or(unnamed_stderr));
     Ok(command)
 }
 

@@ -16,11 +16,13 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 
 use super::options::Step;
+use super::shared_output::Copier;
 use super::variable;
 use crate::print_message;
 
 /// Runs the commands, and returns the highest exit status.
-pub(super) fn run(commands: Vec<Command>, step: &Step) -> Result<u8, Failure> {
+pub(super) fn run(commands: Vec<Command>, copiers: Vec<Copier>, step: &Step) -> Result<u8, Failure> {
+    let (step_end, step_runs) = std::io::pipe().or_fail("cannot create a pipe")?;
     let mut running = Vec::new();
     for (rank, mut command) in (0..).zip(commands) {
         match command.spawn() {
@@ -41,7 +43,8 @@ pub(super) fn run(commands: Vec<Command>, step: &Step) -> Result<u8, Failure> {
     }
     thread::scope(|scope| {
         let width = (step.ranks - 1).to_string().len();
-        let mut copies = Vec::new();
+        let mut copies: Vec<_> =
+            copiers.into_iter().map(|copier| scope.spawn(|| copier.run(&step_end))).collect();
         for (rank, child) in &mut running {
             let label = format!("{rank:width$}: ");
             if let Some((stdout, stderr)) = child.stdout.take().zip(child.stderr.take()) {
@@ -51,6 +54,7 @@ pub(super) fn run(commands: Vec<Command>, step: &Step) -> Result<u8, Failure> {
             }
         }
         let status = wait_for_all(running, &signals, step.kills_on_failure)?;
+        drop(step_runs);
         let failure = copies.into_iter().find_map(|copy| copy.join().ok()?.err());
         // After a closed pipe, a rank that has more to write reports that itself.
         failure
