@@ -17,6 +17,17 @@ pub(super) fn by_its_owner() {
     a_connection_is_never_lost(&Shell::new(&lab, "listener"));
     a_job_waits_for_its_changed_input(&Shell::new(&lab, "changed"));
     an_array_is_suspended_and_cancelled(&Shell::new(&lab, "array"));
+    a_released_lock_stays_released(&Shell::new(&lab, "lock"));
+}
+
+fn a_released_lock_stays_released(shell: &Shell<'_>) {
+    shell.run("mkdir /tmp/lock /tmp/open && echo kept >/tmp/open/file");
+    let id = shell.submit("-- sh -c 'exec </tmp/open/file; idle waiting 1; cat && mkdir /tmp/lock'");
+    shell.pid("waiting");
+    shell.run(&format!("homing suspend {id} && rm -r /tmp/lock /tmp/open"));
+    shell.stop();
+    shell.run(&format!("homing resume {id}"));
+    assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, "kept".into()));
 }
 
 fn output_and_time_continue(shell: &Shell<'_>) {

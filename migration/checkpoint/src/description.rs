@@ -361,8 +361,25 @@ impl Origin {
 
     /// Returns whether this node, which may be a container, is the one of the checkpoint and has not rebooted since.
     pub(crate) fn is_this_boot(&self) -> bool {
-        let inits = self.init_start_ticks.zip(Origin::own_init_start_ticks());
-        self.boot_id == procfs::boot_id() && inits.is_none_or(|(saved, own)| saved == own)
+        self.boot().is_same(&Boot { id: procfs::boot_id(), init_start_ticks: Origin::own_init_start_ticks() })
+    }
+
+    pub(crate) fn boot(&self) -> Boot {
+        Boot { id: self.boot_id.clone(), init_start_ticks: self.init_start_ticks }
+    }
+}
+
+/// One boot of a node, which may be a container.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Boot {
+    id: String,
+    init_start_ticks: Option<u64>,
+}
+
+impl Boot {
+    pub(crate) fn is_same(&self, other: &Boot) -> bool {
+        let inits = self.init_start_ticks.zip(other.init_start_ticks);
+        self.id == other.id && inits.is_none_or(|(own, other)| own == other)
     }
 }
 

@@ -38,6 +38,7 @@ mod temporary;
 
 pub use files::{FileState, GrownOutput};
 pub(crate) use journal_file::JOURNAL_PREFIX;
+pub use temporary::DeletedFiles;
 
 /// Why a tree cannot be restored.
 #[derive(Debug, thiserror::Error)]
@@ -127,14 +128,18 @@ pub struct Restored<'a> {
 }
 
 impl<'a> Restorer<'a> {
-    /// Checks the user, the machine and the files. After a reboot it first creates the missing temporary files.
+    /// Checks the user, the machine and the files. It first creates the missing temporary files.
     ///
     /// # Errors
     /// Returns the first kind of obstacle.
-    pub fn new(checkpoint: &'a CheckpointFile, grown: GrownOutput) -> Result<Restorer<'a>, RestoreError> {
+    pub fn new(
+        checkpoint: &'a CheckpointFile,
+        grown: GrownOutput,
+        deleted: DeletedFiles,
+    ) -> Result<Restorer<'a>, RestoreError> {
         let tree = &checkpoint.description;
         check_machine(tree)?;
-        temporary::restore(tree)?;
+        temporary::restore(tree, deleted)?;
         Ok(Restorer { checkpoint, files: Files::check(tree, grown)? })
     }
 

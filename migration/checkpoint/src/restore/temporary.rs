@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::RestoreError;
 use super::files::file_error;
 use super::journal_file::{JOURNAL_PREFIX, open_journal};
-use crate::description::{Description, Origin, SavedPath, TemporaryEntry, TemporaryItem};
+use crate::description::{Boot, Description, FileKind, Origin, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::fingerprint::modified;
 use crate::ownership::{self, is_own};
 
@@ -33,7 +33,7 @@ struct Journal {
 /// The extent of the temporary files in one checkpoint.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Snapshot {
-    boot_id: String,
+    boot: Boot,
     since_unix_ms: u64,
     unix_ms: u64,
     entries: BTreeSet<SavedPath>,
@@ -41,10 +41,22 @@ struct Snapshot {
     omitted: BTreeSet<SavedPath>,
 }
 
-pub(super) fn restore(tree: &Description) -> Result<(), RestoreError> {
+/// Which deleted temporary files are created again if the node has not rebooted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeletedFiles {
+    /// Those whose paths occur in the tree. Whatever has started it may have cleaned up after it.
+    Named,
+    /// Only those without which it cannot be restored, unless a cleaner may have run. Others may have released a lock or
+    /// consumed a file meanwhile, as they could while it ran.
+    Needed,
+}
+
+pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<(), RestoreError> {
     if tree.origin.is_this_boot() {
-        // A cleaner may have deleted the tree's own files. The deletion of any other was meant.
-        let named = tree.temporary.iter().filter(|entry| entry.is_named);
+        let age_ms = machine::clock::unix_ms().saturating_sub(tree.origin.unix_ms);
+        let takes_all = deleted == DeletedFiles::Named || age_ms >= CLEANER_AGE_MS_MIN;
+        let named =
+            tree.temporary.iter().filter(|entry| entry.is_named && (takes_all || entry.is_needed(tree)));
         return Journal::default().restore(named, &tree.origin);
     }
     // `/dev/shm` may be missing or full. A single checkpoint needs no journal.
@@ -61,13 +73,13 @@ pub(super) fn restore(tree: &Description) -> Result<(), RestoreError> {
 
 impl Snapshot {
     /// Returns whether the checkpoint has a file with this path and modification time, if that existed in this boot.
-    fn covers(&self, path: &Path, (modified_s, _): (i64, i64), boot_id: &str) -> bool {
+    fn covers(&self, path: &Path, (modified_s, _): (i64, i64), boot: &Boot) -> bool {
         let is_below = |entries: &BTreeSet<SavedPath>| {
             path.ancestors().any(|path| entries.contains(&path.to_owned().into()))
         };
         !is_below(&self.omitted)
             && (is_below(&self.entries)
-                || boot_id == self.boot_id && modified_s >= (self.since_unix_ms / 1000).cast_signed())
+                || boot.is_same(&self.boot) && modified_s >= (self.since_unix_ms / 1000).cast_signed())
     }
 }
 
@@ -85,7 +97,7 @@ impl Journal {
                 .map(|entry| entry.path.clone())
         };
         let snapshot = Snapshot {
-            boot_id: origin.boot_id.clone(),
+            boot: origin.boot(),
             since_unix_ms: origin.started_unix_ms,
             unix_ms: origin.unix_ms,
             entries: paths(false).collect(),
@@ -108,7 +120,7 @@ impl Journal {
         let saved: BTreeMap<SavedPath, &TemporaryItem> = items.collect();
         let is_removed = |path: &SavedPath, (unix_ms, time): (u64, (i64, i64))| {
             let is_older = |other: &Snapshot| {
-                other.unix_ms == unix_ms && snapshot.covers(path.as_path(), time, &other.boot_id)
+                other.unix_ms == unix_ms && snapshot.covers(path.as_path(), time, &other.boot)
             };
             let is_candidate = unix_ms < snapshot.unix_ms && self.snapshots.iter().any(is_older);
             match (fs::symlink_metadata(path.as_path()).ok().filter(|_| is_candidate), saved.get(path)) {
@@ -151,12 +163,12 @@ impl Journal {
             }
             _ => {}
         }
-        let mut new_items = Vec::new();
+        let (mut new_items, boot) = (Vec::new(), origin.boot());
         for item in &entry.items {
             let path = entry.path_of(&item.path);
             let is_deleted = self.created.get(&path).is_some_and(|(creator, _)| *creator != unix_ms)
                 || self.snapshots.iter().any(|other| {
-                    other.unix_ms > unix_ms && other.covers(path.as_path(), item.modified, &origin.boot_id)
+                    other.unix_ms > unix_ms && other.covers(path.as_path(), item.modified, &boot)
                 });
             if is_deleted
                 || !item.path.as_path().components().all(|part| matches!(part, Component::Normal(_)))
@@ -183,6 +195,13 @@ impl Journal {
 }
 
 impl TemporaryEntry {
+    /// Returns whether the entry is gone, although the tree has a file or a directory at or below it in use.
+    fn is_needed(&self, tree: &Description) -> bool {
+        let linked = tree.files.iter().filter(|file| !matches!(file.kind, FileKind::Unlinked { .. }));
+        let mut used = linked.map(|file| &file.path).chain(tree.directories_and_fifos());
+        !self.path.as_path().exists() && used.any(|path| path.as_path().starts_with(self.path.as_path()))
+    }
+
     fn path_of(&self, relative: &SavedPath) -> SavedPath {
         self.path.as_path().with_file_name(relative.as_path()).into()
     }
@@ -226,6 +245,9 @@ impl TemporaryItem {
     }
 }
 
+/// The age below which the cleaners of `/tmp` usually delete nothing: a day.
+const CLEANER_AGE_MS_MIN: u64 = 24 * 3_600_000;
+
 #[cfg(test)]
 mod tests {
     use std::path::PathBuf;
@@ -253,7 +275,7 @@ mod tests {
     }
 
     fn saved_at(unix_ms: u64) -> Origin {
-        Origin { started_unix_ms: 1000, unix_ms, ..Origin::default() }
+        Origin { started_unix_ms: 1000, unix_ms, init_start_ticks: Some(1), ..Origin::default() }
     }
 
     #[test]
@@ -270,10 +292,18 @@ mod tests {
 
     #[test]
     fn a_checkpoint_of_another_boot_deletes_nothing() {
+        assert_deletes_nothing(&Origin { boot_id: "other".into(), ..saved_at(6000) });
+    }
+
+    #[test]
+    fn a_checkpoint_of_another_boot_of_a_container_deletes_nothing() {
+        assert_deletes_nothing(&Origin { init_start_ticks: Some(2), ..saved_at(6000) });
+    }
+
+    fn assert_deletes_nothing(other: &Origin) {
         for order in [[0, 1], [1, 0]] {
             let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
-            let other = Origin { boot_id: "other".into(), ..saved_at(6000) };
-            let checkpoints = [(&work(root.path(), &[("file", 2)])[..], saved_at(3000)), (&[], other)];
+            let checkpoints = [(&work(root.path(), &[("file", 2)])[..], &saved_at(3000)), (&[], other)];
             for (entries, origin) in order.map(|index| &checkpoints[index]) {
                 journal.restore(*entries, origin).unwrap();
             }

@@ -34,8 +34,10 @@ impl Candidates {
     /// Lists the entries of user `uid`.
     pub(super) fn list(uid: u32) -> Candidates {
         let list = |prefix: &'static str| {
-            let entries = fs::read_dir(prefix).into_iter().flatten().flatten().take(LISTED_ENTRIES_MAX);
+            let entries = fs::read_dir(prefix).into_iter().flatten().flatten();
+            // The entries of other users must not use up the limit.
             let own = entries.filter(|entry| entry.metadata().is_ok_and(|found| found.uid() == uid));
+            let own = own.take(LISTED_ENTRIES_MAX);
             let own =
                 own.filter(|entry| !entry.file_name().as_bytes().starts_with(JOURNAL_PREFIX.as_bytes()));
             let mut entries: Vec<_> =
@@ -108,6 +110,7 @@ fn has_changed_since(path: &Path, since_unix_ms: u64) -> bool {
                     .into_iter()
                     .flatten()
                     .flatten()
+                    .filter(|entry| entry.metadata().is_ok_and(|found| is_own(&found)))
                     .take(LISTED_ENTRIES_MAX)
                     .map(|entry| entry.path()),
             );

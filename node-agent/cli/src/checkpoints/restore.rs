@@ -11,7 +11,7 @@ use checkpoint::description::Description;
 use checkpoint::file::{CheckpointFile, FormatError};
 use checkpoint::keeper;
 use checkpoint::link::Link;
-use checkpoint::restore::{GrownOutput, RestoreError, Restorer};
+use checkpoint::restore::{DeletedFiles, GrownOutput, RestoreError, Restorer};
 use jobs::start::end_like;
 use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
@@ -48,7 +48,8 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
         return Err(Failure::new(ExitCode::NotStarted, what, why).with_advice("end that process first"));
     }
     let grown = if args.truncate { GrownOutput::Truncate } else { GrownOutput::Refuse };
-    let restorer = Restorer::new(&checkpoint, grown).map_err(|error| error.to_failure(&what))?;
+    let restorer =
+        Restorer::new(&checkpoint, grown, DeletedFiles::Named).map_err(|error| error.to_failure(&what))?;
     let link = start_helper(common, true).map_err(not_started)?;
     let program =
         start(common, restorer, &link, &what).inspect_err(|_| keeper::abandon(&link)).map_err(not_started)?;

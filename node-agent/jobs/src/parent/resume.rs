@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use checkpoint::file::CheckpointFile;
-use checkpoint::restore::{GrownOutput, RestoreError, Restorer};
+use checkpoint::restore::{DeletedFiles, GrownOutput, RestoreError, Restorer};
 use checkpoint::{link, skeleton};
 use cluster::queue::{AttemptEnd, JobOwner};
 use machine::exit::error_chain;
@@ -189,7 +189,7 @@ fn run_restorer(
         .and_then(|()| confine::set_not_dumpable())
         .map_err(io::Error::from)?;
     let (checkpoint, null) = (CheckpointFile::open(file)?, File::open("/dev/null")?);
-    let restorer = Restorer::new(&checkpoint, GrownOutput::KeepAppended)?;
+    let restorer = Restorer::new(&checkpoint, GrownOutput::KeepAppended, DeletedFiles::Needed)?;
     let restored = restorer.restore(builder, [null.as_fd(), out.as_fd(), err.as_fd()], |_| {})?;
     let mark = procfs::parent_and_start(restored.program)
         .map(|(_, ticks)| RunMark::new(restored.program.get(), ticks));
