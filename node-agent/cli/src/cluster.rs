@@ -1,27 +1,22 @@
-//! The verbs `init`, `join`, `leave`, `token` and `node`.
+//! The verbs `init`, `join` and `leave`, which begin and end this machine's membership.
 
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use cluster::membership::{Node, Role, Token};
 use cluster::{State, member};
 use machine::address::{AddressError, NodeAddresses};
 use machine::config::{NodeFile, default_node_name, write_json};
 use machine::exit::{ExitCode, Failure};
-use protocol::api::client::unexpected_reply;
-use protocol::api::{Request, Response, TokenInfo};
+use protocol::api::Request;
 use serde::Serialize;
 use transport::endpoint::{CertificateProblem, EndpointError};
 use transport::identity::{CertificateAuthority, JoinToken, TokenStore};
 use transport::join::{JoinError, JoinOutcome, JoinRefusal};
 
-use super::args::{CommonArgs, InitArgs, JoinArgs, NodeVerb, TokenRole, TokenVerb};
-use super::show::request_view;
-use super::table::{self, Align, Column, format_duration, format_time_until};
-use super::{
-    block_on, connect, doctor, print, print_report, print_status, print_versioned, read_node_file,
-    request_agent, systemd, token, use_colour,
-};
+use super::args::{CommonArgs, InitArgs, JoinArgs};
+use super::members::{describe_token, print_join_command, request_revocation};
+use super::{block_on, connect, doctor, print_status, print_versioned, read_node_file, systemd, token};
 use agent::JoinInfo;
 use agent::doctor::run_checks;
 use agent::members::Members;
@@ -74,27 +69,6 @@ pub(super) fn init_cluster(common: &CommonArgs, args: InitArgs) -> Result<(), Fa
     let terms = describe_token(args.uses, args.ttl);
     print_status(common, &format!("to add a machine, run this on it ({terms}):"));
     print_join_command(&advertised.to_string(), &token.to_string(), args.json).and(started)
-}
-
-fn describe_token(uses: u16, ttl: Duration) -> String {
-    let uses = if uses == 1 { "single use".into() } else { format!("{uses} uses") };
-    format!("{uses}, valid for {}", format_duration(ttl))
-}
-
-/// Printed by `homing init` and `homing token create`.
-#[derive(Serialize)]
-struct JoinCommandJson<'a> {
-    /// The address at which to join.
-    address: &'a str,
-    /// The join token.
-    token: &'a str,
-    /// The command that joins with both.
-    command: &'a str,
-}
-
-fn print_join_command(address: &str, token: &str, json: bool) -> Result<(), Failure> {
-    let command = format!("homing join {address} {token}");
-    print_report(json, &JoinCommandJson { address, token, command: &command }, format!("{command}\n"))
 }
 
 /// Printed by `homing join`.
@@ -172,75 +146,6 @@ pub(super) async fn leave_cluster(common: &CommonArgs, force: bool) -> Result<()
     request_revocation(common, &Request::Leave).await?;
     print_status(common, &format!("{name} has left {cluster}; it can join again with a new token"));
     Ok(())
-}
-
-/// Printed by `homing token list`.
-#[derive(Serialize)]
-struct TokensJson<'a> {
-    /// The valid join tokens.
-    tokens: &'a [TokenInfo],
-}
-
-pub(super) async fn run_token_verb(common: &CommonArgs, verb: TokenVerb) -> Result<(), Failure> {
-    match verb {
-        TokenVerb::Create { ttl, uses, role, json } => {
-            let (server, may_become_server) = (role == Some(TokenRole::Server), role.is_none());
-            let request = Request::TokenCreate { ttl, server, further_uses: uses - 1, may_become_server };
-            let response = request_agent(common, &request).await?;
-            let Response::Token { token, addr } = response else { return Err(unexpected_reply(&response)) };
-            print_status(common, &format!("run this on the new machine ({}):", describe_token(uses, ttl)));
-            print_join_command(&addr, &token, json)
-        }
-        TokenVerb::List(args) => {
-            let response = request_agent(common, &Request::TokenList).await?;
-            let Response::Tokens(tokens) = response else { return Err(unexpected_reply(&response)) };
-            if args.json {
-                return print_versioned(&TokensJson { tokens: &tokens });
-            }
-            let rows = tokens.into_iter().map(|token| {
-                vec![
-                    token.id,
-                    format_time_until(token.expires_unix_s),
-                    token.uses_left.unwrap_or(1).to_string(),
-                ]
-            });
-            print(&table::render(TOKEN_COLUMNS, rows, use_colour(common.color)))
-        }
-        TokenVerb::Revoke { id } => request_revocation(common, &Request::TokenRevoke { id }).await,
-    }
-}
-
-pub(super) async fn run_node_verb(common: &CommonArgs, verb: NodeVerb) -> Result<(), Failure> {
-    let (name, server) = match verb {
-        NodeVerb::Revoke { name, now } => {
-            return request_revocation(common, &Request::NodeRevoke { name, now }).await;
-        }
-        NodeVerb::Promote { name } => (name, true),
-        NodeVerb::Demote { name } => (name, false),
-    };
-    let view = request_view(&mut connect(common).await?, false).await?;
-    let is_unchanged = view.nodes.iter().any(|node| node.name == name && node.server == Some(server));
-    let (role, advice) = match (server, is_unchanged) {
-        (true, false) => ("is now", "`homing raft status` shows when it votes"),
-        (true, true) => ("is already", "nothing has changed"),
-        (false, false) => ("is no longer", "if you no longer trust it, run: homing ca rotate"),
-        (false, true) => ("was not", "its role has not changed"),
-    };
-    let status = format!("{name} {role} a Raft server; {advice}");
-    match request_agent(common, &Request::SetRole { name, server }).await? {
-        Response::Ack => {
-            print_status(common, &status);
-            Ok(())
-        }
-        other => Err(unexpected_reply(&other)),
-    }
-}
-
-async fn request_revocation(common: &CommonArgs, request: &Request) -> Result<(), Failure> {
-    match request_agent(common, request).await? {
-        Response::Revoked => Ok(()),
-        other => Err(unexpected_reply(&other)),
-    }
 }
 
 /// Fails if this machine is already a node or has a node's keys. Otherwise, removes any other files of a former node.
@@ -331,8 +236,5 @@ fn join_failure(what: &str, error: &JoinError) -> Failure {
     };
     Failure::from_error(code, what, error).with_advice(next)
 }
-
-const TOKEN_COLUMNS: &[Column] =
-    &[("TOKEN", Align::Left), ("HOLDS FOR", Align::Right), ("USES", Align::Right)];
 
 pub(super) const TOKEN_HINT: &str = "create a new token on a cluster node: homing token create";

@@ -46,6 +46,7 @@ mod fuzz;
 mod help;
 pub mod jobs;
 mod log_file;
+mod members;
 mod move_job;
 mod move_json;
 mod movement;
@@ -194,8 +195,8 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Report(args) => run_verb(common, report::print_usage_report(common, args)),
         Verb::Metrics => run_verb(common, report::print_metrics(common)),
         Verb::Testload(args) => testload::run_testload(&args),
-        Verb::Token(verb) => run_verb(common, cluster::run_token_verb(common, verb)),
-        Verb::Node(verb) => run_verb(common, cluster::run_node_verb(common, verb)),
+        Verb::Token(verb) => run_verb(common, members::run_token_verb(common, verb)),
+        Verb::Node(verb) => run_verb(common, members::run_node_verb(common, verb)),
         Verb::Backup(BackupVerb::Create { file, json }) => {
             run_verb(common, backup::create(common, &file, json))
         }
