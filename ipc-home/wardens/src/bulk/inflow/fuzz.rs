@@ -10,7 +10,7 @@ use migration::travel::pages;
 use transport::wire;
 
 use super::*;
-use crate::bulk::PAGES_PER_BATCH;
+use crate::bulk::BATCH_BYTES;
 use crate::bulk::place::to_staged_addresses;
 use crate::memory::LayoutPlan;
 
@@ -80,8 +80,7 @@ fn fuzz_memory_frames() {
         let data = decompress_tail(&Bytes::copy_from_slice(tail), *unpacked_bytes)
             .map_err(|error| error.to_string());
         let digest_matches = data.map(|data| {
-            let bytes_max = PAGES_PER_BATCH as usize * pages::PAGE_BYTES;
-            assert!(*unpacked_bytes == 0 || data.len() <= bytes_max);
+            assert!(*unpacked_bytes == 0 || data.len() <= BATCH_BYTES);
             digest::batch(*pid, runs, &data) == *digest
         });
         let accepted = digest_matches == Ok(true);
