@@ -8,7 +8,7 @@ use std::{env, fs, thread};
 use policy::balance::Random;
 
 use crate::harness::Tests;
-use crate::lab::{Backend, Lab, kill};
+use crate::lab::{Backend, Lab};
 
 /// Returns whether the full test suite was requested with `HOMING_FULL=1`.
 #[must_use]
@@ -162,8 +162,7 @@ pub fn location_and_state(lab: &Lab, pid: u32) -> Option<(String, String)> {
 #[track_caller]
 pub fn restart_agents(lab: &Lab, nodes: RangeInclusive<usize>, flags: &[&str], env: &[(&str, &str)]) {
     for node in nodes.map(|number| lab.node(number)) {
-        kill(node.agent_pid().unwrap());
-        wait_for("the agent to exit", || node.agent_pid().is_none());
+        node.kill_agent();
         node.start_agent_with(flags, env).unwrap();
     }
     lab.wait_for_members().unwrap();

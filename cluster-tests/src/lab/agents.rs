@@ -221,6 +221,26 @@ impl LabNode {
         self.run(&["sh", "-c", &format!("rm {WARDENS_DIR}/*.stay")]).is_ok()
     }
 
+    /// Kills the node's agent, and waits until it has exited.
+    ///
+    /// # Panics
+    /// If no agent is running.
+    #[track_caller]
+    pub fn kill_agent(&self) {
+        super::kill(self.agent_pid().expect("the node has no running agent"));
+        crate::support::wait_for("the agent to exit", || self.agent_pid().is_none());
+    }
+
+    /// Joins a cluster with the line that `homing token create` has printed.
+    ///
+    /// # Errors
+    /// If `homing join` cannot be started.
+    pub fn join(&self, line: &str) -> Result<ProgramOutput, LabError> {
+        let listen = format!("{}:7749", self.address());
+        let own_args = ["--name", self.name(), "--listen", &listen];
+        self.homing(&line.split_whitespace().skip(1).chain(own_args).collect::<Vec<_>>())
+    }
+
     /// Returns the PID of the node's agent in this process's PID namespace, or `None` if it is not running.
     #[must_use]
     pub fn agent_pid(&self) -> Option<u32> {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Backend, Program, Stay, User, Work, kill};
+use cluster_tests::lab::{Backend, Program, Stay, User, Work};
 use cluster_tests::programs::GuestProgram;
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, location_and_state, migrate, wait_for};
 use tempfile::TempDir;
@@ -27,8 +27,7 @@ pub(crate) fn families_away_survive_the_death_of_all_agents(backend: Backend) {
     }
 
     for node in lab.nodes() {
-        kill(node.agent_pid().unwrap());
-        wait_for("the agent to exit", || node.agent_pid().is_none());
+        node.kill_agent();
     }
     let since = Instant::now();
     while since.elapsed() < AGENT_DOWNTIME {

@@ -2,9 +2,7 @@
 
 use std::thread;
 
-use cluster_tests::lab::{
-    AGENT_LOG, Backend, Lab, LabNode, Program, ProgramOutput, RunningProgram, User, kill,
-};
+use cluster_tests::lab::{AGENT_LOG, Backend, Lab, LabNode, Program, ProgramOutput, RunningProgram, User};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, try_to_migrate, wait_for};
 
 use super::fixture::{Ledger, cluster_with};
@@ -14,8 +12,7 @@ use super::network::{Direction, FirewallRule};
 pub(crate) fn an_agent_waits_until_its_address_is_assigned(backend: Backend) {
     let lab = cluster(backend, 2);
     let (node, address) = (lab.node(2), lab.node(2).network_address());
-    kill(node.agent_pid().unwrap());
-    wait_for("the agent to exit", || node.agent_pid().is_none());
+    node.kill_agent();
     node.run(&["ip", "address", "del", &address, "dev", "eth0"]).unwrap();
     thread::scope(|scope| {
         let agent = scope.spawn(|| node.start_agent());

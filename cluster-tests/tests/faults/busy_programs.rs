@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use cluster_tests::check::{Destination, Expectations, Scenario, check};
-use cluster_tests::lab::{Backend, Lab, Program, Work, kill};
+use cluster_tests::lab::{Backend, Lab, Program, Work};
 use cluster_tests::programs::GuestProgram;
-use cluster_tests::support::{
-    location_and_state, migrate, repetitions, restart_agents, try_to_migrate, wait_for,
-};
+use cluster_tests::support::{location_and_state, migrate, repetitions, restart_agents, try_to_migrate};
 use tempfile::TempDir;
 
 use super::fixture::{Ledger, cluster};
@@ -76,8 +74,7 @@ pub(crate) fn a_target_that_lacks_a_cpu_feature_is_refused(backend: Backend) {
     let masked = ["sse2", "sse4_2", "avx", "avx2", "fma", "bmi2", "aes", "rdrand", "popcnt", "xsave"];
     let masked: Vec<&str> = masked.into_iter().filter(|flag| flags.contains(flag)).collect();
     for flag in masked.iter().take(repetitions(2, 10)) {
-        kill(lab.node(2).agent_pid().unwrap());
-        wait_for("the agent to exit", || lab.node(2).agent_pid().is_none());
+        lab.node(2).kill_agent();
         lab.node(2).start_agent_with(&["--without-cpu", flag], &[]).unwrap();
         lab.wait_for_members().unwrap();
         for location in ["n1", "n3"] {

@@ -1,6 +1,6 @@
 //! Rotation of the cluster's certificate authority (CA).
 
-use cluster_tests::lab::{Backend, LabNode, kill};
+use cluster_tests::lab::{Backend, LabNode};
 use cluster_tests::support::{migrate, wait_for};
 
 use super::fixture::{Ledger, cluster};
@@ -16,7 +16,7 @@ pub(crate) fn ca_rotation_keeps_all_nodes_and_revokes_the_old_ca(backend: Backen
     let old_token = homing_ok(lab.node(1), &["token", "create"]);
     as_root(lab.node(3), &format!("cp -a {IDENTITY_DIR} /tmp/stolen"));
 
-    stop_agent(lab.node(3));
+    lab.node(3).kill_agent();
     homing_ok(lab.node(1), &["ca", "rotate", "--no-wait"]);
     let ca_status = || homing_ok(lab.node(2), &["ca", "show"]);
     wait_for("the rotation to wait for n3", || ca_status().contains("waiting for n3 to trust the new CA"));
@@ -33,7 +33,7 @@ pub(crate) fn ca_rotation_keeps_all_nodes_and_revokes_the_old_ca(backend: Backen
 
     // Restart the agents to check that the new CA is persisted.
     for node in lab.nodes() {
-        stop_agent(node);
+        node.kill_agent();
         node.start_agent().unwrap();
     }
     lab.wait_for_members().unwrap();
@@ -48,13 +48,13 @@ pub(crate) fn ca_rotation_keeps_all_nodes_and_revokes_the_old_ca(backend: Backen
     homing_ok(lab.node(3), &[&join_args, &state[..], &["--name", "n4"]].concat());
     homing_ok(lab.node(1), &["node", "revoke", "n4"]);
 
-    stop_agent(lab.node(3));
+    lab.node(3).kill_agent();
     as_root(lab.node(3), &format!("mv {IDENTITY_DIR} /tmp/own && cp -a /tmp/stolen {IDENTITY_DIR}"));
     lab.node(3).start_agent().unwrap();
     wait_for("the old certificate to be rejected", || {
         homing_ok(lab.node(3), &["events"]).contains("a certificate of another cluster")
     });
-    stop_agent(lab.node(3));
+    lab.node(3).kill_agent();
     as_root(lab.node(3), &format!("rm -r {IDENTITY_DIR} && mv /tmp/own {IDENTITY_DIR}"));
     lab.node(3).start_agent().unwrap();
     lab.wait_for_members().unwrap();
@@ -66,11 +66,6 @@ fn trusted_cas(node: &LabNode) -> Vec<String> {
     let shown: serde_json::Value = serde_json::from_str(&homing_ok(node, &["ca", "show", "--json"])).unwrap();
     let trusted_cas = shown["ca"]["authorities"].as_array().unwrap().iter();
     trusted_cas.map(|ca| ca[0].as_str().unwrap().to_owned()).collect()
-}
-
-fn stop_agent(node: &LabNode) {
-    kill(node.agent_pid().unwrap());
-    wait_for("the agent to exit", || node.agent_pid().is_none());
 }
 
 fn homing_ok(node: &LabNode, args: &[&str]) -> String {

@@ -79,8 +79,7 @@ pub(crate) fn expiring_certificates_are_renewed(backend: Backend) {
     for days in [250_i64, 500] {
         // An agent that renewed its certificate just before it is killed would lose that event.
         for node in lab.nodes() {
-            kill(node.agent_pid().unwrap());
-            wait_for("the agent to exit", || node.agent_pid().is_none());
+            node.kill_agent();
         }
         jump(days);
         // The event log survives restarts, so it also has the renewals of the previous round.

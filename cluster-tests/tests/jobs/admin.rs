@@ -1,6 +1,6 @@
 //! Tests of user IDs that differ between nodes, and of rebooting a node.
 
-use cluster_tests::lab::{Backend, LabNode, User, homing, kill};
+use cluster_tests::lab::{Backend, LabNode, User, homing};
 use cluster_tests::support::{WAIT_TIMEOUT, wait_for};
 
 use crate::jobs::session::{UserSession, start_at};
@@ -38,8 +38,7 @@ pub(crate) fn a_job_never_runs_as_another_user_with_the_same_uid(backend: Backen
     assert_eq!(colleague.wait(&colleague.submit("--home n2 -- true")), 0);
 
     // A home that cannot be asked at submission compares the names itself.
-    kill(other.agent_pid().unwrap());
-    wait_for("the agent to exit", || other.agent_pid().is_none());
+    other.kill_agent();
     let unchecked = session.submit("--home n2 -- id -un");
     other.start_agent().unwrap();
     assert_eq!(session.wait(&unchecked), 125);

@@ -28,8 +28,7 @@ pub(crate) fn jobs_survive_the_death_of_their_agent(backend: Backend) {
             wait_for("`homing wait` to connect to the agent", || has_socket(waiter.outer_pid()));
             (waiter, follower)
         });
-        kill(session.node().agent_pid().unwrap());
-        wait_for("the agent to exit", || session.node().agent_pid().is_none());
+        session.node().kill_agent();
         if round % 2 == 0 {
             // Let the job exit while no agent is running.
             session.node().write_file(&format!("/tmp/go{round}"), b"").unwrap();
@@ -74,8 +73,7 @@ pub(crate) fn short_tasks_run_once_across_agent_deaths(backend: Backend) {
             session.read_file("starts").lines().count() > round * tasks_per_death
         });
         if round < deaths {
-            kill(session.node().agent_pid().unwrap());
-            wait_for("the agent to exit", || session.node().agent_pid().is_none());
+            session.node().kill_agent();
             session.node().start_agent().unwrap();
         }
     }
@@ -206,8 +204,7 @@ pub(crate) fn every_acknowledged_job_runs_once_while_agents_and_leaders_die(back
                 submits.iter().any(|submit| has_connected(submit.outer_pid()))
             });
         }
-        kill(victim.agent_pid().unwrap());
-        wait_for("the agent to exit", || victim.agent_pid().is_none());
+        victim.kill_agent();
         victim.start_agent().unwrap();
         for submit in submits {
             let submit = submit.finish(WAIT_TIMEOUT).unwrap();
@@ -238,8 +235,7 @@ pub(crate) fn without_a_quorum_submit_fails_and_running_jobs_continue(backend: B
     });
     let others = &session.lab.nodes()[1..];
     for node in others {
-        kill(node.agent_pid().unwrap());
-        wait_for("the agent to exit", || node.agent_pid().is_none());
+        node.kill_agent();
     }
     let stderr = session.homing_fails(5, "submit -- true");
     assert!(stderr.contains("no majority") && stderr.contains("check homing jobs"), "{stderr}");

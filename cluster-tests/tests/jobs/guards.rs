@@ -63,8 +63,7 @@ pub(crate) fn stored_output_has_a_per_user_quota(backend: Backend) {
 pub(crate) fn a_job_inherits_no_descriptor_from_the_agent(backend: Backend) {
     let session = UserSession::new(backend, 1);
     let node = session.node();
-    kill(node.agent_pid().unwrap());
-    wait_for("the agent to exit", || node.agent_pid().is_none());
+    node.kill_agent();
     node.run(&["install", "-m", "600", "/etc/hostname", "/tmp/secret"]).unwrap();
     let start = "setsid \"$0\" agent --no-balance </dev/null >/dev/null 2>&1 7</tmp/secret &";
     node.run(&["sh", "-c", start, &homing().unwrap().to_string_lossy()]).unwrap();

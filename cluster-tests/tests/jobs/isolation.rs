@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Backend, Lab, User, homing, kill, resume, suspend};
+use cluster_tests::lab::{Backend, Lab, User, homing, resume, suspend};
 use cluster_tests::support::{WAIT_TIMEOUT, is_full, location_and_state, wait_for};
 
 use crate::jobs::admin::homing_at;
@@ -12,8 +12,7 @@ use crate::jobs::session::{UserSession, start_at};
 pub(crate) fn a_job_inherits_no_secret_or_privilege_from_the_agent(backend: Backend) {
     let session = UserSession::new(backend, 1);
     let node = session.node();
-    kill(node.agent_pid().unwrap());
-    wait_for("the agent to exit", || node.agent_pid().is_none());
+    node.kill_agent();
     session.write("/tmp/unusual.pl", START_IN_UNUSUAL_STATE);
     session.write("/tmp/show.pl", SHOW_STATE);
     let start = "setsid perl /tmp/unusual.pl setpriv --inh-caps +chown --ambient-caps +chown --securebits +no_setuid_fixup \

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cluster_tests::lab::{Backend, User, kill};
+use cluster_tests::lab::{Backend, User};
 use cluster_tests::support::{WAIT_TIMEOUT, location_and_state, wait_for};
 
 use crate::jobs::session::{UserSession, start_at};
@@ -48,8 +48,7 @@ pub(crate) fn an_orderly_reboot_of_its_home_loses_or_restarts_a_job(backend: Bac
     wait_for("the signal handlers", || home.read_file("/tmp/up").is_ok_and(|up| up.len() == cases.len()));
 
     // Like systemd, end the agent first, and then signal the remaining processes while they are stopped.
-    kill(home.agent_pid().unwrap());
-    wait_for("the agent to exit", || home.agent_pid().is_none());
+    home.kill_agent();
     let shutdown = "sh -c 'all=$(pgrep -f \"[j]ob-parent\"; pgrep -u worker); for s in STOP TERM CONT; do kill -$s $all; done'";
     start_at(home, User::Root, shutdown).finish(WAIT_TIMEOUT).unwrap();
     wait_for("the jobs' parents to exit", || home.run(&["pgrep", "-f", "[j]ob-parent"]).is_err());

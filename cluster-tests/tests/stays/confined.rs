@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, homing, kill};
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, homing};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, wait_for};
 use serde_json::Value;
 
@@ -28,8 +28,7 @@ pub(crate) fn a_confined_program_can_use_only_its_own_files(backend: Backend) {
     assert_outcomes(&prober.probe(), expected);
     // Refused calls are reported, even by an agent that started after the program left, and the program cannot come
     // home.
-    kill(lab.node(1).agent_pid().unwrap());
-    wait_for("the agent to exit", || lab.node(1).agent_pid().is_none());
+    lab.node(1).kill_agent();
     lab.node(1).start_agent().unwrap();
     lab.wait_for_members().unwrap();
     let pid = prober.running.pid().to_string();

@@ -26,8 +26,7 @@ pub(crate) fn a_programs_secrets_appear_in_no_log_or_output(backend: Backend) {
         }
         all_output += &outsider_output(&lab, &pid);
     }
-    kill(home.agent_pid().unwrap());
-    wait_for("the agent to exit", || home.agent_pid().is_none());
+    home.kill_agent();
     home.start_agent_with(&[], &[("HOMING_LOG", "debug")]).unwrap();
     lab.wait_for_members().unwrap();
     all_output += &outsider_output(&lab, &pid);

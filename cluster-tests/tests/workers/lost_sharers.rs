@@ -196,8 +196,7 @@ impl<'a> SpreadPool<'a> {
 }
 
 pub(crate) fn kill_home_agent(lab: &Lab) {
-    kill(lab.node(1).agent_pid().unwrap());
-    wait_for("the agent to exit", || lab.node(1).agent_pid().is_none());
+    lab.node(1).kill_agent();
 }
 
 pub(crate) fn home_warden_of(lab: &Lab, pid: u32) -> u32 {

@@ -59,8 +59,7 @@ fn a_series_of_tasks_is_adopted() {
     assert!(status.contains("TracerPid:\t0\n") && status.contains("Seccomp:\t0\n"), "{status}");
     if is_full() {
         for node in lab.nodes() {
-            kill(node.agent_pid().unwrap());
-            wait_for("the agent to exit", || node.agent_pid().is_none());
+            node.kill_agent();
             node.spawn_agent(ONE_CORE, &[]).unwrap();
             wait_for_adoptions();
         }
