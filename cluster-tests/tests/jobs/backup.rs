@@ -1,6 +1,6 @@
 //! `homing backup`.
 
-use cluster_tests::lab::{Backend, Lab, User, kill};
+use cluster_tests::lab::{Backend, Lab, User};
 use cluster_tests::support::wait_for;
 use serde_json::Value;
 
@@ -17,6 +17,8 @@ pub(super) fn a_cluster_is_restored_after_the_loss_of_its_servers(backend: Backe
     let running = session.submit(&format!("--home n4 -- {until_stopped}"));
     let started_later = session.submit(&format!("--home n4 --cpus 0 --hold -- {until_stopped}"));
     let waiting = session.submit(&format!("--home n4 --after {running} -- echo once"));
+    let on_lost_server = session.submit("--home n3 -- true");
+    assert_eq!(session.wait(&on_lost_server), 0);
     wait_for("the first job", || session.job_json(&running)["pid"].is_u64());
 
     assert!(session.homing_fails(4, "backup create /tmp/backup").contains("sudo"));
@@ -30,13 +32,15 @@ pub(super) fn a_cluster_is_restored_after_the_loss_of_its_servers(backend: Backe
     }
 
     assert!(root.homing_fails(6, "backup restore /tmp/backup").contains("agent is running"));
-    stop_agent(lab, 1);
+    lab.node(1).kill_agent();
     assert!(root.homing_fails(6, "backup restore /tmp/backup").contains("on the Raft server"));
-    [2, 3].into_iter().for_each(|number| stop_agent(lab, number));
+    [2, 3].into_iter().for_each(|number| lab.node(number).kill_agent());
     lab.node(1).run(&["sh", "-c", "rm -r /var/lib/homing/* && head -c -1 /tmp/backup >/tmp/cut"]).unwrap();
     assert!(root.homing_fails(1, "backup restore /tmp/cut").contains("cut short"));
+    lab.node(1).run(&["install", "-m", "666", "/tmp/backup", "/tmp/open"]).unwrap();
+    assert!(root.homing_fails(4, "backup restore /tmp/open").contains("other than root"));
     let restored: Value = serde_json::from_str(&root.homing_ok("backup restore /tmp/backup --json")).unwrap();
-    assert_eq!(restored["held_jobs"].to_string(), format!("[{waiting}]"));
+    assert_eq!(restored["held_jobs"].to_string(), format!("[{started_later},{waiting}]"));
     lab.node(1).start_agent().unwrap();
 
     wait_for("n4 to follow the restored server", || on_n4(&format!("jobs {later}")).code == 3);
@@ -52,21 +56,21 @@ pub(super) fn a_cluster_is_restored_after_the_loss_of_its_servers(backend: Backe
         (0, "survived".into())
     );
     assert_eq!(session.job_json(&waiting)["state"], "held");
+    assert!(session.homing_ok(&format!("jobs {waiting}")).contains("may have run since"));
+    assert!(session.homing_ok("events").contains("old, and held 2 jobs"));
+    assert_eq!(session.job_json(&on_lost_server)["home"], "n3");
     session.homing_ok(&format!("resume {waiting}"));
     assert_eq!((session.wait(&waiting), session.homing_ok(&format!("logs {waiting}"))), (0, "once".into()));
     let new = session.submit("-- true");
     assert!(new.parse::<u64>().unwrap() > 1_000_000, "{new}");
 
+    lab.node(2).start_agent().unwrap();
+    wait_for("n2 to learn of its removal", || {
+        String::from_utf8_lossy(&lab.node(2).homing(&["nodes"]).unwrap().stderr).contains("n2 was removed")
+    });
+    lab.node(2).kill_agent();
     assert_eq!(lab.node(2).homing(&["leave", "--force"]).unwrap().code, 0);
-    let (line, listen) =
-        (root.homing_ok("token create --role server"), format!("{}:7749", lab.node(2).address()));
-    let join: Vec<&str> = line.split(' ').skip(1).chain(["--name", "n2", "--listen", &listen]).collect();
-    assert_eq!(lab.node(2).homing(&join).unwrap().code, 0);
+    assert_eq!(lab.node(2).join(&root.homing_ok("token create --role server")).unwrap().code, 0);
     lab.node(2).start_agent().unwrap();
     wait_for("n2 to have the queue", || lab.node(2).homing(&["jobs", &new]).unwrap().code == 0);
-}
-
-fn stop_agent(lab: &Lab, number: usize) {
-    kill(lab.node(number).agent_pid().unwrap());
-    wait_for("the agent to exit", || lab.node(number).agent_pid().is_none());
 }

@@ -66,6 +66,12 @@ impl NodeDirs {
         self.state_dir.join("members.json")
     }
 
+    /// Returns the path of the text about a restored backup, which the next agent turns into an event.
+    #[must_use]
+    pub fn restore_notice_file(&self) -> PathBuf {
+        self.state_dir.join("restored")
+    }
+
     /// Returns the path of the Raft log database, which only Raft servers have.
     #[must_use]
     pub fn raft_log_file(&self) -> PathBuf {
@@ -129,6 +135,7 @@ impl NodeDirs {
             self.role_file(),
             self.events_file(),
             self.exported_state_file(),
+            self.restore_notice_file(),
         ];
         let removed = files.into_iter().map(|path| (fs::remove_file(&path), path));
         let dirs = [self.identity_dir(), self.ca_dir()];

@@ -16,6 +16,7 @@ use migration::arrive::cgroups::{Delegation, GUESTS_UNIT};
 use ports::users::TrustRule;
 use protocol::api::AgentSettings;
 use protocol::peer::{Member, NodeBoot};
+use protocol::view::EventLevel;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -236,7 +237,7 @@ pub(super) fn build_agent(
         forwarding_quotas: ForwardingQuotas::default(),
         flow_sampler: FlowSampler::default(),
         ports: None,
-        log: EventLog::open(dirs.events_file(), me.id, me.name.clone()),
+        log: open_event_log(&dirs, &me),
         reporter: NodeStatusReporter::new(started_unix_ms).map_err(AgentError::ReadLoad)?,
         started_at: Instant::now(),
         node: LocalNode {
@@ -252,6 +253,14 @@ pub(super) fn build_agent(
         },
         events,
     })
+}
+
+fn open_event_log(dirs: &NodeDirs, me: &Member) -> EventLog {
+    let mut log = EventLog::open(dirs.events_file(), me.id, me.name.clone());
+    let path = dirs.restore_notice_file();
+    let notice = std::fs::read_to_string(&path).ok().filter(|_| std::fs::remove_file(&path).is_ok());
+    log.record_notices(notice.map(|text| (EventLevel::Warning, text)));
+    log
 }
 
 /// Raises the soft descriptor limit, which is 1,024 on most systems. An agent holds one descriptor for each warden, and

@@ -42,6 +42,7 @@ pub(super) fn list_processes(common: &CommonArgs, args: &PsArgs) -> Result<(), F
 
 pub(super) async fn list_nodes(common: &CommonArgs, json: bool) -> Result<(), Failure> {
     let view = fetch_view(common).await?;
+    view.removal_warning().iter().for_each(|warning| print_status(common, &escape::line(warning)));
     if json {
         return print_json(&view.as_json());
     }

@@ -184,9 +184,10 @@ impl RaftDriver {
         let status = self.raft.status();
         let voters = status.conf.voters.len();
         let alive = status.conf.voters.iter().filter(|id| status.alive.contains(id)).count();
-        match status.leader {
-            0 => format!("no leader among the {voters} voters; {alive} of them responded recently"),
-            _ => format!("{alive} of the {voters} voters responded recently"),
+        match (alive * 2 > voters, status.leader) {
+            (false, _) => format!("only {alive} of the {voters} voters responded recently"),
+            (true, 0) => "they have not elected a leader yet".to_owned(),
+            (true, _) => "some have just failed, or are overloaded".to_owned(),
         }
     }
 

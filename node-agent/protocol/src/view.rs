@@ -56,9 +56,26 @@ pub struct View {
     /// The state of the job queue. Only the views of the dashboard have it, and not those from an older agent.
     #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
     pub queue: Option<QueueSummary>,
+    /// A member according to which this view's node was removed from the cluster.
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub reporter_of_removal: Option<String>,
+}
+
+/// Explains that `node` has been revoked, as `reporter` says.
+#[must_use]
+pub fn describe_removal(node: &str, reporter: &str) -> String {
+    format!(
+        "{reporter} reports that {node} was removed from the cluster; to join again, stop the agent and run: homing leave --force"
+    )
 }
 
 impl View {
+    /// Returns a warning if this view's node is no longer a member.
+    #[must_use]
+    pub fn removal_warning(&self) -> Option<String> {
+        self.reporter_of_removal.as_ref().map(|reporter| describe_removal(&self.node, reporter))
+    }
+
     /// Describes each guest for which a home is waiting.
     #[must_use]
     pub fn silent_guests(&self) -> Vec<String> {
@@ -90,6 +107,7 @@ impl Default for View {
             moves: Vec::new(),
             viewer: None,
             queue: None,
+            reporter_of_removal: None,
         }
     }
 }

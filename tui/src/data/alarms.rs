@@ -11,7 +11,7 @@ use crate::theme::Tone;
 /// Returns the current alarms, the most serious first.
 pub(crate) fn alarms(data: &Data) -> Vec<(String, Tone)> {
     let view = &data.view;
-    let mut alarms = Vec::new();
+    let mut alarms: Vec<_> = view.removal_warning().map(|warning| (warning, Tone::Bad)).into_iter().collect();
     let servers = view.servers();
     let responding = format!("{} of {} Raft servers respond", servers.up, servers.total);
     if view.queue.as_ref().is_some_and(|queue| !queue.is_available) {

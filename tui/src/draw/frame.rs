@@ -1,6 +1,6 @@
 //! Draws the lines that all views share: the summary, the names of the views, alarms, messages and key hints.
 
-use protocol::view::NodeState;
+use protocol::view::{NodeState, TaskCounts};
 use ratatui::layout::Rect;
 use strum::VariantArray;
 
@@ -62,8 +62,11 @@ fn summary_figures(data: &Data) -> Vec<Text> {
         figure("cores", format!("{}/{} busy", format_cores(data.cores.busy), format_cores(data.cores.total))),
     ];
     if let Some(queue) = &view.queue {
-        let tasks = figure("tasks", format!("{} run, {} wait", queue.total.running, queue.total.waiting));
-        let failed = queue.total.failed;
+        let TaskCounts { running, waiting, held, failed, .. } = queue.total;
+        let mut tasks = figure("tasks", format!("{running} run, {} wait", waiting.saturating_sub(held)));
+        if held > 0 {
+            tasks = tasks.and(format!(", {held} held"), Tone::Plain);
+        }
         figures.push(if failed > 0 {
             tasks.and(",", Tone::Plain).and(format!(" {failed} failed"), Tone::Bad)
         } else {

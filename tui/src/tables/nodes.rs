@@ -114,7 +114,7 @@ pub(super) static USERS: TableSpec = TableSpec {
         Column::number("RUNNING", 2, "running tasks", |data, index| {
             Value::Whole(user(data, index).tasks.running)
         }),
-        Column::number("WAITING", 1, "waiting tasks", |data, index| {
+        Column::number("WAITING", 1, "tasks that wait or are held", |data, index| {
             Value::Whole(user(data, index).tasks.waiting)
         }),
         Column::number("CORE-HOURS TODAY", 4, "CPU time of the user's jobs since midnight", core_hours),

@@ -82,7 +82,7 @@ impl Model {
             let running = jobs * u64::from(RUNNING);
             let (waiting, failed) =
                 (jobs * u64::from(TASKS - ENDED - RUNNING), jobs * u64::from(ENDED / 100));
-            TaskCounts { running, waiting, failed, cores: running }
+            TaskCounts { running, waiting, failed, cores: running, held: 0 }
         };
         let users = (0..JOBS).map(|job| (user_name(job), counts(1))).collect();
         View {
@@ -94,6 +94,7 @@ impl Model {
             moves: [1, 2, 4].map(moving).to_vec(),
             viewer: Some(Viewer { uid: 0, user: "root".into(), is_in_homing_group: false }),
             queue: Some(QueueSummary { is_available: true, total: counts(JOBS.into()), users }),
+            reporter_of_removal: None,
             ..View::default()
         }
     }

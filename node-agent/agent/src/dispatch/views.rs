@@ -62,6 +62,7 @@ impl Agent {
             node.server = Some(state.membership.is_server(id));
             (node.gpus, node.gpus_in_use) = state.queue.gpu_counts(id);
         }
+        view.reporter_of_removal = self.peers.reporter_of_removal();
         view.viewer = Some(Viewer {
             uid: caller.uid,
             user: user_name(caller.uid),

@@ -279,7 +279,10 @@ impl<'a> JobRowBuilder<'a> {
             return String::new();
         }
         if job.held {
-            return if job.is_held_by_root() { "held by root" } else { "held" }.into();
+            let hold = if job.is_held_by_root() { "held by root" } else { "held" };
+            let warning =
+                if job.is_held_by_restore() { "; may have run since the restored backup" } else { "" };
+            return format!("{hold}{warning}");
         }
         let singletons =
             || self.waiting_singletons.get_or_init(|| self.cluster_state.queue.waiting_singletons());

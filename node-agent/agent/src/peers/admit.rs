@@ -66,7 +66,7 @@ impl Peers {
                 _ => "the peer did not identify its machine".to_owned(),
             };
             new_peer.connection.close(CLOSE_NORMAL, "no machine identification received");
-            self.check_clone_rejection(id, &reason);
+            self.check_close_reason(id, &reason);
             match new_peer.is_outgoing {
                 // Both sides dialled at the same time, and the other connection is used.
                 true if reason == DUPLICATE_CLOSE_REASON || self.connection_serial(id).is_some() => {

@@ -17,6 +17,9 @@ pub(crate) enum DialError {
     /// The member supports none of this node's protocol versions.
     #[error("{0}")]
     NoCommonVersion(String),
+    /// Nothing has replied at the member's address.
+    #[error("no answer from UDP {0}")]
+    NoReply(SocketAddr),
     /// Any other failure, with its description.
     #[error("{0}")]
     Other(String),
@@ -26,6 +29,7 @@ impl From<EndpointError> for DialError {
     fn from(error: EndpointError) -> DialError {
         match error {
             EndpointError::Version { .. } => DialError::NoCommonVersion(error_chain(&error)),
+            EndpointError::NoReply { addr } => DialError::NoReply(addr),
             other => DialError::Other(error_chain(&other)),
         }
     }

@@ -7,7 +7,7 @@ use cluster::{PEERS_MAX, StorageFormat};
 use machine::config::UdpPortRange;
 use protocol::control::ToWarden;
 use protocol::peer::{Hello, Member, PeerRequest, PeerResponse, Report};
-use protocol::view::{EventKind, EventLevel};
+use protocol::view::{EventKind, EventLevel, describe_removal};
 use transport::endpoint::{CLOSE_NORMAL, Connection};
 use transport::{Capabilities, NodeId};
 
@@ -32,14 +32,11 @@ impl Peers {
         let Some(reason) = self.remove_connection(id, serial) else { return };
         self.participant.connections().remove(id);
         self.actions.push(PeerAction::ForgetLoad(node_number(id)));
-        self.check_clone_rejection(id, &reason);
+        self.check_close_reason(id, &reason);
         let Some(name) = self.members.get(id).map(|member| member.name.clone()) else { return };
         let me = &self.own_name;
         let text = match reason.as_str() {
-            NODE_REMOVED_REASON => format!(
-                "{name} reports that {me} was removed from the cluster; to join again, first \
-                 run: homing leave --force"
-            ),
+            NODE_REMOVED_REASON => describe_removal(me, &name),
             "" => format!("{name} is no longer connected to {me}"),
             reason => format!("{name} is no longer connected to {me} ({reason})"),
         };
@@ -73,6 +70,7 @@ impl Peers {
 
     pub(crate) fn on_hello(&mut self, id: NodeId, hello: Hello) {
         let peer = self.entry(id);
+        peer.reports_removal = false;
         if peer.machine.as_ref().is_some_and(|known| *known != hello.machine) {
             // Stale message: it was in flight when another machine took over this identity.
             return;
@@ -174,7 +172,16 @@ impl Peers {
         }
     }
 
-    pub(super) fn check_clone_rejection(&mut self, from: NodeId, reason: &str) {
+    /// Returns a member that refuses this node because it was removed from the cluster.
+    pub(crate) fn reporter_of_removal(&self) -> Option<String> {
+        let reports = |id| self.get(id).is_some_and(|peer| peer.reports_removal);
+        self.members.iter().find(|member| reports(member.id)).map(|member| member.name.clone())
+    }
+
+    pub(super) fn check_close_reason(&mut self, from: NodeId, reason: &str) {
+        if let Some(peer) = self.by_id.get_mut(&from) {
+            peer.reports_removal = reason == NODE_REMOVED_REASON;
+        }
         let peer_name = self.members.get(from).map_or("a node", |member| &member.name).to_owned();
         self.actions.push(PeerAction::CheckCloseReason { peer_name, reason: reason.to_owned() });
     }

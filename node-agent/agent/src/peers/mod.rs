@@ -13,7 +13,7 @@ use protocol::peer::{BodySample, Member, NodeBoot, Report};
 use protocol::view::{EventKind, EventLevel};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Closed, Connection};
+use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Closed, Connection, EndpointError};
 use transport::{Capabilities, NodeId, join};
 
 use crate::Event;
@@ -299,6 +299,10 @@ impl Peers {
         }
         Err(match peer.and_then(|peer| peer.dial_error.clone()) {
             Some(DialError::NoCommonVersion(reason)) => Refusal::Version { reason: reason.into() },
+            // A user whose request fails gets the advice that the event omits.
+            Some(DialError::NoReply(addr)) => {
+                Refusal::Unreachable { reason: EndpointError::NoReply { addr }.to_string().into() }
+            }
             Some(DialError::Other(reason)) => Refusal::Unreachable { reason: reason.into() },
             None => Refusal::Unreachable { reason: "the node is not connected".into() },
         })

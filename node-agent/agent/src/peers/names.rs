@@ -26,12 +26,18 @@ impl Peers {
         })
     }
 
-    /// Returns the name of a node, or its ID if it is not a member.
+    /// Returns the name of a present or former member, or else the ID.
     pub(crate) fn name_of(&self, id: NodeId) -> String {
         if id == self.me {
             return self.own_name.clone();
         }
-        self.members.get(id).map_or_else(|| id.to_string(), |member| member.name.clone())
+        let former =
+            || self.cluster_state().queue.ledger().former_node_name(node_number(id)).map(str::to_owned);
+        self.members
+            .get(id)
+            .map(|member| member.name.clone())
+            .or_else(former)
+            .unwrap_or_else(|| id.to_string())
     }
 
     pub(crate) fn id_of_number(&self, number: NodeNumber) -> Option<NodeId> {

@@ -22,6 +22,8 @@ pub(crate) struct Peer {
     pub(crate) pending_identity_checks: usize,
     pub(super) redial: RedialTimer,
     pub(super) dial_error: Option<DialError>,
+    /// Whether the peer has closed its last connection because this node was removed from the cluster.
+    pub(super) reports_removal: bool,
     pub(super) last_report_at: Option<Instant>,
     /// Node name from the peer's certificate.
     pub(crate) name: Option<String>,

@@ -97,6 +97,7 @@ fn count_tasks(state: &State, now_unix_ms: u64) -> QueueSummary {
 fn add_job(counts: &mut TaskCounts, job: &Job) {
     counts.running += u64::from(job.running_count());
     counts.waiting += u64::from(job.waiting_count());
+    counts.held += if job.held { u64::from(job.waiting_count()) } else { 0 };
     counts.cores += u64::from(job.running_count()) * u64::from(job.spec.cpus);
     if job.failed_count() > 0 && job.result().is_none_or(|end| end.name() != "cancelled") {
         counts.failed += u64::from(job.failed_count());

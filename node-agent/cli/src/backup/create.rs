@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use machine::clock::unix_ms;
@@ -44,6 +45,11 @@ pub(crate) async fn create(common: &CommonArgs, path: &Path, json: bool) -> Resu
     }
     let mut new =
         NewFile::create(path, FileKind { name: "backup", has_magic: file::has_magic }).or_fail(&what)?;
+    if new.file.metadata().or_fail(&what)?.mode() & 0o077 != 0 {
+        let failure =
+            Failure::new(ExitCode::Refused, what, "on this file system, other users could read the CA key");
+        return Err(failure.with_advice("choose another directory, or mount it with umask=077"));
+    }
     let _lock = lock_state_dir(&dirs, &what)?;
     let failed = |error| state_dir_failure(&dirs, &what, &error);
     let response = request_agent(common, &Request::ExportState).await?;

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -26,7 +26,7 @@ use super::{lock_state_dir, missing_ca_key, node_paths, require_root, state_dir_
 use crate::args::CommonArgs;
 use crate::new_file::open_regular;
 use crate::output::{print_status, print_versioned, warn};
-use crate::table::format_duration;
+use crate::table::{format_count, format_duration};
 
 /// Printed by `homing backup restore`.
 #[derive(Serialize)]
@@ -46,7 +46,7 @@ struct RestoredJson<'a> {
 pub(crate) async fn restore(common: &CommonArgs, path: &Path, json: bool) -> Result<(), Failure> {
     let (what, dirs) = (format!("cannot restore {}", path.display()), common.dirs());
     require_root(&what)?;
-    let (header, state) = file::read(&open_regular(path).or_fail(&what)?).or_fail(&what)?;
+    let (header, state) = file::read(&open_trusted(path, &what)?).or_fail(&what)?;
     let require_no_agent = || match UnixStream::connect(common.agent_socket()) {
         Ok(_) => Err(Failure::new(ExitCode::Refused, &what, "this machine's agent is running")
             .with_advice("stop it first: systemctl stop homing")),
@@ -66,6 +66,8 @@ pub(crate) async fn restore(common: &CommonArgs, path: &Path, json: bool) -> Res
     let restored = RestoredState::new(state, identity.id(), header.created_unix_ms, unix_ms())
         .ok_or_else(|| Failure::new(ExitCode::Failed, &what, "its node is not one of its Raft servers"))?;
     restored.create_log(&draft.raft_log_file()).or_fail(&what)?;
+    let notice = describe_for_event(&restored, header.created_unix_ms);
+    write_file(&draft.restore_notice_file(), notice.as_bytes()).or_fail(&what)?;
     require_no_agent()?;
     let replaced_dir = swap_in(&draft, &dirs).map_err(failed)?;
 
@@ -83,6 +85,19 @@ pub(crate) async fn restore(common: &CommonArgs, path: &Path, json: bool) -> Res
     }
     describe(&summary).iter().for_each(|line| print_status(common, line));
     if json { print_versioned(&summary) } else { Ok(()) }
+}
+
+/// Opens a file that only root can have written. Its content decides which nodes are trusted and which jobs run as root.
+fn open_trusted(path: &Path, what: &str) -> Result<File, Failure> {
+    let file = open_regular(path).or_fail(what)?;
+    let metadata = file.metadata().or_fail(what)?;
+    if metadata.uid() != 0 || metadata.mode() & 0o022 != 0 {
+        let failure = Failure::new(ExitCode::NotAllowed, what, "a user other than root can change it");
+        return Err(
+            failure.with_advice("if you trust it, restore a copy: install -m 600 FILE /root/homing.backup")
+        );
+    }
+    Ok(file)
 }
 
 /// Fails if an agent answers at the address of a Raft server. Its cluster would be set back, or split in two.
@@ -139,7 +154,9 @@ fn write_node_files(header: &Header, draft: &NodeDirs, what: &str) -> Result<(),
 /// Replaces the node's files with the drafts, and returns where the former ones are. After a crash in between, the
 /// machine is no node, and the command can be repeated.
 fn swap_in(draft: &NodeDirs, dirs: &NodeDirs) -> io::Result<Option<PathBuf>> {
-    let with_log = |dirs: &NodeDirs| [vec![dirs.raft_log_file()], node_paths(dirs).into()].concat();
+    let with_log = |dirs: &NodeDirs| {
+        [vec![dirs.raft_log_file(), dirs.restore_notice_file()], node_paths(dirs).into()].concat()
+    };
     let sync = || Ok::<_, io::Error>(rustix::fs::syncfs(File::open(&dirs.state_dir)?)?);
     let former = with_log(dirs).into_iter().rev().filter(|path| path.exists()).collect_vec();
     let mut replaced_dir = None;
@@ -158,9 +175,18 @@ fn swap_in(draft: &NodeDirs, dirs: &NodeDirs) -> io::Result<Option<PathBuf>> {
     sync().map(|()| replaced_dir)
 }
 
+fn describe_for_event(restored: &RestoredState, created_unix_ms: u64) -> String {
+    let held = format_count(restored.held_jobs.len() as u64, "job", "s");
+    format!("root restored a backup that was {} old, and held {held}", format_age(created_unix_ms))
+}
+
+fn format_age(created_unix_ms: u64) -> String {
+    format_duration(Duration::from_secs(unix_ms().saturating_sub(created_unix_ms) / 1000))
+}
+
 fn describe(summary: &RestoredJson<'_>) -> Vec<String> {
     let RestoredJson { node, created_unix_ms, revoked, held_jobs, replaced_dir } = summary;
-    let age = format_duration(Duration::from_secs(unix_ms().saturating_sub(*created_unix_ms) / 1000));
+    let age = format_age(*created_unix_ms);
     let mut lines = vec![format!("restored {node} as it was {age} ago; it is now the only Raft server")];
     if !revoked.is_empty() {
         let names = revoked.join(", ");

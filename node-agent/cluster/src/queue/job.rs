@@ -97,6 +97,8 @@ pub(super) struct JobMarks {
     pub(super) stored_script_tasks: u32,
     pub(super) is_held_by_root: bool,
     pub(super) has_new_time_limit: bool,
+    #[serde(default, skip_serializing_if = "crate::format::is_default")]
+    pub(super) is_held_by_restore: bool,
 }
 
 /// The state of one task of a job.

@@ -47,6 +47,7 @@ mod options;
 mod progress;
 mod reserve;
 mod resources;
+mod restore;
 mod rules;
 mod script;
 mod settings;
@@ -217,29 +218,6 @@ impl Queue {
         self.format = self.format.max(format);
     }
 
-    /// Skips the job numbers that may have been used since this queue's backup, also after an earlier restore of it.
-    pub(crate) fn skip_job_numbers(&mut self, backup_age_s: u64) {
-        self.last_job_id += SKIPPED_JOB_NUMBERS_MIN + backup_age_s * SKIPPED_JOB_NUMBERS_PER_S;
-    }
-
-    /// Holds the jobs that could start a task, and returns those that were not held before.
-    pub(crate) fn hold_startable_jobs(&mut self) -> Vec<u64> {
-        // A home may give back a claim whose start it has not reported.
-        let may_wait_again = |task: &Task| match task.state {
-            TaskState::Running { pid, .. } => pid.is_none() || task.marks.is_requeue_requested,
-            _ => false,
-        };
-        let may_start = |job: &&Arc<Job>| {
-            let may_retry = job.spec.retries > 0 || job.spec.restart == Restart::Always;
-            !job.held && (job.waiting_count() > 0 || may_retry || job.tasks.values().any(may_wait_again))
-        };
-        let ids: Vec<u64> = self.unfinished_jobs().filter(may_start).map(|job| job.id).collect();
-        for id in &ids {
-            self.job_mut(*id).into_iter().for_each(|job| job.held = true);
-        }
-        ids
-    }
-
     /// Looks up a job by number.
     #[must_use]
     pub fn job(&self, id: u64) -> Option<&Arc<Job>> {
@@ -340,9 +318,10 @@ impl Queue {
             return Err(Refused::OnlyRoot { job: id, what: "lift its hold of".to_owned() });
         }
         if let Some(job) = self.job_mut(id) {
-            job.held = held;
-            job.marks.is_held_by_root &= held;
-            if !held {
+            if held {
+                job.held = true;
+            } else {
+                job.lift_hold();
                 job.withdraw_suspend_requests();
             }
         }
@@ -353,10 +332,6 @@ impl Queue {
         self.jobs.get_mut(&id).map(Arc::make_mut)
     }
 }
-
-/// The job numbers that a restore skips: at least, and for each second of the backup's age.
-const SKIPPED_JOB_NUMBERS_MIN: u64 = 1_000_000;
-const SKIPPED_JOB_NUMBERS_PER_S: u64 = 100;
 
 /// Maximum number of unfinished jobs of one user.
 pub const QUEUED_PER_UID_MAX: usize = 10_000;

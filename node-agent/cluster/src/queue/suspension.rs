@@ -207,7 +207,7 @@ impl Queue {
         job.tasks.entry(id.index).or_default().marks.suspend_request = Some(Box::new(refusal));
         if was_requested && job.waiting_count() == 0 && !job.tasks.values().any(Task::is_suspension_requested)
         {
-            (job.held, job.marks.is_held_by_root) = (false, false);
+            job.lift_hold();
         }
         Ok(())
     }

@@ -161,6 +161,10 @@ impl Job {
         self.marks.is_held_by_root
     }
 
+    pub(super) fn lift_hold(&mut self) {
+        (self.held, self.marks.is_held_by_root, self.marks.is_held_by_restore) = (false, false, false);
+    }
+
     /// Returns whether the time limit has changed since the submission.
     #[must_use]
     pub fn has_new_time_limit(&self) -> bool {

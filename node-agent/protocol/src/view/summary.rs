@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
+use transport::wire::added;
 
 use super::{NodeState, Process, View};
 
@@ -66,6 +67,9 @@ pub struct TaskCounts {
     pub failed: u64,
     /// Cores that the running tasks have requested.
     pub cores: u64,
+    /// How many of the waiting tasks are held.
+    #[serde(default, with = "added")]
+    pub held: u64,
 }
 
 /// How long a finished job counts as recent: one hour.

@@ -159,7 +159,7 @@ fn view() -> View {
         ..event(250, EventLevel::Error, EventKind::Other, "delta is lost")
     });
     events.push(event(100, EventLevel::Info, EventKind::JobStarted { job: 88 }, "job 88 started"));
-    let tasks = TaskCounts { running: 1, waiting: 69, failed: 1, cores: 4 };
+    let tasks = TaskCounts { running: 1, waiting: 69, failed: 1, cores: 4, held: 0 };
     View {
         cluster: "lab".into(),
         node: "alpha".into(),
@@ -178,6 +178,7 @@ fn view() -> View {
             reason: Some("bravo is idle".into()),
         }],
         viewer: Some(Viewer { uid: 1000, user: "ana".into(), is_in_homing_group: false }),
+        reporter_of_removal: None,
         queue: Some(QueueSummary {
             is_available: true,
             total: tasks,
