@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ratatui::crossterm::cursor::{Hide, Show};
+use ratatui::crossterm::execute;
 use ratatui::crossterm::style::Print;
 use ratatui::crossterm::terminal::{
     EndSynchronizedUpdate, EnterAlternateScreen, LeaveAlternateScreen, disable_raw_mode, enable_raw_mode,
     size,
 };
-use ratatui::crossterm::{event, execute};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::Errno;
 
-use crate::event::{Event, Key, MouseAction};
+use crate::event::Event;
+use input::Input;
+
+mod input;
 
 /// Turns on reports of buttons and the wheel. Crossterm's own command also asks for every motion of the pointer, which
 /// would wake the dashboard for nothing.
@@ -36,8 +37,7 @@ static DEFERRED_PANICS: Mutex<String> = Mutex::new(String::new());
 /// Guard that keeps this process's terminal in raw mode on the alternate screen. Restores it on drop and on a panic.
 #[derive(Debug)]
 pub struct Terminal {
-    /// Whether keys come from standard input; otherwise crossterm opens `/dev/tty`.
-    reads_stdin: bool,
+    input: Option<Input>,
 }
 
 /// An error while using the terminal.
@@ -78,11 +78,12 @@ impl Terminal {
         restore_on_panic();
         *TERMINAL_OWNER.lock() = Some(thread::current().id());
         // From here on, dropping the guard undoes any partial setup.
-        let terminal = Terminal { reads_stdin: io::stdin().is_terminal() };
+        let mut terminal = Terminal { input: None };
         let term = std::env::var("TERM").unwrap_or_default();
         let entered = enable_raw_mode()
             .and_then(|()| execute!(io::stdout(), EnterAlternateScreen, Hide, Print(ENABLE_MOUSE)));
         entered.map_err(|source| TerminalError::EnterRawMode { term, source })?;
+        terminal.input = Some(Input::start().map_err(TerminalError::Read)?);
         Ok(terminal)
     }
 
@@ -93,42 +94,14 @@ impl Terminal {
 
     /// Waits up to `timeout` for the next key, click or resize.
     pub(crate) fn next_event(&self, timeout: Duration) -> Result<Option<Event>, TerminalError> {
-        if !self.wait_for_event(timeout).map_err(TerminalError::Read)? {
-            return Ok(None);
-        }
-        Ok(match event::read().map_err(TerminalError::Read)? {
-            event::Event::Resize(columns, rows) => Some(Event::Resize { columns, rows }),
-            event::Event::Key(key) if !key.is_release() => translate_key(key).map(Event::Key),
-            event::Event::Mouse(mouse) => translate_mouse(mouse),
-            _ => None,
-        })
-    }
-
-    /// Returns whether an event is ready. Crossterm reads a terminal that has hung up in an endless loop, so the
-    /// waiting is done here, where a hangup is an error.
-    fn wait_for_event(&self, timeout: Duration) -> io::Result<bool> {
-        if !self.reads_stdin || wait_for_stdin(Duration::ZERO)? {
-            return event::poll(timeout);
-        }
-        // A resize, or a key that crossterm has already read, does not make standard input readable.
-        Ok(event::poll(Duration::ZERO)? || (wait_for_stdin(timeout)? && event::poll(timeout)?))
-    }
-}
-
-/// Returns whether standard input becomes readable within `timeout`. Fails if it has hung up.
-fn wait_for_stdin(timeout: Duration) -> io::Result<bool> {
-    let (stdin, timeout) = (io::stdin(), Timespec::try_from(timeout).map_err(io::Error::other)?);
-    let mut input = [PollFd::new(&stdin, PollFlags::IN)];
-    match poll(&mut input, Some(&timeout)) {
-        Ok(0) | Err(Errno::INTR) => Ok(false),
-        Ok(_) if input[0].revents() == PollFlags::IN => Ok(true),
-        Ok(_) => Err(io::ErrorKind::UnexpectedEof.into()),
-        Err(error) => Err(error.into()),
+        self.input.as_ref().map_or(Ok(None), |input| input.next_event(timeout)).map_err(TerminalError::Read)
     }
 }
 
 impl Drop for Terminal {
     fn drop(&mut self) {
+        // What the user types from now on is for the shell.
+        self.input = None;
         restore_terminal();
     }
 }
@@ -165,60 +138,9 @@ fn restore_on_panic() {
     });
 }
 
-fn translate_mouse(mouse: event::MouseEvent) -> Option<Event> {
-    let action = match mouse.kind {
-        event::MouseEventKind::Down(event::MouseButton::Left) => MouseAction::Click,
-        event::MouseEventKind::ScrollUp => MouseAction::ScrollUp,
-        event::MouseEventKind::ScrollDown => MouseAction::ScrollDown,
-        _ => return None,
-    };
-    Some(Event::Mouse { action, column: mouse.column, row: mouse.row })
-}
-
-fn translate_key(key: event::KeyEvent) -> Option<Key> {
-    use event::{KeyCode, KeyModifiers};
-    let has_control_or_alt = key.modifiers.intersects(KeyModifiers::CONTROL | KeyModifiers::ALT);
-    let key = match key.code {
-        KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => Key::Interrupt,
-        KeyCode::Char(_) if has_control_or_alt => return None,
-        KeyCode::Char(character) => Key::Char(character),
-        KeyCode::Up => Key::Up,
-        KeyCode::Down => Key::Down,
-        KeyCode::Left => Key::Left,
-        KeyCode::Right => Key::Right,
-        KeyCode::PageUp => Key::PageUp,
-        KeyCode::PageDown => Key::PageDown,
-        KeyCode::Home => Key::Home,
-        KeyCode::End => Key::End,
-        KeyCode::Tab => Key::Tab,
-        KeyCode::BackTab => Key::BackTab,
-        KeyCode::Enter => Key::Enter,
-        KeyCode::Esc => Key::Esc,
-        KeyCode::Backspace => Key::Backspace,
-        _ => return None,
-    };
-    Some(key)
-}
-
 #[cfg(test)]
 mod tests {
-    use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
-
     use super::*;
-
-    #[test]
-    fn control_keys_are_not_mistaken_for_plain_keys() {
-        for (code, modifiers, expected) in [
-            (KeyCode::Char('c'), KeyModifiers::CONTROL, Some(Key::Interrupt)),
-            (KeyCode::Char('x'), KeyModifiers::CONTROL, None),
-            (KeyCode::Char('x'), KeyModifiers::ALT, None),
-            (KeyCode::Char('G'), KeyModifiers::SHIFT, Some(Key::Char('G'))),
-            (KeyCode::BackTab, KeyModifiers::SHIFT, Some(Key::BackTab)),
-            (KeyCode::F(1), KeyModifiers::NONE, None),
-        ] {
-            assert_eq!(translate_key(KeyEvent::new(code, modifiers)), expected, "{code:?} {modifiers:?}");
-        }
-    }
 
     #[test]
     fn restore_without_enter_does_nothing() {
