@@ -106,6 +106,26 @@ def check_signal_of_timeout() -> None:
     job.expect(os.CLD_KILLED, signal.SIGKILL)
 
 
+def check_stop_that_the_monitor_misses() -> None:
+    """SIGCONT discards the pending SIGTSTP of a monitor that has not run in between."""
+    job = Job(sys.executable, "-c", PRINT_SIGNALS)
+    program = read_number()
+    os.kill(job.pid, signal.SIGRTMIN)
+    assert read_number() == signal.SIGRTMIN
+    monitor = int(Path(f"/proc/{program}/stat").read_text().rsplit(") ", 1)[1].split()[1])
+    os.kill(monitor, signal.SIGSTOP)
+    wait_for_state(monitor, "T")
+    os.kill(-job.pid, signal.SIGTSTP)
+    wait_for_state(program, "T")
+    while "ShdPnd:\t0000000000000000" not in Path(f"/proc/{job.pid}/status").read_text():
+        time.sleep(0.01)
+    os.kill(-job.pid, signal.SIGCONT)
+    os.kill(job.pid, signal.SIGRTMIN)
+    assert read_number() == signal.SIGRTMIN
+    os.kill(job.pid, signal.SIGKILL)
+    os.waitpid(job.pid, 0)
+
+
 def check_statuses() -> None:
     Job("sh", "-c", "exit 42").expect(os.CLD_EXITED, 42)
     Job("/no/such/program").expect(os.CLD_EXITED, 127)
@@ -153,6 +173,7 @@ with open(keyboard, "rb", closefd=False) as screen:
     check_signals_and_stops()
     if "--report" in sys.argv:
         check_signal_of_timeout()
+        check_stop_that_the_monitor_misses()
     check_statuses()
     check_terminal_input()
 check_pipes()

@@ -138,6 +138,13 @@ impl SentSignal {
     /// The front's message that a stop which the monitor has requested is over.
     const RESUMED: SentSignal = SentSignal { number: 0, sender: 0 };
 
+    /// Returns whether one of the two signals stops a process, and the other continues it.
+    fn undoes(self, other: SentSignal) -> bool {
+        let numbers = [self.number, other.number];
+        numbers.contains(&libc::SIGCONT)
+            && numbers.iter().any(|number| matches!(*number, libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU))
+    }
+
     fn asks_to_terminate(self) -> bool {
         matches!(self.number, libc::SIGHUP | libc::SIGINT | libc::SIGQUIT | libc::SIGTERM)
     }

@@ -73,21 +73,27 @@ impl Monitor {
             let was_front_idle = self.front_state() == Some('S');
             let message = self.receive();
             // The kernel signals the newest member of a group first, so this process has its copy before the front.
-            let signals = self.link.take_signals()?;
-            self.group_signals.extend(&signals);
+            let has_signals = self.take_group_signals()?;
             match message {
                 Some(SentSignal::RESUMED) => self.stop_origin = None,
                 Some(sent) => self.pass_on(sent),
-                None if signals.is_empty() && was_front_idle => self.group_signals.clear(),
+                None if !has_signals && was_front_idle => self.group_signals.clear(),
                 None => {}
             }
-            if message.is_none() && signals.is_empty() {
+            if message.is_none() && !has_signals {
                 self.check_front();
                 if self.stop_origin.is_none() {
                     self.foreground_split_group();
                 }
             }
         }
+    }
+
+    /// Records the pending signals, and returns whether there were any.
+    fn take_group_signals(&mut self) -> io::Result<bool> {
+        let signals = self.link.take_signals()?;
+        self.group_signals.extend(&signals);
+        Ok(!signals.is_empty())
     }
 
     fn receive(&mut self) -> Option<SentSignal> {
@@ -120,6 +126,8 @@ impl Monitor {
             && !(matches!(number, libc::SIGTTIN | libc::SIGTTOU) && self.foreground_split_group())
         {
             self.stop_origin = Some(StopOrigin::Program);
+            // The SIGCONT that ends this stop would discard the pending copy of its signal.
+            self.take_group_signals()?;
             // The next `receive` notices if the front is gone.
             let _ = self.link.send(SentSignal { number, sender: std::process::id() });
         }
@@ -152,6 +160,8 @@ impl Monitor {
             let _ = kill_process_group(group, signal);
         } else if !is_for_group || ends_own_stop {
             let _ = signal::kill(self.program, sent.number);
+            // The group has received these later, so the program must get them again.
+            self.group_signals.retain(|later| !later.undoes(sent));
         }
     }
 
