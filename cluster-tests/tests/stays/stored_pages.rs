@@ -108,11 +108,14 @@ const LIBRARY_BYTES: usize = 2 << 20;
 /// A size that ends within a page.
 const DATA_BYTES: usize = 20_000_001;
 
-/// A script whose first read ends within a page too.
+/// A script whose first read ends within a page too. It first starts the file cache: the reads of an older descriptor are
+/// forwarded for as long as home searches for its sharers, which depends on the machine's load.
 const READER: &str = r#"
 import hashlib, os, sys
 print("ready", flush=True)
 sys.stdin.readline()
+for _ in range(500):
+    os.stat(sys.argv[1])
 fd = os.open(sys.argv[1], os.O_RDONLY)
 digest = hashlib.md5(os.read(fd, 5001))
 while block := os.read(fd, 30_000):
