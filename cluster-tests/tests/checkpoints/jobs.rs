@@ -21,10 +21,12 @@ pub(super) fn by_its_owner() {
 }
 
 fn a_released_lock_stays_released(shell: &Shell<'_>) {
-    shell.run("mkdir /tmp/lock /tmp/open && echo kept >/tmp/open/file");
+    shell.run("mkdir /tmp/lock /tmp/open");
+    shell.run("echo kept >/tmp/open/file");
     let id = shell.submit("-- sh -c 'exec </tmp/open/file; idle waiting 1; cat && mkdir /tmp/lock'");
     shell.pid("waiting");
-    shell.run(&format!("homing suspend {id} && rm -r /tmp/lock /tmp/open"));
+    shell.run(&format!("homing suspend {id}"));
+    shell.run("rm -r /tmp/lock /tmp/open");
     shell.stop();
     shell.run(&format!("homing resume {id}"));
     assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, "kept".into()));
