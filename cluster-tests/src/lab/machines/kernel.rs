@@ -71,7 +71,8 @@ impl Kernel {
 
 /// Downloads the kernel package that `package` depends on and unpacks it into `directory`.
 fn download(package: &str, directory: &Path) -> Result<(), String> {
-    let dependency = run(Command::new("apt-cache").args(["depends", package]))?;
+    let dependency = run(Command::new("apt-cache").args(["depends", package]))
+        .map_err(|error| format!("{error}; apt's sources must include bookworm-security"))?;
     let dependency =
         dependency.lines().find_map(|line| line.trim().strip_prefix("Depends: ")).map(str::to_owned);
     let dependency = dependency.ok_or_else(|| format!("unknown package {package}"))?;
