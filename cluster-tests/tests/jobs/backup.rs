@@ -64,11 +64,13 @@ pub(super) fn a_cluster_is_restored_after_the_loss_of_its_servers(backend: Backe
     let new = session.submit("-- true");
     assert!(new.parse::<u64>().unwrap() > 1_000_000, "{new}");
 
-    lab.node(2).start_agent().unwrap();
+    [2, 3].into_iter().for_each(|number| lab.node(number).start_agent().unwrap());
     wait_for("n2 to learn of its removal", || {
         String::from_utf8_lossy(&lab.node(2).homing(&["nodes"]).unwrap().stderr).contains("n2 was removed")
     });
-    lab.node(2).kill_agent();
+    let refused = lab.node(2).homing(&["submit", "--", "true"]).unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("n2 was removed"), "{refused:?}");
+    [2, 3].into_iter().for_each(|number| lab.node(number).kill_agent());
     assert_eq!(lab.node(2).homing(&["leave", "--force"]).unwrap().code, 0);
     assert_eq!(lab.node(2).join(&root.homing_ok("token create --role server")).unwrap().code, 0);
     lab.node(2).start_agent().unwrap();

@@ -56,7 +56,7 @@ pub struct View {
     /// The state of the job queue. Only the views of the dashboard have it, and not those from an older agent.
     #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
     pub queue: Option<QueueSummary>,
-    /// A member according to which this view's node was removed from the cluster.
+    /// A Raft server according to which this view's node was removed from the cluster.
     #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
     pub reporter_of_removal: Option<String>,
 }

@@ -30,6 +30,10 @@ impl Jobs {
         if self.is_shutting_down() || state.queue.unfinished_jobs().all(|job| job.waiting_count() == 0) {
             return;
         }
+        // After a restore, the former servers can still have a quorum, and the jobs of the restored queue.
+        if context.peers.reporter_of_removal().is_some() {
+            return;
+        }
         let is_unavailable = |local: &LocalTask| local.is_busy_or_failed() && !local.is_prefetched();
         for (id, local) in self.local_tasks.iter_mut().filter(|(_, local)| is_unavailable(local)) {
             // Its claim may be refused, or the previous attempt may still be finishing, so plan again afterwards.

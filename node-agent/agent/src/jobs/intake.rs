@@ -11,6 +11,7 @@ use jobs::{capacity, file_pattern, launch};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
 use protocol::api::jobs::{JobResponse, NewJob};
+use protocol::view::describe_removal;
 
 use super::requests::JobResult;
 use super::waiting::describe_cap;
@@ -28,6 +29,9 @@ impl Jobs {
         caller: Caller,
         new_job: NewJob,
     ) -> Result<(Submission, Option<String>), Failure> {
+        if let Some(reporter) = context.peers.reporter_of_removal() {
+            return Err(submit_failure(ExitCode::Refused, describe_removal(&self.me.name, &reporter)));
+        }
         let NewJob { owner, mut spec, uses_default_home, memory_limit_bytes, after, after_any } = new_job;
         if let Some(bytes) = memory_limit_bytes {
             spec.limit_memory(bytes);

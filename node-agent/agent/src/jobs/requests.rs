@@ -243,7 +243,7 @@ pub(super) fn find_job_in(
     };
     let (job, reason_if_missing) = match number {
         Some(id) if queue.was_job_id_issued(id) => {
-            (queue.job(id), "it ended long ago, and its record has been removed")
+            (queue.job(id), "it has no record: it ended long ago, or is newer than a restored backup")
         }
         Some(id) => (queue.job(id), "no job has this number"),
         None => match queue.jobs_by_name(text, caller.uid)[..] {

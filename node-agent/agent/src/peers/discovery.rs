@@ -172,15 +172,18 @@ impl Peers {
         }
     }
 
-    /// Returns a member that refuses this node because it was removed from the cluster.
+    /// Returns a Raft server that refuses this node because it was removed from the cluster.
     pub(crate) fn reporter_of_removal(&self) -> Option<String> {
-        let reports = |id| self.get(id).is_some_and(|peer| peer.reports_removal);
+        let reports = |id| {
+            self.get(id).is_some_and(|peer| peer.reports_removal)
+                && self.cluster_state().membership.is_server(id)
+        };
         self.members.iter().find(|member| reports(member.id)).map(|member| member.name.clone())
     }
 
     pub(super) fn check_close_reason(&mut self, from: NodeId, reason: &str) {
         if let Some(peer) = self.by_id.get_mut(&from) {
-            peer.reports_removal = reason == NODE_REMOVED_REASON;
+            peer.reports_removal |= reason == NODE_REMOVED_REASON;
         }
         let peer_name = self.members.get(from).map_or("a node", |member| &member.name).to_owned();
         self.actions.push(PeerAction::CheckCloseReason { peer_name, reason: reason.to_owned() });

@@ -22,7 +22,7 @@ pub(crate) struct Peer {
     pub(crate) pending_identity_checks: usize,
     pub(super) redial: RedialTimer,
     pub(super) dial_error: Option<DialError>,
-    /// Whether the peer has closed its last connection because this node was removed from the cluster.
+    /// Whether the peer has refused this node as removed from the cluster, and has not greeted it since.
     pub(super) reports_removal: bool,
     pub(super) last_report_at: Option<Instant>,
     /// Node name from the peer's certificate.
