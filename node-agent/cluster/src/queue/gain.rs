@@ -102,7 +102,8 @@ impl RunObstacle {
     pub fn remedy(self) -> &'static str {
         match self {
             Self::FewProcesses => {
-                "start as many workers as `homing nproc` prints, as `--cores all` does, and split long tasks"
+                "start as many workers as `homing nproc` prints, as `--cores all` does; otherwise split long tasks and \
+                 shorten the serial parts"
             }
             Self::Threads => "use worker processes instead of threads",
             Self::ShortProcesses => "give each process more work, for example several files at once",
