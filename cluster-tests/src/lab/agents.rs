@@ -236,7 +236,7 @@ impl LabNode {
     /// # Errors
     /// If `homing join` cannot be started.
     pub fn join(&self, line: &str) -> Result<ProgramOutput, LabError> {
-        let listen = format!("{}:7749", self.address());
+        let listen = format!("{}:{AGENT_PORT}", self.address());
         let own_args = ["--name", self.name(), "--listen", &listen];
         self.homing(&line.split_whitespace().skip(1).chain(own_args).collect::<Vec<_>>())
     }

@@ -94,7 +94,6 @@ impl Model {
             moves: [1, 2, 4].map(moving).to_vec(),
             viewer: Some(Viewer { uid: 0, user: "root".into(), is_in_homing_group: false }),
             queue: Some(QueueSummary { is_available: true, total: counts(JOBS.into()), users }),
-            reporter_of_removal: None,
             ..View::default()
         }
     }
