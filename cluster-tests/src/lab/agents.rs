@@ -236,9 +236,14 @@ impl LabNode {
     /// # Errors
     /// If `homing join` cannot be started.
     pub fn join(&self, line: &str) -> Result<ProgramOutput, LabError> {
-        let listen = format!("{}:{AGENT_PORT}", self.address());
-        let own_args = ["--name", self.name(), "--listen", &listen];
-        self.homing(&line.split_whitespace().skip(1).chain(own_args).collect::<Vec<_>>())
+        self.homing(&concat_args(&[], &self.join_args(line)))
+    }
+
+    /// Returns the arguments with which [`LabNode::join`] runs `homing`.
+    #[must_use]
+    pub fn join_args(&self, line: &str) -> Vec<String> {
+        let words = line.split_whitespace().skip(1).chain(["--name", self.name()]);
+        words.map(str::to_owned).chain(listen_args(self)).collect()
     }
 
     /// Returns the PID of the node's agent in this process's PID namespace, or `None` if it is not running.

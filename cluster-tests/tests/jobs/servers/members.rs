@@ -1,6 +1,5 @@
 //! Removes Raft servers permanently and rejoins their machines as new servers.
 
-use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -18,9 +17,8 @@ pub(super) fn replace_servers(scenario: &FaultScenario<'_>, mut rng: Rng) {
         let number = 2 + rng.below(scenario.lab.nodes().len() - 1);
         // Skip this round if another fault thread has locked the node.
         if let Some(guard) = scenario.try_lock_node(number) {
-            replace(scenario, number);
+            scenario.record_replacement(number, || replace(scenario, number));
             drop(guard);
-            scenario.replaced.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -28,7 +26,6 @@ pub(super) fn replace_servers(scenario: &FaultScenario<'_>, mut rng: Rng) {
 /// Revokes a node and rejoins it. Any reply can be lost, so each retry starts from the first step.
 fn replace(scenario: &FaultScenario<'_>, number: usize) {
     let (first, node) = (scenario.lab.node(1), scenario.lab.node(number));
-    let listen = format!("{}:7749", node.address());
     let deadline = Instant::now() + REPLACE_TIMEOUT;
     loop {
         let mut last_result = String::new();
@@ -43,10 +40,8 @@ fn replace(scenario: &FaultScenario<'_>, number: usize) {
             // Retry, because job parent processes may still be writing there.
             node.run(&["sh", "-c", "until rm -rf /var/lib/homing; do :; done"]).unwrap();
             if let Some(line) = try_command(first, &["token", "create", "--role", "server"], &[0]) {
-                let line = line.text();
-                let node_args = ["--name", node.name(), "--listen", &listen];
-                let join: Vec<&str> = line.split_whitespace().skip(1).chain(node_args).collect();
-                if try_command(node, &join, &[0]).is_some() {
+                let join = node.join_args(&line.text());
+                if try_command(node, &join.iter().map(String::as_str).collect::<Vec<_>>(), &[0]).is_some() {
                     return node.start_agent().unwrap();
                 }
             }

@@ -12,7 +12,7 @@ use cluster_tests::lab::User;
 use cluster_tests::support::Rng;
 
 use super::FIRST_JOB;
-use super::scenario::{ClientReply, ClientRequest, FaultScenario, Record};
+use super::scenario::{ClientReply, ClientRequest, FaultScenario, REMOVED_REASON, Record};
 
 /// A client's request about a name. Jobs are identified by their IDs.
 #[derive(Clone, Debug)]
@@ -148,6 +148,7 @@ pub(super) fn effect_of(request: &NameRequest, reply: &ClientReply) -> Option<Na
         {
             Some(NameEffect::Observed(None))
         }
+        (NameRequest::Take { .. }, ClientReply::Refused(reason)) if reason.contains(REMOVED_REASON) => None,
         // This server has not learned of the job yet.
         (_, ClientReply::Refused(reason)) if reason.contains("no job has this number") => None,
         (request, ClientReply::Refused(reason)) => panic!("{request:?}: {reason}"),

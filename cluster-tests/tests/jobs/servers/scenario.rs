@@ -24,11 +24,14 @@ pub(super) struct FaultScenario<'a> {
 }
 
 /// Fault state of one server's node.
+#[derive(Default)]
 struct NodeFaultState {
     /// Lock held by the thread that is disrupting this node's agent.
     lock: Mutex<()>,
     /// Counter that is incremented before and after each kill of the agent.
     deaths: AtomicU64,
+    /// Counter that is incremented before and after each replacement of the node.
+    replacements: AtomicU64,
 }
 
 /// A request that a client can send.
@@ -66,12 +69,11 @@ pub(super) enum ClientReply {
 
 impl<'a> FaultScenario<'a> {
     pub(super) fn new(lab: &'a Lab, duration: Duration) -> FaultScenario<'a> {
-        let new_state = |_| NodeFaultState { lock: Mutex::new(()), deaths: AtomicU64::new(0) };
         FaultScenario {
             lab,
             started: Instant::now(),
             duration,
-            nodes: lab.nodes().iter().map(new_state).collect(),
+            nodes: lab.nodes().iter().map(|_| NodeFaultState::default()).collect(),
             jobs: AtomicU64::new(0),
             killed: AtomicU64::new(0),
             stopped: AtomicU64::new(0),
@@ -112,7 +114,8 @@ impl<'a> FaultScenario<'a> {
     ) -> Record {
         let index = rng.below(self.nodes.len());
         let deaths = || self.nodes[index].deaths.load(Ordering::SeqCst);
-        let (before, begun) = (deaths(), self.now());
+        let replacements = || self.nodes[index].replacements.load(Ordering::SeqCst);
+        let (before, replacements_before, begun) = (deaths(), replacements(), self.now());
         let reply = match run_homing_as(user, &self.lab.nodes()[index], args) {
             Some(ProgramOutput { code: 0, output, .. }) => {
                 ClientReply::Done(String::from_utf8_lossy(&output).trim().to_owned())
@@ -122,6 +125,10 @@ impl<'a> FaultScenario<'a> {
             }
             _ => ClientReply::Unknown,
         };
+        if matches!(&reply, ClientReply::Refused(reason) if reason.contains(REMOVED_REASON)) {
+            let was_replaced = replacements_before % 2 == 1 || replacements() != replacements_before;
+            assert!(was_replaced, "a member claims to be removed: {reply:?}");
+        }
         if args[0] == "submit" && !matches!(reply, ClientReply::Refused(_)) {
             self.jobs.fetch_add(1, Ordering::Relaxed);
         }
@@ -133,6 +140,15 @@ impl<'a> FaultScenario<'a> {
     /// Locks a node for fault injection, unless another thread has locked it.
     pub(super) fn try_lock_node(&self, number: usize) -> Option<MutexGuard<'_, ()>> {
         self.nodes[number - 1].lock.try_lock().ok()
+    }
+
+    /// Calls `replace`, which removes a node that the caller has locked, and joins it again.
+    pub(super) fn record_replacement(&self, number: usize, replace: impl FnOnce()) {
+        let replacements = &self.nodes[number - 1].replacements;
+        replacements.fetch_add(1, Ordering::SeqCst);
+        replace();
+        replacements.fetch_add(1, Ordering::SeqCst);
+        self.replaced.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Kills the agent of a node that the caller has locked.
@@ -153,6 +169,9 @@ pub(super) fn run_homing(node: &LabNode, args: &[&str]) -> Option<ProgramOutput>
 fn run_homing_as(user: User, node: &LabNode, args: &[&str]) -> Option<ProgramOutput> {
     node.start_homing_as(user, args).and_then(|request| request.finish(COMMAND_TIMEOUT)).ok()
 }
+
+/// Part of the reason with which a revoked node refuses a submission.
+pub(super) const REMOVED_REASON: &str = "was removed from the cluster";
 
 /// Exit codes that guarantee that the request had no effect: failed, usage error, not found, not permitted, refused.
 const NO_EFFECT_CODES: [i32; 5] = [1, 2, 3, 4, 6];
