@@ -1,0 +1,164 @@
+//! Writes the note of a row: why a job waits, how it has ended, and what its owner should know meanwhile.
+
+use cluster::queue::{Job, Task, TaskId, TaskState};
+use machine::clock::unix_ms;
+use machine::units::format_mib;
+use protocol::peer::TaskUsage;
+
+use super::{JobOrTask, JobRowBuilder, task_range, tasks};
+use crate::jobs::suspension;
+use crate::jobs::waiting::WaitingNotes;
+use crate::view;
+
+impl JobRowBuilder<'_> {
+    pub(super) fn note(&self, subject: JobOrTask<'_>, usage: &[&TaskUsage], may_read: bool) -> String {
+        let JobOrTask { job, task, attempt_end: end, .. } = subject;
+        let (peers, home) = (self.context.peers, task.and_then(Task::home));
+        let note = Some(self.status_note(subject, may_read)).filter(|note| !note.is_empty());
+        // The reason can contain the owner's file names.
+        let obstacle = self.migration_obstacle(job).filter(|_| may_read && end.is_none());
+        let other_home =
+            home.filter(|home| *home != job.origin && end.is_some_and(|end| end.cause() == "not_started"));
+        let other_home = other_home.map(|home| format!("that was at its home, {}", peers.name_of(home)));
+        let silence = usage.iter().filter_map(|usage| usage.silent_guest).min();
+        let silence = silence.map(|(silence, guest)| silence.describe(&peers.name_of_number(guest)));
+        let notes = silence
+            .into_iter()
+            .chain(note)
+            .chain(suspension_note(subject, may_read))
+            .chain(self.guest_memory_note(subject))
+            .chain(other_home)
+            .chain(stored_script_note(subject))
+            .chain(obstacle)
+            .chain(usage_notes(job, usage));
+        notes.collect::<Vec<_>>().join("; ")
+    }
+
+    /// Describes the reservations that a job or task has at guests.
+    fn guest_memory_note(&self, JobOrTask { job, task_index, .. }: JobOrTask<'_>) -> Option<String> {
+        let (queue, size) = (&self.cluster_state.queue, || format_mib(job.spec.memory_bytes));
+        let Some(index) = task_index else {
+            let waiting =
+                queue.guest_reservations_of(job.id).filter(|(_, away)| away.home_wait.is_some()).count();
+            return (waiting > 0)
+                .then(|| format!("{waiting} of the running tasks must wait for {} at home", size()));
+        };
+        let away = queue.guest_reservation(TaskId { job: job.id, index })?;
+        Some(match away.home_wait {
+            Some(_) => format!("must wait for {} at home, see homing events", size()),
+            None => format!("its memory is reserved at {}", self.context.peers.name_of(away.guest)),
+        })
+    }
+
+    /// Returns why a job's tasks do not leave their home by themselves, if a home has reported a reason.
+    fn migration_obstacle(&self, job: &Job) -> Option<String> {
+        let peers = self.context.peers;
+        let reported = peers.members.iter().filter_map(|member| peers.reported_usage(member.id));
+        let mut reported = reported.flat_map(|accounting| &accounting.immobile);
+        let find_reported = || reported.find(|(id, _)| *id == job.id).map(|(_, reason)| reason);
+        let reason = self.jobs.usage.unmovable_jobs.get(&job.id).or_else(find_reported)?;
+        Some(format!("not moved automatically: {}", view::truncate_command(reason)))
+    }
+
+    /// Returns the note that explains why a job or task is waiting, or how it ended.
+    fn status_note(&self, subject: JobOrTask<'_>, may_read_command: bool) -> String {
+        let JobOrTask { job, task_index, task, attempt_end: end } = subject;
+        if let Some(end) = end {
+            if end.is_success() {
+                return String::new();
+            }
+            let failures =
+                task_index.is_none().then(|| tasks::describe_failures(job, may_read_command)).flatten();
+            return failures.unwrap_or_else(|| end.describe(may_read_command));
+        }
+        // A local startup error no longer applies once another node has claimed the task.
+        let is_here = |id: &TaskId| {
+            let state = job.stored_task(id.index).map(|task| &task.state);
+            state.is_none_or(|state| *state == TaskState::Waiting || state.node() == Some(self.jobs.me.id))
+        };
+        let mut local =
+            self.jobs.local_tasks.range(task_range(job, task_index)).filter(|(id, _)| is_here(id));
+        let obstacle = local.find_map(|(_, local)| local.reconcile_error.as_ref()).map(ToString::to_string);
+        if let Some(home) = task.and_then(|task| task.state.node()) {
+            let unreachable = self
+                .is_silent(home)
+                .then(|| format!("its home {} does not answer", self.context.peers.name_of(home)));
+            let cancelling = task.filter(|task| task.must_stop()).map(|task| {
+                format!("it is being {}", if task.cancel.is_some() { "cancelled" } else { "requeued" })
+            });
+            let notes: Vec<String> = [cancelling, unreachable, obstacle].into_iter().flatten().collect();
+            return notes.join("; ");
+        }
+        let previous_attempt = task.and_then(|task| task.last_end.as_ref());
+        let previous_attempt = previous_attempt
+            .map(|end| format!("; the last attempt: {}", end.describe(may_read_command)))
+            .unwrap_or_default();
+        obstacle.unwrap_or_else(|| self.waiting_reason(job)) + &previous_attempt
+    }
+
+    fn waiting_reason(&self, job: &Job) -> String {
+        if job.waiting_count() == 0 {
+            return String::new();
+        }
+        if job.held {
+            let hold = if job.is_held_by_root() { "held by root" } else { "held" };
+            let warning =
+                if job.is_held_by_restore() { "; may have run since the restored backup" } else { "" };
+            return format!("{hold}{warning}");
+        }
+        let singletons =
+            || self.waiting_singletons.get_or_init(|| self.cluster_state.queue.waiting_singletons());
+        if let Some(first) = job.spec.options.is_singleton.then(|| singletons().get(&job.id)).flatten() {
+            return format!("waits for job {first}, which has the same name");
+        }
+        if let Some(wait_ms) = job.spec.options.begin_unix_ms.and_then(|begin| begin.checked_sub(unix_ms())) {
+            return format!("may begin in {} s", wait_ms.div_ceil(1000));
+        }
+        if !job.waits_for.is_empty() {
+            let jobs: Vec<String> =
+                job.waits_for.iter().take(JOBS_PER_WAIT_NOTE_MAX).map(ToString::to_string).collect();
+            return format!("waits for job {}", jobs.join(", "));
+        }
+        if job.startable_task_count() == 0 {
+            return format!("limited to {} at a time", job.running_count());
+        }
+        let explain = || WaitingNotes::new(&self.jobs.snapshot(self.context, &self.cluster_state));
+        self.waiting_notes.get_or_init(explain).note(&self.cluster_state.queue, job)
+    }
+}
+
+fn suspension_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>, may_read: bool) -> Option<String> {
+    if task_index.is_some() {
+        return suspension::describe(task?, may_read);
+    }
+    let count = job.suspended_tasks().count();
+    let failed = job.suspended_tasks().find(|(_, suspension)| suspension.resume_error.is_some());
+    let failed = failed.map(|(id, _)| format!("; {id} could not be resumed")).unwrap_or_default();
+    (count > 0).then(|| format!("{count} suspended{failed}"))
+}
+
+fn stored_script_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>) -> Option<String> {
+    let note = "started from the stored script, because its file was changed or missing";
+    match (task_index, job.stored_script_task_count()) {
+        (Some(_), _) => task?.marks.has_used_stored_script.then(|| note.to_owned()),
+        (None, 0) => None,
+        (None, count) => Some(format!("{count} of {} tasks {note}", job.task_count())),
+    }
+}
+
+fn usage_notes(job: &Job, usage: &[&TaskUsage]) -> impl Iterator<Item = String> {
+    let reserved_bytes = job.spec.memory_bytes;
+    let peak_bytes = usage.iter().filter(|usage| !usage.is_over).filter_map(|usage| usage.memory_bytes).max();
+    let exceeded = peak_bytes.filter(|bytes| reserved_bytes > 0 && *bytes > reserved_bytes).map(|bytes| {
+        let subject = if usage.len() > 1 { "a task uses" } else { "uses" };
+        format!("{subject} {}, more than the {} it reserved", format_mib(bytes), format_mib(reserved_bytes))
+    });
+    let leftovers: u64 =
+        usage.iter().filter(|usage| usage.is_over).map(|usage| u64::from(usage.processes)).sum();
+    let leftovers = (leftovers > 0)
+        .then(|| format!("{leftovers} process{} left running", if leftovers == 1 { "" } else { "es" }));
+    exceeded.into_iter().chain(leftovers)
+}
+
+/// Maximum number of other jobs named in the note that explains why a job is waiting.
+const JOBS_PER_WAIT_NOTE_MAX: usize = 5;
