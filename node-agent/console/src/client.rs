@@ -75,7 +75,7 @@ impl Console {
 
     /// Makes a job use this console.
     pub fn assign_to(&self, spec: &mut JobSpec) {
-        (spec.options.console_port, spec.options.ends_leftovers) = (Some(self.port.clone()), true);
+        (spec.options.console_port, spec.options.follows_slurm) = (Some(self.port.clone()), true);
         for name in ["TERM", "COLORTERM"] {
             let is_missing = spec.setting.env.iter().all(|(known, _)| known != name.as_bytes());
             let value = std::env::var(name).ok().filter(|_| is_missing);

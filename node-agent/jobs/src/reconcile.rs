@@ -246,7 +246,7 @@ impl AttemptReconciler {
         if desired == DesiredState::Cancelled
             || will_retry
             || spec.needs_devices()
-            || spec.options.ends_leftovers
+            || spec.options.follows_slurm
         {
             stop_attempt(&self.record, &started).await;
             return Ok(None);

@@ -181,7 +181,7 @@ fn drop_dispensable(options: &mut JobOptions, is_sbatch: bool, why: &str) -> Opt
     let script = options.script.take_if(|script| !script.has_no_file);
     let name = options.name.take_if(|_| is_sbatch && !options.is_singleton);
     (options.comment, options.account) = (None, None);
-    (options.ends_leftovers, options.forbids_requeue) = (false, false);
+    (options.follows_slurm, options.forbids_requeue) = (false, false);
     let name_warning = name.map(|name| format!("the job is not named {name}: {why}"));
     let warnings = script.map(|_| stored::not_stored_warning(why)).into_iter().chain(name_warning);
     (*options != before).then(|| warnings.collect())

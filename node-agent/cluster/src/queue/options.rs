@@ -32,8 +32,9 @@ pub struct JobOptions {
     pub early_signal: Option<EarlySignal>,
     /// Whether output files are opened with `O_APPEND`, and never truncated.
     pub appends_output: bool,
-    /// Whether the processes that outlive a task's program are terminated.
-    pub ends_leftovers: bool,
+    /// Whether the job is a Slurm script or is interactive. The processes that outlive its program are then terminated,
+    /// and its output files are in append mode.
+    pub follows_slurm: bool,
     /// Whether the names of the standard streams have Slurm's placeholders instead of homing's.
     pub has_slurm_patterns: bool,
     /// For an interactive job, the port of the submitting command, which has its standard streams.
@@ -71,12 +72,6 @@ pub enum SignalTarget {
 }
 
 impl JobOptions {
-    /// Returns whether the job is a Slurm script or is interactive, the two kinds that have no leftover processes.
-    #[must_use]
-    pub fn follows_slurm(&self) -> bool {
-        self.ends_leftovers
-    }
-
     pub(super) fn check(&self) -> Result<(), SpecError> {
         let texts = [("name", &self.name), ("comment", &self.comment), ("account", &self.account)];
         for (what, text) in

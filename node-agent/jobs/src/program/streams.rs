@@ -58,7 +58,7 @@ fn open_output(path: &Path, launch: &Launch, stream: impl AsFd) -> Result<File, 
             return File::options().append(true).create(true).open(path);
         }
         // `O_APPEND` keeps a program from seeking back to rewrite a header. Slurm uses it, so its scripts may count on it.
-        let flags = if launch.options.follows_slurm() { libc::O_APPEND } else { 0 };
+        let flags = if launch.options.follows_slurm { libc::O_APPEND } else { 0 };
         let mut file =
             File::options().write(true).create(true).truncate(!continues).custom_flags(flags).open(path)?;
         if continues {

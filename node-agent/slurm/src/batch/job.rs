@@ -49,7 +49,7 @@ pub(crate) async fn describe(
         array: options.array,
         nodes: options.nodes,
         not_nodes: options.not_nodes,
-        options: JobOptions { ends_leftovers: true, has_slurm_patterns: true, ..options.job },
+        options: JobOptions { follows_slurm: true, has_slurm_patterns: true, ..options.job },
         ..defaults
     };
     // The agent replaces the owner with the credentials that the kernel reports for this process.

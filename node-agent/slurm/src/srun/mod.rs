@@ -50,7 +50,11 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
     rustix::thread::set_name(&name).or_fail("cannot name this process")?;
     let _cores = step.exclusive_cores.and_then(|count| cores::wait_for(count, cpus));
     let streams = [rustix::stdio::stdout(), rustix::stdio::stderr()];
-    let output = SharedOutput::new(streams, step.ranks).or_fail("cannot create a pipe")?;
+    let output = match step.has_labels {
+        // Each rank has pipes of its own.
+        true => SharedOutput::default(),
+        false => SharedOutput::new(streams, step.ranks).or_fail("cannot create a pipe")?,
+    };
     let mut opened = HashSet::new();
     let commands = (0..step.ranks).map(|rank| command_for(&step, rank, &output, &mut opened));
     supervise::run(commands.collect::<Result<_, _>>()?, output.into_copiers(), &step)

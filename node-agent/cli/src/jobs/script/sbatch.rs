@@ -37,7 +37,7 @@ pub(super) fn apply(
     let stderr = options.error.as_deref().map(&mut translate).or_else(|| stdout.clone());
     let cpus = args.cpus.unwrap_or_else(|| options.cpus());
     let (memory_bytes, gpus) = (options.memory_bytes(cpus), options.gpus());
-    let mut job = JobOptions { partition: None, labels: Vec::new(), ends_leftovers: true, ..options.job };
+    let mut job = JobOptions { partition: None, labels: Vec::new(), follows_slurm: true, ..options.job };
     job.name.take_if(|_| given_name.is_some());
     // Releases up to 0.2.0 know only the unique kind of name.
     let unique_name = job.name.take_if(|name| queue::check_name(&values::normalize_job_name(name)).is_ok());
