@@ -9,16 +9,18 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use machine::pid::HomePid;
-use machine::procfs;
 use migration::cpu::CpuFeatures;
 use migration::travel::image::ProcessImage;
 use migration::vdso;
 use serde::{Deserialize, Serialize};
 
 mod check;
+mod origin;
 
 pub use check::InvalidDescription;
 pub(crate) use check::TIMER_ID_MAX;
+pub(crate) use origin::Boot;
+pub use origin::Origin;
 
 /// A saved process tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,29 +43,6 @@ pub struct Description {
     pub(crate) areas: Vec<Area>,
     /// The digest of each block of the content.
     pub(crate) digests: Vec<u64>,
-}
-
-/// Where and when a tree was saved.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Origin {
-    /// The user of all processes.
-    pub uid: u32,
-    /// The command line of the first process.
-    pub command: String,
-    /// The host name.
-    pub host: String,
-    /// The release of the kernel.
-    pub kernel: String,
-    /// The time of the checkpoint.
-    pub unix_ms: u64,
-    /// When the program was first started, before any restore.
-    pub started_unix_ms: u64,
-    pub(crate) boot_id: String,
-    /// The start time of the node's init, if it is known. A container keeps its boot ID when it reboots.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) init_start_ticks: Option<u64>,
-    /// The PID and start time of the first process, as its node saw them.
-    pub(crate) program: (u32, u64),
 }
 
 /// The programs' `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` when they were frozen.
@@ -353,35 +332,6 @@ pub(crate) enum AreaOwner {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SavedPath(#[serde(with = "transport::wire::bytes")] Vec<u8>);
-
-impl Origin {
-    pub(crate) fn own_init_start_ticks() -> Option<u64> {
-        procfs::process(1_u32).map(|init| init.start_ticks)
-    }
-
-    /// Returns whether this node, which may be a container, is the one of the checkpoint and has not rebooted since.
-    pub(crate) fn is_this_boot(&self) -> bool {
-        self.boot().is_same(&Boot { id: procfs::boot_id(), init_start_ticks: Origin::own_init_start_ticks() })
-    }
-
-    pub(crate) fn boot(&self) -> Boot {
-        Boot { id: self.boot_id.clone(), init_start_ticks: self.init_start_ticks }
-    }
-}
-
-/// One boot of a node, which may be a container.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Boot {
-    id: String,
-    init_start_ticks: Option<u64>,
-}
-
-impl Boot {
-    pub(crate) fn is_same(&self, other: &Boot) -> bool {
-        let inits = self.init_start_ticks.zip(other.init_start_ticks);
-        self.id == other.id && inits.is_none_or(|(own, other)| own == other)
-    }
-}
 
 impl SavedPath {
     /// Returns the path in the type of the standard library.

@@ -5,22 +5,24 @@
 //! has created. Any other file, and one that has been changed since, is left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder};
-use std::io::{self, Read, Write};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, symlink};
+use std::fs;
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
 use std::path::{Component, Path};
 use std::time::{Duration, UNIX_EPOCH};
 
-use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, mknodat, utimensat};
 use serde::{Deserialize, Serialize};
 
 use super::RestoreError;
 use super::files::file_error;
-use super::journal_file::{JOURNAL_PREFIX, open_journal};
+use super::journal_file::open_journal;
 use crate::description::{Boot, Description, FileKind, Origin, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::fingerprint::modified;
-use crate::ownership::{self, is_own};
+use crate::ownership::is_own;
+
+mod item;
+#[cfg(test)]
+mod tests;
 
 /// The files that one user's restores have created in this boot.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -28,6 +30,8 @@ struct Journal {
     snapshots: Vec<Snapshot>,
     /// For each path that has been created, the time of its checkpoint, and its modification time.
     created: BTreeMap<SavedPath, (u64, (i64, i64))>,
+    /// For each entry that was gone, a time just after a restore first created files in it.
+    recreated_unix_ms: BTreeMap<SavedPath, u64>,
 }
 
 /// The extent of the temporary files in one checkpoint.
@@ -52,21 +56,24 @@ pub enum DeletedFiles {
 }
 
 pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<(), RestoreError> {
-    if tree.origin.is_this_boot() {
-        let age_ms = machine::clock::unix_ms().saturating_sub(tree.origin.unix_ms);
-        let takes_all = deleted == DeletedFiles::Named || age_ms >= CLEANER_AGE_MS_MIN;
-        let named =
-            tree.temporary.iter().filter(|entry| entry.is_named && (takes_all || entry.is_needed(tree)));
-        return Journal::default().restore(named, &tree.origin);
+    let (origin, is_this_boot) = (&tree.origin, tree.origin.is_this_boot());
+    if is_this_boot && !tree.temporary.iter().any(|entry| entry.is_named) {
+        return Ok(());
     }
-    // `/dev/shm` may be missing or full. A single checkpoint needs no journal.
+    // `/dev/shm` may be missing, or another user may have filled it. A single checkpoint needs no journal.
     let file = open_journal(Path::new("/dev/shm")).ok();
     let mut bytes = Vec::new();
     file.iter().try_for_each(|mut file| file.read_to_end(&mut bytes).map(drop))?;
     let mut journal: Journal = rmp_serde::from_slice(&bytes).unwrap_or_default();
-    let restored = journal.restore(&tree.temporary, &tree.origin);
-    if let Some(file) = file {
-        file.write_all_at(&rmp_serde::to_vec(&journal).map_err(io::Error::other)?, 0)?;
+    let restored = if is_this_boot {
+        let age_ms = machine::clock::unix_ms().saturating_sub(origin.unix_ms);
+        let takes_all = deleted == DeletedFiles::Named || age_ms >= CLEANER_AGE_MS_MIN;
+        journal.restore_in_same_boot(&tree.temporary, origin, |entry| takes_all || entry.is_needed(tree))
+    } else {
+        journal.restore(&tree.temporary, origin)
+    };
+    if let (Some(file), Ok(bytes)) = (file, rmp_serde::to_vec(&journal)) {
+        let _ = file.write_all_at(&bytes, 0).and_then(|()| file.set_len(bytes.len() as u64));
     }
     restored
 }
@@ -84,6 +91,43 @@ impl Snapshot {
 }
 
 impl Journal {
+    /// Restores the named entries that are gone and wanted, and those for which another checkpoint has stood in meanwhile.
+    fn restore_in_same_boot(
+        &mut self,
+        entries: &[TemporaryEntry],
+        origin: &Origin,
+        is_wanted: impl Fn(&TemporaryEntry) -> bool,
+    ) -> Result<(), RestoreError> {
+        let mut selected = Vec::new();
+        for entry in entries.iter().filter(|entry| entry.is_named) {
+            let recreated_ms = self.recreated_unix_ms.get(&entry.path).copied().unwrap_or(0);
+            let is_selected = match fs::symlink_metadata(entry.path.as_path()) {
+                Ok(found) if !is_own(&found) => is_wanted(entry),
+                Ok(found) if !entry.is_directory_born_after(&found, recreated_ms.max(origin.unix_ms)) => {
+                    recreated_ms > origin.unix_ms
+                }
+                _ if is_wanted(entry) => {
+                    self.forget(&entry.path);
+                    true
+                }
+                _ => false,
+            };
+            selected.extend(is_selected.then_some(entry));
+        }
+        if selected.is_empty() {
+            return Ok(());
+        }
+        // The checkpoint says nothing about files outside the selected entries.
+        self.restore(selected, &Origin { started_unix_ms: u64::MAX, ..origin.clone() })
+    }
+
+    /// Drops the records of an entry that has been deleted since they were made.
+    fn forget(&mut self, entry: &SavedPath) {
+        self.recreated_unix_ms.remove(entry);
+        self.created.retain(|path, _| !path.as_path().starts_with(entry.as_path()));
+        self.snapshots.iter_mut().for_each(|snapshot| _ = snapshot.entries.remove(entry));
+    }
+
     fn restore<'a>(
         &mut self,
         entries: impl IntoIterator<Item = &'a TemporaryEntry>,
@@ -145,16 +189,14 @@ impl Journal {
     }
 
     fn restore_entry(&mut self, entry: &TemporaryEntry, origin: &Origin) -> io::Result<()> {
-        let (unix_ms, foreign) = (origin.unix_ms, || io::Error::other("it now belongs to another user"));
-        // A login or another job may have created the directory again, as with `mkdir -p /tmp/$USER`.
-        let is_new_directory = |found: &fs::Metadata| {
-            let saved_at = UNIX_EPOCH + Duration::from_millis(unix_ms);
-            found.is_dir() && !entry.items.is_empty() && found.created().is_ok_and(|birth| birth > saved_at)
-        };
+        let unix_ms = origin.unix_ms;
         match fs::symlink_metadata(entry.path.as_path()) {
-            Ok(found) if !is_own(&found) => return Err(foreign()),
+            Ok(found) if !is_own(&found) => return Err(foreign_error()),
             // It has survived the reboot.
-            Ok(found) if !self.created.contains_key(&entry.path) && !is_new_directory(&found) => {
+            Ok(found)
+                if !self.created.contains_key(&entry.path)
+                    && !entry.is_directory_born_after(&found, unix_ms) =>
+            {
                 return Ok(());
             }
             _ if entry.items.is_empty() => {
@@ -163,7 +205,30 @@ impl Journal {
             }
             _ => {}
         }
-        let (mut new_items, boot) = (Vec::new(), origin.boot());
+        let mut new_items = Vec::new();
+        if let Err(error) = self.create_items(entry, origin, &mut new_items) {
+            // Another attempt would take a partial entry for one that has survived.
+            for (path, _) in new_items.iter().rev() {
+                let _ = fs::remove_file(path.as_path()).or_else(|_| fs::remove_dir(path.as_path()));
+            }
+            return Err(error);
+        }
+        self.created.extend(new_items.iter().map(|(path, item)| (path.clone(), (unix_ms, item.modified))));
+        if !new_items.is_empty() {
+            self.recreated_unix_ms.entry(entry.path.clone()).or_insert(machine::clock::unix_ms() + 1);
+        }
+        // Children first, because creating them changes the time of their directory and needs its permission.
+        new_items.iter().rev().try_for_each(|(path, item)| item.restore_attributes(path.as_path()))
+    }
+
+    /// Creates the missing items of an entry, and adds each to `new_items`.
+    fn create_items<'a>(
+        &self,
+        entry: &'a TemporaryEntry,
+        origin: &Origin,
+        new_items: &mut Vec<(SavedPath, &'a TemporaryItem)>,
+    ) -> io::Result<()> {
+        let (unix_ms, boot) = (origin.unix_ms, origin.boot());
         for item in &entry.items {
             let path = entry.path_of(&item.path);
             let is_deleted = self.created.get(&path).is_some_and(|(creator, _)| *creator != unix_ms)
@@ -180,26 +245,34 @@ impl Journal {
                     if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) =>
                 {
                     if fs::symlink_metadata(path.as_path()).is_ok_and(|found| !is_own(&found)) {
-                        return Err(foreign());
+                        return Err(foreign_error());
                     }
                     continue;
                 }
                 created => created?,
             }
-            self.created.insert(path.clone(), (unix_ms, item.modified));
             new_items.push((path, item));
         }
-        // Children first, because creating them changes the time of their directory and needs its permission.
-        new_items.iter().rev().try_for_each(|(path, item)| item.restore_attributes(path.as_path()))
+        Ok(())
     }
 }
 
+fn foreign_error() -> io::Error {
+    io::Error::other("it now belongs to another user")
+}
+
 impl TemporaryEntry {
-    /// Returns whether the entry is gone, although the tree has a file or a directory at or below it in use.
+    /// Returns whether a file or a directory that the tree uses is gone, and was at or below the entry.
     fn is_needed(&self, tree: &Description) -> bool {
         let linked = tree.files.iter().filter(|file| !matches!(file.kind, FileKind::Unlinked { .. }));
         let mut used = linked.map(|file| &file.path).chain(tree.directories_and_fifos());
-        !self.path.as_path().exists() && used.any(|path| path.as_path().starts_with(self.path.as_path()))
+        used.any(|path| path.as_path().starts_with(self.path.as_path()) && !path.as_path().exists())
+    }
+
+    /// Detects that a login or another job has created the directory again, as with `mkdir -p /tmp/$USER`.
+    fn is_directory_born_after(&self, found: &fs::Metadata, unix_ms: u64) -> bool {
+        let time = UNIX_EPOCH + Duration::from_millis(unix_ms);
+        found.is_dir() && !self.items.is_empty() && found.created().is_ok_and(|birth| birth > time)
     }
 
     fn path_of(&self, relative: &SavedPath) -> SavedPath {
@@ -207,141 +280,5 @@ impl TemporaryEntry {
     }
 }
 
-impl TemporaryItem {
-    fn has_size(&self, bytes: u64) -> bool {
-        self.original.is_some() || self.content.len() as u64 == bytes
-    }
-
-    /// Creates the item atomically.
-    fn create(&self, path: &Path, entry: &TemporaryEntry) -> io::Result<()> {
-        match FileType::from_raw_mode(self.mode) {
-            FileType::Directory => DirBuilder::new().mode(0o700).create(path),
-            FileType::Symlink => symlink(std::ffi::OsStr::from_bytes(&self.content), path),
-            FileType::Fifo => Ok(mknodat(CWD, path, FileType::Fifo, Mode::RUSR, 0)?),
-            _ if let Some(original) = &self.original => {
-                fs::hard_link(entry.path_of(original).as_path(), path)
-            }
-            _ if path.try_exists()? => Err(io::ErrorKind::AlreadyExists.into()),
-            _ => {
-                let directory = path.parent().ok_or(io::ErrorKind::InvalidData)?;
-                let mut file = tempfile::Builder::new().prefix(JOURNAL_PREFIX).tempfile_in(directory)?;
-                file.write_all(&self.content)?;
-                Ok(file.persist_noclobber(path).map(drop)?)
-            }
-        }
-    }
-
-    fn restore_attributes(&self, path: &Path) -> io::Result<()> {
-        if FileType::from_raw_mode(self.mode) != FileType::Symlink {
-            ownership::set_group_and_mode(path, self.group, self.mode & 0o1777)?;
-        }
-        let time = Timespec { tv_sec: self.modified.0, tv_nsec: self.modified.1 };
-        Ok(utimensat(
-            CWD,
-            path,
-            &Timestamps { last_access: time, last_modification: time },
-            AtFlags::SYMLINK_NOFOLLOW,
-        )?)
-    }
-}
-
 /// The age below which the cleaners of `/tmp` usually delete nothing: a day.
 const CLEANER_AGE_MS_MIN: u64 = 24 * 3_600_000;
-
-#[cfg(test)]
-mod tests {
-    use std::path::PathBuf;
-
-    use super::*;
-
-    /// Returns the directory `work` with these files, each of which was modified at the second that is its content.
-    fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
-        let item = |path: PathBuf, mode, second: i64| {
-            let content = second.to_string().into_bytes();
-            TemporaryItem {
-                path: path.into(),
-                mode,
-                group: None,
-                modified: (second, 0),
-                original: None,
-                content,
-            }
-        };
-        let files = files
-            .iter()
-            .map(|(name, second)| item(Path::new("work").join(name), libc::S_IFREG | 0o600, *second));
-        let items = [item("work".into(), libc::S_IFDIR | 0o700, 1)].into_iter().chain(files).collect();
-        [TemporaryEntry { path: root.join("work").into(), items, is_named: true }]
-    }
-
-    fn saved_at(unix_ms: u64) -> Origin {
-        Origin { started_unix_ms: 1000, unix_ms, init_start_ticks: Some(1), ..Origin::default() }
-    }
-
-    #[test]
-    fn a_directory_is_filled_only_if_it_has_been_created_again() {
-        let later = machine::clock::unix_ms() + 1_000_000;
-        for (unix_ms, expected) in [(3000, &["file 2"][..]), (later, &[])] {
-            // Not every file system has birth times.
-            let root = tempfile::tempdir_in("/dev/shm").unwrap();
-            fs::create_dir(root.path().join("work")).unwrap();
-            Journal::default().restore(&work(root.path(), &[("file", 2)]), &saved_at(unix_ms)).unwrap();
-            assert_eq!(listing(root.path()), expected);
-        }
-    }
-
-    #[test]
-    fn a_checkpoint_of_another_boot_deletes_nothing() {
-        assert_deletes_nothing(&Origin { boot_id: "other".into(), ..saved_at(6000) });
-    }
-
-    #[test]
-    fn a_checkpoint_of_another_boot_of_a_container_deletes_nothing() {
-        assert_deletes_nothing(&Origin { init_start_ticks: Some(2), ..saved_at(6000) });
-    }
-
-    fn assert_deletes_nothing(other: &Origin) {
-        for order in [[0, 1], [1, 0]] {
-            let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
-            let checkpoints = [(&work(root.path(), &[("file", 2)])[..], &saved_at(3000)), (&[], other)];
-            for (entries, origin) in order.map(|index| &checkpoints[index]) {
-                journal.restore(*entries, origin).unwrap();
-            }
-            assert_eq!(listing(root.path()), ["file 2"], "{order:?}");
-        }
-    }
-
-    fn listing(root: &Path) -> Vec<String> {
-        let describe = |file: fs::DirEntry| {
-            format!("{} {}", file.file_name().display(), fs::read_to_string(file.path()).unwrap())
-        };
-        let files: BTreeSet<String> =
-            fs::read_dir(root.join("work")).unwrap().flatten().map(describe).collect();
-        files.into_iter().collect()
-    }
-
-    #[test]
-    fn the_newer_checkpoint_decides_in_either_order() {
-        for order in [[0, 1], [1, 0]] {
-            let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
-            let checkpoints = [
-                (work(root.path(), &[("changed", 2), ("deleted", 2), ("same", 2)]), 3000),
-                (work(root.path(), &[("changed", 5), ("new", 5), ("same", 2)]), 6000),
-            ];
-            for (entries, unix_ms) in order.map(|index| &checkpoints[index]) {
-                journal.restore(entries, &saved_at(*unix_ms)).unwrap();
-            }
-            assert_eq!(listing(root.path()), ["changed 5", "new 5", "same 2"], "{order:?}");
-        }
-    }
-
-    #[test]
-    fn what_a_restored_program_has_done_since_is_kept() {
-        let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
-        journal.restore(&work(root.path(), &[("changed", 2), ("deleted", 2)]), &saved_at(3000)).unwrap();
-        fs::write(root.path().join("work/changed"), "since").unwrap();
-        fs::remove_file(root.path().join("work/deleted")).unwrap();
-        journal.restore(&work(root.path(), &[("changed", 2), ("deleted", 2)]), &saved_at(6000)).unwrap();
-        assert_eq!(listing(root.path()), ["changed since"]);
-    }
-}

@@ -1,0 +1,120 @@
+use std::path::PathBuf;
+
+use super::*;
+
+/// Returns the directory `work` with these files, each of which was modified at the second that is its content.
+fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
+    let item = |path: PathBuf, mode, second: i64| {
+        let content = second.to_string().into_bytes();
+        TemporaryItem { path: path.into(), mode, group: None, modified: (second, 0), original: None, content }
+    };
+    let files =
+        files.iter().map(|(name, second)| item(Path::new("work").join(name), libc::S_IFREG | 0o600, *second));
+    let items = [item("work".into(), libc::S_IFDIR | 0o700, 1)].into_iter().chain(files).collect();
+    [TemporaryEntry { path: root.join("work").into(), items, is_named: true }]
+}
+
+fn saved_at(unix_ms: u64) -> Origin {
+    Origin { started_unix_ms: 1000, unix_ms, init_start_ticks: Some(1), ..Origin::default() }
+}
+
+#[test]
+fn a_directory_is_filled_only_if_it_has_been_created_again() {
+    let later = machine::clock::unix_ms() + 1_000_000;
+    for (unix_ms, expected) in [(3000, &["file 2"][..]), (later, &[])] {
+        // Not every file system has birth times.
+        let root = tempfile::tempdir_in("/dev/shm").unwrap();
+        fs::create_dir(root.path().join("work")).unwrap();
+        Journal::default().restore(&work(root.path(), &[("file", 2)]), &saved_at(unix_ms)).unwrap();
+        assert_eq!(listing(root.path()), expected);
+    }
+}
+
+#[test]
+fn a_checkpoint_of_another_boot_deletes_nothing() {
+    assert_deletes_nothing(&Origin { boot_id: "other".into(), ..saved_at(6000) });
+}
+
+#[test]
+fn a_checkpoint_of_another_boot_of_a_container_deletes_nothing() {
+    assert_deletes_nothing(&Origin { init_start_ticks: Some(2), ..saved_at(6000) });
+}
+
+fn assert_deletes_nothing(other: &Origin) {
+    for order in [[0, 1], [1, 0]] {
+        let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
+        let checkpoints = [(&work(root.path(), &[("file", 2)])[..], &saved_at(3000)), (&[], other)];
+        for (entries, origin) in order.map(|index| &checkpoints[index]) {
+            journal.restore(*entries, origin).unwrap();
+        }
+        assert_eq!(listing(root.path()), ["file 2"], "{order:?}");
+    }
+}
+
+fn listing(root: &Path) -> Vec<String> {
+    let describe = |file: fs::DirEntry| {
+        format!("{} {}", file.file_name().display(), fs::read_to_string(file.path()).unwrap())
+    };
+    let files: BTreeSet<String> = fs::read_dir(root.join("work")).unwrap().flatten().map(describe).collect();
+    files.into_iter().collect()
+}
+
+#[test]
+fn the_newer_checkpoint_decides_in_either_order() {
+    for order in [[0, 1], [1, 0]] {
+        let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
+        let checkpoints = [
+            (work(root.path(), &[("changed", 2), ("deleted", 2), ("same", 2)]), 3000),
+            (work(root.path(), &[("changed", 5), ("new", 5), ("same", 2)]), 6000),
+        ];
+        for (entries, unix_ms) in order.map(|index| &checkpoints[index]) {
+            journal.restore(entries, &saved_at(*unix_ms)).unwrap();
+        }
+        assert_eq!(listing(root.path()), ["changed 5", "new 5", "same 2"], "{order:?}");
+    }
+}
+
+#[test]
+fn what_a_restored_program_has_done_since_is_kept() {
+    let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
+    journal.restore(&work(root.path(), &[("changed", 2), ("deleted", 2)]), &saved_at(3000)).unwrap();
+    fs::write(root.path().join("work/changed"), "since").unwrap();
+    fs::remove_file(root.path().join("work/deleted")).unwrap();
+    journal.restore(&work(root.path(), &[("changed", 2), ("deleted", 2)]), &saved_at(6000)).unwrap();
+    assert_eq!(listing(root.path()), ["changed since"]);
+}
+
+/// Returns checkpoints of the same directory, between which one file has changed.
+fn older_and_newer(root: &Path) -> [([TemporaryEntry; 1], Origin); 2] {
+    [(2, 3000), (5, 6000)].map(|(second, unix_ms)| (work(root, &[("file", second)]), saved_at(unix_ms)))
+}
+
+#[test]
+fn the_newer_checkpoint_decides_without_a_reboot() {
+    for order in [[0, 1], [1, 0]] {
+        let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
+        let checkpoints = older_and_newer(root.path());
+        for (entries, origin) in order.map(|index| &checkpoints[index]) {
+            journal.restore_in_same_boot(entries, origin, |entry| !entry.path.as_path().exists()).unwrap();
+        }
+        assert_eq!(listing(root.path()), ["file 5"], "{order:?}");
+    }
+}
+
+#[test]
+fn an_entry_that_is_deleted_a_second_time_is_restored_again() {
+    let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
+    let [older, newer] = older_and_newer(root.path());
+    journal.restore_in_same_boot(&newer.0, &newer.1, |_| true).unwrap();
+    fs::remove_dir_all(root.path().join("work")).unwrap();
+    journal.restore_in_same_boot(&older.0, &older.1, |_| true).unwrap();
+    assert_eq!(listing(root.path()), ["file 2"]);
+}
+
+#[test]
+fn a_failed_restore_leaves_no_partial_entry() {
+    let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
+    let entries = work(root.path(), &[("file", 2), (&"long".repeat(100), 2)]);
+    journal.restore(&entries, &saved_at(3000)).unwrap_err();
+    assert!(!root.path().join("work").exists() && journal.created.is_empty());
+}
