@@ -1,6 +1,6 @@
 //! `homing backup`.
 
-use cluster_tests::lab::{Backend, Lab, User};
+use cluster_tests::lab::{Backend, Lab, LabNode, User};
 use cluster_tests::support::wait_for;
 use serde_json::Value;
 
@@ -65,9 +65,18 @@ pub(super) fn a_cluster_is_restored_after_the_loss_of_its_servers(backend: Backe
     assert!(new.parse::<u64>().unwrap() > 1_000_000, "{new}");
 
     [2, 3].into_iter().for_each(|number| lab.node(number).start_agent().unwrap());
-    wait_for("n2 to learn of its removal", || {
-        String::from_utf8_lossy(&lab.node(2).homing(&["nodes"]).unwrap().stderr).contains("n2 was removed")
-    });
+    for node in [lab.node(2), lab.node(3)] {
+        wait_for("a former server to learn of its removal", || {
+            String::from_utf8_lossy(&node.homing(&["nodes"]).unwrap().stderr).contains("was removed")
+        });
+    }
+    // Without n1, nothing repeats the report, and n4 starts without knowing the members.
+    lab.nodes().iter().for_each(LabNode::kill_agent);
+    lab.nodes()[1..].iter().for_each(|node| node.start_agent().unwrap());
+    let saved = lab.node(2).homing(&["backup", "create", "/tmp/former", "--json"]).unwrap();
+    assert_eq!(serde_json::from_slice::<Value>(&saved.output).unwrap()["has_quorum"], false);
+    assert_ne!(on_n4(&format!("jobs {on_lost_server}")).code, 0, "n4 has the former servers' queue");
+    lab.node(1).start_agent().unwrap();
     let refused = lab.node(2).homing(&["submit", "--", "true"]).unwrap();
     assert!(String::from_utf8_lossy(&refused.stderr).contains("n2 was removed"), "{refused:?}");
     [2, 3].into_iter().for_each(|number| lab.node(number).kill_agent());

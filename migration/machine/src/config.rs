@@ -102,6 +102,12 @@ impl NodeDirs {
         self.state_dir.join("exported-state")
     }
 
+    /// Returns the path of the file in which a Raft server records that it was removed from the cluster.
+    #[must_use]
+    pub fn removal_file(&self) -> PathBuf {
+        self.state_dir.join("removal.json")
+    }
+
     /// Returns the path of a flag file, which exists while the named condition applies to the node.
     #[must_use]
     pub fn node_flag_file(&self, name: &str) -> PathBuf {
@@ -136,6 +142,7 @@ impl NodeDirs {
             self.events_file(),
             self.exported_state_file(),
             self.restore_notice_file(),
+            self.removal_file(),
         ];
         let removed = files.into_iter().map(|path| (fs::remove_file(&path), path));
         let dirs = [self.identity_dir(), self.ca_dir()];

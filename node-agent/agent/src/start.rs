@@ -123,6 +123,7 @@ async fn serve_until_signalled(options: AgentOptions) -> Result<(), AgentError> 
     }
     let log = consensus::was_server(&options.dirs, &node)?.then(|| options.dirs.raft_log_file());
     let participant = Participant::start(identity.id(), log.as_deref());
+    consensus::apply_recorded_removal(&participant, identity.id(), &options.dirs);
     tokio::spawn(consensus::follow_role(participant.clone(), identity.id(), options.dirs.clone()));
     let mut agent =
         build_agent(&options, (&node, endpoint.local_addr().ip()), &identity, participant, events.clone())?;

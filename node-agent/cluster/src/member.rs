@@ -35,6 +35,8 @@ pub struct Participant {
     server: Arc<Mutex<Option<ServerContext>>>,
     /// The reason why this server has stopped, permanently or until its disk is writable again.
     stop_reason: watch::Sender<Option<String>>,
+    /// The name of the server that has reported this one's removal from the cluster.
+    reporter_of_removal: watch::Sender<Option<String>>,
 }
 
 /// The reason why a server's Raft log cannot be opened.
@@ -82,6 +84,7 @@ impl Participant {
             connections: PeerConnections::default(),
             server: Arc::default(),
             stop_reason: watch::channel(None).0,
+            reporter_of_removal: watch::channel(None).0,
         };
         match log.map(|log| participant.become_server(log)) {
             None => participant.become_follower(),
@@ -184,7 +187,26 @@ impl Participant {
 
     /// Serves a [`StreamKind::Cluster`](transport::channel::StreamKind) stream that node `from` has opened.
     pub async fn serve_stream(self, from: NodeId, sender: FrameSender, receiver: FrameReceiver) {
-        serve::serve(from, sender, receiver, self.server()).await;
+        let mut reporter = self.reporter_of_removal.subscribe();
+        tokio::select! {
+            biased;
+            _ = reporter.wait_for(Option::is_some) => {}
+            () = serve::serve(from, sender, receiver, self.server()) => {}
+        }
+    }
+
+    /// Ends all streams that this server serves, and accepts no more, because `reporter` knows it as removed.
+    ///
+    /// After a restore, the former servers could otherwise keep a quorum, and give the old queue to other nodes. The log
+    /// stays readable, because it can be later than the backup.
+    pub fn withdraw(&self, reporter: String) {
+        self.reporter_of_removal.send_replace(Some(reporter));
+    }
+
+    /// Returns the argument of [`Participant::withdraw`], once that has been called.
+    #[must_use]
+    pub fn reporter_of_removal(&self) -> Option<String> {
+        self.reporter_of_removal.borrow().clone()
     }
 
     /// Returns why this Raft server takes no part in consensus, such as an unwritable log, or `None` if it does.

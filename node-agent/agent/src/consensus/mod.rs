@@ -23,10 +23,12 @@ mod export;
 mod leave;
 mod propose;
 mod quorum;
+mod removal;
 mod role;
 
 pub(super) use leave::LeaveCheck;
 pub(super) use propose::{commit_membership, drain, node_work, raft_status, revoke};
+pub(super) use removal::apply_recorded_removal;
 pub(super) use role::{follow_role, was_server};
 
 /// Sends the agent an event whenever the replicated state changes.

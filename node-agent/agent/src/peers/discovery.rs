@@ -178,7 +178,8 @@ impl Peers {
             self.get(id).is_some_and(|peer| peer.reports_removal)
                 && self.cluster_state().membership.is_server(id)
         };
-        self.members.iter().find(|member| reports(member.id)).map(|member| member.name.clone())
+        let current = || self.members.iter().find(|member| reports(member.id));
+        self.participant.reporter_of_removal().or_else(|| Some(current()?.name.clone()))
     }
 
     pub(super) fn check_close_reason(&mut self, from: NodeId, reason: &str) {

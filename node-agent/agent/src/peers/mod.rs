@@ -84,7 +84,7 @@ pub(super) enum PeerAction {
     NotifyWardens(ToWarden),
     /// Forget the gossiped load of a node, so that the balancer sends nothing there.
     ForgetLoad(NodeNumber),
-    /// Check whether a peer has closed its connection because it considers this machine's disk a clone.
+    /// Check whether a peer has closed its connection because it considers this machine's disk a clone, or this node removed.
     CheckCloseReason {
         peer_name: String,
         reason: String,

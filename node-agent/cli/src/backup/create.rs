@@ -45,10 +45,13 @@ pub(crate) async fn create(common: &CommonArgs, path: &Path, json: bool) -> Resu
     }
     let mut new =
         NewFile::create(path, FileKind { name: "backup", has_magic: file::has_magic }).or_fail(&what)?;
-    if new.file.metadata().or_fail(&what)?.mode() & 0o077 != 0 {
+    let created = new.file.metadata().or_fail(&what)?;
+    if created.uid() != 0 || created.mode() & 0o077 != 0 {
         let failure =
             Failure::new(ExitCode::Refused, what, "on this file system, other users could read the CA key");
-        return Err(failure.with_advice("choose another directory, or mount it with umask=077"));
+        return Err(failure.with_advice(
+            "choose another directory, or mount it with uid=0,umask=077 or without root squashing",
+        ));
     }
     let _lock = lock_state_dir(&dirs, &what)?;
     let failed = |error| state_dir_failure(&dirs, &what, &error);

@@ -158,7 +158,8 @@ fn swap_in(draft: &NodeDirs, dirs: &NodeDirs) -> io::Result<Option<PathBuf>> {
         [vec![dirs.raft_log_file(), dirs.restore_notice_file()], node_paths(dirs).into()].concat()
     };
     let sync = || Ok::<_, io::Error>(rustix::fs::syncfs(File::open(&dirs.state_dir)?)?);
-    let former = with_log(dirs).into_iter().rev().filter(|path| path.exists()).collect_vec();
+    let former = with_log(dirs).into_iter().rev().chain([dirs.removal_file()]);
+    let former = former.filter(|path| path.exists()).collect_vec();
     let mut replaced_dir = None;
     if !former.is_empty() {
         let dir = replaced_dir.insert(Builder::new().prefix("replaced.").tempdir_in(&dirs.state_dir)?.keep());
