@@ -20,13 +20,13 @@ def draw(rows: list[Row], path: Path) -> None:
     rows = sorted((row for row in rows if row.verdict == "right"), key=lambda row: row.speedup)
     figure = import_module("matplotlib.figure").Figure(figsize=(7.5, 1.1 + 0.28 * len(rows)), layout="tight")
     axes = figure.add_subplot()
+    has_ranges = any(len(row.speedups) > 1 for row in rows)
+    below = [row.speedup - min(row.speedups) for row in rows]
+    above = [max(row.speedups) - row.speedup for row in rows]
     axes.barh(
         [f"{row.name} (pure computation)" if row.name == CONTROL else row.name for row in rows],
         [row.speedup for row in rows],
-        xerr=[
-            [row.speedup - min(row.speedups) for row in rows],
-            [max(row.speedups) - row.speedup for row in rows],
-        ],
+        xerr=[below, above] if has_ranges else None,
         color=["#3572a5" if row.speedup >= GAIN_MIN else "#999999" for row in rows],
         error_kw={"elinewidth": 1, "capsize": 2},
     )
@@ -34,6 +34,6 @@ def draw(rows: list[Row], path: Path) -> None:
         axes.text(max(row.speedups) + 0.05, position, f"{row.speedup:.1f}", verticalalignment="center")
     axes.axvline(1, color="black", linewidth=0.8, linestyle="--")
     axes.set_xlim(0, max([NODES, *(max(row.speedups) for row in rows)]) + 0.4)
-    axes.set_xlabel(f"speed-up on {NODES} nodes over one: median and range")
+    axes.set_xlabel(f"speed-up on {NODES} nodes over one" + (": median and range" if has_ranges else ""))
     axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(path, metadata={"Date": None} if path.suffix == ".svg" else None)
