@@ -1,6 +1,6 @@
 //! Benchmarks of homing's overhead on this machine, compared with alternatives measured in the same run.
 //!
-//! As root, `cargo bench --profile dist -p cluster-tests` measures everything in about half an hour, and `-- --quick` a subset in about
+//! As root, `cargo bench --profile dist -p cluster-tests` measures everything in about an hour, and `-- --quick` a subset in about
 //! two minutes. `-- --json` prints the results as one JSON object. Other arguments select sections: `computing`, `calls`,
 //! `spawn`, `freezes`, `families`, `bulk`, `criu`, `link`, `contention`, `delay`, `files`, `programs`, `failures`,
 //! `recovery`, `jobs`, `tasks`, `ports`, `ways` (direct channels), `dashboard`, `versions`. If a section fails, the others
