@@ -66,8 +66,9 @@ pub(super) fn a_cluster_is_restored_after_the_loss_of_its_servers(backend: Backe
 
     [2, 3].into_iter().for_each(|number| lab.node(number).start_agent().unwrap());
     for node in [lab.node(2), lab.node(3)] {
+        let message = format!("{} was removed", node.name());
         wait_for("a former server to learn of its removal", || {
-            String::from_utf8_lossy(&node.homing(&["nodes"]).unwrap().stderr).contains("was removed")
+            String::from_utf8_lossy(&node.homing(&["nodes"]).unwrap().stderr).contains(&message)
         });
     }
     // Without n1, nothing repeats the report, and n4 starts without knowing the members.
