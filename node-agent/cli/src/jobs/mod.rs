@@ -28,6 +28,7 @@ mod failures;
 mod file;
 pub mod filter;
 mod logs;
+mod new_job;
 pub mod options;
 mod outputs;
 mod preflight;
