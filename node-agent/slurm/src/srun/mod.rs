@@ -51,8 +51,7 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
     let _cores = step.exclusive_cores.and_then(|count| cores::wait_for(count, cpus));
     let streams = [rustix::stdio::stdout(), rustix::stdio::stderr()];
     let output = match step.has_labels {
-        // Each rank has pipes of its own.
-        true => SharedOutput::default(),
+        true => SharedOutput::by_rank(),
         false => SharedOutput::new(streams, step.ranks).or_fail("cannot create a pipe")?,
     };
     let mut opened = HashSet::new();
@@ -129,10 +128,7 @@ fn command_for(
     };
     let [stdout, stderr] = [step.job.output.as_ref(), step.job.error.as_ref().or(step.job.output.as_ref())]
         .map(|pattern| pattern.map(path).map(&mut open).transpose());
-    let [unnamed_stdout, unnamed_stderr] = match step.has_labels {
-        true => [Stdio::piped(), Stdio::piped()],
-        false => output.streams().or_fail("cannot duplicate a pipe")?,
-    };
+    let [unnamed_stdout, unnamed_stderr] = output.streams().or_fail("cannot duplicate a pipe")?;
     command.stdout(stdout?.unwrap_or(unnamed_stdout)).stderr(stderr?.unwrap_or(unnamed_stderr));
     Ok(command)
 }

@@ -20,6 +20,8 @@ pub(super) struct SharedOutput {
     copiers: Vec<Copier>,
     /// For each stream, the index of its copier.
     by_stream: [Option<usize>; 2],
+    /// Whether each rank gets pipes of its own instead.
+    is_by_rank: bool,
 }
 
 /// Copies a pipe to a file.
@@ -47,10 +49,16 @@ impl SharedOutput {
         Ok(output)
     }
 
+    /// Gives each rank pipes of its own, so that its lines can be labelled.
+    pub(super) fn by_rank() -> SharedOutput {
+        SharedOutput { is_by_rank: true, ..SharedOutput::default() }
+    }
+
     /// Returns the standard output and error of a rank.
     pub(super) fn streams(&self) -> io::Result<[Stdio; 2]> {
         let [stdout, stderr] = self.by_stream.map(|index| match index {
             Some(index) => self.copiers[index].writer.try_clone().map(Stdio::from),
+            None if self.is_by_rank => Ok(Stdio::piped()),
             None => Ok(Stdio::inherit()),
         });
         Ok([stdout?, stderr?])
