@@ -43,7 +43,9 @@ fn compare_with_native(session: &UserSession) {
     let job = job.text();
     let status = session.wait(&job);
     let logs = session.homing(&format!("logs {job}"));
-    assert_eq!(logs.text(), native.text(), "{}", session.logs());
+    // The lab's `posix_spawn` leaves signals 32 and 33 ignored, which a login does not.
+    let expected = native.text().replace("SigIgn:\t0000000180000000", "SigIgn:\t0000000000000000");
+    assert_eq!(logs.text(), expected, "{}", session.logs());
     assert_eq!((status, logs.stderr), (native.code, native.stderr));
     assert_eq!(native.code, 7);
 }

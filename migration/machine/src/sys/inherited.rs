@@ -54,6 +54,17 @@ fn reset_signals() {
         // SAFETY: SIG_DFL is a valid disposition. The call fails without effect for signals that cannot be changed.
         unsafe { libc::signal(number, libc::SIG_DFL) };
     }
+    // glibc refuses to change the signals that it reserves, but its `posix_spawn` leaves them ignored. Its handlers stay.
+    for number in FIRST_RESERVED_SIGNAL..libc::SIGRTMIN() {
+        let (default, mut action) = ([0_usize; 4], [0_usize; 4]);
+        // SAFETY: the arrays have the size of the kernel's `sigaction`, which starts with the handler. Zeros mean SIG_DFL.
+        unsafe {
+            libc::syscall(libc::SYS_rt_sigaction, number, 0_usize, &raw mut action, 8_usize);
+            if action[0] == libc::SIG_IGN {
+                libc::syscall(libc::SYS_rt_sigaction, number, &raw const default, 0_usize, 8_usize);
+            }
+        }
+    }
     // SAFETY: the kernel reads eight bytes from the local.
     unsafe { libc::syscall(libc::SYS_rt_sigprocmask, libc::SIG_SETMASK, &0_u64, 0_usize, 8_usize) };
 }
@@ -99,6 +110,7 @@ fn drop_inheritable_capabilities() -> rustix::io::Result<()> {
     Ok(())
 }
 
+const FIRST_RESERVED_SIGNAL: i32 = 32;
 const OOM_SCORE_FILE: &str = "/proc/self/oom_score_adj";
 const DEFAULT_TIMER_SLACK_NS: u64 = 50_000;
 const IOPRIO_WHO_PROCESS: i32 = 1;
