@@ -69,6 +69,9 @@ pub(super) fn restores() {
     timers_continue(&Shell::new(&lab, "timers"));
     a_sleep_continues(&Shell::new(&lab, "sleep"));
     a_cleaned_temporary_directory_returns(&Shell::new(&lab, "cleaned"));
+    // No journal of restored files can be created there.
+    lab.node(1).run(&["mount", "-t", "tmpfs", "-o", "nr_inodes=1", "full", "/dev/shm"]).unwrap();
+    a_cleaned_temporary_directory_returns(&Shell::new(&lab, "full"));
 }
 
 /// The program is restored with its own PIDs, then in a PID namespace, and then from a checkpoint of that.
@@ -152,6 +155,7 @@ fn a_cleaned_temporary_directory_returns(shell: &Shell<'_>) {
     shell.run("rm -r /tmp/own /tmp/unrelated");
     assert_eq!(shell.finish(restore(shell, "saved")), "kept");
     shell.run("test ! -e /tmp/unrelated");
+    shell.run("rm -r /tmp/own");
 }
 
 /// A call that started again would have its own number instead of that of `restart_syscall`.

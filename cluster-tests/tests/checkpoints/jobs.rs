@@ -21,15 +21,19 @@ pub(super) fn by_its_owner() {
 }
 
 fn a_released_lock_stays_released(shell: &Shell<'_>) {
-    shell.run("mkdir /tmp/lock /tmp/open");
+    shell.run("mkdir /tmp/lock /tmp/open /tmp/recreated");
     shell.run("echo kept >/tmp/open/file");
-    let id = shell.submit("-- sh -c 'exec </tmp/open/file; idle waiting 1; cat && mkdir /tmp/lock'");
+    shell.run("echo too >/tmp/recreated/file");
+    let script =
+        "exec </tmp/open/file 3</tmp/recreated/file; idle waiting 1; cat && cat <&3 && mkdir /tmp/lock";
+    let id = shell.submit(&format!("-- sh -c '{script}'"));
     shell.pid("waiting");
     shell.run(&format!("homing suspend {id}"));
-    shell.run("rm -r /tmp/lock /tmp/open");
+    shell.run("rm -r /tmp/lock /tmp/open /tmp/recreated");
+    shell.run("mkdir /tmp/recreated");
     shell.stop();
     shell.run(&format!("homing resume {id}"));
-    assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, "kept".into()));
+    assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, "kept\ntoo".into()));
 }
 
 fn output_and_time_continue(shell: &Shell<'_>) {

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Component, Path};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
@@ -32,16 +32,26 @@ struct Journal {
     created: BTreeMap<SavedPath, (u64, (i64, i64))>,
     /// For each entry that was gone, a time just after a restore first created files in it.
     recreated_unix_ms: BTreeMap<SavedPath, u64>,
+    /// The entries that have been created, so that a replacement is recognised.
+    identities: BTreeMap<SavedPath, Identity>,
+}
+
+/// An inode number, which can be reused, and the birth time if the file system has one.
+type Identity = (u64, Option<SystemTime>);
+
+fn identity(found: &fs::Metadata) -> Identity {
+    (found.ino(), found.created().ok())
 }
 
 /// The extent of the temporary files in one checkpoint.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Snapshot {
     boot: Boot,
-    since_unix_ms: u64,
+    /// The checkpoint has every file that was modified in its boot since then. `None` if only `entries` are restored.
+    since_unix_ms: Option<u64>,
     unix_ms: u64,
     entries: BTreeSet<SavedPath>,
-    /// The entries that were too large to be saved.
+    /// The entries that the checkpoint does not decide, because they have survived or could not be restored.
     omitted: BTreeSet<SavedPath>,
 }
 
@@ -72,8 +82,10 @@ pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<(), R
     } else {
         journal.restore(&tree.temporary, origin)
     };
-    if let (Some(file), Ok(bytes)) = (file, rmp_serde::to_vec(&journal)) {
-        let _ = file.write_all_at(&bytes, 0).and_then(|()| file.set_len(bytes.len() as u64));
+    if let (Some(file), Ok(updated)) = (file, rmp_serde::to_vec(&journal))
+        && updated != bytes
+    {
+        let _ = file.write_all_at(&updated, 0).and_then(|()| file.set_len(updated.len() as u64));
     }
     restored
 }
@@ -86,7 +98,8 @@ impl Snapshot {
         };
         !is_below(&self.omitted)
             && (is_below(&self.entries)
-                || boot.is_same(&self.boot) && modified_s >= (self.since_unix_ms / 1000).cast_signed())
+                || boot.is_same(&self.boot)
+                    && self.since_unix_ms.is_some_and(|ms| modified_s >= (ms / 1000).cast_signed()))
     }
 }
 
@@ -104,7 +117,7 @@ impl Journal {
             let is_selected = match fs::symlink_metadata(entry.path.as_path()) {
                 Ok(found) if !is_own(&found) => is_wanted(entry),
                 Ok(found) if !entry.is_directory_born_after(&found, recreated_ms.max(origin.unix_ms)) => {
-                    recreated_ms > origin.unix_ms
+                    recreated_ms > origin.unix_ms && (!entry.items.is_empty() || is_wanted(entry))
                 }
                 _ if is_wanted(entry) => {
                     self.forget(&entry.path);
@@ -117,44 +130,72 @@ impl Journal {
         if selected.is_empty() {
             return Ok(());
         }
-        // The checkpoint says nothing about files outside the selected entries.
-        self.restore(selected, &Origin { started_unix_ms: u64::MAX, ..origin.clone() })
+        self.restore_entries(&selected, origin, None)
     }
 
     /// Drops the records of an entry that has been deleted since they were made.
     fn forget(&mut self, entry: &SavedPath) {
         self.recreated_unix_ms.remove(entry);
+        self.identities.remove(entry);
         self.created.retain(|path, _| !path.as_path().starts_with(entry.as_path()));
         self.snapshots.iter_mut().for_each(|snapshot| _ = snapshot.entries.remove(entry));
     }
 
-    fn restore<'a>(
+    /// Restores all entries of a checkpoint from an earlier boot.
+    fn restore(&mut self, entries: &[TemporaryEntry], origin: &Origin) -> Result<(), RestoreError> {
+        self.restore_entries(&entries.iter().collect::<Vec<_>>(), origin, Some(origin.started_unix_ms))
+    }
+
+    fn restore_entries(
         &mut self,
-        entries: impl IntoIterator<Item = &'a TemporaryEntry>,
+        entries: &[&TemporaryEntry],
         origin: &Origin,
+        since_unix_ms: Option<u64>,
     ) -> Result<(), RestoreError> {
-        let entries: Vec<&TemporaryEntry> = entries.into_iter().collect();
-        let paths = |is_omitted| {
-            entries
-                .iter()
-                .filter(move |entry| entry.items.is_empty() == is_omitted)
-                .map(|entry| entry.path.clone())
-        };
-        let snapshot = Snapshot {
-            boot: origin.boot(),
-            since_unix_ms: origin.started_unix_ms,
-            unix_ms: origin.unix_ms,
-            entries: paths(false).collect(),
-            omitted: paths(true).collect(),
-        };
-        self.remove_outdated(&snapshot, &entries);
+        let failed =
+            |entry: &TemporaryEntry, error| file_error("restore the temporary file", &entry.path)(error);
+        let (mut lost, mut omitted) = (Vec::new(), BTreeSet::new());
+        // A refusal must come before any change.
+        for entry in entries {
+            match self.is_lost(entry, origin).map_err(|error| failed(entry, error))? {
+                true => lost.push(*entry),
+                false => _ = omitted.insert(entry.path.clone()),
+            }
+        }
+        let entries = lost.iter().map(|entry| entry.path.clone()).collect();
+        let mut snapshot =
+            Snapshot { boot: origin.boot(), since_unix_ms, unix_ms: origin.unix_ms, entries, omitted };
+        self.remove_outdated(&snapshot, &lost);
+        // Each entry is tried, because its older files are gone now.
+        let mut result = Ok(());
+        for entry in lost {
+            if let Err(error) = self.restore_entry(entry, origin) {
+                snapshot.omitted.insert(entry.path.clone());
+                result = result.and(Err(failed(entry, error)));
+            }
+        }
         if !self.snapshots.contains(&snapshot) {
             self.snapshots.push(snapshot);
         }
-        let mut restore = |entry: &TemporaryEntry| self.restore_entry(entry, origin);
-        entries.iter().try_for_each(|entry| {
-            restore(entry).map_err(file_error("restore the temporary file", &entry.path))
-        })
+        result
+    }
+
+    /// Returns whether the entry is not the one that the checkpoint has seen. Fails if it then cannot be restored.
+    fn is_lost(&self, entry: &TemporaryEntry, origin: &Origin) -> io::Result<bool> {
+        let refusal = |why: &str| Err(io::Error::other(why));
+        match (fs::symlink_metadata(entry.path.as_path()), entry.items.is_empty()) {
+            (Ok(found), _) if !is_own(&found) => Err(foreign_error()),
+            (Ok(found), false) => Ok(self.created.contains_key(&entry.path)
+                || entry.is_directory_born_after(&found, origin.unix_ms)),
+            (Err(_), false) => Ok(true),
+            (Ok(found), true) if self.identities.get(&entry.path) != Some(&identity(&found)) => Ok(false),
+            (Ok(_), true) => refusal(
+                "it was too large to be saved, and is now another checkpoint's version; move that away and put the right one back",
+            ),
+            (Err(_), true) => refusal(
+                "it is gone, and was too large to be saved; put it back, or an empty file if the program does not need it",
+            ),
+        }
     }
 
     /// Removes what older checkpoints have created, if it had been changed or deleted by the time of this one.
@@ -190,21 +231,6 @@ impl Journal {
 
     fn restore_entry(&mut self, entry: &TemporaryEntry, origin: &Origin) -> io::Result<()> {
         let unix_ms = origin.unix_ms;
-        match fs::symlink_metadata(entry.path.as_path()) {
-            Ok(found) if !is_own(&found) => return Err(foreign_error()),
-            // It has survived the reboot.
-            Ok(found)
-                if !self.created.contains_key(&entry.path)
-                    && !entry.is_directory_born_after(&found, unix_ms) =>
-            {
-                return Ok(());
-            }
-            _ if entry.items.is_empty() => {
-                let why = "it is gone, and was too large to be saved; put it back, or an empty file if the program does not need it";
-                return Err(io::Error::other(why));
-            }
-            _ => {}
-        }
         let mut new_items = Vec::new();
         if let Err(error) = self.create_items(entry, origin, &mut new_items) {
             // Another attempt would take a partial entry for one that has survived.
@@ -214,6 +240,10 @@ impl Journal {
             return Err(error);
         }
         self.created.extend(new_items.iter().map(|(path, item)| (path.clone(), (unix_ms, item.modified))));
+        if new_items.iter().any(|(path, _)| *path == entry.path) {
+            self.identities
+                .insert(entry.path.clone(), identity(&fs::symlink_metadata(entry.path.as_path())?));
+        }
         if !new_items.is_empty() {
             self.recreated_unix_ms.entry(entry.path.clone()).or_insert(machine::clock::unix_ms() + 1);
         }

@@ -45,7 +45,7 @@ fn assert_deletes_nothing(other: &Origin) {
         let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
         let checkpoints = [(&work(root.path(), &[("file", 2)])[..], &saved_at(3000)), (&[], other)];
         for (entries, origin) in order.map(|index| &checkpoints[index]) {
-            journal.restore(*entries, origin).unwrap();
+            journal.restore(entries, origin).unwrap();
         }
         assert_eq!(listing(root.path()), ["file 2"], "{order:?}");
     }
@@ -117,4 +117,47 @@ fn a_failed_restore_leaves_no_partial_entry() {
     let entries = work(root.path(), &[("file", 2), (&"long".repeat(100), 2)]);
     journal.restore(&entries, &saved_at(3000)).unwrap_err();
     assert!(!root.path().join("work").exists() && journal.created.is_empty());
+}
+
+#[test]
+fn a_failed_restore_does_not_hide_the_files_of_an_older_checkpoint() {
+    for is_too_large in [false, true] {
+        let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
+        let mut newer = work(root.path(), &[(&"long".repeat(100), 5)]);
+        newer[0].items.retain(|_| !is_too_large);
+        journal.restore(&newer, &saved_at(6000)).unwrap_err();
+        journal.restore(&work(root.path(), &[("file", 2)]), &saved_at(3000)).unwrap();
+        assert_eq!(listing(root.path()), ["file 2"], "{is_too_large}");
+    }
+}
+
+#[test]
+fn a_checkpoint_whose_directory_has_survived_deletes_nothing_in_it() {
+    for is_same_boot in [false, true] {
+        let (root, mut journal) = (tempfile::tempdir_in("/dev/shm").unwrap(), Journal::default());
+        fs::create_dir(root.path().join("work")).unwrap();
+        journal.restore(&work(root.path(), &[("file", 2)]), &saved_at(3000)).unwrap();
+        // The newer checkpoint lies between the directory's birth and that restore.
+        let (entries, origin) = (work(root.path(), &[]), saved_at(machine::clock::unix_ms() + 1000));
+        journal.recreated_unix_ms.insert(entries[0].path.clone(), origin.unix_ms + 1);
+        match is_same_boot {
+            true => journal.restore_in_same_boot(&entries, &origin, |_| true).unwrap(),
+            false => journal.restore(&entries, &origin).unwrap(),
+        }
+        assert_eq!(listing(root.path()), ["file 2"], "{is_same_boot}");
+    }
+}
+
+#[test]
+fn an_entry_that_was_too_large_can_be_put_back_after_an_older_restore() {
+    let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
+    let [older, (mut large, origin)] = older_and_newer(root.path());
+    large[0].items.clear();
+    journal.restore(&older.0, &older.1).unwrap();
+    journal.restore_in_same_boot(&large, &origin, |_| false).unwrap();
+    journal.restore(&large, &origin).unwrap_err();
+    assert_eq!(listing(root.path()), ["file 2"]);
+    fs::rename(root.path().join("work"), root.path().join("older")).unwrap();
+    fs::create_dir(root.path().join("work")).unwrap();
+    journal.restore(&large, &origin).unwrap();
 }
