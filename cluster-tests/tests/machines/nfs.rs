@@ -60,6 +60,11 @@ pub(crate) fn close_to_open(home: Backend) {
     wait_for("answers about local files", || call_counts(&lab, client.pid()).0 > 0);
     drop(requests);
     assert_eq!(client.finish(WAIT_TIMEOUT).unwrap().code, 0);
+
+    // With root squashing, `nobody` would own the CA key.
+    shell("exportfs -i -o rw,fsid=0,root_squash,no_subtree_check 127.0.0.1:/export; exportfs -f");
+    let refused = node.homing(&["backup", "create", "/root-on-tmpfs/nfs/backup"]).unwrap();
+    assert_eq!((refused.code, shell("ls -A /export").as_str()), (6, ""), "{refused:?}");
 }
 
 /// The client gets another root, because home promises nothing below the machine's initial ramdisk.

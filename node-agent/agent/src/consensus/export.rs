@@ -25,8 +25,10 @@ impl Consensus {
         }
         let (handle, barrier) = (self.participant.handle().clone(), set_address_command(&node.me));
         let path = node.dirs.exported_state_file();
+        // A sole voter can still commit after its removal.
+        let is_removed = self.participant.reporter_of_removal().is_some();
         reply_later(reply, async move {
-            let has_quorum = handle.propose(barrier).await.is_ok();
+            let has_quorum = !is_removed && handle.propose(barrier).await.is_ok();
             let state = handle.state().borrow().clone();
             // A restored server would wait for the confirmations of nodes, and could lack the new key.
             if state.membership.is_ca_rotating() && has_quorum {

@@ -18,12 +18,18 @@ struct Removal {
 impl Consensus {
     /// Handles a report of this node's removal. A plain node records nothing, because a restore can make it a member again.
     pub(crate) fn on_removal_reported(&self, reporter: String, node: &LocalNode) {
-        if !self.participant.is_server() || self.participant.reporter_of_removal().is_some() {
+        if !self.participant.is_server() {
             return;
         }
-        self.participant.withdraw(reporter.clone());
+        let is_first = self.participant.reporter_of_removal().is_none();
+        if is_first {
+            self.participant.withdraw(reporter.clone());
+        }
+        // If the disk is full, a later report tries again.
         if node.dirs.node_file().exists()
+            && recorded_reporter(node.me.id, &node.dirs).is_none()
             && let Err(error) = write_json(&node.dirs.removal_file(), &Removal { node: node.me.id, reporter })
+            && is_first
         {
             tracing::error!("cannot record this server's removal from the cluster: {error}");
         }
@@ -32,8 +38,12 @@ impl Consensus {
 
 /// Withdraws the server `me` if an earlier agent has learnt of its removal.
 pub(crate) fn apply_recorded_removal(participant: &Participant, me: NodeId, dirs: &NodeDirs) {
-    let removal = read_json::<Removal>(&dirs.removal_file()).ok().flatten();
-    if let Some(removal) = removal.filter(|removal| removal.node == me) {
-        participant.withdraw(removal.reporter);
+    if let Some(reporter) = recorded_reporter(me, dirs) {
+        participant.withdraw(reporter);
     }
+}
+
+fn recorded_reporter(me: NodeId, dirs: &NodeDirs) -> Option<String> {
+    let removal = read_json::<Removal>(&dirs.removal_file()).ok().flatten()?;
+    (removal.node == me).then_some(removal.reporter)
 }
