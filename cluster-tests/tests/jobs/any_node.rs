@@ -71,7 +71,7 @@ pub(crate) fn processes_and_jobs_are_controlled_from_any_node(backend: Backend) 
     root.wait_for_text(&format!("logs {roots}"), "it belongs to root");
     colleague.expect(&format!("logs {job}"), 4, "belongs to worker");
     owner.expect(&format!("hold {next}"), 0, "");
-    owner.wait_for_text(&format!("jobs {next}"), "held");
+    owner.expect(&format!("jobs {next}"), 0, "held");
     root.expect(&format!("resume {next}"), 0, "");
     owner.expect(&format!("cancel {next}"), 0, "");
     root.expect(&format!("kill {job}"), 0, "");

@@ -15,6 +15,7 @@ mod backup;
 mod blocked;
 mod deaths;
 mod files;
+mod followers;
 mod guards;
 mod guest_memory;
 mod interactive;
@@ -120,6 +121,10 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         ),
     ];
     let tests = table.into_iter().fold(tests, |all, (name, run)| on_backends(all, &[], name, run));
+    let name = "committed_changes_take_effect_while_servers_hang";
+    let tests = on_backends(tests, &[], name, followers::committed_changes_take_effect_while_servers_hang);
+    let name = "a_forwarded_change_is_visible_while_servers_hang";
+    let tests = on_backends(tests, &[], name, followers::a_forwarded_change_is_visible_while_servers_hang);
     let name = "short_tasks_run_once_across_agent_deaths";
     let tests = on_backends(tests, &[], name, deaths::short_tasks_run_once_across_agent_deaths);
     let name = "processes_and_jobs_are_controlled_from_any_node";

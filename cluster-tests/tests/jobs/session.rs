@@ -68,11 +68,16 @@ impl UserSession {
     /// Waits until every node is a Raft voter.
     #[track_caller]
     pub(crate) fn wait_for_voters(&self) {
-        wait_for("all nodes to become voters", || {
+        self.wait_for_voter_count(self.lab.nodes().len());
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_for_voter_count(&self, count: usize) {
+        wait_for(&format!("{count} nodes to become voters"), || {
             let status: serde_json::Value =
                 serde_json::from_str(&self.homing_ok("raft status --json")).unwrap();
             let voters = status["raft"]["status"]["conf"]["voters"].as_array();
-            voters.is_some_and(|voters| voters.len() == self.lab.nodes().len())
+            voters.is_some_and(|voters| voters.len() == count)
         });
     }
 

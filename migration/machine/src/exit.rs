@@ -24,7 +24,7 @@ pub enum ExitCode {
     NoAgent = 5,
     /// The process cannot migrate now; `homing why` explains the reason.
     Refused = 6,
-    /// The operation was still in progress when `--timeout` expired.
+    /// The operation was still in progress when `--timeout` expired, or this node cannot show a queued job yet.
     UnderWay = 7,
     /// The peer's version is too old or too new.
     Version = 8,

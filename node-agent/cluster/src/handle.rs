@@ -54,6 +54,13 @@ pub enum ProposeError {
     /// [`ProposalId`] applies it only once. The text is the cause, as far as this node knows.
     #[error("no majority of the cluster's Raft servers responded within {s} s: {0}", s = PROPOSE_TIMEOUT.as_secs())]
     NoQuorum(String),
+    /// The command was committed, but this node's copy of the replicated state still lacks it. The field is its
+    /// reply, unless it was refused; a later read can contradict that.
+    #[error(
+        "the Raft servers have handled the command, but their log has not reached this node within {} s",
+        APPLY_TIMEOUT.as_secs()
+    )]
+    NotApplied(Option<Reply>),
     /// The command exceeds the maximum size of a log entry.
     #[error("the change to the cluster's state is larger than the limit of {} KiB", COMMAND_BYTES_MAX / 1024)]
     TooLarge,
@@ -208,10 +215,24 @@ impl ClusterHandle {
         };
         if is_committed {
             let mut state = self.state();
-            // Return the outcome even if this node does not catch up in time.
-            let _ = timeout(PROPOSE_TIMEOUT, state.wait_for(|state| state.outcome(&id).is_some())).await;
+            // A snapshot can be so far ahead that it has forgotten the outcome.
+            let applied =
+                state.wait_for(|state| state.outcome(&id).is_some() || id.is_expired_at(state.applied()));
+            if !matches!(timeout(APPLY_TIMEOUT, applied).await, Ok(Ok(_))) {
+                return Err(ProposeError::NotApplied(result.ok()));
+            }
         }
         result
+    }
+
+    /// Waits until this node has applied everything that was committed before the call, by committing a `harmless`
+    /// command after it.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn read_barrier(&self, harmless: Command) -> Result<(), ProposeError> {
+        let id = self.new_proposal_id().await?;
+        self.propose_and_wait_applied(id, harmless).await.map(drop)
     }
 
     /// Returns the storage format in force, according to this node's copy of the replicated state. It never decreases.
@@ -236,8 +257,50 @@ impl ClusterHandle {
 /// How long a proposal waits for a quorum. It is longer than a leader election.
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(6);
 
+/// How long a committed proposal may take to reach this node. A node that follows a silent server needs about six
+/// seconds to give up on it, and the next one may be silent too.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Maximum size of an encoded command. The log is not meant for bulk data.
 pub const COMMAND_BYTES_MAX: usize = 512 * 1024;
 
 /// Capacity of the driver's proposal queue. Further proposers wait.
 const PROPOSAL_QUEUE_CAPACITY: usize = 256;
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use super::*;
+    use crate::drain;
+    use crate::request::DEDUP_WINDOW_ENTRIES;
+    use crate::simulation::node_id;
+
+    /// Returns whether a committed proposal stops waiting after `advance` has changed this node's state.
+    fn wait_ends_after(advance: impl FnOnce(&mut State, Proposal)) -> bool {
+        let mut state = State::bootstrap(Vec::new(), Vec::new());
+        let (handle, mut driver) = ClusterHandle::new(state.clone());
+        let command = Command::Drain(drain::Command::Stop { node: node_id(1) });
+        let mut waiting = pin!(handle.propose_and_wait_applied(ProposalId::new(state.applied()), command));
+        let mut poll = || waiting.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        assert!(poll().is_pending());
+        let ProposalRequest { proposal, reply } = driver.proposals.try_recv().unwrap();
+        reply.send(Ok(Ok(Reply::Done))).unwrap();
+        assert!(poll().is_pending());
+        advance(&mut state, proposal);
+        publish_state(&driver.state, &state);
+        poll().map(|result| assert_eq!(result, Ok(Reply::Done))).is_ready()
+    }
+
+    #[tokio::test]
+    async fn a_proposal_waits_until_this_node_has_applied_it() {
+        assert!(!wait_ends_after(|state, _| state.set_applied_index(1 + DEDUP_WINDOW_ENTRIES)));
+        assert!(wait_ends_after(|state, proposal| drop(state.apply(2, proposal))));
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_that_has_forgotten_the_outcome_ends_the_wait() {
+        assert!(wait_ends_after(|state, _| state.set_applied_index(2 + DEDUP_WINDOW_ENTRIES)));
+    }
+}

@@ -160,7 +160,9 @@ impl ServerContext {
             Ok(reply) => ConsensusMessage::Outcome(Ok(reply)),
             Err(ProposeError::Refused(refused)) => ConsensusMessage::Outcome(Err(refused)),
             Err(ProposeError::NoQuorum(reason)) => ConsensusMessage::NoQuorum(reason),
-            Err(ProposeError::TooLarge | ProposeError::RaftStopped(_)) => ConsensusMessage::NotServer,
+            Err(ProposeError::TooLarge | ProposeError::NotApplied(_) | ProposeError::RaftStopped(_)) => {
+                ConsensusMessage::NotServer
+            }
         }
     }
 

@@ -27,7 +27,7 @@ impl Job {
         if let Ok(ended) = timeout(SILENT_WAIT, self.wait()).await {
             return ended;
         }
-        let row = JobClient::connect(&self.agent_socket).await?.find_job(&self.id).await?;
+        let row = JobClient::connect(&self.agent_socket).await?.find_job_when_shown(&self.id).await?;
         if row.home.is_none() && row.code.is_none() {
             report(&format!("job {} is waiting: {}; Ctrl-C cancels it", row.id, row.note));
         }

@@ -162,7 +162,12 @@ fn check_names_are_linearizable(
             server: u64::MAX,
             is_local_read: false,
         });
-        check_linearizable(&None, operations).map_err(|reason| format!("{name}: {reason}"))?;
+        check_linearizable(&None, operations).map_err(|reason| {
+            operations.sort_by_key(|operation| operation.started);
+            let history: Vec<String> =
+                operations.iter().map(|operation| format!("{operation:?}\n")).collect();
+            format!("{name}: {reason}\nthe whole history:\n{}", history.concat())
+        })?;
     }
     Ok(names.len())
 }

@@ -177,7 +177,7 @@ fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
             (ExitCode::Version, super::OUTDATED_NODES_HINT)
         }
         ProposeError::Refused(_) | ProposeError::TooLarge => (ExitCode::Failed, ""),
-        ProposeError::NoQuorum { .. } | ProposeError::RaftStopped(_) => {
+        ProposeError::NoQuorum { .. } | ProposeError::NotApplied(_) | ProposeError::RaftStopped(_) => {
             (ExitCode::NoAgent, "check which Raft servers are unreachable: homing nodes, homing raft status")
         }
     };

@@ -276,6 +276,7 @@ impl Agent {
         let route = self.jobs.route(caller, &mut request);
         let mut first_failure = None;
         for id in route.nodes {
+            let reply = self.jobs.forwarded_reply(&request, &self.node.me, reply.clone());
             match self.peers.forward(id, caller, Request::Job(request.clone()), &reply, &self.programs) {
                 Ok(()) => return Ok(()),
                 Err(failure) => first_failure = first_failure.or(Some(failure)),

@@ -41,13 +41,8 @@ impl Jobs {
 pub(super) fn watch_freshness(handle: ClusterHandle, me: Member) -> watch::Receiver<ReplicaFreshness> {
     let (sender, receiver) = watch::channel(ReplicaFreshness::MaybeStale);
     tokio::spawn(async move {
-        // A read barrier: this command is committed after everything that was committed earlier.
-        let barrier = set_address_command(&me);
         while !sender.is_closed() {
-            if let Ok(request) = handle.new_proposal_id().await
-                && handle.propose_and_wait_applied(request, barrier.clone()).await.is_ok()
-                && handle.state().borrow().outcome(&request).is_some()
-            {
+            if handle.read_barrier(set_address_command(&me)).await.is_ok() {
                 sender.send_replace(ReplicaFreshness::UpToDate);
                 return;
             }

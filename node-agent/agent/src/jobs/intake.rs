@@ -14,6 +14,7 @@ use protocol::api::jobs::{JobResponse, NewJob};
 use protocol::view::describe_removal;
 
 use super::requests::JobResult;
+use super::unapplied::UnappliedJobs;
 use super::waiting::describe_cap;
 use super::{Context, Jobs};
 use crate::clients::access::Caller;
@@ -161,6 +162,7 @@ fn check_fits_a_node(spec: &JobSpec, nodes: &[NodeCapacity], summary: &str) -> R
 pub(super) async fn submit(
     handle: ClusterHandle,
     pending_submissions: PendingSubmissions,
+    unapplied_jobs: UnappliedJobs,
     proposal_id: ProposalId,
     submission: Submission,
     warning: Option<String>,
@@ -173,9 +175,17 @@ pub(super) async fn submit(
     if is_new && claim.is_none() {
         return Err(proposal_failure(summary, &cluster::Refused::Queue(Refused::Full).into()));
     }
+    let uid = submission.owner.uid;
     let command = cluster::Command::Queue(Command::Submit(Box::new(submission)));
     match handle.propose_and_wait_applied(proposal_id, command).await {
         Ok(cluster::Reply::Queue(Reply::Submitted { job })) => Ok(JobResponse::Submitted { job, warning }),
+        // A workflow manager would answer a failure by submitting the job again.
+        Err(ProposeError::NotApplied(Some(cluster::Reply::Queue(Reply::Submitted { job })))) => {
+            unapplied_jobs.add(&handle, job, uid, claim);
+            let lag = "the job is queued, but this node cannot show it until the Raft servers respond again";
+            let warning = warning.map_or_else(|| lag.to_owned(), |other| format!("{other}; {lag}"));
+            Ok(JobResponse::Submitted { job, warning: Some(warning) })
+        }
         Ok(other) => {
             Err(submit_failure(ExitCode::Failed, format!("unexpected reply from the cluster: {other:?}")))
         }
@@ -221,6 +231,7 @@ pub(super) fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
             "the command may still take effect when Raft has a quorum again: check homing jobs before \
              retrying",
         ),
+        ProposeError::NotApplied(_) => (ExitCode::NoAgent, UNCONFIRMED_HINT),
         _ => (ExitCode::Failed, "see the agent's log"),
     };
     Failure::new(code, summary, error_chain(error)).with_advice(hint)
@@ -229,3 +240,7 @@ pub(super) fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
 fn submit_failure(code: ExitCode, reason: impl std::fmt::Display) -> Failure {
     Failure::new(code, "cannot submit", reason)
 }
+
+/// Advice for a command that the Raft servers have handled, while this node cannot show its result.
+pub(super) const UNCONFIRMED_HINT: &str =
+    "the command may have taken effect: check homing jobs on a Raft server before retrying";

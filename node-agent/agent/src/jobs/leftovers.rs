@@ -45,12 +45,15 @@ impl Jobs {
             let command = Command::Cancel { job: job.id, index, by: uid, at_unix_ms: unix_ms() };
             let mut result = match propose(&handle, command).await {
                 Ok(()) => Ok(JobResponse::Done),
-                // A finished job may still have leftover processes to kill.
-                Err(error @ ProposeError::Refused(Queue(Refused::AlreadyFinished { .. }))) => {
-                    Err(proposal_failure(&summary, &error))
-                }
+                // A finished job may still have leftover processes, and so may one whose cancellation is unconfirmed.
+                Err(
+                    error @ (ProposeError::Refused(Queue(Refused::AlreadyFinished { .. }))
+                    | ProposeError::NotApplied(_)),
+                ) => Err(proposal_failure(&summary, &error)),
                 Err(error) => return Err(proposal_failure(&summary, &error)),
             };
+            // If this node lags, further tasks may have ended and left processes, so killing some is no success.
+            let is_unconfirmed = result.as_ref().is_err_and(|failure| failure.code == ExitCode::NoAgent);
             // Reread the job: tasks may have finished while the command was being committed.
             let job = handle.state().borrow().queue.job(job.id).cloned().unwrap_or(job);
             let tasks = job.stored_tasks().filter(|(task_index, task)| {
@@ -66,7 +69,7 @@ impl Jobs {
                     None => Err(TaskError::NotConnected),
                 };
                 match (killed, homes_with_leftovers.get(&home)) {
-                    (Ok(true), _) => result = Ok(JobResponse::Done),
+                    (Ok(true), _) if !is_unconfirmed => result = Ok(JobResponse::Done),
                     (Err(reason), Some(name)) => {
                         failures.push(format!("it has left processes running at {name}: {reason}"))
                     }

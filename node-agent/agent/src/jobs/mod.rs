@@ -52,6 +52,7 @@ mod error;
 mod freshness;
 mod intake;
 mod leftovers;
+mod lookup;
 mod memory_limit;
 mod meters;
 mod oom_order;
@@ -66,6 +67,7 @@ mod settings;
 mod signals;
 mod stale_records;
 mod suspension;
+mod unapplied;
 mod usage;
 mod waiting;
 
@@ -101,6 +103,7 @@ pub(super) struct Jobs {
     /// The tasks that the last plan has preempted, each with the job that needs its place.
     preemptions: BTreeMap<TaskId, u64>,
     pending_submissions: PendingSubmissions,
+    unapplied_jobs: unapplied::UnappliedJobs,
     pub(super) usage: JobUsage,
     meters: AttemptMeters,
     memory_enforcer: MemoryEnforcer,
@@ -198,6 +201,7 @@ impl Jobs {
             shutdown_unix_ms: None,
             preemptions: BTreeMap::new(),
             pending_submissions: PendingSubmissions::default(),
+            unapplied_jobs: unapplied::UnappliedJobs::default(),
             usage: JobUsage::default(),
             meters: AttemptMeters::load(options.dirs.run_dir.join("job-usage")),
             memory_enforcer: MemoryEnforcer::default(),

@@ -1,10 +1,9 @@
 //! Handles users' requests about jobs.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use cluster::ClusterHandle;
-use cluster::queue::{Command, Job, JobChange, Queue, SignalTarget, TaskId};
+use cluster::queue::{Command, JobChange, SignalTarget};
 use jobs::propose;
 use jobs::schedule::Snapshot;
 use machine::clock::unix_ms;
@@ -14,12 +13,11 @@ use protocol::api::{Request, Response};
 
 use super::freshness::ReplicaFreshness;
 use super::output::{AttemptToRead, OutputPosition};
-use super::rows::{JobRowBuilder, owner_name};
+use super::rows::JobRowBuilder;
 use super::signals::SignalOrder;
 use super::{Context, Jobs, intake, settings, suspension};
 use crate::Event;
 use crate::clients::access::Caller;
-use crate::clients::private::Owner;
 use crate::event::{ReplySender, log_success, send_response};
 
 impl Jobs {
@@ -48,8 +46,11 @@ impl Jobs {
             let hint = "retry once Raft has a quorum: homing raft status";
             return respond(&reply, Err(failure.with_advice(hint)));
         }
+        // The request sees this state or a later one.
+        let state = self.cluster_state();
         if let Err(failure) = self.try_handle_request(context, caller, request, reply.clone()) {
-            respond(&reply, Err(failure));
+            let may_exist = |_| failure.code == ExitCode::NotFound;
+            respond(&reply, self.unapplied_jobs.check(&state.queue, caller.uid, may_exist).and(Err(failure)));
         }
     }
 
@@ -74,18 +75,18 @@ impl Jobs {
             }),
             JobRequest::Submit { submission_id, job } => {
                 let (submission, warning) = self.prepare_submission(context, caller, *job)?;
-                let pending = self.pending_submissions.clone();
+                let (pending, unapplied) = (self.pending_submissions.clone(), self.unapplied_jobs.clone());
                 let checked = self.check_owner_name(context, submission);
                 respond_later(reply, async move {
-                    intake::submit(handle, pending, submission_id, checked.await?, warning).await
+                    intake::submit(handle, pending, unapplied, submission_id, checked.await?, warning).await
                 });
             }
             JobRequest::List { job, all } => {
                 let filter = JobFilter { only_active: !all && job.is_none(), job, ..JobFilter::default() };
-                respond(&reply, JobRowBuilder::new(self, context, caller).select(&filter));
+                respond(&reply, Ok(JobRowBuilder::new(self, context, caller).select(&filter)?));
             }
             JobRequest::Select(filter) => {
-                respond(&reply, JobRowBuilder::new(self, context, caller).select(&filter));
+                respond(&reply, Ok(JobRowBuilder::new(self, context, caller).select(&filter)?));
             }
             JobRequest::Describe { job, only_failed } => {
                 let (job, index) = self.find_job(caller, &job)?;
@@ -93,14 +94,21 @@ impl Jobs {
                 let new_job = super::rerun::describe(&job, index, only_failed)?;
                 respond(&reply, Ok(JobResponse::Description(Box::new(new_job))));
             }
-            JobRequest::Find { job } => respond(&reply, JobRowBuilder::new(self, context, caller).find(&job)),
+            JobRequest::Find { job } => {
+                respond(&reply, Ok(JobRowBuilder::new(self, context, caller).find(&job)?));
+            }
             JobRequest::Output { job, attempt, stream, offset } => {
                 let (job, task) = self.find_single_task(caller, &job)?;
                 let attempt = AttemptToRead::select(&job, task, attempt);
                 let position = OutputPosition { stream, offset };
                 respond_later(reply, self.fetch_output(context, caller.uid, &job, attempt, position));
             }
-            JobRequest::Details(query) => respond(&reply, Ok(self.details(context, caller, &query))),
+            JobRequest::Details(query) => {
+                // Slurm's clients assume that a job which is not listed has ended.
+                let is_wanted = |job| query.jobs.is_empty() || query.jobs.iter().any(|(id, _)| *id == job);
+                self.unapplied_jobs.check(&self.cluster_state().queue, caller.uid, is_wanted)?;
+                respond(&reply, Ok(self.details(context, caller, &query)));
+            }
             JobRequest::Capacity => {
                 respond(&reply, Ok(JobResponse::Capacity(Box::new(self.cluster_capacity(context)))));
             }
@@ -174,96 +182,6 @@ impl Jobs {
         }
         Ok(())
     }
-
-    /// Calls [`find_job_in`] with the current queue.
-    pub(super) fn find_job(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, Option<u32>), Failure> {
-        find_job_in(&self.cluster_state().queue, caller, text)
-    }
-
-    /// Like `find_job`, but fails unless the caller may access the job.
-    pub(super) fn find_accessible_job(
-        &self,
-        caller: Caller,
-        text: &str,
-    ) -> Result<(Arc<Job>, Option<u32>), Failure> {
-        let (job, index) = self.find_job(caller, text)?;
-        // Output can contain secrets, so it needs the same permission as the command line.
-        let owner = Owner::of_job(&job, self.me.id);
-        if owner.trusts(caller) {
-            return Ok((job, index));
-        }
-        let reason = format!("it belongs to {}", owner_name(&job, owner));
-        let hint = match caller.uid {
-            // Root is refused only if the request was forwarded.
-            0 => "run this on the node where the job was submitted, or on a Raft server: homing raft status",
-            _ => "ask its owner or root",
-        };
-        Err(Failure::new(ExitCode::NotAllowed, format!("cannot use job {text}"), reason).with_advice(hint))
-    }
-
-    /// Resolves `text` to a single task of a job that the caller may access.
-    fn find_single_task(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, TaskId), Failure> {
-        let (job, index) = self.find_accessible_job(caller, text)?;
-        if let (Some(array), None) = (&job.spec.array, index) {
-            let reason = format!("it is a job array with the indices {array}");
-            let hint = format!("name one task, such as {}", job.task_label(array.first()));
-            let summary = format!("cannot determine which task of {text} is meant");
-            return Err(Failure::new(ExitCode::Usage, summary, reason).with_advice(hint));
-        }
-        let id = TaskId { job: job.id, index: index.unwrap_or(0) };
-        Ok((job, id))
-    }
-
-    /// Resolves `text` to the ID of a whole job that the caller may access. `summary` is the first line of the error.
-    fn find_whole_job(&self, caller: Caller, text: &str, summary: &str) -> Result<u64, Failure> {
-        let (job, index) = self.find_accessible_job(caller, text)?;
-        if index.is_some() {
-            let reason = "it is a single task, and this applies only to whole jobs";
-            let hint = format!("name the job: {}", job.id);
-            return Err(Failure::new(ExitCode::Usage, summary, reason).with_advice(hint));
-        }
-        Ok(job.id)
-    }
-}
-
-/// Resolves a job ID, task ID, task number or name to the job and, for a task, its index. Names refer to the caller's own jobs.
-pub(super) fn find_job_in(
-    queue: &Queue,
-    caller: Caller,
-    text: &str,
-) -> Result<(Arc<Job>, Option<u32>), Failure> {
-    let missing = |reason: &str| {
-        let failure = Failure::new(ExitCode::NotFound, format!("cannot find job {text}"), reason);
-        failure.with_advice("list the jobs: homing jobs --all")
-    };
-    let task = text.parse::<TaskId>().ok().or_else(|| queue.array_task_by_number(text.parse().ok()?));
-    let (number, index) = match task {
-        Some(TaskId { job, index }) => (Some(job), Some(index)),
-        None => (text.parse().ok(), None),
-    };
-    let (job, reason_if_missing) = match number {
-        Some(id) if queue.was_job_id_issued(id) => {
-            (queue.job(id), "it has no record: it ended long ago, or is newer than a restored backup")
-        }
-        Some(id) => (queue.job(id), "no job has this number"),
-        None => match queue.jobs_by_name(text, caller.uid)[..] {
-            [first, .., last] => {
-                let reason = format!(
-                    "several of your unfinished jobs have this name, from {} to {}",
-                    first.id, last.id
-                );
-                let failure =
-                    Failure::new(ExitCode::Usage, format!("cannot determine which job {text} is"), reason);
-                return Err(failure.with_advice("use its number: homing jobs"));
-            }
-            ref found => (found.first().copied(), "none of your jobs has this name"),
-        },
-    };
-    let job = job.ok_or_else(|| missing(reason_if_missing))?;
-    if let Some(index) = index.filter(|index| job.spec.array.is_none() || !job.has_task(*index)) {
-        return Err(missing(&format!("job {} has no task {index}", job.id)));
-    }
-    Ok((Arc::clone(job), index))
 }
 
 /// The reply to a user's request about jobs.

@@ -7,12 +7,19 @@ use std::collections::BTreeSet;
 
 use cluster::queue::{Job, TaskId};
 use itertools::Itertools;
+use machine::exit::{ExitCode, Failure};
+use protocol::api::Response;
 use protocol::api::jobs::JobRequest;
+use protocol::peer::Member;
+use tokio::sync::mpsc;
 use transport::NodeId;
 
 use super::Jobs;
+use super::intake::UNCONFIRMED_HINT;
 use super::output::AttemptToRead;
 use crate::clients::access::Caller;
+use crate::consensus::set_address_command;
+use crate::event::{ReplySender, send_response};
 
 /// Where a request about a job is handled.
 #[derive(Debug, PartialEq, Eq)]
@@ -72,6 +79,40 @@ impl Jobs {
             }
         };
         choose_route(&subject, me, job.origin, &servers)
+    }
+
+    /// Returns the channel for another node's response to `request`. The response to a change of the queue is passed
+    /// on to `reply` only once this node's copy has the change, because the client's next query is answered from it.
+    pub(crate) fn forwarded_reply(
+        &self,
+        request: &JobRequest,
+        me: &Member,
+        reply: ReplySender,
+    ) -> ReplySender {
+        // These need no quorum.
+        if let JobRequest::Output { .. } | JobRequest::Kill { .. } | JobRequest::KillPart { .. } = request {
+            return reply;
+        }
+        let (handle, barrier, (sender, mut receiver)) =
+            (self.raft.clone(), set_address_command(me), mpsc::channel(1));
+        tokio::spawn(async move {
+            let response = tokio::select! {
+                response = receiver.recv() => response,
+                () = reply.closed() => None,
+            };
+            let Some(response) = response else { return };
+            // A refusal, such as of a job that has finished, also tells the client about the queue.
+            let is_decided =
+                !matches!(&response, Response::Failed(failure) if failure.code != ExitCode::Refused);
+            if is_decided && let Err(error) = handle.read_barrier(barrier).await {
+                let summary =
+                    "another node has replied to the command, but this one cannot confirm the result";
+                let failure = Failure::from_error(ExitCode::NoAgent, summary, &error);
+                return send_response(&reply, Response::Failed(failure.with_advice(UNCONFIRMED_HINT)));
+            }
+            send_response(&reply, response);
+        });
+        sender
     }
 }
 

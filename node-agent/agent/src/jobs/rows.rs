@@ -16,7 +16,8 @@ use protocol::peer::TaskUsage;
 use protocol::view::NodeState;
 use transport::NodeId;
 
-use super::requests::{JobResult, find_job_in};
+use super::lookup::find_job_in;
+use super::requests::JobResult;
 use super::waiting::WaitingNotes;
 use super::{Context, Jobs};
 use crate::clients::access::Caller;

@@ -116,6 +116,20 @@ impl JobClient {
         }
     }
 
+    /// Like [`JobClient::find_job`], but waits while the job is queued and the agent cannot show it yet.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no such job.
+    pub async fn find_job_when_shown(&mut self, job: &str) -> Result<JobRow, Failure> {
+        loop {
+            match self.find_job(job).await {
+                Err(failure) if failure.code == ExitCode::UnderWay => self.client = None,
+                result => return result,
+            }
+            sleep(JOB_POLL_INTERVAL_MAX).await;
+        }
+    }
+
     /// Returns all tasks that match a query, which may name any number of jobs.
     ///
     /// # Errors
@@ -150,7 +164,7 @@ impl JobClient {
         on_found: impl FnOnce(&JobRow),
     ) -> Result<JobRow, Failure> {
         let mut pause = JOB_POLL_INTERVAL_MIN;
-        let mut row = self.find_job(job).await?;
+        let mut row = self.find_job_when_shown(job).await?;
         on_found(&row);
         let mut last_reply = Instant::now();
         while row.code.is_none() {
