@@ -2,6 +2,8 @@
 //! reissues the call and receives its result. If a signal handler or a migration home comes first, home is asked to end
 //! the call and report its outcome.
 
+use std::time::Instant;
+
 use machine::pid::HomePid;
 use machine::procfs;
 use machine::remote_addr::RemoteAddr;
@@ -110,7 +112,7 @@ fn resolve_call(bodies: &mut Bodies, tid: HomePid, call: InterruptedCall) -> Opt
         request_page(bodies, pid, missing?);
         return missing.map(OutcomeWait::Page);
     };
-    thread.in_flight_call = Some(InFlightCall { scatter, split });
+    thread.in_flight_call = Some(InFlightCall { scatter, split, started_at: Instant::now() });
     if call.transfer.is_regular_file && !call.is_outcome_unknown {
         bodies.send_call(tid, request, input.into(), CallAttempt::Retry);
     } else {

@@ -178,7 +178,7 @@ impl GuestFamily {
         reply: Reply<'_>,
     ) -> Result<(), ThreadLost> {
         let thread = self.bodies.thread_mut(tid)?;
-        let Some(InFlightCall { scatter, split }) = thread.in_flight_call.take() else { return Ok(()) };
+        let Some(InFlightCall { scatter, split, .. }) = thread.in_flight_call.take() else { return Ok(()) };
         let is_regular_file =
             thread.interrupted_call.take().is_some_and(|call| call.transfer.is_regular_file)
                 || reply.file == FileClass::Regular;

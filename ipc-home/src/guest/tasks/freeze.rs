@@ -1,6 +1,7 @@
 //! Freezes a family on its guest, so that it can migrate elsewhere.
 
 use std::os::fd::AsFd;
+use std::time::Duration;
 
 use machine::pid::HomePid;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, RESTART_BLOCK, Registers};
@@ -100,7 +101,8 @@ impl Bodies {
                     thread.interrupted_at_home = restart_code != ERESTARTNOINTR;
                     thread.interrupted_call = call.interrupted().or(thread.interrupted_call);
                     if let CallWait::Forwarded { scatter, split } = call.wait_state {
-                        thread.in_flight_call = Some(InFlightCall { scatter, split });
+                        thread.in_flight_call =
+                            Some(InFlightCall { scatter, split, started_at: call.started_at });
                     }
                     if let Some(process) = self.processes.get(&thread.pid) {
                         let restart = NotificationReply::Return(restart_code);
@@ -141,6 +143,13 @@ impl Bodies {
     pub fn calls_in_flight(&self) -> Vec<(HomePid, u64)> {
         let threads = self.threads.iter().filter(|(_, thread)| thread.in_flight_call.is_some());
         threads.map(|(tid, thread)| (*tid, thread.seq)).collect()
+    }
+
+    /// Returns whether a frozen thread lacks the reply to a call that has started less than `age` ago.
+    #[must_use]
+    pub fn has_call_in_flight_younger_than(&self, age: Duration) -> bool {
+        let mut calls = self.threads.values().filter_map(|thread| thread.in_flight_call.as_ref());
+        calls.any(|call| call.started_at.elapsed() < age)
     }
 
     /// Describes the state of each thread, for logs.

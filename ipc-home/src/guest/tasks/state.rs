@@ -215,6 +215,7 @@ impl InterruptedCall {
 pub(crate) struct InFlightCall {
     pub(crate) scatter: OutputDestinations,
     pub(crate) split: Option<ChunkedIo>,
+    pub(crate) started_at: Instant,
 }
 
 /// What a system call that is blocked in a seccomp notification is waiting for, and what happens afterwards.

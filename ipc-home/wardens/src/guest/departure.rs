@@ -1,7 +1,7 @@
 //! Freezes the family at a guest and sends it to its next location: the handoff steps `Copy`, `Stop` and `Take`.
 
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use handoff::{HandoffRequest, StateDigest};
 use machine::pid::HomePid;
@@ -114,6 +114,12 @@ impl Departure {
         let has_exiting = guest.bodies.has_exiting_process();
         if !freezing::can_capture(has_exiting, to_home, to_home && guest.bodies.resolve_interrupted_calls()) {
             tracing::debug!(calls = ?guest.bodies.calls_in_flight(), "waiting for the home node to complete pending calls");
+            return Ok(false);
+        }
+        // Home refuses a point that lacks the result of a call which it has executed, and a filter is often in one.
+        if self.purpose == Purpose::RecoveryPoint
+            && guest.bodies.has_call_in_flight_younger_than(BLOCKED_CALL_AGE)
+        {
             return Ok(false);
         }
         self.capture(family, epoch, transfer).map(|()| true)
@@ -258,3 +264,6 @@ impl Family {
         }
     }
 }
+
+/// The age from which a forwarded call is assumed to be blocked, so that a point does not wait for its result.
+const BLOCKED_CALL_AGE: Duration = Duration::from_millis(20);
