@@ -81,7 +81,7 @@ fn homing_gives_slurms_answers(backend: Backend) {
 }
 
 fn slurm_gives_its_recorded_answers(_: Backend) {
-    check_transcripts(&Lab::containers_on_tmpfs(NODES).unwrap(), |node, name| {
+    check_transcripts(&Lab::on_tmpfs(Backend::Containers, NODES).unwrap(), |node, name| {
         let site = Site::start(node, Scheduler::Slurm, CORES, gpus_for(name)).unwrap();
         let played = play(&site, node, name);
         if env::var_os("HOMING_WRITE_ANSWERS").is_some() {

@@ -36,7 +36,7 @@ pub(crate) fn sbatch(bench: &Bench) -> Result<Section> {
 
 /// Lists separate jobs that are held.
 pub(crate) fn squeue(bench: &Bench) -> Result<Section> {
-    let (lab, count) = (Lab::containers_on_tmpfs(2)?, bench.pick(500, 5000));
+    let (lab, count) = (Lab::on_tmpfs(Backend::Containers, 2)?, bench.pick(500, 5000));
     let sites = start_both(&lab)?;
     let submit = format!("seq {count} | xargs -P 4 -I @ sbatch --quiet --hold --job-name job@ --wrap true");
     for site in &sites {

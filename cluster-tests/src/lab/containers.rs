@@ -102,6 +102,8 @@ impl Container {
         for capability in ["SYS_PTRACE", "SYS_ADMIN", "NET_ADMIN", "SYS_NICE"] {
             command.args(["--cap-add", capability]);
         }
+        // Some tests serve files through `/dev/fuse`.
+        command.args(["--device-cgroup-rule", "c 10:229 rwm"]);
         command.args(["--security-opt", "seccomp=unconfined"]);
         for shared in [root::USR_DIR, &self.programs] {
             command.args(["-v", &format!("{shared}:{shared}:ro")]);

@@ -77,13 +77,13 @@ impl Lab {
         Lab::start_all(backends, ContainerRoot::Image)
     }
 
-    /// Creates `count` containers with their root file systems on tmpfs, so that measurements do not depend on Docker's
-    /// storage driver. With fuse-overlayfs every path lookup waits for a daemon, and the file cache is off.
+    /// Like [`Lab::new`], but containers have their root file systems on tmpfs, so that nothing depends on Docker's storage
+    /// driver. With fuse-overlayfs every path lookup waits for a daemon, the file cache is off, and no append is taken back.
     ///
     /// # Errors
     /// Returns a [`LabError`] if setup fails, and leaves nothing behind.
-    pub fn containers_on_tmpfs(count: u8) -> Result<Lab, LabError> {
-        Lab::start_all(&vec![Backend::Containers; usize::from(count)], ContainerRoot::Tmpfs)
+    pub fn on_tmpfs(backend: Backend, count: u8) -> Result<Lab, LabError> {
+        Lab::start_all(&vec![backend; usize::from(count)], ContainerRoot::Tmpfs)
     }
 
     fn start_all(backends: &[Backend], root: ContainerRoot) -> Result<Lab, LabError> {

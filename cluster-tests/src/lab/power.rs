@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use migration::arrive::cgroups;
 
-use super::{Backend, Lab, LabError, LabNode, kill, process};
+use super::node::ExecMethod;
+use super::{Backend, Lab, LabError, LabNode, containers, kill, process};
 
 impl Lab {
     /// Kills node `n<number>` and all its processes at once, so that none can notify a peer.
@@ -24,13 +25,11 @@ impl Lab {
         fs::create_dir_all(&disk).map_err(LabError::Directory)?;
         copy(node, node.host_path(PERSISTENT_DIR), &disk)?;
         kill(init);
-        let deadline = Instant::now() + EXIT_TIMEOUT;
-        while !process::has_exited(init) {
-            if Instant::now() > deadline {
-                let program = format!("PID 1 of {}", node.name());
-                return Err(LabError::Timeout { program, expected_event: "exited", timeout: EXIT_TIMEOUT });
-            }
-            thread::sleep(POLL_INTERVAL);
+        wait_for_exit(format!("PID 1 of {}", node.name()), EXIT_TIMEOUT, || process::has_exited(init))?;
+        // Docker removes a container some time after its exit, and until then refuses its name for a new one.
+        if let ExecMethod::Container(container) = node.exec_method() {
+            let name = container.name();
+            wait_for_exit(format!("container {name}"), REMOVAL_TIMEOUT, || !containers::exists(name))?;
         }
         // A real machine loses its cgroups with its power, but this node's cgroups are in the host's tree.
         cgroups::remove_stale_cgroups();
@@ -80,6 +79,17 @@ impl Lab {
     }
 }
 
+fn wait_for_exit(program: String, timeout: Duration, is_gone: impl Fn() -> bool) -> Result<(), LabError> {
+    let deadline = Instant::now() + timeout;
+    while !is_gone() {
+        if Instant::now() > deadline {
+            return Err(LabError::Timeout { program, expected_event: "exited", timeout });
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
 /// Copies a directory's contents, preserving owners and modes.
 fn copy(node: &LabNode, from: PathBuf, to: &PathBuf) -> Result<(), LabError> {
     let copied = Command::new("cp").arg("-aT").arg(from).arg(to).output();
@@ -95,4 +105,5 @@ fn copy(node: &LabNode, from: PathBuf, to: &PathBuf) -> Result<(), LabError> {
 const PERSISTENT_DIR: &str = "/var/lib";
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -117,4 +117,5 @@ const OBSERVATION_MIN: Duration = Duration::from_millis(50);
 /// If the deputy was not idle over an interval of this length, a new interval is started.
 const INTERVAL_MAX: Duration = Duration::from_secs(2);
 
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
+/// A sample scans all of `/proc`, which takes milliseconds of CPU time from the family.
+const SAMPLE_INTERVAL: Duration = OBSERVATION_MIN;

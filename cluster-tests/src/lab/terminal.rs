@@ -39,7 +39,8 @@ impl Terminal {
         // The shell becomes the leader of the terminal's session.
         let shell = ["--ctty", "bash", "--norc", "--noprofile", "--noediting", "-i"];
         let shell = Program::new("setsid").args(&shell).user(user).env("PS1", PROMPT).env("TERM", "dumb");
-        let (mut command, pid_file) = exec::command(node, &shell);
+        // `docker exec` would replace the terminal with pipes.
+        let (mut command, pid_file) = exec::command(node, &shell.control_command());
         let clone_slave = || slave.try_clone().map_err(failed);
         let child = command
             .stdin(clone_slave()?)

@@ -21,8 +21,17 @@ pub(crate) fn cluster(backend: Backend, count: u8) -> LeakCheckedLab {
 
 /// Like [`cluster`], but `start` sets up the cluster.
 pub(crate) fn cluster_with(backend: Backend, count: u8, start: impl FnOnce(&Lab)) -> LeakCheckedLab {
+    checked(|| Lab::new(backend, count).unwrap(), start)
+}
+
+/// Like [`cluster`], for tests that need a file system whose changes home can follow.
+pub(crate) fn cluster_on_tmpfs(backend: Backend, count: u8) -> LeakCheckedLab {
+    checked(|| Lab::on_tmpfs(backend, count).unwrap(), |lab| lab.start_cluster().unwrap())
+}
+
+fn checked(create: impl FnOnce() -> Lab, start: impl FnOnce(&Lab)) -> LeakCheckedLab {
     let groups = control_groups();
-    let lab = Lab::new(backend, count).unwrap();
+    let lab = create();
     start(&lab);
     let mount_counts = count_mounts(&lab);
     let node_ids = node_ids(&lab);

@@ -8,7 +8,7 @@ use cluster_tests::support::{
     WAIT_TIMEOUT, call_counts, is_full, migrate, repetitions, restart_agents, try_to_migrate, wait_for,
 };
 
-use super::fixture::{Ledger, cluster};
+use super::fixture::{Ledger, cluster, cluster_on_tmpfs};
 
 /// During an outage the family blocks in its next system call, and continues afterwards.
 pub(crate) fn a_family_waits_out_a_link_outage(backend: Backend) {
@@ -36,7 +36,7 @@ pub(crate) fn a_family_waits_out_a_link_outage(backend: Backend) {
 
 /// The guest answers every call of this loop itself, but only while home replies to its renewals.
 pub(crate) fn a_loop_that_polls_a_file_waits_out_a_link_outage(backend: Backend) {
-    let lab = cluster(backend, 2);
+    let lab = cluster_on_tmpfs(backend, 2);
     let script = "echo ready; until [ -e /tmp/stop ]; do :; done";
     let poller = lab.node(1).exec(&Program::new("sh").args(&["-c", script]).user(User::Worker)).unwrap();
     poller.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();

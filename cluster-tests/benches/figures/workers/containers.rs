@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use cluster_tests::lab::{Lab, LabNode, Limit, Program, RunningProgram, User, homing, tighten};
+use cluster_tests::lab::{Backend, Lab, LabNode, Limit, Program, RunningProgram, User, homing, tighten};
 use cluster_tests::programs::BenchProgram;
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ pub(super) struct Containers {
 impl Containers {
     /// Starts the cluster. The CPU quota of each node is in thousandths of a core.
     pub(super) fn new(bench: &Bench, quota: Option<u32>) -> Result<Containers> {
-        let lab = Lab::containers_on_tmpfs(NODES)?;
+        let lab = Lab::on_tmpfs(Backend::Containers, NODES)?;
         if let Some(thousandths) = quota {
             lab.nodes().iter().try_for_each(|node| tighten(node.init_pid(), Limit::Cpu(thousandths)))?;
         }

@@ -14,7 +14,7 @@ use cluster_tests::support::{
     WAIT_TIMEOUT, call_counts, migrate, no_process_is_away, repetitions, restart_agents, wait_for,
 };
 
-use super::fixture::{LeakCheckedLab, cluster};
+use super::fixture::{LeakCheckedLab, cluster_on_tmpfs};
 use super::network::{Direction, FirewallRule};
 
 pub(super) fn add_tests(tests: Tests) -> Tests {
@@ -118,7 +118,7 @@ fn with_a_damaged_point(backend: Backend) {
 }
 
 fn cluster_with_recovery(backend: Backend, nodes: u8, env: &[(&str, &str)]) -> LeakCheckedLab {
-    let lab = cluster(backend, nodes);
+    let lab = cluster_on_tmpfs(backend, nodes);
     // A guest that misses its dismissal kills the stale body when the lease expires.
     restart_agents(&lab, 1..=1, &["--lease", "40"], env);
     shell(&lab, "mkfifo /tmp/input");
