@@ -38,6 +38,7 @@ pub struct MigrationLog {
     /// CPU time of the current stay, if that is on a guest.
     current_stay_ticks: Ticks,
     started: Instant,
+    next_sample: Instant,
 }
 
 impl MigrationLog {
@@ -55,6 +56,7 @@ impl MigrationLog {
             process,
             current_stay_ticks: Ticks::default(),
             started: Instant::now(),
+            next_sample: Instant::now(),
         }
     }
 
@@ -87,7 +89,7 @@ impl MigrationLog {
     pub(super) fn sample_while(&mut self, condition: impl Fn() -> bool) {
         while !self.process.has_exited() && condition() {
             self.sample();
-            thread::sleep(SAMPLE_INTERVAL);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -111,7 +113,7 @@ impl MigrationLog {
         // The program keeps running during the migration, so keep sampling.
         while !moving.has_exited()? {
             self.sample();
-            thread::sleep(SAMPLE_INTERVAL);
+            thread::sleep(POLL_INTERVAL);
         }
         let finished = moving.finish(MOVE_OUTPUT_TIMEOUT)?;
         self.finish_stay();
@@ -135,6 +137,10 @@ impl MigrationLog {
 
     /// Samples the CPU times. A process that has exited cannot be sampled, so its last sample is kept.
     fn sample(&mut self) {
+        if Instant::now() < self.next_sample {
+            return;
+        }
+        self.next_sample = Instant::now() + SAMPLE_INTERVAL;
         self.home_ticks = max_ticks(self.home_ticks, self.process.ticks());
         if let (Destination::Node(_), Some(stay)) = (self.location, self.stays.last()) {
             self.current_stay_ticks = max_ticks(self.current_stay_ticks, stay.away_ticks());
@@ -147,7 +153,10 @@ fn max_ticks(first: Ticks, second: Ticks) -> Ticks {
     if first.total() < second.total() { second } else { first }
 }
 
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A sample scans all of `/proc`, which takes milliseconds of CPU time from the program under test.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Timeout for collecting the output of `homing move` after it has exited.
 const MOVE_OUTPUT_TIMEOUT: Duration = Duration::from_secs(20);
