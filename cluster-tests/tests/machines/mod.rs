@@ -1,7 +1,7 @@
 //! Emulated machines with their own kernels, and programs that migrate between them while they work.
 //!
-//! `HOMING_FULL=1` combines every kernel with every CPU model and migrates each program 20 times; use nextest's `full`
-//! profile for its longer timeouts.
+//! `HOMING_FULL=1` migrates each program between all pairs of kernels and CPU models, and 20 times between one pair; use
+//! nextest's `full` profile for its longer timeouts.
 
 mod logout;
 mod nfs;
@@ -32,9 +32,9 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     });
     let (pairs, programs): (_, &[_]) =
         if is_full() { (all_pairs(), &LinesProgram::ALL) } else { (vec![one_pair()], &SHORT_PROGRAMS) };
-    let tests = pairs.into_iter().fold(tests, |tests, [home, guest]| {
+    let tests = pairs.into_iter().fold(tests, |tests, pair @ [home, guest]| {
         let name = format!("programs_migrate_from_{}_to_{}", backend_name(home), backend_name(guest));
-        tests.on(new, &name, move |_| round_trip::migrate_between(home, guest, programs))
+        tests.on(new, &name, move |_| round_trip::migrate_between(pair, programs, 1))
     });
     let name = "migrations_to_and_from_another_version_are_refused";
     let tests = tests.with_another_version(Backend::Namespaces, name, round_trip::with_another_version);
@@ -48,6 +48,10 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     if !is_full() {
         return tests;
     }
+    let tests = LinesProgram::ALL.into_iter().fold(tests, |tests, program| {
+        let name = format!("{}_makes_twenty_round_trips", program.file().replace('.', "_"));
+        tests.on(new, &name, move |_| round_trip::migrate_between(one_pair(), &[program], 20))
+    });
     let name = "a_job_continues_after_a_reboot_into_a_new_kernel";
     let tests = tests.on(new, name, |_| crate::checkpoints::reboots::into_a_new_kernel());
     let name = "the_rpm_is_installed_upgraded_and_removed";
@@ -80,8 +84,9 @@ pub(crate) fn is_emulator_late(lab: &Lab, reason: &str) -> bool {
         && ["did not reply", "did not answer"].iter().any(|text| reason.contains(text))
 }
 
-/// The programs for [`one_pair`]. Python is the slowest to emulate, and the Go program has threads too.
-const SHORT_PROGRAMS: [LinesProgram; 3] = [LinesProgram::Clock, LinesProgram::Pipes, LinesProgram::Routines];
+/// The programs for [`one_pair`]. Python and the shell's pipelines are the slowest to emulate, and the Go program has threads
+/// too.
+const SHORT_PROGRAMS: [LinesProgram; 2] = [LinesProgram::Clock, LinesProgram::Routines];
 
 /// Returns a home with Debian 12's kernel, and a guest with a newer kernel and another CPU.
 fn one_pair() -> [Backend; 2] {

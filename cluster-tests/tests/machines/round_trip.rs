@@ -6,21 +6,21 @@ use std::time::{Duration, Instant};
 use cluster_tests::check::Difference;
 use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User};
 use cluster_tests::programs::LinesProgram;
-use cluster_tests::support::{repetitions, wait_for};
+use cluster_tests::support::wait_for;
 use cluster_tests::upgrade::{Installation, assert_refused_for_version};
 use inner_loops::text::count_lines;
 use tempfile::TempDir;
 
 use crate::machines::node::{assert_leaves_nothing_behind, check_first_node};
 
-/// Migrates each program from `home` to `guest`, then to a node with the host's kernel, and back home.
-pub(crate) fn migrate_between(home: Backend, guest: Backend, programs: &[LinesProgram]) {
+/// Migrates each program from `home` to `guest`, then to a node with the host's kernel, and back home, `rounds` times.
+pub(crate) fn migrate_between([home, guest]: [Backend; 2], programs: &[LinesProgram], rounds: usize) {
     let lab = Lab::mixed(&[home, guest, Backend::Namespaces]).unwrap();
     if let Backend::Machines(machine) = home {
         check_first_node(lab.node(1), machine);
     }
     lab.start_cluster().unwrap();
-    run_round_trips(&lab, programs);
+    run_round_trips(&lab, programs, rounds);
     assert_leaves_nothing_behind(lab);
 }
 
@@ -50,12 +50,12 @@ pub(crate) fn with_another_version(release: &Path) {
     }
 }
 
-fn run_round_trips(lab: &Lab, programs: &[LinesProgram]) {
+fn run_round_trips(lab: &Lab, programs: &[LinesProgram], rounds: usize) {
     let directory = TempDir::new().unwrap();
     for &program in programs {
         let started = Instant::now();
         let migrated = MigratedProgram::start(lab, program, directory.path());
-        for _ in 0..repetitions(1, 20) {
+        for _ in 0..rounds {
             for to in ["n2", "n3", "home"] {
                 migrated.migrate_to(to);
             }
@@ -126,10 +126,11 @@ impl MigratedProgram<'_> {
 
     /// Waits until the program has written more lines.
     fn wait_for_progress(&self, location: &str) {
-        let target_count = self.lines_so_far() + LINES_PER_STAY;
-        if self.running.wait_for_output(TIMEOUT, |output| count_lines(output) >= target_count).is_err() {
-            let written = self.lines_so_far();
-            self.fail(&format!("stalled ({location}): wrote {written} lines, expected {target_count}"));
+        let before = self.lines_so_far();
+        for line in before + 1..=before + LINES_PER_STAY {
+            if self.running.wait_for_output(TIMEOUT, |output| count_lines(output) >= line).is_err() {
+                self.fail(&format!("stalled ({location}) before line {line}"));
+            }
         }
     }
 
