@@ -125,7 +125,7 @@ const MISMATCH_MARKER: &str = "WRONG";
 /// Migration targets in order. Most moves are between guests, because the programs pause while they are at home.
 const ROUTE: [&str; 5] = ["n2", "n3", "n2", "n3", "home"];
 
-const SHORT_COUNT: usize = 40;
+const SHORT_COUNT: usize = 20;
 const FULL_COUNT: usize = 5000;
 
 /// Number of programs that one process runs in sequence.

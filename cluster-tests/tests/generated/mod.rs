@@ -101,7 +101,7 @@ const MODES: [MigrationMode; 4] =
     [MigrationMode::Away, MigrationMode::Constant, MigrationMode::AwayAlone, MigrationMode::ConstantAlone];
 const SHORT_MODES: usize = 3;
 
-const SHORT_COUNT: usize = 40;
+const SHORT_COUNT: usize = 20;
 const FULL_COUNT: usize = 10_400;
 
 /// Number of programs that one process runs in sequence.

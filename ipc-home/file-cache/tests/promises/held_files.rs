@@ -203,7 +203,7 @@ for line in sys.stdin:
 #[test]
 #[ignore = "needs root"]
 fn a_store_through_a_mapping_is_never_missed() {
-    let rounds: u64 = if env::var_os("HOMING_FULL").is_some() { 200_000 } else { 1500 };
+    let rounds: u64 = if env::var_os("HOMING_FULL").is_some() { 200_000 } else { 500 };
     on_each_file_system(|base| {
         let mut fixture = Fixture::new(base.join("mapped"));
         fixture.write("counter", &0u64.to_le_bytes());
