@@ -40,10 +40,37 @@ pub(crate) fn next_freeze_step(family: ThreadsState, waited: Duration) -> Freeze
     }
 }
 
-/// Returns whether a frozen family can be captured now. Another guest reissues pending calls, but before a migration
-/// home they must complete.
-pub(crate) fn can_capture(has_exiting_process: bool, to_home: bool, are_calls_complete: bool) -> bool {
-    !has_exiting_process && (!to_home || are_calls_complete)
+/// The reason why the family's state is sent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    #[default]
+    MigrationToGuest,
+    /// Pending calls must complete first.
+    MigrationHome,
+    /// The family stays, and its pending calls continue at home.
+    RecoveryPoint,
+}
+
+/// What a frozen family is still doing.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct PendingWork {
+    pub(crate) has_exiting_process: bool,
+    /// Home has yet to end a call and report its outcome. It is asked to do so only for a migration home.
+    pub(crate) has_unresolved_call: bool,
+    /// The age of the youngest forwarded call that lacks its reply.
+    pub(crate) youngest_call: Option<Duration>,
+}
+
+/// Returns whether a frozen family can be captured now.
+pub(crate) fn can_capture(purpose: Purpose, work: PendingWork) -> bool {
+    !work.has_exiting_process
+        && match purpose {
+            // The next guest reissues pending calls.
+            Purpose::MigrationToGuest => true,
+            Purpose::MigrationHome => !work.has_unresolved_call,
+            // Home refuses a point that lacks the result of a call which it has executed, and a filter is often in one.
+            Purpose::RecoveryPoint => work.youngest_call.is_none_or(|age| age >= BLOCKED_CALL_AGE),
+        }
 }
 
 /// Returns the time added to the timeout of a migration step for a large family, whose processes and threads are
@@ -56,6 +83,9 @@ pub(crate) fn extra_time(processes: usize, threads: usize) -> Duration {
 /// Time added to a migration step's timeout for each process, about fifty times what an idle machine needs.
 const EXTRA_TIMEOUT_PER_PROCESS: Duration = Duration::from_millis(100);
 const EXTRA_TIMEOUT_PER_THREAD: Duration = Duration::from_millis(10);
+
+/// The age from which a forwarded call is assumed to be blocked, so that a point does not wait for its result.
+const BLOCKED_CALL_AGE: Duration = Duration::from_millis(20);
 
 /// Time within which all threads of a family must stop once freezing has begun. A thread may have to wait for a page.
 pub(crate) const FREEZE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -89,11 +119,26 @@ mod tests {
         );
     }
 
+    /// Returns whether a family can be captured for another guest, for home and for a point.
+    fn captures(work: PendingWork) -> [bool; 3] {
+        [Purpose::MigrationToGuest, Purpose::MigrationHome, Purpose::RecoveryPoint]
+            .map(|purpose| can_capture(purpose, work))
+    }
+
     #[test]
-    fn pending_calls_delay_only_a_move_home() {
-        assert!(can_capture(false, false, false));
-        assert!(!can_capture(false, true, false));
-        assert!(can_capture(false, true, true));
-        assert!(!can_capture(true, false, true), "capture must wait while a process is exiting");
+    fn an_exiting_process_delays_every_capture() {
+        assert_eq!(captures(PendingWork::default()), [true; 3]);
+        assert_eq!(captures(PendingWork { has_exiting_process: true, ..PendingWork::default() }), [false; 3]);
+    }
+
+    #[test]
+    fn a_blocked_call_delays_only_a_move_home_and_a_young_one_also_a_point() {
+        let call = |age| PendingWork {
+            has_unresolved_call: true,
+            youngest_call: Some(age),
+            ..PendingWork::default()
+        };
+        assert_eq!(captures(call(BLOCKED_CALL_AGE)), [true, false, true]);
+        assert_eq!(captures(call(NOW)), [true, false, false]);
     }
 }

@@ -145,11 +145,11 @@ impl Bodies {
         threads.map(|(tid, thread)| (*tid, thread.seq)).collect()
     }
 
-    /// Returns whether a frozen thread lacks the reply to a call that has started less than `age` ago.
+    /// Returns the age of the youngest call whose reply a frozen thread lacks.
     #[must_use]
-    pub fn has_call_in_flight_younger_than(&self, age: Duration) -> bool {
-        let mut calls = self.threads.values().filter_map(|thread| thread.in_flight_call.as_ref());
-        calls.any(|call| call.started_at.elapsed() < age)
+    pub fn youngest_call_in_flight(&self) -> Option<Duration> {
+        let calls = self.threads.values().filter_map(|thread| thread.in_flight_call.as_ref());
+        calls.map(|call| call.started_at.elapsed()).min()
     }
 
     /// Describes the state of each thread, for logs.

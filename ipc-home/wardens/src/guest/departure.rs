@@ -1,7 +1,7 @@
 //! Freezes the family at a guest and sends it to its next location: the handoff steps `Copy`, `Stop` and `Take`.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use handoff::{HandoffRequest, StateDigest};
 use machine::pid::HomePid;
@@ -13,7 +13,7 @@ use super::Event;
 use super::error::StepError;
 use super::family::{Family, FamilyStage};
 use crate::bulk::{FinalRoundSummary, TransferError, TransferStats, await_reply};
-use crate::freezing::{self, FreezeStep, ThreadsState};
+use crate::freezing::{self, FreezeStep, PendingWork, Purpose, ThreadsState};
 use crate::messages::ToHome;
 use crate::parts;
 
@@ -24,17 +24,6 @@ pub(super) enum PendingStep {
     Freeze { epoch: Epoch, to_home: bool },
     /// Capture the stopped family, and send its remaining state to the destination.
     Capture { epoch: Epoch, transfer: u64 },
-}
-
-/// The reason why the family's state is sent.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Purpose {
-    #[default]
-    MigrationToGuest,
-    /// Pending calls must complete first.
-    MigrationHome,
-    /// The family stays, and its pending calls continue at home.
-    RecoveryPoint,
 }
 
 /// The state of the family's migration away from this guest.
@@ -111,15 +100,13 @@ impl Departure {
         if !guest.bodies.is_frozen() {
             return Err(StepError::NotFrozen);
         }
-        let has_exiting = guest.bodies.has_exiting_process();
-        if !freezing::can_capture(has_exiting, to_home, to_home && guest.bodies.resolve_interrupted_calls()) {
+        let work = PendingWork {
+            has_exiting_process: guest.bodies.has_exiting_process(),
+            has_unresolved_call: to_home && !guest.bodies.resolve_interrupted_calls(),
+            youngest_call: guest.bodies.youngest_call_in_flight(),
+        };
+        if !freezing::can_capture(self.purpose, work) {
             tracing::debug!(calls = ?guest.bodies.calls_in_flight(), "waiting for the home node to complete pending calls");
-            return Ok(false);
-        }
-        // Home refuses a point that lacks the result of a call which it has executed, and a filter is often in one.
-        if self.purpose == Purpose::RecoveryPoint
-            && guest.bodies.has_call_in_flight_younger_than(BLOCKED_CALL_AGE)
-        {
             return Ok(false);
         }
         self.capture(family, epoch, transfer).map(|()| true)
@@ -264,6 +251,3 @@ impl Family {
         }
     }
 }
-
-/// The age from which a forwarded call is assumed to be blocked, so that a point does not wait for its result.
-const BLOCKED_CALL_AGE: Duration = Duration::from_millis(20);

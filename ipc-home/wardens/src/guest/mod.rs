@@ -72,6 +72,7 @@ use crate::bulk::{FinalRoundSummary, MappingSetupRequest, ProgressSnapshot, Tran
 use crate::control::{FromWarden, ToWarden};
 use crate::control_socket::{ActivityWatcher, AgentRequest};
 use crate::describe;
+use crate::freezing::Purpose;
 use crate::memory::PageFetchReply;
 use crate::messages::{ToGuest, ToHome};
 use crate::readiness::{DrainState, watch_readable};
@@ -368,7 +369,7 @@ impl GuestWarden {
             | ToWarden::PeerGone { .. }
             | ToWarden::NodeGone { .. } => {
                 let is_migrating = (self.state_machine.is_migrating() || self.is_copying())
-                    && self.departure.purpose != departure::Purpose::RecoveryPoint;
+                    && self.departure.purpose != Purpose::RecoveryPoint;
                 let (epoch, is_moving) =
                     (self.epoch(), is_migrating || self.departure.is_sending_shared_memory);
                 FromWarden::Status(self.context.status(epoch, is_moving, self.stage.supervisor()))

@@ -9,7 +9,7 @@ use migration::travel::image::FamilyImage;
 
 use super::arrival::{ArrivingImage, ArrivingProgram, combined_digest, program_reply};
 use super::clocks::OffsetEstimate;
-use super::departure::{PendingStep, Purpose};
+use super::departure::PendingStep;
 use super::error::StepError;
 use super::family::FamilyStage;
 use super::preparation::PrepareRequest;
@@ -17,6 +17,7 @@ use super::{Event, GuestWarden};
 use crate::bulk::{TransferError, await_reply};
 use crate::clocks::Clocks;
 use crate::endpoints::reachable_address;
+use crate::freezing::Purpose;
 use crate::messages::{ToGuest, ToHome};
 use crate::{describe, failpoints};
 
@@ -190,10 +191,12 @@ impl GuestWarden {
                 priority::reset();
                 if let Some(step) = self.departure.pending_step() {
                     let thread_states = self.stage.supervisor().map(|guest| guest.bodies.thread_states());
+                    let purpose = self.departure.purpose;
                     tracing::warn!(
+                        ?purpose,
                         ?step,
                         ?thread_states,
-                        "the migration was aborted before this step could complete"
+                        "home gave up before this step could complete"
                     );
                 }
                 self.departure.cancel(&mut self.stage);
