@@ -43,7 +43,10 @@ impl Jobs {
         let (handle, me, dir) = (self.raft.clone(), self.me.id, self.records_dir.clone());
         async move {
             let command = Command::Cancel { job: job.id, index, by: uid, at_unix_ms: unix_ms() };
-            let mut result = match propose(&handle, command).await {
+            let proposed = propose(&handle, command).await;
+            // If this node lags, further tasks may have ended and left processes, so killing some is no success.
+            let is_unconfirmed = matches!(proposed, Err(ProposeError::NotApplied(_)));
+            let mut result = match proposed {
                 Ok(()) => Ok(JobResponse::Done),
                 // A finished job may still have leftover processes, and so may one whose cancellation is unconfirmed.
                 Err(
@@ -52,8 +55,6 @@ impl Jobs {
                 ) => Err(proposal_failure(&summary, &error)),
                 Err(error) => return Err(proposal_failure(&summary, &error)),
             };
-            // If this node lags, further tasks may have ended and left processes, so killing some is no success.
-            let is_unconfirmed = result.as_ref().is_err_and(|failure| failure.code == ExitCode::NoAgent);
             // Reread the job: tasks may have finished while the command was being committed.
             let job = handle.state().borrow().queue.job(job.id).cloned().unwrap_or(job);
             let tasks = job.stored_tasks().filter(|(task_index, task)| {
