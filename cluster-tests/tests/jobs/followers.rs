@@ -36,8 +36,7 @@ fn change_jobs_while_servers_hang(session: &UserSession, agents: [u32; SERVERS],
     let shown = run(follower, &["jobs", &job]).code;
     if has_warned {
         assert_eq!(shown, UNDER_WAY, "{}", session.logs());
-        let listed = run(follower, &["slurm", "squeue"]);
-        assert!(listed.code != 0 && stderr(&listed).contains("it is queued"), "{listed:?}");
+        check_answers_while_lagging(follower, &job, &array);
     }
     if cancelled.code == 0 || is_unconfirmed {
         wait_for("the leftover process to end", || !exists(follower, &leftover));
@@ -57,6 +56,27 @@ fn change_jobs_while_servers_hang(session: &UserSession, agents: [u32; SERVERS],
         assert_eq!(waited.code, 0, "{waited:?}");
     }
     has_warned && is_unconfirmed
+}
+
+/// `job` is committed, but `node` lacks it. It has `array`.
+fn check_answers_while_lagging(node: &LabNode, job: &str, array: &str) {
+    let expect = |args: &[&str], code: i32, text: &str| {
+        let finished = run(node, args);
+        assert!(finished.code == code && stderr(&finished).contains(text), "{args:?}: {finished:?}");
+    };
+    expect(&["slurm", "squeue"], 1, "it is queued");
+    expect(&["cancel", "--state", "waiting"], UNDER_WAY, "it is queued");
+    expect(&["submit", "--after", job, "--", "true"], NO_QUORUM, "nothing was submitted");
+    expect(
+        &["slurm", "sbatch", "-d", &format!("afterok:{job}"), "--wrap", "true"],
+        1,
+        "nothing was submitted",
+    );
+    expect(&["submit", "--node", "typo", "--", "true"], NOT_FOUND, "there is no node typo");
+    expect(&["wait", &format!("{array}_9")], NOT_FOUND, "has no task 9");
+    expect(&["resume", array], NO_QUORUM, "may still take effect");
+    let events = run(node, &["events"]).text();
+    assert!(events.contains(&format!("has resumed job {array} (unconfirmed")), "{events}");
 }
 
 /// Submits three tasks: one has ended and left a process, one runs and one waits. Returns the job and that process's
@@ -114,6 +134,8 @@ fn run(node: &LabNode, args: &[&str]) -> ProgramOutput {
 }
 
 const SERVERS: usize = 3;
+
+const NOT_FOUND: i32 = 3;
 
 /// Exit code of a command whose outcome is unknown.
 const NO_QUORUM: i32 = 5;

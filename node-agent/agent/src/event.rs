@@ -8,7 +8,7 @@ use cluster::queue::TaskId;
 use cluster::swim::Datagram;
 use jobs::end_report::EndReport;
 use jobs::reconcile::ReconcileResult;
-use machine::exit::Failure;
+use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use protocol::api::{ForwardedRequest, Request, Response};
 use protocol::control::WardenStatus;
@@ -135,9 +135,9 @@ pub(super) fn reply_later(
     Ok(())
 }
 
-/// Returns a channel for the one response to a request. It passes that on to `reply`, and has `action` logged if it is no
-/// failure.
-pub(super) fn log_success(
+/// Returns a channel for the one response to a request. It passes that on to `reply`, and has `action` logged unless it
+/// is known to have failed.
+pub(super) fn log_action(
     reply: ReplySender,
     events: &mpsc::Sender<Event>,
     caller: Caller,
@@ -146,7 +146,14 @@ pub(super) fn log_success(
     let (events, (sender, mut receiver)) = (events.clone(), mpsc::channel(1));
     tokio::spawn(async move {
         let Some(response) = receiver.recv().await else { return };
-        if !matches!(response, Response::Failed(_)) {
+        let action = match &response {
+            Response::Failed(failure) if failure.code == ExitCode::NoAgent => {
+                Some(format!("{action} (unconfirmed: the Raft servers did not respond)"))
+            }
+            Response::Failed(_) => None,
+            _ => Some(action),
+        };
+        if let Some(action) = action {
             Event::ActionDone { uid: caller.uid, action }.send_to(&events).await;
         }
         send_response(&reply, response);

@@ -241,7 +241,7 @@ impl Agent {
         caller.require_root("cannot drain or undrain a node")?;
         let handle = self.consensus.participant.handle().clone();
         let action = format!("has {} {node}", if drains { "drained" } else { "undrained" });
-        let reply = crate::event::log_success(reply, &self.events, caller, action);
+        let reply = crate::event::log_action(reply, &self.events, caller, action);
         reply_later(reply, async move { consensus::drain(&handle, &node, drains, suspends).await })
     }
 

@@ -45,7 +45,7 @@ impl Jobs {
         check_caps(&state.queue, owner.uid, &spec, "cannot submit")?;
         for (list, any_end) in [(after, false), (after_any, true)] {
             for job in list {
-                let (job, index) = self.find_job(caller, &job)?;
+                let (job, index) = self.find_job_for_submission(caller, &job)?;
                 if index.is_some() {
                     let reason = "a job can depend only on whole jobs, not on one task of an array";
                     return Err(submit_failure(ExitCode::Usage, reason));

@@ -7,13 +7,31 @@ use machine::exit::{ExitCode, Failure};
 
 use super::Jobs;
 use super::rows::owner_name;
+use super::unapplied::UnappliedJobs;
 use crate::clients::access::Caller;
 use crate::clients::private::Owner;
 
 impl Jobs {
     /// Calls [`find_job_in`] with the current queue.
     pub(super) fn find_job(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, Option<u32>), Failure> {
-        find_job_in(&self.cluster_state().queue, caller, text)
+        find_job_in(&self.cluster_state().queue, &self.unapplied_jobs, caller, text)
+    }
+
+    /// Like `find_job`, for a job that a new one refers to. Its failure must not read as if the new job were queued.
+    pub(super) fn find_job_for_submission(
+        &self,
+        caller: Caller,
+        text: &str,
+    ) -> Result<(Arc<Job>, Option<u32>), Failure> {
+        self.find_job(caller, text).map_err(|failure| match failure.code {
+            ExitCode::UnderWay => {
+                let reason =
+                    format!("this node lags behind the Raft servers, and cannot look up job {text} yet");
+                Failure::new(ExitCode::NoAgent, "cannot submit", reason)
+                    .with_advice("nothing was submitted; retry once Raft has a quorum: homing raft status")
+            }
+            _ => failure,
+        })
     }
 
     /// Like `find_job`, but fails unless the caller may access the job.
@@ -65,6 +83,7 @@ impl Jobs {
 /// Resolves a job ID, task ID, task number or name to the job and, for a task, its index. Names refer to the caller's own jobs.
 pub(super) fn find_job_in(
     queue: &Queue,
+    unapplied: &UnappliedJobs,
     caller: Caller,
     text: &str,
 ) -> Result<(Arc<Job>, Option<u32>), Failure> {
@@ -77,6 +96,8 @@ pub(super) fn find_job_in(
         Some(TaskId { job, index }) => (Some(job), Some(index)),
         None => (text.parse().ok(), None),
     };
+    // A name may belong to any job that this node lacks, and the tasks of an array are numbered after their job.
+    unapplied.check(queue, caller.uid, |job| number.is_none_or(|number| number >= job))?;
     let (job, reason_if_missing) = match number {
         Some(id) if queue.was_job_id_issued(id) => {
             (queue.job(id), "it has no record: it ended long ago, or is newer than a restored backup")

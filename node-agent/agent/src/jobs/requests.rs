@@ -18,7 +18,7 @@ use super::signals::SignalOrder;
 use super::{Context, Jobs, intake, settings, suspension};
 use crate::Event;
 use crate::clients::access::Caller;
-use crate::event::{ReplySender, log_success, send_response};
+use crate::event::{ReplySender, log_action, send_response};
 
 impl Jobs {
     pub(crate) fn handle_request(
@@ -46,11 +46,8 @@ impl Jobs {
             let hint = "retry once Raft has a quorum: homing raft status";
             return respond(&reply, Err(failure.with_advice(hint)));
         }
-        // The request sees this state or a later one.
-        let state = self.cluster_state();
         if let Err(failure) = self.try_handle_request(context, caller, request, reply.clone()) {
-            let may_exist = |_| failure.code == ExitCode::NotFound;
-            respond(&reply, self.unapplied_jobs.check(&state.queue, caller.uid, may_exist).and(Err(failure)));
+            respond(&reply, Err(failure));
         }
     }
 
@@ -65,7 +62,7 @@ impl Jobs {
     ) -> Result<(), Failure> {
         let handle = self.raft.clone();
         let reply = match self.describe_action(caller, &request) {
-            Some(action) => log_success(reply, &self.events, caller, action),
+            Some(action) => log_action(reply, &self.events, caller, action),
             None => reply,
         };
         match request {
@@ -86,10 +83,15 @@ impl Jobs {
                 respond(&reply, Ok(JobRowBuilder::new(self, context, caller).select(&filter)?));
             }
             JobRequest::Select(filter) => {
+                // A client that reads all of a user's unfinished jobs acts on them, so none may be missing.
+                if let JobFilter { job: None, uid: Some(uid), only_active: true, start: Some(0), .. } = filter
+                {
+                    self.unapplied_jobs.check(&self.cluster_state().queue, uid, |_| true)?;
+                }
                 respond(&reply, Ok(JobRowBuilder::new(self, context, caller).select(&filter)?));
             }
             JobRequest::Describe { job, only_failed } => {
-                let (job, index) = self.find_job(caller, &job)?;
+                let (job, index) = self.find_job_for_submission(caller, &job)?;
                 super::rerun::check_owner(&job, caller.uid, self.me.id)?;
                 let new_job = super::rerun::describe(&job, index, only_failed)?;
                 respond(&reply, Ok(JobResponse::Description(Box::new(new_job))));

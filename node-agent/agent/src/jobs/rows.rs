@@ -96,7 +96,8 @@ impl<'a> JobRowBuilder<'a> {
 
     /// Returns the row of the job or task that the user has named.
     pub(super) fn find(&self, text: &str) -> JobResult {
-        let (job, index) = find_job_in(&self.cluster_state.queue, self.caller, text)?;
+        let (job, index) =
+            find_job_in(&self.cluster_state.queue, &self.jobs.unapplied_jobs, self.caller, text)?;
         Ok(JobResponse::Row(Box::new(self.row(&job, index))))
     }
 

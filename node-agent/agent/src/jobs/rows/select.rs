@@ -14,7 +14,7 @@ impl JobRowBuilder<'_> {
         let states = AcceptedStates::new(&filter.states);
         let Some(text) = &filter.job else { return Ok(self.select_jobs(filter, &states, rows_max)) };
         let queue = &self.cluster_state.queue;
-        let (job, index) = find_job_in(queue, self.caller, text)?;
+        let (job, index) = find_job_in(queue, &self.jobs.unapplied_jobs, self.caller, text)?;
         if !self.is_match(filter, &job) {
             return Ok(rows_reply(Vec::new(), 0));
         }
