@@ -17,7 +17,7 @@
 //!
 //! - `guest.STEP`, before a guest performs a step, and `home.STEP`, after home receives a guest's message, with the
 //!   message names of [`handoff`](super::messages);
-//! - `home.to STEP`, before home sends a [`handoff::HandoffRequest`] to a location;
+//! - `home.to STEP`, before home sends a [`handoff::HandoffRequest`] to a location, or dismisses a guest (`discard`);
 //! - `home.send program`, before home sends a newly executed program to its family's guest;
 //! - `home.recorded` and `home.committed`, after an epoch has been recorded and committed.
 //!

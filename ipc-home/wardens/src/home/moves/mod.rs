@@ -154,6 +154,7 @@ impl HomeWarden {
                 }
                 HomeAction::Send(location, request) => self.execute_step(location, request).await?,
                 HomeAction::DismissGuest(guest, epoch) => {
+                    failpoints::trigger_if_set("home", "to discard");
                     self.guests.dismiss(guest, epoch);
                     if !self.handoff_state.is_away() && self.family.deputy.is_none() {
                         self.clear_migration_state();
