@@ -67,6 +67,30 @@ CASE(memory_with_content_that_many_map_at_once)
     }
 }
 
+static void *open_often(void *name)
+{
+    for (int i = 0; i < 150; i++)
+        NEED(close(shm_open(name, O_RDWR, 0)) == 0);
+    return NULL;
+}
+
+/* Home blocks every open of the memory, and must not take one of these for another program's. */
+CASE(named_memory_that_many_open_at_once)
+{
+    int file = shm_open("/popular", O_RDWR | O_CREAT, 0600);
+    pthread_t openers[4];
+
+    NEED(ftruncate(file, MIB) == 0);
+    *map_shared(file) = 1;
+    EVERYWHERE {
+        for (int at = 0; at < 4; at++)
+            NEED(pthread_create(&openers[at], NULL, open_often, "/popular") == 0);
+        for (int at = 0; at < 4; at++)
+            NEED(pthread_join(openers[at], NULL) == 0);
+    }
+    NEED(shm_unlink("/popular") == 0);
+}
+
 static void *replace_mappings(void *is_over)
 {
     char *ring[64] = {NULL};

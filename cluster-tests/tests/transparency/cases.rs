@@ -94,6 +94,7 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("memory_that_nobody_has_mapped", Moves),
     ("memory_that_is_read_before_it_is_written", Moves),
     ("memory_with_content_that_many_map_at_once", Moves),
+    ("named_memory_that_many_open_at_once", Moves),
     ("memory_that_is_unmapped_on_its_way", Moves),
     ("memory_that_is_shared_on_its_way", Moves),
     ("named_memory_after_an_exit", Moves),

@@ -64,6 +64,12 @@ struct BlockedOpens {
     has_timed_out: bool,
 }
 
+impl BlockedOpens {
+    fn has_waiters(&self) -> bool {
+        self.has_timed_out || !self.waiting.is_empty()
+    }
+}
+
 impl FileOpenGuard {
     /// Starts the fanotify thread that blocks opens for a family of this user, with no files watched yet.
     ///
@@ -101,19 +107,20 @@ impl FileOpenGuard {
         let _ = fanotify::stop_blocking_opens(self.state.fanotify.as_fd(), file.as_fd());
     }
 
-    /// Allows the blocked opens for which `may_continue` returns true.
-    pub(super) fn allow_blocked_opens(&self, may_continue: impl Fn(&BlockedOpen) -> bool) {
+    /// Allows the blocked opens for which `may_continue` returns true, and returns whether there are other waiters. A
+    /// later [`FileOpenGuard::has_waiters`] would also count new opens that `may_continue` has not seen.
+    pub(super) fn allow_blocked_opens(&self, may_continue: impl Fn(&BlockedOpen) -> bool) -> bool {
         let mut queue = self.state.blocked_opens.lock();
         for (request, _) in queue.waiting.extract_if(.., |(request, _)| may_continue(request)) {
             self.state.allow_open(&request);
         }
+        queue.has_waiters()
     }
 
     /// Returns whether an `open` of a watched file is blocked or has timed out. Either requires the family to come
     /// home.
     pub(super) fn has_waiters(&self) -> bool {
-        let queue = self.state.blocked_opens.lock();
-        queue.has_timed_out || !queue.waiting.is_empty()
+        self.state.blocked_opens.lock().has_waiters()
     }
 }
 
@@ -216,7 +223,7 @@ mod tests {
         File::open(file.path()).unwrap();
         let mut other = Command::new("cat").arg(file.path()).stdout(Stdio::null()).spawn().unwrap();
         notified.recv().unwrap();
-        guard.allow_blocked_opens(|request| request.pid != LocalPid::new(other.id()));
+        assert!(guard.allow_blocked_opens(|request| request.pid != LocalPid::new(other.id())));
         assert!(guard.has_waiters() && other.try_wait().unwrap().is_none());
         drop(guard);
         assert!(other.wait().unwrap().success());

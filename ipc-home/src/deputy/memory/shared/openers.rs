@@ -127,10 +127,8 @@ impl SharedMemory {
     /// Unblocks the family's own processes, and returns whether another process is waiting for the family to come home.
     #[must_use]
     pub fn has_outside_opener(&self, family: &[LocalPid]) -> bool {
-        self.open_blocker.as_ref().and_then(|blocker| blocker.guard.as_ref()).is_some_and(|guard| {
-            guard.allow_blocked_opens(|request| family.contains(&request.pid));
-            guard.has_waiters()
-        })
+        let guard = self.open_blocker.as_ref().and_then(|blocker| blocker.guard.as_ref());
+        guard.is_some_and(|guard| guard.allow_blocked_opens(|request| family.contains(&request.pid)))
     }
 }
 
