@@ -1,6 +1,7 @@
 //! A guest answers file system calls from home's promises, and programs cannot tell.
 
 use std::io::Write;
+use std::time::{Duration, Instant};
 
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
 use cluster_tests::migrator::number_from_env;
@@ -35,9 +36,13 @@ pub(crate) fn start_script_as(
     running
 }
 
-pub(crate) fn finish(lab: &Lab, mut running: RunningProgram) -> String {
+pub(crate) fn finish(lab: &Lab, running: RunningProgram) -> String {
+    finish_within(lab, running, WAIT_TIMEOUT)
+}
+
+fn finish_within(lab: &Lab, mut running: RunningProgram, timeout: Duration) -> String {
     drop(running.stdin());
-    let finished = running.finish(WAIT_TIMEOUT).unwrap();
+    let finished = running.finish(timeout).unwrap();
     let logs = || lab.nodes().iter().map(|node| node.logs()).collect::<String>();
     assert_eq!(finished.code, 0, "{}{}", String::from_utf8_lossy(&finished.stderr), logs());
     finished.text()
@@ -69,8 +74,12 @@ fn run_through_migrations(lab: &Lab, args: &[&str], migrations: usize) -> String
 /// Results, descriptor numbers and offsets equal those of a native run, wherever a migration or a stop falls.
 fn compare_with_native_run(backend: Backend, kind: &str, migrations: usize) {
     let (lab, seed) = (cluster(backend, 3), Rng::new().below(1 << 30).to_string());
+    let started = Instant::now();
     let migrated = run_through_migrations(&lab, &[kind, &seed], migrations);
-    let native = finish(&lab, start(&lab, &[], &[kind, &seed, &migrated.lines().count().to_string()]));
+    // The native run repeats all batches, which takes minutes in the long form.
+    let timeout = WAIT_TIMEOUT + started.elapsed();
+    let replay = start(&lab, &[], &[kind, &seed, &migrated.lines().count().to_string()]);
+    let native = finish_within(&lab, replay, timeout);
     let difference = migrated.lines().zip(native.lines()).position(|(migrated, native)| migrated != native);
     assert_eq!(difference, None, "the first batch that differs, with seed {seed}");
 }
