@@ -51,7 +51,7 @@ pub(crate) enum Purpose {
     RecoveryPoint,
 }
 
-/// What a frozen family is still doing.
+/// The work that a frozen family has not finished.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PendingWork {
     pub(crate) has_exiting_process: bool,

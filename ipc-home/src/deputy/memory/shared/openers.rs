@@ -104,8 +104,11 @@ impl SharedMemory {
 
     /// Returns whether a process may be blocked in opening this object. It has no descriptor for it yet.
     pub(super) fn may_have_blocked_opener(&self, memory: &MemoryObject) -> bool {
-        let guard = self.open_blocker.as_ref().and_then(|blocker| blocker.guard.as_ref());
-        memory.blocks_opens && guard.is_some_and(FileOpenGuard::has_waiters)
+        memory.blocks_opens && self.open_guard().is_some_and(FileOpenGuard::has_waiters)
+    }
+
+    fn open_guard(&self) -> Option<&FileOpenGuard> {
+        self.open_blocker.as_ref()?.guard.as_ref()
     }
 
     /// Releases the fanotify group if it no longer blocks the opening of any shared memory object.
@@ -127,8 +130,8 @@ impl SharedMemory {
     /// Unblocks the family's own processes, and returns whether another process is waiting for the family to come home.
     #[must_use]
     pub fn has_outside_opener(&self, family: &[LocalPid]) -> bool {
-        let guard = self.open_blocker.as_ref().and_then(|blocker| blocker.guard.as_ref());
-        guard.is_some_and(|guard| guard.allow_blocked_opens(|request| family.contains(&request.pid)))
+        self.open_guard()
+            .is_some_and(|guard| guard.allow_blocked_opens(|request| family.contains(&request.pid)))
     }
 }
 
