@@ -248,6 +248,16 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         )
         .on(
             Backend::Namespaces,
+            "programs_that_open_each_others_memory_both_come_home",
+            shared::programs_that_open_each_others_memory_both_come_home,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_program_comes_home_while_it_opens_its_own_memory",
+            shared::a_program_comes_home_while_it_opens_its_own_memory,
+        )
+        .on(
+            Backend::Namespaces,
             "other_users_do_not_hang_when_opening_a_mapped_file",
             openers::other_users_do_not_hang_when_opening_a_mapped_file,
         )

@@ -84,6 +84,40 @@ pub(crate) fn opening_shared_memory_at_home_returns_its_current_content(backend:
     assert_eq!(running.finish(Duration::from_secs(20)).unwrap().code, 0);
 }
 
+/// Each program's `open` waits for the other program to come home.
+pub(crate) fn programs_that_open_each_others_memory_both_come_home(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let home = lab.node(1);
+    let mut programs = [["left", "right"], ["right", "left"]].map(|[own, other]| {
+        let running = home.exec(&Program::new("python3").args(&["-c", EXCHANGE_SCRIPT, own, other])).unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
+        migrate(&lab, running.pid(), "n2");
+        running
+    });
+    let mut inputs = programs.each_mut().map(|running| running.stdin().unwrap());
+    for (running, input) in programs.iter().zip(&mut inputs) {
+        writeln!(input, "write").unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"written\n")).unwrap();
+    }
+    inputs.iter_mut().for_each(|input| writeln!(input, "read").unwrap());
+    for (running, expected) in programs.iter().zip([&b"right away\n"[..], b"left away\n"]) {
+        running.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(expected)).unwrap();
+    }
+}
+
+/// Home blocks these opens too, while its warden waits for the threads to stop.
+pub(crate) fn a_program_comes_home_while_it_opens_its_own_memory(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let mut running = lab.node(1).exec(&Program::new("python3").args(&["-c", REOPENING_SCRIPT])).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
+    for _ in 0..10 {
+        migrate(&lab, running.pid(), "n2");
+        migrate(&lab, running.pid(), "home");
+    }
+    writeln!(running.stdin().unwrap(), "end").unwrap();
+    assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "there\nerrors: []");
+}
+
 /// The program appends to its shared memory throughout the pre-copy. Its first append at the guest brings it home.
 pub(crate) fn shared_memory_that_grows_during_a_migration_keeps_its_content(backend: Backend) {
     let lab = cluster(backend, 2);
@@ -161,4 +195,41 @@ print("written", flush=True)
 sys.stdin.readline()
 os.unlink("/dev/shm/board")
 sys.exit(board[:12] != b"written away")
+"#;
+
+/// Writing the ballast at the guest makes the return slow enough for both opens to start before it.
+const EXCHANGE_SCRIPT: &str = r#"
+import mmap, os, sys
+own, other = sys.argv[1:]
+file = os.open("/dev/shm/" + own, os.O_RDWR | os.O_CREAT)
+os.truncate(file, 4096)
+board = mmap.mmap(file, 4096)
+print("there", flush=True)
+sys.stdin.readline()
+ballast = os.urandom(32 << 20)
+board.write(own.encode() + b" away")
+print("written", flush=True)
+sys.stdin.readline()
+print(open("/dev/shm/" + other).read().rstrip("\0"), flush=True)
+sys.stdin.readline()
+"#;
+
+const REOPENING_SCRIPT: &str = r#"
+import mmap, os, sys, threading
+file = os.open("/dev/shm/board", os.O_RDWR | os.O_CREAT)
+os.truncate(file, 4096)
+board, errors, is_over = mmap.mmap(file, 4096), [], False
+def reopen():
+    while not is_over:
+        os.close(os.open("/dev/shm/board", os.O_RDWR))
+threading.excepthook = lambda raised: errors.append(raised.exc_value)
+threads = [threading.Thread(target=reopen) for _ in range(4)]
+for thread in threads:
+    thread.start()
+print("there", flush=True)
+sys.stdin.readline()
+is_over = True
+for thread in threads:
+    thread.join()
+print("errors:", errors)
 "#;

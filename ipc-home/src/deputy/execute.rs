@@ -8,6 +8,7 @@
 use file_cache::{BATCH_BYTES_MAX, HeldDescriptor, LocalOpen, WriteBatch};
 use machine::pid::LocalPid;
 use machine::sys::Errno;
+use machine::sys::ptrace::ERESTARTNOINTR;
 use migration::process::tracee::TraceError;
 
 use super::calls::in_warden;
@@ -238,6 +239,9 @@ impl Deputy {
         if let Some(answer) = call.answer {
             return calls.reply_answer(&mut self.effects, seq, answer);
         }
+        let is_denied =
+            is_open_call(call.nr) && self.tracer.open_denials.may_have_caused(result, call.started_at);
+        let result = if is_denied { ERESTARTNOINTR } else { result };
         self.coverage.on_result(tid, result, &mut self.coverage_files);
         if call.removes_monitored_mapping {
             self.release_unmapped_files();

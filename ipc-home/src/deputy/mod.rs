@@ -15,6 +15,7 @@ mod effects;
 mod execute;
 mod home_shared;
 mod memory;
+mod open_denial;
 mod permissions;
 mod policy;
 mod process;
@@ -101,7 +102,7 @@ impl Deputy {
         leases: FileLeases,
     ) -> Deputy {
         Deputy {
-            tracer: Tracer { reserved_region, waiter },
+            tracer: Tracer { reserved_region, waiter, open_denials: Rc::default() },
             mapped_objects: MappedObjects::new(shared, leases),
             processes: BTreeMap::new(),
             threads: Threads::default(),

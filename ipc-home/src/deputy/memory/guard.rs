@@ -4,6 +4,7 @@
 //! This needs a dedicated thread. The warden's other threads open these files too and would deadlock on their own
 //! events, and deadlines must be met however busy those threads are.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, pipe};
 use std::os::fd::{AsFd, OwnedFd};
@@ -21,8 +22,13 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::getegid;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
+use crate::deputy::open_denial;
+
 /// How long another user's `open` of a watched file is blocked at most, while the family comes home.
 const OTHER_USERS_BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often the guard checks whether the warden of a blocked deputy requests the denial of its `open`.
+const DENIAL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Decides which `open` calls a [`FileOpenGuard`] blocks. It runs on the guard's thread and must not open a watched
 /// file.
@@ -57,11 +63,18 @@ struct OpenGuardState {
 
 #[derive(Debug, Default)]
 struct BlockedOpens {
-    /// The blocked opens, with their deadlines.
-    waiting: Vec<(BlockedOpen, Option<Instant>)>,
+    waiting: Vec<WaitingOpen>,
     /// Whether a blocked `open` has reached its deadline. Other users' opens are then no longer blocked, because each
     /// would be delayed just as long.
     has_timed_out: bool,
+}
+
+#[derive(Debug)]
+struct WaitingOpen {
+    request: BlockedOpen,
+    deadline: Option<Instant>,
+    /// The opener's tracer, if that may be a warden.
+    tracer: Option<LocalPid>,
 }
 
 impl BlockedOpens {
@@ -111,8 +124,8 @@ impl FileOpenGuard {
     /// later [`FileOpenGuard::has_waiters`] would also count new opens that `may_continue` has not seen.
     pub(super) fn allow_blocked_opens(&self, may_continue: impl Fn(&BlockedOpen) -> bool) -> bool {
         let mut queue = self.state.blocked_opens.lock();
-        for (request, _) in queue.waiting.extract_if(.., |(request, _)| may_continue(request)) {
-            self.state.allow_open(&request);
+        for open in queue.waiting.extract_if(.., |open| may_continue(&open.request)) {
+            self.state.allow_open(&open.request);
         }
         queue.has_waiters()
     }
@@ -127,8 +140,8 @@ impl FileOpenGuard {
 impl OpenGuardState {
     fn handle_events(&self, shutdown: &PipeReader, user: u32, mut rule: impl BlockOpenRule) {
         loop {
-            let timeout =
-                self.allow_overdue_opens(&mut rule).and_then(|timeout| Timespec::try_from(timeout).ok());
+            let timeouts = [self.allow_overdue_opens(&mut rule), self.deny_opens_on_request()];
+            let timeout = timeouts.into_iter().flatten().min().and_then(|time| Timespec::try_from(time).ok());
             let mut polled =
                 [PollFd::new(&self.fanotify, PollFlags::IN), PollFd::new(shutdown, PollFlags::IN)];
             let failed =
@@ -148,10 +161,11 @@ impl OpenGuardState {
             return self.allow_open(&request);
         }
         let is_own = real_uid(request.pid).is_ok_and(|opener| opener == user);
+        let tracer = open_denial::root_tracer(request.pid);
         let mut queue = self.blocked_opens.lock();
         let others_wait = if queue.has_timed_out { Duration::ZERO } else { OTHER_USERS_BLOCK_TIMEOUT };
         let wait = if is_own { R::SAME_USER_BLOCK_TIMEOUT } else { Some(others_wait) };
-        queue.waiting.push((request, wait.map(|wait| Instant::now() + wait)));
+        queue.waiting.push(WaitingOpen { request, deadline: wait.map(|wait| Instant::now() + wait), tracer });
         drop(queue);
         rule.notify_blocked();
     }
@@ -160,19 +174,34 @@ impl OpenGuardState {
     fn allow_overdue_opens(&self, rule: &mut impl BlockOpenRule) -> Option<Duration> {
         let (mut queue, now) = (self.blocked_opens.lock(), Instant::now());
         let overdue: Vec<_> =
-            queue.waiting.extract_if(.., |(_, deadline)| deadline.is_some_and(|due| due <= now)).collect();
+            queue.waiting.extract_if(.., |open| open.deadline.is_some_and(|due| due <= now)).collect();
         if !overdue.is_empty() && !std::mem::replace(&mut queue.has_timed_out, true) {
             tracing::warn!(
                 "the family did not come home in time; other users' opens of its files are no longer blocked"
             );
         }
-        let next = queue.waiting.iter().filter_map(|(_, deadline)| *deadline).min();
+        let next = queue.waiting.iter().filter_map(|open| open.deadline).min();
         drop(queue);
-        for (request, _) in overdue {
+        for WaitingOpen { request, .. } in overdue {
             rule.on_timeout(&request);
             self.allow_open(&request);
         }
         next.map(|due| due - now)
+    }
+
+    /// Denies the opens of deputies whose warden is waiting for them to stop, and returns the time until the next check.
+    fn deny_opens_on_request(&self) -> Option<Duration> {
+        let mut tracers: BTreeSet<LocalPid> =
+            self.blocked_opens.lock().waiting.iter().filter_map(|open| open.tracer).collect();
+        let next_check = (!tracers.is_empty()).then_some(DENIAL_POLL_INTERVAL);
+        // Only this thread adds opens, so each of them has started before the check.
+        tracers.retain(|tracer| open_denial::is_requested_by(*tracer));
+        let is_denied = |open: &mut WaitingOpen| open.tracer.is_some_and(|tracer| tracers.contains(&tracer));
+        for open in self.blocked_opens.lock().waiting.extract_if(.., is_denied) {
+            // As in `allow_open`, a failure means that the process has exited.
+            let _ = fanotify::deny_open(self.fanotify.as_fd(), &open.request);
+        }
+        next_check
     }
 
     fn allow_open(&self, request: &BlockedOpen) {

@@ -58,12 +58,14 @@ use self::freeing::MemoryFreeProgress;
 use self::shadow::ShadowState;
 use self::slots::SlotAllocator;
 use super::TraceResult;
+use super::open_denial::DenialRequests;
 
 /// Makes the traced threads of one family run the code in its reserved region.
 #[derive(Clone, Debug)]
 pub(crate) struct Tracer {
     pub(super) reserved_region: ReservedRegion,
     pub(super) waiter: Rc<Waiter>,
+    pub(super) open_denials: Rc<DenialRequests>,
 }
 
 impl Tracer {

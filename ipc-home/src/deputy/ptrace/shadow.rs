@@ -18,6 +18,7 @@ use super::writes::PendingWrite;
 use super::{DeputyMemory, Tracer};
 use crate::deputy::TraceResult;
 use crate::deputy::calls::work::{AuthorizedCall, Call};
+use crate::deputy::descriptors::is_open_call;
 use crate::deputy::home_shared::HomeSharedRanges;
 use crate::protocol::CallAttempt;
 
@@ -157,7 +158,13 @@ impl Shadow {
     /// event, or `None` in any other state. A thread that does not stop in time keeps its state.
     pub(super) fn stop_if_running(&mut self) -> TraceResult<Option<(Stopped, Option<Call>, Event)>> {
         let (ShadowState::Idle(task) | ShadowState::InCall(task, _)) = &self.state else { return Ok(None) };
-        let stopped = self.tracer.interrupt_and_wait(task);
+        let stop = || self.tracer.interrupt_and_wait(task);
+        let stopped = match &self.state {
+            ShadowState::InCall(_, call) if is_open_call(call.nr) => {
+                self.tracer.open_denials.while_in_force(stop)
+            }
+            _ => stop(),
+        };
         if matches!(stopped, Err(TraceError::Died(_))) {
             self.state = ShadowState::Lost;
         }

@@ -73,7 +73,19 @@ pub fn next_blocked_open(group: BorrowedFd<'_>) -> Result<Option<BlockedOpen>, E
 /// # Errors
 /// The errno of write(2).
 pub fn allow_open(group: BorrowedFd<'_>, request: &BlockedOpen) -> Result<(), Errno> {
-    let response = libc::fanotify_response { fd: request.file.as_raw_fd(), response: libc::FAN_ALLOW };
+    respond(group, request, libc::FAN_ALLOW)
+}
+
+/// Makes a blocked open fail with EPERM.
+///
+/// # Errors
+/// The errno of write(2).
+pub fn deny_open(group: BorrowedFd<'_>, request: &BlockedOpen) -> Result<(), Errno> {
+    respond(group, request, libc::FAN_DENY)
+}
+
+fn respond(group: BorrowedFd<'_>, request: &BlockedOpen, response: u32) -> Result<(), Errno> {
+    let response = libc::fanotify_response { fd: request.file.as_raw_fd(), response };
     let size = mem::size_of_val(&response);
     // SAFETY: the kernel reads the local, of this size.
     check(unsafe { libc::write(group.as_raw_fd(), (&raw const response).cast(), size) }).map(drop)

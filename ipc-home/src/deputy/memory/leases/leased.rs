@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 
 use super::{FileId, file_id, send_sigio_to_warden};
 use crate::deputy::memory::guard::{BlockOpenRule, FileOpenGuard};
+use crate::deputy::open_denial::root_tracer;
 
 /// The mapped files on which the warden holds a read lease (fcntl(2)). Dropping this releases the leases and then
 /// unblocks the processes that wait to open the files.
@@ -145,15 +146,14 @@ impl BlockOpenRule for BlockWritersRule {
     /// The fanotify event does not include the open mode. But the kernel has already counted a writer, so renewing the
     /// lease fails. A reader that arrives while a writer is waiting is treated as a writer too.
     ///
-    /// Deputies of any family are let through to block on the lease. A recall can interrupt them there but not in
-    /// fanotify, where two families that open each other's files would deadlock. Other wardens are let through too. They
-    /// only inspect the file, and their timeout would release the lease for the writer.
+    /// Deputies of any family are let through to block on the lease, where a recall can interrupt them. Other wardens are
+    /// let through too. They only inspect the file, and their timeout would release the lease for the writer.
     fn should_block(&mut self, request: &BlockedOpen) -> bool {
         let table = self.0.lock();
         let Some(lease) = opened_file_id(request).and_then(|id| table.get(&id)) else { return false };
         !lease.has_timed_out
             && lease::take_read_lease(lease.file.as_fd()).is_err()
-            && !is_traced_by_root(request.pid)
+            && root_tracer(request.pid).is_none()
             && !is_warden(request.pid)
     }
 
@@ -172,10 +172,6 @@ impl BlockOpenRule for BlockWritersRule {
 
 fn needs_guard(leases: &HashMap<FileId, Lease>) -> bool {
     leases.values().any(|lease| lease.protection == Protection::LeaseAndGuard)
-}
-
-fn is_traced_by_root(pid: LocalPid) -> bool {
-    procfs::tracer(pid).is_some_and(|tracer| real_uid(tracer).is_ok_and(|user| user == 0))
 }
 
 fn is_warden(pid: LocalPid) -> bool {
