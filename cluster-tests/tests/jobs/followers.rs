@@ -65,6 +65,13 @@ fn check_answers_while_lagging(node: &LabNode, job: &str, array: &str) {
         assert!(finished.code == code && stderr(&finished).contains(text), "{args:?}: {finished:?}");
     };
     expect(&["slurm", "squeue"], 1, "it is queued");
+    expect(&["jobs"], UNDER_WAY, "it is queued");
+    for (args, code) in
+        [(&["cancel", job][..], UNDER_WAY), (&["slurm", "scancel", "-u", User::Worker.name()], 1)]
+    {
+        let as_root = node.homing(args).unwrap();
+        assert!(as_root.code == code && stderr(&as_root).contains("it is queued"), "{args:?}: {as_root:?}");
+    }
     expect(&["cancel", "--state", "waiting"], UNDER_WAY, "it is queued");
     expect(&["submit", "--after", job, "--", "true"], NO_QUORUM, "nothing was submitted");
     expect(

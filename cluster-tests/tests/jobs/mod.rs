@@ -21,6 +21,7 @@ mod guest_memory;
 mod interactive;
 mod isolation;
 mod kill;
+mod lost_replies;
 mod plain;
 mod scheduling;
 mod scripts;
@@ -125,6 +126,11 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests = on_backends(tests, &[], name, followers::committed_changes_take_effect_while_servers_hang);
     let name = "a_forwarded_change_is_visible_while_servers_hang";
     let tests = on_backends(tests, &[], name, followers::a_forwarded_change_is_visible_while_servers_hang);
+    let name = "a_submission_whose_reply_is_lost_reports_its_job";
+    let tests = on_backends(tests, &[], name, lost_replies::a_submission_whose_reply_is_lost_reports_its_job);
+    let name = "an_agent_that_starts_without_a_quorum_denies_no_job";
+    let tests =
+        on_backends(tests, &[], name, lost_replies::an_agent_that_starts_without_a_quorum_denies_no_job);
     let name = "short_tasks_run_once_across_agent_deaths";
     let tests = on_backends(tests, &[], name, deaths::short_tasks_run_once_across_agent_deaths);
     let name = "processes_and_jobs_are_controlled_from_any_node";

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::{ClusterHandle, State};
+use machine::exit::{ExitCode, Failure};
 use protocol::peer::Member;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -36,6 +37,13 @@ impl Jobs {
             raft.state().borrow().clone()
         }
     }
+}
+
+/// Returns the failure of a request that needs a queue which is up to date. `summary` is its first line.
+pub(super) fn stale_queue_failure(summary: &str) -> Failure {
+    let reason = "Raft has had no quorum since this agent started, so the node may lack jobs";
+    Failure::new(ExitCode::NoAgent, summary, reason)
+        .with_advice("retry once Raft has a quorum: homing raft status")
 }
 
 pub(super) fn watch_freshness(handle: ClusterHandle, me: Member) -> watch::Receiver<ReplicaFreshness> {

@@ -113,6 +113,14 @@ impl Jobs {
         Ok((Submission { owner, origin: self.me.id, spec, at_unix_ms: unix_ms() }, warning))
     }
 
+    /// Returns the number of the job that has been queued under this ID, if any.
+    pub(super) fn job_submitted_as(&self, submission_id: &ProposalId) -> Option<u64> {
+        match self.cluster_state().outcome(submission_id)? {
+            Ok(cluster::Reply::Queue(Reply::Submitted { job })) => Some(job),
+            _ => None,
+        }
+    }
+
     /// Fails if a job could never run after these changes.
     pub(super) fn check_new_size(
         &self,

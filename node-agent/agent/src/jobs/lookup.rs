@@ -4,17 +4,46 @@ use std::sync::Arc;
 
 use cluster::queue::{Job, Queue, TaskId};
 use machine::exit::{ExitCode, Failure};
+use protocol::api::details::DetailsQuery;
 
 use super::Jobs;
+use super::freshness::stale_queue_failure;
 use super::rows::owner_name;
 use super::unapplied::UnappliedJobs;
 use crate::clients::access::Caller;
 use crate::clients::private::Owner;
 
 impl Jobs {
-    /// Calls [`find_job_in`] with the current queue.
+    /// Calls [`Jobs::find_job_in`] with the current queue.
     pub(super) fn find_job(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, Option<u32>), Failure> {
-        find_job_in(&self.cluster_state().queue, &self.unapplied_jobs, caller, text)
+        self.find_job_in(&self.cluster_state().queue, caller, text)
+    }
+
+    /// Resolves a job ID, task ID, task number or name to the job and, for a task, its index. Names refer to the caller's own
+    /// jobs.
+    pub(super) fn find_job_in(
+        &self,
+        queue: &Queue,
+        caller: Caller,
+        text: &str,
+    ) -> Result<(Arc<Job>, Option<u32>), Failure> {
+        resolve(queue, &self.unapplied_jobs, caller, text).map_err(|failure| match failure.code {
+            ExitCode::NotFound if !self.is_cluster_state_current() => stale_queue_failure(&failure.what),
+            _ => failure,
+        })
+    }
+
+    /// Fails if this node may lack a job that matches the query. Slurm's clients assume that an unlisted job has ended.
+    pub(super) fn check_none_missing(&self, caller: Caller, query: &DetailsQuery) -> Result<(), Failure> {
+        let queue = &self.cluster_state().queue;
+        let highest = query.jobs.iter().map(|(number, _)| *number).max();
+        if !self.is_cluster_state_current() && highest.is_none_or(|number| !queue.was_job_id_issued(number)) {
+            return Err(stale_queue_failure("cannot list the jobs"));
+        }
+        match highest {
+            Some(number) => self.unapplied_jobs.check_number(queue, number),
+            None => self.unapplied_jobs.check_owners(queue, &query.uids, caller.uid),
+        }
     }
 
     /// Like `find_job`, for a job that a new one refers to. Its failure must not read as if the new job were queued.
@@ -80,8 +109,7 @@ impl Jobs {
     }
 }
 
-/// Resolves a job ID, task ID, task number or name to the job and, for a task, its index. Names refer to the caller's own jobs.
-pub(super) fn find_job_in(
+fn resolve(
     queue: &Queue,
     unapplied: &UnappliedJobs,
     caller: Caller,
@@ -96,8 +124,10 @@ pub(super) fn find_job_in(
         Some(TaskId { job, index }) => (Some(job), Some(index)),
         None => (text.parse().ok(), None),
     };
-    // A name may belong to any job that this node lacks, and the tasks of an array are numbered after their job.
-    unapplied.check(queue, caller.uid, |job| number.is_none_or(|number| number >= job))?;
+    match number {
+        Some(number) => unapplied.check_number(queue, number)?,
+        None => unapplied.check_owners(queue, &[caller.uid], caller.uid)?,
+    }
     let (job, reason_if_missing) = match number {
         Some(id) if queue.was_job_id_issued(id) => {
             (queue.job(id), "it has no record: it ended long ago, or is newer than a restored backup")

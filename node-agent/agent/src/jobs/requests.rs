@@ -11,7 +11,7 @@ use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobFilter, JobRequest, JobResponse};
 use protocol::api::{Request, Response};
 
-use super::freshness::ReplicaFreshness;
+use super::freshness::{ReplicaFreshness, stale_queue_failure};
 use super::output::{AttemptToRead, OutputPosition};
 use super::rows::JobRowBuilder;
 use super::signals::SignalOrder;
@@ -40,11 +40,7 @@ impl Jobs {
             return;
         }
         if !self.is_cluster_state_current() && self.cluster_state().applied() == 0 {
-            let summary = "cannot access the job queue";
-            let reason = "no server has been reachable since this agent started";
-            let failure = Failure::new(ExitCode::NoAgent, summary, reason);
-            let hint = "retry once Raft has a quorum: homing raft status";
-            return respond(&reply, Err(failure.with_advice(hint)));
+            return respond(&reply, Err(stale_queue_failure("cannot access the job queue")));
         }
         if let Err(failure) = self.try_handle_request(context, caller, request, reply.clone()) {
             respond(&reply, Err(failure));
@@ -71,7 +67,14 @@ impl Jobs {
                 proposal_id.map_err(|error| intake::proposal_failure("cannot submit", &error))
             }),
             JobRequest::Submit { submission_id, job } => {
-                let (submission, warning) = self.prepare_submission(context, caller, *job)?;
+                let prepared = self.prepare_submission(context, caller, *job);
+                // A retry of a job that is queued already can fail the checks, for example through that job's own name.
+                if let Some(job) = self.job_submitted_as(&submission_id) {
+                    let warning = prepared.ok().and_then(|(_, warning)| warning);
+                    respond(&reply, Ok(JobResponse::Submitted { job, warning }));
+                    return Ok(());
+                }
+                let (submission, warning) = prepared?;
                 let (pending, unapplied) = (self.pending_submissions.clone(), self.unapplied_jobs.clone());
                 let checked = self.check_owner_name(context, submission);
                 respond_later(reply, async move {
@@ -80,13 +83,15 @@ impl Jobs {
             }
             JobRequest::List { job, all } => {
                 let filter = JobFilter { only_active: !all && job.is_none(), job, ..JobFilter::default() };
-                respond(&reply, Ok(JobRowBuilder::new(self, context, caller).select(&filter)?));
+                return self.try_handle_request(context, caller, JobRequest::Select(filter), reply);
             }
             JobRequest::Select(filter) => {
-                // A client that reads all of a user's unfinished jobs acts on them, so none may be missing.
-                if let JobFilter { job: None, uid: Some(uid), only_active: true, start: Some(0), .. } = filter
-                {
-                    self.unapplied_jobs.check(&self.cluster_state().queue, uid, |_| true)?;
+                if filter.job.is_none() {
+                    self.unapplied_jobs.check_owners(
+                        &self.cluster_state().queue,
+                        filter.uid.as_slice(),
+                        caller.uid,
+                    )?;
                 }
                 respond(&reply, Ok(JobRowBuilder::new(self, context, caller).select(&filter)?));
             }
@@ -106,9 +111,7 @@ impl Jobs {
                 respond_later(reply, self.fetch_output(context, caller.uid, &job, attempt, position));
             }
             JobRequest::Details(query) => {
-                // Slurm's clients assume that a job which is not listed has ended.
-                let is_wanted = |job| query.jobs.is_empty() || query.jobs.iter().any(|(id, _)| *id == job);
-                self.unapplied_jobs.check(&self.cluster_state().queue, caller.uid, is_wanted)?;
+                self.check_none_missing(caller, &query)?;
                 respond(&reply, Ok(self.details(context, caller, &query)));
             }
             JobRequest::Capacity => {

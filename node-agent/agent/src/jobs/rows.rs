@@ -16,7 +16,6 @@ use protocol::peer::TaskUsage;
 use protocol::view::NodeState;
 use transport::NodeId;
 
-use super::lookup::find_job_in;
 use super::requests::JobResult;
 use super::waiting::WaitingNotes;
 use super::{Context, Jobs};
@@ -96,8 +95,7 @@ impl<'a> JobRowBuilder<'a> {
 
     /// Returns the row of the job or task that the user has named.
     pub(super) fn find(&self, text: &str) -> JobResult {
-        let (job, index) =
-            find_job_in(&self.cluster_state.queue, &self.jobs.unapplied_jobs, self.caller, text)?;
+        let (job, index) = self.jobs.find_job_in(&self.cluster_state.queue, self.caller, text)?;
         Ok(JobResponse::Row(Box::new(self.row(&job, index))))
     }
 

@@ -34,14 +34,21 @@ impl UnappliedJobs {
         });
     }
 
-    /// Fails if `queue` lacks a job of user `uid` whose number `is_wanted`.
-    pub(super) fn check(
-        &self,
-        queue: &Queue,
-        uid: u32,
-        is_wanted: impl Fn(u64) -> bool,
-    ) -> Result<(), Failure> {
-        let is_missing = |job, owner| owner == uid && is_wanted(job) && !queue.was_job_id_issued(job);
+    /// Fails if `queue` may lack the job or task with this number. The tasks of an array are numbered after their job.
+    pub(super) fn check_number(&self, queue: &Queue, number: u64) -> Result<(), Failure> {
+        self.check(queue, |job, _| job <= number)
+    }
+
+    /// Fails if `queue` lacks a job of one of these users. Without any, that means the caller, or all users for root.
+    pub(super) fn check_owners(&self, queue: &Queue, uids: &[u32], caller: u32) -> Result<(), Failure> {
+        self.check(queue, |_, owner| match uids {
+            [] => caller == 0 || owner == caller,
+            uids => uids.contains(&owner),
+        })
+    }
+
+    fn check(&self, queue: &Queue, is_wanted: impl Fn(u64, u32) -> bool) -> Result<(), Failure> {
+        let is_missing = |job, owner| is_wanted(job, owner) && !queue.was_job_id_issued(job);
         let Some((&job, _)) = self.0.lock().iter().find(|(job, owner)| is_missing(**job, **owner)) else {
             return Ok(());
         };

@@ -5,7 +5,7 @@ use protocol::api::jobs::{JOB_ROWS_MAX, JobFilter, JobResponse};
 
 use super::reply::{rows_reply, rows_that_fit};
 use super::tasks::{AcceptedStates, select_tasks};
-use super::{JobOrTask, JobResult, JobRowBuilder, find_job_in, task_range};
+use super::{JobOrTask, JobResult, JobRowBuilder, task_range};
 
 impl JobRowBuilder<'_> {
     /// Returns the rows of the jobs, or of the tasks of one job, that match `filter`.
@@ -14,7 +14,7 @@ impl JobRowBuilder<'_> {
         let states = AcceptedStates::new(&filter.states);
         let Some(text) = &filter.job else { return Ok(self.select_jobs(filter, &states, rows_max)) };
         let queue = &self.cluster_state.queue;
-        let (job, index) = find_job_in(queue, &self.jobs.unapplied_jobs, self.caller, text)?;
+        let (job, index) = self.jobs.find_job_in(queue, self.caller, text)?;
         if !self.is_match(filter, &job) {
             return Ok(rows_reply(Vec::new(), 0));
         }
