@@ -191,12 +191,14 @@ impl OpenGuardState {
 
     /// Denies the opens of deputies whose warden is waiting for them to stop, and returns the time until the next check.
     fn deny_opens_on_request(&self) -> Option<Duration> {
-        let mut tracers: BTreeSet<LocalPid> =
-            self.blocked_opens.lock().waiting.iter().filter_map(|open| open.tracer).collect();
-        let next_check = (!tracers.is_empty()).then_some(DENIAL_POLL_INTERVAL);
+        let tracer_and_opener = |open: &WaitingOpen| Some((open.tracer?, open.request.pid));
+        let mut traced: BTreeSet<_> =
+            self.blocked_opens.lock().waiting.iter().filter_map(tracer_and_opener).collect();
+        let next_check = (!traced.is_empty()).then_some(DENIAL_POLL_INTERVAL);
         // Only this thread adds opens, so each of them has started before the check.
-        tracers.retain(|tracer| open_denial::is_requested_by(*tracer));
-        let is_denied = |open: &mut WaitingOpen| open.tracer.is_some_and(|tracer| tracers.contains(&tracer));
+        traced.retain(|(tracer, opener)| open_denial::is_requested(*tracer, *opener));
+        let is_denied =
+            |open: &mut WaitingOpen| tracer_and_opener(open).is_some_and(|pair| traced.contains(&pair));
         for open in self.blocked_opens.lock().waiting.extract_if(.., is_denied) {
             // As in `allow_open`, a failure means that the process has exited.
             let _ = fanotify::deny_open(self.fanotify.as_fd(), &open.request);

@@ -89,7 +89,7 @@ impl Deputy {
         if thread.shadow.is_parked() {
             return Ok(Some((thread.shadow.take_parked()?, None)));
         }
-        let Some((task, call, event)) = thread.shadow.stop_if_running()? else { return Ok(None) };
+        let Some((task, call, event)) = thread.shadow.stop_if_running(thread.pid)? else { return Ok(None) };
         thread.shadow.state = match (event, call) {
             // This stop was requested in order to abort the thread's call.
             (Event::Stop(libc::SIGTRAP), Some(call)) if thread.shadow.is_aborting_call => {

@@ -54,7 +54,7 @@ impl Deputy {
         tracing::debug!(%tid, ?queued, state = thread.shadow.state_name(), "recalling a shadow thread");
         self.wait_for_uninterruptible_work(thread)?;
         if !thread.shadow.is_parked() {
-            let Some((task, call, event)) = thread.shadow.stop_if_running()? else { return Ok(()) };
+            let Some((task, call, event)) = thread.shadow.stop_if_running(thread.pid)? else { return Ok(()) };
             if event == Event::Exec {
                 thread.shadow.state = self.on_exec(thread, task);
                 return Ok(());

@@ -154,14 +154,17 @@ impl Shadow {
         ShadowState::Parked(task)
     }
 
-    /// Interrupts a thread that is idle or in a call, and waits for its next stop. Returns the thread, its call and the
+    /// Interrupts a thread of `pid` that is idle or in a call, and waits for its next stop. Returns the thread, its call and the
     /// event, or `None` in any other state. A thread that does not stop in time keeps its state.
-    pub(super) fn stop_if_running(&mut self) -> TraceResult<Option<(Stopped, Option<Call>, Event)>> {
+    pub(super) fn stop_if_running(
+        &mut self,
+        pid: LocalPid,
+    ) -> TraceResult<Option<(Stopped, Option<Call>, Event)>> {
         let (ShadowState::Idle(task) | ShadowState::InCall(task, _)) = &self.state else { return Ok(None) };
         let stop = || self.tracer.interrupt_and_wait(task);
         let stopped = match &self.state {
             ShadowState::InCall(_, call) if is_open_call(call.nr) => {
-                self.tracer.open_denials.while_in_force(stop)
+                self.tracer.open_denials.while_in_force(pid, stop)
             }
             _ => stop(),
         };
