@@ -1,4 +1,4 @@
-//! A user who is told that a job does not exist submits it again, so an agent's restart must not cause that answer.
+//! After its restart, an agent must not report an existing job as missing or refused. Its user would submit it again.
 
 use cluster_tests::lab::{Backend, LabNode, homing};
 use cluster_tests::support::wait_for;

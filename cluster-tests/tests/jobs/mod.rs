@@ -127,7 +127,12 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     let name = "a_forwarded_change_is_visible_while_servers_hang";
     let tests = on_backends(tests, &[], name, followers::a_forwarded_change_is_visible_while_servers_hang);
     let name = "a_submission_whose_reply_is_lost_reports_its_job";
-    let tests = on_backends(tests, &[], name, lost_replies::a_submission_whose_reply_is_lost_reports_its_job);
+    let tests = on_backends(
+        tests,
+        &["python3"],
+        name,
+        lost_replies::a_submission_whose_reply_is_lost_reports_its_job,
+    );
     let name = "an_agent_that_starts_without_a_quorum_denies_no_job";
     let tests =
         on_backends(tests, &[], name, lost_replies::an_agent_that_starts_without_a_quorum_denies_no_job);
