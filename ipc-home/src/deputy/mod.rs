@@ -10,6 +10,7 @@
 
 mod calls;
 mod coverage;
+mod deferred;
 mod descriptors;
 mod effects;
 mod execute;
