@@ -248,6 +248,8 @@ pub enum WorkerProgram {
     PerCpu,
     /// A short task that checks its own state, and logs where it has run.
     ShortTask,
+    /// Holds another process at a chosen system call.
+    PauseAt,
 }
 
 impl WorkerProgram {
@@ -262,6 +264,7 @@ impl WorkerProgram {
             WorkerProgram::Futexes => "futexes",
             WorkerProgram::PerCpu => "per_cpu",
             WorkerProgram::ShortTask => "short_task",
+            WorkerProgram::PauseAt => "pause_at",
         }
     }
 

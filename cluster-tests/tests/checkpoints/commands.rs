@@ -183,8 +183,11 @@ pub(super) fn stop(shell: &Shell<'_>, running: RunningProgram, file: &str) {
 }
 
 /// Starts a restore, and waits until the command stands in for its program.
-fn restore(shell: &Shell<'_>, arguments: &str) -> RunningProgram {
-    let mut restoring = shell.start(&format!("homing restore {arguments}"));
+pub(super) fn restore(shell: &Shell<'_>, arguments: &str) -> RunningProgram {
+    wait_until_restored(shell, shell.start(&format!("homing restore {arguments}")))
+}
+
+pub(super) fn wait_until_restored(shell: &Shell<'_>, mut restoring: RunningProgram) -> RunningProgram {
     let is_waiting = format!(
         "sh -c 'grep -qx homing-restore /proc/{0}/comm && grep -q poll /proc/{0}/wchan'",
         restoring.pid()

@@ -23,6 +23,7 @@ pub(super) fn gives_nothing() {
     let saved = home.read_file("/home/worker/edited/saved").unwrap();
     let restore = |old: &[u8], new: &[u8]| -> ProgramOutput {
         home.write_file("/home/worker/edited/edited", &edited(&saved, old, new)).unwrap();
+        home.run(&["chmod", "644", "/home/worker/edited/edited"]).unwrap();
         shell.start_as(User::Worker, "homing restore --truncate edited").finish(wait_timeout()).unwrap()
     };
     let unchanged = restore(b"user-in", b"user-in");

@@ -3,14 +3,19 @@
 mod commands;
 mod edited;
 mod jobs;
+mod mounts;
+mod prepared;
 mod programs;
 pub(crate) mod reboots;
+mod replaced;
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Backend, ProgramOutput};
+use cluster_tests::lab::{Backend, Lab, ProgramOutput, User};
+use cluster_tests::programs::WorkerProgram;
 
-use crate::workers::observe::wait_timeout;
-use crate::workers::shell::Shell;
+use crate::workers::observe::{wait_timeout, wait_until};
+use crate::workers::programs::install_compiled;
+use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests = programs::PROGRAMS.iter().fold(tests, |tests, program| {
@@ -21,6 +26,13 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         .on_namespaces("a_refusal_names_its_reason_and_harms_nothing", commands::refusals)
         .on_namespaces("a_restored_program_keeps_its_state", commands::restores)
         .on_namespaces("an_edited_file_gives_its_user_nothing", edited::gives_nothing)
+        .on_namespaces("a_helper_never_enters_a_namespace_that_a_user_has_just_made", mounts::made_meanwhile)
+        .on_namespaces("private_mounts_reach_the_program_and_not_the_helper", mounts::of_a_session)
+        .on_namespaces("a_command_in_a_user_namespace_is_told_so", mounts::of_a_container)
+        .on_namespaces("root_is_not_misled_by_a_prepared_directory", prepared::directories)
+        .on_namespaces("root_is_not_misled_by_a_prepared_process", prepared::processes)
+        .on_namespaces("a_file_with_another_owner_or_mode_is_another_file", replaced::before_the_check)
+        .on_namespaces("a_file_that_is_replaced_during_a_restore_is_not_used", replaced::after_the_check)
         .on_namespaces("a_job_is_suspended_and_resumed", jobs::by_its_owner)
         .on_namespaces("a_job_is_suspended_for_a_drain_and_for_a_higher_priority", jobs::by_the_cluster)
         .on_namespaces("a_pool_continues_after_orderly_reboots", reboots::orderly)
@@ -35,7 +47,32 @@ fn attempt(shell: &Shell<'_>, line: &str) -> ProgramOutput {
 /// Runs a command that must exit with `code`, and print `reason` to standard error.
 #[track_caller]
 fn assert_fails(shell: &Shell<'_>, line: &str, code: i32, reason: &str) {
-    let finished = attempt(shell, line);
+    assert_fails_as(User::Worker, shell, line, code, reason);
+}
+
+#[track_caller]
+fn assert_fails_as(user: User, shell: &Shell<'_>, line: &str, code: i32, reason: &str) {
+    let finished = shell.start_as(user, line).finish(wait_timeout()).unwrap();
     let stderr = String::from_utf8_lossy(&finished.stderr);
     assert!(finished.code == code && stderr.contains(reason), "{line}: status {}: {stderr}", finished.code);
+}
+
+/// Runs a script that must succeed, and returns its output.
+#[track_caller]
+fn run_as(user: User, shell: &Shell<'_>, script: &str) -> String {
+    succeeded(&shell.start_as(user, &format!("sh -ec '{script}'")).finish(wait_timeout()).unwrap())
+}
+
+/// Starts a cluster of one node that has the program `pause_at`.
+fn node_with_pause_at() -> Lab {
+    let lab = cluster(1, NO_BALANCING);
+    install_compiled(lab.node(1), WorkerProgram::PauseAt);
+    lab
+}
+
+/// Waits until `pause_at paused` holds a process, calls `change`, and lets the process continue.
+fn while_paused(shell: &Shell<'_>, change: impl FnOnce()) {
+    wait_until(shell.lab, "the pause", || attempt(shell, "test -e paused").code == 0);
+    change();
+    shell.run("rm -f paused");
 }

@@ -3,6 +3,7 @@
 //! These types are stored data, and so are those of [`ProcessImage`]. Fields are stored by name: never rename one, and
 //! give a new one a default.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fmt;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -43,6 +44,18 @@ pub struct Description {
     pub(crate) areas: Vec<Area>,
     /// The digest of each block of the content.
     pub(crate) digests: Vec<u64>,
+    /// The owner and mode of each [used path](Description::used_paths). Format 1 has none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) owners: BTreeMap<SavedPath, Ownership>,
+}
+
+/// Who could use a file when it was saved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Ownership {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    /// The type and the permissions, as in `st_mode`.
+    pub(crate) mode: u32,
 }
 
 /// The programs' `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` when they were frozen.
@@ -378,19 +391,24 @@ impl Description {
         self.areas.iter().filter(is_in_memory).map(Area::bytes).sum()
     }
 
-    /// Returns whether two checkpoints are of the same program, at any points of its life.
-    #[must_use]
-    pub fn is_same_program(&self, other: &Description) -> bool {
-        let pid = |tree: &Description| tree.processes.first().map(Process::pid);
-        // The start is computed from two clocks, which are not read at the same instant.
-        pid(self) == pid(other) && self.origin.started_unix_ms.abs_diff(other.origin.started_unix_ms) < 1000
+    /// Iterates over the paths that must exist at a restore.
+    pub(crate) fn used_paths(&self) -> impl Iterator<Item = &Path> {
+        let files = self.files.iter().filter(|file| file.is_needed()).map(|file| file.path.as_path());
+        files.chain(self.directories()).chain(self.fifos())
     }
 
-    /// Iterates over the working directories and FIFOs, which must exist at a restore, whatever they contain.
-    pub(crate) fn directories_and_fifos(&self) -> impl Iterator<Item = &SavedPath> {
-        let directories =
-            self.processes.iter().filter_map(|process| Some(&process.running()?.settings.directory));
-        directories.chain(self.pipes.iter().flat_map(|pipe| &pipe.path))
+    /// Iterates over the working directories, and those of listening sockets.
+    pub(crate) fn directories(&self) -> impl Iterator<Item = &Path> {
+        let running = self.processes.iter().filter_map(Process::running);
+        let of_sockets = self.open_files.iter().filter_map(|open| match &open.object {
+            Object::Listener { address, .. } if address.as_path().is_absolute() => address.as_path().parent(),
+            _ => None,
+        });
+        running.map(|process| process.settings.directory.as_path()).chain(of_sockets)
+    }
+
+    pub(crate) fn fifos(&self) -> impl Iterator<Item = &Path> {
+        self.pipes.iter().flat_map(|pipe| &pipe.path).map(SavedPath::as_path)
     }
 
     /// Returns the PID of a process's parent, if that is in the tree.

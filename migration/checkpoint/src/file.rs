@@ -156,7 +156,7 @@ fn digest_of_header(header: &[[u8; 8]; HEADER_WORDS]) -> u64 {
 pub const MAGIC: [u8; 8] = *b"\x89HOMING\n";
 
 /// The format that this release writes.
-pub const VERSION: u64 = 1;
+pub const VERSION: u64 = 2;
 
 pub(crate) const CONTENT_OFFSET: u64 = 8 * HEADER_WORDS as u64;
 const HEADER_WORDS: usize = 512;

@@ -17,7 +17,7 @@ use rustix::net::{Shutdown, shutdown};
 use rustix::process::{WaitOptions, getpid, set_child_subreaper, wait};
 use serde::{Deserialize, Serialize};
 
-use crate::caller::Caller;
+use crate::caller::{Caller, Mounts};
 use crate::link::Link;
 use crate::skeleton;
 
@@ -29,7 +29,7 @@ struct Released;
 ///
 /// # Errors
 /// Fails if the restore does, or if the caller has gone.
-pub fn keep(caller: &Caller) -> io::Result<()> {
+pub fn keep(caller: &Caller, mounts: &Mounts) -> io::Result<()> {
     // The tree shares this process's group.
     SigSet::all().thread_block()?;
     if !may_fork(&caller.user)? {
@@ -38,7 +38,7 @@ pub fn keep(caller: &Caller) -> io::Result<()> {
             &io::Error::other("you have reached your limit of processes (ulimit -u)"),
         );
     }
-    let status = build_in_child(caller).and_then(|program| {
+    let status = build_in_child(caller, mounts).and_then(|program| {
         confine::become_user(caller.user.uid, caller.user.gid, &caller.user.groups)?;
         confine::set_not_dumpable()?;
         wait_for_program(program, &caller.link)
@@ -61,11 +61,11 @@ fn may_fork(user: &Credentials) -> io::Result<bool> {
     succeeds(&|| confine::become_user(user.uid, user.gid, &user.groups).is_ok() && succeeds(&|| true).is_ok())
 }
 
-fn build_in_child(caller: &Caller) -> io::Result<LocalPid> {
+fn build_in_child(caller: &Caller, mounts: &Mounts) -> io::Result<LocalPid> {
     set_child_subreaper(Some(getpid()))?;
     let (from_builder, to_keeper) = Link::pair()?;
     let builder = fork_child(|| {
-        let built = skeleton::build(&caller.link, &caller.user);
+        let built = skeleton::build(&caller.link, &caller.user, mounts);
         i32::from(!built.is_ok_and(|program| to_keeper.send(&program.get(), None).is_ok()))
     });
     drop(to_keeper);

@@ -28,8 +28,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use crate::config::files_with_extension;
-use crate::pid::LocalPid;
 use crate::procfs;
+use crate::user_process::PinnedProcess;
 
 pub use mount::{CgroupMount, membership_file};
 
@@ -77,9 +77,9 @@ pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
 ///
 /// # Errors
 /// Fails if one of them differs from this process's and cannot be entered.
-pub fn enter_cgroups_of(pid: LocalPid) -> io::Result<()> {
+pub fn enter_cgroups_of(process: &PinnedProcess) -> io::Result<()> {
     let (mounts, own) = (procfs::read_text("/proc/self/mountinfo")?, procfs::read_text("/proc/self/cgroup")?);
-    let wanted = procfs::read_text(format!("/proc/{pid}/cgroup"))?;
+    let wanted = process.read("cgroup")?;
     for line in wanted.lines().filter(|line| !own.lines().any(|same| same == *line)) {
         let controller = line.split([':', ',']).nth(1).unwrap_or_default();
         let has_controller = |tree: &CgroupMount<'_>| match tree.is_version_2 {

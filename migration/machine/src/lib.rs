@@ -28,3 +28,4 @@ pub mod sys;
 pub mod time_namespace;
 pub mod units;
 pub mod user_files;
+pub mod user_process;

@@ -26,7 +26,6 @@ pub use maps::{MapLine, listed_inode, maps, maps_with_flags, may_write_file_via,
 pub(crate) use maps::{parse_maps, parse_smaps};
 pub use memory::{ProcessMemory, available_memory_bytes, is_memory_short, memory_bytes};
 pub use mounts::{MountLine, mount_table};
-#[cfg(test)]
 pub(crate) use process::parse_process;
 pub use process::{
     Process, arguments, auxv_entry, children, command, command_line, first_argument, has_exited, has_thread,

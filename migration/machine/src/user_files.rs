@@ -1,13 +1,14 @@
-//! Safe access by root to paths that a user controls.
+//! Safe access to paths that another user controls.
 //!
-//! A user can replace any part of such a path between two system calls, for example a directory by a symbolic link. So
-//! a path is resolved once, to a [`PathFd`], and every check and every use goes through that descriptor. There are two
+//! That user can replace any part of such a path between two system calls, for example a directory by a symbolic link. So
+//! a path is resolved once, to a [`PathFd`], and every check and every use goes through that descriptor. There are three
 //! ways to get one:
 //!
 //! - [`PathFd::open_beneath`] stays below a directory and follows no link;
-//! - [`PathFd::resolve_as`] follows links, with the permissions of a user.
+//! - [`Entry::locate`] follows only the links with which no other user can mislead the caller;
+//! - [`PathFd::resolve_as`] follows all links, as the kernel does for a user.
 //!
-//! [`Credentials::run_as`] runs any other file operation with those permissions.
+//! [`Credentials::run_as`] runs any file operation with a user's permissions.
 
 use std::fs::{self, File, Metadata, ReadDir};
 use std::io;
@@ -21,8 +22,10 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2, readlinkat};
 use crate::procfs;
 
 mod credentials;
+mod entry;
 
 pub use credentials::Credentials;
+pub use entry::{Entry, open_input, open_output};
 
 /// An `O_PATH` descriptor. It keeps referring to the same file whatever happens to its name, and opening it has no side
 /// effects on a FIFO or device.
@@ -58,6 +61,38 @@ impl PathFd {
     /// Returns the errors of openat2(2) and of [`Credentials::run_as`].
     pub fn resolve_as(&self, user: &Credentials, path: &Path) -> io::Result<PathFd> {
         user.run_as(|| PathFd::open(self.as_fd(), path, OFlags::empty(), ResolveFlags::NO_MAGICLINKS))
+    }
+
+    /// Opens an existing file like [`Entry::locate`].
+    ///
+    /// # Errors
+    /// As for that function, and `NotFound`.
+    pub fn locate(path: &Path) -> io::Result<PathFd> {
+        Entry::locate(path)?.into_file()
+    }
+
+    /// Opens an absolute path as a process would whose root directory this is.
+    ///
+    /// # Errors
+    /// Returns the errors of openat2(2).
+    pub fn open_in_root(&self, path: &Path) -> io::Result<PathFd> {
+        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+        loop {
+            match PathFd::open(self.as_fd(), path, OFlags::empty(), resolve) {
+                // Any rename on the machine disturbs the lookup of a `..`.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                opened => return opened,
+            }
+        }
+    }
+
+    /// Opens this file for I/O, with the permissions that the calling thread has now.
+    ///
+    /// # Errors
+    /// Returns the errors of open(2).
+    pub fn reopen(&self, flags: OFlags) -> io::Result<File> {
+        let flags = flags | OFlags::NOCTTY | OFlags::CLOEXEC;
+        Ok(rustix::fs::open(self.proc_fd_path(), flags, Mode::empty())?.into())
     }
 
     /// Returns the file's attributes at the time when it was opened.
@@ -103,7 +138,12 @@ impl PathFd {
         self.proc_fd_path().read_link()
     }
 
-    fn open(from: BorrowedFd<'_>, path: &Path, flags: OFlags, resolve: ResolveFlags) -> io::Result<PathFd> {
+    pub(crate) fn open(
+        from: BorrowedFd<'_>,
+        path: &Path,
+        flags: OFlags,
+        resolve: ResolveFlags,
+    ) -> io::Result<PathFd> {
         let flags = flags | OFlags::PATH | OFlags::CLOEXEC;
         let file = File::from(openat2(from, path, flags, Mode::empty(), resolve)?);
         Ok(PathFd { metadata: file.metadata()?, file })

@@ -1,11 +1,14 @@
 //! A checkpoint or backup that is being written. It replaces the file at its path only when it is complete.
+//!
+//! The path is resolved once, so a user who controls a part of it cannot redirect the file.
 
 use std::fs::{File, Permissions};
 use std::io;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 use machine::procfs;
+use machine::user_files::{Entry, PathFd, open_input};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
 use tempfile::{Builder, TempPath};
 
@@ -21,18 +24,18 @@ pub(super) struct FileKind {
 pub(super) struct NewFile {
     pub(super) file: File,
     kind: FileKind,
-    path: PathBuf,
-    directory: PathBuf,
-    /// The file's temporary name, on a file system that cannot do without one.
+    /// The file's temporary name, on a file system that cannot do without one. It leads through `entry`, so it is
+    /// dropped first.
     name: Option<TempPath>,
+    entry: Entry,
 }
 
 impl NewFile {
     pub(super) fn create(path: &Path, kind: FileKind) -> io::Result<NewFile> {
-        kind.check_replaceable(path)?;
         // The target of a symbolic link is replaced, and not the link.
-        let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
-        let directory = path.parent().ok_or(io::ErrorKind::IsADirectory)?.to_owned();
+        let entry = Entry::locate(path)?;
+        entry.file().map_or(Ok(()), |old| kind.check_replaceable(old))?;
+        let directory = entry.directory().proc_fd_path();
         let (file, name) =
             match open(&directory, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)
             {
@@ -45,44 +48,41 @@ impl NewFile {
             };
         // A file system without modes has the ones that its user has mounted it with.
         let _ = file.set_permissions(Permissions::from_mode(0o600));
-        Ok(NewFile { file, kind, path, directory, name })
+        Ok(NewFile { file, kind, name, entry })
     }
 
     /// Gives the synced file its name, durably.
     pub(super) fn commit(&mut self) -> io::Result<()> {
-        self.kind.check_replaceable(&self.path)?;
+        match self.entry.look_up_again() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            old => self.kind.check_replaceable(&old?)?,
+        }
+        let directory = self.entry.directory().proc_fd_path();
         let link =
             |name: &Path| Ok(linkat(CWD, procfs::fd_path(&self.file), CWD, name, AtFlags::SYMLINK_FOLLOW)?);
         let name = match self.name.take() {
             Some(name) => name,
             None => Builder::new()
                 .prefix(&self.kind.temporary_prefix())
-                .make_in(&self.directory, link)?
+                .make_in(&directory, link)?
                 .into_temp_path(),
         };
-        name.persist(&self.path)?;
+        name.persist(self.entry.proc_fd_path())?;
         // The user may be unable to read the directory.
-        File::open(&self.directory)
+        File::open(&directory)
             .map_or_else(|_| Ok(rustix::fs::syncfs(&self.file)?), |opened| opened.sync_all())
     }
 }
 
 impl FileKind {
-    fn check_replaceable(self, path: &Path) -> io::Result<()> {
-        match open_regular(path) {
-            Ok(file) if file.metadata()?.len() == 0 || (self.has_magic)(&file) => Ok(()),
-            Ok(_) => Err(io::Error::new(
-                io::ErrorKind::AlreadyExists,
-                format!("it exists, and is not a {}", self.name),
-            )),
-            Err(error)
-                if error.kind() == io::ErrorKind::NotFound
-                    && !path.as_os_str().as_encoded_bytes().ends_with(b"/") =>
-            {
-                Ok(())
-            }
-            Err(error) => Err(error),
+    fn check_replaceable(self, old: &PathFd) -> io::Result<()> {
+        if !old.metadata().is_file() {
+            return Err(not_regular());
         }
+        if old.metadata().len() == 0 || (self.has_magic)(&old.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?) {
+            return Ok(());
+        }
+        Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("it exists, and is not a {}", self.name)))
     }
 
     fn temporary_prefix(self) -> String {
@@ -92,6 +92,10 @@ impl FileKind {
 
 /// Opens a regular file for reading, and does not wait for a FIFO or a device.
 pub(super) fn open_regular(path: &Path) -> io::Result<File> {
-    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)?;
-    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
+    let file = open_input(path, OFlags::RDONLY | OFlags::NONBLOCK)?;
+    if file.metadata()?.is_file() { Ok(file) } else { Err(not_regular()) }
+}
+
+fn not_regular() -> io::Error {
+    io::Error::other("not a regular file")
 }

@@ -259,6 +259,9 @@ pub enum Request {
         pids: Vec<u32>,
         /// The caller's stderr, to which losses are reported.
         stderr: Option<FileId>,
+        /// The program, as its checkpoint names it.
+        #[serde(default, with = "added")]
+        origin: Option<runs::ProgramOrigin>,
     },
     /// Drains a node, which also suspends the tasks whose home it is. Reply: `Ack`.
     DrainAndSuspend {
@@ -267,6 +270,8 @@ pub enum Request {
     },
     /// Makes a Raft server write the replicated state to a file in its state directory. Reply: `StateExported`.
     ExportState,
+    /// Lists the caller's running `homing restore` commands, or for root those of all users. Reply: `Restores`.
+    Restores,
 }
 
 impl Request {
@@ -447,4 +452,6 @@ pub enum Response {
         /// Whether the Raft servers have a quorum. Without one, the state may lack the latest changes.
         has_quorum: bool,
     },
+    /// Reply to the `Restores` request.
+    Restores(Vec<runs::Restore>),
 }

@@ -94,6 +94,7 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
         Request::StartCheckpointHelper { .. }
         | Request::HoldAtHome { .. }
         | Request::ExportState
+        | Request::Restores
         | Request::RegisterRestored { .. } => StorageFormat::V3,
         Request::Job(JobRequest::Submit { job, .. }) => {
             StorageFormat::for_fields_of(request).max(job.spec.required_format())
@@ -121,7 +122,9 @@ pub(crate) fn unsupported_option(request: &Request) -> &'static str {
         Request::UsageReport(_) | Request::Metrics => "reports and metrics",
         Request::UsableCores => "homing nproc and --cores all",
         Request::RunReport { .. } => "--report",
-        Request::StartCheckpointHelper { .. } | Request::HoldAtHome { .. } => "checkpoints",
+        Request::StartCheckpointHelper { .. } | Request::HoldAtHome { .. } | Request::Restores => {
+            "checkpoints"
+        }
         Request::ExportState => "backups",
         _ => "an option of this command",
     }

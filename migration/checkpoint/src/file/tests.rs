@@ -76,7 +76,7 @@ fn a_later_format_is_named() {
     let mut header: [[u8; 8]; HEADER_WORDS] = FORMAT_1.as_chunks().0[..HEADER_WORDS].try_into().unwrap();
     header[1] = (VERSION + 1).to_le_bytes();
     header[HEADER_WORDS - 1] = digest_of_header(&header).to_le_bytes();
-    assert!(matches!(read_whole(&file_with(header.as_flattened())), Err(FormatError::TooNew(2))));
+    assert!(matches!(read_whole(&file_with(header.as_flattened())), Err(FormatError::TooNew(3))));
 }
 
 #[test]

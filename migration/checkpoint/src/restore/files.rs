@@ -1,18 +1,22 @@
 //! Checks the files of a checkpoint, opens them as the user, and creates those that were deleted.
+//!
+//! Each path is resolved once. The file that has been checked is the one that the tree gets.
 
 use std::collections::HashMap;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
+use itertools::Itertools;
 use machine::procfs;
-use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
+use machine::user_files::PathFd;
+use rustix::fs::{MemfdFlags, Mode, OFlags, PROC_SUPER_MAGIC, fstatfs, memfd_create};
 
 use super::RestoreError;
 use crate::content::{Store, Stores};
-use crate::description::{AreaOwner, Description, FileKind, SavedFile, SavedPath, Writes};
+use crate::description::{AreaOwner, Description, FileKind, SavedFile, Writes};
 use crate::fingerprint::Difference;
 
 /// The policy for an output that has grown since the checkpoint.
@@ -35,28 +39,53 @@ pub enum FileState {
     Grown(u64),
     /// The file has other content, or another type.
     Changed,
+    /// The file has another owner or mode, as this predicate says.
+    Replaced(String),
     /// The file is missing or inaccessible.
     Unreadable(io::Error),
 }
 
-impl SavedFile {
-    /// Compares the file with what the checkpoint knows of it.
+impl Description {
+    /// Compares one of the files with what the checkpoint knows of it.
     #[must_use]
-    pub fn state(&self) -> FileState {
-        self.compare().unwrap_or_else(FileState::Unreadable)
+    pub fn state_of(&self, file: &SavedFile) -> FileState {
+        self.pin(file.path.as_path(), file.is_output())
+            .map_or_else(|state| state, |found| file.compare(&found))
     }
 
-    fn compare(&self) -> io::Result<FileState> {
-        if !self.is_needed() {
-            return Ok(FileState::Unchanged);
+    /// Opens what is now at a used path, unless its owner or mode show that it is another file.
+    fn pin(&self, path: &Path, is_written: bool) -> Result<PathFd, FileState> {
+        let found = PathFd::locate(path).map_err(FileState::Unreadable)?;
+        self.ownership_change(path, &found, is_written).map_or(Ok(found), |how| Err(FileState::Replaced(how)))
+    }
+}
+
+impl FileState {
+    fn describe(&self, path: &Path) -> String {
+        let path = path.display();
+        match self {
+            FileState::Unchanged => format!("{path} is unchanged"),
+            FileState::Grown(bytes) => format!("{path} has grown by {bytes} bytes"),
+            FileState::Changed => format!("{path} has changed"),
+            FileState::Replaced(how) => format!("{path} {how}"),
+            FileState::Unreadable(error) => format!("{path}: {error}"),
         }
-        let (path, metadata) = (self.path.as_path(), fs::metadata(self.path.as_path())?);
+    }
+}
+
+impl SavedFile {
+    fn compare(&self, found: &PathFd) -> FileState {
+        self.try_compare(found).unwrap_or_else(FileState::Unreadable)
+    }
+
+    fn try_compare(&self, found: &PathFd) -> io::Result<FileState> {
+        let metadata = found.metadata();
         Ok(match self.kind {
             FileKind::Regular { fingerprint, writes } if metadata.is_file() => {
-                let open = || File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+                let open = |_| found.reopen(OFlags::RDONLY | OFlags::NONBLOCK);
                 match fingerprint.compare(
-                    &metadata,
-                    fingerprint.digest.map(|_| open()).transpose()?.as_ref(),
+                    metadata,
+                    fingerprint.digest.map(open).transpose()?.as_ref(),
                     writes,
                 )? {
                     Difference::None => FileState::Unchanged,
@@ -78,13 +107,21 @@ pub(super) struct Files<'a> {
     /// The outputs to truncate, and their sizes.
     grown: Vec<(usize, u64)>,
     unlinked: HashMap<usize, File>,
+    /// The file at each used path.
+    pinned: HashMap<&'a Path, PathFd>,
 }
 
 impl<'a> Files<'a> {
     pub(super) fn check(tree: &'a Description, policy: GrownOutput) -> Result<Files<'a>, RestoreError> {
         let (mut changed, mut refused, mut grown) = (Vec::new(), Vec::new(), Vec::new());
-        for (index, file) in tree.files.iter().enumerate() {
-            match (file.state(), file.kind, policy) {
+        let mut pinned = HashMap::new();
+        for (index, file) in tree.files.iter().enumerate().filter(|(_, file)| file.is_needed()) {
+            let path = file.path.as_path();
+            let state = match tree.pin(path, file.is_output()) {
+                Ok(found) => file.compare(pinned.entry(path).or_insert(found)),
+                Err(state) => state,
+            };
+            match (state, file.kind, policy) {
                 (FileState::Unchanged, ..)
                 | (
                     FileState::Grown(_),
@@ -94,24 +131,44 @@ impl<'a> Files<'a> {
                 (FileState::Grown(_), FileKind::Regular { fingerprint, .. }, GrownOutput::Truncate) => {
                     grown.push((index, fingerprint.size));
                 }
-                (FileState::Grown(bytes), ..) => {
-                    refused.push(format!("{} has grown by {bytes} bytes", file.path))
-                }
-                (FileState::Changed, ..) => changed.push(format!("{} has changed", file.path)),
-                (FileState::Unreadable(error), ..) => changed.push(format!("{}: {error}", file.path)),
+                (state @ FileState::Grown(_), ..) => refused.push(state.describe(path)),
+                (state, ..) => changed.push(state.describe(path)),
             }
         }
-        for path in tree.directories_and_fifos() {
-            changed.extend(fs::metadata(path.as_path()).err().map(|error| format!("{path}: {error}")));
+        let others =
+            tree.directories().map(|path| (path, false)).chain(tree.fifos().map(|path| (path, true)));
+        for (path, is_fifo) in others.unique() {
+            let has_kind =
+                |found: &Metadata| if is_fifo { found.file_type().is_fifo() } else { found.is_dir() };
+            match tree.pin(path, is_fifo) {
+                Ok(found) if has_kind(found.metadata()) => _ = pinned.entry(path).or_insert(found),
+                Ok(_) => changed.push(FileState::Changed.describe(path)),
+                Err(state) => changed.push(state.describe(path)),
+            }
         }
-        changed.dedup();
         if !changed.is_empty() {
             return Err(RestoreError::ChangedFiles(changed));
         }
         if !refused.is_empty() {
             return Err(RestoreError::GrownFiles(refused));
         }
-        Ok(Files { tree, grown, unlinked: HashMap::new() })
+        Ok(Files { tree, grown, unlinked: HashMap::new(), pinned })
+    }
+
+    /// Returns the file that has been checked at a used path.
+    pub(super) fn pinned(&self, path: &Path) -> io::Result<&PathFd> {
+        self.pinned.get(path).ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    /// Fails unless a directory that had to be reached by its path, through the tree's own mounts, is the checked one.
+    pub(super) fn verify_directory(&self, path: &Path, reached: &Path) -> Result<(), RestoreError> {
+        let (checked, reached) = (self.pinned(path)?, fs::metadata(reached)?);
+        let is_same = (checked.metadata().dev(), checked.metadata().ino()) == (reached.dev(), reached.ino());
+        // A PID namespace has a `/proc` of its own.
+        if is_same || fstatfs(checked)?.f_type == PROC_SUPER_MAGIC {
+            return Ok(());
+        }
+        Err(RestoreError::ChangedFiles(vec![FileState::Changed.describe(path)]))
     }
 
     /// Creates the files that were deleted, still without their content.
@@ -124,13 +181,15 @@ impl<'a> Files<'a> {
                 self.tree.processes.iter().filter_map(|one| one.running()).any(|one| one.executable == index);
             let create = || {
                 let on_disk = path.as_path().parent().filter(|_| !is_memory && !is_executed);
-                let on_disk = on_disk.and_then(|directory| tempfile::tempfile_in(directory).ok());
+                let on_disk = on_disk.and_then(|directory| PathFd::locate(directory).ok());
+                let on_disk =
+                    on_disk.and_then(|directory| tempfile::tempfile_in(directory.proc_fd_path()).ok());
                 let file = on_disk.map_or_else(|| create_in_memory(path.as_path()), Ok)?;
                 file.set_len(size)?;
                 file.set_permissions(Permissions::from_mode(mode | 0o600))?;
                 Ok((file.try_clone()?, file))
             };
-            let (store, file) = create().map_err(file_error("create a copy of", path))?;
+            let (store, file) = create().map_err(file_error("create a copy of", path.as_path()))?;
             stores.insert(AreaOwner::File(index), Store::File(store));
             self.unlinked.insert(index, file);
         }
@@ -139,16 +198,19 @@ impl<'a> Files<'a> {
 
     /// Opens the file with this index, with those of the `O_*` flags that neither create nor destroy anything.
     pub(super) fn open(&self, index: usize, flags: i32) -> Result<File, RestoreError> {
-        let saved = &self.tree.files[index].path;
-        let copy = self.unlinked.get(&index).map(procfs::fd_path);
-        open_with_flags(copy.as_deref().unwrap_or(saved.as_path()), flags).map_err(file_error("open", saved))
+        let path = self.tree.files[index].path.as_path();
+        let link = match self.unlinked.get(&index) {
+            Some(copy) => procfs::fd_path(copy),
+            None => self.pinned(path)?.proc_fd_path(),
+        };
+        open_with_flags(&link, flags).map_err(file_error("open", path))
     }
 
     pub(super) fn truncate_grown(&self) -> Result<(), RestoreError> {
         self.grown.iter().try_for_each(|(index, size)| {
             self.open(*index, libc::O_WRONLY)?
                 .set_len(*size)
-                .map_err(file_error("truncate", &self.tree.files[*index].path))
+                .map_err(file_error("truncate", self.tree.files[*index].path.as_path()))
         })
     }
 }
@@ -171,8 +233,8 @@ pub(super) fn open_with_flags(path: &Path, flags: i32) -> io::Result<File> {
 }
 
 /// Returns a function that adds the action and the path to an error.
-pub(super) fn file_error(action: &'static str, path: &SavedPath) -> impl FnOnce(io::Error) -> RestoreError {
-    move |source| RestoreError::File { action, path: path.to_string(), source }
+pub(super) fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RestoreError {
+    move |source| RestoreError::File { action, path: path.display().to_string(), source }
 }
 
 const RESTORED_FLAGS: i32 = libc::O_ACCMODE

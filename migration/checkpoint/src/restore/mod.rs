@@ -86,7 +86,9 @@ impl RestoreError {
             RestoreError::OtherUser(_) => "restore it as that user",
             RestoreError::StillRunning(_) => "end that process first",
             RestoreError::Cpu(_) | RestoreError::Memory { .. } => "restore it on a machine that has this",
-            RestoreError::ChangedFiles(_) => "put the files back as they were at the checkpoint",
+            RestoreError::ChangedFiles(_) => {
+                "put the files back as they were at the checkpoint, with their owners and modes"
+            }
             RestoreError::GrownFiles(_) => {
                 "if the program itself has written those bytes, discard them with --truncate"
             }
@@ -139,6 +141,7 @@ impl<'a> Restorer<'a> {
     ) -> Result<Restorer<'a>, RestoreError> {
         let tree = &checkpoint.description;
         check_machine(tree)?;
+        confine::set_soft_limit((Resource::Nofile, u64::MAX)).map_err(io::Error::from)?;
         temporary::restore(tree, deleted)?;
         Ok(Restorer { checkpoint, files: Files::check(tree, grown)? })
     }
@@ -156,7 +159,6 @@ impl<'a> Restorer<'a> {
     ) -> Result<Restored<'a>, RestoreError> {
         let Restorer { checkpoint, mut files } = self;
         let (tree, waiter) = (&checkpoint.description, Waiter::new().map_err(io::Error::from)?);
-        confine::set_soft_limit((Resource::Nofile, u64::MAX)).map_err(io::Error::from)?;
         let mut stores = files.create_unlinked()?;
         let (plan, executables) = Plan::for_tree(tree).ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
         let (sender, skeleton) = request_skeleton(link, &plan, &executables, &files)?;
@@ -180,7 +182,9 @@ impl<'a> Restorer<'a> {
         let mut threads = Vec::new();
         for (mut process, running, position, vdso) in processes {
             open_files.install(&mut process, &running.descriptors)?;
+            let cwd = format!("/proc/{}/cwd", process.pid);
             threads.push(process.finish(running, position.parent.is_some(), vdso)?);
+            files.verify_directory(running.settings.directory.as_path(), cwd.as_ref())?;
         }
         Ok(Restored {
             program,

@@ -11,6 +11,7 @@ use std::path::Path;
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::signal;
+use machine::user_files::PathFd;
 use nix::fcntl::{FcntlArg, fcntl};
 use rustix::event::{EventfdFlags, epoll, eventfd};
 use rustix::net::{self, AddressFamily, Shutdown, SocketAddrUnix, SocketFlags, SocketType, sockopt};
@@ -20,6 +21,7 @@ use super::RestoreError;
 use super::files::{Files, file_error, open_with_flags};
 use super::process::EmptyProcess;
 use crate::description::{Description, Descriptor, EpollEntry, FileKind, Object, OpenFile, Pipe, SocketPair};
+use crate::ownership::{is_own, set_group_and_mode};
 
 /// The open files, by their index in the description. They must be closed here before the tree runs.
 #[derive(Debug)]
@@ -38,7 +40,7 @@ impl<'a> OpenFiles<'a> {
         streams: [BorrowedFd<'_>; 3],
         (program, is_isolated): (LocalPid, bool),
     ) -> Result<OpenFiles<'a>, RestoreError> {
-        let pipes = tree.pipes.iter().map(create_pipe).collect::<Result<Vec<_>, _>>()?;
+        let pipes = tree.pipes.iter().map(|pipe| create_pipe(pipe, files)).collect::<Result<Vec<_>, _>>()?;
         let pairs = tree.socket_pairs.iter().map(create_socket_pair).collect::<io::Result<Vec<_>>>()?;
         let open = |OpenFile { flags, object }: &OpenFile| -> Result<OwnedFd, RestoreError> {
             let created = match *object {
@@ -50,14 +52,19 @@ impl<'a> OpenFiles<'a> {
                     let saved = &tree.files[file];
                     let mut opened = if is_isolated && saved.kind == FileKind::Directory {
                         // `fchdir` must not lead out of the namespace.
-                        let relative = saved.path.as_path().strip_prefix("/").unwrap_or(Path::new(""));
-                        let path = Path::new(&format!("/proc/{program}/root/.")).join(relative);
-                        open_with_flags(&path, *flags).map_err(file_error("open", &saved.path))?
+                        let (path, root) = (saved.path.as_path(), format!("/proc/{program}/root"));
+                        let reached =
+                            PathFd::open_trusted(root.as_ref()).and_then(|root| root.open_in_root(path));
+                        let reached = reached.map_err(file_error("open", path))?;
+                        files.verify_directory(path, &reached.proc_fd_path())?;
+                        open_with_flags(&reached.proc_fd_path(), *flags).map_err(file_error("open", path))?
                     } else {
                         files.open(file, *flags)?
                     };
                     if offset != 0 {
-                        opened.seek(SeekFrom::Start(offset)).map_err(file_error("seek in", &saved.path))?;
+                        opened
+                            .seek(SeekFrom::Start(offset))
+                            .map_err(file_error("seek in", saved.path.as_path()))?;
                     }
                     return Ok(opened.into());
                 }
@@ -65,8 +72,8 @@ impl<'a> OpenFiles<'a> {
                 Object::Event { count, is_semaphore } => create_event(count, is_semaphore)?,
                 Object::Signals(mask) => signal::signalfd(mask).map_err(io::Error::from)?,
                 Object::Listener { kind, ref address, mode, group } => {
-                    create_listener(kind, address.as_path(), mode, group)
-                        .map_err(file_error("listen on", address))?
+                    create_listener(kind, address.as_path(), (mode, group), files)
+                        .map_err(file_error("listen on", address.as_path()))?
                 }
                 Object::ProcessLocks { pid, ref ranges } => {
                     let path = format!("/proc/{program}/root/proc/{}/clear_refs", pid.get());
@@ -136,17 +143,13 @@ fn add_to_epoll(
 }
 
 /// Returns a pipe with its content, open for reading and writing, so that no other `open` of it fails or waits.
-fn create_pipe(saved: &Pipe) -> Result<File, RestoreError> {
+fn create_pipe(saved: &Pipe, files: &Files<'_>) -> Result<File, RestoreError> {
     let flags = libc::O_RDWR | libc::O_NONBLOCK;
     let mut pipe = match &saved.path {
-        Some(path) => open_with_flags(path.as_path(), flags).map_err(file_error("open", path))?,
+        Some(path) => open_with_flags(&files.pinned(path.as_path())?.proc_fd_path(), flags)
+            .map_err(file_error("open", path.as_path()))?,
         None => open_with_flags(&procfs::fd_path(&io::pipe()?.0), flags)?,
     };
-    if let Some(path) =
-        saved.path.as_ref().filter(|_| !pipe.metadata().is_ok_and(|found| found.file_type().is_fifo()))
-    {
-        return Err(RestoreError::ChangedFiles(vec![format!("{path} is no longer a FIFO")]));
-    }
     fcntl_setpipe_size(&pipe, saved.capacity)?;
     pipe.write_all(&saved.content)?;
     Ok(pipe)
@@ -173,20 +176,34 @@ fn create_socket_pair(saved: &SocketPair) -> io::Result<[File; 2]> {
     Ok(sockets)
 }
 
-fn create_listener(kind: u32, address: &Path, mode: u32, group: Option<u32>) -> io::Result<OwnedFd> {
+fn create_listener(
+    kind: u32,
+    address: &Path,
+    (mode, group): (u32, Option<u32>),
+    files: &Files<'_>,
+) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let new_socket = || net::socket_with(AddressFamily::UNIX, SocketType::from_raw(kind), flags, None);
     let socket = new_socket()?;
     if let Some(name) = address.as_os_str().as_bytes().strip_prefix(&[0]) {
         net::bind(&socket, &SocketAddrUnix::new_abstract_name(name)?)?;
     } else {
-        let unix = SocketAddrUnix::new(address)?;
-        let is_socket = fs::symlink_metadata(address).is_ok_and(|file| file.file_type().is_socket());
-        if is_socket && net::connect(new_socket()?, &unix) == Err(rustix::io::Errno::CONNREFUSED) {
-            fs::remove_file(address)?;
+        let (parent, name) = address.parent().zip(address.file_name()).ok_or(io::ErrorKind::InvalidData)?;
+        let directory = files.pinned(parent)?;
+        let own_socket = || {
+            let found = directory.open_beneath(name.as_ref()).ok();
+            found.filter(|found| found.metadata().file_type().is_socket() && is_own(found.metadata()))
+        };
+        if let Some(old) = own_socket()
+            && net::connect(new_socket()?, &SocketAddrUnix::new(old.proc_fd_path())?)
+                == Err(rustix::io::Errno::CONNREFUSED)
+        {
+            fs::remove_file(directory.proc_fd_path().join(name))?;
         }
-        net::bind(&socket, &unix)?;
-        crate::ownership::set_group_and_mode(address, group, mode)?;
+        // The socket keeps the path that it is bound to as its name, so that cannot be one through a descriptor.
+        net::bind(&socket, &SocketAddrUnix::new(address)?)?;
+        let bound = own_socket().ok_or_else(|| io::Error::other("its directory has been replaced"))?;
+        set_group_and_mode(&bound, group, mode)?;
     }
     net::listen(&socket, libc::SOMAXCONN)?;
     Ok(socket)

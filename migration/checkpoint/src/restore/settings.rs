@@ -27,7 +27,7 @@ pub(super) fn restore_process(
         .remote
         .call(libc::SYS_chdir, [at])?
         .map_err(io::Error::from)
-        .map_err(file_error("enter", &saved.directory))?;
+        .map_err(file_error("enter", saved.directory.as_path()))?;
     restore_timers(leader, &saved.timers)?;
     leader.write_scratch_words(&saved.alarm)?;
     let mut batch = SyscallBatch::default();

@@ -11,14 +11,16 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Component, Path};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use machine::user_files::PathFd;
 use serde::{Deserialize, Serialize};
 
 use super::RestoreError;
 use super::files::file_error;
 use super::journal_file::open_journal;
-use crate::description::{Boot, Description, FileKind, Origin, SavedPath, TemporaryEntry, TemporaryItem};
+use crate::description::{Boot, Description, Origin, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::fingerprint::modified;
 use crate::ownership::is_own;
+use item::{find, foreign_error, remove};
 
 mod item;
 #[cfg(test)]
@@ -152,8 +154,9 @@ impl Journal {
         origin: &Origin,
         since_unix_ms: Option<u64>,
     ) -> Result<(), RestoreError> {
-        let failed =
-            |entry: &TemporaryEntry, error| file_error("restore the temporary file", &entry.path)(error);
+        let failed = |entry: &TemporaryEntry, error| {
+            file_error("restore the temporary file", entry.path.as_path())(error)
+        };
         let (mut lost, mut omitted) = (Vec::new(), BTreeSet::new());
         // A refusal must come before any change.
         for entry in entries {
@@ -208,16 +211,15 @@ impl Journal {
                 other.unix_ms == unix_ms && snapshot.covers(path.as_path(), time, &other.boot)
             };
             let is_candidate = unix_ms < snapshot.unix_ms && self.snapshots.iter().any(is_older);
-            match (fs::symlink_metadata(path.as_path()).ok().filter(|_| is_candidate), saved.get(path)) {
-                (Some(found), item) if found.is_dir() => {
-                    item.is_none() && fs::remove_dir(path.as_path()).is_ok()
-                }
+            let Some(place) = is_candidate.then(|| find(path.as_path()).ok()).flatten() else { return false };
+            match (place.file().map(PathFd::metadata), saved.get(path)) {
+                (Some(found), item) if found.is_dir() => item.is_none() && remove(&place).is_ok(),
                 (Some(found), Some(item))
                     if item.modified == time && (!found.is_file() || item.has_size(found.len())) =>
                 {
                     false
                 }
-                (Some(found), _) => modified(&found) == time && fs::remove_file(path.as_path()).is_ok(),
+                (Some(found), _) => modified(found) == time && remove(&place).is_ok(),
                 (None, _) => false,
             }
         };
@@ -235,7 +237,7 @@ impl Journal {
         if let Err(error) = self.create_items(entry, origin, &mut new_items) {
             // Another attempt would take a partial entry for one that has survived.
             for (path, _) in new_items.iter().rev() {
-                let _ = fs::remove_file(path.as_path()).or_else(|_| fs::remove_dir(path.as_path()));
+                let _ = find(path.as_path()).and_then(|place| remove(&place));
             }
             return Err(error);
         }
@@ -287,16 +289,10 @@ impl Journal {
     }
 }
 
-fn foreign_error() -> io::Error {
-    io::Error::other("it now belongs to another user")
-}
-
 impl TemporaryEntry {
     /// Returns whether a file or a directory that the tree uses is gone, and was at or below the entry.
     fn is_needed(&self, tree: &Description) -> bool {
-        let linked = tree.files.iter().filter(|file| !matches!(file.kind, FileKind::Unlinked { .. }));
-        let mut used = linked.map(|file| &file.path).chain(tree.directories_and_fifos());
-        used.any(|path| path.as_path().starts_with(self.path.as_path()) && !path.as_path().exists())
+        tree.used_paths().any(|path| path.starts_with(self.path.as_path()) && !path.exists())
     }
 
     /// Detects that a login or another job has created the directory again, as with `mkdir -p /tmp/$USER`.

@@ -20,6 +20,7 @@ use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, tee};
 
 use super::SaveError;
 use super::descriptors::Opened;
+use super::files::FileTable;
 use super::outsiders::Outsiders;
 use super::tree::FrozenTree;
 use crate::description::{Description, EpollEntry, Object, Pipe, SavedPath, SocketEnd, SocketPair};
@@ -51,7 +52,11 @@ impl<'a> Channels<'a> {
     }
 
     /// Saves a pipe or FIFO with its content, unless a process outside the tree could still use it.
-    pub(super) fn save_pipe(&mut self, opened: &Opened) -> Result<Object, SaveError> {
+    pub(super) fn save_pipe(
+        &mut self,
+        opened: &Opened,
+        files: &mut FileTable<'_>,
+    ) -> Result<Object, SaveError> {
         if opened.flags & (libc::O_DIRECT | libc::O_PATH) != 0 {
             return Err(opened.obstacle("which is in packet mode or opened with O_PATH"));
         }
@@ -73,13 +78,18 @@ impl<'a> Channels<'a> {
         let capacity = fcntl_getpipe_size(&own)?;
         let content = if reader.is_some() { copy_of_pipe(&own, capacity)? } else { Vec::new() };
         let path = (is_named && opened.metadata.nlink() > 0).then(|| opened.link_text.clone().into());
+        path.iter().for_each(|_| files.add_owner(&opened.link_text, &opened.metadata));
         self.pipes.push(Pipe { path, capacity, content });
         let object = Object::Pipe(self.pipes.len() - 1);
         Ok(self.objects_by_inode.entry(opened.inode()).or_insert(object).clone())
     }
 
     /// Saves a Unix socket that listens, or whose peer is in the tree or closed. A connection loses its names.
-    pub(super) fn save_socket(&mut self, opened: &Opened) -> Result<Object, SaveError> {
+    pub(super) fn save_socket(
+        &mut self,
+        opened: &Opened,
+        files: &mut FileTable<'_>,
+    ) -> Result<Object, SaveError> {
         if let Some(saved) = self.objects_by_inode.get(&opened.inode()) {
             return Ok(saved.clone());
         }
@@ -88,7 +98,7 @@ impl<'a> Channels<'a> {
             return Err(opened.obstacle("which is a network socket"));
         }
         if sockopt::socket_acceptconn(&own)? {
-            return self.save_listener(opened, &own);
+            return self.save_listener(opened, &own, files);
         }
         let is_datagram = sockopt::socket_type(&own)? == SocketType::DGRAM;
         let (name, Ok(Some(peer_name))) = (socket_name(net::getsockname(&own)?), net::getpeername(&own))
@@ -125,7 +135,12 @@ impl<'a> Channels<'a> {
         Ok(Object::Socket { pair: self.socket_pairs.len() - 1, end: 0 })
     }
 
-    fn save_listener(&self, opened: &Opened, own: &OwnedFd) -> Result<Object, SaveError> {
+    fn save_listener(
+        &self,
+        opened: &Opened,
+        own: &OwnedFd,
+        files: &mut FileTable<'_>,
+    ) -> Result<Object, SaveError> {
         let address = socket_name(net::getsockname(own)?).unwrap_or_default();
         let obstacle = |why: &str| opened.obstacle(format_args!("which listens on {address}{why}"));
         if !events(own).is_empty() {
@@ -135,11 +150,15 @@ impl<'a> Channels<'a> {
             return Err(obstacle(&format!(", and which {other} has open too")));
         }
         let is_abstract = address.as_path().as_os_str().as_bytes().starts_with(&[0]);
-        let file = std::fs::metadata(address.as_path()).ok().filter(|file| file.file_type().is_socket());
-        let file = file.filter(|_| address.as_path().is_absolute());
-        let group = file.as_ref().and_then(|file| group_of(address.as_path(), file));
+        let file = files.root.open_in_root(address.as_path()).ok();
+        let file =
+            file.filter(|file| file.metadata().file_type().is_socket() && address.as_path().is_absolute());
+        if let Some(directory) = file.as_ref().and(address.as_path().parent()) {
+            files.add_owner(directory, files.root.open_in_root(directory)?.metadata());
+        }
+        let group = file.as_ref().and_then(group_of);
         let mode = file
-            .map(|file| file.mode() & 0o777)
+            .map(|file| file.metadata().mode() & 0o777)
             .or(is_abstract.then_some(0))
             .ok_or_else(|| obstacle(", a path that is relative or gone"))?;
         Ok(Object::Listener { kind: sockopt::socket_type(own)?.as_raw(), address, mode, group })

@@ -114,7 +114,7 @@ impl<'a> DescriptorTables<'a> {
     /// Adds the open files and their pipes and sockets to a description. Returns the table of each process.
     pub(super) fn save(
         self,
-        files: &mut FileTable,
+        files: &mut FileTable<'_>,
         description: &mut Description,
     ) -> Result<HashMap<LocalPid, Vec<Descriptor>>, SaveError> {
         let (mut channels, mut reasons) = (Channels::new(&self.opened, self.outsiders), Vec::new());
@@ -217,7 +217,7 @@ impl<'a> DescriptorTables<'a> {
     fn save_object(
         &self,
         opened: &Opened,
-        files: &mut FileTable,
+        files: &mut FileTable<'_>,
         channels: &mut Channels<'_>,
     ) -> Result<Object, SaveError> {
         let (kind, name) = (opened.metadata.file_type(), opened.link_text.to_string_lossy());
@@ -233,8 +233,8 @@ impl<'a> DescriptorTables<'a> {
             }
             Some(_) => Err(opened.obstacle("which cannot be saved")),
             None if let Some(pid) = locked_process(&opened.link_text) => self.save_process_locks(opened, pid),
-            None if kind.is_fifo() => channels.save_pipe(opened),
-            None if kind.is_socket() => channels.save_socket(opened),
+            None if kind.is_fifo() => channels.save_pipe(opened, files),
+            None if kind.is_socket() => channels.save_socket(opened, files),
             None if opened.link_text.is_absolute()
                 && (kind.is_file() || kind.is_dir() || is_plain_device) =>
             {
@@ -257,7 +257,7 @@ impl<'a> DescriptorTables<'a> {
         Ok(Object::ProcessLocks { pid: HomePid::new(pid), ranges })
     }
 
-    fn save_file(&self, opened: &Opened, files: &mut FileTable) -> Result<Object, SaveError> {
+    fn save_file(&self, opened: &Opened, files: &mut FileTable<'_>) -> Result<Object, SaveError> {
         let (offset, is_path) = (opened.info.offset().unwrap_or(0), opened.flags & libc::O_PATH != 0);
         let writes = match () {
             () if !opened.writes() => Writes::Never,

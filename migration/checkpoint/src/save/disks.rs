@@ -6,28 +6,36 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
+use machine::pid::LocalPid;
 use machine::procfs::{self, MountLine};
-use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, accessat, open, syncfs};
-use rustix::io::Errno;
+use machine::user_files::PathFd;
+use rustix::fs::{Access, AtFlags, CWD, OFlags, accessat, syncfs};
+
+use crate::caller::Mounts;
 
 /// Syncs the local file systems. A file server has got a file's data when it was closed, and may not answer.
-pub(super) fn sync_local() -> io::Result<()> {
-    let (table, mut synced) = (procfs::mount_table("self")?, HashSet::new());
+pub(super) fn sync_local(program: LocalPid, mounts: &Mounts) -> io::Result<()> {
+    let (table, mut synced) = (procfs::mount_table(program)?, HashSet::new());
     // The tree cannot have written at a mount point that is closed to its user, such as `/boot/efi`.
-    let is_reachable = |path: &PathBuf| {
-        [Access::EXEC_OK, Access::WRITE_OK]
-            .into_iter()
-            .any(|access| accessat(CWD, path, access, AtFlags::EACCESS) != Err(Errno::ACCESS))
+    let is_reachable = |top: &io::Result<PathFd>| match top {
+        Ok(top) => [Access::EXEC_OK, Access::WRITE_OK].into_iter().any(|access| {
+            accessat(CWD, top.proc_fd_path(), access, AtFlags::EACCESS) != Err(rustix::io::Errno::ACCESS)
+        }),
+        Err(error) => error.kind() != io::ErrorKind::PermissionDenied,
     };
-    let disks = MountLine::all(&table).filter(MountLine::is_writable_disk);
+    let open = |disk: MountLine<'_>| {
+        mounts.root.open_in_root(&PathBuf::from(OsString::from_vec(disk.unescaped_mount_point())))
+    };
     let disks =
-        disks.map(|disk| (disk.device, PathBuf::from(OsString::from_vec(disk.unescaped_mount_point()))));
-    let disks: Vec<_> = disks.filter(|(_, path)| is_reachable(path)).collect();
-    for (device, path) in &disks {
+        MountLine::all(&table).filter(MountLine::is_writable_disk).map(|disk| (disk.device, open(disk)));
+    let disks: Vec<_> = disks.filter(|(_, top)| is_reachable(top)).collect();
+    for (device, top) in &disks {
         if !synced.contains(device)
-            && let Ok(root) = open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
+            && let Ok(top) = top
+            && (top.metadata().is_dir() || top.metadata().is_file())
+            && let Ok(opened) = top.reopen(OFlags::RDONLY | OFlags::NONBLOCK)
         {
-            syncfs(root)?;
+            syncfs(opened)?;
             synced.insert(device);
         }
     }

@@ -1,6 +1,6 @@
 //! Collects the files of a tree: by path if the user can open them again, and with their content if they are deleted.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -9,17 +9,23 @@ use std::path::{Path, PathBuf};
 
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::user_files::PathFd;
 use migration::travel::layout::is_jvm_perf_data;
 use rustix::fs::{Access, AtFlags, CWD, SealFlags, SeekFrom, accessat, fcntl_get_seals, fstatfs, seek};
 
 use super::SaveError;
 use super::outsiders::Outsiders;
 use crate::content::{Store, Stores};
-use crate::description::{Area, AreaOwner, Description, FileKind, Fingerprint, SavedFile, Writes};
+use crate::description::{
+    Area, AreaOwner, Description, FileKind, Fingerprint, Ownership, SavedFile, SavedPath, Writes,
+};
 
 /// The files that have been found so far. Their indices are those of [`Description::files`].
-#[derive(Debug, Default)]
-pub(super) struct FileTable {
+#[derive(Debug)]
+pub(super) struct FileTable<'a> {
+    /// The tree's root directory.
+    pub(super) root: &'a PathFd,
+    owners: BTreeMap<SavedPath, Ownership>,
     entries: Vec<Entry>,
     index_by_inode: HashMap<(u64, u64), usize>,
 }
@@ -36,7 +42,30 @@ struct Entry {
     writes: Writes,
 }
 
-impl FileTable {
+impl<'a> FileTable<'a> {
+    pub(super) fn new(root: &'a PathFd) -> FileTable<'a> {
+        FileTable { root, owners: BTreeMap::new(), entries: Vec::new(), index_by_inode: HashMap::new() }
+    }
+
+    /// Records the owner and mode of a file that a restore looks up by this path.
+    pub(super) fn add_owner(&mut self, path: &Path, metadata: &Metadata) {
+        self.owners.insert(path.to_owned().into(), Ownership::of(metadata));
+    }
+
+    /// Returns the path of a process's working directory.
+    pub(super) fn add_working_directory(&mut self, pid: LocalPid) -> Result<SavedPath, SaveError> {
+        let link = format!("/proc/{pid}/cwd");
+        let (path, metadata) = (fs::read_link(&link)?, fs::metadata(&link)?);
+        if !leads_to(self.root, &path, &metadata) {
+            let path = path.display();
+            return Err(SaveError::obstacle(format!(
+                "its working directory {path} is gone or cannot be entered"
+            )));
+        }
+        self.add_owner(&path, &metadata);
+        Ok(path.into())
+    }
+
     /// Adds the file behind a link in `/proc`, which the user must be able to open with `access`.
     pub(super) fn add(&mut self, link: &Path, access: Access, writes: Writes) -> Result<usize, SaveError> {
         let handle = File::options().read(true).custom_flags(libc::O_PATH).open(link)?;
@@ -46,10 +75,12 @@ impl FileTable {
         let link_text = fs::read_link(link)?;
         let path = match known {
             Some(index) => self.entries[index].path.clone(),
-            None => find_path(&link_text, &metadata)?,
+            None => find_path(self.root, &link_text, &metadata)?,
         };
         // The content of a deleted file is read instead.
-        let (checked, access) = path.as_deref().map_or((link, Access::READ_OK), |path| (path, access));
+        let named = path.as_deref().map(|path| self.root.open_in_root(path)).transpose()?;
+        let (checked, access) =
+            named.as_ref().map_or((link.to_owned(), Access::READ_OK), |named| (named.proc_fd_path(), access));
         if let Err(errno) = accessat(CWD, checked, access, AtFlags::EACCESS) {
             let why = io::Error::from(errno);
             return Err(SaveError::obstacle(format!(
@@ -57,6 +88,7 @@ impl FileTable {
                 link_text.display()
             )));
         }
+        path.iter().for_each(|path| self.add_owner(path, &metadata));
         let index = known.unwrap_or_else(|| {
             self.index_by_inode.insert(inode, self.entries.len());
             self.entries.push(Entry { handle, metadata, link_text, path, writes });
@@ -95,6 +127,7 @@ impl FileTable {
         outsiders: &Outsiders,
     ) -> Result<Vec<File>, SaveError> {
         let mut outputs = Vec::new();
+        description.owners = self.owners;
         for (index, entry) in self.entries.into_iter().enumerate() {
             let Entry { handle, metadata, link_text, path, writes } = &entry;
             // Its owner may hold a lease, which must not make this wait.
@@ -155,11 +188,14 @@ fn is_on_network(file: &File) -> bool {
     machine::file_system::FileSystem::of_file(file).is_network()
 }
 
+fn leads_to(root: &PathFd, path: &Path, file: &Metadata) -> bool {
+    let identity = |file: &Metadata| (file.dev(), file.ino());
+    root.open_in_root(path).is_ok_and(|found| identity(found.metadata()) == identity(file))
+}
+
 /// Returns the path of a file, or `None` if it has none that will outlast the tree.
-fn find_path(link_text: &Path, metadata: &Metadata) -> Result<Option<PathBuf>, SaveError> {
-    let is_same = |path: &PathBuf| {
-        fs::metadata(path).is_ok_and(|found| (found.dev(), found.ino()) == (metadata.dev(), metadata.ino()))
-    };
+fn find_path(root: &PathFd, link_text: &Path, metadata: &Metadata) -> Result<Option<PathBuf>, SaveError> {
+    let is_same = |path: &PathBuf| leads_to(root, path, metadata);
     let name = link_text.file_name().unwrap_or_default().as_bytes();
     let is_deleted = metadata.nlink() == 0 || name.starts_with(NFS_DELETED_PREFIX);
     // The memory of a shared anonymous mapping has a link count, but no directory.
@@ -175,9 +211,12 @@ fn find_path(link_text: &Path, metadata: &Metadata) -> Result<Option<PathBuf>, S
         )));
     }
     // sem_open(3) maps a file under a temporary name, links it to the real one, and removes the first.
-    let siblings = || fs::read_dir(link_text.parent()?).ok();
-    let sibling =
-        || siblings()?.flatten().find(|entry| entry.ino() == metadata.ino()).map(|entry| entry.path());
+    let sibling = || {
+        let mut siblings = root.open_in_root(link_text.parent()?).ok()?.entries().ok()?.flatten();
+        siblings
+            .find(|entry| entry.ino() == metadata.ino())
+            .map(|entry| link_text.with_file_name(entry.file_name()))
+    };
     match Some(link_text.to_owned()).filter(is_same).or_else(|| sibling().filter(is_same)) {
         Some(path) => Ok(Some(path)),
         None => Err(SaveError::obstacle(format!(

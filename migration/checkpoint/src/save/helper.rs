@@ -2,6 +2,7 @@
 //!
 //! Its effective IDs are the user's, so it reads and writes files only as the user could. It keeps the capabilities to
 //! trace and to open mapped files. Its real user stays root, so that the user cannot stop it while it holds a process.
+//! It keeps its own mounts, so that `/proc` is the kernel's, and looks up the tree's paths below the caller's root directory.
 
 use std::fs::File;
 use std::io;
@@ -25,6 +26,7 @@ use super::inspect::{Inspection, inspect};
 use super::temporary::Candidates;
 use super::tree::{self, FrozenTree};
 use super::{Order, Proceed, Report, SaveError, Summary, channels, disks};
+use crate::caller::Mounts;
 use crate::content::{self, BLOCK_BYTES, ContentIndex};
 use crate::description::Object;
 use crate::file::{self, CONTENT_OFFSET};
@@ -47,11 +49,17 @@ pub type BringHome<'a> = &'a mut dyn FnMut(&[LocalPid]) -> Result<Whereabouts, S
 ///
 /// # Errors
 /// Fails if the client has gone. Other errors are sent to the client.
-pub fn serve(link: &Link, user: &Credentials, is_job: bool, bring_home: BringHome<'_>) -> io::Result<()> {
+pub fn serve(
+    link: &Link,
+    user: &Credentials,
+    mounts: &Mounts,
+    is_job: bool,
+    bring_home: BringHome<'_>,
+) -> io::Result<()> {
     let (order, file) = link.receive_with_fd::<Order>()?;
     let file = File::from(file.filter(|_| order.job.is_some() == is_job).ok_or(io::ErrorKind::InvalidInput)?);
     let mut late_calls = Vec::new();
-    let report = match carry_out(link, &order, &file, user, bring_home, &mut late_calls) {
+    let report = match carry_out(link, &order, &file, user, mounts, bring_home, &mut late_calls) {
         Ok(()) => Report::Done,
         Err(SaveError::Obstacles(why)) => Report::Failed { is_refusal: true, why: first_reasons(why) },
         Err(error) => {
@@ -91,11 +99,15 @@ fn carry_out(
     order: &Order,
     file: &File,
     caller: &Credentials,
+    mounts: &Mounts,
     bring_home: BringHome<'_>,
     late_calls: &mut Vec<TimedCall>,
 ) -> Result<(), SaveError> {
     let is_for_owner = order.job.is_none() && caller.uid == 0;
     let user = if is_for_owner { Credentials::of_process(order.program)? } else { caller.clone() };
+    if order.expected.is_some_and(|expected| expected.uid != user.uid) {
+        return Err(SaveError::Refused("it runs as another user".into()));
+    }
     act_as(&user)?;
     let (waiter, mut tree) = (Waiter::new()?, FrozenTree::default());
     let mut thaw = |tree: &mut FrozenTree| {
@@ -104,15 +116,16 @@ fn carry_out(
     };
     let mut try_freeze = |tree: &mut FrozenTree| {
         let inspected =
-            tree.freeze(order, &user, &waiter).and_then(|()| inspect(tree, order, &user, &waiter));
+            tree.freeze(order, &user, &waiter).and_then(|()| inspect(tree, order, &user, mounts, &waiter));
         inspected.inspect_err(|_| thaw(tree))
     };
     let mut inspection = when_possible(link, order, &user, bring_home, || try_freeze(&mut tree))?;
-    let written = write(link, file, &mut inspection, order);
+    let written = write(link, file, &mut inspection, order, mounts);
     if !order.stops {
         thaw(&mut tree);
     }
     written
+        .and_then(|bytes| Ok(disks::sync_local(order.program, mounts).map(|()| bytes)?))
         .and_then(|bytes| commit(link, file, inspection, bytes, &tree))
         .inspect_err(|_| thaw(&mut tree))?;
     tree.kill(&waiter)
@@ -127,7 +140,6 @@ fn commit(
     tree: &FrozenTree,
 ) -> Result<(), SaveError> {
     let Inspection { description, outputs, .. } = inspection;
-    disks::sync_local()?;
     outputs.iter().chain([file]).try_for_each(File::sync_all).map_err(SaveError::Write)?;
     if tree.has_new_signal() {
         return Err(SaveError::Refused("it has received a signal while it was being saved".into()));
@@ -200,7 +212,13 @@ fn when_possible(
 }
 
 /// Writes the whole file, and returns its size.
-fn write(link: &Link, file: &File, inspection: &mut Inspection, order: &Order) -> Result<u64, SaveError> {
+fn write(
+    link: &Link,
+    file: &File,
+    inspection: &mut Inspection,
+    order: &Order,
+    mounts: &Mounts,
+) -> Result<u64, SaveError> {
     let Inspection { description, stores, .. } = inspection;
     let (content_bytes, needed) = (description.content_bytes(), description.memory_bytes());
     let limit = order.job.as_ref().and_then(|job| job.memory_limit_bytes);
@@ -215,8 +233,7 @@ fn write(link: &Link, file: &File, inspection: &mut Inspection, order: &Order) -
     }
     let reserve = |bytes| link.send(&Report::Reserve(bytes), None).and_then(|()| link.receive::<Proceed>());
     reserve(CONTENT_OFFSET + content_bytes)?;
-    // A link in a temporary directory must not lead where only the capabilities would.
-    let temporary = confine::without_capabilities(|| Candidates::list(description.origin.uid))?;
+    let temporary = Candidates::list(&mounts.root);
     let (index, mut reported_at) = (ContentIndex::new(&description.areas), Instant::now());
     let digests: Vec<AtomicU64> =
         (0..content::block_count(content_bytes)).map(|_| AtomicU64::new(0)).collect();
@@ -238,12 +255,8 @@ fn write(link: &Link, file: &File, inspection: &mut Inspection, order: &Order) -
         Ok(())
     })?;
     description.digests = digests.into_iter().map(AtomicU64::into_inner).collect();
-    let needed_files = description.files.iter().filter(|file| file.is_needed()).map(|file| &file.path);
-    for path in needed_files.chain(description.directories_and_fifos()) {
-        temporary.search(path.as_path().as_os_str().as_bytes());
-    }
-    description.temporary =
-        confine::without_capabilities(|| temporary.save(description.origin.started_unix_ms))?;
+    description.used_paths().for_each(|path| temporary.search(path.as_os_str().as_bytes()));
+    description.temporary = temporary.save(description.origin.started_unix_ms);
     let omitted = description.temporary.iter().find(|entry| entry.items.is_empty());
     if let Some(entry) = omitted.filter(|_| order.job.as_ref().is_some_and(|job| job.precedes_reboot)) {
         return Err(SaveError::Refused(format!(

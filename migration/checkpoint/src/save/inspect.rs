@@ -8,6 +8,7 @@ use machine::procfs;
 use machine::sys::{clock, kcmp};
 use machine::time_namespace::ClockOffsets;
 use machine::user_files::Credentials;
+use machine::user_process::PinnedProcess;
 use migration::cpu::{CpuFeatures, MicroarchLevel};
 use migration::leave::obstacles;
 use migration::process::memory::open_memory;
@@ -20,7 +21,7 @@ use super::outsiders::Outsiders;
 use super::tree::{FrozenTree, Member};
 use super::{Order, SaveError, memory, process};
 use crate::THREADS_MAX;
-use crate::caller::has_own_root;
+use crate::caller::Mounts;
 use crate::content::{Store, Stores};
 use crate::description::{Area, AreaOwner, Clocks, Description, Life, Origin, Process, RunningProcess};
 use crate::skeleton::is_in_restored_namespace;
@@ -39,12 +40,13 @@ pub(super) fn inspect(
     tree: &mut FrozenTree,
     order: &Order,
     user: &Credentials,
+    mounts: &Mounts,
     waiter: &Waiter,
 ) -> Result<Inspection, SaveError> {
     let live: Vec<LocalPid> =
         tree.members.iter().map(|one| one.pid).filter(|pid| tree.frozen.contains_key(pid)).collect();
     for pid in &live {
-        check_process(*pid, order.program).map_err(|error| error.in_process(*pid))?;
+        check_process(*pid, order.program, mounts).map_err(|error| error.in_process(*pid))?;
     }
     if tree.frozen.values().map(|process| process.threads.len()).sum::<usize>() + tree.members.len()
         > THREADS_MAX
@@ -52,7 +54,7 @@ pub(super) fn inspect(
         return Err(SaveError::Refused(format!("it has more than {THREADS_MAX} threads")));
     }
     let (positions, outsiders) = (tree.positions()?, Outsiders::of(&live));
-    let (mut files, mut stores) = (FileTable::default(), Stores::default());
+    let (mut files, mut stores) = (FileTable::new(&mounts.root), Stores::default());
     let mut description = describe_surroundings(order, &live, user.uid)?;
     let mut descriptors =
         DescriptorTables::read(&live, order, &outsiders)?.save(&mut files, &mut description)?;
@@ -63,7 +65,8 @@ pub(super) fn inspect(
                 let mut capture = || {
                     let (layout, mappings, droppable) = memory::read_layout(pid, &mut files)?;
                     let executable = files.add_executable(pid)?;
-                    let (mut image, settings) = process::capture(frozen, layout, waiter)?;
+                    let (mut image, settings) =
+                        process::capture(frozen, layout, files.add_working_directory(pid)?, waiter)?;
                     let ranges = memory::private_pages(pid, &mut image.layout, &mappings, &droppable)?;
                     description.areas.push(Area { owner: AreaOwner::Process(index), ranges });
                     let descriptors = descriptors.remove(&pid).unwrap_or_default();
@@ -112,14 +115,18 @@ fn describe_surroundings(order: &Order, live: &[LocalPid], uid: u32) -> Result<D
 }
 
 /// Finds the state of a frozen process that a restore could not give it again.
-fn check_process(pid: LocalPid, program: LocalPid) -> Result<(), SaveError> {
+fn check_process(pid: LocalPid, program: LocalPid, mounts: &Mounts) -> Result<(), SaveError> {
     let mut reasons = obstacles::find_for_checkpoint(pid)?;
     let mut require = |is_met: bool, reason: &str| reasons.extend((!is_met).then(|| reason.to_owned()));
     let namespace = |kind| procfs::namespace(pid, kind);
     let is_as_here = |kind| namespace(kind) == procfs::namespace("self", kind);
-    let has_own_pids = is_as_here("pid") && is_as_here("mnt") || is_in_restored_namespace(pid);
+    let its = Mounts::of(&PinnedProcess::open(pid)?)?;
+    let has_own_pids =
+        is_as_here("pid") && its.namespace.is_same(&mounts.namespace) || is_in_restored_namespace(pid);
     require(
-        has_own_pids && ["user", "net", "ipc", "uts"].into_iter().all(is_as_here) && has_own_root(pid),
+        has_own_pids
+            && ["user", "net", "ipc", "uts"].into_iter().all(is_as_here)
+            && its.root.is_same_file(&mounts.root),
         "it has other namespaces or another root directory than this command, as in a container",
     );
     require(

@@ -17,7 +17,7 @@ use crate::description::{FileMapping, Writes};
 /// Returns the layout, the files behind it, and the starts of the mappings whose content the kernel may drop.
 pub(super) fn read_layout(
     pid: LocalPid,
-    files: &mut FileTable,
+    files: &mut FileTable<'_>,
 ) -> Result<(Layout, Vec<FileMapping>, Vec<u64>), SaveError> {
     let listed = procfs::maps_with_flags(pid)?;
     let (layout, obstacles) = layout::from_mappings(pid, listed.clone(), &InspectedAt::Home)?;

@@ -46,12 +46,24 @@ pub struct Order {
     /// The first process.
     #[serde(with = "crate::link::local_pid")]
     pub program: LocalPid,
+    /// What the client has checked about that process. Release 0.3.0 omits it.
+    #[serde(default)]
+    pub expected: Option<ExpectedProcess>,
     /// Whether the tree is killed once the checkpoint is complete.
     pub stops: bool,
     /// When the program was first started, if it has been restored since.
     pub started_unix_ms: Option<u64>,
     /// Set if the tree is a job's.
     pub job: Option<JobScope>,
+}
+
+/// Distinguishes a process from a later one with its PID, and from itself after a change of user.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct ExpectedProcess {
+    /// Its start time.
+    pub start_ticks: u64,
+    /// Its user, who owns the checkpoint's file.
+    pub uid: u32,
 }
 
 /// The facts about a job's tree that only its parent knows.

@@ -1,9 +1,9 @@
 //! Captures the image of a frozen process, and the kernel state that a migration would leave with the deputy.
 
 use std::collections::HashMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs::{self, RESOURCES, ResourceLimits};
@@ -23,12 +23,13 @@ use migration::vdso::Vdso;
 
 use super::SaveError;
 use super::tree::inner_id;
-use crate::description::{ProcessSettings, TIMER_ID_MAX, ThreadSettings, Timer};
+use crate::description::{ProcessSettings, SavedPath, TIMER_ID_MAX, ThreadSettings, Timer};
 
 /// Returns the image, with the IDs that the process sees itself, and the settings. The process is left unchanged.
 pub(super) fn capture(
     frozen: &mut FrozenProcess,
     layout: Layout,
+    directory: SavedPath,
     waiter: &Waiter,
 ) -> Result<(ProcessImage, ProcessSettings), SaveError> {
     let (pid, memory) = (frozen.pid, open_memory(frozen.pid)?);
@@ -38,7 +39,7 @@ pub(super) fn capture(
         frozen.threads.iter().map(|thread| inner(thread.task.tid())).collect();
     let inner_tids = inner_tids.map_err(io::Error::from)?;
     check_stop_points(frozen, &memory)?;
-    let mut settings = read_settings(frozen, &inner_tids)?;
+    let mut settings = ProcessSettings { directory, ..read_settings(frozen, &inner_tids)? };
     let area = RecoveryArea::find_unused(frozen)?;
     let mut image = capture::capture(frozen, layout, InjectionMethod::Recoverable(&area), waiter)?;
     let pending = |frozen: &FrozenProcess| -> Vec<u64> {
@@ -100,21 +101,13 @@ fn read_settings(
     frozen: &FrozenProcess,
     inner_tids: &HashMap<u32, u32>,
 ) -> Result<ProcessSettings, SaveError> {
-    let (pid, link) = (frozen.pid, format!("/proc/{}/cwd", frozen.pid));
-    let (directory, identity) = (fs::read_link(&link)?, |found: fs::Metadata| (found.dev(), found.ino()));
-    if fs::metadata(&directory).ok().map(identity) != Some(identity(fs::metadata(&link)?)) {
-        let directory = directory.display();
-        return Err(SaveError::obstacle(format!(
-            "its working directory {directory} is gone or cannot be entered"
-        )));
-    }
+    let pid = frozen.pid;
     let number = |text: String, radix| u32::from_str_radix(text.trim(), radix).map_err(io::Error::other);
     let limits = ResourceLimits::read(pid)?;
     let limits =
         RESOURCES.iter().map(|(resource, _)| limits.get(*resource).map(|both| (both.current, both.maximum)));
     let threads = frozen.threads.iter().map(|thread| read_thread(pid, thread.task.tid()));
     Ok(ProcessSettings {
-        directory: directory.into(),
         umask: number(procfs::status_value(&pid.to_string(), "Umask")?, 8)?,
         personality: number(procfs::read_text(format!("/proc/{pid}/personality"))?, 16)?,
         limits: limits.map(Option::unwrap_or_default).collect(),

@@ -4,15 +4,17 @@
 //! owns it, and either it has changed since the program's start, or its path occurs in the tree's memory or among its files.
 
 use std::collections::HashMap;
-use std::fs::{self, File};
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use machine::user_files::PathFd;
 use memchr::memmem::Finder;
-use rustix::fs::FileType;
+use rustix::fs::{FileType, OFlags};
 
 use crate::description::{TemporaryEntry, TemporaryItem};
 use crate::ownership::{group_of, is_own};
@@ -25,32 +27,30 @@ pub(super) struct Candidates(Vec<Directory>);
 
 #[derive(Debug)]
 struct Directory {
+    opened: PathFd,
     prefix: Finder<'static>,
     /// Sorted by name.
     entries: Vec<(Vec<u8>, AtomicBool)>,
 }
 
 impl Candidates {
-    /// Lists the entries of user `uid`.
-    pub(super) fn list(uid: u32) -> Candidates {
+    /// Lists this user's entries in the temporary directories below `root`.
+    pub(super) fn list(root: &PathFd) -> Candidates {
         let list = |prefix: &'static str| {
-            let entries = fs::read_dir(prefix).into_iter().flatten().flatten();
-            // The entries of other users must not use up the limit.
-            let own = entries.filter(|entry| entry.metadata().is_ok_and(|found| found.uid() == uid));
-            let own = own.take(LISTED_ENTRIES_MAX);
-            let own =
-                own.filter(|entry| !entry.file_name().as_bytes().starts_with(JOURNAL_PREFIX.as_bytes()));
-            let mut entries: Vec<_> =
-                own.map(|entry| (entry.file_name().into_vec(), AtomicBool::new(false))).collect();
+            let opened = root.open_in_root(prefix.as_ref()).ok()?;
+            let own = own_names(&opened)
+                .ok()?
+                .filter(|name| !name.as_bytes().starts_with(JOURNAL_PREFIX.as_bytes()));
+            let mut entries: Vec<_> = own.map(|name| (name.into_vec(), AtomicBool::new(false))).collect();
             entries.sort_by(|one, other| one.0.cmp(&other.0));
-            (!entries.is_empty()).then(|| Directory { prefix: Finder::new(prefix), entries })
+            (!entries.is_empty()).then(|| Directory { opened, prefix: Finder::new(prefix), entries })
         };
         Candidates(PREFIXES.into_iter().filter_map(list).collect())
     }
 
     /// Marks the entries whose paths occur in `bytes`.
     pub(super) fn search(&self, bytes: &[u8]) {
-        for Directory { prefix, entries } in &self.0 {
+        for Directory { prefix, entries, .. } in &self.0 {
             for found in prefix.find_iter(bytes) {
                 let rest = &bytes[found + prefix.needle().len()..];
                 let rest = &rest[..rest.len().min(NAME_BYTES_MAX)];
@@ -68,21 +68,21 @@ impl Candidates {
     /// limits allow.
     pub(super) fn save(self, since_unix_ms: u64) -> Vec<TemporaryEntry> {
         let (mut seen, mut changed) = (Vec::new(), Vec::new());
-        for Directory { prefix, entries } in self.0 {
-            let directory = Path::new(std::ffi::OsStr::from_bytes(prefix.needle()));
-            for (name, is_seen) in entries {
-                let path = directory.join(std::ffi::OsString::from_vec(name));
-                if is_seen.into_inner() {
-                    seen.push((path, true));
-                } else if has_changed_since(&path, since_unix_ms) {
-                    changed.push((path, false));
+        for directory in &self.0 {
+            for (name, is_seen) in &directory.entries {
+                let name = OsStr::from_bytes(name);
+                if is_seen.load(Ordering::Relaxed) {
+                    seen.push((directory, name, true));
+                } else if has_changed_since(&directory.opened, name, since_unix_ms) {
+                    changed.push((directory, name, false));
                 }
             }
         }
         let mut budget = Budget { bytes: SAVED_BYTES_MAX, items: SAVED_ITEMS_MAX };
-        let read = |(path, is_named): (PathBuf, bool)| {
-            let mut rest = budget;
-            let items = match read_items(path.parent()?, path.file_name()?.into(), &mut rest) {
+        let read = |(directory, name, is_named): (&Directory, &OsStr, bool)| {
+            let (mut rest, path) =
+                (budget, Path::new(OsStr::from_bytes(directory.prefix.needle())).join(name));
+            let items = match read_items(&directory.opened, name, &mut rest) {
                 Ok(items) if items.is_empty() => return None,
                 Ok(items) => {
                     budget = rest;
@@ -96,28 +96,47 @@ impl Candidates {
     }
 }
 
-/// Returns whether anything at or below `path` has been created or changed since that time.
-fn has_changed_since(path: &Path, since_unix_ms: u64) -> bool {
+/// Iterates over the names of this user's files in a directory. Those of other users must not use up the limit.
+fn own_names(directory: &PathFd) -> io::Result<impl Iterator<Item = OsString> + use<>> {
+    let own =
+        directory.entries()?.flatten().filter(|entry| entry.metadata().is_ok_and(|found| is_own(&found)));
+    Ok(own.take(LISTED_ENTRIES_MAX).map(|entry| entry.file_name()))
+}
+
+/// Iterates over this user's files at and below an entry, parents first, with their paths relative to `top`. Each is opened
+/// below its checked directory, so no link is followed, whatever other users rename meanwhile.
+fn walk<'a>(
+    top: &'a PathFd,
+    name: &OsStr,
+) -> impl Iterator<Item = io::Result<(PathBuf, Rc<PathFd>)>> + use<'a> {
+    let mut remaining: Vec<(Option<Rc<PathFd>>, PathBuf)> = vec![(None, name.into())];
+    std::iter::from_fn(move || {
+        let (parent, relative) = remaining.pop()?;
+        let visit = || {
+            let name = relative.file_name().unwrap_or_default();
+            let file = match parent.as_deref().unwrap_or(top).open_beneath(name.as_ref()) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                Ok(file) if !is_own(file.metadata()) => return Ok(None),
+                opened => Rc::new(opened?),
+            };
+            if file.metadata().is_dir() {
+                remaining.extend(own_names(&file)?.map(|name| (Some(Rc::clone(&file)), relative.join(name))));
+            }
+            Ok(Some((relative, file)))
+        };
+        Some(visit())
+    })
+    .filter_map(Result::transpose)
+}
+
+/// Returns whether anything at or below an entry has been created or changed since that time.
+fn has_changed_since(directory: &PathFd, name: &OsStr, since_unix_ms: u64) -> bool {
     // The kernel stamps files with a coarse clock.
     let since_s = (since_unix_ms / 1000).saturating_sub(1).cast_signed();
-    let mut remaining = vec![path.to_owned()];
-    let mut visited = std::iter::from_fn(|| {
-        let path = remaining.pop()?;
-        let metadata = fs::symlink_metadata(&path).ok().filter(is_own);
-        if metadata.as_ref().is_some_and(fs::Metadata::is_dir) {
-            remaining.extend(
-                fs::read_dir(path)
-                    .into_iter()
-                    .flatten()
-                    .flatten()
-                    .filter(|entry| entry.metadata().is_ok_and(|found| is_own(&found)))
-                    .take(LISTED_ENTRIES_MAX)
-                    .map(|entry| entry.path()),
-            );
-        }
-        Some(metadata)
-    });
-    visited.by_ref().take(LISTED_ENTRIES_MAX).flatten().any(|metadata| metadata.ctime() >= since_s)
+    walk(directory, name)
+        .take(LISTED_ENTRIES_MAX)
+        .flatten()
+        .any(|(_, file)| file.metadata().ctime() >= since_s)
 }
 
 /// The size and number of the files that may still be saved.
@@ -128,34 +147,19 @@ struct Budget {
 }
 
 /// Reads an entry and all below it, except sockets, checkpoints and the files of other users. Fails if that exceeds the budget.
-fn read_items(directory: &Path, name: PathBuf, budget: &mut Budget) -> io::Result<Vec<TemporaryItem>> {
-    let (mut items, mut remaining, mut paths_by_inode) = (Vec::new(), vec![name], HashMap::new());
-    while let Some(relative) = remaining.pop() {
-        let (path, mut content) = (directory.join(&relative), Vec::new());
-        let metadata = match fs::symlink_metadata(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            metadata => metadata?,
-        };
-        if !is_own(&metadata) {
-            continue;
-        }
+fn read_items(directory: &PathFd, name: &OsStr, budget: &mut Budget) -> io::Result<Vec<TemporaryItem>> {
+    let (mut items, mut paths_by_inode) = (Vec::new(), HashMap::new());
+    for found in walk(directory, name) {
+        let (relative, file) = found?;
+        let (metadata, mut content) = (file.metadata(), Vec::new());
+        budget.items = budget.items.checked_sub(1).ok_or(io::ErrorKind::FileTooLarge)?;
         let first_path =
             paths_by_inode.entry((metadata.dev(), metadata.ino())).or_insert_with(|| relative.clone());
         let original = (metadata.is_file() && *first_path != relative).then(|| first_path.clone().into());
         match FileType::from_raw_mode(metadata.mode()) {
             FileType::RegularFile if original.is_some() => {}
-            FileType::Directory => {
-                for entry in fs::read_dir(&path)? {
-                    let entry = entry?;
-                    if entry.metadata().ok().is_none_or(|found| is_own(&found)) {
-                        budget.items = budget.items.checked_sub(1).ok_or(io::ErrorKind::FileTooLarge)?;
-                        remaining.push(relative.join(entry.file_name()));
-                    }
-                }
-            }
             FileType::RegularFile => {
-                let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-                let opened = File::options().read(true).custom_flags(flags).open(&path)?;
+                let opened = file.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?;
                 if file::has_magic(&opened) {
                     paths_by_inode.remove(&(metadata.dev(), metadata.ino()));
                     continue;
@@ -163,15 +167,15 @@ fn read_items(directory: &Path, name: PathBuf, budget: &mut Budget) -> io::Resul
                 budget.bytes = budget.bytes.checked_sub(metadata.len()).ok_or(io::ErrorKind::FileTooLarge)?;
                 opened.take(metadata.len()).read_to_end(&mut content)?;
             }
-            FileType::Symlink => content = fs::read_link(&path)?.into_os_string().into_vec(),
-            FileType::Fifo => {}
+            FileType::Symlink => content = file.link_target()?.into_os_string().into_vec(),
+            FileType::Directory | FileType::Fifo => {}
             _ => continue,
         }
-        let modified = fingerprint::modified(&metadata);
+        let modified = fingerprint::modified(metadata);
         items.push(TemporaryItem {
             path: relative.into(),
             mode: metadata.mode(),
-            group: group_of(&path, &metadata),
+            group: group_of(&file),
             modified,
             original,
             content,
@@ -194,6 +198,8 @@ const NEIGHBOURS_MAX: usize = 16;
 
 #[cfg(test)]
 mod tests {
+    use std::fs::{self, File};
+
     use super::*;
 
     #[test]
@@ -201,12 +207,13 @@ mod tests {
         let [named, other] = [(); 2].map(|()| tempfile::tempdir_in("/tmp").unwrap());
         fs::create_dir(named.path().join("sub")).unwrap();
         fs::write(named.path().join("sub/part"), "so far").unwrap();
-        let candidates = Candidates::list(rustix::process::geteuid().as_raw());
+        let candidates = Candidates::list(&PathFd::open_trusted("/".as_ref()).unwrap());
         candidates.search(format!("sort -o {}/sub/result", named.path().display()).as_bytes());
         let [saved] = &candidates.save(u64::MAX / 2)[..] else { panic!("only {named:?} is named") };
         assert_eq!(saved.path.as_path(), named.path());
         assert_eq!(saved.items.last().unwrap().content, b"so far");
-        assert!(has_changed_since(other.path(), 0) && !has_changed_since(other.path(), u64::MAX / 2));
+        let (top, name) = (PathFd::open_trusted("/tmp".as_ref()).unwrap(), other.path().file_name().unwrap());
+        assert!(has_changed_since(&top, name, 0) && !has_changed_since(&top, name, u64::MAX / 2));
     }
 
     #[test]
@@ -217,7 +224,9 @@ mod tests {
         foreign.set_len(2 * SAVED_BYTES_MAX).unwrap();
         std::os::unix::fs::fchown(&foreign, Some(65534), None).unwrap();
         let (parent, name) = (shared.path().parent().unwrap(), shared.path().file_name().unwrap());
-        let items = read_items(parent, name.into(), &mut Budget { bytes: 0, items: 0 }).unwrap();
+        let items =
+            read_items(&PathFd::open_trusted(parent).unwrap(), name, &mut Budget { bytes: 0, items: 1 })
+                .unwrap();
         assert_eq!(items.len(), 1);
     }
 }

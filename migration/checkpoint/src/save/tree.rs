@@ -52,6 +52,9 @@ fn list(order: &Order) -> Result<Vec<Member>, SaveError> {
     {
         return Err(SaveError::Refused("it has exited".into()));
     }
+    if order.expected.is_some_and(|expected| !procfs::is_alive(order.program.get(), expected.start_ticks)) {
+        return Err(SaveError::Refused("it has exited".into()));
+    }
     let mut roots = vec![order.program];
     for child in order.job.iter().flat_map(|job| procfs::children(job.parent)) {
         if inner_id(child, "NSpid") == Some(1) && procfs::command(child).is_ok_and(|name| name == INIT_NAME) {

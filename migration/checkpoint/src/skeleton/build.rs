@@ -79,6 +79,10 @@ impl<'a> Builder<'a> {
             let args = [fd_number(namespace), libc::CLONE_NEWTIME.unsigned_abs().into()];
             batch.push_required("entering the time namespace", libc::SYS_setns, args);
         }
+        if let Some(namespace) = &self.inheritance.mount_namespace {
+            let args = [fd_number(namespace), libc::CLONE_NEWNS.unsigned_abs().into()];
+            batch.push_required("entering the mount namespace", libc::SYS_setns, args);
+        }
         if self.uid != 0 {
             batch.push_required("keeping capabilities", libc::SYS_prctl, [libc::PR_SET_KEEPCAPS as u64, 1]);
             batch.push_required("becoming the user", libc::SYS_setresuid, [self.uid.into(); 3]);

@@ -1,7 +1,8 @@
 //! Root's part of a restore: builds empty processes and threads with the old IDs, and hands them to their user.
 //!
 //! Only the first process starts as root. It becomes the user, and keeps the capability to choose IDs until all others
-//! are forked. Until then the user can neither trace them nor write their memory.
+//! are forked. Until then the user can neither trace them nor write their memory. The builder keeps its own mounts and
+//! `/proc`. The first process enters the user's, where it makes no call with a path.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -13,12 +14,14 @@ use machine::procfs;
 use machine::sys::namespaces::NamespaceError;
 use machine::sys::{Errno, confine, signal, wait};
 use machine::user_files::Credentials;
+use machine::user_process::Namespace;
 use migration::arrive::stub::BuildError;
 use migration::process::tracee::{TraceError, Waiter};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Resource, getpid, set_child_subreaper};
 use serde::{Deserialize, Serialize};
 
+use crate::caller::Mounts;
 use crate::link::Link;
 use build::Builder;
 use namespaces::PidNamespace;
@@ -68,6 +71,8 @@ struct Inheritance {
     socket: OwnedFd,
     executables: Vec<OwnedFd>,
     time_namespace: Option<OwnedFd>,
+    /// The mounts of the tree, unless they are the builder's.
+    mount_namespace: Option<OwnedFd>,
 }
 
 /// Builds the skeleton that the restorer at the other end of `link` plans, and returns the PID of its first process.
@@ -77,8 +82,8 @@ struct Inheritance {
 ///
 /// # Errors
 /// The restorer is sent the error too.
-pub fn build(link: &Link, user: &Credentials) -> Result<LocalPid, SkeletonError> {
-    let built = receive_and_build(link, user);
+pub fn build(link: &Link, user: &Credentials, mounts: &Mounts) -> Result<LocalPid, SkeletonError> {
+    let built = receive_and_build(link, user, mounts);
     link.send(&built.as_ref().map_err(|error| error_chain(error)), None)?;
     built?.pids.first().copied().map(LocalPid::new).ok_or(SkeletonError::InvalidPlan)
 }
@@ -91,7 +96,7 @@ pub fn refuse(link: &Link, error: &dyn std::error::Error) -> io::Result<()> {
     link.send(&Err::<Skeleton, _>(error_chain(error)), None)
 }
 
-fn receive_and_build(link: &Link, user: &Credentials) -> Result<Skeleton, SkeletonError> {
+fn receive_and_build(link: &Link, user: &Credentials, mounts: &Mounts) -> Result<Skeleton, SkeletonError> {
     let plan: Plan = link.receive()?;
     if !plan.is_valid() {
         return Err(SkeletonError::InvalidPlan);
@@ -100,30 +105,36 @@ fn receive_and_build(link: &Link, user: &Credentials) -> Result<Skeleton, Skelet
     let inheritable =
         |fd: OwnedFd| fcntl_setfd(fd.as_fd(), FdFlags::empty()).map(|()| fd).map_err(io::Error::from);
     let receive = || inheritable(link.receive_fd()?);
-    let inheritance = Inheritance {
+    let to_enter = |namespace: &Namespace| {
+        (!namespace.is_current()).then(|| inheritable(namespace.as_fd().try_clone_to_owned()?)).transpose()
+    };
+    let mut inheritance = Inheritance {
         socket: receive()?,
         executables: (0..plan.executable_count).map(|_| receive()).collect::<io::Result<_>>()?,
         time_namespace: namespaces::create_time_namespace(&plan)?.map(inheritable).transpose()?,
+        mount_namespace: to_enter(&mounts.namespace)?,
     };
     set_child_subreaper(Some(getpid())).map_err(Errno::from)?;
     confine::join_groups(user.gid, &user.groups)?;
     let waiter = Waiter::new()?;
-    let build = || -> Result<Vec<u32>, SkeletonError> {
-        Ok(Builder::new(&plan, &inheritance, user.uid, &waiter)
+    let build = |inheritance: &Inheritance| -> Result<Vec<u32>, SkeletonError> {
+        Ok(Builder::new(&plan, inheritance, user.uid, &waiter)
             .build()?
             .into_iter()
             .map(LocalPid::get)
             .collect())
     };
-    let taken_id = match wait_for_free_ids(&plan).map_or_else(build, |id| Err(id_in_use(id))) {
+    let taken_id = match wait_for_free_ids(&plan).map_or_else(|| build(&inheritance), |id| Err(id_in_use(id)))
+    {
         Ok(pids) => return Ok(Skeleton { pids, taken_id: None }),
         // EINVAL means that the ID exceeds this machine's `pid_max`.
         Err(SkeletonError::Create(id, Errno(libc::EEXIST | libc::EINVAL))) => id,
         Err(error) => return Err(error),
     };
     kill_descendants();
-    let namespace = PidNamespace::create(user)?;
-    let pids = build()?;
+    let namespace = PidNamespace::create(user, &mounts.namespace)?;
+    inheritance.mount_namespace = to_enter(&namespace.mounts)?;
+    let pids = build(&inheritance)?;
     namespace.start(LocalPid::new(pids[0]))?;
     Ok(Skeleton { pids, taken_id: Some(taken_id) })
 }

@@ -104,18 +104,6 @@ fn set_user_ids(real: u32, effective: u32) -> Result<(), Errno> {
     check(unsafe { libc::setresuid(real, effective, real) }).map(drop)
 }
 
-/// Runs `work` while this thread has no effective capability.
-///
-/// # Errors
-/// The errno of capset(2).
-pub fn without_capabilities<T>(work: impl FnOnce() -> T) -> Result<T, Errno> {
-    let sets = capabilities(None)?;
-    set_capabilities(None, CapabilitySets { effective: CapabilitySet::empty(), ..sets })?;
-    let result = work();
-    set_capabilities(None, sets)?;
-    Ok(result)
-}
-
 /// Returns the capability with which this process can choose PIDs and open mapped files. A container may have only the
 /// broader one.
 ///

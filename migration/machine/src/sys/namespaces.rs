@@ -1,7 +1,7 @@
 //! Wrappers for namespaces, mounts, and forking children into them.
 
 use std::ops::BitOr;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -12,7 +12,7 @@ use rustix::path::Arg;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use thiserror::Error;
 
-use super::{Errno, check};
+use super::{Errno, check, check_new_fd};
 use crate::pid::LocalPid;
 
 /// Moves the caller into new namespaces of the kinds in `flags`.
@@ -37,6 +37,15 @@ pub fn unshare(flags: Flags) -> Result<(), NamespaceError> {
 pub fn setns(fd: BorrowedFd<'_>, flags: Flags) -> Result<(), NamespaceError> {
     // SAFETY: the descriptor is open for the whole call; no pointers.
     check(unsafe { libc::setns(fd.as_raw_fd(), flags.0) }).map(drop).map_err(call_error("enter a namespace"))
+}
+
+/// Opens the user namespace that owns a namespace.
+///
+/// # Errors
+/// The errno of `NS_GET_USERNS`; EPERM if that is above the caller's.
+pub fn owner_of(namespace: BorrowedFd<'_>) -> Result<OwnedFd, Errno> {
+    // SAFETY: no memory is passed.
+    check_new_fd(unsafe { libc::ioctl(namespace.as_raw_fd(), libc::NS_GET_USERNS) })
 }
 
 /// Forks; the child runs `child` and exits with its result, without running exit handlers or destructors.
@@ -198,6 +207,8 @@ pub fn mount_over_root(root: &Path) -> Result<(), NamespaceError> {
 pub struct Flags(libc::c_int);
 
 impl Flags {
+    /// For [`setns`], the kind that the descriptor has.
+    pub const ANY: Flags = Flags(0);
     /// Network namespace: interfaces, addresses, TCP and UDP ports, abstract Unix sockets.
     pub const NET: Flags = Flags(libc::CLONE_NEWNET);
     /// Mount namespace.

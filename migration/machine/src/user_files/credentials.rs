@@ -26,9 +26,19 @@ impl Credentials {
     /// # Errors
     /// When the process is gone.
     pub fn of_process(pid: impl KernelPid) -> io::Result<Credentials> {
-        let status = procfs::read_text(format!("/proc/{pid}/status"))?;
+        Credentials::from_status(&procfs::read_text(format!("/proc/{pid}/status"))?)
+    }
+
+    /// Returns the IDs that a user has after logging in. This waits for the name service.
+    #[must_use]
+    pub fn look_up(uid: u32) -> Credentials {
+        let groups = crate::accounts::look_up_groups(uid);
+        Credentials { uid, gid: groups.first().copied().unwrap_or(NOGROUP), groups }
+    }
+
+    pub(crate) fn from_status(status: &str) -> io::Result<Credentials> {
         let ids = |key| -> Option<Vec<u32>> {
-            procfs::parse_status(&status, key)?.split_whitespace().map(|id| id.parse().ok()).collect()
+            procfs::parse_status(status, key)?.split_whitespace().map(|id| id.parse().ok()).collect()
         };
         // The file system ID follows the real, effective and saved ones.
         let fs_id = |key| ids(key)?.get(3).copied();
@@ -83,3 +93,5 @@ impl Drop for RestoreIdsGuard {
         let _ = confine::set_not_dumpable();
     }
 }
+
+const NOGROUP: u32 = 65534;

@@ -3,10 +3,11 @@
 use std::process::Stdio;
 
 use checkpoint::PROCESSES_MAX;
-use checkpoint::caller::HELPER_SUBCOMMAND;
+use checkpoint::caller::{HELPER_SUBCOMMAND, check_isolation};
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
 use machine::units::format_mib;
+use machine::user_process::PinnedProcess;
 use protocol::api::{MoveRequest, Response, Target};
 use protocol::control::Sharing;
 use tokio::process::Command;
@@ -38,10 +39,15 @@ impl Agent {
         command.args([token, pid.into(), caller.uid.into()].map(|number| number.to_string()));
         command.env_clear().current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         reply_later(reply, async move {
-            let spawned =
-                tokio::task::spawn_blocking(move || command.spawn()).await.map_err(std::io::Error::other);
+            let failed = move |error| Failure::new(ExitCode::Failed, what, error);
+            let start = move || {
+                // The helper checks this again, but could not send its refusal to such a command.
+                check_isolation(&PinnedProcess::open(pid).map_err(failed)?)
+                    .map_err(|error| Failure::from_error(ExitCode::Refused, what, &error))?;
+                command.spawn().map_err(failed)
+            };
             let mut helper =
-                spawned.flatten().map_err(|error| Failure::new(ExitCode::Failed, what, error))?;
+                tokio::task::spawn_blocking(start).await.map_err(std::io::Error::other).map_err(failed)??;
             tokio::spawn(async move { drop((helper.wait().await, claim)) });
             Ok(Response::Ack)
         })

@@ -97,10 +97,11 @@ impl Agent {
                 return self.start_checkpoint_helper(caller, token, restores, reply);
             }
             Request::HoldAtHome { pids } => return self.hold_at_home(caller, &pids, reply),
-            Request::RegisterRestored { pids, stderr } => {
+            Request::Restores => Response::Restores(self.programs.restores.visible_to(caller.uid)),
+            Request::RegisterRestored { pids, stderr, origin } => {
                 let on_loss = LossPolicy { fails_fast: self.programs.supervisor.runs_fail_fast, stderr };
                 self.balancer.expect_new_workers(self.started_at.elapsed());
-                self.programs.register_restored(caller, &pids, on_loss, &self.peers)?
+                self.programs.register_restored(caller, &pids, origin, on_loss, &self.peers)?
             }
             Request::UsableCores => Response::UsableCores(
                 self.with_balancer(|balancer, context| balancer.usable_cores(context, caller)),

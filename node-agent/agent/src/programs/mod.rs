@@ -29,6 +29,7 @@ use families::{Families, Family};
 use holds::Holds;
 use inspection::ProcessInspector;
 use managed::ManagedProcesses;
+use restores::Restores;
 use runs::Runs;
 
 mod activity;
@@ -47,6 +48,7 @@ pub(super) mod managed;
 pub(super) mod memory_credit;
 mod pins;
 mod requests;
+mod restores;
 pub(super) mod runs;
 mod splitting;
 pub(super) mod warden_events;
@@ -59,6 +61,7 @@ pub(super) struct ProcessRegistry {
     pub(super) holds: Holds,
     /// Counts the helpers of checkpoints and restored programs.
     pub(super) checkpoint_helpers: Quotas,
+    pub(super) restores: Restores,
     pub(super) observed_runs: ObservedRuns,
     pub(super) proc_scanner: ProcScanner,
     pub(super) inspector: ProcessInspector,
@@ -84,6 +87,7 @@ impl ProcessRegistry {
             runs: Runs::load(run_dir.join(RUNS_DIR_NAME))?,
             holds: Holds::default(),
             checkpoint_helpers: Quotas::new(CHECKPOINT_HELPERS_MAX, CHECKPOINT_HELPERS_PER_USER_MAX),
+            restores: Restores::load(run_dir.join("restores.json"))?,
             observed_runs: ObservedRuns::default(),
             proc_scanner: ProcScanner::default(),
             inspector: ProcessInspector::default(),

@@ -8,6 +8,7 @@ use machine::procfs::{self, Process};
 use machine::runs::LossPolicy;
 use migration::arrive::cgroups;
 use migration::cpu::{CpuFeatures, feature_bits};
+use protocol::api::runs::{ProgramOrigin, Restore};
 use protocol::api::{RefusalReason, Response};
 use protocol::control::Offer;
 use protocol::peer::{BodySample, NodeAbilities};
@@ -48,6 +49,7 @@ impl ProcessRegistry {
         &mut self,
         caller: Caller,
         pids: &[u32],
+        origin: Option<ProgramOrigin>,
         on_loss: LossPolicy,
         peers: &Peers,
     ) -> Result<Response, Failure> {
@@ -55,7 +57,9 @@ impl ProcessRegistry {
             |why: String| Failure::new(ExitCode::NotStarted, "cannot register the restored program", why);
         // Being the start of a run lets a process migrate. The caller can do anything with one that it traces anyway.
         let find = |pid: &u32| {
-            self.find_process(*pid, caller, peers).ok().filter(|one| Some(one.tracer) == caller.pid)
+            self.find_process(*pid, caller, peers)
+                .ok()
+                .filter(|one| Some(one.tracer) == caller.pid && one.belongs_to(caller.uid))
         };
         let processes: Vec<Process> = pids.iter().take(checkpoint::PROCESSES_MAX).filter_map(find).collect();
         let Some((program, others)) = processes.split_first().filter(|(first, _)| first.pid == pids[0])
@@ -64,6 +68,10 @@ impl ProcessRegistry {
         };
         let (mark, limit) =
             self.start_run(program, false, on_loss).map_err(|error| failed(error.to_string()))?;
+        if let Ok(command_ticks) = procfs::start_ticks(program.tracer) {
+            let (command, program) = ((program.tracer, command_ticks), (program.pid, program.start_ticks));
+            self.restores.insert(Restore { uid: caller.uid, command, program, origin });
+        }
         for process in others.iter().filter(|_| limit.is_none()) {
             self.manage_descendant(process, mark);
         }

@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::AsFd;
 
-use checkpoint::caller::Caller;
+use checkpoint::caller::{Caller, Mounts};
 use checkpoint::link::Link;
 use checkpoint::save::helper::{self, Whereabouts};
 use checkpoint::{keeper, skeleton};
@@ -27,19 +27,26 @@ fn carry_out(common: &CommonArgs, task: HelperTask) -> io::Result<()> {
         HelperTask::Save(command) => {
             let caller = connect(command)?;
             match caller.join() {
-                Ok(()) => helper::serve(&caller.link, &caller.user, false, &mut bring_home),
+                Ok(mounts) => helper::serve(&caller.link, &caller.user, &mounts, false, &mut bring_home),
                 Err(error) => helper::refuse(&caller.link, &error),
             }
         }
         HelperTask::Restore(command) => {
             let caller = connect(command)?;
-            caller
-                .join()
-                .map_or_else(|error| skeleton::refuse(&caller.link, &error), |()| keeper::keep(&caller))
+            caller.join().map_or_else(
+                |error| skeleton::refuse(&caller.link, &error),
+                |mounts| keeper::keep(&caller, &mounts),
+            )
         }
         HelperTask::Suspend { uid, gid, groups } => {
             let link = Link::from(io::stdin().as_fd().try_clone_to_owned()?);
-            helper::serve(&link, &Credentials { uid, gid, groups }, true, &mut bring_home)
+            helper::serve(
+                &link,
+                &Credentials { uid, gid, groups },
+                &Mounts::current()?,
+                true,
+                &mut bring_home,
+            )
         }
     }
 }

@@ -1,18 +1,16 @@
 //! `homing checkpoint` and `homing restore`. A helper that the agent starts does what needs privileges.
 
-use std::path::Path;
-
 use checkpoint::caller::Rendezvous;
-use checkpoint::file::{CheckpointFile, FormatError};
 use checkpoint::link::Link;
-use machine::exit::{Failure, OrFail};
-use protocol::api::Request;
+use machine::exit::{ExitCode, Failure, OrFail};
+use protocol::api::client::unexpected_reply;
+use protocol::api::runs::Restore;
+use protocol::api::{Request, Response};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use crate::args::{CheckpointArgs, CommonArgs};
-use crate::new_file::open_regular;
 use crate::progress::Progress;
-use crate::{request_ack, run_verb};
+use crate::{request_ack, request_agent, run_verb};
 
 pub(super) mod helper;
 pub(super) mod restore;
@@ -37,8 +35,15 @@ fn start_helper(common: &CommonArgs, restores: bool) -> Result<Link, Failure> {
     rendezvous.accept().or_fail(what)
 }
 
-fn open_checkpoint(path: &Path) -> Result<CheckpointFile, FormatError> {
-    CheckpointFile::open(open_regular(path)?)
+/// Returns the `homing restore` commands of this user, or for root those of all users.
+fn running_restores(common: &CommonArgs) -> Result<Vec<Restore>, Failure> {
+    match run_verb(common, request_agent(common, &Request::Restores)) {
+        Ok(Response::Restores(restores)) => Ok(restores),
+        Ok(other) => Err(unexpected_reply(&other)),
+        // An agent of release 0.3.0 records none.
+        Err(failure) if failure.code == ExitCode::Version => Ok(Vec::new()),
+        Err(failure) => Err(failure),
+    }
 }
 
 fn labelled(label: &str, progress: checkpoint::Progress) -> Progress {

@@ -7,8 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-use checkpoint::description::Description;
-use checkpoint::file::{CheckpointFile, FormatError};
+use checkpoint::file::{CheckpointFile, FormatError, has_magic};
 use checkpoint::keeper;
 use checkpoint::link::Link;
 use checkpoint::restore::{DeletedFiles, GrownOutput, RestoreError, Restorer};
@@ -16,18 +15,19 @@ use jobs::start::end_like;
 use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
 use machine::pid::LocalPid;
-use machine::procfs::{self, FdInfo};
 use machine::runs::FileId;
 use machine::sys::{pidfd, signal};
 use nix::sys::signal::SigSet;
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use protocol::api::client::unexpected_reply;
+use protocol::api::runs::ProgramOrigin;
 use protocol::api::{Request, Response};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, Signal, getpgid, kill_process_group};
 
-use super::{labelled, open_checkpoint, open_regular, start_helper};
+use super::{labelled, running_restores, start_helper};
 use crate::args::{CommonArgs, RestoreArgs};
+use crate::new_file::open_regular;
 use crate::output::warn;
 use crate::progress::ProgressBar;
 use crate::{request_agent, run_verb};
@@ -41,18 +41,24 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
     claim(&file).map_err(|why| Failure::new(ExitCode::NotStarted, &what, why))?;
     let checkpoint =
         CheckpointFile::open(file).map_err(|error| RestoreError::from(error).to_failure(&what))?;
-    if let Some((command, _)) =
-        running_restores(|_| true).find(|(_, other)| other.is_same_program(&checkpoint.description))
-    {
+    let tree = &checkpoint.description;
+    let origin = ProgramOrigin { pid: tree.processes[0].pid(), started_unix_ms: tree.origin.started_unix_ms };
+    let mut others = running_restores(common).map_err(not_started)?.into_iter();
+    if let Some(other) = others.find(|other| {
+        other.uid == tree.origin.uid && other.origin.is_some_and(|its| its.is_same_program(origin))
+    }) {
+        let (command, _) = other.command;
         let why = format!("the same program runs from another checkpoint, under process {command}");
         return Err(Failure::new(ExitCode::NotStarted, what, why).with_advice("end that process first"));
     }
+    // This comes first, because a command in a user namespace would find that all files have other owners.
+    let link = start_helper(common, true).map_err(not_started)?;
     let grown = if args.truncate { GrownOutput::Truncate } else { GrownOutput::Refuse };
     let restorer =
         Restorer::new(&checkpoint, grown, DeletedFiles::Named).map_err(|error| error.to_failure(&what))?;
-    let link = start_helper(common, true).map_err(not_started)?;
-    let program =
-        start(common, restorer, &link, &what).inspect_err(|_| keeper::abandon(&link)).map_err(not_started)?;
+    let program = start(common, restorer, origin, &link, &what)
+        .inspect_err(|_| keeper::abandon(&link))
+        .map_err(not_started)?;
     let lost = |error| Failure::new(ExitCode::Failed, "cannot wait for the restored program", error);
     program.wait(&link).map(end_like).map_err(lost)
 }
@@ -66,6 +72,11 @@ fn claim(file: &File) -> Result<(), String> {
             user_name(metadata.uid())
         ));
     }
+    let is_group_foreign = metadata.uid() == 0 && metadata.gid() != 0;
+    let foreign_bits = libc::S_IWOTH | if is_group_foreign { libc::S_IWGRP } else { 0 };
+    if metadata.mode() & foreign_bits != 0 && has_magic(file) {
+        return Err("other users can change it, and it would run with your permissions; see chmod(1)".into());
+    }
     match file.try_lock() {
         Err(TryLockError::WouldBlock) => Err("another `homing restore` is running its program".into()),
         // NFS has no exclusive lock for a reader.
@@ -73,7 +84,13 @@ fn claim(file: &File) -> Result<(), String> {
     }
 }
 
-fn start(common: &CommonArgs, restorer: Restorer<'_>, link: &Link, what: &str) -> Result<Program, Failure> {
+fn start(
+    common: &CommonArgs,
+    restorer: Restorer<'_>,
+    origin: ProgramOrigin,
+    link: &Link,
+    what: &str,
+) -> Result<Program, Failure> {
     let (stdin, stdout, stderr, mut bar) =
         (io::stdin(), io::stdout(), io::stderr(), ProgressBar::new(common));
     let streams = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
@@ -81,8 +98,11 @@ fn start(common: &CommonArgs, restorer: Restorer<'_>, link: &Link, what: &str) -
         restorer.restore(link, streams, |progress| bar.show(Some(&labelled("restoring", progress))));
     drop(bar);
     let restored = restored.map_err(|error| error.to_failure(what))?;
-    let request =
-        Request::RegisterRestored { pids: restored.pids.clone(), stderr: FileId::of_link("/proc/self/fd/2") };
+    let request = Request::RegisterRestored {
+        pids: restored.pids.clone(),
+        stderr: FileId::of_link("/proc/self/fd/2"),
+        origin: Some(origin),
+    };
     let response = run_verb(common, request_agent(common, &request))?;
     let Response::Registered { mark, unmanaged, .. } = response else {
         return Err(unexpected_reply(&response));
@@ -161,26 +181,6 @@ impl Program {
         // The group may be empty by now.
         let _ = kill_process_group(self.group, signal);
     }
-}
-
-/// Returns the program that a process stands in for, if it is a `homing restore`.
-pub(super) fn restored_by(pid: u32) -> Option<u32> {
-    procfs::command(pid).ok().filter(|name| name.as_bytes() == COMMAND_NAME.to_bytes())?;
-    procfs::descriptors(pid).find_map(|(fd, _)| FdInfo::read(pid, fd).ok()?.value("Pid")?.parse().ok())
-}
-
-/// Iterates over the `homing restore` commands that this user can inspect and whose program `is_wanted`, each with its
-/// checkpoint.
-pub(super) fn running_restores(is_wanted: impl Fn(u32) -> bool) -> impl Iterator<Item = (u32, Description)> {
-    let commands =
-        procfs::pids().into_iter().flatten().filter(move |pid| restored_by(*pid).is_some_and(&is_wanted));
-    // Root must not read the checkpoint of another user.
-    let own = commands
-        .filter(|pid| procfs::real_uid(*pid).is_ok_and(|uid| uid == rustix::process::geteuid().as_raw()));
-    own.filter_map(|pid| {
-        let mut files = procfs::descriptors(pid).filter(|(fd, link)| *fd > 2 && link.is_file());
-        Some((pid, files.find_map(|(_, link)| open_checkpoint(&link).ok())?.description))
-    })
 }
 
 const COMMAND_NAME: &std::ffi::CStr = c"homing-restore";

@@ -6,16 +6,17 @@ use std::os::unix::fs::{FileTypeExt, fchown};
 use std::path::Path;
 use std::time::Instant;
 
-use checkpoint::save::{Destination, Order, Summary, save};
+use checkpoint::save::{Destination, ExpectedProcess, Order, Summary, save};
 use itertools::Itertools;
 use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
+use machine::user_process::PinnedProcess;
 use nix::sys::signal::{SigSet, Signal};
+use protocol::api::runs::Restore;
 
-use super::restore::{restored_by, running_restores};
-use super::{labelled, show, start_helper};
+use super::{labelled, running_restores, show, start_helper};
 use crate::args::{CheckpointArgs, CommonArgs};
 use crate::new_file::{FileKind, NewFile};
 use crate::output::{print_status, warn};
@@ -28,20 +29,29 @@ pub(super) fn save_program(
     path: &Path,
     args: &CheckpointArgs,
 ) -> Result<(), Failure> {
-    let program = find_program(pid)?;
+    // Without an agent, a wrong PID is still the first error.
+    let restores = running_restores(common);
+    let program = find_program(pid, restores.as_deref().unwrap_or_default())?;
+    let restored =
+        restores?.into_iter().find(|restore| restore.program == (program.pid, program.start_ticks));
     let what = format!("cannot save {pid} ({}) to {}", program.comm, path.display());
     let failed = |error| Failure::new(ExitCode::Failed, &what, error);
     SigSet::from(Signal::SIGXFSZ).thread_block().map_err(|errno| failed(errno.into()))?;
     // An interrupted command first removes its temporary file.
     let signals = DeferredSignals::block([Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM]);
     let file = NewFile::create(path, CHECKPOINT).map_err(failed)?;
+    let link = start_helper(common, false)?;
     if rustix::process::geteuid().is_root() {
         fchown(&file.file, Some(program.uids[0]), Some(program.gids[0])).map_err(failed)?;
     }
-    let link = start_helper(common, false)?;
-    let restored = running_restores(|pid| pid == program.pid).next();
-    let started_unix_ms = restored.map(|(_, earlier)| earlier.origin.started_unix_ms);
-    let order = Order { program: LocalPid::new(program.pid), stops: args.stop, started_unix_ms, job: None };
+    let order = Order {
+        program: LocalPid::new(program.pid),
+        expected: Some(ExpectedProcess { start_ticks: program.start_ticks, uid: program.uids[0] }),
+        stops: args.stop,
+        started_unix_ms: restored.and_then(|restore| restore.origin).map(|origin| origin.started_unix_ms),
+        job: None,
+    };
+    let written = file.file.try_clone().map_err(failed)?;
     let is_pipe = |fd| {
         std::fs::metadata(format!("/proc/{}/fd/{fd}", program.pid))
             .is_ok_and(|file| file.file_type().is_fifo())
@@ -74,7 +84,7 @@ pub(super) fn save_program(
         );
     }
     if args.json {
-        return show::print_saved(path);
+        return show::print_saved(path, written);
     }
     let done = if args.stop { "saved and stopped" } else { "saved" };
     let processes = format_count(processes as u64, "process", "es");
@@ -83,10 +93,16 @@ pub(super) fn save_program(
 }
 
 /// Checks what needs no helper, so that each of these errors has its own exit code.
-fn find_program(pid: u32) -> Result<Process, Failure> {
+fn find_program(pid: u32, restores: &[Restore]) -> Result<Process, Failure> {
     let failure = |code, why: &str| Failure::new(code, format!("cannot save process {pid}"), why);
-    let Some(program) = procfs::process(restored_by(pid).unwrap_or(pid)).filter(Process::has_live_thread)
-    else {
+    let named = PinnedProcess::open(pid).and_then(|named| named.snapshot()).ok();
+    let restore =
+        named.as_ref().and_then(|named| restores.iter().find(|it| it.command == (pid, named.start_ticks)));
+    let program = restore.map_or(named, |&Restore { uid, program: (pid, start_ticks), .. }| {
+        let program = PinnedProcess::open_recorded(pid, start_ticks).and_then(|program| program.snapshot());
+        program.ok().filter(|program| program.uids[0] == uid)
+    });
+    let Some(program) = program.filter(Process::has_live_thread) else {
         let failure = failure(ExitCode::NotFound, "this node has no such process");
         return Err(failure.with_advice("run this command at the program's home; see homing ps"));
     };

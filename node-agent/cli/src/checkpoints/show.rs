@@ -1,5 +1,8 @@
 //! `homing checkpoint --show FILE`.
 
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use checkpoint::description::{Description, Process, SavedFile};
@@ -8,12 +11,16 @@ use checkpoint::restore::FileState;
 use itertools::Itertools;
 use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
+use machine::sys::confine;
+use machine::user_files::Credentials;
+use rustix::thread::CapabilitySet;
 use serde::Serialize;
 use time::UtcOffset;
 use transport::escape;
 
-use super::{labelled, open_checkpoint};
+use super::labelled;
 use crate::args::CommonArgs;
+use crate::new_file::open_regular;
 use crate::output::{print, print_versioned, use_colour};
 use crate::progress::ProgressBar;
 use crate::table::{self, Align, Column, cell, format_bytes, format_date_and_time};
@@ -73,7 +80,10 @@ struct NeededFileJson {
 
 pub(super) fn show_checkpoint(common: &CommonArgs, path: &Path, is_json: bool) -> Result<(), Failure> {
     let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
-    let checkpoint = open_checkpoint(path).map_err(|error| unusable(path, &error))?;
+    let checkpoint = open_regular(path)
+        .map_err(FormatError::Read)
+        .and_then(open_as_its_user)
+        .map_err(|error| unusable(path, &error))?;
     let mut bar = ProgressBar::new(common);
     let verified = checkpoint.verify(|progress| bar.show(Some(&labelled("verifying", progress))));
     drop(bar);
@@ -105,13 +115,27 @@ pub(super) fn show_checkpoint(common: &CommonArgs, path: &Path, is_json: bool) -
 }
 
 /// Prints the JSON of a checkpoint that has just been written.
-pub(super) fn print_saved(path: &Path) -> Result<(), Failure> {
-    print_versioned(&describe(&open_checkpoint(path).map_err(|error| unusable(path, &error))?))
+pub(super) fn print_saved(path: &Path, file: File) -> Result<(), Failure> {
+    print_versioned(&describe(&open_as_its_user(file).map_err(|error| unusable(path, &error))?))
+}
+
+/// Opens a checkpoint. Root gives up its privileges for good if the file, or the paths in it, are another user's choice.
+fn open_as_its_user(file: File) -> Result<CheckpointFile, FormatError> {
+    let act_as = |uid| -> io::Result<()> {
+        if uid != 0 && rustix::process::geteuid().is_root() {
+            let Credentials { uid, gid, groups } = Credentials::look_up(uid);
+            confine::act_as_user(uid, gid, &groups, CapabilitySet::empty())?;
+        }
+        Ok(())
+    };
+    act_as(file.metadata()?.uid())?;
+    let checkpoint = CheckpointFile::open(file)?;
+    act_as(checkpoint.description.origin.uid)?;
+    Ok(checkpoint)
 }
 
 fn unusable(path: &Path, error: &FormatError) -> Failure {
-    let is_missing =
-        matches!(error, FormatError::Read(error) if error.kind() == std::io::ErrorKind::NotFound);
+    let is_missing = matches!(error, FormatError::Read(error) if error.kind() == io::ErrorKind::NotFound);
     let code = if is_missing { ExitCode::NotFound } else { ExitCode::Failed };
     Failure::from_error(code, format!("cannot use {}", path.display()), error)
 }
@@ -134,7 +158,12 @@ fn describe(checkpoint: &CheckpointFile) -> CheckpointJson<'_> {
             .enumerate()
             .map(|(index, one)| describe_process(tree, index, one))
             .collect(),
-        files: tree.files.iter().filter(|file| file.is_needed()).map(describe_file).collect(),
+        files: tree
+            .files
+            .iter()
+            .filter(|file| file.is_needed())
+            .map(|file| describe_file(tree, file))
+            .collect(),
     }
 }
 
@@ -148,12 +177,12 @@ fn describe_process<'a>(tree: &Description, index: usize, process: &'a Process) 
     }
 }
 
-fn describe_file(file: &SavedFile) -> NeededFileJson {
-    let state = match file.state() {
+fn describe_file(tree: &Description, file: &SavedFile) -> NeededFileJson {
+    let state = match tree.state_of(file) {
         FileState::Unchanged => "unchanged",
         FileState::Grown(_) => "grown",
-        FileState::Changed => "changed",
-        FileState::Unreadable(error) if error.kind() == std::io::ErrorKind::NotFound => "missing",
+        FileState::Changed | FileState::Replaced(_) => "changed",
+        FileState::Unreadable(error) if error.kind() == io::ErrorKind::NotFound => "missing",
         FileState::Unreadable(_) => "unreadable",
     };
     NeededFileJson { path: file.path.to_string(), is_output: file.is_output(), state }

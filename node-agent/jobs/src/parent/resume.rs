@@ -8,6 +8,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
+use checkpoint::caller::Mounts;
 use checkpoint::file::CheckpointFile;
 use checkpoint::restore::{DeletedFiles, GrownOutput, RestoreError, Restorer};
 use checkpoint::{link, skeleton};
@@ -111,7 +112,8 @@ impl Resumption<'_> {
         let (to_builder, to_restorer) = link::Link::pair()?;
         let (builder, builder_pid) = self.fork(vec![to_restorer.as_fd().as_raw_fd()], |parent| {
             let JobOwner { uid, gid, groups, .. } = owner.clone();
-            let program = skeleton::build(&to_restorer, &Credentials { uid, gid, groups });
+            let program =
+                skeleton::build(&to_restorer, &Credentials { uid, gid, groups }, &Mounts::current()?);
             Ok(fds::send(parent.as_fd(), &program.map_or(0, |pid| pid.get()).to_ne_bytes(), None)?)
         })?;
         let kept = vec![

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use checkpoint::Progress;
 use checkpoint::caller::HELPER_SUBCOMMAND;
 use checkpoint::link::Link;
-use checkpoint::save::{self, Destination, JobScope, Order};
+use checkpoint::save::{self, Destination, ExpectedProcess, JobScope, Order};
 use cluster::queue::SuspendCause;
 use machine::pid::LocalPid;
 use machine::runs::FileId;
@@ -47,14 +47,14 @@ impl Suspender {
         program: &StartedProcess,
         cause: SuspendCause,
     ) -> Result<(), SuspendError> {
-        let (suspender, program) = (self.clone(), LocalPid::new(program.pid));
-        let saved = spawn_blocking(move || suspender.save(program, cause))
+        let (suspender, program) = (self.clone(), program.clone());
+        let saved = spawn_blocking(move || suspender.save(&program, cause))
             .await
             .unwrap_or(Err(SuspendError::Interrupted));
         saved.inspect_err(|_| self.record.remove_checkpoint())
     }
 
-    fn save(&self, program: LocalPid, cause: SuspendCause) -> Result<(), SuspendError> {
+    fn save(&self, program: &StartedProcess, cause: SuspendCause) -> Result<(), SuspendError> {
         let refused = |error: io::Error| SuspendError::Refused(format!("its home cannot save it: {error}"));
         let file = self.record.create_checkpoint(self.launch.owner.uid).map_err(refused)?;
         // A signal that arrives during the commit is lost, so nothing slow is left for it.
@@ -66,8 +66,13 @@ impl Suspender {
             memory_limit_bytes: self.launch.setting.memory_limit_bytes(),
             precedes_reboot: cause == SuspendCause::Drain,
         };
-        let order =
-            Order { program, stops: true, started_unix_ms: Some(self.started_unix_ms), job: Some(job) };
+        let order = Order {
+            program: LocalPid::new(program.pid),
+            expected: Some(ExpectedProcess { start_ticks: program.start_ticks, uid: self.launch.owner.uid }),
+            stops: true,
+            started_unix_ms: Some(self.started_unix_ms),
+            job: Some(job),
+        };
         let mut destination =
             RecordFile { suspender: self, file, helper, began: Instant::now(), is_committed: false };
         match save::save(&link, &order, &mut destination, "") {

@@ -14,6 +14,37 @@ pub struct UsableCores {
     pub nodes: BTreeMap<String, u32>,
 }
 
+/// A running `homing restore`, as the agent has recorded it. Each process has its PID and its start time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restore {
+    /// The user of both processes.
+    pub uid: u32,
+    /// The command.
+    pub command: (u32, u64),
+    /// The program for which the command stands.
+    pub program: (u32, u64),
+    /// What the user's checkpoint says about the program.
+    pub origin: Option<ProgramOrigin>,
+}
+
+/// Identifies a program across all its checkpoints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProgramOrigin {
+    /// The PID by which its first process knows itself.
+    pub pid: u32,
+    /// When it was first started.
+    pub started_unix_ms: u64,
+}
+
+impl ProgramOrigin {
+    /// Returns whether both are the same program, at any points of its life.
+    #[must_use]
+    pub fn is_same_program(self, other: ProgramOrigin) -> bool {
+        // The start is computed from two clocks, which are not read at the same instant.
+        self.pid == other.pid && self.started_unix_ms.abs_diff(other.started_unix_ms) < 1000
+    }
+}
+
 /// How well a run or a job has used the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunReport {

@@ -1,16 +1,36 @@
-//! Creates one saved file, directory, link or FIFO.
+//! Creates or removes one saved file, directory, link or FIFO, in a directory that is checked and held open.
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::Path;
 
+use machine::user_files::{Entry, PathFd};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, mknodat, utimensat};
 
 use crate::description::{TemporaryEntry, TemporaryItem};
-use crate::ownership;
+use crate::ownership::{self, is_own};
 use crate::restore::journal_file::JOURNAL_PREFIX;
+
+/// Looks up a temporary file. Fails if it or its directory is another user's.
+pub(super) fn find(path: &Path) -> io::Result<Entry> {
+    let (parent, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidData)?;
+    let place = Entry::in_directory(PathFd::locate(parent)?, name)?;
+    let directory = place.directory().metadata();
+    let is_trusted = (is_own(directory) || directory.uid() == 0)
+        && place.file().is_none_or(|file| is_own(file.metadata()));
+    if is_trusted { Ok(place) } else { Err(foreign_error()) }
+}
+
+pub(super) fn remove(place: &Entry) -> io::Result<()> {
+    let is_directory = place.file().is_some_and(|file| file.metadata().is_dir());
+    if is_directory { fs::remove_dir(place.proc_fd_path()) } else { fs::remove_file(place.proc_fd_path()) }
+}
+
+pub(super) fn foreign_error() -> io::Error {
+    io::Error::other("it now belongs to another user")
+}
 
 impl TemporaryItem {
     pub(super) fn has_size(&self, bytes: u64) -> bool {
@@ -19,16 +39,19 @@ impl TemporaryItem {
 
     /// Creates the item atomically.
     pub(super) fn create(&self, path: &Path, entry: &TemporaryEntry) -> io::Result<()> {
+        let place = find(path)?;
+        let path = place.proc_fd_path();
         match FileType::from_raw_mode(self.mode) {
+            _ if place.file().is_some() => Err(io::ErrorKind::AlreadyExists.into()),
             FileType::Directory => DirBuilder::new().mode(0o700).create(path),
             FileType::Symlink => symlink(std::ffi::OsStr::from_bytes(&self.content), path),
             FileType::Fifo => Ok(mknodat(CWD, path, FileType::Fifo, Mode::RUSR, 0)?),
             _ if let Some(original) = &self.original => {
-                fs::hard_link(entry.path_of(original).as_path(), path)
+                let original = find(entry.path_of(original).as_path())?.into_file()?;
+                Ok(rustix::fs::linkat(CWD, original.proc_fd_path(), CWD, path, AtFlags::SYMLINK_FOLLOW)?)
             }
-            _ if path.try_exists()? => Err(io::ErrorKind::AlreadyExists.into()),
             _ => {
-                let directory = path.parent().ok_or(io::ErrorKind::InvalidData)?;
+                let directory = place.directory().proc_fd_path();
                 let mut file = tempfile::Builder::new().prefix(JOURNAL_PREFIX).tempfile_in(directory)?;
                 file.write_all(&self.content)?;
                 Ok(file.persist_noclobber(path).map(drop)?)
@@ -37,15 +60,12 @@ impl TemporaryItem {
     }
 
     pub(super) fn restore_attributes(&self, path: &Path) -> io::Result<()> {
-        if FileType::from_raw_mode(self.mode) != FileType::Symlink {
-            ownership::set_group_and_mode(path, self.group, self.mode & 0o1777)?;
+        let file = find(path)?.into_file()?;
+        if !file.metadata().is_symlink() {
+            ownership::set_group_and_mode(&file, self.group, self.mode & 0o1777)?;
         }
         let time = Timespec { tv_sec: self.modified.0, tv_nsec: self.modified.1 };
-        Ok(utimensat(
-            CWD,
-            path,
-            &Timestamps { last_access: time, last_modification: time },
-            AtFlags::SYMLINK_NOFOLLOW,
-        )?)
+        let times = Timestamps { last_access: time, last_modification: time };
+        Ok(utimensat(CWD, file.proc_fd_path(), &times, AtFlags::empty())?)
     }
 }

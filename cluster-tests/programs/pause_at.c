@@ -1,0 +1,96 @@
+// pause_at FLAG CALL TEXT (-p PID | -- COMMAND...)
+//
+// Traces a process and its new descendants until one of their threads is about to make system call number CALL (or any
+// call, for -1) with a string that ends with TEXT among its first four arguments (or with any arguments, for ""). Holds
+// that thread, creates the file FLAG, and lets all continue untraced once the file is gone. A test can thus change a path,
+// a namespace or a process between a check and a use. With -p it prints "attached" when it is ready. COMMAND keeps the PID.
+#define _GNU_SOURCE
+#include <dirent.h>
+#include <err.h>
+#include <fcntl.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/prctl.h>
+#include <sys/ptrace.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+static const long OPTIONS = PTRACE_O_TRACESYSGOOD | PTRACE_O_TRACECLONE | PTRACE_O_TRACEFORK | PTRACE_O_TRACEVFORK;
+
+static void attach(pid_t pid) {
+    char path[64];
+    snprintf(path, sizeof path, "/proc/%d/task", pid);
+    DIR *tasks = opendir(path);
+    if (!tasks) err(1, "%s", path);
+    for (struct dirent *task; (task = readdir(tasks));) {
+        pid_t tid = atoi(task->d_name);
+        if (tid && ptrace(PTRACE_SEIZE, tid, 0, OPTIONS) == 0) ptrace(PTRACE_INTERRUPT, tid, 0, 0);
+        else if (tid == pid) err(1, "cannot trace %d", pid);
+    }
+    closedir(tasks);
+}
+
+static int ends_with(pid_t tid, unsigned long address, const char *text) {
+    char path[64], found[4096] = "";
+    snprintf(path, sizeof path, "/proc/%d/mem", tid);
+    int memory = open(path, O_RDONLY);
+    ssize_t count = pread(memory, found, sizeof found - 1, address);
+    close(memory);
+    size_t length = strlen(found);
+    return count > 0 && length >= strlen(text) && !strcmp(found + length - strlen(text), text);
+}
+
+static int is_wanted(pid_t tid, long call, const char *text) {
+    struct __ptrace_syscall_info info;
+    if (ptrace(PTRACE_GET_SYSCALL_INFO, tid, sizeof info, &info) < 0 || info.op != PTRACE_SYSCALL_INFO_ENTRY) return 0;
+    if (call >= 0 && info.entry.nr != (unsigned long)call) return 0;
+    for (int index = 0; index < 4; index++)
+        if (!*text || ends_with(tid, info.entry.args[index], text)) return 1;
+    return 0;
+}
+
+static void trace(const char *flag, long call, const char *text) {
+    for (int is_held = 0, status; !is_held || access(flag, F_OK) == 0;) {
+        pid_t tid = waitpid(-1, &status, __WALL | (is_held ? WNOHANG : 0));
+        if (tid < 0) errx(1, "no process has made the call");
+        if (tid == 0) usleep(1000);
+        if (tid == 0 || !WIFSTOPPED(status)) continue;
+        int is_call = WSTOPSIG(status) == (SIGTRAP | 0x80);
+        if (is_call && !is_held && is_wanted(tid, call, text)) {
+            if (close(open(flag, O_WRONLY | O_CREAT, 0666))) err(1, "%s", flag);
+            is_held = 1;
+        } else {
+            ptrace(is_held ? PTRACE_DETACH : PTRACE_SYSCALL, tid, 0, is_call || status >> 16 ? 0 : WSTOPSIG(status));
+        }
+    }
+}
+
+int main(int argc, char **argv) {
+    if (argc < 6) errx(2, "usage: pause_at FLAG CALL TEXT (-p PID | -- COMMAND...)");
+    pid_t command = getpid();
+    int ready[2];
+    if (!strcmp(argv[4], "-p")) {
+        attach(atoi(argv[5]));
+        dprintf(1, "attached\n");
+    } else {
+        // Without Yama this fails, and is not needed.
+        prctl(PR_SET_PTRACER, PR_SET_PTRACER_ANY);
+        if (pipe2(ready, O_CLOEXEC)) err(1, "pipe");
+        if (fork()) {
+            char byte;
+            close(ready[1]);
+            wait(NULL);
+            if (read(ready[0], &byte, 1) != 1) return 1;
+            execvp(argv[5], argv + 5);
+            err(127, "%s", argv[5]);
+        }
+        // The command must not find a child that it has not started.
+        if (fork()) return 0;
+        attach(command);
+        if (write(ready[1], "", 1) != 1) return 1;
+    }
+    trace(argv[1], atol(argv[2]), argv[3]);
+    return 0;
+}
