@@ -15,7 +15,6 @@ pub(super) fn by_its_owner() {
     // Only the alarm of the program's own timer is raised again after a restore.
     a_signal_is_never_lost(&Shell::new(&lab, "alarm"), libc::SIGALRM);
     a_connection_is_never_lost(&Shell::new(&lab, "listener"));
-    a_job_waits_for_its_changed_input(&Shell::new(&lab, "changed"));
     an_array_is_suspended_and_cancelled(&Shell::new(&lab, "array"));
     a_released_lock_stays_released(&Shell::new(&lab, "lock"));
 }
@@ -76,6 +75,7 @@ fn a_refused_job_continues(shell: &Shell<'_>) {
     let id = shell.submit("-- bash -c 'exec 3<>/dev/udp/127.0.0.1/9; exec idle connected 1'");
     shell.pid("connected");
     assert_fails(shell, &format!("homing suspend {id}"), 6, "descriptor 3");
+    wait_for_event(shell, &format!("job {id} could not be suspended, and keeps running: "));
     shell.write(
         "forks.pl",
         "$x = 1; $x x= 2e7; fork or sleep 999, exit for 1 .. 5; system 'idle forks 0'; kill 9, 0",
@@ -144,7 +144,9 @@ fn a_connection_is_never_lost(shell: &Shell<'_>) {
     assert_eq!(shell.wait(&id), if is_sent { i32::from(b'*') } else { 143 });
 }
 
-fn a_job_waits_for_its_changed_input(shell: &Shell<'_>) {
+pub(super) fn with_changed_input() {
+    let lab = cluster(1, NO_BALANCING);
+    let shell = &Shell::new(&lab, "changed");
     shell.write("input", "first");
     let ids = ["never", "always"].map(|restart| {
         let id = shell
@@ -155,12 +157,19 @@ fn a_job_waits_for_its_changed_input(shell: &Shell<'_>) {
     });
     shell.write("input", "other");
     shell.stop();
-    shell.run(&format!("homing resume {}", ids.join(" ")));
     let [waiting, restarted] = &ids;
+    assert_fails(shell, &format!("homing resume {waiting}"), 6, "input has changed");
+    wait_for_event(shell, &format!("job {waiting} could not be resumed, and is held: "));
+    assert_fails(shell, &format!("homing slurm scontrol resume {waiting}"), 1, "input has changed");
+    assert_fails(shell, &format!("homing resume {restarted}"), 0, "starts again");
+    wait_for_event(shell, &format!("job {restarted} could not be resumed, and has lost its progress"));
+    let others_view =
+        succeeded(&shell.start_as(User::Colleague, "homing events").finish(wait_timeout()).unwrap());
+    assert!(others_view.contains("is held") && !others_view.contains("input"), "{others_view}");
     assert_eq!((shell.wait(restarted), shell.run(&format!("homing logs {restarted}"))), (0, "other".into()));
     wait_for_note(shell.lab, waiting, "input has changed");
     shell.write("input", "first");
-    shell.run(&format!("homing resume {waiting}"));
+    assert_fails(shell, &format!("homing resume {waiting}"), 0, "resumed job");
     assert_eq!((shell.wait(waiting), shell.run(&format!("homing logs {waiting}"))), (0, "first".into()));
 }
 
@@ -188,6 +197,8 @@ pub(super) fn by_the_cluster() {
 
     succeeded(&home.homing(&["drain", "n1", "--wait", "--suspend"]).unwrap());
     wait_for_note(&lab, &urgent, "suspended for a drain");
+    wait_for_event(&shell, &format!("job {urgent} is suspended for a drain"));
+    assert_fails(&shell, &format!("homing resume {long}"), 0, "stays suspended");
     succeeded(&home.homing(&["undrain", "n1"]).unwrap());
     wait_for_state(&lab, &urgent, "running");
     assert_eq!(job(&lab, &long)["state"], "suspended");
@@ -216,6 +227,10 @@ pub(super) fn wait_for_state(lab: &Lab, id: &str, state: &str) {
 
 fn wait_for_note(lab: &Lab, id: &str, part: &str) {
     wait_until(lab, part, || job(lab, id)["note"].as_str().is_some_and(|note| note.contains(part)));
+}
+
+fn wait_for_event(shell: &Shell<'_>, part: &str) {
+    wait_until(shell.lab, part, || shell.run("homing events").contains(part));
 }
 
 fn checkpoint_count(lab: &Lab) -> usize {

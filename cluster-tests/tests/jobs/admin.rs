@@ -1,6 +1,6 @@
 //! Tests of user IDs that differ between nodes, and of rebooting a node.
 
-use cluster_tests::lab::{Backend, LabNode, User, homing};
+use cluster_tests::lab::{Backend, Lab, LabNode, User, homing};
 use cluster_tests::support::{WAIT_TIMEOUT, wait_for};
 
 use crate::jobs::session::{UserSession, start_at};
@@ -44,6 +44,35 @@ pub(crate) fn a_job_never_runs_as_another_user_with_the_same_uid(backend: Backen
     assert_eq!(session.wait(&unchecked), 125);
     let job = session.job_json(&unchecked);
     assert!(job["note"].as_str().unwrap().contains("is eve there, but worker"), "{job}");
+}
+
+pub(crate) fn a_new_cluster_has_the_newest_storage_format(backend: Backend) {
+    let session = UserSession::new(backend, 1);
+    let status: serde_json::Value = serde_json::from_str(&session.homing_ok("raft status --json")).unwrap();
+    assert_eq!(status["raft"]["storage_format"], 3);
+}
+
+/// The first job of a cluster at format 1 is stored without its owner's name.
+pub(crate) fn a_job_without_its_owners_name_stays_private(backend: Backend) {
+    let lab = Lab::new(backend, 3).unwrap();
+    let passwd = String::from_utf8(lab.node(2).read_file("/etc/passwd").unwrap()).unwrap();
+    lab.node(2).write_file("/etc/passwd", passwd.replace("\nworker:", "\neve:").as_bytes()).unwrap();
+    lab.start_cluster().unwrap();
+    let session = UserSession::in_lab(lab);
+    let job = session.submit("--cpus 0 -- perl -le '$| = 1; print 4259001; sleep 300'");
+    let [as_eve, as_owner] = [2, 3].map(|number| {
+        let node = session.lab.node(number);
+        move |line: String| homing_at(node, User::Worker, &line)
+    });
+    wait_for("the owner to get the output", || as_owner(format!("logs {job}")).1.contains("4259001"));
+    wait_for("n2 to list the job", || as_eve(format!("jobs {job}")).1.contains("perl"));
+    for verb in ["jobs --json", "show", "slurm scontrol show job", "logs", "rerun", "cancel"] {
+        let (code, text) = as_eve(format!("{verb} {job}"));
+        assert!(!text.contains("4259001"), "{verb}: {text}");
+        assert!(code == 4 || !["logs", "rerun", "cancel"].contains(&verb), "{verb}: {code}: {text}");
+    }
+    assert_eq!(as_owner(format!("cancel {job}")).0, 0);
+    assert_eq!(session.wait(&job), 143);
 }
 
 pub(crate) fn drain_waits_until_the_machine_can_be_rebooted(backend: Backend) {

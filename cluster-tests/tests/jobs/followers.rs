@@ -83,7 +83,7 @@ fn check_answers_while_lagging(node: &LabNode, job: &str, array: &str) {
     expect(&["wait", &format!("{array}_9")], NOT_FOUND, "has no task 9");
     expect(&["resume", array], NO_QUORUM, "may still take effect");
     let events = run(node, &["events"]).text();
-    assert!(events.contains(&format!("has resumed job {array} (unconfirmed")), "{events}");
+    assert!(events.contains(&format!("has released job {array} (unconfirmed")), "{events}");
 }
 
 /// Submits three tasks: one has ended and left a process, one runs and one waits. Returns the job and that process's

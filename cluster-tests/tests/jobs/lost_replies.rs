@@ -17,6 +17,17 @@ pub(crate) fn a_submission_whose_reply_is_lost_reports_its_job(backend: Backend)
     session.homing_fails(3, &format!("jobs {}", second + 1));
 }
 
+/// The second copy is refused for its ambiguous dependency. The first one is late, and would pass.
+pub(crate) fn a_resent_submission_that_is_refused_is_never_queued(backend: Backend) {
+    let session = UserSession::new(backend, 1);
+    let jobs = [(); 2].map(|()| session.submit("--hold --job-name step -- true"));
+    session.write("proxy.py", DELAYING_PROXY);
+    let line = format!("python3 proxy.py {} {}", homing().unwrap().display(), jobs[1]);
+    let finished = session.run_as(session.user, &line);
+    assert_eq!((finished.code, finished.text().as_str()), (0, "2"), "{finished:?}");
+    session.homing_fails(3, &format!("jobs {}", jobs[1].parse::<u64>().unwrap() + 1));
+}
+
 pub(crate) fn an_agent_that_starts_without_a_quorum_denies_no_job(backend: Backend) {
     let session = UserSession::with_raft_servers(backend, 3);
     let known = session.submit("--cpus 0 -- sleep infinity");
@@ -64,4 +75,30 @@ def serve():
                     client.sendall(data)
 threading.Thread(target=serve, daemon=True).start()
 sys.exit(subprocess.call(sys.argv[1:], env={**os.environ, "HOMING_SOCKET": os.path.abspath("proxy.sock")}))
+"#;
+
+/// Submits through a socket that drops the first connection, and delivers its request after the command has exited.
+const DELAYING_PROXY: &str = r#"
+import os, select, socket, subprocess, sys, threading
+homing, namesake = sys.argv[1:]
+listener = socket.socket(socket.AF_UNIX)
+listener.bind("proxy.sock")
+listener.listen()
+delayed = []
+def serve():
+    while True:
+        with listener.accept()[0] as client:
+            agent = socket.socket(socket.AF_UNIX)
+            agent.connect("/run/homing/agent.sock")
+            while data := (source := select.select([client, agent], [], [])[0][0]).recv(1 << 20):
+                if source is client and b"step" in data and not delayed:
+                    delayed.extend([agent, data])
+                    break
+                (agent if source is client else client).sendall(data)
+threading.Thread(target=serve, daemon=True).start()
+print(subprocess.call([homing, "--socket", os.path.abspath("proxy.sock"), "submit", "--after", "step", "true"]))
+subprocess.check_call([homing, "cancel", namesake])
+agent, request = delayed
+agent.sendall(request)
+assert agent.recv(1)
 "#;

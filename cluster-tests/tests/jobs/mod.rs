@@ -21,6 +21,7 @@ mod guest_memory;
 mod interactive;
 mod isolation;
 mod kill;
+mod limits;
 mod lost_replies;
 mod plain;
 mod scheduling;
@@ -36,7 +37,21 @@ mod termination;
 mod whole_job;
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let table: [Test; 32] = [
+    let table: [Test; 37] = [
+        (
+            "hooks_leftovers_and_requeues_obey_the_limits",
+            limits::hooks_leftovers_and_requeues_obey_the_limits,
+        ),
+        (
+            "a_job_that_a_shutdown_interrupts_is_never_done",
+            termination::a_job_that_a_shutdown_interrupts_is_never_done,
+        ),
+        (
+            "a_job_that_is_cancelled_on_a_full_disk_is_never_done",
+            termination::a_job_that_is_cancelled_on_a_full_disk_is_never_done,
+        ),
+        ("a_new_cluster_has_the_newest_storage_format", admin::a_new_cluster_has_the_newest_storage_format),
+        ("a_job_without_its_owners_name_stays_private", admin::a_job_without_its_owners_name_stays_private),
         (
             "a_job_inherits_no_secret_or_privilege_from_the_agent",
             isolation::a_job_inherits_no_secret_or_privilege_from_the_agent,
@@ -132,6 +147,13 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         &["python3"],
         name,
         lost_replies::a_submission_whose_reply_is_lost_reports_its_job,
+    );
+    let name = "a_resent_submission_that_is_refused_is_never_queued";
+    let tests = on_backends(
+        tests,
+        &["python3"],
+        name,
+        lost_replies::a_resent_submission_that_is_refused_is_never_queued,
     );
     let name = "an_agent_that_starts_without_a_quorum_denies_no_job";
     let tests =

@@ -1,6 +1,7 @@
 //! Scripts whose files change after they were submitted.
 
 use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 
 use cluster_tests::lab::{Backend, Lab, User};
@@ -43,8 +44,10 @@ pub(crate) fn a_job_runs_the_script_that_was_submitted(backend: Backend) {
     }
 }
 
-/// Scripts run with a warning while a Raft server or another node runs an earlier release, and are stored afterwards.
+/// Scripts run with a warning while a Raft server or another node runs a release that cannot store them, and are stored afterwards.
 pub(crate) fn with_another_version(release: &Path) {
+    // Stored scripts have arrived in the same release as this verb.
+    let lacks_scripts = !Command::new(release).args(["requeue", "--help"]).output().unwrap().status.success();
     for old_node in [1, 2] {
         let lab = Lab::new(Backend::Namespaces, 2).unwrap();
         let installation = Installation::new(&lab, old_node, release);
@@ -56,7 +59,11 @@ pub(crate) fn with_another_version(release: &Path) {
             let submitted = session.homing(&format!("submit --wait --home {home} /tmp/job.sh"));
             let warnings = stderr(&submitted);
             assert_eq!(submitted.code, 4, "{warnings}");
-            assert!(warnings.contains("not stored") && warnings.contains("SLURM_JOBID"), "{warnings}");
+            assert_eq!(
+                ["not stored", "SLURM_JOBID"].map(|text| warnings.contains(text)),
+                [lacks_scripts; 2],
+                "{warnings}"
+            );
             // n2 then has to decode a snapshot in which the other version has encoded a job.
             restart_agents(&session.lab, 2..=2, &[], &[]);
         }

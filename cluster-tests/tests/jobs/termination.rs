@@ -61,3 +61,51 @@ pub(crate) fn an_orderly_reboot_of_its_home_loses_or_restarts_a_job(backend: Bac
     let row = session.job_json(&jobs[1]);
     assert!(row["state"] == "lost" && row["note"].as_str().unwrap().contains("shut down"), "{row}");
 }
+
+/// The parents get no signal here, as if theirs were the last.
+pub(crate) fn a_job_that_a_shutdown_interrupts_is_never_done(backend: Backend) {
+    let session = UserSession::new(backend, 1);
+    let jobs = start_quitters(&session, ["finished", "at-once", "later", "spared"]);
+    let dependents = jobs.each_ref().map(|(job, _)| session.submit(&format!("--cpus 0 --after {job} true")));
+    let [finished, at_once, later, spared] = &jobs;
+    let node = session.node();
+    node.run(&["kill", &finished.1]).unwrap();
+    assert_eq!(session.wait(&dependents[0]), 0);
+
+    let agent = node.run(&["pgrep", "-of", " agent "]).unwrap().text();
+    node.run(&["sh", "-c", &format!("kill -PWR {agent}; kill {}", at_once.1)]).unwrap();
+    wait_for("the agent to exit", || node.run(&["kill", "-0", &agent]).is_err());
+    node.run(&["kill", &later.1]).unwrap();
+    let status = format!("/var/lib/homing/jobs/{}_0.0/status", later.0);
+    wait_for("the status", || node.read_file(&status).is_ok());
+    // The machine has stayed up after all.
+    node.start_agent().unwrap();
+    session.wait_for_state(&spared.0, "running");
+    node.run(&["kill", &spared.1]).unwrap();
+
+    assert_eq!(jobs.each_ref().map(|(job, _)| session.wait(job)), [0, 75, 75, 0]);
+    assert_eq!(dependents.each_ref().map(|job| session.wait(job)), [0, 143, 143, 0]);
+}
+
+pub(crate) fn a_job_that_is_cancelled_on_a_full_disk_is_never_done(backend: Backend) {
+    let session = UserSession::new(backend, 1);
+    let records = "/var/lib/homing/jobs";
+    session.node().run(&["mount", "-t", "tmpfs", "-o", "nr_inodes=32", "tmpfs", records]).unwrap();
+    let [(job, _)] = start_quitters(&session, ["cancelled"]);
+    assert!(session.node().run(&["sh", "-c", &format!("cd {records} && touch $(seq 32)")]).is_err());
+    session.homing_ok(&format!("cancel {job}"));
+    assert_eq!(session.wait(&job), 143);
+}
+
+/// Starts jobs that cannot be saved, and that exit with 0 at SIGTERM. Returns each with its PID, a second later.
+fn start_quitters<const N: usize>(session: &UserSession, names: [&str; N]) -> [(String, String); N] {
+    let script = "socket S, 2, 1, 0 or die; $SIG{TERM} = sub { exit 0 }; sleep 1;
+        open F, '>', shift or die; print F $$; close F; sleep 1 while 1";
+    session.write("quitter.pl", script);
+    names.map(|name| (session.submit(&format!("--cpus 0 perl quitter.pl {name}")), name)).map(
+        |(job, name)| {
+            wait_for("the signal handler", || !session.read_file(name).is_empty());
+            (job, session.read_file(name))
+        },
+    )
+}

@@ -10,6 +10,7 @@ use jobs::end_report::EndReport;
 use jobs::reconcile::ReconcileResult;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
+use protocol::api::jobs::JobResponse;
 use protocol::api::{ForwardedRequest, Request, Response};
 use protocol::control::WardenStatus;
 use protocol::peer::{Hello, PeerRequest, PeerResponse};
@@ -151,6 +152,7 @@ pub(super) fn log_action(
                 Some(format!("{action} (unconfirmed: the Raft servers did not respond)"))
             }
             Response::Failed(_) => None,
+            Response::Job(JobResponse::Pending) => Some(format!("{action} (unconfirmed: still in progress)")),
             _ => Some(action),
         };
         if let Some(action) = action {

@@ -9,6 +9,7 @@ use cluster::Participant;
 use cluster::membership::node_number;
 use cluster::swim::{MemberId, Swim};
 use futures::future::BoxFuture;
+use jobs::shutdown::ShutdownMark;
 use machine::clock::unix_ms;
 use machine::config::{NodeDirs, NodeFile, UdpPortRange, read_json, write_json};
 use machine::procfs;
@@ -114,6 +115,10 @@ async fn serve_until_signalled(options: AgentOptions) -> Result<(), AgentError> 
     let bind = |addr| AgentEndpoint::bind(&identity, addr, options.protocol_versions.clone());
     let (socket, endpoint) = addresses::bind_listeners(&node, &options.agent_socket, bind).await?;
     let endpoint = Arc::new(endpoint);
+    let shutdown_mark = ShutdownMark::beside(&options.dirs.wardens_dir());
+    if let Err(error) = shutdown_mark.remove() {
+        tracing::warn!(%error, "cannot remove the mark of the last shutdown, so jobs will end as lost");
+    }
 
     let (events, queue) = mpsc::channel(QUEUED_EVENTS_MAX);
     if let Some(addr) = options.metrics_addr {
@@ -147,10 +152,13 @@ async fn serve_until_signalled(options: AgentOptions) -> Result<(), AgentError> 
     let power_failure = SignalKind::from_raw(libc::SIGPWR);
     for kind in [SignalKind::terminate(), SignalKind::interrupt(), power_failure] {
         let mut stop = signal(kind).map_err(AgentError::SignalHandlers)?;
-        let events = events.clone();
+        let (events, shutdown_mark) = (events.clone(), shutdown_mark.clone());
         tokio::spawn(async move {
             stop.recv().await;
             let is_machine = kind == power_failure || service::is_machine_shutting_down().await;
+            if is_machine && let Err(error) = shutdown_mark.create() {
+                tracing::warn!(%error, "cannot tell the parents of jobs about the shutdown");
+            }
             events.send(if is_machine { Event::MachineShutdown } else { Event::Shutdown }).await
         });
     }

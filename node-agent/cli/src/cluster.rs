@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::SystemTime;
 
 use cluster::membership::{Node, Role, Token};
-use cluster::{State, member};
+use cluster::{State, StorageFormat, member};
 use machine::address::{AddressError, NodeAddresses};
 use machine::config::{NodeFile, default_node_name, write_json};
 use machine::exit::{ExitCode, Failure};
@@ -24,6 +24,12 @@ use machine::exit::OrFail;
 
 pub(super) fn init_cluster(common: &CommonArgs, args: InitArgs) -> Result<(), Failure> {
     let what = "cannot create a cluster";
+    let format = args.storage_format.map_or(StorageFormat::NEWEST, StorageFormat::shared_with);
+    if format == StorageFormat::V1 && (args.servers > 1 || args.uses > 1) {
+        let why =
+            "storage format 1 has neither tokens for several machines nor a wanted number of Raft servers";
+        return Err(Failure::new(ExitCode::Usage, what, why).with_advice("add --servers 1, and omit --uses"));
+    }
     require_no_membership(common, what)?;
     let name = own_node_name(args.name, what)?;
     let addresses = NodeAddresses::choose(args.listen, args.announce, None)
@@ -42,8 +48,9 @@ pub(super) fn init_cluster(common: &CommonArgs, args: InitArgs) -> Result<(), Fa
     let (further_uses, may_become_server) = (args.uses - 1, args.servers > 1);
     let tokens = tokens.records().cloned();
     let tokens = tokens.map(|record| Token { record, role: Role::Node, further_uses, may_become_server });
-    let state =
-        State::bootstrap(vec![(identity.id(), me)], tokens.collect()).with_servers_wanted(args.servers);
+    let state = State::bootstrap(vec![(identity.id(), me)], tokens.collect())
+        .with_servers_wanted(args.servers)
+        .with_format(format);
     member::bootstrap_log(&dirs.raft_log_file(), identity.id(), &state).or_fail(what)?;
     let created = format!("created cluster {}; this node: {name} ({advertised})", args.cluster);
     // Write this file last, since it marks the machine as a node.
@@ -56,6 +63,11 @@ pub(super) fn init_cluster(common: &CommonArgs, args: InitArgs) -> Result<(), Fa
     let checks = doctor::format_summary(&run_checks(&doctor::find_installation(common)?));
     print_status(common, &format!("{checks}; `homing doctor` lists them"));
     block_on(doctor::warn_of_obstacles(common))?;
+    if format < StorageFormat::NEWEST {
+        let advice =
+            "let a machine with the earlier release join before the first job, which switches the format";
+        print_status(common, &format!("the cluster starts at storage format {format}; {advice}"));
+    }
     if may_become_server {
         let count = args.servers - 1;
         print_status(

@@ -107,6 +107,13 @@ impl State {
         self
     }
 
+    /// Starts a new cluster at `format`, unless it already needs a later one. It is only for an initial state.
+    #[must_use]
+    pub fn with_format(mut self, format: StorageFormat) -> State {
+        self.start_at_format(format);
+        self
+    }
+
     fn start_at_format(&mut self, format: StorageFormat) {
         if format > self.format() {
             let raise = Raise { format, supported_by: std::collections::BTreeSet::new() };

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use cluster::membership::{self, Role};
-use cluster::{State, member};
+use cluster::{State, StorageFormat, member};
 use machine::config::{AGENT_PORT, ConfigError, NodeFile, write_json};
 use protocol::api::{Request, Response};
 use protocol::peer::Member;
@@ -227,7 +227,8 @@ fn write_state_dirs(paths: &DevPaths, uplink: &HostUplink, count: u8) -> Result<
         let role = if file.server { Role::Server } else { Role::Node };
         (identity.id(), membership::Node { name: file.name.clone(), addr: Some(file.listen), role })
     });
-    let initial_state = State::bootstrap(initial_state.collect(), Vec::new());
+    let initial_state =
+        State::bootstrap(initial_state.collect(), Vec::new()).with_format(StorageFormat::NEWEST);
     for (identity, node) in &nodes {
         let dirs = paths.node_dirs(&node.name);
         dirs.create_state_dirs()?;

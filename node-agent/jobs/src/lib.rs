@@ -29,6 +29,7 @@ pub mod reconcile;
 pub mod record;
 pub mod schedule;
 pub mod script;
+pub mod shutdown;
 pub mod signal;
 pub mod slurm;
 pub mod start;

@@ -110,10 +110,12 @@ impl Parent {
             Some(suspended) => Beginning::Resume(suspended),
             None => Beginning::Start(WaitingChild::fork(&launch, record.starts_away()?, process, cgroup)?),
         };
+        let call_agent =
+            async || drop(timeout(NOTIFY_AGENT_TIMEOUT, notify(&launch.agent, launch.task)).await);
         let notify_agent = async |message: &[u8]| {
             let is_sent = agent.is_some_and(|agent| agent.send(message, None).is_ok());
             if !is_sent {
-                let _ = timeout(NOTIFY_AGENT_TIMEOUT, notify(&launch.agent, launch.task)).await;
+                call_agent().await;
             }
         };
         let mut lock = None;
@@ -130,7 +132,7 @@ impl Parent {
             notify_agent(DONE_MESSAGE).await;
             return Ok(None);
         };
-        let attempt = Attempt::new(record, &launch, process, cgroup, notify_agent)?;
+        let attempt = Attempt::new(record, &launch, process, cgroup, notify_agent, &call_agent)?;
         let idle = attempt.run(lock, beginning, losses, exits, signals).await;
         let (Some(idle), Some(agent)) = (idle, agent) else { return Ok(None) };
         *process = idle;

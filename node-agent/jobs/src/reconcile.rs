@@ -5,12 +5,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::queue::{AttemptEnd, AttemptUsage, Command, Job, MemoryPlace, SuspendCause, Task, TaskId};
+use cluster::queue::{
+    AttemptEnd, AttemptUsage, Command, Job, JobChange, MemoryPlace, SuspendCause, Task, TaskId,
+};
 use cluster::{ClusterHandle, ProposeError, Refused, StorageFormat};
 use machine::accounts::NoAnswer;
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
 use rustix::io::Errno;
+use rustix::process::Signal;
 use tokio::sync::oneshot;
 use transport::NodeId;
 
@@ -27,6 +30,7 @@ mod claim;
 mod suspension;
 
 pub use claim::ClaimRequest;
+pub use suspension::SuspensionReport;
 
 /// Brings one attempt of a task into the state that the job queue wants: claims, starts or stops it, or reports its
 /// result.
@@ -75,6 +79,8 @@ pub struct ReconcileResult {
     pub error: Option<ReconcileError>,
     /// Whether the task was to be prefetched, and has not been started.
     pub is_prefetch_unused: bool,
+    /// What has become of a suspension or resumption, for the event log.
+    pub suspension_report: Option<SuspensionReport>,
 }
 
 /// A temporary failure to reconcile an attempt.
@@ -106,23 +112,36 @@ impl AttemptReconciler {
         end_reports: oneshot::Sender<EndReport>,
     ) -> (ReconcileResult, Option<JobParent>) {
         let (mut parent, mut program_with_orphans, is_prefetch) = (None, None, claim.turn.is_some());
-        let outcome = self.reconcile(claim, end_reports, &mut parent, &mut program_with_orphans).await;
+        let mut suspension_report = None;
+        let outcome = self
+            .reconcile(claim, end_reports, &mut parent, &mut program_with_orphans, &mut suspension_report)
+            .await;
         let (running_program, error) = match outcome {
             Ok(program) => (program, None),
             Err(error) => (None, Some(error)),
         };
         let is_prefetch_unused = is_prefetch && parent.is_none();
-        (ReconcileResult { running_program, program_with_orphans, error, is_prefetch_unused }, parent)
+        (
+            ReconcileResult {
+                running_program,
+                program_with_orphans,
+                error,
+                is_prefetch_unused,
+                suspension_report,
+            },
+            parent,
+        )
     }
 
     /// Performs actions until the attempt needs none. Returns the program if it is running. Sets `parent` if it started
-    /// one, and `leftovers` if descendants of an exited program keep running.
+    /// one, `leftovers` if descendants of an exited program keep running, and `report` if there is one.
     async fn reconcile(
         &self,
         claim: ClaimRequest,
         end_reports: oneshot::Sender<EndReport>,
         parent: &mut Option<JobParent>,
         leftovers: &mut Option<StartedProcess>,
+        report: &mut Option<SuspensionReport>,
     ) -> Result<Option<StartedProcess>, ReconcileError> {
         let desired = match (self.desired_state, claim.turn) {
             (Some(desired), _) => desired,
@@ -141,7 +160,7 @@ impl AttemptReconciler {
         let (task, attempt, node) = (self.task, self.attempt, self.node);
         loop {
             let state = self.inspect_record().await?;
-            self.pass_suspend_request(&state, desired).await?;
+            self.pass_suspend_request(&state, desired, report).await?;
             self.report_stored_script().await?;
             self.pass_time_limit(&state).await?;
             let program = match &state {
@@ -152,6 +171,7 @@ impl AttemptReconciler {
                 (AttemptAction::Start, _) => {
                     self.pass_devices().await?;
                     self.pass_guest_reservation().await?;
+                    self.limit_hook().await?;
                     drop(state);
                     let Some(end) = self.reason_to_refuse().await? else {
                         // A resource shortage is temporary, so the task waits here and does not fail.
@@ -169,7 +189,7 @@ impl AttemptReconciler {
                     return Ok(None);
                 }
                 (AttemptAction::ReportSuspension, _) => {
-                    if self.report_suspension(state).await? {
+                    if self.report_suspension(state, report).await? {
                         return Ok(None);
                     }
                 }
@@ -228,6 +248,24 @@ impl AttemptReconciler {
         }
         let limit_ms = self.job.spec.time_limit_ms;
         self.access_record("change its time limit", move |record| record.change_time_limit(limit_ms)).await
+    }
+
+    /// Shortens the time limit of a hook that is about to start, in the queue and in its record.
+    async fn limit_hook(&self) -> Result<(), ReconcileError> {
+        let state = self.cluster.state().borrow().clone();
+        let job = state.queue.job(self.task.job).filter(|_| self.reported_suspensions() == 0);
+        let Some(limit_ms) = job.and_then(|job| state.queue.shorter_time_limit_of_hook(job)) else {
+            return Ok(());
+        };
+        let changes = vec![JobChange::TimeLimit(Some(limit_ms))];
+        if !self
+            .propose_update(Command::Update { job: self.task.job, by: self.job.owner.uid, changes })
+            .await?
+        {
+            return Ok(());
+        }
+        self.access_record("change its time limit", move |record| record.change_time_limit(Some(limit_ms)))
+            .await
     }
 
     /// Terminates the processes that outlive the program if the job requests that, or if the task is cancelled, will be
@@ -393,10 +431,17 @@ impl AttemptReconciler {
 
 /// Terminates the process tree of an attempt. The parent completes this if the caller dies in the meantime.
 pub async fn stop_attempt(record: &TaskRecord, started: &StartedProcess) {
-    if let Err(error) = record.request_stop() {
-        tracing::warn!(%error, "{}: cannot notify the job's parent", record.dir().display());
-    }
+    announce_stop(record, started);
     tree::terminate(started).await;
+}
+
+/// Keeps the job's parent from recording the status with which the program reacts to being stopped, which may be 0.
+pub fn announce_stop(record: &TaskRecord, started: &StartedProcess) {
+    let Err(error) = record.request_stop() else { return };
+    tracing::warn!(%error, "{}: cannot notify the job's parent, which is terminated instead", record.dir().display());
+    if let Err(error) = tree::signal_parent(started, Signal::TERM) {
+        tracing::warn!(%error, "cannot signal the parent of process {}", started.pid);
+    }
 }
 
 /// Converts the error of the step `what` into a [`ReconcileError`], distinguishing a failing disk from other causes.

@@ -107,6 +107,15 @@ pub fn signal_process(process: &Process, signal: Signal) -> Result<(), Errno> {
     }
 }
 
+/// Signals the job's parent, if it is alive.
+pub(crate) fn signal_parent(started: &StartedProcess, signal: Signal) -> Result<(), Errno> {
+    let is_parent = |process: &Process| started.subreaper == Some((process.pid, process.start_ticks));
+    let parent = started.subreaper.and_then(|(pid, _)| procfs::process(pid)).filter(is_parent);
+    parent
+        .filter(|_| procfs::boot_id() == started.boot_id)
+        .map_or(Ok(()), |parent| signal_process(&parent, signal))
+}
+
 fn with_descendants(mut pids: Vec<u32>, children: impl Fn(u32) -> Vec<u32>) -> Vec<u32> {
     let mut visited: HashSet<u32> = pids.iter().copied().collect();
     let mut next = 0;

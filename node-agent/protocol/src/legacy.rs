@@ -84,6 +84,8 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
             | JobRequest::Update { .. }
             | JobRequest::Requeue { .. }
             | JobRequest::Suspend { .. }
+            | JobRequest::ResumptionStatus { .. }
+            | JobRequest::SettleSubmission { .. }
             | JobRequest::CancelWaiting { .. }
             | JobRequest::KillPart { .. },
         ) => StorageFormat::V3,

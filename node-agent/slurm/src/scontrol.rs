@@ -9,6 +9,7 @@ use machine::clock::unix_ms;
 use machine::exit::Failure;
 use protocol::api::details::{DetailsQuery, RequestDetails, TaskDetails};
 use protocol::api::job_client::JobClient;
+use protocol::api::job_client::resumption::Resumption;
 use protocol::api::jobs::JobRequest;
 use transport::escape;
 
@@ -17,7 +18,7 @@ use crate::getopt::{Arguments, OptionTable};
 use crate::selection::{LISTED_AFTER_END_MS, parse_job_ids, remove_fulfilled_dependencies};
 use crate::task_text::{self as text, private};
 use crate::values::{self, format_long_time};
-use crate::{INTERFACE_VERSION, clock, outlast_own_job, print, refusal};
+use crate::{INTERFACE_VERSION, clock, outlast_own_job, print, print_message, refusal};
 
 pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
     let (options, operands) = Arguments::new(OPTIONS, args).split()?;
@@ -37,7 +38,7 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failur
             }
             Ok(())
         }
-        ["release" | "resume", ids @ ..] => for_each(agent, ids, |job| JobRequest::Resume { job }).await,
+        ["release" | "resume", ids @ ..] => resume(agent, ids).await,
         ["requeue", ids @ ..] => {
             outlast_own_job();
             for_each(agent, ids, |job| JobRequest::Requeue { job }).await
@@ -60,6 +61,20 @@ async fn for_each(
 ) -> Result<(), Failure> {
     for job in job_names(ids)? {
         agent.request_once(&request(job)).await?;
+    }
+    Ok(())
+}
+
+async fn resume(agent: &mut JobClient, ids: &[&str]) -> Result<(), Failure> {
+    let mut released = Vec::new();
+    for job in job_names(ids)? {
+        released.push((agent.release(&job).await?, job));
+    }
+    for (released, job) in released {
+        let outcome = agent.await_resumption(released).await?;
+        if outcome != Resumption::Complete {
+            print_message("scontrol", &outcome.describe(&format!("job {job}")));
+        }
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ fn storage_format(node: &Node) -> Option<u64> {
 fn the_first_job_raises_the_storage_format_on_all_nodes() {
     let (mut alpha, mut bravo, mut charlie) =
         (Node::new("alpha", 1), Node::new("bravo", 2), Node::new("charlie", 3));
-    let (addr, token) = alpha.init(&[]);
+    let (addr, token) = alpha.init(&["--storage-format", "1"]);
     alpha.start(&[]);
     assert!(bravo.join(&addr, &token).status.success());
     bravo.start(&[]);

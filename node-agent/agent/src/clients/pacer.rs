@@ -88,6 +88,7 @@ fn is_report(request: &Request) -> bool {
             | Request::Job(
                 JobRequest::List { .. }
                     | JobRequest::Describe { .. }
+                    | JobRequest::ResumptionStatus { .. }
                     | JobRequest::QueueStatus
                     | JobRequest::Capacity
             )

@@ -29,14 +29,10 @@ impl Owner {
     pub(crate) fn of_job(job: &Job, me: NodeId) -> Owner {
         let uid = job.owner.uid;
         // A user ID that has no name here belongs to no other user, but one whose lookup has failed may.
-        let is_same = |submitter: &Text| {
-            known_user_name(uid).is_ok_and(|local| local.is_none_or(|local| Text::from(local) == *submitter))
-        };
-        if job.origin == me || uid == 0 || job.owner.name.as_ref().is_none_or(is_same) {
-            Owner::Local(uid)
-        } else {
-            Owner::Foreign(uid)
-        }
+        // If the job is stored without a name, only its origin knows whose it is.
+        let is_submitter = |local: String| job.owner.name == Some(Text::from(local));
+        let is_same = || known_user_name(uid).is_ok_and(|local| local.is_none_or(is_submitter));
+        if job.origin == me || uid == 0 || is_same() { Owner::Local(uid) } else { Owner::Foreign(uid) }
     }
 
     /// Returns whether the caller is this user or root.

@@ -188,7 +188,9 @@ impl JoinAuthority {
             // Every release can decode this variant, and prints its text.
             return Err(JoinRefusal::Signing(format!(
                 "the cluster uses storage format {format}, which the joining machine's version of homing does \
-                 not support; upgrade homing there, and join with the same token"
+                 not support; upgrade homing there, and join with the same token, or create the cluster with \
+                 `homing init --storage-format {}`",
+                request.format
             )));
         }
         config::parse_node_name(&request.name)

@@ -327,6 +327,9 @@ impl Agent {
     }
 
     fn on_task_reconciled(&mut self, task: TaskId, number: u32, mut result: ReconcileResult) {
+        let entry =
+            result.suspension_report.take().and_then(|report| self.jobs.suspension_event(task, report));
+        self.log_events(entry);
         let leftovers = result.program_with_orphans.take();
         let newly_started = self.with_jobs(|jobs, context| jobs.on_reconciled(context, task, result));
         let is_over = leftovers.is_some();

@@ -19,7 +19,7 @@ impl Jobs {
             |text: &str| self.find_job(caller, text).ok().map(|(job, index)| job_or_task_label(&job, index));
         Some(match request {
             JobRequest::Hold { job } => format!("has held job {}", label(job)?),
-            JobRequest::Resume { job } => format!("has resumed job {}", label(job)?),
+            JobRequest::Resume { job } => format!("has released job {}", label(job)?),
             JobRequest::Suspend { job, is_repeated: false } => format!("has suspended job {}", label(job)?),
             JobRequest::Requeue { job } => format!("has requeued job {}", label(job)?),
             JobRequest::Update { job, changes } => {

@@ -11,6 +11,7 @@ use jobs::{capacity, file_pattern, launch};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
 use protocol::api::jobs::{JobResponse, NewJob};
+use protocol::peer::Member;
 use protocol::view::describe_removal;
 
 use super::requests::JobResult;
@@ -18,7 +19,7 @@ use super::unapplied::UnappliedJobs;
 use super::waiting::describe_cap;
 use super::{Context, Jobs};
 use crate::clients::access::Caller;
-use crate::consensus::OUTDATED_NODES_HINT;
+use crate::consensus::{OUTDATED_NODES_HINT, set_address_command};
 use crate::report::accounting::CAPABILITY_PROCESS_TREES;
 
 impl Jobs {
@@ -121,16 +122,23 @@ impl Jobs {
         }
     }
 
-    /// Fails if a job could never run after these changes.
-    pub(super) fn check_new_size(
+    /// Fails if a job would break root's limits, or could never run, after these changes by user `by`.
+    pub(super) fn check_changes(
         &self,
         context: &Context<'_>,
-        job: u64,
+        (job, by): (u64, u32),
         changes: &[JobChange],
         summary: &str,
     ) -> Result<(), Failure> {
         let state = self.cluster_state();
         let Some(job) = state.queue.job(job) else { return Ok(()) };
+        // Otherwise a job that requeues itself would keep a time limit for ever that root has since forbidden.
+        if changes.iter().any(|change| matches!(change, JobChange::Requeue(_))) {
+            state.queue.settings().rules.check_time_limit(by, job.spec.time_limit_ms).map_err(|why| {
+                let advice = format!("shorten its limit first: homing update {} --time-limit TIME", job.id);
+                Failure::new(ExitCode::Refused, summary, why).with_advice(advice)
+            })?;
+        }
         let mut spec = job.spec.clone();
         if changes
             .iter()
@@ -190,14 +198,38 @@ pub(super) async fn submit(
         // A workflow manager would answer a failure by submitting the job again.
         Err(ProposeError::NotApplied(Some(cluster::Reply::Queue(Reply::Submitted { job })))) => {
             unapplied_jobs.add(&handle, job, uid, claim);
-            let lag = "the job is queued, but this node cannot show it until the Raft servers respond again";
-            let warning = warning.map_or_else(|| lag.to_owned(), |other| format!("{other}; {lag}"));
+            let warning =
+                warning.map_or_else(|| LAG_WARNING.to_owned(), |other| format!("{other}; {LAG_WARNING}"));
             Ok(JobResponse::Submitted { job, warning: Some(warning) })
         }
         Ok(other) => {
             Err(submit_failure(ExitCode::Failed, format!("unexpected reply from the cluster: {other:?}")))
         }
         Err(error) => Err(proposal_failure(summary, &error)),
+    }
+}
+
+/// Commits a harmless command under the ID of a submission. The log applies each ID once, so this either returns the job
+/// that a copy of the submission has queued, or keeps all copies from queueing one.
+pub(super) async fn settle(
+    handle: ClusterHandle,
+    me: Member,
+    unapplied_jobs: UnappliedJobs,
+    proposal_id: ProposalId,
+    uid: u32,
+) -> JobResult {
+    match handle.propose_and_wait_applied(proposal_id, set_address_command(&me)).await {
+        Ok(cluster::Reply::Queue(Reply::Submitted { job })) => {
+            Ok(JobResponse::Submitted { job, warning: None })
+        }
+        Err(ProposeError::NotApplied(Some(cluster::Reply::Queue(Reply::Submitted { job })))) => {
+            unapplied_jobs.add(&handle, job, uid, None);
+            Ok(JobResponse::Submitted { job, warning: Some(LAG_WARNING.to_owned()) })
+        }
+        Ok(_) | Err(ProposeError::NotApplied(_) | ProposeError::Refused(cluster::Refused::Queue(_))) => {
+            Ok(JobResponse::Done)
+        }
+        Err(error) => Err(proposal_failure("cannot submit", &error)),
     }
 }
 
@@ -239,7 +271,9 @@ pub(super) fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
             "the command may still take effect when Raft has a quorum again: check homing jobs before \
              retrying",
         ),
-        ProposeError::NotApplied(_) => (ExitCode::NoAgent, UNCONFIRMED_HINT),
+        ProposeError::NotApplied(_) | ProposeError::Refused(cluster::Refused::RetriedTooLate) => {
+            (ExitCode::NoAgent, UNCONFIRMED_HINT)
+        }
         _ => (ExitCode::Failed, "see the agent's log"),
     };
     Failure::new(code, summary, error_chain(error)).with_advice(hint)
@@ -248,6 +282,9 @@ pub(super) fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
 fn submit_failure(code: ExitCode, reason: impl std::fmt::Display) -> Failure {
     Failure::new(code, "cannot submit", reason)
 }
+
+const LAG_WARNING: &str =
+    "the job is queued, but this node cannot show it until the Raft servers respond again";
 
 /// Advice for a command that the Raft servers have handled, while this node cannot show its result.
 pub(super) const UNCONFIRMED_HINT: &str =

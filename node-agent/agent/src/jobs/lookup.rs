@@ -75,7 +75,12 @@ impl Jobs {
         if owner.trusts(caller) {
             return Ok((job, index));
         }
-        let reason = format!("it belongs to {}", owner_name(&job, owner));
+        let reason = if job.owner.name.is_none() && matches!(owner, Owner::Foreign(uid) if uid == caller.uid)
+        {
+            "only the node where it was submitted can confirm that it is yours".to_owned()
+        } else {
+            format!("it belongs to {}", owner_name(&job, owner))
+        };
         let hint = match caller.uid {
             // Root is refused only if the request was forwarded.
             0 => "run this on the node where the job was submitted, or on a Raft server: homing raft status",

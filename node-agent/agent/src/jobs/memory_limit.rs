@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use cluster::State as ClusterState;
 use cluster::queue::AttemptEnd;
 use jobs::record::{StartedProcess, TaskRecord};
-use jobs::tree;
+use jobs::{reconcile, tree};
 use machine::mark::RunMark;
 use machine::procfs::{self, Process, ProcessMemory};
 use migration::arrive::cgroups::ChargedMemory;
@@ -54,7 +54,7 @@ impl Jobs {
         for (mark, run) in programs.runs.iter() {
             if let Some(attempt) = &run.attempt
                 && let Some(job) = state.queue.job(attempt.task.job)
-                && let Some(limit_bytes) = job.spec.memory_limit_bytes()
+                && let Some(limit_bytes) = state.queue.memory_limit_bytes(job)
             {
                 let record = TaskRecord::for_attempt(&self.records_dir, attempt.task, attempt.number);
                 let limited =
@@ -128,10 +128,15 @@ fn bytes_at_guests(deputies: &[&Process], charged: ChargedMemory) -> u64 {
 
 /// Kills the processes of an attempt, which then has the result `end`.
 pub(super) async fn kill_with_result(record: TaskRecord, started: StartedProcess, end: AttemptEnd) {
-    let written = tokio::task::spawn_blocking(move || record.request_stop_with_result(&end)).await;
-    if let Ok(Err(error)) = written {
-        tracing::warn!(%error, "cannot record why process {} is being killed", started.pid);
-    }
+    let program = started.clone();
+    let announce = move || {
+        if let Err(error) = record.request_stop_with_result(&end) {
+            tracing::warn!(%error, "cannot record why process {} is being killed", program.pid);
+            reconcile::announce_stop(&record, &program);
+        }
+    };
+    // The processes must end even if that thread has panicked.
+    let _ = tokio::task::spawn_blocking(announce).await;
     tree::kill_after(&started, Duration::ZERO).await;
 }
 

@@ -18,6 +18,7 @@ use super::signals::SignalOrder;
 use super::{Context, Jobs, intake, settings, suspension};
 use crate::Event;
 use crate::clients::access::Caller;
+use crate::clients::private::Owner;
 use crate::event::{ReplySender, log_action, send_response};
 
 impl Jobs {
@@ -129,7 +130,7 @@ impl Jobs {
             JobRequest::Update { job, changes } => {
                 let summary = format!("cannot change {job}");
                 let (job, by) = (self.find_whole_job(caller, &job, &summary)?, caller.uid);
-                self.check_new_size(context, job, &changes, &summary)?;
+                self.check_changes(context, (job, by), &changes, &summary)?;
                 respond_later(reply, propose_command(handle, Command::Update { job, by, changes }, summary));
             }
             JobRequest::CancelWaiting { job } => {
@@ -141,9 +142,9 @@ impl Jobs {
             JobRequest::Requeue { job } => {
                 let summary = format!("cannot requeue {job}");
                 let (job, index) = self.find_accessible_job(caller, &job)?;
-                let command =
-                    Command::Update { job: job.id, by: caller.uid, changes: vec![JobChange::Requeue(index)] };
-                respond_later(reply, propose_command(handle, command, summary));
+                let (job, by, changes) = (job.id, caller.uid, vec![JobChange::Requeue(index)]);
+                self.check_changes(context, (job, by), &changes, &summary)?;
+                respond_later(reply, propose_command(handle, Command::Update { job, by, changes }, summary));
             }
             JobRequest::Suspend { job, is_repeated } => {
                 let summary = format!("cannot suspend {job}");
@@ -163,6 +164,18 @@ impl Jobs {
                 let summary = format!("cannot resume {job}");
                 let (job, by) = (self.find_whole_job(caller, &job, &summary)?, caller.uid);
                 respond_later(reply, propose_command(handle, Command::Resume { job, by }, summary));
+            }
+            JobRequest::ResumptionStatus { job } => {
+                let (job, _) = self.find_job(caller, &job)?;
+                let may_read = Owner::of_job(&job, self.me.id).trusts(caller);
+                respond(
+                    &reply,
+                    Ok(JobResponse::ResumptionStatus(suspension::resumption_status(&job, may_read))),
+                );
+            }
+            JobRequest::SettleSubmission { submission_id } => {
+                let (me, unapplied) = (self.me.clone(), self.unapplied_jobs.clone());
+                respond_later(reply, intake::settle(handle, me, unapplied, submission_id, caller.uid));
             }
             JobRequest::Cancel { job } => {
                 let (job, index) = self.find_accessible_job(caller, &job)?;

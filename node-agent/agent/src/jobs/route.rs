@@ -18,6 +18,7 @@ use super::Jobs;
 use super::intake::UNCONFIRMED_HINT;
 use super::output::AttemptToRead;
 use crate::clients::access::Caller;
+use crate::clients::private::Owner;
 use crate::consensus::set_address_command;
 use crate::event::{ReplySender, send_response};
 
@@ -49,10 +50,20 @@ impl Jobs {
     pub(crate) fn route(&self, caller: Caller, request: &mut JobRequest) -> JobRoute {
         // A request is forwarded at most once. The handler reports an unknown or forbidden job.
         let name = request.controlled_job().filter(|_| caller.via.is_none());
-        let Some(Ok((job, index))) = name.map(|name| self.find_accessible_job(caller, name)) else {
+        let Some(Ok((job, index))) = name.map(|name| self.find_job(caller, name)) else {
             return JobRoute::HERE;
         };
         let (me, cluster_state) = (self.me.id, self.cluster_state());
+        if !Owner::of_job(&job, me).trusts(caller) {
+            // The origin compares the caller's name with its own for that user ID.
+            let may_be_owner = job.owner.name.is_none() && caller.uid == job.owner.uid;
+            let can_ask = may_be_owner && cluster_state.membership.nodes().contains_key(&job.origin);
+            return if can_ask {
+                JobRoute { nodes: vec![job.origin], may_act_here: false }
+            } else {
+                JobRoute::HERE
+            };
+        }
         let servers: Vec<NodeId> = cluster_state.membership.servers().map(|(id, _)| id).collect();
         // Root of a Raft server may act on root's jobs too, which a forwarded request may not.
         if job.origin == me || (caller.uid == 0 && servers.contains(&me)) {

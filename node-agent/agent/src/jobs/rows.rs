@@ -153,7 +153,7 @@ impl<'a> JobRowBuilder<'a> {
             submitted_unix_ms: job.at_unix_ms,
             started_unix_ms,
             ended_unix_ms,
-            memory_limit_bytes: job.spec.memory_limit_bytes(),
+            memory_limit_bytes: self.cluster_state.queue.memory_limit_bytes(job),
             processes: usage.iter().fold(0, |sum, usage| usage.processes.saturating_add(sum)),
             cpu_time_ms: sum(|usage| Some(usage.cpu_ms)),
             memory_used_bytes: sum(|usage| usage.memory_bytes),

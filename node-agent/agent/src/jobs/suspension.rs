@@ -1,19 +1,23 @@
-//! Decides which of this home's tasks are suspended, and serves `homing suspend`.
+//! Decides which of this home's tasks are suspended, and serves `homing suspend` and `homing resume`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::queue::{Command, Job, JobChange, SuspendCause, Task, TaskId};
+use cluster::queue::{AttemptEnd, Command, Job, JobChange, SuspendCause, Task, TaskId, TaskState};
 use cluster::{ClusterHandle, State as ClusterState, StorageFormat};
 use jobs::propose;
+use jobs::reconcile::SuspensionReport;
 use jobs::record::{RecordState, TaskRecord};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
+use protocol::api::job_client::resumption::ResumptionStatus;
 use protocol::api::jobs::JobResponse;
+use protocol::view::EventLevel;
 use tokio::time::timeout;
 
 use super::requests::JobResult;
 use super::{Jobs, intake};
+use crate::log::{EventSubject, LogEntry};
 
 impl Jobs {
     /// Returns why a running task of this home is to be suspended now.
@@ -35,6 +39,23 @@ impl Jobs {
             state.drains.get(self.me.id).filter(|drain| drain.suspends_jobs).map(|_| SuspendCause::Drain);
         let preemption = self.preemptions.get(&id).map(|job| SuspendCause::Preemption(*job));
         drain.or(preemption).filter(|_| task.may_try_suspension(unix_ms()))
+    }
+
+    /// Returns the event for a task of this home, whoever has caused its suspension or resumption.
+    pub(crate) fn suspension_event(&self, task: TaskId, report: SuspensionReport) -> Option<LogEntry> {
+        let job = self.cluster_state().queue.job(task.job).cloned()?;
+        let (label, uid) = (job.task_label(task.index), job.owner.uid);
+        let subject = EventSubject::node(&self.me.name).with_user(Some(uid));
+        let (what, reason) = match report {
+            SuspensionReport::Suspended(cause) => {
+                let what = describe_cause(cause).unwrap_or_else(|| "suspended".into());
+                return Some((EventLevel::Info, subject, format!("job {label} is {what}")));
+            }
+            SuspensionReport::Refused(reason) => ("could not be suspended, and keeps running", reason),
+            SuspensionReport::Held(reason) => ("could not be resumed, and is held", reason),
+            SuspensionReport::Lost(reason) => ("could not be resumed, and has lost its progress", reason),
+        };
+        Some((EventLevel::Warning, subject.with_private_reason(uid, reason), format!("job {label} {what}")))
     }
 
     /// Starts no further task, and suspends the running ones.
@@ -95,8 +116,33 @@ pub(super) async fn suspend(handle: ClusterHandle, id: u64, by: Option<u32>, sum
     refused(reasons.collect()).map_err(|failure| failure.with_advice(next))
 }
 
+/// Returns how far a job is from running again. A reason can name the owner's files.
+pub(super) fn resumption_status(job: &Job, may_read: bool) -> ResumptionStatus {
+    let mut status = ResumptionStatus::default();
+    for (index, task) in job.stored_tasks() {
+        let is_starting = matches!(task.state, TaskState::Running { pid: None, .. });
+        status.restoring += u32::from(is_starting && task.suspension_count() > 0);
+        status.suspended += u32::from(task.suspension().is_some());
+        status.restarts = status.restarts.saturating_add(task.losses);
+        status.lost += u32::from(matches!(task.state.result(), Some(AttemptEnd::Lost { .. })));
+        // The reason is kept until the next try, but each failure holds the job.
+        if let Some(reason) = task.suspension().and_then(|suspension| suspension.resume_error.as_ref())
+            && job.held
+            && status.failures.len() < LISTED_REFUSALS_MAX
+        {
+            let reason = if may_read { reason } else { "it could not be restored" };
+            status.failures.push(with_task(job, TaskId { job: job.id, index }, reason));
+        }
+    }
+    status
+}
+
 fn describe_refusal(job: &Job, id: TaskId, task: &Task) -> String {
     let reason = task.suspend_refusal().map_or("it has been resumed in the meantime", |(reason, _)| reason);
+    with_task(job, id, reason)
+}
+
+fn with_task(job: &Job, id: TaskId, reason: &str) -> String {
     if job.spec.array.is_some() { format!("{id}: {reason}") } else { reason.to_owned() }
 }
 
@@ -111,12 +157,18 @@ pub(super) fn describe(task: &Task, may_read: bool) -> Option<String> {
         return Some("it is being suspended".into());
     }
     let suspension = task.suspension()?;
-    Some(match (&suspension.resume_error, suspension.cause) {
-        (Some(reason), _) => with_reason("it could not be resumed", reason),
-        (None, SuspendCause::Request) => return None,
-        (None, SuspendCause::Drain) => "suspended for a drain of its home".into(),
-        (None, SuspendCause::Shutdown) => "suspended for a shutdown of its home".into(),
-        (None, SuspendCause::Preemption(job)) => format!("suspended for job {job}"),
+    match &suspension.resume_error {
+        Some(reason) => Some(with_reason("it could not be resumed", reason)),
+        None => describe_cause(suspension.cause),
+    }
+}
+
+fn describe_cause(cause: SuspendCause) -> Option<String> {
+    Some(match cause {
+        SuspendCause::Request => return None,
+        SuspendCause::Drain => "suspended for a drain of its home".into(),
+        SuspendCause::Shutdown => "suspended for a shutdown of its home".into(),
+        SuspendCause::Preemption(job) => format!("suspended for job {job}"),
     })
 }
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use cluster::StorageFormat;
 use machine::address::HostPort;
 use machine::config;
 
@@ -38,6 +39,10 @@ pub struct InitArgs {
     /// Number of Raft servers: 1, 3 or 5. The first machines that join become servers, and get the cluster's CA key
     #[arg(long, value_name = "N", value_parser = parse_server_count, default_value_t = 3)]
     pub servers: u8,
+    /// Start at an older storage format, so that machines with an earlier release can join: 2 for 0.2.0, or 1 for 0.1
+    /// [default: the newest]
+    #[arg(long, value_name = "N", value_parser = storage_formats())]
+    pub storage_format: Option<u8>,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -180,6 +185,10 @@ pub enum BackupVerb {
 pub enum RaftVerb {
     /// Show the Raft leader, the voters and each server's log position
     Status(JsonFlag),
+}
+
+fn storage_formats() -> clap::builder::RangedI64ValueParser<u8> {
+    clap::value_parser!(u8).range(1..=i64::from(StorageFormat::NEWEST.number()))
 }
 
 /// Parses `--uses`. A cluster has at most 256 nodes besides its first.

@@ -135,7 +135,29 @@ pub(super) async fn suspend_jobs(common: &CommonArgs, args: JobListArgs) -> Resu
 }
 
 pub(super) async fn resume_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {
-    apply_to_jobs(common, args.jobs, VerbReversibility::Reversible, |job| JobRequest::Resume { job }).await
+    let mut agent = JobClient::connect(&common.agent_socket()).await?;
+    let (mut result, mut released) = (Ok(()), Vec::new());
+    // All jobs are released first, so that they are restored side by side.
+    for job in values::expand_task_ranges(args.jobs) {
+        let release = async {
+            let row = match agent.request_once(&JobRequest::Find { job }).await? {
+                JobResponse::Row(row) => row,
+                other => return Err(unexpected_reply(&other)),
+            };
+            Ok((describe_job(&row), agent.release(&row.id).await?))
+        };
+        match release.await {
+            Ok(job) => released.push(job),
+            Err(failure) => targets::print_and_replace_failure(common, &mut result, failure),
+        }
+    }
+    for (description, job) in released {
+        match agent.await_resumption(job).await {
+            Ok(outcome) => print_status(common, &outcome.describe(&description)),
+            Err(failure) => targets::print_and_replace_failure(common, &mut result, failure),
+        }
+    }
+    result
 }
 
 pub(super) async fn requeue_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {

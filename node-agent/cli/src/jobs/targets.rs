@@ -102,7 +102,6 @@ fn past_tense(request: &JobRequest) -> &'static str {
     match request {
         JobRequest::Cancel { .. } => "cancelled",
         JobRequest::Hold { .. } => "held",
-        JobRequest::Resume { .. } => "resumed",
         JobRequest::Requeue { .. } => "requeued",
         JobRequest::Kill { .. } | JobRequest::KillPart { .. } => "signalled",
         _ => "changed",

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::Client;
+use protocol::api::job_client::JobClient;
 use protocol::api::jobs::JobRequest;
 use protocol::api::{self, MoveRequest, NodeEligibility, Response, Target, WhyReport};
 use protocol::view::ProcessRef;
@@ -89,8 +90,9 @@ async fn execute(feed: &Feed, request: &Request) -> Result<Reply, Failure> {
             format!("job {job} is held: no more of its tasks start")
         }
         Request::Resume { job } => {
-            control_job(feed, JobRequest::Resume { job: job.clone() }).await?;
-            format!("job {job} is no longer held")
+            let mut agent = JobClient::connect(&common.agent_socket()).await?;
+            let released = agent.release(job).await?;
+            agent.await_resumption(released).await?.describe(&format!("job {job}"))
         }
         Request::RerunFailed { job } => {
             format!("the failed tasks of {job} run again as job {}", rerun_failed(common, job).await?)

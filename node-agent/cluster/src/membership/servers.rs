@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_cluster_that_the_releases_could_create_starts_at_format_1() {
+    fn only_a_cluster_that_the_releases_could_create_can_start_at_format_1() {
         let cases = [(1, 0, StorageFormat::V1), (3, 0, StorageFormat::V2), (1, 4, StorageFormat::V2)];
         for (servers_wanted, further_uses, format) in cases {
             let state = new_state(servers_wanted, further_uses, false);

@@ -35,7 +35,7 @@ impl SubmissionRules {
     /// # Errors
     /// Returns the rule that the job breaks.
     pub fn apply(&self, uid: u32, spec: &mut JobSpec) -> Result<(), RuleViolation> {
-        let longest_ms = self.longest_time_limit_ms.filter(|_| uid != 0);
+        let longest_ms = self.longest_time_limit_of(uid);
         let default_ms = self.default_time_limit_ms.into_iter().chain(longest_ms).min();
         spec.time_limit_ms = spec.time_limit_ms.or(default_ms);
         self.check_time_limit(uid, spec.time_limit_ms)?;
@@ -53,10 +53,19 @@ impl SubmissionRules {
         Ok(())
     }
 
+    pub(super) fn longest_time_limit_of(&self, uid: u32) -> Option<u64> {
+        self.longest_time_limit_ms.filter(|_| uid != 0)
+    }
+
     /// Checks that user `uid` may choose this time limit.
-    pub(super) fn check_time_limit(&self, uid: u32, limit_ms: Option<u64>) -> Result<(), RuleViolation> {
-        let is_exceeded = |longest_ms: &u64| uid != 0 && limit_ms.is_none_or(|ms| ms > *longest_ms);
-        self.longest_time_limit_ms.filter(is_exceeded).map_or(Ok(()), |ms| Err(RuleViolation::TimeLimit(ms)))
+    ///
+    /// # Errors
+    /// [`RuleViolation::TimeLimit`].
+    pub fn check_time_limit(&self, uid: u32, limit_ms: Option<u64>) -> Result<(), RuleViolation> {
+        let is_exceeded = |longest_ms: &u64| limit_ms.is_none_or(|ms| ms > *longest_ms);
+        self.longest_time_limit_of(uid)
+            .filter(is_exceeded)
+            .map_or(Ok(()), |ms| Err(RuleViolation::TimeLimit(ms)))
     }
 
     /// Returns the nodes of a list of partitions, or `None` for all nodes.

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::copy::copy_output;
 use super::link::{DONE_MESSAGE, IDLE_MESSAGE, RUNNING_MESSAGE};
 use super::resume::{ResumeError, Resumption};
-use super::signals::ParentSignals;
+use super::signals::{ParentSignals, lost_in_shutdown};
 use super::spawn::{RunningProgram, WaitingChild};
 use super::supervise::{Outcome, Supervisor};
 use super::suspend::Suspender;
@@ -29,6 +29,7 @@ use crate::launch::Launch;
 use crate::output::{self, OutputWriter};
 use crate::record::{FinalStatus, RecordLock, SuspendedAttempt, TaskRecord};
 use crate::script::AttemptScript;
+use crate::shutdown::ShutdownMark;
 use crate::usage::HomeUsage;
 
 /// How an attempt gets its program.
@@ -37,8 +38,8 @@ pub(super) enum Beginning {
     Resume(SuspendedAttempt),
 }
 
-/// An attempt that this parent may run. `N` sends a message to the agent.
-pub(super) struct Attempt<'a, N> {
+/// An attempt that this parent may run. `N` sends a message to the agent, and `C` waits for the reply to a request.
+pub(super) struct Attempt<'a, N, C> {
     record: &'a TaskRecord,
     /// The record, accessed through `_dir`: once it is removed, a job of another cluster may reuse its name.
     pinned_record: TaskRecord,
@@ -47,6 +48,7 @@ pub(super) struct Attempt<'a, N> {
     parent: &'a Process,
     cgroup: Option<&'a TaskCgroup>,
     notify_agent: N,
+    call_agent: C,
 }
 
 /// A program that has begun to run under this parent.
@@ -59,17 +61,18 @@ struct Stretch {
     earlier: Option<SuspendedAttempt>,
 }
 
-impl<'a, N: AsyncFn(&[u8])> Attempt<'a, N> {
+impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
     pub(super) fn new(
         record: &'a TaskRecord,
         launch: &'a Launch,
         parent: &'a Process,
         cgroup: Option<&'a TaskCgroup>,
         notify_agent: N,
-    ) -> io::Result<Attempt<'a, N>> {
+        call_agent: C,
+    ) -> io::Result<Attempt<'a, N, C>> {
         let dir = File::open(record.dir())?;
         let pinned_record = TaskRecord::from_dir(procfs::fd_path(&dir));
-        Ok(Attempt { record, pinned_record, _dir: dir, launch, parent, cgroup, notify_agent })
+        Ok(Attempt { record, pinned_record, _dir: dir, launch, parent, cgroup, notify_agent, call_agent })
     }
 
     /// Runs the attempt until its last process has exited. `exits` receives SIGCHLD. Returns this process if it has
@@ -113,7 +116,7 @@ impl<'a, N: AsyncFn(&[u8])> Attempt<'a, N> {
                 Some(Stretch { program, writers, time_limit, started, earlier: None })
             }
             Err(end) => {
-                let end = signals.shutdown_end().await.unwrap_or(end);
+                let end = self.shutdown_end(signals).await.unwrap_or(end);
                 self.write_status(lock, &FinalStatus { leaves_nothing: true, ..FinalStatus::from_end(end) })
                     .await;
                 None
@@ -226,6 +229,7 @@ impl<'a, N: AsyncFn(&[u8])> Attempt<'a, N> {
             output::redirected::report_time_limit(launch).await;
         }
         let is_long = started_at.elapsed() >= SYNCED_RUN_TIME_MIN || earlier.is_some();
+        let end = self.check_exit(end, is_long, signals).await;
         // The program's output is already in the pipes, but leftover processes may keep them open for a long time.
         let drained = timeout(OUTPUT_DRAIN_TIMEOUT, &mut copies).await.ok();
         let (dropped_bytes, has_leftovers) = (dropped.load(Ordering::Relaxed), supervisor.has_processes());
@@ -254,11 +258,30 @@ impl<'a, N: AsyncFn(&[u8])> Attempt<'a, N> {
             return Some(own);
         }
         (self.notify_agent)(DONE_MESSAGE).await;
-        supervisor.wait_for_descendants().await;
+        supervisor.wait_for_descendants(time_limit).await;
         if drained.is_none() {
             copies.await;
         }
         None
+    }
+
+    /// Returns `end`, unless that is a status of the program which a shutdown may have caused.
+    async fn check_exit(&self, end: AttemptEnd, is_long: bool, signals: &mut ParentSignals) -> AttemptEnd {
+        if !matches!(end, AttemptEnd::Exit(_) | AttemptEnd::Signal(_)) {
+            return end;
+        }
+        // An agent that was signalled just before the program has left its mark by the time it replies. A short task
+        // cannot afford that request.
+        if is_long {
+            (self.call_agent)().await;
+        }
+        self.shutdown_end(signals).await.unwrap_or(end)
+    }
+
+    /// Returns the result of the attempt if the agent or this process has learned of a shutdown.
+    async fn shutdown_end(&self, signals: &mut ParentSignals) -> Option<AttemptEnd> {
+        let is_marked = || ShutdownMark::beside(&self.launch.wardens).exists();
+        signals.shutdown_end().await.or_else(|| is_marked().then(lost_in_shutdown))
     }
 
     /// Writes the final status so that it survives a power cut. The output is synced first, because the agent may report

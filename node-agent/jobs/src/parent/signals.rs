@@ -47,8 +47,14 @@ impl ParentSignals {
         // The program may have been reaped before the event loop has noticed an earlier SIGTERM.
         tokio::task::yield_now().await;
         self.is_shutting_down |= self.sigterm.recv().now_or_never().is_some();
-        let reason = "its home node was shut down, or the job's parent process was terminated";
-        self.is_shutting_down.then(|| AttemptEnd::Lost { reason: reason.into() })
+        self.is_shutting_down.then(lost_in_shutdown)
+    }
+}
+
+/// Returns the result of an attempt that was unfinished at a shutdown.
+pub(super) fn lost_in_shutdown() -> AttemptEnd {
+    AttemptEnd::Lost {
+        reason: "its home node was shut down, or the job's parent process was terminated".into(),
     }
 }
 

@@ -75,7 +75,7 @@ impl ParentStarter {
         let (key, idle) = self.pool.take(job.id);
         let link = match idle.filter(|idle| idle.send(record.dir().as_os_str().as_bytes(), None).is_ok()) {
             Some(link) => link,
-            None => self.fork_parent(record, job.spec.memory_limit_bytes().is_some()).await?,
+            None => self.fork_parent(record, job.may_have_memory_limit()).await?,
         };
         Ok(JobParent { link, pool: self.pool.clone(), key })
     }

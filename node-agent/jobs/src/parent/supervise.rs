@@ -158,11 +158,14 @@ impl Supervisor {
         !self.has_reaped_all() && tree::has_processes(&self.program)
     }
 
-    /// Waits for the processes that outlive the program, and kills them if the job is cancelled.
-    pub(super) async fn wait_for_descendants(mut self) {
+    /// Waits for the processes that outlive the program, and kills them if the job is cancelled or its time is over.
+    pub(super) async fn wait_for_descendants(mut self, mut time_limit: TimeLimit) {
         while timeout(STOP_POLL_INTERVAL, &mut self.reaper).await.is_err() {
+            time_limit.update(&self.record);
             if self.record.is_stop_requested() {
                 tree::kill_after(&self.program, SIGTERM_GRACE_PERIOD).await;
+            } else if time_limit.has_expired() {
+                tree::terminate(&self.program).await;
             }
         }
     }

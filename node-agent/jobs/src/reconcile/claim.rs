@@ -137,8 +137,9 @@ impl AttemptReconciler {
 
     /// If this node may start the task, requests the job's parent, which gets ready while the claim is committed.
     async fn prepare_parent(&self) -> Option<JobParent> {
-        // A parent reads the record at once, but devices and a guest are added to it only after the claim.
+        // A parent reads the record at once, but devices, a guest and a hook's limit are added only after the claim.
         if self.claims_guest_memory()
+            || self.job.hooked_job().is_some()
             || self.job.spec.needs_devices()
             || !matches!(self.reason_to_refuse().await, Ok(None))
         {

@@ -1,12 +1,25 @@
 //! Passes a request to suspend an attempt to its parent, and the outcome to the queue.
 
 use cluster::StorageFormat;
-use cluster::queue::{AttemptEnd, AttemptUsage, Command, Restart, Suspension, Task};
+use cluster::queue::{AttemptEnd, AttemptUsage, Command, Restart, SuspendCause, Suspension, Task};
 use machine::clock::unix_ms;
 
 use super::{AttemptReconciler, ReconcileError};
 use crate::record::{RecordState, StartedProcess, TaskRecord};
 use crate::step::DesiredState;
+
+/// The outcome of a suspension, or of a resumption that has failed. A reason can name the owner's files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SuspensionReport {
+    /// The task is saved.
+    Suspended(SuspendCause),
+    /// The task cannot be saved for this reason, and keeps running.
+    Refused(String),
+    /// The task cannot be restored for this reason, and its job is held.
+    Held(String),
+    /// The task cannot be restored for this reason, and its attempt is lost.
+    Lost(String),
+}
 
 impl AttemptReconciler {
     /// Returns the number of this attempt's suspensions that the queue knows of.
@@ -19,6 +32,7 @@ impl AttemptReconciler {
         &self,
         state: &RecordState,
         desired: DesiredState,
+        report: &mut Option<SuspensionReport>,
     ) -> Result<(), ReconcileError> {
         let started = match (state, desired) {
             (RecordState::ParentAlive(Some(started)), DesiredState::Running { .. }) => started,
@@ -48,8 +62,12 @@ impl AttemptReconciler {
         };
         tracing::info!("job {} cannot be suspended: {}", self.task, transport::escape::line(&reason));
         let (task, attempt, node) = (self.task, self.attempt, self.node);
+        // A drain or a preemption keeps trying.
+        let is_repeated = self.job.stored_task(task.index).and_then(Task::suspend_refusal).is_some();
+        let refusal = (!is_repeated).then(|| SuspensionReport::Refused(reason.clone()));
         self.propose_update(Command::SuspendRefused { task, attempt, node, reason, at_unix_ms: unix_ms() })
             .await?;
+        *report = refusal;
         self.access_record("update its record", TaskRecord::clear_refusal).await
     }
 
@@ -60,7 +78,11 @@ impl AttemptReconciler {
 
     /// Reports a suspension. Returns false if it has recorded a loss instead: a job that may be restarted does not wait
     /// for its owner when it cannot be resumed.
-    pub(super) async fn report_suspension(&self, state: RecordState) -> Result<bool, ReconcileError> {
+    pub(super) async fn report_suspension(
+        &self,
+        state: RecordState,
+        report: &mut Option<SuspensionReport>,
+    ) -> Result<bool, ReconcileError> {
         let RecordState::Suspended(suspended, _) = &state else { return Ok(true) };
         if let Some(error) =
             suspended.resume_error.as_ref().filter(|_| self.job.spec.restart == Restart::Always)
@@ -68,7 +90,10 @@ impl AttemptReconciler {
             tracing::warn!("job {} cannot be resumed: {error}", self.task);
             // Other users can read this, and the error may name the owner's files.
             let end = AttemptEnd::Lost { reason: "it could not be resumed from its checkpoint".into() };
-            return self.record_end(state, end).await.map(|()| false);
+            let lost = SuspensionReport::Lost(error.clone());
+            self.record_end(state, end).await?;
+            *report = Some(lost);
+            return Ok(false);
         }
         let suspension = Box::new(Suspension {
             node: self.node,
@@ -79,9 +104,17 @@ impl AttemptReconciler {
             run_ms: suspended.run_ms,
             usage: AttemptUsage { gain_basis: None, ..suspended.usage.added_to(self.sampled_usage.clone()) },
         });
+        let outcome = suspended
+            .resume_error
+            .clone()
+            .map_or(SuspensionReport::Suspended(suspended.cause), SuspensionReport::Held);
         drop(state);
-        self.propose_update(Command::Suspended { task: self.task, attempt: self.attempt, suspension })
-            .await
-            .map(|_| true)
+        if self
+            .propose_update(Command::Suspended { task: self.task, attempt: self.attempt, suspension })
+            .await?
+        {
+            *report = Some(outcome);
+        }
+        Ok(true)
     }
 }

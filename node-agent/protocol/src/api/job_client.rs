@@ -13,6 +13,8 @@ use super::details::{ClusterCapacity, DetailsQuery, QUERIED_JOBS_MAX, TaskDetail
 use super::jobs::{JobRequest, JobResponse, JobRow, NewJob};
 use super::{Request, Response};
 
+pub mod resumption;
+
 /// A connection to the agent that is reopened if the agent restarts within a minute.
 #[derive(Debug)]
 pub struct JobClient {
@@ -39,13 +41,43 @@ impl JobClient {
     /// Fails like [`Client::request`].
     pub async fn request(&mut self, request: &JobRequest) -> Result<JobResponse, Failure> {
         let deadline = Instant::now() + AGENT_RESTART_TIMEOUT;
+        let mut is_resent = false;
         loop {
             let result = self.request_once(request).await;
             let is_agent_gone = result.as_ref().is_err_and(|failure| failure.code == ExitCode::NoAgent);
             if self.client.is_some() || !is_agent_gone || Instant::now() >= deadline {
-                return result;
+                return match (result, request) {
+                    // After a `Version` failure the caller may try a simpler job under the same ID.
+                    (Err(failure), JobRequest::Submit { submission_id, .. })
+                        if is_resent && failure.code != ExitCode::Version =>
+                    {
+                        self.settle_submission(*submission_id, failure).await
+                    }
+                    (result, _) => result,
+                };
             }
+            is_resent = true;
             sleep(RECONNECT_INTERVAL).await;
+        }
+    }
+
+    /// Returns the `failure` of a resent submission only if it is certain that no earlier copy queues the job.
+    async fn settle_submission(
+        &mut self,
+        submission_id: ProposalId,
+        failure: Failure,
+    ) -> Result<JobResponse, Failure> {
+        match self.request_once(&JobRequest::SettleSubmission { submission_id }).await {
+            Ok(JobResponse::Done) => Err(failure),
+            Ok(submitted) => Ok(submitted),
+            Err(_) => {
+                let lost = "the reply to the first request was lost, and the next one has failed".to_owned();
+                let why = [lost].into_iter().chain(failure.why).collect();
+                let what = "cannot determine whether the job is queued".to_owned();
+                let failure = Failure { code: ExitCode::NoAgent, what, why, next: None };
+                Err(failure
+                    .with_advice("the job may be queued: check homing jobs --all before you submit it again"))
+            }
         }
     }
 

@@ -122,6 +122,17 @@ pub enum JobRequest {
         /// Whether this only continues the wait of an earlier request.
         is_repeated: bool,
     },
+    /// Requests how far a job's suspended tasks are from running again. Reply: `ResumptionStatus`.
+    ResumptionStatus {
+        /// The job, as the user names it.
+        job: String,
+    },
+    /// Finds out whether any copy of a `Submit` has queued its job, and prevents all others from doing so later. Reply:
+    /// `Submitted`, or else `Done`.
+    SettleSubmission {
+        /// The idempotency key of those requests.
+        submission_id: cluster::ProposalId,
+    },
 }
 
 /// Selects jobs, or the tasks of one job. A row must meet every condition, and the default selects all jobs.
@@ -209,6 +220,8 @@ pub enum JobResponse {
     Capacity(Box<ClusterCapacity>),
     /// The command is accepted, and has not taken full effect yet.
     Pending,
+    /// How far a job's suspended tasks are from running again.
+    ResumptionStatus(super::job_client::resumption::ResumptionStatus),
 }
 
 /// A chunk of a task's output.

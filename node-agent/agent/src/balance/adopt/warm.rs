@@ -173,7 +173,7 @@ impl Balancer {
 pub(super) fn job_allows_adoption(context: &Context<'_>, mark: RunMark) -> bool {
     context.programs.runs.attempt(mark).is_none_or(|(_, attempt)| {
         let job = context.cluster_state.queue.job(attempt.task.job);
-        !attempt.is_over && job.is_some_and(|job| job.spec.memory_limit_bytes().is_none())
+        !attempt.is_over && job.is_some_and(|job| !job.may_have_memory_limit())
     })
 }
 

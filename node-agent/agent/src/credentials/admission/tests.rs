@@ -57,7 +57,8 @@ async fn an_older_version_cannot_join_after_a_raise_and_keeps_its_token() {
     admitter.cluster_handle.propose(Command::RaiseFormat(raise)).await.unwrap();
     let request = join_request(&admitter, "bravo", false).await;
     let refused = admitter.handle_join(&JoinRequest { format: StorageFormat::V1, ..request.clone() }).await;
-    assert!(matches!(refused, Err(JoinRefusal::Signing(why)) if why.contains("upgrade homing")));
+    let Err(JoinRefusal::Signing(why)) = refused else { panic!("the old node was not refused") };
+    assert!(why.contains("upgrade homing") && why.contains("init --storage-format 1`"), "{why}");
     admitter.handle_join(&request).await.unwrap();
 }
 
