@@ -114,6 +114,11 @@ fn rule_for(nr: u32) -> FilterRule {
         let (equal, other) = (SeccompAction::Trace, SeccompAction::Notify);
         return FilterRule::ByArgBits { arg: 1, mask: u32::MAX, value: TSYNC_FLAGS, equal, other };
     }
+    if i64::from(nr) == libc::SYS_madvise {
+        // A guard page must not appear while the warden fills its mapping.
+        let (equal, other) = (SeccompAction::Trace, SeccompAction::Allow);
+        return FilterRule::ByArgBits { arg: 2, mask: u32::MAX, value: MADV_GUARD_INSTALL, equal, other };
+    }
     filter_rule(row(nr).map_or(Route::Refuse(libc::ENOSYS), |row| row.runs_at))
 }
 
@@ -148,6 +153,9 @@ const X32_BIT: u32 = 0x4000_0000;
 const ENOSYS: u32 = libc::ENOSYS.unsigned_abs();
 
 const SECCOMP_RET_USER_NOTIF: u32 = 0x7fc0_0000;
+
+/// The only advice of `madvise` that is traced.
+pub(crate) const MADV_GUARD_INSTALL: u32 = 102;
 
 #[cfg(test)]
 mod tests;

@@ -249,7 +249,7 @@ fn return_from_mmap(trap: Trap, map: PendingMmap, is_registered: bool) -> NextSt
 }
 
 /// Lets `calls` inject system calls into a trapped thread, and restores the thread's registers afterwards.
-fn inject<T>(
+pub(super) fn inject<T>(
     bodies: &mut Bodies,
     Trap { tid, task, registers }: Trap,
     calls: impl FnOnce(&mut Bodies, &mut Injector<'_>) -> Result<T, TraceError>,

@@ -3,6 +3,7 @@
 
 pub(super) mod contents;
 pub(super) mod fetches;
+pub(super) mod guard_pages;
 pub(super) mod mapping;
 pub(super) mod pressure;
 pub(super) mod protection;
@@ -269,7 +270,10 @@ impl Pager {
                 if !lacks_page(&process.files.memory, addr) {
                     return Err(Errno(libc::EEXIST));
                 }
-                uffd::copy_clean_run(process.uffd_events.uffd(), addr, run)
+                match guard_pages::before_first_guard(process, addr, run) {
+                    [] => Err(Errno(libc::EEXIST)),
+                    run => uffd::copy_clean_run(process.uffd_events.uffd(), addr, run),
+                }
             });
             match copied {
                 Ok(bytes) => {
@@ -280,7 +284,7 @@ impl Pager {
                 Err(Errno(libc::EAGAIN)) => self.handle_uffd_events(bodies, pid),
                 // The run may cross the end of its mapping.
                 Err(Errno(libc::ENOENT)) if count > 1 => run_max = count / 2,
-                // The page is present or unmapped.
+                // The page is present, unmapped or a guard page.
                 Err(_) => next += 1,
             }
         }

@@ -16,6 +16,7 @@ use crate::guest::handlers::FamilyEvent;
 use crate::guest::handlers::futex::alias::resume_with_alias;
 use crate::guest::home_shared::calls::{self as home_shared_calls, HomeSharedUse};
 use crate::guest::home_shared::robust_list;
+use crate::guest::memory::guard_pages::on_guard_install;
 use crate::guest::memory::mapping::{on_mmap, run_local_mmap};
 use crate::guest::memory::read_only::on_mprotect;
 use crate::guest::memory::unmapping::on_munmap;
@@ -23,6 +24,7 @@ use crate::guest::signals::ignored_sigtrap::correct_old_sigtrap_action;
 use crate::guest::signals::{on_interrupt_stop, on_signal_handler_entry, on_sigreturn};
 use crate::guest::uplink::Effect;
 use crate::protocol::FromBody;
+use crate::syscall::filter::MADV_GUARD_INSTALL;
 use crate::syscall::row;
 use crate::syscall::vocabulary::{Route, Special};
 
@@ -131,6 +133,9 @@ impl GuestFamily {
             Some((_, Route::Special(special))) => special,
             Some((name, Route::ComesHome(errno))) => return come_home_for_trap(bodies, trap, (name, errno)),
             Some(("mprotect", _)) => return on_mprotect(bodies, trap),
+            Some(("madvise", _)) if low_i32(trap.registers.rdx).cast_unsigned() == MADV_GUARD_INSTALL => {
+                return on_guard_install(bodies, trap);
+            }
             _ => return trap.resume(),
         };
         match special {

@@ -95,7 +95,7 @@ fn calls_allowed_by_number_read_nothing_else() {
     let code = seccomp_filter();
     for row in calls() {
         let (action, reads_args) = run(&code, &call(row.nr, [0; 6]));
-        let is_unconditional = row.runs_at == Route::Local && row.name != "mprotect";
+        let is_unconditional = row.runs_at == Route::Local && !["mprotect", "madvise"].contains(&row.name);
         assert_eq!(is_unconditional, action == SECCOMP_RET_ALLOW && !reads_args, "{}", row.name);
     }
 }
@@ -125,6 +125,16 @@ fn four_calls_depend_on_arguments() {
         (-6, SECCOMP_RET_USER_NOTIF),
     ] {
         assert_eq!(action(228, [i64::cast_unsigned(clock), 0, 0, 0, 0, 0]), expected, "{clock}");
+    }
+}
+
+#[test]
+fn madvise_is_traced_only_to_install_guard_pages() {
+    let code = seccomp_filter();
+    // The kernel ignores the high half.
+    for advice in (0..256).flat_map(|advice| [advice, advice | 1 << 32]) {
+        let expected = if advice & 0xff == 102 { SECCOMP_RET_TRACE | 28 } else { SECCOMP_RET_ALLOW };
+        assert_eq!(run(&code, &call(28, [4096, 4096, advice, 0, 0, 0])).0, expected, "{advice:#x}");
     }
 }
 
