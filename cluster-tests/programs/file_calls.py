@@ -10,6 +10,7 @@
 `poll` looks for missing files until its input ends.
 """
 
+import ctypes
 import errno
 import fcntl
 import functools
@@ -31,6 +32,7 @@ from concurrent.futures import ThreadPoolExecutor
 NAMES = ["a", "b", "c", "d/a", "d/b", "link/a", "d/../a", "missing/a"]
 SIZES = [0, 1, 100, 4096, 5000, 128 << 10, (128 << 10) + 1]
 HELD_FILE_PERIOD = 16
+AT_FDCWD, UTIME_OMIT = -100, (1 << 30) - 2
 
 
 def has_input_ended():
@@ -502,9 +504,16 @@ def read_from_mapping(fd):
         return memory[2:]
 
 
+def set_access_time():
+    """inotify reports this like a read, unless the modification time is set too."""
+    assert ctypes.CDLL(None).utimensat(AT_FDCWD, b"file", (ctypes.c_long * 4)(5_000_000_000, 0, 0, UTIME_OMIT), 0) == 0
+    assert os.stat("file").st_atime == 5_000_000_000, "the access time is stale"
+
+
 def check_reopened():
     print("ready", flush=True)
     changes = [lambda: None, lambda: os.chmod("file", 0), lambda: os.rename("file", "old"), lambda: os.unlink("file")]
+    changes += [set_access_time]
     reads = [lambda fd: os.read(fd, 100), read_after_exec, read_from_mapping]
     for index, (change, read) in enumerate(itertools.cycle(itertools.product(changes, reads))):
         if has_input_ended():

@@ -228,7 +228,7 @@ pub(crate) fn a_descriptor_from_the_guest_survives_changes_of_its_file(backend: 
         let running = start(&lab, &["env", &format!("HOMING_FILE_CACHE={mode}")], &["reopen"]);
         migrate(&lab, running.pid(), "n2");
         let lines = |output: &[u8]| output.split(|byte| *byte == b'\n').count();
-        let goal = lines(&running.output_so_far()) + repetitions(13, 1000);
+        let goal = lines(&running.output_so_far()) + repetitions(16, 1000);
         let progress = running
             .wait_for_output(WAIT_TIMEOUT * u32::try_from(repetitions(1, 25)).unwrap(), |output| {
                 lines(output) > goal

@@ -10,7 +10,9 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 
 use machine::pid::HomePid;
 use machine::sys::stat;
-use rustix::fs::{AtFlags, CWD, StatxFlags, StatxTimestamp};
+use rustix::fs::CWD;
+
+use super::inspect::State;
 
 #[derive(Debug, Default)]
 pub(super) struct EmptyFiles(HashMap<(HomePid, i32), Probe>);
@@ -22,10 +24,6 @@ struct Probe {
     fdinfo: File,
     state: State,
 }
-
-/// The identity and attributes of a file.
-#[derive(Debug, PartialEq, Eq)]
-struct State([u64; 7], [(i64, u32); 3]);
 
 impl EmptyFiles {
     /// Starts to probe a descriptor of a process, of which `file` is a duplicate. Returns its `struct stat`.
@@ -61,22 +59,6 @@ impl Probe {
         State::of(CWD, &self.link).as_ref() == Some(&self.state)
             && self.fdinfo.read_exact_at(&mut start, 0).is_ok()
             && start == *AT_OFFSET_ZERO
-    }
-}
-
-impl State {
-    /// Reads the state without waiting for a file server, since the descriptor may refer to any file by now.
-    fn of(directory: impl AsFd, path: &str) -> Option<State> {
-        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
-        let file =
-            rustix::fs::statx(directory, path, flags, StatxFlags::BASIC_STATS | StatxFlags::MNT_ID).ok()?;
-        let [links, mode, uid, gid] =
-            [file.stx_nlink, file.stx_mode.into(), file.stx_uid, file.stx_gid].map(u64::from);
-        let time = |time: StatxTimestamp| (time.tv_sec, time.tv_nsec);
-        Some(State(
-            [file.stx_mnt_id, file.stx_ino, file.stx_size, links, mode, uid, gid],
-            [file.stx_atime, file.stx_mtime, file.stx_ctime].map(time),
-        ))
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use machine::file_system::FileSystem;
 use machine::sys::{lease, stat};
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawDir, StatxAttributes, StatxFlags};
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawDir, StatxAttributes, StatxFlags, StatxTimestamp};
 use rustix::io::Errno;
 
 use super::SESSION_AGE_MAX;
@@ -41,6 +41,27 @@ impl Inode {
 
     pub(super) fn id(self) -> InodeId {
         InodeId { mount_id: self.mount_id, device: self.device, number: self.number }
+    }
+}
+
+/// The identity and attributes of a file.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct State([u64; 8], [(i64, u32); 3]);
+
+impl State {
+    /// Reads the state without waiting for a file server, since a process's descriptor may refer to any file by now.
+    pub(super) fn of(directory: impl AsFd, path: &str) -> Option<State> {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
+        let file =
+            rustix::fs::statx(directory, path, flags, StatxFlags::BASIC_STATS | StatxFlags::MNT_ID).ok()?;
+        let device = rustix::fs::makedev(file.stx_dev_major, file.stx_dev_minor);
+        let [links, mode, uid, gid] =
+            [file.stx_nlink, file.stx_mode.into(), file.stx_uid, file.stx_gid].map(u64::from);
+        let time = |time: StatxTimestamp| (time.tv_sec, time.tv_nsec);
+        Some(State(
+            [file.stx_mnt_id, device, file.stx_ino, file.stx_size, links, mode, uid, gid],
+            [file.stx_atime, file.stx_mtime, file.stx_ctime].map(time),
+        ))
     }
 }
 

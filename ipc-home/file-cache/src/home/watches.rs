@@ -11,9 +11,11 @@ use machine::pid::{HomePid, LocalPid};
 use machine::sys::{lease, stat};
 use machine::user_files::Credentials;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::CWD;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Errno;
 
+use super::inspect::State;
 use crate::protocol::{DirectoryId, Name};
 
 /// An inotify watch descriptor. All paths of an inode share one.
@@ -36,10 +38,9 @@ pub(super) enum Interest {
     /// This is requested separately, because it also causes an event for each read and write of a file in the directory.
     DirectoryAttributes,
     /// An `open` counts as a change, because the file may then be written through a mapping, which causes no event. A held
-    /// file has a [`Probe`] instead.
+    /// file has a [`Probe`] instead. A read counts unless the file's times are known to be the same afterwards, because
+    /// setting only the access time causes the same event.
     File,
-    /// Like `File`, but a read counts as a change too.
-    FileWithAccessTimeDue,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,6 +81,22 @@ struct Watch {
     subjects: Vec<Subject>,
     counts: ChangeCounts,
     probe: Option<Probe>,
+    /// The state of a regular file when its watch began, which precedes every promise about it.
+    first_state: Option<State>,
+}
+
+impl Watch {
+    /// Returns whether a regular file is known to have its first state. Only a held file or a snapshot leads to it.
+    fn has_first_state(&self) -> bool {
+        let held = self.probe.iter().filter_map(|probe| State::of(probe.file.upgrade()?, ""));
+        let opened = self.subjects.iter().filter_map(|subject| match subject {
+            Subject::Snapshot(pid, fd) => {
+                State::of(CWD, &format!("/proc/{}/fd/{fd}", pid.to_local_at_home()))
+            }
+            _ => None,
+        });
+        held.chain(opened).any(|state| self.first_state.as_ref() == Some(&state))
+    }
 }
 
 /// Tells whether another process's use of a held file was harmless. An `open` of a regular file is if it left no writer,
@@ -124,22 +141,22 @@ impl Watches {
     /// Watches an inode, which the calling thread must be allowed to read.
     pub(super) fn add(&mut self, file: BorrowedFd<'_>, interest: Interest) -> Result<WatchId, Errno> {
         let own_changes = WatchFlags::ATTRIB | WatchFlags::DELETE_SELF | WatchFlags::MOVE_SELF;
-        let file_changes = WatchFlags::MODIFY | WatchFlags::OPEN | WatchFlags::CLOSE_WRITE;
+        let uses = WatchFlags::MODIFY | WatchFlags::ACCESS;
         let events = match interest {
             Interest::Entries => WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE,
-            Interest::DirectoryAttributes => WatchFlags::MODIFY | WatchFlags::ACCESS,
-            Interest::File => file_changes,
-            Interest::FileWithAccessTimeDue => file_changes | WatchFlags::ACCESS,
+            Interest::DirectoryAttributes => uses,
+            Interest::File => uses | WatchFlags::OPEN | WatchFlags::CLOSE_WRITE,
         };
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         let id =
             WatchId(inotify::add_watch(&self.inotify, path, own_changes | events | WatchFlags::MASK_ADD)?);
-        let is_directory = matches!(interest, Interest::Entries | Interest::DirectoryAttributes);
-        self.watches.entry(id).or_insert(Watch {
+        let is_directory = interest != Interest::File;
+        self.watches.entry(id).or_insert_with(|| Watch {
             is_directory,
             subjects: Vec::new(),
             counts: ChangeCounts::default(),
             probe: None,
+            first_state: if is_directory { None } else { State::of(file, "") },
         });
         Ok(id)
     }
@@ -217,12 +234,18 @@ impl Watches {
             [PollFd::new(&self.inotify, PollFlags::IN), PollFd::new(&self.mount_table, PollFlags::PRI)];
         poll(&mut polled, Some(&Timespec::default())).ok()?;
         let [has_events, has_mount_change] = polled.map(|fd| !fd.revents().is_empty());
-        let mut changes = Vec::new();
+        let (mut changes, mut only_read) = (Vec::new(), HashSet::new());
         for (id, flags, name) in if has_events { self.read_events()? } else { Vec::new() } {
             let Some(watch) = self.watches.get(&id) else { continue };
             let change = match name {
                 None if watch.probe.as_ref().is_some_and(|probe| probe.handles(flags)) => {
                     self.used.insert(id);
+                    continue;
+                }
+                None if flags == ReadFlags::ACCESS
+                    && (only_read.contains(&id) || watch.has_first_state()) =>
+                {
+                    only_read.insert(id);
                     continue;
                 }
                 _ if !watch.is_directory => Change::Everything,

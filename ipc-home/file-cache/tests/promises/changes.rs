@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -20,6 +21,7 @@ const CHANGES: &[(Question, &str, &str)] = &[
     (Stat, "dir/file", "chmod 600 dir/file"),
     (Stat, "dir/file", "chown 1 dir/file"),
     (Stat, "dir/file", "touch -h -m -d 2001-01-01 dir/file"),
+    (Stat, "dir/file", "touch -h -a -d 2001-01-01 dir/file"),
     (Stat, "dir/file", "ln dir/file ../elsewhere"),
     (Stat, "dir/file", "echo more >>../hard-link"),
     (Stat, "dir/file", "rm ../hard-link"),
@@ -102,6 +104,21 @@ fn every_change_withdraws_a_snapshot() {
             run(&fixture, command);
             assert_eq!(fixture.read(), None, "{command}");
         }
+    });
+}
+
+/// A read causes the same event as setting the access time.
+#[test]
+#[ignore = "needs root"]
+fn a_read_withdraws_neither_a_snapshot_nor_a_held_file() {
+    on_each_file_system(|base| {
+        let mut fixture = populated(base, "read");
+        let readers = ["dir/file", "other"].map(|path| File::open(fixture.dir.join(path)).unwrap());
+        fixture.wait_until_cached(Content, "other");
+        assert!(fixture.open("dir/file"));
+        readers.iter().for_each(|reader| reader.read_exact_at(&mut [0], 0).unwrap());
+        assert_eq!(fixture.read().unwrap(), b"content");
+        assert_eq!(fixture.cached(Stat, "other"), Some(fixture.native(Stat, "other")));
     });
 }
 

@@ -117,10 +117,10 @@ impl Fixture {
     }
 
     pub(crate) fn of_user(dir: PathBuf, uid: u32) -> Fixture {
-        Fixture::of_command(dir, uid, &["cat"])
+        Fixture::of_command(dir, uid, &["sh"])
     }
 
-    /// Starts a command that becomes `cat`.
+    /// Starts a command that becomes `sh`, or at least answers its input.
     pub(crate) fn of_command(dir: PathBuf, uid: u32, words: &[&str]) -> Fixture {
         fs::create_dir_all(&dir).unwrap();
         chown(&dir, Some(uid), Some(uid)).unwrap();
@@ -133,9 +133,8 @@ impl Fixture {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();
-        // Home reads the descriptor table as that of a stopped process, so `cat` must have finished opening files.
-        process.stdin.as_mut().unwrap().write_all(b".").unwrap();
-        process.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        // Home reads the descriptor table as that of a stopped process, so it must have finished opening files.
+        execute(&mut process, ":");
         let (promiser, cache) = (Promiser::new(&wardens_dir(), uid == 0, || ()), Cache::default());
         Fixture { dir, process, promiser, cache, wants: None, at_home: HashMap::new(), now: Instant::now() }
     }
@@ -262,7 +261,8 @@ impl Fixture {
 
     /// Opens a file as descriptor 3 of the process. Returns whether home has promised a snapshot.
     pub(crate) fn open(&mut self, path: &str) -> bool {
-        let file = File::open(self.dir.join(path)).unwrap();
+        execute(&mut self.process, &format!("exec 3<{path}"));
+        let file = File::open(format!("/proc/{}/fd/3", self.process.id())).unwrap();
         let Some((snapshot, content)) = self.promiser.take_snapshot(self.tid(), 3, &file) else {
             // Like the warden, start a new session if the last one has ended.
             if !self.promiser.serves_thread(self.tid()) {
@@ -292,6 +292,12 @@ impl Drop for Fixture {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
     }
+}
+
+/// Makes a shell execute a command, and waits for that.
+fn execute(shell: &mut Child, command: &str) {
+    shell.stdin.as_mut().unwrap().write_all(format!("{command}; echo\n").as_bytes()).unwrap();
+    shell.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
 }
 
 fn decode(nr: i64, [first, second, third]: [u64; 3], path: &str) -> Call {

@@ -73,8 +73,7 @@ impl LookupThread {
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let Ok(opened) = rustix::fs::open(&link, flags, Mode::empty()) else { return give_up() };
         let opened = Arc::new(File::from(opened));
-        let guard = self
-            .watch(opened.as_fd(), if is_due { Interest::FileWithAccessTimeDue } else { Interest::File })?;
+        let guard = self.watch(opened.as_fd(), Interest::File)?;
         let Some(Status { stat, size, is_access_time_due }) =
             inspect::status_without_writers(opened.as_fd(), mount)
         else {
@@ -89,9 +88,10 @@ impl LookupThread {
         let held = match detail {
             Detail::Attributes => None,
             Detail::Content => {
+                // Without the probe, this read would count as a change.
+                self.add_probe(guard, &opened, None)?;
                 let content =
                     first_bytes(&opened, size, mount).filter(|content| content.len() as u64 == size)?;
-                self.add_probe(guard, &opened, None)?;
                 Some(self.hold(opened, content, None)?)
             }
         };
