@@ -69,6 +69,13 @@ pub(crate) fn an_execve_that_waits_for_a_file_server_does_not_block_the_agent(ba
     let job = job.unwrap().finish(WAIT_TIMEOUT).unwrap().text();
     assert_eq!(node.homing(&["wait", &job]).unwrap().code, 124);
     assert!(location_and_state(&lab, program.pid()).is_some());
+    // A new agent has certainly not polled the program before its `execve`.
+    node.kill_agent();
+    node.spawn_agent(&[], &[]).unwrap();
+    assert!(
+        location_and_state(&lab, program.pid()).is_some(),
+        "the restarted agent does not list the program"
+    );
     assert!(!program.has_exited().unwrap());
     signal(node, &server, "-CONT");
     assert_eq!(program.finish(WAIT_TIMEOUT).unwrap().code, 0);

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 
 use crate::clients::access::Caller;
 use crate::clients::private::Owner;
+use crate::programs::managed::exec_lock;
 use crate::view::truncate_command;
 
 /// Returns the command lines that the caller may read, by PID.
@@ -28,6 +29,8 @@ pub(crate) fn command_lines<'a>(
         by_user.entry(process.uids[0]).or_default().push(process.clone());
     }
     let read = |process: Process| {
+        // Such a process has no arguments yet, and waiting for it would hide those of its user's other processes.
+        (!exec_lock::may_be_held(process.pid)).then_some(())?;
         let line = procfs::command_line(&process);
         // The PID may have been reused since the snapshot, by another user's process.
         procfs::is_alive(process.pid, process.start_ticks).then(|| (process.pid, truncate_command(&line)))

@@ -169,8 +169,10 @@ impl ManagedProcesses {
     /// Returns the last snapshot of a managed process, or a new one if it has not been polled yet.
     pub(crate) fn snapshot(&self, pid: u32) -> Option<Process> {
         let entry = self.get(pid)?;
-        let read =
-            || exec_lock::unlocked_process(pid).filter(|process| process.start_ticks == entry.start_ticks);
+        let start_ticks = entry.start_ticks;
+        let read = || {
+            exec_lock::known_process(pid, start_ticks).filter(|process| process.start_ticks == start_ticks)
+        };
         entry.reading.as_ref().map(|reading| reading.process.clone()).or_else(read)
     }
 

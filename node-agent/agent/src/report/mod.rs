@@ -121,8 +121,9 @@ impl NodeStatusReporter {
     ) -> Option<Process> {
         let reading = programs.managed.last_reading(pid);
         let reading = reading.map(|last| (last.process.clone(), last.read_at, last.has_changed()));
+        let start_ticks = programs.managed.get(pid).map_or(0, |managed| managed.start_ticks);
         let (process, read_at, has_changed) =
-            reading.or_else(|| Some((exec_lock::unlocked_process(pid)?, now, true)))?;
+            reading.or_else(|| Some((exec_lock::known_process(pid, start_ticks)?, now, true)))?;
         let ProcessLocation { node_name: at, state, epoch, is_in_contact, guest_silence, coverage } =
             locate_process(programs, moves, pid);
         let family = programs.families.by_home_pid(pid).filter(|family| family.status.process.pid == pid);
