@@ -1,12 +1,15 @@
 //! Forms a cluster from the lab's nodes, using the real `homing init` and the `homing join` line that is printed.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::env;
 use std::fs;
+use std::sync::PoisonError;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use machine::config::{CAME_HOME_EXTENSION, RECOVERY_VARIABLE};
+use machine::procfs;
 
 use super::exec::{Program, ProgramOutput, User};
 use super::node::ExecMethod;
@@ -188,6 +191,8 @@ impl LabNode {
             }
             thread::sleep(POLL_INTERVAL);
         }
+        // An agent that exits by itself must be known by then.
+        self.find_homing_processes();
         Ok(())
     }
 
@@ -286,17 +291,34 @@ impl LabNode {
 
     /// Returns the PIDs of the node's `homing` processes whose first one or two arguments satisfy `matches_args`.
     fn homing_pids(&self, matches_args: impl Fn(&[&str]) -> bool) -> Vec<u32> {
-        let Ok(namespace) = process::pid_namespace(self.init_pid()) else { return Vec::new() };
-        let is_match = |&pid: &u32| {
-            let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            let mut words = line.split('\0');
-            let is_homing = words.next().is_some_and(|program| program.ends_with(HOMING_SUFFIX));
-            let words: Vec<&str> = words.collect();
-            is_homing
-                && (1..=words.len().min(2)).any(|count| matches_args(&words[..count]))
-                && process::pid_namespace(pid).is_ok_and(|other| other == namespace)
+        let is_match = |line: &str| {
+            let words: Vec<&str> = line.split('\0').skip(1).collect();
+            (1..=words.len().min(2)).any(|count| matches_args(&words[..count]))
         };
-        process::all_processes().into_iter().filter(is_match).collect()
+        self.find_homing_processes()
+            .into_iter()
+            .filter(|(_, line)| is_match(line))
+            .map(|(pid, _)| pid)
+            .collect()
+    }
+
+    /// Returns the command lines of the node's `homing` processes. An exiting process loses its command line before it
+    /// closes its sockets and releases its locks, so it keeps the one from an earlier search until its last thread is gone.
+    fn find_homing_processes(&self) -> BTreeMap<u32, String> {
+        let Ok(namespace) = process::pid_namespace(self.init_pid()) else { return BTreeMap::new() };
+        let mut known = self.homing_processes.lock().unwrap_or_else(PoisonError::into_inner);
+        let with_line = |pid: u32| {
+            let mut line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            if line.is_empty() {
+                line.clone_from(known.get(&pid)?);
+                procfs::process(pid).filter(procfs::Process::has_live_thread)?;
+            }
+            let is_homing = line.split('\0').next().is_some_and(|program| program.ends_with(HOMING_SUFFIX));
+            (is_homing && process::pid_namespace(pid).is_ok_and(|other| other == namespace))
+                .then_some((pid, line))
+        };
+        *known = process::all_processes().into_iter().filter_map(with_line).collect();
+        known.clone()
     }
 }
 

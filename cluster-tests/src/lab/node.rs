@@ -1,9 +1,10 @@
 //! One node of the lab.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use dev_cluster::node::DevNode;
@@ -28,6 +29,8 @@ pub struct LabNode {
     node: DevNode,
     /// A `homing` binary that this node uses instead of the one under test.
     homing_override: OnceLock<PathBuf>,
+    /// The command lines of the `homing` processes that the last search has found, by host PID.
+    pub(super) homing_processes: Mutex<BTreeMap<u32, String>>,
 }
 
 /// The mechanism by which commands are run on a node.
@@ -83,7 +86,15 @@ impl LabNode {
                 (node, ExecMethod::Machine(emulated))
             }
         };
-        let node = LabNode { name, backend, address, exec_method, node, homing_override: OnceLock::new() };
+        let node = LabNode {
+            name,
+            backend,
+            address,
+            exec_method,
+            node,
+            homing_override: OnceLock::new(),
+            homing_processes: Mutex::default(),
+        };
         node.prepare()?;
         Ok(node)
     }
