@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use cluster_tests::lab::{Backend, Lab, LabNode, NAME_PORT, Program, RunningProgram, User, homing};
 use cluster_tests::programs::HostileProgram;
-use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, wait_for};
 use ipc_home::syscall::table::calls;
 use ipc_home::syscall::vocabulary::Route;
 use tempfile::TempDir;
@@ -24,7 +24,7 @@ pub(crate) fn a_hostile_program_sees_nothing_of_its_guest(backend: Backend) {
     let guest_marker_pid = marks[1].pid().to_string();
     let mut hostile =
         start(home, HostileProgram::Probes, &[guest.name(), &NAME_PORT.to_string(), &guest_marker_pid]);
-    let before = snapshot(guest);
+    let before = baseline(guest);
     migrate_and_verify(&lab, hostile.main_process(), 2);
     let mut stdin = hostile.stdin().unwrap();
     stdin.write_all(b"\n").unwrap();
@@ -65,7 +65,7 @@ pub(crate) fn no_system_call_harms_the_guest(backend: Backend) {
     home.write_file("/tmp/calls", table.as_bytes()).unwrap();
     let run = [&*homing().unwrap().to_string_lossy(), "run", "--confine", "compute", "--"].map(str::to_owned);
     let mut hostile = start_via(&run, home, HostileProgram::Sweep, &["/tmp/calls"]);
-    let before = snapshot(guest);
+    let before = baseline(guest);
     migrate_and_verify(&lab, hostile.main_process(), 2);
     hostile.stdin().unwrap().write_all(b"\n").unwrap();
     let finished = hostile.finish(4 * WAIT_TIMEOUT).unwrap();
@@ -100,6 +100,16 @@ fn start_via(launcher: &[String], home: &LabNode, program: HostileProgram, args:
 fn snapshot(node: &LabNode) -> String {
     let running = node.exec(&Program::new("sh").args(&["-c", SNAPSHOT_SCRIPT]).user(User::Root)).unwrap();
     running.finish(WAIT_TIMEOUT).unwrap().text()
+}
+
+/// Returns a snapshot without the body of the agent's self-test, which on a busy machine outlasts the start of the cluster.
+fn baseline(node: &LabNode) -> String {
+    let mut taken = String::new();
+    wait_for("the agent's self-test to end", || {
+        taken = snapshot(node);
+        !taken.lines().any(|line| line.ends_with(" lab-homing") && !line.starts_with("root "))
+    });
+    taken
 }
 
 /// Asserts that the guest is unchanged and accepts another program.
@@ -137,5 +147,7 @@ time.sleep(1000)
 const SNAPSHOT_SCRIPT: &str = "
 hostname; cat /etc/passwd /etc/hostname /tmp/own-file 2>&1; cat /proc/self/mountinfo | sort
 ls -a / /tmp /home /root /var/tmp; ls /tmp/core* 2>&1; cat /proc/net/dev | cut -d: -f1; cat /proc/sysvipc/msg | wc -l
-cat /proc/sys/kernel/core_pattern /proc/swaps; date +%Y-%m-%d; ps -e -o user=,comm= | grep -v -e ps -e sh -e sort | sort -u
+cat /proc/sys/kernel/core_pattern /proc/swaps; date +%Y-%m-%d
+# In one pipeline, ps would list the other commands only at times.
+processes=$(ps -e -o user=,comm=); echo \"$processes\" | grep -v -e ps -e sh | sort -u
 ";
