@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use crate::procfs;
-use crate::sys::signal::kill;
+use crate::user_process::PinnedProcess;
 
 /// The mark of one task, which need not exist.
 #[derive(Clone, Debug)]
@@ -124,20 +124,21 @@ impl AwayMark {
     pub fn stop_process(&self, pid: u32) {
         // The entry follows the signal, so that the SIGCONT of a concurrent removal cannot come first.
         if self.exists()
-            && let Ok(start_ticks) = procfs::start_ticks(pid)
-            && kill(pid, libc::SIGSTOP).is_ok()
+            && let Ok(process) = PinnedProcess::open(pid)
+            && let Ok(procfs::Process { start_ticks, .. }) = process.snapshot()
+            && process.signal(libc::SIGSTOP).is_ok()
             && File::create(self.0.join(format!("{pid}-{start_ticks}"))).is_err()
         {
-            let _ = kill(pid, libc::SIGCONT);
+            let _ = process.signal(libc::SIGCONT);
         }
     }
 
     /// Stops the stopped processes again, because their user may have continued them.
     pub fn stop_again(&self) {
-        for (pid, _) in
-            processes_in(&self.0).filter(|(pid, start_ticks)| procfs::is_alive(*pid, *start_ticks))
-        {
-            let _ = kill(pid, libc::SIGSTOP);
+        for (pid, start_ticks) in processes_in(&self.0) {
+            if let Ok(process) = PinnedProcess::open_recorded(pid, start_ticks) {
+                let _ = process.signal(libc::SIGSTOP);
+            }
         }
     }
 
@@ -157,8 +158,8 @@ impl AwayMark {
         // Children continue first, so that no parent finds them stopped.
         stopped.sort_by_key(|(pid, start_ticks)| std::cmp::Reverse((*start_ticks, *pid)));
         for (pid, start_ticks) in stopped {
-            if procfs::start_ticks(pid).is_ok_and(|ticks| ticks == start_ticks) {
-                let _ = kill(pid, libc::SIGCONT);
+            if let Ok(process) = PinnedProcess::open_recorded(pid, start_ticks) {
+                let _ = process.signal(libc::SIGCONT);
             }
             fs::remove_file(self.0.join(format!("{pid}-{start_ticks}")))?;
         }

@@ -8,7 +8,8 @@
 //! - [`Entry::locate`] follows only the links with which no other user can mislead the caller;
 //! - [`PathFd::resolve_as`] follows all links, as the kernel does for a user.
 //!
-//! [`Credentials::run_as`] runs any file operation with a user's permissions.
+//! [`Credentials::run_as`] runs any file operation with a user's permissions. A path that must be used by name has
+//! to pass [`check_protected`].
 
 use std::fs::{self, File, Metadata, ReadDir};
 use std::io;
@@ -23,9 +24,11 @@ use crate::procfs;
 
 mod credentials;
 mod entry;
+mod protected;
 
-pub use credentials::Credentials;
+pub use credentials::{Credentials, is_machines_root};
 pub use entry::{Entry, open_input, open_output};
+pub use protected::{check_program, check_protected, reserve_directory, reserve_parent};
 
 /// An `O_PATH` descriptor. It keeps referring to the same file whatever happens to its name, and opening it has no side
 /// effects on a FIFO or device.

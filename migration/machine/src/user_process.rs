@@ -4,16 +4,18 @@
 //! namespaces. So it is opened once, and so is each namespace, and every check and every use goes through that descriptor.
 
 use std::fs::{self, File, Metadata};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat};
+use rustix::process::{Pid, Signal, Uid, geteuid, getuid, kill_process_group};
+use rustix::thread::set_thread_res_uid;
 
 use crate::pid::{KernelPid, LocalPid};
 use crate::procfs::{self, Process};
 use crate::sys::namespaces::{self, Flags};
-use crate::sys::{Errno, pidfd};
+use crate::sys::{Errno, confine, pidfd};
 use crate::user_files::{Credentials, PathFd};
 
 /// A process, through its directory in the caller's `/proc`. Once it has been reaped, every operation fails.
@@ -61,6 +63,15 @@ impl PinnedProcess {
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
+    /// Writes a file of `/proc/PID`.
+    ///
+    /// # Errors
+    /// Fails if the process is gone, or the kernel refuses the value.
+    pub fn write(&self, name: &str, value: &str) -> io::Result<()> {
+        let file = openat(&self.directory, name, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
+        File::from(file).write_all(value.as_bytes())
+    }
+
     /// Reads the process's present state.
     ///
     /// # Errors
@@ -103,10 +114,51 @@ impl PinnedProcess {
         pidfd::send_signal(self.directory.as_fd(), number)
     }
 
+    /// Sends the process a signal if the kernel lets the user `uid` do so at that moment. Signal 0 only checks that.
+    ///
+    /// # Errors
+    /// The errno of pidfd_send_signal(2).
+    pub fn signal_as(&self, uid: u32, number: i32) -> Result<(), Errno> {
+        as_sender(uid, || self.signal(number)).unwrap_or_else(|| {
+            let [real, _, saved] = self.snapshot().map_err(|_| Errno(libc::ESRCH))?.uids;
+            if [real, saved].contains(&uid) { self.signal(number) } else { Err(Errno(libc::EPERM)) }
+        })
+    }
+
     fn open_file(&self, name: &str) -> io::Result<File> {
         Ok(openat(&self.directory, name, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?.into())
     }
 }
+
+/// Signals those members of a process group that the user `uid` may signal. A group cannot be opened, so its members, and
+/// even the group that has the number, can change after any check but the kernel's.
+///
+/// # Errors
+/// The errno of kill(2), which fails only if no process has got the signal. EPERM if this process cannot act as the user.
+pub fn signal_group_as(uid: u32, group: Pid, signal: Signal) -> Result<(), Errno> {
+    as_sender(uid, || Ok(kill_process_group(group, signal)?)).unwrap_or(Err(Errno(libc::EPERM)))
+}
+
+/// Runs `send` with a user's permission to send signals. Returns `None` if the IDs are unavailable, as in a user namespace
+/// that maps only some.
+fn as_sender<T>(uid: u32, send: impl FnOnce() -> T) -> Option<T> {
+    let (real, effective) = (getuid(), geteuid());
+    if uid == 0 || uid == effective.as_raw() {
+        return Some(send());
+    }
+    // For setresuid(2), -1 means "unchanged".
+    let user = (uid != u32::MAX).then(|| Uid::from_raw(uid))?;
+    // The real ID counts too. Root's would reach root's processes, and the user's would let the user kill this one.
+    set_thread_res_uid(Uid::from_raw(UNUSED_UID), user, None).ok()?;
+    let result = send();
+    set_thread_res_uid(real, effective, None).expect("a thread can always return to its saved ID");
+    // The ID change has reset the dumpable flag to fs.suid_dumpable. The call fails only for an invalid argument.
+    let _ = confine::set_not_dumpable();
+    Some(result)
+}
+
+/// The highest user ID, which no account has.
+const UNUSED_UID: u32 = u32::MAX - 1;
 
 /// One namespace, wherever the process from which it was taken has gone since.
 #[derive(Debug)]

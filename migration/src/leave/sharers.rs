@@ -3,7 +3,7 @@
 mod mappings;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Metadata};
+use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -166,7 +166,9 @@ impl MemorySharers {
         }
         for memory in self.openable_shm_ids.iter().filter_map(|memory| shared.get(memory)) {
             // An object that has disappeared by now is noticed when the processes are frozen.
-            let seals = File::open(memory).ok().and_then(|file| fcntl_get_seals(file).ok());
+            let file = memory.to_str().and_then(|link| PinnedFile::from_proc_link(link).ok());
+            let opened = file.filter(PinnedFile::is_on_tmpfs).and_then(|file| file.open_nonblocking().ok());
+            let seals = opened.and_then(|file| fcntl_get_seals(file).ok());
             if seals.is_some_and(|seals| seals.intersects(SealFlags::WRITE | SealFlags::FUTURE_WRITE)) {
                 reasons.push("its shared memory is sealed (F_SEAL_WRITE)".to_owned());
             }

@@ -44,6 +44,14 @@ pub struct CliArgs {
     pub verb: Verb,
 }
 
+impl CliArgs {
+    /// Returns the definition of all verbs and flags.
+    #[must_use]
+    pub fn definition() -> clap::Command {
+        <CliArgs as clap::CommandFactory>::command()
+    }
+}
+
 /// Options that apply to every verb.
 #[derive(Clone, Debug, Args)]
 pub struct CommonArgs {

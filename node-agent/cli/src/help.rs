@@ -1,12 +1,15 @@
 //! The text of `--help`, in which the verbs are grouped, and the shell completions and man pages. All of them come from
 //! the definitions in [`args`](super::args).
 
-use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use clap::{Command, CommandFactory};
 use clap_complete::Shell;
+use clap_mangen::Man;
 use machine::exit::Failure;
+use machine::user_files::{Entry, open_output};
+use rustix::fs::{Mode, OFlags};
 
 use super::args::CliArgs;
 use super::output::print_bytes;
@@ -93,9 +96,25 @@ fn completions(shell: Shell) -> Vec<u8> {
 
 /// Writes `homing.1`, and a page such as `homing-token-create.1` for each visible verb.
 pub(super) fn write_man_pages(directory: &Path) -> Result<(), Failure> {
-    let written =
-        fs::create_dir_all(directory).and_then(|()| clap_mangen::generate_to(CliArgs::command(), directory));
+    let mut command = CliArgs::definition().disable_help_subcommand(true);
+    command.build();
+    let written = create_directory(directory).and_then(|()| write_pages(&command, directory));
     written.or_fail(format!("cannot write the man pages to {}", directory.display()))
+}
+
+fn create_directory(directory: &Path) -> io::Result<()> {
+    let mut path = PathBuf::new();
+    directory.components().try_for_each(|component| {
+        path.push(component);
+        let entry = Entry::locate(&path)?;
+        if entry.file().is_none() { fs::create_dir(entry.proc_fd_path()) } else { Ok(()) }
+    })
+}
+
+fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
+    visible_verbs(command).try_for_each(|verb| write_pages(verb, directory))?;
+    let (page, flags) = (Man::new(command.clone()), OFlags::WRONLY | OFlags::TRUNC);
+    page.render(&mut open_output(&directory.join(page.get_filename()), flags, Mode::from_raw_mode(0o666))?)
 }
 
 fn visible_verbs(command: &Command) -> impl Iterator<Item = &Command> {

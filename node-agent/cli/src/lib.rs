@@ -52,6 +52,7 @@ mod move_json;
 mod movement;
 mod new_file;
 mod output;
+mod own_dirs;
 pub mod port;
 pub mod process_name;
 mod process_tree;
@@ -117,6 +118,7 @@ fn with_slurm_verb(mut args: Vec<OsString>) -> Vec<OsString> {
 /// Runs a verb and returns the exit status. That is a number because it may be a job's, which `ExitCode` cannot
 /// represent.
 fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
+    own_dirs::reserve(common, &verb)?;
     let result = match verb {
         Verb::Init(args) => cluster::init_cluster(common, args),
         Verb::Join(args) => run_verb(common, cluster::join_cluster(common, args)),

@@ -4,11 +4,12 @@
 //! CRLF or CR. Parsers see one form only, with the same line numbers as the user's editor.
 
 use std::fmt;
-use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
 use machine::exit::{ExitCode, Failure};
+use machine::user_files::open_input;
+use rustix::fs::OFlags;
 
 use super::OrFail;
 
@@ -22,7 +23,8 @@ pub(super) fn parse_file<T, E: fmt::Display>(
     parse: impl FnOnce(&TextFile) -> Result<T, E>,
 ) -> Result<T, Failure> {
     let mut saved = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(bytes_max + 1).read_to_end(&mut saved));
+    let read =
+        open_input(path, OFlags::RDONLY).and_then(|file| file.take(bytes_max + 1).read_to_end(&mut saved));
     read.or_fail(format!("cannot read {}", path.display()))?;
     if saved.len() as u64 > bytes_max {
         return Err(invalid_file(path, &TextError::TooLarge(bytes_max)));

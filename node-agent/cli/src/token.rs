@@ -1,10 +1,11 @@
 //! Reads a join token. A file or standard input is safer than an argument, which every user of the machine can see.
 
-use std::fs::File;
 use std::io::{BufRead, BufReader, Cursor, IsTerminal, Read, Write};
 use std::path::Path;
 
 use machine::exit::{ExitCode, Failure};
+use machine::user_files::open_input;
+use rustix::fs::OFlags;
 
 use super::cluster::TOKEN_HINT;
 use super::text_file::{self, TextError};
@@ -25,7 +26,7 @@ pub(super) fn read_join_token(
             ("the file", Box::new(Cursor::new(text)))
         }
         (_, Some(path)) => {
-            let file = File::open(path).map_err(|error| {
+            let file = open_input(path, OFlags::RDONLY).map_err(|error| {
                 Failure::new(ExitCode::Failed, what, format!("cannot read {}: {error}", path.display()))
             })?;
             ("the file", Box::new(file))

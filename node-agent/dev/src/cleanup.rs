@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 
 use itertools::Itertools;
 use machine::config::files_with_extension;
+use machine::user_process::PinnedProcess;
 use machine::{cgroup, procfs};
 use migration::arrive::cgroups;
 use rustix::net::sockopt::socket_peercred;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::paths::{DevPaths, FIRST_NODE};
 
@@ -88,11 +89,11 @@ fn cmdline_contains(pid: u32, path: &Path) -> bool {
 
 /// Terminates a process with SIGTERM, followed by SIGKILL if necessary.
 fn terminate(pid: u32) {
-    let Some(original) = procfs::process(pid) else { return };
-    let Some(id) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return };
+    let Ok(process) = PinnedProcess::open(pid) else { return };
+    let Ok(original) = process.snapshot() else { return };
     for signal in [Signal::TERM, Signal::KILL] {
         // The process may have exited already.
-        let _ = kill_process(id, signal);
+        let _ = process.signal(signal.as_raw());
         if wait_until(TERMINATE_TIMEOUT, || !procfs::is_alive(pid, original.start_ticks)) {
             return;
         }

@@ -267,12 +267,14 @@ fn run_dir_bind_mounts(paths: &DevPaths, name: &str) -> Result<Vec<(PathBuf, Pat
 
 /// Creates a directory that every user can enter, regardless of the umask. An existing one keeps its mode.
 fn make_dir(path: &Path) -> Result<(), ClusterError> {
+    let failed = |source| ClusterError::CreateDir { path: path.to_owned(), source };
+    machine::user_files::reserve_directory(path).map_err(failed)?;
     if path.is_dir() {
         return Ok(());
     }
     let made =
         fs::create_dir_all(path).and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o755)));
-    made.map_err(|source| ClusterError::CreateDir { path: path.to_owned(), source })
+    made.map_err(failed)
 }
 
 fn exit_message(name: &str, status: impl std::fmt::Display) -> String {

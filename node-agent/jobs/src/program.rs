@@ -16,6 +16,7 @@ use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use machine::procfs;
 use machine::sys::{confine, fds, inherited, spawn};
+use machine::user_files::PathFd;
 use rustix::fs::Mode;
 use transport::wire;
 
@@ -117,7 +118,8 @@ fn become_owner(launch: &Launch, out: OwnedFd, err: OwnedFd) -> Result<(), Failu
     // From here on the process has only the owner's permissions.
     inherited::link_user_keyring();
     let dir = Path::new(OsStr::from_bytes(&launch.setting.dir));
-    std::env::set_current_dir(dir).map_err(setup_failure(format!("cannot enter {}", dir.display())))?;
+    let entered = PathFd::locate(dir).and_then(|dir| Ok(rustix::process::fchdir(dir)?));
+    entered.map_err(setup_failure(format!("cannot enter {}", dir.display())))?;
     streams::redirect_standard_streams(launch, out, err)
 }
 

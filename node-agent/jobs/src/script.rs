@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use cluster::queue::{OsBytes, Queue, StoredScript};
 use machine::clock::unix_ms;
-use rustix::fs::{Access, XattrFlags, access, fsetxattr};
+use machine::user_files::{check_program, open_input};
+use rustix::fs::{Access, OFlags, XattrFlags, access, fsetxattr};
 use rustix::io::Errno;
 
 use crate::launch::Launch;
@@ -24,7 +25,7 @@ use crate::launch::Launch;
 pub fn is_unchanged(script: &StoredScript, file: &Path) -> bool {
     let read = || -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
-        File::open(file)?.take(script.text.len() as u64 + 1).read_to_end(&mut text)?;
+        open_input(file, OFlags::RDONLY)?.take(script.text.len() as u64 + 1).read_to_end(&mut text)?;
         Ok(text)
     };
     let can_run = script.path_index > 0 || access(file, Access::EXEC_OK).is_ok();
@@ -54,9 +55,10 @@ impl<'a> AttemptScript<'a> {
         TEMPORARY_SCRIPT_DELAY.checked_sub(age).filter(|_| self.stored.may_be_temporary)
     }
 
-    /// Compares the file. The caller must have the owner's credentials and the job's working directory.
+    /// Compares the file. It also counts as changed if another user could change it before it is executed, which is by
+    /// name. The caller must have the owner's credentials and the job's working directory.
     pub(crate) fn has_changed(&self) -> bool {
-        self.stored.has_no_file || !is_unchanged(self.stored, self.file)
+        self.stored.has_no_file || check_program(self.file).is_err() || !is_unchanged(self.stored, self.file)
     }
 
     /// Returns the command that runs the copy. It names the interpreter, because `/run` is often mounted `noexec`.

@@ -1,10 +1,9 @@
 //! Sends signals to a job with the permissions of its owner.
 //!
 //! The tree can contain processes of other users, started through `sudo` or `su`. The owner may not signal those
-//! although the agent could, so the agent applies the kernel's rule itself.
+//! although the agent could, so each signal is sent with the owner's ID, and the kernel decides.
 
 use std::collections::HashSet;
-use std::fs;
 use std::time::Instant;
 
 use cluster::queue::SignalTarget;
@@ -12,7 +11,6 @@ use machine::procfs::{self, Process};
 use machine::sys::Errno;
 use rustix::process::Signal;
 
-use crate::parent::PARENT_SUBCOMMAND;
 use crate::program::CONSOLE_SUBCOMMAND;
 use crate::record::StartedProcess;
 use crate::tree;
@@ -38,22 +36,21 @@ pub fn send(
     sender_uid: u32,
     since: Instant,
 ) -> Result<(), SignalError> {
-    // kill(2) allows SIGCONT within a session, and the program's group is in its session.
-    let is_allowed = |process: &Process| {
-        sender_uid == 0
-            || signal == Signal::CONT && process.pgid == started.pid
-            || may_signal(sender_uid, process)
-    };
+    let is_allowed = |process: &Process| tree::may_signal(sender_uid, process);
     let mut found = tree::task_processes(started, since);
-    if found.iter().all(is_allowed) {
-        tree::signal_tree(started, &found, signal)?;
-    } else {
-        found.retain(is_allowed);
-        if found.is_empty() {
-            return Err(SignalError::OwnedByOtherUsers);
-        }
-        found.iter().try_for_each(|process| tree::signal_process(process, signal))?;
+    if let Some(child) = found.iter().find(|process| is_about_to_exec(started, process)) {
+        return Ok(tree::signal_process_as(0, child, signal)?);
     }
+    let has_processes = !found.is_empty();
+    // kill(2) allows SIGCONT within a session, and the program's group is in its session.
+    let in_session: Vec<Process> =
+        found.extract_if(.., |process| signal == Signal::CONT && process.pgid == started.pid).collect();
+    found.retain(is_allowed);
+    if has_processes && found.is_empty() && in_session.is_empty() {
+        return Err(SignalError::OwnedByOtherUsers);
+    }
+    tree::signal_tree(started, &in_session, signal, 0)?;
+    tree::signal_tree(started, &found, signal, sender_uid)?;
     // Repeat SIGKILL and SIGSTOP for processes forked in the meantime. After other signals, a new process may be a
     // handler's cleanup.
     if ![Signal::KILL, Signal::STOP].contains(&signal) || started.subreaper.is_none() {
@@ -66,7 +63,7 @@ pub fn send(
         if new.is_empty() {
             break;
         }
-        new.iter().try_for_each(|process| tree::signal_process(process, signal))?;
+        new.iter().try_for_each(|process| tree::signal_process_as(sender_uid, process, signal))?;
     }
     Ok(())
 }
@@ -105,42 +102,26 @@ pub fn send_to(
             Some(process.pid) != program && !started.is_same_process(process)
         }
     });
+    let acting_uid = |process: &Process| if is_about_to_exec(started, process) { 0 } else { sender_uid };
     let (allowed, refused): (Vec<_>, Vec<_>) =
-        selected.partition(|process| sender_uid == 0 || may_signal(sender_uid, process));
+        selected.partition(|process| tree::may_signal(acting_uid(process), process));
     if allowed.is_empty() && !refused.is_empty() {
         return Err(SignalError::OwnedByOtherUsers);
     }
-    Ok(allowed.into_iter().try_for_each(|process| tree::signal_process(process, signal))?)
+    Ok(allowed
+        .into_iter()
+        .try_for_each(|process| tree::signal_process_as(acting_uid(process), process, signal))?)
 }
 
 /// The command name (`comm`) of the process whose children are the steps of a task.
 pub const STEP_LAUNCHER_NAME: &str = "srun";
 
-/// Applies the kill(2) rule for unprivileged senders: the target's real or saved uid must be the sender's.
-fn may_signal(sender_uid: u32, process: &Process) -> bool {
-    let [real, _, saved] = process.uids;
-    let pid = process.pid;
-    [real, saved].contains(&sender_uid) || is_about_to_exec(pid) || is_in_user_namespace_of(sender_uid, pid)
-}
-
-/// Returns whether a process is about to switch to the job's owner and execute the job's program. It is a
-/// fork of the job's parent.
-fn is_about_to_exec(pid: u32) -> bool {
-    // The arguments of any other program are behind a lock that it can hold.
-    procfs::runs_own_executable(pid)
-        && procfs::first_argument(pid).is_some_and(|verb| verb == PARENT_SUBCOMMAND.as_bytes())
-}
-
-/// Returns whether a process is in a user namespace of the sender, as in a rootless container, where that user has all
-/// capabilities. Such a namespace maps the sender's uid and differs from this node's.
-fn is_in_user_namespace_of(sender_uid: u32, pid: u32) -> bool {
-    let map = |pid: &str| fs::read_to_string(format!("/proc/{pid}/uid_map")).unwrap_or_default();
-    let uid_map = map(&pid.to_string());
-    let maps_sender = |line: &str| {
-        let numbers: Vec<u32> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-        matches!(numbers[..], [_, outside, count] if sender_uid.checked_sub(outside).is_some_and(|at| at < count))
-    };
-    uid_map != map("self") && uid_map.lines().any(maps_sender)
+/// Returns whether a process is the recorded fork of the job's parent, which has yet to switch to the job's owner.
+fn is_about_to_exec(started: &StartedProcess, process: &Process) -> bool {
+    started.is_same_process(process)
+        && started.owner != Some(0)
+        && process.belongs_to(0)
+        && procfs::is_forked_without_exec(process.pid)
 }
 
 /// Maximum number of times that SIGKILL or SIGSTOP is repeated for a task's newly forked processes. It bounds the time

@@ -5,16 +5,16 @@
 //! mark.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use machine::mark::RunMark;
 use machine::procfs::{self, Process};
-use machine::sys::{Errno, pidfd};
+use machine::sys::Errno;
+use machine::user_process::{PinnedProcess, signal_group_as};
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -67,16 +67,24 @@ pub async fn kill_after(started: &StartedProcess, grace: Duration) {
 /// Sends a signal once to each process of an attempt, with root's permissions.
 pub async fn signal_as_root(started: &StartedProcess, signal: Signal) {
     let send = move |started: &StartedProcess| {
-        if let Err(error) = signal_tree(started, &task_processes(started, Instant::now()), signal) {
+        if let Err(error) = signal_tree(started, &task_processes(started, Instant::now()), signal, 0) {
             tracing::warn!(%error, "cannot signal all descendants of process {}", started.pid);
         }
     };
     run_blocking(started, send).await;
 }
 
-/// Signals `all`, which must be every process of the attempt. Process groups are signalled with `killpg`, which misses
-/// no process that is being forked.
-pub(crate) fn signal_tree(started: &StartedProcess, all: &[Process], signal: Signal) -> Result<(), Errno> {
+/// Signals `all` processes of the attempt with the permissions of `sender_uid`, who is root or the owner.
+///
+/// Process groups are signalled with `killpg`, which misses no process that is being forked. That is always done as the
+/// owner, because a group may have got other members since the scan.
+pub(crate) fn signal_tree(
+    started: &StartedProcess,
+    all: &[Process],
+    signal: Signal,
+    sender_uid: u32,
+) -> Result<(), Errno> {
+    let owner = started.owner.unwrap_or(sender_uid);
     let is_running = all.iter().any(|process| started.is_same_process(process));
     let subreaper = live_subreaper(started);
     // Below the parent, every group but its own is in a session that the job has created. A process that was found by
@@ -86,23 +94,31 @@ pub(crate) fn signal_tree(started: &StartedProcess, all: &[Process], signal: Sig
     let mut groups: HashSet<u32> = all.iter().map(|process| process.pgid).filter(is_job_group).collect();
     groups.retain(|group| {
         let group = i32::try_from(*group).ok().and_then(Pid::from_raw).filter(|group| !group.is_init());
-        group.is_some_and(|group| kill_process_group(group, signal).is_ok())
+        group.is_some_and(|group| signal_group_as(owner, group, signal).is_ok())
     });
-    let others = all.iter().filter(|process| !groups.contains(&process.pgid));
-    others.map(|process| signal_process(process, signal)).fold(Ok(()), Result::and)
+    let others = all.iter().filter(|process| !groups.contains(&process.pgid) || !may_signal(owner, process));
+    others.map(|process| signal_process_as(sender_uid, process, signal)).fold(Ok(()), Result::and)
 }
 
-/// Signals exactly this process, never a later one with the same PID.
+/// Returns whether the user `uid` may signal a process: as its user, or as the creator of its user namespace.
+pub(crate) fn may_signal(uid: u32, process: &Process) -> bool {
+    let [real, _, saved] = process.uids;
+    [0, real, saved].contains(&uid)
+        || PinnedProcess::open_recorded(process.pid, process.start_ticks)
+            .is_ok_and(|target| target.signal_as(uid, 0).is_ok())
+}
+
+/// Signals exactly this process with the permissions of the user `uid`, and never a later one with the same PID.
 ///
 /// # Errors
 /// Fails if the kernel refuses. A process that has exited is no error.
-pub fn signal_process(process: &Process, signal: Signal) -> Result<(), Errno> {
-    let sent = pidfd::open(process.pid).and_then(|target| {
-        let is_same = procfs::process(process.pid).is_some_and(|now| now.start_ticks == process.start_ticks);
-        if is_same { pidfd::send_signal(target.as_fd(), signal.as_raw()) } else { Ok(()) }
-    });
+pub fn signal_process_as(uid: u32, process: &Process, signal: Signal) -> Result<(), Errno> {
+    let sent = match PinnedProcess::open_recorded(process.pid, process.start_ticks) {
+        Ok(target) => target.signal_as(uid, signal.as_raw()),
+        Err(error) => Err(Errno(error.raw_os_error().unwrap_or(libc::ESRCH))),
+    };
     match sent {
-        Err(Errno(libc::ESRCH)) => Ok(()),
+        Err(Errno(libc::ESRCH | libc::ENOENT)) => Ok(()),
         sent => sent,
     }
 }
@@ -113,7 +129,7 @@ pub(crate) fn signal_parent(started: &StartedProcess, signal: Signal) -> Result<
     let parent = started.subreaper.and_then(|(pid, _)| procfs::process(pid)).filter(is_parent);
     parent
         .filter(|_| procfs::boot_id() == started.boot_id)
-        .map_or(Ok(()), |parent| signal_process(&parent, signal))
+        .map_or(Ok(()), |parent| signal_process_as(0, &parent, signal))
 }
 
 fn with_descendants(mut pids: Vec<u32>, children: impl Fn(u32) -> Vec<u32>) -> Vec<u32> {

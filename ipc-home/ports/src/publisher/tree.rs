@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use machine::accounts::look_up_groups;
-use machine::user_files::{Credentials, PathFd};
+use machine::user_files::{Credentials, Entry, PathFd};
 use rustix::fs::inotify::{self, WatchFlags};
 
 use crate::names::PortName;
@@ -37,7 +37,8 @@ impl PortTree {
     }
 
     /// Opens the socket or FIFO that a name refers to. A symlink is followed only to a socket that the link's owner can
-    /// reach and owns; root's links may point to any socket. It waits for the file system that a link leads to.
+    /// reach and owns; root's links may point to any socket, but not through another user's link. It waits
+    /// for the file system that a link leads to.
     pub(super) fn open_port(&mut self, name: &PortName) -> Option<PathFd> {
         let entry = self.node_dir.open_beneath(name.path()).ok()?;
         let (kind, uid, gid) = (entry.metadata().file_type(), entry.metadata().uid(), entry.metadata().gid());
@@ -47,8 +48,15 @@ impl PortTree {
         let credentials =
             || User { groups: look_up_groups(uid), ..User::new(uid, gid).with_local_groups() }.into();
         let owner = self.symlink_owners.entry((uid, gid)).or_insert_with(credentials);
-        let directory = self.node_dir.open_beneath(Path::new(".").join(name.path()).parent()?).ok()?;
-        let socket = directory.resolve_as(owner, &entry.link_target().ok()?).ok()?;
+        let socket = if uid == 0 {
+            Entry::locate_as(owner, &self.node_dir.real_path().ok()?.join(name.path()))
+                .ok()?
+                .into_file()
+                .ok()?
+        } else {
+            let directory = self.node_dir.open_beneath(Path::new(".").join(name.path()).parent()?).ok()?;
+            directory.resolve_as(owner, &entry.link_target().ok()?).ok()?
+        };
         let file = socket.metadata();
         (file.file_type().is_socket() && [0, file.uid()].contains(&uid)).then_some(socket)
     }

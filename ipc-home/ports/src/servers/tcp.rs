@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use machine::user_files::Entry;
 use rustix::net::Shutdown;
 use rustix::net::sockopt::set_socket_linger;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -29,7 +30,10 @@ pub async fn proxy_tcp_to_port(listener: TcpListener, port: PathBuf) {
     accept_loop(async || {
         let ((client, _), port) = (listener.accept().await?, port.clone());
         set_socket_linger(&client, LINGER_FOR_RESET)?;
-        Ok(async move { proxy(UnixStream::connect(port).await?, client).await })
+        Ok(async move {
+            let socket = Entry::locate_published(&port)?.into_file()?;
+            proxy(UnixStream::connect(socket.proc_fd_path()).await?, client).await
+        })
     })
     .await;
 }

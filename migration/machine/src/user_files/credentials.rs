@@ -76,6 +76,22 @@ impl Credentials {
     }
 }
 
+/// Returns whether the calling thread acts as root, and not only as the root of a user namespace.
+#[must_use]
+pub fn is_machines_root() -> bool {
+    geteuid().is_root() && sees_all_users()
+}
+
+/// Returns whether a user ID may stand for any user, root included, whom this process's user namespace does not map.
+pub(super) fn is_unmapped(uid: u32) -> bool {
+    uid == OVERFLOW_UID && !sees_all_users()
+}
+
+fn sees_all_users() -> bool {
+    procfs::read_small_file("/proc/self/uid_map")
+        .is_none_or(|map| map.split_whitespace().eq(["0", "0", "4294967295"]))
+}
+
 /// Guard that restores the thread's previous IDs on drop.
 struct RestoreIdsGuard {
     uid: Uid,
@@ -94,4 +110,5 @@ impl Drop for RestoreIdsGuard {
     }
 }
 
+const OVERFLOW_UID: u32 = 65534;
 const NOGROUP: u32 = 65534;

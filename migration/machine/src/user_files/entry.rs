@@ -3,7 +3,7 @@
 //! | a symbolic link of | is followed by root | is followed by another user |
 //! |---|---|---|
 //! | the caller, or root | unless another user could have moved it there | yes |
-//! | another user | no | if it leads to a file of that user, who could as well have moved the file there |
+//! | another user | no | if it leads to a file of that user, who could as well have moved the file there, and is not in a directory like `/tmp` |
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
@@ -16,7 +16,8 @@ use rustix::fs::{CWD, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstatfs, ope
 use rustix::io::Errno;
 use rustix::process::{geteuid, getuid};
 
-use super::PathFd;
+use super::credentials::is_unmapped;
+use super::{Credentials, PathFd};
 use crate::procfs;
 
 /// A name in a directory that is held open, and the file that had the name.
@@ -27,14 +28,68 @@ pub struct Entry {
     file: Option<PathFd>,
 }
 
+/// The links of other users that are followed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Links {
+    Never,
+    ToTheirOwner,
+    Always,
+}
+
+impl Links {
+    fn for_caller() -> Links {
+        if geteuid().is_root() { Links::Never } else { Links::ToTheirOwner }
+    }
+}
+
+/// The rules and the progress of one lookup.
+struct Walk {
+    links: Links,
+    check: fn(&Entry) -> io::Result<()>,
+    followed_links: usize,
+}
+
 impl Entry {
     /// Finds the entry to which a path leads, with the calling thread's permissions. Only its directory must exist.
     ///
     /// # Errors
     /// `PermissionDenied`, with the name of the link, if one is not followed, and the errors of open(2).
     pub fn locate(path: &Path) -> io::Result<Entry> {
+        Entry::locate_by(path, Links::for_caller(), |_| Ok(()))
+    }
+
+    /// Like [`Entry::locate`], for a server that acts for `user`. Links in `/proc` would lead to the server's own files.
+    ///
+    /// # Errors
+    /// Also ELOOP for such a link, and the errors of [`Credentials::run_as`].
+    pub fn locate_as(user: &Credentials, path: &Path) -> io::Result<Entry> {
+        let refuse_proc_link = |entry: &Entry| match entry.file().filter(|file| file.metadata.is_symlink()) {
+            Some(link) if fstatfs(link)?.f_type == PROC_SUPER_MAGIC => Err(Errno::LOOP.into()),
+            _ => Ok(()),
+        };
+        user.run_as(|| Entry::locate_by(path, Links::for_caller(), refuse_proc_link))
+    }
+
+    /// Like [`Entry::locate`], for something that other users publish by links. Root follows those as any user does.
+    ///
+    /// # Errors
+    /// As for that function.
+    pub fn locate_published(path: &Path) -> io::Result<Entry> {
+        Entry::locate_by(path, Links::ToTheirOwner, |_| Ok(()))
+    }
+
+    /// Finds an entry, and calls `check` for each one on the way.
+    pub(super) fn locate_by(
+        path: &Path,
+        links: Links,
+        check: fn(&Entry) -> io::Result<()>,
+    ) -> io::Result<Entry> {
         let start = if path.is_absolute() { "/" } else { "." };
-        Entry::walk(PathFd::open_trusted(start.as_ref())?, path, &mut 0)
+        Entry::walk(
+            PathFd::open_trusted(start.as_ref())?,
+            path,
+            &mut Walk { links, check, followed_links: 0 },
+        )
     }
 
     /// Looks up one name in a directory. If it is a link, the entry's file is the link itself.
@@ -82,6 +137,20 @@ impl Entry {
         self.file.ok_or_else(|| Errno::NOENT.into())
     }
 
+    /// Like [`Entry::into_file`], for a file that receives the caller's output.
+    ///
+    /// # Errors
+    /// Also `PermissionDenied` if another user has put it into a directory like `/tmp`, or may have linked it here.
+    pub fn into_output(self) -> io::Result<PathFd> {
+        self.check_hard_link()?;
+        if let Some(owner) = self.planter() {
+            return Err(
+                self.refusal(&format!("belongs to UID {owner}, who could read the output; use another name"))
+            );
+        }
+        self.into_file()
+    }
+
     /// Opens the file that has the name now, which may be a link.
     ///
     /// # Errors
@@ -97,7 +166,7 @@ impl Entry {
         self.directory.proc_fd_path().join(&self.name)
     }
 
-    fn walk(start: PathFd, path: &Path, followed_links: &mut usize) -> io::Result<Entry> {
+    fn walk(start: PathFd, path: &Path, walk: &mut Walk) -> io::Result<Entry> {
         if path.as_os_str().is_empty() {
             return Err(Errno::NOENT.into());
         }
@@ -110,32 +179,40 @@ impl Entry {
         }
         let last = names.pop().ok_or(Errno::NOENT)?;
         for name in names {
-            directory = Entry::in_directory(directory, name)?.follow(followed_links)?.into_file()?;
+            directory = Entry::in_directory(directory, name)?.follow(walk)?.into_file()?;
         }
-        Entry::in_directory(directory, last)?.follow(followed_links)
+        Entry::in_directory(directory, last)?.follow(walk)
     }
 
-    fn follow(self, followed_links: &mut usize) -> io::Result<Entry> {
+    fn follow(self, walk: &mut Walk) -> io::Result<Entry> {
+        (walk.check)(&self)?;
         let Some(link) = self.file.as_ref().filter(|file| file.metadata.is_symlink()) else {
             return Ok(self);
         };
-        *followed_links += 1;
-        if *followed_links > LINKS_MAX {
+        walk.followed_links += 1;
+        if walk.followed_links > LINKS_MAX {
             return Err(Errno::LOOP.into());
         }
-        let (caller, owner, text) = (geteuid(), link.metadata.uid(), link.link_target()?);
-        let is_foreign = ![0, caller.as_raw()].contains(&owner);
+        let (owner, text) = (link.metadata.uid(), link.link_target()?);
+        // In a rootless container, root's links look like anyone's.
+        let may_be_roots = is_unmapped(owner) && self.directory.metadata.mode() & libc::S_IWOTH == 0;
+        let is_foreign = walk.links != Links::Always && is_foreign(&link.metadata) && !may_be_roots;
         let why = match is_foreign {
             true => format!("is a symbolic link that belongs to UID {owner}"),
             false => "is a symbolic link in a directory that other users can change".into(),
         };
         let refusal = self.refusal(&format!("{why}; if you trust it, name its target instead"));
-        if caller.is_root() && (is_foreign || self.is_name_foreign() || self.may_be_foreign_hard_link()) {
+        let is_refused = match walk.links {
+            Links::Never => is_foreign || self.is_name_foreign() || self.may_be_foreign_hard_link(),
+            Links::ToTheirOwner => self.planter().is_some(),
+            Links::Always => false,
+        };
+        if is_refused {
             return Err(refusal);
         }
         let target = match fstatfs(link)?.f_type == PROC_SUPER_MAGIC {
-            true => self.follow_in_proc(&text, followed_links)?,
-            false => Entry::walk(self.directory, &text, followed_links)?,
+            true => self.follow_in_proc(&text, walk)?,
+            false => Entry::walk(self.directory, &text, walk)?,
         };
         if is_foreign && target.file().is_none_or(|file| file.metadata.uid() != owner) {
             return Err(refusal);
@@ -144,12 +221,12 @@ impl Entry {
     }
 
     /// Lets the kernel follow a link such as `/proc/self/fd/1`, whose text need not be a path.
-    fn follow_in_proc(self, text: &Path, followed_links: &mut usize) -> io::Result<Entry> {
+    fn follow_in_proc(self, text: &Path, walk: &mut Walk) -> io::Result<Entry> {
         // A process that only acts as a user must not reach its own descriptors.
         let resolve = if getuid() == geteuid() { ResolveFlags::empty() } else { ResolveFlags::NO_MAGICLINKS };
         let file = PathFd::open(self.directory.as_fd(), self.name.as_ref(), OFlags::empty(), resolve)?;
         let is_named = file.metadata.is_file() && text.is_absolute();
-        let named = is_named.then(|| Entry::walk(PathFd::open_trusted("/".as_ref())?, text, followed_links));
+        let named = is_named.then(|| Entry::walk(PathFd::open_trusted("/".as_ref())?, text, walk));
         let named =
             named.and_then(Result::ok).filter(|named| named.file().is_some_and(|it| it.is_same_file(&file)));
         Ok(named.unwrap_or(Entry { file: Some(file), ..self }))
@@ -173,14 +250,22 @@ impl Entry {
             && procfs::read_small_file("/proc/sys/fs/protected_hardlinks").is_none_or(|on| on.trim() == "0")
     }
 
-    fn check_hard_link(&self) -> io::Result<()> {
+    /// Returns the other user who has put the file into a directory like `/tmp`, where its name was free for all.
+    pub(super) fn planter(&self) -> Option<u32> {
+        let directory = &self.directory.metadata;
+        let is_public = directory.mode() & libc::S_IWOTH != 0 && is_sticky(directory);
+        let foreign = self.file().filter(|file| is_public && is_foreign(&file.metadata));
+        foreign.map(|file| file.metadata.uid()).filter(|owner| *owner != directory.uid())
+    }
+
+    pub(super) fn check_hard_link(&self) -> io::Result<()> {
         match self.may_be_foreign_hard_link() {
             true => Err(self.refusal("is a hard link that another user may have made; use another name")),
             false => Ok(()),
         }
     }
 
-    fn refusal(&self, predicate: &str) -> io::Error {
+    pub(super) fn refusal(&self, predicate: &str) -> io::Error {
         let path = self.directory.real_path().unwrap_or_default().join(&self.name);
         io::Error::new(io::ErrorKind::PermissionDenied, format!("{} {predicate}", path.display()))
     }
@@ -215,20 +300,10 @@ pub fn open_output(path: &Path, flags: OFlags, mode: Mode) -> io::Result<File> {
             created => return Ok(created?.into()),
         }
     }
-    entry.check_hard_link()?;
-    let directory = &entry.directory.metadata;
-    let is_public = directory.mode() & libc::S_IWOTH != 0 && is_sticky(directory);
-    let is_planted = |file: &&PathFd| is_foreign(&file.metadata) && file.metadata.uid() != directory.uid();
-    if let Some(planted) = entry.file().filter(|file| is_public && is_planted(file)) {
-        let owner = planted.metadata.uid();
-        return Err(
-            entry.refusal(&format!("belongs to UID {owner}, who could read the output; use another name"))
-        );
-    }
-    entry.into_file()?.reopen(flags)
+    entry.into_output()?.reopen(flags)
 }
 
-fn is_foreign(file: &Metadata) -> bool {
+pub(super) fn is_foreign(file: &Metadata) -> bool {
     ![0, geteuid().as_raw()].contains(&file.uid())
 }
 
@@ -237,7 +312,7 @@ fn is_shared(directory: &Metadata) -> bool {
     directory.mode() & libc::S_IWOTH != 0 || directory.mode() & libc::S_IWGRP != 0 && directory.gid() != 0
 }
 
-fn is_sticky(directory: &Metadata) -> bool {
+pub(super) fn is_sticky(directory: &Metadata) -> bool {
     directory.mode() & libc::S_ISVTX != 0
 }
 

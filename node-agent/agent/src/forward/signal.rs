@@ -37,7 +37,7 @@ impl ProcessRegistry {
             return Err(Failure::new(ExitCode::Usage, summary, format!("there is no signal {signal}")));
         };
         let line = command_lines(self.managed.get(pid).map(|_| &process), caller).remove(&pid);
-        tree::signal_process(&process, signal)
+        tree::signal_process_as(caller.signalling_uid(process.uids[0]), &process, signal)
             .map_err(|error| Failure::new(ExitCode::Failed, summary, error))?;
         Ok(Response::Signalled { command: line.unwrap_or(process.comm) })
     }

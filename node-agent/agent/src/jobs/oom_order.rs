@@ -3,10 +3,9 @@
 //! It would otherwise choose the largest guest process, whichever has caused the shortage.
 
 use std::collections::BTreeSet;
-use std::fs;
 
 use cluster::queue::TaskState;
-use machine::procfs;
+use machine::user_process::PinnedProcess;
 use transport::NodeId;
 
 use super::{Context, Jobs};
@@ -25,14 +24,10 @@ impl Jobs {
             } else {
                 BEFORE_ALL_OTHERS
             };
-            for (_, body) in family
-                .bodies
-                .snapshots
-                .iter()
-                .filter(|(_, body)| procfs::is_alive(body.pid, body.start_ticks))
-            {
+            for (_, body) in &family.bodies.snapshots {
                 // The body may have just exited.
-                let _ = fs::write(format!("/proc/{}/oom_score_adj", body.pid), score);
+                let _ = PinnedProcess::open_recorded(body.pid, body.start_ticks)
+                    .and_then(|body| body.write("oom_score_adj", score));
             }
         }
     }

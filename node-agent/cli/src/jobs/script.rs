@@ -1,13 +1,14 @@
 //! Scripts as jobs: finds a script in the job's working directory, and applies the flags in its header.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
 use cluster::queue::{JobOptions, StoredScript};
 use machine::exit::Failure;
+use machine::user_files::{PathFd, check_program, open_input};
+use rustix::fs::OFlags;
 use slurm::batch::{DirectiveError, script};
 
 use super::args::SubmitArgs;
@@ -108,6 +109,9 @@ pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<Applied
         args.command = interpreter.chain(std::mem::take(&mut args.command)).collect();
     }
     warnings.extend(stored::drop_if_too_long(&mut stored));
+    if !is_stdin {
+        warnings.extend(other_users_warning(name, &file, stored.is_some()));
+    }
     Ok(AppliedScript { warnings, stored, options, is_for_slurm, named_variables })
 }
 
@@ -122,6 +126,19 @@ fn path_in_command(name: &Path, file: &Path, has_other_workdir: bool) -> OsStrin
     }
 }
 
+/// Tells what follows if another user can change the program's file.
+fn other_users_warning(name: &Path, file: &Path, is_stored: bool) -> Option<String> {
+    let (checked, result) = match is_stored {
+        true => (check_program(file), "will run from a copy, so $0 will not be its path"),
+        false if rustix::process::geteuid().is_root() => {
+            (PathFd::locate(file).map(drop), "is not read as a script")
+        }
+        false => return None,
+    };
+    let refusal = checked.err().filter(|error| error.kind() == io::ErrorKind::PermissionDenied)?;
+    Some(format!("{} {result}: {refusal}", name.display()))
+}
+
 /// Returns whether a file is meant to be run. A data file is not handed to the shell.
 fn is_script(file: &Path, text: &[u8]) -> bool {
     encoding::shows_interpreter_line(text)
@@ -132,7 +149,7 @@ fn is_script(file: &Path, text: &[u8]) -> bool {
 /// Reads the start of a regular file. Opening a FIFO could block, and reading it would consume its data.
 fn read_start(file: &Path) -> Option<Vec<u8>> {
     let mut text = Vec::new();
-    let opened = file.is_file().then(|| File::open(file))?.ok()?;
+    let opened = file.is_file().then(|| open_input(file, OFlags::RDONLY))?.ok()?;
     opened.take(SCRIPT_BYTES_READ_MAX).read_to_end(&mut text).ok()?;
     Some(text)
 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use homing_port::{BODY_BYTES_MAX, Listener, Port};
 use machine::exit::{ExitCode, Failure};
+use machine::user_files::Entry;
 use ports::names::{ALL_SERVERS_DIR, NODE_INFO_DIR};
 use ports::servers::queue::client;
 
@@ -109,8 +110,11 @@ fn connect_port(common: &CommonArgs, name: &str) -> Result<Port, Failure> {
     let directory = is_own.then(|| own_ports_dir(common).ok()).flatten().unwrap_or_default();
     let path = ports_root(common).join(directory).join(name);
     let retry_timeout = common.timeout.unwrap_or(PORT_PROPAGATION_TIMEOUT).min(PORT_PROPAGATION_TIMEOUT);
-    retry(retry_timeout, || Port::to(&path))
-        .map_err(|error| port_failure(format!("cannot reach {name}"), &error))
+    let connect = || {
+        let socket = Entry::locate_published(&path)?.into_file()?;
+        Port::to(socket.proc_fd_path())
+    };
+    retry(retry_timeout, connect).map_err(|error| port_failure(format!("cannot reach {name}"), &error))
 }
 
 /// Makes sure that the port `name`, one of those under `/node/` that report a node's status, exists, and returns the

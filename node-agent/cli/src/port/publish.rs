@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use homing_port::Listener;
 use machine::exit::{ExitCode, Failure};
+use machine::user_files::{Entry, PathFd, reserve_parent};
 use ports::names::{HOME_SYMLINK_NAME, NODE_INFO_DIR, PATH_BYTES_MAX, PortName};
 use ports::publisher::check_limits;
 use ports::servers::tcp;
@@ -55,8 +56,11 @@ pub(super) fn forward_tcp(
 ) -> Result<(), Failure> {
     let path = ports_root(common).join(port);
     let path = find_postgres_socket(&path).unwrap_or(path);
-    if !path.metadata().is_ok_and(|file| file.file_type().is_socket()) {
-        return Err(port_failure(format!("cannot open {port}"), &io::ErrorKind::NotFound.into()));
+    let cannot_open = |error: io::Error| port_failure(format!("cannot open {port}"), &error);
+    match Entry::locate_published(&path).and_then(Entry::into_file) {
+        Ok(file) if file.metadata().file_type().is_socket() => {}
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(cannot_open(error)),
+        _ => return Err(cannot_open(io::ErrorKind::NotFound.into())),
     }
     start_logging(common.verbose, common.quiet);
     block_on(async {
@@ -75,14 +79,19 @@ pub(super) fn remove_port(common: &CommonArgs, name: &PortName) -> Result<(), Fa
         reject_home_prefix(common, &own_dir, name)?;
     }
     let UserPort { name, path, .. } = UserPort::new(common, name)?;
-    let removed = match find_postgres_socket(&path) {
-        Some(link) => fs::remove_file(link).and_then(|()| fs::remove_dir(path)),
-        None if path.symlink_metadata().is_ok_and(|file| file.is_file() || file.is_dir()) => {
-            Err(io::ErrorKind::NotFound.into())
-        }
-        None => fs::remove_file(path),
-    };
-    removed.map_err(|error| port_failure(format!("cannot remove {name}"), &error))
+    remove_port_file(&path).map_err(|error| port_failure(format!("cannot remove {name}"), &error))
+}
+
+/// Root's directory contains those of the users, who can replace any part of the path.
+fn remove_port_file(path: &Path) -> io::Result<()> {
+    let (directory, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::NotFound)?;
+    let entry = Entry::in_directory(PathFd::locate(directory)?, name)?;
+    let file = entry.file().filter(|file| !file.metadata().is_file()).ok_or(io::ErrorKind::NotFound)?;
+    if !file.metadata().is_dir() {
+        return fs::remove_file(entry.proc_fd_path());
+    }
+    fs::remove_file(find_postgres_socket(&file.proc_fd_path()).ok_or(io::ErrorKind::NotFound)?)?;
+    fs::remove_dir(entry.proc_fd_path())
 }
 
 /// Fails with a hint if `name` has the form `HOME/NAME` that `homing port ls` prints, because `homing port rm` takes a
@@ -189,6 +198,12 @@ impl UserPort {
     /// Publishes an existing Unix socket as this port, by creating a symlink to it.
     fn publish_unix_socket(&self, socket: &Path, options: &ServeOptions) -> Result<(), Failure> {
         let refuse = |code, why: &str| Failure::new(code, format!("cannot share {}", socket.display()), why);
+        if geteuid().is_root()
+            && let Err(error) = PathFd::locate(socket)
+            && error.kind() == io::ErrorKind::PermissionDenied
+        {
+            return Err(refuse(ExitCode::NotAllowed, &error.to_string()));
+        }
         let file = socket.metadata().ok().filter(|file| file.file_type().is_socket());
         let file = file.ok_or_else(|| refuse(ExitCode::NotFound, "it is neither a socket nor IP:PORT"))?;
         if ![0, file.uid()].contains(&geteuid().as_raw()) {
@@ -268,6 +283,10 @@ fn detach_from_terminal() -> io::Result<()> {
 
 /// Creates the parent directories with mode 755, so that only the socket's own mode decides who may connect.
 fn create_parent_dirs(path: &Path) -> io::Result<()> {
+    // A socket is bound and removed by name, so root must stay out of the users' directories.
+    if geteuid().is_root() {
+        reserve_parent(path)?;
+    }
     with_creation_mode(0o755, || path.parent().map_or(Ok(()), fs::create_dir_all))
 }
 

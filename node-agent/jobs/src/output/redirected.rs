@@ -13,7 +13,7 @@ use std::time::Duration;
 use cluster::queue::JobOwner;
 use machine::accounts::fetch_allowed_groups;
 use machine::shares::Quotas;
-use machine::user_files::{Credentials, PathFd};
+use machine::user_files::{Credentials, Entry, PathFd};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -100,7 +100,7 @@ pub fn absolute_path(dir: &[u8], name: &[u8]) -> PathBuf {
 
 /// Returns `None` for a device, a FIFO, a descriptor of the job, and a file in which the kernel would describe this process.
 fn find_regular_file(user: &Credentials, path: &Path) -> io::Result<Option<PathFd>> {
-    let found = match PathFd::open_trusted(Path::new("/"))?.resolve_as(user, path) {
+    let found = match Entry::locate_as(user, path).and_then(|entry| user.run_as(|| entry.into_output())) {
         Err(error) if error.raw_os_error() == Some(libc::ELOOP) => return Ok(None),
         found => found?,
     };

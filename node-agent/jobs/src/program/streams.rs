@@ -1,16 +1,16 @@
 //! Sets up the standard streams of a job's program, with the permissions of its owner.
 
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use machine::exit::{ExitCode, Failure};
-use rustix::fs::{Stat, fstat, stat};
+use machine::user_files;
+use rustix::fs::{Mode, OFlags, Stat, fstat, stat};
 use rustix::io::Errno;
 use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 
@@ -24,7 +24,9 @@ pub(super) fn redirect_standard_streams(launch: &Launch, out: OwnedFd, err: Owne
     // closed at once, so that a link to `/dev/fd/N` cannot name them.
     dup2_stdout(out).and(dup2_stderr(err)).map_err(failed)?;
     let stdin = as_path(setting.stdin.as_deref().unwrap_or(b"/dev/null"));
-    dup2_stdin(File::open(stdin).map_err(|error| file_failure("read", stdin, error))?).map_err(failed)?;
+    let input =
+        user_files::open_input(stdin, OFlags::RDONLY).map_err(|error| file_failure("read", stdin, error));
+    dup2_stdin(input?).map_err(failed)?;
     let (stdout, stderr) = (setting.stdout.as_deref().map(as_path), setting.stderr.as_deref().map(as_path));
     // The pipe of a stream that is redirected to a file has no reader, so a path that names standard error must resolve
     // to that file.
@@ -46,23 +48,25 @@ fn open_output(path: &Path, launch: &Launch, stream: impl AsFd) -> Result<File, 
         let why = "it is a link to the stream that it replaces; omit the option instead";
         return Err(file_failure("write", path, why));
     }
-    if is_same_file(path, io::stdin()) && path.is_file() {
-        return Err(file_failure("write", path, "it is also the job's standard input, which would be lost"));
-    }
+    // `O_APPEND` keeps a program from seeking back to rewrite a header. Slurm uses it, so its scripts may count on it.
+    let mut flags = OFlags::WRONLY;
+    flags.set(OFlags::APPEND, launch.options.appends_output || launch.options.follows_slurm);
     let submitted = UNIX_EPOCH + Duration::from_millis(launch.submitted_unix_ms);
-    let is_written_by_job =
-        |file: fs::Metadata| file.is_file() && file.modified().is_ok_and(|at| at >= submitted);
-    let continues = launch.attempt > 0 && fs::metadata(path).is_ok_and(is_written_by_job);
     let open = || -> io::Result<File> {
-        if launch.options.appends_output {
-            return File::options().append(true).create(true).open(path);
+        let mut file = user_files::open_output(path, flags, Mode::from_raw_mode(0o666))?;
+        let found = file.metadata()?;
+        if !found.is_file() {
+            return Ok(file);
         }
-        // `O_APPEND` keeps a program from seeking back to rewrite a header. Slurm uses it, so its scripts may count on it.
-        let flags = if launch.options.follows_slurm { libc::O_APPEND } else { 0 };
-        let mut file =
-            File::options().write(true).create(true).truncate(!continues).custom_flags(flags).open(path)?;
+        if identity(fstat(&file)) == identity(fstat(io::stdin())) {
+            return Err(io::Error::other("it is also the job's standard input, which would be lost"));
+        }
+        let continues = launch.attempt > 0 && found.modified().is_ok_and(|at| at >= submitted);
         if continues {
             file.seek(SeekFrom::End(0))?;
+        } else if found.len() > 0 && !launch.options.appends_output {
+            // A new file is left alone, because ext4 writes out a truncated file when it is closed.
+            file.set_len(0)?;
         }
         Ok(file)
     };
@@ -70,8 +74,11 @@ fn open_output(path: &Path, launch: &Launch, stream: impl AsFd) -> Result<File, 
 }
 
 fn is_same_file(path: &Path, file: impl AsFd) -> bool {
-    let identity = |status: rustix::io::Result<Stat>| status.ok().map(|found| (found.st_dev, found.st_ino));
     identity(stat(path)).is_some_and(|named| Some(named) == identity(fstat(file)))
+}
+
+fn identity(status: rustix::io::Result<Stat>) -> Option<(u64, u64)> {
+    status.ok().map(|found| (found.st_dev, found.st_ino))
 }
 
 fn file_failure(verb: &str, path: &Path, why: impl std::fmt::Display) -> Failure {

@@ -5,7 +5,6 @@ use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 use tempfile::TempDir;
 
 use super::*;
-use crate::user_files::Credentials;
 
 const ANA: u32 = 4242;
 const BOB: u32 = 4243;
@@ -69,6 +68,8 @@ fn a_link_is_followed_only_if_it_gives_its_owner_nothing() {
         (ANA, ANA, ".", "bob/file", true),
         (ANA, 0, "bob", "ana/file", true),
         (ANA, BOB, "bob", "bob/file", true),
+        (ANA, BOB, "bob", "ana/file", false),
+        (ANA, BOB, ".", "bob/file", false),
         (ANA, BOB, ".", "ana/file", false),
         (ANA, BOB, ".", "ana/new", false),
     ];

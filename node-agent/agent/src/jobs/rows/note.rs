@@ -138,7 +138,8 @@ fn suspension_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>, may_r
 }
 
 fn stored_script_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>) -> Option<String> {
-    let note = "started from the stored script, because its file was changed or missing";
+    let note =
+        "started from the stored script, because its file was changed or missing, or open to other users";
     match (task_index, job.stored_script_task_count()) {
         (Some(_), _) => task?.marks.has_used_stored_script.then(|| note.to_owned()),
         (None, 0) => None,

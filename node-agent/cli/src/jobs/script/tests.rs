@@ -172,7 +172,7 @@ fn the_task_count_is_set_with_sbatch_or_if_it_is_needed() {
 #[test]
 fn a_new_script_may_be_temporary_unless_its_submitter_waits() {
     let dir = tempfile::tempdir().unwrap();
-    let file = File::create(dir.path().join("job.sh")).unwrap();
+    let file = std::fs::File::create(dir.path().join("job.sh")).unwrap();
     let (now, hour) = (std::time::SystemTime::now(), Duration::from_secs(3600));
     for (modified, wait, expected) in
         [(now + hour, false, true), (now + hour, true, false), (now - hour, false, false)]
