@@ -6,12 +6,14 @@
 use std::fs::{File, Metadata};
 use std::io;
 use std::ops::Range;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 
 use machine::file_system::FileSystem;
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::sys::pidfd;
+use rustix::fs::{OFlags, fcntl_getfl};
 
 /// An `O_PATH` descriptor that pins a file of another process.
 #[derive(Debug)]
@@ -33,9 +35,18 @@ impl PinnedFile {
     /// `PermissionDenied` if it is not open for reading.
     pub fn from_readable_descriptor(pid: LocalPid, fd: u64) -> io::Result<PinnedFile> {
         let file = PinnedFile::from_descriptor(pid, fd)?;
+        // Another thread may replace the descriptor at any time, and `fdinfo` names its file only by mount and inode. These
+        // file systems repeat inode numbers within a mount, so flags and file must come from one duplicate. Closing a
+        // duplicate elsewhere could flush a device or wait for a FUSE server.
+        if let FileSystem::Btrfs | FileSystem::Overlay | FileSystem::Nfs = FileSystem::of_file(&file) {
+            let duplicate = pidfd::duplicate_fd(pid, RawFd::try_from(fd).map_err(io::Error::other)?)?;
+            if fcntl_getfl(&duplicate)?.intersects(OFlags::PATH | OFlags::WRONLY) {
+                return Err(io::ErrorKind::PermissionDenied.into());
+            }
+            return PinnedFile::from_descriptor(LocalPid::own(), duplicate.as_raw_fd().unsigned_abs().into());
+        }
         let (theirs, ours) =
             (procfs::FdInfo::read(pid, fd)?, procfs::FdInfo::read("self", file.0.as_raw_fd())?);
-        // Another thread may have replaced the descriptor in between.
         let is_same = |key| theirs.value(key) == ours.value(key);
         let is_readable = theirs.flags().is_some_and(|flags| flags & (libc::O_PATH | libc::O_WRONLY) == 0);
         (is_readable && is_same("mnt_id") && is_same("ino"))
@@ -110,6 +121,10 @@ impl AsFd for PinnedFile {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+    use std::time::{Duration, Instant};
+
     use super::*;
 
     fn pin(file: &File) -> PinnedFile {
@@ -127,6 +142,41 @@ mod tests {
         let modes = [(true, false, 0), (true, true, 0), (false, true, 0), (true, false, libc::O_PATH)];
         assert_eq!(modes.map(is_readable), [true, true, false, false]);
     }
+
+    /// The layers of an overlay repeat inode numbers like the subvolumes of btrfs, and need no disk.
+    #[test]
+    #[ignore = "needs root, overlayfs and Python"]
+    fn a_file_with_the_same_inode_number_is_not_taken_for_the_readable_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "python3", "-c", SWAP_DESCRIPTOR]).current_dir(&directory);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let (mut accepted, mut refused, deadline) = (0, 0, Instant::now() + Duration::from_secs(60));
+        while accepted.min(refused) < 5000 {
+            assert!(Instant::now() < deadline, "{accepted} accepted, {refused} refused");
+            match PinnedFile::from_readable_descriptor(LocalPid::new(child.id()), 99) {
+                Ok(file) => {
+                    assert!(file.name().unwrap().ends_with("/readable"));
+                    accepted += 1;
+                }
+                Err(_) => refused += 1,
+            }
+        }
+        drop(child.stdin.take());
+        assert!(child.wait().unwrap().success());
+    }
+
+    const SWAP_DESCRIPTOR: &str = r#"
+import os, select
+assert 0 == os.system("""set -e; mkdir a b both; mount -t tmpfs a a; mount -t tmpfs b b; touch a/readable b/other
+    mount -t overlay -o lowerdir=a:b,xino=off both both""")
+files = [os.open("both/readable", os.O_RDONLY), os.open("both/other", os.O_PATH)]
+assert os.fstat(files[0]).st_ino == os.fstat(files[1]).st_ino
+os.write(1, b".")
+while not select.select([0], [], [], 0)[0]:
+    for file in files * 100: os.dup2(file, 99)
+"#;
 
     #[test]
     fn only_regular_files_of_tmpfs_are_in_memory() {

@@ -150,8 +150,8 @@ impl KnownLinker {
 
     /// Returns the addresses of this linker's code in a process that has just been executed with it as its interpreter.
     fn find_code_in(&self, pid: LocalPid) -> Option<Range<u64>> {
-        let MapLine { device, inode, offset, .. } = self.code;
-        let is_same = |map: &MapLine| (map.device, map.inode, map.offset) == (device, inode, offset);
+        let is_same =
+            |map: &MapLine| map.offset == self.code.offset && map.file_key() == self.code.file_key();
         let map = procfs::maps(pid).ok()?.into_iter().find(is_same)?;
         // When the linker is the program itself, it may move the program break.
         (procfs::auxv_entry(pid, libc::AT_BASE).ok()? != 0).then_some(map.start..map.end)

@@ -70,8 +70,8 @@ impl FileLeases {
 fn private_mappings(pid: LocalPid) -> impl Iterator<Item = (MapLine, PinnedFile)> {
     let mut maps = procfs::maps(pid).unwrap_or_default();
     let code = maps.iter().filter(|map| map.protection & libc::PROT_EXEC.unsigned_abs() != 0);
-    let libraries: HashSet<_> = code.map(|map| (map.device, map.inode)).collect();
-    maps.retain(|map| map.inode != 0 && !map.shared && !libraries.contains(&(map.device, map.inode)));
+    let libraries: HashSet<_> = code.map(MapLine::file_key).collect();
+    maps.retain(|map| map.inode != 0 && !map.shared && !libraries.contains(&map.file_key()));
     maps.into_iter()
         .filter_map(move |map| PinnedFile::from_mapping(pid, map.start..map.end).ok().map(|file| (map, file)))
 }

@@ -29,6 +29,13 @@ pub struct MapLine {
 }
 
 impl MapLine {
+    /// Returns a value that differs between different mapped files. Device and inode do not suffice, because the listed
+    /// device is the same for all subvolumes of btrfs, and those repeat their inode numbers.
+    #[must_use]
+    pub fn file_key(&self) -> ([u32; 2], u64, String) {
+        (self.device, self.inode, self.name.clone())
+    }
+
     /// Returns true for the kernel's own mappings, which the kernel creates afresh in every process.
     #[must_use]
     pub fn is_vdso_related(&self) -> bool {

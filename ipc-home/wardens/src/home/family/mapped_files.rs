@@ -36,7 +36,7 @@ fn find_unreadable_file(
 ) -> io::Result<Option<String>> {
     let mut seen = HashSet::new();
     let files = procfs::maps(pid)?.into_iter().filter(|map| map.inode != 0);
-    let mut unique_files = files.filter(|map| seen.insert((map.device, map.inode)));
+    let mut unique_files = files.filter(|map| seen.insert(map.file_key()));
     let is_denied = |map: &MapLine| {
         let accessed = PinnedFile::from_mapping(pid, map.start..map.end).and_then(&access);
         accessed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
