@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use cluster_tests::lab::{Lab, User};
-use cluster_tests::support::home_return_reasons;
+use cluster_tests::support::{home_return_reasons, try_to_migrate};
 
 use crate::workers::observe::{is_alive, report, wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
@@ -116,19 +116,26 @@ pub(crate) fn confined_families_of_a_user_share_one_limit_in_a_cgroup() {
     confined_families_of_a_user_share_one_limit(&cluster(2, &["--no-balance", "--guest-memory", "100M"]));
 }
 
-/// `n2` has `--guest-memory 100M`. The other user's program is the largest, which the kernel would choose among all.
+/// `n2` has `--guest-memory 100M`. Another user's confined program could exceed that too, so it must wait for its turn.
 pub(crate) fn confined_families_of_a_user_share_one_limit(lab: &Lab) {
     let shell = Shell::new(lab, "confined");
     let script = r#"$| = 1; print "."; my $memory = "x"; while (<STDIN>) { $memory x= $_ << 20; print "." }"#;
     let line = format!("run --cpu-baseline x86-64-v2 --confine compute -- perl -e '{script}'");
     let line = format!("{} {line}", lab.node(1).homing_path().unwrap().display());
     shell.run("chmod go+x ..");
-    let programs = [(User::Colleague, 120), (User::Worker, 100), (User::Worker, 80)].map(|(user, mib)| {
+    let start = |user| {
         let running = shell.start_as(user, &line);
         running.wait_for_output(wait_timeout(), |output| output == b".").unwrap();
+        running
+    };
+    let programs = [100, 80].map(|mib| {
+        let running = start(User::Worker);
         shell.migrate(running.pid(), "n2");
         (running, mib)
     });
+    let mut other = start(User::Colleague);
+    let refusal = try_to_migrate(lab, other.pid(), "n2").unwrap_err();
+    assert!(refusal.contains("confined programs of another user"), "{refusal}");
     let grown = programs.map(|(mut running, mib)| {
         let mut input = running.stdin().unwrap();
         writeln!(input, "{mib}").unwrap();
@@ -141,5 +148,8 @@ pub(crate) fn confined_families_of_a_user_share_one_limit(lab: &Lab) {
         drop(input);
         running.finish(wait_timeout()).unwrap().code
     });
-    assert!(matches!(codes, [0, 75, 0 | 75] | [0, 0, 75]), "{codes:?}: {}", report(lab));
+    assert!(matches!(codes, [75, 0 | 75] | [0, 75]), "{codes:?}: {}", report(lab));
+    wait_until(lab, "the other user's turn", || try_to_migrate(lab, other.pid(), "n2").is_ok());
+    writeln!(other.stdin().unwrap(), "120").unwrap();
+    assert_eq!(other.finish(wait_timeout()).unwrap().code, 0, "{}", report(lab));
 }

@@ -4,7 +4,7 @@
 //! the group that systemd delegates; without one, the nearest above the warden that may have limited subgroups
 //! └── homing-all-guests-NODE         only with `--guest-memory`: counts the memory of all families together
 //!     ├── homing-guest-NODE-WARDEN   one family: its memory limit, task limit and CPU weight
-//!     └── homing-confined-HOME-UID-BYTES   one memory limit for all confined families of a user
+//!     └── homing-confined-HOME-UID-BYTES   one memory limit for all confined families, which have one user
 //!         └── homing-guest-NODE-WARDEN
 //! ```
 //! A family's first process enters the cgroups before it starts any other. It is also the last to exit, and then leaves
@@ -85,6 +85,16 @@ impl FamilyCgroups {
     pub fn share_limit_with_user(&mut self, home: NodeId, uid: u32, memory_bytes: u64) {
         // The limit is part of the name, so that an agent with a lower one kills no running family.
         self.user = Some(format!("{USER_CGROUP_PREFIX}{}-{uid}-{memory_bytes}", home.to_hex()));
+    }
+
+    /// Returns whether the node has families with another [shared limit](Self::share_limit_with_user), so that the two
+    /// limits together would exceed the total. Call it once the cgroups exist, so that one of two arrivals sees the other.
+    #[must_use]
+    pub fn has_rival_limit(&self) -> bool {
+        let (Some(total), Some(user)) = (&self.total, &self.user) else { return false };
+        let totals = self.hierarchies.iter().flat_map(|hierarchy| fs::read_dir(hierarchy.parent.join(total)));
+        let mut groups = totals.flatten().flatten().map(|entry| entry.path());
+        groups.any(|group| has_prefix(&group, USER_CGROUP_PREFIX) && !group.ends_with(user))
     }
 
     /// Returns the names of the cgroups that the family shares with others in this hierarchy, outermost first.

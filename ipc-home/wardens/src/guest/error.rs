@@ -67,6 +67,11 @@ pub(super) enum StepError {
     NoHomeClocks,
     #[error(transparent)]
     StartInit(#[from] InitError),
+    #[error(
+        "its --guest-memory is taken by the confined programs of another user or home; choose another node, or \
+         wait until they have ended"
+    )]
+    MemoryHeldByConfined,
     #[error(transparent)]
     Build(#[from] BuildError),
     #[error("too many new programs are waiting to start")]

@@ -118,6 +118,9 @@ impl FamilySetup {
             self.cgroups.share_limit_with_user(offer.process.home, offer.needs.uid, memory_limit);
         }
         let init = FamilyInitProcess::start(offsets, &self.cgroups, memory_limit)?;
+        if self.cgroups.has_rival_limit() {
+            return Err(StepError::MemoryHeldByConfined);
+        }
         let progress = Arc::default();
         let ports = settings.udp_ports.clone();
         let (bulk, mut mapping_requests) =
