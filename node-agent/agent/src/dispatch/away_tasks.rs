@@ -45,13 +45,13 @@ impl Agent {
     ) -> Result<Option<Command>, Failure> {
         self.jobs.update_away_marks(&mut self.programs);
         let (first, to) = (self.programs.first_process_of(process), self.peers.id_of(&order.to)?);
-        let command =
-            self.with_jobs(|jobs, context| jobs.reserve_for_move(context, &first, to)).map_err(|reason| {
+        self.with_jobs(|jobs, context| jobs.reserve_for_move(context, &first, to, order.dry_run)).map_err(
+            |reason| {
                 let what = format!("cannot move {} ({}) to {}", process.pid, process.comm, order.to);
                 Failure::new(ExitCode::Refused, what, reason)
                     .with_advice("choose another node, or try again when a task there has ended")
-            })?;
-        Ok(command.filter(|_| !order.dry_run))
+            },
+        )
     }
 
     /// Moves a reservation, and then handles the user's request again.

@@ -16,8 +16,11 @@ use super::{Context, Jobs};
 use crate::log::{EventSubject, LogEntry};
 use crate::programs::ProcessRegistry;
 
+mod returns;
 mod user_moves;
 mod waiting;
+
+pub(super) use returns::ReturningExcess;
 
 /// This home's tasks that have an [`AwayMark`], by their first process.
 #[derive(Debug, Default)]
@@ -37,6 +40,8 @@ struct MarkedTask {
     migrations: BTreeMap<NodeId, u32>,
     /// Since when the task has been paused for its guest's memory while it uses more than it has reserved.
     overrun_since: Option<Instant>,
+    /// Since when the task has been paused or stopped.
+    needs_home_since: Option<Instant>,
     /// The reservation at which the task was running undisturbed. It is then inspected only once a second.
     settled_at: Option<GuestReservation>,
 }
@@ -98,6 +103,7 @@ impl Jobs {
                     deadlock: DeadlockWatch::default(),
                     migrations: BTreeMap::new(),
                     overrun_since: None,
+                    needs_home_since: None,
                     settled_at: None,
                 })
             });
@@ -116,7 +122,7 @@ impl Jobs {
         context: &Context<'_>,
         is_moving: impl Fn(ProcessId) -> bool,
     ) -> Vec<AwayAction> {
-        let (state, now, nodes) = (self.cluster_state(), Instant::now(), OnceCell::new());
+        let (state, now, mut nodes) = (self.cluster_state(), Instant::now(), OnceCell::new());
         let mut stopped_bytes = self.stopped_bytes(context, &is_moving);
         let mut tasks = std::mem::take(&mut self.away_tasks.0);
         let mut actions = Vec::new();
@@ -125,6 +131,7 @@ impl Jobs {
             if task.settled_at == Some(reservation) {
                 continue;
             }
+            task.needs_home_since = task.mark.needs_home().then(|| task.needs_home_since.unwrap_or(now));
             if host_of(context, process) == Some(reservation.guest) {
                 task.migrations.clear();
             }
@@ -147,7 +154,11 @@ impl Jobs {
                     );
                     actions.push(AwayAction::Migrate { process, to: self.me.id, reason });
                 }
-                Step::MoveMemory(to) => self.propose_in_background(self.move_command(context, task, to)),
+                Step::MoveMemory(to) => {
+                    let command = self.move_command(context, process, &seen, task.attempt, to);
+                    self.propose_in_background(command);
+                    nodes.take();
+                }
                 Step::AwaitHome(wait) => {
                     let (attempt, node) = (task.attempt, self.me.id);
                     self.propose_in_background(Some(Command::AwaitHome {
@@ -192,13 +203,19 @@ impl Jobs {
             // After a restart of this agent, neither its peers nor its families are known at once.
             None => task.migrations.contains_key(&guest) && context.peers.state_of(guest) != NodeState::Ok,
         };
+        let is_urgent = task.mark.is_blocking()
+            || host.and_then(sample).is_some_and(|sample| sample.abilities.is_shutting_down);
+        let mut used_bytes = self.used_bytes(context, process, task.id);
+        // The measurement may predate the task's last growth. The resident size is newer, but also counts mapped files.
+        if !is_urgent && task.needs_home_since.is_some_and(|since| since.elapsed() < MEASUREMENT_AGE_MAX) {
+            used_bytes = used_bytes.max(context.programs.family_rss_bytes(process.pid, context.peers));
+        }
         AwayTask {
             id: task.id,
             spec: &job.spec,
             reservation,
             host,
-            is_urgent: task.mark.is_blocking()
-                || host.and_then(sample).is_some_and(|sample| sample.abilities.is_shutting_down),
+            is_urgent,
             is_queue_stuck: matches!(task.last_step, Some((Step::MoveMemory(_), _)))
                 && task.repetitions >= STUCK_REPETITIONS,
             is_gate_closed: task.mark.is_gate_closed(),
@@ -210,7 +227,8 @@ impl Jobs {
                 .map(|(guest, _)| *guest)
                 .collect(),
             is_evicted,
-            used_bytes: self.used_bytes(context, process, task.id),
+            // What home keeps for the task already must not count twice.
+            used_bytes: used_bytes.saturating_sub(self.returning.bytes_of(process)),
             stopped_bytes: 0,
         }
     }
@@ -221,9 +239,21 @@ impl Jobs {
         measured.unwrap_or_else(|| context.programs.family_rss_bytes(process.pid, context.peers))
     }
 
-    fn move_command(&self, context: &Context<'_>, task: &MarkedTask, to: NodeId) -> Option<Command> {
+    /// Returns the command that moves a task's reservation. Its limit leaves out what returning tasks use beyond theirs.
+    fn move_command(
+        &mut self,
+        context: &Context<'_>,
+        process: ProcessId,
+        task: &AwayTask<'_>,
+        attempt: u32,
+        to: NodeId,
+    ) -> Option<Command> {
+        if to == self.me.id && task.host.is_some() {
+            let used_bytes = task.used_bytes.saturating_add(self.returning.bytes_of(&process));
+            self.returning.keep(process, used_bytes.saturating_sub(task.spec.memory_bytes));
+        }
         let to = self.snapshot(context, &self.cluster_state()).memory_for_move(self.me.id, to)?;
-        Some(Command::MoveMemory { task: task.id, attempt: task.attempt, node: self.me.id, to })
+        Some(Command::MoveMemory { task: task.id, attempt, node: self.me.id, to })
     }
 
     /// The outcome does not matter: a step that has had no effect is taken again.
@@ -257,6 +287,9 @@ fn host_of(context: &Context<'_>, process: &ProcessId) -> Option<NodeId> {
 /// Minimum time before a step is repeated. It doubles with each failed migration.
 const RETRY_INTERVAL: Duration = Duration::from_millis(900);
 const RETRY_DOUBLINGS_MAX: u32 = 7;
+
+/// How long a measurement of a paused task's memory may still be from before the pause.
+const MEASUREMENT_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// Number of repeated proposals after which a task no longer relies on the queue. A shutdown waits 8 s.
 const STUCK_REPETITIONS: u32 = 2;

@@ -202,6 +202,12 @@ impl Jobs {
         for capacity in &mut idle_nodes {
             let by_tasks = used_by_tasks.get(&node_number(capacity.id)).copied().unwrap_or(0);
             capacity.memory.other_use_bytes = capacity.resources.memory_used_bytes.saturating_sub(by_tasks);
+            if capacity.id == self.me.id {
+                for bytes in [&mut capacity.memory.other_use_bytes, &mut capacity.resources.memory_used_bytes]
+                {
+                    *bytes = bytes.saturating_add(self.returning.total_bytes());
+                }
+            }
             capacity.runs_other_version = runs_current_version(context.peers, capacity.id) == Some(false);
             capacity.is_drained = state.drains.get(capacity.id).is_some();
             // After a restart with other devices, the queue would assign those of the previous agent.

@@ -91,6 +91,7 @@ pub(super) struct Jobs {
     /// The tasks that this node runs or is about to claim.
     local_tasks: BTreeMap<TaskId, LocalTask>,
     pub(super) away_tasks: away::AwayTasks,
+    returning: away::ReturningExcess,
     /// Whether any guest process has a lower `oom_score_adj` than it arrived with.
     has_protected_guests: bool,
     starter: ParentStarter,
@@ -194,6 +195,7 @@ impl Jobs {
             local_tasks: BTreeMap::new(),
             starter: ParentStarter::new(options.homing_exe.clone(), options.dirs.wardens_dir()),
             away_tasks: away::AwayTasks::default(),
+            returning: away::ReturningExcess::default(),
             has_protected_guests: false,
             unsent_ends: Vec::new(),
             short_tasks: ShortTaskStreak::default(),

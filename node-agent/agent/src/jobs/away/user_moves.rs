@@ -19,6 +19,7 @@ impl Jobs {
         context: &Context<'_>,
         process: &ProcessId,
         to: NodeId,
+        is_dry_run: bool,
     ) -> Result<Option<Command>, WaitReason> {
         let state = self.cluster_state();
         let Some(task) = self.away_tasks.0.get(process) else { return Ok(None) };
@@ -29,7 +30,10 @@ impl Jobs {
         let stopped_bytes = self.stopped_bytes(context, |_| true);
         let seen = AwayTask { stopped_bytes, ..self.inspect(context, process, task, job, away) };
         self.check_target(&seen, nodes.iter().find(|node| node.id == to).ok_or(WaitReason::NoOpenNode)?)?;
-        let command = self.move_command(context, task, to);
+        if is_dry_run {
+            return Ok(None);
+        }
+        let command = self.move_command(context, *process, &seen, task.attempt, to);
         // The user's request starts this migration, and reports on it.
         self.away_tasks
             .0

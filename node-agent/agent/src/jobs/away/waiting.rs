@@ -13,6 +13,7 @@ use crate::jobs::memory_limit::kill_with_result;
 impl Jobs {
     /// Keeps the stopped tasks stopped, and ends those that are deadlocked or exhaust their guest. Call it once a second.
     pub(crate) fn check_waiting_away_tasks(&mut self, context: &Context<'_>) {
+        self.returning.expire(context);
         let (state, now, nodes) = (self.cluster_state(), Instant::now(), OnceCell::new());
         let mut tasks = std::mem::take(&mut self.away_tasks.0);
         for (process, task) in &mut tasks {
