@@ -4,13 +4,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Backend, Group, Lab, Limit, User};
-use cluster_tests::support::{is_full, wait_for};
+use cluster_tests::lab::{Backend, Group, Lab, Limit, Program, User};
+use cluster_tests::support::{WAIT_TIMEOUT, is_full, wait_for};
 
 use super::session::UserSession;
 
 pub(super) fn add_tests(tests: Tests) -> Tests {
-    let table: [super::Test; 5] = [
+    let table: [super::Test; 7] = [
+        ("another_users_reader_does_not_pause_a_task", another_users_reader_does_not_pause_a_task),
+        (
+            "tasks_that_exceed_their_reservations_return_one_by_one",
+            tasks_that_exceed_their_reservations_return_one_by_one,
+        ),
         (
             "only_the_task_that_exceeds_its_reservation_is_killed",
             only_the_task_that_exceeds_its_reservation_is_killed,
@@ -137,7 +142,7 @@ fn a_paused_task_does_not_block_its_shared_memory(backend: Backend) {
     session.run_as(session.user, "mkfifo read end");
     let reader = session.submit("--mem 2G -- cat read /dev/shm/object");
     session.wait_for_state(&reader, "running");
-    let script = r#"import mmap; file = open("/dev/shm/object", "w+b"); file.truncate(4); memory = mmap.mmap(file.fileno(), 4)
+    let script = r#"import mmap, os; os.umask(0o77); file = open("/dev/shm/object", "w+b"); file.truncate(4); memory = mmap.mmap(file.fileno(), 4)
 memory[:] = b"data"; print("written", flush=True); open("end").read()"#;
     let writer = session.submit(&format!("--mem 2G -- python3 -c '{script}'"));
     wait_for_output(session, &writer, "written");
@@ -145,6 +150,83 @@ memory[:] = b"data"; print("written", flush=True); open("end").read()"#;
     wait_for_output(session, &reader, "data");
     session.run_as(session.user, "true >end");
     assert_eq!([&reader, &writer].map(|job| session.wait(job)), [0, 0]);
+}
+
+fn another_users_reader_does_not_pause_a_task(backend: Backend) {
+    let SmallNodes { session, .. } = &SmallNodes::start(backend);
+    let blocker = fill_node(session, "n1");
+    session.run_as(session.user, "mkfifo step");
+    session.write("task.py", WRITE_SHARED_MEMORY);
+    let job = session.submit("--mem 2G -- python3 task.py");
+    let read = |name: &str| {
+        let head = Program::new("head").args(&["-c1", &format!("/dev/shm/{name}")]).user(User::Colleague);
+        let output = session.node().exec(&head).unwrap().finish(WAIT_TIMEOUT).unwrap();
+        (output.code, output.text())
+    };
+    for (output, content) in [("a", "a"), ("a\nb", "b")] {
+        wait_for_output(session, &job, output);
+        assert_eq!(read("public"), (0, content.into()));
+        // The task had taken this file along before it allowed others to read it.
+        assert_eq!(read("published"), (1, String::new()));
+        session.run_as(session.user, "echo >step");
+    }
+    wait_for_output(session, &job, "a\nb\nc");
+    assert!(!session.homing_ok("events").contains("waits for"));
+    // The memory that has stayed at home follows neither a move between guests nor a return.
+    let other = if session.job_json(&job)["at"] == "n2" { "n3" } else { "n2" };
+    session.homing_ok(&format!("move -j {job} {other}"));
+    session.run_as(session.user, "echo >step");
+    wait_for_output(session, &job, "a\nb\nc\nd");
+    session.for_user(User::Colleague).homing_ok(&format!("cancel {blocker}"));
+    wait_for("the task to move home", || session.homing(&format!("move -j {job} home")).code == 0);
+    assert_eq!(["public", "published"].map(read), [(0, "d".into()), (0, "d".into())]);
+    session.run_as(session.user, "echo >step");
+    assert_eq!(session.wait(&job), 0);
+}
+
+const WRITE_SHARED_MEMORY: &str = r#"
+import mmap, os
+os.umask(0)
+def create(name, mode):
+    file = os.open("/dev/shm/" + name, os.O_RDWR | os.O_CREAT, mode)
+    os.ftruncate(file, 4096)
+    return mmap.mmap(file, 4096)
+files, steps = [create("public", 0o644), create("published", 0o600)], os.open("step", os.O_RDWR)
+os.chmod("/dev/shm/published", 0o644)
+for letter in "abcd":
+    for memory in files: memory[0] = ord(letter)
+    print(letter, flush=True)
+    os.read(steps, 1)
+"#;
+
+/// Home gets room for both reservations, but only for what one of the tasks uses.
+fn tasks_that_exceed_their_reservations_return_one_by_one(backend: Backend) {
+    let SmallNodes { session, .. } = &SmallNodes::start(backend);
+    let colleague = session.for_user(User::Colleague);
+    let blockers = ["2700M", "350M"].map(|size| {
+        let job = colleague.submit(&format!("--mem {size} --node n1 -- sleep 1000"));
+        session.wait_for_state(&job, "running");
+        job
+    });
+    let script =
+        r#"$| = 1; $x = "x"; $x x= 190 << 20; shmctl(shmget(0, 4096, 0600), 0, 0); print "home"; sleep 1000"#;
+    let jobs = [(); 2].map(|()| session.submit(&format!("--mem 30M -- perl -e '{script}'")));
+    for job in &jobs {
+        wait_for_note(session, job, "must wait for");
+        wait_for("the task to be measured", || {
+            let refusal = session.homing_fails(6, &format!("move --dry-run -j {job} home"));
+            let needed_mib = refusal.split_once("it needs ").unwrap().1.split_once(' ').unwrap().0;
+            needed_mib.parse::<u32>().unwrap() >= 190
+        });
+    }
+    colleague.homing_ok(&format!("cancel {}", blockers[1]));
+    let is_home = |job: &String| session.homing_ok(&format!("logs {job}")) == "home";
+    wait_for("a task to come home", || jobs.iter().any(is_home));
+    let (first, second) = if is_home(&jobs[0]) { (&jobs[0], &jobs[1]) } else { (&jobs[1], &jobs[0]) };
+    let refusal = session.homing_fails(6, &format!("move -j {second} home"));
+    assert!(refusal.contains("--mem cannot be reserved there"), "{refusal}");
+    session.homing_ok(&format!("cancel {first}"));
+    wait_for_output(session, second, "home");
 }
 
 fn only_the_task_that_exceeds_its_reservation_is_killed(backend: Backend) {

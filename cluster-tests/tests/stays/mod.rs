@@ -253,6 +253,26 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         )
         .on(
             Backend::Namespaces,
+            "programs_that_execute_each_others_memory_get_etxtbsy",
+            shared::programs_that_execute_each_others_memory_get_etxtbsy,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_program_executes_the_memory_that_it_has_unmapped",
+            shared::a_program_executes_the_memory_that_it_has_unmapped,
+        )
+        .on(
+            Backend::Namespaces,
+            "another_users_shared_memory_is_not_taken_along",
+            openers::another_users_shared_memory_is_not_taken_along,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_program_truncates_its_shared_memory_by_name",
+            shared::a_program_truncates_its_shared_memory_by_name,
+        )
+        .on(
+            Backend::Namespaces,
             "a_program_comes_home_while_it_opens_its_own_memory",
             shared::a_program_comes_home_while_it_opens_its_own_memory,
         )

@@ -12,7 +12,7 @@ use cluster_tests::support::{
 pub(crate) fn other_users_do_not_hang_when_opening_a_mapped_file(backend: Backend) {
     let lab = cluster(backend, 2);
     as_root(&lab, "for f in /tmp/read /dev/shm/read /dev/shm/written; do printf old >$f; chmod 644 $f; done");
-    as_root(&lab, "chmod 666 /dev/shm/written");
+    as_root(&lab, &format!("chown {} /dev/shm/written", User::Worker.id()));
     let mut running = lab.node(1).exec(&Program::new("python3").args(&["-c", BLOCKED_IN_VFORK])).unwrap();
     let mut stdin = running.stdin().unwrap();
     running.wait_for_output(WAIT_TIMEOUT, |output| output == b"mapped\n").unwrap();
@@ -22,12 +22,30 @@ pub(crate) fn other_users_do_not_hang_when_opening_a_mapped_file(backend: Backen
     let locks = "for f in /tmp/read /dev/shm/read; do grep \":$(stat -c %i $f) \" /proc/locks; done; true";
     assert_eq!(as_root(&lab, locks), "");
     assert_eq!(as_root(&lab, "cat /dev/shm/read && truncate -s 3 /tmp/read /dev/shm/read"), "old");
-    // This open blocks until its timeout, and may see content that is only partly copied home.
-    assert_eq!(as_root(&lab, "head -c 3 /dev/shm/written | wc -c"), "3");
+    // The first open blocks until its timeout. Neither may see what home has, which is stale.
+    for _ in 0..2 {
+        let refusal = as_root(&lab, "! LC_ALL=C cat /dev/shm/written 2>&1");
+        assert_eq!(refusal, "cat: /dev/shm/written: Operation not permitted");
+    }
     as_root(&lab, ": >/tmp/fifo");
     wait_for("the family to come home", || no_process_is_away(&lab));
+    wait_for("the content", || as_root(&lab, "cat /dev/shm/written; true") == "new");
     writeln!(stdin).unwrap();
     assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().code, 0);
+}
+
+/// The owner must be able to open the file at any time.
+pub(crate) fn another_users_shared_memory_is_not_taken_along(backend: Backend) {
+    let lab = cluster(backend, 2);
+    as_root(&lab, "printf old >/dev/shm/board; chmod 666 /dev/shm/board");
+    let script =
+        "import mmap, os; kept = mmap.mmap(os.open('/dev/shm/board', os.O_RDWR), 3); print(); input()";
+    let running = lab.node(1).exec(&Program::new("python3").args(&["-uc", script])).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"\n").unwrap();
+    let refusal = try_to_migrate(&lab, running.pid(), "n2").unwrap_err();
+    assert!(refusal.contains("code 6") && refusal.contains("another user's file"), "{refusal}");
+    assert_eq!(lab.node(1).homing(&["move", "--alone", &running.pid().to_string(), "n2"]).unwrap().code, 0);
+    assert_eq!(as_root(&lab, "cat /dev/shm/board"), "old");
 }
 
 /// No file lease can be taken on another user's file, but a change to it is still detected.
@@ -139,6 +157,7 @@ kept.append(mmap.mmap(os.open("/dev/shm/written", os.O_RDWR), 3))
 os.mkfifo("/tmp/fifo")
 print("mapped", flush=True)
 sys.stdin.readline()
+kept[2][:] = b"new"
 os.waitpid(os.posix_spawn("/bin/true", ["true"], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, "/tmp/fifo", os.O_RDONLY, 0)]), 0)
 sys.stdin.readline()
 "#;

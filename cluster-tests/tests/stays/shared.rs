@@ -105,6 +105,57 @@ pub(crate) fn programs_that_open_each_others_memory_both_come_home(backend: Back
     }
 }
 
+/// Each program's `execve` waits for the other program to come home, whether it opens the file as the program or as an
+/// interpreter. A thread that is not in that call, or a `vfork` parent, must not keep the family away.
+pub(crate) fn programs_that_execute_each_others_memory_get_etxtbsy(backend: Backend) {
+    let lab = cluster(backend, 2);
+    // The slowest pair is first, so that it waits while the others run.
+    let pairs = ["vfork", "program", "script", "thread"].map(|way| {
+        let mut pair = [["left", "right"], ["right", "left"]].map(|[own, other]| {
+            let program = Program::new("python3").args(&["-uc", EXECUTE_SCRIPT, way, own, other]);
+            let mut running = lab.node(1).exec(&program).unwrap();
+            running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
+            migrate(&lab, running.pid(), "n2");
+            let mut input = running.stdin().unwrap();
+            writeln!(input).unwrap();
+            running.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"written\n")).unwrap();
+            (input, running)
+        });
+        pair.iter_mut().for_each(|(input, _)| writeln!(input).unwrap());
+        pair
+    });
+    for (_, running) in pairs.iter().flatten() {
+        running.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"written\nETXTBSY\n")).unwrap();
+    }
+}
+
+/// The home warden still has the file open for writing.
+pub(crate) fn a_program_executes_the_memory_that_it_has_unmapped(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let mut running = lab.node(1).exec(&Program::new("python3").args(&["-uc", GENERATING_SCRIPT])).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
+    migrate(&lab, running.pid(), "n2");
+    writeln!(running.stdin().unwrap()).unwrap();
+    assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "there\ngenerated");
+}
+
+/// The calls name the file by its path, so no descriptor shows beforehand that they concern the memory.
+pub(crate) fn a_program_truncates_its_shared_memory_by_name(backend: Backend) {
+    let lab = cluster(backend, 2);
+    for way in ["truncate", "open"] {
+        let mut running =
+            lab.node(1).exec(&Program::new("python3").args(&["-uc", TRUNCATING_SCRIPT, way])).unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
+        migrate(&lab, running.pid(), "n2");
+        writeln!(running.stdin().unwrap()).unwrap();
+        assert_eq!(
+            running.finish(WAIT_TIMEOUT).unwrap().text(),
+            "there\n0 bytes left, 0 descriptors more",
+            "{way}"
+        );
+    }
+}
+
 /// Home blocks these opens too, while its warden waits for the threads to stop.
 pub(crate) fn a_program_comes_home_while_it_opens_its_own_memory(backend: Backend) {
     let lab = cluster(backend, 2);
@@ -213,6 +264,51 @@ sys.stdin.readline()
 print(open("/dev/shm/" + other).read().rstrip("\0"), flush=True)
 sys.stdin.readline()
 "#;
+
+/// The ballast has the same purpose as in [`EXCHANGE_SCRIPT`].
+const EXECUTE_SCRIPT: &str = r##"
+import errno, mmap, os, sys, threading, time
+way, own, other = sys.argv[1], *(f"/dev/shm/{sys.argv[1]}-{name}" for name in sys.argv[2:])
+file = os.open(own, os.O_RDWR | os.O_CREAT, 0o700)
+os.truncate(file, 4096)
+board, script = mmap.mmap(file, 4096), own + ".sh"
+with open(os.open(script, os.O_WRONLY | os.O_CREAT, 0o700), "w") as text: print("#!" + other, file=text)
+if way == "thread": threading.Thread(target=time.sleep, args=[1000], daemon=True).start()
+print("there")
+sys.stdin.readline()
+ballast = b"x" * (16 << 20)
+print("written")
+sys.stdin.readline()
+try:
+    (os.posix_spawn if way == "vfork" else os.execve)(script if way == "script" else other, ["other"], {})
+except OSError as error:
+    print(errno.errorcode[error.errno])
+sys.stdin.readline()
+"##;
+
+const TRUNCATING_SCRIPT: &str = r#"
+import mmap, os, sys
+file, descriptors = os.open("/dev/shm/board", os.O_RDWR | os.O_CREAT), lambda: len(os.listdir("/proc/self/fd"))
+os.ftruncate(file, 8192)
+board, before = mmap.mmap(file, 8192), descriptors()
+print("there")
+sys.stdin.readline()
+board[:] = b"x" * 8192
+os.truncate("/dev/shm/board", 0) if sys.argv[1] == "truncate" else open("/dev/shm/board", "w").close()
+os.ftruncate(file, 8192)
+print(board[:].count(b"x"), "bytes left,", descriptors() - before, "descriptors more")
+"#;
+
+const GENERATING_SCRIPT: &str = r##"
+import mmap, os, sys
+print("there")
+sys.stdin.readline()
+text, file = b"#!/bin/sh\necho generated\n", os.open("/dev/shm/program", os.O_RDWR | os.O_CREAT, 0o700)
+os.truncate(file, len(text))
+with mmap.mmap(file, len(text)) as memory: memory[:] = text
+os.close(file)
+os.execv("/dev/shm/program", ["program"])
+"##;
 
 const REOPENING_SCRIPT: &str = r#"
 import mmap, os, sys, threading

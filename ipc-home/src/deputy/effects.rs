@@ -37,6 +37,8 @@ pub enum Effect {
         /// The process that is about to fork.
         pid: LocalPid,
     },
+    /// A process repeats an `execve` until the warden has brought the family home.
+    RecallForExec,
     /// This thread has opened a file. The reply to its call follows.
     FileOpened(LocalPid, ProcessFd),
     /// Like [`Effect::SendToBody`], for the first reply to a call whose result may get attachments.

@@ -5,14 +5,15 @@
 //!    [in the warden](in_warden), and hands any other to the shadow thread.
 //! 3. When the call has ended, [`Deputy::finish_call`] collects its outputs and replies.
 
-use machine::sys::ptrace::ERESTARTNOINTR;
+use file_cache::DescriptorChange;
 use migration::process::tracee::TraceError;
 
 use super::calls::in_warden;
 use super::calls::restart::restart_code_for_signal;
 use super::calls::work::{AuthorizedCall, CLONE_NR, Call, MMAP_NR, MUNMAP_NR, QueuedCall, Work};
 use super::descriptors::{
-    classify_proc_stats_read, file_class, is_open_call, may_be_atomic_io_piece, opened_descriptor,
+    classify_proc_stats_read, file_class, is_open_call, may_be_atomic_io_piece, may_truncate_on_open,
+    opened_descriptor,
 };
 use super::effects::Effect;
 use super::home_shared::remote_access::message_bytes;
@@ -234,25 +235,39 @@ impl Deputy {
         if let Some(answer) = call.answer {
             return calls.reply_answer(&mut self.effects, seq, answer);
         }
-        let is_denied =
-            is_open_call(call.nr) && self.tracer.open_denials.may_have_caused(result, call.started_at);
-        let result = if is_denied { ERESTARTNOINTR } else { result };
+        let result = self.hide_denial(pid, &call, result);
         self.coverage.on_result(tid, result, &mut self.coverage_files);
         if call.removes_monitored_mapping {
             self.release_unmapped_files();
         }
+        let can_come_home =
+            || self.processes.get(&pid).is_some_and(|process| process.can_come_home(&self.policy));
         // An `open` with `O_NONBLOCK` may have failed only because a warden holds a file lease. At home it blocks instead.
-        if result == -i64::from(libc::EAGAIN)
-            && is_open_call(call.nr)
-            && self.processes.get(&pid).is_some_and(|process| process.can_come_home(&self.policy))
-        {
+        if result == -i64::from(libc::EAGAIN) && is_open_call(call.nr) && can_come_home() {
             return calls.reply_come_home(&mut self.effects, seq);
+        }
+        // The warden keeps shared memory open for writing, even after the family has unmapped it.
+        if result == -i64::from(libc::ETXTBSY)
+            && call.is_exec()
+            && self.mapped_objects.shared.has_openable_objects()
+            && can_come_home()
+        {
+            self.effects.push_back(Effect::RecallForExec);
+            return calls.reply_restart(&mut self.effects, seq);
         }
         let has_mapped = call.creates_shared_mapping && result >= 0;
         if has_mapped {
             self.effects.push_back(Effect::FileMapped { pid });
         }
         if let Some(opened) = opened_descriptor(pid, call.nr, result) {
+            // Only home's copy of the memory is truncated so far, so the program must repeat the call there.
+            if may_truncate_on_open(&call)
+                && self.mapped_objects.is_mapped_on_guest(pid, result.cast_unsigned(), false)
+                && can_come_home()
+            {
+                calls.enqueue(Work::DescriptorChange(DescriptorChange::Close(opened.fd)));
+                return calls.reply_come_home(&mut self.effects, seq);
+            }
             self.effects.push_back(Effect::FileOpened(tid, opened));
             calls.set_fresh_fd(seq, is_plain_open(call.nr).then_some(opened.fd));
         }

@@ -31,9 +31,10 @@ pub use effects::Effect;
 pub use home_shared::RemoteAccessCount;
 pub use memory::files;
 pub use memory::generations::share_file_generations;
-pub use memory::leases::{FileLeases, OpenForWriting};
+pub use memory::leases::{FileLeases, OpenForWriting, may_lease};
 pub use memory::private_files::changing_file_obstacle;
 pub use memory::shared::{ProtectError, SharedMemory};
+pub use open_denial::DenialRequest;
 pub use policy::Policy;
 pub use ptrace::PARKED_TO_IDLE_DELAY;
 pub use reconcile::SignalQueueFull;
@@ -300,6 +301,12 @@ impl Deputy {
     #[must_use]
     pub fn is_home_shared(&self, pid: LocalPid, range: Range<u64>) -> bool {
         self.processes.get(&pid).is_some_and(|process| process.home_shared.admits(&self.policy, &range))
+    }
+
+    /// Returns whether the process has mapped any shared memory that stays at home.
+    #[must_use]
+    pub fn has_home_shared(&self, pid: LocalPid) -> bool {
+        self.processes.get(&pid).is_some_and(|process| process.home_shared.overlaps(&(0..u64::MAX)))
     }
 
     /// Returns a row for each process and each object that is home-shared in it now, with the totals since the process

@@ -1,40 +1,103 @@
-//! Lets a warden stop a shadow thread whose `open` is blocked by a fanotify guard.
+//! Lets a warden end a call that a fanotify guard blocks because it opens a file, such as `open` or `execve`.
 //!
 //! ptrace cannot interrupt that wait, and it lasts until the guard's family is home. Two families that open each other's
 //! shared memory could therefore never return. So the warden asks all guards to deny the deputy's blocked opens, and
-//! restarts those that fail. The request is a lock on the warden's `/proc/PID/mem`, which only root can take. Its offset is
-//! the deputy's PID, because a traced process that is being adopted still makes its own calls.
+//! restarts the calls that fail. This applies to every call, because the kernel opens files for many. The request is a lock
+//! on the warden's `/proc/PID/mem`, which only root can take. Its offset is the deputy's PID, because a traced process
+//! that is being adopted still makes its own calls.
 
 use std::cell::Cell;
+use std::fs::File;
 use std::os::fd::AsFd;
+use std::rc::Rc;
 use std::time::Instant;
 
 use machine::pid::LocalPid;
 use machine::procfs::{self, real_uid};
+use machine::sys::ptrace::ERESTARTNOINTR;
 use machine::sys::range_lock::try_lock_byte;
 use migration::process::memory::open_memory;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
+use super::Deputy;
+use super::calls::work::Call;
+
 /// A warden's requests to deny the blocked opens of its deputies.
 #[derive(Debug, Default)]
 pub(super) struct DenialRequests {
+    in_force: Cell<u32>,
     last_ended_at: Cell<Option<Instant>>,
+    /// Whether the denied call of a `vfork` child fails instead of being restarted.
+    fails_vfork_children: Cell<bool>,
+}
+
+/// One request, which is in force until it is dropped.
+#[derive(Debug)]
+pub struct DenialRequest {
+    requests: Rc<DenialRequests>,
+    lock: Option<File>,
 }
 
 impl DenialRequests {
-    /// Keeps a request in force while `wait` runs. If it cannot be made, a blocked thread does not stop in time.
-    pub(super) fn while_in_force<T>(&self, deputy: LocalPid, wait: impl FnOnce() -> T) -> T {
+    /// Makes a request for these deputies. If that is impossible, their blocked threads do not stop in time.
+    pub(super) fn start(self: &Rc<Self>, deputies: &[LocalPid]) -> DenialRequest {
         let lock = open_memory(LocalPid::own()).ok();
-        let lock = lock.filter(|file| try_lock_byte(file.as_fd(), deputy.get().into()).is_ok());
-        let result = wait();
-        drop(lock);
-        self.last_ended_at.set(Some(Instant::now()));
-        result
+        if let Some(file) = &lock {
+            // A byte is also unavailable if another request covers it already.
+            deputies.iter().for_each(|pid| _ = try_lock_byte(file.as_fd(), pid.get().into()));
+        }
+        self.in_force.set(self.in_force.get() + 1);
+        DenialRequest { requests: Rc::clone(self), lock }
     }
 
-    /// Returns whether a guard may have caused the result of an `open` that started at this time.
-    pub(super) fn may_have_caused(&self, result: i64, started_at: Instant) -> bool {
-        result == -i64::from(libc::EPERM) && self.last_ended_at.get().is_some_and(|end| started_at <= end)
+    /// Returns whether a guard may have caused the result of a call that started at this time.
+    fn may_have_caused(&self, result: i64, started_at: Instant) -> bool {
+        result == -i64::from(libc::EPERM)
+            && (self.in_force.get() > 0 || self.last_ended_at.get().is_some_and(|end| started_at <= end))
+    }
+}
+
+impl Drop for DenialRequest {
+    fn drop(&mut self) {
+        self.lock = None;
+        self.requests.in_force.set(self.requests.in_force.get() - 1);
+        self.requests.last_ended_at.set(Some(Instant::now()));
+    }
+}
+
+impl Deputy {
+    /// Requests the denial of the blocked opens for which a guest would delay its freeze: those of an `execve`, and those
+    /// of a `vfork` child. Returns `None` if no such call is in progress.
+    ///
+    /// A restart does not help a `vfork` child, whose family cannot be frozen before it has executed a program. If
+    /// `has_failed_before`, its call therefore fails.
+    #[must_use]
+    pub fn deny_opens_that_delay_freeze(&self, has_failed_before: bool) -> Option<DenialRequest> {
+        let delaying = self.threads.iter().filter(|thread| {
+            thread.shadow.current_call().is_some_and(|call| call.is_exec() || self.is_vfork_child(thread.pid))
+        });
+        let pids: Vec<LocalPid> = delaying.map(|thread| thread.pid).collect();
+        self.tracer.open_denials.fails_vfork_children.set(has_failed_before);
+        (!pids.is_empty()).then(|| self.tracer.open_denials.start(&pids))
+    }
+
+    /// Returns the result that the program gets for a call, which a guard may have denied at this warden's request.
+    pub(super) fn hide_denial(&self, pid: LocalPid, call: &Call, result: i64) -> i64 {
+        let denials = &self.tracer.open_denials;
+        if !denials.may_have_caused(result, call.started_at) {
+            result
+        } else if !(denials.fails_vfork_children.get() && self.is_vfork_child(pid)) {
+            ERESTARTNOINTR
+        } else if call.is_exec() {
+            // The other family has the file mapped for writing.
+            -i64::from(libc::ETXTBSY)
+        } else {
+            result
+        }
+    }
+
+    fn is_vfork_child(&self, pid: LocalPid) -> bool {
+        self.processes.get(&pid).is_some_and(|process| process.is_vfork_child)
     }
 }
 
@@ -55,14 +118,15 @@ mod tests {
 
     #[test]
     fn a_request_covers_only_the_opens_that_overlap_it() {
-        let (requests, denied, before) = (DenialRequests::default(), -i64::from(libc::EPERM), Instant::now());
+        let (requests, denied, before) =
+            (Rc::<DenialRequests>::default(), -i64::from(libc::EPERM), Instant::now());
         assert!(!requests.may_have_caused(denied, before));
         let is_denied = |pid| is_requested(LocalPid::own(), LocalPid::new(pid));
         // The last check shows that closing the file in the others has not released the lock.
-        assert_eq!(
-            requests.while_in_force(LocalPid::new(7), || [6, 8, 7].map(is_denied)),
-            [false, false, true]
-        );
+        let request = requests.start(&[LocalPid::new(7)]);
+        assert_eq!([6, 8, 7].map(is_denied), [false, false, true]);
+        assert!(requests.may_have_caused(denied, Instant::now()));
+        drop(request);
         assert!(!is_denied(7));
         assert!(requests.may_have_caused(denied, before));
         assert!(!requests.may_have_caused(-i64::from(libc::ENOENT), before));

@@ -67,6 +67,10 @@ impl Call {
         changes_both_nodes(self.nr)
     }
 
+    pub(crate) fn is_exec(&self) -> bool {
+        is_exec(self.nr)
+    }
+
     /// Creates a call without buffers that starts now.
     pub(crate) fn without_buffers(seq: u64, nr: u32, first_arg: u64) -> Call {
         Call {
@@ -211,7 +215,11 @@ impl Work {
 }
 
 fn changes_both_nodes(nr: u32) -> bool {
-    matches!(nr, MMAP_NR | MUNMAP_NR | CLONE_NR) || matches!(nr.into(), libc::SYS_execve | libc::SYS_execveat)
+    matches!(nr, MMAP_NR | MUNMAP_NR | CLONE_NR) || is_exec(nr)
+}
+
+fn is_exec(nr: u32) -> bool {
+    matches!(nr.into(), libc::SYS_execve | libc::SYS_execveat)
 }
 
 /// The x86-64 numbers of the system calls that have work items of their own, as the `u32` that the protocol uses.

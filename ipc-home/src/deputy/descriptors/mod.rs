@@ -90,6 +90,17 @@ pub(super) fn is_open_call(nr: u32) -> bool {
     proc_files::is_open_call(nr) || matches!(nr.into(), libc::SYS_creat | libc::SYS_pidfd_getfd)
 }
 
+/// Returns whether a call that opens a file may also truncate it.
+pub(super) fn may_truncate_on_open(call: &Call) -> bool {
+    let has_flag =
+        |arg: usize| call.placed.as_ref().is_some_and(|placed| placed.args[arg] & libc::O_TRUNC as u64 != 0);
+    match call.nr.into() {
+        libc::SYS_open => has_flag(1),
+        libc::SYS_openat => has_flag(2),
+        nr => matches!(nr, libc::SYS_creat | libc::SYS_openat2),
+    }
+}
+
 /// Returns the descriptors whose file content a call can read, change or pass to another process. The call's buffers
 /// are at address `slot`.
 pub(super) fn fds_with_content_access(nr: u32, placed: &RelocatedCall, slot: RemoteAddr) -> Vec<u64> {

@@ -39,11 +39,18 @@ pub(super) trait BlockOpenRule: Send + 'static {
     /// Returns whether this open must be blocked.
     fn should_block(&mut self, request: &BlockedOpen) -> bool;
 
+    /// Returns whether another user's `open` may bring the family home. If not, it fails at once.
+    fn may_others_recall(&self) -> bool {
+        true
+    }
+
     /// Notifies the warden that a process is now blocked in `open` of a watched file.
     fn notify_blocked(&mut self);
 
-    /// Called when a blocked open has reached its deadline, just before it is allowed.
-    fn on_timeout(&mut self, _request: &BlockedOpen) {}
+    /// Called when a blocked open has reached its deadline. Returns whether it proceeds; otherwise it fails.
+    fn allow_after_timeout(&mut self, _request: &BlockedOpen) -> bool {
+        false
+    }
 }
 
 /// A fanotify group and its thread, which block opens of the watched files. Dropping it unblocks all processes.
@@ -140,7 +147,7 @@ impl FileOpenGuard {
 impl OpenGuardState {
     fn handle_events(&self, shutdown: &PipeReader, user: u32, mut rule: impl BlockOpenRule) {
         loop {
-            let timeouts = [self.allow_overdue_opens(&mut rule), self.deny_opens_on_request()];
+            let timeouts = [self.end_overdue_opens(&mut rule), self.deny_opens_on_request()];
             let timeout = timeouts.into_iter().flatten().min().and_then(|time| Timespec::try_from(time).ok());
             let mut polled =
                 [PollFd::new(&self.fanotify, PollFlags::IN), PollFd::new(shutdown, PollFlags::IN)];
@@ -161,6 +168,9 @@ impl OpenGuardState {
             return self.allow_open(&request);
         }
         let is_own = real_uid(request.pid).is_ok_and(|opener| opener == user);
+        if !is_own && !rule.may_others_recall() {
+            return self.deny_open(&request);
+        }
         let tracer = open_denial::root_tracer(request.pid);
         let mut queue = self.blocked_opens.lock();
         let others_wait = if queue.has_timed_out { Duration::ZERO } else { OTHER_USERS_BLOCK_TIMEOUT };
@@ -170,21 +180,24 @@ impl OpenGuardState {
         rule.notify_blocked();
     }
 
-    /// Allows the opens whose deadline has passed, and returns the time until the next deadline.
-    fn allow_overdue_opens(&self, rule: &mut impl BlockOpenRule) -> Option<Duration> {
+    /// Ends the opens whose deadline has passed, and returns the time until the next deadline.
+    fn end_overdue_opens(&self, rule: &mut impl BlockOpenRule) -> Option<Duration> {
         let (mut queue, now) = (self.blocked_opens.lock(), Instant::now());
         let overdue: Vec<_> =
             queue.waiting.extract_if(.., |open| open.deadline.is_some_and(|due| due <= now)).collect();
         if !overdue.is_empty() && !std::mem::replace(&mut queue.has_timed_out, true) {
             tracing::warn!(
-                "the family did not come home in time; other users' opens of its files are no longer blocked"
+                "the family did not come home in time; other users' opens of its files no longer wait"
             );
         }
         let next = queue.waiting.iter().filter_map(|open| open.deadline).min();
         drop(queue);
         for WaitingOpen { request, .. } in overdue {
-            rule.on_timeout(&request);
-            self.allow_open(&request);
+            if rule.allow_after_timeout(&request) {
+                self.allow_open(&request)
+            } else {
+                self.deny_open(&request)
+            }
         }
         next.map(|due| due - now)
     }
@@ -200,8 +213,7 @@ impl OpenGuardState {
         let is_denied =
             |open: &mut WaitingOpen| tracer_and_opener(open).is_some_and(|pair| traced.contains(&pair));
         for open in self.blocked_opens.lock().waiting.extract_if(.., is_denied) {
-            // As in `allow_open`, a failure means that the process has exited.
-            let _ = fanotify::deny_open(self.fanotify.as_fd(), &open.request);
+            self.deny_open(&open.request);
         }
         next_check
     }
@@ -209,6 +221,11 @@ impl OpenGuardState {
     fn allow_open(&self, request: &BlockedOpen) {
         // This fails only if the process has exited, and then it needs no response.
         let _ = fanotify::allow_open(self.fanotify.as_fd(), request);
+    }
+
+    fn deny_open(&self, request: &BlockedOpen) {
+        // As in `allow_open`, a failure means that the process has exited.
+        let _ = fanotify::deny_open(self.fanotify.as_fd(), request);
     }
 }
 

@@ -129,6 +129,10 @@ impl MappedObjects {
         can_come_home: bool,
     ) -> bool {
         let checks_memory = self.shared.has_openable_objects();
+        // Only the program can resolve the path, which may name the memory.
+        if checks_memory && can_come_home && i64::from(nr) == libc::SYS_truncate {
+            return true;
+        }
         let checks_files = self.leases.must_check_own_writes && can_come_home;
         let conflicts = |fd| self.is_mapped_on_guest(pid, fd, checks_files);
         (checks_memory || checks_files)

@@ -18,7 +18,6 @@ use super::writes::PendingWrite;
 use super::{DeputyMemory, Tracer};
 use crate::deputy::TraceResult;
 use crate::deputy::calls::work::{AuthorizedCall, Call};
-use crate::deputy::descriptors::is_open_call;
 use crate::deputy::home_shared::HomeSharedRanges;
 use crate::protocol::CallAttempt;
 
@@ -161,13 +160,9 @@ impl Shadow {
         pid: LocalPid,
     ) -> TraceResult<Option<(Stopped, Option<Call>, Event)>> {
         let (ShadowState::Idle(task) | ShadowState::InCall(task, _)) = &self.state else { return Ok(None) };
-        let stop = || self.tracer.interrupt_and_wait(task);
-        let stopped = match &self.state {
-            ShadowState::InCall(_, call) if is_open_call(call.nr) => {
-                self.tracer.open_denials.while_in_force(pid, stop)
-            }
-            _ => stop(),
-        };
+        let denial = self.current_call().map(|_| self.tracer.open_denials.start(&[pid]));
+        let stopped = self.tracer.interrupt_and_wait(task);
+        drop(denial);
         if matches!(stopped, Err(TraceError::Died(_))) {
             self.state = ShadowState::Lost;
         }

@@ -295,6 +295,9 @@ impl HomeWarden {
                 Effect::RecallForFork { pid } => {
                     self.auto_recall.request(RecallCause::Fork(pid.get()), &self.family)
                 }
+                Effect::RecallForExec => self
+                    .auto_recall
+                    .request(RecallCause::Need("execve of shared memory".into()), &self.family),
                 Effect::LateFailure { pid, call, errno } => self.on_late_failure(pid, &call, errno),
                 Effect::ThreadExited { tid } => {
                     self.adoptions.gate.retire(tid.get());

@@ -22,7 +22,8 @@ pub struct BlockedOpen {
 /// # Errors
 /// The errno of fanotify_init(2); EPERM if this process is not root in the initial user namespace.
 pub fn create_group() -> Result<OwnedFd, Errno> {
-    let flags = libc::FAN_CLASS_CONTENT | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK;
+    // The kernel allows an open that does not fit into a limited queue. Each event has a blocked thread, which bounds them.
+    let flags = libc::FAN_CLASS_CONTENT | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK | libc::FAN_UNLIMITED_QUEUE;
     // SAFETY: no memory is passed.
     check_new_fd(unsafe { libc::fanotify_init(flags, EVENT_OPEN_FLAGS.unsigned_abs()) })
 }

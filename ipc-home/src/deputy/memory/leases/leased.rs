@@ -161,12 +161,14 @@ impl BlockOpenRule for BlockWritersRule {
         send_sigio_to_warden();
     }
 
-    fn on_timeout(&mut self, request: &BlockedOpen) {
+    /// The file at home is current, so the writer may proceed.
+    fn allow_after_timeout(&mut self, request: &BlockedOpen) -> bool {
         let mut table = self.0.lock();
         if let Some(lease) = opened_file_id(request).and_then(|id| table.get_mut(&id)) {
             lease::release(lease.file.as_fd());
             lease.has_timed_out = true;
         }
+        true
     }
 }
 

@@ -198,7 +198,8 @@ impl FileLeases {
 }
 
 /// Returns whether the kernel would let this user take a lease on the file.
-pub(super) fn may_lease(user: u32, file: &Metadata) -> bool {
+#[must_use]
+pub fn may_lease(user: u32, file: &Metadata) -> bool {
     user == 0 || user == file.uid()
 }
 

@@ -2,9 +2,14 @@
 //!
 //! An object is either carried by one family or at home for all processes. The family carries what no other process
 //! uses. A file that no process can write is neither: it is leased, and any number of families copy its pages.
+//!
+//! A task whose memory is reserved at its guest cannot come home for a reader, so it does not carry a file that other users
+//! may open.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 
+use machine::away_task::AwayMark;
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use migration::leave::sharers::{self, HOME_SHARED_PAGES_MAX};
@@ -44,9 +49,11 @@ impl SharedMemory {
                 return Ok(MappingKind::File);
             }
             // This check comes before any open is blocked, because the other processes keep using the object.
-            let is_at_home = self.is_family_alone
-                && (family.home_shared_ids.contains(&memory)
-                    || sharers::is_used_by_others(memory, &family.pids));
+            let is_reserved_away = self.away_mark.as_ref().is_some_and(AwayMark::exists);
+            let is_at_home = family.home_shared_ids.contains(&memory)
+                || is_reserved_away && may_other_users_open(pid, &map)?
+                || (self.is_family_alone || is_reserved_away)
+                    && sharers::is_used_by_others(memory, &family.pids);
             if is_at_home {
                 return Ok(classify_memory_at_home(&map, family));
             }
@@ -110,6 +117,14 @@ fn lease_read_only_file(pid: LocalPid, map: &MapLine, leases: &mut FileLeases) -
     let file = PinnedFile::from_mapping(pid, map.start..map.end)?;
     let id = file_id(&file.metadata()?);
     Ok(leases.try_monitor_file(pid, Ok(file)) && leases.contains(id))
+}
+
+/// Returns whether the file of a mapping has a name, and permissions for a user other than root and the process's own.
+fn may_other_users_open(pid: LocalPid, map: &MapLine) -> io::Result<bool> {
+    let file = PinnedFile::from_mapping(pid, map.start..map.end)?.metadata()?;
+    // The group bits are also the upper limit (mask) of an ACL.
+    let has_permissions = file.mode() & (libc::S_IRWXG | libc::S_IRWXO) != 0;
+    Ok(file.nlink() > 0 && (has_permissions || file.uid() != procfs::real_uid(pid)?))
 }
 
 /// Decides whether a mapping can be reached by remote accesses, which code cannot, and is small enough for that.

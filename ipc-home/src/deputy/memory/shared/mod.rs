@@ -24,6 +24,7 @@ use std::io;
 use std::ops::Range;
 use std::thread::{self, JoinHandle};
 
+use machine::away_task::AwayMark;
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use migration::leave::sharers;
@@ -47,6 +48,9 @@ pub struct SharedMemory {
     bytes_after_gc: u64,
     /// Whether the family has left alone, so that memory which it shares with other processes stays at home.
     pub is_family_alone: bool,
+    /// Exists while the family is a task whose memory is reserved at its guest. Such a task leaves home without any shared
+    /// memory.
+    pub away_mark: Option<AwayMark>,
     /// Whether load balancing places the family, so that it may reserve little space.
     pub is_balanced: bool,
 }

@@ -7,6 +7,7 @@ use std::io::{self, PipeWriter, Write, pipe};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
+use machine::away_task::AwayMark;
 use machine::pid::LocalPid;
 use machine::procfs::real_uid;
 use machine::sys::fanotify::BlockedOpen;
@@ -32,6 +33,9 @@ pub enum ProtectError {
     /// block the writers.
     #[error("its shared memory is another user's file, which is open for writing")]
     WrittenByOthers,
+    /// The shared memory is another user's file, whose owner could not open it while the family is away.
+    #[error("it can write shared memory that is another user's file")]
+    OwnedByOthers,
     /// Setting up fanotify failed.
     #[error("processes that open its shared memory cannot be blocked while it is away: {0}")]
     Fanotify(#[from] io::Error),
@@ -92,12 +96,17 @@ impl SharedMemory {
         if is_confined {
             // Memory without a name is the only kind that a confined family can share.
             return if has_name { Err(ProtectError::Confined) } else { Ok(()) };
-        } else if !memory.is_writable && !may_lease(user, &memory.file.metadata()?) {
-            let is_monitored = !has_name && leases.try_monitor_file(pid, pin_file());
-            return if is_monitored { Ok(()) } else { Err(ProtectError::WrittenByOthers) };
+        }
+        if !may_lease(user, &memory.file.metadata()?) {
+            if !memory.is_writable {
+                let is_monitored = !has_name && leases.try_monitor_file(pid, pin_file());
+                return if is_monitored { Ok(()) } else { Err(ProtectError::WrittenByOthers) };
+            } else if has_name {
+                return Err(ProtectError::OwnedByOthers);
+            }
         }
         let blocker = self.open_blocker.take().map_or_else(OpenBlocker::new, Ok)?;
-        self.open_blocker.insert(blocker).block_opens(user, &memory.file)?;
+        self.open_blocker.insert(blocker).block_opens(user, &memory.file, self.away_mark.as_ref())?;
         memory.blocks_opens = true;
         Ok(())
     }
@@ -143,19 +152,25 @@ impl OpenBlocker {
         Ok(OpenBlocker { guard: None, wake_reader: wake_reader.into(), wake_writer })
     }
 
-    fn block_opens(&mut self, user: u32, file: &File) -> io::Result<()> {
+    fn block_opens(&mut self, user: u32, file: &File, away_mark: Option<&AwayMark>) -> io::Result<()> {
         if let Some(guard) = &self.guard {
             return guard.watch(file);
         }
-        let guard = FileOpenGuard::start(user, BlockAllOpens(self.wake_writer.try_clone()?))?;
+        let rule =
+            BlockAllOpens { wake_writer: self.wake_writer.try_clone()?, away_mark: away_mark.cloned() };
+        let guard = FileOpenGuard::start(user, rule)?;
         guard.watch(file)?;
         self.guard = Some(guard);
         Ok(())
     }
 }
 
-/// The fanotify policy that blocks every open of the shared memory, and wakes the warden through this pipe.
-struct BlockAllOpens(PipeWriter);
+/// The fanotify policy that blocks every open of the shared memory, and wakes the warden. An open that cannot wait for the
+/// family fails, because it would find stale content.
+struct BlockAllOpens {
+    wake_writer: PipeWriter,
+    away_mark: Option<AwayMark>,
+}
 
 impl BlockOpenRule for BlockAllOpens {
     /// Opens by the user's own programs are blocked without a timeout, because they would otherwise read stale shared
@@ -166,8 +181,13 @@ impl BlockOpenRule for BlockAllOpens {
         true
     }
 
+    /// A recall would pause a task whose memory is reserved at its guest.
+    fn may_others_recall(&self) -> bool {
+        !self.away_mark.as_ref().is_some_and(AwayMark::exists)
+    }
+
     fn notify_blocked(&mut self) {
         // A full pipe is readable already.
-        let _ = self.0.write(&[0]);
+        let _ = self.wake_writer.write(&[0]);
     }
 }

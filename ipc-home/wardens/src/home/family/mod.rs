@@ -236,7 +236,7 @@ impl Family {
     /// leases.
     pub(super) fn new_deputy(&mut self, reserved_region: ReservedRegion) -> Deputy {
         let (mut shared, leases) = (std::mem::take(&mut self.shared), std::mem::take(&mut self.file_leases));
-        shared.is_family_alone = self.is_alone();
+        (shared.is_family_alone, shared.away_mark) = (self.is_alone(), Some(self.context.away_mark()));
         Deputy::new(reserved_region, Rc::clone(&self.waiter), shared, leases)
     }
 

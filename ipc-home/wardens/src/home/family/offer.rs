@@ -21,7 +21,7 @@ use super::Family;
 use super::claims;
 use super::footprint::Footprint;
 use super::mapped_files::mapped_file_obstacle;
-use super::shared_opens::confined_shm_obstacle;
+use super::shared_opens::named_shm_obstacle;
 use crate::control::{FromWarden, Offer, ResourceNeeds, Sharing};
 use crate::home::error::MoveError;
 use crate::home::status::explain_failure;
@@ -116,6 +116,11 @@ impl Family {
             needs.memory_bytes += Footprint::read(other).unwrap_or_default().total_bytes;
         }
         reasons.extend(sharers.obstacles());
+        if sharers.shares_memory() {
+            let is_confined = self.context.confinement()?.is_some();
+            // A process that has exited no longer shares anything.
+            reasons.extend(sharers.pids.iter().find_map(|pid| named_shm_obstacle(*pid, is_confined).ok()?));
+        }
         if reasons.is_empty() && self.detaches_new_processes {
             reasons.extend(sharers.space_obstacle(Allowance::Balanced { reserved: 0 }));
         }
@@ -155,7 +160,6 @@ impl Family {
         let mut reasons = tokio::time::timeout(INSPECTION_TIMEOUT, inspection).await???;
         if let Some(policy) = self.context.confinement()? {
             reasons.extend(policy.obstacles(pid)?);
-            reasons.extend(confined_shm_obstacle(pid)?);
         }
         reasons.extend(self.context.obstacles_to_joining_family(pid)?);
         Ok(reasons)

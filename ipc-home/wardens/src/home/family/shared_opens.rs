@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
-use ipc_home::deputy::{Deputy, ProtectError, SharedMemory};
+use ipc_home::deputy::{Deputy, ProtectError, SharedMemory, may_lease};
 use machine::pid::LocalPid;
 use machine::procfs;
 use migration::pinned::PinnedFile;
@@ -31,16 +31,24 @@ impl Drop for ShmOpenWatcher {
     }
 }
 
-/// Returns the reason why a confined process cannot migrate because of its named shared memory, if any.
+/// Returns the reason why a process cannot take its named shared memory along, if any.
 ///
 /// # Errors
 /// Fails if the process has exited.
-pub(super) fn confined_shm_obstacle(pid: LocalPid) -> io::Result<Option<String>> {
+pub(super) fn named_shm_obstacle(pid: LocalPid, is_confined: bool) -> io::Result<Option<String>> {
+    let user = procfs::real_uid(pid)?;
     for map in procfs::maps(pid)?.iter().filter(|map| shared::id_of_mapping(pid, map).is_some()) {
         let file = PinnedFile::from_mapping(pid, map.start..map.end).and_then(|file| file.metadata());
-        let has_name = shared::is_openable_as_file(map) && file.is_ok_and(|file| file.nlink() > 0);
-        if has_name && procfs::may_write_file_via(pid, map)? {
-            return Ok(Some(format!("{}: {}; unlink the file first", map.name, ProtectError::Confined)));
+        let (error, advice) = match file
+            .ok()
+            .filter(|file| shared::is_openable_as_file(map) && file.nlink() > 0)
+        {
+            Some(_) if is_confined => (ProtectError::Confined, "unlink the file first"),
+            Some(file) if !may_lease(user, &file) => (ProtectError::OwnedByOthers, "move it with --alone"),
+            _ => continue,
+        };
+        if procfs::may_write_file_via(pid, map)? {
+            return Ok(Some(format!("{}: {error}; {advice}", map.name)));
         }
     }
     Ok(None)

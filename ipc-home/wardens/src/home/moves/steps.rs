@@ -1,9 +1,10 @@
 //! Executes the steps of a migration, either locally at home or by sending a request to a guest warden.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use handoff::{HandoffReply, HandoffRequest, Incarnation, StateDigest};
-use ipc_home::deputy::Deputy;
+use ipc_home::deputy::{DenialRequest, Deputy};
 use machine::pid::LocalPid;
 use migration::cpu::linker;
 use migration::process::limits::Limits;
@@ -159,8 +160,14 @@ impl HomeWarden {
 
     async fn freeze_at_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
         let to_home = self.handoff_state.is_coming_home();
+        let deputy = self.family.deputy.as_ref().filter(|_| to_home);
+        let denial =
+            deputy.and_then(|deputy| deputy.deny_opens_that_delay_freeze(self.auto_recall.has_failed()));
         self.guests.send(guest, ToGuest::Stop { epoch, to_home })?;
-        let reply = self.wait_for_reply(guest, HandoffRequest::Stop(epoch)).await?;
+        let reply = tokio::select! {
+            reply = self.wait_for_reply(guest, HandoffRequest::Stop(epoch)) => reply?,
+            never = end_denial_later(denial) => match never {},
+        };
         if let (ToHome::Stopped { clocks, .. }, Some(source)) = (reply, self.guests.get_mut(guest)) {
             source.clocks_at_freeze = clocks;
         }
@@ -288,6 +295,15 @@ impl HomeWarden {
     }
 }
 
+/// Ends a request after [`DENIAL_DURATION`], and never returns.
+async fn end_denial_later(denial: Option<DenialRequest>) -> Infallible {
+    if denial.is_some() {
+        tokio::time::sleep(DENIAL_DURATION).await;
+    }
+    drop(denial);
+    std::future::pending().await
+}
+
 /// Reads the restrictions that a guest must enforce for a process at home.
 pub(in crate::home) fn read_restrictions(pid: LocalPid) -> BodyRestrictions {
     BodyRestrictions {
@@ -309,6 +325,9 @@ fn success_reply(request: HandoffRequest) -> Option<HandoffReply> {
         HandoffRequest::Take(_) | HandoffRequest::Discard(_) => return None,
     })
 }
+
+/// How long a freeze has blocked opens denied. Those that no other family delays can succeed in the rest of its time.
+const DENIAL_DURATION: Duration = Duration::from_millis(500);
 
 /// Maximum estimated downtime for sending the remaining memory. The goal is far lower, but rates measured on a busy
 /// machine are unreliable.
