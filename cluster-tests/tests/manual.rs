@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use agent::mover::place::{FAMILY_THREADS_MAX, GUEST_FAMILIES_MAX};
 use cluster::PEERS_MAX;
+use cluster::queue::limits::{LABELS, NODE_NAMES, TASK_IDS};
 use cluster::queue::{ARRAY_TASKS_MAX, BYTES_MAX, BYTES_PER_UID_MAX, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX};
 use ipc_home::syscall::table::calls;
 use ipc_home::syscall::vocabulary::{Route, SyscallSpec};
@@ -80,6 +81,9 @@ fn the_documented_limits_match_the_code() {
         format!("| stored size of all jobs of one user | {} MiB |", BYTES_PER_UID_MAX >> 20),
         format!("| stored size of all jobs | {} MiB, the last sixth for", BYTES_MAX >> 20),
         format!("| tasks of an array | {ARRAY_TASKS_MAX} |"),
+        format!("including repeats | {} |", NODE_NAMES.max),
+        format!("| labels of a job, and partitions | {} |", LABELS.max),
+        format!("| job and task IDs of one command | {} |", TASK_IDS.max),
         format!("| description of a job | {} KiB |", SPEC_BYTES_MAX >> 10),
         format!(
             "| a tenth of the disk less their suspended jobs, from {} MiB to {} GiB |",

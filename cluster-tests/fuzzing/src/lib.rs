@@ -10,17 +10,17 @@
 //!                     ▲                     │
 //!                     └──── a new outcome ──┘
 //! ```
-//! Each input is limited to one second and 16 MiB, whatever lengths it claims, and one that hangs is aborted after ten
-//! seconds. Time is measured with a clock, and memory by the allocator as the peak above the previous usage. The whole
-//! process is limited to 4 GiB of address space, so that a huge allocation ends the test rather than exhausting the
-//! machine.
+//! Each input is limited to one second of CPU time and 16 MiB, whatever lengths it claims, or to 256 MiB if it is
+//! [a user's file or argument](Target::for_user_input). One that hangs is aborted after ten seconds. Memory is measured
+//! by the allocator, as the peak above the previous usage. The whole process is limited to 4 GiB of address space, so
+//! that a huge allocation ends the test rather than exhausting the machine.
 //!
 //! There is no coverage instrumentation. An input counts as new based on the decoder's result ([`Outcome`]) and on how
 //! often and how much it allocated. The same seed gives the same inputs in the same order.
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `HOMING_FULL=1` | ten minutes of CPU time per target instead of one second, with a fresh seed |
+//! | `HOMING_FULL=1` | ten minutes of CPU time per target instead of at most one second, with a fresh seed |
 //! | `HOMING_FUZZ_S=60` | this many seconds of CPU time per target |
 //! | `HOMING_FUZZ_SEED=7` | use this seed |
 //! | `HOMING_FUZZ_TRACE=1` | write every input to a file before running it, to find one that crashes the process |

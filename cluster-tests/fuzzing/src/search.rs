@@ -91,18 +91,19 @@ impl fmt::Display for FailureKind {
     }
 }
 
-/// Runs the corpus, then mutations of it.
+/// Runs the extreme inputs, the corpus, and then mutations of the corpus.
 pub(crate) fn search(
-    corpus: &[Entry],
+    (corpus, extreme_inputs): (&[Entry], &[Vec<u8>]),
     (dictionary, length_max): (&[&[u8]], usize),
     budget: &Budget,
     watchdog: &Watchdog,
     target: &mut dyn FnMut(&[u8]) -> Outcome,
 ) -> Result<FuzzStats, Finding> {
-    let started = thread_cpu_time();
     let mut random = Random::new(budget.seed);
     let mut pool = Pool::default();
     let mut runner = Runner { budget, watchdog, target, stats: FuzzStats::default() };
+    extreme_inputs.iter().try_for_each(|input| runner.run(input).map(drop))?;
+    let started = thread_cpu_time();
     for entry in corpus {
         let observation = runner.run(&entry.input)?;
         if entry.must_be_accepted() && !observation.outcome.accepted {

@@ -22,6 +22,8 @@ pub struct Target {
     length_max: usize,
     allocated_max: u64,
     dictionary: &'static [&'static [u8]],
+    default_time: Duration,
+    extreme_inputs: Vec<Vec<u8>>,
 }
 
 impl Target {
@@ -34,7 +36,27 @@ impl Target {
             length_max: LENGTH_MAX,
             allocated_max: ALLOCATED_MAX,
             dictionary: &[],
+            default_time: DEFAULT_RUN_TIME,
+            extreme_inputs: Vec::new(),
         }
+    }
+
+    /// Marks a parser of a user's file or argument, together with the expansion of its result. An input can be as long
+    /// as an argument, and may take 256 MiB. There are many such targets, so their default run is shorter.
+    #[must_use]
+    pub fn for_user_input(self) -> Target {
+        Target {
+            length_max: USER_INPUT_LENGTH_MAX,
+            allocated_max: USER_INPUT_ALLOCATED_MAX,
+            default_time: USER_INPUT_RUN_TIME,
+            ..self
+        }
+    }
+
+    /// Adds inputs that are too long for the corpus. Each runs once within the same limits, and is not mutated.
+    #[must_use]
+    pub fn extreme_inputs(self, inputs: impl IntoIterator<Item = String>) -> Target {
+        Target { extreme_inputs: inputs.into_iter().map(String::into_bytes).collect(), ..self }
     }
 
     /// Sets the maximum input length in bytes. The default is 4 KiB.
@@ -117,13 +139,15 @@ impl Target {
     ) -> Result<FuzzStats, Finding> {
         let corpus = pool::read(&self.corpus).unwrap_or_default();
         assert!(!corpus.is_empty(), "no corpus in {}", self.corpus.display());
-        search(&corpus, (self.dictionary, self.length_max), budget, watchdog, decoder)
+        search((&corpus, &self.extreme_inputs), (self.dictionary, self.length_max), budget, watchdog, decoder)
     }
 
-    fn budget(&self) -> Budget {
+    /// Returns the budget of [`Target::run`].
+    #[must_use]
+    pub fn budget(&self) -> Budget {
         let number = |name: &str| env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
         let full = env::var_os("HOMING_FULL").is_some();
-        let seconds = number("HOMING_FUZZ_S").unwrap_or(if full { FULL_RUN_S } else { DEFAULT_RUN_S });
+        let seconds = number("HOMING_FUZZ_S").or(full.then_some(FULL_RUN_S));
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
         // Default runs use a fixed seed so that failures are reproducible; full runs use a new seed to find new
         // failures.
@@ -135,7 +159,7 @@ impl Target {
         }
         Budget {
             seed,
-            time: Duration::from_secs(seconds),
+            time: seconds.map_or(self.default_time, Duration::from_secs),
             inputs: u64::MAX,
             input_time_max: INPUT_TIME_MAX,
             allocated_max: self.allocated_max,
@@ -210,8 +234,14 @@ const INPUT_TIME_MAX: Duration = Duration::from_secs(1);
 /// An input that runs this long is treated as a hang.
 const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Seconds per target in a default run.
-const DEFAULT_RUN_S: u64 = 1;
+/// CPU time per target in a default run.
+const DEFAULT_RUN_TIME: Duration = Duration::from_secs(1);
+
+const USER_INPUT_RUN_TIME: Duration = Duration::from_millis(200);
+const USER_INPUT_ALLOCATED_MAX: u64 = 256 << 20;
+
+/// The longest argument that Linux passes to a program.
+const USER_INPUT_LENGTH_MAX: usize = 128 << 10;
 
 /// Seconds per target in a full run (`HOMING_FULL`).
 const FULL_RUN_S: u64 = 600;

@@ -1,5 +1,6 @@
 //! Tests that the fuzzer finds planted bugs, each reachable only by a well-formed input.
 
+use std::hint::black_box;
 use std::process::Command;
 use std::time::Duration;
 
@@ -104,6 +105,21 @@ fn an_input_that_takes_too_long_is_found() {
         finding.kind
     );
     assert_eq!(parse(&finding.input).unwrap().0, Kind::Slow);
+}
+
+#[test]
+fn a_users_input_fails_on_a_panic_on_one_second_and_on_256_mib() {
+    let target = target!("planted").for_user_input().extreme_inputs(["extreme".to_owned()]);
+    let budget = Budget { inputs: 0, ..target.budget() };
+    let failure = |work: fn()| {
+        let decoder = |input: &[u8]| Outcome::accepted(&(input == b"extreme").then(work));
+        target.run_with_budget(&budget, decoder).err().map(|finding| finding.kind)
+    };
+    assert_eq!(budget.input_time_max, Duration::from_secs(1));
+    assert_eq!(failure(|| panic!("planted")), Some(FailureKind::Panic("planted".into())));
+    assert_eq!(failure(|| drop(black_box(Vec::<u8>::with_capacity(256 << 20)))), None);
+    let too_much = failure(|| drop(black_box(Vec::<u8>::with_capacity((256 << 20) + 1))));
+    assert_eq!(too_much, Some(FailureKind::Allocated((256 << 20) + 1)));
 }
 
 #[test]

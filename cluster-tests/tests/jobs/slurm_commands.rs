@@ -7,6 +7,7 @@ use crate::jobs::scripts::stderr;
 use crate::jobs::session::UserSession;
 
 pub(crate) mod clients;
+pub(crate) mod expansion;
 
 /// A user whose `PATH` has the links.
 struct SlurmUser(UserSession);

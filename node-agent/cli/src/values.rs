@@ -1,12 +1,15 @@
 //! Parsers for command-line values.
 
 use std::convert::Infallible;
+use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use cluster::queue::{DEVICES_MAX, SpecError, TaskArray};
+use cluster::queue::limits::TASK_IDS;
+use cluster::queue::{ArrayError, DEVICES_MAX, SpecError, TaskArray};
 use machine::accounts::look_up_user_id;
 use machine::config::{self, NodeNameError};
+use machine::exit::{ExitCode, Failure};
 use migration::cpu::MicroarchLevel;
 
 mod amounts;
@@ -108,12 +111,27 @@ pub(super) fn parse_job(text: &str) -> Result<String, Infallible> {
 }
 
 /// Replaces each range of tasks, such as `71_[1-3,7]`, with its tasks.
-pub(super) fn expand_task_ranges(jobs: Vec<String>) -> Vec<String> {
-    let tasks = |text: &str| {
+pub(super) fn expand_task_ranges(jobs: Vec<String>) -> Result<Vec<String>, Failure> {
+    let refuse = |why: &dyn Display| Failure::new(ExitCode::Usage, "cannot use this list of jobs", why);
+    let range = |text: &str| {
         let (job, indices) = text.strip_suffix(']')?.split_once("_[")?;
-        Some(indices.parse::<TaskArray>().ok()?.indices().map(|index| format!("{job}_{index}")).collect())
+        Some((job.parse::<u64>().ok()?, indices.parse::<TaskArray>()))
     };
-    jobs.into_iter().flat_map(|text| tasks(&text).unwrap_or_else(|| vec![text])).collect()
+    let mut ids = Vec::new();
+    for text in jobs {
+        let added = match range(&text) {
+            Some((job, Ok(array))) => {
+                TASK_IDS.extend(&mut ids, array.indices().map(|index| format!("{job}_{index}")))
+            }
+            // These errors are found by expanding the range, so they must not be repeated.
+            Some((_, Err(error @ (ArrayError::Duplicate(_) | ArrayError::TooManyRuns)))) => {
+                return Err(refuse(&error));
+            }
+            _ => TASK_IDS.extend(&mut ids, [text]),
+        };
+        added.map_err(|error| refuse(&error).with_advice("name whole jobs, or split the list"))?;
+    }
+    Ok(ids)
 }
 
 /// Normalizes a job name. As in node names, `_` becomes `-`, because `_` separates the task index.
@@ -171,7 +189,7 @@ mod tests {
     #[test]
     fn a_range_of_tasks_is_expanded() {
         let jobs = ["7_[1-2,5]", "8", "9_[x]"].map(String::from).to_vec();
-        assert_eq!(expand_task_ranges(jobs), ["7_1", "7_2", "7_5", "8", "9_[x]"]);
+        assert_eq!(expand_task_ranges(jobs).unwrap(), ["7_1", "7_2", "7_5", "8", "9_[x]"]);
     }
 
     #[test]

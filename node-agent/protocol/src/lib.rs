@@ -9,6 +9,7 @@
 pub mod api;
 pub mod balance;
 pub mod exchange;
+mod job_limits;
 mod legacy;
 pub mod peer;
 pub mod rates;

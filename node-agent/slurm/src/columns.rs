@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use cluster::queue::limits::Limit;
 use itertools::Itertools;
 use transport::escape;
 
@@ -61,11 +62,14 @@ struct Column<R: 'static> {
 impl<R> Layout<R> {
     /// Parses the value of `--format` or `--Format`.
     pub(crate) fn of_option(fields: &'static [Field<R>], given: &Given) -> Result<Layout<R>, OptionError> {
+        given.check(FORMAT_BYTES, given.text()?.len())?;
         let parsed = match given.name {
             "Format" => Layout::with_names(fields, given.text()?),
             _ => Layout::with_letters(fields, given.text()?),
         };
-        parsed.map_err(|field| given.invalid(format!("the field `{field}` is not supported")))
+        let layout =
+            parsed.map_err(|field| given.invalid(format!("the field `{field}` is not supported")))?;
+        given.check(COLUMNS, layout.columns.len()).map(|()| layout)
     }
 
     /// Parses a format such as `%.18i %j`. The error is the unknown field.
@@ -117,19 +121,19 @@ impl<R> Layout<R> {
         self.columns.iter().map(|column| column.field)
     }
 
-    pub(crate) fn push_header(&self, output: &mut String) {
-        self.push_line(output, |field| field.title.to_owned());
+    pub(crate) fn header(&self) -> String {
+        self.line(|field| field.title.to_owned())
     }
 
-    pub(crate) fn push_row(&self, output: &mut String, row: &R) {
-        self.push_line(output, |field| match field.kind {
+    pub(crate) fn row(&self, row: &R) -> String {
+        self.line(|field| match field.kind {
             FieldKind::Plain | FieldKind::Sum => (field.value)(row),
             FieldKind::Text | FieldKind::PrivateText => one_field(&(field.value)(row), &self.separators),
-        });
+        })
     }
 
-    fn push_line(&self, output: &mut String, value: impl Fn(&Field<R>) -> String) {
-        output.push_str(&self.prefix);
+    fn line(&self, value: impl Fn(&Field<R>) -> String) -> String {
+        let mut output = self.prefix.clone();
         for &Column { field, width, is_right_aligned, ref suffix } in &self.columns {
             let text = value(field);
             // Writing to a string cannot fail.
@@ -140,7 +144,7 @@ impl<R> Layout<R> {
             };
             output.push_str(suffix);
         }
-        output.push('\n');
+        output + "\n"
     }
 }
 
@@ -167,6 +171,12 @@ pub(crate) fn one_field(text: &str, separators: &[char]) -> String {
 
 pub(crate) const WIDTH_MAX: usize = 4096;
 
+/// The fields of a line, or the keys by which lines are sorted. Each is paid for in every row.
+pub(crate) const COLUMNS: Limit = Limit { max: 256, what: "fields" };
+
+/// The length of a format string, or of a delimiter.
+pub(crate) const FORMAT_BYTES: Limit = Limit { max: 4096, what: "bytes in a format or delimiter" };
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -177,9 +187,7 @@ mod tests {
     ];
 
     fn line(layout: Result<Layout<&'static str>, String>, name: &'static str) -> String {
-        let mut output = String::new();
-        layout.unwrap().push_row(&mut output, &name);
-        output
+        layout.unwrap().row(&name)
     }
 
     #[test]

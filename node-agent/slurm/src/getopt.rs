@@ -6,6 +6,8 @@
 use std::collections::VecDeque;
 use std::ffi::OsString;
 
+use cluster::queue::limits::{self, Limit, LimitExceeded};
+
 /// Why an option cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
@@ -18,6 +20,31 @@ pub enum OptionError {
     Invalid { option: String, why: String },
     #[error("{option} is not supported: {why}")]
     Unsupported { option: String, why: &'static str },
+    #[error(transparent)]
+    Limit(#[from] LimitExceeded),
+}
+
+/// Why a list with ranges cannot be expanded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ListError {
+    Malformed,
+    Limit(LimitExceeded),
+}
+
+impl From<LimitExceeded> for ListError {
+    fn from(error: LimitExceeded) -> ListError {
+        ListError::Limit(error)
+    }
+}
+
+impl ListError {
+    /// Returns the limit that is exceeded, or else the text for a malformed list.
+    pub(crate) fn describe(self, malformed: impl Into<String>) -> String {
+        match self {
+            ListError::Malformed => malformed.into(),
+            ListError::Limit(error) => error.to_string(),
+        }
+    }
 }
 
 /// The options of a command, separated by spaces. Each is `LONG[:LETTER]`, followed by `=` if it needs a value, or by `?`
@@ -59,6 +86,21 @@ impl Given {
         parse(text).ok_or_else(|| self.invalid(format!("`{text}` is not {expected}")))
     }
 
+    /// Like [`Given::parse`], for a list with ranges.
+    pub(crate) fn expand<T>(
+        &self,
+        expected: &str,
+        expand: impl FnOnce(&str) -> Result<T, ListError>,
+    ) -> Result<T, OptionError> {
+        let text = self.text()?;
+        expand(text).map_err(|error| self.invalid(error.describe(format!("`{text}` is not {expected}"))))
+    }
+
+    /// Checks a number that the value leads to.
+    pub(crate) fn check(&self, limit: Limit, count: usize) -> Result<(), OptionError> {
+        limit.check(count).map_err(|error| self.invalid(error))
+    }
+
     pub(crate) fn count(&self) -> Result<u32, OptionError> {
         self.parse("a number above 0", |text| text.parse().ok().filter(|count| *count > 0))
     }
@@ -84,6 +126,7 @@ impl Given {
 pub(crate) struct Arguments {
     table: OptionTable,
     words: VecDeque<OsString>,
+    options_read: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -96,12 +139,16 @@ struct Entry {
 
 impl Arguments {
     pub(crate) fn new(table: OptionTable, words: impl IntoIterator<Item = OsString>) -> Arguments {
-        Arguments { table, words: words.into_iter().collect() }
+        Arguments { table, words: words.into_iter().collect(), options_read: 0 }
     }
 
     /// Returns the next option. Returns `None` at the end, at an operand, and at `--`.
     pub(crate) fn next_option(&mut self) -> Option<Result<Given, OptionError>> {
         let word = self.words.pop_front_if(|word| is_option(word) && *word != "--")?;
+        self.options_read += 1;
+        if let Err(error) = limits::OPTIONS.check(self.options_read) {
+            return Some(Err(error.into()));
+        }
         Some(match word.into_string() {
             Ok(word) if word.starts_with("--") => self.long_option(&word),
             Ok(word) => self.short_option(&word),

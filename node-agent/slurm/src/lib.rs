@@ -8,7 +8,10 @@ mod accounts;
 pub mod batch;
 pub mod clock;
 mod columns;
+#[cfg(test)]
+mod fuzz;
 mod getopt;
+mod output;
 mod sacct;
 mod sbatch;
 mod scancel;
@@ -21,12 +24,13 @@ mod task_text;
 pub mod values;
 
 use std::ffi::OsString;
-use std::io::{ErrorKind, Write};
+use std::io::Write;
 use std::path::Path;
 
 pub use getopt::OptionError;
-use machine::exit::{ExitCode, Failure, OrFail};
+use machine::exit::{ExitCode, Failure};
 use nix::sys::signal::{SigSet, Signal};
+use output::print;
 use transport::escape;
 
 /// The names of the commands.
@@ -63,14 +67,6 @@ fn help(command: &str) -> String {
     format!(
         "{command} is a part of homing. docs/reference/slurm.md, in homing's manual, lists its options.\n"
     )
-}
-
-/// Prints text whose values are escaped already. A reader that has closed the pipe is no error.
-fn print(text: &str) -> Result<(), Failure> {
-    match std::io::stdout().write_all(text.as_bytes()).and_then(|()| std::io::stdout().flush()) {
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-        written => written.or_fail("cannot write to standard output"),
-    }
 }
 
 /// Prints a line to standard error, after the command's name.

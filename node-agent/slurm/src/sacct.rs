@@ -10,12 +10,13 @@ use machine::exit::Failure;
 use protocol::api::details::{DetailedState, TaskDetails};
 use protocol::api::job_client::JobClient;
 
-use crate::columns::{WIDTH_MAX, one_field};
+use crate::clock;
+use crate::columns::{COLUMNS, FORMAT_BYTES, WIDTH_MAX, one_field};
 use crate::getopt::{Arguments, Given, OptionError, OptionTable};
+use crate::output::Output;
 use crate::selection::Selection;
 use crate::task_text::{self as text, private};
 use crate::values::{MemoryFormat, format_long_time, format_mebibytes, format_memory};
-use crate::{clock, print};
 
 /// A line of the output: a task, or the step that is its script.
 #[derive(Clone, Copy)]
@@ -34,58 +35,103 @@ struct Style {
     columns: Vec<Field>,
     /// The separator of parsable output, and whether a line ends with it.
     delimiter: Option<(String, bool)>,
+    /// The characters by which a reader may split a line.
+    separators: Vec<char>,
+}
+
+/// The options of one command.
+pub(crate) struct Listing {
+    selection: Selection,
+    style: Style,
+    /// The items of `--jobs`, as they were written.
+    ids: HashSet<String>,
+    end_unix_ms: u64,
+    has_header: bool,
+    has_steps: bool,
+    converts_units: bool,
 }
 
 pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
-    let options = Arguments::new(OPTIONS, args).only_options()?;
-    let find = |name: &str| options.iter().rfind(|given| given.name == name);
-    let mut selection = Selection::default();
-    options.iter().try_for_each(|given| selection.set(given))?;
-    let now = unix_ms();
-    let time = |name| {
-        find(name)
-            .map(|given| given.parse(clock::EXAMPLES, |text| clock::parse(text, now, false)))
-            .transpose()
-    };
-    let (query, uid) = (&mut selection.query, rustix::process::geteuid().as_raw());
-    let default_start = match (query.jobs.is_empty(), selection.states.is_empty()) {
-        (false, _) => 0,
-        (true, true) => clock::parse("today", now, false).unwrap_or(0),
-        (true, false) => now,
-    };
-    query.finished_since_unix_ms = Some(time("starttime")?.unwrap_or(default_start));
-    // Slurm's times have whole seconds, and `now` must include a job that another node's clock has just stamped.
-    let end = time("endtime")?.filter(|end| *end < now).unwrap_or(u64::MAX);
-    if query.uids.is_empty() && query.jobs.is_empty() && uid != 0 && find("allusers").is_none() {
-        query.uids.push(uid);
+    let listing = Listing::parse(args)?;
+    let (mut agent, mut pages) = (JobClient::connect(socket).await?, listing.selection.pages());
+    let (mut output, mut header) = (Output::new(), listing.header());
+    while !output.is_closed()
+        && let Some(tasks) = pages.fetch(&mut agent).await?
+    {
+        output
+            .print_all(header.take().into_iter().chain(tasks.iter().flat_map(|task| listing.lines(task))))?;
     }
-    let delimiter = find("delimiter").map_or(Ok("|"), Given::text)?;
-    let is_parsable = find("parsable").or(find("parsable2")).is_some();
-    let style = Style {
-        columns: parse_columns(&options)?,
-        delimiter: is_parsable.then(|| (delimiter.to_owned(), find("parsable2").is_none())),
-    };
-    query.wants_request |= style.columns.iter().any(|(name, ..)| PRIVATE_FIELDS.contains(name));
-    let tasks = selection.fetch(&mut JobClient::connect(socket).await?).await?;
+    Ok(())
+}
 
-    let lists =
-        options.iter().filter(|given| given.name == "jobs").filter_map(|given| given.value.as_deref());
-    let ids: HashSet<&str> = lists.flat_map(|list| list.split(',')).collect();
-    let mut output = if find("noheader").is_none() { style.header() } else { String::new() };
-    for task in tasks.iter().filter(|task| task.submitted_unix_ms / 1000 <= end / 1000) {
-        let row = Row { task, is_step: false, converts_units: find("noconvert").is_none() };
-        if !names_only_step(&ids, task) {
-            output += &style.line(row);
+impl Listing {
+    pub(crate) fn parse(args: Vec<OsString>) -> Result<Listing, OptionError> {
+        let options = Arguments::new(OPTIONS, args).only_options()?;
+        let find = |name: &str| options.iter().rfind(|given| given.name == name);
+        let mut selection = Selection::default();
+        options.iter().try_for_each(|given| selection.set(given))?;
+        let now = unix_ms();
+        let time = |name| {
+            find(name)
+                .map(|given| given.parse(clock::EXAMPLES, |text| clock::parse(text, now, false)))
+                .transpose()
+        };
+        let (query, uid) = (&mut selection.query, rustix::process::geteuid().as_raw());
+        let default_start = match (query.jobs.is_empty(), selection.states.is_empty()) {
+            (false, _) => 0,
+            (true, true) => clock::parse("today", now, false).unwrap_or(0),
+            (true, false) => now,
+        };
+        query.finished_since_unix_ms = Some(time("starttime")?.unwrap_or(default_start));
+        // Slurm's times have whole seconds, and `now` must include a job that another node's clock has just stamped.
+        let end = time("endtime")?.filter(|end| *end < now).unwrap_or(u64::MAX);
+        if query.uids.is_empty() && query.jobs.is_empty() && uid != 0 && find("allusers").is_none() {
+            query.uids.push(uid);
         }
-        if task.home.is_some() && find("allocations").is_none() {
-            output += &style.line(Row { is_step: true, ..row });
-        }
+        let delimiter = find("delimiter").map_or(Ok("|"), Given::text)?;
+        find("delimiter").map_or(Ok(()), |given| given.check(FORMAT_BYTES, delimiter.len()))?;
+        let is_parsable = find("parsable").or(find("parsable2")).is_some();
+        let columns = parse_columns(&options)?;
+        let separator = if is_parsable { delimiter } else { " " };
+        let style = Style {
+            separators: separator.chars().filter(|_| columns.len() > 1).unique().collect(),
+            delimiter: is_parsable.then(|| (delimiter.to_owned(), find("parsable2").is_none())),
+            columns,
+        };
+        query.wants_request |= style.columns.iter().any(|(name, ..)| PRIVATE_FIELDS.contains(name));
+        let lists =
+            options.iter().filter(|given| given.name == "jobs").filter_map(|given| given.value.as_deref());
+        Ok(Listing {
+            selection,
+            style,
+            ids: lists.flat_map(|list| list.split(',')).map(str::to_owned).collect(),
+            end_unix_ms: end,
+            has_header: find("noheader").is_none(),
+            has_steps: find("allocations").is_none(),
+            converts_units: find("noconvert").is_none(),
+        })
     }
-    print(&output)
+
+    pub(crate) fn header(&self) -> Option<String> {
+        self.has_header.then(|| self.style.header())
+    }
+
+    /// Returns the lines of a task and of its step, if they are selected.
+    pub(crate) fn lines(&self, task: &TaskDetails) -> impl Iterator<Item = String> + use<> {
+        let is_selected =
+            self.selection.is_match(task) && task.submitted_unix_ms / 1000 <= self.end_unix_ms / 1000;
+        let line = |is_step| self.style.line(Row { task, is_step, converts_units: self.converts_units });
+        let own = (is_selected && !names_only_step(&self.ids, task)).then(|| line(false));
+        let step = (is_selected && task.home.is_some() && self.has_steps).then(|| line(true));
+        own.into_iter().chain(step)
+    }
 }
 
 /// Returns whether the IDs of `--jobs` name the step of a task, but not the task itself.
-fn names_only_step(ids: &HashSet<&str>, task: &TaskDetails) -> bool {
+fn names_only_step(ids: &HashSet<String>, task: &TaskDetails) -> bool {
+    if ids.is_empty() {
+        return false;
+    }
     let names = [task.job.to_string(), task.number.to_string(), text::id(task)];
     names.iter().any(|name| ids.contains(&*format!("{name}.batch")))
         && !names.iter().any(|name| ids.contains(&**name))
@@ -100,6 +146,7 @@ fn parse_columns(options: &[Given]) -> Result<Vec<Field>, OptionError> {
     let given: Vec<_> = options.iter().filter(|given| matches!(given.name, "format" | "fields")).collect();
     let mut columns = Vec::new();
     for given in if given.is_empty() { vec![&default] } else { given } {
+        given.check(COLUMNS, columns.len() + given.items()?.count())?;
         for item in given.items()? {
             columns.push(
                 parse_column(item)
@@ -131,15 +178,12 @@ impl Style {
     }
 
     fn line(&self, row: Row<'_>) -> String {
-        let separators: Vec<char> =
-            self.delimiter.as_ref().map_or(" ", |(delimiter, _)| delimiter).chars().collect();
-        let separators = if self.columns.len() > 1 { &separators[..] } else { &[] };
         self.join(
             false,
             self.columns.iter().map(|(name, _, value)| {
                 let is_text =
                     PRIVATE_FIELDS.contains(name) || matches!(*name, "JobName" | "Partition" | "User");
-                if is_text { one_field(&value(row), separators) } else { value(row) }
+                if is_text { one_field(&value(row), &self.separators) } else { value(row) }
             }),
         )
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure, OrFail};
-use protocol::api::details::{DetailedState, DetailsQuery};
+use protocol::api::details::{DetailedState, DetailsPages, DetailsQuery};
 use protocol::api::job_client::JobClient;
 use protocol::api::jobs::NewJob;
 
@@ -17,8 +17,8 @@ use crate::{print, print_message, refusal};
 
 /// The options from all sources.
 #[derive(Default)]
-struct Request {
-    options: BatchOptions,
+pub(crate) struct Request {
+    pub(crate) options: BatchOptions,
     is_parsable: bool,
     is_quiet: bool,
     waits: bool,
@@ -80,15 +80,18 @@ async fn wait_for_status(agent: &mut JobClient, job: u64) -> Result<u8, Failure>
     // The row of an array has the result of only one failed task.
     let query =
         DetailsQuery { jobs: vec![(job, None)], finished_since_unix_ms: Some(0), ..DetailsQuery::default() };
-    let tasks = agent.details(&query).await?;
-    let exited = tasks
-        .iter()
-        .filter(|task| task.index.is_some() && task.state == DetailedState::Failed && task.signal.is_none());
-    Ok(exited.filter_map(|task| task.code).fold(status, u8::max))
+    let (mut pages, mut status) = (DetailsPages::new(query), status);
+    while let Some(tasks) = pages.fetch(agent).await? {
+        let exited = tasks.iter().filter(|task| {
+            task.index.is_some() && task.state == DetailedState::Failed && task.signal.is_none()
+        });
+        status = exited.filter_map(|task| task.code).fold(status, u8::max);
+    }
+    Ok(status)
 }
 
 impl Request {
-    fn apply_directives(&mut self, directives: &Directives) -> Result<(), Failure> {
+    pub(crate) fn apply_directives(&mut self, directives: &Directives) -> Result<(), Failure> {
         let mut all = Vec::new();
         for directive in &directives.lines {
             let usage =
@@ -100,6 +103,7 @@ impl Request {
                 if given.name == "wrap" {
                     return Err(in_line(given.invalid("it belongs on the command line").into()));
                 }
+                self.options.count_header_option(directive).map_err(usage)?;
                 self.set(&given).map_err(in_line)?;
                 all.push(given);
             }
@@ -108,7 +112,7 @@ impl Request {
     }
 
     /// Applies the options of one source, which override those of earlier ones.
-    fn apply(&mut self, options: &[Given]) -> Result<(), Failure> {
+    pub(crate) fn apply(&mut self, options: &[Given]) -> Result<(), Failure> {
         options.iter().try_for_each(|given| self.set(given))?;
         check_one_kind_of_memory(options)
     }

@@ -7,7 +7,7 @@ use cluster::queue::{ARRAY_TASKS_MAX, JOBS_MAX, JobChange};
 use itertools::Itertools;
 use machine::clock::unix_ms;
 use machine::exit::Failure;
-use protocol::api::details::{DetailsQuery, RequestDetails, TaskDetails};
+use protocol::api::details::{DetailsPages, DetailsQuery, RequestDetails, TaskDetails};
 use protocol::api::job_client::JobClient;
 use protocol::api::job_client::resumption::Resumption;
 use protocol::api::jobs::JobRequest;
@@ -15,7 +15,8 @@ use transport::escape;
 
 use crate::columns::one_field;
 use crate::getopt::{Arguments, OptionTable};
-use crate::selection::{LISTED_AFTER_END_MS, parse_job_ids, remove_fulfilled_dependencies};
+use crate::output::Output;
+use crate::selection::{Dependencies, LISTED_AFTER_END_MS, add_job_ids};
 use crate::task_text::{self as text, private};
 use crate::values::{self, format_long_time};
 use crate::{INTERFACE_VERSION, clock, outlast_own_job, print, print_message, refusal};
@@ -79,11 +80,15 @@ async fn resume(agent: &mut JobClient, ids: &[&str]) -> Result<(), Failure> {
     Ok(())
 }
 
-fn job_names(ids: &[&str]) -> Result<Vec<String>, Failure> {
-    let ids = parse_job_ids(&ids.join(",")).ok_or_else(|| refusal(INVALID_JOB))?.into_iter();
-    Ok(ids
-        .map(|(job, index)| index.map_or_else(|| job.to_string(), |index| format!("{job}_{index}")))
-        .collect())
+fn job_ids(words: &[&str]) -> Result<Vec<(u64, Option<u32>)>, Failure> {
+    let mut ids = Vec::new();
+    add_job_ids(&mut ids, &words.join(",")).map_err(|error| refusal(error.describe(INVALID_JOB)))?;
+    Ok(ids)
+}
+
+pub(crate) fn job_names(words: &[&str]) -> Result<impl Iterator<Item = String> + use<>, Failure> {
+    let ids = job_ids(words)?.into_iter();
+    Ok(ids.map(|(job, index)| index.map_or_else(|| job.to_string(), |index| format!("{job}_{index}"))))
 }
 
 /// Splits `NAME=VALUE`, and converts the name to lower case.
@@ -93,6 +98,13 @@ fn split_setting(setting: &str) -> (String, &str) {
 }
 
 async fn update(agent: &mut JobClient, job: &str, settings: &[&str]) -> Result<(), Failure> {
+    agent
+        .request(&JobRequest::Update { job: job.to_owned(), changes: parse_changes(settings)? })
+        .await
+        .map(drop)
+}
+
+pub(crate) fn parse_changes(settings: &[&str]) -> Result<Vec<JobChange>, Failure> {
     let mut changes = Vec::new();
     for setting in settings {
         let (name, value) = split_setting(setting);
@@ -119,13 +131,14 @@ async fn update(agent: &mut JobClient, job: &str, settings: &[&str]) -> Result<(
     if changes.is_empty() {
         return Err(refusal("No changes specified"));
     }
-    agent.request(&JobRequest::Update { job: job.to_owned(), changes }).await.map(drop)
+    Ok(changes)
 }
 
 fn show_host_names(list: Option<&str>) -> Result<(), Failure> {
     let list = list.map(str::to_owned).or_else(|| std::env::var("SLURM_JOB_NODELIST").ok());
-    let names = list.and_then(|list| values::expand_host_list(&list));
-    let names = names.ok_or_else(|| refusal("the host list is empty or invalid"))?;
+    let invalid = "the host list is empty or invalid";
+    let names = values::expand_host_list(&list.ok_or_else(|| refusal(invalid))?, values::HOSTS);
+    let names = names.map_err(|error| refusal(error.describe(invalid)))?;
     print(&names.iter().map(|name| escape::line(name) + "\n").collect::<String>())
 }
 
@@ -148,17 +161,25 @@ async fn show_jobs(agent: &mut JobClient, ids: &[&str], is_one_line: bool) -> Re
     let mut query =
         DetailsQuery { finished_since_unix_ms: Some(since), wants_request: true, ..Default::default() };
     if !ids.is_empty() {
-        query.jobs = parse_job_ids(&ids.join(",")).ok_or_else(|| refusal(INVALID_JOB))?;
+        query.jobs = job_ids(ids)?;
     }
-    let mut tasks = agent.details(&query).await?;
-    remove_fulfilled_dependencies(agent, &mut tasks).await?;
-    match (tasks.is_empty(), ids.is_empty()) {
+    let text = |task: &TaskDetails| match is_one_line {
+        true => describe(task, &[' ']).join(" ") + "\n",
+        false => describe(task, &[]).join("\n   ") + "\n\n",
+    };
+    let (mut pages, mut dependencies) = (DetailsPages::new(query), Dependencies::default());
+    let (mut output, mut is_empty) = (Output::new(), true);
+    while !output.is_closed()
+        && let Some(mut tasks) = pages.fetch(agent).await?
+    {
+        is_empty &= tasks.is_empty();
+        dependencies.remove_fulfilled(agent, &mut tasks).await?;
+        output.print_all(tasks.iter().map(text))?;
+    }
+    match (is_empty, ids.is_empty()) {
         (true, true) => print("No jobs in the system\n"),
         (true, false) => Err(refusal(INVALID_JOB)),
-        (false, _) if is_one_line => {
-            print(&tasks.iter().map(|task| describe(task, &[' ']).join(" ") + "\n").join(""))
-        }
-        (false, _) => print(&tasks.iter().map(|task| describe(task, &[]).join("\n   ") + "\n\n").join("")),
+        (false, _) => Ok(()),
     }
 }
 

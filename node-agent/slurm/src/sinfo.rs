@@ -1,5 +1,6 @@
 //! `sinfo`: lists the nodes. Each node label is a partition, and so is the whole cluster.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::path::Path;
 
@@ -12,7 +13,8 @@ use protocol::api::job_client::JobClient;
 use crate::columns::FieldKind::{Plain, Sum};
 use crate::columns::{Field, Layout};
 use crate::getopt::{Arguments, Given, OptionError, OptionTable};
-use crate::{print, values};
+use crate::output::Output;
+use crate::values;
 
 /// Nodes of one partition that are equal in all printed fields.
 struct Group {
@@ -23,43 +25,63 @@ struct Group {
     others: Vec<NodeDetails>,
 }
 
-pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
-    let options = Arguments::new(OPTIONS, args).only_options()?;
-    let find = |name: &str| options.iter().rfind(|given| given.name == name);
-    let states = find("states").map(parse_states).transpose()?;
-    let list =
-        |name| find(name).map(|given| given.parse("a list of names", values::expand_host_list)).transpose();
-    let (partitions, nodes) = (list("partition")?, list("nodes")?);
-    let is_listed =
-        |list: &Option<Vec<String>>, name: &String| list.as_ref().is_none_or(|list| list.contains(name));
+/// The options of one command.
+pub(crate) struct Listing {
+    options: Vec<Given>,
+    states: Option<Vec<StateTest>>,
+    partitions: Option<HashSet<String>>,
+    nodes: Option<HashSet<String>>,
+}
 
+pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
+    let listing = Listing::parse(args)?;
     let capacity = JobClient::connect(socket).await?.capacity().await?;
-    let mut singles = single_nodes(&capacity);
-    singles.retain(|single| {
-        is_listed(&partitions, &single.partition)
-            && is_listed(&nodes, &single.first.name)
-            && states.as_ref().is_none_or(|states| states.iter().any(|has_state| has_state(single)))
-    });
-    let default = default_format(&singles, find("Node").is_some(), find("summarize").is_some());
-    let default = Given { name: "format", written: "--format".to_owned(), value: Some(default) };
-    let layout = Layout::of_option(FIELDS, find("format").or(find("Format")).unwrap_or(&default))?;
-    let mut groups: Vec<Group> = Vec::new();
-    for single in singles {
-        let keys = || layout.fields().filter(|field| field.kind == Plain);
-        let is_equal =
-            |group: &&mut Group| keys().all(|field| (field.value)(group) == (field.value)(&single));
-        match groups.iter_mut().find(is_equal).filter(|_| find("Node").is_none()) {
-            Some(group) if group.nodes().any(|node| node.name == single.first.name) => {}
-            Some(group) => group.others.push(single.first),
-            None => groups.push(single),
+    Output::new().print_all(listing.lines(&capacity)?)
+}
+
+impl Listing {
+    pub(crate) fn parse(args: Vec<OsString>) -> Result<Listing, OptionError> {
+        let options = Arguments::new(OPTIONS, args).only_options()?;
+        let find = |name: &str| options.iter().rfind(|given| given.name == name);
+        let states = find("states").map(parse_states).transpose()?;
+        let expand = |list: &str| values::expand_host_list(list, values::HOSTS).map(HashSet::from_iter);
+        let list = |name| find(name).map(|given| given.expand("a list of names", expand)).transpose();
+        Ok(Listing { states, partitions: list("partition")?, nodes: list("nodes")?, options })
+    }
+
+    pub(crate) fn lines(
+        &self,
+        capacity: &ClusterCapacity,
+    ) -> Result<impl Iterator<Item = String>, OptionError> {
+        let find = |name: &str| self.options.iter().rfind(|given| given.name == name);
+        let is_listed = |list: &Option<HashSet<String>>, name: &String| {
+            list.as_ref().is_none_or(|list| list.contains(name))
+        };
+        let mut singles = single_nodes(capacity);
+        singles.retain(|single| {
+            is_listed(&self.partitions, &single.partition)
+                && is_listed(&self.nodes, &single.first.name)
+                && self.states.as_ref().is_none_or(|states| states.iter().any(|has_state| has_state(single)))
+        });
+        let is_by_node = find("Node").is_some();
+        let default = default_format(&singles, is_by_node, find("summarize").is_some());
+        let default = Given { name: "format", written: "--format".to_owned(), value: Some(default) };
+        let layout = Layout::of_option(FIELDS, find("format").or(find("Format")).unwrap_or(&default))?;
+        let keys: Vec<_> =
+            layout.fields().filter(|field| field.kind == Plain).unique_by(|field| field.name).collect();
+        let mut groups: Vec<Group> = Vec::new();
+        for single in singles {
+            let is_equal =
+                |group: &&mut Group| keys.iter().all(|field| (field.value)(group) == (field.value)(&single));
+            match groups.iter_mut().find(is_equal).filter(|_| !is_by_node) {
+                Some(group) if group.nodes().any(|node| node.name == single.first.name) => {}
+                Some(group) => group.others.push(single.first),
+                None => groups.push(single),
+            }
         }
+        let header = find("noheader").is_none().then(|| layout.header());
+        Ok(header.into_iter().chain(groups.into_iter().map(move |group| layout.row(&group))))
     }
-    let mut output = String::new();
-    if find("noheader").is_none() {
-        layout.push_header(&mut output);
-    }
-    groups.iter().for_each(|group| layout.push_row(&mut output, group));
-    print(&output)
 }
 
 /// Returns a format whose columns are wide enough for the names of the partitions and nodes.
@@ -79,7 +101,7 @@ fn default_format(singles: &[Group], is_by_node: bool, is_summary: bool) -> Stri
 type StateTest = fn(&Group) -> bool;
 
 fn parse_states(given: &Given) -> Result<Vec<StateTest>, OptionError> {
-    let tests = given.items()?.map(|item| {
+    let tests = given.items()?.unique().map(|item| {
         let state = STATES.iter().find(|(names, _)| names.iter().any(|name| name.eq_ignore_ascii_case(item)));
         state
             .map(|(_, test)| *test)

@@ -1,60 +1,94 @@
 //! `squeue`: lists the unfinished jobs.
 
-use std::cmp::Ordering;
+mod sorted;
+
 use std::ffi::OsString;
+use std::io::{self, Write};
 use std::path::Path;
 
 use itertools::Itertools;
 use machine::clock::unix_ms;
-use machine::exit::Failure;
+use machine::exit::{Failure, OrFail};
 use protocol::api::details::{DetailedState, TaskDetails};
 use protocol::api::job_client::JobClient;
 
 use crate::columns::FieldKind::{Plain, PrivateText, Text};
 use crate::columns::{Field, Layout};
 use crate::getopt::{Arguments, Given, OptionError, OptionTable};
-use crate::selection::{LISTED_AFTER_END_MS, Selection, remove_fulfilled_dependencies};
+use crate::output::Output;
+use crate::selection::{Dependencies, LISTED_AFTER_END_MS, Selection};
 use crate::task_text::{self as text, PENDING, private};
 use crate::values::{format_mebibytes, format_memory, format_short_time};
-use crate::{clock, print, refusal};
+use crate::{clock, refusal};
+use sorted::{Order, SortedLines};
+
+/// The options of one command, and the lines that it has so far.
+pub(crate) struct Listing {
+    selection: Selection,
+    layout: Layout<TaskDetails>,
+    header: String,
+    lines: SortedLines,
+}
 
 pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
-    let options = Arguments::new(OPTIONS, args).only_options()?;
-    let find = |name: &str| options.iter().rfind(|given| given.name == name);
-    let mut selection = Selection::default();
-    options.iter().try_for_each(|given| selection.set(given))?;
-    let mut layout = Layout::of_option(FIELDS, &format_option(&options))?;
-    if find("noconvert").is_some() {
-        layout.replace_fields(UNCONVERTED_FIELDS);
+    let mut listing = Listing::parse(args)?;
+    let (mut agent, mut pages) = (JobClient::connect(socket).await?, listing.selection.pages());
+    let shows_dependencies = listing.layout.fields().any(|field| field.name == "Dependency");
+    let (mut dependencies, mut is_empty) = (Dependencies::default(), true);
+    while let Some(mut tasks) = pages.fetch(&mut agent).await? {
+        is_empty &= tasks.is_empty();
+        if shows_dependencies {
+            dependencies.remove_fulfilled(&mut agent, &mut tasks).await?;
+        }
+        tasks.into_iter().try_for_each(|task| listing.add(task))?;
     }
-    let default_order =
-        Given::from_environment("SQUEUE_SORT", "sort").unwrap_or_else(|| built_in("sort", DEFAULT_ORDER));
-    let order = Order::parse(find("sort").unwrap_or(&default_order))?;
-    let query = &mut selection.query;
-    query.expands_arrays = find("array").is_some();
-    query.wants_request |= layout.fields().any(|field| field.kind == PrivateText);
-    if !selection.states.is_empty() || !query.jobs.is_empty() {
-        query.finished_since_unix_ms = Some(unix_ms().saturating_sub(LISTED_AFTER_END_MS));
-    }
-    let mut agent = JobClient::connect(socket).await?;
-    let mut tasks = agent.details(query).await?;
-    if tasks.is_empty() && query.jobs.len() == 1 && query.uids.is_empty() && query.names.is_empty() {
+    let query = &listing.selection.query;
+    if is_empty && query.jobs.len() == 1 && query.uids.is_empty() && query.names.is_empty() {
         return Err(refusal("Invalid job id specified"));
     }
-    tasks.retain(|task| selection.is_match(task) && (task.code.is_none() || !selection.states.is_empty()));
-    if layout.fields().any(|field| field.name == "Dependency") {
-        remove_fulfilled_dependencies(&mut agent, &mut tasks).await?;
-    }
-    tasks.sort_by(|first, second| order.compare(first, second));
-    let mut output = String::new();
-    if find("noheader").is_none() {
-        if find("long").is_some() {
-            output = clock::format_with_names(unix_ms()) + "\n";
+    Output::new().print_with(|writer| listing.write_to(writer))
+}
+
+impl Listing {
+    pub(crate) fn parse(args: Vec<OsString>) -> Result<Listing, OptionError> {
+        let options = Arguments::new(OPTIONS, args).only_options()?;
+        let find = |name: &str| options.iter().rfind(|given| given.name == name);
+        let mut selection = Selection::default();
+        options.iter().try_for_each(|given| selection.set(given))?;
+        let mut layout = Layout::of_option(FIELDS, &format_option(&options))?;
+        if find("noconvert").is_some() {
+            layout.replace_fields(UNCONVERTED_FIELDS);
         }
-        layout.push_header(&mut output);
+        let default_order =
+            Given::from_environment("SQUEUE_SORT", "sort").unwrap_or_else(|| built_in("sort", DEFAULT_ORDER));
+        let order = Order::parse(find("sort").unwrap_or(&default_order))?;
+        let query = &mut selection.query;
+        query.expands_arrays = find("array").is_some();
+        query.wants_request |= layout.fields().any(|field| field.kind == PrivateText);
+        if !selection.states.is_empty() || !query.jobs.is_empty() {
+            query.finished_since_unix_ms = Some(unix_ms().saturating_sub(LISTED_AFTER_END_MS));
+        }
+        let header = match (find("noheader"), find("long")) {
+            (Some(_), _) => String::new(),
+            (None, Some(_)) => format!("{}\n{}", clock::format_with_names(unix_ms()), layout.header()),
+            (None, None) => layout.header(),
+        };
+        Ok(Listing { selection, layout, header, lines: SortedLines::new(order) })
     }
-    tasks.iter().for_each(|task| layout.push_row(&mut output, task));
-    print(&output)
+
+    /// Adds the line of a task, if it is selected.
+    pub(crate) fn add(&mut self, task: TaskDetails) -> Result<(), Failure> {
+        if !self.selection.is_match(&task) || task.code.is_some() && self.selection.states.is_empty() {
+            return Ok(());
+        }
+        let line = self.layout.row(&task);
+        self.lines.add(task, &line).or_fail("cannot keep the lines in a temporary file; see TMPDIR")
+    }
+
+    pub(crate) fn write_to(self, writer: &mut dyn Write) -> io::Result<()> {
+        writer.write_all(self.header.as_bytes())?;
+        self.lines.write_to(writer)
+    }
 }
 
 /// Returns the last option that gives a format, or else the variable that does, or else the default.
@@ -71,45 +105,6 @@ fn format_option(options: &[Given]) -> Given {
 fn built_in(name: &'static str, value: &str) -> Given {
     Given { name, written: format!("--{name}"), value: Some(value.to_owned()) }
 }
-
-type Comparison = fn(&TaskDetails, &TaskDetails) -> Ordering;
-
-/// The keys of `--sort`, each with whether it is descending. Tasks that are equal in all stay in the order of their IDs.
-struct Order(Vec<(Comparison, bool)>);
-
-impl Order {
-    fn parse(given: &Given) -> Result<Order, OptionError> {
-        let keys = given.items()?.map(|item| {
-            let letter = item.strip_prefix(['+', '-']).unwrap_or(item);
-            let key = SORT_KEYS.iter().find(|(letters, _)| letters.contains(&letter));
-            let key = key.ok_or_else(|| given.invalid(format!("sorting by `{letter}` is not supported")))?;
-            Ok((key.1, item.starts_with('-')))
-        });
-        keys.collect::<Result<_, _>>().map(Order)
-    }
-
-    fn compare(&self, first: &TaskDetails, second: &TaskDetails) -> Ordering {
-        for &(compare, is_descending) in &self.0 {
-            let order = if is_descending { compare(second, first) } else { compare(first, second) };
-            if order.is_ne() {
-                return order;
-            }
-        }
-        Ordering::Equal
-    }
-}
-
-const SORT_KEYS: &[(&[&str], Comparison)] = &[
-    (&["i"], |a, b| (a.job, a.index).cmp(&(b.job, b.index))),
-    (&["j"], |a, b| a.name.cmp(&b.name)),
-    (&["u"], |a, b| a.user.cmp(&b.user)),
-    (&["P"], |a, b| text::partition(a).cmp(text::partition(b))),
-    (&["t"], |a, b| text::state(a).1.cmp(text::state(b).1)),
-    (&["T"], |a, b| text::state(a).0.cmp(text::state(b).0)),
-    (&["p", "Q"], |a, b| a.priority.cmp(&b.priority)),
-    (&["C"], |a, b| a.cpus.cmp(&b.cpus)),
-    (&["V"], |a, b| a.submitted_unix_ms.cmp(&b.submitted_unix_ms)),
-];
 
 fn time_left(task: &TaskDetails) -> String {
     time_or_unlimited(task.time_limit_ms.map(|limit_ms| limit_ms.saturating_sub(text::elapsed_ms(task))))

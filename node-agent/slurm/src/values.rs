@@ -3,8 +3,11 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use cluster::queue::limits::Limit;
 use cluster::queue::{EarlySignal, SignalTarget};
 use nix::sys::signal::Signal;
+
+use crate::getopt::ListError;
 
 /// Parses a size into bytes. A number without a unit means MiB.
 pub(crate) fn parse_memory(text: &str) -> Option<u64> {
@@ -96,33 +99,39 @@ pub(crate) fn parse_early_signal(text: &str) -> Option<EarlySignal> {
     Some(EarlySignal { signal: parse_signal(signal)?, before_ms, target })
 }
 
-/// Expands a list such as `a,n[01-03,7]`.
-pub(crate) fn expand_host_list(mut text: &str) -> Option<Vec<String>> {
+/// Expands a list such as `a,n[01-03,7]` to at most `limit` names.
+pub(crate) fn expand_host_list(mut text: &str, limit: Limit) -> Result<Vec<String>, ListError> {
     let mut names = Vec::new();
     while !text.is_empty() {
         let (prefix, rest) = text.split_at(text.find([',', '[']).unwrap_or(text.len()));
         if let Some(bracketed) = rest.strip_prefix('[') {
-            let (ranges, rest) = bracketed.split_once(']')?;
+            let (ranges, rest) = bracketed.split_once(']').ok_or(ListError::Malformed)?;
             let (suffix, rest) = rest.split_once(',').unwrap_or((rest, ""));
             for range in ranges.split(',') {
                 let (first, last) = range.split_once('-').unwrap_or((range, range));
-                let (numbers, width) = (first.parse::<u32>().ok()?..=last.parse().ok()?, first.len());
-                if numbers.is_empty() || names.len() + (numbers.end() - numbers.start()) as usize >= HOSTS_MAX
-                {
-                    return None;
+                HOST_NAME_BYTES.check(prefix.len() + first.len().max(last.len()) + suffix.len())?;
+                let number = |digits: &str| digits.parse::<u32>().map_err(|_| ListError::Malformed);
+                let (numbers, width) = (number(first)?..=number(last)?, first.len());
+                if numbers.is_empty() {
+                    return Err(ListError::Malformed);
                 }
-                names.extend(numbers.map(|number| format!("{prefix}{number:0width$}{suffix}")));
+                limit
+                    .extend(&mut names, numbers.map(|number| format!("{prefix}{number:0width$}{suffix}")))?;
             }
             text = rest;
         } else {
-            names.push(prefix.to_owned());
+            HOST_NAME_BYTES.check(prefix.len())?;
+            limit.extend(&mut names, [prefix.to_owned()])?;
             text = rest.get(1..).unwrap_or_default();
         }
     }
-    Some(names)
+    Ok(names)
 }
 
-const HOSTS_MAX: usize = 10_000;
+/// The limit of a host list that is no part of a job.
+pub(crate) const HOSTS: Limit = Limit { max: 10_000, what: "names in a host list" };
+
+const HOST_NAME_BYTES: Limit = Limit { max: 255, what: "bytes in a host name" };
 
 #[cfg(test)]
 mod tests {
@@ -157,7 +166,10 @@ mod tests {
         assert_eq!(early("B:USR1@4"), Some((libc::SIGUSR1, 4000, SignalTarget::Shell)));
         assert_eq!(early("12"), Some((libc::SIGUSR2, 60_000, SignalTarget::Steps)));
         assert_eq!(["X:USR1", "USR3", "0@5"].map(early), [None; 3]);
-        assert_eq!(expand_host_list("a,n[09-10,7]x,b").unwrap(), ["a", "n09x", "n10x", "n7x", "b"]);
-        assert_eq!(["n[1-", "n[3-1]", "n[0-4000000000]"].map(expand_host_list), [None, None, None]);
+        let expand = |text: &str| expand_host_list(text, HOSTS);
+        assert_eq!(expand("a,n[09-10,7]x,b").unwrap(), ["a", "n09x", "n10x", "n7x", "b"]);
+        assert_eq!(["n[1-", "n[3-1]"].map(|text| expand(text).unwrap_err()), [ListError::Malformed; 2]);
+        assert_eq!(expand("n[1-10000]").unwrap().len(), HOSTS.max);
+        assert_eq!(expand("n[0-4000000000]").unwrap_err(), HOSTS.check(usize::MAX).unwrap_err().into());
     }
 }

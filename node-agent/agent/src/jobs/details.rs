@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use cluster::queue::{AttemptEnd, Job, Queue, Restart, Task, TaskId, TaskState};
+use cluster::queue::{AttemptEnd, Job, Queue, Restart, Task, TaskArray, TaskId, TaskState};
 use itertools::{Either, Itertools};
 use jobs::launch;
 use machine::clock::unix_ms;
@@ -23,8 +24,17 @@ use crate::clients::private::Owner;
 /// The tasks that a row describes.
 enum Subject {
     Task(u32),
-    /// The tasks that have never started: the first index, and all indices as text.
+    /// All tasks that have never started: the first index, and all indices as text.
     Unstarted(u32, String),
+    /// The same for one run of them, if they are too scattered for one row.
+    UnstartedRun(u32, String),
+}
+
+impl Subject {
+    fn first_index(&self) -> u32 {
+        let (Subject::Task(index) | Subject::Unstarted(index, _) | Subject::UnstartedRun(index, _)) = self;
+        *index
+    }
 }
 
 /// The state from which the rows of one reply are built.
@@ -39,7 +49,7 @@ struct DetailsBuilder<'a> {
 }
 
 impl Jobs {
-    /// Returns as many of the selected tasks as fit in a reply.
+    /// Returns as many of the selected tasks as fit in a reply, and in the time for which others may have to wait.
     pub(super) fn details(&self, context: &Context<'_>, caller: Caller, query: &DetailsQuery) -> JobResponse {
         let state = self.state_for_display();
         let queue = &state.queue;
@@ -47,12 +57,17 @@ impl Jobs {
         let builder =
             DetailsBuilder { jobs: self, context, caller, query, queue, waiting_singletons, now_unix_ms };
         let (mut rows, mut bytes) = (Vec::new(), 0);
-        for (job, indices) in builder.selected_jobs() {
+        let deadline = Instant::now() + REPLY_TIME_MAX;
+        for (position, (job, indices)) in builder.selected_jobs().enumerate() {
+            // A job can take time without having any row.
+            if position > 0 && Instant::now() > deadline {
+                return JobResponse::Details { rows, next: Some(DetailsCursor { job: job.id, index: None }) };
+            }
             for subject in builder.subjects(job, indices) {
-                let index = if let Subject::Task(index) = subject { Some(index) } else { None };
+                let index = (!matches!(subject, Subject::Unstarted(..))).then(|| subject.first_index());
                 let row = builder.row(job, subject);
                 bytes += size_max(&row);
-                if bytes > REPLY_BYTES_MAX && !rows.is_empty() {
+                if (bytes > REPLY_BYTES_MAX || Instant::now() > deadline) && !rows.is_empty() {
                     return JobResponse::Details { rows, next: Some(DetailsCursor { job: job.id, index }) };
                 }
                 rows.push(row);
@@ -118,28 +133,34 @@ impl<'a> DetailsBuilder<'a> {
         let query = self.query;
         let start = query.start.index.filter(|_| job.id == query.start.job);
         let first = start.unwrap_or(0);
-        let unstarted = (indices.is_none() && !query.expands_arrays).then(|| unstarted_tasks(job)).flatten();
-        let tasks: Box<dyn Iterator<Item = u32> + 'a> = match (indices, &job.spec.array) {
-            (None, None) => Box::new(std::iter::once(0)),
+        let stored = move || job.stored_tasks_from(first).map(|(at, _)| Subject::Task(at));
+        let subjects: Box<dyn Iterator<Item = Subject> + 'a> = match (indices, &job.spec.array) {
+            (None, None) => Box::new(std::iter::once(Subject::Task(0))),
             (Some(_), None) => Box::new(std::iter::empty()),
-            (Some(indices), _) => {
-                Box::new(indices.into_iter().filter(move |at| *at >= first && job.has_task(*at)))
+            (Some(indices), _) => Box::new(
+                indices.into_iter().filter(move |at| *at >= first && job.has_task(*at)).map(Subject::Task),
+            ),
+            (None, Some(array)) if query.expands_arrays => {
+                Box::new(array.indices_from(first).map(Subject::Task))
             }
-            (None, Some(_)) if unstarted.is_some() => {
-                Box::new(job.stored_tasks_from(first).map(|(at, _)| at))
-            }
-            (None, Some(array)) => Box::new(array.indices_from(first)),
+            (None, Some(array)) => match unstarted_tasks(job, array) {
+                Some(all) => Box::new(start.is_none().then_some(all).into_iter().chain(stored())),
+                None => {
+                    let runs = job.unstarted_runs(first).map(|run| match run {
+                        (from, to) if from == to => Subject::Task(from),
+                        (from, _) => Subject::UnstartedRun(from, describe_runs(&[run], array)),
+                    });
+                    Box::new(runs.merge_by(stored(), |run, task| run.first_index() < task.first_index()))
+                }
+            },
         };
-        let subjects = unstarted.filter(|_| start.is_none()).into_iter().chain(tasks.map(Subject::Task));
-        subjects.filter(move |(Subject::Task(index) | Subject::Unstarted(index, _))| {
-            is_recent(query, job.task_end_unix_ms(*index))
-        })
+        subjects.filter(move |subject| is_recent(query, job.task_end_unix_ms(subject.first_index())))
     }
 
     fn row(&self, job: &Job, subject: Subject) -> TaskDetails {
         let (index, indices) = match subject {
             Subject::Task(index) => (index, None),
-            Subject::Unstarted(index, text) => (index, Some(text)),
+            Subject::Unstarted(index, text) | Subject::UnstartedRun(index, text) => (index, Some(text)),
         };
         let (spec, task, end) = (&job.spec, job.stored_task(index), job.task_result(index));
         let home = task.and_then(Task::home).map(|home| self.context.peers.name_of(home));
@@ -218,19 +239,23 @@ fn name_of(job: &Job) -> String {
 }
 
 /// Describes the tasks of an array that have never started, unless there are none or they are too scattered.
-fn unstarted_tasks(job: &Job) -> Option<Subject> {
-    let array = job.spec.array.as_ref()?;
-    let unstarted = array.indices().filter(|index| job.stored_task(*index).is_none());
-    let runs = unstarted.map(|index| (index, index)).coalesce(|run, next| match run.1 + 1 == next.0 {
-        true => Ok((run.0, next.1)),
-        false => Err((run, next)),
-    });
-    let runs: Vec<_> = runs.take(UNSTARTED_RUNS_MAX + 1).collect();
+fn unstarted_tasks(job: &Job, array: &TaskArray) -> Option<Subject> {
+    let runs: Vec<_> = job.unstarted_runs(0).take(UNSTARTED_RUNS_MAX + 1).collect();
     let (first, _) = *runs.first().filter(|_| runs.len() <= UNSTARTED_RUNS_MAX)?;
-    let describe =
-        |&(from, to): &(u32, u32)| if from == to { from.to_string() } else { format!("{from}-{to}") };
+    Some(Subject::Unstarted(first, describe_runs(&runs, array)))
+}
+
+/// Writes runs of an array's indices as `--array` takes them.
+fn describe_runs(runs: &[(u32, u32)], array: &TaskArray) -> String {
+    let step = array.step();
+    let describe = |&(from, to): &(u32, u32)| match (to - from) / step {
+        0 => from.to_string(),
+        _ if step == 1 => format!("{from}-{to}"),
+        1..LISTED_STEPS_MAX => (from..=to).step_by(step as usize).join(","),
+        _ => format!("{from}-{to}:{step}"),
+    };
     let limit = array.max_concurrent().map(|count| format!("%{count}")).unwrap_or_default();
-    Some(Subject::Unstarted(first, runs.iter().map(describe).join(",") + &limit))
+    runs.iter().map(describe).join(",") + &limit
 }
 
 fn request_details(job: &Job, index: u32, home: Option<&str>) -> RequestDetails {
@@ -274,6 +299,12 @@ fn size_max(row: &TaskDetails) -> usize {
 
 /// Maximum size of the rows of a reply. The rest of the message is left for what encloses them.
 const REPLY_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 4096;
+
+/// Time after which a reply gets no more rows, because the event loop builds them.
+const REPLY_TIME_MAX: Duration = Duration::from_millis(20);
+
+/// A run with a step is written index by index if it has at most this many.
+const LISTED_STEPS_MAX: u32 = 64;
 
 /// Maximum number of ranges by which one row describes the unstarted tasks of an array.
 const UNSTARTED_RUNS_MAX: usize = 64;

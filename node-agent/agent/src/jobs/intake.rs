@@ -1,5 +1,6 @@
 //! Job submission: validates a job against the cluster before it is proposed to the queue.
 
+use cluster::queue::limits::Limit;
 use cluster::queue::{
     CHANGES_MAX, Command, Dependency, Home, JobChange, JobSpec, Queue, Refused, Reply, Restart, Submission,
     UserLoad,
@@ -34,6 +35,7 @@ impl Jobs {
         if let Some(reporter) = context.peers.reporter_of_removal() {
             return Err(submit_failure(ExitCode::Refused, describe_removal(&self.me.name, &reporter)));
         }
+        new_job.check_limits()?;
         let NewJob { owner, mut spec, uses_default_home, memory_limit_bytes, after, after_any } = new_job;
         if let Some(bytes) = memory_limit_bytes {
             spec.limit_memory(bytes);
@@ -92,7 +94,7 @@ impl Jobs {
             });
         }
         let home = if let Home::Node(name) = &spec.home { Some(name) } else { None };
-        for name in spec.nodes.iter().chain(&spec.not_nodes).chain(home) {
+        for name in spec.nodes.iter().chain(&*spec.not_nodes).chain(home) {
             if !nodes.iter().any(|node| node.name == *name) {
                 let node_names = nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
                 let reason = format!("there is no node {name}; the nodes are {node_names}");
@@ -130,6 +132,8 @@ impl Jobs {
         changes: &[JobChange],
         summary: &str,
     ) -> Result<(), Failure> {
+        let limit = Limit { max: CHANGES_MAX, what: "changes at once" };
+        limit.check(changes.len()).map_err(|why| Failure::new(ExitCode::Refused, summary, why))?;
         let state = self.cluster_state();
         let Some(job) = state.queue.job(job) else { return Ok(()) };
         // Otherwise a job that requeues itself would keep a time limit for ever that root has since forbidden.
@@ -140,13 +144,7 @@ impl Jobs {
             })?;
         }
         let mut spec = job.spec.clone();
-        if changes
-            .iter()
-            .take(CHANGES_MAX)
-            .filter(|change| change.resize(&mut spec, state.queue.settings()))
-            .count()
-            == 0
-        {
+        if changes.iter().filter(|change| change.resize(&mut spec, state.queue.settings())).count() == 0 {
             return Ok(());
         }
         check_caps(&state.queue, job.owner.uid, &spec, summary)?;

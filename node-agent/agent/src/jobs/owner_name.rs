@@ -59,8 +59,9 @@ fn exclude_nodes(spec: &mut JobSpec, homes: &[String], mismatches: &[UserMismatc
         let advice = "choose another home, or give each user the same UID on all machines";
         return Err(Failure { why: why.collect(), ..failure }.with_advice(advice));
     }
-    spec.nodes.retain(|node| !is_excluded(node));
-    spec.not_nodes.extend(mismatches.iter().map(|mismatch| mismatch.node.clone()));
+    spec.nodes = spec.nodes.iter().filter(|node| !is_excluded(node)).cloned().collect();
+    let excluded = mismatches.iter().map(|mismatch| &mismatch.node);
+    spec.not_nodes = spec.not_nodes.iter().chain(excluded).cloned().collect();
     Ok(())
 }
 

@@ -10,6 +10,7 @@ use std::path::{Component, PathBuf};
 use cluster::State;
 use cluster::raft::{FatalError, decode_state};
 use serde::{Deserialize, Serialize};
+use transport::wire::stored::LARGE_BYTES_MAX;
 use twox_hash::XxHash3_64;
 
 /// All of a backup but the replicated state.
@@ -81,8 +82,8 @@ fn split_line(bytes: &[u8]) -> Result<(&str, &[u8]), FormatError> {
 const MAGIC: &str = "homing backup ";
 const VERSION: u32 = 1;
 
-/// Several times the size of the largest replicated state.
-const FILE_BYTES_MAX: u64 = 1 << 30;
+/// The largest replicated state, and far more than a server's own files need.
+const FILE_BYTES_MAX: u64 = LARGE_BYTES_MAX as u64 + (16 << 20);
 
 #[cfg(test)]
 mod tests {
@@ -106,6 +107,18 @@ mod tests {
             flipped[at] ^= 1 << (at % 8);
             assert!(decode(&FORMAT_1[..at]).is_err() && decode(&flipped).is_err(), "at {at}");
         }
+    }
+
+    /// The input is what follows the first line, because no mutation would have the right digest.
+    #[test]
+    fn backup_files_survive_fuzzing() {
+        let body = split_line(FORMAT_1).unwrap().1;
+        let target = fuzzing::target!("backup-files").for_user_input();
+        target.valid_inputs(|| vec![("format-1", body.to_vec())]).run(|body| {
+            let first = format!("{MAGIC}{VERSION} {:016x}\n", XxHash3_64::oneshot(body));
+            let decoded = decode(&[first.as_bytes(), body].concat());
+            fuzzing::Outcome::from_result(&decoded.map(|(_, state)| state.queue.jobs().count()))
+        });
     }
 
     #[test]

@@ -116,3 +116,24 @@ fn to_arguments(
 }
 
 const FILE_BYTES_MAX: u64 = 64 << 10;
+
+#[cfg(test)]
+mod tests {
+    use fuzzing::{Outcome, target};
+
+    use super::*;
+
+    #[test]
+    fn configuration_files_survive_fuzzing() {
+        let text =
+            "cpus = 1_0\nno_balance = true\nports = '7750-8749'\nresource = ['gpu=2', 'a=[1,2]'] # b\n";
+        let target = target!("config-files").for_user_input().length_max(64 << 10);
+        target
+            .valid_inputs(|| vec![("settings", text.into())])
+            .dictionary(&[b"\n", b"[", b"'", b",", b"="])
+            .run(|input| {
+                let entries = TextFile::decode(input).map_err(FileError::from).and_then(|text| parse(&text));
+                Outcome::from_result(&entries.map_err(|error| std::mem::discriminant(&error)))
+            });
+    }
+}

@@ -12,8 +12,8 @@ use crate::text_file::{self, TextFile};
 enum BatchError {
     #[error("line 1, column 1: the file contains no commands")]
     Empty,
-    #[error("the file has {0} commands, but a job can have at most {ARRAY_TASKS_MAX}: split the file")]
-    TooManyCommands(usize),
+    #[error("the file has more than {ARRAY_TASKS_MAX} commands, which is the limit of a job: split the file")]
+    TooManyCommands,
     #[error("line {0}: the last line ends with `\\`, so the rest of its command is missing")]
     UnfinishedCommand(usize),
     #[error("line {0}: a space follows the final `\\`; remove it to continue the line, or put it in quotes")]
@@ -36,9 +36,8 @@ fn parse(text: &TextFile, at_most: Option<u32>) -> Result<(Vec<OsBytes>, TaskArr
     if commands.is_empty() {
         return Err(BatchError::Empty);
     }
-    let count = commands.len();
-    let array = u32::try_from(count).ok().and_then(|count| TaskArray::with_count(count, at_most));
-    Ok((commands, array.ok_or(BatchError::TooManyCommands(count))?))
+    let array = u32::try_from(commands.len()).ok().and_then(|count| TaskArray::with_count(count, at_most));
+    Ok((commands, array.ok_or(BatchError::TooManyCommands)?))
 }
 
 /// Returns the commands, without empty lines and comments. A line continues after a final `\`, as in the shell.
@@ -61,6 +60,9 @@ fn split_commands(text: &TextFile) -> Result<Vec<OsBytes>, BatchError> {
             let complete = command.trim_ascii();
             if !complete.is_empty() && !complete.starts_with(b"#") {
                 commands.push(complete.to_vec());
+            }
+            if commands.len() > ARRAY_TASKS_MAX as usize {
+                return Err(BatchError::TooManyCommands);
             }
             command.clear();
             context = ShellContext::BetweenWords;

@@ -21,7 +21,8 @@ pub(super) fn job_environment(
 ) -> Result<EnvVars, Failure> {
     let own = variables::inherited(all, is_for_slurm);
     let mut env = own.map(|(key, value)| (key.into_vec(), value.into_vec())).chain(file_env).collect_vec();
-    for flag in flags {
+    // Each repeat of a name would copy its value.
+    for flag in flags.iter().rev().unique().collect_vec().into_iter().rev() {
         let text = flag.as_bytes();
         if let Some(at) = text.iter().position(|byte| *byte == b'=') {
             env.push((text[..at].to_vec(), text[at + 1..].to_vec()));
@@ -33,8 +34,9 @@ pub(super) fn job_environment(
             return Err(failure.with_advice("give it as KEY=VALUE"));
         }
     }
-    let is_last = |at: &usize| !env[at + 1..].iter().any(|(later, _)| *later == env[*at].0);
-    Ok((0..env.len()).filter(is_last).map(|at| env[at].clone()).collect())
+    let mut last: EnvVars = env.into_iter().rev().unique_by(|(name, _)| name.clone()).collect();
+    last.reverse();
+    Ok(last)
 }
 
 /// Returns a warning if this process has variables that would change what the job does, and the job lacks them.

@@ -1,6 +1,6 @@
 //! Job files in TOML, whose keys are the flags of `homing submit`. Every error includes a line and column.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fmt;
 use std::path::Path;
@@ -112,9 +112,10 @@ pub(super) fn parse(text: &str) -> Result<JobFile, JobFileError> {
             return Err(error_at_offset(text, output.span().start, message));
         }
     }
+    let allowed: BTreeSet<&String> = file.node.iter().map(|name| &name.0).collect();
     for node in &file.not_node {
         let name = &node.get_ref().0;
-        if file.node.iter().any(|allowed| allowed.0 == *name) {
+        if allowed.contains(name) {
             let message = format!("node {name} is listed in both `node` and `not-node`");
             return Err(error_at_offset(text, node.span().start, &message));
         }

@@ -56,9 +56,12 @@ struct JobsJson<'a> {
     more: u32,
 }
 
+/// Maximum number of rows of `homing jobs` for all its arguments together. A table needs all its rows to align them.
+const LISTED_ROWS_MAX: usize = 20_000;
+
 pub(super) fn list_jobs(common: &CommonArgs, args: &JobsArgs) -> Result<(), Failure> {
     PointInTime::warn_of_zone(common, [args.filter.since, args.filter.before]);
-    let jobs = values::expand_task_ranges(args.jobs.clone());
+    let jobs = values::expand_task_ranges(args.jobs.clone())?;
     run_or_repeat_verb(common, args.watch.then_some(WATCH_INTERVAL), async || {
         let mut client = connect(common).await?;
         let (mut rows, mut more) = (Vec::new(), 0);
@@ -67,8 +70,9 @@ pub(super) fn list_jobs(common: &CommonArgs, args: &JobsArgs) -> Result<(), Fail
             let JobResponse::Rows { rows: page, more: omitted } = response else {
                 return Err(unexpected_reply(&response));
             };
-            rows.extend(page);
-            more = omitted.saturating_add(more);
+            let mut page = page.into_iter();
+            rows.extend(page.by_ref().take(LISTED_ROWS_MAX - rows.len()));
+            more = omitted.saturating_add(more).saturating_add(u32::try_from(page.len()).unwrap_or(u32::MAX));
         }
         if args.json {
             print_versioned(&JobsJson { jobs: &rows, more })?;
@@ -126,7 +130,7 @@ pub(super) async fn suspend_jobs(common: &CommonArgs, args: JobListArgs) -> Resu
         Ok(())
     };
     let mut result = Ok(());
-    for job in values::expand_task_ranges(args.jobs) {
+    for job in values::expand_task_ranges(args.jobs)? {
         suspend(&job)
             .await
             .unwrap_or_else(|failure| targets::print_and_replace_failure(common, &mut result, failure));
@@ -138,7 +142,7 @@ pub(super) async fn resume_jobs(common: &CommonArgs, args: JobListArgs) -> Resul
     let mut agent = JobClient::connect(&common.agent_socket()).await?;
     let (mut result, mut released) = (Ok(()), Vec::new());
     // All jobs are released first, so that they are restored side by side.
-    for job in values::expand_task_ranges(args.jobs) {
+    for job in values::expand_task_ranges(args.jobs)? {
         let release = async {
             let row = match agent.request_once(&JobRequest::Find { job }).await? {
                 JobResponse::Row(row) => row,
@@ -221,7 +225,7 @@ struct WaitJson<'a> {
 pub(super) async fn wait_for_jobs(common: &CommonArgs, jobs: Vec<String>, json: bool) -> Result<u8, Failure> {
     let mut agent = JobClient::connect(&common.agent_socket()).await?;
     let mut status = 0;
-    for job in values::expand_task_ranges(jobs) {
+    for job in values::expand_task_ranges(jobs)? {
         let announce = |row: &JobRow| {
             print_status(common, &format!("waiting for {}", describe_job(row)));
             if matches!(row.state.as_str(), "held" | "suspended") {
@@ -274,10 +278,4 @@ pub(super) async fn attach_to_job(common: &CommonArgs, job: &str) -> Result<u8, 
             _ = quits.recv() => return Ok(0),
         }
     }
-}
-
-/// Parses a job file for the fuzzer. The error is dropped because its text quotes the input.
-#[cfg(test)]
-pub(crate) fn fuzz_job_file(text: &str) -> Result<(), ()> {
-    file::parse(text).map(drop).map_err(drop)
 }

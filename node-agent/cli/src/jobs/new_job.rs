@@ -22,6 +22,9 @@ use super::{batch, outputs, script};
 use crate::args::CommonArgs;
 use crate::{OrFail, print_status, values};
 
+#[cfg(test)]
+mod fuzz;
+
 /// How a job depends on Slurm's variables.
 #[derive(Default)]
 pub(super) struct SlurmUse {
@@ -89,8 +92,8 @@ pub(super) fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<(Ne
         cpus: args.cpus.unwrap_or(defaults.cpus),
         memory_bytes: args.mem.map_or(defaults.memory_bytes, |memory| memory.bytes_with_warning(common)),
         resources: requested_resources(args.gpus, args.resource),
-        nodes: args.node,
-        not_nodes: args.not_node,
+        nodes: args.node.into(),
+        not_nodes: args.not_node.into(),
         time_limit_ms: args.time_limit.map(|limit| super::options::to_ms(limit.time_with_warning(common))),
         retries: args.retries.unwrap_or(defaults.retries),
         restart: args.restart.unwrap_or(defaults.restart),

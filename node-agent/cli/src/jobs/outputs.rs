@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
+use cluster::queue::limits::Limit;
 use cluster::queue::{SHAREABLE_OUTPUT_PATHS, TaskArray, TaskId};
 use jobs::launch;
 use machine::exit::{ExitCode, Failure};
@@ -46,12 +47,20 @@ pub(super) fn check_no_output_clash(
     if stdout == stderr || !differs(stdout) || !differs(stderr) {
         return Ok(());
     }
+    // The directory would only lengthen two names that are both relative.
+    let dir = if stdout.is_relative() && stderr.is_relative() { Path::new(".") } else { dir };
     // The job has no number yet, so use one that no task index can equal.
     let file = |pattern: &Path, index| {
         let name =
             launch::expand_placeholders(pattern.as_os_str().as_bytes(), TaskId { job: u64::MAX, index });
         dir.join(OsString::from_vec(name))
     };
+    let longest: usize =
+        [stdout, stderr].map(|path| file(path, array.upper_bound()).as_os_str().len()).iter().sum();
+    FILE_NAME_BYTES.check(longest * array.task_count() as usize).map_err(|why| {
+        Failure::new(ExitCode::Usage, "cannot submit", why)
+            .with_advice("set --workdir, and use short relative names")
+    })?;
     let writers: HashMap<PathBuf, u32> = array.indices().map(|index| (file(stdout, index), index)).collect();
     for index in array.indices() {
         if let Some(other) = writers.get(&file(stderr, index)).filter(|other| **other != index) {
@@ -82,6 +91,9 @@ fn normalize_device_path(dir: &Path, path: PathBuf) -> Result<PathBuf, Failure> 
         }
     }
 }
+
+const FILE_NAME_BYTES: Limit =
+    Limit { max: 48 << 20, what: "bytes in the names of the output files of all tasks together" };
 
 const STDOUT_PATH: &str = "/dev/stdout";
 const STDERR_PATH: &str = "/dev/stderr";

@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 
-use cluster::queue::{JobOptions, JobSpec, OsBytes, ProgramSpec};
+use cluster::queue::{JobOptions, JobSpec};
 use console::{Attachment, Console};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::job_client::JobClient;
@@ -126,7 +126,7 @@ async fn send_submission(
     mut job: Box<NewJob>,
     slurm: &SlurmUse,
 ) -> Result<(u64, Vec<String>), Failure> {
-    check_lengths(&job.spec)?;
+    job.check_limits()?;
     let mut agent = JobClient::connect(&common.agent_socket()).await?;
     let submission_id = agent.prepare_submission(&job).await?;
     let mut warnings = Vec::new();
@@ -167,21 +167,4 @@ fn drop_dispensable(options: &mut JobOptions, is_sbatch: bool, why: &str) -> Opt
     let name_warning = name.map(|name| format!("the job is not named {name}: {why}"));
     let warnings = script.map(|_| stored::not_stored_warning(why)).into_iter().chain(name_warning);
     (*options != before).then(|| warnings.collect())
-}
-
-/// Refuses an argument, batch line or variable that is too long for the queue, and names it.
-fn check_lengths(spec: &JobSpec) -> Result<(), Failure> {
-    let (kind, words) = match &spec.program {
-        ProgramSpec::Command(words) => ("argument", words),
-        ProgramSpec::Lines(lines) => ("the command of task", lines),
-    };
-    let is_too_long = |text: &OsBytes| text.len() > transport::wire::ITEMS_MAX;
-    let word = words.iter().enumerate().find(|(_, word)| is_too_long(word));
-    let word = word.map(|(number, word)| (format!("{kind} {number}"), word.len()));
-    let variable = spec.setting.env.iter().find(|(_, value)| is_too_long(value));
-    let variable = variable.map(|(name, value)| (format!("${}", String::from_utf8_lossy(name)), value.len()));
-    let Some((what, bytes)) = word.or(variable) else { return Ok(()) };
-    let why = format!("{what} has {bytes} bytes, and the limit is {}", transport::wire::ITEMS_MAX);
-    Err(Failure::new(ExitCode::Failed, "cannot submit the job: it is too long", why)
-        .with_advice("put it into a file"))
 }

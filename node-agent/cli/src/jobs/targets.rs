@@ -41,9 +41,10 @@ pub(super) async fn apply_to_jobs(
     effect: VerbReversibility,
     request: impl Fn(String) -> JobRequest,
 ) -> Result<(), Failure> {
+    let jobs = crate::values::expand_task_ranges(jobs)?;
     let mut client = connect(common).await?;
     let mut result = Ok(());
-    for job in crate::values::expand_task_ranges(jobs) {
+    for job in jobs {
         let applied = apply_to_job(common, &mut client, &job, effect, &request).await;
         applied.unwrap_or_else(|failure| print_and_replace_failure(common, &mut result, failure));
     }

@@ -64,7 +64,7 @@ fn with_make_option(flags: &str, option: &str) -> String {
     format!("{options} {option} {variables}")
 }
 
-fn has_jobs_option(flags: &str) -> bool {
+pub(crate) fn has_jobs_option(flags: &str) -> bool {
     split_make_flags(flags).0.split_whitespace().enumerate().any(|(index, word)| {
         let letters = word.strip_prefix('-').or((index == 0 && !word.contains('=')).then_some(word));
         let first_with_value =

@@ -95,6 +95,15 @@ impl TaskArray {
         std::iter::successors(self.first_from(start), move |index| self.next(*index))
     }
 
+    /// Iterates over the first and last index of each run of indices that are one [step](TaskArray::step) apart, from
+    /// `start` on.
+    pub(super) fn runs_from(&self, start: u32) -> impl Iterator<Item = (u32, u32)> {
+        let last = self.last - (self.last - self.first) % self.step;
+        let range = self.first_from(start).filter(|_| !self.is_list()).map(|first| (first, last));
+        let listed = &self.runs[self.runs.partition_point(|(_, last)| *last < start)..];
+        range.into_iter().chain(listed.iter().map(move |&(first, last)| (first.max(start), last)))
+    }
+
     /// Returns the number of indices that are at least `start`.
     #[must_use]
     pub fn count_from(&self, start: u32) -> u32 {

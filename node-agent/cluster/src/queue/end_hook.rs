@@ -57,7 +57,9 @@ impl Queue {
             };
             match member {
                 Some(node) => spec.home = Home::Node(node.name.clone()),
-                None => (spec.home, spec.nodes, spec.setting.dir) = (Home::Any, Vec::new(), b"/".to_vec()),
+                None => {
+                    (spec.home, spec.nodes, spec.setting.dir) = (Home::Any, Vec::new().into(), b"/".to_vec())
+                }
             }
         }
     }

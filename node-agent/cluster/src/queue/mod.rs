@@ -41,8 +41,10 @@ mod gain;
 mod job;
 mod ledger;
 mod lifetime;
+pub mod limits;
 mod memory;
 mod names;
+mod node_list;
 mod options;
 mod progress;
 mod reserve;
@@ -71,6 +73,7 @@ pub use job::{
 };
 pub use ledger::{Ledger, ReservedTime, Totals, hour_start};
 pub use memory::{GuestReservation, HomeWait, MemoryPlace};
+pub use node_list::NodeList;
 pub use options::{EarlySignal, JobOptions, SignalTarget};
 pub use reserve::{QueueUsage, leaves_reserved_capacity};
 pub use resources::{

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::array::TaskArray;
+use super::node_list::NodeList;
 use super::options::JobOptions;
 use super::spec_error::SpecError;
 use super::{DEFAULT_PRIORITY, DEPENDENCIES_MAX, JOB_NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
@@ -33,9 +34,9 @@ pub struct JobSpec {
     /// The requested home node.
     pub home: Home,
     /// The only nodes that the job may use; all nodes if empty.
-    pub nodes: Vec<String>,
+    pub nodes: NodeList,
     /// Nodes that the job must not use.
-    pub not_nodes: Vec<String>,
+    pub not_nodes: NodeList,
     /// Maximum run time of one attempt.
     pub time_limit_ms: Option<u64>,
     /// Number of times a failed task is retried.
@@ -181,8 +182,8 @@ impl JobSpec {
             cpus: 1,
             memory_bytes: 0,
             home,
-            nodes: Vec::new(),
-            not_nodes: Vec::new(),
+            nodes: NodeList::default(),
+            not_nodes: NodeList::default(),
             time_limit_ms: None,
             retries: 0,
             restart: Restart::Never,

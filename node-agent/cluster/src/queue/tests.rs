@@ -293,8 +293,8 @@ fn invalid_jobs_are_refused() {
         JobSpec { priority: PRIORITY_MAX + 1, ..spec() },
         JobSpec { time_limit_ms: Some(0), ..spec() },
         JobSpec { retries: RETRIES_MAX + 1, ..spec() },
-        JobSpec { nodes: vec!["n1".into()], not_nodes: vec!["n1".into()], ..spec() },
-        JobSpec { home: Home::Node("n1".into()), not_nodes: vec!["n1".into()], ..spec() },
+        JobSpec { nodes: vec!["n1".into()].into(), not_nodes: vec!["n1".into()].into(), ..spec() },
+        JobSpec { home: Home::Node("n1".into()), not_nodes: vec!["n1".into()].into(), ..spec() },
         JobSpec { setting: ExecEnvironment::in_dir(b"relative".to_vec()), ..spec() },
         JobSpec {
             array: array(),
@@ -367,7 +367,7 @@ fn no_user_fills_the_memory_of_all_nodes() {
 fn a_node_may_not_claim_a_task_that_excludes_it() {
     let mut queue = Queue::default();
     let at_n1 = submit(&mut queue, JobSpec { home: Home::Node("n1".into()), ..spec() }).unwrap();
-    let not_at_n2 = submit(&mut queue, JobSpec { not_nodes: vec!["n2".into()], ..spec() }).unwrap();
+    let not_at_n2 = submit(&mut queue, JobSpec { not_nodes: vec!["n2".into()].into(), ..spec() }).unwrap();
     for job in [at_n1, not_at_n2] {
         let take = |node| Command::Claim { task: TaskId { job, index: 0 }, attempt: 0, node, at_unix_ms: 2 };
         assert!(queue.may_propose(NODES[0], "n1", &take(NODES[0])));

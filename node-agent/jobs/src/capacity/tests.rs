@@ -115,7 +115,7 @@ fn the_default_home_is_the_submitting_node_if_the_job_fits() {
     for cpus in [2, 6] {
         assert_eq!(default_home(&spec(cpus, 100, Home::Any), &nodes[0], &nodes), Ok(home_at("n1")));
     }
-    let not_here = JobSpec { not_nodes: vec!["n1".into()], ..spec(1, 0, Home::Any) };
+    let not_here = JobSpec { not_nodes: vec!["n1".into()].into(), ..spec(1, 0, Home::Any) };
     for elsewhere in [not_here, spec(3, 0, Home::Any), spec(1, 101, Home::Any)] {
         assert!(default_home(&elsewhere, &nodes[0], &nodes).is_err());
     }

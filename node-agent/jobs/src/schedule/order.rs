@@ -161,8 +161,8 @@ fn has_same_needs(first: &Job, second: &Job) -> bool {
     let (a, b) = (&first.spec, &second.spec);
     first.id == second.id
         || (a.cpus, a.memory_bytes, a.time_limit_ms) == (b.cpus, b.memory_bytes, b.time_limit_ms)
-            && (&a.home, &a.nodes, &a.not_nodes, &a.resources)
-                == (&b.home, &b.nodes, &b.not_nodes, &b.resources)
+            && (&a.home, &*a.nodes, &*a.not_nodes, &a.resources)
+                == (&b.home, &*b.nodes, &*b.not_nodes, &b.resources)
             // Whether a task can leave its home depends on its program.
             && (&a.program, &a.setting.dir) == (&b.program, &b.setting.dir)
 && (cpu_baseline(a), &a.setting.limits) == (cpu_baseline(b), &b.setting.limits)

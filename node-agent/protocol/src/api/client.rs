@@ -14,7 +14,7 @@ use transport::frame::{FrameError, Reader, Writer};
 use transport::wire::stored::StorageFormat;
 
 use super::{Greeting, Request, Response, VERSION};
-use crate::exchange::{self, Encoding};
+use crate::exchange::{self, Encoding, Message};
 use crate::legacy;
 
 /// A connection to the agent that has completed the version handshake.
@@ -110,8 +110,8 @@ impl Client {
     /// and their total.
     ///
     /// # Errors
-    /// The failure that the agent reports, `NoAgent` if the connection is lost, or `Version` if the agent is
-    /// too old for the request.
+    /// The failure that the agent reports, `NoAgent` if the connection is lost, `Version` if the agent is too old
+    /// for the request, or `Usage` if the request is too long for a message.
     pub async fn request(
         &mut self,
         request: &Request,
@@ -120,6 +120,7 @@ impl Client {
         let forwarded =
             self.forwards_to.clone().map(|node| Request::AtNode { node, request: Box::new(request.clone()) });
         let request = forwarded.as_ref().unwrap_or(request);
+        check_size(request)?;
         let format = legacy::required_format(request);
         if self.encoding == Encoding::LegacyBincode && format > StorageFormat::V1 {
             let option = legacy::unsupported_option(request);
@@ -170,6 +171,15 @@ impl Client {
         Failure { code: ExitCode::Version, ..connection_failure(&self.socket, why) }
             .with_advice("restart the agent with the installed version; migrated programs are not affected")
     }
+}
+
+/// Refuses a request that no agent can decode. The agent would take it for a request of a later version.
+fn check_size(request: &Request) -> Result<(), Failure> {
+    let decoded = request.encode_current().and_then(|bytes| Request::decode_current(&bytes));
+    decoded.map(drop).map_err(|error| {
+        let why = std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
+        Failure::new(ExitCode::Usage, "an argument or a list is too long to be sent to the agent", why)
+    })
 }
 
 /// Returns the failure for a connection to the agent that has broken or timed out.

@@ -5,6 +5,10 @@ use std::collections::BTreeMap;
 use cluster::queue::{EarlySignal, SubmissionRules};
 use serde::{Deserialize, Serialize};
 
+mod pages;
+
+pub use pages::DetailsPages;
+
 /// Selects tasks. A task must meet every condition, and an empty list is no condition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DetailsQuery {

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use transport::wire;
 
 use super::client::{self, Client};
-use super::details::{ClusterCapacity, DetailsQuery, QUERIED_JOBS_MAX, TaskDetails};
+use super::details::ClusterCapacity;
 use super::jobs::{JobRequest, JobResponse, JobRow, NewJob};
 use super::{Request, Response};
 
@@ -160,30 +160,6 @@ impl JobClient {
             }
             sleep(JOB_POLL_INTERVAL_MAX).await;
         }
-    }
-
-    /// Returns all tasks that match a query, which may name any number of jobs.
-    ///
-    /// # Errors
-    /// Fails like [`Client::request`].
-    pub async fn details(&mut self, query: &DetailsQuery) -> Result<Vec<TaskDetails>, Failure> {
-        let (mut tasks, mut jobs) = (Vec::new(), query.jobs.clone());
-        jobs.sort_unstable();
-        jobs.dedup();
-        for jobs in jobs.chunks(QUERIED_JOBS_MAX).chain(jobs.is_empty().then_some(&[][..])) {
-            let mut cursor = Some(query.start);
-            while let Some(start) = cursor {
-                let request =
-                    JobRequest::Details(DetailsQuery { jobs: jobs.to_vec(), start, ..query.clone() });
-                let response = self.request(&request).await?;
-                let JobResponse::Details { rows, next } = response else {
-                    return Err(unexpected_reply(&response));
-                };
-                tasks.extend(rows);
-                cursor = next;
-            }
-        }
-        Ok(tasks)
     }
 
     /// Looks up a job, passes it to `on_found`, and waits for it to finish.

@@ -47,8 +47,8 @@ pub(crate) async fn describe(
             ..defaults.setting
         },
         array: options.array,
-        nodes: options.nodes,
-        not_nodes: options.not_nodes,
+        nodes: options.nodes.into(),
+        not_nodes: options.not_nodes.into(),
         options: JobOptions { follows_slurm: true, has_slurm_patterns: true, ..options.job },
         ..defaults
     };
@@ -64,11 +64,13 @@ pub(crate) async fn submit(
     job: NewJob,
     what: &str,
 ) -> Result<(u64, Option<String>), Failure> {
+    let failed = |failure| Failure { code: ExitCode::Failed, what: what.into(), ..failure };
+    job.check_limits().map_err(failed)?;
     let submission_id = agent.prepare_submission(&job).await?;
     match agent.request(&JobRequest::Submit { submission_id, job: Box::new(job) }).await {
         Ok(JobResponse::Submitted { job, warning }) => Ok((job, warning)),
         Ok(other) => Err(unexpected_reply(&other)),
-        Err(failure) => Err(Failure { code: ExitCode::Failed, what: what.into(), ..failure }),
+        Err(failure) => Err(failed(failure)),
     }
 }
 
@@ -77,7 +79,8 @@ async fn reserve_whole_node(agent: &mut JobClient, options: &mut BatchOptions) -
     let capacity = agent.capacity().await?;
     let mut spec = JobSpec::new(Vec::new(), Vec::new(), Home::Any);
     (spec.nodes, spec.not_nodes, spec.options) =
-        (options.nodes.clone(), options.not_nodes.clone(), options.job.clone());
+        (options.nodes.clone().into(), options.not_nodes.clone().into(), options.job.clone());
+    spec.check_limits().or_fail("cannot submit")?;
     capacity.rules.apply(0, &mut spec).or_fail("cannot submit")?;
     let (cpus, gpus) = (options.cpus(), options.all_gpus());
     let mut nodes = capacity.nodes.into_iter().filter(|node| spec.allows_node(&node.name));

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use cluster::queue::{GPU_RESOURCE, JobOptions, Restart, TaskArray};
 pub use directives::{Directive, DirectiveError, Directives};
+use itertools::Itertools;
 pub(crate) use options::OPTIONS;
 
 /// The options of sbatch(1). Those that depend on others are kept apart until all are known.
@@ -64,6 +65,10 @@ pub struct BatchOptions {
     gpus_per_task: Option<u32>,
     memory_per_cpu_bytes: Option<u64>,
     memory_per_gpu_bytes: Option<u64>,
+    /// The number of options in the script's lines so far.
+    header_options: usize,
+    /// The number of indices in all `--array` options so far.
+    array_indices: usize,
 }
 
 impl BatchOptions {
@@ -98,9 +103,12 @@ impl BatchOptions {
 
     /// Iterates over the `exported` variables that have a value.
     pub(crate) fn exported_variables(&self) -> impl Iterator<Item = (OsString, OsString)> {
-        self.exported.iter().filter_map(|item| match item.split_once('=') {
-            Some((name, value)) => Some((name.into(), value.into())),
-            None => Some((item.into(), std::env::var_os(item)?)),
+        // Each repeat of a name would copy its value.
+        self.exported.iter().rev().unique().collect_vec().into_iter().rev().filter_map(|item| {
+            match item.split_once('=') {
+                Some((name, value)) => Some((name.into(), value.into())),
+                None => Some((item.into(), std::env::var_os(item)?)),
+            }
         })
     }
 

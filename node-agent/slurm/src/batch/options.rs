@@ -1,11 +1,12 @@
 //! Applies the options of sbatch(1).
 
-use cluster::queue::{DEVICES_MAX, Restart, check_resource_name};
+use cluster::queue::limits;
+use cluster::queue::{ARRAY_TASKS_MAX, DEVICES_MAX, Restart, TaskArray, check_resource_name};
 use machine::clock::unix_ms;
 use machine::config;
 
 use super::{BatchOptions, Directive, DirectiveError};
-use crate::getopt::{Arguments, Given, OptionError, OptionTable};
+use crate::getopt::{Arguments, Given, ListError, OptionError, OptionTable};
 use crate::{clock, values};
 
 impl BatchOptions {
@@ -15,11 +16,13 @@ impl BatchOptions {
     /// # Errors
     /// Fails for an invalid value of an option that this release applies, and for `--test-only`.
     pub fn set_leniently(&mut self, directive: &Directive) -> Result<Vec<String>, DirectiveError> {
+        limits::OPTIONS.check(self.header_options).map_err(|error| directive.error(error))?;
         let (mut words, mut ignored) = (Arguments::new(OPTIONS, directive.words()?), Vec::new());
         if let Some(word) = words.next_operand() {
             return Err(directive.error(OptionError::NotAnOption(word)));
         }
         while let Some(given) = words.next_option() {
+            self.count_header_option(directive)?;
             match given.map(|given| (self.set(&given), given)) {
                 Ok((Ok(true), given)) if !is_listed(ONLY_FOR_SBATCH, &given) => {}
                 Ok((Err(error), given)) if is_listed(ALWAYS_CHECKED, &given) => {
@@ -41,6 +44,12 @@ impl BatchOptions {
         Ok(ignored)
     }
 
+    /// Counts an option of a script against the limit, which applies to all its lines together.
+    pub(crate) fn count_header_option(&mut self, directive: &Directive) -> Result<(), DirectiveError> {
+        self.header_options += 1;
+        limits::OPTIONS.check(self.header_options).map_err(|error| directive.error(error))
+    }
+
     /// Applies an option. Returns false if it is accepted without any effect.
     pub(crate) fn set(&mut self, given: &Given) -> Result<bool, OptionError> {
         let text = || given.text().map(|text| Some(text.to_owned()));
@@ -52,7 +61,7 @@ impl BatchOptions {
             "account" => self.job.account = any_text(),
             "partition" => self.job.partition = any_text(),
             "constraint" => self.job.labels = parse_constraint(given)?,
-            "array" => self.array = Some(given.text()?.parse().map_err(|error| given.invalid(error))?),
+            "array" => self.set_array(given)?,
             "time" => {
                 let limit = given.parse(values::TIME_EXAMPLES, values::parse_time)?;
                 self.time_limit = Some(limit).filter(|limit| !limit.is_zero());
@@ -87,6 +96,15 @@ impl BatchOptions {
         }
         self.echo(given);
         Ok(true)
+    }
+
+    fn set_array(&mut self, given: &Given) -> Result<(), OptionError> {
+        given.check(limits::OVERRIDDEN_INDICES, self.array_indices)?;
+        let array = given.text()?.parse::<TaskArray>();
+        // An invalid list may have been expanded too, and some callers continue after an error.
+        self.array_indices += array.as_ref().map_or(ARRAY_TASKS_MAX, TaskArray::task_count) as usize;
+        self.array = Some(array.map_err(|error| given.invalid(error))?);
+        Ok(())
     }
 
     fn set_resources(&mut self, given: &Given) -> Result<bool, OptionError> {
@@ -251,9 +269,10 @@ fn parse_is_append(mode: &str) -> Option<bool> {
 }
 
 fn parse_nodes(given: &Given) -> Result<Vec<String>, OptionError> {
-    given.parse("a list of node names such as n1,n[3-5]", |text| {
-        let hosts = values::expand_host_list(text)?;
-        hosts.iter().map(|host| config::parse_node_name(&config::node_name_from_host(host)).ok()).collect()
+    given.expand("a list of node names such as n1,n[3-5]", |text| {
+        let hosts = values::expand_host_list(text, limits::NODE_NAMES)?;
+        let names = hosts.iter().map(|host| config::parse_node_name(&config::node_name_from_host(host)));
+        names.map(|name| name.map_err(|_| ListError::Malformed)).collect()
     })
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
+use std::sync::LazyLock;
 
 use cluster::queue::{TaskArray, WHOLE_CLUSTER_PARTITION};
 use jobs::slurm::host_name;
@@ -101,12 +102,15 @@ pub fn is_optional(name: &str) -> bool {
     name.strip_prefix("SLURM_").is_some_and(|rest| prefixes.iter().any(|prefix| rest.starts_with(prefix)))
 }
 
-/// Returns this process's umask, which can be read only by setting it.
+/// Returns this process's umask. Reading it clears it briefly for all threads, so that happens only once.
 #[must_use]
 pub fn own_umask() -> u32 {
-    let mask = rustix::process::umask(rustix::fs::Mode::empty());
-    rustix::process::umask(mask);
-    mask.as_raw_mode()
+    static MASK: LazyLock<u32> = LazyLock::new(|| {
+        let mask = rustix::process::umask(rustix::fs::Mode::empty());
+        rustix::process::umask(mask);
+        mask.as_raw_mode()
+    });
+    *MASK
 }
 
 /// Variables that every job inherits from the submitter, besides `LC_*`.

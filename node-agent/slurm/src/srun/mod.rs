@@ -5,7 +5,7 @@
 
 mod allocate;
 mod cores;
-mod options;
+pub(crate) mod options;
 mod shared_output;
 mod supervise;
 
@@ -23,7 +23,7 @@ use jobs::file_pattern::PatternValues;
 use jobs::signal::STEP_LAUNCHER_NAME;
 use jobs::slurm::TASK_PID_VARIABLE;
 use machine::exit::{Failure, OrFail};
-use protocol::api::details::DetailsQuery;
+use protocol::api::details::{DetailsPages, DetailsQuery};
 use protocol::api::job_client::JobClient;
 
 use self::options::Step;
@@ -71,7 +71,8 @@ fn become_copy(program: &OsStr, arguments: &[OsString]) -> u8 {
 async fn variables_of_own_job(socket: &Path) -> Result<Option<Vec<(&'static str, String)>>, Failure> {
     let Some(job) = number("HOMING_JOB") else { return Ok(None) };
     let query = DetailsQuery { jobs: vec![(job, number("HOMING_TASK"))], ..DetailsQuery::default() };
-    let task = JobClient::connect(socket).await?.details(&query).await?.pop();
+    let tasks = DetailsPages::new(query).fetch(&mut JobClient::connect(socket).await?).await?;
+    let task = tasks.and_then(|mut tasks| tasks.pop());
     Ok(task.map(|task| {
         vec![
             ("SLURM_CPUS_ON_NODE", task.cpus.max(1).to_string()),

@@ -11,7 +11,7 @@ use crate::getopt::{Arguments, Given, OptionError, OptionTable};
 use crate::refusal;
 
 /// The program and the options of a step.
-pub(super) struct Step {
+pub(crate) struct Step {
     pub(super) program: OsString,
     pub(super) arguments: Vec<OsString>,
     /// The options that mean the same as for a job.
@@ -30,7 +30,7 @@ pub(super) struct Step {
 
 impl Step {
     /// Parses the command line of a step in a job that has `cpus` cores.
-    pub(super) fn parse(args: Vec<OsString>, cpus: u32) -> Result<Step, Failure> {
+    pub(crate) fn parse(args: Vec<OsString>, cpus: u32) -> Result<Step, Failure> {
         let (mut words, mut job) = (Arguments::new(OPTIONS, args), BatchOptions::default());
         job.job.appends_output = variable("SLURM_OPEN_MODE") == "a";
         let [mut has_labels, mut kills_on_failure, mut overcommits, mut has_terminal] = [false; 4];

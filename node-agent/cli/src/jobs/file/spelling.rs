@@ -1,6 +1,8 @@
 //! Rewrites the spellings that a job file may use into the one that [`JobFile`](super::JobFile) declares. Keys and
 //! values keep their positions, so that errors point into the user's text.
 
+use std::collections::BTreeSet;
+
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
@@ -14,14 +16,10 @@ pub(super) fn normalize<'t>(text: &'t str, table: DeTable<'t>) -> Result<DeTable
     let mut entries: Vec<_> = table.into_iter().collect();
     // In the order of the file, so that a duplicate is reported where it is repeated.
     entries.sort_by_key(|(key, _)| key.span().start);
-    let mut normalized = DeTable::new();
+    let (mut normalized, mut settings) = (DeTable::new(), BTreeSet::new());
     for (key, mut value) in entries {
         let name = key.get_ref().to_ascii_lowercase().replace('_', "-");
-        let is_limit = |name: &str| ["time", "time-limit"].contains(&name);
-        if normalized
-            .keys()
-            .any(|known| *known.get_ref() == name || is_limit(known.get_ref()) && is_limit(&name))
-        {
+        if !settings.insert(if name == "time" { "time-limit".to_owned() } else { name.clone() }) {
             return Err(error_at_offset(text, key.span().start, &format!("`{name}` is set twice")));
         }
         normalize_value(text, &name, &mut value)?;

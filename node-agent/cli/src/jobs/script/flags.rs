@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use clap::{Args, Command, FromArgMatches};
-use cluster::queue::GPU_RESOURCE;
+use cluster::queue::{GPU_RESOURCE, limits};
 use slurm::batch::{Directive, DirectiveError};
 
 use crate::jobs::args::SubmitArgs;
@@ -17,8 +17,14 @@ pub(super) fn apply(args: &mut SubmitArgs, directives: &[Directive]) -> Result<(
     let mut parser =
         SubmitArgs::augment_args(Command::new("submit")).no_binary_name(true).disable_help_flag(true);
     let mut merged = SubmitArgs::default();
+    let (mut options, mut indices) = (0, 0);
     for directive in directives {
-        let mut line = parse_line(&mut parser, directive)?;
+        let words = directive.words()?;
+        options += words.iter().filter(|word| word.as_encoded_bytes().starts_with(b"-")).count().max(1);
+        let checked = limits::OPTIONS.check(options).and(limits::OVERRIDDEN_INDICES.check(indices));
+        checked.map_err(|error| directive.error(error))?;
+        let mut line = parse_line(&mut parser, directive, words)?;
+        indices += line.array.as_ref().map_or(0, |array| array.task_count() as usize);
         line.after.append(&mut merged.after);
         line.after_any.append(&mut merged.after_any);
         line.node.append(&mut merged.node);
@@ -30,10 +36,14 @@ pub(super) fn apply(args: &mut SubmitArgs, directives: &[Directive]) -> Result<(
     Ok(())
 }
 
-fn parse_line(parser: &mut Command, directive: &Directive) -> Result<SubmitArgs, DirectiveError> {
-    let words = directive.words()?.into_iter();
+fn parse_line(
+    parser: &mut Command,
+    directive: &Directive,
+    words: Vec<OsString>,
+) -> Result<SubmitArgs, DirectiveError> {
     // The parser requires a command.
-    let matches = parser.try_get_matches_from_mut(words.chain(["--", "script"].map(OsString::from)));
+    let matches =
+        parser.try_get_matches_from_mut(words.into_iter().chain(["--", "script"].map(OsString::from)));
     let mut line = matches.and_then(|matches| SubmitArgs::from_arg_matches(&matches)).map_err(|error| {
         let text = error.to_string();
         directive.error(text.lines().next().unwrap_or_default().trim_start_matches("error: "))

@@ -1,7 +1,7 @@
 //! Slurm's environment variables: those that are known at submission, and those that a script would find unset.
 //! A task's home sets the [others](jobs::slurm).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
@@ -55,7 +55,7 @@ impl NamedVariables {
         let text = String::from_utf8_lossy(text);
         let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '_';
         let (mut is_read, mut needs_task_count) = (BTreeMap::new(), false);
-        for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
+        for line in text.lines().map(str::trim_start).filter(|line| !line.starts_with('#')) {
             let mut assigned = Vec::new();
             for (at, _) in line.match_indices("SLURM") {
                 let (before, rest) = line.split_at(at);
@@ -90,7 +90,8 @@ impl NamedVariables {
         applies_sbatch: bool,
         may_have_old_home: bool,
     ) -> Vec<String> {
-        let is_given = |name: &str| spec.setting.env.iter().any(|(key, _)| key == name.as_bytes());
+        let given: BTreeSet<&[u8]> = spec.setting.env.iter().map(|(key, _)| key.as_slice()).collect();
+        let is_given = |name: &str| given.contains(name.as_bytes());
         let (mut from_home, unset): (Vec<&str>, Vec<&str>) = (self.names.iter().map(String::as_str))
             .filter(|name| !is_given(name) || may_have_old_home && *name == LEGACY_JOB_ID)
             .partition(|name| spec.setting.has_slurm_variables && is_set_at_home(name, spec.array.is_some()));

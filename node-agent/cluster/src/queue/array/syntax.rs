@@ -27,14 +27,14 @@ impl FromStr for TaskArray {
         if !items.contains(',') {
             return parse_range(items);
         }
-        let mut indices = Vec::new();
-        for item in items.split(',') {
-            indices.extend(parse_range(item)?.indices());
-            if indices.len() > ARRAY_TASKS_MAX as usize {
-                return Err(ArrayError::TooManyTasks);
-            }
+        // Only a list that is well-formed and short enough is expanded.
+        let ranges = items.split(',').map(parse_range).collect::<Result<Vec<_>, _>>()?;
+        if ranges.iter().map(|range| u64::from(range.task_count())).sum::<u64>() > ARRAY_TASKS_MAX.into() {
+            return Err(ArrayError::TooManyTasks);
         }
-        indices.sort_unstable();
+        let mut indices: Vec<u32> = ranges.iter().flat_map(TaskArray::indices).collect();
+        // Unlike the unstable sort, this merges the ascending ranges.
+        indices.sort();
         match indices.windows(2).find(|pair| pair[0] == pair[1]) {
             Some(pair) => Err(ArrayError::Duplicate(pair[0])),
             None => TaskArray::from_indices(&indices, max_concurrent),

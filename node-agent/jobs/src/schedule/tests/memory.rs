@@ -146,7 +146,7 @@ fn a_return_behind_its_users_own_task_keeps_no_memory_idle_for_long() {
         cluster.ask_for_home(TaskId { job, index: 0 }),
         Some(Step::AwaitHome(Some(HomeWait::AtGuest)))
     );
-    let other = cluster.submit(BO, 5, JobSpec { nodes: vec!["n1".into()], ..needing(20, 1, 1) });
+    let other = cluster.submit(BO, 5, JobSpec { nodes: vec!["n1".into()].into(), ..needing(20, 1, 1) });
     assert_eq!(cluster.start_minute(other), 10);
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use cluster::queue::limits::PATH_BYTES;
 use machine::accounts::look_up_user_name;
 
 /// The values for Slurm's placeholders in file names.
@@ -14,7 +15,8 @@ impl FileNames<'_> {
     /// Rewrites a file name with homing's placeholders. Adds those that have no exact equivalent to `ignored`.
     pub(super) fn translate(&self, pattern: &str, ignored: &mut Vec<String>) -> PathBuf {
         let (mut name, mut rest) = (String::new(), pattern);
-        while let Some((before, after)) = rest.split_once('%') {
+        // A name that is too long is refused later, however much longer it would get.
+        while let Some((before, after)) = rest.split_once('%').filter(|_| name.len() <= PATH_BYTES.max) {
             name.push_str(before);
             let unpadded = after.trim_start_matches(|c: char| c.is_ascii_digit());
             let mut characters = unpadded.chars();
