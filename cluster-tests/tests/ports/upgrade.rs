@@ -98,9 +98,12 @@ impl Work {
         });
         let script =
             "echo running >> /tmp/starts; until [ -e /tmp/enough ]; do sleep 0.2; done; echo finished";
-        let running = output(home, &format!("homing submit --home n1 -- sh -c '{script}'"));
+        let running = output(home, &format!("env -u PYTHONPATH homing submit --home n1 -- sh -c '{script}'"));
         let script = "echo queued >> /tmp/starts; echo finished";
-        let queued = output(home, &format!("homing submit --home n1 --after {running} -- sh -c '{script}'"));
+        let queued = output(
+            home,
+            &format!("env -u PYTHONPATH homing submit --home n1 --after {running} -- sh -c '{script}'"),
+        );
         let port_client = has_ports.then(|| {
             output(home, "homing port serve echo --keep -- cat");
             output(home, STREAM_SERVER);
