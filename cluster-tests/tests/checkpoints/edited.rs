@@ -3,6 +3,7 @@
 use cluster_tests::lab::{ProgramOutput, User};
 use twox_hash::XxHash3_64;
 
+use super::assert_fails_as;
 use super::commands::stop;
 use crate::workers::observe::wait_timeout;
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
@@ -20,7 +21,8 @@ pub(super) fn gives_nothing() {
     let (pid, worker) = (original.pid(), shell.pid("waiting"));
     stop(&shell, original, "saved");
     shell.stop();
-    let saved = home.read_file("/home/worker/edited/saved").unwrap();
+    // Without its list of owners and modes, a restore relies on the kernel's permissions alone.
+    let saved = edited(&home.read_file("/home/worker/edited/saved").unwrap(), b"owners", b"unused");
     let restore = |old: &[u8], new: &[u8]| -> ProgramOutput {
         home.write_file("/home/worker/edited/edited", &edited(&saved, old, new)).unwrap();
         home.run(&["chmod", "644", "/home/worker/edited/edited"]).unwrap();
@@ -52,6 +54,21 @@ pub(super) fn gives_nothing() {
     assert!(home.run(&["cat", &format!("/proc/{agent}/cmdline")]).unwrap().text().contains("agent"));
 }
 
+/// Each byte of the list is an empty string, which takes 24 bytes once it is decoded.
+pub(super) fn expands() {
+    let lab = cluster(1, NO_BALANCING);
+    let shell = Shell::new(&lab, "expands");
+    let original = shell.start("idle program 1");
+    shell.pid("program");
+    stop(&shell, original, "saved");
+    let (saved, count) = (lab.node(1).read_file("/home/worker/expands/saved").unwrap(), 48_u32 << 20);
+    let list =
+        [&b"\x81\xa3cpu\x81\xa5flags\xdd"[..], &count.to_be_bytes(), &vec![0xa0; count as usize]].concat();
+    lab.node(1).write_file("/home/worker/expands/saved", &with_description(&saved, &list)).unwrap();
+    let line = "prlimit --as=500000000 homing checkpoint --show saved";
+    assert_fails_as(User::Root, &shell, line, 1, "too many values");
+}
+
 /// Encodes a named field with a number, as MessagePack does.
 fn field(name: &str, number: u32) -> Vec<u8> {
     let value = match number {
@@ -64,19 +81,26 @@ fn field(name: &str, number: u32) -> Vec<u8> {
 
 /// Replaces each `old` in the description.
 fn edited(file: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
-    let mut header: Vec<[u8; 8]> = file[..HEADER_BYTES].as_chunks().0.to_vec();
-    let offset = HEADER_BYTES + usize::from_le_bytes(header[2]);
-    let (mut rest, mut description) = (&file[offset..], Vec::new());
+    let (mut rest, mut description) = (&file[description_offset(file)..], Vec::new());
     while let Some(at) = rest.windows(old.len()).position(|window| window == old) {
         description.extend([&rest[..at], new].concat());
         rest = &rest[at + old.len()..];
     }
     assert!(!description.is_empty(), "{old:?} does not occur");
     description.extend(rest);
+    with_description(file, &description)
+}
+
+fn description_offset(file: &[u8]) -> usize {
+    HEADER_BYTES + usize::from_le_bytes(file.as_chunks().0[2])
+}
+
+fn with_description(file: &[u8], description: &[u8]) -> Vec<u8> {
+    let (mut header, offset) = (file[..HEADER_BYTES].as_chunks::<8>().0.to_vec(), description_offset(file));
     header[3] = description.len().to_le_bytes();
-    header[4] = (XxHash3_64::oneshot(&description) ^ offset as u64).to_le_bytes();
+    header[4] = (XxHash3_64::oneshot(description) ^ offset as u64).to_le_bytes();
     header[511] = XxHash3_64::oneshot(header[..511].as_flattened()).to_le_bytes();
-    [header.as_flattened(), &file[HEADER_BYTES..offset], &description].concat()
+    [header.as_flattened(), &file[HEADER_BYTES..offset], description].concat()
 }
 
 const HEADER_BYTES: usize = 4096;

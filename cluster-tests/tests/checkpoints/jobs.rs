@@ -187,7 +187,8 @@ fn an_array_is_suspended_and_cancelled(shell: &Shell<'_>) {
 pub(super) fn by_the_cluster() {
     let lab = cluster(1, ONE_CORE);
     let (shell, home) = (Shell::new(&lab, "cluster"), lab.node(1));
-    let long = shell.submit("--preemptible --priority 10 -- sh -c 'echo begun; idle long 4; echo ended'");
+    let long = shell
+        .submit("--preemptible --priority 10 -- sh -c 'echo begun; idle long 4; echo ended' /tmp/scratch");
     shell.pid("long");
     let urgent =
         shell.start_as(User::Colleague, "homing submit -- sh -c 'until [ -e go ]; do sleep 0.1; done'");

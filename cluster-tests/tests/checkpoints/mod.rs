@@ -2,12 +2,15 @@
 
 mod commands;
 mod edited;
+mod hidden_state;
+mod in_job;
 mod jobs;
 mod mounts;
 mod prepared;
 mod programs;
 pub(crate) mod reboots;
 mod replaced;
+mod temporary;
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Backend, Lab, ProgramOutput, User};
@@ -33,6 +36,11 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         .on_namespaces("root_is_not_misled_by_a_prepared_process", prepared::processes)
         .on_namespaces("a_file_with_another_owner_or_mode_is_another_file", replaced::before_the_check)
         .on_namespaces("a_file_that_is_replaced_during_a_restore_is_not_used", replaced::after_the_check)
+        .on_namespaces("a_description_that_expands_is_refused", edited::expands)
+        .on_namespaces("a_program_under_landlock_is_not_saved", hidden_state::landlock)
+        .on_namespaces("shared_memory_and_held_semaphores_are_refused_before_the_kill", hidden_state::shared)
+        .on_namespaces("a_checkpoint_holds_only_the_temporary_files_of_its_program", temporary::only_used)
+        .on_namespaces("what_a_job_restores_ends_with_it", in_job::ends_with_it)
         .on_namespaces("a_job_is_suspended_and_resumed", jobs::by_its_owner)
         .on_namespaces("resume_reports_a_job_that_cannot_be_restored", jobs::with_changed_input)
         .on_namespaces("a_job_is_suspended_for_a_drain_and_for_a_higher_priority", jobs::by_the_cluster)

@@ -304,7 +304,7 @@ pub(crate) struct TemporaryEntry {
     pub(crate) path: SavedPath,
     /// The entry itself and all below it, parents first. Empty if that was too much.
     pub(crate) items: Vec<TemporaryItem>,
-    /// Whether the tree has its path, so that it is not just something that has changed meanwhile.
+    /// Whether the tree has its path, and not just a pattern for it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_named: bool,
 }
@@ -389,6 +389,10 @@ impl Description {
             }
         };
         self.areas.iter().filter(is_in_memory).map(Area::bytes).sum()
+    }
+
+    pub(crate) fn is_format_1(&self) -> bool {
+        self.owners.is_empty()
     }
 
     /// Iterates over the paths that must exist at a restore.

@@ -10,11 +10,12 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use machine::units::to_usize;
+use machine::units::{format_mib, to_usize};
 
 use crate::content::{self, BLOCK_BYTES, Progress};
 use crate::description::{Description, InvalidDescription};
 
+mod expansion;
 #[cfg(test)]
 mod tests;
 
@@ -34,6 +35,8 @@ pub enum FormatError {
     Damaged(&'static str),
     #[error("it is damaged: the block at byte {0} does not match its digest")]
     DamagedBlock(u64),
+    #[error("reading its description needs {} of memory, which this command cannot get", format_mib(*.0 as u64))]
+    Memory(usize),
     #[error("it is damaged")]
     Invalid(#[from] InvalidDescription),
 }
@@ -80,6 +83,7 @@ impl CheckpointFile {
         if found > expected || description_bytes > DESCRIPTION_BYTES_MAX {
             return Err(FormatError::Damaged("it is longer than it should be"));
         }
+        check_memory(to_usize(description_bytes))?;
         let (mut encoded, offset) = (vec![0; to_usize(description_bytes)], CONTENT_OFFSET + content_bytes);
         file.read_exact_at(&mut encoded, offset)?;
         if description_digest != content::digest(offset, &encoded) {
@@ -125,15 +129,28 @@ pub fn has_magic(file: &File) -> bool {
 }
 
 fn decode(encoded: &[u8]) -> Result<Description, FormatError> {
+    let bytes = expansion::decoded_bytes(encoded)
+        .ok_or(FormatError::Damaged("its description is invalid, or has too many values"))?;
+    // A list doubles its size when it grows.
+    check_memory(2 * bytes)?;
     let description: Description = rmp_serde::from_slice(encoded)
         .map_err(|_| FormatError::Damaged("its description cannot be decoded"))?;
     description.check()?;
     Ok(description)
 }
 
-/// Encodes a description, unless it is too large.
+/// Fails if an allocation of this size would abort the process.
+fn check_memory(bytes: usize) -> Result<(), FormatError> {
+    std::hint::black_box(&mut Vec::<u8>::new())
+        .try_reserve_exact(bytes)
+        .map_err(|_| FormatError::Memory(bytes))
+}
+
+/// Encodes a description, unless it is too large to be read again.
 pub(crate) fn encode(description: &Description) -> Option<Vec<u8>> {
-    rmp_serde::to_vec_named(description).ok().filter(|encoded| encoded.len() as u64 <= DESCRIPTION_BYTES_MAX)
+    rmp_serde::to_vec_named(description).ok().filter(|encoded| {
+        encoded.len() as u64 <= DESCRIPTION_BYTES_MAX && expansion::decoded_bytes(encoded).is_some()
+    })
 }
 
 /// Completes a file whose content has been written.

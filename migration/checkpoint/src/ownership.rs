@@ -103,6 +103,27 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
+    fn without_saved_owners_another_users_file_in_a_public_directory_is_suspect() {
+        let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
+        let cases = [
+            (1, false, true, false),
+            (2, false, false, false),
+            (2, true, false, true),
+            (2, false, true, true),
+        ];
+        for case @ (owner, is_written, is_new, is_refused) in cases {
+            chown(&file, Some(owner), None).unwrap();
+            let mut tree = Description::default();
+            (tree.origin.uid, tree.origin.unix_ms) =
+                (1, if is_new { 0 } else { machine::clock::unix_ms() + 2000 });
+            let change =
+                tree.ownership_change(file.path(), &PathFd::locate(file.path()).unwrap(), is_written);
+            assert_eq!(change.is_some(), is_refused, "{case:?}");
+        }
+    }
+
+    #[test]
     fn a_file_is_the_same_only_with_its_owner_and_mode() {
         let file = |uid, gid, mode| Ownership { uid, gid, mode: libc::S_IFREG | mode };
         let cases = [

@@ -144,7 +144,9 @@ fn append_report(path: &Path, reason: &str) {
 pub fn remove_stale(wardens: &Path) {
     let paths = fs::read_dir(wardens).into_iter().flatten().flatten().map(|entry| entry.path());
     let is_ours = |path: &PathBuf| {
-        path.extension().is_some_and(|kind| kind == REPORT_FILE_EXTENSION || kind == MARKS_EXTENSION)
+        path.extension().is_some_and(|kind| {
+            [REPORT_FILE_EXTENSION, MARKS_EXTENSION, RESTORES_EXTENSION].iter().any(|ours| kind == *ours)
+        })
     };
     for path in paths.filter(is_ours) {
         let owner = path.file_stem().and_then(|stem| stem.to_str()?.strip_prefix("job-")?.split('-').next());
@@ -155,11 +157,18 @@ pub fn remove_stale(wardens: &Path) {
     }
 }
 
+/// Returns the socket on which a job's parent starts the helpers of restores. It is cleaned up with its report file.
+#[must_use]
+pub fn restore_socket_path(wardens: &Path, parent: &Process) -> PathBuf {
+    report_file_path(wardens, parent).with_extension(RESTORES_EXTENSION)
+}
+
 fn is_gone(pid: &str) -> bool {
     matches!(Path::new("/proc").join(pid).try_exists(), Ok(false))
 }
 
-fn ancestors(process: &Process) -> impl Iterator<Item = Process> + use<> {
+/// Iterates over the processes among which the parent of a job is searched.
+pub fn ancestors(process: &Process) -> impl Iterator<Item = Process> + use<> {
     iter::successors(procfs::process(process.parent), |child| procfs::process(child.parent))
         .take(ANCESTOR_SEARCH_MAX)
 }
@@ -184,6 +193,8 @@ const JOB_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const REPORT_FILE_EXTENSION: &str = "losses";
 const MARKS_EXTENSION: &str = "wardens";
+/// It is no longer than that of a warden's socket, because the path of a socket has a low limit.
+const RESTORES_EXTENSION: &str = "start";
 
 /// Maximum number of ancestors visited between a process and its job's parent.
 const ANCESTOR_SEARCH_MAX: usize = 4096;

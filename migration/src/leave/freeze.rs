@@ -142,13 +142,24 @@ impl FrozenProcess {
         waiter: &Waiter,
         inject: impl FnOnce(&mut Injector<'_>) -> Result<T, TraceError>,
     ) -> Result<T, TraceError> {
-        if self.threads.is_empty() {
+        self.inject_in_thread(0, area, waiter, inject)
+    }
+
+    /// Like [`FrozenProcess::inject_in_leader`], for the thread with this index.
+    pub fn inject_in_thread<T>(
+        &mut self,
+        index: usize,
+        area: &RecoveryArea,
+        waiter: &Waiter,
+        inject: impl FnOnce(&mut Injector<'_>) -> Result<T, TraceError>,
+    ) -> Result<T, TraceError> {
+        if index >= self.threads.len() {
             return Err(TraceError::Died(self.pid));
         }
-        let FrozenThread { task, signal } = self.threads.remove(0);
+        let FrozenThread { task, signal } = self.threads.remove(index);
         let mut remote = Injector::with_recovery(waiter, task, area)?;
         let result = inject(&mut remote)?;
-        self.threads.insert(0, FrozenThread { task: remote.restore()?, signal });
+        self.threads.insert(index, FrozenThread { task: remote.restore()?, signal });
         Ok(result)
     }
 

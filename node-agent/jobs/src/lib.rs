@@ -27,6 +27,7 @@ pub mod program;
 pub mod quota;
 pub mod reconcile;
 pub mod record;
+pub mod restores;
 pub mod schedule;
 pub mod script;
 pub mod shutdown;

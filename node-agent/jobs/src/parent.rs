@@ -25,6 +25,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
 use crate::record::{RecordLock, TaskRecord};
+use crate::restores::RestoreSocket;
 use attempt::{Attempt, Beginning};
 use link::{DONE_MESSAGE, Link};
 use signals::ParentSignals;
@@ -104,6 +105,7 @@ impl Parent {
         }
         let launch = record.read_launch()?;
         let losses = LossReportFile::create(&launch.wardens, process)?;
+        let restores = RestoreSocket::bind(&launch.wardens, process)?;
         // The handler must exist before the child, because the starter ignores SIGCHLD.
         let exits = signal(SignalKind::child())?;
         let beginning = match record.suspended()? {
@@ -134,6 +136,7 @@ impl Parent {
         };
         let attempt = Attempt::new(record, &launch, process, cgroup, notify_agent, &call_agent)?;
         let idle = attempt.run(lock, beginning, losses, exits, signals).await;
+        drop(restores);
         let (Some(idle), Some(agent)) = (idle, agent) else { return Ok(None) };
         *process = idle;
         Ok(unless_signalled(signals, agent.receive_record()).await)

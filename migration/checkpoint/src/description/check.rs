@@ -16,6 +16,7 @@ pub struct InvalidDescription(&'static str);
 impl Description {
     pub(crate) fn check(&self) -> Result<(), InvalidDescription> {
         let require = |is_valid: bool, part| is_valid.then_some(()).ok_or(InvalidDescription(part));
+        require(self.processes.len() <= crate::PROCESSES_MAX, "processes")?;
         require(self.processes.first().and_then(Process::running).is_some(), "processes")?;
         require(self.processes.iter().all(|process| self.is_valid_process(process)), "processes")?;
         require(Plan::for_tree(self).is_some_and(|(plan, _)| plan.is_valid()), "process IDs")?;

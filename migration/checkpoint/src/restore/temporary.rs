@@ -81,8 +81,10 @@ pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<(), R
         let age_ms = machine::clock::unix_ms().saturating_sub(origin.unix_ms);
         let takes_all = deleted == DeletedFiles::Named || age_ms >= CLEANER_AGE_MS_MIN;
         journal.restore_in_same_boot(&tree.temporary, origin, |entry| takes_all || entry.is_needed(tree))
-    } else {
+    } else if tree.is_format_1() {
         journal.restore(&tree.temporary, origin)
+    } else {
+        journal.restore_entries(&tree.temporary.iter().collect::<Vec<_>>(), origin, None)
     };
     if let (Some(file), Ok(updated)) = (file, rmp_serde::to_vec(&journal))
         && updated != bytes
@@ -143,7 +145,7 @@ impl Journal {
         self.snapshots.iter_mut().for_each(|snapshot| _ = snapshot.entries.remove(entry));
     }
 
-    /// Restores all entries of a checkpoint from an earlier boot.
+    /// Restores all entries of a checkpoint from an earlier boot that has every changed file of its user, as format 1 does.
     fn restore(&mut self, entries: &[TemporaryEntry], origin: &Origin) -> Result<(), RestoreError> {
         self.restore_entries(&entries.iter().collect::<Vec<_>>(), origin, Some(origin.started_unix_ms))
     }

@@ -8,13 +8,15 @@ use std::os::unix::fs::{DirEntryExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use machine::pid::LocalPid;
-use machine::procfs;
+use machine::procfs::{self, MapLine};
 use machine::user_files::PathFd;
 use migration::travel::layout::is_jvm_perf_data;
-use rustix::fs::{Access, AtFlags, CWD, SealFlags, SeekFrom, accessat, fcntl_get_seals, fstatfs, seek};
+use rustix::fs::{
+    Access, AtFlags, CWD, SealFlags, SeekFrom, accessat, fcntl_get_seals, fstatfs, major, minor, seek,
+};
 
 use super::SaveError;
-use super::outsiders::Outsiders;
+use super::outsiders::{MappedInode, Outsiders};
 use crate::content::{Store, Stores};
 use crate::description::{
     Area, AreaOwner, Description, FileKind, Fingerprint, Ownership, SavedFile, SavedPath, Writes,
@@ -40,6 +42,8 @@ struct Entry {
     /// The path by which the user can open it, unless it is deleted.
     path: Option<PathBuf>,
     writes: Writes,
+    /// Set if the tree maps the file as shared memory.
+    shared: Option<MappedInode>,
 }
 
 impl<'a> FileTable<'a> {
@@ -91,14 +95,19 @@ impl<'a> FileTable<'a> {
         path.iter().for_each(|path| self.add_owner(path, &metadata));
         let index = known.unwrap_or_else(|| {
             self.index_by_inode.insert(inode, self.entries.len());
-            self.entries.push(Entry { handle, metadata, link_text, path, writes });
+            self.entries.push(Entry { handle, metadata, link_text, path, writes, shared: None });
             self.entries.len() - 1
         });
         self.entries[index].writes = self.entries[index].writes.max(writes);
         Ok(index)
     }
 
-    pub(super) fn add_mapped(&mut self, link: &Path, writes: Writes) -> Result<usize, SaveError> {
+    pub(super) fn add_mapped(
+        &mut self,
+        link: &Path,
+        map: &MapLine,
+        writes: Writes,
+    ) -> Result<usize, SaveError> {
         if !fs::metadata(link)?.is_file() {
             return Err(SaveError::obstacle(format!(
                 "{}, which is no regular file",
@@ -107,7 +116,10 @@ impl<'a> FileTable<'a> {
         }
         let access =
             if writes == Writes::Never { Access::READ_OK } else { Access::READ_OK | Access::WRITE_OK };
-        self.add(link, access, writes)
+        let index = self.add(link, access, writes)?;
+        let entry = &mut self.entries[index];
+        entry.shared = entry.shared.or(map.shared.then_some((map.device, map.inode)));
+        Ok(index)
     }
 
     pub(super) fn add_executable(&mut self, pid: LocalPid) -> Result<usize, SaveError> {
@@ -129,7 +141,8 @@ impl<'a> FileTable<'a> {
         let mut outputs = Vec::new();
         description.owners = self.owners;
         for (index, entry) in self.entries.into_iter().enumerate() {
-            let Entry { handle, metadata, link_text, path, writes } = &entry;
+            let Entry { handle, metadata, link_text, path, writes, .. } = &entry;
+            entry.check_shared(outsiders)?;
             // Its owner may hold a lease, which must not make this wait.
             let open =
                 || File::options().read(true).custom_flags(libc::O_NONBLOCK).open(procfs::fd_path(handle));
@@ -168,6 +181,24 @@ impl Entry {
         is_jvm_perf_data(&self.link_text.to_string_lossy())
     }
 
+    /// Checks that no process outside the tree works on its shared memory. A restore would find that changed.
+    fn check_shared(&self, outsiders: &Outsiders) -> Result<(), SaveError> {
+        let Some(inode) = self.shared.filter(|_| !self.is_jvm_perf_data()) else { return Ok(()) };
+        let is_written = self.writes == Writes::Mapped;
+        // Nearly every program maps some of the system's data in this way.
+        let is_system_data =
+            !is_written && self.metadata.uid() == 0 && fstatfs(&self.handle)?.f_type != libc::TMPFS_MAGIC;
+        match (!is_system_data)
+            .then(|| outsiders.partner_in(inode, &self.link_text, &self.metadata, is_written))
+            .flatten()
+        {
+            Some(other) => {
+                Err(SaveError::obstacle(format!("it shares {} with {other}", self.link_text.display())))
+            }
+            None => Ok(()),
+        }
+    }
+
     /// Checks that a copy can replace a deleted file.
     fn check_unlinked(&self, file: &File, outsiders: &Outsiders) -> Result<(), SaveError> {
         let name = self.link_text.display();
@@ -177,7 +208,12 @@ impl Entry {
             return Err(SaveError::obstacle(format!("it uses {name}, which is sealed")));
         }
         let is_mutable = self.writes != Writes::Never && !self.is_jvm_perf_data();
-        match is_mutable.then(|| outsiders.user_of(&self.link_text, &self.metadata)).flatten() {
+        let user = || {
+            let inode = ([major(self.metadata.dev()), minor(self.metadata.dev())], self.metadata.ino());
+            let partner = || outsiders.partner_in(inode, &self.link_text, &self.metadata, true);
+            outsiders.holder_of(&self.link_text, &self.metadata).or_else(partner)
+        };
+        match is_mutable.then(user).flatten() {
             Some(other) => Err(SaveError::obstacle(format!("it shares {name} with {other}"))),
             None => Ok(()),
         }

@@ -6,7 +6,6 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -23,7 +22,7 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::thread::CapabilitySet;
 
 use super::inspect::{Inspection, inspect};
-use super::temporary::Candidates;
+use super::temporary::{Candidates, Search};
 use super::tree::{self, FrozenTree};
 use super::{Order, Proceed, Report, SaveError, Summary, channels, disks};
 use crate::caller::Mounts;
@@ -237,8 +236,11 @@ fn write(
     let (index, mut reported_at) = (ContentIndex::new(&description.areas), Instant::now());
     let digests: Vec<AtomicU64> =
         (0..content::block_count(content_bytes)).map(|_| AtomicU64::new(0)).collect();
+    let read = |offset, block: &mut [u8]| {
+        index.for_each_part(offset, block, |owner, start, part| stores.get(owner)?.read(start, part))
+    };
     let copy = |offset, block: &mut [u8]| {
-        index.for_each_part(offset, block, |owner, start, part| stores.get(owner)?.read(start, part))?;
+        read(offset, block)?;
         digests[to_usize(offset / BLOCK_BYTES)].store(content::digest(offset, block), Ordering::Relaxed);
         temporary.search(block);
         file.write_all_at(block, CONTENT_OFFSET + offset).map_err(SaveError::Write)?;
@@ -255,8 +257,11 @@ fn write(
         Ok(())
     })?;
     description.digests = digests.into_iter().map(AtomicU64::into_inner).collect();
-    description.used_paths().for_each(|path| temporary.search(path.as_os_str().as_bytes()));
-    description.temporary = temporary.save(description.origin.started_unix_ms);
+    let search_memory = |search: Search<'_>| {
+        let search_block = |offset, block: &mut [u8]| read(offset, block).map(|()| search(block));
+        Ok(content::for_each_block(content_bytes, search_block, |_| Ok(()))?)
+    };
+    description.temporary = temporary.save(description, search_memory)?;
     let omitted = description.temporary.iter().find(|entry| entry.items.is_empty());
     if let Some(entry) = omitted.filter(|_| order.job.as_ref().is_some_and(|job| job.precedes_reboot)) {
         return Err(SaveError::Refused(format!(
@@ -264,7 +269,9 @@ fn write(
             entry.path
         )));
     }
-    let too_large = || SaveError::Refused("its memory consists of too many separate ranges".into());
+    let too_large = || {
+        SaveError::Refused("it has too many separate ranges of memory, or too many pending signals".into())
+    };
     let encoded = file::encode(description).ok_or_else(too_large)?;
     let bytes = CONTENT_OFFSET + content_bytes + encoded.len() as u64;
     reserve(bytes)?;

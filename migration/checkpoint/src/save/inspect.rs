@@ -18,6 +18,7 @@ use migration::vdso;
 use super::descriptors::DescriptorTables;
 use super::files::FileTable;
 use super::outsiders::Outsiders;
+use super::semaphores::SemaphoreSets;
 use super::tree::{FrozenTree, Member};
 use super::{Order, SaveError, memory, process};
 use crate::THREADS_MAX;
@@ -55,6 +56,7 @@ pub(super) fn inspect(
     }
     let (positions, outsiders) = (tree.positions()?, Outsiders::of(&live));
     let (mut files, mut stores) = (FileTable::new(&mounts.root), Stores::default());
+    let semaphores = SemaphoreSets::list(user)?;
     let mut description = describe_surroundings(order, &live, user.uid)?;
     let mut descriptors =
         DescriptorTables::read(&live, order, &outsiders)?.save(&mut files, &mut description)?;
@@ -65,8 +67,13 @@ pub(super) fn inspect(
                 let mut capture = || {
                     let (layout, mappings, droppable) = memory::read_layout(pid, &mut files)?;
                     let executable = files.add_executable(pid)?;
-                    let (mut image, settings) =
-                        process::capture(frozen, layout, files.add_working_directory(pid)?, waiter)?;
+                    let (mut image, settings) = process::capture(
+                        frozen,
+                        layout,
+                        files.add_working_directory(pid)?,
+                        &semaphores,
+                        waiter,
+                    )?;
                     let ranges = memory::private_pages(pid, &mut image.layout, &mappings, &droppable)?;
                     description.areas.push(Area { owner: AreaOwner::Process(index), ranges });
                     let descriptors = descriptors.remove(&pid).unwrap_or_default();

@@ -40,7 +40,7 @@ pub(super) fn read_layout(
         let (may_write, is_shared) = (has("sh") && has("mw"), map.shared);
         let writes = if may_write { Writes::Mapped } else { Writes::Never };
         let file =
-            files.add_mapped(Path::new(&link), writes).map_err(|error| error.about("it has mapped"))?;
+            files.add_mapped(Path::new(&link), map, writes).map_err(|error| error.about("it has mapped"))?;
         mappings.push(FileMapping { start: map.start, file, offset: map.offset, is_shared, may_write });
     }
     Ok((layout, mappings, droppable))

@@ -36,6 +36,8 @@ mod inspect;
 mod memory;
 mod outsiders;
 mod process;
+mod sandbox;
+mod semaphores;
 mod signals;
 mod temporary;
 mod tree;

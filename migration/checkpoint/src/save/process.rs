@@ -21,8 +21,9 @@ use migration::travel::image::{Layout, ProcessImage};
 use migration::travel::usage::PastUsage;
 use migration::vdso::Vdso;
 
-use super::SaveError;
+use super::semaphores::SemaphoreSets;
 use super::tree::inner_id;
+use super::{SaveError, sandbox};
 use crate::description::{ProcessSettings, SavedPath, TIMER_ID_MAX, ThreadSettings, Timer};
 
 /// Returns the image, with the IDs that the process sees itself, and the settings. The process is left unchanged.
@@ -30,6 +31,7 @@ pub(super) fn capture(
     frozen: &mut FrozenProcess,
     layout: Layout,
     directory: SavedPath,
+    semaphores: &SemaphoreSets,
     waiter: &Waiter,
 ) -> Result<(ProcessImage, ProcessSettings), SaveError> {
     let (pid, memory) = (frozen.pid, open_memory(frozen.pid)?);
@@ -42,6 +44,7 @@ pub(super) fn capture(
     let mut settings = ProcessSettings { directory, ..read_settings(frozen, &inner_tids)? };
     let area = RecoveryArea::find_unused(frozen)?;
     let mut image = capture::capture(frozen, layout, InjectionMethod::Recoverable(&area), waiter)?;
+    let sandbox = sandbox::find_obstacle(frozen, &settings.threads, &area, waiter)?;
     let pending = |frozen: &FrozenProcess| -> Vec<u64> {
         frozen
             .threads
@@ -50,10 +53,12 @@ pub(super) fn capture(
             .collect()
     };
     // A timer that expires in between would be saved as running and as a pending signal too.
-    loop {
+    let held_semaphore = loop {
         let before = pending(frozen);
-        frozen
-            .inject_in_leader(&area, waiter, |remote| Ok(query_settings(remote, &memory, &mut settings)))??;
+        let held = frozen.inject_in_leader(&area, waiter, |remote| {
+            Ok(query_settings(remote, &memory, &mut settings)
+                .and_then(|()| semaphores.find_held(remote, &memory)))
+        })??;
         image.pending_signals = read_pending_signals(pid, SignalQueue::Process)?;
         for (thread, saved) in frozen.threads.iter().zip(&mut image.threads) {
             let delivered = thread.signal.filter(|info| !info.is_fault()).map(|info| info.0.to_vec());
@@ -61,10 +66,16 @@ pub(super) fn capture(
             saved.pending_signals = delivered.into_iter().chain(queued).collect();
         }
         if before == pending(frozen) {
-            break;
+            break held;
         }
-    }
+    };
     area.erase()?;
+    if let Some(reason) = sandbox {
+        return Err(SaveError::obstacle(reason));
+    }
+    if let Some(id) = held_semaphore {
+        return Err(SaveError::obstacle(format!("it holds a System V semaphore of set {id} with SEM_UNDO")));
+    }
     if pending(frozen).iter().any(|set| set & bit(libc::SIGSTOP) != 0) {
         return Err(SaveError::obstacle("it is being stopped"));
     }

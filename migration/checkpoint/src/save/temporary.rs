@@ -1,7 +1,7 @@
 //! Saves the temporary files of a tree, because a reboot may delete them.
 //!
-//! Nothing records which files a program has created. So an entry of `/tmp` or `/dev/shm` counts as the tree's if the user
-//! owns it, and either it has changed since the program's start, or its path occurs in the tree's memory or among its files.
+//! Nothing records which files a program has used. So an entry of `/tmp` or `/dev/shm` counts as the tree's if the user owns
+//! it, and the tree [mentions](Mention) it. Unless the tree has its whole path, it must also have changed since the start.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -10,78 +10,93 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
+use itertools::Itertools;
 use machine::user_files::PathFd;
-use memchr::memmem::Finder;
 use rustix::fs::{FileType, OFlags};
 
-use crate::description::{TemporaryEntry, TemporaryItem};
+use super::SaveError;
+use crate::description::{Description, Object, Process, TemporaryEntry, TemporaryItem};
 use crate::ownership::{group_of, is_own};
 use crate::restore::JOURNAL_PREFIX;
 use crate::{file, fingerprint};
+use mentions::{Mention, Mentions};
 
-/// The entries that may be a tree's, and whether each has been seen.
+mod mentions;
+
+/// The entries that may be a tree's.
 #[derive(Debug)]
-pub(super) struct Candidates(Vec<Directory>);
+pub(super) struct Candidates<'a> {
+    root: &'a PathFd,
+    directories: Vec<Directory>,
+}
 
 #[derive(Debug)]
 struct Directory {
+    path: &'static Path,
     opened: PathFd,
-    prefix: Finder<'static>,
-    /// Sorted by name.
-    entries: Vec<(Vec<u8>, AtomicBool)>,
+    mentions: Mentions,
 }
 
-impl Candidates {
+/// A search in one block of a tree's memory.
+pub(super) type Search<'a> = &'a (dyn Fn(&[u8]) + Sync);
+
+impl<'a> Candidates<'a> {
     /// Lists this user's entries in the temporary directories below `root`.
-    pub(super) fn list(root: &PathFd) -> Candidates {
-        let list = |prefix: &'static str| {
-            let opened = root.open_in_root(prefix.as_ref()).ok()?;
-            let own = own_names(&opened)
-                .ok()?
-                .filter(|name| !name.as_bytes().starts_with(JOURNAL_PREFIX.as_bytes()));
-            let mut entries: Vec<_> = own.map(|name| (name.into_vec(), AtomicBool::new(false))).collect();
-            entries.sort_by(|one, other| one.0.cmp(&other.0));
-            (!entries.is_empty()).then(|| Directory { opened, prefix: Finder::new(prefix), entries })
+    pub(super) fn list(root: &'a PathFd) -> Candidates<'a> {
+        let list = |(path, is_implied): (&'static str, bool)| {
+            let opened = root.open_in_root(path.as_ref()).ok()?;
+            let names = own_names(&opened).ok()?.map(OsString::into_vec);
+            let names: Vec<_> = names.filter(|name| !name.starts_with(JOURNAL_PREFIX.as_bytes())).collect();
+            (!names.is_empty()).then(|| Directory {
+                path: path.as_ref(),
+                opened,
+                mentions: Mentions::new(path, names, is_implied),
+            })
         };
-        Candidates(PREFIXES.into_iter().filter_map(list).collect())
+        Candidates { root, directories: DIRECTORIES.into_iter().filter_map(list).collect() }
     }
 
-    /// Marks the entries whose paths occur in `bytes`.
+    /// Notes the entries that a block of the tree's memory mentions.
     pub(super) fn search(&self, bytes: &[u8]) {
-        for Directory { prefix, entries, .. } in &self.0 {
-            for found in prefix.find_iter(bytes) {
-                let rest = &bytes[found + prefix.needle().len()..];
-                let rest = &rest[..rest.len().min(NAME_BYTES_MAX)];
-                // Not every string ends with a NUL, so this takes the longest name with which the text starts.
-                let before = &entries[..entries.partition_point(|(name, _)| name.as_slice() <= rest)];
-                let mut nearest = before.iter().rev().take(NEIGHBOURS_MAX);
-                if let Some((_, is_seen)) = nearest.find(|(name, _)| rest.starts_with(name)) {
-                    is_seen.store(true, Ordering::Relaxed);
-                }
-            }
-        }
+        self.directories.iter().for_each(|directory| directory.mentions.search(bytes, Mention::Path));
     }
 
-    /// Reads the entries that have been seen, and then those that have changed since `since_unix_ms`, as far as the
-    /// limits allow.
-    pub(super) fn save(self, since_unix_ms: u64) -> Vec<TemporaryEntry> {
-        let (mut seen, mut changed) = (Vec::new(), Vec::new());
-        for directory in &self.0 {
-            for (name, is_seen) in &directory.entries {
-                let name = OsStr::from_bytes(name);
-                if is_seen.load(Ordering::Relaxed) {
-                    seen.push((directory, name, true));
-                } else if has_changed_since(&directory.opened, name, since_unix_ms) {
-                    changed.push((directory, name, false));
-                }
+    /// Reads the entries that the tree has used, as far as the limits allow. `search_memory` goes through its memory again.
+    pub(super) fn save(
+        &self,
+        tree: &Description,
+        search_memory: impl Fn(Search<'_>) -> Result<(), SaveError>,
+    ) -> Result<Vec<TemporaryEntry>, SaveError> {
+        tree.used_paths().for_each(|path| self.search(path.as_os_str().as_bytes()));
+        let mut used = Vec::new();
+        for directory @ Directory { opened, mentions, .. } in &self.directories {
+            let has_changed =
+                |name| has_changed_since(opened, OsStr::from_bytes(name), tree.origin.started_unix_ms);
+            let unclear = mentions.iter().filter(|(_, mention)| *mention < Mention::Path);
+            let changed: Vec<&[u8]> =
+                unclear.map(|(name, _)| name).filter(|name| has_changed(name)).collect();
+            if !changed.is_empty() {
+                self.code_of(tree).for_each(|code| mentions.search(&code, Mention::Pattern));
             }
+            if let Some(search) = mentions.name_search(&changed) {
+                self.code_of(tree).for_each(|code| search(&code));
+                search_memory(&search)?;
+            }
+            let is_used = |&(name, mention): &(&[u8], Mention)| {
+                mention == Mention::Path || mention > Mention::None && changed.binary_search(&name).is_ok()
+            };
+            used.extend(
+                mentions
+                    .iter()
+                    .filter(is_used)
+                    .map(|(name, mention)| (directory, OsStr::from_bytes(name), mention)),
+            );
         }
+        used.sort_by_key(|(.., mention)| std::cmp::Reverse(*mention));
         let mut budget = Budget { bytes: SAVED_BYTES_MAX, items: SAVED_ITEMS_MAX };
-        let read = |(directory, name, is_named): (&Directory, &OsStr, bool)| {
-            let (mut rest, path) =
-                (budget, Path::new(OsStr::from_bytes(directory.prefix.needle())).join(name));
+        let read = |(directory, name, mention): (&Directory, &OsStr, Mention)| {
+            let (mut rest, path) = (budget, directory.path.join(name));
             let items = match read_items(&directory.opened, name, &mut rest) {
                 Ok(items) if items.is_empty() => return None,
                 Ok(items) => {
@@ -90,9 +105,28 @@ impl Candidates {
                 }
                 Err(_) => Vec::new(),
             };
-            Some(TemporaryEntry { path: path.into(), items, is_named })
+            Some(TemporaryEntry { path: path.into(), items, is_named: mention > Mention::Pattern })
         };
-        seen.into_iter().chain(changed).filter_map(read).collect()
+        Ok(used.into_iter().filter_map(read).collect())
+    }
+
+    /// Iterates over the contents of the tree's executables and open scripts, whose constants are not in its saved memory.
+    fn code_of(&self, tree: &Description) -> impl Iterator<Item = Vec<u8>> {
+        let executables =
+            tree.processes.iter().filter_map(Process::running).map(|process| (process.executable, &b""[..]));
+        let scripts = tree.open_files.iter().filter_map(|open| match open.object {
+            Object::File { file, .. } => Some((file, &b"#!"[..])),
+            _ => None,
+        });
+        executables.chain(scripts).unique().filter_map(|(index, start)| {
+            let file = self.root.open_in_root(tree.files[index].path.as_path()).ok();
+            let file =
+                file.filter(|file| file.metadata().is_file() && file.metadata().len() >= start.len() as u64)?;
+            let (opened, mut code) =
+                (file.reopen(OFlags::RDONLY | OFlags::NONBLOCK).ok()?, vec![0; start.len()]);
+            (&opened).read_exact(&mut code).ok().filter(|()| code == start)?;
+            opened.take(CODE_BYTES_MAX).read_to_end(&mut code).ok().map(|_| code)
+        })
     }
 }
 
@@ -184,17 +218,17 @@ fn read_items(directory: &PathFd, name: &OsStr, budget: &mut Budget) -> io::Resu
     Ok(items)
 }
 
-const PREFIXES: [&str; 2] = ["/tmp/", "/dev/shm/"];
+/// The temporary directories, and whether a program uses each without its path, as shm_open(3) does.
+const DIRECTORIES: [(&str, bool); 2] = [("/tmp", false), ("/dev/shm", true)];
 
 /// Maximum size and number of the temporary files in one checkpoint.
 const SAVED_BYTES_MAX: u64 = 32 << 20;
 const SAVED_ITEMS_MAX: usize = 10_000;
 
 const LISTED_ENTRIES_MAX: usize = 100_000;
-const NAME_BYTES_MAX: usize = 255;
 
-/// How many names that sort before a text are tried as its start.
-const NEIGHBOURS_MAX: usize = 16;
+/// How much of an executable or a script is searched.
+const CODE_BYTES_MAX: u64 = 64 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -203,17 +237,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_saved_if_memory_names_it_or_it_has_changed() {
-        let [named, other] = [(); 2].map(|()| tempfile::tempdir_in("/tmp").unwrap());
+    fn an_entry_is_saved_if_memory_has_its_path_or_a_pattern_and_it_has_changed() {
+        let [named, matching, _unrelated] = [(); 3].map(|()| tempfile::tempdir_in("/tmp").unwrap());
         fs::create_dir(named.path().join("sub")).unwrap();
         fs::write(named.path().join("sub/part"), "so far").unwrap();
-        let candidates = Candidates::list(&PathFd::open_trusted("/".as_ref()).unwrap());
-        candidates.search(format!("sort -o {}/sub/result", named.path().display()).as_bytes());
-        let [saved] = &candidates.save(u64::MAX / 2)[..] else { panic!("only {named:?} is named") };
-        assert_eq!(saved.path.as_path(), named.path());
-        assert_eq!(saved.items.last().unwrap().content, b"so far");
-        let (top, name) = (PathFd::open_trusted("/tmp".as_ref()).unwrap(), other.path().file_name().unwrap());
-        assert!(has_changed_since(&top, name, 0) && !has_changed_since(&top, name, u64::MAX / 2));
+        let (root, mut tree) = (PathFd::open_trusted("/".as_ref()).unwrap(), Description::default());
+        let (candidates, mut pattern) = (Candidates::list(&root), matching.path().display().to_string());
+        pattern.pop();
+        candidates.search(format!("sort -o {}/sub/result {pattern}?", named.path().display()).as_bytes());
+        for (started_unix_ms, expected) in
+            [(0, &[named.path(), matching.path()][..]), (u64::MAX / 2, &[named.path()])]
+        {
+            tree.origin.started_unix_ms = started_unix_ms;
+            let saved = candidates.save(&tree, |_| Ok(())).unwrap();
+            assert_eq!(saved.iter().map(|entry| entry.path.as_path()).collect::<Vec<_>>(), expected);
+            assert_eq!(saved[0].items.last().unwrap().content, b"so far");
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Starts the helpers of `homing checkpoint` and `homing restore`, and brings a tree home for them.
 
+use std::path::PathBuf;
 use std::process::Stdio;
 
 use checkpoint::PROCESSES_MAX;
@@ -10,11 +11,17 @@ use machine::units::format_mib;
 use machine::user_process::PinnedProcess;
 use protocol::api::{MoveRequest, Response, Target};
 use protocol::control::Sharing;
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 use crate::Agent;
 use crate::clients::access::Caller;
 use crate::event::{ReplySender, reply_later, send_response};
+
+enum Helper {
+    Own(Child),
+    /// The helper is to be started by the job's parent that listens on this socket.
+    OfJob(PathBuf),
+}
 
 impl Agent {
     pub(super) fn start_checkpoint_helper(
@@ -36,19 +43,34 @@ impl Agent {
         let mut command = Command::new(&self.programs.supervisor.homing_exe);
         command.arg("--socket").arg(self.jobs.agent_socket()).arg(HELPER_SUBCOMMAND);
         command.arg(if restores { "restore" } else { "save" });
-        command.args([token, pid.into(), caller.uid.into()].map(|number| number.to_string()));
+        let (arguments, wardens) =
+            ([token, pid.into(), caller.uid.into()], self.programs.supervisor.sockets_dir.clone());
+        command.args(arguments.map(|number| number.to_string()));
         command.env_clear().current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         reply_later(reply, async move {
             let failed = move |error| Failure::new(ExitCode::Failed, what, error);
             let start = move || {
+                let process = PinnedProcess::open(pid).map_err(failed)?;
                 // The helper checks this again, but could not send its refusal to such a command.
-                check_isolation(&PinnedProcess::open(pid).map_err(failed)?)
+                check_isolation(&process)
                     .map_err(|error| Failure::from_error(ExitCode::Refused, what, &error))?;
-                command.spawn().map_err(failed)
+                let process = process.snapshot().map_err(failed)?;
+                match restores.then(|| jobs::restores::find_socket(&wardens, &process)).flatten() {
+                    Some(socket) => Ok(Helper::OfJob(socket)),
+                    None => command.spawn().map(Helper::Own).map_err(failed),
+                }
             };
-            let mut helper =
-                tokio::task::spawn_blocking(start).await.map_err(std::io::Error::other).map_err(failed)??;
-            tokio::spawn(async move { drop((helper.wait().await, claim)) });
+            match tokio::task::spawn_blocking(start)
+                .await
+                .map_err(std::io::Error::other)
+                .map_err(failed)??
+            {
+                Helper::Own(mut helper) => tokio::spawn(async move { drop((helper.wait().await, claim)) }),
+                Helper::OfJob(socket) => {
+                    let exit = jobs::restores::request_helper(&socket, arguments).await.map_err(failed)?;
+                    tokio::spawn(async move { drop((exit.await, claim)) })
+                }
+            };
             Ok(Response::Ack)
         })
     }

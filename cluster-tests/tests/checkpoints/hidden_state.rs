@@ -1,0 +1,92 @@
+//! State that a restore could not give a program again, and that its own `/proc` files do not show.
+
+use cluster_tests::lab::{Lab, RunningProgram, User};
+
+use super::commands::{restore, stop};
+use super::{assert_fails, assert_fails_as};
+use crate::workers::observe::wait_timeout;
+use crate::workers::shell::{NO_BALANCING, Shell, cluster};
+
+pub(super) fn landlock() {
+    let lab = cluster(1, NO_BALANCING);
+    let shell = with_script(&lab, "landlock");
+    let id = shell.submit("-- python3 hidden_state.py job landlock");
+    shell.pid("job");
+    assert_fails(&shell, &format!("homing suspend {id}"), 6, "Landlock");
+    let restricted =
+        [(User::Worker, "landlock-in-thread"), (User::Root, "landlock")].map(|(user, action)| {
+            let running = start(&shell, user, action, action);
+            assert_fails_as(
+                user,
+                &shell,
+                &format!("homing checkpoint --stop {} saved", running.pid()),
+                6,
+                "Landlock",
+            );
+            running
+        });
+    stop(&shell, start(&shell, User::Worker, "plain", "no-new-privs"), "saved");
+    shell.finish(restore(&shell, "saved"));
+    for running in restricted {
+        shell.finish(running);
+    }
+    assert_eq!(shell.wait(&id), 0);
+}
+
+pub(super) fn shared() {
+    let lab = cluster(1, NO_BALANCING);
+    named_memory(&with_script(&lab, "memory"));
+    semaphores(&with_script(&lab, "semaphores"));
+}
+
+fn named_memory(shell: &Shell<'_>) {
+    shell.run("sh -ec 'umask 022; truncate -s 4096 /dev/shm/shared'");
+    let id = shell.submit("-- python3 hidden_state.py job write");
+    shell.pid("job");
+    let partner = start(shell, User::Worker, "partner", "write");
+    assert_fails(shell, &format!("homing suspend {id}"), 6, "shares /dev/shm/shared with process");
+    shell.run(&format!("kill {}", partner.pid()));
+
+    // Another user cannot prevent a suspension by reading, but cannot be saved while the job writes.
+    let reader = start(shell, User::Colleague, "reader", "read");
+    let line = format!("homing checkpoint --stop {} saved", reader.pid());
+    assert_fails_as(User::Colleague, shell, &line, 6, "shares /dev/shm/shared with process");
+    shell.run(&format!("homing suspend {id}"));
+    shell.finish(reader);
+    shell.run(&format!("homing resume {id}"));
+    assert_eq!(shell.wait(&id), 0);
+}
+
+fn semaphores(shell: &Shell<'_>) {
+    let held = [("taken", "1 -1", "0"), ("given", "1 1", "2"), ("high", "32767 -1", "32766")].map(
+        |(name, numbers, value)| (start(shell, User::Worker, name, &format!("semaphore {numbers}")), value),
+    );
+    let refusals = held
+        .each_ref()
+        .map(|(running, _)| shell.start(&format!("homing checkpoint --stop {} saved", running.pid())));
+    for refusal in refusals {
+        let refused = refusal.finish(wait_timeout()).unwrap();
+        assert!(
+            refused.code == 6 && String::from_utf8_lossy(&refused.stderr).contains("SEM_UNDO"),
+            "{refused:?}"
+        );
+    }
+    // The semaphores of others do not count, nor does one that has been released.
+    stop(shell, start(shell, User::Worker, "released", "semaphore 32767 -1 1"), "saved");
+    assert_eq!(shell.finish(restore(shell, "saved")), "32767");
+    for (running, value) in held {
+        assert_eq!(shell.finish(running), value);
+    }
+}
+
+fn with_script<'a>(lab: &'a Lab, name: &str) -> Shell<'a> {
+    let shell = Shell::new(lab, name);
+    shell.write("hidden_state.py", include_str!("../../programs/checkpoints/hidden_state.py"));
+    shell
+}
+
+fn start(shell: &Shell<'_>, user: User, name: &str, action: &str) -> RunningProgram {
+    let running = shell.start_as(user, &format!("python3 hidden_state.py {name} {action}"));
+    shell.pid(name);
+    running
+}

@@ -1,0 +1,93 @@
+//! Detects Landlock, which `/proc` does not show and a restore would drop.
+//!
+//! A thread in a Landlock domain may not inspect a process outside it, whatever its rules are. So each thread that could
+//! have restricted itself tries to inspect a process that is open to all others of its user.
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
+
+use machine::pid::LocalPid;
+use machine::procfs;
+use machine::sys::namespaces::{fork_child, wait_child};
+use machine::sys::{Errno, signal, spawn};
+use migration::leave::freeze::FrozenProcess;
+use migration::process::call_site::RecoveryArea;
+use migration::process::tracee::Waiter;
+use rustix::process::{DumpableBehavior, geteuid, set_dumpable_behavior};
+use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_thread_res_uid};
+
+use super::SaveError;
+use crate::description::ThreadSettings;
+use crate::link::Link;
+
+/// Returns the obstacle if a thread of the process is in a sandbox. `threads` are the settings of its threads.
+pub(super) fn find_obstacle(
+    frozen: &mut FrozenProcess,
+    threads: &[ThreadSettings],
+    area: &RecoveryArea,
+    waiter: &Waiter,
+) -> Result<Option<&'static str>, SaveError> {
+    if procfs::namespace(frozen.pid, "pid") != procfs::namespace("self", "pid") {
+        // It sees no process outside its tree.
+        return Ok(threads.iter().any(|thread| thread.no_new_privs).then_some(MAY_BE_RESTRICTED_REASON));
+    }
+    // Only root can restrict itself without `no_new_privs`.
+    let suspects =
+        threads.iter().enumerate().filter(|(_, thread)| thread.no_new_privs || geteuid().is_root());
+    let mut witness = None;
+    for (index, _) in suspects {
+        let Witness { pid, .. } = match &witness {
+            Some(witness) => witness,
+            None => witness.insert(Witness::start()?),
+        };
+        // The kernel checks the permission before it finds that the pointers are null.
+        let args = [pid.get().into(), 0, 0];
+        let result = frozen
+            .inject_in_thread(index, area, waiter, |remote| remote.call(libc::SYS_get_robust_list, args))?;
+        if result != Err(Errno(libc::EFAULT)) {
+            return Ok(Some(RESTRICTED_REASON));
+        }
+    }
+    Ok(None)
+}
+
+/// A child that has the user's IDs, no privileges and no files. It is killed when this is dropped.
+#[derive(Debug)]
+struct Witness {
+    pid: LocalPid,
+    /// The child exits when this is closed, in case the helper dies.
+    link: Link,
+}
+
+impl Witness {
+    fn start() -> io::Result<Witness> {
+        let (link, helper) = Link::pair()?;
+        let serve = || -> io::Result<()> {
+            spawn::close_fds_except(&[helper.as_fd().as_raw_fd()])?;
+            let (uid, none) = (geteuid(), CapabilitySet::empty());
+            set_thread_res_uid(uid, uid, uid)?;
+            set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
+            set_dumpable_behavior(DumpableBehavior::Dumpable)?;
+            helper.send(&(), None)?;
+            helper.receive()
+        };
+        let pid = fork_child(|| i32::from(serve().is_err())).map_err(io::Error::other)?;
+        drop(helper);
+        let witness = Witness { pid, link };
+        witness.link.receive::<()>().map(|()| witness)
+    }
+}
+
+impl Drop for Witness {
+    fn drop(&mut self) {
+        // The PID is that of the child until it is reaped.
+        if signal::kill(self.pid, libc::SIGKILL).is_ok() {
+            let _ = wait_child(self.pid);
+        }
+    }
+}
+
+const RESTRICTED_REASON: &str =
+    "it is in a sandbox, such as Landlock's, that a restored program would not have";
+
+const MAY_BE_RESTRICTED_REASON: &str = "it has no_new_privs in a PID namespace, so it may be in a Landlock sandbox that a restored program would not have";

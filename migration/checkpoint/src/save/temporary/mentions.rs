@@ -1,0 +1,227 @@
+//! Finds the entries of a temporary directory that a tree's memory or code refers to.
+
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+
+use aho_corasick::AhoCorasick;
+use memchr::memmem::{self, Finder};
+
+/// How clearly a text refers to an entry. A later variant is clearer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Mention {
+    None,
+    /// The program may build the path: from `/tmp/part.$i`, or from the directory and a name.
+    Pattern,
+    /// A text starts with the path. Not every string ends with a NUL.
+    Prefix,
+    Path,
+}
+
+/// The names in one directory, and the clearest mention of each so far. Several threads can search at once.
+#[derive(Debug)]
+pub(super) struct Mentions {
+    directory: Finder<'static>,
+    /// Sorted by name.
+    entries: Vec<(Vec<u8>, AtomicU8)>,
+    /// Whether the program may append any name to the directory.
+    is_directory_named: AtomicBool,
+}
+
+impl Mentions {
+    pub(super) fn new(
+        directory: &'static str,
+        mut names: Vec<Vec<u8>>,
+        is_directory_implied: bool,
+    ) -> Mentions {
+        names.sort();
+        Mentions {
+            directory: Finder::new(directory),
+            entries: names.into_iter().map(|name| (name, AtomicU8::new(0))).collect(),
+            is_directory_named: AtomicBool::new(is_directory_implied),
+        }
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], Mention)> {
+        let all = [Mention::None, Mention::Pattern, Mention::Prefix, Mention::Path];
+        self.entries
+            .iter()
+            .map(move |(name, found)| (&name[..], all[usize::from(found.load(Ordering::Relaxed))]))
+    }
+
+    /// Searches for paths in the directory. A find counts as `clearest` at most.
+    pub(super) fn search(&self, bytes: &[u8], clearest: Mention) {
+        for found in self.directory.find_iter(bytes) {
+            let rest = match &bytes[found + self.directory.needle().len()..] {
+                [b'/', rest @ ..] => &rest[..rest.len().min(NAME_BYTES_MAX + 1)],
+                [next, ..] if is_name_byte(*next) => continue,
+                _ => &[],
+            };
+            let before = &self.entries[..self.entries.partition_point(|(name, _)| name.as_slice() <= rest)];
+            let longest = before.iter().rev().take(NEIGHBOURS_MAX).find(|(name, _)| rest.starts_with(name));
+            if let Some((name, mention)) = longest {
+                let goes_on = rest.get(name.len()).is_some_and(|next| is_name_byte(*next));
+                raise(mention, clearest.min(if goes_on { Mention::Prefix } else { Mention::Path }));
+            }
+            let pattern = Pattern::parse(rest);
+            if pattern.is_any_name() {
+                self.is_directory_named.store(true, Ordering::Relaxed);
+                continue;
+            }
+            let first = self.entries.partition_point(|(name, _)| name.as_slice() < pattern.start());
+            let alike =
+                self.entries[first..].iter().take_while(|(name, _)| name.starts_with(pattern.start()));
+            alike
+                .filter(|(name, _)| pattern.matches(name))
+                .for_each(|(_, mention)| raise(mention, Mention::Pattern));
+        }
+    }
+
+    /// Returns a function that searches for these names by themselves, unless the program does not know the directory.
+    pub(super) fn name_search<'a>(&'a self, names: &[&[u8]]) -> Option<impl Fn(&[u8]) + Sync + use<'a>> {
+        let entries: Vec<_> =
+            self.entries.iter().filter(|(name, _)| names.binary_search(&&name[..]).is_ok()).collect();
+        if entries.is_empty() || !self.is_directory_named.load(Ordering::Relaxed) {
+            return None;
+        }
+        let words = AhoCorasick::new(entries.iter().map(|(name, _)| stem(name))).ok()?;
+        Some(move |bytes: &[u8]| {
+            for found in words.find_overlapping_iter(bytes) {
+                let (before, last) = (bytes[..found.start()].last(), bytes[found.end() - 1]);
+                let goes_on = !SEPARATORS.contains(&last)
+                    && bytes.get(found.end()).is_some_and(u8::is_ascii_alphabetic);
+                if !goes_on && !before.is_some_and(|byte| is_name_byte(*byte)) {
+                    raise(&entries[found.pattern().as_usize()].1, Mention::Pattern);
+                }
+            }
+        })
+    }
+}
+
+fn raise(mention: &AtomicU8, to: Mention) {
+    mention.fetch_max(to as u8, Ordering::Relaxed);
+}
+
+fn is_name_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || SEPARATORS.contains(&byte)
+}
+
+/// Returns the part of a name before a number that a program may have inserted, as in `part.7` or `out7.txt`.
+fn stem(name: &[u8]) -> &[u8] {
+    let (start, rest) = name.split_at(name.iter().position(u8::is_ascii_digit).unwrap_or(name.len()));
+    let is_number =
+        rest.iter().find(|byte| !byte.is_ascii_digit()).is_none_or(|next| SEPARATORS.contains(next));
+    if is_number && start.len() >= STEM_BYTES_MIN { start } else { name }
+}
+
+/// The fixed parts of a name, between the variables of a shell, the fields of a format, or wildcards.
+#[derive(Debug)]
+struct Pattern<'a>(Vec<&'a [u8]>);
+
+impl<'a> Pattern<'a> {
+    fn parse(mut text: &'a [u8]) -> Pattern<'a> {
+        let mut parts = Vec::new();
+        loop {
+            let length =
+                (0..text.len()).find(|at| !is_name_byte(text[*at]) || text[*at..].starts_with(b"XXX"));
+            let (fixed, rest) = text.split_at(length.unwrap_or(text.len()));
+            parts.push(fixed);
+            let through = |end: u8| memchr::memchr(end, rest).map(|at| at + 1);
+            let run = |from: usize, is_in: fn(&u8) -> bool| {
+                from + rest[from..].iter().take_while(|byte| is_in(byte)).count()
+            };
+            let variable = match rest {
+                [b'$', b'{', ..] | [b'{', ..] => through(b'}'),
+                [b'$', b'(', ..] => through(b')'),
+                [b'[', ..] => through(b']'),
+                [b'$', b'$', ..] => Some(2),
+                [b'$', ..] => Some(run(1, |byte| byte.is_ascii_alphanumeric() || *byte == b'_')),
+                [b'%', ..] => Some(rest.len().min(run(1, |byte| b"0123456789.-lz".contains(byte)) + 1)),
+                [b'X', ..] => Some(run(0, |byte| *byte == b'X')),
+                [b'*' | b'?', ..] | [b'"', b'$', ..] => Some(1),
+                // This quote closes a variable.
+                [b'"', ..] if fixed.is_empty() && parts.len() > 1 => Some(1),
+                _ => None,
+            };
+            match variable {
+                Some(length) => text = &rest[length..],
+                None => return Pattern(parts),
+            }
+        }
+    }
+
+    fn start(&self) -> &'a [u8] {
+        self.0[0]
+    }
+
+    fn is_any_name(&self) -> bool {
+        self.0.iter().all(|part| part.is_empty())
+    }
+
+    /// The program may append a number to any text, and anything after a separator.
+    fn matches(&self, name: &[u8]) -> bool {
+        let Some(rest) = name.strip_prefix(self.start()) else { return false };
+        let after = |rest: &'_ [u8], part: &&[u8]| Some(memmem::find(rest, part)? + part.len());
+        match &self.0[1..] {
+            [] => {
+                self.start().last().is_some_and(|last| SEPARATORS.contains(last))
+                    || rest.first().is_some_and(u8::is_ascii_digit)
+            }
+            parts => parts.iter().try_fold(rest, |rest, part| Some(&rest[after(rest, part)?..])).is_some(),
+        }
+    }
+}
+
+const SEPARATORS: &[u8] = b"._-";
+const NAME_BYTES_MAX: usize = 255;
+const STEM_BYTES_MIN: usize = 3;
+
+/// How many names that sort before a text are tried as its start.
+const NEIGHBOURS_MAX: usize = 16;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mention(text: &str, name: &str) -> Mention {
+        let mentions = Mentions::new("/tmp", vec![name.into()], false);
+        mentions.search(text.as_bytes(), Mention::Path);
+        if let Some(search) = mentions.name_search(&[name.as_bytes()]) {
+            search(text.as_bytes());
+        }
+        mentions.iter().next().unwrap().1
+    }
+
+    #[test]
+    fn a_name_counts_if_the_program_has_its_path_or_can_build_it() {
+        let cases = [
+            ("sort -o /tmp/work/result", "work", Mention::Path),
+            ("/tmp/my file\0", "my file", Mention::Path),
+            ("/tmp/workNEXT", "work", Mention::Prefix),
+            ("echo >/tmp/part.$i;", "part.7", Mention::Pattern),
+            ("cat /tmp/\"${USER}\"_out", "ana_out", Mention::Pattern),
+            ("cat \"/tmp/${USER}_out\"", "ana_out", Mention::Pattern),
+            ("/tmp/run-%04d.dat\0", "run-0007.dat", Mention::Pattern),
+            ("/tmp/run-%04d.dat\0", "run-7.iso", Mention::None),
+            ("/tmp/chunk_\0", "chunk_a", Mention::Pattern),
+            ("/tmp/chunk\0", "chunk12", Mention::Pattern),
+            ("mktemp /tmp/job.XXXXXX", "job.a8Kd0s", Mention::Pattern),
+            ("USER=ana\0cd /tmp/$USER", "ana", Mention::Pattern),
+            ("cd /tmp; echo >out$i.txt", "out7.txt", Mention::Pattern),
+            ("cd /tmp; download_all", "load", Mention::None),
+            ("/tmp/work\0download.iso", "download.iso", Mention::None),
+            ("/tmpfs/work", "work", Mention::None),
+            ("TMPDIR=/tmp\0sleep 100", "download.iso", Mention::None),
+        ];
+        for (text, name, expected) in cases {
+            assert_eq!(mention(text, name), expected, "{text:?} {name}");
+        }
+    }
+
+    #[test]
+    fn any_text_can_be_searched() {
+        let alphabet = ["/tmp/", "$", "{", "}", "(", "%", "X", "XXX", "\"", "a", "7", "."];
+        for picks in itertools::iproduct!(alphabet, alphabet, alphabet) {
+            let text = format!("/tmp/{}{}{}", picks.0, picks.1, picks.2);
+            assert!(mention(&text, "zzz") < Mention::Prefix, "{text}");
+        }
+    }
+}
