@@ -4,6 +4,9 @@
 // call, for -1) with a string that ends with TEXT among its first four arguments (or with any arguments, for ""). Holds
 // that thread, creates the file FLAG, and lets all continue untraced once the file is gone. A test can thus change a path,
 // a namespace or a process between a check and a use. With -p it prints "attached" when it is ready. COMMAND keeps the PID.
+//
+// CALL can be a list, such as 62,424. With a suffix such as +3, that thread is held three lookups of names later instead, or
+// when it exits. With a further suffix such as @2, the first two threads that make the call are passed over.
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <err.h>
@@ -14,6 +17,7 @@
 #include <string.h>
 #include <sys/prctl.h>
 #include <sys/ptrace.h>
+#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -42,16 +46,43 @@ static int ends_with(pid_t tid, unsigned long address, const char *text) {
     return count > 0 && length >= strlen(text) && !strcmp(found + length - strlen(text), text);
 }
 
-static int is_wanted(pid_t tid, long call, const char *text) {
-    struct __ptrace_syscall_info info;
-    if (ptrace(PTRACE_GET_SYSCALL_INFO, tid, sizeof info, &info) < 0 || info.op != PTRACE_SYSCALL_INFO_ENTRY) return 0;
-    if (call >= 0 && info.entry.nr != (unsigned long)call) return 0;
-    for (int index = 0; index < 4; index++)
-        if (!*text || ends_with(tid, info.entry.args[index], text)) return 1;
+static int is_listed(const char *calls, long number) {
+    for (char *end;; calls = end + 1) {
+        long call = strtol(calls, &end, 10);
+        if (call < 0 || call == number) return 1;
+        if (*end != ',') return 0;
+    }
+}
+
+static int looks_up_name(const struct __ptrace_syscall_info *info) {
+    switch (info->entry.nr) {
+    case SYS_statx: case SYS_newfstatat:
+        return !(info->entry.args[info->entry.nr == SYS_statx ? 2 : 3] & AT_EMPTY_PATH);
+    case SYS_open: case SYS_openat: case SYS_openat2: case SYS_stat: case SYS_lstat: case SYS_access: case SYS_faccessat2:
+    case SYS_chdir: case SYS_fchdir: case SYS_execve: case SYS_mkdir: case SYS_mkdirat: case SYS_unlink: case SYS_unlinkat:
+    case SYS_rename: case SYS_renameat: case SYS_renameat2: case SYS_linkat: case SYS_chmod: case SYS_truncate:
+        return 1;
+    }
     return 0;
 }
 
-static void trace(const char *flag, long call, const char *text) {
+static int is_wanted(pid_t tid, const char *call, const char *text) {
+    static pid_t chosen, passed_over;
+    static long lookups_left, passed_count;
+    struct __ptrace_syscall_info info;
+    if (ptrace(PTRACE_GET_SYSCALL_INFO, tid, sizeof info, &info) < 0 || info.op != PTRACE_SYSCALL_INFO_ENTRY) return 0;
+    int exits = info.entry.nr == SYS_exit || info.entry.nr == SYS_exit_group;
+    if (chosen) return tid == chosen && (exits || (looks_up_name(&info) && --lookups_left == 0));
+    const char *suffix = strchr(call, '+');
+    if (tid == passed_over || !is_listed(call, info.entry.nr) || (suffix && !looks_up_name(&info))) return 0;
+    for (int index = 0; index < 4 && !chosen; index++)
+        if (!*text || ends_with(tid, info.entry.args[index], text)) chosen = tid;
+    if (chosen && strchr(call, '@') && passed_count++ < atol(strchr(call, '@') + 1)) passed_over = chosen, chosen = 0;
+    lookups_left = suffix ? atol(suffix) : 0;
+    return chosen && lookups_left == 0;
+}
+
+static void trace(const char *flag, const char *call, const char *text) {
     for (int is_held = 0, status; !is_held || access(flag, F_OK) == 0;) {
         pid_t tid = waitpid(-1, &status, __WALL | (is_held ? WNOHANG : 0));
         if (tid < 0) errx(1, "no process has made the call");
@@ -91,6 +122,6 @@ int main(int argc, char **argv) {
         attach(command);
         if (write(ready[1], "", 1) != 1) return 1;
     }
-    trace(argv[1], atol(argv[2]), argv[3]);
+    trace(argv[1], argv[2], argv[3]);
     return 0;
 }

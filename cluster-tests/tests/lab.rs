@@ -13,6 +13,7 @@ mod differential;
 mod faults;
 mod generated;
 mod ground;
+mod guards;
 mod jobs;
 mod journeys;
 mod limits;
@@ -49,6 +50,7 @@ fn main() -> ExitCode {
         .group("faults", faults::add_tests)
         .group("generated", generated::add_tests)
         .group("ground", ground::add_tests)
+        .group("guards", guards::add_tests)
         .group("jobs", jobs::add_tests)
         .group("journeys", journeys::add_tests)
         .group("limits", limits::add_tests)

@@ -1,14 +1,15 @@
 //! `sbatch`: submits a script.
 
 use std::ffi::OsString;
-use std::fs::File;
 use std::path::Path;
 
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure, OrFail};
+use machine::user_files::open_input;
 use protocol::api::details::{DetailedState, DetailsPages, DetailsQuery};
 use protocol::api::job_client::JobClient;
 use protocol::api::jobs::NewJob;
+use rustix::fs::OFlags;
 
 use crate::batch::{BatchOptions, DirectiveError, Directives, OPTIONS, job, script};
 use crate::getopt::{Arguments, Given};
@@ -159,7 +160,10 @@ impl Script {
             },
             (None, Some(path)) => {
                 let what = format!("Unable to open file {}", path.display());
-                let text = script::read(File::open(path).or_fail(&what)?, &path.to_string_lossy())?;
+                let text = script::read(
+                    open_input(path.as_ref(), OFlags::RDONLY).or_fail(&what)?,
+                    &path.to_string_lossy(),
+                )?;
                 let path = std::path::absolute(path).or_fail(what)?.into_os_string();
                 Script { text, command: [path].into_iter().chain(command.into_iter().skip(1)).collect() }
             }

@@ -6,10 +6,11 @@ use std::io::IsTerminal;
 use machine::accounts::look_up_user_name;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs;
+use machine::sys::Errno;
+use machine::user_process::PinnedProcess;
 use protocol::api::client::Client;
 use protocol::api::jobs::{JobRequest, JobResponse, JobRow};
-use rustix::io::Errno;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::{send_job_request, unexpected_reply};
 use crate::args::CommonArgs;
@@ -170,15 +171,15 @@ fn signal_local_process(pid: u32, signal: i32, what: &str) -> Result<String, Fai
     let failed = |code, why: &str| Failure::new(code, what, why);
     let advice = "list all processes: homing ps --all";
     let missing = || failed(ExitCode::NotFound, "there is no such process").with_advice(advice);
-    let process = procfs::process(pid).filter(|process| !process.zombie).ok_or_else(missing)?;
+    let target = PinnedProcess::open(pid).map_err(|_| missing())?;
+    let process = target.snapshot().ok().filter(|process| !process.zombie).ok_or_else(missing)?;
     let description = format!("process {pid}, {}", procfs::command_line(&process));
-    let target = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or_else(missing)?;
     let signal =
         Signal::from_named_raw(signal).ok_or_else(|| failed(ExitCode::Usage, "there is no such signal"))?;
-    match kill_process(target, signal) {
+    match target.signal(signal.as_raw()) {
         Ok(()) => Ok(description),
-        Err(Errno::SRCH) => Err(missing()),
-        Err(Errno::PERM) => {
+        Err(Errno(libc::ESRCH)) => Err(missing()),
+        Err(Errno(libc::EPERM)) => {
             let why = format!("it belongs to {}", look_up_user_name(process.uids[0]));
             Err(failed(ExitCode::NotAllowed, &why).with_advice("ask its owner or root"))
         }

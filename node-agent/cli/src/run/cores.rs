@@ -1,16 +1,16 @@
 //! `homing nproc`, and the environment variables of `homing run --cores`.
 
 use std::env::VarError;
-use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use machine::exit::Failure;
+use machine::user_files::open_input;
 use protocol::api::client::unexpected_reply;
 use protocol::api::runs::UsableCores;
 use protocol::api::{Request, Response};
+use rustix::fs::OFlags;
 
 use crate::args::{CommonArgs, CoreCount};
 use crate::output::{print_report, print_status};
@@ -120,7 +120,7 @@ fn sets_key(file: &Path, key: &str) -> bool {
 
 /// Reads a regular file. Another user can put a FIFO, or a link to a device, in a parent directory such as /tmp.
 fn read_config(path: &Path) -> Option<String> {
-    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path).ok()?;
+    let file = open_input(path, OFlags::RDONLY | OFlags::NONBLOCK).ok()?;
     file.metadata().ok().filter(fs::Metadata::is_file)?;
     io::read_to_string(file.take(CONFIG_BYTES_MAX)).ok()
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use machine::exit::{ExitCode, Failure, error_chain};
 use machine::procfs;
+use machine::user_files::is_machines_root;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::{sleep, timeout};
@@ -60,7 +61,15 @@ impl Client {
     /// does when it is overloaded. No request has been sent at that point.
     async fn handshake(socket: &Path, offered: Encoding) -> Result<Option<Client>, Failure> {
         let stream = UnixStream::connect(socket).await.map_err(|error| no_agent_failure(socket, &error))?;
-        let agent_pid = stream.peer_cred().ok().and_then(|agent| u32::try_from(agent.pid()?).ok());
+        let agent = stream.peer_cred().map_err(|error| connection_failure(socket, error))?;
+        // Root would send its environment to that user, and act on the paths in the replies.
+        if agent.uid() != 0 && is_machines_root() {
+            let why =
+                format!("the socket is served by uid {}, and root trusts only an agent of root", agent.uid());
+            let refusal = Failure { code: ExitCode::NotAllowed, ..connection_failure(socket, why) };
+            return Err(refusal.with_advice("run the command as that user"));
+        }
+        let agent_pid = agent.pid().and_then(|pid| u32::try_from(pid).ok());
         let (reader, writer) = stream.into_split();
         let mut client = Client {
             socket: socket.to_owned(),

@@ -11,7 +11,6 @@ mod supervise;
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -23,8 +22,10 @@ use jobs::file_pattern::PatternValues;
 use jobs::signal::STEP_LAUNCHER_NAME;
 use jobs::slurm::TASK_PID_VARIABLE;
 use machine::exit::{Failure, OrFail};
+use machine::user_files::{PathFd, open_input, open_output};
 use protocol::api::details::{DetailsPages, DetailsQuery};
 use protocol::api::job_client::JobClient;
+use rustix::fs::{Mode, OFlags};
 
 use self::options::Step;
 use self::shared_output::SharedOutput;
@@ -55,7 +56,10 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
         false => SharedOutput::new(streams, step.ranks).or_fail("cannot create a pipe")?,
     };
     let mut opened = HashSet::new();
-    let commands = (0..step.ranks).map(|rank| command_for(&step, rank, &output, &mut opened));
+    let locate = |dir: &String| PathFd::locate(dir.as_ref()).or_fail(format!("cannot enter {dir}"));
+    let workdir = step.job.workdir.as_ref().map(locate).transpose()?;
+    let commands =
+        (0..step.ranks).map(|rank| command_for(&step, rank, workdir.as_ref(), &output, &mut opened));
     supervise::run(commands.collect::<Result<_, _>>()?, output.into_copiers(), &step)
 }
 
@@ -91,6 +95,7 @@ async fn variables_of_own_job(socket: &Path) -> Result<Option<Vec<(&'static str,
 fn command_for(
     step: &Step,
     rank: u32,
+    workdir: Option<&PathFd>,
     output: &SharedOutput,
     opened: &mut HashSet<PathBuf>,
 ) -> Result<Command, Failure> {
@@ -106,14 +111,14 @@ fn command_for(
         command.env_clear().envs(variables::inherited(false, false)).envs(of_job);
     }
     command.envs(step.job.exported_variables()).envs(step_variables(step, rank));
-    if let Some(dir) = &step.job.workdir {
-        command.current_dir(dir);
+    if let Some(dir) = workdir {
+        command.current_dir(dir.proc_fd_path());
     }
     let path = |pattern: &String| {
         PathBuf::from(step.job.workdir.as_deref().unwrap_or("")).join(expand(pattern, rank))
     };
     if let Some(path) = step.job.input.as_ref().map(path) {
-        command.stdin(File::open(&path).or_fail(format!("cannot read {}", path.display()))?);
+        command.stdin(open_input(&path, OFlags::RDONLY).or_fail(format!("cannot read {}", path.display()))?);
     } else if step.copies_input {
         command.stdin(Stdio::piped());
     } else if step.has_terminal && rank > 0 {
@@ -121,8 +126,9 @@ fn command_for(
     }
     let mut open = |path: PathBuf| {
         let what = format!("cannot write {}", path.display());
-        let file = File::options().append(true).create(true).open(&path).or_fail(&what)?;
-        if !step.job.job.appends_output && path.is_file() && opened.insert(path) {
+        let file =
+            open_output(&path, OFlags::WRONLY | OFlags::APPEND, Mode::from_raw_mode(0o666)).or_fail(&what)?;
+        if !step.job.job.appends_output && file.metadata().or_fail(&what)?.is_file() && opened.insert(path) {
             file.set_len(0).or_fail(what)?;
         }
         Ok::<_, Failure>(Stdio::from(file))
