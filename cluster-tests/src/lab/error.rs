@@ -28,10 +28,8 @@ pub enum LabError {
     Root(#[from] RootFsError),
     #[error("docker {verb} failed: {reason}")]
     Docker { verb: String, reason: String },
-    #[error(
-        "cannot fetch the kernel from package {package} (the first download needs network access): {reason}"
-    )]
-    Kernel { package: &'static str, reason: String },
+    #[error("cannot fetch Linux {version} (the first download needs network access): {reason}")]
+    Kernel { version: &'static str, reason: String },
     #[error("cannot boot machine {node}: {reason}")]
     Machine { node: String, reason: String },
     #[error("cannot run {program}")]

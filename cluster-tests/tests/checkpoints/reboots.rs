@@ -75,7 +75,7 @@ pub(super) fn power_cuts() {
 
 /// A job and a checkpoint continue on a machine that has been rebooted from the oldest kernel into the newest.
 pub(crate) fn into_a_new_kernel() {
-    let [old, new] = Kernel::ALL.map(|kernel| Backend::Machines(Machine::with_kernel(kernel)));
+    let [old, new] = Kernel::OF_DEBIAN_12.map(|kernel| Backend::Machines(Machine::with_kernel(kernel)));
     let mut lab = Lab::new(old, 1).unwrap();
     lab.start_cluster().unwrap();
     programs::install(lab.node(1));

@@ -19,7 +19,7 @@ use cluster_tests::programs::LinesProgram;
 use cluster_tests::support::is_full;
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let new = Backend::Machines(Machine::with_kernel(Kernel::ALL[1]));
+    let new = Backend::Machines(Machine::with_kernel(Kernel::Linux612));
     // The tests of pairs check their home in the same way, so a short run boots no machine for that alone.
     let kernels = Kernel::ALL.into_iter().filter(|_| is_full());
     let tests = kernels.fold(tests, |tests, kernel| {
@@ -90,14 +90,14 @@ const SHORT_PROGRAMS: [LinesProgram; 2] = [LinesProgram::Clock, LinesProgram::Ro
 
 /// Returns a home with Debian 12's kernel, and a guest with a newer kernel and another CPU.
 fn one_pair() -> [Backend; 2] {
-    let [old, new] = Kernel::ALL.map(Machine::with_kernel);
+    let [old, new] = Kernel::OF_DEBIAN_12.map(Machine::with_kernel);
     [Backend::Machines(old), Backend::Machines(Machine { cpu: CpuModel::Epyc, ..new })]
 }
 
 /// Returns all ordered pairs of different backends.
 fn all_pairs() -> Vec<[Backend; 2]> {
-    let mut backends = vec![Backend::Namespaces];
-    for kernel in Kernel::ALL {
+    let mut backends = vec![Backend::Namespaces, Backend::Machines(Machine::with_kernel(Kernel::Linux618))];
+    for kernel in Kernel::OF_DEBIAN_12 {
         let machine = Machine::with_kernel(kernel);
         backends.extend(CpuModel::ALL.map(|cpu| Backend::Machines(Machine { cpu, ..machine })));
         backends.push(Backend::Machines(Machine { has_vdso: false, ..machine }));

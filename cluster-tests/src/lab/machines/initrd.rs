@@ -11,15 +11,10 @@ use dev_cluster::root;
 use dev_cluster::spec::NodeSpec;
 
 use super::super::{LabError, homing};
-use super::kernel::{modules, modules_list};
+use super::Machine;
 
-/// Writes the file `initrd` into `directory`, for an already fetched kernel and the node that `spec` describes.
-pub(super) fn pack(
-    kernel: &Path,
-    has_nfs: bool,
-    spec: &NodeSpec,
-    directory: &Path,
-) -> Result<PathBuf, LabError> {
+/// Writes the file `initrd` into `directory`, for a machine and the node that `spec` describes.
+pub(super) fn pack(machine: Machine, spec: &NodeSpec, directory: &Path) -> Result<PathBuf, LabError> {
     let files = directory.join("files");
     let boot = files.join("boot");
     if files.exists() {
@@ -31,17 +26,10 @@ pub(super) fn pack(
         fs::write(files.join("init"), include_str!("start.sh"))?;
         fs::set_permissions(files.join("init"), Permissions::from_mode(0o755))?;
         fs::copy(BUSYBOX, boot.join("busybox"))?;
-        fs::write(boot.join("node"), spec_to_json(spec))?;
-        fs::write(boot.join("modules"), modules_list(has_nfs))?;
-        for module in modules(has_nfs).map(|module| format!("{module}.ko")) {
-            // A module that has no file is built into the kernel.
-            if kernel.join(&module).exists() {
-                fs::copy(kernel.join(&module), boot.join(&module))?;
-            }
-        }
-        Ok(())
+        fs::write(boot.join("node"), spec_to_json(spec))
     };
     write().map_err(LabError::Directory)?;
+    machine.kernel.copy_modules(machine.has_nfs, &boot)?;
     let script = r#"strip -o boot/homing "$0" && find . | cpio --quiet --create --format=newc >../initrd"#;
     let mut archive = Command::new("sh");
     archive.args(["-c", script]).arg(homing()?).current_dir(&files);

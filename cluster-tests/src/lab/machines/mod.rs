@@ -104,9 +104,9 @@ impl EmulatedMachine {
         let log = "/var/log/lab-shell.log".into();
         let command = Some(CommandSpec { args: serve.into(), env: Vec::new(), log });
         let inner = NodeSpec { isolation: Isolation::Container, root: None, command, ..spec.clone() };
-        initrd::pack(&kernel, machine.has_nfs, &inner, directory)?;
+        initrd::pack(machine, &inner, directory)?;
 
-        // The newer kernel restricts `/proc/PID/mem` as Linux 7.1 does by default.
+        // The newer kernels restrict `/proc/PID/mem` as Linux 7.1 does by default.
         let force_override = if machine.kernel == Kernel::Linux61 { "always" } else { "ptrace" };
         let kernel_line = format!(
             "console=ttyS0 quiet panic=-1 mitigations=off noautogroup tsc=reliable proc_mem.force_override={force_override} vdso={} UNITS={} NAME={} HOMING={} PROGRAMS={} SHARED={}",

@@ -29,9 +29,7 @@ $b mount -t tmpfs -o mode=1777 shm /dev/shm
 $b mount -t mqueue mqueue /dev/mqueue
 $b ln -sf /proc/self/fd /dev/fd
 
-while read -r module; do
-    [ ! -f "/boot/$module.ko" ] || $b insmod "/boot/$module.ko"
-done </boot/modules
+for module in /boot/*.ko; do $b insmod "$module"; done
 
 $b mkdir -p /boot/disk "$PROGRAMS" /run/lab
 $b mount -t virtiofs disk /boot/disk
