@@ -41,6 +41,15 @@ impl Lab {
         self.start_cluster_by(1, listen_args, LabNode::start_agent)
     }
 
+    /// Like [`Lab::start_cluster`], but at storage format 1, until the first job.
+    ///
+    /// # Errors
+    /// See [`Lab::start_cluster`].
+    pub fn start_cluster_at_format_1(&self) -> Result<(), LabError> {
+        self.create_first_node(true, &listen_args)?;
+        self.start_nodes(1, listen_args, LabNode::start_agent)
+    }
+
     /// Like [`Lab::start_cluster`], but the first `servers` nodes are Raft servers.
     ///
     /// # Errors
@@ -89,15 +98,37 @@ impl Lab {
         listen: impl Fn(&LabNode) -> Vec<String>,
         start: impl Fn(&LabNode) -> Result<(), LabError>,
     ) -> Result<(), LabError> {
-        let [first, others @ ..] = self.nodes() else { return Ok(()) };
-        // The tokens below choose the servers. The releases have no `--servers`, and always start with one.
+        let binaries: Vec<_> = self.nodes().iter().map(LabNode::homing_path).collect::<Result<_, _>>()?;
+        self.create_first_node(binaries.iter().any(|binary| *binary != binaries[0]), &listen)?;
+        self.start_nodes(servers, listen, start)
+    }
+
+    fn create_first_node(
+        &self,
+        admits_all_releases: bool,
+        listen: &impl Fn(&LabNode) -> Vec<String>,
+    ) -> Result<(), LabError> {
+        let Some(first) = self.nodes().first() else { return Ok(()) };
         let mut init = vec!["init", "--name", first.name()];
         let is_this_build =
             env::var_os("HOMING_BINARY").is_none() && first.homing_path()? == super::homing()?;
-        if is_this_build || run_homing(first, &["init", "--help"])?.text().contains("--servers") {
-            init.extend(["--servers", "1"]);
+        let help = if is_this_build { None } else { Some(run_homing(first, &["init", "--help"])?.text()) };
+        // The tokens choose the servers. A release that lacks one of these flags behaves as if it were 1.
+        for flag in ["--servers"].into_iter().chain(admits_all_releases.then_some("--storage-format")) {
+            if help.as_ref().is_none_or(|help| help.contains(flag)) {
+                init.extend([flag, "1"]);
+            }
         }
-        run_homing(first, &concat_args(&init, &listen(first)))?;
+        run_homing(first, &concat_args(&init, &listen(first))).map(drop)
+    }
+
+    fn start_nodes(
+        &self,
+        servers: usize,
+        listen: impl Fn(&LabNode) -> Vec<String>,
+        start: impl Fn(&LabNode) -> Result<(), LabError>,
+    ) -> Result<(), LabError> {
+        let [first, others @ ..] = self.nodes() else { return Ok(()) };
         start(first)?;
         for (node, number) in others.iter().zip(2..) {
             let role = if number <= servers { "server" } else { "node" };

@@ -57,7 +57,7 @@ pub(crate) fn a_job_without_its_owners_name_stays_private(backend: Backend) {
     let lab = Lab::new(backend, 3).unwrap();
     let passwd = String::from_utf8(lab.node(2).read_file("/etc/passwd").unwrap()).unwrap();
     lab.node(2).write_file("/etc/passwd", passwd.replace("\nworker:", "\neve:").as_bytes()).unwrap();
-    lab.start_cluster().unwrap();
+    lab.start_cluster_at_format_1().unwrap();
     let session = UserSession::in_lab(lab);
     let job = session.submit("--cpus 0 -- perl -le '$| = 1; print 4259001; sleep 300'");
     let [as_eve, as_owner] = [2, 3].map(|number| {
