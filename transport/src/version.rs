@@ -23,12 +23,12 @@ pub(crate) enum Protocol {
 
 /// The version of the protocol between the wardens of one family. Any change to their messages needs a new one. There
 /// is no fallback: a family keeps its wardens through an upgrade, and migrates only between wardens of one version.
-pub const FAMILY_PROTOCOL_VERSION: u16 = 4;
+pub const FAMILY_PROTOCOL_VERSION: u16 = 5;
 
 /// [`FAMILY_PROTOCOL_VERSION`] as a pseudo CPU feature, which a home warden adds to the features that a migrating
 /// family needs. The migration offer has no field for the version, and must pass unchanged through agents of any
 /// release.
-pub const PROTOCOL_PSEUDO_CPU_FLAG: &str = "homing-warden/4";
+pub const PROTOCOL_PSEUDO_CPU_FLAG: &str = "homing-warden/5";
 
 /// The newest version of the protocol of direct channels, which connect guest wardens of different families.
 const DIRECT_CHANNEL_VERSION: u16 = 2;
