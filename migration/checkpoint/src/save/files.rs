@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File, Metadata};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirEntryExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use machine::pid::LocalPid;
-use machine::procfs::{self, MapLine};
+use machine::procfs::{self, FdInfo, MapLine, MountLine};
 use machine::user_files::PathFd;
 use migration::travel::layout::is_jvm_perf_data;
 use rustix::fs::{
@@ -209,7 +210,10 @@ impl Entry {
         }
         let is_mutable = self.writes != Writes::Never && !self.is_jvm_perf_data();
         let user = || {
-            let inode = ([major(self.metadata.dev()), minor(self.metadata.dev())], self.metadata.ino());
+            let inode = (
+                listed_device(file).unwrap_or([major(self.metadata.dev()), minor(self.metadata.dev())]),
+                self.metadata.ino(),
+            );
             let partner = || outsiders.partner_in(inode, &self.link_text, &self.metadata, true);
             outsiders.holder_of(&self.link_text, &self.metadata).or_else(partner)
         };
@@ -218,6 +222,15 @@ impl Entry {
             None => Ok(()),
         }
     }
+}
+
+/// Returns the device of a file's mount, under which `/proc/PID/maps` lists it. On btrfs, stat(2) gives another.
+fn listed_device(file: &File) -> Option<[u32; 2]> {
+    let id: u64 = FdInfo::read("self", file.as_raw_fd()).ok()?.value("mnt_id")?.parse().ok()?;
+    let table = procfs::mount_table("self").ok()?;
+    let (major, minor) =
+        str::from_utf8(MountLine::all(&table).find(|mount| mount.id == id)?.device).ok()?.split_once(':')?;
+    Some([major.parse().ok()?, minor.parse().ok()?])
 }
 
 fn is_on_network(file: &File) -> bool {
