@@ -51,14 +51,27 @@ pub(crate) fn another_users_shared_memory_is_not_taken_along(backend: Backend) {
 /// No file lease can be taken on another user's file, but a change to it is still detected.
 pub(crate) fn a_change_to_another_users_mapped_file_is_detected(backend: Backend) {
     let lab = cluster(backend, 2);
-    for path in ["/tmp/news", "/dev/shm/news"] {
+    let with_dd = "printf new | dd of=$0 conv=notrunc oflag=nonblock status=none";
+    // After a read, tmpfs maps the page writable, so the write changes no time. One writer exits, and the other stays.
+    let with_mmap = "python3 -c \"import mmap, os; m = mmap.mmap(os.open('$0', os.O_RDWR), 3); m[0]; m[:] = b'new'; \
+                     os.read(0, $1)\"";
+    for (path, write, stays) in [
+        ("/tmp/news", with_dd, "0"),
+        ("/dev/shm/news", with_dd, "0"),
+        ("/dev/shm/news", with_mmap, "0"),
+        ("/dev/shm/news", with_mmap, "1"),
+    ] {
         as_root(&lab, &format!("printf old >{path}; chmod 644 {path}"));
         let mut running = lab.node(1).exec(&Program::new("python3").args(&["-c", READER, path])).unwrap();
         let mut stdin = running.stdin().unwrap();
         running.wait_for_output(WAIT_TIMEOUT, |output| output == b"mapped\n").unwrap();
         migrate(&lab, running.pid(), "n2");
-        as_root(&lab, &format!("printf new | dd of={path} conv=notrunc oflag=nonblock status=none"));
+        let writer = Program::new("sh").args(&["-c", write, path, stays]).user(User::Root);
+        let mut writer = lab.node(1).exec(&writer).unwrap();
+        let writer_input = writer.stdin().unwrap();
         wait_for("the family to come home", || no_process_is_away(&lab));
+        drop(writer_input);
+        assert_eq!(writer.finish(WAIT_TIMEOUT).unwrap().code, 0);
         writeln!(stdin).unwrap();
         assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "mapped\nnew");
     }

@@ -6,6 +6,7 @@
 
 mod leased;
 mod polled;
+mod writers;
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File, Metadata};
@@ -153,7 +154,7 @@ impl FileLeases {
     }
 
     /// Starts monitoring a file on behalf of the user of this process. Returns false if it is open for writing, or if
-    /// the warden has run out of descriptors or threads.
+    /// the warden has run out of descriptors, threads or watches.
     pub(super) fn try_monitor_file(&mut self, pid: LocalPid, inode: io::Result<PinnedFile>) -> bool {
         match inode.and_then(|inode| self.lease_or_poll(pid, inode)) {
             Ok(()) => true,
@@ -193,7 +194,7 @@ impl FileLeases {
         // The group bits are also the upper limit (mask) of an ACL.
         self.must_check_own_writes |=
             may_lease(user, &metadata) || metadata.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0;
-        self.polled.add(inode, &metadata)
+        self.polled.add(user, inode, &metadata)
     }
 }
 

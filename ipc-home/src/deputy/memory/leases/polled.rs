@@ -2,7 +2,7 @@
 //! grant none.
 //!
 //! A thread compares their size and modification time, and sends SIGIO to the warden when one has changed. inotify
-//! would take one of root's 128 instances for nearly every family, and misses the writes of other machines.
+//! misses the writes of other machines, so it serves only to find the [writers](super::writers) of files on tmpfs.
 
 use std::collections::HashMap;
 use std::fs::Metadata;
@@ -16,6 +16,7 @@ use std::time::Duration;
 use migration::pinned::PinnedFile;
 use parking_lot::Mutex;
 
+use super::writers::{WriterWatch, WriterWatches};
 use super::{FileId, file_id, is_never_written, send_sigio_to_warden};
 
 const FILE_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -28,6 +29,8 @@ pub(super) struct PolledFiles {
     /// The files that need no polling, because they are [never written](is_never_written). They stay open so that their
     /// inode numbers are not reused.
     constant: HashMap<FileId, PinnedFile>,
+    /// Exists from the first polled file on tmpfs.
+    watches: Option<Arc<WriterWatches>>,
 }
 
 type PollTable = Mutex<HashMap<FileId, Arc<PolledFile>>>;
@@ -36,6 +39,7 @@ type PollTable = Mutex<HashMap<FileId, Arc<PolledFile>>>;
 struct PolledFile {
     inode: PinnedFile,
     version: ContentVersion,
+    writers: Option<WriterWatch>,
     has_changed: AtomicBool,
 }
 
@@ -44,20 +48,36 @@ struct PolledFile {
 type ContentVersion = (u64, i64, i64);
 
 impl PolledFiles {
-    /// Starts polling a file whose current state is `metadata`.
+    /// Starts polling a file whose current state is `metadata`, for a family of this user.
     ///
     /// # Errors
-    /// EAGAIN if the thread cannot be started.
-    pub(super) fn add(&mut self, inode: PinnedFile, metadata: &Metadata) -> io::Result<()> {
+    /// EAGAIN if the thread cannot be started or the file cannot be watched.
+    pub(super) fn add(&mut self, user: u32, inode: PinnedFile, metadata: &Metadata) -> io::Result<()> {
         if is_never_written(&inode, metadata) {
             self.constant.insert(file_id(metadata), inode);
             return Ok(());
         }
+        let writers = self.watch_writers(user, &inode).map_err(|error| {
+            tracing::warn!(%error, "cannot watch a mapped file on tmpfs; it counts as open for writing");
+            io::Error::from_raw_os_error(libc::EAGAIN)
+        })?;
         let table = self.table.take().map_or_else(start_polling_thread, Ok)?;
-        let entry =
-            PolledFile { inode, version: content_version(metadata), has_changed: AtomicBool::new(false) };
+        let entry = PolledFile {
+            inode,
+            version: content_version(metadata),
+            writers,
+            has_changed: AtomicBool::new(false),
+        };
         self.table.insert(table).lock().insert(file_id(metadata), Arc::new(entry));
         Ok(())
+    }
+
+    fn watch_writers(&mut self, user: u32, inode: &PinnedFile) -> io::Result<Option<WriterWatch>> {
+        if !inode.is_on_tmpfs() {
+            return Ok(None);
+        }
+        let watches = self.watches.take().map_or_else(|| WriterWatches::new(user), Ok)?;
+        self.watches.insert(watches).watch(inode.open(false)?).map(Some)
     }
 
     pub(super) fn contains(&self, id: FileId) -> bool {
@@ -80,7 +100,9 @@ impl PolledFiles {
     pub(super) fn retain(&mut self, keeps: impl Fn(FileId) -> bool) {
         self.constant.retain(|id, _| keeps(*id));
         if let Some(table) = &self.table {
-            table.lock().retain(|id, _| keeps(*id));
+            for (_, entry) in table.lock().extract_if(|id, _| !keeps(*id)) {
+                entry.writers.iter().for_each(WriterWatch::remove);
+            }
         }
     }
 
@@ -102,7 +124,8 @@ fn poll_until_dropped(table: &Weak<PollTable>) {
     // The lock is not held during `stat`, which can wait for a file server.
     while let Some(entries) = table.upgrade().map(|table| Vec::from_iter(table.lock().values().cloned())) {
         for entry in entries {
-            let has_changed = entry.inode.metadata().is_ok_and(|now| content_version(&now) != entry.version);
+            let has_changed = entry.inode.metadata().is_ok_and(|now| content_version(&now) != entry.version)
+                || entry.writers.as_ref().is_some_and(WriterWatch::has_seen_writer);
             if has_changed && !entry.has_changed.swap(true, Ordering::Release) {
                 send_sigio_to_warden();
             }
