@@ -273,6 +273,11 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         )
         .on(
             Backend::Namespaces,
+            "a_truncation_that_cannot_come_home_fails",
+            shared::a_truncation_that_cannot_come_home_fails,
+        )
+        .on(
+            Backend::Namespaces,
             "a_program_comes_home_while_it_opens_its_own_memory",
             shared::a_program_comes_home_while_it_opens_its_own_memory,
         )

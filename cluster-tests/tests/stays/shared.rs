@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::time::Duration;
 
-use cluster_tests::lab::{Backend, Program};
+use cluster_tests::lab::{Backend, Program, homing};
 use cluster_tests::programs::GuestProgram;
 use cluster_tests::support::{
     WAIT_TIMEOUT, cluster, location_and_state, migrate, no_process_is_away, wait_for,
@@ -156,6 +156,30 @@ pub(crate) fn a_program_truncates_its_shared_memory_by_name(backend: Backend) {
     }
 }
 
+/// Neither a `vfork` child nor a confined program can repeat the call at home. Other files can still be truncated.
+pub(crate) fn a_truncation_that_cannot_come_home_fails(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let directory = TempDir::new().unwrap();
+    std::fs::write(directory.path().join("child.c"), VFORK_TRUNCATE_SOURCE).unwrap();
+    let mut compiler = std::process::Command::new("cc");
+    compiler.args(["-shared", "-fPIC", "-o", "child.so", "child.c"]).current_dir(&directory);
+    assert!(compiler.status().unwrap().success());
+    lab.node(1).install(&directory.path().join("child.so"), "/tmp/child.so").unwrap();
+    let script = ["-uc", REFUSED_TRUNCATIONS_SCRIPT];
+    let confine = "mkdir /tmp/own && cd /tmp/own && exec $0 run --confine files -- python3 \"$@\" confined";
+    let confined = Program::new("sh").args(&["-c", confine, &homing().unwrap().to_string_lossy()]);
+    for (program, outcomes) in [
+        (Program::new("python3").args(&script).args(&["vfork"]), "EPERM\nEIO\ndone"),
+        (confined.args(&script), "EACCES\nEACCES"),
+    ] {
+        let mut running = lab.node(1).exec(&program).unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
+        migrate(&lab, running.pid(), "n2");
+        writeln!(running.stdin().unwrap()).unwrap();
+        assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), format!("there\n{outcomes}\n8192 8192"));
+    }
+}
+
 /// Home blocks these opens too, while its warden waits for the threads to stop.
 pub(crate) fn a_program_comes_home_while_it_opens_its_own_memory(backend: Backend) {
     let lab = cluster(backend, 2);
@@ -297,6 +321,40 @@ board[:] = b"x" * 8192
 os.truncate("/dev/shm/board", 0) if sys.argv[1] == "truncate" else open("/dev/shm/board", "w").close()
 os.ftruncate(file, 8192)
 print(board[:].count(b"x"), "bytes left,", descriptors() - before, "descriptors more")
+"#;
+
+const VFORK_TRUNCATE_SOURCE: &str = r#"
+#include <errno.h>
+#include <fcntl.h>
+#include <sys/wait.h>
+#include <unistd.h>
+int truncate_in_child(const char *path, int opens)
+{
+    int status;
+    pid_t child = vfork();
+    if (child == 0)
+        _exit((opens ? open(path, O_WRONLY | O_CREAT | O_TRUNC, 0600) : truncate(path, 0)) < 0 ? errno : 0);
+    return waitpid(child, &status, 0) < 0 ? -1 : WEXITSTATUS(status);
+}
+"#;
+
+const REFUSED_TRUNCATIONS_SCRIPT: &str = r#"
+import ctypes, errno, mmap, os, sys
+in_child, is_confined = ctypes.CDLL("/tmp/child.so").truncate_in_child, sys.argv[1] == "confined"
+file = os.memfd_create("board") if is_confined else os.open("/dev/shm/board", os.O_RDWR | os.O_CREAT)
+os.ftruncate(file, 8192)
+board = mmap.mmap(file, 8192)
+print("there")
+sys.stdin.readline()
+board[:] = b"x" * 8192
+if is_confined:
+    for call in (lambda path: os.open(path, os.O_WRONLY | os.O_TRUNC)), (lambda path: os.truncate(path, 0)):
+        try: call(f"/proc/self/fd/{file}")
+        except OSError as error: print(errno.errorcode[error.errno])
+else:
+    for path, opens in (b"/dev/shm/board", 1), (b"/dev/shm/board", 0), (b"/dev/shm/other", 1):
+        print(errno.errorcode.get(in_child(path, opens), "done"))
+print(os.fstat(file).st_size, board[:].count(b"x"))
 "#;
 
 const GENERATING_SCRIPT: &str = r##"

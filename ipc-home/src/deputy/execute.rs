@@ -196,7 +196,7 @@ impl Deputy {
             calls.reply_error(&mut self.effects, seq, errno);
             return Ok(());
         }
-        if self.mapped_objects.call_touches_mapping(pid, nr, &placed, base, can_come_home) {
+        if self.mapped_objects.call_touches_mapping(&self.policy, pid, nr, &placed, base, can_come_home) {
             calls.reply_come_home(&mut self.effects, seq);
             return Ok(());
         }

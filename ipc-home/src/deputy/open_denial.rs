@@ -21,6 +21,7 @@ use rustix::process::{Flock, FlockType, fcntl_getlk};
 
 use super::Deputy;
 use super::calls::work::Call;
+use super::descriptors::may_truncate_on_open;
 
 /// A warden's requests to deny the blocked opens of its deputies.
 #[derive(Debug, Default)]
@@ -79,6 +80,16 @@ impl Deputy {
         let pids: Vec<LocalPid> = delaying.map(|thread| thread.pid).collect();
         self.tracer.open_denials.fails_vfork_children.set(has_failed_before);
         (!pids.is_empty()).then(|| self.tracer.open_denials.start(&pids))
+    }
+
+    /// Returns the `vfork` children whose call in progress must not open the family's shared memory. It would truncate only
+    /// home's copy, and they cannot come home to repeat it.
+    #[must_use]
+    pub fn truncating_vfork_children(&self) -> Vec<LocalPid> {
+        let children = self.threads.iter().filter(|thread| self.is_vfork_child(thread.pid));
+        let truncating =
+            children.filter(|thread| thread.shadow.current_call().is_some_and(may_truncate_on_open));
+        truncating.map(|thread| thread.pid).collect()
     }
 
     /// Returns the result that the program gets for a call, which a guard may have denied at this warden's request.

@@ -130,9 +130,18 @@ impl FileOpenGuard {
     /// Allows the blocked opens for which `may_continue` returns true, and returns whether there are other waiters. A
     /// later [`FileOpenGuard::has_waiters`] would also count new opens that `may_continue` has not seen.
     pub(super) fn allow_blocked_opens(&self, may_continue: impl Fn(&BlockedOpen) -> bool) -> bool {
+        self.end_blocked_opens(may_continue, |_| false)
+    }
+
+    /// Like [`FileOpenGuard::allow_blocked_opens`], but those of the ended opens for which `must_fail` returns true fail.
+    pub(super) fn end_blocked_opens(
+        &self,
+        ends: impl Fn(&BlockedOpen) -> bool,
+        must_fail: impl Fn(&BlockedOpen) -> bool,
+    ) -> bool {
         let mut queue = self.state.blocked_opens.lock();
-        for open in queue.waiting.extract_if(.., |open| may_continue(&open.request)) {
-            self.state.allow_open(&open.request);
+        for WaitingOpen { request, .. } in queue.waiting.extract_if(.., |open| ends(&open.request)) {
+            if must_fail(&request) { self.state.deny_open(&request) } else { self.state.allow_open(&request) }
         }
         queue.has_waiters()
     }

@@ -122,6 +122,7 @@ impl MappedObjects {
     /// guest has copies.
     pub(super) fn call_touches_mapping(
         &self,
+        policy: &Policy,
         pid: LocalPid,
         nr: u32,
         placed: &RelocatedCall,
@@ -129,8 +130,9 @@ impl MappedObjects {
         can_come_home: bool,
     ) -> bool {
         let checks_memory = self.shared.has_openable_objects();
-        // Only the program can resolve the path, which may name the memory.
-        if checks_memory && can_come_home && i64::from(nr) == libc::SYS_truncate {
+        // Only the program can resolve the path, which may name the memory. A confined family's memory has no name, and
+        // confinement has replaced any link in `/proc` by its text.
+        if checks_memory && i64::from(nr) == libc::SYS_truncate && !policy.is_confined() {
             return true;
         }
         let checks_files = self.leases.must_check_own_writes && can_come_home;

@@ -137,10 +137,12 @@ impl SharedMemory {
     }
 
     /// Unblocks the family's own processes, and returns whether another process is waiting for the family to come home.
+    /// The opens of the members in `refused` fail.
     #[must_use]
-    pub fn has_outside_opener(&self, family: &[LocalPid]) -> bool {
-        self.open_guard()
-            .is_some_and(|guard| guard.allow_blocked_opens(|request| family.contains(&request.pid)))
+    pub fn has_outside_opener(&self, family: &[LocalPid], refused: &[LocalPid]) -> bool {
+        self.open_guard().is_some_and(|guard| {
+            guard.end_blocked_opens(|open| family.contains(&open.pid), |open| refused.contains(&open.pid))
+        })
     }
 }
 

@@ -122,7 +122,8 @@ impl Family {
     /// recall.
     pub(in crate::home) fn on_shm_open(&mut self, is_away: bool, recall: &mut AutoRecall) {
         let family: Vec<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();
-        if self.shared_memory().has_outside_opener(&family) && is_away {
+        let refused = self.deputy.as_ref().map(Deputy::truncating_vfork_children).unwrap_or_default();
+        if self.shared_memory().has_outside_opener(&family, &refused) && is_away {
             self.context.away_mark().record_blocking();
             recall.request(RecallCause::Need("shared memory that others open".into()), self);
         }
