@@ -263,6 +263,11 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         )
         .on(
             Backend::Namespaces,
+            "another_process_truncates_migrated_shared_memory",
+            shared::another_process_truncates_migrated_shared_memory,
+        )
+        .on(
+            Backend::Namespaces,
             "another_users_shared_memory_is_not_taken_along",
             openers::another_users_shared_memory_is_not_taken_along,
         )

@@ -129,6 +129,39 @@ pub(crate) fn programs_that_execute_each_others_memory_get_etxtbsy(backend: Back
     }
 }
 
+/// The family is lost and the truncation stands, even if the size is as before. Enlarging the file does no harm.
+pub(crate) fn another_process_truncates_migrated_shared_memory(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let python = |script: &str| {
+        let script = format!("import os; path = '/dev/shm/board'; {script}");
+        let running = lab.node(1).exec(&Program::new("python3").args(&["-c", &script])).unwrap();
+        running.finish(WAIT_TIMEOUT).unwrap().text()
+    };
+    for (sizes, then, code, left) in [
+        ("0, 5000", "exit", 75, "5000 0 0"),
+        ("0, 5000", "return", 75, "5000 0 0"),
+        ("0, 5000", "stay", 75, "5000 0 0"),
+        ("8000,", "exit", 0, "8000 5000 16"),
+    ] {
+        let mut running = lab.node(1).exec(&Program::new("python3").args(&["-uc", BOARD_SCRIPT])).unwrap();
+        let mut input = running.stdin().unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
+        migrate(&lab, running.pid(), "n2");
+        python(&format!("[os.truncate(path, size) for size in ({sizes})]"));
+        // The periodic check may have ended the program already.
+        match then {
+            "exit" => drop(writeln!(input)),
+            "return" => drop(lab.node(1).homing(&["move", &running.pid().to_string(), "home"]).unwrap()),
+            _ => {}
+        }
+        assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().code, code, "{sizes} {then}");
+        let inspect =
+            "data = open(path, 'rb').read(); print(len(data), data.count(b'x'), os.stat(path).st_blocks)";
+        wait_for(left, || python(inspect) == left);
+        python("os.unlink(path)");
+    }
+}
+
 /// The home warden still has the file open for writing.
 pub(crate) fn a_program_executes_the_memory_that_it_has_unmapped(backend: Backend) {
     let lab = cluster(backend, 2);
@@ -309,6 +342,16 @@ except OSError as error:
     print(errno.errorcode[error.errno])
 sys.stdin.readline()
 "##;
+
+const BOARD_SCRIPT: &str = r#"
+import mmap, os, sys
+file = os.open("/dev/shm/board", os.O_RDWR | os.O_CREAT)
+os.ftruncate(file, 5000)
+board = mmap.mmap(file, 5000)
+board[:] = b"x" * 5000
+print("there")
+sys.stdin.readline()
+"#;
 
 const TRUNCATING_SCRIPT: &str = r#"
 import mmap, os, sys

@@ -265,6 +265,7 @@ impl Deputy {
                 && self.mapped_objects.is_mapped_on_guest(pid, result.cast_unsigned(), false)
                 && can_come_home()
             {
+                self.mapped_objects.shared.excuse_own_truncation(pid, result.cast_unsigned());
                 calls.enqueue(Work::DescriptorChange(DescriptorChange::Close(opened.fd)));
                 return calls.reply_come_home(&mut self.effects, seq);
             }

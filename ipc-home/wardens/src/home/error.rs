@@ -64,6 +64,8 @@ pub(super) enum MoveError {
     AlreadyHome,
     #[error("the family has been lost with its guest")]
     FamilyLost,
+    #[error("another process has truncated its shared memory")]
+    SharedMemoryTruncated,
     #[error("the program has ended")]
     FamilyEnded,
     #[error("it is confined, and code returning from the guest would run unconfined on the home node")]

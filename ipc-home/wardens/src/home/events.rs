@@ -44,6 +44,8 @@ pub(super) enum Event {
     FileLeaseBreak,
     /// A process is opening the family's named shared memory.
     SharedMemoryOpen,
+    /// Time to check whether a process has truncated that memory.
+    TruncationTimer,
     /// Time to retry a recall with this cause, after the last attempt failed.
     RetryRecall(RecallCause),
     DirectChannel(ChannelEvent),
@@ -60,6 +62,7 @@ impl Event {
             Event::LinkState(..)
             | Event::AgentConnection(_)
             | Event::PointTimer
+            | Event::TruncationTimer
             | Event::FromGuest(_, Some((ToHome::Ping | ToHome::Measured { .. }, _))) => true,
             Event::AgentRequest(request) => request.is_query(),
             _ => false,
@@ -116,6 +119,9 @@ impl HomeWarden {
             Event::SharedMemoryOpen => {
                 self.family.on_shm_open(self.handoff_state.is_away(), &mut self.auto_recall)
             }
+            // A migration and the last exit make their own checks, at times when no content arrives.
+            Event::TruncationTimer if self.current_move.is_some() || self.last_exit.has_begun => {}
+            Event::TruncationTimer => drop(self.check_for_truncation(false)),
             Event::RetryRecall(cause) if self.handoff_state.is_away() => {
                 self.auto_recall.request(cause, &self.family)
             }

@@ -17,7 +17,7 @@ use migration::pinned::PinnedFile;
 use migration::travel::pages::PAGE;
 use migration::travel::shared;
 
-use super::SharedMemory;
+use super::{MemoryObject, SharedMemory};
 use crate::deputy::memory::leases::{FileLeases, file_id};
 use crate::deputy::memory::{MappingKind, read_nonzero_pages};
 use crate::protocol::SharedMapping;
@@ -74,11 +74,14 @@ impl SharedMemory {
         let may_write = procfs::may_write_file_via(pid, map)?;
         let is_known = self.objects.contains_key(&memory);
         self.open_object(memory, pid, map, may_write)?;
-        if let Err(reason) = self.protect_object(memory, pid, leases, family.is_confined) {
+        let protected =
+            self.protect_object(memory, pid, leases, family.is_confined).map_err(io::Error::other);
+        let watch = |()| self.objects.get_mut(&memory).map_or(Ok(()), MemoryObject::place_sentinel);
+        if let Err(error) = protected.and_then(watch) {
             if !is_known {
                 self.objects.remove(&memory);
             }
-            return Err(io::Error::other(reason));
+            return Err(error);
         }
         let reserved_bytes = self.reserved_bytes();
         let Some(object) = self.objects.get_mut(&memory) else { return Ok(MappingKind::UnusableOnGuest) };

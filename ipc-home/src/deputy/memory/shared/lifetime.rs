@@ -31,7 +31,9 @@ impl SharedMemory {
 
     /// Closes the shared memory objects that the guest has released.
     pub fn close_objects(&mut self, ids: &[u64]) {
-        ids.iter().for_each(|id| drop(self.objects.remove(id)));
+        for mut object in ids.iter().filter_map(|id| self.objects.remove(id)) {
+            self.is_truncated |= object.was_truncated();
+        }
         self.release_unused_fanotify();
         self.bytes_after_gc = self.accounted_bytes();
     }

@@ -14,6 +14,7 @@ mod late;
 mod lifetime;
 mod openers;
 mod space;
+mod truncation;
 
 pub(crate) use late::MappingFamily;
 pub use openers::ProtectError;
@@ -35,6 +36,7 @@ use migration::travel::shared;
 use super::leases::{FileId, file_id};
 use openers::OpenBlocker;
 use space::Space;
+use truncation::{SENTINEL_OFFSET, Sentinel};
 
 /// All shared memory objects of a family, by ID.
 #[derive(Debug, Default)]
@@ -53,6 +55,8 @@ pub struct SharedMemory {
     pub away_mark: Option<AwayMark>,
     /// Whether load balancing places the family, so that it may reserve little space.
     pub is_balanced: bool,
+    /// Whether a [`truncation`] has been detected.
+    is_truncated: bool,
 }
 
 /// One shared memory object of the family, as the home warden has opened it.
@@ -68,6 +72,7 @@ struct MemoryObject {
     /// Whether fanotify blocks other processes that open this shared memory object.
     blocks_opens: bool,
     space: Space,
+    sentinel: Option<Sentinel>,
     /// The content when the object was first mapped on a guest. Every `mmap` reply includes it, because the first reply
     /// may be delayed or lost.
     initial_content: BTreeMap<u64, Vec<u8>>,
@@ -129,6 +134,7 @@ impl SharedMemory {
             is_file,
             blocks_opens: false,
             space: Space::Unreserved,
+            sentinel: None,
             initial_content,
         };
         self.objects.insert(id, memory);
@@ -197,10 +203,12 @@ impl SharedMemory {
 
     /// Truncates the restored shared memory objects to their original sizes, which whole-page writes may have exceeded.
     pub fn restore_original_sizes(&mut self) {
-        for MemoryObject { file, bytes, .. } in self.objects.values().filter(|memory| memory.is_writable) {
+        for memory in
+            self.objects.values_mut().filter(|memory| memory.is_writable && memory.bytes % PAGE != 0)
+        {
             // Any other size was set by a process outside the family.
-            if file.metadata().is_ok_and(|file| file.len() == bytes.next_multiple_of(PAGE))
-                && let Err(error) = file.set_len(*bytes)
+            if memory.file.metadata().is_ok_and(|file| file.len() == memory.bytes.next_multiple_of(PAGE))
+                && let Err(error) = memory.restore_size()
             {
                 tracing::warn!(%error, "cannot truncate shared memory to its original size");
             }
@@ -213,4 +221,4 @@ impl SharedMemory {
     }
 }
 
-const WHOLE_FILE: Range<u64> = 0..u64::MAX >> 1;
+const WHOLE_FILE: Range<u64> = 0..SENTINEL_OFFSET;

@@ -30,6 +30,7 @@ impl SharedMemory {
     pub fn reserve_space(&mut self, pid: LocalPid) -> Result<(), SpaceError> {
         let mut total = self.reserved_bytes();
         let reserved = self.objects.values_mut().try_for_each(|memory| {
+            memory.place_sentinel().map_err(SpaceError::Io)?;
             total += memory.reserve_space(pid, total, self.is_balanced)?;
             Ok(())
         });
@@ -66,7 +67,10 @@ impl MemoryObject {
             return Ok(0);
         }
         let allowance = if is_balanced { Allowance::Balanced { reserved: total } } else { Allowance::Manual };
-        let missing = shared_space::bytes_to_reserve(&self.file, self.bytes, allowance)?;
+        // The sentinel counts among the file's allocated pages.
+        let size = self.file.metadata().map_err(SpaceError::Io)?.len().max(self.bytes);
+        let size = size + self.sentinel.as_ref().map_or(0, |sentinel| sentinel.bytes);
+        let missing = shared_space::bytes_to_reserve(&self.file, size, allowance)?;
         self.space = match missing {
             None => Space::Unreserved,
             Some(0) => Space::Allocated,
@@ -112,6 +116,7 @@ mod tests {
             is_file: true,
             blocks_opens: false,
             space,
+            sentinel: None,
             initial_content,
         }
     }

@@ -61,7 +61,9 @@ impl HomeWarden {
         let is_last =
             deputy.threads.process_of(stream.tid).is_some_and(|pid| self.last_exit.exiting.insert(pid))
                 && self.are_all_exiting();
-        if !is_last || self.surviving_shared_memory().is_empty() {
+        if !is_last
+            || self.surviving_shared_memory().is_empty() && !self.family.shared_memory().detect_truncation()
+        {
             return Some(frame);
         }
         self.last_exit.held = Some((stream, frame));
@@ -132,11 +134,16 @@ impl HomeWarden {
     }
 
     async fn fetch_objects(&mut self, guest: Incarnation) -> Result<(), MoveError> {
+        let check = |home: &mut HomeWarden| match home.family.shared_memory().detect_truncation() {
+            true => Err(MoveError::SharedMemoryTruncated),
+            false => Ok(()),
+        };
+        check(self)?;
         let mut outcome = Ok(());
         for (memory, bytes) in self.surviving_shared_memory() {
             outcome = outcome.and(self.fetch_object(guest, memory, bytes).await);
         }
-        outcome
+        outcome.and(check(self))
     }
 
     async fn fetch_object(&mut self, guest: Incarnation, memory: u64, bytes: u64) -> Result<(), MoveError> {

@@ -15,7 +15,7 @@ use transport::text::Text;
 
 use crate::control::FromWarden;
 use crate::home::HomeWarden;
-use crate::home::error::HomeError;
+use crate::home::error::{HomeError, MoveError};
 use crate::messages::GuestKill;
 use crate::sharer_loss::{
     LossLock, SharingGroup, describe_exit, describe_fail_fast, terminate_sharers, terminate_sharers_blocking,
@@ -44,6 +44,8 @@ pub(crate) enum LossCause {
     NotRecovered { cause: Box<LossCause>, reason: String },
     #[error("lost at its exit: {0}")]
     SharedMemoryNotCopied(String),
+    #[error("lost: another process has truncated its shared memory while the content was at a guest")]
+    SharedMemoryTruncated,
     #[error("{GUEST_EXITED_MESSAGE}")]
     GuestDismissed,
     #[error("{0}")]
@@ -130,6 +132,24 @@ impl HomeWarden {
         FromWarden::Status(self.status())
     }
 
+    /// Gives up the family if another process has truncated its shared memory. If `are_deputies_stopped`, none of them can
+    /// be truncating it.
+    pub(in crate::home) fn check_for_truncation(
+        &mut self,
+        are_deputies_stopped: bool,
+    ) -> Result<(), MoveError> {
+        let is_truncated = if are_deputies_stopped {
+            self.family.shared_memory().detect_truncation()
+        } else {
+            self.family.deputy.as_mut().is_some_and(Deputy::detect_truncation)
+        };
+        if !is_truncated {
+            return Ok(());
+        }
+        self.current_incarnation().into_iter().for_each(|guest| self.guests.declare_gone(guest));
+        Err(MoveError::SharedMemoryTruncated)
+    }
+
     /// Writes to disk why the family was lost, for the process that waits for the program and for the agent, which may
     /// only start later.
     fn record_loss(&self, loss: &LossCause) {
@@ -196,6 +216,9 @@ impl HomeWarden {
     fn diagnose_loss(&self) -> LossCause {
         if let Some(reason) = &self.lost_sharer {
             return LossCause::SharerLost(reason.clone());
+        }
+        if self.family.deputy.as_ref().is_some_and(Deputy::has_truncated_memory) {
+            return LossCause::SharedMemoryTruncated;
         }
         if let Some(failure) = &self.last_exit.failure {
             return LossCause::SharedMemoryNotCopied(failure.clone());

@@ -4,6 +4,7 @@
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
 
 use ipc_home::deputy::{Deputy, ProtectError, SharedMemory, may_lease};
 use machine::pid::LocalPid;
@@ -21,13 +22,16 @@ use crate::home::recall::AutoRecall;
 use crate::messages::ToGuest;
 use crate::readiness::{DrainState, watch_readable};
 
-/// Handle to the task that watches for opens of the family's shared memory. Dropping it stops the task.
+/// How often home checks whether the shared memory of a family that is away has been truncated.
+const TRUNCATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Handle to the tasks that watch for opens and truncations of the family's shared memory. Dropping it stops them.
 #[derive(Debug)]
-pub(super) struct ShmOpenWatcher(JoinHandle<()>);
+pub(super) struct ShmOpenWatcher([JoinHandle<()>; 2]);
 
 impl Drop for ShmOpenWatcher {
     fn drop(&mut self) {
-        self.0.abort();
+        self.0.iter().for_each(JoinHandle::abort);
     }
 }
 
@@ -110,7 +114,16 @@ impl Family {
             DrainState::Drained
         });
         match task {
-            Ok(task) => self.shm_open_watcher = Some(ShmOpenWatcher(task)),
+            Ok(task) => {
+                let events = self.events.clone();
+                let timer = tokio::task::spawn_local(async move {
+                    loop {
+                        tokio::time::sleep(TRUNCATION_CHECK_INTERVAL).await;
+                        drop(events.send(Event::TruncationTimer));
+                    }
+                });
+                self.shm_open_watcher = Some(ShmOpenWatcher([task, timer]));
+            }
             Err(error) => {
                 tracing::error!(%error, "cannot watch for opens of shared memory; processes that open it \
                     will block until the family is home")

@@ -20,6 +20,7 @@ use crate::messages::ToGuest;
 impl HomeWarden {
     /// Prepares to receive memory. Home opens the connection itself, because it may not be reachable from outside.
     pub(in crate::home) async fn prepare_to_receive_memory(&mut self) -> Result<(), MoveError> {
+        self.check_for_truncation(false)?;
         let transfer = self.current_move()?.transfer;
         let current_guest = self.current_guest().ok_or(MoveError::AlreadyHome)?;
         let (guest, guest_address) = (current_guest.key_hash, current_guest.reachable_transfer_address());
@@ -74,7 +75,8 @@ impl HomeWarden {
             // Signals may have arrived meanwhile.
             self.check_deputies(&family).await?;
         }
-        Ok(())
+        // No more is written, so a later truncation has its usual effect.
+        self.check_for_truncation(true)
     }
 
     /// Checks that the deputies can take over the family's threads and signals.
