@@ -168,6 +168,8 @@ fn another_users_reader_does_not_pause_a_task(backend: Backend) {
         assert_eq!(read("public"), (0, content.into()));
         // The task had taken this file along before it allowed others to read it.
         assert_eq!(read("published"), (1, String::new()));
+        // This one is too large to be used at home.
+        assert_eq!(read("large"), (1, String::new()));
         session.run_as(session.user, "echo >step");
     }
     wait_for_output(session, &job, "a\nb\nc");
@@ -179,7 +181,7 @@ fn another_users_reader_does_not_pause_a_task(backend: Backend) {
     wait_for_output(session, &job, "a\nb\nc\nd");
     session.for_user(User::Colleague).homing_ok(&format!("cancel {blocker}"));
     wait_for("the task to move home", || session.homing(&format!("move -j {job} home")).code == 0);
-    assert_eq!(["public", "published"].map(read), [(0, "d".into()), (0, "d".into())]);
+    assert_eq!(["public", "published", "large"].map(read), ["d"; 3].map(|text| (0, text.into())));
     session.run_as(session.user, "echo >step");
     assert_eq!(session.wait(&job), 0);
 }
@@ -187,11 +189,11 @@ fn another_users_reader_does_not_pause_a_task(backend: Backend) {
 const WRITE_SHARED_MEMORY: &str = r#"
 import mmap, os
 os.umask(0)
-def create(name, mode):
+def create(name, mode, size=4096):
     file = os.open("/dev/shm/" + name, os.O_RDWR | os.O_CREAT, mode)
-    os.ftruncate(file, 4096)
-    return mmap.mmap(file, 4096)
-files, steps = [create("public", 0o644), create("published", 0o600)], os.open("step", os.O_RDWR)
+    os.ftruncate(file, size)
+    return mmap.mmap(file, size)
+files, steps = [create("public", 0o644), create("published", 0o600), create("large", 0o644, 1 << 20)], os.open("step", os.O_RDWR)
 os.chmod("/dev/shm/published", 0o644)
 for letter in "abcd":
     for memory in files: memory[0] = ord(letter)

@@ -3,8 +3,8 @@
 //! An object is either carried by one family or at home for all processes. The family carries what no other process
 //! uses. A file that no process can write is neither: it is leased, and any number of families copy its pages.
 //!
-//! A task whose memory is reserved at its guest cannot come home for a reader, so it does not carry a file that other users
-//! may open.
+//! A task whose memory is reserved at its guest cannot come home for a reader, so it leaves a file that other users
+//! may open at home, if it can use it there.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -51,7 +51,7 @@ impl SharedMemory {
             // This check comes before any open is blocked, because the other processes keep using the object.
             let is_reserved_away = self.away_mark.as_ref().is_some_and(AwayMark::exists);
             let is_at_home = family.home_shared_ids.contains(&memory)
-                || is_reserved_away && may_other_users_open(pid, &map)?
+                || is_reserved_away && must_stay_for_other_users(pid, &map, family)?
                 || (self.is_family_alone || is_reserved_away)
                     && sharers::is_used_by_others(memory, &family.pids);
             if is_at_home {
@@ -122,12 +122,14 @@ fn lease_read_only_file(pid: LocalPid, map: &MapLine, leases: &mut FileLeases) -
     Ok(leases.try_monitor_file(pid, Ok(file)) && leases.contains(id))
 }
 
-/// Returns whether the file of a mapping has a name, and permissions for a user other than root and the process's own.
-fn may_other_users_open(pid: LocalPid, map: &MapLine) -> io::Result<bool> {
+/// Returns whether the file of a mapping has a name, and is another user's or can stay at home for other users who may open it.
+fn must_stay_for_other_users(pid: LocalPid, map: &MapLine, family: &MappingFamily) -> io::Result<bool> {
     let file = PinnedFile::from_mapping(pid, map.start..map.end)?.metadata()?;
     // The group bits are also the upper limit (mask) of an ACL.
     let has_permissions = file.mode() & (libc::S_IRWXG | libc::S_IRWXO) != 0;
-    Ok(file.nlink() > 0 && (has_permissions || file.uid() != procfs::real_uid(pid)?))
+    // Otherwise the task would wait for its home whether or not anybody opens the file.
+    let can_stay = matches!(classify_memory_at_home(map, family), MappingKind::HomeShared);
+    Ok(file.nlink() > 0 && (has_permissions && can_stay || file.uid() != procfs::real_uid(pid)?))
 }
 
 /// Decides whether a mapping can be reached by remote accesses, which code cannot, and is small enough for that.
