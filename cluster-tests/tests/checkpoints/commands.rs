@@ -66,6 +66,7 @@ pub(super) fn restores() {
     let lab = cluster(2, NO_BALANCING);
     state_is_kept(&Shell::new(&lab, "state"));
     a_restored_program_is_a_run(&Shell::new(&lab, "run"));
+    most_descriptors_can_be_in_use(&Shell::new(&lab, "descriptors"));
     timers_continue(&Shell::new(&lab, "timers"));
     a_sleep_continues(&Shell::new(&lab, "sleep"));
     a_cleaned_temporary_directory_returns(&Shell::new(&lab, "cleaned"));
@@ -122,6 +123,15 @@ fn a_restored_program_is_a_run(shell: &Shell<'_>) {
         wait_until(shell.lab, "the worker's end", || attempt(shell, &format!("kill -0 {worker}")).code != 0);
     }
     assert_eq!(shell.finish(restore(shell, "again")), "ended");
+}
+
+fn most_descriptors_can_be_in_use(shell: &Shell<'_>) {
+    shell.write("script", r#"for fd in {10..209}; do eval "exec $fd>file.$fd"; done; exec idle holder 1"#);
+    let original = shell.start("bash script");
+    shell.pid("holder");
+    stop(shell, original, "saved");
+    shell.stop();
+    shell.run("prlimit --nofile=256 homing restore saved");
 }
 
 fn timers_continue(shell: &Shell<'_>) {

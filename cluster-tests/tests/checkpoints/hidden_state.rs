@@ -3,7 +3,7 @@
 use cluster_tests::lab::{Lab, RunningProgram, User};
 
 use super::commands::{restore, stop};
-use super::{assert_fails, assert_fails_as};
+use super::{assert_fails, assert_fails_as, run_as};
 use crate::workers::observe::wait_timeout;
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
@@ -71,6 +71,9 @@ fn semaphores(shell: &Shell<'_>) {
             "{refused:?}"
         );
     }
+    // Another user's sets cannot prevent a checkpoint.
+    let flood = "for (1 .. 3) { semop semget(0, 32000, 0666), pack q(s3), 0, 1, 0 or die }";
+    run_as(User::Colleague, shell, &format!("perl -e \"{flood}\""));
     // The semaphores of others do not count, nor does one that has been released.
     stop(shell, start(shell, User::Worker, "released", "semaphore 32767 -1 1"), "saved");
     assert_eq!(shell.finish(restore(shell, "saved")), "32767");

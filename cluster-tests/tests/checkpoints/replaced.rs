@@ -64,7 +64,7 @@ fn every_kind_of_path_is_checked(shell: &Shell<'_>) {
 
 pub(super) fn after_the_check() {
     let lab = node_with_pause_at();
-    the_checked_output_is_written(&Shell::new(&lab, "output"));
+    another_output_is_refused(&Shell::new(&lab, "output"));
     another_working_directory_is_refused(&Shell::new(&lab, "directory"));
     a_temporary_file_gets_its_own_mode(&Shell::new(&lab, "temporary"));
 }
@@ -87,10 +87,14 @@ fn restore_around(shell: &Shell<'_>, call: i64, script: &str) -> cluster_tests::
 /// The command has checked the files when it attaches to the empty processes.
 const AFTER_THE_CHECK: i64 = libc::SYS_ptrace;
 
-fn the_checked_output_is_written(shell: &Shell<'_>) {
+fn another_output_is_refused(shell: &Shell<'_>) {
     save(shell, "umask 077; exec >result; idle waiting 1; echo private");
-    succeeded(&restore_around(shell, AFTER_THE_CHECK, "mv result own; umask 0; : >result"));
-    assert_eq!((shell.read("own"), shell.read("result")), ("private\n".into(), String::new()));
+    let refused = restore_around(shell, AFTER_THE_CHECK, "mv result own; umask 0; : >result");
+    assert!(
+        refused.code == 125 && String::from_utf8_lossy(&refused.stderr).contains("has been replaced"),
+        "{refused:?}"
+    );
+    assert_eq!((shell.read("own"), shell.read("result")), (String::new(), String::new()));
 }
 
 fn another_working_directory_is_refused(shell: &Shell<'_>) {

@@ -9,14 +9,22 @@ use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 pub(super) fn only_used() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "temporary");
-    // The shell's last path overwrites the earlier ones, so only the script still has a pattern for them.
-    shell.write("script", "for i in 1 2 3; do echo $i >/tmp/part.$i; done\nidle waiting 1\ncat /tmp/part.*");
-    let id = shell.submit("-- sh script");
-    shell.pid("waiting");
+    let ids = JOBS.map(|(name, script, _)| {
+        shell.write(
+            name,
+            &format!(
+                "{}\n",
+                script.replace("PAUSE", &format!("(cd /var/lib/temporary; exec idle {name} 1)"))
+            ),
+        );
+        let id = shell.submit(&format!("--cpus 0 -- bash {name}"));
+        shell.pid(name);
+        id
+    });
     shell.run(
-        "sh -ec 'truncate -s 40M /tmp/download; echo small >/tmp/unrelated; echo small >/dev/shm/contested'",
+        "sh -ec 'truncate -s 40M /tmp/data; truncate -s 1M /dev/shm/unrelated; echo >/dev/shm/contested'",
     );
-    shell.run(&format!("homing suspend {id}"));
+    shell.run(&format!("homing suspend {}", ids.join(" ")));
     lab.power_off(1).unwrap();
     lab.power_on(1).unwrap();
     programs::install(lab.node(1));
@@ -25,8 +33,20 @@ pub(super) fn only_used() {
 
     let shell = Shell::on_disk(&lab, "temporary");
     run_as(User::Colleague, &shell, ": >/dev/shm/contested");
+    shell.run("mkdir -m 755 /tmp/private");
     shell.stop();
-    shell.run(&format!("homing resume {id}"));
-    assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, "1\n2\n3".into()));
-    shell.run("test ! -e /tmp/unrelated");
+    shell.run(&format!("homing resume {}", ids.join(" ")));
+    for (id, (name, _, output)) in ids.iter().zip(JOBS) {
+        assert_eq!((shell.wait(id), shell.run(&format!("homing logs {id}"))), (0, output.into()), "{name}");
+    }
+    shell.run("test ! -e /dev/shm/unrelated");
 }
+
+/// The name, script and output of each job. None has the paths of all its files in memory at the pause.
+const JOBS: [(&str, &str, &str); 5] = [
+    ("nothing", "PAUSE; echo done", "done"),
+    ("pattern", "for i in 1 2 3; do echo $i >/tmp/part.$i; done; PAUSE; cat /tmp/part.*", "1\n2\n3"),
+    ("directory", "cd /tmp; seq 100 | split -l 10; PAUSE; cat x?? | wc -l", "100"),
+    ("child", "perl -e 'open F, q(>/t) . q(mp/stage); print F 42'; PAUSE; cat /t?p/stage", "42"),
+    ("private", "mkdir -m 700 /tmp/private; cd /tmp/private; PAUSE; stat -c %a .", "700"),
+];

@@ -1,6 +1,7 @@
 //! Checks the files of a checkpoint, opens them as the user, and creates those that were deleted.
 //!
-//! Each path is resolved once. The file that has been checked is the one that the tree gets.
+//! The tree may need nearly all descriptors that its user can have, so the checked files are not held open. Each descriptor
+//! that the tree gets is compared with the file that has been checked instead.
 
 use std::collections::HashMap;
 use std::fs::{self, File, Metadata, Permissions};
@@ -8,15 +9,16 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::time::SystemTime;
 
 use itertools::Itertools;
 use machine::procfs;
 use machine::user_files::PathFd;
-use rustix::fs::{MemfdFlags, Mode, OFlags, PROC_SUPER_MAGIC, fstatfs, memfd_create};
+use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 
 use super::RestoreError;
 use crate::content::{Store, Stores};
-use crate::description::{AreaOwner, Description, FileKind, SavedFile, Writes};
+use crate::description::{AreaOwner, Description, FileKind, Ownership, SavedFile, Writes};
 use crate::fingerprint::Difference;
 
 /// The policy for an output that has grown since the checkpoint.
@@ -107,18 +109,28 @@ pub(super) struct Files<'a> {
     /// The outputs to truncate, and their sizes.
     grown: Vec<(usize, u64)>,
     unlinked: HashMap<usize, File>,
-    /// The file at each used path.
-    pinned: HashMap<&'a Path, PathFd>,
+    /// The file that has been checked at each used path.
+    checked: HashMap<&'a Path, Identity>,
+}
+
+/// A device and an inode, with what tells the file from another that reuses the inode.
+type Identity = (u64, u64, Ownership, Option<SystemTime>);
+
+fn identity(file: &Metadata) -> Identity {
+    (file.dev(), file.ino(), Ownership::of(file), file.created().ok())
 }
 
 impl<'a> Files<'a> {
     pub(super) fn check(tree: &'a Description, policy: GrownOutput) -> Result<Files<'a>, RestoreError> {
         let (mut changed, mut refused, mut grown) = (Vec::new(), Vec::new(), Vec::new());
-        let mut pinned = HashMap::new();
+        let mut checked = HashMap::new();
         for (index, file) in tree.files.iter().enumerate().filter(|(_, file)| file.is_needed()) {
             let path = file.path.as_path();
             let state = match tree.pin(path, file.is_output()) {
-                Ok(found) => file.compare(pinned.entry(path).or_insert(found)),
+                Ok(found) => {
+                    checked.insert(path, identity(found.metadata()));
+                    file.compare(&found)
+                }
                 Err(state) => state,
             };
             match (state, file.kind, policy) {
@@ -141,7 +153,9 @@ impl<'a> Files<'a> {
             let has_kind =
                 |found: &Metadata| if is_fifo { found.file_type().is_fifo() } else { found.is_dir() };
             match tree.pin(path, is_fifo) {
-                Ok(found) if has_kind(found.metadata()) => _ = pinned.entry(path).or_insert(found),
+                Ok(found) if has_kind(found.metadata()) => {
+                    _ = checked.insert(path, identity(found.metadata()))
+                }
                 Ok(_) => changed.push(FileState::Changed.describe(path)),
                 Err(state) => changed.push(state.describe(path)),
             }
@@ -152,20 +166,23 @@ impl<'a> Files<'a> {
         if !refused.is_empty() {
             return Err(RestoreError::GrownFiles(refused));
         }
-        Ok(Files { tree, grown, unlinked: HashMap::new(), pinned })
+        Ok(Files { tree, grown, unlinked: HashMap::new(), checked })
     }
 
-    /// Returns the file that has been checked at a used path.
-    pub(super) fn pinned(&self, path: &Path) -> io::Result<&PathFd> {
-        self.pinned.get(path).ok_or_else(|| io::ErrorKind::NotFound.into())
+    /// Opens a used path, and fails unless it still leads to the file that has been checked.
+    pub(super) fn pinned(&self, path: &Path) -> io::Result<PathFd> {
+        let found = PathFd::locate(path)?;
+        // The kernel numbers the inodes of `/proc` anew when it has dropped them.
+        if self.checked.get(path) == Some(&identity(found.metadata())) || path.starts_with("/proc") {
+            return Ok(found);
+        }
+        Err(io::Error::other("it has been replaced during the restore"))
     }
 
     /// Fails unless a directory that had to be reached by its path, through the tree's own mounts, is the checked one.
     pub(super) fn verify_directory(&self, path: &Path, reached: &Path) -> Result<(), RestoreError> {
-        let (checked, reached) = (self.pinned(path)?, fs::metadata(reached)?);
-        let is_same = (checked.metadata().dev(), checked.metadata().ino()) == (reached.dev(), reached.ino());
         // A PID namespace has a `/proc` of its own.
-        if is_same || fstatfs(checked)?.f_type == PROC_SUPER_MAGIC {
+        if self.checked.get(path) == Some(&identity(&fs::metadata(reached)?)) || path.starts_with("/proc") {
             return Ok(());
         }
         Err(RestoreError::ChangedFiles(vec![FileState::Changed.describe(path)]))
@@ -199,11 +216,11 @@ impl<'a> Files<'a> {
     /// Opens the file with this index, with those of the `O_*` flags that neither create nor destroy anything.
     pub(super) fn open(&self, index: usize, flags: i32) -> Result<File, RestoreError> {
         let path = self.tree.files[index].path.as_path();
-        let link = match self.unlinked.get(&index) {
-            Some(copy) => procfs::fd_path(copy),
-            None => self.pinned(path)?.proc_fd_path(),
+        let opened = match self.unlinked.get(&index) {
+            Some(copy) => open_with_flags(&procfs::fd_path(copy), flags),
+            None => self.pinned(path).and_then(|file| open_with_flags(&file.proc_fd_path(), flags)),
         };
-        open_with_flags(&link, flags).map_err(file_error("open", path))
+        opened.map_err(file_error("open", path))
     }
 
     pub(super) fn truncate_grown(&self) -> Result<(), RestoreError> {

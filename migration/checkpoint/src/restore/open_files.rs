@@ -146,7 +146,9 @@ fn add_to_epoll(
 fn create_pipe(saved: &Pipe, files: &Files<'_>) -> Result<File, RestoreError> {
     let flags = libc::O_RDWR | libc::O_NONBLOCK;
     let mut pipe = match &saved.path {
-        Some(path) => open_with_flags(&files.pinned(path.as_path())?.proc_fd_path(), flags)
+        Some(path) => files
+            .pinned(path.as_path())
+            .and_then(|fifo| open_with_flags(&fifo.proc_fd_path(), flags))
             .map_err(file_error("open", path.as_path()))?,
         None => open_with_flags(&procfs::fd_path(&io::pipe()?.0), flags)?,
     };

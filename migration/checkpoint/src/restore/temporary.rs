@@ -84,7 +84,13 @@ pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<(), R
     } else if tree.is_format_1() {
         journal.restore(&tree.temporary, origin)
     } else {
-        journal.restore_entries(&tree.temporary.iter().collect::<Vec<_>>(), origin, None)
+        // Another user must not be able to hold a job with the name of a file that it may never have used.
+        let is_free = |entry: &TemporaryEntry| {
+            fs::symlink_metadata(entry.path.as_path()).map_or(true, |found| is_own(&found))
+        };
+        let entries: Vec<_> =
+            tree.temporary.iter().filter(|entry| entry.is_named || is_free(entry)).collect();
+        journal.restore_entries(&entries, origin, None)
     };
     if let (Some(file), Ok(updated)) = (file, rmp_serde::to_vec(&journal))
         && updated != bytes

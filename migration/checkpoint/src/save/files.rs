@@ -45,6 +45,7 @@ struct Entry {
     writes: Writes,
     /// Set if the tree maps the file as shared memory.
     shared: Option<MappedInode>,
+    is_mapped_writable: bool,
 }
 
 impl<'a> FileTable<'a> {
@@ -96,7 +97,15 @@ impl<'a> FileTable<'a> {
         path.iter().for_each(|path| self.add_owner(path, &metadata));
         let index = known.unwrap_or_else(|| {
             self.index_by_inode.insert(inode, self.entries.len());
-            self.entries.push(Entry { handle, metadata, link_text, path, writes, shared: None });
+            self.entries.push(Entry {
+                handle,
+                metadata,
+                link_text,
+                path,
+                writes,
+                shared: None,
+                is_mapped_writable: false,
+            });
             self.entries.len() - 1
         });
         self.entries[index].writes = self.entries[index].writes.max(writes);
@@ -119,6 +128,7 @@ impl<'a> FileTable<'a> {
             if writes == Writes::Never { Access::READ_OK } else { Access::READ_OK | Access::WRITE_OK };
         let index = self.add(link, access, writes)?;
         let entry = &mut self.entries[index];
+        entry.is_mapped_writable |= map.shared && map.protection & libc::PROT_WRITE.unsigned_abs() != 0;
         entry.shared = entry.shared.or(map.shared.then_some((map.device, map.inode)));
         Ok(index)
     }
@@ -185,14 +195,11 @@ impl Entry {
     /// Checks that no process outside the tree works on its shared memory. A restore would find that changed.
     fn check_shared(&self, outsiders: &Outsiders) -> Result<(), SaveError> {
         let Some(inode) = self.shared.filter(|_| !self.is_jvm_perf_data()) else { return Ok(()) };
-        let is_written = self.writes == Writes::Mapped;
+        let is_written = self.is_mapped_writable;
         // Nearly every program maps some of the system's data in this way.
         let is_system_data =
             !is_written && self.metadata.uid() == 0 && fstatfs(&self.handle)?.f_type != libc::TMPFS_MAGIC;
-        match (!is_system_data)
-            .then(|| outsiders.partner_in(inode, &self.link_text, &self.metadata, is_written))
-            .flatten()
-        {
+        match (!is_system_data).then(|| outsiders.partner_in(inode, &self.metadata, is_written)).flatten() {
             Some(other) => {
                 Err(SaveError::obstacle(format!("it shares {} with {other}", self.link_text.display())))
             }
@@ -214,7 +221,7 @@ impl Entry {
                 listed_device(file).unwrap_or([major(self.metadata.dev()), minor(self.metadata.dev())]),
                 self.metadata.ino(),
             );
-            let partner = || outsiders.partner_in(inode, &self.link_text, &self.metadata, true);
+            let partner = || outsiders.partner_in(inode, &self.metadata, true);
             outsiders.holder_of(&self.link_text, &self.metadata).or_else(partner)
         };
         match is_mutable.then(user).flatten() {

@@ -22,7 +22,7 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::thread::CapabilitySet;
 
 use super::inspect::{Inspection, inspect};
-use super::temporary::{Candidates, Search};
+use super::temporary::Candidates;
 use super::tree::{self, FrozenTree};
 use super::{Order, Proceed, Report, SaveError, Summary, channels, disks};
 use crate::caller::Mounts;
@@ -218,7 +218,7 @@ fn write(
     order: &Order,
     mounts: &Mounts,
 ) -> Result<u64, SaveError> {
-    let Inspection { description, stores, .. } = inspection;
+    let Inspection { description, stores, history, .. } = inspection;
     let (content_bytes, needed) = (description.content_bytes(), description.memory_bytes());
     let limit = order.job.as_ref().and_then(|job| job.memory_limit_bytes);
     for (bytes, what) in [(limit, "its limit is"), (order.stops.then(procfs::memory_bytes), "this node has")]
@@ -236,11 +236,8 @@ fn write(
     let (index, mut reported_at) = (ContentIndex::new(&description.areas), Instant::now());
     let digests: Vec<AtomicU64> =
         (0..content::block_count(content_bytes)).map(|_| AtomicU64::new(0)).collect();
-    let read = |offset, block: &mut [u8]| {
-        index.for_each_part(offset, block, |owner, start, part| stores.get(owner)?.read(start, part))
-    };
     let copy = |offset, block: &mut [u8]| {
-        read(offset, block)?;
+        index.for_each_part(offset, block, |owner, start, part| stores.get(owner)?.read(start, part))?;
         digests[to_usize(offset / BLOCK_BYTES)].store(content::digest(offset, block), Ordering::Relaxed);
         temporary.search(block);
         file.write_all_at(block, CONTENT_OFFSET + offset).map_err(SaveError::Write)?;
@@ -257,11 +254,7 @@ fn write(
         Ok(())
     })?;
     description.digests = digests.into_iter().map(AtomicU64::into_inner).collect();
-    let search_memory = |search: Search<'_>| {
-        let search_block = |offset, block: &mut [u8]| read(offset, block).map(|()| search(block));
-        Ok(content::for_each_block(content_bytes, search_block, |_| Ok(()))?)
-    };
-    description.temporary = temporary.save(description, search_memory)?;
+    description.temporary = temporary.save(description, *history);
     let omitted = description.temporary.iter().find(|entry| entry.items.is_empty());
     if let Some(entry) = omitted.filter(|_| order.job.as_ref().is_some_and(|job| job.precedes_reboot)) {
         return Err(SaveError::Refused(format!(

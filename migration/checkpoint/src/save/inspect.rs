@@ -19,6 +19,7 @@ use super::descriptors::DescriptorTables;
 use super::files::FileTable;
 use super::outsiders::Outsiders;
 use super::semaphores::SemaphoreSets;
+use super::temporary::History;
 use super::tree::{FrozenTree, Member};
 use super::{Order, SaveError, memory, process};
 use crate::THREADS_MAX;
@@ -33,6 +34,7 @@ pub(super) struct Inspection {
     /// The description, still without digests and temporary files.
     pub(super) description: Description,
     pub(super) stores: Stores,
+    pub(super) history: History,
     /// The files that the tree has open for writing.
     pub(super) outputs: Vec<File>,
 }
@@ -56,7 +58,7 @@ pub(super) fn inspect(
     }
     let (positions, outsiders) = (tree.positions()?, Outsiders::of(&live));
     let (mut files, mut stores) = (FileTable::new(&mounts.root), Stores::default());
-    let semaphores = SemaphoreSets::list(user)?;
+    let semaphores = SemaphoreSets::list(user);
     let mut description = describe_surroundings(order, &live, user.uid)?;
     let mut descriptors =
         DescriptorTables::read(&live, order, &outsiders)?.save(&mut files, &mut description)?;
@@ -87,7 +89,8 @@ pub(super) fn inspect(
         description.processes.push(Process { position, name: procfs::command(pid)?, life });
     }
     let outputs = files.save(&mut description, &mut stores, &outsiders)?;
-    Ok(Inspection { description, stores, outputs })
+    let history = History::of(&live, description.origin.started_unix_ms);
+    Ok(Inspection { description, stores, history, outputs })
 }
 
 fn describe_surroundings(order: &Order, live: &[LocalPid], uid: u32) -> Result<Description, SaveError> {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use itertools::Itertools;
 use machine::pid::LocalPid;
-use machine::procfs::{self, FdInfo};
+use machine::procfs;
 use machine::sys::kcmp;
 
 /// The processes outside a tree. Each list is read when it is first needed.
@@ -60,12 +60,11 @@ impl Outsiders {
         self.find_descriptor(link_text, |other| kcmp::may_be_same_file(descriptor, other))
     }
 
-    /// Returns a process that can write to this shared memory, or one of the user's that maps it while the tree writes.
+    /// Returns a process that maps this shared memory writable, or one of the user's that maps it while the tree writes.
     /// Another user must not be able to prevent a checkpoint by reading.
     pub(super) fn partner_in(
         &self,
         inode: MappedInode,
-        link_text: &Path,
         metadata: &Metadata,
         is_written: bool,
     ) -> Option<Outsider> {
@@ -77,12 +76,7 @@ impl Outsiders {
             let reader = || mappings.get(&(inode, false)).filter(|_| is_written && *uid == own_uid());
             mappings.get(&(inode, true)).or_else(reader).copied()
         });
-        let writes = |(pid, fd)| {
-            let flags = FdInfo::read(pid, fd).ok().and_then(|info| info.flags());
-            flags.is_some_and(|flags| flags & libc::O_ACCMODE != libc::O_RDONLY)
-                && refers_to((pid, fd), metadata)
-        };
-        mapper.map(Outsider).or_else(|| self.find_descriptor(link_text, writes))
+        mapper.map(Outsider)
     }
 
     fn find_descriptor(&self, link_text: &Path, is_same: impl Fn((u32, i32)) -> bool) -> Option<Outsider> {

@@ -9,6 +9,7 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use itertools::Itertools;
 use machine::procfs;
 use machine::sys::Errno;
 use machine::user_files::Credentials;
@@ -20,14 +21,24 @@ use super::SaveError;
 /// The semaphore sets on which a user's process can have operated.
 #[derive(Debug)]
 pub(super) struct SemaphoreSets {
-    /// The ID and the size of each.
-    sets: Vec<(u64, u16)>,
+    /// The sets that the user has created.
+    own: Vec<Set>,
+    /// Any user can create thousands of sets that all may change. So these are probed only within a budget, those of the
+    /// creators with the fewest semaphores first.
+    foreign: Vec<Set>,
     /// How many semaphores one call can probe.
     batch: u16,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Set {
+    id: u64,
+    size: u16,
+    creator: u32,
+}
+
 impl SemaphoreSets {
-    pub(super) fn list(user: &Credentials) -> Result<SemaphoreSets, SaveError> {
+    pub(super) fn list(user: &Credentials) -> SemaphoreSets {
         let parse = |line: &str| {
             let [_, id, mode, size, uid, gid, creator, creators_group, operated_at, ..] =
                 line.split_whitespace().collect::<Vec<_>>()[..]
@@ -41,20 +52,23 @@ impl SemaphoreSets {
                 || [uid, creator].contains(&&*user.uid.to_string())
                 || mode & 0o020 != 0 && [gid, creators_group].into_iter().any(is_own_group)
                 || mode & 0o002 != 0;
-            Some((id.parse().ok()?, size.parse().ok()?)).filter(|_| may_alter && operated_at != "0")
+            Some(Set { id: id.parse().ok()?, size: size.parse().ok()?, creator: creator.parse().ok()? })
+                .filter(|_| may_alter && operated_at != "0")
         };
         // A kernel without System V IPC has neither file.
-        let sets: Vec<(u64, u16)> =
-            procfs::read_text("/proc/sysvipc/sem").unwrap_or_default().lines().filter_map(parse).collect();
-        if sets.iter().map(|(_, size)| usize::from(*size)).sum::<usize>() > SEMAPHORES_MAX {
-            return Err(SaveError::Refused(format!(
-                "its user can change more than {SEMAPHORES_MAX} System V semaphores, and it may hold any of them; see ipcs -s"
-            )));
-        }
+        let table = procfs::read_text("/proc/sysvipc/sem").unwrap_or_default();
+        let (own, mut foreign): (Vec<Set>, Vec<Set>) =
+            table.lines().filter_map(parse).partition(|set| set.creator == user.uid);
+        let totals = foreign.iter().map(|set| (set.creator, usize::from(set.size))).into_grouping_map().sum();
+        foreign.sort_by_key(|set| totals[&set.creator]);
         let limits = procfs::read_text("/proc/sys/kernel/sem").unwrap_or_default();
         let operations_max: u16 =
             limits.split_whitespace().nth(2).and_then(|max| max.parse().ok()).unwrap_or(OPERATIONS_MAX);
-        Ok(SemaphoreSets { sets, batch: (operations_max.min(OPERATIONS_MAX).saturating_sub(2) / 4).max(1) })
+        SemaphoreSets {
+            own,
+            foreign,
+            batch: (operations_max.min(OPERATIONS_MAX).saturating_sub(2) / 4).max(1),
+        }
     }
 
     /// Returns the ID of a set in which the process would have a semaphore adjusted at its exit.
@@ -63,19 +77,15 @@ impl SemaphoreSets {
         remote: &mut Injector<'_>,
         memory: &File,
     ) -> Result<Option<u64>, SaveError> {
-        if self.sets.is_empty() {
+        if self.own.is_empty() && self.foreign.is_empty() {
             return Ok(None);
         }
         let at = scratch::map(remote, memory)?;
-        let (mut probe, mut held) = (Probe { remote, memory, at }, None);
-        for &(id, size) in &self.sets {
-            for first in (0..size).step_by(self.batch.into()) {
-                if held.is_none()
-                    && probe.is_any_held(id, first..size.min(first.saturating_add(self.batch)))?
-                {
-                    held = Some(id);
-                }
-            }
+        let mut probe = Probe { remote, memory, at, calls_left: usize::MAX };
+        let mut held = probe.find_held(&self.own, self.batch)?;
+        if held.is_none() {
+            probe.calls_left = FOREIGN_CALLS_MAX;
+            held = probe.find_held(&self.foreign, self.batch)?;
         }
         scratch::unmap(remote, at)?;
         Ok(held)
@@ -87,9 +97,24 @@ struct Probe<'a, 'w> {
     memory: &'a File,
     /// The address of the scratch page.
     at: u64,
+    calls_left: usize,
 }
 
 impl Probe<'_, '_> {
+    fn find_held(&mut self, sets: &[Set], batch: u16) -> Result<Option<u64>, SaveError> {
+        for &Set { id, size, .. } in sets {
+            for first in (0..size).step_by(batch.into()) {
+                if self.calls_left == 0 {
+                    return Ok(None);
+                }
+                if self.is_any_held(id, first..size.min(first.saturating_add(batch)))? {
+                    return Ok(Some(id));
+                }
+            }
+        }
+        Ok(None)
+    }
+
     fn is_any_held(&mut self, id: u64, numbers: Range<u16>) -> Result<bool, SaveError> {
         if !self.overflows(id, numbers.clone(), false)? {
             return Ok(false);
@@ -113,6 +138,7 @@ impl Probe<'_, '_> {
                 .map(|(number, step, sign)| encode(number, step * sign, sign == undone_sign));
             let impossible = [-i16::MAX, -1].map(|change| encode(0, change, false));
             let operations: Vec<[[u8; 2]; 3]> = probing.chain(impossible).collect();
+            self.calls_left = self.calls_left.saturating_sub(1);
             self.memory.write_all_at(operations.as_flattened().as_flattened(), self.at)?;
             if self.remote.call(libc::SYS_semop, [id, self.at, operations.len() as u64])?
                 == Err(Errno(libc::ERANGE))
@@ -135,5 +161,5 @@ const HALF_RANGE: i16 = 1 << 14;
 /// The kernel's default limit on the operations of one call. They fit the scratch page.
 const OPERATIONS_MAX: u16 = 500;
 
-/// Maximum number of semaphores that each process of a tree probes.
-const SEMAPHORES_MAX: usize = 65_536;
+/// The number of calls after which a process stops probing the sets of other users. It suffices for 64 small sets.
+const FOREIGN_CALLS_MAX: usize = 128;

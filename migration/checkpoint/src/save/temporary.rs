@@ -1,8 +1,15 @@
 //! Saves the temporary files of a tree, because a reboot may delete them.
 //!
-//! Nothing records which files a program has used. So an entry of `/tmp` or `/dev/shm` counts as the tree's if the user owns
-//! it, and the tree [mentions](Mention) it. Unless the tree has its whole path, it must also have changed since the start.
+//! Nothing records which files a program has used, so that is inferred for each of the user's entries in `/tmp` and `/dev/shm`:
+//!
+//! | the entry | is saved | must be restored |
+//! |---|---|---|
+//! | has its whole path in the tree's memory | yes | yes |
+//! | has changed since the start, and matches a [pattern](Mention) | yes | yes |
+//! | has changed, and the tree names the directory | if it fits | if it does not fit, and the tree has written that much |
+//! | has changed, and children that have ended can have written that much | if it fits | no |
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read};
@@ -10,17 +17,19 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::time::Duration;
 
 use itertools::Itertools;
+use machine::pid::LocalPid;
+use machine::procfs;
 use machine::user_files::PathFd;
 use rustix::fs::{FileType, OFlags};
 
-use super::SaveError;
 use crate::description::{Description, Object, Process, TemporaryEntry, TemporaryItem};
 use crate::ownership::{group_of, is_own};
 use crate::restore::JOURNAL_PREFIX;
 use crate::{file, fingerprint};
-use mentions::{Mention, Mentions};
+use mentions::{Mention, Mentions, Source};
 
 mod mentions;
 
@@ -38,20 +47,51 @@ struct Directory {
     mentions: Mentions,
 }
 
-/// A search in one block of a tree's memory.
-pub(super) type Search<'a> = &'a (dyn Fn(&[u8]) + Sync);
+/// What a tree has done that its memory no longer shows.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct History {
+    /// The bytes that it has passed to write(2) and its kin, including its children that have ended.
+    written_bytes: u64,
+    has_had_children: bool,
+}
+
+impl History {
+    pub(super) fn of(pids: &[LocalPid], started_unix_ms: u64) -> History {
+        let written = |pid: &LocalPid| {
+            procfs::parse_status(&procfs::read_text(format!("/proc/{pid}/io")).ok()?, "wchar")?
+                .parse::<u64>()
+                .ok()
+        };
+        let age =
+            pids.first().and_then(|program| procfs::process_age(procfs::start_ticks(program.get()).ok()?));
+        // The counters of a restored tree have started again.
+        let run_time = Duration::from_millis(machine::clock::unix_ms().saturating_sub(started_unix_ms));
+        if age.is_none_or(|age| run_time > age + START_UNCERTAINTY) {
+            return History { written_bytes: u64::MAX, has_had_children: true };
+        }
+        History {
+            written_bytes: pids
+                .iter()
+                .map(|pid| written(pid).unwrap_or(u64::MAX))
+                .fold(0, u64::saturating_add),
+            has_had_children: pids
+                .iter()
+                .any(|pid| procfs::stat_field(*pid, CHILD_FAULTS_FIELD).is_ok_and(|faults| faults > 0)),
+        }
+    }
+}
 
 impl<'a> Candidates<'a> {
     /// Lists this user's entries in the temporary directories below `root`.
     pub(super) fn list(root: &'a PathFd) -> Candidates<'a> {
-        let list = |(path, is_implied): (&'static str, bool)| {
+        let list = |(path, function): (&'static str, Option<&'static str>)| {
             let opened = root.open_in_root(path.as_ref()).ok()?;
             let names = own_names(&opened).ok()?.map(OsString::into_vec);
             let names: Vec<_> = names.filter(|name| !name.starts_with(JOURNAL_PREFIX.as_bytes())).collect();
             (!names.is_empty()).then(|| Directory {
                 path: path.as_ref(),
                 opened,
-                mentions: Mentions::new(path, names, is_implied),
+                mentions: Mentions::new(path, function, names),
             })
         };
         Candidates { root, directories: DIRECTORIES.into_iter().filter_map(list).collect() }
@@ -59,59 +99,55 @@ impl<'a> Candidates<'a> {
 
     /// Notes the entries that a block of the tree's memory mentions.
     pub(super) fn search(&self, bytes: &[u8]) {
-        self.directories.iter().for_each(|directory| directory.mentions.search(bytes, Mention::Path));
+        self.directories.iter().for_each(|directory| directory.mentions.search(bytes, Source::Memory));
     }
 
-    /// Reads the entries that the tree has used, as far as the limits allow. `search_memory` goes through its memory again.
-    pub(super) fn save(
-        &self,
-        tree: &Description,
-        search_memory: impl Fn(Search<'_>) -> Result<(), SaveError>,
-    ) -> Result<Vec<TemporaryEntry>, SaveError> {
+    /// Reads the entries that the tree has used, as far as the limits allow.
+    pub(super) fn save(&self, tree: &Description, history: History) -> Vec<TemporaryEntry> {
         tree.used_paths().for_each(|path| self.search(path.as_os_str().as_bytes()));
         let mut used = Vec::new();
         for directory @ Directory { opened, mentions, .. } in &self.directories {
-            let has_changed =
-                |name| has_changed_since(opened, OsStr::from_bytes(name), tree.origin.started_unix_ms);
+            let size = |name| size_if_changed(opened, OsStr::from_bytes(name), tree.origin.started_unix_ms);
             let unclear = mentions.iter().filter(|(_, mention)| *mention < Mention::Path);
-            let changed: Vec<&[u8]> =
-                unclear.map(|(name, _)| name).filter(|name| has_changed(name)).collect();
+            let changed: HashMap<&[u8], u64> =
+                unclear.filter_map(|(name, _)| Some((name, size(name)?))).collect();
             if !changed.is_empty() {
-                self.code_of(tree).for_each(|code| mentions.search(&code, Mention::Pattern));
+                self.code_of(tree).for_each(|(code, source)| mentions.search(&code, source));
             }
-            if let Some(search) = mentions.name_search(&changed) {
-                self.code_of(tree).for_each(|code| search(&code));
-                search_memory(&search)?;
+            for (name, mention) in mentions.iter() {
+                let size = changed.get(name).copied();
+                let may_be_written = size.is_some_and(|size| (1..=history.written_bytes).contains(&size));
+                let is_in_named_directory = size.is_some() && mentions.is_directory_named();
+                let is_mentioned = mention == Mention::Path || mention > Mention::None && size.is_some();
+                if is_mentioned || is_in_named_directory || may_be_written && history.has_had_children {
+                    let is_required = is_mentioned || is_in_named_directory && may_be_written;
+                    used.push(((Reverse(mention), size), directory, OsStr::from_bytes(name), is_required));
+                }
             }
-            let is_used = |&(name, mention): &(&[u8], Mention)| {
-                mention == Mention::Path || mention > Mention::None && changed.binary_search(&name).is_ok()
-            };
-            used.extend(
-                mentions
-                    .iter()
-                    .filter(is_used)
-                    .map(|(name, mention)| (directory, OsStr::from_bytes(name), mention)),
-            );
         }
-        used.sort_by_key(|(.., mention)| std::cmp::Reverse(*mention));
-        let mut budget = Budget { bytes: SAVED_BYTES_MAX, items: SAVED_ITEMS_MAX };
-        let read = |(directory, name, mention): (&Directory, &OsStr, Mention)| {
-            let (mut rest, path) = (budget, directory.path.join(name));
+        used.sort_by_key(|(rank, ..)| *rank);
+        let (mut budget, mut saved) = (Budget { bytes: SAVED_BYTES_MAX, items: SAVED_ITEMS_MAX }, Vec::new());
+        for ((Reverse(mention), _), directory, name, is_required) in used {
+            let mut rest = budget;
             let items = match read_items(&directory.opened, name, &mut rest) {
-                Ok(items) if items.is_empty() => return None,
-                Ok(items) => {
+                Ok(items) if !items.is_empty() => {
                     budget = rest;
                     items
                 }
-                Err(_) => Vec::new(),
+                Err(_) if is_required => Vec::new(),
+                _ => continue,
             };
-            Some(TemporaryEntry { path: path.into(), items, is_named: mention > Mention::Pattern })
-        };
-        Ok(used.into_iter().filter_map(read).collect())
+            saved.push(TemporaryEntry {
+                path: directory.path.join(name).into(),
+                items,
+                is_named: mention > Mention::None,
+            });
+        }
+        saved
     }
 
     /// Iterates over the contents of the tree's executables and open scripts, whose constants are not in its saved memory.
-    fn code_of(&self, tree: &Description) -> impl Iterator<Item = Vec<u8>> {
+    fn code_of(&self, tree: &Description) -> impl Iterator<Item = (Vec<u8>, Source)> {
         let executables =
             tree.processes.iter().filter_map(Process::running).map(|process| (process.executable, &b""[..]));
         let scripts = tree.open_files.iter().filter_map(|open| match open.object {
@@ -125,7 +161,8 @@ impl<'a> Candidates<'a> {
             let (opened, mut code) =
                 (file.reopen(OFlags::RDONLY | OFlags::NONBLOCK).ok()?, vec![0; start.len()]);
             (&opened).read_exact(&mut code).ok().filter(|()| code == start)?;
-            opened.take(CODE_BYTES_MAX).read_to_end(&mut code).ok().map(|_| code)
+            opened.take(CODE_BYTES_MAX).read_to_end(&mut code).ok()?;
+            Some((code, if start.is_empty() { Source::Executable } else { Source::Script }))
         })
     }
 }
@@ -163,14 +200,14 @@ fn walk<'a>(
     .filter_map(Result::transpose)
 }
 
-/// Returns whether anything at or below an entry has been created or changed since that time.
-fn has_changed_since(directory: &PathFd, name: &OsStr, since_unix_ms: u64) -> bool {
+/// Returns the size of the files at and below an entry that have changed since that time, if anything there has.
+fn size_if_changed(directory: &PathFd, name: &OsStr, since_unix_ms: u64) -> Option<u64> {
     // The kernel stamps files with a coarse clock.
     let since_s = (since_unix_ms / 1000).saturating_sub(1).cast_signed();
-    walk(directory, name)
-        .take(LISTED_ENTRIES_MAX)
-        .flatten()
-        .any(|(_, file)| file.metadata().ctime() >= since_s)
+    let files =
+        walk(directory, name).take(LISTED_ENTRIES_MAX).flatten().map(|(_, file)| file.metadata().clone());
+    let changed = files.filter(|file| file.ctime() >= since_s);
+    changed.map(|file| if file.is_file() { file.len() } else { 0 }).reduce(u64::saturating_add)
 }
 
 /// The size and number of the files that may still be saved.
@@ -218,8 +255,14 @@ fn read_items(directory: &PathFd, name: &OsStr, budget: &mut Budget) -> io::Resu
     Ok(items)
 }
 
-/// The temporary directories, and whether a program uses each without its path, as shm_open(3) does.
-const DIRECTORIES: [(&str, bool); 2] = [("/tmp", false), ("/dev/shm", true)];
+/// The temporary directories, each with the function that uses it without its path.
+const DIRECTORIES: [(&str, Option<&str>); 2] = [("/tmp", None), ("/dev/shm", Some("shm_open"))];
+
+/// How far the recorded start of a program that was never restored can precede that of its process.
+const START_UNCERTAINTY: Duration = Duration::from_secs(1);
+
+/// `cminflt` in `/proc/PID/stat`, which counts only the children that have been reaped.
+const CHILD_FAULTS_FIELD: usize = 11;
 
 /// Maximum size and number of the temporary files in one checkpoint.
 const SAVED_BYTES_MAX: u64 = 32 << 20;
@@ -249,7 +292,7 @@ mod tests {
             [(0, &[named.path(), matching.path()][..]), (u64::MAX / 2, &[named.path()])]
         {
             tree.origin.started_unix_ms = started_unix_ms;
-            let saved = candidates.save(&tree, |_| Ok(())).unwrap();
+            let saved = candidates.save(&tree, History::default());
             assert_eq!(saved.iter().map(|entry| entry.path.as_path()).collect::<Vec<_>>(), expected);
             assert_eq!(saved[0].items.last().unwrap().content, b"so far");
         }

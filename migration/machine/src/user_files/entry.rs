@@ -3,7 +3,7 @@
 //! | a symbolic link of | is followed by root | is followed by another user |
 //! |---|---|---|
 //! | the caller, or root | unless another user could have moved it there | yes |
-//! | another user | no | if it leads to a file of that user, who could as well have moved the file there, and is not in a directory like `/tmp` |
+//! | another user | no | if it leads to a file of that user, who could as well have moved the file there, or to a directory of root, and is not in a directory like `/tmp` |
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
@@ -214,7 +214,12 @@ impl Entry {
             true => self.follow_in_proc(&text, walk)?,
             false => Entry::walk(self.directory, &text, walk)?,
         };
-        if is_foreign && target.file().is_none_or(|file| file.metadata.uid() != owner) {
+        // Labs link to scratch space that root has set up. The rest of the path is the caller's choice.
+        let is_harmless = |file: &PathFd| {
+            file.metadata.uid() == owner
+                || file.metadata.uid() == 0 && file.metadata.is_dir() && !geteuid().is_root()
+        };
+        if is_foreign && !target.file().is_some_and(is_harmless) {
             return Err(refusal);
         }
         Ok(target)
@@ -253,7 +258,7 @@ impl Entry {
     /// Returns the other user who has put the file into a directory like `/tmp`, where its name was free for all.
     pub(super) fn planter(&self) -> Option<u32> {
         let directory = &self.directory.metadata;
-        let is_public = directory.mode() & libc::S_IWOTH != 0 && is_sticky(directory);
+        let is_public = is_shared(directory) && is_sticky(directory);
         let foreign = self.file().filter(|file| is_public && is_foreign(&file.metadata));
         foreign.map(|file| file.metadata.uid()).filter(|owner| *owner != directory.uid())
     }

@@ -6,6 +6,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use cluster::queue::{JobSpec, ProgramSpec};
+use itertools::Itertools;
+use machine::user_files::Entry;
 use rustix::fs::{Access, access};
 
 /// Returns a warning for each file or directory that the job needs and this machine lacks.
@@ -33,6 +35,12 @@ pub(super) fn warnings(spec: &JobSpec) -> Vec<String> {
         let parent = as_path(output).parent().filter(is_missing);
         problems.extend(parent.map(|path| format!("there is no directory {}", path.display())));
     }
+    let outputs =
+        [&setting.stdout, &setting.stderr].into_iter().flatten().map(|output| dir.join(as_path(output)));
+    let refusals = outputs.chain([dir.to_owned()]).filter_map(|path| Entry::locate(&path).err());
+    // The kernel's own errors have a number, and the job's home may not share them.
+    let refusals = refusals.filter(|error| error.raw_os_error().is_none()).map(|error| error.to_string());
+    warnings.extend(refusals.unique().map(|why| format!("the job may fail to start: {why}")));
     problems.dedup();
     warnings.extend(problems.into_iter().map(warn));
     warnings

@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use machine::exit::{ExitCode, Failure};
 use machine::user_files;
-use rustix::fs::{Mode, OFlags, Stat, fstat, stat};
+use rustix::fs::{Mode, OFlags, Stat, Timespec, Timestamps, UTIME_NOW, fstat, futimens, stat};
 use rustix::io::Errno;
 use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 
@@ -67,6 +67,10 @@ fn open_output(path: &Path, launch: &Launch, stream: impl AsFd) -> Result<File, 
         } else if found.len() > 0 && !launch.options.appends_output {
             // A new file is left alone, because ext4 writes out a truncated file when it is closed.
             file.set_len(0)?;
+        } else if !launch.options.appends_output {
+            // A truncation would set the time too. The output does not depend on it.
+            let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+            let _ = futimens(&file, &Timestamps { last_access: now, last_modification: now });
         }
         Ok(file)
     };

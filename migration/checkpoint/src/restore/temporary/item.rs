@@ -1,9 +1,9 @@
 //! Creates or removes one saved file, directory, link or FIFO, in a directory that is checked and held open.
 
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 
 use machine::user_files::{Entry, PathFd};
@@ -42,7 +42,10 @@ impl TemporaryItem {
         let place = find(path)?;
         let path = place.proc_fd_path();
         match FileType::from_raw_mode(self.mode) {
-            _ if place.file().is_some() => Err(io::ErrorKind::AlreadyExists.into()),
+            _ if let Some(found) = place.file() => {
+                self.narrow_directory(found)?;
+                Err(io::ErrorKind::AlreadyExists.into())
+            }
             FileType::Directory => DirBuilder::new().mode(0o700).create(path),
             FileType::Symlink => symlink(std::ffi::OsStr::from_bytes(&self.content), path),
             FileType::Fifo => Ok(mknodat(CWD, path, FileType::Fifo, Mode::RUSR, 0)?),
@@ -57,6 +60,16 @@ impl TemporaryItem {
                 Ok(file.persist_noclobber(path).map(drop)?)
             }
         }
+    }
+
+    /// Keeps a directory that the user has created again from showing the saved files to more users than before.
+    fn narrow_directory(&self, found: &PathFd) -> io::Result<()> {
+        let mode = found.metadata().mode() & 0o7777;
+        if FileType::from_raw_mode(self.mode).is_dir() && found.metadata().is_dir() && mode & !self.mode != 0
+        {
+            fs::set_permissions(found.proc_fd_path(), Permissions::from_mode(mode & self.mode))?;
+        }
+        Ok(())
     }
 
     pub(super) fn restore_attributes(&self, path: &Path) -> io::Result<()> {

@@ -1,15 +1,14 @@
 //! Finds the entries of a temporary directory that a tree's memory or code refers to.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 
-use aho_corasick::AhoCorasick;
 use memchr::memmem::{self, Finder};
 
 /// How clearly a text refers to an entry. A later variant is clearer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Mention {
     None,
-    /// The program may build the path: from `/tmp/part.$i`, or from the directory and a name.
+    /// The program may build the path, as from `/tmp/part.$i`.
     Pattern,
     /// A text starts with the path. Not every string ends with a NUL.
     Prefix,
@@ -24,20 +23,38 @@ pub(super) struct Mentions {
     entries: Vec<(Vec<u8>, AtomicU8)>,
     /// Whether the program may append any name to the directory.
     is_directory_named: AtomicBool,
+    /// A function that does so.
+    function: Option<Finder<'static>>,
+    comparisons: AtomicUsize,
+}
+
+/// Where a text was found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    Memory,
+    Script,
+    /// Most executables have the directory as a default that they never use.
+    Executable,
 }
 
 impl Mentions {
     pub(super) fn new(
         directory: &'static str,
+        function: Option<&'static str>,
         mut names: Vec<Vec<u8>>,
-        is_directory_implied: bool,
     ) -> Mentions {
         names.sort();
         Mentions {
             directory: Finder::new(directory),
             entries: names.into_iter().map(|name| (name, AtomicU8::new(0))).collect(),
-            is_directory_named: AtomicBool::new(is_directory_implied),
+            is_directory_named: AtomicBool::new(false),
+            function: function.map(Finder::new),
+            comparisons: AtomicUsize::new(0),
         }
+    }
+
+    pub(super) fn is_directory_named(&self) -> bool {
+        self.is_directory_named.load(Ordering::Relaxed)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], Mention)> {
@@ -47,8 +64,11 @@ impl Mentions {
             .map(move |(name, found)| (&name[..], all[usize::from(found.load(Ordering::Relaxed))]))
     }
 
-    /// Searches for paths in the directory. A find counts as `clearest` at most.
-    pub(super) fn search(&self, bytes: &[u8], clearest: Mention) {
+    pub(super) fn search(&self, bytes: &[u8], source: Source) {
+        let clearest = if source == Source::Memory { Mention::Path } else { Mention::Pattern };
+        if self.function.as_ref().is_some_and(|function| function.find(bytes).is_some()) {
+            self.is_directory_named.store(true, Ordering::Relaxed);
+        }
         for found in self.directory.find_iter(bytes) {
             let rest = match &bytes[found + self.directory.needle().len()..] {
                 [b'/', rest @ ..] => &rest[..rest.len().min(NAME_BYTES_MAX + 1)],
@@ -62,37 +82,17 @@ impl Mentions {
                 raise(mention, clearest.min(if goes_on { Mention::Prefix } else { Mention::Path }));
             }
             let pattern = Pattern::parse(rest);
-            if pattern.is_any_name() {
-                self.is_directory_named.store(true, Ordering::Relaxed);
+            let first = self.entries.partition_point(|(name, _)| name.as_slice() < pattern.start());
+            let count = self.entries[first..].partition_point(|(name, _)| name.starts_with(pattern.start()));
+            if pattern.is_any_name() || self.comparisons.fetch_add(count, Ordering::Relaxed) > COMPARISONS_MAX
+            {
+                self.is_directory_named.fetch_or(source != Source::Executable, Ordering::Relaxed);
                 continue;
             }
-            let first = self.entries.partition_point(|(name, _)| name.as_slice() < pattern.start());
-            let alike =
-                self.entries[first..].iter().take_while(|(name, _)| name.starts_with(pattern.start()));
-            alike
-                .filter(|(name, _)| pattern.matches(name))
-                .for_each(|(_, mention)| raise(mention, Mention::Pattern));
+            let matching =
+                self.entries[first..first + count].iter().filter(|(name, _)| pattern.matches(name));
+            matching.for_each(|(_, mention)| raise(mention, Mention::Pattern));
         }
-    }
-
-    /// Returns a function that searches for these names by themselves, unless the program does not know the directory.
-    pub(super) fn name_search<'a>(&'a self, names: &[&[u8]]) -> Option<impl Fn(&[u8]) + Sync + use<'a>> {
-        let entries: Vec<_> =
-            self.entries.iter().filter(|(name, _)| names.binary_search(&&name[..]).is_ok()).collect();
-        if entries.is_empty() || !self.is_directory_named.load(Ordering::Relaxed) {
-            return None;
-        }
-        let words = AhoCorasick::new(entries.iter().map(|(name, _)| stem(name))).ok()?;
-        Some(move |bytes: &[u8]| {
-            for found in words.find_overlapping_iter(bytes) {
-                let (before, last) = (bytes[..found.start()].last(), bytes[found.end() - 1]);
-                let goes_on = !SEPARATORS.contains(&last)
-                    && bytes.get(found.end()).is_some_and(u8::is_ascii_alphabetic);
-                if !goes_on && !before.is_some_and(|byte| is_name_byte(*byte)) {
-                    raise(&entries[found.pattern().as_usize()].1, Mention::Pattern);
-                }
-            }
-        })
     }
 }
 
@@ -102,14 +102,6 @@ fn raise(mention: &AtomicU8, to: Mention) {
 
 fn is_name_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || SEPARATORS.contains(&byte)
-}
-
-/// Returns the part of a name before a number that a program may have inserted, as in `part.7` or `out7.txt`.
-fn stem(name: &[u8]) -> &[u8] {
-    let (start, rest) = name.split_at(name.iter().position(u8::is_ascii_digit).unwrap_or(name.len()));
-    let is_number =
-        rest.iter().find(|byte| !byte.is_ascii_digit()).is_none_or(|next| SEPARATORS.contains(next));
-    if is_number && start.len() >= STEM_BYTES_MIN { start } else { name }
 }
 
 /// The fixed parts of a name, between the variables of a shell, the fields of a format, or wildcards.
@@ -172,7 +164,9 @@ impl<'a> Pattern<'a> {
 
 const SEPARATORS: &[u8] = b"._-";
 const NAME_BYTES_MAX: usize = 255;
-const STEM_BYTES_MIN: usize = 3;
+
+/// Maximum number of comparisons of a pattern with a name. The tree is frozen meanwhile. A later pattern stands for any name.
+const COMPARISONS_MAX: usize = 1 << 20;
 
 /// How many names that sort before a text are tried as its start.
 const NEIGHBOURS_MAX: usize = 16;
@@ -181,13 +175,35 @@ const NEIGHBOURS_MAX: usize = 16;
 mod tests {
     use super::*;
 
+    fn search(text: &str, name: &str, source: Source) -> Mentions {
+        let mentions = Mentions::new("/tmp", None, vec![name.into()]);
+        mentions.search(text.as_bytes(), source);
+        mentions
+    }
+
     fn mention(text: &str, name: &str) -> Mention {
-        let mentions = Mentions::new("/tmp", vec![name.into()], false);
-        mentions.search(text.as_bytes(), Mention::Path);
-        if let Some(search) = mentions.name_search(&[name.as_bytes()]) {
-            search(text.as_bytes());
+        search(text, name, Source::Memory).iter().next().unwrap().1
+    }
+
+    #[test]
+    fn the_directory_is_named_by_itself_or_before_a_variable() {
+        for (text, expected) in
+            [("cd /tmp;", true), ("${TMPDIR:-/tmp}", true), ("/tmp/$name", true), ("/tmp/work", false)]
+        {
+            let is_named = |source| search(text, "data", source).is_directory_named();
+            assert_eq!([Source::Script, Source::Executable].map(is_named), [expected, false], "{text}");
         }
-        mentions.iter().next().unwrap().1
+    }
+
+    #[test]
+    fn too_many_comparisons_count_as_naming_the_directory() {
+        let mentions =
+            Mentions::new("/tmp", None, (0..1 << 10).map(|number| format!("{number}").into()).collect());
+        mentions.comparisons.store(COMPARISONS_MAX, Ordering::Relaxed);
+        mentions.search(b"/tmp/${id}.txt /tmp/${id}7", Source::Memory);
+        assert!(
+            mentions.is_directory_named() && mentions.iter().all(|(_, mention)| mention == Mention::None)
+        );
     }
 
     #[test]
@@ -204,9 +220,6 @@ mod tests {
             ("/tmp/chunk_\0", "chunk_a", Mention::Pattern),
             ("/tmp/chunk\0", "chunk12", Mention::Pattern),
             ("mktemp /tmp/job.XXXXXX", "job.a8Kd0s", Mention::Pattern),
-            ("USER=ana\0cd /tmp/$USER", "ana", Mention::Pattern),
-            ("cd /tmp; echo >out$i.txt", "out7.txt", Mention::Pattern),
-            ("cd /tmp; download_all", "load", Mention::None),
             ("/tmp/work\0download.iso", "download.iso", Mention::None),
             ("/tmpfs/work", "work", Mention::None),
             ("TMPDIR=/tmp\0sleep 100", "download.iso", Mention::None),

@@ -72,6 +72,7 @@ fn a_link_is_followed_only_if_it_gives_its_owner_nothing() {
         (ANA, BOB, ".", "bob/file", false),
         (ANA, BOB, ".", "ana/file", false),
         (ANA, BOB, ".", "ana/new", false),
+        (ANA, BOB, "bob", "ana/file", false),
     ];
     for case @ (caller, owner, directory, target, is_followed) in cases {
         let top = homes();
