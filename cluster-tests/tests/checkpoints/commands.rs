@@ -19,6 +19,14 @@ fn of_checkpoints(shell: &Shell<'_>) {
     let plain = shell.start("idle plain 8");
     let [connected_pid, pid] = ["connected", "plain"].map(|name| shell.pid(name));
     assert_fails(shell, &format!("homing checkpoint --stop {connected_pid} saved"), 6, "descriptor 3");
+    let read_only = shell.start("sh -c 'umask 222; exec idle read-only 1 >/tmp/read-only'");
+    assert_fails(
+        shell,
+        &format!("homing checkpoint --stop {} saved", shell.pid("read-only")),
+        6,
+        "/tmp/read-only",
+    );
+    shell.run("rm -f read-only.pid");
     assert_fails(shell, "homing checkpoint 1 saved", 4, "belongs to root");
     assert_fails(shell, "homing checkpoint 4000000 saved", 3, "no such process");
     assert_fails(shell, "sh -c 'homing checkpoint $$ saved; exit $?'", 6, "one of its descendants");
@@ -30,7 +38,7 @@ fn of_checkpoints(shell: &Shell<'_>) {
     assert_fails(shell, &format!("homing checkpoint --stop {pid} /small/saved"), 1, "No space left");
     assert!(shell.run("homing checkpoint --show /small/saved").contains("intact"));
     assert_eq!(shell.run("ls -A . /small"), ".:\nconnected.pid\nplain.pid\n\n/small:\nsaved");
-    for running in [connected, plain] {
+    for running in [connected, plain, read_only] {
         shell.finish(running);
     }
 }

@@ -124,7 +124,10 @@ pub(super) fn expand_task_ranges(jobs: Vec<String>) -> Result<Vec<String>, Failu
                 TASK_IDS.extend(&mut ids, array.indices().map(|index| format!("{job}_{index}")))
             }
             // These errors are found by expanding the range, so they must not be repeated.
-            Some((_, Err(error @ (ArrayError::Duplicate(_) | ArrayError::TooManyRuns)))) => {
+            Some((
+                _,
+                Err(error @ (ArrayError::Duplicate(_) | ArrayError::TooManyRuns | ArrayError::TooManyTasks)),
+            )) => {
                 return Err(refuse(&error));
             }
             _ => TASK_IDS.extend(&mut ids, [text]),

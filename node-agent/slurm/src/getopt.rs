@@ -28,6 +28,7 @@ pub enum OptionError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ListError {
     Malformed,
+    LargeArray,
     Limit(LimitExceeded),
 }
 
@@ -42,6 +43,7 @@ impl ListError {
     pub(crate) fn describe(self, malformed: impl Into<String>) -> String {
         match self {
             ListError::Malformed => malformed.into(),
+            ListError::LargeArray => cluster::queue::ArrayError::TooManyTasks.to_string(),
             ListError::Limit(error) => error.to_string(),
         }
     }

@@ -2,8 +2,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use cluster::queue::TaskArray;
 use cluster::queue::limits::{Limit, TASK_IDS};
+use cluster::queue::{ArrayError, TaskArray};
 use itertools::Itertools;
 use machine::accounts::look_up_user_id;
 use machine::exit::Failure;
@@ -102,7 +102,10 @@ pub(crate) fn add_job_ids(ids: &mut Vec<(u64, Option<u32>)>, list: &str) -> Resu
         match indices.trim_matches(['[', ']']) {
             "*" => TASK_IDS.extend(ids, [(job, None)])?,
             indices => {
-                let array: TaskArray = indices.parse().map_err(|_| ListError::Malformed)?;
+                let array: TaskArray = indices.parse().map_err(|error| match error {
+                    ArrayError::TooManyTasks => ListError::LargeArray,
+                    _ => ListError::Malformed,
+                })?;
                 TASK_IDS.extend(ids, array.indices().map(|index| (job, Some(index))))?;
             }
         }

@@ -107,6 +107,10 @@ pub(crate) fn expand_host_list(mut text: &str, limit: Limit) -> Result<Vec<Strin
         if let Some(bracketed) = rest.strip_prefix('[') {
             let (ranges, rest) = bracketed.split_once(']').ok_or(ListError::Malformed)?;
             let (suffix, rest) = rest.split_once(',').unwrap_or((rest, ""));
+            // Slurm would expand a second range too.
+            if suffix.contains('[') {
+                return Err(ListError::Malformed);
+            }
             for range in ranges.split(',') {
                 let (first, last) = range.split_once('-').unwrap_or((range, range));
                 HOST_NAME_BYTES.check(prefix.len() + first.len().max(last.len()) + suffix.len())?;
@@ -168,7 +172,10 @@ mod tests {
         assert_eq!(["X:USR1", "USR3", "0@5"].map(early), [None; 3]);
         let expand = |text: &str| expand_host_list(text, HOSTS);
         assert_eq!(expand("a,n[09-10,7]x,b").unwrap(), ["a", "n09x", "n10x", "n7x", "b"]);
-        assert_eq!(["n[1-", "n[3-1]"].map(|text| expand(text).unwrap_err()), [ListError::Malformed; 2]);
+        assert_eq!(
+            ["n[1-", "n[3-1]", "r[1-2]n[1-2]"].map(|text| expand(text).unwrap_err()),
+            [ListError::Malformed; 3]
+        );
         assert_eq!(expand("n[1-10000]").unwrap().len(), HOSTS.max);
         assert_eq!(expand("n[0-4000000000]").unwrap_err(), HOSTS.check(usize::MAX).unwrap_err().into());
     }

@@ -19,6 +19,7 @@ use super::outsiders::Outsiders;
 use super::tree::inner_id;
 use super::{Order, SaveError};
 use crate::description::{Description, Descriptor, Object, OpenFile, Writes};
+use crate::ownership::is_own;
 
 /// An open file description of the tree, through the first descriptor that refers to it.
 #[derive(Debug)]
@@ -188,8 +189,13 @@ impl<'a> DescriptorTables<'a> {
             let opened = &self.opened[descriptor.open_file];
             // The input of a restore would not continue where a file has stopped.
             let is_input_file = opened.metadata.is_file() && !opened.writes();
+            // Nor would the output reach a file that its user has only made read-only.
+            let file = &opened.metadata;
+            let is_read_only =
+                file.is_file() && file.nlink() > 0 && is_own(file) && file.mode() & libc::S_IWUSR == 0;
             matches!(objects[descriptor.open_file], Err(SaveError::Obstacles(_)))
                 && !is_input_file
+                && !is_read_only
                 && self.order.job.is_none()
         };
         let is_shell = fs::read_link(format!("/proc/{program}/exe"))

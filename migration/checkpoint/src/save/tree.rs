@@ -17,6 +17,7 @@ use migration::process::tracee::{Running, TraceError, Waiter};
 use super::signals::PendingSignals;
 use super::{Order, SaveError};
 use crate::PROCESSES_MAX;
+use crate::caller::HELPER_SUBCOMMAND;
 use crate::description::Position;
 use crate::skeleton::INIT_NAME;
 
@@ -135,6 +136,13 @@ impl FrozenTree {
             foreign_reason(process, user).map_or(Ok(()), |why| Err(SaveError::obstacle(why)))
         };
         let Some(process) = procfs::process(pid) else { return Ok(true) };
+        if procfs::runs_own_executable(pid)
+            && procfs::first_argument(pid.get()).is_some_and(|word| word == HELPER_SUBCOMMAND.as_bytes())
+        {
+            return Err(SaveError::obstacle(
+                "it belongs to a `homing restore`, which cannot be saved; its program can",
+            ));
+        }
         check(&process)?;
         if !process.has_live_thread() {
             return Ok(false);

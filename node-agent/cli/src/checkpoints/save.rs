@@ -1,6 +1,6 @@
 //! `homing checkpoint PID FILE`.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, fchown};
 use std::path::Path;
@@ -52,11 +52,7 @@ pub(super) fn save_program(
         job: None,
     };
     let written = file.file.try_clone().map_err(failed)?;
-    let is_pipe = |fd| {
-        std::fs::metadata(format!("/proc/{}/fd/{fd}", program.pid))
-            .is_ok_and(|file| file.file_type().is_fifo())
-    };
-    let pipes = [0, 1, 2].map(is_pipe);
+    let streams = [0, 1, 2].map(|fd| std::fs::metadata(format!("/proc/{}/fd/{fd}", program.pid)).ok());
     let deadline = common.timeout.and_then(|limit| Instant::now().checked_add(limit));
     let mut destination = UsersFile { file, bar: ProgressBar::new(common), deadline, signals: &signals };
     let saved = save(&link, &order, &mut destination, &what);
@@ -66,11 +62,17 @@ pub(super) fn save_program(
             .with_advice("the program continues; the manual's page on checkpoints lists what can be saved"),
         _ => failure,
     })?;
-    let cut = (0..3)
-        .filter(|fd| args.stop && pipes[*fd] && replaced_streams[*fd])
-        .map(|fd| STREAM_NAMES[fd])
-        .join(" and ");
-    if !cut.is_empty() {
+    let replaced = |is_kind: fn(&Metadata) -> bool| {
+        let fds = (0..3).filter(|fd| replaced_streams[*fd] && streams[*fd].as_ref().is_some_and(is_kind));
+        fds.map(|fd| STREAM_NAMES[fd]).join(" and ")
+    };
+    let (cut, files) = (replaced(|file| file.file_type().is_fifo()), replaced(Metadata::is_file));
+    if !files.is_empty() {
+        let what = format!("the program's {files} will not continue in the same file");
+        let failure = Failure::new(ExitCode::Done, what, "its user cannot open that file again");
+        warn(common, &failure.with_advice("redirect `homing restore` instead"));
+    }
+    if args.stop && !cut.is_empty() {
         let failure = Failure::new(
             ExitCode::Done,
             format!("the program's pipe for {cut} is cut"),

@@ -56,7 +56,8 @@ impl TemporaryItem {
             _ => {
                 let directory = place.directory().proc_fd_path();
                 let mut file = tempfile::Builder::new().prefix(JOURNAL_PREFIX).tempfile_in(directory)?;
-                file.write_all(&self.content)?;
+                // This error does not name the path through the descriptor.
+                file.as_file_mut().write_all(&self.content)?;
                 Ok(file.persist_noclobber(path).map(drop)?)
             }
         }

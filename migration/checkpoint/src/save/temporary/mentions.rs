@@ -148,14 +148,14 @@ impl<'a> Pattern<'a> {
         self.0.iter().all(|part| part.is_empty())
     }
 
-    /// The program may append a number to any text, and anything after a separator.
+    /// The program may append a number or a suffix to any text, and anything after a separator.
     fn matches(&self, name: &[u8]) -> bool {
         let Some(rest) = name.strip_prefix(self.start()) else { return false };
         let after = |rest: &'_ [u8], part: &&[u8]| Some(memmem::find(rest, part)? + part.len());
         match &self.0[1..] {
             [] => {
                 self.start().last().is_some_and(|last| SEPARATORS.contains(last))
-                    || rest.first().is_some_and(u8::is_ascii_digit)
+                    || rest.first().is_some_and(|next| next.is_ascii_digit() || SEPARATORS.contains(next))
             }
             parts => parts.iter().try_fold(rest, |rest, part| Some(&rest[after(rest, part)?..])).is_some(),
         }
@@ -219,6 +219,7 @@ mod tests {
             ("/tmp/run-%04d.dat\0", "run-7.iso", Mention::None),
             ("/tmp/chunk_\0", "chunk_a", Mention::Pattern),
             ("/tmp/chunk\0", "chunk12", Mention::Pattern),
+            ("t=/tmp/tmp.k3Jd9s\0", "tmp.k3Jd9s.xz", Mention::Pattern),
             ("mktemp /tmp/job.XXXXXX", "job.a8Kd0s", Mention::Pattern),
             ("/tmp/work\0download.iso", "download.iso", Mention::None),
             ("/tmpfs/work", "work", Mention::None),
