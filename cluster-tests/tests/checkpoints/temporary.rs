@@ -3,12 +3,18 @@
 use cluster_tests::lab::User;
 
 use super::run_as;
+use crate::workers::observe::wait_until;
 use crate::workers::programs;
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
 pub(super) fn only_used() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "temporary");
+    shell.run("sh -ec 'mkdir /tmp/old; truncate -s 40M /tmp/old/image'");
+    // A file counts as changed for up to two seconds.
+    wait_until(&lab, "the file to age", || {
+        !shell.run("find /tmp/old/image ! -newerct '2 seconds ago'").is_empty()
+    });
     let ids = JOBS.map(|(name, script, _)| {
         shell.write(
             name,
@@ -43,10 +49,11 @@ pub(super) fn only_used() {
 }
 
 /// The name, script and output of each job. None has the paths of all its files in memory at the pause.
-const JOBS: [(&str, &str, &str); 5] = [
+const JOBS: [(&str, &str, &str); 6] = [
     ("nothing", "PAUSE; echo done", "done"),
     ("pattern", "for i in 1 2 3; do echo $i >/tmp/part.$i; done; PAUSE; cat /tmp/part.*", "1\n2\n3"),
     ("directory", "cd /tmp; seq 100 | split -l 10; PAUSE; cat x?? | wc -l", "100"),
     ("child", "perl -e 'open F, q(>/t) . q(mp/stage); print F 42'; PAUSE; cat /t?p/stage", "42"),
+    ("beside", "cd /; perl -e 'open F, q(>t) . q(mp/old/new); print F 7'; PAUSE; cat t?p/old/new", "7"),
     ("private", "mkdir -m 700 /tmp/private; cd /tmp/private; PAUSE; stat -c %a .", "700"),
 ];

@@ -307,6 +307,12 @@ pub(crate) struct TemporaryEntry {
     /// Whether the tree mentions it, so that it is not just something that has changed meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_named: bool,
+    /// Whether the tree may well not have used it, so that a restore can do without it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_optional: bool,
+    /// Whether the items omit the files that are older than the tree, because all were too much.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_partial: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -89,7 +89,7 @@ pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<(), R
             fs::symlink_metadata(entry.path.as_path()).map_or(true, |found| is_own(&found))
         };
         let entries: Vec<_> =
-            tree.temporary.iter().filter(|entry| entry.is_named || is_free(entry)).collect();
+            tree.temporary.iter().filter(|entry| !entry.is_optional || is_free(entry)).collect();
         journal.restore_entries(&entries, origin, None)
     };
     if let (Some(file), Ok(updated)) = (file, rmp_serde::to_vec(&journal))
@@ -173,7 +173,7 @@ impl Journal {
                 false => _ = omitted.insert(entry.path.clone()),
             }
         }
-        let entries = lost.iter().map(|entry| entry.path.clone()).collect();
+        let entries = lost.iter().flat_map(|entry| entry.decided_paths()).collect();
         let mut snapshot =
             Snapshot { boot: origin.boot(), since_unix_ms, unix_ms: origin.unix_ms, entries, omitted };
         self.remove_outdated(&snapshot, &lost);
@@ -301,6 +301,16 @@ impl TemporaryEntry {
     /// Returns whether a file or a directory that the tree uses is gone, and was at or below the entry.
     fn is_needed(&self, tree: &Description) -> bool {
         tree.used_paths().any(|path| path.starts_with(self.path.as_path()) && !path.exists())
+    }
+
+    /// Returns the paths at and below which the checkpoint has all files.
+    fn decided_paths(&self) -> Vec<SavedPath> {
+        let files = self.items.iter().filter(|item| item.mode & libc::S_IFMT != libc::S_IFDIR);
+        if self.is_partial {
+            files.map(|item| self.path_of(&item.path)).collect()
+        } else {
+            vec![self.path.clone()]
+        }
     }
 
     /// Detects that a login or another job has created the directory again, as with `mkdir -p /tmp/$USER`.

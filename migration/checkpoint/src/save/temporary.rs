@@ -6,12 +6,13 @@
 //! |---|---|---|
 //! | has its whole path in the tree's memory | yes | yes |
 //! | has changed since the start, and matches a [pattern](Mention) | yes | yes |
-//! | has changed, and the tree names the directory | if it fits | if it does not fit, and the tree has written that much |
-//! | has changed, and children that have ended can have written that much | if it fits | no |
+//! | has changed, and the tree names the directory | its changes, if they fit | if the tree has written that much |
+//! | has changed by no more than the tree has written | its changes, if they fit | no |
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
+use std::fs::Metadata;
 use std::io::{self, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
@@ -79,6 +80,11 @@ impl History {
                 .any(|pid| procfs::stat_field(*pid, CHILD_FAULTS_FIELD).is_ok_and(|faults| faults > 0)),
         }
     }
+
+    /// An empty file needs no write, and a process that has created one itself still has its name.
+    fn may_have_created(self, bytes: u64) -> bool {
+        if bytes == 0 { self.has_had_children } else { bytes <= self.written_bytes }
+    }
 }
 
 impl<'a> Candidates<'a> {
@@ -116,10 +122,10 @@ impl<'a> Candidates<'a> {
             }
             for (name, mention) in mentions.iter() {
                 let size = changed.get(name).copied();
-                let may_be_written = size.is_some_and(|size| (1..=history.written_bytes).contains(&size));
+                let may_be_written = size.is_some_and(|size| history.may_have_created(size));
                 let is_in_named_directory = size.is_some() && mentions.is_directory_named();
                 let is_mentioned = mention == Mention::Path || mention > Mention::None && size.is_some();
-                if is_mentioned || is_in_named_directory || may_be_written && history.has_had_children {
+                if is_mentioned || is_in_named_directory || may_be_written {
                     let is_required = is_mentioned || is_in_named_directory && may_be_written;
                     used.push(((Reverse(mention), size), directory, OsStr::from_bytes(name), is_required));
                 }
@@ -128,9 +134,14 @@ impl<'a> Candidates<'a> {
         used.sort_by_key(|(rank, ..)| *rank);
         let (mut budget, mut saved) = (Budget { bytes: SAVED_BYTES_MAX, items: SAVED_ITEMS_MAX }, Vec::new());
         for ((Reverse(mention), _), directory, name, is_required) in used {
-            let mut rest = budget;
-            let items = match read_items(&directory.opened, name, &mut rest) {
-                Ok(items) if !items.is_empty() => {
+            let read = |since_unix_ms| {
+                let mut rest = budget;
+                read_items(&directory.opened, name, since_unix_ms, &mut rest).map(|items| (items, rest))
+            };
+            let whole = read(0);
+            let is_partial = whole.is_err() && mention == Mention::None;
+            let items = match if is_partial { read(tree.origin.started_unix_ms) } else { whole } {
+                Ok((items, rest)) if !items.is_empty() => {
                     budget = rest;
                     items
                 }
@@ -141,6 +152,8 @@ impl<'a> Candidates<'a> {
                 path: directory.path.join(name).into(),
                 items,
                 is_named: mention > Mention::None,
+                is_optional: !is_required,
+                is_partial,
             });
         }
         saved
@@ -202,12 +215,15 @@ fn walk<'a>(
 
 /// Returns the size of the files at and below an entry that have changed since that time, if anything there has.
 fn size_if_changed(directory: &PathFd, name: &OsStr, since_unix_ms: u64) -> Option<u64> {
-    // The kernel stamps files with a coarse clock.
-    let since_s = (since_unix_ms / 1000).saturating_sub(1).cast_signed();
     let files =
         walk(directory, name).take(LISTED_ENTRIES_MAX).flatten().map(|(_, file)| file.metadata().clone());
-    let changed = files.filter(|file| file.ctime() >= since_s);
+    let changed = files.filter(|file| has_changed_since(file, since_unix_ms));
     changed.map(|file| if file.is_file() { file.len() } else { 0 }).reduce(u64::saturating_add)
+}
+
+fn has_changed_since(file: &Metadata, unix_ms: u64) -> bool {
+    // The kernel stamps files with a coarse clock.
+    file.ctime() >= (unix_ms / 1000).saturating_sub(1).cast_signed()
 }
 
 /// The size and number of the files that may still be saved.
@@ -217,12 +233,20 @@ struct Budget {
     items: usize,
 }
 
-/// Reads an entry and all below it, except sockets, checkpoints and the files of other users. Fails if that exceeds the budget.
-fn read_items(directory: &PathFd, name: &OsStr, budget: &mut Budget) -> io::Result<Vec<TemporaryItem>> {
+/// Reads an entry and all below it, except sockets, checkpoints, the files of other users and those older than that time. Fails if that exceeds the budget.
+fn read_items(
+    directory: &PathFd,
+    name: &OsStr,
+    since_unix_ms: u64,
+    budget: &mut Budget,
+) -> io::Result<Vec<TemporaryItem>> {
     let (mut items, mut paths_by_inode) = (Vec::new(), HashMap::new());
     for found in walk(directory, name) {
         let (relative, file) = found?;
         let (metadata, mut content) = (file.metadata(), Vec::new());
+        if !metadata.is_dir() && !has_changed_since(metadata, since_unix_ms) {
+            continue;
+        }
         budget.items = budget.items.checked_sub(1).ok_or(io::ErrorKind::FileTooLarge)?;
         let first_path =
             paths_by_inode.entry((metadata.dev(), metadata.ino())).or_insert_with(|| relative.clone());
@@ -307,7 +331,7 @@ mod tests {
         std::os::unix::fs::fchown(&foreign, Some(65534), None).unwrap();
         let (parent, name) = (shared.path().parent().unwrap(), shared.path().file_name().unwrap());
         let items =
-            read_items(&PathFd::open_trusted(parent).unwrap(), name, &mut Budget { bytes: 0, items: 1 })
+            read_items(&PathFd::open_trusted(parent).unwrap(), name, 0, &mut Budget { bytes: 0, items: 1 })
                 .unwrap();
         assert_eq!(items.len(), 1);
     }

@@ -55,8 +55,11 @@ impl TemporaryItem {
             }
             _ => {
                 let directory = place.directory().proc_fd_path();
-                let mut file = tempfile::Builder::new().prefix(JOURNAL_PREFIX).tempfile_in(directory)?;
-                // This error does not name the path through the descriptor.
+                // The errors of a temporary file would name the path through the descriptor.
+                let mut file = tempfile::Builder::new()
+                    .prefix(JOURNAL_PREFIX)
+                    .tempfile_in(directory)
+                    .map_err(|error| error.kind())?;
                 file.as_file_mut().write_all(&self.content)?;
                 Ok(file.persist_noclobber(path).map(drop)?)
             }
@@ -66,9 +69,9 @@ impl TemporaryItem {
     /// Keeps a directory that the user has created again from showing the saved files to more users than before.
     fn narrow_directory(&self, found: &PathFd) -> io::Result<()> {
         let mode = found.metadata().mode() & 0o7777;
-        if FileType::from_raw_mode(self.mode).is_dir() && found.metadata().is_dir() && mode & !self.mode != 0
-        {
-            fs::set_permissions(found.proc_fd_path(), Permissions::from_mode(mode & self.mode))?;
+        let narrower = mode & (self.mode | 0o7700);
+        if FileType::from_raw_mode(self.mode).is_dir() && found.metadata().is_dir() && narrower != mode {
+            fs::set_permissions(found.proc_fd_path(), Permissions::from_mode(narrower))?;
         }
         Ok(())
     }

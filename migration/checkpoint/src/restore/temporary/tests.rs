@@ -11,7 +11,13 @@ fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
     let files =
         files.iter().map(|(name, second)| item(Path::new("work").join(name), libc::S_IFREG | 0o600, *second));
     let items = [item("work".into(), libc::S_IFDIR | 0o700, 1)].into_iter().chain(files).collect();
-    [TemporaryEntry { path: root.join("work").into(), items, is_named: true }]
+    [TemporaryEntry {
+        path: root.join("work").into(),
+        items,
+        is_named: true,
+        is_optional: false,
+        is_partial: false,
+    }]
 }
 
 fn saved_at(unix_ms: u64) -> Origin {
