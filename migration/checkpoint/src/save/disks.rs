@@ -6,16 +6,15 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-use machine::pid::LocalPid;
-use machine::procfs::{self, MountLine};
+use machine::procfs::MountLine;
 use machine::user_files::PathFd;
 use rustix::fs::{Access, AtFlags, CWD, OFlags, accessat, syncfs};
 
 use crate::caller::Mounts;
 
-/// Syncs the local file systems. A file server has got a file's data when it was closed, and may not answer.
-pub(super) fn sync_local(program: LocalPid, mounts: &Mounts) -> io::Result<()> {
-    let (table, mut synced) = (procfs::mount_table(program)?, HashSet::new());
+/// Syncs the local file systems in a mount table. A file server has got a file's data when it was closed, and may not answer.
+pub(super) fn sync_local(table: &[u8], mounts: &Mounts) -> io::Result<()> {
+    let mut synced = HashSet::new();
     // The tree cannot have written at a mount point that is closed to its user, such as `/boot/efi`.
     let is_reachable = |top: &io::Result<PathFd>| match top {
         Ok(top) => [Access::EXEC_OK, Access::WRITE_OK].into_iter().any(|access| {
@@ -27,7 +26,7 @@ pub(super) fn sync_local(program: LocalPid, mounts: &Mounts) -> io::Result<()> {
         mounts.root.open_in_root(&PathBuf::from(OsString::from_vec(disk.unescaped_mount_point())))
     };
     let disks =
-        MountLine::all(&table).filter(MountLine::is_writable_disk).map(|disk| (disk.device, open(disk)));
+        MountLine::all(table).filter(MountLine::is_writable_disk).map(|disk| (disk.device, open(disk)));
     let disks: Vec<_> = disks.filter(|(_, top)| is_reachable(top)).collect();
     for (device, top) in &disks {
         if !synced.contains(device)

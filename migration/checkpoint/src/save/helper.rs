@@ -119,12 +119,14 @@ fn carry_out(
         inspected.inspect_err(|_| thaw(tree))
     };
     let mut inspection = when_possible(link, order, &user, bring_home, || try_freeze(&mut tree))?;
+    // Once it is thawed, the program may exit.
+    let mount_table = procfs::mount_table(order.program);
     let written = write(link, file, &mut inspection, order, mounts);
     if !order.stops {
         thaw(&mut tree);
     }
     written
-        .and_then(|bytes| Ok(disks::sync_local(order.program, mounts).map(|()| bytes)?))
+        .and_then(|bytes| Ok(disks::sync_local(&mount_table?, mounts).map(|()| bytes)?))
         .and_then(|bytes| commit(link, file, inspection, bytes, &tree))
         .inspect_err(|_| thaw(&mut tree))?;
     tree.kill(&waiter)
