@@ -4,7 +4,7 @@ use cluster_tests::lab::{RunningProgram, User};
 use cluster_tests::support::migrate;
 use serde_json::Value;
 
-use super::{assert_fails, attempt};
+use super::{assert_fails, attempt, run_as};
 use crate::workers::observe::{wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
@@ -98,14 +98,7 @@ fn state_is_kept(shell: &Shell<'_>) {
     };
     assert_eq!(check(restore(shell, "saved <line")), "");
 
-    let take_pid = format!(
-        "sh -c 'echo {} >/proc/sys/kernel/ns_last_pid; setsid sleep 1000 >/dev/null 2>&1 &'",
-        pid - 1
-    );
-    wait_until(shell.lab, "the PID to be taken", || {
-        succeeded(&shell.start_as(User::Root, &take_pid).finish(wait_timeout()).unwrap());
-        attempt(shell, &format!("test -e /proc/{pid}")).code == 0
-    });
+    take_pid(shell, pid);
     assert!(check(restore(shell, "saved <line")).contains("PID namespace of its own"));
     stop(shell, restore(shell, "saved"), "again");
     check(restore(shell, "again <line"));
@@ -193,6 +186,16 @@ fn a_sleep_continues(shell: &Shell<'_>) {
         stop(shell, sleep, file);
         sleep = restore(shell, file);
     }
+}
+
+/// Starts a process with this PID.
+pub(super) fn take_pid(shell: &Shell<'_>, pid: u32) {
+    let script =
+        format!("echo {} >/proc/sys/kernel/ns_last_pid; setsid sleep 1000 >/dev/null 2>&1 &", pid - 1);
+    wait_until(shell.lab, "the PID to be taken", || {
+        run_as(User::Root, shell, &script);
+        attempt(shell, &format!("grep -qx sleep /proc/{pid}/comm")).code == 0
+    });
 }
 
 pub(super) fn stop(shell: &Shell<'_>, running: RunningProgram, file: &str) {

@@ -31,7 +31,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         .on_namespaces("an_edited_file_gives_its_user_nothing", edited::gives_nothing)
         .on_namespaces("a_helper_never_enters_a_namespace_that_a_user_has_just_made", mounts::made_meanwhile)
         .on_namespaces("private_mounts_reach_the_program_and_not_the_helper", mounts::of_a_session)
-        .on_namespaces("a_command_in_a_user_namespace_is_told_so", mounts::of_a_container)
+        .on_namespaces("a_command_in_a_user_namespace_is_refused", mounts::of_a_container)
         .on_namespaces("root_is_not_misled_by_a_prepared_directory", prepared::directories)
         .on_namespaces("root_is_not_misled_by_a_prepared_process", prepared::processes)
         .on_namespaces("a_file_with_another_owner_or_mode_is_another_file", replaced::before_the_check)

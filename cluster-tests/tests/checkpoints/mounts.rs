@@ -2,7 +2,7 @@
 
 use cluster_tests::lab::User;
 
-use super::commands::{stop, wait_until_restored};
+use super::commands::{stop, take_pid, wait_until_restored};
 use super::{assert_fails, attempt, node_with_pause_at, run_as, while_paused};
 use crate::workers::observe::{wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
@@ -60,12 +60,7 @@ pub(super) fn of_a_session() {
     // A second copy finds the PIDs taken, and gets a namespace with its own `/proc`.
     shell.run(&format!("kill -KILL {}", restored.pid()));
     wait_until(&lab, "the tree's end", || with_marker(&shell) == [holder]);
-    let take_pid =
-        format!("echo {} >/proc/sys/kernel/ns_last_pid; setsid sleep 1000 >/dev/null 2>&1 &", pid - 1);
-    wait_until(&lab, "the PID to be taken", || {
-        run_as(User::Root, &shell, &take_pid);
-        attempt(&shell, &format!("grep -qx sleep /proc/{pid}/comm")).code == 0
-    });
+    take_pid(&shell, pid);
     let isolated = wait_until_restored(&shell, inside("homing restore saved"));
     assert!(isolated.stderr_so_far().contains("PID namespace of its own"));
     assert_eq!(shell.finish(isolated), "private\nfile");

@@ -117,7 +117,7 @@ fn shut_down(lab: &Lab) {
     wait_until(lab, "the agent to exit", || lab.node(1).run(&["kill", "-0", &agent]).is_err());
 }
 
-fn reboot(lab: &mut Lab) {
+pub(super) fn reboot(lab: &mut Lab) {
     lab.power_off(1).unwrap();
     lab.power_on(1).unwrap();
     start_home(lab);

@@ -2,9 +2,9 @@
 
 use cluster_tests::lab::User;
 
+use super::reboots::reboot;
 use super::run_as;
 use crate::workers::observe::wait_until;
-use crate::workers::programs;
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
 pub(super) fn only_used() {
@@ -31,11 +31,7 @@ pub(super) fn only_used() {
         "sh -ec 'truncate -s 40M /tmp/data; truncate -s 1M /dev/shm/unrelated; echo >/dev/shm/contested'",
     );
     shell.run(&format!("homing suspend {}", ids.join(" ")));
-    lab.power_off(1).unwrap();
-    lab.power_on(1).unwrap();
-    programs::install(lab.node(1));
-    lab.node(1).start_agent().unwrap();
-    lab.wait_for_members().unwrap();
+    reboot(&mut lab);
 
     let shell = Shell::on_disk(&lab, "temporary");
     run_as(User::Colleague, &shell, ": >/dev/shm/contested");

@@ -49,7 +49,7 @@ pub struct Description {
     pub(crate) owners: BTreeMap<SavedPath, Ownership>,
 }
 
-/// Who could use a file when it was saved.
+/// The owner, group and mode of a file when it was saved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ownership {
     pub(crate) uid: u32,

@@ -79,7 +79,7 @@ pub struct ReconcileResult {
     pub error: Option<ReconcileError>,
     /// Whether the task was to be prefetched, and has not been started.
     pub is_prefetch_unused: bool,
-    /// What has become of a suspension or resumption, for the event log.
+    /// The outcome of a suspension or resumption, for the event log.
     pub suspension_report: Option<SuspensionReport>,
 }
 

@@ -169,11 +169,15 @@ impl<'a> Files<'a> {
         Ok(Files { tree, grown, unlinked: HashMap::new(), checked })
     }
 
+    fn is_checked(&self, path: &Path, found: &Metadata) -> bool {
+        // The inode numbers of `/proc` change, and a PID namespace has a `/proc` of its own.
+        self.checked.get(path) == Some(&identity(found)) || path.starts_with("/proc")
+    }
+
     /// Opens a used path, and fails unless it still leads to the file that has been checked.
     pub(super) fn pinned(&self, path: &Path) -> io::Result<PathFd> {
         let found = PathFd::locate(path)?;
-        // The kernel numbers the inodes of `/proc` anew when it has dropped them.
-        if self.checked.get(path) == Some(&identity(found.metadata())) || path.starts_with("/proc") {
+        if self.is_checked(path, found.metadata()) {
             return Ok(found);
         }
         Err(io::Error::other("it has been replaced during the restore"))
@@ -181,8 +185,7 @@ impl<'a> Files<'a> {
 
     /// Fails unless a directory that had to be reached by its path, through the tree's own mounts, is the checked one.
     pub(super) fn verify_directory(&self, path: &Path, reached: &Path) -> Result<(), RestoreError> {
-        // A PID namespace has a `/proc` of its own.
-        if self.checked.get(path) == Some(&identity(&fs::metadata(reached)?)) || path.starts_with("/proc") {
+        if self.is_checked(path, &fs::metadata(reached)?) {
             return Ok(());
         }
         Err(RestoreError::ChangedFiles(vec![FileState::Changed.describe(path)]))

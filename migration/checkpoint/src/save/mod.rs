@@ -48,7 +48,7 @@ pub struct Order {
     /// The first process.
     #[serde(with = "crate::link::local_pid")]
     pub program: LocalPid,
-    /// What the client has checked about that process. Release 0.3.0 omits it.
+    /// The identity of that process, as the client has checked it. Release 0.3.0 omits it.
     #[serde(default)]
     pub expected: Option<ExpectedProcess>,
     /// Whether the tree is killed once the checkpoint is complete.

@@ -52,7 +52,10 @@ impl Outsiders {
 
     /// Returns a process that has this inode open. `link_text` is how `/proc` names it.
     pub(super) fn holder_of(&self, link_text: &Path, metadata: &Metadata) -> Option<Outsider> {
-        self.find_descriptor(link_text, |descriptor| refers_to(descriptor, metadata))
+        self.find_descriptor(link_text, |(pid, fd)| {
+            let found = fs::metadata(format!("/proc/{pid}/fd/{fd}"));
+            found.is_ok_and(|found| (found.dev(), found.ino()) == (metadata.dev(), metadata.ino()))
+        })
     }
 
     /// Returns a process that shares an open file description, for the kinds that have no inode of their own.
@@ -99,11 +102,6 @@ impl Outsiders {
 
 fn own_uid() -> u32 {
     rustix::process::geteuid().as_raw()
-}
-
-fn refers_to((pid, fd): (u32, i32), file: &Metadata) -> bool {
-    fs::metadata(format!("/proc/{pid}/fd/{fd}"))
-        .is_ok_and(|found| (found.dev(), found.ino()) == (file.dev(), file.ino()))
 }
 
 fn shared_mappings(pids: &[u32]) -> SharedMappings {

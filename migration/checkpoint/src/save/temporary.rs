@@ -48,7 +48,7 @@ struct Directory {
     mentions: Mentions,
 }
 
-/// What a tree has done that its memory no longer shows.
+/// The counters that show whether a tree can have created a file.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct History {
     /// The bytes that it has passed to write(2) and its kin, including its children that have ended.

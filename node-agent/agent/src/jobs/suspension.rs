@@ -41,7 +41,7 @@ impl Jobs {
         drain.or(preemption).filter(|_| task.may_try_suspension(unix_ms()))
     }
 
-    /// Returns the event for a task of this home, whoever has caused its suspension or resumption.
+    /// Returns the event for a task of this home, regardless of the cause of its suspension or resumption.
     pub(crate) fn suspension_event(&self, task: TaskId, report: SuspensionReport) -> Option<LogEntry> {
         let job = self.cluster_state().queue.job(task.job).cloned()?;
         let (label, uid) = (job.task_label(task.index), job.owner.uid);
