@@ -1,4 +1,4 @@
-//! What a job starts or triggers is under its limits and under root's.
+//! A job's limits and root's limits also apply to the processes and jobs that it starts or triggers.
 
 use cluster_tests::lab::{Backend, User};
 use cluster_tests::support::wait_for;

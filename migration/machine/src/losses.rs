@@ -193,7 +193,7 @@ const JOB_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const REPORT_FILE_EXTENSION: &str = "losses";
 const MARKS_EXTENSION: &str = "wardens";
-/// It is no longer than that of a warden's socket, because the path of a socket has a low limit.
+/// This extension must not be longer than that of a warden's socket, because socket paths have a low length limit.
 const RESTORES_EXTENSION: &str = "start";
 
 /// Maximum number of ancestors visited between a process and its job's parent.

@@ -11,7 +11,7 @@ use crate::membership::NODES_MAX;
 pub struct Limit {
     /// The highest number that is accepted.
     pub max: usize,
-    /// What is counted, in the plural.
+    /// The plural noun for the counted items, as it appears in the error message.
     pub what: &'static str,
 }
 

@@ -1,4 +1,4 @@
-//! Resumes a job and finds out what has become of it, for `homing resume`, `scontrol` and the dashboard.
+//! Resumes a job and reports the outcome, for `homing resume`, `scontrol` and the dashboard.
 //!
 //! The request only lifts the job's hold. Its homes restore the suspended tasks afterwards, when they have room.
 
@@ -35,7 +35,7 @@ pub struct ReleasedJob {
     released_at: Instant,
 }
 
-/// What has become of a released job.
+/// The outcome of releasing a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resumption {
     /// All tasks that were suspended have continued.
