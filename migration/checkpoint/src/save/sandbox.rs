@@ -1,7 +1,8 @@
 //! Detects Landlock, which `/proc` does not show and a restore would drop.
 //!
 //! A thread in a Landlock domain may not inspect a process outside it, whatever its rules are. So each thread that could
-//! have restricted itself tries to inspect a process that is open to all others of its user.
+//! have restricted itself tries to inspect a process that is open to all others of its user. A restored PID namespace
+//! contains no process outside the tree but its init, which only root may inspect.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -27,8 +28,8 @@ pub(super) fn find_obstacle(
     area: &RecoveryArea,
     waiter: &Waiter,
 ) -> Result<Option<&'static str>, SaveError> {
-    if procfs::namespace(frozen.pid, "pid") != procfs::namespace("self", "pid") {
-        // It sees no process outside its tree.
+    let has_own_pids = procfs::namespace(frozen.pid, "pid") != procfs::namespace("self", "pid");
+    if has_own_pids && !geteuid().is_root() {
         return Ok(threads.iter().any(|thread| thread.no_new_privs).then_some(MAY_BE_RESTRICTED_REASON));
     }
     // Only root can restrict itself without `no_new_privs`.
@@ -36,12 +37,13 @@ pub(super) fn find_obstacle(
         threads.iter().enumerate().filter(|(_, thread)| thread.no_new_privs || geteuid().is_root());
     let mut witness = None;
     for (index, _) in suspects {
-        let Witness { pid, .. } = match &witness {
-            Some(witness) => witness,
-            None => witness.insert(Witness::start()?),
+        let outsider = match &witness {
+            _ if has_own_pids => INIT_PID,
+            Some(Witness { pid, .. }) => pid.get(),
+            None => witness.insert(Witness::start()?).pid.get(),
         };
         // The kernel checks the permission before it finds that the pointers are null.
-        let args = [pid.get().into(), 0, 0];
+        let args = [outsider.into(), 0, 0];
         let result = frozen
             .inject_in_thread(index, area, waiter, |remote| remote.call(libc::SYS_get_robust_list, args))?;
         if result != Err(Errno(libc::EFAULT)) {
@@ -86,6 +88,8 @@ impl Drop for Witness {
         }
     }
 }
+
+const INIT_PID: u32 = 1;
 
 const RESTRICTED_REASON: &str =
     "it is in a sandbox, such as Landlock's, that a restored program would not have";
