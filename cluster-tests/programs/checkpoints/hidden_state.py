@@ -10,6 +10,7 @@ import time
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 SEM_UNDO = 0x1000
+CLONE_SYSVSEM = 0x40000
 
 
 def checked(result: int) -> int:
@@ -31,10 +32,10 @@ def operate(semaphores: int, change: int, flags: int) -> None:
     checked(LIBC.semop(semaphores, struct.pack("Hhh", 199, change, flags), 1))
 
 
-def wait() -> None:
+def wait(until: str = "stop") -> None:
     with open(f"{name}.pid", "w") as file:
         print(os.getpid(), file=file)
-    while not os.path.exists("stop"):
+    while not os.path.exists(until):
         time.sleep(0.01)
 
 
@@ -43,11 +44,26 @@ def restrict_and_wait() -> None:
     wait()
 
 
+def hold_and_wait() -> None:
+    """Holds a semaphore of an existing set, in a list of adjustments that no other thread shares."""
+    checked(LIBC.unshare(CLONE_SYSVSEM))
+    operate(int(numbers[0]), 1, SEM_UNDO)
+    wait()
+
+
 name, action, *numbers = sys.argv[1:]
 if action in ("landlock", "no-new-privs"):
     restrict_and_wait()
 elif action == "landlock-in-thread":
     threading.Thread(target=restrict_and_wait).start()
+elif action == "landlock-later":
+    wait(until="restrict")
+    name = "restricted"
+    restrict_and_wait()
+elif action == "hold":
+    hold_and_wait()
+elif action == "hold-in-thread":
+    threading.Thread(target=hold_and_wait).start()
 elif action == "semaphore":
     # The first number is the initial value, and each other one a change with SEM_UNDO.
     semaphores = checked(LIBC.semget(0, 200, 0o600))

@@ -215,7 +215,7 @@ pub(super) fn wait_until_restored(shell: &Shell<'_>, mut restoring: RunningProgr
     );
     wait_until(shell.lab, "the restore", || {
         assert!(!restoring.has_exited().unwrap(), "{}", restoring.stderr_so_far());
-        attempt(shell, &is_waiting).code == 0
+        shell.start_as(User::Root, &is_waiting).finish(wait_timeout()).unwrap().code == 0
     });
     restoring
 }

@@ -2,7 +2,7 @@
 
 use cluster_tests::lab::{Lab, RunningProgram, User};
 
-use super::commands::{restore, stop};
+use super::commands::{restore, stop, take_pid, wait_until_restored};
 use super::{assert_fails, assert_fails_as, run_as};
 use crate::workers::observe::wait_timeout;
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
@@ -31,12 +31,31 @@ pub(super) fn landlock() {
         shell.finish(running);
     }
     assert_eq!(shell.wait(&id), 0);
+    roots_landlock_in_a_pid_namespace(&with_script(&lab, "namespace"));
+}
+
+/// Root needs no `no_new_privs` to restrict itself.
+fn roots_landlock_in_a_pid_namespace(shell: &Shell<'_>) {
+    let original = start(shell, User::Root, "free", "landlock-later");
+    let pid = original.pid();
+    run_as(User::Root, shell, &format!("homing checkpoint --stop {pid} saved"));
+    original.finish(wait_timeout()).unwrap();
+    take_pid(shell, pid);
+    let restored = wait_until_restored(shell, shell.start_as(User::Root, "homing restore saved"));
+    assert!(restored.stderr_so_far().contains("PID namespace of its own"));
+    let line = format!("homing checkpoint {} again", restored.pid());
+    run_as(User::Root, shell, &line);
+    shell.write("restrict", "");
+    shell.pid("restricted");
+    assert_fails_as(User::Root, shell, &line, 6, "Landlock");
+    shell.finish(restored);
 }
 
 pub(super) fn shared() {
     let lab = cluster(1, NO_BALANCING);
     named_memory(&with_script(&lab, "memory"));
     semaphores(&with_script(&lab, "semaphores"));
+    semaphores_of_another_user(&with_script(&lab, "foreign"));
 }
 
 fn named_memory(shell: &Shell<'_>) {
@@ -71,15 +90,40 @@ fn semaphores(shell: &Shell<'_>) {
             "{refused:?}"
         );
     }
-    // Another user's sets cannot prevent a checkpoint.
-    let flood = "for (1 .. 3) { semop semget(0, 32000, 0666), pack q(s3), 0, 1, 0 or die }";
-    run_as(User::Colleague, shell, &format!("perl -e \"{flood}\""));
+    // Another user's sets are no obstacle in themselves.
+    create_sets(shell, 3, 32000);
     // The semaphores of others do not count, nor does one that has been released.
     stop(shell, start(shell, User::Worker, "released", "semaphore 32767 -1 1"), "saved");
     assert_eq!(shell.finish(restore(shell, "saved")), "32767");
     for (running, value) in held {
         assert_eq!(shell.finish(running), value);
     }
+}
+
+fn semaphores_of_another_user(shell: &Shell<'_>) {
+    let last = create_sets(shell, 200, 200);
+    let holders =
+        ["hold", "hold-in-thread"].map(|name| start(shell, User::Worker, name, &format!("{name} {last}")));
+    let save = |holder: &RunningProgram| format!("homing checkpoint --stop {} saved", holder.pid());
+    std::thread::scope(|scope| {
+        for line in holders.each_ref().map(save) {
+            let reason = format!("semaphore of set {last} with SEM_UNDO");
+            scope.spawn(move || assert_fails(shell, &line, 6, &reason));
+        }
+    });
+    // With 6 operations in a call, each semaphore takes a probe of its own.
+    run_as(User::Root, shell, "echo 32000 1024000000 6 32000 >/proc/sys/kernel/sem");
+    assert_fails(shell, &save(&holders[0]), 6, &format!("UID {} has created too many", User::Colleague.id()));
+    stop(shell, start(shell, User::Worker, "plain", "no-new-privs"), "saved");
+    for holder in holders {
+        shell.finish(holder);
+    }
+}
+
+/// Lets the colleague create and use semaphore sets that all users may change. Returns the ID of the last.
+fn create_sets(shell: &Shell<'_>, count: u32, size: u32) -> String {
+    let create = format!("semop \\$id = semget(0, {size}, 0666), pack q(s3), 0, 1, 0 or die");
+    run_as(User::Colleague, shell, &format!("perl -e \"{create} for 1 .. {count}; print \\$id\""))
 }
 
 fn with_script<'a>(lab: &'a Lab, name: &str) -> Shell<'a> {

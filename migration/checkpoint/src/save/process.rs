@@ -45,6 +45,7 @@ pub(super) fn capture(
     let area = RecoveryArea::find_unused(frozen)?;
     let mut image = capture::capture(frozen, layout, InjectionMethod::Recoverable(&area), waiter)?;
     let sandbox = sandbox::find_obstacle(frozen, &settings.threads, &area, waiter)?;
+    let semaphore = semaphores.find_obstacle(frozen, &memory, &area, waiter)?;
     let pending = |frozen: &FrozenProcess| -> Vec<u64> {
         frozen
             .threads
@@ -53,12 +54,10 @@ pub(super) fn capture(
             .collect()
     };
     // A timer that expires in between would be saved as running and as a pending signal too.
-    let held_semaphore = loop {
+    loop {
         let before = pending(frozen);
-        let held = frozen.inject_in_leader(&area, waiter, |remote| {
-            Ok(query_settings(remote, &memory, &mut settings)
-                .and_then(|()| semaphores.find_held(remote, &memory)))
-        })??;
+        frozen
+            .inject_in_leader(&area, waiter, |remote| Ok(query_settings(remote, &memory, &mut settings)))??;
         image.pending_signals = read_pending_signals(pid, SignalQueue::Process)?;
         for (thread, saved) in frozen.threads.iter().zip(&mut image.threads) {
             let delivered = thread.signal.filter(|info| !info.is_fault()).map(|info| info.0.to_vec());
@@ -66,15 +65,12 @@ pub(super) fn capture(
             saved.pending_signals = delivered.into_iter().chain(queued).collect();
         }
         if before == pending(frozen) {
-            break held;
+            break;
         }
-    };
-    area.erase()?;
-    if let Some(reason) = sandbox {
-        return Err(SaveError::obstacle(reason));
     }
-    if let Some(id) = held_semaphore {
-        return Err(SaveError::obstacle(format!("it holds a System V semaphore of set {id} with SEM_UNDO")));
+    area.erase()?;
+    if let Some(reason) = sandbox.or(semaphore.as_deref()) {
+        return Err(SaveError::obstacle(reason));
     }
     if pending(frozen).iter().any(|set| set & bit(libc::SIGSTOP) != 0) {
         return Err(SaveError::obstacle("it is being stopped"));

@@ -10,22 +10,22 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use itertools::Itertools;
+use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::Errno;
+use machine::sys::{Errno, kcmp};
 use machine::user_files::Credentials;
+use migration::leave::freeze::FrozenProcess;
+use migration::process::call_site::RecoveryArea;
 use migration::process::remote::Injector;
 use migration::process::scratch;
+use migration::process::tracee::Waiter;
 
 use super::SaveError;
 
 /// The semaphore sets on which a user's process can have operated.
 #[derive(Debug)]
 pub(super) struct SemaphoreSets {
-    /// The sets that the user has created.
-    own: Vec<Set>,
-    /// Any user can create thousands of sets that all may change. So these are probed only within a budget, those of the
-    /// creators with the fewest semaphores first.
-    foreign: Vec<Set>,
+    sets: Vec<Set>,
     /// How many semaphores one call can probe.
     batch: u16,
 }
@@ -57,36 +57,57 @@ impl SemaphoreSets {
         };
         // A kernel without System V IPC has neither file.
         let table = procfs::read_text("/proc/sysvipc/sem").unwrap_or_default();
-        let (own, mut foreign): (Vec<Set>, Vec<Set>) =
-            table.lines().filter_map(parse).partition(|set| set.creator == user.uid);
-        let totals = foreign.iter().map(|set| (set.creator, usize::from(set.size))).into_grouping_map().sum();
-        foreign.sort_by_key(|set| totals[&set.creator]);
         let limits = procfs::read_text("/proc/sys/kernel/sem").unwrap_or_default();
         let operations_max: u16 =
             limits.split_whitespace().nth(2).and_then(|max| max.parse().ok()).unwrap_or(OPERATIONS_MAX);
         SemaphoreSets {
-            own,
-            foreign,
+            sets: table.lines().filter_map(parse).collect(),
             batch: (operations_max.min(OPERATIONS_MAX).saturating_sub(2) / 4).max(1),
         }
     }
 
-    /// Returns the ID of a set in which the process would have a semaphore adjusted at its exit.
-    pub(super) fn find_held(
+    /// Returns the obstacle if the process holds a semaphore, or may hold one among too many to probe.
+    pub(super) fn find_obstacle(
         &self,
-        remote: &mut Injector<'_>,
+        frozen: &mut FrozenProcess,
         memory: &File,
-    ) -> Result<Option<u64>, SaveError> {
-        if self.own.is_empty() && self.foreign.is_empty() {
-            return Ok(None);
+        area: &RecoveryArea,
+        waiter: &Waiter,
+    ) -> Result<Option<String>, SaveError> {
+        // A task gets its list of adjustments with its first `SEM_UNDO` or its first thread, so this helper has none.
+        let mut probed = vec![LocalPid::own()];
+        for index in 0..frozen.threads.len() {
+            let tid = frozen.threads[index].task.tid();
+            if self.sets.is_empty() || probed.iter().any(|other| kcmp::have_same_undo_list(tid, *other)) {
+                continue;
+            }
+            if let Some(creator) = self.find_excessive_creator() {
+                return Ok(Some(format!(
+                    "it may hold a System V semaphore with SEM_UNDO, and UID {creator} has created too many to check; see ipcs(1)"
+                )));
+            }
+            let held = frozen
+                .inject_in_thread(index, area, waiter, |remote| Ok(self.find_held(remote, memory)))??;
+            if let Some(id) = held {
+                return Ok(Some(format!("it holds a System V semaphore of set {id} with SEM_UNDO")));
+            }
+            probed.push(tid);
         }
+        Ok(None)
+    }
+
+    /// Returns the user whose sets take the most probes, if all sets take more than [`PROBES_MAX`].
+    fn find_excessive_creator(&self) -> Option<u32> {
+        let probes = self.sets.iter().map(|set| (set.creator, u64::from(set.size.div_ceil(self.batch))));
+        let totals = probes.into_grouping_map().sum();
+        let (creator, _) = totals.iter().max_by_key(|(_, probes)| **probes)?;
+        (totals.values().sum::<u64>() > PROBES_MAX).then_some(*creator)
+    }
+
+    /// Returns the ID of a set in which the thread would have a semaphore adjusted at its exit.
+    fn find_held(&self, remote: &mut Injector<'_>, memory: &File) -> Result<Option<u64>, SaveError> {
         let at = scratch::map(remote, memory)?;
-        let mut probe = Probe { remote, memory, at, calls_left: usize::MAX };
-        let mut held = probe.find_held(&self.own, self.batch)?;
-        if held.is_none() {
-            probe.calls_left = FOREIGN_CALLS_MAX;
-            held = probe.find_held(&self.foreign, self.batch)?;
-        }
+        let held = Probe { remote, memory, at }.find_held(&self.sets, self.batch)?;
         scratch::unmap(remote, at)?;
         Ok(held)
     }
@@ -97,16 +118,12 @@ struct Probe<'a, 'w> {
     memory: &'a File,
     /// The address of the scratch page.
     at: u64,
-    calls_left: usize,
 }
 
 impl Probe<'_, '_> {
     fn find_held(&mut self, sets: &[Set], batch: u16) -> Result<Option<u64>, SaveError> {
         for &Set { id, size, .. } in sets {
             for first in (0..size).step_by(batch.into()) {
-                if self.calls_left == 0 {
-                    return Ok(None);
-                }
                 if self.is_any_held(id, first..size.min(first.saturating_add(batch)))? {
                     return Ok(Some(id));
                 }
@@ -138,7 +155,6 @@ impl Probe<'_, '_> {
                 .map(|(number, step, sign)| encode(number, step * sign, sign == undone_sign));
             let impossible = [-i16::MAX, -1].map(|change| encode(0, change, false));
             let operations: Vec<[[u8; 2]; 3]> = probing.chain(impossible).collect();
-            self.calls_left = self.calls_left.saturating_sub(1);
             self.memory.write_all_at(operations.as_flattened().as_flattened(), self.at)?;
             if self.remote.call(libc::SYS_semop, [id, self.at, operations.len() as u64])?
                 == Err(Errno(libc::ERANGE))
@@ -161,5 +177,6 @@ const HALF_RANGE: i16 = 1 << 14;
 /// The kernel's default limit on the operations of one call. They fit the scratch page.
 const OPERATIONS_MAX: u16 = 500;
 
-/// The number of calls after which a process stops probing the sets of other users. It suffices for 64 small sets.
-const FOREIGN_CALLS_MAX: usize = 128;
+/// Limits how long other users' sets can keep a process frozen. With the kernel's default limits, it suffices for as many
+/// small sets as can exist, or for four million semaphores in large ones.
+const PROBES_MAX: u64 = 1 << 15;

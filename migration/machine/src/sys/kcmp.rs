@@ -68,6 +68,15 @@ fn share_cwd(one: LocalPid, other: LocalPid) -> bool {
     unsafe { libc::syscall(libc::SYS_kcmp, one.raw(), other.raw(), KCMP_FS, 0, 0) == 0 }
 }
 
+/// Returns whether two tasks have the same list of `SEM_UNDO` adjustments, or both have none. Returns false if the kernel
+/// cannot compare them.
+#[must_use]
+pub fn have_same_undo_list(one: LocalPid, other: LocalPid) -> bool {
+    const KCMP_SYSVSEM: i32 = 6;
+    // SAFETY: no memory is passed.
+    unsafe { libc::syscall(libc::SYS_kcmp, one.raw(), other.raw(), KCMP_SYSVSEM, 0, 0) == 0 }
+}
+
 /// Returns whether the only entry that an epoll instance has under the number `fd` is the file that is open there now.
 #[must_use]
 pub fn is_only_epoll_target(pid: LocalPid, epoll: i32, fd: u32) -> bool {
