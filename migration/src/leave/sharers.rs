@@ -172,6 +172,10 @@ impl MemorySharers {
             if seals.is_some_and(|seals| seals.intersects(SealFlags::WRITE | SealFlags::FUTURE_WRITE)) {
                 reasons.push("its shared memory is sealed (F_SEAL_WRITE)".to_owned());
             }
+            // Home detects a truncation by a page past the end of the file.
+            if seals.is_some_and(|seals| seals & (SealFlags::GROW | SealFlags::SHRINK) == SealFlags::GROW) {
+                reasons.push("its shared memory is sealed (F_SEAL_GROW without F_SEAL_SHRINK)".to_owned());
+            }
         }
         reasons.extend(self.space_obstacle(Allowance::Manual));
         reasons.extend(self.outside_fd_holders.iter().map(|outsider| {

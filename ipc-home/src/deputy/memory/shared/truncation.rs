@@ -1,4 +1,5 @@
-//! Detects that another process has truncated named shared memory whose content is at a guest.
+//! Detects that another process has truncated shared memory whose content is at a guest, by its name or through
+//! `/proc/PID/fd`.
 //!
 //! truncate(2) opens nothing, so fanotify cannot delay it on tmpfs, and a file that is open for writing takes no lease. The
 //! size may have been restored since, and the warden's own writes change the times. So the warden allocates a *sentinel*, a
@@ -11,7 +12,7 @@ use std::os::unix::fs::MetadataExt;
 use machine::pid::LocalPid;
 use migration::travel::pages::PAGE;
 use migration::travel::shared;
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, SealFlags, fallocate, fcntl_get_seals};
 
 use super::{MemoryObject, SharedMemory};
 use crate::deputy::Deputy;
@@ -47,6 +48,8 @@ impl SharedMemory {
     /// Returns whether an object has been truncated, so that the guest's copy is wrong and the family must not continue.
     /// No content may be arriving meanwhile.
     pub fn detect_truncation(&mut self) -> bool {
+        // The check compares block counts.
+        self.join_freeing_thread();
         self.is_truncated = self.is_truncated || self.objects.values_mut().any(MemoryObject::was_truncated);
         self.is_truncated
     }
@@ -61,14 +64,18 @@ impl SharedMemory {
 }
 
 impl MemoryObject {
-    /// Allocates the sentinel, if the object has a name and its content will be written back.
+    /// Allocates the sentinel, if other processes can truncate the object and its content will be written back.
     pub(super) fn place_sentinel(&mut self) -> io::Result<()> {
-        if self.sentinel.is_none() && self.is_writable && self.has_name() {
-            // A warden that was killed may have left one behind.
-            free_sentinel(&self.file)?;
-            let bytes = allocate_sentinel(&self.file)?;
-            self.sentinel = Some(Sentinel { bytes, was_missing: self.file.metadata()?.len() < self.bytes });
+        if self.sentinel.is_some() || !self.is_writable || !(self.blocks_opens || self.has_name()) {
+            return Ok(());
         }
+        if fcntl_get_seals(&self.file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK)) {
+            return Ok(());
+        }
+        // A warden that was killed may have left one behind.
+        free_sentinel(&self.file)?;
+        let bytes = allocate_sentinel(&self.file)?;
+        self.sentinel = Some(Sentinel { bytes, was_missing: self.file.metadata()?.len() < self.bytes });
         Ok(())
     }
 
