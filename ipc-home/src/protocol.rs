@@ -264,6 +264,9 @@ pub enum ToBody {
     FileChunk(Chunk, Option<ContentKey>),
     /// The reply to a [`FromBody::RenewContact`]. Like any message, it follows the announcement of all due withdrawals.
     ContactRenewed(u64),
+    /// The guest's copy of a mapped file may be out of date, and the next message could reveal that to the program. No
+    /// thread of the family may execute its code at this guest any more.
+    MappedFileChanged,
 }
 
 /// The type of a file descriptor, to the extent that the guest needs to know it.

@@ -1,6 +1,7 @@
 //! Tests of what a program can see while it is away, its state after coming home, and what cannot migrate.
 
 mod after_return;
+mod announced_writes;
 mod baseline;
 mod confined;
 mod file_cache;
@@ -295,6 +296,36 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             Backend::Namespaces,
             "a_change_to_another_users_mapped_file_is_detected",
             openers::a_change_to_another_users_mapped_file_is_detected,
+        )
+        .on(
+            Backend::Namespaces,
+            "an_announced_write_to_another_users_file_is_seen",
+            announced_writes::an_announced_write_to_another_users_file_is_seen,
+        )
+        .on(
+            Backend::Namespaces,
+            "an_announced_write_through_a_mapping_is_seen",
+            announced_writes::an_announced_write_through_a_mapping_is_seen,
+        )
+        .on(
+            Backend::Namespaces,
+            "an_announced_write_is_seen_after_the_writers_wait_has_expired",
+            announced_writes::an_announced_write_is_seen_after_the_writers_wait_has_expired,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_write_that_another_family_announces_on_a_busy_pipe_is_seen",
+            announced_writes::a_write_that_another_family_announces_on_a_busy_pipe_is_seen,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_confined_program_never_reads_an_outdated_mapping",
+            announced_writes::a_confined_program_never_reads_an_outdated_mapping,
+        )
+        .on(
+            Backend::Namespaces,
+            "another_process_truncates_migrated_memory_without_a_name",
+            shared::another_process_truncates_migrated_memory_without_a_name,
         )
         .on(
             Backend::Namespaces,

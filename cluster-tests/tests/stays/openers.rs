@@ -138,7 +138,7 @@ pub(crate) fn opening_a_mapped_file_does_not_recall_a_confined_program(backend: 
     migrate(&lab, running.pid(), "n2");
     writeln!(stdin).unwrap();
     await_output(&running, "ENODEV\n");
-    let opener = Program::new("truncate").args(&["-s", "4096", "/dev/shm/board", "/dev/shm/table"]);
+    let opener = Program::new("sh").args(&["-c", "truncate -s 4096 /dev/shm/board && cat /dev/shm/table"]);
     assert_eq!(lab.node(1).exec(&opener).unwrap().finish(WAIT_TIMEOUT).unwrap().code, 0);
     assert_eq!(location_and_state(&lab, running.pid()).unwrap().0, "n2");
     writeln!(stdin).unwrap();
@@ -156,7 +156,7 @@ pub(crate) fn a_confined_program_cannot_map_a_memfd_in_both_ways(backend: Backen
     assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "ready\nENODEV\nENODEV");
 }
 
-fn as_root(lab: &Lab, script: &str) -> String {
+pub(super) fn as_root(lab: &Lab, script: &str) -> String {
     let running = lab.node(1).exec(&Program::new("sh").args(&["-c", script]).user(User::Root)).unwrap();
     let finished = running.finish(WAIT_TIMEOUT).unwrap();
     assert_eq!(finished.code, 0, "{script}: {}", String::from_utf8_lossy(&finished.stderr));

@@ -162,6 +162,44 @@ pub(crate) fn another_process_truncates_migrated_shared_memory(backend: Backend)
     }
 }
 
+/// `/proc/PID/fd` leads to a memfd or an unlinked file. The returning family must not bring the old content back.
+pub(crate) fn another_process_truncates_migrated_memory_without_a_name(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let start = |kind: &str| {
+        let running =
+            lab.node(1).exec(&Program::new("python3").args(&["-uSc", NAMELESS_SCRIPT, kind])).unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
+        running
+    };
+    let run = |kind: &str, sizes: &str, migrates: bool| {
+        let mut running = start(kind);
+        let (mut input, pid) = (running.stdin().unwrap(), running.pid());
+        if migrates {
+            migrate(&lab, pid, "n2");
+        }
+        let script = format!("import os; [os.truncate('/proc/{pid}/fd/3', size) for size in ({sizes})]");
+        let truncating = lab.node(1).exec(&Program::new("python3").args(&["-Sc", &script])).unwrap();
+        assert_eq!(truncating.finish(WAIT_TIMEOUT).unwrap().code, 0);
+        // These fail if the program is lost.
+        if migrates {
+            lab.node(1).homing(&["move", &pid.to_string(), "home"]).unwrap();
+        }
+        drop(writeln!(input));
+        let finished = running.finish(WAIT_TIMEOUT).unwrap();
+        (finished.code, finished.text())
+    };
+    for kind in ["memfd", "unlinked"] {
+        assert_eq!(run(kind, "0, 8192", false), (0, "there\n0 16".to_owned()), "{kind}");
+        assert_eq!(run(kind, "0, 8192", true), (75, "there".to_owned()), "{kind}");
+    }
+    for (kind, sizes) in [("memfd", ""), ("F_SEAL_SHRINK F_SEAL_GROW", "8192,")] {
+        assert_eq!(run(kind, sizes, true), run(kind, sizes, false), "{kind}");
+    }
+    let sealed = start("F_SEAL_GROW");
+    let refusal = cluster_tests::support::try_to_migrate(&lab, sealed.pid(), "n2").unwrap_err();
+    assert!(refusal.contains("F_SEAL_GROW without F_SEAL_SHRINK"), "{refusal}");
+}
+
 /// The home warden still has the file open for writing.
 pub(crate) fn a_program_executes_the_memory_that_it_has_unmapped(backend: Backend) {
     let lab = cluster(backend, 2);
@@ -351,6 +389,23 @@ board = mmap.mmap(file, 5000)
 board[:] = b"x" * 5000
 print("there")
 sys.stdin.readline()
+"#;
+
+const NAMELESS_SCRIPT: &str = r#"
+import fcntl, mmap, os, sys
+kind = sys.argv[1]
+if kind == "unlinked":
+    file = os.open("/dev/shm", os.O_RDWR | os.O_TMPFILE, 0o600)
+else:
+    file = os.memfd_create("board", os.MFD_ALLOW_SEALING)
+os.ftruncate(file, 8192)
+if kind.startswith("F_SEAL"):
+    fcntl.fcntl(file, fcntl.F_ADD_SEALS, sum(getattr(fcntl, seal) for seal in kind.split()))
+board = mmap.mmap(file, 8192)
+board[:] = b"x" * 8192
+print("there")
+sys.stdin.readline()
+print(board[:].count(b"x"), os.fstat(file).st_blocks)
 "#;
 
 const TRUNCATING_SCRIPT: &str = r#"

@@ -232,6 +232,7 @@ impl GuestFamily {
             | ToBody::WriteConfirmed { .. }
             | ToBody::ContactRenewed(_)
             | ToBody::ChangesReceived => {}
+            ToBody::MappedFileChanged => self.bodies.hold_threads(),
             ToBody::Stop => signals::mirror_job_control(&mut self.bodies, tid, true),
             ToBody::Continue => signals::mirror_job_control(&mut self.bodies, tid, false),
         }

@@ -148,7 +148,12 @@ fn fuzz_migration_messages() {
             valid_inputs(
                 3,
                 "fetched",
-                &[PageFetchReply { pid: HomePid::new(77), start: pages.start, contents: Default::default() }],
+                &[PageFetchReply {
+                    pid: HomePid::new(77),
+                    start: pages.start,
+                    contents: Default::default(),
+                    has_mapped_file_changed: false,
+                }],
             ),
             valid_inputs(4, "placed", &[placed]),
         ]

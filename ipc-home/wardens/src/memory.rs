@@ -34,6 +34,8 @@ pub(super) struct PageFetchReply {
     pub start: u64,
     /// The keys for the page store.
     pub contents: FetchedContents,
+    /// Like [`ToBody::MappedFileChanged`](ipc_home::protocol::ToBody::MappedFileChanged), for the fetch stream.
+    pub has_mapped_file_changed: bool,
 }
 
 /// A message on the connection that carries the memory of a transfer.

@@ -229,6 +229,9 @@ pub(super) enum ToGuest {
     },
     /// Asks for the figures with which home decides whether to take a recovery point.
     Measure,
+    /// Like [`ToBody::MappedFileChanged`](ipc_home::protocol::ToBody::MappedFileChanged), for the control stream.
+    #[strum(serialize = "mapped file changed")]
+    MappedFileChanged,
 }
 
 /// A control message from a guest warden to the home warden.

@@ -114,7 +114,7 @@ fn try_read_pages(
         let metadata = inode.metadata()?;
         let (part, offset) =
             (&mut data[to_usize(from - start)..to_usize(to - start)], map.offset + (from - map.range.start));
-        match leases.leased_file(file_id(&metadata)).map_or_else(|| inode.open(false).map(Arc::new), Ok) {
+        match leases.open_file(file_id(&metadata)).map_or_else(|| inode.open(false).map(Arc::new), Ok) {
             Ok(file) => {
                 let key = keys.and_then(|keys| keys.key_of_mapping(pid, &inode, map.is_shared, leases));
                 shared::read(&file, offset, part)?;

@@ -1,7 +1,7 @@
 //! A thread that ptrace has stopped at a system call, and the ways in which it can continue.
 
 use machine::pid::HomePid;
-use machine::sys::ptrace::{NO_CALL, Registers, ResumeMode};
+use machine::sys::ptrace::{NO_CALL, Registers};
 use migration::process::tracee::{Stopped, TraceError};
 
 use crate::guest::tasks::state::{NextState, StopWait, ThreadState};
@@ -46,9 +46,10 @@ impl Trap {
     }
 }
 
-/// Resumes a stopped thread and delivers `signal` to it (0 for none).
+/// Returns the state that resumes a stopped thread and delivers `signal` to it (0 for none).
+#[expect(clippy::unnecessary_wraps, reason = "it ends functions that return a `NextState`")]
 pub(crate) fn resume(task: Stopped, signal: i32) -> NextState {
-    Ok(ThreadState::Running(task.resume(ResumeMode::Cont, signal)?))
+    Ok(ThreadState::Resuming(task, signal))
 }
 
 /// Length of the `syscall` instruction.

@@ -35,8 +35,8 @@ pub struct Signals {
     /// The `siginfo_t` from home, by the cookie that the signal was queued with here.
     siginfo_by_cookie: HashMap<i32, SigInfo>,
     last_cookie: i32,
-    /// Signals that arrived after the family was captured: TID, sequence number and `siginfo_t`.
-    pub(crate) arrived_after_capture: Vec<(HomePid, u64, Vec<u8>)>,
+    /// Signals that stay unacknowledged until the next thaw: TID, sequence number and `siginfo_t`.
+    pub(crate) deferred: Vec<(HomePid, u64, Vec<u8>)>,
 }
 
 impl Signals {
@@ -180,10 +180,14 @@ impl GuestFamily {
     /// Handles a signal that home has forwarded for this thread.
     pub(crate) fn on_signal(&mut self, tid: HomePid, number: u64, raw: &[u8]) {
         SigInfo::from_bytes(raw).iter().for_each(|info| self.signals.foreign.expect(info));
+        // A hold lets a thread finish its clone, before which the kernel would run the handler.
+        let would_escape_hold = self.bodies.freeze.is_held
+            && (self.bodies.threads.get(&tid).is_some_and(|thread| thread.pending_clone.is_some())
+                || self.signals.deferred.iter().any(|(earlier, ..)| *earlier == tid));
         // If the family resumes elsewhere, home resends the signal there.
-        if self.bodies.freeze.is_image_captured {
-            if self.signals.arrived_after_capture.len() < SIGNALS_AFTER_CAPTURE_MAX {
-                self.signals.arrived_after_capture.push((tid, number, raw.to_vec()));
+        if self.bodies.freeze.is_image_captured || would_escape_hold {
+            if self.signals.deferred.len() < DEFERRED_SIGNALS_MAX {
+                self.signals.deferred.push((tid, number, raw.to_vec()));
             }
         } else if self.signals.queue_signal(&mut self.bodies, tid, number, raw) {
             self.handlers.observe(&mut self.bodies, tid, FamilyEvent::SignalArrived);
@@ -241,8 +245,8 @@ pub(crate) fn on_sigreturn(bodies: &mut Bodies, trap: Trap) -> NextState {
     trap.resume()
 }
 
-/// Maximum number of signals kept between a family's capture and the decision where it resumes.
-const SIGNALS_AFTER_CAPTURE_MAX: usize = 4096;
+/// Maximum number of signals kept until it is decided where the family resumes.
+const DEFERRED_SIGNALS_MAX: usize = 4096;
 
 /// Offset of `uc_sigmask` in `struct rt_sigframe`, after the return address, flags, link, stack and `struct
 /// sigcontext_64`.

@@ -88,6 +88,10 @@ impl Bodies {
     }
 
     pub(crate) fn set_state(&mut self, tid: HomePid, next: NextState) {
+        let next = match next {
+            Ok(ThreadState::Resuming(task, signal)) => self.resume_thread(tid, task, signal),
+            next => next,
+        };
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.state = next.unwrap_or(ThreadState::Lost);
         }
@@ -153,13 +157,14 @@ impl Bodies {
             NotificationReply::Return(RESTART_BLOCK) => NotificationReply::Return(ERESTARTNOHAND),
             other => other,
         };
+        let is_held = self.must_hold(call.tid);
         let thread = self.threads.get_mut(&call.tid).ok_or(ThreadLost)?;
         let restarts = matches!(reply, NotificationReply::Return(result) if is_restart(result));
         let was_never_started = reply == NotificationReply::Return(ERESTARTNOINTR);
         thread.interrupted_at_home = restarts && !was_never_started;
         // A signal that only the call's mask unblocks must stay pending, or the repeated call would wait for another.
         thread.signals.mask_for_delivery.take_if(|_| was_never_started);
-        let interrupts = restarts || thread.signals.mask_for_delivery.is_some();
+        let interrupts = restarts || is_held || thread.signals.mask_for_delivery.is_some();
         let is_awake = std::mem::take(&mut thread.signals.was_woken_in_call) || interrupts;
         if interrupts {
             task.interrupt()?;

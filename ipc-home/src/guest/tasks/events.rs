@@ -7,7 +7,7 @@ use migration::process::tracee::Stopped;
 use syscalls::abi::low_i32;
 
 use super::spawn::{on_clone_failed, on_first_stop, start_clone};
-use super::state::{NextState, StopWait, ThreadState};
+use super::state::{NextState, StopWait, ThreadLost, ThreadState};
 use crate::guest::GuestFamily;
 use crate::guest::calls::come_home::{come_home_for_trap, hold_until_home, try_come_home};
 use crate::guest::calls::trap::{Trap, resume};
@@ -99,6 +99,7 @@ impl GuestFamily {
             Event::Stop(number) if number != libc::SIGTRAP => {
                 Ok(ThreadState::Running(task.resume(ResumeMode::Listen, 0)?))
             }
+            Event::Stop(_) if self.bodies.must_hold(tid) => Ok(ThreadState::Held(task)),
             Event::Stop(_) => on_interrupt_stop(&mut self.bodies, tid, task),
             Event::Clone | Event::Fork | Event::Vfork | Event::Syscall => {
                 let next = match event {
@@ -106,12 +107,12 @@ impl GuestFamily {
                     _ => self.on_cloned(tid, task)?,
                 };
                 let thread = self.bodies.thread_mut(tid)?;
-                if let ThreadState::Running(task) = &next
+                if let ThreadState::Resuming(task, _) = &next
                     && thread.signals.is_stopped_at_home
                     && thread.pending_clone.is_none()
                 {
                     // Makes the kernel report the group-stop again.
-                    task.interrupt()?;
+                    ptrace::interrupt(task.tid()).map_err(|_| ThreadLost)?;
                 }
                 Ok(next)
             }

@@ -33,6 +33,8 @@ pub(crate) struct Freeze {
     pub(crate) is_image_captured: bool,
     /// The freeze is for a migration home.
     pub(crate) is_going_home: bool,
+    /// The threads are [held](super::hold), also after a thaw.
+    pub(crate) is_held: bool,
 }
 
 impl Bodies {
@@ -111,6 +113,9 @@ impl Bodies {
                         let _ = seccomp::reply(process.listener.as_fd(), call.notification_id, restart);
                     }
                     thread.state = ThreadState::Running(task);
+                }
+                ThreadState::Held(task) => {
+                    thread.state = task.resume_to_stop().map_or(ThreadState::Lost, ThreadState::Running)
                 }
                 ThreadState::Trapped(task, StopWait::ComingHome) => thread.state = ThreadState::Frozen(task),
                 ThreadState::Trapped(task, StopWait::SigReturn) => {
@@ -278,7 +283,7 @@ impl GuestFamily {
             }
         }
         // Home has already sent these signals and is waiting for their acknowledgment.
-        for (tid, number, info) in std::mem::take(&mut self.signals.arrived_after_capture) {
+        for (tid, number, info) in std::mem::take(&mut self.signals.deferred) {
             self.on_signal(tid, number, &info);
         }
         // Resume into another stop, so that the kernel reports again which threads are stopped by job control.

@@ -6,6 +6,7 @@ pub(super) mod clone;
 pub(super) mod events;
 pub(super) mod exec;
 pub(super) mod freeze;
+mod hold;
 pub(super) mod process;
 pub(super) mod spawn;
 pub(super) mod state;

@@ -27,6 +27,10 @@ use crate::syscall::vocabulary::Route;
 pub(crate) enum ThreadState {
     /// Running its own code or a local call.
     Running(Running),
+    /// About to run with this signal (0 for none). [`Bodies::set_state`](super::bodies::Bodies::set_state) resumes it.
+    Resuming(Stopped, i32),
+    /// [Held](super::hold) before its next instruction, until the family is frozen.
+    Held(Stopped),
     /// Blocked in a seccomp notification, usually for a call that home executes.
     Waiting(Running, PendingCall),
     /// In a ptrace stop, waiting for home.
@@ -58,6 +62,8 @@ impl ThreadState {
             | ThreadState::LeavingVdso(task, _)
             | ThreadState::New(task) => Some(task),
             ThreadState::Waiting(..)
+            | ThreadState::Resuming(..)
+            | ThreadState::Held(_)
             | ThreadState::Trapped(..)
             | ThreadState::Frozen(_)
             | ThreadState::Lost => None,

@@ -228,7 +228,11 @@ impl GuestWarden {
             (Event::CallMessage(tid, (message, tail, _charge)), Some(guest)) => {
                 guest.on_home_message(tid, message, &tail);
             }
-            (Event::PagesFetched((PageFetchReply { pid, start, contents }, data, _charge)), Some(guest)) => {
+            (Event::PagesFetched((reply, data, _charge)), Some(guest)) => {
+                let PageFetchReply { pid, start, contents, has_mapped_file_changed } = reply;
+                if has_mapped_file_changed {
+                    guest.bodies.hold_threads();
+                }
                 guest.bodies.uplink.on_outside_input();
                 guest.on_pages_fetched(pid, start, &data, &contents);
             }

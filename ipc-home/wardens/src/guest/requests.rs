@@ -63,6 +63,11 @@ impl GuestWarden {
                     family.memory_watch.await_recall(&mut family.supervisor, is_for_memory);
                 }
             }
+            ToGuest::MappedFileChanged => {
+                if let Some(guest) = self.stage.supervisor() {
+                    guest.bodies.hold_threads();
+                }
+            }
             ToGuest::ReadShared { memory, from } => {
                 self.departure.is_sending_shared_memory = true;
                 if let Ok(family) = self.stage.active_family() {

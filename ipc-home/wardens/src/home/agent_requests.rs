@@ -80,7 +80,7 @@ impl HomeWarden {
             ToWarden::NodeAt { node, ip } => self.guests.on_node_address(node, *ip),
             ToWarden::Split(may_split) => {
                 self.family.detaches_new_processes = *may_split;
-                self.family.guard_private_mappings(&mut self.auto_recall);
+                self.guard_private_mappings();
             }
             ToWarden::Status
             | ToWarden::Watch
@@ -126,12 +126,12 @@ impl HomeWarden {
             ToWarden::Recall => self.serve_move(None, Sharing::Together, &replies).await,
             ToWarden::Move { node, accept, sharing, is_automatic } => {
                 let was_automatic = std::mem::replace(&mut self.family.was_moved_automatically, is_automatic);
-                self.family.guard_private_mappings(&mut self.auto_recall);
+                self.guard_private_mappings();
                 let reply = self.serve_move(Some((&node, accept)), sharing, &replies).await;
                 if !matches!(reply, FromWarden::Moved(_)) {
                     self.family.was_moved_automatically = was_automatic;
                 }
-                self.family.guard_private_mappings(&mut self.auto_recall);
+                self.guard_private_mappings();
                 reply
             }
             ToWarden::Prepare => self.serve_prepare(Sharing::Together, &replies).await,

@@ -98,7 +98,8 @@ impl HomeWarden {
                 self.handoff_state.decide(HomeEvent::GuestGone(incarnation));
             }
             Event::DirectChannel(event) => {
-                self.offloads.on_event(event, self.guest_for_offloads(), &self.guests, &self.execs)
+                let target = self.guest_for_offloads();
+                self.offloads.on_event(event, target, &self.guests, &self.execs)
             }
             Event::LinkState(guest, health) => {
                 // Any state but a routine probe means that contact is lost or regained, which changes the status.
@@ -113,9 +114,7 @@ impl HomeWarden {
                 let is_coming_home = self.handoff_state.is_coming_home();
                 self.staging.set_up_mappings(request, is_coming_home, &mut self.family, &self.execs);
             }
-            Event::FileLeaseBreak => {
-                self.family.on_file_lease_break(self.is_settled_at_home(), &mut self.auto_recall)
-            }
+            Event::FileLeaseBreak => self.on_possible_file_writer(),
             Event::SharedMemoryOpen => {
                 self.family.on_shm_open(self.handoff_state.is_away(), &mut self.auto_recall)
             }
@@ -152,7 +151,10 @@ impl HomeWarden {
             return tracing::debug!(?pid, start, "ignoring a page fetch for a process outside the family");
         }
         match files::read_mapped_pages(local_pid, pages, describe, self.family.page_source()) {
-            Ok((data, contents)) => replies.send(PageFetchReply { pid, start, contents }, data.into()),
+            Ok((data, contents)) => {
+                let has_mapped_file_changed = self.check_mapped_files();
+                replies.send(PageFetchReply { pid, start, contents, has_mapped_file_changed }, data.into())
+            }
             Err(error) => {
                 tracing::error!(?pid, start, %error, "cannot read a page of a mapped file");
                 self.family.on_unreadable_page(local_pid, &mut self.auto_recall);
@@ -206,7 +208,8 @@ impl HomeWarden {
             ToHome::RequestChannel(descriptor) => {
                 let pid = LocalPid::new(descriptor.pid);
                 if self.family.deputy.as_ref().is_some_and(|deputy| deputy.is_alive(pid)) {
-                    self.offloads.on_request(descriptor, self.guest_for_offloads());
+                    let target = self.guest_for_offloads();
+                    self.offloads.on_request(descriptor, target);
                 }
             }
             ToHome::DirectChannel(channel, report) => {
@@ -260,7 +263,11 @@ impl HomeWarden {
             }
             target.announce_withdrawals(tid, &message);
         }
+        let has_mapped_file_changed = self.check_mapped_files();
         let target = self.guests.call_reply_target(&self.handoff_state);
+        if has_mapped_file_changed {
+            self.calls.send_to_thread(target, tid, ToBody::MappedFileChanged, Bytes::new());
+        }
         for channel in self.offloads.poll_fallbacks(&self.guests) {
             self.calls.send_to_thread(target, tid, ToBody::FallBack(channel), Bytes::new());
         }
@@ -282,6 +289,7 @@ impl HomeWarden {
                     self.calls.mark_streams_stale(pid);
                     self.on_exec(pid, task);
                     self.family.release_file_leases();
+                    self.check_mapped_files();
                 }
                 Effect::StopAfterExec { pid, event } => self.execs.on_stop(pid, event),
                 Effect::FileOpened(tid, descriptor) => {
@@ -296,7 +304,7 @@ impl HomeWarden {
                     if self.current_move.is_none() && self.family.shared_memory().needs_garbage_collection() {
                         self.family.release_unopenable_shm(self.guests.holding_family(&self.handoff_state));
                     }
-                    self.family.lease_new_files(pid, self.is_settled_at_home(), &mut self.auto_recall);
+                    self.lease_new_files(pid);
                 }
                 Effect::RecallForFork { pid } => {
                     self.auto_recall.request(RecallCause::Fork(pid.get()), &self.family)
@@ -330,6 +338,7 @@ impl HomeWarden {
         self.update_joining_leases();
         self.family.update_sharer_record();
         self.check_vacancy();
+        self.check_mapped_files();
         self.calls.exited_pids.push(pid);
         self.calls.kill_exited_bodies(self.guests.where_family_runs(&self.handoff_state));
     }
@@ -370,14 +379,15 @@ impl HomeWarden {
     }
 
     /// Returns whether the family is at home and no migration is in progress.
-    fn is_settled_at_home(&self) -> bool {
+    pub(super) fn is_settled_at_home(&self) -> bool {
         !self.handoff_state.is_away() && self.current_move.is_none()
     }
 
     /// Returns the guest to which the family's pipes and sockets may be offloaded now. Confined families are excluded,
-    /// because home must see all their calls.
-    fn guest_for_offloads(&self) -> Option<Incarnation> {
+    /// because home must see all their calls, and so are those with mapped data files, because it must see all their input.
+    fn guest_for_offloads(&mut self) -> Option<Incarnation> {
         let is_settled = self.current_move.is_none() && !self.handoff_state.placement().is_lost();
-        self.current_incarnation().filter(|_| is_settled && self.family.may_come_home())
+        let is_eligible = self.family.may_come_home() && !self.family.file_leases().has_data_files();
+        self.current_incarnation().filter(|_| is_settled && is_eligible)
     }
 }

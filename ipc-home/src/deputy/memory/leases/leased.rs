@@ -9,7 +9,7 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::process;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use machine::pid::LocalPid;
 use machine::procfs::{self, real_uid};
@@ -29,7 +29,12 @@ pub(super) struct LeasedFiles {
     /// Blocks writers' opens of the leased files with fanotify; `None` while no file needs that, or if the kernel
     /// grants no fanotify group.
     open_guard: Option<FileOpenGuard>,
+    /// Until then no writer can have been let through.
+    next_check_at: Option<Instant>,
 }
+
+/// Less than any writer waits. The shortest `fs.lease-break-time` is a second.
+const WAITER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The leases by file. Never hold the lock while opening a file or locking the guard's queue, because the guard's
 /// thread needs it to respond.
@@ -105,6 +110,11 @@ impl LeasedFiles {
         self.table.lock().is_empty()
     }
 
+    /// Returns whether any leased file is data, which a process may write.
+    pub(super) fn has_data_files(&self) -> bool {
+        needs_guard(&self.table.lock())
+    }
+
     /// Releases the files for which `keeps` returns false, and unblocks the processes that wait for them.
     pub(super) fn retain(&mut self, keeps: impl Fn(FileId) -> bool) {
         let released: HashMap<FileId, Lease> = self.table.lock().extract_if(|id, _| !keeps(*id)).collect();
@@ -126,6 +136,15 @@ impl LeasedFiles {
     pub(super) fn has_waiters(&self) -> bool {
         self.open_guard.as_ref().is_some_and(FileOpenGuard::has_waiters)
             || self.table.lock().values().any(|lease| !lease::is_intact(lease.file.as_fd()))
+    }
+
+    /// Like [`LeasedFiles::has_waiters`], but usually without a system call. It can miss only writers that still wait.
+    pub(super) fn may_have_been_written(&mut self) -> bool {
+        if self.is_empty() || self.next_check_at.is_some_and(|due| Instant::now() < due) {
+            return false;
+        }
+        self.next_check_at = Some(Instant::now() + WAITER_CHECK_INTERVAL);
+        self.has_waiters()
     }
 }
 

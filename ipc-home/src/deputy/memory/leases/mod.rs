@@ -42,6 +42,7 @@ pub struct FileLeases {
     pub(super) must_check_own_writes: bool,
     /// Whether the file of a private mapping has been monitored.
     pub(super) has_private_files: bool,
+    is_outdated: bool,
 }
 
 /// The error for a file mapping whose file could change undetected.
@@ -105,10 +106,26 @@ impl FileLeases {
         self.leased.has_waiters() || self.polled.has_changed()
     }
 
-    /// Records that the kernel is breaking a file lease for a writer. The writer may proceed while the family is still
-    /// away.
-    pub fn on_lease_break(&mut self) {
-        self.must_check_own_writes = true;
+    /// Like [`FileLeases::needs_recall`], but cheap enough for every message. It can miss only writers that still wait.
+    pub fn may_have_been_written(&mut self) -> bool {
+        self.leased.may_have_been_written() || self.polled.has_changed()
+    }
+
+    /// Records that a file has a writer, who may proceed while the family is still away.
+    pub fn mark_outdated(&mut self) {
+        (self.is_outdated, self.must_check_own_writes) = (true, true);
+    }
+
+    /// Returns whether the guest's copy of a file may be out of date, so that the program must not run there any more.
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.is_outdated
+    }
+
+    /// Returns whether any monitored file is data, unlike the system's files that are [never written](is_never_written).
+    #[must_use]
+    pub fn has_data_files(&self) -> bool {
+        self.leased.has_data_files() || self.polled.polls_any()
     }
 
     /// Returns whether this descriptor can write to one of the monitored files.
@@ -147,6 +164,11 @@ impl FileLeases {
         self.leased.file(id)
     }
 
+    /// Returns the warden's open descriptor of a leased or polled file, if it keeps one.
+    pub(super) fn open_file(&self, id: FileId) -> Option<Arc<File>> {
+        self.leased.file(id).or_else(|| self.polled.file(id))
+    }
+
     /// Stops monitoring all files that are not in `mapped`.
     pub(crate) fn retain(&mut self, mapped: &HashSet<FileId>) {
         self.leased.retain(|id| mapped.contains(&id));
@@ -181,12 +203,13 @@ impl FileLeases {
         } else {
             Protection::LeaseAndGuard
         };
-        let is_written = match open_to_lease(&inode)? {
+        let (is_written, probe) = match open_to_lease(&inode)? {
             Some(file) if may_lease(user, &metadata) => match self.leased.add(user, id, file, protection) {
                 Ok(()) => return Ok(()),
-                Err(errno) => errno == Errno(libc::EAGAIN),
+                Err(errno) => (errno == Errno(libc::EAGAIN), None),
             },
-            file => file.is_some_and(has_writers),
+            Some(file) => lease::has_writers(file.as_fd()).map_or((false, None), |found| (found, Some(file))),
+            None => (false, None),
         };
         if is_written {
             return Err(io::Error::from_raw_os_error(libc::EAGAIN));
@@ -194,7 +217,7 @@ impl FileLeases {
         // The group bits are also the upper limit (mask) of an ACL.
         self.must_check_own_writes |=
             may_lease(user, &metadata) || metadata.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0;
-        self.polled.add(user, inode, &metadata)
+        self.polled.add(user, inode, &metadata, probe)
     }
 }
 

@@ -1,9 +1,10 @@
-//! Detects the writers of polled files on tmpfs, where a write through a mapping need not change the modification time.
+//! Detects the local writers of polled files with inotify.
 //!
-//! A writer must open the file. Afterwards it either still has the file, which a probe reveals, or has released it, which
-//! inotify reports before the kernel stops counting the writer.
+//! A write through a mapping causes no event, and need not change the modification time. But the writer must open the
+//! file. Afterwards it either still has the file, which a probe reveals, or has released it, which inotify reports before the
+//! kernel stops counting the writer.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::mem::MaybeUninit;
@@ -12,68 +13,79 @@ use std::sync::Arc;
 
 use machine::procfs;
 use machine::sys::lease;
-use parking_lot::Mutex;
+use migration::pinned::PinnedFile;
 use rustix::fs::inotify::{self, ReadFlags, WatchFlags};
+
+/// An inotify watch descriptor.
+pub(super) type WatchId = i32;
 
 /// The inotify instance of one family.
 #[derive(Debug)]
 pub(super) struct WriterWatches {
     inotify: OwnedFd,
-    /// The events that have been read, by watch.
-    events: Mutex<HashMap<i32, ReadFlags>>,
-}
-
-/// The watch on one file.
-#[derive(Debug)]
-pub(super) struct WriterWatch {
-    watches: Arc<WriterWatches>,
-    id: i32,
-    /// Stays open, because opening it for each probe would cause the next.
-    file: File,
+    /// Each watch, with the descriptor for its probes if the file takes leases.
+    watches: HashMap<WatchId, Option<Arc<File>>>,
+    /// The files that have been opened since their last probe. No others are probed, because a probe delays openers.
+    opened: HashSet<WatchId>,
+    /// The files that have had a writer.
+    written: HashSet<WatchId>,
 }
 
 impl WriterWatches {
-    pub(super) fn new(user: u32) -> io::Result<Arc<WriterWatches>> {
-        Ok(Arc::new(WriterWatches { inotify: file_cache::open_inotify(user)?, events: Mutex::default() }))
+    pub(super) fn new(user: u32) -> io::Result<WriterWatches> {
+        let inotify = file_cache::open_inotify(user)?;
+        Ok(WriterWatches {
+            inotify,
+            watches: HashMap::new(),
+            opened: HashSet::new(),
+            written: HashSet::new(),
+        })
     }
 
-    pub(super) fn watch(self: &Arc<Self>, file: File) -> io::Result<WriterWatch> {
-        let mut events = self.events.lock();
-        let flags = WatchFlags::OPEN | WatchFlags::CLOSE_WRITE;
-        let id = inotify::add_watch(&self.inotify, procfs::fd_path(&file), flags)?;
+    /// Watches a file. Without a descriptor to `probe`, a writer that keeps it mapped is missed.
+    pub(super) fn add(&mut self, inode: &PinnedFile, probe: Option<Arc<File>>) -> io::Result<WatchId> {
+        let mut flags = WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE;
+        flags.set(WatchFlags::OPEN, probe.is_some());
+        let id = inotify::add_watch(&self.inotify, procfs::fd_path(inode), flags)?;
+        self.watches.insert(id, probe);
         // A writer may have opened the file just before.
-        events.insert(id, ReadFlags::OPEN);
-        Ok(WriterWatch { watches: Arc::clone(self), id, file })
+        self.opened.insert(id);
+        Ok(id)
     }
 
-    /// Returns whether a watch has had this event since the last such call.
-    fn take_event(&self, id: i32, wanted: ReadFlags) -> bool {
-        let (mut events, mut buffer) = (self.events.lock(), [MaybeUninit::uninit(); EVENT_BUFFER_BYTES]);
+    pub(super) fn remove(&mut self, id: WatchId) {
+        self.watches.remove(&id);
+        self.written.remove(&id);
+        // This fails only if the kernel has removed the watch already.
+        let _ = inotify::remove_watch(&self.inotify, id);
+    }
+
+    /// Returns whether any watched file has had a writer up to now.
+    pub(super) fn has_seen_writer(&mut self) -> bool {
+        self.read_events();
+        if !self.opened.is_empty() {
+            let has_writer = |file: &Arc<File>| lease::has_writers(file.as_fd()) != Ok(false);
+            let opened = self.opened.drain();
+            self.written
+                .extend(opened.filter(|id| self.watches.get(id).into_iter().flatten().any(has_writer)));
+            // A writer that has gone before its probe has caused another event.
+            self.read_events();
+        }
+        !self.written.is_empty()
+    }
+
+    fn read_events(&mut self) {
+        let mut buffer = [MaybeUninit::uninit(); EVENT_BUFFER_BYTES];
         let mut reader = inotify::Reader::new(&self.inotify, &mut buffer);
         while let Ok(event) = reader.next() {
             if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
-                events.values_mut().for_each(|seen| *seen |= ReadFlags::CLOSE_WRITE);
-            } else if let Some(seen) = events.get_mut(&event.wd()) {
-                *seen |= event.events();
+                self.written.extend(self.watches.keys());
+            } else if event.events() == ReadFlags::OPEN {
+                self.opened.insert(event.wd());
+            } else if self.watches.contains_key(&event.wd()) {
+                self.written.insert(event.wd());
             }
         }
-        events.get_mut(&id).is_some_and(|seen| std::mem::replace(seen, *seen - wanted).contains(wanted))
-    }
-}
-
-impl WriterWatch {
-    /// Returns whether a process has opened the file for writing since the last call. It probes only after an `open`,
-    /// because a probe delays others.
-    pub(super) fn has_seen_writer(&self) -> bool {
-        self.watches.take_event(self.id, ReadFlags::OPEN) && lease::has_writers(self.file.as_fd()) == Ok(true)
-            || self.watches.take_event(self.id, ReadFlags::CLOSE_WRITE)
-    }
-
-    /// Ends the watch. This cannot wait for the drop, because a new watch on the file would get the same ID until then.
-    pub(super) fn remove(&self) {
-        self.watches.events.lock().remove(&self.id);
-        // This fails only if the kernel has removed the watch already.
-        let _ = inotify::remove_watch(&self.watches.inotify, self.id);
     }
 }
 

@@ -185,6 +185,7 @@ impl CallStreams {
                     | ToBody::ComeHome { .. }
                     | ToBody::Signal { .. }
                     | ToBody::FallBack(_)
+                    | ToBody::MappedFileChanged
                     | ToBody::Reopened(_)
                     | ToBody::ChangesReceived
                     | ToBody::ContactRenewed(_)

@@ -46,6 +46,10 @@ pub(crate) enum LossCause {
     SharedMemoryNotCopied(String),
     #[error("lost: another process has truncated its shared memory while the content was at a guest")]
     SharedMemoryTruncated,
+    #[error(
+        "lost: a file that it has mapped was opened for writing, and a confined program cannot come home"
+    )]
+    MappedFileWritten,
     #[error("{GUEST_EXITED_MESSAGE}")]
     GuestDismissed,
     #[error("{0}")]
@@ -213,12 +217,15 @@ impl HomeWarden {
         }
     }
 
-    fn diagnose_loss(&self) -> LossCause {
+    fn diagnose_loss(&mut self) -> LossCause {
         if let Some(reason) = &self.lost_sharer {
             return LossCause::SharerLost(reason.clone());
         }
         if self.family.deputy.as_ref().is_some_and(Deputy::has_truncated_memory) {
             return LossCause::SharedMemoryTruncated;
+        }
+        if !self.family.may_come_home() && self.family.file_leases().is_outdated() {
+            return LossCause::MappedFileWritten;
         }
         if let Some(failure) = &self.last_exit.failure {
             return LossCause::SharedMemoryNotCopied(failure.clone());

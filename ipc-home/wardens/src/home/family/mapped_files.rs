@@ -1,5 +1,8 @@
 //! Handles mapped files that other processes may write. At a guest the mapped pages are copies, so the program comes
 //! home when such a file is about to change or has changed. [`FileLeases`] decides which writers block until then.
+//!
+//! The program must not learn of a change and then read an old copy. Home therefore [checks](HomeWarden::check_mapped_files) the
+//! files before each message, and after a change it first has the guest hold the family's threads.
 
 use std::collections::HashSet;
 use std::io;
@@ -13,9 +16,11 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::Family;
 use crate::control::RecallCause;
+use crate::home::HomeWarden;
 use crate::home::error::MoveError;
 use crate::home::events::Event;
 use crate::home::recall::AutoRecall;
+use crate::messages::ToGuest;
 
 /// Returns the reason why a mapped file prevents a process from migrating, if any.
 ///
@@ -77,40 +82,11 @@ impl Family {
         for pid in self.memory_sharers.pids.clone() {
             // Skip a process that has exited.
             self.file_leases().monitor_mappings(pid, &read_only_files).unwrap_or(Ok(()))?;
-            if self.is_balanced() {
+            if self.is_balanced() && self.may_come_home() {
                 self.file_leases().monitor_private_mappings(pid)?;
             }
         }
         Ok(())
-    }
-
-    /// Monitors the private mappings of a family that is away, if load balancing has taken it over from the user. Call
-    /// it after each change of [`Family::is_balanced`], and after a departure, during which that can change too.
-    pub(in crate::home) fn guard_private_mappings(&mut self, recall: &mut AutoRecall) {
-        self.are_private_mappings_guarded &= self.is_balanced();
-        let needs_guard = self.is_balanced() && self.deputy.is_some() && self.may_come_home();
-        if !needs_guard || std::mem::replace(&mut self.are_private_mappings_guarded, true) {
-            return;
-        }
-        let pids = self.pids();
-        let is_unguarded = |pid| {
-            changing_file_obstacle(pid).is_some() || self.file_leases().monitor_private_mappings(pid).is_err()
-        };
-        if pids.into_iter().any(is_unguarded) {
-            self.on_mapped_file_write(false, recall);
-        }
-    }
-
-    /// Takes file leases after the program has mapped another file while away.
-    pub(in crate::home) fn lease_new_files(
-        &mut self,
-        pid: LocalPid,
-        stays_at_home: bool,
-        recall: &mut AutoRecall,
-    ) {
-        if !self.file_leases().monitor_new_mappings(pid) {
-            self.on_mapped_file_write(stays_at_home, recall);
-        }
     }
 
     /// Handles a page that could not be read, because its process has just exited or because only the program may read
@@ -130,25 +106,78 @@ impl Family {
             deputy.release_unmapped_files();
         }
     }
+}
 
-    /// Handles SIGIO, which signals that a process wants to write a mapped file. No recall is needed if only a process
-    /// that has since exited had mapped it.
-    pub(in crate::home) fn on_file_lease_break(&mut self, stays_at_home: bool, recall: &mut AutoRecall) {
-        if let Some(deputy) = &mut self.deputy {
-            deputy.release_unmapped_files();
+impl HomeWarden {
+    /// Monitors the private mappings of a family that is away, if load balancing has taken it over from the user. Call
+    /// it after each change of [`Family::is_balanced`], and after a departure, during which that can change too.
+    pub(in crate::home) fn guard_private_mappings(&mut self) {
+        let family = &mut self.family;
+        family.are_private_mappings_guarded &= family.is_balanced();
+        let needs_guard = family.is_balanced() && family.deputy.is_some() && family.may_come_home();
+        if !needs_guard || std::mem::replace(&mut family.are_private_mappings_guarded, true) {
+            return;
         }
-        if self.file_leases().needs_recall() {
-            self.on_mapped_file_write(stays_at_home, recall);
+        let pids = family.pids();
+        let is_unguarded = |pid| {
+            changing_file_obstacle(pid).is_some()
+                || family.file_leases().monitor_private_mappings(pid).is_err()
+        };
+        if pids.into_iter().any(is_unguarded) {
+            self.on_mapped_file_write();
+        }
+        self.check_mapped_files();
+    }
+
+    /// Takes file leases after the program has mapped another file while away. A confined one may map a page of a file that
+    /// is open for writing.
+    pub(in crate::home) fn lease_new_files(&mut self, pid: LocalPid) {
+        if !self.family.file_leases().monitor_new_mappings(pid) && self.family.may_come_home() {
+            self.on_mapped_file_write();
         }
     }
 
-    /// Handles a write, or an imminent write, to a file that the program has mapped.
-    fn on_mapped_file_write(&mut self, stays_at_home: bool, recall: &mut AutoRecall) {
-        if stays_at_home || !self.may_come_home() {
-            *self.file_leases() = FileLeases::default();
+    /// Returns whether a mapped file may have changed. Call it after producing anything that could reveal such a change to the
+    /// program, and before sending it. If it returns true, a notice must come first on that stream. The control stream has one.
+    pub(in crate::home) fn check_mapped_files(&mut self) -> bool {
+        if self.offloads.is_in_use() && self.family.file_leases().has_data_files() {
+            self.offloads.start_fallbacks(&self.guests);
+        }
+        let leases = self.family.file_leases();
+        if !leases.is_outdated() && leases.may_have_been_written() {
+            self.on_possible_file_writer();
+        }
+        self.family.file_leases().is_outdated()
+    }
+
+    /// Handles a sign that a process writes a mapped file or wants to, such as SIGIO. No recall is needed if only a process
+    /// that has since exited had mapped it.
+    pub(in crate::home) fn on_possible_file_writer(&mut self) {
+        if self.family.file_leases().is_outdated() {
+            return;
+        }
+        if let Some(deputy) = &mut self.family.deputy {
+            deputy.release_unmapped_files();
+        }
+        if self.family.file_leases().needs_recall() {
+            self.on_mapped_file_write();
+        }
+    }
+
+    /// Handles a write, or an imminent write, to a file that the program has mapped. A confined family is given up, because it
+    /// can run neither at its guest nor at home.
+    pub(in crate::home) fn on_mapped_file_write(&mut self) {
+        if self.is_settled_at_home() {
+            *self.family.file_leases() = FileLeases::default();
+            return;
+        }
+        self.family.file_leases().mark_outdated();
+        self.guests.iter().for_each(|guest| guest.send(ToGuest::MappedFileChanged));
+        if self.family.may_come_home() {
+            self.auto_recall
+                .request(RecallCause::Need("a mapped file that others write".into()), &self.family);
         } else {
-            self.file_leases().on_lease_break();
-            recall.request(RecallCause::Need("a mapped file that others write".into()), self);
+            self.guests.iter().for_each(|guest| self.guests.declare_gone(guest.incarnation));
         }
     }
 }

@@ -61,6 +61,10 @@ impl HomeWarden {
             }
             HandoffRequest::Accept(epoch, digest) => self.send_image(guest, epoch, digest).await?,
             HandoffRequest::Start(epoch) => {
+                // This guest had no family to hold when an earlier notice was sent.
+                if self.check_mapped_files() {
+                    self.on_mapped_file_write();
+                }
                 self.guests.send(guest, ToGuest::Start { epoch })?;
                 self.wait_for_reply(guest, request).await?;
                 self.serve_first_page_faults().await?;
