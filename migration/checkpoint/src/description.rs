@@ -304,7 +304,7 @@ pub(crate) struct TemporaryEntry {
     pub(crate) path: SavedPath,
     /// The entry itself and all below it, parents first. Empty if that was too much.
     pub(crate) items: Vec<TemporaryItem>,
-    /// Whether the tree mentions it, so that it is not just something that has changed meanwhile.
+    /// Whether the tree has used it or mentions it, so that it is not just something that has changed meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_named: bool,
     /// Whether the tree may well not have used it, so that a restore can do without it.

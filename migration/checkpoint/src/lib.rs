@@ -23,6 +23,12 @@ pub mod skeleton;
 
 pub use content::Progress;
 
+/// The directories whose files a checkpoint can hold, because a reboot may empty them.
+pub const TEMPORARY_DIRECTORIES: [&str; 2] = ["/tmp", "/dev/shm"];
+
+/// How far the recorded start of a program can differ from that of its first process.
+pub const START_UNCERTAINTY_MS: u64 = 1000;
+
 /// Maximum number of processes in a checkpoint.
 pub const PROCESSES_MAX: usize = 1024;
 

@@ -22,7 +22,7 @@ pub struct LossPolicy {
 }
 
 /// Identifies a file, pipe, socket or terminal without keeping it open.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FileId {
     device: (u32, u32),
     inode: u64,
@@ -43,6 +43,15 @@ impl FileId {
             created: has_birth_time.then_some((status.stx_btime.tv_sec, status.stx_btime.tv_nsec)),
         })
     }
+}
+
+/// What the agent has recorded about a process tree and its user's entries in the temporary directories. Any other entry is unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TemporaryUse {
+    /// The entries at or below which the tree has opened or created a file.
+    pub used: Vec<FileId>,
+    /// The entries where it has not.
+    pub unused: Vec<FileId>,
 }
 
 /// The fields of a run's file that wardens read.

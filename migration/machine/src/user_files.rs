@@ -56,6 +56,15 @@ impl PathFd {
         PathFd::open(self.as_fd(), path, OFlags::NOFOLLOW, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS)
     }
 
+    /// Like [`PathFd::open_beneath`], but it enters no other mount.
+    ///
+    /// # Errors
+    /// As for that function, and EXDEV at a mount point.
+    pub fn open_on_same_mount(&self, path: &Path) -> io::Result<PathFd> {
+        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+        PathFd::open(self.as_fd(), path, OFlags::NOFOLLOW, resolve)
+    }
+
     /// Opens an absolute path, or one relative to this directory, as `user` would.
     ///
     /// Links such as `/proc/self/fd/N` are refused, since they would lead to the caller's own files.

@@ -272,6 +272,13 @@ pub enum Request {
     ExportState,
     /// Lists the caller's running `homing restore` commands, or for root those of all users. Reply: `Restores`.
     Restores,
+    /// Asks for the temporary files of a tree that the calling helper has frozen. Reply: `TemporaryUse`.
+    TemporaryUse {
+        /// The PID of its first process.
+        pid: u32,
+        /// When the program was first started.
+        started_unix_ms: u64,
+    },
 }
 
 impl Request {
@@ -454,4 +461,6 @@ pub enum Response {
     },
     /// Reply to the `Restores` request.
     Restores(Vec<runs::Restore>),
+    /// Reply to the `TemporaryUse` request.
+    TemporaryUse(machine::runs::TemporaryUse),
 }

@@ -97,6 +97,7 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
         | Request::HoldAtHome { .. }
         | Request::ExportState
         | Request::Restores
+        | Request::TemporaryUse { .. }
         | Request::RegisterRestored { .. } => StorageFormat::V3,
         Request::Job(JobRequest::Submit { job, .. }) => {
             StorageFormat::for_fields_of(request).max(job.spec.required_format())

@@ -143,6 +143,7 @@ impl<'a> Restorer<'a> {
         check_machine(tree)?;
         confine::set_soft_limit((Resource::Nofile, u64::MAX)).map_err(io::Error::from)?;
         temporary::restore(tree, deleted)?;
+        temporary::claim(tree);
         Ok(Restorer { checkpoint, files: Files::check(tree, grown)? })
     }
 

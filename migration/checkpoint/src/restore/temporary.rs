@@ -12,6 +12,7 @@ use std::path::{Component, Path};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use machine::user_files::PathFd;
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::RestoreError;
@@ -60,7 +61,7 @@ struct Snapshot {
 /// Which deleted temporary files are created again if the node has not rebooted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeletedFiles {
-    /// Those whose paths occur in the tree. Whatever has started it may have cleaned up after it.
+    /// Those that the tree has used or mentions. Whatever has started it may have cleaned up after it.
     Named,
     /// Only those without which it cannot be restored, unless a cleaner may have run. Others may have released a lock or
     /// consumed a file meanwhile, as they could while it ran.
@@ -98,6 +99,15 @@ pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<(), R
         let _ = file.write_all_at(&updated, 0).and_then(|()| file.set_len(updated.len() as u64));
     }
     restored
+}
+
+/// Opens the entries that the tree has used, so that the agent records them for its next checkpoint too.
+pub(super) fn claim(tree: &Description) {
+    let places = tree.temporary.iter().filter(|entry| !entry.is_optional);
+    for place in places.flat_map(|entry| find(entry.path.as_path())) {
+        let file = place.file().filter(|file| file.metadata().is_file() || file.metadata().is_dir());
+        drop(file.map(|file| file.reopen(OFlags::RDONLY | OFlags::NONBLOCK)));
+    }
 }
 
 impl Snapshot {

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use machine::exit::error_chain;
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::runs::TemporaryUse;
 use machine::sys::{confine, namespaces, pagemap};
 use machine::units::{format_mib, to_usize};
 use machine::user_files::Credentials;
@@ -40,8 +41,17 @@ pub enum Whereabouts {
     Coming,
 }
 
-/// Asks the agent to bring processes home and to keep them there. An error is the reason why it cannot.
-pub type BringHome<'a> = &'a mut dyn FnMut(&[LocalPid]) -> Result<Whereabouts, String>;
+/// The helper's requests to the agent.
+pub trait Agent {
+    /// Brings processes home and keeps them there.
+    ///
+    /// # Errors
+    /// Returns the reason why it cannot.
+    fn bring_home(&self, pids: &[LocalPid]) -> Result<Whereabouts, String>;
+
+    /// Returns the record of a frozen tree's temporary files. It is empty if the agent does not reply.
+    fn temporary_use(&self, program: LocalPid, started_unix_ms: u64) -> TemporaryUse;
+}
 
 /// Receives an order on `link` and carries it out for `user`. For root, it acts as the owner of the program.
 /// Only the parent of a job, for which `is_job` is set, may name a job.
@@ -53,12 +63,12 @@ pub fn serve(
     user: &Credentials,
     mounts: &Mounts,
     is_job: bool,
-    bring_home: BringHome<'_>,
+    agent: &dyn Agent,
 ) -> io::Result<()> {
     let (order, file) = link.receive_with_fd::<Order>()?;
     let file = File::from(file.filter(|_| order.job.is_some() == is_job).ok_or(io::ErrorKind::InvalidInput)?);
     let mut late_calls = Vec::new();
-    let report = match carry_out(link, &order, &file, user, mounts, bring_home, &mut late_calls) {
+    let report = match carry_out(link, &order, &file, user, mounts, agent, &mut late_calls) {
         Ok(()) => Report::Done,
         Err(SaveError::Obstacles(why)) => Report::Failed { is_refusal: true, why: first_reasons(why) },
         Err(error) => {
@@ -99,7 +109,7 @@ fn carry_out(
     file: &File,
     caller: &Credentials,
     mounts: &Mounts,
-    bring_home: BringHome<'_>,
+    agent: &dyn Agent,
     late_calls: &mut Vec<TimedCall>,
 ) -> Result<(), SaveError> {
     let is_for_owner = order.job.is_none() && caller.uid == 0;
@@ -118,10 +128,10 @@ fn carry_out(
             tree.freeze(order, &user, &waiter).and_then(|()| inspect(tree, order, &user, mounts, &waiter));
         inspected.inspect_err(|_| thaw(tree))
     };
-    let mut inspection = when_possible(link, order, &user, bring_home, || try_freeze(&mut tree))?;
+    let mut inspection = when_possible(link, order, &user, agent, || try_freeze(&mut tree))?;
     // Once it is thawed, the program may exit.
     let mount_table = procfs::mount_table(order.program);
-    let written = write(link, file, &mut inspection, order, mounts);
+    let written = write(link, file, &mut inspection, order, mounts, agent);
     if !order.stops {
         thaw(&mut tree);
     }
@@ -184,13 +194,13 @@ fn when_possible(
     link: &Link,
     order: &Order,
     user: &Credentials,
-    bring_home: BringHome<'_>,
+    agent: &dyn Agent,
     mut freeze: impl FnMut() -> Result<Inspection, SaveError>,
 ) -> Result<Inspection, SaveError> {
     let (started_at, mut pause) = (Instant::now(), RETRY_PAUSE_MIN);
     let mut deadline = started_at + OBSTACLE_TIMEOUT;
     loop {
-        let tried = match bring_home(&tree::list_own(order, user)?) {
+        let tried = match agent.bring_home(&tree::list_own(order, user)?) {
             Ok(Whereabouts::Home) => freeze(),
             Ok(Whereabouts::Coming) => {
                 (deadline, pause) = (
@@ -219,6 +229,7 @@ fn write(
     inspection: &mut Inspection,
     order: &Order,
     mounts: &Mounts,
+    agent: &dyn Agent,
 ) -> Result<u64, SaveError> {
     let Inspection { description, stores, history, .. } = inspection;
     let (content_bytes, needed) = (description.content_bytes(), description.memory_bytes());
@@ -256,7 +267,8 @@ fn write(
         Ok(())
     })?;
     description.digests = digests.into_iter().map(AtomicU64::into_inner).collect();
-    description.temporary = temporary.save(description, *history);
+    let recorded = || agent.temporary_use(order.program, description.origin.started_unix_ms);
+    description.temporary = temporary.save(description, recorded, *history);
     let omitted = description.temporary.iter().find(|entry| entry.items.is_empty());
     if let Some(entry) = omitted.filter(|_| order.job.as_ref().is_some_and(|job| job.precedes_reboot)) {
         return Err(SaveError::Refused(format!(

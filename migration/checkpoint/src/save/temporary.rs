@@ -1,13 +1,15 @@
 //! Saves the temporary files of a tree, because a reboot may delete them.
 //!
-//! Nothing records which files a program has used, so that is inferred for each of the user's entries in `/tmp` and `/dev/shm`:
+//! The agent [records](TemporaryUse) which of the user's entries in `/tmp` and `/dev/shm` a tree has used. A tree can also name an
+//! entry that it has yet to use. Only where the record has a gap is the use inferred.
 //!
-//! | the entry | is saved | must be restored |
-//! |---|---|---|
-//! | has its whole path in the tree's memory | yes | yes |
-//! | has changed since the start, and matches a [pattern](Mention) | yes | yes |
-//! | has changed, and the tree names the directory | its changes, if they fit | if the tree has written that much |
-//! | has changed by no more than the tree has written | its changes, if they fit | no |
+//! | the entry | is saved | must fit | must keep its name |
+//! |---|---|---|---|
+//! | has its whole path in the tree's memory | whole | yes | yes |
+//! | has changed since the start, and matches a [pattern](Mention) | whole | yes | yes |
+//! | is recorded as used | whole, or its changes | yes | yes |
+//! | has a gap, and has changed by no more than the tree has written | whole, or its changes | yes | if the tree names the directory |
+//! | has a gap, has changed, and the tree names the directory | whole, or its changes | no | no |
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -23,13 +25,14 @@ use std::time::Duration;
 use itertools::Itertools;
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::runs::{FileId, TemporaryUse};
 use machine::user_files::PathFd;
 use rustix::fs::{FileType, OFlags};
 
 use crate::description::{Description, Object, Process, TemporaryEntry, TemporaryItem};
 use crate::ownership::{group_of, is_own};
 use crate::restore::JOURNAL_PREFIX;
-use crate::{file, fingerprint};
+use crate::{START_UNCERTAINTY_MS, TEMPORARY_DIRECTORIES, file, fingerprint};
 use mentions::{Mention, Mentions, Source};
 
 mod mentions;
@@ -48,10 +51,44 @@ struct Directory {
     mentions: Mentions,
 }
 
+/// Why an entry counts as the tree's. A later variant is stronger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Evidence {
+    DirectoryNamed,
+    Written,
+    WrittenToNamedDirectory,
+    Recorded,
+    Mentioned(Mention),
+}
+
+impl Evidence {
+    /// `is_used` is the agent's record, and `changed_bytes` is set if the entry has changed since the tree's start.
+    fn of(
+        mention: Mention,
+        is_used: Option<bool>,
+        changed_bytes: Option<u64>,
+        history: History,
+        is_directory_named: bool,
+    ) -> Option<Evidence> {
+        if mention == Mention::Path || mention > Mention::None && changed_bytes.is_some() {
+            return Some(Evidence::Mentioned(mention));
+        }
+        if let Some(is_used) = is_used {
+            return is_used.then_some(Evidence::Recorded);
+        }
+        match (history.may_have_created(changed_bytes?), is_directory_named) {
+            (true, true) => Some(Evidence::WrittenToNamedDirectory),
+            (true, false) => Some(Evidence::Written),
+            (false, _) => is_directory_named.then_some(Evidence::DirectoryNamed),
+        }
+    }
+}
+
 /// The counters that show whether a tree can have created a file.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct History {
-    /// The bytes that it has passed to write(2) and its kin, including its children that have ended.
+    /// The bytes that it has passed to write(2) and its kin, including its children that have ended, and a page for each fault
+    /// of those children, which may have written through a mapping.
     written_bytes: u64,
     has_had_children: bool,
 }
@@ -67,17 +104,15 @@ impl History {
             pids.first().and_then(|program| procfs::process_age(procfs::start_ticks(program.get()).ok()?));
         // The counters of a restored tree have started again.
         let run_time = Duration::from_millis(machine::clock::unix_ms().saturating_sub(started_unix_ms));
-        if age.is_none_or(|age| run_time > age + START_UNCERTAINTY) {
+        if age.is_none_or(|age| run_time > age + Duration::from_millis(START_UNCERTAINTY_MS)) {
             return History { written_bytes: u64::MAX, has_had_children: true };
         }
+        let faults: u64 = pids.iter().flat_map(|pid| procfs::stat_field(*pid, CHILD_FAULTS_FIELD)).sum();
+        let written = pids.iter().map(|pid| written(pid).unwrap_or(u64::MAX));
         History {
-            written_bytes: pids
-                .iter()
-                .map(|pid| written(pid).unwrap_or(u64::MAX))
-                .fold(0, u64::saturating_add),
-            has_had_children: pids
-                .iter()
-                .any(|pid| procfs::stat_field(*pid, CHILD_FAULTS_FIELD).is_ok_and(|faults| faults > 0)),
+            written_bytes: written
+                .fold(faults.saturating_mul(rustix::param::page_size() as u64), u64::saturating_add),
+            has_had_children: faults > 0,
         }
     }
 
@@ -90,7 +125,8 @@ impl History {
 impl<'a> Candidates<'a> {
     /// Lists this user's entries in the temporary directories below `root`.
     pub(super) fn list(root: &'a PathFd) -> Candidates<'a> {
-        let list = |(path, function): (&'static str, Option<&'static str>)| {
+        let list = |path: &'static str| {
+            let function = (path == "/dev/shm").then_some("shm_open");
             let opened = root.open_in_root(path.as_ref()).ok()?;
             let names = own_names(&opened).ok()?.map(OsString::into_vec);
             let names: Vec<_> = names.filter(|name| !name.starts_with(JOURNAL_PREFIX.as_bytes())).collect();
@@ -100,7 +136,7 @@ impl<'a> Candidates<'a> {
                 mentions: Mentions::new(path, function, names),
             })
         };
-        Candidates { root, directories: DIRECTORIES.into_iter().filter_map(list).collect() }
+        Candidates { root, directories: TEMPORARY_DIRECTORIES.into_iter().filter_map(list).collect() }
     }
 
     /// Notes the entries that a block of the tree's memory mentions.
@@ -109,9 +145,21 @@ impl<'a> Candidates<'a> {
     }
 
     /// Reads the entries that the tree has used, as far as the limits allow.
-    pub(super) fn save(&self, tree: &Description, history: History) -> Vec<TemporaryEntry> {
+    pub(super) fn save(
+        &self,
+        tree: &Description,
+        ask_agent: impl FnOnce() -> TemporaryUse,
+        history: History,
+    ) -> Vec<TemporaryEntry> {
+        if self.directories.is_empty() {
+            return Vec::new();
+        }
+        let TemporaryUse { used, unused } = ask_agent();
+        // A file with two names counts as used if one of them is.
+        let recorded = unused.into_iter().map(|id| (id, false)).chain(used.into_iter().map(|id| (id, true)));
+        let recorded: HashMap<FileId, bool> = recorded.collect();
         tree.used_paths().for_each(|path| self.search(path.as_os_str().as_bytes()));
-        let mut used = Vec::new();
+        let mut chosen = Vec::new();
         for directory @ Directory { opened, mentions, .. } in &self.directories {
             let size = |name| size_if_changed(opened, OsStr::from_bytes(name), tree.origin.started_unix_ms);
             let unclear = mentions.iter().filter(|(_, mention)| *mention < Mention::Path);
@@ -121,42 +169,21 @@ impl<'a> Candidates<'a> {
                 self.code_of(tree).for_each(|(code, source)| mentions.search(&code, source));
             }
             for (name, mention) in mentions.iter() {
-                let size = changed.get(name).copied();
-                let may_be_written = size.is_some_and(|size| history.may_have_created(size));
-                let is_in_named_directory = size.is_some() && mentions.is_directory_named();
-                let is_mentioned = mention == Mention::Path || mention > Mention::None && size.is_some();
-                if is_mentioned || is_in_named_directory || may_be_written {
-                    let is_required = is_mentioned || is_in_named_directory && may_be_written;
-                    used.push(((Reverse(mention), size), directory, OsStr::from_bytes(name), is_required));
-                }
+                let (size, name) = (changed.get(name).copied(), OsStr::from_bytes(name));
+                let id =
+                    opened.open_beneath(name.as_ref()).ok().and_then(|it| FileId::of_link(it.proc_fd_path()));
+                let is_used = id.and_then(|id| recorded.get(&id).copied());
+                let evidence = Evidence::of(mention, is_used, size, history, mentions.is_directory_named());
+                chosen.extend(evidence.map(|evidence| (evidence, size, directory, name)));
             }
         }
-        used.sort_by_key(|(rank, ..)| *rank);
-        let (mut budget, mut saved) = (Budget { bytes: SAVED_BYTES_MAX, items: SAVED_ITEMS_MAX }, Vec::new());
-        for ((Reverse(mention), _), directory, name, is_required) in used {
-            let read = |since_unix_ms| {
-                let mut rest = budget;
-                read_items(&directory.opened, name, since_unix_ms, &mut rest).map(|items| (items, rest))
-            };
-            let whole = read(0);
-            let is_partial = whole.is_err() && mention == Mention::None;
-            let items = match if is_partial { read(tree.origin.started_unix_ms) } else { whole } {
-                Ok((items, rest)) if !items.is_empty() => {
-                    budget = rest;
-                    items
-                }
-                Err(_) if is_required => Vec::new(),
-                _ => continue,
-            };
-            saved.push(TemporaryEntry {
-                path: directory.path.join(name).into(),
-                items,
-                is_named: mention > Mention::None,
-                is_optional: !is_required,
-                is_partial,
-            });
-        }
-        saved
+        chosen.sort_by_key(|(evidence, size, ..)| (Reverse(*evidence), *size));
+        let mut budget = Budget { bytes: SAVED_BYTES_MAX, items: SAVED_ITEMS_MAX };
+        let read = |(evidence, size, directory, name): (Evidence, Option<u64>, &Directory, &OsStr)| {
+            let changed_since = size.map(|_| tree.origin.started_unix_ms);
+            directory.read_entry(name, evidence, changed_since, &mut budget)
+        };
+        chosen.into_iter().filter_map(read).collect()
     }
 
     /// Iterates over the contents of the tree's executables and open scripts, whose constants are not in its saved memory.
@@ -176,6 +203,39 @@ impl<'a> Candidates<'a> {
             (&opened).read_exact(&mut code).ok().filter(|()| code == start)?;
             opened.take(CODE_BYTES_MAX).read_to_end(&mut code).ok()?;
             Some((code, if start.is_empty() { Source::Executable } else { Source::Script }))
+        })
+    }
+}
+
+impl Directory {
+    /// Reads an entry. `changed_since` is the tree's start, if the entry has changed since then.
+    fn read_entry(
+        &self,
+        name: &OsStr,
+        evidence: Evidence,
+        changed_since: Option<u64>,
+        budget: &mut Budget,
+    ) -> Option<TemporaryEntry> {
+        let read = |since_unix_ms| {
+            let mut rest = *budget;
+            read_items(&self.opened, name, since_unix_ms, &mut rest).map(|items| (items, rest))
+        };
+        let whole = read(0);
+        let partial_since = changed_since.filter(|_| whole.is_err() && evidence <= Evidence::Recorded);
+        let items = match partial_since.map_or(whole, read) {
+            Ok((items, rest)) if !items.is_empty() => {
+                *budget = rest;
+                items
+            }
+            Err(_) if evidence > Evidence::DirectoryNamed => Vec::new(),
+            _ => return None,
+        };
+        Some(TemporaryEntry {
+            path: self.path.join(name).into(),
+            is_named: evidence >= Evidence::Recorded,
+            is_optional: evidence < Evidence::WrittenToNamedDirectory && !items.is_empty(),
+            is_partial: partial_since.is_some(),
+            items,
         })
     }
 }
@@ -279,12 +339,6 @@ fn read_items(
     Ok(items)
 }
 
-/// The temporary directories, each with the function that uses it without its path.
-const DIRECTORIES: [(&str, Option<&str>); 2] = [("/tmp", None), ("/dev/shm", Some("shm_open"))];
-
-/// How far the recorded start of a program that was never restored can precede that of its process.
-const START_UNCERTAINTY: Duration = Duration::from_secs(1);
-
 /// `cminflt` in `/proc/PID/stat`, which counts only the children that have been reaped.
 const CHILD_FAULTS_FIELD: usize = 11;
 
@@ -316,9 +370,32 @@ mod tests {
             [(0, &[named.path(), matching.path()][..]), (u64::MAX / 2, &[named.path()])]
         {
             tree.origin.started_unix_ms = started_unix_ms;
-            let saved = candidates.save(&tree, History::default());
+            let saved = candidates.save(&tree, TemporaryUse::default, History::default());
             assert_eq!(saved.iter().map(|entry| entry.path.as_path()).collect::<Vec<_>>(), expected);
             assert_eq!(saved[0].items.last().unwrap().content, b"so far");
+        }
+    }
+
+    #[test]
+    fn a_large_file_is_required_unless_the_record_or_the_counters_exclude_it() {
+        let large = tempfile::NamedTempFile::new_in("/tmp").unwrap();
+        large.as_file().set_len(2 * SAVED_BYTES_MAX).unwrap();
+        let (root, id) =
+            (PathFd::open_trusted("/".as_ref()).unwrap(), FileId::of_link(large.path()).unwrap());
+        let mut candidates = Candidates::list(&root);
+        candidates.directories.truncate(1);
+        let name = large.path().file_name().unwrap().as_bytes().to_vec();
+        candidates.directories[0].mentions = Mentions::new("/tmp", None, vec![name]);
+        for (used, unused, written_bytes, is_required) in [
+            (vec![id], vec![], 0, true),
+            (vec![], vec![id], u64::MAX, false),
+            (vec![], vec![], u64::MAX, true),
+            (vec![], vec![], SAVED_BYTES_MAX, false),
+        ] {
+            let history = History { written_bytes, has_had_children: true };
+            let saved = candidates.save(&Description::default(), || TemporaryUse { used, unused }, history);
+            let required: Vec<bool> = saved.iter().map(|it| it.items.is_empty() && !it.is_optional).collect();
+            assert_eq!(required, Vec::from_iter(is_required.then_some(true)), "{written_bytes}");
         }
     }
 

@@ -8,6 +8,8 @@ use std::ptr;
 use super::{Errno, check, check_new_fd};
 use crate::pid::LocalPid;
 
+pub mod directories;
+
 /// A blocked attempt to open a watched file.
 #[derive(Debug)]
 pub struct BlockedOpen {

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use checkpoint::PROCESSES_MAX;
 use checkpoint::caller::{HELPER_SUBCOMMAND, check_isolation};
-use machine::exit::{ExitCode, Failure};
+use checkpoint::{PROCESSES_MAX, START_UNCERTAINTY_MS};
+use machine::exit::{ExitCode, Failure, OrFail};
+use machine::losses::restore_socket_path;
 use machine::procfs::{self, Process};
 use machine::units::format_mib;
 use machine::user_process::PinnedProcess;
@@ -16,6 +17,7 @@ use tokio::process::{Child, Command};
 use crate::Agent;
 use crate::clients::access::Caller;
 use crate::event::{ReplySender, reply_later, send_response};
+use crate::programs::temporary_files::TreeQuery;
 
 enum Helper {
     Own(Child),
@@ -82,11 +84,7 @@ impl Agent {
         pids: &[u32],
         reply: ReplySender,
     ) -> Result<(), Failure> {
-        // Only a helper has root's real ID. That bounds the number of holds.
-        let helper = caller.pid.and_then(procfs::process).filter(|helper| helper.uids[0] == 0);
-        let Some(helper) = helper.filter(|_| pids.len() <= PROCESSES_MAX) else {
-            return Err(Failure::new(ExitCode::NotAllowed, WHAT, "only homing's helper may ask for that"));
-        };
+        let helper = find_helper(caller).filter(|_| pids.len() <= PROCESSES_MAX).ok_or_else(only_helpers)?;
         self.record_homecomings();
         let mut processes = Vec::new();
         for pid in pids {
@@ -123,6 +121,36 @@ impl Agent {
         Ok(())
     }
 
+    pub(super) fn report_temporary_use(
+        &mut self,
+        caller: Caller,
+        pid: u32,
+        started_unix_ms: u64,
+        reply: ReplySender,
+    ) -> Result<(), Failure> {
+        let helper = find_helper(caller).ok_or_else(only_helpers)?;
+        let key = |process: &Process| (process.pid, process.start_ticks);
+        let program = self.programs.find_process(pid, caller, &self.peers)?;
+        // A restore opens the entries of its checkpoint again, as the command or below the job's parent.
+        let restores = self.programs.restores.visible_to(caller.uid).into_iter();
+        let command =
+            restores.filter(|restore| restore.program == key(&program)).map(|restore| restore.command);
+        let wardens = &self.programs.supervisor.sockets_dir;
+        let job =
+            procfs::process(program.parent).filter(|parent| restore_socket_path(wardens, parent).exists());
+        let tree = TreeQuery {
+            helper: key(&helper),
+            uid: caller.uid,
+            roots: command.chain(job.iter().chain([&program]).map(key)).collect(),
+            since_unix_ms: started_unix_ms.saturating_sub(START_UNCERTAINTY_MS),
+        };
+        let files = self.programs.temporary_files.clone();
+        reply_later(reply, async move {
+            let found = tokio::task::spawn_blocking(move || files.used_by(&tree)).await;
+            found.map(Response::TemporaryUse).or_fail("cannot read the record of temporary files")
+        })
+    }
+
     fn check_may_be_saved(&self, process: &Process) -> Result<(), Failure> {
         let why = if self.programs.confinement_of(process.pid).is_some() {
             "it is confined, and a restored program would not be"
@@ -145,6 +173,15 @@ impl Agent {
             format!("process {pid} must come home with {needed} of memory, and {available} are available");
         Err(Failure::new(ExitCode::Refused, WHAT, why))
     }
+}
+
+/// Only a helper has root's real ID. That bounds the number of holds and queries.
+fn find_helper(caller: Caller) -> Option<Process> {
+    caller.pid.and_then(procfs::process).filter(|helper| helper.uids[0] == 0)
+}
+
+fn only_helpers() -> Failure {
+    Failure::new(ExitCode::NotAllowed, "the request is refused", "only homing's helper may ask for that")
 }
 
 const WHAT: &str = "cannot bring the program home";

@@ -97,6 +97,9 @@ impl Agent {
                 return self.start_checkpoint_helper(caller, token, restores, reply);
             }
             Request::HoldAtHome { pids } => return self.hold_at_home(caller, &pids, reply),
+            Request::TemporaryUse { pid, started_unix_ms } => {
+                return self.report_temporary_use(caller, pid, started_unix_ms, reply);
+            }
             Request::Restores => Response::Restores(self.programs.restores.visible_to(caller.uid)),
             Request::RegisterRestored { pids, stderr, origin } => {
                 let on_loss = LossPolicy { fails_fast: self.programs.supervisor.runs_fail_fast, stderr };

@@ -31,6 +31,7 @@ use inspection::ProcessInspector;
 use managed::ManagedProcesses;
 use restores::Restores;
 use runs::Runs;
+use temporary_files::TemporaryFiles;
 
 mod activity;
 pub(super) mod arguments;
@@ -51,6 +52,7 @@ mod requests;
 mod restores;
 pub(super) mod runs;
 mod splitting;
+pub(super) mod temporary_files;
 pub(super) mod warden_events;
 
 /// The agent's state about all local and guest programs.
@@ -62,6 +64,7 @@ pub(super) struct ProcessRegistry {
     /// Counts the helpers of checkpoints and restored programs.
     pub(super) checkpoint_helpers: Quotas,
     pub(super) restores: Restores,
+    pub(super) temporary_files: TemporaryFiles,
     pub(super) observed_runs: ObservedRuns,
     pub(super) proc_scanner: ProcScanner,
     pub(super) inspector: ProcessInspector,
@@ -88,6 +91,7 @@ impl ProcessRegistry {
             holds: Holds::default(),
             checkpoint_helpers: Quotas::new(CHECKPOINT_HELPERS_MAX, CHECKPOINT_HELPERS_PER_USER_MAX),
             restores: Restores::load(run_dir.join("restores.json"))?,
+            temporary_files: TemporaryFiles::watch(checkpoint::TEMPORARY_DIRECTORIES),
             observed_runs: ObservedRuns::default(),
             proc_scanner: ProcScanner::default(),
             inspector: ProcessInspector::default(),

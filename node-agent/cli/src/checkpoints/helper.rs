@@ -5,10 +5,11 @@ use std::os::fd::AsFd;
 
 use checkpoint::caller::{Caller, Mounts};
 use checkpoint::link::Link;
-use checkpoint::save::helper::{self, Whereabouts};
+use checkpoint::save::helper::{self, Agent, Whereabouts};
 use checkpoint::{keeper, skeleton};
 use machine::exit::{ExitCode, Failure, OrFail};
 use machine::pid::LocalPid;
+use machine::runs::TemporaryUse;
 use machine::user_files::Credentials;
 use protocol::api::{Request, Response};
 
@@ -22,12 +23,12 @@ pub(crate) fn run_helper(common: &CommonArgs, task: HelperTask) -> Result<(), Fa
 fn carry_out(common: &CommonArgs, task: HelperTask) -> io::Result<()> {
     rustix::process::setsid()?;
     let connect = |HelperCaller { token, pid, uid }| Caller::connect(token, LocalPid::new(pid), uid);
-    let mut bring_home = |pids: &[LocalPid]| bring_home(common, pids);
+    let agent = LocalAgent(common);
     match task {
         HelperTask::Save(command) => {
             let caller = connect(command)?;
             match caller.join() {
-                Ok(mounts) => helper::serve(&caller.link, &caller.user, &mounts, false, &mut bring_home),
+                Ok(mounts) => helper::serve(&caller.link, &caller.user, &mounts, false, &agent),
                 Err(error) => helper::refuse(&caller.link, &error),
             }
         }
@@ -40,23 +41,29 @@ fn carry_out(common: &CommonArgs, task: HelperTask) -> io::Result<()> {
         }
         HelperTask::Suspend { uid, gid, groups } => {
             let link = Link::from(io::stdin().as_fd().try_clone_to_owned()?);
-            helper::serve(
-                &link,
-                &Credentials { uid, gid, groups },
-                &Mounts::current()?,
-                true,
-                &mut bring_home,
-            )
+            helper::serve(&link, &Credentials { uid, gid, groups }, &Mounts::current()?, true, &agent)
         }
     }
 }
 
-fn bring_home(common: &CommonArgs, pids: &[LocalPid]) -> Result<Whereabouts, String> {
-    let request = Request::HoldAtHome { pids: pids.iter().map(|pid| pid.get()).collect() };
-    match block_on(request_agent(common, &request)).flatten() {
-        Ok(Response::Ack) => Ok(Whereabouts::Home),
-        Ok(_) => Ok(Whereabouts::Coming),
-        Err(failure) if failure.code == ExitCode::UnderWay => Ok(Whereabouts::Coming),
-        Err(failure) => Err(format!("{}: {}", failure.what, failure.why.join("; "))),
+struct LocalAgent<'a>(&'a CommonArgs);
+
+impl Agent for LocalAgent<'_> {
+    fn bring_home(&self, pids: &[LocalPid]) -> Result<Whereabouts, String> {
+        let request = Request::HoldAtHome { pids: pids.iter().map(|pid| pid.get()).collect() };
+        match block_on(request_agent(self.0, &request)).flatten() {
+            Ok(Response::Ack) => Ok(Whereabouts::Home),
+            Ok(_) => Ok(Whereabouts::Coming),
+            Err(failure) if failure.code == ExitCode::UnderWay => Ok(Whereabouts::Coming),
+            Err(failure) => Err(format!("{}: {}", failure.what, failure.why.join("; "))),
+        }
+    }
+
+    fn temporary_use(&self, program: LocalPid, started_unix_ms: u64) -> TemporaryUse {
+        let request = Request::TemporaryUse { pid: program.get(), started_unix_ms };
+        match block_on(request_agent(self.0, &request)).flatten() {
+            Ok(Response::TemporaryUse(recorded)) => recorded,
+            _ => TemporaryUse::default(),
+        }
     }
 }
