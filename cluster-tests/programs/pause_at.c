@@ -7,6 +7,9 @@
 //
 // CALL can be a list, such as 62,424. With a suffix such as +3, that thread is held three lookups of names later instead, or
 // when it exits. With a further suffix such as @2, the first two threads that make the call are passed over.
+//
+// TEXT can also be 1=42, for a call whose argument 1 is the number 42, or file:PATH, for a call that opens that file for I/O
+// or connects to it, under any name. +3 then counts only such calls.
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <err.h>
@@ -17,6 +20,7 @@
 #include <string.h>
 #include <sys/prctl.h>
 #include <sys/ptrace.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -36,14 +40,44 @@ static void attach(pid_t pid) {
     closedir(tasks);
 }
 
-static int ends_with(pid_t tid, unsigned long address, const char *text) {
-    char path[64], found[4096] = "";
+// The result is valid until the next call, and is empty for an invalid address.
+static const char *read_string(pid_t tid, unsigned long address) {
+    static char found[4096];
+    char path[64];
     snprintf(path, sizeof path, "/proc/%d/mem", tid);
     int memory = open(path, O_RDONLY);
     ssize_t count = pread(memory, found, sizeof found - 1, address);
     close(memory);
-    size_t length = strlen(found);
-    return count > 0 && length >= strlen(text) && !strcmp(found + length - strlen(text), text);
+    found[count > 0 ? count : 0] = 0;
+    return found;
+}
+
+static int uses_file(pid_t tid, const struct __ptrace_syscall_info *info, const char *file) {
+    const __uint64_t *args = info->entry.args;
+    const char *name;
+    int directory = AT_FDCWD;
+    if (info->entry.nr == SYS_connect) name = read_string(tid, args[1] + sizeof(short));
+    else if (info->entry.nr == SYS_open && !(args[1] & O_PATH)) name = read_string(tid, args[0]);
+    else if (info->entry.nr == SYS_openat && !(args[2] & O_PATH)) name = read_string(tid, args[1]), directory = args[0];
+    else return 0;
+    char path[4200];
+    if (!strncmp(name, "/proc/self/", 11)) snprintf(path, sizeof path, "/proc/%d/%s", tid, name + 11);
+    else if (*name == '/') snprintf(path, sizeof path, "%s", name);
+    else if (directory == AT_FDCWD) snprintf(path, sizeof path, "/proc/%d/cwd/%s", tid, name);
+    else snprintf(path, sizeof path, "/proc/%d/fd/%d/%s", tid, directory, name);
+    struct stat used, wanted;
+    return !stat(path, &used) && !stat(file, &wanted) && used.st_dev == wanted.st_dev && used.st_ino == wanted.st_ino;
+}
+
+static int matches(pid_t tid, const struct __ptrace_syscall_info *info, const char *text) {
+    unsigned index, number;
+    if (!strncmp(text, "file:", 5)) return uses_file(tid, info, text + 5);
+    if (sscanf(text, "%1u=%u", &index, &number) == 2) return index < 6 && (unsigned)info->entry.args[index] == number;
+    for (index = 0; index < 4; index++) {
+        const char *found = read_string(tid, info->entry.args[index]);
+        if (strlen(found) >= strlen(text) && !strcmp(found + strlen(found) - strlen(text), text)) return 1;
+    }
+    return 0;
 }
 
 static int is_listed(const char *calls, long number) {
@@ -66,17 +100,20 @@ static int looks_up_name(const struct __ptrace_syscall_info *info) {
     return 0;
 }
 
+static int is_counted(pid_t tid, const struct __ptrace_syscall_info *info, const char *text) {
+    return strncmp(text, "file:", 5) ? looks_up_name(info) : matches(tid, info, text);
+}
+
 static int is_wanted(pid_t tid, const char *call, const char *text) {
     static pid_t chosen, passed_over;
     static long lookups_left, passed_count;
     struct __ptrace_syscall_info info;
     if (ptrace(PTRACE_GET_SYSCALL_INFO, tid, sizeof info, &info) < 0 || info.op != PTRACE_SYSCALL_INFO_ENTRY) return 0;
     int exits = info.entry.nr == SYS_exit || info.entry.nr == SYS_exit_group;
-    if (chosen) return tid == chosen && (exits || (looks_up_name(&info) && --lookups_left == 0));
+    if (chosen) return tid == chosen && (exits || (is_counted(tid, &info, text) && --lookups_left == 0));
     const char *suffix = strchr(call, '+');
-    if (tid == passed_over || !is_listed(call, info.entry.nr) || (suffix && !looks_up_name(&info))) return 0;
-    for (int index = 0; index < 4 && !chosen; index++)
-        if (!*text || ends_with(tid, info.entry.args[index], text)) chosen = tid;
+    if (tid == passed_over || !is_listed(call, info.entry.nr) || (suffix && atol(call) < 0 && !looks_up_name(&info))) return 0;
+    if (matches(tid, &info, text)) chosen = tid;
     if (chosen && strchr(call, '@') && passed_count++ < atol(strchr(call, '@') + 1)) passed_over = chosen, chosen = 0;
     lookups_left = suffix ? atol(suffix) : 0;
     return chosen && lookups_left == 0;

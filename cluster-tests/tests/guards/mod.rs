@@ -12,4 +12,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             scene::run_cases("verbs.txt", 2)
         })
         .on_namespaces("a_change_between_check_and_use_has_no_effect", || scene::run_cases("pauses.txt", 1))
+        .on_namespaces("a_change_between_check_and_use_has_no_effect_across_nodes", || {
+            scene::run_cases("pauses_across_nodes.txt", 2)
+        })
 }

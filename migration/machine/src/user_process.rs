@@ -255,6 +255,7 @@ mod tests {
         assert_eq!(second.id(), first.id());
         assert_eq!(pinned.signal(libc::SIGKILL), Err(Errno(libc::ESRCH)));
         assert!(pinned.credentials().is_err() && pinned.namespace("mnt").is_err() && pinned.root().is_err());
+        assert!(pinned.write("oom_score_adj", "1").is_err());
         assert_eq!(second.wait().unwrap().code(), Some(7));
     }
 
