@@ -40,4 +40,35 @@ pub(super) fn ends_with_it() {
     shell.run(&format!("kill -0 {child}"));
     succeeded(&lab.node(1).homing(&["cancel", &id]).unwrap());
     wait_for_end(&id, 143);
+
+    each_signal_arrives_once(&Shell::new(&lab, "signalled"));
 }
+
+fn each_signal_arrives_once(shell: &Shell<'_>) {
+    shell.write("receiver.py", RECEIVER);
+    let original = shell.start("python3 receiver.py");
+    let program = shell.pid("program");
+    stop(shell, original, "saved");
+    let id = shell.submit("-- sh -c 'echo $$ >command.pid; exec homing restore saved'");
+    let command = shell.pid("command");
+    wait_until(shell.lab, "the command to pass signals on", || {
+        attempt(shell, &format!("grep -q poll /proc/{command}/wchan")).code == 0
+            && attempt(shell, &format!("grep -q sigtimedwait /proc/{program}/wchan")).code == 0
+    });
+    // The command then passes on what it has received only after the program has taken its own copy.
+    shell.run(&format!("kill -STOP {command}"));
+    shell.run(&format!("homing kill -s USR1 {id}"));
+    wait_until(shell.lab, "the first signal", || shell.run(&format!("homing logs {id}")) == "SIGUSR1");
+    shell.run(&format!("sh -c 'kill -USR2 {command}; kill -CONT {command}'"));
+    assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, "SIGUSR1\nSIGUSR2".into()));
+}
+
+const RECEIVER: &str = "import os, signal
+wanted = [signal.SIGUSR1, signal.SIGUSR2]
+signal.pthread_sigmask(signal.SIG_BLOCK, wanted)
+with open('program.pid', 'w') as file: print(os.getpid(), file=file)
+while True:
+    received = signal.sigwait(wanted)
+    print(received.name, flush=True)
+    if received == signal.SIGUSR2: break
+";

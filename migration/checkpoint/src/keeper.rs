@@ -1,5 +1,6 @@
 //! The parent of a tree that a command has restored. It reports the program's exit status to that command.
 
+use std::ffi::CStr;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::process::ExitStatusExt;
@@ -21,6 +22,12 @@ use crate::caller::{Caller, Mounts};
 use crate::link::Link;
 use crate::skeleton;
 
+/// The process name of a keeper.
+pub const KEEPER_NAME: &CStr = c"homing-keeper";
+
+/// The process name of the command while it passes signals on to the program.
+pub const COMMAND_NAME: &CStr = c"homing-restore";
+
 /// The command's reply to the status: processes that outlive the program may continue.
 #[derive(Debug, Serialize, Deserialize)]
 struct Released;
@@ -41,6 +48,7 @@ pub fn keep(caller: &Caller, mounts: &Mounts) -> io::Result<()> {
     let status = build_in_child(caller, mounts).and_then(|program| {
         confine::become_user(caller.user.uid, caller.user.gid, &caller.user.groups)?;
         confine::set_not_dumpable()?;
+        rustix::thread::set_name(KEEPER_NAME)?;
         wait_for_program(program, &caller.link)
     });
     let sent = status.and_then(|status| caller.link.send(&status, None));

@@ -102,9 +102,10 @@ pub fn send_to(
             Some(process.pid) != program && !started.is_same_process(process)
         }
     });
+    let (selected, _) = tree::split_off_forwarders(selected.collect(), signal);
     let acting_uid = |process: &Process| if is_about_to_exec(started, process) { 0 } else { sender_uid };
     let (allowed, refused): (Vec<_>, Vec<_>) =
-        selected.partition(|process| tree::may_signal(acting_uid(process), process));
+        selected.into_iter().partition(|process| tree::may_signal(acting_uid(process), process));
     if allowed.is_empty() && !refused.is_empty() {
         return Err(SignalError::OwnedByOtherUsers);
     }

@@ -5,10 +5,12 @@
 //! mark.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ffi::CStr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use checkpoint::keeper::{COMMAND_NAME, KEEPER_NAME};
 use machine::mark::RunMark;
 use machine::procfs::{self, Process};
 use machine::sys::Errno;
@@ -91,13 +93,24 @@ pub(crate) fn signal_tree(
     // its mark can be in any group.
     let is_job_group =
         |group: &u32| subreaper.map_or(is_running && *group == started.pid, |parent| *group != parent);
+    let (all, forwarders) = split_off_forwarders(all.iter().collect(), signal);
     let mut groups: HashSet<u32> = all.iter().map(|process| process.pgid).filter(is_job_group).collect();
+    groups.retain(|group| forwarders.iter().all(|forwarder| forwarder.pgid != *group));
     groups.retain(|group| {
         let group = i32::try_from(*group).ok().and_then(Pid::from_raw).filter(|group| !group.is_init());
         group.is_some_and(|group| signal_group_as(owner, group, signal).is_ok())
     });
     let others = all.iter().filter(|process| !groups.contains(&process.pgid) || !may_signal(owner, process));
     others.map(|process| signal_process_as(sender_uid, process, signal)).fold(Ok(()), Result::and)
+}
+
+/// Splits the targets of a signal into those that must get it, and the `homing restore` commands that would pass it on to
+/// one of them a second time. A process that takes one of these names only misses signals that it could ignore.
+pub(crate) fn split_off_forwarders(targets: Vec<&Process>, signal: Signal) -> (Vec<&Process>, Vec<&Process>) {
+    let is_named = |process: &Process, name: &CStr| process.comm.as_bytes() == name.to_bytes();
+    let is_passed_on = ![Signal::KILL, Signal::STOP, Signal::CONT].contains(&signal)
+        && targets.iter().any(|process| is_named(process, KEEPER_NAME));
+    targets.into_iter().partition(|process| !is_passed_on || !is_named(process, COMMAND_NAME))
 }
 
 /// Returns whether the user `uid` may signal a process: as its user, or as the creator of its user namespace.

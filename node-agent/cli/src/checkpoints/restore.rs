@@ -128,7 +128,7 @@ struct Program {
 
 impl Program {
     fn open(pid: LocalPid) -> io::Result<Program> {
-        rustix::thread::set_name(COMMAND_NAME)?;
+        rustix::thread::set_name(keeper::COMMAND_NAME)?;
         SigSet::all().thread_block()?;
         let signals = SignalFd::with_flags(&SigSet::all(), SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
         // A pipe must close when the program closes it.
@@ -182,5 +182,3 @@ impl Program {
         let _ = kill_process_group(self.group, signal);
     }
 }
-
-const COMMAND_NAME: &std::ffi::CStr = c"homing-restore";
