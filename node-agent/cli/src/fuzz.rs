@@ -13,6 +13,7 @@ use ports::users::TrustRule;
 
 use crate::args::{CliArgs, Verb};
 use crate::process_name::ProcessName;
+use crate::run::cores;
 use crate::values::{self, MemorySize, PointInTime, TimeLimit};
 use crate::warden_args::WardenSubcommand;
 
@@ -87,7 +88,9 @@ fn values_survive_fuzzing() {
         ("ana/cache", of(|text| PortName::try_from(text.to_owned()))),
         ("big-mem", of(|text| queue::check_label(text).and(queue::check_name(text)))),
         ("~/a", of(crate::tilde::expand)),
-        ("ks -j4 -- A=b", of(|text| Ok::<_, ()>(crate::run::cores::has_jobs_option(text)))),
+        ("ks -j4 -- A=b", of(|text| Ok::<_, ()>(cores::has_jobs_option(text)))),
+        ("ks -- A=b", of(|text| Ok::<_, ()>(cores::with_make_option(text, "-j4").len()))),
+        ("[build]\njobs = 2", of(|text| Ok::<_, ()>(cores::has_key(text, "jobs")))),
     ];
     let samples = parsers.each_ref().map(|(sample, _)| *sample);
     let valid =

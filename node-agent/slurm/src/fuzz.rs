@@ -23,8 +23,9 @@ fn command_lines_survive_fuzzing() {
         "sinfo -N -t idle,mix -p main -n n[1-2] -o %10P|%.6D|%N|%C|%G",
         "scancel -b -s USR1 -t PENDING --me 7 8_[1-3]",
         "scontrol hold 7 8_[1,5-9]",
-        "scontrol update TimeLimit=1-2:03 StartTime=noon NumCPUs=2 MinMemoryNode=1.5G",
-        "scontrol hostnames a,n[09-10,7]x",
+        "scontrol -o show job 7,8_[1-2]",
+        "scontrol update JobId=7 TimeLimit=1-2:03 StartTime=noon NumCPUs=2 MinMemoryNode=1.5G",
+        "scontrol show hostnames a,n[09-10,7]x",
         "sbatch -a 1,2,5-9%2 -d afterok:1:2,singleton -w n[1-2] --gres=gpu:a100:2 --mem=1G -o %x.%3a --signal=B:USR1@9",
         "srun -lO -n 2 -c 1 --export=ALL,A='b,c' --open-mode=append true",
         "sacctmgr list user",
@@ -33,8 +34,8 @@ fn command_lines_survive_fuzzing() {
     let valid =
         || valid.iter().enumerate().map(|(at, line)| (at.to_string(), line.as_bytes().to_vec())).collect();
     let extreme = [
-        format!("scontrol hostnames n[{}1-9999]", "0".repeat(70_000)),
-        format!("scontrol hostnames {}[1-9999]", "n".repeat(100_000)),
+        format!("scontrol show hostnames n[{}1-9999]", "0".repeat(70_000)),
+        format!("scontrol show hostnames {}[1-9999]", "n".repeat(100_000)),
         format!("squeue -j {}", "1_[0-99999],".repeat(9000)),
         format!("scancel {}", "1_[0-99999] ".repeat(9000)),
         format!("squeue -{}", "h".repeat(128_000)),
@@ -71,36 +72,30 @@ fn script_headers_survive_fuzzing() {
 
 /// Does what a command does with its arguments, for a cluster with a few tasks. Returns the size of the result.
 fn interpret(command: &str, args: Vec<OsString>) -> Result<usize, Failure> {
-    let texts: Vec<_> = args.iter().map(|word| word.to_string_lossy().into_owned()).collect();
-    let words: Vec<&str> = texts.iter().map(String::as_str).collect();
-    Ok(match (command, &words[..]) {
-        ("sacct", _) => {
+    Ok(match command {
+        "sacct" => {
             let listing = sacct::Listing::parse(args)?;
             listing.header().into_iter().chain(tasks().iter().flat_map(|task| listing.lines(task))).count()
         }
-        ("squeue", _) => {
+        "squeue" => {
             let mut listing = squeue::Listing::parse(args)?;
             tasks().into_iter().try_for_each(|task| listing.add(task))?;
             listing.write_to(&mut io::sink()).map(|()| 0).unwrap()
         }
-        ("sinfo", _) => sinfo::Listing::parse(args)?.lines(&capacity())?.count(),
-        ("scancel", _) => {
+        "sinfo" => sinfo::Listing::parse(args)?.lines(&capacity())?.count(),
+        "scancel" => {
             let cancellation = scancel::Cancellation::parse(args)?;
             tasks().iter().filter_map(|task| cancellation.request(task)).count()
         }
-        ("scontrol", ["hold", ids @ ..]) => scontrol::job_names(ids)?.count(),
-        ("scontrol", ["update", settings @ ..]) => scontrol::parse_changes(settings)?.len(),
-        ("scontrol", ["hostnames", list]) => {
-            values::expand_host_list(list, values::HOSTS).map_err(|error| refusal(error.describe("")))?.len()
-        }
-        ("sbatch", _) => {
+        "scontrol" => format!("{:?}", scontrol::Command::parse(args)?).len(),
+        "sbatch" => {
             let mut request = sbatch::Request::default();
             request.apply(&Arguments::new(batch::OPTIONS, args).split()?.0)?;
             expand_job(&request.options)
         }
-        ("srun", _) => srun::options::Step::parse(args, 4).map(|_| 0)?,
-        ("sacctmgr", _) => accounts::run_sacctmgr(&args).map(|()| 0)?,
-        ("sshare", _) => accounts::run_sshare(args).map(|()| 0)?,
+        "srun" => srun::options::Step::parse(args, 4).map(|_| 0)?,
+        "sacctmgr" => accounts::run_sacctmgr(&args).map(|()| 0)?,
+        "sshare" => accounts::run_sshare(args).map(|()| 0)?,
         _ => return Err(refusal("no such command")),
     })
 }

@@ -21,54 +21,98 @@ use crate::task_text::{self as text, private};
 use crate::values::{self, format_long_time};
 use crate::{INTERFACE_VERSION, clock, outlast_own_job, print, print_message, refusal};
 
-pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
-    let (options, operands) = Arguments::new(OPTIONS, args).split()?;
-    let is_one_line = options.iter().any(|given| given.name == "oneliner");
-    let words: Vec<&str> = operands.iter().map(String::as_str).collect();
-    if let ["show", "hostnames" | "hostname", list @ ..] = &words[..] {
-        return show_host_names(list.first().copied());
+type JobIds = Vec<(u64, Option<u32>)>;
+
+/// A command line, with its lists expanded.
+#[derive(Debug)]
+pub(crate) enum Command {
+    ShowHostNames(Vec<String>),
+    ShowConfig,
+    ShowJobs { ids: JobIds, is_one_line: bool },
+    Hold(JobIds),
+    Suspend(JobIds),
+    Resume(JobIds),
+    Requeue(JobIds),
+    Update { job: String, changes: Vec<JobChange> },
+}
+
+impl Command {
+    pub(crate) fn parse(args: Vec<OsString>) -> Result<Command, Failure> {
+        let (options, operands) = Arguments::new(OPTIONS, args).split()?;
+        let is_one_line = options.iter().any(|given| given.name == "oneliner");
+        let words: Vec<&str> = operands.iter().map(String::as_str).collect();
+        let update = |job: &str, settings: &[&str]| {
+            parse_changes(settings).map(|changes| Command::Update { job: job.to_owned(), changes })
+        };
+        match &words[..] {
+            ["show", "hostnames" | "hostname", list @ ..] => {
+                host_names(list.first().copied()).map(Command::ShowHostNames)
+            }
+            ["show", "config"] => Ok(Command::ShowConfig),
+            ["show", "job" | "jobs" | "jobid", ids @ ..] => {
+                let ids = if ids.is_empty() { Vec::new() } else { job_ids(ids)? };
+                Ok(Command::ShowJobs { ids, is_one_line })
+            }
+            ["hold" | "uhold", ids @ ..] => job_ids(ids).map(Command::Hold),
+            ["suspend", ids @ ..] => job_ids(ids).map(Command::Suspend),
+            ["release" | "resume", ids @ ..] => job_ids(ids).map(Command::Resume),
+            ["requeue", ids @ ..] => job_ids(ids).map(Command::Requeue),
+            ["update", "job", job, settings @ ..] => update(job, settings),
+            ["update", settings @ ..] => {
+                let is_id = |setting: &&str| matches!(split_setting(setting).0.as_str(), "jobid" | "job");
+                let (ids, settings): (Vec<&str>, Vec<&str>) = settings.iter().copied().partition(is_id);
+                let [id] = ids[..] else {
+                    return Err(refusal("only a job can be updated, with JobId=NUMBER"));
+                };
+                update(split_setting(id).1, &settings)
+            }
+            _ => Err(refusal(format!("`{}` is not supported; the commands are {COMMANDS}", words.join(" ")))),
+        }
     }
-    let agent = &mut JobClient::connect(socket).await?;
-    match &words[..] {
-        ["show", "config"] => show_config(agent).await,
-        ["show", "job" | "jobs" | "jobid", ids @ ..] => show_jobs(agent, ids, is_one_line).await,
-        ["hold" | "uhold", ids @ ..] => for_each(agent, ids, |job| JobRequest::Hold { job }).await,
-        ["suspend", ids @ ..] => {
-            for job in job_names(ids)? {
+}
+
+pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
+    let connect = || JobClient::connect(socket);
+    match Command::parse(args)? {
+        Command::ShowHostNames(names) => {
+            print(&names.iter().map(|name| escape::line(name) + "\n").collect::<String>())
+        }
+        Command::ShowConfig => show_config(&mut connect().await?).await,
+        Command::ShowJobs { ids, is_one_line } => show_jobs(&mut connect().await?, ids, is_one_line).await,
+        Command::Hold(ids) => for_each(&mut connect().await?, ids, |job| JobRequest::Hold { job }).await,
+        Command::Suspend(ids) => {
+            let mut agent = connect().await?;
+            for job in job_names(ids) {
                 agent.suspend(&job).await?;
             }
             Ok(())
         }
-        ["release" | "resume", ids @ ..] => resume(agent, ids).await,
-        ["requeue", ids @ ..] => {
+        Command::Resume(ids) => resume(&mut connect().await?, ids).await,
+        Command::Requeue(ids) => {
+            let mut agent = connect().await?;
             outlast_own_job();
-            for_each(agent, ids, |job| JobRequest::Requeue { job }).await
+            for_each(&mut agent, ids, |job| JobRequest::Requeue { job }).await
         }
-        ["update", "job", job, settings @ ..] => update(agent, job, settings).await,
-        ["update", settings @ ..] => {
-            let is_id = |setting: &&str| matches!(split_setting(setting).0.as_str(), "jobid" | "job");
-            let (ids, settings): (Vec<&str>, Vec<&str>) = settings.iter().copied().partition(is_id);
-            let [id] = ids[..] else { return Err(refusal("only a job can be updated, with JobId=NUMBER")) };
-            update(agent, split_setting(id).1, &settings).await
+        Command::Update { job, changes } => {
+            connect().await?.request(&JobRequest::Update { job, changes }).await.map(drop)
         }
-        _ => Err(refusal(format!("`{}` is not supported; the commands are {COMMANDS}", words.join(" ")))),
     }
 }
 
 async fn for_each(
     agent: &mut JobClient,
-    ids: &[&str],
+    ids: JobIds,
     request: fn(String) -> JobRequest,
 ) -> Result<(), Failure> {
-    for job in job_names(ids)? {
+    for job in job_names(ids) {
         agent.request_once(&request(job)).await?;
     }
     Ok(())
 }
 
-async fn resume(agent: &mut JobClient, ids: &[&str]) -> Result<(), Failure> {
+async fn resume(agent: &mut JobClient, ids: JobIds) -> Result<(), Failure> {
     let mut released = Vec::new();
-    for job in job_names(ids)? {
+    for job in job_names(ids) {
         released.push((agent.release(&job).await?, job));
     }
     for (released, job) in released {
@@ -80,15 +124,15 @@ async fn resume(agent: &mut JobClient, ids: &[&str]) -> Result<(), Failure> {
     Ok(())
 }
 
-fn job_ids(words: &[&str]) -> Result<Vec<(u64, Option<u32>)>, Failure> {
+fn job_ids(words: &[&str]) -> Result<JobIds, Failure> {
     let mut ids = Vec::new();
     add_job_ids(&mut ids, &words.join(",")).map_err(|error| refusal(error.describe(INVALID_JOB)))?;
     Ok(ids)
 }
 
-pub(crate) fn job_names(words: &[&str]) -> Result<impl Iterator<Item = String> + use<>, Failure> {
-    let ids = job_ids(words)?.into_iter();
-    Ok(ids.map(|(job, index)| index.map_or_else(|| job.to_string(), |index| format!("{job}_{index}"))))
+fn job_names(ids: JobIds) -> impl Iterator<Item = String> {
+    ids.into_iter()
+        .map(|(job, index)| index.map_or_else(|| job.to_string(), |index| format!("{job}_{index}")))
 }
 
 /// Splits `NAME=VALUE`, and converts the name to lower case.
@@ -97,14 +141,7 @@ fn split_setting(setting: &str) -> (String, &str) {
     (name.to_ascii_lowercase(), value)
 }
 
-async fn update(agent: &mut JobClient, job: &str, settings: &[&str]) -> Result<(), Failure> {
-    agent
-        .request(&JobRequest::Update { job: job.to_owned(), changes: parse_changes(settings)? })
-        .await
-        .map(drop)
-}
-
-pub(crate) fn parse_changes(settings: &[&str]) -> Result<Vec<JobChange>, Failure> {
+fn parse_changes(settings: &[&str]) -> Result<Vec<JobChange>, Failure> {
     let mut changes = Vec::new();
     for setting in settings {
         let (name, value) = split_setting(setting);
@@ -134,12 +171,11 @@ pub(crate) fn parse_changes(settings: &[&str]) -> Result<Vec<JobChange>, Failure
     Ok(changes)
 }
 
-fn show_host_names(list: Option<&str>) -> Result<(), Failure> {
+fn host_names(list: Option<&str>) -> Result<Vec<String>, Failure> {
     let list = list.map(str::to_owned).or_else(|| std::env::var("SLURM_JOB_NODELIST").ok());
     let invalid = "the host list is empty or invalid";
     let names = values::expand_host_list(&list.ok_or_else(|| refusal(invalid))?, values::HOSTS);
-    let names = names.map_err(|error| refusal(error.describe(invalid)))?;
-    print(&names.iter().map(|name| escape::line(name) + "\n").collect::<String>())
+    names.map_err(|error| refusal(error.describe(invalid)))
 }
 
 async fn show_config(agent: &mut JobClient) -> Result<(), Failure> {
@@ -156,13 +192,15 @@ async fn show_config(agent: &mut JobClient) -> Result<(), Failure> {
     print(&format!("Configuration data as of {}\n{lines}\n", clock::format(unix_ms())))
 }
 
-async fn show_jobs(agent: &mut JobClient, ids: &[&str], is_one_line: bool) -> Result<(), Failure> {
+async fn show_jobs(agent: &mut JobClient, ids: JobIds, is_one_line: bool) -> Result<(), Failure> {
     let since = unix_ms().saturating_sub(LISTED_AFTER_END_MS);
-    let mut query =
-        DetailsQuery { finished_since_unix_ms: Some(since), wants_request: true, ..Default::default() };
-    if !ids.is_empty() {
-        query.jobs = job_ids(ids)?;
-    }
+    let shows_all = ids.is_empty();
+    let query = DetailsQuery {
+        jobs: ids,
+        finished_since_unix_ms: Some(since),
+        wants_request: true,
+        ..Default::default()
+    };
     let text = |task: &TaskDetails| match is_one_line {
         true => describe(task, &[' ']).join(" ") + "\n",
         false => describe(task, &[]).join("\n   ") + "\n\n",
@@ -176,7 +214,7 @@ async fn show_jobs(agent: &mut JobClient, ids: &[&str], is_one_line: bool) -> Re
         dependencies.remove_fulfilled(agent, &mut tasks).await?;
         output.print_all(tasks.iter().map(text))?;
     }
-    match (is_empty, ids.is_empty()) {
+    match (is_empty, shows_all) {
         (true, true) => print("No jobs in the system\n"),
         (true, false) => Err(refusal(INVALID_JOB)),
         (false, _) => Ok(()),

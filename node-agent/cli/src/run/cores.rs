@@ -59,7 +59,7 @@ fn split_make_flags(flags: &str) -> (&str, &str) {
     flags.split_at(flags.find("-- ").unwrap_or(flags.len()))
 }
 
-fn with_make_option(flags: &str, option: &str) -> String {
+pub(crate) fn with_make_option(flags: &str, option: &str) -> String {
     let (options, variables) = split_make_flags(flags);
     format!("{options} {option} {variables}")
 }
@@ -110,12 +110,13 @@ fn is_configured(variable: &str) -> bool {
     }
 }
 
-/// Returns whether a file has a line of the form `KEY = VALUE`.
 fn sets_key(file: &Path, key: &str) -> bool {
-    let has_key = |text: String| {
-        text.lines().filter_map(|line| line.split_once('=')).any(|(name, _)| name.trim() == key)
-    };
-    read_config(file).is_some_and(has_key)
+    read_config(file).is_some_and(|text| has_key(&text, key))
+}
+
+/// Returns whether a text has a line of the form `KEY = VALUE`.
+pub(crate) fn has_key(text: &str, key: &str) -> bool {
+    text.lines().filter_map(|line| line.split_once('=')).any(|(name, _)| name.trim() == key)
 }
 
 /// Reads a regular file. Another user can put a FIFO, or a link to a device, in a parent directory such as /tmp.
