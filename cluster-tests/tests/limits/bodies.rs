@@ -34,7 +34,7 @@ pub(crate) fn effects(ground: Backend) {
 pub(crate) fn confined_page(ground: Backend) {
     let lab = cluster(ground, 2);
     let running = run_away(&lab, &["--confine", "compute"], MAPPER);
-    assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "ready\n4096 mapped\n4097 ENODEV\ndone");
+    assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "ready\n4096 ENODEV\n4097 ENODEV\ndone");
 }
 
 /// Starts a Python script with these flags of `run`, and runs it to completion on `n2`.

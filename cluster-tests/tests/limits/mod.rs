@@ -45,7 +45,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         )
         .on(Namespaces, "a_body_has_no_uid_that_sssd_could_give_to_a_person", bodies::uid)
         .on(Namespaces, "reads_that_move_the_file_position_count_as_effects", bodies::effects)
-        .on(Namespaces, "a_confined_program_maps_one_page_of_a_file_that_is_written", bodies::confined_page)
+        .on(Namespaces, "a_confined_program_cannot_map_a_file_that_is_written", bodies::confined_page)
         .on(Namespaces, "directories_of_ports_hold_the_documented_files_and_bytes", ports::directories)
         .on(Namespaces, "the_1025th_datagram_client_displaces_the_first", ports::datagram_clients)
         .on(Namespaces, "the_ports_of_a_node_serve_32_clients_of_a_user_and_256_in_all", ports::node_clients)

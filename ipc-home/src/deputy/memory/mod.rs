@@ -101,14 +101,7 @@ impl MappedObjects {
             return MmapPlan::MapInDeputy;
         }
         // The protection does not matter: `write` and `mprotect` can change a file behind a read-only mapping.
-        if !is_confined {
-            MmapPlan::ComeHome
-        } else if length > PAGE {
-            MmapPlan::Refuse
-        } else {
-            // A single page is usually a flag file, such as dconf's, whose users abort if it cannot be mapped.
-            MmapPlan::MapInDeputy
-        }
+        if is_confined { MmapPlan::Refuse } else { MmapPlan::ComeHome }
     }
 
     /// Returns whether a descriptor accesses shared memory whose content is on the guest. If `checks_files` is set, also

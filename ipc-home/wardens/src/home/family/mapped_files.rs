@@ -129,10 +129,9 @@ impl HomeWarden {
         self.check_mapped_files();
     }
 
-    /// Takes file leases after the program has mapped another file while away. A confined one may map a page of a file that
-    /// is open for writing.
+    /// Takes file leases after the program has mapped another file while away.
     pub(in crate::home) fn lease_new_files(&mut self, pid: LocalPid) {
-        if !self.family.file_leases().monitor_new_mappings(pid) && self.family.may_come_home() {
+        if !self.family.file_leases().monitor_new_mappings(pid) {
             self.on_mapped_file_write();
         }
     }
