@@ -3,7 +3,9 @@
 use std::io::Write;
 
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, homing};
-use cluster_tests::support::{WAIT_TIMEOUT, cluster, location_and_state, migrate, wait_for};
+use cluster_tests::support::{
+    WAIT_TIMEOUT, cluster, location_and_state, migrate, restart_agents, try_to_migrate, wait_for,
+};
 
 use super::openers::as_root;
 
@@ -45,6 +47,20 @@ pub(crate) fn a_write_that_another_family_announces_on_a_busy_pipe_is_seen(backe
         running.finish(WAIT_TIMEOUT).unwrap().text()
     };
     assert_eq!([run(false), run(true)], ["old\nnew"; 2]);
+}
+
+/// No memory of the guest arrives intact, so each return fails and the guest thaws the family.
+pub(crate) fn an_outdated_mapping_is_not_read_after_a_failed_return(backend: Backend) {
+    let lab = cluster(backend, 2);
+    restart_agents(&lab, 2..=2, &[], &[("HOMING_FAIL", "pages:damage 1")]);
+    let args = ["pipe", "/tmp/news", "write"];
+    let reader = start_reader(&lab, Program::new("python3"), User::Root, args, true);
+    assert_eq!(start_writer(&lab, &reader, args).finish(WAIT_TIMEOUT).unwrap().code, 0);
+    // The automatic return has failed before this one starts.
+    let move_home = || try_to_migrate(&lab, reader.pid(), "home");
+    wait_for("a move home to fail", || move_home().is_err_and(|message| message.contains("corrupted")));
+    as_root(&lab, &format!("kill {}", reader.pid()));
+    assert_eq!(reader.finish(WAIT_TIMEOUT).unwrap().text(), "mapped\nold");
 }
 
 /// It cannot come home, so it is lost.

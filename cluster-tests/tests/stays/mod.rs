@@ -319,6 +319,11 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         )
         .on(
             Backend::Namespaces,
+            "an_outdated_mapping_is_not_read_after_a_failed_return",
+            announced_writes::an_outdated_mapping_is_not_read_after_a_failed_return,
+        )
+        .on(
+            Backend::Namespaces,
             "a_confined_program_never_reads_an_outdated_mapping",
             announced_writes::a_confined_program_never_reads_an_outdated_mapping,
         )
