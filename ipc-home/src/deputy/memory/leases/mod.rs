@@ -296,9 +296,11 @@ mod tests {
         assert!(!is_roots_gconv_cache("/usr/share/data.cache", 0, 0o644));
     }
 
-    #[test]
+    #[tokio::test]
     #[ignore = "needs root"]
-    fn only_a_new_mapping_is_probed_for_writers() {
+    async fn only_a_new_mapping_is_probed_for_writers() {
+        // The polling thread reports the writer with SIGIO.
+        let _handler = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::io()).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         fs::write(&file, "x").unwrap();
         let script =
