@@ -34,7 +34,10 @@ pub(crate) fn effects(ground: Backend) {
 pub(crate) fn confined_page(ground: Backend) {
     let lab = cluster(ground, 2);
     let running = run_away(&lab, &["--confine", "compute"], MAPPER);
-    assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "ready\n4096 ENODEV\n4097 ENODEV\ndone");
+    assert_eq!(
+        running.finish(WAIT_TIMEOUT).unwrap().text(),
+        "ready\n4096 ENODEV\n4096 mapped\n4097 ENODEV\ndone"
+    );
 }
 
 /// Starts a Python script with these flags of `run`, and runs it to completion on `n2`.
@@ -65,10 +68,12 @@ signal.pause()
 
 const MAPPER: &str = r#"
 import errno, mmap, os
-file = os.open("/tmp/flag", os.O_RDWR | os.O_CREAT, 0o600)
-os.ftruncate(file, 8192)
+os.mkdir("/tmp/dconf")
+data, flag = (os.open(path, os.O_RDWR | os.O_CREAT, 0o600) for path in ("/tmp/data", "/tmp/dconf/user"))
+for file in data, flag:
+    os.ftruncate(file, 8192)
 input("ready\n")
-for length in 4096, 4097:
+for file, length in (data, 4096), (flag, 4096), (flag, 4097):
     try:
         mmap.mmap(file, length, prot=mmap.PROT_READ)
         print(length, "mapped")

@@ -101,7 +101,14 @@ impl MappedObjects {
             return MmapPlan::MapInDeputy;
         }
         // The protection does not matter: `write` and `mprotect` can change a file behind a read-only mapping.
-        if is_confined { MmapPlan::Refuse } else { MmapPlan::ComeHome }
+        if !is_confined {
+            MmapPlan::ComeHome
+        } else if length <= PAGE && name.rsplit('/').nth(1) == Some("dconf") {
+            // dconf aborts without its flag file, which only announces new settings.
+            MmapPlan::MapInDeputy
+        } else {
+            MmapPlan::Refuse
+        }
     }
 
     /// Returns whether a descriptor accesses shared memory whose content is on the guest. If `checks_files` is set, also

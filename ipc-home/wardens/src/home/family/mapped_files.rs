@@ -129,9 +129,10 @@ impl HomeWarden {
         self.check_mapped_files();
     }
 
-    /// Takes file leases after the program has mapped another file while away.
+    /// Takes file leases after the program has mapped another file while away. A confined one may have mapped dconf's flag file,
+    /// and no other that has a writer.
     pub(in crate::home) fn lease_new_files(&mut self, pid: LocalPid) {
-        if !self.family.file_leases().monitor_new_mappings(pid) {
+        if !self.family.file_leases().monitor_new_mappings(pid) && self.family.may_come_home() {
             self.on_mapped_file_write();
         }
     }
