@@ -111,10 +111,10 @@ fn semaphores_of_another_user(shell: &Shell<'_>) {
             scope.spawn(move || assert_fails(shell, &line, 6, &reason));
         }
     });
-    // With 6 operations in a call, each semaphore takes a probe of its own.
-    run_as(User::Root, shell, "echo 32000 1024000000 6 32000 >/proc/sys/kernel/sem");
-    assert_fails(shell, &save(&holders[0]), 6, &format!("UID {} has created too many", User::Colleague.id()));
-    stop(shell, start(shell, User::Worker, "plain", "no-new-privs"), "saved");
+    // Neither too many sets nor a high value that cannot be read is an obstacle for a process that has an undo list.
+    create_sets(shell, 6, 32000);
+    run_as(User::Colleague, shell, "perl -e \"semop semget(0, 1, 0622), pack q(s3), 0, 20000, 0 or die\"");
+    stop(shell, start(shell, User::Worker, "released", "semaphore 1 -1 1"), "saved");
     for holder in holders {
         shell.finish(holder);
     }

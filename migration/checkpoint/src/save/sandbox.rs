@@ -1,7 +1,7 @@
 //! Detects Landlock, which `/proc` does not show and a restore would drop.
 //!
-//! A thread in a Landlock domain may not inspect a process outside it, whatever its rules are. So each thread that could
-//! have restricted itself tries to inspect a process that is open to all others of its user. A restored PID namespace
+//! A thread in a Landlock domain may not inspect a process outside it, whatever its rules are. So each thread
+//! tries to inspect a process that is open to all others of its user. A restored PID namespace
 //! contains no process outside the tree but its init, which only root may inspect.
 
 use std::io;
@@ -32,11 +32,9 @@ pub(super) fn find_obstacle(
     if has_own_pids && !geteuid().is_root() {
         return Ok(threads.iter().any(|thread| thread.no_new_privs).then_some(MAY_BE_RESTRICTED_REASON));
     }
-    // Only root can restrict itself without `no_new_privs`.
-    let suspects =
-        threads.iter().enumerate().filter(|(_, thread)| thread.no_new_privs || geteuid().is_root());
+    // A thread without `no_new_privs` may have been restricted while it was root.
     let mut witness = None;
-    for (index, _) in suspects {
+    for index in 0..threads.len() {
         let outsider = match &witness {
             _ if has_own_pids => INIT_PID,
             Some(Witness { pid, .. }) => pid.get(),

@@ -5,6 +5,8 @@
 //! a `short`. So the process tries to add the whole range, in a list of operations whose end cannot succeed, and which
 //! therefore changes no semaphore.
 
+use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -25,7 +27,9 @@ use super::SaveError;
 /// The semaphore sets on which a user's process can have operated.
 #[derive(Debug)]
 pub(super) struct SemaphoreSets {
+    /// The most recently used come first, and within a second the smallest.
     sets: Vec<Set>,
+    user: u32,
     /// How many semaphores one call can probe.
     batch: u16,
 }
@@ -35,6 +39,7 @@ struct Set {
     id: u64,
     size: u16,
     creator: u32,
+    operated_unix_s: u64,
 }
 
 impl SemaphoreSets {
@@ -52,8 +57,9 @@ impl SemaphoreSets {
                 || [uid, creator].contains(&&*user.uid.to_string())
                 || mode & 0o020 != 0 && [gid, creators_group].into_iter().any(is_own_group)
                 || mode & 0o002 != 0;
-            Some(Set { id: id.parse().ok()?, size: size.parse().ok()?, creator: creator.parse().ok()? })
-                .filter(|_| may_alter && operated_at != "0")
+            let (id, size, creator) = (id.parse().ok()?, size.parse().ok()?, creator.parse().ok()?);
+            Some(Set { id, size, creator, operated_unix_s: operated_at.parse().ok()? })
+                .filter(|set| may_alter && set.operated_unix_s != 0)
         };
         // A kernel without System V IPC has neither file.
         let table = procfs::read_text("/proc/sysvipc/sem").unwrap_or_default();
@@ -61,12 +67,17 @@ impl SemaphoreSets {
         let operations_max: u16 =
             limits.split_whitespace().nth(2).and_then(|max| max.parse().ok()).unwrap_or(OPERATIONS_MAX);
         SemaphoreSets {
-            sets: table.lines().filter_map(parse).collect(),
+            sets: table
+                .lines()
+                .filter_map(parse)
+                .sorted_by_key(|set| (Reverse(set.operated_unix_s), set.size))
+                .collect(),
+            user: user.uid,
             batch: (operations_max.min(OPERATIONS_MAX).saturating_sub(2) / 4).max(1),
         }
     }
 
-    /// Returns the obstacle if the process holds a semaphore, or may hold one among too many to probe.
+    /// Returns the obstacle if the process holds a semaphore.
     pub(super) fn find_obstacle(
         &self,
         frozen: &mut FrozenProcess,
@@ -81,11 +92,6 @@ impl SemaphoreSets {
             if self.sets.is_empty() || probed.iter().any(|other| kcmp::have_same_undo_list(tid, *other)) {
                 continue;
             }
-            if let Some(creator) = self.find_excessive_creator() {
-                return Ok(Some(format!(
-                    "it may hold a System V semaphore with SEM_UNDO, and UID {creator} has created too many to check; see ipcs(1)"
-                )));
-            }
             let held = frozen
                 .inject_in_thread(index, area, waiter, |remote| Ok(self.find_held(remote, memory)))??;
             if let Some(id) = held {
@@ -96,18 +102,10 @@ impl SemaphoreSets {
         Ok(None)
     }
 
-    /// Returns the user whose sets take the most probes, if all sets take more than [`PROBES_MAX`].
-    fn find_excessive_creator(&self) -> Option<u32> {
-        let probes = self.sets.iter().map(|set| (set.creator, u64::from(set.size.div_ceil(self.batch))));
-        let totals = probes.into_grouping_map().sum();
-        let (creator, _) = totals.iter().max_by_key(|(_, probes)| **probes)?;
-        (totals.values().sum::<u64>() > PROBES_MAX).then_some(*creator)
-    }
-
     /// Returns the ID of a set in which the thread would have a semaphore adjusted at its exit.
     fn find_held(&self, remote: &mut Injector<'_>, memory: &File) -> Result<Option<u64>, SaveError> {
         let at = scratch::map(remote, memory)?;
-        let held = Probe { remote, memory, at }.find_held(&self.sets, self.batch)?;
+        let held = Probe { remote, memory, at, calls_left: 0 }.find_held(self)?;
         scratch::unmap(remote, at)?;
         Ok(held)
     }
@@ -118,41 +116,73 @@ struct Probe<'a, 'w> {
     memory: &'a File,
     /// The address of the scratch page.
     at: u64,
+    /// What is left for the creator of the current set.
+    calls_left: usize,
+}
+
+/// The order of the operations of a probe.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Method {
+    /// A high value overflows too.
+    RaiseFirst,
+    /// A low value ends the call before anything can overflow.
+    LowerFirst,
+    /// Only a high value overflows.
+    WithoutUndo,
 }
 
 impl Probe<'_, '_> {
-    fn find_held(&mut self, sets: &[Set], batch: u16) -> Result<Option<u64>, SaveError> {
-        for &Set { id, size, .. } in sets {
-            for first in (0..size).step_by(batch.into()) {
-                if self.is_any_held(id, first..size.min(first.saturating_add(batch)))? {
+    fn find_held(&mut self, all: &SemaphoreSets) -> Result<Option<u64>, SaveError> {
+        let mut budgets = HashMap::from([(0, usize::MAX), (all.user, usize::MAX)]);
+        for &Set { id, size, creator, .. } in &all.sets {
+            let budget = budgets.entry(creator).or_insert(FOREIGN_CALLS_MAX);
+            self.calls_left = *budget;
+            for first in (0..size).step_by(all.batch.into()) {
+                if self.is_any_held(id, first..size.min(first.saturating_add(all.batch)))? {
                     return Ok(Some(id));
                 }
             }
+            *budget = self.calls_left;
         }
         Ok(None)
     }
 
     fn is_any_held(&mut self, id: u64, numbers: Range<u16>) -> Result<bool, SaveError> {
-        if !self.overflows(id, numbers.clone(), false)? {
+        if self.calls_left == 0 || !self.overflows(id, numbers.clone(), Method::RaiseFirst)? {
             return Ok(false);
         }
-        // A high value overflows too, unless it is lowered first.
         for number in numbers {
-            let value = self.remote.call(libc::SYS_semctl, [id, number.into(), libc::GETVAL as u64])?;
-            if self.overflows(id, number..number + 1, value.is_ok_and(|value| value >= HALF_RANGE as u64))? {
+            if self.is_held(id, number..number + 1)? {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
+    /// The value may be unreadable, and another process may change it between two calls.
+    fn is_held(&mut self, id: u64, one: Range<u16>) -> Result<bool, SaveError> {
+        for _ in 0..CONFIRMATIONS {
+            if self.overflows(id, one.clone(), Method::LowerFirst)? {
+                break;
+            }
+            if !self.overflows(id, one.clone(), Method::RaiseFirst)?
+                || self.overflows(id, one.clone(), Method::WithoutUndo)?
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Returns whether the adjustment or the value of one of these semaphores overflows in either direction.
-    fn overflows(&mut self, id: u64, numbers: Range<u16>, lowers_first: bool) -> Result<bool, SaveError> {
+    fn overflows(&mut self, id: u64, numbers: Range<u16>, method: Method) -> Result<bool, SaveError> {
         // Each step raises and lowers the value, and only one of the two counts for the adjustment.
         for (steps, undone_sign) in [([HALF_RANGE, HALF_RANGE - 1], -1), ([HALF_RANGE; 2], 1)] {
-            let signs: [i16; 2] = if lowers_first { [-1, 1] } else { [1, -1] };
+            let signs: [i16; 2] = if method == Method::LowerFirst { [-1, 1] } else { [1, -1] };
+            let is_undone = |sign| sign == undone_sign && method != Method::WithoutUndo;
             let probing = itertools::iproduct!(numbers.clone(), steps, signs)
-                .map(|(number, step, sign)| encode(number, step * sign, sign == undone_sign));
+                .map(|(number, step, sign)| encode(number, step * sign, is_undone(sign)));
+            self.calls_left = self.calls_left.saturating_sub(1);
             let impossible = [-i16::MAX, -1].map(|change| encode(0, change, false));
             let operations: Vec<[[u8; 2]; 3]> = probing.chain(impossible).collect();
             self.memory.write_all_at(operations.as_flattened().as_flattened(), self.at)?;
@@ -177,6 +207,9 @@ const HALF_RANGE: i16 = 1 << 14;
 /// The kernel's default limit on the operations of one call. They fit the scratch page.
 const OPERATIONS_MAX: u16 = 500;
 
-/// Limits how long other users' sets can keep a process frozen. With the kernel's default limits, it suffices for as many
-/// small sets as can exist, or for four million semaphores in large ones.
-const PROBES_MAX: u64 = 1 << 15;
+/// How often an overflow must recur, so that a changing value cannot feign it.
+const CONFIRMATIONS: usize = 8;
+
+/// The number of calls for the sets of each other user, which suffices for the 512 small ones that were used last. A refusal
+/// beyond that would let any user prevent all checkpoints, and a set's creator can change its semaphores anyway.
+const FOREIGN_CALLS_MAX: usize = 1024;
