@@ -1,6 +1,7 @@
 //! Which files of `/tmp` a job takes through a reboot.
 
 use cluster_tests::lab::User;
+use cluster_tests::support::restart_agents;
 
 use super::reboots::reboot;
 use super::run_as;
@@ -10,11 +11,13 @@ use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 pub(super) fn only_used() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "temporary");
-    shell.run("sh -ec 'mkdir /tmp/old; truncate -s 40M /tmp/old/image'");
-    // A file counts as changed for up to two seconds.
-    wait_until(&lab, "the file to age", || {
-        !shell.run("find /tmp/old/image ! -newerct '2 seconds ago'").is_empty()
-    });
+    let private = format!("/tmp/user/{}", User::Worker.id());
+    let log_in = format!("mkdir -m 711 /tmp/user; install -d -o {} {private}", User::Worker.id());
+    run_as(User::Root, &shell, &log_in);
+    shell.run(
+        "sh -ec 'mkdir /tmp/old; echo 5 >/tmp/old/input; echo 6 >/tmp/input; truncate -s 40M /tmp/old/image'",
+    );
+    wait_until_aged(&shell, "/tmp/old/image");
     let ids = JOBS.map(|(name, script, _)| {
         shell.write(
             name,
@@ -35,8 +38,12 @@ pub(super) fn only_used() {
     shell.write("unrelated", UNRELATED);
     let unrelated = shell.start("bash unrelated");
     shell.pid("unrelated");
-    // The second checkpoint must have the files that were used before the first.
-    for verb in ["suspend", "resume", "suspend"] {
+    wait_until_aged(&shell, "/tmp/data");
+    // The last checkpoint must have the files that were used before the first. The agent is killed in between.
+    for (step, verb) in ["suspend", "resume", "suspend"].into_iter().enumerate() {
+        if step == 1 {
+            restart_agents(&lab, 1..=1, &[], &[]);
+        }
         shell.run(&format!("homing {verb} {}", ids.join(" ")));
         run_as(User::Colleague, &shell, &format!("homing {verb} {large}"));
     }
@@ -46,6 +53,7 @@ pub(super) fn only_used() {
     let shell = Shell::on_disk(&lab, "temporary");
     run_as(User::Colleague, &shell, ": >/dev/shm/contested");
     shell.run("mkdir -m 755 /tmp/private");
+    run_as(User::Root, &shell, &log_in);
     shell.stop();
     shell.run(&format!("homing resume {}", ids.join(" ")));
     for (id, (name, _, output)) in ids.iter().zip(JOBS) {
@@ -54,6 +62,12 @@ pub(super) fn only_used() {
     shell.run("test ! -e /dev/shm/unrelated -a ! -e /tmp/lock");
     let held = run_as(User::Colleague, &shell, &format!("homing resume {large} 2>&1 || echo status $?"));
     assert!(["/tmp/result", "too large", "status 6"].iter().all(|part| held.contains(part)), "{held}");
+}
+
+/// A file counts as changed for up to two seconds.
+fn wait_until_aged(shell: &Shell<'_>, path: &str) {
+    let find = format!("find {path} ! -newerct '2 seconds ago'");
+    wait_until(shell.lab, "the file to age", || !shell.run(&find).is_empty());
 }
 
 /// Another program of the jobs' user.
@@ -65,12 +79,15 @@ const UNRELATED: &str =
 const LARGE: &str = "cd /; perl -e 'open F, q(>t) . q(mp/result); print F q(x) x 40e6'; echo written; sleep 1000; cat t?p/result";
 
 /// The name, script and output of each job. None has the paths of all its files in memory at the pause.
-const JOBS: [(&str, &str, &str); 7] = [
+const JOBS: [(&str, &str, &str); 10] = [
     ("nothing", "PAUSE; echo done", "done"),
     ("busy", "cd /tmp; head -c 50M /dev/zero >/dev/null; PAUSE; echo done", "done"),
     ("pattern", "for i in 1 2 3; do echo $i >/tmp/part.$i; done; PAUSE; cat /tmp/part.*", "1\n2\n3"),
     ("directory", "cd /tmp; seq 100 | split -l 10; PAUSE; cat x?? | wc -l", "100"),
     ("child", "perl -e 'open F, q(>/t) . q(mp/stage); print F 42'; PAUSE; cat /t?p/stage", "42"),
     ("beside", "cd /; perl -e 'open F, q(>t) . q(mp/old/new); print F 7'; PAUSE; cat t?p/old/new", "7"),
+    ("reader", "cd /; cat t?p/input t?p/old/input >/dev/null; PAUSE; cat t?p/input t?p/old/input", "6\n5"),
+    ("nested", "t=$(mktemp -p /tmp/user/$UID); echo 8 >$t; PAUSE; cat $t", "8"),
+    ("linked", "echo 1 >/tmp/one; ln /tmp/one /tmp/two; PAUSE; echo 2 >>/tmp/one; cat /tmp/two", "1\n2"),
     ("private", "mkdir -m 700 /tmp/private; cd /tmp/private; PAUSE; stat -c %a .", "700"),
 ];

@@ -310,9 +310,24 @@ pub(crate) struct TemporaryEntry {
     /// Whether the tree may well not have used it, so that a restore can do without it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_optional: bool,
-    /// Whether the items omit the files that are older than the tree, because all were too much.
+    /// Whether the items omit the files that the tree has not touched, because all were too much.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_partial: bool,
+    /// Whether the items are missing because of an error, and not because of their size.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_unreadable: bool,
+}
+
+impl TemporaryEntry {
+    /// Returns why the entry has no items, as the end of a sentence about it.
+    pub(crate) fn omission(&self) -> Option<&'static str> {
+        let why = if self.is_unreadable {
+            "had a file that could not be read"
+        } else {
+            "was too large to be saved"
+        };
+        self.items.is_empty().then_some(why)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -327,6 +342,9 @@ pub(crate) struct TemporaryItem {
     pub(crate) modified: (i64, i64),
     /// The path of an earlier item of which this one is a hard link.
     pub(crate) original: Option<SavedPath>,
+    /// The absolute path of another name of this file, in another entry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) twin: Option<SavedPath>,
     /// The bytes of a file, or the target of a symbolic link.
     #[serde(with = "transport::wire::bytes")]
     pub(crate) content: Vec<u8>,
@@ -373,6 +391,11 @@ impl fmt::Display for SavedPath {
 }
 
 impl Description {
+    /// Iterates over the temporary files that a restore needs and the checkpoint lacks, each with the reason.
+    pub fn unsaved_temporary_files(&self) -> impl Iterator<Item = (&SavedPath, &'static str)> {
+        self.temporary.iter().filter_map(|entry| Some((&entry.path, entry.omission()?)))
+    }
+
     /// Returns the size of the saved memory and of the deleted files.
     #[must_use]
     pub fn content_bytes(&self) -> u64 {

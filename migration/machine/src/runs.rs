@@ -45,14 +45,24 @@ impl FileId {
     }
 }
 
-/// What the agent has recorded about a process tree and its user's entries in the temporary directories. Any other entry is unknown.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TemporaryUse {
-    /// The entries at or below which the tree has opened or created a file.
-    pub used: Vec<FileId>,
-    /// The entries where it has not.
-    pub unused: Vec<FileId>,
+/// What the agent has recorded about a process tree and an entry of a temporary directory. A greater value is more use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct EntryUse {
+    /// Whether the tree has opened or created a file at or below it.
+    pub is_used: bool,
+    /// The first and the last instant, in milliseconds since 1970, at which the tree may have changed it without a record.
+    pub gap: Option<(u64, u64)>,
+    /// Whether an unknown process has opened it, or may have had a small part in creating it.
+    pub is_doubtful: bool,
 }
+
+impl EntryUse {
+    /// The use of an entry that has no record.
+    pub const UNKNOWN: EntryUse = EntryUse { is_used: false, gap: Some((0, u64::MAX)), is_doubtful: false };
+}
+
+/// The use of a user's entries in the temporary directories. That of any other entry is unknown.
+pub type TemporaryUse = Vec<(FileId, EntryUse)>;
 
 /// The fields of a run's file that wardens read.
 #[derive(Deserialize)]

@@ -87,7 +87,7 @@ pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<(), R
     } else {
         // Another user must not be able to hold a job with the name of a file that it may never have used.
         let is_free = |entry: &TemporaryEntry| {
-            fs::symlink_metadata(entry.path.as_path()).map_or(true, |found| is_own(&found))
+            fs::symlink_metadata(entry.path.as_path()).map_or(entry.has_directory(), |found| is_own(&found))
         };
         let entries: Vec<_> =
             tree.temporary.iter().filter(|entry| !entry.is_optional || is_free(entry)).collect();
@@ -203,19 +203,20 @@ impl Journal {
 
     /// Returns whether the entry is not the one that the checkpoint has seen. Fails if it then cannot be restored.
     fn is_lost(&self, entry: &TemporaryEntry, origin: &Origin) -> io::Result<bool> {
-        let refusal = |why: &str| Err(io::Error::other(why));
-        match (fs::symlink_metadata(entry.path.as_path()), entry.items.is_empty()) {
+        let refusal = |why: String| Err(io::Error::other(why));
+        match (fs::symlink_metadata(entry.path.as_path()), entry.omission()) {
             (Ok(found), _) if !is_own(&found) => Err(foreign_error()),
-            (Ok(found), false) => Ok(self.created.contains_key(&entry.path)
+            (Ok(found), None) => Ok(self.created.contains_key(&entry.path)
                 || entry.is_directory_born_after(&found, origin.unix_ms)),
-            (Err(_), false) => Ok(true),
-            (Ok(found), true) if self.identities.get(&entry.path) != Some(&identity(&found)) => Ok(false),
-            (Ok(_), true) => refusal(
-                "it was too large to be saved, and is now another checkpoint's version; move that away and put the right one back",
-            ),
-            (Err(_), true) => refusal(
-                "it is gone, and was too large to be saved; put it back, or an empty file if the program does not need it",
-            ),
+            (Err(_), None) if entry.has_directory() => Ok(true),
+            (Err(_), None) => refusal("its directory is gone; create that again, as a login may do".into()),
+            (Ok(found), Some(_)) if self.identities.get(&entry.path) != Some(&identity(&found)) => Ok(false),
+            (Ok(_), Some(why)) => refusal(format!(
+                "it {why}, and is now another checkpoint's version; move that away and put the right one back"
+            )),
+            (Err(_), Some(why)) => refusal(format!(
+                "it is gone, and {why}; put it back, or an empty file if the program does not need it"
+            )),
         }
     }
 
@@ -308,6 +309,11 @@ impl Journal {
 }
 
 impl TemporaryEntry {
+    /// Only root can create the directory of a nested entry, as in `/tmp/user/1000`.
+    fn has_directory(&self) -> bool {
+        self.path.as_path().parent().is_some_and(Path::is_dir)
+    }
+
     /// Returns whether a file or a directory that the tree uses is gone, and was at or below the entry.
     fn is_needed(&self, tree: &Description) -> bool {
         tree.used_paths().any(|path| path.starts_with(self.path.as_path()) && !path.exists())

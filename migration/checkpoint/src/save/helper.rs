@@ -164,6 +164,7 @@ fn commit(
         processes: description.processes.len(),
         bytes,
         replaced_streams: [0, 1, 2].map(is_replaced),
+        lacks_temporary_files: description.unsaved_temporary_files().next().is_some(),
     };
     link.send(&Report::Saved(summary), None)?;
     Ok(link.receive::<Proceed>().map(drop)?)
@@ -269,12 +270,9 @@ fn write(
     description.digests = digests.into_iter().map(AtomicU64::into_inner).collect();
     let recorded = || agent.temporary_use(order.program, description.origin.started_unix_ms);
     description.temporary = temporary.save(description, recorded, *history);
-    let omitted = description.temporary.iter().find(|entry| entry.items.is_empty());
-    if let Some(entry) = omitted.filter(|_| order.job.as_ref().is_some_and(|job| job.precedes_reboot)) {
-        return Err(SaveError::Refused(format!(
-            "{} is too large to be saved, and a reboot may delete it",
-            entry.path
-        )));
+    let omitted = description.unsaved_temporary_files().next();
+    if let Some((path, why)) = omitted.filter(|_| order.job.as_ref().is_some_and(|job| job.precedes_reboot)) {
+        return Err(SaveError::Refused(format!("{path} {why}, and a reboot may delete it")));
     }
     let too_large = || {
         SaveError::Refused("it has too many separate ranges of memory, or too many pending signals".into())

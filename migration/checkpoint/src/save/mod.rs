@@ -91,6 +91,9 @@ pub struct Summary {
     pub bytes: u64,
     /// For each standard stream, whether a restore replaces it.
     pub replaced_streams: [bool; 3],
+    /// Whether a restore needs temporary files that the checkpoint lacks.
+    #[serde(default)]
+    pub lacks_temporary_files: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

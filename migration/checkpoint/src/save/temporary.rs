@@ -1,40 +1,28 @@
 //! Saves the temporary files of a tree, because a reboot may delete them.
-//!
-//! The agent [records](TemporaryUse) which of the user's entries in `/tmp` and `/dev/shm` a tree has used. A tree can also name an
-//! entry that it has yet to use. Only where the record has a gap is the use inferred.
-//!
-//! | the entry | is saved | must fit | must keep its name |
-//! |---|---|---|---|
-//! | has its whole path in the tree's memory | whole | yes | yes |
-//! | has changed since the start, and matches a [pattern](Mention) | whole | yes | yes |
-//! | is recorded as used | whole, or its changes | yes | yes |
-//! | has a gap, and has changed by no more than the tree has written | whole, or its changes | yes | if the tree names the directory |
-//! | has a gap, has changed, and the tree names the directory | whole, or its changes | no | no |
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::Metadata;
-use std::io::{self, Read};
+use std::io::{ErrorKind, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::rc::Rc;
-use std::time::Duration;
+use std::path::PathBuf;
 
 use itertools::Itertools;
-use machine::pid::LocalPid;
-use machine::procfs;
-use machine::runs::{FileId, TemporaryUse};
+use machine::runs::{EntryUse, FileId, TemporaryUse};
 use machine::user_files::PathFd;
-use rustix::fs::{FileType, OFlags};
+use rustix::fs::OFlags;
 
-use crate::description::{Description, Object, Process, TemporaryEntry, TemporaryItem};
-use crate::ownership::{group_of, is_own};
+use crate::TEMPORARY_DIRECTORIES;
+use crate::description::{Description, Object, Process, TemporaryEntry};
 use crate::restore::JOURNAL_PREFIX;
-use crate::{START_UNCERTAINTY_MS, TEMPORARY_DIRECTORIES, file, fingerprint};
+use evidence::Evidence;
+pub(super) use evidence::History;
+use files::{Activity, Budget, LinkedFiles, Period, connect_twins, own_names, read_items, roots_directories};
 use mentions::{Mention, Mentions, Source};
 
+mod evidence;
+mod files;
 mod mentions;
 
 /// The entries that may be a tree's.
@@ -46,97 +34,23 @@ pub(super) struct Candidates<'a> {
 
 #[derive(Debug)]
 struct Directory {
-    path: &'static Path,
+    path: PathBuf,
     opened: PathFd,
     mentions: Mentions,
-}
-
-/// Why an entry counts as the tree's. A later variant is stronger.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Evidence {
-    DirectoryNamed,
-    Written,
-    WrittenToNamedDirectory,
-    Recorded,
-    Mentioned(Mention),
-}
-
-impl Evidence {
-    /// `is_used` is the agent's record, and `changed_bytes` is set if the entry has changed since the tree's start.
-    fn of(
-        mention: Mention,
-        is_used: Option<bool>,
-        changed_bytes: Option<u64>,
-        history: History,
-        is_directory_named: bool,
-    ) -> Option<Evidence> {
-        if mention == Mention::Path || mention > Mention::None && changed_bytes.is_some() {
-            return Some(Evidence::Mentioned(mention));
-        }
-        if let Some(is_used) = is_used {
-            return is_used.then_some(Evidence::Recorded);
-        }
-        match (history.may_have_created(changed_bytes?), is_directory_named) {
-            (true, true) => Some(Evidence::WrittenToNamedDirectory),
-            (true, false) => Some(Evidence::Written),
-            (false, _) => is_directory_named.then_some(Evidence::DirectoryNamed),
-        }
-    }
-}
-
-/// The counters that show whether a tree can have created a file.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct History {
-    /// The bytes that it has passed to write(2) and its kin, including its children that have ended, and a page for each fault
-    /// of those children, which may have written through a mapping.
-    written_bytes: u64,
-    has_had_children: bool,
-}
-
-impl History {
-    pub(super) fn of(pids: &[LocalPid], started_unix_ms: u64) -> History {
-        let written = |pid: &LocalPid| {
-            procfs::parse_status(&procfs::read_text(format!("/proc/{pid}/io")).ok()?, "wchar")?
-                .parse::<u64>()
-                .ok()
-        };
-        let age =
-            pids.first().and_then(|program| procfs::process_age(procfs::start_ticks(program.get()).ok()?));
-        // The counters of a restored tree have started again.
-        let run_time = Duration::from_millis(machine::clock::unix_ms().saturating_sub(started_unix_ms));
-        if age.is_none_or(|age| run_time > age + Duration::from_millis(START_UNCERTAINTY_MS)) {
-            return History { written_bytes: u64::MAX, has_had_children: true };
-        }
-        let faults: u64 = pids.iter().flat_map(|pid| procfs::stat_field(*pid, CHILD_FAULTS_FIELD)).sum();
-        let written = pids.iter().map(|pid| written(pid).unwrap_or(u64::MAX));
-        History {
-            written_bytes: written
-                .fold(faults.saturating_mul(rustix::param::page_size() as u64), u64::saturating_add),
-            has_had_children: faults > 0,
-        }
-    }
-
-    /// An empty file needs no write, and a process that has created one itself still has its name.
-    fn may_have_created(self, bytes: u64) -> bool {
-        if bytes == 0 { self.has_had_children } else { bytes <= self.written_bytes }
-    }
 }
 
 impl<'a> Candidates<'a> {
     /// Lists this user's entries in the temporary directories below `root`.
     pub(super) fn list(root: &'a PathFd) -> Candidates<'a> {
-        let list = |path: &'static str| {
-            let function = (path == "/dev/shm").then_some("shm_open");
-            let opened = root.open_in_root(path.as_ref()).ok()?;
-            let names = own_names(&opened).ok()?.map(OsString::into_vec);
-            let names: Vec<_> = names.filter(|name| !name.starts_with(JOURNAL_PREFIX.as_bytes())).collect();
-            (!names.is_empty()).then(|| Directory {
-                path: path.as_ref(),
-                opened,
-                mentions: Mentions::new(path, function, names),
-            })
-        };
-        Candidates { root, directories: TEMPORARY_DIRECTORIES.into_iter().filter_map(list).collect() }
+        let mut directories = Vec::new();
+        for path in TEMPORARY_DIRECTORIES.map(PathBuf::from) {
+            let Ok(top) = root.open_in_root(&path) else { continue };
+            let below =
+                roots_directories(&top).filter_map(|(name, opened)| Directory::list(path.join(name), opened));
+            directories.extend(below.take(NESTED_DIRECTORIES_MAX));
+            directories.extend(Directory::list(path, top));
+        }
+        Candidates { root, directories }
     }
 
     /// Notes the entries that a block of the tree's memory mentions.
@@ -154,36 +68,47 @@ impl<'a> Candidates<'a> {
         if self.directories.is_empty() {
             return Vec::new();
         }
-        let TemporaryUse { used, unused } = ask_agent();
-        // A file with two names counts as used if one of them is.
-        let recorded = unused.into_iter().map(|id| (id, false)).chain(used.into_iter().map(|id| (id, true)));
-        let recorded: HashMap<FileId, bool> = recorded.collect();
+        // A file can have two names.
+        let recorded: HashMap<FileId, EntryUse> = ask_agent().into_iter().into_grouping_map().max();
         tree.used_paths().for_each(|path| self.search(path.as_os_str().as_bytes()));
         let mut chosen = Vec::new();
         for directory @ Directory { opened, mentions, .. } in &self.directories {
-            let size = |name| size_if_changed(opened, OsStr::from_bytes(name), tree.origin.started_unix_ms);
+            let life = Period::since(tree.origin.started_unix_ms, opened);
             let unclear = mentions.iter().filter(|(_, mention)| *mention < Mention::Path);
-            let changed: HashMap<&[u8], u64> =
-                unclear.filter_map(|(name, _)| Some((name, size(name)?))).collect();
-            if !changed.is_empty() {
+            let activities: HashMap<&[u8], Activity> =
+                unclear.map(|(name, _)| (name, life.activity(opened, OsStr::from_bytes(name)))).collect();
+            if activities
+                .values()
+                .any(|activity| activity.is_read || activity.smallest_change_bytes.is_some())
+            {
                 self.code_of(tree).for_each(|(code, source)| mentions.search(&code, source));
             }
             for (name, mention) in mentions.iter() {
-                let (size, name) = (changed.get(name).copied(), OsStr::from_bytes(name));
+                let change = activities.get(name).and_then(|activity| activity.smallest_change_bytes);
+                let name = OsStr::from_bytes(name);
                 let id =
                     opened.open_beneath(name.as_ref()).ok().and_then(|it| FileId::of_link(it.proc_fd_path()));
-                let is_used = id.and_then(|id| recorded.get(&id).copied());
-                let evidence = Evidence::of(mention, is_used, size, history, mentions.is_directory_named());
-                chosen.extend(evidence.map(|evidence| (evidence, size, directory, name)));
+                let its_use = id.and_then(|id| recorded.get(&id).copied()).unwrap_or(EntryUse::UNKNOWN);
+                let gap = its_use.gap.map(|gap| life.within(gap));
+                let in_gap = gap.map(|gap| gap.activity(opened, name)).unwrap_or_default();
+                let is_named = mentions.is_directory_named();
+                let evidence =
+                    Evidence::of((mention, change.is_some()), (its_use, in_gap), history, is_named);
+                chosen.extend(evidence.map(|evidence| {
+                    let inferred =
+                        gap.filter(|_| !evidence.is_certain()).map(|gap| (gap, history.written_bytes));
+                    ((Reverse(evidence), change), directory, name, inferred.unwrap_or((life, u64::MAX)))
+                }));
             }
         }
-        chosen.sort_by_key(|(evidence, size, ..)| (Reverse(*evidence), *size));
-        let mut budget = Budget { bytes: SAVED_BYTES_MAX, items: SAVED_ITEMS_MAX };
-        let read = |(evidence, size, directory, name): (Evidence, Option<u64>, &Directory, &OsStr)| {
-            let changed_since = size.map(|_| tree.origin.started_unix_ms);
-            directory.read_entry(name, evidence, changed_since, &mut budget)
-        };
-        chosen.into_iter().filter_map(read).collect()
+        chosen.sort_by_key(|(rank, ..)| *rank);
+        let (mut budget, mut linked, mut saved) = (Budget::default(), LinkedFiles::new(), Vec::new());
+        for ((Reverse(evidence), _), directory, name, (period, written_bytes)) in chosen {
+            let is_touched = |file: &Metadata| period.may_be_touched(file, written_bytes);
+            saved.extend(directory.read_entry(name, evidence, &is_touched, &mut budget, &mut linked));
+        }
+        connect_twins(&mut saved, linked);
+        saved
     }
 
     /// Iterates over the contents of the tree's executables and open scripts, whose constants are not in its saved memory.
@@ -208,153 +133,63 @@ impl<'a> Candidates<'a> {
 }
 
 impl Directory {
-    /// Reads an entry. `changed_since` is the tree's start, if the entry has changed since then.
+    /// Returns `None` if the user has no entry there.
+    fn list(path: PathBuf, opened: PathFd) -> Option<Directory> {
+        let names = own_names(&opened).ok()?.map(OsString::into_vec);
+        let names: Vec<_> = names.filter(|name| !name.starts_with(JOURNAL_PREFIX.as_bytes())).collect();
+        let function = (path.as_os_str() == "/dev/shm").then_some("shm_open");
+        (!names.is_empty()).then(|| Directory {
+            mentions: Mentions::new(path.as_os_str(), function, names),
+            path,
+            opened,
+        })
+    }
+
+    /// Reads an entry, or else the files in it that the tree may have touched. It has no items if that fails too.
     fn read_entry(
         &self,
         name: &OsStr,
         evidence: Evidence,
-        changed_since: Option<u64>,
+        is_touched: &dyn Fn(&Metadata) -> bool,
         budget: &mut Budget,
+        linked: &mut LinkedFiles,
     ) -> Option<TemporaryEntry> {
-        let read = |since_unix_ms| {
+        let mut read = |is_wanted: &dyn Fn(&Metadata) -> bool| {
             let mut rest = *budget;
-            read_items(&self.opened, name, since_unix_ms, &mut rest).map(|items| (items, rest))
+            read_items((&self.path, &self.opened), name, is_wanted, &mut rest, linked)
+                .inspect(|_| *budget = rest)
         };
-        let whole = read(0);
-        let partial_since = changed_since.filter(|_| whole.is_err() && evidence <= Evidence::Recorded);
-        let items = match partial_since.map_or(whole, read) {
-            Ok((items, rest)) if !items.is_empty() => {
-                *budget = rest;
-                items
-            }
-            Err(_) if evidence > Evidence::DirectoryNamed => Vec::new(),
-            _ => return None,
+        let (read, is_partial) = match read(&|_| true) {
+            Ok(items) if items.is_empty() => return None,
+            Err(_) if !evidence.needs_all_files() => (read(is_touched), true),
+            whole => (whole, false),
         };
-        Some(TemporaryEntry {
+        let is_unreadable = read.as_ref().is_err_and(|error| error.kind() != ErrorKind::FileTooLarge);
+        let items = read.unwrap_or_default();
+        (!items.is_empty() || evidence.must_fit()).then(|| TemporaryEntry {
             path: self.path.join(name).into(),
-            is_named: evidence >= Evidence::Recorded,
-            is_optional: evidence < Evidence::WrittenToNamedDirectory && !items.is_empty(),
-            is_partial: partial_since.is_some(),
+            is_named: evidence.is_certain(),
+            is_optional: !evidence.must_keep_name() && !items.is_empty(),
+            is_partial,
+            is_unreadable,
             items,
         })
     }
 }
 
-/// Iterates over the names of this user's files in a directory. Those of other users must not use up the limit.
-fn own_names(directory: &PathFd) -> io::Result<impl Iterator<Item = OsString> + use<>> {
-    let own =
-        directory.entries()?.flatten().filter(|entry| entry.metadata().is_ok_and(|found| is_own(&found)));
-    Ok(own.take(LISTED_ENTRIES_MAX).map(|entry| entry.file_name()))
-}
-
-/// Iterates over this user's files at and below an entry, parents first, with their paths relative to `top`. Each is opened
-/// below its checked directory, so no link is followed, whatever other users rename meanwhile.
-fn walk<'a>(
-    top: &'a PathFd,
-    name: &OsStr,
-) -> impl Iterator<Item = io::Result<(PathBuf, Rc<PathFd>)>> + use<'a> {
-    let mut remaining: Vec<(Option<Rc<PathFd>>, PathBuf)> = vec![(None, name.into())];
-    std::iter::from_fn(move || {
-        let (parent, relative) = remaining.pop()?;
-        let visit = || {
-            let name = relative.file_name().unwrap_or_default();
-            let file = match parent.as_deref().unwrap_or(top).open_beneath(name.as_ref()) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-                Ok(file) if !is_own(file.metadata()) => return Ok(None),
-                opened => Rc::new(opened?),
-            };
-            if file.metadata().is_dir() {
-                remaining.extend(own_names(&file)?.map(|name| (Some(Rc::clone(&file)), relative.join(name))));
-            }
-            Ok(Some((relative, file)))
-        };
-        Some(visit())
-    })
-    .filter_map(Result::transpose)
-}
-
-/// Returns the size of the files at and below an entry that have changed since that time, if anything there has.
-fn size_if_changed(directory: &PathFd, name: &OsStr, since_unix_ms: u64) -> Option<u64> {
-    let files =
-        walk(directory, name).take(LISTED_ENTRIES_MAX).flatten().map(|(_, file)| file.metadata().clone());
-    let changed = files.filter(|file| has_changed_since(file, since_unix_ms));
-    changed.map(|file| if file.is_file() { file.len() } else { 0 }).reduce(u64::saturating_add)
-}
-
-fn has_changed_since(file: &Metadata, unix_ms: u64) -> bool {
-    // The kernel stamps files with a coarse clock.
-    file.ctime() >= (unix_ms / 1000).saturating_sub(1).cast_signed()
-}
-
-/// The size and number of the files that may still be saved.
-#[derive(Clone, Copy)]
-struct Budget {
-    bytes: u64,
-    items: usize,
-}
-
-/// Reads an entry and all below it, except sockets, checkpoints, the files of other users and those older than that time. Fails if that exceeds the budget.
-fn read_items(
-    directory: &PathFd,
-    name: &OsStr,
-    since_unix_ms: u64,
-    budget: &mut Budget,
-) -> io::Result<Vec<TemporaryItem>> {
-    let (mut items, mut paths_by_inode) = (Vec::new(), HashMap::new());
-    for found in walk(directory, name) {
-        let (relative, file) = found?;
-        let (metadata, mut content) = (file.metadata(), Vec::new());
-        if !metadata.is_dir() && !has_changed_since(metadata, since_unix_ms) {
-            continue;
-        }
-        budget.items = budget.items.checked_sub(1).ok_or(io::ErrorKind::FileTooLarge)?;
-        let first_path =
-            paths_by_inode.entry((metadata.dev(), metadata.ino())).or_insert_with(|| relative.clone());
-        let original = (metadata.is_file() && *first_path != relative).then(|| first_path.clone().into());
-        match FileType::from_raw_mode(metadata.mode()) {
-            FileType::RegularFile if original.is_some() => {}
-            FileType::RegularFile => {
-                let opened = file.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?;
-                if file::has_magic(&opened) {
-                    paths_by_inode.remove(&(metadata.dev(), metadata.ino()));
-                    continue;
-                }
-                budget.bytes = budget.bytes.checked_sub(metadata.len()).ok_or(io::ErrorKind::FileTooLarge)?;
-                opened.take(metadata.len()).read_to_end(&mut content)?;
-            }
-            FileType::Symlink => content = file.link_target()?.into_os_string().into_vec(),
-            FileType::Directory | FileType::Fifo => {}
-            _ => continue,
-        }
-        let modified = fingerprint::modified(metadata);
-        items.push(TemporaryItem {
-            path: relative.into(),
-            mode: metadata.mode(),
-            group: group_of(&file),
-            modified,
-            original,
-            content,
-        });
-    }
-    Ok(items)
-}
-
-/// `cminflt` in `/proc/PID/stat`, which counts only the children that have been reaped.
-const CHILD_FAULTS_FIELD: usize = 11;
-
-/// Maximum size and number of the temporary files in one checkpoint.
-const SAVED_BYTES_MAX: u64 = 32 << 20;
-const SAVED_ITEMS_MAX: usize = 10_000;
-
-const LISTED_ENTRIES_MAX: usize = 100_000;
+/// Maximum number of root's directories in a temporary one that are searched. Each takes a pass over the tree's memory.
+const NESTED_DIRECTORIES_MAX: usize = 16;
 
 /// How much of an executable or a script is searched.
 const CODE_BYTES_MAX: u64 = 64 << 20;
 
 #[cfg(test)]
 mod tests {
-    use std::fs::{self, File};
+    use std::fs::{self, File, FileTimes};
+    use std::path::Path;
+    use std::time::{Duration, SystemTime};
 
+    use super::files::SAVED_BYTES_MAX;
     use super::*;
 
     #[test]
@@ -376,27 +211,71 @@ mod tests {
         }
     }
 
+    const USED: EntryUse = EntryUse { is_used: true, gap: None, is_doubtful: false };
+
+    /// Saves one entry of `/dev/shm` for a tree that has started at that time.
+    fn save_alone(
+        path: &Path,
+        its_use: EntryUse,
+        started_unix_ms: u64,
+        written_bytes: u64,
+    ) -> Option<TemporaryEntry> {
+        let (root, mut tree) = (PathFd::open_trusted("/".as_ref()).unwrap(), Description::default());
+        tree.origin.started_unix_ms = started_unix_ms;
+        let mentions =
+            Mentions::new("/dev/shm".as_ref(), None, vec![path.file_name().unwrap().as_bytes().to_vec()]);
+        let directory = Directory {
+            path: "/dev/shm".into(),
+            opened: root.open_in_root("/dev/shm".as_ref()).unwrap(),
+            mentions,
+        };
+        let recorded = || vec![(FileId::of_link(path).unwrap(), its_use)];
+        let history = History { written_bytes, has_had_children: true };
+        Candidates { root: &root, directories: vec![directory] }.save(&tree, recorded, history).pop()
+    }
+
     #[test]
     fn a_large_file_is_required_unless_the_record_or_the_counters_exclude_it() {
-        let large = tempfile::NamedTempFile::new_in("/tmp").unwrap();
+        let large = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
         large.as_file().set_len(2 * SAVED_BYTES_MAX).unwrap();
-        let (root, id) =
-            (PathFd::open_trusted("/".as_ref()).unwrap(), FileId::of_link(large.path()).unwrap());
-        let mut candidates = Candidates::list(&root);
-        candidates.directories.truncate(1);
-        let name = large.path().file_name().unwrap().as_bytes().to_vec();
-        candidates.directories[0].mentions = Mentions::new("/tmp", None, vec![name]);
-        for (used, unused, written_bytes, is_required) in [
-            (vec![id], vec![], 0, true),
-            (vec![], vec![id], u64::MAX, false),
-            (vec![], vec![], u64::MAX, true),
-            (vec![], vec![], SAVED_BYTES_MAX, false),
+        for (its_use, written_bytes, is_required) in [
+            (USED, 0, true),
+            (EntryUse::default(), u64::MAX, false),
+            (EntryUse { is_doubtful: true, ..EntryUse::default() }, u64::MAX, false),
+            (EntryUse::UNKNOWN, u64::MAX, true),
+            (EntryUse { gap: Some((0, 1)), ..EntryUse::default() }, u64::MAX, false),
+            (EntryUse::UNKNOWN, SAVED_BYTES_MAX, false),
         ] {
-            let history = History { written_bytes, has_had_children: true };
-            let saved = candidates.save(&Description::default(), || TemporaryUse { used, unused }, history);
-            let required: Vec<bool> = saved.iter().map(|it| it.items.is_empty() && !it.is_optional).collect();
-            assert_eq!(required, Vec::from_iter(is_required.then_some(true)), "{written_bytes}");
+            let saved = save_alone(large.path(), its_use, 0, written_bytes);
+            let required = saved.map(|entry| entry.items.is_empty() && !entry.is_optional);
+            assert_eq!(required, is_required.then_some(true), "{its_use:?} {written_bytes}");
         }
+    }
+
+    #[test]
+    fn of_a_large_old_directory_the_files_that_have_been_read_are_saved() {
+        let old = tempfile::tempdir_in("/dev/shm").unwrap();
+        let [input, image] = ["input", "image"].map(|name| File::create(old.path().join(name)).unwrap());
+        image.set_len(2 * SAVED_BYTES_MAX).unwrap();
+        let later = Duration::from_secs(60);
+        let started_unix_ms = machine::clock::unix_ms() + u64::try_from(later.as_millis()).unwrap();
+        let saved_items =
+            |its_use| save_alone(old.path(), its_use, started_unix_ms, 0).map(|entry| entry.items.len());
+        assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(1), None]);
+        let read = FileTimes::new().set_accessed(SystemTime::now() + later);
+        input.set_times(read).unwrap();
+        assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(2), Some(2)]);
+        image.set_times(read).unwrap();
+        assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(0), None]);
+    }
+
+    #[test]
+    fn in_a_gap_a_small_file_is_saved_beside_one_that_the_tree_cannot_have_written() {
+        let shared = tempfile::tempdir_in("/dev/shm").unwrap();
+        fs::write(shared.path().join("own"), "42").unwrap();
+        File::create(shared.path().join("download")).unwrap().set_len(2 * SAVED_BYTES_MAX).unwrap();
+        let saved = save_alone(shared.path(), EntryUse::UNKNOWN, 0, 100).unwrap();
+        assert_eq!(saved.items.iter().map(|item| &item.content[..]).collect::<Vec<_>>(), [&b""[..], b"42"]);
     }
 
     #[test]
@@ -407,9 +286,9 @@ mod tests {
         foreign.set_len(2 * SAVED_BYTES_MAX).unwrap();
         std::os::unix::fs::fchown(&foreign, Some(65534), None).unwrap();
         let (parent, name) = (shared.path().parent().unwrap(), shared.path().file_name().unwrap());
+        let (opened, mut budget) = (PathFd::open_trusted(parent).unwrap(), Budget::default());
         let items =
-            read_items(&PathFd::open_trusted(parent).unwrap(), name, 0, &mut Budget { bytes: 0, items: 1 })
-                .unwrap();
+            read_items((parent, &opened), name, &|_| true, &mut budget, &mut LinkedFiles::new()).unwrap();
         assert_eq!(items.len(), 1);
     }
 }

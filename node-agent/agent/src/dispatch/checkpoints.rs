@@ -2,9 +2,11 @@
 
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::sync::Arc;
 
 use checkpoint::caller::{HELPER_SUBCOMMAND, check_isolation};
 use checkpoint::{PROCESSES_MAX, START_UNCERTAINTY_MS};
+use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, OrFail};
 use machine::losses::restore_socket_path;
 use machine::procfs::{self, Process};
@@ -138,13 +140,20 @@ impl Agent {
         let wardens = &self.programs.supervisor.sockets_dir;
         let job =
             procfs::process(program.parent).filter(|parent| restore_socket_path(wardens, parent).exists());
+        let roots: Vec<_> = command.chain(job.iter().chain([&program]).map(key)).collect();
+        let start_unix_ms = |start_ticks| {
+            let age_ms = procfs::process_age(start_ticks).and_then(|age| u64::try_from(age.as_millis()).ok());
+            unix_ms().saturating_sub(age_ms.unwrap_or(0))
+        };
+        let oldest = roots.iter().map(|(_, start_ticks)| *start_ticks).fold(program.start_ticks, u64::min);
         let tree = TreeQuery {
             helper: key(&helper),
             uid: caller.uid,
-            roots: command.chain(job.iter().chain([&program]).map(key)).collect(),
+            roots,
             since_unix_ms: started_unix_ms.saturating_sub(START_UNCERTAINTY_MS),
+            restore_unix_ms: (start_unix_ms(oldest), start_unix_ms(program.start_ticks)),
         };
-        let files = self.programs.temporary_files.clone();
+        let files = Arc::clone(&self.programs.temporary_files);
         reply_later(reply, async move {
             let found = tokio::task::spawn_blocking(move || files.used_by(&tree)).await;
             found.map(Response::TemporaryUse).or_fail("cannot read the record of temporary files")

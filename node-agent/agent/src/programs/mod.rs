@@ -64,7 +64,7 @@ pub(super) struct ProcessRegistry {
     /// Counts the helpers of checkpoints and restored programs.
     pub(super) checkpoint_helpers: Quotas,
     pub(super) restores: Restores,
-    pub(super) temporary_files: TemporaryFiles,
+    pub(super) temporary_files: Arc<TemporaryFiles>,
     pub(super) observed_runs: ObservedRuns,
     pub(super) proc_scanner: ProcScanner,
     pub(super) inspector: ProcessInspector,
@@ -91,7 +91,7 @@ impl ProcessRegistry {
             holds: Holds::default(),
             checkpoint_helpers: Quotas::new(CHECKPOINT_HELPERS_MAX, CHECKPOINT_HELPERS_PER_USER_MAX),
             restores: Restores::load(run_dir.join("restores.json"))?,
-            temporary_files: TemporaryFiles::watch(checkpoint::TEMPORARY_DIRECTORIES),
+            temporary_files: Arc::new(TemporaryFiles::watch(run_dir)),
             observed_runs: ObservedRuns::default(),
             proc_scanner: ProcScanner::default(),
             inspector: ProcessInspector::default(),

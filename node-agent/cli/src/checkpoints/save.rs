@@ -57,11 +57,13 @@ pub(super) fn save_program(
     let mut destination = UsersFile { file, bar: ProgressBar::new(common), deadline, signals: &signals };
     let saved = save(&link, &order, &mut destination, &what);
     drop(destination);
-    let Summary { processes, bytes, replaced_streams } = saved.map_err(|failure| match failure.code {
-        ExitCode::Refused => failure
-            .with_advice("the program continues; the manual's page on checkpoints lists what can be saved"),
-        _ => failure,
-    })?;
+    let Summary { processes, bytes, replaced_streams, lacks_temporary_files } =
+        saved.map_err(|failure| match failure.code {
+            ExitCode::Refused => failure.with_advice(
+                "the program continues; the manual's page on checkpoints lists what can be saved",
+            ),
+            _ => failure,
+        })?;
     let replaced = |is_kind: fn(&Metadata) -> bool| {
         let fds = (0..3).filter(|fd| replaced_streams[*fd] && streams[*fd].as_ref().is_some_and(is_kind));
         fds.map(|fd| STREAM_NAMES[fd]).join(" and ")
@@ -83,6 +85,18 @@ pub(super) fn save_program(
             &failure.with_advice(
                 "connect `homing restore` instead, or save the shell that runs a whole pipeline",
             ),
+        );
+    }
+    if lacks_temporary_files {
+        let why = "they are too large or unreadable, and a reboot may delete them";
+        let failure =
+            Failure::new(ExitCode::Done, "the checkpoint lacks temporary files that a restore needs", why);
+        warn(
+            common,
+            &failure.with_advice(format!(
+                "keep a copy of those that `homing checkpoint --show {}` lists",
+                path.display()
+            )),
         );
     }
     if args.json {

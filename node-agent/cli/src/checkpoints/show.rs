@@ -74,7 +74,7 @@ struct NeededFileJson {
     path: String,
     /// Whether the program can write to it.
     is_output: bool,
-    /// `unchanged`, `grown`, `changed`, `missing` or `unreadable`.
+    /// `unchanged`, `grown`, `changed`, `missing` or `unreadable`; `present` for a temporary file that the checkpoint lacks.
     state: &'static str,
 }
 
@@ -163,6 +163,11 @@ fn describe(checkpoint: &CheckpointFile) -> CheckpointJson<'_> {
             .iter()
             .filter(|file| file.is_needed())
             .map(|file| describe_file(tree, file))
+            .chain(tree.unsaved_temporary_files().map(|(path, _)| NeededFileJson {
+                path: path.to_string(),
+                is_output: true,
+                state: if path.as_path().exists() { "present" } else { "missing" },
+            }))
             .collect(),
     }
 }

@@ -28,6 +28,10 @@ pub(super) fn remove(place: &Entry) -> io::Result<()> {
     if is_directory { fs::remove_dir(place.proc_fd_path()) } else { fs::remove_file(place.proc_fd_path()) }
 }
 
+fn link(file: &PathFd, path: &Path) -> io::Result<()> {
+    Ok(rustix::fs::linkat(CWD, file.proc_fd_path(), CWD, path, AtFlags::SYMLINK_FOLLOW)?)
+}
+
 pub(super) fn foreign_error() -> io::Error {
     io::Error::other("it now belongs to another user")
 }
@@ -50,9 +54,9 @@ impl TemporaryItem {
             FileType::Symlink => symlink(std::ffi::OsStr::from_bytes(&self.content), path),
             FileType::Fifo => Ok(mknodat(CWD, path, FileType::Fifo, Mode::RUSR, 0)?),
             _ if let Some(original) = &self.original => {
-                let original = find(entry.path_of(original).as_path())?.into_file()?;
-                Ok(rustix::fs::linkat(CWD, original.proc_fd_path(), CWD, path, AtFlags::SYMLINK_FOLLOW)?)
+                link(&find(entry.path_of(original).as_path())?.into_file()?, &path)
             }
+            _ if let Some(twin) = self.find_twin() => link(&twin, &path),
             _ => {
                 let directory = place.directory().proc_fd_path();
                 // The errors of a temporary file would name the path through the descriptor.
@@ -64,6 +68,13 @@ impl TemporaryItem {
                 Ok(file.persist_noclobber(path).map(drop)?)
             }
         }
+    }
+
+    /// Returns the file under its name in another entry, if that has been restored with this content.
+    fn find_twin(&self) -> Option<PathFd> {
+        let twin = find(self.twin.as_ref()?.as_path()).ok()?.into_file().ok()?;
+        let is_candidate = twin.metadata().is_file() && self.has_size(twin.metadata().len());
+        (is_candidate && fs::read(twin.proc_fd_path()).ok()? == self.content).then_some(twin)
     }
 
     /// Keeps a directory that the user has created again from showing the saved files to more users than before.

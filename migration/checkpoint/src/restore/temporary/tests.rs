@@ -6,7 +6,15 @@ use super::*;
 fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
     let item = |path: PathBuf, mode, second: i64| {
         let content = second.to_string().into_bytes();
-        TemporaryItem { path: path.into(), mode, group: None, modified: (second, 0), original: None, content }
+        TemporaryItem {
+            path: path.into(),
+            mode,
+            group: None,
+            modified: (second, 0),
+            original: None,
+            twin: None,
+            content,
+        }
     };
     let files =
         files.iter().map(|(name, second)| item(Path::new("work").join(name), libc::S_IFREG | 0o600, *second));
@@ -17,6 +25,7 @@ fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
         is_named: true,
         is_optional: false,
         is_partial: false,
+        is_unreadable: false,
     }]
 }
 

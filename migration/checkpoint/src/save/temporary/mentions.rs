@@ -1,5 +1,7 @@
 //! Finds the entries of a temporary directory that a tree's memory or code refers to.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 
 use memchr::memmem::{self, Finder};
@@ -39,13 +41,13 @@ pub(super) enum Source {
 
 impl Mentions {
     pub(super) fn new(
-        directory: &'static str,
+        directory: &OsStr,
         function: Option<&'static str>,
         mut names: Vec<Vec<u8>>,
     ) -> Mentions {
         names.sort();
         Mentions {
-            directory: Finder::new(directory),
+            directory: Finder::new(directory.as_bytes()).into_owned(),
             entries: names.into_iter().map(|name| (name, AtomicU8::new(0))).collect(),
             is_directory_named: AtomicBool::new(false),
             function: function.map(Finder::new),
@@ -69,7 +71,7 @@ impl Mentions {
         if self.function.as_ref().is_some_and(|function| function.find(bytes).is_some()) {
             self.is_directory_named.store(true, Ordering::Relaxed);
         }
-        for found in self.directory.find_iter(bytes) {
+        for found in self.directory.find_iter(bytes).filter(|found| !ends_with_component(&bytes[..*found])) {
             let rest = match &bytes[found + self.directory.needle().len()..] {
                 [b'/', rest @ ..] => &rest[..rest.len().min(NAME_BYTES_MAX + 1)],
                 [next, ..] if is_name_byte(*next) => continue,
@@ -94,6 +96,13 @@ impl Mentions {
             matching.for_each(|(_, mention)| raise(mention, Mention::Pattern));
         }
     }
+}
+
+/// Returns whether a path that follows this text is the rest of another, as in `/var/tmp`.
+fn ends_with_component(text: &[u8]) -> bool {
+    let length = text.iter().rev().take(NAME_BYTES_MAX).take_while(|byte| is_name_byte(**byte)).count();
+    let (before, name) = text.split_at(text.len() - length);
+    before.ends_with(b"/") && name.iter().any(|byte| *byte != b'.')
 }
 
 fn raise(mention: &AtomicU8, to: Mention) {
@@ -176,7 +185,7 @@ mod tests {
     use super::*;
 
     fn search(text: &str, name: &str, source: Source) -> Mentions {
-        let mentions = Mentions::new("/tmp", None, vec![name.into()]);
+        let mentions = Mentions::new("/tmp".as_ref(), None, vec![name.into()]);
         mentions.search(text.as_bytes(), source);
         mentions
     }
@@ -197,8 +206,11 @@ mod tests {
 
     #[test]
     fn too_many_comparisons_count_as_naming_the_directory() {
-        let mentions =
-            Mentions::new("/tmp", None, (0..1 << 10).map(|number| format!("{number}").into()).collect());
+        let mentions = Mentions::new(
+            "/tmp".as_ref(),
+            None,
+            (0..1 << 10).map(|number| format!("{number}").into()).collect(),
+        );
         mentions.comparisons.store(COMPARISONS_MAX, Ordering::Relaxed);
         mentions.search(b"/tmp/${id}.txt /tmp/${id}7", Source::Memory);
         assert!(
@@ -222,6 +234,8 @@ mod tests {
             ("t=/tmp/tmp.k3Jd9s\0", "tmp.k3Jd9s.xz", Mention::Pattern),
             ("mktemp /tmp/job.XXXXXX", "job.a8Kd0s", Mention::Pattern),
             ("/tmp/work\0download.iso", "download.iso", Mention::None),
+            ("cd /var/tmp/work", "work", Mention::None),
+            ("cc -I/tmp/work", "work", Mention::Path),
             ("/tmpfs/work", "work", Mention::None),
             ("TMPDIR=/tmp\0sleep 100", "download.iso", Mention::None),
         ];

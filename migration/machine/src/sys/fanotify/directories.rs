@@ -1,4 +1,4 @@
-//! Reports which processes open, create and remove the entries of directories. No process waits for these events.
+//! Reports which processes open, write, create and remove the entries of directories. No process waits for these events.
 
 use std::ffi::{CStr, OsStr, OsString};
 use std::mem::{offset_of, size_of};
@@ -55,7 +55,12 @@ impl DirectoryWatcher {
         // Before Linux 6.5 the flag is unknown, and fanotify needs the ordinary kind of handle.
         let handle = DirectoryHandle::of(directory, libc::AT_HANDLE_FID)
             .or_else(|_| DirectoryHandle::of(directory, 0))?;
-        let mask = libc::FAN_OPEN | ADDED | REMOVED | libc::FAN_ONDIR | libc::FAN_EVENT_ON_CHILD;
+        let mask = libc::FAN_OPEN
+            | libc::FAN_CLOSE_WRITE
+            | ADDED
+            | REMOVED
+            | libc::FAN_ONDIR
+            | libc::FAN_EVENT_ON_CHILD;
         self.change_marks(libc::FAN_MARK_ADD, mask, directory.as_raw_fd()).map(|()| handle)
     }
 
@@ -138,6 +143,12 @@ impl DirectoryEvent {
         self.mask & ADDED != 0
     }
 
+    /// Returns whether a file was renamed to the name.
+    #[must_use]
+    pub fn is_moved_in(&self) -> bool {
+        self.mask & libc::FAN_MOVED_TO != 0
+    }
+
     /// Returns whether the name was deleted or renamed.
     #[must_use]
     pub fn is_removed(&self) -> bool {
@@ -148,6 +159,12 @@ impl DirectoryEvent {
     #[must_use]
     pub fn is_opened(&self) -> bool {
         self.mask & libc::FAN_OPEN != 0
+    }
+
+    /// Returns whether the file was closed after it had been open for writing.
+    #[must_use]
+    pub fn is_written(&self) -> bool {
+        self.mask & libc::FAN_CLOSE_WRITE != 0
     }
 
     /// Returns whether the file is a directory.

@@ -3,25 +3,57 @@
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 
+use itertools::Itertools;
 use machine::clock::unix_ms;
 use machine::procfs;
-use machine::runs::FileId;
+use machine::runs::{EntryUse, FileId};
 use machine::shares::{QuotaClaim, Quotas};
 use machine::user_files::PathFd;
+use serde::{Deserialize, Serialize};
 
+use super::TreeQuery;
 use super::lineage::{Actor, ProcessKey};
 
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) id: FileId,
     pub(super) owner: u32,
-    /// The processes that have used it, and their ancestors. Those that have exited are dropped from time to time.
-    users: HashMap<ProcessKey, QuotaClaim>,
+    /// The start times of the processes that have used it, and of their ancestors, by PID. Those that have exited are dropped
+    /// from time to time.
+    users: HashMap<u32, (u64, QuotaClaim)>,
     /// The number of users at which that happens next.
     prune_at: usize,
-    /// Until when it may have been used without a record.
-    gap_end_unix_ms: Option<u64>,
+    gaps: Gaps,
+    is_watched: bool,
     _claim: QuotaClaim,
+}
+
+/// When an entry may have been used without a record, in milliseconds since 1970.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Gaps {
+    /// The end of the last time in which unknown processes may have changed it.
+    changed_until: Option<u64>,
+    /// The last time that it became [doubtful](EntryUse::is_doubtful).
+    doubted_at: Option<u64>,
+    /// The start and end of each time without an agent, oldest first.
+    downtimes: Vec<(u64, u64)>,
+}
+
+/// An entry as an agent leaves it to the next.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SavedEntry {
+    pub(super) id: FileId,
+    users: Vec<ProcessKey>,
+    gaps: Gaps,
+}
+
+/// What a process has done at or below an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Access {
+    /// It has opened a file, or created an empty directory.
+    Touch,
+    /// It has added any other name, or closed a file that was open for writing.
+    Change,
 }
 
 impl Entry {
@@ -33,50 +65,112 @@ impl Entry {
             owner,
             users: HashMap::new(),
             prune_at: PRUNED_USERS_MIN,
-            gap_end_unix_ms: None,
+            gaps: Gaps::default(),
+            // Following a link causes no event, and a restore cannot open a FIFO to claim it.
+            is_watched: file.metadata().is_file() || file.metadata().is_dir(),
             _claim: quotas.claim(owner, 1).ok()?,
         })
     }
 
-    /// Takes over the history of the entry that had this name before.
+    /// Adds the history of an entry that had this name or this file.
     pub(super) fn succeed(&mut self, earlier: Entry) {
-        (self.users, self.gap_end_unix_ms) = (earlier.users, earlier.gap_end_unix_ms);
+        let Gaps { changed_until, doubted_at, downtimes } = earlier.gaps;
+        self.users.extend(earlier.users);
+        self.gaps.changed_until = self.gaps.changed_until.max(changed_until);
+        self.gaps.doubted_at = self.gaps.doubted_at.max(doubted_at);
+        self.gaps.downtimes = self.gaps.downtimes.iter().copied().merge(downtimes).dedup().collect();
+        if !earlier.is_watched {
+            self.record_gap();
+        }
     }
 
-    pub(super) fn record_use(&mut self, actor: &Actor, quotas: &Quotas) {
-        let lineage = match actor {
-            Actor::Homing => return,
-            Actor::Unknown => return self.record_gap(),
-            Actor::Known(lineage) => lineage,
-        };
+    pub(super) fn save(&self) -> SavedEntry {
+        let mut gaps = self.gaps.clone();
+        gaps.changed_until = if self.is_watched { gaps.changed_until } else { Some(unix_ms()) };
+        let users = self.users.iter().map(|(pid, (start_ticks, _))| (*pid, *start_ticks));
+        SavedEntry { id: self.id, users: users.collect(), gaps }
+    }
+
+    /// Replaces the unknown past with what an earlier agent had recorded by that time.
+    pub(super) fn load(&mut self, saved: &SavedEntry, saved_unix_ms: u64, quotas: &Quotas) {
+        self.gaps = saved.gaps.clone();
+        self.gaps.downtimes.push((saved_unix_ms, unix_ms()));
+        if self.gaps.downtimes.len() > DOWNTIMES_MAX {
+            let (start, _) = self.gaps.downtimes.remove(0);
+            self.gaps.downtimes[0].0 = start;
+        }
+        self.add_users(saved.users.iter().copied(), quotas);
+    }
+
+    pub(super) fn record_use(&mut self, actor: &Actor, access: Access, quotas: &Quotas) {
+        match (actor, access) {
+            (Actor::Known(lineage), _) if [0, self.owner].contains(&lineage.uid) => {
+                self.add_users(lineage.iter(), quotas);
+            }
+            // A tree has no processes of other users.
+            (Actor::Known(_) | Actor::Homing, _) => {}
+            // Most programs close their output as they exit.
+            (Actor::Gone(pid), _) if self.has_pid(*pid) => {}
+            (Actor::Gone(_), Access::Touch) => self.record_doubt(),
+            (Actor::Gone(_), Access::Change) => self.record_gap(),
+        }
+    }
+
+    fn add_users(&mut self, processes: impl Iterator<Item = ProcessKey>, quotas: &Quotas) {
         if self.users.len() >= self.prune_at {
-            self.users.retain(|(pid, start_ticks), _| procfs::is_alive(*pid, *start_ticks));
+            self.users.retain(|pid, (start_ticks, _)| procfs::is_alive(*pid, *start_ticks));
             self.prune_at = PRUNED_USERS_MIN + 2 * self.users.len();
         }
-        for process in lineage.iter() {
-            if !self.users.contains_key(&process) {
+        for process @ (pid, start_ticks) in processes {
+            if !self.has_user(process) {
                 let Ok(claim) = quotas.claim(self.owner, 1) else { return self.record_gap() };
-                self.users.insert(process, claim);
+                self.users.insert(pid, (start_ticks, claim));
             }
         }
     }
 
-    /// Notes that it may have been used until now without a record.
+    /// Notes that it may have been changed until now without a record.
     pub(super) fn record_gap(&mut self) {
-        self.gap_end_unix_ms = self.gap_end_unix_ms.max(Some(unix_ms()));
+        self.gaps.changed_until = Some(unix_ms());
+    }
+
+    pub(super) fn record_doubt(&mut self) {
+        self.gaps.doubted_at = Some(unix_ms());
     }
 
     /// Notes that its future use will not be recorded completely.
     pub(super) fn set_unwatched(&mut self) {
-        self.gap_end_unix_ms = Some(u64::MAX);
+        self.is_watched = false;
     }
 
-    /// Returns whether one of these processes or a descendant has used it. `None` if none is recorded, but the record has a gap
-    /// after that time.
-    pub(super) fn is_used_by(&self, roots: &[ProcessKey], since_unix_ms: u64) -> Option<bool> {
-        let is_used = roots.iter().any(|root| self.users.contains_key(root));
-        (is_used || self.gap_end_unix_ms < Some(since_unix_ms)).then_some(is_used)
+    pub(super) fn use_by(&self, tree: &TreeQuery) -> EntryUse {
+        let TreeQuery { ref roots, since_unix_ms, restore_unix_ms: (restore_start, restore_end), .. } = *tree;
+        let changed_until = if self.is_watched { self.gaps.changed_until } else { Some(u64::MAX) };
+        // Missing a restore means missing all earlier use.
+        let downtimes = self.gaps.downtimes.iter().map(|&(start, end)| {
+            if start <= restore_end && end >= restore_start { (0, end) } else { (start, end) }
+        });
+        let gaps = changed_until.map(|end| (0, end)).into_iter().chain(downtimes);
+        EntryUse {
+            is_used: roots.iter().any(|root| self.has_user(*root)),
+            gap: gaps
+                .filter(|(_, end)| *end >= since_unix_ms)
+                .reduce(|one, other| (one.0.min(other.0), one.1.max(other.1))),
+            is_doubtful: self.gaps.doubted_at >= Some(since_unix_ms),
+        }
+    }
+
+    /// Returns whether a process that is gone had been looked up in time for an earlier event.
+    pub(super) fn has_pid(&self, pid: u32) -> bool {
+        self.users.contains_key(&pid)
+    }
+
+    fn has_user(&self, (pid, start_ticks): ProcessKey) -> bool {
+        self.users.get(&pid).is_some_and(|(recorded, _)| *recorded == start_ticks)
     }
 }
 
 const PRUNED_USERS_MIN: usize = 32;
+
+/// Older downtimes are merged.
+const DOWNTIMES_MAX: usize = 4;

@@ -14,13 +14,21 @@ pub(crate) type ProcessKey = (u32, u64);
 #[derive(Debug)]
 pub(super) struct Lineage {
     process: ProcessKey,
+    /// Its real user.
+    pub(super) uid: u32,
+    /// The leader of its process group, which is all that connects an orphan to its program.
+    leader: Option<ProcessKey>,
     parent: Option<Arc<Lineage>>,
 }
 
 impl Lineage {
-    /// Iterates over the process and then its ancestors.
+    /// Iterates over the process, its ancestors and the leaders of their groups.
     pub(super) fn iter(&self) -> impl Iterator<Item = ProcessKey> {
-        iter::successors(Some(self), |child| child.parent.as_deref()).map(|lineage| lineage.process)
+        self.generations().flat_map(|lineage| iter::once(lineage.process).chain(lineage.leader))
+    }
+
+    fn generations(&self) -> impl Iterator<Item = &Lineage> {
+        iter::successors(Some(self), |child| child.parent.as_deref())
     }
 }
 
@@ -30,8 +38,8 @@ pub(super) enum Actor {
     /// The agent or a helper, whose accesses are no use by a program.
     Homing,
     Known(Arc<Lineage>),
-    /// It has been reaped, or is outside the agent's PID namespace.
-    Unknown,
+    /// The process with this PID has been reaped, or is outside the agent's PID namespace.
+    Gone(u32),
 }
 
 /// Reads lineages from `/proc`, and caches them too briefly for a PID to be reused.
@@ -64,7 +72,7 @@ impl Lineages {
         match self.find(pid, DEPTH_MAX) {
             Some(lineage) if self.helpers.contains(&lineage.process) => Actor::Homing,
             Some(lineage) => Actor::Known(lineage),
-            None => Actor::Unknown,
+            None => Actor::Gone(pid),
         }
     }
 
@@ -72,15 +80,19 @@ impl Lineages {
         if let Some(lineage) = self.cached.get(&pid) {
             return Some(Arc::clone(lineage));
         }
-        // A process that is being reaped shows the parent 0, as init does.
-        let (parent, start_ticks) = procfs::parent_and_start(pid)?;
-        let parent = match parent {
-            0 => procfs::is_alive(pid, start_ticks).then_some(None)?,
-            _ => Some(self.find(parent, depth_left.checked_sub(1)?)?),
+        let found = procfs::process(pid)?;
+        let parent = match found.parent {
+            // A process that is being reaped shows that too.
+            0 => procfs::is_alive(pid, found.start_ticks).then_some(None)?,
+            parent => Some(self.find(parent, depth_left.checked_sub(1)?)?),
         };
-        let lineage = Arc::new(Lineage { process: (pid, start_ticks), parent });
+        let is_ancestor = |pid| parent.iter().flat_map(|it| it.iter()).any(|(other, _)| other == pid);
+        let leader = Some(found.pgid).filter(|leader| *leader != pid && !is_ancestor(*leader));
+        let leader = leader.and_then(|leader| Some((leader, procfs::start_ticks(leader).ok()?)));
+        let lineage =
+            Arc::new(Lineage { process: (pid, found.start_ticks), uid: found.uids[0], leader, parent });
         // The cache must not let a chain grow beyond the limit, because dropping it recurses.
-        (lineage.iter().count() <= DEPTH_MAX).then_some(())?;
+        (lineage.generations().count() <= DEPTH_MAX).then_some(())?;
         self.cached.insert(pid, Arc::clone(&lineage));
         Some(lineage)
     }

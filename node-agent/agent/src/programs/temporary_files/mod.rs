@@ -2,14 +2,17 @@
 //! no others.
 //!
 //! A thread for each directory reads fanotify's events, and looks up the process of each, with its ancestors. A process that has
-//! been reaped by then leaves a *gap* in the entry's record. So do the time before a directory is watched, and any exhausted limit. An
-//! entry with a gap is reported neither as used nor as unused, so users can only make the record less complete, not wrong.
+//! been reaped by then leaves a *gap* in the entry's record. So do the time without an agent, and any exhausted limit.
+//! An entry with a gap is never reported as unused.
 
+use std::cmp::Reverse;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use checkpoint::TEMPORARY_DIRECTORIES;
+use machine::config;
 use machine::runs::TemporaryUse;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -17,15 +20,23 @@ use rustix::event::{PollFd, PollFlags, poll};
 use lineage::ProcessKey;
 use record::Record;
 
+mod directories;
 mod entry;
 mod lineage;
 mod record;
 #[cfg(test)]
 mod tests;
 
-/// The records of the directories that can be watched. Clones share them.
-#[derive(Clone, Debug)]
-pub(crate) struct TemporaryFiles(Vec<Arc<Mutex<Record>>>);
+/// The records of the directories that can be watched. They are saved when this is dropped.
+#[derive(Debug)]
+pub(crate) struct TemporaryFiles(Vec<Arc<SharedRecord>>);
+
+#[derive(Debug)]
+struct SharedRecord {
+    record: Mutex<Record>,
+    /// The file in which it survives a restart of the agent.
+    file: PathBuf,
+}
 
 /// The tree about which a helper asks.
 #[derive(Debug)]
@@ -34,54 +45,97 @@ pub(crate) struct TreeQuery {
     pub(crate) uid: u32,
     /// The processes whose own and whose descendants' accesses are the tree's.
     pub(crate) roots: Vec<ProcessKey>,
+    /// When the program was first started.
     pub(crate) since_unix_ms: u64,
+    /// The start of the oldest and of the youngest root. In between, a restore has opened the entries of the last checkpoint.
+    pub(crate) restore_unix_ms: (u64, u64),
 }
 
 impl TemporaryFiles {
-    pub(super) fn watch(directories: impl IntoIterator<Item = &'static str>) -> TemporaryFiles {
+    pub(super) fn watch(run_dir: &Path) -> TemporaryFiles {
         let start = |path: &'static str| {
             let warn = move |error: io::Error| {
                 tracing::warn!("cannot record the use of {path}, so checkpoints must infer it: {error}");
             };
-            let record = Arc::new(Mutex::new(Record::new(Path::new(path)).map_err(warn).ok()?));
-            let shared = Arc::clone(&record);
-            let thread = std::thread::Builder::new().name("temporary-files".into());
-            thread.spawn(move || follow_events(&shared).map_err(warn)).map_err(warn).ok().map(|_| record)
+            let record = Mutex::new(Record::new(Path::new(path)).map_err(warn).ok()?);
+            let file = run_dir.join(format!("use{}.json", path.replace('/', "-")));
+            let shared = Arc::new(SharedRecord { record, file });
+            let (own, thread) =
+                (Arc::clone(&shared), std::thread::Builder::new().name("temporary-files".into()));
+            thread.spawn(move || own.follow_events().map_err(warn)).map_err(warn).ok().map(|_| shared)
         };
-        TemporaryFiles(directories.into_iter().filter_map(start).collect())
+        TemporaryFiles(TEMPORARY_DIRECTORIES.into_iter().filter_map(start).collect())
     }
 
-    /// Returns the user's entries that a frozen tree has used, and those that it has not. This blocks.
+    /// Returns what is known about a frozen tree's use of its user's entries. This blocks.
     pub(crate) fn used_by(&self, tree: &TreeQuery) -> TemporaryUse {
-        let (mut found, deadline) = (TemporaryUse::default(), Instant::now() + QUERY_TIMEOUT);
-        for mut record in self.0.iter().filter_map(|record| record.try_lock_until(deadline)) {
+        let mut found = TemporaryUse::new();
+        for shared in &self.0 {
+            let mut record = shared.record.lock();
             record.lineages.add_helper(tree.helper);
-            let is_current = catch_up(&mut record, deadline);
-            for entry in record.entries.values().filter(|entry| entry.owner == tree.uid) {
-                match entry.is_used_by(&tree.roots, tree.since_unix_ms) {
-                    Some(true) => found.used.push(entry.id),
-                    Some(false) if is_current => found.unused.push(entry.id),
-                    _ => {}
-                }
-            }
+            let is_current = catch_up(&mut record);
+            let own = record.entries.values().filter(|entry| entry.owner == tree.uid);
+            let uses = own.map(|entry| (entry.id, entry.use_by(tree)));
+            found.extend(uses.filter(|(_, its_use)| is_current || its_use.is_used));
+            drop(record);
+            shared.save();
         }
-        found.used.truncate(REPORTED_ENTRIES_MAX);
-        found.unused.truncate(REPORTED_ENTRIES_MAX);
+        found.sort_by_key(|(_, its_use)| Reverse(*its_use));
+        found.truncate(REPORTED_ENTRIES_MAX);
         found
     }
 }
 
-fn follow_events(record: &Mutex<Record>) -> io::Result<()> {
-    let watcher = Arc::clone(&record.lock().watcher);
-    record.lock().scan()?;
-    loop {
-        rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&*watcher, PollFlags::IN)], None))?;
-        record.lock().apply_events()?;
+impl Drop for TemporaryFiles {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|shared| shared.save());
+    }
+}
+
+impl SharedRecord {
+    fn follow_events(&self) -> io::Result<()> {
+        let watcher = Arc::clone(&self.record.lock().directories.watcher);
+        self.load()?;
+        let (mut save_at, mut interval) = (None, SAVE_INTERVAL_MIN);
+        loop {
+            let timeout =
+                save_at.and_then(|at: Instant| at.saturating_duration_since(Instant::now()).try_into().ok());
+            rustix::io::retry_on_intr(|| {
+                poll(&mut [PollFd::new(&*watcher, PollFlags::IN)], timeout.as_ref())
+            })?;
+            self.record.lock().apply_events()?;
+            let now = Instant::now();
+            if *save_at.get_or_insert(now + interval) <= now {
+                self.save();
+                (save_at, interval) = (None, SAVE_INTERVAL_MIN.max(now.elapsed() * SAVE_COST_DIVISOR));
+            }
+        }
+    }
+
+    fn load(&self) -> io::Result<()> {
+        let mut record = self.record.lock();
+        record.scan()?;
+        // Without the file, the time before this agent is a gap.
+        config::read_json(&self.file).into_iter().flatten().for_each(|saved| record.load(&saved));
+        Ok(())
+    }
+
+    fn save(&self) {
+        let mut record = self.record.lock();
+        // An older file stays valid, and leaves a longer gap.
+        if catch_up(&mut record)
+            && !record.entries.is_empty()
+            && let Ok(json) = serde_json::to_vec(&record.save())
+            && let Err(error) = config::write_file(&self.file, &json)
+        {
+            tracing::debug!("cannot save the record of temporary files: {error}");
+        }
     }
 }
 
 /// Applies all queued events. Returns whether that has succeeded in time.
-fn catch_up(record: &mut Record, deadline: Instant) -> bool {
+fn catch_up(record: &mut Record) -> bool {
+    let deadline = Instant::now() + QUERY_TIMEOUT;
     loop {
         match record.apply_events() {
             Ok(true) if Instant::now() < deadline => {}
@@ -93,5 +147,11 @@ fn catch_up(record: &mut Record, deadline: Instant) -> bool {
 /// How long a frozen tree waits for a record that is behind.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum length of each list in a reply.
+/// The time from an event until the record is saved, in case the agent is killed.
+const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// Saving takes at most a hundredth of the time.
+const SAVE_COST_DIVISOR: u32 = 100;
+
+/// Maximum number of entries in a reply.
 const REPORTED_ENTRIES_MAX: usize = 10_000;

@@ -1,30 +1,57 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
 use machine::clock::unix_ms;
 use machine::procfs;
-use machine::runs::FileId;
+use machine::runs::{EntryUse, FileId};
 use tempfile::TempDir;
 
 use super::*;
+use Verdict::{Doubtful, Unknown, Unused, Used};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    Used,
+    Unknown,
+    Doubtful,
+    Unused,
+}
 
 /// A directory whose events are applied only on request.
 struct Watched {
-    directory: TempDir,
     files: TemporaryFiles,
+    directory: TempDir,
+    run_dir: TempDir,
     started_unix_ms: u64,
+    restore_unix_ms: (u64, u64),
 }
 
 impl Watched {
     /// Starts a record after `prepare` has run in the directory.
     fn after(prepare: &str) -> Watched {
-        let directory = tempfile::tempdir_in("/dev/shm").unwrap();
-        let started_unix_ms = unix_ms();
-        drop(Script::run(directory.path(), prepare));
-        let mut record = Record::new(directory.path()).unwrap();
-        record.scan().unwrap();
-        Watched { directory, files: TemporaryFiles(vec![Arc::new(Mutex::new(record))]), started_unix_ms }
+        let [directory, run_dir] = [(); 2].map(|()| tempfile::tempdir_in("/dev/shm").unwrap());
+        let mut watched = Watched {
+            files: TemporaryFiles(Vec::new()),
+            directory,
+            run_dir,
+            started_unix_ms: unix_ms(),
+            restore_unix_ms: (0, 0),
+        };
+        watched.restart_after(prepare);
+        watched
+    }
+
+    /// Ends the record, runs a script, and starts the next record.
+    fn restart_after(&mut self, script: &str) {
+        self.files = TemporaryFiles(Vec::new());
+        drop(Script::run(self.directory.path(), script));
+        let record = Mutex::new(Record::new(self.directory.path()).unwrap());
+        let shared = SharedRecord { record, file: self.run_dir.path().join("use.json") };
+        shared.load().unwrap();
+        self.files.0.push(Arc::new(shared));
     }
 
     /// Runs a script, and applies its events while it is alive.
@@ -35,20 +62,35 @@ impl Watched {
     }
 
     fn apply_events(&self) {
-        while self.files.0[0].lock().apply_events().unwrap() {}
+        while self.files.0[0].record.lock().apply_events().unwrap() {}
     }
 
-    /// Returns whether the script has used the entry, if that is known for the time since `since_unix_ms`.
-    fn is_used_since(&self, since_unix_ms: u64, script: &Script, name: &str) -> Option<bool> {
-        let uid = rustix::process::geteuid().as_raw();
-        let query = TreeQuery { helper: (0, 0), uid, roots: vec![script.key()], since_unix_ms };
-        let TemporaryUse { used, unused } = self.files.used_by(&query);
-        let id = FileId::of_link(self.directory.path().join(name)).unwrap();
-        (used.contains(&id) || unused.contains(&id)).then(|| used.contains(&id))
+    /// Returns the script's use of the entry, as if the script had started at that time.
+    fn recorded(&self, since_unix_ms: u64, script: &Script, name: &str) -> EntryUse {
+        let path = self.directory.path().join(name);
+        let (id, uid) = (FileId::of_link(&path).unwrap(), fs::metadata(&path).unwrap().uid());
+        let query = TreeQuery {
+            helper: (0, 0),
+            uid,
+            roots: vec![script.key()],
+            since_unix_ms,
+            restore_unix_ms: self.restore_unix_ms,
+        };
+        let mut found = self.files.used_by(&query).into_iter();
+        found.find(|(other, _)| *other == id).map_or(EntryUse::UNKNOWN, |(_, its_use)| its_use)
     }
 
-    fn is_used(&self, script: &Script, name: &str) -> Option<bool> {
-        self.is_used_since(self.started_unix_ms, script, name)
+    fn use_since(&self, since_unix_ms: u64, script: &Script, name: &str) -> Verdict {
+        match self.recorded(since_unix_ms, script, name) {
+            EntryUse { is_used: true, .. } => Used,
+            EntryUse { gap: Some(_), .. } => Unknown,
+            EntryUse { is_doubtful: true, .. } => Doubtful,
+            _ => Unused,
+        }
+    }
+
+    fn use_by(&self, script: &Script, name: &str) -> Verdict {
+        self.use_since(self.started_unix_ms, script, name)
     }
 }
 
@@ -59,7 +101,7 @@ impl Script {
     /// `pause` in the commands lets a descendant wait instead.
     fn run(directory: &Path, commands: &str) -> Script {
         let mut shell = Command::new("sh");
-        shell.arg("-c").arg(format!("pause() {{ echo; read -r _; }}; {commands}; pause"));
+        shell.process_group(0).arg("-c").arg(format!("pause() {{ echo; read -r _; }}; {commands}; pause"));
         let mut child =
             shell.current_dir(directory).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
@@ -89,13 +131,9 @@ fn an_entry_is_used_by_the_ancestors_of_a_process_that_creates_or_opens_a_file_i
     }
     let job = watched.run("(: <input; : >own; : >shared/deep/part; pause)");
     for (name, by_job, by_other) in
-        [("input", true, true), ("own", true, false), ("shared", true, false), ("unrelated", false, true)]
+        [("input", Used, Used), ("own", Used, Unused), ("shared", Used, Unused), ("unrelated", Unused, Used)]
     {
-        assert_eq!(
-            [&job, &other].map(|it| watched.is_used(it, name)),
-            [by_job, by_other].map(Some),
-            "{name}"
-        );
+        assert_eq!([&job, &other].map(|it| watched.use_by(it, name)), [by_job, by_other], "{name}");
     }
 }
 
@@ -103,13 +141,14 @@ fn an_entry_is_used_by_the_ancestors_of_a_process_that_creates_or_opens_a_file_i
 #[ignore = "needs root and fanotify"]
 fn a_reaped_process_and_the_time_before_the_record_leave_gaps() {
     let watched = Watched::after("mkdir -p old/deep");
-    let job = Script::run(watched.directory.path(), "touch reaped");
-    fs::create_dir_all(watched.directory.path().join("filled/early")).unwrap();
+    let job = watched.run("touch reaped; mkdir -p filled/early");
+    fs::create_dir_all(watched.directory.path().join("unpacked/early")).unwrap();
+    assert_eq!(watched.use_by(&job, "unpacked"), Doubtful);
     for name in ["old", "reaped", "filled"] {
-        assert_eq!(watched.is_used(&job, name), None, "{name}");
-        assert_eq!(watched.is_used_since(unix_ms() + 1, &job, name), Some(false), "{name}");
+        assert_eq!(watched.use_by(&job, name), Unknown, "{name}");
+        assert_eq!(watched.use_since(unix_ms() + 1, &job, name), Unused, "{name}");
     }
-    assert_eq!(watched.is_used(&watched.run(": >old/deep/new"), "old"), Some(true));
+    assert_eq!(watched.use_by(&watched.run(": >old/deep/new"), "old"), Used);
 }
 
 #[test]
@@ -121,8 +160,8 @@ fn a_renamed_directory_is_followed_and_a_deleted_name_forgets_its_users() {
     fs::remove_file(path.join("name")).unwrap();
     watched.apply_events();
     let other = watched.run(": >name; : >after/deep/part");
-    assert_eq!([&job, &other].map(|it| watched.is_used(it, "name")), [Some(false), Some(true)]);
-    assert_eq!(watched.is_used(&other, "after"), Some(true));
+    assert_eq!([&job, &other].map(|it| watched.use_by(it, "name")), [Unused, Used]);
+    assert_eq!(watched.use_by(&other, "after"), Used);
 }
 
 #[test]
@@ -131,15 +170,15 @@ fn lost_events_leave_a_gap_in_every_entry() {
     let watched = Watched::after("mkdir flood");
     let job = watched.run(": >own");
     let _other = watched.run(": >unrelated");
-    assert_eq!(watched.is_used(&job, "unrelated"), Some(false));
+    assert_eq!(watched.use_by(&job, "unrelated"), Unused);
     let queue = procfs::read_text("/proc/sys/fs/fanotify/max_queued_events").unwrap();
     for number in 0..=queue.trim().parse::<u32>().unwrap() {
         fs::write(watched.directory.path().join(format!("flood/{number}")), "").unwrap();
     }
     let _late = watched.run(": >missed");
     assert_eq!(
-        ["own", "unrelated", "missed"].map(|name| watched.is_used(&job, name)),
-        [Some(true), None, None]
+        ["own", "unrelated", "missed"].map(|name| watched.use_by(&job, name)),
+        [Used, Unknown, Unknown]
     );
 }
 
@@ -150,5 +189,71 @@ fn a_link_that_replaces_a_new_directory_is_not_followed() {
     let _swap = watched
         .run(&format!("mkdir entry/new; rmdir entry/new; ln -s {} entry/new", outside.path().display()));
     let visitor = watched.run(&format!(": >{}/file", outside.path().display()));
-    assert_eq!(watched.is_used_since(unix_ms() + 1, &visitor, "entry"), Some(false));
+    assert_eq!(watched.use_since(unix_ms() + 1, &visitor, "entry"), Unused);
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn an_unknown_reader_leaves_no_gap_in_the_changes_and_an_unknown_writer_does() {
+    let watched = Watched::after(":");
+    let _other = watched.run(": >read; : >appended");
+    let job = watched.run("cat read; (: >>appended)");
+    assert_eq!(["read", "appended"].map(|name| watched.use_by(&job, name)), [Doubtful, Unknown]);
+    // This file is closed by a process that is gone at the next event.
+    drop(watched.run("exec 3>download"));
+    assert_eq!(watched.use_by(&job, "download"), Unused);
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn a_file_keeps_its_users_when_another_process_renames_it() {
+    let watched = Watched::after("mkdir below; : >below/old");
+    let (job, path) = (watched.run(": >part"), watched.directory.path());
+    for (from, to, expected) in
+        [("part", "whole", Used), ("whole", "part", Used), ("below/old", "old", Unknown)]
+    {
+        fs::rename(path.join(from), path.join(to)).unwrap();
+        assert_eq!(watched.use_by(&job, to), expected, "{to}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn an_orphan_and_a_directory_of_another_owner_count() {
+    let watched = Watched::after("mkdir -p site/prepared; mkfifo go; chown 4242 site");
+    let job = watched.run(": >site/prepared/result; ( (read -r _ <go; : >orphans; pause) <&3 &) 3<&0; echo >go; read -r _; exit");
+    assert_eq!(["site", "orphans"].map(|name| watched.use_by(&job, name)), [Used; 2]);
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn renaming_a_tree_over_and_over_exhausts_only_its_owners_listings() {
+    let watched = Watched::after("mkdir -p tree other/deep; cd tree; mkdir $(seq 500)");
+    let path = watched.directory.path();
+    chown(path.join("tree"), Some(4242), None).unwrap();
+    let bystander = watched.run(":");
+    for (from, to) in
+        [("tree", "moved"), ("moved", "tree")].repeat(15).into_iter().chain([("other", "renamed")])
+    {
+        fs::rename(path.join(from), path.join(to)).unwrap();
+        watched.apply_events();
+    }
+    assert_eq!(
+        ["tree", "renamed"].map(|name| watched.use_since(u64::MAX, &bystander, name)),
+        [Unknown, Unused]
+    );
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn a_restart_keeps_the_users_and_leaves_a_gap_only_for_its_duration() {
+    let mut watched = Watched::after(":");
+    let (job, _other) = (watched.run(": >own"), watched.run(": >unrelated"));
+    let stopped_unix_ms = unix_ms();
+    watched.restart_after(": >missed");
+    assert_eq!(["own", "missed"].map(|name| watched.use_by(&job, name)), [Used, Unknown]);
+    let (start, end) = watched.recorded(0, &job, "unrelated").gap.unwrap();
+    assert!([stopped_unix_ms, start, end, unix_ms()].is_sorted());
+    watched.restore_unix_ms = (end, end);
+    assert_eq!(watched.recorded(0, &job, "unrelated").gap, Some((0, end)));
 }

@@ -1,0 +1,230 @@
+//! Inspects and reads this user's files at and below an entry of a temporary directory.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::{OsStr, OsString};
+use std::fs::Metadata;
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use itertools::Itertools;
+use machine::user_files::PathFd;
+use rustix::fs::{FileType, OFlags, StatVfsMountFlags, fstatvfs};
+
+use crate::description::{TemporaryEntry, TemporaryItem};
+use crate::ownership::{group_of, is_own};
+use crate::{file, fingerprint};
+
+/// A part of a tree's life, as the timestamps of one file system show it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Period {
+    start_unix_s: i64,
+    end_unix_s: i64,
+    has_access_times: bool,
+}
+
+/// What any process has done to an entry's files in a period.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Activity {
+    /// The size of the smallest file that has changed, or 0 if only directories have.
+    pub(super) smallest_change_bytes: Option<u64>,
+    /// Whether a file may have been read.
+    pub(super) is_read: bool,
+}
+
+impl Period {
+    pub(super) fn since(start_unix_ms: u64, directory: &PathFd) -> Period {
+        let flags = fstatvfs(directory).map_or(StatVfsMountFlags::NOATIME, |found| found.f_flag);
+        let has_access_times = !flags.contains(StatVfsMountFlags::NOATIME);
+        Period { start_unix_s: 0, end_unix_s: i64::MAX, has_access_times }.within((start_unix_ms, u64::MAX))
+    }
+
+    pub(super) fn within(self, (start_unix_ms, end_unix_ms): (u64, u64)) -> Period {
+        // The kernel stamps files with a coarse clock.
+        let [start, end] = [start_unix_ms, end_unix_ms].map(|ms| (ms / 1000).cast_signed());
+        Period {
+            start_unix_s: self.start_unix_s.max(start - 1),
+            end_unix_s: self.end_unix_s.min(end),
+            ..self
+        }
+    }
+
+    pub(super) fn activity(self, directory: &PathFd, name: &OsStr) -> Activity {
+        let (mut found, mut has_changed_directory) = (Activity::default(), false);
+        for (_, file) in walk(directory, name).take(LISTED_ENTRIES_MAX).flatten() {
+            let file = file.metadata();
+            if file.is_dir() {
+                has_changed_directory |= self.has_changed(file);
+            } else if self.has_changed(file) {
+                let bytes = if file.is_file() { file.len() } else { 0 };
+                found.smallest_change_bytes = Some(found.smallest_change_bytes.unwrap_or(bytes).min(bytes));
+            } else {
+                found.is_read |= self.may_be_read(file);
+            }
+        }
+        found.smallest_change_bytes = found.smallest_change_bytes.or(has_changed_directory.then_some(0));
+        found
+    }
+
+    /// Returns whether a process that has written this much in the period can have changed or read the file.
+    pub(super) fn may_be_touched(self, file: &Metadata, written_bytes: u64) -> bool {
+        if self.has_changed(file) {
+            !file.is_file() || file.len() <= written_bytes
+        } else {
+            self.may_be_read(file)
+        }
+    }
+
+    fn has_changed(self, file: &Metadata) -> bool {
+        (self.start_unix_s..=self.end_unix_s).contains(&file.ctime())
+    }
+
+    /// With `relatime`, a read sets the access time only if that is a day old, or not after the last change.
+    fn may_be_read(self, file: &Metadata) -> bool {
+        let is_read_since_change = (file.atime(), file.atime_nsec()) > (file.ctime(), file.ctime_nsec());
+        let has_recent_read = is_read_since_change && file.atime() >= self.start_unix_s - DAY_S;
+        file.ctime() <= self.end_unix_s && (has_recent_read || !self.has_access_times)
+    }
+}
+
+/// Iterates over the names of this user's files in a directory. Those of other users must not use up the limit.
+pub(super) fn own_names(directory: &PathFd) -> io::Result<impl Iterator<Item = OsString> + use<>> {
+    let own =
+        directory.entries()?.flatten().filter(|entry| entry.metadata().is_ok_and(|found| is_own(&found)));
+    Ok(own.take(LISTED_ENTRIES_MAX).map(|entry| entry.file_name()))
+}
+
+/// Iterates over root's directories in a temporary one that can hold this user's entries, with their relative paths.
+pub(super) fn roots_directories(top: &PathFd) -> impl Iterator<Item = (PathBuf, PathFd)> {
+    let is_roots = |found: &Metadata| found.is_dir() && found.uid() == 0 && !is_own(found);
+    let names = top.entries().into_iter().flatten().flatten();
+    let names = names.filter(move |entry| entry.metadata().is_ok_and(|found| is_roots(&found)));
+    let shared = names.filter_map(move |entry| {
+        let opened =
+            top.open_beneath(entry.file_name().as_ref()).ok().filter(|it| is_roots(it.metadata()))?;
+        Some((entry.file_name().into(), opened))
+    });
+    // libpam-tmpdir makes this the user's TMPDIR, in a directory that only root can list.
+    let private = Path::new("user").join(rustix::process::geteuid().as_raw().to_string());
+    let opened = top.open_beneath("user".as_ref()).ok().filter(|parent| is_roots(parent.metadata()));
+    let opened = opened.and_then(|_| top.open_beneath(&private).ok()).filter(|it| is_own(it.metadata()));
+    opened.map(|opened| (private, opened)).into_iter().chain(shared)
+}
+
+/// Iterates over this user's files at and below an entry, parents first, with their paths relative to `top`. Each is opened
+/// below its checked directory, so no link is followed, whatever other users rename meanwhile.
+fn walk<'a>(
+    top: &'a PathFd,
+    name: &OsStr,
+) -> impl Iterator<Item = io::Result<(PathBuf, Rc<PathFd>)>> + use<'a> {
+    let mut remaining: Vec<(Option<Rc<PathFd>>, PathBuf)> = vec![(None, name.into())];
+    std::iter::from_fn(move || {
+        let (parent, relative) = remaining.pop()?;
+        let visit = || {
+            let name = relative.file_name().unwrap_or_default();
+            let file = match parent.as_deref().unwrap_or(top).open_beneath(name.as_ref()) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                Ok(file) if !is_own(file.metadata()) => return Ok(None),
+                opened => Rc::new(opened?),
+            };
+            if file.metadata().is_dir() {
+                remaining.extend(own_names(&file)?.map(|name| (Some(Rc::clone(&file)), relative.join(name))));
+            }
+            Ok(Some((relative, file)))
+        };
+        Some(visit())
+    })
+    .filter_map(Result::transpose)
+}
+
+/// The size and number of the files that may still be saved.
+#[derive(Clone, Copy)]
+pub(super) struct Budget {
+    bytes: u64,
+    items: usize,
+}
+
+impl Default for Budget {
+    fn default() -> Budget {
+        Budget { bytes: SAVED_BYTES_MAX, items: SAVED_ITEMS_MAX }
+    }
+}
+
+/// Reads an entry and all below it, except sockets, checkpoints, the files of other users, and those that are not wanted.
+/// Fails if that exceeds the budget.
+pub(super) fn read_items(
+    (path, directory): (&Path, &PathFd),
+    name: &OsStr,
+    is_wanted: &dyn Fn(&Metadata) -> bool,
+    budget: &mut Budget,
+    linked: &mut LinkedFiles,
+) -> io::Result<Vec<TemporaryItem>> {
+    let (mut items, mut paths_by_inode) = (Vec::new(), HashMap::new());
+    for found in walk(directory, name) {
+        let (relative, file) = found?;
+        let (metadata, mut content) = (file.metadata(), Vec::new());
+        if !metadata.is_dir() && !is_wanted(metadata) {
+            continue;
+        }
+        budget.items = budget.items.checked_sub(1).ok_or(io::ErrorKind::FileTooLarge)?;
+        let first_path =
+            paths_by_inode.entry((metadata.dev(), metadata.ino())).or_insert_with(|| relative.clone());
+        let original = (metadata.is_file() && *first_path != relative).then(|| first_path.clone().into());
+        match FileType::from_raw_mode(metadata.mode()) {
+            FileType::RegularFile if original.is_some() => {}
+            FileType::RegularFile => {
+                let opened = file.reopen(OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOATIME)?;
+                if file::has_magic(&opened) {
+                    paths_by_inode.remove(&(metadata.dev(), metadata.ino()));
+                    continue;
+                }
+                budget.bytes = budget.bytes.checked_sub(metadata.len()).ok_or(io::ErrorKind::FileTooLarge)?;
+                opened.take(metadata.len()).read_to_end(&mut content)?;
+            }
+            FileType::Symlink => content = file.link_target()?.into_os_string().into_vec(),
+            FileType::Directory | FileType::Fifo => {}
+            _ => continue,
+        }
+        let modified = fingerprint::modified(metadata);
+        if metadata.is_file() && metadata.nlink() > 1 && original.is_none() {
+            linked.insert(path.join(&relative), (metadata.dev(), metadata.ino()));
+        }
+        items.push(TemporaryItem {
+            twin: None,
+            path: relative.into(),
+            mode: metadata.mode(),
+            group: group_of(&file),
+            modified,
+            original,
+            content,
+        });
+    }
+    Ok(items)
+}
+
+/// The device and inode of each file with several names that has been read, by its first absolute path in each entry.
+pub(super) type LinkedFiles = BTreeMap<PathBuf, (u64, u64)>;
+
+/// Lets each name of a file refer to the next one in another entry, so that either can be restored first.
+pub(super) fn connect_twins(entries: &mut [TemporaryEntry], linked: LinkedFiles) {
+    let groups = linked.into_iter().map(|(path, inode)| (inode, path)).into_group_map().into_values();
+    let pairs =
+        groups.filter(|paths| paths.len() > 1).flat_map(|paths| paths.into_iter().circular_tuple_windows());
+    let twins: HashMap<PathBuf, PathBuf> = pairs.collect();
+    for TemporaryEntry { path, items, .. } in entries {
+        for item in items {
+            item.twin =
+                twins.get(&path.as_path().with_file_name(item.path.as_path())).cloned().map(Into::into);
+        }
+    }
+}
+
+/// Maximum size and number of the temporary files in one checkpoint.
+pub(super) const SAVED_BYTES_MAX: u64 = 32 << 20;
+const SAVED_ITEMS_MAX: usize = 10_000;
+
+const LISTED_ENTRIES_MAX: usize = 100_000;
+
+const DAY_S: i64 = 24 * 3600;
