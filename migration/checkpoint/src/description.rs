@@ -319,13 +319,9 @@ pub(crate) struct TemporaryEntry {
 }
 
 impl TemporaryEntry {
-    /// Returns why the entry has no items, as the end of a sentence about it.
+    /// Returns why the entry has no items, as the words after "it is".
     pub(crate) fn omission(&self) -> Option<&'static str> {
-        let why = if self.is_unreadable {
-            "had a file that could not be read"
-        } else {
-            "was too large to be saved"
-        };
+        let why = if self.is_unreadable { "partly unreadable" } else { "too large to be saved" };
         self.items.is_empty().then_some(why)
     }
 }

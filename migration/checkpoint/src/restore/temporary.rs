@@ -86,9 +86,7 @@ pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<(), R
         journal.restore(&tree.temporary, origin)
     } else {
         // Another user must not be able to hold a job with the name of a file that it may never have used.
-        let is_free = |entry: &TemporaryEntry| {
-            fs::symlink_metadata(entry.path.as_path()).map_or(entry.has_directory(), |found| is_own(&found))
-        };
+        let is_free = |entry: &TemporaryEntry| find(entry.path.as_path()).is_ok();
         let entries: Vec<_> =
             tree.temporary.iter().filter(|entry| !entry.is_optional || is_free(entry)).collect();
         journal.restore_entries(&entries, origin, None)
@@ -212,10 +210,10 @@ impl Journal {
             (Err(_), None) => refusal("its directory is gone; create that again, as a login may do".into()),
             (Ok(found), Some(_)) if self.identities.get(&entry.path) != Some(&identity(&found)) => Ok(false),
             (Ok(_), Some(why)) => refusal(format!(
-                "it {why}, and is now another checkpoint's version; move that away and put the right one back"
+                "it was {why}, and is now another checkpoint's version; move that away and put the right one back"
             )),
             (Err(_), Some(why)) => refusal(format!(
-                "it is gone, and {why}; put it back, or an empty file if the program does not need it"
+                "it is gone, and was {why}; put it back, or an empty file if the program does not need it"
             )),
         }
     }

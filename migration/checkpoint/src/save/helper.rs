@@ -272,7 +272,7 @@ fn write(
     description.temporary = temporary.save(description, recorded, *history);
     let omitted = description.unsaved_temporary_files().next();
     if let Some((path, why)) = omitted.filter(|_| order.job.as_ref().is_some_and(|job| job.precedes_reboot)) {
-        return Err(SaveError::Refused(format!("{path} {why}, and a reboot may delete it")));
+        return Err(SaveError::Refused(format!("{path} is {why}, and a reboot may delete it")));
     }
     let too_large = || {
         SaveError::Refused("it has too many separate ranges of memory, or too many pending signals".into())

@@ -68,8 +68,7 @@ impl<'a> Candidates<'a> {
         if self.directories.is_empty() {
             return Vec::new();
         }
-        // A file can have two names.
-        let recorded: HashMap<FileId, EntryUse> = ask_agent().into_iter().into_grouping_map().max();
+        let recorded = ask_agent().into_iter().into_group_map();
         tree.used_paths().for_each(|path| self.search(path.as_os_str().as_bytes()));
         let mut chosen = Vec::new();
         for directory @ Directory { opened, mentions, .. } in &self.directories {
@@ -84,27 +83,32 @@ impl<'a> Candidates<'a> {
                 self.code_of(tree).for_each(|(code, source)| mentions.search(&code, source));
             }
             for (name, mention) in mentions.iter() {
-                let change = activities.get(name).and_then(|activity| activity.smallest_change_bytes);
+                let in_life = activities.get(name).copied().unwrap_or_default();
                 let name = OsStr::from_bytes(name);
                 let id =
                     opened.open_beneath(name.as_ref()).ok().and_then(|it| FileId::of_link(it.proc_fd_path()));
-                let its_use = id.and_then(|id| recorded.get(&id).copied()).unwrap_or(EntryUse::UNKNOWN);
-                let gap = its_use.gap.map(|gap| life.within(gap));
-                let in_gap = gap.map(|gap| gap.activity(opened, name)).unwrap_or_default();
-                let is_named = mentions.is_directory_named();
-                let evidence =
-                    Evidence::of((mention, change.is_some()), (its_use, in_gap), history, is_named);
-                chosen.extend(evidence.map(|evidence| {
-                    let inferred =
-                        gap.filter(|_| !evidence.is_certain()).map(|gap| (gap, history.written_bytes));
-                    ((Reverse(evidence), change), directory, name, inferred.unwrap_or((life, u64::MAX)))
-                }));
+                let uses =
+                    id.and_then(|id| recorded.get(&id)).map_or(&[EntryUse::UNKNOWN][..], Vec::as_slice);
+                let weigh = |its_use: &EntryUse| {
+                    let in_gap =
+                        its_use.gap.map(|gap| life.within(gap).activity(opened, name)).unwrap_or_default();
+                    let is_named = mentions.is_directory_named();
+                    Evidence::of((mention, in_life), (*its_use, in_gap), history, is_named)
+                };
+                let Some(evidence) = uses.iter().filter_map(weigh).max() else { continue };
+                let gaps: Vec<Period> =
+                    uses.iter().filter_map(|it| it.gap).map(|gap| life.within(gap)).collect();
+                let is_inferred = !evidence.is_certain() && !gaps.is_empty();
+                let touched =
+                    if is_inferred { (gaps, history.written_bytes) } else { (vec![life], u64::MAX) };
+                chosen.push(((Reverse(evidence), in_life.smallest_change_bytes), directory, name, touched));
             }
         }
         chosen.sort_by_key(|(rank, ..)| *rank);
         let (mut budget, mut linked, mut saved) = (Budget::default(), LinkedFiles::new(), Vec::new());
-        for ((Reverse(evidence), _), directory, name, (period, written_bytes)) in chosen {
-            let is_touched = |file: &Metadata| period.may_be_touched(file, written_bytes);
+        for ((Reverse(evidence), _), directory, name, (periods, written_bytes)) in chosen {
+            let is_touched =
+                |file: &Metadata| periods.iter().any(|period| period.may_be_touched(file, written_bytes));
             saved.extend(directory.read_entry(name, evidence, &is_touched, &mut budget, &mut linked));
         }
         connect_twins(&mut saved, linked);
@@ -161,6 +165,12 @@ impl Directory {
         };
         let (read, is_partial) = match read(&|_| true) {
             Ok(items) if items.is_empty() => return None,
+            Err(_) if evidence == Evidence::Recorded => {
+                // A lock file or a marker can be in use without being read.
+                let with_small =
+                    read(&|file| is_touched(file) || file.is_file() && file.len() <= MARKER_BYTES_MAX);
+                (with_small.or_else(|_| read(is_touched)), true)
+            }
             Err(_) if !evidence.needs_all_files() => (read(is_touched), true),
             whole => (whole, false),
         };
@@ -176,6 +186,8 @@ impl Directory {
         })
     }
 }
+
+const MARKER_BYTES_MAX: u64 = 4096;
 
 /// Maximum number of root's directories in a temporary one that are searched. Each takes a pass over the tree's memory.
 const NESTED_DIRECTORIES_MAX: usize = 16;
@@ -261,12 +273,13 @@ mod tests {
         let started_unix_ms = machine::clock::unix_ms() + u64::try_from(later.as_millis()).unwrap();
         let saved_items =
             |its_use| save_alone(old.path(), its_use, started_unix_ms, 0).map(|entry| entry.items.len());
-        assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(1), None]);
+        assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(2), None]);
         let read = FileTimes::new().set_accessed(SystemTime::now() + later);
         input.set_times(read).unwrap();
         assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(2), Some(2)]);
         image.set_times(read).unwrap();
         assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(0), None]);
+        assert_eq!(saved_items(EntryUse { is_doubtful: true, ..EntryUse::default() }), Some(0));
     }
 
     #[test]
@@ -276,6 +289,33 @@ mod tests {
         File::create(shared.path().join("download")).unwrap().set_len(2 * SAVED_BYTES_MAX).unwrap();
         let saved = save_alone(shared.path(), EntryUse::UNKNOWN, 0, 100).unwrap();
         assert_eq!(saved.items.iter().map(|item| &item.content[..]).collect::<Vec<_>>(), [&b""[..], b"42"]);
+    }
+
+    #[test]
+    fn a_change_in_a_gap_counts_after_a_later_chmod() {
+        let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
+        file.as_file().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(100)).unwrap();
+        let is_saved =
+            |gap| save_alone(file.path(), EntryUse { gap: Some(gap), ..EntryUse::default() }, 0, 0).is_some();
+        assert_eq!([(90_000, 110_000), (110_000, 120_000)].map(is_saved), [true, false]);
+    }
+
+    #[test]
+    fn a_moved_directory_is_saved_with_its_files() {
+        let work = tempfile::tempdir_in("/dev/shm").unwrap();
+        fs::create_dir(work.path().join("batch")).unwrap();
+        for name in ["batch/part", "other"] {
+            fs::write(work.path().join(name), name).unwrap();
+        }
+        // Like a rename, this leaves a change time that differs from the modification time.
+        File::open(work.path().join("batch")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        let (parent, name) = (work.path().parent().unwrap(), work.path().file_name().unwrap());
+        let (opened, mut budget) = (PathFd::open_trusted(parent).unwrap(), Budget::default());
+        let period = Period::since(0, &opened);
+        let is_moved = |file: &Metadata| file.is_dir() && period.may_be_touched(file, 0);
+        let items =
+            read_items((parent, &opened), name, &is_moved, &mut budget, &mut LinkedFiles::new()).unwrap();
+        assert_eq!(items.into_iter().flat_map(|item| item.content).collect::<Vec<_>>(), b"batch/part");
     }
 
     #[test]

@@ -20,9 +20,11 @@ pub(super) enum Evidence {
     Doubtful,
     /// An unknown process has changed it, and the tree names the directory.
     DirectoryNamed,
+    /// A process that may have been a child has opened it, and a file in it that is older than the tree has been read.
+    Read,
     /// An unknown process has changed a file in it that is no larger than what the tree has written.
     Written,
-    /// Both of the above.
+    /// The same, and the tree names the directory.
     WrittenToNamedDirectory,
     Recorded,
     /// The tree has its whole path, or it has changed and matches a pattern.
@@ -30,13 +32,14 @@ pub(super) enum Evidence {
 }
 
 impl Evidence {
-    /// `in_gap` is the activity in the gap of the record, and `has_changed` applies to the tree's whole life.
+    /// `in_gap` is the activity in the gap of the record, and `in_life` that since the tree's start.
     pub(super) fn of(
-        (mention, has_changed): (Mention, bool),
+        (mention, in_life): (Mention, Activity),
         (recorded, in_gap): (EntryUse, Activity),
         history: History,
         is_directory_named: bool,
     ) -> Option<Evidence> {
+        let has_changed = in_life.smallest_change_bytes.is_some();
         let is_written = in_gap.smallest_change_bytes.is_some_and(|bytes| history.may_have_created(bytes));
         let may_know_name = is_directory_named || history.has_had_children;
         let candidates = [
@@ -47,6 +50,7 @@ impl Evidence {
             (recorded.is_used, Evidence::Recorded),
             (is_written && is_directory_named, Evidence::WrittenToNamedDirectory),
             (is_written, Evidence::Written),
+            (recorded.is_doubtful && in_life.is_read && history.has_had_children, Evidence::Read),
             (in_gap.smallest_change_bytes.is_some() && is_directory_named, Evidence::DirectoryNamed),
             ((recorded.is_doubtful || in_gap.is_read) && may_know_name, Evidence::Doubtful),
         ];
@@ -55,7 +59,7 @@ impl Evidence {
 
     /// Returns whether a restore needs the entry even if it is too large to be saved.
     pub(super) fn must_fit(self) -> bool {
-        self >= Evidence::Written
+        self >= Evidence::Read
     }
 
     /// Returns whether a restore fails if another user has taken the entry's name.

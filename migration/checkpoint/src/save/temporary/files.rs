@@ -1,6 +1,6 @@
 //! Inspects and reads this user's files at and below an entry of a temporary directory.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::Metadata;
 use std::io::{self, Read};
@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::time::UNIX_EPOCH;
 
 use itertools::Itertools;
 use machine::user_files::PathFd;
@@ -68,9 +69,12 @@ impl Period {
         found
     }
 
-    /// Returns whether a process that has written this much in the period can have changed or read the file.
+    /// Returns whether a process that has written this much in the period can have changed or read the file, or moved the directory.
     pub(super) fn may_be_touched(self, file: &Metadata, written_bytes: u64) -> bool {
-        if self.has_changed(file) {
+        if file.is_dir() {
+            // A change of its entries sets both times.
+            self.has_changed(file) && (file.ctime(), file.ctime_nsec()) != fingerprint::modified(file)
+        } else if self.has_changed(file) {
             !file.is_file() || file.len() <= written_bytes
         } else {
             self.may_be_read(file)
@@ -78,15 +82,25 @@ impl Period {
     }
 
     fn has_changed(self, file: &Metadata) -> bool {
-        (self.start_unix_s..=self.end_unix_s).contains(&file.ctime())
+        // A later chmod(2) or write leaves the birth time.
+        let mut times = [file.ctime(), file.mtime()].into_iter().chain(birth_unix_s(file));
+        file.ctime() >= self.start_unix_s
+            && times.any(|time| (self.start_unix_s..=self.end_unix_s).contains(&time))
     }
 
-    /// With `relatime`, a read sets the access time only if that is a day old, or not after the last change.
+    /// With `relatime`, a read sets the access time only if that is a day old, or not after the last change. A change after the
+    /// period hides any use in it.
     fn may_be_read(self, file: &Metadata) -> bool {
+        if file.ctime() > self.end_unix_s {
+            return birth_unix_s(file).is_none_or(|birth| birth <= self.end_unix_s);
+        }
         let is_read_since_change = (file.atime(), file.atime_nsec()) > (file.ctime(), file.ctime_nsec());
-        let has_recent_read = is_read_since_change && file.atime() >= self.start_unix_s - DAY_S;
-        file.ctime() <= self.end_unix_s && (has_recent_read || !self.has_access_times)
+        !self.has_access_times || is_read_since_change && file.atime() >= self.start_unix_s - DAY_S
     }
+}
+
+fn birth_unix_s(file: &Metadata) -> Option<i64> {
+    Some(file.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_secs().cast_signed())
 }
 
 /// Iterates over the names of this user's files in a directory. Those of other users must not use up the limit.
@@ -152,8 +166,8 @@ impl Default for Budget {
     }
 }
 
-/// Reads an entry and all below it, except sockets, checkpoints, the files of other users, and those that are not wanted.
-/// Fails if that exceeds the budget.
+/// Reads an entry and all below it, except sockets, checkpoints, the files of other users, and those that neither are
+/// wanted nor have a wanted directory above them. Fails if that exceeds the budget.
 pub(super) fn read_items(
     (path, directory): (&Path, &PathFd),
     name: &OsStr,
@@ -161,11 +175,14 @@ pub(super) fn read_items(
     budget: &mut Budget,
     linked: &mut LinkedFiles,
 ) -> io::Result<Vec<TemporaryItem>> {
-    let (mut items, mut paths_by_inode) = (Vec::new(), HashMap::new());
+    let (mut items, mut paths_by_inode, mut whole) = (Vec::new(), HashMap::new(), HashSet::new());
     for found in walk(directory, name) {
         let (relative, file) = found?;
         let (metadata, mut content) = (file.metadata(), Vec::new());
-        if !metadata.is_dir() && !is_wanted(metadata) {
+        let is_taken = is_wanted(metadata) || relative.parent().is_some_and(|parent| whole.contains(parent));
+        if metadata.is_dir() {
+            whole.extend(is_taken.then(|| relative.clone()));
+        } else if !is_taken {
             continue;
         }
         budget.items = budget.items.checked_sub(1).ok_or(io::ErrorKind::FileTooLarge)?;

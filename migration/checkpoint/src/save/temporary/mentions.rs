@@ -71,7 +71,9 @@ impl Mentions {
         if self.function.as_ref().is_some_and(|function| function.find(bytes).is_some()) {
             self.is_directory_named.store(true, Ordering::Relaxed);
         }
-        for found in self.directory.find_iter(bytes).filter(|found| !ends_with_component(&bytes[..*found])) {
+        // The constants of Go and Rust follow each other without a NUL.
+        let is_start = |found: &usize| source == Source::Executable || !ends_with_component(&bytes[..*found]);
+        for found in self.directory.find_iter(bytes).filter(is_start) {
             let rest = match &bytes[found + self.directory.needle().len()..] {
                 [b'/', rest @ ..] => &rest[..rest.len().min(NAME_BYTES_MAX + 1)],
                 [next, ..] if is_name_byte(*next) => continue,

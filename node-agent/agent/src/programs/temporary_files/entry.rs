@@ -35,7 +35,7 @@ struct Gaps {
     changed_until: Option<u64>,
     /// The last time that it became [doubtful](EntryUse::is_doubtful).
     doubted_at: Option<u64>,
-    /// The start and end of each time without an agent, oldest first.
+    /// The start and end of each time without an agent or with lost events, oldest first.
     downtimes: Vec<(u64, u64)>,
 }
 
@@ -95,9 +95,12 @@ impl Entry {
     pub(super) fn load(&mut self, saved: &SavedEntry, saved_unix_ms: u64, quotas: &Quotas) {
         self.gaps = saved.gaps.clone();
         self.gaps.downtimes.push((saved_unix_ms, unix_ms()));
-        if self.gaps.downtimes.len() > DOWNTIMES_MAX {
-            let (start, _) = self.gaps.downtimes.remove(0);
-            self.gaps.downtimes[0].0 = start;
+        let downtimes = &mut self.gaps.downtimes;
+        let closest =
+            (1..downtimes.len()).min_by_key(|at| downtimes[*at].0.saturating_sub(downtimes[at - 1].1));
+        if let Some(at) = closest.filter(|_| downtimes.len() > DOWNTIMES_MAX) {
+            let (_, end) = downtimes.remove(at);
+            downtimes[at - 1].1 = downtimes[at - 1].1.max(end);
         }
         self.add_users(saved.users.iter().copied(), quotas);
     }
@@ -143,7 +146,8 @@ impl Entry {
         self.is_watched = false;
     }
 
-    pub(super) fn use_by(&self, tree: &TreeQuery) -> EntryUse {
+    /// Returns its use by a tree, once for each gap.
+    pub(super) fn use_by(&self, tree: &TreeQuery) -> Vec<EntryUse> {
         let TreeQuery { ref roots, since_unix_ms, restore_unix_ms: (restore_start, restore_end), .. } = *tree;
         let changed_until = if self.is_watched { self.gaps.changed_until } else { Some(u64::MAX) };
         // Missing a restore means missing all earlier use.
@@ -151,13 +155,10 @@ impl Entry {
             if start <= restore_end && end >= restore_start { (0, end) } else { (start, end) }
         });
         let gaps = changed_until.map(|end| (0, end)).into_iter().chain(downtimes);
-        EntryUse {
-            is_used: roots.iter().any(|root| self.has_user(*root)),
-            gap: gaps
-                .filter(|(_, end)| *end >= since_unix_ms)
-                .reduce(|one, other| (one.0.min(other.0), one.1.max(other.1))),
-            is_doubtful: self.gaps.doubted_at >= Some(since_unix_ms),
-        }
+        let is_used = roots.iter().any(|root| self.has_user(*root));
+        let base = EntryUse { is_used, gap: None, is_doubtful: self.gaps.doubted_at >= Some(since_unix_ms) };
+        let gaps = gaps.filter(|(_, end)| !is_used && *end >= since_unix_ms);
+        gaps.map(|gap| EntryUse { gap: Some(gap), ..base }).pad_using(1, |_| base).collect()
     }
 
     /// Returns whether a process that is gone had been looked up in time for an earlier event.
@@ -172,5 +173,5 @@ impl Entry {
 
 const PRUNED_USERS_MIN: usize = 32;
 
-/// Older downtimes are merged.
+/// Beyond this number, the closest downtimes are merged.
 const DOWNTIMES_MAX: usize = 4;

@@ -5,7 +5,6 @@
 //! been reaped by then leaves a *gap* in the entry's record. So do the time without an agent, and any exhausted limit.
 //! An entry with a gap is never reported as unused.
 
-use std::cmp::Reverse;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -69,20 +68,24 @@ impl TemporaryFiles {
 
     /// Returns what is known about a frozen tree's use of its user's entries. This blocks.
     pub(crate) fn used_by(&self, tree: &TreeQuery) -> TemporaryUse {
-        let mut found = TemporaryUse::new();
+        let mut found = Vec::new();
         for shared in &self.0 {
             let mut record = shared.record.lock();
             record.lineages.add_helper(tree.helper);
             let is_current = catch_up(&mut record);
             let own = record.entries.values().filter(|entry| entry.owner == tree.uid);
             let uses = own.map(|entry| (entry.id, entry.use_by(tree)));
-            found.extend(uses.filter(|(_, its_use)| is_current || its_use.is_used));
-            drop(record);
-            shared.save();
+            found.extend(uses.filter(|(_, uses)| is_current || uses[0].is_used));
+            shared.write(&record);
         }
-        found.sort_by_key(|(_, its_use)| Reverse(*its_use));
-        found.truncate(REPORTED_ENTRIES_MAX);
-        found
+        found.sort_by_key(|(_, uses)| !uses[0].is_used);
+        let mut reply = TemporaryUse::new();
+        for (id, uses) in found {
+            if reply.len() < REPORTED_USES_MAX {
+                reply.extend(uses.into_iter().map(|its_use| (id, its_use)));
+            }
+        }
+        reply
     }
 }
 
@@ -96,6 +99,8 @@ impl SharedRecord {
     fn follow_events(&self) -> io::Result<()> {
         let watcher = Arc::clone(&self.record.lock().directories.watcher);
         self.load()?;
+        // It must run before a short process is reaped. On Linux this applies to one thread.
+        let _ = rustix::process::setpriority_process(None, WATCHER_NICE);
         let (mut save_at, mut interval) = (None, SAVE_INTERVAL_MIN);
         loop {
             let timeout =
@@ -122,9 +127,13 @@ impl SharedRecord {
 
     fn save(&self) {
         let mut record = self.record.lock();
-        // An older file stays valid, and leaves a longer gap.
-        if catch_up(&mut record)
-            && !record.entries.is_empty()
+        catch_up(&mut record);
+        self.write(&record);
+    }
+
+    /// If this fails, an older file stays valid, and leaves a longer gap.
+    fn write(&self, record: &Record) {
+        if !record.entries.is_empty()
             && let Ok(json) = serde_json::to_vec(&record.save())
             && let Err(error) = config::write_file(&self.file, &json)
         {
@@ -144,6 +153,8 @@ fn catch_up(record: &mut Record) -> bool {
     }
 }
 
+const WATCHER_NICE: i32 = -15;
+
 /// How long a frozen tree waits for a record that is behind.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -153,5 +164,5 @@ const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Saving takes at most a hundredth of the time.
 const SAVE_COST_DIVISOR: u32 = 100;
 
-/// Maximum number of entries in a reply.
-const REPORTED_ENTRIES_MAX: usize = 10_000;
+/// The length at which a reply takes no more entries.
+const REPORTED_USES_MAX: usize = 10_000;

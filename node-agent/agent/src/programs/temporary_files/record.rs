@@ -18,11 +18,14 @@ use super::lineage::{Actor, Lineages};
 #[derive(Debug)]
 pub(super) struct Record {
     pub(super) directories: Directories,
+    /// By their relative paths.
     pub(super) entries: HashMap<OsString, Entry>,
     /// The entries that have most recently lost their names, perhaps to a rename.
     removed: VecDeque<Entry>,
     pub(super) lineages: Lineages,
     quotas: Quotas,
+    /// All events up to this time have been applied.
+    complete_unix_ms: u64,
 }
 
 /// A record as an agent leaves it to the next.
@@ -42,6 +45,7 @@ impl Record {
             removed: VecDeque::new(),
             lineages: Lineages::new(),
             quotas: Quotas::new(RECORDS_MAX, RECORDS_MAX / 2),
+            complete_unix_ms: 0,
         })
     }
 
@@ -55,12 +59,15 @@ impl Record {
         Ok(())
     }
 
-    /// Returns the record for the next agent. It must have no events left.
+    /// Returns the record for the next scan.
     pub(super) fn save(&self) -> SavedRecord {
-        SavedRecord { unix_ms: unix_ms(), entries: self.entries.values().map(Entry::save).collect() }
+        SavedRecord {
+            unix_ms: self.complete_unix_ms,
+            entries: self.entries.values().map(Entry::save).collect(),
+        }
     }
 
-    /// Adds an earlier agent's record to the first scan.
+    /// Adds an earlier record to a scan.
     pub(super) fn load(&mut self, saved: &SavedRecord) {
         let by_file = saved.entries.iter().into_group_map_by(|entry| entry.id);
         for entry in self.entries.values_mut() {
@@ -73,42 +80,73 @@ impl Record {
 
     /// Applies the oldest events. Returns false if there were none.
     pub(super) fn apply_events(&mut self) -> io::Result<bool> {
-        let events = self.directories.watcher.read()?;
+        let (read_unix_ms, events) = (unix_ms(), self.directories.watcher.read()?);
         // The processes come first, because they may be about to exit.
         let mut with_use = |event: DirectoryEvent| {
             (access_in(&event).map(|access| (self.lineages.identify(event.pid), access)), event)
         };
         let events: Vec<_> = events.into_iter().map(|event| event.map(&mut with_use)).collect();
-        let has_events = !events.is_empty();
+        let count = events.len();
         for event in events {
             match event {
-                Ok((its_use, event)) => self.apply(&event, its_use),
-                Err(Overflow) => self.scan()?,
+                Ok((its_use, event)) => self.apply(&event, its_use.as_ref()),
+                Err(Overflow) => {
+                    let saved = self.save();
+                    self.scan()?;
+                    self.load(&saved);
+                }
             }
         }
-        Ok(has_events)
+        if count < FULL_READ_EVENTS_MIN {
+            self.complete_unix_ms = read_unix_ms;
+        }
+        Ok(count > 0)
     }
 
-    fn apply(&mut self, event: &DirectoryEvent, its_use: Option<(Actor, Access)>) {
+    fn apply(&mut self, event: &DirectoryEvent, its_use: Option<&(Actor, Access)>) {
         let Some(directory) = self.directories.path_of(&event.directory) else { return };
-        let is_top = directory.as_os_str().is_empty();
         let path: PathBuf = directory.iter().chain(event.name.as_deref()).collect();
         let Some(name) = path.iter().next() else { return };
+        // Users have entries in root's directories too, and libpam-tmpdir gives each a directory in `user`.
+        let depth = if name == "user" { 3 } else { 2 };
+        if path.iter().count() >= depth && self.entries.get(name).is_some_and(|entry| entry.owner == 0) {
+            let nested: PathBuf = path.iter().take(depth).collect();
+            // A scan finds only the entries at the top.
+            if !self.entries.contains_key(nested.as_os_str())
+                && its_use.is_some()
+                && !(event.is_added() && nested == path)
+            {
+                self.look_up_entry(nested.as_os_str(), true, true);
+            }
+            self.apply_to(nested.as_os_str(), &path, event, its_use);
+        }
+        self.apply_to(name, &path, event, its_use);
+        if event.is_removed() && event.name.is_none() {
+            self.directories.remove_deleted(&event.directory);
+        }
+    }
+
+    /// Applies an event for `path` to an entry at or above it.
+    fn apply_to(
+        &mut self,
+        name: &OsStr,
+        path: &Path,
+        event: &DirectoryEvent,
+        its_use: Option<&(Actor, Access)>,
+    ) {
         // A directory whose creator is gone may have been unwatched for long.
         let is_known = |pid| self.entries.get(name).is_some_and(|entry| entry.has_pid(pid));
-        let is_late = matches!(its_use, Some((Actor::Gone(pid), _)) if !is_known(pid));
-        if is_top {
+        let is_late = matches!(its_use, Some((Actor::Gone(pid), _)) if !is_known(*pid));
+        if path == name && event.name.is_some() {
             // The kernel merges events, and the name may have changed again, so the directory decides what exists.
             if event.is_added() || event.is_removed() && self.entries.contains_key(name) {
                 self.look_up_entry(name, event.is_moved_in(), is_late);
             }
         } else if event.is_added() && event.is_directory() {
-            self.watch_tree(name, &path, is_late || event.is_moved_in());
-        } else if event.is_removed() && event.name.is_none() {
-            self.directories.remove_deleted(&event.directory);
+            self.watch_tree(name, path, is_late || event.is_moved_in());
         }
         if let (Some(entry), Some((actor, access))) = (self.entries.get_mut(name), its_use) {
-            entry.record_use(&actor, access, &self.quotas);
+            entry.record_use(actor, *access, &self.quotas);
         }
     }
 
@@ -156,5 +194,8 @@ fn access_in(event: &DirectoryEvent) -> Option<Access> {
 
 /// Maximum number of entries and of their recorded users.
 const RECORDS_MAX: u64 = 200_000;
+
+/// A read with fewer events has emptied the queue, even if they have the longest names.
+const FULL_READ_EVENTS_MIN: usize = 8;
 
 const REMOVED_ENTRIES_MAX: usize = 64;

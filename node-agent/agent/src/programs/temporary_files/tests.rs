@@ -180,6 +180,9 @@ fn lost_events_leave_a_gap_in_every_entry() {
         ["own", "unrelated", "missed"].map(|name| watched.use_by(&job, name)),
         [Used, Unknown, Unknown]
     );
+    assert!(
+        watched.recorded(0, &job, "unrelated").gap.is_some_and(|(start, _)| start >= watched.started_unix_ms)
+    );
 }
 
 #[test]
@@ -256,4 +259,17 @@ fn a_restart_keeps_the_users_and_leaves_a_gap_only_for_its_duration() {
     assert!([stopped_unix_ms, start, end, unix_ms()].is_sorted());
     watched.restore_unix_ms = (end, end);
     assert_eq!(watched.recorded(0, &job, "unrelated").gap, Some((0, end)));
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn entries_in_roots_directories_have_records_of_their_own() {
+    let watched = Watched::after("mkdir -p site/old user/7");
+    let (job, _other) = (
+        watched.run(": >site/own; : >site/old/part; : >user/7/own"),
+        watched.run(": >site/other; : >user/7/other"),
+    );
+    let uses = ["site/own", "site/old", "user/7/own", "site/other", "user/7/other"]
+        .map(|name| watched.use_by(&job, name));
+    assert_eq!(uses, [Used, Used, Used, Unused, Unused]);
 }
