@@ -122,7 +122,7 @@ impl FileLeases {
         self.is_outdated
     }
 
-    /// Returns whether any monitored file is data, unlike the system's files that are [never written](is_never_written).
+    /// Returns whether any monitored file is data, unlike the system's files that are never written.
     #[must_use]
     pub fn has_data_files(&self) -> bool {
         self.leased.has_data_files() || self.polled.polls_any()
