@@ -167,7 +167,7 @@ fn a_renamed_directory_is_followed_and_a_deleted_name_forgets_its_users() {
 #[test]
 #[ignore = "needs root and fanotify"]
 fn lost_events_leave_a_gap_in_every_entry() {
-    let watched = Watched::after("mkdir flood");
+    let watched = Watched::after("mkdir flood; chown 4242 flood");
     let job = watched.run(": >own");
     let _other = watched.run(": >unrelated");
     assert_eq!(watched.use_by(&job, "unrelated"), Unused);
