@@ -122,7 +122,11 @@ fn copy_tree(from: &Path, to: &Path) -> Result<(), RootFsError> {
         } else if kind.is_symlink() {
             create_symlink(&fs::read_link(&path).map_err(unreadable)?, &at)?;
         } else if kind.is_file() {
-            fs::copy(&path, &at).map_err(|source| RootFsError::Write { path: at, source })?;
+            match fs::copy(&path, &at) {
+                // A lock file of useradd(8) can be gone by now.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                copied => _ = copied.map_err(|source| RootFsError::Write { path: at, source })?,
+            }
         }
     }
     Ok(())
