@@ -63,7 +63,7 @@ pub(crate) fn an_outdated_mapping_is_not_read_after_a_failed_return(backend: Bac
     assert_eq!(reader.finish(WAIT_TIMEOUT).unwrap().text(), "mapped\nold");
 }
 
-/// It cannot come home, so it is lost.
+/// A confined program cannot come home, so it is lost.
 pub(crate) fn a_confined_program_never_reads_an_outdated_mapping(backend: Backend) {
     let lab = cluster(backend, 2);
     let args = ["pipe", "/tmp/news", "write"];

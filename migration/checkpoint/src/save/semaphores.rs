@@ -116,7 +116,7 @@ struct Probe<'a, 'w> {
     memory: &'a File,
     /// The address of the scratch page.
     at: u64,
-    /// What is left for the creator of the current set.
+    /// The remaining budget of calls for the creator of the current set.
     calls_left: usize,
 }
 

@@ -5,8 +5,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use checkpoint::caller::{HELPER_SUBCOMMAND, check_isolation};
-use checkpoint::{PROCESSES_MAX, START_UNCERTAINTY_MS};
-use machine::clock::unix_ms;
+use checkpoint::{PROCESSES_MAX, START_UNCERTAINTY_MS, start_unix_ms};
 use machine::exit::{ExitCode, Failure, OrFail};
 use machine::losses::restore_socket_path;
 use machine::procfs::{self, Process};
@@ -141,10 +140,6 @@ impl Agent {
         let job =
             procfs::process(program.parent).filter(|parent| restore_socket_path(wardens, parent).exists());
         let roots: Vec<_> = command.chain(job.iter().chain([&program]).map(key)).collect();
-        let start_unix_ms = |start_ticks| {
-            let age_ms = procfs::process_age(start_ticks).and_then(|age| u64::try_from(age.as_millis()).ok());
-            unix_ms().saturating_sub(age_ms.unwrap_or(0))
-        };
         let oldest = roots.iter().map(|(_, start_ticks)| *start_ticks).fold(program.start_ticks, u64::min);
         let tree = TreeQuery {
             helper: key(&helper),

@@ -16,7 +16,7 @@ use rustix::fs::{FileType, OFlags, StatVfsMountFlags, fstatvfs};
 
 use crate::description::{TemporaryEntry, TemporaryItem};
 use crate::ownership::{group_of, is_own};
-use crate::{file, fingerprint};
+use crate::{PAM_TMPDIR_NAME, file, fingerprint};
 
 /// A part of a tree's life, as the timestamps of one file system show it.
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +26,7 @@ pub(super) struct Period {
     has_access_times: bool,
 }
 
-/// What any process has done to an entry's files in a period.
+/// The changes and reads of an entry's files in a period, by any process.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Activity {
     /// The size of the smallest file that has changed, or 0 if only directories have.
@@ -121,8 +121,8 @@ pub(super) fn roots_directories(top: &PathFd) -> impl Iterator<Item = (PathBuf, 
         Some((entry.file_name().into(), opened))
     });
     // libpam-tmpdir makes this the user's TMPDIR, in a directory that only root can list.
-    let private = Path::new("user").join(rustix::process::geteuid().as_raw().to_string());
-    let opened = top.open_beneath("user".as_ref()).ok().filter(|parent| is_roots(parent.metadata()));
+    let private = Path::new(PAM_TMPDIR_NAME).join(rustix::process::geteuid().as_raw().to_string());
+    let opened = top.open_beneath(PAM_TMPDIR_NAME.as_ref()).ok().filter(|parent| is_roots(parent.metadata()));
     let opened = opened.and_then(|_| top.open_beneath(&private).ok()).filter(|it| is_own(it.metadata()));
     opened.map(|opened| (private, opened)).into_iter().chain(shared)
 }

@@ -47,12 +47,12 @@ pub(super) struct SavedEntry {
     gaps: Gaps,
 }
 
-/// What a process has done at or below an entry.
+/// The kind of a process's access at or below an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Access {
-    /// It has opened a file, or created an empty directory.
+    /// Opening a file, or creating an empty directory.
     Touch,
-    /// It has added any other name, or closed a file that was open for writing.
+    /// Adding any other name, or closing a file that was open for writing.
     Change,
 }
 

@@ -32,7 +32,7 @@ impl Lineage {
     }
 }
 
-/// What is known about the process that has caused an event.
+/// The process that has caused an event.
 #[derive(Debug)]
 pub(super) enum Actor {
     /// The agent or a helper, whose accesses are no use by a program.

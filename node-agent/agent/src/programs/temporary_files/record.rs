@@ -5,6 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use checkpoint::PAM_TMPDIR_NAME;
 use itertools::Itertools;
 use machine::clock::unix_ms;
 use machine::shares::Quotas;
@@ -31,7 +32,7 @@ pub(super) struct Record {
 /// A record as an agent leaves it to the next.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SavedRecord {
-    /// It is complete until then.
+    /// The time up to which the record is complete.
     unix_ms: u64,
     entries: Vec<SavedEntry>,
 }
@@ -107,8 +108,8 @@ impl Record {
         let Some(directory) = self.directories.path_of(&event.directory) else { return };
         let path: PathBuf = directory.iter().chain(event.name.as_deref()).collect();
         let Some(name) = path.iter().next() else { return };
-        // Users have entries in root's directories too, and libpam-tmpdir gives each a directory in `user`.
-        let depth = if name == "user" { 3 } else { 2 };
+        // Users have entries in root's directories too.
+        let depth = if name == PAM_TMPDIR_NAME { 3 } else { 2 };
         if path.iter().count() >= depth && self.entries.get(name).is_some_and(|entry| entry.owner == 0) {
             let nested: PathBuf = path.iter().take(depth).collect();
             // A scan finds only the entries at the top.
