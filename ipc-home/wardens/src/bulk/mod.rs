@@ -229,6 +229,14 @@ impl PagesThreadHandle {
         self.send_command(move |thread| thread.receiver.ignore_transfers_before(transfer));
     }
 
+    /// Resolves once a complete transfer has closed the files that it has written.
+    pub(super) fn finish_receiving(&self, transfer: u64) -> PendingReply<()> {
+        self.request(move |thread, done| {
+            thread.receiver.ignore_transfers_before(transfer + 1);
+            drop(done.send(Ok(())));
+        })
+    }
+
     /// Resolves to the transfer's digest once all its pages have been written.
     pub(super) fn wait_complete(&self, transfer: u64) -> PendingReply<digest::Transfer> {
         self.request(move |thread, done| {

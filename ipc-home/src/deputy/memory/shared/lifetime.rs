@@ -38,6 +38,13 @@ impl SharedMemory {
         self.bytes_after_gc = self.accounted_bytes();
     }
 
+    /// Closes all objects of a family that is about to run at home, which could not execute one that is open for writing.
+    /// Openers stay blocked, because releasing them takes milliseconds.
+    pub fn close_all_objects(&mut self) {
+        self.join_freeing_thread();
+        self.objects.clear();
+    }
+
     /// Returns the ID and size of each object that the family can write and that other processes can still read after
     /// it exits.
     #[must_use]

@@ -253,6 +253,7 @@ impl Family {
         let reserved_region = self.reserved_region.ok_or(MoveError::AlreadyHome)?;
         self.shared_memory().restore_original_sizes();
         self.shared_memory().release_space();
+        self.shared_memory().close_all_objects();
         let (mut waits, mut failures) = (Vec::new(), Vec::new());
         // The guest has chosen the PIDs in the image, and a process that cannot be restored is killed.
         let mut unrestored: HashSet<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();

@@ -75,6 +75,11 @@ impl HomeWarden {
             // Signals may have arrived meanwhile.
             self.check_deputies(&family).await?;
         }
+        if self.family.shared_memory().has_openable_objects() {
+            // The program could not execute a file that is still open for writing.
+            let closed = self.transfers.ensure_thread()?.finish_receiving(transfer);
+            self.wait_for_transfer(closed).await?;
+        }
         // No more is written, so a later truncation has its usual effect.
         self.check_for_truncation(true)
     }
