@@ -9,6 +9,7 @@
 //! therefore never comes home. It cannot exec either, because new programs start at home.
 
 mod paths;
+pub(crate) mod pinning;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -158,10 +159,7 @@ impl ConfinementPolicy {
         }
     }
 
-    /// Resolves and checks the paths of a call, and rewrites them to the resolved paths.
-    ///
-    /// The result cannot be redirected before the call runs, because a confined family can neither create nor move
-    /// links.
+    /// Resolves and checks the paths of a call, and rewrites them to the resolved paths, which [`pinning`] then enforces.
     fn resolve_paths(
         &self,
         pid: LocalPid,

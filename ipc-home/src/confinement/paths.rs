@@ -50,7 +50,7 @@ pub(super) struct ResolvedPath {
     /// The resolved path. None of its directories is a symlink.
     pub(super) path: PathBuf,
     /// Whether a confined program may rename the file: true if it is regular or missing. A renamed symlink could
-    /// resolve differently, and a directory can contain symlinks.
+    /// mislead the user's other programs, and a directory can contain symlinks.
     pub(super) is_rename_allowed: bool,
 }
 

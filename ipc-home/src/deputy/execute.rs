@@ -114,6 +114,7 @@ impl Deputy {
                 .apply_local_open(shadow, is_job_stopped, open, &file)?
                 .unwrap_or_else(|failure| self.fail_late(thread, failure)),
             Work::ChangesOfLeader => self.apply_changes_of_leader(thread)?,
+            Work::ReleasePins => self.release_pins(thread, is_job_stopped)?,
             Work::Write(batch, data) => self.start_batch(thread, batch, &data)?,
             Work::Exit { nr, status } => shadow.exit(nr, status)?,
             Work::ProcessKilled(signal) => shadow.kill_with_signal(process, signal)?,
@@ -171,7 +172,8 @@ impl Deputy {
         (request, inputs): (Request, &[u8]),
         (seq, attempt): (u64, CallAttempt),
     ) -> TraceResult {
-        let (pid, Thread { calls, shadow, .. }) = (thread.pid, thread);
+        let is_job_stopped = thread.signals.is_job_stopped();
+        let (pid, Thread { calls, shadow, .. }) = (thread.pid, &mut *thread);
         let process = self.processes.get_mut(&pid).ok_or(TraceError::Died(calls.tid))?;
         let can_come_home = process.can_come_home(&self.policy);
         let base = shadow.prepare_buffer()?;
@@ -222,7 +224,19 @@ impl Deputy {
         }
         let deadline =
             calls.deadline.filter(|deadline| attempt != CallAttempt::First && deadline.nr == u64::from(nr));
-        let call = AuthorizedCall { seq, nr, attempt, deadline, placed, wanted_original_address };
+        let pinned = match self.policy.is_confined() {
+            true => self.pin_paths(shadow, is_job_stopped, (nr, &mut placed))?,
+            false => Ok(None),
+        };
+        let substitute = match pinned {
+            Ok(substitute) => substitute,
+            Err(result) => {
+                calls.reply_result(&mut self.effects, seq, result);
+                return self.release_pins(thread, is_job_stopped);
+            }
+        };
+        let process = self.processes.get_mut(&pid).ok_or(TraceError::Died(calls.tid))?;
+        let call = AuthorizedCall { seq, nr, attempt, deadline, placed, wanted_original_address, substitute };
         let executed = shadow.start(call, &mut process.memory, &process.home_shared)?;
         calls.on_started(&mut self.counts, Some(executed));
         Ok(())
@@ -234,6 +248,9 @@ impl Deputy {
         let (tid, seq) = (calls.tid, call.seq);
         if let Some(answer) = call.answer {
             return calls.reply_answer(&mut self.effects, seq, answer);
+        }
+        if !shadow.pins.is_empty() {
+            calls.queue.push_front(Work::ReleasePins);
         }
         let result = self.hide_denial(pid, &call, result);
         self.coverage.on_result(tid, result, &mut self.coverage_files);

@@ -48,8 +48,7 @@ pub enum Scope {
     Rename,
     /// The call can affect anything that the user has access to.
     ///
-    /// Calls that create links belong here: a path is checked by what it resolves to, so the program must not be able
-    /// to redirect it afterwards.
+    /// Calls that create links belong here, because a link could mislead the user's other programs.
     Anything,
 }
 

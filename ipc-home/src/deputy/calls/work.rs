@@ -24,6 +24,14 @@ pub(crate) struct AuthorizedCall {
     /// the call (a [`RestartBuffer`](crate::syscall::marshal::RestartBuffer)). It stays set if confinement denies
     /// that.
     pub(crate) wanted_original_address: bool,
+    pub(crate) substitute: Option<Substitute>,
+}
+
+/// A system call that is executed in place of the program's, with the same buffers and the same kind of result.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Substitute {
+    pub(crate) nr: i64,
+    pub(crate) args: [u64; 6],
 }
 
 /// A system call in progress.
@@ -125,6 +133,7 @@ pub(crate) enum Work {
     DescriptorChange(DescriptorChange),
     LocalOpen(LocalOpen, HeldDescriptor),
     ChangesOfLeader,
+    ReleasePins,
     Write(WriteBatch, Bytes),
     SignalMask(u64),
     SignalAction(i32, SignalAction),
@@ -142,7 +151,7 @@ impl Work {
             Work::Clone { .. } => "clone",
             Work::RemoteAccess { .. } => "remote access",
             Work::RobustList => "robust list update",
-            Work::DescriptorChange(_) | Work::ChangesOfLeader => "descriptor change",
+            Work::DescriptorChange(_) | Work::ChangesOfLeader | Work::ReleasePins => "descriptor change",
             Work::LocalOpen(..) => "new descriptor",
             Work::Write(..) => "batch of writes",
             Work::SignalMask(_) => "signal mask update",

@@ -60,7 +60,9 @@ impl Operation {
             Work::DescriptorChange(DescriptorChange::Close(fd)) => Operation::ChangeDescriptor(*fd),
             Work::LocalOpen(open, _) => Operation::Install(open.fd),
             // The point has its own masks and list heads. Each change of the leader is a work item too.
-            Work::SignalMask(_) | Work::RobustList | Work::ChangesOfLeader => Operation::Query,
+            Work::SignalMask(_) | Work::RobustList | Work::ChangesOfLeader | Work::ReleasePins => {
+                Operation::Query
+            }
             Work::MapFile { .. }
             | Work::Clone { .. }
             | Work::Exec { .. }

@@ -26,6 +26,7 @@ mod freeing;
 mod halt;
 mod idle;
 mod maps_file;
+mod pins;
 mod recall;
 mod robust_list;
 mod shadow;

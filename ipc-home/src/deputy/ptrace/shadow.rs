@@ -17,7 +17,7 @@ use super::anchor::is_anchor_home_shared;
 use super::writes::PendingWrite;
 use super::{DeputyMemory, Tracer};
 use crate::deputy::TraceResult;
-use crate::deputy::calls::work::{AuthorizedCall, Call};
+use crate::deputy::calls::work::{AuthorizedCall, Call, Substitute};
 use crate::deputy::home_shared::HomeSharedRanges;
 use crate::protocol::CallAttempt;
 
@@ -69,6 +69,8 @@ pub(crate) struct Shadow {
     /// The thread has been interrupted in order to abort its call.
     pub(super) is_aborting_call: bool,
     pub(super) parked_at: Instant,
+    /// The descriptors that [pin](super::pins) the paths of the current call.
+    pub(crate) pins: Vec<i32>,
 }
 
 impl Shadow {
@@ -88,6 +90,7 @@ impl Shadow {
             is_wake_requested: false,
             is_aborting_call: false,
             parked_at: Instant::now(),
+            pins: Vec::new(),
         }
     }
 
@@ -244,7 +247,7 @@ impl Shadow {
         Ok(self.thread_page)
     }
 
-    fn slot_address(&self) -> RemoteAddr {
+    pub(super) fn slot_address(&self) -> RemoteAddr {
         self.tracer.reserved_region.slot(self.slot)
     }
 
@@ -265,7 +268,8 @@ impl Shadow {
         memory: &mut DeputyMemory,
         home_shared: &HomeSharedRanges,
     ) -> TraceResult<i64> {
-        let AuthorizedCall { seq, nr, attempt, deadline, mut placed, wanted_original_address } = call;
+        let AuthorizedCall { seq, nr, attempt, deadline, mut placed, wanted_original_address, substitute } =
+            call;
         let task = self.take_parked()?;
         procvm::write(self.tid, self.slot_address(), &placed.input)
             .map_err(|_| TraceError::Died(self.tid))?;
@@ -281,7 +285,8 @@ impl Shadow {
         let executed = if uses_restart_block { libc::SYS_restart_syscall } else { i64::from(nr) };
         let call = Call::without_buffers(seq, nr, args[0]);
         let call = Call { placed: Some(placed), restart_buffer: anchor, attempt, deadline, ..call };
-        self.resume_into_call(task, executed, args, call)?;
+        let Substitute { nr, args } = substitute.unwrap_or(Substitute { nr: executed, args });
+        self.resume_into_call(task, nr, args, call)?;
         Ok(executed)
     }
 

@@ -50,16 +50,18 @@ impl<'p> BoundsCheckedCall<'p> {
 
     /// Points argument `i` to a new string. Returns false if the string does not fit in the argument buffer.
     pub fn set_string_arg(&mut self, i: usize, text: &[u8]) -> bool {
+        self.append(&[text, b"\0"].concat()).map(|address| self.placed.args[i] = address.get()).is_some()
+    }
+
+    /// Adds bytes to the argument buffer, and returns their address if they fit.
+    pub fn append(&mut self, bytes: &[u8]) -> Option<RemoteAddr> {
         let start = self.placed.used_bytes();
-        let end = start + text.len() + 1;
-        if end as u64 > self.slot.end - self.slot.start {
-            return false;
+        if (start + bytes.len()) as u64 > self.slot.end - self.slot.start {
+            return None;
         }
         self.placed.input.resize(start, 0);
-        self.placed.input.extend_from_slice(text);
-        self.placed.input.push(0);
-        self.placed.args[i] = (self.slot.start + start as u64).get();
-        true
+        self.placed.input.extend_from_slice(bytes);
+        Some(self.slot.start + start as u64)
     }
 
     /// Returns whether a send call specifies a destination address in argument `i`. Without one, it sends to the
