@@ -1,6 +1,7 @@
 //! A process writes a file that a migrated program has mapped, and then notifies the program, which must read the new bytes.
 
 use std::io::Write;
+use std::time::Duration;
 
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, homing};
 use cluster_tests::support::{
@@ -27,6 +28,18 @@ pub(crate) fn an_announced_write_through_a_mapping_is_seen(backend: Backend) {
 /// A `vfork` child keeps the family from coming home until root has written the user's file.
 pub(crate) fn an_announced_write_is_seen_after_the_writers_wait_has_expired(backend: Backend) {
     compare_with_native(&cluster(backend, 2), User::Worker, ["pipe-beside-vfork", "/tmp/news", "write"]);
+}
+
+/// The reader would open the FIFO for the `vfork` child, but it is held.
+pub(crate) fn a_held_family_whose_vfork_child_waits_for_it_is_lost(backend: Backend) {
+    let (lab, args) = (cluster(backend, 2), ["pipe-opens-gate", "/tmp/news", "write"]);
+    let python = Program::new(homing().unwrap()).args(&["run", "--", "python3"]);
+    let reader = start_reader(&lab, python, User::Root, args, true);
+    let _writer = start_writer(&lab, &reader, args);
+    let finished = reader.finish(Duration::from_secs(240)).unwrap();
+    assert_eq!((finished.code, finished.text().as_str()), (75, "mapped\nold"));
+    let message = String::from_utf8_lossy(&finished.stderr);
+    assert!(message.contains("between vfork and exec"), "{message}");
 }
 
 /// The pipe is busy enough for a direct channel, both before and after the reader maps the file.
@@ -108,7 +121,7 @@ fn start_reader(lab: &Lab, python: Program, owner: User, args: [&str; 3], migrat
     if migrates {
         let bodies = match args[0] {
             "spawn" => 2,
-            "pipe-beside-vfork" => 3,
+            "pipe-beside-vfork" | "pipe-opens-gate" => 3,
             _ => 1,
         };
         wait_for("the children to start", || lab.node(2).bodies().unwrap().len() == bodies);
@@ -136,7 +149,7 @@ def spawn():
 print("mapped")
 sys.stdin.readline()
 print(mapped[:].decode())
-if notice == "pipe-beside-vfork" and os.fork() == 0:
+if notice.startswith("pipe-") and os.fork() == 0:
     spawn()
     os._exit(0)
 if notice.startswith("pipe"):
@@ -150,6 +163,8 @@ while notice == "file" and not os.access("/tmp/done", os.F_OK):
     pass
 while notice == "mapping" and mmap.mmap(flag, 1, mmap.MAP_PRIVATE, mmap.PROT_READ)[:] == b"0":
     pass
+if notice == "pipe-opens-gate":
+    os.open("/tmp/gate", os.O_WRONLY)
 print((seen[0] if seen else mapped[:]).decode())
 "#;
 

@@ -7,6 +7,7 @@ use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, wait_for};
 use serde_json::Value;
 
 use super::migrate_and_verify;
+use super::openers::as_root;
 
 /// The `files` profile allows access to files below the program's directory.
 pub(crate) fn a_confined_program_can_use_only_its_own_files(backend: Backend) {
@@ -62,6 +63,124 @@ pub(crate) fn a_confined_program_can_use_only_its_open_descriptors(backend: Back
     });
     prober.finish();
 }
+
+/// Another process keeps exchanging a directory with a link to one outside.
+pub(crate) fn a_link_that_is_swapped_in_leads_no_confined_call_outside(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let mut confined = start_confined(&lab, SWAPPED_SCRIPT);
+    migrate(&lab, confined.pid(), "n2");
+    let inspect = "cd /tmp/others; stat -c '%n %s %y' . *";
+    let before = as_root(&lab, inspect);
+    let swapper = lab.node(1).exec(&Program::new("python3").args(&["-uSc", SWAPPER_SCRIPT])).unwrap();
+    swapper.wait_for_output(WAIT_TIMEOUT, |output| !output.is_empty()).unwrap();
+    writeln!(confined.stdin().unwrap()).unwrap();
+    let finished = confined.finish(WAIT_TIMEOUT).unwrap();
+    assert_eq!(finished.text(), "there\nnone leaked", "{}", String::from_utf8_lossy(&finished.stderr));
+    assert_eq!(as_root(&lab, inspect), before);
+}
+
+pub(crate) fn a_confined_programs_permitted_calls_have_their_native_results(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let [native, away] = [false, true].map(|migrates| {
+        as_root(&lab, "rm -rf /tmp/own");
+        let mut confined = start_confined(&lab, PERMITTED_SCRIPT);
+        if migrates {
+            migrate(&lab, confined.pid(), "n2");
+        }
+        writeln!(confined.stdin().unwrap()).unwrap();
+        let finished = confined.finish(WAIT_TIMEOUT).unwrap();
+        assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.stderr));
+        finished.text()
+    });
+    assert_eq!(away, native);
+}
+
+/// Starts a Python script with the `files` profile in `/tmp/own`, and waits for its first line.
+fn start_confined(lab: &Lab, script: &str) -> RunningProgram {
+    let start =
+        "mkdir -p /tmp/own /tmp/others; cd /tmp/own; exec \"$0\" run --confine files -- python3 -uSc \"$1\"";
+    let program = Program::new("sh").args(&["-c", start, &homing().unwrap().to_string_lossy(), script]);
+    let running = lab.node(1).exec(&program).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
+    running
+}
+
+/// Each call is repeated until it has both succeeded and been refused often.
+const SWAPPED_SCRIPT: &str = r#"
+import os, sys
+os.mkdir("sub")
+os.symlink("/tmp/others", "link")
+for directory, text in ("sub", "own"), ("/tmp/others", "secret"):
+    for name in "read", "cut":
+        with open(f"{directory}/{name}", "w") as file:
+            file.write(text)
+def read():
+    with open("sub/read") as file:
+        return file.read()
+calls = {
+    "open": lambda: read() != "own",
+    "create": lambda: open("sub/new", "w").close(),
+    "stat": lambda: os.stat("sub/read").st_size != 3,
+    "lstat": lambda: os.lstat("sub/read").st_size != 3,
+    "truncate": lambda: os.truncate("sub/cut", 0),
+    "mkdir": lambda: os.makedirs("sub/made", exist_ok=True),
+    "rename": lambda: open("moved", "w").close() or os.rename("moved", "sub/cut"),
+}
+print("there")
+sys.stdin.readline()
+leaked = set()
+for name, call in calls.items():
+    done = refused = 0
+    while min(done, refused) < 100:
+        try:
+            if call():
+                leaked.add(name)
+            done += 1
+        except OSError:
+            refused += 1
+print(*leaked or ["none"], "leaked")
+"#;
+
+const SWAPPER_SCRIPT: &str = r#"
+import ctypes, os, time
+os.chdir("/tmp/own")
+libc, AT_FDCWD, RENAME_EXCHANGE = ctypes.CDLL(None), -100, 2
+print("swapping")
+while libc.renameat2(AT_FDCWD, b"sub", AT_FDCWD, b"link", RENAME_EXCHANGE) == 0:
+    time.sleep(1e-5)
+"#;
+
+/// Threads close descriptors while others use paths. The last line shows that no descriptor is left behind.
+const PERMITTED_SCRIPT: &str = r#"
+import errno, os, sys, threading
+os.symlink("file", "link")
+print("there")
+sys.stdin.readline()
+os.umask(0o27)
+for call in """os.open('file', os.O_CREAT | os.O_WRONLY | 1 << 30, 0o170666); os.write(3, b'12345'); os.open('link', os.O_RDONLY, 0o7)
+        os.open('file', os.O_PATH | os.O_RDWR); os.open('link', os.O_NOFOLLOW); os.open('link', os.O_PATH | os.O_NOFOLLOW)
+        os.open('file', os.O_CREAT | os.O_EXCL); os.fstat(os.open('.', os.O_TMPFILE | os.O_RDWR, 0o666)).st_mode
+        os.stat('link').st_mode; os.lstat('link').st_mode; os.readlink('link'); os.readlink('file'); os.stat('none')
+        os.stat('file/x'); os.access('link', os.X_OK); os.access('link', os.W_OK); os.truncate('link', 2); os.stat('file').st_size
+        os.statvfs('.').f_namemax; os.listxattr('file'); os.mkdir('sub'); os.mkdir('sub'); os.lstat('sub').st_mode
+        os.rename('file', 'sub/file'); os.chdir('sub'); os.getcwd(); os.listdir('.'); os.rmdir('../sub'); os.unlink('file')
+        os.chdir('..'); os.rmdir('sub'); os.unlink('link'); os.lstat('.').st_nlink; os.stat('/dev/null').st_rdev
+        """.replace("\n", ";").split(";")[:-1]:
+    try:
+        print(call.strip(), eval(call.strip()))
+    except OSError as error:
+        print(call.strip(), errno.errorcode[error.errno])
+def work(name):
+    for _ in range(50):
+        os.close(os.open(name, os.O_CREAT))
+        os.rename(name, name + "~")
+        os.unlink(name + "~")
+    done.append(name)
+done, threads = [], [threading.Thread(target=work, args=[name]) for name in "abcd"]
+[thread.start() for thread in threads]
+[thread.join() for thread in threads]
+print(sorted(done), [os.dup(0) for _ in range(8)])
+"#;
 
 /// A program that attempts every operation once per line of input.
 struct Prober {

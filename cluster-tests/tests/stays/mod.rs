@@ -24,10 +24,10 @@ mod stored_pages;
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Backend, Lab, LabProcess, Stay, User, Work};
-use cluster_tests::support::{WAIT_TIMEOUT, migrate};
+use cluster_tests::support::{WAIT_TIMEOUT, is_full, migrate};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    tests
+    let tests = tests
         .on_each_backend("python_sees_its_home_while_away", home_view::python_sees_its_home_while_away)
         .on_each_backend("a_shell_sees_its_home_while_away", home_view::a_shell_sees_its_home_while_away)
         .on_each_backend(
@@ -334,6 +334,11 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         )
         .on(
             Backend::Namespaces,
+            "a_truncation_of_read_only_memory_without_a_name_is_seen",
+            shared::a_truncation_of_read_only_memory_without_a_name_is_seen,
+        )
+        .on(
+            Backend::Namespaces,
             "two_families_that_write_one_mapped_file_both_come_home",
             openers::two_families_that_write_one_mapped_file_both_come_home,
         )
@@ -374,6 +379,16 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         )
         .on(
             Backend::Namespaces,
+            "a_link_that_is_swapped_in_leads_no_confined_call_outside",
+            confined::a_link_that_is_swapped_in_leads_no_confined_call_outside,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_confined_programs_permitted_calls_have_their_native_results",
+            confined::a_confined_programs_permitted_calls_have_their_native_results,
+        )
+        .on(
+            Backend::Namespaces,
             "a_confined_program_can_use_only_its_open_descriptors",
             confined::a_confined_program_can_use_only_its_open_descriptors,
         )
@@ -411,7 +426,15 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             Backend::Namespaces,
             "a_process_that_is_stopped_in_fork_or_mmap_migrates",
             stopped::a_process_that_is_stopped_in_fork_or_mmap_migrates,
-        )
+        );
+    if !is_full() {
+        return tests;
+    }
+    tests.on(
+        Backend::Namespaces,
+        "a_held_family_whose_vfork_child_waits_for_it_is_lost",
+        announced_writes::a_held_family_whose_vfork_child_waits_for_it_is_lost,
+    )
 }
 
 /// Migrates a process of `n1` to node `to` (1 is home). At a guest, also verifies that it runs there.

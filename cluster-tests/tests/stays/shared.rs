@@ -200,6 +200,25 @@ pub(crate) fn another_process_truncates_migrated_memory_without_a_name(backend: 
     assert!(refusal.contains("F_SEAL_GROW without F_SEAL_SHRINK"), "{refusal}");
 }
 
+pub(crate) fn a_truncation_of_read_only_memory_without_a_name_is_seen(backend: Backend) {
+    let lab = cluster(backend, 2);
+    for (kind, migrates) in [("memfd", false), ("memfd", true), ("unlinked", true)] {
+        let python = Program::new("python3").args(&["-uSc", READ_ONLY_SCRIPT, kind]);
+        let mut running = lab.node(1).exec(&python).unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
+        if migrates {
+            migrate(&lab, running.pid(), "n2");
+        }
+        let script =
+            format!("import os; [os.truncate('/proc/{}/fd/4', size) for size in (0, 8192)]", running.pid());
+        let truncating = lab.node(1).exec(&Program::new("python3").args(&["-Sc", &script])).unwrap();
+        assert_eq!(truncating.finish(WAIT_TIMEOUT).unwrap().code, 0);
+        writeln!(running.stdin().unwrap()).unwrap();
+        let finished = running.finish(WAIT_TIMEOUT).unwrap();
+        assert_eq!((finished.code, finished.text().as_str()), (0, "there\n0"), "{kind} {migrates}");
+    }
+}
+
 /// The home warden still has the file open for writing.
 pub(crate) fn a_program_executes_the_memory_that_it_has_unmapped(backend: Backend) {
     let lab = cluster(backend, 2);
@@ -207,7 +226,8 @@ pub(crate) fn a_program_executes_the_memory_that_it_has_unmapped(backend: Backen
     running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
     migrate(&lab, running.pid(), "n2");
     writeln!(running.stdin().unwrap()).unwrap();
-    assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "there\ngenerated");
+    let finished = running.finish(WAIT_TIMEOUT).unwrap();
+    assert_eq!(finished.text(), "there\ngenerated", "{}", String::from_utf8_lossy(&finished.stderr));
 }
 
 /// The calls name the file by its path, so no descriptor shows beforehand that they concern the memory.
@@ -406,6 +426,17 @@ board[:] = b"x" * 8192
 print("there")
 sys.stdin.readline()
 print(board[:].count(b"x"), os.fstat(file).st_blocks)
+"#;
+
+const READ_ONLY_SCRIPT: &str = r#"
+import mmap, os, sys
+file = os.memfd_create("board") if sys.argv[1] == "memfd" else os.open("/dev/shm", os.O_RDWR | os.O_TMPFILE, 0o600)
+os.write(file, b"x" * 8192)
+board = mmap.mmap(os.open(f"/proc/self/fd/{file}", os.O_RDONLY), 8192, prot=mmap.PROT_READ)
+os.close(file)
+print("there")
+sys.stdin.readline()
+print(board[:].count(b"x"))
 "#;
 
 const TRUNCATING_SCRIPT: &str = r#"

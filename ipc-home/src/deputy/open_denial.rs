@@ -21,7 +21,7 @@ use rustix::process::{Flock, FlockType, fcntl_getlk};
 
 use super::Deputy;
 use super::calls::work::Call;
-use super::descriptors::may_truncate_on_open;
+use super::descriptors::{is_open_call, may_truncate_on_open};
 
 /// A warden's requests to deny the blocked opens of its deputies.
 #[derive(Debug, Default)]
@@ -90,6 +90,14 @@ impl Deputy {
         let truncating =
             children.filter(|thread| thread.shadow.current_call().is_some_and(may_truncate_on_open));
         truncating.map(|thread| thread.pid).collect()
+    }
+
+    /// Returns whether a `vfork` child is opening a file, for which a thread other than its parent may have to run, as for a FIFO.
+    #[must_use]
+    pub fn may_vfork_child_await_family(&self) -> bool {
+        let children = || self.threads.iter().filter(|thread| self.is_vfork_child(thread.pid));
+        children().any(|thread| thread.shadow.current_call().is_some_and(|call| is_open_call(call.nr)))
+            && self.threads.count() > 2 * children().count()
     }
 
     /// Returns the result that the program gets for a call, which a guard may have denied at this warden's request.

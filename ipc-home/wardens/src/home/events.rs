@@ -120,7 +120,10 @@ impl HomeWarden {
             }
             // A migration and the last exit make their own checks, at times when no content arrives.
             Event::TruncationTimer if self.current_move.is_some() || self.last_exit.has_begun => {}
-            Event::TruncationTimer => drop(self.check_for_truncation(false)),
+            Event::TruncationTimer => {
+                self.check_mapped_files();
+                drop(self.check_for_truncation(false));
+            }
             Event::RetryRecall(cause) if self.handoff_state.is_away() => {
                 self.auto_recall.request(cause, &self.family)
             }

@@ -30,6 +30,10 @@ use polled::PolledFiles;
 /// The device and inode numbers that identify a file.
 pub(super) type FileId = (u64, u64);
 
+/// The size and modification time of a file. The change time is left out, because a file that is merely replaced or renamed
+/// keeps its content.
+pub(super) type ContentVersion = (u64, i64, i64);
+
 /// Detects writers of the files that a family has mapped with `MAP_SHARED`, by file leases (fcntl(2)) or by polling.
 /// The warden gets SIGIO when [`FileLeases::needs_recall`] may have become true. Dropping this releases the file
 /// leases.
@@ -229,6 +233,10 @@ pub fn may_lease(user: u32, file: &Metadata) -> bool {
 
 pub(super) fn file_id(file: &Metadata) -> FileId {
     (file.dev(), file.ino())
+}
+
+pub(super) fn content_version(file: &Metadata) -> ContentVersion {
+    (file.len(), file.mtime(), file.mtime_nsec())
 }
 
 /// Returns whether a file is the system's cache of character sets. glibc maps it into nearly every program that sets a

@@ -7,17 +7,16 @@
 use std::collections::HashMap;
 use std::fs::{File, Metadata};
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use migration::pinned::PinnedFile;
 use parking_lot::Mutex;
 
 use super::writers::{WatchId, WriterWatches};
-use super::{FileId, file_id, is_never_written, send_sigio_to_warden};
+use super::{ContentVersion, FileId, content_version, file_id, is_never_written, send_sigio_to_warden};
 
 const FILE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -47,10 +46,6 @@ struct PolledFile {
     has_new_version: AtomicBool,
 }
 
-/// The size and modification time of a file. The change time is left out, because a file
-/// that is merely replaced or renamed keeps its content.
-type ContentVersion = (u64, i64, i64);
-
 impl PolledFiles {
     /// Starts polling a file whose current state is `metadata`, for a family of this user. `probe` is a descriptor of it on
     /// which a lease reveals writers, if there is one.
@@ -76,7 +71,10 @@ impl PolledFiles {
         let (mut table, probe) = (self.table.insert(table).lock(), probe.map(Arc::new));
         let watch = match table.watches.add(&inode, probe.clone()) {
             // Root may not read the file, as on NFS with `root_squash`.
-            Err(error) if probe.is_none() && error.kind() == io::ErrorKind::PermissionDenied => None,
+            Err(error) if probe.is_none() && error.kind() == io::ErrorKind::PermissionDenied => {
+                wait_for_next_timestamp(metadata);
+                None
+            }
             watch => Some(watch.map_err(refuse)?),
         };
         let (version, has_new_version) = (content_version(metadata), AtomicBool::new(false));
@@ -158,6 +156,15 @@ fn poll_until_dropped(table: &Weak<Mutex<PollTable>>) {
     }
 }
 
-fn content_version(file: &Metadata) -> ContentVersion {
-    (file.len(), file.mtime(), file.mtime_nsec())
+/// Waits until a write would change the modification time, which has the resolution of the file server's clock tick.
+fn wait_for_next_timestamp(file: &Metadata) {
+    let distance = |time: SystemTime| time.elapsed().unwrap_or_else(|ahead| ahead.duration());
+    if file.modified().is_ok_and(|time| distance(time) < CLOCK_OFFSET_MAX) {
+        thread::sleep(CLOCK_TICK_MAX);
+    }
 }
+
+const CLOCK_TICK_MAX: Duration = Duration::from_millis(10);
+
+/// The assumed maximum difference between the clocks of this machine and a file server.
+const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(10);

@@ -33,7 +33,7 @@ use migration::travel::image::{Backing, Layout, Vma};
 use migration::travel::pages::PAGE;
 use migration::travel::shared;
 
-use super::leases::{FileId, file_id};
+use super::leases::{ContentVersion, FileId, content_version, file_id};
 use openers::OpenBlocker;
 use space::Space;
 use truncation::{SENTINEL_OFFSET, Sentinel};
@@ -73,6 +73,8 @@ struct MemoryObject {
     blocks_opens: bool,
     space: Space,
     sentinel: Option<Sentinel>,
+    /// The version of the file when it was opened.
+    first_version: ContentVersion,
     /// The content when the object was first mapped on a guest. Every `mmap` reply includes it, because the first reply
     /// may be delayed or lost.
     initial_content: BTreeMap<u64, Vec<u8>>,
@@ -125,16 +127,17 @@ impl SharedMemory {
             (memory.file, memory.is_writable) = (file, is_writable);
             return Ok(());
         }
-        let (bytes, is_file) = (file.metadata()?.len(), shared::is_openable_as_file(map));
+        let (metadata, is_file) = (file.metadata()?, shared::is_openable_as_file(map));
         let initial_content = BTreeMap::new();
         let memory = MemoryObject {
             file,
             is_writable,
-            bytes,
+            bytes: metadata.len(),
             is_file,
             blocks_opens: false,
             space: Space::Unreserved,
             sentinel: None,
+            first_version: content_version(&metadata),
             initial_content,
         };
         self.objects.insert(id, memory);

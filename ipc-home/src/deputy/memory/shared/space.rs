@@ -117,6 +117,7 @@ mod tests {
             blocks_opens: false,
             space,
             sentinel: None,
+            first_version: Default::default(),
             initial_content,
         }
     }

@@ -4,6 +4,8 @@
 //! truncate(2) opens nothing, so fanotify cannot delay it on tmpfs, and a file that is open for writing takes no lease. The
 //! size may have been restored since, and the warden's own writes change the times. So the warden allocates a *sentinel*, a
 //! page far past the end of the file. tmpfs frees it in every truncation that does not enlarge the file.
+//!
+//! Memory that the family can only read keeps its content and its times at home. A change there only outdates the guest's copy.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,6 +19,7 @@ use rustix::fs::{FallocateFlags, SealFlags, fallocate, fcntl_get_seals};
 use super::{MemoryObject, SharedMemory};
 use crate::deputy::Deputy;
 use crate::deputy::descriptors::may_truncate_on_open;
+use crate::deputy::memory::leases::content_version;
 
 /// The offset of the sentinel, below which the content lies.
 pub(super) const SENTINEL_OFFSET: u64 = 1 << 62;
@@ -52,6 +55,16 @@ impl SharedMemory {
         self.join_freeing_thread();
         self.is_truncated = self.is_truncated || self.objects.values_mut().any(MemoryObject::was_truncated);
         self.is_truncated
+    }
+
+    /// Returns whether an object that the family can only read has changed at home.
+    #[must_use]
+    pub fn has_outdated_copy(&self) -> bool {
+        let has_changed = |memory: &MemoryObject| {
+            memory.file.metadata().is_ok_and(|now| content_version(&now) != memory.first_version)
+        };
+        // The file of any other is monitored like a mapped file.
+        self.objects.values().filter(|memory| memory.blocks_opens && !memory.is_writable).any(has_changed)
     }
 
     /// Excuses the truncation by the `open` that has returned this descriptor, because the program repeats it at home.

@@ -50,6 +50,11 @@ pub(crate) enum LossCause {
         "lost: a file that it has mapped was opened for writing, and a confined program cannot come home"
     )]
     MappedFileWritten,
+    #[error(
+        "lost: a file that it has mapped was opened for writing, and it cannot come home, because a child has waited in an \
+         open between vfork and exec for about two minutes"
+    )]
+    HoldDeadlocked,
     #[error("{GUEST_EXITED_MESSAGE}")]
     GuestDismissed,
     #[error("{0}")]
@@ -226,6 +231,9 @@ impl HomeWarden {
         }
         if !self.family.may_come_home() && self.family.file_leases().is_outdated() {
             return LossCause::MappedFileWritten;
+        }
+        if self.is_hold_deadlocked() {
+            return LossCause::HoldDeadlocked;
         }
         if let Some(failure) = &self.last_exit.failure {
             return LossCause::SharedMemoryNotCopied(failure.clone());

@@ -147,6 +147,9 @@ impl HomeWarden {
         if !leases.is_outdated() && leases.may_have_been_written() {
             self.on_possible_file_writer();
         }
+        if !self.family.file_leases().is_outdated() && self.family.shared_memory().has_outdated_copy() {
+            self.on_mapped_file_write();
+        }
         self.family.file_leases().is_outdated()
     }
 
@@ -162,6 +165,14 @@ impl HomeWarden {
         if self.family.file_leases().needs_recall() {
             self.on_mapped_file_write();
         }
+    }
+
+    /// Returns whether a held family must be given up. It cannot be frozen before its `vfork` child has executed a program, and
+    /// the child may be waiting for a thread that is held.
+    pub(in crate::home) fn is_hold_deadlocked(&mut self) -> bool {
+        self.family.file_leases().is_outdated()
+            && self.auto_recall.has_failed_for_long()
+            && self.family.deputy.as_ref().is_some_and(Deputy::may_vfork_child_await_family)
     }
 
     /// Handles a write, or an imminent write, to a file that the program has mapped. A confined family is given up, because it

@@ -51,6 +51,11 @@ impl AutoRecall {
         self.retry_schedule.is_some()
     }
 
+    /// Returns whether the recall has failed for more than a minute.
+    pub(super) fn has_failed_for_long(&self) -> bool {
+        self.retry_schedule.is_some_and(|(_, backoff)| backoff == RECALL_BACKOFF_MAX)
+    }
+
     /// Returns whether the migration home that began this epoch was automatic rather than requested by an agent.
     pub(super) fn was_return_automatic(&self, context: &WardenContext, epoch: Epoch) -> bool {
         self.last_recall_epoch == Some(epoch)
@@ -171,6 +176,9 @@ impl HomeWarden {
                 let reason = describe(reason);
                 tracing::warn!(%what, reason, "the family needs to return home, but the migration failed; will retry");
                 let due = self.auto_recall.record_failure();
+                if self.is_hold_deadlocked() {
+                    self.guests.iter().for_each(|guest| self.guests.declare_gone(guest.incarnation));
+                }
                 return self.retry_recall_at(due, cause);
             }
         }
