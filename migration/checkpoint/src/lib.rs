@@ -23,13 +23,6 @@ pub mod skeleton;
 
 pub use content::Progress;
 
-/// Converts the start time of a process to milliseconds since 1970. Returns the present time if its age is unknown.
-#[must_use]
-pub fn start_unix_ms(start_ticks: u64) -> u64 {
-    let age_ms = machine::procfs::process_age(start_ticks).map_or(0, |age| age.as_millis());
-    machine::clock::unix_ms().saturating_sub(u64::try_from(age_ms).unwrap_or(u64::MAX))
-}
-
 /// The directories whose files a checkpoint can hold, because a reboot may empty them.
 pub const TEMPORARY_DIRECTORIES: [&str; 2] = ["/tmp", "/dev/shm"];
 

@@ -45,8 +45,8 @@ impl FileId {
     }
 }
 
-/// What the agent has recorded about a process tree and an entry of a temporary directory. A greater value is more use.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The agent's record of a process tree's use of an entry in a temporary directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryUse {
     /// Whether the tree has opened or created a file at or below it.
     pub is_used: bool,

@@ -103,7 +103,9 @@ fn describe_surroundings(order: &Order, live: &[LocalPid], uid: u32) -> Result<D
         host: system.nodename().to_string_lossy().into_owned(),
         kernel: system.release().to_string_lossy().into_owned(),
         unix_ms: unix_ms(),
-        started_unix_ms: order.started_unix_ms.unwrap_or_else(|| crate::start_unix_ms(first.start_ticks)),
+        started_unix_ms: order
+            .started_unix_ms
+            .unwrap_or_else(|| machine::procfs::start_unix_ms(first.start_ticks)),
         boot_id: procfs::boot_id(),
         init_start_ticks: Origin::own_init_start_ticks(),
         program: (first.pid, first.start_ticks),

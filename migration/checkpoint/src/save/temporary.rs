@@ -99,16 +99,14 @@ impl<'a> Candidates<'a> {
                 let gaps: Vec<Period> =
                     uses.iter().filter_map(|it| it.gap).map(|gap| life.within(gap)).collect();
                 let is_inferred = !evidence.is_certain() && !gaps.is_empty();
-                let touched =
-                    if is_inferred { (gaps, history.written_bytes) } else { (vec![life], u64::MAX) };
+                let touched = if is_inferred { gaps } else { vec![life] };
                 chosen.push(((Reverse(evidence), in_life.smallest_change_bytes), directory, name, touched));
             }
         }
         chosen.sort_by_key(|(rank, ..)| *rank);
         let (mut budget, mut linked, mut saved) = (Budget::default(), LinkedFiles::new(), Vec::new());
-        for ((Reverse(evidence), _), directory, name, (periods, written_bytes)) in chosen {
-            let is_touched =
-                |file: &Metadata| periods.iter().any(|period| period.may_be_touched(file, written_bytes));
+        for ((Reverse(evidence), _), directory, name, periods) in chosen {
+            let is_touched = |file: &Metadata| periods.iter().any(|period| period.may_be_touched(file));
             saved.extend(directory.read_entry(name, evidence, &is_touched, &mut budget, &mut linked));
         }
         connect_twins(&mut saved, linked);
@@ -230,7 +228,7 @@ mod tests {
         path: &Path,
         its_use: EntryUse,
         started_unix_ms: u64,
-        written_bytes: u64,
+        has_had_children: bool,
     ) -> Option<TemporaryEntry> {
         let (root, mut tree) = (PathFd::open_trusted("/".as_ref()).unwrap(), Description::default());
         tree.origin.started_unix_ms = started_unix_ms;
@@ -242,25 +240,25 @@ mod tests {
             mentions,
         };
         let recorded = || vec![(FileId::of_link(path).unwrap(), its_use)];
-        let history = History { written_bytes, has_had_children: true };
+        let history = History { written_bytes: 100, has_had_children };
         Candidates { root: &root, directories: vec![directory] }.save(&tree, recorded, history).pop()
     }
 
     #[test]
-    fn a_large_file_is_required_unless_the_record_or_the_counters_exclude_it() {
+    fn a_large_file_is_required_unless_the_tree_cannot_have_made_it() {
         let large = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
         large.as_file().set_len(2 * SAVED_BYTES_MAX).unwrap();
-        for (its_use, written_bytes, is_required) in [
-            (USED, 0, true),
-            (EntryUse::default(), u64::MAX, false),
-            (EntryUse { is_doubtful: true, ..EntryUse::default() }, u64::MAX, false),
-            (EntryUse::UNKNOWN, u64::MAX, true),
-            (EntryUse { gap: Some((0, 1)), ..EntryUse::default() }, u64::MAX, false),
-            (EntryUse::UNKNOWN, SAVED_BYTES_MAX, false),
+        for (its_use, has_had_children, is_required) in [
+            (USED, false, true),
+            (EntryUse::default(), true, false),
+            (EntryUse { is_doubtful: true, ..EntryUse::default() }, true, false),
+            (EntryUse::UNKNOWN, true, true),
+            (EntryUse { gap: Some((0, 1)), ..EntryUse::default() }, true, false),
+            (EntryUse::UNKNOWN, false, false),
         ] {
-            let saved = save_alone(large.path(), its_use, 0, written_bytes);
+            let saved = save_alone(large.path(), its_use, 0, has_had_children);
             let required = saved.map(|entry| entry.items.is_empty() && !entry.is_optional);
-            assert_eq!(required, is_required.then_some(true), "{its_use:?} {written_bytes}");
+            assert_eq!(required, is_required.then_some(true), "{its_use:?} {has_had_children}");
         }
     }
 
@@ -272,31 +270,35 @@ mod tests {
         let later = Duration::from_secs(60);
         let started_unix_ms = machine::clock::unix_ms() + u64::try_from(later.as_millis()).unwrap();
         let saved_items =
-            |its_use| save_alone(old.path(), its_use, started_unix_ms, 0).map(|entry| entry.items.len());
+            |its_use| save_alone(old.path(), its_use, started_unix_ms, true).map(|entry| entry.items.len());
         assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(2), None]);
         let read = FileTimes::new().set_accessed(SystemTime::now() + later);
         input.set_times(read).unwrap();
         assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(2), Some(2)]);
         image.set_times(read).unwrap();
-        assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(0), None]);
+        assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(0), Some(0)]);
+        let later_gap = Some((started_unix_ms + 10_000, started_unix_ms + 20_000));
+        assert_eq!(saved_items(EntryUse { gap: later_gap, ..EntryUse::default() }), None);
         assert_eq!(saved_items(EntryUse { is_doubtful: true, ..EntryUse::default() }), Some(0));
     }
 
     #[test]
-    fn in_a_gap_a_small_file_is_saved_beside_one_that_the_tree_cannot_have_written() {
-        let shared = tempfile::tempdir_in("/dev/shm").unwrap();
-        fs::write(shared.path().join("own"), "42").unwrap();
-        File::create(shared.path().join("download")).unwrap().set_len(2 * SAVED_BYTES_MAX).unwrap();
-        let saved = save_alone(shared.path(), EntryUse::UNKNOWN, 0, 100).unwrap();
-        assert_eq!(saved.items.iter().map(|item| &item.content[..]).collect::<Vec<_>>(), [&b""[..], b"42"]);
+    fn in_a_gap_a_tree_without_children_gets_a_file_that_it_can_have_written() {
+        let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
+        let is_saved = |bytes| {
+            file.as_file().set_len(bytes).unwrap();
+            save_alone(file.path(), EntryUse::UNKNOWN, 0, false).is_some()
+        };
+        assert_eq!([0, 100, 101].map(is_saved), [false, true, false]);
     }
 
     #[test]
     fn a_change_in_a_gap_counts_after_a_later_chmod() {
         let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
         file.as_file().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(100)).unwrap();
-        let is_saved =
-            |gap| save_alone(file.path(), EntryUse { gap: Some(gap), ..EntryUse::default() }, 0, 0).is_some();
+        let is_saved = |gap| {
+            save_alone(file.path(), EntryUse { gap: Some(gap), ..EntryUse::default() }, 0, true).is_some()
+        };
         assert_eq!([(90_000, 110_000), (110_000, 120_000)].map(is_saved), [true, false]);
     }
 
@@ -312,7 +314,7 @@ mod tests {
         let (parent, name) = (work.path().parent().unwrap(), work.path().file_name().unwrap());
         let (opened, mut budget) = (PathFd::open_trusted(parent).unwrap(), Budget::default());
         let period = Period::since(0, &opened);
-        let is_moved = |file: &Metadata| file.is_dir() && period.may_be_touched(file, 0);
+        let is_moved = |file: &Metadata| file.is_dir() && period.may_be_touched(file);
         let items =
             read_items((parent, &opened), name, &is_moved, &mut budget, &mut LinkedFiles::new()).unwrap();
         assert_eq!(items.into_iter().flat_map(|item| item.content).collect::<Vec<_>>(), b"batch/part");

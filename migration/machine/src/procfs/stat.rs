@@ -109,6 +109,13 @@ pub fn process_age(start_ticks: u64) -> Option<Duration> {
     now.checked_sub(Duration::from_millis(start_ticks.checked_mul(1000 / TICKS_PER_S)?))
 }
 
+/// Converts the start time of a process to milliseconds since 1970. Returns the present time if its age is unknown.
+#[must_use]
+pub fn start_unix_ms(start_ticks: u64) -> u64 {
+    let age_ms = process_age(start_ticks).map_or(0, |age| age.as_millis());
+    crate::clock::unix_ms().saturating_sub(u64::try_from(age_ms).unwrap_or(u64::MAX))
+}
+
 /// Returns the current time in the unit of [`Process::start_ticks`](super::Process::start_ticks).
 #[must_use]
 pub fn now_ticks() -> u64 {

@@ -5,9 +5,10 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use checkpoint::caller::{HELPER_SUBCOMMAND, check_isolation};
-use checkpoint::{PROCESSES_MAX, START_UNCERTAINTY_MS, start_unix_ms};
+use checkpoint::{PROCESSES_MAX, START_UNCERTAINTY_MS};
 use machine::exit::{ExitCode, Failure, OrFail};
 use machine::losses::restore_socket_path;
+use machine::procfs::start_unix_ms;
 use machine::procfs::{self, Process};
 use machine::units::format_mib;
 use machine::user_process::PinnedProcess;

@@ -18,14 +18,10 @@ use crate::START_UNCERTAINTY_MS;
 pub(super) enum Evidence {
     /// An unknown process may have opened it.
     Doubtful,
-    /// An unknown process has changed it, and the tree names the directory.
-    DirectoryNamed,
-    /// A process that may have been a child has opened it, and a file in it that is older than the tree has been read.
-    Read,
-    /// An unknown process has changed a file in it that is no larger than what the tree has written.
-    Written,
-    /// The same, and the tree names the directory.
-    WrittenToNamedDirectory,
+    /// An unknown process, which can be the tree's, has changed or read it.
+    Touched,
+    /// It has changed that way, and the tree names the directory.
+    ChangedInNamedDirectory,
     Recorded,
     /// The tree has its whole path, or it has changed and matches a pattern.
     Mentioned(Mention),
@@ -40,18 +36,21 @@ impl Evidence {
         is_directory_named: bool,
     ) -> Option<Evidence> {
         let has_changed = in_life.smallest_change_bytes.is_some();
-        let is_written = in_gap.smallest_change_bytes.is_some_and(|bytes| history.may_have_created(bytes));
         let may_know_name = is_directory_named || history.has_had_children;
+        // The counter excludes nothing, because a file can be allocated, cloned or moved without a write.
+        let is_changed = in_gap
+            .smallest_change_bytes
+            .is_some_and(|bytes| may_know_name || (1..=history.written_bytes).contains(&bytes));
+        let is_read = in_gap.has_access_time && may_know_name
+            || recorded.is_doubtful && in_life.is_read && history.has_had_children;
         let candidates = [
             (
                 mention == Mention::Path || mention > Mention::None && has_changed,
                 Evidence::Mentioned(mention),
             ),
             (recorded.is_used, Evidence::Recorded),
-            (is_written && is_directory_named, Evidence::WrittenToNamedDirectory),
-            (is_written, Evidence::Written),
-            (recorded.is_doubtful && in_life.is_read && history.has_had_children, Evidence::Read),
-            (in_gap.smallest_change_bytes.is_some() && is_directory_named, Evidence::DirectoryNamed),
+            (is_changed && is_directory_named, Evidence::ChangedInNamedDirectory),
+            (is_changed || is_read, Evidence::Touched),
             ((recorded.is_doubtful || in_gap.is_read) && may_know_name, Evidence::Doubtful),
         ];
         candidates.into_iter().find_map(|(applies, evidence)| applies.then_some(evidence))
@@ -59,12 +58,12 @@ impl Evidence {
 
     /// Returns whether a restore needs the entry even if it is too large to be saved.
     pub(super) fn must_fit(self) -> bool {
-        self >= Evidence::Read
+        self >= Evidence::Touched
     }
 
     /// Returns whether a restore fails if another user has taken the entry's name.
     pub(super) fn must_keep_name(self) -> bool {
-        self >= Evidence::WrittenToNamedDirectory
+        self >= Evidence::ChangedInNamedDirectory
     }
 
     /// Returns whether the entry is more than a guess.
@@ -81,8 +80,7 @@ impl Evidence {
 /// The counters that show whether a tree can have created a file.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::save) struct History {
-    /// The bytes that it has passed to write(2) and its kin, including its children that have ended, and a page for each fault
-    /// of those children, which may have written through a mapping.
+    /// The bytes that it has passed to write(2) and its kin.
     pub(super) written_bytes: u64,
     pub(super) has_had_children: bool,
 }
@@ -101,18 +99,13 @@ impl History {
         if age.is_none_or(|age| run_time > age + Duration::from_millis(START_UNCERTAINTY_MS)) {
             return History { written_bytes: u64::MAX, has_had_children: true };
         }
-        let faults: u64 = pids.iter().flat_map(|pid| procfs::stat_field(*pid, CHILD_FAULTS_FIELD)).sum();
         let written = pids.iter().map(|pid| written(pid).unwrap_or(u64::MAX));
+        let has_reaped =
+            |pid: &LocalPid| procfs::stat_field(*pid, CHILD_FAULTS_FIELD).is_ok_and(|faults| faults > 0);
         History {
-            written_bytes: written
-                .fold(faults.saturating_mul(rustix::param::page_size() as u64), u64::saturating_add),
-            has_had_children: faults > 0,
+            written_bytes: written.fold(0, u64::saturating_add),
+            has_had_children: pids.iter().any(has_reaped),
         }
-    }
-
-    /// An empty file needs no write, and a process that has created one itself still has its name.
-    fn may_have_created(self, bytes: u64) -> bool {
-        if bytes == 0 { self.has_had_children } else { bytes <= self.written_bytes }
     }
 }
 

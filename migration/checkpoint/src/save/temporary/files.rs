@@ -33,6 +33,8 @@ pub(super) struct Activity {
     pub(super) smallest_change_bytes: Option<u64>,
     /// Whether a file may have been read.
     pub(super) is_read: bool,
+    /// Whether the access time of a file shows that.
+    pub(super) has_access_time: bool,
 }
 
 impl Period {
@@ -63,29 +65,31 @@ impl Period {
                 found.smallest_change_bytes = Some(found.smallest_change_bytes.unwrap_or(bytes).min(bytes));
             } else {
                 found.is_read |= self.may_be_read(file);
+                found.has_access_time |= is_read_since_change(file) && self.contains(file.atime());
             }
         }
         found.smallest_change_bytes = found.smallest_change_bytes.or(has_changed_directory.then_some(0));
         found
     }
 
-    /// Returns whether a process that has written this much in the period can have changed or read the file, or moved the directory.
-    pub(super) fn may_be_touched(self, file: &Metadata, written_bytes: u64) -> bool {
+    /// Returns whether a process can have changed or read the file in the period, or moved the directory.
+    pub(super) fn may_be_touched(self, file: &Metadata) -> bool {
         if file.is_dir() {
             // A change of its entries sets both times.
             self.has_changed(file) && (file.ctime(), file.ctime_nsec()) != fingerprint::modified(file)
-        } else if self.has_changed(file) {
-            !file.is_file() || file.len() <= written_bytes
         } else {
-            self.may_be_read(file)
+            self.has_changed(file) || self.may_be_read(file)
         }
+    }
+
+    fn contains(self, unix_s: i64) -> bool {
+        (self.start_unix_s..=self.end_unix_s).contains(&unix_s)
     }
 
     fn has_changed(self, file: &Metadata) -> bool {
         // A later chmod(2) or write leaves the birth time.
         let mut times = [file.ctime(), file.mtime()].into_iter().chain(birth_unix_s(file));
-        file.ctime() >= self.start_unix_s
-            && times.any(|time| (self.start_unix_s..=self.end_unix_s).contains(&time))
+        file.ctime() >= self.start_unix_s && times.any(|time| self.contains(time))
     }
 
     /// With `relatime`, a read sets the access time only if that is a day old, or not after the last change. A change after the
@@ -94,9 +98,12 @@ impl Period {
         if file.ctime() > self.end_unix_s {
             return birth_unix_s(file).is_none_or(|birth| birth <= self.end_unix_s);
         }
-        let is_read_since_change = (file.atime(), file.atime_nsec()) > (file.ctime(), file.ctime_nsec());
-        !self.has_access_times || is_read_since_change && file.atime() >= self.start_unix_s - DAY_S
+        !self.has_access_times || is_read_since_change(file) && file.atime() >= self.start_unix_s - DAY_S
     }
+}
+
+fn is_read_since_change(file: &Metadata) -> bool {
+    (file.atime(), file.atime_nsec()) > (file.ctime(), file.ctime_nsec())
 }
 
 fn birth_unix_s(file: &Metadata) -> Option<i64> {

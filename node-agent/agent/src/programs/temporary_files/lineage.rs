@@ -6,6 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use machine::procfs;
+use parking_lot::Mutex;
+
+use super::forks::Forks;
 
 /// A PID with its start time.
 pub(crate) type ProcessKey = (u32, u64);
@@ -16,15 +19,16 @@ pub(super) struct Lineage {
     process: ProcessKey,
     /// Its real user.
     pub(super) uid: u32,
-    /// The leader of its process group, which is all that connects an orphan to its program.
-    leader: Option<ProcessKey>,
+    /// The processes that connect an orphan to its program: the leader of its group, and those that it was forked from.
+    former_ancestors: Vec<ProcessKey>,
     parent: Option<Arc<Lineage>>,
 }
 
 impl Lineage {
-    /// Iterates over the process, its ancestors and the leaders of their groups.
+    /// Iterates over the process and its present and former ancestors.
     pub(super) fn iter(&self) -> impl Iterator<Item = ProcessKey> {
-        self.generations().flat_map(|lineage| iter::once(lineage.process).chain(lineage.leader))
+        self.generations()
+            .flat_map(|lineage| iter::once(lineage.process).chain(lineage.former_ancestors.iter().copied()))
     }
 
     fn generations(&self) -> impl Iterator<Item = &Lineage> {
@@ -37,8 +41,9 @@ impl Lineage {
 pub(super) enum Actor {
     /// The agent or a helper, whose accesses are no use by a program.
     Homing,
+    /// The process, or its nearest living ancestor if it has been reaped.
     Known(Arc<Lineage>),
-    /// The process with this PID has been reaped, or is outside the agent's PID namespace.
+    /// The process with this PID has been reaped and its fork is unknown, or it is outside the agent's PID namespace.
     Gone(u32),
 }
 
@@ -48,11 +53,12 @@ pub(super) struct Lineages {
     cached: HashMap<u32, Arc<Lineage>>,
     cached_since: Instant,
     helpers: HashSet<ProcessKey>,
+    forks: Arc<Mutex<Forks>>,
 }
 
 impl Lineages {
-    pub(super) fn new() -> Lineages {
-        Lineages { cached: HashMap::new(), cached_since: Instant::now(), helpers: HashSet::new() }
+    pub(super) fn new(forks: Arc<Mutex<Forks>>) -> Lineages {
+        Lineages { cached: HashMap::new(), cached_since: Instant::now(), helpers: HashSet::new(), forks }
     }
 
     /// Makes a helper count as homing, although it descends from a job's parent.
@@ -71,6 +77,10 @@ impl Lineages {
         }
         match self.find(pid, DEPTH_MAX) {
             Some(lineage) if self.helpers.contains(&lineage.process) => Actor::Homing,
+            // A helper that has been reaped would count as its job.
+            Some(lineage) if lineage.process.0 != pid && self.helpers.iter().any(|(it, _)| *it == pid) => {
+                Actor::Homing
+            }
             Some(lineage) => Actor::Known(lineage),
             None => Actor::Gone(pid),
         }
@@ -80,21 +90,40 @@ impl Lineages {
         if let Some(lineage) = self.cached.get(&pid) {
             return Some(Arc::clone(lineage));
         }
-        let found = procfs::process(pid)?;
+        let depth_left = depth_left.checked_sub(1)?;
+        // A process that is being reaped shows no parent.
+        let lineage =
+            match procfs::process(pid).filter(|it| it.parent != 0 || procfs::is_alive(pid, it.start_ticks)) {
+                Some(found) => self.describe(pid, &found, depth_left)?,
+                None => {
+                    let parent = self.forks.lock().parent_of(pid)?;
+                    self.find(parent, depth_left)?
+                }
+            };
+        self.cached.insert(pid, Arc::clone(&lineage));
+        Some(lineage)
+    }
+
+    fn describe(&mut self, pid: u32, found: &procfs::Process, depth_left: usize) -> Option<Arc<Lineage>> {
         let parent = match found.parent {
-            // A process that is being reaped shows that too.
-            0 => procfs::is_alive(pid, found.start_ticks).then_some(None)?,
-            parent => Some(self.find(parent, depth_left.checked_sub(1)?)?),
+            0 => None,
+            parent => Some(self.find(parent, depth_left)?),
         };
         let is_ancestor = |pid| parent.iter().flat_map(|it| it.iter()).any(|(other, _)| other == pid);
         let leader = Some(found.pgid).filter(|leader| *leader != pid && !is_ancestor(*leader));
         let leader = leader.and_then(|leader| Some((leader, procfs::start_ticks(leader).ok()?)));
-        let lineage =
-            Arc::new(Lineage { process: (pid, found.start_ticks), uid: found.uids[0], leader, parent });
+        let forker = self.forks.lock().parent_of(pid).filter(|forker| *forker != found.parent);
+        let forker = forker.and_then(|forker| self.find(forker, depth_left));
+        let forked_from = forker.iter().flat_map(|it| it.iter()).filter(|(pid, _)| !is_ancestor(*pid));
+        let former_ancestors = leader.into_iter().chain(forked_from).take(DEPTH_MAX).collect();
+        let lineage = Arc::new(Lineage {
+            process: (pid, found.start_ticks),
+            uid: found.uids[0],
+            former_ancestors,
+            parent,
+        });
         // The cache must not let a chain grow beyond the limit, because dropping it recurses.
-        (lineage.generations().count() <= DEPTH_MAX).then_some(())?;
-        self.cached.insert(pid, Arc::clone(&lineage));
-        Some(lineage)
+        (lineage.generations().count() <= DEPTH_MAX).then_some(lineage)
     }
 }
 

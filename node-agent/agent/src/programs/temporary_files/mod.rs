@@ -1,8 +1,9 @@
 //! Records which processes use the entries of `/tmp` and `/dev/shm`, so that a checkpoint holds the temporary files of its tree and
 //! no others.
 //!
-//! A thread for each directory reads fanotify's events, and looks up the process of each, with its ancestors. A process that has
-//! been reaped by then leaves a *gap* in the entry's record. So do the time without an agent, and any exhausted limit.
+//! A thread for each directory reads fanotify's events, and looks up the process of each, with its ancestors. One that has been
+//! reaped by then is found among the [`forks`]. An unknown process leaves a *gap* in the entry's record. So do the time without an
+//! agent, and any exhausted limit.
 //! An entry with a gap is never reported as unused.
 
 use std::io;
@@ -16,11 +17,13 @@ use machine::runs::TemporaryUse;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 
+use forks::Forks;
 use lineage::ProcessKey;
 use record::Record;
 
 mod directories;
 mod entry;
+mod forks;
 mod lineage;
 mod record;
 #[cfg(test)]
@@ -52,11 +55,21 @@ pub(crate) struct TreeQuery {
 
 impl TemporaryFiles {
     pub(super) fn watch(run_dir: &Path) -> TemporaryFiles {
+        let watch_forks = || {
+            let forks = Arc::new(Mutex::new(Forks::watch()?));
+            Forks::keep_reading(Arc::clone(&forks)).map(|()| forks)
+        };
+        let forks = watch_forks().unwrap_or_else(|error| {
+            tracing::warn!(
+                "cannot follow forks, so checkpoints must infer the files of short processes: {error}"
+            );
+            Arc::default()
+        });
         let start = |path: &'static str| {
             let warn = move |error: io::Error| {
                 tracing::warn!("cannot record the use of {path}, so checkpoints must infer it: {error}");
             };
-            let record = Mutex::new(Record::new(Path::new(path)).map_err(warn).ok()?);
+            let record = Mutex::new(Record::new(Path::new(path), Arc::clone(&forks)).map_err(warn).ok()?);
             let file = run_dir.join(format!("use{}.json", path.replace('/', "-")));
             let shared = Arc::new(SharedRecord { record, file });
             let (own, thread) =

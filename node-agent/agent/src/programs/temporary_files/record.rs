@@ -4,16 +4,19 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use checkpoint::PAM_TMPDIR_NAME;
 use itertools::Itertools;
 use machine::clock::unix_ms;
 use machine::shares::Quotas;
 use machine::sys::fanotify::directories::{DirectoryEvent, Overflow};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::directories::{Coverage, Directories};
 use super::entry::{Access, Entry, SavedEntry};
+use super::forks::Forks;
 use super::lineage::{Actor, Lineages};
 
 #[derive(Debug)]
@@ -37,14 +40,25 @@ pub(super) struct SavedRecord {
     entries: Vec<SavedEntry>,
 }
 
+/// How a file has got its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    /// A known process has just created it.
+    KnownCreator,
+    /// An unknown process has created it, perhaps long ago.
+    UnknownCreator,
+    /// It was found by a scan, or moved there.
+    Unknown,
+}
+
 impl Record {
     /// Starts watching a directory. Its present entries are unknown until [`Record::scan`].
-    pub(super) fn new(path: &Path) -> io::Result<Record> {
+    pub(super) fn new(path: &Path, forks: Arc<Mutex<Forks>>) -> io::Result<Record> {
         Ok(Record {
             directories: Directories::new(path)?,
             entries: HashMap::new(),
             removed: VecDeque::new(),
-            lineages: Lineages::new(),
+            lineages: Lineages::new(forks),
             quotas: Quotas::new(RECORDS_MAX, RECORDS_MAX / 2),
             complete_unix_ms: 0,
         })
@@ -55,7 +69,7 @@ impl Record {
         self.entries.values_mut().chain(&mut self.removed).for_each(Entry::set_unwatched);
         let listed = self.directories.reset()?;
         for name in self.entries.keys().cloned().chain(listed).collect::<HashSet<_>>() {
-            self.look_up_entry(&name, true, true);
+            self.look_up_entry(&name, Origin::Unknown);
         }
         Ok(())
     }
@@ -117,7 +131,7 @@ impl Record {
                 && its_use.is_some()
                 && !(event.is_added() && nested == path)
             {
-                self.look_up_entry(nested.as_os_str(), true, true);
+                self.look_up_entry(nested.as_os_str(), Origin::Unknown);
             }
             self.apply_to(nested.as_os_str(), &path, event, its_use);
         }
@@ -135,25 +149,28 @@ impl Record {
         event: &DirectoryEvent,
         its_use: Option<&(Actor, Access)>,
     ) {
-        // A directory whose creator is gone may have been unwatched for long.
         let is_known = |pid| self.entries.get(name).is_some_and(|entry| entry.has_pid(pid));
-        let is_late = matches!(its_use, Some((Actor::Gone(pid), _)) if !is_known(*pid));
+        let origin = match its_use {
+            _ if event.is_moved_in() => Origin::Unknown,
+            Some((Actor::Gone(pid), _)) if !is_known(*pid) => Origin::UnknownCreator,
+            _ => Origin::KnownCreator,
+        };
         if path == name && event.name.is_some() {
             // The kernel merges events, and the name may have changed again, so the directory decides what exists.
             if event.is_added() || event.is_removed() && self.entries.contains_key(name) {
-                self.look_up_entry(name, event.is_moved_in(), is_late);
+                self.look_up_entry(name, origin);
             }
         } else if event.is_added() && event.is_directory() {
-            self.watch_tree(name, path, is_late || event.is_moved_in());
+            self.watch_tree(name, path, origin);
         }
         if let (Some(entry), Some((actor, access))) = (self.entries.get_mut(name), its_use) {
             entry.record_use(actor, *access, &self.quotas);
         }
     }
 
-    /// Adds, replaces or removes the entry with this name. `has_past` is false if its file has just been created.
-    fn look_up_entry(&mut self, name: &OsStr, has_past: bool, is_late: bool) {
-        let earlier = self.entries.remove(name);
+    /// Adds, replaces or removes the entry with this name.
+    fn look_up_entry(&mut self, name: &OsStr, origin: Origin) {
+        let (earlier, has_past) = (self.entries.remove(name), origin == Origin::Unknown);
         let file = self.directories.open(name.as_ref()).ok();
         let Some(mut entry) = file.as_ref().and_then(|file| Entry::new(file, &self.quotas)) else {
             self.removed.truncate(REMOVED_ENTRIES_MAX);
@@ -168,16 +185,16 @@ impl Record {
         renamed.into_iter().chain(earlier).for_each(|known| entry.succeed(known));
         self.entries.insert(name.to_owned(), entry);
         if file.is_some_and(|file| file.metadata().is_dir()) {
-            self.watch_tree(name, name.as_ref(), has_past || is_late);
+            self.watch_tree(name, name.as_ref(), origin);
         }
     }
 
-    /// Watches a directory at or below an entry. `is_late` is false if a known process has just created it.
-    fn watch_tree(&mut self, entry: &OsStr, path: &Path, is_late: bool) {
+    /// Watches a directory at or below an entry.
+    fn watch_tree(&mut self, entry: &OsStr, path: &Path, origin: Origin) {
         let Some(entry) = self.entries.get_mut(entry) else { return };
         match self.directories.watch_tree(path.to_owned()) {
             Ok(Coverage::SinceCreation) => {}
-            Ok(Coverage::FromNowOn) if is_late => entry.record_gap(),
+            Ok(Coverage::FromNowOn) if origin != Origin::KnownCreator => entry.record_gap(),
             // Its creator has almost certainly filled it. Any other process that writes much is seen when it closes its file.
             Ok(Coverage::FromNowOn) => entry.record_doubt(),
             Err(_) => entry.set_unwatched(),

@@ -27,6 +27,7 @@ struct Watched {
     run_dir: TempDir,
     started_unix_ms: u64,
     restore_unix_ms: (u64, u64),
+    forks: Arc<Mutex<Forks>>,
 }
 
 impl Watched {
@@ -39,6 +40,7 @@ impl Watched {
             run_dir,
             started_unix_ms: unix_ms(),
             restore_unix_ms: (0, 0),
+            forks: Arc::default(),
         };
         watched.restart_after(prepare);
         watched
@@ -48,7 +50,7 @@ impl Watched {
     fn restart_after(&mut self, script: &str) {
         self.files = TemporaryFiles(Vec::new());
         drop(Script::run(self.directory.path(), script));
-        let record = Mutex::new(Record::new(self.directory.path()).unwrap());
+        let record = Mutex::new(Record::new(self.directory.path(), Arc::clone(&self.forks)).unwrap());
         let shared = SharedRecord { record, file: self.run_dir.path().join("use.json") };
         shared.load().unwrap();
         self.files.0.push(Arc::new(shared));
@@ -139,7 +141,21 @@ fn an_entry_is_used_by_the_ancestors_of_a_process_that_creates_or_opens_a_file_i
 
 #[test]
 #[ignore = "needs root and fanotify"]
-fn a_reaped_process_and_the_time_before_the_record_leave_gaps() {
+fn a_reaped_process_counts_for_those_that_have_forked_it() {
+    let watched = Watched::after(":");
+    *watched.forks.lock() = Forks::watch().unwrap();
+    let other = watched.run("touch input; sh -c 'touch unrelated; :'");
+    let job = watched.run("cat input; sh -c 'fallocate -l 1 own; :'; (setsid touch orphans &) | cat");
+    for (name, by_job, by_other) in
+        [("input", Used, Used), ("own", Used, Unused), ("orphans", Used, Unused), ("unrelated", Unused, Used)]
+    {
+        assert_eq!([&job, &other].map(|it| watched.use_by(it, name)), [by_job, by_other], "{name}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn an_unknown_process_and_the_time_before_the_record_leave_gaps() {
     let watched = Watched::after("mkdir -p old/deep");
     let job = watched.run("touch reaped; mkdir -p filled/early");
     fs::create_dir_all(watched.directory.path().join("unpacked/early")).unwrap();
