@@ -15,7 +15,7 @@ pub(super) fn only_used() {
     let log_in = format!("mkdir -m 711 /tmp/user; install -d -o {} {private}", User::Worker.id());
     run_as(User::Root, &shell, &log_in);
     shell.run(
-        "sh -ec 'mkdir /tmp/old; echo 5 >/tmp/old/input; echo 6 >/tmp/input; truncate -s 40M /tmp/old/image'",
+        "sh -ec 'mkdir /tmp/old; echo 5 >/tmp/old/input; echo 6 >/tmp/input; truncate -s 10K /tmp/old/pack; truncate -s 40M /tmp/old/image'",
     );
     wait_until_aged(&shell, "/tmp/old/image");
     let ids = JOBS.map(|(name, script, _)| {
@@ -79,7 +79,7 @@ const UNRELATED: &str =
 const LARGE: &str = "cd /; perl -e 'open F, q(>t) . q(mp/result); print F q(x) x 40e6'; echo written; sleep 1000; cat t?p/result";
 
 /// The name, script and output of each job. None has the paths of all its files in memory at the pause.
-const JOBS: [(&str, &str, &str); 10] = [
+const JOBS: [(&str, &str, &str); 11] = [
     ("nothing", "PAUSE; echo done", "done"),
     ("busy", "cd /tmp; head -c 50M /dev/zero >/dev/null; PAUSE; echo done", "done"),
     ("pattern", "for i in 1 2 3; do echo $i >/tmp/part.$i; done; PAUSE; cat /tmp/part.*", "1\n2\n3"),
@@ -87,6 +87,11 @@ const JOBS: [(&str, &str, &str); 10] = [
     ("child", "perl -e 'open F, q(>/t) . q(mp/stage); print F 42'; PAUSE; cat /t?p/stage", "42"),
     ("beside", "cd /; perl -e 'open F, q(>t) . q(mp/old/new); print F 7'; PAUSE; cat t?p/old/new", "7"),
     ("reader", "cd /; cat t?p/input t?p/old/input >/dev/null; PAUSE; cat t?p/input t?p/old/input", "6\n5"),
+    (
+        "noatime",
+        "cd /; cat t?p/old/input; dd if=$(echo t?p/old/pack) iflag=noatime &>/dev/null; PAUSE; wc -c <t?p/old/pack",
+        "5\n10240",
+    ),
     ("nested", "t=$(mktemp -p /tmp/user/$UID); echo 8 >$t; PAUSE; cat $t", "8"),
     ("linked", "echo 1 >/tmp/one; ln /tmp/one /tmp/two; PAUSE; echo 2 >>/tmp/one; cat /tmp/two", "1\n2"),
     ("private", "mkdir -m 700 /tmp/private; cd /tmp/private; PAUSE; stat -c %a .", "700"),

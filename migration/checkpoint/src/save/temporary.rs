@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
-use std::fs::Metadata;
 use std::io::{ErrorKind, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
@@ -106,7 +105,13 @@ impl<'a> Candidates<'a> {
         chosen.sort_by_key(|(rank, ..)| *rank);
         let (mut budget, mut linked, mut saved) = (Budget::default(), LinkedFiles::new(), Vec::new());
         for ((Reverse(evidence), _), directory, name, periods) in chosen {
-            let is_touched = |file: &Metadata| periods.iter().any(|period| period.may_be_touched(file));
+            // The record also lists the files that have been opened below an entry.
+            let is_touched = |file: &PathFd| {
+                periods.iter().any(|period| period.may_be_touched(file.metadata()))
+                    || FileId::of_link(file.proc_fd_path())
+                        .and_then(|id| recorded.get(&id))
+                        .is_some_and(|uses| uses[0].is_used && file.metadata().is_file())
+            };
             saved.extend(directory.read_entry(name, evidence, &is_touched, &mut budget, &mut linked));
         }
         connect_twins(&mut saved, linked);
@@ -152,11 +157,11 @@ impl Directory {
         &self,
         name: &OsStr,
         evidence: Evidence,
-        is_touched: &dyn Fn(&Metadata) -> bool,
+        is_touched: &dyn Fn(&PathFd) -> bool,
         budget: &mut Budget,
         linked: &mut LinkedFiles,
     ) -> Option<TemporaryEntry> {
-        let mut read = |is_wanted: &dyn Fn(&Metadata) -> bool| {
+        let mut read = |is_wanted: &dyn Fn(&PathFd) -> bool| {
             let mut rest = *budget;
             read_items((&self.path, &self.opened), name, is_wanted, &mut rest, linked)
                 .inspect(|_| *budget = rest)
@@ -165,8 +170,9 @@ impl Directory {
             Ok(items) if items.is_empty() => return None,
             Err(_) if evidence == Evidence::Recorded => {
                 // A lock file or a marker can be in use without being read.
-                let with_small =
-                    read(&|file| is_touched(file) || file.is_file() && file.len() <= MARKER_BYTES_MAX);
+                let with_small = read(&|file| {
+                    is_touched(file) || file.metadata().is_file() && file.metadata().len() <= MARKER_BYTES_MAX
+                });
                 (with_small.or_else(|_| read(is_touched)), true)
             }
             Err(_) if !evidence.needs_all_files() => (read(is_touched), true),
@@ -314,7 +320,7 @@ mod tests {
         let (parent, name) = (work.path().parent().unwrap(), work.path().file_name().unwrap());
         let (opened, mut budget) = (PathFd::open_trusted(parent).unwrap(), Budget::default());
         let period = Period::since(0, &opened);
-        let is_moved = |file: &Metadata| file.is_dir() && period.may_be_touched(file);
+        let is_moved = |file: &PathFd| file.metadata().is_dir() && period.may_be_touched(file.metadata());
         let items =
             read_items((parent, &opened), name, &is_moved, &mut budget, &mut LinkedFiles::new()).unwrap();
         assert_eq!(items.into_iter().flat_map(|item| item.content).collect::<Vec<_>>(), b"batch/part");

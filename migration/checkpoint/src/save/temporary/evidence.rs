@@ -37,7 +37,7 @@ impl Evidence {
     ) -> Option<Evidence> {
         let has_changed = in_life.smallest_change_bytes.is_some();
         let may_know_name = is_directory_named || history.has_had_children;
-        // The counter excludes nothing, because a file can be allocated, cloned or moved without a write.
+        // A file can be allocated, cloned or moved without a write, so the counter only adds trees that do not seem to know the name.
         let is_changed = in_gap
             .smallest_change_bytes
             .is_some_and(|bytes| may_know_name || (1..=history.written_bytes).contains(&bytes));

@@ -178,7 +178,7 @@ impl Default for Budget {
 pub(super) fn read_items(
     (path, directory): (&Path, &PathFd),
     name: &OsStr,
-    is_wanted: &dyn Fn(&Metadata) -> bool,
+    is_wanted: &dyn Fn(&PathFd) -> bool,
     budget: &mut Budget,
     linked: &mut LinkedFiles,
 ) -> io::Result<Vec<TemporaryItem>> {
@@ -186,7 +186,7 @@ pub(super) fn read_items(
     for found in walk(directory, name) {
         let (relative, file) = found?;
         let (metadata, mut content) = (file.metadata(), Vec::new());
-        let is_taken = is_wanted(metadata) || relative.parent().is_some_and(|parent| whole.contains(parent));
+        let is_taken = is_wanted(&file) || relative.parent().is_some_and(|parent| whole.contains(parent));
         if metadata.is_dir() {
             whole.extend(is_taken.then(|| relative.clone()));
         } else if !is_taken {

@@ -1,7 +1,9 @@
 //! The record of one entry of a temporary directory, which stands for all files below it too.
 
 use std::collections::HashMap;
+use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 use itertools::Itertools;
 use machine::clock::unix_ms;
@@ -23,6 +25,8 @@ pub(super) struct Entry {
     users: HashMap<u32, (u64, QuotaClaim)>,
     /// The number of users at which that happens next.
     prune_at: usize,
+    /// The files below it that its owner has opened, with the last time. `O_NOATIME` leaves no other trace.
+    opened: HashMap<PathBuf, (u64, QuotaClaim)>,
     gaps: Gaps,
     is_watched: bool,
     _claim: QuotaClaim,
@@ -44,6 +48,7 @@ struct Gaps {
 pub(super) struct SavedEntry {
     pub(super) id: FileId,
     users: Vec<ProcessKey>,
+    opened: Vec<(OsString, u64)>,
     gaps: Gaps,
 }
 
@@ -56,6 +61,14 @@ pub(super) enum Access {
     Change,
 }
 
+impl Gaps {
+    fn merge(&mut self, other: &Gaps) {
+        self.changed_until = self.changed_until.max(other.changed_until);
+        self.doubted_at = self.doubted_at.max(other.doubted_at);
+        self.downtimes = self.downtimes.iter().merge(&other.downtimes).copied().dedup().collect();
+    }
+}
+
 impl Entry {
     /// Returns an entry that no process has used, or `None` if its owner's share is exhausted.
     pub(super) fn new(file: &PathFd, quotas: &Quotas) -> Option<Entry> {
@@ -65,6 +78,7 @@ impl Entry {
             owner,
             users: HashMap::new(),
             prune_at: PRUNED_USERS_MIN,
+            opened: HashMap::new(),
             gaps: Gaps::default(),
             // Following a link causes no event, and a restore cannot open a FIFO to claim it.
             is_watched: file.metadata().is_file() || file.metadata().is_dir(),
@@ -74,25 +88,41 @@ impl Entry {
 
     /// Adds the history of an entry that had this name or this file.
     pub(super) fn succeed(&mut self, earlier: Entry) {
-        let Gaps { changed_until, doubted_at, downtimes } = earlier.gaps;
+        self.gaps.merge(&earlier.gaps);
         self.users.extend(earlier.users);
-        self.gaps.changed_until = self.gaps.changed_until.max(changed_until);
-        self.gaps.doubted_at = self.gaps.doubted_at.max(doubted_at);
-        self.gaps.downtimes = self.gaps.downtimes.iter().copied().merge(downtimes).dedup().collect();
         if !earlier.is_watched {
             self.record_gap();
         }
     }
 
+    /// Adds the history of an entry from which a file has been moved here.
+    pub(super) fn inherit(&mut self, source: &Entry, quotas: &Quotas) {
+        self.gaps.merge(&source.gaps_until_now());
+        self.add_users(source.user_keys(), quotas);
+    }
+
     pub(super) fn save(&self) -> SavedEntry {
-        let mut gaps = self.gaps.clone();
-        gaps.changed_until = if self.is_watched { gaps.changed_until } else { Some(unix_ms()) };
-        let users = self.users.iter().map(|(pid, (start_ticks, _))| (*pid, *start_ticks));
-        SavedEntry { id: self.id, users: users.collect(), gaps }
+        let opened = self.opened.iter().map(|(path, (time, _))| (path.into(), *time)).collect();
+        SavedEntry { id: self.id, users: self.user_keys().collect(), opened, gaps: self.gaps_until_now() }
+    }
+
+    fn user_keys(&self) -> impl Iterator<Item = ProcessKey> {
+        self.users.iter().map(|(pid, (start_ticks, _))| (*pid, *start_ticks))
+    }
+
+    fn gaps_until_now(&self) -> Gaps {
+        let changed_until = if self.is_watched { self.gaps.changed_until } else { Some(unix_ms()) };
+        Gaps { changed_until, ..self.gaps.clone() }
     }
 
     /// Replaces the unknown past with what an earlier agent had recorded by that time.
-    pub(super) fn load(&mut self, saved: &SavedEntry, saved_unix_ms: u64, quotas: &Quotas) {
+    pub(super) fn load(
+        &mut self,
+        saved: &SavedEntry,
+        saved_unix_ms: u64,
+        (quotas, open_quotas): (&Quotas, &Quotas),
+    ) {
+        saved.opened.iter().for_each(|(path, time)| self.record_open(path.as_ref(), *time, open_quotas));
         self.gaps = saved.gaps.clone();
         self.gaps.downtimes.push((saved_unix_ms, unix_ms()));
         let downtimes = &mut self.gaps.downtimes;
@@ -117,6 +147,29 @@ impl Entry {
             (Actor::Gone(_), Access::Touch) => self.record_doubt(),
             (Actor::Gone(_), Access::Change) => self.record_gap(),
         }
+    }
+
+    /// Records the opening of an existing file, by its path in the temporary directory.
+    pub(super) fn record_open(&mut self, path: &Path, at_unix_ms: u64, quotas: &Quotas) {
+        if let Some((time, _)) = self.opened.get_mut(path) {
+            *time = at_unix_ms.max(*time);
+        } else if self.opened.len() < OPENED_FILES_MAX
+            && let Ok(claim) =
+                quotas.claim(self.owner, 1 + path.as_os_str().len() as u64 / PATH_BYTES_PER_RECORD)
+        {
+            self.opened.insert(path.to_owned(), (at_unix_ms, claim));
+        }
+    }
+
+    pub(super) fn forget_open(&mut self, path: &Path) {
+        self.opened.remove(path);
+    }
+
+    pub(super) fn opened_since(&self, since_unix_ms: u64) -> impl Iterator<Item = &Path> {
+        self.opened
+            .iter()
+            .filter(move |(_, (time, _))| *time >= since_unix_ms)
+            .map(|(path, _)| path.as_path())
     }
 
     fn add_users(&mut self, processes: impl Iterator<Item = ProcessKey>, quotas: &Quotas) {
@@ -172,6 +225,10 @@ impl Entry {
 }
 
 const PRUNED_USERS_MIN: usize = 32;
+
+/// As many as a checkpoint can hold.
+const OPENED_FILES_MAX: usize = 10_000;
+const PATH_BYTES_PER_RECORD: u64 = 128;
 
 /// Beyond this number, the closest downtimes are merged.
 const DOWNTIMES_MAX: usize = 4;

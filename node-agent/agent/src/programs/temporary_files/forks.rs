@@ -4,23 +4,36 @@
 //! works in a PID or network namespace.
 
 use std::collections::{HashMap, VecDeque};
-use std::io;
-use std::os::fd::AsRawFd;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use machine::sys::pidfd;
 use parking_lot::Mutex;
 use perf_event::data::Record;
 use perf_event::events::Software;
 use perf_event::{Builder, Sampler};
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::epoll;
 
 /// The forks since the agent has started. The default knows none.
-#[derive(Default, derive_more::Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Forks {
-    #[debug(skip)]
-    rings: Vec<Sampler>,
+    rings: Option<Rings>,
     parents: Parents,
+}
+
+/// The kernel's buffers, one for each CPU.
+#[derive(derive_more::Debug)]
+struct Rings {
+    /// Each with its running time at the last check.
+    #[debug(skip)]
+    samplers: Vec<(Sampler, Option<Duration>)>,
+    /// An epoll instance that is ready when one of them is filling up.
+    wakeups: Arc<OwnedFd>,
+    online_cpus: String,
+    checked_at: Instant,
 }
 
 /// The parents of the processes that are alive or have exited recently.
@@ -33,30 +46,19 @@ struct Parents {
 }
 
 impl Forks {
-    pub(super) fn watch() -> io::Result<Forks> {
-        let mut builder = Builder::new(Software::DUMMY);
-        builder.any_pid().task(true).enabled(true).wakeup_watermark(RING_BYTES / 4);
-        // The forks of a CPU that is offline now stay unknown.
-        let open = |cpu| match builder.one_cpu(cpu).build() {
-            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => None,
-            counter => Some(counter.and_then(|counter| counter.sampled(RING_BYTES))),
-        };
-        let rings = (0..cpu_count()?).filter_map(open).collect::<io::Result<_>>()?;
-        Ok(Forks { rings, parents: Parents::default() })
-    }
-
-    /// Starts a thread that reads the kernel's buffers before they fill up.
-    pub(super) fn keep_reading(forks: Arc<Mutex<Forks>>) -> io::Result<()> {
-        // The thread must wait without the lock.
-        let duplicate = |ring: &Sampler| pidfd::duplicate_fd(std::process::id(), ring.as_raw_fd());
-        let rings = forks.lock().rings.iter().map(duplicate).collect::<Result<Vec<_>, _>>()?;
-        let read = move || {
-            let mut polled: Vec<_> = rings.iter().map(|ring| PollFd::new(ring, PollFlags::IN)).collect();
-            while rustix::io::retry_on_intr(|| poll(&mut polled, None)).is_ok() {
-                forks.lock().read();
+    /// Starts following forks, with a thread that reads the kernel's buffers before they are full.
+    pub(super) fn watch() -> io::Result<Arc<Mutex<Forks>>> {
+        let wakeups = Arc::new(epoll::create(epoll::CreateFlags::CLOEXEC)?);
+        let rings = Some(Rings::open(Arc::clone(&wakeups))?);
+        let forks = Arc::new(Mutex::new(Forks { rings, parents: Parents::default() }));
+        let own = Arc::clone(&forks);
+        std::thread::Builder::new().name("forks".into()).spawn(move || {
+            let mut events = [MaybeUninit::uninit()];
+            while rustix::io::retry_on_intr(|| epoll::wait(&wakeups, &mut events, None).map(drop)).is_ok() {
+                own.lock().read();
             }
-        };
-        std::thread::Builder::new().name("forks".into()).spawn(read).map(drop)
+        })?;
+        Ok(forks)
     }
 
     /// Returns the PID of the process that has forked this one, unless that PID has been reused.
@@ -65,9 +67,20 @@ impl Forks {
         self.parents.of(pid)
     }
 
+    /// Makes the parent of a living process unknown.
+    pub(super) fn forget(&mut self, pid: u32) {
+        self.read();
+        self.parents.forked.remove(&pid);
+    }
+
     fn read(&mut self) {
+        if let Some(stale) = self.rings.take_if(|rings| !rings.cover_all_cpus()) {
+            let warn = |error| tracing::warn!("cannot follow forks after a change of CPUs: {error}");
+            *self =
+                Forks { rings: Rings::open(stale.wakeups).map_err(warn).ok(), parents: Parents::default() };
+        }
         let mut is_complete = true;
-        for ring in &mut self.rings {
+        for (ring, _) in self.rings.iter_mut().flat_map(|rings| &mut rings.samplers) {
             let mut bytes = 0;
             while let Some(record) = ring.next_record() {
                 bytes += record.len() + RECORD_HEADER_BYTES;
@@ -88,6 +101,41 @@ impl Forks {
         if !is_complete {
             self.parents = Parents::default();
         }
+    }
+}
+
+impl Rings {
+    fn open(wakeups: Arc<OwnedFd>) -> io::Result<Rings> {
+        let online_cpus = fs::read_to_string(ONLINE_CPUS_PATH)?;
+        let last_cpu = online_cpus.trim().rsplit([',', '-']).next().and_then(|cpu| cpu.parse().ok());
+        let (mut builder, mut samplers) = (Builder::new(Software::DUMMY), Vec::new());
+        builder.any_pid().task(true).enabled(true).wakeup_watermark(RING_BYTES / 4);
+        for cpu in 0..=last_cpu.ok_or(io::ErrorKind::InvalidData)? {
+            let sampler = match builder.one_cpu(cpu).build() {
+                // The CPU is offline.
+                Err(error) if error.raw_os_error() == Some(libc::ENODEV) => continue,
+                counter => counter?.sampled(RING_BYTES)?,
+            };
+            // A sampler lends no descriptor. The registration outlives this duplicate.
+            let fd = pidfd::duplicate_fd(std::process::id(), sampler.as_raw_fd())?;
+            epoll::add(&wakeups, fd, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
+            samplers.push((sampler, None));
+        }
+        Ok(Rings { samplers, wakeups, online_cpus, checked_at: Instant::now() })
+    }
+
+    /// An event stops for good when its CPU goes offline, as most do when the machine is suspended.
+    fn cover_all_cpus(&mut self) -> bool {
+        if self.checked_at.elapsed() < CHECK_INTERVAL {
+            return true;
+        }
+        self.checked_at = Instant::now();
+        let is_running = |(sampler, known): &mut (Sampler, Option<Duration>)| {
+            let now = sampler.read_full().ok().and_then(|data| data.time_enabled());
+            std::mem::replace(known, now) < now
+        };
+        self.samplers.iter_mut().all(is_running)
+            && fs::read_to_string(ONLINE_CPUS_PATH).is_ok_and(|cpus| cpus == self.online_cpus)
     }
 }
 
@@ -117,12 +165,10 @@ impl Parents {
     }
 }
 
-/// Returns one more than the highest number of a CPU that is online.
-fn cpu_count() -> io::Result<usize> {
-    let online = std::fs::read_to_string("/sys/devices/system/cpu/online")?;
-    let last = online.trim().rsplit([',', '-']).next().and_then(|cpu| cpu.parse::<usize>().ok());
-    last.map(|cpu| cpu + 1).ok_or_else(|| io::ErrorKind::InvalidData.into())
-}
+const ONLINE_CPUS_PATH: &str = "/sys/devices/system/cpu/online";
+
+/// Far less than PIDs take to wrap around. A check interrupts every CPU.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The buffer of one CPU, for about a thousand processes.
 const RING_BYTES: usize = 64 << 10;
@@ -135,6 +181,27 @@ const EXITED_MAX: usize = 16_384;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn forks_are_followed_again_after_the_events_have_stopped() {
+        let forks = Forks::watch().unwrap();
+        let mut forks = forks.lock();
+        let parent_of_new_child = |forks: &mut Forks| {
+            forks.rings.as_mut().unwrap().checked_at -= CHECK_INTERVAL;
+            let mut child = std::process::Command::new("true").spawn().unwrap();
+            child.wait().unwrap();
+            forks.parent_of(child.id())
+        };
+        assert_eq!(parent_of_new_child(&mut forks), Some(std::process::id()));
+        forks
+            .rings
+            .iter_mut()
+            .flat_map(|it| &mut it.samplers)
+            .for_each(|(sampler, _)| sampler.disable().unwrap());
+        let parents = [(); 3].map(|()| parent_of_new_child(&mut forks));
+        assert_eq!([parents[0], parents[2]], [None, Some(std::process::id())]);
+    }
 
     #[test]
     fn a_reused_pid_is_neither_a_parent_nor_forgotten_with_its_predecessor() {

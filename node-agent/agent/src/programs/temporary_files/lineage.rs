@@ -50,21 +50,31 @@ pub(super) enum Actor {
 /// Reads lineages from `/proc`, and caches them too briefly for a PID to be reused.
 #[derive(Debug)]
 pub(super) struct Lineages {
-    cached: HashMap<u32, Arc<Lineage>>,
+    cached: HashMap<u32, Option<Arc<Lineage>>>,
     cached_since: Instant,
     helpers: HashSet<ProcessKey>,
     forks: Arc<Mutex<Forks>>,
+    /// How many more processes may be read for the current event.
+    lookups_left: usize,
 }
 
 impl Lineages {
     pub(super) fn new(forks: Arc<Mutex<Forks>>) -> Lineages {
-        Lineages { cached: HashMap::new(), cached_since: Instant::now(), helpers: HashSet::new(), forks }
+        Lineages {
+            cached: HashMap::new(),
+            cached_since: Instant::now(),
+            helpers: HashSet::new(),
+            forks,
+            lookups_left: 0,
+        }
     }
 
     /// Makes a helper count as homing, although it descends from a job's parent.
     pub(super) fn add_helper(&mut self, helper: ProcessKey) {
         self.helpers.retain(|(pid, start_ticks)| procfs::is_alive(*pid, *start_ticks));
         self.helpers.insert(helper);
+        // Once reaped, it would count as its job.
+        self.forks.lock().forget(helper.0);
     }
 
     pub(super) fn identify(&mut self, pid: u32) -> Actor {
@@ -75,59 +85,59 @@ impl Lineages {
             self.cached.clear();
             self.cached_since = Instant::now();
         }
-        match self.find(pid, DEPTH_MAX) {
+        self.lookups_left = PROCESSES_MAX;
+        match self.find(pid) {
             Some(lineage) if self.helpers.contains(&lineage.process) => Actor::Homing,
-            // A helper that has been reaped would count as its job.
-            Some(lineage) if lineage.process.0 != pid && self.helpers.iter().any(|(it, _)| *it == pid) => {
-                Actor::Homing
-            }
             Some(lineage) => Actor::Known(lineage),
-            None => Actor::Gone(pid),
+            None => {
+                // A failure is not cached for its ancestors, which other processes may reach within the limit.
+                self.cached.insert(pid, None);
+                Actor::Gone(pid)
+            }
         }
     }
 
-    fn find(&mut self, pid: u32, depth_left: usize) -> Option<Arc<Lineage>> {
-        if let Some(lineage) = self.cached.get(&pid) {
-            return Some(Arc::clone(lineage));
+    fn find(&mut self, pid: u32) -> Option<Arc<Lineage>> {
+        if let Some(known) = self.cached.get(&pid) {
+            return known.clone();
         }
-        let depth_left = depth_left.checked_sub(1)?;
+        self.lookups_left = self.lookups_left.checked_sub(1)?;
         // A process that is being reaped shows no parent.
-        let lineage =
-            match procfs::process(pid).filter(|it| it.parent != 0 || procfs::is_alive(pid, it.start_ticks)) {
-                Some(found) => self.describe(pid, &found, depth_left)?,
-                None => {
-                    let parent = self.forks.lock().parent_of(pid)?;
-                    self.find(parent, depth_left)?
-                }
-            };
-        self.cached.insert(pid, Arc::clone(&lineage));
-        Some(lineage)
+        let found = procfs::process(pid).filter(|it| it.parent != 0 || procfs::is_alive(pid, it.start_ticks));
+        let forker = self.forks.lock().parent_of(pid);
+        let lineage = match found {
+            Some(found) => self.describe(pid, &found, forker),
+            None => forker.and_then(|forker| self.find(forker)),
+        };
+        self.cached.insert(pid, Some(Arc::clone(lineage.as_ref()?)));
+        lineage
     }
 
-    fn describe(&mut self, pid: u32, found: &procfs::Process, depth_left: usize) -> Option<Arc<Lineage>> {
+    fn describe(&mut self, pid: u32, found: &procfs::Process, forker: Option<u32>) -> Option<Arc<Lineage>> {
         let parent = match found.parent {
             0 => None,
-            parent => Some(self.find(parent, depth_left)?),
+            parent => Some(self.find(parent)?),
         };
-        let is_ancestor = |pid| parent.iter().flat_map(|it| it.iter()).any(|(other, _)| other == pid);
-        let leader = Some(found.pgid).filter(|leader| *leader != pid && !is_ancestor(*leader));
+        let forker = forker.filter(|forker| *forker != found.parent).and_then(|forker| self.find(forker));
+        let mut ancestors: HashSet<u32> =
+            parent.iter().flat_map(|it| it.iter()).map(|(pid, _)| pid).collect();
+        let leader = Some(found.pgid).filter(|leader| *leader != pid && !ancestors.contains(leader));
         let leader = leader.and_then(|leader| Some((leader, procfs::start_ticks(leader).ok()?)));
-        let forker = self.forks.lock().parent_of(pid).filter(|forker| *forker != found.parent);
-        let forker = forker.and_then(|forker| self.find(forker, depth_left));
-        let forked_from = forker.iter().flat_map(|it| it.iter()).filter(|(pid, _)| !is_ancestor(*pid));
-        let former_ancestors = leader.into_iter().chain(forked_from).take(DEPTH_MAX).collect();
-        let lineage = Arc::new(Lineage {
-            process: (pid, found.start_ticks),
-            uid: found.uids[0],
-            former_ancestors,
-            parent,
-        });
+        let former = leader.into_iter().chain(forker.iter().flat_map(|it| it.iter()));
+        let former_ancestors = former.filter(|(pid, _)| ancestors.insert(*pid)).collect();
         // The cache must not let a chain grow beyond the limit, because dropping it recurses.
-        (lineage.generations().count() <= DEPTH_MAX).then_some(lineage)
+        (ancestors.len() < PROCESSES_MAX && self.lookups_left > 0).then(|| {
+            Arc::new(Lineage {
+                process: (pid, found.start_ticks),
+                uid: found.uids[0],
+                former_ancestors,
+                parent,
+            })
+        })
     }
 }
 
 const CACHE_TIME: Duration = Duration::from_millis(100);
 
-/// A process with more ancestors counts as unknown.
-const DEPTH_MAX: usize = 128;
+/// A process counts as unknown if its lineage has more. The events of all users wait for each lookup.
+const PROCESSES_MAX: usize = 128;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use checkpoint::TEMPORARY_DIRECTORIES;
 use machine::config;
-use machine::runs::TemporaryUse;
+use machine::runs::{EntryUse, TemporaryUse};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 
@@ -55,11 +55,7 @@ pub(crate) struct TreeQuery {
 
 impl TemporaryFiles {
     pub(super) fn watch(run_dir: &Path) -> TemporaryFiles {
-        let watch_forks = || {
-            let forks = Arc::new(Mutex::new(Forks::watch()?));
-            Forks::keep_reading(Arc::clone(&forks)).map(|()| forks)
-        };
-        let forks = watch_forks().unwrap_or_else(|error| {
+        let forks = Forks::watch().unwrap_or_else(|error| {
             tracing::warn!(
                 "cannot follow forks, so checkpoints must infer the files of short processes: {error}"
             );
@@ -81,19 +77,21 @@ impl TemporaryFiles {
 
     /// Returns what is known about a frozen tree's use of its user's entries. This blocks.
     pub(crate) fn used_by(&self, tree: &TreeQuery) -> TemporaryUse {
-        let mut found = Vec::new();
+        let (mut found, mut opened) = (Vec::new(), Vec::new());
         for shared in &self.0 {
-            let mut record = shared.record.lock();
+            let Some(mut record) = shared.record.try_lock_for(QUERY_TIMEOUT) else { continue };
             record.lineages.add_helper(tree.helper);
             let is_current = catch_up(&mut record);
             let own = record.entries.values().filter(|entry| entry.owner == tree.uid);
             let uses = own.map(|entry| (entry.id, entry.use_by(tree)));
             found.extend(uses.filter(|(_, uses)| is_current || uses[0].is_used));
+            opened.extend(record.opened_files(tree).take(REPORTED_USES_MAX));
             shared.write(&record);
         }
         found.sort_by_key(|(_, uses)| !uses[0].is_used);
         let mut reply = TemporaryUse::new();
-        for (id, uses) in found {
+        let used = EntryUse { is_used: true, ..EntryUse::default() };
+        for (id, uses) in found.into_iter().chain(opened.into_iter().map(|id| (id, vec![used]))) {
             if reply.len() < REPORTED_USES_MAX {
                 reply.extend(uses.into_iter().map(|its_use| (id, its_use)));
             }

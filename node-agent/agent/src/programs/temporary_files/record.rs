@@ -9,11 +9,13 @@ use std::sync::Arc;
 use checkpoint::PAM_TMPDIR_NAME;
 use itertools::Itertools;
 use machine::clock::unix_ms;
+use machine::runs::FileId;
 use machine::shares::Quotas;
 use machine::sys::fanotify::directories::{DirectoryEvent, Overflow};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::TreeQuery;
 use super::directories::{Coverage, Directories};
 use super::entry::{Access, Entry, SavedEntry};
 use super::forks::Forks;
@@ -26,8 +28,12 @@ pub(super) struct Record {
     pub(super) entries: HashMap<OsString, Entry>,
     /// The entries that have most recently lost their names, perhaps to a rename.
     removed: VecDeque<Entry>,
+    /// The entry in which each process has last removed a name, by PID.
+    last_removals: HashMap<u32, OsString>,
     pub(super) lineages: Lineages,
     quotas: Quotas,
+    /// Opened files have limits of their own, so that they cannot displace entries.
+    open_quotas: Quotas,
     /// All events up to this time have been applied.
     complete_unix_ms: u64,
 }
@@ -47,8 +53,9 @@ enum Origin {
     KnownCreator,
     /// An unknown process has created it, perhaps long ago.
     UnknownCreator,
-    /// It was found by a scan, or moved there.
-    Unknown,
+    Rename,
+    /// It has had the name for an unknown time.
+    Scan,
 }
 
 impl Record {
@@ -58,8 +65,10 @@ impl Record {
             directories: Directories::new(path)?,
             entries: HashMap::new(),
             removed: VecDeque::new(),
+            last_removals: HashMap::new(),
             lineages: Lineages::new(forks),
             quotas: Quotas::new(RECORDS_MAX, RECORDS_MAX / 2),
+            open_quotas: Quotas::new(RECORDS_MAX, RECORDS_MAX / 2),
             complete_unix_ms: 0,
         })
     }
@@ -69,7 +78,7 @@ impl Record {
         self.entries.values_mut().chain(&mut self.removed).for_each(Entry::set_unwatched);
         let listed = self.directories.reset()?;
         for name in self.entries.keys().cloned().chain(listed).collect::<HashSet<_>>() {
-            self.look_up_entry(&name, Origin::Unknown);
+            self.look_up_entry(&name, Origin::Scan);
         }
         Ok(())
     }
@@ -88,9 +97,17 @@ impl Record {
         for entry in self.entries.values_mut() {
             // A file with two names has two histories.
             if let Some([earlier]) = by_file.get(&entry.id).map(Vec::as_slice) {
-                entry.load(earlier, saved.unix_ms, &self.quotas);
+                entry.load(earlier, saved.unix_ms, (&self.quotas, &self.open_quotas));
             }
         }
+    }
+
+    /// Iterates over the files that have been opened below a tree's entries during its life.
+    pub(super) fn opened_files(&self, tree: &TreeQuery) -> impl Iterator<Item = FileId> {
+        let used =
+            self.entries.values().filter(|entry| entry.owner == tree.uid && entry.use_by(tree)[0].is_used);
+        let paths = used.flat_map(|entry| entry.opened_since(tree.since_unix_ms));
+        paths.filter_map(|path| FileId::of_link(self.directories.open(path).ok()?.proc_fd_path()))
     }
 
     /// Applies the oldest events. Returns false if there were none.
@@ -131,13 +148,31 @@ impl Record {
                 && its_use.is_some()
                 && !(event.is_added() && nested == path)
             {
-                self.look_up_entry(nested.as_os_str(), Origin::Unknown);
+                self.look_up_entry(nested.as_os_str(), Origin::Scan);
             }
             self.apply_to(nested.as_os_str(), &path, event, its_use);
         }
         self.apply_to(name, &path, event, its_use);
+        self.follow_rename(name, event);
         if event.is_removed() && event.name.is_none() {
             self.directories.remove_deleted(&event.directory);
+        }
+    }
+
+    /// Gives an entry the history of the one that a file has been moved from. Only the process connects the two events of a rename.
+    fn follow_rename(&mut self, name: &OsStr, event: &DirectoryEvent) {
+        if event.is_moved_in()
+            && let Some(source) = self.last_removals.remove(&event.pid).filter(|source| source != name)
+            && let [Some(source), Some(entry)] = self.entries.get_disjoint_mut([source.as_os_str(), name])
+            && source.owner == entry.owner
+        {
+            entry.inherit(source, &self.quotas);
+        }
+        if event.is_removed() {
+            if self.last_removals.len() >= LAST_REMOVALS_MAX {
+                self.last_removals.clear();
+            }
+            self.last_removals.insert(event.pid, name.to_owned());
         }
     }
 
@@ -151,7 +186,7 @@ impl Record {
     ) {
         let is_known = |pid| self.entries.get(name).is_some_and(|entry| entry.has_pid(pid));
         let origin = match its_use {
-            _ if event.is_moved_in() => Origin::Unknown,
+            _ if event.is_moved_in() => Origin::Rename,
             Some((Actor::Gone(pid), _)) if !is_known(*pid) => Origin::UnknownCreator,
             _ => Origin::KnownCreator,
         };
@@ -165,12 +200,20 @@ impl Record {
         }
         if let (Some(entry), Some((actor, access))) = (self.entries.get_mut(name), its_use) {
             entry.record_use(actor, *access, &self.quotas);
+            let is_owners = matches!(actor, Actor::Known(lineage) if lineage.uid == entry.owner);
+            if is_owners && *access == Access::Touch && !event.is_directory() && path != name {
+                entry.record_open(path, unix_ms(), &self.open_quotas);
+            }
+        }
+        if let Some(entry) = self.entries.get_mut(name).filter(|_| event.is_removed()) {
+            entry.forget_open(path);
         }
     }
 
     /// Adds, replaces or removes the entry with this name.
     fn look_up_entry(&mut self, name: &OsStr, origin: Origin) {
-        let (earlier, has_past) = (self.entries.remove(name), origin == Origin::Unknown);
+        let (earlier, has_past) =
+            (self.entries.remove(name), matches!(origin, Origin::Rename | Origin::Scan));
         let file = self.directories.open(name.as_ref()).ok();
         let Some(mut entry) = file.as_ref().and_then(|file| Entry::new(file, &self.quotas)) else {
             self.removed.truncate(REMOVED_ENTRIES_MAX);
@@ -179,7 +222,7 @@ impl Record {
         // Without a birth time, a new file can have the ID of a deleted one.
         let renamed = self.removed.iter().position(|removed| has_past && removed.id == entry.id);
         let renamed = renamed.and_then(|at| self.removed.remove(at));
-        if has_past && renamed.iter().chain(&earlier).all(|known| known.id != entry.id) {
+        if origin == Origin::Scan && renamed.iter().chain(&earlier).all(|known| known.id != entry.id) {
             entry.record_gap();
         }
         renamed.into_iter().chain(earlier).for_each(|known| entry.succeed(known));
@@ -194,9 +237,12 @@ impl Record {
         let Some(entry) = self.entries.get_mut(entry) else { return };
         match self.directories.watch_tree(path.to_owned()) {
             Ok(Coverage::SinceCreation) => {}
-            Ok(Coverage::FromNowOn) if origin != Origin::KnownCreator => entry.record_gap(),
-            // Its creator has almost certainly filled it. Any other process that writes much is seen when it closes its file.
-            Ok(Coverage::FromNowOn) => entry.record_doubt(),
+            Ok(Coverage::FromNowOn) => match origin {
+                Origin::Rename => {}
+                Origin::UnknownCreator | Origin::Scan => entry.record_gap(),
+                // Its creator has almost certainly filled it. Any other process that writes much is seen when it closes its file.
+                Origin::KnownCreator => entry.record_doubt(),
+            },
             Err(_) => entry.set_unwatched(),
         }
     }
@@ -217,3 +263,4 @@ const RECORDS_MAX: u64 = 200_000;
 const FULL_READ_EVENTS_MIN: usize = 8;
 
 const REMOVED_ENTRIES_MAX: usize = 64;
+const LAST_REMOVALS_MAX: usize = 4096;

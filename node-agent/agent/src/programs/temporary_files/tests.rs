@@ -142,8 +142,9 @@ fn an_entry_is_used_by_the_ancestors_of_a_process_that_creates_or_opens_a_file_i
 #[test]
 #[ignore = "needs root and fanotify"]
 fn a_reaped_process_counts_for_those_that_have_forked_it() {
-    let watched = Watched::after(":");
-    *watched.forks.lock() = Forks::watch().unwrap();
+    let mut watched = Watched::after(":");
+    watched.forks = Forks::watch().unwrap();
+    watched.restart_after(":");
     let other = watched.run("touch input; sh -c 'touch unrelated; :'");
     let job = watched.run("cat input; sh -c 'fallocate -l 1 own; :'; (setsid touch orphans &) | cat");
     for (name, by_job, by_other) in
@@ -233,6 +234,37 @@ fn a_file_keeps_its_users_when_another_process_renames_it() {
     {
         fs::rename(path.join(from), path.join(to)).unwrap();
         assert_eq!(watched.use_by(&job, to), expected, "{to}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn a_file_that_is_moved_out_of_an_entry_has_the_users_of_that_entry() {
+    let watched = Watched::after(":");
+    let path = watched.directory.path();
+    fs::create_dir(path.join("build")).unwrap();
+    watched.apply_events();
+    let (maker, bystander) =
+        (watched.run(": >build/file; mkdir build/tree; : >build/tree/part"), watched.run(":"));
+    let since_unix_ms = unix_ms() + 1;
+    while unix_ms() < since_unix_ms {}
+    for name in ["file", "tree"] {
+        fs::rename(path.join("build").join(name), path.join(name)).unwrap();
+        assert_eq!(
+            [&maker, &bystander].map(|it| watched.use_since(since_unix_ms, it, name)),
+            [Used, Unused],
+            "{name}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn a_process_with_too_many_ancestors_is_unknown() {
+    let watched = Watched::after(":");
+    let nest = "nest() { if [ $1 = 0 ]; then : >$2; pause; else (nest $(($1 - 1)) $2; :); fi; exit; }";
+    for (depth, name, expected) in [(100, "deep", Used), (130, "deeper", Unknown)] {
+        assert_eq!(watched.use_by(&watched.run(&format!("{nest}; nest {depth} {name}")), name), expected);
     }
 }
 
