@@ -21,6 +21,7 @@ use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
 use syscalls::abi::{low_i32, low_u32};
 
+use self::paths::Ending;
 use crate::syscall::at_home::{LastSymlink, OpenFlags, Scope};
 use crate::syscall::commands::{self, sockopt};
 use crate::syscall::marshal::{BoundsCheckedCall, RelocatedCall};
@@ -135,21 +136,16 @@ impl ConfinementPolicy {
             Scope::Network | Scope::Anything => false,
             Scope::Inspect(_) if path_args(row).all(|i| call.string_arg(i) == Some(b"")) => true,
             Scope::Inspect(_) | Scope::File(_) | Scope::Change(_) | Scope::Rename if !allows_paths => false,
-            Scope::Inspect(last) => {
-                return self.resolve_paths(pid, row, call, (follows_symlink(last, &args), PathAccess::Read));
+            Scope::Inspect(_) => return self.resolve_paths(pid, (row, reach), call, PathAccess::Inspect),
+            Scope::Change(_) | Scope::File(OpenFlags::Creat) => {
+                return self.resolve_paths(pid, (row, reach), call, PathAccess::Write);
             }
-            Scope::Change(last) => {
-                return self.resolve_paths(pid, row, call, (follows_symlink(last, &args), PathAccess::Write));
-            }
-            Scope::Rename => return self.resolve_paths(pid, row, call, (false, PathAccess::Rename)),
-            Scope::File(OpenFlags::Creat) => {
-                return self.resolve_paths(pid, row, call, (true, PathAccess::Write));
-            }
+            Scope::Rename => return self.resolve_paths(pid, (row, reach), call, PathAccess::Rename),
             Scope::File(OpenFlags::InArg(i)) => {
-                let has = |flag: i32| number(i) & flag.unsigned_abs() != 0;
-                let writes = has(libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC);
+                let writes =
+                    number(i) & (libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC).unsigned_abs() != 0;
                 let purpose = if writes { PathAccess::Write } else { PathAccess::Read };
-                return self.resolve_paths(pid, row, call, (!has(libc::O_NOFOLLOW), purpose));
+                return self.resolve_paths(pid, (row, reach), call, purpose);
             }
         };
         match is_allowed {
@@ -163,9 +159,9 @@ impl ConfinementPolicy {
     fn resolve_paths(
         &self,
         pid: LocalPid,
-        row: &SyscallSpec,
+        (row, scope): (&SyscallSpec, Scope),
         call: &mut BoundsCheckedCall<'_>,
-        (follows, purpose): (bool, PathAccess),
+        purpose: PathAccess,
     ) -> Result<(), i32> {
         for i in path_args(row) {
             let text = call.string_arg(i).ok_or(libc::EFAULT)?;
@@ -174,7 +170,8 @@ impl ConfinementPolicy {
             }
             let dirfd = i.checked_sub(1).filter(|before| row.args[*before] == Arg::Fd);
             let dirfd = dirfd.map_or(libc::AT_FDCWD, |before| low_i32(call.args()[before]));
-            let absolute = paths::absolute_path(pid, dirfd, text)?;
+            let (absolute, ending) = (paths::absolute_path(pid, dirfd, text)?, Ending::of(text));
+            let follows = follows_last_link(scope, call.args(), ending);
             let resolved = paths::resolve_as_process(pid, &absolute, follows).map_err(|errno| {
                 // Report the real errno only for permitted paths, so as not to reveal which files exist elsewhere.
                 let is_permitted =
@@ -189,7 +186,8 @@ impl ConfinementPolicy {
             if is_link_to_device || is_unsafe_rename || !self.permits_path(&resolved, purpose) {
                 return Err(libc::EACCES);
             }
-            if !call.set_string_arg(i, resolved.as_os_str().as_encoded_bytes()) {
+            if !call.set_string_arg(i, &[resolved.as_os_str().as_encoded_bytes(), ending.as_bytes()].concat())
+            {
                 return Err(libc::ENAMETOOLONG);
             }
         }
@@ -199,7 +197,9 @@ impl ConfinementPolicy {
     fn permits_path(&self, resolved: &Path, purpose: PathAccess) -> bool {
         resolved.starts_with(&self.start_dir)
             || is_harmless_device(resolved)
-            || purpose == PathAccess::Read
+            // realpath(3) and SQLite inspect each directory above a file.
+            || purpose == PathAccess::Inspect && self.start_dir.starts_with(resolved)
+            || matches!(purpose, PathAccess::Inspect | PathAccess::Read)
                 && READABLE_SYSTEM_PATHS.iter().any(|directory| resolved.starts_with(directory))
     }
 }
@@ -207,6 +207,7 @@ impl ConfinementPolicy {
 /// The kind of access that a call needs to a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PathAccess {
+    Inspect,
     Read,
     Write,
     Rename,
@@ -220,11 +221,22 @@ fn path_args(row: &SyscallSpec) -> impl Iterator<Item = usize> {
     row.args.iter().enumerate().filter(|(_, arg)| **arg == Arg::Path).map(|(i, _)| i)
 }
 
-fn follows_symlink(last: LastSymlink, args: &[u64; 6]) -> bool {
-    match last {
-        LastSymlink::Follow => true,
-        LastSymlink::NoFollow => false,
-        LastSymlink::ByFlag(i) => low_u32(args[i]) & libc::AT_SYMLINK_NOFOLLOW.unsigned_abs() == 0,
+/// Returns whether a call follows a link in the last name of a path.
+fn follows_last_link(scope: Scope, args: &[u64; 6], ending: Ending) -> bool {
+    let has = |i: usize, flags: i32| low_u32(args[i]) & flags.unsigned_abs() == flags.unsigned_abs();
+    match scope {
+        _ if ending == Ending::Dot => true,
+        Scope::Inspect(_) | Scope::File(_) if ending == Ending::Slash => true,
+        Scope::Inspect(last) | Scope::Change(last) => match last {
+            LastSymlink::Follow => true,
+            LastSymlink::NoFollow => false,
+            LastSymlink::ByFlag(i) => !has(i, libc::AT_SYMLINK_NOFOLLOW),
+        },
+        Scope::File(OpenFlags::InArg(i)) => {
+            !has(i, libc::O_NOFOLLOW) && !has(i, libc::O_CREAT | libc::O_EXCL)
+        }
+        Scope::File(OpenFlags::Creat) => true,
+        _ => false,
     }
 }
 

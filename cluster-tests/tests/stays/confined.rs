@@ -150,10 +150,11 @@ while libc.renameat2(AT_FDCWD, b"sub", AT_FDCWD, b"link", RENAME_EXCHANGE) == 0:
     time.sleep(1e-5)
 "#;
 
-/// Threads close descriptors while others use paths. The last line shows that no descriptor is left behind.
+/// After single calls, it uses paths while other threads close descriptors or fork, and with a full descriptor table.
 const PERMITTED_SCRIPT: &str = r#"
-import errno, os, sys, threading
+import errno, os, resource, sqlite3, sys, threading
 os.symlink("file", "link")
+os.symlink("dir", "dirlink")
 print("there")
 sys.stdin.readline()
 os.umask(0o27)
@@ -162,6 +163,10 @@ for call in """os.open('file', os.O_CREAT | os.O_WRONLY | 1 << 30, 0o170666); os
         os.open('file', os.O_CREAT | os.O_EXCL); os.fstat(os.open('.', os.O_TMPFILE | os.O_RDWR, 0o666)).st_mode
         os.stat('link').st_mode; os.lstat('link').st_mode; os.readlink('link'); os.readlink('file'); os.stat('none')
         os.stat('file/x'); os.access('link', os.X_OK); os.access('link', os.W_OK); os.truncate('link', 2); os.stat('file').st_size
+        os.unlink('file/'); os.truncate('file/', 0); os.open('file/.', os.O_TRUNC); os.stat('file/'); os.rename('file', 'none/')
+        os.open('none/', os.O_CREAT); os.unlink('link/'); os.open('link', os.O_CREAT | os.O_EXCL); os.lstat('/').st_mode
+        os.mkdir('dir/'); os.rmdir('dir/.'); os.lstat('dirlink/').st_mode; os.rmdir('dirlink/'); os.unlink('dirlink/.'); os.rmdir('dir/')
+        os.path.realpath('link', strict=True); sqlite3.connect('db').execute('create table t(x)').connection.close()
         os.statvfs('.').f_namemax; os.listxattr('file'); os.mkdir('sub'); os.mkdir('sub'); os.lstat('sub').st_mode
         os.rename('file', 'sub/file'); os.chdir('sub'); os.getcwd(); os.listdir('.'); os.rmdir('../sub'); os.unlink('file')
         os.chdir('..'); os.rmdir('sub'); os.unlink('link'); os.lstat('.').st_nlink; os.stat('/dev/null').st_rdev
@@ -180,6 +185,19 @@ done, threads = [], [threading.Thread(target=work, args=[name]) for name in "abc
 [thread.start() for thread in threads]
 [thread.join() for thread in threads]
 print(sorted(done), [os.dup(0) for _ in range(8)])
+free = os.dup(0)
+os.close(free)
+def inspect():
+    while done:
+        os.stat(".")
+inspector = threading.Thread(target=inspect)
+inspector.start()
+print({os.waitpid(os.fork() or os._exit(os.dup(0) - free), 0)[1] for _ in range(40)})
+print({(fd := os.dup(0), os.close(fd)) for _ in range(200)})
+done.clear()
+inspector.join()
+resource.setrlimit(resource.RLIMIT_NOFILE, (free, free + 8))
+print(os.mkdir("full"), os.rename("db", "full/db"), os.path.isfile("full/db"), resource.getrlimit(resource.RLIMIT_NOFILE))
 "#;
 
 /// A program that attempts every operation once per line of input.

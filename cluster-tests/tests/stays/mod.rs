@@ -4,6 +4,7 @@ mod after_return;
 mod announced_writes;
 mod baseline;
 mod confined;
+mod fast_signals;
 mod file_cache;
 mod file_sharing;
 mod file_streams;
@@ -426,15 +427,26 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             Backend::Namespaces,
             "a_process_that_is_stopped_in_fork_or_mmap_migrates",
             stopped::a_process_that_is_stopped_in_fork_or_mmap_migrates,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_program_with_a_fast_timer_comes_home",
+            fast_signals::a_program_with_a_fast_timer_comes_home,
         );
     if !is_full() {
         return tests;
     }
-    tests.on(
-        Backend::Namespaces,
-        "a_held_family_whose_vfork_child_waits_for_it_is_lost",
-        announced_writes::a_held_family_whose_vfork_child_waits_for_it_is_lost,
-    )
+    tests
+        .on(
+            Backend::Namespaces,
+            "a_held_family_whose_vfork_child_waits_for_it_is_lost",
+            announced_writes::a_held_family_whose_vfork_child_waits_for_it_is_lost,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_confined_program_with_a_fast_timer_is_lost",
+            fast_signals::a_confined_program_with_a_fast_timer_is_lost,
+        )
 }
 
 /// Migrates a process of `n1` to node `to` (1 is home). At a guest, also verifies that it runs there.

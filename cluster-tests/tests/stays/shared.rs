@@ -222,12 +222,20 @@ pub(crate) fn a_truncation_of_read_only_memory_without_a_name_is_seen(backend: B
 /// The home warden still has the file open for writing.
 pub(crate) fn a_program_executes_the_memory_that_it_has_unmapped(backend: Backend) {
     let lab = cluster(backend, 2);
-    let mut running = lab.node(1).exec(&Program::new("python3").args(&["-uc", GENERATING_SCRIPT])).unwrap();
-    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
-    migrate(&lab, running.pid(), "n2");
-    writeln!(running.stdin().unwrap()).unwrap();
-    let finished = running.finish(WAIT_TIMEOUT).unwrap();
-    assert_eq!(finished.text(), "there\ngenerated", "{}", String::from_utf8_lossy(&finished.stderr));
+    for way in ["exec", "vfork"] {
+        let mut running =
+            lab.node(1).exec(&Program::new("python3").args(&["-uc", GENERATING_SCRIPT, way])).unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
+        migrate(&lab, running.pid(), "n2");
+        writeln!(running.stdin().unwrap()).unwrap();
+        let finished = running.finish(WAIT_TIMEOUT).unwrap();
+        assert_eq!(
+            finished.text(),
+            "there\ngenerated",
+            "{way}: {}",
+            String::from_utf8_lossy(&finished.stderr)
+        );
+    }
 }
 
 /// The calls name the file by its path, so no descriptor shows beforehand that they concern the memory.
@@ -494,7 +502,7 @@ text, file = b"#!/bin/sh\necho generated\n", os.open("/dev/shm/program", os.O_RD
 os.truncate(file, len(text))
 with mmap.mmap(file, len(text)) as memory: memory[:] = text
 os.close(file)
-os.execv("/dev/shm/program", ["program"])
+os.execv("/dev/shm/program", ["program"]) if sys.argv[1] == "exec" else os.system("exec /dev/shm/program")
 "##;
 
 const REOPENING_SCRIPT: &str = r#"

@@ -11,6 +11,34 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use machine::user_files::{Credentials, PathFd};
 
+/// The end of a path that requires a directory, and that [`Path`] ignores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ending {
+    Name,
+    Slash,
+    /// The last component is `.` or `..`.
+    Dot,
+}
+
+impl Ending {
+    pub(super) fn of(path: &[u8]) -> Ending {
+        match path.rsplit(|byte| *byte == b'/').find(|component| !component.is_empty()) {
+            Some(b"." | b"..") => Ending::Dot,
+            _ if path.ends_with(b"/") => Ending::Slash,
+            _ => Ending::Name,
+        }
+    }
+
+    /// Returns the text that gives a resolved path this ending.
+    pub(super) fn as_bytes(self) -> &'static [u8] {
+        match self {
+            Ending::Name => b"",
+            Ending::Slash => b"/",
+            Ending::Dot => b"/.",
+        }
+    }
+}
+
 /// Returns the absolute form of a path that a process gives relative to descriptor `from` or its working directory.
 pub(super) fn absolute_path(pid: LocalPid, from: i32, path: &[u8]) -> Result<PathBuf, i32> {
     let path = Path::new(OsStr::from_bytes(path));

@@ -3,14 +3,12 @@
 //! The checked paths contain no links. An open becomes openat2(2), which can refuse them. No other call can, so the deputy
 //! first opens its file or directory that way. Such a descriptor is a *pin*, and the call names it through `/proc`.
 
-use std::ffi::OsStr;
 use std::ops::RangeInclusive;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 
 use syscalls::abi::low_u32;
 
-use super::{follows_symlink, path_args};
+use super::paths::Ending;
+use super::{follows_last_link, path_args};
 use crate::syscall::at_home::{OpenFlags, Scope};
 use crate::syscall::marshal::BoundsCheckedCall;
 use crate::syscall::table::row;
@@ -31,8 +29,8 @@ pub(crate) enum Pinning {
 pub(crate) struct PathToPin {
     pub(crate) arg: usize,
     pub(crate) pinned: Vec<u8>,
-    /// The last component, if the call does not follow a link there.
-    name: Option<Vec<u8>>,
+    /// The rest, in which the call follows no link.
+    rest: Vec<u8>,
 }
 
 /// The arguments of an openat2(2) that follows no link.
@@ -50,38 +48,30 @@ impl Pinning {
         let paths = path_args(row).filter_map(|arg| Some((arg, call.string_arg(arg)?)));
         let paths: Vec<_> = paths.filter(|(_, path)| !path.is_empty()).collect();
         let (Some(&(path_arg, _)), args) = (paths.first(), call.args()) else { return Pinning::Unneeded };
-        let follows = match home.scope {
-            Scope::File(flags) => {
-                let (flags, mode) = match flags {
-                    OpenFlags::Creat => (CREAT_FLAGS, args[path_arg + 1]),
-                    OpenFlags::InArg(i) => (low_u32(args[i]), args[i + 1]),
-                };
-                return Pinning::Open { path_arg, how: OpenHow::like_open(flags, low_u32(mode)) };
-            }
-            Scope::Inspect(last) | Scope::Change(last) => follows_symlink(last, args),
-            _ => false,
+        if let Scope::File(flags) = home.scope {
+            let (flags, mode) = match flags {
+                OpenFlags::Creat => (CREAT_FLAGS, args[path_arg + 1]),
+                OpenFlags::InArg(i) => (low_u32(args[i]), args[i + 1]),
+            };
+            return Pinning::Open { path_arg, how: OpenHow::like_open(flags, low_u32(mode)) };
+        }
+        let split = |(arg, path): (usize, &[u8])| {
+            let ending = Ending::of(path);
+            let name_end = path.len() - ending.as_bytes().len();
+            let at = match follows_last_link(home.scope, args, ending) {
+                true => name_end,
+                false => path[..name_end].iter().rposition(|byte| *byte == b'/').unwrap_or(0),
+            };
+            PathToPin { arg, pinned: path[..at.max(1)].to_vec(), rest: path[at..].to_vec() }
         };
-        Pinning::Paths(paths.into_iter().map(|(arg, path)| PathToPin::new(arg, path, follows)).collect())
+        Pinning::Paths(paths.into_iter().map(split).collect())
     }
 }
 
 impl PathToPin {
-    fn new(arg: usize, path: &[u8], follows: bool) -> PathToPin {
-        let (whole, bytes) = (Path::new(OsStr::from_bytes(path)), |part: &OsStr| part.as_bytes().to_vec());
-        match whole.parent().zip(whole.file_name()) {
-            _ if follows => PathToPin { arg, pinned: path.to_vec(), name: None },
-            Some((parent, name)) => {
-                PathToPin { arg, pinned: bytes(parent.as_ref()), name: Some(bytes(name)) }
-            }
-            None => PathToPin { arg, pinned: path.to_vec(), name: Some(b".".to_vec()) },
-        }
-    }
-
     /// Returns the path that leads to the file through its pin.
     pub(crate) fn through(&self, pin: i32) -> Vec<u8> {
-        let mut path = format!("/proc/thread-self/fd/{pin}").into_bytes();
-        path.extend(self.name.iter().flat_map(|name| [&b"/"[..], name].concat()));
-        path
+        [format!("/proc/thread-self/fd/{pin}").as_bytes(), &self.rest].concat()
     }
 }
 
@@ -112,6 +102,37 @@ pub(crate) fn closed_descriptors(nr: u32, args: &[u64; 6]) -> Option<RangeInclus
         _ => return None,
     };
     Some(low_u32(first)..=low_u32(last))
+}
+
+/// Returns whether a permitted call takes the lowest free descriptor, or copies all. It would notice a pin.
+pub(crate) fn depends_on_open_descriptors(nr: u32) -> bool {
+    use libc::*;
+    [
+        SYS_open,
+        SYS_openat,
+        SYS_creat,
+        SYS_dup,
+        SYS_fcntl,
+        SYS_pipe,
+        SYS_pipe2,
+        SYS_socketpair,
+        SYS_accept,
+        SYS_accept4,
+        SYS_recvmsg,
+        SYS_recvmmsg,
+        SYS_memfd_create,
+        SYS_eventfd,
+        SYS_eventfd2,
+        SYS_epoll_create,
+        SYS_epoll_create1,
+        SYS_timerfd_create,
+        SYS_signalfd,
+        SYS_signalfd4,
+        SYS_inotify_init,
+        SYS_inotify_init1,
+        SYS_clone,
+    ]
+    .contains(&nr.into())
 }
 
 /// `VALID_OPEN_FLAGS` in the kernel: the access mode, and all bits from `O_CREAT` to `__O_TMPFILE`.

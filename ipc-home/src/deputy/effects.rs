@@ -39,6 +39,8 @@ pub enum Effect {
     },
     /// A process repeats an `execve` until the warden has brought the family home.
     RecallForExec,
+    /// Signals keep a thread's call from being executed.
+    Starved(super::Starvation),
     /// This thread has opened a file. The reply to its call follows.
     FileOpened(LocalPid, ProcessFd),
     /// Like [`Effect::SendToBody`], for the first reply to a call whose result may get attachments.

@@ -19,7 +19,7 @@ use super::effects::Effect;
 use super::home_shared::remote_access::message_bytes;
 use super::memory::{MappingKind, MmapPlan};
 use super::permissions::is_permission_query;
-use super::ptrace::{CLONE_THREAD, deputy_clone_flags};
+use super::ptrace::{CLONE_THREAD, CLONE_VFORK, deputy_clone_flags};
 use super::threads::Thread;
 use super::{Deputy, TraceResult};
 use crate::protocol::{AccessOutcome, CallAttempt, FileClass, ToBody, is_plain_open};
@@ -31,12 +31,16 @@ impl Deputy {
     /// or stopped responding.
     pub(super) fn start_work(&mut self, thread: &mut Thread, work: Work) -> TraceResult {
         let (pid, tid) = (thread.pid, thread.calls.tid);
+        if work.as_call().is_some_and(|call| thread.calls.end_signal_probe(&mut self.effects, pid, call)) {
+            return Ok(());
+        }
         if let Some(QueuedCall { seq, nr, first_arg, attempt }) = work.as_call()
             && thread.call_raced_with_signal(seq)
         {
             // The body made this call before it received a signal that is in flight to it. The handler must run first.
             let result = restart_code_for_signal(nr, attempt, || file_class(pid, first_arg));
             thread.calls.deadline = None;
+            thread.calls.on_deferred(&mut self.effects);
             tracing::debug!(%tid, seq, nr, "a call raced with a forwarded signal and counts as interrupted");
             thread.calls.reply_result(&mut self.effects, seq, result);
             return Ok(());
@@ -155,6 +159,17 @@ impl Deputy {
         } else if flags & CLONE_THREAD != 0 && process.memory.slots.are_all_in_use() {
             tracing::warn!(%pid, "clone refused: the process has too many threads");
             calls.reply_error(&mut self.effects, seq, libc::EAGAIN);
+        } else if self.policy.is_confined()
+            && self.must_await_pins((pid, &mut thread.shadow), CLONE_NR, &[0; 6])
+        {
+            calls.reply_restart(&mut self.effects, seq);
+        } else if flags & CLONE_VFORK != 0
+            && process.can_come_home(&self.policy)
+            && self.mapped_objects.shared.has_unmapped_executable(self.processes.keys().copied())
+        {
+            // The child would get ETXTBSY for it, and could not come home.
+            self.effects.push_back(Effect::RecallForExec);
+            calls.reply_come_home(&mut self.effects, seq);
         } else if self.policy.must_fork_at_home(pid, flags, is_vforked) {
             calls.reply_come_home(&mut self.effects, seq);
             self.effects.push_back(Effect::RecallForFork { pid });
@@ -225,7 +240,7 @@ impl Deputy {
         let deadline =
             calls.deadline.filter(|deadline| attempt != CallAttempt::First && deadline.nr == u64::from(nr));
         let pinned = match self.policy.is_confined() {
-            true => self.pin_paths(shadow, is_job_stopped, (nr, &mut placed))?,
+            true => self.pin_paths((pid, shadow), is_job_stopped, (nr, &mut placed))?,
             false => Ok(None),
         };
         let substitute = match pinned {

@@ -25,6 +25,7 @@ mod reconcile;
 mod signals;
 mod threads;
 
+pub use calls::restart::Starvation;
 pub use calls::{Attachable, CallCounts};
 pub use coverage::{Coverage, Uncovered};
 pub use effects::Effect;

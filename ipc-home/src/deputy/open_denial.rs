@@ -21,7 +21,7 @@ use rustix::process::{Flock, FlockType, fcntl_getlk};
 
 use super::Deputy;
 use super::calls::work::Call;
-use super::descriptors::{is_open_call, may_truncate_on_open};
+use super::descriptors::may_truncate_on_open;
 
 /// A warden's requests to deny the blocked opens of its deputies.
 #[derive(Debug, Default)]
@@ -92,11 +92,11 @@ impl Deputy {
         truncating.map(|thread| thread.pid).collect()
     }
 
-    /// Returns whether a `vfork` child is opening a file, for which a thread other than its parent may have to run, as for a FIFO.
+    /// Returns whether a `vfork` child has yet to call exec, and may be waiting for a thread other than its parent.
     #[must_use]
     pub fn may_vfork_child_await_family(&self) -> bool {
         let children = || self.threads.iter().filter(|thread| self.is_vfork_child(thread.pid));
-        children().any(|thread| thread.shadow.current_call().is_some_and(|call| is_open_call(call.nr)))
+        children().any(|thread| !thread.shadow.current_call().is_some_and(Call::is_exec))
             && self.threads.count() > 2 * children().count()
     }
 

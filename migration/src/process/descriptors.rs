@@ -40,11 +40,14 @@ pub fn duplicate_descriptor(
 }
 
 /// Runs `create`, and again with a raised limit on descriptors if that may have made it fail.
-fn retry_with_hard_limit(
+///
+/// # Errors
+/// Fails if the thread has died or stopped responding. The inner error is that of `create`.
+pub fn retry_with_hard_limit<T>(
     remote: &mut Injector<'_>,
     (memory, at): (&File, u64),
-    create: impl Fn(&mut Injector<'_>) -> Result<Result<(), Errno>, TraceError>,
-) -> Result<Result<(), Errno>, TraceError> {
+    create: impl Fn(&mut Injector<'_>) -> Result<Result<T, Errno>, TraceError>,
+) -> Result<Result<T, Errno>, TraceError> {
     let outcome = create(remote)?;
     let prlimit = |remote: &mut Injector<'_>, new, old| {
         remote

@@ -6,20 +6,23 @@ pub(super) mod restart;
 pub(super) mod work;
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use bytes::Bytes;
 use file_cache::Want;
 use handoff::replies::{CallStatus, ReplyCache};
 use machine::pid::LocalPid;
+use machine::procfs;
 use machine::sys::ptrace::ERESTARTNOINTR;
 use migration::process::deadline::CallExpiry;
 
 use self::in_warden::Answer;
-use self::work::Work;
+use self::work::{QueuedCall, Work};
 use super::effects::{Effect, Effects};
 use crate::protocol::{AccessOutcome, FileClass, ToBody};
 use crate::syscall::at_home::has_side_effects;
 use crate::syscall::marshal::Request;
+use restart::Deferrals;
 
 /// The possible attachments to the result of a call that has just been executed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,6 +59,7 @@ pub(crate) struct ThreadCalls {
     pub(super) deadline: Option<CallExpiry>,
     /// Whether all work from the guest is dropped, because a call that the guest has completed has failed.
     is_discarding: bool,
+    deferrals: Deferrals,
 }
 
 impl ThreadCalls {
@@ -68,6 +72,7 @@ impl ThreadCalls {
             signal_raced_call_seq: None,
             deadline: None,
             is_discarding: false,
+            deferrals: Deferrals::default(),
         }
     }
 
@@ -214,8 +219,36 @@ impl ThreadCalls {
         self.reply(effects, seq, ToBody::ComeHome { seq, is_mapping_too_large: false }, Bytes::new());
     }
 
+    /// Records that a signal has kept the current call from being executed.
+    pub(super) fn on_deferred(&mut self, effects: &mut Effects) {
+        self.deferrals
+            .add(Instant::now())
+            .into_iter()
+            .for_each(|how| effects.push_back(Effect::Starved(how)));
+    }
+
+    /// Answers a starved thread's `getppid` despite its pending signals, and returns whether it has. A guest repeats that call
+    /// until there are none, and cannot freeze the thread meanwhile.
+    pub(super) fn end_signal_probe(
+        &mut self,
+        effects: &mut Effects,
+        pid: LocalPid,
+        call: QueuedCall,
+    ) -> bool {
+        let deferrals = self.deferrals;
+        let is_due =
+            i64::from(call.nr) == libc::SYS_getppid && deferrals.starvation(Instant::now()).is_some();
+        let Some((parent, _)) = is_due.then(|| procfs::parent_and_start(pid)).flatten() else { return false };
+        self.reply_result(effects, call.seq, parent.get().into());
+        self.deferrals = deferrals;
+        true
+    }
+
     /// Sends the reply to a call, and caches it in case the body resends the call.
     pub(super) fn reply(&mut self, effects: &mut Effects, seq: u64, message: ToBody, tail: Bytes) {
+        if !matches!(message, ToBody::CallResult { result: ERESTARTNOINTR, .. }) {
+            self.deferrals = Deferrals::default();
+        }
         self.replies.store(seq, (message.clone(), tail.clone()));
         let tid = self.tid;
         effects.push_back(match self.attachable.take_if(|(call, _)| *call == seq) {

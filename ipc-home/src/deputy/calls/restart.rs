@@ -1,4 +1,6 @@
-//! Chooses the result of a call that a signal interrupted before it was executed.
+//! Handles a call that a signal interrupted before it was executed.
+
+use std::time::{Duration, Instant};
 
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS};
 
@@ -19,6 +21,41 @@ pub(crate) fn restart_code_for_signal(nr: u32, attempt: CallAttempt, file: impl 
     }
 }
 
+/// Counts how often in a row signals have kept a thread's call from being executed. The handler must run first, which takes a
+/// round trip, so signals that arrive faster than that would do so forever.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Deferrals(Option<(Instant, u32)>);
+
+/// How long signals have kept a thread from making progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Starvation {
+    /// Long enough to bring the family home.
+    Lasting,
+    /// Long enough to give up a family that cannot come home.
+    Hopeless,
+}
+
+impl Deferrals {
+    pub(crate) fn add(&mut self, now: Instant) -> Option<Starvation> {
+        let (_, count) = self.0.get_or_insert((now, 0));
+        *count = count.saturating_add(1);
+        self.starvation(now)
+    }
+
+    pub(crate) fn starvation(self, now: Instant) -> Option<Starvation> {
+        let (since, count) = self.0?;
+        let reached =
+            STARVATION_LIMITS.iter().find(|(_, time, times)| now - since >= *time && count >= *times);
+        reached.map(|(starvation, ..)| *starvation)
+    }
+}
+
+/// Each needs both the time and the count, because a stop or a busy node can cause either alone.
+const STARVATION_LIMITS: [(Starvation, Duration, u32); 2] = [
+    (Starvation::Hopeless, Duration::from_secs(30), 1000),
+    (Starvation::Lasting, Duration::from_secs(1), 50),
+];
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -26,6 +63,18 @@ mod tests {
     fn check(nr: i64, attempt: CallAttempt, file: FileClass, expect: i64) {
         let nr = u32::try_from(nr).expect("the system call number should fit in a u32");
         assert_eq!(restart_code_for_signal(nr, attempt, || file), expect, "call {nr}, {attempt:?}, {file:?}");
+    }
+
+    #[test]
+    fn starvation_takes_both_time_and_many_deferrals() {
+        let after = |count: u32, seconds: u64| {
+            let (mut deferrals, start) = (Deferrals::default(), Instant::now());
+            assert!((1..count).all(|_| deferrals.add(start).is_none()));
+            deferrals.add(start + Duration::from_secs(seconds))
+        };
+        assert_eq!([after(5000, 0), after(49, 60)], [None; 2]);
+        assert_eq!([after(50, 1), after(999, 60), after(1000, 29)], [Some(Starvation::Lasting); 3]);
+        assert_eq!(after(1000, 30), Some(Starvation::Hopeless));
     }
 
     #[test]

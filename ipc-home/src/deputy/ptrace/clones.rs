@@ -49,4 +49,4 @@ pub(crate) fn deputy_clone_flags(flags: u64) -> u64 {
 }
 
 pub(crate) const CLONE_THREAD: u64 = libc::CLONE_THREAD as u64;
-const CLONE_VFORK: u64 = libc::CLONE_VFORK as u64;
+pub(crate) const CLONE_VFORK: u64 = libc::CLONE_VFORK as u64;

@@ -223,6 +223,7 @@ impl Deputy {
         // Stopped before its first instruction: nothing was executed, so the body must issue it again.
         let not_started = registers.rip == self.tracer.reserved_region.code_address();
         let result = if not_started {
+            thread.calls.on_deferred(&mut self.effects);
             restart_code_for_signal(call.nr, call.attempt, || file_class(thread.pid, call.first_arg))
         } else {
             call.result_or_timeout(registers.rax.cast_signed())

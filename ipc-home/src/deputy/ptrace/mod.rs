@@ -35,7 +35,7 @@ mod slots;
 mod transitions;
 mod writes;
 
-pub(super) use clones::{CLONE_THREAD, deputy_clone_flags};
+pub(super) use clones::{CLONE_THREAD, CLONE_VFORK, deputy_clone_flags};
 pub use idle::PARKED_TO_IDLE_DELAY;
 pub(super) use robust_list::RobustList;
 pub(super) use shadow::Shadow;

@@ -1,14 +1,20 @@
 //! Executes the calls of a confined family with [pinned](crate::confinement::pinning) paths.
 
+use std::fs::File;
+use std::time::{Duration, Instant};
+
 use file_cache::DescriptorChange;
+use machine::pid::LocalPid;
+use machine::procfs;
 use machine::sys::procvm;
+use migration::process::descriptors::retry_with_hard_limit;
 use migration::process::reserved_region::SLOT_BYTES;
 use migration::process::tracee::TraceError;
 use syscalls::abi::low_i32;
 
 use super::Shadow;
-use crate::confinement::pinning::{OpenHow, Pinning, closed_descriptors};
-use crate::deputy::calls::work::Substitute;
+use crate::confinement::pinning::{OpenHow, Pinning, closed_descriptors, depends_on_open_descriptors};
+use crate::deputy::calls::work::{CLONE_NR, Call, Substitute};
 use crate::deputy::threads::Thread;
 use crate::deputy::{Deputy, TraceResult};
 use crate::syscall::marshal::{BoundsCheckedCall, RelocatedCall};
@@ -20,15 +26,11 @@ impl Deputy {
     /// Pins the paths of an authorized call. [`Deputy::release_pins`] must follow, whatever the outcome.
     pub(in crate::deputy) fn pin_paths(
         &self,
-        shadow: &mut Shadow,
+        (pid, shadow): (LocalPid, &mut Shadow),
         is_job_stopped: bool,
         (nr, placed): (u32, &mut RelocatedCall),
     ) -> TraceResult<Prepared> {
-        let others = || self.threads.iter().map(|other| &other.shadow);
-        let mut pins = others().flat_map(|other| &other.pins);
-        if closed_descriptors(nr, &placed.args)
-            .is_some_and(|closed| pins.any(|pin| closed.contains(&pin.cast_unsigned())))
-        {
+        if self.must_await_pins((pid, shadow), nr, &placed.args) {
             return Ok(Err(RESTART));
         }
         let slot = shadow.slot_address();
@@ -45,11 +47,11 @@ impl Deputy {
                     Ok(Some(Substitute { nr: libc::SYS_openat2, args }))
                 }))
             }
-            // A call that has started may yet close the number that a pin would get.
-            Pinning::Paths(_) if others().any(Shadow::is_closing_descriptors) => Ok(Err(RESTART)),
+            Pinning::Paths(_) if self.may_disturb_pins(pid) => Ok(Err(RESTART)),
             Pinning::Paths(paths) => {
+                let memory = &self.processes.get(&pid).ok_or(TraceError::Died(shadow.tid))?.memory.proc_mem;
                 for path in paths {
-                    match shadow.open_pin(is_job_stopped, &path.pinned)? {
+                    match shadow.open_pin(memory, is_job_stopped, &path.pinned)? {
                         Ok(pin) if call.set_string_arg(path.arg, &path.through(pin)) => {}
                         Ok(_) => return Ok(too_long),
                         Err(errno) => return Ok(Err(-i64::from(errno))),
@@ -58,6 +60,31 @@ impl Deputy {
                 Ok(Ok(None))
             }
         }
+    }
+
+    /// Returns whether a call must be restarted because it would close another thread's pin, copy it to a child, or skip its number.
+    pub(in crate::deputy) fn must_await_pins(
+        &self,
+        (pid, shadow): (LocalPid, &mut Shadow),
+        nr: u32,
+        args: &[u64; 6],
+    ) -> bool {
+        let closed = closed_descriptors(nr, args);
+        let must_wait = self.threads.iter().any(|other| {
+            other.shadow.pins.iter().any(|pin| {
+                other.pid == pid && depends_on_open_descriptors(nr)
+                    || closed.as_ref().is_some_and(|closed| closed.contains(&pin.cast_unsigned()))
+            })
+        });
+        shadow.awaits_pins_since = must_wait.then(Instant::now);
+        must_wait
+    }
+
+    /// Returns whether a call that has started, or one that has precedence, is one that must await pins.
+    fn may_disturb_pins(&self, pid: LocalPid) -> bool {
+        // Processes can share their descriptors.
+        self.threads.iter().any(|other| other.shadow.is_closing_descriptors())
+            || self.threads.of_process(pid).any(|other| other.shadow.needs_descriptors_unchanged())
     }
 
     /// Closes the pins of a parked thread.
@@ -82,17 +109,37 @@ impl Shadow {
         current.is_some_and(|(nr, placed)| closed_descriptors(nr, &placed.args).is_some())
     }
 
+    fn needs_descriptors_unchanged(&self) -> bool {
+        // A call that sleeps, such as the open of a FIFO, has its number already. It may wait for the call with the pin.
+        let is_runnable = || procfs::stat(self.tid).is_some_and(|stat| procfs::shows_runnable(&stat));
+        let is_due =
+            |call: &Call| call.nr == CLONE_NR || depends_on_open_descriptors(call.nr) && is_runnable();
+        self.current_call().is_some_and(is_due)
+            || self.awaits_pins_since.is_some_and(|since| since.elapsed() < PRECEDENCE_TIME)
+    }
+
     /// Makes a parked thread open a pin. The arguments are in its slot, which no other thread's call can write.
-    fn open_pin(&mut self, is_job_stopped: bool, path: &[u8]) -> TraceResult<Result<i32, i32>> {
+    fn open_pin(
+        &mut self,
+        memory: &File,
+        is_job_stopped: bool,
+        path: &[u8],
+    ) -> TraceResult<Result<i32, i32>> {
         let (slot, input) = (self.slot_address(), [&OpenHow::PIN.encode(), path, b"\0"].concat());
         procvm::write(self.tid, slot, &input).map_err(|_| TraceError::Died(self.tid))?;
         let args = [AT_FDCWD, slot.get() + OpenHow::BYTES, slot.get(), OpenHow::BYTES];
-        let opened =
-            self.inject_keeping_stop(is_job_stopped, |remote| remote.call(libc::SYS_openat2, args))?;
+        let scratch = (memory, self.scratch_address());
+        // Natively the call would need no free descriptor.
+        let opened = self.inject_keeping_stop(is_job_stopped, |remote| {
+            retry_with_hard_limit(remote, scratch, |remote| remote.call(libc::SYS_openat2, args))
+        })?;
         self.pins.extend(opened.map(low_i32));
         Ok(opened.map(low_i32).map_err(|errno| if errno.0 == libc::ELOOP { libc::EACCES } else { errno.0 }))
     }
 }
+
+/// How long no new pins are opened for a restarted call to arrive again, so that it cannot starve.
+const PRECEDENCE_TIME: Duration = Duration::from_millis(50);
 
 const RESTART: i64 = machine::sys::ptrace::ERESTARTNOINTR;
 const AT_FDCWD: u64 = libc::AT_FDCWD.cast_unsigned() as u64;

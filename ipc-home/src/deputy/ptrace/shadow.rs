@@ -71,6 +71,8 @@ pub(crate) struct Shadow {
     pub(super) parked_at: Instant,
     /// The descriptors that [pin](super::pins) the paths of the current call.
     pub(crate) pins: Vec<i32>,
+    /// When the last call was restarted because of another thread's pins.
+    pub(super) awaits_pins_since: Option<Instant>,
 }
 
 impl Shadow {
@@ -91,6 +93,7 @@ impl Shadow {
             is_aborting_call: false,
             parked_at: Instant::now(),
             pins: Vec::new(),
+            awaits_pins_since: None,
         }
     }
 

@@ -315,6 +315,7 @@ impl HomeWarden {
                 Effect::RecallForExec => self
                     .auto_recall
                     .request(RecallCause::Need("execve of shared memory".into()), &self.family),
+                Effect::Starved(starvation) => self.on_starvation(starvation),
                 Effect::LateFailure { pid, call, errno } => self.on_late_failure(pid, &call, errno),
                 Effect::ThreadExited { tid } => {
                     self.adoptions.gate.retire(tid.get());
@@ -390,7 +391,7 @@ impl HomeWarden {
     /// because home must see all their calls, and so are those with mapped data files, because it must see all their input.
     fn guest_for_offloads(&mut self) -> Option<Incarnation> {
         let is_settled = self.current_move.is_none() && !self.handoff_state.placement().is_lost();
-        let is_eligible = self.family.may_come_home() && !self.family.file_leases().has_data_files();
+        let is_eligible = self.family.may_come_home() && !self.family.maps_changeable_data();
         self.current_incarnation().filter(|_| is_settled && is_eligible)
     }
 }

@@ -3,10 +3,13 @@
 //!
 //! In a *sweep*, home lists the objects that it does not need, and the guest releases the unmapped ones.
 
+use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
 
 use machine::pid::LocalPid;
+use machine::procfs;
 use migration::leave::sharers;
+use migration::travel::shared;
 
 use super::{MemoryObject, SharedMemory};
 
@@ -43,6 +46,25 @@ impl SharedMemory {
     pub fn close_all_objects(&mut self) {
         self.join_freeing_thread();
         self.objects.clear();
+    }
+
+    /// Returns whether only the warden's descriptor keeps one of the objects from being executed.
+    pub(crate) fn has_unmapped_executable(&self, family: impl Iterator<Item = LocalPid>) -> bool {
+        let is_executable = |memory: &MemoryObject| {
+            memory.blocks_opens
+                && memory.is_writable
+                && memory.file.metadata().is_ok_and(|file| file.mode() & 0o111 != 0)
+        };
+        let mut ids: HashSet<u64> =
+            self.objects.iter().filter(|(_, it)| is_executable(it)).map(|(id, _)| *id).collect();
+        for pid in family {
+            if ids.is_empty() {
+                break;
+            }
+            let maps = procfs::maps(pid).unwrap_or_default();
+            maps.iter().filter_map(|map| shared::id_of_mapping(pid, map)).for_each(|id| _ = ids.remove(&id));
+        }
+        !ids.is_empty()
     }
 
     /// Returns the ID and size of each object that the family can write and that other processes can still read after

@@ -36,7 +36,7 @@ use migration::travel::shared;
 use super::leases::{ContentVersion, FileId, content_version, file_id};
 use openers::OpenBlocker;
 use space::Space;
-use truncation::{SENTINEL_OFFSET, Sentinel};
+use truncation::{SENTINEL_OFFSET, Sentinel, can_shrink};
 
 /// All shared memory objects of a family, by ID.
 #[derive(Debug, Default)]
@@ -73,8 +73,8 @@ struct MemoryObject {
     blocks_opens: bool,
     space: Space,
     sentinel: Option<Sentinel>,
-    /// The version of the file when it was opened.
-    first_version: ContentVersion,
+    /// The version of the file when it was opened, unless a seal prevents its truncation.
+    first_version: Option<ContentVersion>,
     /// The content when the object was first mapped on a guest. Every `mmap` reply includes it, because the first reply
     /// may be delayed or lost.
     initial_content: BTreeMap<u64, Vec<u8>>,
@@ -128,7 +128,8 @@ impl SharedMemory {
             return Ok(());
         }
         let (metadata, is_file) = (file.metadata()?, shared::is_openable_as_file(map));
-        let initial_content = BTreeMap::new();
+        let (initial_content, first_version) =
+            (BTreeMap::new(), can_shrink(&file).then(|| content_version(&metadata)));
         let memory = MemoryObject {
             file,
             is_writable,
@@ -137,7 +138,7 @@ impl SharedMemory {
             blocks_opens: false,
             space: Space::Unreserved,
             sentinel: None,
-            first_version: content_version(&metadata),
+            first_version,
             initial_content,
         };
         self.objects.insert(id, memory);

@@ -117,7 +117,7 @@ mod tests {
             blocks_opens: false,
             space,
             sentinel: None,
-            first_version: Default::default(),
+            first_version: None,
             initial_content,
         }
     }

@@ -19,7 +19,7 @@ use rustix::fs::{FallocateFlags, SealFlags, fallocate, fcntl_get_seals};
 use super::{MemoryObject, SharedMemory};
 use crate::deputy::Deputy;
 use crate::deputy::descriptors::may_truncate_on_open;
-use crate::deputy::memory::leases::content_version;
+use crate::deputy::memory::leases::{ContentVersion, content_version};
 
 /// The offset of the sentinel, below which the content lies.
 pub(super) const SENTINEL_OFFSET: u64 = 1 << 62;
@@ -57,14 +57,23 @@ impl SharedMemory {
         self.is_truncated
     }
 
-    /// Returns whether an object that the family can only read has changed at home.
+    /// Returns whether the family can only read an object that may change without being opened.
+    #[must_use]
+    pub fn has_truncatable_copies(&self) -> bool {
+        self.truncatable_copies().next().is_some()
+    }
+
+    /// Returns whether such an object has changed at home.
     #[must_use]
     pub fn has_outdated_copy(&self) -> bool {
-        let has_changed = |memory: &MemoryObject| {
-            memory.file.metadata().is_ok_and(|now| content_version(&now) != memory.first_version)
-        };
+        self.truncatable_copies()
+            .any(|(file, version)| file.metadata().is_ok_and(|now| content_version(&now) != version))
+    }
+
+    fn truncatable_copies(&self) -> impl Iterator<Item = (&File, ContentVersion)> {
         // The file of any other is monitored like a mapped file.
-        self.objects.values().filter(|memory| memory.blocks_opens && !memory.is_writable).any(has_changed)
+        let copies = self.objects.values().filter(|memory| memory.blocks_opens && !memory.is_writable);
+        copies.filter_map(|memory| Some((&memory.file, memory.first_version?)))
     }
 
     /// Excuses the truncation by the `open` that has returned this descriptor, because the program repeats it at home.
@@ -82,7 +91,7 @@ impl MemoryObject {
         if self.sentinel.is_some() || !self.is_writable || !(self.blocks_opens || self.has_name()) {
             return Ok(());
         }
-        if fcntl_get_seals(&self.file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK)) {
+        if !can_shrink(&self.file) {
             return Ok(());
         }
         // A warden that was killed may have left one behind.
@@ -125,6 +134,10 @@ impl Drop for MemoryObject {
             let _ = free_sentinel(&self.file);
         }
     }
+}
+
+pub(super) fn can_shrink(file: &File) -> bool {
+    !fcntl_get_seals(file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK))
 }
 
 /// Allocates the sentinel unless it exists, and returns by how many bytes the file's allocation has grown.

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ipc_home::deputy::Deputy;
+use ipc_home::deputy::{Deputy, Starvation};
 use machine::config::{LOSS_REPORTED_EXTENSION, LOST_EXTENSION};
 use machine::exit::JOB_LOST_STATUS;
 use machine::losses::{self, SentReports};
@@ -13,7 +13,7 @@ use machine::sys::Errno;
 use transport::endpoint::Closed;
 use transport::text::Text;
 
-use crate::control::FromWarden;
+use crate::control::{FromWarden, RecallCause};
 use crate::home::HomeWarden;
 use crate::home::error::{HomeError, MoveError};
 use crate::messages::GuestKill;
@@ -51,10 +51,15 @@ pub(crate) enum LossCause {
     )]
     MappedFileWritten,
     #[error(
-        "lost: a file that it has mapped was opened for writing, and it cannot come home, because a child has waited in an \
-         open between vfork and exec for about two minutes"
+        "lost: a file that it has mapped was opened for writing, and it cannot come home, because a child has been \
+         between vfork and exec for about two minutes"
     )]
     HoldDeadlocked,
+    #[error(
+        "lost: its signals arrive faster than a round trip to its home, so it makes no progress, and a confined program \
+         cannot come home; use a slower timer, or pin it"
+    )]
+    Starved,
     #[error("{GUEST_EXITED_MESSAGE}")]
     GuestDismissed,
     #[error("{0}")]
@@ -159,6 +164,17 @@ impl HomeWarden {
         Err(MoveError::SharedMemoryTruncated)
     }
 
+    /// Brings a family home whose signals leave it no time for its calls, or gives it up if that is impossible.
+    pub(in crate::home) fn on_starvation(&mut self, starvation: Starvation) {
+        if self.family.may_come_home() {
+            self.auto_recall
+                .request(RecallCause::Need("signals that are faster than a round trip".into()), &self.family);
+        } else if starvation == Starvation::Hopeless {
+            self.family.is_starved = true;
+            self.guests.iter().for_each(|guest| self.guests.declare_gone(guest.incarnation));
+        }
+    }
+
     /// Writes to disk why the family was lost, for the process that waits for the program and for the agent, which may
     /// only start later.
     fn record_loss(&self, loss: &LossCause) {
@@ -231,6 +247,9 @@ impl HomeWarden {
         }
         if !self.family.may_come_home() && self.family.file_leases().is_outdated() {
             return LossCause::MappedFileWritten;
+        }
+        if self.family.is_starved {
+            return LossCause::Starved;
         }
         if self.is_hold_deadlocked() {
             return LossCause::HoldDeadlocked;

@@ -55,6 +55,11 @@ impl Family {
         self.deputy.as_mut().map_or(&mut self.file_leases, Deputy::leases)
     }
 
+    /// Returns whether another process may outdate the guest's copy of a mapping, so that home must see all of the family's input.
+    pub(in crate::home) fn maps_changeable_data(&mut self) -> bool {
+        self.file_leases().has_data_files() || self.shared_memory().has_truncatable_copies()
+    }
+
     /// Returns what is needed to read the family's mapped files for a guest.
     pub(in crate::home) fn page_source(&self) -> PageSource<'_> {
         match &self.deputy {
@@ -140,7 +145,7 @@ impl HomeWarden {
     /// Returns whether a mapped file may have changed. Call it after producing anything that could reveal such a change to the
     /// program, and before sending it. If it returns true, a notice must come first on that stream. The control stream has one.
     pub(in crate::home) fn check_mapped_files(&mut self) -> bool {
-        if self.offloads.is_in_use() && self.family.file_leases().has_data_files() {
+        if self.offloads.is_in_use() && self.family.maps_changeable_data() {
             self.offloads.start_fallbacks(&self.guests);
         }
         let leases = self.family.file_leases();

@@ -82,6 +82,8 @@ pub(super) struct Family {
     pub(super) was_moved_automatically: bool,
     /// Whether all private file mappings are monitored. New ones are only while the family is balanced.
     are_private_mappings_guarded: bool,
+    /// Whether the family has been given up because its signals left it no time for its calls.
+    is_starved: bool,
     /// Whether a guest that the family runs at, or may be about to run at, has CPU numbers that home lacks.
     has_larger_guest: bool,
     /// The attributes that a process must share with the family to be adopted, if any can be.
@@ -112,6 +114,7 @@ impl Family {
             detaches_new_processes: false,
             was_moved_automatically: false,
             are_private_mappings_guarded: false,
+            is_starved: false,
             has_larger_guest: false,
             kinship: None,
             strays: HashSet::new(),
