@@ -40,6 +40,8 @@ mod sandbox;
 mod semaphores;
 mod signals;
 mod temporary;
+
+pub use temporary::is_read_since;
 mod tree;
 
 /// A request to a helper to save a tree.

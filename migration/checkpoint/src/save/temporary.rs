@@ -17,6 +17,7 @@ use crate::description::{Description, Object, Process, TemporaryEntry};
 use crate::restore::JOURNAL_PREFIX;
 use evidence::Evidence;
 pub(super) use evidence::History;
+pub use files::is_read_since;
 use files::{Activity, Budget, LinkedFiles, Period, connect_twins, own_names, read_items, roots_directories};
 use mentions::{Mention, Mentions, Source};
 

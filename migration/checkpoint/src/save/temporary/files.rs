@@ -98,8 +98,14 @@ impl Period {
         if file.ctime() > self.end_unix_s {
             return birth_unix_s(file).is_none_or(|birth| birth <= self.end_unix_s);
         }
-        !self.has_access_times || is_read_since_change(file) && file.atime() >= self.start_unix_s - DAY_S
+        !self.has_access_times || is_read_since(file, self.start_unix_s)
     }
+}
+
+/// Returns whether the access time of a file is one that a read since then could have left, given `relatime`.
+#[must_use]
+pub fn is_read_since(file: &Metadata, unix_s: i64) -> bool {
+    is_read_since_change(file) && file.atime() >= unix_s - DAY_S
 }
 
 fn is_read_since_change(file: &Metadata) -> bool {

@@ -1,9 +1,7 @@
 //! The record of one entry of a temporary directory, which stands for all files below it too.
 
 use std::collections::HashMap;
-use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
 
 use itertools::Itertools;
 use machine::clock::unix_ms;
@@ -25,8 +23,8 @@ pub(super) struct Entry {
     users: HashMap<u32, (u64, QuotaClaim)>,
     /// The number of users at which that happens next.
     prune_at: usize,
-    /// The files below it that its owner has opened, with the last time. `O_NOATIME` leaves no other trace.
-    opened: HashMap<PathBuf, (u64, QuotaClaim)>,
+    /// The files below it that its owner has opened without a trace in their access times, as with `O_NOATIME`, and when.
+    opened: HashMap<FileId, (u64, QuotaClaim)>,
     gaps: Gaps,
     is_watched: bool,
     _claim: QuotaClaim,
@@ -48,7 +46,7 @@ struct Gaps {
 pub(super) struct SavedEntry {
     pub(super) id: FileId,
     users: Vec<ProcessKey>,
-    opened: Vec<(OsString, u64)>,
+    opened: Vec<(FileId, u64)>,
     gaps: Gaps,
 }
 
@@ -102,7 +100,7 @@ impl Entry {
     }
 
     pub(super) fn save(&self) -> SavedEntry {
-        let opened = self.opened.iter().map(|(path, (time, _))| (path.into(), *time)).collect();
+        let opened = self.opened.iter().map(|(id, (time, _))| (*id, *time)).collect();
         SavedEntry { id: self.id, users: self.user_keys().collect(), opened, gaps: self.gaps_until_now() }
     }
 
@@ -122,7 +120,7 @@ impl Entry {
         saved_unix_ms: u64,
         (quotas, open_quotas): (&Quotas, &Quotas),
     ) {
-        saved.opened.iter().for_each(|(path, time)| self.record_open(path.as_ref(), *time, open_quotas));
+        saved.opened.iter().for_each(|(id, time)| self.add_opened(*id, *time, open_quotas));
         self.gaps = saved.gaps.clone();
         self.gaps.downtimes.push((saved_unix_ms, unix_ms()));
         let downtimes = &mut self.gaps.downtimes;
@@ -149,27 +147,29 @@ impl Entry {
         }
     }
 
-    /// Records the opening of an existing file, by its path in the temporary directory.
-    pub(super) fn record_open(&mut self, path: &Path, at_unix_ms: u64, quotas: &Quotas) {
-        if let Some((time, _)) = self.opened.get_mut(path) {
-            *time = at_unix_ms.max(*time);
-        } else if self.opened.len() < OPENED_FILES_MAX
-            && let Ok(claim) =
-                quotas.claim(self.owner, 1 + path.as_os_str().len() as u64 / PATH_BYTES_PER_RECORD)
+    /// Records the opening of a file below it.
+    pub(super) fn record_open(&mut self, file: &PathFd, quotas: &Quotas) {
+        if !checkpoint::save::is_read_since(file.metadata(), (unix_ms() / 1000).cast_signed())
+            && let Some(id) = FileId::of_link(file.proc_fd_path())
         {
-            self.opened.insert(path.to_owned(), (at_unix_ms, claim));
+            self.add_opened(id, unix_ms(), quotas);
         }
     }
 
-    pub(super) fn forget_open(&mut self, path: &Path) {
-        self.opened.remove(path);
+    fn add_opened(&mut self, id: FileId, at_unix_ms: u64, quotas: &Quotas) {
+        let known = self.opened.remove(&id).map(|(_, claim)| claim);
+        let claim = known.or_else(|| quotas.claim(self.owner, 1).ok()).or_else(|| {
+            // The older half is mostly deleted files.
+            let median =
+                self.opened.values().map(|(time, _)| *time).sorted_unstable().nth(self.opened.len() / 2)?;
+            self.opened.retain(|_, (time, _)| *time > median);
+            quotas.claim(self.owner, 1).ok()
+        });
+        self.opened.extend(claim.map(|claim| (id, (at_unix_ms, claim))));
     }
 
-    pub(super) fn opened_since(&self, since_unix_ms: u64) -> impl Iterator<Item = &Path> {
-        self.opened
-            .iter()
-            .filter(move |(_, (time, _))| *time >= since_unix_ms)
-            .map(|(path, _)| path.as_path())
+    pub(super) fn opened_since(&self, since_unix_ms: u64) -> impl Iterator<Item = FileId> {
+        self.opened.iter().filter(move |(_, (time, _))| *time >= since_unix_ms).map(|(id, _)| *id)
     }
 
     fn add_users(&mut self, processes: impl Iterator<Item = ProcessKey>, quotas: &Quotas) {
@@ -225,10 +225,6 @@ impl Entry {
 }
 
 const PRUNED_USERS_MIN: usize = 32;
-
-/// As many as a checkpoint can hold.
-const OPENED_FILES_MAX: usize = 10_000;
-const PATH_BYTES_PER_RECORD: u64 = 128;
 
 /// Beyond this number, the closest downtimes are merged.
 const DOWNTIMES_MAX: usize = 4;

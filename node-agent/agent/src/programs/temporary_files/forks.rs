@@ -29,7 +29,7 @@ pub(super) struct Forks {
 struct Rings {
     /// Each with its running time at the last check.
     #[debug(skip)]
-    samplers: Vec<(Sampler, Option<Duration>)>,
+    samplers: Vec<(Sampler, Duration)>,
     /// An epoll instance that is ready when one of them is filling up.
     wakeups: Arc<OwnedFd>,
     online_cpus: String,
@@ -119,20 +119,23 @@ impl Rings {
             // A sampler lends no descriptor. The registration outlives this duplicate.
             let fd = pidfd::duplicate_fd(std::process::id(), sampler.as_raw_fd())?;
             epoll::add(&wakeups, fd, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
-            samplers.push((sampler, None));
+            samplers.push((sampler, Duration::ZERO));
         }
         Ok(Rings { samplers, wakeups, online_cpus, checked_at: Instant::now() })
     }
 
     /// An event stops for good when its CPU goes offline, as most do when the machine is suspended.
     fn cover_all_cpus(&mut self) -> bool {
-        if self.checked_at.elapsed() < CHECK_INTERVAL {
+        let elapsed = self.checked_at.elapsed();
+        if elapsed < CHECK_INTERVAL {
             return true;
         }
         self.checked_at = Instant::now();
-        let is_running = |(sampler, known): &mut (Sampler, Option<Duration>)| {
-            let now = sampler.read_full().ok().and_then(|data| data.time_enabled());
-            std::mem::replace(known, now) < now
+        // The two clocks differ slightly, and are not read at the same instant.
+        let expected = elapsed - elapsed / 1000 - CHECK_INTERVAL / 2;
+        let is_running = |(sampler, known): &mut (Sampler, Duration)| {
+            let now = sampler.read_full().ok().and_then(|data| data.time_enabled()).unwrap_or_default();
+            now >= std::mem::replace(known, now) + expected
         };
         self.samplers.iter_mut().all(is_running)
             && fs::read_to_string(ONLINE_CPUS_PATH).is_ok_and(|cpus| cpus == self.online_cpus)
@@ -188,7 +191,8 @@ mod tests {
         let forks = Forks::watch().unwrap();
         let mut forks = forks.lock();
         let parent_of_new_child = |forks: &mut Forks| {
-            forks.rings.as_mut().unwrap().checked_at -= CHECK_INTERVAL;
+            // A check is due after this.
+            std::thread::sleep(CHECK_INTERVAL);
             let mut child = std::process::Command::new("true").spawn().unwrap();
             child.wait().unwrap();
             forks.parent_of(child.id())
@@ -199,8 +203,8 @@ mod tests {
             .iter_mut()
             .flat_map(|it| &mut it.samplers)
             .for_each(|(sampler, _)| sampler.disable().unwrap());
-        let parents = [(); 3].map(|()| parent_of_new_child(&mut forks));
-        assert_eq!([parents[0], parents[2]], [None, Some(std::process::id())]);
+        let parents = [(); 2].map(|()| parent_of_new_child(&mut forks));
+        assert_eq!(parents, [None, Some(std::process::id())]);
     }
 
     #[test]

@@ -83,9 +83,10 @@ impl TemporaryFiles {
             record.lineages.add_helper(tree.helper);
             let is_current = catch_up(&mut record);
             let own = record.entries.values().filter(|entry| entry.owner == tree.uid);
+            let used = own.clone().filter(|entry| entry.use_by(tree)[0].is_used);
+            opened.extend(used.flat_map(|entry| entry.opened_since(tree.since_unix_ms)));
             let uses = own.map(|entry| (entry.id, entry.use_by(tree)));
             found.extend(uses.filter(|(_, uses)| is_current || uses[0].is_used));
-            opened.extend(record.opened_files(tree).take(REPORTED_USES_MAX));
             shared.write(&record);
         }
         found.sort_by_key(|(_, uses)| !uses[0].is_used);

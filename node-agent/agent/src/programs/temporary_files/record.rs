@@ -15,7 +15,6 @@ use machine::sys::fanotify::directories::{DirectoryEvent, Overflow};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::TreeQuery;
 use super::directories::{Coverage, Directories};
 use super::entry::{Access, Entry, SavedEntry};
 use super::forks::Forks;
@@ -29,7 +28,7 @@ pub(super) struct Record {
     /// The entries that have most recently lost their names, perhaps to a rename.
     removed: VecDeque<Entry>,
     /// The entry in which each process has last removed a name, by PID.
-    last_removals: HashMap<u32, OsString>,
+    last_removals: HashMap<u32, (OsString, FileId)>,
     pub(super) lineages: Lineages,
     quotas: Quotas,
     /// Opened files have limits of their own, so that they cannot displace entries.
@@ -68,7 +67,7 @@ impl Record {
             last_removals: HashMap::new(),
             lineages: Lineages::new(forks),
             quotas: Quotas::new(RECORDS_MAX, RECORDS_MAX / 2),
-            open_quotas: Quotas::new(RECORDS_MAX, RECORDS_MAX / 2),
+            open_quotas: Quotas::new(OPENED_FILES_MAX, OPENED_FILES_MAX / 4),
             complete_unix_ms: 0,
         })
     }
@@ -102,14 +101,6 @@ impl Record {
         }
     }
 
-    /// Iterates over the files that have been opened below a tree's entries during its life.
-    pub(super) fn opened_files(&self, tree: &TreeQuery) -> impl Iterator<Item = FileId> {
-        let used =
-            self.entries.values().filter(|entry| entry.owner == tree.uid && entry.use_by(tree)[0].is_used);
-        let paths = used.flat_map(|entry| entry.opened_since(tree.since_unix_ms));
-        paths.filter_map(|path| FileId::of_link(self.directories.open(path).ok()?.proc_fd_path()))
-    }
-
     /// Applies the oldest events. Returns false if there were none.
     pub(super) fn apply_events(&mut self) -> io::Result<bool> {
         let (read_unix_ms, events) = (unix_ms(), self.directories.watcher.read()?);
@@ -141,39 +132,48 @@ impl Record {
         let Some(name) = path.iter().next() else { return };
         // Users have entries in root's directories too.
         let depth = if name == PAM_TMPDIR_NAME { 3 } else { 2 };
-        if path.iter().count() >= depth && self.entries.get(name).is_some_and(|entry| entry.owner == 0) {
-            let nested: PathBuf = path.iter().take(depth).collect();
+        let is_nested =
+            path.iter().count() >= depth && self.entries.get(name).is_some_and(|entry| entry.owner == 0);
+        let innermost: PathBuf = path.iter().take(if is_nested { depth } else { 1 }).collect();
+        let known = |name: &OsStr| self.entries.get(name).map(|entry| (name.to_owned(), entry.id));
+        let source =
+            event.is_removed().then(|| known(innermost.as_os_str()).or_else(|| known(name))).flatten();
+        if is_nested {
             // A scan finds only the entries at the top.
-            if !self.entries.contains_key(nested.as_os_str())
+            if !self.entries.contains_key(innermost.as_os_str())
                 && its_use.is_some()
-                && !(event.is_added() && nested == path)
+                && !(event.is_added() && innermost == path)
             {
-                self.look_up_entry(nested.as_os_str(), Origin::Scan);
+                self.look_up_entry(innermost.as_os_str(), Origin::Scan);
             }
-            self.apply_to(nested.as_os_str(), &path, event, its_use);
+            self.apply_to(innermost.as_os_str(), &path, event, its_use);
         }
         self.apply_to(name, &path, event, its_use);
-        self.follow_rename(name, event);
+        // Only the process connects the two events of a rename.
+        if let Some(source) = event.is_moved_in().then(|| self.last_removals.remove(&event.pid)).flatten() {
+            [innermost.as_os_str(), name].into_iter().dedup().for_each(|name| self.inherit(name, &source));
+        }
+        if let Some(source) = source {
+            if self.last_removals.len() >= LAST_REMOVALS_MAX {
+                self.last_removals.clear();
+            }
+            self.last_removals.insert(event.pid, source);
+        }
         if event.is_removed() && event.name.is_none() {
             self.directories.remove_deleted(&event.directory);
         }
     }
 
-    /// Gives an entry the history of the one that a file has been moved from. Only the process connects the two events of a rename.
-    fn follow_rename(&mut self, name: &OsStr, event: &DirectoryEvent) {
-        if event.is_moved_in()
-            && let Some(source) = self.last_removals.remove(&event.pid).filter(|source| source != name)
-            && let [Some(source), Some(entry)] = self.entries.get_disjoint_mut([source.as_os_str(), name])
-            && source.owner == entry.owner
+    /// Gives an entry the history of the one that a file has been moved from, which may have been that file.
+    fn inherit(&mut self, name: &OsStr, (source_name, source_id): &(OsString, FileId)) {
+        let Some(mut entry) = self.entries.remove(name) else { return };
+        let mut candidates = self.entries.get(source_name).into_iter().chain(&self.removed);
+        if let Some(source) =
+            candidates.find(|it| it.id == *source_id && [0, entry.owner].contains(&it.owner))
         {
             entry.inherit(source, &self.quotas);
         }
-        if event.is_removed() {
-            if self.last_removals.len() >= LAST_REMOVALS_MAX {
-                self.last_removals.clear();
-            }
-            self.last_removals.insert(event.pid, name.to_owned());
-        }
+        self.entries.insert(name.to_owned(), entry);
     }
 
     /// Applies an event for `path` to an entry at or above it.
@@ -201,12 +201,14 @@ impl Record {
         if let (Some(entry), Some((actor, access))) = (self.entries.get_mut(name), its_use) {
             entry.record_use(actor, *access, &self.quotas);
             let is_owners = matches!(actor, Actor::Known(lineage) if lineage.uid == entry.owner);
-            if is_owners && *access == Access::Touch && !event.is_directory() && path != name {
-                entry.record_open(path, unix_ms(), &self.open_quotas);
+            if is_owners
+                && *access == Access::Touch
+                && !event.is_directory()
+                && path != name
+                && let Ok(file) = self.directories.open(path)
+            {
+                entry.record_open(&file, &self.open_quotas);
             }
-        }
-        if let Some(entry) = self.entries.get_mut(name).filter(|_| event.is_removed()) {
-            entry.forget_open(path);
         }
     }
 
@@ -258,6 +260,9 @@ fn access_in(event: &DirectoryEvent) -> Option<Access> {
 
 /// Maximum number of entries and of their recorded users.
 const RECORDS_MAX: u64 = 200_000;
+
+/// Maximum number of opened files. A user's share is as many as a checkpoint can hold.
+const OPENED_FILES_MAX: u64 = 40_000;
 
 /// A read with fewer events has emptied the queue, even if they have the longest names.
 const FULL_READ_EVENTS_MIN: usize = 8;

@@ -46,6 +46,14 @@ impl Watched {
         watched
     }
 
+    /// Starts a record that knows reaped processes.
+    fn with_forks() -> Watched {
+        let mut watched = Watched::after(":");
+        watched.forks = Forks::watch().unwrap();
+        watched.restart_after(":");
+        watched
+    }
+
     /// Ends the record, runs a script, and starts the next record.
     fn restart_after(&mut self, script: &str) {
         self.files = TemporaryFiles(Vec::new());
@@ -142,9 +150,7 @@ fn an_entry_is_used_by_the_ancestors_of_a_process_that_creates_or_opens_a_file_i
 #[test]
 #[ignore = "needs root and fanotify"]
 fn a_reaped_process_counts_for_those_that_have_forked_it() {
-    let mut watched = Watched::after(":");
-    watched.forks = Forks::watch().unwrap();
-    watched.restart_after(":");
+    let watched = Watched::with_forks();
     let other = watched.run("touch input; sh -c 'touch unrelated; :'");
     let job = watched.run("cat input; sh -c 'fallocate -l 1 own; :'; (setsid touch orphans &) | cat");
     for (name, by_job, by_other) in
@@ -240,7 +246,7 @@ fn a_file_keeps_its_users_when_another_process_renames_it() {
 #[test]
 #[ignore = "needs root and fanotify"]
 fn a_file_that_is_moved_out_of_an_entry_has_the_users_of_that_entry() {
-    let watched = Watched::after(":");
+    let watched = Watched::with_forks();
     let path = watched.directory.path();
     fs::create_dir(path.join("build")).unwrap();
     watched.apply_events();
@@ -255,6 +261,19 @@ fn a_file_that_is_moved_out_of_an_entry_has_the_users_of_that_entry() {
             [Used, Unused],
             "{name}"
         );
+    }
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn a_move_into_an_entry_and_one_between_nested_entries_keep_the_users() {
+    let watched = Watched::after("mkdir -p spool user/7/work; chown 4242 spool");
+    let (job, path) = (watched.run(": >top; : >user/7/work/part"), watched.directory.path());
+    for (from, to, entry) in
+        [("top", "spool/top", "spool"), ("user/7/work/part", "user/7/whole", "user/7/whole")]
+    {
+        fs::rename(path.join(from), path.join(to)).unwrap();
+        assert_eq!(watched.use_by(&job, entry), Used, "{to}");
     }
 }
 
