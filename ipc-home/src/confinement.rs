@@ -136,6 +136,9 @@ impl ConfinementPolicy {
             Scope::Network | Scope::Anything => false,
             Scope::Inspect(_) if path_args(row).all(|i| call.string_arg(i) == Some(b"")) => true,
             Scope::Inspect(_) | Scope::File(_) | Scope::Change(_) | Scope::Rename if !allows_paths => false,
+            Scope::Inspect(_) if !STAT_CALLS.contains(&row.nr.into()) => {
+                return self.resolve_paths(pid, (row, reach), call, PathAccess::Read);
+            }
             Scope::Inspect(_) => return self.resolve_paths(pid, (row, reach), call, PathAccess::Inspect),
             Scope::Change(_) | Scope::File(OpenFlags::Creat) => {
                 return self.resolve_paths(pid, (row, reach), call, PathAccess::Write);
@@ -171,6 +174,9 @@ impl ConfinementPolicy {
             let dirfd = i.checked_sub(1).filter(|before| row.args[*before] == Arg::Fd);
             let dirfd = dirfd.map_or(libc::AT_FDCWD, |before| low_i32(call.args()[before]));
             let (absolute, ending) = (paths::absolute_path(pid, dirfd, text)?, Ending::of(text));
+            if self.returns_from_outside(pid, &absolute) {
+                return Err(libc::EACCES);
+            }
             let follows = follows_last_link(scope, call.args(), ending);
             let resolved = paths::resolve_as_process(pid, &absolute, follows).map_err(|errno| {
                 // Report the real errno only for permitted paths, so as not to reveal which files exist elsewhere.
@@ -192,6 +198,15 @@ impl ConfinementPolicy {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a path leaves a directory outside the profile with `..`, which would reveal that it exists.
+    fn returns_from_outside(&self, pid: LocalPid, path: &Path) -> bool {
+        let mut left = path.ancestors().filter(|part| part.ends_with("..")).filter_map(Path::parent);
+        left.any(|directory| {
+            paths::resolve_as_process(pid, directory, true)
+                .is_ok_and(|resolved| !self.permits_path(&resolved.path, PathAccess::Inspect))
+        })
     }
 
     fn permits_path(&self, resolved: &Path, purpose: PathAccess) -> bool {
@@ -239,6 +254,22 @@ fn follows_last_link(scope: Scope, args: &[u64; 6], ending: Ending) -> bool {
         _ => false,
     }
 }
+
+/// The calls that are also permitted on the directories above the start directory.
+const STAT_CALLS: [i64; 9] = {
+    use libc::*;
+    [
+        SYS_stat,
+        SYS_lstat,
+        SYS_newfstatat,
+        SYS_statx,
+        SYS_access,
+        SYS_faccessat,
+        SYS_faccessat2,
+        SYS_readlink,
+        SYS_readlinkat,
+    ]
+};
 
 /// Harmless devices that the `files` profile always permits.
 const HARMLESS_DEVICES: [&str; 5] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom"];

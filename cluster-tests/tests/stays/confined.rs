@@ -152,7 +152,12 @@ while libc.renameat2(AT_FDCWD, b"sub", AT_FDCWD, b"link", RENAME_EXCHANGE) == 0:
 
 /// After single calls, it uses paths while other threads close descriptors or fork, and with a full descriptor table.
 const PERMITTED_SCRIPT: &str = r#"
-import errno, os, resource, sqlite3, sys, threading
+import contextlib, errno, os, resource, socket, sqlite3, struct, sys, threading
+with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as sender:
+    sender.send(bytes(1 << 25), socket.MSG_DONTWAIT)
+    sender.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 1000))
+    lingering, receiver = os.dup2(sender.fileno(), 100), socket.socket(fileno=os.dup2((accepted := server.accept()[0]).fileno(), 101))
+    accepted.close()
 os.symlink("file", "link")
 os.symlink("dir", "dirlink")
 print("there")
@@ -196,6 +201,14 @@ print({os.waitpid(os.fork() or os._exit(os.dup(0) - free), 0)[1] for _ in range(
 print({(fd := os.dup(0), os.close(fd)) for _ in range(200)})
 done.clear()
 inspector.join()
+closer = threading.Thread(target=os.close, args=[lingering])
+closer.start()
+with contextlib.suppress(OSError):
+    while os.fstat(lingering):
+        pass
+while os.stat(".") and receiver.recv(1 << 20):
+    pass
+closer.join()
 resource.setrlimit(resource.RLIMIT_NOFILE, (free, free + 8))
 print(os.mkdir("full"), os.rename("db", "full/db"), os.path.isfile("full/db"), resource.getrlimit(resource.RLIMIT_NOFILE))
 "#;

@@ -138,6 +138,11 @@ fn paths_are_checked_after_resolving_links() {
     assert_eq!(open(&own.join("none/new"), libc::O_RDONLY), Err(libc::ENOENT));
     assert_eq!(open(&other.join("none/new"), libc::O_RDONLY), Err(libc::EACCES));
     assert_eq!(open(&own.join("dangling"), libc::O_CREAT | libc::O_WRONLY), Err(libc::ENOENT));
+    assert_eq!(open(&own.join("../own/file"), libc::O_RDONLY), Ok(bounds.start_dir.join("file")));
+    assert_eq!(open(&own.join("../other/../own/file"), libc::O_RDONLY), Err(libc::EACCES));
+    let (stat, chdir, listxattr) = (4, 80, 194);
+    let on_parent = |nr| check_call(&bounds, nr, [0; 6], directory.path()).is_ok();
+    assert_eq!([stat, chdir, listxattr].map(on_parent), [true, false, false]);
     assert!(open(Path::new("/etc/passwd"), libc::O_RDONLY).is_ok());
     assert_eq!(open(Path::new("/etc/passwd"), libc::O_RDWR), Err(libc::EACCES));
     assert!(open(Path::new("/dev/null"), libc::O_RDWR).is_ok());

@@ -24,7 +24,11 @@ pub(crate) fn restart_code_for_signal(nr: u32, attempt: CallAttempt, file: impl 
 /// Counts how often in a row signals have kept a thread's call from being executed. The handler must run first, which takes a
 /// round trip, so signals that arrive faster than that would do so forever.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Deferrals(Option<(Instant, u32)>);
+pub(crate) struct Deferrals {
+    /// The times of the first and of the last one.
+    span: Option<(Instant, Instant)>,
+    count: u32,
+}
 
 /// How long signals have kept a thread from making progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,18 +41,25 @@ pub enum Starvation {
 
 impl Deferrals {
     pub(crate) fn add(&mut self, now: Instant) -> Option<Starvation> {
-        let (_, count) = self.0.get_or_insert((now, 0));
-        *count = count.saturating_add(1);
+        let (first, count) = self.first(now).map_or((now, 0), |first| (first, self.count));
+        *self = Deferrals { span: Some((first, now)), count: count.saturating_add(1) };
         self.starvation(now)
     }
 
     pub(crate) fn starvation(self, now: Instant) -> Option<Starvation> {
-        let (since, count) = self.0?;
+        let duration = now - self.first(now)?;
         let reached =
-            STARVATION_LIMITS.iter().find(|(_, time, times)| now - since >= *time && count >= *times);
+            STARVATION_LIMITS.iter().find(|(_, time, count)| duration >= *time && self.count >= *count);
         reached.map(|(starvation, ..)| *starvation)
     }
+
+    /// Returns the start of the series, unless it has ended.
+    fn first(self, now: Instant) -> Option<Instant> {
+        self.span.filter(|(_, last)| now - *last <= PAUSE_MAX).map(|(first, _)| first)
+    }
 }
+
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Each needs both the time and the count, because a stop or a busy node can cause either alone.
 const STARVATION_LIMITS: [(Starvation, Duration, u32); 2] = [
@@ -67,14 +78,17 @@ mod tests {
 
     #[test]
     fn starvation_takes_both_time_and_many_deferrals() {
-        let after = |count: u32, seconds: u64| {
-            let (mut deferrals, start) = (Deferrals::default(), Instant::now());
-            assert!((1..count).all(|_| deferrals.add(start).is_none()));
-            deferrals.add(start + Duration::from_secs(seconds))
+        let (mut deferrals, mut now) = (Deferrals::default(), Instant::now());
+        let mut after = |count: u32, interval_ms: u64| {
+            now += 2 * PAUSE_MAX;
+            (0..count).fold(None, |_, _| {
+                now += Duration::from_millis(interval_ms);
+                deferrals.add(now)
+            })
         };
-        assert_eq!([after(5000, 0), after(49, 60)], [None; 2]);
-        assert_eq!([after(50, 1), after(999, 60), after(1000, 29)], [Some(Starvation::Lasting); 3]);
-        assert_eq!(after(1000, 30), Some(Starvation::Hopeless));
+        assert_eq!(after(1001, 30), Some(Starvation::Hopeless));
+        assert_eq!([after(1, 1), after(5000, 0), after(49, 1000)], [None; 3]);
+        assert_eq!([after(51, 20), after(999, 60), after(1000, 29)], [Some(Starvation::Lasting); 3]);
     }
 
     #[test]
