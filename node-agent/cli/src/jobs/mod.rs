@@ -1,6 +1,7 @@
 //! The verbs for submitted jobs.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use cluster::queue::JobChange;
 use machine::exit::{ExitCode, Failure};
@@ -184,6 +185,10 @@ pub(super) async fn cancel_jobs(common: &CommonArgs, args: CancelArgs) -> Result
     apply_to_jobs(common, args.jobs, VerbReversibility::Irreversible, |job| JobRequest::Cancel { job }).await
 }
 
+/// How long a move waits for a task that is starting.
+const START_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// The ID and the program's PID of running tasks, by their home. `None` is this node.
 type TasksByHome = BTreeMap<Option<String>, Vec<(String, u32)>>;
 
@@ -194,9 +199,19 @@ pub(super) async fn running_tasks_by_home(
     job: &str,
 ) -> Result<TasksByHome, Failure> {
     let here = super::show::request_view(client, false).await?.node;
-    let response =
-        send_job_request(client, JobRequest::List { job: Some(job.to_owned()), all: false }).await?;
-    let JobResponse::Rows { rows, more } = response else { return Err(unexpected_reply(&response)) };
+    let deadline = Instant::now() + START_REPORT_TIMEOUT;
+    let (rows, more) = loop {
+        let response =
+            send_job_request(client, JobRequest::List { job: Some(job.to_owned()), all: false }).await?;
+        let JobResponse::Rows { rows, more } = response else { return Err(unexpected_reply(&response)) };
+        // A program runs before its PID is in the queue, and can ask for its own move.
+        let is_starting =
+            rows.iter().all(|row| row.pid.is_none()) && rows.iter().any(|row| row.state == "starting");
+        if !is_starting || Instant::now() >= deadline {
+            break (rows, more);
+        }
+        tokio::time::sleep(START_POLL_INTERVAL).await;
+    };
     if more > 0 {
         let advice = format!("name them individually, such as {job}_7");
         print_status(common, &format!("{more} more tasks of {job} were not checked; {advice}"));
