@@ -98,8 +98,12 @@ impl<'a> Candidates<'a> {
                 let Some(evidence) = uses.iter().filter_map(weigh).max() else { continue };
                 let gaps: Vec<Period> =
                     uses.iter().filter_map(|it| it.gap).map(|gap| life.within(gap)).collect();
-                let is_inferred = !evidence.is_certain() && !gaps.is_empty();
-                let touched = if is_inferred { gaps } else { vec![life] };
+                let touched = match evidence.is_certain() {
+                    _ if gaps.is_empty() => Some(vec![life]),
+                    // The record of a used entry has a gap if it lacks some of the files that were opened.
+                    true => None,
+                    false => Some(gaps),
+                };
                 chosen.push(((Reverse(evidence), in_life.smallest_change_bytes), directory, name, touched));
             }
         }
@@ -108,7 +112,9 @@ impl<'a> Candidates<'a> {
         for ((Reverse(evidence), _), directory, name, periods) in chosen {
             // The record also lists the files that have been opened below an entry.
             let is_touched = |file: &PathFd| {
-                periods.iter().any(|period| period.may_be_touched(file.metadata()))
+                periods
+                    .as_ref()
+                    .is_none_or(|all| all.iter().any(|period| period.may_be_touched(file.metadata())))
                     || FileId::of_link(file.proc_fd_path())
                         .and_then(|id| recorded.get(&id))
                         .is_some_and(|uses| uses[0].is_used && file.metadata().is_file())
@@ -279,6 +285,7 @@ mod tests {
         let saved_items =
             |its_use| save_alone(old.path(), its_use, started_unix_ms, true).map(|entry| entry.items.len());
         assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(2), None]);
+        assert_eq!(saved_items(EntryUse { is_used: true, ..EntryUse::UNKNOWN }), Some(0));
         let read = FileTimes::new().set_accessed(SystemTime::now() + later);
         input.set_times(read).unwrap();
         assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(2), Some(2)]);

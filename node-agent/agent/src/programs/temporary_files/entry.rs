@@ -37,6 +37,8 @@ struct Gaps {
     changed_until: Option<u64>,
     /// The last time that it became [doubtful](EntryUse::is_doubtful).
     doubted_at: Option<u64>,
+    /// The last time of an opening that is missing from its opened files.
+    unlisted_at: Option<u64>,
     /// The start and end of each time without an agent or with lost events, oldest first.
     downtimes: Vec<(u64, u64)>,
 }
@@ -63,6 +65,7 @@ impl Gaps {
     fn merge(&mut self, other: &Gaps) {
         self.changed_until = self.changed_until.max(other.changed_until);
         self.doubted_at = self.doubted_at.max(other.doubted_at);
+        self.unlisted_at = self.unlisted_at.max(other.unlisted_at);
         self.downtimes = self.downtimes.iter().merge(&other.downtimes).copied().dedup().collect();
     }
 }
@@ -88,6 +91,7 @@ impl Entry {
     pub(super) fn succeed(&mut self, earlier: Entry) {
         self.gaps.merge(&earlier.gaps);
         self.users.extend(earlier.users);
+        self.opened.extend(earlier.opened);
         if !earlier.is_watched {
             self.record_gap();
         }
@@ -120,8 +124,8 @@ impl Entry {
         saved_unix_ms: u64,
         (quotas, open_quotas): (&Quotas, &Quotas),
     ) {
-        saved.opened.iter().for_each(|(id, time)| self.add_opened(*id, *time, open_quotas));
         self.gaps = saved.gaps.clone();
+        saved.opened.iter().for_each(|(id, time)| self.add_opened(*id, *time, open_quotas));
         self.gaps.downtimes.push((saved_unix_ms, unix_ms()));
         let downtimes = &mut self.gaps.downtimes;
         let closest =
@@ -158,14 +162,20 @@ impl Entry {
 
     fn add_opened(&mut self, id: FileId, at_unix_ms: u64, quotas: &Quotas) {
         let known = self.opened.remove(&id).map(|(_, claim)| claim);
-        let claim = known.or_else(|| quotas.claim(self.owner, 1).ok()).or_else(|| {
-            // The older half is mostly deleted files.
-            let median =
-                self.opened.values().map(|(time, _)| *time).sorted_unstable().nth(self.opened.len() / 2)?;
-            self.opened.retain(|_, (time, _)| *time > median);
-            quotas.claim(self.owner, 1).ok()
-        });
-        self.opened.extend(claim.map(|claim| (id, (at_unix_ms, claim))));
+        match known.or_else(|| quotas.claim(self.owner, 1).ok()) {
+            Some(claim) => _ = self.opened.insert(id, (at_unix_ms, claim)),
+            None => self.gaps.unlisted_at = self.gaps.unlisted_at.max(Some(at_unix_ms)),
+        }
+    }
+
+    pub(super) fn opening_times(&self) -> impl Iterator<Item = u64> {
+        self.opened.values().map(|(time, _)| *time)
+    }
+
+    /// Drops the files that were last opened up to this time.
+    pub(super) fn drop_opened(&mut self, until_unix_ms: u64) {
+        let dropped = self.opened.extract_if(|_, (time, _)| *time <= until_unix_ms);
+        self.gaps.unlisted_at = self.gaps.unlisted_at.max(dropped.map(|(_, (time, _))| time).max());
     }
 
     pub(super) fn opened_since(&self, since_unix_ms: u64) -> impl Iterator<Item = FileId> {
@@ -210,7 +220,9 @@ impl Entry {
         let gaps = changed_until.map(|end| (0, end)).into_iter().chain(downtimes);
         let is_used = roots.iter().any(|root| self.has_user(*root));
         let base = EntryUse { is_used, gap: None, is_doubtful: self.gaps.doubted_at >= Some(since_unix_ms) };
-        let gaps = gaps.filter(|(_, end)| !is_used && *end >= since_unix_ms);
+        // Of a used entry, only the files that have been opened below it are in question.
+        let unlisted = self.gaps.unlisted_at.filter(|_| is_used).map(|end| (0, end));
+        let gaps = gaps.filter(|_| !is_used).chain(unlisted).filter(|(_, end)| *end >= since_unix_ms);
         gaps.map(|gap| EntryUse { gap: Some(gap), ..base }).pad_using(1, |_| base).collect()
     }
 

@@ -90,9 +90,16 @@ impl TemporaryFiles {
             shared.write(&record);
         }
         found.sort_by_key(|(_, uses)| !uses[0].is_used);
-        let mut reply = TemporaryUse::new();
+        // The used entries come first, and are complete only with all opened files.
+        let used_count = found.partition_point(|(_, uses)| uses[0].is_used);
         let used = EntryUse { is_used: true, ..EntryUse::default() };
-        for (id, uses) in found.into_iter().chain(opened.into_iter().map(|id| (id, vec![used]))) {
+        if used_count + opened.len() > REPORTED_USES_MAX {
+            found[..used_count].iter_mut().for_each(|(_, uses)| uses[0].gap = EntryUse::UNKNOWN.gap);
+        } else {
+            found.splice(used_count..used_count, opened.into_iter().map(|id| (id, vec![used])));
+        }
+        let mut reply = TemporaryUse::new();
+        for (id, uses) in found {
             if reply.len() < REPORTED_USES_MAX {
                 reply.extend(uses.into_iter().map(|its_use| (id, its_use)));
             }

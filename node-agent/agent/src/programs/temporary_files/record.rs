@@ -5,6 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use checkpoint::PAM_TMPDIR_NAME;
 use itertools::Itertools;
@@ -33,6 +34,7 @@ pub(super) struct Record {
     quotas: Quotas,
     /// Opened files have limits of their own, so that they cannot displace entries.
     open_quotas: Quotas,
+    made_room_at: Option<Instant>,
     /// All events up to this time have been applied.
     complete_unix_ms: u64,
 }
@@ -67,7 +69,8 @@ impl Record {
             last_removals: HashMap::new(),
             lineages: Lineages::new(forks),
             quotas: Quotas::new(RECORDS_MAX, RECORDS_MAX / 2),
-            open_quotas: Quotas::new(OPENED_FILES_MAX, OPENED_FILES_MAX / 4),
+            open_quotas: Quotas::new(OPENED_FILES_MAX, OPENED_FILES_MAX / 10),
+            made_room_at: None,
             complete_unix_ms: 0,
         })
     }
@@ -208,7 +211,26 @@ impl Record {
                 && let Ok(file) = self.directories.open(path)
             {
                 entry.record_open(&file, &self.open_quotas);
+                let owner = entry.owner;
+                self.make_room_for_opened_files(owner);
             }
+        }
+    }
+
+    /// Drops the older half of a user's opened files once no more fit. Most of those have been deleted.
+    fn make_room_for_opened_files(&mut self, owner: u32) {
+        // Other users may have taken the room, and each attempt visits all entries.
+        if self.open_quotas.claim(owner, 1).is_ok()
+            || self.made_room_at.is_some_and(|at| at.elapsed() < ROOM_INTERVAL)
+        {
+            return;
+        }
+        self.made_room_at = Some(Instant::now());
+        let own = self.entries.values_mut().chain(&mut self.removed).filter(|entry| entry.owner == owner);
+        let own: Vec<&mut Entry> = own.collect();
+        let times: Vec<u64> = own.iter().flat_map(|entry| entry.opening_times()).sorted_unstable().collect();
+        if let Some(median) = times.get(times.len() / 2) {
+            own.into_iter().for_each(|entry| entry.drop_opened(*median));
         }
     }
 
@@ -262,7 +284,8 @@ fn access_in(event: &DirectoryEvent) -> Option<Access> {
 const RECORDS_MAX: u64 = 200_000;
 
 /// Maximum number of opened files. A user's share is as many as a checkpoint can hold.
-const OPENED_FILES_MAX: u64 = 40_000;
+const OPENED_FILES_MAX: u64 = 100_000;
+const ROOM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A read with fewer events has emptied the queue, even if they have the longest names.
 const FULL_READ_EVENTS_MIN: usize = 8;

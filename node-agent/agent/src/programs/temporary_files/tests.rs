@@ -1,3 +1,4 @@
+use std::ffi::OsStr;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::{MetadataExt, chown};
@@ -275,6 +276,22 @@ fn a_move_into_an_entry_and_one_between_nested_entries_keep_the_users() {
         fs::rename(path.join(from), path.join(to)).unwrap();
         assert_eq!(watched.use_by(&job, entry), Used, "{to}");
     }
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn opened_files_beyond_the_limit_leave_a_gap_and_displace_the_oldest() {
+    let watched = Watched::after(
+        "mkdir many few; cd many; touch $(seq 10001) ../few/pack; chown 4242 . ../few; chmod 755 ..",
+    );
+    let as_owner =
+        |script: &str| watched.run(&format!("exec setpriv --reuid 4242 sh -c '{script}; echo; read -r _'"));
+    let flood = as_owner("for file in many/*; do : <$file; done");
+    assert!(watched.recorded(0, &flood, "many").gap.is_some());
+    let job = as_owner(": <few/pack");
+    assert_eq!(watched.recorded(0, &job, "few").gap, None);
+    let pack = FileId::of_link(watched.directory.path().join("few/pack")).unwrap();
+    assert!(watched.files.0[0].record.lock().entries[OsStr::new("few")].opened_since(0).eq([pack]));
 }
 
 #[test]
