@@ -21,6 +21,7 @@ pub(crate) mod memory_limits;
 mod never_slower;
 pub(crate) mod observe;
 mod old_kernel;
+mod own_move;
 mod owners;
 mod polls;
 mod pools;
@@ -43,7 +44,8 @@ use cluster_tests::support::is_full;
 type Test = (&'static str, fn());
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let short: [Test; 18] = [
+    let short: [Test; 19] = [
+        ("a_job_can_move_itself_at_once", own_move::a_job_can_move_itself_at_once),
         (
             "the_queue_counts_only_cores_that_tasks_can_reach",
             admission::the_queue_counts_only_cores_that_tasks_can_reach,
