@@ -107,10 +107,7 @@ impl Shadow {
     fn is_closing_descriptors(&self) -> bool {
         let current = self.current_call().and_then(|call| Some((call.nr, call.placed.as_ref()?)));
         // close(2) frees the number before it waits, as for `SO_LINGER`.
-        let is_asleep = || {
-            procfs::stat(self.tid)
-                .is_some_and(|stat| procfs::parse_stat_field(&stat, STATE_FIELD) == Some('S'))
-        };
+        let is_asleep = || procfs::state_letter(&self.tid.to_string()).is_ok_and(|state| state == 'S');
         current.is_some_and(|(nr, placed)| {
             closed_descriptors(nr, &placed.args).is_some()
                 && !(i64::from(nr) == libc::SYS_close && is_asleep())
@@ -148,9 +145,6 @@ impl Shadow {
 
 /// How long no new pins are opened for a restarted call to arrive again, so that it cannot starve.
 const PRECEDENCE_TIME: Duration = Duration::from_millis(50);
-
-/// In `/proc/PID/stat`.
-const STATE_FIELD: usize = 3;
 
 const RESTART: i64 = machine::sys::ptrace::ERESTARTNOINTR;
 const AT_FDCWD: u64 = libc::AT_FDCWD.cast_unsigned() as u64;

@@ -142,7 +142,7 @@ impl HomeWarden {
             let _ = deputy.recall();
             return FromWarden::Held;
         }
-        self.guests.iter().for_each(|guest| self.guests.declare_gone(guest.incarnation));
+        self.guests.declare_all_gone();
         FromWarden::Status(self.status())
     }
 
@@ -171,7 +171,7 @@ impl HomeWarden {
                 .request(RecallCause::Need("signals that are faster than a round trip".into()), &self.family);
         } else if starvation == Starvation::Hopeless {
             self.family.is_starved = true;
-            self.guests.iter().for_each(|guest| self.guests.declare_gone(guest.incarnation));
+            self.guests.declare_all_gone();
         }
     }
 

@@ -193,7 +193,7 @@ impl HomeWarden {
             self.auto_recall
                 .request(RecallCause::Need("a mapped file that others write".into()), &self.family);
         } else {
-            self.guests.iter().for_each(|guest| self.guests.declare_gone(guest.incarnation));
+            self.guests.declare_all_gone();
         }
     }
 }

@@ -209,6 +209,11 @@ impl Guests {
         self.iter().filter(|guest| guest.node == node).for_each(|guest| self.declare_gone(guest.incarnation));
     }
 
+    /// Gives up the family, wherever it runs or is about to run.
+    pub(super) fn declare_all_gone(&self) {
+        self.iter().for_each(|guest| self.declare_gone(guest.incarnation));
+    }
+
     /// Treats a guest warden as if its control stream had ended.
     pub(super) fn declare_gone(&self, incarnation: Incarnation) {
         // Sending cannot fail, because this warden owns the receiver.

@@ -177,7 +177,7 @@ impl HomeWarden {
                 tracing::warn!(%what, reason, "the family needs to return home, but the migration failed; will retry");
                 let due = self.auto_recall.record_failure();
                 if self.is_hold_deadlocked() {
-                    self.guests.iter().for_each(|guest| self.guests.declare_gone(guest.incarnation));
+                    self.guests.declare_all_gone();
                 }
                 return self.retry_recall_at(due, cause);
             }

@@ -20,7 +20,7 @@ pub(super) enum Evidence {
     Doubtful,
     /// An unknown process, which can be the tree's, has changed or read it.
     Touched,
-    /// It has changed that way, and the tree names the directory.
+    /// An unknown process has changed it, and the tree names the directory.
     ChangedInNamedDirectory,
     Recorded,
     /// The tree has its whole path, or it has changed and matches a pattern.

@@ -5,12 +5,14 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::mem::MaybeUninit;
+use std::num::NonZeroU32;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use machine::sys::pidfd;
+use migration::leave::cpu_number::cpu_number_limit;
 use parking_lot::Mutex;
 use perf_event::data::Record;
 use perf_event::events::Software;
@@ -107,16 +109,16 @@ impl Forks {
 impl Rings {
     fn open(wakeups: Arc<OwnedFd>) -> io::Result<Rings> {
         let online_cpus = fs::read_to_string(ONLINE_CPUS_PATH)?;
-        let last_cpu = online_cpus.trim().rsplit([',', '-']).next().and_then(|cpu| cpu.parse().ok());
+        let cpu_limit = NonZeroU32::new(cpu_number_limit()).ok_or(io::ErrorKind::InvalidData)?;
         let (mut builder, mut samplers) = (Builder::new(Software::DUMMY), Vec::new());
         builder.any_pid().task(true).enabled(true).wakeup_watermark(RING_BYTES / 4);
-        for cpu in 0..=last_cpu.ok_or(io::ErrorKind::InvalidData)? {
+        for cpu in 0..cpu_limit.get() as usize {
             let sampler = match builder.one_cpu(cpu).build() {
                 // The CPU is offline.
                 Err(error) if error.raw_os_error() == Some(libc::ENODEV) => continue,
                 counter => counter?.sampled(RING_BYTES)?,
             };
-            // A sampler lends no descriptor. The registration outlives this duplicate.
+            // `Sampler` does not implement `AsFd`. The registration outlives this duplicate.
             let fd = pidfd::duplicate_fd(std::process::id(), sampler.as_raw_fd())?;
             epoll::add(&wakeups, fd, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
             samplers.push((sampler, Duration::ZERO));

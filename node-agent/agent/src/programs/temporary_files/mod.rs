@@ -82,11 +82,15 @@ impl TemporaryFiles {
             let Some(mut record) = shared.record.try_lock_for(QUERY_TIMEOUT) else { continue };
             record.lineages.add_helper(tree.helper);
             let is_current = catch_up(&mut record);
-            let own = record.entries.values().filter(|entry| entry.owner == tree.uid);
-            let used = own.clone().filter(|entry| entry.use_by(tree)[0].is_used);
-            opened.extend(used.flat_map(|entry| entry.opened_since(tree.since_unix_ms)));
-            let uses = own.map(|entry| (entry.id, entry.use_by(tree)));
-            found.extend(uses.filter(|(_, uses)| is_current || uses[0].is_used));
+            for entry in record.entries.values().filter(|entry| entry.owner == tree.uid) {
+                let uses = entry.use_by(tree);
+                if uses[0].is_used {
+                    opened.extend(entry.opened_since(tree.since_unix_ms));
+                }
+                if uses[0].is_used || is_current {
+                    found.push((entry.id, uses));
+                }
+            }
             shared.write(&record);
         }
         found.sort_by_key(|(_, uses)| !uses[0].is_used);

@@ -55,7 +55,7 @@ enum Origin {
     /// An unknown process has created it, perhaps long ago.
     UnknownCreator,
     Rename,
-    /// It has had the name for an unknown time.
+    /// The file has had the name for an unknown time.
     Scan,
 }
 
