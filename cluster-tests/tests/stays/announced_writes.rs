@@ -42,6 +42,18 @@ pub(crate) fn a_held_family_whose_vfork_child_waits_for_it_is_lost(backend: Back
     assert!(message.contains("between vfork and exec"), "{message}");
 }
 
+/// The guest cannot hold a `vfork` child, so this one would read the old bytes.
+pub(crate) fn a_vfork_child_that_learns_of_a_write_is_lost(backend: Backend) {
+    let (lab, args) = (cluster(backend, 2), ["pipe in vfork child", "/tmp/news", "write"]);
+    let python = Program::new(homing().unwrap()).args(&["run", "--", "python3"]);
+    let reader = start_reader(&lab, python, User::Root, args, true);
+    let _writer = start_writer(&lab, &reader, args);
+    let finished = reader.finish(WAIT_TIMEOUT).unwrap();
+    assert_eq!((finished.code, finished.text().as_str()), (75, "mapped\nold"));
+    let message = String::from_utf8_lossy(&finished.stderr);
+    assert!(message.contains("may have learnt of that"), "{message}");
+}
+
 /// The pipe is busy enough for a direct channel, both before and after the reader maps the file.
 pub(crate) fn a_write_that_another_family_announces_on_a_busy_pipe_is_seen(backend: Backend) {
     let lab = cluster(backend, 2);
@@ -120,7 +132,7 @@ fn start_reader(lab: &Lab, python: Program, owner: User, args: [&str; 3], migrat
     reader.wait_for_output(WAIT_TIMEOUT, |output| output == b"mapped\nold\n").unwrap();
     if migrates {
         let bodies = match args[0] {
-            "spawn" => 2,
+            "spawn" | "pipe in vfork child" => 2,
             "pipe-beside-vfork" | "pipe-opens-gate" => 3,
             _ => 1,
         };
@@ -139,7 +151,7 @@ fn start_writer(lab: &Lab, reader: &RunningProgram, args: [&str; 3]) -> RunningP
 
 /// The loops keep the thread in calls that delay a freeze.
 const READER: &str = r#"
-import mmap, os, signal, sys
+import ctypes, mmap, os, signal, sys
 notice, path = sys.argv[1:3]
 mapped = mmap.mmap(os.open(path, os.O_RDONLY), 3, prot=mmap.PROT_READ)
 pipe, flag, seen = os.open("/tmp/pipe", os.O_RDWR), os.open("/tmp/flag", os.O_RDONLY), []
@@ -152,6 +164,8 @@ print(mapped[:].decode())
 if notice.startswith("pipe-") and os.fork() == 0:
     spawn()
     os._exit(0)
+if notice == "pipe in vfork child":
+    ctypes.PyDLL(None).vfork()
 if notice.startswith("pipe"):
     os.read(pipe, 1)
 elif notice == "spawn":

@@ -95,6 +95,20 @@ pub(crate) fn a_confined_programs_permitted_calls_have_their_native_results(back
     assert_eq!(away, native);
 }
 
+/// Natively the call needs no descriptor, and an error would look like a missing file.
+pub(crate) fn a_confined_program_without_a_free_descriptor_is_lost(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let script = "import os, resource, sys; print('there'); sys.stdin.readline(); free = os.dup(0); os.close(free); \
+        resource.setrlimit(resource.RLIMIT_NOFILE, (free, free)); print(os.path.exists('.'))";
+    let mut confined = start_confined(&lab, script);
+    migrate(&lab, confined.pid(), "n2");
+    writeln!(confined.stdin().unwrap()).unwrap();
+    let finished = confined.finish(WAIT_TIMEOUT).unwrap();
+    let message = String::from_utf8_lossy(&finished.stderr);
+    assert_eq!((finished.code, finished.text().as_str()), (75, "there"), "{message}");
+    assert!(message.contains("hard limit"), "{message}");
+}
+
 /// Starts a Python script with the `files` profile in `/tmp/own`, and waits for its first line.
 fn start_confined(lab: &Lab, script: &str) -> RunningProgram {
     let start =

@@ -390,6 +390,16 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         )
         .on(
             Backend::Namespaces,
+            "a_confined_program_without_a_free_descriptor_is_lost",
+            confined::a_confined_program_without_a_free_descriptor_is_lost,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_vfork_child_that_learns_of_a_write_is_lost",
+            announced_writes::a_vfork_child_that_learns_of_a_write_is_lost,
+        )
+        .on(
+            Backend::Namespaces,
             "a_confined_program_can_use_only_its_open_descriptors",
             confined::a_confined_program_can_use_only_its_open_descriptors,
         )

@@ -41,6 +41,8 @@ pub enum Effect {
     RecallForExec,
     /// Signals keep a thread's call from being executed.
     Starved(super::Starvation),
+    /// A confined call cannot be executed, because no descriptor is free for its pin. It is repeated until the family ends.
+    OutOfDescriptors,
     /// This thread has opened a file. The reply to its call follows.
     FileOpened(LocalPid, ProcessFd),
     /// Like [`Effect::SendToBody`], for the first reply to a call whose result may get attachments.

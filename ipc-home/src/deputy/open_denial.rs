@@ -100,6 +100,12 @@ impl Deputy {
             && self.threads.count() > 2 * children().count()
     }
 
+    /// Returns whether a `vfork` child does more than prepare its exec, so that it can learn what other processes have done.
+    #[must_use]
+    pub fn has_vfork_child_with_input(&self) -> bool {
+        self.processes.values().any(|process| process.is_vfork_child && process.has_taken_input)
+    }
+
     /// Returns the result that the program gets for a call, which a guard may have denied at this warden's request.
     pub(super) fn hide_denial(&self, pid: LocalPid, call: &Call, result: i64) -> i64 {
         let denials = &self.tracer.open_denials;

@@ -28,6 +28,8 @@ pub(crate) struct Process {
     pub(super) actions: SignalActions,
     /// The body is a `vfork` child that has not called exec yet, so it cannot come home.
     pub(super) is_vfork_child: bool,
+    /// As such a child, it has made a call that [takes input](syscalls::at_home::takes_input).
+    pub(super) has_taken_input: bool,
     pub(super) in_warden: WardenExecutor,
 }
 
@@ -41,6 +43,7 @@ impl Process {
             home_shared: HomeSharedRanges::from_layout(pid, &image.layout)?,
             actions: SignalActions::new(&image.actions),
             is_vfork_child: false,
+            has_taken_input: false,
             in_warden: WardenExecutor::default(),
         })
     }
@@ -53,6 +56,7 @@ impl Process {
             home_shared: self.home_shared.after_fork(pid),
             actions: self.actions.clone(),
             is_vfork_child,
+            has_taken_input: false,
             in_warden: WardenExecutor::default(),
         })
     }

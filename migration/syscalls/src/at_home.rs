@@ -168,9 +168,37 @@ pub fn has_side_effects(nr: i64) -> bool {
     !matches!(nr, libc::SYS_restart_syscall | libc::SYS_munmap) && !u32::try_from(nr).is_ok_and(is_repeatable)
 }
 
+/// Returns whether a call reads data, inspects a file, or waits for another process. Those that prepare an exec do not.
+#[must_use]
+pub fn takes_input(nr: u32) -> bool {
+    call_properties(nr).is_some_and(|call| match call.scope {
+        Scope::Inspect(_) => call.repeatability == Repeatability::Repeatable,
+        Scope::OwnState | Scope::SocketPeer(_) => match call.chunking {
+            IoChunking::Reads | IoChunking::ReadsAt(_) | IoChunking::Receives => true,
+            IoChunking::Writes | IoChunking::WritesAt(_) | IoChunking::Sends => false,
+            IoChunking::Whole => call.blocking != Blocking::Never,
+        },
+        _ => false,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_calls_of_posix_spawn_take_no_input() {
+        use libc::*;
+        let takes_input = |nr: i64| takes_input(nr.try_into().unwrap());
+        for nr in [SYS_read, SYS_pread64, SYS_recvfrom, SYS_poll, SYS_wait4, SYS_flock, SYS_access] {
+            assert!(takes_input(nr), "{nr}");
+        }
+        let descriptors = [SYS_openat, SYS_dup2, SYS_close, SYS_close_range, SYS_fcntl, SYS_ioctl, SYS_write];
+        for nr in descriptors.into_iter().chain([SYS_chdir, SYS_fchdir, SYS_setsid, SYS_setpgid, SYS_execve])
+        {
+            assert!(!takes_input(nr), "{nr}");
+        }
+    }
 
     #[test]
     fn calls_with_side_effects_are_not_repeatable() {

@@ -16,7 +16,7 @@ use super::Shadow;
 use crate::confinement::pinning::{OpenHow, Pinning, closed_descriptors, depends_on_open_descriptors};
 use crate::deputy::calls::work::{CLONE_NR, Call, Substitute};
 use crate::deputy::threads::Thread;
-use crate::deputy::{Deputy, TraceResult};
+use crate::deputy::{Deputy, Effect, TraceResult};
 use crate::syscall::marshal::{BoundsCheckedCall, RelocatedCall};
 
 /// The outcome of preparing a call. The error is the result with which the call must end instead.
@@ -25,7 +25,7 @@ type Prepared = Result<Option<Substitute>, i64>;
 impl Deputy {
     /// Pins the paths of an authorized call. [`Deputy::release_pins`] must follow, whatever the outcome.
     pub(in crate::deputy) fn pin_paths(
-        &self,
+        &mut self,
         (pid, shadow): (LocalPid, &mut Shadow),
         is_job_stopped: bool,
         (nr, placed): (u32, &mut RelocatedCall),
@@ -54,6 +54,11 @@ impl Deputy {
                     match shadow.open_pin(memory, is_job_stopped, &path.pinned)? {
                         Ok(pin) if call.set_string_arg(path.arg, &path.through(pin)) => {}
                         Ok(_) => return Ok(too_long),
+                        // The program would take this error for a missing file.
+                        Err(libc::EMFILE) => {
+                            self.effects.push_back(Effect::OutOfDescriptors);
+                            return Ok(Err(RESTART));
+                        }
                         Err(errno) => return Ok(Err(-i64::from(errno))),
                     }
                 }

@@ -14,6 +14,7 @@ use machine::pid::LocalPid;
 use super::HomeWarden;
 use super::calls::{CallHandlingFlags, StreamId};
 use super::channels::ChannelEvent;
+use super::family::loss::LossCause;
 use super::guests::Guest;
 use crate::backlog::BacklogReservation;
 use crate::bulk::MappingSetupRequest;
@@ -316,6 +317,7 @@ impl HomeWarden {
                     .auto_recall
                     .request(RecallCause::Need("execve of shared memory".into()), &self.family),
                 Effect::Starved(starvation) => self.on_starvation(starvation),
+                Effect::OutOfDescriptors => self.give_up_family(LossCause::OutOfDescriptors),
                 Effect::LateFailure { pid, call, errno } => self.on_late_failure(pid, &call, errno),
                 Effect::ThreadExited { tid } => {
                     self.adoptions.gate.retire(tid.get());

@@ -60,6 +60,16 @@ pub(crate) enum LossCause {
          cannot come home; use a slower timer, or pin it"
     )]
     Starved,
+    #[error(
+        "lost: a file that it has mapped was opened for writing, and a child may have learnt of that between vfork and \
+         exec, where it cannot come home"
+    )]
+    VforkChildOutdated,
+    #[error(
+        "lost: it has used all descriptors up to its hard limit, and a confined program needs two more for a call with a \
+         path; raise `ulimit -Hn`"
+    )]
+    OutOfDescriptors,
     #[error("{GUEST_EXITED_MESSAGE}")]
     GuestDismissed,
     #[error("{0}")]
@@ -170,9 +180,14 @@ impl HomeWarden {
             self.auto_recall
                 .request(RecallCause::Need("signals that are faster than a round trip".into()), &self.family);
         } else if starvation == Starvation::Hopeless {
-            self.family.is_starved = true;
-            self.guests.declare_all_gone();
+            self.give_up_family(LossCause::Starved);
         }
+    }
+
+    /// Gives up a family that can neither continue at its guest nor come home.
+    pub(in crate::home) fn give_up_family(&mut self, cause: LossCause) {
+        self.family.given_up_for.get_or_insert(cause);
+        self.guests.declare_all_gone();
     }
 
     /// Writes to disk why the family was lost, for the process that waits for the program and for the agent, which may
@@ -245,14 +260,8 @@ impl HomeWarden {
         if self.family.deputy.as_ref().is_some_and(Deputy::has_truncated_memory) {
             return LossCause::SharedMemoryTruncated;
         }
-        if !self.family.may_come_home() && self.family.file_leases().is_outdated() {
-            return LossCause::MappedFileWritten;
-        }
-        if self.family.is_starved {
-            return LossCause::Starved;
-        }
-        if self.is_hold_deadlocked() {
-            return LossCause::HoldDeadlocked;
+        if let Some(cause) = self.family.given_up_for.take() {
+            return cause;
         }
         if let Some(failure) = &self.last_exit.failure {
             return LossCause::SharedMemoryNotCopied(failure.clone());

@@ -15,6 +15,7 @@ use migration::pinned::PinnedFile;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::Family;
+use super::loss::LossCause;
 use crate::control::RecallCause;
 use crate::home::HomeWarden;
 use crate::home::error::MoveError;
@@ -155,7 +156,12 @@ impl HomeWarden {
         if !self.family.file_leases().is_outdated() && self.family.shared_memory().has_outdated_copy() {
             self.on_mapped_file_write();
         }
-        self.family.file_leases().is_outdated()
+        let is_outdated = self.family.file_leases().is_outdated();
+        // The guest cannot hold such a child.
+        if is_outdated && self.family.deputy.as_ref().is_some_and(Deputy::has_vfork_child_with_input) {
+            self.give_up_family(LossCause::VforkChildOutdated);
+        }
+        is_outdated
     }
 
     /// Handles a sign that a process writes a mapped file or wants to, such as SIGIO. No recall is needed if only a process
@@ -193,7 +199,7 @@ impl HomeWarden {
             self.auto_recall
                 .request(RecallCause::Need("a mapped file that others write".into()), &self.family);
         } else {
-            self.guests.declare_all_gone();
+            self.give_up_family(LossCause::MappedFileWritten);
         }
     }
 }

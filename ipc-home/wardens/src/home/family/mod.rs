@@ -82,8 +82,8 @@ pub(super) struct Family {
     pub(super) was_moved_automatically: bool,
     /// Whether all private file mappings are monitored. New ones are only while the family is balanced.
     are_private_mappings_guarded: bool,
-    /// Whether the family has been given up because its signals left it no time for its calls.
-    is_starved: bool,
+    /// Why home has given up the family, although its guest works.
+    pub(super) given_up_for: Option<loss::LossCause>,
     /// Whether a guest that the family runs at, or may be about to run at, has CPU numbers that home lacks.
     has_larger_guest: bool,
     /// The attributes that a process must share with the family to be adopted, if any can be.
@@ -114,7 +114,7 @@ impl Family {
             detaches_new_processes: false,
             was_moved_automatically: false,
             are_private_mappings_guarded: false,
-            is_starved: false,
+            given_up_for: None,
             has_larger_guest: false,
             kinship: None,
             strays: HashSet::new(),

@@ -222,6 +222,7 @@ impl Departure {
             deputy.policy.confine(policy);
         }
         family.deputy = Some(deputy);
+        family.given_up_for = None;
         family.update_sharer_record();
         Ok(())
     }

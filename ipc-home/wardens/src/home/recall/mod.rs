@@ -15,6 +15,7 @@ use transport::Epoch;
 use super::HomeWarden;
 use super::events::Event;
 use super::family::Family;
+use super::family::loss::LossCause;
 use super::identity::WardenContext;
 use crate::control::{CameHomeRecord, RecallCause, Sharing};
 use crate::cooldown::{self, ActiveCooldown, TripCost};
@@ -177,7 +178,7 @@ impl HomeWarden {
                 tracing::warn!(%what, reason, "the family needs to return home, but the migration failed; will retry");
                 let due = self.auto_recall.record_failure();
                 if self.is_hold_deadlocked() {
-                    self.guests.declare_all_gone();
+                    self.give_up_family(LossCause::HoldDeadlocked);
                 }
                 return self.retry_recall_at(due, cause);
             }
