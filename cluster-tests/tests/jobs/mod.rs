@@ -37,7 +37,7 @@ mod termination;
 mod whole_job;
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let table: [Test; 37] = [
+    let table: [Test; 38] = [
         (
             "hooks_leftovers_and_requeues_obey_the_limits",
             limits::hooks_leftovers_and_requeues_obey_the_limits,
@@ -46,6 +46,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             "a_job_that_a_shutdown_interrupts_is_never_done",
             termination::a_job_that_a_shutdown_interrupts_is_never_done,
         ),
+        ("a_job_that_init_terminates_is_never_done", termination::a_job_that_init_terminates_is_never_done),
         (
             "a_job_that_is_cancelled_on_a_full_disk_is_never_done",
             termination::a_job_that_is_cancelled_on_a_full_disk_is_never_done,

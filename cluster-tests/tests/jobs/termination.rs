@@ -87,6 +87,20 @@ pub(crate) fn a_job_that_a_shutdown_interrupts_is_never_done(backend: Backend) {
     assert_eq!(dependents.each_ref().map(|job| session.wait(job)), [0, 143, 143, 0]);
 }
 
+/// The agent gets no warning. BusyBox and runit signal all processes in one call; SysVinit and OpenRC stop them meanwhile.
+pub(crate) fn a_job_that_init_terminates_is_never_done(backend: Backend) {
+    let session = UserSession::new(backend, 1);
+    let rounds = [(["a", "b", "c", "d"], "kill -TERM -1"), (["e", "f", "g", "h"], "exec /sbin/killall5 -15")];
+    for (names, terminate_all) in rounds {
+        let (jobs, node) = (start_quitters(&session, names), session.node());
+        let agent = node.run(&["pgrep", "-of", " agent "]).unwrap().text();
+        node.run(&["sh", "-c", terminate_all]).unwrap();
+        wait_for("the agent to exit", || node.run(&["kill", "-0", &agent]).is_err());
+        node.start_agent().unwrap();
+        assert_eq!(jobs.map(|(job, _)| session.wait(&job)), [75; 4], "{terminate_all}");
+    }
+}
+
 pub(crate) fn a_job_that_is_cancelled_on_a_full_disk_is_never_done(backend: Backend) {
     let session = UserSession::new(backend, 1);
     let records = "/var/lib/homing/jobs";
