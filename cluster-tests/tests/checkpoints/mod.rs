@@ -40,6 +40,10 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         .on_namespaces("a_program_under_landlock_is_not_saved", hidden_state::landlock)
         .on_namespaces("shared_memory_and_held_semaphores_are_refused_before_the_kill", hidden_state::shared)
         .on_namespaces("a_checkpoint_holds_only_the_temporary_files_of_its_program", temporary::only_used)
+        .on_namespaces(
+            "a_restore_asks_before_it_omits_a_file_that_may_have_been_used",
+            temporary::possibly_used,
+        )
         .on_namespaces("what_a_job_restores_ends_with_it", in_job::ends_with_it)
         .on_namespaces("a_job_is_suspended_and_resumed", jobs::by_its_owner)
         .on_namespaces("resume_reports_a_job_that_cannot_be_restored", jobs::with_changed_input)

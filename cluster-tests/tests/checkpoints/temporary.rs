@@ -3,8 +3,9 @@
 use cluster_tests::lab::User;
 use cluster_tests::support::restart_agents;
 
+use super::commands::stop;
 use super::reboots::reboot;
-use super::run_as;
+use super::{assert_fails, run_as};
 use crate::workers::observe::wait_until;
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
@@ -15,7 +16,7 @@ pub(super) fn only_used() {
     let log_in = format!("mkdir -m 711 /tmp/user; install -d -o {} {private}", User::Worker.id());
     run_as(User::Root, &shell, &log_in);
     shell.run(
-        "sh -ec 'mkdir /tmp/old; echo 5 >/tmp/old/input; echo 6 >/tmp/input; truncate -s 10K /tmp/old/pack; truncate -s 40M /tmp/old/image'",
+        "sh -ec 'mkdir /tmp/old; echo 5 >/tmp/old/input; echo 6 >/tmp/input; echo 1234 | tee /tmp/shrunk >/tmp/mode; truncate -s 10K /tmp/old/pack; truncate -s 40M /tmp/old/image'",
     );
     wait_until_aged(&shell, "/tmp/old/image");
     let ids = JOBS.map(|(name, script, _)| {
@@ -64,9 +65,40 @@ pub(super) fn only_used() {
     assert!(["/tmp/result", "too large", "status 6"].iter().all(|part| held.contains(part)), "{held}");
 }
 
-/// A file counts as changed for up to two seconds.
+/// With `relatime`, the programs can have read both files while no agent ran.
+pub(super) fn possibly_used() {
+    let mut lab = cluster(1, NO_BALANCING);
+    let shell = Shell::on_disk(&lab, "guessed");
+    shell.run("sh -ec 'truncate -s 40M /tmp/large; echo 1 | tee /tmp/taken >/tmp/small'");
+    wait_until_aged(&shell, "/tmp/small");
+    shell.run("head -c 1 /tmp/large /tmp/taken /tmp/small");
+    wait_until_aged(&shell, "/tmp/small");
+    shell.write("script", "/bin/true; idle $1 1; cat /t?p/small");
+    let (id, program) = (shell.submit("--cpus 0 -- bash script job"), shell.start("bash script program"));
+    let _ = ["job", "program"].map(|name| shell.pid(name));
+    restart_agents(&lab, 1..=1, &[], &[]);
+    stop(&shell, program, "saved");
+    run_as(User::Root, &shell, "homing drain --wait --suspend n1");
+    reboot(&mut lab);
+
+    let shell = Shell::on_disk(&lab, "guessed");
+    run_as(User::Colleague, &shell, ": >/tmp/taken");
+    shell.stop();
+    run_as(User::Root, &shell, "homing undrain n1");
+    wait_until(&lab, "the hold", || {
+        let listing = shell.run(&format!("homing show {id}"));
+        ["2 in all", "/tmp/large", "/tmp/taken"].iter().all(|part| listing.contains(part))
+    });
+    shell.run(&format!("homing resume {id}"));
+    assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, "1".into()));
+    assert_fails(&shell, "homing restore saved", 125, "may have used /tmp/large, but it is gone");
+    assert_fails(&shell, "homing restore saved", 125, "may have used /tmp/taken, but it now belongs");
+    assert_eq!(shell.run("homing restore --ignore-missing saved"), "1");
+}
+
+/// A file counts as changed or read for up to two seconds.
 fn wait_until_aged(shell: &Shell<'_>, path: &str) {
-    let find = format!("find {path} ! -newerct '2 seconds ago'");
+    let find = format!("find {path} ! -newerct '2 seconds ago' ! -newerat '2 seconds ago'");
     wait_until(shell.lab, "the file to age", || !shell.run(&find).is_empty());
 }
 
@@ -79,7 +111,7 @@ const UNRELATED: &str =
 const LARGE: &str = "cd /; perl -e 'open F, q(>t) . q(mp/result); print F q(x) x 40e6'; echo written; sleep 1000; cat t?p/result";
 
 /// The name, script and output of each job. None has the paths of all its files in memory at the pause.
-const JOBS: [(&str, &str, &str); 11] = [
+const JOBS: [(&str, &str, &str); 13] = [
     ("nothing", "PAUSE; echo done", "done"),
     ("busy", "cd /tmp; head -c 50M /dev/zero >/dev/null; PAUSE; echo done", "done"),
     ("pattern", "for i in 1 2 3; do echo $i >/tmp/part.$i; done; PAUSE; cat /tmp/part.*", "1\n2\n3"),
@@ -92,6 +124,12 @@ const JOBS: [(&str, &str, &str); 11] = [
         "cd /; cat t?p/old/input; dd if=$(echo t?p/old/pack) iflag=noatime &>/dev/null; PAUSE; wc -c <t?p/old/pack",
         "5\n10240",
     ),
+    (
+        "unopened",
+        "cd /; perl -e 'truncate q(t) . q(mp/shrunk), 2'; chmod 400 t?p/mode; PAUSE; stat -c %a t?p/mode; cat t?p/shrunk",
+        "400\n12",
+    ),
+    ("grouped", "mkdir -m 2750 /tmp/grouped; PAUSE; stat -c %a /tmp/grouped", "2750"),
     ("nested", "t=$(mktemp -p /tmp/user/$UID); echo 8 >$t; PAUSE; cat $t", "8"),
     ("linked", "echo 1 >/tmp/one; ln /tmp/one /tmp/two; PAUSE; echo 2 >>/tmp/one; cat /tmp/two", "1\n2"),
     ("private", "mkdir -m 700 /tmp/private; cd /tmp/private; PAUSE; stat -c %a .", "700"),

@@ -307,15 +307,26 @@ pub(crate) struct TemporaryEntry {
     /// Whether the tree has used it or mentions it, so that it is not just something that has changed meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_named: bool,
-    /// Whether the tree may well not have used it, so that a restore can do without it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_optional: bool,
+    /// Set if the tree's use of it is only inferred.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) guess: Option<Guess>,
     /// Whether the items omit the files that the tree has not touched, because all were too much.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_partial: bool,
     /// Whether the items are missing because of an error, and not because of their size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_unreadable: bool,
+}
+
+/// How probably a tree has used an entry, where the agent's record does not show it. A later variant is more probable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Guess {
+    /// Another program has just created it. A restore can do without it.
+    Unlikely,
+    /// Nothing rules out a use. A restore without it needs the user's consent.
+    Possible,
+    /// An unknown process has changed or read it, and the tree can know its name. A drain also waits for it.
+    Likely,
 }
 
 impl TemporaryEntry {
@@ -341,6 +352,9 @@ pub(crate) struct TemporaryItem {
     /// The absolute path of another name of this file, in another entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) twin: Option<SavedPath>,
+    /// The names and values of its extended attributes in the namespace `user`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) attributes: Vec<(SavedPath, Vec<u8>)>,
     /// The bytes of a file, or the target of a symbolic link.
     #[serde(with = "transport::wire::bytes")]
     pub(crate) content: Vec<u8>,
@@ -387,9 +401,10 @@ impl fmt::Display for SavedPath {
 }
 
 impl Description {
-    /// Iterates over the temporary files that a restore needs and the checkpoint lacks, each with the reason.
+    /// Iterates over the temporary files that the tree probably needs and the checkpoint lacks, each with the reason.
     pub fn unsaved_temporary_files(&self) -> impl Iterator<Item = (&SavedPath, &'static str)> {
-        self.temporary.iter().filter_map(|entry| Some((&entry.path, entry.omission()?)))
+        let needed = self.temporary.iter().filter(|entry| entry.guess.is_none_or(|it| it == Guess::Likely));
+        needed.filter_map(|entry| Some((&entry.path, entry.omission()?)))
     }
 
     /// Returns the size of the saved memory and of the deleted files.

@@ -82,7 +82,7 @@ pub(crate) fn group_of(file: &PathFd) -> Option<u32> {
 /// Sets the group and the mode. If the group cannot be set, the file's present one gets no more than other users.
 pub(crate) fn set_group_and_mode(file: &PathFd, group: Option<u32>, mode: u32) -> io::Result<()> {
     let has_group = group.is_some() && chown(file.proc_fd_path(), None, group).is_ok();
-    let mode = if has_group { mode } else { mode & (!0o070 | (mode & 0o007) << 3) };
+    let mode = if has_group { mode } else { mode & (!0o2070 | (mode & 0o007) << 3) };
     fs::set_permissions(file.proc_fd_path(), Permissions::from_mode(mode))
 }
 
@@ -95,10 +95,10 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let opened = PathFd::locate(file.path()).unwrap();
         for (group, mode, expected) in
-            [(group_of(&opened), 0o660, 0o660), (None, 0o660, 0o600), (None, 0o664, 0o644)]
+            [(group_of(&opened), 0o660, 0o660), (None, 0o660, 0o600), (None, 0o2664, 0o644)]
         {
             set_group_and_mode(&opened, group, mode).unwrap();
-            assert_eq!(file.path().metadata().unwrap().mode() & 0o777, expected);
+            assert_eq!(file.path().metadata().unwrap().mode() & 0o7777, expected);
         }
     }
 

@@ -48,17 +48,27 @@ impl FileId {
 /// The agent's record of a process tree's use of an entry in a temporary directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryUse {
-    /// Whether the tree has opened or created a file at or below it.
+    /// Whether the tree has opened, changed, created or removed a file at or below it.
     pub is_used: bool,
-    /// The first and the last instant, in milliseconds since 1970, at which the tree may have changed it without a record.
+    /// Whether some of the files that have been opened below a used entry are not listed.
+    pub lacks_opened_files: bool,
+    /// The first and the last instant, in milliseconds since 1970, at which the tree may have used it without a record.
     pub gap: Option<(u64, u64)>,
-    /// Whether an unknown process has opened it, or may have had a small part in creating it.
-    pub is_doubtful: bool,
+    /// Whether an unknown process has opened it.
+    pub has_unknown_reader: bool,
+    /// Whether another program has filled one of its directories before that was watched.
+    pub is_watched_late: bool,
 }
 
 impl EntryUse {
     /// The use of an entry that has no record.
-    pub const UNKNOWN: EntryUse = EntryUse { is_used: false, gap: Some((0, u64::MAX)), is_doubtful: false };
+    pub const UNKNOWN: EntryUse = EntryUse {
+        is_used: false,
+        lacks_opened_files: false,
+        gap: Some((0, u64::MAX)),
+        has_unknown_reader: false,
+        is_watched_late: false,
+    };
 }
 
 /// The use of a user's entries in the temporary directories. That of any other entry is unknown.

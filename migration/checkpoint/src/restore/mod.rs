@@ -38,7 +38,7 @@ mod temporary;
 
 pub use files::{FileState, GrownOutput};
 pub(crate) use journal_file::JOURNAL_PREFIX;
-pub use temporary::DeletedFiles;
+pub use temporary::{DeletedFiles, GuessedFiles};
 
 /// Why a tree cannot be restored.
 #[derive(Debug, thiserror::Error)]
@@ -58,6 +58,9 @@ pub enum RestoreError {
     ChangedFiles(Vec<String>),
     #[error("{}", .0.join("; "))]
     GrownFiles(Vec<String>),
+    /// Each path with what has happened to it.
+    #[error("it may have used temporary files that are lost")]
+    GuessedFiles(Vec<(String, String)>),
     #[error("cannot {action} {path}")]
     File { action: &'static str, path: String, source: io::Error },
     #[error("{0}")]
@@ -92,11 +95,18 @@ impl RestoreError {
             RestoreError::GrownFiles(_) => {
                 "if the program itself has written those bytes, discard them with --truncate"
             }
+            RestoreError::GuessedFiles(_) => {
+                "put back what the program needs; --ignore-missing continues without the rest"
+            }
             RestoreError::Format(FormatError::TooNew(_)) => "upgrade homing",
             _ => "",
         };
         let why = match self {
             RestoreError::ChangedFiles(files) | RestoreError::GrownFiles(files) => files.clone(),
+            RestoreError::GuessedFiles(files) => files
+                .iter()
+                .map(|(path, why)| format!("the program may have used {path}, but {why}"))
+                .collect(),
             _ => vec![error_chain(self)],
         };
         Failure {
@@ -137,12 +147,12 @@ impl<'a> Restorer<'a> {
     pub fn new(
         checkpoint: &'a CheckpointFile,
         grown: GrownOutput,
-        deleted: DeletedFiles,
+        (deleted, guessed): (DeletedFiles, GuessedFiles),
     ) -> Result<Restorer<'a>, RestoreError> {
         let tree = &checkpoint.description;
         check_machine(tree)?;
         confine::set_soft_limit((Resource::Nofile, u64::MAX)).map_err(io::Error::from)?;
-        temporary::restore(tree, deleted)?;
+        temporary::restore(tree, deleted, guessed)?;
         temporary::claim(tree);
         Ok(Restorer { checkpoint, files: Files::check(tree, grown)? })
     }

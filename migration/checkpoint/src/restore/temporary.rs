@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 use super::RestoreError;
 use super::files::file_error;
 use super::journal_file::open_journal;
-use crate::description::{Boot, Description, Origin, SavedPath, TemporaryEntry, TemporaryItem};
+use crate::description::{Boot, Description, Guess, Origin, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::fingerprint::modified;
 use crate::ownership::is_own;
-use item::{find, foreign_error, remove};
+use item::{find, remove};
 
 mod item;
 #[cfg(test)]
@@ -68,7 +68,45 @@ pub enum DeletedFiles {
     Needed,
 }
 
-pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<(), RestoreError> {
+/// What a restore does about an entry that the tree may have used, and that cannot be created again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GuessedFiles {
+    /// It fails with [`RestoreError::GuessedFiles`].
+    Refuse,
+    /// It continues without the entry.
+    Omit,
+}
+
+/// Why an entry cannot be created again. The text of an omission is the reason why it has no items.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+enum Obstacle {
+    #[error("it now belongs to another user")]
+    Foreign,
+    #[error("its directory is gone")]
+    NoDirectory,
+    #[error("it was {0}, and is now another checkpoint's version")]
+    Replaced(&'static str),
+    #[error("it is gone, and was {0}")]
+    Gone(&'static str),
+}
+
+impl From<Obstacle> for io::Error {
+    fn from(obstacle: Obstacle) -> io::Error {
+        let advice = match obstacle {
+            Obstacle::Foreign => "",
+            Obstacle::NoDirectory => "; create that again, as a login may do",
+            Obstacle::Replaced(_) => "; move that away and put the right one back",
+            Obstacle::Gone(_) => "; put it back, or an empty file if the program does not need it",
+        };
+        io::Error::other(format!("{obstacle}{advice}"))
+    }
+}
+
+pub(super) fn restore(
+    tree: &Description,
+    deleted: DeletedFiles,
+    guessed: GuessedFiles,
+) -> Result<(), RestoreError> {
     let (origin, is_this_boot) = (&tree.origin, tree.origin.is_this_boot());
     if is_this_boot && !tree.temporary.iter().any(|entry| entry.is_named) {
         return Ok(());
@@ -85,10 +123,7 @@ pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<(), R
     } else if tree.is_format_1() {
         journal.restore(&tree.temporary, origin)
     } else {
-        // Another user must not be able to hold a job with the name of a file that it may never have used.
-        let is_free = |entry: &TemporaryEntry| find(entry.path.as_path()).is_ok();
-        let entries: Vec<_> =
-            tree.temporary.iter().filter(|entry| !entry.is_optional || is_free(entry)).collect();
+        let entries = journal.without_missing_guesses(&tree.temporary, origin, guessed)?;
         journal.restore_entries(&entries, origin, None)
     };
     if let (Some(file), Ok(updated)) = (file, rmp_serde::to_vec(&journal))
@@ -101,9 +136,15 @@ pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<(), R
 
 /// Opens the entries that the tree has used, so that the agent records them for its next checkpoint too.
 pub(super) fn claim(tree: &Description) {
-    let places = tree.temporary.iter().filter(|entry| !entry.is_optional);
-    for place in places.flat_map(|entry| find(entry.path.as_path())) {
+    let saved_at = UNIX_EPOCH + Duration::from_millis(tree.origin.unix_ms);
+    for entry in &tree.temporary {
+        let Ok(place) = find(entry.path.as_path()) else { continue };
+        // A guess that has survived still has its gap. One that the user has put back has none.
+        let is_put_back = |found: &fs::Metadata| {
+            entry.items.is_empty() && found.len() > 0 && found.created().is_ok_and(|birth| birth > saved_at)
+        };
         let file = place.file().filter(|file| file.metadata().is_file() || file.metadata().is_dir());
+        let file = file.filter(|file| entry.guess.is_none() || is_put_back(file.metadata()));
         drop(file.map(|file| file.reopen(OFlags::RDONLY | OFlags::NONBLOCK)));
     }
 }
@@ -151,6 +192,32 @@ impl Journal {
         self.restore_entries(&selected, origin, None)
     }
 
+    /// Returns the entries, except the guessed ones that cannot be restored. Fails if the user must agree to that first.
+    fn without_missing_guesses<'a>(
+        &self,
+        entries: &'a [TemporaryEntry],
+        origin: &Origin,
+        guessed: GuessedFiles,
+    ) -> Result<Vec<&'a TemporaryEntry>, RestoreError> {
+        let (mut kept, mut missing) = (Vec::new(), Vec::new());
+        for entry in entries {
+            let is_foreign = || find(entry.path.as_path()).is_err().then_some(Obstacle::Foreign);
+            match entry
+                .guess
+                .and_then(|guess| Some((guess, self.is_lost(entry, origin).err().or_else(is_foreign)?)))
+            {
+                None => kept.push(entry),
+                Some((Guess::Unlikely, _)) => {}
+                Some((_, obstacle)) => missing.push((entry.path.to_string(), obstacle.to_string())),
+            }
+        }
+        if missing.is_empty() || guessed == GuessedFiles::Omit {
+            Ok(kept)
+        } else {
+            Err(RestoreError::GuessedFiles(missing))
+        }
+    }
+
     /// Drops the records of an entry that has been deleted since they were made.
     fn forget(&mut self, entry: &SavedPath) {
         self.recreated_unix_ms.remove(entry);
@@ -176,7 +243,7 @@ impl Journal {
         let (mut lost, mut omitted) = (Vec::new(), BTreeSet::new());
         // A refusal must come before any change.
         for entry in entries {
-            match self.is_lost(entry, origin).map_err(|error| failed(entry, error))? {
+            match self.is_lost(entry, origin).map_err(|obstacle| failed(entry, obstacle.into()))? {
                 true => lost.push(*entry),
                 false => _ = omitted.insert(entry.path.clone()),
             }
@@ -200,21 +267,16 @@ impl Journal {
     }
 
     /// Returns whether the entry is not the one that the checkpoint has seen. Fails if it then cannot be restored.
-    fn is_lost(&self, entry: &TemporaryEntry, origin: &Origin) -> io::Result<bool> {
-        let refusal = |why: String| Err(io::Error::other(why));
+    fn is_lost(&self, entry: &TemporaryEntry, origin: &Origin) -> Result<bool, Obstacle> {
         match (fs::symlink_metadata(entry.path.as_path()), entry.omission()) {
-            (Ok(found), _) if !is_own(&found) => Err(foreign_error()),
+            (Ok(found), _) if !is_own(&found) => Err(Obstacle::Foreign),
             (Ok(found), None) => Ok(self.created.contains_key(&entry.path)
                 || entry.is_directory_born_after(&found, origin.unix_ms)),
             (Err(_), None) if entry.has_directory() => Ok(true),
-            (Err(_), None) => refusal("its directory is gone; create that again, as a login may do".into()),
+            (Err(_), None) => Err(Obstacle::NoDirectory),
             (Ok(found), Some(_)) if self.identities.get(&entry.path) != Some(&identity(&found)) => Ok(false),
-            (Ok(_), Some(why)) => refusal(format!(
-                "it was {why}, and is now another checkpoint's version; move that away and put the right one back"
-            )),
-            (Err(_), Some(why)) => refusal(format!(
-                "it is gone, and was {why}; put it back, or an empty file if the program does not need it"
-            )),
+            (Ok(_), Some(why)) => Err(Obstacle::Replaced(why)),
+            (Err(_), Some(why)) => Err(Obstacle::Gone(why)),
         }
     }
 
@@ -294,7 +356,7 @@ impl Journal {
                     if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) =>
                 {
                     if fs::symlink_metadata(path.as_path()).is_ok_and(|found| !is_own(&found)) {
-                        return Err(foreign_error());
+                        return Err(Obstacle::Foreign.into());
                     }
                     continue;
                 }

@@ -13,7 +13,7 @@ use machine::user_files::PathFd;
 use rustix::fs::OFlags;
 
 use crate::TEMPORARY_DIRECTORIES;
-use crate::description::{Description, Object, Process, TemporaryEntry};
+use crate::description::{Description, Guess, Object, Process, TemporaryEntry};
 use crate::restore::JOURNAL_PREFIX;
 use evidence::Evidence;
 pub(super) use evidence::History;
@@ -98,11 +98,10 @@ impl<'a> Candidates<'a> {
                 let Some(evidence) = uses.iter().filter_map(weigh).max() else { continue };
                 let gaps: Vec<Period> =
                     uses.iter().filter_map(|it| it.gap).map(|gap| life.within(gap)).collect();
-                let touched = match evidence.is_certain() {
-                    _ if gaps.is_empty() => Some(vec![life]),
-                    // The record of a used entry has a gap if it lacks some of the files that were opened.
-                    true => None,
-                    false => Some(gaps),
+                let touched = match evidence.guess() {
+                    _ if uses[0].lacks_opened_files => None,
+                    Some(_) if !gaps.is_empty() && !uses[0].has_unknown_reader => Some(gaps),
+                    _ => Some(vec![life]),
                 };
                 chosen.push(((Reverse(evidence), in_life.smallest_change_bytes), directory, name, touched));
             }
@@ -187,10 +186,10 @@ impl Directory {
         };
         let is_unreadable = read.as_ref().is_err_and(|error| error.kind() != ErrorKind::FileTooLarge);
         let items = read.unwrap_or_default();
-        (!items.is_empty() || evidence.must_fit()).then(|| TemporaryEntry {
+        (!items.is_empty() || evidence != Evidence::Guessed(Guess::Unlikely)).then(|| TemporaryEntry {
             path: self.path.join(name).into(),
-            is_named: evidence.is_certain(),
-            is_optional: !evidence.must_keep_name() && !items.is_empty(),
+            is_named: evidence.guess().is_none(),
+            guess: evidence.guess(),
             is_partial,
             is_unreadable,
             items,
@@ -228,13 +227,15 @@ mod tests {
             [(0, &[named.path(), matching.path()][..]), (u64::MAX / 2, &[named.path()])]
         {
             tree.origin.started_unix_ms = started_unix_ms;
-            let saved = candidates.save(&tree, TemporaryUse::default, History::default());
+            let mut saved = candidates.save(&tree, TemporaryUse::default, History::default());
+            saved.retain(|entry| entry.guess.is_none());
             assert_eq!(saved.iter().map(|entry| entry.path.as_path()).collect::<Vec<_>>(), expected);
             assert_eq!(saved[0].items.last().unwrap().content, b"so far");
         }
     }
 
-    const USED: EntryUse = EntryUse { is_used: true, gap: None, is_doubtful: false };
+    const UNUSED: EntryUse = EntryUse { gap: None, ..EntryUse::UNKNOWN };
+    const USED: EntryUse = EntryUse { is_used: true, ..UNUSED };
 
     /// Saves one entry of `/dev/shm` for a tree that has started at that time.
     fn save_alone(
@@ -258,21 +259,37 @@ mod tests {
     }
 
     #[test]
-    fn a_large_file_is_required_unless_the_tree_cannot_have_made_it() {
+    fn a_large_file_is_listed_unless_the_record_rules_out_its_use() {
         let large = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
         large.as_file().set_len(2 * SAVED_BYTES_MAX).unwrap();
-        for (its_use, has_had_children, is_required) in [
-            (USED, false, true),
-            (EntryUse::default(), true, false),
-            (EntryUse { is_doubtful: true, ..EntryUse::default() }, true, false),
-            (EntryUse::UNKNOWN, true, true),
-            (EntryUse { gap: Some((0, 1)), ..EntryUse::default() }, true, false),
-            (EntryUse::UNKNOWN, false, false),
+        for (its_use, has_had_children, expected) in [
+            (USED, false, Some(None)),
+            (UNUSED, true, None),
+            (EntryUse { has_unknown_reader: true, ..UNUSED }, true, Some(Some(Guess::Possible))),
+            (EntryUse { is_watched_late: true, ..UNUSED }, true, None),
+            (EntryUse::UNKNOWN, true, Some(Some(Guess::Likely))),
+            (EntryUse { gap: Some((0, 1)), ..UNUSED }, true, None),
+            (EntryUse::UNKNOWN, false, Some(Some(Guess::Possible))),
         ] {
             let saved = save_alone(large.path(), its_use, 0, has_had_children);
-            let required = saved.map(|entry| entry.items.is_empty() && !entry.is_optional);
-            assert_eq!(required, is_required.then_some(true), "{its_use:?} {has_had_children}");
+            assert!(saved.iter().all(|entry| entry.items.is_empty()));
+            assert_eq!(saved.map(|entry| entry.guess), expected, "{its_use:?} {has_had_children}");
         }
+    }
+
+    #[test]
+    fn a_directory_that_may_have_been_listed_in_a_gap_is_saved() {
+        let old = tempfile::tempdir_in("/dev/shm").unwrap();
+        fs::write(old.path().join("part"), "").unwrap();
+        let started_unix_ms = machine::clock::unix_ms() + 60_000;
+        let saved_items = || {
+            save_alone(old.path(), EntryUse::UNKNOWN, started_unix_ms, true).map(|entry| entry.items.len())
+        };
+        // The first checkpoint's own listing must not count.
+        assert_eq!([saved_items(), saved_items()], [None; 2]);
+        let listed = FileTimes::new().set_accessed(SystemTime::now() + Duration::from_secs(1));
+        File::open(old.path()).unwrap().set_times(listed).unwrap();
+        assert_eq!(saved_items(), Some(2));
     }
 
     #[test]
@@ -285,25 +302,26 @@ mod tests {
         let saved_items =
             |its_use| save_alone(old.path(), its_use, started_unix_ms, true).map(|entry| entry.items.len());
         assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(2), None]);
-        assert_eq!(saved_items(EntryUse { is_used: true, ..EntryUse::UNKNOWN }), Some(0));
+        assert_eq!(saved_items(EntryUse { lacks_opened_files: true, ..USED }), Some(0));
         let read = FileTimes::new().set_accessed(SystemTime::now() + later);
         input.set_times(read).unwrap();
         assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(2), Some(2)]);
         image.set_times(read).unwrap();
         assert_eq!([USED, EntryUse::UNKNOWN].map(saved_items), [Some(0), Some(0)]);
         let later_gap = Some((started_unix_ms + 10_000, started_unix_ms + 20_000));
-        assert_eq!(saved_items(EntryUse { gap: later_gap, ..EntryUse::default() }), None);
-        assert_eq!(saved_items(EntryUse { is_doubtful: true, ..EntryUse::default() }), Some(0));
+        // With `relatime`, a second read leaves no trace.
+        assert_eq!(saved_items(EntryUse { gap: later_gap, ..UNUSED }), Some(0));
+        assert_eq!(saved_items(EntryUse { has_unknown_reader: true, ..UNUSED }), Some(0));
     }
 
     #[test]
-    fn in_a_gap_a_tree_without_children_gets_a_file_that_it_can_have_written() {
+    fn in_a_gap_a_tree_without_children_has_probably_made_a_file_that_it_can_have_written() {
         let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
-        let is_saved = |bytes| {
+        let guess = |bytes| {
             file.as_file().set_len(bytes).unwrap();
-            save_alone(file.path(), EntryUse::UNKNOWN, 0, false).is_some()
+            save_alone(file.path(), EntryUse::UNKNOWN, 0, false).unwrap().guess.unwrap()
         };
-        assert_eq!([0, 100, 101].map(is_saved), [false, true, false]);
+        assert_eq!([0, 100, 101].map(guess), [Guess::Possible, Guess::Likely, Guess::Possible]);
     }
 
     #[test]
@@ -332,6 +350,18 @@ mod tests {
         let items =
             read_items((parent, &opened), name, &is_moved, &mut budget, &mut LinkedFiles::new()).unwrap();
         assert_eq!(items.into_iter().flat_map(|item| item.content).collect::<Vec<_>>(), b"batch/part");
+    }
+
+    #[test]
+    fn the_users_extended_attributes_are_saved() {
+        // Before Linux 6.6, tmpfs has none.
+        let file = tempfile::NamedTempFile::new_in("/var/tmp").unwrap();
+        rustix::fs::fsetxattr(&file, "user.step", b"9", rustix::fs::XattrFlags::empty()).unwrap();
+        let (parent, name) = (file.path().parent().unwrap(), file.path().file_name().unwrap());
+        let (opened, mut budget) = (PathFd::open_trusted(parent).unwrap(), Budget::default());
+        let items =
+            read_items((parent, &opened), name, &|_| true, &mut budget, &mut LinkedFiles::new()).unwrap();
+        assert_eq!(items[0].attributes, [(PathBuf::from("user.step").into(), b"9".to_vec())]);
     }
 
     #[test]

@@ -30,6 +30,9 @@ pub struct RestoreArgs {
     /// Discard what has been added to the program's output files since the checkpoint
     #[arg(long)]
     pub truncate: bool,
+    /// Continue without the lost temporary files that the program is not known to have used
+    #[arg(long)]
+    pub ignore_missing: bool,
     /// The checkpoint
     pub file: PathBuf,
 }

@@ -10,7 +10,7 @@ use std::process::ExitStatus;
 use checkpoint::file::{CheckpointFile, FormatError, has_magic};
 use checkpoint::keeper;
 use checkpoint::link::Link;
-use checkpoint::restore::{DeletedFiles, GrownOutput, RestoreError, Restorer};
+use checkpoint::restore::{DeletedFiles, GrownOutput, GuessedFiles, RestoreError, Restorer};
 use jobs::start::end_like;
 use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
@@ -54,8 +54,9 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
     // This comes first, because a command in a user namespace would find that all files have other owners.
     let link = start_helper(common, true).map_err(not_started)?;
     let grown = if args.truncate { GrownOutput::Truncate } else { GrownOutput::Refuse };
-    let restorer =
-        Restorer::new(&checkpoint, grown, DeletedFiles::Named).map_err(|error| error.to_failure(&what))?;
+    let guessed = if args.ignore_missing { GuessedFiles::Omit } else { GuessedFiles::Refuse };
+    let restorer = Restorer::new(&checkpoint, grown, (DeletedFiles::Named, guessed))
+        .map_err(|error| error.to_failure(&what))?;
     let program = start(common, restorer, origin, &link, &what)
         .inspect_err(|_| keeper::abandon(&link))
         .map_err(not_started)?;

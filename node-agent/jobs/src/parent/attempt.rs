@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use checkpoint::restore::GuessedFiles;
 use cluster::queue::AttemptEnd;
 use futures::future::join_all;
 use machine::clock::unix_ms;
@@ -19,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::copy::copy_output;
 use super::link::{DONE_MESSAGE, IDLE_MESSAGE, RUNNING_MESSAGE};
-use super::resume::{ResumeError, Resumption};
+use super::resume::{RestoreFailure, ResumeError, Resumption};
 use super::signals::{ParentSignals, lost_in_shutdown};
 use super::spawn::{RunningProgram, WaitingChild};
 use super::supervise::{Outcome, Supervisor};
@@ -132,9 +133,12 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
         signals: &mut ParentSignals,
     ) -> Option<Stretch> {
         let Attempt { record, launch, parent, cgroup, .. } = *self;
+        // A failure holds the job, so a further try shows that its owner has released it.
+        let is_reported = earlier.guesses_reported_in_boot == Some(procfs::boot_id());
+        let guessed = if is_reported { GuessedFiles::Omit } else { GuessedFiles::Refuse };
         let resumed = async {
             let writers = OutputWriter::continuing_pair(self.pinned_record.dir())?;
-            Ok((Resumption { record, lock, launch, parent, cgroup }.resume(signals).await?, writers))
+            Ok((Resumption { record, lock, launch, parent, cgroup, guessed }.resume(signals).await?, writers))
         };
         match resumed.await {
             Ok((program, writers)) => {
@@ -143,9 +147,13 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
                 return Some(Stretch { program, writers, time_limit, started, earlier: Some(earlier) });
             }
             Err(ResumeError::Interrupted) => {}
-            Err(ResumeError::Failed(reason)) => {
-                let failed =
-                    SuspendedAttempt { number: earlier.number + 1, resume_error: Some(reason), ..earlier };
+            Err(ResumeError::Failed(RestoreFailure { reason, reports_guesses })) => {
+                let failed = SuspendedAttempt {
+                    number: earlier.number + 1,
+                    resume_error: Some(reason),
+                    guesses_reported_in_boot: (is_reported || reports_guesses).then(procfs::boot_id),
+                    ..earlier
+                };
                 self.write_with_retry(|record| record.write_suspended(lock, &failed)).await;
             }
             Err(ResumeError::Ended(end)) => self.write_status_durably(lock, &earlier.ended(end)).await,
@@ -211,6 +219,7 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
                     number,
                     cause,
                     resume_error: None,
+                    guesses_reported_in_boot: None,
                     run_ms,
                     is_warned,
                     dropped_bytes,

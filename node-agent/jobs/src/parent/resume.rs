@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use checkpoint::caller::Mounts;
 use checkpoint::file::CheckpointFile;
-use checkpoint::restore::{DeletedFiles, GrownOutput, RestoreError, Restorer};
+use checkpoint::restore::{DeletedFiles, GrownOutput, GuessedFiles, RestoreError, Restorer};
 use checkpoint::{link, skeleton};
 use cluster::queue::{AttemptEnd, JobOwner};
 use machine::exit::error_chain;
@@ -34,16 +34,49 @@ use crate::script::AttemptScript;
 /// Why an attempt has not been resumed. No process of it is left.
 pub(super) enum ResumeError {
     /// The program has not run, so its checkpoint is still valid.
-    Failed(String),
+    Failed(RestoreFailure),
     /// The machine is shutting down. The checkpoint is still valid.
     Interrupted,
     /// The attempt is to be stopped, or a part of the program may have run.
     Ended(AttemptEnd),
 }
 
+/// Why a restore has failed.
+pub(super) struct RestoreFailure {
+    pub(super) reason: String,
+    /// Whether it only lacks temporary files that the program may have used.
+    pub(super) reports_guesses: bool,
+}
+
+impl RestoreFailure {
+    fn new(reason: impl Into<String>) -> RestoreFailure {
+        RestoreFailure { reason: reason.into(), reports_guesses: false }
+    }
+
+    /// Returns the restorer's message for an error.
+    fn encode(error: &RestoreError) -> String {
+        let message = match error {
+            // The queue may cut off the end.
+            RestoreError::GuessedFiles(files) => format!(
+                "{GUESSES_PREFIX}{error} ({} in all); put back what it needs, because the next `homing resume` continues \
+                 without the rest: {}",
+                files.len(),
+                files.iter().map(|(path, _)| path.as_str()).collect::<Vec<_>>().join(", ")
+            ),
+            _ => error_chain(error),
+        };
+        message.chars().take(REASON_CHARS_MAX).collect()
+    }
+
+    fn decode(message: &str) -> RestoreFailure {
+        let guesses = message.strip_prefix(GUESSES_PREFIX);
+        RestoreFailure { reason: guesses.unwrap_or(message).into(), reports_guesses: guesses.is_some() }
+    }
+}
+
 impl From<io::Error> for ResumeError {
     fn from(error: io::Error) -> ResumeError {
-        ResumeError::Failed(error.to_string())
+        ResumeError::Failed(RestoreFailure::new(error.to_string()))
     }
 }
 
@@ -54,6 +87,7 @@ pub(super) struct Resumption<'a> {
     pub(super) launch: &'a Launch,
     pub(super) parent: &'a Process,
     pub(super) cgroup: Option<&'a TaskCgroup>,
+    pub(super) guessed: GuessedFiles,
 }
 
 impl Resumption<'_> {
@@ -80,7 +114,7 @@ impl Resumption<'_> {
         self.record.clear_suspended(self.lock).map_err(|error| lost(&error.to_string()))?;
         restorer.send(RUN_MESSAGE, None).map_err(|errno| lost(&errno.to_string()))?;
         tokio::select! {
-            reply = receive_success(&restorer) => reply.map(|()| program).map_err(|why| lost(&why)),
+            reply = receive_success(&restorer) => reply.map(|()| program).map_err(|failure| lost(&failure.reason)),
             _ = self.interruption(signals) => Err(lost("that was interrupted")),
         }
     }
@@ -94,7 +128,9 @@ impl Resumption<'_> {
                 return ResumeError::Ended(end.unwrap_or(AttemptEnd::Signal(libc::SIGKILL)));
             }
             if limit.is_some_and(|limit| began.elapsed() > limit) {
-                return ResumeError::Failed("restoring it has taken longer than its time limit".into());
+                return ResumeError::Failed(RestoreFailure::new(
+                    "restoring it has taken longer than its time limit",
+                ));
             }
             sleep(STOP_POLL_INTERVAL).await;
         }
@@ -123,13 +159,11 @@ impl Resumption<'_> {
             err_end.as_raw_fd(),
         ];
         let (restorer, _) = self.fork(kept, move |parent| {
-            let restored = run_restorer(owner, checkpoint, &to_builder, [out_end, err_end], parent);
-            let reason = |error| error_chain(&error).chars().take(REASON_CHARS_MAX).collect::<String>();
-            Ok(fds::send(
-                parent.as_fd(),
-                restored.map_or_else(reason, |()| SUCCESS_MESSAGE.into()).as_bytes(),
-                None,
-            )?)
+            let restored =
+                run_restorer(owner, (checkpoint, self.guessed), &to_builder, [out_end, err_end], parent);
+            let message =
+                restored.map_or_else(|error| RestoreFailure::encode(&error), |()| SUCCESS_MESSAGE.into());
+            Ok(fds::send(parent.as_fd(), message.as_bytes(), None)?)
         })?;
         drop(to_restorer);
         receive_success(&restorer).await.map_err(ResumeError::Failed)?;
@@ -170,17 +204,17 @@ impl Resumption<'_> {
     }
 }
 
-async fn receive_success(restorer: &Link) -> Result<(), String> {
+async fn receive_success(restorer: &Link) -> Result<(), RestoreFailure> {
     match restorer.receive_from_user().await {
         Some(message) if message == SUCCESS_MESSAGE.as_bytes() => Ok(()),
-        Some(reason) => Err(String::from_utf8_lossy(&reason).into_owned()),
-        None => Err("the process that restores it has been killed".into()),
+        Some(reason) => Err(RestoreFailure::decode(&String::from_utf8_lossy(&reason))),
+        None => Err(RestoreFailure::new("the process that restores it has been killed")),
     }
 }
 
 fn run_restorer(
     owner: &JobOwner,
-    file: File,
+    (file, guessed): (File, GuessedFiles),
     builder: &link::Link,
     [out, err]: [OwnedFd; 2],
     parent: &OwnedFd,
@@ -191,7 +225,7 @@ fn run_restorer(
         .and_then(|()| confine::set_not_dumpable())
         .map_err(io::Error::from)?;
     let (checkpoint, null) = (CheckpointFile::open(file)?, File::open("/dev/null")?);
-    let restorer = Restorer::new(&checkpoint, GrownOutput::KeepAppended, DeletedFiles::Needed)?;
+    let restorer = Restorer::new(&checkpoint, GrownOutput::KeepAppended, (DeletedFiles::Needed, guessed))?;
     let restored = restorer.restore(builder, [null.as_fd(), out.as_fd(), err.as_fd()], |_| {})?;
     let mark = procfs::parent_and_start(restored.program)
         .map(|(_, ticks)| RunMark::new(restored.program.get(), ticks));
@@ -207,6 +241,9 @@ fn run_restorer(
 
 /// The restorer's report that the tree is complete, and later that it runs. Any other message is an error.
 const SUCCESS_MESSAGE: &str = "\0";
+
+/// Starts the restorer's message for [`RestoreError::GuessedFiles`].
+const GUESSES_PREFIX: char = '\x01';
 
 const RUN_MESSAGE: &[u8] = b"go";
 

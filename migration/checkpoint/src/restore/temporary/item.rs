@@ -7,8 +7,11 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 
 use machine::user_files::{Entry, PathFd};
-use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, mknodat, utimensat};
+use rustix::fs::{
+    AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags, mknodat, setxattr, utimensat,
+};
 
+use super::Obstacle;
 use crate::description::{TemporaryEntry, TemporaryItem};
 use crate::ownership::{self, is_own};
 use crate::restore::journal_file::JOURNAL_PREFIX;
@@ -20,7 +23,7 @@ pub(super) fn find(path: &Path) -> io::Result<Entry> {
     let directory = place.directory().metadata();
     let is_trusted = (is_own(directory) || directory.uid() == 0)
         && place.file().is_none_or(|file| is_own(file.metadata()));
-    if is_trusted { Ok(place) } else { Err(foreign_error()) }
+    if is_trusted { Ok(place) } else { Err(Obstacle::Foreign.into()) }
 }
 
 pub(super) fn remove(place: &Entry) -> io::Result<()> {
@@ -30,10 +33,6 @@ pub(super) fn remove(place: &Entry) -> io::Result<()> {
 
 fn link(file: &PathFd, path: &Path) -> io::Result<()> {
     Ok(rustix::fs::linkat(CWD, file.proc_fd_path(), CWD, path, AtFlags::SYMLINK_FOLLOW)?)
-}
-
-pub(super) fn foreign_error() -> io::Error {
-    io::Error::other("it now belongs to another user")
 }
 
 impl TemporaryItem {
@@ -89,8 +88,12 @@ impl TemporaryItem {
 
     pub(super) fn restore_attributes(&self, path: &Path) -> io::Result<()> {
         let file = find(path)?.into_file()?;
+        // A hard link shares those of its file, which may be read-only by now.
+        for (name, value) in self.attributes.iter().filter(|_| file.metadata().mode() & libc::S_IWUSR != 0) {
+            setxattr(file.proc_fd_path(), name.as_path(), value, XattrFlags::empty())?;
+        }
         if !file.metadata().is_symlink() {
-            ownership::set_group_and_mode(&file, self.group, self.mode & 0o1777)?;
+            ownership::set_group_and_mode(&file, self.group, self.mode & 0o7777)?;
         }
         let time = Timespec { tv_sec: self.modified.0, tv_nsec: self.modified.1 };
         let times = Timestamps { last_access: time, last_modification: time };

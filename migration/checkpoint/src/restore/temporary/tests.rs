@@ -13,6 +13,7 @@ fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
             modified: (second, 0),
             original: None,
             twin: None,
+            attributes: Vec::new(),
             content,
         }
     };
@@ -23,7 +24,7 @@ fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
         path: root.join("work").into(),
         items,
         is_named: true,
-        is_optional: false,
+        guess: None,
         is_partial: false,
         is_unreadable: false,
     }]
@@ -43,6 +44,19 @@ fn a_directory_is_filled_only_if_it_has_been_created_again() {
         Journal::default().restore(&work(root.path(), &[("file", 2)]), &saved_at(unix_ms)).unwrap();
         assert_eq!(listing(root.path()), expected);
     }
+}
+
+#[test]
+fn a_read_only_file_gets_its_extended_attributes() {
+    // Before Linux 6.6, tmpfs has none.
+    let root = tempfile::tempdir_in("/var/tmp").unwrap();
+    let mut entries = work(root.path(), &[("file", 2)]);
+    entries[0].items[1].mode = libc::S_IFREG | 0o400;
+    entries[0].items[1].attributes = vec![(PathBuf::from("user.step").into(), b"9".to_vec())];
+    Journal::default().restore(&entries, &saved_at(3000)).unwrap();
+    let mut value = [0];
+    rustix::fs::getxattr(root.path().join("work/file"), "user.step", &mut value).unwrap();
+    assert_eq!(&value, b"9");
 }
 
 #[test]

@@ -12,16 +12,12 @@ use machine::runs::EntryUse;
 use super::files::Activity;
 use super::mentions::Mention;
 use crate::START_UNCERTAINTY_MS;
+use crate::description::Guess;
 
 /// Why an entry counts as the tree's. A later variant is stronger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Evidence {
-    /// An unknown process may have opened it.
-    Doubtful,
-    /// An unknown process, which can be the tree's, has changed or read it.
-    Touched,
-    /// An unknown process has changed it, and the tree names the directory.
-    ChangedInNamedDirectory,
+    Guessed(Guess),
     Recorded,
     /// The tree has its whole path, or it has changed and matches a pattern.
     Mentioned(Mention),
@@ -37,38 +33,33 @@ impl Evidence {
     ) -> Option<Evidence> {
         let has_changed = in_life.smallest_change_bytes.is_some();
         let may_know_name = is_directory_named || history.has_had_children;
-        // A file can be allocated, cloned or moved without a write, so the counter only adds trees that do not seem to know the name.
-        let is_changed = in_gap
+        let is_likely_change = in_gap
             .smallest_change_bytes
             .is_some_and(|bytes| may_know_name || (1..=history.written_bytes).contains(&bytes));
-        let is_read = in_gap.has_access_time && may_know_name
-            || recorded.is_doubtful && in_life.is_read && history.has_had_children;
+        let is_likely_read = in_gap.has_access_time && may_know_name
+            || recorded.has_unknown_reader && in_life.is_read && history.has_had_children;
+        // Any tree can reach a file through a link, and allocate, clone or move it without a write.
+        let is_possible = in_gap.smallest_change_bytes.is_some()
+            || (recorded.has_unknown_reader || in_gap.is_read) && may_know_name;
         let candidates = [
             (
                 mention == Mention::Path || mention > Mention::None && has_changed,
                 Evidence::Mentioned(mention),
             ),
             (recorded.is_used, Evidence::Recorded),
-            (is_changed && is_directory_named, Evidence::ChangedInNamedDirectory),
-            (is_changed || is_read, Evidence::Touched),
-            ((recorded.is_doubtful || in_gap.is_read) && may_know_name, Evidence::Doubtful),
+            (is_likely_change || is_likely_read, Evidence::Guessed(Guess::Likely)),
+            (is_possible, Evidence::Guessed(Guess::Possible)),
+            (recorded.is_watched_late && may_know_name, Evidence::Guessed(Guess::Unlikely)),
         ];
         candidates.into_iter().find_map(|(applies, evidence)| applies.then_some(evidence))
     }
 
-    /// Returns whether a restore needs the entry even if it is too large to be saved.
-    pub(super) fn must_fit(self) -> bool {
-        self >= Evidence::Touched
-    }
-
-    /// Returns whether a restore fails if another user has taken the entry's name.
-    pub(super) fn must_keep_name(self) -> bool {
-        self >= Evidence::ChangedInNamedDirectory
-    }
-
-    /// Returns whether the entry is more than a guess.
-    pub(super) fn is_certain(self) -> bool {
-        self >= Evidence::Recorded
+    /// Returns `None` if the entry is more than a guess.
+    pub(super) fn guess(self) -> Option<Guess> {
+        match self {
+            Evidence::Guessed(guess) => Some(guess),
+            Evidence::Recorded | Evidence::Mentioned(_) => None,
+        }
     }
 
     /// Returns whether the tree may need files of the entry that it has not touched yet.

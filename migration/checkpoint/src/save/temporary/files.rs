@@ -12,9 +12,11 @@ use std::time::UNIX_EPOCH;
 
 use itertools::Itertools;
 use machine::user_files::PathFd;
-use rustix::fs::{FileType, OFlags, StatVfsMountFlags, fstatvfs};
+use rustix::fs::{
+    AtFlags, Dir, FileType, OFlags, StatVfsMountFlags, fstatvfs, getxattr, listxattr, listxattr_query, statat,
+};
 
-use crate::description::{TemporaryEntry, TemporaryItem};
+use crate::description::{SavedPath, TemporaryEntry, TemporaryItem};
 use crate::ownership::{group_of, is_own};
 use crate::{PAM_TMPDIR_NAME, file, fingerprint};
 
@@ -31,7 +33,7 @@ pub(super) struct Period {
 pub(super) struct Activity {
     /// The size of the smallest file that has changed, or 0 if only directories have.
     pub(super) smallest_change_bytes: Option<u64>,
-    /// Whether a file may have been read.
+    /// Whether a file may have been read, or a directory listed.
     pub(super) is_read: bool,
     /// Whether the access time of a file shows that.
     pub(super) has_access_time: bool,
@@ -60,6 +62,7 @@ impl Period {
             let file = file.metadata();
             if file.is_dir() {
                 has_changed_directory |= self.has_changed(file);
+                found.is_read |= self.may_be_read(file);
             } else if self.has_changed(file) {
                 let bytes = if file.is_file() { file.len() } else { 0 };
                 found.smallest_change_bytes = Some(found.smallest_change_bytes.unwrap_or(bytes).min(bytes));
@@ -118,9 +121,18 @@ fn birth_unix_s(file: &Metadata) -> Option<i64> {
 
 /// Iterates over the names of this user's files in a directory. Those of other users must not use up the limit.
 pub(super) fn own_names(directory: &PathFd) -> io::Result<impl Iterator<Item = OsString> + use<>> {
-    let own =
-        directory.entries()?.flatten().filter(|entry| entry.metadata().is_ok_and(|found| is_own(&found)));
-    Ok(own.take(LISTED_ENTRIES_MAX).map(|entry| entry.file_name()))
+    // This listing must not count as a use. Only the owner may ask for that.
+    let unseen = if is_own(directory.metadata()) { OFlags::NOATIME } else { OFlags::empty() };
+    let opened = directory.reopen(OFlags::RDONLY | OFlags::DIRECTORY | unseen)?;
+    let (listing, user) = (Dir::new(opened.try_clone()?)?, rustix::process::geteuid().as_raw());
+    let names =
+        listing.map_while(Result::ok).map(|entry| OsString::from_vec(entry.file_name().to_bytes().into()));
+    let own = names.filter(move |name| {
+        name != "."
+            && name != ".."
+            && statat(&opened, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|found| found.st_uid == user)
+    });
+    Ok(own.take(LISTED_ENTRIES_MAX))
 }
 
 /// Iterates over root's directories in a temporary one that can hold this user's entries, with their relative paths.
@@ -223,6 +235,7 @@ pub(super) fn read_items(
         }
         items.push(TemporaryItem {
             twin: None,
+            attributes: read_attributes(&file, budget)?,
             path: relative.into(),
             mode: metadata.mode(),
             group: group_of(&file),
@@ -232,6 +245,21 @@ pub(super) fn read_items(
         });
     }
     Ok(items)
+}
+
+/// Reads the extended attributes in the namespace `user`. The others are not the user's to set, or name other users.
+fn read_attributes(file: &PathFd, budget: &mut Budget) -> io::Result<Vec<(SavedPath, Vec<u8>)>> {
+    let path = file.proc_fd_path();
+    let mut names = vec![0; listxattr_query(&path).unwrap_or(0)];
+    let length = if names.is_empty() { 0 } else { listxattr(&path, &mut names)? };
+    let read = |name: &[u8]| {
+        let (name, mut value) = (OsString::from_vec(name.into()), vec![0; ATTRIBUTE_BYTES_MAX]);
+        let length = getxattr(&path, &name, &mut value)?;
+        let bytes = (name.len() + length) as u64;
+        budget.bytes = budget.bytes.checked_sub(bytes).ok_or(io::ErrorKind::FileTooLarge)?;
+        Ok((PathBuf::from(name).into(), value[..length].to_vec()))
+    };
+    names[..length].split(|byte| *byte == 0).filter(|name| name.starts_with(b"user.")).map(read).collect()
 }
 
 /// The device and inode of each file with several names that has been read, by its first absolute path in each entry.
@@ -256,5 +284,8 @@ pub(super) const SAVED_BYTES_MAX: u64 = 32 << 20;
 const SAVED_ITEMS_MAX: usize = 10_000;
 
 const LISTED_ENTRIES_MAX: usize = 100_000;
+
+/// `XATTR_SIZE_MAX` in the kernel.
+const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 const DAY_S: i64 = 24 * 3600;

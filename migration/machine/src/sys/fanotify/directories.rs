@@ -1,4 +1,4 @@
-//! Reports which processes open, write, create and remove the entries of directories. No process waits for these events.
+//! Reports which processes open, change, create and remove the entries of directories. No process waits for these events.
 
 use std::ffi::{CStr, OsStr, OsString};
 use std::mem::{offset_of, size_of};
@@ -12,7 +12,19 @@ use crate::sys::{Errno, check, check_new_fd};
 
 /// A fanotify group for directories of one file system. It is readable while events are queued.
 #[derive(Debug)]
-pub struct DirectoryWatcher(OwnedFd);
+pub struct DirectoryWatcher {
+    group: OwnedFd,
+    interest: Interest,
+}
+
+/// The events that a group reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Interest {
+    /// Opening a file, closing a written one, and adding or removing a name.
+    Names,
+    /// Each write, and each change of a size, a mode or another attribute. The kernel merges those that are still queued.
+    Modifications,
+}
 
 /// Identifies a directory in events: the type and the bytes of its `struct file_handle`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -39,12 +51,13 @@ impl DirectoryWatcher {
     ///
     /// # Errors
     /// The errno of fanotify_init(2).
-    pub fn new() -> Result<DirectoryWatcher, Errno> {
+    pub fn new(interest: Interest) -> Result<DirectoryWatcher, Errno> {
         // The caller limits the marks. Otherwise they would count against those of root's other programs.
         let flags =
             libc::FAN_REPORT_DFID_NAME | libc::FAN_UNLIMITED_MARKS | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK;
         // SAFETY: no memory is passed.
-        check_new_fd(unsafe { libc::fanotify_init(flags, 0) }).map(DirectoryWatcher)
+        check_new_fd(unsafe { libc::fanotify_init(flags, 0) })
+            .map(|group| DirectoryWatcher { group, interest })
     }
 
     /// Watches a directory that is open for reading.
@@ -55,12 +68,11 @@ impl DirectoryWatcher {
         // Before Linux 6.5 the flag is unknown, and fanotify needs the ordinary kind of handle.
         let handle = DirectoryHandle::of(directory, libc::AT_HANDLE_FID)
             .or_else(|_| DirectoryHandle::of(directory, 0))?;
-        let mask = libc::FAN_OPEN
-            | libc::FAN_CLOSE_WRITE
-            | ADDED
-            | REMOVED
-            | libc::FAN_ONDIR
-            | libc::FAN_EVENT_ON_CHILD;
+        let events = match self.interest {
+            Interest::Names => libc::FAN_OPEN | libc::FAN_CLOSE_WRITE | ADDED | REMOVED,
+            Interest::Modifications => MODIFIED,
+        };
+        let mask = events | libc::FAN_ONDIR | libc::FAN_EVENT_ON_CHILD;
         self.change_marks(libc::FAN_MARK_ADD, mask, directory.as_raw_fd()).map(|()| handle)
     }
 
@@ -74,7 +86,7 @@ impl DirectoryWatcher {
 
     fn change_marks(&self, action: u32, mask: u64, fd: i32) -> Result<(), Errno> {
         // SAFETY: without a path the kernel reads no memory.
-        check(unsafe { libc::fanotify_mark(self.0.as_raw_fd(), action, mask, fd, ptr::null()) }).map(drop)
+        check(unsafe { libc::fanotify_mark(self.group.as_raw_fd(), action, mask, fd, ptr::null()) }).map(drop)
     }
 
     /// Returns the oldest events, and none only if the queue is empty.
@@ -83,7 +95,7 @@ impl DirectoryWatcher {
     /// The errno of read(2).
     pub fn read(&self) -> Result<Vec<Result<DirectoryEvent, Overflow>>, Errno> {
         let mut buffer = [0; 4096];
-        let mut rest = match rustix::io::read(&self.0, &mut buffer) {
+        let mut rest = match rustix::io::read(&self.group, &mut buffer) {
             Err(rustix::io::Errno::AGAIN) => &[][..],
             length => &buffer[..length?],
         };
@@ -97,7 +109,7 @@ impl DirectoryWatcher {
 
 impl AsFd for DirectoryWatcher {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
+        self.group.as_fd()
     }
 }
 
@@ -161,10 +173,10 @@ impl DirectoryEvent {
         self.mask & libc::FAN_OPEN != 0
     }
 
-    /// Returns whether the file was closed after it had been open for writing.
+    /// Returns whether the file was modified, or closed after it had been open for writing.
     #[must_use]
-    pub fn is_written(&self) -> bool {
-        self.mask & libc::FAN_CLOSE_WRITE != 0
+    pub fn is_changed(&self) -> bool {
+        self.mask & (MODIFIED | libc::FAN_CLOSE_WRITE) != 0
     }
 
     /// Returns whether the file is a directory.
@@ -178,5 +190,6 @@ fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
     bytes.get(offset..)?.first_chunk().copied()
 }
 
+const MODIFIED: u64 = libc::FAN_MODIFY | libc::FAN_ATTRIB;
 const ADDED: u64 = libc::FAN_CREATE | libc::FAN_MOVED_TO;
 const REMOVED: u64 = libc::FAN_DELETE | libc::FAN_MOVED_FROM | libc::FAN_DELETE_SELF;

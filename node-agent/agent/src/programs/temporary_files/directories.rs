@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use machine::shares::{QuotaClaim, Quotas};
-use machine::sys::fanotify::directories::{DirectoryHandle, DirectoryWatcher};
+use machine::sys::fanotify::directories::{DirectoryHandle, DirectoryWatcher, Interest};
 use machine::user_files::PathFd;
 use rustix::fs::{Dir, FileType, OFlags};
 
 #[derive(Debug)]
 pub(super) struct Directories {
-    pub(super) watcher: Arc<DirectoryWatcher>,
+    pub(super) watchers: Arc<Watchers>,
     /// The directory is opened for each lookup, because a descriptor would keep it from being unmounted.
     path: PathBuf,
     /// Its device and inode.
@@ -32,6 +32,13 @@ pub(super) struct Directories {
     listed_since: Instant,
 }
 
+/// The groups that watch the directories. Every write causes a modification, so those are left to merge in a queue of their own.
+#[derive(Debug)]
+pub(super) struct Watchers {
+    names: DirectoryWatcher,
+    modifications: DirectoryWatcher,
+}
+
 /// How completely a tree is watched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Coverage {
@@ -42,10 +49,10 @@ pub(super) enum Coverage {
 
 impl Directories {
     pub(super) fn new(path: &Path) -> io::Result<Directories> {
-        let (watcher, opened) = (DirectoryWatcher::new()?, PathFd::open_trusted(path)?);
+        let (watchers, opened) = (Watchers::new()?, PathFd::open_trusted(path)?);
         Ok(Directories {
-            top: watch(&watcher, &opened)?.0,
-            watcher: Arc::new(watcher),
+            top: watchers.watch(&opened)?.0,
+            watchers: Arc::new(watchers),
             path: path.to_owned(),
             identity: identity(&opened),
             below: HashMap::new(),
@@ -57,9 +64,9 @@ impl Directories {
 
     /// Watches only the top directory again, and returns the names in it.
     pub(super) fn reset(&mut self) -> io::Result<Vec<OsString>> {
-        self.watcher.clear()?;
+        self.watchers.clear()?;
         self.below.clear();
-        let (_, listing) = watch(&self.watcher, &self.open("".as_ref())?)?;
+        let (_, listing) = self.watchers.watch(&self.open("".as_ref())?)?;
         Ok(names(listing).map(|(name, _)| name).take(LISTED_NAMES_MAX).collect())
     }
 
@@ -88,7 +95,7 @@ impl Directories {
             let owner = directory.metadata().uid();
             let claim = self.quotas.claim(owner, 1).map_err(io::Error::other)?;
             // It is listed after the mark, so no new directory is missed.
-            let (handle, listing) = watch(&self.watcher, &directory)?;
+            let (handle, listing) = self.watchers.watch(&directory)?;
             let is_new = self.below.insert(handle, (path.clone(), claim)).is_none();
             let listed = self.listed.entry(owner).or_default();
             for (name, kind) in names(listing) {
@@ -118,14 +125,35 @@ impl Directories {
     }
 }
 
-fn identity(directory: &PathFd) -> (u64, u64) {
-    (directory.metadata().dev(), directory.metadata().ino())
+impl Watchers {
+    fn new() -> io::Result<Watchers> {
+        Ok(Watchers {
+            names: DirectoryWatcher::new(Interest::Names)?,
+            modifications: DirectoryWatcher::new(Interest::Modifications)?,
+        })
+    }
+
+    pub(super) fn of(&self, kind: Interest) -> &DirectoryWatcher {
+        match kind {
+            Interest::Names => &self.names,
+            Interest::Modifications => &self.modifications,
+        }
+    }
+
+    /// Watches a directory, and opens it for a listing that leaves its age as cleaners see it.
+    fn watch(&self, directory: &PathFd) -> io::Result<(DirectoryHandle, Dir)> {
+        let opened = directory.reopen(OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME)?;
+        self.modifications.watch(opened.as_fd())?;
+        Ok((self.names.watch(opened.as_fd())?, Dir::new(opened)?))
+    }
+
+    fn clear(&self) -> io::Result<()> {
+        Ok(self.names.clear().and(self.modifications.clear())?)
+    }
 }
 
-/// Watches a directory, and opens it for a listing that leaves its age as cleaners see it.
-fn watch(watcher: &DirectoryWatcher, directory: &PathFd) -> io::Result<(DirectoryHandle, Dir)> {
-    let opened = directory.reopen(OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME)?;
-    Ok((watcher.watch(opened.as_fd())?, Dir::new(opened)?))
+fn identity(directory: &PathFd) -> (u64, u64) {
+    (directory.metadata().dev(), directory.metadata().ino())
 }
 
 fn names(listing: Dir) -> impl Iterator<Item = (OsString, FileType)> {

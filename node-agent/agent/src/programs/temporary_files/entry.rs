@@ -35,8 +35,10 @@ pub(super) struct Entry {
 struct Gaps {
     /// The end of the last time in which unknown processes may have changed it.
     changed_until: Option<u64>,
-    /// The last time that it became [doubtful](EntryUse::is_doubtful).
-    doubted_at: Option<u64>,
+    /// The last time that an unknown process opened it.
+    unknown_reader_at: Option<u64>,
+    /// The last time that one of its directories was found to be filled before it was watched.
+    watched_late_at: Option<u64>,
     /// The last time of an opening that is missing from its opened files.
     unlisted_at: Option<u64>,
     /// The start and end of each time without an agent or with lost events, oldest first.
@@ -57,14 +59,15 @@ pub(super) struct SavedEntry {
 pub(super) enum Access {
     /// Opening a file, or creating an empty directory.
     Touch,
-    /// Adding any other name, or closing a file that was open for writing.
+    /// Adding any other name, removing one, modifying a file, or closing one that was open for writing.
     Change,
 }
 
 impl Gaps {
     fn merge(&mut self, other: &Gaps) {
         self.changed_until = self.changed_until.max(other.changed_until);
-        self.doubted_at = self.doubted_at.max(other.doubted_at);
+        self.unknown_reader_at = self.unknown_reader_at.max(other.unknown_reader_at);
+        self.watched_late_at = self.watched_late_at.max(other.watched_late_at);
         self.unlisted_at = self.unlisted_at.max(other.unlisted_at);
         self.downtimes = self.downtimes.iter().merge(&other.downtimes).copied().dedup().collect();
     }
@@ -143,10 +146,10 @@ impl Entry {
                 self.add_users(lineage.iter(), quotas);
             }
             // A tree has no processes of other users.
-            (Actor::Known(_) | Actor::Homing, _) => {}
+            (Actor::Known(_) | Actor::Outsider, _) => {}
             // Most programs close their output as they exit.
             (Actor::Gone(pid), _) if self.has_pid(*pid) => {}
-            (Actor::Gone(_), Access::Touch) => self.record_doubt(),
+            (Actor::Gone(_), Access::Touch) => self.gaps.unknown_reader_at = Some(unix_ms()),
             (Actor::Gone(_), Access::Change) => self.record_gap(),
         }
     }
@@ -200,8 +203,8 @@ impl Entry {
         self.gaps.changed_until = Some(unix_ms());
     }
 
-    pub(super) fn record_doubt(&mut self) {
-        self.gaps.doubted_at = Some(unix_ms());
+    pub(super) fn record_late_watch(&mut self) {
+        self.gaps.watched_late_at = Some(unix_ms());
     }
 
     /// Notes that its future use will not be recorded completely.
@@ -219,10 +222,15 @@ impl Entry {
         });
         let gaps = changed_until.map(|end| (0, end)).into_iter().chain(downtimes);
         let is_used = roots.iter().any(|root| self.has_user(*root));
-        let base = EntryUse { is_used, gap: None, is_doubtful: self.gaps.doubted_at >= Some(since_unix_ms) };
-        // Of a used entry, only the files that have been opened below it are in question.
-        let unlisted = self.gaps.unlisted_at.filter(|_| is_used).map(|end| (0, end));
-        let gaps = gaps.filter(|_| !is_used).chain(unlisted).filter(|(_, end)| *end >= since_unix_ms);
+        let is_in_life = |time: Option<u64>| time >= Some(since_unix_ms);
+        let base = EntryUse {
+            is_used,
+            lacks_opened_files: is_used && is_in_life(self.gaps.unlisted_at),
+            gap: None,
+            has_unknown_reader: is_in_life(self.gaps.unknown_reader_at),
+            is_watched_late: is_in_life(self.gaps.watched_late_at),
+        };
+        let gaps = gaps.filter(|(_, end)| !is_used && *end >= since_unix_ms);
         gaps.map(|gap| EntryUse { gap: Some(gap), ..base }).pad_using(1, |_| base).collect()
     }
 

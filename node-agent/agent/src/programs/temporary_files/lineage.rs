@@ -39,11 +39,11 @@ impl Lineage {
 /// The process that has caused an event.
 #[derive(Debug)]
 pub(super) enum Actor {
-    /// The agent or a helper, whose accesses are no use by a program.
-    Homing,
+    /// The agent, a helper, or a process outside the agent's PID namespace. None of them is part of a tree.
+    Outsider,
     /// The process, or its nearest living ancestor if it has been reaped.
     Known(Arc<Lineage>),
-    /// The process with this PID has been reaped and its fork is unknown, or it is outside the agent's PID namespace.
+    /// The process with this PID has been reaped, and its fork is unknown.
     Gone(u32),
 }
 
@@ -69,7 +69,7 @@ impl Lineages {
         }
     }
 
-    /// Makes a helper count as homing, although it descends from a job's parent.
+    /// Makes a helper count as an outsider, although it descends from a job's parent.
     pub(super) fn add_helper(&mut self, helper: ProcessKey) {
         self.helpers.retain(|(pid, start_ticks)| procfs::is_alive(*pid, *start_ticks));
         self.helpers.insert(helper);
@@ -78,8 +78,8 @@ impl Lineages {
     }
 
     pub(super) fn identify(&mut self, pid: u32) -> Actor {
-        if pid == std::process::id() {
-            return Actor::Homing;
+        if [0, std::process::id()].contains(&pid) {
+            return Actor::Outsider;
         }
         if self.cached_since.elapsed() > CACHE_TIME {
             self.cached.clear();
@@ -87,7 +87,7 @@ impl Lineages {
         }
         self.lookups_left = PROCESSES_MAX;
         match self.find(pid) {
-            Some(lineage) if self.helpers.contains(&lineage.process) => Actor::Homing,
+            Some(lineage) if self.helpers.contains(&lineage.process) => Actor::Outsider,
             Some(lineage) => Actor::Known(lineage),
             None => {
                 // A failure is not cached for its ancestors, which other processes may reach within the limit.

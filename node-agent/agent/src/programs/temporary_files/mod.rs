@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use checkpoint::TEMPORARY_DIRECTORIES;
 use machine::config;
 use machine::runs::{EntryUse, TemporaryUse};
+use machine::sys::fanotify::directories::Interest;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 
@@ -81,7 +82,7 @@ impl TemporaryFiles {
         for shared in &self.0 {
             let Some(mut record) = shared.record.try_lock_for(QUERY_TIMEOUT) else { continue };
             record.lineages.add_helper(tree.helper);
-            let is_current = catch_up(&mut record);
+            let is_current = record.catch_up(QUERY_TIMEOUT).unwrap_or(false);
             for entry in record.entries.values().filter(|entry| entry.owner == tree.uid) {
                 let uses = entry.use_by(tree);
                 if uses[0].is_used {
@@ -98,7 +99,7 @@ impl TemporaryFiles {
         let used_count = found.partition_point(|(_, uses)| uses[0].is_used);
         let used = EntryUse { is_used: true, ..EntryUse::default() };
         if used_count + opened.len() > REPORTED_USES_MAX {
-            found[..used_count].iter_mut().for_each(|(_, uses)| uses[0].gap = EntryUse::UNKNOWN.gap);
+            found[..used_count].iter_mut().for_each(|(_, uses)| uses[0].lacks_opened_files = true);
         } else {
             found.splice(used_count..used_count, opened.into_iter().map(|id| (id, vec![used])));
         }
@@ -120,18 +121,25 @@ impl Drop for TemporaryFiles {
 
 impl SharedRecord {
     fn follow_events(&self) -> io::Result<()> {
-        let watcher = Arc::clone(&self.record.lock().directories.watcher);
+        let watchers = Arc::clone(&self.record.lock().directories.watchers);
         self.load()?;
         // It must run before a short process is reaped. On Linux this applies to one thread.
         let _ = rustix::process::setpriority_process(None, WATCHER_NICE);
         let (mut save_at, mut interval) = (None, SAVE_INTERVAL_MIN);
+        let mut merging_until: Option<Instant> = None;
         loop {
-            let timeout =
-                save_at.and_then(|at: Instant| at.saturating_duration_since(Instant::now()).try_into().ok());
-            rustix::io::retry_on_intr(|| {
-                poll(&mut [PollFd::new(&*watcher, PollFlags::IN)], timeout.as_ref())
-            })?;
-            self.record.lock().apply_events()?;
+            merging_until.take_if(|until| *until <= Instant::now());
+            let wake_at = save_at.into_iter().chain(merging_until).min();
+            let timeout = wake_at.and_then(|at| at.saturating_duration_since(Instant::now()).try_into().ok());
+            let mut fds = [Interest::Names, Interest::Modifications]
+                .map(|kind| PollFd::new(watchers.of(kind), PollFlags::IN));
+            let polled_count = if merging_until.is_some() { 1 } else { 2 };
+            rustix::io::retry_on_intr(|| poll(&mut fds[..polled_count], timeout.as_ref()))?;
+            if fds[1].revents().is_empty() {
+                self.record.lock().apply_names()?;
+            } else if self.record.lock().catch_up(MERGE_TIME)? {
+                merging_until = Some(Instant::now() + MERGE_TIME);
+            }
             let now = Instant::now();
             if *save_at.get_or_insert(now + interval) <= now {
                 self.save();
@@ -150,7 +158,8 @@ impl SharedRecord {
 
     fn save(&self) {
         let mut record = self.record.lock();
-        catch_up(&mut record);
+        // Otherwise the saved record states an earlier time.
+        let _ = record.catch_up(QUERY_TIMEOUT);
         self.write(&record);
     }
 
@@ -165,16 +174,8 @@ impl SharedRecord {
     }
 }
 
-/// Applies all queued events. Returns whether that has succeeded in time.
-fn catch_up(record: &mut Record) -> bool {
-    let deadline = Instant::now() + QUERY_TIMEOUT;
-    loop {
-        match record.apply_events() {
-            Ok(true) if Instant::now() < deadline => {}
-            applied => return matches!(applied, Ok(false)),
-        }
-    }
-}
+/// How long modifications stay queued. Without that, each write would wake the thread.
+const MERGE_TIME: Duration = Duration::from_millis(20);
 
 const WATCHER_NICE: i32 = -15;
 

@@ -12,7 +12,7 @@ use itertools::Itertools;
 use machine::clock::unix_ms;
 use machine::runs::FileId;
 use machine::shares::Quotas;
-use machine::sys::fanotify::directories::{DirectoryEvent, Overflow};
+use machine::sys::fanotify::directories::{DirectoryEvent, Interest, Overflow};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -35,8 +35,8 @@ pub(super) struct Record {
     /// Opened files have limits of their own, so that they cannot displace entries.
     open_quotas: Quotas,
     made_room_at: Option<Instant>,
-    /// All events up to this time have been applied.
-    complete_unix_ms: u64,
+    /// For each [`Interest`], the time up to which all events have been applied.
+    complete_unix_ms: [u64; 2],
 }
 
 /// A record as an agent leaves it to the next.
@@ -45,6 +45,13 @@ pub(super) struct SavedRecord {
     /// The time up to which the record is complete.
     unix_ms: u64,
     entries: Vec<SavedEntry>,
+}
+
+/// The events of one read.
+struct Batch {
+    kind: Interest,
+    read_unix_ms: u64,
+    events: Vec<Result<(Actor, DirectoryEvent), Overflow>>,
 }
 
 /// How a file has got its name.
@@ -71,7 +78,7 @@ impl Record {
             quotas: Quotas::new(RECORDS_MAX, RECORDS_MAX / 2),
             open_quotas: Quotas::new(OPENED_FILES_MAX, OPENED_FILES_MAX / 10),
             made_room_at: None,
-            complete_unix_ms: 0,
+            complete_unix_ms: [0; 2],
         })
     }
 
@@ -88,7 +95,7 @@ impl Record {
     /// Returns the record for the next scan.
     pub(super) fn save(&self) -> SavedRecord {
         SavedRecord {
-            unix_ms: self.complete_unix_ms,
+            unix_ms: self.complete_unix_ms.into_iter().min().unwrap_or(0),
             entries: self.entries.values().map(Entry::save).collect(),
         }
     }
@@ -104,66 +111,101 @@ impl Record {
         }
     }
 
-    /// Applies the oldest events. Returns false if there were none.
-    pub(super) fn apply_events(&mut self) -> io::Result<bool> {
-        let (read_unix_ms, events) = (unix_ms(), self.directories.watcher.read()?);
+    /// Applies the oldest events that concern names. Returns whether that has emptied their queue.
+    pub(super) fn apply_names(&mut self) -> io::Result<bool> {
+        let batch = self.read(Interest::Names)?;
+        self.apply_batch(batch)
+    }
+
+    /// Applies all queued events. Returns whether that has succeeded in time.
+    pub(super) fn catch_up(&mut self, timeout: Duration) -> io::Result<bool> {
+        let deadline = Instant::now() + timeout;
+        loop {
+            let modifications = self.read(Interest::Modifications)?;
+            // They can concern entries that the other queue has yet to add.
+            let mut has_all_names = self.apply_names()?;
+            while !has_all_names && Instant::now() < deadline {
+                has_all_names = self.apply_names()?;
+            }
+            let is_current = self.apply_batch(modifications)? && has_all_names;
+            if is_current || Instant::now() >= deadline {
+                return Ok(is_current);
+            }
+        }
+    }
+
+    fn read(&mut self, kind: Interest) -> io::Result<Batch> {
+        let (read_unix_ms, events) = (unix_ms(), self.directories.watchers.of(kind).read()?);
         // The processes come first, because they may be about to exit.
-        let mut with_use = |event: DirectoryEvent| {
-            (access_in(&event).map(|access| (self.lineages.identify(event.pid), access)), event)
-        };
-        let events: Vec<_> = events.into_iter().map(|event| event.map(&mut with_use)).collect();
-        let count = events.len();
+        let mut with_actor = |event: DirectoryEvent| (self.lineages.identify(event.pid), event);
+        let events = events.into_iter().map(|event| event.map(&mut with_actor)).collect();
+        Ok(Batch { kind, read_unix_ms, events })
+    }
+
+    /// Returns whether the batch has emptied its queue.
+    fn apply_batch(&mut self, Batch { kind, read_unix_ms, events }: Batch) -> io::Result<bool> {
+        let is_last = events.len() < FULL_READ_EVENTS_MIN;
         for event in events {
             match event {
-                Ok((its_use, event)) => self.apply(&event, its_use.as_ref()),
+                Ok((actor, event)) => self.apply(&event, &actor),
                 Err(Overflow) => {
-                    let saved = self.save();
+                    let saved = SavedRecord { unix_ms: self.complete_unix_ms[kind as usize], ..self.save() };
                     self.scan()?;
                     self.load(&saved);
                 }
             }
         }
-        if count < FULL_READ_EVENTS_MIN {
-            self.complete_unix_ms = read_unix_ms;
+        if is_last {
+            self.complete_unix_ms[kind as usize] = read_unix_ms;
         }
-        Ok(count > 0)
+        Ok(is_last)
     }
 
-    fn apply(&mut self, event: &DirectoryEvent, its_use: Option<&(Actor, Access)>) {
+    fn apply(&mut self, event: &DirectoryEvent, actor: &Actor) {
         let Some(directory) = self.directories.path_of(&event.directory) else { return };
         let path: PathBuf = directory.iter().chain(event.name.as_deref()).collect();
-        let Some(name) = path.iter().next() else { return };
-        // Users have entries in root's directories too.
-        let depth = if name == PAM_TMPDIR_NAME { 3 } else { 2 };
-        let is_nested =
-            path.iter().count() >= depth && self.entries.get(name).is_some_and(|entry| entry.owner == 0);
-        let innermost: PathBuf = path.iter().take(if is_nested { depth } else { 1 }).collect();
+        let Some(top) = path.iter().next() else { return };
+        let nested = self.nested_entry_at(&path);
+        let names = || nested.iter().map(|nested| nested.as_os_str()).chain([top]);
         let known = |name: &OsStr| self.entries.get(name).map(|entry| (name.to_owned(), entry.id));
-        let source =
-            event.is_removed().then(|| known(innermost.as_os_str()).or_else(|| known(name))).flatten();
-        if is_nested {
-            // A scan finds only the entries at the top.
-            if !self.entries.contains_key(innermost.as_os_str())
-                && its_use.is_some()
-                && !(event.is_added() && innermost == path)
-            {
-                self.look_up_entry(innermost.as_os_str(), Origin::Scan);
-            }
-            self.apply_to(innermost.as_os_str(), &path, event, its_use);
+        let source = event.is_removed().then(|| names().find_map(known)).flatten();
+        // A scan finds only the entries at the top.
+        if let Some(nested) = &nested
+            && !self.entries.contains_key(nested.as_os_str())
+            && !((event.is_added() || event.is_removed()) && *nested == path)
+        {
+            self.look_up_entry(nested.as_os_str(), Origin::Scan);
         }
-        self.apply_to(name, &path, event, its_use);
-        // Only the process connects the two events of a rename.
-        if let Some(source) = event.is_moved_in().then(|| self.last_removals.remove(&event.pid)).flatten() {
-            [innermost.as_os_str(), name].into_iter().dedup().for_each(|name| self.inherit(name, &source));
+        names().for_each(|name| self.apply_to(name, &path, event, actor));
+        self.follow_rename(event, names(), source);
+        if event.is_removed() && event.name.is_none() {
+            self.directories.remove_deleted(&event.directory);
+        }
+    }
+
+    /// Returns the name of the entry in one of root's directories at or above this path. Users have entries there too.
+    fn nested_entry_at(&self, path: &Path) -> Option<PathBuf> {
+        let top = path.iter().next()?;
+        let depth = if top == PAM_TMPDIR_NAME { 3 } else { 2 };
+        (path.iter().count() >= depth && self.entries.get(top)?.owner == 0)
+            .then(|| path.iter().take(depth).collect())
+    }
+
+    /// Connects the two events of a rename, which have only the process in common. `source` has just lost a name.
+    fn follow_rename<'a>(
+        &mut self,
+        event: &DirectoryEvent,
+        names: impl Iterator<Item = &'a OsStr>,
+        source: Option<(OsString, FileId)>,
+    ) {
+        if let Some(earlier) = event.is_moved_in().then(|| self.last_removals.remove(&event.pid)).flatten() {
+            names.for_each(|name| self.inherit(name, &earlier));
         }
         if let Some(source) = source {
             if self.last_removals.len() >= LAST_REMOVALS_MAX {
                 self.last_removals.clear();
             }
             self.last_removals.insert(event.pid, source);
-        }
-        if event.is_removed() && event.name.is_none() {
-            self.directories.remove_deleted(&event.directory);
         }
     }
 
@@ -180,17 +222,11 @@ impl Record {
     }
 
     /// Applies an event for `path` to an entry at or above it.
-    fn apply_to(
-        &mut self,
-        name: &OsStr,
-        path: &Path,
-        event: &DirectoryEvent,
-        its_use: Option<&(Actor, Access)>,
-    ) {
+    fn apply_to(&mut self, name: &OsStr, path: &Path, event: &DirectoryEvent, actor: &Actor) {
         let is_known = |pid| self.entries.get(name).is_some_and(|entry| entry.has_pid(pid));
-        let origin = match its_use {
+        let origin = match actor {
             _ if event.is_moved_in() => Origin::Rename,
-            Some((Actor::Gone(pid), _)) if !is_known(*pid) => Origin::UnknownCreator,
+            Actor::Gone(pid) if !is_known(*pid) => Origin::UnknownCreator,
             _ => Origin::KnownCreator,
         };
         if path == name && event.name.is_some() {
@@ -201,19 +237,25 @@ impl Record {
         } else if event.is_added() && event.is_directory() {
             self.watch_tree(name, path, origin);
         }
-        if let (Some(entry), Some((actor, access))) = (self.entries.get_mut(name), its_use) {
-            entry.record_use(actor, *access, &self.quotas);
-            let is_owners = matches!(actor, Actor::Known(lineage) if lineage.uid == entry.owner);
-            if is_owners
-                && *access == Access::Touch
-                && !event.is_directory()
-                && path != name
-                && let Ok(file) = self.directories.open(path)
-            {
-                entry.record_open(&file, &self.open_quotas);
-                let owner = entry.owner;
-                self.make_room_for_opened_files(owner);
-            }
+        // An entry that has this name now is not the one that was removed.
+        if path == name
+            && event.is_removed()
+            && !(event.is_added() || event.is_opened() || event.is_changed())
+        {
+            return;
+        }
+        let (Some(entry), access) = (self.entries.get_mut(name), access_in(event)) else { return };
+        entry.record_use(actor, access, &self.quotas);
+        let is_owners = matches!(actor, Actor::Known(lineage) if lineage.uid == entry.owner);
+        if is_owners
+            && access == Access::Touch
+            && !event.is_directory()
+            && path != name
+            && let Ok(file) = self.directories.open(path)
+        {
+            entry.record_open(&file, &self.open_quotas);
+            let owner = entry.owner;
+            self.make_room_for_opened_files(owner);
         }
     }
 
@@ -265,18 +307,19 @@ impl Record {
                 Origin::Rename => {}
                 Origin::UnknownCreator | Origin::Scan => entry.record_gap(),
                 // Its creator has almost certainly filled it. Any other process that writes much is seen when it closes its file.
-                Origin::KnownCreator => entry.record_doubt(),
+                Origin::KnownCreator => entry.record_late_watch(),
             },
             Err(_) => entry.set_unwatched(),
         }
     }
 }
 
-fn access_in(event: &DirectoryEvent) -> Option<Access> {
-    if event.is_written() || event.is_moved_in() || event.is_added() && !event.is_directory() {
-        Some(Access::Change)
+fn access_in(event: &DirectoryEvent) -> Access {
+    let is_new_file = event.is_added() && !event.is_directory();
+    if event.is_changed() || event.is_removed() || event.is_moved_in() || is_new_file {
+        Access::Change
     } else {
-        (event.is_added() || event.is_opened()).then_some(Access::Touch)
+        Access::Touch
     }
 }
 

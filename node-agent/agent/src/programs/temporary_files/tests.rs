@@ -73,7 +73,7 @@ impl Watched {
     }
 
     fn apply_events(&self) {
-        while self.files.0[0].record.lock().apply_events().unwrap() {}
+        while !self.files.0[0].record.lock().catch_up(QUERY_TIMEOUT).unwrap() {}
     }
 
     /// Returns the script's use of the entry, as if the script had started at that time.
@@ -95,7 +95,7 @@ impl Watched {
         match self.recorded(since_unix_ms, script, name) {
             EntryUse { is_used: true, .. } => Used,
             EntryUse { gap: Some(_), .. } => Unknown,
-            EntryUse { is_doubtful: true, .. } => Doubtful,
+            EntryUse { has_unknown_reader: true, .. } | EntryUse { is_watched_late: true, .. } => Doubtful,
             _ => Unused,
         }
     }
@@ -159,6 +159,20 @@ fn a_reaped_process_counts_for_those_that_have_forked_it() {
     {
         assert_eq!([&job, &other].map(|it| watched.use_by(it, name)), [by_job, by_other], "{name}");
     }
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn a_change_without_an_open_is_a_use() {
+    let watched = Watched::with_forks();
+    let _other = watched.run("touch size mode time unrelated; mkdir shrunk directory; touch shrunk/part");
+    let job = watched.run(
+        "perl -e 'truncate q(size), 1; utime 1, 1, q(time); unlink q(shrunk/part)'; chmod 700 mode directory",
+    );
+    for name in ["size", "mode", "time", "shrunk", "directory"] {
+        assert_eq!(watched.use_by(&job, name), Used, "{name}");
+    }
+    assert_ne!(watched.use_by(&job, "unrelated"), Used);
 }
 
 #[test]
@@ -280,16 +294,16 @@ fn a_move_into_an_entry_and_one_between_nested_entries_keep_the_users() {
 
 #[test]
 #[ignore = "needs root and fanotify"]
-fn opened_files_beyond_the_limit_leave_a_gap_and_displace_the_oldest() {
+fn opened_files_beyond_the_limit_are_reported_and_displace_the_oldest() {
     let watched = Watched::after(
         "mkdir many few; cd many; touch $(seq 10001) ../few/pack; chown 4242 . ../few; chmod 755 ..",
     );
     let as_owner =
         |script: &str| watched.run(&format!("exec setpriv --reuid 4242 sh -c '{script}; echo; read -r _'"));
     let flood = as_owner("for file in many/*; do : <$file; done");
-    assert!(watched.recorded(0, &flood, "many").gap.is_some());
+    assert!(watched.recorded(0, &flood, "many").lacks_opened_files);
     let job = as_owner(": <few/pack");
-    assert_eq!(watched.recorded(0, &job, "few").gap, None);
+    assert!(!watched.recorded(0, &job, "few").lacks_opened_files);
     let pack = FileId::of_link(watched.directory.path().join("few/pack")).unwrap();
     assert!(watched.files.0[0].record.lock().entries[OsStr::new("few")].opened_since(0).eq([pack]));
 }
