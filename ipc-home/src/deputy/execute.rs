@@ -25,7 +25,7 @@ use super::{Deputy, TraceResult};
 use crate::protocol::{AccessOutcome, CallAttempt, FileClass, ToBody, is_plain_open};
 use crate::syscall::commands::ioctl_name;
 use crate::syscall::marshal::{BadCallRequest, Request};
-use syscalls::at_home::takes_input;
+use syscalls::at_home::prepares_exec;
 
 impl Deputy {
     /// Starts a work item in a shadow thread that is parked in a ptrace stop. An error means that the thread has died
@@ -194,7 +194,7 @@ impl Deputy {
         let can_come_home = process.can_come_home(&self.policy);
         let base = shadow.prepare_buffer()?;
         let nr = request.nr;
-        process.has_taken_input |= process.is_vfork_child && takes_input(nr);
+        process.has_taken_input |= process.is_vfork_child && !prepares_exec(nr, &request.args);
         let relocated = process.home_shared.relocate_call_or_futex(&self.policy, (request, inputs), base);
         let mut placed = match relocated {
             Ok(placed) => placed,

@@ -28,7 +28,7 @@ pub(crate) struct Process {
     pub(super) actions: SignalActions,
     /// The body is a `vfork` child that has not called exec yet, so it cannot come home.
     pub(super) is_vfork_child: bool,
-    /// As such a child, it has made a call that [takes input](syscalls::at_home::takes_input).
+    /// As such a child, it has made a call that does not [prepare its exec](syscalls::at_home::prepares_exec).
     pub(super) has_taken_input: bool,
     pub(super) in_warden: WardenExecutor,
 }

@@ -3,6 +3,7 @@
 
 use super::table::row;
 use crate::abi::low_u32;
+use crate::vocabulary::Arg;
 
 /// The properties of one forwarded system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -168,18 +169,39 @@ pub fn has_side_effects(nr: i64) -> bool {
     !matches!(nr, libc::SYS_restart_syscall | libc::SYS_munmap) && !u32::try_from(nr).is_ok_and(is_repeatable)
 }
 
-/// Returns whether a call reads data, inspects a file, or waits for another process. Those that prepare an exec do not.
+/// Returns whether a call is one with which a `vfork` child prepares its exec. Any other may show it what others have done.
 #[must_use]
-pub fn takes_input(nr: u32) -> bool {
-    call_properties(nr).is_some_and(|call| match call.scope {
-        Scope::Inspect(_) => call.repeatability == Repeatability::Repeatable,
-        Scope::OwnState | Scope::SocketPeer(_) => match call.chunking {
-            IoChunking::Reads | IoChunking::ReadsAt(_) | IoChunking::Receives => true,
-            IoChunking::Writes | IoChunking::WritesAt(_) | IoChunking::Sends => false,
-            IoChunking::Whole => call.blocking != Blocking::Never,
-        },
-        _ => false,
-    })
+pub fn prepares_exec(nr: u32, args: &[u64; 6]) -> bool {
+    use libc::*;
+    let command = low_u32(args[1]);
+    let descriptors = [
+        SYS_open,
+        SYS_openat,
+        SYS_close,
+        SYS_close_range,
+        SYS_dup,
+        SYS_dup2,
+        SYS_dup3,
+        SYS_write,
+        SYS_writev,
+    ];
+    let ends = [SYS_execve, SYS_execveat, SYS_exit, SYS_exit_group];
+    let settings =
+        [SYS_chdir, SYS_fchdir, SYS_setsid, SYS_setpgid, SYS_setresuid, SYS_setresgid, SYS_setgroups];
+    match i64::from(nr) {
+        libc::SYS_fcntl => {
+            [F_DUPFD, F_DUPFD_CLOEXEC, F_GETFD, F_SETFD, F_GETFL, F_SETFL].contains(&command.cast_signed())
+        }
+        libc::SYS_ioctl => [FIOCLEX, FIONCLEX, TIOCSPGRP, TIOCSCTTY].contains(&command.into()),
+        nr if [&descriptors[..], &ends, &settings].iter().any(|calls| calls.contains(&nr)) => true,
+        // The rest concerns only the process itself, such as its signals and limits.
+        _ => row(nr).is_some_and(|row| {
+            let is_own = |call: CallProperties| {
+                call.blocking == Blocking::Never && matches!(call.scope, Scope::OwnState | Scope::Process(_))
+            };
+            row.home_properties.is_none_or(is_own) && !row.args.contains(&Arg::Fd)
+        }),
+    }
 }
 
 #[cfg(test)]
@@ -187,17 +209,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_calls_of_posix_spawn_take_no_input() {
+    fn only_the_calls_of_posix_spawn_and_its_kin_prepare_an_exec() {
         use libc::*;
-        let takes_input = |nr: i64| takes_input(nr.try_into().unwrap());
-        for nr in [SYS_read, SYS_pread64, SYS_recvfrom, SYS_poll, SYS_wait4, SYS_flock, SYS_access] {
-            assert!(takes_input(nr), "{nr}");
-        }
-        let descriptors = [SYS_openat, SYS_dup2, SYS_close, SYS_close_range, SYS_fcntl, SYS_ioctl, SYS_write];
-        for nr in descriptors.into_iter().chain([SYS_chdir, SYS_fchdir, SYS_setsid, SYS_setpgid, SYS_execve])
+        let prepares = |nr: i64, command: i32| {
+            prepares_exec(nr.try_into().unwrap(), &[0, command.try_into().unwrap(), 0, 0, 0, 0])
+        };
+        let on_files =
+            [SYS_read, SYS_pread64, SYS_fstat, SYS_lseek, SYS_getdents64, SYS_access, SYS_flock, SYS_ioctl];
+        for nr in
+            on_files.into_iter().chain([SYS_poll, SYS_wait4, SYS_semop, SYS_msgrcv, SYS_connect, SYS_kill])
         {
-            assert!(!takes_input(nr), "{nr}");
+            assert!(!prepares(nr, 0), "{nr}");
         }
+        let own = [
+            SYS_setsid,
+            SYS_setpgid,
+            SYS_prlimit64,
+            SYS_umask,
+            SYS_getpid,
+            SYS_rt_sigprocmask,
+            SYS_rt_sigaction,
+        ];
+        for nr in own.into_iter().chain([SYS_openat, SYS_dup2, SYS_chdir, SYS_getuid, SYS_execve]) {
+            assert!(prepares(nr, 0), "{nr}");
+        }
+        assert_eq!([F_SETFD, F_SETLKW].map(|command| prepares(SYS_fcntl, command)), [true, false]);
     }
 
     #[test]

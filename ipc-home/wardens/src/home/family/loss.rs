@@ -66,8 +66,8 @@ pub(crate) enum LossCause {
     )]
     VforkChildOutdated,
     #[error(
-        "lost: it has used all descriptors up to its hard limit, and a confined program needs two more for a call with a \
-         path; raise `ulimit -Hn`"
+        "lost: it has used all descriptors up to its hard limit, and a confined program needs one for each path of a \
+         call; raise `ulimit -Hn`"
     )]
     OutOfDescriptors,
     #[error("{GUEST_EXITED_MESSAGE}")]
