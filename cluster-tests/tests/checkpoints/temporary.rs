@@ -6,7 +6,7 @@ use cluster_tests::support::restart_agents;
 use super::commands::stop;
 use super::reboots::reboot;
 use super::{assert_fails, run_as};
-use crate::workers::observe::wait_until;
+use crate::workers::observe::{job, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
 pub(super) fn only_used() {
@@ -65,34 +65,39 @@ pub(super) fn only_used() {
     assert!(["/tmp/result", "too large", "status 6"].iter().all(|part| held.contains(part)), "{held}");
 }
 
-/// With `relatime`, the programs can have read both files while no agent ran.
+/// With `relatime`, the programs can have read the files while no agent ran. They have also listed a large directory.
 pub(super) fn possibly_used() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "guessed");
-    shell.run("sh -ec 'truncate -s 40M /tmp/large; echo 1 | tee /tmp/taken >/tmp/small'");
+    shell.run("sh -ec 'mkdir /tmp/data; truncate -s 40M /tmp/large /tmp/data/next; echo 1 | tee /tmp/taken /tmp/later >/tmp/small'");
     wait_until_aged(&shell, "/tmp/small");
-    shell.run("head -c 1 /tmp/large /tmp/taken /tmp/small");
+    shell.run("head -c 1 /tmp/large /tmp/taken /tmp/later /tmp/small");
     wait_until_aged(&shell, "/tmp/small");
-    shell.write("script", "/bin/true; idle $1 1; cat /t?p/small");
-    let (id, program) = (shell.submit("--cpus 0 -- bash script job"), shell.start("bash script program"));
+    shell.write("script", "ls /t?p/data >/dev/null; idle $1 1; cat /t?p/small");
+    let id = shell.submit("--cpus 0 --restart always -- bash script job");
+    let program = shell.start("bash script program");
     let _ = ["job", "program"].map(|name| shell.pid(name));
     restart_agents(&lab, 1..=1, &[], &[]);
     stop(&shell, program, "saved");
-    run_as(User::Root, &shell, "homing drain --wait --suspend n1");
-    reboot(&mut lab);
-
+    // The second checkpoint must remember that the restored files are guesses.
+    for (taken, reported) in [("/tmp/taken", &["/tmp/large", "/tmp/data"][..]), ("/tmp/later", &[])] {
+        run_as(User::Root, &Shell::on_disk(&lab, "guessed"), "homing drain --wait --suspend n1");
+        reboot(&mut lab);
+        let shell = Shell::on_disk(&lab, "guessed");
+        run_as(User::Colleague, &shell, &format!(": >{taken}"));
+        run_as(User::Root, &shell, "homing undrain n1");
+        wait_until(&lab, "the hold", || {
+            let listing = shell.run(&format!("homing show {id}"));
+            reported.iter().chain([&taken]).all(|path| listing.contains(path))
+        });
+        shell.run(&format!("homing resume {id}"));
+    }
     let shell = Shell::on_disk(&lab, "guessed");
-    run_as(User::Colleague, &shell, ": >/tmp/taken");
     shell.stop();
-    run_as(User::Root, &shell, "homing undrain n1");
-    wait_until(&lab, "the hold", || {
-        let listing = shell.run(&format!("homing show {id}"));
-        ["2 in all", "/tmp/large", "/tmp/taken"].iter().all(|part| listing.contains(part))
-    });
-    shell.run(&format!("homing resume {id}"));
     assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, "1".into()));
-    assert_fails(&shell, "homing restore saved", 125, "may have used /tmp/large, but it is gone");
-    assert_fails(&shell, "homing restore saved", 125, "may have used /tmp/taken, but it now belongs");
+    assert_eq!(job(&lab, &id)["attempt"], 0);
+    assert_fails(&shell, "homing restore saved", 125, "may need /tmp/large (it is gone");
+    assert_fails(&shell, "homing restore saved", 125, "may need /tmp/later (it now belongs");
     assert_eq!(shell.run("homing restore --ignore-missing saved"), "1");
 }
 

@@ -307,12 +307,15 @@ pub(crate) struct TemporaryEntry {
     /// Whether the tree has used it or mentions it, so that it is not just something that has changed meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_named: bool,
-    /// Set if the tree's use of it is only inferred.
+    /// Set if the tree's use of it is only inferred, or may only be that of its last restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) guess: Option<Guess>,
     /// Whether the items omit the files that the tree has not touched, because all were too much.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_partial: bool,
+    /// Whether some of those are below a directory that the tree may have listed, so that it would not notice their absence.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lacks_listed_files: bool,
     /// Whether the items are missing because of an error, and not because of their size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_unreadable: bool,
@@ -401,10 +404,26 @@ impl fmt::Display for SavedPath {
 }
 
 impl Description {
-    /// Iterates over the temporary files that the tree probably needs and the checkpoint lacks, each with the reason.
+    /// Iterates over the temporary files that the tree may need and the checkpoint lacks, each with the reason.
     pub fn unsaved_temporary_files(&self) -> impl Iterator<Item = (&SavedPath, &'static str)> {
-        let needed = self.temporary.iter().filter(|entry| entry.guess.is_none_or(|it| it == Guess::Likely));
-        needed.filter_map(|entry| Some((&entry.path, entry.omission()?)))
+        let why = |entry: &TemporaryEntry| {
+            entry.omission().or(entry.lacks_listed_files.then_some("only partly saved"))
+        };
+        self.temporary.iter().filter_map(move |entry| Some((&entry.path, why(entry)?)))
+    }
+
+    /// Returns why a reboot would probably destroy a part of the tree's work.
+    pub(crate) fn obstacle_to_reboot(&self) -> Option<String> {
+        self.temporary.iter().find_map(|entry| {
+            let (path, why) = (&entry.path, entry.omission()?);
+            match entry.guess {
+                None => Some(format!("{path} is {why}, and a reboot may delete it")),
+                Some(Guess::Likely) => {
+                    Some(format!("it may have used {path}, which is {why}, and a reboot may delete it"))
+                }
+                Some(Guess::Possible | Guess::Unlikely) => None,
+            }
+        })
     }
 
     /// Returns the size of the saved memory and of the deleted files.

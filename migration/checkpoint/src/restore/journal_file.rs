@@ -4,22 +4,16 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::ownership::is_own;
 
 /// Opens and locks the user's journal. Other users can take any name, so it has the first one that was free.
 pub(super) fn open_journal(directory: &Path) -> io::Result<File> {
-    let prefix = format!("{JOURNAL_PREFIX}{}-", rustix::process::geteuid().as_raw());
-    let is_journal =
-        |metadata: &fs::Metadata| is_own(metadata) && metadata.is_file() && metadata.nlink() == 1;
-    let entries = fs::read_dir(directory)?.flatten();
-    let named = entries.filter(|entry| entry.file_name().as_bytes().starts_with(prefix.as_bytes()));
-    let existing = named.filter(|entry| entry.metadata().is_ok_and(|found| is_journal(&found)));
-    let candidates = (0_u32..).map(|number| directory.join(format!("{prefix}{number}")));
+    let candidates = (0_u32..).map(|number| directory.join(format!("{}{number}", own_prefix())));
     let mut options = File::options();
     options.read(true).write(true).create(true).mode(0o600).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
-    for path in existing.map(|entry| entry.path()).min().into_iter().chain(candidates) {
+    for path in find_journal(directory)?.into_iter().chain(candidates) {
         let is_taken = || fs::symlink_metadata(&path).is_ok_and(|found| !is_journal(&found));
         if is_taken() {
             continue;
@@ -31,6 +25,22 @@ pub(super) fn open_journal(directory: &Path) -> io::Result<File> {
         }
     }
     Err(io::ErrorKind::AlreadyExists.into())
+}
+
+/// Returns the path of the user's journal, if there is one.
+pub(super) fn find_journal(directory: &Path) -> io::Result<Option<PathBuf>> {
+    let (entries, prefix) = (fs::read_dir(directory)?.flatten(), own_prefix());
+    let named = entries.filter(|entry| entry.file_name().as_bytes().starts_with(prefix.as_bytes()));
+    let existing = named.filter(|entry| entry.metadata().is_ok_and(|found| is_journal(&found)));
+    Ok(existing.map(|entry| entry.path()).min())
+}
+
+fn own_prefix() -> String {
+    format!("{JOURNAL_PREFIX}{}-", rustix::process::geteuid().as_raw())
+}
+
+fn is_journal(metadata: &fs::Metadata) -> bool {
+    is_own(metadata) && metadata.is_file() && metadata.nlink() == 1
 }
 
 /// How the names of the journals start, and those of files that are still being written.

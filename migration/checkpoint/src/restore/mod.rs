@@ -38,6 +38,7 @@ mod temporary;
 
 pub use files::{FileState, GrownOutput};
 pub(crate) use journal_file::JOURNAL_PREFIX;
+pub(crate) use temporary::restored_guesses;
 pub use temporary::{DeletedFiles, GuessedFiles};
 
 /// Why a tree cannot be restored.
@@ -58,9 +59,8 @@ pub enum RestoreError {
     ChangedFiles(Vec<String>),
     #[error("{}", .0.join("; "))]
     GrownFiles(Vec<String>),
-    /// Each path with what has happened to it.
-    #[error("it may have used temporary files that are lost")]
-    GuessedFiles(Vec<(String, String)>),
+    #[error("it may need {}", .0.join(" and "))]
+    GuessedFiles(Vec<String>),
     #[error("cannot {action} {path}")]
     File { action: &'static str, path: String, source: io::Error },
     #[error("{0}")]
@@ -103,10 +103,9 @@ impl RestoreError {
         };
         let why = match self {
             RestoreError::ChangedFiles(files) | RestoreError::GrownFiles(files) => files.clone(),
-            RestoreError::GuessedFiles(files) => files
-                .iter()
-                .map(|(path, why)| format!("the program may have used {path}, but {why}"))
-                .collect(),
+            RestoreError::GuessedFiles(files) => {
+                files.iter().map(|file| format!("the program may need {file}")).collect()
+            }
             _ => vec![error_chain(self)],
         };
         Failure {

@@ -17,12 +17,15 @@ use serde::{Deserialize, Serialize};
 
 use super::RestoreError;
 use super::files::file_error;
-use super::journal_file::open_journal;
+use super::journal_file::{find_journal, open_journal};
 use crate::description::{Boot, Description, Guess, Origin, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::fingerprint::modified;
 use crate::ownership::is_own;
+pub use doubts::GuessedFiles;
+use doubts::Reported;
 use item::{find, remove};
 
+mod doubts;
 mod item;
 #[cfg(test)]
 mod tests;
@@ -37,6 +40,11 @@ struct Journal {
     recreated_unix_ms: BTreeMap<SavedPath, u64>,
     /// The entries that have been created, so that a replacement is recognised.
     identities: BTreeMap<SavedPath, Identity>,
+    /// The entries that were only guesses in their checkpoints, with the guess for the next one.
+    #[serde(default)]
+    guesses: BTreeMap<SavedPath, Guess>,
+    #[serde(default)]
+    reported: Reported,
 }
 
 /// An inode number, which can be reused, and the birth time if the file system has one.
@@ -68,17 +76,8 @@ pub enum DeletedFiles {
     Needed,
 }
 
-/// What a restore does about an entry that the tree may have used, and that cannot be created again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GuessedFiles {
-    /// It fails with [`RestoreError::GuessedFiles`].
-    Refuse,
-    /// It continues without the entry.
-    Omit,
-}
-
 /// Why an entry cannot be created again. The text of an omission is the reason why it has no items.
-#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum Obstacle {
     #[error("it now belongs to another user")]
     Foreign,
@@ -88,12 +87,14 @@ enum Obstacle {
     Replaced(&'static str),
     #[error("it is gone, and was {0}")]
     Gone(&'static str),
+    #[error("it was too large, and only a part of it is back")]
+    Partial,
 }
 
 impl From<Obstacle> for io::Error {
     fn from(obstacle: Obstacle) -> io::Error {
         let advice = match obstacle {
-            Obstacle::Foreign => "",
+            Obstacle::Foreign | Obstacle::Partial => "",
             Obstacle::NoDirectory => "; create that again, as a login may do",
             Obstacle::Replaced(_) => "; move that away and put the right one back",
             Obstacle::Gone(_) => "; put it back, or an empty file if the program does not need it",
@@ -116,6 +117,7 @@ pub(super) fn restore(
     let mut bytes = Vec::new();
     file.iter().try_for_each(|mut file| file.read_to_end(&mut bytes).map(drop))?;
     let mut journal: Journal = rmp_serde::from_slice(&bytes).unwrap_or_default();
+    let mut lacking = Vec::new();
     let restored = if is_this_boot {
         let age_ms = machine::clock::unix_ms().saturating_sub(origin.unix_ms);
         let takes_all = deleted == DeletedFiles::Named || age_ms >= CLEANER_AGE_MS_MIN;
@@ -123,9 +125,24 @@ pub(super) fn restore(
     } else if tree.is_format_1() {
         journal.restore(&tree.temporary, origin)
     } else {
-        let entries = journal.without_missing_guesses(&tree.temporary, origin, guessed)?;
+        let entries = journal.without_missing_guesses(&tree.temporary, origin, &mut lacking);
+        journal.guesses.extend(tree.temporary.iter().filter_map(|entry| {
+            // If a saved entry is too large next time, it has grown.
+            let least = if entry.items.is_empty() { Guess::Possible } else { Guess::Likely };
+            Some((entry.path.clone(), entry.guess?.max(least)))
+        }));
         journal.restore_entries(&entries, origin, None)
     };
+    // The other entries come first, so that their names cannot be taken while the user decides.
+    let restored = restored.and_then(|()| {
+        let is_partial = |entry: &&TemporaryEntry| {
+            entry.lacks_listed_files
+                && journal.recreated_unix_ms.get(&entry.path).is_some_and(|ms| *ms > origin.unix_ms)
+        };
+        lacking
+            .extend(tree.temporary.iter().filter(is_partial).map(|entry| (&entry.path, Obstacle::Partial)));
+        journal.reported.check(tree, lacking, guessed)
+    });
     if let (Some(file), Ok(updated)) = (file, rmp_serde::to_vec(&journal))
         && updated != bytes
     {
@@ -134,17 +151,28 @@ pub(super) fn restore(
     restored
 }
 
+/// Returns the entries that this user's restores have created or claimed in this boot without knowing that they are needed.
+pub(crate) fn restored_guesses(root: &PathFd) -> BTreeMap<SavedPath, Guess> {
+    let read = || {
+        let directory = root.open_in_root("/dev/shm".as_ref()).ok()?;
+        let path = find_journal(&directory.proc_fd_path()).ok()??;
+        let file = directory.open_beneath(path.file_name()?.as_ref()).ok()?;
+        let file = Some(file).filter(|file| is_own(file.metadata()) && file.metadata().is_file())?;
+        let opened = file.reopen(OFlags::RDONLY | OFlags::NONBLOCK).ok()?;
+        rmp_serde::from_read::<_, Journal>(io::BufReader::new(opened)).ok()
+    };
+    read().map(|journal| journal.guesses).unwrap_or_default()
+}
+
 /// Opens the entries that the tree has used, so that the agent records them for its next checkpoint too.
 pub(super) fn claim(tree: &Description) {
-    let saved_at = UNIX_EPOCH + Duration::from_millis(tree.origin.unix_ms);
-    for entry in &tree.temporary {
-        let Ok(place) = find(entry.path.as_path()) else { continue };
-        // A guess that has survived still has its gap. One that the user has put back has none.
-        let is_put_back = |found: &fs::Metadata| {
-            entry.items.is_empty() && found.len() > 0 && found.created().is_ok_and(|birth| birth > saved_at)
-        };
+    // Within a boot, the gap that has led to a guess is still in the record.
+    let is_this_boot = tree.origin.is_this_boot();
+    let is_claimed = |entry: &&TemporaryEntry| {
+        entry.is_named || entry.guess.is_none_or(|guess| !is_this_boot && guess > Guess::Unlikely)
+    };
+    for place in tree.temporary.iter().filter(is_claimed).flat_map(|entry| find(entry.path.as_path())) {
         let file = place.file().filter(|file| file.metadata().is_file() || file.metadata().is_dir());
-        let file = file.filter(|file| entry.guess.is_none() || is_put_back(file.metadata()));
         drop(file.map(|file| file.reopen(OFlags::RDONLY | OFlags::NONBLOCK)));
     }
 }
@@ -192,14 +220,14 @@ impl Journal {
         self.restore_entries(&selected, origin, None)
     }
 
-    /// Returns the entries, except the guessed ones that cannot be restored. Fails if the user must agree to that first.
+    /// Returns the entries, except the guessed ones that cannot be restored. Adds those that matter to `lacking`.
     fn without_missing_guesses<'a>(
         &self,
         entries: &'a [TemporaryEntry],
         origin: &Origin,
-        guessed: GuessedFiles,
-    ) -> Result<Vec<&'a TemporaryEntry>, RestoreError> {
-        let (mut kept, mut missing) = (Vec::new(), Vec::new());
+        lacking: &mut Vec<(&'a SavedPath, Obstacle)>,
+    ) -> Vec<&'a TemporaryEntry> {
+        let mut kept = Vec::new();
         for entry in entries {
             let is_foreign = || find(entry.path.as_path()).is_err().then_some(Obstacle::Foreign);
             match entry
@@ -208,14 +236,10 @@ impl Journal {
             {
                 None => kept.push(entry),
                 Some((Guess::Unlikely, _)) => {}
-                Some((_, obstacle)) => missing.push((entry.path.to_string(), obstacle.to_string())),
+                Some((_, obstacle)) => lacking.push((&entry.path, obstacle)),
             }
         }
-        if missing.is_empty() || guessed == GuessedFiles::Omit {
-            Ok(kept)
-        } else {
-            Err(RestoreError::GuessedFiles(missing))
-        }
+        kept
     }
 
     /// Drops the records of an entry that has been deleted since they were made.
@@ -362,7 +386,8 @@ impl Journal {
                 }
                 created => created?,
             }
-            new_items.push((path, item));
+            new_items.push((path.clone(), item));
+            item.restore_extended_attributes(path.as_path())?;
         }
         Ok(())
     }

@@ -270,9 +270,9 @@ fn write(
     description.digests = digests.into_iter().map(AtomicU64::into_inner).collect();
     let recorded = || agent.temporary_use(order.program, description.origin.started_unix_ms);
     description.temporary = temporary.save(description, recorded, *history);
-    let omitted = description.unsaved_temporary_files().next();
-    if let Some((path, why)) = omitted.filter(|_| order.job.as_ref().is_some_and(|job| job.precedes_reboot)) {
-        return Err(SaveError::Refused(format!("{path} is {why}, and a reboot may delete it")));
+    let precedes_reboot = order.job.as_ref().is_some_and(|job| job.precedes_reboot);
+    if let Some(obstacle) = description.obstacle_to_reboot().filter(|_| precedes_reboot) {
+        return Err(SaveError::Refused(obstacle));
     }
     let too_large = || {
         SaveError::Refused("it has too many separate ranges of memory, or too many pending signals".into())

@@ -14,11 +14,14 @@ use rustix::fs::OFlags;
 
 use crate::TEMPORARY_DIRECTORIES;
 use crate::description::{Description, Guess, Object, Process, TemporaryEntry};
-use crate::restore::JOURNAL_PREFIX;
+use crate::restore::{JOURNAL_PREFIX, restored_guesses};
 use evidence::Evidence;
 pub(super) use evidence::History;
 pub use files::is_read_since;
-use files::{Activity, Budget, LinkedFiles, Period, connect_twins, own_names, read_items, roots_directories};
+use files::{
+    Activity, Budget, LISTED_ENTRIES_MAX, LinkedFiles, Period, connect_twins, own_names, read_items,
+    roots_directories,
+};
 use mentions::{Mention, Mentions, Source};
 
 mod evidence;
@@ -37,6 +40,8 @@ struct Directory {
     path: PathBuf,
     opened: PathFd,
     mentions: Mentions,
+    /// Whether the user has more entries there than are inspected.
+    has_more: bool,
 }
 
 impl<'a> Candidates<'a> {
@@ -106,6 +111,7 @@ impl<'a> Candidates<'a> {
                 chosen.push(((Reverse(evidence), in_life.smallest_change_bytes), directory, name, touched));
             }
         }
+        let restored_guesses = restored_guesses(self.root);
         chosen.sort_by_key(|(rank, ..)| *rank);
         let (mut budget, mut linked, mut saved) = (Budget::default(), LinkedFiles::new(), Vec::new());
         for ((Reverse(evidence), _), directory, name, periods) in chosen {
@@ -118,8 +124,22 @@ impl<'a> Candidates<'a> {
                         .and_then(|id| recorded.get(&id))
                         .is_some_and(|uses| uses[0].is_used && file.metadata().is_file())
             };
-            saved.extend(directory.read_entry(name, evidence, &is_touched, &mut budget, &mut linked));
+            let Some(mut entry) = directory.read_entry(name, evidence, &is_touched, &mut budget, &mut linked)
+            else {
+                continue;
+            };
+            let life = Period::since(tree.origin.started_unix_ms, &directory.opened);
+            entry.lacks_listed_files = entry.is_partial
+                && !entry.items.is_empty()
+                && entry.guess != Some(Guess::Unlikely)
+                && life.lacks_listed_files(&directory.opened, name, &entry.items);
+            // The agent takes a restore's accesses for the tree's.
+            if evidence == Evidence::Recorded {
+                entry.guess = restored_guesses.get(&entry.path).copied();
+            }
+            saved.push(entry);
         }
+        saved.extend(self.directories.iter().filter(|directory| directory.has_more).map(Directory::rest));
         connect_twins(&mut saved, linked);
         saved
     }
@@ -148,13 +168,15 @@ impl<'a> Candidates<'a> {
 impl Directory {
     /// Returns `None` if the user has no entry there.
     fn list(path: PathBuf, opened: PathFd) -> Option<Directory> {
-        let names = own_names(&opened).ok()?.map(OsString::into_vec);
-        let names: Vec<_> = names.filter(|name| !name.starts_with(JOURNAL_PREFIX.as_bytes())).collect();
+        let all = own_names(&opened).ok()?.map(OsString::into_vec);
+        let mut all = all.filter(|name| !name.starts_with(JOURNAL_PREFIX.as_bytes()));
+        let names: Vec<_> = all.by_ref().take(LISTED_ENTRIES_MAX).collect();
         let function = (path.as_os_str() == "/dev/shm").then_some("shm_open");
         (!names.is_empty()).then(|| Directory {
             mentions: Mentions::new(path.as_os_str(), function, names),
             path,
             opened,
+            has_more: all.next().is_some(),
         })
     }
 
@@ -191,9 +213,23 @@ impl Directory {
             is_named: evidence.guess().is_none(),
             guess: evidence.guess(),
             is_partial,
+            lacks_listed_files: false,
             is_unreadable,
             items,
         })
+    }
+
+    /// Returns an entry that stands for those which have not been inspected.
+    fn rest(&self) -> TemporaryEntry {
+        TemporaryEntry {
+            path: self.path.join("*").into(),
+            is_named: false,
+            guess: Some(Guess::Possible),
+            is_partial: false,
+            lacks_listed_files: false,
+            is_unreadable: false,
+            items: Vec::new(),
+        }
     }
 }
 
@@ -252,6 +288,7 @@ mod tests {
             path: "/dev/shm".into(),
             opened: root.open_in_root("/dev/shm".as_ref()).unwrap(),
             mentions,
+            has_more: false,
         };
         let recorded = || vec![(FileId::of_link(path).unwrap(), its_use)];
         let history = History { written_bytes: 100, has_had_children };
@@ -267,7 +304,7 @@ mod tests {
             (UNUSED, true, None),
             (EntryUse { has_unknown_reader: true, ..UNUSED }, true, Some(Some(Guess::Possible))),
             (EntryUse { is_watched_late: true, ..UNUSED }, true, None),
-            (EntryUse::UNKNOWN, true, Some(Some(Guess::Likely))),
+            (EntryUse::UNKNOWN, true, Some(Some(Guess::Possible))),
             (EntryUse { gap: Some((0, 1)), ..UNUSED }, true, None),
             (EntryUse::UNKNOWN, false, Some(Some(Guess::Possible))),
         ] {
@@ -275,6 +312,19 @@ mod tests {
             assert!(saved.iter().all(|entry| entry.items.is_empty()));
             assert_eq!(saved.map(|entry| entry.guess), expected, "{its_use:?} {has_had_children}");
         }
+    }
+
+    #[test]
+    fn a_listed_directory_is_not_saved_in_part_without_notice() {
+        let data = tempfile::tempdir_in("/dev/shm").unwrap();
+        fs::create_dir(data.path().join("later")).unwrap();
+        File::create(data.path().join("later/input")).unwrap().set_len(2 * SAVED_BYTES_MAX).unwrap();
+        let started_unix_ms = machine::clock::unix_ms() + 60_000;
+        let is_lacking = || save_alone(data.path(), USED, started_unix_ms, true).unwrap().lacks_listed_files;
+        assert!(!is_lacking());
+        let listed = FileTimes::new().set_accessed(SystemTime::now() + Duration::from_secs(60));
+        File::open(data.path()).unwrap().set_times(listed).unwrap();
+        assert!(is_lacking());
     }
 
     #[test]

@@ -89,8 +89,11 @@ pub(super) fn save_program(
     }
     if lacks_temporary_files {
         let why = "they are too large or unreadable, and a reboot may delete them";
-        let failure =
-            Failure::new(ExitCode::Done, "the checkpoint lacks temporary files that a restore needs", why);
+        let failure = Failure::new(
+            ExitCode::Done,
+            "the checkpoint lacks temporary files that the program may need",
+            why,
+        );
         warn(
             common,
             &failure.with_advice(format!(

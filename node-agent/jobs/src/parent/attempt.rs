@@ -134,8 +134,8 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
     ) -> Option<Stretch> {
         let Attempt { record, launch, parent, cgroup, .. } = *self;
         // A failure holds the job, so a further try shows that its owner has released it.
-        let is_reported = earlier.guesses_reported_in_boot == Some(procfs::boot_id());
-        let guessed = if is_reported { GuessedFiles::Omit } else { GuessedFiles::Refuse };
+        let guessed =
+            if earlier.has_reported_guesses { GuessedFiles::OmitReported } else { GuessedFiles::Refuse };
         let resumed = async {
             let writers = OutputWriter::continuing_pair(self.pinned_record.dir())?;
             Ok((Resumption { record, lock, launch, parent, cgroup, guessed }.resume(signals).await?, writers))
@@ -151,7 +151,7 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
                 let failed = SuspendedAttempt {
                     number: earlier.number + 1,
                     resume_error: Some(reason),
-                    guesses_reported_in_boot: (is_reported || reports_guesses).then(procfs::boot_id),
+                    has_reported_guesses: reports_guesses,
                     ..earlier
                 };
                 self.write_with_retry(|record| record.write_suspended(lock, &failed)).await;
@@ -219,7 +219,7 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
                     number,
                     cause,
                     resume_error: None,
-                    guesses_reported_in_boot: None,
+                    has_reported_guesses: false,
                     run_ms,
                     is_warned,
                     dropped_bytes,

@@ -57,12 +57,11 @@ impl RestoreFailure {
     fn encode(error: &RestoreError) -> String {
         let message = match error {
             // The queue may cut off the end.
-            RestoreError::GuessedFiles(files) => format!(
-                "{GUESSES_PREFIX}{error} ({} in all); put back what it needs, because the next `homing resume` continues \
-                 without the rest: {}",
-                files.len(),
-                files.iter().map(|(path, _)| path.as_str()).collect::<Vec<_>>().join(", ")
-            ),
+            RestoreError::GuessedFiles(_) => {
+                format!(
+                    "{GUESSES_PREFIX}the next resume ignores missing files, so put them back first if you can: {error}"
+                )
+            }
             _ => error_chain(error),
         };
         message.chars().take(REASON_CHARS_MAX).collect()

@@ -84,9 +84,9 @@ impl AttemptReconciler {
         report: &mut Option<SuspensionReport>,
     ) -> Result<bool, ReconcileError> {
         let RecordState::Suspended(suspended, _) = &state else { return Ok(true) };
-        if let Some(error) =
-            suspended.resume_error.as_ref().filter(|_| self.job.spec.restart == Restart::Always)
-        {
+        // A guess, which another user can cause, is no reason to discard the job's work.
+        let restarts = self.job.spec.restart == Restart::Always && !suspended.has_reported_guesses;
+        if let Some(error) = suspended.resume_error.as_ref().filter(|_| restarts) {
             tracing::warn!("job {} cannot be resumed: {error}", self.task);
             // Other users can read this, and the error may name the owner's files.
             let end = AttemptEnd::Lost { reason: "it could not be resumed from its checkpoint".into() };

@@ -86,12 +86,24 @@ impl TemporaryItem {
         Ok(())
     }
 
+    /// Must be called while the new item is still writable.
+    pub(super) fn restore_extended_attributes(&self, path: &Path) -> io::Result<()> {
+        for (name, value) in &self.attributes {
+            let file = find(path)?.into_file()?;
+            // A hard link shares those of its file, which may be read-only by now.
+            if file.metadata().nlink() == 1 || file.metadata().is_dir() {
+                match setxattr(file.proc_fd_path(), name.as_path(), value, XattrFlags::empty()) {
+                    // The program's own calls fail in the same way on this file system.
+                    Err(rustix::io::Errno::OPNOTSUPP) => {}
+                    set => set?,
+                }
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn restore_attributes(&self, path: &Path) -> io::Result<()> {
         let file = find(path)?.into_file()?;
-        // A hard link shares those of its file, which may be read-only by now.
-        for (name, value) in self.attributes.iter().filter(|_| file.metadata().mode() & libc::S_IWUSR != 0) {
-            setxattr(file.proc_fd_path(), name.as_path(), value, XattrFlags::empty())?;
-        }
         if !file.metadata().is_symlink() {
             ownership::set_group_and_mode(&file, self.group, self.mode & 0o7777)?;
         }

@@ -26,6 +26,7 @@ fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
         is_named: true,
         guess: None,
         is_partial: false,
+        lacks_listed_files: false,
         is_unreadable: false,
     }]
 }

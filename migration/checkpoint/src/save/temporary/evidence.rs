@@ -35,9 +35,8 @@ impl Evidence {
         let may_know_name = is_directory_named || history.has_had_children;
         let is_likely_change = in_gap
             .smallest_change_bytes
-            .is_some_and(|bytes| may_know_name || (1..=history.written_bytes).contains(&bytes));
-        let is_likely_read = in_gap.has_access_time && may_know_name
-            || recorded.has_unknown_reader && in_life.is_read && history.has_had_children;
+            .is_some_and(|bytes| is_directory_named || (1..=history.written_bytes).contains(&bytes));
+        let is_likely_read = in_gap.has_access_time && is_directory_named;
         // Any tree can reach a file through a link, and allocate, clone or move it without a write.
         let is_possible = in_gap.smallest_change_bytes.is_some()
             || (recorded.has_unknown_reader || in_gap.is_read) && may_know_name;

@@ -58,7 +58,8 @@ impl Period {
 
     pub(super) fn activity(self, directory: &PathFd, name: &OsStr) -> Activity {
         let (mut found, mut has_changed_directory) = (Activity::default(), false);
-        for (_, file) in walk(directory, name).take(LISTED_ENTRIES_MAX).flatten() {
+        let mut files = walk(directory, name);
+        for (_, file) in files.by_ref().take(LISTED_ENTRIES_MAX).flatten() {
             let file = file.metadata();
             if file.is_dir() {
                 has_changed_directory |= self.has_changed(file);
@@ -71,8 +72,34 @@ impl Period {
                 found.has_access_time |= is_read_since_change(file) && self.contains(file.atime());
             }
         }
+        found.is_read |= files.next().is_some();
         found.smallest_change_bytes = found.smallest_change_bytes.or(has_changed_directory.then_some(0));
         found
+    }
+
+    /// Returns whether the items of an entry lack a file below a directory that a process can have listed in the period.
+    pub(super) fn lacks_listed_files(
+        self,
+        directory: &PathFd,
+        name: &OsStr,
+        items: &[TemporaryItem],
+    ) -> bool {
+        let saved: HashSet<&Path> = items.iter().map(|item| item.path.as_path()).collect();
+        let mut listed = HashSet::new();
+        walk(directory, name).flatten().any(|(path, file)| {
+            let is_below_listed = path.parent().is_some_and(|parent| listed.contains(parent));
+            let is_lacking = is_below_listed && !saved.contains(path.as_path());
+            if file.metadata().is_dir() && (is_below_listed || self.may_be_listed(file.metadata())) {
+                listed.insert(path);
+            }
+            is_lacking
+        })
+    }
+
+    /// The first listing of a directory sets its access time, and with `relatime` a later one only after a change or a day.
+    fn may_be_listed(self, directory: &Metadata) -> bool {
+        let is_ever_listed = directory.accessed().ok() != directory.created().ok();
+        !self.has_access_times || is_ever_listed && directory.atime() >= self.start_unix_s - DAY_S
     }
 
     /// Returns whether a process can have changed or read the file in the period, or moved the directory.
@@ -119,7 +146,7 @@ fn birth_unix_s(file: &Metadata) -> Option<i64> {
     Some(file.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_secs().cast_signed())
 }
 
-/// Iterates over the names of this user's files in a directory. Those of other users must not use up the limit.
+/// Iterates over the names of this user's files in a directory.
 pub(super) fn own_names(directory: &PathFd) -> io::Result<impl Iterator<Item = OsString> + use<>> {
     // This listing must not count as a use. Only the owner may ask for that.
     let unseen = if is_own(directory.metadata()) { OFlags::NOATIME } else { OFlags::empty() };
@@ -127,12 +154,11 @@ pub(super) fn own_names(directory: &PathFd) -> io::Result<impl Iterator<Item = O
     let (listing, user) = (Dir::new(opened.try_clone()?)?, rustix::process::geteuid().as_raw());
     let names =
         listing.map_while(Result::ok).map(|entry| OsString::from_vec(entry.file_name().to_bytes().into()));
-    let own = names.filter(move |name| {
+    Ok(names.filter(move |name| {
         name != "."
             && name != ".."
             && statat(&opened, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|found| found.st_uid == user)
-    });
-    Ok(own.take(LISTED_ENTRIES_MAX))
+    }))
 }
 
 /// Iterates over root's directories in a temporary one that can hold this user's entries, with their relative paths.
@@ -283,7 +309,8 @@ pub(super) fn connect_twins(entries: &mut [TemporaryEntry], linked: LinkedFiles)
 pub(super) const SAVED_BYTES_MAX: u64 = 32 << 20;
 const SAVED_ITEMS_MAX: usize = 10_000;
 
-const LISTED_ENTRIES_MAX: usize = 100_000;
+/// Maximum number of a user's entries in one temporary directory, and of the files whose times are inspected below one.
+pub(super) const LISTED_ENTRIES_MAX: usize = 100_000;
 
 /// `XATTR_SIZE_MAX` in the kernel.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;

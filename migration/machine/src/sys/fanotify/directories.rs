@@ -89,6 +89,15 @@ impl DirectoryWatcher {
         check(unsafe { libc::fanotify_mark(self.group.as_raw_fd(), action, mask, fd, ptr::null()) }).map(drop)
     }
 
+    /// Returns the number of events in the queue.
+    ///
+    /// # Errors
+    /// The errno of ioctl(2).
+    pub fn queued_count(&self) -> Result<u64, Errno> {
+        // The kernel counts only the fixed part of each.
+        Ok(rustix::io::ioctl_fionread(&self.group)? / size_of::<fanotify_event_metadata>() as u64)
+    }
+
     /// Returns the oldest events, and none only if the queue is empty.
     ///
     /// # Errors

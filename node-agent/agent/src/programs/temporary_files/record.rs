@@ -35,6 +35,8 @@ pub(super) struct Record {
     /// Opened files have limits of their own, so that they cannot displace entries.
     open_quotas: Quotas,
     made_room_at: Option<Instant>,
+    /// Modifications that have been read, and wait for earlier events of the other kind.
+    postponed: Option<Batch>,
     /// For each [`Interest`], the time up to which all events have been applied.
     complete_unix_ms: [u64; 2],
 }
@@ -48,6 +50,7 @@ pub(super) struct SavedRecord {
 }
 
 /// The events of one read.
+#[derive(Debug)]
 struct Batch {
     kind: Interest,
     read_unix_ms: u64,
@@ -78,6 +81,7 @@ impl Record {
             quotas: Quotas::new(RECORDS_MAX, RECORDS_MAX / 2),
             open_quotas: Quotas::new(OPENED_FILES_MAX, OPENED_FILES_MAX / 10),
             made_room_at: None,
+            postponed: None,
             complete_unix_ms: [0; 2],
         })
     }
@@ -111,25 +115,48 @@ impl Record {
         }
     }
 
-    /// Applies the oldest events that concern names. Returns whether that has emptied their queue.
-    pub(super) fn apply_names(&mut self) -> io::Result<bool> {
+    /// Applies the oldest events that concern names. Returns their number.
+    pub(super) fn apply_names(&mut self) -> io::Result<u64> {
         let batch = self.read(Interest::Names)?;
         self.apply_batch(batch)
     }
 
-    /// Applies all queued events. Returns whether that has succeeded in time.
+    /// Applies the events that are queued now, and not those that follow. Returns whether that has succeeded in time.
     pub(super) fn catch_up(&mut self, timeout: Duration) -> io::Result<bool> {
-        let deadline = Instant::now() + timeout;
+        let (deadline, started_unix_ms) = (Instant::now() + timeout, unix_ms());
+        let mut left = self.directories.watchers.of(Interest::Modifications).queued_count()?;
         loop {
-            let modifications = self.read(Interest::Modifications)?;
-            // They can concern entries that the other queue has yet to add.
-            let mut has_all_names = self.apply_names()?;
-            while !has_all_names && Instant::now() < deadline {
-                has_all_names = self.apply_names()?;
+            let batch = match self.postponed.take() {
+                Some(batch) => batch,
+                None => {
+                    let batch = self.read(Interest::Modifications)?;
+                    left = left.saturating_sub(batch.events.len().max(1) as u64);
+                    batch
+                }
+            };
+            // The modifications can concern entries that the other queue has yet to add.
+            if !self.catch_up_with_names(deadline)? {
+                self.postponed = Some(batch);
+                return Ok(false);
             }
-            let is_current = self.apply_batch(modifications)? && has_all_names;
-            if is_current || Instant::now() >= deadline {
-                return Ok(is_current);
+            self.apply_batch(batch)?;
+            if left == 0 {
+                let complete = &mut self.complete_unix_ms[Interest::Modifications as usize];
+                *complete = started_unix_ms.max(*complete);
+                return Ok(true);
+            }
+            if Instant::now() >= deadline {
+                return Ok(false);
+            }
+        }
+    }
+
+    fn catch_up_with_names(&mut self, deadline: Instant) -> io::Result<bool> {
+        let mut left = self.directories.watchers.of(Interest::Names).queued_count()?;
+        loop {
+            left = left.saturating_sub(self.apply_names()?.max(1));
+            if left == 0 || Instant::now() >= deadline {
+                return Ok(left == 0);
             }
         }
     }
@@ -142,9 +169,9 @@ impl Record {
         Ok(Batch { kind, read_unix_ms, events })
     }
 
-    /// Returns whether the batch has emptied its queue.
-    fn apply_batch(&mut self, Batch { kind, read_unix_ms, events }: Batch) -> io::Result<bool> {
-        let is_last = events.len() < FULL_READ_EVENTS_MIN;
+    /// Returns the number of its events.
+    fn apply_batch(&mut self, Batch { kind, read_unix_ms, events }: Batch) -> io::Result<u64> {
+        let count = events.len();
         for event in events {
             match event {
                 Ok((actor, event)) => self.apply(&event, &actor),
@@ -155,10 +182,10 @@ impl Record {
                 }
             }
         }
-        if is_last {
+        if count < FULL_READ_EVENTS_MIN {
             self.complete_unix_ms[kind as usize] = read_unix_ms;
         }
-        Ok(is_last)
+        Ok(count as u64)
     }
 
     fn apply(&mut self, event: &DirectoryEvent, actor: &Actor) {
