@@ -15,6 +15,8 @@ use migration::travel::image::ProcessImage;
 use migration::vdso;
 use serde::{Deserialize, Serialize};
 
+use crate::listing::Listing;
+
 mod check;
 mod origin;
 
@@ -182,6 +184,9 @@ pub(crate) enum Object {
     File {
         file: usize,
         offset: u64,
+        /// Set for a directory that is being read.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        listing: Option<Listing>,
     },
     Pipe(usize),
     Socket {

@@ -16,6 +16,7 @@ pub mod file;
 mod fingerprint;
 pub mod keeper;
 pub mod link;
+mod listing;
 mod ownership;
 pub mod restore;
 pub mod save;

@@ -21,6 +21,7 @@ use super::RestoreError;
 use super::files::{Files, file_error, open_with_flags};
 use super::process::EmptyProcess;
 use crate::description::{Description, Descriptor, EpollEntry, FileKind, Object, OpenFile, Pipe, SocketPair};
+use crate::listing::offset_in;
 use crate::ownership::{is_own, set_group_and_mode};
 
 /// The open files, by their index in the description. They must be closed here before the tree runs.
@@ -48,7 +49,7 @@ impl<'a> OpenFiles<'a> {
                 Object::Pipe(index) => {
                     return Ok(open_with_flags(&procfs::fd_path(&pipes[index]), *flags)?.into());
                 }
-                Object::File { file, offset } => {
+                Object::File { file, offset, listing } => {
                     let saved = &tree.files[file];
                     let mut opened = if is_isolated && saved.kind == FileKind::Directory {
                         // `fchdir` must not lead out of the namespace.
@@ -62,8 +63,12 @@ impl<'a> OpenFiles<'a> {
                         files.open(file, *flags)?
                     };
                     if offset != 0 {
-                        opened
-                            .seek(SeekFrom::Start(offset))
+                        let offset = match saved.kind {
+                            FileKind::Directory => offset_in(&opened, (offset, listing), &tree.origin),
+                            _ => Ok(offset),
+                        };
+                        offset
+                            .and_then(|offset| opened.seek(SeekFrom::Start(offset)))
                             .map_err(file_error("seek in", saved.path.as_path()))?;
                     }
                     return Ok(opened.into());

@@ -19,6 +19,7 @@ use super::outsiders::Outsiders;
 use super::tree::inner_id;
 use super::{Order, SaveError};
 use crate::description::{Description, Descriptor, Object, OpenFile, Writes};
+use crate::listing::Listing;
 use crate::ownership::is_own;
 
 /// An open file description of the tree, through the first descriptor that refers to it.
@@ -281,7 +282,9 @@ impl<'a> DescriptorTables<'a> {
         let mut access = Access::EXISTS;
         access.set(Access::READ_OK, opened.reads() && !is_path);
         access.set(Access::WRITE_OK, opened.writes());
-        Ok(Object::File { file: files.add(&opened.link(), access, writes)?, offset })
+        let is_listed = opened.metadata.is_dir() && offset != 0;
+        let listing = is_listed.then(|| Listing::of(&opened.link(), &opened.metadata, offset).ok()).flatten();
+        Ok(Object::File { file: files.add(&opened.link(), access, writes)?, offset, listing })
     }
 }
 

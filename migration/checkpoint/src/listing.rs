@@ -1,0 +1,111 @@
+//! Carries the position of an open directory over to a copy of that directory, in which its offset means something else.
+
+use std::fs::{File, Metadata};
+use std::io::{self, Seek, SeekFrom};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use machine::procfs;
+use rustix::fs::Dir;
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
+
+use crate::description::Origin;
+use crate::ownership::is_own;
+
+/// The part of a directory that a program has yet to read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Listing {
+    inode: u64,
+    created: Option<SystemTime>,
+    /// The sum of the digests of the remaining names.
+    rest: u64,
+}
+
+impl Listing {
+    pub(crate) fn of(path: &Path, directory: &Metadata, offset: u64) -> io::Result<Listing> {
+        let digests = read_from(path, directory, offset)?.into_iter().map(|(digest, _)| digest);
+        let rest = digests.fold(0, u64::wrapping_add);
+        Ok(Listing { inode: directory.ino(), created: directory.created().ok(), rest })
+    }
+}
+
+/// Returns the offset at which a listing continues with the same names. Fails if there is none.
+pub(crate) fn offset_in(
+    opened: &File,
+    (saved_offset, listing): (u64, Option<Listing>),
+    origin: &Origin,
+) -> io::Result<u64> {
+    let (directory, path) = (opened.metadata()?, procfs::fd_path(opened));
+    let created = directory.created().ok();
+    let is_same = match listing {
+        // Another file system can reuse the inode number.
+        Some(saved) => {
+            (saved.inode, saved.created) == (directory.ino(), created)
+                && (created.is_some() || origin.is_this_boot())
+        }
+        None => created.is_none_or(|birth| birth <= UNIX_EPOCH + Duration::from_millis(origin.unix_ms + 1)),
+    };
+    if is_same {
+        return Ok(saved_offset);
+    }
+    let mut rest = 0_u64;
+    for (digest, next_offset) in read_from(&path, &directory, 0)?.into_iter().rev() {
+        if listing.is_some_and(|saved| saved.rest == rest) {
+            return Ok(next_offset);
+        }
+        rest = rest.wrapping_add(digest);
+    }
+    Err(io::Error::other(
+        "the program is reading it, and it has been replaced by one with other entries or another order",
+    ))
+}
+
+/// Returns the digest of each name, which is 0 for `.` and `..`, with the offset that follows it.
+fn read_from(path: &Path, directory: &Metadata, offset: u64) -> io::Result<Vec<(u64, u64)>> {
+    let unseen = if is_own(directory) { libc::O_NOATIME } else { 0 };
+    let mut opened = File::options().read(true).custom_flags(libc::O_DIRECTORY | unseen).open(path)?;
+    opened.seek(SeekFrom::Start(offset))?;
+    let describe = |entry: rustix::fs::DirEntry| {
+        let name = entry.file_name();
+        let digest = if [c".", c".."].contains(&name) { 0 } else { XxHash3_64::oneshot(name.to_bytes()) };
+        (digest, entry.offset().cast_unsigned())
+    };
+    Ok(Dir::new(opened)?.map(|entry| entry.map(describe)).collect::<Result<_, _>>()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_copy_continues_with_the_same_names_or_is_refused() {
+        let fill = |numbers: &[u32]| {
+            let directory = tempfile::tempdir_in("/dev/shm").unwrap();
+            for number in numbers {
+                // Deleted files shift the offsets.
+                drop(tempfile::NamedTempFile::new_in(&directory).unwrap());
+                fs::write(directory.path().join(number.to_string()), "").unwrap();
+            }
+            directory
+        };
+        let read = |path: &Path, offset| read_from(path, &path.metadata().unwrap(), offset).unwrap();
+        let names = |path: &Path, offset| read(path, offset).into_iter().map(|it| it.0).collect::<Vec<_>>();
+        let original = fill(&[0, 1, 2, 3, 4]);
+        fs::remove_file(original.path().join("0")).unwrap();
+        let offset = read(original.path(), 0)[3].1;
+        let listing = Listing::of(original.path(), &original.path().metadata().unwrap(), offset).ok();
+        let continued = |path: &Path, listing| {
+            let found = offset_in(&File::open(path).unwrap(), (offset, listing), &Origin::default());
+            found.ok().map(|offset| names(path, offset))
+        };
+        let expected = Some(names(original.path(), offset));
+        assert_eq!(continued(original.path(), listing), expected);
+        assert_eq!(continued(fill(&[1, 2, 3, 4]).path(), listing), expected);
+        assert_eq!(continued(fill(&[1, 3, 2, 4]).path(), listing), None);
+        assert_eq!(continued(fill(&[1, 2, 3, 4]).path(), None), None);
+    }
+}
