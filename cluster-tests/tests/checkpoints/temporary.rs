@@ -85,6 +85,7 @@ pub(super) fn possibly_used() {
         reboot(&mut lab);
         let shell = Shell::on_disk(&lab, "guessed");
         run_as(User::Colleague, &shell, &format!(": >{taken}"));
+        shell.run("mkdir /tmp/data");
         run_as(User::Root, &shell, "homing undrain n1");
         wait_until(&lab, "the hold", || {
             let listing = shell.run(&format!("homing show {id}"));

@@ -33,7 +33,7 @@ impl Origin {
 
     /// Returns whether this node, which may be a container, is the one of the checkpoint and has not rebooted since.
     pub(crate) fn is_this_boot(&self) -> bool {
-        self.boot().is_same(&Boot { id: procfs::boot_id(), init_start_ticks: Origin::own_init_start_ticks() })
+        self.boot().is_same(&Boot::current())
     }
 
     pub(crate) fn boot(&self) -> Boot {
@@ -49,6 +49,10 @@ pub(crate) struct Boot {
 }
 
 impl Boot {
+    pub(crate) fn current() -> Boot {
+        Boot { id: procfs::boot_id(), init_start_ticks: Origin::own_init_start_ticks() }
+    }
+
     pub(crate) fn is_same(&self, other: &Boot) -> bool {
         let inits = self.init_start_ticks.zip(other.init_start_ticks);
         self.id == other.id && inits.is_none_or(|(own, other)| own == other)

@@ -59,8 +59,8 @@ pub enum RestoreError {
     ChangedFiles(Vec<String>),
     #[error("{}", .0.join("; "))]
     GrownFiles(Vec<String>),
-    #[error("it may need {}", .0.join(" and "))]
-    GuessedFiles(Vec<String>),
+    #[error("it may need {}", lines.join(" and "))]
+    GuessedFiles { lines: Vec<String>, receipt: String },
     #[error("cannot {action} {path}")]
     File { action: &'static str, path: String, source: io::Error },
     #[error("{0}")]
@@ -95,7 +95,7 @@ impl RestoreError {
             RestoreError::GrownFiles(_) => {
                 "if the program itself has written those bytes, discard them with --truncate"
             }
-            RestoreError::GuessedFiles(_) => {
+            RestoreError::GuessedFiles { .. } => {
                 "put back what the program needs; --ignore-missing continues without the rest"
             }
             RestoreError::Format(FormatError::TooNew(_)) => "upgrade homing",
@@ -103,8 +103,8 @@ impl RestoreError {
         };
         let why = match self {
             RestoreError::ChangedFiles(files) | RestoreError::GrownFiles(files) => files.clone(),
-            RestoreError::GuessedFiles(files) => {
-                files.iter().map(|file| format!("the program may need {file}")).collect()
+            RestoreError::GuessedFiles { lines, .. } => {
+                lines.iter().map(|file| format!("the program may need {file}")).collect()
             }
             _ => vec![error_chain(self)],
         };
@@ -146,7 +146,7 @@ impl<'a> Restorer<'a> {
     pub fn new(
         checkpoint: &'a CheckpointFile,
         grown: GrownOutput,
-        (deleted, guessed): (DeletedFiles, GuessedFiles),
+        (deleted, guessed): (DeletedFiles, GuessedFiles<'_>),
     ) -> Result<Restorer<'a>, RestoreError> {
         let tree = &checkpoint.description;
         check_machine(tree)?;

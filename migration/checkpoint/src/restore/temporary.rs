@@ -22,7 +22,6 @@ use crate::description::{Boot, Description, Guess, Origin, SavedPath, TemporaryE
 use crate::fingerprint::modified;
 use crate::ownership::is_own;
 pub use doubts::GuessedFiles;
-use doubts::Reported;
 use item::{find, remove};
 
 mod doubts;
@@ -40,11 +39,9 @@ struct Journal {
     recreated_unix_ms: BTreeMap<SavedPath, u64>,
     /// The entries that have been created, so that a replacement is recognised.
     identities: BTreeMap<SavedPath, Identity>,
-    /// The entries that were only guesses in their checkpoints, with the guess for the next one.
+    /// The entries that were only guesses in their checkpoints, each with the start time of its program.
     #[serde(default)]
-    guesses: BTreeMap<SavedPath, Guess>,
-    #[serde(default)]
-    reported: Reported,
+    guesses: BTreeSet<(u64, SavedPath)>,
 }
 
 /// An inode number, which can be reused, and the birth time if the file system has one.
@@ -87,7 +84,7 @@ enum Obstacle {
     Replaced(&'static str),
     #[error("it is gone, and was {0}")]
     Gone(&'static str),
-    #[error("it was too large, and only a part of it is back")]
+    #[error("it was too large, and only a part of it was saved")]
     Partial,
 }
 
@@ -106,7 +103,7 @@ impl From<Obstacle> for io::Error {
 pub(super) fn restore(
     tree: &Description,
     deleted: DeletedFiles,
-    guessed: GuessedFiles,
+    guessed: GuessedFiles<'_>,
 ) -> Result<(), RestoreError> {
     let (origin, is_this_boot) = (&tree.origin, tree.origin.is_this_boot());
     if is_this_boot && !tree.temporary.iter().any(|entry| entry.is_named) {
@@ -126,33 +123,27 @@ pub(super) fn restore(
         journal.restore(&tree.temporary, origin)
     } else {
         let entries = journal.without_missing_guesses(&tree.temporary, origin, &mut lacking);
-        journal.guesses.extend(tree.temporary.iter().filter_map(|entry| {
-            // If a saved entry is too large next time, it has grown.
-            let least = if entry.items.is_empty() { Guess::Possible } else { Guess::Likely };
-            Some((entry.path.clone(), entry.guess?.max(least)))
-        }));
+        let guesses = tree.temporary.iter().filter(|entry| entry.guess.is_some());
+        journal.guesses.extend(guesses.map(|entry| (origin.started_unix_ms, entry.path.clone())));
         journal.restore_entries(&entries, origin, None)
     };
-    // The other entries come first, so that their names cannot be taken while the user decides.
-    let restored = restored.and_then(|()| {
-        let is_partial = |entry: &&TemporaryEntry| {
-            entry.lacks_listed_files
-                && journal.recreated_unix_ms.get(&entry.path).is_some_and(|ms| *ms > origin.unix_ms)
-        };
-        lacking
-            .extend(tree.temporary.iter().filter(is_partial).map(|entry| (&entry.path, Obstacle::Partial)));
-        journal.reported.check(tree, lacking, guessed)
-    });
     if let (Some(file), Ok(updated)) = (file, rmp_serde::to_vec(&journal))
         && updated != bytes
     {
         let _ = file.write_all_at(&updated, 0).and_then(|()| file.set_len(updated.len() as u64));
     }
-    restored
+    // The other entries come first, so that their names cannot be taken while the user decides.
+    restored?;
+    let is_new = |entry: &TemporaryEntry| {
+        entry.is_born_after(origin).unwrap_or_else(|| journal.created.contains_key(&entry.path))
+    };
+    let partial = tree.temporary.iter().filter(|entry| entry.lacks_listed_files && is_new(entry));
+    lacking.extend(partial.map(|entry| (&entry.path, Obstacle::Partial)));
+    doubts::check(lacking, guessed)
 }
 
-/// Returns the entries that this user's restores have created or claimed in this boot without knowing that they are needed.
-pub(crate) fn restored_guesses(root: &PathFd) -> BTreeMap<SavedPath, Guess> {
+/// Returns the entries that restores of this program have created or claimed in this boot without knowing that it needs them.
+pub(crate) fn restored_guesses(root: &PathFd, origin: &Origin) -> BTreeSet<SavedPath> {
     let read = || {
         let directory = root.open_in_root("/dev/shm".as_ref()).ok()?;
         let path = find_journal(&directory.proc_fd_path()).ok()??;
@@ -161,15 +152,18 @@ pub(crate) fn restored_guesses(root: &PathFd) -> BTreeMap<SavedPath, Guess> {
         let opened = file.reopen(OFlags::RDONLY | OFlags::NONBLOCK).ok()?;
         rmp_serde::from_read::<_, Journal>(io::BufReader::new(opened)).ok()
     };
-    read().map(|journal| journal.guesses).unwrap_or_default()
+    let all = read().into_iter().flat_map(|journal| journal.guesses);
+    all.filter(|(started_unix_ms, _)| *started_unix_ms == origin.started_unix_ms)
+        .map(|(_, path)| path)
+        .collect()
 }
 
 /// Opens the entries that the tree has used, so that the agent records them for its next checkpoint too.
 pub(super) fn claim(tree: &Description) {
-    // Within a boot, the gap that has led to a guess is still in the record.
-    let is_this_boot = tree.origin.is_this_boot();
+    // For a guess that has survived, the record still has a gap.
     let is_claimed = |entry: &&TemporaryEntry| {
-        entry.is_named || entry.guess.is_none_or(|guess| !is_this_boot && guess > Guess::Unlikely)
+        let is_new = || entry.is_born_after(&tree.origin).unwrap_or_else(|| !tree.origin.is_this_boot());
+        entry.is_named || entry.guess.is_none_or(|guess| guess > Guess::Unlikely && is_new())
     };
     for place in tree.temporary.iter().filter(is_claimed).flat_map(|entry| find(entry.path.as_path())) {
         let file = place.file().filter(|file| file.metadata().is_file() || file.metadata().is_dir());
@@ -397,6 +391,12 @@ impl TemporaryEntry {
     /// Only root can create the directory of a nested entry, as in `/tmp/user/1000`.
     fn has_directory(&self) -> bool {
         self.path.as_path().parent().is_some_and(Path::is_dir)
+    }
+
+    /// Returns whether the file that has the entry's name is newer than the checkpoint, or `None` without a birth time.
+    fn is_born_after(&self, origin: &Origin) -> Option<bool> {
+        let birth = fs::symlink_metadata(self.path.as_path()).and_then(|found| found.created()).ok()?;
+        Some(birth > UNIX_EPOCH + Duration::from_millis(origin.unix_ms))
     }
 
     /// Returns whether a file or a directory that the tree uses is gone, and was at or below the entry.

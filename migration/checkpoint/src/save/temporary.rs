@@ -75,7 +75,7 @@ impl<'a> Candidates<'a> {
         }
         let recorded = ask_agent().into_iter().into_group_map();
         tree.used_paths().for_each(|path| self.search(path.as_os_str().as_bytes()));
-        let mut chosen = Vec::new();
+        let (mut chosen, restored_guesses) = (Vec::new(), restored_guesses(self.root, &tree.origin));
         for directory @ Directory { opened, mentions, .. } in &self.directories {
             let life = Period::since(tree.origin.started_unix_ms, opened);
             let unclear = mentions.iter().filter(|(_, mention)| *mention < Mention::Path);
@@ -108,13 +108,22 @@ impl<'a> Candidates<'a> {
                     Some(_) if !gaps.is_empty() && !uses[0].has_unknown_reader => Some(gaps),
                     _ => Some(vec![life]),
                 };
-                chosen.push(((Reverse(evidence), in_life.smallest_change_bytes), directory, name, touched));
+                // The agent takes a restore's accesses for the tree's.
+                let is_restored_guess = evidence == Evidence::Recorded
+                    && restored_guesses.contains(&directory.path.join(name).into());
+                let weight = if is_restored_guess { Evidence::Guessed(Guess::Likely) } else { evidence };
+                chosen.push((
+                    (Reverse(weight), in_life.smallest_change_bytes),
+                    evidence,
+                    directory,
+                    name,
+                    touched,
+                ));
             }
         }
-        let restored_guesses = restored_guesses(self.root);
         chosen.sort_by_key(|(rank, ..)| *rank);
         let (mut budget, mut linked, mut saved) = (Budget::default(), LinkedFiles::new(), Vec::new());
-        for ((Reverse(evidence), _), directory, name, periods) in chosen {
+        for ((Reverse(weight), _), evidence, directory, name, periods) in chosen {
             // The record also lists the files that have been opened below an entry.
             let is_touched = |file: &PathFd| {
                 periods
@@ -133,11 +142,7 @@ impl<'a> Candidates<'a> {
                 && !entry.items.is_empty()
                 && entry.guess != Some(Guess::Unlikely)
                 && life.lacks_listed_files(&directory.opened, name, &entry.items);
-            // The agent takes a restore's accesses for the tree's.
-            if evidence == Evidence::Recorded {
-                entry.guess = restored_guesses.get(&entry.path).copied();
-            }
-            saved.push(entry);
+            saved.push(TemporaryEntry { guess: weight.guess(), ..entry });
         }
         saved.extend(self.directories.iter().filter(|directory| directory.has_more).map(Directory::rest));
         connect_twins(&mut saved, linked);

@@ -135,7 +135,7 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
         let Attempt { record, launch, parent, cgroup, .. } = *self;
         // A failure holds the job, so a further try shows that its owner has released it.
         let guessed =
-            if earlier.has_reported_guesses { GuessedFiles::OmitReported } else { GuessedFiles::Refuse };
+            earlier.guesses_receipt.as_deref().map_or(GuessedFiles::Refuse, GuessedFiles::OmitReported);
         let resumed = async {
             let writers = OutputWriter::continuing_pair(self.pinned_record.dir())?;
             Ok((Resumption { record, lock, launch, parent, cgroup, guessed }.resume(signals).await?, writers))
@@ -147,11 +147,11 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
                 return Some(Stretch { program, writers, time_limit, started, earlier: Some(earlier) });
             }
             Err(ResumeError::Interrupted) => {}
-            Err(ResumeError::Failed(RestoreFailure { reason, reports_guesses })) => {
+            Err(ResumeError::Failed(RestoreFailure { reason, guesses_receipt })) => {
                 let failed = SuspendedAttempt {
                     number: earlier.number + 1,
                     resume_error: Some(reason),
-                    has_reported_guesses: reports_guesses,
+                    guesses_receipt,
                     ..earlier
                 };
                 self.write_with_retry(|record| record.write_suspended(lock, &failed)).await;
@@ -219,7 +219,7 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
                     number,
                     cause,
                     resume_error: None,
-                    has_reported_guesses: false,
+                    guesses_receipt: None,
                     run_ms,
                     is_warned,
                     dropped_bytes,

@@ -44,32 +44,32 @@ pub(super) enum ResumeError {
 /// Why a restore has failed.
 pub(super) struct RestoreFailure {
     pub(super) reason: String,
-    /// Whether it only lacks temporary files that the program may have used.
-    pub(super) reports_guesses: bool,
+    /// Set if it only lacks temporary files that the program may need.
+    pub(super) guesses_receipt: Option<String>,
 }
 
 impl RestoreFailure {
     fn new(reason: impl Into<String>) -> RestoreFailure {
-        RestoreFailure { reason: reason.into(), reports_guesses: false }
+        RestoreFailure { reason: reason.into(), guesses_receipt: None }
     }
 
     /// Returns the restorer's message for an error.
     fn encode(error: &RestoreError) -> String {
-        let message = match error {
-            // The queue may cut off the end.
-            RestoreError::GuessedFiles(_) => {
-                format!(
-                    "{GUESSES_PREFIX}the next resume ignores missing files, so put them back first if you can: {error}"
-                )
-            }
-            _ => error_chain(error),
-        };
-        message.chars().take(REASON_CHARS_MAX).collect()
+        let shorten = |reason: String| reason.chars().take(REASON_CHARS_MAX).collect::<String>();
+        let RestoreError::GuessedFiles { receipt, .. } = error else { return shorten(error_chain(error)) };
+        // The queue may cut off the end.
+        let reason =
+            format!("the next resume ignores missing files, so put them back first if you can: {error}");
+        format!("{receipt}{RECEIPT_END}{}", shorten(reason))
     }
 
     fn decode(message: &str) -> RestoreFailure {
-        let guesses = message.strip_prefix(GUESSES_PREFIX);
-        RestoreFailure { reason: guesses.unwrap_or(message).into(), reports_guesses: guesses.is_some() }
+        match message.split_once(RECEIPT_END) {
+            Some((receipt, reason)) => {
+                RestoreFailure { reason: reason.into(), guesses_receipt: Some(receipt.into()) }
+            }
+            None => RestoreFailure::new(message),
+        }
     }
 }
 
@@ -86,7 +86,7 @@ pub(super) struct Resumption<'a> {
     pub(super) launch: &'a Launch,
     pub(super) parent: &'a Process,
     pub(super) cgroup: Option<&'a TaskCgroup>,
-    pub(super) guessed: GuessedFiles,
+    pub(super) guessed: GuessedFiles<'a>,
 }
 
 impl Resumption<'_> {
@@ -213,7 +213,7 @@ async fn receive_success(restorer: &Link) -> Result<(), RestoreFailure> {
 
 fn run_restorer(
     owner: &JobOwner,
-    (file, guessed): (File, GuessedFiles),
+    (file, guessed): (File, GuessedFiles<'_>),
     builder: &link::Link,
     [out, err]: [OwnedFd; 2],
     parent: &OwnedFd,
@@ -241,8 +241,8 @@ fn run_restorer(
 /// The restorer's report that the tree is complete, and later that it runs. Any other message is an error.
 const SUCCESS_MESSAGE: &str = "\0";
 
-/// Starts the restorer's message for [`RestoreError::GuessedFiles`].
-const GUESSES_PREFIX: char = '\x01';
+/// Follows the receipt in the restorer's message for [`RestoreError::GuessedFiles`]. No path contains it.
+const RECEIPT_END: char = '\0';
 
 const RUN_MESSAGE: &[u8] = b"go";
 

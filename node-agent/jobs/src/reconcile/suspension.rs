@@ -85,7 +85,7 @@ impl AttemptReconciler {
     ) -> Result<bool, ReconcileError> {
         let RecordState::Suspended(suspended, _) = &state else { return Ok(true) };
         // A guess, which another user can cause, is no reason to discard the job's work.
-        let restarts = self.job.spec.restart == Restart::Always && !suspended.has_reported_guesses;
+        let restarts = self.job.spec.restart == Restart::Always && suspended.guesses_receipt.is_none();
         if let Some(error) = suspended.resume_error.as_ref().filter(|_| restarts) {
             tracing::warn!("job {} cannot be resumed: {error}", self.task);
             // Other users can read this, and the error may name the owner's files.

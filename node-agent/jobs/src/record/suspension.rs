@@ -20,9 +20,9 @@ pub struct SuspendedAttempt {
     pub cause: SuspendCause,
     /// Why the last try to resume it has failed.
     pub resume_error: Option<String>,
-    /// Whether that try has only lacked temporary files that the program may need. The next one does without those.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_reported_guesses: bool,
+    /// Set if that try has only lacked temporary files that the program may need. With it, the next try does without those.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guesses_receipt: Option<String>,
     /// The part of its time limit that it has used.
     pub run_ms: u64,
     /// Whether it has got the signal that announces the time limit.

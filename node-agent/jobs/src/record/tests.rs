@@ -197,7 +197,7 @@ fn a_record_is_suspended_only_until_its_program_may_run_again() {
         number: 2,
         cause,
         resume_error: None,
-        has_reported_guesses: false,
+        guesses_receipt: None,
         run_ms: 1,
         is_warned: false,
         dropped_bytes: 0,

@@ -1,61 +1,58 @@
 //! Asks the user before a tree continues without temporary files that it may need.
 
-use std::collections::BTreeSet;
 use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
+use itertools::Itertools;
+use twox_hash::XxHash3_64;
 
 use super::Obstacle;
-use crate::description::{Description, SavedPath};
+use crate::description::{Boot, SavedPath};
 use crate::restore::{JOURNAL_PREFIX, RestoreError};
 
 /// What a restore does about entries that the tree may need, and that cannot be created again completely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GuessedFiles {
+pub enum GuessedFiles<'a> {
     /// It fails with [`RestoreError::GuessedFiles`].
     Refuse,
-    /// It fails unless an earlier try in this boot has reported them all.
-    OmitReported,
+    /// It fails unless the error with this receipt has reported them all in this boot.
+    OmitReported(&'a str),
     /// It continues without them.
     Omit,
 }
 
-/// The entries that restores have reported in this boot, by the time and the first PID of their checkpoints, and whether they were
-/// another user's.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Reported(BTreeSet<((u64, u32), SavedPath, bool)>);
-
-impl Reported {
-    /// Fails if the user has yet to agree that the tree continues without these entries.
-    pub(super) fn check(
-        &mut self,
-        tree: &Description,
-        mut lacking: Vec<(&SavedPath, Obstacle)>,
-        guessed: GuessedFiles,
-    ) -> Result<(), RestoreError> {
-        let checkpoint = (tree.origin.unix_ms, tree.processes.first().map_or(0, |first| first.pid()));
-        lacking.retain(|(path, obstacle)| match guessed {
-            GuessedFiles::Omit => false,
-            _ => {
-                let is_new = self.0.insert((checkpoint, (*path).clone(), *obstacle == Obstacle::Foreign));
-                is_new || guessed == GuessedFiles::Refuse
-            }
-        });
-        // The program would use another user's file, so those come first.
-        lacking.sort_by_key(|(_, obstacle)| *obstacle != Obstacle::Foreign);
-        let mut lines: Vec<String> =
-            lacking.iter().map(|(path, obstacle)| format!("{path} ({obstacle})")).collect();
-        if lines.len() > NAMED_ENTRIES_MAX {
-            let count = lines.len() - 1;
-            let summary = match write_list(&lines) {
-                Ok(list) => format!("{count} more, which are listed in {}", list.display()),
-                Err(_) => format!("{count} more"),
-            };
-            lines.splice(1.., [summary]);
+/// Fails if the user has yet to agree that the tree continues without these entries.
+pub(super) fn check(
+    mut lacking: Vec<(&SavedPath, Obstacle)>,
+    guessed: GuessedFiles<'_>,
+) -> Result<(), RestoreError> {
+    let boot = XxHash3_64::oneshot(format!("{:?}", Boot::current()).as_bytes());
+    let word = |name: &[u8]| format!("{:08x}", XxHash3_64::oneshot_with_seed(boot, name) >> 32);
+    let words: Vec<String> =
+        lacking.iter().map(|(path, _)| word(path.as_path().as_os_str().as_bytes())).collect();
+    let is_agreed = match guessed {
+        GuessedFiles::Refuse => lacking.is_empty(),
+        GuessedFiles::OmitReported(receipt) => {
+            receipt == word(b"") || words.iter().all(|word| receipt.split(' ').contains(word.as_str()))
         }
-        if lines.is_empty() { Ok(()) } else { Err(RestoreError::GuessedFiles(lines)) }
+        GuessedFiles::Omit => true,
+    };
+    if is_agreed {
+        return Ok(());
     }
+    // All other entries exist by now, so a later try lacks hardly any that this one does not.
+    let receipt = if words.len() > RECEIPT_WORDS_MAX { word(b"") } else { words.join(" ") };
+    // The program would use another user's file, so those come first.
+    lacking.sort_by_key(|(_, obstacle)| *obstacle != Obstacle::Foreign);
+    let mut lines: Vec<String> =
+        lacking.iter().map(|(path, obstacle)| format!("{path} ({obstacle})")).collect();
+    if lines.iter().map(String::len).sum::<usize>() > NAMED_BYTES_MAX
+        && let Ok(list) = write_list(&lines)
+    {
+        lines = vec![format!("the {} entries that {} lists", lines.len(), list.display())];
+    }
+    Err(RestoreError::GuessedFiles { lines, receipt })
 }
 
 fn write_list(lines: &[String]) -> io::Result<PathBuf> {
@@ -65,7 +62,10 @@ fn write_list(lines: &[String]) -> io::Result<PathBuf> {
 }
 
 /// A job's reason has room for this many.
-const NAMED_ENTRIES_MAX: usize = 3;
+const NAMED_BYTES_MAX: usize = 250;
+
+/// A receipt for more entries covers any. It must fit into a message to a job's parent.
+const RECEIPT_WORDS_MAX: usize = 100;
 
 #[cfg(test)]
 mod tests {
@@ -73,34 +73,31 @@ mod tests {
 
     use super::*;
 
+    fn refusal(paths: &[SavedPath], guessed: GuessedFiles<'_>) -> Option<(Vec<String>, String)> {
+        match check(paths.iter().map(|path| (path, Obstacle::NoDirectory)).collect(), guessed).err()? {
+            RestoreError::GuessedFiles { lines, receipt } => Some((lines, receipt)),
+            other => panic!("{other}"),
+        }
+    }
+
+    fn paths(count: u32) -> Vec<SavedPath> {
+        (0..count).map(|number| PathBuf::from(format!("/tmp/{number}")).into()).collect()
+    }
+
     #[test]
     fn consent_covers_only_what_has_been_reported() {
-        let (tree, mut reported) = (Description::default(), Reported::default());
-        let [large, input] = ["/tmp/large", "/tmp/input"].map(|path| SavedPath::from(PathBuf::from(path)));
-        let gone = Obstacle::Gone("large");
-        for (lacking, is_refused) in [
-            (vec![(&large, gone)], true),
-            (vec![(&large, gone)], false),
-            (vec![(&large, gone), (&input, gone)], true),
-            (vec![(&input, Obstacle::Foreign)], true),
-            (vec![(&large, gone), (&input, Obstacle::Foreign)], false),
-        ] {
-            let checked = reported.check(&tree, lacking.clone(), GuessedFiles::OmitReported);
-            assert_eq!(checked.is_err(), is_refused, "{lacking:?}");
-        }
-        assert!(reported.check(&tree, vec![(&large, gone)], GuessedFiles::Refuse).is_err());
+        let (_, receipt) = refusal(&paths(2), GuessedFiles::Refuse).unwrap();
+        let is_refused = |count| refusal(&paths(count), GuessedFiles::OmitReported(&receipt)).is_some();
+        assert_eq!([1, 2, 3].map(is_refused), [false, false, true]);
     }
 
     #[test]
     fn a_long_list_is_written_to_a_file() {
-        let paths: Vec<SavedPath> =
-            (0..40).map(|number| PathBuf::from(format!("/tmp/{number}")).into()).collect();
-        let lacking = paths.iter().map(|path| (path, Obstacle::NoDirectory)).collect();
-        let checked = Reported::default().check(&Description::default(), lacking, GuessedFiles::Refuse);
-        let Err(RestoreError::GuessedFiles(lines)) = checked else { panic!("{checked:?}") };
-        let list = lines[1].strip_prefix("39 more, which are listed in ").unwrap();
+        let (lines, receipt) = refusal(&paths(400), GuessedFiles::Refuse).unwrap();
+        let list = lines[0].split(' ').nth(4).unwrap();
         let text = fs::read_to_string(list).unwrap();
         fs::remove_file(list).unwrap();
-        assert_eq!(text.lines().last(), Some("/tmp/39 (its directory is gone)"));
+        assert_eq!(text.lines().last(), Some("/tmp/399 (its directory is gone)"));
+        assert_eq!(refusal(&paths(400), GuessedFiles::OmitReported(&receipt)), None);
     }
 }
