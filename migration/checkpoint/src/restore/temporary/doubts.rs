@@ -4,7 +4,6 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use itertools::Itertools;
 use twox_hash::XxHash3_64;
 
 use super::Obstacle;
@@ -28,21 +27,36 @@ pub(super) fn check(
     guessed: GuessedFiles<'_>,
 ) -> Result<(), RestoreError> {
     let boot = XxHash3_64::oneshot(format!("{:?}", Boot::current()).as_bytes());
-    let word = |name: &[u8]| format!("{:08x}", XxHash3_64::oneshot_with_seed(boot, name) >> 32);
-    let words: Vec<String> =
-        lacking.iter().map(|(path, _)| word(path.as_path().as_os_str().as_bytes())).collect();
-    let is_agreed = match guessed {
-        GuessedFiles::Refuse => lacking.is_empty(),
-        GuessedFiles::OmitReported(receipt) => {
-            receipt == word(b"") || words.iter().all(|word| receipt.split(' ').contains(word.as_str()))
-        }
-        GuessedFiles::Omit => true,
+    let earlier: Vec<&str> = match guessed {
+        GuessedFiles::Refuse => Vec::new(),
+        GuessedFiles::OmitReported(receipt) => receipt.split(' ').collect(),
+        GuessedFiles::Omit => return Ok(()),
     };
+    let (mut is_agreed, mut receipt) = (true, Vec::new());
+    // It is another matter to do without a file than to find another user's in its place.
+    for must_be_foreign in [false, true] {
+        let word = |name: &[u8]| {
+            format!("{:08x}", XxHash3_64::oneshot_with_seed(boot ^ u64::from(must_be_foreign), name) >> 32)
+        };
+        let is_reported = |word: &String| earlier.contains(&word.as_str());
+        let (any, mut words) = (word(b""), Vec::new());
+        for (path, obstacle) in &lacking {
+            let (word, applies) = (
+                word(path.as_path().as_os_str().as_bytes()),
+                !must_be_foreign || *obstacle == Obstacle::Foreign,
+            );
+            is_agreed &= !applies || is_reported(&word) || is_reported(&any);
+            // Otherwise another user could hold the job by taking and releasing names.
+            if applies || is_reported(&word) {
+                words.push(word);
+            }
+        }
+        // All other entries exist by now, so a later try lacks hardly any that this one does not.
+        receipt.extend(if words.len() > RECEIPT_WORDS_MAX || is_reported(&any) { vec![any] } else { words });
+    }
     if is_agreed {
         return Ok(());
     }
-    // All other entries exist by now, so a later try lacks hardly any that this one does not.
-    let receipt = if words.len() > RECEIPT_WORDS_MAX { word(b"") } else { words.join(" ") };
     // The program would use another user's file, so those come first.
     lacking.sort_by_key(|(_, obstacle)| *obstacle != Obstacle::Foreign);
     let mut lines: Vec<String> =
@@ -52,7 +66,7 @@ pub(super) fn check(
     {
         lines = vec![format!("the {} entries that {} lists", lines.len(), list.display())];
     }
-    Err(RestoreError::GuessedFiles { lines, receipt })
+    Err(RestoreError::GuessedFiles { lines, receipt: receipt.join(" ") })
 }
 
 fn write_list(lines: &[String]) -> io::Result<PathBuf> {
@@ -89,6 +103,20 @@ mod tests {
         let (_, receipt) = refusal(&paths(2), GuessedFiles::Refuse).unwrap();
         let is_refused = |count| refusal(&paths(count), GuessedFiles::OmitReported(&receipt)).is_some();
         assert_eq!([1, 2, 3].map(is_refused), [false, false, true]);
+    }
+
+    #[test]
+    fn a_name_that_another_user_takes_is_reported_once_more() {
+        let (paths, mut receipt, gone) = (paths(2), String::new(), Obstacle::NoDirectory);
+        let tries =
+            [[gone, gone], [Obstacle::Foreign, gone], [gone, Obstacle::Foreign], [Obstacle::Foreign, gone]];
+        let refusals = tries.map(|obstacles| {
+            let checked = check(paths.iter().zip(obstacles).collect(), GuessedFiles::OmitReported(&receipt));
+            let Err(RestoreError::GuessedFiles { receipt: new, .. }) = checked else { return false };
+            receipt = new;
+            true
+        });
+        assert_eq!(refusals, [true, true, true, false]);
     }
 
     #[test]
