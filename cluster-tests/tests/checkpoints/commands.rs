@@ -43,6 +43,28 @@ fn of_checkpoints(shell: &Shell<'_>) {
     }
 }
 
+/// Once the directory is copied up, only the program's descriptor still has the offsets of the lower one.
+pub(super) fn listing_in_overlay() {
+    let lab = cluster(1, NO_BALANCING);
+    let mount = "cd /tmp; mkdir -p lower/data upper work merged; chmod 777 lower/data; \
+        mount -t overlay -o lowerdir=lower,upperdir=upper,workdir=work overlay merged";
+    lab.node(1).run(&["sh", "-ec", mount]).unwrap();
+    let shell = Shell::new(&lab, "overlay");
+    shell.write(
+        "lister",
+        "opendir D, '/tmp/merged/data'; readdir D; mkdir '/tmp/merged/data/new'; system 'idle lister 1'",
+    );
+    let lister = shell.start("perl lister");
+    shell.pid("lister");
+    assert_fails(
+        &shell,
+        &format!("homing checkpoint {} saved", lister.pid()),
+        6,
+        "a directory of an overlay",
+    );
+    shell.finish(lister);
+}
+
 fn of_restores(shell: &Shell<'_>) {
     shell.write("input", "first");
     let original = shell.start("sh -c 'echo before; idle waiting 1; cat; echo' <input >output");

@@ -6,6 +6,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use machine::file_system::FileSystem;
+use machine::pid::LocalPid;
 use machine::procfs;
 use rustix::fs::Dir;
 use serde::{Deserialize, Serialize};
@@ -29,6 +31,14 @@ impl Listing {
         let rest = digests.fold(0, u64::wrapping_add);
         Ok(Listing { inode: directory.ino(), created: directory.created().ok(), rest })
     }
+}
+
+/// Returns whether the offsets of an open directory may differ from those of a new open. In an overlay they do once it has been changed.
+pub(crate) fn has_private_offsets(path: &Path, directory: &Metadata, program: LocalPid) -> bool {
+    let age = procfs::start_ticks(program.get()).ok().and_then(procfs::process_age).unwrap_or(Duration::MAX);
+    let started_unix_s = (machine::clock::unix_ms() / 1000).saturating_sub(age.as_secs().saturating_add(2));
+    rustix::fs::statfs(path).is_ok_and(|found| FileSystem::from_magic(found.f_type) == FileSystem::Overlay)
+        && directory.ctime() >= started_unix_s.cast_signed()
 }
 
 /// Returns the offset at which a listing continues with the same names. Fails if there is none.

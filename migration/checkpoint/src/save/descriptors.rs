@@ -19,7 +19,7 @@ use super::outsiders::Outsiders;
 use super::tree::inner_id;
 use super::{Order, SaveError};
 use crate::description::{Description, Descriptor, Object, OpenFile, Writes};
-use crate::listing::Listing;
+use crate::listing::{Listing, has_private_offsets};
 use crate::ownership::is_own;
 
 /// An open file description of the tree, through the first descriptor that refers to it.
@@ -283,6 +283,9 @@ impl<'a> DescriptorTables<'a> {
         access.set(Access::READ_OK, opened.reads() && !is_path);
         access.set(Access::WRITE_OK, opened.writes());
         let is_listed = opened.metadata.is_dir() && offset != 0;
+        if is_listed && has_private_offsets(&opened.link(), &opened.metadata, self.order.program) {
+            return Err(opened.obstacle("a directory of an overlay that it is reading, and that has changed"));
+        }
         let listing = is_listed.then(|| Listing::of(&opened.link(), &opened.metadata, offset).ok()).flatten();
         Ok(Object::File { file: files.add(&opened.link(), access, writes)?, offset, listing })
     }
