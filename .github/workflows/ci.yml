@@ -33,6 +33,12 @@ jobs:
       - name: Load kernel modules
         run: sudo modprobe --all bridge btrfs loop nf_tables overlay sch_netem sch_tbf tun veth xfs || true
 
+      - name: Keep the previous release
+        uses: actions/cache@v4
+        with:
+          path: ${{ runner.temp }}/cache
+          key: release-${{ hashFiles('.ci/previous-release') }}
+
       # The tests make namespaces and cgroups, and start their own Docker daemon, whose containers mount Debian's /usr.
       # That daemon's storage and the tests' files cannot be on the container's overlayfs, so they get volumes.
       - name: Run .ci/run as root on Debian 12
@@ -40,7 +46,7 @@ jobs:
           mkdir -m 1777 "$RUNNER_TEMP/tmp"
           docker run --rm --interactive --init --privileged --cgroupns private --shm-size 4g --env container=docker \
             --volume "$PWD:/src" --volume "$RUNNER_TEMP/tmp:/tmp" --volume /var/lib/docker --volume /var/tmp \
-            --workdir /src rust:1.95-bookworm bash -eu <<'END'
+            --volume "$RUNNER_TEMP/cache:/root/.cache/homing" --workdir /src rust:1.95-bookworm bash -eu <<'END'
           # A cgroup that has processes cannot give controllers to its children.
           mkdir /sys/fs/cgroup/ci
           echo 1 >/sys/fs/cgroup/ci/cgroup.procs
