@@ -345,10 +345,10 @@ impl LabNode {
                 procfs::process(pid).filter(procfs::Process::has_live_thread)?;
             }
             let is_homing = line.split('\0').next().is_some_and(|program| program.ends_with(HOMING_SUFFIX));
-            (is_homing && process::pid_namespace(pid).is_ok_and(|other| other == namespace))
-                .then_some((pid, line))
+            is_homing.then_some((pid, line))
         };
-        *known = process::all_processes().into_iter().filter_map(with_line).collect();
+        *known =
+            process::processes_in(|other| other == namespace).into_iter().filter_map(with_line).collect();
         known.clone()
     }
 }

@@ -1,11 +1,13 @@
 //! Inspects the processes of lab nodes through the host's `/proc`. All PIDs are host PIDs unless stated otherwise.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::iter::Sum;
 use std::ops::Add;
+use std::os::unix::fs::DirEntryExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -99,8 +101,7 @@ pub(super) fn descendants_ticks(leader: u32) -> Ticks {
 /// Exited orphans are included, because the namespace's PID 1 reaps them.
 pub(super) fn namespace_ticks(body: u32) -> Ticks {
     let Ok(namespace) = pid_namespace(body) else { return Ticks::default() };
-    let members =
-        all_processes().into_iter().filter(|pid| pid_namespace(*pid).is_ok_and(|other| other == namespace));
+    let members = processes_in(|other| other == namespace).into_iter();
     members.filter_map(|pid| usage(pid).ok()).map(|usage| usage.own + usage.reaped).sum()
 }
 
@@ -120,10 +121,8 @@ pub(super) fn has_exited(pid: u32) -> bool {
 pub(super) fn outer_pid(init: u32, pid: u32) -> Option<u32> {
     let namespace = pid_namespace(init).ok()?;
     let inner_pid_text = pid.to_string();
-    all_processes().into_iter().find(|&candidate| {
-        let in_namespace = pid_namespace(candidate).is_ok_and(|other| other == namespace);
-        in_namespace && namespace_pids(candidate).last() == Some(&inner_pid_text)
-    })
+    let mut members = processes_in(|other| other == namespace).into_iter();
+    members.find(|&candidate| namespace_pids(candidate).last() == Some(&inner_pid_text))
 }
 
 /// Returns the PID of process `pid` in its innermost PID namespace.
@@ -140,8 +139,7 @@ pub(super) fn processes_under(init: u32) -> Result<Vec<u32>, LabError> {
     let mut namespaces: BTreeSet<PathBuf> =
         seen.filter_map(|pid| fs::read_link(visible.join(format!("{pid}/ns/pid"))).ok()).collect();
     namespaces.insert(init_namespace);
-    let is_below = |&pid: &u32| pid_namespace(pid).is_ok_and(|namespace| namespaces.contains(&namespace));
-    Ok(all_processes().into_iter().filter(is_below).collect())
+    Ok(processes_in(|namespace| namespaces.contains(namespace)))
 }
 
 /// Returns the processes in PID namespaces nested below that of `init`. Excludes each namespace's PID 1 and the body of
@@ -195,6 +193,19 @@ fn signal(pid: u32, signal: Signal) {
 /// Returns the target of the process's `/proc/PID/ns/pid` link, which identifies its PID namespace.
 pub(super) fn pid_namespace(pid: u32) -> io::Result<PathBuf> {
     fs::read_link(format!("/proc/{pid}/ns/pid"))
+}
+
+/// Returns the host PIDs of the processes in the chosen PID namespaces.
+pub(super) fn processes_in(is_chosen: impl Fn(&Path) -> bool) -> Vec<u32> {
+    // Tests poll this, and most processes belong to other tests. A reused PID gets another inode number in `/proc`.
+    static NAMESPACES: Mutex<BTreeMap<(u32, u64), PathBuf>> = Mutex::new(BTreeMap::new());
+    let mut known = NAMESPACES.lock().unwrap_or_else(PoisonError::into_inner);
+    let with_namespace = |entry: fs::DirEntry| {
+        let key = (entry.file_name().to_str()?.parse().ok()?, entry.ino());
+        Some((key, known.remove(&key).or_else(|| pid_namespace(key.0).ok())?))
+    };
+    *known = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(with_namespace).collect();
+    known.iter().filter(|(_, namespace)| is_chosen(namespace)).map(|((pid, _), _)| *pid).collect()
 }
 
 /// Returns the PIDs of all processes that are visible on the host.

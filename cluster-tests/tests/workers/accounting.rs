@@ -180,7 +180,7 @@ memory = os.urandom(48 << 20)
 pathlib.Path('parent.pid').write_text(f'{os.getpid()}\n')
 while not os.path.exists('fork'): time.sleep(0.1)
 is_child = os.fork() == 0
-while not os.path.exists('stop'): time.sleep(0.2) if is_child else sum(range(1_000_000))
+while not os.path.exists('stop'): time.sleep(0.2) if is_child else (sum(range(1_000_000)), time.sleep(0.1))
 ";
 
 /// Checks that a job survives several samples and that its memory settles in a range. The job must compute, so that every
@@ -212,7 +212,7 @@ for _ in range(2):
         while not os.path.exists('stop'): time.sleep(0.2)
         os._exit(0)
 announce('ready')
-while not os.path.exists('stop'): sum(range(1_000_000))
+while not os.path.exists('stop'): sum(range(1_000_000)); time.sleep(0.1)
 os.wait(), os.wait()
 ";
 

@@ -1,0 +1,10 @@
+//! Links the lab's copy of `homing` at a fixed address.
+//!
+//! Without optimisation it has about 300,000 relocations. Applying them would take most of the time of a command, and a test runs dozens.
+
+fn main() {
+    println!("cargo::rerun-if-changed=build.rs");
+    if std::env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
+        println!("cargo::rustc-link-arg-bin=lab-homing=-no-pie");
+    }
+}
