@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::{env, fmt};
 
-use crate::lab::{Backend, Lab};
+use crate::lab::{Backend, Lab, ProgramOutput};
 
 /// A cluster of three nodes.
 #[derive(Debug)]
@@ -39,7 +39,8 @@ impl Cluster {
         let moved = home.homing(args);
         let moved = moved.unwrap_or_else(|error| panic!("{error}\n{}", self.diagnosis()));
         if moved.code == 0 {
-            tally.migrations += 1;
+            tally.migrations += usize::from(has_moved(&moved));
+            tally.hops += usize::from(has_moved(&moved) && !moved.text().contains(" n1 "));
             return true;
         }
         let stderr = String::from_utf8_lossy(&moved.stderr);
@@ -74,6 +75,8 @@ impl Cluster {
 pub struct Tally {
     /// Number of successful migrations.
     pub migrations: usize,
+    /// Number of those that went from one guest to another.
+    pub hops: usize,
     /// Number of failures, by exit code and by message with numbers and node names masked.
     failures: BTreeMap<(i32, String), usize>,
 }
@@ -84,6 +87,12 @@ impl fmt::Display for Tally {
         let mut failures = self.failures.iter();
         failures.try_for_each(|((code, reason), count)| write!(f, "\n  {count} x exit code {code}: {reason}"))
     }
+}
+
+/// Returns whether `homing move` has migrated a process. It also succeeds if the process is already there, but prints no report.
+#[must_use]
+pub fn has_moved(command: &ProgramOutput) -> bool {
+    command.code == 0 && !command.output.is_empty()
 }
 
 /// Parses an environment variable as a number, if it is set.

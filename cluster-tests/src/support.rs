@@ -6,21 +6,10 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use policy::balance::Random;
+pub use test_tier::{by_tier, is_endurance, is_full, repetitions};
 
 use crate::harness::Tests;
 use crate::lab::{Backend, Lab};
-
-/// Returns whether the full test suite was requested with `HOMING_FULL=1`.
-#[must_use]
-pub fn is_full() -> bool {
-    env::var_os(FULL_VARIABLE).is_some()
-}
-
-/// Returns `full` repetitions in the full test suite, otherwise `short`.
-#[must_use]
-pub fn repetitions(short: usize, full: usize) -> usize {
-    if is_full() { full } else { short }
-}
 
 /// Returns the CPU time of all threads of a process, or `None` once it has exited.
 #[must_use]
@@ -40,11 +29,11 @@ pub fn nice(pid: u32) -> Option<i64> {
     text.rsplit(')').next()?.split_whitespace().nth(16)?.parse().ok()
 }
 
-/// Adds a test that needs the programs `needs`. It runs on namespaces, and in the full suite also in containers.
+/// Adds a test that needs the programs `needs`. It runs on namespaces, and with `--endurance` also in containers.
 #[must_use]
 pub fn on_backends(tests: Tests, needs: &[&str], name: &str, run: fn(Backend)) -> Tests {
     let tests = tests.on_if_installed(needs, Backend::Namespaces, name, run);
-    if is_full() { tests.on_if_installed(needs, Backend::Containers, name, run) } else { tests }
+    if is_endurance() { tests.on_if_installed(needs, Backend::Containers, name, run) } else { tests }
 }
 
 /// A seeded pseudorandom number generator for tests.
@@ -213,5 +202,3 @@ const SEED_VARIABLE: &str = "HOMING_SEED";
 
 /// The seed that `cluster-tests/run` has chosen. Unlike [`SEED_VARIABLE`], it does not select generated programs.
 const RUN_SEED_VARIABLE: &str = "HOMING_RUN_SEED";
-
-const FULL_VARIABLE: &str = "HOMING_FULL";

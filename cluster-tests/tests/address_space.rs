@@ -11,7 +11,7 @@ use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Backend, Program, RunningProgram, User};
 use cluster_tests::migrator::{Cluster, Tally, number_from_env};
 use cluster_tests::programs::address_space;
-use cluster_tests::support::{WAIT_TIMEOUT, repetitions};
+use cluster_tests::support::{WAIT_TIMEOUT, by_tier};
 use tempfile::TempDir;
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
@@ -27,7 +27,7 @@ fn memory_matches_its_model_under_constant_migration(backend: Backend) {
     let directory = TempDir::new().unwrap();
     cluster.lab.node(1).install(&address_space(directory.path()).unwrap(), PROGRAM).unwrap();
     let first = number_from_env("HOMING_SEED").unwrap_or(1);
-    let end = first + number_from_env("HOMING_PROGRAMS").unwrap_or(repetitions(SHORT_COUNT, FULL_COUNT));
+    let end = first + number_from_env("HOMING_PROGRAMS").unwrap_or(by_tier(20, 200, 5000));
     let (mut tally, mut different) = (Tally::default(), Vec::new());
     for from in (first..end).step_by(BATCH) {
         let seeds = from..(from + BATCH).min(end);
@@ -57,6 +57,8 @@ fn memory_matches_its_model_under_constant_migration(backend: Backend) {
     }
     println!("{tally}");
     assert!(different.is_empty(), "these programs differ from their native runs: {different:?}");
+    // A program waits until it has left home, but for no further migration.
+    assert!(tally.hops > 0 || end - first < 20, "no program has migrated between guests");
 }
 
 fn start(cluster: &Cluster, seeds: &Range<usize>, mode: &str) -> RunningProgram {
@@ -124,9 +126,6 @@ const MISMATCH_MARKER: &str = "WRONG";
 
 /// Migration targets in order. Most moves are between guests, because the programs pause while they are at home.
 const ROUTE: [&str; 5] = ["n2", "n3", "n2", "n3", "home"];
-
-const SHORT_COUNT: usize = 20;
-const FULL_COUNT: usize = 5000;
 
 /// Number of programs that one process runs in sequence.
 const BATCH: usize = 100;

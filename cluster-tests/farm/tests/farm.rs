@@ -1,14 +1,11 @@
 //! Checks the balancing policy and gossip against their goals on simulated nodes. The runs are shorter than those of
-//! the `farm` command unless `HOMING_FULL=1` is set.
+//! the `farm` command in the default tier.
 
 use farm::{Options, Policy, Scenario, Summary, gossip, run};
+use test_tier::{is_endurance, is_full};
 
 #[path = "farm/recorded.rs"]
 mod recorded;
-
-fn is_full() -> bool {
-    std::env::var_os("HOMING_FULL").is_some_and(|value| value == "1")
-}
 
 /// Returns the reference workload of 256 nodes, cut to its first `short_s` seconds unless this is a full run.
 fn reference(short_s: f64) -> Scenario {
@@ -16,9 +13,9 @@ fn reference(short_s: f64) -> Scenario {
     Scenario { window_s: if is_full() { full_scenario.window_s } else { short_s }, ..full_scenario }
 }
 
-/// Simulates `scenario` under each policy, with three seeds in a full run and one otherwise.
+/// Simulates `scenario` under each policy, with three seeds with `--endurance` and one otherwise.
 fn compare(policies: &[Policy], scenario: Scenario) -> Vec<Summary> {
-    let seeds = if is_full() { 1..4 } else { 1..2 };
+    let seeds = if is_endurance() { 1..4 } else { 1..2 };
     let scenarios = seeds.map(|seed| Scenario { seed, ..scenario }).collect();
     let summaries = run(&Options { scenarios, policies: policies.to_vec(), threads: 2 });
     for summary in &summaries {

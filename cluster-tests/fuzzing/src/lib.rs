@@ -20,7 +20,8 @@
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `HOMING_FULL=1` | ten minutes of CPU time per target instead of at most one second, with a fresh seed |
+//! | `HOMING_FULL=1` | ten seconds of CPU time per target instead of at most one |
+//! | `HOMING_ENDURANCE=1` | ten minutes, with a fresh seed |
 //! | `HOMING_FUZZ_S=60` | this many seconds of CPU time per target |
 //! | `HOMING_FUZZ_SEED=7` | use this seed |
 //! | `HOMING_FUZZ_TRACE=1` | write every input to a file before running it, to find one that crashes the process |

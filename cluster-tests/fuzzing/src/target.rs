@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use test_tier::by_tier;
 
 use crate::Outcome;
 use crate::pool;
@@ -146,12 +147,10 @@ impl Target {
     #[must_use]
     pub fn budget(&self) -> Budget {
         let number = |name: &str| env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-        let full = env::var_os("HOMING_FULL").is_some();
-        let seconds = number("HOMING_FUZZ_S").or(full.then_some(FULL_RUN_S));
+        let seconds = number("HOMING_FUZZ_S").or(by_tier(None, Some(FULL_RUN_S), Some(ENDURANCE_RUN_S)));
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
-        // Default runs use a fixed seed so that failures are reproducible; full runs use a new seed to find new
-        // failures.
-        let seed = number("HOMING_FUZZ_SEED").unwrap_or(if full { unix_time } else { 1 });
+        // A gate must give the same result each time. An endurance run searches for new failures.
+        let seed = number("HOMING_FUZZ_SEED").unwrap_or(by_tier(1, 1, unix_time));
         let trace =
             env::var_os("HOMING_FUZZ_TRACE").map(|_| findings_dir().join(format!("{}-trace", self.name)));
         if trace.is_some() {
@@ -243,8 +242,9 @@ const USER_INPUT_ALLOCATED_MAX: u64 = 256 << 20;
 /// The longest argument that Linux passes to a program.
 const USER_INPUT_LENGTH_MAX: usize = 128 << 10;
 
-/// Seconds per target in a full run (`HOMING_FULL`).
-const FULL_RUN_S: u64 = 600;
+/// CPU seconds per target in the higher tiers.
+const FULL_RUN_S: u64 = 10;
+const ENDURANCE_RUN_S: u64 = 600;
 
 /// Inputs up to this length are also printed in hexadecimal.
 const SHOWN_BYTES_MAX: usize = 256;

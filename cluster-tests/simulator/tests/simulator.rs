@@ -2,17 +2,13 @@
 //! run.
 //!
 //! `HOMING_SEED=1234 cargo nextest run --workspace --test simulator replay` runs a single seed; add
-//! `HOMING_BUG=NobodyIsFenced` to plant a bug. `HOMING_FULL=1` runs a million seeds.
+//! `HOMING_BUG=NobodyIsFenced` to plant a bug. `--endurance` runs a million seeds.
 
 use std::panic::resume_unwind;
 use std::thread;
 
 use simulator::{Bug, FailPoint, Outcome, mode, run};
-
-/// Returns `full` if `HOMING_FULL` is set, and `short` otherwise.
-fn seed_count(short: u64, full: u64) -> u64 {
-    if std::env::var_os("HOMING_FULL").is_some() { full } else { short }
-}
+use test_tier::{by_tier, is_full};
 
 /// Returns the command that reproduces a run.
 fn replay_command(seed: u64, bug: Option<Bug>) -> String {
@@ -55,7 +51,7 @@ fn on_all_cpus<T: Send>(work: impl Fn(usize, usize) -> T + Sync) -> Vec<T> {
 
 #[test]
 fn no_seed_violates_an_invariant() {
-    let total_seeds = seed_count(SHORT_SEEDS, FULL_SEEDS);
+    let total_seeds = by_tier(10_000, 50_000, 1_000_000);
     let started = std::time::Instant::now();
     let parts = on_all_cpus(|part, count| {
         let mut sum = Totals::default();
@@ -84,9 +80,8 @@ fn no_seed_violates_an_invariant() {
 
 #[test]
 fn planted_bugs_are_found() {
-    let max_seeds = seed_count(SHORT_BUG_SEEDS, FULL_BUG_SEEDS);
-    let is_full = max_seeds == FULL_BUG_SEEDS;
-    let bugs: Vec<Bug> = Bug::ALL.into_iter().filter(|bug| is_full || !RARE_BUGS.contains(bug)).collect();
+    let max_seeds = if is_full() { FULL_BUG_SEEDS } else { SHORT_BUG_SEEDS };
+    let bugs: Vec<Bug> = Bug::ALL.into_iter().filter(|bug| is_full() || !RARE_BUGS.contains(bug)).collect();
     let missed = on_all_cpus(|part, count| {
         let mut missed = Vec::new();
         for bug in bugs.iter().skip(part).step_by(count).copied() {
@@ -132,12 +127,6 @@ fn replay() {
     assert_eq!(outcome.violation, None, "{}", replay_command(seed, bug));
 }
 
-/// Number of seeds in a default run.
-const SHORT_SEEDS: u64 = 10_000;
-
-/// Number of seeds with `HOMING_FULL=1`.
-const FULL_SEEDS: u64 = 1_000_000;
-
 /// Number of seeds within which a planted bug must be found.
 const SHORT_BUG_SEEDS: u64 = 1_000;
 
@@ -151,5 +140,5 @@ const RARE_BUGS: [Bug; 6] = [
     Bug::DiscardBeforeRuns,
 ];
 
-/// Number of seeds within which a planted bug must be found with `HOMING_FULL=1`.
+/// Number of seeds within which a planted bug must be found in a full run.
 const FULL_BUG_SEEDS: u64 = 100_000;

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -48,6 +48,7 @@ pub struct ClientSession {
     pub number: usize,
     stats: ClientStats,
     stop_flag: Arc<AtomicBool>,
+    all_requests: Arc<AtomicU64>,
 }
 
 impl ClientSession {
@@ -73,6 +74,7 @@ impl ClientSession {
             .map_err(|reason| format!("client {}, request {}: {reason}", self.number, self.stats.requests))?;
         self.stats.longest_wait = self.stats.longest_wait.max(started.elapsed());
         self.stats.requests += 1;
+        self.all_requests.fetch_add(1, Ordering::Relaxed);
         Ok(response)
     }
 }
@@ -81,6 +83,8 @@ impl ClientSession {
 pub(super) struct RunningLoad {
     clients: Vec<JoinHandle<Result<ClientStats, String>>>,
     stop_flag: Arc<AtomicBool>,
+    /// The completed requests of all clients.
+    all_requests: Arc<AtomicU64>,
     until: Instant,
 }
 
@@ -99,13 +103,32 @@ impl RunningLoad {
             }
             thread::sleep(POLL_INTERVAL);
         }
-        let stop_flag = Arc::new(AtomicBool::new(false));
+        let (stop_flag, all_requests) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let clients = load.clients.iter().enumerate().map(|(number, &client)| {
-            let stop_flag = Arc::clone(&stop_flag);
-            let mut session = ClientSession { server, number, stats: ClientStats::default(), stop_flag };
+            let (stop_flag, all_requests) = (Arc::clone(&stop_flag), Arc::clone(&all_requests));
+            let mut session =
+                ClientSession { server, number, stats: ClientStats::default(), stop_flag, all_requests };
             thread::spawn(move || client(&mut session).map(|()| session.stats))
         });
-        Ok(RunningLoad { clients: clients.collect(), stop_flag, until: Instant::now() + load.min_duration })
+        let clients = clients.collect();
+        Ok(RunningLoad { clients, stop_flag, all_requests, until: Instant::now() + load.min_duration })
+    }
+
+    /// Waits until the server has answered [`REQUESTS_PER_STAY`] new requests, and returns how many it has.
+    pub(super) fn await_requests(&self, timeout: Duration) -> Result<u64, CheckError> {
+        // Each client may already have the response to one.
+        let first = self.all_requests.load(Ordering::Relaxed) + self.clients.len() as u64;
+        let deadline = Instant::now() + timeout;
+        loop {
+            let served = self.all_requests.load(Ordering::Relaxed).saturating_sub(first);
+            if served >= REQUESTS_PER_STAY {
+                return Ok(served);
+            }
+            if Instant::now() > deadline || self.clients.iter().any(JoinHandle::is_finished) {
+                return Err(CheckError::Load(format!("only {served} requests were served at a guest")));
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
     }
 
     /// Returns whether the clients have run long enough or one of them has failed.
@@ -133,6 +156,9 @@ impl RunningLoad {
         }
     }
 }
+
+/// The requests that a server must answer during each stay at a guest.
+const REQUESTS_PER_STAY: u64 = 10;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);

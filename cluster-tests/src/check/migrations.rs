@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::lab::{Lab, LabProcess, Stay, Ticks};
 
+use super::load::RunningLoad;
 use super::{CheckError, ClientStats, Scenario};
 
 /// The target of one migration on a route.
@@ -33,6 +34,8 @@ pub struct MigrationLog {
     pub home_ticks: Ticks,
     /// Statistics of each client, if the scenario has any.
     pub client_stats: Vec<ClientStats>,
+    /// The number of their requests that are known to have been served at a guest.
+    pub requests_away: u64,
     location: Destination,
     process: LabProcess,
     /// CPU time of the current stay, if that is on a guest.
@@ -52,6 +55,7 @@ impl MigrationLog {
             away_ticks: Ticks::default(),
             home_ticks: Ticks::default(),
             client_stats: Vec::new(),
+            requests_away: 0,
             location: Destination::Home,
             process,
             current_stay_ticks: Ticks::default(),
@@ -61,7 +65,12 @@ impl MigrationLog {
     }
 
     /// Migrates the program along the route until the route is finished or the program exits.
-    pub(super) fn follow_route(&mut self, lab: &Lab, scenario: &Scenario) -> Result<(), CheckError> {
+    pub(super) fn follow_route(
+        &mut self,
+        lab: &Lab,
+        scenario: &Scenario,
+        load: Option<&RunningLoad>,
+    ) -> Result<(), CheckError> {
         let process = self.process;
         let destinations =
             scenario.route.iter().cycle().take(scenario.route.len().saturating_mul(scenario.rounds));
@@ -78,6 +87,11 @@ impl MigrationLog {
                     // A body that has just exited cannot be verified, which is not a failure.
                     Err(_) if process.has_exited() => break,
                     Err(error) => return Err(error.into()),
+                }
+                if let Some(load) = load {
+                    self.requests_away += load.await_requests(scenario.timeout)?;
+                    // The server cannot have come home meanwhile if its body is still there.
+                    Stay::verify(process.outer_pid, lab.node(number), scenario.work, scenario.timeout)?;
                 }
             }
             self.location = destination;

@@ -172,7 +172,8 @@ fn run(lab: &Lab, scenario: &Scenario, moved: bool) -> Result<(ProgramOutput, Mi
         Some(name) if moved => running.child(name, scenario.timeout)?,
         _ => running.main_process(),
     });
-    let route_result = if moved { migrations.follow_route(lab, scenario) } else { Ok(()) };
+    let clients = load.as_ref().map(|(_, clients)| clients);
+    let route_result = if moved { migrations.follow_route(lab, scenario, clients) } else { Ok(()) };
     let served = match load {
         Some((load, start_load)) => {
             migrations.sample_while(|| !start_load.is_done());

@@ -9,7 +9,7 @@ mod spread;
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, homing};
-use cluster_tests::support::{is_full, try_to_migrate, wait_for};
+use cluster_tests::support::{is_endurance, try_to_migrate, wait_for};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests = tests
@@ -46,7 +46,11 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         );
     // This test takes ten minutes and needs the whole machine.
     let share = share::forty_programs_share_four_unequal_nodes;
-    if is_full() { tests.on_each_backend("forty_programs_share_four_unequal_nodes", share) } else { tests }
+    if is_endurance() {
+        tests.on_each_backend("forty_programs_share_four_unequal_nodes", share)
+    } else {
+        tests
+    }
 }
 
 /// Starts three nodes with one CPU each and load balancing enabled.

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cluster_tests::lab::{Lab, Program, RunningProgram, programs_dir};
-use cluster_tests::support::{is_full, wait_for};
+use cluster_tests::support::{is_endurance, wait_for};
 
 use super::{events, processes, run, three_nodes};
 
@@ -15,7 +15,7 @@ pub(crate) fn programs_spread_out_and_then_stay() {
     let lab = three_nodes();
     let home = lab.node(1);
     let program = programs_dir().unwrap().join("memhash").to_string_lossy().into_owned();
-    let (passes, steady_min) = if is_full() { LONG } else { SHORT };
+    let (passes, steady_min) = if is_endurance() { LONG } else { SHORT };
     let args = [program.as_str(), MEBIBYTES, passes];
     let started = Instant::now();
     let mut running: Vec<RunningProgram> = (0..6).map(|_| run(home, &args)).collect();
@@ -73,7 +73,7 @@ const MEBIBYTES: &str = "32";
 /// duration of the steady state.
 const SHORT: (&str, Duration) = ("350", Duration::from_secs(10));
 
-/// The values of [`SHORT`] for `HOMING_FULL=1`.
+/// The values of [`SHORT`] for `--endurance`.
 const LONG: (&str, Duration) = ("900", Duration::from_secs(60));
 
 const TIMEOUT: Duration = Duration::from_secs(120);

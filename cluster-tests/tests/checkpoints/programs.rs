@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cluster_tests::lab::RunningProgram;
-use cluster_tests::support::{Rng, migrate_alone, repetitions};
+use cluster_tests::support::{Rng, by_tier, migrate_alone};
 
 use super::attempt;
 use crate::workers::observe::{wait_timeout, wait_until};
@@ -30,7 +30,7 @@ impl RealProgram {
         let (native, started) = (self.start(&shell, &[]), Instant::now());
         let native = (native.finish(wait_timeout()).unwrap().code, shell.read("out"));
         assert!(native.0 == 0 && !native.1.is_empty(), "{native:?}");
-        let (native_time, rounds, mut refused) = (started.elapsed(), repetitions(2, 20), 0);
+        let (native_time, rounds, mut refused) = (started.elapsed(), by_tier(2, 3, 20), 0);
         for _ in 0..rounds {
             let code = loop {
                 if let Some(code) =

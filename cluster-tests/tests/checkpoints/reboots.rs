@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cluster_tests::lab::machines::{Kernel, Machine};
 use cluster_tests::lab::{Backend, Lab};
-use cluster_tests::support::{Rng, repetitions, try_to_migrate_alone, wait_for};
+use cluster_tests::support::{Rng, by_tier, repetitions, try_to_migrate_alone, wait_for};
 
 use super::attempt;
 use super::commands::stop;
@@ -23,12 +23,13 @@ pub(super) fn orderly() {
         let shell = Shell::on_disk(&lab, "pool");
         wait_for_state(&lab, &id, "running");
         wait_until(&lab, "the workers", || attempt(&shell, "ls workers").text().lines().count() == 3);
-        // This fails once the job has a PID namespace.
-        let _ = try_to_migrate_alone(
+        let moved = try_to_migrate_alone(
             &lab,
             shell.run("ls workers").lines().next().unwrap().parse().unwrap(),
             "n2",
         );
+        // A restored job may have a PID namespace, and then cannot migrate.
+        assert!(moved.is_ok() || round > 1, "{moved:?}");
         shell.write("rounds", &"x".repeat(round));
         shut_down(&lab);
         reboot(&mut lab);
@@ -41,7 +42,7 @@ pub(super) fn orderly() {
 
 pub(super) fn power_cuts() {
     let (mut lab, mut rng) = (cluster(1, NO_BALANCING), Rng::new());
-    let (native, rounds, mut survived) = (run_pool_natively(&lab), repetitions(2, 40), 0);
+    let (native, rounds, mut survived) = (run_pool_natively(&lab), by_tier(3, 9, 42), 0);
     for round in 0..rounds {
         let name = format!("pool-{round}");
         let shell = Shell::on_disk(&lab, &name);
@@ -51,8 +52,12 @@ pub(super) fn power_cuts() {
             || lab.node(1).run(&["test", "-e", &format!("/var/lib/homing/jobs/{id}_0.0/checkpoint")]).is_ok();
         shell.run(&format!("setsid -f homing suspend {id} >/dev/null 2>&1"));
         wait_for("the suspension to begin", has_checkpoint);
-        if round % 2 == 1 {
+        // The cut comes during the suspension, after it, or during the restore.
+        let is_saved = round % 3 == 1;
+        if round % 3 > 0 {
             wait_for_state(&lab, &id, "suspended");
+        }
+        if round % 3 == 2 {
             shell.run(&format!("homing resume {id}"));
         }
         thread::sleep(CUT_DELAY_MAX.mul_f64(rng.fraction()));
@@ -65,7 +70,7 @@ pub(super) fn power_cuts() {
         attempt(&shell, &format!("homing resume {id}"));
         let (code, output) = (shell.wait(&id), shell.run(&format!("homing logs {id}")));
         assert!(
-            code == 0 && output == native || code == 75 && native.starts_with(&output),
+            code == 0 && output == native || code == 75 && !is_saved && native.starts_with(&output),
             "{code}: {output}"
         );
         survived += usize::from(code == 0);

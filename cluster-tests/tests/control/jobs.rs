@@ -72,7 +72,7 @@ pub(crate) fn a_signal_is_unblocked_after_its_handler_returns(session: &mut Sess
     session.press_and_wait("Ctrl-C", "\x03");
 }
 
-/// A stopped job either migrates and stays stopped, or is refused and stays where it is.
+/// A job that is stopped at a guest migrates and stays stopped. At home it may be refused.
 pub(crate) fn a_stopped_job_stays_stopped(session: &mut Session<'_>) {
     for (line, first_output, work) in [(SPIN, "", Work::Computes), (WAIT, "up\n", Work::Waits)] {
         let job = session.start(line, "perl", first_output, work);

@@ -1,7 +1,7 @@
 //! A program's clients, terminal, parent and operator keep control of it while it is away, and failures during a
 //! migration do not harm it.
 //!
-//! By default the tests run a few repetitions on namespaces. `HOMING_FULL=1` runs all repetitions, also in containers;
+//! By default the tests run a few repetitions on namespaces. `--endurance` runs all repetitions, also in containers;
 //! use nextest's `full` profile for its longer timeouts.
 
 mod agents;

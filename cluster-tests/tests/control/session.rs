@@ -100,7 +100,8 @@ impl Session<'_> {
                         Stay::verify(job.outer_pid, self.lab.node(2), Work::Waits, WAIT_TIMEOUT).unwrap(),
                     )
                 }
-                REFUSED => {}
+                // A process that is stopped at home cannot leave.
+                REFUSED if self.stay.is_none() => {}
                 code => self.fail(&format!("`homing move` exited with {code}: {stderr}")),
             }
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use cluster_tests::lab::{Backend, LabNode, Program, Stay, Work, turn_off_recovery};
 use cluster_tests::programs::GuestProgram;
-use cluster_tests::support::{WAIT_TIMEOUT, cluster, is_full, migrate, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, is_endurance, migrate, wait_for};
 use ring::digest::{Context, SHA256};
 use tempfile::TempDir;
 
@@ -44,7 +44,7 @@ pub(crate) fn an_external_connection_survives_ten_migrations(backend: Backend) {
         }
         wait_for(&format!("more echoed data after migration {}", number + 1), || client.received() > before);
     }
-    let (sent, sums) = client.finish(if is_full() { 100 << 20 } else { 16 << 20 });
+    let (sent, sums) = client.finish(if is_endurance() { 100 << 20 } else { 16 << 20 });
     let [sent_sum, received_sum] = sums;
     assert_eq!(received_sum, sent_sum, "the echoed data differs from the data sent");
     let finished = server.finish(WAIT_TIMEOUT).unwrap();

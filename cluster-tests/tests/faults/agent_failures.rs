@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cluster_tests::lab::{Backend, Lab, Program, User, kill, resume, suspend};
-use cluster_tests::support::{WAIT_TIMEOUT, location_and_state, migrate, repetitions, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, by_tier, location_and_state, migrate, repetitions, wait_for};
 
 use super::fixture::{Ledger, cluster};
 
@@ -59,7 +59,7 @@ pub(crate) fn a_program_survives_the_death_of_all_agents(backend: Backend) {
     let lab = cluster(backend, 3);
     let ledger = Ledger::start(&lab);
     let orders: [[usize; 3]; 3] = [[2, 3, 1], [3, 1, 2], [1, 2, 3]];
-    for order in orders.iter().cycle().take(repetitions(2, 20)) {
+    for order in orders.iter().cycle().take(by_tier(2, orders.len(), 20)) {
         migrate(&lab, ledger.pid(), "n2");
         lab.nodes().iter().for_each(|node| kill(node.agent_pid().unwrap()));
         ledger.assert_runs_after(OBSERVATION_TIME);

@@ -5,7 +5,9 @@ use std::time::Duration;
 use cluster_tests::check::{Destination, Expectations, Scenario, check};
 use cluster_tests::lab::{Backend, Lab, Program, Work};
 use cluster_tests::programs::GuestProgram;
-use cluster_tests::support::{location_and_state, migrate, repetitions, restart_agents, try_to_migrate};
+use cluster_tests::support::{
+    is_endurance, is_full, location_and_state, migrate, repetitions, restart_agents, try_to_migrate,
+};
 use tempfile::TempDir;
 
 use super::fixture::{Ledger, cluster};
@@ -14,12 +16,12 @@ use super::power_loss::assert_cluster_still_works;
 /// Forks, thread creations and execs during a migration are neither lost nor duplicated.
 pub(crate) fn fork_clone_and_exec_work_during_migration(backend: Backend) {
     let lab = cluster(backend, 3);
-    for (program, short, full) in [
+    for (program, short, long) in [
         (GuestProgram::Forks, "80", "3000"),
         (GuestProgram::Execs, "30", "1500"),
         (GuestProgram::Churn, "4", "60"),
     ] {
-        let length = if repetitions(0, 1) == 1 { full } else { short };
+        let length = if is_endurance() { long } else { short };
         check_under_migration(&lab, program, length, repetitions(2, 100));
     }
     assert_cluster_still_works(&lab);
@@ -29,12 +31,7 @@ pub(crate) fn fork_clone_and_exec_work_during_migration(backend: Backend) {
 pub(crate) fn a_signal_flood_is_delivered_during_migration(backend: Backend) {
     let lab = cluster(backend, 3);
     for _ in 0..repetitions(1, 10) {
-        check_under_migration(
-            &lab,
-            GuestProgram::Storm,
-            if repetitions(0, 1) == 1 { "60000" } else { "20000" },
-            3,
-        );
+        check_under_migration(&lab, GuestProgram::Storm, if is_endurance() { "60000" } else { "20000" }, 3);
     }
     assert_cluster_still_works(&lab);
 }
@@ -73,7 +70,7 @@ pub(crate) fn a_target_that_lacks_a_cpu_feature_is_refused(backend: Backend) {
     let flags: Vec<&str> = flags.split_whitespace().filter(|flag| *flag != ":").collect();
     let masked = ["sse2", "sse4_2", "avx", "avx2", "fma", "bmi2", "aes", "rdrand", "popcnt", "xsave"];
     let masked: Vec<&str> = masked.into_iter().filter(|flag| flags.contains(flag)).collect();
-    for flag in masked.iter().take(repetitions(2, 10)) {
+    for flag in masked.iter().take(if is_full() { masked.len() } else { 2 }) {
         lab.node(2).kill_agent();
         lab.node(2).start_agent_with(&["--without-cpu", flag], &[]).unwrap();
         lab.wait_for_members().unwrap();

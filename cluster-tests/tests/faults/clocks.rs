@@ -9,7 +9,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, kill, turn_off_recovery, usage};
-use cluster_tests::support::{WAIT_TIMEOUT, migrate, repetitions, restart_agents, try_to_migrate, wait_for};
+use cluster_tests::support::{
+    WAIT_TIMEOUT, by_tier, migrate, repetitions, restart_agents, try_to_migrate, wait_for,
+};
 use machine::procfs;
 use machine::sys::signal;
 
@@ -123,7 +125,7 @@ pub(crate) fn leases_are_safe_despite_clock_drift(backend: Backend) {
     let lab = cluster(backend, 3);
     install_clock_library(&lab);
     let cases = [("1000", "900"), ("1100", "1000"), ("900", "1000"), ("1000", "1100")];
-    for (home, guest) in cases.into_iter().cycle().take(repetitions(2, 20)) {
+    for (home, guest) in cases.into_iter().cycle().take(by_tier(2, cases.len(), 20)) {
         restart_agents(&lab, 1..=1, &["--lease", LEASE_S], &[PRELOAD, ("CLOCK_RATE", home)]);
         restart_agents(&lab, 2..=2, &[], &[PRELOAD, ("CLOCK_RATE", guest)]);
         let spinner = start_spinner(&lab);

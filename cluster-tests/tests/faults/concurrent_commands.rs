@@ -13,7 +13,12 @@ pub(crate) fn concurrent_moves_and_kills_are_resolved_safely(backend: Backend) {
     let ledger = Ledger::start(&lab);
     let pid = ledger.pid().to_string();
     let mut refused = 0;
-    for round in 0..repetitions(6, 50) {
+    for round in 0.. {
+        if round >= repetitions(6, 50) && refused > 0 {
+            break;
+        }
+        assert!(round < 100, "the two commands never collide");
+        ledger.bring_home();
         let commands = ["n2", "n3"].map(|to| home.start_homing(&["move", &pid, to]).unwrap());
         let results = commands.map(|command| command.finish(WAIT_TIMEOUT).unwrap());
         let codes = results.each_ref().map(|result| result.code);

@@ -6,7 +6,7 @@ use cluster_tests::support::{is_full, repetitions};
 
 use super::fixture::{Ledger, cluster};
 use super::kill_case::KillCase;
-use super::kill_case::Outcome::{Either, Moved, Stays};
+use super::kill_case::Outcome::{Finishes, Moved, Stays};
 use super::kill_case::Victim::{Agent, GuestWarden, HomeWarden};
 
 /// Failpoints before the family is frozen.
@@ -63,10 +63,10 @@ pub(crate) fn recovers_when_the_target_dies_after_the_commit(backend: Backend) {
 pub(crate) fn recovers_when_home_dies_at_each_migration_step(backend: Backend) {
     let steps =
         ["committed", "to take", "to prepare", "to copy", "to stop", "to accept", "to start", "to discard"];
-    let agents = steps.map(|failpoint| KillCase::between_guests(failpoint, Agent(1), Either));
+    let agents = steps.map(|failpoint| KillCase::between_guests(failpoint, Agent(1), Finishes));
     // Even after the commit, home keeps a complete copy until the discard step.
     let wardens = steps.map(|failpoint| KillCase::leaving_home(failpoint, HomeWarden, Stays));
-    let agents_on_departure = steps.map(|failpoint| KillCase::leaving_home(failpoint, Agent(1), Either));
+    let agents_on_departure = steps.map(|failpoint| KillCase::leaving_home(failpoint, Agent(1), Finishes));
     run_cases(backend, &[agents, wardens, agents_on_departure].concat());
 }
 

@@ -22,8 +22,8 @@ pub(crate) enum Outcome {
     Moved,
     /// At the source.
     Stays,
-    /// At the source or the target; the `move` command may get no result.
-    Either,
+    /// At the target, but the `move` command may get no result.
+    Finishes,
 }
 
 /// A migration, the process to kill during it, and the expected outcome.
@@ -105,10 +105,9 @@ impl KillCase {
                 location == from && finished.code != 0,
                 "the move should have failed, and the program is at {location}: {stderr}"
             ),
-            Outcome::Either => assert!(
-                [from, to].contains(&location.as_str()),
-                "the program is at unexpected node {location}"
-            ),
+            Outcome::Finishes => wait_for("the migration to finish without its agent", || {
+                location_and_state(lab, ledger.pid()).is_some_and(|(at, _)| at == to)
+            }),
         }
         ledger.wait_for_progress();
     }

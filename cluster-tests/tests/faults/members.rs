@@ -36,7 +36,7 @@ pub(crate) fn a_program_survives_the_raft_leader(backend: Backend) {
         wait_for("the agent to exit", || node.agent_pid().is_none());
         node.start_agent().unwrap();
         lab.wait_for_members().unwrap();
-        let _ = try_to_migrate(&lab, ledger.pid(), "n2");
+        wait_for("n2 to accept the program", || try_to_migrate(&lab, ledger.pid(), "n2").is_ok());
     }
     ledger.finish_and_verify();
 }

@@ -1,7 +1,7 @@
 //! Fault injection while families are away or migrating, with one test for each fault of the fault matrix.
 //!
 //! Every test ends with one more migration and checks that nothing is left at the guests. By default the tests run a
-//! few repetitions on namespaces, and one of them also runs in containers; `HOMING_FULL=1` runs everything on both.
+//! few repetitions on namespaces, and one of them also runs in containers; `--endurance` runs everything on both.
 
 mod addresses;
 mod agent_failures;
@@ -32,7 +32,7 @@ mod warden_failures;
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::Backend;
-use cluster_tests::support::{is_full, on_backends};
+use cluster_tests::support::{is_endurance, on_backends};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests = recovery::add_tests(tests);
@@ -324,11 +324,15 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     )
 }
 
-/// Registers a test for namespaces, and also for containers if it is [`IN_CONTAINERS`] or this is a full run.
+/// Registers a test for namespaces, and also for containers if it is [`IN_CONTAINERS`] or this is an endurance run.
 fn add(tests: Tests, tools: &[&str], name: &str, run: fn(Backend)) -> Tests {
     let tests = on_backends(tests, tools, name, run);
     let is_chosen = name == IN_CONTAINERS;
-    if is_chosen && !is_full() { tests.on_if_installed(tools, Backend::Containers, name, run) } else { tests }
+    if is_chosen && !is_endurance() {
+        tests.on_if_installed(tools, Backend::Containers, name, run)
+    } else {
+        tests
+    }
 }
 
 /// The test that also runs in containers by default. It covers migrations and the death of an agent and of a warden.

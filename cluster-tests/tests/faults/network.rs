@@ -5,7 +5,8 @@ use std::{fs, thread};
 
 use cluster_tests::lab::{Backend, LabNode, Program, User, turn_off_recovery, usage};
 use cluster_tests::support::{
-    WAIT_TIMEOUT, call_counts, is_full, migrate, repetitions, restart_agents, try_to_migrate, wait_for,
+    WAIT_TIMEOUT, by_tier, call_counts, is_full, migrate, repetitions, restart_agents, try_to_migrate,
+    wait_for,
 };
 
 use super::fixture::{Ledger, cluster, cluster_on_tmpfs};
@@ -13,7 +14,7 @@ use super::fixture::{Ledger, cluster, cluster_on_tmpfs};
 /// During an outage the family blocks in its next system call, and continues afterwards.
 pub(crate) fn a_family_waits_out_a_link_outage(backend: Backend) {
     let lab = cluster(backend, 3);
-    let cuts: &[u64] = if is_full() { &[1, 1, 1, 3, 10, 40, 100] } else { &[1, 3] };
+    let cuts: &[u64] = by_tier(&[1, 3], &[1, 3, 10, 40], &[1, 1, 1, 3, 10, 40, 100]);
     let ledger = Ledger::start(&lab);
     for seconds in cuts {
         migrate(&lab, ledger.pid(), "n2");

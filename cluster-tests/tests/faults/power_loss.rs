@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, turn_off_recovery};
 use cluster_tests::support::{
-    WAIT_TIMEOUT, migrate, no_process_is_away, repetitions, restart_agents, wait_for,
+    WAIT_TIMEOUT, by_tier, migrate, no_process_is_away, repetitions, restart_agents, wait_for,
 };
 
 use super::fixture::{Ledger, cluster};
@@ -39,7 +39,7 @@ pub(crate) fn calls_are_not_repeated_when_a_guest_loses_power(backend: Backend) 
 fn lose_guests(backend: Backend, reboots: [bool; 2], start: fn(&Lab) -> (RunningProgram, u64)) {
     turn_off_recovery();
     let mut lab = cluster(backend, 3);
-    for reboots in reboots.into_iter().cycle().take(repetitions(1, 50)) {
+    for reboots in reboots.into_iter().cycle().take(by_tier(1, reboots.len(), 50)) {
         restart_agents(&lab, 1..=1, &["--lease", if reboots { "60" } else { "5" }], &[]);
         lab.node(1).write_file(EFFECTS_FILE, b"").unwrap();
         let (running, calls_min) = start(&lab);

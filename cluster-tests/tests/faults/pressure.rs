@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use cluster_tests::lab::{Backend, Group, Lab, Limit, Program, RunningProgram, User, kill, programs_dir};
 use cluster_tests::support::{
-    WAIT_TIMEOUT, location_and_state, migrate, repetitions, try_to_migrate, wait_for,
+    WAIT_TIMEOUT, by_tier, location_and_state, migrate, repetitions, try_to_migrate, wait_for,
 };
 use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
@@ -109,7 +109,7 @@ fn start_spinner(lab: &Lab) -> RunningProgram {
 /// An agent that gets almost no CPU time responds late, but is not declared lost within five seconds.
 pub(crate) fn a_cpu_starved_agent_is_not_declared_lost(backend: Backend) {
     let lab = cluster(backend, 3);
-    for number in [2, 1].into_iter().cycle().take(repetitions(1, 10)) {
+    for number in [2, 1].into_iter().cycle().take(by_tier(1, 2, 10)) {
         let ledger = Ledger::start(&lab);
         migrate(&lab, ledger.pid(), "n2");
         let group = Group::new(Limit::Cpu(STARVED_THOUSANDTHS)).unwrap();

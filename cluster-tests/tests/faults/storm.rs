@@ -6,8 +6,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, kill};
+use cluster_tests::migrator::has_moved;
 use cluster_tests::support::{
-    Rng, WAIT_TIMEOUT, cluster, is_full, location_and_state, no_process_is_away, try_to_migrate, wait_for,
+    Rng, WAIT_TIMEOUT, by_tier, cluster, location_and_state, no_process_is_away, try_to_migrate, wait_for,
 };
 
 /// Runs for 10 seconds (ten minutes in a full run). A slow machine gets more time to reach the minimum number of moves
@@ -16,7 +17,7 @@ pub(crate) fn programs_survive_a_storm_of_moves_and_agent_kills(backend: Backend
     let lab = cluster(backend, 3);
     let mut programs: Vec<RunningProgram> = (0..PROGRAMS).map(|number| start(&lab, number)).collect();
     let mut rng = Rng::new();
-    let duration = Duration::from_secs(if is_full() { 600 } else { 10 });
+    let duration = Duration::from_secs(by_tier(10, 60, 600));
     let storm = Storm {
         lab: &lab,
         programs: &programs,
@@ -90,7 +91,7 @@ impl Storm<'_> {
             let program = &self.programs[rng.below(self.programs.len())];
             let to = ["n2", "n3", "home"][rng.below(3)];
             let moved = self.lab.node(1).homing(&["move", &program.pid().to_string(), to]).unwrap();
-            if moved.code == 0 {
+            if has_moved(&moved) {
                 self.counts.moved.fetch_add(1, Ordering::Relaxed);
             } else {
                 // The program is already there or still migrating, or an agent is down.

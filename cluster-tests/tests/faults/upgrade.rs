@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster_tests::lab::{Backend, kill};
-use cluster_tests::support::{cluster, location_and_state, migrate, repetitions, wait_for};
+use cluster_tests::support::{by_tier, cluster, location_and_state, migrate, wait_for};
 
 use super::fixture::Ledger;
 
@@ -13,7 +13,7 @@ pub(crate) fn a_rolling_upgrade_does_not_affect_programs(backend: Backend) {
     let lab = cluster(backend, 3);
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n2");
-    for round in 0..repetitions(1, 5) {
+    for round in 0..by_tier(1, 2, 5) {
         // Odd rounds downgrade, since an operator may have to roll back an upgrade.
         let newest = if round % 2 == 0 { NEWER_VERSION } else { OLDER_VERSION };
         for number in [3, 1, 2] {

@@ -12,7 +12,7 @@ use std::env;
 use cluster_tests::check::Deviation;
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::Backend;
-use cluster_tests::support::{cluster, repetitions};
+use cluster_tests::support::{by_tier, cluster, is_full};
 
 pub(crate) use rare::RARE_OPERATIONS;
 use runs::{BatchRunner, MigrationMode};
@@ -31,7 +31,7 @@ fn generated_programs_match_their_native_runs(backend: Backend) {
     let lab = cluster(backend, 3);
     let mut runner = BatchRunner::new(&lab);
     let first = env_number(SEED_VARIABLE).unwrap_or(1);
-    let count = env_number(COUNT_VARIABLE).unwrap_or(repetitions(SHORT_COUNT, FULL_COUNT));
+    let count = env_number(COUNT_VARIABLE).unwrap_or(by_tier(SHORT_COUNT, FULL_COUNT, ENDURANCE_COUNT));
     let (mut calls, mut moves, mut deviations) = (0, 0, 0);
     let mut returns = [0; MODES.len()];
     for from in (first..first + count).step_by(BATCH) {
@@ -46,9 +46,18 @@ fn generated_programs_match_their_native_runs(backend: Backend) {
             native.len(),
             batch.len()
         );
-        for (mode, returns) in MODES.into_iter().zip(&mut returns).take(repetitions(SHORT_MODES, MODES.len()))
+        for (mode, returns) in
+            MODES.into_iter().zip(&mut returns).take(if is_full() { MODES.len() } else { SHORT_MODES })
         {
-            let result = runner.run_batch(&batch, mode);
+            let mut tries = (0..TRIES_MAX).map(|_| runner.run_batch(&batch, mode));
+            // The first migration precedes the programs, and a short batch can end before the second.
+            let result = tries.find(|result| {
+                mode.stays_away()
+                    || result.moves > 1
+                    || batch.len() < SHORT_COUNT
+                    || !native.deviations(&result.record).is_empty()
+            });
+            let result = result.expect("no running program has migrated");
             moves += result.moves;
             *returns += if mode.stays_away() { result.returns } else { 0 };
             let found = native.deviations(&result.record);
@@ -102,7 +111,8 @@ const MODES: [MigrationMode; 4] =
 const SHORT_MODES: usize = 3;
 
 const SHORT_COUNT: usize = 20;
-const FULL_COUNT: usize = 10_400;
+const FULL_COUNT: usize = 200;
+const ENDURANCE_COUNT: usize = 10_400;
 
 /// Number of programs that one process runs in sequence.
 const BATCH: usize = 100;
@@ -114,3 +124,5 @@ const LINES_MIN: usize = 50;
 
 /// Number of deviations after which the test stops.
 const DEVIATIONS_MAX: usize = 50;
+
+const TRIES_MAX: usize = 5;

@@ -9,7 +9,7 @@ use cluster_tests::check::CallLog;
 use cluster_tests::lab::{Lab, Program, RunningProgram, Stay, User, Work};
 use cluster_tests::programs::generated;
 use cluster_tests::support::{
-    Rng, WAIT_TIMEOUT, migrate, migrate_alone, repetitions, try_to_migrate, try_to_migrate_alone, wait_for,
+    Rng, WAIT_TIMEOUT, is_endurance, migrate, migrate_alone, try_to_migrate, try_to_migrate_alone, wait_for,
 };
 use tempfile::TempDir;
 
@@ -100,7 +100,7 @@ impl BatchRunner<'_> {
             moves += 1;
             if !mode.stays_away() && *to != "home" {
                 // Sleep for a random time, so that migrations hit programs at any point and not only at their start.
-                thread::sleep(STAYS_MAX[repetitions(0, 1)].mul_f64(self.rng.fraction()));
+                thread::sleep(STAYS_MAX[usize::from(is_endurance())].mul_f64(self.rng.fraction()));
             }
         }
         let finished = running.finish(RUN_TIMEOUT).unwrap();

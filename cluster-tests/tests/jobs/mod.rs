@@ -7,7 +7,7 @@ use std::env;
 use cluster_tests::harness::{BACKEND_VARIABLE, Tests};
 use cluster_tests::lab::Backend;
 use cluster_tests::lab::machines::{Kernel, Machine};
-use cluster_tests::support::{is_full, on_backends};
+use cluster_tests::support::{is_endurance, is_full, on_backends};
 
 mod admin;
 mod any_node;
@@ -229,7 +229,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         servers::five_raft_servers_stay_consistent_under_faults,
     );
     let namespaces_selected = env::var(BACKEND_VARIABLE).is_ok_and(|only| only == Backend::Namespaces.name());
-    if is_full() || namespaces_selected {
+    if is_endurance() || namespaces_selected {
         tests.on_if_installed(
             FIREWALL_TOOLS,
             Backend::Namespaces,

@@ -1,9 +1,8 @@
 //! Unmodified programs migrate home -> n2 -> n3 -> home repeatedly while they work, with no visible effect.
 //!
 //! By default each program makes a few moves on namespaces, as either root or an ordinary user. Two programs
-//! also run in containers, as the other user; `HOMING_LAB=containers` runs all of them there. `HOMING_FULL=1` migrates
-//! each program for as long as it runs, at least twenty times, on both backends and as both users; use nextest's `full`
-//! profile for its longer timeouts.
+//! also run in containers, as the other user; `HOMING_LAB=containers` runs all of them there. `--full` runs each as both
+//! users. `--endurance` migrates each for as long as it runs, at least twenty times, on both backends.
 
 mod inputs;
 mod pipelines;
@@ -17,10 +16,10 @@ use std::time::Duration;
 use cluster_tests::check::{Destination, Expectations, MigrationLog, Scenario, check};
 use cluster_tests::harness::{BACKEND_VARIABLE, Tests};
 use cluster_tests::lab::{Backend, LabNode, Ticks, User, Work};
-use cluster_tests::support::{cluster, is_full};
+use cluster_tests::support::{by_tier, cluster, is_endurance};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let length = if is_full() { RunLength::Full } else { RunLength::Short };
+    let length = if is_endurance() { RunLength::Long } else { RunLength::Short };
     let all = self_checking::WORKLOADS.iter().chain(system::WORKLOADS).chain(pipelines::WORKLOADS);
     let all = all.chain(servers::WORKLOADS);
     all.enumerate().fold(tests, |tests, (number, workload)| {
@@ -33,7 +32,8 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         let container_run = runs_in_containers.then_some((Backend::Containers, second));
         let short_runs: Vec<_> = [(Backend::Namespaces, first)].into_iter().chain(container_run).collect();
         let all = BACKENDS.into_iter().flat_map(|backend| users.map(|user| (backend, user))).collect();
-        length.select(short_runs, all).into_iter().fold(tests, |tests, (backend, user)| {
+        let as_both_users = [short_runs.clone(), vec![(Backend::Namespaces, second)]].concat();
+        by_tier(short_runs, as_both_users, all).into_iter().fold(tests, |tests, (backend, user)| {
             let name = format!("{}_as_{}", workload.name, user.name());
             tests.on_if_installed(workload.needs, backend, &name, move |backend| {
                 run_workload(workload, RunConfig { backend, user, length })
@@ -57,14 +57,14 @@ struct Workload {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RunLength {
     Short,
-    Full,
+    Long,
 }
 
 impl RunLength {
-    fn select<T>(self, short: T, full: T) -> T {
+    fn select<T>(self, short: T, long: T) -> T {
         match self {
             RunLength::Short => short,
-            RunLength::Full => full,
+            RunLength::Long => long,
         }
     }
 }
@@ -84,15 +84,16 @@ fn run_workload(workload: &Workload, RunConfig { backend, user, length }: RunCon
     scenario.dwell_home = length.select(Duration::from_millis(50), Duration::from_millis(200));
     scenario.timeout = length.select(Duration::from_secs(60), Duration::from_secs(600));
     // A server runs until its clients finish, so limit its number of rounds.
-    let full_rounds = if scenario.load.is_some() { SERVER_ROUNDS } else { usize::MAX };
+    let long_rounds = if scenario.load.is_some() { SERVER_ROUNDS } else { usize::MAX };
     let route = [Destination::Node(2), Destination::Node(3), Destination::Home];
-    let scenario = scenario.with_route(&route, length.select(2, full_rounds));
+    let scenario = scenario.with_route(&route, length.select(2, long_rounds));
     // An I/O-bound program spends its CPU time in the shadow thread at home, so require no share of it at the guest.
-    let is_cpu_bound = scenario.load.is_some() || scenario.work == Work::Computes;
+    // A server must answer requests there instead.
+    let is_cpu_bound = scenario.load.is_none() && scenario.work == Work::Computes;
     let away_share_min = if is_cpu_bound { length.select(0.0, 0.5) } else { 0.0 };
     // The number of moves in a short run depends on the machine's load, and one is enough to expose a bug.
     let moves_min = length.select(1, 20);
-    let native_time_min = length.select(Duration::ZERO, FULL_NATIVE_TIME_MIN);
+    let native_time_min = length.select(Duration::ZERO, LONG_NATIVE_TIME_MIN);
     let expect = Expectations { code: workload.code, native_time_min, moves_min, away_share_min };
     let journey = check(&lab, &scenario, expect).unwrap_or_else(|error| {
         lab.nodes().iter().for_each(|node| println!("{}", node.logs()));
@@ -114,6 +115,9 @@ fn print_journey(journey: &MigrationLog) {
         seconds(journey.away_ticks),
         seconds(journey.home_ticks),
     );
+    if !journey.client_stats.is_empty() {
+        println!("{} requests were served away", journey.requests_away);
+    }
     for (number, served) in journey.client_stats.iter().enumerate() {
         let wait_ms = served.longest_wait.as_millis();
         println!("client {number}: {} requests, longest wait {wait_ms} ms", served.requests);
@@ -132,8 +136,8 @@ const BACKENDS: [Backend; 2] = [Backend::Namespaces, Backend::Containers];
 const CONTAINER_STRIDE: usize =
     self_checking::WORKLOADS.len() + system::WORKLOADS.len() + pipelines::WORKLOADS.len();
 
-/// Minimum native run time of a program in a full run.
-const FULL_NATIVE_TIME_MIN: Duration = Duration::from_secs(20);
+/// Minimum native run time of a program in a long run.
+const LONG_NATIVE_TIME_MIN: Duration = Duration::from_secs(20);
 
-/// Number of rounds, of three moves each, for a server in a full run.
+/// Number of rounds, of three moves each, for a server in a long run.
 const SERVER_ROUNDS: usize = 20;

@@ -62,7 +62,12 @@ pub(crate) fn only_one_migration_of_a_family_runs_at_a_time(backend: Backend) {
 pub(crate) fn a_process_that_exits_during_a_move_is_reported_as_exited(backend: Backend) {
     let lab = cluster(backend, 2);
     let home = lab.node(1);
-    for round in 0..ROUNDS {
+    let mut reports = 0;
+    for round in 0.. {
+        if round >= ROUNDS && reports > 0 {
+            break;
+        }
+        assert!(round < 10 * ROUNDS, "the command always ends before the process");
         // Releasing this much memory makes the process take a while to exit.
         let subject = LimitsProgram::start(&lab, "heap 128");
         let move_command =
@@ -81,6 +86,7 @@ pub(crate) fn a_process_that_exits_during_a_move_is_reported_as_exited(backend: 
             "{}: {errors}",
             finished.code
         );
+        reports += u32::from(finished.code != 0);
     }
 }
 

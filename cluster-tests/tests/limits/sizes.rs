@@ -1,7 +1,7 @@
 //! Programs exactly at a size limit migrate, and programs just above it are refused.
 
 use cluster_tests::lab::{Backend, Program, User, homing};
-use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, repetitions, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, is_full, migrate, wait_for};
 
 use crate::limits::subject::{LimitsProgram, assert_refused};
 
@@ -33,7 +33,7 @@ pub(crate) fn threads_created_at_a_guest_come_home(backend: Backend) {
 
 pub(crate) fn hundreds_of_processes_migrate_together(backend: Backend) {
     let lab = cluster(backend, 2);
-    let processes = repetitions(100, 340);
+    let processes = if is_full() { 340 } else { 100 };
     let mut subject = LimitsProgram::start(&lab, &format!("family {processes}"));
     subject.migrate_and_check(&lab, "n2");
     assert_eq!(lab.node(2).bodies().unwrap().len(), processes);

@@ -1,7 +1,7 @@
 //! Emulated machines with their own kernels, and programs that migrate between them while they work.
 //!
-//! `HOMING_FULL=1` migrates each program between all pairs of kernels and CPU models, and 20 times between one pair; use
-//! nextest's `full` profile for its longer timeouts.
+//! With `--full` each kernel and CPU model is a home once and a guest once. `--endurance` runs all pairs, and 20 round trips
+//! between one pair.
 
 mod logout;
 mod nfs;
@@ -16,7 +16,7 @@ use cluster_tests::harness::Tests;
 use cluster_tests::lab::machines::{CpuModel, Kernel, Machine};
 use cluster_tests::lab::{Backend, Lab};
 use cluster_tests::programs::LinesProgram;
-use cluster_tests::support::is_full;
+use cluster_tests::support::{by_tier, is_endurance, is_full};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
     let new = Backend::Machines(Machine::with_kernel(Kernel::Linux612));
@@ -30,8 +30,8 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             node::an_emulated_machine_works_as_a_node,
         )
     });
-    let (pairs, programs): (_, &[_]) =
-        if is_full() { (all_pairs(), &LinesProgram::ALL) } else { (vec![one_pair()], &SHORT_PROGRAMS) };
+    let pairs = by_tier(vec![one_pair()], ring_of_pairs(), all_pairs());
+    let programs: &[_] = if is_full() { &LinesProgram::ALL } else { &SHORT_PROGRAMS };
     let tests = pairs.into_iter().fold(tests, |tests, pair @ [home, guest]| {
         let name = format!("programs_migrate_from_{}_to_{}", backend_name(home), backend_name(guest));
         tests.on(new, &name, move |_| round_trip::migrate_between(pair, programs, 1))
@@ -48,7 +48,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     if !is_full() {
         return tests;
     }
-    let tests = LinesProgram::ALL.into_iter().fold(tests, |tests, program| {
+    let tests = LinesProgram::ALL.into_iter().filter(|_| is_endurance()).fold(tests, |tests, program| {
         let name = format!("{}_makes_twenty_round_trips", program.file().replace('.', "_"));
         tests.on(new, &name, move |_| round_trip::migrate_between(one_pair(), &[program], 20))
     });
@@ -94,16 +94,29 @@ fn one_pair() -> [Backend; 2] {
     [Backend::Machines(old), Backend::Machines(Machine { cpu: CpuModel::Epyc, ..new })]
 }
 
+/// Returns pairs in which each backend is a home once and a guest once.
+fn ring_of_pairs() -> Vec<[Backend; 2]> {
+    let backends = backends();
+    // Neighbours in the list have the same kernel.
+    let guests = backends.iter().cycle().skip(backends.len() / 2);
+    backends.iter().zip(guests).map(|(home, guest)| [*home, *guest]).collect()
+}
+
 /// Returns all ordered pairs of different backends.
 fn all_pairs() -> Vec<[Backend; 2]> {
+    let backends = backends();
+    let pairs = backends.iter().flat_map(|&home| backends.iter().map(move |&guest| [home, guest]));
+    pairs.filter(|[home, guest]| home != guest).collect()
+}
+
+fn backends() -> Vec<Backend> {
     let mut backends = vec![Backend::Namespaces, Backend::Machines(Machine::with_kernel(Kernel::Linux618))];
     for kernel in Kernel::OF_DEBIAN_12 {
         let machine = Machine::with_kernel(kernel);
         backends.extend(CpuModel::ALL.map(|cpu| Backend::Machines(Machine { cpu, ..machine })));
         backends.push(Backend::Machines(Machine { has_vdso: false, ..machine }));
     }
-    let pairs = backends.iter().flat_map(|&home| backends.iter().map(move |&guest| [home, guest]));
-    pairs.filter(|[home, guest]| home != guest).collect()
+    backends
 }
 
 /// Describes a backend for use in a test name.

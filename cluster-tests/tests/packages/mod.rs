@@ -1,8 +1,8 @@
 //! Programs from distribution packages do real work, are migrated at random moments, and must print the same output as
 //! natively.
 //!
-//! By default a few programs get a few `move` commands. With `HOMING_FULL=1`, for which `cluster-tests/run` installs
-//! all packages, each job is rerun until it has had twenty, and prints its refusals and returns home. `HOMING_SEED`
+//! By default a few programs get a few `move` commands. `--full` installs and runs all of them, and with
+//! `--endurance` each job is rerun until it has had twenty. It prints its refusals and returns home. `HOMING_SEED`
 //! reproduces a run's timing, and `HOMING_AMOUNT=8` gives each job eight times as much work.
 
 mod jobs;
@@ -59,20 +59,25 @@ fn assert_same_as_native(backend: Backend, job: &Job) {
     let lab = cluster(backend, 3);
     let (native, _) = run_job(&lab, job, None);
     assert!(!native.1.is_empty(), "the native run printed nothing");
-    let (mut rng, mut all_results, wanted) = (Rng::new(), Vec::new(), repetitions(SHORT_MOVES, FULL_MOVES));
+    let (mut rng, mut all_results, wanted) = (Rng::new(), Vec::new(), repetitions(SHORT_MOVES, LONG_MOVES));
     for run in 0.. {
-        assert!(run < FULL_MOVES, "the job exits too soon: only {} moves in {run} runs", all_results.len());
-        let (moved, move_results) = run_job(&lab, job, Some((rng.split(), wanted - all_results.len())));
+        assert!(
+            run < LONG_MOVES,
+            "the job exits too soon or cannot migrate: only {all_results:?} in {run} runs"
+        );
+        let count = wanted.checked_sub(all_results.len()).filter(|rest| *rest > 0).unwrap_or(wanted);
+        let (moved, move_results) = run_job(&lab, job, Some((rng.split(), count)));
         assert_eq!(moved.0, native.0, "the exit code differs from the native run; output: {}", moved.1);
         assert_eq!(first_difference(&native.1, &moved.1), None, "the output differs from the native run");
         all_results.extend(move_results);
-        if all_results.len() == wanted {
+        if all_results.len() >= wanted && all_results.iter().any(Result::is_ok) {
             break;
         }
     }
     let homecomings = home_return_reasons(&lab);
+    let count = all_results.len();
     let refused: Vec<String> = all_results.into_iter().filter_map(Result::err).collect();
-    println!("{}: {wanted} moves, {} refused, came home for {homecomings:?}", job.name, refused.len());
+    println!("{}: {count} moves, {} refused, came home for {homecomings:?}", job.name, refused.len());
     refused.iter().for_each(|reason| println!("  {}", reason.trim().replace('\n', " ")));
     for reason in refused.iter().chain(&homecomings) {
         assert!(reason.matches("cannot move").count() <= 1, "{reason}");
@@ -155,13 +160,13 @@ fn migrate_randomly(
 }
 
 fn job_timeout() -> Duration {
-    JOB_TIMEOUTS[repetitions(0, 1)]
+    JOB_TIMEOUTS[usize::from(is_full())]
 }
 
 const VARIABLES: &str = "LC_ALL=C HOME=/tmp/job PATH=/usr/sbin:/usr/bin";
 const TARGETS: [&str; 3] = ["home", "n2", "n3"];
 const SHORT_MOVES: usize = 3;
-const FULL_MOVES: usize = 20;
+const LONG_MOVES: usize = 20;
 /// Maximum pause between two moves.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 /// Jobs of the short run. Other tests need their packages anyway.

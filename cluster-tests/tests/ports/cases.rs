@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write;
 
 use cluster_tests::lab::{Lab, RunningProgram};
-use cluster_tests::support::{Rng, WAIT_TIMEOUT, home_return_reasons, is_full, repetitions, wait_for};
+use cluster_tests::support::{Rng, WAIT_TIMEOUT, home_return_reasons, is_full, wait_for};
 
 use crate::ports::helpers::{
     await_output, await_port, finish, for_both, lab, move_to, output, output_text, own, source_path, start,
@@ -59,7 +59,7 @@ pub(crate) fn direct_channels_behave_like_kernel_pipes_and_sockets() {
         ("one-guest", [Some("n2"), Some("n2")]),
     ];
     for_both(|user| {
-        for (name, away) in placements.into_iter().take(repetitions(3, 4)).skip(user).step_by(2) {
+        for (name, away) in placements.into_iter().take(if is_full() { 4 } else { 3 }).skip(user).step_by(2) {
             run_with_placement(&lab, ("ways", ""), &Placement { name, homes: [1; 3], away });
         }
     });

@@ -1,7 +1,7 @@
 //! Port connections while relays, agents and links fail.
 
 use std::io::Write;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -75,22 +75,26 @@ pub(crate) fn messages_arrive_despite_migrations_agent_kills_and_outages() {
     let inputs: Vec<_> = senders.iter_mut().map(RunningProgram::stdin).collect();
     await_output(&receiver, "all are there");
     let (is_finished, pid) = (AtomicBool::new(false), receiver.pid());
-    let (sent, moves) = thread::scope(|scope| {
-        let round =
-            ["n2", "n3", "home"].into_iter().cycle().take_while(|_| !is_finished.load(Ordering::Relaxed));
-        let mover = scope.spawn(|| round.filter(|to| try_to_migrate(&lab, pid, to).is_ok()).count());
+    let moves = AtomicUsize::new(0);
+    let sent = thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_finished.load(Ordering::Relaxed) {
+                let to = ["n2", "n3", "home"][moves.load(Ordering::Relaxed) % 3];
+                moves.fetch_add(usize::from(try_to_migrate(&lab, pid, to).is_ok()), Ordering::Relaxed);
+            }
+        });
         let sent = scope.spawn(|| {
             (0..repetitions(2, 12)).for_each(|round| disrupt_node(&lab, round % 3 + 1));
+            wait_for("a round of migrations", || moves.load(Ordering::Relaxed) >= 3);
             drop(inputs);
             senders.into_iter().map(finish).map(|(_, text)| text.parse::<u64>().expect(&text)).sum::<u64>()
         });
         let sent = sent.join();
         is_finished.store(true, Ordering::Relaxed);
-        (sent.unwrap(), mover.join().unwrap())
+        sent.unwrap()
     });
     assert_eq!(finish(receiver), (0, format!("all are there\n{sent}")));
-    assert!(moves > 0);
-    println!("{sent} messages, {moves} migrations");
+    println!("{sent} messages, {} migrations", moves.into_inner());
 }
 
 /// Restarts a node's agent and disconnects the node for a second.

@@ -2,7 +2,7 @@
 //!
 //! Programs run as ordinary users, two at a time where a scenario does not need the cluster for itself.
 //!
-//! By default the cases of a file run together, natively and in three placements. With `HOMING_FULL=1` each case is its
+//! By default the cases of a file run together, natively and in three placements. With `--full` each case is its
 //! own test and runs in all six placements, a million messages are sent, and clients from additional packages are
 //! tested too.
 

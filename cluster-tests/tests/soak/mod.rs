@@ -18,7 +18,7 @@ use cluster_tests::lab::{
     Backend, Lab, LabNode, Program, ProgramOutput, RunningProgram, User, homing, kill, resume, suspend,
 };
 use cluster_tests::migrator::{Cluster, Tally, number_from_env};
-use cluster_tests::support::{Rng, WAIT_TIMEOUT, is_full, no_process_is_away, repetitions, wait_for};
+use cluster_tests::support::{Rng, WAIT_TIMEOUT, by_tier, is_full, no_process_is_away, wait_for};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
     let name = "real_work_is_unchanged_by_adoption";
@@ -59,8 +59,7 @@ fn real_work_is_unchanged_by_constant_migration(backend: Backend) {
         let threads: Vec<_> = names.split(',').map(prepare).collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
-    let seconds = number_from_env("HOMING_SECONDS").unwrap_or(repetitions(SHORT_SECONDS, FULL_SECONDS));
-    let deadline = Instant::now() + Duration::from_secs(seconds as u64);
+    let deadline = Instant::now() + duration();
     let (mut rng, has_failed) = (Rng::new(), AtomicBool::new(false));
     thread::scope(|scope| {
         for workload in &workloads {
@@ -95,10 +94,10 @@ fn real_work_is_unchanged_by_adoption(backend: Backend) {
     cluster.lab.start_cluster_with_flags(BALANCING).unwrap();
     let (home, Workload { name, native, .. }) =
         (cluster.lab.node(1), Workload::prepare(&cluster, "compiles"));
-    let seconds = number_from_env("HOMING_SECONDS").unwrap_or(FULL_SECONDS);
-    let deadline = Instant::now() + Duration::from_secs(seconds as u64);
+    let deadline = Instant::now() + duration();
     let (mut rng, mut tally, mut totals) = (Rng::new(), Tally::default(), BTreeSet::new());
-    while Instant::now() < deadline {
+    while Instant::now() < deadline || tally.migrations == 0 {
+        assert!(Instant::now() < deadline + 10 * WAIT_TIMEOUT, "no compiler can be moved: {tally}");
         let run = Program::new(homing().unwrap()).args(&["run", "--", "bash"]);
         let (mut running, started) = (start_with(home, run, name, "run"), Instant::now());
         while !running.has_exited().unwrap() {
@@ -134,6 +133,10 @@ fn real_work_is_unchanged_by_adoption(backend: Backend) {
     let adoptions: usize = totals.iter().filter_map(count).sum();
     println!("{adoptions} adoptions, {tally}");
     assert!(adoptions > 0, "{totals:#?}");
+}
+
+fn duration() -> Duration {
+    Duration::from_secs(number_from_env("HOMING_SECONDS").unwrap_or(by_tier(10, 60, 30 * 60)) as u64)
 }
 
 /// Stops a guest's agent as a shutdown does, kills the families that are still there, and starts the agent again.
@@ -257,9 +260,6 @@ fn describe(finished: &ProgramOutput) -> String {
 const WORKLOADS: &str = "make,git,tar,pools,dlopen,writes";
 const REQUIRED_PROGRAMS: [&str; 7] = ["gcc", "git", "gzip", "make", "parallel", "python3", "tar"];
 const NODES: [&str; 3] = ["home", "n2", "n3"];
-
-const SHORT_SECONDS: usize = 10;
-const FULL_SECONDS: usize = 30 * 60;
 
 /// A workload that prints nothing for this long is considered hung. Natively each prints several times a second.
 const SILENCE_MAX: Duration = Duration::from_secs(120);

@@ -6,21 +6,28 @@ use std::{env, thread};
 
 use cluster_tests::lab::{Backend, Lab, LabNode, Program, ProgramOutput, RunningProgram, homing};
 use cluster_tests::migrator::{Cluster, number_from_env};
-use cluster_tests::support::{Rng, WAIT_TIMEOUT, no_process_is_away, repetitions, wait_for};
+use cluster_tests::support::{Rng, WAIT_TIMEOUT, by_tier, no_process_is_away, wait_for};
 
 use super::{POLL_INTERVAL, SILENCE_MAX, WORKLOADS, Workload, describe, processes, start, start_with};
 
 pub(super) fn at_random_instants(backend: Backend) {
     let mut cluster = Cluster::start(backend);
-    let names = env::var("HOMING_WORKLOADS").unwrap_or_else(|_| WORKLOADS.to_owned());
+    let names = env::var("HOMING_WORKLOADS").unwrap_or_else(|_| format!("{WORKLOADS},gzip"));
     let mut subjects: Vec<_> = names.split(',').map(|name| Subject::prepare(&cluster, name)).collect();
-    let cuts = number_from_env("HOMING_POWER_CUTS").unwrap_or(repetitions(subjects.len(), FULL_CUTS));
+    let cuts = number_from_env("HOMING_POWER_CUTS").unwrap_or(by_tier(subjects.len(), 20, 500));
     let mut rng = Rng::new();
     for index in (0..subjects.len()).cycle().take(cuts) {
         subjects[index].run_with_power_cut(&mut cluster, &mut rng);
     }
-    for Subject { name, cuts, survived, recovered, .. } in subjects {
+    for mut subject in subjects {
+        // A single cut can precede the first recovery point.
+        let cuts_max = subject.cuts + EXTRA_CUTS_MAX;
+        while !subject.has_enough_recoveries() && subject.cuts < cuts_max {
+            subject.run_with_power_cut(&mut cluster, &mut rng);
+        }
+        let Subject { name, cuts, survived, recovered, .. } = subject;
         println!("{name}: survived {survived} of {cuts} power cuts, {recovered} of them by a recovery");
+        assert!(subject.has_enough_recoveries(), "{name} is recovered too rarely");
     }
 }
 
@@ -42,6 +49,11 @@ impl<'a> Subject<'a> {
             "{name} varies"
         );
         Subject { name, native, native_time: started.elapsed(), cuts: 0, survived: 0, recovered: 0 }
+    }
+
+    /// Workers that stay at their guest must be recovered from two cuts in three. The others often have no recovery point.
+    fn has_enough_recoveries(&self) -> bool {
+        LONG_WORKERS.iter().all(|(name, ..)| *name != self.name) || 3 * self.recovered >= 2 * self.cuts.max(1)
     }
 
     fn run_with_power_cut(&mut self, cluster: &mut Cluster, rng: &mut Rng) {
@@ -157,9 +169,10 @@ fn recovery_count(lab: &Lab) -> u64 {
 const LONG_WORKERS: [(&str, &str, usize); 5] =
     [("pi", "bc", 1), ("gzip", "gzip", 1), ("xz", "xz", 1), ("ffmpeg", "ffmpeg", 1), ("tasks", "python3", 4)];
 
+const EXTRA_CUTS_MAX: usize = 5;
+
 const GUEST: u8 = 2;
 const DESTINATIONS: [&str; 4] = ["n2", "n2", "n3", "home"];
-const FULL_CUTS: usize = 500;
 
 /// The guest is back long before the lease expires, so a run that takes this long hangs.
 const LOSS_TIME_MAX: Duration = Duration::from_secs(100);

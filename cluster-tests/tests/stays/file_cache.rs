@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
 use cluster_tests::migrator::number_from_env;
 use cluster_tests::support::{
-    Rng, WAIT_TIMEOUT, call_counts, cluster, migrate, repetitions, restart_agents, wait_for,
+    Rng, WAIT_TIMEOUT, by_tier, call_counts, cluster, migrate, repetitions, restart_agents, wait_for,
 };
 
 use crate::stays::file_streams::has_snapshots_and_grants;
@@ -167,7 +167,7 @@ pub(crate) fn the_caches_give_way_while_memory_is_short(backend: Backend) {
 }
 
 pub(crate) fn an_announced_change_is_never_missed(backend: Backend) {
-    let rounds = number_from_env("HOMING_ROUNDS").unwrap_or(repetitions(900, 1_000_000));
+    let rounds = number_from_env("HOMING_ROUNDS").unwrap_or(by_tier(900, 5000, 1_000_000));
     // On another guest the writer is half as fast, and its pipes and socket become direct channels.
     std::thread::scope(|scope| {
         for (writer_node, rounds) in [(None, rounds - rounds / 3), (Some("n3"), rounds / 3)] {

@@ -20,7 +20,12 @@ pub(crate) fn wait_for_answers(lab: &Lab, pid: u32, count: u64) {
 }
 
 pub(crate) fn has_snapshots_and_grants() -> bool {
-    machine::sys::stat::cached_stat(File::open("/").unwrap().as_fd(), c"").is_ok()
+    let has_them = machine::sys::stat::cached_stat(File::open("/").unwrap().as_fd(), c"").is_ok();
+    // The product probes in the same way, so a broken probe would turn off the feature and its tests.
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let version: Vec<u32> = release.split(['.', '-']).take(2).flat_map(|part| part.trim().parse()).collect();
+    assert!(has_them || version < vec![6, 8], "Linux {release} should support them");
+    has_them
 }
 
 fn proceed(running: &mut RunningProgram) -> impl Write + use<> {

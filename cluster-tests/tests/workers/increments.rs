@@ -32,7 +32,7 @@ pub(crate) fn sum_is_exact(lock: &str) {
     let cluster = Cluster { lab: cluster(3, NO_BALANCING) };
     programs::install_compiled(cluster.lab.node(1), WorkerProgram::Increments);
     let shell = Shell::new(&cluster.lab, lock);
-    let count = repetitions(SHORT_COUNT, FULL_COUNT);
+    let count = repetitions(SHORT_COUNT, LONG_COUNT);
     let mut running = shell.start(&format!("increments {lock} {count}"));
     disturb(&cluster, &shell, &mut running);
 
@@ -54,7 +54,7 @@ pub(crate) fn sum_is_exact(lock: &str) {
 /// Migrates the children and cuts links until the program exits, which it may do once each child has made its round.
 fn disturb(cluster: &Cluster, shell: &Shell<'_>, running: &mut RunningProgram) {
     let rounds_completed = &AtomicUsize::new(0);
-    let timeout = WAIT_TIMEOUT * u32::try_from(repetitions(1, FULL_TIMEOUT_FACTOR)).unwrap();
+    let timeout = WAIT_TIMEOUT * u32::try_from(repetitions(1, LONG_TIMEOUT_FACTOR)).unwrap();
     let deadline = Instant::now() + timeout;
     let mut rng = Rng::new();
     thread::scope(|scope| {
@@ -106,8 +106,8 @@ const ROUTES: [(&str, [&str; 5]); 2] =
     [("1", ["n2", "n3", "n2", "home", "n3"]), ("2", ["n3", "n2", "home", "n3", "n2"])];
 
 const SHORT_COUNT: usize = 150;
-const FULL_COUNT: usize = 100_000;
-const FULL_TIMEOUT_FACTOR: usize = 88;
+const LONG_COUNT: usize = 100_000;
+const LONG_TIMEOUT_FACTOR: usize = 88;
 
 /// Far below the lease.
 const CUT_TIME: Duration = Duration::from_millis(200);

@@ -120,6 +120,11 @@ fn shared_memory_lost_after_a_kill_fails_the_run() {
 
 /// The parent exits while its child is no deputy, because the child's new program is on its way to the guest.
 fn an_exit_is_not_the_last_while_a_program_starts() {
+    assert!((0..10).any(|_| exits_while_a_program_starts()), "the launcher always exits later");
+}
+
+/// Returns whether the exit came at that point.
+fn exits_while_a_program_starts() -> bool {
     let lab = cluster(2, NO_BALANCING);
     restart_agents(&lab, 1..=1, &[], &[("HOMING_FAIL", "home.send program:stop")]);
     let shell = Shell::new(&lab, "daemon");
@@ -136,10 +141,12 @@ fn an_exit_is_not_the_last_while_a_program_starts() {
     wait_until(&lab, "the launcher to exit", || {
         lab.node(2).bodies().unwrap().len() == 1 || stopped_at.elapsed() > Duration::from_secs(3)
     });
+    let has_exited = lab.node(2).bodies().unwrap().len() == 1;
     resume(warden);
     shell.pid("daemon");
     shell.run("sh -c 'printf new 1<>/dev/shm/daemon'");
     assert_eq!(shell.finish(running), "new");
+    has_exited
 }
 
 /// Maps shared memory, and exits soon after starting a daemon that maps it too.

@@ -38,7 +38,7 @@ mod workloads;
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::Backend;
-use cluster_tests::support::is_full;
+use cluster_tests::support::{is_endurance, is_full};
 
 /// The name of a test and its function.
 type Test = (&'static str, fn());
@@ -192,7 +192,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         let name = format!("by_load::{}_uses_all_nodes", pool.name);
         let run = move |backend| pools::uses_all_nodes(backend, &pool);
         tests = tests.on_if_installed(pool.needs, Backend::Namespaces, &name, run);
-        if is_full() {
+        if is_endurance() {
             tests = tests.on_if_installed(pool.needs, Backend::Containers, &name, run);
         }
     }

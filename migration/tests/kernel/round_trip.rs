@@ -2,6 +2,7 @@
 //! kernel-level steps, without networking or system call forwarding.
 
 use std::fs::{File, OpenOptions};
+use std::io::Read;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -293,6 +294,7 @@ pub(crate) fn capture_in_a_loop(pid: LocalPid) {
         let (frozen, area, _) = freeze_and_capture(pid, &waiter);
         frozen.thaw();
         area.erase().expect("cannot erase the recovery area");
+        println!();
     }
 }
 
@@ -314,8 +316,14 @@ fn after_failures() {
     for round in 0..KILLED_WARDENS {
         let mut warden = Command::new(&test_executable)
             .args([CAPTURE_LOOP_FLAG, &pid.to_string()])
+            .stdout(Stdio::piped())
             .spawn()
             .expect("cannot start the warden");
+        // On a loaded machine, the others may be killed before their first capture.
+        if round % 10 == 0 {
+            let captures = warden.stdout.as_mut().expect("stdout is piped");
+            captures.read_exact(&mut [0]).expect("the warden has captured nothing");
+        }
         // Kill it at varying times between its start and its third capture, sometimes right after a signal.
         std::thread::sleep(Duration::from_micros(2_000 + round * 371 % 9_000));
         if round % 3 == 0 {

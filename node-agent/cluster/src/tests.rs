@@ -1,13 +1,12 @@
 use std::collections::BTreeSet;
-use std::env;
 
 use super::simulation::{Faults, Simulation, node_id};
 use super::state::{Command, Refused};
 use super::{Reply, membership};
 
-/// Returns the number of seeds for a randomized test: a few hundred, or many more for a release.
+/// Returns the number of seeds for a randomized test.
 fn seeds() -> u64 {
-    if env::var("HOMING_FULL").is_ok_and(|full| full == "1") { 20_000 } else { 200 }
+    test_tier::by_tier(200, 1000, 20_000)
 }
 
 /// Injects random faults into a cluster, heals it, and checks that no command was lost or applied twice and no log

@@ -15,7 +15,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cluster_tests::lab::Backend;
-use cluster_tests::support::{Rng, WAIT_TIMEOUT, is_full};
+use cluster_tests::support::{Rng, WAIT_TIMEOUT, is_endurance};
 
 use crate::jobs::session::UserSession;
 use scenario::FaultScenario;
@@ -36,7 +36,8 @@ pub(crate) fn five_raft_servers_stay_consistent_under_faults(backend: Backend) {
     let first = session.homing_ok("submit --home n1 --cpus 0 -- sleep infinity");
     assert_eq!(first, FIRST_JOB.to_string());
 
-    let scenario = FaultScenario::new(&session.lab, Duration::from_secs(if is_full() { 600 } else { 60 }));
+    let scenario =
+        FaultScenario::new(&session.lab, Duration::from_secs(if is_endurance() { 600 } else { 60 }));
     let records = thread::scope(|scope| {
         let scenario = &scenario;
         let work = (0..2).map(|number| (number, rng.split()));

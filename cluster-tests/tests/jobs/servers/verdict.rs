@@ -44,6 +44,12 @@ pub(super) fn check_consistency(lab: &Lab, records: &[Record], now: u64) -> Resu
         count(|reply| *reply == ClientReply::Unknown),
         rows.len(),
     );
+    // A history in which every outcome is unknown is consistent too.
+    let done = rows.iter().filter(|row| is_work(row) && row["state"] == "done").count();
+    let acknowledged = count(|reply| matches!(reply, ClientReply::Done(_)));
+    if done.min(acknowledged) < SUCCESSES_MIN {
+        return Err(format!("only {acknowledged} operations were acknowledged, and {done} jobs are done"));
+    }
     Ok(())
 }
 
@@ -225,3 +231,5 @@ fn is_work(row: &Row) -> bool {
 fn job_id(row: &Row) -> u64 {
     row["id"].as_str().unwrap().parse().unwrap()
 }
+
+const SUCCESSES_MIN: usize = 10;

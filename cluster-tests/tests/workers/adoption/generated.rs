@@ -3,6 +3,7 @@
 use cluster_tests::check::CallLog;
 use cluster_tests::migrator::number_from_env;
 use cluster_tests::programs::generated;
+use cluster_tests::support::repetitions;
 use protocol::control::AdoptionOutcome::FamilyClosed;
 use tempfile::TempDir;
 
@@ -13,7 +14,7 @@ pub(super) fn generated_programs_are_unchanged_by_adoption() {
     let (lab, directory) = (start_lab(2), TempDir::new().unwrap());
     lab.node(1).install(&generated(directory.path()).unwrap(), "/tmp/generated").unwrap();
     let first = number_from_env("HOMING_SEED").unwrap_or(1);
-    let count = number_from_env("HOMING_PROGRAMS").unwrap_or(PROGRAMS);
+    let count = number_from_env("HOMING_PROGRAMS").unwrap_or(repetitions(200, 1000));
     let mut adoptions = 0;
     // Some programs bring their family home, so each batch gets a new one.
     for seed in (first..first + count).step_by(BATCH) {
@@ -65,5 +66,4 @@ fn adopt_children(family: &WarmFamily, parent: u32) -> usize {
     adoptions
 }
 
-const PROGRAMS: usize = 1000;
 const BATCH: usize = 25;

@@ -235,7 +235,7 @@ fn no_failure_repeats_or_hides_an_adopted_task() {
     });
     tasks.shell.wait_for_empty_guests();
 
-    for has_task in [false, true].into_iter().take(repetitions(1, 2)) {
+    for has_task in [false, true].into_iter().take(if is_full() { 2 } else { 1 }) {
         let tasks = Dispatcher::new(&lab, &format!("job-{has_task}"));
         let job = tasks.shell.submit("-- sh lines");
         let [first, second] = tasks.found_families();

@@ -1,11 +1,11 @@
 //! The guest opens the files that home holds, and home can create such a descriptor whatever has happened since.
 
 use std::fs::{self, File};
+use std::io;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::{env, io};
 
 use rustix::fs::{OFlags, fcntl_getfl};
 
@@ -203,7 +203,7 @@ for line in sys.stdin:
 #[test]
 #[ignore = "needs root"]
 fn a_store_through_a_mapping_is_never_missed() {
-    let rounds: u64 = if env::var_os("HOMING_FULL").is_some() { 200_000 } else { 500 };
+    let rounds: u64 = test_tier::by_tier(500, 2000, 200_000);
     on_each_file_system(|base| {
         let mut fixture = Fixture::new(base.join("mapped"));
         fixture.write("counter", &0u64.to_le_bytes());

@@ -5,13 +5,13 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
 use std::time::Duration;
-use std::{env, thread};
 
 use crate::fixture::{Fixture, Question, on_each_file_system, settle_access_time, wait_for};
 
 fn race(base: &Path, write: impl Fn(&Path, u64) + Sync, read: impl Fn(&mut Fixture) -> Option<u64>) {
-    let rounds = if env::var_os("HOMING_FULL").is_some() { 200_000 } else { 2000 };
+    let rounds = test_tier::by_tier(2000, 10_000, 200_000);
     let (mut fixture, announced) = (Fixture::new(base.join("race")), AtomicU64::new(0));
     let path = fixture.dir.join("counter");
     write(&path, 0);

@@ -118,7 +118,7 @@ fn a_flipped_bit_is_detected_or_harmless() {
     drop(disk);
     let closed = std::fs::read(&path).unwrap();
     let (_, saved) = LogStorage::open(&path).unwrap();
-    let iterations = if std::env::var_os("HOMING_FULL").is_some() { 10_000 } else { 200 };
+    let iterations = test_tier::repetitions(200, 10_000);
     let (mut random, mut refused) = (policy::balance::Random::new(35), 0);
     for iteration in 0..iterations {
         let mut damaged = if iteration % 2 == 0 { crashed.clone() } else { closed.clone() };
@@ -132,4 +132,5 @@ fn a_flipped_bit_is_detected_or_harmless() {
         }
     }
     println!("{refused} of {iterations} corrupted logs were rejected, the others read back unchanged");
+    assert!((1..iterations).contains(&refused));
 }

@@ -55,7 +55,7 @@ fn dead_node_is_detected_in_time() {
 
 #[test]
 fn packet_loss_causes_no_false_deaths() {
-    let minutes = if std::env::var_os("HOMING_FULL").is_some() { 60 } else { 3 };
+    let minutes = test_tier::by_tier(3, 3, 60);
     let mut net = converged_cluster(256, 0.05, 1);
     net.run(minutes * 60 * SECOND);
     println!("{} deaths within {:?}", net.deaths.len(), net.now);
