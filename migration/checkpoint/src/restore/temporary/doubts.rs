@@ -64,7 +64,9 @@ pub(super) fn check(
     if lines.iter().map(String::len).sum::<usize>() > NAMED_BYTES_MAX
         && let Ok(list) = write_list(&lines)
     {
-        lines = vec![format!("the {} entries that {} lists", lines.len(), list.display())];
+        let foreign = lacking.iter().filter(|(_, obstacle)| *obstacle == Obstacle::Foreign).count();
+        let warning = if foreign == 0 { String::new() } else { format!(" (other users now own {foreign})") };
+        lines = vec![format!("the {} entries that {} lists{warning}", lines.len(), list.display())];
     }
     Err(RestoreError::GuessedFiles { lines, receipt: receipt.join(" ") })
 }
@@ -117,6 +119,16 @@ mod tests {
             true
         });
         assert_eq!(refusals, [true, true, true, false]);
+    }
+
+    #[test]
+    fn the_summary_of_a_long_list_mentions_other_users_files() {
+        let paths = paths(40);
+        let lacking = paths.iter().zip([Obstacle::NoDirectory, Obstacle::Foreign].into_iter().cycle());
+        let refusal = check(lacking.collect(), GuessedFiles::Refuse);
+        let Err(RestoreError::GuessedFiles { lines, .. }) = refusal else { panic!("{refusal:?}") };
+        fs::remove_file(lines[0].split(' ').nth(4).unwrap()).unwrap();
+        assert!(lines[0].ends_with("(other users now own 20)"), "{lines:?}");
     }
 
     #[test]
