@@ -28,7 +28,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     tests
         .on_namespaces("a_refusal_names_its_reason_and_harms_nothing", commands::refusals)
         .on_namespaces("a_restored_program_keeps_its_state", commands::restores)
-        .on_namespaces("a_changed_listing_in_an_overlay_is_refused", commands::listing_in_overlay)
+        .on_namespaces("a_changed_listing_in_an_overlay_is_exact_or_refused", commands::listing_in_overlay)
         .on_namespaces("an_edited_file_gives_its_user_nothing", edited::gives_nothing)
         .on_namespaces("a_helper_never_enters_a_namespace_that_a_user_has_just_made", mounts::made_meanwhile)
         .on_namespaces("private_mounts_reach_the_program_and_not_the_helper", mounts::of_a_session)

@@ -1,4 +1,4 @@
-//! Carries the position of an open directory over to a copy of that directory, in which its offset means something else.
+//! Carries the position of an open directory over to a copy or a later state of that directory, in which its offset means something else.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Seek, SeekFrom};
@@ -6,8 +6,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use machine::file_system::FileSystem;
-use machine::pid::LocalPid;
+use machine::file_system::{Capability, FileSystem};
 use machine::procfs;
 use rustix::fs::Dir;
 use serde::{Deserialize, Serialize};
@@ -33,12 +32,15 @@ impl Listing {
     }
 }
 
-/// Returns whether the offsets of an open directory may differ from those of a new open. In an overlay they do once it has been changed.
-pub(crate) fn has_private_offsets(path: &Path, directory: &Metadata, program: LocalPid) -> bool {
-    let age = procfs::start_ticks(program.get()).ok().and_then(procfs::process_age).unwrap_or(Duration::MAX);
-    let started_unix_s = (machine::clock::unix_ms() / 1000).saturating_sub(age.as_secs().saturating_add(2));
-    rustix::fs::statfs(path).is_ok_and(|found| FileSystem::from_magic(found.f_type) == FileSystem::Overlay)
-        && directory.ctime() >= started_unix_s.cast_signed()
+/// Returns whether the offsets of a directory that has been open since some time may differ from those of a new open.
+pub(crate) fn has_private_offsets(path: &Path, directory: &Metadata, since_unix_ms: u64) -> bool {
+    // Some file systems round their times down to two seconds.
+    !has_stable_offsets(path) && directory.ctime() >= (since_unix_ms / 1000).saturating_sub(2).cast_signed()
+}
+
+fn has_stable_offsets(path: &Path) -> bool {
+    rustix::fs::statfs(path)
+        .is_ok_and(|found| FileSystem::from_magic(found.f_type).has(Capability::StableOffsets))
 }
 
 /// Returns the offset at which a listing continues with the same names. Fails if there is none.
@@ -57,26 +59,35 @@ pub(crate) fn offset_in(
         }
         None => created.is_none_or(|birth| birth <= UNIX_EPOCH + Duration::from_millis(origin.unix_ms + 1)),
     };
-    if is_same {
+    if is_same && has_stable_offsets(&path) {
         return Ok(saved_offset);
     }
-    let mut rest = 0_u64;
-    for (digest, next_offset) in read_from(&path, &directory, 0)?.into_iter().rev() {
-        if listing.is_some_and(|saved| saved.rest == rest) {
-            return Ok(next_offset);
-        }
+    // An overlay keeps the entries that a descriptor has first read, so later changes do not shift the program's offset.
+    let entries = read_entries(opened.try_clone()?)?;
+    let (mut rest, mut offsets) = (0_u64, Vec::new());
+    for (digest, next_offset) in entries.into_iter().rev() {
+        offsets.extend(listing.filter(|saved| saved.rest == rest).map(|_| next_offset));
         rest = rest.wrapping_add(digest);
     }
-    Err(io::Error::other(
-        "the program is reading it, and it has been replaced by one with other entries or another order",
-    ))
+    let is_unchanged =
+        listing.is_none() && is_same && directory.ctime() <= (origin.unix_ms / 1000).cast_signed();
+    if is_unchanged || offsets.contains(&saved_offset) {
+        return Ok(saved_offset);
+    }
+    let changed =
+        || io::Error::other("the program is reading it, and it now has other entries or another order");
+    offsets.first().copied().ok_or_else(changed)
 }
 
-/// Returns the digest of each name, which is 0 for `.` and `..`, with the offset that follows it.
 fn read_from(path: &Path, directory: &Metadata, offset: u64) -> io::Result<Vec<(u64, u64)>> {
     let unseen = if is_own(directory) { libc::O_NOATIME } else { 0 };
     let mut opened = File::options().read(true).custom_flags(libc::O_DIRECTORY | unseen).open(path)?;
     opened.seek(SeekFrom::Start(offset))?;
+    read_entries(opened)
+}
+
+/// Returns the digest of each remaining name, which is 0 for `.` and `..`, with the offset that follows it.
+fn read_entries(opened: File) -> io::Result<Vec<(u64, u64)>> {
     let describe = |entry: rustix::fs::DirEntry| {
         let name = entry.file_name();
         let digest = if [c".", c".."].contains(&name) { 0 } else { XxHash3_64::oneshot(name.to_bytes()) };

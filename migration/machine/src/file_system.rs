@@ -7,6 +7,8 @@ use std::os::unix::fs::FileExt;
 
 use rustix::io::{ReadWriteFlags, preadv2};
 
+use crate::kernel_version::kernel_version;
+
 /// A kind of file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileSystem {
@@ -50,6 +52,8 @@ pub enum Capability {
     ReliableChangeTime,
     /// A change of a file's content has set its change time before this machine's page cache shows it to a new `open`.
     ChangeTimeAtOpen,
+    /// An offset in a directory denotes the same entry in every open, whatever has been added or removed.
+    StableOffsets,
 }
 
 impl FileSystem {
@@ -114,8 +118,8 @@ impl FileSystem {
     #[must_use]
     pub fn why_not(self, capability: Capability) -> Option<&'static str> {
         use Capability::{
-            ChangeTimeAtOpen, LocalDirectories, PredictableWrites, ReliableChangeTime, UnlockedReads,
-            WatchedNames,
+            ChangeTimeAtOpen, LocalDirectories, PredictableWrites, ReliableChangeTime, StableOffsets,
+            UnlockedReads, WatchedNames,
         };
         Some(match (self, capability) {
             (FileSystem::Xfs, UnlockedReads) => "XFS locks a file for each write",
@@ -124,9 +128,14 @@ impl FileSystem {
             (FileSystem::Tmpfs, ReliableChangeTime | ChangeTimeAtOpen) => {
                 "a write through a mapping can leave tmpfs's times unchanged"
             }
+            (FileSystem::Tmpfs, StableOffsets) if kernel_version() < (6, 6) => "tmpfs counts the entries",
+            (
+                FileSystem::Overlay | FileSystem::Smb | FileSystem::OtherLocal | FileSystem::Other,
+                StableOffsets,
+            ) => "the file system may count the entries",
             (FileSystem::Ext4 | FileSystem::Xfs | FileSystem::Btrfs | FileSystem::Tmpfs, _) => return None,
             (FileSystem::Overlay, WatchedNames)
-            | (FileSystem::Zfs | FileSystem::Nfs, ChangeTimeAtOpen)
+            | (FileSystem::Zfs | FileSystem::Nfs, ChangeTimeAtOpen | StableOffsets)
             | (FileSystem::Overlay | FileSystem::Zfs | FileSystem::OtherLocal, LocalDirectories) => {
                 return None;
             }

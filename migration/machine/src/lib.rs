@@ -13,6 +13,7 @@ pub mod file_system;
 #[cfg(test)]
 mod fuzz;
 pub mod interface;
+pub mod kernel_version;
 pub mod losses;
 pub mod mark;
 pub mod pid;

@@ -283,8 +283,10 @@ impl<'a> DescriptorTables<'a> {
         access.set(Access::READ_OK, opened.reads() && !is_path);
         access.set(Access::WRITE_OK, opened.writes());
         let is_listed = opened.metadata.is_dir() && offset != 0;
-        if is_listed && has_private_offsets(&opened.link(), &opened.metadata, self.order.program) {
-            return Err(opened.obstacle("a directory of an overlay that it is reading, and that has changed"));
+        // Only a job is known to have inherited no older descriptor.
+        let since_unix_ms = self.order.job.as_ref().and(self.order.started_unix_ms).unwrap_or(0);
+        if is_listed && has_private_offsets(&opened.link(), &opened.metadata, since_unix_ms) {
+            return Err(opened.obstacle("a directory that it is reading, and whose entries may have shifted"));
         }
         let listing = is_listed.then(|| Listing::of(&opened.link(), &opened.metadata, offset).ok()).flatten();
         Ok(Object::File { file: files.add(&opened.link(), access, writes)?, offset, listing })

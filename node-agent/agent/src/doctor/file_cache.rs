@@ -1,10 +1,10 @@
 //! Checks what the file cache can do for programs whose home is this machine.
 
 use machine::file_system::Capability;
+use machine::kernel_version::parse_kernel_version;
 use machine::procfs::{self, MountLine};
 
 use super::{Check, read_trimmed};
-use crate::mover::limits::parse_kernel_version;
 
 pub(super) fn check_file_cache(is_off: bool) -> Check {
     if is_off {

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
+use machine::kernel_version::parse_kernel_version;
 use machine::procfs::parse_status;
 
 use super::{Check, read_trimmed};
-use crate::mover::limits::{NodeLimits, parse_kernel_version};
+use crate::mover::limits::NodeLimits;
 
 pub(super) fn checks() -> Vec<Check> {
     let status = read_trimmed("/proc/self/status");

@@ -1,6 +1,7 @@
 //! Limits of a node's kernel and homing version that an offer has no field for. Each node advertises its own, and home
 //! compares them with the family's requirements.
 
+use machine::kernel_version::parse_kernel_version;
 use machine::procfs;
 use protocol::control::{KernelRequirements, ResourceNeeds};
 use transport::Capabilities;
@@ -83,12 +84,6 @@ impl NodeLimits {
         }
         refusals
     }
-}
-
-/// Returns the major and minor version of a kernel release such as `6.1.0-18-amd64`. A missing number is 0.
-pub(crate) fn parse_kernel_version(release: &str) -> (u32, u32) {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
 /// Returns whether the home warden that made an offer can work with a guest warden of this build.
