@@ -177,16 +177,21 @@ pub fn home_return_reasons(lab: &Lab) -> Vec<String> {
 /// Polls a condition, and panics on timeout with a message that names `what`.
 #[track_caller]
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+    let is_met = poll(WAIT_TIMEOUT, || condition().then_some(())).is_some();
+    assert!(is_met, "timed out after {WAIT_TIMEOUT:?} waiting for: {what}");
+}
+
+/// Calls `check` until it returns a value, or until the timeout.
+pub fn poll<T>(timeout: Duration, mut check: impl FnMut() -> Option<T>) -> Option<T> {
     let started = Instant::now();
     loop {
         let check_started = Instant::now();
-        if condition() {
-            return;
+        let (value, waited) = (check(), started.elapsed());
+        if value.is_some() || waited >= timeout {
+            return value;
         }
-        let waited = started.elapsed();
-        assert!(waited < WAIT_TIMEOUT, "timed out after {WAIT_TIMEOUT:?} waiting for: {what}");
-        // A condition that starts processes would take a whole CPU from the nodes during a long wait.
-        let pause = (3 * check_started.elapsed()).min(waited / 8);
+        // A check that starts processes would take a whole CPU from the nodes during a long wait.
+        let pause = (8 * check_started.elapsed()).min(waited);
         thread::sleep(pause.clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
     }
 }
@@ -195,7 +200,7 @@ pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// Environment variable that sets the random seed, to reproduce a run.
 const SEED_VARIABLE: &str = "HOMING_SEED";

@@ -62,6 +62,11 @@ impl Program {
         self.user = user;
         self
     }
+
+    fn environment(&self) -> impl Iterator<Item = (&str, &str)> {
+        let minimal = [("PATH", "/usr/sbin:/usr/bin"), ("LANG", "C.UTF-8"), ("HOME", self.user.home())];
+        minimal.into_iter().chain(self.env.iter().map(|(key, value)| (key.as_str(), value.as_str())))
+    }
 }
 
 /// The user that runs a program.
@@ -111,18 +116,33 @@ impl User {
 }
 
 pub(super) fn start(node: &LabNode, program: &Program) -> Result<RunningProgram, LabError> {
-    let (mut command, pid_file) = command(node, program);
+    let (command, pid_file) = command(node, program);
+    let mut running = spawn(command, program)?;
+    running.pid =
+        wait_for_pid(node, &pid_file).ok_or_else(|| running.timeout_error("started", START_TIMEOUT))?;
+    running.outer_pid = node.outer_pid(running.pid).unwrap_or_default();
+    Ok(running)
+}
+
+/// Runs a control command to its end. Tests poll with these, so it saves the two programs and the search that find out its PID.
+pub(super) fn run(node: &LabNode, program: Program, timeout: Duration) -> Result<ProgramOutput, LabError> {
+    let program = program.control_command();
+    if matches!(node.exec_method(), ExecMethod::Machine(_)) {
+        return start(node, &program)?.finish(timeout);
+    }
+    let mut command = enter_command(node, &program);
+    command.env_clear().envs(program.environment()).args(&program.args);
+    spawn(command, &program)?.finish(timeout)
+}
+
+fn spawn(mut command: Command, program: &Program) -> Result<RunningProgram, LabError> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let name = program.args.join(" ");
     let mut child = command.spawn().map_err(|source| run_error(&name, source))?;
     let output = Stream::read(child.stdout.take().expect("stdout is piped"));
     let stderr = Stream::read(child.stderr.take().expect("stderr is piped"));
     let stdin = child.stdin.take();
-    let mut running = RunningProgram { program: name, child, stdin, output, stderr, pid: 0, outer_pid: 0 };
-    running.pid =
-        wait_for_pid(node, &pid_file).ok_or_else(|| running.timeout_error("started", START_TIMEOUT))?;
-    running.outer_pid = node.outer_pid(running.pid).unwrap_or_default();
-    Ok(running)
+    Ok(RunningProgram { program: name, child, stdin, output, stderr, pid: 0, outer_pid: 0 })
 }
 
 /// Returns the command that runs `program` on `node`, and the file on the node to which it writes its PID.
@@ -131,9 +151,8 @@ pub(super) fn command(node: &LabNode, program: &Program) -> (Command, String) {
     let number = STARTED.fetch_add(1, Ordering::Relaxed);
     let pid_file = format!("{PID_DIRECTORY}/{}-{number}", std::process::id());
     let mut command = enter_command(node, program);
-    command.args(["/usr/bin/env", "-i", "PATH=/usr/sbin:/usr/bin", "LANG=C.UTF-8"]);
-    command.arg(format!("HOME={}", program.user.home()));
-    command.args(program.env.iter().map(|(key, value)| format!("{key}={value}")));
+    command.args(["/usr/bin/env", "-i"]);
+    command.args(program.environment().map(|(key, value)| format!("{key}={value}")));
     // A shell writes its own PID to the file and then execs the program.
     command.args(["/bin/sh", "-c", "echo $$ >\"$0\"; exec \"$@\"", &pid_file]).args(&program.args);
     (command, pid_file)

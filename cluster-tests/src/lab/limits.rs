@@ -50,6 +50,15 @@ impl Group {
         Ok(group)
     }
 
+    /// Limits a process that only spins to a tenth of a core, which leaves the rest to other tests.
+    ///
+    /// # Errors
+    /// See [`Group::new`] and [`Group::add_process`].
+    pub fn throttle(pid: u32) -> Result<Group, LabError> {
+        let group = Group::new(Limit::Cpu(100))?;
+        group.add_process(pid).map(|()| group)
+    }
+
     /// Adds a process by its host PID; children that it starts afterwards are in the cgroup too.
     ///
     /// # Errors

@@ -129,8 +129,7 @@ impl LabNode {
     /// Returns [`LabError::Command`] with the command's stderr if it fails; see also [`LabNode::exec`].
     pub fn run(&self, argv: &[&str]) -> Result<ProgramOutput, LabError> {
         let (name, args) = argv.split_first().expect("the command must not be empty");
-        let program = Program::new(*name).args(args).user(User::Root).control_command();
-        let finished = self.exec(&program)?.finish(COMMAND_TIMEOUT)?;
+        let finished = exec::run(self, Program::new(*name).args(args).user(User::Root), COMMAND_TIMEOUT)?;
         if finished.code == 0 {
             return Ok(finished);
         }
@@ -200,7 +199,7 @@ impl LabNode {
     /// # Errors
     /// See [`LabNode::exec`]. A non-zero exit code is not an error.
     pub fn homing(&self, args: &[&str]) -> Result<ProgramOutput, LabError> {
-        self.start_homing(args)?.finish(COMMAND_TIMEOUT)
+        exec::run(self, Program::new(self.homing_path()?).args(args).user(User::Root), COMMAND_TIMEOUT)
     }
 
     /// Starts `homing` on the node as root.

@@ -14,7 +14,7 @@ pub(crate) fn drain_empties_a_node_while_programs_run() {
     let lab = three_nodes();
     let home = lab.node(1);
     let program = programs_dir().unwrap().join("memhash").to_string_lossy().into_owned();
-    let command = [program.as_str(), "16", "600"];
+    let command = [program.as_str(), "16", PASSES];
     let running: Vec<_> = (0..3).map(|_| run(home, &command)).collect();
     running.iter().for_each(|program| move_manually(&lab, program.pid(), "n2"));
     let drained = home.homing(&["drain", "n2"]).unwrap();
@@ -41,7 +41,7 @@ pub(crate) fn drain_moves_a_family_whose_first_process_has_exited() {
     let home = lab.node(1);
     let program = programs_dir().unwrap().join("memhash").to_string_lossy().into_owned();
     // The child starts the program only after the first process has been reaped.
-    let child_script = format!("while [ -e /proc/$$ ]; do :; done; exec {program} 16 600");
+    let child_script = format!("while [ -e /proc/$$ ]; do :; done; exec {program} 16 {PASSES}");
     let command = format!("read word\n({child_script}) </dev/null >/tmp/left 2>&1 &\nexit 7");
     let mut first = run(home, &["bash", "-c", &command]);
     move_manually(&lab, first.pid(), "n2");
@@ -61,7 +61,7 @@ pub(crate) fn drain_moves_a_family_whose_first_process_has_exited() {
     assert!(drained.code == 0 && stderr.ends_with("n3 is empty\n"), "{stderr}\n{}", events(&lab));
     println!("{stderr}{}", events(&lab));
 
-    let native = home.exec(&Program::new(&program).args(&["16", "600"])).unwrap();
+    let native = home.exec(&Program::new(&program).args(&["16", PASSES])).unwrap();
     let native = native.finish(2 * WAIT_TIMEOUT).unwrap().output;
     wait_for("the same output as the native run", || {
         home.read_file("/tmp/left").is_ok_and(|leftover| leftover == native)
@@ -102,6 +102,9 @@ pub(crate) fn reclaim_frees_the_cpus_and_evicts_guest_processes() {
     println!("{}", events(&lab));
     assert_eq!(running.finish(2 * WAIT_TIMEOUT).unwrap().code, 0);
 }
+
+/// Enough for `memhash` to outlast two migrations.
+const PASSES: &str = "300";
 
 /// CPU time that a body may use before the scheduler applies its new priority.
 const CPU_TIME_SLACK: Duration = Duration::from_millis(100);

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use cluster_tests::lab::{Backend, LabNode, Program, User, turn_off_recovery, usage};
+use cluster_tests::lab::{Backend, Group, LabNode, Program, User, turn_off_recovery, usage};
 use cluster_tests::support::{
     WAIT_TIMEOUT, by_tier, call_counts, is_full, migrate, repetitions, restart_agents, try_to_migrate,
     wait_for,
@@ -68,6 +68,7 @@ pub(crate) fn an_outage_longer_than_the_lease_terminates_the_job(backend: Backen
     let spinner = lab.node(1).exec(&spin).unwrap();
     migrate(&lab, spinner.pid(), "n2");
     let body = *lab.node(2).bodies().unwrap().first().unwrap();
+    let _throttle = Group::throttle(body).unwrap();
     let is_running = || {
         let before = usage(body).unwrap().own.user;
         thread::sleep(Duration::from_millis(300));

@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Backend, Lab, LabNode, Program, User, turn_off_recovery};
+use cluster_tests::lab::{Backend, Group, Lab, LabNode, Program, User, turn_off_recovery};
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, restart_agents, try_to_migrate, wait_for};
 
 use super::fixture::{Ledger, cluster_with};
@@ -100,6 +100,8 @@ pub(crate) fn wardens_tolerate_one_way_loss_within_the_lease(backend: Backend) {
     let spinner = lab.node(1).exec(&spinner).unwrap();
     migrate(&lab, spinner.pid(), "n2");
     migrate(&lab, ledger.pid(), "n3");
+    wait_for("the ledger's body to exit", || lab.node(2).bodies().unwrap().len() == 1);
+    let _throttle = Group::throttle(lab.node(2).bodies().unwrap()[0]).unwrap();
     let fault = FirewallRule::install(lab.node(2), DROP_WARDEN_TRAFFIC, Direction::In);
     let started = Instant::now();
     assert_eq!(spinner.finish(WAIT_TIMEOUT).unwrap().code, JOB_LOST);

@@ -244,7 +244,7 @@ for my $child (1 .. 4) {
     exit;
 }
 select undef, undef, undef, 0.1 until -e 'go';
-until (-e 'stop') { my $sum = 0; $sum += $_ for 1 .. 1_000_000 }
+until (-e 'stop') { my $sum = 0; $sum += $_ for 1 .. 1_000_000; select undef, undef, undef, 0.1 }
 $? and die "a child failed: $?" while wait > 0;
 "#;
 
@@ -257,7 +257,7 @@ for (['first', 'fork'], ['second', 'exec']) {
     open my $file, '>', "$name.pid" or die "$name.pid: $!";
     print $file "$$\n";
     close $file;
-    until (-e $next) { my $sum = 0; $sum += $_ for 1 .. 1_000_000 }
+    until (-e $next) { my $sum = 0; $sum += $_ for 1 .. 1_000_000; select undef, undef, undef, 0.1 }
 }
 exec 'perl', '-e', 'my $memory = "y"; $memory x= 64 << 20; sleep';
 "#;

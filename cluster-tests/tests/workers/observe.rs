@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_tests::lab::{Lab, User, usage};
-use cluster_tests::support::{WAIT_TIMEOUT, is_full};
+use cluster_tests::support::{WAIT_TIMEOUT, is_full, poll};
 use serde_json::Value;
 
 /// Waits for a condition. A failure shows the processes, jobs and events of the cluster.
@@ -18,16 +18,12 @@ pub(crate) fn wait_until(lab: &Lab, what: &str, mut condition: impl FnMut() -> b
 
 /// Waits for a value, like [`wait_until`].
 #[track_caller]
-pub(crate) fn wait_until_some<T>(lab: &Lab, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn wait_until_some<T>(lab: &Lab, what: &str, check: impl FnMut() -> Option<T>) -> T {
     let timeout = wait_timeout();
-    let deadline = Instant::now() + timeout;
-    loop {
-        if let Some(value) = poll() {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting for {what}\n{}", report(lab));
-        thread::sleep(POLL_INTERVAL);
-    }
+    let Some(value) = poll(timeout, check) else {
+        panic!("timed out after {timeout:?} waiting for {what}\n{}", report(lab));
+    };
+    value
 }
 
 /// Returns the timeout for every wait. The heavy workloads need longer on a fraction of a core.
@@ -138,9 +134,6 @@ fn stat_field(lab: &Lab, pid: u32, number: usize) -> Option<String> {
 
 const STAT_STATE: usize = 3;
 const STAT_USER_TIME: usize = 14;
-
-/// Long, because most polls start a process and load the agent, which takes CPU time from the workers.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 

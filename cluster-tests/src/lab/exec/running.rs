@@ -147,6 +147,10 @@ impl RunningProgram {
 impl Drop for RunningProgram {
     fn drop(&mut self) {
         if matches!(self.child.try_wait(), Ok(None)) {
+            if self.pid == 0 {
+                // The program is known only as the child of `nsenter`.
+                machine::procfs::children(self.child.id()).into_iter().for_each(process::kill);
+            }
             process::kill(self.outer_pid);
             let _ = self.child.kill();
             let _ = self.child.wait();
