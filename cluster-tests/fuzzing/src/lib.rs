@@ -15,8 +15,11 @@
 //! by the allocator, as the peak above the previous usage. The whole process is limited to 4 GiB of address space, so
 //! that a huge allocation ends the test rather than exhausting the machine.
 //!
-//! There is no coverage instrumentation. An input counts as new based on the decoder's result ([`Outcome`]) and on how
-//! often and how much it allocated. The same seed gives the same inputs in the same order.
+//! This search needs no instrumentation, so it runs in every build. An input counts as new based on the decoder's result
+//! ([`Outcome`]) and on how often and how much it allocated. The same seed gives the same inputs in the same order.
+//!
+//! `cluster-tests/run --endurance libfuzzer` builds the same tests with coverage instrumentation, and libFuzzer then drives them.
+//! It is guided by branches and comparisons, but takes longer to find the extreme numbers of `tests/planted.rs`.
 //!
 //! | variable | meaning |
 //! |---|---|
@@ -29,6 +32,7 @@
 #![forbid(unsafe_code)]
 
 mod codec;
+mod libfuzzer;
 pub mod messages;
 mod mutate;
 mod outcome;

@@ -75,6 +75,8 @@ pub enum FailureKind {
     Rejected(PathBuf),
     /// The input could not be written to the trace file.
     Trace(io::ErrorKind),
+    /// libFuzzer's process failed, with this end of its output.
+    Crashed(String),
 }
 
 impl fmt::Display for FailureKind {
@@ -87,6 +89,7 @@ impl fmt::Display for FailureKind {
                 write!(f, "{} is marked as valid, but the target rejected it", path.display())
             }
             FailureKind::Trace(error) => write!(f, "cannot write the input to the trace file: {error}"),
+            FailureKind::Crashed(output) => write!(f, "libFuzzer failed:\n{output}"),
         }
     }
 }
@@ -122,6 +125,16 @@ pub(crate) fn search(
         pool.add_if_new(&input, observation.signature(), &mut random);
     }
     Ok(FuzzStats { time: thread_cpu_time() - started, outcomes: pool.outcomes(), ..runner.stats })
+}
+
+/// Returns a function that runs one input within the limits, for another search than [`search`].
+pub(crate) fn checker<'a>(
+    budget: &'a Budget,
+    watchdog: &'a Watchdog,
+    target: &'a mut dyn FnMut(&[u8]) -> Outcome,
+) -> impl FnMut(&[u8]) -> Result<(), Finding> {
+    let mut runner = Runner { budget, watchdog, target, stats: FuzzStats::default() };
+    move |input| runner.run(input).map(drop)
 }
 
 /// The outcome and allocation counts of one input.

@@ -11,8 +11,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use test_tier::by_tier;
 
 use crate::Outcome;
-use crate::pool;
-use crate::search::{Budget, Finding, FuzzStats, search};
+use crate::libfuzzer::Search;
+use crate::pool::{self, Entry};
+use crate::search::{Budget, Finding, FuzzStats, checker, search};
 use crate::watchdog::Watchdog;
 
 /// The name, corpus and limits of a decoder to fuzz.
@@ -108,8 +109,13 @@ impl Target {
             );
             std::process::abort();
         });
-        match self.search(&budget, &watchdog, &mut decoder) {
-            Ok(stats) => println!("{}", self.format_stats(&stats)),
+        let result = if cfg!(fuzzing_libfuzzer) {
+            self.run_libfuzzer(&budget, decoder)
+        } else {
+            self.search(&budget, &watchdog, &mut decoder).map(|stats| self.format_stats(&stats))
+        };
+        match result {
+            Ok(statistics) => println!("{statistics}"),
             Err(finding) => {
                 let problem = format!("{} (input {} of seed {})", finding.kind, finding.inputs, budget.seed);
                 panic!("{}", self.report(&problem, &finding.input));
@@ -132,14 +138,43 @@ impl Target {
         self.search(budget, &Watchdog::start(HANG_TIMEOUT, |_| {}), &mut decoder)
     }
 
+    /// Lets libFuzzer search for the budget's time, and returns its statistics.
+    ///
+    /// # Errors
+    /// Returns the first failing input.
+    ///
+    /// # Panics
+    /// If the corpus is missing, or if libFuzzer cannot be started.
+    pub fn run_libfuzzer(
+        &self,
+        budget: &Budget,
+        mut decoder: impl FnMut(&[u8]) -> Outcome,
+    ) -> Result<String, Finding> {
+        // libFuzzer takes 0 seconds for no limit, and has its own check for hangs.
+        let (seconds, watchdog) = (budget.time.as_secs().max(1), Watchdog::start(HANG_TIMEOUT, |_| {}));
+        let Target { dictionary, length_max, .. } = *self;
+        let search =
+            Search { corpus: &self.read_corpus(), dictionary, length_max, seconds, seed: budget.seed };
+        // Targets in different crates can have the same name.
+        let binary = env::current_exe().unwrap_or_default();
+        let test = findings_dir().join(binary.file_name().unwrap_or_default());
+        let dir = test.join(std::thread::current().name().unwrap_or_default()).join(self.name);
+        search.run(&dir, checker(budget, &watchdog, &mut decoder)).expect("cannot start libFuzzer")
+    }
+
+    fn read_corpus(&self) -> Vec<Entry> {
+        let corpus = pool::read(&self.corpus).unwrap_or_default();
+        assert!(!corpus.is_empty(), "no corpus in {}", self.corpus.display());
+        corpus
+    }
+
     fn search(
         &self,
         budget: &Budget,
         watchdog: &Watchdog,
         decoder: &mut dyn FnMut(&[u8]) -> Outcome,
     ) -> Result<FuzzStats, Finding> {
-        let corpus = pool::read(&self.corpus).unwrap_or_default();
-        assert!(!corpus.is_empty(), "no corpus in {}", self.corpus.display());
+        let corpus = self.read_corpus();
         search((&corpus, &self.extreme_inputs), (self.dictionary, self.length_max), budget, watchdog, decoder)
     }
 

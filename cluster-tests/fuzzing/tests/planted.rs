@@ -178,3 +178,52 @@ fn a_huge_allocation_aborts_and_leaves_its_input_in_the_trace_file() {
     let trace = test_binary.ancestors().nth(2).unwrap().join("fuzz/planted-trace");
     assert_eq!(parse(&std::fs::read(trace).unwrap()).unwrap().0, Kind::Allocating);
 }
+
+#[cfg(fuzzing_libfuzzer)]
+mod with_libfuzzer {
+    use super::*;
+
+    /// Checks that each of five seeds finds an input of this kind, for which `bug` fails with `message`.
+    fn assert_found(kind: Kind, message: &str, bug: fn(&[u8], u32)) {
+        let decoder = |input: &[u8]| {
+            let parsed = parse(input);
+            parsed.iter().filter(|fields| fields.0 == kind).for_each(|(_, name, number)| bug(name, *number));
+            Outcome::accepted(&parsed.is_ok())
+        };
+        for seed in 1..=5 {
+            let budget = Budget { time: Duration::from_secs(300), ..budget(seed) };
+            let finding = target!("planted").run_libfuzzer(&budget, decoder).unwrap_err();
+            assert!(finding.kind.to_string().contains(message), "{}", finding.kind);
+            assert_eq!(parse(&finding.input).unwrap().0, kind);
+        }
+    }
+
+    #[test]
+    fn finds_an_overflow() {
+        assert_found(Kind::Overflowing, "a planted overflow", |name, number| {
+            number.checked_add(name.len().try_into().unwrap()).expect("a planted overflow");
+        });
+    }
+
+    #[test]
+    fn finds_an_allocation_sized_by_the_input() {
+        assert_found(Kind::Allocating, "peak allocation", |_, number| {
+            black_box(Vec::<u8>::with_capacity(number.min(64 << 20) as usize));
+        });
+    }
+
+    #[test]
+    fn keeps_the_input_whose_allocation_aborts_the_process() {
+        assert_found(Kind::Allocating, "memory allocation of 1099511627776 bytes", |_, _| {
+            black_box(Vec::<u8>::with_capacity(1 << 40));
+        });
+    }
+
+    #[test]
+    fn a_correct_decoder_passes() {
+        let budget = Budget { time: Duration::from_secs(1), ..budget(1) };
+        let statistics =
+            target!("planted").run_libfuzzer(&budget, |input| Outcome::from_result(&parse(input)));
+        assert!(statistics.unwrap().contains("DONE"));
+    }
+}

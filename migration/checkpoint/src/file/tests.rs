@@ -112,7 +112,7 @@ fn a_description_with_a_million_ranges_can_be_read_again() {
 }
 
 #[test]
-fn descriptions() {
+fn descriptions_survive_fuzzing() {
     let valid = || vec![("pipeline", encoded_description(FORMAT_1).to_vec())];
     target!("descriptions").for_user_input().valid_inputs(valid).length_max(1 << 17).run(|input| {
         let used = decode(input).map(|tree| {
