@@ -94,7 +94,7 @@ fn drive(_: impl FnMut(&[u8]) -> Result<(), Finding>) {
     panic!("this build has no libFuzzer; use `cluster-tests/run --endurance libfuzzer`");
 }
 
-/// Tells the child which of its test's targets it searches.
+/// In the child, the working directory of the target to search. A test can have several targets.
 const DIR_VARIABLE: &str = "HOMING_FUZZ_DIR";
 
 /// An input that runs this long is treated as a hang.
