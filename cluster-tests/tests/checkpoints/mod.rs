@@ -5,6 +5,7 @@ mod edited;
 mod hidden_state;
 mod in_job;
 mod jobs;
+mod listings;
 mod mounts;
 mod prepared;
 mod programs;
@@ -28,7 +29,13 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     tests
         .on_namespaces("a_refusal_names_its_reason_and_harms_nothing", commands::refusals)
         .on_namespaces("a_restored_program_keeps_its_state", commands::restores)
-        .on_namespaces("a_changed_listing_in_an_overlay_is_exact_or_refused", commands::listing_in_overlay)
+        .on_namespaces("a_changed_listing_in_an_overlay_is_exact_or_refused", listings::in_overlay)
+        .on_if_installed(
+            &["mkfs.btrfs"],
+            Backend::Namespaces,
+            "a_listing_on_btrfs_or_in_proc_is_refused",
+            listings::that_a_new_open_would_change,
+        )
         .on_namespaces("an_edited_file_gives_its_user_nothing", edited::gives_nothing)
         .on_namespaces("a_helper_never_enters_a_namespace_that_a_user_has_just_made", mounts::made_meanwhile)
         .on_namespaces("private_mounts_reach_the_program_and_not_the_helper", mounts::of_a_session)

@@ -37,18 +37,22 @@ pub(crate) fn an_io_error_ends_the_promises(backend: Backend) {
     finish(&lab, running);
 }
 
-/// Starts a cluster whose first node has a new file system of this kind. Its loop device goes with the node's mounts.
 fn cluster_with_disk(backend: Backend, kind: &str) -> Lab {
     let lab = cluster(backend, 2);
+    mount_disk(&lab, kind);
+    lab
+}
+
+/// Mounts a new file system of this kind on the first node's `/tmp/disk`. Its loop device goes with the node's mounts.
+pub(crate) fn mount_disk(lab: &Lab, kind: &str) {
     shell(
-        &lab,
+        lab,
         &format!(
             "mknod /dev/loop-control c 10 237; for n in $(seq 0 127); do mknod /dev/loop$n b 7 $n; done
             truncate -s 400M /tmp/image; mkfs.{kind} -q /tmp/image
             mkdir /tmp/disk; mount -o loop,noatime /tmp/image /tmp/disk; chmod 777 /tmp/disk"
         ),
     );
-    lab
 }
 
 fn shell(lab: &Lab, script: &str) {

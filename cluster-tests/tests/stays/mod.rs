@@ -8,7 +8,7 @@ mod fast_signals;
 mod file_cache;
 mod file_sharing;
 mod file_streams;
-mod file_systems;
+pub(crate) mod file_systems;
 mod home_view;
 mod hostile;
 mod loading;

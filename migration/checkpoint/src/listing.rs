@@ -32,15 +32,26 @@ impl Listing {
     }
 }
 
-/// Returns whether the offsets of a directory that has been open since some time may differ from those of a new open.
-pub(crate) fn has_private_offsets(path: &Path, directory: &Metadata, since_unix_ms: u64) -> bool {
-    // Some file systems round their times down to two seconds.
-    !has_stable_offsets(path) && directory.ctime() >= (since_unix_ms / 1000).saturating_sub(2).cast_signed()
+/// Returns why a new open of a directory may not continue its listing. The program has opened it after `since_unix_ms`, if that is known.
+pub(crate) fn find_obstacle(
+    path: &Path,
+    directory: &Metadata,
+    since_unix_ms: Option<u64>,
+) -> Option<&'static str> {
+    let file_system = file_system_of(path);
+    if file_system.has(Capability::StableOffsets) {
+        return None;
+    }
+    match since_unix_ms.filter(|_| file_system.has(Capability::DirectoryChangeTime)) {
+        None => Some("on a file system where a new open may list other entries"),
+        // The kernel's coarse clock lags, and some file systems round their times down to two seconds.
+        Some(since) => (directory.ctime() >= (since / 1000).saturating_sub(2).cast_signed())
+            .then_some("and that has changed since just before the job started"),
+    }
 }
 
-fn has_stable_offsets(path: &Path) -> bool {
-    rustix::fs::statfs(path)
-        .is_ok_and(|found| FileSystem::from_magic(found.f_type).has(Capability::StableOffsets))
+fn file_system_of(path: &Path) -> FileSystem {
+    rustix::fs::statfs(path).map_or(FileSystem::Other, |found| FileSystem::from_magic(found.f_type))
 }
 
 /// Returns the offset at which a listing continues with the same names. Fails if there is none.
@@ -59,7 +70,7 @@ pub(crate) fn offset_in(
         }
         None => created.is_none_or(|birth| birth <= UNIX_EPOCH + Duration::from_millis(origin.unix_ms + 1)),
     };
-    if is_same && has_stable_offsets(&path) {
+    if is_same && file_system_of(&path).has(Capability::StableOffsets) {
         return Ok(saved_offset);
     }
     // An overlay keeps the entries that a descriptor has first read, so later changes do not shift the program's offset.

@@ -52,8 +52,10 @@ pub enum Capability {
     ReliableChangeTime,
     /// A change of a file's content has set its change time before this machine's page cache shows it to a new `open`.
     ChangeTimeAtOpen,
-    /// An offset in a directory denotes the same entry in every open, whatever has been added or removed.
+    /// An offset in a directory is followed by the same entries in every open, whatever has been added or removed.
     StableOffsets,
+    /// Every change of a directory's entries sets its change time.
+    DirectoryChangeTime,
 }
 
 impl FileSystem {
@@ -118,8 +120,8 @@ impl FileSystem {
     #[must_use]
     pub fn why_not(self, capability: Capability) -> Option<&'static str> {
         use Capability::{
-            ChangeTimeAtOpen, LocalDirectories, PredictableWrites, ReliableChangeTime, StableOffsets,
-            UnlockedReads, WatchedNames,
+            ChangeTimeAtOpen, DirectoryChangeTime, LocalDirectories, PredictableWrites, ReliableChangeTime,
+            StableOffsets, UnlockedReads, WatchedNames,
         };
         Some(match (self, capability) {
             (FileSystem::Xfs, UnlockedReads) => "XFS locks a file for each write",
@@ -128,13 +130,16 @@ impl FileSystem {
             (FileSystem::Tmpfs, ReliableChangeTime | ChangeTimeAtOpen) => {
                 "a write through a mapping can leave tmpfs's times unchanged"
             }
-            (FileSystem::Tmpfs, StableOffsets) if kernel_version() < (6, 6) => "tmpfs counts the entries",
+            (FileSystem::Btrfs, StableOffsets) => "btrfs omits the entries that are newer than the open",
+            (FileSystem::Tmpfs, StableOffsets) if kernel_version() < (6, 14) => {
+                "tmpfs counts the entries, or omits those that are newer than the open"
+            }
             (
                 FileSystem::Overlay | FileSystem::Smb | FileSystem::OtherLocal | FileSystem::Other,
                 StableOffsets,
             ) => "the file system may count the entries",
             (FileSystem::Ext4 | FileSystem::Xfs | FileSystem::Btrfs | FileSystem::Tmpfs, _) => return None,
-            (FileSystem::Overlay, WatchedNames)
+            (FileSystem::Overlay, WatchedNames | DirectoryChangeTime)
             | (FileSystem::Zfs | FileSystem::Nfs, ChangeTimeAtOpen | StableOffsets)
             | (FileSystem::Overlay | FileSystem::Zfs | FileSystem::OtherLocal, LocalDirectories) => {
                 return None;

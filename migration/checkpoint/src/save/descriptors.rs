@@ -19,7 +19,7 @@ use super::outsiders::Outsiders;
 use super::tree::inner_id;
 use super::{Order, SaveError};
 use crate::description::{Description, Descriptor, Object, OpenFile, Writes};
-use crate::listing::{Listing, has_private_offsets};
+use crate::listing::{self, Listing};
 use crate::ownership::is_own;
 
 /// An open file description of the tree, through the first descriptor that refers to it.
@@ -284,9 +284,11 @@ impl<'a> DescriptorTables<'a> {
         access.set(Access::WRITE_OK, opened.writes());
         let is_listed = opened.metadata.is_dir() && offset != 0;
         // Only a job is known to have inherited no older descriptor.
-        let since_unix_ms = self.order.job.as_ref().and(self.order.started_unix_ms).unwrap_or(0);
-        if is_listed && has_private_offsets(&opened.link(), &opened.metadata, since_unix_ms) {
-            return Err(opened.obstacle("a directory that it is reading, and whose entries may have shifted"));
+        let since_unix_ms = self.order.job.as_ref().and(self.order.started_unix_ms);
+        if is_listed
+            && let Some(why) = listing::find_obstacle(&opened.link(), &opened.metadata, since_unix_ms)
+        {
+            return Err(opened.obstacle(format_args!("a directory that it is reading, {why}")));
         }
         let listing = is_listed.then(|| Listing::of(&opened.link(), &opened.metadata, offset).ok()).flatten();
         Ok(Object::File { file: files.add(&opened.link(), access, writes)?, offset, listing })
