@@ -3,9 +3,11 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Program, programs_dir};
+use cluster_tests::lab::Program;
 use cluster_tests::support::{WAIT_TIMEOUT, cpu_time, nice, wait_for};
+use inner_loops::text::count_lines;
 
+use super::endless::{EndlessPrograms, PASSES_MAX, memhash};
 use super::{events, move_manually, processes, run, three_nodes};
 
 /// `drain` returns when no guest process is left. The programs continue elsewhere with unchanged output, and none
@@ -13,10 +15,8 @@ use super::{events, move_manually, processes, run, three_nodes};
 pub(crate) fn drain_empties_a_node_while_programs_run() {
     let lab = three_nodes();
     let home = lab.node(1);
-    let program = programs_dir().unwrap().join("memhash").to_string_lossy().into_owned();
-    let command = [program.as_str(), "16", PASSES];
-    let running: Vec<_> = (0..3).map(|_| run(home, &command)).collect();
-    running.iter().for_each(|program| move_manually(&lab, program.pid(), "n2"));
+    let programs = EndlessPrograms::start(home, 3, MEBIBYTES);
+    programs.pids().for_each(|pid| move_manually(&lab, pid, "n2"));
     let drained = home.homing(&["drain", "n2"]).unwrap();
     let stderr = String::from_utf8_lossy(&drained.stderr).into_owned();
     assert_eq!(drained.code, 0, "{stderr}\n{}", events(&lab));
@@ -25,13 +25,10 @@ pub(crate) fn drain_empties_a_node_while_programs_run() {
     assert_eq!(processes(&lab).len(), 3, "{}", events(&lab));
     println!("{stderr}{}", events(&lab));
 
-    let native =
-        home.exec(&Program::new(&program).args(&command[1..])).unwrap().finish(2 * WAIT_TIMEOUT).unwrap();
-    for program in running {
-        let finished = program.finish(2 * WAIT_TIMEOUT).unwrap();
-        assert!(finished == native, "code {}, {}", finished.code, String::from_utf8_lossy(&finished.stderr));
+    programs.wait_for_passes(PASSES_AFTER_DRAIN, || {
         assert!(lab.node(2).bodies().unwrap().is_empty(), "a process migrated to a drained node");
-    }
+    });
+    programs.stop_and_verify();
     assert_eq!(home.homing(&["undrain", "n2"]).unwrap().code, 0);
 }
 
@@ -39,9 +36,9 @@ pub(crate) fn drain_empties_a_node_while_programs_run() {
 pub(crate) fn drain_moves_a_family_whose_first_process_has_exited() {
     let lab = three_nodes();
     let home = lab.node(1);
-    let program = programs_dir().unwrap().join("memhash").to_string_lossy().into_owned();
+    let program = memhash();
     // The child starts the program only after the first process has been reaped.
-    let child_script = format!("while [ -e /proc/$$ ]; do :; done; exec {program} 16 {PASSES}");
+    let child_script = format!("while [ -e /proc/$$ ]; do :; done; exec {program} {MEBIBYTES} {PASSES_MAX}");
     let command = format!("read word\n({child_script}) </dev/null >/tmp/left 2>&1 &\nexit 7");
     let mut first = run(home, &["bash", "-c", &command]);
     move_manually(&lab, first.pid(), "n2");
@@ -55,26 +52,27 @@ pub(crate) fn drain_moves_a_family_whose_first_process_has_exited() {
             .and_then(|process| process["pid"].as_u64());
         leftover.is_some()
     });
-    move_manually(&lab, u32::try_from(leftover.unwrap()).unwrap(), "n3");
+    let leftover = u32::try_from(leftover.unwrap()).unwrap();
+    move_manually(&lab, leftover, "n3");
     let drained = home.homing(&["drain", "n3"]).unwrap();
     let stderr = String::from_utf8_lossy(&drained.stderr).into_owned();
     assert!(drained.code == 0 && stderr.ends_with("n3 is empty\n"), "{stderr}\n{}", events(&lab));
     println!("{stderr}{}", events(&lab));
 
-    let native = home.exec(&Program::new(&program).args(&["16", PASSES])).unwrap();
+    let output = || home.read_file("/tmp/left").unwrap();
+    let passes = count_lines(&output()) + 10;
+    let native = home.exec(&Program::new(&program).args(&[MEBIBYTES, &passes.to_string()])).unwrap();
     let native = native.finish(2 * WAIT_TIMEOUT).unwrap().output;
-    wait_for("the same output as the native run", || {
-        home.read_file("/tmp/left").is_ok_and(|leftover| leftover == native)
-    });
+    wait_for("the same output as the native run", || output().starts_with(&native));
 }
 
 /// After `reclaim`, the owner's busy programs get all CPUs immediately, and the guest process leaves soon after.
 pub(crate) fn reclaim_frees_the_cpus_and_evicts_guest_processes() {
     let lab = three_nodes();
     let home = lab.node(1);
-    let program = programs_dir().unwrap().join("memhash").to_string_lossy().into_owned();
-    let running = run(home, &[&program, "64", "150"]);
-    move_manually(&lab, running.pid(), "n2");
+    let programs = EndlessPrograms::start(home, 1, "64");
+    let pid = programs.pids().next().unwrap();
+    move_manually(&lab, pid, "n2");
     let busy = Program::new("/usr/bin/perl").args(&["-e", "1 while 1"]);
     let cpus = std::thread::available_parallelism().unwrap().get();
     let owner_programs: Vec<_> = (0..cpus).map(|_| lab.node(2).exec(&busy).unwrap()).collect();
@@ -97,14 +95,17 @@ pub(crate) fn reclaim_frees_the_cpus_and_evicts_guest_processes() {
         "the body used {used:?} of CPU time in {observed_for:?}"
     );
     drop(owner_programs);
-    let refused = home.homing(&["move", &running.pid().to_string(), "n2"]).unwrap();
+    let refused = home.homing(&["move", &pid.to_string(), "n2"]).unwrap();
     assert_eq!(refused.code, 6, "{}", String::from_utf8_lossy(&refused.stderr));
     println!("{}", events(&lab));
-    assert_eq!(running.finish(2 * WAIT_TIMEOUT).unwrap().code, 0);
+    programs.wait_for_passes(3, || {});
+    programs.stop_and_verify();
 }
 
-/// Enough for `memhash` to outlast two migrations.
-const PASSES: &str = "300";
+/// Enough for several rounds of load balancing.
+const PASSES_AFTER_DRAIN: usize = 300;
+
+const MEBIBYTES: &str = "4";
 
 /// CPU time that a body may use before the scheduler applies its new priority.
 const CPU_TIME_SLACK: Duration = Duration::from_millis(100);

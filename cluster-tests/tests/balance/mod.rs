@@ -1,6 +1,7 @@
 //! Automatic load balancing of real programs.
 
 mod drain;
+mod endless;
 mod home;
 mod memory;
 mod pipelines;

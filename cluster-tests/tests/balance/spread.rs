@@ -4,50 +4,32 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Lab, Program, RunningProgram, programs_dir};
-use cluster_tests::support::{is_endurance, wait_for};
+use cluster_tests::lab::Lab;
+use cluster_tests::support::{repetitions, wait_for};
 
-use super::{events, processes, run, three_nodes};
+use super::endless::EndlessPrograms;
+use super::{events, processes, three_nodes};
 
 /// Six CPU-bound programs start at one of three single-CPU nodes. They end up two per node, and nothing migrates again
 /// while all of them run. Each prints the same output as a native run.
 pub(crate) fn programs_spread_out_and_then_stay() {
     let lab = three_nodes();
-    let home = lab.node(1);
-    let program = programs_dir().unwrap().join("memhash").to_string_lossy().into_owned();
-    let (passes, steady_min) = if is_endurance() { LONG } else { SHORT };
-    let args = [program.as_str(), MEBIBYTES, passes];
     let started = Instant::now();
-    let mut running: Vec<RunningProgram> = (0..6).map(|_| run(home, &args)).collect();
-
+    let programs = EndlessPrograms::start(lab.node(1), 6, MEBIBYTES);
     wait_for("two programs at each node", || counts_by_node(&lab).values().eq(&[2, 2, 2]));
     println!("two programs at each node after {:.1?}", started.elapsed());
-    let moves = count_moves(&lab);
-    let steady = Instant::now();
-    while !running.iter_mut().any(|program| program.has_exited().unwrap()) {
-        assert_eq!(
-            count_moves(&lab),
-            moves,
-            "unexpected migration after {:?} of steady load:\n{}",
-            steady.elapsed(),
-            events(&lab)
-        );
+    let (moves, steady) = (count_moves(&lab), Instant::now());
+    let assert_steady = || {
+        let time = steady.elapsed();
+        assert_eq!(count_moves(&lab), moves, "a migration after {time:?} of steady load:\n{}", events(&lab));
+    };
+    while steady.elapsed() < Duration::from_secs(repetitions(10, 60) as u64) {
+        assert_steady();
         thread::sleep(Duration::from_millis(500));
     }
-    println!("{moves} migrations, and none in the following {:.1?}", steady.elapsed());
+    programs.wait_for_passes(1, assert_steady);
     println!("{}", events(&lab));
-    assert!(
-        steady.elapsed() > steady_min,
-        "the programs exited too soon to show a steady state: {:?}",
-        steady.elapsed()
-    );
-
-    let native = home.exec(&Program::new(&program).args(&args[1..])).unwrap().finish(TIMEOUT).unwrap();
-    assert_eq!(native.code, 0, "{}", native.text());
-    for program in running {
-        let finished = program.finish(TIMEOUT).unwrap();
-        assert!(finished == native, "code {}, {}", finished.code, String::from_utf8_lossy(&finished.stderr));
-    }
+    programs.stop_and_verify();
 }
 
 /// Returns the number of managed processes at each node, by node name.
@@ -68,12 +50,3 @@ fn count_moves(lab: &Lab) -> usize {
 
 /// Heap size, large enough to keep a program busy between two lines of output.
 const MEBIBYTES: &str = "32";
-
-/// Number of passes that each program makes over its memory (several seconds of CPU time in total), and the minimum
-/// duration of the steady state.
-const SHORT: (&str, Duration) = ("350", Duration::from_secs(10));
-
-/// The values of [`SHORT`] for `--endurance`.
-const LONG: (&str, Duration) = ("900", Duration::from_secs(60));
-
-const TIMEOUT: Duration = Duration::from_secs(120);
