@@ -262,15 +262,21 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn a_namespace_stays_the_one_that_was_checked() {
-        let mut child = shell("read line; exec unshare --user --uts sh -c 'echo moved; read line'");
+        let mut child =
+            shell("read line; exec unshare --user --uts --mount --net --ipc sh -c 'echo moved; read line'");
         let pinned = PinnedProcess::open(child.id()).unwrap();
-        let checked = pinned.namespace("uts").unwrap();
+        let kinds = ["uts", "mnt", "net", "ipc"].map(|kind| (kind, pinned.namespace(kind).unwrap()));
         child.stdin.as_ref().unwrap().write_all(b"\n").unwrap();
         BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
-        let users = pinned.namespace("uts").unwrap();
-        assert!(checked.is_made_by_root() && !users.is_made_by_root() && !users.is_same(&checked));
-        assert_eq!(users.enter().unwrap_err().kind(), io::ErrorKind::PermissionDenied);
-        checked.enter().unwrap();
+        for (kind, checked) in kinds {
+            let users = pinned.namespace(kind).unwrap();
+            assert!(
+                checked.is_made_by_root() && !users.is_made_by_root() && !users.is_same(&checked),
+                "{kind}"
+            );
+            assert_eq!(users.enter().unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+            checked.enter().unwrap();
+        }
         child.wait().unwrap();
     }
 }
