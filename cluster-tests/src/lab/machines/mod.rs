@@ -142,7 +142,7 @@ impl EmulatedMachine {
         };
         let failed = |source| LabError::Node { name: outer.name.clone(), source: Box::new(source) };
         let node = DevNode::start(&homing()?, &outer, switch).map_err(failed)?;
-        emulated.wait_until_booted(&node).map_err(|why| {
+        emulated.wait_until_booted(&node, &console).map_err(|why| {
             let console_output = fs::read(&console).unwrap_or_default();
             let reason =
                 format!("{why}; console output: {}", String::from_utf8_lossy(&console_output).trim());
@@ -164,9 +164,11 @@ impl EmulatedMachine {
     }
 
     /// Waits until the machine accepts connections.
-    fn wait_until_booted(&self, node: &DevNode) -> Result<(), String> {
+    fn wait_until_booted(&self, node: &DevNode, console: &Path) -> Result<(), String> {
         let deadline = Instant::now() + BOOT_TIMEOUT;
-        while TcpStream::connect_timeout(&self.address, CONNECT_TIMEOUT).is_err() {
+        // Before the emulator runs, its namespace still has the address, and ARP would cache that answer for half a minute.
+        let has_output = || fs::metadata(console).is_ok_and(|file| file.len() > 0);
+        while !has_output() || TcpStream::connect_timeout(&self.address, CONNECT_TIMEOUT).is_err() {
             if let Some(code) = node.wait_for_command(POLL_INTERVAL) {
                 return Err(format!("the emulator exited with {code}"));
             }
