@@ -28,11 +28,9 @@ pub(crate) fn a_job_fails_promptly_when_its_guest_warden_dies(backend: Backend) 
         assert!(!text.contains("wrong") && !text.contains("Error"), "the program saw wrong data: {text}");
         wait_for("the body to exit", || no_process_is_away(&lab));
     }
-    let events = lab.node(1).homing(&["events"]).unwrap().text();
-    assert!(
-        events.contains("was killed") && events.contains("75") && !events.contains("has expired"),
-        "the event log should give the reason: {events}"
-    );
+    let events = || lab.node(1).homing(&["events"]).unwrap().text();
+    wait_for("the guest's event with the reason", || events().contains("was killed"));
+    assert!(events().contains("75") && !events().contains("has expired"), "{}", events());
     assert_cluster_still_works(&lab);
 }
 
