@@ -1,6 +1,6 @@
 //! Links the lab's copy of `homing` at a fixed address.
 //!
-//! Without optimisation it has about 300,000 relocations. Applying them would take most of the time of a command, and a test runs dozens.
+//! In the test build, applying its relocations would take much of the time of a command, and a test runs dozens.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

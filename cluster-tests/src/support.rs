@@ -191,7 +191,7 @@ pub fn poll<T>(timeout: Duration, mut check: impl FnMut() -> Option<T>) -> Optio
             return value;
         }
         // A check that starts processes would take a whole CPU from the nodes during a long wait.
-        let pause = (8 * check_started.elapsed()).min(waited);
+        let pause = (16 * check_started.elapsed()).min(waited);
         thread::sleep(pause.clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
     }
 }

@@ -1,8 +1,8 @@
 //! Writes numbered records to a file, a pipe (standard output) and a TCP connection to itself. It then reads the file
 //! and the connection back and checks that no record is missing, duplicated or out of order.
 //!
-//! usage: `ledger FILE [RECORDS [ENOUGH]]`. FILE must not exist, and is removed on success. The program stops early
-//! once the file ENOUGH exists.
+//! usage: `ledger FILE [RECORDS [ENOUGH [PAUSE_MS]]]`. FILE must not exist, and is removed on success. The program stops early
+//! once the file ENOUGH exists, and pauses after each record.
 #![forbid(unsafe_code)]
 
 use std::fs::{self, OpenOptions};
@@ -14,13 +14,13 @@ use std::thread;
 use std::time::Duration;
 
 fn main() -> ExitCode {
-    let mut args = std::env::args().skip(1);
-    let (Some(file), Ok(records)) = (args.next(), args.next().map_or(Ok(900), |count| count.parse())) else {
-        eprintln!("ledger: usage: ledger FILE [RECORDS [ENOUGH]]");
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let number = |index: usize, default| args.get(index).map_or(Ok(default), |text| text.parse());
+    let (Some(file), Ok(records), Ok(pause_ms @ 1..)) = (args.first(), number(1, 900), number(3, 1)) else {
+        eprintln!("ledger: usage: ledger FILE [RECORDS [ENOUGH [PAUSE_MS]]]");
         return ExitCode::from(2);
     };
-    let stop_file = args.next();
-    match write_and_verify(&file, records, stop_file.as_deref().map(Path::new)) {
+    match write_and_verify(file, records, args.get(2).map(Path::new), pause_ms) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             println!("wrong: {error}");
@@ -29,7 +29,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn write_and_verify(file: &str, records: u64, stop_file: Option<&Path>) -> io::Result<()> {
+fn write_and_verify(file: &str, records: u64, stop_file: Option<&Path>, pause_ms: u64) -> io::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let mut connection = TcpStream::connect(listener.local_addr()?)?;
     let (peer, _) = listener.accept()?;
@@ -43,10 +43,10 @@ fn write_and_verify(file: &str, records: u64, stop_file: Option<&Path>) -> io::R
         pipe.write_all(line.as_bytes())?;
         connection.write_all(line.as_bytes())?;
         written = number;
-        if number % STOP_CHECK_RECORDS == 0 && stop_file.is_some_and(Path::exists) {
+        if number % STOP_CHECK_MS.div_ceil(pause_ms) == 0 && stop_file.is_some_and(Path::exists) {
             break;
         }
-        thread::sleep(INTERVAL);
+        thread::sleep(Duration::from_millis(pause_ms));
     }
     drop(connection);
     let sent = reader.join().map_err(|_| io::Error::other("the reading thread panicked"))??;
@@ -80,7 +80,5 @@ fn record(number: u64) -> String {
     format!("record {number} {}\n", "x".repeat(usize::try_from(number % 37).unwrap_or_default()))
 }
 
-/// Number of records between two checks for the stop file.
-const STOP_CHECK_RECORDS: u64 = 50;
-
-const INTERVAL: Duration = Duration::from_millis(1);
+/// Sum of the pauses between two checks for the stop file.
+const STOP_CHECK_MS: u64 = 50;

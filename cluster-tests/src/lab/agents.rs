@@ -167,7 +167,7 @@ impl Lab {
                         timeout: JOIN_TIMEOUT,
                     });
                 }
-                thread::sleep(POLL_INTERVAL);
+                thread::sleep(MEMBERS_POLL_INTERVAL);
             }
         }
         Ok(())
@@ -392,3 +392,6 @@ const STATE_OK: &str = "ok";
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Each of these polls starts a command.
+const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(100);

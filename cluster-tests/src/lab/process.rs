@@ -9,6 +9,7 @@ use std::os::unix::fs::DirEntryExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use machine::procfs;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::LabError;
@@ -85,12 +86,10 @@ pub fn usage(pid: u32) -> Result<Usage, LabError> {
 
 /// Returns the CPU time of process `leader` and all its descendants.
 pub(super) fn descendants_ticks(leader: u32) -> Ticks {
-    let stats = all_processes().into_iter().filter_map(|pid| Some((pid, Stat::read(pid).ok()?.parent()?)));
-    let stats: Vec<(u32, u32)> = stats.collect();
     let mut family = vec![leader];
     let mut next = 0;
     while let Some(&parent) = family.get(next) {
-        family.extend(stats.iter().filter(|(_, parent_pid)| *parent_pid == parent).map(|(pid, _)| pid));
+        family.extend(procfs::children(parent));
         next += 1;
     }
     family.into_iter().filter_map(|pid| usage(pid).ok()).map(|usage| usage.own + usage.reaped).sum()
@@ -107,9 +106,8 @@ pub(super) fn namespace_ticks(body: u32) -> Ticks {
 
 /// Returns the child of process `parent` that runs a program of this name.
 pub(super) fn child(parent: u32, program: &str) -> Option<u32> {
-    all_processes().into_iter().find(|&pid| {
-        Stat::read(pid).is_ok_and(|stat| stat.parent() == Some(parent) && stat.program() == Some(program))
-    })
+    let runs_program = |pid: &u32| Stat::read(*pid).is_ok_and(|stat| stat.program() == Some(program));
+    procfs::children(parent).into_iter().find(runs_program)
 }
 
 /// Returns whether a process has exited, even if it has not been reaped yet.

@@ -15,21 +15,22 @@ pub(crate) fn parallel_pipe_gives_native_output(backend: Backend) {
         assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.stderr));
         finished.text()
     };
-    let (native, homing, rounds) = (run(&[]), homing().unwrap(), repetitions(1, 50));
+    let (native, homing, rounds) = (run(&["SECONDS_PER_PART=0"]), homing().unwrap(), repetitions(1, 50));
+    let slow_run = ["SECONDS_PER_PART=0.02", homing.to_str().unwrap(), "run", "--"];
     for round in 1..=rounds {
-        assert_eq!(run(&[homing.to_str().unwrap(), "run", "--"]), native, "round {round}:\n{}", events(&lab));
+        assert_eq!(run(&slow_run), native, "round {round}:\n{}", events(&lab));
     }
     let moves = events(&lab).matches(": moved n").count();
     println!("{rounds} runs gave the native output; the event log has {moves} migrations");
     assert!(moves > 0, "{}", events(&lab));
 }
 
-/// Each worker reads slowly, for one CPU second on any machine, and prints the digest of its input.
+/// Each worker reads about 50 parts, computes after each, and prints the digest of its input.
 const SCRIPT: &str = r#"seq 1100000 | parallel -j8 --pipe --keep-order --quote perl -MDigest::MD5 -e '
     my $digest = Digest::MD5->new;
     while (read STDIN, my $part, 20000) {
         $digest->add($part);
         $parts++;
-        do { $sum += $_ for 1 .. 200000 } while (times)[0] < $parts / 50;
+        while ((times)[0] < $parts * $ENV{SECONDS_PER_PART}) { $sum += $_ for 1 .. 200000 }
     }
     print $digest->hexdigest, "\n"'"#;

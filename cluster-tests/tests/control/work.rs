@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cluster_tests::check::Difference;
 use cluster_tests::lab::{LabNode, Program, RunningProgram, User};
-use cluster_tests::support::WAIT_TIMEOUT;
+use cluster_tests::support::{WAIT_TIMEOUT, is_full};
 
 /// A script in which three threads take turns modifying a 4 MiB heap and print hashes of its contents.
 const SCRIPT: &str = r#"
@@ -39,7 +39,9 @@ pub(crate) struct Worker<'a> {
 impl Worker<'_> {
     pub(crate) fn start<'a>(home: &'a LabNode, name: &str, user: User) -> Worker<'a> {
         let stop_file = format!("/tmp/stop-{name}");
-        let program = Program::new("python3").args(&["-c", SCRIPT, &stop_file, "0", PAUSE_S]).user(user);
+        // The pause between two lines leaves CPU time for other tests.
+        let pause_s = if is_full() { "0.002" } else { "0.01" };
+        let program = Program::new("python3").args(&["-c", SCRIPT, &stop_file, "0", pause_s]).user(user);
         let worker = Worker { home, stop_file, user, running: home.exec(&program).unwrap() };
         worker.wait_for_progress();
         worker
@@ -81,9 +83,6 @@ impl Worker<'_> {
 fn lines(output: &[u8]) -> usize {
     output.iter().filter(|&&byte| byte == b'\n').count()
 }
-
-/// Pause between two lines, in seconds, which leaves CPU time for other work.
-const PAUSE_S: &str = "0.002";
 
 /// Enough lines to show that every thread makes progress.
 const MORE_LINES: usize = 12;

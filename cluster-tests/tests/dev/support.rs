@@ -11,6 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cluster_tests::lab;
+use cluster_tests::support::poll;
 use tempfile::TempDir;
 
 /// The private directory of one test, in which several `homing dev` instances can run in turn.
@@ -290,17 +291,9 @@ pub(crate) fn signal(pid: u32, name: &str) {
 
 /// Polls `condition` until it holds. Returns false on timeout.
 pub(crate) fn eventually(mut condition: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        if Instant::now() > deadline {
-            return false;
-        }
-        thread::sleep(POLL_INTERVAL);
-    }
-    true
+    poll(TIMEOUT, || condition().then_some(())).is_some()
 }
 
 pub(crate) const USERS: [u32; 2] = [4242, 4243];
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);

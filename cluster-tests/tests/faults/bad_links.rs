@@ -15,7 +15,7 @@ use super::network::{Direction, FirewallRule};
 pub(crate) fn migration_survives_reordered_and_corrupted_datagrams(backend: Backend) {
     let lab = cluster(backend, 3);
     for round in 0..repetitions(2, 20) {
-        let ledger = Ledger::start(&lab);
+        let ledger = Ledger::start_busy(&lab);
         // With the longer delay every system call takes as long as the jitter, so use a shorter route.
         let (delay_ms, route): (&str, &[&str]) =
             if round % 2 == 0 { ("20", &["n2", "n3", "n2"]) } else { ("200", &["n2"]) };

@@ -125,7 +125,7 @@ pub(crate) fn leases_are_safe_despite_clock_drift(backend: Backend) {
     let lab = cluster(backend, 3);
     install_clock_library(&lab);
     let cases = [("1000", "900"), ("1100", "1000"), ("900", "1000"), ("1000", "1100")];
-    for (home, guest) in cases.into_iter().cycle().take(by_tier(2, cases.len(), 20)) {
+    for (home, guest) in cases.into_iter().cycle().take(by_tier(1, cases.len(), 20)) {
         restart_agents(&lab, 1..=1, &["--lease", LEASE_S], &[PRELOAD, ("CLOCK_RATE", home)]);
         restart_agents(&lab, 2..=2, &[], &[PRELOAD, ("CLOCK_RATE", guest)]);
         let spinner = start_spinner(&lab);

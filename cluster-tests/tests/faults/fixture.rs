@@ -126,12 +126,21 @@ pub(crate) struct Ledger<'a> {
 }
 
 impl<'a> Ledger<'a> {
-    /// Starts the program at home.
+    /// Starts the program at home. In the default tier it leaves most of the CPU time to other tests.
     pub(crate) fn start(lab: &'a Lab) -> Ledger<'a> {
+        Ledger::start_with_pause(lab, if support::is_full() { "1" } else { "10" })
+    }
+
+    /// Starts the program for a fault that should meet calls in flight.
+    pub(crate) fn start_busy(lab: &'a Lab) -> Ledger<'a> {
+        Ledger::start_with_pause(lab, "1")
+    }
+
+    fn start_with_pause(lab: &'a Lab, pause_ms: &str) -> Ledger<'a> {
         let home = lab.node(1);
         home.install(&programs_dir().unwrap().join("ledger"), "/tmp/ledger").unwrap();
         home.run(&["rm", "-f", STOP_FILE]).unwrap();
-        let ledger = Program::new("/tmp/ledger").args(&["/tmp/records", RECORDS_MAX, STOP_FILE]);
+        let ledger = Program::new("/tmp/ledger").args(&["/tmp/records", RECORDS_MAX, STOP_FILE, pause_ms]);
         let running = home.exec(&ledger.user(User::Worker)).unwrap();
         Ledger { lab, running }
     }

@@ -170,7 +170,7 @@ fn states(node: &LabNode) -> Vec<String> {
 /// The link goes down and up repeatedly while the family is away.
 pub(crate) fn a_family_survives_a_flapping_link(backend: Backend) {
     let lab = cluster(backend, 3);
-    let ledger = Ledger::start(&lab);
+    let ledger = Ledger::start_busy(&lab);
     migrate(&lab, ledger.pid(), "n2");
     for _ in 0..repetitions(5, 150) {
         let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
@@ -187,7 +187,7 @@ pub(crate) fn migration_survives_packet_loss(backend: Backend) {
     let lab = cluster(backend, 3);
     let losses: &[u32] = if is_full() { &[1, 10, LOSS_MAX] } else { &[10, LOSS_MAX] };
     for &percent in losses {
-        let ledger = Ledger::start(&lab);
+        let ledger = Ledger::start_busy(&lab);
         let started = Instant::now();
         let lossy = format!("numgen random mod 100 < {percent} drop");
         let fault = FirewallRule::install(lab.node(2), &lossy, Direction::Both);

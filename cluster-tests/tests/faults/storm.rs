@@ -11,11 +11,12 @@ use cluster_tests::support::{
     Rng, WAIT_TIMEOUT, by_tier, cluster, location_and_state, no_process_is_away, try_to_migrate, wait_for,
 };
 
-/// Runs for 10 seconds (ten minutes in a full run). A slow machine gets more time to reach the minimum number of moves
+/// A slow machine gets more time to reach the minimum number of moves
 /// and kills.
 pub(crate) fn programs_survive_a_storm_of_moves_and_agent_kills(backend: Backend) {
     let lab = cluster(backend, 3);
-    let mut programs: Vec<RunningProgram> = (0..PROGRAMS).map(|number| start(&lab, number)).collect();
+    let mut programs: Vec<RunningProgram> =
+        (0..by_tier(18, 64, 64)).map(|number| start(&lab, number)).collect();
     let mut rng = Rng::new();
     let duration = Duration::from_secs(by_tier(10, 60, 600));
     let storm = Storm {
@@ -56,7 +57,7 @@ pub(crate) fn programs_survive_a_storm_of_moves_and_agent_kills(backend: Backend
     lab.node(1).write_file(STOP_FILE, b"").unwrap();
     let lines: usize =
         programs.into_iter().enumerate().map(|(number, program)| finish_and_verify(number, program)).sum();
-    println!("{lines} output lines of {PROGRAMS} programs match a native run");
+    println!("{lines} output lines match a native run");
     wait_for("all wardens and bodies to exit", || {
         no_process_is_away(&lab) && lab.nodes().iter().all(|node| node.home_wardens().is_empty())
     });
@@ -188,7 +189,6 @@ echo "end $count"
 
 const FACTOR: u64 = 31;
 const MODULUS: u64 = 1_000_003;
-const PROGRAMS: usize = 64;
 const MOVERS: usize = 3;
 
 /// Pause after a refused migration.

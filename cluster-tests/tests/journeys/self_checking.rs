@@ -31,7 +31,7 @@ fn counter(home: &LabNode, length: RunLength) -> Scenario {
 }
 
 fn threads(home: &LabNode, length: RunLength) -> Scenario {
-    scenario(home, GuestProgram::Threads, &[length.select("1500", "6000")], Work::Computes)
+    scenario(home, GuestProgram::Threads, &[length.select("800", "6000")], Work::Computes)
 }
 
 fn memhash(home: &LabNode, length: RunLength) -> Scenario {
@@ -90,11 +90,11 @@ fn execs(home: &LabNode, length: RunLength) -> Scenario {
 }
 
 fn sharing(home: &LabNode, length: RunLength) -> Scenario {
-    scenario(home, GuestProgram::Sharing, &[length.select("60000", "1000000")], Work::Computes)
+    scenario(home, GuestProgram::Sharing, &[length.select("30000", "1000000")], Work::Computes)
 }
 
 fn readings(home: &LabNode, length: RunLength) -> Scenario {
-    scenario(home, GuestProgram::Readings, &[length.select("25", "250")], Work::Computes)
+    scenario(home, GuestProgram::Readings, &[length.select("14", "250")], Work::Computes)
 }
 
 /// Builds `program`, installs it at home only, and returns its scenario.

@@ -30,7 +30,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             node::an_emulated_machine_works_as_a_node,
         )
     });
-    let pairs = by_tier(vec![one_pair()], ring_of_pairs(), all_pairs());
+    let pairs = by_tier(vec![one_machine()], ring_of_pairs(), all_pairs());
     let programs: &[_] = if is_full() { &LinesProgram::ALL } else { &SHORT_PROGRAMS };
     let tests = pairs.into_iter().fold(tests, |tests, pair @ [home, guest]| {
         let name = format!("programs_migrate_from_{}_to_{}", backend_name(home), backend_name(guest));
@@ -84,9 +84,14 @@ pub(crate) fn is_emulator_late(lab: &Lab, reason: &str) -> bool {
         && ["did not reply", "did not answer"].iter().any(|text| reason.contains(text))
 }
 
-/// The programs for [`one_pair`]. Python and the shell's pipelines are the slowest to emulate, and the Go program has threads
+/// The programs for [`one_machine`]. Python and the shell's pipelines are the slowest to emulate, and the Go program has threads
 /// too.
 const SHORT_PROGRAMS: [LinesProgram; 2] = [LinesProgram::Clock, LinesProgram::Routines];
+
+/// Returns a home with Debian 12's kernel and an emulated CPU, and a guest with those of this machine.
+fn one_machine() -> [Backend; 2] {
+    [Backend::Machines(Machine::with_kernel(Kernel::Linux61)), Backend::Namespaces]
+}
 
 /// Returns a home with Debian 12's kernel, and a guest with a newer kernel and another CPU.
 fn one_pair() -> [Backend; 2] {

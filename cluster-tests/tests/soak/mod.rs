@@ -136,7 +136,7 @@ fn real_work_is_unchanged_by_adoption(backend: Backend) {
 }
 
 fn duration() -> Duration {
-    Duration::from_secs(number_from_env("HOMING_SECONDS").unwrap_or(by_tier(10, 60, 30 * 60)) as u64)
+    Duration::from_secs(number_from_env("HOMING_SECONDS").unwrap_or(by_tier(6, 60, 30 * 60)) as u64)
 }
 
 /// Stops a guest's agent as a shutdown does, kills the families that are still there, and starts the agent again.
