@@ -167,8 +167,10 @@ impl ProcessInspector {
             None => is_old_enough(process),
             Some(inspection) if inspection.is_outdated || inspection.process.tracer != process.tracer => true,
             Some(inspection) => {
-                inspection.inspected_at.elapsed() >= REINSPECTION_INTERVAL
+                let age = inspection.inspected_at.elapsed();
+                age >= REINSPECTION_INTERVAL
                     && (inspection.obstacle.is_some() || inspection.process != *process)
+                    || age >= IDLE_SHARER_INTERVAL && inspection.memory.shared_bytes >= SHARED_BYTES_MIN
             }
         }
     }
@@ -229,6 +231,9 @@ const FIRST_INSPECTION_AGE: Duration = Duration::from_secs(1);
 
 const REINSPECTION_INTERVAL: Duration = Duration::from_secs(5);
 
+/// An idle process's share of its pages grows whenever another process overwrites or frees its own.
+const IDLE_SHARER_INTERVAL: Duration = Duration::from_secs(15);
+
 /// How long a home warden's reason for refusing to migrate a process is remembered: as long as the balancer skips that
 /// process.
 const REFUSAL_TTL: Duration = Duration::from_secs(300);
@@ -263,6 +268,22 @@ mod tests {
         assert!(inspector.is_memory_sharing_known(child.pid));
         inspector.tick(&HashMap::from([(child.pid, &child), (7, &returned)]));
         assert!(!inspector.is_memory_sharing_known(7) && !inspector.is_memory_sharing_known(child.pid));
+    }
+
+    #[test]
+    fn an_idle_process_is_inspected_again_only_if_it_shares_memory() {
+        let process = procfs::process(std::process::id()).unwrap();
+        let mut inspector = ProcessInspector::default();
+        for (shared_bytes, is_due) in [(0, false), (SHARED_BYTES_MIN, true)] {
+            let inspection = ProcessInspection {
+                inspected_at: Instant::now().checked_sub(IDLE_SHARER_INTERVAL).unwrap(),
+                obstacle: None,
+                memory: ProcessMemory { proportional_bytes: 0, shared_bytes },
+                ..inspect(process.clone())
+            };
+            inspector.inspections.insert(process.pid, inspection);
+            assert_eq!(inspector.needs_inspection(&process), is_due);
+        }
     }
 
     #[test]
