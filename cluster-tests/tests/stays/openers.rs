@@ -113,7 +113,8 @@ pub(crate) fn a_warden_does_not_end_the_wait_of_a_writer(backend: Backend) {
     wait_for("the writer to block", is_blocked);
     let refusal = try_to_migrate(&lab, at_home.pid(), "n2").unwrap_err();
     assert!(refusal.contains("open for writing"), "{refusal}");
-    assert!(is_blocked());
+    // The answer to any other event wakes the writer for a moment.
+    wait_for("the writer to be still blocked", is_blocked);
     wardens.into_iter().for_each(resume);
     assert_eq!(writer.finish(WAIT_TIMEOUT).unwrap().code, 0);
     writeln!(away.stdin().unwrap()).unwrap();
