@@ -17,12 +17,12 @@ use machine::procfs;
 use machine::sockets::{self, FdTarget};
 use machine::sys::untrusted::close_backlog_since;
 use tokio::net::UnixStream;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc};
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::sleep;
 
 use super::Relay;
-use super::forwarder::Forwarder;
+use super::forwarder::{Forwarder, ForwarderState};
 use super::protocol::Frame;
 use super::relay_conn::Incoming;
 use crate::local_fd::{CloseKind, IpcKind};
@@ -33,7 +33,9 @@ use crate::names::SocketKind;
 pub(super) struct DirectChannelState {
     /// Whether this relay takes part in a direct channel: true from the start of the setup until it has sent the other
     /// relay its last message about the channel.
-    is_active: watch::Sender<bool>,
+    is_active: Cell<bool>,
+    /// Signals that `is_active` has become false. It can be true again by the time a waiter runs.
+    ended: Notify,
     /// True from the start of a direct channel until the other relay has sent its last message about it.
     is_active_at_peer: Cell<bool>,
     to_warden: RefCell<Option<mpsc::Sender<PartnerMessage>>>,
@@ -84,7 +86,8 @@ pub(super) fn listen(relay: &Rc<Relay>) -> io::Result<()> {
                 |kind| relay.forwarders.borrow().get(&(inode, IpcKind::Socket(kind)))?.upgrade();
             let forwarder = [SocketKind::Stream, SocketKind::Seqpacket].into_iter().find_map(find_forwarder);
             let Some(forwarder) = forwarder else { return };
-            if forwarder.direct_channel.is_idle() && forwarder.is_sole_socket_user() {
+            let has_ended = *forwarder.state.borrow() == ForwarderState::TaskEnded;
+            if !has_ended && forwarder.direct_channel.is_idle() && forwarder.is_sole_socket_user() {
                 forwarder.send_queue.send_control(Frame::DirectChannel(Some(offer)));
                 forwarder.start_direct_channel(Some(warden));
             }
@@ -94,20 +97,47 @@ pub(super) fn listen(relay: &Rc<Relay>) -> io::Result<()> {
 
 impl DirectChannelState {
     fn is_idle(&self) -> bool {
-        !*self.is_active.borrow() && !self.is_active_at_peer.get()
+        !self.is_active.get() && !self.is_active_at_peer.get()
     }
 
     /// If the local warden has taken the socket for a direct channel, waits until that channel has ended, so that the
     /// program's later data and EOF follow the channel's messages.
     pub(super) async fn wait_until_may_send(&self) {
         if self.is_local_end_held.get() {
-            self.wait_until_inactive().await;
+            self.wait_for_end().await;
         }
     }
 
-    async fn wait_until_inactive(&self) {
-        // This cannot fail, because `self` owns the sender.
-        let _ = self.is_active.subscribe().wait_for(|is_active| !is_active).await;
+    /// Disconnects the local warden from the other relay, so that it falls back. An offer has no timeout, and keeps the program's
+    /// connection open.
+    pub(super) fn abandon(&self) {
+        self.to_warden.take();
+    }
+
+    /// Waits until the current channel has ended, if there is one. Waiting for a later channel too would deadlock, because the
+    /// caller must forward that channel's messages.
+    async fn wait_for_end(&self) {
+        if self.is_active.get() {
+            self.ended.notified().await;
+        }
+    }
+
+    /// Records the start of a channel, and returns the other relay's messages for it.
+    fn begin(&self) -> mpsc::Receiver<PartnerMessage> {
+        let (to_warden, from_peer) = mpsc::channel(WARDEN_QUEUE_CAPACITY);
+        self.to_warden.replace(Some(to_warden));
+        self.is_active.set(true);
+        self.is_active_at_peer.set(true);
+        from_peer
+    }
+
+    /// Records that this relay has sent its last message about the channel.
+    fn end(&self) {
+        self.abandon();
+        self.is_local_end_held.set(false);
+        self.is_remote_end_held.set(false);
+        self.is_active.set(false);
+        self.ended.notify_waiters();
     }
 }
 
@@ -129,13 +159,13 @@ impl Forwarder {
             }
             Incoming::Control(Frame::DirectChannel(None)) => {
                 direct_channel.is_active_at_peer.set(false);
-                direct_channel.to_warden.take();
+                direct_channel.abandon();
                 None
             }
             Incoming::Control(Frame::Route(_)) => Some(received),
             _ if direct_channel.is_remote_end_held.get() || matches!(received, Incoming::Closed(_)) => {
-                direct_channel.to_warden.take();
-                direct_channel.wait_until_inactive().await;
+                direct_channel.abandon();
+                direct_channel.wait_for_end().await;
                 Some(received)
             }
             _ => Some(received),
@@ -148,21 +178,14 @@ impl Forwarder {
     }
 
     fn start_direct_channel(self: &Rc<Forwarder>, warden: Option<WardenConnection>) {
-        let (forwarder, (to_warden, from_peer)) = (Rc::clone(self), mpsc::channel(WARDEN_QUEUE_CAPACITY));
-        self.direct_channel.to_warden.replace(Some(to_warden));
-        self.direct_channel.is_active.send_replace(true);
-        self.direct_channel.is_active_at_peer.set(true);
+        let (forwarder, from_peer) = (Rc::clone(self), self.direct_channel.begin());
         spawn_local(async move {
             let warden = if warden.is_some() { warden } else { forwarder.connect_to_warden().await };
             if let Some(warden) = warden {
                 forwarder.proxy_messages(warden, from_peer).await;
             }
-            let direct_channel = &forwarder.direct_channel;
             forwarder.send_queue.send_control(Frame::DirectChannel(None));
-            direct_channel.to_warden.take();
-            direct_channel.is_local_end_held.set(false);
-            direct_channel.is_remote_end_held.set(false);
-            direct_channel.is_active.send_replace(false);
+            forwarder.direct_channel.end();
         });
     }
 
@@ -243,3 +266,22 @@ const WARDEN_QUEUE_CAPACITY: usize = 8;
 
 /// How long a blocked write to the program may delay a direct channel before its setup is abandoned.
 const BLOCKED_WRITE_TIMEOUT: Duration = Duration::from_millis(5);
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    #[test]
+    fn a_forwarder_does_not_wait_for_the_next_channel() {
+        let (state, mut context) = (DirectChannelState::default(), Context::from_waker(Waker::noop()));
+        state.begin();
+        let mut waiter = pin!(state.wait_for_end());
+        assert!(waiter.as_mut().poll(&mut context).is_pending());
+        state.end();
+        state.begin();
+        assert!(waiter.poll(&mut context).is_ready());
+    }
+}

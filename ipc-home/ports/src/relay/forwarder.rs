@@ -94,6 +94,7 @@ impl Forwarder {
                 result = forwarder.forward_inbound(relay_conn) => result,
             };
             forwarder.state.send_replace(ForwarderState::TaskEnded);
+            forwarder.direct_channel.abandon();
             if let Err(error) = result {
                 forwarder.context.report_reset(&error);
                 forwarder.send_queue.close(CloseKind::Reset);
