@@ -79,14 +79,21 @@ impl AutoRecall {
         }
     }
 
-    /// Records why the family must come home, unless a failed recall is still backing off. If the recorded cause is a
-    /// call that only works at home, a later fork does not overwrite it, because that call must be reported to the
-    /// user.
+    /// Records why the family must come home, unless a failed recall is still backing off. The first
+    /// [`RecallCause::Need`] is kept for the report, because later ones may only follow from it. It replaces a fork or the cost of
+    /// remote accesses as the cause.
     fn record_cause(&mut self, cause: RecallCause, now: Instant) {
         let is_due = self.retry_schedule.is_none_or(|(due, _)| due <= now);
-        if is_due && (self.pending_cause.is_none() || matches!(cause, RecallCause::Need(_))) {
+        let is_need =
+            |cause: &RecallCause| matches!(cause, RecallCause::Need(_)) && self.trip_cost(cause).is_none();
+        if is_due && self.pending_cause.as_ref().is_none_or(|pending| is_need(&cause) && !is_need(pending)) {
             self.pending_cause = Some(cause);
         }
+    }
+
+    /// Returns the cost of remote accesses, if only that is the cause.
+    fn trip_cost(&self, cause: &RecallCause) -> Option<TripCost> {
+        self.costly_trips.as_ref().filter(|(for_trips, _)| for_trips == cause).map(|(_, cost)| *cost)
     }
 
     /// Records a failed recall and returns the time of the next attempt.
@@ -162,8 +169,7 @@ impl HomeWarden {
             RecallCause::Need(what) => (what.to_string(), self.family.pids()),
             RecallCause::Fork(parent) => (cause.to_string(), vec![LocalPid::new(*parent)]),
         };
-        let trips = self.auto_recall.costly_trips.as_ref();
-        let trip_cost = trips.filter(|(for_trips, _)| *for_trips == cause).map(|(_, cost)| *cost);
+        let trip_cost = self.auto_recall.trip_cost(&cause);
         if self.handoff_state.is_away() {
             if self.pause_if_reserved_away(&what, false) {
                 let due = Instant::now() + RESERVATION_POLL_INTERVAL;
@@ -222,11 +228,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_need_takes_precedence_over_a_fork() {
-        let (need, now) = (RecallCause::Need("shmget".into()), Instant::now());
-        for causes in [[need.clone(), RecallCause::Fork(7)], [RecallCause::Fork(7), need.clone()]] {
-            let mut recall = AutoRecall::default();
-            causes.into_iter().for_each(|cause| recall.record_cause(cause, now));
+    fn the_first_need_takes_precedence() {
+        let [need, later, trips] = ["shmget", "openat", "trips"].map(|what| RecallCause::Need(what.into()));
+        let fork = RecallCause::Fork(7);
+        for causes in [[&need, &fork], [&fork, &need], [&need, &later], [&trips, &need]] {
+            let costly_trips = Some((trips.clone(), TripCost { accesses_per_s: 1, percent: 1 }));
+            let mut recall = AutoRecall { costly_trips, ..AutoRecall::default() };
+            causes.into_iter().for_each(|cause| recall.record_cause(cause.clone(), Instant::now()));
             assert_eq!(recall.pending_cause.as_ref(), Some(&need));
         }
     }
