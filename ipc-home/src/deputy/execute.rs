@@ -270,6 +270,7 @@ impl Deputy {
             calls.queue.push_front(Work::ReleasePins);
         }
         let result = self.hide_denial(pid, &call, result);
+        self.processes.get_mut(&pid).into_iter().for_each(|process| process.note_result(call.nr, result));
         self.coverage.on_result(tid, result, &mut self.coverage_files);
         if call.removes_monitored_mapping {
             self.release_unmapped_files();

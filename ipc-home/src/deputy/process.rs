@@ -28,8 +28,10 @@ pub(crate) struct Process {
     pub(super) actions: SignalActions,
     /// The body is a `vfork` child that has not called exec yet, so it cannot come home.
     pub(super) is_vfork_child: bool,
-    /// As such a child, it has made a call that does not [prepare its exec](syscalls::at_home::prepares_exec).
+    /// As such a child, it has made a call that does not [prepare its exec](syscalls::at_home::prepares_exec), or polls for a file.
     pub(super) has_taken_input: bool,
+    /// How many more paths it may look up before that counts as a poll.
+    lookups_left: u16,
     pub(super) in_warden: WardenExecutor,
 }
 
@@ -44,6 +46,7 @@ impl Process {
             actions: SignalActions::new(&image.actions),
             is_vfork_child: false,
             has_taken_input: false,
+            lookups_left: SPAWN_LOOKUPS_MAX,
             in_warden: WardenExecutor::default(),
         })
     }
@@ -57,8 +60,22 @@ impl Process {
             actions: self.actions.clone(),
             is_vfork_child,
             has_taken_input: false,
+            lookups_left: SPAWN_LOOKUPS_MAX,
             in_warden: WardenExecutor::default(),
         })
+    }
+
+    /// Records the result of a call. posix_spawn(3) and its kin give up after a failed `open` or `chdir`.
+    pub(super) fn note_result(&mut self, nr: u32, result: i64) {
+        let is_preparation = matches!(nr.into(), libc::SYS_open | libc::SYS_openat | libc::SYS_chdir);
+        if self.is_vfork_child
+            && (is_preparation || matches!(nr.into(), libc::SYS_execve | libc::SYS_execveat))
+        {
+            self.has_taken_input |= self.lookups_left == 0;
+            // The kernel's codes for a restart are lower than any errno.
+            let has_failed = is_preparation && (-i64::from(libc::EHWPOISON)..0).contains(&result);
+            self.lookups_left = if has_failed { 0 } else { self.lookups_left.saturating_sub(1) };
+        }
     }
 
     /// Returns whether the process can return home to make a call itself.
@@ -84,3 +101,6 @@ impl Process {
         self.home_shared.remove(pages);
     }
 }
+
+/// More than the redirections of a spawn and the directories in a `PATH`.
+const SPAWN_LOOKUPS_MAX: u16 = 256;

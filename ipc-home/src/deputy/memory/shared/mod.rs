@@ -196,13 +196,18 @@ impl SharedMemory {
     ) -> io::Result<Option<(File, u64)>> {
         self.join_freeing_thread();
         let unknown = || io::Error::other("the guest sent a shared memory object that home does not know");
-        let object = self.objects.get(&id).ok_or_else(unknown)?;
-        let MemoryObject { file, bytes, is_writable: true, .. } = object else { return Ok(None) };
+        let object = self.objects.get_mut(&id).ok_or_else(unknown)?;
+        if !object.is_writable {
+            return Ok(None);
+        }
         if is_fresh {
             object.clear(WHOLE_FILE)?;
         }
         discarded.iter().try_for_each(|part| object.clear(part.clone()))?;
-        Ok(Some((file.try_clone()?, bytes.next_multiple_of(PAGE).max(PAGE))))
+        if object.space == Space::Unreserved {
+            object.accept_block_count();
+        }
+        Ok(Some((object.file.try_clone()?, object.bytes.next_multiple_of(PAGE).max(PAGE))))
     }
 
     /// Truncates the restored shared memory objects to their original sizes, which whole-page writes may have exceeded.

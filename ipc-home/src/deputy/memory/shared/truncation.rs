@@ -2,8 +2,9 @@
 //! `/proc/PID/fd`.
 //!
 //! truncate(2) opens nothing, so fanotify cannot delay it on tmpfs, and a file that is open for writing takes no lease. The
-//! size may have been restored since, and the warden's own writes change the times. So the warden allocates a *sentinel*, a
-//! page far past the end of the file. tmpfs frees it in every truncation that does not enlarge the file.
+//! size may have been restored since, and the warden's own writes change the times. So the warden allocates a *sentinel*, two
+//! pages far past the end of the file. tmpfs frees it in every truncation that does not enlarge the file. That also lowers the
+//! file's block count, which is cheap enough to check before each message to the family.
 //!
 //! Memory that the family can only read keeps its content and its times at home. A change there only outdates the guest's copy.
 
@@ -27,17 +28,29 @@ pub(super) const SENTINEL_OFFSET: u64 = 1 << 62;
 /// The sentinel of one object.
 #[derive(Debug)]
 pub(super) struct Sentinel {
-    /// The space that it takes, which is a huge page on some mounts.
+    /// The space that it takes, which is two huge pages on some mounts.
     pub(super) bytes: u64,
     was_missing: bool,
+    /// The most blocks that the file has been seen to have since the last exact check.
+    blocks: u64,
 }
 
 impl Deputy {
     /// Like [`SharedMemory::detect_truncation`], while the deputies execute calls. A truncating `open` of their own looks
     /// the same until it has returned.
     pub fn detect_truncation(&mut self) -> bool {
-        !self.threads.iter().any(|thread| thread.shadow.current_call().is_some_and(may_truncate_on_open))
-            && self.mapped_objects.shared.detect_truncation()
+        !self.may_be_truncating() && self.mapped_objects.shared.detect_truncation()
+    }
+
+    /// Returns whether an object may have been truncated, at the cost of one `fstat` for each as long as none has shrunk.
+    pub fn suspects_truncation(&mut self, is_content_arriving: bool) -> bool {
+        let shared = &mut self.mapped_objects.shared;
+        (shared.is_truncated || shared.objects.values_mut().any(MemoryObject::has_lost_blocks))
+            && (is_content_arriving || self.may_be_truncating() || self.detect_truncation())
+    }
+
+    fn may_be_truncating(&self) -> bool {
+        self.threads.iter().any(|thread| thread.shadow.current_call().is_some_and(may_truncate_on_open))
     }
 
     /// Returns whether a truncation has been detected.
@@ -55,6 +68,12 @@ impl SharedMemory {
         self.join_freeing_thread();
         self.is_truncated = self.is_truncated || self.objects.values_mut().any(MemoryObject::was_truncated);
         self.is_truncated
+    }
+
+    /// Returns whether another process can truncate an object that the family can write.
+    #[must_use]
+    pub fn has_sentinels(&self) -> bool {
+        self.objects.values().any(|memory| memory.sentinel.is_some())
     }
 
     /// Returns whether the family can only read an object that may change without being opened.
@@ -97,7 +116,8 @@ impl MemoryObject {
         // A warden that was killed may have left one behind.
         free_sentinel(&self.file)?;
         let bytes = allocate_sentinel(&self.file)?;
-        self.sentinel = Some(Sentinel { bytes, was_missing: self.file.metadata()?.len() < self.bytes });
+        let file = self.file.metadata()?;
+        self.sentinel = Some(Sentinel { bytes, was_missing: file.len() < self.bytes, blocks: file.blocks() });
         Ok(())
     }
 
@@ -114,9 +134,26 @@ impl MemoryObject {
         if self.sentinel.is_some() {
             let _ = allocate_sentinel(&self.file);
         }
+        self.accept_block_count();
+    }
+
+    /// Keeps the pages that the warden has freed itself from looking like a truncation.
+    pub(super) fn accept_block_count(&mut self) {
+        if let Some(sentinel) = &mut self.sentinel {
+            sentinel.blocks = self.file.metadata().map_or(sentinel.blocks, |file| file.blocks());
+        }
+    }
+
+    fn has_lost_blocks(&mut self) -> bool {
+        let Some(sentinel) = &mut self.sentinel else { return false };
+        let blocks = self.file.metadata().map_or(0, |file| file.blocks());
+        sentinel.blocks = sentinel.blocks.max(blocks);
+        blocks < sentinel.blocks
     }
 
     pub(super) fn was_truncated(&mut self) -> bool {
+        // This comes first, so that a truncation just after the check still lowers the count.
+        self.accept_block_count();
         let Some(sentinel) = &mut self.sentinel else { return false };
         sentinel.was_missing |= match allocate_sentinel(&self.file) {
             Ok(bytes) => bytes > 0,
@@ -141,18 +178,44 @@ pub(super) fn can_shrink(file: &File) -> bool {
 }
 
 /// Allocates the sentinel unless it exists, and returns by how many bytes the file's allocation has grown.
+///
+/// It has two parts. A truncation between a count and the allocation of one can hide that growth, but then leaves the other missing.
 fn allocate_sentinel(file: &File) -> io::Result<u64> {
-    let before = file.metadata()?.blocks();
-    rustix::io::retry_on_intr(|| fallocate(file, FallocateFlags::KEEP_SIZE, SENTINEL_OFFSET, PAGE))?;
-    Ok(file.metadata()?.blocks().saturating_sub(before) * STAT_BLOCK_BYTES)
+    let allocate = |offset| {
+        let before = file.metadata()?.blocks();
+        rustix::io::retry_on_intr(|| fallocate(file, FallocateFlags::KEEP_SIZE, offset, PAGE))?;
+        Ok(file.metadata()?.blocks().saturating_sub(before) * STAT_BLOCK_BYTES)
+    };
+    [SENTINEL_OFFSET, SENTINEL_OFFSET + HUGE_PAGE_BYTES].into_iter().map(allocate).sum()
 }
 
 fn free_sentinel(file: &File) -> io::Result<()> {
-    shared::punch_hole(file, SENTINEL_OFFSET..SENTINEL_OFFSET + SENTINEL_BYTES_MAX)
+    shared::punch_hole(file, SENTINEL_OFFSET..SENTINEL_OFFSET + 2 * HUGE_PAGE_BYTES)
 }
 
-/// The size of a huge page.
-const SENTINEL_BYTES_MAX: u64 = 2 << 20;
+const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 /// Unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+
+    #[test]
+    fn a_truncation_during_a_check_is_seen_by_the_next_at_the_latest() {
+        let file = tempfile::tempfile_in("/dev/shm").unwrap();
+        for round in 0..2000 {
+            file.write_all_at(b"old", 0).unwrap();
+            allocate_sentinel(&file).unwrap();
+            let grown_meanwhile = std::thread::scope(|scope| {
+                let truncation = scope.spawn(|| file.set_len(0).unwrap());
+                let checks = std::iter::repeat_with(|| allocate_sentinel(&file).unwrap());
+                checks.take_while(|grown| *grown > 0 || !truncation.is_finished()).sum::<u64>()
+            });
+            assert!(grown_meanwhile + allocate_sentinel(&file).unwrap() > 0, "round {round}");
+        }
+    }
+}

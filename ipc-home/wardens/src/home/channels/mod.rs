@@ -65,6 +65,8 @@ pub(super) struct OffloadedEnds {
     /// written to the pipe. It is `None` if this warden cannot use direct channels.
     fallback_epoll: Option<OwnedFd>,
     is_shutting_down: bool,
+    /// Whether both ends of each channel must be this family's, because home must see all input from others.
+    is_limited_to_family: bool,
 }
 
 struct OffloadedEnd {
@@ -96,6 +98,7 @@ impl OffloadedEnds {
             is_scanning: false,
             fallback_epoll: None,
             is_shutting_down: false,
+            is_limited_to_family: false,
         }
     }
 
@@ -208,6 +211,13 @@ impl OffloadedEnds {
     /// Makes all channels fall back, without waiting for that.
     pub(super) fn start_fallbacks(&mut self, guests: &Guests) {
         self.fall_back_where(|_| true, guests);
+    }
+
+    /// Forbids or allows channels to other families, and makes those fall back that are forbidden.
+    pub(super) fn limit_to_family(&mut self, is_limited: bool, guests: &Guests) {
+        if !std::mem::replace(&mut self.is_limited_to_family, is_limited) && is_limited {
+            self.fall_back_where(|end| end.partner_warden_pid != std::process::id(), guests);
+        }
     }
 
     fn fall_back_where(&mut self, predicate: impl Fn(&OffloadedEnd) -> bool, guests: &Guests) {

@@ -46,7 +46,9 @@ impl OffloadedEnds {
         partner_pid: u32,
         target: Option<Incarnation>,
     ) -> Option<ChannelId> {
-        let (guest, events) = (target.filter(|_| self.accepts_more_ends())?, self.events.clone());
+        let is_allowed = !self.is_limited_to_family || partner_pid == std::process::id();
+        let (guest, events) =
+            (target.filter(|_| is_allowed && self.accepts_more_ends())?, self.events.clone());
         self.last_channel_id += 1;
         let channel = self.last_channel_id;
         let to_partner = partner::spawn_connection(stream, move |message| {

@@ -149,11 +149,12 @@ impl HomeWarden {
         if self.offloads.is_in_use() && self.family.maps_changeable_data() {
             self.offloads.start_fallbacks(&self.guests);
         }
+        self.offloads.limit_to_family(self.family.shared_memory().has_sentinels(), &self.guests);
         let leases = self.family.file_leases();
         if !leases.is_outdated() && leases.may_have_been_written() {
             self.on_possible_file_writer();
         }
-        if !self.family.file_leases().is_outdated() && self.family.shared_memory().has_outdated_copy() {
+        if !self.family.file_leases().is_outdated() && self.may_shared_memory_have_changed() {
             self.on_mapped_file_write();
         }
         let is_outdated = self.family.file_leases().is_outdated();
@@ -162,6 +163,14 @@ impl HomeWarden {
             self.give_up_family(LossCause::VforkChildOutdated);
         }
         is_outdated
+    }
+
+    /// The return that follows finds out whether a truncation has destroyed the family's writes.
+    fn may_shared_memory_have_changed(&mut self) -> bool {
+        let is_content_arriving = self.handoff_state.is_coming_home();
+        let deputy = self.family.deputy.as_mut().filter(|_| !self.last_exit.has_begun);
+        deputy.is_some_and(|deputy| deputy.suspects_truncation(is_content_arriving))
+            || self.family.shared_memory().has_outdated_copy()
     }
 
     /// Handles a sign that a process writes a mapped file or wants to, such as SIGIO. No recall is needed if only a process
