@@ -12,7 +12,8 @@ use super::scene::read_cases;
 pub(super) fn every_path_and_pid_has_a_case() {
     let (mut found, mut verbs) = (BTreeSet::new(), vec![(String::new(), CliArgs::definition())]);
     while let Some((prefix, verb)) = verbs.pop() {
-        for argument in verb.get_arguments().filter(|argument| argument.get_action().takes_values()) {
+        let own = verb.get_arguments().filter(|argument| prefix.is_empty() || !argument.is_global_set());
+        for argument in own.filter(|argument| argument.get_action().takes_values()) {
             let (kind, id) = (argument.get_value_parser().type_id(), argument.get_id().as_str());
             let names = argument.get_value_names().unwrap_or_default();
             let has_word = |word: &str| {

@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::Resettable;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use machine::config::{self, NodeDirs};
 use ports::relay::RELAY_SUBCOMMAND;
@@ -26,7 +27,7 @@ mod nodes;
 mod programs;
 mod report;
 
-pub use checkpoints::{CheckpointArgs, HelperCaller, HelperTask, RestoreArgs};
+pub use checkpoints::{CheckpointArgs, HelperCaller, HelperTask, HelperUser, RestoreArgs};
 pub use cluster::{BackupVerb, CaVerb, InitArgs, JoinArgs, NodeVerb, RaftVerb, TokenRole, TokenVerb};
 pub use nodes::{AgentArgs, ConfigVerb, DevArgs};
 pub use programs::{CoreCount, MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
@@ -48,7 +49,25 @@ impl CliArgs {
     /// Returns the definition of all verbs and flags.
     #[must_use]
     pub fn definition() -> clap::Command {
-        <CliArgs as clap::CommandFactory>::command()
+        define_all_verbs(<CliArgs as clap::CommandFactory>::command())
+    }
+}
+
+/// Adds the flags of each verb, which parsing does only for the one that it finds.
+pub(crate) fn define_all_verbs(mut command: clap::Command) -> clap::Command {
+    let declared = command.clone();
+    command.build();
+    restore_descriptions(&mut command, &declared);
+    command
+}
+
+/// With its flags, clap gives each verb the comment on their type as its description.
+fn restore_descriptions(built: &mut clap::Command, declared: &clap::Command) {
+    for (built, verb) in built.get_subcommands_mut().zip(declared.get_subcommands()) {
+        let [about, long_about] =
+            [verb.get_about(), verb.get_long_about()].map(|text| Resettable::from(text.cloned()));
+        *built = std::mem::take(built).about(about).long_about(long_about);
+        restore_descriptions(built, verb);
     }
 }
 
@@ -105,6 +124,8 @@ pub enum Color {
 
 /// The subcommands of `homing`.
 #[derive(Debug, Subcommand)]
+// Defining the flags of all verbs would slow the start of every command.
+#[command(defer = true)]
 pub enum Verb {
     /// Create a cluster on this machine, and print the command that adds another machine
     Init(InitArgs),

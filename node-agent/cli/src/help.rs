@@ -11,7 +11,7 @@ use machine::exit::Failure;
 use machine::user_files::{Entry, open_output};
 use rustix::fs::{Mode, OFlags};
 
-use super::args::CliArgs;
+use super::args::{CliArgs, define_all_verbs};
 use super::output::print_bytes;
 use machine::exit::OrFail;
 
@@ -57,10 +57,10 @@ pub(super) fn documented_command(version: &'static str) -> Command {
     let groups: String =
         GROUPS.iter().map(|(heading, verbs)| render_group(&command, heading, verbs) + "\n").collect();
     let options = render_heading(&command, "Options");
-    command.help_template(format!(
+    define_all_verbs(command.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{groups}{options}{{options}}\n\n\
          `homing VERB --help` describes the arguments of a verb."
-    ))
+    )))
 }
 
 /// clap has only one heading for subcommands, so each group is rendered as the help of a command of its own.
@@ -85,19 +85,18 @@ pub(super) fn print_completions(shell: Shell) -> Result<(), Failure> {
 fn completions(shell: Shell) -> Vec<u8> {
     let command = CliArgs::command();
     // clap_complete would also offer the hidden verbs.
-    let mut visible = Command::new("homing")
+    let visible = Command::new("homing")
         .version(env!("CARGO_PKG_VERSION"))
         .args(command.get_arguments().cloned())
         .subcommands(visible_verbs(&command).cloned());
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut visible, "homing", &mut script);
+    clap_complete::generate(shell, &mut define_all_verbs(visible), "homing", &mut script);
     script
 }
 
 /// Writes `homing.1`, and a page such as `homing-token-create.1` for each visible verb.
 pub(super) fn write_man_pages(directory: &Path) -> Result<(), Failure> {
-    let mut command = CliArgs::definition().disable_help_subcommand(true);
-    command.build();
+    let command = define_all_verbs(CliArgs::command().disable_help_subcommand(true));
     let written = create_directory(directory).and_then(|()| write_pages(&command, directory));
     written.or_fail(format!("cannot write the man pages to {}", directory.display()))
 }

@@ -1,6 +1,6 @@
 //! Checks that every verb has `--json`, or is listed here with the reason why it has none.
 
-use clap::{Command, CommandFactory};
+use clap::Command;
 
 use super::CliArgs;
 
@@ -50,7 +50,7 @@ const FOREGROUND_VERBS: &[&str] = &["agent", "dev", "top"];
 
 #[test]
 fn every_verb_that_reports_something_has_json() {
-    let mut found = verbs_without_json(&CliArgs::command(), "");
+    let mut found = verbs_without_json(&CliArgs::definition(), "");
     let mut listed = [VERBS_WITHOUT_A_REPORT, VERBS_WITH_RAW_OUTPUT, FOREGROUND_VERBS].concat();
     found.sort_unstable();
     listed.sort_unstable();
@@ -59,7 +59,7 @@ fn every_verb_that_reports_something_has_json() {
 
 fn verbs_without_json(command: &Command, prefix: &str) -> Vec<String> {
     let mut found = Vec::new();
-    for verb in command.get_subcommands().filter(|verb| !verb.is_hide_set()) {
+    for verb in command.get_subcommands().filter(|verb| !verb.is_hide_set() && verb.get_name() != "help") {
         let name = format!("{prefix}{}", verb.get_name());
         if verb.has_subcommands() {
             found.extend(verbs_without_json(verb, &format!("{name} ")));

@@ -19,6 +19,7 @@ mod show;
 
 /// The subcommands of `homing queue`.
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum QueueVerb {
     /// Show the settings, each user's usage and caps, and the devices of the nodes
     Show(JsonFlag),

@@ -12,6 +12,7 @@ use crate::values::{self, ValueError};
 
 /// Subcommands of `homing port`.
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum PortVerb {
     /// List the ports of the cluster
     Ls(JsonFlag),

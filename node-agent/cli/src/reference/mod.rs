@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use clap::{Command, CommandFactory};
+use clap::Command;
 
 use super::args::CliArgs;
 use super::help::GROUPS;
@@ -14,12 +14,12 @@ mod verbs;
 
 #[test]
 fn the_verb_reference_is_up_to_date() {
-    check_page("docs/reference/verbs.md", &verbs::render(&built_command()));
+    check_page("docs/reference/verbs.md", &verbs::render(&CliArgs::definition()));
 }
 
 #[test]
 fn the_json_reference_is_up_to_date() {
-    check_page("docs/reference/json.md", &json::render(&built_command()));
+    check_page("docs/reference/json.md", &json::render(&CliArgs::definition()));
 }
 
 fn check_page(page: &str, generated: &str) {
@@ -32,12 +32,6 @@ fn check_page(page: &str, generated: &str) {
         "{page} is outdated; rewrite it with: \
          HOMING_WRITE_DOCS=1 cargo nextest run --workspace -E 'test(reference_is_up_to_date)'"
     );
-}
-
-fn built_command() -> Command {
-    let mut command = CliArgs::command();
-    command.build();
-    command
 }
 
 /// Returns the verbs of one of the [`GROUPS`] with their full names, such as `token create`.
