@@ -64,6 +64,13 @@ elif action == "hold":
     hold_and_wait()
 elif action == "hold-in-thread":
     threading.Thread(target=hold_and_wait).start()
+elif action == "seal":
+    semaphores = checked(LIBC.semget(0, 200, 0o600))
+    operate(semaphores, 1, SEM_UNDO)
+    # IPC_SET, with the owner and the mode of a `struct semid_ds`.
+    checked(LIBC.semctl(semaphores, 0, 1, struct.pack("i5I80x", 0, os.getuid(), os.getgid(), 0, 0, 0o400)))
+    wait()
+    checked(LIBC.semctl(semaphores, 0, 0))
 elif action == "semaphore":
     # The first number is the initial value, and each other one a change with SEM_UNDO.
     semaphores = checked(LIBC.semget(0, 200, 0o600))

@@ -54,8 +54,13 @@ fn of_restores(shell: &Shell<'_>) {
     shell.write("input", "other");
     assert_fails(shell, "homing restore --truncate saved", 125, "input has changed");
     let shown: Value = serde_json::from_str(&shell.run("homing checkpoint --show saved --json")).unwrap();
-    let states = shown["files"].as_array().unwrap().iter().map(|file| file["state"].as_str().unwrap());
-    assert_eq!(states.filter(|state| *state != "unchanged").collect::<Vec<_>>(), ["changed", "grown"]);
+    let files = shown["files"].as_array().unwrap().iter().filter(|file| file["state"] != "unchanged");
+    let states = files.map(|file| {
+        let [path, state] = ["path", "state"].map(|field| file[field].as_str().unwrap());
+        (path.rsplit('/').next().unwrap(), state)
+    });
+    // The script `idle` is a temporary file of root.
+    assert_eq!(states.collect::<Vec<_>>(), [("input", "changed"), ("output", "grown"), ("idle", "present")]);
 
     shell.write("input", "first");
     shell.run("sh -c 'head -c -1 saved >cut; cp saved flipped; printf damage | dd of=flipped bs=1 seek=9000 conv=notrunc 2>&1'");
@@ -146,8 +151,9 @@ fn timers_continue(shell: &Shell<'_>) {
     stop(shell, original, "saved");
     shell.finish(restore(shell, "saved"));
 
-    // The wait would never end if each refusal started it again.
-    let script = "import select, socket\nsocket = socket.socket()\nprint(1, file=open('waits.pid', 'w'))\nselect.epoll().poll(3)";
+    // The wait would never end if each refusal started it again. An orderly exit would close the socket, which is the obstacle.
+    let script = "import os, select, socket\nsocket = socket.socket()\nprint(1, file=open('waits.pid', 'w'))\n\
+        select.epoll().poll(3)\nos._exit(0)";
     shell.write("waits.py", script);
     let mut waiting = shell.start("python3 waits.py");
     shell.pid("waits");

@@ -54,6 +54,7 @@ fn roots_landlock_in_a_pid_namespace(shell: &Shell<'_>) {
 pub(super) fn shared() {
     let lab = cluster(1, NO_BALANCING);
     named_memory(&with_script(&lab, "memory"));
+    read_only_semaphore(&with_script(&lab, "sealed"));
     semaphores(&with_script(&lab, "semaphores"));
     semaphores_of_another_user(&with_script(&lab, "foreign"));
 }
@@ -74,6 +75,12 @@ fn named_memory(shell: &Shell<'_>) {
     shell.finish(reader);
     shell.run(&format!("homing resume {id}"));
     assert_eq!(shell.wait(&id), 0);
+}
+
+fn read_only_semaphore(shell: &Shell<'_>) {
+    let holder = start(shell, User::Worker, "holder", "seal");
+    assert_fails(shell, &format!("homing checkpoint --stop {} saved", holder.pid()), 6, "the read-only set");
+    shell.finish(holder);
 }
 
 fn semaphores(shell: &Shell<'_>) {
@@ -104,6 +111,11 @@ fn semaphores_of_another_user(shell: &Shell<'_>) {
     let last = create_sets(shell, 200, 200);
     let holders =
         ["hold", "hold-in-thread"].map(|name| start(shell, User::Worker, name, &format!("{name} {last}")));
+    // These are examined before the one that is held.
+    create_sets(shell, 600, 1);
+    // A third user's sets take nothing from the colleague's share.
+    let create = "semop semget(0, 1, 0666), pack q(s3), 0, 1, 0 or die for 1 .. 4700";
+    shell.lab.node(1).run(&["setpriv", "--reuid=1002", "perl", "-e", create]).unwrap();
     let save = |holder: &RunningProgram| format!("homing checkpoint --stop {} saved", holder.pid());
     std::thread::scope(|scope| {
         for line in holders.each_ref().map(save) {

@@ -58,17 +58,27 @@ fn each_signal_arrives_once(shell: &Shell<'_>) {
     // The command then passes on what it has received only after the program has taken its own copy.
     shell.run(&format!("kill -STOP {command}"));
     shell.run(&format!("homing kill -s USR1 {id}"));
-    wait_until(shell.lab, "the first signal", || shell.run(&format!("homing logs {id}")) == "SIGUSR1");
-    shell.run(&format!("sh -c 'kill -USR2 {command}; kill -CONT {command}'"));
-    assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, "SIGUSR1\nSIGUSR2".into()));
+    wait_until(shell.lab, "the first signal", || shell.run(&format!("homing logs {id}")) == "SIGUSR1 False");
+    // The job's SIGCONT continues the command too. A copy can merge with the pending signal, so there are several.
+    for count in 1..=10 {
+        shell.run(&format!("homing kill -s CONT {id}"));
+        wait_until(shell.lab, "SIGCONT", || shell.run(&format!("homing logs {id}")).lines().count() > count);
+    }
+    shell.run(&format!("kill -WINCH {command}"));
+    assert_eq!(shell.wait(&id), 0);
+    assert_eq!(
+        shell.run(&format!("homing logs {id}")),
+        format!("SIGUSR1 False\n{}SIGWINCH True", "SIGCONT False\n".repeat(10))
+    );
 }
 
 const RECEIVER: &str = "import os, signal
-wanted = [signal.SIGUSR1, signal.SIGUSR2]
+wanted = [signal.SIGUSR1, signal.SIGCONT, signal.SIGWINCH]
 signal.pthread_sigmask(signal.SIG_BLOCK, wanted)
 with open('program.pid', 'w') as file: print(os.getpid(), file=file)
 while True:
-    received = signal.sigwait(wanted)
-    print(received.name, flush=True)
-    if received == signal.SIGUSR2: break
+    received = signal.sigwaitinfo(wanted)
+    is_passed_on = received.si_pid == int(open('command.pid').read())
+    print(signal.Signals(received.si_signo).name, is_passed_on, flush=True)
+    if received.si_signo == signal.SIGWINCH: break
 ";

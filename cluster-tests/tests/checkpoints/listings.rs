@@ -31,13 +31,16 @@ pub(super) fn in_overlay() {
         (shell, job)
     };
     let (shell, job) = submit("changed-later", "");
-    shell.run(&format!("homing suspend {job}"));
+    for verb in ["suspend", "resume", "suspend"] {
+        shell.run(&format!("homing {verb} {job}"));
+    }
     let remove_seen = |fields: &str| {
         shell.run(&format!(
             "sh -c 'for name in $(cut -d\" \" -f{fields} seen); do rm /tmp/merged/data/$name; done'"
         ))
     };
     remove_seen("-3");
+    assert_fails(&shell, &format!("homing resume {job}"), 6, "a position from telldir(3) is now invalid");
     shell.run(&format!("homing resume {job}"));
     remove_seen("4-");
     shell.stop();

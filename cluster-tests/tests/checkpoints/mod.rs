@@ -52,6 +52,10 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             "a_restore_asks_before_it_omits_a_file_that_may_have_been_used",
             temporary::possibly_used,
         )
+        .on_namespaces(
+            "a_reboot_hides_nothing_that_others_have_done_to_temporary_files",
+            temporary::of_others,
+        )
         .on_namespaces("what_a_job_restores_ends_with_it", in_job::ends_with_it)
         .on_namespaces("a_job_is_suspended_and_resumed", jobs::by_its_owner)
         .on_namespaces("resume_reports_a_job_that_cannot_be_restored", jobs::with_changed_input)

@@ -116,7 +116,7 @@ fn submit_pool(shell: &Shell<'_>) -> String {
 }
 
 /// Tells home's agent that the machine is going down, and waits until it has exited.
-fn shut_down(lab: &Lab) {
+pub(super) fn shut_down(lab: &Lab) {
     let agent = lab.node(1).run(&["pgrep", "-of", " agent "]).unwrap().text();
     lab.node(1).run(&["kill", "-PWR", &agent]).unwrap();
     wait_until(lab, "the agent to exit", || lab.node(1).run(&["kill", "-0", &agent]).is_err());

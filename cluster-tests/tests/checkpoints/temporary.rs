@@ -4,7 +4,7 @@ use cluster_tests::lab::User;
 use cluster_tests::support::restart_agents;
 
 use super::commands::stop;
-use super::reboots::reboot;
+use super::reboots::{reboot, shut_down};
 use super::{assert_fails, run_as};
 use crate::workers::observe::{job, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
@@ -100,6 +100,101 @@ pub(super) fn possibly_used() {
     assert_fails(&shell, "homing restore saved", 125, "may need /tmp/large (it is gone");
     assert_fails(&shell, "homing restore saved", 125, "may need /tmp/later (it now belongs");
     assert_eq!(shell.run("homing restore --ignore-missing saved"), "1");
+}
+
+/// Other programs change the files of two jobs while those are suspended. Four more jobs use files of another user, and one only names one.
+pub(super) fn of_others() {
+    let mut lab = cluster(1, NO_BALANCING);
+    let shell = Shell::on_disk(&lab, "others");
+    shell.run("mkdir -m 777 /tmp/open");
+    let prepare =
+        "mkdir -m 1777 /tmp/project /tmp/batch; echo 1 | tee /tmp/open/theirs /tmp/input >/tmp/unused";
+    run_as(User::Colleague, &shell, prepare);
+    // Otherwise every job may have made this directory.
+    wait_until_aged(&shell, "/tmp/open -maxdepth 0");
+    let [changed, alone, crowded, below, stated, above, listing] = [
+        ("changed", "mkdir /tmp/spool; cd /tmp; echo old | tee lock spool/taken >spool/count; PAUSE; grep -rs . lock spool | sort"),
+        ("alone", "echo 4 >/tmp/alone; echo 5 >/tmp/beside; PAUSE; cat /tmp/alone /tmp/beside"),
+        ("crowded", "mkdir /tmp/mine; head -c 5M /dev/zero >/tmp/whole; echo 3 >/tmp/mine/part; find /tmp -maxdepth 1 -name 'pro*' -exec ls {} + >/dev/null; : /tmp/unused$n; PAUSE; cat /tmp/mine/part; wc -c </tmp/whole"),
+        ("below", "cd /; (cd t?p; echo 2 >project/mine); PAUSE; cat t?p/project/mine"),
+        ("stated", "mkdir -p tmp; echo 1 >./tmp/input; PAUSE; cat ./tmp/input || echo 'see /tmp/input'"),
+        ("above", "cat /tmp/open/theirs >/dev/null; PAUSE; cat /tmp/open/theirs"),
+        ("listing", "cd /tmp; d=$PWD/batch; cd /; ls $d; PAUSE; ls -d $d"),
+    ]
+    .map(|(name, script)| {
+        shell.write(name, &script.replace("PAUSE", &format!("(cd /var/lib/others; exec idle {name} 1)")));
+        let id = shell.submit(&format!("--cpus 0 -- bash {name}"));
+        shell.pid(name);
+        id
+    });
+    // The second checkpoint must still know whose files have been used.
+    for verb in ["suspend", "resume", "suspend"] {
+        shell.run(&format!("homing {verb} {changed} {alone} {crowded} {below} {stated} {above} {listing}"));
+    }
+    shell.write("unseen", "idle early 1; f=$(echo /t?p/input); cat $f >/dev/null; idle unseen 1; cat $f");
+    let unseen = shell.submit("--cpus 0 -- bash unseen");
+    let early = shell.pid("early");
+    lab.node(1).kill_agent();
+    shell.run(&format!("kill {early}"));
+    shell.pid("unseen");
+    lab.node(1).start_agent().unwrap();
+    lab.wait_for_members().unwrap();
+    shell.run(&format!("homing suspend {unseen}"));
+    shell.run("sh -ec 'cd /tmp; rm lock spool/taken; echo new | tee spool/count mine/part >spool/added; truncate -s 30M mine/other'");
+    shut_down(&lab);
+    reboot(&mut lab);
+
+    // The reboot has deleted the rest of this directory. The older job must get that back, and the younger one must not.
+    let shell = Shell::on_disk(&lab, "others");
+    shell.write("younger", "mkdir /tmp/spool; echo newer >/tmp/spool/count; idle younger 1; ls /tmp/spool");
+    let younger = shell.submit("--cpus 0 -- bash younger");
+    shell.pid("younger");
+    shell.run(&format!("homing suspend {younger}"));
+    // A name that is taken only in this boot keeps no other file from being updated.
+    run_as(User::Colleague, &shell, "mkdir /tmp/alone");
+    shell.run("sh -c 'echo 6 >/tmp/beside'");
+    // This makes the next update of the other job fail.
+    let update = format!("/var/lib/homing/jobs/{crowded}_0.0/temporary-files");
+    lab.node(1).run(&["sh", "-ec", "cp $0 $0.intact; truncate -s 1 $0", &update]).unwrap();
+    shut_down(&lab);
+    lab.node(1).run(&["sh", "-ec", "mv $0.intact $0", &update]).unwrap();
+    reboot(&mut lab);
+
+    let shell = Shell::on_disk(&lab, "others");
+    shell.stop();
+    shell.run(&format!("homing resume {younger}"));
+    assert_eq!((shell.wait(&younger), shell.run(&format!("homing logs {younger}"))), (0, "count".into()));
+    shell.run("sh -ec 'rm -r /tmp/spool /dev/shm/.homing-restored-*'");
+    // A long list is in a file.
+    let held = shell.run(&format!(
+        "sh -c '! homing resume {crowded} 2>&1 && find /tmp -maxdepth 1 -name \"*-lacks-*\" | xargs -r cat'"
+    ));
+    assert!(held.contains("/tmp/whole (it is as at the suspension"), "{held}");
+    shell.run(&format!("homing resume {changed} {alone} {crowded} {stated}"));
+    assert_fails(
+        &shell,
+        &format!("homing resume {below}"),
+        6,
+        "may need /tmp/project (it is gone, and was another",
+    );
+    assert_fails(&shell, &format!("homing resume {above}"), 6, "may need /tmp/open (only a part");
+    assert_fails(&shell, &format!("homing resume {listing}"), 6, "may need /tmp/batch (it is gone");
+    assert_fails(&shell, &format!("homing resume {unseen}"), 6, "may need /tmp/input (it is gone");
+    run_as(User::Colleague, &shell, prepare);
+    shell.run("sh -c 'echo 2 >/tmp/project/mine'");
+    shell.run(&format!("homing resume {below} {above} {listing} {unseen}"));
+    for (id, output) in [
+        (changed, "spool/added:new\nspool/count:newer"),
+        (crowded, "new\n5242880"),
+        (alone, "4\n6"),
+        (below, "2"),
+        (above, "1"),
+        (listing, "/tmp/batch"),
+        (unseen, "1"),
+        (stated, "1"),
+    ] {
+        assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, output.into()));
+    }
 }
 
 /// A file counts as changed or read for up to two seconds.

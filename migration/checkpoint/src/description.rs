@@ -42,6 +42,9 @@ pub struct Description {
     pub(crate) socket_pairs: Vec<SocketPair>,
     pub(crate) open_files: Vec<OpenFile>,
     pub(crate) temporary: Vec<TemporaryEntry>,
+    /// The temporary entries of other users that the tree has used, with their owners. A restore cannot create them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) foreign_temporary: BTreeMap<SavedPath, u32>,
     /// The parts of the file's content, in order.
     pub(crate) areas: Vec<Area>,
     /// The digest of each block of the content.
@@ -318,7 +321,8 @@ pub(crate) struct TemporaryEntry {
     /// Whether the items omit the files that the tree has not touched, because all were too much.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_partial: bool,
-    /// Whether some of those are below a directory that the tree may have listed, so that it would not notice their absence.
+    /// Whether some of those are below a directory that the tree may have listed, so that it would not notice their absence, or
+    /// the entry has files of other users.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lacks_listed_files: bool,
     /// Whether the items are missing because of an error, and not because of their size.
@@ -414,7 +418,8 @@ impl Description {
         let why = |entry: &TemporaryEntry| {
             entry.omission().or(entry.lacks_listed_files.then_some("only partly saved"))
         };
-        self.temporary.iter().filter_map(move |entry| Some((&entry.path, why(entry)?)))
+        let foreign = self.foreign_temporary.keys().map(|path| (path, "another user's"));
+        self.temporary.iter().filter_map(move |entry| Some((&entry.path, why(entry)?))).chain(foreign)
     }
 
     /// Returns why a reboot would probably destroy a part of the tree's work.

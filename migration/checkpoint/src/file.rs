@@ -11,6 +11,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use machine::units::{format_mib, to_usize};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::content::{self, BLOCK_BYTES, Progress};
 use crate::description::{Description, InvalidDescription};
@@ -51,6 +53,7 @@ pub struct CheckpointFile {
     pub bytes: u64,
     /// The saved tree.
     pub description: Description,
+    pub(crate) lacks_update: bool,
 }
 
 impl CheckpointFile {
@@ -59,8 +62,68 @@ impl CheckpointFile {
     /// # Errors
     /// Fails if the file is not an intact checkpoint of a known format.
     pub fn open(file: File) -> Result<CheckpointFile, FormatError> {
+        let Parts { version, bytes, content_bytes, encoded } = Parts::read(&file)?;
+        let description = decode(&encoded)?;
+        if description.content_bytes() != content_bytes {
+            return Err(FormatError::Damaged("its content has another size than its description gives"));
+        }
+        Ok(CheckpointFile { file, version, bytes, description, lacks_update: false })
+    }
+
+    /// Takes the temporary files from an update, unless the node is still in the checkpoint's boot. An update has a header, no
+    /// content, and a list of entries as its description.
+    ///
+    /// # Errors
+    /// Fails if the update is damaged.
+    pub fn apply_update(&mut self, update: &File) -> Result<(), FormatError> {
+        if !self.description.origin.is_this_boot() {
+            self.description.temporary = decode_value(&Parts::read(update)?.encoded)?;
+        }
+        Ok(())
+    }
+
+    /// Makes a restore after a reboot ask first, because an update has failed.
+    pub fn note_failed_update(&mut self) {
+        self.lacks_update = !self.description.origin.is_this_boot();
+    }
+
+    /// Reads the whole content, and compares it with its digests.
+    ///
+    /// # Errors
+    /// Fails if a block is unreadable or damaged.
+    pub fn verify(&self, mut report: impl FnMut(Progress)) -> Result<(), FormatError> {
+        let report = |progress| {
+            report(progress);
+            Ok(())
+        };
+        content::for_each_block(
+            self.description.content_bytes(),
+            |at, block| self.read_block(at, block),
+            report,
+        )
+    }
+
+    /// Reads and verifies the block at this offset of the content.
+    pub(crate) fn read_block(&self, offset: u64, block: &mut [u8]) -> Result<(), FormatError> {
+        self.file.read_exact_at(block, CONTENT_OFFSET + offset)?;
+        let is_intact =
+            content::digest(offset, block) == self.description.digests[to_usize(offset / BLOCK_BYTES)];
+        is_intact.then_some(()).ok_or(FormatError::DamagedBlock(CONTENT_OFFSET + offset))
+    }
+}
+
+/// The verified header fields of a file, and its encoded description.
+struct Parts {
+    version: u64,
+    bytes: u64,
+    content_bytes: u64,
+    encoded: Vec<u8>,
+}
+
+impl Parts {
+    fn read(file: &File) -> Result<Parts, FormatError> {
         let found = file.metadata()?.len();
-        if !has_magic(&file) {
+        if !has_magic(file) {
             return Err(FormatError::NotACheckpoint);
         }
         let mut header = [[0; 8]; HEADER_WORDS];
@@ -89,35 +152,7 @@ impl CheckpointFile {
         if description_digest != content::digest(offset, &encoded) {
             return Err(FormatError::Damaged("its description does not match its digest"));
         }
-        let description = decode(&encoded)?;
-        if description.content_bytes() != content_bytes {
-            return Err(FormatError::Damaged("its content has another size than its description gives"));
-        }
-        Ok(CheckpointFile { file, version, bytes: found, description })
-    }
-
-    /// Reads the whole content, and compares it with its digests.
-    ///
-    /// # Errors
-    /// Fails if a block is unreadable or damaged.
-    pub fn verify(&self, mut report: impl FnMut(Progress)) -> Result<(), FormatError> {
-        let report = |progress| {
-            report(progress);
-            Ok(())
-        };
-        content::for_each_block(
-            self.description.content_bytes(),
-            |at, block| self.read_block(at, block),
-            report,
-        )
-    }
-
-    /// Reads and verifies the block at this offset of the content.
-    pub(crate) fn read_block(&self, offset: u64, block: &mut [u8]) -> Result<(), FormatError> {
-        self.file.read_exact_at(block, CONTENT_OFFSET + offset)?;
-        let is_intact =
-            content::digest(offset, block) == self.description.digests[to_usize(offset / BLOCK_BYTES)];
-        is_intact.then_some(()).ok_or(FormatError::DamagedBlock(CONTENT_OFFSET + offset))
+        Ok(Parts { version, bytes: found, content_bytes, encoded })
     }
 }
 
@@ -129,14 +164,17 @@ pub fn has_magic(file: &File) -> bool {
 }
 
 fn decode(encoded: &[u8]) -> Result<Description, FormatError> {
+    let description: Description = decode_value(encoded)?;
+    description.check()?;
+    Ok(description)
+}
+
+fn decode_value<T: DeserializeOwned>(encoded: &[u8]) -> Result<T, FormatError> {
     let bytes = expansion::decoded_bytes(encoded)
         .ok_or(FormatError::Damaged("its description is invalid, or has too many values"))?;
     // A list doubles its size when it grows.
     check_memory(2 * bytes)?;
-    let description: Description = rmp_serde::from_slice(encoded)
-        .map_err(|_| FormatError::Damaged("its description cannot be decoded"))?;
-    description.check()?;
-    Ok(description)
+    rmp_serde::from_slice(encoded).map_err(|_| FormatError::Damaged("its description cannot be decoded"))
 }
 
 /// Fails if an allocation of this size would abort the process.
@@ -147,7 +185,7 @@ fn check_memory(bytes: usize) -> Result<(), FormatError> {
 }
 
 /// Encodes a description, unless it is too large to be read again.
-pub(crate) fn encode(description: &Description) -> Option<Vec<u8>> {
+pub(crate) fn encode(description: &impl Serialize) -> Option<Vec<u8>> {
     rmp_serde::to_vec_named(description).ok().filter(|encoded| {
         encoded.len() as u64 <= DESCRIPTION_BYTES_MAX && expansion::decoded_bytes(encoded).is_some()
     })

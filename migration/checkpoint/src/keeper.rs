@@ -28,6 +28,9 @@ pub const KEEPER_NAME: &CStr = c"homing-keeper";
 /// The process name of the command while it passes signals on to the program.
 pub const COMMAND_NAME: &CStr = c"homing-restore";
 
+/// The value of a SIGCONT that is only to continue the command, because the program gets its own.
+pub const CONTINUE_ONLY_COMMAND: i32 = i32::from_be_bytes(*b"cont");
+
 /// The command's reply to the status: processes that outlive the program may continue.
 #[derive(Debug, Serialize, Deserialize)]
 struct Released;

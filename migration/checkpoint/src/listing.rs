@@ -7,7 +7,6 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use machine::file_system::{Capability, FileSystem};
-use machine::procfs;
 use rustix::fs::Dir;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
@@ -22,14 +21,26 @@ pub(crate) struct Listing {
     created: Option<SystemTime>,
     /// The sum of the digests of the remaining names.
     rest: u64,
+    /// The digest of all names with their offsets, which the program may hold from telldir(3).
+    #[serde(default)]
+    positions: u64,
 }
 
 impl Listing {
     pub(crate) fn of(path: &Path, directory: &Metadata, offset: u64) -> io::Result<Listing> {
         let digests = read_from(path, directory, offset)?.into_iter().map(|(digest, _)| digest);
         let rest = digests.fold(0, u64::wrapping_add);
-        Ok(Listing { inode: directory.ino(), created: directory.created().ok(), rest })
+        let positions = digest_positions(&read_from(path, directory, 0)?);
+        Ok(Listing { inode: directory.ino(), created: directory.created().ok(), rest, positions })
     }
+}
+
+/// Where a listing continues in a new open of its directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Continuation {
+    pub(crate) offset: u64,
+    /// Whether only the remaining names are the same, so that earlier offsets lead elsewhere, and a file may be another one.
+    pub(crate) has_other_positions: bool,
 }
 
 /// Returns why a new open of a directory may not continue its listing. The program has opened it after `since_unix_ms`, if that is known.
@@ -38,7 +49,8 @@ pub(crate) fn find_obstacle(
     directory: &Metadata,
     since_unix_ms: Option<u64>,
 ) -> Option<&'static str> {
-    let file_system = file_system_of(path);
+    let file_system =
+        rustix::fs::statfs(path).map_or(FileSystem::Other, |found| FileSystem::from_magic(found.f_type));
     if file_system.has(Capability::StableOffsets) {
         return None;
     }
@@ -50,17 +62,14 @@ pub(crate) fn find_obstacle(
     }
 }
 
-fn file_system_of(path: &Path) -> FileSystem {
-    rustix::fs::statfs(path).map_or(FileSystem::Other, |found| FileSystem::from_magic(found.f_type))
-}
-
-/// Returns the offset at which a listing continues with the same names. Fails if there is none.
-pub(crate) fn offset_in(
+/// Finds the offset at which a listing continues with the same names. Fails if there is none.
+pub(crate) fn continue_in(
     opened: &File,
     (saved_offset, listing): (u64, Option<Listing>),
     origin: &Origin,
-) -> io::Result<u64> {
-    let (directory, path) = (opened.metadata()?, procfs::fd_path(opened));
+) -> io::Result<Continuation> {
+    let (directory, exact) =
+        (opened.metadata()?, Continuation { offset: saved_offset, has_other_positions: false });
     let created = directory.created().ok();
     let is_same = match listing {
         // Another file system can reuse the inode number.
@@ -70,24 +79,35 @@ pub(crate) fn offset_in(
         }
         None => created.is_none_or(|birth| birth <= UNIX_EPOCH + Duration::from_millis(origin.unix_ms + 1)),
     };
-    if is_same && file_system_of(&path).has(Capability::StableOffsets) {
-        return Ok(saved_offset);
+    if is_same && FileSystem::of_file(opened).has(Capability::StableOffsets) {
+        return Ok(exact);
     }
     // An overlay keeps the entries that a descriptor has first read, so later changes do not shift the program's offset.
     let entries = read_entries(opened.try_clone()?)?;
+    let is_unchanged = match listing {
+        Some(saved) => saved.positions == digest_positions(&entries),
+        None => is_same && directory.ctime() <= (origin.unix_ms / 1000).cast_signed(),
+    };
+    if is_unchanged {
+        return Ok(exact);
+    }
     let (mut rest, mut offsets) = (0_u64, Vec::new());
     for (digest, next_offset) in entries.into_iter().rev() {
         offsets.extend(listing.filter(|saved| saved.rest == rest).map(|_| next_offset));
         rest = rest.wrapping_add(digest);
     }
-    let is_unchanged =
-        listing.is_none() && is_same && directory.ctime() <= (origin.unix_ms / 1000).cast_signed();
-    if is_unchanged || offsets.contains(&saved_offset) {
-        return Ok(saved_offset);
-    }
     let changed =
         || io::Error::other("the program is reading it, and it now has other entries or another order");
-    offsets.first().copied().ok_or_else(changed)
+    let offset =
+        *offsets.iter().find(|offset| **offset == saved_offset).or(offsets.first()).ok_or_else(changed)?;
+    Ok(Continuation { offset, has_other_positions: true })
+}
+
+fn digest_positions(entries: &[(u64, u64)]) -> u64 {
+    let add = |seed, (name, next_offset): &(u64, u64)| {
+        XxHash3_64::oneshot_with_seed(seed, [name, next_offset].map(|word| word.to_le_bytes()).as_flattened())
+    };
+    entries.iter().fold(0, add)
 }
 
 fn read_from(path: &Path, directory: &Metadata, offset: u64) -> io::Result<Vec<(u64, u64)>> {
@@ -131,12 +151,13 @@ mod tests {
         let offset = read(original.path(), 0)[3].1;
         let listing = Listing::of(original.path(), &original.path().metadata().unwrap(), offset).ok();
         let continued = |path: &Path, listing| {
-            let found = offset_in(&File::open(path).unwrap(), (offset, listing), &Origin::default());
-            found.ok().map(|offset| names(path, offset))
+            let found = continue_in(&File::open(path).unwrap(), (offset, listing), &Origin::default());
+            found.ok().map(|found| (names(path, found.offset), found.has_other_positions))
         };
-        let expected = Some(names(original.path(), offset));
-        assert_eq!(continued(original.path(), listing), expected);
-        assert_eq!(continued(fill(&[1, 2, 3, 4]).path(), listing), expected);
+        let rest = names(original.path(), offset);
+        assert_eq!(continued(original.path(), listing), Some((rest.clone(), false)));
+        assert_eq!(continued(fill(&[1, 2, 3, 4]).path(), listing).map(|it| it.0), Some(rest.clone()));
+        assert_eq!(continued(fill(&[1, 2, 3, 4, 5]).path(), listing), Some((rest, true)));
         assert_eq!(continued(fill(&[1, 3, 2, 4]).path(), listing), None);
         assert_eq!(continued(fill(&[1, 2, 3, 4]).path(), None), None);
     }

@@ -58,6 +58,10 @@ pub struct EntryUse {
     pub has_unknown_reader: bool,
     /// Whether another program has filled one of its directories before that was watched.
     pub is_watched_late: bool,
+    /// Whether it is another user's. If it is not used, the tree has only listed it, or may have used it unseen. For the temporary
+    /// directory itself, the gap is that in the record of all such entries.
+    #[serde(default)]
+    pub is_foreign: bool,
 }
 
 impl EntryUse {
@@ -68,6 +72,7 @@ impl EntryUse {
         gap: Some((0, u64::MAX)),
         has_unknown_reader: false,
         is_watched_late: false,
+        is_foreign: false,
     };
 }
 

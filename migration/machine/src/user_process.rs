@@ -119,9 +119,21 @@ impl PinnedProcess {
     /// # Errors
     /// The errno of pidfd_send_signal(2).
     pub fn signal_as(&self, uid: u32, number: i32) -> Result<(), Errno> {
-        as_sender(uid, || self.signal(number)).unwrap_or_else(|| {
+        self.send_as(uid, || self.signal(number))
+    }
+
+    /// Like [`PinnedProcess::signal_as`], with a value as from sigqueue(3).
+    ///
+    /// # Errors
+    /// The errno of pidfd_send_signal(2).
+    pub fn queue_signal_as(&self, uid: u32, number: i32, value: i32) -> Result<(), Errno> {
+        self.send_as(uid, || pidfd::queue_signal(self.directory.as_fd(), number, value))
+    }
+
+    fn send_as(&self, uid: u32, send: impl Fn() -> Result<(), Errno>) -> Result<(), Errno> {
+        as_sender(uid, &send).unwrap_or_else(|| {
             let [real, _, saved] = self.snapshot().map_err(|_| Errno(libc::ESRCH))?.uids;
-            if [real, saved].contains(&uid) { self.signal(number) } else { Err(Errno(libc::EPERM)) }
+            if [real, saved].contains(&uid) { send() } else { Err(Errno(libc::EPERM)) }
         })
     }
 

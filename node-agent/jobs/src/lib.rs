@@ -35,6 +35,7 @@ pub mod signal;
 pub mod slurm;
 pub mod start;
 pub mod step;
+pub mod temporary_files;
 pub mod tree;
 pub mod usage;
 

@@ -40,7 +40,7 @@ mod signals;
 mod spawn;
 pub mod starter;
 mod supervise;
-mod suspend;
+pub(crate) mod suspend;
 mod time_limit;
 
 /// Runs the parent process of the attempt whose record is in `dir`, until the attempt ends. Agents up to

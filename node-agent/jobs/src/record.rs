@@ -15,6 +15,8 @@
 //! | `suspend` | the agent | a request to suspend the program, with its cause |
 //! | `not-suspended` | the parent | why it has refused that request |
 //! | `checkpoint` | the parent | the saved program |
+//! | `temporary-files` | the agent, at a shutdown | a [later state](super::temporary_files) of the checkpoint's temporary files |
+//! | `temporary-files.due` | the agent, until that is written | its next version; if this stays, or has become `.missed`, the restore asks first |
 //! | `suspended` | the parent, while the checkpoint is valid | the times and usage so far |
 //! | `status` | the parent; the agent for a dead parent | the result |
 //! | `stdout.N`, `stderr.N` | the parent | [output](super::output) |

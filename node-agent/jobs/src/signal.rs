@@ -43,13 +43,14 @@ pub fn send(
     }
     let has_processes = !found.is_empty();
     // kill(2) allows SIGCONT within a session, and the program's group is in its session.
+    let is_in_session = |process: &Process| signal == Signal::CONT && process.pgid == started.pid;
     let in_session: Vec<Process> =
-        found.extract_if(.., |process| signal == Signal::CONT && process.pgid == started.pid).collect();
+        found.extract_if(.., |process| is_in_session(process) && !is_allowed(process)).collect();
     found.retain(is_allowed);
     if has_processes && found.is_empty() && in_session.is_empty() {
         return Err(SignalError::OwnedByOtherUsers);
     }
-    tree::signal_tree(started, &in_session, signal, 0)?;
+    in_session.iter().try_for_each(|process| tree::signal_process_as(0, process, signal))?;
     tree::signal_tree(started, &found, signal, sender_uid)?;
     // Repeat SIGKILL and SIGSTOP for processes forked in the meantime. After other signals, a new process may be a
     // handler's cleanup.
@@ -102,7 +103,8 @@ pub fn send_to(
             Some(process.pid) != program && !started.is_same_process(process)
         }
     });
-    let (selected, _) = tree::split_off_forwarders(selected.collect(), signal);
+    let (selected, forwarders) = tree::split_off_forwarders(selected.collect(), signal);
+    tree::continue_forwarders(&forwarders, signal, sender_uid);
     let acting_uid = |process: &Process| if is_about_to_exec(started, process) { 0 } else { sender_uid };
     let (allowed, refused): (Vec<_>, Vec<_>) =
         selected.into_iter().partition(|process| tree::may_signal(acting_uid(process), process));

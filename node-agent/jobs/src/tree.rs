@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use checkpoint::keeper::{COMMAND_NAME, KEEPER_NAME};
+use checkpoint::keeper::{COMMAND_NAME, CONTINUE_ONLY_COMMAND, KEEPER_NAME};
 use machine::mark::RunMark;
 use machine::procfs::{self, Process};
 use machine::sys::Errno;
@@ -94,6 +94,7 @@ pub(crate) fn signal_tree(
     let is_job_group =
         |group: &u32| subreaper.map_or(is_running && *group == started.pid, |parent| *group != parent);
     let (all, forwarders) = split_off_forwarders(all.iter().collect(), signal);
+    continue_forwarders(&forwarders, signal, sender_uid);
     let mut groups: HashSet<u32> = all.iter().map(|process| process.pgid).filter(is_job_group).collect();
     groups.retain(|group| forwarders.iter().all(|forwarder| forwarder.pgid != *group));
     groups.retain(|group| {
@@ -108,9 +109,19 @@ pub(crate) fn signal_tree(
 /// one of them a second time. A process that takes one of these names only misses signals that it could ignore.
 pub(crate) fn split_off_forwarders(targets: Vec<&Process>, signal: Signal) -> (Vec<&Process>, Vec<&Process>) {
     let is_named = |process: &Process, name: &CStr| process.comm.as_bytes() == name.to_bytes();
-    let is_passed_on = ![Signal::KILL, Signal::STOP, Signal::CONT].contains(&signal)
+    let is_passed_on = ![Signal::KILL, Signal::STOP].contains(&signal)
         && targets.iter().any(|process| is_named(process, KEEPER_NAME));
     targets.into_iter().partition(|process| !is_passed_on || !is_named(process, COMMAND_NAME))
+}
+
+/// Sends SIGCONT, if that is the signal, in a form that the commands do not pass on. They may be stopped too.
+pub(crate) fn continue_forwarders(forwarders: &[&Process], signal: Signal, sender_uid: u32) {
+    for forwarder in forwarders.iter().filter(|_| signal == Signal::CONT) {
+        // It may have exited, or be another user's.
+        if let Ok(command) = PinnedProcess::open_recorded(forwarder.pid, forwarder.start_ticks) {
+            let _ = command.queue_signal_as(sender_uid, signal.as_raw(), CONTINUE_ONLY_COMMAND);
+        }
+    }
 }
 
 /// Returns whether the user `uid` may signal a process: as its user, or as the creator of its user namespace.

@@ -20,14 +20,16 @@ use migration::process::tracee::{Stopped, TraceError, Waiter};
 use rustix::process::Resource;
 
 use crate::content::{self, ContentIndex, Progress, Store, Stores};
-use crate::description::{AreaOwner, Description, Life};
+use crate::description::{AreaOwner, Description, Guess, Life};
 use crate::file::{CheckpointFile, FormatError};
 use crate::link::Link;
 use crate::skeleton::{Plan, Skeleton};
+use doubts::Obstacle;
 use files::Files;
 use open_files::OpenFiles;
 use process::EmptyProcess;
 
+mod doubts;
 mod files;
 mod journal_file;
 mod memory;
@@ -36,10 +38,11 @@ mod process;
 mod settings;
 mod temporary;
 
+pub use doubts::GuessedFiles;
 pub use files::{FileState, GrownOutput};
 pub(crate) use journal_file::JOURNAL_PREFIX;
-pub(crate) use temporary::restored_guesses;
-pub use temporary::{DeletedFiles, GuessedFiles};
+pub use temporary::DeletedFiles;
+pub(crate) use temporary::{have_returned, may_be_cleaned, restore_temporary_files, restored_guesses};
 
 /// Why a tree cannot be restored.
 #[derive(Debug, thiserror::Error)]
@@ -151,9 +154,19 @@ impl<'a> Restorer<'a> {
         let tree = &checkpoint.description;
         check_machine(tree)?;
         confine::set_soft_limit((Resource::Nofile, u64::MAX)).map_err(io::Error::from)?;
-        temporary::restore(tree, deleted, guessed)?;
+        let mut lacking = temporary::restore(tree, deleted)?;
+        let saved = tree
+            .temporary
+            .iter()
+            .filter(|entry| !entry.items.is_empty() && entry.guess != Some(Guess::Unlikely));
+        let outdated = saved.filter(|_| checkpoint.lacks_update);
+        lacking.extend(outdated.map(|entry| (&entry.path, Obstacle::Outdated)));
+        let files = Files::check(tree, grown);
+        let shifted = files.iter().flat_map(|files| open_files::shifted_directories(tree, files));
+        lacking.extend(shifted.map(|path| (path, Obstacle::OtherPositions)));
+        doubts::check(lacking, guessed)?;
         temporary::claim(tree);
-        Ok(Restorer { checkpoint, files: Files::check(tree, grown)? })
+        Ok(Restorer { checkpoint, files: files? })
     }
 
     /// Asks the builder at the other end of `link` to create the processes, and fills them. `streams` replace the standard

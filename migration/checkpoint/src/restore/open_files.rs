@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
+use itertools::Itertools;
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::signal;
@@ -20,8 +21,10 @@ use rustix::pipe::fcntl_setpipe_size;
 use super::RestoreError;
 use super::files::{Files, file_error, open_with_flags};
 use super::process::EmptyProcess;
-use crate::description::{Description, Descriptor, EpollEntry, FileKind, Object, OpenFile, Pipe, SocketPair};
-use crate::listing::offset_in;
+use crate::description::{
+    Description, Descriptor, EpollEntry, FileKind, Object, OpenFile, Pipe, SavedPath, SocketPair,
+};
+use crate::listing::continue_in;
 use crate::ownership::{is_own, set_group_and_mode};
 
 /// The open files, by their index in the description. They must be closed here before the tree runs.
@@ -64,7 +67,8 @@ impl<'a> OpenFiles<'a> {
                     };
                     if offset != 0 {
                         let offset = match saved.kind {
-                            FileKind::Directory => offset_in(&opened, (offset, listing), &tree.origin),
+                            FileKind::Directory => continue_in(&opened, (offset, listing), &tree.origin)
+                                .map(|found| found.offset),
                             _ => Ok(offset),
                         };
                         offset
@@ -124,6 +128,22 @@ impl<'a> OpenFiles<'a> {
         }
         process.close_socket()
     }
+}
+
+/// Iterates over the directories whose listings can continue, but with other positions.
+pub(super) fn shifted_directories<'a>(
+    tree: &'a Description,
+    files: &Files<'_>,
+) -> impl Iterator<Item = &'a SavedPath> {
+    let shifted = tree.open_files.iter().filter_map(|OpenFile { flags, object }| {
+        let Object::File { file, offset, listing } = *object else { return None };
+        let saved =
+            Some(&tree.files[file]).filter(|saved| saved.kind == FileKind::Directory && offset != 0)?;
+        // An error is reported when the directory is opened for the tree.
+        let found = continue_in(&files.open(file, *flags).ok()?, (offset, listing), &tree.origin).ok()?;
+        found.has_other_positions.then_some(&saved.path)
+    });
+    shifted.dedup()
 }
 
 fn add_to_epoll(

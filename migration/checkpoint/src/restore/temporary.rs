@@ -16,15 +16,14 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::RestoreError;
+use super::doubts::Obstacle;
 use super::files::file_error;
 use super::journal_file::{find_journal, open_journal};
 use crate::description::{Boot, Description, Guess, Origin, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::fingerprint::modified;
 use crate::ownership::is_own;
-pub use doubts::GuessedFiles;
 use item::{find, remove};
 
-mod doubts;
 mod item;
 #[cfg(test)]
 mod tests;
@@ -39,7 +38,7 @@ struct Journal {
     recreated_unix_ms: BTreeMap<SavedPath, u64>,
     /// The entries that have been created, so that a replacement is recognised.
     identities: BTreeMap<SavedPath, Identity>,
-    /// The entries that were only guesses in their checkpoints, each with the start time of its program.
+    /// The entries that were only guesses in their checkpoints, or other users', each with the start time of its program.
     #[serde(default)]
     guesses: BTreeSet<(u64, SavedPath)>,
 }
@@ -73,41 +72,20 @@ pub enum DeletedFiles {
     Needed,
 }
 
-/// Why an entry cannot be created again. The text of an omission is the reason why it has no items.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-enum Obstacle {
-    #[error("it now belongs to another user")]
-    Foreign,
-    #[error("its directory is gone")]
-    NoDirectory,
-    #[error("it was {0}, and is now another checkpoint's version")]
-    Replaced(&'static str),
-    #[error("it is gone, and was {0}")]
-    Gone(&'static str),
-    #[error("it was too large, and only a part of it was saved")]
-    Partial,
+/// Returns whether a checkpoint is so old that a cleaner of `/tmp` may have deleted its files.
+pub(crate) fn may_be_cleaned(origin: &Origin) -> bool {
+    machine::clock::unix_ms().saturating_sub(origin.unix_ms) >= CLEANER_AGE_MS_MIN
 }
 
-impl From<Obstacle> for io::Error {
-    fn from(obstacle: Obstacle) -> io::Error {
-        let advice = match obstacle {
-            Obstacle::Foreign | Obstacle::Partial => "",
-            Obstacle::NoDirectory => "; create that again, as a login may do",
-            Obstacle::Replaced(_) => "; move that away and put the right one back",
-            Obstacle::Gone(_) => "; put it back, or an empty file if the program does not need it",
-        };
-        io::Error::other(format!("{obstacle}{advice}"))
-    }
-}
-
+/// Creates what it can, and returns the entries that the tree may need and that are still missing or incomplete.
 pub(super) fn restore(
     tree: &Description,
     deleted: DeletedFiles,
-    guessed: GuessedFiles<'_>,
-) -> Result<(), RestoreError> {
+) -> Result<Vec<(&SavedPath, Obstacle)>, RestoreError> {
     let (origin, is_this_boot) = (&tree.origin, tree.origin.is_this_boot());
-    if is_this_boot && !tree.temporary.iter().any(|entry| entry.is_named) {
-        return Ok(());
+    if is_this_boot && !tree.temporary.iter().any(|entry| entry.is_named) && tree.foreign_temporary.is_empty()
+    {
+        return Ok(Vec::new());
     }
     // `/dev/shm` may be missing, or another user may have filled it. A single checkpoint needs no journal.
     let file = open_journal(Path::new("/dev/shm")).ok();
@@ -116,8 +94,7 @@ pub(super) fn restore(
     let mut journal: Journal = rmp_serde::from_slice(&bytes).unwrap_or_default();
     let mut lacking = Vec::new();
     let restored = if is_this_boot {
-        let age_ms = machine::clock::unix_ms().saturating_sub(origin.unix_ms);
-        let takes_all = deleted == DeletedFiles::Named || age_ms >= CLEANER_AGE_MS_MIN;
+        let takes_all = deleted == DeletedFiles::Named || may_be_cleaned(origin);
         journal.restore_in_same_boot(&tree.temporary, origin, |entry| takes_all || entry.is_needed(tree))
     } else if tree.is_format_1() {
         journal.restore(&tree.temporary, origin)
@@ -127,35 +104,62 @@ pub(super) fn restore(
         journal.guesses.extend(guesses.map(|entry| (origin.started_unix_ms, entry.path.clone())));
         journal.restore_entries(&entries, origin, None)
     };
+    for (path, owner) in &tree.foreign_temporary {
+        match fs::symlink_metadata(path.as_path()) {
+            Ok(found) if found.uid() == *owner => {
+                _ = journal.guesses.insert((origin.started_unix_ms, path.clone()))
+            }
+            _ if is_this_boot => {}
+            Ok(found) if is_own(&found) => {}
+            Ok(_) => lacking.push((path, Obstacle::Foreign)),
+            Err(_) => lacking.push((path, Obstacle::Gone("another user's"))),
+        }
+    }
     if let (Some(file), Ok(updated)) = (file, rmp_serde::to_vec(&journal))
         && updated != bytes
     {
         let _ = file.write_all_at(&updated, 0).and_then(|()| file.set_len(updated.len() as u64));
     }
-    // The other entries come first, so that their names cannot be taken while the user decides.
     restored?;
     let is_new = |entry: &TemporaryEntry| {
         entry.is_born_after(origin).unwrap_or_else(|| journal.created.contains_key(&entry.path))
     };
     let partial = tree.temporary.iter().filter(|entry| entry.lacks_listed_files && is_new(entry));
     lacking.extend(partial.map(|entry| (&entry.path, Obstacle::Partial)));
-    doubts::check(lacking, guessed)
+    Ok(lacking)
 }
 
-/// Returns the entries that restores of this program have created or claimed in this boot without knowing that it needs them.
+/// Returns the entries that restores of this program have created or claimed in this boot without knowing that it needs them,
+/// and those of other users that it has used.
 pub(crate) fn restored_guesses(root: &PathFd, origin: &Origin) -> BTreeSet<SavedPath> {
-    let read = || {
-        let directory = root.open_in_root("/dev/shm".as_ref()).ok()?;
-        let path = find_journal(&directory.proc_fd_path()).ok()??;
-        let file = directory.open_beneath(path.file_name()?.as_ref()).ok()?;
-        let file = Some(file).filter(|file| is_own(file.metadata()) && file.metadata().is_file())?;
-        let opened = file.reopen(OFlags::RDONLY | OFlags::NONBLOCK).ok()?;
-        rmp_serde::from_read::<_, Journal>(io::BufReader::new(opened)).ok()
-    };
-    let all = read().into_iter().flat_map(|journal| journal.guesses);
+    let all = read_journal(root).into_iter().flat_map(|journal| journal.guesses);
     all.filter(|(started_unix_ms, _)| *started_unix_ms == origin.started_unix_ms)
         .map(|(_, path)| path)
         .collect()
+}
+
+/// Returns whether any of these entries exists as this user's, or has been restored from some checkpoint in this boot.
+pub(crate) fn have_returned(entries: &[TemporaryEntry]) -> bool {
+    let journal =
+        PathFd::open_trusted("/".as_ref()).ok().and_then(|root| read_journal(&root)).unwrap_or_default();
+    entries.iter().any(|entry| {
+        journal.created.contains_key(&entry.path)
+            || entry.path.as_path().symlink_metadata().is_ok_and(|found| is_own(&found))
+    })
+}
+
+/// Creates the temporary files of a tree from an earlier boot, and returns the entries that stay incomplete.
+pub(crate) fn restore_temporary_files(tree: &Description) -> Result<BTreeSet<&SavedPath>, RestoreError> {
+    Ok(restore(tree, DeletedFiles::Needed)?.into_iter().map(|(path, _)| path).collect())
+}
+
+fn read_journal(root: &PathFd) -> Option<Journal> {
+    let directory = root.open_in_root("/dev/shm".as_ref()).ok()?;
+    let path = find_journal(&directory.proc_fd_path()).ok()??;
+    let file = directory.open_beneath(path.file_name()?.as_ref()).ok()?;
+    let file = Some(file).filter(|file| is_own(file.metadata()) && file.metadata().is_file())?;
+    let opened = file.reopen(OFlags::RDONLY | OFlags::NONBLOCK).ok()?;
+    rmp_serde::from_read(io::BufReader::new(opened)).ok()
 }
 
 /// Opens the entries that the tree has used, so that the agent records them for its next checkpoint too.

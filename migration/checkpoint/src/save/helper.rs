@@ -23,13 +23,13 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::thread::CapabilitySet;
 
 use super::inspect::{Inspection, inspect};
-use super::temporary::Candidates;
+use super::temporary::{Candidates, update};
 use super::tree::{self, FrozenTree};
 use super::{Order, Proceed, Report, SaveError, Summary, channels, disks};
 use crate::caller::Mounts;
 use crate::content::{self, BLOCK_BYTES, ContentIndex};
 use crate::description::Object;
-use crate::file::{self, CONTENT_OFFSET};
+use crate::file::{self, CONTENT_OFFSET, CheckpointFile};
 use crate::link::Link;
 
 /// Where the processes of a tree are.
@@ -94,6 +94,28 @@ pub fn refuse(link: &Link, error: &dyn std::error::Error) -> io::Result<()> {
     // Closing a socket with an unread message would reset the connection.
     link.receive::<Order>()?;
     link.send(&Report::Failed { is_refusal: true, why: vec![error_chain(error)] }, None)
+}
+
+/// Becomes `user`, and fills `output` with an [update](CheckpointFile::apply_update) of their checkpoint. It holds the last one, if
+/// any, and is left empty if no new one is needed.
+///
+/// # Errors
+/// Fails if the checkpoint is damaged, or the update cannot be made.
+pub fn write_update(checkpoint: File, output: &File, user: &Credentials) -> io::Result<()> {
+    if user.uid != 0 {
+        confine::act_as_user(user.uid, user.gid, &user.groups, CapabilitySet::empty())?;
+    }
+    let mut checkpoint = CheckpointFile::open(checkpoint).map_err(io::Error::other)?;
+    let replaces = output.metadata()?.len() > 0;
+    if replaces {
+        checkpoint.apply_update(output).map_err(io::Error::other)?;
+        output.set_len(0)?;
+    }
+    let entries = update::read_again(&checkpoint.description).map_err(io::Error::other)?;
+    match entries.filter(|entries| replaces || *entries != checkpoint.description.temporary) {
+        Some(entries) => file::finish(output, 0, &file::encode(&entries).ok_or(io::ErrorKind::FileTooLarge)?),
+        None => Ok(()),
+    }
 }
 
 fn first_reasons(mut reasons: Vec<String>) -> Vec<String> {
@@ -268,8 +290,8 @@ fn write(
         Ok(())
     })?;
     description.digests = digests.into_iter().map(AtomicU64::into_inner).collect();
-    let recorded = || agent.temporary_use(order.program, description.origin.started_unix_ms);
-    description.temporary = temporary.save(description, recorded, *history);
+    let recorded = agent.temporary_use(order.program, description.origin.started_unix_ms);
+    temporary.describe(description, &recorded, *history);
     let precedes_reboot = order.job.as_ref().is_some_and(|job| job.precedes_reboot);
     if let Some(obstacle) = description.obstacle_to_reboot().filter(|_| precedes_reboot) {
         return Err(SaveError::Refused(obstacle));

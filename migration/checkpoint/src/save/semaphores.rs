@@ -5,6 +5,7 @@
 //! a `short`. So the process tries to add the whole range, in a list of operations whose end cannot succeed, and which
 //! therefore changes no semaphore.
 
+use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::fs::File;
@@ -32,6 +33,8 @@ pub(super) struct SemaphoreSets {
     user: u32,
     /// How many semaphores one call can probe.
     batch: u16,
+    /// The unused part of each creator's [`SPARE_CALLS`].
+    spare_calls: RefCell<HashMap<u32, usize>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +43,8 @@ struct Set {
     size: u16,
     creator: u32,
     operated_unix_s: u64,
+    /// Whether the user has created it and may no longer change it, so that no probe can succeed.
+    is_sealed: bool,
 }
 
 impl SemaphoreSets {
@@ -58,7 +63,8 @@ impl SemaphoreSets {
                 || mode & 0o020 != 0 && [gid, creators_group].into_iter().any(is_own_group)
                 || mode & 0o002 != 0;
             let (id, size, creator) = (id.parse().ok()?, size.parse().ok()?, creator.parse().ok()?);
-            Some(Set { id, size, creator, operated_unix_s: operated_at.parse().ok()? })
+            let is_sealed = creator == user.uid && user.uid != 0 && mode & 0o200 == 0;
+            Some(Set { id, size, creator, operated_unix_s: operated_at.parse().ok()?, is_sealed })
                 .filter(|set| may_alter && set.operated_unix_s != 0)
         };
         // A kernel without System V IPC has neither file.
@@ -74,6 +80,7 @@ impl SemaphoreSets {
                 .collect(),
             user: user.uid,
             batch: (operations_max.min(OPERATIONS_MAX).saturating_sub(2) / 4).max(1),
+            spare_calls: RefCell::default(),
         }
     }
 
@@ -92,6 +99,11 @@ impl SemaphoreSets {
             if self.sets.is_empty() || probed.iter().any(|other| kcmp::have_same_undo_list(tid, *other)) {
                 continue;
             }
+            if let Some(Set { id, .. }) = self.sets.iter().find(|set| set.is_sealed) {
+                return Ok(Some(format!(
+                    "it may hold a System V semaphore of the read-only set {id} with SEM_UNDO"
+                )));
+            }
             let held = frozen
                 .inject_in_thread(index, area, waiter, |remote| Ok(self.find_held(remote, memory)))??;
             if let Some(id) = held {
@@ -105,7 +117,7 @@ impl SemaphoreSets {
     /// Returns the ID of a set in which the thread would have a semaphore adjusted at its exit.
     fn find_held(&self, remote: &mut Injector<'_>, memory: &File) -> Result<Option<u64>, SaveError> {
         let at = scratch::map(remote, memory)?;
-        let held = Probe { remote, memory, at, calls_left: 0 }.find_held(self)?;
+        let held = Probe { remote, memory, at, calls_left: 0, spare_calls: 0 }.find_held(self)?;
         scratch::unmap(remote, at)?;
         Ok(held)
     }
@@ -118,6 +130,7 @@ struct Probe<'a, 'w> {
     at: u64,
     /// The remaining budget of calls for the creator of the current set.
     calls_left: usize,
+    spare_calls: usize,
 }
 
 /// The order of the operations of a probe.
@@ -134,21 +147,24 @@ enum Method {
 impl Probe<'_, '_> {
     fn find_held(&mut self, all: &SemaphoreSets) -> Result<Option<u64>, SaveError> {
         let mut budgets = HashMap::from([(0, usize::MAX), (all.user, usize::MAX)]);
+        let mut spares = all.spare_calls.borrow_mut();
         for &Set { id, size, creator, .. } in &all.sets {
-            let budget = budgets.entry(creator).or_insert(FOREIGN_CALLS_MAX);
-            self.calls_left = *budget;
+            let budget = budgets.entry(creator).or_insert(FOREIGN_CALLS_MIN);
+            let spare = spares.entry(creator).or_insert(SPARE_CALLS);
+            (self.calls_left, self.spare_calls) = (*budget, *spare);
             for first in (0..size).step_by(all.batch.into()) {
                 if self.is_any_held(id, first..size.min(first.saturating_add(all.batch)))? {
                     return Ok(Some(id));
                 }
             }
-            *budget = self.calls_left;
+            (*budget, *spare) = (self.calls_left, self.spare_calls);
         }
         Ok(None)
     }
 
     fn is_any_held(&mut self, id: u64, numbers: Range<u16>) -> Result<bool, SaveError> {
-        if self.calls_left == 0 || !self.overflows(id, numbers.clone(), Method::RaiseFirst)? {
+        let is_exhausted = self.calls_left == 0 && self.spare_calls == 0;
+        if is_exhausted || !self.overflows(id, numbers.clone(), Method::RaiseFirst)? {
             return Ok(false);
         }
         for number in numbers {
@@ -182,7 +198,10 @@ impl Probe<'_, '_> {
             let is_undone = |sign| sign == undone_sign && method != Method::WithoutUndo;
             let probing = itertools::iproduct!(numbers.clone(), steps, signs)
                 .map(|(number, step, sign)| encode(number, step * sign, is_undone(sign)));
-            self.calls_left = self.calls_left.saturating_sub(1);
+            match self.calls_left {
+                0 => self.spare_calls = self.spare_calls.saturating_sub(1),
+                _ => self.calls_left -= 1,
+            }
             let impossible = [-i16::MAX, -1].map(|change| encode(0, change, false));
             let operations: Vec<[[u8; 2]; 3]> = probing.chain(impossible).collect();
             self.memory.write_all_at(operations.as_flattened().as_flattened(), self.at)?;
@@ -210,6 +229,10 @@ const OPERATIONS_MAX: u16 = 500;
 /// How often an overflow must recur, so that a changing value cannot feign it.
 const CONFIRMATIONS: usize = 8;
 
-/// The number of calls for the sets of each other user, which suffices for the 512 small ones that were used last. A refusal
-/// beyond that would let any user prevent all checkpoints, and a set's creator can change its semaphores anyway.
-const FOREIGN_CALLS_MAX: usize = 1024;
+/// The number of calls that each thread makes for the sets of each other user before it takes spare ones. It suffices for 512 small
+/// ones. A refusal or a longer delay beyond that would let any user prevent all checkpoints, and a user who has more sets only
+/// releases their own semaphores, as they can with semctl(2).
+const FOREIGN_CALLS_MIN: usize = 1024;
+
+/// The further calls of a whole tree for each other user's sets. The kernel searches a thread's adjustments linearly, so their time grows quadratically.
+const SPARE_CALLS: usize = 8192;

@@ -1,11 +1,11 @@
 //! Saves the temporary files of a tree, because a reboot may delete them.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};
 use std::io::{ErrorKind, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use itertools::Itertools;
 use machine::runs::{EntryUse, FileId, TemporaryUse};
@@ -13,26 +13,30 @@ use machine::user_files::PathFd;
 use rustix::fs::OFlags;
 
 use crate::TEMPORARY_DIRECTORIES;
-use crate::description::{Description, Guess, Object, Process, TemporaryEntry};
+use crate::description::{Description, Guess, Object, Process, SavedPath, TemporaryEntry};
 use crate::restore::{JOURNAL_PREFIX, restored_guesses};
 use evidence::Evidence;
 pub(super) use evidence::History;
 pub use files::is_read_since;
 use files::{
-    Activity, Budget, LISTED_ENTRIES_MAX, LinkedFiles, Period, connect_twins, own_names, read_items,
-    roots_directories,
+    Activity, Budget, LISTED_ENTRIES_MAX, LinkedFiles, Period, connect_twins, has_foreign_files, own_names,
+    read_items, roots_directories,
 };
+use foreign::NamedPaths;
 use mentions::{Mention, Mentions, Source};
 
 mod evidence;
 mod files;
+mod foreign;
 mod mentions;
+pub(super) mod update;
 
 /// The entries that may be a tree's.
 #[derive(Debug)]
 pub(super) struct Candidates<'a> {
     root: &'a PathFd,
     directories: Vec<Directory>,
+    named: NamedPaths,
 }
 
 #[derive(Debug)]
@@ -55,27 +59,33 @@ impl<'a> Candidates<'a> {
             directories.extend(below.take(NESTED_DIRECTORIES_MAX));
             directories.extend(Directory::list(path, top));
         }
-        Candidates { root, directories }
+        Candidates { root, directories, named: NamedPaths::default() }
     }
 
     /// Notes the entries that a block of the tree's memory mentions.
     pub(super) fn search(&self, bytes: &[u8]) {
         self.directories.iter().for_each(|directory| directory.mentions.search(bytes, Source::Memory));
+        self.named.search(bytes);
+    }
+
+    /// Adds to its description the entries that the tree needs.
+    pub(super) fn describe(&self, tree: &mut Description, recorded: &TemporaryUse, history: History) {
+        let earlier = restored_guesses(self.root, &tree.origin);
+        tree.temporary = self.save(tree, recorded, history, &earlier);
+        tree.foreign_temporary = foreign::find(self.root, recorded, &self.named, &earlier);
     }
 
     /// Reads the entries that the tree has used, as far as the limits allow.
-    pub(super) fn save(
+    fn save(
         &self,
         tree: &Description,
-        ask_agent: impl FnOnce() -> TemporaryUse,
+        recorded: &TemporaryUse,
         history: History,
+        restored_guesses: &BTreeSet<SavedPath>,
     ) -> Vec<TemporaryEntry> {
-        if self.directories.is_empty() {
-            return Vec::new();
-        }
-        let recorded = ask_agent().into_iter().into_group_map();
+        let recorded = recorded.iter().copied().into_group_map();
         tree.used_paths().for_each(|path| self.search(path.as_os_str().as_bytes()));
-        let (mut chosen, restored_guesses) = (Vec::new(), restored_guesses(self.root, &tree.origin));
+        let mut chosen = Vec::new();
         for directory @ Directory { opened, mentions, .. } in &self.directories {
             let life = Period::since(tree.origin.started_unix_ms, opened);
             let unclear = mentions.iter().filter(|(_, mention)| *mention < Mention::Path);
@@ -112,8 +122,16 @@ impl<'a> Candidates<'a> {
                 let is_restored_guess = evidence == Evidence::Recorded
                     && restored_guesses.contains(&directory.path.join(name).into());
                 let weight = if is_restored_guess { Evidence::Guessed(Guess::Likely) } else { evidence };
+                // Another task of an array has entries that match the same pattern.
+                let is_only_matched =
+                    evidence.needs_all_files() && mention < Mention::Path && !uses[0].is_used;
                 chosen.push((
-                    (Reverse(weight), in_life.smallest_change_bytes),
+                    (
+                        weight.guess().is_some(),
+                        is_only_matched,
+                        Reverse(weight),
+                        in_life.smallest_change_bytes,
+                    ),
                     evidence,
                     directory,
                     name,
@@ -123,7 +141,7 @@ impl<'a> Candidates<'a> {
         }
         chosen.sort_by_key(|(rank, ..)| *rank);
         let (mut budget, mut linked, mut saved) = (Budget::default(), LinkedFiles::new(), Vec::new());
-        for ((Reverse(weight), _), evidence, directory, name, periods) in chosen {
+        for ((_, is_only_matched, Reverse(weight), _), evidence, directory, name, periods) in chosen {
             // The record also lists the files that have been opened below an entry.
             let is_touched = |file: &PathFd| {
                 periods
@@ -138,11 +156,12 @@ impl<'a> Candidates<'a> {
                 continue;
             };
             let life = Period::since(tree.origin.started_unix_ms, &directory.opened);
-            entry.lacks_listed_files = entry.is_partial
-                && !entry.items.is_empty()
-                && entry.guess != Some(Guess::Unlikely)
-                && life.lacks_listed_files(&directory.opened, name, &entry.items);
-            saved.push(TemporaryEntry { guess: weight.guess(), ..entry });
+            entry.lacks_listed_files = is_incomplete(&entry, &directory.opened, name, life);
+            saved.push(if is_only_matched && entry.items.is_empty() {
+                TemporaryEntry { guess: Some(Guess::Likely), is_named: false, ..entry }
+            } else {
+                TemporaryEntry { guess: weight.guess(), ..entry }
+            });
         }
         saved.extend(self.directories.iter().filter(|directory| directory.has_more).map(Directory::rest));
         connect_twins(&mut saved, linked);
@@ -152,22 +171,46 @@ impl<'a> Candidates<'a> {
     /// Iterates over the contents of the tree's executables and open scripts, whose constants are not in its saved memory.
     fn code_of(&self, tree: &Description) -> impl Iterator<Item = (Vec<u8>, Source)> {
         let executables =
-            tree.processes.iter().filter_map(Process::running).map(|process| (process.executable, &b""[..]));
-        let scripts = tree.open_files.iter().filter_map(|open| match open.object {
-            Object::File { file, .. } => Some((file, &b"#!"[..])),
+            tree.processes.iter().filter_map(Process::running).map(|process| process.executable);
+        let executables =
+            executables.unique().filter_map(|index| self.read_code(tree.files[index].path.as_path(), b""));
+        executables
+            .map(|code| (code, Source::Executable))
+            .chain(self.scripts_of(tree).map(|code| (code, Source::Script)))
+    }
+
+    fn scripts_of(&self, tree: &Description) -> impl Iterator<Item = Vec<u8>> {
+        let open = tree.open_files.iter().filter_map(|open| match open.object {
+            Object::File { file, .. } => Some(tree.files[file].path.as_path()),
             _ => None,
         });
-        executables.chain(scripts).unique().filter_map(|(index, start)| {
-            let file = self.root.open_in_root(tree.files[index].path.as_path()).ok();
-            let file =
-                file.filter(|file| file.metadata().is_file() && file.metadata().len() >= start.len() as u64)?;
-            let (opened, mut code) =
-                (file.reopen(OFlags::RDONLY | OFlags::NONBLOCK).ok()?, vec![0; start.len()]);
-            (&opened).read_exact(&mut code).ok().filter(|()| code == start)?;
-            opened.take(CODE_BYTES_MAX).read_to_end(&mut code).ok()?;
-            Some((code, if start.is_empty() { Source::Executable } else { Source::Script }))
-        })
+        // A shell's argument needs no `#!`.
+        let words = tree.origin.command.split(' ').next_tuple();
+        let name = words
+            .filter(|(shell, _)| shell.ends_with("sh"))
+            .and_then(|(_, script)| Path::new(script).file_name());
+        open.unique()
+            .filter_map(move |path| self.read_code(path, if path.file_name() == name { b"" } else { b"#!" }))
     }
+
+    /// Returns the content of a regular file, if it has this start.
+    fn read_code(&self, path: &Path, start: &[u8]) -> Option<Vec<u8>> {
+        let file = self.root.open_in_root(path).ok();
+        let file =
+            file.filter(|file| file.metadata().is_file() && file.metadata().len() >= start.len() as u64)?;
+        let (opened, mut code) = (file.reopen(OFlags::RDONLY | OFlags::NONBLOCK).ok()?, vec![0; start.len()]);
+        (&opened).read_exact(&mut code).ok().filter(|()| code == start)?;
+        opened.take(CODE_BYTES_MAX).read_to_end(&mut code).ok()?;
+        Some(code)
+    }
+}
+
+/// Returns whether a restore must ask before the tree continues with only the saved items of an entry.
+fn is_incomplete(entry: &TemporaryEntry, directory: &PathFd, name: &OsStr, life: Period) -> bool {
+    !entry.items.is_empty()
+        && entry.guess != Some(Guess::Unlikely)
+        && (entry.is_partial && life.lacks_listed_files(directory, name, &entry.items)
+            || entry.guess != Some(Guess::Possible) && has_foreign_files(directory, name))
 }
 
 impl Directory {
@@ -249,7 +292,6 @@ const CODE_BYTES_MAX: u64 = 64 << 20;
 #[cfg(test)]
 mod tests {
     use std::fs::{self, File, FileTimes};
-    use std::path::Path;
     use std::time::{Duration, SystemTime};
 
     use super::files::SAVED_BYTES_MAX;
@@ -257,22 +299,41 @@ mod tests {
 
     #[test]
     fn an_entry_is_saved_if_memory_has_its_path_or_a_pattern_and_it_has_changed() {
-        let [named, matching, _unrelated] = [(); 3].map(|()| tempfile::tempdir_in("/tmp").unwrap());
-        fs::create_dir(named.path().join("sub")).unwrap();
-        fs::write(named.path().join("sub/part"), "so far").unwrap();
-        let (root, mut tree) = (PathFd::open_trusted("/".as_ref()).unwrap(), Description::default());
-        let (candidates, mut pattern) = (Candidates::list(&root), matching.path().display().to_string());
-        pattern.pop();
-        candidates.search(format!("sort -o {}/sub/result {pattern}?", named.path().display()).as_bytes());
-        for (started_unix_ms, expected) in
-            [(0, &[named.path(), matching.path()][..]), (u64::MAX / 2, &[named.path()])]
-        {
+        // Below the real root, this would read the files of other tests.
+        let directory = tempfile::tempdir().unwrap();
+        for path in ["tmp/named/sub", "tmp/matching.1", "tmp/unrelated"] {
+            fs::create_dir_all(directory.path().join(path)).unwrap();
+        }
+        fs::write(directory.path().join("tmp/named/sub/part"), "so far").unwrap();
+        let (root, mut tree) = (PathFd::open_trusted(directory.path()).unwrap(), Description::default());
+        let (candidates, both) = (Candidates::list(&root), ["/tmp/named", "/tmp/matching.1"].map(Path::new));
+        candidates.search(b"sort -o /tmp/named/sub/result /tmp/matching.?");
+        for (started_unix_ms, expected) in [(0, &both[..]), (u64::MAX / 2, &both[..1])] {
             tree.origin.started_unix_ms = started_unix_ms;
-            let mut saved = candidates.save(&tree, TemporaryUse::default, History::default());
+            let mut saved =
+                candidates.save(&tree, &TemporaryUse::default(), History::default(), &BTreeSet::new());
             saved.retain(|entry| entry.guess.is_none());
             assert_eq!(saved.iter().map(|entry| entry.path.as_path()).collect::<Vec<_>>(), expected);
             assert_eq!(saved[0].items.last().unwrap().content, b"so far");
         }
+    }
+
+    #[test]
+    fn an_entry_that_only_matches_a_pattern_yields_to_a_used_one_and_is_then_a_guess() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("tmp")).unwrap();
+        let recorded = [("tmp/task-2", UNUSED), ("tmp/own", USED)].map(|(path, its_use)| {
+            File::create(directory.path().join(path)).unwrap().set_len(SAVED_BYTES_MAX).unwrap();
+            (FileId::of_link(directory.path().join(path)).unwrap(), its_use)
+        });
+        let root = PathFd::open_trusted(directory.path()).unwrap();
+        let candidates = Candidates::list(&root);
+        candidates.search(b"cd /tmp/task-$n");
+        let saved =
+            candidates.save(&Description::default(), &recorded.into(), History::default(), &BTreeSet::new());
+        let saved: Vec<_> =
+            saved.iter().map(|entry| (entry.path.to_string(), entry.items.len(), entry.guess)).collect();
+        assert_eq!(saved, [("/tmp/own".into(), 1, None), ("/tmp/task-2".into(), 0, Some(Guess::Likely))]);
     }
 
     const UNUSED: EntryUse = EntryUse { gap: None, ..EntryUse::UNKNOWN };
@@ -295,9 +356,11 @@ mod tests {
             mentions,
             has_more: false,
         };
-        let recorded = || vec![(FileId::of_link(path).unwrap(), its_use)];
+        let recorded = vec![(FileId::of_link(path).unwrap(), its_use)];
         let history = History { written_bytes: 100, has_had_children };
-        Candidates { root: &root, directories: vec![directory] }.save(&tree, recorded, history).pop()
+        let candidates =
+            Candidates { root: &root, directories: vec![directory], named: NamedPaths::default() };
+        candidates.save(&tree, &recorded, history, &BTreeSet::new()).pop()
     }
 
     #[test]
@@ -417,6 +480,16 @@ mod tests {
         let items =
             read_items((parent, &opened), name, &|_| true, &mut budget, &mut LinkedFiles::new()).unwrap();
         assert_eq!(items[0].attributes, [(PathBuf::from("user.step").into(), b"9".to_vec())]);
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn another_users_file_makes_a_used_directory_incomplete_and_not_a_guessed_one() {
+        let shared = tempfile::tempdir_in("/dev/shm").unwrap();
+        std::os::unix::fs::fchown(File::create(shared.path().join("foreign")).unwrap(), Some(65534), None)
+            .unwrap();
+        let is_lacking = |its_use| save_alone(shared.path(), its_use, 0, true).unwrap().lacks_listed_files;
+        assert_eq!([USED, EntryUse::UNKNOWN].map(is_lacking), [true, false]);
     }
 
     #[test]

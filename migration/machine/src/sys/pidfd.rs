@@ -42,6 +42,19 @@ pub fn send_signal(pidfd: BorrowedFd<'_>, signal: i32) -> Result<(), Errno> {
         .map(drop)
 }
 
+/// Like [`send_signal`], with a value as from sigqueue(3).
+///
+/// # Errors
+/// The errno of pidfd_send_signal(2).
+pub fn queue_signal(pidfd: BorrowedFd<'_>, signal: i32, value: i32) -> Result<(), Errno> {
+    let info = super::signal::queued_info(signal, value);
+    // SAFETY: the kernel reads the 128 bytes of the local.
+    check(unsafe {
+        libc::syscall(libc::SYS_pidfd_send_signal, pidfd.as_raw_fd(), signal, info.0.as_ptr(), 0)
+    })
+    .map(drop)
+}
+
 /// The parent and the IDs of a process, in the caller's namespaces: the first version of `struct pidfd_info`.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C)]

@@ -123,11 +123,7 @@ pub fn tgkill(pid: LocalPid, tid: LocalPid, signal: i32) -> Result<(), Errno> {
 /// # Errors
 /// The errno of rt_sigqueueinfo(2).
 pub fn sigqueue(pid: LocalPid, tid: Option<LocalPid>, signal: i32, value: i32) -> Result<(), Errno> {
-    let mut info = SigInfo([0; 128]);
-    info.0[0..4].copy_from_slice(&signal.to_ne_bytes());
-    info.0[8..12].copy_from_slice(&libc::SI_QUEUE.to_ne_bytes());
-    info.0[16..20].copy_from_slice(&std::process::id().to_ne_bytes());
-    info.0[24..28].copy_from_slice(&value.to_ne_bytes());
+    let info = queued_info(signal, value);
     let (pid, info) = (pid.raw(), info.0.as_ptr());
     // SAFETY: the kernel reads the 128 bytes of the local.
     let result = unsafe {
@@ -137,6 +133,15 @@ pub fn sigqueue(pid: LocalPid, tid: Option<LocalPid>, signal: i32, value: i32) -
         }
     };
     check(result).map(drop)
+}
+
+pub(super) fn queued_info(signal: i32, value: i32) -> SigInfo {
+    let mut info = SigInfo([0; 128]);
+    info.0[0..4].copy_from_slice(&signal.to_ne_bytes());
+    info.0[8..12].copy_from_slice(&libc::SI_QUEUE.to_ne_bytes());
+    info.0[16..20].copy_from_slice(&std::process::id().to_ne_bytes());
+    info.0[24..28].copy_from_slice(&value.to_ne_bytes());
+    info
 }
 
 /// Ignores SIGCHLD, so that the kernel reaps this process's children by itself.

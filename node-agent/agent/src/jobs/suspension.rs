@@ -1,6 +1,7 @@
 //! Decides which of this home's tasks are suspended, and serves `homing suspend` and `homing resume`.
 
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use cluster::queue::{AttemptEnd, Command, Job, JobChange, SuspendCause, Task, TaskId, TaskState};
@@ -62,6 +63,11 @@ impl Jobs {
     pub(crate) fn begin_shutdown(&mut self) {
         self.shutdown_unix_ms = Some(unix_ms());
         self.reconcile_own_tasks();
+    }
+
+    /// Starts saving the temporary files of the tasks that were suspended earlier, as they are now.
+    pub(crate) fn update_temporary_files(&self) -> JoinHandle<()> {
+        jobs::temporary_files::start_updates(&self.records_dir, self.shutdown_unix_ms.unwrap_or(u64::MAX))
     }
 
     pub(crate) fn is_shutting_down(&self) -> bool {

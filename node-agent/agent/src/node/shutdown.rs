@@ -2,6 +2,7 @@
 //!
 //! The state is only in memory, so the node accepts guest processes again after the boot.
 
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use protocol::view::EventLevel;
@@ -11,7 +12,7 @@ use crate::log::EventLog;
 use crate::programs::ProcessRegistry;
 
 /// The agent's wait for its guest families to leave, and for its tasks to be saved.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(crate) struct Evacuation {
     started_at: Instant,
     last_progress_at: Instant,
@@ -19,6 +20,8 @@ pub(crate) struct Evacuation {
     is_done_with_guests: bool,
     /// When the records of the tasks were last read, if some were still being saved then.
     suspending_at: Option<Instant>,
+    /// The thread that updates the temporary files of suspended tasks, once no task is left that could change them.
+    update: Option<JoinHandle<()>>,
 }
 
 impl Evacuation {
@@ -38,13 +41,21 @@ impl Evacuation {
             families: 0,
             is_done_with_guests: false,
             suspending_at: None,
+            update: None,
         }
     }
 
     /// Returns whether the agent should exit, because all is done or the time is over.
     pub(crate) fn has_ended(&mut self, programs: &ProcessRegistry, jobs: &Jobs, log: &mut EventLog) -> bool {
         self.is_done_with_guests = self.is_done_with_guests || self.have_guests_left(programs, log);
-        self.are_tasks_saved(jobs, log) && self.is_done_with_guests
+        if self.update.is_none() && self.are_tasks_saved(jobs, log) {
+            self.update = Some(jobs.update_temporary_files());
+        }
+        let Some(update) = self.update.as_ref().filter(|_| self.is_done_with_guests) else { return false };
+        let is_late = !update.is_finished() && self.started_at.elapsed() >= EVACUATION_TIMEOUT;
+        let text = "no time is left to save the temporary files of all suspended tasks again";
+        log.record_notices(is_late.then(|| (EventLevel::Warning, text.to_owned())));
+        is_late || update.is_finished()
     }
 
     fn are_tasks_saved(&mut self, jobs: &Jobs, log: &mut EventLog) -> bool {

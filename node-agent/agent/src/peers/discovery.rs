@@ -36,7 +36,7 @@ impl Peers {
         let Some(name) = self.members.get(id).map(|member| member.name.clone()) else { return };
         let me = &self.own_name;
         let text = match reason.as_str() {
-            NODE_REMOVED_REASON => describe_removal(me, &name),
+            NODE_REMOVED_REASON => return,
             "" => format!("{name} is no longer connected to {me}"),
             reason => format!("{name} is no longer connected to {me} ({reason})"),
         };
@@ -183,10 +183,14 @@ impl Peers {
     }
 
     pub(super) fn check_close_reason(&mut self, from: NodeId, reason: &str) {
-        if let Some(peer) = self.by_id.get_mut(&from) {
-            peer.reports_removal |= reason == NODE_REMOVED_REASON;
-        }
         let peer_name = self.members.get(from).map_or("a node", |member| &member.name).to_owned();
+        // The first report can also end a dial, if the connection was lost before.
+        if let Some(peer) = self.by_id.get_mut(&from).filter(|_| reason == NODE_REMOVED_REASON)
+            && !std::mem::replace(&mut peer.reports_removal, true)
+        {
+            let text = describe_removal(&self.own_name, &peer_name);
+            self.log_node_event(EventLevel::Warning, EventKind::NodeDisconnected, &peer_name, text);
+        }
         self.actions.push(PeerAction::CheckCloseReason { peer_name, reason: reason.to_owned() });
     }
 

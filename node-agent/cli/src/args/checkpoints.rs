@@ -30,7 +30,7 @@ pub struct RestoreArgs {
     /// Discard what has been added to the program's output files since the checkpoint
     #[arg(long)]
     pub truncate: bool,
-    /// Continue without the lost temporary files that the program is not known to have used
+    /// Continue without the lost temporary files and directory positions that the program may not need
     #[arg(long)]
     pub ignore_missing: bool,
     /// The checkpoint
@@ -45,14 +45,20 @@ pub enum HelperTask {
     /// Create the processes of a tree for a command, and wait for them
     Restore(HelperCaller),
     /// Save a job for its parent, which is connected to standard input
-    Suspend {
-        /// The job's user
-        uid: u32,
-        /// Its primary group
-        gid: u32,
-        /// Its other groups
-        groups: Vec<u32>,
-    },
+    Suspend(HelperUser),
+    /// Write the present temporary files of the checkpoint on standard input to standard output
+    Update(HelperUser),
+}
+
+/// The owner of the job that a helper works for.
+#[derive(Debug, Args)]
+pub struct HelperUser {
+    /// The job's user
+    pub uid: u32,
+    /// Its primary group
+    pub gid: u32,
+    /// Its other groups
+    pub groups: Vec<u32>,
 }
 
 /// The command that a helper works for.

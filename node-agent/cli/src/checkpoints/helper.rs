@@ -13,7 +13,7 @@ use machine::runs::TemporaryUse;
 use machine::user_files::Credentials;
 use protocol::api::{Request, Response};
 
-use crate::args::{CommonArgs, HelperCaller, HelperTask};
+use crate::args::{CommonArgs, HelperCaller, HelperTask, HelperUser};
 use crate::{block_on, request_agent};
 
 pub(crate) fn run_helper(common: &CommonArgs, task: HelperTask) -> Result<(), Failure> {
@@ -39,9 +39,14 @@ fn carry_out(common: &CommonArgs, task: HelperTask) -> io::Result<()> {
                 |mounts| keeper::keep(&caller, &mounts),
             )
         }
-        HelperTask::Suspend { uid, gid, groups } => {
+        HelperTask::Suspend(HelperUser { uid, gid, groups }) => {
             let link = Link::from(io::stdin().as_fd().try_clone_to_owned()?);
             helper::serve(&link, &Credentials { uid, gid, groups }, &Mounts::current()?, true, &agent)
+        }
+        HelperTask::Update(HelperUser { uid, gid, groups }) => {
+            let (input, output) =
+                (io::stdin().as_fd().try_clone_to_owned()?, io::stdout().as_fd().try_clone_to_owned()?);
+            helper::write_update(input.into(), &output.into(), &Credentials { uid, gid, groups })
         }
     }
 }

@@ -15,6 +15,7 @@ use jobs::start::end_like;
 use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
 use machine::pid::LocalPid;
+use machine::procfs;
 use machine::runs::FileId;
 use machine::sys::{pidfd, signal};
 use nix::sys::signal::SigSet;
@@ -119,6 +120,12 @@ fn start(
     Ok(program)
 }
 
+fn has_pending_continue() -> bool {
+    let status = procfs::read_text("/proc/self/status").unwrap_or_default();
+    let pending = procfs::parse_status(&status, "ShdPnd").and_then(|mask| u64::from_str_radix(mask, 16).ok());
+    pending.is_some_and(|set| signal::in_set(set, libc::SIGCONT))
+}
+
 /// A restored program, and the signals that this command receives for it.
 struct Program {
     pid: LocalPid,
@@ -154,7 +161,9 @@ impl Program {
             }
             while let Some(info) = self.signals.read_signal()? {
                 is_terminated |= info.ssi_signo.cast_signed() == libc::SIGTERM;
-                self.pass_on(info.ssi_signo.cast_signed());
+                if (info.ssi_code, info.ssi_int) != (libc::SI_QUEUE, keeper::CONTINUE_ONLY_COMMAND) {
+                    self.pass_on(info.ssi_signo.cast_signed());
+                }
             }
         }
     }
@@ -168,7 +177,10 @@ impl Program {
             Some(Signal::TSTP | Signal::TTIN | Signal::TTOU) => {
                 self.signal_group(Signal::STOP);
                 signal::raise_with_default_action(number);
-                self.signal_group(Signal::CONT);
+                // The SIGCONT that has ended this command's stop is passed on in its turn.
+                if !has_pending_continue() {
+                    self.signal_group(Signal::CONT);
+                }
             }
             Some(named @ (Signal::HUP | Signal::INT | Signal::QUIT | Signal::WINCH | Signal::CONT)) => {
                 self.signal_group(named)

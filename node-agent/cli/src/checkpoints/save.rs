@@ -88,7 +88,7 @@ pub(super) fn save_program(
         );
     }
     if lacks_temporary_files {
-        let why = "they are too large or unreadable, and a reboot may delete them";
+        let why = "they are too large, unreadable or another user's, and a reboot may delete them";
         let failure = Failure::new(
             ExitCode::Done,
             "the checkpoint lacks temporary files that the program may need",

@@ -59,7 +59,7 @@ impl RestoreFailure {
         let RestoreError::GuessedFiles { receipt, .. } = error else { return shorten(error_chain(error)) };
         // The queue may cut off the end.
         let reason =
-            format!("the next resume ignores missing files, so put them back first if you can: {error}");
+            format!("the next resume ignores this, so first put back any file that is missing: {error}");
         format!("{receipt}{RECEIPT_END}{}", shorten(reason))
     }
 
@@ -143,6 +143,7 @@ impl Resumption<'_> {
             AttemptScript::of(self.launch).map_or(Ok(()), |script| script.write_copy())?;
         }
         let (checkpoint, owner) = (self.record.open_checkpoint()?, &self.launch.owner);
+        let update = self.record.open_update()?;
         let ((out, out_end), (err, err_end)) = (pipe_owned_by(owner)?, pipe_owned_by(owner)?);
         let (to_builder, to_restorer) = link::Link::pair()?;
         let (builder, builder_pid) = self.fork(vec![to_restorer.as_fd().as_raw_fd()], |parent| {
@@ -151,15 +152,17 @@ impl Resumption<'_> {
                 skeleton::build(&to_restorer, &Credentials { uid, gid, groups }, &Mounts::current()?);
             Ok(fds::send(parent.as_fd(), &program.map_or(0, |pid| pid.get()).to_ne_bytes(), None)?)
         })?;
-        let kept = vec![
+        let mut kept = vec![
             to_builder.as_fd().as_raw_fd(),
             checkpoint.as_raw_fd(),
             out_end.as_raw_fd(),
             err_end.as_raw_fd(),
         ];
+        kept.extend(update.iter().map(File::as_raw_fd));
+        let saved = SavedFiles { checkpoint, update, has_failed_update: self.record.has_unfinished_update() };
         let (restorer, _) = self.fork(kept, move |parent| {
             let restored =
-                run_restorer(owner, (checkpoint, self.guessed), &to_builder, [out_end, err_end], parent);
+                run_restorer(owner, (saved, self.guessed), &to_builder, [out_end, err_end], parent);
             let message =
                 restored.map_or_else(|error| RestoreFailure::encode(&error), |()| SUCCESS_MESSAGE.into());
             Ok(fds::send(parent.as_fd(), message.as_bytes(), None)?)
@@ -203,6 +206,24 @@ impl Resumption<'_> {
     }
 }
 
+/// The files from which a suspended attempt is restored.
+struct SavedFiles {
+    checkpoint: File,
+    update: Option<File>,
+    has_failed_update: bool,
+}
+
+impl SavedFiles {
+    fn read(self) -> Result<CheckpointFile, RestoreError> {
+        let mut checkpoint = CheckpointFile::open(self.checkpoint)?;
+        self.update.iter().try_for_each(|update| checkpoint.apply_update(update))?;
+        if self.has_failed_update {
+            checkpoint.note_failed_update();
+        }
+        Ok(checkpoint)
+    }
+}
+
 async fn receive_success(restorer: &Link) -> Result<(), RestoreFailure> {
     match restorer.receive_from_user().await {
         Some(message) if message == SUCCESS_MESSAGE.as_bytes() => Ok(()),
@@ -213,7 +234,7 @@ async fn receive_success(restorer: &Link) -> Result<(), RestoreFailure> {
 
 fn run_restorer(
     owner: &JobOwner,
-    (file, guessed): (File, GuessedFiles<'_>),
+    (saved, guessed): (SavedFiles, GuessedFiles<'_>),
     builder: &link::Link,
     [out, err]: [OwnedFd; 2],
     parent: &OwnedFd,
@@ -223,7 +244,7 @@ fn run_restorer(
     confine::become_user(owner.uid, owner.gid, &owner.groups)
         .and_then(|()| confine::set_not_dumpable())
         .map_err(io::Error::from)?;
-    let (checkpoint, null) = (CheckpointFile::open(file)?, File::open("/dev/null")?);
+    let (checkpoint, null) = (saved.read()?, File::open("/dev/null")?);
     let restorer = Restorer::new(&checkpoint, GrownOutput::KeepAppended, (DeletedFiles::Needed, guessed))?;
     let restored = restorer.restore(builder, [null.as_fd(), out.as_fd(), err.as_fd()], |_| {})?;
     let mark = procfs::parent_and_start(restored.program)

@@ -86,14 +86,19 @@ impl Suspender {
 
     /// Returns the link to a new helper, and its pidfd.
     fn start_helper(&self) -> io::Result<(Link, OwnedFd)> {
-        let ((link, helpers_end), owner) = (Link::pair()?, &self.launch.owner);
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("homing").arg("--socket").arg(&self.launch.agent).args([HELPER_SUBCOMMAND, "suspend"]);
-        command.args([owner.uid, owner.gid].iter().chain(&owner.groups).map(u32::to_string));
+        let ((link, helpers_end), mut command) = (Link::pair()?, helper_command("suspend", &self.launch));
         // The parent reaps it like any other child.
-        let helper = command.env_clear().stdin(OwnedFd::from(helpers_end)).stdout(Stdio::null()).spawn()?;
+        let helper = command.stdin(OwnedFd::from(helpers_end)).stdout(Stdio::null()).spawn()?;
         Ok((link, pidfd::open(helper.id())?))
     }
+}
+
+/// Returns the command of a checkpoint helper that does `task` for a job.
+pub(crate) fn helper_command(task: &str, launch: &Launch) -> Command {
+    let (mut command, owner) = (Command::new("/proc/self/exe"), &launch.owner);
+    command.arg0("homing").arg("--socket").arg(&launch.agent).args([HELPER_SUBCOMMAND, task]).env_clear();
+    command.args([owner.uid, owner.gid].iter().chain(&owner.groups).map(u32::to_string));
+    command
 }
 
 struct RecordFile<'a> {

@@ -1,8 +1,8 @@
 //! The files of a record that concern its suspension.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 
 use cluster::queue::{AttemptEnd, SuspendCause};
 use machine::clock::unix_ms;
@@ -69,7 +69,7 @@ impl TaskRecord {
 
     /// Creates an empty checkpoint that counts towards the share of user `uid`, and reserves the space for the rest.
     pub(crate) fn create_checkpoint(&self, uid: u32) -> io::Result<File> {
-        self.remove_if_exists(CHECKPOINT_FILE)?;
+        self.remove_checkpoint_files()?;
         for name in [SUSPENDED_FILE, STARTED_PROCESS_FILE] {
             self.write_temporary(name, &())?;
         }
@@ -83,13 +83,59 @@ impl TaskRecord {
         File::open(self.dir.join(CHECKPOINT_FILE))
     }
 
+    /// Opens the later state of the checkpoint's temporary files, if there is one.
+    pub(crate) fn open_update(&self) -> io::Result<Option<File>> {
+        match File::open(self.dir.join(UPDATE_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            opened => opened.map(Some),
+        }
+    }
+
+    /// Records that an update is due, which needs no free space.
+    pub(crate) fn begin_update(&self) -> io::Result<()> {
+        let new = self.dir.join(NEW_UPDATE_FILE);
+        let create = || File::options().write(true).create(true).truncate(true).mode(0o600).open(&new);
+        // What an unfinished one has missed is gone by now.
+        let (was_unfinished, created) = (new.exists(), create());
+        if was_unfinished || created.is_err() {
+            fs::set_permissions(self.dir.join(CHECKPOINT_FILE), Permissions::from_mode(MISSED_UPDATE_MODE))?;
+        }
+        created.map(drop)
+    }
+
+    pub(crate) fn has_unfinished_update(&self) -> bool {
+        let checkpoint = fs::metadata(self.dir.join(CHECKPOINT_FILE));
+        self.dir.join(NEW_UPDATE_FILE).exists()
+            || checkpoint.is_ok_and(|file| file.mode() & 0o777 == MISSED_UPDATE_MODE)
+    }
+
+    /// Lets `change` work on a copy of the last update, which then durably replaces it unless it is empty.
+    pub(crate) fn finish_update(
+        &self,
+        _lock: &RecordLock,
+        change: impl FnOnce(&File) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let new = self.dir.join(NEW_UPDATE_FILE);
+        let mut file = File::options().read(true).write(true).open(&new)?;
+        let copied = self.open_update()?.map_or(Ok(0), |mut last| io::copy(&mut last, &mut file));
+        copied.and_then(|_| change(&file)).or_else(|error| file.set_len(0).and(Err(error)))?;
+        if file.metadata()?.len() == 0 {
+            return fs::remove_file(new);
+        }
+        file.sync_all()?;
+        fs::rename(new, self.dir.join(UPDATE_FILE))?;
+        self.sync_file(UPDATE_FILE)
+    }
+
     /// Returns the user of the checkpoint and the space that it takes, if there is one.
     pub(crate) fn checkpoint_usage(&self) -> Option<(u32, u64)> {
-        fs::metadata(self.dir.join(CHECKPOINT_FILE)).ok().map(|file| (file.uid(), file.blocks() * 512))
+        let file = fs::metadata(self.dir.join(CHECKPOINT_FILE)).ok()?;
+        let update_blocks = fs::metadata(self.dir.join(UPDATE_FILE)).map_or(0, |update| update.blocks());
+        Some((file.uid(), (file.blocks() + update_blocks) * 512))
     }
 
     pub(crate) fn remove_checkpoint(&self) {
-        if let Err(error) = self.remove_if_exists(CHECKPOINT_FILE) {
+        if let Err(error) = self.remove_checkpoint_files() {
             tracing::warn!(%error, "{}: cannot remove the checkpoint", self.dir.display());
         }
     }
@@ -122,6 +168,12 @@ impl TaskRecord {
         File::open(&self.dir)?.sync_all()
     }
 
+    fn remove_checkpoint_files(&self) -> io::Result<()> {
+        [CHECKPOINT_FILE, UPDATE_FILE, NEW_UPDATE_FILE]
+            .into_iter()
+            .try_for_each(|name| self.remove_if_exists(name))
+    }
+
     fn remove_if_exists(&self, name: &str) -> io::Result<()> {
         match fs::remove_file(self.dir.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -133,4 +185,29 @@ impl TaskRecord {
 const REQUEST_FILE: &str = "suspend";
 const REFUSAL_FILE: &str = "not-suspended";
 const CHECKPOINT_FILE: &str = "checkpoint";
+const UPDATE_FILE: &str = "temporary-files";
+const NEW_UPDATE_FILE: &str = "temporary-files.due";
 const SUSPENDED_FILE: &str = "suspended";
+
+/// The mode of a checkpoint that has missed an update. Unlike another file, this mark needs no free inode.
+const MISSED_UPDATE_MODE: u32 = 0o400;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_update_that_cannot_begin_or_is_begun_twice_stays_unfinished() {
+        for (is_blocked, begin_count, expected) in [(false, 1, false), (false, 2, true), (true, 1, true)] {
+            let dir = tempfile::tempdir().unwrap();
+            let (record, new) = (TaskRecord { dir: dir.path().into() }, dir.path().join(NEW_UPDATE_FILE));
+            record.create_checkpoint(rustix::process::geteuid().as_raw()).unwrap();
+            if is_blocked {
+                std::os::unix::fs::symlink("missing/file", &new).unwrap();
+            }
+            (0..begin_count).for_each(|_| assert_eq!(record.begin_update().is_err(), is_blocked));
+            fs::remove_file(new).unwrap();
+            assert_eq!(record.has_unfinished_update(), expected);
+        }
+    }
+}

@@ -116,7 +116,7 @@ impl Period {
         (self.start_unix_s..=self.end_unix_s).contains(&unix_s)
     }
 
-    fn has_changed(self, file: &Metadata) -> bool {
+    pub(super) fn has_changed(self, file: &Metadata) -> bool {
         // A later chmod(2) or write leaves the birth time.
         let mut times = [file.ctime(), file.mtime()].into_iter().chain(birth_unix_s(file));
         file.ctime() >= self.start_unix_s && times.any(|time| self.contains(time))
@@ -148,6 +148,22 @@ fn birth_unix_s(file: &Metadata) -> Option<i64> {
 
 /// Iterates over the names of this user's files in a directory.
 pub(super) fn own_names(directory: &PathFd) -> io::Result<impl Iterator<Item = OsString> + use<>> {
+    names_by_owner(directory, true)
+}
+
+/// Iterates over the names of other users' files in a directory.
+pub(super) fn foreign_names(directory: &PathFd) -> impl Iterator<Item = OsString> + use<> {
+    names_by_owner(directory, false).into_iter().flatten()
+}
+
+/// Returns whether another user has a file below an entry.
+pub(super) fn has_foreign_files(top: &PathFd, name: &OsStr) -> bool {
+    walk(top, name)
+        .flatten()
+        .any(|(_, file)| file.metadata().is_dir() && foreign_names(&file).next().is_some())
+}
+
+fn names_by_owner(directory: &PathFd, are_own: bool) -> io::Result<impl Iterator<Item = OsString> + use<>> {
     // This listing must not count as a use. Only the owner may ask for that.
     let unseen = if is_own(directory.metadata()) { OFlags::NOATIME } else { OFlags::empty() };
     let opened = directory.reopen(OFlags::RDONLY | OFlags::DIRECTORY | unseen)?;
@@ -157,7 +173,8 @@ pub(super) fn own_names(directory: &PathFd) -> io::Result<impl Iterator<Item = O
     Ok(names.filter(move |name| {
         name != "."
             && name != ".."
-            && statat(&opened, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|found| found.st_uid == user)
+            && statat(&opened, name, AtFlags::SYMLINK_NOFOLLOW)
+                .is_ok_and(|found| (found.st_uid == user) == are_own)
     }))
 }
 
@@ -165,6 +182,7 @@ pub(super) fn own_names(directory: &PathFd) -> io::Result<impl Iterator<Item = O
 pub(super) fn roots_directories(top: &PathFd) -> impl Iterator<Item = (PathBuf, PathFd)> {
     let is_roots = |found: &Metadata| found.is_dir() && found.uid() == 0 && !is_own(found);
     let names = top.entries().into_iter().flatten().flatten();
+    let names = names.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
     let names = names.filter(move |entry| entry.metadata().is_ok_and(|found| is_roots(&found)));
     let shared = names.filter_map(move |entry| {
         let opened =
@@ -215,6 +233,25 @@ impl Default for Budget {
     fn default() -> Budget {
         Budget { bytes: SAVED_BYTES_MAX, items: SAVED_ITEMS_MAX }
     }
+}
+
+impl Budget {
+    pub(super) fn take(&mut self, items: &[TemporaryItem]) {
+        self.bytes = self.bytes.saturating_sub(bytes_of(items));
+        self.items = self.items.saturating_sub(items.len());
+    }
+
+    pub(super) fn give_back(&mut self, items: &[TemporaryItem]) {
+        self.bytes += bytes_of(items);
+        self.items += items.len();
+    }
+}
+
+fn bytes_of(items: &[TemporaryItem]) -> u64 {
+    let attributes = items.iter().flat_map(|item| &item.attributes);
+    let attribute_bytes: usize =
+        attributes.map(|(name, value)| name.as_path().as_os_str().len() + value.len()).sum();
+    (attribute_bytes + items.iter().map(|item| item.content.len()).sum::<usize>()) as u64
 }
 
 /// Reads an entry and all below it, except sockets, checkpoints, the files of other users, and those that neither are

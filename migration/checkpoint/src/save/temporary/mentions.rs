@@ -174,7 +174,7 @@ impl<'a> Pattern<'a> {
 }
 
 const SEPARATORS: &[u8] = b"._-";
-const NAME_BYTES_MAX: usize = 255;
+pub(super) const NAME_BYTES_MAX: usize = 255;
 
 /// Maximum number of comparisons of a pattern with a name. The tree is frozen meanwhile. A later pattern stands for any name.
 const COMPARISONS_MAX: usize = 1 << 20;

@@ -23,8 +23,8 @@ pub(super) struct Directories {
     /// Its device and inode.
     identity: (u64, u64),
     top: DirectoryHandle,
-    /// The watched directories below it, with their relative paths.
-    below: HashMap<DirectoryHandle, (PathBuf, QuotaClaim)>,
+    /// The watched directories below it, with their relative paths and owners.
+    below: HashMap<DirectoryHandle, (PathBuf, u32, QuotaClaim)>,
     quotas: Quotas,
     /// The names that have been listed in each user's directories. One rename can cost a whole tree, and the events of all
     /// users wait meanwhile.
@@ -45,6 +45,8 @@ pub(super) enum Coverage {
     SinceCreation,
     /// A directory was filled before it was watched.
     FromNowOn,
+    /// One of its files has also been read by then.
+    AfterRead,
 }
 
 impl Directories {
@@ -66,6 +68,10 @@ impl Directories {
     pub(super) fn reset(&mut self) -> io::Result<Vec<OsString>> {
         self.watchers.clear()?;
         self.below.clear();
+        self.list_top()
+    }
+
+    pub(super) fn list_top(&self) -> io::Result<Vec<OsString>> {
         let (_, listing) = self.watchers.watch(&self.open("".as_ref())?)?;
         Ok(names(listing).map(|(name, _)| name).take(LISTED_NAMES_MAX).collect())
     }
@@ -79,8 +85,16 @@ impl Directories {
         self.below.remove(directory);
     }
 
-    /// Watches the directories at and below a relative path. Fails if that exceeds a limit.
-    pub(super) fn watch_tree(&mut self, path: PathBuf) -> io::Result<Coverage> {
+    /// Forgets a user's directories that have been deleted without an event.
+    pub(super) fn remove_missing(&mut self, uid: u32) {
+        let mut below = std::mem::take(&mut self.below);
+        below.retain(|_, (path, owner, _)| *owner != uid || self.open(path).is_ok());
+        self.below = below;
+    }
+
+    /// Watches the directories at and below a relative path. Fails if that exceeds a limit. Only if the tree `is_recent` does it
+    /// look for files that have been read.
+    pub(super) fn watch_tree(&mut self, path: PathBuf, is_recent: bool) -> io::Result<Coverage> {
         if self.listed_since.elapsed() > LISTING_PERIOD {
             (self.listed, self.listed_since) = (HashMap::new(), Instant::now());
         }
@@ -96,11 +110,13 @@ impl Directories {
             let claim = self.quotas.claim(owner, 1).map_err(io::Error::other)?;
             // It is listed after the mark, so no new directory is missed.
             let (handle, listing) = self.watchers.watch(&directory)?;
-            let is_new = self.below.insert(handle, (path.clone(), claim)).is_none();
+            let is_new = self.below.insert(handle, (path.clone(), owner, claim)).is_none();
             let listed = self.listed.entry(owner).or_default();
             for (name, kind) in names(listing) {
-                if is_new {
-                    coverage = Coverage::FromNowOn;
+                if is_new && coverage != Coverage::AfterRead {
+                    let is_read =
+                        is_recent && kind != FileType::Directory && has_been_read(&directory, &name);
+                    coverage = if is_read { Coverage::AfterRead } else { Coverage::FromNowOn };
                 }
                 if *listed >= LISTED_NAMES_MAX || found > TREE_DIRECTORIES_MAX {
                     return Err(io::ErrorKind::QuotaExceeded.into());
@@ -154,6 +170,11 @@ impl Watchers {
 
 fn identity(directory: &PathFd) -> (u64, u64) {
     (directory.metadata().dev(), directory.metadata().ino())
+}
+
+fn has_been_read(directory: &PathFd, name: &OsStr) -> bool {
+    let file = directory.open_on_same_mount(name.as_ref());
+    file.is_ok_and(|file| file.metadata().is_file() && checkpoint::save::is_read_since(file.metadata(), 0))
 }
 
 fn names(listing: Dir) -> impl Iterator<Item = (OsString, FileType)> {

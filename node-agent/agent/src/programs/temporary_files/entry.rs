@@ -5,29 +5,52 @@ use std::os::unix::fs::MetadataExt;
 
 use itertools::Itertools;
 use machine::clock::unix_ms;
-use machine::procfs;
 use machine::runs::{EntryUse, FileId};
 use machine::shares::{QuotaClaim, Quotas};
 use machine::user_files::PathFd;
 use serde::{Deserialize, Serialize};
 
-use super::TreeQuery;
 use super::lineage::{Actor, ProcessKey};
+use super::users::Users;
+use super::visits::{Visitors, Visits};
+use super::{TreeQuery, VISIT};
 
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) id: FileId,
     pub(super) owner: u32,
-    /// The start times of the processes that have used it, and of their ancestors, by PID. Those that have exited are dropped
-    /// from time to time.
-    users: HashMap<u32, (u64, QuotaClaim)>,
-    /// The number of users at which that happens next.
-    prune_at: usize,
+    /// The processes of its owner and of root.
+    users: Users,
+    /// The processes of each user but its owner.
+    visitors: Visitors,
+    /// Those that have listed one of its directories. They are not saved, because a restart leaves a gap anyway.
+    listers: Visitors,
     /// The files below it that its owner has opened without a trace in their access times, as with `O_NOATIME`, and when.
     opened: HashMap<FileId, (u64, QuotaClaim)>,
     gaps: Gaps,
     is_watched: bool,
-    _claim: QuotaClaim,
+    claim: Option<QuotaClaim>,
+}
+
+/// The users' shares of a record. Each kind has its own, so that none displaces another.
+#[derive(Debug)]
+pub(super) struct Shares {
+    /// For entries and their users.
+    entries: Quotas,
+    pub(super) opened: Quotas,
+    pub(super) visits: Visits,
+    pub(super) listings: Visits,
+}
+
+impl Default for Shares {
+    fn default() -> Shares {
+        Shares {
+            entries: Quotas::new(RECORDS_MAX, RECORDS_MAX / 2),
+            opened: Quotas::new(OPENED_FILES_MAX, OPENED_FILES_MAX / 10),
+            visits: Visits::new(Quotas::new(RECORDS_MAX, RECORDS_MAX / 4)),
+            listings: Visits::new(Quotas::new(RECORDS_MAX / 4, RECORDS_MAX / 16)),
+        }
+    }
 }
 
 /// When an entry may have been used without a record, in milliseconds since 1970.
@@ -50,6 +73,8 @@ struct Gaps {
 pub(super) struct SavedEntry {
     pub(super) id: FileId,
     users: Vec<ProcessKey>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    visitors: Vec<(u32, Vec<ProcessKey>)>,
     opened: Vec<(FileId, u64)>,
     gaps: Gaps,
 }
@@ -57,7 +82,9 @@ pub(super) struct SavedEntry {
 /// The kind of a process's access at or below an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Access {
-    /// Opening a file, or creating an empty directory.
+    /// Opening a directory, as any search of `/tmp` does.
+    List,
+    /// Opening another file, or creating an empty directory.
     Touch,
     /// Adding any other name, removing one, modifying a file, or closing one that was open for writing.
     Change,
@@ -74,26 +101,34 @@ impl Gaps {
 }
 
 impl Entry {
-    /// Returns an entry that no process has used, or `None` if its owner's share is exhausted.
-    pub(super) fn new(file: &PathFd, quotas: &Quotas) -> Option<Entry> {
+    /// Returns an entry that no process has used, or `None` if its owner's share is exhausted. It can take the
+    /// place of an `earlier` one in that share.
+    pub(super) fn new(file: &PathFd, shares: &Shares, earlier: Option<&mut Entry>) -> Option<Entry> {
         let owner = file.metadata().uid();
+        let inherited = || earlier.filter(|earlier| earlier.owner == owner)?.claim.take();
         Some(Entry {
             id: FileId::of_link(file.proc_fd_path())?,
             owner,
-            users: HashMap::new(),
-            prune_at: PRUNED_USERS_MIN,
+            users: Users::default(),
+            visitors: Visitors::default(),
+            listers: Visitors::default(),
             opened: HashMap::new(),
             gaps: Gaps::default(),
             // Following a link causes no event, and a restore cannot open a FIFO to claim it.
             is_watched: file.metadata().is_file() || file.metadata().is_dir(),
-            _claim: quotas.claim(owner, 1).ok()?,
+            claim: Some(shares.entries.claim(owner, 1).ok().or_else(inherited)?),
         })
     }
 
     /// Adds the history of an entry that had this name or this file.
     pub(super) fn succeed(&mut self, earlier: Entry) {
         self.gaps.merge(&earlier.gaps);
-        self.users.extend(earlier.users);
+        self.users.merge(earlier.users);
+        // Otherwise any user could make a tree depend on the file that takes the name of one that it has used.
+        if earlier.owner == self.owner {
+            self.visitors.merge(earlier.visitors);
+            self.listers.merge(earlier.listers);
+        }
         self.opened.extend(earlier.opened);
         if !earlier.is_watched {
             self.record_gap();
@@ -101,18 +136,23 @@ impl Entry {
     }
 
     /// Adds the history of an entry from which a file has been moved here.
-    pub(super) fn inherit(&mut self, source: &Entry, quotas: &Quotas) {
+    pub(super) fn inherit(&mut self, source: &Entry, shares: &Shares) {
         self.gaps.merge(&source.gaps_until_now());
-        self.add_users(source.user_keys(), quotas);
+        self.add_users(source.users.iter(), shares);
+        if source.owner == self.owner {
+            self.visitors.add_all(&source.visitors, &shares.visits);
+        }
     }
 
     pub(super) fn save(&self) -> SavedEntry {
         let opened = self.opened.iter().map(|(id, (time, _))| (*id, *time)).collect();
-        SavedEntry { id: self.id, users: self.user_keys().collect(), opened, gaps: self.gaps_until_now() }
-    }
-
-    fn user_keys(&self) -> impl Iterator<Item = ProcessKey> {
-        self.users.iter().map(|(pid, (start_ticks, _))| (*pid, *start_ticks))
+        SavedEntry {
+            id: self.id,
+            users: self.users.iter().collect(),
+            visitors: self.visitors.to_vec(),
+            opened,
+            gaps: self.gaps_until_now(),
+        }
     }
 
     fn gaps_until_now(&self) -> Gaps {
@@ -121,14 +161,9 @@ impl Entry {
     }
 
     /// Replaces the unknown past with what an earlier agent had recorded by that time.
-    pub(super) fn load(
-        &mut self,
-        saved: &SavedEntry,
-        saved_unix_ms: u64,
-        (quotas, open_quotas): (&Quotas, &Quotas),
-    ) {
+    pub(super) fn load(&mut self, saved: &SavedEntry, saved_unix_ms: u64, shares: &Shares) {
         self.gaps = saved.gaps.clone();
-        saved.opened.iter().for_each(|(id, time)| self.add_opened(*id, *time, open_quotas));
+        saved.opened.iter().for_each(|(id, time)| self.add_opened(*id, *time, &shares.opened));
         self.gaps.downtimes.push((saved_unix_ms, unix_ms()));
         let downtimes = &mut self.gaps.downtimes;
         let closest =
@@ -137,19 +172,31 @@ impl Entry {
             let (_, end) = downtimes.remove(at);
             downtimes[at - 1].1 = downtimes[at - 1].1.max(end);
         }
-        self.add_users(saved.users.iter().copied(), quotas);
+        self.add_users(saved.users.iter().copied(), shares);
+        for (uid, users) in &saved.visitors {
+            self.visitors.add(users.iter().copied(), *uid, &shares.visits);
+        }
     }
 
-    pub(super) fn record_use(&mut self, actor: &Actor, access: Access, quotas: &Quotas) {
+    pub(super) fn record_use(&mut self, actor: &Actor, access: Access, shares: &Shares) {
         match (actor, access) {
-            (Actor::Known(lineage), _) if [0, self.owner].contains(&lineage.uid) => {
-                self.add_users(lineage.iter(), quotas);
+            (Actor::Known(lineage), _) => {
+                if [0, self.owner].contains(&lineage.uid) {
+                    self.add_users(lineage.iter(), shares);
+                }
+                if lineage.uid != self.owner {
+                    match access {
+                        Access::List => self.listers.add(lineage.iter(), lineage.uid, &shares.listings),
+                        Access::Touch | Access::Change => {
+                            self.visitors.add(lineage.iter(), lineage.uid, &shares.visits)
+                        }
+                    }
+                }
             }
-            // A tree has no processes of other users.
-            (Actor::Known(_) | Actor::Outsider, _) => {}
+            (Actor::Outsider, _) => {}
             // Most programs close their output as they exit.
             (Actor::Gone(pid), _) if self.has_pid(*pid) => {}
-            (Actor::Gone(_), Access::Touch) => self.gaps.unknown_reader_at = Some(unix_ms()),
+            (Actor::Gone(_), Access::List | Access::Touch) => self.record_unknown_reader(),
             (Actor::Gone(_), Access::Change) => self.record_gap(),
         }
     }
@@ -185,17 +232,24 @@ impl Entry {
         self.opened.iter().filter(move |(_, (time, _))| *time >= since_unix_ms).map(|(id, _)| *id)
     }
 
-    fn add_users(&mut self, processes: impl Iterator<Item = ProcessKey>, quotas: &Quotas) {
-        if self.users.len() >= self.prune_at {
-            self.users.retain(|pid, (start_ticks, _)| procfs::is_alive(*pid, *start_ticks));
-            self.prune_at = PRUNED_USERS_MIN + 2 * self.users.len();
+    fn add_users(&mut self, processes: impl Iterator<Item = ProcessKey>, shares: &Shares) {
+        if self.users.add(processes, self.owner, &shares.entries).is_err() {
+            self.record_gap();
         }
-        for process @ (pid, start_ticks) in processes {
-            if !self.has_user(process) {
-                let Ok(claim) = quotas.claim(self.owner, 1) else { return self.record_gap() };
-                self.users.insert(pid, (start_ticks, claim));
-            }
-        }
+    }
+
+    /// Returns its use by a tree of another user than its owner, unless there has certainly been none.
+    pub(super) fn visit_by(&self, tree: &TreeQuery) -> Option<EntryUse> {
+        let is_used = self.visitors.contains(tree);
+        let Gaps { changed_until, unknown_reader_at, watched_late_at, .. } = self.gaps;
+        let is_unseen = !self.is_watched
+            || changed_until.max(unknown_reader_at).max(watched_late_at) >= Some(tree.since_unix_ms);
+        (is_used || is_unseen && tree.uid != self.owner || self.listers.contains(tree))
+            .then_some(EntryUse { is_used, ..VISIT })
+    }
+
+    pub(super) fn record_unknown_reader(&mut self) {
+        self.gaps.unknown_reader_at = Some(unix_ms());
     }
 
     /// Notes that it may have been changed until now without a record.
@@ -221,7 +275,7 @@ impl Entry {
             if start <= restore_end && end >= restore_start { (0, end) } else { (start, end) }
         });
         let gaps = changed_until.map(|end| (0, end)).into_iter().chain(downtimes);
-        let is_used = roots.iter().any(|root| self.has_user(*root));
+        let is_used = roots.iter().any(|root| self.users.contains(*root));
         let is_in_life = |time: Option<u64>| time >= Some(since_unix_ms);
         let base = EntryUse {
             is_used,
@@ -229,6 +283,7 @@ impl Entry {
             gap: None,
             has_unknown_reader: is_in_life(self.gaps.unknown_reader_at),
             is_watched_late: is_in_life(self.gaps.watched_late_at),
+            is_foreign: false,
         };
         let gaps = gaps.filter(|(_, end)| !is_used && *end >= since_unix_ms);
         gaps.map(|gap| EntryUse { gap: Some(gap), ..base }).pad_using(1, |_| base).collect()
@@ -236,15 +291,15 @@ impl Entry {
 
     /// Returns whether a process that is gone had been looked up in time for an earlier event.
     pub(super) fn has_pid(&self, pid: u32) -> bool {
-        self.users.contains_key(&pid)
-    }
-
-    fn has_user(&self, (pid, start_ticks): ProcessKey) -> bool {
-        self.users.get(&pid).is_some_and(|(recorded, _)| *recorded == start_ticks)
+        self.users.has_pid(pid)
     }
 }
 
-const PRUNED_USERS_MIN: usize = 32;
+/// Maximum number of entries and of their recorded users.
+const RECORDS_MAX: u64 = 200_000;
+
+/// Maximum number of opened files. A user's share is as many as a checkpoint can hold.
+const OPENED_FILES_MAX: u64 = 100_000;
 
 /// Beyond this number, the closest downtimes are merged.
 const DOWNTIMES_MAX: usize = 4;

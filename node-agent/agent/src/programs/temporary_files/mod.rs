@@ -15,20 +15,25 @@ use checkpoint::TEMPORARY_DIRECTORIES;
 use machine::config;
 use machine::runs::{EntryUse, TemporaryUse};
 use machine::sys::fanotify::directories::Interest;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, poll};
 
 use forks::Forks;
+use inbox::Inbox;
 use lineage::ProcessKey;
 use record::Record;
 
 mod directories;
 mod entry;
+mod floods;
 mod forks;
+mod inbox;
 mod lineage;
 mod record;
 #[cfg(test)]
 mod tests;
+mod users;
+mod visits;
 
 /// The records of the directories that can be watched. They are saved when this is dropped.
 #[derive(Debug)]
@@ -39,6 +44,8 @@ struct SharedRecord {
     record: Mutex<Record>,
     /// The file in which it survives a restart of the agent.
     file: PathBuf,
+    /// Until when the last write counts as too recent for its cost. This is locked during a write.
+    costly_until: Mutex<Instant>,
 }
 
 /// The tree about which a helper asks.
@@ -68,7 +75,7 @@ impl TemporaryFiles {
             };
             let record = Mutex::new(Record::new(Path::new(path), Arc::clone(&forks)).map_err(warn).ok()?);
             let file = run_dir.join(format!("use{}.json", path.replace('/', "-")));
-            let shared = Arc::new(SharedRecord { record, file });
+            let shared = Arc::new(SharedRecord::new(record, file));
             let (own, thread) =
                 (Arc::clone(&shared), std::thread::Builder::new().name("temporary-files".into()));
             thread.spawn(move || own.follow_events().map_err(warn)).map_err(warn).ok().map(|_| shared)
@@ -78,10 +85,11 @@ impl TemporaryFiles {
 
     /// Returns what is known about a frozen tree's use of its user's entries. This blocks.
     pub(crate) fn used_by(&self, tree: &TreeQuery) -> TemporaryUse {
-        let (mut found, mut opened) = (Vec::new(), Vec::new());
+        let [mut found, mut doubts, mut gaps] = [const { Vec::new() }; 3];
+        let mut opened = Vec::new();
         for shared in &self.0 {
             let Some(mut record) = shared.record.try_lock_for(QUERY_TIMEOUT) else { continue };
-            record.lineages.add_helper(tree.helper);
+            record.inbox.lock().lineages.add_helper(tree.helper);
             let is_current = record.catch_up(QUERY_TIMEOUT).unwrap_or(false);
             for entry in record.entries.values().filter(|entry| entry.owner == tree.uid) {
                 let uses = entry.use_by(tree);
@@ -92,19 +100,28 @@ impl TemporaryFiles {
                     found.push((entry.id, uses));
                 }
             }
-            shared.write(&record);
+            for (id, visit) in
+                record.entries.values().filter_map(|entry| Some((entry.id, entry.visit_by(tree)?)))
+            {
+                if visit.is_used { &mut found } else { &mut doubts }.push((id, vec![visit]));
+            }
+            gaps.extend(record.gap_in_visits(tree).filter(|_| is_current).map(|(id, gap)| (id, vec![gap])));
+            // The agent may be killed before the next event.
+            if shared.costly_until.try_lock().is_some_and(|until| *until <= Instant::now()) {
+                shared.write(record);
+            }
         }
         found.sort_by_key(|(_, uses)| !uses[0].is_used);
         // The used entries come first, and are complete only with all opened files.
         let used_count = found.partition_point(|(_, uses)| uses[0].is_used);
-        let used = EntryUse { is_used: true, ..EntryUse::default() };
         if used_count + opened.len() > REPORTED_USES_MAX {
             found[..used_count].iter_mut().for_each(|(_, uses)| uses[0].lacks_opened_files = true);
         } else {
-            found.splice(used_count..used_count, opened.into_iter().map(|id| (id, vec![used])));
+            found.splice(used_count..used_count, opened.into_iter().map(|id| (id, vec![USED])));
         }
         let mut reply = TemporaryUse::new();
-        for (id, uses) in found {
+        // The gaps come last, because a reply that is cut before them marks all visits as unknown.
+        for (id, uses) in found.into_iter().chain(doubts).chain(gaps) {
             if reply.len() < REPORTED_USES_MAX {
                 reply.extend(uses.into_iter().map(|its_use| (id, its_use)));
             }
@@ -120,31 +137,52 @@ impl Drop for TemporaryFiles {
 }
 
 impl SharedRecord {
-    fn follow_events(&self) -> io::Result<()> {
+    fn new(record: Mutex<Record>, file: PathBuf) -> SharedRecord {
+        SharedRecord { record, file, costly_until: Mutex::new(Instant::now()) }
+    }
+
+    fn follow_events(self: &Arc<Self>) -> io::Result<()> {
         let watchers = Arc::clone(&self.record.lock().directories.watchers);
         self.load()?;
-        // It must run before a short process is reaped. On Linux this applies to one thread.
+        // It must run before a short process is reaped. On Linux this applies to one thread, and to those that it starts.
         let _ = rustix::process::setpriority_process(None, WATCHER_NICE);
-        let (mut save_at, mut interval) = (None, SAVE_INTERVAL_MIN);
+        let (own, thread) = (Arc::clone(self), std::thread::Builder::new().name("temporary-inbox".into()));
+        let relief = thread.spawn(move || own.relieve_while_busy())?;
+        let (mut save_at, mut interval, mut recover_at) = (None, SAVE_INTERVAL_MIN, None);
         let mut merging_until: Option<Instant> = None;
         loop {
             merging_until.take_if(|until| *until <= Instant::now());
-            let wake_at = save_at.into_iter().chain(merging_until).min();
+            let wake_at = save_at.into_iter().chain(merging_until).chain(recover_at).min();
             let timeout = wake_at.and_then(|at| at.saturating_duration_since(Instant::now()).try_into().ok());
             let mut fds = [Interest::Names, Interest::Modifications]
                 .map(|kind| PollFd::new(watchers.of(kind), PollFlags::IN));
             let polled_count = if merging_until.is_some() { 1 } else { 2 };
             rustix::io::retry_on_intr(|| poll(&mut fds[..polled_count], timeout.as_ref()))?;
+            relief.thread().unpark();
             if fds[1].revents().is_empty() {
                 self.record.lock().apply_names()?;
             } else if self.record.lock().catch_up(MERGE_TIME)? {
                 merging_until = Some(Instant::now() + MERGE_TIME);
             }
+            recover_at = self.record.lock().recover_from_floods()?;
             let now = Instant::now();
             if *save_at.get_or_insert(now + interval) <= now {
                 self.save();
                 (save_at, interval) = (None, SAVE_INTERVAL_MIN.max(now.elapsed() * SAVE_COST_DIVISOR));
             }
+        }
+    }
+
+    /// Keeps the kernel's queues from overflowing while the record is in use. Its thread must be unparked before each use.
+    fn relieve_while_busy(&self) {
+        let inbox = Arc::clone(&self.record.lock().inbox);
+        loop {
+            if !self.record.is_locked() {
+                std::thread::park();
+            }
+            std::thread::sleep(RELIEF_INTERVAL);
+            // The other thread gets the same error.
+            let _ = Inbox::relieve(&inbox);
         }
     }
 
@@ -160,22 +198,34 @@ impl SharedRecord {
         let mut record = self.record.lock();
         // Otherwise the saved record states an earlier time.
         let _ = record.catch_up(QUERY_TIMEOUT);
-        self.write(&record);
+        self.write(record);
     }
 
     /// If this fails, an older file stays valid, and leaves a longer gap.
-    fn write(&self, record: &Record) {
-        if !record.entries.is_empty()
-            && let Ok(json) = serde_json::to_vec(&record.save())
+    fn write(&self, record: MutexGuard<'_, Record>) {
+        let (started_at, saved) = (Instant::now(), (!record.entries.is_empty()).then(|| record.save()));
+        // One user's many entries must not keep the record from the trees of others.
+        drop(record);
+        let mut costly_until = self.costly_until.lock();
+        if let Some(Ok(json)) = saved.map(|saved| serde_json::to_vec(&saved))
             && let Err(error) = config::write_file(&self.file, &json)
         {
             tracing::debug!("cannot save the record of temporary files: {error}");
+        }
+        if started_at.elapsed() > CHEAP_SAVE_TIME_MAX {
+            *costly_until = Instant::now() + started_at.elapsed() * SAVE_COST_DIVISOR;
         }
     }
 }
 
 /// How long modifications stay queued. Without that, each write would wake the thread.
 const MERGE_TIME: Duration = Duration::from_millis(20);
+
+/// A million events a second fill the kernel's queue in 16 ms.
+const RELIEF_INTERVAL: Duration = Duration::from_millis(4);
+
+const USED: EntryUse = EntryUse { is_used: true, gap: None, ..EntryUse::UNKNOWN };
+const VISIT: EntryUse = EntryUse { is_used: false, is_foreign: true, ..USED };
 
 const WATCHER_NICE: i32 = -15;
 
@@ -184,6 +234,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time from an event until the record is saved, in case the agent is killed.
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// A query does not wait for a save that has recently taken longer.
+const CHEAP_SAVE_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Saving takes at most a hundredth of the time.
 const SAVE_COST_DIVISOR: u32 = 100;

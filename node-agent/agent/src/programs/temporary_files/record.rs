@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::{OsStr, OsString};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,16 +11,18 @@ use std::time::{Duration, Instant};
 use checkpoint::PAM_TMPDIR_NAME;
 use itertools::Itertools;
 use machine::clock::unix_ms;
-use machine::runs::FileId;
-use machine::shares::Quotas;
-use machine::sys::fanotify::directories::{DirectoryEvent, Interest, Overflow};
+use machine::runs::{EntryUse, FileId};
+use machine::sys::fanotify::directories::{DirectoryEvent, Interest};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::directories::{Coverage, Directories};
-use super::entry::{Access, Entry, SavedEntry};
+use super::entry::{Access, Entry, SavedEntry, Shares};
+use super::floods::Floods;
 use super::forks::Forks;
+use super::inbox::{Batch, Inbox, Loss};
 use super::lineage::{Actor, Lineages};
+use super::{TreeQuery, VISIT};
 
 #[derive(Debug)]
 pub(super) struct Record {
@@ -30,15 +33,16 @@ pub(super) struct Record {
     removed: VecDeque<Entry>,
     /// The entry in which each process has last removed a name, by PID.
     last_removals: HashMap<u32, (OsString, FileId)>,
-    pub(super) lineages: Lineages,
-    quotas: Quotas,
-    /// Opened files have limits of their own, so that they cannot displace entries.
-    open_quotas: Quotas,
+    pub(super) inbox: Arc<Mutex<Inbox>>,
+    floods: Floods,
+    shares: Shares,
     made_room_at: Option<Instant>,
     /// Modifications that have been read, and wait for earlier events of the other kind.
     postponed: Option<Batch>,
     /// For each [`Interest`], the time up to which all events have been applied.
     complete_unix_ms: [u64; 2],
+    /// Until when events of any user may be missing: the last scan, or for good if an entry has not fitted since.
+    incomplete_until_unix_ms: u64,
 }
 
 /// A record as an agent leaves it to the next.
@@ -47,14 +51,6 @@ pub(super) struct SavedRecord {
     /// The time up to which the record is complete.
     unix_ms: u64,
     entries: Vec<SavedEntry>,
-}
-
-/// The events of one read.
-#[derive(Debug)]
-struct Batch {
-    kind: Interest,
-    read_unix_ms: u64,
-    events: Vec<Result<(Actor, DirectoryEvent), Overflow>>,
 }
 
 /// How a file has got its name.
@@ -72,17 +68,20 @@ enum Origin {
 impl Record {
     /// Starts watching a directory. Its present entries are unknown until [`Record::scan`].
     pub(super) fn new(path: &Path, forks: Arc<Mutex<Forks>>) -> io::Result<Record> {
+        let directories = Directories::new(path)?;
+        let inbox = Inbox::new(Arc::clone(&directories.watchers), Lineages::new(forks));
         Ok(Record {
-            directories: Directories::new(path)?,
+            directories,
             entries: HashMap::new(),
             removed: VecDeque::new(),
             last_removals: HashMap::new(),
-            lineages: Lineages::new(forks),
-            quotas: Quotas::new(RECORDS_MAX, RECORDS_MAX / 2),
-            open_quotas: Quotas::new(OPENED_FILES_MAX, OPENED_FILES_MAX / 10),
+            inbox: Arc::new(Mutex::new(inbox)),
+            floods: Floods::default(),
+            shares: Shares::default(),
             made_room_at: None,
             postponed: None,
             complete_unix_ms: [0; 2],
+            incomplete_until_unix_ms: u64::MAX,
         })
     }
 
@@ -90,10 +89,25 @@ impl Record {
     pub(super) fn scan(&mut self) -> io::Result<()> {
         self.entries.values_mut().chain(&mut self.removed).for_each(Entry::set_unwatched);
         let listed = self.directories.reset()?;
+        self.incomplete_until_unix_ms = 0;
         for name in self.entries.keys().cloned().chain(listed).collect::<HashSet<_>>() {
             self.look_up_entry(&name, Origin::Scan);
         }
+        self.incomplete_until_unix_ms = self.incomplete_until_unix_ms.max(unix_ms());
         Ok(())
+    }
+
+    /// Returns the ID of the directory, and the gap in the record of a tree's visits to the entries of other users.
+    pub(super) fn gap_in_visits(&self, tree: &TreeQuery) -> Option<(FileId, EntryUse)> {
+        let flooded_until = self.floods.contains(tree.uid).then_some(u64::MAX);
+        let missed_until = [&self.shares.visits, &self.shares.listings].map(|it| it.missed_until(tree.uid));
+        let end = missed_until
+            .into_iter()
+            .flatten()
+            .chain(flooded_until)
+            .fold(self.incomplete_until_unix_ms, u64::max);
+        let id = FileId::of_link(self.directories.open("".as_ref()).ok()?.proc_fd_path())?;
+        Some((id, EntryUse { gap: (end >= tree.since_unix_ms).then_some((0, end)), ..VISIT }))
     }
 
     /// Returns the record for the next scan.
@@ -110,26 +124,26 @@ impl Record {
         for entry in self.entries.values_mut() {
             // A file with two names has two histories.
             if let Some([earlier]) = by_file.get(&entry.id).map(Vec::as_slice) {
-                entry.load(earlier, saved.unix_ms, (&self.quotas, &self.open_quotas));
+                entry.load(earlier, saved.unix_ms, &self.shares);
             }
         }
     }
 
     /// Applies the oldest events that concern names. Returns their number.
     pub(super) fn apply_names(&mut self) -> io::Result<u64> {
-        let batch = self.read(Interest::Names)?;
+        let batch = self.inbox.lock().next(Interest::Names)?;
         self.apply_batch(batch)
     }
 
     /// Applies the events that are queued now, and not those that follow. Returns whether that has succeeded in time.
     pub(super) fn catch_up(&mut self, timeout: Duration) -> io::Result<bool> {
         let (deadline, started_unix_ms) = (Instant::now() + timeout, unix_ms());
-        let mut left = self.directories.watchers.of(Interest::Modifications).queued_count()?;
+        let mut left = self.inbox.lock().queued_count(Interest::Modifications)?;
         loop {
             let batch = match self.postponed.take() {
                 Some(batch) => batch,
                 None => {
-                    let batch = self.read(Interest::Modifications)?;
+                    let batch = self.inbox.lock().next(Interest::Modifications)?;
                     left = left.saturating_sub(batch.events.len().max(1) as u64);
                     batch
                 }
@@ -152,7 +166,7 @@ impl Record {
     }
 
     fn catch_up_with_names(&mut self, deadline: Instant) -> io::Result<bool> {
-        let mut left = self.directories.watchers.of(Interest::Names).queued_count()?;
+        let mut left = self.inbox.lock().queued_count(Interest::Names)?;
         loop {
             left = left.saturating_sub(self.apply_names()?.max(1));
             if left == 0 || Instant::now() >= deadline {
@@ -161,28 +175,53 @@ impl Record {
         }
     }
 
-    fn read(&mut self, kind: Interest) -> io::Result<Batch> {
-        let (read_unix_ms, events) = (unix_ms(), self.directories.watchers.of(kind).read()?);
-        // The processes come first, because they may be about to exit.
-        let mut with_actor = |event: DirectoryEvent| (self.lineages.identify(event.pid), event);
-        let events = events.into_iter().map(|event| event.map(&mut with_actor)).collect();
-        Ok(Batch { kind, read_unix_ms, events })
+    /// Takes a step towards recording the entries of users whose flood has ended. Returns when the next is due.
+    pub(super) fn recover_from_floods(&mut self) -> io::Result<Option<Instant>> {
+        if let Some(uid) = self.floods.take_due() {
+            if self.inbox.lock().readmit_if_calm(uid) {
+                self.shares.visits.record_gap(uid);
+                self.directories.remove_missing(uid);
+                let known =
+                    self.entries.iter().filter(|(_, entry)| entry.owner == uid).map(|(name, _)| name.clone());
+                let new =
+                    self.directories.list_top()?.into_iter().filter(|name| !self.entries.contains_key(name));
+                self.floods.add_stale(uid, known.chain(new));
+            } else {
+                self.floods.add(uid);
+            }
+        }
+        for (uid, name) in self.floods.take_stale() {
+            // The events of another user's new entry are yet to come.
+            let is_own = match self.entries.get(&name) {
+                Some(entry) => entry.owner == uid,
+                None => self.directories.open(name.as_ref()).is_ok_and(|file| file.metadata().uid() == uid),
+            };
+            if is_own {
+                self.look_up_entry(&name, Origin::Scan);
+            }
+        }
+        Ok(self.floods.next_step_at())
     }
 
     /// Returns the number of its events.
-    fn apply_batch(&mut self, Batch { kind, read_unix_ms, events }: Batch) -> io::Result<u64> {
+    fn apply_batch(&mut self, Batch { kind, complete_unix_ms, events }: Batch) -> io::Result<u64> {
         let count = events.len();
         for event in events {
             match event {
                 Ok((actor, event)) => self.apply(&event, &actor),
-                Err(Overflow) => {
+                Err(Loss::User(uid)) => {
+                    self.floods.add(uid);
+                    let all = self.entries.values_mut().chain(&mut self.removed);
+                    all.filter(|entry| entry.owner == uid).for_each(Entry::set_unwatched);
+                }
+                Err(Loss::Overflow) => {
                     let saved = SavedRecord { unix_ms: self.complete_unix_ms[kind as usize], ..self.save() };
                     self.scan()?;
                     self.load(&saved);
                 }
             }
         }
-        if count < FULL_READ_EVENTS_MIN {
+        if let Some(read_unix_ms) = complete_unix_ms {
             self.complete_unix_ms[kind as usize] = read_unix_ms;
         }
         Ok(count as u64)
@@ -243,7 +282,7 @@ impl Record {
         if let Some(source) =
             candidates.find(|it| it.id == *source_id && [0, entry.owner].contains(&it.owner))
         {
-            entry.inherit(source, &self.quotas);
+            entry.inherit(source, &self.shares);
         }
         self.entries.insert(name.to_owned(), entry);
     }
@@ -272,7 +311,7 @@ impl Record {
             return;
         }
         let (Some(entry), access) = (self.entries.get_mut(name), access_in(event)) else { return };
-        entry.record_use(actor, access, &self.quotas);
+        entry.record_use(actor, access, &self.shares);
         let is_owners = matches!(actor, Actor::Known(lineage) if lineage.uid == entry.owner);
         if is_owners
             && access == Access::Touch
@@ -280,7 +319,7 @@ impl Record {
             && path != name
             && let Ok(file) = self.directories.open(path)
         {
-            entry.record_open(&file, &self.open_quotas);
+            entry.record_open(&file, &self.shares.opened);
             let owner = entry.owner;
             self.make_room_for_opened_files(owner);
         }
@@ -289,7 +328,7 @@ impl Record {
     /// Drops the older half of a user's opened files once no more fit. Most of those have been deleted.
     fn make_room_for_opened_files(&mut self, owner: u32) {
         // Other users may have taken the room, and each attempt visits all entries.
-        if self.open_quotas.claim(owner, 1).is_ok()
+        if self.shares.opened.claim(owner, 1).is_ok()
             || self.made_room_at.is_some_and(|at| at.elapsed() < ROOM_INTERVAL)
         {
             return;
@@ -305,10 +344,14 @@ impl Record {
 
     /// Adds, replaces or removes the entry with this name.
     fn look_up_entry(&mut self, name: &OsStr, origin: Origin) {
-        let (earlier, has_past) =
+        let (mut earlier, has_past) =
             (self.entries.remove(name), matches!(origin, Origin::Rename | Origin::Scan));
         let file = self.directories.open(name.as_ref()).ok();
-        let Some(mut entry) = file.as_ref().and_then(|file| Entry::new(file, &self.quotas)) else {
+        let Some(mut entry) = file.as_ref().and_then(|file| Entry::new(file, &self.shares, earlier.as_mut()))
+        else {
+            if file.is_some() {
+                self.incomplete_until_unix_ms = u64::MAX;
+            }
             self.removed.truncate(REMOVED_ENTRIES_MAX);
             return earlier.into_iter().for_each(|earlier| self.removed.push_front(earlier));
         };
@@ -319,6 +362,9 @@ impl Record {
             entry.record_gap();
         }
         renamed.into_iter().chain(earlier).for_each(|known| entry.succeed(known));
+        if self.floods.contains(entry.owner) {
+            entry.set_unwatched();
+        }
         self.entries.insert(name.to_owned(), entry);
         if file.is_some_and(|file| file.metadata().is_dir()) {
             self.watch_tree(name, name.as_ref(), origin);
@@ -328,8 +374,9 @@ impl Record {
     /// Watches a directory at or below an entry.
     fn watch_tree(&mut self, entry: &OsStr, path: &Path, origin: Origin) {
         let Some(entry) = self.entries.get_mut(entry) else { return };
-        match self.directories.watch_tree(path.to_owned()) {
+        match self.directories.watch_tree(path.to_owned(), origin == Origin::KnownCreator) {
             Ok(Coverage::SinceCreation) => {}
+            Ok(Coverage::AfterRead) => entry.record_unknown_reader(),
             Ok(Coverage::FromNowOn) => match origin {
                 Origin::Rename => {}
                 Origin::UnknownCreator | Origin::Scan => entry.record_gap(),
@@ -345,20 +392,14 @@ fn access_in(event: &DirectoryEvent) -> Access {
     let is_new_file = event.is_added() && !event.is_directory();
     if event.is_changed() || event.is_removed() || event.is_moved_in() || is_new_file {
         Access::Change
+    } else if event.is_directory() && !event.is_added() {
+        Access::List
     } else {
         Access::Touch
     }
 }
 
-/// Maximum number of entries and of their recorded users.
-const RECORDS_MAX: u64 = 200_000;
-
-/// Maximum number of opened files. A user's share is as many as a checkpoint can hold.
-const OPENED_FILES_MAX: u64 = 100_000;
 const ROOM_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A read with fewer events has emptied the queue, even if they have the longest names.
-const FULL_READ_EVENTS_MIN: usize = 8;
 
 const REMOVED_ENTRIES_MAX: usize = 64;
 const LAST_REMOVALS_MAX: usize = 4096;

@@ -1,15 +1,18 @@
 use std::ffi::OsStr;
-use std::fs;
+use std::fs::{self, File, FileTimes};
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
+use std::time::SystemTime;
 
 use machine::clock::unix_ms;
 use machine::procfs;
 use machine::runs::{EntryUse, FileId};
+use machine::user_files::PathFd;
 use tempfile::TempDir;
 
+use super::entry::{Entry, Shares};
 use super::*;
 use Verdict::{Doubtful, Unknown, Unused, Used};
 
@@ -60,7 +63,7 @@ impl Watched {
         self.files = TemporaryFiles(Vec::new());
         drop(Script::run(self.directory.path(), script));
         let record = Mutex::new(Record::new(self.directory.path(), Arc::clone(&self.forks)).unwrap());
-        let shared = SharedRecord { record, file: self.run_dir.path().join("use.json") };
+        let shared = SharedRecord::new(record, self.run_dir.path().join("use.json"));
         shared.load().unwrap();
         self.files.0.push(Arc::new(shared));
     }
@@ -221,6 +224,102 @@ fn lost_events_leave_a_gap_in_every_entry() {
     assert!(
         watched.recorded(0, &job, "unrelated").gap.is_some_and(|(start, _)| start >= watched.started_unix_ms)
     );
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn a_users_flood_leaves_a_gap_only_in_their_own_entries() {
+    let watched = Watched::after("chmod 1777 .");
+    let (job, _other) = (watched.run(": >own"), watched.run(": >unrelated"));
+    let as_flooder = |script: &str| {
+        Script::run(
+            watched.directory.path(),
+            &format!("exec setpriv --reuid 4242 sh -c '{script}; echo; read -r _'"),
+        )
+    };
+    let (shared, mut floods) = (&watched.files.0[0], vec![as_flooder("mkdir theirs")]);
+    watched.apply_events();
+    // The record is busy with something else meanwhile.
+    let inbox = Arc::clone(&shared.record.lock().inbox);
+    for _ in 0..5 {
+        floods.push(as_flooder("for name in $(seq 10000); do : >theirs/$name; done"));
+        Inbox::relieve(&inbox).unwrap();
+    }
+    let (_late, _missed) = (watched.run(": >late"), as_flooder("mkdir missed"));
+    let uses = ["own", "unrelated", "late", "theirs", "missed"].map(|name| watched.use_by(&job, name));
+    assert_eq!(uses, [Used, Unused, Unused, Unknown, Unknown]);
+    loop {
+        let Some(next_at) = shared.record.lock().recover_from_floods().unwrap() else { break };
+        std::thread::sleep(next_at.saturating_duration_since(Instant::now()));
+    }
+    let calm = as_flooder(": >missed/part");
+    assert_eq!(
+        ["missed", "theirs"].map(|name| watched.use_since(unix_ms() + 1, &calm, name)),
+        [Used, Unused]
+    );
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn only_a_users_own_flood_or_a_restart_leaves_a_gap_in_their_visits() {
+    let mut watched = Watched::with_forks();
+    let _owner =
+        watched.run("chmod 1777 .; mkdir listed; touch read unused; mkfifo fifo; chown 7 listed read unused");
+    let as_user = |uid: u32, script: &str| {
+        let command = format!("exec setpriv --reuid {uid} sh -c '{script}; echo; read -r _'");
+        Script::run(watched.directory.path(), &command)
+    };
+    let since_unix_ms = unix_ms() + 1;
+    while unix_ms() < since_unix_ms {}
+    let (job, flooder) = (as_user(4242, "ls listed; cat read"), as_user(4243, "mkdir theirs"));
+    let visit = |watched: &Watched, (uid, script): (u32, &Script), name: &str| {
+        let id = FileId::of_link(watched.directory.path().join(name)).unwrap();
+        let query = TreeQuery {
+            helper: (0, 0),
+            uid,
+            roots: vec![script.key()],
+            since_unix_ms,
+            restore_unix_ms: (0, 0),
+        };
+        watched.files.used_by(&query).into_iter().find_map(|(other, visit)| (other == id).then_some(visit))
+    };
+    let is_used =
+        ["read", "listed", "fifo", "unused"].map(|name| Some(visit(&watched, (4242, &job), name)?.is_used));
+    assert_eq!(is_used, [Some(true), Some(false), Some(false), None]);
+    let (inbox, mut floods) = (Arc::clone(&watched.files.0[0].record.lock().inbox), Vec::new());
+    for _ in 0..2 {
+        floods.push(as_user(4243, "for name in $(seq 10000); do : >theirs/$name; done"));
+        Inbox::relieve(&inbox).unwrap();
+    }
+    let have_gaps = |watched: &Watched| {
+        watched.apply_events();
+        [(4242, &job), (4243, &flooder)].map(|tree| visit(watched, tree, "").unwrap().gap.is_some())
+    };
+    assert_eq!(have_gaps(&watched), [false, true]);
+    watched.restart_after(":");
+    assert_eq!(have_gaps(&watched), [true, true]);
+}
+
+#[test]
+fn an_entry_that_is_looked_up_again_keeps_its_place_in_a_full_share() {
+    let (file, shares) = (PathFd::open_trusted("/".as_ref()).unwrap(), Shares::default());
+    let mut all: Vec<Entry> = std::iter::from_fn(|| Entry::new(&file, &shares, None)).collect();
+    assert!(Entry::new(&file, &shares, all.last_mut()).is_some());
+}
+
+#[test]
+#[ignore = "needs root and fanotify"]
+fn a_read_in_a_new_directory_before_its_watch_has_an_unknown_reader() {
+    let (watched, later) = (Watched::after(":"), SystemTime::now() + Duration::from_secs(1));
+    let job = watched.run(":");
+    for (name, is_read) in [("read", true), ("written", false)] {
+        fs::create_dir(watched.directory.path().join(name)).unwrap();
+        let file = File::create(watched.directory.path().join(name).join("part")).unwrap();
+        if is_read {
+            file.set_times(FileTimes::new().set_accessed(later)).unwrap();
+        }
+        assert_eq!(watched.recorded(0, &job, name).has_unknown_reader, is_read);
+    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Asks the user before a tree continues without temporary files that it may need.
+//! Asks the user before a tree continues without a file, or a state of one, that it may need.
 
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -6,7 +6,6 @@ use std::path::PathBuf;
 
 use twox_hash::XxHash3_64;
 
-use super::Obstacle;
 use crate::description::{Boot, SavedPath};
 use crate::restore::{JOURNAL_PREFIX, RestoreError};
 
@@ -19,6 +18,39 @@ pub enum GuessedFiles<'a> {
     OmitReported(&'a str),
     /// It continues without them.
     Omit,
+}
+
+/// Why a file cannot be restored as it was. The text of an omission is the reason why it has no items.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Obstacle {
+    #[error("it now belongs to another user")]
+    Foreign,
+    #[error("its directory is gone")]
+    NoDirectory,
+    #[error("it was {0}, and is now another checkpoint's version")]
+    Replaced(&'static str),
+    #[error("it is gone, and was {0}")]
+    Gone(&'static str),
+    #[error("only a part of it was saved, because the rest was too large, unreadable or another user's")]
+    Partial,
+    #[error(
+        "the program is reading it; the same names remain, but a position from telldir(3) is now invalid"
+    )]
+    OtherPositions,
+    #[error("it is as at the suspension, because the shutdown could not save it again")]
+    Outdated,
+}
+
+impl From<Obstacle> for io::Error {
+    fn from(obstacle: Obstacle) -> io::Error {
+        let advice = match obstacle {
+            Obstacle::Foreign | Obstacle::Partial | Obstacle::OtherPositions | Obstacle::Outdated => "",
+            Obstacle::NoDirectory => "; create that again, as a login may do",
+            Obstacle::Replaced(_) => "; move that away and put the right one back",
+            Obstacle::Gone(_) => "; put it back, or an empty file if the program does not need it",
+        };
+        io::Error::other(format!("{obstacle}{advice}"))
+    }
 }
 
 /// Fails if the user has yet to agree that the tree continues without these entries.
