@@ -3,6 +3,7 @@
 
 #include <netinet/in.h>
 #include <poll.h>
+#include <sched.h>
 #include <semaphore.h>
 #include <sys/epoll.h>
 #include <sys/sem.h>
@@ -89,7 +90,12 @@ static struct wait {
 static void *run(void *argument)
 {
     struct wait *wait = argument;
+    cpu_set_t here;
 
+    /* The scheduler forgets when a thread fell asleep if it then moves the thread to another CPU. */
+    CPU_ZERO(&here);
+    CPU_SET(sched_getcpu(), &here);
+    NEED(sched_setaffinity(0, sizeof here, &here) == 0);
     wait->began = now();
     wait->result = wait_by(wait->kind);
     wait->ended = now();

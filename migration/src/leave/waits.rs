@@ -209,7 +209,8 @@ fn off_cpu_ns(pid: LocalPid, tid: LocalPid) -> Option<u64> {
     let stat = procfs::read_text(format!("/proc/{pid}/task/{tid}/stat")).ok()?;
     let cpu = procfs::parse_stat_field(&stat, STAT_CPU_FIELD)?;
     let now = machine::sys::clock::run_on_cpu(cpu, || last_ran_at_ns("/proc/thread-self")).ok()??;
-    // The kernel resets `exec_start` to zero when it wakes a thread on another CPU.
+    // The kernel resets `exec_start` to zero when it moves a thread to another CPU, which since Linux 6.12 can be just after the
+    // thread has fallen asleep. The load tracker's time is no substitute: it lags in a throttled cgroup, so a call could end early.
     let is_still_asleep = procfs::state_letter(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S');
     now.checked_sub(since).filter(|_| since != 0 && is_still_asleep)
 }
