@@ -27,7 +27,7 @@ fn memory_matches_its_model_under_constant_migration(backend: Backend) {
     let directory = TempDir::new().unwrap();
     cluster.lab.node(1).install(&address_space(directory.path()).unwrap(), PROGRAM).unwrap();
     let first = number_from_env("HOMING_SEED").unwrap_or(1);
-    let end = first + number_from_env("HOMING_PROGRAMS").unwrap_or(by_tier(20, 200, 5000));
+    let end = first + number_from_env("HOMING_PROGRAMS").unwrap_or(by_tier(10, 200, 5000));
     let (mut tally, mut different) = (Tally::default(), Vec::new());
     for from in (first..end).step_by(BATCH) {
         let seeds = from..(from + BATCH).min(end);

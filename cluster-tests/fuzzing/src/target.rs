@@ -24,7 +24,6 @@ pub struct Target {
     length_max: usize,
     allocated_max: u64,
     dictionary: &'static [&'static [u8]],
-    default_time: Duration,
     extreme_inputs: Vec<Vec<u8>>,
 }
 
@@ -38,21 +37,15 @@ impl Target {
             length_max: LENGTH_MAX,
             allocated_max: ALLOCATED_MAX,
             dictionary: &[],
-            default_time: DEFAULT_RUN_TIME,
             extreme_inputs: Vec::new(),
         }
     }
 
     /// Marks a parser of a user's file or argument, together with the expansion of its result. An input can be as long
-    /// as an argument, and may take 256 MiB. There are many such targets, so their default run is shorter.
+    /// as an argument, and may take 256 MiB.
     #[must_use]
     pub fn for_user_input(self) -> Target {
-        Target {
-            length_max: USER_INPUT_LENGTH_MAX,
-            allocated_max: USER_INPUT_ALLOCATED_MAX,
-            default_time: USER_INPUT_RUN_TIME,
-            ..self
-        }
+        Target { length_max: USER_INPUT_LENGTH_MAX, allocated_max: USER_INPUT_ALLOCATED_MAX, ..self }
     }
 
     /// Adds inputs that are too long for the corpus. Each runs once within the same limits, and is not mutated.
@@ -193,7 +186,7 @@ impl Target {
         }
         Budget {
             seed,
-            time: seconds.map_or(self.default_time, Duration::from_secs),
+            time: seconds.map_or(DEFAULT_RUN_TIME, Duration::from_secs),
             inputs: u64::MAX,
             input_time_max: INPUT_TIME_MAX,
             allocated_max: self.allocated_max,
@@ -269,9 +262,8 @@ const INPUT_TIME_MAX: Duration = Duration::from_secs(1);
 const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// CPU time per target in a default run.
-const DEFAULT_RUN_TIME: Duration = Duration::from_secs(1);
+const DEFAULT_RUN_TIME: Duration = Duration::from_millis(200);
 
-const USER_INPUT_RUN_TIME: Duration = Duration::from_millis(200);
 const USER_INPUT_ALLOCATED_MAX: u64 = 256 << 20;
 
 /// The longest argument that Linux passes to a program.

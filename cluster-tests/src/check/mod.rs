@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use thiserror::Error;
 
 use crate::lab::{Lab, LabError, LabNode, Program, ProgramOutput, RunningProgram, Work};
+use crate::support::{WAIT_TIMEOUT, poll};
 pub use difference::Difference;
 use load::RunningLoad;
 pub use load::{Client, ClientSession, ClientStats, Load};
@@ -46,6 +47,8 @@ pub struct Scenario {
     pub dwell_home: Duration,
     /// Whether the program computes continuously, which determines how a stay on a guest is verified.
     pub work: Work,
+    /// Whether the program may come home by itself, which ends its route.
+    pub may_come_home: bool,
     /// Time after which a run counts as failed.
     pub timeout: Duration,
 }
@@ -67,6 +70,7 @@ impl Scenario {
             dwell: DEFAULT_DWELL,
             dwell_home: DEFAULT_DWELL,
             work: Work::Computes,
+            may_come_home: false,
             timeout: DEFAULT_TIMEOUT,
         }
     }
@@ -174,6 +178,9 @@ fn run(lab: &Lab, scenario: &Scenario, moved: bool) -> Result<(ProgramOutput, Mi
     });
     let clients = load.as_ref().map(|(_, clients)| clients);
     let route_result = if moved { migrations.follow_route(lab, scenario, clients) } else { Ok(()) };
+    let route_result = route_result.or_else(|error| {
+        if scenario.may_come_home && has_come_home(home, running.pid()) { Ok(()) } else { Err(error) }
+    });
     let served = match load {
         Some((load, start_load)) => {
             migrations.sample_while(|| !start_load.is_done());
@@ -192,6 +199,12 @@ fn run(lab: &Lab, scenario: &Scenario, moved: bool) -> Result<(ProgramOutput, Mi
         migrations.client_stats = served;
     }
     Ok((finished, migrations))
+}
+
+fn has_come_home(home: &LabNode, pid: u32) -> bool {
+    let is_return = |line: &str| line.contains(&format!(" {pid} ")) && line.contains(": came home by itself");
+    poll(WAIT_TIMEOUT, || home.homing(&["events"]).ok()?.text().lines().any(is_return).then_some(()))
+        .is_some()
 }
 
 fn start(home: &LabNode, scenario: &Scenario) -> Result<RunningProgram, LabError> {

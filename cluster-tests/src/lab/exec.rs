@@ -8,7 +8,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use machine::procfs;
+
 use super::node::ExecMethod;
+use super::process;
 use super::stream::Stream;
 use super::{LabError, LabNode};
 use running::POLL_INTERVAL;
@@ -120,7 +123,11 @@ pub(super) fn start(node: &LabNode, program: &Program) -> Result<RunningProgram,
     let mut running = spawn(command, program)?;
     running.pid =
         wait_for_pid(node, &pid_file).ok_or_else(|| running.timeout_error("started", START_TIMEOUT))?;
-    running.outer_pid = node.outer_pid(running.pid).unwrap_or_default();
+    // On namespaces it is the child of nsenter, which saves a search of all processes.
+    let child = procfs::children(running.child.id())
+        .into_iter()
+        .find(|pid| process::inner_pid(*pid) == Some(running.pid));
+    running.outer_pid = child.or_else(|| node.outer_pid(running.pid)).unwrap_or_default();
     Ok(running)
 }
 

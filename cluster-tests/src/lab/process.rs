@@ -133,9 +133,7 @@ pub(super) fn processes_under(init: u32) -> Result<Vec<u32>, LabError> {
     let init_namespace = pid_namespace(init).map_err(|source| LabError::Process { pid: init, source })?;
     // The node's own `/proc` shows exactly its processes and those of nested namespaces.
     let visible = PathBuf::from(format!("/proc/{init}/root/proc"));
-    let seen = list_pids(&visible).into_iter();
-    let mut namespaces: BTreeSet<PathBuf> =
-        seen.filter_map(|pid| fs::read_link(visible.join(format!("{pid}/ns/pid"))).ok()).collect();
+    let mut namespaces: BTreeSet<PathBuf> = list_namespaces(&visible).into_values().collect();
     namespaces.insert(init_namespace);
     Ok(processes_in(|namespace| namespaces.contains(namespace)))
 }
@@ -195,15 +193,24 @@ pub(super) fn pid_namespace(pid: u32) -> io::Result<PathBuf> {
 
 /// Returns the host PIDs of the processes in the chosen PID namespaces.
 pub(super) fn processes_in(is_chosen: impl Fn(&Path) -> bool) -> Vec<u32> {
-    // Tests poll this, and most processes belong to other tests. A reused PID gets another inode number in `/proc`.
-    static NAMESPACES: Mutex<BTreeMap<(u32, u64), PathBuf>> = Mutex::new(BTreeMap::new());
-    let mut known = NAMESPACES.lock().unwrap_or_else(PoisonError::into_inner);
+    let all = list_namespaces(Path::new("/proc")).into_iter();
+    all.filter(|(_, namespace)| is_chosen(namespace)).map(|((pid, _), _)| pid).collect()
+}
+
+/// The PID namespace of each process in one `/proc`, by its PID and its inode number there. A reused PID gets another one.
+type Namespaces = BTreeMap<(u32, u64), PathBuf>;
+
+fn list_namespaces(proc: &Path) -> Namespaces {
+    // Tests poll this, and most processes stay.
+    static KNOWN: Mutex<BTreeMap<PathBuf, Namespaces>> = Mutex::new(BTreeMap::new());
+    let mut all = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let known = all.entry(proc.to_owned()).or_default();
     let with_namespace = |entry: fs::DirEntry| {
         let key = (entry.file_name().to_str()?.parse().ok()?, entry.ino());
-        Some((key, known.remove(&key).or_else(|| pid_namespace(key.0).ok())?))
+        Some((key, known.remove(&key).or_else(|| fs::read_link(entry.path().join("ns/pid")).ok())?))
     };
-    *known = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(with_namespace).collect();
-    known.iter().filter(|(_, namespace)| is_chosen(namespace)).map(|((pid, _), _)| *pid).collect()
+    *known = fs::read_dir(proc).into_iter().flatten().flatten().filter_map(with_namespace).collect();
+    known.clone()
 }
 
 /// Returns the PIDs of all processes that are visible on the host.

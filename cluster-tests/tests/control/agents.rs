@@ -16,7 +16,7 @@ pub(crate) fn families_away_survive_the_death_of_all_agents(backend: Backend) {
     let directory = TempDir::new().unwrap();
     home.install(&GuestProgram::Forks.build(directory.path()).unwrap(), "/tmp/forks").unwrap();
     let forks = Program::new("/tmp/forks").args(&[FORK_ROUNDS]);
-    let native = home.exec(&forks).unwrap().finish(WAIT_TIMEOUT).unwrap();
+    let native = home.exec(&forks).unwrap().finish(FORKS_TIMEOUT).unwrap();
     let workers = [("root", User::Root), ("worker", User::Worker)];
     let workers = workers.map(|(name, user)| Worker::start(home, name, user));
     let forks = home.exec(&forks).unwrap();
@@ -53,10 +53,12 @@ pub(crate) fn families_away_survive_the_death_of_all_agents(backend: Backend) {
         worker.wait_for_progress();
         println!("{} output lines match the native run", worker.finish());
     }
-    let moved = forks.finish(WAIT_TIMEOUT).unwrap();
+    let moved = forks.finish(FORKS_TIMEOUT).unwrap();
     assert_eq!((moved.code, moved.text()), (native.code, native.text()));
 }
 
 /// Number of fork rounds, enough to outlast the agents' downtime.
 const FORK_ROUNDS: &str = "400";
+/// The rounds take about 8 s of CPU time, of which a test may get a seventh of a core.
+const FORKS_TIMEOUT: Duration = WAIT_TIMEOUT.saturating_mul(2);
 const AGENT_DOWNTIME: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use cluster_tests::lab::{
     Backend, Lab, LabNode, Program, ProgramOutput, User, homing, kill, resume, suspend,
 };
 use cluster_tests::support::{
-    Rng, WAIT_TIMEOUT, cluster, location_and_state, migrate, no_process_is_away, repetitions, wait_for,
+    Rng, WAIT_TIMEOUT, by_tier, cluster, location_and_state, migrate, no_process_is_away, wait_for,
 };
 
 use crate::control::work::Worker;
@@ -43,13 +43,13 @@ const KILL_CASES: &[KillCase] = &[
 ];
 
 pub(crate) fn a_kill_before_commit_is_harmless() {
-    run_kill_cases(KILL_CASES, repetitions(1, 10) * KILL_CASES.len());
+    run_kill_cases(KILL_CASES, by_tier(5, KILL_CASES.len(), 10 * KILL_CASES.len()));
 }
 
 /// A home warden may die at any point before the commit: the program recovers by itself.
 pub(crate) fn killing_the_home_warden_before_commit_is_harmless() {
     let leaving_home = KillCase { from: "home", to: "n2", victim: Victim::HomeWarden };
-    run_kill_cases(&[leaving_home], repetitions(5, 200));
+    run_kill_cases(&[leaving_home], by_tier(2, 5, 200));
 }
 
 fn run_kill_cases(cases: &[KillCase], times: usize) {

@@ -22,7 +22,8 @@ pub(crate) fn fork_clone_and_exec_work_during_migration(backend: Backend) {
         (GuestProgram::Churn, "4", "60"),
     ] {
         let length = if is_endurance() { long } else { short };
-        check_under_migration(&lab, program, length, repetitions(2, 100));
+        let moves = check_under_migration(&lab, program, length, repetitions(2, 100));
+        assert!(moves >= 3, "{}: only {moves} migrations", program.name());
     }
     assert_cluster_still_works(&lab);
 }
@@ -30,19 +31,27 @@ pub(crate) fn fork_clone_and_exec_work_during_migration(backend: Backend) {
 /// A program receives 10,000 standard and real-time signals per second while it is migrated.
 pub(crate) fn a_signal_flood_is_delivered_during_migration(backend: Backend) {
     let lab = cluster(backend, 3);
-    for _ in 0..repetitions(1, 10) {
-        check_under_migration(&lab, GuestProgram::Storm, if is_endurance() { "60000" } else { "20000" }, 3);
+    // On a busy machine the signals are faster than a round trip, so the program comes home after fewer migrations.
+    let mut moves = 0;
+    while moves < repetitions(3, 30) {
+        moves += check_under_migration(
+            &lab,
+            GuestProgram::Storm,
+            if is_endurance() { "60000" } else { "20000" },
+            3,
+        );
     }
     assert_cluster_still_works(&lab);
 }
 
-/// Migrates `program` repeatedly and asserts that it behaves like a native run.
-fn check_under_migration(lab: &Lab, program: GuestProgram, length: &str, rounds: usize) {
+/// Migrates `program` repeatedly and asserts that it behaves like a native run. Returns the number of migrations.
+fn check_under_migration(lab: &Lab, program: GuestProgram, length: &str, rounds: usize) -> usize {
     let directory = TempDir::new().unwrap();
     let installed_path = format!("/tmp/{}", program.name());
     lab.node(1).install(&program.build(directory.path()).unwrap(), &installed_path).unwrap();
     let scenario = Scenario {
         work: Work::Waits,
+        may_come_home: program == GuestProgram::Storm,
         dwell: DWELL,
         dwell_home: DWELL,
         ..Scenario::new(Program::new(installed_path).args(&[length]))
@@ -50,13 +59,14 @@ fn check_under_migration(lab: &Lab, program: GuestProgram, length: &str, rounds:
     let scenario =
         scenario.with_route(&[Destination::Node(2), Destination::Node(3), Destination::Home], rounds);
     let (code, native_time_min) = (program.success_code(), Duration::ZERO);
-    let expect = Expectations { code, native_time_min, moves_min: 3, away_share_min: 0.0 };
+    let expect = Expectations { code, native_time_min, moves_min: 1, away_share_min: 0.0 };
     let journey = check(lab, &scenario, expect).unwrap_or_else(|error| {
         lab.nodes().iter().for_each(|node| println!("{}", node.logs()));
         let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
         panic!("{}: {}", program.name(), causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
     });
     println!("{}: {} migrations", program.name(), journey.moves);
+    journey.moves
 }
 
 /// A target whose CPU lacks a feature that the program may use is refused before the program is frozen. The error names

@@ -8,17 +8,16 @@ use std::time::{Duration, Instant};
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, kill};
 use cluster_tests::migrator::has_moved;
 use cluster_tests::support::{
-    Rng, WAIT_TIMEOUT, by_tier, cluster, location_and_state, no_process_is_away, try_to_migrate, wait_for,
+    Rng, WAIT_TIMEOUT, cluster, location_and_state, no_process_is_away, repetitions, try_to_migrate, wait_for,
 };
 
 /// A slow machine gets more time to reach the minimum number of moves
 /// and kills.
 pub(crate) fn programs_survive_a_storm_of_moves_and_agent_kills(backend: Backend) {
     let lab = cluster(backend, 3);
-    let mut programs: Vec<RunningProgram> =
-        (0..by_tier(18, 64, 64)).map(|number| start(&lab, number)).collect();
+    let mut programs: Vec<RunningProgram> = (0..PROGRAMS).map(|number| start(&lab, number)).collect();
     let mut rng = Rng::new();
-    let duration = Duration::from_secs(by_tier(10, 60, 600));
+    let duration = Duration::from_secs(repetitions(60, 600) as u64);
     let storm = Storm {
         lab: &lab,
         programs: &programs,
@@ -189,6 +188,7 @@ echo "end $count"
 
 const FACTOR: u64 = 31;
 const MODULUS: u64 = 1_000_003;
+const PROGRAMS: usize = 64;
 const MOVERS: usize = 3;
 
 /// Pause after a refused migration.

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use cluster_tests::lab::{
     Backend, Lab, Program, RunningProgram, User, kill, programs_dir, turn_off_recovery,
 };
-use cluster_tests::support::{Rng, WAIT_TIMEOUT, migrate, no_process_is_away, repetitions, wait_for};
+use cluster_tests::support::{
+    Rng, WAIT_TIMEOUT, by_tier, migrate, no_process_is_away, repetitions, wait_for,
+};
 
 use super::fixture::{Ledger, cluster};
 
@@ -15,7 +17,7 @@ pub(crate) fn a_job_fails_promptly_when_its_guest_warden_dies(backend: Backend) 
     turn_off_recovery();
     let lab = cluster(backend, 3);
     let mut rng = Rng::new();
-    for round in 0..repetitions(6, 200) {
+    for round in 0..by_tier(3, 6, 200) {
         let running = if round % 2 == 0 { start_memhash(&lab) } else { start_syscall_loop(&lab) };
         migrate(&lab, running.pid(), "n2");
         thread::sleep(KILL_DELAY_MAX.mul_f64(rng.fraction()));

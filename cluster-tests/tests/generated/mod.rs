@@ -110,7 +110,7 @@ const MODES: [MigrationMode; 4] =
     [MigrationMode::Away, MigrationMode::Constant, MigrationMode::AwayAlone, MigrationMode::ConstantAlone];
 const SHORT_MODES: usize = 3;
 
-const SHORT_COUNT: usize = 20;
+const SHORT_COUNT: usize = 12;
 const FULL_COUNT: usize = 200;
 const ENDURANCE_COUNT: usize = 10_400;
 

@@ -31,10 +31,9 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         )
     });
     let pairs = by_tier(vec![one_machine()], ring_of_pairs(), all_pairs());
-    let programs: &[_] = if is_full() { &LinesProgram::ALL } else { &SHORT_PROGRAMS };
     let tests = pairs.into_iter().fold(tests, |tests, pair @ [home, guest]| {
         let name = format!("programs_migrate_from_{}_to_{}", backend_name(home), backend_name(guest));
-        tests.on(new, &name, move |_| round_trip::migrate_between(pair, programs, 1))
+        tests.on(new, &name, move |_| round_trip::migrate_between(pair, programs_from(home), 1))
     });
     let name = "migrations_to_and_from_another_version_are_refused";
     let tests = tests.with_another_version(Backend::Namespaces, name, round_trip::with_another_version);
@@ -84,9 +83,27 @@ pub(crate) fn is_emulator_late(lab: &Lab, reason: &str) -> bool {
         && ["did not reply", "did not answer"].iter().any(|text| reason.contains(text))
 }
 
-/// The programs for [`one_machine`]. Python and the shell's pipelines are the slowest to emulate, and the Go program has threads
-/// too.
-const SHORT_PROGRAMS: [LinesProgram; 2] = [LinesProgram::Clock, LinesProgram::Routines];
+/// Returns the programs that migrate from this home. Python and the shell's pipelines are the slowest to emulate.
+fn programs_from(home: Backend) -> &'static [LinesProgram] {
+    use LinesProgram::{Clock, Locks, Pipes, Routines, Threads, Vdso};
+    match cpu_of(home) {
+        // A static program ignores `--cpu-baseline`, and the guests may lack features of these CPUs.
+        None | Some(CpuModel::Epyc) => &[Clock, Threads, Pipes],
+        Some(CpuModel::Haswell) if is_endurance() => &LinesProgram::ALL,
+        _ if is_full() => &[Clock, Routines, Vdso, Locks],
+        _ => &[Clock, Routines],
+    }
+}
+
+/// Returns the emulated CPU, or `None` for that of this machine.
+fn cpu_of(backend: Backend) -> Option<CpuModel> {
+    if let Backend::Machines(machine) = backend { Some(machine.cpu) } else { None }
+}
+
+/// Returns whether a CPU is below every baseline, so that it takes programs only from its own kind.
+fn has_plain_cpu(backend: Backend) -> bool {
+    cpu_of(backend) == Some(CpuModel::Plain)
+}
 
 /// Returns a home with Debian 12's kernel and an emulated CPU, and a guest with those of this machine.
 fn one_machine() -> [Backend; 2] {
@@ -101,17 +118,20 @@ fn one_pair() -> [Backend; 2] {
 
 /// Returns pairs in which each backend is a home once and a guest once.
 fn ring_of_pairs() -> Vec<[Backend; 2]> {
-    let backends = backends();
-    // Neighbours in the list have the same kernel.
-    let guests = backends.iter().cycle().skip(backends.len() / 2);
-    backends.iter().zip(guests).map(|(home, guest)| [*home, *guest]).collect()
+    let ring = |backends: Vec<Backend>| {
+        // Neighbours in the list have the same kernel.
+        let guests = backends.iter().cycle().skip(backends.len() / 2);
+        backends.iter().zip(guests).map(|(home, guest)| [*home, *guest]).collect::<Vec<_>>()
+    };
+    let (plain, others) = backends().into_iter().partition(|backend| has_plain_cpu(*backend));
+    [ring(plain), ring(others)].concat()
 }
 
-/// Returns all ordered pairs of different backends.
+/// Returns all ordered pairs of different backends between which programs can migrate.
 fn all_pairs() -> Vec<[Backend; 2]> {
     let backends = backends();
     let pairs = backends.iter().flat_map(|&home| backends.iter().map(move |&guest| [home, guest]));
-    pairs.filter(|[home, guest]| home != guest).collect()
+    pairs.filter(|[home, guest]| home != guest && (has_plain_cpu(*home) || !has_plain_cpu(*guest))).collect()
 }
 
 fn backends() -> Vec<Backend> {

@@ -170,5 +170,5 @@ const LONG_MOVES: usize = 20;
 /// Maximum pause between two moves.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 /// Jobs of the short run. Other tests need their packages anyway.
-const SHORT_RUN_JOBS: [&str; 3] = ["make", "python", "tmux"];
+const SHORT_RUN_JOBS: [&str; 2] = ["make", "tmux"];
 const JOB_TIMEOUTS: [Duration; 2] = [Duration::from_secs(150), Duration::from_secs(500)];

@@ -38,7 +38,8 @@ pub(crate) fn run_cases(file: &str, case: &str) {
         {
             output(lab.node(1), &format!("homing port queue {queue} --keep"));
         }
-        for placement in PLACEMENTS.iter().take(if is_full() { usize::MAX } else { 4 }).skip(user).step_by(2)
+        for placement in
+            PLACEMENTS[if is_full() { 0..PLACEMENTS.len() } else { 2..4 }].iter().skip(user).step_by(2)
         {
             run_with_placement(&lab, (file, case), placement);
         }
@@ -59,7 +60,7 @@ pub(crate) fn direct_channels_behave_like_kernel_pipes_and_sockets() {
         ("one-guest", [Some("n2"), Some("n2")]),
     ];
     for_both(|user| {
-        for (name, away) in placements.into_iter().take(if is_full() { 4 } else { 3 }).skip(user).step_by(2) {
+        for &(name, away) in placements[if is_full() { 0..4 } else { 1..3 }].iter().skip(user).step_by(2) {
             run_with_placement(&lab, ("ways", ""), &Placement { name, homes: [1; 3], away });
         }
     });

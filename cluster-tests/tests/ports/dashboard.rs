@@ -5,7 +5,7 @@ mod scene;
 mod svg;
 
 use cluster_tests::screen::{Frame, Screen};
-use cluster_tests::support::{location_and_state, wait_for};
+use cluster_tests::support::{by_tier, location_and_state, wait_for};
 use serde_json::Value;
 
 use self::scene::{FAILURE, Scene};
@@ -13,12 +13,13 @@ use crate::ports::helpers::output;
 
 pub(crate) use self::picture::write_readme_picture;
 
-pub(crate) fn shows_and_controls_a_cluster_at_three_sizes() {
+pub(crate) fn shows_and_controls_a_cluster() {
     let scene = Scene::start();
     let screen = Screen::on_node(scene.lab.node(3));
     screen.type_line("/tmp/homing top");
     screen.wait_for("the first frame", |frame| frame.has(&["nodes 4/4"]));
-    for (columns, rows, destination) in [(80, 24, "n2"), (120, 35, "n4"), (200, 50, "n3")] {
+    let sizes = [(80, 24, "n2"), (120, 35, "n4"), (200, 50, "n3")];
+    for (columns, rows, destination) in sizes.into_iter().take(by_tier(1, 3, 3)) {
         screen.resize(columns, rows);
         screen.press("1");
         screen.wait_for("the Cluster view", |frame| {

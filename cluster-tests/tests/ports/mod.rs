@@ -126,10 +126,7 @@ pub(crate) fn add_tests(mut tests: Tests) -> Tests {
             quotas::users_cannot_see_other_users_programs_on_a_port,
         )
         .on_namespaces("flows_of_every_kind_are_shown", flows::flows_of_every_kind_are_shown)
-        .on_namespaces(
-            "the_dashboard_shows_and_controls_a_cluster_at_three_sizes",
-            dashboard::shows_and_controls_a_cluster_at_three_sizes,
-        )
+        .on_namespaces("the_dashboard_shows_and_controls_a_cluster", dashboard::shows_and_controls_a_cluster)
         .on_namespaces(
             "unsupported_messages_reset_the_connection_and_are_logged",
             faults::unsupported_messages_reset_the_connection_and_are_logged,

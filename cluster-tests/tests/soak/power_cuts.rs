@@ -6,16 +6,15 @@ use std::{env, thread};
 
 use cluster_tests::lab::{Backend, Lab, LabNode, Program, ProgramOutput, RunningProgram, homing};
 use cluster_tests::migrator::{Cluster, number_from_env};
-use cluster_tests::support::{Rng, WAIT_TIMEOUT, by_tier, is_full, no_process_is_away, wait_for};
+use cluster_tests::support::{Rng, WAIT_TIMEOUT, no_process_is_away, repetitions, wait_for};
 
 use super::{POLL_INTERVAL, SILENCE_MAX, WORKLOADS, Workload, describe, processes, start, start_with};
 
 pub(super) fn at_random_instants(backend: Backend) {
     let mut cluster = Cluster::start(backend);
-    let with_random_moves = if is_full() { WORKLOADS } else { "pools" };
-    let names = env::var("HOMING_WORKLOADS").unwrap_or_else(|_| format!("{with_random_moves},gzip"));
+    let names = env::var("HOMING_WORKLOADS").unwrap_or_else(|_| format!("{WORKLOADS},gzip"));
     let mut subjects: Vec<_> = names.split(',').map(|name| Subject::prepare(&cluster, name)).collect();
-    let cuts = number_from_env("HOMING_POWER_CUTS").unwrap_or(by_tier(subjects.len(), 20, 500));
+    let cuts = number_from_env("HOMING_POWER_CUTS").unwrap_or(repetitions(20, 500));
     let mut rng = Rng::new();
     for index in (0..subjects.len()).cycle().take(cuts) {
         subjects[index].run_with_power_cut(&mut cluster, &mut rng);

@@ -44,22 +44,30 @@ pub(crate) fn a_held_family_whose_vfork_child_waits_for_it_is_lost(backend: Back
 
 /// The guest cannot hold a `vfork` child, so this one would read the old bytes.
 pub(crate) fn a_vfork_child_that_learns_of_a_write_is_lost(backend: Backend) {
-    let (lab, args) = (cluster(backend, 2), ["pipe in vfork child", "/tmp/news", "write"]);
-    let python = Program::new(homing().unwrap()).args(&["run", "--", "python3"]);
-    let reader = start_reader(&lab, python, User::Root, args, true);
-    let _writer = start_writer(&lab, &reader, args);
-    let finished = reader.finish(WAIT_TIMEOUT).unwrap();
-    assert_eq!((finished.code, finished.text().as_str()), (75, "mapped\nold"));
-    let message = String::from_utf8_lossy(&finished.stderr);
-    assert!(message.contains("may have learnt of that"), "{message}");
+    let lab = cluster(backend, 2);
+    for notice in ["pipe in vfork child", "lookup in vfork child"] {
+        let (python, args) = (Program::new(homing().unwrap()), [notice, "/tmp/news", "write"]);
+        let reader = start_reader(&lab, python.args(&["run", "--", "python3"]), User::Root, args, true);
+        let _writer = start_writer(&lab, &reader, args);
+        let finished = reader.finish(WAIT_TIMEOUT).unwrap();
+        assert_eq!((finished.code, finished.text().as_str()), (75, "mapped\nold"), "{notice}");
+        let message = String::from_utf8_lossy(&finished.stderr);
+        assert!(message.contains("may have learnt of that"), "{message}");
+        wait_for("the guest to be empty", || lab.node(2).bodies().unwrap().is_empty());
+    }
 }
 
 /// The pipe is busy enough for a direct channel, both before and after the reader maps the file.
 pub(crate) fn a_write_that_another_family_announces_on_a_busy_pipe_is_seen(backend: Backend) {
     let lab = cluster(backend, 2);
-    let run = |migrates: bool| {
-        as_root(&lab, "rm -f /tmp/*.pid; printf old >/tmp/news; chmod 666 /tmp/news");
-        let pipeline = ["-c", "python3 -Sc \"$0\" writer | python3 -Sc \"$0\" reader", BUSY_PIPE];
+    let run = |path: &str, migrates: bool| {
+        let owner = if path == "/tmp/news" { User::Root } else { User::Worker }.id();
+        as_root(
+            &lab,
+            &format!("rm -f /tmp/*.pid; printf old >{path}; chmod 666 {path}; chown {owner} {path}"),
+        );
+        let script = r#"python3 -Sc "$0" writer $1 | (exec 3<&0 </dev/null; python3 -uSc "$0" reader $1 <&3 3<&- & exec 3<&-; wait $!; echo $?; rm /tmp/mapped)"#;
+        let pipeline = ["-c", script, BUSY_PIPE, path];
         let mut running = lab.node(1).exec(&Program::new("sh").args(&pipeline)).unwrap();
         for role in ["writer", "reader"] {
             let pid = || as_root(&lab, &format!("cat /tmp/{role}.pid; true")).parse::<u32>();
@@ -71,7 +79,9 @@ pub(crate) fn a_write_that_another_family_announces_on_a_busy_pipe_is_seen(backe
         writeln!(running.stdin().unwrap()).unwrap();
         running.finish(WAIT_TIMEOUT).unwrap().text()
     };
-    assert_eq!([run(false), run(true)], ["old\nnew"; 2]);
+    assert_eq!([false, true].map(|migrates| run("/tmp/news", migrates)), ["old\nnew\n0"; 2]);
+    // The reader can write this one, and the writer truncates it.
+    assert_eq!(run("/dev/shm/news", true), "old\n75");
 }
 
 /// No memory of the guest arrives intact, so each return fails and the guest thaws the family.
@@ -132,7 +142,7 @@ fn start_reader(lab: &Lab, python: Program, owner: User, args: [&str; 3], migrat
     reader.wait_for_output(WAIT_TIMEOUT, |output| output == b"mapped\nold\n").unwrap();
     if migrates {
         let bodies = match args[0] {
-            "spawn" | "pipe in vfork child" => 2,
+            "spawn" | "pipe in vfork child" | "lookup in vfork child" => 2,
             "pipe-beside-vfork" | "pipe-opens-gate" => 3,
             _ => 1,
         };
@@ -164,8 +174,11 @@ print(mapped[:].decode())
 if notice.startswith("pipe-") and os.fork() == 0:
     spawn()
     os._exit(0)
-if notice == "pipe in vfork child":
-    ctypes.PyDLL(None).vfork()
+if notice.endswith("in vfork child"):
+    libc = ctypes.PyDLL(None)
+    libc.vfork()
+while notice.startswith("lookup") and libc.open(b"/tmp/done", os.O_RDONLY) < 0:
+    pass
 if notice.startswith("pipe"):
     os.read(pipe, 1)
 elif notice == "spawn":
@@ -197,8 +210,8 @@ if notice.startswith("pipe"):
     os.write(pipe, b".")
 elif notice == "signal":
     os.kill(int(pid), signal.SIGUSR1)
-elif notice == "file":
-    os.mknod("/tmp/done")
+elif notice == "file" or notice.startswith("lookup"):
+    os.mknod("/tmp/done", 0o644)
 elif notice == "mapping":
     os.write(os.open("/tmp/flag", os.O_WRONLY), b"1")
 while notice == "pipe-beside-vfork" and select.select([pipe], [], [], 0)[0]:
@@ -212,6 +225,8 @@ const BUSY_PIPE: &str = r#"
 import mmap, os, sys, time
 with open(f"/tmp/{sys.argv[1]}.pid", "w") as file:
     print(os.getpid(), file=file)
+path = sys.argv[2]
+is_memory = path.startswith("/dev/shm/")
 if sys.argv[1] == "writer":
     sys.stdin.readline()
     for _ in range(800):
@@ -219,7 +234,10 @@ if sys.argv[1] == "writer":
         time.sleep(0.001)
     while not os.access("/tmp/mapped", os.F_OK):
         os.write(1, b".")
-    os.write(os.open("/tmp/news", os.O_WRONLY), b"new")
+    if is_memory:
+        os.truncate(path, 0)
+    else:
+        os.write(os.open(path, os.O_WRONLY), b"new")
     os.write(1, b"!")
     # An exit would close the channel.
     while os.access("/tmp/mapped", os.F_OK):
@@ -227,11 +245,13 @@ if sys.argv[1] == "writer":
     sys.exit()
 for _ in range(400):
     os.read(0, 1)
-mapped = mmap.mmap(os.open("/tmp/news", os.O_RDONLY), 3, prot=mmap.PROT_READ)
+if is_memory:
+    mapped = mmap.mmap(os.open(path, os.O_RDWR), 3)
+else:
+    mapped = mmap.mmap(os.open(path, os.O_RDONLY), 3, prot=mmap.PROT_READ)
 print(mapped[:].decode())
 os.mknod("/tmp/mapped")
 while os.read(0, 1) == b".":
     pass
 print(mapped[:].decode())
-os.unlink("/tmp/mapped")
 "#;

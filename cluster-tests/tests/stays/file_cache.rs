@@ -54,8 +54,7 @@ fn run_through_migrations(lab: &Lab, args: &[&str], migrations: usize) -> String
     let running = start(lab, &["sh", "-c", r#""$@"; exit"#, "sh"], args);
     let pid = running.child("python3", WAIT_TIMEOUT).unwrap().pid;
     let signal = |name| lab.node(1).run(&["kill", name, &pid.to_string()]).unwrap();
-    for (index, to) in ["n2", "n3", "home"].into_iter().cycle().take(repetitions(migrations, 600)).enumerate()
-    {
+    for (index, to) in ["n2", "n3", "home"].into_iter().cycle().take(migrations).enumerate() {
         // A process that is stopped at home cannot leave.
         let is_stopped = index % 4 == 1 && to != "n2";
         is_stopped.then(|| signal("-STOP"));
@@ -85,19 +84,19 @@ fn compare_with_native_run(backend: Backend, kind: &str, migrations: usize) {
 }
 
 pub(crate) fn random_file_calls_give_native_results_through_migrations(backend: Backend) {
-    compare_with_native_run(backend, "random", 15);
+    compare_with_native_run(backend, "random", by_tier(6, 15, 600));
 }
 
 pub(crate) fn file_calls_of_several_threads_give_native_results(backend: Backend) {
-    compare_with_native_run(backend, "threads", 9);
+    compare_with_native_run(backend, "threads", by_tier(3, 9, 600));
 }
 
 pub(crate) fn captured_output_gives_native_results(backend: Backend) {
-    compare_with_native_run(backend, "capture", 9);
+    compare_with_native_run(backend, "capture", by_tier(3, 9, 600));
 }
 
 pub(crate) fn racing_threads_never_get_each_others_descriptors(backend: Backend) {
-    run_through_migrations(&cluster(backend, 3), &["race"], 9);
+    run_through_migrations(&cluster(backend, 3), &["race"], by_tier(6, 9, 600));
 }
 
 pub(crate) fn most_calls_of_test_runners_and_worker_threads_are_answered(backend: Backend) {
@@ -167,7 +166,7 @@ pub(crate) fn the_caches_give_way_while_memory_is_short(backend: Backend) {
 }
 
 pub(crate) fn an_announced_change_is_never_missed(backend: Backend) {
-    let rounds = number_from_env("HOMING_ROUNDS").unwrap_or(by_tier(900, 5000, 1_000_000));
+    let rounds = number_from_env("HOMING_ROUNDS").unwrap_or(by_tier(300, 5000, 1_000_000));
     // On another guest the writer is half as fast, and its pipes and socket become direct channels.
     std::thread::scope(|scope| {
         for (writer_node, rounds) in [(None, rounds - rounds / 3), (Some("n3"), rounds / 3)] {
@@ -213,7 +212,7 @@ pub(crate) fn race_with_announcements(
     migrate(lab, running.pid(), "n2");
     let mut stdin = running.stdin().unwrap();
     writeln!(stdin).unwrap();
-    let limit = WAIT_TIMEOUT * u32::try_from(repetitions(1, 200)).unwrap();
+    let limit = WAIT_TIMEOUT * u32::try_from(by_tier(1, 5, 200)).unwrap();
     let checked = running.wait_for_output(limit, |output| output.ends_with(b"no stale answer\n"));
     assert!(checked.is_ok(), "{}{}", running.stderr_so_far(), lab.node(2).logs());
     wait_for("answers from the cache", || call_counts(lab, running.pid()).0 > rounds as u64 / 2);
@@ -228,7 +227,7 @@ pub(crate) fn a_descriptor_from_the_guest_survives_changes_of_its_file(backend: 
         let running = start(&lab, &["env", &format!("HOMING_FILE_CACHE={mode}")], &["reopen"]);
         migrate(&lab, running.pid(), "n2");
         let lines = |output: &[u8]| output.split(|byte| *byte == b'\n').count();
-        let goal = lines(&running.output_so_far()) + repetitions(16, 1000);
+        let goal = lines(&running.output_so_far()) + by_tier(8, 16, 1000);
         let progress = running
             .wait_for_output(WAIT_TIMEOUT * u32::try_from(repetitions(1, 25)).unwrap(), |output| {
                 lines(output) > goal

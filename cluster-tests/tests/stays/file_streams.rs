@@ -5,7 +5,9 @@ use std::io::Write;
 use std::os::fd::AsFd;
 
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
-use cluster_tests::support::{Rng, WAIT_TIMEOUT, call_counts, cluster, migrate, repetitions, wait_for};
+use cluster_tests::support::{
+    Rng, WAIT_TIMEOUT, by_tier, call_counts, cluster, migrate, repetitions, wait_for,
+};
 
 use crate::stays::file_cache::{finish, start_script};
 
@@ -42,7 +44,7 @@ pub(crate) fn a_copy_is_exact_through_migrations_and_stops(backend: Backend) {
     let pid = running.child("python3", WAIT_TIMEOUT).unwrap().pid;
     let signal = |name| lab.node(1).run(&["kill", name, &pid.to_string()]).unwrap();
     let stdin = proceed(&mut running);
-    for (index, to) in ["n2", "n3", "home"].into_iter().cycle().take(repetitions(12, 600)).enumerate() {
+    for (index, to) in ["n2", "n3", "home"].into_iter().cycle().take(by_tier(6, 12, 600)).enumerate() {
         // A process that is stopped at home cannot leave.
         let is_stopped = index % 2 == 1 && to != "n2";
         is_stopped.then(|| signal("-STOP"));
@@ -93,7 +95,7 @@ pub(crate) fn a_private_mapping_shows_earlier_writes(backend: Backend) {
 pub(crate) fn an_announced_write_is_never_missed(backend: Backend) {
     let lab = cluster(backend, 3);
     for reader_node in [None, Some("n3")] {
-        let rounds = repetitions(40, 10_000);
+        let rounds = by_tier(20, 40, 10_000);
         let mut running = start_script(&lab, &[], SCRIPT, &["announce", &rounds.to_string()]);
         let writer = String::from_utf8(running.output_so_far()).unwrap().trim().parse().unwrap();
         migrate(&lab, writer, "n2");

@@ -139,6 +139,7 @@ pub(crate) fn another_process_truncates_migrated_shared_memory(backend: Backend)
     };
     for (sizes, then, code, left) in [
         ("0, 5000", "exit", 75, "5000 0 0"),
+        ("0, 5000", "read", 75, "5000 0 0"),
         ("0, 5000", "return", 75, "5000 0 0"),
         ("0, 5000", "stay", 75, "5000 0 0"),
         ("8000,", "exit", 0, "8000 5000 16"),
@@ -150,11 +151,12 @@ pub(crate) fn another_process_truncates_migrated_shared_memory(backend: Backend)
         python(&format!("[os.truncate(path, size) for size in ({sizes})]"));
         // The periodic check may have ended the program already.
         match then {
-            "exit" => drop(writeln!(input)),
+            "exit" | "read" => drop(writeln!(input, "{then}")),
             "return" => drop(lab.node(1).homing(&["move", &running.pid().to_string(), "home"]).unwrap()),
             _ => {}
         }
-        assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().code, code, "{sizes} {then}");
+        let finished = running.finish(WAIT_TIMEOUT).unwrap();
+        assert_eq!((finished.code, finished.text().as_str()), (code, "there"), "{sizes} {then}");
         let inspect =
             "data = open(path, 'rb').read(); print(len(data), data.count(b'x'), os.stat(path).st_blocks)";
         wait_for(left, || python(inspect) == left);
@@ -416,7 +418,8 @@ os.ftruncate(file, 5000)
 board = mmap.mmap(file, 5000)
 board[:] = b"x" * 5000
 print("there")
-sys.stdin.readline()
+if sys.stdin.readline() == "read\n":
+    print(board[:1])
 "#;
 
 const NAMELESS_SCRIPT: &str = r#"

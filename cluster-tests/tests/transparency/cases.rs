@@ -13,10 +13,51 @@ pub(crate) enum ExpectedOutcome {
 
 use ExpectedOutcome::{ComesHome, Moves, Refused};
 
-pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
-    // calls.c
-    ("socket_filter", ComesHome("setsockopt with level 1, option 26")),
+pub(crate) type Case = (&'static str, ExpectedOutcome);
+
+/// The cases of each source file that share a cluster.
+pub(crate) const GROUPS: &[(&str, &[Case])] = &[
+    ("calls", CALLS),
+    ("files", FILES),
+    ("mappings", MAPPINGS),
+    ("memory", MEMORY),
+    ("sharing", SHARING),
+    ("process", PROCESS),
+    ("signals", SIGNALS),
+    ("crashes", CRASHES),
+    ("transfers", TRANSFERS),
+    ("permissions", PERMISSIONS),
+];
+
+/// The cases that have a test each, because they take long, depend on the kernel, or have their own choice of restrictions.
+pub(crate) const SEPARATE: &[Case] = &[
     ("queue_notifies_a_thread", ComesHome("mq_notify")),
+    ("guard_page_arguments", Moves),
+    ("file_is_free_after_munmap", Moves),
+    ("own_memory_as_a_file", ComesHome("/proc/self/mem")),
+    ("guard_pages", Moves),
+    ("guard_pages_in_files", Moves),
+    ("droppable_memory", Moves),
+    ("part_of_a_huge_page", ComesHome("a private mapping of a file that may change")),
+    ("list_of_mappings", Moves),
+    ("named_memory_after_an_exit", Moves),
+    ("memfd_opened_through_proc", ComesHome("shared memory that others open")),
+    ("unlinked_memory_opened_through_proc", ComesHome("shared memory that others open")),
+    ("own_process_numbers", Refused("first process of a container")),
+    ("own_time_namespace", Moves),
+    ("time_namespace_for_children", Refused("a time namespace for its children")),
+    ("state_after_an_exec", Moves),
+    ("signal_ends_a_continued_transfer", Moves),
+    ("mapped_file_becomes_executable", Moves),
+    ("generated_code_before_mdwe", Moves),
+    ("writable_code_before_mdwe", Refused("both writable and executable")),
+    ("restrictions_hold", Moves),
+    ("timeouts_through_a_return", Moves),
+    ("timeouts_through_two_departures", Moves),
+];
+
+const CALLS: &[Case] = &[
+    ("socket_filter", ComesHome("setsockopt with level 1, option 26")),
     ("list_of_interfaces", Moves),
     ("ethtool", Moves),
     ("other_ethtool_request", ComesHome("ioctl with SIOCETHTOOL")),
@@ -38,19 +79,21 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("buffer_that_ends_early", ComesHome("uname with a partly inaccessible buffer in argument 1")),
     ("protected_arguments", Moves),
     ("protected_anonymous_arguments", Moves),
-    ("guard_page_arguments", Moves),
     ("buffer_that_is_protected_during_a_call", Moves),
     ("memory_policy_without_nodes", Moves),
     ("memory_policy_with_nodes", ComesHome("mbind with mode 2, flags 0x0")),
-    // files.c
+];
+
+const FILES: &[Case] = &[
     ("write_behind_a_mapping", ComesHome("mmap of a shared writable file")),
     ("store_after_mprotect", ComesHome("mmap of a shared writable file")),
     ("write_through_an_earlier_descriptor", ComesHome("mmap of a shared writable file")),
     ("write_through_a_later_descriptor", ComesHome("a mapped file that others write")),
     ("write_by_a_child_behind_a_mapping", ComesHome("mmap of a shared writable file")),
     ("shared_mapping_of_a_file_without_writers", Moves),
-    // mappings.c
-    ("file_is_free_after_munmap", Moves),
+];
+
+const MAPPINGS: &[Case] = &[
     ("shared_mapping_beside_a_private_one", ComesHome("mmap of a shared writable file")),
     ("lock_ends_when_mremap_replaces_its_mapping", ComesHome("mremap over a file mapping")),
     ("lease_ends_with_its_process", Moves),
@@ -67,50 +110,44 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("many_read_only_files", ComesHome("mprotect of a shared file mapping")),
     ("memory_near_a_read_only_file_becomes_writable", Moves),
     ("filter_for_all_threads", ComesHome("seccomp")),
-    // memory.c
+];
+
+const MEMORY: &[Case] = &[
     ("file_that_others_write", ComesHome("a mapped file that others write")),
-    ("own_memory_as_a_file", ComesHome("/proc/self/mem")),
     ("sealed_memory", ComesHome("mseal")),
     ("sparse_memory", Moves),
     ("many_mappings", Moves),
     ("too_many_mappings", Refused("at most 30,000")),
     ("too_many_mappings_that_were_made_away", ComesHome("shmdt")),
     ("stack_that_grows_during_a_move", Moves),
-    ("guard_pages", Moves),
-    ("guard_pages_in_files", Moves),
     ("private_pages_of_a_truncated_file", Moves),
     ("advice_and_copies_at_fork", Moves),
-    ("droppable_memory", Moves),
-    ("part_of_a_huge_page", ComesHome("a private mapping of a file that may change")),
     ("advice_given_and_withdrawn", Moves),
     ("query_of_a_mapping", ComesHome("ioctl with PROCMAP_QUERY")),
     ("locked_memory", Moves),
     ("limit_on_locked_memory", Moves),
     ("forks_while_pages_come", Moves),
     ("bounds_of_the_stack", Moves),
-    ("list_of_mappings", Moves),
     ("resident_memory", Moves),
-    // sharing.c
+];
+
+const SHARING: &[Case] = &[
     ("memory_that_nobody_has_mapped", Moves),
     ("memory_that_is_read_before_it_is_written", Moves),
     ("memory_with_content_that_many_map_at_once", Moves),
     ("named_memory_that_many_open_at_once", Moves),
     ("memory_that_is_unmapped_on_its_way", Moves),
     ("memory_that_is_shared_on_its_way", Moves),
-    ("named_memory_after_an_exit", Moves),
     ("named_memory_after_a_kill", Moves),
     ("data_ranges_of_shared_memory", ComesHome("lseek")),
-    ("memfd_opened_through_proc", ComesHome("shared memory that others open")),
-    ("unlinked_memory_opened_through_proc", ComesHome("shared memory that others open")),
     ("shared_memory_is_given_back", Moves),
     ("removed_segment", Moves),
     ("segment_that_others_can_attach", Refused("with IPC_RMID or `ipcrm -m ")),
     ("child_with_the_same_memory", ComesHome("clone with CLONE_VM")),
-    // process.c
+];
+
+const PROCESS: &[Case] = &[
     ("first_thread_ends", ComesHome("the end of its first thread")),
-    ("own_process_numbers", Refused("first process of a container")),
-    ("own_time_namespace", Moves),
-    ("time_namespace_for_children", Refused("a time namespace for its children")),
     ("limit_on_addresses", Moves),
     ("limit_on_processor_time", Refused("ulimit -t")),
     ("large_stack", Moves),
@@ -121,9 +158,9 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("processor_time_never_steps_back", Moves),
     ("time_of_children", Moves),
     ("permitted_registers", Moves),
-    // exec.c
-    ("state_after_an_exec", Moves),
-    // signals.c
+];
+
+const SIGNALS: &[Case] = &[
     ("pending_signals", Moves),
     ("order_of_signals_for_the_process", Moves),
     ("order_of_signals_for_a_thread", Moves),
@@ -137,31 +174,28 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("handler_for_sigstop", Moves),
     ("ignored_trap", Moves),
     ("ignored_trap_is_reported_and_inherited", Moves),
-    // crashes.c
+];
+
+const CRASHES: &[Case] = &[
     ("core_of_a_fault", ComesHome("a core dump after signal 11")),
     ("core_of_a_thread", ComesHome("a core dump after signal 11")),
     ("core_of_an_abort", ComesHome("a core dump after signal 6")),
     ("peak_memory_of_children", Moves),
-    // transfers.c
+];
+
+const TRANSFERS: &[Case] = &[
     ("transfers_that_block_at_home", Moves),
     ("transfers_that_block_away", Moves),
     ("transfers_with_ignored_signals", Moves),
     ("transfers_of_many_datagrams", Moves),
     ("transfers_that_never_block", Moves),
     ("reset_ends_a_continued_transfer", Moves),
-    ("signal_ends_a_continued_transfer", Moves),
     ("blocked_receive_with_a_control_buffer", Refused("which a stop could cut short")),
     ("later_receive_with_a_control_buffer", ComesHome("recvmsg with MSG_WAITALL and a control buffer")),
-    // permissions.c
+];
+
+const PERMISSIONS: &[Case] = &[
     ("memory_of_a_child_that_becomes_undumpable", Moves),
     ("memory_of_a_parent_outside_a_landlock_domain", Moves),
     ("memory_deny_write_execute", Moves),
-    ("mapped_file_becomes_executable", Moves),
-    ("generated_code_before_mdwe", Moves),
-    ("writable_code_before_mdwe", Refused("both writable and executable")),
-    // restrictions.c
-    ("restrictions_hold", Moves),
-    // waits.c
-    ("timeouts_through_a_return", Moves),
-    ("timeouts_through_two_departures", Moves),
 ];

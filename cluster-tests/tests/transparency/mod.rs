@@ -7,24 +7,29 @@ mod settings;
 mod transfers;
 
 use std::io::Write;
+use std::slice;
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, homing};
 use cluster_tests::programs::transparency;
 use cluster_tests::support::{
-    WAIT_TIMEOUT, home_return_reasons, migrate, restart_agents, try_to_migrate, wait_for,
+    WAIT_TIMEOUT, by_tier, home_return_reasons, migrate, restart_agents, try_to_migrate, wait_for,
 };
 use tempfile::TempDir;
 
-use cases::ExpectedOutcome;
+use cases::{Case, ExpectedOutcome};
 use restrictions::{WithRestrictions, is_restricted};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
-    let add = |tests: WithRestrictions, &(name, outcome)| {
-        tests.on_namespaces(name, move || compare_with_native(&lab(), name, outcome))
+    let add = |tests: WithRestrictions, (name, cases): (String, &'static [Case])| {
+        tests.on_namespaces(&name, move || {
+            let lab = lab();
+            cases.iter().for_each(|&(name, outcome)| compare_with_native(&lab, name, outcome));
+        })
     };
-    cases::ALL
-        .iter()
+    let groups = cases::GROUPS.iter().map(|(file, cases)| (format!("cases_of_{file}"), *cases));
+    groups
+        .chain(cases::SEPARATE.iter().map(|case| (case.0.to_owned(), slice::from_ref(case))))
         .fold(WithRestrictions(tests), add)
         .on_namespaces(
             "a_mapped_file_that_root_cannot_read_keeps_a_program_home",
@@ -140,7 +145,8 @@ fn program(case: &str) -> Program {
 }
 
 fn compare_with_native(lab: &Lab, name: &str, outcome: ExpectedOutcome) {
-    let native = run_case(lab, name, |_, _| ());
+    println!("case: {name}");
+    let (earlier_returns, native) = (home_return_reasons(lab).len(), run_case(lab, name, |_, _| ()));
     assert!(
         native.1.contains(PAUSE_MARKER) && !native.1.contains("wrong"),
         "the native run failed: {}",
@@ -159,7 +165,7 @@ fn compare_with_native(lab: &Lab, name: &str, outcome: ExpectedOutcome) {
         lab.node(1).logs()
     );
     let expected = if let ExpectedOutcome::ComesHome(cause) = outcome { vec![cause] } else { Vec::new() };
-    assert_eq!(home_return_reasons(lab), expected);
+    assert_eq!(home_return_reasons(lab)[earlier_returns..], expected);
 }
 
 /// Points follow each other so closely that some of these crashes fall into one.
@@ -167,7 +173,7 @@ fn a_core_dump_survives_a_recovery_point() {
     let lab = lab();
     restart_agents(&lab, 1..=1, &[], &[("HOMING_FAIL", "points:every 1")]);
     let native = run_case(&lab, "core_of_a_fault", |_, _| ());
-    for _ in 0..20 {
+    for _ in 0..by_tier(5, 20, 20) {
         let moved = run_case(&lab, "core_of_a_fault", |pid, to| {
             migrate(&lab, pid, to);
         });

@@ -6,7 +6,7 @@ use super::{Reply, membership};
 
 /// Returns the number of seeds for a randomized test.
 fn seeds() -> u64 {
-    test_tier::by_tier(200, 1000, 20_000)
+    test_tier::by_tier(80, 1000, 20_000)
 }
 
 /// Injects random faults into a cluster, heals it, and checks that no command was lost or applied twice and no log

@@ -24,10 +24,10 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests =
         add(tests, "bash", "nextflows_commands_follow_its_rules", nextflow::commands_follow_its_rules);
     let tests = add(tests, &python("submitit"), "submitit_requeues_at_the_time_limit", submitit);
-    let tests = add(tests, &python("dask"), "dask_jobqueue_reports_a_killed_worker", dask_jobqueue);
     if !is_full() {
         return tests;
     }
+    let tests = add(tests, &python("dask"), "dask_jobqueue_reports_a_killed_worker", dask_jobqueue);
     let tests = add(tests, &python("snakemake"), "snakemake_reports_a_failed_rule", snakemake);
     let tests = add(tests, BATCHTOOLS, "batchtools_reports_a_failed_job", batchtools);
     add(tests, &python("lightning"), "lightning_trains_with_ddp", lightning)
