@@ -1,6 +1,8 @@
 //! `homing port ls` and `homing port who`.
 
 use std::io;
+use std::os::unix::fs::FileTypeExt;
+use std::time::{Duration, Instant};
 
 use machine::accounts::look_up_user_name;
 use machine::exit::{ExitCode, Failure};
@@ -121,7 +123,16 @@ async fn fetch_clients(common: &CommonArgs, port: &str) -> Result<Vec<PeerProces
     let is_same_port = |row: &PortRow| {
         root.join(&row.home).join(row.port.name.path()).canonicalize().is_ok_and(|other| other == file)
     };
-    let row = fetch_ports(common).await?.into_iter().find(is_same_port);
+    // A new port is listed only after the next scan of its directory.
+    let is_port =
+        file.metadata().is_ok_and(|found| found.file_type().is_socket() || found.file_type().is_fifo());
+    let deadline = Instant::now() + LISTING_DELAY_MAX;
+    let row = loop {
+        match fetch_ports(common).await?.into_iter().find(is_same_port) {
+            None if is_port && Instant::now() < deadline => tokio::time::sleep(LISTING_POLL_INTERVAL).await,
+            row => break row,
+        }
+    };
     let row = row.ok_or_else(|| port_failure(&what, &io::ErrorKind::NotFound.into()))?;
     let why = format!("{} does not answer", row.home);
     let no_reply = || Failure::new(ExitCode::Failed, what, why).with_advice("homing nodes");
@@ -138,6 +149,9 @@ fn describe_peer(PeerProcess { node, pid, program, user }: PeerProcess, processe
     let at = process.map_or(&home, |process| &process.at).clone();
     PeerEntry { home, pid, user: look_up_user_name(user.uid), at, command: program.into() }
 }
+
+const LISTING_DELAY_MAX: Duration = Duration::from_secs(3);
+const LISTING_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const PORT_COLUMNS: &[Column] = &[
     ("PORT", Align::Left),
