@@ -3,25 +3,35 @@
 use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use serde::Serialize;
+
 use crate::Outcome;
 
 /// A decoder under test.
 pub type Decoder = Box<dyn FnMut(&[u8]) -> Outcome>;
 
-/// Returns a target that decodes an input and checks the round trip: the re-encoding must be stable and hardly longer than
+/// Returns a target that decodes an input and checks the round trip: the re-encoding must be stable and no longer than
 /// the input. It compares bytes, not values, because some values contain NaN.
-pub fn codec<T: Debug + 'static, E: Debug + 'static>(
+pub fn codec<T: Serialize + Debug + 'static, E: Debug + 'static>(
     decode: impl Fn(&[u8]) -> Result<T, E> + 'static,
     encode: impl Fn(&T) -> Result<Vec<u8>, E> + 'static,
+) -> Decoder {
+    codec_with_growth(decode, encode, carried_bytes_max)
+}
+
+/// Like [`codec`], for an encoding that can make a value longer than its input by up to `growth_bytes_max`.
+pub fn codec_with_growth<T: Debug + 'static, E: Debug + 'static>(
+    decode: impl Fn(&[u8]) -> Result<T, E> + 'static,
+    encode: impl Fn(&T) -> Result<Vec<u8>, E> + 'static,
+    growth_bytes_max: fn(&T) -> usize,
 ) -> Decoder {
     Box::new(move |input| {
         let decoded = decode(input);
         let outcome = Outcome::from_result(&decoded);
         if let Ok(value) = decoded {
             let encoded = encode(&value).expect("a decoded value must be encodable");
-            // A `Duration` carries excess nanoseconds into its seconds, which can take it from 10 bytes to 14.
             assert!(
-                encoded.len() * 10 <= input.len() * 14,
+                encoded.len() <= input.len() || encoded.len() <= input.len() + growth_bytes_max(&value),
                 "re-encoding grew the input from {} to {} bytes",
                 input.len(),
                 encoded.len()
@@ -36,6 +46,12 @@ pub fn codec<T: Debug + 'static, E: Debug + 'static>(
         }
         outcome
     })
+}
+
+/// A `Duration` carries excess nanoseconds into its seconds, which can take it from 10 bytes to 14.
+fn carried_bytes_max(value: &impl Serialize) -> usize {
+    let with_field_names = rmp_serde::to_vec_named(value).unwrap_or_default();
+    4 * with_field_names.windows(5).filter(|name| name == b"nanos").count()
 }
 
 /// Returns a target that parses text and checks that the value survives being displayed and parsed again. Invalid UTF-8

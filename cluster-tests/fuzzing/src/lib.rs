@@ -42,7 +42,7 @@ mod search;
 mod target;
 mod watchdog;
 
-pub use codec::{Decoder, choice, choice_input, codec, text};
+pub use codec::{Decoder, choice, choice_input, codec, codec_with_growth, text};
 pub use outcome::Outcome;
 pub use search::{Budget, FailureKind, Finding, FuzzStats};
 pub use target::{ALLOCATED_MAX, Target};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use foca::{Header, Member, Message, State};
-use fuzzing::{codec, target};
+use fuzzing::{codec_with_growth, target};
 use policy::balance::NodeNumber;
 use policy::gossip::MESSAGE_BYTES_MAX;
 
@@ -62,7 +62,7 @@ fn fuzz_swim_datagrams() {
         ];
         messages.map(|(name, message)| (name, datagram(message).encode().unwrap())).to_vec()
     };
-    let mut read = codec(Datagram::decode, Datagram::encode);
+    let mut read = codec_with_growth(Datagram::decode, Datagram::encode, |_| 0);
     target!("watch").valid_inputs(valid).length_max(2 * MESSAGE_BYTES_MAX).run(|input| {
         if let Ok(datagram) = Datagram::decode(input) {
             feed_detector(datagram);
