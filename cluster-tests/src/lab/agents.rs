@@ -196,7 +196,10 @@ impl LabNode {
     /// # Errors
     /// See [`LabNode::start_agent`].
     pub fn spawn_agent(&self, flags: &[&str], env: &[(&str, &str)]) -> Result<(), LabError> {
-        let start = format!("setsid \"$0\" agent \"$@\" </dev/null >>{AGENT_LOG} 2>&1 &");
+        let mut start = format!("setsid \"$0\" agent \"$@\" </dev/null >>{AGENT_LOG} 2>&1 &");
+        if self.is_emulated() {
+            start += &format!(" echo $! >{EMULATED_AGENT_PID}");
+        }
         let start = Program::new("sh").args(&["-c", &start, &self.homing_path()?.to_string_lossy()]);
         let mut start = start.args(flags).user(User::Root);
         for name in INHERITED_VARIABLES {
@@ -229,8 +232,11 @@ impl LabNode {
 
     /// Checks for the socket where that is cheaper than starting a command, which would delay the agent.
     fn lacks_agent_socket(&self) -> bool {
-        !matches!(self.exec_method(), ExecMethod::Machine(_))
-            && !self.host_path("/run/homing/agent.sock").exists()
+        !self.is_emulated() && !self.host_path("/run/homing/agent.sock").exists()
+    }
+
+    fn is_emulated(&self) -> bool {
+        matches!(self.exec_method(), ExecMethod::Machine(_))
     }
 
     /// Returns the logs of the node's agent and wardens, for diagnosing a failed test.
@@ -263,6 +269,13 @@ impl LabNode {
     /// If no agent is running.
     #[track_caller]
     pub fn kill_agent(&self) {
+        if self.is_emulated() {
+            let pid = self.run(&["cat", EMULATED_AGENT_PID]).expect("the node has no running agent").text();
+            self.run(&["kill", "-KILL", &pid]).expect("the node has no running agent");
+            return crate::support::wait_for("the agent to exit", || {
+                self.run(&["kill", "-0", &pid]).is_err()
+            });
+        }
         super::kill(self.agent_pid().expect("the node has no running agent"));
         crate::support::wait_for("the agent to exit", || self.agent_pid().is_none());
     }
@@ -377,6 +390,9 @@ fn concat_args<'a>(words: &[&'a str], more: &'a [String]) -> Vec<&'a str> {
 
 /// Path of the agent's log on every node.
 pub const AGENT_LOG: &str = "/var/log/homing.log";
+
+/// Holds the PID of the agent in an emulated machine, where a search of `/proc` could wait for a blocked process.
+const EMULATED_AGENT_PID: &str = "/run/homing-lab-agent.pid";
 
 /// The variables that agents and wardens get from the test's environment.
 const INHERITED_VARIABLES: [&str; 4] = ["HOMING_LOG", "HOMING_FILE_CACHE", RECOVERY_VARIABLE, "HOMING_FAIL"];
