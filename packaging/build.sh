@@ -57,7 +57,7 @@ select_formats() {
 stage() {
     local root=$1 prefix=$2 zsh_functions=$3 unit
     install -D -m 755 "$work/homing" "$root/bin/homing"
-    for unit in homing homing-guests; do
+    for unit in homing homing-guests homing-temporary-files; do
         sed "s|^ExecStart=/usr/local/bin/|ExecStart=$prefix/bin/|" "$source/node-agent/$unit.service" |
             write "$root/lib/systemd/system/$unit.service"
     done

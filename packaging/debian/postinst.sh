@@ -28,7 +28,8 @@ write_sample_configuration() {
 
 warn_of_manual_installation() {
     for file in /usr/local/bin/homing /etc/systemd/system/homing.service /etc/systemd/system/homing-guests.service \
-        /usr/local/lib/systemd/system/homing.service /usr/local/lib/systemd/system/homing-guests.service; do
+        /usr/local/lib/systemd/system/homing.service /usr/local/lib/systemd/system/homing-guests.service \
+        /etc/systemd/system/homing-temporary-files.service /usr/local/lib/systemd/system/homing-temporary-files.service; do
         if [ -f "$file" ]; then
             echo "homing: $file overrides the file of this package; see /usr/share/doc/homing/docs/reference/install.md" >&2
         fi

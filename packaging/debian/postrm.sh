@@ -27,7 +27,8 @@ case $1 in
         rm -rf --one-file-system /etc/homing
         # What `systemctl edit` and `systemctl set-property` have written.
         for directory in /etc/systemd/system /etc/systemd/system.control /run/systemd/system.control; do
-            rm -rf "$directory/homing.service.d" "$directory/homing-guests.service.d"
+            rm -rf "$directory/homing.service.d" "$directory/homing-guests.service.d" \
+                "$directory/homing-temporary-files.service.d"
         done
         # groupdel fails for a group from a directory service, which is not this package's.
         if getent group homing >/dev/null; then
@@ -40,5 +41,5 @@ esac
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
     systemctl kill --signal=HUP systemd-logind.service 2>/dev/null || true
-    systemctl reset-failed homing.service homing-guests.service 2>/dev/null || true
+    systemctl reset-failed homing.service homing-guests.service homing-temporary-files.service 2>/dev/null || true
 fi

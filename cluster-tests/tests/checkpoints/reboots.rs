@@ -123,8 +123,14 @@ pub(super) fn shut_down(lab: &Lab) {
 }
 
 pub(super) fn reboot(lab: &mut Lab) {
+    reboot_with(lab, |_| {});
+}
+
+/// Reboots home, and runs `before_agent` on it.
+pub(super) fn reboot_with(lab: &mut Lab, before_agent: impl FnOnce(&Lab)) {
     lab.power_off(1).unwrap();
     lab.power_on(1).unwrap();
+    before_agent(lab);
     start_home(lab);
 }
 

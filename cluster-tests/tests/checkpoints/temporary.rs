@@ -4,7 +4,7 @@ use cluster_tests::lab::User;
 use cluster_tests::support::restart_agents;
 
 use super::commands::stop;
-use super::reboots::{reboot, shut_down};
+use super::reboots::{reboot, reboot_with, shut_down};
 use super::{assert_fails, run_as};
 use crate::workers::observe::{job, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
@@ -49,12 +49,20 @@ pub(super) fn only_used() {
         run_as(User::Colleague, &shell, &format!("homing {verb} {large}"));
     }
     drop(unrelated);
-    reboot(&mut lab);
+    reboot_with(&mut lab, |lab| _ = Shell::on_disk(lab, "temporary").run("mkdir -m 755 /tmp/private"));
 
     let shell = Shell::on_disk(&lab, "temporary");
     run_as(User::Colleague, &shell, ": >/dev/shm/contested");
-    shell.run("mkdir -m 755 /tmp/private");
-    run_as(User::Root, &shell, &log_in);
+    run_as(User::Colleague, &shell, "! mkdir /tmp/stage");
+    shell.run("rm -r /tmp/held /tmp/spool/taken /tmp/spool/open /tmp/current");
+    run_as(User::Root, &shell, &format!("{log_in}; homing restore-temporary-files"));
+    // The other jobs' files are older than the record, and have changed since this job's start.
+    for (name, has_stage) in [("busy", false), ("child", true)] {
+        let id = &ids[JOBS.iter().position(|job| job.0 == name).unwrap()];
+        shell.run(&format!("sh -ec 'homing resume {id}; homing suspend {id}'"));
+        let search = ["grep", "-q", "/tmp/stage", &format!("/var/lib/homing/jobs/{id}_0.0/checkpoint")];
+        assert_eq!(lab.node(1).run(&search).is_ok(), has_stage, "{name}");
+    }
     shell.stop();
     shell.run(&format!("homing resume {}", ids.join(" ")));
     for (id, (name, _, output)) in ids.iter().zip(JOBS) {
@@ -82,10 +90,12 @@ pub(super) fn possibly_used() {
     // The second checkpoint must remember that the restored files are guesses.
     for (taken, reported) in [("/tmp/taken", &["/tmp/large", "/tmp/data"][..]), ("/tmp/later", &[])] {
         run_as(User::Root, &Shell::on_disk(&lab, "guessed"), "homing drain --wait --suspend n1");
-        reboot(&mut lab);
+        reboot_with(&mut lab, |lab| {
+            let shell = Shell::on_disk(lab, "guessed");
+            run_as(User::Colleague, &shell, &format!(": >{taken}"));
+            shell.run("mkdir /tmp/data");
+        });
         let shell = Shell::on_disk(&lab, "guessed");
-        run_as(User::Colleague, &shell, &format!(": >{taken}"));
-        shell.run("mkdir /tmp/data");
         run_as(User::Root, &shell, "homing undrain n1");
         wait_until(&lab, "the hold", || {
             let listing = shell.run(&format!("homing show {id}"));
@@ -142,16 +152,16 @@ pub(super) fn of_others() {
     shell.run(&format!("homing suspend {unseen}"));
     shell.run("sh -ec 'cd /tmp; rm lock spool/taken; echo new | tee spool/count mine/part >spool/added; truncate -s 30M mine/other'");
     shut_down(&lab);
-    reboot(&mut lab);
+    // A name that is taken only in this boot keeps no other file from being updated.
+    reboot_with(&mut lab, |lab| {
+        _ = run_as(User::Colleague, &Shell::on_disk(lab, "others"), "mkdir /tmp/alone")
+    });
 
-    // The reboot has deleted the rest of this directory. The older job must get that back, and the younger one must not.
     let shell = Shell::on_disk(&lab, "others");
-    shell.write("younger", "mkdir /tmp/spool; echo newer >/tmp/spool/count; idle younger 1; ls /tmp/spool");
+    shell.write("younger", "echo newer >/tmp/spool/count; idle younger 1; ls /tmp/spool");
     let younger = shell.submit("--cpus 0 -- bash younger");
     shell.pid("younger");
     shell.run(&format!("homing suspend {younger}"));
-    // A name that is taken only in this boot keeps no other file from being updated.
-    run_as(User::Colleague, &shell, "mkdir /tmp/alone");
     shell.run("sh -c 'echo 6 >/tmp/beside'");
     // This makes the next update of the other job fail.
     let update = format!("/var/lib/homing/jobs/{crowded}_0.0/temporary-files");
@@ -163,8 +173,10 @@ pub(super) fn of_others() {
     let shell = Shell::on_disk(&lab, "others");
     shell.stop();
     shell.run(&format!("homing resume {younger}"));
-    assert_eq!((shell.wait(&younger), shell.run(&format!("homing logs {younger}"))), (0, "count".into()));
-    shell.run("sh -ec 'rm -r /tmp/spool /dev/shm/.homing-restored-*'");
+    assert_eq!(
+        (shell.wait(&younger), shell.run(&format!("homing logs {younger}"))),
+        (0, "added\ncount".into())
+    );
     // A long list is in a file.
     let held = shell.run(&format!(
         "sh -c '! homing resume {crowded} 2>&1 && find /tmp -maxdepth 1 -name \"*-lacks-*\" | xargs -r cat'"
@@ -212,7 +224,7 @@ const UNRELATED: &str =
 const LARGE: &str = "cd /; perl -e 'open F, q(>t) . q(mp/result); print F q(x) x 40e6'; echo written; sleep 1000; cat t?p/result";
 
 /// The name, script and output of each job. None has the paths of all its files in memory at the pause.
-const JOBS: [(&str, &str, &str); 13] = [
+const JOBS: [(&str, &str, &str); 16] = [
     ("nothing", "PAUSE; echo done", "done"),
     ("busy", "cd /tmp; head -c 50M /dev/zero >/dev/null; PAUSE; echo done", "done"),
     ("pattern", "for i in 1 2 3; do echo $i >/tmp/part.$i; done; PAUSE; cat /tmp/part.*", "1\n2\n3"),
@@ -233,5 +245,12 @@ const JOBS: [(&str, &str, &str); 13] = [
     ("grouped", "mkdir -m 2750 /tmp/grouped; PAUSE; stat -c %a /tmp/grouped", "2750"),
     ("nested", "t=$(mktemp -p /tmp/user/$UID); echo 8 >$t; PAUSE; cat $t", "8"),
     ("linked", "echo 1 >/tmp/one; ln /tmp/one /tmp/two; PAUSE; echo 2 >>/tmp/one; cat /tmp/two", "1\n2"),
+    ("released", ": >/tmp/held; PAUSE; test -e /tmp/held || echo released", "released"),
+    (
+        "spool",
+        "mkdir /tmp/spool; touch /tmp/spool/{left,taken}; exec 3>/tmp/spool/open; PAUSE; ls /tmp/spool",
+        "left\nopen",
+    ),
+    ("current", "mkdir /tmp/current; cd /tmp/current; echo 9 >part; PAUSE; cat part", "9"),
     ("private", "mkdir -m 700 /tmp/private; cd /tmp/private; PAUSE; stat -c %a .", "700"),
 ];

@@ -101,6 +101,7 @@ fn check_contents(machine: &SystemdContainer) {
     for file in [
         "/bin/homing",
         "/lib/systemd/system/homing-guests.service",
+        "/lib/systemd/system/homing-temporary-files.service",
         "/lib/systemd/logind.conf.d/homing.conf",
         "/share/man/man1/homing-submit.1.gz",
         "/_homing",

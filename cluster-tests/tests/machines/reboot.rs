@@ -47,12 +47,19 @@ pub(crate) fn a_job_survives(home: &SystemdContainer) {
     let run = |script: &str| user(home, &format!("mkdir -p /var/tmp/job; cd /var/tmp/job; {script}"));
     // A task with a memory limit has a scope of its own.
     let jobs = ["", "--mem-limit 200M"].map(|flags| {
-        let script = "echo begun; touch $HOMING_JOB; until [ -e go ]; do sleep 0.1; done; echo ended in attempt $HOMING_ATTEMPT";
+        let script = "echo begun; echo ended >/dev/shm/job-$HOMING_JOB; touch $HOMING_JOB; until [ -e go ]; do sleep 0.1; done
+            echo $(cat /dev/shm/job-$HOMING_JOB) in attempt $HOMING_ATTEMPT";
         run(&format!("job=$(homing submit --cpus 0 {flags} -- sh -c '{script}'); until [ -e $job ]; do sleep 0.1; done; echo $job"))
     });
+    // No user's process starts before this unit.
+    root(
+        home,
+        &format!("echo '{FIRST_USER_UNIT}' >/etc/systemd/system/first.service; systemctl enable first"),
+    );
     reboot(home);
     run("touch go");
     for job in jobs {
+        run(&format!("test -e /run/job-{job}"));
         assert_eq!(run(&format!("homing wait {job}; homing logs {job}")), "begun\nended in attempt 0");
     }
 }
@@ -80,3 +87,7 @@ const PROGRAMS: [(&str, &str); 3] = [
     ("sh", include_str!("../../programs/reboot/xargs.sh")),
     ("Rscript", include_str!("../../programs/reboot/mclapply.R")),
 ];
+
+/// Notes the temporary files of jobs that exist before the agent starts.
+const FIRST_USER_UNIT: &str = "[Unit]\nBefore=homing.service\n[Service]\nType=oneshot
+ExecStart=find /dev/shm -name job-* -exec cp -t /run {} +\n[Install]\nWantedBy=multi-user.target";

@@ -180,6 +180,10 @@ fn install_units(node: &LabNode, flags: &str) {
     for (name, text) in [
         ("homing.service", include_str!("../../../node-agent/homing.service")),
         ("homing-guests.service", include_str!("../../../node-agent/homing-guests.service")),
+        (
+            "homing-temporary-files.service",
+            include_str!("../../../node-agent/homing-temporary-files.service"),
+        ),
     ] {
         let text = text.replace("bin/homing agent", &format!("bin/homing agent {flags}"));
         node.write_file(&format!("{UNITS}/{name}"), format!("{text}{log}").as_bytes()).unwrap();

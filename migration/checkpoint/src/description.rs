@@ -342,6 +342,11 @@ pub(crate) enum Guess {
 }
 
 impl TemporaryEntry {
+    /// Returns whether the tree must not lose the entry without its user's consent.
+    pub(crate) fn may_be_used(&self) -> bool {
+        self.is_named || self.guess > Some(Guess::Unlikely)
+    }
+
     /// Returns why the entry has no items, as the words after "it is".
     pub(crate) fn omission(&self) -> Option<&'static str> {
         let why = if self.is_unreadable { "partly unreadable" } else { "too large to be saved" };
@@ -367,6 +372,9 @@ pub(crate) struct TemporaryItem {
     /// The names and values of its extended attributes in the namespace `user`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) attributes: Vec<(SavedPath, Vec<u8>)>,
+    /// Whether it was deleted between the checkpoint and the update that holds it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_deleted: bool,
     /// The bytes of a file, or the target of a symbolic link.
     #[serde(with = "transport::wire::bytes")]
     pub(crate) content: Vec<u8>,

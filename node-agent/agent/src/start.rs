@@ -162,6 +162,7 @@ async fn serve_until_signalled(options: AgentOptions) -> Result<(), AgentError> 
             events.send(if is_machine { Event::MachineShutdown } else { Event::Shutdown }).await
         });
     }
+    ::jobs::temporary_files::start_keeping(options.dirs.jobs_dir(), &options.dirs.run_dir).await;
     tracing::info!(
         "node {} of cluster {} is listening on {} and UDP {}",
         node.name,

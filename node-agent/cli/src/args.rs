@@ -347,6 +347,9 @@ pub enum Verb {
     /// Hold the control group for guests; started by homing-guests.service
     #[command(hide = true)]
     GuestCgroup,
+    /// Create the temporary files of suspended jobs after a reboot; started by homing-temporary-files.service
+    #[command(hide = true)]
+    RestoreTemporaryFiles,
     /// Enforce the timeouts of calls that were pending when a program came home; started by a warden
     #[command(hide = true, name = migration::back::timeouts::END_WAITS_SUBCOMMAND)]
     EndWaits {

@@ -21,7 +21,15 @@ pub(super) fn reserve(common: &CommonArgs, verb: &Verb) -> Result<(), Failure> {
                 .with_advice("choose a place that only root can change or replace: see chown and chmod go-w")
         })
     };
-    if matches!(verb, Verb::Init(_) | Verb::Join(_) | Verb::Leave { .. } | Verb::Backup(_) | Verb::Agent(_)) {
+    if matches!(
+        verb,
+        Verb::Init(_)
+            | Verb::Join(_)
+            | Verb::Leave { .. }
+            | Verb::Backup(_)
+            | Verb::Agent(_)
+            | Verb::RestoreTemporaryFiles
+    ) {
         check(&common.state_dir, reserve_directory)?;
     }
     if matches!(verb, Verb::Agent(_) | Verb::Dev(_)) {

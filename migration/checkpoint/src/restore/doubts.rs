@@ -6,7 +6,9 @@ use std::path::PathBuf;
 
 use twox_hash::XxHash3_64;
 
-use crate::description::{Boot, SavedPath};
+use super::files::file_error;
+use super::temporary::Lacking;
+use crate::description::Boot;
 use crate::restore::{JOURNAL_PREFIX, RestoreError};
 
 /// What a restore does about entries that the tree may need, and that cannot be created again completely.
@@ -39,12 +41,18 @@ pub(super) enum Obstacle {
     OtherPositions,
     #[error("it is as at the suspension, because the shutdown could not save it again")]
     Outdated,
+    #[error("it has been deleted, perhaps by a cleaner")]
+    Deleted,
 }
 
 impl From<Obstacle> for io::Error {
     fn from(obstacle: Obstacle) -> io::Error {
         let advice = match obstacle {
-            Obstacle::Foreign | Obstacle::Partial | Obstacle::OtherPositions | Obstacle::Outdated => "",
+            Obstacle::Foreign
+            | Obstacle::Partial
+            | Obstacle::OtherPositions
+            | Obstacle::Outdated
+            | Obstacle::Deleted => "",
             Obstacle::NoDirectory => "; create that again, as a login may do",
             Obstacle::Replaced(_) => "; move that away and put the right one back",
             Obstacle::Gone(_) => "; put it back, or an empty file if the program does not need it",
@@ -53,10 +61,12 @@ impl From<Obstacle> for io::Error {
     }
 }
 
-/// Fails if the user has yet to agree that the tree continues without these entries.
+/// Fails if the user has yet to agree that the tree continues without these entries. It then lets `copy` put the deleted ones
+/// into a directory.
 pub(super) fn check(
-    mut lacking: Vec<(&SavedPath, Obstacle)>,
+    mut lacking: Lacking,
     guessed: GuessedFiles<'_>,
+    copy: impl FnOnce(&Lacking) -> io::Result<PathBuf>,
 ) -> Result<(), RestoreError> {
     let boot = XxHash3_64::oneshot(format!("{:?}", Boot::current()).as_bytes());
     let earlier: Vec<&str> = match guessed {
@@ -65,18 +75,14 @@ pub(super) fn check(
         GuessedFiles::Omit => return Ok(()),
     };
     let (mut is_agreed, mut receipt) = (true, Vec::new());
-    // It is another matter to do without a file than to find another user's in its place.
-    for must_be_foreign in [false, true] {
-        let word = |name: &[u8]| {
-            format!("{:08x}", XxHash3_64::oneshot_with_seed(boot ^ u64::from(must_be_foreign), name) >> 32)
-        };
+    // Consent to one obstacle covers neither another user's file in that place, nor a later deletion.
+    for (class, only) in (0..).zip([None, Some(Obstacle::Foreign), Some(Obstacle::Deleted)]) {
+        let word = |name: &[u8]| format!("{:08x}", XxHash3_64::oneshot_with_seed(boot ^ class, name) >> 32);
         let is_reported = |word: &String| earlier.contains(&word.as_str());
         let (any, mut words) = (word(b""), Vec::new());
         for (path, obstacle) in &lacking {
-            let (word, applies) = (
-                word(path.as_path().as_os_str().as_bytes()),
-                !must_be_foreign || *obstacle == Obstacle::Foreign,
-            );
+            let (word, applies) =
+                (word(path.as_path().as_os_str().as_bytes()), only.is_none_or(|only| *obstacle == only));
             is_agreed &= !applies || is_reported(&word) || is_reported(&any);
             // Otherwise another user could hold the job by taking and releasing names.
             if applies || is_reported(&word) {
@@ -100,6 +106,11 @@ pub(super) fn check(
         let warning = if foreign == 0 { String::new() } else { format!(" (other users now own {foreign})") };
         lines = vec![format!("the {} entries that {} lists{warning}", lines.len(), list.display())];
     }
+    if lacking.iter().any(|(_, obstacle)| *obstacle == Obstacle::Deleted) {
+        let copies =
+            copy(&lacking).map_err(file_error("copy its deleted temporary files to", "/tmp".as_ref()))?;
+        lines.last_mut().into_iter().for_each(|line| *line += &format!("; {} has copies", copies.display()));
+    }
     Err(RestoreError::GuessedFiles { lines, receipt: receipt.join(" ") })
 }
 
@@ -113,16 +124,25 @@ fn write_list(lines: &[String]) -> io::Result<PathBuf> {
 const NAMED_BYTES_MAX: usize = 250;
 
 /// A receipt for more entries covers any. It must fit into a message to a job's parent.
-const RECEIPT_WORDS_MAX: usize = 100;
+const RECEIPT_WORDS_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
     use std::fs;
 
     use super::*;
+    use crate::description::SavedPath;
+
+    fn check<'a>(
+        lacking: impl IntoIterator<Item = (&'a SavedPath, Obstacle)>,
+        guessed: GuessedFiles<'_>,
+    ) -> Result<(), RestoreError> {
+        let lacking = lacking.into_iter().map(|(path, obstacle)| (path.clone(), obstacle));
+        super::check(lacking.collect(), guessed, |_| Ok("/copies".into()))
+    }
 
     fn refusal(paths: &[SavedPath], guessed: GuessedFiles<'_>) -> Option<(Vec<String>, String)> {
-        match check(paths.iter().map(|path| (path, Obstacle::NoDirectory)).collect(), guessed).err()? {
+        match check(paths.iter().map(|path| (path, Obstacle::NoDirectory)), guessed).err()? {
             RestoreError::GuessedFiles { lines, receipt } => Some((lines, receipt)),
             other => panic!("{other}"),
         }
@@ -145,7 +165,7 @@ mod tests {
         let tries =
             [[gone, gone], [Obstacle::Foreign, gone], [gone, Obstacle::Foreign], [Obstacle::Foreign, gone]];
         let refusals = tries.map(|obstacles| {
-            let checked = check(paths.iter().zip(obstacles).collect(), GuessedFiles::OmitReported(&receipt));
+            let checked = check(paths.iter().zip(obstacles), GuessedFiles::OmitReported(&receipt));
             let Err(RestoreError::GuessedFiles { receipt: new, .. }) = checked else { return false };
             receipt = new;
             true
@@ -154,10 +174,24 @@ mod tests {
     }
 
     #[test]
+    fn a_deletion_is_reported_after_another_obstacle_of_the_same_entry() {
+        let paths = paths(1);
+        let (_, receipt) = refusal(&paths, GuessedFiles::Refuse).unwrap();
+        let error =
+            check([(&paths[0], Obstacle::Deleted)], GuessedFiles::OmitReported(&receipt)).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "it may need /tmp/0 (it has been deleted, perhaps by a cleaner); /copies has copies"
+        );
+        let RestoreError::GuessedFiles { receipt, .. } = error else { panic!("{error}") };
+        check([(&paths[0], Obstacle::Deleted)], GuessedFiles::OmitReported(&receipt)).unwrap();
+    }
+
+    #[test]
     fn the_summary_of_a_long_list_mentions_other_users_files() {
         let paths = paths(40);
         let lacking = paths.iter().zip([Obstacle::NoDirectory, Obstacle::Foreign].into_iter().cycle());
-        let refusal = check(lacking.collect(), GuessedFiles::Refuse);
+        let refusal = check(lacking, GuessedFiles::Refuse);
         let Err(RestoreError::GuessedFiles { lines, .. }) = refusal else { panic!("{refusal:?}") };
         fs::remove_file(lines[0].split(' ').nth(4).unwrap()).unwrap();
         assert!(lines[0].ends_with("(other users now own 20)"), "{lines:?}");

@@ -42,7 +42,9 @@ pub use doubts::GuessedFiles;
 pub use files::{FileState, GrownOutput};
 pub(crate) use journal_file::JOURNAL_PREFIX;
 pub use temporary::DeletedFiles;
-pub(crate) use temporary::{have_returned, may_be_cleaned, restore_temporary_files, restored_guesses};
+pub(crate) use temporary::{
+    EarlierRestores, earlier_restores, keep_from_cleaners, may_be_cleaned, undo_reboot,
+};
 
 /// Why a tree cannot be restored.
 #[derive(Debug, thiserror::Error)]
@@ -160,11 +162,11 @@ impl<'a> Restorer<'a> {
             .iter()
             .filter(|entry| !entry.items.is_empty() && entry.guess != Some(Guess::Unlikely));
         let outdated = saved.filter(|_| checkpoint.lacks_update);
-        lacking.extend(outdated.map(|entry| (&entry.path, Obstacle::Outdated)));
+        lacking.extend(outdated.map(|entry| (entry.path.clone(), Obstacle::Outdated)));
         let files = Files::check(tree, grown);
         let shifted = files.iter().flat_map(|files| open_files::shifted_directories(tree, files));
-        lacking.extend(shifted.map(|path| (path, Obstacle::OtherPositions)));
-        doubts::check(lacking, guessed)?;
+        lacking.extend(shifted.map(|path| (path.clone(), Obstacle::OtherPositions)));
+        doubts::check(lacking, guessed, |lacking| temporary::copy_deleted(tree, lacking))?;
         temporary::claim(tree);
         Ok(Restorer { checkpoint, files: files? })
     }

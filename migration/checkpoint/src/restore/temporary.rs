@@ -3,16 +3,19 @@
 //! A user's checkpoints from different times overlap, and may be restored in any order. The newest one that would have
 //! saved a file decides whether it exists and what it holds. So a journal, which lasts for one boot, lists what each restore
 //! has created. Any other file, and one that has been changed since, is left alone.
+//!
+//! A job's entries are created once in each boot. From then on it finds what other programs have made of them, as a stopped
+//! process would.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::{Component, Path};
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use machine::user_files::PathFd;
-use rustix::fs::OFlags;
+use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use serde::{Deserialize, Serialize};
 
 use super::RestoreError;
@@ -22,8 +25,11 @@ use super::journal_file::{find_journal, open_journal};
 use crate::description::{Boot, Description, Guess, Origin, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::fingerprint::modified;
 use crate::ownership::is_own;
+pub(super) use deleted::copy_deleted;
+pub(crate) use deleted::{keep_from_cleaners, may_be_cleaned};
 use item::{find, remove};
 
+mod deleted;
 mod item;
 #[cfg(test)]
 mod tests;
@@ -41,6 +47,27 @@ struct Journal {
     /// The entries that were only guesses in their checkpoints, or other users', each with the start time of its program.
     #[serde(default)]
     guesses: BTreeSet<(u64, SavedPath)>,
+    /// The entries that have been restored or found, by the start time of their program and the time of its checkpoint.
+    #[serde(default)]
+    present: BTreeMap<(u64, u64), BTreeSet<SavedPath>>,
+    /// The programs from earlier boots, by their start times.
+    #[serde(default)]
+    arrivals: BTreeMap<u64, Arrival>,
+}
+
+/// The first try to restore a program from an earlier boot. It has used no other entries than these before then.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Arrival {
+    pub(crate) unix_ms: u64,
+    pub(crate) entries: BTreeSet<SavedPath>,
+}
+
+/// What the restores in this boot have noted for the next checkpoint of a program.
+#[derive(Debug, Default)]
+pub(crate) struct EarlierRestores {
+    /// The entries that they have created or claimed without knowing that it needs them, and those of other users that it has used.
+    pub(crate) guesses: BTreeSet<SavedPath>,
+    pub(crate) arrival: Arrival,
 }
 
 /// An inode number, which can be reused, and the birth time if the file system has one.
@@ -62,95 +89,62 @@ struct Snapshot {
     omitted: BTreeSet<SavedPath>,
 }
 
-/// Which deleted temporary files are created again if the node has not rebooted.
+/// Which temporary files are created again after another program has deleted them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeletedFiles {
     /// Those that the tree has used or mentions. Whatever has started it may have cleaned up after it.
     Named,
-    /// Only those without which it cannot be restored, unless a cleaner may have run. Others may have released a lock or
-    /// consumed a file meanwhile, as they could while it ran.
+    /// Only those without which it cannot be restored. Others may have released a lock or consumed a file meanwhile, as they
+    /// could while it ran.
     Needed,
 }
 
-/// Returns whether a checkpoint is so old that a cleaner of `/tmp` may have deleted its files.
-pub(crate) fn may_be_cleaned(origin: &Origin) -> bool {
-    machine::clock::unix_ms().saturating_sub(origin.unix_ms) >= CLEANER_AGE_MS_MIN
-}
+/// The entries and files that a tree may need, and that are missing or incomplete.
+pub(super) type Lacking = Vec<(SavedPath, Obstacle)>;
 
-/// Creates what it can, and returns the entries that the tree may need and that are still missing or incomplete.
-pub(super) fn restore(
-    tree: &Description,
-    deleted: DeletedFiles,
-) -> Result<Vec<(&SavedPath, Obstacle)>, RestoreError> {
-    let (origin, is_this_boot) = (&tree.origin, tree.origin.is_this_boot());
-    if is_this_boot && !tree.temporary.iter().any(|entry| entry.is_named) && tree.foreign_temporary.is_empty()
-    {
+/// Creates what it can, and returns the rest.
+pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<Lacking, RestoreError> {
+    if tree.origin.is_this_boot() && tree.temporary.is_empty() && tree.foreign_temporary.is_empty() {
         return Ok(Vec::new());
     }
+    with_journal(|journal| journal.restore_tree(tree, deleted))?
+}
+
+/// Creates the entries of a job from an earlier boot as far as it can, and returns those that have existed in this boot.
+pub(crate) fn undo_reboot(tree: &Description) -> io::Result<BTreeSet<SavedPath>> {
+    with_journal(|journal| {
+        // The resumption tries the others again, and reports them.
+        let _ = journal.restore_after_reboot(tree, DeletedFiles::Needed, &mut Vec::new());
+        let existed = tree.temporary.iter().filter(|entry| journal.has_existed(entry, &tree.origin));
+        existed.map(|entry| entry.path.clone()).collect()
+    })
+}
+
+/// Lets `change` work on the user's journal, which is locked meanwhile.
+fn with_journal<T>(change: impl FnOnce(&mut Journal) -> T) -> io::Result<T> {
     // `/dev/shm` may be missing, or another user may have filled it. A single checkpoint needs no journal.
     let file = open_journal(Path::new("/dev/shm")).ok();
     let mut bytes = Vec::new();
     file.iter().try_for_each(|mut file| file.read_to_end(&mut bytes).map(drop))?;
     let mut journal: Journal = rmp_serde::from_slice(&bytes).unwrap_or_default();
-    let mut lacking = Vec::new();
-    let restored = if is_this_boot {
-        let takes_all = deleted == DeletedFiles::Named || may_be_cleaned(origin);
-        journal.restore_in_same_boot(&tree.temporary, origin, |entry| takes_all || entry.is_needed(tree))
-    } else if tree.is_format_1() {
-        journal.restore(&tree.temporary, origin)
-    } else {
-        let entries = journal.without_missing_guesses(&tree.temporary, origin, &mut lacking);
-        let guesses = tree.temporary.iter().filter(|entry| entry.guess.is_some());
-        journal.guesses.extend(guesses.map(|entry| (origin.started_unix_ms, entry.path.clone())));
-        journal.restore_entries(&entries, origin, None)
-    };
-    for (path, owner) in &tree.foreign_temporary {
-        match fs::symlink_metadata(path.as_path()) {
-            Ok(found) if found.uid() == *owner => {
-                _ = journal.guesses.insert((origin.started_unix_ms, path.clone()))
-            }
-            _ if is_this_boot => {}
-            Ok(found) if is_own(&found) => {}
-            Ok(_) => lacking.push((path, Obstacle::Foreign)),
-            Err(_) => lacking.push((path, Obstacle::Gone("another user's"))),
-        }
-    }
+    let result = change(&mut journal);
     if let (Some(file), Ok(updated)) = (file, rmp_serde::to_vec(&journal))
         && updated != bytes
+        // A partial write would lose the earlier records too.
+        && fallocate(&file, FallocateFlags::KEEP_SIZE, 0, updated.len() as u64) != Err(rustix::io::Errno::NOSPC)
     {
         let _ = file.write_all_at(&updated, 0).and_then(|()| file.set_len(updated.len() as u64));
     }
-    restored?;
-    let is_new = |entry: &TemporaryEntry| {
-        entry.is_born_after(origin).unwrap_or_else(|| journal.created.contains_key(&entry.path))
-    };
-    let partial = tree.temporary.iter().filter(|entry| entry.lacks_listed_files && is_new(entry));
-    lacking.extend(partial.map(|entry| (&entry.path, Obstacle::Partial)));
-    Ok(lacking)
+    Ok(result)
 }
 
-/// Returns the entries that restores of this program have created or claimed in this boot without knowing that it needs them,
-/// and those of other users that it has used.
-pub(crate) fn restored_guesses(root: &PathFd, origin: &Origin) -> BTreeSet<SavedPath> {
-    let all = read_journal(root).into_iter().flat_map(|journal| journal.guesses);
-    all.filter(|(started_unix_ms, _)| *started_unix_ms == origin.started_unix_ms)
-        .map(|(_, path)| path)
-        .collect()
-}
-
-/// Returns whether any of these entries exists as this user's, or has been restored from some checkpoint in this boot.
-pub(crate) fn have_returned(entries: &[TemporaryEntry]) -> bool {
-    let journal =
-        PathFd::open_trusted("/".as_ref()).ok().and_then(|root| read_journal(&root)).unwrap_or_default();
-    entries.iter().any(|entry| {
-        journal.created.contains_key(&entry.path)
-            || entry.path.as_path().symlink_metadata().is_ok_and(|found| is_own(&found))
-    })
-}
-
-/// Creates the temporary files of a tree from an earlier boot, and returns the entries that stay incomplete.
-pub(crate) fn restore_temporary_files(tree: &Description) -> Result<BTreeSet<&SavedPath>, RestoreError> {
-    Ok(restore(tree, DeletedFiles::Needed)?.into_iter().map(|(path, _)| path).collect())
+pub(crate) fn earlier_restores(root: &PathFd, origin: &Origin) -> EarlierRestores {
+    let Journal { guesses, mut arrivals, .. } = read_journal(root).unwrap_or_default();
+    let own = guesses.into_iter().filter(|(started_unix_ms, _)| *started_unix_ms == origin.started_unix_ms);
+    EarlierRestores {
+        guesses: own.map(|(_, path)| path).collect(),
+        arrival: arrivals.remove(&origin.started_unix_ms).unwrap_or_default(),
+    }
 }
 
 fn read_journal(root: &PathFd) -> Option<Journal> {
@@ -189,6 +183,84 @@ impl Snapshot {
 }
 
 impl Journal {
+    fn restore_tree(&mut self, tree: &Description, deleted: DeletedFiles) -> Result<Lacking, RestoreError> {
+        let (origin, is_this_boot, mut lacking) = (&tree.origin, tree.origin.is_this_boot(), Vec::new());
+        if deleted == DeletedFiles::Named {
+            self.present.remove(&origin.key());
+        }
+        if is_this_boot {
+            self.restore_in_same_boot(&tree.temporary, origin, |entry| {
+                deleted == DeletedFiles::Named
+                    || entry.is_needed(tree)
+                    || entry.items.is_empty() && may_be_cleaned(origin)
+            })?;
+        } else {
+            let first = Arrival { unix_ms: machine::clock::unix_ms(), entries: BTreeSet::new() };
+            let arrival = self.arrivals.entry(origin.started_unix_ms).or_insert(first);
+            arrival.entries.extend(tree.temporary.iter().map(|entry| entry.path.clone()));
+            self.restore_after_reboot(tree, deleted, &mut lacking)?;
+        }
+        if deleted == DeletedFiles::Needed {
+            lacking.extend(self.restore_deleted(tree)?);
+        }
+        lacking.extend(self.find_foreign(tree));
+        let is_new = |entry: &TemporaryEntry| {
+            entry.is_born_after(origin).unwrap_or_else(|| self.created.contains_key(&entry.path))
+        };
+        let partial = tree.temporary.iter().filter(|entry| entry.lacks_listed_files && is_new(entry));
+        lacking.extend(partial.map(|entry| (entry.path.clone(), Obstacle::Partial)));
+        Ok(lacking)
+    }
+
+    /// Notes the entries of other users that the tree has used, and returns those that a reboot has taken away.
+    fn find_foreign(&mut self, tree: &Description) -> Lacking {
+        let (is_this_boot, mut lacking) = (tree.origin.is_this_boot(), Vec::new());
+        for (path, owner) in &tree.foreign_temporary {
+            match fs::symlink_metadata(path.as_path()) {
+                Ok(found) if found.uid() == *owner => {
+                    _ = self.guesses.insert((tree.origin.started_unix_ms, path.clone()))
+                }
+                _ if is_this_boot => {}
+                Ok(found) if is_own(&found) => {}
+                Ok(_) => lacking.push((path.clone(), Obstacle::Foreign)),
+                Err(_) => lacking.push((path.clone(), Obstacle::Gone("another user's"))),
+            }
+        }
+        lacking
+    }
+
+    /// Restores the entries of a checkpoint from an earlier boot. Adds the guessed ones that matter and stay missing to `lacking`.
+    fn restore_after_reboot(
+        &mut self,
+        tree: &Description,
+        deleted: DeletedFiles,
+        lacking: &mut Lacking,
+    ) -> Result<(), RestoreError> {
+        let origin = &tree.origin;
+        let entries = self.without_missing_guesses(&tree.temporary, origin, lacking);
+        let guesses = tree.temporary.iter().filter(|entry| entry.guess.is_some());
+        self.guesses.extend(guesses.map(|entry| (origin.started_unix_ms, entry.path.clone())));
+        // A job takes all the names that it can, before other users do.
+        if deleted == DeletedFiles::Named {
+            self.check(&entries, origin)?;
+        }
+        // Format 1 has every file that its user has changed since the start.
+        self.restore_entries(&entries, origin, tree.is_format_1().then_some(origin.started_unix_ms))
+    }
+
+    /// Returns whether a restore of this checkpoint has nothing left to undo for the entry.
+    fn has_existed(&self, entry: &TemporaryEntry, origin: &Origin) -> bool {
+        entry.items.first().is_some_and(|top| top.is_deleted)
+            || self.present.get(&origin.key()).is_some_and(|paths| paths.contains(&entry.path))
+    }
+
+    /// Fails if an entry cannot be restored, so that a refusal can come before any change.
+    fn check(&self, entries: &[&TemporaryEntry], origin: &Origin) -> Result<(), RestoreError> {
+        entries.iter().try_for_each(|entry| {
+            self.is_lost(entry, origin).map(drop).map_err(|obstacle| entry.failure(obstacle.into()))
+        })
+    }
+
     /// Restores the named entries that are gone and wanted, and those for which another checkpoint has stood in meanwhile.
     fn restore_in_same_boot(
         &mut self,
@@ -215,6 +287,7 @@ impl Journal {
         if selected.is_empty() {
             return Ok(());
         }
+        self.check(&selected, origin)?;
         self.restore_entries(&selected, origin, None)
     }
 
@@ -223,18 +296,19 @@ impl Journal {
         &self,
         entries: &'a [TemporaryEntry],
         origin: &Origin,
-        lacking: &mut Vec<(&'a SavedPath, Obstacle)>,
+        lacking: &mut Lacking,
     ) -> Vec<&'a TemporaryEntry> {
         let mut kept = Vec::new();
         for entry in entries {
             let is_foreign = || find(entry.path.as_path()).is_err().then_some(Obstacle::Foreign);
             match entry
                 .guess
+                .filter(|_| !self.has_existed(entry, origin))
                 .and_then(|guess| Some((guess, self.is_lost(entry, origin).err().or_else(is_foreign)?)))
             {
                 None => kept.push(entry),
                 Some((Guess::Unlikely, _)) => {}
-                Some((_, obstacle)) => lacking.push((&entry.path, obstacle)),
+                Some((_, obstacle)) => lacking.push((entry.path.clone(), obstacle)),
             }
         }
         kept
@@ -248,40 +322,42 @@ impl Journal {
         self.snapshots.iter_mut().for_each(|snapshot| _ = snapshot.entries.remove(entry));
     }
 
-    /// Restores all entries of a checkpoint from an earlier boot that has every changed file of its user, as format 1 does.
-    fn restore(&mut self, entries: &[TemporaryEntry], origin: &Origin) -> Result<(), RestoreError> {
-        self.restore_entries(&entries.iter().collect::<Vec<_>>(), origin, Some(origin.started_unix_ms))
-    }
-
+    /// Restores each entry that it can, and returns the first error.
     fn restore_entries(
         &mut self,
         entries: &[&TemporaryEntry],
         origin: &Origin,
         since_unix_ms: Option<u64>,
     ) -> Result<(), RestoreError> {
-        let failed = |entry: &TemporaryEntry, error| {
-            file_error("restore the temporary file", entry.path.as_path())(error)
-        };
-        let (mut lost, mut omitted) = (Vec::new(), BTreeSet::new());
-        // A refusal must come before any change.
+        let (mut lost, mut omitted, mut present, mut result) =
+            (Vec::new(), BTreeSet::new(), Vec::new(), Ok(()));
         for entry in entries {
-            match self.is_lost(entry, origin).map_err(|obstacle| failed(entry, obstacle.into()))? {
-                true => lost.push(*entry),
-                false => _ = omitted.insert(entry.path.clone()),
+            match if self.has_existed(entry, origin) { Ok(false) } else { self.is_lost(entry, origin) } {
+                Ok(true) => {
+                    lost.push(*entry);
+                    continue;
+                }
+                Ok(false) => present.push(*entry),
+                Err(obstacle) => result = result.and(Err(entry.failure(obstacle.into()))),
             }
+            omitted.insert(entry.path.clone());
         }
         let entries = lost.iter().flat_map(|entry| entry.decided_paths()).collect();
         let mut snapshot =
             Snapshot { boot: origin.boot(), since_unix_ms, unix_ms: origin.unix_ms, entries, omitted };
         self.remove_outdated(&snapshot, &lost);
-        // Each entry is tried, because its older files are gone now.
-        let mut result = Ok(());
         for entry in lost {
-            if let Err(error) = self.restore_entry(entry, origin) {
-                snapshot.omitted.insert(entry.path.clone());
-                result = result.and(Err(failed(entry, error)));
+            match self.create_items(entry, &self.surviving_items(entry, origin), origin.unix_ms) {
+                Ok(()) => present.push(entry),
+                Err(error) => {
+                    snapshot.omitted.insert(entry.path.clone());
+                    result = result.and(Err(entry.failure(error)));
+                }
             }
         }
+        // What stands in for an entry without items is checked each time.
+        let present = present.into_iter().filter(|entry| !entry.items.is_empty());
+        self.present.entry(origin.key()).or_default().extend(present.map(|entry| entry.path.clone()));
         if !self.snapshots.contains(&snapshot) {
             self.snapshots.push(snapshot);
         }
@@ -306,7 +382,7 @@ impl Journal {
     fn remove_outdated(&mut self, snapshot: &Snapshot, entries: &[&TemporaryEntry]) {
         let items =
             entries.iter().flat_map(|entry| entry.items.iter().map(|item| (entry.path_of(&item.path), item)));
-        let saved: BTreeMap<SavedPath, &TemporaryItem> = items.collect();
+        let saved: BTreeMap<SavedPath, &TemporaryItem> = items.filter(|(_, item)| !item.is_deleted).collect();
         let is_removed = |path: &SavedPath, (unix_ms, time): (u64, (i64, i64))| {
             let is_older = |other: &Snapshot| {
                 other.unix_ms == unix_ms && snapshot.covers(path.as_path(), time, &other.boot)
@@ -332,10 +408,29 @@ impl Journal {
         }
     }
 
-    fn restore_entry(&mut self, entry: &TemporaryEntry, origin: &Origin) -> io::Result<()> {
-        let unix_ms = origin.unix_ms;
+    /// Returns the items that have not been deleted since the checkpoint, as far as the other checkpoints show.
+    fn surviving_items<'a>(&self, entry: &'a TemporaryEntry, origin: &Origin) -> Vec<&'a TemporaryItem> {
+        let (unix_ms, boot) = (origin.unix_ms, origin.boot());
+        let is_deleted = |item: &TemporaryItem| {
+            let path = entry.path_of(&item.path);
+            item.is_deleted
+                || self.created.get(&path).is_some_and(|(creator, _)| *creator != unix_ms)
+                || self.snapshots.iter().any(|other| {
+                    other.unix_ms > unix_ms && other.covers(path.as_path(), item.modified, &boot)
+                })
+        };
+        entry.items.iter().filter(|item| !is_deleted(item)).collect()
+    }
+
+    /// Creates those of an entry's items that are missing, for the checkpoint of that time.
+    fn create_items(
+        &mut self,
+        entry: &TemporaryEntry,
+        items: &[&TemporaryItem],
+        unix_ms: u64,
+    ) -> io::Result<()> {
         let mut new_items = Vec::new();
-        if let Err(error) = self.create_items(entry, origin, &mut new_items) {
+        if let Err(error) = entry.create_missing(items, &mut new_items) {
             // Another attempt would take a partial entry for one that has survived.
             for (path, _) in new_items.iter().rev() {
                 let _ = find(path.as_path()).and_then(|place| remove(&place));
@@ -353,27 +448,24 @@ impl Journal {
         // Children first, because creating them changes the time of their directory and needs its permission.
         new_items.iter().rev().try_for_each(|(path, item)| item.restore_attributes(path.as_path()))
     }
+}
 
-    /// Creates the missing items of an entry, and adds each to `new_items`.
-    fn create_items<'a>(
+impl Origin {
+    fn key(&self) -> (u64, u64) {
+        (self.started_unix_ms, self.unix_ms)
+    }
+}
+
+impl TemporaryEntry {
+    /// Creates those of the items that are missing, and adds each to `new_items`.
+    fn create_missing<'a>(
         &self,
-        entry: &'a TemporaryEntry,
-        origin: &Origin,
+        items: &[&'a TemporaryItem],
         new_items: &mut Vec<(SavedPath, &'a TemporaryItem)>,
     ) -> io::Result<()> {
-        let (unix_ms, boot) = (origin.unix_ms, origin.boot());
-        for item in &entry.items {
-            let path = entry.path_of(&item.path);
-            let is_deleted = self.created.get(&path).is_some_and(|(creator, _)| *creator != unix_ms)
-                || self.snapshots.iter().any(|other| {
-                    other.unix_ms > unix_ms && other.covers(path.as_path(), item.modified, &boot)
-                });
-            if is_deleted
-                || !item.path.as_path().components().all(|part| matches!(part, Component::Normal(_)))
-            {
-                continue;
-            }
-            match item.create(path.as_path(), entry) {
+        for item in items.iter().filter(|item| item.has_plain_path()) {
+            let path = self.path_of(&item.path);
+            match item.create(path.as_path(), self) {
                 Err(error)
                     if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) =>
                 {
@@ -389,9 +481,11 @@ impl Journal {
         }
         Ok(())
     }
-}
 
-impl TemporaryEntry {
+    fn failure(&self, error: io::Error) -> RestoreError {
+        file_error("restore the temporary file", self.path.as_path())(error)
+    }
+
     /// Only root can create the directory of a nested entry, as in `/tmp/user/1000`.
     fn has_directory(&self) -> bool {
         self.path.as_path().parent().is_some_and(Path::is_dir)
@@ -404,7 +498,7 @@ impl TemporaryEntry {
     }
 
     /// Returns whether a file or a directory that the tree uses is gone, and was at or below the entry.
-    fn is_needed(&self, tree: &Description) -> bool {
+    pub(crate) fn is_needed(&self, tree: &Description) -> bool {
         tree.used_paths().any(|path| path.starts_with(self.path.as_path()) && !path.exists())
     }
 
@@ -428,6 +522,3 @@ impl TemporaryEntry {
         self.path.as_path().with_file_name(relative.as_path()).into()
     }
 }
-
-/// The age below which the cleaners of `/tmp` usually delete nothing: a day.
-const CLEANER_AGE_MS_MIN: u64 = 24 * 3_600_000;

@@ -28,9 +28,11 @@ use super::tree::{self, FrozenTree};
 use super::{Order, Proceed, Report, SaveError, Summary, channels, disks};
 use crate::caller::Mounts;
 use crate::content::{self, BLOCK_BYTES, ContentIndex};
+use crate::description::Description;
 use crate::description::Object;
 use crate::file::{self, CONTENT_OFFSET, CheckpointFile};
 use crate::link::Link;
+use crate::restore::{keep_from_cleaners, may_be_cleaned, undo_reboot};
 
 /// Where the processes of a tree are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,20 +104,41 @@ pub fn refuse(link: &Link, error: &dyn std::error::Error) -> io::Result<()> {
 /// # Errors
 /// Fails if the checkpoint is damaged, or the update cannot be made.
 pub fn write_update(checkpoint: File, output: &File, user: &Credentials) -> io::Result<()> {
+    let replaces = output.metadata()?.len() > 0;
+    let tree = read_as_user(checkpoint, output, user)?;
+    output.set_len(0)?;
+    let entries = update::read_again(&tree)?;
+    if replaces || entries != tree.temporary {
+        file::finish(output, 0, &file::encode(&entries).ok_or(io::ErrorKind::FileTooLarge)?)?;
+    }
+    Ok(())
+}
+
+/// Becomes `user`, creates the temporary files of their suspended job that a reboot has deleted, and keeps cleaners from deleting
+/// them. `update` is the last update of the checkpoint, or empty.
+///
+/// # Errors
+/// Fails if the checkpoint is damaged.
+pub fn keep_temporary_files(checkpoint: File, update: &File, user: &Credentials) -> io::Result<()> {
+    let tree = read_as_user(checkpoint, update, user)?;
+    if !tree.origin.is_this_boot() && !tree.temporary.is_empty() {
+        undo_reboot(&tree)?;
+    }
+    if may_be_cleaned(&tree.origin) {
+        keep_from_cleaners(&tree);
+    }
+    Ok(())
+}
+
+fn read_as_user(checkpoint: File, update: &File, user: &Credentials) -> io::Result<Description> {
     if user.uid != 0 {
         confine::act_as_user(user.uid, user.gid, &user.groups, CapabilitySet::empty())?;
     }
     let mut checkpoint = CheckpointFile::open(checkpoint).map_err(io::Error::other)?;
-    let replaces = output.metadata()?.len() > 0;
-    if replaces {
-        checkpoint.apply_update(output).map_err(io::Error::other)?;
-        output.set_len(0)?;
+    if update.metadata()?.len() > 0 {
+        checkpoint.apply_update(update).map_err(io::Error::other)?;
     }
-    let entries = update::read_again(&checkpoint.description).map_err(io::Error::other)?;
-    match entries.filter(|entries| replaces || *entries != checkpoint.description.temporary) {
-        Some(entries) => file::finish(output, 0, &file::encode(&entries).ok_or(io::ErrorKind::FileTooLarge)?),
-        None => Ok(()),
-    }
+    Ok(checkpoint.description)
 }
 
 fn first_reasons(mut reasons: Vec<String>) -> Vec<String> {

@@ -1,7 +1,7 @@
 //! Saves the temporary files of a tree, because a reboot may delete them.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::io::{ErrorKind, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -14,7 +14,7 @@ use rustix::fs::OFlags;
 
 use crate::TEMPORARY_DIRECTORIES;
 use crate::description::{Description, Guess, Object, Process, SavedPath, TemporaryEntry};
-use crate::restore::{JOURNAL_PREFIX, restored_guesses};
+use crate::restore::{EarlierRestores, JOURNAL_PREFIX, earlier_restores};
 use evidence::Evidence;
 pub(super) use evidence::History;
 pub use files::is_read_since;
@@ -70,9 +70,9 @@ impl<'a> Candidates<'a> {
 
     /// Adds to its description the entries that the tree needs.
     pub(super) fn describe(&self, tree: &mut Description, recorded: &TemporaryUse, history: History) {
-        let earlier = restored_guesses(self.root, &tree.origin);
+        let earlier = earlier_restores(self.root, &tree.origin);
         tree.temporary = self.save(tree, recorded, history, &earlier);
-        tree.foreign_temporary = foreign::find(self.root, recorded, &self.named, &earlier);
+        tree.foreign_temporary = foreign::find(self.root, recorded, &self.named, &earlier.guesses);
     }
 
     /// Reads the entries that the tree has used, as far as the limits allow.
@@ -81,7 +81,7 @@ impl<'a> Candidates<'a> {
         tree: &Description,
         recorded: &TemporaryUse,
         history: History,
-        restored_guesses: &BTreeSet<SavedPath>,
+        earlier: &EarlierRestores,
     ) -> Vec<TemporaryEntry> {
         let recorded = recorded.iter().copied().into_group_map();
         tree.used_paths().for_each(|path| self.search(path.as_os_str().as_bytes()));
@@ -102,8 +102,14 @@ impl<'a> Candidates<'a> {
                 let name = OsStr::from_bytes(name);
                 let id =
                     opened.open_beneath(name.as_ref()).ok().and_then(|it| FileId::of_link(it.proc_fd_path()));
-                let uses =
-                    id.and_then(|id| recorded.get(&id)).map_or(&[EntryUse::UNKNOWN][..], Vec::as_slice);
+                let path = SavedPath::from(directory.path.join(name));
+                let mut uses =
+                    id.and_then(|id| recorded.get(&id)).cloned().unwrap_or(vec![EntryUse::UNKNOWN]);
+                // The files of other suspended jobs are created at boot, before the record begins.
+                for its_use in uses.iter_mut().filter(|_| !earlier.arrival.entries.contains(&path)) {
+                    its_use.gap =
+                        its_use.gap.filter(|(_, end_unix_ms)| *end_unix_ms >= earlier.arrival.unix_ms);
+                }
                 let weigh = |its_use: &EntryUse| {
                     let in_gap =
                         its_use.gap.map(|gap| life.within(gap).activity(opened, name)).unwrap_or_default();
@@ -119,8 +125,7 @@ impl<'a> Candidates<'a> {
                     _ => Some(vec![life]),
                 };
                 // The agent takes a restore's accesses for the tree's.
-                let is_restored_guess = evidence == Evidence::Recorded
-                    && restored_guesses.contains(&directory.path.join(name).into());
+                let is_restored_guess = evidence == Evidence::Recorded && earlier.guesses.contains(&path);
                 let weight = if is_restored_guess { Evidence::Guessed(Guess::Likely) } else { evidence };
                 // Another task of an array has entries that match the same pattern.
                 let is_only_matched =
@@ -310,8 +315,12 @@ mod tests {
         candidates.search(b"sort -o /tmp/named/sub/result /tmp/matching.?");
         for (started_unix_ms, expected) in [(0, &both[..]), (u64::MAX / 2, &both[..1])] {
             tree.origin.started_unix_ms = started_unix_ms;
-            let mut saved =
-                candidates.save(&tree, &TemporaryUse::default(), History::default(), &BTreeSet::new());
+            let mut saved = candidates.save(
+                &tree,
+                &TemporaryUse::default(),
+                History::default(),
+                &EarlierRestores::default(),
+            );
             saved.retain(|entry| entry.guess.is_none());
             assert_eq!(saved.iter().map(|entry| entry.path.as_path()).collect::<Vec<_>>(), expected);
             assert_eq!(saved[0].items.last().unwrap().content, b"so far");
@@ -329,8 +338,12 @@ mod tests {
         let root = PathFd::open_trusted(directory.path()).unwrap();
         let candidates = Candidates::list(&root);
         candidates.search(b"cd /tmp/task-$n");
-        let saved =
-            candidates.save(&Description::default(), &recorded.into(), History::default(), &BTreeSet::new());
+        let saved = candidates.save(
+            &Description::default(),
+            &recorded.into(),
+            History::default(),
+            &EarlierRestores::default(),
+        );
         let saved: Vec<_> =
             saved.iter().map(|entry| (entry.path.to_string(), entry.items.len(), entry.guess)).collect();
         assert_eq!(saved, [("/tmp/own".into(), 1, None), ("/tmp/task-2".into(), 0, Some(Guess::Likely))]);
@@ -360,7 +373,7 @@ mod tests {
         let history = History { written_bytes: 100, has_had_children };
         let candidates =
             Candidates { root: &root, directories: vec![directory], named: NamedPaths::default() };
-        candidates.save(&tree, &recorded, history, &BTreeSet::new()).pop()
+        candidates.save(&tree, &recorded, history, &EarlierRestores::default()).pop()
     }
 
     #[test]

@@ -48,6 +48,8 @@ pub enum HelperTask {
     Suspend(HelperUser),
     /// Write the present temporary files of the checkpoint on standard input to standard output
     Update(HelperUser),
+    /// Create and keep the temporary files of the checkpoint on standard input, whose update is standard output
+    Keep(HelperUser),
 }
 
 /// The owner of the job that a helper works for.

@@ -1,5 +1,6 @@
 //! The entry point of the processes that save and restore trees with privileges.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 
@@ -44,11 +45,18 @@ fn carry_out(common: &CommonArgs, task: HelperTask) -> io::Result<()> {
             helper::serve(&link, &Credentials { uid, gid, groups }, &Mounts::current()?, true, &agent)
         }
         HelperTask::Update(HelperUser { uid, gid, groups }) => {
-            let (input, output) =
-                (io::stdin().as_fd().try_clone_to_owned()?, io::stdout().as_fd().try_clone_to_owned()?);
-            helper::write_update(input.into(), &output.into(), &Credentials { uid, gid, groups })
+            helper::write_update(file(io::stdin())?, &file(io::stdout())?, &Credentials { uid, gid, groups })
         }
+        HelperTask::Keep(HelperUser { uid, gid, groups }) => helper::keep_temporary_files(
+            file(io::stdin())?,
+            &file(io::stdout())?,
+            &Credentials { uid, gid, groups },
+        ),
     }
+}
+
+fn file(stream: impl AsFd) -> io::Result<File> {
+    stream.as_fd().try_clone_to_owned().map(File::from)
 }
 
 struct LocalAgent<'a>(&'a CommonArgs);

@@ -4,7 +4,7 @@ use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
-use std::path::Path;
+use std::path::{Component, Path};
 
 use machine::user_files::{Entry, PathFd};
 use rustix::fs::{
@@ -40,6 +40,10 @@ impl TemporaryItem {
         self.original.is_some() || self.content.len() as u64 == bytes
     }
 
+    pub(super) fn has_plain_path(&self) -> bool {
+        self.path.as_path().components().all(|part| matches!(part, Component::Normal(_)))
+    }
+
     /// Creates the item atomically.
     pub(super) fn create(&self, path: &Path, entry: &TemporaryEntry) -> io::Result<()> {
         let place = find(path)?;
@@ -52,9 +56,7 @@ impl TemporaryItem {
             FileType::Directory => DirBuilder::new().mode(0o700).create(path),
             FileType::Symlink => symlink(std::ffi::OsStr::from_bytes(&self.content), path),
             FileType::Fifo => Ok(mknodat(CWD, path, FileType::Fifo, Mode::RUSR, 0)?),
-            _ if let Some(original) = &self.original => {
-                link(&find(entry.path_of(original).as_path())?.into_file()?, &path)
-            }
+            _ if let Some(original) = self.find_original(entry)? => link(&original, &path),
             _ if let Some(twin) = self.find_twin() => link(&twin, &path),
             _ => {
                 let directory = place.directory().proc_fd_path();
@@ -63,9 +65,20 @@ impl TemporaryItem {
                     .prefix(JOURNAL_PREFIX)
                     .tempfile_in(directory)
                     .map_err(|error| error.kind())?;
-                file.as_file_mut().write_all(&self.content)?;
+                let original =
+                    self.original.as_ref().and_then(|path| entry.items.iter().find(|it| it.path == *path));
+                file.as_file_mut().write_all(&original.unwrap_or(self).content)?;
                 Ok(file.persist_noclobber(path).map(drop)?)
             }
+        }
+    }
+
+    /// Returns the file of which this item is a hard link, unless that name stays deleted.
+    fn find_original(&self, entry: &TemporaryEntry) -> io::Result<Option<PathFd>> {
+        let Some(original) = &self.original else { return Ok(None) };
+        match find(entry.path_of(original).as_path()).and_then(Entry::into_file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            found => found.map(Some),
         }
     }
 

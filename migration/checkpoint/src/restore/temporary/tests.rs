@@ -13,6 +13,7 @@ fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
             modified: (second, 0),
             original: None,
             twin: None,
+            is_deleted: false,
             attributes: Vec::new(),
             content,
         }
@@ -29,6 +30,31 @@ fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
         lacks_listed_files: false,
         is_unreadable: false,
     }]
+}
+
+impl Journal {
+    /// Restores a checkpoint of format 1 from an earlier boot.
+    fn restore(&mut self, entries: &[TemporaryEntry], origin: &Origin) -> Result<(), RestoreError> {
+        self.restore_entries(&entries.iter().collect::<Vec<_>>(), origin, Some(origin.started_unix_ms))
+    }
+
+    /// Returns the names of the files that the resumption of a job reports.
+    fn resume(&mut self, tree: &Description) -> Vec<String> {
+        let lacking = self.restore_tree(tree, DeletedFiles::Needed).unwrap();
+        lacking.iter().map(|(path, _)| path.as_path().file_name().unwrap().display().to_string()).collect()
+    }
+}
+
+/// Returns a job that was suspended in this boot or another, with the files `kept` and `lock`.
+fn suspended(root: &Path, is_this_boot: bool, hours_ago: u64) -> Description {
+    let boot_id = if is_this_boot { machine::procfs::boot_id() } else { "other".into() };
+    let unix_ms = machine::clock::unix_ms() - hours_ago * 3_600_000;
+    let origin = Origin { boot_id, init_start_ticks: None, ..saved_at(unix_ms) };
+    Description {
+        origin,
+        temporary: work(root, &[("kept", 2), ("lock", 2)]).into(),
+        ..Description::default()
+    }
 }
 
 fn saved_at(unix_ms: u64) -> Origin {
@@ -190,4 +216,69 @@ fn an_entry_that_was_too_large_can_be_put_back_after_an_older_restore() {
     fs::rename(root.path().join("work"), root.path().join("older")).unwrap();
     fs::create_dir(root.path().join("work")).unwrap();
     journal.restore(&large, &origin).unwrap();
+}
+
+#[test]
+fn a_deleted_file_stays_so_and_is_reported_after_a_day() {
+    for (is_this_boot, hours_ago) in [(true, 1), (true, 25), (false, 1), (false, 25)] {
+        let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
+        let tree = suspended(root.path(), is_this_boot, hours_ago);
+        let creator = if is_this_boot { &mut Journal::default() } else { &mut journal };
+        creator.restore_after_reboot(&tree, DeletedFiles::Needed, &mut Vec::new()).unwrap();
+        assert_eq!(journal.resume(&tree), [""; 0]);
+        let reported = |name| if hours_ago > 24 { vec![name] } else { Vec::new() };
+        fs::remove_file(root.path().join("work/lock")).unwrap();
+        assert_eq!(journal.resume(&tree), reported("lock"), "{is_this_boot}");
+        assert_eq!(listing(root.path()), ["kept 2"]);
+        fs::remove_dir_all(root.path().join("work")).unwrap();
+        assert_eq!(journal.resume(&tree), reported("work"), "{is_this_boot}");
+        assert!(!root.path().join("work").exists());
+    }
+}
+
+#[test]
+fn a_file_that_was_deleted_before_a_reboot_is_reported_with_a_copy() {
+    let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
+    let mut tree = suspended(root.path(), false, 25);
+    tree.temporary[0].items[2].is_deleted = true;
+    let lacking = journal.restore_tree(&tree, DeletedFiles::Needed).unwrap();
+    assert_eq!(lacking, [(root.path().join("work/lock").into(), Obstacle::Deleted)]);
+    assert_eq!(listing(root.path()), ["kept 2"]);
+    let copies = copy_deleted(&tree, &lacking).unwrap();
+    let copied = listing(&copies.join(root.path().strip_prefix("/").unwrap()));
+    fs::remove_dir_all(copies).unwrap();
+    assert_eq!(copied, ["lock 2"]);
+}
+
+#[test]
+fn a_hard_link_has_its_content_without_its_original() {
+    let root = tempfile::tempdir().unwrap();
+    let mut tree = suspended(root.path(), false, 1);
+    let [_, original, link] = &mut tree.temporary[0].items[..] else { panic!() };
+    (original.is_deleted, link.original, link.content) = (true, Some(original.path.clone()), Vec::new());
+    Journal::default().resume(&tree);
+    assert_eq!(listing(root.path()), ["lock 2"]);
+}
+
+#[test]
+fn an_entry_that_cannot_be_restored_keeps_no_other_name_free() {
+    let root = tempfile::tempdir().unwrap();
+    let mut tree = suspended(root.path(), false, 1);
+    let [in_missing_directory] = work(&root.path().join("missing"), &[]);
+    tree.temporary.insert(0, in_missing_directory);
+    Journal::default().restore_tree(&tree, DeletedFiles::Named).unwrap_err();
+    assert!(!root.path().join("work").exists());
+    Journal::default().restore_tree(&tree, DeletedFiles::Needed).unwrap_err();
+    assert_eq!(listing(root.path()), ["kept 2", "lock 2"]);
+}
+
+#[test]
+fn cleaners_find_the_files_of_a_suspended_job_recently_used() {
+    let root = tempfile::tempdir_in("/dev/shm").unwrap();
+    let tree = suspended(root.path(), false, 25);
+    Journal::default().resume(&tree);
+    let file = || fs::metadata(root.path().join("work/kept")).unwrap();
+    let before = file();
+    keep_from_cleaners(&tree);
+    assert!(file().atime() > before.atime() && file().ctime_nsec() == before.ctime_nsec());
 }

@@ -298,6 +298,7 @@ pub(super) fn read_items(
         }
         items.push(TemporaryItem {
             twin: None,
+            is_deleted: false,
             attributes: read_attributes(&file, budget)?,
             path: relative.into(),
             mode: metadata.mode(),

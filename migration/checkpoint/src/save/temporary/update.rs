@@ -1,8 +1,9 @@
 //! Reads the temporary files of a suspended tree again before a reboot deletes them. Other programs may have changed them
 //! meanwhile, and a lock that they have released or a file that they have consumed must not come back.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::ffi::OsStr;
+use std::io;
 use std::path::Path;
 
 use machine::runs::FileId;
@@ -10,20 +11,14 @@ use machine::user_files::PathFd;
 
 use super::files::{Budget, LinkedFiles, Period, connect_twins, read_items};
 use super::is_incomplete;
-use crate::description::{Description, Guess, SavedPath, TemporaryEntry, TemporaryItem};
-use crate::ownership::is_own;
-use crate::restore::{RestoreError, have_returned, may_be_cleaned, restore_temporary_files};
+use crate::description::{Description, Guess, TemporaryEntry, TemporaryItem};
+use crate::restore::{may_be_cleaned, undo_reboot};
 
-/// Returns the tree's entries as a resumption would find them now, or `None` if they have not existed in this boot.
-pub(in crate::save) fn read_again(tree: &Description) -> Result<Option<Vec<TemporaryEntry>>, RestoreError> {
-    let is_this_boot = tree.origin.is_this_boot();
-    if !is_this_boot && !have_returned(&tree.temporary) {
-        return Ok(None);
-    }
+/// Returns the tree's entries as a resumption would find them now.
+pub(in crate::save) fn read_again(tree: &Description) -> io::Result<Vec<TemporaryEntry>> {
     // Only a restore can tell the files that a reboot has deleted from those that another program has.
-    let lacking = if is_this_boot { BTreeSet::new() } else { restore_free_names(tree)? };
-    let is_kept =
-        |entry: &TemporaryEntry| lacking.contains(&entry.path) || !is_this_boot && entry.items.is_empty();
+    let existed = if tree.origin.is_this_boot() { None } else { Some(undo_reboot(tree)?) };
+    let is_kept = |entry: &TemporaryEntry| existed.as_ref().is_some_and(|paths| !paths.contains(&entry.path));
     let mut update = Update { tree, budget: Budget::default(), linked: LinkedFiles::new() };
     // An entry that has grown must not take the room of another.
     tree.temporary.iter().for_each(|entry| update.budget.take(&entry.items));
@@ -33,18 +28,7 @@ pub(in crate::save) fn read_again(tree: &Description) -> Result<Option<Vec<Tempo
         .filter_map(|entry| if is_kept(entry) { Some(entry.clone()) } else { update.of(entry) })
         .collect();
     connect_twins(&mut entries, update.linked);
-    Ok(Some(entries))
-}
-
-/// Restores the entries whose names no other user has taken. Returns the others, and those that stay incomplete.
-fn restore_free_names(tree: &Description) -> Result<BTreeSet<SavedPath>, RestoreError> {
-    let is_taken = |entry: &mut TemporaryEntry| {
-        entry.path.as_path().symlink_metadata().is_ok_and(|found| !is_own(&found))
-    };
-    let mut free = tree.clone();
-    let mut lacking: BTreeSet<_> = free.temporary.extract_if(.., is_taken).map(|entry| entry.path).collect();
-    lacking.extend(restore_temporary_files(&free)?.into_iter().cloned());
-    Ok(lacking)
+    Ok(entries)
 }
 
 struct Update<'a> {
@@ -58,24 +42,25 @@ impl Update<'_> {
     fn of(&mut self, saved: &TemporaryEntry) -> Option<TemporaryEntry> {
         let path = saved.path.as_path();
         let (parent, name) = path.parent().zip(path.file_name())?;
-        let is_cleaned = saved.is_named && may_be_cleaned(&self.tree.origin);
-        let tree = self.tree;
-        let is_needed = |path: &Path| is_cleaned || tree.used_paths().any(|used| used.starts_with(path));
+        // A resumption creates the deleted files again, or asks about them.
+        let keeps_deleted =
+            saved.may_be_used() && may_be_cleaned(&self.tree.origin) || saved.is_needed(self.tree);
         if saved.items.is_empty() {
             // `*` stands for entries that were not inspected.
-            return (name == "*" || path.symlink_metadata().is_ok() || is_needed(path))
-                .then(|| saved.clone());
+            return (name == "*" || path.symlink_metadata().is_ok() || keeps_deleted).then(|| saved.clone());
         }
         let mut entry = match PathFd::locate(parent) {
             Ok(directory) => self.read(saved, (parent, &directory), name),
             Err(_) => with_items(saved, Vec::new()),
         };
-        // A resumption creates these again too.
+        // What an earlier reboot has deleted cannot be seen any more.
+        entry.lacks_listed_files |= saved.lacks_listed_files && !self.tree.origin.is_this_boot();
         let present: HashSet<&Path> = entry.items.iter().map(|item| item.path.as_path()).collect();
-        let deleted = saved.items.iter().filter(|item| !present.contains(item.path.as_path()));
-        let needed: Vec<TemporaryItem> =
-            deleted.filter(|item| is_needed(&parent.join(item.path.as_path()))).cloned().collect();
-        entry.items.extend(needed);
+        let deleted =
+            saved.items.iter().filter(|item| keeps_deleted && !present.contains(item.path.as_path()));
+        let deleted: Vec<_> =
+            deleted.map(|item| TemporaryItem { is_deleted: true, ..item.clone() }).collect();
+        entry.items.extend(deleted);
         Some(entry).filter(|entry| !entry.items.is_empty())
     }
 
@@ -113,7 +98,8 @@ impl Update<'_> {
             }
         }
         // The restore asks before the tree gets these older files.
-        let items = saved.items.iter().filter(|item| open(item).is_some()).cloned().collect();
+        let items = saved.items.iter().filter(|item| open(item).is_some());
+        let items = items.map(|item| TemporaryItem { is_deleted: false, ..item.clone() }).collect();
         TemporaryEntry {
             lacks_listed_files: saved.guess != Some(Guess::Unlikely),
             ..with_items(saved, items)
