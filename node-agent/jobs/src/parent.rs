@@ -172,3 +172,6 @@ pub const PARENT_SUBCOMMAND: &str = "job-parent";
 const LOG_FILE: &str = "parent.log";
 
 const NOTIFY_AGENT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Makes a job's parent read its record at once. The parents of earlier releases ignore it.
+pub(crate) const WAKE_SIGNAL: i32 = libc::SIGURG;

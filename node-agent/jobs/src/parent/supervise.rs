@@ -9,6 +9,7 @@ use machine::sys::Errno;
 use machine::sys::wait::{Event, reap_with_usage};
 use rustix::process::Signal;
 use tokio::signal::unix;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -65,6 +66,7 @@ impl Supervisor {
         on_refusal: impl AsyncFn(),
     ) -> Outcome {
         let mut exit = None;
+        let mut wake = signal(SignalKind::from_raw(super::WAKE_SIGNAL)).ok();
         time_limit.update(&self.record);
         let stop = loop {
             let poll_at = Instant::now() + STOP_POLL_INTERVAL;
@@ -73,6 +75,7 @@ impl Supervisor {
                 signal = signals.recv() => if let Some(signal) = signal {
                     tree::signal_as_root(&self.program, signal).await;
                 },
+                Some(()) = async { wake.as_mut()?.recv().await } => {}
                 () = sleep_until(time_limit.next_event().map_or(poll_at, |at| at.min(poll_at))) => {}
             }
             let shutdown = signals.shutdown_end().await.map(StopReason::FoundByParent);

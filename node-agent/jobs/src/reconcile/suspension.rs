@@ -3,8 +3,10 @@
 use cluster::StorageFormat;
 use cluster::queue::{AttemptEnd, AttemptUsage, Command, Restart, SuspendCause, Suspension, Task};
 use machine::clock::unix_ms;
+use machine::user_process::PinnedProcess;
 
 use super::{AttemptReconciler, ReconcileError};
+use crate::parent::WAKE_SIGNAL;
 use crate::record::{RecordState, StartedProcess, TaskRecord};
 use crate::step::DesiredState;
 
@@ -54,7 +56,10 @@ impl AttemptReconciler {
                 None => {
                     match self.access_record("save it", move |record| record.request_suspension(cause)).await
                     {
-                        Ok(()) => return Ok(()),
+                        Ok(()) => {
+                            wake_parent(started);
+                            return Ok(());
+                        }
                         Err(error) => error.to_string(),
                     }
                 }
@@ -116,5 +121,12 @@ impl AttemptReconciler {
             *report = Some(outcome);
         }
         Ok(true)
+    }
+}
+
+/// Saves the time until the parent's next poll.
+fn wake_parent(started: &StartedProcess) {
+    if let Some(Ok(parent)) = started.subreaper.map(|(pid, ticks)| PinnedProcess::open_recorded(pid, ticks)) {
+        let _ = parent.signal(WAKE_SIGNAL);
     }
 }
