@@ -31,6 +31,7 @@ fn a_released_lock_stays_released(shell: &Shell<'_>) {
     shell.run("rm -r /tmp/lock /tmp/open /tmp/recreated");
     shell.run("mkdir /tmp/recreated");
     shell.stop();
+    assert_fails(shell, &format!("homing resume {id}"), 6, "/tmp/open (it was deleted or renamed");
     shell.run(&format!("homing resume {id}"));
     assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, "kept\ntoo".into()));
 }

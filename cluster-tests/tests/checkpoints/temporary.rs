@@ -40,10 +40,21 @@ pub(super) fn only_used() {
     let unrelated = shell.start("bash unrelated");
     shell.pid("unrelated");
     wait_until_aged(&shell, "/tmp/data");
+    let id_of = |name: &str| &ids[JOBS.iter().position(|job| job.0 == name).unwrap()];
+    let assert_held_for = |name: &str, path: &str, shell: &Shell<'_>| {
+        assert_fails(
+            shell,
+            &format!("homing resume {}", id_of(name)),
+            6,
+            &format!("{path} (it was deleted or renamed"),
+        );
+    };
     // The last checkpoint must have the files that were used before the first. The agent is killed in between.
     for (step, verb) in ["suspend", "resume", "suspend"].into_iter().enumerate() {
         if step == 1 {
             restart_agents(&lab, 1..=1, &[], &[]);
+            shell.run("sh -c 'rm -r /tmp/renewed; mkdir /tmp/renewed'");
+            assert_held_for("renewed", "/tmp/renewed/log", &shell);
         }
         shell.run(&format!("homing {verb} {}", ids.join(" ")));
         run_as(User::Colleague, &shell, &format!("homing {verb} {large}"));
@@ -54,11 +65,15 @@ pub(super) fn only_used() {
     let shell = Shell::on_disk(&lab, "temporary");
     run_as(User::Colleague, &shell, ": >/dev/shm/contested");
     run_as(User::Colleague, &shell, "! mkdir /tmp/stage");
-    shell.run("rm -r /tmp/held /tmp/spool/taken /tmp/spool/open /tmp/current");
+    shell.run(
+        "sh -c 'rm -r /tmp/held /tmp/spool/taken /tmp/spool/open /tmp/current /dev/shm/.homing-restored-*'",
+    );
     run_as(User::Root, &shell, &format!("{log_in}; homing restore-temporary-files"));
+    assert_held_for("spool", "/tmp/spool/open", &shell);
+    assert_held_for("current", "/tmp/current", &shell);
     // The other jobs' files are older than the record, and have changed since this job's start.
     for (name, has_stage) in [("busy", false), ("child", true)] {
-        let id = &ids[JOBS.iter().position(|job| job.0 == name).unwrap()];
+        let id = id_of(name);
         shell.run(&format!("sh -ec 'homing resume {id}; homing suspend {id}'"));
         let search = ["grep", "-q", "/tmp/stage", &format!("/var/lib/homing/jobs/{id}_0.0/checkpoint")];
         assert_eq!(lab.node(1).run(&search).is_ok(), has_stage, "{name}");
@@ -151,6 +166,7 @@ pub(super) fn of_others() {
     lab.wait_for_members().unwrap();
     shell.run(&format!("homing suspend {unseen}"));
     shell.run("sh -ec 'cd /tmp; rm lock spool/taken; echo new | tee spool/count mine/part >spool/added; truncate -s 30M mine/other'");
+    shell.run("rm /tmp/beside");
     shut_down(&lab);
     // A name that is taken only in this boot keeps no other file from being updated.
     reboot_with(&mut lab, |lab| {
@@ -182,6 +198,7 @@ pub(super) fn of_others() {
         "sh -c '! homing resume {crowded} 2>&1 && find /tmp -maxdepth 1 -name \"*-lacks-*\" | xargs -r cat'"
     ));
     assert!(held.contains("/tmp/whole (it is as at the suspension"), "{held}");
+    assert!(held.contains("/tmp/mine (only a part"), "{held}");
     shell.run(&format!("homing resume {changed} {alone} {crowded} {stated}"));
     assert_fails(
         &shell,
@@ -224,7 +241,7 @@ const UNRELATED: &str =
 const LARGE: &str = "cd /; perl -e 'open F, q(>t) . q(mp/result); print F q(x) x 40e6'; echo written; sleep 1000; cat t?p/result";
 
 /// The name, script and output of each job. None has the paths of all its files in memory at the pause.
-const JOBS: [(&str, &str, &str); 16] = [
+const JOBS: [(&str, &str, &str); 17] = [
     ("nothing", "PAUSE; echo done", "done"),
     ("busy", "cd /tmp; head -c 50M /dev/zero >/dev/null; PAUSE; echo done", "done"),
     ("pattern", "for i in 1 2 3; do echo $i >/tmp/part.$i; done; PAUSE; cat /tmp/part.*", "1\n2\n3"),
@@ -250,6 +267,11 @@ const JOBS: [(&str, &str, &str); 16] = [
         "spool",
         "mkdir /tmp/spool; touch /tmp/spool/{left,taken}; exec 3>/tmp/spool/open; PAUSE; ls /tmp/spool",
         "left\nopen",
+    ),
+    (
+        "renewed",
+        "mkdir /tmp/renewed; : >/tmp/renewed/lock; exec 3>/tmp/renewed/log; PAUSE; ls /tmp/renewed",
+        "log",
     ),
     ("current", "mkdir /tmp/current; cd /tmp/current; echo 9 >part; PAUSE; cat part", "9"),
     ("private", "mkdir -m 700 /tmp/private; cd /tmp/private; PAUSE; stat -c %a .", "700"),

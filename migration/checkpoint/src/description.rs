@@ -3,7 +3,7 @@
 //! These types are stored data, and so are those of [`ProcessImage`]. Fields are stored by name: never rename one, and
 //! give a new one a default.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fmt;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -45,6 +45,9 @@ pub struct Description {
     /// The temporary entries of other users that the tree has used, with their owners. A restore cannot create them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) foreign_temporary: BTreeMap<SavedPath, u32>,
+    /// The temporary entries that root has noted to have existed in this boot. They are not in the file.
+    #[serde(skip)]
+    pub(crate) existed_temporary: BTreeSet<SavedPath>,
     /// The parts of the file's content, in order.
     pub(crate) areas: Vec<Area>,
     /// The digest of each block of the content.

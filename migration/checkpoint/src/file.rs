@@ -6,6 +6,7 @@
 //! | any | the content: pages and deleted files, with a digest in the description for each block |
 //! | any | the [`Description`], in MessagePack with named fields |
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -15,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::content::{self, BLOCK_BYTES, Progress};
-use crate::description::{Description, InvalidDescription};
+use crate::description::{Boot, Description, InvalidDescription, SavedPath};
 
 mod expansion;
 #[cfg(test)]
@@ -80,6 +81,26 @@ impl CheckpointFile {
             self.description.temporary = decode_value(&Parts::read(update)?.encoded)?;
         }
         Ok(())
+    }
+
+    /// Reads which temporary entries have existed in this boot. The user's journal knows that too, but cleaners can delete it.
+    /// A list from another boot or checkpoint, or one that is just being written, is ignored.
+    pub fn read_existed_list(&mut self, list: &File) {
+        let mut bytes = vec![0; list.metadata().map_or(0, |found| to_usize(found.len()))];
+        if list.read_exact_at(&mut bytes, 0).is_ok()
+            && let Ok((boot, unix_ms, paths)) = rmp_serde::from_slice::<(Boot, u64, _)>(&bytes)
+            && boot.is_same(&Boot::current())
+            && unix_ms == self.description.origin.unix_ms
+        {
+            self.description.existed_temporary = paths;
+        }
+    }
+
+    /// Replaces the list that [`CheckpointFile::read_existed_list`] reads.
+    pub(crate) fn write_existed_list(&self, list: &File, paths: &BTreeSet<SavedPath>) -> io::Result<()> {
+        let content = (Boot::current(), self.description.origin.unix_ms, paths);
+        let bytes = rmp_serde::to_vec(&content).map_err(io::Error::other)?;
+        list.write_all_at(&bytes, 0).and_then(|()| list.set_len(bytes.len() as u64))
     }
 
     /// Makes a restore after a reboot ask first, because an update has failed.

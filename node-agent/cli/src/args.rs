@@ -27,7 +27,7 @@ mod nodes;
 mod programs;
 mod report;
 
-pub use checkpoints::{CheckpointArgs, HelperCaller, HelperTask, HelperUser, RestoreArgs};
+pub use checkpoints::{CheckpointArgs, HelperCaller, HelperTask, HelperUser, RestoreArgs, SuspendedTask};
 pub use cluster::{BackupVerb, CaVerb, InitArgs, JoinArgs, NodeVerb, RaftVerb, TokenRole, TokenVerb};
 pub use nodes::{AgentArgs, ConfigVerb, DevArgs};
 pub use programs::{CoreCount, MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};

@@ -219,8 +219,9 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::GuestCgroup => service::hold_guest_cgroup().or_fail("cannot hold the control group for guests"),
         Verb::RestoreTemporaryFiles => {
             start_logging(common.verbose, common.quiet);
-            ::jobs::temporary_files::keep(&common.dirs().jobs_dir());
-            Ok(())
+            let records = common.dirs().jobs_dir();
+            let listing = std::fs::read_dir(&records).or_fail(format!("cannot read {}", records.display()));
+            listing.map(|_| ::jobs::temporary_files::keep(&records))
         }
         Verb::Trial { foreground } => self_test::main(foreground),
         // These verbs report errors to their parent process themselves, because standard error belongs to the parent.

@@ -17,6 +17,7 @@
 //! | `checkpoint` | the parent | the saved program |
 //! | `temporary-files` | the agent, at a shutdown | a [later state](super::temporary_files) of the checkpoint's temporary files |
 //! | `temporary-files.due` | the agent, until that is written | its next version; if this stays, or has become `.missed`, the restore asks first |
+//! | `temporary-files.existed` | the agent, after a reboot | the entries that it has created or found, so that they are not created twice |
 //! | `suspended` | the parent, while the checkpoint is valid | the times and usage so far |
 //! | `status` | the parent; the agent for a dead parent | the result |
 //! | `stdout.N`, `stderr.N` | the parent | [output](super::output) |

@@ -91,6 +91,8 @@ fn keep_files_of(record: &TaskRecord) -> io::Result<()> {
         opened => opened?,
     };
     run(helper_command("keep", &launch)
+        .arg("--existed")
+        .arg(record.existed_list())
         .stdin(checkpoint)
         .stdout(update.map_or_else(Stdio::null, Stdio::from)))
 }
@@ -106,7 +108,11 @@ fn update(record: &TaskRecord) -> io::Result<()> {
     let (launch, checkpoint) = (record.read_launch()?, record.open_checkpoint()?);
     let checkpoint_bytes = checkpoint.metadata()?.len();
     record.finish_update(&lock, |output: &File| {
-        run(helper_command("update", &launch).stdin(checkpoint).stdout(output.try_clone()?))?;
+        run(helper_command("update", &launch)
+            .arg("--existed")
+            .arg(record.existed_list())
+            .stdin(checkpoint)
+            .stdout(output.try_clone()?))?;
         match output.metadata()?.len() {
             0 => Ok(()),
             bytes => check_checkpoint_size(record, launch.owner.uid, checkpoint_bytes + bytes),

@@ -43,6 +43,8 @@ pub(super) enum Obstacle {
     Outdated,
     #[error("it has been deleted, perhaps by a cleaner")]
     Deleted,
+    #[error("it was deleted or renamed, and has been created again as it was last saved")]
+    Recreated,
 }
 
 impl From<Obstacle> for io::Error {
@@ -52,7 +54,8 @@ impl From<Obstacle> for io::Error {
             | Obstacle::Partial
             | Obstacle::OtherPositions
             | Obstacle::Outdated
-            | Obstacle::Deleted => "",
+            | Obstacle::Deleted
+            | Obstacle::Recreated => "",
             Obstacle::NoDirectory => "; create that again, as a login may do",
             Obstacle::Replaced(_) => "; move that away and put the right one back",
             Obstacle::Gone(_) => "; put it back, or an empty file if the program does not need it",
@@ -76,7 +79,9 @@ pub(super) fn check(
     };
     let (mut is_agreed, mut receipt) = (true, Vec::new());
     // Consent to one obstacle covers neither another user's file in that place, nor a later deletion.
-    for (class, only) in (0..).zip([None, Some(Obstacle::Foreign), Some(Obstacle::Deleted)]) {
+    for (class, only) in
+        (0..).zip([None, Some(Obstacle::Foreign), Some(Obstacle::Deleted), Some(Obstacle::Recreated)])
+    {
         let word = |name: &[u8]| format!("{:08x}", XxHash3_64::oneshot_with_seed(boot ^ class, name) >> 32);
         let is_reported = |word: &String| earlier.contains(&word.as_str());
         let (any, mut words) = (word(b""), Vec::new());
@@ -107,8 +112,10 @@ pub(super) fn check(
         lines = vec![format!("the {} entries that {} lists{warning}", lines.len(), list.display())];
     }
     if lacking.iter().any(|(_, obstacle)| *obstacle == Obstacle::Deleted) {
-        let copies =
-            copy(&lacking).map_err(file_error("copy its deleted temporary files to", "/tmp".as_ref()))?;
+        let copies = copy(&lacking).map_err(file_error(
+            "copy its deleted temporary files to",
+            "/var/tmp, /tmp or /dev/shm".as_ref(),
+        ))?;
         lines.last_mut().into_iter().for_each(|line| *line += &format!("; {} has copies", copies.display()));
     }
     Err(RestoreError::GuessedFiles { lines, receipt: receipt.join(" ") })
@@ -124,7 +131,7 @@ fn write_list(lines: &[String]) -> io::Result<PathBuf> {
 const NAMED_BYTES_MAX: usize = 250;
 
 /// A receipt for more entries covers any. It must fit into a message to a job's parent.
-const RECEIPT_WORDS_MAX: usize = 64;
+const RECEIPT_WORDS_MAX: usize = 50;
 
 #[cfg(test)]
 mod tests {

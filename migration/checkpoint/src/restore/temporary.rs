@@ -53,6 +53,9 @@ struct Journal {
     /// The programs from earlier boots, by their start times.
     #[serde(default)]
     arrivals: BTreeMap<u64, Arrival>,
+    /// The deleted paths that a job has needed, and when.
+    #[serde(default)]
+    needed_unix_ms: BTreeMap<SavedPath, u64>,
 }
 
 /// The first try to restore a program from an earlier boot. It has used no other entries than these before then.
@@ -110,13 +113,19 @@ pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<Lacki
     with_journal(|journal| journal.restore_tree(tree, deleted))?
 }
 
-/// Creates the entries of a job from an earlier boot as far as it can, and returns those that have existed in this boot.
-pub(crate) fn undo_reboot(tree: &Description) -> io::Result<BTreeSet<SavedPath>> {
+/// Creates the entries of a job from an earlier boot as far as it can. Returns those that have existed in this boot, and the
+/// first obstacle for the others.
+pub(crate) fn undo_reboot(tree: &Description) -> io::Result<(BTreeSet<SavedPath>, Result<(), RestoreError>)> {
+    let is_settled =
+        |entry: &TemporaryEntry| entry.items.is_empty() || tree.existed_temporary.contains(&entry.path);
+    if tree.temporary.iter().all(is_settled) {
+        return Ok((tree.existed_temporary.clone(), Ok(())));
+    }
     with_journal(|journal| {
-        // The resumption tries the others again, and reports them.
-        let _ = journal.restore_after_reboot(tree, DeletedFiles::Needed, &mut Vec::new());
+        journal.add_existed(tree);
+        let restored = journal.restore_after_reboot(tree, DeletedFiles::Needed, &mut Vec::new());
         let existed = tree.temporary.iter().filter(|entry| journal.has_existed(entry, &tree.origin));
-        existed.map(|entry| entry.path.clone()).collect()
+        (existed.map(|entry| entry.path.clone()).collect(), restored)
     })
 }
 
@@ -185,13 +194,17 @@ impl Snapshot {
 impl Journal {
     fn restore_tree(&mut self, tree: &Description, deleted: DeletedFiles) -> Result<Lacking, RestoreError> {
         let (origin, is_this_boot, mut lacking) = (&tree.origin, tree.origin.is_this_boot(), Vec::new());
-        if deleted == DeletedFiles::Named {
-            self.present.remove(&origin.key());
+        self.add_existed(tree);
+        match deleted {
+            DeletedFiles::Named => _ = self.present.remove(&origin.key()),
+            DeletedFiles::Needed => lacking.extend(self.note_needed(tree)),
         }
         if is_this_boot {
             self.restore_in_same_boot(&tree.temporary, origin, |entry| {
+                // In an entry that exists, a job gets back single files.
+                let exists = || entry.path.as_path().symlink_metadata().is_ok_and(|found| is_own(&found));
                 deleted == DeletedFiles::Named
-                    || entry.is_needed(tree)
+                    || entry.is_needed(tree) && (entry.items.is_empty() || !exists())
                     || entry.items.is_empty() && may_be_cleaned(origin)
             })?;
         } else {
@@ -240,12 +253,18 @@ impl Journal {
         let entries = self.without_missing_guesses(&tree.temporary, origin, lacking);
         let guesses = tree.temporary.iter().filter(|entry| entry.guess.is_some());
         self.guesses.extend(guesses.map(|entry| (origin.started_unix_ms, entry.path.clone())));
-        // A job takes all the names that it can, before other users do.
+        // Only a job keeps the files of a refused restore, so that no other user takes their names.
         if deleted == DeletedFiles::Named {
             self.check(&entries, origin)?;
         }
         // Format 1 has every file that its user has changed since the start.
         self.restore_entries(&entries, origin, tree.is_format_1().then_some(origin.started_unix_ms))
+    }
+
+    fn add_existed(&mut self, tree: &Description) {
+        for path in &tree.existed_temporary {
+            self.present.entry(tree.origin.key()).or_default().insert(path.clone());
+        }
     }
 
     /// Returns whether a restore of this checkpoint has nothing left to undo for the entry.
@@ -348,7 +367,12 @@ impl Journal {
         self.remove_outdated(&snapshot, &lost);
         for entry in lost {
             match self.create_items(entry, &self.surviving_items(entry, origin), origin.unix_ms) {
-                Ok(()) => present.push(entry),
+                Ok(has_created) => {
+                    if has_created {
+                        self.note_recreated(entry);
+                    }
+                    present.push(entry);
+                }
                 Err(error) => {
                     snapshot.omitted.insert(entry.path.clone());
                     result = result.and(Err(entry.failure(error)));
@@ -422,13 +446,13 @@ impl Journal {
         entry.items.iter().filter(|item| !is_deleted(item)).collect()
     }
 
-    /// Creates those of an entry's items that are missing, for the checkpoint of that time.
+    /// Creates those of an entry's items that are missing, for the checkpoint of that time. Returns whether there were any.
     fn create_items(
         &mut self,
         entry: &TemporaryEntry,
         items: &[&TemporaryItem],
         unix_ms: u64,
-    ) -> io::Result<()> {
+    ) -> io::Result<bool> {
         let mut new_items = Vec::new();
         if let Err(error) = entry.create_missing(items, &mut new_items) {
             // Another attempt would take a partial entry for one that has survived.
@@ -441,12 +465,16 @@ impl Journal {
         if new_items.iter().any(|(path, _)| *path == entry.path) {
             self.identities
                 .insert(entry.path.clone(), identity(&fs::symlink_metadata(entry.path.as_path())?));
-        }
-        if !new_items.is_empty() {
-            self.recreated_unix_ms.entry(entry.path.clone()).or_insert(machine::clock::unix_ms() + 1);
+            self.note_recreated(entry);
         }
         // Children first, because creating them changes the time of their directory and needs its permission.
-        new_items.iter().rev().try_for_each(|(path, item)| item.restore_attributes(path.as_path()))
+        let mut directories = new_items.iter().rev().filter(|(_, item)| item.is_directory());
+        directories.try_for_each(|(path, item)| item.restore_attributes(path.as_path(), 0))?;
+        Ok(!new_items.is_empty())
+    }
+
+    fn note_recreated(&mut self, entry: &TemporaryEntry) {
+        self.recreated_unix_ms.entry(entry.path.clone()).or_insert(machine::clock::unix_ms() + 1);
     }
 }
 
@@ -478,6 +506,8 @@ impl TemporaryEntry {
             }
             new_items.push((path.clone(), item));
             item.restore_extended_attributes(path.as_path())?;
+            // After an interruption, the next try leaves what exists as it is.
+            item.restore_attributes(path.as_path(), if item.is_directory() { 0o700 } else { 0 })?;
         }
         Ok(())
     }
@@ -504,7 +534,7 @@ impl TemporaryEntry {
 
     /// Returns the paths at and below which the checkpoint has all files.
     fn decided_paths(&self) -> Vec<SavedPath> {
-        let files = self.items.iter().filter(|item| item.mode & libc::S_IFMT != libc::S_IFDIR);
+        let files = self.items.iter().filter(|item| !item.is_directory());
         if self.is_partial {
             files.map(|item| self.path_of(&item.path)).collect()
         } else {

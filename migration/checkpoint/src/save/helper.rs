@@ -28,7 +28,6 @@ use super::tree::{self, FrozenTree};
 use super::{Order, Proceed, Report, SaveError, Summary, channels, disks};
 use crate::caller::Mounts;
 use crate::content::{self, BLOCK_BYTES, ContentIndex};
-use crate::description::Description;
 use crate::description::Object;
 use crate::file::{self, CONTENT_OFFSET, CheckpointFile};
 use crate::link::Link;
@@ -103,9 +102,14 @@ pub fn refuse(link: &Link, error: &dyn std::error::Error) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if the checkpoint is damaged, or the update cannot be made.
-pub fn write_update(checkpoint: File, output: &File, user: &Credentials) -> io::Result<()> {
+pub fn write_update(
+    checkpoint: File,
+    output: &File,
+    existed: Option<&File>,
+    user: &Credentials,
+) -> io::Result<()> {
     let replaces = output.metadata()?.len() > 0;
-    let tree = read_as_user(checkpoint, output, user)?;
+    let tree = read_as_user(checkpoint, output, existed, user)?.description;
     output.set_len(0)?;
     let entries = update::read_again(&tree)?;
     if replaces || entries != tree.temporary {
@@ -115,22 +119,37 @@ pub fn write_update(checkpoint: File, output: &File, user: &Credentials) -> io::
 }
 
 /// Becomes `user`, creates the temporary files of their suspended job that a reboot has deleted, and keeps cleaners from deleting
-/// them. `update` is the last update of the checkpoint, or empty.
+/// them. `update` is the last update of the checkpoint, or empty. It keeps the [list](CheckpointFile::read_existed_list) `existed`.
 ///
 /// # Errors
-/// Fails if the checkpoint is damaged.
-pub fn keep_temporary_files(checkpoint: File, update: &File, user: &Credentials) -> io::Result<()> {
-    let tree = read_as_user(checkpoint, update, user)?;
-    if !tree.origin.is_this_boot() && !tree.temporary.is_empty() {
-        undo_reboot(&tree)?;
-    }
+/// Fails if the checkpoint is damaged, or an entry or the list cannot be written.
+pub fn keep_temporary_files(
+    checkpoint: File,
+    update: &File,
+    existed: Option<&File>,
+    user: &Credentials,
+) -> io::Result<()> {
+    let checkpoint = read_as_user(checkpoint, update, existed, user)?;
+    let tree = &checkpoint.description;
     if may_be_cleaned(&tree.origin) {
-        keep_from_cleaners(&tree);
+        keep_from_cleaners(tree);
+    }
+    if !tree.origin.is_this_boot() {
+        let (paths, restored) = undo_reboot(tree)?;
+        if let Some(list) = existed.filter(|_| paths != tree.existed_temporary) {
+            checkpoint.write_existed_list(list, &paths)?;
+        }
+        restored.map_err(|error| io::Error::other(error_chain(&error)))?;
     }
     Ok(())
 }
 
-fn read_as_user(checkpoint: File, update: &File, user: &Credentials) -> io::Result<Description> {
+fn read_as_user(
+    checkpoint: File,
+    update: &File,
+    existed: Option<&File>,
+    user: &Credentials,
+) -> io::Result<CheckpointFile> {
     if user.uid != 0 {
         confine::act_as_user(user.uid, user.gid, &user.groups, CapabilitySet::empty())?;
     }
@@ -138,7 +157,8 @@ fn read_as_user(checkpoint: File, update: &File, user: &Credentials) -> io::Resu
     if update.metadata()?.len() > 0 {
         checkpoint.apply_update(update).map_err(io::Error::other)?;
     }
-    Ok(checkpoint.description)
+    existed.into_iter().for_each(|list| checkpoint.read_existed_list(list));
+    Ok(checkpoint)
 }
 
 fn first_reasons(mut reasons: Vec<String>) -> Vec<String> {

@@ -47,9 +47,20 @@ pub enum HelperTask {
     /// Save a job for its parent, which is connected to standard input
     Suspend(HelperUser),
     /// Write the present temporary files of the checkpoint on standard input to standard output
-    Update(HelperUser),
+    Update(SuspendedTask),
     /// Create and keep the temporary files of the checkpoint on standard input, whose update is standard output
-    Keep(HelperUser),
+    Keep(SuspendedTask),
+}
+
+/// The suspended task that a helper works for.
+#[derive(Debug, Args)]
+pub struct SuspendedTask {
+    /// The list in its record of the temporary entries that have existed in this boot
+    #[arg(long)]
+    pub existed: PathBuf,
+    /// Its owner
+    #[command(flatten)]
+    pub user: HelperUser,
 }
 
 /// The owner of the job that a helper works for.

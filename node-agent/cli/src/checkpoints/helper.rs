@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::fs::OpenOptionsExt;
 
 use checkpoint::caller::{Caller, Mounts};
 use checkpoint::link::Link;
@@ -14,7 +15,7 @@ use machine::runs::TemporaryUse;
 use machine::user_files::Credentials;
 use protocol::api::{Request, Response};
 
-use crate::args::{CommonArgs, HelperCaller, HelperTask, HelperUser};
+use crate::args::{CommonArgs, HelperCaller, HelperTask, HelperUser, SuspendedTask};
 use crate::{block_on, request_agent};
 
 pub(crate) fn run_helper(common: &CommonArgs, task: HelperTask) -> Result<(), Failure> {
@@ -44,15 +45,19 @@ fn carry_out(common: &CommonArgs, task: HelperTask) -> io::Result<()> {
             let link = Link::from(io::stdin().as_fd().try_clone_to_owned()?);
             helper::serve(&link, &Credentials { uid, gid, groups }, &Mounts::current()?, true, &agent)
         }
-        HelperTask::Update(HelperUser { uid, gid, groups }) => {
-            helper::write_update(file(io::stdin())?, &file(io::stdout())?, &Credentials { uid, gid, groups })
-        }
-        HelperTask::Keep(HelperUser { uid, gid, groups }) => helper::keep_temporary_files(
-            file(io::stdin())?,
-            &file(io::stdout())?,
-            &Credentials { uid, gid, groups },
-        ),
+        HelperTask::Update(task) => work_for_suspended(task, helper::write_update),
+        HelperTask::Keep(task) => work_for_suspended(task, helper::keep_temporary_files),
     }
+}
+
+fn work_for_suspended(
+    SuspendedTask { existed, user: HelperUser { uid, gid, groups } }: SuspendedTask,
+    work: fn(File, &File, Option<&File>, &Credentials) -> io::Result<()>,
+) -> io::Result<()> {
+    // On a full disk, the user's journal stands in for the list.
+    let list =
+        File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(existed).ok();
+    work(file(io::stdin())?, &file(io::stdout())?, list.as_ref(), &Credentials { uid, gid, groups })
 }
 
 fn file(stream: impl AsFd) -> io::Result<File> {

@@ -59,7 +59,7 @@ impl RestoreFailure {
         let RestoreError::GuessedFiles { receipt, .. } = error else { return shorten(error_chain(error)) };
         // The queue may cut off the end.
         let reason =
-            format!("the next resume ignores this, so first put back any file that is missing: {error}");
+            format!("put back what is missing, or resume again in this boot to continue as it is: {error}");
         format!("{receipt}{RECEIPT_END}{}", shorten(reason))
     }
 
@@ -158,8 +158,14 @@ impl Resumption<'_> {
             out_end.as_raw_fd(),
             err_end.as_raw_fd(),
         ];
-        kept.extend(update.iter().map(File::as_raw_fd));
-        let saved = SavedFiles { checkpoint, update, has_failed_update: self.record.has_unfinished_update() };
+        let existed = File::open(self.record.existed_list()).ok();
+        kept.extend(update.iter().chain(&existed).map(File::as_raw_fd));
+        let saved = SavedFiles {
+            checkpoint,
+            update,
+            existed,
+            has_failed_update: self.record.has_unfinished_update(),
+        };
         let (restorer, _) = self.fork(kept, move |parent| {
             let restored =
                 run_restorer(owner, (saved, self.guessed), &to_builder, [out_end, err_end], parent);
@@ -210,6 +216,7 @@ impl Resumption<'_> {
 struct SavedFiles {
     checkpoint: File,
     update: Option<File>,
+    existed: Option<File>,
     has_failed_update: bool,
 }
 
@@ -217,6 +224,7 @@ impl SavedFiles {
     fn read(self) -> Result<CheckpointFile, RestoreError> {
         let mut checkpoint = CheckpointFile::open(self.checkpoint)?;
         self.update.iter().try_for_each(|update| checkpoint.apply_update(update))?;
+        self.existed.iter().for_each(|list| checkpoint.read_existed_list(list));
         if self.has_failed_update {
             checkpoint.note_failed_update();
         }

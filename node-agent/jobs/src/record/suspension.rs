@@ -3,6 +3,7 @@
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::PathBuf;
 
 use cluster::queue::{AttemptEnd, SuspendCause};
 use machine::clock::unix_ms;
@@ -91,6 +92,11 @@ impl TaskRecord {
         }
     }
 
+    /// Returns the path of the list of temporary entries that have existed in this boot.
+    pub(crate) fn existed_list(&self) -> PathBuf {
+        self.dir.join(EXISTED_FILE)
+    }
+
     /// Records that an update is due, which needs no free space.
     pub(crate) fn begin_update(&self) -> io::Result<()> {
         let new = self.dir.join(NEW_UPDATE_FILE);
@@ -169,7 +175,7 @@ impl TaskRecord {
     }
 
     fn remove_checkpoint_files(&self) -> io::Result<()> {
-        [CHECKPOINT_FILE, UPDATE_FILE, NEW_UPDATE_FILE]
+        [CHECKPOINT_FILE, UPDATE_FILE, NEW_UPDATE_FILE, EXISTED_FILE]
             .into_iter()
             .try_for_each(|name| self.remove_if_exists(name))
     }
@@ -187,6 +193,7 @@ const REFUSAL_FILE: &str = "not-suspended";
 const CHECKPOINT_FILE: &str = "checkpoint";
 const UPDATE_FILE: &str = "temporary-files";
 const NEW_UPDATE_FILE: &str = "temporary-files.due";
+const EXISTED_FILE: &str = "temporary-files.existed";
 const SUSPENDED_FILE: &str = "suspended";
 
 /// The mode of a checkpoint that has missed an update. Unlike another file, this mark needs no free inode.

@@ -13,7 +13,7 @@ use rustix::fs::OFlags;
 
 use super::item::find;
 use super::{Journal, Lacking, Obstacle, RestoreError};
-use crate::description::{Description, Origin, TemporaryEntry, TemporaryItem};
+use crate::description::{Description, Origin, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::ownership::is_own;
 use crate::restore::JOURNAL_PREFIX;
 
@@ -24,14 +24,16 @@ pub(crate) fn may_be_cleaned(origin: &Origin) -> bool {
 
 /// Renews the access times of a job's files. It reads them, because a new change time would look like a change.
 pub(crate) fn keep_from_cleaners(tree: &Description) {
-    for entry in tree.temporary.iter().filter(|entry| entry.may_be_used()) {
+    // The loss of files that are not saved is noticed only if a cleaner takes the whole entry.
+    for entry in tree.temporary.iter().filter(|entry| entry.may_be_used() && !entry.is_partial) {
+        if entry.items.is_empty() {
+            let _ = read_a_little(entry.path.as_path(), false);
+        }
+        // Cleaners remove only empty directories.
         let parents: HashSet<&Path> =
             entry.items.iter().filter_map(|item| item.path.as_path().parent()).collect();
-        // Cleaners remove only empty directories. A listing of a partial one would count as the job's.
-        let leaves = entry.items.iter().filter(|item| !parents.contains(item.path.as_path()));
-        let paths = leaves.map(|item| entry.path_of(&item.path));
-        for path in paths.chain(entry.items.is_empty().then(|| entry.path.clone())) {
-            let _ = read_a_little(path.as_path(), !entry.is_partial);
+        for item in entry.items.iter().filter(|item| !parents.contains(item.path.as_path())) {
+            let _ = read_a_little(entry.path_of(&item.path).as_path(), true);
         }
     }
 }
@@ -48,41 +50,71 @@ fn read_a_little(path: &Path, may_list: bool) -> io::Result<()> {
 
 /// Creates the deleted files in a new directory, below their absolute paths, and returns that.
 pub(in crate::restore) fn copy_deleted(tree: &Description, lacking: &Lacking) -> io::Result<PathBuf> {
+    let copy_to = |parent: &str| copy_deleted_to(parent.as_ref(), tree, lacking);
+    // Another user may have filled any of them.
+    copy_to("/var/tmp").or_else(|_| copy_to("/tmp")).or_else(|_| copy_to("/dev/shm"))
+}
+
+fn copy_deleted_to(parent: &Path, tree: &Description, lacking: &Lacking) -> io::Result<PathBuf> {
     let copies = tempfile::Builder::new()
         .prefix(&format!("{JOURNAL_PREFIX}copies-"))
         .permissions(fs::Permissions::from_mode(0o700))
-        .tempdir_in("/tmp")?;
+        .tempdir_in(parent)?;
+    let now = ((machine::clock::unix_ms() / 1000).cast_signed(), 0);
     let deleted = lacking.iter().filter(|(_, obstacle)| *obstacle == Obstacle::Deleted);
     let deleted: HashSet<&Path> = deleted.map(|(path, _)| path.as_path()).collect();
     let above: HashSet<&Path> = deleted.iter().flat_map(|path| path.ancestors()).collect();
     let is_copied = |path: &Path| above.contains(path) || path.ancestors().any(|path| deleted.contains(path));
     for entry in tree.temporary.iter().filter(|entry| is_copied(entry.path.as_path())) {
         let items = entry.items.iter().filter(|item| is_copied(entry.path_of(&item.path).as_path()));
+        // With its old time, the same cleaner would delete the copy.
+        let items: Vec<_> =
+            items.map(|item| TemporaryItem { modified: now, twin: None, ..item.clone() }).collect();
         let names = entry.path.as_path().components().filter(|part| matches!(part, Component::Normal(_)));
         let path = copies.path().join(names.collect::<PathBuf>());
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
         let copy = TemporaryEntry { path: path.into(), ..entry.clone() };
-        Journal::default().create_items(&copy, &items.collect::<Vec<_>>(), 0)?;
+        Journal::default().create_items(&copy, &items.iter().collect::<Vec<_>>(), 0)?;
     }
     Ok(copies.keep())
 }
 
 impl Journal {
+    /// Returns the deleted files and directories without which the tree cannot be restored, even if another try or another job has
+    /// created them again. They may have been changed first, or only been renamed.
+    pub(super) fn note_needed(&mut self, tree: &Description) -> Lacking {
+        for entry in self.entries_of_this_boot(tree) {
+            let needed = entry.deleted_items(tree).0.into_iter().map(|item| entry.path_of(&item.path));
+            let needed: Vec<SavedPath> =
+                needed.filter(|path| path.as_path().parent().is_some_and(Path::exists)).collect();
+            self.needed_unix_ms.extend(needed.into_iter().map(|path| (path, machine::clock::unix_ms())));
+        }
+        let since = self.needed_unix_ms.iter().filter(|(_, unix_ms)| **unix_ms >= tree.origin.unix_ms);
+        let used = since.filter(|(path, _)| tree.used_paths().any(|used| used.starts_with(path.as_path())));
+        used.map(|(path, _)| (path.clone(), Obstacle::Recreated)).collect()
+    }
+
+    /// Returns the saved entries that matter, and for whose deletion no reboot is to blame.
+    fn entries_of_this_boot<'a>(&self, tree: &'a Description) -> Vec<&'a TemporaryEntry> {
+        let is_this_boot = tree.origin.is_this_boot();
+        let saved = tree.temporary.iter().filter(|entry| entry.may_be_used() && !entry.items.is_empty());
+        saved.filter(|entry| is_this_boot || self.has_existed(entry, &tree.origin)).collect()
+    }
+
     /// Creates the deleted files and directories without which the tree cannot be restored, with all that was below them. Returns
     /// the others if a cleaner may have run.
     pub(super) fn restore_deleted(&mut self, tree: &Description) -> Result<Lacking, RestoreError> {
-        let (origin, mut lacking) = (&tree.origin, Vec::new());
-        let (is_this_boot, may_be_cleaned) = (origin.is_this_boot(), may_be_cleaned(origin));
-        for entry in tree.temporary.iter().filter(|entry| entry.may_be_used() && !entry.items.is_empty()) {
-            if !is_this_boot && !self.has_existed(entry, origin) {
-                continue;
-            }
+        let (origin, may_be_cleaned, mut lacking) = (&tree.origin, may_be_cleaned(&tree.origin), Vec::new());
+        for entry in self.entries_of_this_boot(tree) {
             if fs::symlink_metadata(entry.path.as_path()).is_ok_and(|found| !is_own(&found)) {
-                lacking.extend(may_be_cleaned.then(|| (entry.path.clone(), Obstacle::Foreign)));
+                let obstacles = [Obstacle::Foreign, Obstacle::Deleted].into_iter().filter(|_| may_be_cleaned);
+                lacking.extend(obstacles.map(|obstacle| (entry.path.clone(), obstacle)));
                 continue;
             }
             let (needed, others) = entry.deleted_items(tree);
-            self.create_items(entry, &needed, origin.unix_ms).map_err(|error| entry.failure(error))?;
+            if self.create_items(entry, &needed, origin.unix_ms).map_err(|error| entry.failure(error))? {
+                self.present.entry(origin.key()).or_default().insert(entry.path.clone());
+            }
             let reported = others.into_iter().filter(|_| may_be_cleaned);
             lacking.extend(reported.map(|item| (entry.path_of(&item.path), Obstacle::Deleted)));
         }

@@ -8,7 +8,7 @@ use std::path::{Component, Path};
 
 use machine::user_files::{Entry, PathFd};
 use rustix::fs::{
-    AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags, mknodat, setxattr, utimensat,
+    AtFlags, CWD, FileType, Mode, Timespec, Timestamps, UTIME_NOW, XattrFlags, mknodat, setxattr, utimensat,
 };
 
 use super::Obstacle;
@@ -38,6 +38,10 @@ fn link(file: &PathFd, path: &Path) -> io::Result<()> {
 impl TemporaryItem {
     pub(super) fn has_size(&self, bytes: u64) -> bool {
         self.original.is_some() || self.content.len() as u64 == bytes
+    }
+
+    pub(super) fn is_directory(&self) -> bool {
+        FileType::from_raw_mode(self.mode).is_dir()
     }
 
     pub(super) fn has_plain_path(&self) -> bool {
@@ -93,7 +97,7 @@ impl TemporaryItem {
     fn narrow_directory(&self, found: &PathFd) -> io::Result<()> {
         let mode = found.metadata().mode() & 0o7777;
         let narrower = mode & (self.mode | 0o7700);
-        if FileType::from_raw_mode(self.mode).is_dir() && found.metadata().is_dir() && narrower != mode {
+        if self.is_directory() && found.metadata().is_dir() && narrower != mode {
             fs::set_permissions(found.proc_fd_path(), Permissions::from_mode(narrower))?;
         }
         Ok(())
@@ -115,13 +119,15 @@ impl TemporaryItem {
         Ok(())
     }
 
-    pub(super) fn restore_attributes(&self, path: &Path) -> io::Result<()> {
+    pub(super) fn restore_attributes(&self, path: &Path, added_mode: u32) -> io::Result<()> {
         let file = find(path)?.into_file()?;
         if !file.metadata().is_symlink() {
-            ownership::set_group_and_mode(&file, self.group, self.mode & 0o7777)?;
+            ownership::set_group_and_mode(&file, self.group, self.mode & 0o7777 | added_mode)?;
         }
         let time = Timespec { tv_sec: self.modified.0, tv_nsec: self.modified.1 };
-        let times = Timestamps { last_access: time, last_modification: time };
+        // An old access time would invite cleaners.
+        let times =
+            Timestamps { last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_NOW }, last_modification: time };
         Ok(utimensat(CWD, file.proc_fd_path(), &times, AtFlags::empty())?)
     }
 }

@@ -245,9 +245,11 @@ fn a_file_that_was_deleted_before_a_reboot_is_reported_with_a_copy() {
     assert_eq!(lacking, [(root.path().join("work/lock").into(), Obstacle::Deleted)]);
     assert_eq!(listing(root.path()), ["kept 2"]);
     let copies = copy_deleted(&tree, &lacking).unwrap();
-    let copied = listing(&copies.join(root.path().strip_prefix("/").unwrap()));
+    let copy = copies.join(root.path().strip_prefix("/").unwrap());
+    let (copied, modified_s) = (listing(&copy), fs::metadata(copy.join("work/lock")).unwrap().mtime());
     fs::remove_dir_all(copies).unwrap();
     assert_eq!(copied, ["lock 2"]);
+    assert!(modified_s > 2);
 }
 
 #[test]
@@ -273,12 +275,28 @@ fn an_entry_that_cannot_be_restored_keeps_no_other_name_free() {
 }
 
 #[test]
-fn cleaners_find_the_files_of_a_suspended_job_recently_used() {
-    let root = tempfile::tempdir_in("/dev/shm").unwrap();
-    let tree = suspended(root.path(), false, 25);
-    Journal::default().resume(&tree);
-    let file = || fs::metadata(root.path().join("work/kept")).unwrap();
-    let before = file();
-    keep_from_cleaners(&tree);
-    assert!(file().atime() > before.atime() && file().ctime_nsec() == before.ctime_nsec());
+fn cleaners_find_the_files_of_a_complete_entry_recently_used() {
+    for is_partial in [false, true] {
+        let root = tempfile::tempdir_in("/dev/shm").unwrap();
+        let (mut tree, path) = (suspended(root.path(), false, 25), root.path().join("work/kept"));
+        tree.temporary[0].is_partial = is_partial;
+        Journal::default().resume(&tree);
+        let file = || fs::metadata(&path).unwrap();
+        assert!(file().atime() > file().mtime());
+        fs::File::open(&path).unwrap().set_times(fs::FileTimes::new().set_accessed(UNIX_EPOCH)).unwrap();
+        let changed = file().ctime_nsec();
+        keep_from_cleaners(&tree);
+        assert_eq!((file().atime() == 0, file().ctime_nsec()), (is_partial, changed));
+    }
+}
+
+#[test]
+fn an_interrupted_restore_leaves_the_modes_of_what_it_has_created() {
+    let root = tempfile::tempdir().unwrap();
+    let [mut entry] = work(root.path(), &[("program", 2)]);
+    entry.items.iter_mut().for_each(|item| (item.mode, item.group) = (item.mode | 0o755, None));
+    entry.create_missing(&entry.items.iter().collect::<Vec<_>>(), &mut Vec::new()).unwrap();
+    let modes =
+        ["work", "work/program"].map(|path| fs::metadata(root.path().join(path)).unwrap().mode() & 0o777);
+    assert_eq!(modes, [0o755; 2]);
 }

@@ -17,7 +17,7 @@ use crate::restore::{may_be_cleaned, undo_reboot};
 /// Returns the tree's entries as a resumption would find them now.
 pub(in crate::save) fn read_again(tree: &Description) -> io::Result<Vec<TemporaryEntry>> {
     // Only a restore can tell the files that a reboot has deleted from those that another program has.
-    let existed = if tree.origin.is_this_boot() { None } else { Some(undo_reboot(tree)?) };
+    let existed = if tree.origin.is_this_boot() { None } else { Some(undo_reboot(tree)?.0) };
     let is_kept = |entry: &TemporaryEntry| existed.as_ref().is_some_and(|paths| !paths.contains(&entry.path));
     let mut update = Update { tree, budget: Budget::default(), linked: LinkedFiles::new() };
     // An entry that has grown must not take the room of another.
@@ -42,12 +42,11 @@ impl Update<'_> {
     fn of(&mut self, saved: &TemporaryEntry) -> Option<TemporaryEntry> {
         let path = saved.path.as_path();
         let (parent, name) = path.parent().zip(path.file_name())?;
-        // A resumption creates the deleted files again, or asks about them.
-        let keeps_deleted =
-            saved.may_be_used() && may_be_cleaned(&self.tree.origin) || saved.is_needed(self.tree);
         if saved.items.is_empty() {
+            let is_missed =
+                saved.may_be_used() && may_be_cleaned(&self.tree.origin) || saved.is_needed(self.tree);
             // `*` stands for entries that were not inspected.
-            return (name == "*" || path.symlink_metadata().is_ok() || keeps_deleted).then(|| saved.clone());
+            return (name == "*" || path.symlink_metadata().is_ok() || is_missed).then(|| saved.clone());
         }
         let mut entry = match PathFd::locate(parent) {
             Ok(directory) => self.read(saved, (parent, &directory), name),
@@ -55,9 +54,10 @@ impl Update<'_> {
         };
         // What an earlier reboot has deleted cannot be seen any more.
         entry.lacks_listed_files |= saved.lacks_listed_files && !self.tree.origin.is_this_boot();
+        // The resumption decides about the deleted files.
         let present: HashSet<&Path> = entry.items.iter().map(|item| item.path.as_path()).collect();
         let deleted =
-            saved.items.iter().filter(|item| keeps_deleted && !present.contains(item.path.as_path()));
+            saved.items.iter().filter(|item| saved.may_be_used() && !present.contains(item.path.as_path()));
         let deleted: Vec<_> =
             deleted.map(|item| TemporaryItem { is_deleted: true, ..item.clone() }).collect();
         entry.items.extend(deleted);
@@ -83,16 +83,20 @@ impl Update<'_> {
                 || is_saved(file)
                 || !file.metadata().is_dir() && suspension.has_changed(file.metadata())
         };
-        for (is_wanted, is_partial) in
-            [(&is_current as &dyn Fn(&PathFd) -> bool, saved.is_partial), (&is_saved, true)]
+        for (is_wanted, omits_new_files) in
+            [(&is_current as &dyn Fn(&PathFd) -> bool, false), (&is_saved, true)]
         {
             let mut rest = self.budget;
             rest.give_back(&saved.items);
             if let Ok(items) = read_items(place, name, is_wanted, &mut rest, &mut self.linked) {
                 self.budget = rest;
-                let entry = TemporaryEntry { is_partial, ..with_items(saved, items) };
+                let entry = TemporaryEntry {
+                    is_partial: saved.is_partial || omits_new_files,
+                    ..with_items(saved, items)
+                };
                 return TemporaryEntry {
-                    lacks_listed_files: is_incomplete(&entry, directory, name, life),
+                    lacks_listed_files: omits_new_files && saved.may_be_used()
+                        || is_incomplete(&entry, directory, name, life),
                     ..entry
                 };
             }

@@ -28,6 +28,8 @@ pub(super) struct Entry {
     /// The files below it that its owner has opened without a trace in their access times, as with `O_NOATIME`, and when.
     opened: HashMap<FileId, (u64, QuotaClaim)>,
     gaps: Gaps,
+    /// Whether it is a regular file or a directory.
+    causes_events: bool,
     is_watched: bool,
     claim: Option<QuotaClaim>,
 }
@@ -106,6 +108,8 @@ impl Entry {
     pub(super) fn new(file: &PathFd, shares: &Shares, earlier: Option<&mut Entry>) -> Option<Entry> {
         let owner = file.metadata().uid();
         let inherited = || earlier.filter(|earlier| earlier.owner == owner)?.claim.take();
+        // Following a link causes no event, and a restore cannot open a FIFO to claim it.
+        let causes_events = file.metadata().is_file() || file.metadata().is_dir();
         Some(Entry {
             id: FileId::of_link(file.proc_fd_path())?,
             owner,
@@ -114,8 +118,8 @@ impl Entry {
             listers: Visitors::default(),
             opened: HashMap::new(),
             gaps: Gaps::default(),
-            // Following a link causes no event, and a restore cannot open a FIFO to claim it.
-            is_watched: file.metadata().is_file() || file.metadata().is_dir(),
+            causes_events,
+            is_watched: causes_events,
             claim: Some(shares.entries.claim(owner, 1).ok().or_else(inherited)?),
         })
     }
@@ -238,13 +242,11 @@ impl Entry {
         }
     }
 
-    /// Returns its use by a tree of another user than its owner, unless there has certainly been none.
+    /// Returns its use by a tree of another user than its owner, if there may have been any. Its own gaps do not count, because
+    /// its owner causes them with ordinary work.
     pub(super) fn visit_by(&self, tree: &TreeQuery) -> Option<EntryUse> {
         let is_used = self.visitors.contains(tree);
-        let Gaps { changed_until, unknown_reader_at, watched_late_at, .. } = self.gaps;
-        let is_unseen = !self.is_watched
-            || changed_until.max(unknown_reader_at).max(watched_late_at) >= Some(tree.since_unix_ms);
-        (is_used || is_unseen && tree.uid != self.owner || self.listers.contains(tree))
+        (is_used || !self.causes_events && tree.uid != self.owner || self.listers.contains(tree))
             .then_some(EntryUse { is_used, ..VISIT })
     }
 

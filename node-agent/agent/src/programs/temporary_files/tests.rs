@@ -271,7 +271,8 @@ fn only_a_users_own_flood_or_a_restart_leaves_a_gap_in_their_visits() {
     };
     let since_unix_ms = unix_ms() + 1;
     while unix_ms() < since_unix_ms {}
-    let (job, flooder) = (as_user(4242, "ls listed; cat read"), as_user(4243, "mkdir theirs"));
+    let (job, flooder) =
+        (as_user(4242, "ls listed; cat read"), as_user(4243, "mkdir theirs; mkdir -p deep/x/y/z"));
     let visit = |watched: &Watched, (uid, script): (u32, &Script), name: &str| {
         let id = FileId::of_link(watched.directory.path().join(name)).unwrap();
         let query = TreeQuery {
@@ -283,9 +284,9 @@ fn only_a_users_own_flood_or_a_restart_leaves_a_gap_in_their_visits() {
         };
         watched.files.used_by(&query).into_iter().find_map(|(other, visit)| (other == id).then_some(visit))
     };
-    let is_used =
-        ["read", "listed", "fifo", "unused"].map(|name| Some(visit(&watched, (4242, &job), name)?.is_used));
-    assert_eq!(is_used, [Some(true), Some(false), Some(false), None]);
+    let is_used = ["read", "listed", "fifo", "unused", "deep"]
+        .map(|name| Some(visit(&watched, (4242, &job), name)?.is_used));
+    assert_eq!(is_used, [Some(true), Some(false), Some(false), None, None]);
     let (inbox, mut floods) = (Arc::clone(&watched.files.0[0].record.lock().inbox), Vec::new());
     for _ in 0..2 {
         floods.push(as_user(4243, "for name in $(seq 10000); do : >theirs/$name; done"));
