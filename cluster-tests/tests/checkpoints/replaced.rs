@@ -110,6 +110,8 @@ fn another_working_directory_is_refused(shell: &Shell<'_>) {
 fn a_temporary_file_gets_its_own_mode(shell: &Shell<'_>) {
     save(shell, "mkdir -m 777 /tmp/shared; umask 0; : >/tmp/shared/part; idle waiting 1");
     shell.run("sh -ec 'rm -r /tmp/shared; mkdir -m 777 /tmp/shared; umask 077; : >private'");
-    succeeded(&restore_around(shell, libc::SYS_chmod, "ln -sf $PWD/private /tmp/shared/part"));
+    // The file gets its name last.
+    let replace = "set /tmp/shared/.homing-*; test -f $1 && ln -sf $PWD/private $1";
+    succeeded(&restore_around(shell, libc::SYS_chmod, replace));
     assert_eq!(shell.run("stat -c %a private"), "600");
 }

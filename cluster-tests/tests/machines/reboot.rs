@@ -57,6 +57,7 @@ pub(crate) fn a_job_survives(home: &SystemdContainer) {
         &format!("echo '{FIRST_USER_UNIT}' >/etc/systemd/system/first.service; systemctl enable first"),
     );
     reboot(home);
+    root(home, "systemctl disable first; rm /etc/systemd/system/first.service; systemctl daemon-reload");
     run("touch go");
     for job in jobs {
         run(&format!("test -e /run/job-{job}"));

@@ -313,7 +313,7 @@ pub(crate) struct Fingerprint {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TemporaryEntry {
     pub(crate) path: SavedPath,
-    /// The entry itself and all below it, parents first. Empty if that was too much.
+    /// The entry itself and all below it, parents first and deleted items last. Empty if that was too much.
     pub(crate) items: Vec<TemporaryItem>,
     /// Whether the tree has used it or mentions it, so that it is not just something that has changed meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -350,6 +350,10 @@ impl TemporaryEntry {
         self.is_named || self.guess > Some(Guess::Unlikely)
     }
 
+    pub(crate) fn path_of(&self, relative: &SavedPath) -> SavedPath {
+        self.path.as_path().with_file_name(relative.as_path()).into()
+    }
+
     /// Returns why the entry has no items, as the words after "it is".
     pub(crate) fn omission(&self) -> Option<&'static str> {
         let why = if self.is_unreadable { "partly unreadable" } else { "too large to be saved" };
@@ -381,6 +385,12 @@ pub(crate) struct TemporaryItem {
     /// The bytes of a file, or the target of a symbolic link.
     #[serde(with = "transport::wire::bytes")]
     pub(crate) content: Vec<u8>,
+}
+
+impl TemporaryItem {
+    pub(crate) fn is_directory(&self) -> bool {
+        rustix::fs::FileType::from_raw_mode(self.mode).is_dir()
+    }
 }
 
 /// The part of the content that belongs to one process or file.
@@ -479,6 +489,11 @@ impl Description {
     pub(crate) fn used_paths(&self) -> impl Iterator<Item = &Path> {
         let files = self.files.iter().filter(|file| file.is_needed()).map(|file| file.path.as_path());
         files.chain(self.directories()).chain(self.fifos())
+    }
+
+    /// Returns whether one of the [used paths](Description::used_paths) is at or below this one.
+    pub(crate) fn uses(&self, path: &Path) -> bool {
+        self.used_paths().any(|used| used.starts_with(path))
     }
 
     /// Iterates over the working directories, and those of listening sockets.

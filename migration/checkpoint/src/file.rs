@@ -9,7 +9,8 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
 
 use machine::units::{format_mib, to_usize};
 use serde::Serialize;
@@ -81,6 +82,12 @@ impl CheckpointFile {
             self.description.temporary = decode_value(&Parts::read(update)?.encoded)?;
         }
         Ok(())
+    }
+
+    /// Opens or creates a list for [`CheckpointFile::read_existed_list`]. On a full disk, the user's journal stands in for it.
+    #[must_use]
+    pub fn open_existed_list(path: &Path) -> Option<File> {
+        File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path).ok()
     }
 
     /// Reads which temporary entries have existed in this boot. The user's journal knows that too, but cleaners can delete it.

@@ -43,6 +43,8 @@ pub(super) enum Obstacle {
     Outdated,
     #[error("it has been deleted, perhaps by a cleaner")]
     Deleted,
+    #[error("it was too large to be saved whole, and has lost or gained files, perhaps through a cleaner")]
+    Changed,
     #[error("it was deleted or renamed, and has been created again as it was last saved")]
     Recreated,
 }
@@ -55,6 +57,7 @@ impl From<Obstacle> for io::Error {
             | Obstacle::OtherPositions
             | Obstacle::Outdated
             | Obstacle::Deleted
+            | Obstacle::Changed
             | Obstacle::Recreated => "",
             Obstacle::NoDirectory => "; create that again, as a login may do",
             Obstacle::Replaced(_) => "; move that away and put the right one back",

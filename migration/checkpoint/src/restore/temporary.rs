@@ -14,6 +14,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use machine::exit::error_chain;
 use machine::user_files::PathFd;
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use serde::{Deserialize, Serialize};
@@ -23,9 +24,11 @@ use super::doubts::Obstacle;
 use super::files::file_error;
 use super::journal_file::{find_journal, open_journal};
 use crate::description::{Boot, Description, Guess, Origin, SavedPath, TemporaryEntry, TemporaryItem};
+use crate::file::CheckpointFile;
 use crate::fingerprint::modified;
 use crate::ownership::is_own;
 pub(super) use deleted::copy_deleted;
+use deleted::find_unsaved_changes;
 pub(crate) use deleted::{keep_from_cleaners, may_be_cleaned};
 use item::{find, remove};
 
@@ -129,6 +132,22 @@ pub(crate) fn undo_reboot(tree: &Description) -> io::Result<(BTreeSet<SavedPath>
     })
 }
 
+/// Creates the temporary files of a job that a reboot has deleted, and keeps the [list](CheckpointFile::read_existed_list) `existed`.
+///
+/// # Errors
+/// Fails if an entry or the list cannot be written.
+pub fn create_temporary_files(checkpoint: &CheckpointFile, existed: Option<&fs::File>) -> io::Result<()> {
+    let tree = &checkpoint.description;
+    if tree.origin.is_this_boot() {
+        return Ok(());
+    }
+    let (paths, restored) = undo_reboot(tree)?;
+    if let Some(list) = existed.filter(|_| paths != tree.existed_temporary) {
+        checkpoint.write_existed_list(list, &paths)?;
+    }
+    restored.map_err(|error| io::Error::other(error_chain(&error)))
+}
+
 /// Lets `change` work on the user's journal, which is locked meanwhile.
 fn with_journal<T>(change: impl FnOnce(&mut Journal) -> T) -> io::Result<T> {
     // `/dev/shm` may be missing, or another user may have filled it. A single checkpoint needs no journal.
@@ -200,13 +219,18 @@ impl Journal {
             DeletedFiles::Needed => lacking.extend(self.note_needed(tree)),
         }
         if is_this_boot {
-            self.restore_in_same_boot(&tree.temporary, origin, |entry| {
+            let recreated = self.restore_in_same_boot(&tree.temporary, origin, |entry| {
                 // In an entry that exists, a job gets back single files.
                 let exists = || entry.path.as_path().symlink_metadata().is_ok_and(|found| is_own(&found));
                 deleted == DeletedFiles::Named
                     || entry.is_needed(tree) && (entry.items.is_empty() || !exists())
                     || entry.items.is_empty() && may_be_cleaned(origin)
             })?;
+            if deleted == DeletedFiles::Needed {
+                let recreated = recreated.into_iter().map(|path| (path, Obstacle::Recreated));
+                let others: Lacking = recreated.filter(|found| !lacking.contains(found)).collect();
+                lacking.extend(others);
+            }
         } else {
             let first = Arrival { unix_ms: machine::clock::unix_ms(), entries: BTreeSet::new() };
             let arrival = self.arrivals.entry(origin.started_unix_ms).or_insert(first);
@@ -215,6 +239,7 @@ impl Journal {
         }
         if deleted == DeletedFiles::Needed {
             lacking.extend(self.restore_deleted(tree)?);
+            lacking.extend(find_unsaved_changes(tree));
         }
         lacking.extend(self.find_foreign(tree));
         let is_new = |entry: &TemporaryEntry| {
@@ -281,19 +306,22 @@ impl Journal {
     }
 
     /// Restores the named entries that are gone and wanted, and those for which another checkpoint has stood in meanwhile.
+    /// Returns the latter.
     fn restore_in_same_boot(
         &mut self,
         entries: &[TemporaryEntry],
         origin: &Origin,
         is_wanted: impl Fn(&TemporaryEntry) -> bool,
-    ) -> Result<(), RestoreError> {
-        let mut selected = Vec::new();
+    ) -> Result<Vec<SavedPath>, RestoreError> {
+        let (mut selected, mut recreated) = (Vec::new(), Vec::new());
         for entry in entries.iter().filter(|entry| entry.is_named) {
             let recreated_ms = self.recreated_unix_ms.get(&entry.path).copied().unwrap_or(0);
             let is_selected = match fs::symlink_metadata(entry.path.as_path()) {
                 Ok(found) if !is_own(&found) => is_wanted(entry),
                 Ok(found) if !entry.is_directory_born_after(&found, recreated_ms.max(origin.unix_ms)) => {
-                    recreated_ms > origin.unix_ms && (!entry.items.is_empty() || is_wanted(entry))
+                    let has_stand_in = recreated_ms > origin.unix_ms;
+                    recreated.extend((has_stand_in && !entry.items.is_empty()).then(|| entry.path.clone()));
+                    has_stand_in && (!entry.items.is_empty() || is_wanted(entry))
                 }
                 _ if is_wanted(entry) => {
                     self.forget(&entry.path);
@@ -303,11 +331,11 @@ impl Journal {
             };
             selected.extend(is_selected.then_some(entry));
         }
-        if selected.is_empty() {
-            return Ok(());
+        if !selected.is_empty() {
+            self.check(&selected, origin)?;
+            self.restore_entries(&selected, origin, None)?;
         }
-        self.check(&selected, origin)?;
-        self.restore_entries(&selected, origin, None)
+        Ok(recreated)
     }
 
     /// Returns the entries, except the guessed ones that cannot be restored. Adds those that matter to `lacking`.
@@ -505,9 +533,9 @@ impl TemporaryEntry {
                 created => created?,
             }
             new_items.push((path.clone(), item));
-            item.restore_extended_attributes(path.as_path())?;
-            // After an interruption, the next try leaves what exists as it is.
-            item.restore_attributes(path.as_path(), if item.is_directory() { 0o700 } else { 0 })?;
+            if !item.is_regular_file() {
+                item.finish(path.as_path())?;
+            }
         }
         Ok(())
     }
@@ -546,9 +574,5 @@ impl TemporaryEntry {
     fn is_directory_born_after(&self, found: &fs::Metadata, unix_ms: u64) -> bool {
         let time = UNIX_EPOCH + Duration::from_millis(unix_ms);
         found.is_dir() && !self.items.is_empty() && found.created().is_ok_and(|birth| birth > time)
-    }
-
-    fn path_of(&self, relative: &SavedPath) -> SavedPath {
-        self.path.as_path().with_file_name(relative.as_path()).into()
     }
 }

@@ -31,7 +31,7 @@ use crate::content::{self, BLOCK_BYTES, ContentIndex};
 use crate::description::Object;
 use crate::file::{self, CONTENT_OFFSET, CheckpointFile};
 use crate::link::Link;
-use crate::restore::{keep_from_cleaners, may_be_cleaned, undo_reboot};
+use crate::restore::{create_temporary_files, keep_from_cleaners, may_be_cleaned};
 
 /// Where the processes of a tree are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,14 +134,7 @@ pub fn keep_temporary_files(
     if may_be_cleaned(&tree.origin) {
         keep_from_cleaners(tree);
     }
-    if !tree.origin.is_this_boot() {
-        let (paths, restored) = undo_reboot(tree)?;
-        if let Some(list) = existed.filter(|_| paths != tree.existed_temporary) {
-            checkpoint.write_existed_list(list, &paths)?;
-        }
-        restored.map_err(|error| io::Error::other(error_chain(&error)))?;
-    }
-    Ok(())
+    create_temporary_files(&checkpoint, existed)
 }
 
 fn read_as_user(

@@ -3,9 +3,9 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::OpenOptionsExt;
 
 use checkpoint::caller::{Caller, Mounts};
+use checkpoint::file::CheckpointFile;
 use checkpoint::link::Link;
 use checkpoint::save::helper::{self, Agent, Whereabouts};
 use checkpoint::{keeper, skeleton};
@@ -54,9 +54,7 @@ fn work_for_suspended(
     SuspendedTask { existed, user: HelperUser { uid, gid, groups } }: SuspendedTask,
     work: fn(File, &File, Option<&File>, &Credentials) -> io::Result<()>,
 ) -> io::Result<()> {
-    // On a full disk, the user's journal stands in for the list.
-    let list =
-        File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(existed).ok();
+    let list = CheckpointFile::open_existed_list(&existed);
     work(file(io::stdin())?, &file(io::stdout())?, list.as_ref(), &Credentials { uid, gid, groups })
 }
 

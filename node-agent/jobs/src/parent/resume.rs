@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use checkpoint::caller::Mounts;
 use checkpoint::file::CheckpointFile;
-use checkpoint::restore::{DeletedFiles, GrownOutput, GuessedFiles, RestoreError, Restorer};
+use checkpoint::restore::{
+    DeletedFiles, GrownOutput, GuessedFiles, RestoreError, Restorer, create_temporary_files,
+};
 use checkpoint::{link, skeleton};
 use cluster::queue::{AttemptEnd, JobOwner};
 use machine::exit::error_chain;
@@ -158,7 +160,7 @@ impl Resumption<'_> {
             out_end.as_raw_fd(),
             err_end.as_raw_fd(),
         ];
-        let existed = File::open(self.record.existed_list()).ok();
+        let existed = CheckpointFile::open_existed_list(&self.record.existed_list());
         kept.extend(update.iter().chain(&existed).map(File::as_raw_fd));
         let saved = SavedFiles {
             checkpoint,
@@ -228,6 +230,8 @@ impl SavedFiles {
         if self.has_failed_update {
             checkpoint.note_failed_update();
         }
+        // The restore reports what fails here. If it is refused, the list must have the entries that it would have created.
+        let _ = create_temporary_files(&checkpoint, self.existed.as_ref());
         Ok(checkpoint)
     }
 }

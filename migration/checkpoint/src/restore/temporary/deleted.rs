@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::OFlags;
@@ -24,7 +24,7 @@ pub(crate) fn may_be_cleaned(origin: &Origin) -> bool {
 
 /// Renews the access times of a job's files. It reads them, because a new change time would look like a change.
 pub(crate) fn keep_from_cleaners(tree: &Description) {
-    // The loss of files that are not saved is noticed only if a cleaner takes the whole entry.
+    // An entry that is not saved whole is left to the cleaners, which might otherwise take only its unsaved files.
     for entry in tree.temporary.iter().filter(|entry| entry.may_be_used() && !entry.is_partial) {
         if entry.items.is_empty() {
             let _ = read_a_little(entry.path.as_path(), false);
@@ -46,6 +46,36 @@ fn read_a_little(path: &Path, may_list: bool) -> io::Result<()> {
         found if found.is_symlink() => file.link_target().map(drop),
         _ => Ok(()),
     }
+}
+
+/// Returns the directories that were not saved whole, and in which a cleaner may have deleted something.
+pub(super) fn find_unsaved_changes(tree: &Description) -> Lacking {
+    let is_exposed = |entry: &&TemporaryEntry| {
+        entry.may_be_used()
+            && (entry.is_partial || entry.items.is_empty())
+            && entry.is_born_after(&tree.origin) != Some(true)
+    };
+    let exposed = tree.temporary.iter().filter(|_| may_be_cleaned(&tree.origin)).filter(is_exposed);
+    let changed = exposed.filter(|entry| has_changed_directory(entry.path.as_path(), tree.origin.unix_ms));
+    changed.map(|entry| (entry.path.clone(), Obstacle::Changed)).collect()
+}
+
+pub(super) fn has_changed_directory(top: &Path, since_unix_ms: u64) -> bool {
+    let mut remaining = vec![top.to_owned()];
+    while let Some(path) = remaining.pop() {
+        let Some(found) = fs::symlink_metadata(&path).ok().filter(|found| found.is_dir() && is_own(found))
+        else {
+            continue;
+        };
+        // Cleaners set the modification time back.
+        if found.ctime() * 1000 + found.ctime_nsec() / 1_000_000 > since_unix_ms.cast_signed() {
+            return true;
+        }
+        let children = fs::read_dir(path).into_iter().flatten().flatten();
+        let directories = children.filter(|child| child.file_type().is_ok_and(|kind| kind.is_dir()));
+        remaining.extend(directories.map(|child| child.path()));
+    }
+    false
 }
 
 /// Creates the deleted files in a new directory, below their absolute paths, and returns that.
@@ -80,8 +110,8 @@ fn copy_deleted_to(parent: &Path, tree: &Description, lacking: &Lacking) -> io::
 }
 
 impl Journal {
-    /// Returns the deleted files and directories without which the tree cannot be restored, even if another try or another job has
-    /// created them again. They may have been changed first, or only been renamed.
+    /// Returns the tree's deleted files and directories that it or another job has needed, and that therefore come back. They may
+    /// have been changed first or only been renamed, or hold a released lock.
     pub(super) fn note_needed(&mut self, tree: &Description) -> Lacking {
         for entry in self.entries_of_this_boot(tree) {
             let needed = entry.deleted_items(tree).0.into_iter().map(|item| entry.path_of(&item.path));
@@ -90,8 +120,12 @@ impl Journal {
             self.needed_unix_ms.extend(needed.into_iter().map(|path| (path, machine::clock::unix_ms())));
         }
         let since = self.needed_unix_ms.iter().filter(|(_, unix_ms)| **unix_ms >= tree.origin.unix_ms);
-        let used = since.filter(|(path, _)| tree.used_paths().any(|used| used.starts_with(path.as_path())));
-        used.map(|(path, _)| (path.clone(), Obstacle::Recreated)).collect()
+        let has_saved = |path: &SavedPath| {
+            let mut entries = tree.temporary.iter().filter(|entry| entry.may_be_used());
+            entries.any(|entry| entry.items.iter().any(|item| entry.path_of(&item.path) == *path))
+        };
+        let own = since.filter(|(path, _)| tree.uses(path.as_path()) || has_saved(path));
+        own.map(|(path, _)| (path.clone(), Obstacle::Recreated)).collect()
     }
 
     /// Returns the saved entries that matter, and for whose deletion no reboot is to blame.
@@ -133,7 +167,7 @@ impl TemporaryEntry {
             let is_needed = match item.path.as_path().parent().and_then(|parent| deleted.get(parent)) {
                 Some(is_parent_needed) => *is_parent_needed,
                 None if !fs::symlink_metadata(path.as_path()).is_err_and(is_gone) => continue,
-                None if tree.used_paths().any(|used| used.starts_with(path.as_path())) => true,
+                None if tree.uses(path.as_path()) => true,
                 None => {
                     others.push(item);
                     false

@@ -40,17 +40,17 @@ impl TemporaryItem {
         self.original.is_some() || self.content.len() as u64 == bytes
     }
 
-    pub(super) fn is_directory(&self) -> bool {
-        FileType::from_raw_mode(self.mode).is_dir()
+    pub(super) fn is_regular_file(&self) -> bool {
+        FileType::from_raw_mode(self.mode).is_file()
     }
 
     pub(super) fn has_plain_path(&self) -> bool {
         self.path.as_path().components().all(|part| matches!(part, Component::Normal(_)))
     }
 
-    /// Creates the item atomically.
-    pub(super) fn create(&self, path: &Path, entry: &TemporaryEntry) -> io::Result<()> {
-        let place = find(path)?;
+    /// Creates the item atomically. Unless it is a regular file, it must then be [finished](TemporaryItem::finish).
+    pub(super) fn create(&self, name: &Path, entry: &TemporaryEntry) -> io::Result<()> {
+        let place = find(name)?;
         let path = place.proc_fd_path();
         match FileType::from_raw_mode(self.mode) {
             _ if let Some(found) = place.file() => {
@@ -72,6 +72,8 @@ impl TemporaryItem {
                 let original =
                     self.original.as_ref().and_then(|path| entry.items.iter().find(|it| it.path == *path));
                 file.as_file_mut().write_all(&original.unwrap_or(self).content)?;
+                // After an interruption, the next try leaves what exists as it is.
+                self.finish(&name.with_file_name(file.path().file_name().unwrap_or_default()))?;
                 Ok(file.persist_noclobber(path).map(drop)?)
             }
         }
@@ -103,17 +105,20 @@ impl TemporaryItem {
         Ok(())
     }
 
+    /// Gives a new item its attributes. A directory stays writable.
+    pub(super) fn finish(&self, path: &Path) -> io::Result<()> {
+        self.restore_extended_attributes(path)?;
+        self.restore_attributes(path, if self.is_directory() { 0o700 } else { 0 })
+    }
+
     /// Must be called while the new item is still writable.
-    pub(super) fn restore_extended_attributes(&self, path: &Path) -> io::Result<()> {
+    fn restore_extended_attributes(&self, path: &Path) -> io::Result<()> {
         for (name, value) in &self.attributes {
             let file = find(path)?.into_file()?;
-            // A hard link shares those of its file, which may be read-only by now.
-            if file.metadata().nlink() == 1 || file.metadata().is_dir() {
-                match setxattr(file.proc_fd_path(), name.as_path(), value, XattrFlags::empty()) {
-                    // The program's own calls fail in the same way on this file system.
-                    Err(rustix::io::Errno::OPNOTSUPP) => {}
-                    set => set?,
-                }
+            match setxattr(file.proc_fd_path(), name.as_path(), value, XattrFlags::empty()) {
+                // The program's own calls fail in the same way on this file system.
+                Err(rustix::io::Errno::OPNOTSUPP) => {}
+                set => set?,
             }
         }
         Ok(())

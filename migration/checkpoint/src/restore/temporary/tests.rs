@@ -197,7 +197,7 @@ fn a_checkpoint_whose_directory_has_survived_deletes_nothing_in_it() {
         let (entries, origin) = (work(root.path(), &[]), saved_at(machine::clock::unix_ms() + 1000));
         journal.recreated_unix_ms.insert(entries[0].path.clone(), origin.unix_ms + 1);
         match is_same_boot {
-            true => journal.restore_in_same_boot(&entries, &origin, |_| true).unwrap(),
+            true => _ = journal.restore_in_same_boot(&entries, &origin, |_| true).unwrap(),
             false => journal.restore(&entries, &origin).unwrap(),
         }
         assert_eq!(listing(root.path()), ["file 2"], "{is_same_boot}");
@@ -250,6 +250,44 @@ fn a_file_that_was_deleted_before_a_reboot_is_reported_with_a_copy() {
     fs::remove_dir_all(copies).unwrap();
     assert_eq!(copied, ["lock 2"]);
     assert!(modified_s > 2);
+}
+
+#[test]
+fn a_job_is_asked_before_it_continues_in_a_directory_that_another_has_created_again() {
+    let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
+    let (older, newer) = (suspended(root.path(), true, 2), suspended(root.path(), true, 1));
+    journal.restore_tree(&older, DeletedFiles::Named).unwrap();
+    let lacking = journal.restore_tree(&newer, DeletedFiles::Needed).unwrap();
+    assert_eq!(lacking, [(root.path().join("work").into(), Obstacle::Recreated)]);
+}
+
+#[test]
+fn a_job_is_asked_about_a_lock_that_has_come_back_for_another() {
+    let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
+    let tree = suspended(root.path(), false, 1);
+    assert_eq!(journal.resume(&tree), [""; 0]);
+    for (name, age_ms) in [("work/lock", 0), ("work/kept", 2 * 3_600_000), ("other", 0)] {
+        journal.needed_unix_ms.insert(root.path().join(name).into(), machine::clock::unix_ms() - age_ms);
+    }
+    assert_eq!(journal.resume(&tree), ["lock"]);
+}
+
+#[test]
+fn a_deletion_deep_in_a_directory_is_noticed() {
+    let root = tempfile::tempdir().unwrap();
+    let inner = root.path().join("work/inner");
+    fs::create_dir_all(inner.join("input")).unwrap();
+    let changed_ms =
+        |path: &Path| fs::metadata(path).map(|found| found.ctime() * 1000 + found.ctime_nsec() / 1_000_000);
+    let since_ms = changed_ms(&inner).unwrap();
+    let has_changed = || deleted::has_changed_directory(&root.path().join("work"), since_ms.cast_unsigned());
+    assert!(!has_changed());
+    fs::remove_dir(inner.join("input")).unwrap();
+    // The change time has the resolution of a clock tick.
+    while changed_ms(&inner).unwrap() == since_ms {
+        fs::File::open(&inner).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    }
+    assert!(has_changed());
 }
 
 #[test]

@@ -241,6 +241,10 @@ impl Budget {
         self.items = self.items.saturating_sub(items.len());
     }
 
+    pub(super) fn has_room_for(&self, items: &[TemporaryItem]) -> bool {
+        bytes_of(items) <= self.bytes && items.len() <= self.items
+    }
+
     pub(super) fn give_back(&mut self, items: &[TemporaryItem]) {
         self.bytes += bytes_of(items);
         self.items += items.len();

@@ -1,7 +1,7 @@
 //! Reads the temporary files of a suspended tree again before a reboot deletes them. Other programs may have changed them
 //! meanwhile, and a lock that they have released or a file that they have consumed must not come back.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
@@ -19,9 +19,14 @@ pub(in crate::save) fn read_again(tree: &Description) -> io::Result<Vec<Temporar
     // Only a restore can tell the files that a reboot has deleted from those that another program has.
     let existed = if tree.origin.is_this_boot() { None } else { Some(undo_reboot(tree)?.0) };
     let is_kept = |entry: &TemporaryEntry| existed.as_ref().is_some_and(|paths| !paths.contains(&entry.path));
-    let mut update = Update { tree, budget: Budget::default(), linked: LinkedFiles::new() };
+    let mut update = Update {
+        tree,
+        budget: Budget::default(),
+        deleted_budget: Budget::default(),
+        linked: LinkedFiles::new(),
+    };
     // An entry that has grown must not take the room of another.
-    tree.temporary.iter().for_each(|entry| update.budget.take(&entry.items));
+    tree.temporary.iter().for_each(|entry| update.budget.take(present_items(entry)));
     let mut entries: Vec<TemporaryEntry> = tree
         .temporary
         .iter()
@@ -34,6 +39,7 @@ pub(in crate::save) fn read_again(tree: &Description) -> io::Result<Vec<Temporar
 struct Update<'a> {
     tree: &'a Description,
     budget: Budget,
+    deleted_budget: Budget,
     linked: LinkedFiles,
 }
 
@@ -54,14 +60,39 @@ impl Update<'_> {
         };
         // What an earlier reboot has deleted cannot be seen any more.
         entry.lacks_listed_files |= saved.lacks_listed_files && !self.tree.origin.is_this_boot();
-        // The resumption decides about the deleted files.
-        let present: HashSet<&Path> = entry.items.iter().map(|item| item.path.as_path()).collect();
-        let deleted =
-            saved.items.iter().filter(|item| saved.may_be_used() && !present.contains(item.path.as_path()));
-        let deleted: Vec<_> =
-            deleted.map(|item| TemporaryItem { is_deleted: true, ..item.clone() }).collect();
-        entry.items.extend(deleted);
+        if saved.may_be_used() {
+            self.add_deleted(saved, &mut entry);
+        }
         Some(entry).filter(|entry| !entry.items.is_empty())
+    }
+
+    /// Adds the saved items that the entry has lost, because the resumption decides about them. Those that were deleted before an
+    /// earlier reboot come last, and are the first to find no room.
+    fn add_deleted(&mut self, saved: &TemporaryEntry, entry: &mut TemporaryEntry) {
+        let mut is_directory: HashMap<&Path, bool> =
+            entry.items.iter().map(|item| (item.path.as_path(), item.is_directory())).collect();
+        let (mut deleted, mut is_full) = (Vec::new(), false);
+        for item in &saved.items {
+            let path = item.path.as_path();
+            // No cleaner replaces a directory, and a link in its place must not be followed.
+            let has_place = path.parent().and_then(Path::parent).is_none()
+                || path.parent().is_some_and(|parent| is_directory.get(parent) == Some(&true));
+            if is_directory.contains_key(path) || !has_place {
+                continue;
+            }
+            let items = std::slice::from_ref(item);
+            if !self.tree.uses(saved.path_of(&item.path).as_path()) {
+                is_full |= !self.deleted_budget.has_room_for(items);
+                if is_full {
+                    continue;
+                }
+            }
+            self.deleted_budget.take(items);
+            is_directory.insert(path, item.is_directory());
+            deleted.push(TemporaryItem { is_deleted: true, ..item.clone() });
+        }
+        entry.items.extend(deleted);
+        entry.lacks_listed_files |= is_full;
     }
 
     /// Reads what the entry holds now, or only the files that were saved if that is too much.
@@ -87,7 +118,7 @@ impl Update<'_> {
             [(&is_current as &dyn Fn(&PathFd) -> bool, false), (&is_saved, true)]
         {
             let mut rest = self.budget;
-            rest.give_back(&saved.items);
+            rest.give_back(present_items(saved));
             if let Ok(items) = read_items(place, name, is_wanted, &mut rest, &mut self.linked) {
                 self.budget = rest;
                 let entry = TemporaryEntry {
@@ -111,6 +142,71 @@ impl Update<'_> {
     }
 }
 
+fn present_items(entry: &TemporaryEntry) -> &[TemporaryItem] {
+    &entry.items[..entry.items.partition_point(|item| !item.is_deleted)]
+}
+
 fn with_items(saved: &TemporaryEntry, items: Vec<TemporaryItem>) -> TemporaryEntry {
     TemporaryEntry { path: saved.path.clone(), items, ..*saved }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::description::Origin;
+
+    /// Returns a tree of this boot with the entry `work`, whose first update reads all of it.
+    fn suspended(root: &Path) -> Description {
+        let (directory, mut budget) = (PathFd::locate(root).unwrap(), Budget::default());
+        let items =
+            read_items((root, &directory), "work".as_ref(), &|_| true, &mut budget, &mut LinkedFiles::new());
+        let entry = TemporaryEntry {
+            path: root.join("work").into(),
+            items: items.unwrap(),
+            is_named: true,
+            guess: None,
+            is_partial: false,
+            lacks_listed_files: false,
+            is_unreadable: false,
+        };
+        let origin = Origin { boot_id: machine::procfs::boot_id(), ..Origin::default() };
+        Description { origin, temporary: vec![entry], ..Description::default() }
+    }
+
+    fn deleted(entry: &TemporaryEntry) -> Vec<String> {
+        entry.items.iter().filter(|item| item.is_deleted).map(|item| item.path.to_string()).collect()
+    }
+
+    #[test]
+    fn a_replaced_directory_keeps_no_deleted_files() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name| root.path().join("work").join(name);
+        for name in ["link", "file", "gone"] {
+            fs::create_dir_all(path(name)).unwrap();
+            fs::write(path(name).join("lock"), "").unwrap();
+        }
+        let tree = suspended(root.path());
+        ["link", "file", "gone"].into_iter().for_each(|name| fs::remove_dir_all(path(name)).unwrap());
+        std::os::unix::fs::symlink(root.path(), path("link")).unwrap();
+        fs::write(path("file"), "").unwrap();
+        assert_eq!(deleted(&read_again(&tree).unwrap()[0]), ["work/gone", "work/gone/lock"]);
+    }
+
+    #[test]
+    fn deleted_files_do_not_pile_up() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |number: u8| root.path().join(format!("work/{number}"));
+        fs::create_dir(root.path().join("work")).unwrap();
+        fs::File::create(path(0)).unwrap().set_len(20 << 20).unwrap();
+        let mut tree = suspended(root.path());
+        for (number, lacks_files) in [(0, false), (1, true), (2, true)] {
+            fs::rename(path(number), path(number + 1)).unwrap();
+            tree.temporary = read_again(&tree).unwrap();
+            let entry = &tree.temporary[0];
+            assert_eq!((entry.items.len(), entry.lacks_listed_files), (3, lacks_files));
+            assert_eq!(deleted(entry), [format!("work/{number}")]);
+        }
+    }
 }
