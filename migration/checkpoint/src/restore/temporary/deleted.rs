@@ -120,11 +120,14 @@ impl Journal {
             self.needed_unix_ms.extend(needed.into_iter().map(|path| (path, machine::clock::unix_ms())));
         }
         let since = self.needed_unix_ms.iter().filter(|(_, unix_ms)| **unix_ms >= tree.origin.unix_ms);
-        let has_saved = |path: &SavedPath| {
+        // Another job's open file brings nothing else back.
+        let has_directory = |path: &SavedPath| {
             let mut entries = tree.temporary.iter().filter(|entry| entry.may_be_used());
-            entries.any(|entry| entry.items.iter().any(|item| entry.path_of(&item.path) == *path))
+            entries.any(|entry| {
+                entry.items.iter().any(|item| item.is_directory() && entry.path_of(&item.path) == *path)
+            })
         };
-        let own = since.filter(|(path, _)| tree.uses(path.as_path()) || has_saved(path));
+        let own = since.filter(|(path, _)| tree.uses(path.as_path()) || has_directory(path));
         own.map(|(path, _)| (path.clone(), Obstacle::Recreated)).collect()
     }
 

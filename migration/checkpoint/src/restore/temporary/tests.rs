@@ -266,10 +266,11 @@ fn a_job_is_asked_about_a_lock_that_has_come_back_for_another() {
     let (root, mut journal) = (tempfile::tempdir().unwrap(), Journal::default());
     let tree = suspended(root.path(), false, 1);
     assert_eq!(journal.resume(&tree), [""; 0]);
-    for (name, age_ms) in [("work/lock", 0), ("work/kept", 2 * 3_600_000), ("other", 0)] {
+    let cases = [("work/kept", 0, 0), ("other", 0, 0), ("work", 2 * 3_600_000, 0), ("work", 0, 1)];
+    for (name, age_ms, reports) in cases {
         journal.needed_unix_ms.insert(root.path().join(name).into(), machine::clock::unix_ms() - age_ms);
+        assert_eq!(journal.resume(&tree), vec![name; reports]);
     }
-    assert_eq!(journal.resume(&tree), ["lock"]);
 }
 
 #[test]
