@@ -232,6 +232,8 @@ stress-ng --verify $classes -t $((N * 2 + 2)) > log 2>&1; echo $?; grep -c -i -E
     ),
     Job {
         prepare: BUILD_MPI_RING,
+        // A rank that is starting opens the launcher's memory before it maps it.
+        allowed_reasons: &["(ring) has its shared memory open as a file"],
         ..Job::new(
             "mpi",
             &["mpirun", "mpicc"],
