@@ -216,6 +216,24 @@ CASE(sealed_memory_stays_read_only)
     NEED(*mapped == 'a' && mprotect(mapped, PAGE, READ_WRITE) == -1 && errno == EACCES);
 }
 
+CASE(memory_with_a_sealed_size_ends_within_a_page)
+{
+    enum { BYTES = PAGE + 10 };
+    int seals[] = {F_SEAL_SHRINK, F_SEAL_SHRINK | F_SEAL_GROW}, files[2];
+    char *mapped[2];
+    struct stat status;
+
+    for (int i = 0; i < 2; i++) {
+        files[i] = memfd_create("case", MFD_ALLOW_SEALING);
+        NEED(ftruncate(files[i], BYTES) == 0 && fcntl(files[i], F_ADD_SEALS, seals[i]) == 0);
+        NEED((mapped[i] = mmap(NULL, BYTES, READ_WRITE, MAP_SHARED, files[i], 0)) != MAP_FAILED);
+    }
+    EVERYWHERE {
+        for (int i = 0; i < 2; i++)
+            NEED(mapped[i][BYTES - 1]++ == stop && fstat(files[i], &status) == 0 && status.st_size == BYTES);
+    }
+}
+
 static void refuse_writes(char *mapped)
 {
     NEED(mprotect(mapped, PAGE, READ_WRITE) == -1 && errno == EACCES && *mapped == 'a');

@@ -250,7 +250,8 @@ stress-ng --verify $classes -t $((N * 2 + 2)) > log 2>&1; echo $?; grep -c -i -E
         )
     },
     Job {
-        allowed_reasons: MAPPED_FILE,
+        // It asks each network interface for its wireless protocol.
+        allowed_reasons: &[MAPPED_FILE[0], MAPPED_FILE[1], "ioctl with command 0x8b01"],
         ..Job::new(
             "chromium",
             &["chromium"],

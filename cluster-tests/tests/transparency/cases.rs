@@ -105,6 +105,7 @@ const MAPPINGS: &[Case] = &[
     ("counters_of_a_java_machine", Moves),
     ("errors_of_mmap", Moves),
     ("sealed_memory_stays_read_only", Moves),
+    ("memory_with_a_sealed_size_ends_within_a_page", Moves),
     ("read_only_file_after_two_moves", ComesHome("mprotect of a shared file mapping")),
     ("read_only_file_that_was_mapped_away", ComesHome("mprotect of a shared file mapping")),
     ("many_read_only_files", ComesHome("mprotect of a shared file mapping")),

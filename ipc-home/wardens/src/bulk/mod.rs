@@ -34,7 +34,7 @@ use migration::arrive::filler::MemoryFiller;
 use migration::back::staging::StagedRange;
 use migration::travel::digest;
 use migration::travel::image::Layout;
-use migration::travel::pages::{PAGE_BYTES, PageRun};
+use migration::travel::pages::{PAGE, PAGE_BYTES, PageRun};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{LocalSet, spawn_local};
 use transport::KeyHash;
@@ -80,6 +80,8 @@ pub(super) struct PageSink {
     pub forbidden: Vec<Range<u64>>,
     /// A faster way to write the first round of pages. It is dropped before the mappings change again.
     pub filler: Option<MemoryFiller>,
+    /// The size of a shared memory object at home. A write past it would enlarge the file, or violate a seal.
+    pub file_bytes: Option<u64>,
 }
 
 impl PageSink {
@@ -93,7 +95,22 @@ impl PageSink {
     /// Returns the sink for a shared memory object of `bytes` at `offset` in a file. It rejects pages beyond the object.
     pub(super) fn for_object(memory: File, bytes: u64, offset: u64) -> PageSink {
         let object = StagedRange { start: 0, end: bytes, staged_at: offset };
-        PageSink { memory, uffd: None, staging: Some(vec![object]), forbidden: Vec::new(), filler: None }
+        PageSink {
+            memory,
+            uffd: None,
+            staging: Some(vec![object]),
+            forbidden: Vec::new(),
+            filler: None,
+            file_bytes: None,
+        }
+    }
+
+    /// Returns the sink for a shared memory object that is a whole file of `bytes`, which need not be whole pages.
+    pub(super) fn for_file(file: File, bytes: u64) -> PageSink {
+        PageSink {
+            file_bytes: Some(bytes),
+            ..PageSink::for_object(file, bytes.next_multiple_of(PAGE).max(PAGE), 0)
+        }
     }
 }
 

@@ -1,7 +1,9 @@
 //! Writes received pages into a process, either at their final address or in a staging mapping: a temporary
 //! mapping that holds them until they can be moved to that address.
 
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 use machine::pid::HomePid;
@@ -27,6 +29,9 @@ pub(super) fn write_pages(pid: HomePid, target: &PageSink, runs: &[PageRun], dat
             let runs = to_staged_addresses(runs, staged_ranges).ok_or_else(|| {
                 io::Error::other("received pages outside the temporary mappings for incoming memory")
             })?;
+            if let Some(file_bytes) = target.file_bytes {
+                return write_within_file(&target.memory, file_bytes, &runs, data);
+            }
             match pages::write(&target.memory, None, &runs, data) {
                 // The process still runs during the pre-copy, and has exited or executed another program.
                 Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Ok(()),
@@ -34,6 +39,15 @@ pub(super) fn write_pages(pid: HomePid, target: &PageSink, runs: &[PageRun], dat
             }
         }
     }
+}
+
+fn write_within_file(file: &File, file_bytes: u64, runs: &[PageRun], mut data: &[u8]) -> io::Result<()> {
+    for run in runs {
+        let content = data.split_off(..run.bytes()).ok_or(io::ErrorKind::InvalidData)?;
+        let room = usize::try_from(file_bytes.saturating_sub(run.start)).unwrap_or(usize::MAX);
+        file.write_all_at(&content[..content.len().min(room)], run.start)?;
+    }
+    if data.is_empty() { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
 /// Writes pages that the target process does not have yet.

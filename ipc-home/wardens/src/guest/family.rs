@@ -125,6 +125,7 @@ impl Family {
         let filler =
             has_rounds.then(|| MemoryFiller::new(anonymous, || stub.uffd.try_clone().ok())).flatten();
         Ok(PageSink {
+            file_bytes: None,
             memory: stub.memory.try_clone()?,
             uffd: Some(stub.uffd.try_clone()?),
             staging: None,

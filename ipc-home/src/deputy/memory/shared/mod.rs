@@ -182,7 +182,7 @@ impl SharedMemory {
         }
     }
 
-    /// Returns the file that receives the content of a returning object and its size in whole pages, after clearing the
+    /// Returns the file that receives the content of a returning object and its size, after clearing the
     /// `discarded` ranges, or everything if `is_fresh`. Returns `None` if the family may only read the object; the data
     /// from the guest is then dropped.
     ///
@@ -207,21 +207,9 @@ impl SharedMemory {
         if object.space == Space::Unreserved {
             object.accept_block_count();
         }
-        Ok(Some((object.file.try_clone()?, object.bytes.next_multiple_of(PAGE).max(PAGE))))
-    }
-
-    /// Truncates the restored shared memory objects to their original sizes, which whole-page writes may have exceeded.
-    pub fn restore_original_sizes(&mut self) {
-        for memory in
-            self.objects.values_mut().filter(|memory| memory.is_writable && memory.bytes % PAGE != 0)
-        {
-            // Any other size was set by a process outside the family.
-            if memory.file.metadata().is_ok_and(|file| file.len() == memory.bytes.next_multiple_of(PAGE))
-                && let Err(error) = memory.restore_size()
-            {
-                tracing::warn!(%error, "cannot truncate shared memory to its original size");
-            }
-        }
+        // After another process has enlarged the file, all of the object's last page is content.
+        let enlarged_bytes = object.file.metadata()?.len().min(object.bytes.next_multiple_of(PAGE).max(PAGE));
+        Ok(Some((object.file.try_clone()?, object.bytes.max(enlarged_bytes))))
     }
 
     fn join_freeing_thread(&mut self) {

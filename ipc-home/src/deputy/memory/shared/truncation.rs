@@ -121,14 +121,6 @@ impl MemoryObject {
         Ok(())
     }
 
-    /// Sets the size of the file to that of the object, without that counting as a truncation.
-    pub(super) fn restore_size(&mut self) -> io::Result<()> {
-        self.was_truncated();
-        self.file.set_len(self.bytes)?;
-        self.renew_sentinel();
-        Ok(())
-    }
-
     fn renew_sentinel(&mut self) {
         // The truncation has freed its space. Should another process have taken that, the next check finds it missing.
         if self.sentinel.is_some() {

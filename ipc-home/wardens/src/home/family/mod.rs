@@ -254,7 +254,6 @@ impl Family {
     /// Turns the deputies into the program again, and lets it run.
     pub(super) fn restore_processes(&mut self, family: FamilyImage) -> Result<(), MoveError> {
         let reserved_region = self.reserved_region.ok_or(MoveError::AlreadyHome)?;
-        self.shared_memory().restore_original_sizes();
         self.shared_memory().release_space();
         self.shared_memory().close_all_objects();
         let (mut waits, mut failures) = (Vec::new(), Vec::new());

@@ -47,8 +47,7 @@ impl StagingMappings {
         } else if let Some((memory, _)) = plan.announced_shared_object() {
             let empty_pages: Vec<_> = plan.empty_pages.iter().map(|run| run.start..run.end()).collect();
             let file = family.shared_memory().prepare_restore(memory, plan.is_new_program, &empty_pages);
-            file.map(|file| file.map(|(file, bytes)| PageSink::for_object(file, bytes, 0)))
-                .map_err(Into::into)
+            file.map(|file| file.map(|(file, bytes)| PageSink::for_file(file, bytes))).map_err(Into::into)
         } else {
             let pid = pid.to_local_at_home();
             let prepared = self.prepare_page_target(pid, &plan, family);
@@ -105,7 +104,7 @@ impl StagingMappings {
         if *is_frozen && (deputy.has_home_shared(pid) || family.is_alone()) {
             forbidden.extend(shared::mapped_ranges(pid)?);
         }
-        Ok(PageSink { memory: memory?, uffd: None, staging: staged, forbidden, filler })
+        Ok(PageSink { memory: memory?, uffd: None, staging: staged, forbidden, filler, file_bytes: None })
     }
 
     /// Drops the record of the temporary mappings of a process that has exited or called `execve`.
@@ -117,7 +116,6 @@ impl StagingMappings {
     pub(in crate::home) fn free_all(&mut self, family: &mut Family, transfers: &Transfers) {
         let Some(reserved_region) = family.reserved_region else { return };
         transfers.stop_receiving();
-        family.shared_memory().restore_original_sizes();
         family.shared_memory().free_stale_content();
         for (pid, mut staging) in std::mem::take(&mut self.0) {
             let Some(deputy) = &mut family.deputy else { return };
