@@ -1,7 +1,8 @@
 //! Memory that is corrupted in transit.
 
-use cluster_tests::lab::{Backend, Program, User, programs_dir};
-use cluster_tests::support::{WAIT_TIMEOUT, migrate, repetitions, restart_agents};
+use cluster_tests::lab::{Backend, Lab, Program, User, programs_dir};
+use cluster_tests::support::{WAIT_TIMEOUT, by_tier, migrate, restart_agents, wait_for};
+use inner_loops::text::count_lines;
 
 use super::fixture::{Ledger, cluster};
 
@@ -11,24 +12,24 @@ pub(crate) fn memory_corrupted_in_transit_is_sent_again(backend: Backend) {
     let lab = cluster(backend, 3);
     lab.node(1).install(&programs_dir().unwrap().join("memhash"), "/tmp/memhash").unwrap();
     restart_agents(&lab, 1..=3, &[], &[("HOMING_FAIL", "pages:damage 50")]);
-    let passes = repetitions(150, 1500).to_string();
-    let memhash = Program::new("/tmp/memhash").args(&["16", &passes]).user(User::Worker);
+    let memhash = Program::new("/tmp/memhash").args(&["16", "1000000"]).user(User::Worker);
     let running = lab.node(1).exec(&memhash).unwrap();
-    let mut moves = 0;
-    'moves: loop {
-        for to in ["n2", "n3", "home"] {
-            let moved = lab.node(1).homing(&["move", &running.pid().to_string(), to]).unwrap();
-            if running.main_process().has_exited() {
-                break 'moves;
-            }
-            assert_eq!(moved.code, 0, "{}", String::from_utf8_lossy(&moved.stderr));
-            moves += 1;
-        }
+    // The pass that a migration interrupts verifies only some of the pages.
+    let wait_for_a_whole_pass = || {
+        let passes = count_lines(&running.output_so_far()) + 2;
+        let waited = running.wait_for_output(WAIT_TIMEOUT, |output| count_lines(output) >= passes);
+        assert!(waited.is_ok(), "{}", String::from_utf8_lossy(&running.output_so_far()));
+    };
+    wait_for_a_whole_pass();
+    for to in ["n2", "n3", "home"].into_iter().cycle().take(by_tier(3, 12, 150)) {
+        let reports_before = corruption_reports(&lab);
+        migrate(&lab, running.pid(), to);
+        wait_for_a_whole_pass();
+        wait_for("a report of corrupted pages", || corruption_reports(&lab) > reports_before);
     }
+    lab.node(1).run(&["kill", &running.pid().to_string()]).unwrap();
     let finished = running.finish(WAIT_TIMEOUT).unwrap();
-    assert_eq!(finished.code, 0, "{}", finished.text());
-    assert!(moves >= 3, "only {moves} migrations finished before the program exited");
-    println!("{moves} migrations with every 50th batch corrupted: {}", finished.text().trim());
+    assert_eq!(finished.code, 128 + libc::SIGTERM, "{}", finished.text());
 
     restart_agents(&lab, 1..=3, &[], &[("HOMING_FAIL", "pages:damage 1")]);
     let ledger = Ledger::start(&lab);
@@ -41,4 +42,8 @@ pub(crate) fn memory_corrupted_in_transit_is_sent_again(backend: Backend) {
     restart_agents(&lab, 1..=3, &[], &[]);
     migrate(&lab, ledger.pid(), "n2");
     ledger.finish_and_verify();
+}
+
+fn corruption_reports(lab: &Lab) -> usize {
+    lab.nodes().iter().map(|node| node.logs().matches("memory pages arrived corrupted").count()).sum()
 }
