@@ -115,9 +115,10 @@ pub(crate) const TESTS: [(&str, fn()); 6] = [
 /// With this flag the test binary acts as a warden that captures a process repeatedly until it is killed.
 pub(crate) const CAPTURE_LOOP_FLAG: &str = "--look-again-and-again";
 
+/// Starts a shell that moves units from one counter to another until it is stopped, and then prints their sum.
 fn busy_shell() -> Child {
-    let script =
-        "i=0; trap 'echo caught >&2' USR1; while [ $i -lt 4000000 ]; do i=$((i+1)); done; echo $i; exit 7";
+    let script = "moved=0 left=4000000 end=0; trap 'echo caught >&2' USR1; trap end=4000000 USR2
+        while [ $left -gt $end ]; do moved=$((moved+1)) left=$((left-1)); done; echo $((moved+left)); exit 7";
     let shell = Command::new("/bin/dash")
         .args(["-c", script])
         .stdout(Stdio::piped())
@@ -129,17 +130,17 @@ fn busy_shell() -> Child {
 }
 
 fn wait_until_running(pid: LocalPid) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while cpu_ticks(pid) < 3 {
-        assert!(Instant::now() < deadline, "the program never used any CPU time");
-        std::thread::yield_now();
+    let (deadline, ticks) = (Instant::now() + Duration::from_secs(20), cpu_ticks(pid));
+    while cpu_ticks(pid) < ticks + 3 {
+        assert!(Instant::now() < deadline, "the program uses no CPU time");
+        std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 fn plain_round_trip() {
     let shell = busy_shell();
     round_trip(&shell);
-    assert_expected_exit(shell);
+    stop_shell(shell);
 }
 
 /// A process in a chroot cannot create a user namespace, which makes `FamilyInitProcess::start` fail.
@@ -340,11 +341,7 @@ fn after_failures() {
     println!("{used} of {KILLED_WARDENS} killed wardens left a recovery area that was still in use");
     // A thread that has not run since its warden was killed still has an injected call pending, which may map a page.
     // Let it run, so that the next capture removes that page.
-    let (deadline, ticks) = (Instant::now() + Duration::from_secs(20), cpu_ticks(pid));
-    while cpu_ticks(pid) < ticks + 2 {
-        assert!(Instant::now() < deadline, "dash stopped using CPU time");
-        std::thread::yield_now();
-    }
+    wait_until_running(pid);
     let (frozen, area, _) = freeze_and_capture(pid, &waiter);
     frozen.thaw();
     area.erase().expect("cannot erase the recovery area");
@@ -354,13 +351,20 @@ fn after_failures() {
     );
     assert_eq!(mapping_summary(pid), mappings, "a killed warden left a mapping");
     round_trip(&shell);
-    assert_expected_exit(shell);
+    stop_shell(shell);
 }
 
 /// Returns the start, protection and name of each mapping. Sizes are omitted because the heap may grow.
 fn mapping_summary(pid: LocalPid) -> Vec<String> {
     let maps = procfs::maps(pid).expect("cannot read the mappings");
     maps.into_iter().map(|map| format!("{:x} {} {}", map.start, map.protection, map.name)).collect()
+}
+
+fn stop_shell(shell: Child) {
+    let pid = LocalPid::new(shell.id());
+    wait_until_running(pid);
+    machine::sys::signal::kill(pid, libc::SIGUSR2).expect("cannot send SIGUSR2");
+    assert_expected_exit(shell);
 }
 
 fn assert_expected_exit(shell: Child) {
@@ -378,7 +382,6 @@ fn round_trip(shell: &Child) {
     let waiter = Waiter::new().expect("cannot create the waiter");
     let family = FamilyInitProcess::start(ClockOffsets::default(), &FamilyCgroups::default(), 0)
         .expect("cannot create the family's namespaces (needs root)");
-    let deadline = Instant::now() + Duration::from_secs(20);
     let before = proc_snapshot(pid);
     let started = Instant::now();
     let (frozen, area, image) = freeze_and_capture(pid, &waiter);
@@ -408,11 +411,8 @@ fn round_trip(shell: &Child) {
         .expect("cannot turn the process into a deputy");
     let rss = procfs::status_value(&pid.to_string(), "VmRSS").expect("cannot read VmRSS");
     println!("deputy: VmRSS {rss}");
-    let (utime, body_ticks) = (cpu_ticks(pid), cpu_ticks(body.process.outer_pid));
-    while cpu_ticks(body.process.outer_pid) < body_ticks + 3 {
-        assert!(Instant::now() < deadline, "the body uses no CPU time");
-        std::thread::yield_now();
-    }
+    let utime = cpu_ticks(pid);
+    wait_until_running(body.process.outer_pid);
     assert_eq!(cpu_ticks(pid), utime, "the original process uses CPU time although its body is away");
 
     let started = Instant::now();
