@@ -27,6 +27,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 NAMES = ["a", "b", "c", "d/a", "d/b", "link/a", "d/../a", "missing/a"]
@@ -336,11 +337,13 @@ def race():
             print(f"batch {batch:10}", flush=True)
 
 
-def repeat(action):
+def repeat(action, pause_s=0):
     print("ready", flush=True)
     while not has_input_ended():
         for _ in range(50):
             action()
+        if pause_s:
+            time.sleep(pause_s)
 
 
 def capture_nothing():
@@ -546,7 +549,7 @@ def open_beyond_limit():
 
 
 def poll():
-    repeat(lambda: os.path.exists("missing"))
+    repeat(lambda: os.path.exists("missing"), pause_s=0.05)
 
 
 with tempfile.TemporaryDirectory() as directory:

@@ -1,5 +1,5 @@
-"""Threads that compute, wait for each other and read clocks, one line for each number: `threads.py LINES FILE` writes as many
-lines, or until there is that file."""
+"""Threads that compute, wait for each other and read clocks, one line for each number: `threads.py LINES FILE [PAUSE]` writes
+as many lines, or until there is that file, and sleeps for PAUSE seconds after each."""
 import os
 import queue
 import sys
@@ -25,6 +25,7 @@ def work(orders, answers):
 
 
 lines, enough = int(sys.argv[1]), sys.argv[2]
+pause_s = float(sys.argv[3]) if sys.argv[3:] else 0.002
 orders, answers = queue.Queue(), queue.Queue()
 workers = [threading.Thread(target=work, args=(orders, answers)) for _ in range(WORKERS)]
 for worker in workers:
@@ -33,7 +34,7 @@ for line in range(1, lines + 1):
     for worker in range(WORKERS):
         orders.put(line * WORKERS + worker)
     print(line, sum(answers.get(timeout=600) for _ in workers) % MODULUS, flush=True)
-    time.sleep(0.002)
+    time.sleep(pause_s)
     if os.path.exists(enough):
         break
 for worker in workers:

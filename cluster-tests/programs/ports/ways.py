@@ -3,6 +3,8 @@ import random, signal, threading
 from case import *
 from select import POLLIN, POLLOUT
 
+TURNS, BULK_MIB = (800, 8) if "HOMING_FULL" in os.environ else (250, 2)
+
 
 def pipes(peer):
     """One from the peer and one to it."""
@@ -75,7 +77,7 @@ def take_turns(peer, ends, twins):
     # Nobody lends what an edge-triggered epoll watches.
     edges = select.epoll()
     [edges.register(twin.reader, select.EPOLLET) for twin in twins]
-    expected = [twins[turn % 2].play(seed + turn) for turn in range(800)]
+    expected = [twins[turn % 2].play(seed + turn) for turn in range(TURNS)]
     player, poll = Player(*ends, bell), select.poll()
     poll.register(player.reader, POLLIN)
     warm_up(from_peer, to_peer), warm_up(*ends, poll.poll)
@@ -104,7 +106,7 @@ class mo2_calls_by_chance_give_what_the_kernel_gives:
 @case()
 class bulk_goes_both_ways_through_signals_and_folds:
     def server(peer):
-        data, stream = memoryview(random.Random(1).randbytes(8 << 20)), pair(peer, STREAM)
+        data, stream = memoryview(random.Random(1).randbytes(BULK_MIB << 20)), pair(peer, STREAM)
         signal.signal(signal.SIGALRM, lambda *_: None)
         for reader, writer in pipes(peer), [stream.fileno()] * 2:
             def write(at=0):
@@ -119,7 +121,7 @@ class bulk_goes_both_ways_through_signals_and_folds:
                 piece = os.read(reader, random.choice([1, 3000, 30_000]))
                 assert piece and piece == data[at:at + len(piece)]
                 at += len(piece)
-                random.random() < 0.004 and unread(reader)
+                random.random() < 0.032 / BULK_MIB and unread(reader)
             thread.join()
             signal.setitimer(signal.ITIMER_REAL, 0)
 

@@ -24,7 +24,7 @@ eventually() {
     local deadline=$((SECONDS + 120))
     until "$@"; do
         ((SECONDS < deadline)) || { echo "timed out: $*" >"$work/timeout"; return 1; }
-        sleep 0.05
+        sleep 0.15
     done
 }
 

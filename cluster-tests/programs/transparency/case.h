@@ -54,6 +54,12 @@ static inline long outcome(long result)
     return result < 0 ? -errno : result;
 }
 
+/* Returns the size for the default tier of the tests, or for the higher ones. */
+static inline long by_tier(long usual, long full)
+{
+    return getenv("HOMING_FULL") ? full : usual;
+}
+
 /* Maps anonymous memory. */
 char *memory(size_t bytes, int flags);
 

@@ -76,11 +76,11 @@ CASE(too_many_mappings_that_were_made_away)
 
 CASE(many_mappings)
 {
-    enum { COUNT = 29000 };
-    char *pages = stripes(COUNT);
+    long count = by_tier(5000, 29000);
+    char *pages = stripes(count);
 
     EVERYWHERE {
-        for (long i = 1; i < COUNT; i += 200) {
+        for (long i = 1; i < count; i += 200) {
             NEED(pages[i * PAGE]++ == stop);
             NEED(syscall(SYS_getrandom, pages + (i - 1) * PAGE, 1, 0) == -1);
         }

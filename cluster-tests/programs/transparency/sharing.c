@@ -282,11 +282,12 @@ CASE(space_that_another_file_takes)
 /* The total far exceeds what any guest grants to a family. */
 CASE(shared_memory_is_given_back)
 {
+    long rounds = by_tier(4, 50) * (sysconf(_SC_PHYS_PAGES) * PAGE / (256 * MIB) + 1);
     char *kept = memory(PAGE, MAP_SHARED);
 
     *kept = 1;
     station();
-    for (int round = 0; round < 5000; round++) {
+    for (long round = 0; round < rounds; round++) {
         char *passing = memory(256 * MIB, MAP_SHARED);
         NEED((*passing)++ == 0 && munmap(passing, 256 * MIB) == 0);
     }

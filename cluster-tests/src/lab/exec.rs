@@ -51,6 +51,12 @@ impl Program {
         self
     }
 
+    /// Sets `HOMING_FULL` in the tiers above the default one, for a program that chooses its own sizes.
+    #[must_use]
+    pub fn with_tier(self) -> Program {
+        if test_tier::is_full() { self.env("HOMING_FULL", "1") } else { self }
+    }
+
     /// Marks the program as a control command that is not itself under test. It then enters a container with `nsenter`,
     /// because `docker exec` takes a third of a second.
     #[must_use]

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use cluster_tests::lab::Program;
-use cluster_tests::support::{WAIT_TIMEOUT, cpu_time, nice, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, by_tier, cpu_time, nice, wait_for};
 use inner_loops::text::count_lines;
 
 use super::endless::{EndlessPrograms, PASSES_MAX, memhash};
@@ -25,7 +25,8 @@ pub(crate) fn drain_empties_a_node_while_programs_run() {
     assert_eq!(processes(&lab).len(), 3, "{}", events(&lab));
     println!("{stderr}{}", events(&lab));
 
-    programs.wait_for_passes(PASSES_AFTER_DRAIN, || {
+    // These passes last for several rounds of load balancing.
+    programs.wait_for_passes(by_tier(100, 300, 300), || {
         assert!(lab.node(2).bodies().unwrap().is_empty(), "a process migrated to a drained node");
     });
     programs.stop_and_verify();
@@ -101,9 +102,6 @@ pub(crate) fn reclaim_frees_the_cpus_and_evicts_guest_processes() {
     programs.wait_for_passes(3, || {});
     programs.stop_and_verify();
 }
-
-/// Enough for several rounds of load balancing.
-const PASSES_AFTER_DRAIN: usize = 300;
 
 const MEBIBYTES: &str = "4";
 

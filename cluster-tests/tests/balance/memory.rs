@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Backend, Group, Lab, LabNode, Limit, RunningProgram, homing};
-use cluster_tests::support::{cpu_time, wait_for};
+use cluster_tests::lab::{Backend, Group, Lab, LabNode, Limit, Program, RunningProgram, homing};
+use cluster_tests::support::{WAIT_TIMEOUT, cpu_time, wait_for};
 
 use super::{events, processes, run};
 
@@ -17,6 +17,12 @@ pub(crate) fn a_node_low_on_memory_migrates_a_program_away() {
     // Declare enough CPUs that no program migrates because of CPU load.
     lab.start_balancing(&["--part", "--cpus", "64", "--speed", "1"]).unwrap();
     group.add_process(home.agent_pid().unwrap()).unwrap();
+    // Allocating a file's pages is much cheaper than writing to them, so the programs hold only the rest.
+    let ballast = (FULL_BYTES - HELD_BYTES - group.memory_bytes().unwrap()).to_string();
+    let mut filler = home.exec(&Program::new("sh").args(&["-c", FILL_SCRIPT, &ballast])).unwrap();
+    group.add_process(filler.outer_pid()).unwrap();
+    drop(filler.stdin());
+    assert_eq!(filler.finish(WAIT_TIMEOUT).unwrap().code, 0);
     let mut running: Vec<RunningProgram> = Vec::new();
     while group.memory_bytes().unwrap() < FULL_BYTES {
         let usage_before = group.memory_bytes().unwrap();
@@ -81,6 +87,12 @@ const LIMIT_BYTES: u64 = 3 << 30;
 
 /// Usage above which the node must migrate a program away. The remainder is for its agent.
 const FULL_BYTES: u64 = LIMIT_BYTES / 1000 * 972;
+
+/// What the programs hold together.
+const HELD_BYTES: u64 = 256 << 20;
+
+/// Allocates `$0` bytes in memory once its input has ended.
+const FILL_SCRIPT: &str = "read line; fallocate -l $0 /dev/shm/ballast";
 
 const HELD_MIN_BYTES: u64 = 4 << 20;
 

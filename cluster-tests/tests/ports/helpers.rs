@@ -70,7 +70,8 @@ pub(crate) fn start_as(user: User, node: &LabNode, script: &str) -> RunningProgr
     let script = format!(
         "exec 2>&1; export PATH=/tmp:$PATH PYTHONPATH=/tmp PYTHONUNBUFFERED=1 P={PORTS_DIR}; {script}"
     );
-    node.exec(&Program::new("bash").args(&["-c", &script]).env("USER", user.name()).user(user)).unwrap()
+    let program = Program::new("bash").args(&["-c", &script]).env("USER", user.name());
+    node.exec(&program.with_tier().user(user)).unwrap()
 }
 
 pub(crate) fn start(node: &LabNode, script: &str) -> RunningProgram {

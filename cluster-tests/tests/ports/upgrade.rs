@@ -91,7 +91,7 @@ impl Work {
         let home = lab.node(1);
         home.install(&source_path(PROGRAM_SOURCE), "/tmp/lines.py").unwrap();
         let programs = ["n2", "n3"].map(|guest| {
-            let program = start(home, "exec homing run -- python3 /tmp/lines.py 10000000 /tmp/enough");
+            let program = start(home, "exec homing run -- python3 /tmp/lines.py 10000000 /tmp/enough 0.05");
             wait_for_progress(&program);
             migrate(lab, program.pid(), guest);
             program

@@ -263,7 +263,7 @@ pub(crate) fn the_file_cache_can_be_turned_off(backend: Backend) {
         let mut counts = (0, 0);
         wait_for("many calls", || {
             counts = call_counts(&lab, running.pid());
-            counts.0 + counts.1 > 2000
+            counts.0 + counts.1 > by_tier(500, 2000, 2000)
         });
         let why = || lab.node(1).homing(&["why", &running.pid().to_string()]).unwrap().text();
         wait_for(reason, || why().contains(reason));

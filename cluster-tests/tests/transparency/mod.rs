@@ -187,7 +187,7 @@ fn run_case(lab: &Lab, name: &str, on_pause: impl Fn(u32, &str)) -> (i32, String
 }
 
 fn run_case_with(lab: &Lab, name: &str, on_pause: impl Fn(&RunningProgram, &str)) -> (i32, String) {
-    let program = program(name).env("LARGE", &"x".repeat(ENVIRONMENT_BYTES));
+    let program = program(name).env("LARGE", &"x".repeat(ENVIRONMENT_BYTES)).with_tier();
     let mut running = lab.node(1).exec(&program).unwrap();
     let mut stdin = running.stdin().unwrap();
     for (passed, to) in ["n2", "n3", "home"].into_iter().cycle().enumerate() {

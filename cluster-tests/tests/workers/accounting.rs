@@ -180,7 +180,7 @@ memory = os.urandom(48 << 20)
 pathlib.Path('parent.pid').write_text(f'{os.getpid()}\n')
 while not os.path.exists('fork'): time.sleep(0.1)
 is_child = os.fork() == 0
-while not os.path.exists('stop'): time.sleep(0.2) if is_child else (sum(range(1_000_000)), time.sleep(0.1))
+while not os.path.exists('stop'): time.sleep(0.2) if is_child else (sum(range(300_000)), time.sleep(0.1))
 ";
 
 /// Checks that a job survives several samples and that its memory settles in a range. The job must compute, so that every
@@ -212,7 +212,7 @@ for _ in range(2):
         while not os.path.exists('stop'): time.sleep(0.2)
         os._exit(0)
 announce('ready')
-while not os.path.exists('stop'): sum(range(1_000_000)); time.sleep(0.1)
+while not os.path.exists('stop'): sum(range(300_000)); time.sleep(0.1)
 os.wait(), os.wait()
 ";
 
@@ -244,7 +244,7 @@ for my $child (1 .. 4) {
     exit;
 }
 select undef, undef, undef, 0.1 until -e 'go';
-until (-e 'stop') { my $sum = 0; $sum += $_ for 1 .. 1_000_000; select undef, undef, undef, 0.1 }
+until (-e 'stop') { my $sum = 0; $sum += $_ for 1 .. 300_000; select undef, undef, undef, 0.1 }
 $? and die "a child failed: $?" while wait > 0;
 "#;
 
@@ -257,7 +257,7 @@ for (['first', 'fork'], ['second', 'exec']) {
     open my $file, '>', "$name.pid" or die "$name.pid: $!";
     print $file "$$\n";
     close $file;
-    until (-e $next) { my $sum = 0; $sum += $_ for 1 .. 1_000_000; select undef, undef, undef, 0.1 }
+    until (-e $next) { my $sum = 0; $sum += $_ for 1 .. 300_000; select undef, undef, undef, 0.1 }
 }
 exec 'perl', '-e', 'my $memory = "y"; $memory x= 64 << 20; sleep';
 "#;
