@@ -85,22 +85,42 @@ pub(crate) fn a_slow_link_does_not_freeze_a_program_for_long(backend: Backend) {
     }
 }
 
-/// A shutdown evicts in the same way, and would lose a program whose migration is refused.
+/// A pause that `move` refuses is accepted by a drain. A shutdown evicts in the same way, and would lose a program whose
+/// migration is refused.
 pub(crate) fn a_drain_accepts_a_long_pause(backend: Backend) {
     let lab = cluster(backend, 2);
-    lab.node(1).install(&programs_dir().unwrap().join("memhash"), "/tmp/memhash").unwrap();
-    let memhash = Program::new("/tmp/memhash").args(&["8", "1000000"]).user(User::Worker);
-    let memhash = lab.node(1).exec(&memhash).unwrap();
-    memhash.wait_for_output(WAIT_TIMEOUT, |output| output.len() > 100).unwrap();
-    migrate(&lab, memhash.pid(), "n2");
+    let writer = Program::new("python3").args(&["-uSc", PAGE_WRITER]).user(User::Worker);
+    let writer = lab.node(1).exec(&writer).unwrap();
+    writer.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
+    let pid = writer.pid().to_string();
+    migrate(&lab, writer.pid(), "n2");
     let _rate_limit = RateLimit::start(&lab, "10mbit");
-    let drained = lab.node(1).start_homing(&["drain", "n2"]).unwrap().finish(2 * WAIT_TIMEOUT).unwrap();
-    let events = lab.node(1).homing(&["events"]).unwrap().text();
-    assert!(drained.code == 0 && !events.contains("changes faster"), "{events}");
-    let before = memhash.output_so_far().len();
-    memhash.wait_for_output(WAIT_TIMEOUT, |output| output.len() > before + 100).unwrap();
-    assert!(!String::from_utf8_lossy(&memhash.output_so_far()).contains("wrong"));
+    let slowly = |args: &[&str]| lab.node(1).start_homing(args).unwrap().finish(2 * WAIT_TIMEOUT).unwrap();
+    let refusal = String::from_utf8(slowly(&["move", &pid, "home"]).stderr).unwrap();
+    assert!(refusal.contains("changes faster than the network"), "{refusal}");
+    let drained = slowly(&["drain", "n2"]);
+    assert_eq!(drained.code, 0, "{}", lab.node(1).homing(&["events"]).unwrap().text());
+    wait_for("the body to exit", || lab.node(2).bodies().unwrap().is_empty());
+    lab.node(1).run(&["kill", "-USR1", &pid]).unwrap();
+    assert_eq!(writer.finish(WAIT_TIMEOUT).unwrap().text(), "ready\nTrue");
 }
+
+/// Keeps changing each page of 8 MiB that cannot be compressed, without a call that waits for home. After SIGUSR1 it prints
+/// whether they are right.
+const PAGE_WRITER: &str = r#"
+import hashlib, os, signal, time
+memory, signals = bytearray(os.urandom(8 << 20)), []
+digest = hashlib.md5(memory).digest()
+signal.signal(signal.SIGUSR1, lambda *_: signals.append(1))
+print("ready")
+rounds = 0
+while not signals:
+    memory[::4096] = bytes((byte + 1) % 256 for byte in memory[::4096])
+    rounds += 1
+    time.sleep(0.1)
+memory[::4096] = bytes((byte - rounds) % 256 for byte in memory[::4096])
+print(hashlib.md5(memory).digest() == digest)
+"#;
 
 /// Waits for the `move` command to exit. Returns the program's longest gap in output and the command's standard error.
 fn longest_output_gap(program: &RunningProgram, mut move_command: RunningProgram) -> (Duration, String) {

@@ -19,6 +19,23 @@ use super::fixture::{Ledger, cluster};
 use super::network::{Direction, FirewallRule, has_paused_a_family};
 use super::power_loss::assert_cluster_still_works;
 
+pub(crate) fn no_program_migrates_to_another_time(backend: Backend) {
+    let lab = cluster(backend, 3);
+    install_clock_library(&lab);
+    let jump = |seconds: i64| lab.node(2).write_file(JUMP_FILE, seconds.to_string().as_bytes()).unwrap();
+    jump(0);
+    restart_agents(&lab, 2..=2, &[], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]);
+    let ledger = Ledger::start(&lab);
+    for seconds in [-SKEW_S, SKEW_S] {
+        jump(seconds);
+        let refusal = try_to_migrate(&lab, ledger.pid(), "n2").unwrap_err();
+        assert!(refusal.contains("code 6") && refusal.contains("wall clock differs"), "{refusal}");
+    }
+    jump(0);
+    migrate(&lab, ledger.pid(), "n2");
+    ledger.finish_and_verify();
+}
+
 /// A wall clock jump has no effect on a running cluster, but no program migrates to a node with another time than its
 /// home. An agent that starts with a wrong date is refused and reports why.
 pub(crate) fn wall_clock_jumps_do_not_affect_programs(backend: Backend) {
@@ -155,6 +172,7 @@ pub(crate) fn leases_are_safe_despite_clock_drift(backend: Backend) {
              exited after {exited_after:.2?}"
         );
         assert_eq!(spinner.finish(WAIT_TIMEOUT).unwrap().code, JOB_LOST);
+        assert!(!last_ran.is_zero(), "the body was never seen running");
         assert!(last_ran + MARGIN < exited_after, "the body was still running when home declared it lost");
         wait_for("the body to exit", || lab.node(2).bodies().unwrap().is_empty());
         drop(fault);
@@ -193,6 +211,9 @@ const MARGIN: Duration = Duration::from_millis(200);
 
 /// Exit code of a job whose body was lost.
 const JOB_LOST: i32 = 75;
+
+/// A difference between wall clocks at which certificates are still valid.
+const SKEW_S: i64 = 600;
 
 /// How long the program is observed after each jump.
 const OBSERVATION_TIME: Duration = Duration::from_millis(1200);

@@ -289,6 +289,12 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests = add(
         tests,
         CLOCK_TOOLS,
+        "no_program_migrates_to_another_time",
+        clocks::no_program_migrates_to_another_time,
+    );
+    let tests = add(
+        tests,
+        CLOCK_TOOLS,
         "wall_clock_jumps_do_not_affect_programs",
         clocks::wall_clock_jumps_do_not_affect_programs,
     );
