@@ -27,10 +27,18 @@ fn memory_matches_its_model_under_constant_migration(backend: Backend) {
     let directory = TempDir::new().unwrap();
     cluster.lab.node(1).install(&address_space(directory.path()).unwrap(), PROGRAM).unwrap();
     let first = number_from_env("HOMING_SEED").unwrap_or(1);
-    let end = first + number_from_env("HOMING_PROGRAMS").unwrap_or(by_tier(10, 200, 5000));
+    let count = number_from_env("HOMING_PROGRAMS");
+    let end = first + count.unwrap_or(by_tier(10, 200, 5000));
     let (mut tally, mut different) = (Tally::default(), Vec::new());
-    for from in (first..end).step_by(BATCH) {
-        let seeds = from..(from + BATCH).min(end);
+    let batches = (first..end).step_by(BATCH).map(|from| from..(from + BATCH).min(end));
+    // A program waits until it has left home, but for no further migration, so a few more may have to run.
+    let spare_batches =
+        (end..).take(if count.is_some() { 0 } else { SPARE_PROGRAMS }).map(|seed| seed..seed + 1);
+    for seeds in batches.chain(spare_batches) {
+        let from = seeds.start;
+        if from >= end && tally.hops > 0 {
+            break;
+        }
         let native = run_natively(&cluster, &seeds);
         let (migrated, failure) = run_migrating(&cluster, &seeds, &mut tally);
         for (seed, (native, migrated)) in seeds.clone().zip(logs(&native).zip(logs(&migrated))) {
@@ -57,8 +65,7 @@ fn memory_matches_its_model_under_constant_migration(backend: Backend) {
     }
     println!("{tally}");
     assert!(different.is_empty(), "these programs differ from their native runs: {different:?}");
-    // A program waits until it has left home, but for no further migration.
-    assert!(tally.hops > 0 || end - first < 20, "no program has migrated between guests");
+    assert!(tally.hops > 0 || count.is_some(), "no program has migrated between guests");
 }
 
 fn start(cluster: &Cluster, seeds: &Range<usize>, mode: &str) -> RunningProgram {
@@ -129,6 +136,8 @@ const ROUTE: [&str; 5] = ["n2", "n3", "n2", "n3", "home"];
 
 /// Number of programs that one process runs in sequence.
 const BATCH: usize = 100;
+
+const SPARE_PROGRAMS: usize = 50;
 
 /// No new batch is started once this many programs have differed from their native runs.
 const DIFFERENCES_MAX: usize = 10;

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use cluster_tests::lab::Program;
-use cluster_tests::support::{WAIT_TIMEOUT, by_tier, cpu_time, nice, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, by_tier, cpu_time, nice, try_to_migrate, wait_for};
 use inner_loops::text::count_lines;
 
 use super::endless::{EndlessPrograms, PASSES_MAX, memhash};
@@ -25,12 +25,20 @@ pub(crate) fn drain_empties_a_node_while_programs_run() {
     assert_eq!(processes(&lab).len(), 3, "{}", events(&lab));
     println!("{stderr}{}", events(&lab));
 
-    // These passes last for several rounds of load balancing.
-    programs.wait_for_passes(by_tier(100, 300, 300), || {
+    let pid = programs.pids().next().unwrap();
+    let refusal = try_to_migrate(&lab, pid, "n2").unwrap_err();
+    assert!(refusal.contains("code 6") && refusal.contains("is closed"), "{refusal}");
+    for pid in programs.pids() {
+        assert_eq!(home.homing(&["unpin", &pid.to_string()]).unwrap().code, 0);
+    }
+    // Only the longer forms outlast the minimum stay, after which the balancer would use an open node.
+    programs.wait_for_passes(by_tier(10, 300, 300), || {
         assert!(lab.node(2).bodies().unwrap().is_empty(), "a process migrated to a drained node");
     });
-    programs.stop_and_verify();
     assert_eq!(home.homing(&["undrain", "n2"]).unwrap().code, 0);
+    wait_for("a migration to the reopened node", || try_to_migrate(&lab, pid, "n2").is_ok());
+    programs.wait_for_passes(3, || {});
+    programs.stop_and_verify();
 }
 
 /// The children of an exited process keep running, and leave a draining node like any other process.

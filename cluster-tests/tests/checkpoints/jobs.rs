@@ -11,10 +11,10 @@ pub(super) fn by_its_owner() {
     output_and_time_continue(&Shell::new(&lab, "output"));
     a_refused_job_continues(&Shell::new(&lab, "refused"));
     steps_and_fork_servers_continue(&Shell::new(&lab, "steps"));
-    a_signal_is_never_lost(&Shell::new(&lab, "signal"), libc::SIGTERM);
+    until_in_time(&lab, "signal", |shell| a_signal_is_never_lost(shell, libc::SIGTERM));
     // Only the alarm of the program's own timer is raised again after a restore.
-    a_signal_is_never_lost(&Shell::new(&lab, "alarm"), libc::SIGALRM);
-    a_connection_is_never_lost(&Shell::new(&lab, "listener"));
+    until_in_time(&lab, "alarm", |shell| a_signal_is_never_lost(shell, libc::SIGALRM));
+    until_in_time(&lab, "listener", a_connection_is_never_lost);
     an_array_is_suspended_and_cancelled(&Shell::new(&lab, "array"));
     a_released_lock_stays_released(&Shell::new(&lab, "lock"));
 }
@@ -109,8 +109,14 @@ fn steps_and_fork_servers_continue(shell: &Shell<'_>) {
     assert_eq!((shell.wait(&id), shell.read("out")), (0, "[0]\n[0]\nstop\n".into()));
 }
 
+/// Repeats a race with a suspension until it returns that its sender was in time.
+fn until_in_time(lab: &Lab, name: &str, race: impl Fn(&Shell<'_>) -> bool) {
+    let was_in_time = (0..10).any(|round| race(&Shell::new(lab, &format!("{name}-{round}"))));
+    assert!(was_in_time, "the {name} was always too late");
+}
+
 /// Either the signal arrives too late and is refused, or it ends the job, before or after a resumption.
-fn a_signal_is_never_lost(shell: &Shell<'_>, number: i32) {
+fn a_signal_is_never_lost(shell: &Shell<'_>, number: i32) -> bool {
     let id = shell.submit("-- idle large 90");
     let pid = shell.pid("large");
     let suspending = shell.start(&format!("homing suspend {id}"));
@@ -121,10 +127,11 @@ fn a_signal_is_never_lost(shell: &Shell<'_>, number: i32) {
     attempt(shell, &format!("homing {} {id}", if is_sent { "resume" } else { "cancel" }));
     assert_eq!(shell.wait(&id), 128 + if is_sent { number } else { libc::SIGTERM });
     wait_until(shell.lab, "the checkpoint to be removed", || checkpoint_count(shell.lab) == 0);
+    is_sent
 }
 
 /// Either the client finds no listener, or the job gets its message.
-fn a_connection_is_never_lost(shell: &Shell<'_>) {
+fn a_connection_is_never_lost(shell: &Shell<'_>) -> bool {
     let server = "import os, socket\nheap = os.urandom(90 << 20)\n\
         listener = socket.create_server('\\0listener', family=socket.AF_UNIX)\n\
         print(os.getpid(), file=open('server.pid', 'w'))\nexit(listener.accept()[0].recv(1)[0])";
@@ -143,6 +150,7 @@ fn a_connection_is_never_lost(shell: &Shell<'_>) {
     let is_sent = sending.finish(wait_timeout()).unwrap().code == 0;
     attempt(shell, &format!("homing {} {id}", if is_sent { "resume" } else { "cancel" }));
     assert_eq!(shell.wait(&id), if is_sent { i32::from(b'*') } else { 143 });
+    is_sent
 }
 
 pub(super) fn with_changed_input() {

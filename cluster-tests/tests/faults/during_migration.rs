@@ -52,8 +52,8 @@ pub(crate) fn recovers_when_the_target_dies_after_the_commit(backend: Backend) {
     run_cases(
         backend,
         &[
-            KillCase::between_guests("committed", GuestWarden(3), Stays),
             KillCase::between_guests("committed", Agent(3), Moved),
+            KillCase::between_guests("committed", GuestWarden(3), Stays),
             KillCase::leaving_home("committed", GuestWarden(2), Stays),
         ],
     );

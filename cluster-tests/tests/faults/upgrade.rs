@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster_tests::lab::{Backend, kill};
-use cluster_tests::support::{by_tier, cluster, location_and_state, migrate, wait_for};
+use cluster_tests::support::{by_tier, cluster, location_and_state, migrate, restart_agents, wait_for};
 
 use super::fixture::Ledger;
 
@@ -11,6 +11,7 @@ use super::fixture::Ledger;
 /// migrated program is unaffected, and migrates to and from nodes of either version.
 pub(crate) fn a_rolling_upgrade_does_not_affect_programs(backend: Backend) {
     let lab = cluster(backend, 3);
+    restart_agents(&lab, 1..=3, &["--speak-version", OLDER_VERSION], &[]);
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n2");
     for round in 0..by_tier(1, 2, 5) {

@@ -13,7 +13,7 @@ mod system;
 use std::env;
 use std::time::Duration;
 
-use cluster_tests::check::{Destination, Expectations, MigrationLog, Scenario, check};
+use cluster_tests::check::{CheckError, Destination, Expectations, MigrationLog, Scenario, check};
 use cluster_tests::harness::{BACKEND_VARIABLE, Tests};
 use cluster_tests::lab::{Backend, LabNode, Ticks, User, Work};
 use cluster_tests::support::{by_tier, cluster, is_endurance};
@@ -91,11 +91,17 @@ fn run_workload(workload: &Workload, RunConfig { backend, user, length }: RunCon
     // A server must answer requests there instead.
     let is_cpu_bound = scenario.load.is_none() && scenario.work == Work::Computes;
     let away_share_min = if is_cpu_bound { length.select(0.0, 0.5) } else { 0.0 };
-    // The number of moves in a short run depends on the machine's load, and one is enough to expose a bug.
-    let moves_min = length.select(1, 20);
+    let moves_min = length.select(route.len(), 20);
     let native_time_min = length.select(Duration::ZERO, LONG_NATIVE_TIME_MIN);
     let expect = Expectations { code: workload.code, native_time_min, moves_min, away_share_min };
-    let journey = check(&lab, &scenario, expect).unwrap_or_else(|error| {
+    // On a loaded machine a short run can end before its route does. Its results have been compared all the same.
+    let mut result = check(&lab, &scenario, expect);
+    for _ in 1..length.select(RUNS_MAX, 1) {
+        let Err(error @ CheckError::TooFewMoves { .. }) = &result else { break };
+        println!("{error}");
+        result = check(&lab, &scenario, expect);
+    }
+    let journey = result.unwrap_or_else(|error| {
         lab.nodes().iter().for_each(|node| println!("{}", node.logs()));
         panic!("{}", error_chain(&error))
     });
@@ -128,6 +134,9 @@ fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
+
+/// The short runs that a program gets to complete its route once.
+const RUNS_MAX: usize = 5;
 
 const BACKENDS: [Backend; 2] = [Backend::Namespaces, Backend::Containers];
 

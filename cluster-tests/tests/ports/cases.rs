@@ -80,6 +80,7 @@ fn run_with_placement(lab: &Lab, (file, case): (&str, &str), Placement { name, h
     let mut inputs: Vec<_> = roles.iter_mut().map(|role| role.stdin().unwrap()).collect();
     inputs.iter_mut().for_each(|input| writeln!(input).unwrap());
     let (mut rng, started) = (Rng::new(), std::time::Instant::now());
+    let (mut locations, mut moves) = (away.map(Option::unwrap_or_default), 0);
     while let Some(busy) = roles.iter().find(|role| !output_text(role).ends_with("done\n")) {
         let all: Vec<String> = roles.iter().map(output_text).collect();
         let has_failed =
@@ -92,12 +93,17 @@ fn run_with_placement(lab: &Lab, (file, case): (&str, &str), Placement { name, h
         );
         if *name == CONSTANT_MIGRATION {
             let role = rng.below(2);
-            move_to(lab.node(homes[role]), &roles[role], ["n1", "n2", "n3"][rng.below(3)]);
+            let mut others = ["n1", "n2", "n3"].into_iter().filter(|node| *node != locations[role]);
+            locations[role] = others.nth(rng.below(2)).unwrap();
+            move_to(lab.node(homes[role]), &roles[role], locations[role]);
+            moves += usize::from(!output_text(&roles[role]).ends_with("done\n"));
         }
         // Wait for this process only; the others are checked in the next iteration.
         let _ =
             busy.wait_for_output(std::time::Duration::from_millis(20), |output| output.ends_with(b"done\n"));
     }
+    // A single case can be shorter than a migration.
+    assert!(moves > 0 || *name != CONSTANT_MIGRATION || !case.is_empty(), "no migration has met a case");
     drop(inputs);
     assert!(roles.into_iter().all(|role| finish(role).0 == 0));
 }

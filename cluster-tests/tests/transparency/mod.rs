@@ -171,11 +171,14 @@ fn compare_with_native(lab: &Lab, name: &str, outcome: ExpectedOutcome) {
 /// Points follow each other so closely that some of these crashes fall into one.
 fn a_core_dump_survives_a_recovery_point() {
     let lab = lab();
-    restart_agents(&lab, 1..=1, &[], &[("HOMING_FAIL", "points:every 1")]);
+    restart_agents(&lab, 1..=1, &[], &[("HOMING_FAIL", "points:every 1"), ("HOMING_LOG", "debug")]);
+    let points = || lab.node(1).logs().matches("took a recovery point").count();
     let native = run_case(&lab, "core_of_a_fault", |_, _| ());
     for _ in 0..by_tier(5, 20, 20) {
         let moved = run_case(&lab, "core_of_a_fault", |pid, to| {
+            let before = points();
             migrate(&lab, pid, to);
+            wait_for("a recovery point", || points() > before);
         });
         assert_eq!(moved, native);
     }

@@ -84,6 +84,11 @@ pub(crate) fn check_row(event: Event) {
         wrong.extend((!is_right).then_some(name));
     }
     assert!(wrong.is_empty(), "{wrong:?}\n{}\n{}", report(&lab), lab.node(1).logs());
+    if event == Event::OutOfMemory {
+        wait_until(&lab, "a worker that has come home in time", || {
+            homing_output(&lab, &["events"]).contains("for more memory than its guest has left")
+        });
+    }
 }
 
 fn agent_flags(event: Event) -> &'static [&'static str] {

@@ -314,7 +314,11 @@ fn after_failures() {
     assert!(text_dirty_kib(pid) <= PAGE_KIB, "aborted moves should dirty at most one text page");
     let test_executable = std::env::current_exe().expect("cannot find the test executable");
     let mut used = 0;
-    for round in 0..KILLED_WARDENS {
+    for round in 0.. {
+        if round >= KILLED_WARDENS && used > 0 {
+            break;
+        }
+        assert!(round < 20 * KILLED_WARDENS, "no killed warden has left a recovery area in use");
         let mut warden = Command::new(&test_executable)
             .args([CAPTURE_LOOP_FLAG, &pid.to_string()])
             .stdout(Stdio::piped())
@@ -338,7 +342,7 @@ fn after_failures() {
         area.erase().expect("cannot erase the recovery area");
         used += u64::from(text_dirty_kib(pid) > before);
     }
-    println!("{used} of {KILLED_WARDENS} killed wardens left a recovery area that was still in use");
+    println!("{used} killed wardens left a recovery area that was still in use");
     // A thread that has not run since its warden was killed still has an injected call pending, which may map a page.
     // Let it run, so that the next capture removes that page.
     wait_until_running(pid);
