@@ -1,6 +1,8 @@
 //! Memory that is corrupted in transit.
 
-use cluster_tests::lab::{Backend, Lab, Program, User, programs_dir};
+use std::collections::BTreeSet;
+
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, User, programs_dir};
 use cluster_tests::support::{WAIT_TIMEOUT, by_tier, migrate, restart_agents, wait_for};
 use inner_loops::text::count_lines;
 
@@ -25,7 +27,7 @@ pub(crate) fn memory_corrupted_in_transit_is_sent_again(backend: Backend) {
         let reports_before = corruption_reports(&lab);
         migrate(&lab, running.pid(), to);
         wait_for_a_whole_pass();
-        wait_for("a report of corrupted pages", || corruption_reports(&lab) > reports_before);
+        wait_for("a report of corrupted pages", || !corruption_reports(&lab).is_subset(&reports_before));
     }
     lab.node(1).run(&["kill", &running.pid().to_string()]).unwrap();
     let finished = running.finish(WAIT_TIMEOUT).unwrap();
@@ -44,6 +46,8 @@ pub(crate) fn memory_corrupted_in_transit_is_sent_again(backend: Backend) {
     ledger.finish_and_verify();
 }
 
-fn corruption_reports(lab: &Lab) -> usize {
-    lab.nodes().iter().map(|node| node.logs().matches("memory pages arrived corrupted").count()).sum()
+/// Returns lines, each with its time. Their number can fall, because a new home warden replaces the log of the last one.
+fn corruption_reports(lab: &Lab) -> BTreeSet<String> {
+    let logs: String = lab.nodes().iter().map(LabNode::logs).collect();
+    logs.lines().filter(|line| line.contains("memory pages arrived corrupted")).map(str::to_owned).collect()
 }
