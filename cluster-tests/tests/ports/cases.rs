@@ -29,7 +29,7 @@ pub(crate) fn all() -> Vec<(&'static str, String)> {
     ["sockets", "rights", "queues"].into_iter().flat_map(cases_in_file).collect()
 }
 
-/// Runs one case of a file, or all of its cases if `case` is empty.
+/// Runs one case of a file in each placement, or all of its cases in two placements if `case` is empty.
 pub(crate) fn run_cases(file: &str, case: &str) {
     let lab = lab(3);
     for_both(|user| {
@@ -39,7 +39,7 @@ pub(crate) fn run_cases(file: &str, case: &str) {
             output(lab.node(1), &format!("homing port queue {queue} --keep"));
         }
         for placement in
-            PLACEMENTS[if is_full() { 0..PLACEMENTS.len() } else { 2..4 }].iter().skip(user).step_by(2)
+            PLACEMENTS[if case.is_empty() { 2..4 } else { 0..PLACEMENTS.len() }].iter().skip(user).step_by(2)
         {
             run_with_placement(&lab, (file, case), placement);
         }

@@ -162,13 +162,14 @@ pub(crate) fn add_tests(mut tests: Tests) -> Tests {
             names::with_another_version,
         );
     }
+    let tests = tests
+        .on_namespaces("sockets_behave_as_on_one_machine", || cases::run_cases("sockets", ""))
+        .on_namespaces("passed_descriptors_behave_as_on_one_machine", || cases::run_cases("rights", ""))
+        .on_namespaces("queues_behave_the_same_wherever_their_clients_run", || {
+            cases::run_cases("queues", "")
+        });
     if !is_full() {
-        return tests
-            .on_namespaces("sockets_behave_as_on_one_machine", || cases::run_cases("sockets", ""))
-            .on_namespaces("passed_descriptors_behave_as_on_one_machine", || cases::run_cases("rights", ""))
-            .on_namespaces("queues_behave_the_same_wherever_their_clients_run", || {
-                cases::run_cases("queues", "")
-            });
+        return tests;
     }
     cases::all()
         .into_iter()
